@@ -324,7 +324,7 @@ fn read_script(words: &[Vec<u8>]) -> Option<Call> {
     let (mut channel, mut message, mut id) = Default::default();
     let command = match script {
         0 => {
-            id = text_of(4)?;
+            id = text_of(4).unwrap_or_default();
             Command::Acquire { ttl: time(1)?, proposal: number(2)? }
         }
         1 => {

@@ -85,7 +85,10 @@ pub(super) fn encode(
     match command {
         Command::Acquire { ttl, proposal } => {
             words.text(owner.as_str()).number(millis(ttl)).number(proposal);
-            words.number(kept_for(ttl)).made(id.text());
+            words.number(kept_for(ttl));
+            if !id.is_empty() {
+                words.made(id.text());
+            }
         }
         Command::Touch { ttl, token, mode } => {
             words.text(owner.as_str()).number(ttl.map_or(0, millis)).number(token);

@@ -6,12 +6,14 @@
 --       'again' where the command may come twice, or '', what then marks the key: '\1' as kept, '\1\1' as done
 -- Returns -5: done; {5}: done, but the user may not announce it;
 --         {-1, counter}: gone; {-3, counter}: another lock. A node that lost its memory has lost its counter too.
-local owner = redis.pcall('GET', KEYS[1])
-local fence = KEYS[2] and redis.pcall('GET', KEYS[2])
-local keep = ARGV[6] and ARGV[6] ~= '0'
--- In the usual case there is nothing to note beside the counter, which only an id or a letter follows behind a space.
-if ARGV[4] or owner ~= ARGV[1] or KEYS[2] and (type(fence) ~= 'string' or string.find(fence, ' ', 1, true)) then
-  local this, token, may_come_twice, mark = ARGV[4] or '', ARGV[5], ARGV[7] == 'again', ARGV[8]
+local KEYS, ARGV, try = KEYS, ARGV, redis.pcall
+local owner = try('GET', KEYS[1])
+local fence = KEYS[2] and try('GET', KEYS[2]) or ''
+local keep = false
+-- In the usual case there is nothing to note beside the counter. The counter has 16 digits, and a fence with an id is longer.
+if ARGV[4] or owner ~= ARGV[1] or KEYS[2] and #fence ~= 16 then
+  local this, token, keep_for, may_come_twice, mark = ARGV[4] or '', ARGV[5], ARGV[6] or '0', ARGV[7] == 'again', ARGV[8]
+  keep = keep_for ~= '0'
   if type(owner) == 'table' then
     -- What is no string is no lock.
     if string.sub(owner.err, 1, 9) == 'WRONGTYPE' then return {-3, 0} end
@@ -31,14 +33,14 @@ if ARGV[4] or owner ~= ARGV[1] or KEYS[2] and (type(fence) ~= 'string' or string
     local is_ended = id == this and (state == 'x' or fence == mine)
     -- A second release of this token, whose first reply was lost.
     if is_ended and may_come_twice and (this ~= '' or counter == token) then return -5 end
-    -- pcall: when memory is short, a late acquire finds no mark, and what it takes ends with its TTL.
-    if mine and this ~= '' and not is_ended then redis.pcall('SET', KEYS[2], mine, 'KEEPTTL') end
+    -- When memory is short, a late acquire finds no mark, and what it takes ends with its TTL.
+    if mine and this ~= '' and not is_ended then try('SET', KEYS[2], mine, 'KEEPTTL') end
     return {-1, told}
   end
   if keep then
     -- When memory is short, a SET is refused unless the script has written before.
-    redis.call('PEXPIRE', KEYS[1], ARGV[6])
-    redis.call('SET', KEYS[1], mark .. ARGV[1], 'PX', ARGV[6])
+    redis.call('PEXPIRE', KEYS[1], keep_for)
+    redis.call('SET', KEYS[1], mark .. ARGV[1], 'PX', keep_for)
   end
   if mine and (this ~= '' or may_come_twice and counter == token) then
     if not keep then redis.call('DEL', KEYS[1]) end
@@ -47,8 +49,8 @@ if ARGV[4] or owner ~= ARGV[1] or KEYS[2] and (type(fence) ~= 'string' or string
 end
 if not keep then redis.call('DEL', KEYS[1]) end
 if ARGV[2] ~= '' then
-  -- pcall: a user without the right to publish can still release.
-  local heard = redis.pcall('PUBLISH', ARGV[2], ARGV[3])
-  if type(heard) == 'table' then return {5} end
+  -- A user without the right to publish can still release.
+  local heard = try('PUBLISH', ARGV[2], ARGV[3])
+  if heard ~= 0 and type(heard) == 'table' then return {5} end
 end
 return -5
