@@ -1,8 +1,8 @@
 //! The message that tells of a release, and the database that it is about.
 
-use std::{fmt, sync::OnceLock};
+use std::sync::OnceLock;
 
-use redis::{RedisWrite, ToRedisArgs, ToSingleRedisArg};
+use smallvec::SmallVec;
 
 /// What is published when a lock is released. Channels know no databases, so that it has to name its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -11,24 +11,18 @@ pub(super) struct Message {
     pub(super) database: Option<i64>,
 }
 
-impl fmt::Display for Message {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.database {
-            Some(database) => write!(f, "{} {database}", self.token),
-            None => write!(f, "{}", self.token),
-        }
-    }
-}
-
-impl ToRedisArgs for Message {
-    fn write_redis_args<W: ?Sized + RedisWrite>(&self, out: &mut W) {
-        out.write_arg_fmt(self);
-    }
-}
-
-impl ToSingleRedisArg for Message {}
-
 impl Message {
+    /// What is published: the token, and the database behind a space.
+    pub(super) fn payload(self) -> SmallVec<[u8; 32]> {
+        let mut digits = itoa::Buffer::new();
+        let mut payload = SmallVec::from_slice(digits.format(self.token).as_bytes());
+        if let Some(database) = self.database {
+            payload.push(b' ');
+            payload.extend_from_slice(digits.format(database).as_bytes());
+        }
+        payload
+    }
+
     /// Reads what was heard. Anybody may publish: what is no message of ours is `None`.
     pub(super) fn read(payload: &[u8]) -> Option<Self> {
         let payload = str::from_utf8(payload).ok()?;
@@ -89,7 +83,7 @@ mod tests {
         #[test]
         fn a_message_is_read_as_it_was_written(token: u64, database: Option<i64>) {
             let message = Message { token, database };
-            prop_assert_eq!(Message::read(message.to_string().as_bytes()), Some(message));
+            prop_assert_eq!(Message::read(&message.payload()), Some(message));
         }
     }
 }

@@ -38,7 +38,7 @@ use crate::{
     host::{clock, sync::lock},
     node::{
         failure::Failure,
-        scripts::{Arguments, Delivery, Encoding, Route, encode},
+        scripts::{Delivery, Encoded, Encoding, Route},
     },
     types::few::Few,
 };
@@ -243,7 +243,7 @@ impl Connection {
         if let Some(bytes) = &mut queue.bytes {
             match &entry {
                 Entry::Command(posted) => {
-                    self.arguments(posted, queue.announces).write(&mut bytes.outgoing);
+                    self.encode(posted, queue.announces).write(&mut bytes.outgoing);
                 }
                 Entry::Question(question) => {
                     question
@@ -256,12 +256,13 @@ impl Connection {
         queue.push(entry);
     }
 
-    /// The arguments of a claim's command.
-    pub(super) fn arguments<'a>(&self, posted: &'a Posted, announces: bool) -> Arguments<'a> {
+    /// A claim's command, as it goes down this connection.
+    pub(super) fn encode<'a>(&self, posted: &'a Posted, announces: bool) -> Encoded<'a> {
         let delivery =
             if self.via.is_to_one_server { Delivery::AtMostOnce } else { Delivery::AnyTimes };
         let route = Route { delivery, database: self.site.database.get(), announces };
-        encode(posted.command(), &posted.claim.identity, posted.encoding, route)
+        let whose = &posted.claim.identity;
+        Encoded { command: posted.command(), whose, encoding: posted.encoding, route }
     }
 
     /// Gives up what is not answered in time in place of a driver that should have done so: its thread is blocked, or its

@@ -106,7 +106,7 @@ impl Driver {
                     continue;
                 }
                 Entry::Command(posted) => {
-                    let cmd = self.connection.arguments(posted, announces).cmd();
+                    let cmd = self.connection.encode(posted, announces).cmd();
                     (SmallVec::from_elem(cmd, 1), None)
                 }
                 Entry::Question(question) => (question.cmds.clone(), question.server.clone()),

@@ -47,7 +47,7 @@ use super::{
     message::Database,
     presence::Presence,
     runs::Runs,
-    scripts::{Delivery, Encoding, Route, decode, encode},
+    scripts::{Delivery, Encoded, Encoding, Route, decode},
     servers::Servers,
     source::Source,
     stranger::Stranger,
@@ -204,7 +204,7 @@ impl Lane {
         let route = Route { delivery, database: self.shared.site.database.get(), announces: true };
         let mut encoding = Encoding::Hash;
         let reply = loop {
-            let cmd = encode(command, whose, encoding, route).cmd();
+            let cmd = Encoded { command, whose, encoding, route }.cmd();
             let (question, replies) = Question::new(SmallVec::from_elem(cmd, 1), None);
             let question = Question { is_vote: command.releases(), ..question };
             let reply = self.send(question, replies).await.and_then(one);

@@ -1,88 +1,78 @@
-//! The arguments of a command, written as a server reads them.
+//! The arguments of a command: written straight behind other commands, or given to redis-rs.
 
 use redis::Cmd;
-use smallvec::SmallVec;
 
-/// The words of a command of ours, in their order.
-#[derive(Debug)]
-pub(in crate::node) struct Arguments<'a>(SmallVec<[Word<'a>; MOST]>);
+/// Takes the words of a command, in their order.
+pub(super) trait Arguments {
+    fn bytes(&mut self, word: &[u8]) -> &mut Self;
 
-#[derive(Debug)]
-enum Word<'a> {
-    Text(&'a str),
-    Number(u64),
-    Made(String),
+    fn text(&mut self, text: &str) -> &mut Self {
+        self.bytes(text.as_bytes())
+    }
+
+    fn number(&mut self, number: u64) -> &mut Self {
+        self.text(itoa::Buffer::new().format(number))
+    }
 }
 
-impl<'a> Arguments<'a> {
-    pub(super) fn new() -> Self {
-        Self(SmallVec::new())
+impl Arguments for Cmd {
+    fn bytes(&mut self, word: &[u8]) -> &mut Self {
+        self.arg(word)
     }
+}
 
-    pub(super) fn text(&mut self, text: &'a str) -> &mut Self {
-        self.0.push(Word::Text(text));
-        self
+/// A command as a server reads it.
+pub(super) struct Packed<'a> {
+    out: &'a mut Vec<u8>,
+    words: u8,
+}
+
+/// Writes a command of fewer than a hundred words behind others.
+pub(super) fn pack(out: &mut Vec<u8>, write: impl FnOnce(&mut Packed<'_>)) {
+    // The number of the words comes first, and is known last.
+    let count_at = out.len() + 1;
+    out.extend_from_slice(b"*0\r\n");
+    let mut packed = Packed { out, words: 0 };
+    write(&mut packed);
+    let words = packed.words;
+    out[count_at] = b'0' + words % 10;
+    if words >= 10 {
+        out.insert(count_at, b'0' + words / 10);
     }
+}
 
-    pub(super) fn number(&mut self, number: u64) -> &mut Self {
-        self.0.push(Word::Number(number));
-        self
-    }
-
-    pub(super) fn made(&mut self, text: String) -> &mut Self {
-        self.0.push(Word::Made(text));
-        self
-    }
-
-    /// Writes the command behind others.
-    pub(in crate::node) fn write(&self, out: &mut Vec<u8>) {
-        write_head(b'*', self.0.len(), out);
-        let mut digits = itoa::Buffer::new();
-        for word in &self.0 {
-            let text = match word {
-                Word::Text(text) => text,
-                Word::Number(number) => digits.format(*number),
-                Word::Made(text) => text,
-            };
-            write_head(b'$', text.len(), out);
-            out.extend_from_slice(text.as_bytes());
-            out.extend_from_slice(b"\r\n");
+impl Arguments for Packed<'_> {
+    fn bytes(&mut self, word: &[u8]) -> &mut Self {
+        self.words += 1;
+        // Nearly all words are short, and a head of a known size takes no call to be copied.
+        match u8::try_from(word.len()) {
+            Ok(len @ 0..10) => self.out.extend([b'$', b'0' + len]),
+            Ok(len @ 10..100) => self.out.extend([b'$', b'0' + len / 10, b'0' + len % 10]),
+            _ => self.out.extend(format!("${}", word.len()).bytes()),
         }
-    }
-
-    /// The same for the library.
-    pub(in crate::node) fn cmd(&self) -> Cmd {
-        let mut cmd = Cmd::new();
-        for word in &self.0 {
-            match word {
-                Word::Text(text) => cmd.arg(text),
-                Word::Number(number) => cmd.arg(number),
-                Word::Made(text) => cmd.arg(text),
-            };
-        }
-        cmd
+        self.out.extend_from_slice(b"\r\n");
+        self.out.extend_from_slice(word);
+        self.out.extend_from_slice(b"\r\n");
+        self
     }
 }
-
-fn write_head(kind: u8, count: usize, out: &mut Vec<u8>) {
-    out.push(kind);
-    out.extend_from_slice(itoa::Buffer::new().format(count).as_bytes());
-    out.extend_from_slice(b"\r\n");
-}
-
-/// No command has more.
-const MOST: usize = 13;
 
 #[cfg(test)]
 mod tests {
+    use proptest::{collection::vec, prelude::*};
+
     use super::*;
 
-    #[test]
-    fn a_command_is_written_as_the_library_writes_it() {
-        let mut words = Arguments::new();
-        words.text("EVAL").text("").number(0).number(u64::MAX).made("k{ä}\r\n".into());
-        let mut written = b"before".to_vec();
-        words.write(&mut written);
-        assert_eq!(written, [&b"before"[..], &words.cmd().get_packed_command()].concat());
+    proptest! {
+        #[test]
+        fn a_command_is_written_as_the_library_writes_it(words in vec(vec(any::<u8>(), 0..300), 0..25), number: u64) {
+            let mut cmd = Cmd::new();
+            words.iter().fold(cmd.arg(number), |cmd, word| cmd.bytes(word));
+            let mut written = b"before".to_vec();
+            pack(&mut written, |packed| {
+                words.iter().fold(packed.number(number), |packed, word| packed.bytes(word));
+            });
+            prop_assert_eq!(written, [&b"before"[..], &cmd.get_packed_command()].concat());
+        }
     }
 }

@@ -3,14 +3,12 @@
 mod arguments;
 mod replies;
 
-use std::{sync::LazyLock, time::Duration};
+use std::sync::LazyLock;
 
-use redis::{Script, Value};
+use redis::{Cmd, Script, Value};
 
-pub(super) use self::{
-    arguments::Arguments,
-    replies::{decode, is_unannounced},
-};
+use self::arguments::{Arguments, pack};
+pub(super) use self::replies::{decode, is_unannounced};
 use super::message::Message;
 use crate::{
     claim::command::{Command, Identity, Keep, Touch},
@@ -58,58 +56,89 @@ pub(super) struct Route {
     pub(super) announces: bool,
 }
 
-/// The `EVALSHA` or `EVAL` that asks `command` about somebody's key, owner and attempt.
-pub(super) fn encode(
-    command: Command,
-    whose: &Identity,
-    encoding: Encoding,
-    route: Route,
-) -> Arguments<'_> {
-    let Identity { key, owner, id } = whose;
-    if encoding == Encoding::Plain
-        && let Command::Acquire { ttl, .. } = command
-    {
-        return set(whose, ttl);
+/// A command about somebody's key, owner and attempt, as it is put to a server.
+pub(super) struct Encoded<'a> {
+    pub(super) command: Command,
+    pub(super) whose: &'a Identity,
+    pub(super) encoding: Encoding,
+    pub(super) route: Route,
+}
+
+impl Encoded<'_> {
+    /// Writes the command behind others.
+    pub(super) fn write(&self, out: &mut Vec<u8>) {
+        pack(out, |words| self.spell(words));
     }
-    let mut words = Arguments::new();
-    let (script, text) = script_of(command);
-    match encoding {
-        Encoding::Hash => words.text("EVALSHA").text(script.get_hash()),
-        Encoding::Text | Encoding::Plain => words.text("EVAL").text(text),
-    };
-    words.number(1 + u64::from(key.fence.is_some())).text(&key.lock);
-    if let Some(fence) = &key.fence {
-        words.text(&fence.name);
+
+    /// The command for a connection of the library's.
+    pub(super) fn cmd(&self) -> Cmd {
+        let mut cmd = Cmd::new();
+        self.spell(&mut cmd);
+        cmd
     }
-    let kept_for = |ttl| key.fence.as_ref().map_or(0, |fence| millis(fence.kept_for(ttl)));
-    match command {
-        Command::Acquire { ttl, proposal } => {
-            words.text(owner.as_str()).number(millis(ttl)).number(proposal);
-            words.number(kept_for(ttl));
-            if !id.is_empty() {
-                words.made(id.text());
+
+    fn spell(&self, words: &mut impl Arguments) {
+        let Identity { key, owner, id } = self.whose;
+        let kept_for = |ttl| key.fence.as_ref().map_or(0, |fence| millis(fence.kept_for(ttl)));
+        match self.command {
+            Command::Acquire { ttl, .. } if self.encoding == Encoding::Plain => {
+                words.text("SET").text(&key.lock).text(owner.as_str());
+                words.text("NX").text("PX").number(millis(ttl));
             }
-        }
-        Command::Touch { ttl, token, mode } => {
-            words.text(owner.as_str()).number(ttl.map_or(0, millis)).number(token);
-            words.number(kept_for(ttl.unwrap_or_default())).made(id.text()).text(text_of(mode));
-        }
-        Command::Release { announced, keep } => {
-            let message = announced.and_then(|token| notice(token, keep, route));
-            let channel = if message.is_some() { key.channel.as_str() } else { "" };
-            let again = announced.is_some() && route.delivery == Delivery::AnyTimes;
-            words.text(owner.as_str()).text(channel);
-            words.made(message.map(|message| message.to_string()).unwrap_or_default());
-            if !id.is_empty() || again || keep.is_some() {
-                words.made(id.text()).number(key.fence.as_ref().and(announced).unwrap_or_default());
-                words.number(keep.map_or(0, |keep| millis(keep.time)));
-                words.text(if again { "again" } else { "" });
-                words.text(keep.map_or("", |keep| keep.mark.text()));
+            Command::Acquire { ttl, proposal } => {
+                self.spell_script(words);
+                words.text(owner.as_str()).number(millis(ttl));
+                words.number(proposal).number(kept_for(ttl));
+                if !id.is_empty() {
+                    words.text(&id.text());
+                }
             }
+            Command::Touch { ttl, token, mode } => {
+                let ttl = ttl.unwrap_or_default();
+                self.spell_script(words);
+                words.text(owner.as_str()).number(millis(ttl)).number(token);
+                words.number(kept_for(ttl)).text(&id.text()).text(text_of(mode));
+            }
+            Command::Release { announced, keep } => self.spell_release(announced, keep, words),
+            Command::Inspect => self.spell_script(words),
         }
-        Command::Inspect => {}
     }
-    words
+
+    /// Names the script and its keys.
+    fn spell_script(&self, words: &mut impl Arguments) {
+        let key = &self.whose.key;
+        let (script, text) = script_of(self.command);
+        match self.encoding {
+            Encoding::Hash => words.text("EVALSHA").text(script.get_hash()),
+            Encoding::Text | Encoding::Plain => words.text("EVAL").text(text),
+        };
+        match key.fence {
+            Some(_) => words.text("2").text(&key.lock).text(key.fence_name()),
+            None => words.text("1").text(&key.lock),
+        };
+    }
+
+    fn spell_release(
+        &self,
+        announced: Option<u64>,
+        keep: Option<Keep>,
+        words: &mut impl Arguments,
+    ) {
+        let Identity { key, owner, id } = self.whose;
+        self.spell_script(words);
+        words.text(owner.as_str());
+        match announced.and_then(|token| notice(token, keep, self.route)) {
+            Some(message) => words.text(&key.channel).bytes(&message.payload()),
+            None => words.text("").text(""),
+        };
+        let again = announced.is_some() && self.route.delivery == Delivery::AnyTimes;
+        if !id.is_empty() || again || keep.is_some() {
+            words.text(&id.text()).number(key.fence.as_ref().and(announced).unwrap_or_default());
+            words.number(keep.map_or(0, |keep| millis(keep.time)));
+            words.text(if again { "again" } else { "" });
+            words.text(keep.map_or("", |keep| keep.mark.text()));
+        }
+    }
 }
 
 const fn script_of(command: Command) -> (&'static LazyLock<Script>, &'static str) {
@@ -119,13 +148,6 @@ const fn script_of(command: Command) -> (&'static LazyLock<Script>, &'static str
         Command::Release { .. } => (&RELEASE, RELEASE_TEXT),
         Command::Inspect => (&INSPECT, INSPECT_TEXT),
     }
-}
-
-fn set(Identity { key, owner, .. }: &Identity, ttl: Duration) -> Arguments<'_> {
-    let mut words = Arguments::new();
-    words.text("SET").text(&key.lock).text(owner.as_str()).text("NX").text("PX");
-    words.number(millis(ttl));
-    words
 }
 
 const fn text_of(mode: Touch) -> &'static str {
@@ -203,7 +225,7 @@ mod tests {
             let route = Route { delivery: Delivery::AtMostOnce, database, announces };
             let command = Command::Release { announced: Some(7), keep: None };
             let mut written = Vec::new();
-            encode(command, &whose, Encoding::Hash, route).write(&mut written);
+            Encoded { command, whose: &whose, encoding: Encoding::Hash, route }.write(&mut written);
             let text = String::from_utf8(written).unwrap();
             let words: Vec<_> = text.split("\r\n").skip(2).step_by(2).map(str::to_owned).collect();
             [6, 7].map(|at| words[at].clone())
