@@ -109,10 +109,10 @@ impl Keeper {
     /// Names what a lock is kept under, unless some node cannot keep it.
     pub(crate) fn key(&self, name: String, fencing: Fencing) -> Result<Key> {
         let key = Key::new(&self.settings.key_prefix, name, fencing)?;
-        if !key.keeps_to_one_slot() && self.quorum.has_cluster() {
+        if self.quorum.has_cluster() && !key.keeps_to_one_slot() {
             return Err(Error::config(format!(
                 "key `{}` has no valid hash tag, so its fencing counter would be in another slot: avoid `}}`, or use `unfenced`",
-                key.lock
+                key.lock_name()
             )));
         }
         Ok(key)

@@ -13,7 +13,7 @@ pub(super) async fn of_lane(lane: &Lane, keys: &[Key]) -> Option<Vec<u64>> {
     let mut question = cmd("PUBSUB");
     question.arg("NUMSUB");
     for key in keys {
-        question.arg(&key.channel);
+        question.arg(key.channel());
     }
     let reply = lane.query(&[question]).await.ok()?.pop();
     let counts: Vec<(Vec<u8>, u64)> =

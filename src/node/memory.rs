@@ -67,7 +67,7 @@ impl Store {
         key: &Arc<Key>,
         on_notice: &OnNotice,
     ) -> MemorySubscription {
-        let id = (key.channel.clone(), self.next_listener.fetch_add(1, Ordering::Relaxed));
+        let id = (key.channel().to_owned(), self.next_listener.fetch_add(1, Ordering::Relaxed));
         let listens = Listens { node, key: key.clone(), on_notice: on_notice.clone() };
         lock(&self.listeners).insert(id.clone(), listens);
         on_notice(node, key, Notice::Missed);
@@ -105,7 +105,7 @@ impl Store {
             && keep.is_none_or(Keep::is_announced)
             && answer == Answer::Released(Released::Deleted)
         {
-            self.announce(&whose.key.channel, token);
+            self.announce(whose.key.channel(), token);
         }
         Some(answer)
     }

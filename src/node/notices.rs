@@ -151,14 +151,14 @@ impl Subscriber {
     /// Listens for the releases of a key, as long as the returned value lives.
     pub(super) fn listen(&self, key: &Arc<Key>) -> Subscription {
         let (shared, mut state) = (&self.shared, lock(&self.shared.state));
-        let wanted = state.wanted.entry(key.channel.clone()).or_insert_with(|| Wanted {
+        let wanted = state.wanted.entry(key.channel().to_owned()).or_insert_with(|| Wanted {
             key: key.clone(),
             listeners: 0,
             subscription: SubscriptionState::Missing,
         });
         wanted.listeners += 1;
         if wanted.listeners == 1 && wanted.subscription == SubscriptionState::Missing {
-            state.missing.insert(key.channel.clone());
+            state.missing.insert(key.channel().to_owned());
         }
         drop(state);
         let (shared, background) = (shared.clone(), self.background.clone());
@@ -366,7 +366,7 @@ impl Shared {
                         SubscriptionState::Refused
                     }
                 };
-                if let Some(wanted) = lock(&self.state).wanted.get_mut(&key.channel) {
+                if let Some(wanted) = lock(&self.state).wanted.get_mut(key.channel()) {
                     wanted.subscription = subscription;
                 }
             }
@@ -383,7 +383,7 @@ impl Shared {
         what: &str,
         keys: &[Arc<Key>],
     ) -> Result<Vec<Result<(), Failure>>, Failure> {
-        let cmds = keys.iter().map(|key| cmd(what).arg(&key.channel).take()).collect();
+        let cmds = keys.iter().map(|key| cmd(what).arg(key.channel()).take()).collect();
         self.bounded(wire.ask(cmds)).await
     }
 
@@ -404,7 +404,7 @@ impl Shared {
     /// subscribed again.
     fn lets_go(&self, key: &Key) -> bool {
         let mut state = lock(&self.state);
-        let wanted = state.wanted.get_mut(&key.channel).filter(|wanted| wanted.listeners == 0);
+        let wanted = state.wanted.get_mut(key.channel()).filter(|wanted| wanted.listeners == 0);
         wanted.map(|wanted| wanted.subscription = SubscriptionState::Missing).is_some()
     }
 

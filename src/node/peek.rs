@@ -91,7 +91,7 @@ async fn ask(lane: &Lane, cmds: &[Cmd]) -> Result<Few<Result<Value, Failure>>, F
 fn about(command: &str, keys: &[Arc<Key>]) -> Cmd {
     let mut asks = cmd(command);
     for key in keys {
-        asks.arg(&key.lock);
+        asks.arg(key.lock_name());
     }
     asks
 }

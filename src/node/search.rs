@@ -51,7 +51,7 @@ impl Search<'_> {
         };
         let looks: Vec<_> = keys
             .iter()
-            .flat_map(|key| [start(&key.lock, LONGEST_OWNER), start(key.fence_name(), 1)])
+            .flat_map(|key| [start(key.lock_name(), LONGEST_OWNER), start(key.fence_name(), 1)])
             .collect();
         if looks.is_empty() {
             return Ok(Vec::new());

@@ -91,9 +91,8 @@ impl Questions<'_> {
 
     /// A cluster is asked only what its client can ask of all its masters, or of any.
     fn commands(&self, is_cluster: bool) -> Vec<Cmd> {
-        let Key { lock, .. } = self.sample;
         let fence = self.sample.fence_name();
-        let keys = [&**lock, fence];
+        let keys = [self.sample.lock_name(), fence];
         // Named, as those of locks are: some services refuse a script without keys.
         let keys = if fence.is_empty() { &keys[..1] } else { &keys };
         let mut commands = vec![self.rights(keys), cmd("INFO")];
@@ -107,11 +106,10 @@ impl Questions<'_> {
     }
 
     fn rights(&self, keys: &[&str]) -> Cmd {
-        let Key { lock, channel, .. } = self.sample;
-        let fence = self.sample.fence_name();
+        let key = self.sample;
         let hears = if self.hears { "subscribe" } else { "" };
         let mut eval = cmd("EVAL").arg(RIGHTS).arg(keys.len()).arg(keys).take();
-        eval.arg(lock).arg(fence).arg(channel).arg(hears).take()
+        eval.arg(key.lock_name()).arg(key.fence_name()).arg(key.channel()).arg(hears).take()
     }
 
     fn read(

@@ -87,8 +87,8 @@ impl Patterns {
         let [fence, channel, lock] = all.map_or_else(
             |_| Default::default(),
             |key| {
-                let fence = key.fence.map_or_else(String::new, |fence| format!(" ~{}", fence.name));
-                [fence, key.channel, key.lock]
+                let fence = key.fence.as_ref().map(|_| format!(" ~{}", key.fence_name()));
+                [fence.unwrap_or_default(), key.channel().to_owned(), key.lock_name().to_owned()]
             },
         );
         Self { keys: format!("~{lock}{fence}"), channels: format!("&{lock}:released &{channel}") }

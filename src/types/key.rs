@@ -12,19 +12,18 @@ use crate::types::{
 pub(crate) struct Key {
     /// As the caller gave it.
     pub(crate) name: Arc<str>,
-    /// Prefix + key: holds the owner token.
-    pub(crate) lock: String,
     /// The fencing counter, if there is one.
     pub(crate) fence: Option<Fence>,
-    /// The channel on which releases are announced.
-    pub(crate) channel: String,
+    /// The name of the channel, of which that of the lock is a part, and then that of the counter.
+    names: Box<str>,
+    channel_len: usize,
+    /// Braces make a hash tag of the lock's name, which has none.
+    is_braced: bool,
 }
 
 /// A lock's fencing counter.
 #[derive(Debug)]
 pub(crate) struct Fence {
-    /// In the lock's cluster slot.
-    pub(crate) name: String,
     /// How long it outlives its last use.
     retention: Duration,
 }
@@ -64,27 +63,49 @@ impl Key {
                 name.len()
             )));
         }
-        let lock = [prefix, &name].concat();
-        if let Some(counted) = counted_by(&lock) {
+        let mut names = String::with_capacity(2 * (prefix.len() + name.len()) + AROUND);
+        names.extend(["{", prefix, &name]);
+        let lock = &names[1..];
+        if let Some(counted) = counted_by(lock) {
             return Err(Error::config(format!(
                 "`{lock}` cannot be locked: it is the name of the fencing counter of `{counted}`"
             )));
         }
-        let channel = beside(&lock, RELEASED);
-        let fence =
-            fencing.retention.map(|retention| Fence { name: beside(&lock, FENCE), retention });
-        Ok(Self { name: name.into(), lock, fence, channel })
+        let is_braced = hash_tag(lock).is_none();
+        if is_braced {
+            names.push('}');
+        } else {
+            names.remove(0);
+        }
+        let stem = ..names.len();
+        names.push_str(RELEASED);
+        let channel_len = names.len();
+        names.extend_from_within(stem);
+        names.push_str(FENCE);
+        let fence = fencing.retention.map(|retention| Fence { retention });
+        Ok(Self { name: name.into(), fence, names: names.into(), channel_len, is_braced })
     }
 
-    /// The name of the fencing counter; empty if there is none.
+    /// Prefix + key, which holds the owner token.
+    pub(crate) fn lock_name(&self) -> &str {
+        let brace = usize::from(self.is_braced);
+        &self.names[brace..self.channel_len - RELEASED.len() - brace]
+    }
+
+    /// The channel on which releases are announced.
+    pub(crate) fn channel(&self) -> &str {
+        &self.names[..self.channel_len]
+    }
+
+    /// The name of the fencing counter, in the lock's cluster slot wherever that is possible; empty if there is none.
     pub(crate) fn fence_name(&self) -> &str {
-        self.fence.as_ref().map_or("", |fence| &fence.name)
+        if self.fence.is_some() { &self.names[self.channel_len..] } else { "" }
     }
 
     /// A number by which the nodes are ordered for this key: FNV-1a, since every process must come to the same. Of its
     /// last bytes, in which keys differ most, the upper half hardly knows: hence the mixing.
     pub(crate) fn rank(&self, node: &str) -> u64 {
-        let bytes = node.bytes().chain(self.lock.bytes());
+        let bytes = node.bytes().chain(self.lock_name().bytes());
         let hash = bytes.fold(0xcbf2_9ce4_8422_2325, |hash: u64, byte| {
             (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
         });
@@ -93,8 +114,7 @@ impl Key {
 
     /// Whether the fencing counter shares the key's cluster slot, as it does for all but a few odd keys.
     pub(crate) fn keeps_to_one_slot(&self) -> bool {
-        let shares = |fence: &Fence| hashed_part(&self.lock) == hashed_part(&fence.name);
-        self.fence.as_ref().is_none_or(shares)
+        self.fence.is_none() || hashed_part(self.lock_name()) == hashed_part(self.fence_name())
     }
 }
 
@@ -105,12 +125,6 @@ fn counted_by(name: &str) -> Option<&str> {
     let inner = || counted.strip_prefix('{')?.strip_suffix('}').filter(|inner| !inner.is_empty());
     let untagged = inner().filter(|inner| hash_tag(inner).is_none());
     untagged.or_else(|| hash_tag(counted).map(|_| counted))
-}
-
-/// A name in the lock's cluster slot, wherever that is possible.
-fn beside(lock: &str, suffix: &str) -> String {
-    let (open, close) = if hash_tag(lock).is_some() { ("", "") } else { ("{", "}") };
-    [open, lock, close, suffix].concat()
 }
 
 /// The part between the first `{` and the first `}` behind it, if there is one and it is not empty.
@@ -127,6 +141,8 @@ fn hashed_part(key: &str) -> &str {
 
 const FENCE: &str = ":fence";
 const RELEASED: &str = ":released";
+/// What the names of channel and counter have beside that of the lock.
+const AROUND: usize = 2 * "{}".len() + RELEASED.len() + FENCE.len();
 
 #[cfg(test)]
 mod tests {
@@ -146,7 +162,7 @@ mod tests {
     fn names_follow_from_prefix_and_key() {
         let key = Key::new("app:", "job".to_owned(), Fencing::default()).unwrap();
         assert_eq!(
-            [&*key.name, &*key.lock, key.fence_name(), &*key.channel],
+            [&*key.name, key.lock_name(), key.fence_name(), key.channel()],
             ["job", "app:job", "{app:job}:fence", "{app:job}:released"]
         );
     }
@@ -186,8 +202,8 @@ mod tests {
         ) {
             use redis::cluster_routing::Slot;
             let key = Key::new(&prefix, name, Fencing::default()).unwrap();
-            let is_one_slot = Slot::for_key(&key.lock) == Slot::for_key(key.fence_name());
-            let is_odd = hash_tag(&key.lock).is_none() && key.lock.contains('}');
+            let is_one_slot = Slot::for_key(key.lock_name()) == Slot::for_key(key.fence_name());
+            let is_odd = hash_tag(key.lock_name()).is_none() && key.lock_name().contains('}');
             proptest::prop_assert_eq!(key.keeps_to_one_slot(), !is_odd);
             proptest::prop_assert!(is_one_slot || is_odd);
         }
@@ -234,11 +250,11 @@ mod tests {
         #[test]
         fn no_lock_is_anothers_counter(one in names(), other in names()) {
             if let (Ok(one), Ok(other)) = (named(one), named(other)) {
-                prop_assert!(one.lock != other.fence_name() && other.lock != one.fence_name());
+                prop_assert!(one.lock_name() != other.fence_name() && other.lock_name() != one.fence_name());
                 // By the rule, `k` and `{k}` have one counter between them: their tokens grow all the same.
-                let are_bare_and_braced = one.lock == format!("{{{}}}", other.lock)
-                    || other.lock == format!("{{{}}}", one.lock);
-                prop_assert!(one.lock == other.lock || one.fence_name() != other.fence_name() || are_bare_and_braced);
+                let are_bare_and_braced = one.lock_name() == format!("{{{}}}", other.lock_name())
+                    || other.lock_name() == format!("{{{}}}", one.lock_name());
+                prop_assert!(one.lock_name() == other.lock_name() || one.fence_name() != other.fence_name() || are_bare_and_braced);
             }
         }
 
@@ -250,10 +266,10 @@ mod tests {
             };
             // The name of its lock is a part of it.
             let ends: Vec<_> = (0..=name.len()).filter(|&at| name.is_char_boundary(at)).collect();
-            let parts = ends.iter().flat_map(|&from| {
+            let mut parts = ends.iter().flat_map(|&from| {
                 ends.iter().filter(move |&&to| to >= from).map(move |&to| (from, to))
             });
-            let is_counter = { parts }.any(|(from, to)| is_counter_of(&name[from..to]));
+            let is_counter = parts.any(|(from, to)| is_counter_of(&name[from..to]));
             prop_assert_eq!(named(name).is_err(), is_counter);
         }
     }

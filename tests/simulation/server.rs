@@ -112,8 +112,8 @@ impl Server {
         let owner = OwnerToken::random();
         for key in &self.setting.plan.keys {
             let key = Key::new("", key.clone(), Fencing::default()).expect("it is valid");
-            let fence = key.fence.as_ref().map(|fence| &*fence.name);
-            let (lock_name, retention) = (&*key.lock, Duration::from_secs(86_400));
+            let fence = key.fence.as_ref().map(|_| key.fence_name());
+            let (lock_name, retention) = (key.lock_name(), Duration::from_secs(86_400));
             let names =
                 Names { lock: lock_name, fence, retention, owner: &owner, id: AttemptId::EMPTY };
             let proposal = AN_HOUR_AHEAD + self.setting.dice.from(0..4);

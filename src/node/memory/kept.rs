@@ -30,8 +30,8 @@ impl<'a> Names<'a> {
         let Identity { key, owner, id } = whose;
         let (fence, ttl) = (key.fence.as_ref(), command.ttl().unwrap_or_default());
         let retention = fence.map_or(Duration::ZERO, |fence| fence.kept_for(ttl));
-        let fence = fence.map(|fence| &*fence.name);
-        Self { lock: &key.lock, fence, retention, owner, id: *id }
+        let fence = fence.map(|_| key.fence_name());
+        Self { lock: key.lock_name(), fence, retention, owner, id: *id }
     }
 }
 

@@ -14,7 +14,7 @@ impl Store {
     /// What lies under each of the keys, and how long it still does.
     pub(super) fn find(&self, keys: &[Arc<Key>]) -> Vec<Option<(OwnerToken, Duration)>> {
         let (kept, now) = (lock(&self.kept), Instant::now());
-        keys.iter().map(|key| kept.find(&key.lock, now)).collect()
+        keys.iter().map(|key| kept.find(key.lock_name(), now)).collect()
     }
 
     /// The names of all locks that are like a pattern.

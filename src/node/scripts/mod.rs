@@ -82,7 +82,7 @@ impl Encoded<'_> {
         let kept_for = |ttl| key.fence.as_ref().map_or(0, |fence| millis(fence.kept_for(ttl)));
         match self.command {
             Command::Acquire { ttl, .. } if self.encoding == Encoding::Plain => {
-                words.text("SET").text(&key.lock).text(owner.as_str());
+                words.text("SET").text(key.lock_name()).text(owner.as_str());
                 words.text("NX").text("PX").number(millis(ttl));
             }
             Command::Acquire { ttl, proposal } => {
@@ -113,8 +113,8 @@ impl Encoded<'_> {
             Encoding::Text | Encoding::Plain => words.text("EVAL").text(text),
         };
         match key.fence {
-            Some(_) => words.text("2").text(&key.lock).text(key.fence_name()),
-            None => words.text("1").text(&key.lock),
+            Some(_) => words.text("2").text(key.lock_name()).text(key.fence_name()),
+            None => words.text("1").text(key.lock_name()),
         };
     }
 
@@ -128,7 +128,7 @@ impl Encoded<'_> {
         self.spell_script(words);
         words.text(owner.as_str());
         match announced.and_then(|token| notice(token, keep, self.route)) {
-            Some(message) => words.text(&key.channel).bytes(&message.payload()),
+            Some(message) => words.text(key.channel()).bytes(&message.payload()),
             None => words.text("").text(""),
         };
         let again = announced.is_some() && self.route.delivery == Delivery::AnyTimes;
