@@ -238,8 +238,7 @@ impl Acquire {
             let hopes = matches!(event, Event::Signals { wake_on: WakeOn::Recoveries, .. });
             tokio::select! {
                 biased;
-                // What was told since the last look is heard all the same.
-                () = place.wakeup.notified() => {}
+                () = place.wait(event, outage) => {}
                 () = sleep_until(end.unwrap_or(self.limits.began)), if end.is_some() => {
                     return rested.is_some_and(|rested| rested <= Instant::now());
                 }

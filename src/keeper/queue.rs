@@ -8,9 +8,10 @@ use std::{
     collections::{HashMap, VecDeque, hash_map::Entry},
     hash::{DefaultHasher, Hash, Hasher},
     sync::{Arc, Mutex},
+    task::Waker,
 };
 
-use tokio::{sync::Notify, time::Instant};
+use tokio::time::Instant;
 
 pub(crate) use self::{
     place::Place,
@@ -40,7 +41,7 @@ struct State {
     groups: HashMap<Arc<str>, Vec<Arc<str>>>,
     closed: bool,
     /// There since the last round, for whatever key, that a majority answered.
-    outage: Option<Outage>,
+    outage: Option<Box<Outage>>,
 }
 
 #[derive(Debug, Default)]
@@ -56,14 +57,15 @@ struct Queue {
     /// Somebody of this queue holds the lock.
     holder: Option<LocalHolder>,
     /// The same as the manager's, but only rounds for this key end it: a cluster may be without some of its keys.
-    outage: Option<Outage>,
+    outage: Option<Box<Outage>>,
 }
 
 /// A waiter's number, and what wakes it.
 #[derive(Debug)]
 struct Waiter {
     number: u64,
-    wakeup: Arc<Notify>,
+    /// There once it has had to wait, until it is woken.
+    waker: Option<Waker>,
     /// It tries to take one of several locks, while the next tries another.
     is_aside: bool,
 }
@@ -71,15 +73,22 @@ struct Waiter {
 impl Queues {
     /// Takes a place at the end of the queue of those who want the one key, or any of the several: see [`queue_name`].
     pub(crate) fn stand(self: &Arc<Self>, name: &Arc<str>, keys: &[Arc<Key>]) -> Place {
-        let (name, wakeup) = (name.clone(), Arc::new(Notify::new()));
         let mut state = lock(&self.state);
-        let queue = state.join(&name, keys);
-        let (waiter, arrival) = (queue.next_waiter, queue.news);
+        let queue = state.join(name, keys);
+        let waiter = queue.next_waiter;
+        let arrival = queue.news;
         let is_first = queue.head().is_none();
         queue.next_waiter += 1;
-        queue.waiters.push_back(Waiter { number: waiter, wakeup: wakeup.clone(), is_aside: false });
+        queue.waiters.push_back(Waiter { number: waiter, waker: None, is_aside: false });
         drop(state);
-        Place { waiting: self.clone(), queue: name, waiter, wakeup, is_first, arrival }
+        Place {
+            queues: self.clone(),
+            queue: name.clone(),
+            waiter,
+            is_first,
+            arrival,
+            has_left: false,
+        }
     }
 
     /// Hears of a key's releases without standing in its queue, as long as the returned value lives.
@@ -150,7 +159,7 @@ impl Queues {
     pub(crate) fn close(&self) {
         let mut state = lock(&self.state);
         state.closed = true;
-        state.in_order().into_iter().for_each(|queue| queue.wake_all());
+        state.in_order().into_iter().for_each(Queue::wake_all);
         drop(state);
         self.observers.tell_all();
     }
@@ -177,10 +186,9 @@ impl State {
         })
     }
 
-    /// Removes a queue that nobody stands in.
-    fn remove(&mut self, name: &Arc<str>) {
-        let slots = self.queues.remove(name).and_then(|queue| queue.slots);
-        for key in slots.iter().flat_map(|slots| slots.names()) {
+    /// Forgets the keys of a group in whose queue nobody stands.
+    fn dissolve(&mut self, name: &Arc<str>, slots: &Slots) {
+        for key in slots.names() {
             if let Entry::Occupied(mut groups) = self.groups.entry(key.clone()) {
                 groups.get_mut().retain(|group| group != name);
                 if groups.get().is_empty() {
@@ -227,9 +235,9 @@ impl State {
     /// are no reason to give up: the nodes may have been back at once, with nobody to notice.
     fn outage_of(&self, queue: &str) -> Option<&Outage> {
         // A request that does not queue asks after a round of its own.
-        let Some(queue) = self.queues.get(queue) else { return self.outage.as_ref() };
-        let met = queue.outage.as_ref()?;
-        self.outage.iter().chain([met]).min_by_key(|outage| outage.began)
+        let Some(queue) = self.queues.get(queue) else { return self.outage.as_deref() };
+        let met = queue.outage.as_deref()?;
+        self.outage.as_deref().into_iter().chain([met]).min_by_key(|outage| outage.began)
     }
 
     fn has_happened(&self, event: Event, place: &Place) -> bool {
@@ -254,27 +262,35 @@ pub(crate) fn queue_name(keys: &[Arc<Key>]) -> Arc<str> {
 }
 
 /// Notes that an outage lasts. Returns whether it is new; else it goes on as it began.
-fn last_longer(known: &mut Option<Outage>, latest: Outage) -> bool {
+fn last_longer(known: &mut Option<Box<Outage>>, latest: Outage) -> bool {
     match known {
         Some(known) => {
             known.shortage = latest.shortage;
             false
         }
         None => {
-            *known = Some(latest);
+            *known = Some(latest.into());
             true
         }
     }
 }
 
+impl Waiter {
+    fn wake(&mut self) {
+        if let Some(waker) = self.waker.take() {
+            waker.wake();
+        }
+    }
+}
+
 impl Queue {
-    fn wake_all(&self) {
-        self.waiters.iter().for_each(|waiter| waiter.wakeup.notify_one());
+    fn wake_all(&mut self) {
+        self.waiters.iter_mut().for_each(Waiter::wake);
     }
 
-    fn wake_head(&self) {
-        if let Some(head) = self.head() {
-            head.wakeup.notify_one();
+    fn wake_head(&mut self) {
+        if let Some(head) = self.waiters.iter_mut().find(|waiter| !waiter.is_aside) {
+            head.wake();
         }
     }
 

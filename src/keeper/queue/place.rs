@@ -1,8 +1,8 @@
 //! A place in a queue.
 
-use std::sync::Arc;
+use std::{collections::hash_map::Entry, future::poll_fn, sync::Arc, task::Poll};
 
-use tokio::{sync::Notify, time::Instant};
+use tokio::time::Instant;
 
 use super::{Event, LocalHolder, Queue, Queues, Signals, Slots};
 use crate::host::sync::lock;
@@ -10,12 +10,11 @@ use crate::host::sync::lock;
 /// A place in a queue. Dropping it leaves the queue, and the next moves up.
 #[derive(Debug)]
 pub(crate) struct Place {
-    pub(super) waiting: Arc<Queues>,
+    pub(super) queues: Arc<Queues>,
     /// Its name.
     pub(super) queue: Arc<str>,
     pub(super) waiter: u64,
-    /// Notified when something may have happened to the waiter here, or an outage has begun.
-    pub(crate) wakeup: Arc<Notify>,
+    pub(super) has_left: bool,
     /// Whether nobody was waiting for a turn before.
     pub(crate) is_first: bool,
     /// What had been heard when the place was taken.
@@ -25,26 +24,37 @@ pub(crate) struct Place {
 impl Place {
     /// Waits for something to happen, or for an outage to begin or end since that time. Nothing more happens once
     /// the manager is closed.
-    pub(crate) async fn wait(&self, event: Event, outage: Option<Instant>) {
-        // A wake-up sent before it is listened for is heard all the same.
-        while !self.has_happened(event) && self.outage_began() == outage {
-            self.wakeup.notified().await;
-        }
+    ///
+    /// No wake-up is lost: the waiter looks and leaves its waker under the mutex under which things happen.
+    pub(crate) fn wait(&self, event: Event, outage: Option<Instant>) -> impl Future<Output = ()> {
+        poll_fn(move |cx| {
+            let mut state = lock(&self.queues.state);
+            let began = state.outage_of(&self.queue).map(|outage| outage.began);
+            if state.has_happened(event, self) || began != outage {
+                return Poll::Ready(());
+            }
+            if let Some(queue) = state.queues.get_mut(&*self.queue)
+                && let Some(position) = queue.position(self.waiter)
+            {
+                queue.waiters[position].waker = Some(cx.waker().clone());
+            }
+            Poll::Pending
+        })
     }
 
     /// Whether that has happened, or the manager is closed.
     pub(crate) fn has_happened(&self, event: Event) -> bool {
-        lock(&self.waiting.state).has_happened(event, self)
+        lock(&self.queues.state).has_happened(event, self)
     }
 
     /// When the outage began that lasts, if there is one.
     pub(crate) fn outage_began(&self) -> Option<Instant> {
-        lock(&self.waiting.state).outage_of(&self.queue).map(|outage| outage.began)
+        lock(&self.queues.state).outage_of(&self.queue).map(|outage| outage.began)
     }
 
     /// Lets the queue know of the outage that this one has met before it came.
     pub(crate) fn meet_outage(&self) {
-        let mut state = lock(&self.waiting.state);
+        let mut state = lock(&self.queues.state);
         let outage = state.outage.clone();
         if let Some(queue) = state.queues.get_mut(&*self.queue) {
             queue.outage = queue.outage.take().or(outage);
@@ -57,21 +67,15 @@ impl Place {
     }
 
     /// Tells the next in the queue that the lock was taken, so that it need not ask at once.
-    pub(crate) fn leave_to(self, holder: LocalHolder) {
-        // The place is left, and the next is woken, when this drops it.
-        if let Some(queue) = lock(&self.waiting.state).queues.get_mut(&*self.queue)
-            && queue.waiters.len() > 1
-        {
-            queue.holder = Some(holder);
-        }
+    pub(crate) fn leave_to(mut self, holder: LocalHolder) {
+        self.leave(Some(holder));
     }
 
     /// What the one before in this queue left behind, if it took the lock and nothing was heard since.
     pub(crate) fn holder(&self) -> Option<LocalHolder> {
-        let is_current =
-            |holder: &LocalHolder, queue: &Queue| holder.seen.releases == queue.news.releases;
-        let current = |queue: &Queue| queue.holder.filter(|holder| is_current(holder, queue));
-        self.read(current).flatten()
+        self.read(|queue| {
+            queue.holder.filter(|holder| holder.seen.releases == queue.news.releases)
+        })?
     }
 
     /// What is known of the locks of the group, if it waits for one.
@@ -81,7 +85,7 @@ impl Place {
 
     /// Steps aside, so that the next has its turn, or back to where it stood.
     pub(crate) fn step(&self, aside: bool) {
-        if let Some(queue) = lock(&self.waiting.state).queues.get_mut(&*self.queue)
+        if let Some(queue) = lock(&self.queues.state).queues.get_mut(&*self.queue)
             && let Some(position) = queue.position(self.waiter)
         {
             queue.waiters[position].is_aside = aside;
@@ -92,23 +96,36 @@ impl Place {
     }
 
     fn read<T>(&self, read: impl FnOnce(&Queue) -> T) -> Option<T> {
-        lock(&self.waiting.state).queues.get(&*self.queue).map(read)
+        lock(&self.queues.state).queues.get(&*self.queue).map(read)
     }
-}
 
-impl Drop for Place {
-    fn drop(&mut self) {
-        let mut state = lock(&self.waiting.state);
-        let Some(queue) = state.queues.get_mut(&*self.queue) else { return };
+    fn leave(&mut self, holder: Option<LocalHolder>) {
+        self.has_left = true;
+        let mut state = lock(&self.queues.state);
+        let Entry::Occupied(mut entry) = state.queues.entry(self.queue.clone()) else { return };
+        let queue = entry.get_mut();
+        if queue.waiters.len() == 1 {
+            if let Some(slots) = entry.remove().slots {
+                state.dissolve(&self.queue, &slots);
+            }
+            return;
+        }
+        queue.holder = holder.or(queue.holder);
         let was_head = queue.is_head(self.waiter);
         let left = queue.position(self.waiter).and_then(|position| queue.waiters.remove(position));
         // A waiter that is dropped while it stands aside gives back what the next may have seen as taken.
         let gives_back = left.is_some_and(|left| left.is_aside);
         queue.news.notices += u64::from(gives_back);
-        if queue.waiters.is_empty() {
-            state.remove(&self.queue);
-        } else if was_head || gives_back {
+        if was_head || gives_back {
             queue.wake_head();
+        }
+    }
+}
+
+impl Drop for Place {
+    fn drop(&mut self) {
+        if !self.has_left {
+            self.leave(None);
         }
     }
 }

@@ -55,7 +55,7 @@ pub(crate) enum WakeOn {
 pub(crate) enum Event {
     /// To be the head of the queue.
     Turn,
-    /// Signals that were not seen and is worth a look.
+    /// Signals that were not seen and are worth a look.
     Signals { seen: Signals, wake_on: WakeOn },
 }
 
