@@ -1,4 +1,4 @@
-//! One attempt: joins the lock that the owner holds, if that will do, or has the nodes elect it.
+//! One attempt: joins the lock that the owner holds, if that will do, or has the nodes vote on it.
 
 use std::sync::Arc;
 
@@ -6,9 +6,9 @@ use tokio::time::Instant;
 
 use crate::{
     acquire::{
-        election::{Election, Proposal},
         spec::{AskOrder, LockSpec, Refusal},
         take_over::join,
+        voting::{Proposal, Voting},
     },
     claim::origin::{Offer, Origin},
     keeper::{Keeper, claim_guard::ClaimGuard, outage::Health},
@@ -46,7 +46,7 @@ async fn attempt_by(
 ) -> Result<ClaimGuard, Refusal> {
     if spec.joins
         && let Some(owner) = &spec.owner
-        && let Some(armed) = join(keeper, spec, owner, until).await?
+        && let Some(armed) = Box::pin(join(keeper, spec, owner, until)).await?
     {
         return Ok(armed);
     }
@@ -63,5 +63,6 @@ async fn attempt_by(
     };
     let offer = Offer::new(Origin::Own, spec.renewal.clone(), spec.label);
     let armed = keeper.arm(spec.key.clone(), owner, id, offer)?;
-    Election::new(spec, armed, proposal, until).run(ask_order).await
+    Voting::new(spec, &armed, proposal, until).run(ask_order).await?;
+    Ok(armed)
 }

@@ -2,12 +2,12 @@
 
 pub(crate) mod any;
 pub(crate) mod attempt;
-mod election;
 mod pause;
 pub(crate) mod spec;
 pub(crate) mod take_over;
+mod voting;
 
-use std::{future::Future, mem, slice::from_ref, sync::Arc, time::Duration};
+use std::{future::Future, slice::from_ref, sync::Arc, time::Duration};
 
 use tokio::time::{Instant, sleep_until};
 use tracing::{Instrument, Span};
@@ -107,6 +107,16 @@ enum Contention {
     Settled,
 }
 
+/// What a request does next. Each step is boxed, so that a request has only the room that its present step needs.
+enum Step {
+    /// It waits behind others in its queue.
+    Stand,
+    /// It is the head of the queue, and makes an attempt.
+    Ask,
+    /// It has made one in vain.
+    Rest(Pause),
+}
+
 impl Acquire {
     fn new(keeper: Arc<Keeper>, spec: LockSpec, any: Option<AnyOf>, limits: Limits) -> Self {
         Self {
@@ -123,13 +133,13 @@ impl Acquire {
     }
 
     async fn run(&mut self) -> Result<ClaimGuard> {
-        let mut pause = None;
-        // Who does not wait does not queue, and an owner who may hold the lock must not queue behind those
-        // who wait for it.
+        let mut step = Step::Ask;
+        // A request that does not wait does not queue. An owner who may hold the lock must not queue behind those who wait for
+        // it.
         if self.spec.joins || !self.limits.retry.allows_another(1) {
             match self.attempt(None).await? {
                 Ok(armed) => return Ok(armed),
-                Err(refusal) => pause = Some(self.pause_after(refusal)?),
+                Err(refusal) => step = Step::Rest(self.pause_after(refusal)?),
             }
         }
         let _waiting = Waiting::begin(self.spec.label);
@@ -137,32 +147,37 @@ impl Acquire {
         if self.tries.outages > 0 {
             place.meet_outage();
         }
-        let (mut seen, mut stands) = (place.arrival, !place.is_first);
-        if stands {
-            pause = None;
+        if !place.is_first {
+            step = Step::Stand;
         }
+        // It is read before each attempt, so that no release after that is missed.
+        let mut seen = place.arrival;
         loop {
-            if let Some(pause) = pause {
-                self.sleep(&place, seen, &pause).await?;
-                seen = place.news();
-            }
-            // Who stood aside may have come back in front of it.
-            if mem::take(&mut stands) || !place.has_happened(Event::Turn) {
-                if let Some(joined) = self.stand(&place).await? {
-                    return Ok(joined);
-                }
-                seen = place.news();
-            }
-            match self.attempt(Some(&place)).await? {
-                Ok(armed) => {
-                    // Others of several keys may be free.
-                    if self.keys().len() == 1 {
-                        place.leave_to(LocalHolder { until: armed.claim().ends(), seen });
+            step = match &step {
+                Step::Stand => {
+                    if let Some(joined) = Box::pin(self.stand(&place)).await? {
+                        return Ok(joined);
                     }
-                    return Ok(armed);
+                    seen = place.news();
+                    Step::Ask
                 }
-                Err(refusal) => pause = Some(self.pause_after(refusal)?),
-            }
+                Step::Ask => match self.attempt(Some(&place)).await? {
+                    Ok(armed) => {
+                        // Others of several keys may be free.
+                        if self.keys().len() == 1 {
+                            place.leave_to(LocalHolder { until: armed.claim().ends(), seen });
+                        }
+                        return Ok(armed);
+                    }
+                    Err(refusal) => Step::Rest(self.pause_after(refusal)?),
+                },
+                Step::Rest(pause) => {
+                    Box::pin(self.sleep(&place, seen, pause)).await?;
+                    seen = place.news();
+                    // A waiter that stood aside may have come back in front of this one.
+                    if place.has_happened(Event::Turn) { Step::Ask } else { Step::Stand }
+                }
+            };
         }
     }
 
@@ -273,7 +288,6 @@ impl Acquire {
             self.tries.asked_all = Some(Instant::now());
         }
         let until = self.attempt_ends();
-        // Boxed, so that those who only wait take little room.
         let Some(any) = &self.any else {
             let span = attempt_span(&self.spec, number);
             let attempt = attempt(&self.keeper, &self.spec, ask_order, until).instrument(span);
@@ -285,13 +299,16 @@ impl Acquire {
 
     fn ask_order(&self) -> AskOrder {
         let Keeper { quorum, queues, .. } = &*self.keeper;
-        // If too few are known to answer, all must tell whether that is an outage.
-        let is_doubtful = !quorum.is_majority_up() || queues.outage(&self.queue).is_some();
         // One node does not know how the others are, and may have a dead client's leftover, which must block nobody.
         let is_known = self.tries.asked_all.is_some_and(|asked| asked.elapsed() < HEARSAY);
         // Right after a release, those who wait in other processes look too, and would take the votes from one another.
         let is_crowded = self.tries.contention == Contention::Lively { looks: 0 };
-        if is_doubtful || !is_known && !is_crowded { AskOrder::Census } else { AskOrder::OneFirst }
+        if !is_known && !is_crowded {
+            return AskOrder::Census;
+        }
+        // If too few are known to answer, all must tell whether that is an outage.
+        let is_doubtful = !quorum.is_majority_up() || queues.outage(&self.queue).is_some();
+        if is_doubtful { AskOrder::Census } else { AskOrder::OneFirst }
     }
 
     /// When the next attempt ends at the latest. One is always sent: a caller who does not wait at all sees it
@@ -304,8 +321,10 @@ impl Acquire {
             Some(deadline) if is_first => Some(deadline.max(Instant::now() + last_look)),
             deadline => deadline,
         };
-        let waiting = &self.keeper.queues;
-        let outage = waiting.outage(&self.queue).filter(|_| !is_first || self.tries.has_stood);
+        if is_first && !self.tries.has_stood {
+            return deadline;
+        }
+        let outage = self.keeper.queues.outage(&self.queue);
         let despair = outage.and_then(|outage| self.despair(outage.began));
         deadline.into_iter().chain(despair).min()
     }

@@ -5,8 +5,6 @@
 //! Each node's counter only grows, and grows with every grant; any two majorities share a node. So tokens are
 //! unique and grow in the order of acquisition, whatever clocks and networks do, while nodes keep their counters.
 
-use crate::types::few::Votes;
-
 /// What one node has reported so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Report {
@@ -33,25 +31,24 @@ pub(crate) enum Choice {
     Impossible,
 }
 
-pub(crate) fn choose(reports: &[Report], quorum: usize) -> Choice {
+pub(crate) fn choose(reports: impl Iterator<Item = Report> + Clone, quorum: usize) -> Choice {
+    let count = |wanted| reports.clone().filter(|report| *report == wanted).count();
+    let told = reports.clone().filter_map(|report| report.told());
+    let votes = told.clone().count();
+    if votes < quorum {
+        let may_win = votes + count(Report::Awaited) >= quorum;
+        return if may_win { Choice::Wait } else { Choice::Impossible };
+    }
     // A node that is being raised will soon not stand by what it told.
-    let settled =
-        |token: u64| reports.iter().filter(|report| **report == Report::Told(token)).count();
-    let told: Votes<u64> = reports.iter().filter_map(Report::told).collect();
-    if let Some(token) = told.iter().find(|token| settled(**token) >= quorum) {
-        return Choice::Agreed(*token);
+    if let Some(token) = told.clone().find(|token| count(Report::Told(*token)) >= quorum) {
+        return Choice::Agreed(token);
     }
-    let awaited = reports.iter().filter(|report| **report == Report::Awaited).count();
-    if told.len() + awaited < quorum {
-        return Choice::Impossible;
-    }
-    if told.len() < quorum {
-        return Choice::Wait;
-    }
-    let to = told.into_iter().max().unwrap_or_default();
-    // One raise at a time: a node that is being raised is looked at again when it has answered.
-    let lower = |report: &Report| matches!(*report, Report::Told(told) if told < to);
-    let nodes: Vec<usize> = (0..reports.len()).filter(|&node| lower(&reports[node])).collect();
+    let to = told.max().unwrap_or_default();
+    // A node gets one raise at a time: it is looked at again when it has answered.
+    let lower = reports
+        .enumerate()
+        .filter(|(_, report)| matches!(report, Report::Told(told) if *told < to));
+    let nodes: Vec<usize> = lower.map(|(node, _)| node).collect();
     if nodes.is_empty() { Choice::Wait } else { Choice::Raise { to, nodes } }
 }
 
@@ -67,6 +64,10 @@ impl Report {
 #[cfg(test)]
 mod tests {
     use super::{Choice::*, Report::*, *};
+
+    fn choose(reports: &[Report], quorum: usize) -> Choice {
+        super::choose(reports.iter().copied(), quorum)
+    }
 
     #[test]
     fn equal_reports_of_a_majority_agree() {

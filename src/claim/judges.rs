@@ -12,10 +12,7 @@ use super::{
     shortage::Shortage,
     waiting::Question,
 };
-use crate::types::{
-    error::{LossReason, NodeError},
-    few::Votes,
-};
+use crate::types::error::{LossReason, NodeError};
 
 impl State {
     /// Whether the ballots answer a question.
@@ -23,8 +20,7 @@ impl State {
         match question {
             Question::Elected { is_census } => match self.choose() {
                 Choice::Agreed(_) | Choice::Raise { .. } => true,
-                Choice::Impossible if self.is_classified(is_census) => true,
-                Choice::Impossible | Choice::Wait => !self.is_anyone_awaited(),
+                choice => self.is_final(&choice, is_census),
             },
             Question::Refused { is_once } => {
                 let is_clear = self.refusals().are_decisive() && !(is_once && self.is_split());
@@ -39,8 +35,18 @@ impl State {
 
     /// Which fencing token an attempt has, or what it lacks to have one.
     pub(crate) fn choose(&self) -> Choice {
-        let reports: Votes<Report> = self.ballots.iter().map(Ballot::report).collect();
-        choose(&reports, self.quorum)
+        choose(self.ballots.iter().map(Ballot::report), self.quorum)
+    }
+
+    /// Whether an attempt has lost, and enough is known of why.
+    pub(crate) fn is_defeated(&self, is_census: bool) -> bool {
+        let choice = self.choose();
+        matches!(choice, Choice::Impossible | Choice::Wait) && self.is_final(&choice, is_census)
+    }
+
+    /// Whether no answer is worth waiting for, where an attempt has no majority.
+    fn is_final(&self, choice: &Choice, is_census: bool) -> bool {
+        *choice == Choice::Impossible && self.is_classified(is_census) || !self.is_anyone_awaited()
     }
 
     pub(crate) fn refusals(&self) -> Refusals<'_> {

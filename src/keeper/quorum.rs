@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use futures_util::future::join_all;
+use futures_util::{FutureExt, future::join_all};
 use tokio::time::Instant;
 
 use super::queue::Queues;
@@ -112,13 +112,13 @@ impl Quorum {
     }
 
     /// Waits until the nodes' answers tell something of a claim, until then at the most. Returns whether they do.
-    pub(crate) async fn hear(
+    pub(crate) fn hear(
         &self,
         claim: &Claim,
         question: Question,
         until: Option<Instant>,
-    ) -> bool {
-        self.attend(claim.wait(question), until).await.is_some()
+    ) -> impl Future<Output = bool> {
+        self.attend(claim.wait(question), until).map(|told| told.is_some())
     }
 
     /// Waits for something that follows from the nodes' answers, until then at the most. Where the connections' own tasks do not
@@ -150,7 +150,8 @@ impl Quorum {
 
     /// Opens connections to the nodes that have none as soon as it is time for the next, as long as this is awaited.
     pub(crate) async fn mend(&self) -> Infallible {
-        join_all(self.clients.iter().map(NodeClient::mend)).await;
+        // Every waiter has room for this future, and few need it.
+        Box::pin(join_all(self.clients.iter().map(NodeClient::mend))).await;
         pending().await
     }
 

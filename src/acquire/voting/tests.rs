@@ -1,4 +1,4 @@
-//! What a lost election is refused with.
+//! What a lost attempt is refused with.
 
 use std::io;
 
@@ -24,7 +24,7 @@ enum Said {
 }
 use Said::{Failed, No, Yes};
 
-/// What an election is refused with once each node has said that.
+/// What an attempt is refused with once each node has said that.
 fn refused(said: &[Said]) -> Refusal {
     let manager = LockManager::quorum(said.iter().map(|_| Node::in_memory())).build().unwrap();
     let keeper = manager.keeper();
@@ -42,8 +42,8 @@ fn refused(said: &[Said]) -> Refusal {
     };
     let offer = Offer::new(Origin::Own, None, None);
     let armed = keeper.arm(key, OwnerToken::random(), AttemptId::EMPTY, offer).unwrap();
-    let election = Election::new(&spec, armed, Proposal::now(), None);
-    let (claim, command) = (&election.claim, Command::Acquire { ttl: spec.ttl, proposal: 7 });
+    let voting = Voting::new(&spec, &armed, Proposal::now(), None);
+    let (claim, command) = (voting.claim, Command::Acquire { ttl: spec.ttl, proposal: 7 });
     let asked = Asked { command, round: claim.begin_round(0..said.len()), sent: clock::now() };
     for (node, said) in said.iter().enumerate() {
         let outcome = match said {
@@ -59,7 +59,7 @@ fn refused(said: &[Said]) -> Refusal {
         assert!(claim.begin(node, command));
         claim.note(node, asked, Via::default(), outcome).tell(claim);
     }
-    election.refused()
+    voting.refused()
 }
 
 #[tokio::test]

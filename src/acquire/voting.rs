@@ -1,8 +1,7 @@
-//! An election: asks the nodes for the lock, has them agree on a fencing token, and holds what a majority gave.
+//! The voting on one attempt: it asks the nodes for the lock, has them agree on a fencing token, and holds what a majority gave.
 
 use std::{sync::Arc, time::Duration};
 
-use smallvec::smallvec;
 use tokio::time::Instant;
 
 use crate::{
@@ -15,28 +14,24 @@ use crate::{
     },
     host::clock,
     keeper::{
+        Keeper,
         claim_guard::ClaimGuard,
         grant::{Grant, hold},
         outage::Health,
         quorum::Quorum,
     },
-    types::{
-        error::{Error, Result},
-        few::Few,
-    },
+    types::error::{Error, Result},
 };
 
 /// The votes of one attempt.
-pub(super) struct Election<'a> {
+pub(super) struct Voting<'a> {
     spec: &'a LockSpec,
-    armed: ClaimGuard,
-    claim: Arc<Claim>,
-    nodes: Arc<Quorum>,
+    keeper: &'a Arc<Keeper>,
+    claim: &'a Arc<Claim>,
+    nodes: &'a Quorum,
     proposal: Proposal,
     /// Until then the answers are waited for.
     until: Option<Instant>,
-    ask_order: AskOrder,
-    asked: Few<bool>,
 }
 
 /// The fencing token that an attempt proposes, and when the attempt began.
@@ -54,33 +49,32 @@ impl Proposal {
     }
 }
 
-impl<'a> Election<'a> {
+impl<'a> Voting<'a> {
     pub(super) fn new(
         spec: &'a LockSpec,
-        armed: ClaimGuard,
+        armed: &'a ClaimGuard,
         proposal: Proposal,
         until: Option<Instant>,
     ) -> Self {
-        let (claim, nodes) = (armed.claim().clone(), armed.keeper().quorum.clone());
-        let (ask_order, asked) = (AskOrder::AllAtOnce, smallvec![false; nodes.len()]);
-        Self { spec, armed, claim, nodes, proposal, until, ask_order, asked }
+        let keeper = armed.keeper();
+        Self { spec, keeper, claim: armed.claim(), nodes: &keeper.quorum, proposal, until }
     }
 
-    pub(super) async fn run(mut self, ask_order: AskOrder) -> Result<ClaimGuard, Refusal> {
-        self.ask_order = ask_order;
-        self.open().await?;
-        let token = self.agree().await?;
-        self.hold(token)
+    /// Makes a held lock of the claim. If this fails, the caller drops the claim's guard, which gives the votes back.
+    pub(super) async fn run(&self, ask_order: AskOrder) -> Result<(), Refusal> {
+        match ask_order {
+            AskOrder::OneFirst if self.nodes.len() > 1 => self.canvass().await?,
+            _ => drop(self.ask(0..self.nodes.len())),
+        }
+        let token = self.agree(ask_order).await?;
+        Ok(self.hold(token)?)
     }
 
-    /// Asks the nodes, all of them unless the first refuses.
-    async fn open(&mut self) -> Result<(), Refusal> {
-        let order = match self.ask_order {
-            AskOrder::AllAtOnce | AskOrder::Census => Vec::new(),
-            AskOrder::OneFirst => self.nodes.order_of(&self.spec.key),
-        };
-        for node in order {
-            let round = self.ask(&[node]);
+    /// Asks one node, and the others unless it refuses.
+    async fn canvass(&self) -> Result<(), Refusal> {
+        let mut unasked = self.nodes.order_of(&self.spec.key).into_iter();
+        for node in unasked.by_ref() {
+            let round = self.ask([node]);
             // A node that is slow may vote with the others.
             let patience = Instant::now() + CANVASS_PATIENCE;
             if !self.hear(Question::Heard { node, round }, Some(patience)).await {
@@ -97,48 +91,47 @@ impl<'a> Election<'a> {
                 break;
             }
         }
-        let rest: Few<usize> = (0..self.asked.len()).filter(|&node| !self.asked[node]).collect();
-        self.ask(&rest);
+        self.ask(unasked);
         Ok(())
     }
 
-    fn ask(&mut self, nodes: &[usize]) -> u32 {
+    fn ask(&self, nodes: impl IntoIterator<Item = usize, IntoIter: Clone>) -> u32 {
         // Rule 5: the clock is read before there is a command, and a node starts the TTL later, so that the guard ends first.
         let (ttl, sent) = (self.spec.ttl, clock::now());
         self.claim.expect_until(sent, ttl);
-        nodes.iter().for_each(|&node| self.asked[node] = true);
         let acquire = Command::Acquire { ttl, proposal: self.proposal.token };
-        self.nodes.ask(&self.claim, nodes.iter().copied(), acquire, sent)
+        self.nodes.ask(self.claim, nodes, acquire, sent)
     }
 
     /// Waits for an answer until then, or until the attempt ends. Returns whether there is one.
-    async fn hear(&self, question: Question, until: Option<Instant>) -> bool {
-        self.nodes.hear(&self.claim, question, until.into_iter().chain(self.until).min()).await
+    fn hear(&self, question: Question, until: Option<Instant>) -> impl Future<Output = bool> {
+        self.nodes.hear(self.claim, question, until.into_iter().chain(self.until).min())
     }
 
     /// Waits until a majority has reported one and the same fencing token: rule F.
-    async fn agree(&self) -> Result<u64, Refusal> {
-        let question = Question::Elected { is_census: self.ask_order == AskOrder::Census };
-        let stands = |at: usize, via| self.nodes.client(at).stands(via);
-        loop {
-            // Both from one look: an answer may come in between.
-            let (choice, is_told) =
-                self.claim.read(|state| (state.choose(), state.can_tell(question)));
-            match choice {
-                // The votes of nodes whose connection does not stand any more are void.
-                Choice::Agreed(_) if self.claim.void_cut_off(stands) => continue,
-                Choice::Agreed(token) => return Ok(token),
+    async fn agree(&self, ask_order: AskOrder) -> Result<u64, Refusal> {
+        let is_census = ask_order == AskOrder::Census;
+        while self.hear(Question::Elected { is_census }, None).await {
+            match self.claim.read(|state| state.choose()) {
+                Choice::Agreed(token) => {
+                    // Rule 4: the votes of nodes whose connection does not stand any more are void.
+                    if !self.claim.void_cut_off(|node, via| self.nodes.client(node).stands(via)) {
+                        return Ok(token);
+                    }
+                }
                 Choice::Raise { to, nodes } => {
                     let raise = Command::Touch { ttl: None, token: to, mode: Touch::Raise };
-                    self.nodes.ask(&self.claim, nodes, raise, clock::now());
+                    self.nodes.ask(self.claim, nodes, raise, clock::now());
                 }
-                Choice::Impossible | Choice::Wait if is_told => return Err(self.lost(false).await),
-                Choice::Impossible | Choice::Wait => {}
-            }
-            if !self.hear(question, None).await {
-                return Err(self.lost(true).await);
+                Choice::Impossible | Choice::Wait => {
+                    // An answer may have come since the ballots could tell.
+                    if self.claim.read(|state| state.is_defeated(is_census)) {
+                        return Err(self.lost(false).await);
+                    }
+                }
             }
         }
+        Err(self.lost(true).await)
     }
 
     /// Why there is no majority. Nodes that are about to answer are heard out, so that it can be told of them, unless the time is
@@ -159,23 +152,21 @@ impl<'a> Election<'a> {
     }
 
     /// Turns the votes into a held lock, if there is something left of them.
-    fn hold(self, token: u64) -> Result<ClaimGuard, Refusal> {
+    fn hold(&self, token: u64) -> Result<()> {
         let (key, ttl, elapsed) =
             (&self.spec.key, self.spec.ttl, clock::now() - self.proposal.began);
         if key.fence.as_ref().is_some_and(|fence| elapsed > fence.longest_attempt()) {
-            return Err(Error::ValidityExpired { key: key.name.to_string(), ttl, elapsed }.into());
+            return Err(Error::ValidityExpired { key: key.name.to_string(), ttl, elapsed });
         }
-        let terms = Grant { token, ttl, began: self.proposal.began };
-        // Rules 3 and 5: if the votes came too late, or the manager is closed, this drops the claim guard, which gives the
-        // votes back.
-        hold(self.armed.keeper(), &self.claim, terms, &self.spec.caller)?;
+        let grant = Grant { token, ttl, began: self.proposal.began };
+        hold(self.keeper, self.claim, grant, &self.spec.caller)?;
         if !self.claim.identity.id.is_empty() {
             // A lock that may be shared is marked as held, so that others of its owner may join it. Nobody waits for the
-            // answers: who comes before looks again.
+            // answers: a request that comes before them looks again.
             let mark = Command::Touch { ttl: None, token, mode: Touch::Extend };
-            self.nodes.ask(&self.claim, 0..self.nodes.len(), mark, clock::now());
+            self.nodes.ask(self.claim, 0..self.nodes.len(), mark, clock::now());
         }
-        Ok(self.armed)
+        Ok(())
     }
 
     fn health(&self) -> Health {
@@ -202,7 +193,7 @@ impl<'a> Election<'a> {
             // A node that has not refused may grant it next time, unless it is out of reach.
             let shortage = state.shortage(0);
             let out = refusals.len() + shortage.errors.len();
-            let last = refusals.last_in_the_way(self.asked.len().saturating_sub(out));
+            let last = refusals.last_in_the_way(self.nodes.len().saturating_sub(out));
             let retry_after = last.and_then(|refused| refused.expires_in);
             let holder = last.and_then(|refused| refused.name.clone());
             let is_brief = refusals.name_several()
