@@ -11,7 +11,7 @@ use std::{
 use redis::{PushKind, RedisError, Value};
 use tokio::io::{AsyncRead, AsyncReadExt};
 
-use super::{clock::Clock, connection::Connection, reply, site::Untold};
+use super::{clock::Clock, connection::Connection, entry::Reply, reply, site::Untold};
 use crate::{
     host::{clock, sync::lock},
     node::failure::Failure,
@@ -21,6 +21,8 @@ pub(super) struct Driver<R> {
     connection: Arc<Connection>,
     reader: R,
     received: Vec<u8>,
+    /// The replies so far to the first that was asked.
+    replies: Vec<Reply>,
     clock: Clock,
     /// The tasks that were ready before it have had their turns.
     has_made_way: bool,
@@ -34,7 +36,16 @@ impl<R: AsyncRead + Unpin> Driver<R> {
     pub(super) fn new(connection: Arc<Connection>, reader: R, received: Vec<u8>) -> Self {
         let (clock, untold) = (Clock::new(), Untold::default());
         let cause = RedisError::from(io::Error::from(io::ErrorKind::BrokenPipe)).into();
-        Self { connection, reader, received, clock, has_made_way: false, untold, cause }
+        Self {
+            connection,
+            reader,
+            received,
+            replies: Vec::new(),
+            clock,
+            has_made_way: false,
+            untold,
+            cause,
+        }
     }
 
     /// Goes on until the connection ends, or nobody needs it any more.
@@ -82,7 +93,7 @@ impl<R: AsyncRead + Unpin> Driver<R> {
         if queue.is_done() {
             return Poll::Ready(());
         }
-        queue.driver = Some(cx.waker().clone());
+        queue.driver.get_or_insert_with(|| cx.waker().clone()).clone_from(cx.waker());
         Poll::Pending
     }
 
@@ -110,11 +121,13 @@ impl<R: AsyncRead + Unpin> Driver<R> {
                 (0..2).for_each(|_| self.connection.site.cut_off.note());
                 return false;
             }
-            match queue.answer(reply) {
-                Ok(Some(pending)) => {
-                    self.connection.learn(&mut queue, &pending, now);
+            self.replies.push(reply);
+            match queue.take_answered(self.replies.len()) {
+                Ok(Some(entry)) => {
+                    self.connection.learn(&mut queue, &entry, &self.replies, now);
                     drop(queue);
-                    self.connection.deliver(pending, &mut self.untold);
+                    self.connection.deliver(entry, &mut self.replies, &mut self.untold);
+                    self.replies.clear();
                 }
                 Ok(None) => queue.hear(now),
                 // Nobody has asked.
@@ -133,7 +146,7 @@ impl<R: AsyncRead + Unpin> Driver<R> {
 }
 
 /// Whether a message came, or something was subscribed, in the form of a reply.
-fn is_message(reply: &Result<Value, Failure>) -> bool {
+fn is_message(reply: &Reply) -> bool {
     let Ok(Value::Array(words)) = reply else { return false };
     let [Value::BulkString(kind), _channel, _payload] = &words[..] else { return false };
     kind == b"message" || kind == b"subscribe"

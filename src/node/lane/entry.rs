@@ -43,8 +43,11 @@ pub(in crate::node) struct Question {
     pub(super) caller: Option<oneshot::Sender<Replies>>,
 }
 
+/// What a server says to one command.
+pub(super) type Reply = Result<Value, Failure>;
+
 /// The reply to each command, or why there is none to any.
-pub(super) type Replies = Result<Few<Result<Value, Failure>>, Failure>;
+pub(super) type Replies = Result<Few<Reply>, Failure>;
 
 impl Posted {
     pub(in crate::node) const fn new(claim: Arc<Claim>, asked: Asked) -> Self {

@@ -1,4 +1,4 @@
-//! The driver of a connection of the library's: TLS, pools, clusters, and logging in again later are its own.
+//! The driver of a connection of the library's: the system's TLS, pools, clusters, and logging in again later are its own.
 //!
 //! It begins what was posted in that order, and as much of it as the library's own queue has room for.
 

@@ -12,7 +12,7 @@ use redis::Value;
 use tokio::{sync::Notify, time::Instant};
 
 use super::{bytes::Bytes, connection::Standing, entry::Entry};
-use crate::{host::clock, node::failure::Failure, types::few::Few};
+use crate::{host::clock, node::failure::Failure};
 
 pub(super) struct Queue {
     /// What is to be written, where that is ours to do.
@@ -96,8 +96,6 @@ pub(super) struct Pending {
     since: Instant,
     /// Where its commands end in all that is ever written.
     end: usize,
-    /// The replies so far.
-    pub(super) replies: Few<Result<Value, Failure>>,
 }
 
 impl Queue {
@@ -134,7 +132,7 @@ impl Queue {
 
     pub(super) fn push(&mut self, entry: Entry) {
         let (since, end) = (entry.sent(), self.bytes.as_ref().map_or(0, Bytes::end));
-        self.unanswered.push_back(Some(Pending { entry, since, end, replies: Few::new() }));
+        self.unanswered.push_back(Some(Pending { entry, since, end }));
     }
 
     /// Writes what was put here if few commands are under way. Returns the driver if it has something to do.
@@ -249,7 +247,7 @@ impl Queue {
     }
 
     /// Takes what was asked under this number.
-    pub(super) fn take(&mut self, number: u64) -> Option<Pending> {
+    pub(super) fn take(&mut self, number: u64) -> Option<Entry> {
         let place = self.place_of(number)?;
         let pending = self.unanswered.get_mut(place)?.take();
         while let Some(None) = self.unanswered.front() {
@@ -257,15 +255,13 @@ impl Queue {
             self.first += 1;
             self.given_up = self.given_up.saturating_sub(1);
         }
-        pending
+        pending.map(|pending| pending.entry)
     }
 
-    /// Notes the next reply. Returns what it was asked for, if it was the last to that. `Err`: nobody has asked.
-    pub(super) fn answer(&mut self, reply: Result<Value, Failure>) -> Result<Option<Pending>, ()> {
-        let first = self.unanswered.front_mut().and_then(Option::as_mut).ok_or(())?;
-        first.replies.push(reply);
-        let is_complete = first.replies.len() >= first.entry.replies();
-        Ok(if is_complete { self.take(self.first) } else { None })
+    /// Takes the first that was asked, if so many replies are all to it. `Err`: nobody has asked.
+    pub(super) fn take_answered(&mut self, replies: usize) -> Result<Option<Entry>, ()> {
+        let first = self.unanswered.front().and_then(Option::as_ref).ok_or(())?;
+        Ok(if replies >= first.entry.replies() { self.take(self.first) } else { None })
     }
 
     /// Takes all that will not be answered.

@@ -1,11 +1,13 @@
 //! What replies tell: of the connection, of the node, and of what was asked.
 
+use std::mem;
+
 use redis::Value;
 use tokio::time::Instant;
 
 use super::{
     connection::Connection,
-    entry::{Entry, Posted, Replies},
+    entry::{Entry, Posted, Replies, Reply},
     queue::{Blame, Pending, Queue},
     site::Untold,
 };
@@ -21,9 +23,8 @@ use crate::{
 
 impl Connection {
     /// Learns from replies how the connection is.
-    pub(super) fn learn(&self, queue: &mut Queue, pending: &Pending, now: Instant) {
+    pub(super) fn learn(&self, queue: &mut Queue, entry: &Entry, replies: &[Reply], now: Instant) {
         queue.hear(now);
-        let Pending { entry, replies, .. } = pending;
         let is_to_one = self.via.is_to_one_server;
         // A cluster's connection finds the new primary itself.
         let demoted = replies.iter().find_map(|reply| match reply {
@@ -42,23 +43,23 @@ impl Connection {
     }
 
     /// Gives the replies to the caller, and notes what they say of a claim.
-    pub(super) fn deliver(&self, pending: Pending, untold: &mut Untold) {
-        let Pending { entry, replies, .. } = pending;
-        self.note_presence(&entry, &replies, untold);
+    pub(super) fn deliver(&self, entry: Entry, replies: &mut [Reply], untold: &mut Untold) {
+        self.note_presence(&entry, replies, untold);
         match entry {
             Entry::Question(mut question) => {
                 self.site.count(question.sent, None);
-                untold.answer(&mut question, Ok(replies));
+                let replies = replies.iter_mut().map(|reply| mem::replace(reply, Ok(Value::Nil)));
+                untold.answer(&mut question, Ok(replies.collect()));
             }
             Entry::Command(posted) => {
-                let reply = replies.into_iter().next().unwrap_or(Err(Failure::Shape));
+                let reply = replies.first().unwrap_or(&Err(Failure::Shape));
                 self.note(posted, reply, untold);
             }
         }
     }
 
     /// Notes what came of a command, unless it has to be put in another way.
-    fn note(&self, mut posted: Posted, reply: Result<Value, Failure>, untold: &mut Untold) {
+    fn note(&self, mut posted: Posted, reply: &Reply, untold: &mut Untold) {
         let again = posted.encoding.after(reply.as_ref().map_err(Failure::code));
         let mut outcome = None;
         if let Some(encoding) = again {
@@ -85,8 +86,8 @@ impl Connection {
         untold.claims.push((posted.claim, news));
     }
 
-    fn outcome(&self, reply: Result<Value, Failure>) -> Outcome {
-        match reply.and_then(|value| Ok(decode(&value)?)) {
+    fn outcome(&self, reply: &Reply) -> Outcome {
+        match reply.as_ref().map_err(Failure::clone).and_then(|value| Ok(decode(value)?)) {
             Ok(answer) => Outcome::Answered(answer),
             // The last reply is not all: a cluster's connection may have sent the command before.
             Err(failure) if self.via.is_to_one_server && failure.left_nothing() => {
@@ -98,12 +99,7 @@ impl Connection {
 
     /// Learns from the replies whether the node is there and does its work. Of a cluster they tell nothing: each is one
     /// server's.
-    fn note_presence(
-        &self,
-        entry: &Entry,
-        replies: &[Result<Value, Failure>],
-        untold: &mut Untold,
-    ) {
+    fn note_presence(&self, entry: &Entry, replies: &[Reply], untold: &mut Untold) {
         let presence = &self.site.presence;
         if !self.via.is_to_one_server {
             return presence.answers(|| true);
@@ -158,7 +154,7 @@ impl Connection {
     pub(super) fn take_back(&self, number: u64, failure: &Failure) -> Option<Entry> {
         let mut queue = lock(&self.queue);
         queue.retire(Blame::Connection, failure);
-        let entry = queue.take(number)?.entry;
+        let entry = queue.take(number)?;
         drop(queue);
         if let Entry::Command(posted) = &entry {
             posted.claim.take_back(self.site.index, posted.command());
@@ -177,13 +173,12 @@ impl Connection {
         untold: &mut Untold,
     ) {
         let mut queue = lock(&self.queue);
-        let Some(mut pending) = queue.take(number) else { return };
+        let Some(entry) = queue.take(number) else { return };
         match replies {
-            Ok(replies) => {
-                pending.replies = replies;
-                self.learn(&mut queue, &pending, now);
+            Ok(mut replies) => {
+                self.learn(&mut queue, &entry, &replies, now);
                 drop(queue);
-                self.deliver(pending, untold);
+                self.deliver(entry, &mut replies, untold);
             }
             Err(failure) => {
                 if failure.ends_connection() {
@@ -194,7 +189,7 @@ impl Connection {
                     queue.is_broken |= self.via.is_to_one_server;
                 }
                 drop(queue);
-                self.fail(pending.entry, failure, untold);
+                self.fail(entry, failure, untold);
             }
         }
     }

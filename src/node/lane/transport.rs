@@ -20,9 +20,9 @@ use redis::{
 
 /// A way to a node that was just opened.
 pub(in crate::node) enum Opened {
-    /// To a server in plain text, which most are.
+    /// It leads to one server, in plain text or through rustls.
     Ours(Stream),
-    /// With all that the library knows beyond that.
+    /// It needs what only the library knows.
     Library(Transport),
 }
 
