@@ -9,33 +9,21 @@ pub(crate) mod outage;
 pub(crate) mod queue;
 pub(crate) mod quorum;
 mod renewal;
+mod runtimes;
 mod task;
 mod tell;
 
 use std::{
-    convert::Infallible,
     future::Future,
-    sync::{
-        Arc, Mutex, Weak,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::{Arc, Mutex, Weak},
 };
 
-use tokio::{
-    runtime::{self, Handle},
-    sync::{mpsc, oneshot},
-    time::Instant,
-};
+use tokio::{runtime::Handle, time::Instant};
 
-use self::{
-    ledger::Ledger,
-    queue::Queues,
-    quorum::Quorum,
-    task::{Presence, run},
-};
+use self::{ledger::Ledger, queue::Queues, quorum::Quorum, runtimes::Runtimes};
 use crate::{
     claim::{Claim, origin::Renewal},
-    host::{background::is_in_task, sync::lock, tasks},
+    host::background::is_in_task,
     node::Node,
     types::{
         error::{Error, LossReason, Result},
@@ -53,41 +41,7 @@ pub(crate) struct Keeper {
     pub(crate) ledger: Arc<Ledger>,
     /// Who waits for what in this process.
     pub(crate) queues: Arc<Queues>,
-    inbox: Mutex<Option<Inbox>>,
-    /// The runtimes that the manager was used on and that have not ended.
-    runtimes: Mutex<Vec<Known>>,
-    /// The log knows that locks are dropped after the runtime has ended.
-    has_told_late: AtomicBool,
-}
-
-/// The way to the background task.
-#[derive(Debug)]
-struct Inbox {
-    sender: mpsc::UnboundedSender<Arc<Claim>>,
-    /// Where the task runs.
-    runtime: runtime::Id,
-}
-
-/// A runtime that the manager was used on.
-#[derive(Debug)]
-struct Known {
-    runtime: Handle,
-    /// The manager's stay there ends when this is dropped.
-    _end: oneshot::Sender<Infallible>,
-}
-
-/// The manager's stay on a runtime, which ends with that.
-struct Stay {
-    keeper: Weak<Keeper>,
-    runtime: runtime::Id,
-}
-
-impl Drop for Stay {
-    fn drop(&mut self) {
-        if let Some(keeper) = self.keeper.upgrade() {
-            keeper.forget(self.runtime);
-        }
-    }
+    runtimes: Mutex<Runtimes>,
 }
 
 impl Keeper {
@@ -96,14 +50,15 @@ impl Keeper {
         let ledger = Arc::new_cyclic(|ledger: &Weak<Ledger>| {
             let ledger = ledger.clone();
             let on_release = move |claim: &Arc<Claim>, turn| {
-                ledger.upgrade().into_iter().for_each(|ledger| ledger.follow(claim, turn));
+                if let Some(ledger) = ledger.upgrade() {
+                    ledger.follow(claim, turn);
+                }
             };
             let quorum = Quorum::new(nodes, &settings, &queues, Arc::new(on_release));
             Ledger::new(quorum, queues.clone(), &settings)
         });
         let quorum = ledger.quorum().clone();
-        let (inbox, runtimes, has_told_late) = Default::default();
-        Self { settings, quorum, ledger, queues, inbox, runtimes, has_told_late }
+        Self { settings, quorum, ledger, queues, runtimes: Mutex::default() }
     }
 
     /// Names what a lock is kept under, unless some node cannot keep it.
@@ -181,7 +136,7 @@ impl Keeper {
     pub(crate) async fn see_through<F: Future>(&self, event: F) -> Option<F::Output> {
         let until = Instant::now().checked_add(self.settings.release_timeout);
         // The background task asks again for the releases that are due. If it lives on another runtime, that may rest.
-        if Handle::try_current().is_ok_and(|runtime| self.is_running_on(runtime.id())) {
+        if Handle::try_current().is_ok_and(|runtime| self.runs_on() == Some(runtime.id())) {
             return self.quorum.attend(event, until).await;
         }
         Box::pin(self.quorum.attend(self.ledger.retrying(event), until)).await
@@ -222,109 +177,5 @@ impl Keeper {
             self.settings.background.choose_own_thread();
         }
         self.settings.background.block_on(call)?
-    }
-
-    /// Makes sure that the background task runs: from the first use on, and again when the runtime it lived on
-    /// has ended. Without any runtime, what is to do stays in the ledger for the next start.
-    pub(crate) fn start(self: &Arc<Self>) {
-        let Some(runtime) = self.settings.background.runtime() else { return };
-        let ended = self.remember(&runtime);
-        self.start_on(&runtime);
-        // Where the background task runs, its presence tells of the runtime's end.
-        if let Some(ended) = ended
-            && !self.is_running_on(runtime.id())
-        {
-            let stay = Stay { keeper: Arc::downgrade(self), runtime: runtime.id() };
-            tasks::spawn(&runtime, async move {
-                let _stay = stay;
-                let _ended = ended.await;
-            });
-        }
-    }
-
-    /// Remembers a runtime until it ends: a handle keeps descriptors of it open. Returns what tells that the manager has
-    /// gone, if the runtime is new.
-    fn remember(&self, runtime: &Handle) -> Option<oneshot::Receiver<Infallible>> {
-        let mut runtimes = lock(&self.runtimes);
-        if runtimes.iter().any(|known| known.runtime.id() == runtime.id()) {
-            return None;
-        }
-        let (end, ended) = oneshot::channel();
-        runtimes.push(Known { runtime: runtime.clone(), _end: end });
-        Some(ended)
-    }
-
-    fn forget(&self, ended: runtime::Id) {
-        lock(&self.runtimes).retain(|known| known.runtime.id() != ended);
-    }
-
-    fn start_on(self: &Arc<Self>, runtime: &Handle) {
-        let mut inbox = lock(&self.inbox);
-        if inbox.as_ref().is_some_and(Inbox::is_open) {
-            return;
-        }
-        let (sender, receiver) = mpsc::unbounded_channel();
-        let is_watched = |claim: &Arc<Claim>| {
-            claim.renewal().is_some() && claim.was_held() && !claim.is_withdrawn()
-        };
-        for watched in self.ledger.open().into_iter().filter(is_watched) {
-            // The receiver is alive: it is two lines above.
-            let _sent = sender.send(watched);
-        }
-        *inbox = Some(Inbox { sender, runtime: runtime.id() });
-        self.has_told_late.store(false, Ordering::Relaxed);
-        // Unlocked first: a runtime that is ending drops the task, and so its presence, at once.
-        drop(inbox);
-        let presence = Presence {
-            inbox: receiver,
-            keeper: Arc::downgrade(self),
-            quorum: self.quorum.clone(),
-            ledger: self.ledger.clone(),
-            runtime: runtime.id(),
-            _background: self.settings.background.clone(),
-        };
-        tasks::spawn(runtime, run(presence));
-    }
-
-    /// Goes on elsewhere, if the manager was used on another runtime than the one that has ended. Returns whether it
-    /// does.
-    fn move_from(self: &Arc<Self>, ended: runtime::Id) -> bool {
-        self.forget(ended);
-        let others: Vec<_> =
-            lock(&self.runtimes).iter().map(|known| known.runtime.clone()).collect();
-        others.iter().for_each(|runtime| self.start_on(runtime));
-        self.is_running()
-    }
-
-    fn is_running_on(&self, runtime: runtime::Id) -> bool {
-        let is_there = |inbox: &Inbox| inbox.is_open() && inbox.runtime == runtime;
-        lock(&self.inbox).as_ref().is_some_and(is_there)
-    }
-
-    fn is_running(&self) -> bool {
-        lock(&self.inbox).as_ref().is_some_and(Inbox::is_open)
-    }
-
-    /// Tells the log of the first lock that is dropped where there is no runtime any more.
-    fn tell_late(&self, claim: &Claim) {
-        if claim.strand() && !self.has_told_late.swap(true, Ordering::Relaxed) {
-            tracing::warn!(
-                key = claim.key(),
-                "lock dropped after the runtime ended: it stays until its TTL is over, as will any lock dropped later; \
-                 await LockManager::close() before the runtime ends"
-            );
-        }
-    }
-
-    /// Gives a lock to the background task. `false`: there is none.
-    fn deliver(&self, claim: &Arc<Claim>) -> bool {
-        let inbox = lock(&self.inbox);
-        inbox.as_ref().is_some_and(|inbox| inbox.sender.send(claim.clone()).is_ok())
-    }
-}
-
-impl Inbox {
-    fn is_open(&self) -> bool {
-        !self.sender.is_closed()
     }
 }

@@ -15,30 +15,24 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-use super::{
-    Keeper,
-    ledger::Ledger,
-    quorum::Quorum,
-    renewal::{Batch, Schedule},
-};
+use super::{Keeper, ledger::Ledger, renewal::Schedule};
 use crate::{
     claim::Claim,
     host::{background::Background, clock},
 };
 
-/// The background task's presence on a runtime. If that ends before the manager, the task moves on.
-pub(super) struct Presence {
+/// What the background task owns. If its runtime ends before the manager, the task moves on.
+pub(super) struct Task {
     /// The locks to watch over.
     pub(super) inbox: mpsc::UnboundedReceiver<Arc<Claim>>,
     pub(super) keeper: Weak<Keeper>,
-    pub(super) quorum: Arc<Quorum>,
     pub(super) ledger: Arc<Ledger>,
     pub(super) runtime: runtime::Id,
     /// It lasts as long as the task.
     pub(super) _background: Background,
 }
 
-impl Drop for Presence {
+impl Drop for Task {
     fn drop(&mut self) {
         self.inbox.close();
         let goes_on = self.keeper.upgrade().is_some_and(|keeper| keeper.move_from(self.runtime));
@@ -49,12 +43,11 @@ impl Drop for Presence {
 }
 
 /// The background task. It ends when the manager and all its guards are gone and everything is released.
-pub(super) async fn run(mut presence: Presence) {
-    let ledger = presence.ledger.clone();
+pub(super) async fn run(mut task: Task) {
+    let ledger = task.ledger.clone();
     // A panic in one, as of a callback, is no end of the others.
     let mut batches = FuturesUnordered::new();
-    let guarded = |batch: Batch| AssertUnwindSafe(batch).catch_unwind();
-    let mut schedule = Schedule::new(presence.quorum.clone(), ledger.clone());
+    let mut schedule = Schedule::new(ledger.quorum().clone(), ledger.clone());
     let mut is_open = true;
     loop {
         let changed = ledger.changed();
@@ -65,8 +58,8 @@ pub(super) async fn run(mut presence: Presence) {
         tokio::select! {
             biased;
             // First, since it is never busy for long: a flood of releases must not hold renewals up.
-            batch = schedule.next() => batches.push(guarded(batch)),
-            watched = presence.inbox.recv(), if is_open => match watched {
+            batch = schedule.next() => batches.push(AssertUnwindSafe(batch).catch_unwind()),
+            watched = task.inbox.recv(), if is_open => match watched {
                 Some(claim) => schedule.watch(&claim),
                 None => {
                     is_open = false;
