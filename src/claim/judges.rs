@@ -84,6 +84,11 @@ impl State {
         self.supported().is_some_and(|supported| supported + ROUNDING >= until)
     }
 
+    /// Whether every node has confirmed a round, and none has refused since.
+    pub(crate) fn is_unanimous(&self, round: u32) -> bool {
+        self.ballots.iter().all(|ballot| ballot.has_confirmed(round) && !ballot.vote.is_refusal())
+    }
+
     /// How many nodes have confirmed a round.
     pub(crate) fn confirmed(&self, round: u32) -> usize {
         self.count(|ballot| ballot.has_confirmed(round))

@@ -19,7 +19,7 @@ pub(crate) mod waiting;
 
 use std::{
     fmt,
-    sync::{Arc, Mutex, MutexGuard, OnceLock},
+    sync::{Arc, Mutex, OnceLock},
     task::Waker,
     time::Duration,
 };
@@ -377,38 +377,32 @@ impl Claim {
     }
 
     /// When the lock is due to be renewed, if `renewal` is how.
-    pub(crate) fn due_by(&self, renewal: &Renewal) -> Option<Instant> {
-        let ttl = self.ttl();
-        Some(renewal.next(self.extended_at()?, ttl, self.drift.usable(ttl)))
-    }
-
-    /// When the TTL that runs now was asked for. The answer may have come much later.
-    fn extended_at(&self) -> Option<Instant> {
-        let now = clock::now();
-        let began = |held: &Held| held.valid_until.checked_sub(self.drift.usable(held.ttl));
-        Some(self.held(began)??.min(now))
+    pub(crate) fn due_by(&self, renewal: &Renewal, now: Instant) -> Option<Instant> {
+        let (ttl, valid_until) = self.held(|held| (held.ttl, held.valid_until))?;
+        let valid = self.drift.usable(ttl);
+        // The time counts from when the TTL was asked for. The answer may have come much later.
+        let extended_at = valid_until.checked_sub(valid)?.min(now);
+        Some(renewal.next(extended_at, ttl, valid))
     }
 
     /// The deadline, or why there is none any more.
     pub(crate) fn judge(&self) -> Result<Instant, LossReason> {
-        Self::judged(lock(&self.state))
+        lock(&self.state).deadline(clock::now())
     }
 
-    fn judged(mut state: MutexGuard<'_, State>) -> Result<Instant, LossReason> {
-        let lost = state.judge(clock::now());
-        match (lost, &state.held) {
-            (None, Some(held)) => Ok(held.valid_until),
-            (lost, _) => Err(lost.unwrap_or(LossReason::Expired)),
-        }
+    /// The same by a reading of the clock that serves for many claims. `None`: it is withdrawn.
+    pub(crate) fn judge_live(&self, now: Instant) -> Option<Result<Instant, LossReason>> {
+        let mut state = lock(&self.state);
+        if state.release.is_some() { None } else { Some(state.deadline(now)) }
     }
 
     /// The deadline, or why the lock is not its guard's any more: also that the guard has let go of it, which is no loss.
     pub(crate) fn fate(&self) -> Result<Instant, LossReason> {
-        let state = lock(&self.state);
+        let mut state = lock(&self.state);
         if state.held.as_ref().is_some_and(|held| held.is_let_go) {
             return Err(LossReason::Released);
         }
-        Self::judged(state)
+        state.deadline(clock::now())
     }
 
     /// Whether the lock was held and is lost.
@@ -557,6 +551,12 @@ impl State {
     /// Whether the lock is lost by `now`; a loss is for ever.
     fn judge(&mut self, now: Instant) -> Option<LossReason> {
         self.held.as_mut()?.judge(now)
+    }
+
+    /// The deadline, or why there is none by `now`.
+    fn deadline(&mut self, now: Instant) -> Result<Instant, LossReason> {
+        let held = self.held.as_mut().ok_or(LossReason::Expired)?;
+        held.judge(now).map_or(Ok(held.valid_until), Err)
     }
 
     /// Counts the votes anew. Returns whether that changes anything for those who watch.

@@ -100,10 +100,9 @@ impl Ledger {
         lock(&self.claims).is_empty()
     }
 
-    /// The claim of this id, if it was not withdrawn.
-    pub(crate) fn get_live(&self, id: u64) -> Option<Arc<Claim>> {
-        let claim = lock(&self.claims).get(id).cloned();
-        claim.filter(|claim| !claim.is_withdrawn())
+    /// The claim of this id, unless it is settled.
+    pub(crate) fn get(&self, id: u64) -> Option<Arc<Claim>> {
+        lock(&self.claims).get(id).cloned()
     }
 
     /// Ends a claim about which nothing more is asked.

@@ -2,7 +2,7 @@
 
 mod agenda;
 
-use std::{collections::BTreeSet, future::Future, pin::Pin, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, future::Future, pin::Pin, sync::Arc, time::Duration};
 
 use tokio::{
     sync::mpsc,
@@ -26,7 +26,7 @@ use crate::{
     },
     metrics,
     node::Write,
-    types::{event::RenewalEvent, few::Few},
+    types::event::RenewalEvent,
 };
 
 /// The watched locks: for each there is the time of its next renewal and that of its deadline, and one more while its
@@ -41,7 +41,7 @@ pub(crate) struct Schedule {
     /// Deadlines and alarms. Renewals that wait for a batch are not in their way.
     judgements: Agenda,
     /// The locks whose renewal is due, by their deadlines: what ends first is renewed first.
-    urgent: BTreeSet<(Instant, u64)>,
+    urgent: BTreeMap<(Instant, u64), Arc<Claim>>,
     /// What comes back from the batches.
     returns: (mpsc::UnboundedSender<BatchEvent>, mpsc::UnboundedReceiver<BatchEvent>),
     /// Batches under way.
@@ -81,7 +81,7 @@ impl Schedule {
             ledger,
             renewals: Agenda::default(),
             judgements: Agenda::default(),
-            urgent: BTreeSet::new(),
+            urgent: BTreeMap::new(),
             returns: mpsc::unbounded_channel(),
             batches: 0,
             most_batches: MOST_BATCHES,
@@ -91,11 +91,11 @@ impl Schedule {
 
     pub(crate) fn watch(&mut self, claim: &Arc<Claim>) {
         let Ok(valid_until) = claim.judge() else { return tell_loss(claim, Some(NOT_RUN)) };
-        if let Some(next) = next_renewal(claim) {
+        if let Some(next) = next_renewal(claim, clock::now()) {
             self.enter((next, claim.id, Duty::Renew));
         }
         self.enter((valid_until, claim.id, Duty::Deadline));
-        let is_gone = |id| self.ledger.get_live(id).is_none();
+        let is_gone = |id| self.ledger.get(id).is_none_or(|claim| claim.is_withdrawn());
         self.renewals.sweep(is_gone);
         self.judgements.sweep(is_gone);
     }
@@ -164,17 +164,19 @@ impl Schedule {
         if self.batches >= self.most_batches || self.rests_until > now {
             return None;
         }
-        let mut batch = Vec::new();
+        let mut batch = Vec::with_capacity(self.urgent.len().min(LARGEST_BATCH));
         for _ in 0..MOST_AT_A_TIME {
             if batch.len() == LARGEST_BATCH {
                 break;
             }
-            let Some((_, id)) = self.urgent.pop_first() else { break };
-            let Some(claim) = self.ledger.get_live(id) else { continue };
-            match claim.judge() {
-                Err(_) => tell_loss(&claim, Some(NOT_ANSWERED)),
-                Ok(until) => match claim.next_extension(now) {
-                    Some(extension) => batch.push(Renewing::new(claim, extension)),
+            let Some((_, claim)) = self.urgent.pop_first() else { break };
+            match claim.judge_live(now) {
+                None => {}
+                Some(Err(_)) => tell_loss(&claim, Some(NOT_ANSWERED)),
+                Some(Ok(until)) => match claim.next_extension(now) {
+                    Some(extension) => {
+                        batch.push(Renewing { claim, extension, deadline: until, round: 0 });
+                    }
                     None => tell_stop(&claim, until),
                 },
             }
@@ -186,8 +188,9 @@ impl Schedule {
     fn judge(&mut self, now: Instant) {
         for _ in 0..MOST_AT_A_TIME {
             let Some((_, id, duty)) = self.judgements.take(now) else { break };
-            let Some(claim) = self.ledger.get_live(id) else { continue };
-            match (claim.judge(), duty) {
+            let Some(claim) = self.ledger.get(id) else { continue };
+            let Some(judged) = claim.judge_live(now) else { continue };
+            match (judged, duty) {
                 (Err(_), _) => tell_loss(&claim, (!claim.is_stopped()).then_some(NOT_ANSWERED)),
                 (Ok(until), Duty::Alarm) => {
                     alarm(&claim, now, until).into_iter().for_each(|due| self.enter(due));
@@ -204,10 +207,11 @@ impl Schedule {
             let has_room = (1..LARGEST_BATCH).contains(&self.urgent.len());
             let until = if has_room { now + QUANTUM } else { now };
             let Some((_, id, _)) = self.renewals.take(until) else { break };
-            let Some(claim) = self.ledger.get_live(id) else { continue };
-            match claim.judge() {
-                Ok(until) => drop(self.urgent.insert((until, id))),
-                Err(_) => tell_loss(&claim, Some(NOT_RUN)),
+            let Some(claim) = self.ledger.get(id) else { continue };
+            match claim.judge_live(now) {
+                Some(Ok(until)) => drop(self.urgent.insert((until, id), claim)),
+                Some(Err(_)) => tell_loss(&claim, Some(NOT_RUN)),
+                None => {}
             }
         }
     }
@@ -249,15 +253,20 @@ async fn tell_each(quorum: usize, items: &[Renewing], back: &mpsc::UnboundedSend
     while let Some(first) = open.first() {
         // Whether it is certain by then is looked at next.
         let _in_time = timeout(LONGEST_LOOK, first.claim.wait(first.question())).await;
-        let (certain, uncertain): (Vec<_>, _) = open
-            .into_iter()
-            .partition(|item| item.claim.read(|state| state.can_tell(item.question())));
-        let reached = |item: &Renewing| item.claim.read(|state| state.reached(item.round));
-        is_answered |= certain.iter().any(|item| reached(item) >= quorum);
-        let due = certain.iter().flat_map(|item| item.conclude(quorum)).collect();
+        let mut due = Vec::new();
+        open.retain(|item| {
+            let is_certain = item.claim.read(|state| {
+                let is_certain = state.can_tell(item.question());
+                is_answered |= is_certain && state.reached(item.round) >= quorum;
+                is_certain
+            });
+            if is_certain {
+                item.conclude(quorum, &mut due);
+            }
+            !is_certain
+        });
         // The schedule is gone only if the whole task is.
         let _sent = back.send(BatchEvent::Due(due));
-        open = uncertain;
     }
     let _sent = back.send(BatchEvent::Over { locks: items.len(), is_answered });
 }
@@ -266,16 +275,11 @@ struct Renewing {
     claim: Arc<Claim>,
     extension: Extension,
     /// The deadline before this renewal: what is put back must be sent before it.
-    deadline: Option<Instant>,
+    deadline: Instant,
     round: u32,
 }
 
 impl Renewing {
-    fn new(claim: Arc<Claim>, extension: Extension) -> Self {
-        let deadline = claim.valid_until();
-        Self { claim, extension, deadline, round: 0 }
-    }
-
     fn touch(&self, mode: Touch) -> Command {
         self.claim.touch(self.extension.ttl, mode)
     }
@@ -290,14 +294,14 @@ impl Renewing {
 
     /// Puts the key back on the minority of nodes that have lost it, while a majority holds.
     async fn heal(&self, nodes: &Quorum) {
-        let (claim, question) = (&self.claim, Question::Answered { round: self.round });
-        // Of most locks, the answers are there: they need no timer.
-        if !claim.read(|state| state.can_tell(question)) {
-            nodes.hear(claim, question, None).await;
+        let claim = &self.claim;
+        if claim.read(|state| state.is_unanimous(self.round)) {
+            return;
         }
+        nodes.hear(claim, Question::Answered { round: self.round }, None).await;
         // Rule 5: the deadline of before the round. After it, a contender that found the lock ended may have taken it elsewhere,
         // and a key put back would be in its way.
-        let is_in_time = self.deadline.is_some_and(|deadline| clock::now() < deadline);
+        let is_in_time = clock::now() < self.deadline;
         if !self.is_confirmed(nodes.needed()) || !is_in_time || claim.judge().is_err() {
             return;
         }
@@ -310,52 +314,54 @@ impl Renewing {
         }
     }
 
-    /// Tells how the renewal went. Returns when the lock is due again, if it is still held, and when it must be
-    /// judged, if its deadline has moved forward.
-    fn conclude(&self, quorum: usize) -> Few<Due> {
+    /// Tells how the renewal went, and adds what is due for the lock from now on.
+    fn conclude(&self, quorum: usize, due: &mut Vec<Due>) {
         let claim = &self.claim;
-        if claim.is_withdrawn() {
-            return Few::new();
-        }
-        // Before the deadline is read, which a late yes may move.
+        // This is read before the deadline, which a late yes may move.
         let is_confirmed = self.is_confirmed(quorum);
-        let Ok(until) = claim.judge() else {
-            tell_loss(claim, Some(NOT_ANSWERED));
-            return Few::new();
-        };
-        let is_earlier = self.deadline.is_some_and(|deadline| until < deadline);
-        let judge = is_earlier.then_some((until, claim.id, Duty::Deadline));
-        let is_first_failure = !is_confirmed && claim.failed().is_none();
-        let renew = self.tell(until, is_confirmed).map(|next| (next, claim.id, Duty::Renew));
-        let alarm = claim.alarm().filter(|_| is_first_failure);
-        let alarm = alarm.map(|alarm| (alarm, claim.id, Duty::Alarm));
-        judge.into_iter().chain(renew).chain(alarm).collect()
+        let now = clock::now();
+        let Some(judged) = claim.judge_live(now) else { return };
+        let Ok(until) = judged else { return tell_loss(claim, Some(NOT_ANSWERED)) };
+        if until < self.deadline {
+            due.push((until, claim.id, Duty::Deadline));
+        }
+        if is_confirmed {
+            return due.extend(self.succeed(until, now).map(|next| (next, claim.id, Duty::Renew)));
+        }
+        let is_first_failure = claim.failed().is_none();
+        due.push((self.fail(until, now), claim.id, Duty::Renew));
+        if is_first_failure {
+            due.extend(claim.alarm().map(|alarm| (alarm, claim.id, Duty::Alarm)));
+        }
     }
 
-    /// Tells the owner how the renewal went. Returns when the next is due, if there is to be one.
-    fn tell(&self, until: Instant, is_confirmed: bool) -> Option<Instant> {
+    /// Tells the owner that the lock is renewed. Returns when the next renewal is due, if there is to be one.
+    fn succeed(&self, until: Instant, now: Instant) -> Option<Instant> {
         let claim = &self.claim;
-        if is_confirmed {
-            let valid_until = clock::to_tokio(until);
-            claim.renewed();
-            let margin = self.deadline.map(|old| old.saturating_duration_since(clock::now()));
-            metrics::renewed(claim.label, margin.unwrap_or_default());
-            tell(claim, || RenewalEvent::Renewed { key: claim.key().to_owned(), valid_until });
-            if self.extension.is_last {
-                tell_stop(claim, until);
-                return None;
-            }
-            return next_renewal(claim);
+        claim.renewed();
+        metrics::renewed(claim.label, self.deadline.saturating_duration_since(now));
+        tell(claim, || RenewalEvent::Renewed {
+            key: claim.key().to_owned(),
+            valid_until: clock::to_tokio(until),
+        });
+        if self.extension.is_last {
+            tell_stop(claim, until);
+            return None;
         }
+        next_renewal(claim, now)
+    }
+
+    /// Tells the owner that the renewal has failed. Returns when to try again.
+    fn fail(&self, until: Instant, now: Instant) -> Instant {
+        let claim = &self.claim;
         metrics::renewal_failed(claim.label);
         let failed = claim.read(|state| state.shortage(self.round));
-        let remaining = until.saturating_duration_since(clock::now());
+        let remaining = until.saturating_duration_since(now);
         if claim.note_failed(failed.clone()) {
             tell_failed(claim, failed, remaining);
         }
-        // Never so soon again that the last of the TTL sees hundreds of attempts.
-        let pause = (remaining / 10).max(claim.ttl() / 50).clamp(SHORTEST_PAUSE, LONGEST_NAP);
-        Some(clock::now() + pause)
+        // The last of the TTL must not see hundreds of attempts.
+        now + (remaining / 10).max(claim.ttl() / 50).clamp(SHORTEST_PAUSE, LONGEST_NAP)
     }
 }
 
@@ -372,8 +378,8 @@ fn alarm(claim: &Claim, now: Instant, until: Instant) -> Option<Due> {
     None
 }
 
-fn next_renewal(claim: &Claim) -> Option<Instant> {
-    claim.due_by(claim.renewal()?)
+fn next_renewal(claim: &Claim, now: Instant) -> Option<Instant> {
+    claim.due_by(claim.renewal()?, now)
 }
 
 /// Why a lock has expired that was to be renewed, if no renewal has failed.

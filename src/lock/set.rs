@@ -77,7 +77,7 @@ impl LockSet {
         self.guards.iter().for_each(|guard| guard.claim().begin_hold(now));
         if let Some(mut renewal) = renewal.cloned() {
             renewal.first =
-                self.guards.iter().filter_map(|guard| guard.claim().due_by(&renewal)).min();
+                self.guards.iter().filter_map(|guard| guard.claim().due_by(&renewal, now)).min();
             let renewal = Arc::new(renewal);
             self.guards.iter().for_each(|guard| guard.renew_by(renewal.clone()));
         }

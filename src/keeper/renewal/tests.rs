@@ -1,9 +1,8 @@
 //! How renewals are scheduled, sent, judged and told.
 
-use futures_util::{
-    future::join_all,
-    stream::{FuturesUnordered, StreamExt},
-};
+use futures_util::future::join_all;
+#[cfg(feature = "test-util")]
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::{advance, timeout};
 
 use super::*;
@@ -86,7 +85,9 @@ impl Scene {
 /// The renewal of a lock on three nodes, of which so many have confirmed it, and the others not answered.
 fn item(guard: &LockGuard, confirmed: usize) -> Renewing {
     let claim = guard.claim();
-    let mut item = Renewing::new(claim.clone(), claim.next_extension(clock::now()).unwrap());
+    let extension = claim.next_extension(clock::now()).unwrap();
+    let deadline = claim.valid_until().unwrap();
+    let mut item = Renewing { claim: claim.clone(), extension, deadline, round: 0 };
     let (command, sent) = (item.touch(Touch::Extend), clock::now());
     item.round = claim.begin_round(0..3);
     let asked = Asked { command, round: item.round, sent };
@@ -110,8 +111,9 @@ fn failed(item: &Renewing) -> Shortage {
 
 /// What is due after a renewal, and in what time.
 fn duties(item: &Renewing) -> Vec<(Duty, Duration)> {
-    let entries = item.conclude(2).into_iter();
-    entries.map(|(at, _, duty)| (duty, at - clock::now())).collect()
+    let mut due = Vec::new();
+    item.conclude(2, &mut due);
+    due.into_iter().map(|(at, _, duty)| (duty, at - clock::now())).collect()
 }
 
 /// How many of the locks have moved their deadlines since.
@@ -220,7 +222,10 @@ async fn due_locks_stay_where_they_are_while_there_is_no_room_for_a_batch() {
     assert!(scene.next().await.is_none(), "no room");
     let waiting = scene.schedule.urgent.clone();
     assert_eq!(waiting.len(), 2 * LARGEST_BATCH);
-    assert!(scene.schedule.take_due(clock::now()).is_none() && scene.schedule.urgent == waiting);
+    assert!(
+        scene.schedule.take_due(clock::now()).is_none()
+            && scene.schedule.urgent.keys().eq(waiting.keys())
+    );
     // Each that ends makes room for another at once.
     let now = clock::now();
     for _ in 0..2 {
@@ -232,6 +237,7 @@ async fn due_locks_stay_where_they_are_while_there_is_no_room_for_a_batch() {
 }
 
 /// How many locks are asked for within so long, if nothing comes of it.
+#[cfg(feature = "test-util")]
 async fn asked_in_vain(scene: &mut Scene, time: Duration) -> usize {
     let (mut jobs, mut asked, end) = (FuturesUnordered::new(), 0, Instant::now() + time);
     loop {
@@ -328,7 +334,7 @@ async fn a_deadline_is_judged_anew_only_if_it_has_moved_back() {
     for (deadline, is_judged) in
         [(clock::now(), false), (valid_until, false), (valid_until + SECOND, true)]
     {
-        let item = Renewing { deadline: Some(deadline), ..item(&guard, 2) };
+        let item = Renewing { deadline, ..item(&guard, 2) };
         let judged = duties(&item).into_iter().find(|(duty, _)| *duty == Duty::Deadline);
         let expected = is_judged.then(|| (Duty::Deadline, valid_until - clock::now()));
         assert_eq!(judged, expected);
@@ -362,8 +368,8 @@ async fn the_nodes_that_have_answered_are_told_with_a_failure() {
         }
     };
     let guard = Scene::of(3).take("k", TTL, note).await;
-    item(&guard, 2).conclude(2);
-    item(&guard, 1).conclude(2);
+    item(&guard, 2).conclude(2, &mut Vec::new());
+    item(&guard, 1).conclude(2, &mut Vec::new());
     assert_eq!(*told.lock().unwrap(), [(2, 1)]);
 }
 
