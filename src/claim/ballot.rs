@@ -45,7 +45,7 @@ pub(super) enum Said {
     /// The lock is the claim's.
     Yes,
     No,
-    Failed(NodeError),
+    Failed(Box<NodeError>),
 }
 
 /// How the release stands at a node.
@@ -150,7 +150,15 @@ impl Ballot {
         self.refusal.as_deref()
     }
 
-    /// What the node has reported to an election.
+    /// Why the node has not answered, if that is the last that was heard of it.
+    pub(super) fn error(&self) -> Option<&NodeError> {
+        match &self.said {
+            Said::Failed(error) => Some(error),
+            _ => None,
+        }
+    }
+
+    /// What the node has reported to an attempt.
     pub(super) const fn report(&self) -> Report {
         match (&self.said, self.vote.token()) {
             (_, Some(told)) if self.is_awaited() => Report::Raising(told),

@@ -105,7 +105,11 @@ impl Held {
     /// The loss, if there is one that nobody was told yet.
     pub(super) fn take_untold_loss(&mut self, now: Instant) -> Option<LossReason> {
         let reason = self.judge(now)?;
-        (!std::mem::replace(&mut self.loss_told, true)).then_some(reason)
+        if self.loss_told {
+            return None;
+        }
+        self.loss_told = true;
+        Some(reason)
     }
 
     /// How a lock that may be held for so long is extended at this time. The last extension is made only if it gains

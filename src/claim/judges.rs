@@ -6,7 +6,7 @@ use tokio::time::Instant;
 
 use super::{
     State,
-    ballot::{Ballot, Said},
+    ballot::Ballot,
     fencing::{Choice, Report, choose},
     refusals::Refusals,
     shortage::Shortage,
@@ -70,7 +70,7 @@ impl State {
 
     /// Whether it is certain that a majority of the nodes answers, or that none does.
     fn is_health_known(&self) -> bool {
-        let failed = self.count(|ballot| matches!(ballot.said, Said::Failed(_)));
+        let failed = self.count(|ballot| ballot.error().is_some());
         self.reached(0) >= self.quorum || failed > self.ballots.len() - self.quorum
     }
 
@@ -112,10 +112,8 @@ impl State {
             .ballots
             .iter()
             .filter(|ballot| ballot.is_heard(round) && !ballot.has_confirmed(round))
-            .filter_map(|ballot| match &ballot.said {
-                Said::Failed(error) => Some(error.clone()),
-                _ => None,
-            })
+            .filter_map(Ballot::error)
+            .cloned()
             .collect();
         let reached = self.reached(round);
         let unheard = self.ballots.len() - reached - errors.len();

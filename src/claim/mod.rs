@@ -45,7 +45,7 @@ use crate::{
     types::{
         error::{LossReason, NodeError, Result},
         few::{Few, Votes},
-        token::{FencingToken, Mark},
+        token::FencingToken,
         validity::{ClockDrift, quorum, supported_by},
     },
 };
@@ -77,16 +77,14 @@ pub(crate) struct State {
     failing: Option<Box<Failing>>,
     /// No node keeps the key longer than this.
     ends: Instant,
-    /// There once only releases may follow.
-    release: Option<Release>,
+    /// There once only releases may follow. It is boxed, since thousands of locks may be held for long.
+    release: Option<Box<Release>>,
     /// The lock stays, and nobody is about to release it.
     is_forgotten: bool,
     /// Another guard that shares the lock has released it.
     has_ended: bool,
     /// Nothing more is asked about it.
     is_over: bool,
-    /// The release leaves the key in place until then, and as this.
-    kept_until: Option<(Instant, Mark)>,
     /// The span of the lock's life; closed with it.
     span: Span,
     waiters: Waiters,
@@ -142,7 +140,6 @@ impl Claim {
             is_forgotten: false,
             has_ended: false,
             is_over: false,
-            kept_until: None,
             span: Span::none(),
             waiters: Waiters::default(),
         };
@@ -233,7 +230,7 @@ impl Claim {
             }
             let said = match outcome.into_result() {
                 Ok(answer) => self.note_answer(state, node, asked, answer, &mut news),
-                Err(error) => Said::Failed(error),
+                Err(error) => Said::Failed(error.into()),
             };
             state.ballots[node].hear(asked.round, said);
         } else {
@@ -337,7 +334,7 @@ impl Claim {
         for (node, ballot) in state.ballots.iter_mut().enumerate() {
             if ballot.report() == Report::Awaited {
                 ballot.ask(round);
-                ballot.hear(round, Said::Failed(blame(node)));
+                ballot.hear(round, Said::Failed(blame(node).into()));
             }
         }
     }

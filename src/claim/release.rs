@@ -21,7 +21,7 @@ use crate::{
     metrics,
     types::{
         error::{Error, LossReason, Result},
-        few::Few,
+        few::Votes,
         token::Mark,
     },
 };
@@ -38,12 +38,19 @@ pub(super) struct Release {
     was_valid: bool,
     /// Its fencing token, if it was ever held.
     token: Option<u64>,
-    /// It leaves the key as done. Then a node counts only if it has said that it does: nothing is concluded.
-    is_done: bool,
+    /// It leaves the key in place until then, and as this.
+    kept_until: Option<(Instant, Mark)>,
     /// A majority of the nodes that are asked has answered.
     is_confirmed: bool,
     has_warned: bool,
     is_stranded: bool,
+}
+
+impl Release {
+    /// Whether it leaves the key as done. Then a node counts only if it has said that it does: nothing is concluded.
+    const fn is_done(&self) -> bool {
+        matches!(self.kept_until, Some((_, Mark::Done)))
+    }
 }
 
 /// What an outcome has decided of a release. Each of these happens once.
@@ -75,22 +82,22 @@ impl Claim {
                 }
             }
             let token = state.held.as_ref().map(|held| held.token);
-            state.kept_until = state.held.as_ref().and_then(|held| held.left(was_valid, now));
+            let kept_until = state.held.as_ref().and_then(|held| held.left(was_valid, now));
             if let Some(held) = &mut state.held {
                 held.is_let_go = lost.is_none();
                 metrics::let_go(self.label, now.saturating_duration_since(held.since));
             }
-            state.release = Some(Release {
+            state.release = Some(Box::new(Release {
                 began: now,
                 tries: 0,
                 round: 0,
                 was_valid,
                 token,
-                is_done: matches!(state.kept_until, Some((_, Mark::Done))),
+                kept_until,
                 is_confirmed: false,
                 has_warned: false,
                 is_stranded: false,
-            });
+            }));
         }
         let span = mem::replace(&mut state.span, Span::none());
         drop(state);
@@ -135,7 +142,7 @@ impl Claim {
     }
 
     /// The nodes that may still hold the key, once the claim is withdrawn. From here on they are asked to release it.
-    pub(crate) fn ask_release(&self) -> (u32, Few<usize>) {
+    pub(crate) fn ask_release(&self) -> (u32, Votes<usize>) {
         let mut state = lock(&self.state);
         state.rounds += 1;
         let round = state.rounds;
@@ -143,17 +150,18 @@ impl Claim {
             release.round = round;
             release.tries += 1;
         }
-        let open = state.ballots.iter_mut().enumerate().filter(|(_, ballot)| ballot.owes_release());
-        let asked = open.map(|(node, ballot)| {
-            ballot.ask(round);
-            node
-        });
-        let asked = asked.collect();
+        let mut asked = Votes::new();
+        for (node, ballot) in state.ballots.iter_mut().enumerate() {
+            if ballot.owes_release() {
+                ballot.ask(round);
+                asked.push(node);
+            }
+        }
         (round, asked)
     }
 
     /// The nodes that may still hold the key, once the claim is withdrawn.
-    pub(crate) fn to_release(&self) -> Few<usize> {
+    pub(crate) fn to_release(&self) -> Votes<usize> {
         let state = lock(&self.state);
         let open = state.ballots.iter().enumerate().filter(|(_, ballot)| ballot.owes_release());
         open.map(|(node, _)| node).collect()
@@ -165,7 +173,7 @@ impl Claim {
     pub(crate) fn release_command(&self) -> Command {
         let state = lock(&self.state);
         let announced = self.announced_as(&state);
-        let keep = state.kept_until.map(|(until, mark)| {
+        let keep = state.kept_until().map(|(until, mark)| {
             let time = until.saturating_duration_since(clock::now());
             Keep { time, mark }
         });
@@ -198,7 +206,7 @@ impl Claim {
 
     /// Whether its release leaves the key in place for now, and nobody is told.
     pub(crate) fn is_kept(&self) -> bool {
-        let kept_until = lock(&self.state).kept_until;
+        let kept_until = lock(&self.state).kept_until();
         kept_until.is_some_and(|(until, mark)| mark == Mark::Kept && clock::now() < until)
     }
 
@@ -211,7 +219,7 @@ impl Claim {
 
     /// Whether its release leaves the key as done.
     pub(crate) fn is_done(&self) -> bool {
-        matches!(lock(&self.state).kept_until, Some((_, Mark::Done)))
+        matches!(lock(&self.state).kept_until(), Some((_, Mark::Done)))
     }
 
     /// Notes that an undo at a node has ended with its connection, as what it was to undo may have.
@@ -278,11 +286,15 @@ impl Claim {
 }
 
 impl State {
+    fn kept_until(&self) -> Option<(Instant, Mark)> {
+        self.release.as_ref()?.kept_until
+    }
+
     /// Whether an attempt may have passed for a lock before it was given up, so that somebody waits for its end.
     ///
     /// One that has come to nothing by itself has not. To tell of those would have waiters wake one another for ever.
     fn may_pass_for_held(&self) -> bool {
-        let failed = self.count(|ballot| matches!(ballot.said, Said::Failed(_)));
+        let failed = self.count(|ballot| ballot.error().is_some());
         let is_late = self.supported().is_some_and(|until| until <= clock::now());
         self.refusals().is_empty() && failed <= self.ballots.len() - self.quorum && !is_late
     }
@@ -308,7 +320,7 @@ impl State {
             }
             Err(error) => {
                 self.settle(node, round, Stage::Unanswered);
-                Said::Failed(error)
+                Said::Failed(error.into())
             }
         };
         self.ballots[node].hear(round, said);
@@ -346,7 +358,7 @@ impl State {
             token => token.is_some_and(|token| counter >= token),
         };
         let was_asked = ballot.release == Stage::Unanswered;
-        release.was_valid && was_asked && has_memory && !release.is_done
+        release.was_valid && was_asked && has_memory && !release.is_done()
     }
 
     /// Something that was under way at a node has ended with its connection: it may have come through behind the release,
@@ -385,23 +397,19 @@ impl State {
         }
         // Some node will not tell. If a majority has answered, the deadline decides.
         let is_told =
-            stages(Stage::Pending) == 0 && deleted + not_ours >= self.quorum && !release.is_done;
+            stages(Stage::Pending) == 0 && deleted + not_ours >= self.quorum && !release.is_done();
         is_told.then_some(release.was_valid)
     }
 
     fn release_shortage(&self) -> super::Shortage {
         let errors = self.ballots.iter().filter(|ballot| ballot.release == Stage::Unanswered);
-        let errors = errors.filter_map(|ballot| match &ballot.said {
-            Said::Failed(error) => Some(error.clone()),
-            _ => None,
-        });
-        let is_done = self.release.as_ref().is_some_and(|release| release.is_done);
+        let is_done = self.release.as_ref().is_some_and(|release| release.is_done());
         let stages = |stage| self.count(|ballot| ballot.release == stage);
         super::Shortage {
             needed: self.quorum,
             // Of those that must have marked it, the others are none.
             reached: stages(Stage::Deleted) + if is_done { 0 } else { stages(Stage::NotOurs) },
-            errors: errors.collect(),
+            errors: errors.filter_map(Ballot::error).cloned().collect(),
             unheard: stages(Stage::Pending),
         }
     }
