@@ -36,15 +36,20 @@ pub(crate) struct Ledger {
     quorum: Arc<Quorum>,
     queues: Arc<Queues>,
     release_timeout: Duration,
-    claims: Mutex<Claims>,
-    /// The releases that are to be asked for again.
-    retries: Mutex<Retries>,
+    books: Mutex<Books>,
     next_id: AtomicU64,
     is_closed: AtomicBool,
-    /// Somebody waits until all is settled.
-    is_watched: AtomicBool,
     /// Notified when a claim is settled while somebody waits for that, or is to be released again.
     changed: Notify,
+}
+
+#[derive(Debug, Default)]
+struct Books {
+    claims: Claims,
+    /// The releases that are to be asked for again.
+    retries: Retries,
+    /// Somebody waits until all is settled.
+    is_watched: bool,
 }
 
 impl Ledger {
@@ -53,11 +58,9 @@ impl Ledger {
             quorum,
             queues,
             release_timeout: settings.release_timeout,
-            claims: Mutex::default(),
-            retries: Mutex::default(),
+            books: Mutex::default(),
             next_id: AtomicU64::new(0),
             is_closed: AtomicBool::new(false),
-            is_watched: AtomicBool::new(false),
             changed: Notify::new(),
         }
     }
@@ -72,7 +75,7 @@ impl Ledger {
     }
 
     pub(crate) fn enter(&self, claim: Arc<Claim>) {
-        lock(&self.claims).insert(claim);
+        lock(&self.books).claims.insert(claim);
     }
 
     pub(crate) fn close(&self) {
@@ -88,37 +91,32 @@ impl Ledger {
 
     /// The claims that are not settled.
     pub(crate) fn open(&self) -> Vec<Arc<Claim>> {
-        lock(&self.claims).all().cloned().collect()
+        lock(&self.books).claims.all().cloned().collect()
     }
 
     /// How many claims no majority of nodes has released yet.
     pub(crate) fn unreleased(&self) -> usize {
-        lock(&self.claims).all().filter(|claim| !claim.is_released()).count()
+        lock(&self.books).claims.all().filter(|claim| !claim.is_released()).count()
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        lock(&self.claims).is_empty()
+        lock(&self.books).claims.is_empty()
     }
 
     /// The claim of this id, unless it is settled.
     pub(crate) fn get(&self, id: u64) -> Option<Arc<Claim>> {
-        lock(&self.claims).get(id).cloned()
+        lock(&self.books).claims.get(id).cloned()
     }
 
     /// Ends a claim about which nothing more is asked.
     pub(crate) fn end(&self, claim: &Claim) {
         claim.end();
-        self.strike(claim);
-        if lock(&self.retries).end(claim) {
-            // It was struck off when a majority had released it, but the background task has stayed for it.
-            self.changed.notify_waiters();
-        }
-    }
-
-    /// Takes a claim that is settled off the ledger. A minority may still be asked to release it.
-    fn strike(&self, claim: &Claim) {
-        let was_there = lock(&self.claims).remove(claim);
-        if was_there && self.is_watched.load(Ordering::SeqCst) {
+        let mut books = lock(&self.books);
+        books.claims.remove(claim);
+        books.retries.end(claim);
+        let is_watched = books.is_watched;
+        drop(books);
+        if is_watched {
             self.changed.notify_waiters();
         }
     }
@@ -155,17 +153,19 @@ impl Ledger {
             }
             return self.end(claim);
         }
-        let ((tries, began), now) = (claim.release_tries(), clock::now());
+        let (tries, began) = claim.release_tries();
+        let now = clock::now();
         if !is_released && now.saturating_duration_since(began) >= self.release_timeout {
             claim.warn_unreleased();
         }
         let pause = pause_after(tries);
-        lock(&self.retries).enter(now + pause + below(pause), claim.clone(), tries);
+        let mut books = lock(&self.books);
+        books.retries.enter(now + pause + below(pause), claim.clone(), tries);
         if is_released {
-            // Every node was asked. What a minority still owes is no reason to wait. It is entered above first: the background
-            // task ends once nothing is left to do.
-            self.strike(claim);
+            // Every node was asked. What a minority still owes is no reason for `close` to wait.
+            books.claims.remove(claim);
         }
+        drop(books);
         self.changed.notify_waiters();
     }
 
@@ -180,14 +180,14 @@ impl Ledger {
 
     /// When the next release is to be asked for again.
     pub(crate) fn next_retry(&self) -> Option<Instant> {
-        lock(&self.retries).next()
+        lock(&self.books).retries.next()
     }
 
     /// Asks again for the releases that are due.
     pub(crate) fn retry(&self) {
         let now = clock::now();
         for _ in 0..MOST_AT_A_TIME {
-            let Some(claim) = lock(&self.retries).take(now) else { return };
+            let Some(claim) = lock(&self.books).retries.take(now) else { return };
             self.release(&claim);
         }
     }
@@ -215,18 +215,19 @@ impl Ledger {
 
     /// Has [`changed`](Self::changed) resolve for what is settled, too.
     pub(crate) fn watch_settled(&self) {
-        self.is_watched.store(true, Ordering::SeqCst);
+        lock(&self.books).is_watched = true;
     }
 
     /// Whether nothing is left to do.
     pub(crate) fn is_settled(&self) -> bool {
-        self.is_empty() && lock(&self.retries).are_none()
+        let books = lock(&self.books);
+        books.claims.is_empty() && books.retries.are_none()
     }
 
     /// Whether a lock is held here, or about to be. One that is lost is not, though its guard may live on.
     pub(crate) fn is_held_here(&self, key: &Key) -> bool {
         let is_held = |claim: &Arc<Claim>| !claim.is_withdrawn() && !claim.is_lost();
-        lock(&self.claims).about(&key.name).any(is_held)
+        lock(&self.books).claims.about(&key.name).any(is_held)
     }
 
     /// Whether this is the owner token of an attempt that has not won its lock, or never will.
@@ -235,12 +236,12 @@ impl Ledger {
             let is_own = claim.origin == Origin::Own && claim.identity.id.is_empty();
             is_own && claim.identity.owner == *owner && !claim.was_held()
         };
-        lock(&self.claims).about(&key.name).any(is_it)
+        lock(&self.books).claims.about(&key.name).any(is_it)
     }
 
     /// Whether a lock is being released here, so that nobody must share it: it is about to end for all.
     pub(crate) fn is_being_released(&self, key: &Key, owner: &OwnerToken, id: AttemptId) -> bool {
-        lock(&self.claims).about(&key.name).any(|claim| {
+        lock(&self.books).claims.about(&key.name).any(|claim| {
             let identity = &claim.identity;
             identity.owner == *owner && identity.id == id && claim.is_withdrawn()
         })

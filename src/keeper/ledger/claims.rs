@@ -22,8 +22,7 @@ impl Claims {
         self.by_id.insert(claim.id, claim);
     }
 
-    /// Returns whether it was there.
-    pub(super) fn remove(&mut self, claim: &Claim) -> bool {
+    pub(super) fn remove(&mut self, claim: &Claim) {
         if let Entry::Occupied(mut same) = self.by_key.entry(claim.identity.key.name.clone()) {
             if let Ok(place) = same.get().binary_search(&claim.id) {
                 same.get_mut().remove(place);
@@ -32,7 +31,7 @@ impl Claims {
                 same.remove();
             }
         }
-        self.by_id.remove(&claim.id).is_some()
+        self.by_id.remove(&claim.id);
     }
 
     pub(super) fn get(&self, id: u64) -> Option<&Arc<Claim>> {
@@ -84,9 +83,10 @@ mod tests {
         let about = |claims: &Claims| claims.about("k").map(|claim| claim.id).collect::<Vec<_>>();
         assert_eq!((about(&claims), claims.is_empty()), (vec![1, 2, 3], false));
         for claim in &all {
-            assert!(
-                claims.remove(claim) && !claims.remove(claim) && claims.get(claim.id).is_none()
-            );
+            assert!(claims.get(claim.id).is_some());
+            claims.remove(claim);
+            assert!(claims.get(claim.id).is_none());
+            claims.remove(claim);
         }
         assert!(claims.is_empty() && about(&claims).is_empty() && claims.by_key.is_empty());
     }

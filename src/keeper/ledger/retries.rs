@@ -40,9 +40,9 @@ impl Retries {
         }
     }
 
-    /// Forgets a claim about which nothing more is asked. Returns whether its release was under way once more.
-    pub(super) fn end(&mut self, claim: &Claim) -> bool {
-        self.under_way.remove(&claim.id)
+    /// Forgets a claim about which nothing more is asked.
+    pub(super) fn end(&mut self, claim: &Claim) {
+        self.under_way.remove(&claim.id);
     }
 
     pub(super) fn are_none(&self) -> bool {
