@@ -7,7 +7,7 @@ use std::{sync::Arc, time::Duration};
 
 use tokio::time::Instant;
 
-use self::search::Search;
+use self::search::SlotSearch;
 use crate::{
     acquire::spec::{AskOrder, LockSpec, Refusal},
     keeper::{
@@ -52,7 +52,7 @@ impl AnyOf {
         tactics: Tactics<'_>,
     ) -> Result<ClaimGuard, Refusal> {
         let slots = tactics.place.and_then(Place::slots).unwrap_or_else(|| Slots::new(&self.0));
-        let outcome = Search::new(&self.0, keeper, spec, tactics, slots).run().await;
+        let outcome = SlotSearch::new(&self.0, keeper, spec, tactics, slots).run().await;
         if let Err(refusal) = &outcome
             && let Some(key) = self.0.iter().find(|key| refusal.error.key() == Some(&*key.name))
         {

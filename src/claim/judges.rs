@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::{
-    State,
+    ClaimState,
     ballot::Ballot,
     fencing::{Choice, Report, choose},
     refusals::Refusals,
@@ -14,7 +14,7 @@ use super::{
 };
 use crate::types::error::{LossReason, NodeError};
 
-impl State {
+impl ClaimState {
     /// Whether the ballots answer a question.
     pub(crate) fn can_tell(&self, question: Question) -> bool {
         match question {

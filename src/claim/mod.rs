@@ -35,7 +35,7 @@ use self::{
     hold::Held,
     release::Release,
     shortage::Shortage,
-    waiting::Waiters,
+    waiting::Askers,
 };
 pub(crate) use self::{hold::Extension, release::Turn};
 use crate::{
@@ -61,13 +61,13 @@ pub(crate) struct Claim {
     /// There once the lock is to be renewed.
     renewal: OnceLock<Arc<Renewal>>,
     drift: ClockDrift,
-    state: Mutex<State>,
+    state: Mutex<ClaimState>,
     /// Notified when the lock is lost or let go, or its deadline moves.
     pub(crate) changed: Notify,
 }
 
 #[derive(Debug)]
-pub(crate) struct State {
+pub(crate) struct ClaimState {
     ballots: Few<Ballot>,
     quorum: usize,
     /// How often the nodes were asked something.
@@ -87,7 +87,7 @@ pub(crate) struct State {
     is_over: bool,
     /// The span of the lock's life; closed with it.
     span: Span,
-    waiters: Waiters,
+    waiters: Askers,
 }
 
 /// What follows from an outcome that was noted. It is told when nobody holds a mutex that others will want.
@@ -129,7 +129,7 @@ impl Claim {
         offer: Offer,
     ) -> Self {
         let Offer { origin, renewal, label } = offer;
-        let state = State {
+        let state = ClaimState {
             ballots: (0..nodes).map(|_| Ballot::default()).collect(),
             quorum: quorum(nodes),
             rounds: 0,
@@ -141,7 +141,7 @@ impl Claim {
             has_ended: false,
             is_over: false,
             span: Span::none(),
-            waiters: Waiters::default(),
+            waiters: Askers::default(),
         };
         Self {
             id,
@@ -160,7 +160,7 @@ impl Claim {
     }
 
     /// Reads what the nodes have said.
-    pub(crate) fn read<T>(&self, read: impl FnOnce(&State) -> T) -> T {
+    pub(crate) fn read<T>(&self, read: impl FnOnce(&ClaimState) -> T) -> T {
         read(&lock(&self.state))
     }
 
@@ -244,7 +244,7 @@ impl Claim {
     /// lost.
     fn note_answer(
         &self,
-        state: &mut State,
+        state: &mut ClaimState,
         node: usize,
         asked: Asked,
         answer: Answer,
@@ -301,7 +301,7 @@ impl Claim {
     /// take a node again after another lock came and went. That other lock has moved the counters of a majority beyond
     /// our token, so that a majority beside the very token proves that it never was. A lock that is not shared is
     /// never released behind its guard's back, and a counter that moved then says nothing.
-    fn relies_on(&self, state: &State, counter: u64) -> bool {
+    fn relies_on(&self, state: &ClaimState, counter: u64) -> bool {
         let token = state.held.as_ref().map(|held| held.token);
         self.identity.id.is_empty() || token.is_none_or(|token| token == counter)
     }
@@ -309,7 +309,7 @@ impl Claim {
     /// Takes back the votes of nodes whose connection does not stand any more: they may have restarted without memory.
     /// Returns whether there were any.
     pub(crate) fn void_cut_off(&self, stands: impl Fn(usize, Via) -> bool) -> bool {
-        let votes = |state: &State| {
+        let votes = |state: &ClaimState| {
             let ballots = state.ballots.iter().enumerate();
             let votes = ballots.filter(|(_, ballot)| ballot.vote.until.is_some());
             votes.map(|(node, ballot)| (node, ballot.via())).collect()
@@ -538,7 +538,7 @@ impl Claim {
     }
 }
 
-impl State {
+impl ClaimState {
     /// Whether a command may still be sent. Of a lock that was forgotten, only the mark may follow by which its owner can join
     /// it.
     const fn may_follow(&self, command: Command) -> bool {

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use tracing::Span;
 
 use super::{
-    Claim, News, State,
+    Claim, ClaimState, News,
     ballot::{Ballot, Said, Stage},
     command::{Answer, Command, Keep, Outcome, Released, Via},
 };
@@ -181,7 +181,7 @@ impl Claim {
     }
 
     /// The number under which its release is told to those who wait, if it is.
-    fn announced_as(&self, state: &State) -> Option<u64> {
+    fn announced_as(&self, state: &ClaimState) -> Option<u64> {
         match &state.held {
             Some(held) => Some(self.release_number(held.token)),
             None => state.may_pass_for_held().then(|| self.release_number(0)),
@@ -285,7 +285,7 @@ impl Claim {
     }
 }
 
-impl State {
+impl ClaimState {
     fn kept_until(&self) -> Option<(Instant, Mark)> {
         self.release.as_ref()?.kept_until
     }

@@ -12,13 +12,13 @@ pub(crate) struct Vote {
     /// The fencing counter there, as reported while the lock was ours.
     token: Option<u64>,
     /// The node said last that the lock there is not ours.
-    refused: Option<Refused>,
+    refused: Option<Denial>,
     /// How often the key was put back there.
     heals: u32,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Refused {
+enum Denial {
     /// There is no key at all.
     Gone,
     /// It is another's.
@@ -36,7 +36,7 @@ impl Vote {
     /// Notes that the lock is not ours there.
     pub(crate) fn refuse(&mut self, answer: &Answer) {
         let is_gone = *answer == Answer::Gone;
-        self.refused = Some(if is_gone { Refused::Gone } else { Refused::Taken });
+        self.refused = Some(if is_gone { Denial::Gone } else { Denial::Taken });
         (self.token, self.until) = (None, None);
     }
 
@@ -64,7 +64,7 @@ impl Vote {
     /// Whether the key is to be put back there; from here on it may be. A node that drops it again and again, or
     /// somebody who deletes it there, has the last word.
     pub(crate) fn heal(&mut self) -> bool {
-        let may_heal = self.refused == Some(Refused::Gone) && self.heals < MOST_HEALS;
+        let may_heal = self.refused == Some(Denial::Gone) && self.heals < MOST_HEALS;
         if may_heal {
             self.refused = None;
         }

@@ -11,7 +11,7 @@ use std::{
 
 use tokio::task::coop::cooperative;
 
-use super::{Claim, State};
+use super::{Claim, ClaimState};
 use crate::{host::sync::lock, types::few::Few};
 
 /// What somebody waits to know of a claim.
@@ -33,25 +33,25 @@ pub(crate) enum Question {
 
 /// Those who wait for a claim: hardly ever more than one.
 #[derive(Debug, Default)]
-pub(super) struct Waiters {
-    all: Few<Waiter>,
+pub(super) struct Askers {
+    all: Few<Asker>,
     next: u32,
 }
 
 #[derive(Debug)]
-struct Waiter {
+struct Asker {
     number: u32,
     question: Question,
     waker: Waker,
 }
 
-impl Waiters {
+impl Askers {
     fn leave(&mut self, number: u32) {
         self.all.retain(|waiter| waiter.number != number);
     }
 }
 
-impl State {
+impl ClaimState {
     /// Takes those whose question is answered.
     pub(super) fn take_answered(&mut self) -> Few<Waker> {
         let mut answered = Few::new();
@@ -97,13 +97,13 @@ impl Future for Wait<'_> {
             }
             return Poll::Ready(());
         }
-        let Waiters { all, next } = &mut state.waiters;
+        let Askers { all, next } = &mut state.waiters;
         match all.iter_mut().find(|waiter| Some(waiter.number) == self.number) {
             Some(waiter) => waiter.waker.clone_from(cx.waker()),
             None => {
                 let (number, question, waker) = (*next, self.question, cx.waker().clone());
                 *next = next.wrapping_add(1);
-                all.push(Waiter { number, question, waker });
+                all.push(Asker { number, question, waker });
                 drop(state);
                 self.number = Some(number);
             }

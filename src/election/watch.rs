@@ -46,7 +46,7 @@ pub struct LeaderWatch {
     next: Option<Instant>,
     /// It is looking. That goes on where the caller stops to wait for it, so that a caller who never waits for long learns
     /// of what takes longer.
-    look: Option<Look>,
+    look: Option<Inspection>,
     /// The looks in a row that found nobody, or no majority.
     in_vain: u32,
     /// Nobody led when it last looked.
@@ -58,7 +58,7 @@ struct Listening {
     subscriptions: Subscriptions,
 }
 
-struct Look {
+struct Inspection {
     asked: Instant,
     /// What was seen, and when.
     seen: oneshot::Receiver<(Result<LockStatus>, Instant)>,
@@ -128,9 +128,9 @@ impl LeaderWatch {
                 self.rest().await;
                 self.next = None;
                 self.hear();
-                self.look = Some(Look::begin(&self.election));
+                self.look = Some(Inspection::begin(&self.election));
             }
-            let Some(Look { asked, seen }) = &mut self.look else { continue };
+            let Some(Inspection { asked, seen }) = &mut self.look else { continue };
             // Its runtime may have ended, or rest.
             let end = *asked + self.election.keeper.settings.node_timeout.saturating_mul(3);
             let (asked, seen) = (*asked, timeout_at(end, seen).await);
@@ -277,7 +277,7 @@ impl LeaderWatch {
     }
 }
 
-impl Look {
+impl Inspection {
     fn begin(election: &Election) -> Self {
         let (tell, seen) = oneshot::channel();
         let (election, asked) = (election.clone(), Instant::now());

@@ -25,13 +25,13 @@ struct ByKey {
 /// What one observer has heard and not taken note of yet.
 #[derive(Debug, Default)]
 pub(crate) struct Hearing {
-    news: Mutex<News>,
+    news: Mutex<Heard>,
     woken: Notify,
 }
 
 /// What was heard of a key.
 #[derive(Debug, Default)]
-pub(crate) struct News {
+pub(crate) struct Heard {
     /// Whether there is a reason to look.
     pub(crate) is_any: bool,
     /// The fencing tokens of the locks that were released, as far as they are remembered.
@@ -46,7 +46,7 @@ impl Hearing {
         }
     }
 
-    pub(crate) fn take(&self) -> News {
+    pub(crate) fn take(&self) -> Heard {
         std::mem::take(&mut *lock(&self.news))
     }
 

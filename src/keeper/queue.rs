@@ -30,13 +30,13 @@ use crate::{
 /// The queues of a manager, one for each key that somebody waits for, and for each group of keys of which any will do.
 #[derive(Debug, Default)]
 pub(crate) struct Queues {
-    state: Mutex<State>,
+    state: Mutex<QueueTable>,
     observers: Observers,
 }
 
 #[derive(Debug, Default)]
-struct State {
-    queues: HashMap<Arc<str>, Queue>,
+struct QueueTable {
+    queues: HashMap<Arc<str>, WaitQueue>,
     /// The names of the groups' queues, by each key of the group.
     groups: HashMap<Arc<str>, Vec<Arc<str>>>,
     closed: bool,
@@ -45,7 +45,7 @@ struct State {
 }
 
 #[derive(Debug, Default)]
-struct Queue {
+struct WaitQueue {
     /// Who waits, in the order of arrival.
     waiters: VecDeque<Waiter>,
     next_waiter: u64,
@@ -159,22 +159,22 @@ impl Queues {
     pub(crate) fn close(&self) {
         let mut state = lock(&self.state);
         state.closed = true;
-        state.in_order().into_iter().for_each(Queue::wake_all);
+        state.in_order().into_iter().for_each(WaitQueue::wake_all);
         drop(state);
         self.observers.tell_all();
     }
 }
 
-impl State {
+impl QueueTable {
     /// In the order of the keys, so that what follows can be repeated.
-    fn in_order(&mut self) -> Vec<&mut Queue> {
+    fn in_order(&mut self) -> Vec<&mut WaitQueue> {
         let mut queues: Vec<_> = self.queues.iter_mut().collect();
         queues.sort_unstable_by_key(|(key, _)| *key);
         queues.into_iter().map(|(_, queue)| queue).collect()
     }
 
     /// The queue of this name, and that of its group if it is a new one.
-    fn join(&mut self, name: &Arc<str>, keys: &[Arc<Key>]) -> &mut Queue {
+    fn join(&mut self, name: &Arc<str>, keys: &[Arc<Key>]) -> &mut WaitQueue {
         let Self { queues, groups, .. } = self;
         queues.entry(name.clone()).or_insert_with(|| {
             let group = if keys.len() > 1 { keys } else { &[] };
@@ -182,7 +182,7 @@ impl State {
                 groups.entry(key.name.clone()).or_default().push(name.clone());
             }
             let slots = Some(group).filter(|group| !group.is_empty()).map(Slots::new);
-            Queue { slots, ..Queue::default() }
+            WaitQueue { slots, ..WaitQueue::default() }
         })
     }
 
@@ -199,7 +199,7 @@ impl State {
     }
 
     /// Goes through the queues of those who want this key, alone or as one of a group.
-    fn each_about(&mut self, key: &str, mut each: impl FnMut(&mut Queue)) {
+    fn each_about(&mut self, key: &str, mut each: impl FnMut(&mut WaitQueue)) {
         let Self { queues, groups, .. } = self;
         queues.get_mut(key).into_iter().for_each(&mut each);
         for group in groups.get(key).into_iter().flatten() {
@@ -283,7 +283,7 @@ impl Waiter {
     }
 }
 
-impl Queue {
+impl WaitQueue {
     fn wake_all(&mut self) {
         self.waiters.iter_mut().for_each(Waiter::wake);
     }

@@ -23,7 +23,7 @@ use crate::{
 pub struct Loss {
     locks: Arc<Locks>,
     /// There once it is awaited.
-    wait: Option<Wait>,
+    wait: Option<LossFuture>,
 }
 
 struct Locks {
@@ -33,7 +33,7 @@ struct Locks {
     reason: OnceLock<LossReason>,
 }
 
-type Wait = Pin<Box<dyn Future<Output = LossReason> + Send + Sync>>;
+type LossFuture = Pin<Box<dyn Future<Output = LossReason> + Send + Sync>>;
 
 impl LockGuard {
     /// Returns the same signal as [`lost`](Self::lost) for other tasks: it is owned and cheap to clone.

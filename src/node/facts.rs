@@ -46,12 +46,12 @@ pub(crate) struct ServerFacts {
     pub(crate) has_failed_to_save: bool,
     /// Of a server of a cluster that was asked alone: whether every slot is its own.
     pub(crate) has_all_slots: Option<bool>,
-    pub(crate) clock: Option<Clock>,
+    pub(crate) clock: Option<ClockOffset>,
 }
 
 /// By how many microseconds a server's clock is ahead of ours: something between the two.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Clock {
+pub(crate) struct ClockOffset {
     pub(crate) least: i64,
     pub(crate) most: i64,
 }
@@ -132,7 +132,7 @@ pub(super) fn has_all_slots(nodes: &str) -> bool {
     own.is_some_and(|line| line.get(8..).is_some_and(|slots| slots == ["0-16383"]))
 }
 
-impl Clock {
+impl ClockOffset {
     /// What the server's clock showed at some moment between two readings of ours.
     pub(super) fn read(server: u64, before: u64, after: u64) -> Self {
         let ahead = |of: u64| {
@@ -224,10 +224,10 @@ mod tests {
 
     #[test]
     fn a_clock_is_known_to_within_the_round_trip() {
-        let clock = Clock::read(5_000, 1_000, 1_600);
-        assert_eq!(clock, Clock { least: 3_400, most: 4_000 });
-        let behind = Clock::read(1_000, 5_000, 5_600);
-        assert_eq!(behind, Clock { least: -4_600, most: -4_000 });
+        let clock = ClockOffset::read(5_000, 1_000, 1_600);
+        assert_eq!(clock, ClockOffset { least: 3_400, most: 4_000 });
+        let behind = ClockOffset::read(1_000, 5_000, 5_600);
+        assert_eq!(behind, ClockOffset { least: -4_600, most: -4_000 });
         assert_eq!(clock.ahead_of(behind), 7_400);
     }
 

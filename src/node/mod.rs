@@ -44,7 +44,7 @@ pub(crate) use self::memory::{Kept, Names};
 #[cfg(test)]
 pub(crate) use self::scripts::scripts;
 pub(crate) use self::{
-    facts::{Clock, Facts, Missing, Rights, ServerFacts},
+    facts::{ClockOffset, Facts, Missing, Rights, ServerFacts},
     lane::{OnRelease, Write},
     link::{NodeClient, NodeSubscription, Told},
     list::number,

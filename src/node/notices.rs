@@ -46,12 +46,12 @@ pub(crate) type OnNotice = Arc<dyn Fn(usize, &Key, Notice) + Send + Sync>;
 /// The subscriber at one Redis node.
 #[derive(Debug)]
 pub(super) struct Subscriber {
-    shared: Arc<Shared>,
+    shared: Arc<SharedSubscriber>,
     /// Not for the task to keep, which lives on it.
     background: Background,
 }
 
-struct Shared {
+struct SharedSubscriber {
     name: Arc<str>,
     index: usize,
     source: Source,
@@ -61,14 +61,14 @@ struct Shared {
     database: Arc<Database>,
     node_timeout: Duration,
     on_notice: OnNotice,
-    state: Mutex<State>,
+    state: Mutex<Channels>,
     changed: Notify,
     /// Told once, when there is to be no connection any more.
     ended: Notify,
 }
 
 #[derive(Default)]
-struct State {
+struct Channels {
     /// What is listened for, by channel.
     wanted: BTreeMap<String, Wanted>,
     /// The channels that are to be subscribed: one more listener must not cost a walk through all.
@@ -133,7 +133,7 @@ impl Subscriber {
         on_notice: OnNotice,
     ) -> Self {
         let (state, changed, ended) = (Mutex::default(), Notify::new(), Notify::new());
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(SharedSubscriber {
             name,
             index,
             source,
@@ -188,7 +188,7 @@ impl Drop for Subscriber {
 
 /// The task's presence. When it ends, also with its runtime, the next who listens starts another.
 struct Attendance {
-    shared: Arc<Shared>,
+    shared: Arc<SharedSubscriber>,
     is_over: bool,
 }
 
@@ -213,7 +213,7 @@ impl Drop for Attendance {
     }
 }
 
-impl State {
+impl Channels {
     /// Leaves the connection of the locks' commands, if notices are heard there. Returns what it is to be told.
     fn leave_lanes(&mut self) -> Option<(Arc<Connection>, Few<Cmd>)> {
         let lanes = self.lanes.take()?;
@@ -289,7 +289,7 @@ async fn tend(attendance: &mut Attendance) {
     }
 }
 
-impl Shared {
+impl SharedSubscriber {
     async fn open(self: &Arc<Self>, gone: &Arc<Notify>) -> Result<Wire, Failure> {
         let (shared, gone) = (self.clone(), gone.clone());
         if let Some(lane) = self.lane.upgrade() {
@@ -452,7 +452,7 @@ impl Shared {
     }
 }
 
-impl fmt::Debug for Shared {
+impl fmt::Debug for SharedSubscriber {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Subscriber").field("node", &self.name).finish_non_exhaustive()
     }

@@ -68,13 +68,13 @@ impl Servers {
     }
 
     /// Begins to ask a node. Dropping the question says that it is not to be waited for.
-    pub(super) fn ask(&self, node: usize) -> Question<'_> {
+    pub(super) fn ask(&self, node: usize) -> RollCall<'_> {
         let mut known = lock(&self.known);
         // Later, what it was is another's only if it leads elsewhere now.
         if !known.are_apart {
             known.nodes[node] = Telling::Awaited;
         }
-        Question { servers: self, node }
+        RollCall { servers: self, node }
     }
 
     /// Waits until the nodes have told who they are, or what the others would tell can wait.
@@ -84,9 +84,9 @@ impl Servers {
             let mut changed = pin!(self.changed.notified());
             changed.as_mut().enable();
             let longest = match lock(&self.known).misses() {
-                Missing::Nobody => return,
-                Missing::Few => LAST_WORD.min(patience),
-                Missing::Many => patience,
+                Outstanding::Nobody => return,
+                Outstanding::Few => LAST_WORD.min(patience),
+                Outstanding::Many => patience,
             };
             if timeout_at(began + longest, changed).await.is_err() {
                 return;
@@ -113,7 +113,7 @@ impl Servers {
 }
 
 /// Who has not told yet.
-enum Missing {
+enum Outstanding {
     Nobody,
     /// A majority has told.
     Few,
@@ -125,14 +125,14 @@ impl Known {
         self.nodes.iter().filter(|node| matches!(node, Telling::Told(_))).count()
     }
 
-    fn misses(&self) -> Missing {
+    fn misses(&self) -> Outstanding {
         let is_awaited = |node: &Telling| matches!(node, Telling::Awaited);
         if self.are_apart || !self.nodes.iter().any(is_awaited) {
-            Missing::Nobody
+            Outstanding::Nobody
         } else if self.told() >= quorum(self.nodes.len()) {
-            Missing::Few
+            Outstanding::Few
         } else {
-            Missing::Many
+            Outstanding::Many
         }
     }
 
@@ -146,12 +146,12 @@ impl Known {
 }
 
 /// A node that is being asked who it is.
-pub(super) struct Question<'a> {
+pub(super) struct RollCall<'a> {
     servers: &'a Servers,
     node: usize,
 }
 
-impl Question<'_> {
+impl RollCall<'_> {
     /// Notes the answer. Returns why the node must not vote, if it must not, once the others have told too or `patience`
     /// is over.
     pub(super) async fn answered(self, runs: Vec<String>, patience: Duration) -> Option<Failure> {
@@ -165,7 +165,7 @@ impl Question<'_> {
     }
 }
 
-impl Drop for Question<'_> {
+impl Drop for RollCall<'_> {
     fn drop(&mut self) {
         let mut known = lock(&self.servers.known);
         if matches!(known.nodes[self.node], Telling::Awaited) {

@@ -19,11 +19,11 @@ use crate::host::sync::lock;
 /// What a node last said to a stranger.
 #[derive(Debug, Default)]
 pub(super) struct Stranger {
-    found: Mutex<Option<Finding>>,
+    found: Mutex<Option<Diagnosis>>,
 }
 
 #[derive(Debug)]
-struct Finding {
+struct Diagnosis {
     at: Instant,
     /// The kind of error that it was to explain.
     kind: ErrorKind,
@@ -71,7 +71,7 @@ impl Stranger {
 
     /// Asks, unless it was asked a short while ago: a server in need must not be stormed.
     async fn find_out(&self, info: &ConnectionInfo, kind: ErrorKind) -> Option<Failure> {
-        let is_fresh = |found: &&Finding| found.kind == kind && found.at.elapsed() < FRESH;
+        let is_fresh = |found: &&Diagnosis| found.kind == kind && found.at.elapsed() < FRESH;
         if let Some(found) = lock(&self.found).as_ref().filter(is_fresh) {
             return found.failure.clone();
         }
@@ -86,7 +86,7 @@ impl Stranger {
     }
 
     fn note(&self, kind: ErrorKind, failure: Option<Failure>) {
-        *lock(&self.found) = Some(Finding { at: Instant::now(), kind, failure });
+        *lock(&self.found) = Some(Diagnosis { at: Instant::now(), kind, failure });
     }
 }
 

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use redis::{Cmd, FromRedisValue, RedisError, Value, cmd, from_redis_value};
 
 use super::{
-    facts::{Clock, Facts, Missing, Rights, ServerFacts, has_all_slots},
+    facts::{ClockOffset, Facts, Missing, Rights, ServerFacts, has_all_slots},
     failure::Failure,
     lane::Lane,
     words,
@@ -129,7 +129,7 @@ impl Questions<'_> {
             (&mut servers[..], next().and_then(read::<(u64, u64)>))
         {
             let time = seconds.saturating_mul(1_000_000).saturating_add(micros);
-            server.clock = Some(Clock::read(time, start, end));
+            server.clock = Some(ClockOffset::read(time, start, end));
         }
         if let [server] = &mut servers[..] {
             // What it has said just now is more than what it says of before.
@@ -153,7 +153,7 @@ fn read_servers(info: Value, start: u64, end: u64) -> Result<Vec<ServerFacts>, F
         let info: String = read(info)?;
         let time = info.lines().find_map(|line| line.strip_prefix("server_time_usec:"));
         let time = time.and_then(|time| time.trim().parse().ok());
-        let clock = time.map(|time| Clock::read(time, start, end));
+        let clock = time.map(|time| ClockOffset::read(time, start, end));
         Ok::<_, Failure>(ServerFacts { clock, ..ServerFacts::read(&info) })
     };
     let Value::Map(infos) = info else { return Ok(vec![server(info)?]) };

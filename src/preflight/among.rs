@@ -3,15 +3,15 @@
 use super::{
     Finding,
     checks::{CLOCK, SAME_SERVER},
-    site::{Site, Surveyed, located},
+    setup::{Setup, Surveyed, located},
 };
-use crate::node::{Clock, ServerFacts};
+use crate::node::{ClockOffset, ServerFacts};
 
 /// Nodes that have a server in common.
-pub(super) fn same_servers(site: &Site) -> Vec<Finding> {
+pub(super) fn same_servers(setup: &Setup) -> Vec<Finding> {
     let mut findings = Vec::new();
-    for (position, node) in site.nodes.iter().enumerate() {
-        let earlier = site.nodes[..position].iter();
+    for (position, node) in setup.nodes.iter().enumerate() {
+        let earlier = setup.nodes[..position].iter();
         if let Some((other, run_id)) = earlier.filter_map(|other| common_server(other, node)).next()
         {
             let problem = format!("it is the same server as {other} (run id {run_id})");
@@ -28,8 +28,8 @@ fn common_server<'a>(one: &'a Surveyed, other: &'a Surveyed) -> Option<(&'a str,
 }
 
 /// Clocks that are apart from ours, or where none is, two nodes' from one another.
-pub(super) fn clocks(site: &Site) -> Vec<Finding> {
-    let known: Vec<(&Surveyed, &ServerFacts, Clock)> = site
+pub(super) fn clocks(setup: &Setup) -> Vec<Finding> {
+    let known: Vec<(&Surveyed, &ServerFacts, ClockOffset)> = setup
         .nodes
         .iter()
         .flat_map(|node| node.servers().map(move |server| (node, server)))
@@ -54,12 +54,12 @@ pub(super) fn clocks(site: &Site) -> Vec<Finding> {
 }
 
 /// How far one clock is from another, if that is certainly too much.
-fn apart(one: Clock, other: Clock) -> Option<String> {
+fn apart(one: ClockOffset, other: ClockOffset) -> Option<String> {
     let (ahead, behind) = (one.ahead_of(other), other.ahead_of(one));
     let (by, word) = if ahead > behind { (ahead, "ahead of") } else { (behind, "behind") };
     (by > MOST_APART_MICROS)
         .then(|| format!("{}.{} s {word}", by / 1_000_000, by % 1_000_000 / 100_000))
 }
 
-pub(super) const OURS: Clock = Clock { least: 0, most: 0 };
+pub(super) const OURS: ClockOffset = ClockOffset { least: 0, most: 0 };
 const MOST_APART_MICROS: i64 = 1_000_000;

@@ -9,7 +9,7 @@ use super::{
         NOT_MASTER, OLD_VERSION, PERSISTENCE, REPLICAS, SAME_SERVER, SERVER_UNCHECKED,
     },
     rights,
-    site::{Site, Surveyed, located},
+    setup::{Setup, Surveyed, located},
 };
 use crate::{
     node::{Facts, ServerFacts},
@@ -17,45 +17,45 @@ use crate::{
 };
 
 /// Everything that is wrong, the worst first.
-pub(crate) fn judge(site: &Site) -> Vec<Finding> {
-    let mut of_nodes: Vec<_> = site.nodes.iter().map(|node| of_node(site, node)).collect();
+pub(crate) fn judge(setup: &Setup) -> Vec<Finding> {
+    let mut of_nodes: Vec<_> = setup.nodes.iter().map(|node| of_node(setup, node)).collect();
     let serves = |found: &&Vec<Finding>| found.iter().all(|one| one.severity < Severity::Critical);
-    if of_nodes.iter().filter(serves).count() >= quorum(site.nodes.len()) {
+    if of_nodes.iter().filter(serves).count() >= quorum(setup.nodes.len()) {
         let critical = of_nodes.iter_mut().flatten();
         critical.for_each(|finding| finding.severity = finding.severity.min(Severity::Warning));
     }
     let mut findings: Vec<Finding> = of_nodes.into_iter().flatten().collect();
     // Critical even on a minority: what the server forgets, several votes forget.
-    findings.extend(among::same_servers(site));
-    findings.extend(among::clocks(site));
+    findings.extend(among::same_servers(setup));
+    findings.extend(among::clocks(setup));
     findings.sort_by_key(|finding| Reverse(finding.severity));
     findings
 }
 
-fn of_node(site: &Site, node: &Surveyed) -> Vec<Finding> {
+fn of_node(setup: &Setup, node: &Surveyed) -> Vec<Finding> {
     match &node.facts {
         None => Vec::new(),
         Some(Err(words)) => vec![NO_ANSWER.finding(Some(&node.name), words.clone())],
         Some(Ok(facts)) => {
             let servers = facts.servers.iter();
             let mut findings: Vec<_> =
-                servers.flat_map(|server| of_server(site, node, server)).collect();
+                servers.flat_map(|server| of_server(setup, node, server)).collect();
             findings.extend(fsync(node, facts));
-            findings.extend(unchecked(site, node, facts));
-            findings.extend(rights::judge(site, &node.name, &facts.rights));
+            findings.extend(unchecked(setup, node, facts));
+            findings.extend(rights::judge(setup, &node.name, &facts.rights));
             findings
         }
     }
 }
 
-fn of_server(site: &Site, node: &Surveyed, server: &ServerFacts) -> Vec<Finding> {
+fn of_server(setup: &Setup, node: &Surveyed, server: &ServerFacts) -> Vec<Finding> {
     let checks = [
         not_master(server).map(|problem| NOT_MASTER.finding(None, problem)),
         no_writes(server).map(|problem| NO_WRITES.finding(None, problem)),
         old_version(server).map(|problem| OLD_VERSION.finding(None, problem)),
         cluster_server(node, server).map(|problem| CLUSTER_SERVER.finding(None, problem)),
         eviction(server).map(|problem| EVICTION.finding(None, problem)),
-        persistence(site, server),
+        persistence(setup, server),
         replicas(node, server),
     ];
     let found = checks.into_iter().flatten();
@@ -112,12 +112,12 @@ fn eviction(server: &ServerFacts) -> Option<String> {
         .then(|| format!("it evicts keys ({policy}) when it needs more than {maxmemory} bytes"))
 }
 
-fn persistence(site: &Site, server: &ServerFacts) -> Option<Finding> {
-    if site.has_quarantine || server.aof != Some(false) {
+fn persistence(setup: &Setup, server: &ServerFacts) -> Option<Finding> {
+    if setup.has_quarantine || server.aof != Some(false) {
         return None;
     }
     let finding = PERSISTENCE.finding(None, "it writes no append-only file".to_owned());
-    let severity = if site.nodes.len() > 1 { Severity::Warning } else { Severity::Advice };
+    let severity = if setup.nodes.len() > 1 { Severity::Warning } else { Severity::Advice };
     let finding = finding.of_severity(severity);
     let by_hand = "set appendonly to yes and appendfsync to always";
     Some(if server.address.is_some() { finding.advising(by_hand.to_owned()) } else { finding })
@@ -147,10 +147,10 @@ fn fsync(node: &Surveyed, facts: &Facts) -> Option<Finding> {
 }
 
 /// What the node does not tell about itself.
-fn unchecked(site: &Site, node: &Surveyed, facts: &Facts) -> Vec<Finding> {
+fn unchecked(setup: &Setup, node: &Surveyed, facts: &Facts) -> Vec<Finding> {
     let mut findings = Vec::new();
     let mut missing: Vec<&str> =
-        facts.servers.iter().flat_map(|server| silent_on(site, server)).collect();
+        facts.servers.iter().flat_map(|server| silent_on(setup, server)).collect();
     missing.sort_unstable();
     missing.dedup();
     if !missing.is_empty() {
@@ -166,17 +166,17 @@ fn unchecked(site: &Site, node: &Surveyed, facts: &Facts) -> Vec<Finding> {
 }
 
 /// The checks that lack a fact.
-fn silent_on(site: &Site, server: &ServerFacts) -> Vec<&'static str> {
+fn silent_on(setup: &Setup, server: &ServerFacts) -> Vec<&'static str> {
     if server.mode.as_deref() == Some("sentinel") {
         return Vec::new();
     }
     let has_memory = server.maxmemory.is_some() && server.maxmemory_policy.is_some();
     let checks = [
-        (site.nodes.len() > 1 && server.run_id.is_none(), SAME_SERVER.code),
+        (setup.nodes.len() > 1 && server.run_id.is_none(), SAME_SERVER.code),
         (server.role.is_none(), NOT_MASTER.code),
         (server.redis_version.is_none() && server.valkey_version.is_none(), OLD_VERSION.code),
         (!has_memory, EVICTION.code),
-        (!site.has_quarantine && server.aof.is_none(), PERSISTENCE.code),
+        (!setup.has_quarantine && server.aof.is_none(), PERSISTENCE.code),
         (server.replicas.is_none(), REPLICAS.code),
     ];
     checks.into_iter().filter_map(|(is_missing, code)| is_missing.then_some(code)).collect()
@@ -187,7 +187,7 @@ const OLDEST: (u32, u32) = (6, 2);
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::{Clock, Missing, Rights};
+    use crate::node::{ClockOffset, Missing, Rights};
     use crate::preflight::among::OURS;
     use crate::types::fencing::Fencing;
 
@@ -213,8 +213,8 @@ mod tests {
         Surveyed { name: name.to_owned(), fails_over: false, facts: Some(Ok(facts)) }
     }
 
-    fn site(nodes: Vec<Surveyed>) -> Site {
-        Site {
+    fn setup(nodes: Vec<Surveyed>) -> Setup {
+        Setup {
             nodes,
             has_quarantine: false,
             key_prefix: String::new(),
@@ -229,16 +229,16 @@ mod tests {
     fn one(change: impl FnOnce(&mut ServerFacts)) -> Vec<Finding> {
         let mut server = sound("1");
         change(&mut server);
-        judge(&site(vec![node("a", vec![server])]))
+        judge(&setup(vec![node("a", vec![server])]))
     }
 
     fn with_clocks(clocks: &[(i64, i64)]) -> Vec<Finding> {
         let server = |(at, &(least, most)): (usize, &(i64, i64))| {
-            let clock = Some(Clock { least, most });
+            let clock = Some(ClockOffset { least, most });
             let server = ServerFacts { clock, ..sound(&at.to_string()) };
             node(&format!("node{at}"), vec![server])
         };
-        judge(&site(clocks.iter().enumerate().map(server).collect()))
+        judge(&setup(clocks.iter().enumerate().map(server).collect()))
     }
 
     fn checks(findings: &[Finding]) -> Vec<&str> {
@@ -248,7 +248,7 @@ mod tests {
     #[test]
     fn nothing_is_wrong_with_sound_nodes() {
         let nodes = ["1", "2", "3"].map(|id| node(id, vec![sound(id)]));
-        assert!(judge(&site(nodes.into())).is_empty());
+        assert!(judge(&setup(nodes.into())).is_empty());
     }
 
     #[test]
@@ -331,7 +331,7 @@ mod tests {
     #[test]
     fn what_is_critical_is_a_warning_while_the_other_nodes_are_a_majority() {
         let silent = || Surveyed { facts: Some(Err("silence".to_owned())), ..node("s", vec![]) };
-        let spoilt = |nodes: Vec<Surveyed>| judge(&site(nodes))[0].severity();
+        let spoilt = |nodes: Vec<Surveyed>| judge(&setup(nodes))[0].severity();
         let (well, a_replica) = (|id| node(id, vec![sound(id)]), || node("r", vec![replica("0")]));
         assert_eq!(spoilt(vec![a_replica(), well("1"), well("2")]), Severity::Warning);
         assert_eq!(spoilt(vec![a_replica(), well("1")]), Severity::Critical);
@@ -346,10 +346,10 @@ mod tests {
         if let Some(Ok(facts)) = &mut old.facts {
             facts.rights = Rights::TooOld;
         }
-        let site = site(vec![old, node("b", vec![sound("2")])]);
-        assert!(judge(&site).is_empty());
+        let setup = setup(vec![old, node("b", vec![sound("2")])]);
+        assert!(judge(&setup).is_empty());
         assert_eq!(
-            rights::notes(&site),
+            rights::notes(&setup),
             ["a: rights not checked: the server is older than Redis 7"]
         );
     }
@@ -363,7 +363,7 @@ mod tests {
             ..sound(address)
         };
         let cluster = Surveyed { fails_over: true, ..node("cluster", vec![at("h:1"), at("h:2")]) };
-        let found = judge(&site(vec![cluster]));
+        let found = judge(&setup(vec![cluster]));
         assert_eq!(checks(&found), ["replicas"; 2]);
         assert!(found.iter().all(|finding| finding.severity() == Severity::Advice));
         assert_eq!(found[1].problem(), "h:2: it has replicas: 1");
@@ -376,7 +376,7 @@ mod tests {
             node("other", vec![sound("3")]),
             node("part", vec![sound("2")]),
         ];
-        let found = judge(&site(nodes));
+        let found = judge(&setup(nodes));
         assert_eq!(checks(&found), ["same-server"]);
         assert_eq!(found[0].node(), Some("part"));
         assert_eq!(found[0].problem(), "it is the same server as cluster (run id 2)");
@@ -391,7 +391,7 @@ mod tests {
         if let Some(Ok(facts)) = &mut untold.facts {
             facts.rights = rights;
         }
-        let found = judge(&site(vec![
+        let found = judge(&setup(vec![
             untold,
             node("a", vec![forgetful]),
             node("b", vec![replica("1")]),

@@ -4,7 +4,7 @@ mod among;
 mod checks;
 mod findings;
 mod rights;
-mod site;
+mod setup;
 
 use std::{error::Error, fmt};
 
@@ -13,7 +13,7 @@ use futures_util::future::join_all;
 use self::{
     checks::Check,
     findings::judge,
-    site::{Site, Surveyed},
+    setup::{Setup, Surveyed},
 };
 use crate::{
     keeper::Keeper,
@@ -221,8 +221,8 @@ pub(crate) async fn run(keeper: &Keeper) -> Preflight {
     let nodes = join_all((0..quorum.len()).map(survey)).await;
     let key_prefix = settings.key_prefix.clone();
     let fencing = settings.fencing(settings.unfenced);
-    let site = Site { nodes, has_quarantine, key_prefix, fencing };
-    Preflight { findings: judge(&site), notes: rights::notes(&site) }
+    let setup = Setup { nodes, has_quarantine, key_prefix, fencing };
+    Preflight { findings: judge(&setup), notes: rights::notes(&setup) }
 }
 
 #[expect(clippy::expect_used, reason = "only the length of the name could be wrong")]

@@ -3,7 +3,7 @@
 use super::{
     Finding,
     checks::{KEYS_UNCHECKED, NO_COMMAND, NOTICE_RIGHTS, PING_RIGHT, RIGHTS, RIGHTS_UNCHECKED},
-    site::{Site, Surveyed},
+    setup::{Setup, Surveyed},
 };
 use crate::{
     node::{Missing, Rights},
@@ -11,7 +11,7 @@ use crate::{
 };
 
 /// What is wrong with the rights of the user at a node.
-pub(crate) fn judge(site: &Site, node: &str, rights: &Rights) -> Vec<Finding> {
+pub(crate) fn judge(setup: &Setup, node: &str, rights: &Rights) -> Vec<Finding> {
     let node = Some(node);
     let missing = match rights {
         Rights::Missing(missing) => missing,
@@ -27,8 +27,8 @@ pub(crate) fn judge(site: &Site, node: &str, rights: &Rights) -> Vec<Finding> {
         Rights::NoCommand(words) => return vec![NO_COMMAND.finding(node, words.clone())],
     };
     // Without a prefix nobody knows which keys there will be, and the sample says nothing of them.
-    let is_sampled = !site.key_prefix.is_empty();
-    let patterns = Patterns::new(site);
+    let is_sampled = !setup.key_prefix.is_empty();
+    let patterns = Patterns::new(setup);
     let mut findings = Vec::new();
     let commands = missing.which(|command| !NOTICES.contains(&command) && command != "PING");
     if !commands.is_empty() || missing.keys(is_sampled) {
@@ -53,14 +53,14 @@ pub(crate) fn judge(site: &Site, node: &str, rights: &Rights) -> Vec<Finding> {
 }
 
 /// What could not be checked at all, for a reason that nobody need mend.
-pub(crate) fn notes(site: &Site) -> Vec<String> {
+pub(crate) fn notes(setup: &Setup) -> Vec<String> {
     let told = |node: &Surveyed| {
         let is_too_old = matches!(&node.facts, Some(Ok(facts)) if facts.is_too_old_to_tell());
         let note =
             || format!("{}: rights not checked: the server is older than Redis 7", node.name);
         is_too_old.then(note)
     };
-    site.nodes.iter().filter_map(told).collect()
+    setup.nodes.iter().filter_map(told).collect()
 }
 
 impl Missing {
@@ -82,8 +82,8 @@ struct Patterns {
 }
 
 impl Patterns {
-    fn new(site: &Site) -> Self {
-        let all = Key::new(&site.key_prefix, "*".to_owned(), site.fencing);
+    fn new(setup: &Setup) -> Self {
+        let all = Key::new(&setup.key_prefix, "*".to_owned(), setup.fencing);
         let [fence, channel, lock] = all.map_or_else(
             |_| Default::default(),
             |key| {

@@ -41,7 +41,7 @@ pub enum Error {
     /// Another owner holds the lock.
     #[error(
         "lock {key:?} is {}",
-        Standing { is_done: *is_done, holder: holder.as_deref(), ttl_left: *retry_after }
+        Obstacle { is_done: *is_done, holder: holder.as_deref(), ttl_left: *retry_after }
     )]
     #[non_exhaustive]
     AlreadyHeld {
@@ -234,13 +234,13 @@ impl Error {
 }
 
 /// Why a lock is not to be had, and who holds it, as far as that is known.
-struct Standing<'a> {
+struct Obstacle<'a> {
     is_done: bool,
     holder: Option<&'a str>,
     ttl_left: Option<Duration>,
 }
 
-impl Display for Standing<'_> {
+impl Display for Obstacle<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.holder {
             _ if self.is_done => return f.write_str("marked as done"),
@@ -259,7 +259,7 @@ impl Display for Gist<'_> {
         match self.0.last_cause() {
             Error::AlreadyHeld { is_done, holder, .. } => {
                 let (is_done, holder) = (*is_done, holder.as_deref());
-                write!(f, "{}", Standing { is_done, holder, ttl_left: None })
+                write!(f, "{}", Obstacle { is_done, holder, ttl_left: None })
             }
             Error::Unavailable { reached, nodes, unheard, .. } => {
                 match (nodes.len(), reached + nodes.len() + unheard) {

@@ -9,7 +9,7 @@ use super::{
     oracle::Lock,
     process::now,
 };
-use crate::{LockGuard, Lost, claim::State};
+use crate::{LockGuard, Lost, claim::ClaimState};
 
 impl Worker {
     /// Holds a lock for a while, and ends it.
@@ -102,7 +102,7 @@ impl Worker {
     fn hand_over(&self, guard: LockGuard) {
         let (setting, dice) = (&self.setting, &self.setting.dice);
         let owner = guard.owner_token().clone();
-        let is_settled = guard.claim().read(State::is_answered);
+        let is_settled = guard.claim().read(ClaimState::is_answered);
         let ticket = guard.into_ticket();
         setting.oracle.exempt(&owner);
         let other = dice.pick(&self.clients).clone();

@@ -39,7 +39,7 @@ use crate::{
 /// It tries one that was released or seen to be free, or whichever if nobody has looked. If that is another's, it looks at
 /// many at once, and tries one that is free. What it learns, others who wait for the same locks know too: so few are asked
 /// about twice.
-pub(super) struct Search<'a> {
+pub(super) struct SlotSearch<'a> {
     keys: &'a [Arc<Key>],
     keeper: &'a Arc<Keeper>,
     spec: &'a mut LockSpec,
@@ -54,7 +54,7 @@ pub(super) struct Search<'a> {
 
 /// A lock to try next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Choice {
+pub(super) struct Pick {
     pub(super) place: usize,
     /// Another looks as good.
     pub(super) has_more: bool,
@@ -70,7 +70,7 @@ struct Rest {
     health: Option<Health>,
 }
 
-impl<'a> Search<'a> {
+impl<'a> SlotSearch<'a> {
     pub(super) fn new(
         keys: &'a [Arc<Key>],
         keeper: &'a Arc<Keeper>,
@@ -108,7 +108,7 @@ impl<'a> Search<'a> {
     }
 
     /// The lock to try next by what is known already, unless that has just been wrong.
-    pub(super) fn guess(&self) -> Option<Choice> {
+    pub(super) fn guess(&self) -> Option<Pick> {
         let looks = self.slots.looks();
         if self.wrong_at == Some(looks) {
             return None;
@@ -119,7 +119,7 @@ impl<'a> Search<'a> {
 
     /// One of those that stand so and that nobody holds here: at random, so that those who choose at the same time do not
     /// all choose the same.
-    fn choose(&self, is_so: impl Fn(&Slot) -> bool) -> Option<Choice> {
+    fn choose(&self, is_so: impl Fn(&Slot) -> bool) -> Option<Pick> {
         let mut places = self.slots.find(is_so);
         let mut next = || loop {
             if places.is_empty() {
@@ -131,7 +131,7 @@ impl<'a> Search<'a> {
                 return Some(place);
             }
         };
-        next().map(|place| Choice { place, has_more: next().is_some() })
+        next().map(|place| Pick { place, has_more: next().is_some() })
     }
 
     /// Tries to take one of the locks. `None`: it was not to be had, for a reason that is not that of all the others.
@@ -163,7 +163,7 @@ impl<'a> Search<'a> {
     }
 
     /// Looks at the locks: at some of many, and at the others if none of these is free. Returns one that is.
-    async fn look(&mut self) -> Result<Choice, Rest> {
+    async fn look(&mut self) -> Result<Pick, Rest> {
         self.missed.look_again();
         self.slots.look();
         let mut places: Vec<usize> = (0..self.keys.len()).collect();

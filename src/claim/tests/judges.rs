@@ -65,8 +65,8 @@ async fn a_lost_election_is_over_when_no_answer_can_change_what_it_is() {
 async fn an_election_is_won_by_a_majority_under_one_token() {
     let is_over = |said: &[Word]| tells(said, Question::Elected { is_census: false });
     assert!(is_over(&[Yes, Yes, Nothing]) && !is_over(&[Yes, Nothing, Nothing]));
-    assert_eq!(election(&[Yes, Nothing, Yes]).read(State::choose), Choice::Agreed(7));
-    assert_eq!(election(&[Yes, Nothing, Nothing]).read(State::choose), Choice::Wait);
+    assert_eq!(election(&[Yes, Nothing, Yes]).read(ClaimState::choose), Choice::Agreed(7));
+    assert_eq!(election(&[Yes, Nothing, Nothing]).read(ClaimState::choose), Choice::Wait);
 }
 
 #[tokio::test]
@@ -96,8 +96,8 @@ async fn a_vote_stays_one_while_it_is_raised() {
     let claim = claim(ALONE);
     assert!(grants(&claim, 0));
     let _raise = ask(&claim, 0, Command::Touch { ttl: None, token: 9, mode: Touch::Raise });
-    assert!(claim.read(State::has_votes));
-    assert_eq!(claim.read(State::choose), Choice::Wait);
+    assert!(claim.read(ClaimState::has_votes));
+    assert_eq!(claim.read(ClaimState::choose), Choice::Wait);
 }
 
 #[tokio::test]
@@ -124,7 +124,7 @@ async fn a_lock_is_supported_for_as_long_as_a_majority_has_it() {
 
 #[tokio::test]
 async fn votes_are_split_where_a_majority_answers_and_nobody_has_one() {
-    let is_split = |said: &[Word]| election(said).read(State::is_split);
+    let is_split = |said: &[Word]| election(said).read(ClaimState::is_split);
     assert!(is_split(&[No("a"), No("b"), No("a"), No("b"), Yes]));
     assert!(is_split(&[No("a"), No("b"), Yes, Failed, Failed]));
     assert!(!is_split(&[No("a"), No("b"), No("a"), No("a"), Yes]));
@@ -135,11 +135,11 @@ async fn votes_are_split_where_a_majority_answers_and_nobody_has_one() {
 #[tokio::test]
 async fn a_node_that_is_silent_may_still_answer() {
     let claim = election(&[Yes, Failed, Failed]);
-    assert_eq!(claim.read(State::choose), Choice::Impossible);
+    assert_eq!(claim.read(ClaimState::choose), Choice::Impossible);
     let asked = Asked { command: ACQUIRE, round: 1, sent: clock::now() };
     let outcome = Outcome::Answered(Answer::Granted { token: 7 });
     claim.note(1, asked, Via::default(), outcome).tell(&claim);
-    assert_eq!(claim.read(State::choose), Choice::Agreed(7));
+    assert_eq!(claim.read(ClaimState::choose), Choice::Agreed(7));
 }
 
 #[tokio::test]
@@ -200,10 +200,10 @@ async fn who_waits_is_woken_when_the_ballots_tell() {
     let round = claim.begin_round(0..3);
     let question = Question::Elected { is_census: false };
     assert!(claim.wait(question).now_or_never().is_none());
-    assert_eq!(claim.read(State::waiting), 0);
+    assert_eq!(claim.read(ClaimState::waiting), 0);
     let mut waits = std::pin::pin!(claim.wait(question));
     assert!((&mut waits).now_or_never().is_none() && waits.as_mut().now_or_never().is_none());
-    assert_eq!(claim.read(State::waiting), 1, "it is the same one");
+    assert_eq!(claim.read(ClaimState::waiting), 1, "it is the same one");
     let answers = async {
         for node in 0..2 {
             tokio::task::yield_now().await;
@@ -214,5 +214,5 @@ async fn who_waits_is_woken_when_the_ballots_tell() {
         }
     };
     tokio::join!(biased; waits, answers);
-    assert_eq!(claim.read(State::waiting), 0);
+    assert_eq!(claim.read(ClaimState::waiting), 0);
 }

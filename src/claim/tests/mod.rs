@@ -314,9 +314,9 @@ async fn an_answer_to_an_older_command_is_old_news() {
 async fn votes_on_connections_that_do_not_stand_any_more_are_void() {
     let claim = granted(ALONE);
     assert!(!claim.void_cut_off(|_, _| true));
-    assert_eq!(claim.read(State::choose), Choice::Agreed(7));
+    assert_eq!(claim.read(ClaimState::choose), Choice::Agreed(7));
     assert!(claim.void_cut_off(|node, _| node != 1));
-    assert_ne!(claim.read(State::choose), Choice::Agreed(7));
+    assert_ne!(claim.read(ClaimState::choose), Choice::Agreed(7));
     assert!(!claim.hold(7, TTL, Span::none()));
 }
 

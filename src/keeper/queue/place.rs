@@ -4,7 +4,7 @@ use std::{collections::hash_map::Entry, future::poll_fn, sync::Arc, task::Poll};
 
 use tokio::time::Instant;
 
-use super::{Event, LocalHolder, Queue, Queues, Signals, Slots};
+use super::{Event, LocalHolder, Queues, Signals, Slots, WaitQueue};
 use crate::host::sync::lock;
 
 /// A place in a queue. Dropping it leaves the queue, and the next moves up.
@@ -95,7 +95,7 @@ impl Place {
         }
     }
 
-    fn read<T>(&self, read: impl FnOnce(&Queue) -> T) -> Option<T> {
+    fn read<T>(&self, read: impl FnOnce(&WaitQueue) -> T) -> Option<T> {
         lock(&self.queues.state).queues.get(&*self.queue).map(read)
     }
 

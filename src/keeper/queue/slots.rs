@@ -16,11 +16,11 @@ use crate::{
 #[derive(Debug)]
 pub(crate) struct Slots {
     names: Box<[Arc<str>]>,
-    state: Mutex<State>,
+    state: Mutex<SlotTable>,
 }
 
 #[derive(Debug)]
-struct State {
+struct SlotTable {
     slots: Vec<Slot>,
     /// The fencing token under which each was released last.
     released: Vec<Option<u64>>,
@@ -41,7 +41,7 @@ pub(crate) enum Slot {
 impl Slots {
     pub(crate) fn new(keys: &[Arc<Key>]) -> Arc<Self> {
         let (slots, released) = (vec![Slot::Unknown; keys.len()], vec![None; keys.len()]);
-        let state = Mutex::new(State { slots, released, looks: 0 });
+        let state = Mutex::new(SlotTable { slots, released, looks: 0 });
         Arc::new(Self { names: keys.iter().map(|key| key.name.clone()).collect(), state })
     }
 

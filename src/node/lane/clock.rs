@@ -87,7 +87,7 @@ impl Connection {
                     let news = posted.claim.note(site.index, posted.asked, self.via, outcome);
                     untold.claims.push((posted.claim.clone(), news));
                 }
-                Entry::Question(question) => untold.answer(question, Err(failure.clone())),
+                Entry::Query(query) => untold.answer(query, Err(failure.clone())),
             }
         };
         if queue.is_silent() && queue.end.is_none() {

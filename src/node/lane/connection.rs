@@ -28,7 +28,7 @@ use tokio::{sync::oneshot, time::Instant};
 
 use super::{
     bytes::Bytes,
-    entry::{Entry, Posted, Question, Replies},
+    entry::{Entry, Posted, Query, Replies},
     one,
     queue::{Blame, Ear, End, Queue},
     site::{Site, Untold},
@@ -60,7 +60,7 @@ pub(super) struct Standing {
 }
 
 /// Why something was not posted.
-pub(super) enum Refused {
+pub(super) enum Unposted {
     /// The connection is out of use.
     Ended(Entry),
     /// Nothing was heard for so long that it may have died without a word.
@@ -93,15 +93,15 @@ impl Connection {
     }
 
     /// Puts something behind all that was asked before. Works on any thread, and waits for nothing.
-    pub(super) fn post(&self, entry: Entry, write: Write) -> Result<(), Refused> {
+    pub(super) fn post(&self, entry: Entry, write: Write) -> Result<(), Unposted> {
         let mut queue = lock(&self.queue);
         if queue.end.is_some() {
-            return Err(Refused::Ended(entry));
+            return Err(Unposted::Ended(entry));
         }
         let silence = entry.sent().saturating_duration_since(queue.heard);
         // Whatever lies between forgets connections that are idle.
         if self.longest_silence.is_some_and(|longest| silence > longest) {
-            return Err(Refused::Silent(entry));
+            return Err(Unposted::Silent(entry));
         }
         self.enter(&mut queue, entry)?;
         let driver = if write == Write::Now { queue.hurry() } else { None };
@@ -117,10 +117,10 @@ impl Connection {
         let mut refused = Vec::new();
         for entry in entries {
             let entered = match &ended {
-                Some(cause) => Err(Refused::Failed(entry, cause.clone().into())),
+                Some(cause) => Err(Unposted::Failed(entry, cause.clone().into())),
                 None => self.enter(&mut queue, entry),
             };
-            if let Err(Refused::Failed(entry, failure)) = entered {
+            if let Err(Unposted::Failed(entry, failure)) = entered {
                 refused.push((entry, *failure));
             }
         }
@@ -163,8 +163,8 @@ impl Connection {
             // It would take the next reply, which is another's.
             return Err(Failure::Shape);
         }
-        let (question, replies) = Question::new(cmds, None);
-        let refused = self.post_all(VecDeque::from([Entry::Question(question.into())]));
+        let (query, replies) = Query::new(cmds, None);
+        let refused = self.post_all(VecDeque::from([Entry::Query(query.into())]));
         refused.into_iter().next().map_or(Ok(replies), |(_, failure)| Err(failure))
     }
 
@@ -199,11 +199,11 @@ impl Connection {
     ///
     /// Rules 2, 3 and 7: both happen under the queue's mutex. A withdrawal before that forbids the command; a release after it
     /// stands behind it.
-    fn enter(&self, queue: &mut Queue, entry: Entry) -> Result<(), Refused> {
+    fn enter(&self, queue: &mut Queue, entry: Entry) -> Result<(), Unposted> {
         if let Some(cause) = queue.standing.barred.clone().filter(|_| entry.is_vote()) {
             // The next connection may lead to another server.
             queue.retire(Blame::Node, &cause);
-            return Err(Refused::Failed(entry, cause.into()));
+            return Err(Unposted::Failed(entry, cause.into()));
         }
         let Entry::Command(mut posted) = entry else {
             self.push(queue, entry);
@@ -212,10 +212,10 @@ impl Connection {
         let command = posted.command();
         if let Some(left) = queue.quarantine().filter(|_| command.grants()) {
             let quarantined = Failure::Quarantined(left).into();
-            return Err(Refused::Failed(Entry::Command(posted), quarantined));
+            return Err(Unposted::Failed(Entry::Command(posted), quarantined));
         }
         if !posted.claim.begin(self.site.index, command) {
-            return Err(Refused::Failed(Entry::Command(posted), Failure::Withdrawn.into()));
+            return Err(Unposted::Failed(Entry::Command(posted), Failure::Withdrawn.into()));
         }
         posted.encoding = match command {
             Command::Acquire { .. } if posted.claim.identity.key.fence.is_none() => Encoding::Plain,
@@ -245,11 +245,8 @@ impl Connection {
                 Entry::Command(posted) => {
                     self.encode(posted, queue.announces).write(&mut bytes.outgoing);
                 }
-                Entry::Question(question) => {
-                    question
-                        .cmds
-                        .iter()
-                        .for_each(|cmd| cmd.write_packed_command(&mut bytes.outgoing));
+                Entry::Query(query) => {
+                    query.cmds.iter().for_each(|cmd| cmd.write_packed_command(&mut bytes.outgoing));
                 }
             }
         }
@@ -319,7 +316,7 @@ impl Connection {
     }
 }
 
-impl Question {
+impl Query {
     pub(super) fn new(
         cmds: Few<Cmd>,
         server: Option<String>,

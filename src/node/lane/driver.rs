@@ -137,11 +137,11 @@ impl<R: AsyncRead + Unpin> Driver<R> {
         let read_bytes = received.len() - rest.len();
         self.received = received;
         self.received.drain(..read_bytes);
-        if missing == reply::Missing::Room {
+        if missing == reply::NoReply::Room {
             let why = format!("the reply is larger than {} MiB", reply::LARGEST >> 20);
             self.cause = RedisError::from(io::Error::new(io::ErrorKind::BrokenPipe, why)).into();
         }
-        missing == reply::Missing::Rest
+        missing == reply::NoReply::Rest
     }
 }
 

@@ -19,7 +19,7 @@ pub(in crate::node) enum Entry {
     /// A command of a claim, where its answer is noted.
     Command(Posted),
     /// Something else, for a caller who waits. Boxed, since it is large and rare.
-    Question(Box<Question>),
+    Query(Box<Query>),
 }
 
 /// A command of a claim.
@@ -32,7 +32,7 @@ pub(in crate::node) struct Posted {
 }
 
 /// Commands that go together, and the caller who waits for the replies.
-pub(in crate::node) struct Question {
+pub(in crate::node) struct Query {
     pub(super) cmds: Few<Cmd>,
     /// The one server of a cluster that is asked.
     pub(super) server: Option<String>,
@@ -74,7 +74,7 @@ impl Entry {
     pub(super) const fn sent(&self) -> Instant {
         match self {
             Self::Command(posted) => posted.asked.sent,
-            Self::Question(question) => question.sent,
+            Self::Query(query) => query.sent,
         }
     }
 
@@ -82,7 +82,7 @@ impl Entry {
     pub(super) fn replies(&self) -> usize {
         match self {
             Self::Command(_) => 1,
-            Self::Question(question) => question.cmds.len(),
+            Self::Query(query) => query.cmds.len(),
         }
     }
 
@@ -90,7 +90,7 @@ impl Entry {
     pub(super) const fn is_vote(&self) -> bool {
         match self {
             Self::Command(_) => true,
-            Self::Question(question) => question.is_vote,
+            Self::Query(query) => query.is_vote,
         }
     }
 

@@ -15,7 +15,7 @@ use smallvec::SmallVec;
 use tokio::task::unconstrained;
 
 use super::{
-    Shared,
+    SharedLane,
     clock::Clock,
     connection::{Connection, Write},
     entry::{Entry, Replies},
@@ -29,8 +29,8 @@ use crate::{
     types::few::Few,
 };
 
-pub(super) struct Driver {
-    lane: Weak<Shared>,
+pub(super) struct LibraryDriver {
+    lane: Weak<SharedLane>,
     connection: Arc<Connection>,
     wire: Transport,
     /// So many may be under way.
@@ -43,9 +43,9 @@ pub(super) struct Driver {
 /// Something under way, by its number.
 type Call = Pin<Box<dyn Future<Output = (u64, Replies)> + Send>>;
 
-impl Driver {
+impl LibraryDriver {
     pub(super) fn new(
-        lane: Weak<Shared>,
+        lane: Weak<SharedLane>,
         connection: Arc<Connection>,
         wire: Transport,
         room: usize,
@@ -109,7 +109,7 @@ impl Driver {
                     let cmd = self.connection.encode(posted, announces).cmd();
                     (SmallVec::from_elem(cmd, 1), None)
                 }
-                Entry::Question(question) => (question.cmds.clone(), question.server.clone()),
+                Entry::Query(query) => (query.cmds.clone(), query.server.clone()),
             };
             let mut wire = self.wire.clone();
             // Unconstrained: a driver that has used up its budget would be turned away, and the place in the order be lost.
@@ -128,7 +128,7 @@ impl Driver {
     }
 }
 
-impl Drop for Driver {
+impl Drop for LibraryDriver {
     fn drop(&mut self) {
         self.connection.end_all(&Failure::NotConnected, &mut self.untold);
         self.connection.site.tell(&mut self.untold);

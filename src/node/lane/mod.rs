@@ -36,10 +36,10 @@ use tokio::{
 
 pub(in crate::node) use self::{connection::Connection, queue::Ear};
 use self::{
-    connection::Refused,
-    entry::{Entry, Posted, Question, Replies},
+    connection::Unposted,
+    entry::{Entry, Posted, Query, Replies},
     site::{CutOff, Site},
-    state::{Stage, State, Way},
+    state::{LaneState, Phase, Way},
 };
 pub(crate) use self::{connection::Write, site::OnRelease};
 use super::{
@@ -66,10 +66,10 @@ pub(crate) type Recovered = Arc<dyn Fn() + Send + Sync>;
 
 /// The lane to one Redis node.
 pub(crate) struct Lane {
-    shared: Arc<Shared>,
+    shared: Arc<SharedLane>,
 }
 
-struct Shared {
+struct SharedLane {
     site: Arc<Site>,
     source: Source,
     /// How long after its restart the node does not vote.
@@ -78,7 +78,7 @@ struct Shared {
     /// Which servers the manager's nodes lead to.
     servers: Arc<Servers>,
     background: Background,
-    state: Mutex<State>,
+    state: Mutex<LaneState>,
     /// Notified when a connection was opened, or could not be.
     changed: Notify,
     stranger: Stranger,
@@ -98,14 +98,14 @@ impl Lane {
         let node_timeout = settings.node_timeout;
         let cut_off = CutOff::default();
         let site = Site { name, index, node_timeout, database, presence, on_release, cut_off };
-        let shared = Shared {
+        let shared = SharedLane {
             site: Arc::new(site),
             source,
             quarantine: settings.restart_quarantine,
             runs: Runs::of_this_process(),
             servers,
             background: settings.background.clone(),
-            state: Mutex::new(State::new()),
+            state: Mutex::new(LaneState::new()),
             changed: Notify::new(),
             stranger: Stranger::default(),
             recovered,
@@ -121,7 +121,7 @@ impl Lane {
     /// Writes what was posted to be written later.
     pub(super) fn flush(&self) {
         let state = lock(&self.shared.state);
-        if let Stage::Up(connection) = &state.stage {
+        if let Phase::Up(connection) = &state.phase {
             connection.flush();
         }
     }
@@ -134,8 +134,8 @@ impl Lane {
     /// Lets somebody hear what the node says unasked, on the connection in use. `None`: that takes a connection of its own.
     pub(super) async fn listen(&self, ear: Ear) -> Result<Option<Arc<Connection>>, Failure> {
         let lane = &self.shared;
-        let in_use = || match &lock(&lane.state).stage {
-            Stage::Up(connection) if connection.end().is_none() => Some(connection.clone()),
+        let in_use = || match &lock(&lane.state).phase {
+            Phase::Up(connection) if connection.end().is_none() => Some(connection.clone()),
             _ => None,
         };
         if lane.site.cut_off.is_usual() {
@@ -152,14 +152,14 @@ impl Lane {
     /// Whether a connection is the one in use.
     pub(super) fn stands(&self, via: Via) -> bool {
         let state = lock(&self.shared.state);
-        matches!(&state.stage, Stage::Up(current) if current.via == via && current.end().is_none())
+        matches!(&state.phase, Phase::Up(current) if current.via == via && current.end().is_none())
     }
 
     pub(super) fn is_up(&self) -> bool {
-        match &lock(&self.shared.state).stage {
-            Stage::Up(connection) => connection.end().is_none(),
-            Stage::Proving => true,
-            Stage::Down(_) | Stage::Connecting { .. } => false,
+        match &lock(&self.shared.state).phase {
+            Phase::Up(connection) => connection.end().is_none(),
+            Phase::Proving => true,
+            Phase::Down(_) | Phase::Connecting { .. } => false,
         }
     }
 
@@ -178,9 +178,9 @@ impl Lane {
                 biased;
                 () = &mut changed => {}
                 () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
-                    let attempt = lock(&lane.state).reopen();
-                    if let Ok(attempt) = attempt {
-                        lane.connect(attempt);
+                    let dial = lock(&lane.state).reopen();
+                    if let Ok(dial) = dial {
+                        lane.connect(dial);
                     }
                 }
             }
@@ -205,9 +205,9 @@ impl Lane {
         let mut encoding = Encoding::Hash;
         let reply = loop {
             let cmd = Encoded { command, whose, encoding, route }.cmd();
-            let (question, replies) = Question::new(SmallVec::from_elem(cmd, 1), None);
-            let question = Question { is_vote: command.releases(), ..question };
-            let reply = self.send(question, replies).await.and_then(one);
+            let (query, replies) = Query::new(SmallVec::from_elem(cmd, 1), None);
+            let query = Query { is_vote: command.releases(), ..query };
+            let reply = self.send(query, replies).await.and_then(one);
             match encoding.after(reply.as_ref().map_err(Failure::code)) {
                 Some(next) => encoding = next,
                 None => break reply,
@@ -218,21 +218,20 @@ impl Lane {
 
     /// Asks what is about no lock, in one write and within the node timeout, connecting included.
     pub(super) async fn query(&self, cmds: &[Cmd]) -> Result<Few<Result<Value, Failure>>, Failure> {
-        let (question, replies) = Question::new(cmds.into(), None);
-        self.send(question, replies).await
+        let (query, replies) = Query::new(cmds.into(), None);
+        self.send(query, replies).await
     }
 
     /// Asks the server of a cluster that has this address, or the one server that there is.
     pub(super) async fn query_at(&self, server: Option<&str>, cmd: Cmd) -> Result<Value, Failure> {
-        let (question, replies) =
-            Question::new(SmallVec::from_elem(cmd, 1), server.map(str::to_owned));
-        self.send(question, replies).await.and_then(one)
+        let (query, replies) = Query::new(SmallVec::from_elem(cmd, 1), server.map(str::to_owned));
+        self.send(query, replies).await.and_then(one)
     }
 
-    async fn send(&self, question: Question, replies: oneshot::Receiver<Replies>) -> Replies {
+    async fn send(&self, query: Query, replies: oneshot::Receiver<Replies>) -> Replies {
         Handle::try_current().map_err(|_| Failure::NoRuntime)?;
         let lane = &self.shared;
-        lane.post(Entry::Question(question.into()), Write::Now);
+        lane.post(Entry::Query(query.into()), Write::Now);
         let told = attend(replies, lane.site.patience(), None, || {
             lane.give_up_late();
             true
@@ -249,7 +248,7 @@ impl Lane {
     }
 }
 
-impl Shared {
+impl SharedLane {
     /// Puts something behind all that was asked before, on the connection or in front of one that is to come.
     fn post(self: &Arc<Self>, mut entry: Entry, write: Write) {
         loop {
@@ -258,20 +257,20 @@ impl Shared {
                 Way::On(connection, entry) => (connection, entry),
                 Way::Waits => return,
                 // Unlocked first: a runtime that is ending drops the task, and so its result, at once.
-                Way::Opens(attempt) => return self.connect(attempt),
+                Way::Opens(dial) => return self.connect(dial),
                 Way::Nowhere(entry, failure) => return self.site.refuse(entry, failure),
             };
             entry = match connection.post(posted, write) {
                 Ok(()) => return,
-                Err(Refused::Failed(entry, failure)) => return self.site.refuse(entry, *failure),
-                Err(Refused::Ended(entry)) => {
+                Err(Unposted::Failed(entry, failure)) => return self.site.refuse(entry, *failure),
+                Err(Unposted::Ended(entry)) => {
                     lock(&self.state).note_end();
                     entry
                 }
-                Err(Refused::Silent(entry)) => {
+                Err(Unposted::Silent(entry)) => {
                     let doubted = lock(&self.state).doubt(connection, entry);
                     match doubted {
-                        Ok(attempt) => return self.connect(attempt),
+                        Ok(dial) => return self.connect(dial),
                         Err(entry) => entry,
                     }
                 }

@@ -9,12 +9,12 @@ use tokio::{
 };
 
 use super::{
-    Shared,
+    SharedLane,
     bytes::Bytes,
     connection::{Connection, Standing},
     driver, library,
     queue::End,
-    state::{Attempt, Stage},
+    state::{Dial, Phase},
     transport::Opened,
 };
 use crate::{
@@ -26,16 +26,16 @@ use crate::{
     },
 };
 
-impl Shared {
+impl SharedLane {
     /// Opens a connection, unless the doubted one proves alive, on the background's runtime, which may be that of the
     /// caller. If that runtime ends, so does the connection, and the next call opens another on its own.
-    pub(super) fn connect(self: &Arc<Self>, attempt: Attempt) {
-        let mut opening = Opening { lane: self.clone(), attempt, opened: None };
+    pub(super) fn connect(self: &Arc<Self>, dial: Dial) {
+        let mut opening = Opening { lane: self.clone(), dial, opened: None };
         // Where there is no runtime, the lane goes on with what it has.
         let Some(runtime) = self.background.runtime() else { return };
         tasks::spawn(&runtime, async move {
             let lane = opening.lane.clone();
-            let Attempt { failures, doubted } = &opening.attempt;
+            let Dial { failures, doubted } = &opening.dial;
             let patience = lane.source.patience(lane.site.node_timeout);
             let opened = pin!(lane.prove_or_open(doubted.clone(), *failures));
             let opened = tokio::select! {
@@ -79,14 +79,14 @@ impl Shared {
     }
 
     async fn open(self: &Arc<Self>, failures: u32) -> Result<Arc<Connection>, Failure> {
-        let question = self.servers.ask(self.site.index);
+        let query = self.servers.ask(self.site.index);
         let mut opened = self.source.connect(&self.stranger, self.site.node_timeout).await?;
         self.site.database.found(opened.database());
         let runs = self.meet(&mut opened).await?;
         // From the answer on: when the server read its uptime nobody knows.
         let quarantined_until = self.quarantined_until(&runs)?;
         let ids = runs.into_iter().filter_map(|run| run.id).collect();
-        let barred = question.answered(ids, self.soon()).await;
+        let barred = query.answered(ids, self.soon()).await;
         Ok(self.begin(opened, failures, Standing { quarantined_until, barred }))
     }
 
@@ -114,7 +114,7 @@ impl Shared {
             Opened::Library(wire) => {
                 let connection = new(None);
                 let (lane, room) = (Arc::downgrade(self), self.source.room());
-                let driver = library::Driver::new(lane, connection.clone(), wire, room);
+                let driver = library::LibraryDriver::new(lane, connection.clone(), wire, room);
                 tasks::spawn(&runtime, driver.run());
                 connection
             }
@@ -170,15 +170,15 @@ impl Connection {
 
 /// A connect under way. Its end tells the lane, also if the runtime ends first.
 struct Opening {
-    lane: Arc<Shared>,
-    attempt: Attempt,
+    lane: Arc<SharedLane>,
+    dial: Dial,
     opened: Option<Result<Arc<Connection>, Failure>>,
 }
 
 impl Opening {
     /// What it has come to, and how many connections in a row have come to nothing by now.
     fn outcome(&mut self) -> (Result<Arc<Connection>, Failure>, u32) {
-        let Attempt { failures, doubted } = &self.attempt;
+        let Dial { failures, doubted } = &self.dial;
         match (self.opened.take(), doubted) {
             (Some(Ok(connection)), _) => (Ok(connection), *failures),
             (Some(Err(cause)), _) => {
@@ -197,7 +197,7 @@ impl Opening {
 impl Drop for Opening {
     fn drop(&mut self) {
         let (opened, failures) = self.outcome();
-        let doubted = self.attempt.doubted.take();
+        let doubted = self.dial.doubted.take();
         let lane = &self.lane;
         let is_used = |doubted: &_| matches!(&opened, Ok(used) if Arc::ptr_eq(used, doubted));
         let dead = doubted.filter(|doubted| !is_used(doubted));
@@ -216,12 +216,12 @@ impl Drop for Opening {
             Ok(connection) => {
                 let refused = connection.post_all(waiting);
                 let is_up = !connection.is_barred();
-                state.stage = Stage::Up(connection);
+                state.phase = Phase::Up(connection);
                 (refused, is_up)
             }
             Err(cause) => {
                 let refused = waiting.into_iter().map(|entry| (entry, cause.clone())).collect();
-                state.stage = Stage::Down(End { since: Instant::now(), cause, failures });
+                state.phase = Phase::Down(End { since: Instant::now(), cause, failures });
                 (refused, false)
             }
         };

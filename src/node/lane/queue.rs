@@ -280,7 +280,7 @@ impl Queue {
         let now = clock::now();
         let may_grant = |pending: &Pending| match &pending.entry {
             Entry::Command(posted) => posted.command().grants() && !posted.claim.is_over(now),
-            Entry::Question(_) => false,
+            Entry::Query(_) => false,
         };
         let is_awaited = self.given_up < self.unanswered.len();
         !is_awaited && !self.unanswered.iter().flatten().any(may_grant)

@@ -46,10 +46,10 @@ impl Connection {
     pub(super) fn deliver(&self, entry: Entry, replies: &mut [Reply], untold: &mut Untold) {
         self.note_presence(&entry, replies, untold);
         match entry {
-            Entry::Question(mut question) => {
-                self.site.count(question.sent, None);
+            Entry::Query(mut query) => {
+                self.site.count(query.sent, None);
                 let replies = replies.iter_mut().map(|reply| mem::replace(reply, Ok(Value::Nil)));
-                untold.answer(&mut question, Ok(replies.collect()));
+                untold.answer(&mut query, Ok(replies.collect()));
             }
             Entry::Command(posted) => {
                 let reply = replies.first().unwrap_or(&Err(Failure::Shape));
@@ -146,7 +146,7 @@ impl Connection {
                 };
                 untold.claims.push((claim, news));
             }
-            Entry::Question(mut question) => untold.answer(&mut question, Err(failure)),
+            Entry::Query(mut query) => untold.answer(&mut query, Err(failure)),
         }
     }
 

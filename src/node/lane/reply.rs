@@ -4,7 +4,7 @@ use redis::{PushKind, RedisError, Value, VerbatimFormat, parse_redis_value};
 
 /// Why there is no reply.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Missing {
+pub(super) enum NoReply {
     /// The rest of it is still to come.
     Rest,
     /// It is no reply at all: what comes behind it cannot be told apart either.
@@ -14,26 +14,26 @@ pub(super) enum Missing {
 }
 
 /// Takes the first reply off what was received.
-pub(super) fn take(received: &mut &[u8]) -> Result<Result<Value, RedisError>, Missing> {
+pub(super) fn take(received: &mut &[u8]) -> Result<Result<Value, RedisError>, NoReply> {
     let mut rest = *received;
     let value = value(&mut rest, DEEPEST).map_err(|missing| match missing {
-        Missing::Rest if received.len() > LARGEST => Missing::Room,
+        NoReply::Rest if received.len() > LARGEST => NoReply::Room,
         missing => missing,
     })?;
     *received = rest;
     Ok(value.extract_error())
 }
 
-fn value(rest: &mut &[u8], deepest: usize) -> Result<Value, Missing> {
+fn value(rest: &mut &[u8], deepest: usize) -> Result<Value, NoReply> {
     let whole = *rest;
     let line = line(rest)?;
-    let (kind, text) = line.split_first().ok_or(Missing::Sense)?;
+    let (kind, text) = line.split_first().ok_or(NoReply::Sense)?;
     match kind {
         b':' => number(text).map(Value::Int),
         b'+' if text == b"OK" => Ok(Value::Okay),
         b'+' => Ok(Value::SimpleString(String::from_utf8_lossy(text).into_owned())),
         b'$' => Ok(match length(text)? {
-            Some(length) if length > LARGEST => return Err(Missing::Room),
+            Some(length) if length > LARGEST => return Err(NoReply::Room),
             Some(length) => Value::BulkString(bytes(rest, length)?.to_vec()),
             None => Value::Nil,
         }),
@@ -43,63 +43,63 @@ fn value(rest: &mut &[u8], deepest: usize) -> Result<Value, Missing> {
         }),
         b'_' => Ok(Value::Nil),
         b'%' => {
-            let count = length(text)?.ok_or(Missing::Sense)?;
+            let count = length(text)?.ok_or(NoReply::Sense)?;
             let mut all = values(rest, 2 * count, deepest)?.into_iter();
             Ok(Value::Map((0..count).filter_map(|_| all.next().zip(all.next())).collect()))
         }
-        b'>' => push(values(rest, length(text)?.ok_or(Missing::Sense)?, deepest)?),
+        b'>' => push(values(rest, length(text)?.ok_or(NoReply::Sense)?, deepest)?),
         b'=' => {
-            let text = bytes(rest, length(text)?.ok_or(Missing::Sense)?)?;
-            let text = text.strip_prefix(b"txt:").ok_or(Missing::Sense)?;
+            let text = bytes(rest, length(text)?.ok_or(NoReply::Sense)?)?;
+            let text = text.strip_prefix(b"txt:").ok_or(NoReply::Sense)?;
             let text = String::from_utf8_lossy(text).into_owned();
             Ok(Value::VerbatimString { format: VerbatimFormat::Text, text })
         }
         // Only the library can make one of its errors.
-        b'-' => parse_redis_value(&whole[..line.len() + END.len()]).map_err(|_| Missing::Sense),
-        _ => Err(Missing::Sense),
+        b'-' => parse_redis_value(&whole[..line.len() + END.len()]).map_err(|_| NoReply::Sense),
+        _ => Err(NoReply::Sense),
     }
 }
 
-fn values(rest: &mut &[u8], count: usize, deepest: usize) -> Result<Vec<Value>, Missing> {
-    let deepest = deepest.checked_sub(1).ok_or(Missing::Sense)?;
+fn values(rest: &mut &[u8], count: usize, deepest: usize) -> Result<Vec<Value>, NoReply> {
+    let deepest = deepest.checked_sub(1).ok_or(NoReply::Sense)?;
     (0..count).map(|_| value(rest, deepest)).collect()
 }
 
 /// What comes unasked, or tells that something is subscribed.
-fn push(mut data: Vec<Value>) -> Result<Value, Missing> {
+fn push(mut data: Vec<Value>) -> Result<Value, NoReply> {
     if data.is_empty() {
-        return Err(Missing::Sense);
+        return Err(NoReply::Sense);
     }
     let kind = match data.remove(0) {
         Value::BulkString(kind) if kind == b"message" => PushKind::Message,
         Value::BulkString(kind) if kind == b"subscribe" => PushKind::Subscribe,
         Value::BulkString(kind) if kind == b"unsubscribe" => PushKind::Unsubscribe,
         Value::BulkString(kind) => PushKind::Other(String::from_utf8_lossy(&kind).into_owned()),
-        _ => return Err(Missing::Sense),
+        _ => return Err(NoReply::Sense),
     };
     Ok(Value::Push { kind, data })
 }
 
-fn line<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], Missing> {
-    let end = rest.iter().position(|byte| *byte == END[0]).ok_or(Missing::Rest)?;
+fn line<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], NoReply> {
+    let end = rest.iter().position(|byte| *byte == END[0]).ok_or(NoReply::Rest)?;
     bytes(rest, end)
 }
 
 /// So many bytes, and the end of the line behind them.
-fn bytes<'a>(rest: &mut &'a [u8], length: usize) -> Result<&'a [u8], Missing> {
-    let (bytes, behind) = rest.split_at_checked(length).ok_or(Missing::Rest)?;
-    let (end, behind) = behind.split_at_checked(END.len()).ok_or(Missing::Rest)?;
+fn bytes<'a>(rest: &mut &'a [u8], length: usize) -> Result<&'a [u8], NoReply> {
+    let (bytes, behind) = rest.split_at_checked(length).ok_or(NoReply::Rest)?;
+    let (end, behind) = behind.split_at_checked(END.len()).ok_or(NoReply::Rest)?;
     *rest = behind;
-    if end == END { Ok(bytes) } else { Err(Missing::Sense) }
+    if end == END { Ok(bytes) } else { Err(NoReply::Sense) }
 }
 
 /// A length; `None`: there is nothing.
-fn length(text: &[u8]) -> Result<Option<usize>, Missing> {
+fn length(text: &[u8]) -> Result<Option<usize>, NoReply> {
     Ok(usize::try_from(number(text)?).ok())
 }
 
-fn number(text: &[u8]) -> Result<i64, Missing> {
-    str::from_utf8(text).ok().and_then(|text| text.parse().ok()).ok_or(Missing::Sense)
+fn number(text: &[u8]) -> Result<i64, NoReply> {
+    str::from_utf8(text).ok().and_then(|text| text.parse().ok()).ok_or(NoReply::Sense)
 }
 
 const END: &[u8] = b"\r\n";
@@ -114,7 +114,7 @@ mod tests {
 
     use super::*;
 
-    fn taken(mut received: &[u8]) -> Result<(Result<Value, RedisError>, &[u8]), Missing> {
+    fn taken(mut received: &[u8]) -> Result<(Result<Value, RedisError>, &[u8]), NoReply> {
         take(&mut received).map(|reply| (reply, received))
     }
 
@@ -168,7 +168,7 @@ mod tests {
         #[test]
         fn a_part_of_a_reply_waits_for_the_rest(reply in reply(), end: Index) {
             let part = &reply[..end.index(reply.len())];
-            prop_assert_eq!(taken(part).unwrap_err(), Missing::Rest);
+            prop_assert_eq!(taken(part).unwrap_err(), NoReply::Rest);
         }
 
         #[test]
@@ -180,17 +180,17 @@ mod tests {
     #[test]
     fn a_reply_has_a_largest_size_which_is_told_by_its_first_line() {
         let head = |length: usize| format!("${length}\r\n").into_bytes();
-        assert_eq!(taken(&head(LARGEST)).unwrap_err(), Missing::Rest);
-        assert_eq!(taken(&head(LARGEST + 1)).unwrap_err(), Missing::Room);
+        assert_eq!(taken(&head(LARGEST)).unwrap_err(), NoReply::Rest);
+        assert_eq!(taken(&head(LARGEST + 1)).unwrap_err(), NoReply::Room);
         let endless = [&b"*9000000000\r\n"[..], &b":1\r\n".repeat(LARGEST / 4)].concat();
-        assert_eq!(taken(&endless).unwrap_err(), Missing::Room);
+        assert_eq!(taken(&endless).unwrap_err(), NoReply::Room);
     }
 
     #[test]
     fn what_is_no_reply_ends_the_connection() {
         let deep = b"*1\r\n".repeat(100);
         for received in [&b"HTTP/1.1 400\r\n"[..], b":x\r\n", b"$2\r\nabc\r\n", b"\r\n", &deep] {
-            assert_eq!(taken(received).unwrap_err(), Missing::Sense);
+            assert_eq!(taken(received).unwrap_err(), NoReply::Sense);
         }
     }
 }

@@ -8,7 +8,7 @@ use std::{
 
 use tokio::{sync::oneshot, time::Instant};
 
-use super::entry::{Entry, Question, Replies};
+use super::entry::{Entry, Query, Replies};
 use crate::{
     claim::{
         Claim, News, Turn,
@@ -60,7 +60,7 @@ impl CutOff {
 #[derive(Default)]
 pub(super) struct Untold {
     pub(super) claims: Vec<(Arc<Claim>, News)>,
-    questions: Vec<(oneshot::Sender<Replies>, Replies)>,
+    queries: Vec<(oneshot::Sender<Replies>, Replies)>,
     /// Why the node is away, if that is new.
     pub(super) absence: Option<(Absence, Failure)>,
     /// How many calls got no answer in time.
@@ -69,8 +69,8 @@ pub(super) struct Untold {
 
 impl Untold {
     /// Has the caller of a question told, unless that was done before.
-    pub(super) fn answer(&mut self, question: &mut Question, replies: Replies) {
-        self.questions.extend(question.caller.take().map(|caller| (caller, replies)));
+    pub(super) fn answer(&mut self, query: &mut Query, replies: Replies) {
+        self.queries.extend(query.caller.take().map(|caller| (caller, replies)));
     }
 }
 
@@ -96,7 +96,7 @@ impl Site {
             self.presence.goes(how, &cause);
         }
         (0..mem::take(&mut untold.silent)).for_each(|_| metrics::node_failed(&self.name));
-        for (caller, replies) in untold.questions.drain(..) {
+        for (caller, replies) in untold.queries.drain(..) {
             // Who has gone away misses nothing.
             let _told = caller.send(replies);
         }
@@ -118,7 +118,7 @@ impl Site {
                 let news = posted.claim.note(self.index, posted.asked, Via::default(), outcome);
                 untold.claims.push((posted.claim, news));
             }
-            Entry::Question(mut question) => untold.answer(&mut question, Err(failure)),
+            Entry::Query(mut query) => untold.answer(&mut query, Err(failure)),
         }
         self.tell(&mut untold);
     }

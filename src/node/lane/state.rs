@@ -7,8 +7,8 @@ use tokio::time::Instant;
 use super::{connection::Connection, entry::Entry, queue::End};
 use crate::{node::failure::Failure, types::retry::below};
 
-pub(super) struct State {
-    pub(super) stage: Stage,
+pub(super) struct LaneState {
+    pub(super) phase: Phase,
     /// What waits for a connection, in the order in which it came.
     pub(super) waiting: VecDeque<Entry>,
     /// The connections out of use on which something may yet be carried out.
@@ -18,7 +18,7 @@ pub(super) struct State {
 }
 
 /// Whether there is a connection.
-pub(super) enum Stage {
+pub(super) enum Phase {
     Up(Arc<Connection>),
     /// There is none, and none is being opened.
     Down(End),
@@ -39,21 +39,21 @@ pub(super) enum Way {
     /// It waits for one that is being opened.
     Waits,
     /// It waits for one that is to be opened now.
-    Opens(Attempt),
+    Opens(Dial),
     Nowhere(Entry, Failure),
 }
 
 /// A connection is to be opened, after so many that came to nothing, unless this one proves alive.
-pub(super) struct Attempt {
+pub(super) struct Dial {
     pub(super) failures: u32,
     pub(super) doubted: Option<Arc<Connection>>,
 }
 
-impl State {
+impl LaneState {
     pub(super) fn new() -> Self {
         let end = End { since: Instant::now(), cause: Failure::NotConnected, failures: 0 };
         let (waiting, retired) = Default::default();
-        Self { stage: Stage::Down(end), waiting, retired, is_closing: false }
+        Self { phase: Phase::Down(end), waiting, retired, is_closing: false }
     }
 
     /// Finds the way for something that is asked.
@@ -62,37 +62,33 @@ impl State {
     /// failed us before: then they fail fast, so that a dead node costs one caller per back-off.
     pub(super) fn way(&mut self, entry: Entry) -> Way {
         self.undo(&entry);
-        match &self.stage {
-            Stage::Up(connection) => return Way::On(connection.clone(), entry),
-            Stage::Proving | Stage::Connecting { failures: 0, .. } => {
+        match &self.phase {
+            Phase::Up(connection) => return Way::On(connection.clone(), entry),
+            Phase::Proving | Phase::Connecting { failures: 0, .. } => {
                 self.waiting.push_back(entry);
                 return Way::Waits;
             }
-            Stage::Connecting { cause, .. } => return Way::Nowhere(entry, cause.clone()),
-            Stage::Down(_) => {}
+            Phase::Connecting { cause, .. } => return Way::Nowhere(entry, cause.clone()),
+            Phase::Down(_) => {}
         }
         match self.reopen() {
-            Ok(attempt) => {
+            Ok(dial) => {
                 self.waiting.push_back(entry);
-                Way::Opens(attempt)
+                Way::Opens(dial)
             }
             Err(cause) => Way::Nowhere(entry, cause),
         }
     }
 
     /// Has a connection prove that it is alive. `Err`: it is not the one in use any more.
-    pub(super) fn doubt(
-        &mut self,
-        doubted: Arc<Connection>,
-        entry: Entry,
-    ) -> Result<Attempt, Entry> {
-        match &self.stage {
-            Stage::Up(current) if Arc::ptr_eq(current, &doubted) => {}
+    pub(super) fn doubt(&mut self, doubted: Arc<Connection>, entry: Entry) -> Result<Dial, Entry> {
+        match &self.phase {
+            Phase::Up(current) if Arc::ptr_eq(current, &doubted) => {}
             _ => return Err(entry),
         }
         self.waiting.push_back(entry);
-        self.stage = Stage::Proving;
-        Ok(Attempt { failures: doubted.failures(), doubted: Some(doubted) })
+        self.phase = Phase::Proving;
+        Ok(Dial { failures: doubted.failures(), doubted: Some(doubted) })
     }
 
     /// Undoes on the connections out of use what a release is about: on its own connection, and only there, an undo cannot
@@ -105,11 +101,11 @@ impl State {
 
     /// Notes that the connection is out of use, if it is by now.
     pub(super) fn note_end(&mut self) {
-        let Stage::Up(connection) = &self.stage else { return };
+        let Phase::Up(connection) = &self.phase else { return };
         if let Some(end) = connection.end() {
             let connection = connection.clone();
             self.retire(connection);
-            self.stage = Stage::Down(end);
+            self.phase = Phase::Down(end);
         }
     }
 
@@ -122,21 +118,21 @@ impl State {
     }
 
     /// Begins to open a connection, if there is none and the back-off is over. `Err`: why there is none.
-    pub(super) fn reopen(&mut self) -> Result<Attempt, Failure> {
-        let Stage::Down(End { failures, since, cause }) = &self.stage else {
+    pub(super) fn reopen(&mut self) -> Result<Dial, Failure> {
+        let Phase::Down(End { failures, since, cause }) = &self.phase else {
             return Err(Failure::NotConnected);
         };
         let (failures, cause) = (*failures, cause.clone());
         if since.elapsed() < back_off(failures) {
             return Err(cause);
         }
-        self.stage = Stage::Connecting { failures, cause };
-        Ok(Attempt { failures, doubted: None })
+        self.phase = Phase::Connecting { failures, cause };
+        Ok(Dial { failures, doubted: None })
     }
 
     /// When a new connection is to be opened, if there is none: a little late, so that not all processes come at once.
     pub(super) fn opens_at(&self) -> Option<Instant> {
-        let Stage::Down(End { failures, since, .. }) = &self.stage else { return None };
+        let Phase::Down(End { failures, since, .. }) = &self.phase else { return None };
         let pause = back_off(*failures);
         Some(*since + pause + below(pause / 4))
     }
@@ -148,8 +144,8 @@ impl State {
 
     /// The one in use, and those out of use.
     pub(super) fn connections(&self) -> impl Iterator<Item = &Arc<Connection>> {
-        let current = match &self.stage {
-            Stage::Up(connection) => Some(connection),
+        let current = match &self.phase {
+            Phase::Up(connection) => Some(connection),
             _ => None,
         };
         current.into_iter().chain(&self.retired)

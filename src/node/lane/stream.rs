@@ -7,7 +7,7 @@ use redis::{
 };
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-use super::reply::{self, Missing};
+use super::reply::{self, NoReply};
 
 /// A connection of our own on which everything is said that comes before commands.
 pub(in crate::node) struct Stream {
@@ -75,7 +75,7 @@ impl Stream {
                     self.received.drain(..read_bytes);
                     return reply;
                 }
-                Err(Missing::Rest) if self.reader.read_buf(&mut self.received).await? > 0 => {}
+                Err(NoReply::Rest) if self.reader.read_buf(&mut self.received).await? > 0 => {}
                 Err(_) => return Err(io::Error::from(io::ErrorKind::BrokenPipe).into()),
             }
         }

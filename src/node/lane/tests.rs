@@ -47,18 +47,18 @@ fn connection(room: usize) -> (Arc<Connection>, DuplexStream) {
 
 /// Asks for the values of these keys, in one piece.
 fn get(connection: &Connection, keys: &[usize]) -> Pin<Box<dyn Future<Output = Replies> + Send>> {
-    let cmds = keys.iter().map(|key| question(*key)).collect();
-    let (question, replies) = Question::new(cmds, None);
-    let posted = connection.post(Entry::Question(question.into()), Write::Now).is_ok();
+    let cmds = keys.iter().map(|key| query(*key)).collect();
+    let (query, replies) = Query::new(cmds, None);
+    let posted = connection.post(Entry::Query(query.into()), Write::Now).is_ok();
     async move { if posted { replies.await.unwrap() } else { Err(Failure::NotConnected) } }.boxed()
 }
 
-fn question(key: usize) -> Cmd {
+fn query(key: usize) -> Cmd {
     cmd("GET").arg(key).take()
 }
 
 async fn hears(server: &mut DuplexStream, keys: impl Iterator<Item = usize>) {
-    let sent: Vec<u8> = keys.flat_map(|key| question(key).get_packed_command()).collect();
+    let sent: Vec<u8> = keys.flat_map(|key| query(key).get_packed_command()).collect();
     let mut heard = vec![0; sent.len()];
     server.read_exact(&mut heard).await.unwrap();
     assert_eq!(String::from_utf8_lossy(&heard), String::from_utf8_lossy(&sent));

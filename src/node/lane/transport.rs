@@ -37,7 +37,7 @@ pub(in crate::node) enum Transport {
 }
 
 /// The reply to each command, or why the connection gave none.
-type Replies = Result<Few<Result<Value, RedisError>>, RedisError>;
+type LibraryReplies = Result<Few<Result<Value, RedisError>>, RedisError>;
 
 impl Opened {
     pub(in crate::node) const fn server(server: MultiplexedConnection) -> Self {
@@ -102,7 +102,7 @@ impl Opened {
 
 impl Transport {
     /// Sends commands, in one write where they all go to one server. They take their places in the order at the first poll.
-    pub(super) async fn send(&mut self, cmds: Few<Cmd>) -> Replies {
+    pub(super) async fn send(&mut self, cmds: Few<Cmd>) -> LibraryReplies {
         if let [cmd] = &*cmds {
             return match self.send_one(cmd).await {
                 // The server's own errors belong to the command, not to the connection.
@@ -132,7 +132,7 @@ impl Transport {
     }
 
     /// Sends a command to the server of a cluster that has this address, whatever keys it names.
-    pub(super) async fn send_to(&mut self, address: &str, cmds: Few<Cmd>) -> Replies {
+    pub(super) async fn send_to(&mut self, address: &str, cmds: Few<Cmd>) -> LibraryReplies {
         #[cfg(feature = "cluster")]
         if let (Self::Cluster(cluster), Some((host, port)), [cmd]) =
             (&mut *self, address.rsplit_once(':'), &*cmds)
@@ -148,7 +148,7 @@ impl Transport {
     }
 }
 
-async fn pipe(server: &mut MultiplexedConnection, cmds: Few<Cmd>) -> Replies {
+async fn pipe(server: &mut MultiplexedConnection, cmds: Few<Cmd>) -> LibraryReplies {
     let (count, mut pipeline) = (cmds.len(), Pipeline::with_capacity(cmds.len()));
     for cmd in cmds {
         pipeline.add_command(cmd);
@@ -160,7 +160,7 @@ async fn pipe(server: &mut MultiplexedConnection, cmds: Few<Cmd>) -> Replies {
 /// Sends commands whose keys lie on different servers: a cluster's pipeline must keep to one slot. Each fares
 /// for itself; the connection has failed if none of them got a reply.
 #[cfg(feature = "cluster")]
-async fn spread(cluster: &ClusterConnection, cmds: &[Cmd]) -> Replies {
+async fn spread(cluster: &ClusterConnection, cmds: &[Cmd]) -> LibraryReplies {
     let send = async |cmd| {
         let mut cluster = cluster.clone();
         cluster.req_packed_command(cmd).await.and_then(Value::extract_error)

@@ -41,7 +41,7 @@ impl MemoryClient {
     /// Carries a command of a claim out at once, unless the node has a fault: then somebody has to wait for it.
     pub(in crate::node) fn post(&self, claim: &Arc<Claim>, asked: Asked) {
         let (client, claim) = (self.clone(), claim.clone());
-        let call = Call { client, claim, asked, has_begun: false, outcome: None };
+        let call = MemoryCall { client, claim, asked, has_begun: false, outcome: None };
         if self.store.switch.is_clear() {
             call.carry_out();
         } else if let Some(runtime) = self.background.runtime() {
@@ -119,7 +119,7 @@ impl MemoryClient {
 }
 
 /// A command of a claim on its way. Whatever becomes of it is noted, also where its runtime ends.
-struct Call {
+struct MemoryCall {
     client: MemoryClient,
     claim: Arc<Claim>,
     asked: Asked,
@@ -128,7 +128,7 @@ struct Call {
     outcome: Option<Outcome>,
 }
 
-impl Call {
+impl MemoryCall {
     /// Waits until the node carries it out and answers.
     async fn see_through(mut self) {
         let client = self.client.clone();
@@ -157,7 +157,7 @@ impl Call {
     }
 }
 
-impl Drop for Call {
+impl Drop for MemoryCall {
     fn drop(&mut self) {
         let Self { client, claim, asked, has_begun, outcome } = self;
         let outcome = outcome.take().unwrap_or_else(|| {

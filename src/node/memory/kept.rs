@@ -39,22 +39,22 @@ impl<'a> Names<'a> {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Kept {
     pub(super) locks: BTreeMap<String, (OwnerToken, Instant)>,
-    fences: BTreeMap<String, (Fence, Instant)>,
+    fences: BTreeMap<String, (StoredFence, Instant)>,
     /// The number of locks and fences at which those that have expired are dropped next.
     next_sweep: usize,
 }
 
 /// A fencing counter, and the attempt whose lock lies beside it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-struct Fence {
+struct StoredFence {
     counter: u64,
     id: AttemptId,
-    state: Attempt,
+    state: Progress,
 }
 
 /// How an attempt stands; of a random owner's nothing is noted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-enum Attempt {
+enum Progress {
     Begun,
     Held,
     Ended,
@@ -99,7 +99,7 @@ impl Kept {
     }
 
     fn acquire(&mut self, names: Names<'_>, ttl: Duration, proposal: u64, now: Instant) -> Answer {
-        let Fence { counter, .. } = self.fence(names);
+        let StoredFence { counter, .. } = self.fence(names);
         if self.has_ended(names) {
             return Answer::Ended;
         }
@@ -112,7 +112,7 @@ impl Kept {
             };
         }
         let token = names.fence.map_or(0, |_| proposal.max(counter + 1));
-        let fence = Fence { counter: token, id: names.id, state: Attempt::Begun };
+        let fence = StoredFence { counter: token, id: names.id, state: Progress::Begun };
         self.take(names, ttl, fence, now + names.retention, now);
         Answer::Granted { token }
     }
@@ -131,7 +131,7 @@ impl Kept {
             Some((_, end)) if self.is_this(names) => Some(*end),
             _ if self.has_ended(names) => return Answer::Ended,
             None if mode == Touch::Heal => {
-                fence = Fence { id: names.id, state: Attempt::Begun, ..fence };
+                fence = StoredFence { id: names.id, state: Progress::Begun, ..fence };
                 None
             }
             None => return Answer::Gone,
@@ -143,7 +143,7 @@ impl Kept {
         }
         fence.counter = fence.counter.max(held);
         if fence.counter == held && matches!(mode, Touch::Extend | Touch::Heal) {
-            fence.state = Attempt::Held;
+            fence.state = Progress::Held;
         }
         // As the lock's own expiry, the counter's is never shortened.
         let known = names.fence.and_then(|fence| self.fences.get(fence)).map(|(_, end)| *end);
@@ -156,7 +156,7 @@ impl Kept {
     }
 
     fn release(&mut self, names: Names<'_>, keep: Option<Keep>, now: Instant) -> Released {
-        let (Fence { counter, .. }, is_this) = (self.fence(names), self.is_this(names));
+        let (StoredFence { counter, .. }, is_this) = (self.fence(names), self.is_this(names));
         let is_done_by_it = self.is_done_by(names);
         match (self.locks.get_mut(names.lock), keep) {
             (Some(_), Some(keep)) if is_done_by_it && keep.mark == Mark::Done => {
@@ -172,7 +172,7 @@ impl Kept {
         if let Some((fence, _)) = names.fence.and_then(|fence| self.fences.get_mut(fence))
             && !names.id.is_empty()
         {
-            (fence.id, fence.state) = (names.id, Attempt::Ended);
+            (fence.id, fence.state) = (names.id, Progress::Ended);
         }
         if is_this { Released::Deleted } else { Released::Gone { counter } }
     }
@@ -184,7 +184,7 @@ impl Kept {
             expires_in: found.map(|(_, end)| *end - now),
             token: fence.counter,
             id: fence.id,
-            is_held: !fence.id.is_empty() && fence.state == Attempt::Held,
+            is_held: !fence.id.is_empty() && fence.state == Progress::Held,
         }
     }
 
@@ -192,7 +192,7 @@ impl Kept {
         &mut self,
         names: Names<'_>,
         ttl: Duration,
-        fence: Fence,
+        fence: StoredFence,
         counted_until: Instant,
         now: Instant,
     ) {
@@ -224,7 +224,7 @@ impl Kept {
     /// Whether this very attempt was released here last.
     fn has_ended(&self, names: Names<'_>) -> bool {
         let fence = self.fence(names);
-        fence.id == names.id && !fence.id.is_empty() && fence.state == Attempt::Ended
+        fence.id == names.id && !fence.id.is_empty() && fence.state == Progress::Ended
     }
 
     /// Whose the lock is instead.
@@ -242,8 +242,8 @@ impl Kept {
         })
     }
 
-    fn fence(&self, names: Names<'_>) -> Fence {
-        let none = Fence { counter: 0, id: AttemptId::EMPTY, state: Attempt::Begun };
+    fn fence(&self, names: Names<'_>) -> StoredFence {
+        let none = StoredFence { counter: 0, id: AttemptId::EMPTY, state: Progress::Begun };
         let found = names.fence.and_then(|fence| self.fences.get(fence));
         found.map_or(none, |(fence, _)| *fence)
     }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{Attendance, Shared, SubscriptionState, attend};
+use super::{Attendance, SharedSubscriber, SubscriptionState, attend};
 use crate::{
     host::{background::Background, sync::lock, tasks},
     types::key::Key,
@@ -10,7 +10,7 @@ use crate::{
 
 /// Somebody listens for the releases of a key.
 pub(crate) struct Subscription {
-    pub(super) shared: Arc<Shared>,
+    pub(super) shared: Arc<SharedSubscriber>,
     pub(super) background: Background,
     pub(super) key: Arc<Key>,
 }

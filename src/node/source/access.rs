@@ -10,7 +10,7 @@ use tokio::io::DuplexStream;
 #[cfg(all(feature = "tls-rustls", not(feature = "tls-native-tls")))]
 use {redis::ConnectionAddr, tokio::net::TcpStream, tokio_rustls::client::TlsStream};
 
-use super::credentials::{Credentials, Provider, Subscriptions};
+use super::credentials::{Credentials, Feeds, Provider};
 #[cfg(all(feature = "tls-rustls", not(feature = "tls-native-tls")))]
 use super::{direct::connect_tcp, secure::secured};
 
@@ -37,7 +37,7 @@ impl Access {
     }
 
     /// Asks for the credentials of one connection.
-    pub(super) async fn ask(&self) -> RedisResult<(Option<Credentials>, Option<Subscriptions>)> {
+    pub(super) async fn ask(&self) -> RedisResult<(Option<Credentials>, Option<Feeds>)> {
         Ok(match &self.provider {
             Some(provider) => {
                 let (first, later) = provider.ask().await?;

@@ -68,28 +68,28 @@ impl fmt::Debug for Credentials {
     }
 }
 
-type Asked = Pin<Box<dyn Future<Output = RedisResult<Credentials>> + Send>>;
+type Fetching = Pin<Box<dyn Future<Output = RedisResult<Credentials>> + Send>>;
 
 /// Whom to ask for credentials.
 #[derive(Clone)]
 pub(in crate::node) struct Provider {
-    ask: Arc<dyn Fn() -> Asked + Send + Sync>,
+    ask: Arc<dyn Fn() -> Fetching + Send + Sync>,
     /// Who logs in if no other is named.
     user: Arc<str>,
     /// What was asked last.
-    question: Arc<Mutex<Option<Question>>>,
+    question: Arc<Mutex<Option<Fetch>>>,
 }
 
 /// A question that several connections may have asked. Who has no time to wait for the answer leaves it to the next:
 /// otherwise nobody would get one where that takes longer than a connection may.
-struct Question {
+struct Fetch {
     began: Instant,
-    answer: Shared<Asked>,
+    answer: Shared<Fetching>,
     /// The answer goes for all connections that are opened together.
     is_kept: bool,
 }
 
-impl Question {
+impl Fetch {
     fn is_open(&self) -> bool {
         self.is_kept || self.answer.peek().is_none() && self.began.elapsed() < ASKING
     }
@@ -116,7 +116,7 @@ impl Provider {
         let ask = Arc::new(move || {
             let asked = ask();
             let given = async { asked.await.map_err(|error| not_given(error.into().as_ref())) };
-            Box::pin(given) as Asked
+            Box::pin(given) as Fetching
         });
         Self { ask, user: DEFAULT_USER.into(), question: Arc::default() }
     }
@@ -129,12 +129,9 @@ impl Provider {
     async fn given(&self) -> RedisResult<Credentials> {
         let answer = {
             let mut question = lock(&self.question);
-            let open = question.take().filter(Question::is_open);
-            let ask = || Question {
-                began: Instant::now(),
-                answer: (self.ask)().shared(),
-                is_kept: false,
-            };
+            let open = question.take().filter(Fetch::is_open);
+            let ask =
+                || Fetch { began: Instant::now(), answer: (self.ask)().shared(), is_kept: false };
             question.insert(open.unwrap_or_else(ask)).answer.clone()
         };
         let mut given = answer.await?;
@@ -145,10 +142,10 @@ impl Provider {
     }
 
     /// Asks, for one connection: the library asks once more before it logs in, and then for what comes later.
-    pub(super) async fn ask(&self) -> RedisResult<(Credentials, Subscriptions)> {
+    pub(super) async fn ask(&self) -> RedisResult<(Credentials, Feeds)> {
         let first = self.given().await?;
         let begins = Arc::new(Mutex::new(Some(First::Given(first.clone()))));
-        Ok((first, Subscriptions { provider: self.clone(), first: Some(begins) }))
+        Ok((first, Feeds { provider: self.clone(), first: Some(begins) }))
     }
 
     /// Asks for the credentials of all connections that are opened until the answer is dropped. The time that it takes to
@@ -165,13 +162,13 @@ impl Provider {
     /// For any number of connections. Nobody tells which of them is asking, so that each asks twice, unless they are opened
     /// together.
     #[cfg(feature = "cluster")]
-    pub(super) fn of_many_connections(&self) -> Subscriptions {
-        Subscriptions { provider: self.clone(), first: None }
+    pub(super) fn of_many_connections(&self) -> Feeds {
+        Feeds { provider: self.clone(), first: None }
     }
 }
 
 /// A provider in the form that the library wants.
-pub(super) struct Subscriptions {
+pub(super) struct Feeds {
     provider: Provider,
     /// What the connection has begun, or will begin, with.
     first: Option<Arc<Mutex<Option<First>>>>,
@@ -182,36 +179,36 @@ enum First {
     Used(Credentials),
 }
 
-impl StreamingCredentialsProvider for Subscriptions {
+impl StreamingCredentialsProvider for Feeds {
     fn subscribe(&self) -> Pin<Box<dyn Stream<Item = RedisResult<BasicAuth>> + Send + 'static>> {
         let first = self.first.clone();
         let known = first.as_ref().and_then(|first| lock(first).take());
         let (given, due) = match known {
-            Some(First::Given(credentials)) => (Some(credentials), Due::Now),
-            Some(First::Used(credentials)) => (None, Due::before_the_end_of(&credentials)),
-            None => (None, Due::Now),
+            Some(First::Given(credentials)) => (Some(credentials), Refresh::Now),
+            Some(First::Used(credentials)) => (None, Refresh::before_the_end_of(&credentials)),
+            None => (None, Refresh::Now),
         };
-        let subscription = Subscription { provider: self.provider.clone(), first, given, due };
-        Box::pin(stream::unfold(subscription, Subscription::next))
+        let subscription = Feed { provider: self.provider.clone(), first, given, due };
+        Box::pin(stream::unfold(subscription, Feed::next))
     }
 }
 
 /// One subscription to credentials.
-struct Subscription {
+struct Feed {
     provider: Provider,
     first: Option<Arc<Mutex<Option<First>>>>,
     given: Option<Credentials>,
-    due: Due,
+    due: Refresh,
 }
 
 /// When credentials are wanted again.
-enum Due {
+enum Refresh {
     Now,
     At(Instant, Duration),
     Never,
 }
 
-impl Due {
+impl Refresh {
     fn before_the_end_of(credentials: &Credentials) -> Self {
         let Some(lifetime) = credentials.lifetime else { return Self::Never };
         let lifetime = lifetime.max(SHORTEST_LIFE);
@@ -220,15 +217,15 @@ impl Due {
     }
 }
 
-impl Subscription {
+impl Feed {
     async fn next(mut self) -> Option<(RedisResult<BasicAuth>, Self)> {
         let again_in = match self.due {
-            Due::Now => SHORTEST_LIFE,
-            Due::At(when, lifetime) => {
+            Refresh::Now => SHORTEST_LIFE,
+            Refresh::At(when, lifetime) => {
                 sleep_until(when).await;
                 lifetime / 20
             }
-            Due::Never => pending().await,
+            Refresh::Never => pending().await,
         };
         let given = match self.given.take() {
             Some(credentials) => Ok(credentials),
@@ -236,7 +233,7 @@ impl Subscription {
         };
         match given {
             Ok(credentials) => {
-                self.due = Due::before_the_end_of(&credentials);
+                self.due = Refresh::before_the_end_of(&credentials);
                 let basic = credentials.basic();
                 if let Some(first) = self.first.take() {
                     *lock(&first) = Some(First::Used(credentials));
@@ -246,7 +243,7 @@ impl Subscription {
             // Asked again before the end, if it comes to that.
             Err(error) => {
                 tracing::debug!(%error, "credentials provider failed");
-                self.due = Due::At(Instant::now() + again_in, again_in * 20);
+                self.due = Refresh::At(Instant::now() + again_in, again_in * 20);
                 Some((Err(error), self))
             }
         }

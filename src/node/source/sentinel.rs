@@ -138,7 +138,7 @@ impl Sentinel {
     }
 
     /// Asks one Sentinel after the other, each a little later: who is silent must not hold up the others.
-    fn search(&self, node_timeout: Duration) -> Search<'_> {
+    fn search(&self, node_timeout: Duration) -> MasterSearch<'_> {
         let ask = |(at, sentinel)| {
             async move {
                 sleep(BETWEEN_QUESTIONS * at).await;
@@ -151,7 +151,7 @@ impl Sentinel {
             .boxed()
         };
         let asked = (0..).zip(&self.sentinels).map(ask).collect();
-        Search { asked, tried: Vec::new(), of_sentinels: Vec::new(), of_master: None }
+        MasterSearch { asked, tried: Vec::new(), of_sentinels: Vec::new(), of_master: None }
     }
 
     /// Asks a Sentinel for the master. One that wants a password, though it has none of its own, often has its master's.
@@ -195,14 +195,14 @@ impl Sentinel {
 }
 
 /// A search for the master.
-struct Search<'a> {
+struct MasterSearch<'a> {
     asked: FuturesUnordered<BoxFuture<'a, Result<Address, Failure>>>,
     tried: Vec<Address>,
     of_sentinels: Vec<Failure>,
     of_master: Option<Failure>,
 }
 
-impl Search<'_> {
+impl MasterSearch<'_> {
     /// The next server that is called the master.
     async fn next(&mut self) -> Result<Address, Failure> {
         while let Some(answer) = self.asked.next().await {

@@ -11,7 +11,7 @@ use redis::{
 use super::{
     super::{failure::Failure, lane::transport::Opened, stranger::Stranger},
     access::Access,
-    credentials::Subscriptions,
+    credentials::Feeds,
     direct,
 };
 
@@ -39,11 +39,7 @@ pub(super) async fn connect(
 }
 
 /// Opens a connection of our own where that will do. Logging in again later is the library's.
-async fn open(
-    client: &Client,
-    access: &Access,
-    credentials: Option<Subscriptions>,
-) -> RedisResult<Opened> {
+async fn open(client: &Client, access: &Access, credentials: Option<Feeds>) -> RedisResult<Opened> {
     let info = client.get_connection_info();
     if credentials.is_none()
         && let Some(connected) = direct::connect(info, access).await
@@ -57,7 +53,7 @@ async fn open(
 /// Opens a connection on which pushes are heard.
 pub(super) async fn connect_for_pushes(
     info: &ConnectionInfo,
-    credentials: Option<Subscriptions>,
+    credentials: Option<Feeds>,
     hear: impl AsyncPushSender,
 ) -> Result<MultiplexedConnection, Failure> {
     let speaking_resp3 =
@@ -99,7 +95,7 @@ pub(super) fn with_settings(
 }
 
 /// The node timeout is ours to see to.
-pub(super) fn config(credentials: Option<Subscriptions>) -> AsyncConnectionConfig {
+pub(super) fn config(credentials: Option<Feeds>) -> AsyncConnectionConfig {
     let config =
         AsyncConnectionConfig::new().set_connection_timeout(None).set_response_timeout(None);
     match credentials {

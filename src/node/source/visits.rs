@@ -16,21 +16,21 @@ use crate::host::sync::lock;
 
 /// The addresses that one connection to a cluster begins with.
 #[derive(Clone, Default)]
-pub(super) struct Visits(Arc<Shared>);
+pub(super) struct Visits(Arc<SharedVisits>);
 
 #[derive(Default)]
-struct Shared {
-    state: Mutex<State>,
+struct SharedVisits {
+    state: Mutex<VisitState>,
     turned_away: Notify,
 }
 
-enum State {
+enum VisitState {
     Noted(Vec<Address>),
     Forbidden,
     Free(Pace),
 }
 
-impl Default for State {
+impl Default for VisitState {
     fn default() -> Self {
         Self::Noted(Vec::new())
     }
@@ -39,15 +39,15 @@ impl Default for State {
 impl Visits {
     /// The addresses so far. From now on the client must not visit any, until it is [free](Self::free) to.
     pub(super) fn end(&self) -> Vec<Address> {
-        match mem::replace(&mut *lock(&self.0.state), State::Forbidden) {
-            State::Noted(visited) => visited,
-            State::Forbidden | State::Free(_) => Vec::new(),
+        match mem::replace(&mut *lock(&self.0.state), VisitState::Forbidden) {
+            VisitState::Noted(visited) => visited,
+            VisitState::Forbidden | VisitState::Free(_) => Vec::new(),
         }
     }
 
     /// Lets the client visit what it wants, though not again and again.
     pub(super) fn free(&self) {
-        *lock(&self.0.state) = State::Free(Pace::default());
+        *lock(&self.0.state) = VisitState::Free(Pace::default());
     }
 
     /// Resolves when the client wants to visit something although it must not.
@@ -57,15 +57,15 @@ impl Visits {
 
     fn is_allowed(&self, host: &str, port: u16) -> bool {
         match &mut *lock(&self.0.state) {
-            State::Noted(visited) => {
+            VisitState::Noted(visited) => {
                 let address = (host.to_owned(), port);
                 if !visited.contains(&address) {
                     visited.push(address);
                 }
                 true
             }
-            State::Forbidden => false,
-            State::Free(pace) => pace.allows(host, port),
+            VisitState::Forbidden => false,
+            VisitState::Free(pace) => pace.allows(host, port),
         }
     }
 }

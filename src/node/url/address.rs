@@ -4,16 +4,16 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use redis::ConnectionAddr;
 
-use super::{BRACKETS, Fault, ONE_EACH, PORT, scheme::Security};
+use super::{BRACKETS, ONE_EACH, PORT, UrlFault, scheme::Security};
 
 /// Host and port.
-pub(super) struct Address {
+pub(super) struct Authority {
     pub(super) host: String,
     pub(super) port: u16,
 }
 
-impl Address {
-    pub(super) fn read(text: &str, default_port: u16) -> Result<Self, Fault> {
+impl Authority {
+    pub(super) fn read(text: &str, default_port: u16) -> Result<Self, UrlFault> {
         let (host, behind) = match text.strip_prefix('[') {
             Some(text) => {
                 let Some((host, behind)) = text.split_once(']') else { return Err(BRACKETS) };
@@ -27,14 +27,14 @@ impl Address {
             }
         };
         if host.is_empty() {
-            return Err(Fault::new("its host is missing"));
+            return Err(UrlFault::new("its host is missing"));
         }
         let port = match behind {
             "" => default_port,
             behind => behind
                 .strip_prefix(':')
                 .and_then(port)
-                .ok_or_else(|| Fault::new(if text.contains(',') { ONE_EACH } else { PORT }))?,
+                .ok_or_else(|| UrlFault::new(if text.contains(',') { ONE_EACH } else { PORT }))?,
         };
         Self { host, port }.checked()
     }
@@ -49,19 +49,21 @@ impl Address {
         }
     }
 
-    fn checked(self) -> Result<Self, Fault> {
+    fn checked(self) -> Result<Self, UrlFault> {
         match self.host.parse::<IpAddr>() {
-            Ok(address) if address.is_unspecified() => Err(Fault::new(
+            Ok(address) if address.is_unspecified() => Err(UrlFault::new(
                 "0.0.0.0 and [::] are only for listening; name the address of the server",
             )),
             Ok(_) => Ok(self),
-            Err(_) if self.host.len() > LONGEST_HOST => Err(Fault::from(format!(
+            Err(_) if self.host.len() > LONGEST_HOST => Err(UrlFault::from(format!(
                 "its host has {} characters, and a host name at most {LONGEST_HOST}",
                 self.host.len()
             ))),
             Err(_) if is_host(&self.host) => Ok(self),
-            Err(_) if self.host.contains(',') => Err(Fault::new(ONE_EACH)),
-            Err(_) => Err(Fault::new("its host has characters that are not allowed in host names")),
+            Err(_) if self.host.contains(',') => Err(UrlFault::new(ONE_EACH)),
+            Err(_) => {
+                Err(UrlFault::new("its host has characters that are not allowed in host names"))
+            }
         }
     }
 }

@@ -17,8 +17,8 @@ use std::{borrow::Cow, net::IpAddr, path::PathBuf};
 use redis::{ConnectionAddr, ConnectionInfo, IntoConnectionInfo, RedisConnectionInfo};
 
 use self::{
-    address::{Address, is_host, port},
-    parameters::{Draft, Said, decoded},
+    address::{Authority, is_host, port},
+    parameters::{Draft, Parameters, decoded},
     parts::Parts,
     scheme::{DEFAULT_PORT, Scheme, Security, is_master_name},
     several::MASTER_NAME,
@@ -44,7 +44,7 @@ pub(super) fn read(url: &str) -> Result<Target> {
     let url = url.trim();
     let (target, ignored) = target(url).map_err(|fault| {
         let is_quoted = url.starts_with(QUOTES) || url.ends_with(QUOTES);
-        if is_quoted { Fault::new(QUOTED) } else { fault }.about(url)
+        if is_quoted { UrlFault::new(QUOTED) } else { fault }.about(url)
     })?;
     for part in ignored {
         tracing::warn!(node = %target.name(), %part, "a part of the URL has no effect");
@@ -73,7 +73,7 @@ pub(super) fn read_servers<U: AsRef<str>>(
 ) -> Result<Vec<ConnectionInfo>> {
     let read = |url: U| match read(url.as_ref())? {
         Target::Server(info) if !matches!(info.addr(), ConnectionAddr::Unix(_)) => Ok(info),
-        _ => Err(Fault::new(SERVERS).about(url.as_ref().trim())),
+        _ => Err(UrlFault::new(SERVERS).about(url.as_ref().trim())),
     };
     urls.into_iter().map(read).collect()
 }
@@ -148,9 +148,9 @@ fn canonical(name: &str) -> Cow<'_, str> {
 
 /// What is wrong with a URL, and what would do. It never holds a part of the URL that may be secret.
 #[derive(Debug)]
-struct Fault(Cow<'static, str>);
+struct UrlFault(Cow<'static, str>);
 
-impl Fault {
+impl UrlFault {
     const fn new(what: &'static str) -> Self {
         Self(Cow::Borrowed(what))
     }
@@ -165,47 +165,52 @@ impl Fault {
     }
 }
 
-impl From<String> for Fault {
+impl From<String> for UrlFault {
     fn from(what: String) -> Self {
         Self(what.into())
     }
 }
 
-fn target(url: &str) -> Result<(Target, Ignored), Fault> {
+fn target(url: &str) -> Result<(Target, Ignored), UrlFault> {
     let Some((scheme, rest)) = url.split_once("://") else { return Err(without_scheme(url)) };
     if url.contains(|c: char| c.is_whitespace() || c.is_control()) {
-        return Err(Fault::new("it contains a space or a control character; write a space as %20"));
+        return Err(UrlFault::new(
+            "it contains a space or a control character; write a space as %20",
+        ));
     }
     match Scheme::read(scheme) {
         Some(Scheme::Server(security)) => server(rest, security),
         Some(Scheme::Socket) => socket(rest),
         Some(Scheme::Cluster(security)) => several::cluster(rest, security),
         Some(Scheme::Sentinel(security)) => several::sentinel(rest, security),
-        None => Err(Fault::new(SCHEMES)),
+        None => Err(UrlFault::new(SCHEMES)),
     }
 }
 
 /// How to connect to an address, if that can be done here.
-fn info(address: ConnectionAddr, settings: RedisConnectionInfo) -> Result<ConnectionInfo, Fault> {
+fn info(
+    address: ConnectionAddr,
+    settings: RedisConnectionInfo,
+) -> Result<ConnectionInfo, UrlFault> {
     if !address.is_supported() {
-        return Err(Fault::new(match address {
+        return Err(UrlFault::new(match address {
             ConnectionAddr::TcpTls { .. } => NO_TLS,
             _ => "this system does not support Unix sockets",
         }));
     }
     let info = address.into_connection_info();
-    let info = info.map_err(|error| Fault::from(error.category().to_owned()))?;
+    let info = info.map_err(|error| UrlFault::from(error.category().to_owned()))?;
     Ok(info.set_redis_settings(settings))
 }
 
 /// That nothing says how to connect. What looks like a server's address, and like nothing else, is shown as it
 /// ought to be.
-fn without_scheme(url: &str) -> Fault {
+fn without_scheme(url: &str) -> UrlFault {
     match url.rsplit_once(':') {
         Some((host, digits)) if is_host(host) && port(digits).is_some() => {
-            Fault::from(format!("it has no scheme; write redis://{url}"))
+            UrlFault::from(format!("it has no scheme; write redis://{url}"))
         }
-        _ => Fault::new(SCHEMES),
+        _ => UrlFault::new(SCHEMES),
     }
 }
 
@@ -235,8 +240,8 @@ fn place(url: &str) -> Option<String> {
 
 /// An address as it may be shown.
 fn shown(address: &str, default_port: u16) -> Option<String> {
-    match Address::read(address, default_port) {
-        Ok(Address { host, port }) => Some(host_and_port(&host, port)),
+    match Authority::read(address, default_port) {
+        Ok(Authority { host, port }) => Some(host_and_port(&host, port)),
         // A port out of range.
         Err(_) => {
             let (host, digits) = address.rsplit_once(':')?;
@@ -252,36 +257,36 @@ fn cut(text: &str, mark: char) -> (&str, Option<&str>) {
 }
 
 /// `user:password@host:port/database?parameters`.
-fn server(rest: &str, security: Security) -> Result<(Target, Ignored), Fault> {
+fn server(rest: &str, security: Security) -> Result<(Target, Ignored), UrlFault> {
     let parts = Parts::of(rest);
     let (credentials, address) = parts.credentials()?;
-    let address = Address::read(address, DEFAULT_PORT)?;
+    let address = Authority::read(address, DEFAULT_PORT)?;
     let mut draft = Draft::new(Scheme::Server(security));
     draft.log_in(credentials.unwrap_or_default())?;
     read_database(&mut draft, parts.path)?;
     draft.read(&parts)?;
-    let Said { settings, ignored, .. } = draft.said();
+    let Parameters { settings, ignored, .. } = draft.said();
     Ok((Target::Server(info(address.over(security), settings)?), ignored))
 }
 
 /// Reads the number of a database in a path.
-fn read_database(draft: &mut Draft, path: &str) -> Result<(), Fault> {
+fn read_database(draft: &mut Draft, path: &str) -> Result<(), UrlFault> {
     if !is_database(path) {
-        return Err(Fault::new(
+        return Err(UrlFault::new(
             "the path after the host must be a database number, as in redis://host:6379/3",
         ));
     }
     match path.trim_matches('/') {
         "" => Ok(()),
-        number => draft.database(number).map_err(Fault::new),
+        number => draft.database(number).map_err(UrlFault::new),
     }
 }
 
 /// `/path/of/socket?parameters`.
-fn socket(rest: &str) -> Result<(Target, Ignored), Fault> {
+fn socket(rest: &str) -> Result<(Target, Ignored), UrlFault> {
     let parts = Parts::of(rest);
     if !parts.authority.is_empty() || parts.path.is_empty() {
-        return Err(Fault::new(
+        return Err(UrlFault::new(
             "a socket needs three slashes before its path, and user and password as parameters: \
              redis+unix:///run/redis.sock?user=USER&pass=PASSWORD",
         ));
@@ -289,7 +294,7 @@ fn socket(rest: &str) -> Result<(Target, Ignored), Fault> {
     let path = PathBuf::from(decoded(parts.path)?);
     let mut draft = Draft::new(Scheme::Socket);
     draft.read(&parts)?;
-    let Said { settings, ignored, .. } = draft.said();
+    let Parameters { settings, ignored, .. } = draft.said();
     Ok((Target::Server(info(ConnectionAddr::Unix(path), settings)?), ignored))
 }
 
@@ -325,10 +330,11 @@ const PORT: &str = "its port must be a number from 1 to 65535; put an @ after us
 
 const NO_TLS: &str = "TLS needs the feature `tls-rustls` or `tls-native-tls` of redlatch";
 
-const BRACKETS: Fault = Fault::new("an IPv6 address needs brackets, as in redis://[::1]:6379");
+const BRACKETS: UrlFault =
+    UrlFault::new("an IPv6 address needs brackets, as in redis://[::1]:6379");
 
-const PERCENT: Fault =
-    Fault::new("a % must be followed by two hexadecimal digits; write a literal % as %25");
+const PERCENT: UrlFault =
+    UrlFault::new("a % must be followed by two hexadecimal digits; write a literal % as %25");
 
 #[cfg(test)]
 mod tests;

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use redis::{ProtocolVersion, RedisConnectionInfo};
 
 use super::{
-    Fault, PERCENT, cut,
+    PERCENT, UrlFault, cut,
     parts::{Parts, is_word},
     scheme::Scheme,
     wish::Wish,
@@ -30,7 +30,7 @@ struct Login {
 }
 
 /// All that a URL says beside the addresses.
-pub(super) struct Said {
+pub(super) struct Parameters {
     pub(super) settings: RedisConnectionInfo,
     /// What is said to Sentinels at first.
     pub(super) to_sentinels: RedisConnectionInfo,
@@ -41,13 +41,13 @@ pub(super) struct Said {
 /// What may follow the `?` of a URL.
 struct Parameter {
     name: &'static str,
-    of: Whose,
+    of: Scope,
     read: fn(&mut Draft, &str) -> Result<(), &'static str>,
 }
 
 /// The URLs that have a parameter.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Whose {
+enum Scope {
     All,
     /// Others have their credentials before the host.
     Sockets,
@@ -57,19 +57,19 @@ enum Whose {
 
 /// All that may.
 const PARAMETERS: &[Parameter] = &[
-    Parameter { name: "db", of: Whose::All, read: Draft::database },
-    Parameter { name: "protocol", of: Whose::All, read: Draft::protocol },
-    Parameter { name: "client_info", of: Whose::All, read: Draft::client_info },
-    Parameter { name: "user", of: Whose::Sockets, read: |draft, text| draft.login.user(text) },
-    Parameter { name: "pass", of: Whose::Sockets, read: |draft, text| draft.login.password(text) },
+    Parameter { name: "db", of: Scope::All, read: Draft::database },
+    Parameter { name: "protocol", of: Scope::All, read: Draft::protocol },
+    Parameter { name: "client_info", of: Scope::All, read: Draft::client_info },
+    Parameter { name: "user", of: Scope::Sockets, read: |draft, text| draft.login.user(text) },
+    Parameter { name: "pass", of: Scope::Sockets, read: |draft, text| draft.login.password(text) },
     Parameter {
         name: "sentinel_user",
-        of: Whose::Sentinels,
+        of: Scope::Sentinels,
         read: |draft, text| draft.sentinels.user(text),
     },
     Parameter {
         name: "sentinel_pass",
-        of: Whose::Sentinels,
+        of: Scope::Sentinels,
         read: |draft, text| draft.sentinels.password(text),
     },
 ];
@@ -77,14 +77,14 @@ const PARAMETERS: &[Parameter] = &[
 impl Parameter {
     fn is_of(&self, scheme: Scheme) -> bool {
         match self.of {
-            Whose::All => true,
-            Whose::Sockets => scheme == Scheme::Socket,
-            Whose::Sentinels => matches!(scheme, Scheme::Sentinel(_)),
+            Scope::All => true,
+            Scope::Sockets => scheme == Scheme::Socket,
+            Scope::Sentinels => matches!(scheme, Scheme::Sentinel(_)),
         }
     }
 
     fn is_secret(&self) -> bool {
-        self.of != Whose::All
+        self.of != Scope::All
     }
 }
 
@@ -102,7 +102,7 @@ impl Draft {
     }
 
     /// Reads `user:password`.
-    pub(super) fn log_in(&mut self, credentials: &str) -> Result<(), Fault> {
+    pub(super) fn log_in(&mut self, credentials: &str) -> Result<(), UrlFault> {
         match cut(credentials, ':') {
             ("", None | Some("")) => {}
             (user, password) => {
@@ -114,7 +114,7 @@ impl Draft {
     }
 
     /// Reads what follows the path: the parameters, each once at most.
-    pub(super) fn read(&mut self, parts: &Parts<'_>) -> Result<(), Fault> {
+    pub(super) fn read(&mut self, parts: &Parts<'_>) -> Result<(), UrlFault> {
         let (mut seen, mut is_behind_a_secret) = (Vec::new(), false);
         for (name, value) in parts.parameters() {
             let known =
@@ -127,10 +127,10 @@ impl Draft {
                 continue;
             };
             if seen.contains(&name) {
-                return Err(Fault::from(format!("the parameter `{name}` appears twice")));
+                return Err(UrlFault::from(format!("the parameter `{name}` appears twice")));
             }
             (known.read)(self, &decoded(value)?)
-                .map_err(|what| Fault::from(format!("the parameter `{name}`: {what}")))?;
+                .map_err(|what| UrlFault::from(format!("the parameter `{name}`: {what}")))?;
             seen.push(name);
             is_behind_a_secret |= known.is_secret();
         }
@@ -142,10 +142,10 @@ impl Draft {
     }
 
     /// Passes over what follows a `#`, where some clients are told not to check certificates.
-    fn pass_over_fragment(&mut self, fragment: &str) -> Result<(), Fault> {
+    fn pass_over_fragment(&mut self, fragment: &str) -> Result<(), UrlFault> {
         let is_number = fragment.bytes().all(|byte| byte.is_ascii_digit());
         if is_number && !fragment.is_empty() {
-            return Err(Fault::new(
+            return Err(UrlFault::new(
                 "a database goes into the path and not behind a #, as in redis://host:6379/3",
             ));
         }
@@ -154,13 +154,13 @@ impl Draft {
     }
 
     /// Passes over a parameter that is unknown, unless a connection without what it asks for would be another one.
-    fn pass_over(&mut self, name: &str, value: Option<&str>) -> Result<(), Fault> {
+    fn pass_over(&mut self, name: &str, value: Option<&str>) -> Result<(), UrlFault> {
         let Some(value) = value.filter(|_| is_word(name)) else {
             self.ignored.push("what follows its ? and is no parameter".into());
             return Ok(());
         };
         if let Some(instead) = Wish::of(name, value).and_then(|wish| wish.instead(self.scheme)) {
-            return Err(Fault::from(format!("it has no parameter `{name}`; {instead}")));
+            return Err(UrlFault::from(format!("it has no parameter `{name}`; {instead}")));
         }
         self.ignored.push(format!("the parameter `{name}`").into());
         Ok(())
@@ -199,7 +199,7 @@ impl Draft {
         self.hides_client_info
     }
 
-    pub(super) fn said(mut self) -> Said {
+    pub(super) fn said(mut self) -> Parameters {
         if self.login.lacks_password() || self.sentinels.lacks_password() {
             self.ignored
                 .push("its user, who has no password; one without a user is :PASSWORD@".into());
@@ -212,7 +212,7 @@ impl Draft {
         let settings = settings
             .set_db(self.database.unwrap_or_default())
             .set_protocol(self.protocol.unwrap_or_default());
-        Said { settings: self.login.apply(settings), to_sentinels, ignored: self.ignored }
+        Parameters { settings: self.login.apply(settings), to_sentinels, ignored: self.ignored }
     }
 }
 
@@ -245,12 +245,12 @@ impl Login {
 }
 
 /// That a password ends early, at a mark that was meant to be a part of it.
-const CUT_SHORT: Fault = Fault::new(
+const CUT_SHORT: UrlFault = UrlFault::new(
     "something unknown follows a password; in the password, write & as %26 and # as %23",
 );
 
 /// Text without percent-encoding.
-pub(super) fn decoded(text: &str) -> Result<String, Fault> {
+pub(super) fn decoded(text: &str) -> Result<String, UrlFault> {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.bytes();
     while let Some(byte) = rest.next() {
@@ -259,7 +259,7 @@ pub(super) fn decoded(text: &str) -> Result<String, Fault> {
             byte => byte,
         });
     }
-    String::from_utf8(bytes).map_err(|_| Fault::new("it is not UTF-8 when percent-decoded"))
+    String::from_utf8(bytes).map_err(|_| UrlFault::new("it is not UTF-8 when percent-decoded"))
 }
 
 /// The byte of two hexadecimal digits.

@@ -1,6 +1,6 @@
 //! What stands behind the `://` of a URL, cut apart.
 
-use super::{CUT_OFF, ENCODE, Fault, cut};
+use super::{CUT_OFF, ENCODE, UrlFault, cut};
 
 /// What stands behind `://`, cut apart.
 #[derive(Debug)]
@@ -21,15 +21,15 @@ impl<'a> Parts<'a> {
 
     /// User and password, if there are any, and the address. An `@` elsewhere tells that a part of them was not
     /// encoded, and nobody knows which.
-    pub(super) fn credentials(&self) -> Result<(Option<&'a str>, &'a str), Fault> {
+    pub(super) fn credentials(&self) -> Result<(Option<&'a str>, &'a str), UrlFault> {
         let behind = [Some(self.path), self.query, self.fragment];
         if behind.into_iter().flatten().any(|part| part.contains('@')) {
-            return Err(Fault::new(ENCODE));
+            return Err(UrlFault::new(ENCODE));
         }
         match self.authority.split_once('@') {
-            Some((_, address)) if address.contains('@') => Err(Fault::new(ENCODE)),
+            Some((_, address)) if address.contains('@') => Err(UrlFault::new(ENCODE)),
             Some((credentials, address)) => Ok((Some(credentials), address)),
-            None if self.may_be_cut_short() => Err(Fault::new(CUT_OFF)),
+            None if self.may_be_cut_short() => Err(UrlFault::new(CUT_OFF)),
             None => Ok((None, self.authority)),
         }
     }

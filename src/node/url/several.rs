@@ -3,50 +3,50 @@
 use redis::{ConnectionInfo, RedisConnectionInfo};
 
 use super::{
-    Fault, Ignored, Target,
-    address::Address,
+    Ignored, Target, UrlFault,
+    address::Authority,
     cut, info,
-    parameters::{Draft, Said, decoded},
+    parameters::{Draft, Parameters, decoded},
     parts::Parts,
     read_database,
     scheme::{Scheme, Security, is_master_name},
 };
 
 /// `user:password@host:port,host:port/database?parameters`.
-pub(super) fn cluster(rest: &str, security: Security) -> Result<(Target, Ignored), Fault> {
+pub(super) fn cluster(rest: &str, security: Security) -> Result<(Target, Ignored), UrlFault> {
     let parts = Parts::of(rest);
     let (addresses, mut draft) = list(&parts, Scheme::Cluster(security))?;
     read_database(&mut draft, parts.path)?;
     draft.read(&parts)?;
     if draft.hides_client_info() {
-        return Err(Fault::new(
+        return Err(UrlFault::new(
             "the parameter `client_info`: connections to a cluster always send it",
         ));
     }
-    let Said { settings, ignored, .. } = draft.said();
+    let Parameters { settings, ignored, .. } = draft.said();
     Ok((Target::Cluster(infos(addresses, security, &settings)?), ignored))
 }
 
 /// `user:password@host:port,host:port/master-name/database?parameters`, where user and password are the master's.
-pub(super) fn sentinel(rest: &str, security: Security) -> Result<(Target, Ignored), Fault> {
+pub(super) fn sentinel(rest: &str, security: Security) -> Result<(Target, Ignored), UrlFault> {
     let parts = Parts::of(rest);
     let (addresses, mut draft) = list(&parts, Scheme::Sentinel(security))?;
     let (name, database) = cut(parts.path.trim_start_matches('/'), '/');
     let master_name = decoded(name)?;
     if !is_master_name(&master_name) {
-        return Err(Fault::new(MASTER_NAME));
+        return Err(UrlFault::new(MASTER_NAME));
     }
     read_database(&mut draft, database.unwrap_or_default())?;
     draft.read(&parts)?;
-    let Said { settings, to_sentinels, ignored } = draft.said();
+    let Parameters { settings, to_sentinels, ignored } = draft.said();
     let sentinels = infos(addresses, security, &to_sentinels)?;
     Ok((Target::Sentinel { sentinels, master_name, settings }, ignored))
 }
 
 /// Where the servers are, and as whom to log in.
-fn list(parts: &Parts<'_>, scheme: Scheme) -> Result<(Vec<Address>, Draft), Fault> {
+fn list(parts: &Parts<'_>, scheme: Scheme) -> Result<(Vec<Authority>, Draft), UrlFault> {
     let (credentials, list) = parts.credentials()?;
-    let addresses = list.split(',').map(|address| Address::read(address, scheme.default_port()));
+    let addresses = list.split(',').map(|address| Authority::read(address, scheme.default_port()));
     let addresses = addresses.collect::<Result<_, _>>()?;
     let mut draft = Draft::new(scheme);
     draft.log_in(credentials.unwrap_or_default())?;
@@ -54,11 +54,11 @@ fn list(parts: &Parts<'_>, scheme: Scheme) -> Result<(Vec<Address>, Draft), Faul
 }
 
 fn infos(
-    addresses: Vec<Address>,
+    addresses: Vec<Authority>,
     security: Security,
     settings: &RedisConnectionInfo,
-) -> Result<Vec<ConnectionInfo>, Fault> {
-    let info = |address: Address| info(address.over(security), settings.clone());
+) -> Result<Vec<ConnectionInfo>, UrlFault> {
+    let info = |address: Authority| info(address.over(security), settings.clone());
     addresses.into_iter().map(info).collect()
 }
 

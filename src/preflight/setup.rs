@@ -8,7 +8,7 @@ use crate::{
 
 /// The nodes of a manager, and what of its settings matters to them.
 #[derive(Debug)]
-pub(crate) struct Site {
+pub(crate) struct Setup {
     pub(crate) nodes: Vec<Surveyed>,
     /// Whether a node that has restarted does not vote at first.
     pub(crate) has_quarantine: bool,
