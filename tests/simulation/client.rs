@@ -233,13 +233,9 @@ impl Worker {
         self.note(format_args!("all keys, ttl {ttl:?}"));
         let began = now();
         let cancelled = if dice.chance(25) { dice.millis(0..120) } else { FOREVER };
-        // Which key it waits for is its own affair, so that it is not noted as waiting.
-        let outcome = tokio::select! {
-            biased;
-            outcome = Box::pin(request.acquire()) => Some(outcome),
-            () = sleep(cancelled) => None,
-            () = setting.gives_up() => None,
-        };
+        // Its looks are counted, so its time must be. Which key it waits for is its own affair: it may sleep beside a free one.
+        let outcome =
+            self.within(&["all keys".to_owned()], cancelled, Box::pin(request.acquire())).await;
         match outcome {
             Some(Ok(set)) => {
                 let guards = set.into_guards();
