@@ -61,6 +61,14 @@ pub(super) enum Source {
     Simulated(Arc<Server>),
 }
 
+/// How the servers of a deployment work together.
+#[allow(dead_code, reason = "which there are depends on the features")]
+enum Topology {
+    Server,
+    Cluster,
+    Sentinel,
+}
+
 #[allow(unreachable_patterns, reason = "which others there are depends on the features")]
 impl Source {
     /// Has connections begin in another way. `None`: a pool opens them in its own.
@@ -118,18 +126,35 @@ impl Source {
         changed.unwrap_or(self)
     }
 
-    /// Whether connections beside the lane's can be opened.
-    pub(super) const fn can_hear(&self) -> bool {
+    const fn topology(&self) -> Topology {
         match self {
-            Self::Server(..) => true,
             #[cfg(feature = "cluster")]
-            Self::Cluster(_) => true,
+            Self::Cluster(_) => Topology::Cluster,
+            #[cfg(all(feature = "cluster", feature = "deadpool"))]
+            Self::ClusterPool(_) => Topology::Cluster,
             #[cfg(feature = "sentinel")]
-            Self::Sentinel(_) => true,
-            #[cfg(test)]
-            Self::Simulated(_) => true,
+            Self::Sentinel(_) => Topology::Sentinel,
+            #[cfg(all(feature = "sentinel", feature = "deadpool"))]
+            Self::SentinelPool(_) => Topology::Sentinel,
+            _ => Topology::Server,
+        }
+    }
+
+    const fn is_pool(&self) -> bool {
+        match self {
+            #[cfg(feature = "deadpool")]
+            Self::Pool(_) => true,
+            #[cfg(all(feature = "cluster", feature = "deadpool"))]
+            Self::ClusterPool(_) => true,
+            #[cfg(all(feature = "sentinel", feature = "deadpool"))]
+            Self::SentinelPool(_) => true,
             _ => false,
         }
+    }
+
+    /// Whether a connection can be had on which notices are heard.
+    pub(super) const fn can_hear(&self) -> bool {
+        !self.is_pool()
     }
 
     /// Whether it connects with TLS, as far as it tells.
@@ -142,48 +167,24 @@ impl Source {
             Self::Cluster(cluster) => cluster.servers().iter().any(is_tls),
             #[cfg(feature = "sentinel")]
             Self::Sentinel(sentinel) => sentinel.is_tls(),
-            #[cfg(all(feature = "cluster", feature = "deadpool"))]
-            Self::ClusterPool(_) => false,
-            #[cfg(all(feature = "sentinel", feature = "deadpool"))]
-            Self::SentinelPool(_) => false,
-            #[cfg(test)]
-            Self::Simulated(_) => false,
+            _ => false,
         }
     }
 
     /// How many commands may be under way, if the connection's queue is short: a pool's and those of a cluster have room
     /// for 50, and a caller that finds one full loses its place in the order.
     pub(super) const fn room(&self) -> usize {
-        match self {
-            Self::Server(..) => Semaphore::MAX_PERMITS,
-            #[cfg(feature = "sentinel")]
-            Self::Sentinel(_) => Semaphore::MAX_PERMITS,
-            #[cfg(test)]
-            Self::Simulated(_) => Semaphore::MAX_PERMITS,
-            _ => 32,
-        }
+        if self.is_pool() || self.is_cluster() { 32 } else { Semaphore::MAX_PERMITS }
     }
 
     /// Whether keys are spread over servers by their slots.
     pub(super) const fn is_cluster(&self) -> bool {
-        match self {
-            #[cfg(feature = "cluster")]
-            Self::Cluster(_) => true,
-            #[cfg(all(feature = "cluster", feature = "deadpool"))]
-            Self::ClusterPool(_) => true,
-            _ => false,
-        }
+        matches!(self.topology(), Topology::Cluster)
     }
 
     /// Whether it replaces its masters by their replicas.
     pub(super) const fn fails_over(&self) -> bool {
-        match self {
-            #[cfg(feature = "sentinel")]
-            Self::Sentinel(_) => true,
-            #[cfg(all(feature = "sentinel", feature = "deadpool"))]
-            Self::SentinelPool(_) => true,
-            _ => self.is_cluster(),
-        }
+        !matches!(self.topology(), Topology::Server)
     }
 
     /// What tells a pool from others that keep their addresses to themselves.
@@ -199,13 +200,7 @@ impl Source {
 
     /// Whether the source cannot tell where it connects to: these pools keep their addresses to themselves.
     pub(super) const fn is_anonymous(&self) -> bool {
-        match self {
-            #[cfg(all(feature = "cluster", feature = "deadpool"))]
-            Self::ClusterPool(_) => true,
-            #[cfg(all(feature = "sentinel", feature = "deadpool"))]
-            Self::SentinelPool(_) => true,
-            _ => false,
-        }
+        self.is_pool() && self.fails_over()
     }
 
     /// How long connecting may go on, though each caller waits for no longer than the node timeout: where servers are
