@@ -13,7 +13,7 @@ use crate::{
     },
     types::{
         error::{Error, Result},
-        retry::below,
+        retry::{below, doubled},
     },
 };
 
@@ -118,7 +118,7 @@ impl Acquire {
     /// nothing, of whose end nobody hears. Full jitter, from about two round trips on, growing.
     fn contended_pause(&mut self) -> Option<Duration> {
         let Contention::Lively { looks } = self.tries.contention else { return None };
-        let most = FIRST_CONTENTION.saturating_mul(2_u32.saturating_pow(looks));
+        let most = doubled(FIRST_CONTENTION, looks);
         let is_over = most >= SAFETY_LOOK;
         self.tries.contention =
             if is_over { Contention::Settled } else { Contention::Lively { looks: looks + 1 } };

@@ -9,7 +9,7 @@ use crate::{
     lock::{guard::LockGuard, watch::tell_unconfirmed},
     types::{
         error::{Error, Result},
-        retry::below,
+        retry::{below, doubled},
     },
 };
 
@@ -99,7 +99,7 @@ impl Election {
 
 /// The pause before the next campaign, after so many in a row that failed. Half of it is jitter.
 fn pause_after(failures: u32) -> Duration {
-    let half = FIRST_PAUSE.saturating_mul(2_u32.saturating_pow(failures)).min(LONGEST_PAUSE) / 2;
+    let half = doubled(FIRST_PAUSE, failures).min(LONGEST_PAUSE) / 2;
     half + below(half)
 }
 

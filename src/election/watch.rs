@@ -17,7 +17,7 @@ use crate::{
     keeper::{observers::Hearing, quorum::Subscriptions},
     types::{
         error::{Error, Result},
-        retry::below,
+        retry::{below, doubled},
         token::{FencingToken, OwnerToken},
     },
 };
@@ -269,9 +269,8 @@ impl LeaderWatch {
 
     /// Looks again after a pause that grows to a third of the TTL: somebody may be elected at this moment.
     fn look_soon(&mut self) {
-        let growth = 2_u32.saturating_pow(self.in_vain);
         let third = self.election.options.ttl / 3;
-        let pause = FIRST_PAUSE.saturating_mul(growth).min(third).max(SHORTEST_PAUSE);
+        let pause = doubled(FIRST_PAUSE, self.in_vain).min(third).max(SHORTEST_PAUSE);
         self.in_vain = self.in_vain.saturating_add(1);
         self.next = Some(Instant::now() + pause - below(pause / 4));
     }

@@ -27,7 +27,13 @@ use crate::{
     host::{clock, sync::lock},
     keeper::{queue::Queues, quorum::Quorum},
     node::Write,
-    types::{attempt_id::AttemptId, key::Key, retry::below, settings::Settings, token::OwnerToken},
+    types::{
+        attempt_id::AttemptId,
+        key::Key,
+        retry::{below, doubled},
+        settings::Settings,
+        token::OwnerToken,
+    },
 };
 
 /// The claims of a manager that are not settled yet.
@@ -278,8 +284,7 @@ impl Ledger {
 
 /// The pause after so many tries in vain: doubling from 20 ms to 1 s.
 fn pause_after(tries: u32) -> Duration {
-    let growth = 2_u32.saturating_pow(tries.saturating_sub(1));
-    LONGEST_PAUSE.min(FIRST_PAUSE.saturating_mul(growth))
+    LONGEST_PAUSE.min(doubled(FIRST_PAUSE, tries.saturating_sub(1)))
 }
 
 /// How many keys a line names.

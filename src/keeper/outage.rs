@@ -6,7 +6,10 @@ use tokio::time::Instant;
 
 use crate::{
     claim::shortage::Shortage,
-    types::{error::Error, retry::below},
+    types::{
+        error::Error,
+        retry::{below, doubled},
+    },
 };
 
 /// What a round says of the nodes.
@@ -74,8 +77,7 @@ impl From<&Error> for Health {
 
 /// The pause after so many rounds in a row that no majority answered: growing, with half of it jitter.
 pub(crate) fn pause_after_rounds(rounds: u32) -> Duration {
-    let growth = 2_u32.saturating_pow(rounds.saturating_sub(1));
-    let half = FIRST_PAUSE.saturating_mul(growth).min(LONGEST_PAUSE) / 2;
+    let half = doubled(FIRST_PAUSE, rounds.saturating_sub(1)).min(LONGEST_PAUSE) / 2;
     half + below(half)
 }
 

@@ -28,7 +28,7 @@ use super::{
 };
 use crate::{
     host::{background::Background, silence::unless_silent, sync::lock},
-    types::{few::Few, key::Key, settings::Settings},
+    types::{few::Few, key::Key, retry::doubled, settings::Settings},
 };
 
 /// What a node lets those who listen know.
@@ -463,7 +463,7 @@ const LASTING: Duration = Duration::from_secs(1);
 
 /// The pause after so many failures in a row: from 50 ms, doubling, to 30 s. Nobody waits for the subscriber.
 fn back_off(failures: u32) -> Duration {
-    LONGEST_BACK_OFF.min(FIRST_BACK_OFF.saturating_mul(2_u32.saturating_pow(failures)))
+    LONGEST_BACK_OFF.min(doubled(FIRST_BACK_OFF, failures))
 }
 
 const FIRST_BACK_OFF: Duration = Duration::from_millis(50);

@@ -145,6 +145,11 @@ impl fmt::Debug for Retry {
     }
 }
 
+/// A pause that has doubled so many times.
+pub(crate) const fn doubled(first: Duration, times: u32) -> Duration {
+    first.saturating_mul(2_u32.saturating_pow(times))
+}
+
 /// A random time in `[0, max)`.
 pub(crate) fn below(max: Duration) -> Duration {
     max.mul_f64(random::unit())

@@ -5,7 +5,10 @@ use std::{collections::VecDeque, sync::Arc, time::Duration};
 use tokio::time::Instant;
 
 use super::{connection::Connection, entry::Entry, queue::End};
-use crate::{node::failure::Failure, types::retry::below};
+use crate::{
+    node::failure::Failure,
+    types::retry::{below, doubled},
+};
 
 pub(super) struct LaneState {
     pub(super) phase: Phase,
@@ -156,9 +159,7 @@ impl LaneState {
 fn back_off(failures: u32) -> Duration {
     match failures {
         0 => Duration::ZERO,
-        failures => {
-            LONGEST_BACK_OFF.min(FIRST_BACK_OFF.saturating_mul(2_u32.saturating_pow(failures - 1)))
-        }
+        failures => LONGEST_BACK_OFF.min(doubled(FIRST_BACK_OFF, failures - 1)),
     }
 }
 
