@@ -342,7 +342,8 @@ pub(crate) async fn inspect_key(keeper: &Keeper, key: Arc<Key>) -> Result<LockSt
 
 /// Refuses the view of fewer nodes than a majority.
 fn check_majority(keeper: &Keeper, errors: Vec<NodeError>, name: &Arc<str>) -> Result<()> {
-    let (needed, reached) = (keeper.quorum.needed(), keeper.quorum.len() - errors.len());
+    let needed = keeper.quorum.needed();
+    let reached = keeper.quorum.len() - errors.len();
     if reached >= needed {
         return Ok(());
     }

@@ -16,7 +16,8 @@ use crate::{
 pub(crate) async fn forget(keeper: &Keeper, key: String) -> Result<usize> {
     let status = inspect(keeper, key.clone()).await?;
     let fencing = keeper.settings.fencing(keeper.settings.unfenced);
-    let (key, nodes) = (Arc::new(keeper.key(key, fencing)?), &keeper.quorum);
+    let key = Arc::new(keeper.key(key, fencing)?);
+    let nodes = &keeper.quorum;
     let forgets = async |(node, vote): (usize, &NodeVote)| {
         let Some((value, id, token)) = vote.mark() else { return false };
         // What was seen is named, so that nothing else is removed.

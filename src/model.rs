@@ -146,7 +146,8 @@ impl Node {
     /// Looks what is there.
     #[must_use]
     pub fn look(&self) -> Seen {
-        let (mut kept, anybody) = (self.0.clone(), OwnerToken::random());
+        let mut kept = self.0.clone();
+        let anybody = OwnerToken::random();
         let names = names(&anybody, AttemptId::EMPTY);
         let Answer::Seen(seen) = kept.answer(names, Command::Inspect, clock::now()) else {
             return Seen { counter: 0, id: 0, is_held: false, owner: None, is_left: false };

@@ -283,7 +283,8 @@ impl Acquire {
     /// Makes an attempt that ends in time.
     async fn attempt(&mut self, place: Option<&Place>) -> Result<Result<ClaimGuard, Refusal>> {
         self.keeper.check_open()?;
-        let (number, ask_order) = (self.record.attempts + 1, self.ask_order());
+        let number = self.record.attempts + 1;
+        let ask_order = self.ask_order();
         if ask_order == AskOrder::Census {
             self.tries.asked_all = Some(Instant::now());
         }
@@ -312,7 +313,7 @@ impl Acquire {
     }
 
     /// When the next attempt ends at the latest. One is always sent: a caller who does not wait at all sees it
-    /// through, and whose time was over before looks for a moment.
+    /// through, and one whose time was over before looks for a moment.
     fn attempt_ends(&self) -> Option<Instant> {
         let is_first = self.record.attempts == 0;
         let last_look = self.limits.wait_timeout.unwrap_or_default().min(LAST_LOOK);

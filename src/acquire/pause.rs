@@ -68,7 +68,8 @@ impl Acquire {
     /// Counts an attempt that failed. Returns why: that one node has the lock held by another does not hide that the
     /// others do not answer.
     fn note(&mut self, Refusal { error, is_brief, health, .. }: Refusal) -> Error {
-        let (record, tries) = (&mut self.record, &mut self.tries);
+        let record = &mut self.record;
+        let tries = &mut self.tries;
         record.attempts = record.attempts.saturating_add(1);
         tries.outages = match &health {
             Health::Out(_) => tries.outages.saturating_add(1),
@@ -81,7 +82,8 @@ impl Acquire {
         if is_brief && tries.contention == Contention::Quiet {
             tries.contention = Contention::Lively { looks: 0 };
         }
-        let (key, attempt) = (&*self.spec.key.name, record.attempts);
+        let key = &*self.spec.key.name;
+        let attempt = record.attempts;
         tracing::debug!(key, attempt, %error, "attempt failed");
         match health {
             Health::Out(shortage) => shortage.error(key),

@@ -56,11 +56,14 @@ async fn look(
     owner: &OwnerToken,
     until: Option<Instant>,
 ) -> Result<Option<Seen>> {
-    let (nodes, quorum, began) = (&keeper.quorum, keeper.quorum.needed(), clock::now());
+    let nodes = &keeper.quorum;
+    let quorum = keeper.quorum.needed();
+    let began = clock::now();
     let whose = Identity { key: key.clone(), owner: owner.clone(), id: AttemptId::EMPTY };
     let look = async |node| (node, nodes.client(node).ask(&whose, Command::Inspect).await);
     let mut looks: FuturesUnordered<_> = (0..nodes.len()).map(look).collect();
-    let (mut ours, mut shortage) = (Vec::new(), Shortage::of(nodes.len()));
+    let mut ours = Vec::new();
+    let mut shortage = Shortage::of(nodes.len());
     let mut silent: Few<usize> = (0..nodes.len()).collect();
     while let Some((node, answer)) = nodes.attend(looks.next(), until).await.flatten() {
         silent.retain(|silent| *silent != node);
@@ -179,8 +182,10 @@ async fn adopt(
     caller: &Span,
     until: Option<Instant>,
 ) -> Result<ClaimGuard> {
-    let (keeper, claim) = (armed.keeper().clone(), armed.claim().clone());
-    let (nodes, sent) = (&keeper.quorum, clock::now());
+    let keeper = armed.keeper().clone();
+    let claim = armed.claim().clone();
+    let nodes = &keeper.quorum;
+    let sent = clock::now();
     claim.expect_until(sent, terms.ttl);
     let proof = Command::Touch { ttl: Some(terms.ttl), token: terms.token, mode: Touch::Adopt };
     let round = nodes.ask(&claim, 0..nodes.len(), proof, sent);

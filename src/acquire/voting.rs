@@ -97,7 +97,8 @@ impl<'a> Voting<'a> {
 
     fn ask(&self, nodes: impl IntoIterator<Item = usize, IntoIter: Clone>) -> u32 {
         // Rule 5: the clock is read before there is a command, and a node starts the TTL later, so that the guard ends first.
-        let (ttl, sent) = (self.spec.ttl, clock::now());
+        let ttl = self.spec.ttl;
+        let sent = clock::now();
         self.claim.expect_until(sent, ttl);
         let acquire = Command::Acquire { ttl, proposal: self.proposal.token };
         self.nodes.ask(self.claim, nodes, acquire, sent)
@@ -153,8 +154,9 @@ impl<'a> Voting<'a> {
 
     /// Turns the votes into a held lock, if there is something left of them.
     fn hold(&self, token: u64) -> Result<()> {
-        let (key, ttl, elapsed) =
-            (&self.spec.key, self.spec.ttl, clock::now() - self.proposal.began);
+        let key = &self.spec.key;
+        let ttl = self.spec.ttl;
+        let elapsed = clock::now() - self.proposal.began;
         if key.fence.as_ref().is_some_and(|fence| elapsed > fence.longest_attempt()) {
             return Err(Error::ValidityExpired { key: key.name.to_string(), ttl, elapsed });
         }
@@ -199,7 +201,8 @@ impl<'a> Voting<'a> {
             let is_brief = refusals.name_several()
                 || state.has_votes()
                 || self.spec.joins && refusals.name_owner();
-            let (key, is_done) = (self.claim.key().to_owned(), refusals.is_done());
+            let key = self.claim.key().to_owned();
+            let is_done = refusals.is_done();
             let error = Error::AlreadyHeld { key, retry_after, holder, is_done };
             Refusal { error, is_brief, is_split: state.is_split(), health: Health::of(shortage) }
         })

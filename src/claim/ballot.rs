@@ -171,7 +171,8 @@ impl Ballot {
     /// Takes a vote back.
     pub(super) fn void(&mut self) {
         self.vote.until = None;
-        (self.said, self.confirmed) = (Said::Nothing, 0);
+        self.said = Said::Nothing;
+        self.confirmed = 0;
     }
 
     pub(super) const fn via(&self) -> Via {

@@ -476,7 +476,8 @@ impl Claim {
 
     /// Notes that a renewal failed. Returns whether that is to be told.
     pub(crate) fn note_failed(&self, failed: Shortage) -> bool {
-        let (mut state, now) = (lock(&self.state), clock::now());
+        let mut state = lock(&self.state);
+        let now = clock::now();
         let is_near_end = state.held.as_ref().is_some_and(|held| held.alarm() <= now);
         let failing = state.failing.get_or_insert_with(|| Failing::new(failed.clone(), now).into());
         failing.note(failed, now, is_near_end)

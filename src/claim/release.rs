@@ -364,7 +364,8 @@ impl ClaimState {
     /// Something that was under way at a node has ended with its connection: it may have come through behind the release,
     /// which went another way. One more finds the lock there.
     pub(super) fn doubt_release(&mut self, node: usize) -> Turn {
-        let (round, ballot) = (self.rounds, &mut self.ballots[node]);
+        let round = self.rounds;
+        let ballot = &mut self.ballots[node];
         if self.is_forgotten || ballot.release == Stage::NotAsked {
             return Turn::default();
         }

@@ -37,12 +37,14 @@ impl Vote {
     pub(crate) fn refuse(&mut self, answer: &Answer) {
         let is_gone = *answer == Answer::Gone;
         self.refused = Some(if is_gone { Denial::Gone } else { Denial::Taken });
-        (self.token, self.until) = (None, None);
+        self.token = None;
+        self.until = None;
     }
 
     /// Notes that the lock is ours there, but is not to be relied on.
     pub(crate) const fn discount(&mut self) {
-        (self.refused, self.until) = (None, None);
+        self.refused = None;
+        self.until = None;
     }
 
     pub(super) const fn token(&self) -> Option<u64> {

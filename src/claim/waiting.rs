@@ -101,7 +101,9 @@ impl Future for Wait<'_> {
         match all.iter_mut().find(|waiter| Some(waiter.number) == self.number) {
             Some(waiter) => waiter.waker.clone_from(cx.waker()),
             None => {
-                let (number, question, waker) = (*next, self.question, cx.waker().clone());
+                let number = *next;
+                let question = self.question;
+                let waker = cx.waker().clone();
                 *next = next.wrapping_add(1);
                 all.push(Asker { number, question, waker });
                 drop(state);

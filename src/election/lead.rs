@@ -59,11 +59,13 @@ impl Election {
         &self,
         mut work: impl AsyncFnMut(&LockGuard) -> ControlFlow<T>,
     ) -> Result<T> {
-        let (mut failures, mut is_told) = (0, false);
+        let mut failures = 0;
+        let mut is_told = false;
         loop {
             match self.campaign().await {
                 Ok(guard) => {
-                    (failures, is_told) = (0, false);
+                    failures = 0;
+                    is_told = false;
                     match guard.while_held(work(&guard)).await {
                         Ok(ControlFlow::Break(value)) => {
                             tell_unconfirmed(guard.release().await);

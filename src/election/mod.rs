@@ -47,7 +47,9 @@ impl Election {
     pub(crate) fn new(keeper: Arc<Keeper>, name: String) -> Self {
         let mut options = Options::new(&keeper.settings);
         let longest = keeper.settings.restart_quarantine.unwrap_or(TTL);
-        (options.ttl, options.unfenced, options.auto_renew) = (TTL.min(longest), false, true);
+        options.ttl = TTL.min(longest);
+        options.unfenced = false;
+        options.auto_renew = true;
         Self { keeper, name, options }
     }
 

@@ -133,7 +133,8 @@ impl LeaderWatch {
             let Some(Inspection { asked, seen }) = &mut self.look else { continue };
             // Its runtime may have ended, or rest.
             let end = *asked + self.election.keeper.settings.node_timeout.saturating_mul(3);
-            let (asked, seen) = (*asked, timeout_at(end, seen).await);
+            let asked = *asked;
+            let seen = timeout_at(end, seen).await;
             self.look = None;
             let Ok(Ok((status, at))) = seen else {
                 self.look_soon();
@@ -202,7 +203,8 @@ impl LeaderWatch {
             self.doubted = None;
             // What came before the first look is the past.
             if self.term.is_some_and(|known| term > known) {
-                (self.term, self.leading) = (Some(term), None);
+                self.term = Some(term);
+                self.leading = None;
                 self.changes.push_back(Some(Leader::past(term)));
             }
         }
@@ -230,7 +232,8 @@ impl LeaderWatch {
             let is_certain = known == Some(self.resigned) || seemed_vacant;
             if known.is_some() && (has_resigned || seems_vacant && is_certain) {
                 self.changes.push_back(None);
-                (self.leading, self.in_vain) = (None, 0);
+                self.leading = None;
+                self.in_vain = 0;
             }
             return self.look_soon();
         };
@@ -238,7 +241,8 @@ impl LeaderWatch {
             return self.look_soon();
         }
         // What was renewed since a doubt says nothing of what will be seen later.
-        (self.doubted, self.seems_vacant) = (None, false);
+        self.doubted = None;
+        self.seems_vacant = false;
         let third = self.election.options.ttl / 3;
         let until_end = status.expires_in().unwrap_or(third).saturating_add(EXPIRED);
         self.in_vain = 0;
@@ -255,7 +259,8 @@ impl LeaderWatch {
         if leader.is_sure(status) && self.term <= Some(leader.term()) {
             return false;
         }
-        let (owner, left) = (status.owner_token(), status.expires_in().unwrap_or_default());
+        let owner = status.owner_token();
+        let left = status.expires_in().unwrap_or_default();
         match &self.doubted {
             Some((doubted, end)) if Some(doubted) == owner => asked + left <= *end,
             _ => {
@@ -279,7 +284,8 @@ impl LeaderWatch {
 impl Inspection {
     fn begin(election: &Election) -> Self {
         let (tell, seen) = oneshot::channel();
-        let (election, asked) = (election.clone(), Instant::now());
+        let election = election.clone();
+        let asked = Instant::now();
         if let Some(runtime) = election.keeper.settings.background.runtime() {
             tasks::spawn(&runtime, async move {
                 // Nobody may want to know any more.

@@ -37,7 +37,7 @@ fn suspended() -> Duration {
     suspended_by(Instant::now())
 }
 
-/// The same, for who has just read tokio's clock. One more reading is enough as long as the machine has not slept: the
+/// The same, for a caller that has just read tokio's clock. One more reading is enough as long as the machine has not slept: the
 /// clock that goes on while it does is as far ahead as before.
 fn suspended_by(now: Instant) -> Duration {
     #[cfg(test)]
@@ -45,7 +45,8 @@ fn suspended_by(now: Instant) -> Duration {
         return suspended;
     }
     static NOTED_MS: AtomicU64 = AtomicU64::new(0);
-    let (start, noted) = (&*START, Duration::from_millis(NOTED_MS.load(Ordering::Relaxed)));
+    let start = &*START;
+    let noted = Duration::from_millis(NOTED_MS.load(Ordering::Relaxed));
     let expected = start.since_boot + now.saturating_duration_since(start.now) + noted;
     if system::since_boot().abs_diff(expected) < SHORTEST_SLEEP / 2 {
         return noted;
@@ -70,7 +71,8 @@ struct Start {
 
 static START: LazyLock<Start> = LazyLock::new(|| {
     loop {
-        let (now, since_boot) = (Instant::now(), system::since_boot());
+        let now = Instant::now();
+        let since_boot = system::since_boot();
         // Else the thread was held up between the two.
         if now.elapsed() < MOST_BETWEEN {
             return Start { now, since_boot, suspended: system::suspended(Duration::MAX) };
@@ -95,7 +97,8 @@ mod system {
     /// until the thread was not held up between its readings.
     pub(super) fn suspended(expected: Duration) -> Duration {
         loop {
-            let (before, boot) = (read(ClockId::Monotonic), read(ClockId::Boottime));
+            let before = read(ClockId::Monotonic);
+            let boot = read(ClockId::Boottime);
             let slept = boot.saturating_sub(before);
             let is_as_expected = slept.abs_diff(expected) < SHORTEST_SLEEP;
             if is_as_expected || read(ClockId::Monotonic).saturating_sub(before) < MOST_BETWEEN {
@@ -111,7 +114,8 @@ mod system {
 
     fn read(clock: ClockId) -> Duration {
         let time = clock_gettime(clock);
-        let (secs, nanos) = (u64::try_from(time.tv_sec), u32::try_from(time.tv_nsec));
+        let secs = u64::try_from(time.tv_sec);
+        let nanos = u32::try_from(time.tv_nsec);
         Duration::new(secs.unwrap_or(0), nanos.unwrap_or(0))
     }
 }

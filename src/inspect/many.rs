@@ -76,7 +76,8 @@ async fn held(
 
 /// How many connections listen for the release of each of these locks, as far as some node knows.
 async fn audience(keeper: &Keeper, names: Vec<String>) -> Vec<Option<u64>> {
-    let (count, fencing) = (names.len(), keeper.settings.fencing(false));
+    let count = names.len();
+    let fencing = keeper.settings.fencing(false);
     let keys = names.into_iter().map(|name| keeper.key(name, fencing));
     let Ok(keys) = keys.collect::<Result<Vec<_>>>() else { return vec![None; count] };
     let nodes = &keeper.quorum;

@@ -24,7 +24,8 @@ impl Keeper {
         id: AttemptId,
         offer: Offer,
     ) -> Result<ClaimGuard> {
-        let (number, nodes) = (self.ledger.next_id(), self.quorum.len());
+        let number = self.ledger.next_id();
+        let nodes = self.quorum.len();
         let identity = Identity { key, owner, id };
         let claim = Claim::new(number, identity, nodes, self.settings.clock_drift, offer);
         let claim = Arc::new(claim);

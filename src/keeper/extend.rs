@@ -16,7 +16,8 @@ use crate::{
 
 /// Extends, and tries again after transient failures, as long as the lock is valid.
 pub(crate) async fn extend(keeper: &Arc<Keeper>, claim: &Arc<Claim>, ttl: Duration) -> Result<()> {
-    let (mut pause, mut outage) = (FIRST_PAUSE, None);
+    let mut pause = FIRST_PAUSE;
+    let mut outage = None;
     loop {
         match extend_once(keeper, claim, ttl).await {
             Err(error) if error.is_unavailable() => {
@@ -50,7 +51,8 @@ pub(crate) async fn extend_once(
     let nodes = &keeper.quorum;
     // Rule 5: the claim's end is moved and the clock is read before anything is sent. An extend creates no key, and only a
     // majority of yeses is a success: a minority's cannot move the deadline.
-    let (touch, sent) = (claim.touch(ttl, Touch::Extend), clock::now());
+    let touch = claim.touch(ttl, Touch::Extend);
+    let sent = clock::now();
     let round = nodes.ask(claim, 0..nodes.len(), touch, sent);
     nodes.hear(claim, Question::Confirmed { round }, None).await;
     let until = keeper.settings.clock_drift.deadline(sent, ttl);

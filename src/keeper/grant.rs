@@ -27,10 +27,12 @@ pub(crate) fn hold(
     Grant { token, ttl, began }: Grant,
     caller: &Span,
 ) -> Result<()> {
-    let (key, label) = (claim.key(), claim.label);
+    let key = claim.key();
+    let label = claim.label;
     let span = tracing::debug_span!(parent: caller, "hold", key, fencing_token = token, label);
     if !claim.hold(token, ttl, span) {
-        let (key, elapsed) = (claim.key().to_owned(), clock::now() - began);
+        let key = claim.key().to_owned();
+        let elapsed = clock::now() - began;
         return Err(Error::ValidityExpired { key, ttl, elapsed });
     }
     // Asked once the lock is held: either `close` sees it, or this sees that the manager is closed.

@@ -54,7 +54,7 @@ impl Hearing {
         let mut news = lock(&self.news);
         news.is_any = true;
         if let Some(token) = released.filter(|token| !news.released.contains(token)) {
-            // Who does not ask for so long has missed them in any case.
+            // An observer that does not ask for so long has missed them in any case.
             if news.released.len() == MOST_REMEMBERED {
                 news.released.remove(0);
             }

@@ -65,7 +65,9 @@ impl From<&Error> for Health {
     fn from(error: &Error) -> Self {
         match error {
             Error::Unavailable { needed, reached, nodes, unheard, .. } => {
-                let (needed, reached, unheard) = (*needed, *reached, *unheard);
+                let needed = *needed;
+                let reached = *reached;
+                let unheard = *unheard;
                 Self::of(Shortage { needed, reached, errors: nodes.clone(), unheard })
             }
             // A majority granted it.

@@ -39,11 +39,11 @@ impl Quorum {
         on_release: OnRelease,
     ) -> Arc<Self> {
         Arc::new_cyclic(|weak: &Weak<Self>| {
-            let (on_notice, waiting) =
-                (on_notice_for(weak.clone(), queues.clone()), queues.clone());
+            let on_notice = on_notice_for(weak.clone(), queues.clone());
+            let waiting = queues.clone();
             let recovered = Arc::new(move || waiting.recovered());
-            let (told, servers) =
-                (Told { on_notice, recovered, on_release }, Arc::new(Servers::new(&nodes)));
+            let told = Told { on_notice, recovered, on_release };
+            let servers = Arc::new(Servers::new(&nodes));
             let link =
                 |(index, node): (usize, &Node)| node.link(index, &servers, settings, told.clone());
             let clients = nodes.iter().enumerate().map(link).collect();

@@ -224,7 +224,8 @@ async fn renew(
     due: Instant,
     back: mpsc::UnboundedSender<BatchEvent>,
 ) {
-    let (first, locks) = (&items[0].claim, items.len());
+    let first = &items[0].claim;
+    let locks = items.len();
     let span = tracing::debug_span!("renew", key = first.key(), locks, label = first.label);
     async {
         let sent = clock::now();

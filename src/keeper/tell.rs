@@ -15,7 +15,8 @@ use crate::{
 
 /// Tells the log and the owner that a renewal failed.
 pub(super) fn tell_failed(claim: &Claim, failed: Shortage, remaining: Duration) {
-    let (key, error) = (claim.key().to_owned(), failed.error(claim.key()));
+    let key = claim.key().to_owned();
+    let error = failed.error(claim.key());
     tracing::debug!(key, %error, ?remaining, "renewal failed");
     tell(claim, || RenewalEvent::Failed { key, error, remaining });
 }
@@ -39,7 +40,8 @@ pub(crate) fn tell_loss(claim: &Claim, cause: Option<&str>) {
         let fencing_token = claim.fencing_token().get();
         let failed = claim.failed().map(|failed| failed.error(claim.key()).to_string());
         let cause = failed.as_deref().or(cause).filter(|_| reason == LossReason::Expired);
-        let (key, label) = (claim.key(), claim.label);
+        let key = claim.key();
+        let label = claim.label;
         tracing::warn!(key, label, fencing_token, %reason, cause, "lock lost");
     }
     tell(claim, || RenewalEvent::Lost { key: claim.key().to_owned(), reason });

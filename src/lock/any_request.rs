@@ -127,7 +127,8 @@ impl LockAnyRequest {
     #[doc(alias = "try_lock")]
     pub async fn try_acquire(self) -> Result<LockGuard> {
         let (mut spec, any) = self.spec()?;
-        let (mut record, mut number) = (Acquiring::begin(spec.label), 1);
+        let mut record = Acquiring::begin(spec.label);
+        let mut number = 1;
         let result = loop {
             let ask_order = AskOrder::AllAtOnce;
             let tactics = Tactics { number, ask_order, until: None, place: None };

@@ -321,7 +321,8 @@ impl LockGuard {
     #[doc(alias = "unlock")]
     pub async fn release(self) -> Result<()> {
         self.armed.keeper().check_runtime()?;
-        let (key, label) = (self.key(), self.claim().label);
+        let key = self.key();
+        let label = self.claim().label;
         let fencing_token = self.fencing_token().get();
         let span = tracing::debug_span!("release", key, fencing_token, label);
         self.armed.release().instrument(span).await
@@ -342,7 +343,8 @@ impl LockGuard {
     /// ```
     #[must_use = "a ticket that nobody adopts leaves the lock to its TTL"]
     pub fn into_ticket(self) -> LockTicket {
-        let (key, owner) = (self.key().to_owned(), self.owner_token().clone());
+        let key = self.key().to_owned();
+        let owner = self.owner_token().clone();
         let ticket = LockTicket::new(key, owner, self.fencing_token(), self.ttl());
         let ticket = ticket.of(self.claim().identity.id);
         self.forget();

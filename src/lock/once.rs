@@ -217,7 +217,8 @@ impl LockGuard {
 
 /// Makes one attempt, and others as long as the contenders tear the votes apart: one of them is to get it.
 async fn take_undivided(keeper: &Arc<Keeper>, spec: &LockSpec) -> Result<ClaimGuard> {
-    let (mut record, began) = (Acquiring::begin(spec.label), Instant::now());
+    let mut record = Acquiring::begin(spec.label);
+    let began = Instant::now();
     let mut most = FIRST_PAUSE;
     let result = loop {
         let number = record.attempts + 1;

@@ -72,7 +72,8 @@ impl Options {
         if let Some(every) = self.renewal.every {
             self.check_interval(every, settings)?;
         }
-        let (ttl, max_hold) = (self.ttl, self.renewal.max_hold);
+        let ttl = self.ttl;
+        let max_hold = self.renewal.max_hold;
         match max_hold.filter(|max_hold| *max_hold < ttl) {
             Some(max_hold) => Err(Error::config(format!(
                 "`max_hold` of {max_hold:?} is shorter than the TTL of {ttl:?}"
@@ -82,7 +83,8 @@ impl Options {
     }
 
     fn check_interval(&self, every: Duration, settings: &Settings) -> Result<()> {
-        let (ttl, longest) = (self.ttl, self.longest_interval(settings));
+        let ttl = self.ttl;
+        let longest = self.longest_interval(settings);
         // Where clocks may drift by much, the lock is valid for a small part of its TTL: a caller who names an interval beyond
         // that does not know it.
         let is_short_lived = longest < ttl.saturating_mul(4) / 5;

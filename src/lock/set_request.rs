@@ -88,7 +88,8 @@ impl LockSetRequest {
     /// ```
     #[doc(alias = "lock")]
     pub async fn acquire(self) -> Result<LockSet> {
-        let (began, requests) = (Instant::now(), self.requests()?);
+        let began = Instant::now();
+        let requests = self.requests()?;
         let mut losses = 0;
         loop {
             match self.gather(&requests, began).await {

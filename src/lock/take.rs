@@ -33,9 +33,13 @@ pub(super) fn spec(
         keeper.check_runtime()?;
         keeper.check_open()?;
         keeper.start();
-        let (renewal, caller) = (options.renewal(&keeper.settings), Span::current());
+        let renewal = options.renewal(&keeper.settings);
+        let caller = Span::current();
         let Options { ttl, label, owner, holder, .. } = options;
-        let (ttl, label, owner, holder) = (*ttl, *label, owner.clone(), holder.clone());
+        let ttl = *ttl;
+        let label = *label;
+        let owner = owner.clone();
+        let holder = holder.clone();
         Ok(LockSpec { key, ttl, owner, holder, joins, once: false, renewal, label, caller })
     };
     check().inspect_err(|error| metrics::refused(options.label, error))

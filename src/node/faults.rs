@@ -39,7 +39,8 @@ impl Node {
     #[must_use]
     pub fn in_memory_with_faults() -> (Self, Faults) {
         let store = Arc::new(Store::new());
-        let (name, kind) = (store.name.clone(), Kind::Memory(store.clone()));
+        let name = store.name.clone();
+        let kind = Kind::Memory(store.clone());
         (Self { name, kind, notices: None, fault: None }, Faults { store })
     }
 }

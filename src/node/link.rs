@@ -65,7 +65,8 @@ impl Node {
     ) -> NodeClient {
         let backend = match &self.kind {
             Kind::Memory(store) => {
-                let (store, node_timeout) = (store.clone(), settings.node_timeout);
+                let store = store.clone();
+                let node_timeout = settings.node_timeout;
                 let background = settings.background.clone();
                 Backend::Memory(MemoryClient {
                     index,
@@ -78,10 +79,13 @@ impl Node {
                 })
             }
             Kind::Redis(source) => {
-                let (name, database) = (|| self.name.clone(), Arc::<Database>::default());
-                let (source_of, known) = (source.clone(), database.clone());
+                let name = || self.name.clone();
+                let database = Arc::<Database>::default();
+                let source_of = source.clone();
+                let known = database.clone();
                 let servers = servers.clone();
-                let (place, told) = ((name(), index), (recovered, on_release));
+                let place = (name(), index);
+                let told = (recovered, on_release);
                 let lane = Lane::new(place, servers, source_of, known, settings, told);
                 let lane = Arc::new(lane);
                 let own = Some(source).filter(|source| source.can_hear());

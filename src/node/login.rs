@@ -27,7 +27,8 @@ impl Node {
     /// ```
     #[must_use]
     pub fn with_password(self, user: impl Into<String>, password: impl Into<String>) -> Self {
-        let (user, password) = (user.into(), password.into());
+        let user = user.into();
+        let password = password.into();
         self.logging_in("password", |settings| {
             let user = if user.is_empty() { "default" } else { &user };
             settings.set_username(user).set_password(&password)
@@ -109,7 +110,8 @@ impl Node {
         certificate: impl Into<Vec<u8>>,
         key: impl Into<Vec<u8>>,
     ) -> Self {
-        let (client_cert, client_key) = (certificate.into(), key.into());
+        let client_cert = certificate.into();
+        let client_key = key.into();
         let ours = Some(ClientTlsConfig { client_cert, client_key });
         self.let_in("certificates", |access| access.certificates().client_tls = ours)
     }

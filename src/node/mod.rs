@@ -173,7 +173,8 @@ impl Node {
         urls: impl IntoIterator<Item = U>,
         master_name: impl AsRef<str>,
     ) -> Result<Self> {
-        let (sentinels, name) = (url::read_sentinels(urls)?, master_name.as_ref());
+        let sentinels = url::read_sentinels(urls)?;
+        let name = master_name.as_ref();
         url::check_master_name(name)?;
         let settings = RedisConnectionInfo::default();
         Ok(Self::from_source(Source::sentinel(sentinels, name.to_owned(), settings)?))

@@ -132,7 +132,9 @@ impl Subscriber {
         settings: &Settings,
         on_notice: OnNotice,
     ) -> Self {
-        let (state, changed, ended) = (Mutex::default(), Notify::new(), Notify::new());
+        let state = Mutex::default();
+        let changed = Notify::new();
+        let ended = Notify::new();
         let shared = Arc::new(SharedSubscriber {
             name,
             index,
@@ -150,7 +152,8 @@ impl Subscriber {
 
     /// Listens for the releases of a key, as long as the returned value lives.
     pub(super) fn listen(&self, key: &Arc<Key>) -> Subscription {
-        let (shared, mut state) = (&self.shared, lock(&self.shared.state));
+        let shared = &self.shared;
+        let mut state = lock(&self.shared.state);
         let wanted = state.wanted.entry(key.channel().to_owned()).or_insert_with(|| Wanted {
             key: key.clone(),
             listeners: 0,
@@ -161,7 +164,8 @@ impl Subscriber {
             state.missing.insert(key.channel().to_owned());
         }
         drop(state);
-        let (shared, background) = (shared.clone(), self.background.clone());
+        let shared = shared.clone();
+        let background = self.background.clone();
         let subscription = Subscription { shared, background, key: key.clone() };
         subscription.keep_up();
         self.shared.changed.notify_one();
@@ -291,9 +295,11 @@ async fn tend(attendance: &mut Attendance) {
 
 impl SharedSubscriber {
     async fn open(self: &Arc<Self>, gone: &Arc<Notify>) -> Result<Wire, Failure> {
-        let (shared, gone) = (self.clone(), gone.clone());
+        let shared = self.clone();
+        let gone = gone.clone();
         if let Some(lane) = self.lane.upgrade() {
-            let (shared, gone) = (shared.clone(), gone.clone());
+            let shared = shared.clone();
+            let gone = gone.clone();
             let ear = Ear { hear: Arc::new(move |data| shared.on_notice(data)), gone };
             if let Some(connection) = lane.listen(ear).await? {
                 return Ok(Wire::Lanes(connection));
@@ -331,7 +337,8 @@ impl SharedSubscriber {
     /// Keeps the subscriptions as they are wanted, until nobody has listened for a while.
     async fn serve(&self, wire: Wire, gone: &Notify) -> Result<(), Failure> {
         // Not anew at each change: somebody always comes.
-        let (mut quiet, mut tidy_at) = (0, Instant::now() + LINGER);
+        let mut quiet = 0;
+        let mut tidy_at = Instant::now() + LINGER;
         while quiet < QUIET_ENOUGH {
             self.subscribe(&wire).await?;
             tokio::select! {

@@ -25,7 +25,8 @@ impl Search<'_> {
     }
 
     async fn walk(&self, lane: &Lane) -> Result<BTreeSet<String>, Failure> {
-        let (pattern, mut found) = (self.whole_pattern(), BTreeSet::new());
+        let pattern = self.whole_pattern();
+        let mut found = BTreeSet::new();
         for server in servers(lane).await? {
             let mut cursor = 0;
             while found.len() < self.most {
@@ -66,7 +67,8 @@ impl Search<'_> {
         };
         let mut locks = Vec::new();
         for key in keys {
-            let (value, counter) = (next()?, next()?);
+            let value = next()?;
+            let counter = next()?;
             if !value.is_empty() && (!counter.is_empty() || is_owner(&value)) {
                 locks.push(key.name.to_string());
             }

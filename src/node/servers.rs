@@ -97,7 +97,8 @@ impl Servers {
     /// Why the node must not vote, if it must not.
     fn judge(&self, node: usize) -> Option<Failure> {
         let mut known = lock(&self.known);
-        let (nodes, named) = (known.nodes.len(), |node: usize| self.names[node].clone());
+        let nodes = known.nodes.len();
+        let named = |node: usize| self.names[node].clone();
         if known.are_apart {
             let other = (0..nodes).find(|other| *other != node && known.are_one(*other, node))?;
             known.nodes[node] = Telling::Unreached;

@@ -38,7 +38,8 @@ impl Stranger {
         error: RedisError,
         patience: Duration,
     ) -> Failure {
-        let (kind, is_refused) = (error.kind(), error.is_connection_refusal());
+        let kind = error.kind();
+        let is_refused = error.is_connection_refusal();
         let failure = Failure::from(error);
         // It tells why itself, or nobody is there to ask.
         if failure.code().is_some() || is_refused || matches!(failure, Failure::Distrust(_)) {

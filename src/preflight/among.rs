@@ -55,7 +55,8 @@ pub(super) fn clocks(setup: &Setup) -> Vec<Finding> {
 
 /// How far one clock is from another, if that is certainly too much.
 fn apart(one: ClockOffset, other: ClockOffset) -> Option<String> {
-    let (ahead, behind) = (one.ahead_of(other), other.ahead_of(one));
+    let ahead = one.ahead_of(other);
+    let behind = other.ahead_of(one);
     let (by, word) = if ahead > behind { (ahead, "ahead of") } else { (behind, "behind") };
     (by > MOST_APART_MICROS)
         .then(|| format!("{}.{} s {word}", by / 1_000_000, by % 1_000_000 / 100_000))

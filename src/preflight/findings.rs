@@ -84,7 +84,8 @@ fn old_version(server: &ServerFacts) -> Option<String> {
     // Valkey began at 7.2, and gives the version of Redis that it stands in for.
     let version = server.redis_version.as_deref().filter(|_| server.valkey_version.is_none())?;
     let mut numbers = version.split('.').map_while(|number| number.parse::<u32>().ok());
-    let (major, minor) = (numbers.next()?, numbers.next().unwrap_or(0));
+    let major = numbers.next()?;
+    let minor = numbers.next().unwrap_or(0);
     ((major, minor) < OLDEST).then(|| format!("it is Redis {version}"))
 }
 

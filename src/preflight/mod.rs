@@ -204,7 +204,8 @@ impl fmt::Display for Severity {
 
 /// Asks all nodes at once, and judges what they tell.
 pub(crate) async fn run(keeper: &Keeper) -> Preflight {
-    let (quorum, settings) = (&keeper.quorum, &keeper.settings);
+    let quorum = &keeper.quorum;
+    let settings = &keeper.settings;
     let sample = sample(settings);
     let is_quorum = quorum.len() > 1;
     let has_quarantine = settings.restart_quarantine.is_some();
@@ -227,6 +228,7 @@ pub(crate) async fn run(keeper: &Keeper) -> Preflight {
 
 #[expect(clippy::expect_used, reason = "only the length of the name could be wrong")]
 fn sample(settings: &Settings) -> Key {
-    let (name, fencing) = ("redlatch-preflight".to_owned(), settings.fencing(settings.unfenced));
+    let name = "redlatch-preflight".to_owned();
+    let fencing = settings.fencing(settings.unfenced);
     Key::new(&settings.key_prefix, name, fencing).expect("the name is neither empty nor long")
 }

@@ -258,7 +258,8 @@ impl Display for Gist<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0.last_cause() {
             Error::AlreadyHeld { is_done, holder, .. } => {
-                let (is_done, holder) = (*is_done, holder.as_deref());
+                let is_done = *is_done;
+                let holder = holder.as_deref();
                 write!(f, "{}", Obstacle { is_done, holder, ttl_left: None })
             }
             Error::Unavailable { reached, nodes, unheard, .. } => {

@@ -86,7 +86,7 @@ fn attempt_if_any<'de, D: serde::Deserializer<'de>>(
 ) -> Result<Option<AttemptId>, D::Error> {
     let has_names = deserializer.is_human_readable();
     match serde::Deserialize::deserialize(deserializer) {
-        // Nothing is lost: who adopts a ticket without it asks the nodes.
+        // Nothing is lost: a manager that adopts a ticket without it asks the nodes.
         Err(_) if !has_names => Ok(None),
         attempt => attempt,
     }

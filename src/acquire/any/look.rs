@@ -35,7 +35,8 @@ pub(super) async fn look(
     keys: &[Arc<Key>],
     tactics: &Tactics<'_>,
 ) -> (Vec<Look>, Health) {
-    let (quorum, nodes) = (&keeper.quorum, keeper.quorum.len());
+    let quorum = &keeper.quorum;
+    let nodes = keeper.quorum.len();
     let each = if tactics.ask_order == AskOrder::OneFirst { 1 } else { nodes };
     // So many must say that a key is there.
     let needed = if each == 1 { 1 } else { nodes - quorum.needed() + 1 };

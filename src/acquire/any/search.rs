@@ -78,7 +78,8 @@ impl<'a> SlotSearch<'a> {
         tactics: Tactics<'a>,
         slots: Arc<Slots>,
     ) -> Self {
-        let (missed, odd) = (Missed::default(), Vec::new());
+        let missed = Missed::default();
+        let odd = Vec::new();
         Self { keys, keeper, spec, tactics, slots, missed, odd, wrong_at: None }
     }
 
@@ -93,8 +94,8 @@ impl<'a> SlotSearch<'a> {
                 },
             };
             self.wrong_at = Some(self.slots.looks());
-            let (aside, until) =
-                (self.tactics.place.filter(|_| choice.has_more), self.tactics.until);
+            let aside = self.tactics.place.filter(|_| choice.has_more);
+            let until = self.tactics.until;
             if let Some(armed) = stand_aside(aside, self.try_one(choice.place)).await? {
                 return Ok(armed);
             }

@@ -71,7 +71,8 @@ impl Connection {
         now: Instant,
         untold: &mut Untold,
     ) -> Option<Instant> {
-        let (site, is_cluster) = (&self.site, !self.via.is_to_one_server);
+        let site = &self.site;
+        let is_cluster = !self.via.is_to_one_server;
         let failure = Failure::TimedOut(site.node_timeout);
         let next = loop {
             let pending = match queue.next_late(now, is_cluster) {

@@ -154,7 +154,7 @@ impl Connection {
         replies.await.unwrap_or(Err(Failure::NotConnected))
     }
 
-    /// The same, for who does not have to wait for the replies.
+    /// The same, for a caller that does not have to wait for the replies.
     pub(in crate::node) fn say(
         &self,
         cmds: Few<Cmd>,
@@ -168,16 +168,17 @@ impl Connection {
         refused.into_iter().next().map_or(Ok(replies), |(_, failure)| Err(failure))
     }
 
-    /// Lets somebody hear what comes unasked. `None`: only the library's own connections tell that, to who has opened them.
+    /// Lets somebody hear what comes unasked. `None`: the connection is the library's, which does not pass that on.
     pub(super) async fn listen(&self, ear: Ear) -> Option<Result<(), Failure>> {
         {
             let mut queue = lock(&self.queue);
             if queue.bytes.is_none() && queue.end.is_none() {
                 return None;
             }
-            (queue.ear, queue.has_listeners) = (Some(ear), true);
+            queue.ear = Some(ear);
+            queue.has_listeners = true;
         }
-        // Who speaks RESP2 gets no other answers once something is subscribed.
+        // A connection that speaks RESP2 gets no other answers once something is subscribed.
         let hello = cmd("HELLO").arg(3).take();
         Some(match self.subscribe(SmallVec::from_elem(hello, 1)).await.and_then(one) {
             Ok(Value::Map(told)) if told.iter().any(|(_, told)| *told == Value::Int(3)) => Ok(()),
@@ -265,7 +266,9 @@ impl Connection {
     /// Gives up what is not answered in time in place of a driver that should have done so: its thread is blocked, or its
     /// runtime rests.
     pub(super) fn give_up_for_driver(&self) {
-        let (mut untold, now, patience) = (Untold::default(), clock::now(), self.site.patience());
+        let mut untold = Untold::default();
+        let now = clock::now();
+        let patience = self.site.patience();
         let mut queue = lock(&self.queue);
         let is_late = queue.rings_at.is_some_and(|at| now > at + patience / 2);
         // A driver that has just read something is busy at the most.

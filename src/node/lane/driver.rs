@@ -34,7 +34,8 @@ pub(super) struct Driver<R> {
 impl<R: AsyncRead + Unpin> Driver<R> {
     /// `received`: what has come already.
     pub(super) fn new(connection: Arc<Connection>, reader: R, received: Vec<u8>) -> Self {
-        let (clock, untold) = (Clock::new(), Untold::default());
+        let clock = Clock::new();
+        let untold = Untold::default();
         let cause = RedisError::from(io::Error::from(io::ErrorKind::BrokenPipe)).into();
         Self {
             connection,
@@ -99,7 +100,8 @@ impl<R: AsyncRead + Unpin> Driver<R> {
 
     /// Gives the replies that were received to those who wait for them. `false`: they make no sense.
     fn deliver(&mut self) -> bool {
-        let (received, now) = (mem::take(&mut self.received), clock::now());
+        let received = mem::take(&mut self.received);
+        let now = clock::now();
         let mut rest = &received[..];
         let missing = loop {
             let reply = match reply::take(&mut rest) {

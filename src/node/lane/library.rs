@@ -50,7 +50,9 @@ impl LibraryDriver {
         wire: Transport,
         room: usize,
     ) -> Self {
-        let (calls, clock, untold) = (FuturesUnordered::new(), Clock::new(), Untold::default());
+        let calls = FuturesUnordered::new();
+        let clock = Clock::new();
+        let untold = Untold::default();
         Self { lane, connection, wire, room, calls, clock, untold }
     }
 
@@ -60,7 +62,8 @@ impl LibraryDriver {
     }
 
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        let (connection, mut unsent) = (self.connection.clone(), Vec::new());
+        let connection = self.connection.clone();
+        let mut unsent = Vec::new();
         let is_done = loop {
             while let Poll::Ready(Some((number, replies))) = self.calls.poll_next_unpin(cx) {
                 connection.take_replies(number, replies, clock::now(), &mut self.untold);
@@ -95,7 +98,8 @@ impl LibraryDriver {
 
     /// Takes what there is room for. Calls that were given up take none.
     fn begin(&self, queue: &mut Queue) -> Vec<Call> {
-        let (announces, room) = (queue.announces, self.room.saturating_add(queue.given_up()));
+        let announces = queue.announces;
+        let room = self.room.saturating_add(queue.given_up());
         let mut begun: Vec<Call> = Vec::new();
         while self.calls.len() + begun.len() < room
             && let Some((number, entry)) = queue.begin()

@@ -288,7 +288,8 @@ impl SharedLane {
 
     /// Tells those who have waited for a connection for too long.
     fn refuse_late(&self) {
-        let (failure, now) = (Failure::TimedOut(self.site.node_timeout), host_clock::now());
+        let failure = Failure::TimedOut(self.site.node_timeout);
+        let now = host_clock::now();
         let is_late = |entry: &Entry| entry.sent() + self.site.patience() <= now;
         let mut late = Vec::new();
         let mut state = lock(&self.state);

@@ -97,7 +97,8 @@ impl SharedLane {
         failures: u32,
         standing: Standing,
     ) -> Arc<Connection> {
-        let (is_to_one, silence) = (!opened.is_to_cluster(), opened.longest_silence());
+        let is_to_one = !opened.is_to_cluster();
+        let silence = opened.longest_silence();
         let new = |bytes| {
             let site = self.site.clone();
             Connection::new(site, failures, standing, is_to_one, silence, bytes)
@@ -113,7 +114,8 @@ impl SharedLane {
             }
             Opened::Library(wire) => {
                 let connection = new(None);
-                let (lane, room) = (Arc::downgrade(self), self.source.room());
+                let lane = Arc::downgrade(self);
+                let room = self.source.room();
                 let driver = library::LibraryDriver::new(lane, connection.clone(), wire, room);
                 tasks::spawn(&runtime, driver.run());
                 connection

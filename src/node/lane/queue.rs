@@ -131,7 +131,8 @@ impl Queue {
     }
 
     pub(super) fn push(&mut self, entry: Entry) {
-        let (since, end) = (entry.sent(), self.bytes.as_ref().map_or(0, Bytes::end));
+        let since = entry.sent();
+        let end = self.bytes.as_ref().map_or(0, Bytes::end);
         self.unanswered.push_back(Some(Pending { entry, since, end }));
     }
 
@@ -208,7 +209,8 @@ impl Queue {
             Blame::Node => self.failures.max(1),
             Blame::Part => self.failures.saturating_sub(1),
         };
-        let (since, cause) = (Instant::now(), cause.clone());
+        let since = Instant::now();
+        let cause = cause.clone();
         self.end.get_or_insert(End { since, cause, failures });
         self.ear.take().into_iter().for_each(|ear| ear.gone.notify_one());
     }
@@ -267,7 +269,8 @@ impl Queue {
     /// Takes all that will not be answered.
     pub(super) fn take_all(&mut self) -> VecDeque<Option<Pending>> {
         // Dropped, so that the other side hears of it.
-        (self.is_broken, self.bytes) = (true, None);
+        self.is_broken = true;
+        self.bytes = None;
         self.given_up = 0;
         mem::take(&mut self.unanswered)
     }

@@ -121,8 +121,8 @@ impl Connection {
     pub(super) fn end_all(&self, cause: &Failure, untold: &mut Untold) {
         let mut queue = lock(&self.queue);
         queue.retire(Blame::Connection, cause);
-        let (left, cause) =
-            (queue.take_all(), queue.end.as_ref().map_or(cause, |end| &end.cause).clone());
+        let left = queue.take_all();
+        let cause = queue.end.as_ref().map_or(cause, |end| &end.cause).clone();
         drop(queue);
         tracing::debug!(node = %self.site.name, %cause, "connection abandoned");
         for Pending { entry, .. } in left.into_iter().flatten() {

@@ -50,7 +50,8 @@ impl CutOff {
 
     /// Whether that has happened twice of late, so that notices are to be heard elsewhere.
     pub(super) fn is_usual(&self) -> bool {
-        let (mut cut_off, now) = (lock(&self.0), clock::now());
+        let mut cut_off = lock(&self.0);
+        let now = clock::now();
         cut_off.retain(|at| now.saturating_duration_since(*at) < OF_LATE);
         cut_off.len() >= 2
     }
@@ -81,7 +82,8 @@ impl Site {
     }
 
     pub(super) fn error(&self, failure: Failure) -> NodeError {
-        let (is_setting, is_lasting) = (failure.is_setting(), failure.is_lasting());
+        let is_setting = failure.is_setting();
+        let is_lasting = failure.is_lasting();
         let error = NodeError::new(&self.name, failure);
         match (is_setting, is_lasting) {
             (true, _) => error.of_setting(),
@@ -97,7 +99,7 @@ impl Site {
         }
         (0..mem::take(&mut untold.silent)).for_each(|_| metrics::node_failed(&self.name));
         for (caller, replies) in untold.queries.drain(..) {
-            // Who has gone away misses nothing.
+            // A caller that has gone misses nothing.
             let _told = caller.send(replies);
         }
         for (claim, news) in untold.claims.drain(..) {

@@ -125,7 +125,8 @@ impl LaneState {
         let Phase::Down(End { failures, since, cause }) = &self.phase else {
             return Err(Failure::NotConnected);
         };
-        let (failures, cause) = (*failures, cause.clone());
+        let failures = *failures;
+        let cause = cause.clone();
         if since.elapsed() < back_off(failures) {
             return Err(cause);
         }

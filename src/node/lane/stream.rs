@@ -91,7 +91,8 @@ struct Greeting {
 
 impl Greeting {
     fn new(settings: &RedisConnectionInfo) -> Self {
-        let (user, password) = (settings.username(), settings.password());
+        let user = settings.username();
+        let password = settings.password();
         // Some proxies know a password alone, which is the default user's.
         let named = user.filter(|user| *user != "default");
         let auth = |password| cmd("AUTH").arg(named).arg(password).take();

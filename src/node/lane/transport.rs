@@ -137,7 +137,8 @@ impl Transport {
         if let (Self::Cluster(cluster), Some((host, port)), [cmd]) =
             (&mut *self, address.rsplit_once(':'), &*cmds)
         {
-            let (host, port) = (host.to_owned(), port.parse().unwrap_or_default());
+            let host = host.to_owned();
+            let port = port.parse().unwrap_or_default();
             let server = SingleNodeRoutingInfo::ByAddress { host, port };
             let reply = cluster.route_command(cmd.clone(), RoutingInfo::SingleNode(server)).await;
             return Ok(smallvec![reply.and_then(Value::extract_error)]);
@@ -149,7 +150,8 @@ impl Transport {
 }
 
 async fn pipe(server: &mut MultiplexedConnection, cmds: Few<Cmd>) -> LibraryReplies {
-    let (count, mut pipeline) = (cmds.len(), Pipeline::with_capacity(cmds.len()));
+    let count = cmds.len();
+    let mut pipeline = Pipeline::with_capacity(cmds.len());
     for cmd in cmds {
         pipeline.add_command(cmd);
     }

@@ -40,7 +40,8 @@ pub(in crate::node) struct MemoryClient {
 impl MemoryClient {
     /// Carries a command of a claim out at once, unless the node has a fault: then somebody has to wait for it.
     pub(in crate::node) fn post(&self, claim: &Arc<Claim>, asked: Asked) {
-        let (client, claim) = (self.clone(), claim.clone());
+        let client = self.clone();
+        let claim = claim.clone();
         let call = MemoryCall { client, claim, asked, has_begun: false, outcome: None };
         if self.store.switch.is_clear() {
             call.carry_out();

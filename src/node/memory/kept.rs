@@ -28,7 +28,8 @@ pub(crate) struct Names<'a> {
 impl<'a> Names<'a> {
     pub(super) fn of(whose: &'a Identity, command: Command) -> Self {
         let Identity { key, owner, id } = whose;
-        let (fence, ttl) = (key.fence.as_ref(), command.ttl().unwrap_or_default());
+        let fence = key.fence.as_ref();
+        let ttl = command.ttl().unwrap_or_default();
         let retention = fence.map_or(Duration::ZERO, |fence| fence.kept_for(ttl));
         let fence = fence.map(|_| key.fence_name());
         Self { lock: key.lock_name(), fence, retention, owner, id: *id }
@@ -172,13 +173,15 @@ impl Kept {
         if let Some((fence, _)) = names.fence.and_then(|fence| self.fences.get_mut(fence))
             && !names.id.is_empty()
         {
-            (fence.id, fence.state) = (names.id, Progress::Ended);
+            fence.id = names.id;
+            fence.state = Progress::Ended;
         }
         if is_this { Released::Deleted } else { Released::Gone { counter } }
     }
 
     fn look(&self, names: Names<'_>, now: Instant) -> KeyState {
-        let (found, fence) = (self.locks.get(names.lock), self.fence(names));
+        let found = self.locks.get(names.lock);
+        let fence = self.fence(names);
         KeyState {
             value: found.map(|(value, _)| value.clone()),
             expires_in: found.map(|(_, end)| *end - now),

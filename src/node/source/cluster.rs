@@ -135,10 +135,11 @@ impl Cluster {
         failure.of(format!("the cluster sends its clients to {}{whole}", names.join(", ")))
     }
 
-    /// What happens to who connects to this server alone.
+    /// What happens to a client that connects to this server alone.
     async fn failure_at(&self, server: ConnectionInfo, patience: Duration) -> Option<Failure> {
         let name = url::name(server.addr());
-        let (client, stranger) = (Client::open(server).ok()?, Stranger::default());
+        let client = Client::open(server).ok()?;
+        let stranger = Stranger::default();
         let opening = server::connect(&client, &self.access, &stranger, patience);
         let opened = timeout(patience, opening).await;
         opened.unwrap_or(Err(Failure::TimedOut(patience))).err().map(|failure| failure.of(name))
@@ -157,7 +158,8 @@ impl Cluster {
         hear: impl AsyncPushSender + Clone,
         node_timeout: Duration,
     ) -> Result<MultiplexedConnection, Failure> {
-        let (mut servers, mut failure) = (self.servers.clone(), Failure::NotConnected);
+        let mut servers = self.servers.clone();
+        let mut failure = Failure::NotConnected;
         // Not always the same, if that one is silent; and not all processes at one.
         servers.rotate_left(random::index(self.servers.len()));
         for server in servers {

@@ -80,7 +80,7 @@ pub(in crate::node) struct Provider {
     question: Arc<Mutex<Option<Fetch>>>,
 }
 
-/// A question that several connections may have asked. Who has no time to wait for the answer leaves it to the next:
+/// A question that several connections may have asked. One that has no time to wait for the answer leaves it to the next:
 /// otherwise nobody would get one where that takes longer than a connection may.
 struct Fetch {
     began: Instant,

@@ -204,7 +204,7 @@ impl Source {
     }
 
     /// How long connecting may go on, though each caller waits for no longer than the node timeout: where servers are
-    /// asked the way, each answer takes its time, and who is asked for credentials may have to ask far away.
+    /// asked the way, each answer takes its time, and a provider of credentials may have to ask far away.
     pub(super) fn patience(&self, node_timeout: Duration) -> Duration {
         let asks = match self {
             Self::Server(_, access) => access.provider.is_some(),
@@ -302,7 +302,8 @@ impl Source {
             }
             #[cfg(test)]
             Self::Simulated(server) if server.is_reached_directly() => {
-                let (settings, stream) = (RedisConnectionInfo::default(), server.reach().await?);
+                let settings = RedisConnectionInfo::default();
+                let stream = server.reach().await?;
                 Ok(Opened::Ours(direct::begin(&settings, stream, split).await?))
             }
             #[cfg(test)]

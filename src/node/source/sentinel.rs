@@ -137,7 +137,7 @@ impl Sentinel {
         self.access.certified(server)
     }
 
-    /// Asks one Sentinel after the other, each a little later: who is silent must not hold up the others.
+    /// Asks one Sentinel after the other, each a little later: one that is silent must not hold up the others.
     fn search(&self, node_timeout: Duration) -> MasterSearch<'_> {
         let ask = |(at, sentinel)| {
             async move {

@@ -115,7 +115,8 @@ impl Draft {
 
     /// Reads what follows the path: the parameters, each once at most.
     pub(super) fn read(&mut self, parts: &Parts<'_>) -> Result<(), UrlFault> {
-        let (mut seen, mut is_behind_a_secret) = (Vec::new(), false);
+        let mut seen = Vec::new();
+        let mut is_behind_a_secret = false;
         for (name, value) in parts.parameters() {
             let known =
                 PARAMETERS.iter().find(|known| known.name == name && known.is_of(self.scheme));
