@@ -34,6 +34,11 @@ impl Bytes {
         end.wrapping_sub(self.past)
     }
 
+    /// How many wait to be written, up to there.
+    pub(super) const fn unwritten(&self, until: usize) -> usize {
+        until.saturating_sub(self.written)
+    }
+
     /// Whether nothing has to leave, if they may be written up to there.
     pub(super) const fn are_out(&self, until: usize) -> bool {
         self.written >= until && self.is_flushed

@@ -4,8 +4,8 @@
 //! mutex. So the order of commands is the order of calls, on whatever thread: a release that is posted after its acquire
 //! arrives after it.
 //!
-//! **Who writes.** On a connection of ours the poster, as long as few commands are under way: nobody has to be woken. In a
-//! crowd the driver, once for all that have come meanwhile.
+//! **Who writes.** On a connection of ours the poster writes while few commands are under way, so that nobody has to be woken.
+//! In a crowd it writes only when a portion has gathered, and the driver writes the rest.
 //!
 //! **Who reads.** The driver, the connection's one task. It notes each answer on its claim, which wakes the caller when that
 //! answers its question, and it has the one clock that finds out which answers do not come.

@@ -136,9 +136,15 @@ impl Queue {
         self.unanswered.push_back(Some(Pending { entry, since, end }));
     }
 
-    /// Writes what was put here if few commands are under way. Returns the driver if it has something to do.
+    /// Writes what was put here if few commands are under way, or if it makes a portion.
+    /// Returns the driver if it has something to do.
     pub(super) fn hurry(&mut self) -> Option<Waker> {
-        if self.unanswered.len() <= CROWD { self.write_or_wake() } else { self.wake() }
+        let unwritten = self.bytes.as_ref().map_or(0, |bytes| bytes.unwritten(self.writable()));
+        if self.unanswered.len() <= CROWD || unwritten >= PORTION {
+            self.write_or_wake()
+        } else {
+            self.wake()
+        }
     }
 
     pub(super) fn write_or_wake(&mut self) -> Option<Waker> {
@@ -344,7 +350,10 @@ pub(super) enum Late<'a> {
 }
 
 /// With so many calls under way, one write for many of them is worth a short wait.
-const CROWD: usize = 8;
+pub(super) const CROWD: usize = 8;
+/// So many bytes of a crowd go out without waiting for the rest. The server works on them meanwhile, where otherwise each side
+/// would wait for the other in turn.
+pub(super) const PORTION: usize = 1 << 12;
 /// So many calls are written and unanswered at the most: few enough for a busy server to answer within any sensible node
 /// timeout, and enough for a distant one.
 pub(super) const MOST_UNDER_WAY: usize = 1 << 10;

@@ -14,7 +14,7 @@ use super::{
     connection::{Connection, Standing},
     driver::Driver,
     entry::Replies,
-    queue::MOST_UNDER_WAY,
+    queue::{CROWD, MOST_UNDER_WAY, PORTION},
     site::CutOff,
     *,
 };
@@ -82,6 +82,23 @@ async fn commands_go_in_the_order_of_the_calls_whoever_stays() {
     let mut calls: Vec<_> = (0..50).map(|key| get(&connection, &[key])).collect();
     calls.truncate(25);
     hears(&mut server, 0..50).await;
+}
+
+/// Nothing here awaits, so that the driver does not run.
+#[tokio::test]
+async fn a_crowd_is_written_in_portions_before_the_driver_has_its_turn() {
+    let (connection, mut server) = connection(PORTION * 2);
+    let size = query(0).get_packed_command().len();
+    let mut written_by = |calls| {
+        (0..calls).for_each(|_| drop(get(&connection, &[0])));
+        server.read(&mut [0; PORTION * 2]).now_or_never().map_or(0, Result::unwrap) / size
+    };
+    assert_eq!(written_by(CROWD), CROWD);
+    let portion = PORTION.div_ceil(size);
+    for _ in 0..2 {
+        assert_eq!(written_by(portion - 1), 0);
+        assert_eq!(written_by(1), portion);
+    }
 }
 
 #[tokio::test]
