@@ -79,9 +79,14 @@ impl Acquire {
         };
         let is_late = matches!(error, Error::ValidityExpired { .. });
         tries.late = if is_late { tries.late + 1 } else { 0 };
-        if is_brief && tries.contention == Contention::Quiet {
-            tries.contention = Contention::Lively { looks: 0 };
-        }
+        tries.contention = match tries.contention {
+            Contention::Quiet if is_brief => Contention::Lively { looks: 0 },
+            // One contender was quicker after a release, and is all but sure to win. The shortest pauses are for split votes.
+            Contention::Lively { looks: 0 } if !is_brief && error.is_contended() => {
+                Contention::Lively { looks: 2 }
+            }
+            contention => contention,
+        };
         let key = &*self.spec.key.name;
         let attempt = record.attempts;
         tracing::debug!(key, attempt, %error, "attempt failed");

@@ -76,6 +76,23 @@ async fn among_contenders_all_are_asked_now_and_then() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn split_votes_are_looked_at_again_sooner_than_a_race_that_is_lost() {
+    let manager = LockManager::in_memory();
+    let _held = manager.lock("k").await.unwrap();
+    for (is_brief, millis) in [(true, 2..3), (false, 5..9)] {
+        let mut longest = Duration::ZERO;
+        for _ in 0..100 {
+            let mut acquire = acquire(&manager, limits(None));
+            acquire.tries.contention = Contention::Lively { looks: 0 };
+            let refusal = Refusal { is_brief, ..refusal(&mut acquire).await };
+            longest = longest.max(acquire.pause_after(refusal).unwrap().until - Instant::now());
+        }
+        let millis = Duration::from_millis(millis.start)..=Duration::from_millis(millis.end);
+        assert!(millis.contains(&longest), "{longest:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn in_an_outage_all_are_asked() {
     let manager = LockManager::in_memory();
     let mut acquire = acquire(&manager, limits(None));
