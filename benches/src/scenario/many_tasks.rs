@@ -19,14 +19,14 @@ use crate::{
 };
 
 pub async fn run(stage: &Stage) -> Outcome<Vec<Row>> {
-    let (group, cycles) = (&stage.one, stage.pick(50, 20));
+    let (group, cycles) = (&stage.one, stage.pick(30, 20));
     let kinds = [Kind::ALL, &[Kind::BareAgain]].concat();
     let contenders = Contender::connect_all(Home::Task, &kinds, &group.urls()).await?;
     let mut crowds: Vec<_> = contenders.into_iter().map(Crowd::new).collect();
     for crowd in &crowds {
         crowd.work(group, cycles / 2).await?;
     }
-    for round in 0..stage.pick(10, 5) {
+    for round in 0..stage.pick(21, 5) {
         for place in turns(round, crowds.len()) {
             crowds[place].measure(group, cycles).await?;
         }
@@ -98,13 +98,13 @@ impl Crowd {
             format!("{speed:.2} x"),
         ));
         if kind == Kind::RedlatchUnfenced {
-            return row.bound(Bound::at_least(0.9, "x bare", to_bare.median()));
+            return row.bound(Bound::at_least(1.15, "x bare", to_bare.median()));
         }
         if !kind.is_redlatch() {
             return row;
         }
         row.ratio(&to_rslock, "rslock")
-            .bound(Bound::at_least(0.7, "x bare", to_bare.median()))
+            .bound(Bound::at_least(0.75, "x bare", to_bare.median()))
             .bound(Bound::at_least(1.2, "x rslock", to_rslock.median()))
     }
 }
