@@ -125,6 +125,11 @@ impl Ballot {
         }
     }
 
+    /// Notes that the node owes nothing to a round, since it was not asked after all.
+    pub(super) fn excuse(&mut self, round: u32) {
+        self.heard = self.heard.max(round);
+    }
+
     /// Notes an answer of this round. `false`: the node has answered a later one since.
     pub(super) const fn answer(&mut self, round: u32) -> bool {
         let is_new = round >= self.answered;

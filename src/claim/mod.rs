@@ -220,7 +220,9 @@ impl Claim {
             && state.release.is_some()
             && asked.command.claims()
         {
-            // The release has come first.
+            // The release has come first, which is no failure of the node's. A renewal may still wait for this round.
+            state.ballots[node].excuse(asked.round);
+            news.waiters = state.take_answered();
             return news;
         }
         if asked.command.claims() {

@@ -262,6 +262,7 @@ impl World {
         observers.shutdown().await;
         watch.abort();
         world.close().await;
+        world.leave().await;
     }
 
     fn start_workers(&self) -> JoinSet<()> {
@@ -330,6 +331,19 @@ impl World {
         if !self.setting.plan.kind.breaks() {
             let (visits, waited) = *lock(&self.setting.visits);
             oracle.was_sparing(visits, waited);
+        }
+    }
+
+    /// Drops the managers: their background tasks must end.
+    async fn leave(&self) {
+        for client in self.clients.iter().filter(|client| !client.process.is_dead()) {
+            let ledger = Arc::downgrade(&client.replace_manager().keeper().ledger);
+            sleep(PATIENCE).await;
+            let name = &client.process.name;
+            let has_ended = ledger.strong_count() == 0;
+            self.setting
+                .oracle
+                .check(has_ended, || format!("{name}: the background task does not end"));
         }
     }
 }

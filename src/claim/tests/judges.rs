@@ -41,6 +41,23 @@ fn tells(said: &[Word], question: Question) -> bool {
     election(said).wait(question).now_or_never().is_some()
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_round_ends_although_the_release_has_kept_a_command_from_being_sent() {
+    let claim = held(ALONE);
+    let round = claim.begin_round(2..3);
+    let mut waits = Box::pin(claim.wait(Question::Answered { round }));
+    assert!(waits.as_mut().now_or_never().is_none());
+    claim.withdraw();
+    hear(
+        &claim,
+        2,
+        Asked { command: EXTEND, round, sent: clock::now() },
+        Outcome::Unsent(silence()),
+    );
+    assert_eq!(claim.read(ClaimState::waiting), 0, "it is woken");
+    assert!(waits.now_or_never().is_some());
+}
+
 #[tokio::test]
 async fn a_lost_election_is_over_when_no_answer_can_change_what_it_is() {
     for is_census in [false, true] {
