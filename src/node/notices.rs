@@ -359,7 +359,9 @@ impl SharedSubscriber {
     /// release may have come in between.
     async fn subscribe(&self, wire: &Wire) -> Result<(), Failure> {
         let mut heard = Vec::new();
-        loop {
+        // Listeners may come faster than the server answers. Those that come meanwhile have the next turn.
+        let missing = lock(&self.state).missing.len();
+        while heard.len() < missing {
             let keys = lock(&self.state).take_missing();
             if keys.is_empty() {
                 break;

@@ -237,6 +237,27 @@ async fn a_lost_notice_does_not_leave_a_waiter_asleep(site: Site) {
     }
 }
 
+#[tokio::test]
+async fn channels_are_let_go_while_waiters_for_new_keys_come_faster_than_the_server_answers() {
+    let server = Server::start();
+    let hold_all = "for n = 0, 9999 do redis.call('SET', 'k' .. n, 'foreign', 'EX', 600) end";
+    server.command(&["EVAL", hold_all, "0"]);
+    let proxy = Proxy::start(&server);
+    proxy.delay_replies(millis(100));
+    let manager = LockManager::single(proxy.url()).node_timeout(secs(20)).build().unwrap();
+    let first = tokio::spawn(manager.lock("k0").acquire());
+    let _others = tokio::spawn(async move {
+        for n in 1..10_000 {
+            tokio::spawn(manager.lock(format!("k{n}")).wait_timeout(secs(1)).acquire());
+            tokio::time::sleep(millis(10)).await;
+        }
+    });
+    let listeners = || server.query::<(String, u64)>(&["PUBSUB", "NUMSUB", "{k0}:released"]).1;
+    eventually("the first listens", async || listeners() == 1).await;
+    first.abort();
+    eventually("its channel is let go", async || listeners() == 0).await;
+}
+
 async fn a_foreign_release_is_found_out(site: Site) {
     for server in site.all() {
         assert!(server.foreign_lock("k", "foreign", secs(600)));
