@@ -45,6 +45,14 @@ async fn without_a_user_the_password_is_the_default_users() {
     within(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
 }
 
+#[tokio::test]
+async fn the_default_user_may_name_a_password_before_the_server_has_one() {
+    let server = Server::start();
+    let url = format!("redis://default:soon@{}", server.name());
+    let manager = LockManager::single(url).node_timeout(secs(10)).build().unwrap();
+    within(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
+}
+
 #[test]
 fn a_password_for_who_logs_nobody_in_is_refused() {
     let pool = Config::from_url("redis://h").create_pool(None).unwrap();

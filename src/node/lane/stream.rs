@@ -32,7 +32,19 @@ impl Stream {
         &mut self,
         settings: &RedisConnectionInfo,
     ) -> Result<(), RedisError> {
-        let Greeting { login, select, infos } = Greeting::new(settings);
+        let user = settings.username();
+        let greeted = self.greet(Greeting::new(settings, user)).await;
+        // Some proxies know a password alone.
+        if user.is_some() && greeted.as_ref().is_err_and(knows_no_users) {
+            return self.greet(Greeting::new(settings, None)).await;
+        }
+        greeted
+    }
+
+    async fn greet(
+        &mut self,
+        Greeting { login, select, infos }: Greeting,
+    ) -> Result<(), RedisError> {
         let all = login.iter().chain(&select).chain(&infos);
         self.write(&all.flat_map(Cmd::get_packed_command).collect::<Vec<_>>()).await?;
         let mut outcome = Ok(());
@@ -90,14 +102,11 @@ struct Greeting {
 }
 
 impl Greeting {
-    fn new(settings: &RedisConnectionInfo) -> Self {
-        let user = settings.username();
-        let password = settings.password();
-        // Some proxies know a password alone, which is the default user's.
-        let named = user.filter(|user| *user != "default");
-        let auth = |password| cmd("AUTH").arg(named).arg(password).take();
-        let login = match (settings.protocol(), password) {
-            (ProtocolVersion::RESP2, password) => password.map(auth),
+    fn new(settings: &RedisConnectionInfo, user: Option<&str>) -> Self {
+        let login = match (settings.protocol(), settings.password()) {
+            (ProtocolVersion::RESP2, password) => {
+                password.map(|password| cmd("AUTH").arg(user).arg(password).take())
+            }
             (_, None) => Some(cmd("HELLO").arg(3).take()),
             (_, Some(password)) => {
                 let user = user.unwrap_or("default");
@@ -112,6 +121,10 @@ impl Greeting {
         let info = |(what, value)| cmd("CLIENT").arg("SETINFO").arg(what).arg(value).take();
         Self { login, select, infos: infos.map(info).collect() }
     }
+}
+
+fn knows_no_users(error: &RedisError) -> bool {
+    error.detail().is_some_and(|words| words.contains("wrong number of arguments for 'auth'"))
 }
 
 /// A password that was refused is told as the library tells it, so that a stranger may find out more.
@@ -137,3 +150,24 @@ fn refused(kind: ErrorKind, what: &'static str, error: &RedisError) -> RedisErro
 
 /// The bytes that are read at a time.
 const AT_ONCE: usize = 1 << 13;
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::duplex;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_server_that_knows_no_users_gets_the_password_alone() {
+        let replies =
+            b"-ERR wrong number of arguments for 'auth' command\r\n-NOAUTH\r\n+OK\r\n+OK\r\n";
+        let (ours, mut theirs) = duplex(AT_ONCE);
+        let settings = RedisConnectionInfo::default().set_skip_set_lib_name().set_db(3);
+        let settings = settings.set_username("app").set_password("pw");
+        Stream::new(&replies[..], ours, 3).log_in(&settings).await.unwrap();
+        let mut sent = String::new();
+        theirs.read_to_string(&mut sent).await.unwrap();
+        let words: Vec<_> = sent.lines().filter(|line| !line.starts_with(['*', '$'])).collect();
+        assert_eq!(words.join(" "), "AUTH app pw SELECT 3 AUTH pw SELECT 3");
+    }
+}
