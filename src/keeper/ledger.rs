@@ -193,8 +193,10 @@ impl Ledger {
     pub(crate) fn retry(&self) {
         let now = clock::now();
         for _ in 0..MOST_AT_A_TIME {
-            let Some(claim) = lock(&self.books).retries.take(now) else { return };
-            self.release(&claim);
+            let Some((claim, is_owed)) = lock(&self.books).retries.take(now) else { return };
+            if is_owed {
+                self.release(&claim);
+            }
         }
     }
 

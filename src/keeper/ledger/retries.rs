@@ -28,16 +28,17 @@ impl Retries {
         self.by_time.first_key_value().map(|((at, _), _)| *at)
     }
 
-    /// Takes the first that is due by now, and that nobody has asked for again since it was entered.
-    pub(super) fn take(&mut self, now: Instant) -> Option<Arc<Claim>> {
-        loop {
-            self.next().filter(|at| *at <= now)?;
-            let (_, (claim, tries)) = self.by_time.pop_first()?;
-            if claim.release_tries().0 == tries {
-                self.under_way.insert(claim.id);
-                return Some(claim);
-            }
+    /// Takes the first that is due by now. `false`: somebody has asked for it again since it was entered.
+    ///
+    /// Such a claim is handed out too, since it owns the user's callback and must not be dropped under a mutex.
+    pub(super) fn take(&mut self, now: Instant) -> Option<(Arc<Claim>, bool)> {
+        self.next().filter(|at| *at <= now)?;
+        let (_, (claim, tries)) = self.by_time.pop_first()?;
+        let is_owed = claim.release_tries().0 == tries;
+        if is_owed {
+            self.under_way.insert(claim.id);
         }
+        Some((claim, is_owed))
     }
 
     /// Forgets a claim about which nothing more is asked.
