@@ -85,7 +85,7 @@ async fn undos_owed_to_a_silent_minority_end_with_their_ttl() {
     site.all()[2].pause();
     for _ in 0..10 {
         let names = (0..CALLERS).map(|place| format!("k-{place}"));
-        let taken = join_all(names.map(|name| manager.lock(name).ttl(TTL).acquire())).await;
+        let taken = within(join_all(names.map(|name| manager.lock(name).ttl(TTL).acquire()))).await;
         drop(taken);
     }
     drop(manager);
