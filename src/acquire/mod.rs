@@ -93,6 +93,20 @@ struct Tries {
     has_stood: bool,
     /// When it was known last how the nodes are, and not one of them alone.
     asked_all: Option<Instant>,
+    /// The lock that was in the way last, and how often in a row one node alone has said so.
+    blocker: Option<String>,
+    blocked: u32,
+}
+
+impl Tries {
+    fn note_blocker(&mut self, blocker: Option<String>, ask_order: AskOrder) {
+        self.blocked = match ask_order {
+            AskOrder::OneFirst if blocker == self.blocker => self.blocked + 1,
+            AskOrder::OneFirst => 1,
+            AskOrder::AllAtOnce | AskOrder::Census => 0,
+        };
+        self.blocker = blocker;
+    }
 }
 
 /// Whether others are about to take the lock too, as far as the attempts have shown.
@@ -289,22 +303,30 @@ impl Acquire {
             self.tries.asked_all = Some(Instant::now());
         }
         let until = self.attempt_ends();
-        let Some(any) = &self.any else {
+        let mut outcome = if let Some(any) = &self.any {
+            let tactics = Tactics { number, ask_order, until, place };
+            Box::pin(any.attempt(&self.keeper, &mut self.spec, tactics)).await
+        } else {
             let span = attempt_span(&self.spec, number);
-            let attempt = attempt(&self.keeper, &self.spec, ask_order, until).instrument(span);
-            return Ok(Box::pin(attempt).await);
+            Box::pin(attempt(&self.keeper, &self.spec, ask_order, until).instrument(span)).await
         };
-        let tactics = Tactics { number, ask_order, until, place };
-        Ok(Box::pin(any.attempt(&self.keeper, &mut self.spec, tactics)).await)
+        if let Err(refusal) = &mut outcome {
+            // Of several keys, each attempt may name another, while the same one is blocked every time.
+            let blocker = refusal.blocker.take().filter(|_| self.any.is_none());
+            self.tries.note_blocker(blocker, ask_order);
+        }
+        Ok(outcome)
     }
 
     fn ask_order(&self) -> AskOrder {
         let Keeper { quorum, queues, .. } = &*self.keeper;
-        // One node does not know how the others are, and may have a dead client's leftover, which must block nobody.
+        // One node does not know how the others are.
         let is_known = self.tries.asked_all.is_some_and(|asked| asked.elapsed() < HEARSAY);
         // Right after a release, those who wait in other processes look too, and would take the votes from one another.
         let is_crowded = self.tries.contention == Contention::Lively { looks: 0 };
-        if !is_known && !is_crowded {
+        // A dead client's leftover on that node must block nobody. A lock that was just released may be there for one more look.
+        let may_be_leftover = self.tries.blocked >= MOST_BLOCKED + u32::from(is_crowded);
+        if may_be_leftover || !is_known && !is_crowded {
             return AskOrder::Census;
         }
         // If too few are known to answer, all must tell whether that is an outage.
@@ -368,6 +390,8 @@ const OUTAGE_PATIENCE: Duration = Duration::from_secs(5);
 const LAST_LOOK: Duration = Duration::from_millis(100);
 /// How long one node's word is taken for all.
 const HEARSAY: Duration = Duration::from_millis(100);
+/// How often in a row it is, where the node names the same lock.
+const MOST_BLOCKED: u32 = 2;
 /// How long to trust that nothing has happened unheard.
 const SAFETY_LOOK: Duration = Duration::from_millis(1_800);
 

@@ -51,6 +51,8 @@ pub(crate) struct Refusal {
     pub(crate) is_brief: bool,
     /// A majority answered, and nobody is known to have one.
     pub(crate) is_split: bool,
+    /// What tells the lock in the way from others, if one is.
+    pub(crate) blocker: Option<String>,
     /// What it says of the nodes.
     pub(crate) health: Health,
 }
@@ -58,6 +60,6 @@ pub(crate) struct Refusal {
 impl From<Error> for Refusal {
     fn from(error: Error) -> Self {
         let health = Health::from(&error);
-        Self { error, is_brief: false, is_split: false, health }
+        Self { error, is_brief: false, is_split: false, blocker: None, health }
     }
 }

@@ -6,7 +6,7 @@ use tokio::time::advance;
 
 use super::*;
 use crate::{
-    LockManager,
+    LockManager, Node,
     claim::shortage::Shortage,
     keeper::outage::Health,
     types::{error::NodeError, fencing::Fencing},
@@ -89,6 +89,29 @@ async fn split_votes_are_looked_at_again_sooner_than_a_race_that_is_lost() {
         }
         let millis = Duration::from_millis(millis.start)..=Duration::from_millis(millis.end);
         assert!(millis.contains(&longest), "{longest:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_leftover_on_the_first_node_blocks_few_attempts_however_fast_releases_come() {
+    for (contention, blocked) in [(Contention::Quiet, 2), (Contention::Lively { looks: 0 }, 3)] {
+        let nodes = [(); 3].map(|()| Node::in_memory());
+        let manager = LockManager::quorum(nodes.clone()).build().unwrap();
+        let mut acquire = acquire(&manager, limits(None));
+        let first = acquire.keeper.quorum.order_of(&acquire.spec.key)[0];
+        let stranger = LockManager::single(nodes[first].clone()).build().unwrap();
+        acquire.tries.asked_all = Some(Instant::now());
+        acquire.tries.contention = contention;
+        // Locks that come and go are no reason to ask the others.
+        for _ in 0..5 {
+            let _passing = stranger.lock("k").await.unwrap();
+            refusal(&mut acquire).await;
+        }
+        stranger.lock("k").await.unwrap().forget();
+        for _ in 0..blocked {
+            refusal(&mut acquire).await;
+        }
+        assert!(acquire.attempt(None).await.unwrap().is_ok(), "{contention:?}");
     }
 }
 
@@ -212,7 +235,7 @@ async fn votes_that_contenders_take_from_one_another_are_no_news_for_ever() {
 }
 
 fn refused(error: Error, health: Health) -> Refusal {
-    Refusal { error, is_brief: false, is_split: false, health }
+    Refusal { error, is_brief: false, is_split: false, blocker: None, health }
 }
 
 fn held(free_in: Duration) -> Error {

@@ -186,7 +186,13 @@ impl<'a> Voting<'a> {
             return self.contended();
         }
         let health = Health::of(shortage.clone());
-        Refusal { error: shortage.error(self.claim.key()), is_brief: false, is_split, health }
+        Refusal {
+            error: shortage.error(self.claim.key()),
+            is_brief: false,
+            is_split,
+            blocker: None,
+            health,
+        }
     }
 
     fn contended(&self) -> Refusal {
@@ -204,7 +210,13 @@ impl<'a> Voting<'a> {
             let key = self.claim.key().to_owned();
             let is_done = refusals.is_done();
             let error = Error::AlreadyHeld { key, retry_after, holder, is_done };
-            Refusal { error, is_brief, is_split: state.is_split(), health: Health::of(shortage) }
+            Refusal {
+                error,
+                is_brief,
+                is_split: state.is_split(),
+                blocker: refusals.blocker(),
+                health: Health::of(shortage),
+            }
         })
     }
 }

@@ -86,6 +86,11 @@ impl<'a> Refusals<'a> {
         !self.is_done() && self.all.iter().all(|one| votes(one) < self.quorum)
     }
 
+    /// What tells the lock at the first of these nodes from others.
+    pub(crate) fn blocker(&self) -> Option<String> {
+        self.all.first().map(|refused| refused.holder.clone())
+    }
+
     /// Whether the nodes have named different holders.
     pub(crate) fn name_several(&self) -> bool {
         self.all.iter().any(|refused| refused.holder != self.all[0].holder)

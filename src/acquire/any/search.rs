@@ -241,7 +241,7 @@ impl<'a> SlotSearch<'a> {
         let is_done = value.and_then(OwnerToken::mark) == Some(Mark::Done);
         let key = self.keys[place].name.to_string();
         let error = Error::AlreadyHeld { key, retry_after, holder, is_done };
-        Refusal { error, is_brief: false, is_split: false, health }
+        Refusal { error, is_brief: false, is_split: false, blocker: None, health }
     }
 }
 

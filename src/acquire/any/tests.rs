@@ -120,7 +120,7 @@ async fn a_lock_is_held_where_no_majority_of_the_nodes_can_grant_it() {
 fn held(key: &str, secs: u64, health: Health) -> Refusal {
     let (key, retry_after) = (key.to_owned(), Some(Duration::from_secs(secs)));
     let error = Error::AlreadyHeld { key, retry_after, holder: None, is_done: false };
-    Refusal { error, is_brief: false, is_split: false, health }
+    Refusal { error, is_brief: false, is_split: false, blocker: None, health }
 }
 
 fn out() -> Shortage {
