@@ -202,7 +202,7 @@ impl Attempt {
         self.0.note(node, asked, Via::default(), outcome).tell(&self.0);
     }
 
-    /// What an election is to do about its votes.
+    /// What a voting is to do about its votes.
     #[must_use]
     pub fn next(&self) -> Next {
         match self.0.read(|state| state.choose()) {

@@ -112,7 +112,7 @@ async fn attempt_of(
 /// Whether an owner's lock can be shared.
 ///
 /// - A counter that is gone took the id along: nobody knows whose lock it is, and its token would be none.
-/// - An attempt without the mark of a held lock may still fail: its election may raise the token, or be undone under
+/// - An attempt without the mark of a held lock may still fail: its voting may raise the token, or be undone under
 ///   those who had joined it. The mark is written only beside the token of a guard, so that one node is enough to tell.
 ///   A random owner's attempt has no id and no mark: a caller who uses its text knows what that means.
 /// - A lock that is being released here is about to end for everybody who shares it.

@@ -112,7 +112,7 @@ impl<'a> Voting<'a> {
     /// Waits until a majority has reported one and the same fencing token: rule F.
     async fn agree(&self, ask_order: AskOrder) -> Result<u64, Refusal> {
         let is_census = ask_order == AskOrder::Census;
-        while self.hear(Question::Elected { is_census }, None).await {
+        while self.hear(Question::Voted { is_census }, None).await {
             match self.claim.read(|state| state.choose()) {
                 Choice::Agreed(token) => {
                     // Rule 4: the votes of nodes whose connection does not stand any more are void.

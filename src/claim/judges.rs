@@ -18,7 +18,7 @@ impl ClaimState {
     /// Whether the ballots answer a question.
     pub(crate) fn can_tell(&self, question: Question) -> bool {
         match question {
-            Question::Elected { is_census } => match self.choose() {
+            Question::Voted { is_census } => match self.choose() {
                 Choice::Agreed(_) | Choice::Raise { .. } => true,
                 choice => self.is_final(&choice, is_census),
             },

@@ -18,7 +18,7 @@ use crate::{host::sync::lock, types::few::Few};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Question {
     /// Whether an attempt has won, or what is to be done about its votes. `is_census`: also whether a majority answers.
-    Elected { is_census: bool },
+    Voted { is_census: bool },
     /// Why an attempt has lost. `is_once`: also whether its key is done.
     Refused { is_once: bool },
     /// What this node says.

@@ -67,7 +67,7 @@ impl Servers {
         self.names.len() > 1
     }
 
-    /// Begins to ask a node. Dropping the question says that it is not to be waited for.
+    /// Begins to ask a node. Dropping the roll call says that it is not to be waited for.
     pub(super) fn ask(&self, node: usize) -> RollCall<'_> {
         let mut known = lock(&self.known);
         // Later, what it was is another's only if it leads elsewhere now.

@@ -1,4 +1,4 @@
-//! What the votes come to so far: whether an election is over, and how it was lost.
+//! What the votes come to so far: whether a voting is over, and how it was lost.
 
 use super::*;
 use crate::claim::{command::Whose, waiting::Question};
@@ -15,7 +15,7 @@ enum Word {
 use Word::{Failed, No, Nothing, Yes};
 
 /// An attempt for which all nodes were asked, once they have said that.
-fn election(said: &[Word]) -> Claim {
+fn voting(said: &[Word]) -> Claim {
     let claim = claim_on(said.len(), ALONE, Origin::Own);
     let round = claim.begin_round(0..said.len());
     for (node, said) in said.iter().enumerate() {
@@ -38,7 +38,7 @@ fn refused(holder: &str) -> Answer {
 }
 
 fn tells(said: &[Word], question: Question) -> bool {
-    election(said).wait(question).now_or_never().is_some()
+    voting(said).wait(question).now_or_never().is_some()
 }
 
 #[tokio::test(start_paused = true)]
@@ -61,7 +61,7 @@ async fn a_round_ends_although_the_release_has_kept_a_command_from_being_sent() 
 #[tokio::test]
 async fn a_lost_election_is_over_when_no_answer_can_change_what_it_is() {
     for is_census in [false, true] {
-        let is_over = |said: &[Word]| tells(said, Question::Elected { is_census });
+        let is_over = |said: &[Word]| tells(said, Question::Voted { is_census });
         // It is held, whatever the others say.
         assert!(is_over(&[No("a"), No("a"), No("a"), Nothing, Nothing]));
         // It is an outage, whatever the last one says.
@@ -74,16 +74,16 @@ async fn a_lost_election_is_over_when_no_answer_can_change_what_it_is() {
     }
     // Two of four rule a majority out, but do not tell whether one answers.
     let half = [No("a"), No("a"), Nothing, Nothing];
-    assert!(tells(&half, Question::Elected { is_census: false }));
-    assert!(!tells(&half, Question::Elected { is_census: true }));
+    assert!(tells(&half, Question::Voted { is_census: false }));
+    assert!(!tells(&half, Question::Voted { is_census: true }));
 }
 
 #[tokio::test]
 async fn an_election_is_won_by_a_majority_under_one_token() {
-    let is_over = |said: &[Word]| tells(said, Question::Elected { is_census: false });
+    let is_over = |said: &[Word]| tells(said, Question::Voted { is_census: false });
     assert!(is_over(&[Yes, Yes, Nothing]) && !is_over(&[Yes, Nothing, Nothing]));
-    assert_eq!(election(&[Yes, Nothing, Yes]).read(ClaimState::choose), Choice::Agreed(7));
-    assert_eq!(election(&[Yes, Nothing, Nothing]).read(ClaimState::choose), Choice::Wait);
+    assert_eq!(voting(&[Yes, Nothing, Yes]).read(ClaimState::choose), Choice::Agreed(7));
+    assert_eq!(voting(&[Yes, Nothing, Nothing]).read(ClaimState::choose), Choice::Wait);
 }
 
 #[tokio::test]
@@ -119,7 +119,7 @@ async fn a_vote_stays_one_while_it_is_raised() {
 
 #[tokio::test]
 async fn each_node_counts_once_whatever_it_has_said_since() {
-    let claim = election(&[Yes, Failed, Nothing]);
+    let claim = voting(&[Yes, Failed, Nothing]);
     let count = |claim: &Claim| {
         let Shortage { reached, errors, unheard, .. } = claim.read(|state| state.shortage(0));
         (reached, errors.len(), unheard)
@@ -141,7 +141,7 @@ async fn a_lock_is_supported_for_as_long_as_a_majority_has_it() {
 
 #[tokio::test]
 async fn votes_are_split_where_a_majority_answers_and_nobody_has_one() {
-    let is_split = |said: &[Word]| election(said).read(ClaimState::is_split);
+    let is_split = |said: &[Word]| voting(said).read(ClaimState::is_split);
     assert!(is_split(&[No("a"), No("b"), No("a"), No("b"), Yes]));
     assert!(is_split(&[No("a"), No("b"), Yes, Failed, Failed]));
     assert!(!is_split(&[No("a"), No("b"), No("a"), No("a"), Yes]));
@@ -151,7 +151,7 @@ async fn votes_are_split_where_a_majority_answers_and_nobody_has_one() {
 
 #[tokio::test]
 async fn a_node_that_is_silent_may_still_answer() {
-    let claim = election(&[Yes, Failed, Failed]);
+    let claim = voting(&[Yes, Failed, Failed]);
     assert_eq!(claim.read(ClaimState::choose), Choice::Impossible);
     let asked = Asked { command: ACQUIRE, round: 1, sent: clock::now() };
     let outcome = Outcome::Answered(Answer::Granted { token: 7 });
@@ -215,7 +215,7 @@ async fn whether_a_lock_ran_out_of_time_in_an_outage_the_rest_of_the_round_tells
 async fn who_waits_is_woken_when_the_ballots_tell() {
     let claim = claim(ALONE);
     let round = claim.begin_round(0..3);
-    let question = Question::Elected { is_census: false };
+    let question = Question::Voted { is_census: false };
     assert!(claim.wait(question).now_or_never().is_none());
     assert_eq!(claim.read(ClaimState::waiting), 0);
     let mut waits = std::pin::pin!(claim.wait(question));

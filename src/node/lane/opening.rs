@@ -79,14 +79,14 @@ impl SharedLane {
     }
 
     async fn open(self: &Arc<Self>, failures: u32) -> Result<Arc<Connection>, Failure> {
-        let query = self.servers.ask(self.site.index);
+        let roll_call = self.servers.ask(self.site.index);
         let mut opened = self.source.connect(&self.stranger, self.site.node_timeout).await?;
         self.site.database.found(opened.database());
         let runs = self.meet(&mut opened).await?;
         // From the answer on: when the server read its uptime nobody knows.
         let quarantined_until = self.quarantined_until(&runs)?;
         let ids = runs.into_iter().filter_map(|run| run.id).collect();
-        let barred = query.answered(ids, self.soon()).await;
+        let barred = roll_call.answered(ids, self.soon()).await;
         Ok(self.begin(opened, failures, Standing { quarantined_until, barred }))
     }
 

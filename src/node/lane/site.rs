@@ -69,7 +69,7 @@ pub(super) struct Untold {
 }
 
 impl Untold {
-    /// Has the caller of a question told, unless that was done before.
+    /// Has the caller of a query told, unless that was done before.
     pub(super) fn answer(&mut self, query: &mut Query, replies: Replies) {
         self.queries.extend(query.caller.take().map(|caller| (caller, replies)));
     }
