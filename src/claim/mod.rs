@@ -199,8 +199,8 @@ impl Claim {
         may_follow
     }
 
-    /// Whether a command that is under way may be sent again, since the node could not run it as it was put.
-    pub(crate) fn may_repeat(&self, command: Command) -> bool {
+    /// Whether a command that is under way may still be sent: late, or again in another form.
+    pub(crate) fn may_follow(&self, command: Command) -> bool {
         !command.claims() || lock(&self.state).may_follow(command)
     }
 

@@ -1,9 +1,10 @@
 //! `acquire_or_extend`: guards that share an owner token share one lock.
 
-use redlatch::{Error, LossReason, OwnerToken};
+use redlatch::deadpool_redis::Config;
+use redlatch::{Error, LockManager, LossReason, OwnerToken};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::support::{Site, eventually, everywhere, millis, on_servers, secs, within};
+use crate::support::{Server, Site, eventually, everywhere, millis, on_servers, secs, within};
 
 everywhere!(
     a_free_lock_is_acquired,
@@ -122,6 +123,20 @@ async fn a_lock_that_is_forgotten_at_once_is_shared(site: Site) {
     let manager = site.manager();
     let request = || manager.lock("k").owner(owner()).ttl(secs(600));
     site.all().iter().for_each(|server| drop(server.command(&["SCRIPT", "FLUSH"])));
+    let first = within(request().try_acquire()).await.unwrap();
+    let token = first.fencing_token();
+    first.forget();
+    let second = within(request().acquire_or_extend()).await.unwrap();
+    assert_eq!(second.fencing_token(), token);
+}
+
+/// A connection of redis-rs takes the mark of a held lock later than it is posted, when the guard has gone.
+#[tokio::test]
+async fn a_lock_that_is_forgotten_at_once_is_shared_through_a_pool() {
+    let server = Server::start();
+    let pool = Config::from_url(server.url()).create_pool(None).unwrap();
+    let manager = LockManager::single(pool).node_timeout(secs(10)).build().unwrap();
+    let request = || manager.lock("k").owner(owner()).ttl(secs(600));
     let first = within(request().try_acquire()).await.unwrap();
     let token = first.fencing_token();
     first.forget();

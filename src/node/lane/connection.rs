@@ -231,7 +231,7 @@ impl Connection {
     /// Puts a command again that the server could not run as it was put. Gives it back if its claim is withdrawn.
     pub(super) fn repeat(&self, mut posted: Posted, encoding: Encoding) -> Result<(), Posted> {
         let mut queue = lock(&self.queue);
-        if !posted.claim.may_repeat(posted.command()) {
+        if !posted.may_follow() {
             return Err(posted);
         }
         posted.encoding = encoding;

@@ -58,9 +58,9 @@ impl Posted {
         self.asked.command
     }
 
-    /// Whether it must not go any more, since its claim is withdrawn.
-    pub(super) fn is_withdrawn(&self) -> bool {
-        self.command().claims() && self.claim.is_withdrawn()
+    /// Whether it may still go, although its claim may be withdrawn by now.
+    pub(super) fn may_follow(&self) -> bool {
+        self.claim.may_follow(self.command())
     }
 
     /// The same release, for a connection out of use. It goes as text: nobody would hear of an unknown hash.

@@ -105,7 +105,7 @@ impl LibraryDriver {
             && let Some((number, entry)) = queue.begin()
         {
             let (cmds, server): (Few<Cmd>, _) = match entry {
-                Entry::Command(posted) if posted.is_withdrawn() => {
+                Entry::Command(posted) if !posted.may_follow() => {
                     begun.push(Box::pin(async move { (number, Err(Failure::Withdrawn)) }));
                     continue;
                 }
