@@ -126,8 +126,12 @@ impl Ballot {
     }
 
     /// Notes that the node owes nothing to a round, since it was not asked after all.
-    pub(super) fn excuse(&mut self, round: u32) {
-        self.heard = self.heard.max(round);
+    ///
+    /// A round that began after the withdrawal was never open, and must not close that of the release.
+    pub(super) const fn excuse(&mut self, round: u32) {
+        if self.is_open(round) {
+            self.heard = round;
+        }
     }
 
     /// Notes an answer of this round. `false`: the node has answered a later one since.

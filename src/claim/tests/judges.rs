@@ -42,6 +42,18 @@ fn tells(said: &[Word], question: Question) -> bool {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_renewal_that_comes_behind_the_release_leaves_that_unanswered() {
+    let claim = held(ALONE);
+    claim.withdraw();
+    let (release, _) = claim.ask_release();
+    let late = Asked { command: EXTEND, round: claim.begin_round(0..3), sent: clock::now() };
+    for node in 0..3 {
+        hear(&claim, node, late, Outcome::Unsent(silence()));
+    }
+    assert!(claim.read(|state| state.is_open(release) && !state.is_open(late.round)));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_round_ends_although_the_release_has_kept_a_command_from_being_sent() {
     let claim = held(ALONE);
     let round = claim.begin_round(2..3);
@@ -59,7 +71,7 @@ async fn a_round_ends_although_the_release_has_kept_a_command_from_being_sent() 
 }
 
 #[tokio::test]
-async fn a_lost_election_is_over_when_no_answer_can_change_what_it_is() {
+async fn a_lost_voting_is_over_when_no_answer_can_change_what_it_is() {
     for is_census in [false, true] {
         let is_over = |said: &[Word]| tells(said, Question::Voted { is_census });
         // It is held, whatever the others say.
@@ -79,7 +91,7 @@ async fn a_lost_election_is_over_when_no_answer_can_change_what_it_is() {
 }
 
 #[tokio::test]
-async fn an_election_is_won_by_a_majority_under_one_token() {
+async fn a_voting_is_won_by_a_majority_under_one_token() {
     let is_over = |said: &[Word]| tells(said, Question::Voted { is_census: false });
     assert!(is_over(&[Yes, Yes, Nothing]) && !is_over(&[Yes, Nothing, Nothing]));
     assert_eq!(voting(&[Yes, Nothing, Yes]).read(ClaimState::choose), Choice::Agreed(7));
@@ -87,7 +99,7 @@ async fn an_election_is_won_by_a_majority_under_one_token() {
 }
 
 #[tokio::test]
-async fn why_an_election_is_lost_is_known_when_enough_have_refused_or_all_have_spoken() {
+async fn why_a_voting_is_lost_is_known_when_enough_have_refused_or_all_have_spoken() {
     for is_once in [false, true] {
         let is_known = |said: &[Word]| tells(said, Question::Refused { is_once });
         assert!(is_known(&[No("a"), No("a"), Nothing]) && !is_known(&[No("a"), Nothing, Nothing]));
