@@ -81,10 +81,12 @@ impl Keeper {
             return;
         }
         let (sender, receiver) = mpsc::unbounded_channel();
-        for claim in self.ledger.open() {
+        // The claims own callbacks of the user's, and so are dropped after the mutex.
+        let open = self.ledger.open();
+        for claim in &open {
             if claim.renewal().is_some() && claim.was_held() && !claim.is_withdrawn() {
                 // The receiver is still here.
-                let _sent = sender.send(claim);
+                let _sent = sender.send(claim.clone());
             }
         }
         runtimes.inbox = Some(Inbox { sender, runtime: runtime.id() });
