@@ -233,13 +233,12 @@ impl Channels {
         self.missing = self.wanted.keys().cloned().collect();
     }
 
-    /// Takes the keys of some channels that are to be subscribed, as far as somebody still listens.
-    fn take_missing(&mut self) -> Vec<Arc<Key>> {
+    /// Takes the keys of these channels, as far as they are to be subscribed and somebody still listens.
+    fn take_missing(&mut self, channels: &[String]) -> Vec<Arc<Key>> {
         let mut keys = Vec::new();
-        while keys.len() < SUBSCRIPTIONS_AT_A_TIME
-            && let Some(channel) = self.missing.pop_first()
-        {
-            let wanted = self.wanted.get(&channel).filter(|wanted| {
+        for channel in channels {
+            self.missing.remove(channel);
+            let wanted = self.wanted.get(channel).filter(|wanted| {
                 wanted.subscription == SubscriptionState::Missing && wanted.listeners > 0
             });
             keys.extend(wanted.map(|wanted| wanted.key.clone()));
@@ -360,11 +359,11 @@ impl SharedSubscriber {
     async fn subscribe(&self, wire: &Wire) -> Result<(), Failure> {
         let mut heard = Vec::new();
         // Listeners may come faster than the server answers. Those that come meanwhile have the next turn.
-        let missing = lock(&self.state).missing.len();
-        while heard.len() < missing {
-            let keys = lock(&self.state).take_missing();
+        let missing: Vec<_> = lock(&self.state).missing.iter().cloned().collect();
+        for channels in missing.chunks(SUBSCRIPTIONS_AT_A_TIME) {
+            let keys = lock(&self.state).take_missing(channels);
             if keys.is_empty() {
-                break;
+                continue;
             }
             let replies = self.ask_about(wire, "SUBSCRIBE", &keys).await?;
             for (key, reply) in keys.iter().zip(replies) {
