@@ -326,7 +326,8 @@ impl Acquire {
         let is_crowded = self.tries.contention == Contention::Lively { looks: 0 };
         // A dead client's leftover on that node must block nobody. A lock that was just released may be there for one more look.
         let may_be_leftover = self.tries.blocked >= MOST_BLOCKED + u32::from(is_crowded);
-        if may_be_leftover || !is_known && !is_crowded {
+        let is_last = !self.limits.retry.allows_another(self.record.attempts.saturating_add(1));
+        if may_be_leftover || is_last || !is_known && !is_crowded {
             return AskOrder::Census;
         }
         // If too few are known to answer, all must tell whether that is an outage.

@@ -116,6 +116,17 @@ async fn a_leftover_on_the_first_node_blocks_few_attempts_however_fast_releases_
 }
 
 #[tokio::test(start_paused = true)]
+async fn no_request_gives_up_on_the_word_of_one_node() {
+    let retry = Retry::default().max_retries(2);
+    let mut acquire = acquire(&LockManager::in_memory(), Limits { retry, ..limits(None) });
+    acquire.tries.contention = Contention::Lively { looks: 0 };
+    for (attempts, ask_order) in [(1, AskOrder::OneFirst), (2, AskOrder::Census)] {
+        acquire.record.attempts = attempts;
+        assert_eq!(acquire.ask_order(), ask_order);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn in_an_outage_all_are_asked() {
     let manager = LockManager::in_memory();
     let mut acquire = acquire(&manager, limits(None));
