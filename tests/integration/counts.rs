@@ -61,14 +61,7 @@ async fn after_a_release_one_node_is_asked_first() {
     let (holder, waiter) = (warm(&site).await, warm(&site).await);
     let guard = holder.lock("k").await.unwrap();
     let waits = tokio::spawn(waiter.lock("k").acquire());
-    eventually("the waiter listens", async || {
-        let listens = |server: &Server| {
-            let (_, listeners): (String, u64) = server.query(&["PUBSUB", "NUMSUB", "{k}:released"]);
-            listeners > 0
-        };
-        site.all().iter().all(listens)
-    })
-    .await;
+    site.is_listened_to("k").await;
     let monitors: Vec<_> = site.all().iter().map(Monitor::start).collect();
     let scripts = || site.all().iter().map(Server::scripts).sum::<u64>();
     let mut token = guard.fencing_token().get();

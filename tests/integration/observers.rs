@@ -24,6 +24,8 @@ async fn finds_nobody(watch: &mut LeaderWatch) {
 async fn a_leader_is_told_that_came_and_went_after_a_look_that_found_nobody(site: Site) {
     let (election, mut watch) = (member(&site), member(&site).observe());
     finds_nobody(&mut watch).await;
+    site.is_listened_to("e").await;
+    finds_nobody(&mut watch).await;
     let guard = within(election.campaign()).await.unwrap();
     let term = guard.fencing_token();
     guard.release().await.unwrap();
@@ -59,6 +61,7 @@ async fn who_campaigned_before_the_first_look_is_the_past(site: Site) {
     site.empties("e").await;
     let mut watch = election.observe();
     finds_nobody(&mut watch).await;
+    site.is_listened_to("e").await;
     for server in site.all() {
         // Of a release that was late.
         server.command(&["PUBLISH", "{e}:released", &term.to_string()]);
@@ -100,6 +103,7 @@ async fn whoever_has_resigned_is_not_told_to_lead() {
     let guard = within(election.campaign()).await.unwrap();
     let mut watch = member(&site).observe();
     let leader = within(watch.changed()).await.unwrap().unwrap();
+    site.is_listened_to("e").await;
     site.all()[0].command(&["PUBLISH", "{e}:released", &leader.term().to_string()]);
     assert_eq!(within(watch.changed()).await.unwrap(), None);
     assert!(timeout(millis(200), watch.changed()).await.is_err() && guard.is_valid());

@@ -133,6 +133,17 @@ impl Site {
         .await;
     }
 
+    /// Waits until somebody listens for the releases of `key` on every real server.
+    pub(crate) async fn is_listened_to(&self, key: &str) {
+        let channel = format!("{{{key}}}:released");
+        let listeners =
+            |server: &Server| server.query::<(String, u64)>(&["PUBSUB", "NUMSUB", &channel]).1;
+        eventually("somebody listens on every server", async || {
+            self.all().iter().all(|server| listeners(server) > 0)
+        })
+        .await;
+    }
+
     /// Waits until no real server holds `key`.
     pub(crate) async fn empties_of(&self, key: &str) {
         eventually("the key is gone", async || {
