@@ -61,7 +61,7 @@ fn a_lock_is_renewed_while_every_worker_is_blocked(site: Site) {
 /// Whatever was taken, its renewal does not wait for the worker that took it.
 fn without_a_runtime_of_its_own_one_free_worker_is_enough(site: Site) {
     let (manager, runtime) = (site.manager(), threaded());
-    let blocked = runtime.spawn(async move {
+    let blocked = runtime.spawn(within(async move {
         let guard = renewed(&manager, "a").acquire().await.unwrap();
         blocks_until_renewed(|| guard.valid_until());
         let any = manager.lock_any(["b"]).ttl(TTL).auto_renew_every(INTERVAL);
@@ -70,8 +70,14 @@ fn without_a_runtime_of_its_own_one_free_worker_is_enough(site: Site) {
         let set = manager.lock_all(["c", "d"]).ttl(TTL).auto_renew_every(INTERVAL);
         let set = set.acquire().await.unwrap();
         blocks_until_renewed(|| set.valid_until());
-    });
-    runtime.block_on(within(blocked)).unwrap();
+    }));
+    // Tokio lets an idle worker sleep even if the blocked one was the last to poll sockets and timers. No crate can help that,
+    // and `auto_renew` warns of it. Any other task of the program wakes the idle worker, which then polls them.
+    while !blocked.is_finished() {
+        drop(runtime.spawn(async {}));
+        thread::sleep(INTERVAL);
+    }
+    runtime.block_on(blocked).unwrap();
 }
 
 fn run_keeps_the_lock_of_work_that_blocks(site: Site) {
