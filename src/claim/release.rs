@@ -189,14 +189,14 @@ impl Claim {
     }
 
     /// What tells the release of this lock from others of its key: the fencing token, or a hash of its owner where there is
-    /// none.
+    /// none. The hash lies above all tokens, so that no observer of an election takes it for a term.
     fn release_number(&self, token: u64) -> u64 {
         if token > 0 {
             return token;
         }
         let mut hasher = DefaultHasher::new();
         self.identity.owner.hash(&mut hasher);
-        hasher.finish()
+        hasher.finish() | 1 << 63
     }
 
     /// The same, of a lock that was held.

@@ -305,7 +305,7 @@ impl fmt::Debug for LeaderWatch {
     }
 }
 
-/// What is released under a higher number is an unfenced lock of somebody who does not know of the election.
+/// What is released under a higher number had no term: an attempt that was given up, or an unfenced lock.
 const HIGHEST_TERM: u64 = 9_000_000_000_000_000;
 /// Redis counts in whole milliseconds, and those who wait are as quick.
 const EXPIRED: Duration = Duration::from_millis(5);

@@ -86,6 +86,16 @@ async fn an_attempt_is_announced_only_if_it_was_given_up_while_it_could_win() {
     assert!(!announced(&late));
 }
 
+/// Observers of an election take what may be a fencing token for a term, and one hash in 2,000 is so low.
+#[tokio::test]
+async fn an_attempt_is_announced_under_a_number_above_all_fencing_tokens() {
+    for _ in 0..50 {
+        let claim = granted(ALONE);
+        claim.withdraw();
+        assert!(command(&claim).0 > Some(u64::MAX / 2));
+    }
+}
+
 /// Rule 3: silence may mean a key, and so may a refusal that another command may have overtaken.
 #[tokio::test(start_paused = true)]
 async fn a_claim_is_released_where_something_is_unanswered() {
