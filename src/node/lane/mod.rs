@@ -151,14 +151,13 @@ impl Lane {
 
     /// Whether a connection is the one in use.
     pub(super) fn stands(&self, via: Via) -> bool {
-        let state = lock(&self.shared.state);
-        matches!(&state.phase, Phase::Up(current) if current.via == via && current.end().is_none())
+        lock(&self.shared.state).stands(via)
     }
 
     pub(super) fn is_up(&self) -> bool {
         match &lock(&self.shared.state).phase {
             Phase::Up(connection) => connection.end().is_none(),
-            Phase::Proving => true,
+            Phase::Proving(_) => true,
             Phase::Down(_) | Phase::Connecting { .. } => false,
         }
     }

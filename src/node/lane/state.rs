@@ -6,6 +6,7 @@ use tokio::time::Instant;
 
 use super::{connection::Connection, entry::Entry, queue::End};
 use crate::{
+    claim::command::Via,
     node::failure::Failure,
     types::retry::{below, doubled},
 };
@@ -32,7 +33,7 @@ pub(super) enum Phase {
         cause: Failure,
     },
     /// There is one that has been silent for long. It is being proved or replaced, and everybody waits for that.
-    Proving,
+    Proving(Arc<Connection>),
 }
 
 /// Where something that is asked goes.
@@ -67,7 +68,7 @@ impl LaneState {
         self.undo(&entry);
         match &self.phase {
             Phase::Up(connection) => return Way::On(connection.clone(), entry),
-            Phase::Proving | Phase::Connecting { failures: 0, .. } => {
+            Phase::Proving(_) | Phase::Connecting { failures: 0, .. } => {
                 self.waiting.push_back(entry);
                 return Way::Waits;
             }
@@ -90,8 +91,15 @@ impl LaneState {
             _ => return Err(entry),
         }
         self.waiting.push_back(entry);
-        self.phase = Phase::Proving;
+        self.phase = Phase::Proving(doubted.clone());
         Ok(Dial { failures: doubted.failures(), doubted: Some(doubted) })
+    }
+
+    /// Whether a connection is the one in use. One that is being proved still is: it may bring the answers to what was asked
+    /// just before.
+    pub(super) fn stands(&self, via: Via) -> bool {
+        let (Phase::Up(current) | Phase::Proving(current)) = &self.phase else { return false };
+        current.via == via && current.end().is_none()
     }
 
     /// Undoes on the connections out of use what a release is about: on its own connection, and only there, an undo cannot

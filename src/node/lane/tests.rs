@@ -243,4 +243,18 @@ fn who_waits_finds_out_what_is_not_answered_where_the_driver_does_not_run() {
     assert!(connection.end().is_some());
 }
 
+/// The silence may become too long between an acquire and its answer.
+#[tokio::test]
+async fn a_vote_counts_while_its_connection_is_being_proved() {
+    let (connection, _server) = connection(32);
+    let mut state = LaneState::new();
+    assert!(!state.stands(connection.via));
+    state.phase = Phase::Up(connection.clone());
+    let (query, _replies) = Query::new([query(1)].into(), None);
+    assert!(state.doubt(connection.clone(), Entry::Query(query.into())).is_ok());
+    assert!(state.stands(connection.via) && !state.stands(Via::default()));
+    connection.replace();
+    assert!(!state.stands(connection.via));
+}
+
 const NODE_TIMEOUT: Duration = Duration::from_millis(100);
