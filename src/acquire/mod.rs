@@ -123,9 +123,9 @@ enum Contention {
 
 /// What a request does next. Each step is boxed, so that a request has only the room that its present step needs.
 enum Step {
-    /// It waits behind others in its queue.
-    Stand,
-    /// It is the head of the queue, and makes an attempt.
+    /// It waits behind others in its queue, and then for what is left of the pause after an attempt out of turn.
+    Stand(Option<Pause>),
+    /// It makes an attempt.
     Ask,
     /// It has made one in vain.
     Rest(Pause),
@@ -147,33 +147,25 @@ impl Acquire {
     }
 
     async fn run(&mut self) -> Result<ClaimGuard> {
-        let mut step = Step::Ask;
-        // A request that does not wait does not queue. An owner who may hold the lock must not queue behind those who wait for
-        // it.
-        if self.spec.joins || !self.limits.retry.allows_another(1) {
-            match self.attempt(None).await? {
-                Ok(armed) => return Ok(armed),
-                Err(refusal) => step = Step::Rest(self.pause_after(refusal)?),
-            }
+        if self.is_last_attempt() {
+            // A request that does not wait does not queue.
+            return self.attempt(None).await?.map_err(|refusal| self.give_up(refusal));
         }
         let _waiting = Waiting::begin(self.spec.label);
         let place = self.keeper.queues.stand(&self.queue, self.keys());
-        if self.tries.outages > 0 {
-            place.meet_outage();
-        }
-        if !place.is_first {
-            step = Step::Stand;
-        }
+        // An owner who may hold the lock must not wait behind those who wait for it. It has its place all the same, since only a
+        // queue hears of releases.
+        let mut step =
+            if place.is_first || self.spec.joins { Step::Ask } else { Step::Stand(None) };
         // It is read before each attempt, so that no release after that is missed.
         let mut seen = place.arrival;
         loop {
             step = match &step {
-                Step::Stand => {
+                Step::Stand(pause) => {
                     if let Some(joined) = Box::pin(self.stand(&place)).await? {
                         return Ok(joined);
                     }
-                    seen = place.news();
-                    Step::Ask
+                    pause.map_or(Step::Ask, Step::Rest)
                 }
                 Step::Ask => match self.attempt(Some(&place)).await? {
                     Ok(armed) => {
@@ -183,15 +175,21 @@ impl Acquire {
                         }
                         return Ok(armed);
                     }
-                    Err(refusal) => Step::Rest(self.pause_after(refusal)?),
+                    Err(refusal) => {
+                        let pause = self.pause_after(refusal)?;
+                        let was_out_of_turn = self.spec.joins && !place.has_happened(Event::Turn);
+                        if was_out_of_turn { Step::Stand(Some(pause)) } else { Step::Rest(pause) }
+                    }
                 },
                 Step::Rest(pause) => {
                     Box::pin(self.sleep(&place, seen, pause)).await?;
-                    seen = place.news();
                     // A waiter that stood aside may have come back in front of this one.
-                    if place.has_happened(Event::Turn) { Step::Ask } else { Step::Stand }
+                    if place.has_happened(Event::Turn) { Step::Ask } else { Step::Stand(None) }
                 }
             };
+            if matches!(step, Step::Ask) {
+                seen = place.news();
+            }
         }
     }
 
@@ -326,8 +324,7 @@ impl Acquire {
         let is_crowded = self.tries.contention == Contention::Lively { looks: 0 };
         // A dead client's leftover on that node must block nobody. A lock that was just released may be there for one more look.
         let may_be_leftover = self.tries.blocked >= MOST_BLOCKED + u32::from(is_crowded);
-        let is_last = !self.limits.retry.allows_another(self.record.attempts.saturating_add(1));
-        if may_be_leftover || is_last || !is_known && !is_crowded {
+        if may_be_leftover || self.is_last_attempt() || !is_known && !is_crowded {
             return AskOrder::Census;
         }
         // If too few are known to answer, all must tell whether that is an outage.

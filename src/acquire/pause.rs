@@ -18,6 +18,7 @@ use crate::{
 };
 
 /// How to rest before the next attempt.
+#[derive(Clone, Copy)]
 pub(super) struct Pause {
     pub(super) until: Instant,
     pub(super) wake_on: WakeOn,
@@ -26,18 +27,13 @@ pub(super) struct Pause {
 impl Acquire {
     /// Notes why an attempt failed. Returns how to rest before the next, or the error if it was the last.
     pub(super) fn pause_after(&mut self, refusal: Refusal) -> Result<Pause> {
+        if self.is_last_attempt() {
+            return Err(self.give_up(refusal));
+        }
         let is_unfit = matches!(refusal.health, Health::Unfit);
         let is_out = refusal.health.is_out();
         let error = self.note(refusal);
-        let attempts = self.record.attempts;
-        if error.is_final() || self.spec.once && error.is_done() {
-            return Err(error);
-        }
-        if !self.limits.retry.allows_another(attempts) {
-            let key = self.spec.key.name.to_string();
-            return Err(Error::RetriesExhausted { key, attempts, source: Box::new(error) });
-        }
-        if is_unfit || self.tries.late >= MOST_LATE {
+        if self.is_final(&error) || is_unfit || self.tries.late >= MOST_LATE {
             return Err(error);
         }
         self.check_patience()?;
@@ -63,6 +59,26 @@ impl Acquire {
             (false, false) => (self.pause(free_in, is_contended), WakeOn::Doubts),
         };
         Ok(Pause { until: Instant::now() + pause, wake_on })
+    }
+
+    /// Whether the policy allows no attempt after the one that is not counted yet.
+    pub(super) fn is_last_attempt(&self) -> bool {
+        !self.limits.retry.allows_another(self.record.attempts.saturating_add(1))
+    }
+
+    /// Notes why the last attempt failed, and returns the error of the request.
+    pub(super) fn give_up(&mut self, refusal: Refusal) -> Error {
+        let error = self.note(refusal);
+        if self.is_final(&error) {
+            return error;
+        }
+        let key = self.spec.key.name.to_string();
+        Error::RetriesExhausted { key, attempts: self.record.attempts, source: Box::new(error) }
+    }
+
+    /// Whether no other attempt could succeed.
+    fn is_final(&self, error: &Error) -> bool {
+        error.is_final() || self.spec.once && error.is_done()
     }
 
     /// Counts an attempt that failed. Returns why: that one node has the lock held by another does not hide that the

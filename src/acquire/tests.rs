@@ -127,6 +127,22 @@ async fn no_request_gives_up_on_the_word_of_one_node() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_attempt_out_of_turn_is_followed_by_the_policys_delay() {
+    let manager = LockManager::in_memory();
+    let _held = manager.lock("k").await.unwrap();
+    let retry = Retry::jittered(3 * SECOND, Duration::ZERO).max_retries(1);
+    let mut acquire = acquire(&manager, Limits { retry, ..limits(None) });
+    acquire.spec.joins = true;
+    let head = acquire.keeper.queues.stand(&acquire.queue, acquire.keys());
+    let (outcome, ()) = tokio::join!(acquire.run(), async {
+        tokio::time::sleep(SECOND).await;
+        drop(head);
+    });
+    assert!(matches!(outcome, Err(Error::RetriesExhausted { attempts: 2, .. })));
+    assert_eq!(acquire.limits.began.elapsed(), 3 * SECOND);
+}
+
+#[tokio::test(start_paused = true)]
 async fn in_an_outage_all_are_asked() {
     let manager = LockManager::in_memory();
     let mut acquire = acquire(&manager, limits(None));

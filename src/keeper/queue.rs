@@ -234,7 +234,7 @@ impl QueueTable {
     /// The outage that somebody of this queue has met. It may have begun before, with rounds for other keys; but those alone
     /// are no reason to give up: the nodes may have been back at once, with nobody to notice.
     fn outage_of(&self, queue: &str) -> Option<&Outage> {
-        // A request that does not queue asks after a round of its own.
+        // Without a queue, only the manager's outage is known.
         let Some(queue) = self.queues.get(queue) else { return self.outage.as_deref() };
         let met = queue.outage.as_deref()?;
         self.outage.as_deref().into_iter().chain([met]).min_by_key(|outage| outage.began)

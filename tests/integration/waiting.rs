@@ -3,11 +3,12 @@
 use std::sync::{Arc, Mutex};
 
 use futures_util::future::join;
-use redlatch::{LockManager, Node, Retry, deadpool_redis};
+use redlatch::{LockManager, Node, OwnerToken, Retry, deadpool_redis};
 use tokio::task::{JoinHandle, JoinSet};
 
 use crate::support::{
-    BOUND, Proxy, Server, Site, eventually, everywhere, millis, on_servers, secs, within,
+    BOUND, Proxy, Server, Site, eventually, everywhere, millis, on_servers, poll_times, secs,
+    within,
 };
 
 everywhere!(
@@ -25,6 +26,7 @@ everywhere!(
 
 on_servers!(
     a_release_elsewhere_wakes_a_waiter_whose_retry_delay_is_long,
+    an_owner_hears_of_a_release_during_its_first_attempt,
     a_waiter_costs_next_to_nothing,
     a_lost_notice_does_not_leave_a_waiter_asleep,
     a_foreign_release_is_found_out,
@@ -41,6 +43,29 @@ on_servers!(
 /// A retry delay that no test waits for: only a notice can be faster.
 fn sleepy(manager: &LockManager) -> redlatch::LockRequest {
     manager.lock("k").ttl(secs(600)).retry(Retry::jittered(secs(500), millis(0)))
+}
+
+async fn an_owner_hears_of_a_release_during_its_first_attempt(site: Site) {
+    site.learns_the_scripts().await;
+    let manager = site.manager();
+    let guard = site.manager().lock("k").await.unwrap();
+    site.fills("k").await;
+    // An observer keeps the channel subscribed, so that no new subscription is a reason to look.
+    let mut watch = manager.election("k").observe();
+    within(watch.changed()).await.unwrap();
+    site.is_listened_to("k").await;
+    let request = manager.lock("k").owner(OwnerToken::new("me").unwrap());
+    let retry = Retry::jittered(secs(500), millis(0)).max_retries(5);
+    let mut joins = Box::pin(request.retry(retry).acquire_or_extend());
+    // It looks for its owner's lock, and then asks for one. A ping comes back behind each answer.
+    for _ in 0..2 {
+        assert!(poll_times(1, &mut joins).await.is_none());
+        drop(manager.ping().await);
+    }
+    guard.release().await.unwrap();
+    site.empties_of("k").await;
+    drop(manager.ping().await);
+    drop(within(joins).await.unwrap());
 }
 
 /// Starts waiters one after the other, each in its place before the next comes.
@@ -120,7 +145,7 @@ async fn waiters_outlive_a_forgotten_guard(site: Site) {
 
 async fn a_waiting_owner_does_not_stand_behind_those_who_wait_for_it(site: Site) {
     let manager = site.manager();
-    let owner = redlatch::OwnerToken::new("worker-7").unwrap();
+    let owner = OwnerToken::new("worker-7").unwrap();
     let guard = sleepy(&manager).owner(owner.clone()).await.unwrap();
     let waiter = tokio::spawn(sleepy(&manager).acquire());
     tokio::time::sleep(millis(20)).await;

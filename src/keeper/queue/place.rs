@@ -52,15 +52,6 @@ impl Place {
         lock(&self.queues.state).outage_of(&self.queue).map(|outage| outage.began)
     }
 
-    /// Lets the queue know of the outage that this one has met before it came.
-    pub(crate) fn meet_outage(&self) {
-        let mut state = lock(&self.queues.state);
-        let outage = state.outage.clone();
-        if let Some(queue) = state.queues.get_mut(&*self.queue) {
-            queue.outage = queue.outage.take().or(outage);
-        }
-    }
-
     /// What was heard so far. A waiter that asks before an attempt misses nothing after it.
     pub(crate) fn news(&self) -> Signals {
         self.read(|queue| queue.news).unwrap_or_default()
@@ -110,8 +101,9 @@ impl Place {
             }
             return;
         }
-        queue.holder = holder.or(queue.holder);
         let was_head = queue.is_head(self.waiter);
+        // A lock that was taken out of turn may be long over when the next moves up.
+        queue.holder = holder.filter(|_| was_head).or(queue.holder);
         let left = queue.position(self.waiter).and_then(|position| queue.waiters.remove(position));
         // A waiter that is dropped while it stands aside gives back what the next may have seen as taken.
         let gives_back = left.is_some_and(|left| left.is_aside);

@@ -153,12 +153,12 @@ fn what_is_known_to_lie_under_a_key_for_long_is_not_asked_for_again() {
 }
 
 #[test]
-fn who_has_met_an_outage_before_it_came_lets_the_queue_know() {
+fn an_outage_that_a_queue_meets_began_with_the_first_round_for_any_key() {
     let (waiting, start) = (waiting(), Instant::now());
     waiting.note(&key("other")[0], start, &out(2));
     let place = stand(&waiting, &key("k"));
     assert_eq!(place.outage_began(), None);
-    place.meet_outage();
+    waiting.note(&key("k")[0], start + SECOND, &out(2));
     assert_eq!(place.outage_began(), Some(start));
 }
 
