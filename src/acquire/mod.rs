@@ -96,12 +96,15 @@ struct Tries {
     /// The lock that was in the way last, and how often in a row one node alone has said so.
     blocker: Option<String>,
     blocked: u32,
+    /// It was in the way of the attempt before, too. The passing vote of a contender never is.
+    is_same_blocker: bool,
 }
 
 impl Tries {
     fn note_blocker(&mut self, blocker: Option<String>, ask_order: AskOrder) {
+        self.is_same_blocker = blocker == self.blocker;
         self.blocked = match ask_order {
-            AskOrder::OneFirst if blocker == self.blocker => self.blocked + 1,
+            AskOrder::OneFirst if self.is_same_blocker => self.blocked + 1,
             AskOrder::OneFirst => 1,
             AskOrder::AllAtOnce | AskOrder::Census => 0,
         };

@@ -130,8 +130,8 @@ impl Acquire {
         };
         let expiry = free_in.map(|free_in| free_in + EXPIRED + below(EXPIRY_JITTER));
         let Some(expiry) = expiry.filter(|expiry| *expiry < pause) else { return pause };
-        // All who wait will come then, and may take the votes from one another.
-        if self.tries.contention == Contention::Settled {
+        // When the lock ends, all who wait will come, and may take the votes from one another.
+        if self.tries.contention == Contention::Settled && self.tries.is_same_blocker {
             self.tries.contention = Contention::Quiet;
         }
         expiry

@@ -261,6 +261,23 @@ async fn votes_that_contenders_take_from_one_another_are_no_news_for_ever() {
     assert!((0..100).all(|_| look()));
 }
 
+#[tokio::test(start_paused = true)]
+async fn contenders_are_expected_anew_when_a_lock_ends_but_not_when_a_vote_does() {
+    let manager = LockManager::in_memory();
+    let mut acquire = acquire(&manager, limits(None));
+    acquire.tries.contention = Contention::Settled;
+    for (looks, contention) in
+        [(1, Contention::Settled), (1, Contention::Settled), (2, Contention::Quiet)]
+    {
+        let _short = manager.lock("k").ttl(SECOND).await.unwrap();
+        for _ in 0..looks {
+            let refusal = refusal(&mut acquire).await;
+            acquire.pause_after(refusal).unwrap();
+        }
+        assert_eq!(acquire.tries.contention, contention);
+    }
+}
+
 fn refused(error: Error, health: Health) -> Refusal {
     Refusal { error, is_brief: false, is_split: false, blocker: None, health }
 }

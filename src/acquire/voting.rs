@@ -214,7 +214,7 @@ impl<'a> Voting<'a> {
                 error,
                 is_brief,
                 is_split: state.is_split(),
-                blocker: refusals.blocker(),
+                blocker: last.map(|refused| refused.holder.clone()),
                 health: Health::of(shortage),
             }
         })

@@ -18,7 +18,7 @@ pub(crate) struct Refusals<'a> {
 pub(crate) struct Refused {
     pub(crate) expires_in: Option<Duration>,
     /// Tells locks apart.
-    holder: String,
+    pub(crate) holder: String,
     /// What people call the holder.
     pub(crate) name: Option<String>,
     whose: Whose,
@@ -84,11 +84,6 @@ impl<'a> Refusals<'a> {
     pub(crate) fn are_split(&self) -> bool {
         let votes = |one: &Refused| self.count(|other| other.holder == one.holder);
         !self.is_done() && self.all.iter().all(|one| votes(one) < self.quorum)
-    }
-
-    /// What tells the lock at the first of these nodes from others.
-    pub(crate) fn blocker(&self) -> Option<String> {
-        self.all.first().map(|refused| refused.holder.clone())
     }
 
     /// Whether the nodes have named different holders.
