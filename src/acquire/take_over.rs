@@ -182,14 +182,14 @@ async fn adopt(
     caller: &Span,
     until: Option<Instant>,
 ) -> Result<ClaimGuard> {
-    let keeper = armed.keeper().clone();
-    let claim = armed.claim().clone();
+    let keeper = armed.keeper();
+    let claim = armed.claim();
     let nodes = &keeper.quorum;
     let sent = clock::now();
     claim.expect_until(sent, terms.ttl);
     let proof = Command::Touch { ttl: Some(terms.ttl), token: terms.token, mode: Touch::Adopt };
-    let round = nodes.ask(&claim, 0..nodes.len(), proof, sent);
-    if !nodes.hear(&claim, Question::Confirmed { round }, until).await {
+    let round = nodes.ask(claim, 0..nodes.len(), proof, sent);
+    if !nodes.hear(claim, Question::Confirmed { round }, until).await {
         let waited = clock::now() - sent;
         claim.blame_silent(|node| nodes.node(node).no_answer(waited));
     }
@@ -200,7 +200,7 @@ async fn adopt(
         let not_held = || Error::NotHeld { key: claim.key().to_owned() };
         return Err(if is_refused { not_held() } else { shortage.error(claim.key()) });
     }
-    if let Err(error) = hold(&keeper, &claim, terms, caller) {
+    if let Err(error) = hold(keeper, claim, terms, caller) {
         armed.disarm();
         return Err(error);
     }
