@@ -18,10 +18,10 @@ fn limits(wait_timeout: Option<Duration>) -> Limits {
     Limits { began: Instant::now(), wait_timeout, retry: Retry::default() }
 }
 
-fn acquire(manager: &LockManager, limits: Limits) -> Acquire {
-    let keeper = manager.keeper();
-    let spec = LockSpec {
-        key: Arc::new(keeper.key("k".to_owned(), Fencing::default()).unwrap()),
+/// A lock of a second without anything special.
+pub(super) fn spec(key: &Arc<Key>) -> LockSpec {
+    LockSpec {
+        key: key.clone(),
         ttl: SECOND,
         owner: None,
         holder: None,
@@ -30,8 +30,13 @@ fn acquire(manager: &LockManager, limits: Limits) -> Acquire {
         renewal: None,
         label: None,
         caller: Span::none(),
-    };
-    Acquire::new(keeper.clone(), spec, None, limits)
+    }
+}
+
+fn acquire(manager: &LockManager, limits: Limits) -> Acquire {
+    let keeper = manager.keeper();
+    let key = Arc::new(keeper.key("k".to_owned(), Fencing::default()).unwrap());
+    Acquire::new(keeper.clone(), spec(&key), None, limits)
 }
 
 /// Has the lock held by another, and returns what an attempt at it is refused with.

@@ -2,14 +2,13 @@
 
 use std::{collections::BTreeSet, io, slice::from_ref};
 
-use tracing::Span;
-
 use super::{
     look::{Look, ends, look},
     *,
 };
 use crate::{
     LockGuard, LockManager, Node,
+    acquire::tests::spec,
     claim::shortage::Shortage,
     keeper::queue::Slot,
     types::{error::NodeError, fencing::Fencing},
@@ -20,20 +19,6 @@ const SECOND: Duration = Duration::from_secs(1);
 fn keys(keeper: &Keeper, names: &[&str]) -> Vec<Arc<Key>> {
     let key = |name: &&str| Arc::new(keeper.key((*name).to_owned(), Fencing::default()).unwrap());
     names.iter().map(key).collect()
-}
-
-fn spec(key: &Arc<Key>) -> LockSpec {
-    LockSpec {
-        key: key.clone(),
-        ttl: SECOND,
-        owner: None,
-        holder: None,
-        joins: false,
-        once: false,
-        renewal: None,
-        label: None,
-        caller: Span::none(),
-    }
 }
 
 const fn tactics(ask_order: AskOrder) -> Tactics<'static> {

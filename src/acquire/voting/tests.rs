@@ -2,11 +2,10 @@
 
 use std::io;
 
-use tracing::Span;
-
 use super::*;
 use crate::{
     LockManager, Node,
+    acquire::tests::spec,
     claim::{
         command::{Answer, Asked, Outcome, Via, Whose},
         origin::{Offer, Origin},
@@ -29,17 +28,7 @@ fn refused(said: &[Said]) -> Refusal {
     let manager = LockManager::quorum(said.iter().map(|_| Node::in_memory())).build().unwrap();
     let keeper = manager.keeper();
     let key = Arc::new(keeper.key("k".to_owned(), Fencing::default()).unwrap());
-    let spec = LockSpec {
-        key: key.clone(),
-        ttl: Duration::from_secs(10),
-        owner: None,
-        holder: None,
-        joins: false,
-        once: false,
-        renewal: None,
-        label: None,
-        caller: Span::none(),
-    };
+    let spec = spec(&key);
     let offer = Offer::new(Origin::Own, None, None);
     let armed = keeper.arm(key, OwnerToken::random(), AttemptId::EMPTY, offer).unwrap();
     let voting = Voting::new(&spec, &armed, Proposal::now(), None);
