@@ -151,13 +151,16 @@ impl LaneState {
 
     pub(super) fn close(&mut self) {
         self.is_closing = true;
-        self.connections().for_each(|connection| connection.close());
+        // What waits for a proof still needs the connection. The end of the proof closes the lane once more.
+        if !matches!(self.phase, Phase::Proving(_)) {
+            self.connections().for_each(|connection| connection.close());
+        }
     }
 
     /// The one in use, and those out of use.
     pub(super) fn connections(&self) -> impl Iterator<Item = &Arc<Connection>> {
         let current = match &self.phase {
-            Phase::Up(connection) => Some(connection),
+            Phase::Up(connection) | Phase::Proving(connection) => Some(connection),
             _ => None,
         };
         current.into_iter().chain(&self.retired)

@@ -253,6 +253,7 @@ async fn a_vote_counts_while_its_connection_is_being_proved() {
     let (query, _replies) = Query::new([query(1)].into(), None);
     assert!(state.doubt(connection.clone(), Entry::Query(query.into())).is_ok());
     assert!(state.stands(connection.via) && !state.stands(Via::default()));
+    assert_eq!(state.connections().count(), 1, "callers must find out if its driver does not run");
     connection.replace();
     assert!(!state.stands(connection.via));
 }
