@@ -62,6 +62,15 @@ impl<'a> Voting<'a> {
 
     /// Makes a held lock of the claim. If this fails, the caller drops the claim's guard, which gives the votes back.
     pub(super) async fn run(&self, ask_order: AskOrder) -> Result<(), Refusal> {
+        let outcome = self.win(ask_order).await;
+        // An attempt whose time is over might still have won.
+        if outcome.is_err() && !self.is_over() {
+            self.claim.concede();
+        }
+        outcome
+    }
+
+    async fn win(&self, ask_order: AskOrder) -> Result<(), Refusal> {
         match ask_order {
             AskOrder::OneFirst if self.nodes.len() > 1 => self.canvass().await?,
             _ => drop(self.ask(0..self.nodes.len())),

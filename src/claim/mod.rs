@@ -79,6 +79,8 @@ pub(crate) struct ClaimState {
     ends: Instant,
     /// There once only releases may follow. It is boxed, since thousands of locks may be held for long.
     release: Option<Box<Release>>,
+    /// The attempt has come to nothing by itself, and was not given up by its caller.
+    has_conceded: bool,
     /// The lock stays, and nobody is about to release it.
     is_forgotten: bool,
     /// Another guard that shares the lock has released it.
@@ -137,6 +139,7 @@ impl Claim {
             failing: None,
             ends: clock::now(),
             release: None,
+            has_conceded: false,
             is_forgotten: false,
             has_ended: false,
             is_over: false,

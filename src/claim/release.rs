@@ -111,6 +111,11 @@ impl Claim {
         self.withdraw();
     }
 
+    /// Notes that the attempt has lost. Its undo is not announced, or waiters would wake one another for ever.
+    pub(crate) fn concede(&self) {
+        lock(&self.state).has_conceded = true;
+    }
+
     /// Whether only releases may follow.
     pub(crate) fn is_withdrawn(&self) -> bool {
         lock(&self.state).release.is_some()
@@ -184,7 +189,9 @@ impl Claim {
     fn announced_as(&self, state: &ClaimState) -> Option<u64> {
         match &state.held {
             Some(held) => Some(self.release_number(held.token)),
-            None => state.may_pass_for_held().then(|| self.release_number(0)),
+            None if state.has_conceded => None,
+            // An attempt that was given up may have passed for a lock, so that somebody waits for its end.
+            None => Some(self.release_number(0)),
         }
     }
 
@@ -288,15 +295,6 @@ impl Claim {
 impl ClaimState {
     fn kept_until(&self) -> Option<(Instant, Mark)> {
         self.release.as_ref()?.kept_until
-    }
-
-    /// Whether an attempt may have passed for a lock before it was given up, so that somebody waits for its end.
-    ///
-    /// One that has come to nothing by itself has not. To tell of those would have waiters wake one another for ever.
-    fn may_pass_for_held(&self) -> bool {
-        let failed = self.count(|ballot| ballot.error().is_some());
-        let is_late = self.supported().is_some_and(|until| until <= clock::now());
-        self.refusals().is_empty() && failed <= self.ballots.len() - self.quorum && !is_late
     }
 
     /// Notes what came of the release at a node.

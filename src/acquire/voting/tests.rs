@@ -69,3 +69,28 @@ async fn a_lock_is_free_when_enough_of_its_keys_have_expired() {
     assert_eq!(free_in(&[No("a"), No("a"), No("a"), Yes, Failed]), 2);
     assert_eq!(free_in(&[No("a"), No("a"), No("a"), Failed, Failed]), 3);
 }
+
+/// Another waiter may have been refused by the votes that were not waited for.
+#[cfg(feature = "test-util")]
+#[tokio::test(start_paused = true)]
+async fn an_attempt_that_is_cut_short_is_announced_and_one_that_has_lost_is_not() {
+    let (node, faults) = Node::in_memory_with_faults();
+    let manager = LockManager::single(node).node_timeout(Duration::from_secs(9)).build().unwrap();
+    let keeper = manager.keeper();
+    let is_announced = async |key: &str, until| {
+        let spec = spec(&Arc::new(keeper.key(key.to_owned(), Fencing::default()).unwrap()));
+        let offer = Offer::new(Origin::Own, None, None);
+        let armed =
+            keeper.arm(spec.key.clone(), OwnerToken::random(), AttemptId::EMPTY, offer).unwrap();
+        Voting::new(&spec, &armed, Proposal::now(), until).run(AskOrder::Census).await.unwrap_err();
+        matches!(armed.claim().release_command(), Command::Release { announced: Some(_), .. })
+    };
+    let soon = || Some(Instant::now() + Duration::from_millis(100));
+    let _held = manager.lock("held").await.unwrap();
+    assert!(!is_announced("held", soon()).await);
+    faults.delay(Duration::from_secs(2));
+    assert!(is_announced("cut short", soon()).await);
+    assert!(!is_announced("too late for its TTL", None).await);
+    faults.down();
+    assert!(!is_announced("unavailable", None).await);
+}

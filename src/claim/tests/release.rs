@@ -67,23 +67,12 @@ async fn an_attempt_is_announced_only_if_it_was_given_up_while_it_could_win() {
         command(claim).0.is_some()
     };
     assert!(announced(&granted(ALONE)));
-    let refused = granted(ALONE);
-    refuses(&refused, 2);
-    assert!(!announced(&refused));
-    for (nodes, failures, is_announced) in
-        [(3, 1, true), (3, 2, false), (5, 2, true), (5, 3, false)]
-    {
-        let claim = claim_on(nodes, ALONE, Origin::Own);
-        assert!(grants(&claim, 0));
-        for node in 1..=failures {
-            let asked = ask(&claim, node, ACQUIRE);
-            hear(&claim, node, asked, Outcome::Unsent(silence()));
-        }
-        assert_eq!(announced(&claim), is_announced, "{failures} of {nodes} have failed");
-    }
-    let late = granted(ALONE);
-    advance(VALID).await;
-    assert!(!announced(&late));
+    let refused_by_one = granted(ALONE);
+    refuses(&refused_by_one, 2);
+    assert!(announced(&refused_by_one));
+    let lost = granted(ALONE);
+    lost.concede();
+    assert!(!announced(&lost));
 }
 
 /// Observers of an election take what may be a fencing token for a term, and one hash in 2,000 is so low.
