@@ -280,7 +280,10 @@ impl Acquire {
 
     fn contention_since(&mut self, place: &Place, seen: Signals) {
         if place.news().has_notice_since(seen) {
-            self.tries.contention = Contention::Lively { looks: 0 };
+            // The vote of a single node cannot be split: whoever is quicker has the lock, and its end is announced.
+            let may_split = self.keeper.quorum.len() > 1;
+            self.tries.contention =
+                if may_split { Contention::Lively { looks: 0 } } else { Contention::Quiet };
         }
     }
 

@@ -98,6 +98,21 @@ async fn split_votes_are_looked_at_again_sooner_than_a_race_that_is_lost() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_race_that_is_lost_on_a_single_node_is_not_looked_at_again() {
+    for (nodes, looks_soon) in [(1, false), (3, true)] {
+        let manager = LockManager::quorum((0..nodes).map(|_| Node::in_memory())).build().unwrap();
+        let mut acquire = acquire(&manager, limits(None));
+        let place = acquire.keeper.queues.stand(&acquire.queue, acquire.keys());
+        manager.lock("k").try_acquire().await.unwrap().release().await.unwrap();
+        let _quicker = manager.lock("k").try_acquire().await.unwrap();
+        acquire.contention_since(&place, place.arrival);
+        let refusal = refusal(&mut acquire).await;
+        let rest = acquire.pause_after(refusal).unwrap().until - Instant::now();
+        assert_eq!(rest < SAFETY_LOOK, looks_soon, "{rest:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_leftover_on_the_first_node_blocks_few_attempts_however_fast_releases_come() {
     for (contention, blocked) in [(Contention::Quiet, 2), (Contention::Lively { looks: 0 }, 3)] {
         let nodes = [(); 3].map(|()| Node::in_memory());
