@@ -48,8 +48,9 @@ macro_rules! each_fault {
 
 /// Tests that whoever waits is told in the first round, whatever the patience: waiting does not mend the fault.
 macro_rules! each_lasting_fault {
-    ($($fault:ident),+ $(,)?) => {
+    ($($(#[$needs:meta])? $fault:ident),+ $(,)?) => {
         mod waiting_does_not_mend {$(
+            $(#[$needs])?
             #[tokio::test]
             async fn $fault() {
                 super::assert_not_waited_for(super::$fault(1)).await;
@@ -99,6 +100,7 @@ each_lasting_fault!(
     a_database_of_a_cluster,
     a_server_without_scripts,
     a_server_in_protected_mode,
+    #[cfg(any(feature = "tls-rustls", feature = "tls-native-tls"))]
     a_port_without_tls,
     a_port_with_tls,
     a_key_of_another_type,
@@ -360,6 +362,7 @@ fn a_server_in_protected_mode(n: u16) -> Faulty {
     })
 }
 
+#[cfg(any(feature = "tls-rustls", feature = "tls-native-tls"))]
 fn a_port_without_tls(n: usize) -> Faulty {
     Faulty::servers(n, "does not speak TLS", |server| server.url().replace("redis:", "rediss:"))
 }

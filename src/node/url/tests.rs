@@ -186,6 +186,7 @@ fn what_changes_nothing_about_the_connection_is_passed_over_with_a_warning() {
         ("redis-sentinel://b/m?sentinel_user=ann", "its user"),
         ("redis://b?client_name=hunter", "the parameter `client_name`"),
         ("redis://b?ssl=false", "the parameter `ssl`"),
+        #[cfg(any(feature = "tls-rustls", feature = "tls-native-tls"))]
         ("rediss://b?ssl_cert_reqs=required", "the parameter `ssl_cert_reqs`"),
         ("redis+unix:///run/a.sock?timeout=5", "the parameter `timeout`"),
         ("redis://b?hunter", "what follows its ?"),
