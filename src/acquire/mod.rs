@@ -89,6 +89,8 @@ struct Tries {
     late: u32,
     contention: Contention,
     last: Option<Box<Error>>,
+    /// How long the last one took.
+    took: Duration,
     /// It stood behind others, so that an attempt of theirs may have told what this one's first would.
     has_stood: bool,
     /// When it was known last how the nodes are, and not one of them alone.
@@ -303,8 +305,9 @@ impl Acquire {
         self.keeper.check_open()?;
         let number = self.record.attempts + 1;
         let ask_order = self.ask_order();
+        let began = Instant::now();
         if ask_order == AskOrder::Census {
-            self.tries.asked_all = Some(Instant::now());
+            self.tries.asked_all = Some(began);
         }
         let until = self.attempt_ends();
         let mut outcome = if let Some(any) = &self.any {
@@ -317,6 +320,7 @@ impl Acquire {
         if let Err(refusal) = &mut outcome {
             // Of several keys, each attempt may name another, while the same one is blocked every time.
             let blocker = refusal.blocker.take().filter(|_| self.any.is_none());
+            self.tries.took = began.elapsed();
             self.tries.note_blocker(blocker, ask_order);
         }
         Ok(outcome)

@@ -141,7 +141,9 @@ impl Acquire {
     /// nothing, of whose end nobody hears. Full jitter, from about two round trips on, growing.
     fn contended_pause(&mut self) -> Option<Duration> {
         let Contention::Lively { looks } = self.tries.contention else { return None };
-        let most = doubled(FIRST_CONTENTION, looks);
+        // Contenders whose pauses differ by less than an attempt takes would meet again.
+        let least = 2 * self.tries.took.min(LONGEST_ROUND_TRIP);
+        let most = doubled(FIRST_CONTENTION, looks).max(least);
         let is_over = most >= SAFETY_LOOK;
         self.tries.contention =
             if is_over { Contention::Settled } else { Contention::Lively { looks: looks + 1 } };
@@ -157,5 +159,7 @@ const EXPIRED: Duration = Duration::from_millis(1);
 const EXPIRY_JITTER: Duration = Duration::from_millis(5);
 const SHORTEST_CONTENTION: Duration = Duration::from_millis(1);
 const FIRST_CONTENTION: Duration = Duration::from_millis(2);
+/// An attempt that takes longer tells more of a slow node than of the distance.
+const LONGEST_ROUND_TRIP: Duration = Duration::from_millis(125);
 /// A timer set for later than this would overflow; nobody waits so long.
 const LONGEST_PAUSE: Duration = Duration::from_secs(365 * 24 * 60 * 60);

@@ -266,6 +266,22 @@ async fn contenders_rest_longer_each_time_until_it_is_quiet() {
     assert_eq!(acquire.tries.contention, Contention::Settled);
 }
 
+#[cfg(feature = "test-util")]
+#[tokio::test(start_paused = true)]
+async fn contenders_that_are_far_from_the_nodes_rest_for_two_round_trips() {
+    let (node, faults) = Node::in_memory_with_faults();
+    let manager = LockManager::single(node).build().unwrap();
+    let _held = manager.lock("k").await.unwrap();
+    for (round_trip, millis) in [(50, 90..=101), (400, 230..=251)] {
+        faults.delay(Duration::from_millis(round_trip));
+        let mut acquire = acquire(&manager, limits(None));
+        refusal(&mut acquire).await;
+        acquire.tries.contention = Contention::Lively { looks: 0 };
+        let (_, longest) = rests(&mut acquire, None);
+        assert!(millis.contains(&longest.as_millis()), "{longest:?}");
+    }
+}
+
 /// One node may be without a lock that the others hold for hours.
 #[tokio::test(start_paused = true)]
 async fn votes_that_contenders_take_from_one_another_are_no_news_for_ever() {
