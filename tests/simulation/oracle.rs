@@ -87,6 +87,8 @@ struct Held {
     claim: Weak<Claim>,
     /// Its deadline when it was last seen valid.
     deadline: Instant,
+    /// For how long it was valid when it was handed out.
+    life: Duration,
 }
 
 struct Acquired {
@@ -216,7 +218,8 @@ impl Oracle {
             format_args!("got {key} {} T {}", guard.owner_token(), short(token)),
         );
         let claim = Arc::downgrade(guard.claim());
-        let held = Held { process: process.clone(), lock: got, claim, deadline: now };
+        let life = guard.claim().valid_until().unwrap_or(now).saturating_duration_since(now);
+        let held = Held { process: process.clone(), lock: got, claim, deadline: now, life };
         lock(&self.state).guards.push(held);
         self.exclusion();
         self.is_not_done(&key, began);
@@ -335,14 +338,20 @@ impl Oracle {
         self.check(!guard.is_valid(), || format!("{owner}: valid after its loss"));
         // A node's no may move the deadline back to where it was before: what counts is what was known.
         let known = |held: &&Held| held.claim.as_ptr() == Arc::as_ptr(guard.claim());
-        let known = lock(&self.state).guards.iter().find(known).map(|held| held.deadline);
+        let (known, life) = lock(&self.state)
+            .guards
+            .iter()
+            .find(known)
+            .map(|held| (held.deadline, held.life))
+            .unzip();
         let deadline = guard.claim().valid_until().max(known).unwrap_or(now).max(process.changed());
         let slack = if self.plan.suspends { Duration::from_secs(1) } else { Duration::ZERO };
         let is_late = now > deadline + slack + A_TICK;
         self.check(!is_late, || format!("{owner}: loss told {:?} late", now - deadline));
-        // In peace a renewal comes in time, unless messages take a good part of the TTL. Eight may pass before a lock is held
-        // where the servers do not know the scripts, and two more until it is renewed; the rest is for their clocks.
-        let lasts = guard.ttl() >= Duration::from_millis(11 * self.plan.slowness);
+        // In peace a renewal comes in time if there is time for it. It takes four messages where a server does not know the
+        // script. The first has what the acquire has left of the TTL, and the others two thirds of it.
+        let renewal = Duration::from_millis(4 * self.plan.slowness);
+        let lasts = life.is_none_or(|life| life >= renewal) && guard.ttl() >= 2 * renewal;
         let is_renewed = lasts && guard.claim().renewal().is_some();
         let is_needless = is_renewed
             && !self.plan.kind.breaks()
