@@ -357,7 +357,7 @@ fn read_script(words: &[Vec<u8>]) -> Option<Call> {
 }
 
 fn text(words: &[Vec<u8>], at: usize) -> Option<String> {
-    words.get(at).map(|word| String::from_utf8_lossy(word).into_owned())
+    words.get(at).map(|word| str::from_utf8(word).expect("the crate sends text").to_owned())
 }
 
 impl fmt::Display for Call {
