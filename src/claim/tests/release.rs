@@ -54,6 +54,7 @@ async fn a_claim_is_released_where_it_was_asked_for_and_not_refused() {
     assert!(grants(&claim, 0));
     refuses(&claim, 1);
     assert!(claim.to_release().is_empty(), "not before it is withdrawn");
+    claim.concede();
     claim.withdraw();
     assert_eq!(claim.to_release()[..], [0], "the second has refused, the third was not asked");
     assert_eq!(command(&claim), (None, None));
