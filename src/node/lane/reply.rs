@@ -182,6 +182,7 @@ mod tests {
         let head = |length: usize| format!("${length}\r\n").into_bytes();
         assert_eq!(taken(&head(LARGEST)).unwrap_err(), NoReply::Rest);
         assert_eq!(taken(&head(LARGEST + 1)).unwrap_err(), NoReply::Room);
+        assert_eq!(taken(&b"+".repeat(LARGEST)).unwrap_err(), NoReply::Rest);
         let endless = [&b"*9000000000\r\n"[..], &b":1\r\n".repeat(LARGEST / 4)].concat();
         assert_eq!(taken(&endless).unwrap_err(), NoReply::Room);
     }

@@ -7,6 +7,7 @@ use redis::{cmd, from_redis_value};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex, split},
     task::yield_now,
+    time::{sleep, timeout},
 };
 
 use super::{
@@ -15,20 +16,27 @@ use super::{
     driver::Driver,
     entry::Replies,
     queue::{CROWD, MOST_UNDER_WAY, PORTION},
-    site::CutOff,
+    site::{CutOff, Untold},
     *,
 };
 use crate::{
+    claim::origin::{Offer, Origin},
     host::{clock, tasks},
     node::presence::Presence,
+    types::{
+        attempt_id::AttemptId, fencing::Fencing, key::Key, token::OwnerToken, validity::ClockDrift,
+    },
 };
 
-/// A connection on which so much is on its way at the most, and the server's end of it.
-fn connection(room: usize) -> (Arc<Connection>, DuplexStream) {
-    let (ours, theirs) = duplex(room);
-    let (reader, writer) = split(ours);
+mod adapter;
+mod learning;
+mod phases;
+mod timeouts;
+mod writing;
+
+fn site() -> Arc<Site> {
     let name: Arc<str> = "a:1".into();
-    let site = Arc::new(Site {
+    Arc::new(Site {
         presence: Presence::new(name.clone()),
         name,
         index: 0,
@@ -36,10 +44,44 @@ fn connection(room: usize) -> (Arc<Connection>, DuplexStream) {
         database: Arc::default(),
         on_release: Arc::new(|_, _| {}),
         cut_off: CutOff::default(),
-    });
-    let (standing, bytes) =
-        (Standing { quarantined_until: None, barred: None }, Bytes::new(Box::new(writer)));
-    let connection = Connection::new(site, 0, standing, true, None, Some(bytes));
+    })
+}
+
+/// A connection of the library's, for which the test does what a driver would.
+fn undriven(is_to_one_server: bool) -> Arc<Connection> {
+    Connection::new(site(), 0, FIT, is_to_one_server, None, None)
+}
+
+/// An attempt at an unfenced lock.
+fn claim() -> Arc<Claim> {
+    let key = Arc::new(Key::new("", "k".to_owned(), Fencing { retention: None }).unwrap());
+    let identity = Identity { key, owner: OwnerToken::random(), id: AttemptId::EMPTY };
+    let claim =
+        Claim::new(1, identity, 1, ClockDrift::default(), Offer::new(Origin::Own, None, None));
+    claim.expect_until(clock::now(), TTL);
+    claim.into()
+}
+
+fn command(claim: &Arc<Claim>, command: Command) -> Entry {
+    let asked = Asked { command, round: claim.begin_round(0..1), sent: clock::now() };
+    Entry::Command(Posted::new(claim.clone(), asked))
+}
+
+/// A query for whose reply nobody waits.
+fn entry() -> Entry {
+    Entry::Query(Query::new([query(1)].into(), None).0.into())
+}
+
+fn post(connection: &Connection, entry: Entry) {
+    assert!(connection.post(entry, Write::Now).is_ok());
+}
+
+/// A connection on which so much is on its way at the most, and the server's end of it.
+fn connection(room: usize) -> (Arc<Connection>, DuplexStream) {
+    let (ours, theirs) = duplex(room);
+    let (reader, writer) = split(ours);
+    let bytes = Bytes::new(Box::new(writer));
+    let connection = Connection::new(site(), 0, FIT, TO_ONE_SERVER, None, Some(bytes));
     let driver = Driver::new(connection.clone(), reader, Vec::new());
     tasks::spawn(&Handle::current(), driver.run());
     (connection, theirs)
@@ -76,7 +118,7 @@ fn numbers(replies: Replies) -> Vec<i64> {
     replies.map(|reply| from_redis_value(reply.unwrap()).unwrap()).collect()
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn commands_go_in_the_order_of_the_calls_whoever_stays() {
     let (connection, mut server) = connection(32);
     let mut calls: Vec<_> = (0..50).map(|key| get(&connection, &[key])).collect();
@@ -85,7 +127,7 @@ async fn commands_go_in_the_order_of_the_calls_whoever_stays() {
 }
 
 /// Nothing here awaits, so that the driver does not run.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_crowd_is_written_in_portions_before_the_driver_has_its_turn() {
     let (connection, mut server) = connection(PORTION * 2);
     let size = query(0).get_packed_command().len();
@@ -101,7 +143,7 @@ async fn a_crowd_is_written_in_portions_before_the_driver_has_its_turn() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn each_caller_gets_its_own_replies() {
     let (connection, mut server) = connection(32);
     let calls = (get(&connection, &[1]), get(&connection, &[2, 3]), get(&connection, &[4]));
@@ -117,7 +159,7 @@ async fn each_caller_gets_its_own_replies() {
     assert_eq!(three.unwrap()[0].as_ref().unwrap_err().code(), Some("ERR"));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn who_waits_when_the_connection_ends_is_told_and_who_comes_later_at_once() {
     for last_words in [&b""[..], b"HTTP/1.1 400\r\n", b":1\r\n:2\r\n"] {
         let (connection, mut server) = connection(32);
@@ -174,7 +216,7 @@ async fn listen(
     (connection, server, heard, told)
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_message_is_heard_and_answers_nobody() {
     let (connection, mut server, heard, told) = listen(b"%1\r\n+proto\r\n:3\r\n").await;
     assert!(matches!(told, Some(Ok(()))));
@@ -186,14 +228,16 @@ async fn a_message_is_heard_and_answers_nobody() {
 }
 
 /// There are servers that take HELLO and speak RESP2 all the same. What a message would tell a claim is another's answer.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_message_that_looks_like_a_reply_ends_the_connection() {
     let (connection, mut server, _, _) = listen(b"%1\r\n+proto\r\n:3\r\n").await;
     let waits = get(&connection, &[1]);
     server.write_all(b"*3\r\n$7\r\nmessage\r\n$1\r\nk\r\n$1\r\n5\r\n:1\r\n").await.unwrap();
     assert!(waits.await.unwrap_err().ends_connection());
     assert!(connection.site.cut_off.is_usual(), "it is heard elsewhere");
-    for greeting in [&b"*2\r\n+proto\r\n:2\r\n"[..], b"-ERR unknown command\r\n"] {
+    for greeting in
+        [&b"*2\r\n+proto\r\n:2\r\n"[..], b"%1\r\n+proto\r\n:2\r\n", b"-ERR unknown command\r\n"]
+    {
         let (_, _, _, told) = listen(greeting).await;
         assert!(matches!(told, Some(Err(_))), "who speaks RESP2 must not be asked for notices");
     }
@@ -205,7 +249,7 @@ async fn an_answer_has_its_time_from_the_one_before() {
     let (connection, mut server) = connection(1 << 10);
     let mut calls: Vec<_> = (0..4).map(|key| get(&connection, &[key])).collect();
     for call in calls.drain(..3) {
-        tokio::time::sleep(NODE_TIMEOUT * 3 / 4).await;
+        sleep(NODE_TIMEOUT * 3 / 4).await;
         server.write_all(b":1\r\n").await.unwrap();
         assert_eq!(numbers(call.await), [1]);
     }
@@ -236,7 +280,7 @@ fn who_waits_finds_out_what_is_not_answered_where_the_driver_does_not_run() {
     runs.block_on(async {
         let mut call = get(&connection, &[1]);
         while (&mut call).now_or_never().is_none() {
-            tokio::time::sleep(NODE_TIMEOUT / 4).await;
+            sleep(NODE_TIMEOUT / 4).await;
             connection.give_up_for_driver();
         }
     });
@@ -244,14 +288,13 @@ fn who_waits_finds_out_what_is_not_answered_where_the_driver_does_not_run() {
 }
 
 /// The silence may become too long between an acquire and its answer.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_vote_counts_while_its_connection_is_being_proved() {
     let (connection, _server) = connection(32);
     let mut state = LaneState::new();
     assert!(!state.stands(connection.via));
     state.phase = Phase::Up(connection.clone());
-    let (query, _replies) = Query::new([query(1)].into(), None);
-    assert!(state.doubt(connection.clone(), Entry::Query(query.into())).is_ok());
+    assert!(state.doubt(connection.clone(), entry()).is_ok());
     assert!(state.stands(connection.via) && !state.stands(Via::default()));
     assert_eq!(state.connections().count(), 1, "callers must find out if its driver does not run");
     connection.replace();
@@ -259,3 +302,10 @@ async fn a_vote_counts_while_its_connection_is_being_proved() {
 }
 
 const NODE_TIMEOUT: Duration = Duration::from_millis(100);
+const TICK: Duration = Duration::from_millis(1);
+const TTL: Duration = Duration::from_secs(60);
+const ACQUIRE: Command = Command::Acquire { ttl: TTL, proposal: 7 };
+const RELEASE: Command = Command::Release { announced: Some(7), keep: None };
+const FIT: Standing = Standing { quarantined_until: None, barred: None };
+const TO_ONE_SERVER: bool = true;
+const TO_A_CLUSTER: bool = false;

@@ -159,15 +159,19 @@ async fn pipe(server: &mut MultiplexedConnection, cmds: Few<Cmd>) -> LibraryRepl
     Ok(replies.into_iter().map(Value::extract_error).collect())
 }
 
-/// Sends commands whose keys lie on different servers: a cluster's pipeline must keep to one slot. Each fares
-/// for itself; the connection has failed if none of them got a reply.
+/// Sends commands whose keys lie on different servers: a cluster's pipeline must keep to one slot.
 #[cfg(feature = "cluster")]
 async fn spread(cluster: &ClusterConnection, cmds: &[Cmd]) -> LibraryReplies {
     let send = async |cmd| {
         let mut cluster = cluster.clone();
         cluster.req_packed_command(cmd).await.and_then(Value::extract_error)
     };
-    let replies = futures_util::future::join_all(cmds.iter().map(send)).await;
+    gather(futures_util::future::join_all(cmds.iter().map(send)).await)
+}
+
+/// Each command fares for itself; the connection has failed if none of them got a reply.
+#[cfg(feature = "cluster")]
+pub(super) fn gather(replies: Vec<Result<Value, RedisError>>) -> LibraryReplies {
     let is_silence =
         |reply: &&Result<_, RedisError>| reply.as_ref().is_err_and(|error| error.code().is_none());
     match replies.iter().find(is_silence) {
