@@ -105,6 +105,6 @@ mod tests {
     fn causes_without_end_are_not_told_each_time() {
         let words = |tenth: u32| -> &'static str { format!("for another {tenth}").leak() };
         let told = told(400, words, 999);
-        assert!(told.len() < 25, "{told:?}");
+        assert_eq!(told.len(), MOST_CAUSES, "{told:?}");
     }
 }

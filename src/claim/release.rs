@@ -42,7 +42,7 @@ pub(super) struct Release {
     kept_until: Option<(Instant, Mark)>,
     /// A majority of the nodes that are asked has answered.
     is_confirmed: bool,
-    has_warned: bool,
+    pub(super) has_warned: bool,
     is_stranded: bool,
 }
 

@@ -179,3 +179,7 @@ impl Keeper {
         self.settings.background.block_on(call)?
     }
 }
+
+#[cfg(test)]
+#[cfg(feature = "test-util")]
+pub(crate) mod tests;

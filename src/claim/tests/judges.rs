@@ -245,3 +245,17 @@ async fn who_waits_is_woken_when_the_ballots_tell() {
     tokio::join!(biased; waits, answers);
     assert_eq!(claim.read(ClaimState::waiting), 0);
 }
+
+#[test]
+fn an_attempt_is_defeated_only_when_no_answer_can_save_it() {
+    let is_defeated = |said: &[Word]| voting(said).read(|state| state.is_defeated(false));
+    assert!(is_defeated(&[No("a"), No("a"), Nothing]));
+    assert!(!is_defeated(&[No("a"), Yes, Nothing]) && !is_defeated(&[No("a"), Yes, Yes]));
+}
+
+#[test]
+fn a_round_is_unanimous_only_when_the_last_node_has_said_yes() {
+    for (last, is_unanimous) in [(Yes, true), (Nothing, false), (No("a"), false)] {
+        assert_eq!(voting(&[Yes, Yes, last]).read(|state| state.is_unanimous(1)), is_unanimous);
+    }
+}

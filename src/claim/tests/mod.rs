@@ -11,6 +11,14 @@ use crate::types::{attempt_id::AttemptId, fencing::Fencing, key::Key, token::Own
 mod judges;
 mod release;
 
+#[cfg(feature = "test-util")]
+impl Claim {
+    /// Whether the log was told that its release is not confirmed.
+    pub(crate) fn has_warned(&self) -> bool {
+        self.read(|state| state.release.as_ref().is_some_and(|release| release.has_warned))
+    }
+}
+
 /// What may be locked on so many nodes, with a drift of a second.
 fn claim_on(nodes: usize, id: AttemptId, origin: Origin) -> Claim {
     let key = Arc::new(Key::new("", "k".to_owned(), Fencing::default()).unwrap());

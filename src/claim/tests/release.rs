@@ -76,6 +76,11 @@ async fn an_attempt_is_announced_only_if_it_was_given_up_while_it_could_win() {
     assert!(!announced(&lost));
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_lock_is_announced_under_its_fencing_token() {
+    assert_eq!(command(&held(ALONE)).0, Some(7));
+}
+
 /// Observers of an election take what may be a fencing token for a term, and one hash in 2,000 is so low.
 #[tokio::test]
 async fn an_attempt_is_announced_under_a_number_above_all_fencing_tokens() {

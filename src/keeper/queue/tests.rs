@@ -163,6 +163,27 @@ fn an_outage_that_a_queue_meets_began_with_the_first_round_for_any_key() {
 }
 
 #[test]
+fn a_group_hears_which_of_its_keys_is_free_and_is_forgotten_with_its_last_waiter() {
+    let waiting = waiting();
+    let place = stand(&waiting, &[key("a"), key("b"), key("c")].concat());
+    waiting.released("c", 7, || false);
+    assert_eq!(place.slots().unwrap().find(|slot| *slot == Slot::Free), [2]);
+    drop(place);
+    assert!(lock(&waiting.state).groups.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_outage_wakes_also_those_behind_the_head() {
+    let waiting = waiting();
+    let began = Instant::now();
+    let [_head, next] = [(); 2].map(|()| stand(&waiting, &key("k")));
+    let waits = tokio::time::timeout(SECOND, next.wait(Event::Turn, None));
+    let (woken, ()) =
+        tokio::join!(biased; waits, async { waiting.note(&key("k")[0], began, &out(1)) });
+    assert!(woken.is_ok() && began.elapsed().is_zero());
+}
+
+#[test]
 fn a_doubt_is_no_notice() {
     let (waiting, key) = (waiting(), key("k"));
     let place = stand(&waiting, &key);

@@ -389,6 +389,23 @@ async fn the_alarm_comes_shortly_before_the_end_while_the_renewals_fail() {
     assert!(claim.last_warning().is_none(), "it was told");
 }
 
+#[tokio::test(start_paused = true)]
+async fn after_an_unanswered_batch_the_next_rests_and_each_answer_doubles_the_room() {
+    let mut scene = Scene::of(1);
+    let _guard = scene.watch("k").await;
+    let schedule = &mut scene.schedule;
+    advance(SECOND).await;
+    schedule.batches = 3;
+    for (is_answered, room) in [(false, 2), (true, 4), (true, 8)] {
+        schedule.note(BatchEvent::Over { locks: 100, is_answered });
+        assert_eq!(schedule.most_batches, room);
+    }
+    let rested = clock::now() + 100 * REST_PER_LOCK;
+    assert!(schedule.take_due(clock::now()).is_none());
+    assert_eq!(schedule.next_due(), Some(rested));
+    assert!(schedule.take_due(rested).is_some());
+}
+
 const SECOND: Duration = Duration::from_secs(1);
 const INTERVAL: Duration = Duration::from_millis(1);
 const LONG: Duration = Duration::from_secs(10);
