@@ -12,6 +12,11 @@ use crate::{
     types::{error::NodeError, fencing::Fencing},
 };
 
+#[cfg(feature = "test-util")]
+mod attempts;
+#[cfg(feature = "test-util")]
+mod turns;
+
 const SECOND: Duration = Duration::from_secs(1);
 
 fn limits(wait_timeout: Option<Duration>) -> Limits {

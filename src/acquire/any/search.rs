@@ -281,3 +281,7 @@ const FIRST_LOOK: usize = 128;
 /// What ends sooner is asked for again with each look: its holder may have extended it, and a waiter would wake up for
 /// each of many.
 const SOON: Duration = Duration::from_secs(2);
+
+#[cfg(test)]
+#[cfg(feature = "test-util")]
+mod tests;

@@ -16,12 +16,12 @@ use crate::{
 
 const SECOND: Duration = Duration::from_secs(1);
 
-fn keys(keeper: &Keeper, names: &[&str]) -> Vec<Arc<Key>> {
+pub(super) fn keys(keeper: &Keeper, names: &[&str]) -> Vec<Arc<Key>> {
     let key = |name: &&str| Arc::new(keeper.key((*name).to_owned(), Fencing::default()).unwrap());
     names.iter().map(key).collect()
 }
 
-const fn tactics(ask_order: AskOrder) -> Tactics<'static> {
+pub(super) const fn tactics(ask_order: AskOrder) -> Tactics<'static> {
     Tactics { number: 1, ask_order, until: None, place: None }
 }
 

@@ -59,6 +59,12 @@ async fn only_those_who_took_votes_from_one_another_look_again_soon() {
 }
 
 #[tokio::test]
+async fn votes_are_split_only_where_a_majority_answers() {
+    assert!(refused(&[No("a"), Yes, Failed]).is_split);
+    assert!(!refused(&[No("a"), Failed, Failed]).is_split);
+}
+
+#[tokio::test]
 async fn a_lock_is_free_when_enough_of_its_keys_have_expired() {
     let free_in = |said: &[Said]| match refused(said).error {
         Error::AlreadyHeld { retry_after: Some(retry_after), .. } => retry_after.as_secs(),

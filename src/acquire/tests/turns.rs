@@ -1,0 +1,62 @@
+//! A request in its queue: when it asks, and what ends its rest.
+
+use tokio::time::{sleep, timeout};
+
+use super::*;
+use crate::{OwnerToken, keeper::tests::Rig};
+
+#[tokio::test(start_paused = true)]
+async fn the_next_does_not_ask_for_a_lock_that_the_head_has_just_taken() {
+    let rig = Rig::of(1);
+    let [mut head, mut next] = [(); 2].map(|()| acquire(&rig.manager, limits(None)));
+    rig.faults[0].delay(SECOND / 100);
+    next.listen();
+    let (held, waited) = tokio::join!(biased; head.run(), timeout(SECOND / 2, next.run()));
+    assert!(held.is_ok() && waited.is_err());
+    assert_eq!(next.record.attempts, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_owner_behind_others_looks_for_its_lock_at_once_and_then_now_and_then() {
+    let rig = Rig::of(1);
+    let _head = rig.place();
+    let retry = Retry::jittered(100 * SECOND, Duration::ZERO).max_retries(1);
+    let request =
+        || rig.manager.lock("k").owner(OwnerToken::new("me").unwrap()).retry(retry.clone());
+    let anothers = rig.manager.lock("k").try_acquire().await.unwrap();
+    let (joined, _held) = tokio::join!(timeout(2 * SECOND, request().acquire_or_extend()), async {
+        sleep(SECOND).await;
+        drop(anothers);
+        request().try_acquire().await.unwrap()
+    });
+    assert!(matches!(joined, Ok(Ok(_))));
+    assert!(matches!(timeout(SECOND, request().acquire_or_extend()).await, Ok(Ok(_))));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_that_came_back_during_an_attempt_does_not_end_the_pause_after_it() {
+    let rig = Rig::of(1);
+    let place = rig.place();
+    rig.keeper.queues.recovered();
+    let pause = Pause { until: Instant::now() + SECOND, wake_on: WakeOn::Recoveries };
+    acquire(&rig.manager, limits(None)).sleep(&place, place.arrival, &pause).await.unwrap();
+    assert_eq!(Instant::now(), pause.until);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_turn_at_the_deadline_is_too_late() {
+    let rig = Rig::of(1);
+    let acquire = acquire(&rig.manager, limits(Some(SECOND)));
+    for is_in_time in [true, false] {
+        assert_eq!(acquire.rest(&rig.place(), Event::Turn, None).await, is_in_time);
+        advance(SECOND).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_delay_of_months_is_taken_as_it_is() {
+    let months = 10_000_000 * SECOND;
+    let retry = Retry::jittered(months, Duration::ZERO);
+    let mut acquire = acquire(&LockManager::in_memory(), Limits { retry, ..limits(None) });
+    assert_eq!(acquire.pause(None, false), months);
+}
