@@ -167,7 +167,7 @@ impl Acquire {
         loop {
             step = match &step {
                 Step::Stand(pause) => {
-                    if let Some(joined) = Box::pin(self.stand(&place)).await? {
+                    if let Some(joined) = Box::pin(self.stand(&place, pause.is_some())).await? {
                         return Ok(joined);
                     }
                     pause.map_or(Step::Ask, Step::Rest)
@@ -183,7 +183,9 @@ impl Acquire {
                     Err(refusal) => {
                         let pause = self.pause_after(refusal)?;
                         let was_out_of_turn = self.spec.joins && !place.has_happened(Event::Turn);
-                        if was_out_of_turn { Step::Stand(Some(pause)) } else { Step::Rest(pause) }
+                        // Only a request that counts its attempts loses something by asking as soon as it has its turn.
+                        let owed = Some(pause).filter(|pause| pause.wake_on == WakeOn::Notices);
+                        if was_out_of_turn { Step::Stand(owed) } else { Step::Rest(pause) }
                     }
                 },
                 Step::Rest(pause) => {
@@ -202,7 +204,7 @@ impl Acquire {
     ///
     /// A request that may join its owner's lock looks for that now and then: somebody in front may have taken it for the same owner,
     /// and strangers stand in between, who wait for its end.
-    async fn stand(&mut self, place: &Place) -> Result<Option<ClaimGuard>> {
+    async fn stand(&mut self, place: &Place, rests_next: bool) -> Result<Option<ClaimGuard>> {
         self.tries.has_stood = true;
         while !place.has_happened(Event::Turn) {
             let look = self.spec.joins.then(|| Instant::now() + SAFETY_LOOK);
@@ -221,7 +223,7 @@ impl Acquire {
             self.wait_behind(place).await;
         }
         self.check_patience()?;
-        Ok(None)
+        Ok(if rests_next { self.join().await } else { None })
     }
 
     /// Joins the lock that its owner has, if there is one. What is wrong with the nodes, the head of the queue finds out.

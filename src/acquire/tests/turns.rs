@@ -34,6 +34,28 @@ async fn an_owner_behind_others_looks_for_its_lock_at_once_and_then_now_and_then
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_owners_delay_ends_with_its_turn_if_the_node_is_back_or_the_lock_is_its_own() {
+    for is_down in [true, false] {
+        let rig = Rig::of(1);
+        let head = rig.place();
+        let request = || rig.manager.lock("k").owner(OwnerToken::new("me").unwrap());
+        let joins = request().retry(Retry::jittered(100 * SECOND, Duration::ZERO).max_retries(1));
+        let _anothers = rig.manager.lock("k").try_acquire().await.unwrap();
+        if is_down {
+            rig.faults[0].down();
+        }
+        let (joined, _held) = tokio::join!(timeout(SECOND, joins.acquire_or_extend()), async {
+            sleep(SECOND / 2).await;
+            rig.faults[0].lose("k");
+            rig.faults[0].up();
+            drop(head);
+            if is_down { None } else { Some(request().try_acquire().await.unwrap()) }
+        });
+        assert!(matches!(joined, Ok(Ok(_))), "{joined:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_node_that_came_back_during_an_attempt_does_not_end_the_pause_after_it() {
     let rig = Rig::of(1);
     let place = rig.place();
