@@ -98,7 +98,8 @@ struct Tries {
     /// The lock that was in the way last, and how often in a row one node alone has said so.
     blocker: Option<String>,
     blocked: u32,
-    /// It was in the way of the attempt before, too. The passing vote of a contender never is.
+    /// It was in the way of the attempt before, too. The passing vote of a contender never is, but of several keys
+    /// all blockers count as one.
     is_same_blocker: bool,
 }
 
@@ -284,10 +285,7 @@ impl Acquire {
 
     fn contention_since(&mut self, place: &Place, seen: Signals) {
         if place.news().has_notice_since(seen) {
-            // The vote of a single node cannot be split: whoever is quicker has the lock, and its end is announced.
-            let may_split = self.keeper.quorum.len() > 1;
-            self.tries.contention =
-                if may_split { Contention::Lively { looks: 0 } } else { Contention::Quiet };
+            self.tries.contention = Contention::Lively { looks: 0 };
         }
     }
 

@@ -99,7 +99,8 @@ impl Acquire {
             Contention::Quiet if is_brief => Contention::Lively { looks: 0 },
             // One contender was quicker after a release, and is all but sure to win. The shortest pauses are for split votes.
             Contention::Lively { looks: 0 } if !is_brief && error.is_contended() => {
-                Contention::Lively { looks: 2 }
+                // On a single node it has won. Only an end that nobody announces, as after `min_hold`, is still worth a look.
+                Contention::Lively { looks: if self.keeper.quorum.len() > 1 { 2 } else { 6 } }
             }
             contention => contention,
         };

@@ -87,33 +87,20 @@ async fn among_contenders_all_are_asked_now_and_then() {
 
 #[tokio::test(start_paused = true)]
 async fn split_votes_are_looked_at_again_sooner_than_a_race_that_is_lost() {
-    let manager = LockManager::in_memory();
-    let _held = manager.lock("k").await.unwrap();
-    for (is_brief, millis) in [(true, 2..3), (false, 5..9)] {
+    for (nodes, is_brief, millis) in [(3, true, 2..3), (3, false, 5..9), (1, false, 65..129)] {
+        let manager = LockManager::quorum((0..nodes).map(|_| Node::in_memory())).build().unwrap();
+        let _held = manager.lock("k").await.unwrap();
         let mut longest = Duration::ZERO;
         for _ in 0..100 {
             let mut acquire = acquire(&manager, limits(None));
-            acquire.tries.contention = Contention::Lively { looks: 0 };
+            let place = acquire.keeper.queues.stand(&acquire.queue, acquire.keys());
+            acquire.keeper.queues.released("k", 7, || false);
+            acquire.contention_since(&place, place.arrival);
             let refusal = Refusal { is_brief, ..refusal(&mut acquire).await };
             longest = longest.max(acquire.pause_after(refusal).unwrap().until - Instant::now());
         }
         let millis = Duration::from_millis(millis.start)..=Duration::from_millis(millis.end);
         assert!(millis.contains(&longest), "{longest:?}");
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_race_that_is_lost_on_a_single_node_is_not_looked_at_again() {
-    for (nodes, looks_soon) in [(1, false), (3, true)] {
-        let manager = LockManager::quorum((0..nodes).map(|_| Node::in_memory())).build().unwrap();
-        let mut acquire = acquire(&manager, limits(None));
-        let place = acquire.keeper.queues.stand(&acquire.queue, acquire.keys());
-        manager.lock("k").try_acquire().await.unwrap().release().await.unwrap();
-        let _quicker = manager.lock("k").try_acquire().await.unwrap();
-        acquire.contention_since(&place, place.arrival);
-        let refusal = refusal(&mut acquire).await;
-        let rest = acquire.pause_after(refusal).unwrap().until - Instant::now();
-        assert_eq!(rest < SAFETY_LOOK, looks_soon, "{rest:?}");
     }
 }
 
