@@ -195,14 +195,15 @@ impl Claim {
         }
     }
 
-    /// What tells the release of this lock from others of its key: the fencing token, or a hash of its owner where there is
-    /// none. The hash lies above all tokens, so that no observer of an election takes it for a term.
+    /// What tells the release of this lock from others of its key: the fencing token, or a hash of owner and attempt where
+    /// there is none. The hash lies above all tokens, so that no observer of an election takes it for a term.
     fn release_number(&self, token: u64) -> u64 {
         if token > 0 {
             return token;
         }
         let mut hasher = DefaultHasher::new();
         self.identity.owner.hash(&mut hasher);
+        self.identity.id.text().hash(&mut hasher);
         hasher.finish() | 1 << 63
     }
 

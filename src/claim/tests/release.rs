@@ -81,6 +81,13 @@ async fn a_lock_is_announced_under_its_fencing_token() {
     assert_eq!(command(&held(ALONE)).0, Some(7));
 }
 
+#[test]
+fn attempts_of_one_owner_are_announced_under_different_numbers() {
+    let [one, mut other] = [(); 2].map(|()| claim(AttemptId::random()));
+    other.identity.owner = one.identity.owner.clone();
+    assert_ne!(command(&one).0, command(&other).0);
+}
+
 /// Observers of an election take what may be a fencing token for a term, and one hash in 2,000 is so low.
 #[tokio::test]
 async fn an_attempt_is_announced_under_a_number_above_all_fencing_tokens() {
