@@ -216,7 +216,8 @@ async fn a_watchdog_renews_every_third_of_the_ttl(site: Site) {
     let events = Events::default();
     let request = site.manager().lock("k").ttl(secs(30)).auto_renew();
     let _guard = request.on_renewal(events.listener()).await.unwrap();
-    sleep(secs(3600)).await;
+    // Without any jitter, the last renewal comes at the very end of the hour.
+    sleep(secs(3600) + millis(1)).await;
     // Every 10 s, up to a tenth earlier.
     let renewals = events.renewals();
     assert!((360..=401).contains(&renewals), "{renewals}");
