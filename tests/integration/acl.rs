@@ -177,6 +177,7 @@ async fn a_new_connection_announces_again(site: Site) {
     let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
     eventually("every server has it", async || site.lock_keys().len() == site.all().len()).await;
     guard.release().await.unwrap();
+    site.empties_of("k").await;
     for ear in &mut ears {
         assert_eq!(ear.get_message().unwrap().get_channel_name(), "{k}:released");
     }

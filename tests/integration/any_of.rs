@@ -45,6 +45,7 @@ async fn hold(site: &Site, keys: &[(&str, u64)]) -> Vec<LockGuard> {
     let mut guards = Vec::new();
     for (key, ttl) in keys {
         guards.push(site.manager().lock(*key).ttl(secs(*ttl)).await.unwrap());
+        site.fills(key).await;
     }
     guards
 }

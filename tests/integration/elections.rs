@@ -216,6 +216,7 @@ async fn observers_see_each_term_once_and_in_order(site: Site) {
             seen
         }));
     }
+    site.is_listened_to_by(3, "e").await;
     let mut guard = first;
     for turn in 0..8 {
         guard.release().await.unwrap();
@@ -232,6 +233,7 @@ async fn an_observer_that_asks_now_and_then_misses_no_leader(site: Site) {
     let mut watch = site.manager().election("e").ttl(secs(600)).observe();
     let guard = election.campaign().await.unwrap();
     let mut terms = vec![leads(&mut watch, "one").await];
+    site.is_listened_to("e").await;
     guard.release().await.unwrap();
     for _ in 0..3 {
         let guard = within(election.campaign()).await.unwrap();

@@ -229,6 +229,7 @@ async fn a_release_elsewhere_wakes_a_waiter_whose_retry_delay_is_long(site: Site
 async fn a_waiter_costs_next_to_nothing(site: Site) {
     let (holder, manager) = (site.manager(), site.manager());
     let guard = sleepy(&holder).await.unwrap();
+    site.fills("k").await;
     let mut waiters = JoinSet::new();
     for _ in 0..100 {
         waiters.spawn(manager.lock("k").acquire());

@@ -135,11 +135,16 @@ impl Site {
 
     /// Waits until somebody listens for the releases of `key` on every real server.
     pub(crate) async fn is_listened_to(&self, key: &str) {
+        self.is_listened_to_by(1, key).await;
+    }
+
+    /// The same, of so many managers.
+    pub(crate) async fn is_listened_to_by(&self, managers: u64, key: &str) {
         let channel = format!("{{{key}}}:released");
         let listeners =
             |server: &Server| server.query::<(String, u64)>(&["PUBSUB", "NUMSUB", &channel]).1;
-        eventually("somebody listens on every server", async || {
-            self.all().iter().all(|server| listeners(server) > 0)
+        eventually("they listen on every server", async || {
+            self.all().iter().all(|server| listeners(server) >= managers)
         })
         .await;
     }
