@@ -129,7 +129,7 @@ enum Contention {
 
 /// What a request does next. Each step is boxed, so that a request has only the room that its present step needs.
 enum Step {
-    /// It waits behind others in its queue, and then for what is left of the pause after an attempt out of turn.
+    /// It waits behind others in its queue, and then for the rest of a limited policy's delay if it was refused out of turn.
     Stand(Option<Pause>),
     /// It makes an attempt.
     Ask,
@@ -204,7 +204,7 @@ impl Acquire {
     /// Waits behind others, until it is the head of the queue or its time is over: then it looks all the same.
     ///
     /// A request that may join its owner's lock looks for that now and then: somebody in front may have taken it for the same owner,
-    /// and strangers stand in between, who wait for its end.
+    /// and strangers stand in between, who wait for its end. If it `rests_next`, it also looks at its turn.
     async fn stand(&mut self, place: &Place, rests_next: bool) -> Result<Option<ClaimGuard>> {
         self.tries.has_stood = true;
         while !place.has_happened(Event::Turn) {
