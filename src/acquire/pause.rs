@@ -4,16 +4,16 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{Acquire, Contention, SAFETY_LOOK, spec::Refusal};
+use super::{Acquire, SAFETY_LOOK, spec::Refusal};
 use crate::{
     keeper::{
         outage::{Health, pause_after_rounds},
-        queue::WakeOn,
+        queue::Reason,
         quorum::Subscriptions,
     },
     types::{
         error::{Error, Result},
-        retry::{below, doubled},
+        retry::below,
     },
 };
 
@@ -21,7 +21,8 @@ use crate::{
 #[derive(Clone, Copy)]
 pub(super) struct Pause {
     pub(super) until: Instant,
-    pub(super) wake_on: WakeOn,
+    /// What ends it before.
+    pub(super) wake_on: &'static [Reason],
 }
 
 impl Acquire {
@@ -53,17 +54,12 @@ impl Acquire {
         }
         let is_limited = self.limits.retry.is_limited();
         let (pause, wake_on) = match (is_out, is_limited) {
-            (true, true) => (self.delay(), WakeOn::Recoveries),
-            (true, false) => (pause_after_rounds(self.tries.outages), WakeOn::Recoveries),
-            (false, true) => (self.pause(free_in, is_contended), WakeOn::Notices),
-            (false, false) => (self.pause(free_in, is_contended), WakeOn::Doubts),
+            (true, true) => (self.delay(), OUTAGE_ENDS_ON),
+            (true, false) => (pause_after_rounds(self.tries.outages), OUTAGE_ENDS_ON),
+            (false, true) => (self.pause(free_in, is_contended), DELAY_ENDS_ON),
+            (false, false) => (self.pause(free_in, is_contended), SLEEP_ENDS_ON),
         };
         Ok(Pause { until: Instant::now() + pause, wake_on })
-    }
-
-    /// Whether the policy allows no attempt after the one that is not counted yet.
-    pub(super) fn is_last_attempt(&self) -> bool {
-        !self.limits.retry.allows_another(self.record.attempts.saturating_add(1))
     }
 
     /// Notes why the last attempt failed, and returns the error of the request.
@@ -95,15 +91,11 @@ impl Acquire {
         };
         let is_late = matches!(error, Error::ValidityExpired { .. });
         tries.late = if is_late { tries.late + 1 } else { 0 };
-        tries.contention = match tries.contention {
-            Contention::Quiet if is_brief => Contention::Lively { looks: 0 },
-            // One contender was quicker after a release, and is all but sure to win. The shortest pauses are for split votes.
-            Contention::Lively { looks: 0 } if !is_brief && error.is_contended() => {
-                // On a single node it has won. Only an end that nobody announces, as after `min_hold`, is still worth a look.
-                Contention::Lively { looks: if self.keeper.quorum.len() > 1 { 2 } else { 6 } }
-            }
-            contention => contention,
-        };
+        if is_brief {
+            self.rivals.note_split();
+        } else if error.is_contended() {
+            self.rivals.note_beaten(self.keeper.quorum.len());
+        }
         let key = &*self.spec.key.name;
         let attempt = record.attempts;
         tracing::debug!(key, attempt, %error, "attempt failed");
@@ -120,47 +112,31 @@ impl Acquire {
 
     /// How long to sleep if no notice comes.
     pub(super) fn pause(&mut self, free_in: Option<Duration>, is_contended: bool) -> Duration {
-        let delay = self.delay();
-        let is_heard = self.subscriptions.as_ref().is_some_and(Subscriptions::is_sure);
-        let follows_delay = self.limits.retry.is_limited() || !is_contended;
-        let contended_pause = if follows_delay { None } else { self.contended_pause() };
-        let pause = match contended_pause {
-            Some(contended_pause) => contended_pause,
-            None if is_heard && !follows_delay => SAFETY_LOOK + below(SAFETY_JITTER),
-            None => delay,
+        let pause = if self.limits.retry.is_limited() || !is_contended {
+            self.delay()
+        } else if let Some(pause) = self.rivals.next_pause() {
+            pause
+        } else if self.subscriptions.as_ref().is_some_and(Subscriptions::is_sure) {
+            SAFETY_LOOK + below(SAFETY_JITTER)
+        } else {
+            self.delay()
         };
         let expiry = free_in.map(|free_in| free_in + EXPIRED + below(EXPIRY_JITTER));
         let Some(expiry) = expiry.filter(|expiry| *expiry < pause) else { return pause };
-        // When the lock ends, all who wait will come, and may take the votes from one another.
-        if self.tries.contention == Contention::Settled && self.tries.is_same_blocker {
-            self.tries.contention = Contention::Quiet;
-        }
+        self.rivals.note_expiry();
         expiry
-    }
-
-    /// The pause after a look in vain while others are at it: the next may be refused by a claim that comes to
-    /// nothing, of whose end nobody hears. Full jitter, from about two round trips on, growing.
-    fn contended_pause(&mut self) -> Option<Duration> {
-        let Contention::Lively { looks } = self.tries.contention else { return None };
-        // Contenders whose pauses differ by less than an attempt takes would meet again.
-        let least = 2 * self.tries.took.min(LONGEST_ROUND_TRIP);
-        let most = doubled(FIRST_CONTENTION, looks).max(least);
-        let is_over = most >= SAFETY_LOOK;
-        self.tries.contention =
-            if is_over { Contention::Settled } else { Contention::Lively { looks: looks + 1 } };
-        Some(SHORTEST_CONTENTION + below(most.min(SAFETY_LOOK)))
     }
 }
 
+const SLEEP_ENDS_ON: &[Reason] = &[Reason::Notice, Reason::Doubt];
+/// A request that counts its attempts makes none for a mere doubt.
+pub(super) const DELAY_ENDS_ON: &[Reason] = &[Reason::Notice];
+const OUTAGE_ENDS_ON: &[Reason] = &[Reason::Notice, Reason::Recovery];
 /// Rounds in a row that took longer than the TTL allows before it is given up.
 const MOST_LATE: u32 = 3;
 const SAFETY_JITTER: Duration = Duration::from_millis(400);
 /// Redis counts in whole milliseconds.
 const EXPIRED: Duration = Duration::from_millis(1);
 const EXPIRY_JITTER: Duration = Duration::from_millis(5);
-const SHORTEST_CONTENTION: Duration = Duration::from_millis(1);
-const FIRST_CONTENTION: Duration = Duration::from_millis(2);
-/// An attempt that takes longer tells more of a slow node than of the distance.
-const LONGEST_ROUND_TRIP: Duration = Duration::from_millis(125);
 /// A timer set for later than this would overflow; nobody waits so long.
 const LONGEST_PAUSE: Duration = Duration::from_secs(365 * 24 * 60 * 60);

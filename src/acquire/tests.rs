@@ -4,12 +4,17 @@ use std::io;
 
 use tokio::time::advance;
 
-use super::*;
+use super::{
+    limits::{LAST_LOOK, OUTAGE_PATIENCE},
+    pause::Pause,
+    rivals::{Contention, HEARSAY, RACE},
+    *,
+};
 use crate::{
     LockManager, Node,
     claim::shortage::Shortage,
-    keeper::outage::Health,
-    types::{error::NodeError, fencing::Fencing},
+    keeper::{outage::Health, queue::Reason},
+    types::{error::NodeError, fencing::Fencing, retry::Retry},
 };
 
 #[cfg(feature = "test-util")]
@@ -49,6 +54,11 @@ async fn refusal(acquire: &mut Acquire) -> Refusal {
     acquire.attempt(None).await.unwrap().unwrap_err()
 }
 
+/// The contention after so many looks in vain.
+fn lively(looks: u32) -> Contention {
+    Contention::Lively(Duration::from_millis(2 << looks))
+}
+
 /// Notes that no majority answers since then.
 fn note_outage(acquire: &Acquire, began: Instant) {
     let errors = vec![NodeError::new(&"a:1".into(), io::Error::other("no route"))];
@@ -75,11 +85,11 @@ async fn all_are_asked_unless_it_is_known_how_they_are() {
 async fn among_contenders_all_are_asked_now_and_then() {
     let manager = LockManager::in_memory();
     let mut acquire = acquire(&manager, limits(None));
-    acquire.tries.contention = Contention::Lively { looks: 0 };
+    acquire.rivals.contention = RACE;
     assert_eq!(acquire.ask_order(), AskOrder::OneFirst, "a lock was just released");
-    acquire.tries.contention = Contention::Lively { looks: 1 };
+    acquire.rivals.contention = lively(1);
     assert_eq!(acquire.ask_order(), AskOrder::Census);
-    acquire.tries.asked_all = Some(Instant::now());
+    acquire.rivals.asked_all = Some(Instant::now());
     assert_eq!(acquire.ask_order(), AskOrder::OneFirst);
     advance(HEARSAY).await;
     assert_eq!(acquire.ask_order(), AskOrder::Census);
@@ -95,7 +105,8 @@ async fn split_votes_are_looked_at_again_sooner_than_a_race_that_is_lost() {
             let mut acquire = acquire(&manager, limits(None));
             let place = acquire.keeper.queues.stand(&acquire.queue, acquire.keys());
             acquire.keeper.queues.released("k", 7, || false);
-            acquire.contention_since(&place, place.arrival);
+            let pause = Pause { until: Instant::now() + SECOND, wake_on: &[Reason::Notice] };
+            acquire.sleep(&place, place.arrival, pause).await.unwrap();
             let refusal = Refusal { is_brief, ..refusal(&mut acquire).await };
             longest = longest.max(acquire.pause_after(refusal).unwrap().until - Instant::now());
         }
@@ -106,14 +117,14 @@ async fn split_votes_are_looked_at_again_sooner_than_a_race_that_is_lost() {
 
 #[tokio::test(start_paused = true)]
 async fn a_leftover_on_the_first_node_blocks_few_attempts_however_fast_releases_come() {
-    for (contention, blocked) in [(Contention::Quiet, 2), (Contention::Lively { looks: 0 }, 3)] {
+    for (contention, blocked) in [(Contention::Quiet, 2), (RACE, 3)] {
         let nodes = [(); 3].map(|()| Node::in_memory());
         let manager = LockManager::quorum(nodes.clone()).build().unwrap();
         let mut acquire = acquire(&manager, limits(None));
         let first = acquire.keeper.quorum.order_of(&acquire.spec.key)[0];
         let stranger = LockManager::single(nodes[first].clone()).build().unwrap();
-        acquire.tries.asked_all = Some(Instant::now());
-        acquire.tries.contention = contention;
+        acquire.rivals.asked_all = Some(Instant::now());
+        acquire.rivals.contention = contention;
         // Locks that come and go are no reason to ask the others.
         for _ in 0..5 {
             let _passing = stranger.lock("k").await.unwrap();
@@ -131,7 +142,7 @@ async fn a_leftover_on_the_first_node_blocks_few_attempts_however_fast_releases_
 async fn no_request_gives_up_on_the_word_of_one_node() {
     let retry = Retry::default().max_retries(2);
     let mut acquire = acquire(&LockManager::in_memory(), Limits { retry, ..limits(None) });
-    acquire.tries.contention = Contention::Lively { looks: 0 };
+    acquire.rivals.contention = RACE;
     for (attempts, ask_order) in [(1, AskOrder::OneFirst), (2, AskOrder::Census)] {
         acquire.record.attempts = attempts;
         assert_eq!(acquire.ask_order(), ask_order);
@@ -158,7 +169,7 @@ async fn an_attempt_out_of_turn_is_followed_by_the_policys_delay() {
 async fn in_an_outage_all_are_asked() {
     let manager = LockManager::in_memory();
     let mut acquire = acquire(&manager, limits(None));
-    acquire.tries.contention = Contention::Lively { looks: 0 };
+    acquire.rivals.contention = RACE;
     let place = acquire.keeper.queues.stand(&acquire.queue, acquire.keys());
     assert_eq!(acquire.ask_order(), AskOrder::OneFirst);
     note_outage(&acquire, Instant::now());
@@ -168,7 +179,7 @@ async fn in_an_outage_all_are_asked() {
     // Nobody has connected to these.
     let manager = LockManager::quorum(["redis://127.0.0.1:1"; 1]).build().unwrap();
     let mut acquire = self::acquire(&manager, limits(None));
-    acquire.tries.contention = Contention::Lively { looks: 0 };
+    acquire.rivals.contention = RACE;
     assert_eq!(acquire.ask_order(), AskOrder::Census);
 }
 
@@ -212,10 +223,10 @@ async fn patience_with_an_outage_ends_all_attempts_but_a_first_that_nobody_went_
 
 /// How long an acquire rests after it found the lock held, at the least and at the most of many times.
 fn rests(acquire: &mut Acquire, free_in: Option<Duration>) -> (Duration, Duration) {
-    let contention = acquire.tries.contention;
+    let contention = acquire.rivals.contention;
     let rests: Vec<_> = (0..1_000)
         .map(|_| {
-            acquire.tries.contention = contention;
+            acquire.rivals.contention = contention;
             acquire.pause(free_in, true)
         })
         .collect();
@@ -246,16 +257,16 @@ async fn contenders_rest_longer_each_time_until_it_is_quiet() {
     acquire.listen();
     let mut longest_before = Duration::ZERO;
     for looks in 0..10 {
-        acquire.tries.contention = Contention::Lively { looks };
+        acquire.rivals.contention = lively(looks);
         let (shortest, longest) = rests(&mut acquire, None);
         assert!(shortest >= SECOND / 1_000 && longest > longest_before, "{looks}");
-        let is_next = acquire.tries.contention == Contention::Lively { looks: looks + 1 };
+        let is_next = acquire.rivals.contention == lively(looks + 1);
         assert!(longest < SAFETY_LOOK && is_next, "{looks}");
         longest_before = longest;
     }
-    acquire.tries.contention = Contention::Lively { looks: 10 };
+    acquire.rivals.contention = lively(10);
     acquire.pause(None, true);
-    assert_eq!(acquire.tries.contention, Contention::Settled);
+    assert_eq!(acquire.rivals.contention, Contention::Settled);
 }
 
 #[cfg(feature = "test-util")]
@@ -268,7 +279,7 @@ async fn contenders_that_are_far_from_the_nodes_rest_for_two_round_trips() {
         faults.delay(Duration::from_millis(round_trip));
         let mut acquire = acquire(&manager, limits(None));
         refusal(&mut acquire).await;
-        acquire.tries.contention = Contention::Lively { looks: 0 };
+        acquire.rivals.contention = RACE;
         let (_, longest) = rests(&mut acquire, None);
         assert!(millis.contains(&longest.as_millis()), "{longest:?}");
     }
@@ -293,7 +304,7 @@ async fn votes_that_contenders_take_from_one_another_are_no_news_for_ever() {
 async fn contenders_are_expected_anew_when_a_lock_ends_but_not_when_a_vote_does() {
     let manager = LockManager::in_memory();
     let mut acquire = acquire(&manager, limits(None));
-    acquire.tries.contention = Contention::Settled;
+    acquire.rivals.contention = Contention::Settled;
     for (looks, contention) in
         [(1, Contention::Settled), (1, Contention::Settled), (2, Contention::Quiet)]
     {
@@ -302,7 +313,7 @@ async fn contenders_are_expected_anew_when_a_lock_ends_but_not_when_a_vote_does(
             let refusal = refusal(&mut acquire).await;
             acquire.pause_after(refusal).unwrap();
         }
-        assert_eq!(acquire.tries.contention, contention);
+        assert_eq!(acquire.rivals.contention, contention);
     }
 }
 

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 pub(crate) use self::{
     place::Place,
-    signals::{Event, LocalHolder, Signals, WakeOn},
+    signals::{Event, LocalHolder, Reason, Signals},
     slots::{Slot, Slots},
 };
 use crate::{
@@ -106,30 +106,25 @@ impl Queues {
                 None => queue.released.replace(token) != Some(token),
             };
             if is_new {
-                queue.news.releases += 1;
+                queue.news.note(Reason::Release);
             } else if !at_first() {
                 return;
             }
             queue.slots.iter().for_each(|slots| slots.free(key));
-            queue.news.notices += 1;
-            queue.wake_head();
+            queue.signal(Reason::Notice);
         });
     }
 
     /// Has the head of the queue look once more: something may have been missed.
     pub(crate) fn doubt(&self, key: &str) {
         self.observers.tell(key, None);
-        lock(&self.state).each_about(key, |queue| {
-            queue.news.doubts += 1;
-            queue.wake_head();
-        });
+        lock(&self.state).each_about(key, |queue| queue.signal(Reason::Doubt));
     }
 
     /// Has the heads of all queues look that wait for a node to come back.
     pub(crate) fn recovered(&self) {
         for queue in lock(&self.state).in_order() {
-            queue.news.recoveries += 1;
-            queue.wake_head();
+            queue.signal(Reason::Recovery);
         }
     }
 
@@ -225,8 +220,7 @@ impl QueueTable {
         if is_first && is_first_here {
             // The others look whether it is theirs too. If this key alone is out, they do so once.
             for queue in self.in_order() {
-                queue.news.doubts += 1;
-                queue.wake_head();
+                queue.signal(Reason::Doubt);
             }
         }
     }
@@ -246,7 +240,7 @@ impl QueueTable {
         };
         match event {
             Event::Turn => queue.is_head(place.waiter),
-            Event::Signals { seen, wake_on } => queue.news.is_worth_a_look(seen, wake_on),
+            Event::Signals { seen, wake_on } => queue.news.has_any(wake_on, seen),
         }
     }
 }
@@ -284,6 +278,12 @@ impl Waiter {
 }
 
 impl WaitQueue {
+    /// Gives the head a reason to look.
+    fn signal(&mut self, reason: Reason) {
+        self.news.note(reason);
+        self.wake_head();
+    }
+
     fn wake_all(&mut self) {
         self.waiters.iter_mut().for_each(Waiter::wake);
     }

@@ -4,7 +4,11 @@ use std::{slice::from_ref, time::Duration};
 
 use tokio::time::sleep;
 
-use super::{claim_guard::ClaimGuard, queue::Place, *};
+use super::{
+    claim_guard::ClaimGuard,
+    queue::{Place, Reason},
+    *,
+};
 use crate::{
     Faults, LockGuard, LockManager, OwnerToken,
     claim::{
@@ -54,7 +58,7 @@ impl Rig {
 }
 
 fn has_heard(place: &Place) -> bool {
-    place.news().has_notice_since(place.arrival)
+    place.news().has_any(&[Reason::Notice], place.arrival)
 }
 
 #[tokio::test(start_paused = true)]
@@ -198,7 +202,7 @@ async fn a_release_is_news_when_it_is_first_told_and_when_the_first_node_tells_i
         let seen = place.news();
         let release = Command::Release { announced: Some(7), keep: None };
         quorum.client(node).ask(&guard.claim().identity, release).await.unwrap();
-        assert_eq!(place.news().has_notice_since(seen), is_news);
+        assert_eq!(place.news().has_any(&[Reason::Notice], seen), is_news);
     }
 }
 

@@ -4,7 +4,7 @@ use std::{collections::hash_map::Entry, future::poll_fn, sync::Arc, task::Poll};
 
 use tokio::time::Instant;
 
-use super::{Event, LocalHolder, Queues, Signals, Slots, WaitQueue};
+use super::{Event, LocalHolder, Queues, Reason, Signals, Slots, WaitQueue};
 use crate::host::sync::lock;
 
 /// A place in a queue. Dropping it leaves the queue, and the next moves up.
@@ -65,7 +65,7 @@ impl Place {
     /// What the one before in this queue left behind, if it took the lock and nothing was heard since.
     pub(crate) fn holder(&self) -> Option<LocalHolder> {
         self.read(|queue| {
-            queue.holder.filter(|holder| holder.seen.releases == queue.news.releases)
+            queue.holder.filter(|holder| !queue.news.has_any(&[Reason::Release], holder.seen))
         })?
     }
 
@@ -106,9 +106,9 @@ impl Place {
         queue.holder = holder.filter(|_| was_head).or(queue.holder);
         let left = queue.position(self.waiter).and_then(|position| queue.waiters.remove(position));
         // A waiter that is dropped while it stands aside gives back what the next may have seen as taken.
-        let gives_back = left.is_some_and(|left| left.is_aside);
-        queue.news.notices += u64::from(gives_back);
-        if was_head || gives_back {
+        if left.is_some_and(|left| left.is_aside) {
+            queue.signal(Reason::Notice);
+        } else if was_head {
             queue.wake_head();
         }
     }

@@ -1,53 +1,39 @@
-//! Signals: what was heard of a key, and what is worth a look.
+//! Signals: the reasons to look at a key again, and how often each was heard.
 
 use tokio::time::Instant;
 
-/// How much was heard of a key so far: a waiter that keeps a copy can tell whether there is more.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Signals {
-    /// Locks that were released.
-    pub(super) releases: u64,
-    /// Notices worth a look: one release may be told by several nodes.
-    pub(super) notices: u64,
-    /// Reasons to look because something may have been missed.
-    pub(super) doubts: u64,
-    /// Connections to nodes that were opened.
-    pub(super) recoveries: u64,
+/// A reason for a waiter to look again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Reason {
+    /// A lock was released. Each release counts once, however many nodes tell of it.
+    Release,
+    /// The key may be free now: a release is new, or has reached the node that is asked first.
+    Notice,
+    /// A notice may have been missed.
+    Doubt,
+    /// A node that had failed has a connection again.
+    Recovery,
 }
+
+/// How often each reason was heard. A waiter copies this before it asks the nodes, and so can tell what it has missed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Signals([u64; 4]);
 
 impl Signals {
-    pub(super) fn is_worth_a_look(self, seen: Self, wake_on: WakeOn) -> bool {
-        let is_notice = self.notices > seen.notices;
-        let is_doubt = self.doubts > seen.doubts;
-        match wake_on {
-            WakeOn::Notices => is_notice,
-            WakeOn::Doubts => is_notice || is_doubt,
-            WakeOn::Releases => self.releases > seen.releases || is_doubt,
-            WakeOn::Recoveries => is_notice || self.recoveries > seen.recoveries,
-        }
+    pub(super) const fn note(&mut self, reason: Reason) {
+        self.0[reason as usize] += 1;
     }
 
-    pub(crate) const fn has_notice_since(self, seen: Self) -> bool {
-        self.notices > seen.notices
+    /// Whether one of these reasons was heard since `seen` was copied.
+    pub(crate) fn has_any(self, reasons: &[Reason], seen: Self) -> bool {
+        reasons.iter().any(|&reason| self.0[reason as usize] > seen.0[reason as usize])
     }
 
-    /// The same, with the recoveries of `later`.
-    pub(crate) const fn with_recoveries_of(self, later: Self) -> Self {
-        Self { recoveries: later.recoveries, ..self }
+    /// Takes one reason as seen, as far as `later` has heard it.
+    pub(crate) const fn catch_up(mut self, reason: Reason, later: Self) -> Self {
+        self.0[reason as usize] = later.0[reason as usize];
+        self
     }
-}
-
-/// What a waiter looks again for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum WakeOn {
-    /// Notices alone: a request that counts its attempts makes none for a mere doubt.
-    Notices,
-    /// Also the doubt that something was missed.
-    Doubts,
-    /// As [`Doubts`](Self::Doubts), but what is told again of a release that is known is no news.
-    Releases,
-    /// Notices, and connections to nodes that were opened.
-    Recoveries,
 }
 
 /// What a waiter waits for.
@@ -55,8 +41,8 @@ pub(crate) enum WakeOn {
 pub(crate) enum Event {
     /// To be the head of the queue.
     Turn,
-    /// Signals that were not seen and are worth a look.
-    Signals { seen: Signals, wake_on: WakeOn },
+    /// One of these reasons, beyond what it has seen.
+    Signals { seen: Signals, wake_on: &'static [Reason] },
 }
 
 /// What is known of the lock's holder.

@@ -5,7 +5,10 @@ use std::{io, slice::from_ref, time::Duration};
 use futures_util::FutureExt;
 use tokio::task::unconstrained;
 
-use super::*;
+use super::{
+    Reason::{Doubt, Notice, Recovery, Release},
+    *,
+};
 use crate::{
     claim::shortage::Shortage,
     types::{error::NodeError, fencing::Fencing, token::OwnerToken},
@@ -28,10 +31,13 @@ fn out(needed: usize) -> Health {
     Health::Out(Box::new(Shortage { needed, reached: 0, errors, unheard: 0 }))
 }
 
-/// For which of the four it is worth a look what was heard since.
-fn heeded(place: &Place, seen: Signals) -> [bool; 4] {
-    [WakeOn::Notices, WakeOn::Doubts, WakeOn::Releases, WakeOn::Recoveries]
-        .map(|wake_on| place.has_happened(Event::Signals { seen, wake_on }))
+/// The reasons that were heard since.
+fn heard(place: &Place, seen: Signals) -> Vec<Reason> {
+    let each = [Release, Notice, Doubt, Recovery].chunks(1);
+    each.filter(|wake_on| place.has_happened(Event::Signals { seen, wake_on }))
+        .flatten()
+        .copied()
+        .collect()
 }
 
 #[test]
@@ -84,16 +90,16 @@ fn a_release_is_news_once_and_once_more_at_the_first_node() {
     waiting.released("other", 7, || true);
     assert_eq!(place.news(), seen);
     waiting.released("k", 7, || false);
-    assert_eq!(heeded(&place, seen), [true; 4]);
-    assert!(place.news().has_notice_since(seen) && !seen.has_notice_since(seen));
+    assert_eq!(heard(&place, seen), [Release, Notice]);
+    assert!(place.news().has_any(&[Notice], seen) && !seen.has_any(&[Notice], seen));
     let seen = place.news();
     waiting.released("k", 7, || false);
-    assert_eq!(heeded(&place, seen), [false; 4]);
+    assert_eq!(heard(&place, seen), []);
     waiting.released("k", 7, || true);
-    assert_eq!(heeded(&place, seen), [true, true, false, true]);
+    assert_eq!(heard(&place, seen), [Notice]);
     let seen = place.news();
     waiting.released("k", 8, || false);
-    assert_eq!(heeded(&place, seen), [true; 4]);
+    assert_eq!(heard(&place, seen), [Release, Notice]);
 }
 
 #[test]
@@ -106,7 +112,7 @@ fn whoever_waits_for_any_of_several_hears_of_each_also_when_others_have_left() {
     for (token, key) in [(1, "b"), (2, "c")] {
         let seen = place.news();
         waiting.released(key, token, || false);
-        assert!(place.news().has_notice_since(seen), "{key}");
+        assert!(place.news().has_any(&[Notice], seen), "{key}");
     }
 }
 
@@ -122,7 +128,7 @@ fn who_stands_aside_lets_the_next_have_its_turn_and_tells_it_what_it_gives_back(
     first.step(true);
     let seen = second.news();
     drop(first);
-    assert!(second.news().has_notice_since(seen));
+    assert!(second.news().has_any(&[Notice], seen));
 }
 
 #[test]
@@ -189,9 +195,9 @@ fn a_doubt_is_no_notice() {
     let place = stand(&waiting, &key);
     let seen = place.news();
     waiting.doubt("k");
-    assert_eq!(heeded(&place, seen), [false, true, true, false]);
-    assert!(!place.news().has_notice_since(seen));
-    assert_eq!(heeded(&place, place.news()), [false; 4]);
+    assert_eq!(heard(&place, seen), [Doubt]);
+    assert!(!place.news().has_any(&[Notice], seen));
+    assert_eq!(heard(&place, place.news()), []);
 }
 
 #[test]
@@ -200,10 +206,10 @@ fn a_node_that_is_back_is_news_for_those_who_wait_for_one() {
     let (place, elsewhere) = (stand(&waiting, &key), stand(&waiting, &self::key("other")));
     let seen = place.news();
     waiting.recovered();
-    assert_eq!(heeded(&place, seen), [false, false, false, true]);
-    assert_eq!(heeded(&elsewhere, seen), [false, false, false, true]);
-    let known = seen.with_recoveries_of(place.news());
-    assert_eq!(heeded(&place, known), [false; 4]);
+    assert_eq!(heard(&place, seen), [Recovery]);
+    assert_eq!(heard(&elsewhere, seen), [Recovery]);
+    let known = seen.catch_up(Recovery, place.news());
+    assert_eq!(heard(&place, known), []);
 }
 
 #[test]
@@ -214,7 +220,7 @@ fn news_wakes_the_head() {
         |waiting| waiting.doubt("k"),
         Queues::recovered,
     ];
-    for (tell, wake_on) in tell.iter().zip([WakeOn::Notices, WakeOn::Doubts, WakeOn::Recoveries]) {
+    for (tell, wake_on) in tell.iter().zip([&[Notice], &[Doubt], &[Recovery]]) {
         let place = stand(&waiting, &key);
         let news = Event::Signals { seen: place.news(), wake_on };
         let mut wait = Box::pin(unconstrained(place.wait(news, None)));
@@ -260,16 +266,16 @@ fn whoever_waits_learns_of_an_outage_once() {
     let elsewhere = stand(&waiting, &self::key("other"));
     let seen = elsewhere.news();
     let mut turn = Box::pin(unconstrained(second.wait(Event::Turn, None)));
-    let news = Event::Signals { seen, wake_on: WakeOn::Doubts };
+    let news = Event::Signals { seen, wake_on: &[Doubt] };
     let mut other = Box::pin(unconstrained(elsewhere.wait(news, None)));
     assert!((&mut turn).now_or_never().is_none() && (&mut other).now_or_never().is_none());
     waiting.note(&key[0], start, &out(2));
     assert!((&mut turn).now_or_never().is_some() && (&mut other).now_or_never().is_some());
     // They look whether it is theirs too, for which there is one reason.
-    assert_eq!(heeded(&elsewhere, seen), [false, true, true, false]);
+    assert_eq!(heard(&elsewhere, seen), [Doubt]);
     let seen = elsewhere.news();
     waiting.note(&key[0], start + SECOND, &out(2));
-    assert_eq!(heeded(&elsewhere, seen), [false; 4]);
+    assert_eq!(heard(&elsewhere, seen), []);
 }
 
 #[test]
@@ -308,7 +314,7 @@ fn nobody_is_left_to_be_told_who_took_the_lock() {
 fn everything_has_happened_once_it_is_closed() {
     let (waiting, key) = (waiting(), key("k"));
     let (head, second) = (stand(&waiting, &key), stand(&waiting, &key));
-    let news = Event::Signals { seen: head.news(), wake_on: WakeOn::Notices };
+    let news = Event::Signals { seen: head.news(), wake_on: &[Notice] };
     let mut waits = [(&head, news), (&second, Event::Turn)]
         .map(|(place, event)| Box::pin(unconstrained(place.wait(event, None))));
     assert!(waits.iter_mut().all(|wait| wait.now_or_never().is_none()));
