@@ -14,7 +14,7 @@ use super::{
 use crate::{
     host::tasks,
     inspect::LockStatus,
-    keeper::{observers::Hearing, quorum::Subscriptions},
+    keeper::{queue::Hearing, quorum::Subscriptions},
     types::{
         error::{Error, Result},
         retry::{below, doubled},
@@ -54,7 +54,7 @@ pub struct LeaderWatch {
 }
 
 struct Listening {
-    hearing: Arc<Hearing>,
+    hearing: Hearing,
     subscriptions: Subscriptions,
 }
 
@@ -172,7 +172,7 @@ impl LeaderWatch {
         keeper.check_runtime()?;
         keeper.check_open()?;
         keeper.start();
-        let hearing = keeper.queues.observe(&key);
+        let hearing = keeper.queues.observe(key.name.clone());
         self.listening = Some(Listening {
             hearing,
             subscriptions: keeper.quorum.listen(std::slice::from_ref(&key)),

@@ -4,7 +4,6 @@ pub(crate) mod claim_guard;
 pub(crate) mod extend;
 pub(crate) mod grant;
 pub(crate) mod ledger;
-pub(crate) mod observers;
 pub(crate) mod outage;
 pub(crate) mod queue;
 pub(crate) mod quorum;

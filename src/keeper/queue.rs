@@ -1,5 +1,6 @@
 //! Queues: this process' waiters for a key stand in a queue, and only its head asks the nodes.
 
+mod observers;
 mod place;
 mod signals;
 mod slots;
@@ -13,17 +14,16 @@ use std::{
 
 use tokio::time::Instant;
 
+use self::observers::Observers;
 pub(crate) use self::{
+    observers::Hearing,
     place::Place,
     signals::{Event, LocalHolder, Reason, Signals},
     slots::{Slot, Slots},
 };
 use crate::{
     host::sync::lock,
-    keeper::{
-        observers::{Hearing, Observers},
-        outage::{Health, Outage},
-    },
+    keeper::outage::{Health, Outage},
     types::key::{Key, LONGEST_KEY},
 };
 
@@ -31,7 +31,6 @@ use crate::{
 #[derive(Debug, Default)]
 pub(crate) struct Queues {
     state: Mutex<QueueTable>,
-    observers: Observers,
 }
 
 #[derive(Debug, Default)]
@@ -39,6 +38,7 @@ struct QueueTable {
     queues: HashMap<Arc<str>, WaitQueue>,
     /// The names of the groups' queues, by each key of the group.
     groups: HashMap<Arc<str>, Vec<Arc<str>>>,
+    observers: Observers,
     closed: bool,
     /// There since the last round, for whatever key, that a majority answered.
     outage: Option<Box<Outage>>,
@@ -91,16 +91,12 @@ impl Queues {
         }
     }
 
-    /// Hears of a key's releases without standing in its queue, as long as the returned value lives.
-    pub(crate) fn observe(&self, key: &Key) -> Arc<Hearing> {
-        self.observers.observe(&key.name)
-    }
-
     /// Notes that the lock with this fencing token was released, and wakes the head of the queue: for the first
     /// who tells it, and once more `at_first`, for the node that the head will ask first.
     pub(crate) fn released(&self, key: &str, token: u64, at_first: impl Fn() -> bool) {
-        self.observers.tell(key, Some(token));
-        lock(&self.state).each_about(key, |queue| {
+        let mut state = lock(&self.state);
+        state.observers.tell(key, Some(token));
+        state.each_about(key, |queue| {
             let is_new = match &queue.slots {
                 Some(slots) => slots.release(key, token),
                 None => queue.released.replace(token) != Some(token),
@@ -117,8 +113,9 @@ impl Queues {
 
     /// Has the head of the queue look once more: something may have been missed.
     pub(crate) fn doubt(&self, key: &str) {
-        self.observers.tell(key, None);
-        lock(&self.state).each_about(key, |queue| queue.signal(Reason::Doubt));
+        let mut state = lock(&self.state);
+        state.observers.tell(key, None);
+        state.each_about(key, |queue| queue.signal(Reason::Doubt));
     }
 
     /// Has the heads of all queues look that wait for a node to come back.
@@ -155,8 +152,7 @@ impl Queues {
         let mut state = lock(&self.state);
         state.closed = true;
         state.in_order().into_iter().for_each(WaitQueue::wake_all);
-        drop(state);
-        self.observers.tell_all();
+        state.observers.tell_all();
     }
 }
 
