@@ -3,6 +3,7 @@
 use std::{
     collections::BTreeMap,
     fmt,
+    ops::RangeBounds,
     sync::{
         Arc, Mutex,
         atomic::{AtomicU64, Ordering},
@@ -33,13 +34,19 @@ use self::switch::Switch;
 pub(super) struct Store {
     pub(super) name: Arc<str>,
     pub(super) switch: Switch,
-    kept: Mutex<Kept>,
+    contents: Mutex<Contents>,
+}
+
+#[derive(Default)]
+struct Contents {
+    kept: Kept,
     /// By channel, and by a number of their own.
-    listeners: Mutex<BTreeMap<(String, u64), Listens>>,
-    next_listener: AtomicU64,
+    listeners: BTreeMap<(String, u64), Listens>,
+    last_listener: u64,
 }
 
 /// Who is told of a key's releases.
+#[derive(Clone)]
 struct Listens {
     node: usize,
     key: Arc<Key>,
@@ -50,13 +57,7 @@ impl Store {
     pub(super) fn new() -> Self {
         static COUNT: AtomicU64 = AtomicU64::new(1);
         let name = format!("memory:{}", COUNT.fetch_add(1, Ordering::Relaxed));
-        Self {
-            name: name.into(),
-            switch: Switch::new(),
-            kept: Mutex::default(),
-            listeners: Mutex::default(),
-            next_listener: AtomicU64::new(0),
-        }
+        Self { name: name.into(), switch: Switch::new(), contents: Mutex::default() }
     }
 
     /// Tells `hear` of a key's releases, as long as the returned value lives. A waiter must look
@@ -67,23 +68,26 @@ impl Store {
         key: &Arc<Key>,
         on_notice: &OnNotice,
     ) -> MemorySubscription {
-        let id = (key.channel().to_owned(), self.next_listener.fetch_add(1, Ordering::Relaxed));
         let listens = Listens { node, key: key.clone(), on_notice: on_notice.clone() };
-        lock(&self.listeners).insert(id.clone(), listens);
+        let mut contents = lock(&self.contents);
+        contents.last_listener += 1;
+        let id = (key.channel().to_owned(), contents.last_listener);
+        contents.listeners.insert(id.clone(), listens);
+        drop(contents);
         on_notice(node, key, Notice::Missed);
         MemorySubscription { store: self.clone(), id }
     }
 
-    fn announce(&self, channel: &str, token: u64) {
-        let listeners = lock(&self.listeners);
-        let everyone = (channel.to_owned(), 0)..=(channel.to_owned(), u64::MAX);
-        let told = listeners.range(everyone).map(|(_, listens)| listens);
-        let told: Vec<_> = told
-            .map(|listens| (listens.on_notice.clone(), listens.node, listens.key.clone()))
+    /// Tells these listeners, under no mutex.
+    fn tell(&self, whom: impl RangeBounds<(String, u64)>, notice: Notice) {
+        let told: Vec<_> = lock(&self.contents)
+            .listeners
+            .range(whom)
+            .map(|(_, listens)| listens.clone())
             .collect();
-        drop(listeners);
-        told.iter()
-            .for_each(|(on_notice, node, key)| on_notice(*node, key, Notice::Released { token }));
+        for Listens { node, key, on_notice } in told {
+            on_notice(node, &key, notice);
+        }
     }
 
     /// Carries a command out, if it may follow when its turn has come.
@@ -95,17 +99,18 @@ impl Store {
     ) -> Option<Answer> {
         // Rule 7: this lock is the node's lane. A release takes it too, so that a claiming command is carried out before it or
         // not at all.
-        let mut kept = lock(&self.kept);
+        let mut contents = lock(&self.contents);
         if !may_follow() {
             return None;
         }
-        let answer = kept.answer(Names::of(whose, command), command, Instant::now());
-        drop(kept);
+        let answer = contents.kept.answer(Names::of(whose, command), command, Instant::now());
+        drop(contents);
         if let Command::Release { announced: Some(token), keep } = command
             && keep.is_none_or(Keep::is_announced)
             && answer == Answer::Released(Released::Deleted)
         {
-            self.announce(whose.key.channel(), token);
+            let channel = whose.key.channel().to_owned();
+            self.tell((channel.clone(), 0)..=(channel, u64::MAX), Notice::Released { token });
         }
         Some(answer)
     }
@@ -115,18 +120,12 @@ impl Store {
 impl Store {
     /// Forgets a key of this name.
     pub(super) fn lose(&self, name: &str) {
-        lock(&self.kept).lose(name);
+        lock(&self.contents).kept.lose(name);
     }
 
     /// Tells all who wait for releases that they may have missed some.
     pub(super) fn doubt(&self) {
-        let listeners = lock(&self.listeners);
-        let told = listeners.values();
-        let told: Vec<_> = told
-            .map(|listens| (listens.on_notice.clone(), listens.node, listens.key.clone()))
-            .collect();
-        drop(listeners);
-        told.iter().for_each(|(on_notice, node, key)| on_notice(*node, key, Notice::Missed));
+        self.tell(.., Notice::Missed);
     }
 }
 
@@ -151,6 +150,6 @@ impl MemorySubscription {
 
 impl Drop for MemorySubscription {
     fn drop(&mut self) {
-        lock(&self.store.listeners).remove(&self.id);
+        lock(&self.store.contents).listeners.remove(&self.id);
     }
 }

@@ -13,14 +13,14 @@ use crate::{
 impl Store {
     /// What lies under each of the keys, and how long it still does.
     pub(super) fn find(&self, keys: &[Arc<Key>]) -> Vec<Option<(OwnerToken, Duration)>> {
-        let kept = lock(&self.kept);
+        let kept = &lock(&self.contents).kept;
         let now = Instant::now();
         keys.iter().map(|key| kept.find(key.lock_name(), now)).collect()
     }
 
     /// The names of all locks that are like a pattern.
     pub(in crate::node) fn names_like(&self, pattern: &str) -> Vec<String> {
-        let kept = lock(&self.kept);
+        let kept = &lock(&self.contents).kept;
         let now = Instant::now();
         let held = kept
             .locks
