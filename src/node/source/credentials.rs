@@ -5,11 +5,14 @@ use std::{
     fmt,
     future::{Future, pending},
     pin::Pin,
-    sync::{Arc, Mutex},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicUsize, Ordering},
+    },
     time::Duration,
 };
 
-use futures_util::{FutureExt, Stream, future::Shared, stream};
+use futures_util::{FutureExt, Stream, StreamExt, future::Shared, stream};
 use redis::{
     ErrorKind, RedisConnectionInfo, RedisError, RedisResult,
     auth::{BasicAuth, StreamingCredentialsProvider},
@@ -141,11 +144,10 @@ impl Provider {
         Ok(given)
     }
 
-    /// Asks, for one connection: the library asks once more before it logs in, and then for what comes later.
+    /// Asks for the credentials of one connection.
     pub(super) async fn ask(&self) -> RedisResult<(Credentials, Feeds)> {
         let first = self.given().await?;
-        let begins = Arc::new(Mutex::new(Some(First::Given(first.clone()))));
-        Ok((first, Feeds { provider: self.clone(), first: Some(begins) }))
+        Ok((first.clone(), Feeds::new(self.clone(), Some(first))))
     }
 
     /// Asks for the credentials of all connections that are opened until the answer is dropped. The time that it takes to
@@ -163,41 +165,42 @@ impl Provider {
     /// together.
     #[cfg(feature = "cluster")]
     pub(super) fn of_many_connections(&self) -> Feeds {
-        Feeds { provider: self.clone(), first: None }
+        Feeds::new(self.clone(), None)
     }
 }
 
-/// A provider in the form that the library wants.
+/// A provider in the form that redis-rs wants.
+///
+/// Each of its connections subscribes twice. It logs in with the first item of the first stream, and drops that. Then it logs in
+/// again with every item of the second.
 pub(super) struct Feeds {
     provider: Provider,
-    /// What the connection has begun, or will begin, with.
-    first: Option<Arc<Mutex<Option<First>>>>,
+    /// What the provider has given for the login, if this is for one connection.
+    first: Option<Credentials>,
+    subscriptions: AtomicUsize,
 }
 
-enum First {
-    Given(Credentials),
-    Used(Credentials),
+impl Feeds {
+    const fn new(provider: Provider, first: Option<Credentials>) -> Self {
+        Self { provider, first, subscriptions: AtomicUsize::new(0) }
+    }
 }
 
 impl StreamingCredentialsProvider for Feeds {
     fn subscribe(&self) -> Pin<Box<dyn Stream<Item = RedisResult<BasicAuth>> + Send + 'static>> {
-        let first = self.first.clone();
-        let known = first.as_ref().and_then(|first| lock(first).take());
-        let (given, due) = match known {
-            Some(First::Given(credentials)) => (Some(credentials), Refresh::Now),
-            Some(First::Used(credentials)) => (None, Refresh::before_the_end_of(&credentials)),
-            None => (None, Refresh::Now),
+        let (login, due) = match (&self.first, self.subscriptions.fetch_add(1, Ordering::Relaxed)) {
+            (Some(first), 0) => (Some(Ok(first.basic())), Refresh::before_the_end_of(first)),
+            (Some(first), 1) => (None, Refresh::before_the_end_of(first)),
+            _ => (None, Refresh::Now),
         };
-        let subscription = Feed { provider: self.provider.clone(), first, given, due };
-        Box::pin(stream::unfold(subscription, Feed::next))
+        let later = Feed { provider: self.provider.clone(), due };
+        Box::pin(stream::iter(login).chain(stream::unfold(later, Feed::next)))
     }
 }
 
-/// One subscription to credentials.
+/// Asks the provider whenever credentials are due.
 struct Feed {
     provider: Provider,
-    first: Option<Arc<Mutex<Option<First>>>>,
-    given: Option<Credentials>,
     due: Refresh,
 }
 
@@ -227,18 +230,10 @@ impl Feed {
             }
             Refresh::Never => pending().await,
         };
-        let given = match self.given.take() {
-            Some(credentials) => Ok(credentials),
-            None => self.provider.given().await,
-        };
-        match given {
+        match self.provider.given().await {
             Ok(credentials) => {
                 self.due = Refresh::before_the_end_of(&credentials);
-                let basic = credentials.basic();
-                if let Some(first) = self.first.take() {
-                    *lock(&first) = Some(First::Used(credentials));
-                }
-                Some((Ok(basic), self))
+                Some((Ok(credentials.basic()), self))
             }
             // Asked again before the end, if it comes to that.
             Err(error) => {
