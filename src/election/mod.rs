@@ -2,6 +2,7 @@
 
 mod lead;
 mod leader;
+mod succession;
 mod watch;
 
 use std::{fmt, sync::Arc, time::Duration};

@@ -1,6 +1,6 @@
 //! Watching who leads.
 
-use std::{collections::VecDeque, fmt, mem, sync::Arc, time::Duration};
+use std::{fmt, sync::Arc, time::Duration};
 
 use tokio::{
     sync::oneshot,
@@ -9,7 +9,7 @@ use tokio::{
 
 use super::{
     Election, Leader,
-    leader::{is_vacant, last_term},
+    succession::{Succession, Verdict},
 };
 use crate::{
     host::tasks,
@@ -18,7 +18,7 @@ use crate::{
     types::{
         error::{Error, Result},
         retry::{below, doubled},
-        token::{FencingToken, OwnerToken},
+        token::FencingToken,
     },
 };
 
@@ -31,17 +31,8 @@ pub struct LeaderWatch {
     election: Election,
     /// There once somebody has asked.
     listening: Option<Listening>,
-    /// What is to be told next.
-    changes: VecDeque<Option<Leader>>,
+    succession: Succession,
     told: Option<Leader>,
-    /// Whose votes made the last leader that was noted, unless it was seen to lead no more.
-    leading: Option<OwnerToken>,
-    /// Up to this term a resignation is no news; `None` before the first look.
-    term: Option<FencingToken>,
-    /// The highest term of which a resignation was heard: its votes may lie about for a while.
-    resigned: FencingToken,
-    /// Whose term is in doubt, and until when it leads at the latest unless it renews.
-    doubted: Option<(OwnerToken, Instant)>,
     /// When to look next; `None`: now.
     next: Option<Instant>,
     /// It is looking. That goes on where the caller stops to wait for it, so that a caller who never waits for long learns
@@ -49,8 +40,6 @@ pub struct LeaderWatch {
     look: Option<Inspection>,
     /// The looks in a row that found nobody, or no majority.
     in_vain: u32,
-    /// Nobody led when it last looked.
-    seems_vacant: bool,
 }
 
 struct Listening {
@@ -69,16 +58,11 @@ impl LeaderWatch {
         Self {
             election,
             listening: None,
-            changes: VecDeque::new(),
+            succession: Succession::new(),
             told: None,
-            leading: None,
-            term: None,
-            resigned: FencingToken::NONE,
-            doubted: None,
             next: None,
             look: None,
             in_vain: 0,
-            seems_vacant: false,
         }
     }
 
@@ -120,7 +104,7 @@ impl LeaderWatch {
     pub async fn changed(&mut self) -> Result<Option<Leader>> {
         self.listen()?;
         loop {
-            if let Some(change) = self.changes.pop_front() {
+            if let Some(change) = self.succession.changes.pop_front() {
                 self.told.clone_from(&change);
                 return Ok(change);
             }
@@ -144,11 +128,11 @@ impl LeaderWatch {
                 // Nobody has asked for long.
                 Ok(_) if at.elapsed() > self.election.options.ttl / 3 => {}
                 Ok(status) => {
-                    self.term.get_or_insert_with(|| last_term(&status));
-                    let before = self.term;
+                    self.succession.begin_at(&status);
+                    let before = self.succession.term;
                     let is_news = self.hear();
                     // Who came and went meanwhile may have led after the one who is seen.
-                    if self.term == before {
+                    if self.succession.term == before {
                         self.note(&status, asked);
                     }
                     self.next = self.next.filter(|_| !is_news);
@@ -198,77 +182,25 @@ impl LeaderWatch {
         let mut news = listening.hearing.take();
         news.released.sort_unstable();
         for term in news.released.into_iter().filter(|term| *term <= HIGHEST_TERM) {
-            let term = FencingToken::new(term);
-            self.resigned = self.resigned.max(term);
-            self.doubted = None;
-            // What came before the first look is the past.
-            if self.term.is_some_and(|known| term > known) {
-                self.term = Some(term);
-                self.leading = None;
-                self.changes.push_back(Some(Leader::past(term)));
-            }
+            self.succession.note_resigned(FencingToken::new(term));
         }
         news.is_any
     }
 
-    /// Takes note of what a look has shown that was begun then.
+    /// Takes note of what a look has shown that was begun then, and plans the next.
     fn note(&mut self, status: &LockStatus, asked: Instant) {
-        let known = self.changes.back().unwrap_or(&self.told).as_ref().map(Leader::term);
-        let leader = Leader::of(status);
-        // An owner token has one term, which may have been told too low while its votes were about to agree on it. That
-        // some nodes are seen behind it, or others beside it, changes nothing.
-        let is_higher = |leader: &Leader| Some(leader.term()) > known && leader.is_sure(status);
-        let is_known = self.leading.as_ref() == status.owner_token()
-            && !leader.as_ref().is_some_and(is_higher);
-        let has_resigned = leader.as_ref().is_some_and(|leader| match known {
-            Some(term) if is_known => term == self.resigned,
-            // Votes that have not agreed may be about to agree on the next term.
-            _ => leader.term() == self.resigned && leader.is_sure(status),
-        });
-        let Some(leader) = leader.filter(|_| !has_resigned) else {
-            // A vote that went from one node to another during the look may have been seen on neither.
-            let seems_vacant = is_vacant(status);
-            let seemed_vacant = mem::replace(&mut self.seems_vacant, seems_vacant);
-            let is_certain = known == Some(self.resigned) || seemed_vacant;
-            if known.is_some() && (has_resigned || seems_vacant && is_certain) {
-                self.changes.push_back(None);
-                self.leading = None;
+        let ttl = self.election.options.ttl;
+        match self.succession.note(status, asked, ttl) {
+            Verdict::Same | Verdict::New => {
+                let until_end = status.expires_in().unwrap_or(ttl).saturating_add(EXPIRED);
                 self.in_vain = 0;
+                self.next = Some(Instant::now() + until_end.min(ttl / 3));
             }
-            return self.look_soon();
-        };
-        if !is_known && self.is_in_doubt(&leader, status, asked) {
-            return self.look_soon();
-        }
-        // What was renewed since a doubt says nothing of what will be seen later.
-        self.doubted = None;
-        self.seems_vacant = false;
-        let third = self.election.options.ttl / 3;
-        let until_end = status.expires_in().unwrap_or(third).saturating_add(EXPIRED);
-        self.in_vain = 0;
-        self.next = Some(Instant::now() + third.min(until_end));
-        if !is_known {
-            self.term = self.term.max(Some(leader.term()));
-            self.leading = status.owner_token().cloned();
-            self.changes.push_back(Some(leader));
-        }
-    }
-
-    /// Whether the votes may still be about to agree on another term, or be left from one before. Those of a leader are renewed.
-    fn is_in_doubt(&mut self, leader: &Leader, status: &LockStatus, asked: Instant) -> bool {
-        if leader.is_sure(status) && self.term <= Some(leader.term()) {
-            return false;
-        }
-        let owner = status.owner_token();
-        let left = status.expires_in().unwrap_or_default();
-        match &self.doubted {
-            Some((doubted, end)) if Some(doubted) == owner => asked + left <= *end,
-            _ => {
-                // A renewal comes each third of the TTL, and adds as much.
-                let end = Instant::now() + left + self.election.options.ttl / 6;
-                self.doubted = owner.cloned().map(|owner| (owner, end));
-                true
+            Verdict::Gone => {
+                self.in_vain = 0;
+                self.look_soon();
             }
+            Verdict::Doubtful | Verdict::Nobody => self.look_soon(),
         }
     }
 

@@ -4,8 +4,9 @@ use std::io;
 
 use super::*;
 use crate::{
-    LockManager,
+    LockManager, OwnerToken,
     claim::command::KeyState,
+    election::leader::{self, last_term},
     inspect::NodeVote,
     types::{attempt_id::AttemptId, error::NodeError, token::Mark},
 };
@@ -55,7 +56,7 @@ fn observer() -> LeaderWatch {
 impl LeaderWatch {
     /// Looks at this, and returns the terms of those who are told since, 0 for nobody.
     fn sees(&mut self, status: &LockStatus) -> Vec<u64> {
-        self.term.get_or_insert_with(|| last_term(status));
+        self.succession.begin_at(status);
         self.note(status, Instant::now());
         self.tells()
     }
@@ -68,7 +69,7 @@ impl LeaderWatch {
 
     fn tells(&mut self) -> Vec<u64> {
         let mut terms = Vec::new();
-        while let Some(change) = self.changes.pop_front() {
+        while let Some(change) = self.succession.changes.pop_front() {
             terms.push(change.as_ref().map_or(0, |leader| leader.term().get()));
             self.told = change;
         }
@@ -186,7 +187,7 @@ fn nobody_leads_where_no_majority_can_be_one_owners() {
         ([Left("a", 7), Left("a", 7), Left("a", 7)], true),
         ([Free(7), Free(7), Nothing], true),
     ] {
-        assert_eq!(super::is_vacant(&seen(votes)), is_vacant);
+        assert_eq!(leader::is_vacant(&seen(votes)), is_vacant);
     }
 }
 
