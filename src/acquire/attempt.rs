@@ -46,9 +46,9 @@ async fn attempt_by(
 ) -> Result<ClaimGuard, Refusal> {
     if spec.joins
         && let Some(owner) = &spec.owner
-        && let Some(armed) = Box::pin(join(keeper, spec, owner, until)).await?
+        && let Some(claim_guard) = Box::pin(join(keeper, spec, owner, until)).await?
     {
-        return Ok(armed);
+        return Ok(claim_guard);
     }
     let proposal = Proposal::now();
     let (owner, id) = match &spec.owner {
@@ -62,7 +62,7 @@ async fn attempt_by(
         Some(owner) => (owner.clone(), AttemptId::random()),
     };
     let offer = Offer::new(Origin::Own, spec.renewal.clone(), spec.label);
-    let armed = keeper.arm(spec.key.clone(), owner, id, offer)?;
-    Voting::new(spec, &armed, proposal, until).run(ask_order).await?;
-    Ok(armed)
+    let claim_guard = keeper.arm(spec.key.clone(), owner, id, offer)?;
+    Voting::new(spec, &claim_guard, proposal, until).run(ask_order).await?;
+    Ok(claim_guard)
 }

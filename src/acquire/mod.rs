@@ -116,14 +116,14 @@ impl Acquire {
         if !place.is_first {
             if !self.spec.joins {
                 Box::pin(self.stand(&place)).await?;
-            } else if let Some(armed) = Box::pin(self.stand_as_owner(&place)).await? {
-                return Ok(armed);
+            } else if let Some(claim_guard) = Box::pin(self.stand_as_owner(&place)).await? {
+                return Ok(claim_guard);
             }
             seen = place.news();
         }
-        let armed = loop {
+        let claim_guard = loop {
             let pause = match self.attempt(Some(&place)).await? {
-                Ok(armed) => break armed,
+                Ok(claim_guard) => break claim_guard,
                 Err(refusal) => self.pause_after(refusal)?,
             };
             Box::pin(self.sleep(&place, seen, pause)).await?;
@@ -135,9 +135,9 @@ impl Acquire {
         };
         // Others of several keys may be free.
         if self.keys().len() == 1 {
-            place.leave_to(LocalHolder { until: armed.claim().ends(), seen });
+            place.leave_to(LocalHolder { until: claim_guard.claim().ends(), seen });
         }
-        Ok(armed)
+        Ok(claim_guard)
     }
 
     fn keys(&self) -> &[Arc<Key>] {

@@ -8,7 +8,7 @@ use super::{Acquire, SAFETY_LOOK, spec::Refusal};
 use crate::{
     keeper::{
         outage::{Health, pause_after_rounds},
-        queue::Reason,
+        queue::Signal,
         quorum::Subscriptions,
     },
     types::{
@@ -22,7 +22,7 @@ use crate::{
 pub(super) struct Pause {
     pub(super) until: Instant,
     /// What ends it before.
-    pub(super) wake_on: &'static [Reason],
+    pub(super) wake_on: &'static [Signal],
 }
 
 impl Acquire {
@@ -128,10 +128,10 @@ impl Acquire {
     }
 }
 
-const SLEEP_ENDS_ON: &[Reason] = &[Reason::Notice, Reason::Doubt];
+const SLEEP_ENDS_ON: &[Signal] = &[Signal::Notice, Signal::Doubt];
 /// A request that counts its attempts makes none for a mere doubt.
-pub(super) const DELAY_ENDS_ON: &[Reason] = &[Reason::Notice];
-const OUTAGE_ENDS_ON: &[Reason] = &[Reason::Notice, Reason::Recovery];
+pub(super) const DELAY_ENDS_ON: &[Signal] = &[Signal::Notice];
+const OUTAGE_ENDS_ON: &[Signal] = &[Signal::Notice, Signal::Recovery];
 /// Rounds in a row that took longer than the TTL allows before it is given up.
 const MOST_LATE: u32 = 3;
 const SAFETY_JITTER: Duration = Duration::from_millis(400);

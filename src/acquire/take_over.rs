@@ -138,10 +138,10 @@ pub(crate) async fn join(
     };
     let Some(Seen { token, id, .. }) = seen else { return Ok(None) };
     let offer = Offer::new(Origin::Adopted, spec.renewal.clone(), spec.label);
-    let armed = keeper.arm(spec.key.clone(), owner.clone(), id, offer)?;
-    let terms = Grant { token, ttl: spec.ttl, began: clock::now() };
-    match adopt(armed, terms, &spec.caller, until).await {
-        Ok(armed) => Ok(Some(armed)),
+    let claim_guard = keeper.arm(spec.key.clone(), owner.clone(), id, offer)?;
+    let grant = Grant { token, ttl: spec.ttl, began: clock::now() };
+    match adopt(claim_guard, grant, &spec.caller, until).await {
+        Ok(claim_guard) => Ok(Some(claim_guard)),
         Err(Error::NotHeld { .. }) => Ok(None),
         Err(error) => Err(error.into()),
     }
@@ -166,10 +166,10 @@ pub(crate) async fn redeem(keeper: &Arc<Keeper>, ticket: LockTicket) -> Result<C
             attempt_of(keeper, &Arc::new(fenced), &owner_token, token).await?
         }
     };
-    let terms = Grant { token, ttl, began: clock::now() };
+    let grant = Grant { token, ttl, began: clock::now() };
     let offer = Offer::new(Origin::Adopted, None, None);
-    let armed = keeper.arm(key, owner_token, attempt, offer)?;
-    adopt(armed, terms, &Span::current(), None).await
+    let claim_guard = keeper.arm(key, owner_token, attempt, offer)?;
+    adopt(claim_guard, grant, &Span::current(), None).await
 }
 
 /// Proves that a majority has the claim's owner and attempt under this very fencing token, extends the lock there, and
@@ -177,17 +177,17 @@ pub(crate) async fn redeem(keeper: &Arc<Keeper>, ticket: LockTicket) -> Result<C
 ///
 /// Whatever happens before, nothing is undone: the lock may be another guard's.
 async fn adopt(
-    armed: ClaimGuard,
-    terms: Grant,
+    claim_guard: ClaimGuard,
+    grant: Grant,
     caller: &Span,
     until: Option<Instant>,
 ) -> Result<ClaimGuard> {
-    let keeper = armed.keeper();
-    let claim = armed.claim();
+    let keeper = claim_guard.keeper();
+    let claim = claim_guard.claim();
     let nodes = &keeper.quorum;
     let sent = clock::now();
-    claim.expect_until(sent, terms.ttl);
-    let proof = Command::Touch { ttl: Some(terms.ttl), token: terms.token, mode: Touch::Adopt };
+    claim.expect_until(sent, grant.ttl);
+    let proof = Command::Touch { ttl: Some(grant.ttl), token: grant.token, mode: Touch::Adopt };
     let round = nodes.ask(claim, 0..nodes.len(), proof, sent);
     if !nodes.hear(claim, Question::Confirmed { round }, until).await {
         let waited = clock::now() - sent;
@@ -200,11 +200,11 @@ async fn adopt(
         let not_held = || Error::NotHeld { key: claim.key().to_owned() };
         return Err(if is_refused { not_held() } else { shortage.error(claim.key()) });
     }
-    if let Err(error) = hold(keeper, claim, terms, caller) {
-        armed.disarm();
+    if let Err(error) = hold(keeper, claim, grant, caller) {
+        claim_guard.disarm();
         return Err(error);
     }
-    Ok(armed)
+    Ok(claim_guard)
 }
 
 #[cfg(test)]

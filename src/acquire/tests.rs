@@ -13,7 +13,7 @@ use super::{
 use crate::{
     LockManager, Node,
     claim::shortage::Shortage,
-    keeper::{outage::Health, queue::Reason},
+    keeper::{outage::Health, queue::Signal},
     types::{error::NodeError, fencing::Fencing, retry::Retry},
 };
 
@@ -105,7 +105,7 @@ async fn split_votes_are_looked_at_again_sooner_than_a_race_that_is_lost() {
             let mut acquire = acquire(&manager, limits(None));
             let place = acquire.keeper.queues.stand(&acquire.queue, acquire.keys());
             acquire.keeper.queues.released("k", 7, || false);
-            let pause = Pause { until: Instant::now() + SECOND, wake_on: &[Reason::Notice] };
+            let pause = Pause { until: Instant::now() + SECOND, wake_on: &[Signal::Notice] };
             acquire.sleep(&place, place.arrival, pause).await.unwrap();
             let refusal = Refusal { is_brief, ..refusal(&mut acquire).await };
             longest = longest.max(acquire.pause_after(refusal).unwrap().until - Instant::now());

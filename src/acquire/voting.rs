@@ -52,12 +52,12 @@ impl Proposal {
 impl<'a> Voting<'a> {
     pub(super) fn new(
         spec: &'a LockSpec,
-        armed: &'a ClaimGuard,
+        claim_guard: &'a ClaimGuard,
         proposal: Proposal,
         until: Option<Instant>,
     ) -> Self {
-        let keeper = armed.keeper();
-        Self { spec, keeper, claim: armed.claim(), nodes: &keeper.quorum, proposal, until }
+        let keeper = claim_guard.keeper();
+        Self { spec, keeper, claim: claim_guard.claim(), nodes: &keeper.quorum, proposal, until }
     }
 
     /// Makes a held lock of the claim. If this fails, the caller drops the claim's guard, which gives the votes back.

@@ -14,7 +14,7 @@ use crate::{
     host::clock,
     keeper::{
         claim_guard::ClaimGuard,
-        queue::{Event, Place, Reason, Signals},
+        queue::{Event, Place, Signal, Signals},
     },
     types::error::Result,
 };
@@ -34,7 +34,7 @@ impl Acquire {
             self.rivals.asked_all = Some(Instant::now());
             self.listen();
             let until = clock::to_tokio(holder.until).min(Instant::now() + SAFETY_LOOK);
-            let pause = Pause { until, wake_on: &[Reason::Release, Reason::Doubt] };
+            let pause = Pause { until, wake_on: &[Signal::Release, Signal::Doubt] };
             let _in_time = self.doze(place, holder.seen, pause).await;
         }
         self.check_patience()
@@ -46,7 +46,7 @@ impl Acquire {
     /// the lock for the same owner, so the request looks for it now and then.
     pub(super) async fn stand_as_owner(&mut self, place: &Place) -> Result<Option<ClaimGuard>> {
         let pause = match self.attempt(Some(place)).await? {
-            Ok(armed) => return Ok(Some(armed)),
+            Ok(claim_guard) => return Ok(Some(claim_guard)),
             Err(refusal) => self.pause_after(refusal)?,
         };
         let mut has_turn = place.has_happened(Event::Turn);
@@ -78,7 +78,7 @@ impl Acquire {
     /// Sleeps after an attempt, before which it had `seen` these signals. Fails if a limit comes first.
     pub(super) async fn sleep(&mut self, place: &Place, seen: Signals, pause: Pause) -> Result<()> {
         // A node that came back before the attempt was over has been tried.
-        let seen = seen.catch_up(Reason::Recovery, place.news());
+        let seen = seen.catch_up(Signal::Recovery, place.news());
         if self.doze(place, seen, pause).await {
             self.check_patience()
         } else {
@@ -90,7 +90,7 @@ impl Acquire {
     async fn doze(&mut self, place: &Place, seen: Signals, pause: Pause) -> bool {
         let news = Event::Signals { seen, wake_on: pause.wake_on };
         let is_in_time = self.rest(place, news, Some(pause.until)).await;
-        if place.news().has_any(&[Reason::Notice], seen) {
+        if place.news().has_any(&[Signal::Notice], seen) {
             self.rivals.note_release();
         }
         is_in_time
@@ -108,7 +108,7 @@ impl Acquire {
             let despair = outage.and_then(|began| self.despair(began));
             let rested = until.into_iter().chain(despair).min();
             let end = rested.into_iter().chain(self.deadline).min();
-            let hopes = matches!(event, Event::Signals { wake_on, .. } if wake_on.contains(&Reason::Recovery));
+            let hopes = matches!(event, Event::Signals { wake_on, .. } if wake_on.contains(&Signal::Recovery));
             tokio::select! {
                 biased;
                 () = place.wait(event, outage) => {}

@@ -30,10 +30,10 @@ impl Keeper {
         let claim = Claim::new(number, identity, nodes, self.settings.clock_drift, offer);
         let claim = Arc::new(claim);
         self.ledger.enter(claim.clone());
-        let armed = ClaimGuard { claim: Some(claim), keeper: self.clone() };
+        let claim_guard = ClaimGuard { claim: Some(claim), keeper: self.clone() };
         // Asked after the entry: either `close` sees the claim, or this sees that the manager is closed.
         self.check_open()?;
-        Ok(armed)
+        Ok(claim_guard)
     }
 }
 
@@ -43,7 +43,7 @@ impl ClaimGuard {
         reason = "only the methods that consume the guard take the claim"
     )]
     pub(crate) const fn claim(&self) -> &Arc<Claim> {
-        self.claim.as_ref().expect("an armed claim is there until it is disarmed")
+        self.claim.as_ref().expect("a guard has its claim until it is disarmed")
     }
 
     pub(crate) const fn keeper(&self) -> &Arc<Keeper> {

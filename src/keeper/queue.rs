@@ -18,7 +18,7 @@ use self::observers::Observers;
 pub(crate) use self::{
     observers::Hearing,
     place::Place,
-    signals::{Event, LocalHolder, Reason, Signals},
+    signals::{Event, LocalHolder, Signal, Signals},
     slots::{Slot, Slots},
 };
 use crate::{
@@ -102,12 +102,12 @@ impl Queues {
                 None => queue.released.replace(token) != Some(token),
             };
             if is_new {
-                queue.news.note(Reason::Release);
+                queue.news.note(Signal::Release);
             } else if !at_first() {
                 return;
             }
             queue.slots.iter().for_each(|slots| slots.free(key));
-            queue.signal(Reason::Notice);
+            queue.signal(Signal::Notice);
         });
     }
 
@@ -115,13 +115,13 @@ impl Queues {
     pub(crate) fn doubt(&self, key: &str) {
         let mut state = lock(&self.state);
         state.observers.tell(key, None);
-        state.each_about(key, |queue| queue.signal(Reason::Doubt));
+        state.each_about(key, |queue| queue.signal(Signal::Doubt));
     }
 
     /// Has the heads of all queues look that wait for a node to come back.
     pub(crate) fn recovered(&self) {
         for queue in lock(&self.state).in_order() {
-            queue.signal(Reason::Recovery);
+            queue.signal(Signal::Recovery);
         }
     }
 
@@ -216,7 +216,7 @@ impl QueueTable {
         if is_first && is_first_here {
             // The others look whether it is theirs too. If this key alone is out, they do so once.
             for queue in self.in_order() {
-                queue.signal(Reason::Doubt);
+                queue.signal(Signal::Doubt);
             }
         }
     }
@@ -275,7 +275,7 @@ impl Waiter {
 
 impl WaitQueue {
     /// Gives the head a reason to look.
-    fn signal(&mut self, reason: Reason) {
+    fn signal(&mut self, reason: Signal) {
         self.news.note(reason);
         self.wake_head();
     }

@@ -6,7 +6,7 @@ use tokio::time::sleep;
 
 use super::{
     claim_guard::ClaimGuard,
-    queue::{Place, Reason},
+    queue::{Place, Signal},
     *,
 };
 use crate::{
@@ -58,7 +58,7 @@ impl Rig {
 }
 
 fn has_heard(place: &Place) -> bool {
-    place.news().has_any(&[Reason::Notice], place.arrival)
+    place.news().has_any(&[Signal::Notice], place.arrival)
 }
 
 #[tokio::test(start_paused = true)]
@@ -144,8 +144,8 @@ async fn the_ledger_tells_attempts_from_locks_and_locks_from_those_that_are_lost
     let rig = Rig::of(1);
     let ledger = &rig.keeper.ledger;
     for (id, is_trying) in [(AttemptId::EMPTY, true), (AttemptId::random(), false)] {
-        let armed = rig.arm(id, Offer::new(Origin::Own, None, None));
-        assert_eq!(ledger.is_trying(&rig.key, &armed.claim().identity.owner), is_trying);
+        let claim_guard = rig.arm(id, Offer::new(Origin::Own, None, None));
+        assert_eq!(ledger.is_trying(&rig.key, &claim_guard.claim().identity.owner), is_trying);
     }
     let guard = rig.take(SECOND).await;
     assert!(ledger.is_held_here(&rig.key) && !ledger.is_trying(&rig.key, guard.owner_token()));
@@ -202,7 +202,7 @@ async fn a_release_is_news_when_it_is_first_told_and_when_the_first_node_tells_i
         let seen = place.news();
         let release = Command::Release { announced: Some(7), keep: None };
         quorum.client(node).ask(&guard.claim().identity, release).await.unwrap();
-        assert_eq!(place.news().has_any(&[Reason::Notice], seen), is_news);
+        assert_eq!(place.news().has_any(&[Signal::Notice], seen), is_news);
     }
 }
 

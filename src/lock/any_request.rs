@@ -141,9 +141,9 @@ impl LockAnyRequest {
         };
         record.attempts = number - u32::from(result.is_ok());
         record.end(result.as_ref().err());
-        let armed = result?;
-        self.keeper.let_renewal_begin(armed.claim().renewal()).await;
-        Ok(hand_over(self.options.min_hold, armed))
+        let claim_guard = result?;
+        self.keeper.let_renewal_begin(claim_guard.claim().renewal()).await;
+        Ok(hand_over(self.options.min_hold, claim_guard))
     }
 
     /// Takes one of the locks, renews it while `work` runs, and releases it: see [`LockRequest::run`](crate::LockRequest::run).

@@ -76,50 +76,50 @@ use crate::{
 #[doc(alias("lease", "mutex"))]
 #[must_use = "if unused, the lock is released immediately"]
 pub struct LockGuard {
-    armed: ClaimGuard,
+    claim_guard: ClaimGuard,
 }
 
 impl LockGuard {
-    pub(crate) const fn new(armed: ClaimGuard) -> Self {
-        Self { armed }
+    pub(crate) const fn new(claim_guard: ClaimGuard) -> Self {
+        Self { claim_guard }
     }
 
     pub(crate) const fn claim(&self) -> &Arc<Claim> {
-        self.armed.claim()
+        self.claim_guard.claim()
     }
 
     pub(crate) const fn keeper(&self) -> &Arc<Keeper> {
-        self.armed.keeper()
+        self.claim_guard.keeper()
     }
 
     /// Has the lock renewed from now on.
     pub(crate) fn renew_by(&self, renewal: Arc<Renewal>) {
-        self.armed.claim().renew_by(renewal);
-        self.armed.keeper().watch(self.armed.claim());
+        self.claim().renew_by(renewal);
+        self.keeper().watch(self.claim());
     }
 
     /// Returns the key without the manager's prefix.
     #[must_use]
     pub fn key(&self) -> &str {
-        self.armed.claim().key()
+        self.claim().key()
     }
 
     /// Returns the value under the key in Redis, which proves ownership. Keep it out of logs.
     #[must_use]
     pub fn owner_token(&self) -> &OwnerToken {
-        &self.armed.claim().identity.owner
+        &self.claim().identity.owner
     }
 
     /// Returns the number that grows strictly from holder to holder of this key. Give it to the resource.
     #[must_use]
     pub fn fencing_token(&self) -> FencingToken {
-        self.armed.claim().fencing_token()
+        self.claim().fencing_token()
     }
 
     /// Returns the TTL of the last acquire or extend.
     #[must_use]
     pub fn ttl(&self) -> Duration {
-        self.armed.claim().ttl()
+        self.claim().ttl()
     }
 
     /// Returns the end of the lock's validity: the start of the last confirmed round, plus the TTL, minus the drift
@@ -129,20 +129,20 @@ impl LockGuard {
     /// do.
     #[must_use]
     pub fn valid_until(&self) -> Instant {
-        self.armed.claim().valid_until().map_or_else(Instant::now, clock::to_tokio)
+        self.claim().valid_until().map_or_else(Instant::now, clock::to_tokio)
     }
 
     /// Returns how long the lock is still valid; zero if it is not.
     #[must_use]
     pub fn remaining(&self) -> Duration {
-        let until = self.armed.claim().judge();
+        let until = self.claim().judge();
         until.map_or(Duration::ZERO, |until| until.saturating_duration_since(clock::now()))
     }
 
     /// Whether you still hold the lock, judged by the local clock.
     #[must_use]
     pub fn is_valid(&self) -> bool {
-        self.armed.claim().judge().is_ok()
+        self.claim().judge().is_ok()
     }
 
     /// Makes the lock last at least `ttl` from now. Retries after transient failures while the lock is valid.
@@ -175,7 +175,7 @@ impl LockGuard {
     /// ```
     #[doc(alias("renew", "refresh"))]
     pub async fn extend(&self, ttl: Duration) -> Result<()> {
-        extend(self.armed.keeper(), self.armed.claim(), ttl).await
+        extend(self.keeper(), self.claim(), ttl).await
     }
 
     /// As [`extend`](Self::extend), in one round.
@@ -200,7 +200,7 @@ impl LockGuard {
     /// # Ok(()) }
     /// ```
     pub async fn try_extend(&self, ttl: Duration) -> Result<()> {
-        extend_once(self.armed.keeper(), self.armed.claim(), ttl).await
+        extend_once(self.keeper(), self.claim(), ttl).await
     }
 
     /// Returns a future that resolves with the reason once the lock is no longer yours.
@@ -228,7 +228,7 @@ impl LockGuard {
     /// # Ok(()) }
     /// ```
     pub fn lost(&self) -> Lost<'_> {
-        Lost::new(self.armed.claim(), std::iter::empty())
+        Lost::new(self.claim(), std::iter::empty())
     }
 
     /// Runs `work` while the lock is held. At a loss, the work is dropped at its current await.
@@ -287,7 +287,7 @@ impl LockGuard {
     /// # Ok(()) }
     /// ```
     pub fn warn_before(&self, early: Duration) -> WarnBefore<'_> {
-        WarnBefore::new(std::iter::once(&**self.armed.claim()), early)
+        WarnBefore::new(std::iter::once(&**self.claim()), early)
     }
 
     /// Releases the lock, and returns whether it was still yours.
@@ -320,12 +320,12 @@ impl LockGuard {
     /// ```
     #[doc(alias = "unlock")]
     pub async fn release(self) -> Result<()> {
-        self.armed.keeper().check_runtime()?;
+        self.keeper().check_runtime()?;
         let key = self.key();
         let label = self.claim().label;
         let fencing_token = self.fencing_token().get();
         let span = tracing::debug_span!("release", key, fencing_token, label);
-        self.armed.release().instrument(span).await
+        self.claim_guard.release().instrument(span).await
     }
 
     /// Hands the lock to another process without releasing it: see [`LockManager::adopt`](crate::LockManager::adopt).
@@ -362,7 +362,7 @@ impl LockGuard {
     /// # Ok(()) }
     /// ```
     pub fn forget(self) {
-        self.armed.disarm();
+        self.claim_guard.disarm();
     }
 }
 

@@ -154,9 +154,9 @@ impl LockRequest {
             }
         };
         match taken {
-            Ok(armed) => {
-                self.keeper.let_renewal_begin(armed.claim().renewal()).await;
-                Ok(Once::Ran(hand_over(min_hold, armed)))
+            Ok(claim_guard) => {
+                self.keeper.let_renewal_begin(claim_guard.claim().renewal()).await;
+                Ok(Once::Ran(hand_over(min_hold, claim_guard)))
             }
             Err(error) => elsewhere(error),
         }
@@ -225,7 +225,7 @@ async fn take_undivided(keeper: &Arc<Keeper>, spec: &LockSpec) -> Result<ClaimGu
         let span = attempt_span(spec, number);
         let attempt = Box::pin(attempt(keeper, spec, AskOrder::Census, None).instrument(span));
         match attempt.await {
-            Ok(armed) => break Ok(armed),
+            Ok(claim_guard) => break Ok(claim_guard),
             Err(Refusal { error, is_split, .. }) => {
                 record.attempts = number;
                 if !is_split || began.elapsed() >= PATIENCE {

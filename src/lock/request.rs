@@ -163,9 +163,9 @@ impl LockRequest {
         let result = attempt.await.map_err(|refusal| refusal.error);
         record.attempts = u32::from(result.is_err());
         record.end(result.as_ref().err());
-        let armed = result?;
-        self.keeper.let_renewal_begin(armed.claim().renewal()).await;
-        Ok(hand_over(self.options.min_hold, armed))
+        let claim_guard = result?;
+        self.keeper.let_renewal_begin(claim_guard.claim().renewal()).await;
+        Ok(hand_over(self.options.min_hold, claim_guard))
     }
 
     /// Extends the lock if the [owner token](Self::owner) already holds it, takes it if it is free, and waits like

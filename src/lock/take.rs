@@ -63,20 +63,20 @@ pub(super) fn wait(
 ) -> impl Future<Output = Result<LockGuard>> + Send {
     let Options { wait_timeout, retry, min_hold, .. } = options;
     let limits = acquire::Limits { began, wait_timeout, retry };
-    acquire::acquire(keeper, spec, any, limits).and_then(move |armed| async move {
+    acquire::acquire(keeper, spec, any, limits).and_then(move |claim_guard| async move {
         // A caller who gives up while this yields would release a joined lock under those who share it.
-        if armed.claim().origin == Origin::Own {
-            armed.keeper().let_renewal_begin(armed.claim().renewal()).await;
+        if claim_guard.claim().origin == Origin::Own {
+            claim_guard.keeper().let_renewal_begin(claim_guard.claim().renewal()).await;
         }
-        Ok(hand_over(min_hold, armed))
+        Ok(hand_over(min_hold, claim_guard))
     })
 }
 
 /// Hands a lock that was taken to the caller. Only from here on it is kept for its shortest hold: what comes to
 /// nothing before leaves nothing behind.
-pub(super) fn hand_over(min_hold: Duration, armed: ClaimGuard) -> LockGuard {
-    armed.claim().keep_for(min_hold);
-    LockGuard::new(armed)
+pub(super) fn hand_over(min_hold: Duration, claim_guard: ClaimGuard) -> LockGuard {
+    claim_guard.claim().keep_for(min_hold);
+    LockGuard::new(claim_guard)
 }
 
 /// Runs `work` under a lock that is renewed, and releases it.

@@ -82,13 +82,13 @@ struct Channels {
 }
 
 /// What notices are heard on.
-enum Wire {
+enum Carrier {
     /// The connection of the locks' commands.
     Lanes(Arc<Connection>),
     Own(MultiplexedConnection),
 }
 
-impl Wire {
+impl Carrier {
     /// Asks all of this at once. Each may be refused by itself.
     async fn ask(&self, cmds: Few<Cmd>) -> Result<Vec<Result<(), Failure>>, Failure> {
         let own = match self {
@@ -269,12 +269,12 @@ async fn tend(attendance: &mut Attendance) {
     while !attendance.ends_if_idle() {
         let gone = Arc::new(Notify::new());
         let served = match shared.open(&gone).await {
-            Ok(wire) => {
-                if let Wire::Lanes(lanes) = &wire {
+            Ok(carrier) => {
+                if let Carrier::Lanes(lanes) = &carrier {
                     lock(&shared.state).lanes = Some(lanes.clone());
                 }
                 let opened = Instant::now();
-                let served = shared.serve(wire, &gone).await;
+                let served = shared.serve(carrier, &gone).await;
                 // That it was opened is not enough: there are servers that let in and hang up.
                 failures = if opened.elapsed() < LASTING { failures } else { 0 };
                 served
@@ -293,7 +293,7 @@ async fn tend(attendance: &mut Attendance) {
 }
 
 impl SharedSubscriber {
-    async fn open(self: &Arc<Self>, gone: &Arc<Notify>) -> Result<Wire, Failure> {
+    async fn open(self: &Arc<Self>, gone: &Arc<Notify>) -> Result<Carrier, Failure> {
         let shared = self.clone();
         let gone = gone.clone();
         if let Some(lane) = self.lane.upgrade() {
@@ -301,7 +301,7 @@ impl SharedSubscriber {
             let gone = gone.clone();
             let ear = Ear { hear: Arc::new(move |data| shared.on_notice(data)), gone };
             if let Some(connection) = lane.listen(ear).await? {
-                return Ok(Wire::Lanes(connection));
+                return Ok(Carrier::Lanes(connection));
             }
         }
         let on_notice = move |push: PushInfo| {
@@ -315,7 +315,7 @@ impl SharedSubscriber {
         let patience = self.source.patience(self.node_timeout);
         let opening = pin!(self.source.connect_for_pushes(on_notice, self.node_timeout));
         let opened = unless_silent(patience, opening).await;
-        opened.unwrap_or(Err(Failure::TimedOut(patience))).map(Wire::Own)
+        opened.unwrap_or(Err(Failure::TimedOut(patience))).map(Carrier::Own)
     }
 
     /// Passes a message on to those who wait for it.
@@ -334,17 +334,17 @@ impl SharedSubscriber {
     }
 
     /// Keeps the subscriptions as they are wanted, until nobody has listened for a while.
-    async fn serve(&self, wire: Wire, gone: &Notify) -> Result<(), Failure> {
+    async fn serve(&self, carrier: Carrier, gone: &Notify) -> Result<(), Failure> {
         // Not anew at each change: somebody always comes.
         let mut quiet = 0;
         let mut tidy_at = Instant::now() + LINGER;
         while quiet < QUIET_ENOUGH {
-            self.subscribe(&wire).await?;
+            self.subscribe(&carrier).await?;
             tokio::select! {
                 biased;
                 () = gone.notified() => return Err(Failure::NotConnected),
                 () = sleep_until(tidy_at) => {
-                    self.tidy(&wire).await?;
+                    self.tidy(&carrier).await?;
                     quiet = if self.is_idle() { quiet + 1 } else { 0 };
                     tidy_at = Instant::now() + LINGER;
                 }
@@ -356,7 +356,7 @@ impl SharedSubscriber {
 
     /// Subscribes to what is wanted and not subscribed yet. A waiter must look once more: the
     /// release may have come in between.
-    async fn subscribe(&self, wire: &Wire) -> Result<(), Failure> {
+    async fn subscribe(&self, carrier: &Carrier) -> Result<(), Failure> {
         let mut heard = Vec::new();
         // Listeners may come faster than the server answers. Those that come meanwhile have the next turn.
         let missing: Vec<_> = lock(&self.state).missing.iter().cloned().collect();
@@ -365,7 +365,7 @@ impl SharedSubscriber {
             if keys.is_empty() {
                 continue;
             }
-            let replies = self.ask_about(wire, "SUBSCRIBE", &keys).await?;
+            let replies = self.ask_about(carrier, "SUBSCRIBE", &keys).await?;
             for (key, reply) in keys.iter().zip(replies) {
                 let subscription = match reply {
                     Ok(()) => SubscriptionState::Confirmed,
@@ -387,25 +387,25 @@ impl SharedSubscriber {
 
     async fn ask_about(
         &self,
-        wire: &Wire,
+        carrier: &Carrier,
         what: &str,
         keys: &[Arc<Key>],
     ) -> Result<Vec<Result<(), Failure>>, Failure> {
         let cmds = keys.iter().map(|key| cmd(what).arg(key.channel()).take()).collect();
-        self.bounded(wire.ask(cmds)).await
+        self.bounded(carrier.ask(cmds)).await
     }
 
     /// Lets go of what nobody listens for, and makes sure that the connection lives.
-    async fn tidy(&self, wire: &Wire) -> Result<(), Failure> {
+    async fn tidy(&self, carrier: &Carrier) -> Result<(), Failure> {
         let idle: Vec<_> = self.idle().into_iter().filter(|key| self.lets_go(key)).collect();
         for keys in idle.chunks(SUBSCRIPTIONS_AT_A_TIME) {
-            self.ask_about(wire, "UNSUBSCRIBE", keys).await?;
+            self.ask_about(carrier, "UNSUBSCRIBE", keys).await?;
         }
         lock(&self.state).wanted.retain(|_, wanted| {
             wanted.listeners > 0 || wanted.subscription == SubscriptionState::Confirmed
         });
         // A refusal is a sign of life, too.
-        self.bounded(wire.ask(Few::from_elem(cmd("PING"), 1))).await.map(drop)
+        self.bounded(carrier.ask(Few::from_elem(cmd("PING"), 1))).await.map(drop)
     }
 
     /// Notes that a channel is not subscribed any more, unless somebody has come who listens. A later listener has it

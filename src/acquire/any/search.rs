@@ -96,8 +96,8 @@ impl<'a> SlotSearch<'a> {
             self.wrong_at = Some(self.slots.looks());
             let aside = self.tactics.place.filter(|_| choice.has_more);
             let until = self.tactics.until;
-            if let Some(armed) = stand_aside(aside, self.try_one(choice.place)).await? {
-                return Ok(armed);
+            if let Some(claim_guard) = stand_aside(aside, self.try_one(choice.place)).await? {
+                return Ok(claim_guard);
             }
             if let Some(place) = aside {
                 await_turn(place, until).await;
@@ -142,9 +142,9 @@ impl<'a> SlotSearch<'a> {
         let Tactics { ask_order, until, .. } = self.tactics;
         let attempt = attempt(self.keeper, self.spec, ask_order, until).instrument(span);
         let refusal = match attempt.await {
-            Ok(armed) => {
+            Ok(claim_guard) => {
                 self.slots.set(place, Slot::Taken { value: None, until: None });
-                return Ok(Some(armed));
+                return Ok(Some(claim_guard));
             }
             Err(refusal) => refusal,
         };
@@ -200,8 +200,8 @@ impl<'a> SlotSearch<'a> {
     /// Tries those of which the nodes could not tell, and finds out which of the others ends first.
     async fn conclude(mut self, rest: Rest) -> Result<ClaimGuard, Refusal> {
         for &place in rest.unclear.iter().take(MOST_UNCLEAR) {
-            if let Some(armed) = self.try_one(place).await? {
-                return Ok(armed);
+            if let Some(claim_guard) = self.try_one(place).await? {
+                return Ok(claim_guard);
             }
         }
         let held: Vec<_> =

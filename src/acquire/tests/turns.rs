@@ -60,7 +60,7 @@ async fn a_node_that_came_back_during_an_attempt_does_not_end_the_pause_after_it
     let rig = Rig::of(1);
     let place = rig.place();
     rig.keeper.queues.recovered();
-    let pause = Pause { until: Instant::now() + SECOND, wake_on: &[Reason::Recovery] };
+    let pause = Pause { until: Instant::now() + SECOND, wake_on: &[Signal::Recovery] };
     acquire(&rig.manager, limits(None)).sleep(&place, place.arrival, pause).await.unwrap();
     assert_eq!(Instant::now(), pause.until);
 }

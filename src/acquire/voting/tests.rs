@@ -30,8 +30,8 @@ fn refused(said: &[Said]) -> Refusal {
     let key = Arc::new(keeper.key("k".to_owned(), Fencing::default()).unwrap());
     let spec = spec(&key);
     let offer = Offer::new(Origin::Own, None, None);
-    let armed = keeper.arm(key, OwnerToken::random(), AttemptId::EMPTY, offer).unwrap();
-    let voting = Voting::new(&spec, &armed, Proposal::now(), None);
+    let claim_guard = keeper.arm(key, OwnerToken::random(), AttemptId::EMPTY, offer).unwrap();
+    let voting = Voting::new(&spec, &claim_guard, Proposal::now(), None);
     let (claim, command) = (voting.claim, Command::Acquire { ttl: spec.ttl, proposal: 7 });
     let asked = Asked { command, round: claim.begin_round(0..said.len()), sent: clock::now() };
     for (node, said) in said.iter().enumerate() {
@@ -86,10 +86,13 @@ async fn an_attempt_that_is_cut_short_is_announced_and_one_that_has_lost_is_not(
     let is_announced = async |key: &str, until| {
         let spec = spec(&Arc::new(keeper.key(key.to_owned(), Fencing::default()).unwrap()));
         let offer = Offer::new(Origin::Own, None, None);
-        let armed =
+        let claim_guard =
             keeper.arm(spec.key.clone(), OwnerToken::random(), AttemptId::EMPTY, offer).unwrap();
-        Voting::new(&spec, &armed, Proposal::now(), until).run(AskOrder::Census).await.unwrap_err();
-        matches!(armed.claim().release_command(), Command::Release { announced: Some(_), .. })
+        Voting::new(&spec, &claim_guard, Proposal::now(), until)
+            .run(AskOrder::Census)
+            .await
+            .unwrap_err();
+        matches!(claim_guard.claim().release_command(), Command::Release { announced: Some(_), .. })
     };
     let soon = || Some(Instant::now() + Duration::from_millis(100));
     let _held = manager.lock("held").await.unwrap();

@@ -4,7 +4,7 @@ use std::{collections::hash_map::Entry, future::poll_fn, sync::Arc, task::Poll};
 
 use tokio::time::Instant;
 
-use super::{Event, LocalHolder, Queues, Reason, Signals, Slots, WaitQueue};
+use super::{Event, LocalHolder, Queues, Signal, Signals, Slots, WaitQueue};
 use crate::host::sync::lock;
 
 /// A place in a queue. Dropping it leaves the queue, and the next moves up.
@@ -65,7 +65,7 @@ impl Place {
     /// What the one before in this queue left behind, if it took the lock and nothing was heard since.
     pub(crate) fn holder(&self) -> Option<LocalHolder> {
         self.read(|queue| {
-            queue.holder.filter(|holder| !queue.news.has_any(&[Reason::Release], holder.seen))
+            queue.holder.filter(|holder| !queue.news.has_any(&[Signal::Release], holder.seen))
         })?
     }
 
@@ -107,7 +107,7 @@ impl Place {
         let left = queue.position(self.waiter).and_then(|position| queue.waiters.remove(position));
         // A waiter that is dropped while it stands aside gives back what the next may have seen as taken.
         if left.is_some_and(|left| left.is_aside) {
-            queue.signal(Reason::Notice);
+            queue.signal(Signal::Notice);
         } else if was_head {
             queue.wake_head();
         }

@@ -4,7 +4,7 @@ use tokio::time::Instant;
 
 /// A reason for a waiter to look again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Reason {
+pub(crate) enum Signal {
     /// A lock was released. Each release counts once, however many nodes tell of it.
     Release,
     /// The key may be free now: a release is new, or has reached the node that is asked first.
@@ -20,17 +20,17 @@ pub(crate) enum Reason {
 pub(crate) struct Signals([u64; 4]);
 
 impl Signals {
-    pub(super) const fn note(&mut self, reason: Reason) {
+    pub(super) const fn note(&mut self, reason: Signal) {
         self.0[reason as usize] += 1;
     }
 
     /// Whether one of these reasons was heard since `seen` was copied.
-    pub(crate) fn has_any(self, reasons: &[Reason], seen: Self) -> bool {
+    pub(crate) fn has_any(self, reasons: &[Signal], seen: Self) -> bool {
         reasons.iter().any(|&reason| self.0[reason as usize] > seen.0[reason as usize])
     }
 
     /// Takes one reason as seen, as far as `later` has heard it.
-    pub(crate) const fn catch_up(mut self, reason: Reason, later: Self) -> Self {
+    pub(crate) const fn catch_up(mut self, reason: Signal, later: Self) -> Self {
         self.0[reason as usize] = later.0[reason as usize];
         self
     }
@@ -42,7 +42,7 @@ pub(crate) enum Event {
     /// To be the head of the queue.
     Turn,
     /// One of these reasons, beyond what it has seen.
-    Signals { seen: Signals, wake_on: &'static [Reason] },
+    Signals { seen: Signals, wake_on: &'static [Signal] },
 }
 
 /// What is known of the lock's holder.

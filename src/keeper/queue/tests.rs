@@ -6,7 +6,7 @@ use futures_util::FutureExt;
 use tokio::task::unconstrained;
 
 use super::{
-    Reason::{Doubt, Notice, Recovery, Release},
+    Signal::{Doubt, Notice, Recovery, Release},
     *,
 };
 use crate::{
@@ -32,7 +32,7 @@ fn out(needed: usize) -> Health {
 }
 
 /// The reasons that were heard since.
-fn heard(place: &Place, seen: Signals) -> Vec<Reason> {
+fn heard(place: &Place, seen: Signals) -> Vec<Signal> {
     let each = [Release, Notice, Doubt, Recovery].chunks(1);
     each.filter(|wake_on| place.has_happened(Event::Signals { seen, wake_on }))
         .flatten()

@@ -32,7 +32,7 @@ use crate::{
 pub(super) struct LibraryDriver {
     lane: Weak<SharedLane>,
     connection: Arc<Connection>,
-    wire: Transport,
+    transport: Transport,
     /// So many may be under way.
     room: usize,
     calls: FuturesUnordered<Call>,
@@ -47,13 +47,13 @@ impl LibraryDriver {
     pub(super) fn new(
         lane: Weak<SharedLane>,
         connection: Arc<Connection>,
-        wire: Transport,
+        transport: Transport,
         room: usize,
     ) -> Self {
         let calls = FuturesUnordered::new();
         let clock = Clock::new();
         let untold = Untold::default();
-        Self { lane, connection, wire, room, calls, clock, untold }
+        Self { lane, connection, transport, room, calls, clock, untold }
     }
 
     /// Goes on until nobody needs the connection any more.
@@ -115,12 +115,12 @@ impl LibraryDriver {
                 }
                 Entry::Query(query) => (query.cmds.clone(), query.server.clone()),
             };
-            let mut wire = self.wire.clone();
+            let mut transport = self.transport.clone();
             // Unconstrained: a driver that has used up its budget would be turned away, and the place in the order be lost.
             begun.push(Box::pin(unconstrained(async move {
                 let replies = match server {
-                    Some(server) => wire.send_to(&server, cmds).await,
-                    None => wire.send(cmds).await,
+                    Some(server) => transport.send_to(&server, cmds).await,
+                    None => transport.send(cmds).await,
                 };
                 let replies = replies.map_err(Failure::from).map(|replies| {
                     replies.into_iter().map(|reply| reply.map_err(Failure::from)).collect()

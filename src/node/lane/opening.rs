@@ -112,11 +112,11 @@ impl SharedLane {
                 tasks::spawn(&runtime, driver.run());
                 connection
             }
-            Opened::Library(wire) => {
+            Opened::Library(transport) => {
                 let connection = new(None);
                 let lane = Arc::downgrade(self);
                 let room = self.source.room();
-                let driver = library::LibraryDriver::new(lane, connection.clone(), wire, room);
+                let driver = library::LibraryDriver::new(lane, connection.clone(), transport, room);
                 tasks::spawn(&runtime, driver.run());
                 connection
             }

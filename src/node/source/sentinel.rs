@@ -86,7 +86,7 @@ impl Sentinel {
         loop {
             let address = search.next().await?;
             match self.open(&address, stranger, node_timeout).await {
-                Ok(wire) => return Ok(wire),
+                Ok(connection) => return Ok(connection),
                 Err(failure) => search.note(&address, failure),
             }
         }
@@ -99,9 +99,9 @@ impl Sentinel {
         node_timeout: Duration,
     ) -> Result<Opened, Failure> {
         let client = Client::open(self.server(address)?)?;
-        let mut wire = server::connect(&client, &self.access, stranger, node_timeout).await?;
-        prove_master(&mut wire).await?;
-        Ok(wire)
+        let mut connection = server::connect(&client, &self.access, stranger, node_timeout).await?;
+        prove_master(&mut connection).await?;
+        Ok(connection)
     }
 
     /// Opens a connection to the present master on which pushes are heard.
@@ -114,7 +114,7 @@ impl Sentinel {
         loop {
             let address = search.next().await?;
             match self.open_for_pushes(&address, hear.clone()).await {
-                Ok(wire) => return Ok(wire),
+                Ok(connection) => return Ok(connection),
                 Err(failure) => search.note(&address, failure),
             }
         }
@@ -126,9 +126,10 @@ impl Sentinel {
         hear: impl AsyncPushSender,
     ) -> Result<MultiplexedConnection, Failure> {
         let (_, credentials) = self.access.ask().await?;
-        let wire = server::connect_for_pushes(&self.server(address)?, credentials, hear).await?;
-        prove_master(&mut Opened::server(wire.clone())).await?;
-        Ok(wire)
+        let connection =
+            server::connect_for_pushes(&self.server(address)?, credentials, hear).await?;
+        prove_master(&mut Opened::server(connection.clone())).await?;
+        Ok(connection)
     }
 
     /// How to connect to a server that a Sentinel has named.
@@ -179,14 +180,14 @@ impl Sentinel {
     async fn ask_as(&self, sentinel: ConnectionInfo) -> Result<Address, Failure> {
         let client = Client::open(sentinel)?;
         let config = server::config(None);
-        let mut wire = client.get_multiplexed_async_connection_with_config(&config).await?;
+        let mut connection = client.get_multiplexed_async_connection_with_config(&config).await?;
         let mut question = cmd("SENTINEL");
         question.arg("GET-MASTER-ADDR-BY-NAME").arg(&self.master_name);
-        let address: Option<Address> = question.query_async(&mut wire).await?;
+        let address: Option<Address> = question.query_async(&mut connection).await?;
         if let Some(address) = address {
             return Ok(address);
         }
-        let all = cmd("SENTINEL").arg("MASTERS").query_async(&mut wire).await;
+        let all = cmd("SENTINEL").arg("MASTERS").query_async(&mut connection).await;
         Err(match all {
             Ok(Value::Array(all)) if all.is_empty() => Failure::WatchesNothing,
             _ => Failure::UnknownMaster(self.master_name.as_str().into()),
