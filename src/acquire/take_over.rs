@@ -17,8 +17,7 @@ use crate::{
     host::clock,
     keeper::{
         Keeper,
-        claim_guard::ClaimGuard,
-        grant::{Grant, hold},
+        claim_guard::{ClaimGuard, Grant},
     },
     types::{
         attempt_id::AttemptId,
@@ -200,7 +199,7 @@ async fn adopt(
         let not_held = || Error::NotHeld { key: claim.key().to_owned() };
         return Err(if is_refused { not_held() } else { shortage.error(claim.key()) });
     }
-    if let Err(error) = hold(keeper, claim, grant, caller) {
+    if let Err(error) = claim_guard.hold(grant, caller) {
         claim_guard.disarm();
         return Err(error);
     }

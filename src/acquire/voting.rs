@@ -14,9 +14,7 @@ use crate::{
     },
     host::clock,
     keeper::{
-        Keeper,
-        claim_guard::ClaimGuard,
-        grant::{Grant, hold},
+        claim_guard::{ClaimGuard, Grant},
         outage::Health,
         quorum::Quorum,
     },
@@ -26,7 +24,7 @@ use crate::{
 /// The votes of one attempt.
 pub(super) struct Voting<'a> {
     spec: &'a LockSpec,
-    keeper: &'a Arc<Keeper>,
+    claim_guard: &'a ClaimGuard,
     claim: &'a Arc<Claim>,
     nodes: &'a Quorum,
     proposal: Proposal,
@@ -57,7 +55,14 @@ impl<'a> Voting<'a> {
         until: Option<Instant>,
     ) -> Self {
         let keeper = claim_guard.keeper();
-        Self { spec, keeper, claim: claim_guard.claim(), nodes: &keeper.quorum, proposal, until }
+        Self {
+            spec,
+            claim_guard,
+            claim: claim_guard.claim(),
+            nodes: &keeper.quorum,
+            proposal,
+            until,
+        }
     }
 
     /// Makes a held lock of the claim. If this fails, the caller drops the claim's guard, which gives the votes back.
@@ -170,7 +175,7 @@ impl<'a> Voting<'a> {
             return Err(Error::ValidityExpired { key: key.name.to_string(), ttl, elapsed });
         }
         let grant = Grant { token, ttl, began: self.proposal.began };
-        hold(self.keeper, self.claim, grant, &self.spec.caller)?;
+        self.claim_guard.hold(grant, &self.spec.caller)?;
         if !self.claim.identity.id.is_empty() {
             // A lock that may be shared is marked as held, so that others of its owner may join it. Nobody waits for the
             // answers: a request that comes before them looks again.

@@ -1,11 +1,23 @@
-//! A claim guard: dropping it has the keeper release the claim. That is why nothing is left behind.
+//! A claim guard: it owns a claim from before the first command, makes a lock of it, and releases it.
+//!
+//! The future of an attempt holds the guard, and later the lock's guard does. Wherever either is dropped, every node that was
+//! asked and has not refused is asked to release, behind what it was asked before. That is why nothing is left behind.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
+
+use tokio::{runtime::Handle, time::Instant};
+use tracing::Span;
 
 use crate::{
     claim::{Claim, command::Identity, origin::Offer, waiting::Question},
+    host::clock,
     keeper::Keeper,
-    types::{attempt_id::AttemptId, error::Result, key::Key, token::OwnerToken},
+    types::{
+        attempt_id::AttemptId,
+        error::{Error, Result},
+        key::Key,
+        token::OwnerToken,
+    },
 };
 
 /// A claim that is released when dropped, unless one of its methods has ended it.
@@ -13,6 +25,14 @@ use crate::{
 pub(crate) struct ClaimGuard {
     claim: Option<Arc<Claim>>,
     keeper: Arc<Keeper>,
+}
+
+/// What a lock is held on.
+pub(crate) struct Grant {
+    pub(crate) token: u64,
+    pub(crate) ttl: Duration,
+    /// When its votes began to be asked for.
+    pub(crate) began: Instant,
 }
 
 impl Keeper {
@@ -35,6 +55,32 @@ impl Keeper {
         self.check_open()?;
         Ok(claim_guard)
     }
+
+    /// Has a claim released that nobody needs any more, or undone, whatever has become of it.
+    ///
+    /// Rules 1, 7 and 8: from the withdrawal on no claiming command can follow, and whatever the manager asks a node after this
+    /// comes behind the release.
+    fn release(self: &Arc<Self>, claim: &Arc<Claim>) {
+        claim.withdraw();
+        self.ledger.release(claim);
+        if self.is_running() || self.ledger.is_settled() {
+            return;
+        }
+        self.start();
+        if !self.is_running() {
+            self.tell_late(claim);
+        }
+    }
+
+    /// Waits for what follows from releases, as long as one may take.
+    pub(super) async fn see_through<F: Future>(&self, event: F) -> Option<F::Output> {
+        let until = Instant::now().checked_add(self.settings.release_timeout);
+        // The background task asks again for the releases that are due. If it lives on another runtime, that may rest.
+        if Handle::try_current().is_ok_and(|runtime| self.runs_on() == Some(runtime.id())) {
+            return self.quorum.attend(event, until).await;
+        }
+        Box::pin(self.quorum.attend(self.ledger.retrying(event), until)).await
+    }
 }
 
 impl ClaimGuard {
@@ -48,6 +94,23 @@ impl ClaimGuard {
 
     pub(crate) const fn keeper(&self) -> &Arc<Keeper> {
         &self.keeper
+    }
+
+    /// Makes a held lock of the claim, for which a majority has voted, and has it watched.
+    pub(crate) fn hold(&self, Grant { token, ttl, began }: Grant, caller: &Span) -> Result<()> {
+        let claim = self.claim();
+        let key = claim.key();
+        let label = claim.label;
+        let span = tracing::debug_span!(parent: caller, "hold", key, fencing_token = token, label);
+        if !claim.hold(token, ttl, span) {
+            let key = claim.key().to_owned();
+            let elapsed = clock::now() - began;
+            return Err(Error::ValidityExpired { key, ttl, elapsed });
+        }
+        // Asked once the lock is held: either `close` sees it, or this sees that the manager is closed.
+        self.keeper.check_open()?;
+        self.keeper.watch(claim);
+        Ok(())
     }
 
     /// Gives the claim up without releasing it: from here on, the TTL or somebody else ends it.

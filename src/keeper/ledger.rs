@@ -1,14 +1,9 @@
-//! The ledger: every claim that is not settled yet, and how it is settled.
-//!
-//! A claim that is let go of is released at once, in the order of the calls. What the nodes say to that decides what follows: see
-//! [`Ledger::follow`]. Nobody has to wait for it.
+//! The ledger: every claim that is not settled yet. How one is settled, [`release`] tells.
 
 mod claims;
-mod retries;
+mod release;
 
 use std::{
-    future::Future,
-    pin::pin,
     sync::{
         Arc, Mutex,
         atomic::{AtomicBool, AtomicU64, Ordering},
@@ -16,24 +11,14 @@ use std::{
     time::Duration,
 };
 
-use tokio::{
-    sync::{Notify, futures::Notified},
-    time::{Instant, sleep_until},
-};
+use tokio::sync::{Notify, futures::Notified};
 
-use self::{claims::Claims, retries::Retries};
+use self::{claims::Claims, release::Retries};
 use crate::{
-    claim::{Claim, Turn, command::Asked, origin::Origin},
-    host::{clock, sync::lock},
+    claim::{Claim, origin::Origin},
+    host::sync::lock,
     keeper::{queue::Queues, quorum::Quorum},
-    node::Write,
-    types::{
-        attempt_id::AttemptId,
-        key::Key,
-        retry::{below, doubled},
-        settings::Settings,
-        token::OwnerToken,
-    },
+    types::{attempt_id::AttemptId, key::Key, settings::Settings, token::OwnerToken},
 };
 
 /// The claims of a manager that are not settled yet.
@@ -127,95 +112,6 @@ impl Ledger {
         }
     }
 
-    /// Asks every node that may hold a withdrawn claim's key to release it.
-    pub(crate) fn release(&self, claim: &Arc<Claim>) {
-        let (round, nodes) = claim.ask_release();
-        if nodes.is_empty() {
-            return self.end(claim);
-        }
-        let asked = Asked { command: claim.release_command(), round, sent: clock::now() };
-        for node in nodes {
-            self.quorum.client(node).post(claim, asked, Write::Now);
-        }
-    }
-
-    /// Goes on with a release as the nodes' answers say: once a majority of those that were asked has answered, the next waiter
-    /// is let in. The others are asked again and again, until they have answered or the TTL is over.
-    pub(crate) fn follow(&self, claim: &Arc<Claim>, turn: Turn) {
-        if turn.is_confirmed {
-            self.let_next_in(claim);
-        }
-        if !turn.is_round_over {
-            return;
-        }
-        let is_released = claim.is_released();
-        if claim.to_release().is_empty() || clock::now() >= claim.ends() {
-            if !is_released {
-                // Nobody has it any more.
-                self.let_next_in(claim);
-            }
-            if !is_released && claim.was_held() {
-                claim.warn_unreleased();
-            }
-            return self.end(claim);
-        }
-        let (tries, began) = claim.release_tries();
-        let now = clock::now();
-        if !is_released && now.saturating_duration_since(began) >= self.release_timeout {
-            claim.warn_unreleased();
-        }
-        let pause = pause_after(tries);
-        let mut books = lock(&self.books);
-        books.retries.enter(now + pause + below(pause), claim.clone(), tries);
-        if is_released {
-            // Every node was asked. What a minority still owes is no reason for `close` to wait.
-            books.claims.remove(claim);
-        }
-        drop(books);
-        self.changed.notify_waiters();
-    }
-
-    /// Lets the next of those in who wait for a lock here.
-    fn let_next_in(&self, claim: &Claim) {
-        if !claim.is_kept()
-            && let Some(release) = claim.released_as()
-        {
-            self.queues.released(claim.key(), release, || false);
-        }
-    }
-
-    /// When the next release is to be asked for again.
-    pub(crate) fn next_retry(&self) -> Option<Instant> {
-        lock(&self.books).retries.next()
-    }
-
-    /// Asks again for the releases that are due.
-    pub(crate) fn retry(&self) {
-        let now = clock::now();
-        for _ in 0..MOST_AT_A_TIME {
-            let Some((claim, is_owed)) = lock(&self.books).retries.take(now) else { return };
-            if is_owed {
-                self.release(&claim);
-            }
-        }
-    }
-
-    /// Asks again for the releases that are due while something is waited for. The background task does so too, but its runtime
-    /// may rest.
-    pub(crate) async fn retrying<F: Future>(&self, event: F) -> F::Output {
-        let mut event = pin!(event);
-        loop {
-            let changed = self.changed();
-            let retry = self.next_retry();
-            tokio::select! {
-                biased;
-                output = event.as_mut() => return output,
-                () = sleep_until(retry.map_or_else(Instant::now, clock::wake_at)), if retry.is_some() => self.retry(),
-                () = changed => {}
-            }
-        }
-    }
-
     /// Resolves when a claim is settled or is to be released again, from this call on.
     pub(crate) fn changed(&self) -> Notified<'_> {
         self.changed.notified()
@@ -284,14 +180,5 @@ impl Ledger {
     }
 }
 
-/// The pause after so many tries in vain: doubling from 20 ms to 1 s.
-fn pause_after(tries: u32) -> Duration {
-    LONGEST_PAUSE.min(doubled(FIRST_PAUSE, tries.saturating_sub(1)))
-}
-
 /// How many keys a line names.
 const MOST_NAMED: usize = 5;
-const FIRST_PAUSE: Duration = Duration::from_millis(20);
-const LONGEST_PAUSE: Duration = Duration::from_secs(1);
-/// How many releases are asked for before others have their turn.
-const MOST_AT_A_TIME: usize = 256;

@@ -2,7 +2,6 @@
 
 pub(crate) mod claim_guard;
 pub(crate) mod extend;
-pub(crate) mod grant;
 pub(crate) mod ledger;
 pub(crate) mod outage;
 pub(crate) mod queue;
@@ -17,7 +16,7 @@ use std::{
     sync::{Arc, Mutex, Weak},
 };
 
-use tokio::{runtime::Handle, time::Instant};
+use tokio::runtime::Handle;
 
 use self::{ledger::Ledger, queue::Queues, quorum::Quorum, runtimes::Runtimes};
 use crate::{
@@ -96,22 +95,6 @@ impl Keeper {
         }
     }
 
-    /// Has a claim released that nobody needs any more, or undone, whatever has become of it.
-    ///
-    /// Rules 1, 7 and 8: from the withdrawal on no claiming command can follow, and whatever the manager asks a node after this
-    /// comes behind the release.
-    pub(crate) fn release(self: &Arc<Self>, claim: &Arc<Claim>) {
-        claim.withdraw();
-        self.ledger.release(claim);
-        if self.is_running() || self.ledger.is_settled() {
-            return;
-        }
-        self.start();
-        if !self.is_running() {
-            self.tell_late(claim);
-        }
-    }
-
     /// Lets the background see a lock that it is to renew.
     pub(crate) async fn let_renewal_begin(&self, renewal: Option<&Renewal>) {
         if renewal.is_some() {
@@ -129,16 +112,6 @@ impl Keeper {
             let _drained = self.see_through(ledger.drained()).await;
         }
         ledger.unreleased()
-    }
-
-    /// Waits for what follows from releases, as long as one may take.
-    pub(crate) async fn see_through<F: Future>(&self, event: F) -> Option<F::Output> {
-        let until = Instant::now().checked_add(self.settings.release_timeout);
-        // The background task asks again for the releases that are due. If it lives on another runtime, that may rest.
-        if Handle::try_current().is_ok_and(|runtime| self.runs_on() == Some(runtime.id())) {
-            return self.quorum.attend(event, until).await;
-        }
-        Box::pin(self.quorum.attend(self.ledger.retrying(event), until)).await
     }
 
     /// Refuses new work, and ends every live guard.
