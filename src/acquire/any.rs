@@ -43,22 +43,20 @@ impl AnyOf {
         &self.0
     }
 
-    /// Takes one of the locks that are free. The spec has the key of the guard afterwards; if there is none, that of the
-    /// lock that ends first.
+    /// The key that an error is about.
+    pub(crate) fn named_by(&self, error: &Error) -> Option<&Arc<Key>> {
+        self.0.iter().find(|key| error.key() == Some(&*key.name))
+    }
+
+    /// Takes one of the locks that are free. If there is none, the refusal is that of the lock that ends first.
     pub(crate) async fn attempt(
         &self,
         keeper: &Arc<Keeper>,
-        spec: &mut LockSpec,
+        spec: &LockSpec,
         tactics: Tactics<'_>,
     ) -> Result<ClaimGuard, Refusal> {
         let slots = tactics.place.and_then(Place::slots).unwrap_or_else(|| Slots::new(&self.0));
-        let outcome = SlotSearch::new(&self.0, keeper, spec, tactics, slots).run().await;
-        if let Err(refusal) = &outcome
-            && let Some(key) = self.0.iter().find(|key| refusal.error.key() == Some(&*key.name))
-        {
-            spec.key = key.clone();
-        }
-        outcome
+        SlotSearch::new(&self.0, keeper, spec, tactics, slots).run().await
     }
 }
 

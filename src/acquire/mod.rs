@@ -61,7 +61,7 @@ pub(crate) fn attempt_span(spec: &LockSpec, attempt: u32) -> Span {
 
 struct Acquire {
     keeper: Arc<Keeper>,
-    /// Of several keys that would do, it has the one that was tried last.
+    /// Of several keys that would do, it has the one that the last refusal has named.
     spec: LockSpec,
     any: Option<AnyOf>,
     /// The name of the queue in which it stands or may come to stand.
@@ -160,12 +160,15 @@ impl Acquire {
         let until = self.attempt_ends();
         let mut outcome = if let Some(any) = &self.any {
             let tactics = Tactics { number, ask_order, until, place };
-            Box::pin(any.attempt(&self.keeper, &mut self.spec, tactics)).await
+            Box::pin(any.attempt(&self.keeper, &self.spec, tactics)).await
         } else {
             let span = attempt_span(&self.spec, number);
             Box::pin(attempt(&self.keeper, &self.spec, ask_order, until).instrument(span)).await
         };
         if let Err(refusal) = &mut outcome {
+            if let Some(key) = self.any.as_ref().and_then(|any| any.named_by(&refusal.error)) {
+                self.spec.key = key.clone();
+            }
             // Of several keys, each attempt may name another, while the same one is blocked every time.
             let blocker = refusal.blocker.take().filter(|_| self.any.is_none());
             self.rivals.note_blocker(blocker, ask_order, began);

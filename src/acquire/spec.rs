@@ -12,6 +12,7 @@ use crate::{
 };
 
 /// What is to be locked, and how.
+#[derive(Clone)]
 pub(crate) struct LockSpec {
     pub(crate) key: Arc<Key>,
     pub(crate) ttl: Duration,

@@ -126,13 +126,13 @@ impl LockAnyRequest {
     /// ```
     #[doc(alias = "try_lock")]
     pub async fn try_acquire(self) -> Result<LockGuard> {
-        let (mut spec, any) = self.spec()?;
+        let (spec, any) = self.spec()?;
         let mut record = Acquiring::begin(spec.label);
         let mut number = 1;
         let result = loop {
             let ask_order = AskOrder::AllAtOnce;
             let tactics = Tactics { number, ask_order, until: None, place: None };
-            match Box::pin(any.attempt(&self.keeper, &mut spec, tactics)).await {
+            match Box::pin(any.attempt(&self.keeper, &spec, tactics)).await {
                 // What was free went to others meanwhile, or came to nothing: there may be more.
                 Err(refusal) if refusal.is_brief && number < MOST_ATTEMPTS => number += 1,
                 attempt => break attempt.map_err(|refusal| refusal.error),

@@ -42,7 +42,7 @@ use crate::{
 pub(super) struct SlotSearch<'a> {
     keys: &'a [Arc<Key>],
     keeper: &'a Arc<Keeper>,
-    spec: &'a mut LockSpec,
+    spec: &'a LockSpec,
     tactics: Tactics<'a>,
     slots: Arc<Slots>,
     missed: Missed,
@@ -74,7 +74,7 @@ impl<'a> SlotSearch<'a> {
     pub(super) fn new(
         keys: &'a [Arc<Key>],
         keeper: &'a Arc<Keeper>,
-        spec: &'a mut LockSpec,
+        spec: &'a LockSpec,
         tactics: Tactics<'a>,
         slots: Arc<Slots>,
     ) -> Self {
@@ -114,8 +114,10 @@ impl<'a> SlotSearch<'a> {
         if self.wrong_at == Some(looks) {
             return None;
         }
-        let any = || self.choose(|slot| *slot == Slot::Unknown);
-        self.choose(|slot| *slot == Slot::Free).or_else(|| if looks == 0 { any() } else { None })
+        match self.choose(|slot| *slot == Slot::Free) {
+            None if looks == 0 => self.choose(|slot| *slot == Slot::Unknown),
+            free => free,
+        }
     }
 
     /// One of those that stand so and that nobody holds here: at random, so that those who choose at the same time do not
@@ -127,8 +129,7 @@ impl<'a> SlotSearch<'a> {
                 return None;
             }
             let place = places.swap_remove(random::index(places.len()));
-            let is_held_here = || self.keeper.ledger.is_held_here(&self.keys[place]);
-            if !self.odd.contains(&place) && !is_held_here() {
+            if !self.odd.contains(&place) && !self.keeper.ledger.is_held_here(&self.keys[place]) {
                 return Some(place);
             }
         };
@@ -137,10 +138,10 @@ impl<'a> SlotSearch<'a> {
 
     /// Tries to take one of the locks. `None`: it was not to be had, for a reason that is not that of all the others.
     async fn try_one(&mut self, place: usize) -> Result<Option<ClaimGuard>, Refusal> {
-        self.spec.key = self.keys[place].clone();
-        let span = attempt_span(self.spec, self.tactics.number);
+        let spec = LockSpec { key: self.keys[place].clone(), ..self.spec.clone() };
+        let span = attempt_span(&spec, self.tactics.number);
         let Tactics { ask_order, until, .. } = self.tactics;
-        let attempt = attempt(self.keeper, self.spec, ask_order, until).instrument(span);
+        let attempt = attempt(self.keeper, &spec, ask_order, until).instrument(span);
         let refusal = match attempt.await {
             Ok(claim_guard) => {
                 self.slots.set(place, Slot::Taken { value: None, until: None });
@@ -207,10 +208,9 @@ impl<'a> SlotSearch<'a> {
         let held: Vec<_> =
             rest.endless.iter().map(|&(place, node)| (self.keys[place].clone(), node)).collect();
         let ends = ends(self.keeper, &held, &self.tactics).await;
-        rest.endless
-            .iter()
-            .zip(ends)
-            .for_each(|((place, _), end)| self.slots.note_end(*place, end));
+        for (&(place, _), end) in rest.endless.iter().zip(ends) {
+            self.slots.note_end(place, end);
+        }
         if let Some((place, value, until)) = self.slots.soonest() {
             let left = until.map(|until| until.saturating_duration_since(Instant::now()));
             let health = rest.health.unwrap_or(Health::Unknown);
@@ -219,8 +219,9 @@ impl<'a> SlotSearch<'a> {
         // Somebody here has just been quicker, and may come to nothing. Why the nodes could not tell of others, the attempts
         // at some of those have told.
         let open = self.slots.find(|slot| matches!(slot, Slot::Free | Slot::Unknown));
-        let is_busy = |place: &usize| !self.odd.contains(place) && !rest.unclear.contains(place);
-        let busy = open.into_iter().find(is_busy);
+        let busy = open
+            .into_iter()
+            .find(|place| !self.odd.contains(place) && !rest.unclear.contains(place));
         // Another thread may have changed the slots between the two looks at them.
         if let Some(place) = busy.or_else(|| self.missed.soonest.is_none().then_some(0)) {
             self.missed.add(self.held(place, None, None, Health::Unknown));

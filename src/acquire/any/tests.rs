@@ -32,9 +32,9 @@ async fn what_looks_free_is_tried_first_or_any_if_nobody_has_looked_but_none_tha
     let mut held = vec![manager.lock("a").await.unwrap(), manager.lock("c").await.unwrap()];
     let slots = Slots::new(&keys);
     let guesses = || {
-        let mut spec = spec(&keys[0]);
+        let spec = spec(&keys[0]);
         let tactics = tactics(AskOrder::AllAtOnce);
-        let search = SlotSearch::new(&keys, keeper, &mut spec, tactics, slots.clone());
+        let search = SlotSearch::new(&keys, keeper, &spec, tactics, slots.clone());
         (0..100)
             .map(|_| search.guess())
             .map(|guess| guess.map(|it| (it.place, it.has_more)))

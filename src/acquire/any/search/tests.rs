@@ -11,8 +11,8 @@ use crate::{
 };
 
 async fn refusal(rig: &Rig, keys: &[Arc<Key>], slots: Arc<Slots>) -> Refusal {
-    let mut spec = spec(&keys[0]);
-    SlotSearch::new(keys, &rig.keeper, &mut spec, tactics(Census), slots).run().await.unwrap_err()
+    let spec = spec(&keys[0]);
+    SlotSearch::new(keys, &rig.keeper, &spec, tactics(Census), slots).run().await.unwrap_err()
 }
 
 #[tokio::test(start_paused = true)]
@@ -49,9 +49,8 @@ async fn a_search_is_repeated_soon_if_it_has_left_a_lock_untried() {
     let _held = rig.stranger(&[0]).lock_all(names).acquire().await.unwrap();
     for (count, unclear, is_brief) in [(3, 3, false), (4, 4, true), (4, 3, true)] {
         let keys = keys(&rig.keeper, &names[..count]);
-        let mut spec = spec(&keys[0]);
-        let search =
-            SlotSearch::new(&keys, &rig.keeper, &mut spec, tactics(Census), Slots::new(&keys));
+        let spec = spec(&keys[0]);
+        let search = SlotSearch::new(&keys, &rig.keeper, &spec, tactics(Census), Slots::new(&keys));
         let rest = Rest { unclear: (0..unclear).collect(), ..Rest::default() };
         assert_eq!(
             search.conclude(rest).await.unwrap_err().is_brief,
