@@ -3,10 +3,17 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
+use tracing::Span;
 
+use super::{Claim, News, Turn};
 use crate::{
+    host::{clock, sync::lock},
     metrics::{self, Label},
-    types::{error::LossReason, token::Mark, validity::ClockDrift},
+    types::{
+        error::LossReason,
+        token::{FencingToken, Mark},
+        validity::ClockDrift,
+    },
 };
 
 /// A held lock.
@@ -44,6 +51,116 @@ impl Extension {
         if self.is_last {
             self.ttl = self.ttl.saturating_sub(late);
         }
+    }
+}
+
+impl Claim {
+    /// Turns the claim into a held lock, if a majority supports it yet. Returns whether it does.
+    pub(crate) fn hold(&self, token: u64, ttl: Duration, span: Span) -> bool {
+        let mut state = lock(&self.state);
+        // Rule 5: time has run since before the first byte, so that a majority must still last now. A vote for a chosen
+        // owner counts only beside the token: another guard may have released the lock there.
+        let since = clock::now();
+        if !self.identity.id.is_empty() {
+            state.ballots.iter_mut().for_each(|ballot| ballot.vote.count_beside(token));
+        }
+        let supported = state.supported().filter(|until| *until > since);
+        let Some(valid_until) = supported else { return false };
+        state.held = Some(Held::new(self.label, token, ttl, since, valid_until));
+        state.span = span;
+        true
+    }
+
+    /// Whether the lock was ever held.
+    pub(crate) fn was_held(&self) -> bool {
+        lock(&self.state).held.is_some()
+    }
+
+    pub(crate) fn fencing_token(&self) -> FencingToken {
+        FencingToken::new(self.held(|held| held.token).unwrap_or_default())
+    }
+
+    pub(crate) fn ttl(&self) -> Duration {
+        self.held(|held| held.ttl).unwrap_or_default()
+    }
+
+    /// The deadline, on the [clock]'s line.
+    pub(crate) fn valid_until(&self) -> Option<Instant> {
+        self.held(|held| held.valid_until)
+    }
+
+    /// The deadline, or why there is none any more.
+    pub(crate) fn judge(&self) -> Result<Instant, LossReason> {
+        lock(&self.state).deadline(clock::now())
+    }
+
+    /// The same by a reading of the clock that serves for many claims. `None`: it is withdrawn.
+    pub(crate) fn judge_live(&self, now: Instant) -> Option<Result<Instant, LossReason>> {
+        let mut state = lock(&self.state);
+        if state.release.is_some() { None } else { Some(state.deadline(now)) }
+    }
+
+    /// The deadline, or why the lock is not its guard's any more: also that the guard has let go of it, which is no loss.
+    pub(crate) fn fate(&self) -> Result<Instant, LossReason> {
+        let mut state = lock(&self.state);
+        if state.held.as_ref().is_some_and(|held| held.is_let_go) {
+            return Err(LossReason::Released);
+        }
+        state.deadline(clock::now())
+    }
+
+    /// Whether the lock was held and is lost.
+    pub(crate) fn is_lost(&self) -> bool {
+        lock(&self.state).judge(clock::now()).is_some()
+    }
+
+    /// Whether the lock was lost because the key is gone or another's.
+    pub(crate) fn is_taken(&self) -> bool {
+        self.held(|held| held.lost) == Some(Some(LossReason::Taken))
+    }
+
+    /// Marks the lock as lost, unless it was before.
+    pub(crate) fn lose(&self, reason: LossReason) {
+        let mut state = lock(&self.state);
+        let already = state.judge(clock::now());
+        if let (None, Some(held)) = (already, &mut state.held) {
+            held.lose(reason);
+        }
+        let news = News { waiters: state.take_answered(), has_moved: true, turn: Turn::default() };
+        drop(state);
+        news.tell(self);
+    }
+
+    /// The loss, if there is one that nobody was told yet.
+    pub(crate) fn take_untold_loss(&self) -> Option<LossReason> {
+        let mut state = lock(&self.state);
+        state.held.as_mut()?.take_untold_loss(clock::now())
+    }
+
+    /// Notes the TTL of an extend that a majority confirmed.
+    pub(crate) fn set_ttl(&self, ttl: Duration) {
+        if let Some(held) = &mut lock(&self.state).held {
+            held.ttl = ttl;
+        }
+    }
+
+    /// Counts the hold from now on.
+    pub(crate) fn begin_hold(&self, now: Instant) {
+        if let Some(held) = &mut lock(&self.state).held {
+            held.since = now;
+        }
+    }
+
+    /// Has an early release leave the key in place until it was held for so long.
+    pub(crate) fn keep_for(&self, min_hold: Duration) {
+        if let Some(held) = &mut lock(&self.state).held {
+            held.min_hold = min_hold;
+        }
+    }
+
+    /// The span of the lock's life.
+    pub(crate) fn span(&self) -> Span {
+        lock(&self.state).span.clone()
     }
 }
 

@@ -13,6 +13,7 @@ mod judges;
 pub(crate) mod origin;
 pub(crate) mod refusals;
 mod release;
+mod renewing;
 pub(crate) mod shortage;
 mod vote;
 pub(crate) mod waiting;
@@ -45,7 +46,6 @@ use crate::{
     types::{
         error::{LossReason, NodeError, Result},
         few::{Few, Votes},
-        token::FencingToken,
         validity::{ClockDrift, quorum, supported_by},
     },
 };
@@ -342,196 +342,6 @@ impl Claim {
                 ballot.hear(round, Said::Failed(blame(node).into()));
             }
         }
-    }
-
-    /// Turns the claim into a held lock, if a majority supports it yet. Returns whether it does.
-    pub(crate) fn hold(&self, token: u64, ttl: Duration, span: Span) -> bool {
-        let mut state = lock(&self.state);
-        // Rule 5: time has run since before the first byte, so that a majority must still last now. A vote for a chosen
-        // owner counts only beside the token: another guard may have released the lock there.
-        let since = clock::now();
-        if !self.identity.id.is_empty() {
-            state.ballots.iter_mut().for_each(|ballot| ballot.vote.count_beside(token));
-        }
-        let supported = state.supported().filter(|until| *until > since);
-        let Some(valid_until) = supported else { return false };
-        state.held = Some(Held::new(self.label, token, ttl, since, valid_until));
-        state.span = span;
-        true
-    }
-
-    /// Whether the lock was ever held.
-    pub(crate) fn was_held(&self) -> bool {
-        lock(&self.state).held.is_some()
-    }
-
-    pub(crate) fn fencing_token(&self) -> FencingToken {
-        FencingToken::new(self.held(|held| held.token).unwrap_or_default())
-    }
-
-    pub(crate) fn ttl(&self) -> Duration {
-        self.held(|held| held.ttl).unwrap_or_default()
-    }
-
-    /// The deadline, on the [clock]'s line.
-    pub(crate) fn valid_until(&self) -> Option<Instant> {
-        self.held(|held| held.valid_until)
-    }
-
-    /// When the lock is due to be renewed, if `renewal` is how.
-    pub(crate) fn due_by(&self, renewal: &Renewal, now: Instant) -> Option<Instant> {
-        let (ttl, valid_until) = self.held(|held| (held.ttl, held.valid_until))?;
-        let valid = self.drift.usable(ttl);
-        // The time counts from when the TTL was asked for. The answer may have come much later.
-        let extended_at = valid_until.checked_sub(valid)?.min(now);
-        Some(renewal.next(extended_at, ttl, valid))
-    }
-
-    /// The deadline, or why there is none any more.
-    pub(crate) fn judge(&self) -> Result<Instant, LossReason> {
-        lock(&self.state).deadline(clock::now())
-    }
-
-    /// The same by a reading of the clock that serves for many claims. `None`: it is withdrawn.
-    pub(crate) fn judge_live(&self, now: Instant) -> Option<Result<Instant, LossReason>> {
-        let mut state = lock(&self.state);
-        if state.release.is_some() { None } else { Some(state.deadline(now)) }
-    }
-
-    /// The deadline, or why the lock is not its guard's any more: also that the guard has let go of it, which is no loss.
-    pub(crate) fn fate(&self) -> Result<Instant, LossReason> {
-        let mut state = lock(&self.state);
-        if state.held.as_ref().is_some_and(|held| held.is_let_go) {
-            return Err(LossReason::Released);
-        }
-        state.deadline(clock::now())
-    }
-
-    /// Whether the lock was held and is lost.
-    pub(crate) fn is_lost(&self) -> bool {
-        lock(&self.state).judge(clock::now()).is_some()
-    }
-
-    /// Whether the lock was lost because the key is gone or another's.
-    pub(crate) fn is_taken(&self) -> bool {
-        self.held(|held| held.lost) == Some(Some(LossReason::Taken))
-    }
-
-    /// Marks the lock as lost, unless it was before.
-    pub(crate) fn lose(&self, reason: LossReason) {
-        let mut state = lock(&self.state);
-        let already = state.judge(clock::now());
-        if let (None, Some(held)) = (already, &mut state.held) {
-            held.lose(reason);
-        }
-        let news = News { waiters: state.take_answered(), has_moved: true, turn: Turn::default() };
-        drop(state);
-        news.tell(self);
-    }
-
-    /// The loss, if there is one that nobody was told yet.
-    pub(crate) fn take_untold_loss(&self) -> Option<LossReason> {
-        let mut state = lock(&self.state);
-        state.held.as_mut()?.take_untold_loss(clock::now())
-    }
-
-    /// Notes the TTL of an extend that a majority confirmed.
-    pub(crate) fn set_ttl(&self, ttl: Duration) {
-        if let Some(held) = &mut lock(&self.state).held {
-            held.ttl = ttl;
-        }
-    }
-
-    /// How the lock is renewed, if it is.
-    pub(crate) fn renewal(&self) -> Option<&Renewal> {
-        self.renewal.get().map(|renewal| &**renewal)
-    }
-
-    /// Wishes the lock to be renewed, unless it is already.
-    pub(crate) fn renew_by(&self, renewal: Arc<Renewal>) {
-        self.renewal.get_or_init(|| renewal);
-    }
-
-    /// For how long a renewal extends the lock from `now` on. `None`: it may be held no longer than it is.
-    pub(crate) fn next_extension(&self, now: Instant) -> Option<Extension> {
-        let Some(max_hold) = self.renewal().and_then(|renewal| renewal.max_hold) else {
-            return Some(Extension { ttl: self.ttl(), is_last: false });
-        };
-        self.held(|held| held.last_extension(now, max_hold, self.drift))?
-    }
-
-    /// Counts the hold from now on.
-    pub(crate) fn begin_hold(&self, now: Instant) {
-        if let Some(held) = &mut lock(&self.state).held {
-            held.since = now;
-        }
-    }
-
-    /// Has an early release leave the key in place until it was held for so long.
-    pub(crate) fn keep_for(&self, min_hold: Duration) {
-        if let Some(held) = &mut lock(&self.state).held {
-            held.min_hold = min_hold;
-        }
-    }
-
-    /// Notes that a renewal succeeded.
-    pub(crate) fn renewed(&self) {
-        lock(&self.state).failing = None;
-    }
-
-    /// Notes that a renewal failed. Returns whether that is to be told.
-    pub(crate) fn note_failed(&self, failed: Shortage) -> bool {
-        let mut state = lock(&self.state);
-        let now = clock::now();
-        let is_near_end = state.held.as_ref().is_some_and(|held| held.alarm() <= now);
-        let failing = state.failing.get_or_insert_with(|| Failing::new(failed.clone(), now).into());
-        failing.note(failed, now, is_near_end)
-    }
-
-    /// The failure of the last renewal, if that is to be told again before the lock ends.
-    pub(crate) fn last_warning(&self) -> Option<Shortage> {
-        let mut state = lock(&self.state);
-        let failing = state.failing.as_mut()?;
-        failing.is_due(clock::now(), true).then(|| failing.last())
-    }
-
-    /// Why the last renewal failed, if it did.
-    pub(crate) fn failed(&self) -> Option<Shortage> {
-        lock(&self.state).failing.as_ref().map(|failing| failing.last())
-    }
-
-    /// When it is told for the last time that the renewals fail.
-    pub(crate) fn alarm(&self) -> Option<Instant> {
-        self.held(Held::alarm)
-    }
-
-    /// Whether the lock is not renewed any more.
-    pub(crate) fn is_stopped(&self) -> bool {
-        self.held(|held| held.is_stopped) == Some(true)
-    }
-
-    /// Notes that the lock is not renewed any more. Returns whether that is new.
-    pub(crate) fn stop(&self) -> bool {
-        let mut state = lock(&self.state);
-        state.held.as_mut().is_some_and(|held| !std::mem::replace(&mut held.is_stopped, true))
-    }
-
-    /// The command that extends the lock.
-    pub(crate) fn touch(&self, ttl: Duration, mode: Touch) -> Command {
-        self.expect_until(clock::now(), ttl);
-        Command::Touch { ttl: Some(ttl), token: self.fencing_token().get(), mode }
-    }
-
-    /// The nodes from which the key is gone and where it may be put back. From here on they may hold it again.
-    pub(crate) fn heal_where_gone(&self) -> Vec<usize> {
-        let mut state = lock(&self.state);
-        let ballots = state.ballots.iter_mut().enumerate();
-        ballots.filter_map(|(node, ballot)| ballot.vote.heal().then_some(node)).collect()
-    }
-
-    /// The span of the lock's life.
-    pub(crate) fn span(&self) -> Span {
-        lock(&self.state).span.clone()
     }
 
     /// No node keeps the key longer than this.

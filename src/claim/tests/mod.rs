@@ -6,7 +6,12 @@ use futures_util::FutureExt;
 use tokio::time::advance;
 
 use super::{command::Released, fencing::Choice, *};
-use crate::types::{attempt_id::AttemptId, fencing::Fencing, key::Key, token::OwnerToken};
+use crate::types::{
+    attempt_id::AttemptId,
+    fencing::Fencing,
+    key::Key,
+    token::{FencingToken, OwnerToken},
+};
 
 mod judges;
 mod release;
