@@ -53,12 +53,12 @@ impl Acquire {
 
     /// Fails if the outage has outlasted the patience, with what the last round came to.
     pub(super) fn check_patience(&self) -> Result<()> {
-        let key = &self.spec.key;
-        let is_over = |began| self.despair(began).is_some_and(|end| end <= Instant::now());
-        match self.keeper.queues.outage(&self.queue) {
-            Some(outage) if is_over(outage.began) => Err(outage.shortage.error(&key.name)),
-            _ => Ok(()),
+        if let Some(outage) = self.keeper.queues.outage(&self.queue)
+            && self.despair(outage.began).is_some_and(|end| end <= Instant::now())
+        {
+            return Err(outage.shortage.error(&self.spec.key.name));
         }
+        Ok(())
     }
 
     #[expect(clippy::expect_used, reason = "a deadline ends no acquire before its first attempt")]

@@ -91,10 +91,12 @@ async fn look(
 }
 
 fn most_alike(seen: &[Seen]) -> Vec<Seen> {
-    let alike = |one: &Seen| -> Vec<Seen> {
-        seen.iter().copied().filter(|other| other.is_same_as(one)).collect()
-    };
-    seen.iter().map(alike).max_by_key(Vec::len).unwrap_or_default()
+    seen.iter()
+        .map(|one| -> Vec<Seen> {
+            seen.iter().copied().filter(|other| other.is_same_as(one)).collect()
+        })
+        .max_by_key(Vec::len)
+        .unwrap_or_default()
 }
 
 /// Which attempt of the owner's has this fencing token, for a ticket that does not say.
@@ -195,9 +197,10 @@ async fn adopt(
     let (confirmed, refused, shortage) =
         claim.read(|state| (state.confirmed(round), state.refused(round), state.shortage(round)));
     if confirmed < nodes.needed() {
-        let is_refused = refused > nodes.len() - nodes.needed();
-        let not_held = || Error::NotHeld { key: claim.key().to_owned() };
-        return Err(if is_refused { not_held() } else { shortage.error(claim.key()) });
+        if refused > nodes.len() - nodes.needed() {
+            return Err(Error::NotHeld { key: claim.key().to_owned() });
+        }
+        return Err(shortage.error(claim.key()));
     }
     if let Err(error) = claim_guard.hold(grant, caller) {
         claim_guard.disarm();

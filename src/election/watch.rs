@@ -131,7 +131,7 @@ impl LeaderWatch {
                     self.succession.begin_at(&status);
                     let before = self.succession.term;
                     let is_news = self.hear();
-                    // Who came and went meanwhile may have led after the one who is seen.
+                    // A leader that came and went meanwhile may have led after the one who is seen.
                     if self.succession.term == before {
                         self.note(&status, asked);
                     }

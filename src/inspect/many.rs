@@ -82,7 +82,7 @@ async fn audience(keeper: &Keeper, names: Vec<String>) -> Vec<Option<u64>> {
     let Ok(keys) = keys.collect::<Result<Vec<_>>>() else { return vec![None; count] };
     let nodes = &keeper.quorum;
     let counts = join_all((0..nodes.len()).map(|node| nodes.client(node).audience(&keys))).await;
-    // Who waits listens at every node that it can reach.
+    // A waiter listens at every node that it can reach.
     let most = |at: usize| counts.iter().flatten().filter_map(|counts| counts.get(at)).max();
     (0..count).map(|at| most(at).copied()).collect()
 }

@@ -130,17 +130,18 @@ impl Ledger {
 
     /// Whether a lock is held here, or about to be. One that is lost is not, though its guard may live on.
     pub(crate) fn is_held_here(&self, key: &Key) -> bool {
-        let is_held = |claim: &Arc<Claim>| !claim.is_withdrawn() && !claim.is_lost();
-        lock(&self.books).claims.about(&key.name).any(is_held)
+        lock(&self.books)
+            .claims
+            .about(&key.name)
+            .any(|claim| !claim.is_withdrawn() && !claim.is_lost())
     }
 
     /// Whether this is the owner token of an attempt that has not won its lock, or never will.
     pub(crate) fn is_trying(&self, key: &Key, owner: &OwnerToken) -> bool {
-        let is_it = |claim: &Arc<Claim>| {
+        lock(&self.books).claims.about(&key.name).any(|claim| {
             let is_own = claim.origin == Origin::Own && claim.identity.id.is_empty();
             is_own && claim.identity.owner == *owner && !claim.was_held()
-        };
-        lock(&self.books).claims.about(&key.name).any(is_it)
+        })
     }
 
     /// Whether a lock is being released here, so that nobody must share it: it is about to end for all.

@@ -138,8 +138,9 @@ impl Quorum {
     /// Those that cannot be reached at this moment come last.
     pub(crate) fn order_of(&self, key: &Key) -> Vec<usize> {
         let mut order: Vec<usize> = (0..self.nodes.len()).collect();
-        let rank = |&node: &usize| (!self.clients[node].is_up(), key.rank(self.nodes[node].name()));
-        order.sort_by_cached_key(rank);
+        order.sort_by_cached_key(|&node| {
+            (!self.clients[node].is_up(), key.rank(self.nodes[node].name()))
+        });
         order
     }
 
@@ -157,8 +158,13 @@ impl Quorum {
 
     /// Listens for the releases of these keys at every node, as long as the returned value lives.
     pub(crate) fn listen(&self, keys: &[Arc<Key>]) -> Subscriptions {
-        let listen = |key| self.clients.iter().filter_map(|client| client.listen(key)).collect();
-        Subscriptions { listening: keys.iter().map(listen).collect(), needed: self.needed() }
+        Subscriptions {
+            listening: keys
+                .iter()
+                .map(|key| self.clients.iter().filter_map(|client| client.listen(key)).collect())
+                .collect(),
+            needed: self.needed(),
+        }
     }
 }
 
@@ -177,10 +183,9 @@ impl Subscriptions {
 
     /// Whether a release of any of the keys is sure to be heard: it reaches a majority, and a majority is listened to.
     pub(crate) fn is_sure(&self) -> bool {
-        let is_heard = |nodes: &Vec<NodeSubscription>| {
-            nodes.iter().filter(|node| node.is_heard()).count() >= self.needed
-        };
-        self.listening.iter().all(is_heard)
+        self.listening
+            .iter()
+            .all(|nodes| nodes.iter().filter(|node| node.is_heard()).count() >= self.needed)
     }
 }
 
@@ -189,9 +194,9 @@ fn on_notice_for(quorum: Weak<Quorum>, queues: Arc<Queues>) -> OnNotice {
     Arc::new(move |node, key, notice| match notice {
         Notice::Missed => queues.doubt(&key.name),
         Notice::Released { token } => {
-            let first =
-                || quorum.upgrade().and_then(|quorum| quorum.order_of(key).first().copied());
-            queues.released(&key.name, token, || first() == Some(node));
+            queues.released(&key.name, token, || {
+                quorum.upgrade().is_some_and(|quorum| quorum.order_of(key).first() == Some(&node))
+            });
         }
     })
 }

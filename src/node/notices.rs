@@ -427,10 +427,14 @@ impl SharedSubscriber {
     /// The keys whose channels are subscribed, though nobody listens.
     fn idle(&self) -> Vec<Arc<Key>> {
         let state = lock(&self.state);
-        let is_idle = |wanted: &&Wanted| {
-            wanted.subscription == SubscriptionState::Confirmed && wanted.listeners == 0
-        };
-        state.wanted.values().filter(is_idle).map(|wanted| wanted.key.clone()).collect()
+        state
+            .wanted
+            .values()
+            .filter(|wanted| {
+                wanted.subscription == SubscriptionState::Confirmed && wanted.listeners == 0
+            })
+            .map(|wanted| wanted.key.clone())
+            .collect()
     }
 
     fn is_idle(&self) -> bool {
@@ -452,8 +456,10 @@ impl SharedSubscriber {
         let mut state = lock(&self.state);
         state.is_attended = goes_on;
         state.wanted.retain(|_, wanted| wanted.listeners > 0);
-        let was_heard = |wanted: &&Wanted| wanted.subscription == SubscriptionState::Confirmed;
-        let heard = state.wanted.values().filter(was_heard);
+        let heard = state
+            .wanted
+            .values()
+            .filter(|wanted| wanted.subscription == SubscriptionState::Confirmed);
         let keys = heard.map(|wanted| wanted.key.clone()).collect();
         state.unsubscribe_all();
         keys

@@ -120,7 +120,7 @@ async fn lets_in_without_password(info: &ConnectionInfo) -> Option<Failure> {
 async fn ask(info: &ConnectionInfo) -> Option<Failure> {
     let said = converse(info, PING).await?;
     if said.is_empty() && !is_tls(info) {
-        // Who wants TLS hangs up on anything else.
+        // A server that wants TLS hangs up on anything else.
         let said = converse(info, TLS_HELLO).await?;
         return read(&said, false);
     }

@@ -120,7 +120,8 @@ impl Questions<'_> {
     ) -> Result<Facts, Failure> {
         let mut replies = replies.into_iter();
         let mut next = || replies.next().unwrap_or(Err(Failure::Shape));
-        let ((rights, refusal), info) = (read_rights(next())?, next());
+        let (rights, refusal) = read_rights(next())?;
+        let info = next();
         let (mut servers, silence) = match info.and_then(|info| read_servers(info, start, end)) {
             Ok(servers) => (servers, None),
             Err(failure) => (vec![ServerFacts::default()], Some(failure.to_string())),

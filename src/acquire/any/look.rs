@@ -50,7 +50,8 @@ pub(super) async fn look(
     };
     let places = asked.iter().enumerate().filter(|(_, places)| !places.is_empty());
     let mut answers: FuturesUnordered<_> = places.map(values).collect();
-    let (mut sights, mut heard) = (vec![Sight::default(); keys.len()], Shortage::of(nodes));
+    let mut sights = vec![Sight::default(); keys.len()];
+    let mut heard = Shortage::of(nodes);
     let mut looks = vec![Look::Unknown; keys.len()];
     while let Some((node, answer)) = quorum.attend(answers.next(), tactics.until).await.flatten() {
         let values = heard.note(answer).into_iter().flatten();

@@ -46,7 +46,8 @@ fn is_wanted(key: &str, status: &LockStatus) -> Result<bool, Failure> {
 
 /// Takes the lock over and releases it. Nobody can have acquired it in between.
 async fn take_away(ticket: LockTicket, manager: &LockManager) -> Result<Outcome, Failure> {
-    let (key, owner) = (ticket.key().to_owned(), ticket.owner_token().clone());
+    let key = ticket.key().to_owned();
+    let owner = ticket.owner_token().clone();
     match manager.adopt(ticket).await {
         Ok(guard) => match guard.release().await {
             Err(error) if !error.is_not_held() => Err(error.into()),
@@ -95,7 +96,8 @@ impl Outcome {
 
 impl Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (key, holder) = (printable(&self.key), self.held_by.as_deref().unwrap_or("nobody"));
+        let key = printable(&self.key);
+        let holder = self.held_by.as_deref().unwrap_or("nobody");
         match self.outcome {
             Outcome::Broken => write!(f, "broke {key}, held by {holder}"),
             Outcome::Declined => write!(f, "left {key} as it was"),

@@ -84,7 +84,8 @@ fn report(findings: &[Finding], notes: &[String], options: &Options) -> String {
     for (at, finding) in findings.iter().enumerate() {
         let _written = write!(text, "\n{}", Shown::new(finding));
         if !findings[at + 1..].iter().any(|next| is_alike(finding, next)) {
-            let (consequence, advice) = (finding.consequence(), finding.advice());
+            let consequence = finding.consequence();
+            let advice = finding.advice();
             let _written =
                 write!(text, "\n    what can happen: {consequence}\n    what to do: {advice}");
         }

@@ -52,7 +52,8 @@ pub(crate) async fn lead(
                 return Ok(exit::by_signal(signal));
             }
         };
-        let (key, term) = (lead.name.clone(), guard.fencing_token().get());
+        let key = lead.name.clone();
+        let term = guard.fencing_token().get();
         reporter.say(&Event::Elected { key, leader: leader.clone(), term });
         if let Some(code) = work(&job, guard, &mut signals, reporter).await {
             return Ok(code);
@@ -126,7 +127,8 @@ async fn campaign(
             Err(error) if !matches!(error, Error::Config { .. } | Error::Closed) => {
                 // Once an outage, whose words may change while it lasts.
                 if !std::mem::replace(&mut has_told, true) {
-                    let (key, message) = (name.to_owned(), text::chain(&error));
+                    let key = name.to_owned();
+                    let message = text::chain(&error);
                     reporter.say(&Event::NotElected { key, message });
                 }
                 sleep(PAUSE).await;

@@ -31,7 +31,8 @@ pub(crate) async fn watch(
     let election = manager.election(name);
     let now = Leader::new(name, election.leader().await?);
     output::answer(&now, options);
-    let (mut changes, mut told) = (election.observe(), now);
+    let mut changes = election.observe();
+    let mut told = now;
     loop {
         // It tells of no vacancy before it has told of a leader, who may have resigned before it began.
         let is_vacant = changes.current().is_none();

@@ -31,7 +31,8 @@ pub(crate) async fn acquire(
         }
     };
     let owner = run.work.holder();
-    let (key, fencing_token) = (guard.key().to_owned(), guard.fencing_token().get());
+    let key = guard.key().to_owned();
+    let fencing_token = guard.fencing_token().get();
     reporter.say(&Event::Acquired { key, owner, fencing_token, waited: progress.has_told() });
     Ok(guard)
 }
@@ -65,9 +66,11 @@ fn is_in_vain(run: &Run, holding: &Holding) -> Option<Holding> {
 
 /// A lock that is renewed at least twice before its grace time.
 fn request(run: &Run, manager: &LockManager, reporter: &Reporter) -> Result<Wanted, Failure> {
-    let (grace, most) = (run.grace(), run.ttl() / 10 * 9);
+    let grace = run.grace();
+    let most = run.ttl() / 10 * 9;
     if run.grace.is_some_and(|grace| grace.is_zero() || grace > most) {
-        let (most, grace) = (text::exact(most), text::exact(grace));
+        let most = text::exact(most);
+        let grace = text::exact(grace);
         return Err(Failure::Usage(format!(
             "--grace must be more than zero and at most {most}, nine tenths of the TTL, not {grace}"
         )));
@@ -133,7 +136,8 @@ async fn once(
 
 /// Tells when renewals begin to fail, and when they work again.
 pub(crate) fn on_renewal(reporter: &Reporter) -> impl Fn(&RenewalEvent) + Send + Sync + 'static {
-    let (reporter, failing) = (reporter.clone(), AtomicBool::new(false));
+    let reporter = reporter.clone();
+    let failing = AtomicBool::new(false);
     move |event| {
         if let Some(event) = news(event, &failing) {
             reporter.say(&event);
@@ -150,7 +154,8 @@ fn news(event: &RenewalEvent, failing: &AtomicBool) -> Option<Event> {
         }
         RenewalEvent::Failed { key, error, remaining, .. } => {
             let was_failing = failing.swap(true, Ordering::Relaxed);
-            let (remaining_ms, message) = (text::millis(*remaining), text::chain(error));
+            let remaining_ms = text::millis(*remaining);
+            let message = text::chain(error);
             (!was_failing).then(|| Event::RenewalFailed { key: key.clone(), remaining_ms, message })
         }
         _ => None,

@@ -56,7 +56,8 @@ async fn watch_one(
     let tell = |news: News| output::answer(&Told { key, news }, options);
     // It is woken by releases. Who holds the lock is looked up, since not every holder is a leader.
     let mut releases = manager.election(key).observe();
-    let (mut known, mut is_out) = (None, false);
+    let mut known = None;
+    let mut is_out = false;
     loop {
         let asked = Instant::now();
         match manager.inspect(key).await {
@@ -116,7 +117,8 @@ struct Ends {
 
 impl Seen {
     fn new(status: &LockStatus, asked: Instant) -> Self {
-        let (at, standing) = (Instant::now(), Standing::of(status));
+        let at = Instant::now();
+        let standing = Standing::of(status);
         let holder = status.owner_token().map(|token| Holder {
             token: token.clone(),
             standing,

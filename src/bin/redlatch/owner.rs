@@ -6,7 +6,8 @@ use crate::text;
 
 /// What this process is called: `host-pid`.
 pub(crate) fn name() -> String {
-    let (host, pid) = (rustix::system::uname(), std::process::id());
+    let host = rustix::system::uname();
+    let pid = std::process::id();
     fitted(&host.nodename().to_string_lossy(), &format!("-{pid}"))
 }
 

@@ -63,9 +63,11 @@ impl Password {
     pub(crate) fn for_one_node(
         &self,
     ) -> impl Fn() -> BoxFuture<'static, io::Result<Credentials>> + Send + Sync + 'static {
-        let (asker, known) = (self.0.clone(), Arc::new(AtomicU64::new(0)));
+        let asker = self.0.clone();
+        let known = Arc::new(AtomicU64::new(0));
         move || {
-            let (asker, known) = (asker.clone(), known.clone());
+            let asker = asker.clone();
+            let known = known.clone();
             let given = async move {
                 let question = asker.question(known.load(Ordering::Relaxed));
                 let answer = question.answer.await;
@@ -97,7 +99,8 @@ impl Asker {
 
 impl Question {
     fn ask(number: u64, command: &str, limit: Duration) -> Self {
-        let (name, command) = (name(command), command.to_owned());
+        let name = name(command);
+        let command = command.to_owned();
         let answer = async move {
             let password = password(&command, limit).await;
             let password =

@@ -47,7 +47,8 @@ pub(crate) async fn run(
     match locking::acquire(&run, manager, &mut signals, reporter).await {
         Ok(guard) => hold(&run, &job, guard, manager, &mut signals, reporter).await,
         Err(Stop::Failure(failure)) => {
-            let (code, message) = (failure.code(), failure.to_string());
+            let code = failure.code();
+            let message = failure.to_string();
             // Of several, that which ends first.
             let key = failure.key().unwrap_or(&run.key);
             not_acquired(&run, key, code, message, manager, reporter).await
@@ -132,7 +133,8 @@ async fn unkept(guard: LockGuard, manager: &LockManager) -> redlatch::Result<Loc
 
 /// Leaves the lock to what the command has left running and what cannot be ended, until the TTL is over.
 pub(crate) async fn leave(guard: LockGuard, exit_code: u8, reporter: &Reporter) -> u8 {
-    let (key, extended) = (guard.key().to_owned(), guard.try_extend(guard.ttl()).await);
+    let key = guard.key().to_owned();
+    let extended = guard.try_extend(guard.ttl()).await;
     guard.forget();
     if extended.is_err_and(|error| error.is_not_held()) {
         reporter.say(&Event::Unprotected { key });
@@ -150,7 +152,9 @@ pub(crate) async fn release(
     signals: &mut Signals,
     reporter: &Reporter,
 ) -> u8 {
-    let (key, was_valid, until) = (guard.key().to_owned(), guard.is_valid(), guard.valid_until());
+    let key = guard.key().to_owned();
+    let was_valid = guard.is_valid();
+    let until = guard.valid_until();
     let released = async {
         match keep {
             Some(keep) => guard.complete(keep).await,

@@ -57,7 +57,8 @@ fn odd(what: &str, name: &str, problem: &str) -> Failure {
 /// Warns of variables that look like settings and are none.
 pub(crate) fn warn_of_slips(reporter: &Reporter) {
     for name in unknown_variables() {
-        let (name, meant) = (printable(&name), nearest(&name));
+        let meant = nearest(&name);
+        let name = printable(&name);
         let message = format!("nothing reads the variable {name}: did you mean {meant}?");
         reporter.say(&Event::Warning { message });
     }

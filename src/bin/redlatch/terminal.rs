@@ -21,7 +21,7 @@ pub(crate) struct Terminal {
 
 impl Terminal {
     pub(crate) fn open() -> Self {
-        // Who is not in the foreground is stopped for moving it, unless the signal is blocked.
+        // A process that is not in the foreground is stopped for moving it, unless the signal is blocked.
         let is_blocked = stopping().thread_block().is_ok();
         let tty = File::options().read(true).write(true).open("/dev/tty");
         Self { tty: tty.ok().filter(|_| is_blocked), lent_to: None }

@@ -70,8 +70,10 @@ impl Job<'_> {
         // First, lest it comes while the command starts.
         signals.also_catch(SUSPENDING)?;
         let child = Child::start(self.command, guard, self.nodes.as_deref())?;
-        let (terminal, grace) = (Terminal::open(), self.grace);
-        let (needs_terminal, asked) = (false, None);
+        let terminal = Terminal::open();
+        let grace = self.grace;
+        let needs_terminal = false;
+        let asked = None;
         let last = self.max_hold.and_then(|max_hold| Instant::now().checked_add(max_hold));
         let watch = Watch { guard, child, grace, last, terminal, reporter, needs_terminal, asked };
         Ok(watch.over(signals).await)
@@ -91,7 +93,8 @@ impl Watch<'_> {
             self.lend_terminal();
         }
         let guard = self.guard;
-        let (mut lost, mut ending) = (pin!(guard.lost()), pin!(guard.warn_before(self.grace)));
+        let mut lost = pin!(guard.lost());
+        let mut ending = pin!(guard.warn_before(self.grace));
         let reason = loop {
             select! {
                 biased;
@@ -133,7 +136,8 @@ impl Watch<'_> {
 
     /// Ends the command for the lock's sake. Returns whether nothing of it is left.
     async fn end(mut self, reason: Reason) -> bool {
-        let (key, known) = (self.key(), self.guard.valid_until());
+        let key = self.key();
+        let known = self.guard.valid_until();
         let remaining_ms = text::millis(self.guard.remaining());
         self.reporter.say(&Event::Ending { key: key.clone(), reason, remaining_ms });
         // What was taken away may be somebody else's by now.
@@ -170,7 +174,8 @@ impl Watch<'_> {
             signal => {
                 self.asked = Some(signal).filter(|signal| ENDING.contains(signal)).or(self.asked);
                 if !self.child.signal(signal) {
-                    let (key, signal) = (self.key(), signal.as_raw());
+                    let key = self.key();
+                    let signal = signal.as_raw();
                     self.reporter.say(&Event::NotSignalled { key, signal });
                 }
             }

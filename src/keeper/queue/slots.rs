@@ -40,7 +40,8 @@ pub(crate) enum Slot {
 
 impl Slots {
     pub(crate) fn new(keys: &[Arc<Key>]) -> Arc<Self> {
-        let (slots, released) = (vec![Slot::Unknown; keys.len()], vec![None; keys.len()]);
+        let slots = vec![Slot::Unknown; keys.len()];
+        let released = vec![None; keys.len()];
         let state = Mutex::new(SlotTable { slots, released, looks: 0 });
         Arc::new(Self { names: keys.iter().map(|key| key.name.clone()).collect(), state })
     }

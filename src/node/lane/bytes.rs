@@ -50,8 +50,9 @@ impl Bytes {
             let rest = &self.outgoing[self.written..until];
             match ready!(Pin::new(&mut self.writer).poll_write(cx, rest))? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-                count => (self.written, self.is_flushed) = (self.written + count, false),
+                count => self.written += count,
             }
+            self.is_flushed = false;
         }
         if !self.is_flushed {
             ready!(Pin::new(&mut self.writer).poll_flush(cx))?;

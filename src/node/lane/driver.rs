@@ -120,7 +120,7 @@ impl<R: AsyncRead + Unpin> Driver<R> {
             }
             if queue.has_listeners && is_message(&reply) {
                 // The server speaks RESP2 after all, and nobody could tell its messages from the replies to commands.
-                (0..2).for_each(|_| self.connection.site.cut_off.note());
+                self.connection.site.cut_off.note_as_usual();
                 return false;
             }
             self.replies.push(reply);

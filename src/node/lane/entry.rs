@@ -94,6 +94,11 @@ impl Entry {
         }
     }
 
+    /// Whether it may yet leave a key behind that would have to be undone.
+    pub(super) fn may_grant(&self, now: Instant) -> bool {
+        matches!(self, Self::Command(posted) if posted.command().grants() && !posted.claim.is_over(now))
+    }
+
     /// The release that it is, if it is one.
     pub(super) const fn release(&self) -> Option<&Posted> {
         match self {

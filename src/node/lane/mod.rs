@@ -289,10 +289,10 @@ impl SharedLane {
     fn refuse_late(&self) {
         let failure = Failure::TimedOut(self.site.node_timeout);
         let now = host_clock::now();
-        let is_late = |entry: &Entry| entry.sent() + self.site.patience() <= now;
         let mut late = Vec::new();
         let mut state = lock(&self.state);
-        while state.waiting.front().is_some_and(is_late) {
+        while state.waiting.front().is_some_and(|entry| entry.sent() + self.site.patience() <= now)
+        {
             late.extend(state.waiting.pop_front());
         }
         drop(state);

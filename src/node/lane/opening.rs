@@ -201,8 +201,8 @@ impl Drop for Opening {
         let (opened, failures) = self.outcome();
         let doubted = self.dial.doubted.take();
         let lane = &self.lane;
-        let is_used = |doubted: &_| matches!(&opened, Ok(used) if Arc::ptr_eq(used, doubted));
-        let dead = doubted.filter(|doubted| !is_used(doubted));
+        let dead =
+            doubted.filter(|doubted| !opened.as_ref().is_ok_and(|used| Arc::ptr_eq(used, doubted)));
         if dead.is_some() {
             tracing::debug!(node = %lane.site.name, "idle connection was dead");
         }

@@ -287,12 +287,8 @@ impl Queue {
             return false;
         }
         let now = clock::now();
-        let may_grant = |pending: &Pending| match &pending.entry {
-            Entry::Command(posted) => posted.command().grants() && !posted.claim.is_over(now),
-            Entry::Query(_) => false,
-        };
         let is_awaited = self.given_up < self.unanswered.len();
-        !is_awaited && !self.unanswered.iter().flatten().any(may_grant)
+        !is_awaited && !self.unanswered.iter().flatten().any(|pending| pending.entry.may_grant(now))
     }
 
     /// Takes the next whose time is over, or says when that of the next is.

@@ -48,12 +48,17 @@ impl CutOff {
         lock(&self.0).push(clock::now());
     }
 
+    /// Notes an end that needs no second to prove its cause.
+    pub(super) fn note_as_usual(&self) {
+        lock(&self.0).extend([clock::now(); USUAL]);
+    }
+
     /// Whether that has happened twice of late, so that notices are to be heard elsewhere.
     pub(super) fn is_usual(&self) -> bool {
         let mut cut_off = lock(&self.0);
         let now = clock::now();
         cut_off.retain(|at| now.saturating_duration_since(*at) < OF_LATE);
-        cut_off.len() >= 2
+        cut_off.len() >= USUAL
     }
 }
 
@@ -138,6 +143,8 @@ impl Site {
     }
 }
 
+/// One end may be an ordinary break.
+const USUAL: usize = 2;
 const OF_LATE: Duration = Duration::from_secs(3_600);
 /// No timeout is longer, whatever was asked for: instants have an end.
 const LONGEST_PATIENCE: Duration = Duration::from_secs(86_400 * 365);

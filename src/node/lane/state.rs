@@ -56,8 +56,12 @@ pub(super) struct Dial {
 impl LaneState {
     pub(super) fn new() -> Self {
         let end = End { since: Instant::now(), cause: Failure::NotConnected, failures: 0 };
-        let (waiting, retired) = Default::default();
-        Self { phase: Phase::Down(end), waiting, retired, is_closing: false }
+        Self {
+            phase: Phase::Down(end),
+            waiting: VecDeque::new(),
+            retired: Vec::new(),
+            is_closing: false,
+        }
     }
 
     /// Finds the way for something that is asked.
@@ -98,8 +102,7 @@ impl LaneState {
     /// Whether a connection is the one in use. One that is being proved still is: it may bring the answers to what was asked
     /// just before.
     pub(super) fn stands(&self, via: Via) -> bool {
-        let (Phase::Up(current) | Phase::Proving(current)) = &self.phase else { return false };
-        current.via == via && current.end().is_none()
+        self.current().is_some_and(|current| current.via == via && current.end().is_none())
     }
 
     /// Undoes on the connections out of use what a release is about: on its own connection, and only there, an undo cannot
@@ -159,11 +162,14 @@ impl LaneState {
 
     /// The one in use, and those out of use.
     pub(super) fn connections(&self) -> impl Iterator<Item = &Arc<Connection>> {
-        let current = match &self.phase {
+        self.current().into_iter().chain(&self.retired)
+    }
+
+    const fn current(&self) -> Option<&Arc<Connection>> {
+        match &self.phase {
             Phase::Up(connection) | Phase::Proving(connection) => Some(connection),
-            _ => None,
-        };
-        current.into_iter().chain(&self.retired)
+            Phase::Down(_) | Phase::Connecting { .. } => None,
+        }
     }
 }
 

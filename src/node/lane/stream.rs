@@ -118,8 +118,13 @@ impl Greeting {
         let name = ("LIB-NAME", settings.lib_name().unwrap_or(env!("CARGO_PKG_NAME")));
         let version = ("LIB-VER", settings.lib_ver().unwrap_or(env!("CARGO_PKG_VERSION")));
         let infos = [name, version].into_iter().filter(|_| !settings.skip_set_lib_name());
-        let info = |(what, value)| cmd("CLIENT").arg("SETINFO").arg(what).arg(value).take();
-        Self { login, select, infos: infos.map(info).collect() }
+        Self {
+            login,
+            select,
+            infos: infos
+                .map(|(what, value)| cmd("CLIENT").arg("SETINFO").arg(what).arg(value).take())
+                .collect(),
+        }
     }
 }
 

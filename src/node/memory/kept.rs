@@ -157,7 +157,8 @@ impl Kept {
     }
 
     fn release(&mut self, names: Names<'_>, keep: Option<Keep>, now: Instant) -> Released {
-        let (StoredFence { counter, .. }, is_this) = (self.fence(names), self.is_this(names));
+        let StoredFence { counter, .. } = self.fence(names);
+        let is_this = self.is_this(names);
         let is_done_by_it = self.is_done_by(names);
         match (self.locks.get_mut(names.lock), keep) {
             (Some(_), Some(keep)) if is_done_by_it && keep.mark == Mark::Done => {

@@ -54,8 +54,11 @@ pub(in crate::node) enum Fault {
 
 impl Switch {
     pub(super) fn new() -> Self {
-        let (queue, queued) = Default::default();
-        Self { fault: watch::Sender::new(Fault::None), queue, queued }
+        Self {
+            fault: watch::Sender::new(Fault::None),
+            queue: Mutex::default(),
+            queued: AtomicUsize::new(0),
+        }
     }
 
     #[cfg(feature = "test-util")]

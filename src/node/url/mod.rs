@@ -44,7 +44,8 @@ pub(super) fn read(url: &str) -> Result<Target> {
     let url = url.trim();
     let (target, ignored) = target(url).map_err(|fault| {
         let is_quoted = url.starts_with(QUOTES) || url.ends_with(QUOTES);
-        if is_quoted { UrlFault::new(QUOTED) } else { fault }.about(url)
+        let fault = if is_quoted { UrlFault::new(QUOTED) } else { fault };
+        fault.about(url)
     })?;
     for part in ignored {
         tracing::warn!(node = %target.name(), %part, "a part of the URL has no effect");

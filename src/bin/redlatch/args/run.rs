@@ -100,7 +100,7 @@ impl Work {
 
     /// The servers as the command is to find them in its environment, if it is.
     pub(crate) fn nodes(&self, options: &Options) -> Option<String> {
-        // Who keeps passwords in a file does not want them in the environment of every job.
+        // An operator who keeps passwords in a file does not want them in the environment of every job.
         let is_hidden = self.hide_nodes || options.nodes_file.is_some() && !self.pass_nodes;
         (!is_hidden).then(|| options.nodes.join(","))
     }
