@@ -10,7 +10,7 @@ use std::{
 
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 
-use crate::Outcome;
+use crate::{Outcome, certificate};
 
 /// One server on a free loopback port, without persistence. It is killed when dropped, and when this process ends.
 pub struct Server {
@@ -34,6 +34,25 @@ impl Server {
 
     pub fn url(&self) -> String {
         format!("redis://127.0.0.1:{}", self.port)
+    }
+
+    /// Opens a second port, with TLS. Returns its URL.
+    pub fn open_tls(&self) -> Outcome<String> {
+        // The server reads it once.
+        let file = tempfile::NamedTempFile::new()?;
+        std::fs::write(&file, certificate::pem()?)?;
+        let path = file.path().to_string_lossy();
+        let port = next_port().to_string();
+        let mut connection = redis::Client::open(self.url())?.get_connection()?;
+        for setting in [
+            ("tls-cert-file", &*path),
+            ("tls-key-file", &path),
+            ("tls-auth-clients", "no"),
+            ("tls-port", &port),
+        ] {
+            redis::cmd("CONFIG").arg("SET").arg(setting).exec(&mut connection)?;
+        }
+        Ok(format!("rediss://127.0.0.1:{port}"))
     }
 
     pub fn is_stopped(&self) -> bool {

@@ -38,14 +38,25 @@ impl Stage {
 /// Servers that make up one lock: one of them, or a quorum.
 pub struct Group {
     pub servers: Vec<Server>,
+    /// Where the contenders connect to.
+    urls: Vec<String>,
     /// The benchmark's own connections.
     desks: Vec<MultiplexedConnection>,
 }
 
 impl Group {
     fn start(count: usize) -> Outcome<Self> {
-        let servers = (0..count).map(|_| Server::start()).collect::<Outcome<_>>()?;
-        Ok(Self { servers, desks: Vec::new() })
+        let servers: Vec<_> = (0..count).map(|_| Server::start()).collect::<Outcome<_>>()?;
+        let urls = servers.iter().map(Server::url).collect();
+        Ok(Self { servers, urls, desks: Vec::new() })
+    }
+
+    /// Starts servers that the contenders reach over TLS.
+    pub async fn with_tls(count: usize) -> Outcome<Self> {
+        let mut group = Self::start(count)?;
+        group.urls = group.servers.iter().map(Server::open_tls).collect::<Outcome<_>>()?;
+        group.connect().await?;
+        Ok(group)
     }
 
     async fn connect(&mut self) -> Outcome<()> {
@@ -57,7 +68,7 @@ impl Group {
     }
 
     pub fn urls(&self) -> Vec<String> {
-        self.servers.iter().map(Server::url).collect()
+        self.urls.clone()
     }
 
     /// What the servers have executed so far, those that hang left out.

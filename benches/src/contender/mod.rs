@@ -5,7 +5,8 @@ mod home;
 
 use std::{future::Future, time::Duration};
 
-use redis::IntoConnectionInfo;
+use redis::{IntoConnectionInfo, TlsCertificates};
+use redlatch_bench::certificate;
 
 use self::bare::Bare;
 pub use self::home::Home;
@@ -93,9 +94,9 @@ impl Locks {
         Ok(match kind {
             Kind::Bare | Kind::BareAgain => Self::Bare(Bare::connect(clients(urls)?).await?),
             Kind::Redlatch | Kind::RedlatchBlocking | Kind::RedlatchDrop => {
-                Self::Redlatch(redlatch(urls).build()?)
+                Self::Redlatch(redlatch(urls)?.build()?)
             }
-            Kind::RedlatchUnfenced => Self::Redlatch(redlatch(urls).unfenced().build()?),
+            Kind::RedlatchUnfenced => Self::Redlatch(redlatch(urls)?.unfenced().build()?),
             Kind::Rslock => Self::Rslock(rslock::LockManager::from_clients(clients(urls)?)),
             Kind::AsyncRedisLock => {
                 let client = clients(urls)?.pop().ok_or("no server")?;
@@ -239,21 +240,34 @@ impl Held {
     }
 }
 
-fn redlatch(urls: &[String]) -> redlatch::LockManagerBuilder {
-    match urls {
-        [url] => redlatch::LockManager::single(url),
-        urls => redlatch::LockManager::quorum(urls),
+fn redlatch(urls: &[String]) -> Outcome<redlatch::LockManagerBuilder> {
+    let mut nodes = Vec::new();
+    for url in urls {
+        let node = redlatch::Node::open(url)?;
+        nodes.push(if is_tls(url) { node.with_ca(certificate::pem()?) } else { node });
     }
+    Ok(redlatch::LockManager::quorum(nodes))
 }
 
 /// Clients with `TCP_NODELAY`, so that the libraries differ and not the sockets.
-fn clients(urls: &[String]) -> redis::RedisResult<Vec<redis::Client>> {
-    let client = |url: &String| {
-        let info = url.as_str().into_connection_info()?;
-        let tcp = info.tcp_settings().clone().set_nodelay(true);
-        redis::Client::open(info.set_tcp_settings(tcp))
-    };
-    urls.iter().map(client).collect()
+fn clients(urls: &[String]) -> Outcome<Vec<redis::Client>> {
+    urls.iter().map(|url| client(url)).collect()
+}
+
+fn client(url: &str) -> Outcome<redis::Client> {
+    let info = url.into_connection_info()?;
+    let tcp = info.tcp_settings().clone().set_nodelay(true);
+    let info = info.set_tcp_settings(tcp);
+    if !is_tls(url) {
+        return Ok(redis::Client::open(info)?);
+    }
+    let trusted =
+        TlsCertificates { client_tls: None, root_cert: Some(certificate::pem()?.to_vec()) };
+    Ok(redis::Client::build_with_tls(info, trusted)?)
+}
+
+fn is_tls(url: &str) -> bool {
+    url.starts_with("rediss://")
 }
 
 /// Longer than any hold here, and short enough that a lock left behind is missed.

@@ -30,11 +30,12 @@ pub struct Scenario {
 type Run = for<'a> fn(&'a Stage) -> Pin<Box<dyn Future<Output = Outcome<Vec<Row>>> + 'a>>;
 
 /// All of them, in the order of the table.
-pub const SCENARIOS: [Scenario; 12] = [
+pub const SCENARIOS: [Scenario; 13] = [
     scenario("one-task", 120, |stage| Box::pin(one_task::one_node(stage))),
     scenario("blocking", 60, |stage| Box::pin(one_task::blocking(stage))),
     scenario("many-tasks", 120, |stage| Box::pin(many_tasks::run(stage))),
     scenario("quorum", 180, |stage| Box::pin(one_task::quorum(stage))),
+    scenario("tls", 180, |stage| Box::pin(one_task::tls(stage))),
     scenario("hung", 120, |stage| Box::pin(hung::run(stage))),
     scenario("hand-off", 120, |stage| Box::pin(hand_off::run(stage))),
     scenario("idle", 80, |stage| Box::pin(idle::run(stage))),

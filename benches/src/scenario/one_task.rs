@@ -13,10 +13,30 @@ use crate::{
     table::{Bound, Row},
 };
 
+/// What is locked, and how it is reached.
+#[derive(Clone, Copy)]
+enum Nodes {
+    One,
+    Five,
+    OneOverTls,
+    FiveOverTls,
+}
+
+impl Nodes {
+    fn name(self) -> &'static str {
+        match self {
+            Self::One => "one node",
+            Self::Five => "quorum of five",
+            Self::OneOverTls => "one node, TLS",
+            Self::FiveOverTls => "quorum of five, TLS",
+        }
+    }
+}
+
 pub async fn one_node(stage: &Stage) -> Outcome<Vec<Row>> {
     let mut rows = Vec::new();
     for home in Home::ALL {
-        rows.extend(race_all(&stage.one, "one node", home, Kind::ALL, Race::new(stage)).await?);
+        rows.extend(race_all(&stage.one, Nodes::One, home, Kind::ALL, Race::new(stage)).await?);
     }
     Ok(rows)
 }
@@ -25,24 +45,36 @@ pub async fn quorum(stage: &Stage) -> Outcome<Vec<Row>> {
     let mut rows = Vec::new();
     for home in [Home::Task, Home::Main] {
         let race = Race::new(stage);
-        rows.extend(race_all(&stage.five, "quorum of five", home, Kind::QUORUM, race).await?);
+        rows.extend(race_all(&stage.five, Nodes::Five, home, Kind::QUORUM, race).await?);
     }
+    Ok(rows)
+}
+
+pub async fn tls(stage: &Stage) -> Outcome<Vec<Row>> {
+    let race = Race { rounds: stage.pick(40, 10), operations: stage.pick(200, 60) };
+    let one = Group::with_tls(1).await?;
+    let five = Group::with_tls(5).await?;
+    let mut rows = Vec::new();
+    for home in [Home::Task, Home::Main] {
+        rows.extend(race_all(&one, Nodes::OneOverTls, home, Kind::ALL, race).await?);
+    }
+    rows.extend(race_all(&five, Nodes::FiveOverTls, Home::Task, Kind::QUORUM, race).await?);
     Ok(rows)
 }
 
 /// Sets these beside the bare commands, and those beside themselves.
 async fn race_all(
     group: &Group,
-    nodes: &str,
+    nodes: Nodes,
     home: Home,
     kinds: &[Kind],
     race: Race,
 ) -> Outcome<Vec<Row>> {
     let runners = self::race(group, home, &[kinds, &[Kind::BareAgain]].concat(), race).await?;
-    let scenario = format!("one task ({}), {nodes}", home.name());
+    let scenario = format!("one task ({}), {}", home.name(), nodes.name());
     let row = |runner: &Runner| {
         let row = runner.row(&scenario, &runners[0], "bare").cost(&runner.cost);
-        match most(home, runner.kind()).filter(|_| group.servers.len() == 1) {
+        match most(nodes, home, runner.kind()) {
             Some(most) => {
                 let p50 = runner.p50_to(&runners[0]).median();
                 row.bound(Bound::at_most(most, "x bare p50", p50))
@@ -53,15 +85,21 @@ async fn race_all(
     Ok(runners.iter().map(row).collect())
 }
 
-/// How long a lock on one node may take, compared with the bare commands.
-fn most(home: Home, kind: Kind) -> Option<f64> {
-    match (home, kind) {
-        (Home::Task, Kind::Redlatch) => Some(1.1),
-        (Home::Task, Kind::RedlatchUnfenced) => Some(0.95),
-        (Home::Task, Kind::RedlatchDrop) => Some(0.85),
-        (Home::Main, Kind::Redlatch) => Some(0.85),
-        (Home::Main, Kind::RedlatchUnfenced) => Some(0.75),
-        (Home::Main, Kind::RedlatchDrop) => Some(0.6),
+/// How long a lock may take, compared with the bare commands.
+fn most(nodes: Nodes, home: Home, kind: Kind) -> Option<f64> {
+    match (nodes, home, kind) {
+        (Nodes::One, Home::Task, Kind::Redlatch) => Some(1.1),
+        (Nodes::One, Home::Task, Kind::RedlatchUnfenced) => Some(0.95),
+        (Nodes::One, Home::Task, Kind::RedlatchDrop) => Some(0.85),
+        (Nodes::One, Home::Main, Kind::Redlatch) => Some(0.85),
+        (Nodes::One, Home::Main, Kind::RedlatchUnfenced) => Some(0.75),
+        (Nodes::One, Home::Main, Kind::RedlatchDrop) => Some(0.6),
+        (Nodes::Five, _, Kind::Redlatch) => Some(1.0),
+        (Nodes::Five, _, Kind::RedlatchUnfenced) => Some(0.88),
+        (Nodes::Five, _, Kind::RedlatchDrop) => Some(0.82),
+        (Nodes::OneOverTls, Home::Task, Kind::Redlatch) => Some(1.15),
+        (Nodes::OneOverTls, Home::Main, Kind::Redlatch) => Some(0.9),
+        (Nodes::FiveOverTls, _, Kind::Redlatch) => Some(0.95),
         _ => None,
     }
 }
@@ -81,6 +119,7 @@ pub async fn blocking(stage: &Stage) -> Outcome<Vec<Row>> {
     Ok(runners.iter().map(row).collect())
 }
 
+#[derive(Clone, Copy)]
 struct Race {
     rounds: usize,
     /// How many there are in a lap.
