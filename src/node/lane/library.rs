@@ -35,13 +35,48 @@ pub(super) struct LibraryDriver {
     transport: Transport,
     /// So many may be under way.
     room: usize,
-    calls: FuturesUnordered<Call>,
+    calls: Calls,
     clock: Clock,
     untold: Untold,
 }
 
 /// Something under way, by its number.
 type Call = Pin<Box<dyn Future<Output = (u64, Replies)> + Send>>;
+
+/// The calls under way.
+#[derive(Default)]
+struct Calls {
+    /// The oldest few wake the driver themselves. The set would wake it once more for each new one, and with it another thread.
+    few: Vec<Call>,
+    crowd: FuturesUnordered<Call>,
+}
+
+impl Calls {
+    fn len(&self) -> usize {
+        self.few.len() + self.crowd.len()
+    }
+
+    fn push(&mut self, call: Call) {
+        if self.few.len() < FEW && self.crowd.is_empty() {
+            self.few.push(call);
+        } else {
+            self.crowd.push(call);
+        }
+    }
+
+    fn next_answered(&mut self, cx: &mut Context<'_>) -> Option<(u64, Replies)> {
+        for (place, call) in self.few.iter_mut().enumerate() {
+            if let Poll::Ready(answered) = call.as_mut().poll(cx) {
+                drop(self.few.remove(place));
+                return Some(answered);
+            }
+        }
+        match self.crowd.poll_next_unpin(cx) {
+            Poll::Ready(answered) => answered,
+            Poll::Pending => None,
+        }
+    }
+}
 
 impl LibraryDriver {
     pub(super) fn new(
@@ -50,7 +85,7 @@ impl LibraryDriver {
         transport: Transport,
         room: usize,
     ) -> Self {
-        let calls = FuturesUnordered::new();
+        let calls = Calls::default();
         let clock = Clock::new();
         let untold = Untold::default();
         Self { lane, connection, transport, room, calls, clock, untold }
@@ -65,7 +100,7 @@ impl LibraryDriver {
         let connection = self.connection.clone();
         let mut unsent = Vec::new();
         let is_done = loop {
-            while let Poll::Ready(Some((number, replies))) = self.calls.poll_next_unpin(cx) {
+            while let Some((number, replies)) = self.calls.next_answered(cx) {
                 connection.take_replies(number, replies, clock::now(), &mut self.untold);
             }
             let mut queue = lock(&connection.queue);
@@ -136,5 +171,46 @@ impl Drop for LibraryDriver {
     fn drop(&mut self) {
         self.connection.end_all(&Failure::NotConnected, &mut self.untold);
         self.connection.site.tell(&mut self.untold);
+    }
+}
+
+/// So many calls are polled at each turn of the driver.
+const FEW: usize = 4;
+
+#[cfg(test)]
+mod tests {
+    use std::{
+        future::{pending, ready},
+        task::{Wake, Waker},
+    };
+
+    use super::*;
+
+    struct Asleep;
+
+    impl Wake for Asleep {
+        fn wake(self: Arc<Self>) {
+            panic!("the driver was woken");
+        }
+    }
+
+    #[test]
+    fn a_call_does_not_wake_the_driver_before_its_answer() {
+        let mut calls = Calls::default();
+        calls.push(Box::pin(pending()));
+        let driver = Waker::from(Arc::new(Asleep));
+        assert!(calls.next_answered(&mut Context::from_waker(&driver)).is_none());
+    }
+
+    #[test]
+    fn answers_that_have_come_are_taken_in_the_order_of_their_calls() {
+        let mut calls = Calls::default();
+        let call = |number| Box::pin(ready((number, Err(Failure::Shape))));
+        (0..10).for_each(|number| calls.push(call(number)));
+        for number in 0..20 {
+            let answered = calls.next_answered(&mut Context::from_waker(Waker::noop()));
+            assert_eq!((answered.unwrap().0, calls.len()), (number, 9));
+            calls.push(call(number + 10));
+        }
     }
 }
