@@ -26,7 +26,7 @@ use crate::{
     keeper::{
         Keeper,
         claim_guard::ClaimGuard,
-        queue::{Event, LocalHolder, Place, queue_name},
+        queue::{Event, LocalHolder, Place, Signals, queue_name},
         quorum::Subscriptions,
     },
     metrics::{Acquiring, Waiting},
@@ -117,13 +117,13 @@ impl Acquire {
             if !self.spec.joins {
                 Box::pin(self.stand(&place)).await?;
             } else if let Some(claim_guard) = Box::pin(self.stand_as_owner(&place)).await? {
-                return Ok(claim_guard);
+                return Ok(self.leave(place, seen, claim_guard));
             }
             seen = place.news();
         }
-        let claim_guard = loop {
+        loop {
             let pause = match self.attempt(Some(&place)).await? {
-                Ok(claim_guard) => break claim_guard,
+                Ok(claim_guard) => return Ok(self.leave(place, seen, claim_guard)),
                 Err(refusal) => self.pause_after(refusal)?,
             };
             Box::pin(self.sleep(&place, seen, pause)).await?;
@@ -132,12 +132,16 @@ impl Acquire {
                 Box::pin(self.stand(&place)).await?;
             }
             seen = place.news();
-        };
+        }
+    }
+
+    /// Leaves the queue with the lock, and tells the next that there is no use in asking for it.
+    fn leave(&self, place: Place, seen: Signals, claim_guard: ClaimGuard) -> ClaimGuard {
         // Others of several keys may be free.
         if self.keys().len() == 1 {
             place.leave_to(LocalHolder { until: claim_guard.claim().ends(), seen });
         }
-        Ok(claim_guard)
+        claim_guard
     }
 
     fn keys(&self) -> &[Arc<Key>] {

@@ -17,6 +17,18 @@ async fn the_next_does_not_ask_for_a_lock_that_the_head_has_just_taken() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_owner_whose_turn_comes_during_its_attempt_tells_the_next_of_its_lock() {
+    let rig = Rig::of(1);
+    let head = rig.place();
+    rig.faults[0].delay(SECOND / 100);
+    let (held, next) = tokio::join!(biased; rig.manager.lock("k").acquire_or_extend(), async {
+        drop(head);
+        rig.place()
+    });
+    assert!(held.is_ok() && next.holder().is_some());
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_owner_behind_others_looks_for_its_lock_at_once_and_then_now_and_then() {
     let rig = Rig::of(1);
     let _head = rig.place();
