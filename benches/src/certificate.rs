@@ -4,7 +4,7 @@ use std::{process::Command, sync::OnceLock};
 
 use crate::Outcome;
 
-/// A self-signed certificate for loopback and its key, in one PEM text. It is the same each time.
+/// A self-signed certificate for loopback and its key, in one PEM text. A process makes it once.
 pub fn pem() -> Outcome<&'static [u8]> {
     static PEM: OnceLock<Vec<u8>> = OnceLock::new();
     if let Some(pem) = PEM.get() {

@@ -25,6 +25,13 @@ pub(super) struct Pause {
     pub(super) wake_on: &'static [Signal],
 }
 
+impl Pause {
+    /// Whether it is the delay of a limited policy, while the nodes answer.
+    pub(super) fn is_limited_delay(self) -> bool {
+        self.wake_on == DELAY_ENDS_ON
+    }
+}
+
 impl Acquire {
     /// Notes why an attempt failed. Returns how to rest before the next, or the error if it was the last.
     pub(super) fn pause_after(&mut self, refusal: Refusal) -> Result<Pause> {
@@ -130,7 +137,7 @@ impl Acquire {
 
 const SLEEP_ENDS_ON: &[Signal] = &[Signal::Notice, Signal::Doubt];
 /// A request that counts its attempts makes none for a mere doubt.
-pub(super) const DELAY_ENDS_ON: &[Signal] = &[Signal::Notice];
+const DELAY_ENDS_ON: &[Signal] = &[Signal::Notice];
 const OUTAGE_ENDS_ON: &[Signal] = &[Signal::Notice, Signal::Recovery];
 /// Rounds in a row that took longer than the TTL allows before it is given up.
 const MOST_LATE: u32 = 3;

@@ -1,7 +1,7 @@
 //! Rivals: what a request's attempts have shown of others who want the lock. That decides whom it asks next, and how soon.
 //!
-//! The end of a lock is announced, so a waiter may sleep for long. The end of a rival's *attempt* is not, or waiters would wake
-//! one another for ever. So a waiter that may have been refused by a mere attempt looks again soon, and ever less often:
+//! The end of a lock is announced, so a waiter may sleep for long. The end of an attempt that has *lost* is not, or waiters would
+//! wake one another for ever. So a waiter that a mere attempt may have refused looks again soon, and ever less often:
 //!
 //! | from | when | to |
 //! |---|---|---|
@@ -38,7 +38,7 @@ pub(super) struct Rivals {
 pub(super) enum Contention {
     #[default]
     Quiet,
-    /// They are, and the next pause is shorter than this.
+    /// They are. The next pause is drawn from this range, or a wider one if attempts take long.
     Lively(Duration),
     /// They have had the time to settle, and the lock is held all the same. The votes of other nodes, which they go on to take
     /// from one another, are no reason to look soon again.

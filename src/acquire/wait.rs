@@ -1,15 +1,11 @@
 //! How a request waits: for its turn in the queue, and as the head for a reason to look again.
 //!
 //! No waiter sleeps for ever. Every sleep of the head has a timer, and the head wakes the next when its place is dropped. No
-//! release is missed either: a request copies the signals *before* it asks, and sleeps only if there are no more by now.
+//! release is missed either: `Acquire::run` copies the signals *before* it asks, and any more than those end the sleep.
 
 use tokio::time::{Instant, sleep_until};
 
-use super::{
-    Acquire, SAFETY_LOOK,
-    pause::{DELAY_ENDS_ON, Pause},
-    take_over,
-};
+use super::{Acquire, SAFETY_LOOK, pause::Pause, take_over};
 use crate::{
     host::clock,
     keeper::{
@@ -24,7 +20,7 @@ impl Acquire {
     pub(super) async fn stand(&mut self, place: &Place) -> Result<()> {
         self.tries.has_stood = true;
         while !place.has_happened(Event::Turn) {
-            if !self.rest(place, Event::Turn, None).await {
+            if !self.await_event(place, Event::Turn, None).await {
                 return if self.tries.last.is_some() { Err(self.timed_out()) } else { Ok(()) };
             }
             self.check_patience()?;
@@ -35,7 +31,7 @@ impl Acquire {
             self.listen();
             let until = clock::to_tokio(holder.until).min(Instant::now() + SAFETY_LOOK);
             let pause = Pause { until, wake_on: &[Signal::Release, Signal::Doubt] };
-            let _in_time = self.doze(place, holder.seen, pause).await;
+            let _in_time = self.await_signal(place, holder.seen, pause).await;
         }
         self.check_patience()
     }
@@ -51,14 +47,14 @@ impl Acquire {
         };
         let mut has_turn = place.has_happened(Event::Turn);
         while !has_turn {
-            if !self.rest(place, Event::Turn, Some(Instant::now() + SAFETY_LOOK)).await {
+            if !self.await_event(place, Event::Turn, Some(Instant::now() + SAFETY_LOOK)).await {
                 return Err(self.timed_out());
             }
             self.check_patience()?;
             self.keeper.check_open()?;
             has_turn = place.has_happened(Event::Turn);
             // Only a request that counts its attempts loses something by asking as soon as it has its turn.
-            if has_turn && pause.wake_on != DELAY_ENDS_ON {
+            if has_turn && !pause.is_limited_delay() {
                 return Ok(None);
             }
             if let Some(joined) = self.join().await {
@@ -79,7 +75,7 @@ impl Acquire {
     pub(super) async fn sleep(&mut self, place: &Place, seen: Signals, pause: Pause) -> Result<()> {
         // A node that came back before the attempt was over has been tried.
         let seen = seen.catch_up(Signal::Recovery, place.news());
-        if self.doze(place, seen, pause).await {
+        if self.await_signal(place, seen, pause).await {
             self.check_patience()
         } else {
             Err(self.timed_out())
@@ -87,9 +83,9 @@ impl Acquire {
     }
 
     /// Waits for the end of a pause. `false`: the deadline came first.
-    async fn doze(&mut self, place: &Place, seen: Signals, pause: Pause) -> bool {
+    async fn await_signal(&mut self, place: &Place, seen: Signals, pause: Pause) -> bool {
         let news = Event::Signals { seen, wake_on: pause.wake_on };
-        let is_in_time = self.rest(place, news, Some(pause.until)).await;
+        let is_in_time = self.await_event(place, news, Some(pause.until)).await;
         if place.news().has_any(&[Signal::Notice], seen) {
             self.rivals.note_release();
         }
@@ -98,7 +94,12 @@ impl Acquire {
 
     /// Waits for something to happen, until then at the most, or until it is time to despair of an outage. `false`: the deadline
     /// came first.
-    pub(super) async fn rest(&self, place: &Place, event: Event, until: Option<Instant>) -> bool {
+    pub(super) async fn await_event(
+        &self,
+        place: &Place,
+        event: Event,
+        until: Option<Instant>,
+    ) -> bool {
         // What has happened already must not win against a deadline that is over.
         while self.deadline.is_none_or(|deadline| deadline > Instant::now()) {
             if place.has_happened(event) {

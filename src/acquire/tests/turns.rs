@@ -82,7 +82,7 @@ async fn a_turn_at_the_deadline_is_too_late() {
     let rig = Rig::of(1);
     let acquire = acquire(&rig.manager, limits(Some(SECOND)));
     for is_in_time in [true, false] {
-        assert_eq!(acquire.rest(&rig.place(), Event::Turn, None).await, is_in_time);
+        assert_eq!(acquire.await_event(&rig.place(), Event::Turn, None).await, is_in_time);
         advance(SECOND).await;
     }
 }

@@ -51,8 +51,11 @@ impl Hearing {
     pub(crate) fn wait(&self) -> impl Future<Output = ()> {
         poll_fn(|cx| {
             self.with(|heard| {
+                if heard.is_any {
+                    return Poll::Ready(());
+                }
                 heard.waker = Some(cx.waker().clone());
-                if heard.is_any { Poll::Ready(()) } else { Poll::Pending }
+                Poll::Pending
             })
         })
     }

@@ -11,13 +11,13 @@ pub(crate) enum Signal {
     Notice,
     /// A notice may have been missed.
     Doubt,
-    /// A node that had failed has a connection again.
+    /// A node that had failed has a connection again. It stands last, and so tells [`Signals`] how many there are.
     Recovery,
 }
 
 /// How often each reason was heard. A waiter copies this before it asks the nodes, and so can tell what it has missed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Signals([u64; 4]);
+pub(crate) struct Signals([u64; Signal::Recovery as usize + 1]);
 
 impl Signals {
     pub(super) const fn note(&mut self, reason: Signal) {

@@ -64,6 +64,7 @@ impl Calls {
         }
     }
 
+    /// Answers that arrive meanwhile may be taken out of order, as those of a cluster are. Ballots sort them by their rounds.
     fn next_answered(&mut self, cx: &mut Context<'_>) -> Option<(u64, Replies)> {
         for (place, call) in self.few.iter_mut().enumerate() {
             if let Poll::Ready(answered) = call.as_mut().poll(cx) {

@@ -24,6 +24,7 @@ if ARGV[4] or owner ~= ARGV[1] or KEYS[2] and #fence ~= 16 then
   local told = tonumber(counter) or 0
   -- Of a random owner's attempt only the blank is noted: the number can then be read by every version, see ARCHITECTURE.md.
   local mine = told > 0 and counter .. ' ' .. (this ~= '' and this .. 'x' or '')
+  -- A late undo ends here: a later attempt has another random owner token, or has written another id beside a chosen one.
   if owner ~= ARGV[1] or (id or '') ~= this then
     -- No owner token begins with this byte, so that nobody's commands match a kept key.
     -- That it is done is told again to whoever has done it: that it was its own must not be guessed from anything else.
