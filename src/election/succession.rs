@@ -12,7 +12,7 @@ use super::{
     leader::{is_vacant, last_term},
 };
 use crate::{
-    inspect::LockStatus,
+    inspect::{LockStatus, NodeVote},
     types::token::{FencingToken, OwnerToken},
 };
 
@@ -126,8 +126,12 @@ impl Succession {
 
     fn doubt(&mut self, status: &LockStatus, ttl: Duration) {
         if self.doubted_until(status).is_none() {
+            // The next look may reach another majority. It shares a node with this one, so it ends no later than the last vote here.
+            let votes =
+                status.votes().iter().filter(|vote| vote.owner_token() == status.owner_token());
+            let longest = votes.filter_map(NodeVote::expires_in).max().unwrap_or_default();
             // A renewal comes each third of the TTL, and adds as much.
-            let until = Instant::now() + status.expires_in().unwrap_or_default() + ttl / 6;
+            let until = Instant::now() + longest + ttl / 6;
             self.doubted = status.owner_token().map(|owner| (owner.clone(), until));
         }
     }

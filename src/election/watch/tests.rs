@@ -157,6 +157,19 @@ async fn who_is_in_doubt_leads_once_it_has_renewed() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn votes_that_last_longer_at_another_majority_are_not_renewed() {
+    let mut watch = observer();
+    assert_eq!(watch.sees(&seen([Led("a", 4); 3])), [4]);
+    for votes in [
+        [(Led("dead", 7), TTL), (Led("dead", 9), TTL / 2), (Nothing, TTL)],
+        [(Led("dead", 7), TTL), (Nothing, TTL), (Led("dead", 2), TTL)],
+    ] {
+        let status = LockStatus::of(votes.map(|(says, left)| vote(says, left)).into());
+        assert_eq!(watch.sees(&status), NONE);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn it_looks_each_third_of_the_ttl_and_sooner_while_nobody_leads() {
     let mut watch = observer();
     let rest = |watch: &LeaderWatch| watch.next.unwrap() - Instant::now();
