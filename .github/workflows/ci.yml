@@ -27,6 +27,7 @@ jobs:
         with: { components: "rustfmt, clippy" }
       - uses: Swatinem/rust-cache@v2
       - uses: taiki-e/install-action@nextest
+      - uses: mamba-org/setup-micromamba@v2
       - run: bash .ci/run
 
   servers:
@@ -55,19 +56,20 @@ jobs:
           redis-server --version
       - run: ./scripts/test --servers system
 
-  wheels:
+  conda-forge:
     name: ${{ matrix.server }}
     runs-on: ubuntu-latest
     timeout-minutes: 60
     strategy:
       fail-fast: false
       matrix:
-        server: [valkey-9.1, redis-6.2.14, redis-6.2.5]
+        server: [redis-6.2.6, redis-8.8.0, valkey-9.0.3, valkey-9.1.0]
     steps:
       - uses: actions/checkout@v4
       - uses: dtolnay/rust-toolchain@stable
       - uses: Swatinem/rust-cache@v2
       - uses: taiki-e/install-action@nextest
+      - uses: mamba-org/setup-micromamba@v2
       - run: ./scripts/test --servers ${{ matrix.server }}
 
   msrv:
