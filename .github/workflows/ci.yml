@@ -130,8 +130,11 @@ jobs:
       - uses: dtolnay/rust-toolchain@stable
       - uses: Swatinem/rust-cache@v2
       - uses: taiki-e/install-action@cargo-semver-checks
-      - name: Against the first commit that counts as released
-        run: cargo semver-checks --package redlatch --only-explicit-features --features serde,metrics,cluster,sentinel,tls-rustls,test-util --release-type minor --baseline-rev b898d96
+      - name: Against the commits that count as released
+        run: |
+          for baseline in b898d96 31f0091; do
+              cargo semver-checks --package redlatch --only-explicit-features --features serde,metrics,cluster,sentinel,tls-rustls,test-util --release-type minor --baseline-rev "$baseline"
+          done
       - name: Against the main branch
         if: github.event_name == 'pull_request'
         run: cargo semver-checks --package redlatch --only-explicit-features --features serde,metrics,cluster,sentinel --baseline-rev "${{ github.event.pull_request.base.sha }}"

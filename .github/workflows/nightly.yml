@@ -45,14 +45,14 @@ jobs:
       - run: ./scripts/soak 600
 
   compat:
-    name: Beside the first released commit
+    name: Beside the released commits
     runs-on: ubuntu-latest
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v4
         with: { fetch-depth: 0 }
       - uses: dtolnay/rust-toolchain@stable
-      - run: ./scripts/compat b898d96
+      - run: ./scripts/compat
 
   mutants:
     name: Mutants of what changed

@@ -9,8 +9,8 @@ import json, os, re, shutil, subprocess, sys, tomllib
 from pathlib import Path
 
 SUITES = ("integration", "kinds", "cli")
-# Needs the system's OpenSSL to build.
-LEFT_OUT = {"default", "tls-native-tls"}
+# tls-native-tls needs the system's OpenSSL to build, and model is not covered by the promise of compatibility.
+LEFT_OUT = {"default", "model", "tls-native-tls"}
 BREAKS = set()
 
 
