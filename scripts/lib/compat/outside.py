@@ -73,10 +73,11 @@ def comments(source, target):
     for file in sorted(source.rglob("*.rs")):
         if "bin" in file.parts:
             continue
-        text = "\n".join(re.sub(r"^\s*//[/!] ?", "", line) if re.match(r"\s*//[/!]", line) else ""
-                         for line in file.read_text().splitlines())
+        lines = (line for line in file.read_text().splitlines() if re.match(r"\s*(//[/!]|#\[doc = )", line))
+        text = "\n".join(re.sub(r"^\s*//[/!] ?", "", line) for line in lines)
         blocks = re.findall(r"^```[^\n]*\n.*?^```$", text, re.M | re.S)
-        blocks = [block for block in blocks if not block.startswith("```text") and "crate::" not in block]
+        # An example with `#[doc = ..]` lines is assembled by a macro, and does not compile without it.
+        blocks = [block for block in blocks if not re.search(r"\A```text|crate::|#\[doc = ", block)]
         if blocks:
             path = target / ("-".join(file.relative_to(source).parts) + ".md")
             path.write_text("\n\n".join(blocks) + "\n")

@@ -5,6 +5,7 @@ Options, variables, subcommands and defaults by their help; exit codes, streams 
 server of their own. One line `BREAK` for what the base did and the head does not; `text` for words that people read.
 """
 import json, os, re, subprocess, sys, time
+from collections.abc import Iterator
 from servers import ROOT, bound, port_of, server, spawn
 
 BREAKS = []
@@ -155,6 +156,13 @@ def later_trials():
     yield "completions", False, ["completions", "bash"], {}
 
 
+def trials_since_31f0091() -> Iterator[tuple[str, bool, list[str], dict[str, str]]]:
+    """Trials of the options that b898d96 lacks."""
+    yield "run-max-hold-json", False, ["run", "--json", "--max-hold", "300ms", "%K", "--", "sleep", "20"], {}
+    yield "run-holder", False, ["run", "--holder", "pod-7", "%K", "--", "sh", "-c", "redlatch inspect %K --json | grep -q pod-7"], {}
+    yield "run-hide-nodes", False, ["run", "--hide-nodes", "%K", "--", "sh", "-c", 'test -z "$REDLATCH_NODES"'], {}
+
+
 def compare(name, base, head):
     (code, out, err, took, key), (new_code, new_out, new_err, new_took, new_key) = base, head
     if code != new_code:
@@ -197,6 +205,8 @@ def main(base, head):
     down = [f"redis://127.0.0.1:{port_of(held)}" for held in silent]
     count = 0
     more = later_trials() if "subcommand lead" in old else []
+    if "run --hide-nodes" in old:
+        more = [*more, *trials_since_31f0091()]
     for name, is_held, args, env in [*trials(url, socket, down), *more]:
         results = []
         for side, binary in (("a", base), ("b", head)):
