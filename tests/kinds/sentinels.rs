@@ -98,6 +98,14 @@ impl Sentinels {
     }
 }
 
+/// A Sentinel that keeps reporting `master` with this configuration epoch: its quorum is never reached.
+pub(crate) fn fixed_sentinel(master: &Server, epoch: u64) -> Server {
+    let port = master.port();
+    Server::start_sentinel(&format!(
+        "sentinel monitor {MASTER} 127.0.0.1 {port} 9\nsentinel config-epoch {MASTER} {epoch}\n"
+    ))
+}
+
 pub(crate) fn role(server: &Server) -> String {
     replication(server, "role")
 }

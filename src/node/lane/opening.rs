@@ -23,6 +23,7 @@ use crate::{
         failure::Failure,
         presence::Absence,
         runs::{Ageless, Behind, Run},
+        source::{Connected, Failover},
     },
 };
 
@@ -80,20 +81,20 @@ impl SharedLane {
 
     async fn open(self: &Arc<Self>, failures: u32) -> Result<Arc<Connection>, Failure> {
         let roll_call = self.servers.ask(self.site.index);
-        let mut opened = self.source.connect(&self.stranger, self.site.node_timeout).await?;
-        self.site.database.found(opened.database());
-        let runs = self.meet(&mut opened).await?;
+        let mut connected = self.source.connect(&self.stranger, self.site.node_timeout).await?;
+        self.site.database.found(connected.opened.database());
+        let runs = self.meet(&mut connected).await?;
         // From the answer on: when the server read its uptime nobody knows.
         let quarantined_until = self.quarantined_until(&runs)?;
         let ids = runs.into_iter().filter_map(|run| run.id).collect();
         let barred = roll_call.answered(ids, self.soon()).await;
-        Ok(self.begin(opened, failures, Standing { quarantined_until, barred }))
+        Ok(self.begin(connected, failures, Standing { quarantined_until, barred }))
     }
 
     /// Begins to use a connection.
     fn begin(
         self: &Arc<Self>,
-        opened: Opened,
+        Connected { opened, failover }: Connected,
         failures: u32,
         standing: Standing,
     ) -> Arc<Connection> {
@@ -103,13 +104,12 @@ impl SharedLane {
             let site = self.site.clone();
             Connection::new(site, failures, standing, is_to_one, silence, bytes)
         };
-        let runtime = Handle::current();
         match opened {
             Opened::Ours(stream) => {
                 let connection = new(Some(Bytes::new(stream.writer)));
                 let driver =
                     driver::Driver::new(connection.clone(), stream.reader, stream.received);
-                tasks::spawn(&runtime, driver.run());
+                spawn_driver(driver.run(), &connection, failover);
                 connection
             }
             Opened::Library(transport) => {
@@ -117,14 +117,15 @@ impl SharedLane {
                 let lane = Arc::downgrade(self);
                 let room = self.source.room();
                 let driver = library::LibraryDriver::new(lane, connection.clone(), transport, room);
-                tasks::spawn(&runtime, driver.run());
+                spawn_driver(driver.run(), &connection, failover);
                 connection
             }
         }
     }
 
     /// Asks who is there, if that matters. Where only the other nodes want to know, nobody has to tell.
-    async fn meet(&self, opened: &mut Opened) -> Result<Vec<Run>, Failure> {
+    async fn meet(&self, connected: &mut Connected) -> Result<Vec<Run>, Failure> {
+        let opened = &mut connected.opened;
         if self.quarantine.is_some() {
             return Ok(opened.runs().await?);
         }
@@ -139,7 +140,7 @@ impl SharedLane {
         match opened.runs().await {
             Err(error) if error.is_unrecoverable_error() => {
                 // Proxies hang up at what they do not know.
-                *opened = self.source.connect(&self.stranger, self.site.node_timeout).await?;
+                *connected = self.source.connect(&self.stranger, self.site.node_timeout).await?;
                 Ok(Vec::new())
             }
             told => Ok(told.unwrap_or_default()),
@@ -160,6 +161,28 @@ impl SharedLane {
     fn soon(&self) -> Duration {
         LONGEST_PROOF.min(self.site.node_timeout / 4)
     }
+}
+
+/// Runs a connection's driver, and retires the connection after a failover. Polling for one ends with the driver.
+fn spawn_driver(
+    driver: impl Future<Output = ()> + Send + 'static,
+    connection: &Arc<Connection>,
+    failover: Option<Failover>,
+) {
+    let runtime = Handle::current();
+    let Some(failover) = failover else { return tasks::spawn(&runtime, driver) };
+    let connection = connection.clone();
+    tasks::spawn(&runtime, async move {
+        let mut driver = pin!(driver);
+        tokio::select! {
+            // A busy driver would use up the task's budget and starve the polling if it came first.
+            biased;
+            () = failover => connection.replace(),
+            () = &mut driver => return,
+        }
+        // Commands in flight still need their replies, or their undo.
+        driver.await;
+    });
 }
 
 impl Connection {

@@ -14,6 +14,8 @@ mod pool;
 mod secure;
 #[cfg(feature = "sentinel")]
 mod sentinel;
+#[cfg(all(feature = "sentinel", feature = "deadpool"))]
+mod sentinel_pool;
 mod server;
 mod tcp;
 #[cfg(feature = "cluster")]
@@ -25,6 +27,7 @@ use std::{borrow::Cow, time::Duration};
 
 #[cfg(feature = "deadpool")]
 use deadpool_redis::Pool;
+use futures_util::future::BoxFuture;
 use redis::{
     Client, ConnectionAddr, ConnectionInfo, RedisConnectionInfo, RedisError,
     aio::{AsyncPushSender, MultiplexedConnection},
@@ -60,6 +63,16 @@ pub(super) enum Source {
     #[cfg(test)]
     Simulated(Arc<Server>),
 }
+
+/// A new connection for a lane.
+pub(super) struct Connected {
+    pub(super) opened: Opened,
+    /// `None` unless the server is a master under Sentinel.
+    pub(super) failover: Option<Failover>,
+}
+
+/// Completes when another master has replaced the server of a connection. Dropping it stops the polling.
+pub(super) type Failover = BoxFuture<'static, ()>;
 
 /// How the servers of a deployment work together.
 #[allow(dead_code, reason = "which there are depends on the features")]
@@ -281,8 +294,8 @@ impl Source {
         &self,
         stranger: &Stranger,
         node_timeout: Duration,
-    ) -> Result<Opened, Failure> {
-        match self {
+    ) -> Result<Connected, Failure> {
+        let opened = match self {
             // Boxed, since it is rare and large.
             Self::Server(client, access) => {
                 Box::pin(server::connect(client, access, stranger, node_timeout)).await
@@ -290,11 +303,13 @@ impl Source {
             #[cfg(feature = "cluster")]
             Self::Cluster(cluster) => Box::pin(cluster.connect(stranger, node_timeout)).await,
             #[cfg(feature = "sentinel")]
-            Self::Sentinel(sentinel) => Box::pin(sentinel.connect(stranger, node_timeout)).await,
+            Self::Sentinel(sentinel) => {
+                return Box::pin(sentinel.connect(stranger, node_timeout)).await;
+            }
             #[cfg(feature = "deadpool")]
-            Self::Pool(pool) => pool::connect(pool.manager()).await,
+            Self::Pool(pool) => pool::create(pool.manager()).await.map(Opened::server),
             #[cfg(all(feature = "sentinel", feature = "deadpool"))]
-            Self::SentinelPool(pool) => pool::connect(pool.manager()).await,
+            Self::SentinelPool(pool) => return sentinel_pool::connect(pool).await,
             #[cfg(all(feature = "cluster", feature = "deadpool"))]
             Self::ClusterPool(pool) => {
                 let created = deadpool::managed::Manager::create(pool.manager()).await;
@@ -310,7 +325,8 @@ impl Source {
             Self::Simulated(server) => {
                 Ok(Opened::simulated(server.connect(server::QUEUE_SIZE).await?))
             }
-        }
+        }?;
+        Ok(Connected { opened, failover: None })
     }
 }
 

@@ -6,17 +6,17 @@ use deadpool::managed::Manager;
 use deadpool_redis::Pool;
 use redis::{RedisError, aio::MultiplexedConnection};
 
-use super::super::{failure::Failure, lane::transport::Opened, url};
+use super::super::{failure::Failure, url};
 
 /// Connects a lane to one server. It is left to the node timeout how long to wait: a pool's connection has the library's
 /// own 500 ms otherwise.
-pub(super) async fn connect<M>(manager: &M) -> Result<Opened, Failure>
+pub(super) async fn create<M>(manager: &M) -> Result<MultiplexedConnection, Failure>
 where
     M: Manager<Type = MultiplexedConnection, Error = RedisError>,
 {
     let mut connection = manager.create().await?;
     connection.set_response_timeout(NEVER);
-    Ok(Opened::server(connection))
+    Ok(connection)
 }
 
 /// The address that a pool connects to. Its manager keeps the client private and only `Debug` tells, which is

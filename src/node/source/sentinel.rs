@@ -1,25 +1,35 @@
-//! A master that Sentinels know, and its replicas.
+//! Connects to the master of a Sentinel deployment, and detects when it is replaced.
+//!
+//! After a planned failover the old master accepts writes for about ten more seconds, so its connections show no error.
+//! The Sentinels are therefore polled for as long as a connection is open.
 
-use std::time::Duration;
+mod poller;
+mod reports;
 
-use futures_util::{
-    FutureExt,
-    future::BoxFuture,
-    stream::{FuturesUnordered, StreamExt},
+use std::{
+    sync::{Arc, Mutex},
+    time::Duration,
 };
+
 use redis::{
-    Client, ConnectionInfo, RedisConnectionInfo, RedisError, Value,
+    Client, ConnectionInfo, PushInfo, PushKind, RedisConnectionInfo, RedisError, Value,
     aio::{AsyncPushSender, MultiplexedConnection},
     cmd, from_redis_value,
 };
-use tokio::time::{sleep, timeout};
+use tokio::{runtime::Handle, sync::mpsc, time::timeout};
 
+use self::{
+    poller::Poller,
+    reports::{Master, Reports},
+};
 use super::{
     super::{failure::Failure, lane::transport::Opened, stranger::Stranger, url},
+    ASKING, Connected, Failover,
     access::Access,
     is_tls,
     server::{self, Address},
 };
+use crate::host::{silence::unless_silent, sync::lock, tasks};
 
 /// A deployment under Sentinel.
 #[derive(Clone)]
@@ -29,6 +39,8 @@ pub(in crate::node) struct Sentinel {
     /// What is said to the master at first.
     settings: RedisConnectionInfo,
     access: Access,
+    /// The master that was last chosen, so that a stale Sentinel cannot lead a new connection back to an earlier one.
+    known: Arc<Mutex<Option<Master>>>,
 }
 
 impl Sentinel {
@@ -37,7 +49,7 @@ impl Sentinel {
         master_name: String,
         settings: RedisConnectionInfo,
     ) -> Self {
-        Self { sentinels, master_name, settings, access: Access::default() }
+        Self { sentinels, master_name, settings, access: Access::default(), known: Arc::default() }
     }
 
     /// The same deployment, whose master lets in in another way. Certificates are for the Sentinels too.
@@ -76,20 +88,15 @@ impl Sentinel {
         self.sentinels.iter().any(is_tls)
     }
 
-    /// Connects a lane to the present master. Nothing of it is kept: it is looked for with every connection, which is rare.
+    /// Connects a lane to the current master.
     pub(super) async fn connect(
         &self,
         stranger: &Stranger,
         node_timeout: Duration,
-    ) -> Result<Opened, Failure> {
-        let mut search = self.search(node_timeout);
-        loop {
-            let address = search.next().await?;
-            match self.open(&address, stranger, node_timeout).await {
-                Ok(connection) => return Ok(connection),
-                Err(failure) => search.note(&address, failure),
-            }
-        }
+    ) -> Result<Connected, Failure> {
+        let open = |address| async move { self.open(&address, stranger, node_timeout).await };
+        let (opened, failover) = self.find_master(open, node_timeout).await?;
+        Ok(Connected { opened, failover: Some(failover) })
     }
 
     async fn open(
@@ -104,20 +111,34 @@ impl Sentinel {
         Ok(connection)
     }
 
-    /// Opens a connection to the present master on which pushes are heard.
+    /// Opens a pub/sub connection to the current master. A failover is reported to `on_push` as a disconnection.
     pub(super) async fn connect_for_pushes(
         &self,
-        hear: impl AsyncPushSender + Clone,
+        on_push: impl AsyncPushSender + Clone,
         node_timeout: Duration,
     ) -> Result<MultiplexedConnection, Failure> {
-        let mut search = self.search(node_timeout);
-        loop {
-            let address = search.next().await?;
-            match self.open_for_pushes(&address, hear.clone()).await {
-                Ok(connection) => return Ok(connection),
-                Err(failure) => search.note(&address, failure),
+        // The connection owns its callback and thus the sender, so the channel closes when the connection ends.
+        let (alive, mut closed) = mpsc::channel::<()>(1);
+        let open = |address| {
+            let (on_push, alive) = (on_push.clone(), alive.clone());
+            let forward = move |push| {
+                let _alive = &alive;
+                on_push.send(push)
+            };
+            async move { self.open_for_pushes(&address, forward).await }
+        };
+        let (connection, failover) = self.find_master(open, node_timeout).await?;
+        tasks::spawn(&Handle::current(), async move {
+            tokio::select! {
+                biased;
+                _ = closed.recv() => {}
+                () = failover => {
+                    let push = PushInfo { kind: PushKind::Disconnection, data: Vec::new() };
+                    let _sent = on_push.send(push);
+                }
             }
-        }
+        });
+        Ok(connection)
     }
 
     async fn open_for_pushes(
@@ -138,101 +159,95 @@ impl Sentinel {
         self.access.certified(server)
     }
 
-    /// Asks one Sentinel after the other, each a little later: one that is silent must not hold up the others.
-    fn search(&self, node_timeout: Duration) -> MasterSearch<'_> {
-        let ask = |(at, sentinel)| {
-            async move {
-                sleep(BETWEEN_QUESTIONS * at).await;
-                let patience = node_timeout * 2;
-                let answer = timeout(patience, self.ask(sentinel)).await;
-                answer.unwrap_or(Err(Failure::TimedOut(patience))).map_err(|failure| {
-                    failure.of(format!("Sentinel {}", url::name(sentinel.addr())))
-                })
-            }
-            .boxed()
-        };
-        let asked = (0..).zip(&self.sentinels).map(ask).collect();
-        MasterSearch { asked, tried: Vec::new(), of_sentinels: Vec::new(), of_master: None }
-    }
+    /// Tries the candidates for the master in order, until `open` succeeds.
+    async fn find_master<T: Send, F: Future<Output = Result<T, Failure>> + Send>(
+        &self,
+        open: impl Fn(Address) -> F + Send,
+        node_timeout: Duration,
+    ) -> Result<(T, Failover), Failure> {
+        let step_timeout = node_timeout.saturating_mul(2);
+        let mut poller = Poller::new(self, step_timeout);
+        poller.update_until(|reports| reports.best().is_some() || reports.is_complete()).await;
+        // The fastest Sentinel may be stale, but an unreachable one must not use up the caller's timeout.
+        let grace = MAX_REPORT_GRACE.min(node_timeout / 4);
+        unless_silent(grace, poller.update_until(Reports::is_complete)).await;
 
-    /// Asks a Sentinel for the master. One that wants a password, though it has none of its own, often has its master's.
-    async fn ask(&self, sentinel: &ConnectionInfo) -> Result<Address, Failure> {
-        match self.ask_as(sentinel.clone()).await {
-            Err(failure) if failure.code() == Some("NOAUTH") => {
-                let settings = match self.access.ask().await? {
-                    (Some(credentials), _) => credentials.apply(self.settings.clone()),
-                    (None, _) => self.settings.clone(),
-                };
-                let Some(password) = settings.password() else { return Err(failure) };
-                let log_in = |to_sentinel: RedisConnectionInfo| {
-                    let to_sentinel = to_sentinel.set_password(password);
-                    match settings.username() {
-                        Some(user) => to_sentinel.set_username(user),
-                        None => to_sentinel,
-                    }
-                };
-                self.ask_as(server::with_settings(sentinel.clone(), log_in)).await
-            }
-            answer => answer,
-        }
-    }
-
-    async fn ask_as(&self, sentinel: ConnectionInfo) -> Result<Address, Failure> {
-        let client = Client::open(sentinel)?;
-        let config = server::config(None);
-        let mut connection = client.get_multiplexed_async_connection_with_config(&config).await?;
-        let mut question = cmd("SENTINEL");
-        question.arg("GET-MASTER-ADDR-BY-NAME").arg(&self.master_name);
-        let address: Option<Address> = question.query_async(&mut connection).await?;
-        if let Some(address) = address {
-            return Ok(address);
-        }
-        let all = cmd("SENTINEL").arg("MASTERS").query_async(&mut connection).await;
-        Err(match all {
-            Ok(Value::Array(all)) if all.is_empty() => Failure::WatchesNothing,
-            _ => Failure::UnknownMaster(self.master_name.as_str().into()),
-        })
-    }
-}
-
-/// A search for the master.
-struct MasterSearch<'a> {
-    asked: FuturesUnordered<BoxFuture<'a, Result<Address, Failure>>>,
-    tried: Vec<Address>,
-    of_sentinels: Vec<Failure>,
-    of_master: Option<Failure>,
-}
-
-impl MasterSearch<'_> {
-    /// The next server that is called the master.
-    async fn next(&mut self) -> Result<Address, Failure> {
-        while let Some(answer) = self.asked.next().await {
-            match answer {
-                Ok(address) if self.tried.contains(&address) => {}
-                Ok(address) => {
-                    self.tried.push(address.clone());
-                    return Ok(address);
+        let mut tried = Vec::new();
+        let mut last_failure = None;
+        loop {
+            let Some(master) = self.next_candidate(&poller.reports, &tried) else {
+                if poller.reports.is_complete() {
+                    return Err(last_failure.unwrap_or_else(|| poller.reports.failure()));
                 }
-                Err(failure) => self.of_sentinels.push(failure),
+                poller.update().await;
+                continue;
+            };
+            tried.push(master.address.clone());
+            // The last candidate gets all of the caller's time: a credentials provider may be slow.
+            let give_up = async {
+                unless_silent(step_timeout, poller.update_until(|_| false)).await;
+                poller.update_until(|reports| self.next_candidate(reports, &tried).is_some()).await;
+            };
+            let opened = tokio::select! {
+                biased;
+                opened = Box::pin(open(master.address.clone())) => opened,
+                () = give_up => Err(Failure::TimedOut(step_timeout)),
+            };
+            match opened {
+                Ok(connection) => {
+                    self.remember(&master);
+                    let failover = self.clone().wait_for_failover(master, poller, node_timeout);
+                    return Ok((connection, Box::pin(failover)));
+                }
+                Err(failure) => {
+                    let name = url::host_and_port(&master.address.0, master.address.1);
+                    last_failure = Some(failure.of(format!("master {name}")));
+                }
             }
         }
-        Err(self.verdict())
     }
 
-    /// Notes why a server could not be used.
-    fn note(&mut self, (host, port): &Address, failure: Failure) {
-        let master = format!("master {}", url::host_and_port(host, *port));
-        self.of_master = Some(failure.of(master));
+    fn next_candidate(&self, reports: &Reports, tried: &[Address]) -> Option<Master> {
+        let candidates = reports.candidates(lock(&self.known).as_ref());
+        candidates.into_iter().find(|master| !tried.contains(&master.address))
     }
 
-    /// Why there is no master. What is wrong with a minority of the Sentinels alone does not end a wait.
-    fn verdict(&mut self) -> Failure {
-        if let Some(failure) = self.of_master.take() {
-            return failure;
+    fn remember(&self, master: &Master) {
+        *lock(&self.known) = Some(master.clone());
+    }
+
+    /// Returns once the Sentinels have replaced `current`. Failed polls never make it return.
+    async fn wait_for_failover(
+        self,
+        mut current: Master,
+        mut poller: Poller,
+        node_timeout: Duration,
+    ) {
+        loop {
+            if let Some(best) = poller.reports.best().filter(|best| **best != current).cloned() {
+                let is_newer = best.epoch > current.epoch;
+                let has_majority = poller.reports.has_majority(&best.address);
+                if best.address != current.address {
+                    // A newer master counts even if it is unreachable: renewals on the old one protect nothing.
+                    let is_outvoted = poller.reports.outvotes(&best, &current);
+                    if is_newer || is_outvoted && self.is_master(&best.address, node_timeout).await
+                    {
+                        return self.remember(&best);
+                    }
+                } else if is_newer || has_majority {
+                    // The epoch may also fall, when the Sentinels are configured anew.
+                    self.remember(&best);
+                    current = best;
+                }
+            }
+            poller.update().await;
         }
-        self.of_sentinels.sort_by_key(Failure::is_lasting);
-        let middle = self.of_sentinels.len().saturating_sub(1) / 2;
-        self.of_sentinels.drain(..).nth(middle).unwrap_or(Failure::NotConnected)
+    }
+
+    async fn is_master(&self, address: &Address, node_timeout: Duration) -> bool {
+        let stranger = Stranger::default();
+        let open = Box::pin(self.open(address, &stranger, node_timeout));
+        matches!(timeout(ASKING.max(node_timeout), open).await, Ok(Ok(_)))
     }
 }
 
@@ -260,5 +275,5 @@ fn is_text(value: &Value, text: &str) -> bool {
     }
 }
 
-/// How much later the next Sentinel is asked: most answer by then.
-const BETWEEN_QUESTIONS: Duration = Duration::from_millis(50);
+/// How long a new connection waits for the other Sentinels after the first report.
+const MAX_REPORT_GRACE: Duration = Duration::from_millis(250);

@@ -1,0 +1,152 @@
+//! Polls every Sentinel independently, each on a connection of its own.
+//!
+//! Subscribing to `+switch-master` would not be enough: the Sentinel that runs a failover only publishes it after all
+//! replicas are reconfigured, and events are lost while a connection is down.
+
+use std::{collections::HashMap, future::pending, sync::Arc, time::Duration};
+
+use futures_util::stream::{BoxStream, SelectAll, StreamExt, unfold};
+use redis::{Client, ConnectionInfo, Value, aio::MultiplexedConnection, cmd};
+use tokio::time::sleep;
+
+use super::{
+    Sentinel,
+    reports::{Master, Reports},
+};
+use crate::{
+    host::silence::unless_silent,
+    node::{
+        failure::Failure,
+        source::server::{self, Address},
+        url,
+    },
+};
+
+/// Makes progress only in [`update`](Self::update). Dropping it closes its connections.
+pub(super) struct Poller {
+    polls: SelectAll<BoxStream<'static, (usize, Result<Master, Failure>)>>,
+    pub(super) reports: Reports,
+}
+
+impl Poller {
+    pub(super) fn new(deployment: &Sentinel, timeout: Duration) -> Self {
+        let shared = Arc::new(deployment.clone());
+        let polls = deployment.sentinels.iter().enumerate().map(|(index, info)| {
+            let client = SentinelClient {
+                deployment: shared.clone(),
+                info: info.clone(),
+                connection: None,
+                delay: None,
+            };
+            let poll = move |mut client: SentinelClient| async move {
+                Some(((index, client.poll(timeout).await), client))
+            };
+            unfold(client, poll).boxed()
+        });
+        Self { polls: polls.collect(), reports: Reports::new(deployment.sentinels.len()) }
+    }
+
+    /// Waits for the next report and records it. Cancel-safe.
+    pub(super) async fn update(&mut self) {
+        match self.polls.next().await {
+            Some((index, report)) => self.reports.record(index, report),
+            None => pending().await,
+        }
+    }
+
+    pub(super) async fn update_until(&mut self, condition: impl Fn(&Reports) -> bool + Send) {
+        while !condition(&self.reports) {
+            self.update().await;
+        }
+    }
+}
+
+struct SentinelClient {
+    deployment: Arc<Sentinel>,
+    info: ConnectionInfo,
+    /// Kept only after a successful poll.
+    connection: Option<MultiplexedConnection>,
+    /// The delay before the next poll.
+    delay: Option<Duration>,
+}
+
+impl SentinelClient {
+    async fn poll(&mut self, timeout: Duration) -> Result<Master, Failure> {
+        if let Some(delay) = self.delay {
+            sleep(delay).await;
+        }
+        let was_connected = self.connection.is_some();
+        let report = unless_silent(timeout, Box::pin(self.connect_and_query())).await;
+        let report = report.unwrap_or(Err(Failure::TimedOut(timeout)));
+        self.delay = Some(match &report {
+            Err(failure) if failure.is_lasting() => PERMANENT_ERROR_DELAY,
+            Err(_) if !was_connected => RECONNECT_DELAY,
+            _ => POLL_INTERVAL,
+        });
+        report.map_err(|failure| failure.of(format!("Sentinel {}", url::name(self.info.addr()))))
+    }
+
+    async fn connect_and_query(&mut self) -> Result<Master, Failure> {
+        let report = match self.connection.take() {
+            Some(connection) => self.query(connection).await,
+            None => self.query_as(self.info.clone()).await,
+        };
+        match report {
+            // A Sentinel that requires a password often has the same as its master.
+            Err(failure) if failure.code() == Some("NOAUTH") => {
+                let info = self.with_master_login().await?.ok_or(failure)?;
+                self.query_as(info).await
+            }
+            report => report,
+        }
+    }
+
+    /// This Sentinel with the master's user and password, if there is a password.
+    async fn with_master_login(&self) -> Result<Option<ConnectionInfo>, Failure> {
+        let master = self.deployment.settings.clone();
+        let master = match self.deployment.access.ask().await? {
+            (Some(credentials), _) => credentials.apply(master),
+            (None, _) => master,
+        };
+        let Some(password) = master.password() else { return Ok(None) };
+        Ok(Some(server::with_settings(self.info.clone(), |settings| match master.username() {
+            Some(user) => settings.set_password(password).set_username(user),
+            None => settings.set_password(password),
+        })))
+    }
+
+    async fn query_as(&mut self, info: ConnectionInfo) -> Result<Master, Failure> {
+        let (client, config) = (Client::open(info)?, server::config(None));
+        self.query(client.get_multiplexed_async_connection_with_config(&config).await?).await
+    }
+
+    async fn query(&mut self, mut connection: MultiplexedConnection) -> Result<Master, Failure> {
+        let name = self.deployment.master_name();
+        // The epoch is read first, so that a failover in between cannot pair the old address with the new epoch.
+        // `SENTINEL MASTER` has an address too, but that remains the old one until the failover has ended.
+        let mut pipeline = redis::pipe();
+        pipeline.cmd("SENTINEL").arg("MASTER").arg(name);
+        pipeline.cmd("SENTINEL").arg("GET-MASTER-ADDR-BY-NAME").arg(name);
+        let replies = connection.send_packed_commands(&pipeline, 0, 2).await?;
+        let [state, address] = <[Value; 2]>::try_from(replies).map_err(|_| Failure::Shape)?;
+        let address: Option<Address> =
+            redis::from_redis_value(address.extract_error()?).map_err(redis::RedisError::from)?;
+        if let Some(address) = address {
+            self.connection = Some(connection);
+            return Ok(Master { address, epoch: config_epoch(state).unwrap_or(0) });
+        }
+        Err(match cmd("SENTINEL").arg("MASTERS").query_async(&mut connection).await {
+            Ok(Value::Array(masters)) if masters.is_empty() => Failure::WatchesNothing,
+            _ => Failure::UnknownMaster(name.into()),
+        })
+    }
+}
+
+fn config_epoch(state: Value) -> Option<u64> {
+    let mut fields: HashMap<String, Value> = redis::from_redis_value(state).ok()?;
+    redis::from_redis_value(fields.remove("config-epoch")?).ok()
+}
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const RECONNECT_DELAY: Duration = Duration::from_secs(1);
+const PERMANENT_ERROR_DELAY: Duration = Duration::from_secs(5);
