@@ -35,6 +35,15 @@ pub(super) struct Held {
     pub(super) is_let_go: bool,
     /// Whether the loss was told to `on_renewal` and the log.
     loss_told: bool,
+    /// The caller has the guard, and no call has returned the loss to it.
+    warns_on_drop: bool,
+}
+
+/// A loss that was neither logged nor returned to the caller before the guard was dropped.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct UnreportedLoss {
+    pub(crate) reason: LossReason,
+    pub(crate) held_for: Duration,
 }
 
 /// What the next renewal is to do.
@@ -137,6 +146,31 @@ impl Claim {
         state.held.as_mut()?.take_untold_loss(clock::now())
     }
 
+    /// Sets whether dropping the guard after a loss logs a warning.
+    pub(crate) fn warn_on_drop(&self, warns: bool) {
+        if let Some(held) = &mut lock(&self.state).held {
+            held.warns_on_drop = warns;
+        }
+    }
+
+    /// Records that the loss, if there is one, is being returned to the caller. `on_renewal` is still notified.
+    pub(crate) fn mark_loss_returned(&self) {
+        if let Some(held) = &mut lock(&self.state).held {
+            held.warns_on_drop &= held.lost.is_none();
+        }
+    }
+
+    /// Whether a loss was logged or returned to the caller.
+    pub(crate) fn is_loss_reported(&self) -> bool {
+        self.held(|held| held.lost.is_some() && (held.loss_told || !held.warns_on_drop))
+            == Some(true)
+    }
+
+    /// Takes the loss of a withdrawn claim, if it came before the withdrawal and was never reported.
+    pub(crate) fn take_unreported_loss(&self) -> Option<UnreportedLoss> {
+        lock(&self.state).held.as_mut()?.take_unreported_loss()
+    }
+
     /// Notes the TTL of an extend that a majority confirmed.
     pub(crate) fn set_ttl(&self, ttl: Duration) {
         if let Some(held) = &mut lock(&self.state).held {
@@ -185,6 +219,7 @@ impl Held {
             lost: None,
             is_let_go: false,
             loss_told: false,
+            warns_on_drop: false,
         }
     }
 
@@ -227,6 +262,15 @@ impl Held {
         }
         self.loss_told = true;
         Some(reason)
+    }
+
+    fn take_unreported_loss(&mut self) -> Option<UnreportedLoss> {
+        if self.is_let_go || !self.warns_on_drop || self.lost == Some(LossReason::Closed) {
+            return None;
+        }
+        let now = clock::now();
+        let reason = self.take_untold_loss(now)?;
+        Some(UnreportedLoss { reason, held_for: now.saturating_duration_since(self.since) })
     }
 
     /// How a lock that may be held for so long is extended at this time. The last extension is made only if it gains

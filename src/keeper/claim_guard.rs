@@ -11,7 +11,7 @@ use tracing::Span;
 use crate::{
     claim::{Claim, command::Identity, origin::Offer, waiting::Question},
     host::clock,
-    keeper::Keeper,
+    keeper::{Keeper, tell::warn_of_unreported_loss},
     types::{
         attempt_id::AttemptId,
         error::{Error, Result},
@@ -137,6 +137,7 @@ impl Drop for ClaimGuard {
     fn drop(&mut self) {
         if let Some(claim) = self.claim.take() {
             self.keeper.release(&claim);
+            warn_of_unreported_loss(&claim);
         }
     }
 }

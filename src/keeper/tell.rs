@@ -47,6 +47,31 @@ pub(crate) fn tell_loss(claim: &Claim, cause: Option<&str>) {
     tell(claim, || RenewalEvent::Lost { key: claim.key().to_owned(), reason });
 }
 
+/// Warns that a dropped guard had lost its lock, unless that was already logged or returned to the caller.
+///
+/// `on_renewal` is not called: `Drop` must not run code that may block.
+pub(super) fn warn_of_unreported_loss(claim: &Claim) {
+    let Some(loss) = claim.take_unreported_loss() else { return };
+    let advice = match (loss.reason, claim.renewal()) {
+        (LossReason::Expired, None) => "use `auto_renew` or a longer TTL",
+        (LossReason::Expired, Some(_)) => {
+            "`auto_renew` did not keep it: check for a blocked runtime, an outage or `max_hold`"
+        }
+        _ => "use `auto_renew` and `while_held` to stop the work at a loss",
+    };
+    let (key, label, ttl) = (claim.key(), claim.label, claim.ttl());
+    let fencing_token = claim.fencing_token().get();
+    tracing::warn!(
+        key,
+        label,
+        fencing_token,
+        ?ttl,
+        held_for = ?loss.held_for,
+        reason = %loss.reason,
+        "lock lost before its guard was dropped; {advice}"
+    );
+}
+
 /// Calls the owner's callback, if there is one. A panic in it is the owner's own affair.
 pub(super) fn tell(claim: &Claim, event: impl FnOnce() -> RenewalEvent) {
     let renewal = claim.renewal();

@@ -58,6 +58,8 @@ use crate::{
 /// | [`warn_before`](Self::warn_before) | work that needs time to clean up before the end |
 /// | [`is_valid`](Self::is_valid), [`remaining`](Self::remaining) | loops, and code that blocks |
 ///
+/// Dropping a lost guard logs a warning, unless the loss was already logged or returned to you.
+///
 /// All of them go by the deadline, and need no answer from Redis.
 ///
 /// # Let go
@@ -80,7 +82,8 @@ pub struct LockGuard {
 }
 
 impl LockGuard {
-    pub(crate) const fn new(claim_guard: ClaimGuard) -> Self {
+    pub(crate) fn new(claim_guard: ClaimGuard) -> Self {
+        claim_guard.claim().warn_on_drop(true);
         Self { claim_guard }
     }
 
@@ -135,6 +138,15 @@ impl LockGuard {
     /// Returns how long the lock is still valid; zero if it is not.
     #[must_use]
     pub fn remaining(&self) -> Duration {
+        let remaining = self.peek_remaining();
+        if remaining.is_zero() {
+            self.claim().warn_on_drop(false);
+        }
+        remaining
+    }
+
+    /// Like [`remaining`](Self::remaining), but zero does not count as a report of the loss.
+    fn peek_remaining(&self) -> Duration {
         let until = self.claim().judge();
         until.map_or(Duration::ZERO, |until| until.saturating_duration_since(clock::now()))
     }
@@ -142,7 +154,7 @@ impl LockGuard {
     /// Whether you still hold the lock, judged by the local clock.
     #[must_use]
     pub fn is_valid(&self) -> bool {
-        self.claim().judge().is_ok()
+        self.claim().judge().inspect_err(|_| self.claim().mark_loss_returned()).is_ok()
     }
 
     /// Makes the lock last at least `ttl` from now. Retries after transient failures while the lock is valid.
@@ -175,7 +187,8 @@ impl LockGuard {
     /// ```
     #[doc(alias("renew", "refresh"))]
     pub async fn extend(&self, ttl: Duration) -> Result<()> {
-        extend(self.keeper(), self.claim(), ttl).await
+        let result = extend(self.keeper(), self.claim(), ttl).await;
+        result.inspect_err(|_| self.claim().mark_loss_returned())
     }
 
     /// As [`extend`](Self::extend), in one round.
@@ -200,7 +213,8 @@ impl LockGuard {
     /// # Ok(()) }
     /// ```
     pub async fn try_extend(&self, ttl: Duration) -> Result<()> {
-        extend_once(self.keeper(), self.claim(), ttl).await
+        let result = extend_once(self.keeper(), self.claim(), ttl).await;
+        result.inspect_err(|_| self.claim().mark_loss_returned())
     }
 
     /// Returns a future that resolves with the reason once the lock is no longer yours.
@@ -373,7 +387,7 @@ impl fmt::Debug for LockGuard {
             .field("owner_token", self.owner_token())
             .field("fencing_token", &self.fencing_token())
             .field("ttl", &self.ttl())
-            .field("remaining", &self.remaining())
+            .field("remaining", &self.peek_remaining())
             .finish_non_exhaustive()
     }
 }

@@ -92,6 +92,13 @@ impl Loss {
     /// ```
     #[must_use]
     pub fn reason(&self) -> Option<LossReason> {
+        let reason = self.peek_reason()?;
+        self.locks.claims.iter().for_each(|claim| claim.mark_loss_returned());
+        Some(reason)
+    }
+
+    /// Like [`reason`](Self::reason), but does not count as a report of the loss.
+    fn peek_reason(&self) -> Option<LossReason> {
         let Locks { claims, reason } = &*self.locks;
         let ends = claims.iter().filter_map(|claim| claim.fate().err());
         // The holder of a set that loses one lock lets go of the others, which is no orderly end.
@@ -135,7 +142,7 @@ impl fmt::Debug for Loss {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Loss")
             .field("keys", &self.locks.claims.iter().map(|claim| claim.key()).collect::<Vec<_>>())
-            .field("reason", &self.reason())
+            .field("reason", &self.peek_reason())
             .finish_non_exhaustive()
     }
 }

@@ -1,6 +1,6 @@
 //! A set: several held locks that live and end as one.
 
-use std::{fmt, future::Future, sync::Arc, time::Duration};
+use std::{fmt, future::Future, mem, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
 use tokio::time::Instant;
@@ -88,10 +88,15 @@ impl LockSet {
         self.guards.iter().for_each(|guard| guard.claim().keep_for(min_hold));
     }
 
+    /// Enables the warning for a set that is dropped after an unreported loss.
+    pub(super) fn warn_on_drop(&self) {
+        self.claims().for_each(|claim| claim.warn_on_drop(true));
+    }
+
     /// Returns the guards of the single locks, in the order of their keys.
     #[must_use = "if unused, the locks are released immediately"]
-    pub fn into_guards(self) -> Vec<LockGuard> {
-        self.guards
+    pub fn into_guards(mut self) -> Vec<LockGuard> {
+        mem::take(&mut self.guards)
     }
 
     /// Returns the keys in sorted order, each once.
@@ -306,11 +311,25 @@ impl LockSet {
     /// ```
     #[doc(alias = "unlock")]
     pub async fn release(self) -> Result<()> {
-        all(self.guards.into_iter().map(LockGuard::release)).await
+        all(self.into_guards().into_iter().map(LockGuard::release)).await
     }
 
     fn claims(&self) -> impl Iterator<Item = &Claim> {
         self.guards.iter().map(|guard| &**guard.claim())
+    }
+}
+
+impl Drop for LockSet {
+    fn drop(&mut self) {
+        // A set is lost as a whole: only its first lost guard warns, and none does if any loss was reported.
+        let mut is_reported = self.claims().any(Claim::is_loss_reported);
+        for claim in self.claims() {
+            if is_reported {
+                claim.warn_on_drop(false);
+            } else {
+                is_reported = claim.is_lost();
+            }
+        }
     }
 }
 

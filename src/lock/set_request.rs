@@ -8,13 +8,14 @@ use std::{
     sync::Arc,
 };
 
-use futures_util::future::join_all;
+use futures_util::{TryFutureExt, future::join_all};
 use tokio::time::{Instant, Interval, interval};
 
 use crate::{
     keeper::Keeper,
     lock::{
-        options::Options, request::LockRequest, set::LockSet, setters::setters, watch::check_work,
+        guard::LockGuard, options::Options, request::LockRequest, set::LockSet, setters::setters,
+        watch::check_work,
     },
     types::{
         error::{Error, Result},
@@ -132,7 +133,7 @@ impl LockSetRequest {
     pub async fn try_acquire(self) -> Result<LockSet> {
         let requests = self.requests()?.into_iter();
         // All are heard out: one that was refused cancels none of the others, which are given back.
-        let guards = join_all(requests.map(LockRequest::try_acquire)).await;
+        let guards = join_all(requests.map(|request| request.try_acquire().map_ok(member))).await;
         self.complete(LockSet::new(guards.into_iter().collect::<Result<_>>()?)).await
     }
 
@@ -175,7 +176,7 @@ impl LockSetRequest {
             // Boxed, since it is large, and moves.
             let acquire = Box::pin(request.clone().acquire_since(began));
             let guard = self.keep(&taken, &mut upkeep, acquire).await?;
-            taken.push(guard);
+            taken.push(member(guard));
         }
         self.complete(self.freshen(taken).await?).await
     }
@@ -239,8 +240,15 @@ impl LockSetRequest {
         self.keeper.let_renewal_begin(renewal.as_deref()).await;
         // Only what is handed over is kept: a caller who gives up before leaves nothing behind.
         set.keep_for(self.options.min_hold);
+        set.warn_on_drop();
         Ok(set)
     }
+}
+
+/// Prepares a guard for an incomplete set. No work runs under it yet, so its loss needs no warning.
+fn member(guard: LockGuard) -> LockGuard {
+    guard.claim().warn_on_drop(false);
+    guard
 }
 
 impl fmt::Debug for LockSetRequest {

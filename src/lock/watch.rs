@@ -63,7 +63,10 @@ impl Future for Lost<'_> {
     type Output = LossReason;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<LossReason> {
-        self.poll_which(cx).map(|(_, reason)| reason)
+        self.poll_which(cx).map(|(claim, reason)| {
+            claim.mark_loss_returned();
+            reason
+        })
     }
 }
 
@@ -109,6 +112,7 @@ impl<F: Future> Future for WhileHeld<'_, F> {
 }
 
 fn lost(claim: &Claim, reason: LossReason) -> Error {
+    claim.mark_loss_returned();
     Error::Lost { key: claim.key().to_owned(), reason }
 }
 

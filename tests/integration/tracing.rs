@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use redlatch::deadpool_redis::{Config, Runtime};
-use redlatch::{LockGuard, LockManager, LockRequest, OwnerToken, Retry};
+use redlatch::{LockGuard, LockManager, LockRequest, LossReason, OwnerToken, Retry};
 use tokio::time::sleep;
 
 use crate::support::{
@@ -186,6 +186,138 @@ async fn a_lock_that_was_held_as_long_as_it_may_be_is_lost_without_a_cause_in_me
     eventually("its loss is told", async || !events.losses().is_empty()).await;
     assert_loss_is_warned_of(&trace, &guard);
     assert_eq!(losses(&trace)[0].fields.get("cause"), None);
+}
+
+/// The only warning is that of a guard of `key`, dropped after an unreported loss.
+#[track_caller]
+fn drop_warning(trace: &Trace, key: &str) -> Record {
+    let warnings = warnings(trace);
+    let [warning] = warnings.as_slice() else { panic!("one warning: {warnings:?}") };
+    assert!(about(warning, key), "{warning:?}");
+    assert!(warning.fields["message"].starts_with("lock lost before its guard was dropped"));
+    warning.clone()
+}
+
+/// An in-memory manager whose locks expire after ten seconds.
+fn short_lived() -> LockManager {
+    Site::memory(1).builder().ttl(secs(10)).build().unwrap()
+}
+
+#[tokio::test(start_paused = true)]
+async fn dropping_expired_guard_warns_with_key_ttl_and_time_held() {
+    for key in ["lock", "any", "permit#0", "adopted", "member"] {
+        let (trace, manager) = (Trace::start(), short_lived());
+        let guard = match key {
+            "lock" => manager.lock(key).await,
+            "any" => manager.lock_any([key]).try_acquire().await,
+            "permit#0" => manager.semaphore("permit", 1).await,
+            "adopted" => manager.adopt(manager.lock(key).await.unwrap().into_ticket()).await,
+            _ => manager.lock_all([key]).await.map(|set| set.into_guards().remove(0)),
+        };
+        let guard = guard.unwrap();
+        // Neither a check before the loss nor `Debug` reports it.
+        assert!(guard.is_valid());
+        sleep(secs(15)).await;
+        assert!(format!("{guard:?} {:?}", guard.loss()).contains(key));
+        drop(guard);
+        manager.close().await;
+        let fields = drop_warning(&trace, key).fields;
+        assert_eq!(fields["ttl"], "10s");
+        assert!(fields["held_for"].starts_with("15"), "{fields:?}");
+        assert!(fields["message"].contains("auto_renew"), "{fields:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn dropping_expired_set_warns_once() {
+    let trace = Trace::start();
+    let set = short_lived().lock_all(["a", "b"]).await.unwrap();
+    sleep(secs(15)).await;
+    drop(set);
+    drop_warning(&trace, "a");
+}
+
+#[test]
+fn dropping_expired_blocking_guard_warns() {
+    let trace = Trace::start();
+    let manager = Site::memory(1).builder().dedicated_runtime().build().unwrap();
+    let guard = manager.lock("k").ttl(secs(1)).blocking_acquire().unwrap();
+    std::thread::sleep(guard.ttl());
+    drop(guard);
+    drop_warning(&trace, "k");
+}
+
+#[tokio::test]
+async fn dropping_expired_renewed_guard_on_blocked_runtime_warns_once() {
+    let (trace, manager) = (Trace::start(), short_lived());
+    let guard = manager.lock("k").ttl(secs(1)).auto_renew().await.unwrap();
+    std::thread::sleep(guard.ttl());
+    drop(guard);
+    manager.close().await;
+    assert!(drop_warning(&trace, "k").fields["message"].contains("blocked runtime"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn dropping_does_not_warn_of_a_loss_that_was_returned() {
+    macro_rules! check {
+        ($request:expr) => {
+            for way in 0..9 {
+                let (trace, held) = (Trace::start(), $request.await.unwrap());
+                sleep(secs(15)).await;
+                assert!(match way {
+                    0 => !held.is_valid(),
+                    1 => held.remaining().is_zero(),
+                    2 => held.extend(secs(10)).await.is_err(),
+                    3 => held.try_extend(secs(10)).await.is_err(),
+                    4 => held.lost().await == LossReason::Expired,
+                    5 => held.loss().await == LossReason::Expired,
+                    6 => held.loss().reason().is_some(),
+                    7 => held.while_held(async {}).await.is_err(),
+                    _ => true,
+                });
+                if way == 8 {
+                    held.release().await.unwrap_err();
+                } else {
+                    drop(held);
+                }
+                assert_eq!(loud(&trace), Vec::<String>::new(), "{way}");
+            }
+        };
+    }
+    check!(short_lived().lock("k"));
+    check!(short_lived().lock_all(["a", "b"]));
+}
+
+#[tokio::test]
+async fn dropping_does_not_warn_of_a_loss_that_run_once_returned() {
+    let trace = Trace::start();
+    let work = async |guard: &LockGuard| {
+        std::thread::sleep(guard.ttl());
+        Ok::<(), ()>(())
+    };
+    let result = short_lived().lock("k").ttl(secs(1)).run_once(secs(60), work).await;
+    assert!(result.unwrap_err().is_lost());
+    assert_eq!(loud(&trace), Vec::<String>::new());
+}
+
+#[tokio::test(start_paused = true)]
+async fn dropping_does_not_warn_of_a_loss_that_was_logged() {
+    let trace = Trace::start();
+    let guard = short_lived().lock("k").auto_renew().max_hold(secs(10)).await.unwrap();
+    eventually("the loss is logged", async || !losses(&trace).is_empty()).await;
+    drop(guard);
+    assert_eq!(loud(&trace).len(), 1, "{:?}", loud(&trace));
+}
+
+#[tokio::test(start_paused = true)]
+async fn dropping_does_not_warn_of_a_set_that_was_never_returned() {
+    let (trace, manager) = (Trace::start(), short_lived());
+    let _held = manager.lock("b").ttl(secs(600)).await.unwrap();
+    let mut acquire = Box::pin(manager.lock_all(["a", "b"]).acquire());
+    tokio::time::timeout(secs(1), &mut acquire).await.unwrap_err();
+    sleep(secs(15)).await;
+    drop(acquire);
+    assert_eq!(loud(&trace), Vec::<String>::new());
 }
 
 async fn a_life_without_trouble_warns_of_nothing(site: Site) {
