@@ -5,7 +5,7 @@ use super::{LockManager, LockManagerBuilder};
 use crate::{node::Certificates, outside::NamedFile};
 use crate::{
     node::Node,
-    outside::{named, odd_prefix, time_variable, unknown_variables, variable},
+    outside::{named, odd_prefix, time_variable, unexpanded_variable, unknown_variables, variable},
     types::error::{Error, Result},
 };
 
@@ -89,10 +89,13 @@ impl LockManagerBuilder {
 /// The key prefix in a variable, as far as the command takes it, too.
 fn prefix(name: &str) -> Result<Option<String>> {
     let prefix = variable(name)?;
-    match prefix.as_deref().and_then(odd_prefix) {
-        Some(problem) => Err(Error::config(format!("{name} {problem}"))),
-        None => Ok(prefix),
+    if let Some(problem) = prefix.as_deref().and_then(odd_prefix) {
+        return Err(Error::config(format!("{name} {problem}")));
     }
+    if let Some(unexpanded) = prefix.as_deref().and_then(unexpanded_variable) {
+        tracing::warn!(variable = name, unexpanded, "unexpanded variable in the key prefix");
+    }
+    Ok(prefix)
 }
 
 /// Gives the nodes the certificates that variables name.

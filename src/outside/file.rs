@@ -6,7 +6,7 @@ use std::{
     path::PathBuf,
 };
 
-use super::{decode, path_variable};
+use super::{decode, path_variable, redact};
 use crate::types::error::{Error, Result};
 
 /// A file, and the option or variable that names it, as errors do.
@@ -66,7 +66,7 @@ impl NamedFile {
 
     fn fault(&self, problem: &str) -> Error {
         let Self { by, path } = self;
-        Error::config(format!("{by}: cannot read {}: {problem}", path.display()))
+        Error::config(format!("{by}: cannot read {}: {problem}", redact(&path.to_string_lossy())))
     }
 }
 

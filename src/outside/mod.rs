@@ -3,16 +3,21 @@
 
 mod file;
 mod names;
+mod redact;
 mod text;
 pub mod time;
+mod unexpanded;
 mod urls;
 
 use std::{env, ffi::OsString, path::PathBuf, time::Duration};
 
+pub(crate) use self::redact::next_setting;
 pub use self::{
     file::NamedFile,
     names::{SETTINGS, unknown_variables},
+    redact::{redact, redact_trailing},
     text::{decode, read},
+    unexpanded::unexpanded_variable,
     urls::urls,
 };
 use crate::types::error::{Error, Result};

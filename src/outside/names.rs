@@ -2,6 +2,8 @@
 
 use std::env;
 
+use super::redact;
+
 /// Those that the command reads.
 pub const SETTINGS: &[&str] = &[
     "REDLATCH_NODES",
@@ -21,7 +23,8 @@ pub const SETTINGS: &[&str] = &[
 #[must_use]
 pub fn unknown_variables() -> Vec<String> {
     let names = env::vars_os().map(|(name, _)| name.to_string_lossy().into_owned());
-    let mut unknown: Vec<_> = names.filter(|name| is_unknown(name)).collect();
+    let mut unknown: Vec<_> =
+        names.filter(|name| is_unknown(name)).map(|name| redact(&name)).collect();
     unknown.sort();
     unknown
 }

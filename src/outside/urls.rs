@@ -1,6 +1,6 @@
 //! Lists of URLs.
 
-use super::read;
+use super::{read, redact::is_assignment};
 
 /// The URLs in a text, each with the number of the line in which it begins.
 ///
@@ -14,9 +14,10 @@ pub fn urls(text: &str) -> Vec<(usize, String)> {
     let mut urls: Vec<(usize, String)> = Vec::new();
     for (line, text) in (1 + before.matches('\n').count()..).zip(list.split('\n')) {
         let parts = without_comment(text).split(',').flat_map(apart);
-        for part in parts.map(|part| part.trim_matches(is_between)).filter(|part| !part.is_empty())
-        {
-            match urls.last_mut().filter(|_| !part.contains("://")) {
+        let parts = parts.map(|part| part.trim_matches(is_between)).filter(|part| !part.is_empty());
+        for (position, part) in parts.enumerate() {
+            let last = urls.last_mut().filter(|(_, url)| position > 0 || may_continue(url, part));
+            match last.filter(|_| !part.contains("://")) {
                 Some((_, url)) => {
                     url.push(',');
                     url.push_str(part);
@@ -26,6 +27,12 @@ pub fn urls(text: &str) -> Vec<(usize, String)> {
         }
     }
     urls
+}
+
+/// Whether a new line may add servers to a URL. A stray line of an env file must not become part of a node's name, which
+/// messages show.
+fn may_continue(url: &str, line: &str) -> bool {
+    !is_assignment(line) && !url.contains(":///")
 }
 
 fn without_comment(line: &str) -> &str {

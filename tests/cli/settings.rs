@@ -193,3 +193,59 @@ async fn doctor_shows_what_all_hosts_must_have_in_common() {
     ended.says(&format!("\"checksum\":\"{sum}\""));
     assert!(ended.json().iter().all(|found| found["settings"]["checksum"] == *sum), "{ended:?}");
 }
+
+#[tokio::test]
+async fn unexpanded_variable_in_prefix_warns_and_is_used_literally() {
+    let servers = [Server::start()];
+    let job = ["-q", "run", "k", "redis-cli", "-u", &servers[0].url(), "keys", "*:k"];
+    for prefix in ["${STAGE}:", "app:$(STAGE):", "$STAGE:"] {
+        let mut command = redlatch(&servers, &job);
+        command.env("REDLATCH_KEY_PREFIX", prefix);
+        let ended = run(command).await;
+        ended.is(0).prints(prefix).says("REDLATCH_KEY_PREFIX has an unexpanded variable, STAGE");
+        let ended = on(&servers, &["--key-prefix", prefix, "ping"]).await;
+        ended.is(0).says("--key-prefix has an unexpanded variable, STAGE");
+    }
+    on(&servers, &["--key-prefix", "{app}:", "run", "k", "true"]).await.is(0).is_silent();
+}
+
+#[tokio::test]
+async fn no_setting_echoes_the_line_after_it() {
+    let servers = [Server::start()];
+    for value in ["true\nPASSWORD=hunter2", "\"true\rA=hunter2 \"", "unix:///none\nA=hunter2"] {
+        // The shell itself reports a password command that it cannot run.
+        for name in redlatch::outside::SETTINGS.iter().filter(|name| !name.ends_with("COMMAND")) {
+            let option = name.replace("REDLATCH_", "--").replace('_', "-").to_lowercase();
+            for args in [&["doctor"][..], &["--help"], &[&option, value, "--json", "doctor"]] {
+                let mut command = bare(args);
+                command.env("REDLATCH_NODES", servers[0].url()).env(name, value);
+                let output = format!("{:?}", run(command).await);
+                assert!(!output.contains("hunter2"), "{name} {args:?}: {output}");
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn misplaced_credentials_are_not_echoed() {
+    let servers = [Server::start()];
+    let url = "redis://:hunter2@127.0.0.1:1";
+    for args in [
+        &[url, "ping"][..],
+        &["ping", url],
+        &["man", url],
+        &["completions", url],
+        &["--nodes-file", url, "ping"],
+        &["run", "--ttl", url, "k", "true"],
+        &["run", "k", url],
+        &["inspect", &format!("--nodes {url}")],
+        &["inspect", "k\nhunter2\n"],
+        &["ping", &format!("--json={url}")],
+        &["ping", "--tls-ca=-----BEGIN PRIVATE KEY----- hunter2"],
+    ] {
+        let mut command = redlatch(&servers, args);
+        command.env(format!("REDLATCH_NODES: {url}?db"), "1");
+        let ended = run(command).await;
+        assert!(ended.code != 0 && !ended.err.contains("hunter2"), "{args:?}: {ended:?}");
+    }
+}

@@ -7,19 +7,24 @@ use std::env;
 use redlatch::{Error, LockManager, Node};
 use tokio::process::Command;
 
-use crate::support::{Server, within};
+use crate::support::{Server, Trace, within};
 
 /// What a service with these variables says of its lock on `k`, which it leaves behind.
 async fn service(variables: &[(&str, &str)]) -> String {
+    let output = service_output(variables).await;
+    let (_, said) = output.split_once("said: ").unwrap_or_else(|| panic!("{output}"));
+    said.lines().next().unwrap().to_owned()
+}
+
+/// The service's whole output, including its warnings.
+async fn service_output(variables: &[(&str, &str)]) -> String {
     let mut command = Command::new(env::current_exe().unwrap());
     command.args(["--exact", "environment::a_service_locks", "--ignored", "--nocapture"]);
     for (name, _) in env::vars().filter(|(name, _)| name.starts_with("REDLATCH_")) {
         command.env_remove(name);
     }
     let output = within(command.env(SERVICE, "").envs(variables.iter().copied()).output()).await;
-    let output = String::from_utf8(output.unwrap().stdout).unwrap();
-    let (_, said) = output.split_once("said: ").unwrap_or_else(|| panic!("{output}"));
-    said.lines().next().unwrap().to_owned()
+    String::from_utf8(output.unwrap().stdout).unwrap()
 }
 
 #[tokio::test]
@@ -28,6 +33,7 @@ async fn a_service_locks() {
     if env::var_os(SERVICE).is_none() {
         return;
     }
+    let trace = Trace::start();
     let locked = async {
         let manager = LockManager::from_env()?;
         let guard = manager.lock("k").acquire().await?;
@@ -38,6 +44,9 @@ async fn a_service_locks() {
     match locked.await {
         Ok(ttl) => println!("\nsaid: locked for {ttl:?}"),
         Err(error) => println!("\nsaid: {error}"),
+    }
+    for event in trace.events().iter().filter(|event| event.level == "WARN") {
+        println!("warning: {:?}", event.fields);
     }
 }
 
@@ -51,6 +60,18 @@ async fn a_service_shares_the_locks_of_the_command() {
         let variables = [("REDLATCH_NODES", &*url), ("REDLATCH_KEY_PREFIX", prefix), timeout];
         assert_eq!(service(&variables).await, "locked for 30s");
         assert!(server.pttl("app:k").is_some(), "{prefix:?}");
+    }
+}
+
+#[tokio::test]
+async fn unexpanded_variable_in_prefix_warns_and_is_used_literally() {
+    let server = Server::start();
+    let (nodes, timeout) = (("REDLATCH_NODES", &*server.url()), ("REDLATCH_NODE_TIMEOUT", "10s"));
+    for (prefix, warnings) in [("${STAGE}:", 1), ("app:$(STAGE):", 1), ("{STAGE}:", 0)] {
+        let output = service_output(&[nodes, timeout, ("REDLATCH_KEY_PREFIX", prefix)]).await;
+        let fields = r#""unexpanded": "STAGE", "variable": "REDLATCH_KEY_PREFIX""#;
+        assert_eq!(output.matches(fields).count(), warnings, "{output}");
+        assert!(server.pttl(&format!("{prefix}k")).is_some(), "{prefix}");
     }
 }
 
@@ -93,6 +114,11 @@ async fn what_is_wrong_is_told_with_its_variable() {
         ("REDLATCH_NODES", "redis://a,redis://b?ssl=hunter2", "node 2 of 2"),
         ("REDLATCH_NODES", "\"redis://a\",\"redis://:hunter2@b\"", "quotes"),
         ("REDLATCH_NODES", "redis://a,redis://a", "named twice"),
+        ("REDLATCH_NODES", "unix:///none\nhunter2", "node 2 of 2"),
+        ("REDLATCH_NODES", "unix:///none A=hunter2", "a space"),
+        ("REDLATCH_NODES", "redis://a\nA=b@hunter2/c", "node 2 of 2"),
+        ("REDLATCH_NODES", "redis://a A=b@hunter2", "a space"),
+        ("REDLATCH_TLS_CA", "/none\rA=hunter2", if TLS { "/none…" } else { "tls-rustls" }),
         ("REDLATCH_NODE_TIMEOUT", "soon", "500ms"),
         ("REDLATCH_NODE_TIMEOUT", "0", "more than zero"),
         ("REDLATCH_KEY_PREFIX", &"long ".repeat(200), "512 bytes"),

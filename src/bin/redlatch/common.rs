@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use redlatch::Node;
+use redlatch::{Node, outside::redact_trailing};
 use serde::Serialize;
 
 use crate::{
@@ -32,6 +32,7 @@ impl Common {
         let key_prefix = options.key_prefix.clone().unwrap_or_default();
         let restart_quarantine_ms = options.restart_quarantine.map(millis);
         let all = format!("{nodes:?} {key_prefix:?} {restart_quarantine_ms:?}");
+        let key_prefix = redact_trailing(&key_prefix);
         Self { nodes, key_prefix, restart_quarantine_ms, checksum: checksum(&all) }
     }
 }

@@ -132,7 +132,7 @@ fn connect(mut cli: Cli, reporter: &Reporter) -> u8 {
 /// Reads all settings.
 fn prepare(cli: &mut Cli, reporter: &Reporter) -> Result<(LockManager, Login), Failure> {
     settings::warn_of_slips(reporter);
-    cli.options.complete()?;
+    cli.options.complete(reporter)?;
     settings::warn_of_long_timeout(&cli.options, reporter);
     cli.task.keys().iter().try_for_each(|key| settings::check("the name", key))?;
     let login = cli.options.access.login()?;
@@ -176,6 +176,7 @@ fn fail(failure: &Failure, reporter: &Reporter) -> u8 {
 
 /// Help goes to the standard output, what is wrong to the standard error.
 fn usage(mut error: clap::Error) -> u8 {
+    settings::redact_arguments(&mut error);
     let has_shell_option =
         error.get(ContextKind::InvalidArg) == Some(&ContextValue::String("-c".to_owned()));
     if error.kind() == ErrorKind::UnknownArgument && has_shell_option {

@@ -3,6 +3,7 @@
 use clap::CommandFactory;
 use clap_complete::Shell;
 use clap_mangen::Man;
+use redlatch::outside::redact;
 
 use crate::{args::Cli, failure::Failure, output};
 
@@ -22,7 +23,8 @@ pub(crate) fn man(name: Option<&str>) -> Result<(), Failure> {
         None => all,
         Some(name) => {
             let command = all.find_subcommand(name).cloned();
-            command.ok_or_else(|| Failure::Usage(format!("there is no command {name:?}")))?
+            command
+                .ok_or_else(|| Failure::Usage(format!("there is no command {:?}", redact(name))))?
         }
     };
     let mut text = Vec::new();

@@ -2,6 +2,7 @@
 
 use std::{env, ffi::OsString, fs, io, os::unix::fs::PermissionsExt, path::Path};
 
+use redlatch::outside::redact;
 use rustix::io::Errno;
 
 use crate::text;
@@ -38,7 +39,7 @@ pub(crate) fn shell_tip(command: &[OsString]) -> String {
     if !line.contains(|c: char| c.is_whitespace() || "&|;<>$".contains(c)) {
         return String::new();
     }
-    format!(" (no shell reads the command: write sh -c {})", text::quoted(&line))
+    format!(" (no shell reads the command: write sh -c {})", text::quoted(&redact(&line)))
 }
 
 #[cfg(test)]

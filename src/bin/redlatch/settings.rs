@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use redlatch::outside::{SETTINGS, odd_prefix, time_variable, unknown_variables, variable};
+use clap::error::{ContextKind, ContextValue};
+use redlatch::outside::{
+    SETTINGS, odd_prefix, redact, time_variable, unexpanded_variable, unknown_variables, variable,
+};
 
 use crate::{
     args::Options,
@@ -14,17 +17,28 @@ use crate::{
 
 impl Options {
     /// Takes from the environment what no option says.
-    pub(crate) fn complete(&mut self) -> Result<(), Failure> {
+    pub(crate) fn complete(&mut self, reporter: &Reporter) -> Result<(), Failure> {
         complete(&mut self.node_timeout, "REDLATCH_NODE_TIMEOUT")?;
         complete(&mut self.outage_patience, "REDLATCH_OUTAGE_PATIENCE")?;
         complete(&mut self.restart_quarantine, "REDLATCH_RESTART_QUARANTINE")?;
-        match &self.key_prefix {
-            Some(prefix) => check("--key-prefix", prefix),
+        let setting = match &self.key_prefix {
+            Some(prefix) => {
+                check(PREFIX_OPTION, prefix)?;
+                PREFIX_OPTION
+            }
             None => {
                 self.key_prefix = variable(PREFIX)?;
-                self.key_prefix.as_deref().map_or(Ok(()), check_variable)
+                self.key_prefix.as_deref().map_or(Ok(()), check_variable)?;
+                PREFIX
             }
+        };
+        if let Some(name) = self.key_prefix.as_deref().and_then(unexpanded_variable) {
+            let message = format!(
+                "{setting} has an unexpanded variable, {name}: hosts that expand it use different locks; write its value instead"
+            );
+            reporter.say(&Event::Warning { message });
         }
+        Ok(())
     }
 }
 
@@ -51,7 +65,21 @@ fn check_variable(prefix: &str) -> Result<(), Failure> {
 }
 
 fn odd(what: &str, name: &str, problem: &str) -> Failure {
-    Failure::Usage(format!("{what} {problem}: {name:?}"))
+    Failure::Usage(format!("{what} {problem}: {:?}", redact(name)))
+}
+
+/// Removes credentials from the arguments that an error of clap quotes.
+pub(crate) fn redact_arguments(error: &mut clap::Error) {
+    for kind in [ContextKind::InvalidArg, ContextKind::InvalidValue, ContextKind::InvalidSubcommand]
+    {
+        let Some(ContextValue::String(argument)) = error.get(kind) else { continue };
+        let redacted = redact(argument);
+        if redacted != *argument {
+            error.insert(kind, ContextValue::String(redacted));
+            // Tips repeat the argument.
+            error.remove(ContextKind::Suggested);
+        }
+    }
 }
 
 /// Warns of variables that look like settings and are none.
@@ -90,6 +118,7 @@ fn nearest(name: &str) -> &'static str {
 }
 
 const PREFIX: &str = "REDLATCH_KEY_PREFIX";
+const PREFIX_OPTION: &str = "--key-prefix";
 const LONG_TIMEOUT: Duration = Duration::from_secs(60);
 /// A byte order mark, and a space without a width.
 const INVISIBLE: [char; 2] = ['\u{feff}', '\u{200b}'];

@@ -2,7 +2,7 @@
 
 use std::{ffi::OsString, io, pin::pin, time::Duration};
 
-use redlatch::{LockGuard, LossReason};
+use redlatch::{LockGuard, LossReason, outside::redact};
 use rustix::process::Signal;
 use tokio::{
     select,
@@ -81,7 +81,7 @@ impl Job<'_> {
 
     /// That the command could not be started, and why.
     pub(crate) fn not_started(&self, error: &io::Error) -> String {
-        let program = self.command.first().map(|program| program.to_string_lossy());
+        let program = self.command.first().map(|program| redact(&program.to_string_lossy()));
         format!("{}: {error}", text::printable(&program.unwrap_or_default()))
     }
 }

@@ -23,7 +23,10 @@ use self::{
     scheme::{DEFAULT_PORT, Scheme, Security, is_master_name},
     several::MASTER_NAME,
 };
-use crate::types::error::{Error, Result};
+use crate::{
+    outside::{next_setting, redact},
+    types::error::{Error, Result},
+};
 
 /// What a URL leads to.
 #[derive(Debug)]
@@ -226,7 +229,11 @@ fn place(url: &str) -> Option<String> {
         return None;
     }
     if scheme == Some(Scheme::Socket) {
-        return rest.starts_with('/').then(|| [parts.authority, parts.path].concat());
+        return rest.starts_with('/').then(|| redact(parts.path));
+    }
+    // An `@` in a following setting would make the rest of its value look like the host.
+    if next_setting(rest).is_some_and(|at| rest[at..].contains('@')) {
+        return None;
     }
     let scheme = scheme.unwrap_or(Scheme::Server(Security::Plain));
     let (credentials, addresses) = parts.credentials().ok()?;

@@ -1,0 +1,79 @@
+//! Shortens a setting for a message, so that it shows no credentials that ended up in the wrong place.
+
+/// The value up to where another setting may begin: a line end, or white space followed by `NAME=`.
+#[must_use]
+pub fn redact_trailing(value: &str) -> String {
+    truncate(value, next_setting(value))
+}
+
+/// Like [`redact_trailing`], and also without credentials in a URL, a comment, or the contents of a PEM file.
+#[must_use]
+pub fn redact(value: &str) -> String {
+    let after = |marker: &str| value.find(marker).map(|at| at + marker.len());
+    let login =
+        after(":").filter(|at| value[*at..].contains('@') && !value[*at..].starts_with("//"));
+    let assigned = after("=").filter(|_| is_assignment(value));
+    // Elsewhere a backslash separates directories.
+    let escaped_line_end = value.find("\\n").filter(|_| cfg!(unix));
+    let markers = ["://", " #", "-----BEGIN", BASE64_PEM_START].map(after);
+    let ends = [next_setting(value), login, assigned, escaped_line_end];
+    truncate(value, ends.into_iter().chain(markers).flatten().min())
+}
+
+/// Whether the text begins like a line of an env file.
+pub(super) fn is_assignment(text: &str) -> bool {
+    let text = text.strip_prefix("export ").unwrap_or(text);
+    let rest = text.trim_start_matches(|c: char| c.is_ascii_alphanumeric() || c == '_');
+    rest.len() < text.len() && rest.starts_with('=')
+}
+
+/// The position at which another setting may begin.
+pub(crate) fn next_setting(value: &str) -> Option<usize> {
+    value.char_indices().find_map(|(at, c)| {
+        let is_line_end = c.is_control() || matches!(c, '\u{2028}' | '\u{2029}');
+        let is_separator = c.is_whitespace() && is_assignment(&value[at + c.len_utf8()..]);
+        // A stray line end with nothing after it is worth showing.
+        (is_separator || is_line_end && !value[at..].trim().is_empty()).then_some(at)
+    })
+}
+
+fn truncate(value: &str, end: Option<usize>) -> String {
+    let end = end.filter(|end| *end < value.len());
+    end.map_or_else(|| value.to_owned(), |end| format!("{}…", &value[..end]))
+}
+
+/// `-----B` in Base64, as in a Kubernetes secret.
+const BASE64_PEM_START: &str = "LS0tLS1C";
+
+#[cfg(test)]
+mod tests {
+    use proptest::{prelude::*, sample::select, test_runner::RngSeed};
+
+    use super::*;
+
+    #[test]
+    fn ordinary_values_are_unchanged() {
+        for value in ["app:", "app:\r", "/etc/my certs/ca.pem", "/run/job@1/a=b", "1h 30m", ""] {
+            assert_eq!(redact(value), value);
+        }
+        assert_eq!(redact_trailing("env=prod:a@b://c"), "env=prod:a@b://c");
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+        #[test]
+        fn secret_is_removed_whatever_surrounds_it(
+            before in ".{0,12}",
+            secret in select(vec![
+                "\nhunter2", "\rhunter2", "\u{2028}hunter2", " A=hunter2", " # hunter2", "redis://hunter2@a",
+                "ann:hunter2@a", "-----BEGIN KEY----- hunter2", "LS0tLS1Chunter2",
+            ]),
+            after in ".{0,12}",
+        ) {
+            let value = format!("{before}{secret}{after}");
+            let shown = redact(&value);
+            prop_assert!(!shown.contains("hunter2") && value.starts_with(shown.trim_end_matches('…')));
+        }
+    }
+}
