@@ -22,6 +22,8 @@ mod support;
 mod breaking;
 mod contention;
 mod cron;
+#[cfg(target_os = "linux")]
+mod descendants;
 mod doctor;
 mod exits;
 mod habits;

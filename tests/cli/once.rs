@@ -175,3 +175,21 @@ async fn a_command_that_has_succeeded_is_not_told_that_it_lost_its_lock() {
     server.command(&["ACL", "SETUSER", "tool", "+eval", "+evalsha"]);
     running.end().await.is(0).says("the command may run again");
 }
+
+#[tokio::test]
+async fn exit_0_after_term_or_int_is_not_marked_as_done() {
+    for (signal, is_done) in [(Signal::TERM, false), (Signal::INT, false), (Signal::USR1, true)] {
+        let (servers, scene) = ([Server::start()], Scene::new());
+        let script =
+            "trap 'exit 0' TERM INT USR1; echo up > up; while test -e up; do sleep 0.02; done";
+        let mut command =
+            redlatch(&servers, &["-q", "run", "--once", "1h", "k", "sh", "-c", script]);
+        let running = Running::start(scene.of(&mut command));
+        scene.comes_to_have("up").await;
+        running.signal(signal);
+        let first = running.end().await;
+        let second = on(&servers, &["run", "--once", "1h", "k", "echo", "ran"]).await;
+        assert_eq!(second.is(0).out.is_empty(), is_done, "{signal:?}");
+        assert_eq!(first.is(0).err.contains("k is not marked as done"), !is_done, "{first:?}");
+    }
+}

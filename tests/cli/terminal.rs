@@ -6,7 +6,9 @@ use std::process::Stdio;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 
-use crate::support::{Server, secs, within};
+use crate::descendants::{STEP, alive};
+use crate::scene::Scene;
+use crate::support::{Server, eventually, secs, within};
 
 /// A shell on a terminal of its own.
 struct Session {
@@ -182,4 +184,20 @@ async fn break_asks_first() {
     session.shows("broke k").await;
     assert_eq!(session.end().await, Some(0));
     assert_eq!(server.get("k"), None);
+}
+
+#[tokio::test]
+async fn ctrl_c_and_kill_on_a_terminal_stop_descendants_in_other_groups() {
+    for keys in ["\x03", "\n"] {
+        let (server, scene) = (Server::start(), Scene::new());
+        std::fs::write(scene.path("step"), STEP).unwrap();
+        let job = "timeout 60 sh step job & read line; kill -KILL $PPID; wait";
+        let directory = scene.path("").display().to_string();
+        let line = format!("cd {directory}; redlatch run --grace 200ms k sh -c '{job}'; exit");
+        let mut session = Session::start(&server, &line);
+        scene.comes_to_have("job").await;
+        session.types(keys).await;
+        eventually("the step is stopped", async || alive(&scene, "job") == 0).await;
+        session.end().await;
+    }
 }

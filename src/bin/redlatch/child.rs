@@ -6,8 +6,8 @@ use redlatch::LockGuard;
 use rustix::{
     io::Errno,
     process::{
-        Pid, Signal, WaitOptions, WaitStatus, kill_process_group, test_kill_process_group, wait,
-        waitpgid, waitpid,
+        Pid, Signal, WaitOptions, WaitStatus, getpid, kill_process_group, test_kill_process_group,
+        wait, waitpgid, waitpid,
     },
 };
 use tokio::{
@@ -16,14 +16,25 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use crate::exit;
+use crate::{descendants::Descendants, exit, reporter::Reporter, tag::Tag, watchdog::Watchdog};
 
-/// A command and all that it has started, as far as it has stayed in its process group.
+/// A command and all that it has started.
 #[derive(Debug)]
 pub(crate) struct Child {
     group: Pid,
     /// Tells that some child has stopped or ended.
     news: unix::Signal,
+    descendants: Descendants,
+    watchdog: Watchdog,
+}
+
+/// Which of the command's processes an operation covers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Scope {
+    /// Its process group.
+    Group,
+    /// Its process group and, on Linux, all other descendants that are still in its session.
+    Descendants,
 }
 
 /// What has become of the command.
@@ -31,6 +42,7 @@ pub(crate) struct Child {
 pub(crate) enum Change {
     Stopped { signal: i32 },
     Exited { code: u8 },
+    Killed { code: u8 },
 }
 
 impl Child {
@@ -39,6 +51,7 @@ impl Child {
         command: &[OsString],
         guard: &LockGuard,
         nodes: Option<&str>,
+        reporter: &Reporter,
     ) -> io::Result<Self> {
         let [program, arguments @ ..] = command else { return Err(io::ErrorKind::NotFound.into()) };
         adopt_orphans();
@@ -49,13 +62,24 @@ impl Child {
             Some(nodes) => command.env("REDLATCH_NODES", nodes),
             None => command.env_remove("REDLATCH_NODES"),
         };
-        let child = command
+        command
             .args(arguments)
             .env("REDLATCH_KEY", guard.key())
             .env("REDLATCH_FENCING_TOKEN", guard.fencing_token().to_string())
-            .process_group(0)
-            .spawn()?;
-        Ok(Self { group: Pid::from_child(&child), news })
+            .process_group(0);
+        let tag = Tag::random();
+        // Started first, so that the command never runs without it.
+        let mut watchdog = Watchdog::start(tag, reporter);
+        let child = tag.apply(|| command.spawn()).inspect_err(|_| watchdog.disarm())?;
+        let group = Pid::from_child(&child);
+        watchdog.watch(group);
+        let descendants = Descendants::new(getpid(), Some(group), tag);
+        Ok(Self { group, news, descendants, watchdog })
+    }
+
+    /// Lets any remaining processes outlive redlatch.
+    pub(crate) fn detach(mut self) {
+        self.watchdog.disarm();
     }
 
     pub(crate) const fn group(&self) -> Pid {
@@ -68,6 +92,7 @@ impl Child {
             if let Some(change) = self.reap() {
                 return change;
             }
+            self.watchdog.restart_if_dead(self.group);
             self.news.recv().await;
         }
     }
@@ -91,32 +116,42 @@ impl Child {
         news
     }
 
-    /// Sends a signal to the whole group. One that has ended already needs none. Returns whether we may: what runs as
-    /// another user is out of reach.
-    pub(crate) fn signal(&self, signal: Signal) -> bool {
-        kill_process_group(self.group, signal) != Err(Errno::PERM)
+    /// Sends a signal. Returns `false` if permission was denied, because the command runs as another user.
+    pub(crate) fn signal(&mut self, scope: Scope, signal: Signal) -> bool {
+        match scope {
+            Scope::Group => kill_process_group(self.group, signal) != Err(Errno::PERM),
+            Scope::Descendants => self.descendants.signal(signal),
+        }
     }
 
-    /// Whether anything of the group is left, once the command has ended or is to end.
-    pub(crate) fn is_there(&self) -> bool {
+    /// Whether any process is left. Discards the command's exit status.
+    pub(crate) fn is_there(&mut self, scope: Scope) -> bool {
         let _known = self.reap();
         test_kill_process_group(self.group) != Err(Errno::SRCH)
+            || scope == Scope::Descendants && self.descendants.any_running()
     }
 
-    /// Tells the group to end, and kills at `kill_at` what has not. Returns whether all has ended.
-    pub(crate) async fn end(&self, kill_at: Instant) -> bool {
-        self.signal(Signal::TERM);
-        // What is stopped hears of nothing else.
-        self.signal(Signal::CONT);
-        if self.is_gone_by(kill_at).await {
+    /// Sends TERM, and KILL at `kill_at`. Returns whether all processes have ended.
+    pub(crate) async fn end(&mut self, scope: Scope, kill_at: Instant) -> bool {
+        self.signal(scope, Signal::TERM);
+        // A stopped process handles TERM only once it continues.
+        self.signal(scope, Signal::CONT);
+        if self.is_gone_by(scope, kill_at).await {
             return true;
         }
-        self.signal(Signal::KILL);
-        self.is_gone_by(Instant::now() + LONGEST_DEATH).await
+        let deadline = Instant::now() + LONGEST_DEATH;
+        // Repeated, because a process can move to a new group between the scan and the signal.
+        loop {
+            self.signal(scope, Signal::KILL);
+            let is_gone = self.is_gone_by(scope, Instant::now() + LOOK_EVERY).await;
+            if is_gone || Instant::now() >= deadline {
+                return is_gone;
+            }
+        }
     }
 
-    async fn is_gone_by(&self, end: Instant) -> bool {
-        while self.is_there() {
+    async fn is_gone_by(&mut self, scope: Scope, end: Instant) -> bool {
+        while self.is_there(scope) {
             let Some(left) =
                 end.checked_duration_since(Instant::now()).filter(|left| !left.is_zero())
             else {
@@ -132,14 +167,15 @@ impl Child {
 /// taken for alive, whatever the first process of a container does.
 fn adopt_orphans() {
     #[cfg(any(target_os = "linux", target_os = "android"))]
-    let _adopted = rustix::process::set_child_subreaper(Some(rustix::process::getpid()));
+    let _adopted = rustix::process::set_child_subreaper(Some(getpid()));
 }
 
 fn change(status: WaitStatus) -> Option<Change> {
     let exited = status.exit_status().and_then(exit::by_itself);
     let killed = status.terminating_signal().map(exit::by_raw_signal);
     let stopped = status.stopping_signal().map(|signal| Change::Stopped { signal });
-    exited.or(killed).map(|code| Change::Exited { code }).or(stopped)
+    let killed = killed.map(|code| Change::Killed { code });
+    exited.map(|code| Change::Exited { code }).or(killed).or(stopped)
 }
 
 /// Read-locked while a child of ours runs whose end is waited for elsewhere.

@@ -60,7 +60,7 @@ pub(crate) enum Event {
     Ended { key: String, remaining_ms: u64 },
     /// The lock was renewed after the command had been told to end.
     RenewedTooLate { key: String },
-    /// The command has left something running in its group, which is told to end.
+    /// The command has left something running, which is told to end.
     EndingLeftovers { key: String },
     /// What was sent KILL is there all the same.
     NotKilled { key: String },
@@ -76,6 +76,8 @@ pub(crate) enum Event {
     NotReleased { key: String, message: String },
     /// The command has succeeded, but the servers did not confirm that they will remember.
     NotRemembered { key: String, message: String },
+    /// The command exited with 0 after TERM or INT, which `--once` does not count as success.
+    NotDone { key: String, signal: i32 },
     /// The lock had ended before the command did.
     Unprotected { key: String },
     /// A setting is probably not what was meant.
@@ -210,6 +212,9 @@ impl Event {
             }
             Self::NotRemembered { key, message } => {
                 write!(f, "could not confirm that {} is marked as done; the command may run again: {message}", printable(key))
+            }
+            Self::NotDone { key, signal } => {
+                write!(f, "{} is not marked as done: the command was interrupted by signal {signal}, and may run again", printable(key))
             }
             Self::Unprotected { key } => {
                 write!(f, "{} was lost before the command ended: the last part of it ran without the lock", printable(key))

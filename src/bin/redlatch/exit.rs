@@ -84,7 +84,7 @@ pub(crate) fn by_raw_signal(signal: i32) -> u8 {
     code_of(signal)
 }
 
-fn code_of(signal: i32) -> u8 {
+pub(crate) fn code_of(signal: i32) -> u8 {
     u8::try_from(signal).map_or(u8::MAX, |signal| signal.saturating_add(SIGNALLED))
 }
 

@@ -73,7 +73,7 @@ async fn work(
     reporter: &Reporter,
 ) -> Option<u8> {
     match job.work(&guard, signals, reporter).await {
-        Ok(Outcome::Exited { code, is_gone: true }) => {
+        Ok(Outcome::Exited { code, is_gone: true, .. }) => {
             Some(release(guard, None, code, signals, reporter).await)
         }
         Ok(Outcome::Exited { code, .. }) => Some(leave(guard, code, reporter).await),

@@ -11,6 +11,7 @@ mod ask;
 mod breaking;
 mod child;
 mod common;
+mod descendants;
 mod doctor;
 mod event;
 mod exit;
@@ -38,10 +39,12 @@ mod settings;
 mod signals;
 mod since;
 mod table;
+mod tag;
 mod terminal;
 mod text;
 mod version;
 mod watch;
+mod watchdog;
 
 use std::{
     io::{Write, stderr},
@@ -66,6 +69,10 @@ use crate::{
 };
 
 fn main() -> ExitCode {
+    if let Some((supervisor, tag)) = watchdog::arguments() {
+        watchdog::run(supervisor, tag);
+        return ExitCode::SUCCESS;
+    }
     let cli = match Cli::try_parse() {
         Ok(cli) => cli,
         Err(error) => return ExitCode::from(usage(error)),

@@ -84,8 +84,13 @@ async fn hold(
     reporter: &Reporter,
 ) -> u8 {
     match job.work(&guard, signals, reporter).await {
-        Ok(Outcome::Exited { code, is_gone }) => {
-            let keep = run.once.filter(|_| code == 0);
+        Ok(Outcome::Exited { code, is_gone, interrupted_by }) => {
+            let mut keep = run.once.filter(|_| code == 0);
+            // After TERM or INT, exit code 0 means a clean shutdown, not finished work.
+            if let (Some(_), Some(signal)) = (keep, interrupted_by) {
+                reporter.say(&Event::NotDone { key: run.key.clone(), signal: signal.as_raw() });
+                keep = None;
+            }
             // What is done needs no lock.
             if !is_gone && keep.is_none() {
                 return leave(guard, code, reporter).await;

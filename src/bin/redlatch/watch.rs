@@ -10,8 +10,9 @@ use tokio::{
 };
 
 use crate::{
-    child::{Change, Child},
+    child::{Change, Child, Scope},
     event::{Event, Reason},
+    exit,
     reporter::Reporter,
     signals::{ENDING, SUSPENDING, Signals},
     terminal::Terminal,
@@ -44,13 +45,15 @@ struct Watch<'a> {
     needs_terminal: bool,
     /// Somebody has asked us to end.
     asked: Option<Signal>,
+    /// Whether any signal was forwarded to the command.
+    was_signalled: bool,
 }
 
 /// How it came out.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Outcome {
-    /// The command ended by itself. `is_gone`: nothing of it is left.
-    Exited { code: u8, is_gone: bool },
+    /// The command ended by itself. `is_gone`: nothing of it is left. `interrupted_by`: a TERM or INT that came first.
+    Exited { code: u8, is_gone: bool, interrupted_by: Option<Signal> },
     /// It was ended, because the lock was about to be lost. `asked`: it had been asked to end before.
     Lost { asked: Option<Signal> },
     /// The same, but something of it is still there.
@@ -69,14 +72,26 @@ impl Job<'_> {
     ) -> io::Result<Outcome> {
         // First, lest it comes while the command starts.
         signals.also_catch(SUSPENDING)?;
-        let child = Child::start(self.command, guard, self.nodes.as_deref())?;
+        let child = Child::start(self.command, guard, self.nodes.as_deref(), reporter)?;
         let terminal = Terminal::open();
         let grace = self.grace;
         let needs_terminal = false;
         let asked = None;
         let last = self.max_hold.and_then(|max_hold| Instant::now().checked_add(max_hold));
-        let watch = Watch { guard, child, grace, last, terminal, reporter, needs_terminal, asked };
-        Ok(watch.over(signals).await)
+        let mut watch = Watch {
+            guard,
+            child,
+            grace,
+            last,
+            terminal,
+            reporter,
+            needs_terminal,
+            asked,
+            was_signalled: false,
+        };
+        let outcome = watch.over(signals).await;
+        watch.child.detach();
+        Ok(outcome)
     }
 
     /// That the command could not be started, and why.
@@ -88,7 +103,7 @@ impl Job<'_> {
 
 impl Watch<'_> {
     /// Watches until nothing of the command is left. Signals are passed on, also of those that handle jobs.
-    async fn over(mut self, signals: &mut Signals) -> Outcome {
+    async fn over(&mut self, signals: &mut Signals) -> Outcome {
         if Terminal::is_interactive() {
             self.lend_terminal();
         }
@@ -99,7 +114,12 @@ impl Watch<'_> {
             select! {
                 biased;
                 change = self.child.change() => match change {
-                    Change::Exited { code } => return self.exited(code).await,
+                    Change::Exited { code } => {
+                        // A supervisor may have signalled both processes at once.
+                        self.asked = self.asked.or_else(|| signals.take());
+                        return self.exited(code, self.scope_after_exit(code)).await;
+                    }
+                    Change::Killed { code } => return self.exited(code, Scope::Descendants).await,
                     Change::Stopped { signal } => self.stopped(signal),
                 },
                 reason = &mut lost => break match reason {
@@ -123,26 +143,34 @@ impl Watch<'_> {
         if self.last.is_some_and(is_last) { Reason::MaxHold } else { Reason::NotRenewed }
     }
 
+    /// Only a normal exit leaves processes in other groups running.
+    fn scope_after_exit(&self, code: u8) -> Scope {
+        // Ctrl-C goes straight to a command that has the terminal, so the exit code is the only sign of it.
+        let is_ctrl_c = code == exit::code_of(Signal::INT.as_raw()) && Terminal::is_interactive();
+        let was_interrupted = self.asked.is_some() || is_ctrl_c || self.was_signalled && code != 0;
+        if was_interrupted || !self.guard.is_valid() { Scope::Descendants } else { Scope::Group }
+    }
+
     /// Ends what the command has left running: nothing protects it any longer.
-    async fn exited(mut self, code: u8) -> Outcome {
+    async fn exited(&mut self, code: u8, scope: Scope) -> Outcome {
         self.terminal.take_back();
-        let mut is_gone = !self.child.is_there();
+        let mut is_gone = !self.child.is_there(scope);
         if !is_gone {
             self.reporter.say(&Event::EndingLeftovers { key: self.key() });
-            is_gone = self.end_group(LEFTOVERS.min(self.grace)).await;
+            is_gone = self.end_processes(scope, LEFTOVERS.min(self.grace)).await;
         }
-        Outcome::Exited { code, is_gone }
+        Outcome::Exited { code, is_gone, interrupted_by: self.asked }
     }
 
     /// Ends the command for the lock's sake. Returns whether nothing of it is left.
-    async fn end(mut self, reason: Reason) -> bool {
+    async fn end(&mut self, reason: Reason) -> bool {
         let key = self.key();
         let known = self.guard.valid_until();
         let remaining_ms = text::millis(self.guard.remaining());
         self.reporter.say(&Event::Ending { key: key.clone(), reason, remaining_ms });
         // What was taken away may be somebody else's by now.
         let farewell = if self.guard.is_valid() { self.grace } else { reserve(self.grace) };
-        let has_ended = self.end_group(farewell).await;
+        let has_ended = self.end_processes(Scope::Descendants, farewell).await;
         self.terminal.take_back();
         if has_ended {
             let remaining_ms = text::millis(self.guard.remaining());
@@ -154,13 +182,13 @@ impl Watch<'_> {
         has_ended
     }
 
-    /// Ends the whole group, in time for it to be gone before the lock is. What does not end within `farewell` is killed.
+    /// Ends the processes, in time for them to be gone before the lock is. What does not end within `farewell` is killed.
     /// Returns whether nothing is left.
-    async fn end_group(&self, farewell: Duration) -> bool {
+    async fn end_processes(&mut self, scope: Scope, farewell: Duration) -> bool {
         let last = self.guard.valid_until().checked_sub(reserve(self.grace));
         let now = Instant::now();
         let kill_at = last.map_or(now, |last| last.min(now + farewell));
-        let has_ended = self.child.end(kill_at).await;
+        let has_ended = self.child.end(scope, kill_at).await;
         if !has_ended {
             self.reporter.say(&Event::NotKilled { key: self.key() });
         }
@@ -172,8 +200,7 @@ impl Watch<'_> {
             // To stop would be to leave the command without anybody who ends it in time.
             Signal::TSTP => self.reporter.say(&Event::NotSuspended { key: self.key() }),
             signal => {
-                self.asked = Some(signal).filter(|signal| ENDING.contains(signal)).or(self.asked);
-                if !self.child.signal(signal) {
+                if !self.forward(signal) {
                     let key = self.key();
                     let signal = signal.as_raw();
                     self.reporter.say(&Event::NotSignalled { key, signal });
@@ -182,9 +209,22 @@ impl Watch<'_> {
         }
     }
 
+    /// Returns `false` if permission was denied.
+    fn forward(&mut self, signal: Signal) -> bool {
+        self.was_signalled = true;
+        if !ENDING.contains(&signal) {
+            return self.child.signal(Scope::Group, signal);
+        }
+        self.asked = Some(signal);
+        let is_sent = self.child.signal(Scope::Descendants, signal);
+        // A stopped process handles the signal only once it continues.
+        self.child.signal(Scope::Descendants, Signal::CONT);
+        is_sent
+    }
+
     fn stopped(&mut self, signal: i32) {
         if signal == Signal::TSTP.as_raw() {
-            self.child.signal(Signal::CONT);
+            self.child.signal(Scope::Group, Signal::CONT);
             self.reporter.say(&Event::NotSuspended { key: self.key() });
         } else if [Signal::TTIN, Signal::TTOU].map(Signal::as_raw).contains(&signal) {
             self.needs_terminal = true;
@@ -198,7 +238,7 @@ impl Watch<'_> {
     /// Gives the command the terminal, if we have it, and lets it go on if it was stopped for want of it.
     fn lend_terminal(&mut self) {
         if self.terminal.lend(self.child.group()) {
-            self.child.signal(Signal::CONT);
+            self.child.signal(Scope::Group, Signal::CONT);
             self.needs_terminal = false;
         }
     }

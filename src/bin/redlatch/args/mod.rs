@@ -122,20 +122,20 @@ pub(crate) enum Task {
     /// REDLATCH_FENCING_TOKEN: a number that grows from holder to holder. Have the resource refuse a lower token than it
     /// has seen. It also has REDLATCH_NODES, passwords included, unless --hide-nodes is given.
     ///
-    /// If the lock is lost, or cannot be renewed in time, redlatch ends the command's whole process group before the lock
-    /// expires: with TERM, then KILL. The exit code is then 70. Processes that the command leaves running in its group are
-    /// ended the same way before the lock is released. A process with its own session or process group, as by setsid,
-    /// outlives the lock.
+    /// If the lock is lost, or cannot be renewed in time, redlatch ends the command before the lock expires: with TERM,
+    /// then KILL. The exit code is then 70. This covers its process group and, on Linux, all its descendants except those
+    /// with their own session, as by setsid. After a normal exit, only what is left in its process group is ended before the
+    /// lock is released.
     ///
-    /// Ctrl-Z does not suspend a command that holds a lock. If redlatch itself is killed with SIGKILL or stopped with
-    /// SIGSTOP, nothing ends the command in time: only the fencing token protects then.
+    /// Ctrl-Z does not suspend a command that holds a lock. If redlatch itself is killed, a watchdog process kills the
+    /// command. If it is stopped with SIGSTOP, nothing ends the command in time: only the fencing token protects then.
     #[command(after_help = run::EXAMPLES)]
     #[command(after_long_help = [run::EXAMPLES, "\n\n", &exit::help()].concat())]
     Run(Run),
     /// Run a command on one host at a time: campaign, run it while leading, campaign again after a loss
     ///
     /// Start it on every host. One of them leads and runs the command; the others wait. If the leader crashes, another
-    /// takes over when the TTL has passed. A leader that loses its lock ends the command's process group, as `run` does,
+    /// takes over when the TTL has passed. A leader that loses its lock ends the command, as `run` does,
     /// and campaigns again. `lead` goes on through outages of any length.
     ///
     /// When the command exits, redlatch resigns and exits with its code: let a supervisor such as systemd restart it. TERM

@@ -57,8 +57,8 @@ pub(crate) struct Run {
     /// Run the command only if it has not succeeded within this time, on any host [default: off]
     ///
     /// If it has, the exit code is 0 at once. If it is running elsewhere, the exit code is 75, unless --wait says how long to
-    /// wait for it. A command that fails may run again. Only its exit code counts: one that ends with 0 when it is
-    /// interrupted has succeeded.
+    /// wait for it. A command that fails may run again. So may one to which redlatch has forwarded TERM or INT, even if it
+    /// exits with 0.
     ///
     /// The time counts from the end of the command. For a schedule, choose the interval minus the longest time that the job
     /// may take, waiting and failed runs included, or less: 12h for a job that runs every night. From 1ms to 30 days. If a host crashes just after the command has succeeded,
