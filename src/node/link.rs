@@ -1,12 +1,6 @@
 //! A manager's way to a node, whether that is a Redis or this process' memory.
 
-use std::{
-    collections::BTreeSet,
-    convert::Infallible,
-    fmt,
-    sync::{Arc, Weak},
-    time::Duration,
-};
+use std::{collections::BTreeSet, convert::Infallible, fmt, sync::Arc, time::Duration};
 
 use super::{
     Kind, Node, audience,
@@ -36,7 +30,7 @@ pub(crate) struct NodeClient {
 }
 
 enum Backend {
-    Redis(Arc<Lane>, Option<Subscriber>),
+    Redis(Lane, Option<Subscriber>),
     Memory(MemoryClient),
 }
 
@@ -87,13 +81,9 @@ impl Node {
                 let place = (name(), index);
                 let told = (recovered, on_release);
                 let lane = Lane::new(place, servers, source_of, known, settings, told);
-                let lane = Arc::new(lane);
                 let own = Some(source).filter(|source| source.can_hear());
-                let elsewhere = self.notices.as_ref().map(|source| (source, Weak::new()));
-                let ear = elsewhere.or_else(|| Some((own?, Arc::downgrade(&lane))));
-                let subscriber = ear.map(|(source, lane)| {
-                    let way = (source.clone(), lane);
-                    Subscriber::new(name(), index, way, database, settings, on_notice)
+                let subscriber = self.notices.as_ref().or(own).map(|source| {
+                    Subscriber::new(name(), index, source.clone(), database, settings, on_notice)
                 });
                 Backend::Redis(lane, subscriber)
             }

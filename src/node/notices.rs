@@ -1,6 +1,7 @@
 //! The subscriber: hears the release notices of a node from the first waiter on, until nobody has listened for a while.
 //!
-//! They come on the connection that has the locks' commands. Where that is the library's, a second one is opened for them.
+//! It has a connection of its own. On the command connection, a garbled push would shift the replies (Valkey 9.0.3 and 9.1.0
+//! garble a message that a connection publishes to itself), and a proxy that rejects `HELLO 3` would fail unrelated commands.
 
 mod subscription;
 
@@ -8,7 +9,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
     pin::pin,
-    sync::{Arc, Mutex, Weak},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -22,7 +23,6 @@ use tokio::{
 pub(crate) use self::subscription::Subscription;
 use super::{
     failure::Failure,
-    lane::{Connection, Ear, Lane},
     message::{Database, Message},
     source::Source,
 };
@@ -55,8 +55,6 @@ struct SharedSubscriber {
     name: Arc<str>,
     index: usize,
     source: Source,
-    /// The way of the locks' commands, unless notices are heard elsewhere.
-    lane: Weak<Lane>,
     /// Where the locks are: messages may be heard at another.
     database: Arc<Database>,
     node_timeout: Duration,
@@ -77,36 +75,21 @@ struct Channels {
     is_attended: bool,
     /// There is to be none any more.
     is_ended: bool,
-    /// The connection of the locks' commands, if notices are heard there.
-    lanes: Option<Arc<Connection>>,
 }
 
-/// What notices are heard on.
-enum Carrier {
-    /// The connection of the locks' commands.
-    Lanes(Arc<Connection>),
-    Own(MultiplexedConnection),
-}
-
-impl Carrier {
-    /// Asks all of this at once. Each may be refused by itself.
-    async fn ask(&self, cmds: Few<Cmd>) -> Result<Vec<Result<(), Failure>>, Failure> {
-        let own = match self {
-            Self::Lanes(connection) => {
-                let replies = connection.subscribe(cmds).await?;
-                return Ok(replies.into_iter().map(|reply| reply.map(drop)).collect());
-            }
-            Self::Own(own) => own,
-        };
-        let replies = cmds.iter().map(async |cmd| {
-            let reply = own.clone().send_packed_command(cmd).await.and_then(Value::extract_error);
-            match reply.map_err(Failure::from) {
-                Err(failure) if failure.code().is_none() => Err(failure),
-                reply => Ok(reply.map(drop)),
-            }
-        });
-        join_all(replies).await.into_iter().collect()
-    }
+/// Pipelines `cmds`. The outer error is a failed connection; an inner one is the server's error for that command.
+async fn send_all(
+    connection: &MultiplexedConnection,
+    cmds: Few<Cmd>,
+) -> Result<Vec<Result<(), Failure>>, Failure> {
+    let replies = cmds.iter().map(async |cmd| {
+        let reply = connection.clone().send_packed_command(cmd).await;
+        match reply.and_then(Value::extract_error).map_err(Failure::from) {
+            Err(failure) if failure.code().is_none() => Err(failure),
+            reply => Ok(reply.map(drop)),
+        }
+    });
+    join_all(replies).await.into_iter().collect()
 }
 
 struct Wanted {
@@ -127,7 +110,7 @@ impl Subscriber {
     pub(super) fn new(
         name: Arc<str>,
         index: usize,
-        (source, lane): (Source, Weak<Lane>),
+        source: Source,
         database: Arc<Database>,
         settings: &Settings,
         on_notice: OnNotice,
@@ -139,7 +122,6 @@ impl Subscriber {
             name,
             index,
             source,
-            lane,
             database,
             node_timeout: settings.node_timeout,
             on_notice,
@@ -174,11 +156,7 @@ impl Subscriber {
 
     /// Hears nothing more, at once and for good.
     pub(super) fn end(&self) {
-        let mut state = lock(&self.shared.state);
-        state.is_ended = true;
-        let left = state.leave_lanes();
-        drop(state);
-        tell_left(left);
+        lock(&self.shared.state).is_ended = true;
         // A task that has begun but does not wait yet finds it all the same.
         self.shared.ended.notify_one();
     }
@@ -218,14 +196,6 @@ impl Drop for Attendance {
 }
 
 impl Channels {
-    /// Leaves the connection of the locks' commands, if notices are heard there. Returns what it is to be told.
-    fn leave_lanes(&mut self) -> Option<(Arc<Connection>, Few<Cmd>)> {
-        let lanes = self.lanes.take()?;
-        let asked = self.wanted.keys().filter(|channel| !self.missing.contains(*channel));
-        let unsubscribe = asked.map(|channel| cmd("UNSUBSCRIBE").arg(channel).take()).collect();
-        Some((lanes, unsubscribe))
-    }
-
     fn unsubscribe_all(&mut self) {
         for wanted in self.wanted.values_mut() {
             wanted.subscription = SubscriptionState::Missing;
@@ -247,11 +217,6 @@ impl Channels {
     }
 }
 
-fn tell_left(left: Option<(Arc<Connection>, Few<Cmd>)>) {
-    // Nobody has to wait for that, and a connection that has ended tells nothing any more.
-    let _replies = left.map(|(lanes, unsubscribe)| lanes.say(unsubscribe));
-}
-
 /// Tends the push connection until the subscriber ends: then it is closed, wherever that stands.
 async fn attend(mut attendance: Attendance) {
     let shared = attendance.shared.clone();
@@ -269,12 +234,9 @@ async fn tend(attendance: &mut Attendance) {
     while !attendance.ends_if_idle() {
         let gone = Arc::new(Notify::new());
         let served = match shared.open(&gone).await {
-            Ok(carrier) => {
-                if let Carrier::Lanes(lanes) = &carrier {
-                    lock(&shared.state).lanes = Some(lanes.clone());
-                }
+            Ok(connection) => {
                 let opened = Instant::now();
-                let served = shared.serve(carrier, &gone).await;
+                let served = shared.serve(connection, &gone).await;
                 // That it was opened is not enough: there are servers that let in and hang up.
                 failures = if opened.elapsed() < LASTING { failures } else { 0 };
                 served
@@ -293,17 +255,9 @@ async fn tend(attendance: &mut Attendance) {
 }
 
 impl SharedSubscriber {
-    async fn open(self: &Arc<Self>, gone: &Arc<Notify>) -> Result<Carrier, Failure> {
+    async fn open(self: &Arc<Self>, gone: &Arc<Notify>) -> Result<MultiplexedConnection, Failure> {
         let shared = self.clone();
         let gone = gone.clone();
-        if let Some(lane) = self.lane.upgrade() {
-            let shared = shared.clone();
-            let gone = gone.clone();
-            let ear = Ear { hear: Arc::new(move |data| shared.on_notice(data)), gone };
-            if let Some(connection) = lane.listen(ear).await? {
-                return Ok(Carrier::Lanes(connection));
-            }
-        }
         let on_notice = move |push: PushInfo| {
             match push.kind {
                 PushKind::Message => shared.on_notice(&push.data),
@@ -315,7 +269,7 @@ impl SharedSubscriber {
         let patience = self.source.patience(self.node_timeout);
         let opening = pin!(self.source.connect_for_pushes(on_notice, self.node_timeout));
         let opened = unless_silent(patience, opening).await;
-        opened.unwrap_or(Err(Failure::TimedOut(patience))).map(Carrier::Own)
+        opened.unwrap_or(Err(Failure::TimedOut(patience)))
     }
 
     /// Passes a message on to those who wait for it.
@@ -334,17 +288,17 @@ impl SharedSubscriber {
     }
 
     /// Keeps the subscriptions as they are wanted, until nobody has listened for a while.
-    async fn serve(&self, carrier: Carrier, gone: &Notify) -> Result<(), Failure> {
+    async fn serve(&self, connection: MultiplexedConnection, gone: &Notify) -> Result<(), Failure> {
         // Not anew at each change: somebody always comes.
         let mut quiet = 0;
         let mut tidy_at = Instant::now() + LINGER;
         while quiet < QUIET_ENOUGH {
-            self.subscribe(&carrier).await?;
+            self.subscribe(&connection).await?;
             tokio::select! {
                 biased;
                 () = gone.notified() => return Err(Failure::NotConnected),
                 () = sleep_until(tidy_at) => {
-                    self.tidy(&carrier).await?;
+                    self.tidy(&connection).await?;
                     quiet = if self.is_idle() { quiet + 1 } else { 0 };
                     tidy_at = Instant::now() + LINGER;
                 }
@@ -356,7 +310,7 @@ impl SharedSubscriber {
 
     /// Subscribes to what is wanted and not subscribed yet. A waiter must look once more: the
     /// release may have come in between.
-    async fn subscribe(&self, carrier: &Carrier) -> Result<(), Failure> {
+    async fn subscribe(&self, connection: &MultiplexedConnection) -> Result<(), Failure> {
         let mut heard = Vec::new();
         // Listeners may come faster than the server answers. Those that come meanwhile have the next turn.
         let missing: Vec<_> = lock(&self.state).missing.iter().cloned().collect();
@@ -365,7 +319,7 @@ impl SharedSubscriber {
             if keys.is_empty() {
                 continue;
             }
-            let replies = self.ask_about(carrier, "SUBSCRIBE", &keys).await?;
+            let replies = self.ask_about(connection, "SUBSCRIBE", &keys).await?;
             for (key, reply) in keys.iter().zip(replies) {
                 let subscription = match reply {
                     Ok(()) => SubscriptionState::Confirmed,
@@ -387,25 +341,25 @@ impl SharedSubscriber {
 
     async fn ask_about(
         &self,
-        carrier: &Carrier,
+        connection: &MultiplexedConnection,
         what: &str,
         keys: &[Arc<Key>],
     ) -> Result<Vec<Result<(), Failure>>, Failure> {
         let cmds = keys.iter().map(|key| cmd(what).arg(key.channel()).take()).collect();
-        self.bounded(carrier.ask(cmds)).await
+        self.bounded(send_all(connection, cmds)).await
     }
 
     /// Lets go of what nobody listens for, and makes sure that the connection lives.
-    async fn tidy(&self, carrier: &Carrier) -> Result<(), Failure> {
+    async fn tidy(&self, connection: &MultiplexedConnection) -> Result<(), Failure> {
         let idle: Vec<_> = self.idle().into_iter().filter(|key| self.lets_go(key)).collect();
         for keys in idle.chunks(SUBSCRIPTIONS_AT_A_TIME) {
-            self.ask_about(carrier, "UNSUBSCRIBE", keys).await?;
+            self.ask_about(connection, "UNSUBSCRIBE", keys).await?;
         }
         lock(&self.state).wanted.retain(|_, wanted| {
             wanted.listeners > 0 || wanted.subscription == SubscriptionState::Confirmed
         });
         // A refusal is a sign of life, too.
-        self.bounded(carrier.ask(Few::from_elem(cmd("PING"), 1))).await.map(drop)
+        self.bounded(send_all(connection, Few::from_elem(cmd("PING"), 1))).await.map(drop)
     }
 
     /// Notes that a channel is not subscribed any more, unless somebody has come who listens. A later listener has it
@@ -450,9 +404,6 @@ impl SharedSubscriber {
 
     /// Notes that nothing is subscribed any more. Returns the keys whose releases somebody would have heard.
     fn unsubscribed(&self, goes_on: bool) -> Vec<Arc<Key>> {
-        let left = lock(&self.state).leave_lanes();
-        // Before others can subscribe there again.
-        tell_left(left);
         let mut state = lock(&self.state);
         state.is_attended = goes_on;
         state.wanted.retain(|_, wanted| wanted.listeners > 0);

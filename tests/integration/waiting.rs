@@ -408,18 +408,18 @@ async fn assert_goes_on_behind_a_proxy_that_hangs_up_at(command: &'static str) {
         let other = within(manager.lock("other").try_acquire()).await;
         cut_off += usize::from(other.is_err_and(|error| error.is_unavailable()));
     }
-    assert!(cut_off <= 2, "{cut_off} times");
+    assert_eq!(cut_off, 0);
     guard.release().await.unwrap();
     within(waiter).await.unwrap().unwrap().release().await.unwrap();
 }
 
 #[tokio::test]
-async fn a_proxy_that_hangs_up_at_hello_cuts_off_few_connections() {
+async fn a_proxy_that_hangs_up_at_hello_fails_no_lock_command() {
     assert_goes_on_behind_a_proxy_that_hangs_up_at("HELLO").await;
 }
 
 #[tokio::test]
-async fn a_proxy_that_hangs_up_at_subscribe_cuts_off_few_connections() {
+async fn a_proxy_that_hangs_up_at_subscribe_fails_no_lock_command() {
     assert_goes_on_behind_a_proxy_that_hangs_up_at("SUBSCRIBE").await;
 }
 

@@ -22,15 +22,14 @@ use std::{
     time::Duration,
 };
 
-use redis::{Cmd, Value, cmd};
+use redis::Cmd;
 use smallvec::SmallVec;
 use tokio::{sync::oneshot, time::Instant};
 
 use super::{
     bytes::Bytes,
     entry::{Entry, Posted, Query, Replies},
-    one,
-    queue::{Blame, Ear, End, Queue},
+    queue::{Blame, End, Queue},
     site::{Site, Untold},
 };
 use crate::{
@@ -43,7 +42,7 @@ use crate::{
     types::few::Few,
 };
 
-pub(in crate::node) struct Connection {
+pub(super) struct Connection {
     pub(super) site: Arc<Site>,
     pub(super) via: Via,
     /// How long it may be silent and still be thought alive.
@@ -150,50 +149,12 @@ impl Connection {
 
     /// Asks what is about no lock, whether the connection is in use or not.
     pub(super) async fn ask(&self, cmd: Cmd) -> Replies {
-        let replies = self.say(SmallVec::from_elem(cmd, 1))?;
+        let (query, replies) = Query::new(SmallVec::from_elem(cmd, 1), None);
+        let mut refused = self.post_all(VecDeque::from([Entry::Query(query.into())]));
+        if let Some((_, failure)) = refused.pop() {
+            return Err(failure);
+        }
         replies.await.unwrap_or(Err(Failure::NotConnected))
-    }
-
-    /// The same, for a caller that does not have to wait for the replies.
-    pub(in crate::node) fn say(
-        &self,
-        cmds: Few<Cmd>,
-    ) -> Result<oneshot::Receiver<Replies>, Failure> {
-        if cmds.is_empty() {
-            // It would take the next reply, which is another's.
-            return Err(Failure::Shape);
-        }
-        let (query, replies) = Query::new(cmds, None);
-        let refused = self.post_all(VecDeque::from([Entry::Query(query.into())]));
-        refused.into_iter().next().map_or(Ok(replies), |(_, failure)| Err(failure))
-    }
-
-    /// Lets somebody hear what comes unasked. `None`: the connection is the library's, which does not pass that on.
-    pub(super) async fn listen(&self, ear: Ear) -> Option<Result<(), Failure>> {
-        {
-            let mut queue = lock(&self.queue);
-            if queue.bytes.is_none() && queue.end.is_none() {
-                return None;
-            }
-            queue.ear = Some(ear);
-            queue.has_listeners = true;
-        }
-        // A connection that speaks RESP2 gets no other answers once something is subscribed.
-        let hello = cmd("HELLO").arg(3).take();
-        Some(match self.subscribe(SmallVec::from_elem(hello, 1)).await.and_then(one) {
-            Ok(Value::Map(told)) if told.iter().any(|(_, told)| *told == Value::Int(3)) => Ok(()),
-            Ok(_) => Err(Failure::Shape),
-            Err(failure) => Err(failure),
-        })
-    }
-
-    /// Asks what a listener has to ask, and notes whether the connection ends at that.
-    pub(in crate::node) async fn subscribe(&self, cmds: Few<Cmd>) -> Replies {
-        let replies = self.say(cmds)?.await.unwrap_or(Err(Failure::NotConnected));
-        if replies.as_ref().is_err_and(Failure::ends_connection) {
-            self.site.cut_off.note();
-        }
-        replies
     }
 
     /// Notes an entry on its claim, and puts it into the queue.

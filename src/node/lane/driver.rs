@@ -8,7 +8,7 @@ use std::{
     task::{Context, Poll},
 };
 
-use redis::{PushKind, RedisError, Value};
+use redis::{RedisError, Value};
 use tokio::io::{AsyncRead, AsyncReadExt};
 
 use super::{clock::Clock, connection::Connection, entry::Reply, reply, site::Untold};
@@ -108,21 +108,11 @@ impl<R: AsyncRead + Unpin> Driver<R> {
                 Ok(reply) => reply.map_err(Failure::from),
                 Err(missing) => break missing,
             };
-            let mut queue = lock(&self.connection.queue);
-            if let Ok(Value::Push { kind, data }) = &reply
-                && !matches!(kind, PushKind::Subscribe | PushKind::Unsubscribe)
-            {
-                // That is no sign of life: what was asked may have got lost on its way there.
-                let ear = queue.ear.clone().filter(|_| *kind == PushKind::Message);
-                drop(queue);
-                ear.into_iter().for_each(|ear| (ear.hear)(data));
+            // A RESP3 server may send pushes, such as maintenance notices. They are not replies.
+            if matches!(reply, Ok(Value::Push { .. })) {
                 continue;
             }
-            if queue.has_listeners && is_message(&reply) {
-                // The server speaks RESP2 after all, and nobody could tell its messages from the replies to commands.
-                self.connection.site.cut_off.note_as_usual();
-                return false;
-            }
+            let mut queue = lock(&self.connection.queue);
             self.replies.push(reply);
             match queue.take_answered(self.replies.len()) {
                 Ok(Some(entry)) => {
@@ -145,13 +135,6 @@ impl<R: AsyncRead + Unpin> Driver<R> {
         }
         missing == reply::NoReply::Rest
     }
-}
-
-/// Whether a message came, or something was subscribed, in the form of a reply.
-fn is_message(reply: &Reply) -> bool {
-    let Ok(Value::Array(words)) = reply else { return false };
-    let [Value::BulkString(kind), _channel, _payload] = &words[..] else { return false };
-    kind == b"message" || kind == b"subscribe"
 }
 
 impl<R> Drop for Driver<R> {

@@ -34,11 +34,10 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-pub(in crate::node) use self::{connection::Connection, queue::Ear};
 use self::{
     connection::Unposted,
     entry::{Entry, Posted, Query, Replies},
-    site::{CutOff, Site},
+    site::Site,
     state::{LaneState, Phase, Way},
 };
 pub(crate) use self::{connection::Write, site::OnRelease};
@@ -96,8 +95,7 @@ impl Lane {
     ) -> Self {
         let presence = Presence::new(name.clone());
         let node_timeout = settings.node_timeout;
-        let cut_off = CutOff::default();
-        let site = Site { name, index, node_timeout, database, presence, on_release, cut_off };
+        let site = Site { name, index, node_timeout, database, presence, on_release };
         let shared = SharedLane {
             site: Arc::new(site),
             source,
@@ -129,24 +127,6 @@ impl Lane {
     /// Gives up what is not answered in time, where the connections' own tasks do not run.
     pub(super) fn give_up_late(&self) {
         self.shared.give_up_late();
-    }
-
-    /// Lets somebody hear what the node says unasked, on the connection in use. `None`: that takes a connection of its own.
-    pub(super) async fn listen(&self, ear: Ear) -> Result<Option<Arc<Connection>>, Failure> {
-        let lane = &self.shared;
-        let in_use = || match &lock(&lane.state).phase {
-            Phase::Up(connection) if connection.end().is_none() => Some(connection.clone()),
-            _ => None,
-        };
-        if lane.site.cut_off.is_usual() {
-            return Ok(None);
-        }
-        if in_use().is_none() {
-            self.query_at(None, redis::cmd("PING")).await?;
-        }
-        let connection = in_use().ok_or(Failure::NotConnected)?;
-        let listens = connection.listen(ear).await.transpose()?;
-        Ok(listens.map(|()| connection))
     }
 
     /// Whether a connection is the one in use.

@@ -3,13 +3,11 @@
 use std::{
     collections::{HashSet, VecDeque},
     io, mem,
-    sync::Arc,
     task::{Context, Poll, Waker},
     time::Duration,
 };
 
-use redis::Value;
-use tokio::{sync::Notify, time::Instant};
+use tokio::time::Instant;
 
 use super::{bytes::Bytes, connection::Standing, entry::Entry};
 use crate::{host::clock, node::failure::Failure};
@@ -52,21 +50,6 @@ pub(super) struct Queue {
     pub(super) rings_at: Option<Instant>,
     /// Wakes the driver, unless that was done already.
     pub(super) driver: Option<Waker>,
-    /// Who hears what comes unasked.
-    pub(super) ear: Option<Ear>,
-    /// Somebody has listened here, so that messages may come beside the replies.
-    pub(super) has_listeners: bool,
-}
-
-/// Is told of each message. It is called under no mutex and must not block.
-pub(in crate::node) type Hear = Arc<dyn Fn(&[Value]) + Send + Sync>;
-
-/// Somebody who listens to a connection.
-#[derive(Clone)]
-pub(in crate::node) struct Ear {
-    pub(in crate::node) hear: Hear,
-    /// Told once, when nothing more is heard here.
-    pub(in crate::node) gone: Arc<Notify>,
 }
 
 /// Why a connection is out of use.
@@ -125,8 +108,6 @@ impl Queue {
             patience,
             rings_at: None,
             driver: None,
-            ear: None,
-            has_listeners: false,
         }
     }
 
@@ -218,7 +199,6 @@ impl Queue {
         let since = Instant::now();
         let cause = cause.clone();
         self.end.get_or_insert(End { since, cause, failures });
-        self.ear.take().into_iter().for_each(|ear| ear.gone.notify_one());
     }
 
     /// How many calls are under way for which nobody waits any more.

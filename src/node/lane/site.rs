@@ -1,10 +1,6 @@
 //! The site: what a lane and its connections know of the node that they lead to.
 
-use std::{
-    mem,
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::{mem, sync::Arc, time::Duration};
 
 use tokio::{sync::oneshot, time::Instant};
 
@@ -14,7 +10,7 @@ use crate::{
         Claim, News, Turn,
         command::{Outcome, Via},
     },
-    host::{clock, sync::lock},
+    host::clock,
     metrics,
     node::{
         failure::Failure,
@@ -35,31 +31,6 @@ pub(super) struct Site {
     pub(super) database: Arc<Database>,
     pub(super) presence: Presence,
     pub(super) on_release: OnRelease,
-    pub(super) cut_off: CutOff,
-}
-
-/// When connections have ended as soon as somebody wanted to listen there. There are proxies that hang up at what they do not
-/// know, and a listener asks again and again.
-#[derive(Default)]
-pub(super) struct CutOff(Mutex<Vec<Instant>>);
-
-impl CutOff {
-    pub(super) fn note(&self) {
-        lock(&self.0).push(clock::now());
-    }
-
-    /// Notes an end that needs no second to prove its cause.
-    pub(super) fn note_as_usual(&self) {
-        lock(&self.0).extend([clock::now(); USUAL]);
-    }
-
-    /// Whether that has happened twice of late, so that notices are to be heard elsewhere.
-    pub(super) fn is_usual(&self) -> bool {
-        let mut cut_off = lock(&self.0);
-        let now = clock::now();
-        cut_off.retain(|at| now.saturating_duration_since(*at) < OF_LATE);
-        cut_off.len() >= USUAL
-    }
 }
 
 /// What was learnt, and is to be told when nobody holds a mutex.
@@ -143,8 +114,5 @@ impl Site {
     }
 }
 
-/// One end may be an ordinary break.
-const USUAL: usize = 2;
-const OF_LATE: Duration = Duration::from_secs(3_600);
 /// No timeout is longer, whatever was asked for: instants have an end.
 const LONGEST_PATIENCE: Duration = Duration::from_secs(86_400 * 365);

@@ -16,7 +16,7 @@ use super::{
     driver::Driver,
     entry::Replies,
     queue::{CROWD, MOST_UNDER_WAY, PORTION},
-    site::{CutOff, Untold},
+    site::Untold,
     *,
 };
 use crate::{
@@ -43,7 +43,6 @@ fn site() -> Arc<Site> {
         node_timeout: NODE_TIMEOUT,
         database: Arc::default(),
         on_release: Arc::new(|_, _| {}),
-        cut_off: CutOff::default(),
     })
 }
 
@@ -200,47 +199,6 @@ async fn only_so_many_are_under_way_until_the_connection_is_out_of_use() {
     assert_hears_no_more(&mut server).await;
     connection.replace();
     hears(&mut server, MOST_UNDER_WAY + 1..2 * MOST_UNDER_WAY).await;
-}
-
-/// Listens to a connection whose server greets so.
-async fn listen(
-    greeting: &[u8],
-) -> (Arc<Connection>, DuplexStream, Arc<Mutex<Vec<Value>>>, Option<Result<(), Failure>>) {
-    let ((connection, mut server), heard) = (connection(1 << 10), Arc::<Mutex<Vec<_>>>::default());
-    let hears = heard.clone();
-    let hear = Arc::new(move |data: &[Value]| lock(&hears).extend(data.iter().cloned()));
-    let listens = connection.listen(Ear { hear, gone: Arc::default() });
-    let (told, ()) = tokio::join!(biased; listens, async {
-        server.write_all(greeting).await.unwrap();
-    });
-    (connection, server, heard, told)
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_message_is_heard_and_answers_nobody() {
-    let (connection, mut server, heard, told) = listen(b"%1\r\n+proto\r\n:3\r\n").await;
-    assert!(matches!(told, Some(Ok(()))));
-    let waits = get(&connection, &[1]);
-    let message = b">3\r\n$7\r\nmessage\r\n+channel\r\n:5\r\n";
-    server.write_all(&[&message[..], b":1\r\n"].concat()).await.unwrap();
-    assert_eq!(numbers(waits.await), [1]);
-    assert_eq!(lock(&heard).last(), Some(&Value::Int(5)));
-}
-
-/// There are servers that take HELLO and speak RESP2 all the same. What a message would tell a claim is another's answer.
-#[tokio::test(start_paused = true)]
-async fn a_message_that_looks_like_a_reply_ends_the_connection() {
-    let (connection, mut server, _, _) = listen(b"%1\r\n+proto\r\n:3\r\n").await;
-    let waits = get(&connection, &[1]);
-    server.write_all(b"*3\r\n$7\r\nmessage\r\n$1\r\nk\r\n$1\r\n5\r\n:1\r\n").await.unwrap();
-    assert!(waits.await.unwrap_err().ends_connection());
-    assert!(connection.site.cut_off.is_usual(), "it is heard elsewhere");
-    for greeting in
-        [&b"*2\r\n+proto\r\n:2\r\n"[..], b"%1\r\n+proto\r\n:2\r\n", b"-ERR unknown command\r\n"]
-    {
-        let (_, _, _, told) = listen(greeting).await;
-        assert!(matches!(told, Some(Err(_))), "who speaks RESP2 must not be asked for notices");
-    }
 }
 
 /// The time behind others is not the server's, as long as those are answered.

@@ -89,23 +89,11 @@ async fn a_reply_that_is_too_large_is_named_as_the_cause() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn neither_an_unknown_push_nor_three_values_are_a_message() {
-    let (connection, mut server, heard, _) = listen(b"%1\r\n+proto\r\n:3\r\n").await;
+async fn push_is_not_taken_for_a_reply() {
+    let (connection, mut server) = connection(1 << 10);
     let waits = get(&connection, &[1]);
     server.write_all(b">2\r\n$4\r\nnews\r\n:1\r\n*3\r\n$1\r\na\r\n_\r\n_\r\n").await.unwrap();
     assert!(matches!(waits.await.unwrap()[0], Ok(Value::Array(_))));
-    assert!(lock(&heard).is_empty());
-}
-
-#[tokio::test(start_paused = true)]
-async fn that_listeners_were_cut_off_is_forgotten_after_an_hour() {
-    let cut_off = CutOff::default();
-    for is_usual in [false, true] {
-        cut_off.note();
-        assert_eq!(cut_off.is_usual(), is_usual);
-    }
-    sleep(Duration::from_secs(3_600)).await;
-    assert!(!cut_off.is_usual());
 }
 
 #[cfg(feature = "metrics")]

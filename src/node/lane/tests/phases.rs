@@ -101,7 +101,7 @@ async fn a_call_waits_for_a_connection_no_longer_than_for_an_answer() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_server_without_a_vote_breaks_no_lock_and_a_listener_opens_the_next_connection() {
+async fn a_server_without_a_vote_breaks_no_lock_and_a_query_opens_the_next_connection() {
     let scene = scene(NODE_TIMEOUT).await;
     let (connection, mut server) = connection(32);
     lock(&connection.queue).standing.barred = Some(Failure::Shape);
@@ -109,8 +109,8 @@ async fn a_server_without_a_vote_breaks_no_lock_and_a_listener_opens_the_next_co
     scene.lane.ask(&claim().identity, RELEASE).await.unwrap_err();
     assert!(!matches!(server.read_u8().now_or_never(), Some(Ok(_))));
     sleep(Duration::from_secs(1)).await;
-    let listens = scene.lane.listen(Ear { hear: Arc::new(|_| {}), gone: Arc::default() });
-    assert!(matches!(listens.await, Err(Failure::TimedOut(_))));
+    let ping = scene.lane.query_at(None, cmd("PING"));
+    assert!(matches!(ping.await, Err(Failure::TimedOut(_))));
 }
 
 #[tokio::test(start_paused = true)]
