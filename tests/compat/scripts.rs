@@ -27,7 +27,8 @@ macro_rules! version {
 const B898D96: Version = version!("b898d96");
 /// It knows nothing of ids, so that chosen owners are not for it.
 const EARLIEST: Version = version!("958c975");
-const VERSIONS: [Version; 2] = [B898D96, EARLIEST];
+const V31F0091: Version = version!("31f0091");
+const VERSIONS: [Version; 3] = [V31F0091, B898D96, EARLIEST];
 
 /// An owner of an earlier version, and the token that it would propose: that of a clock which is behind.
 const OWNER: &str = "0f3c9a1e5b7d42688c1f2e3d4a5b6c7d";
@@ -38,7 +39,9 @@ fn run(server: &Server, script: &str, args: &[&str]) -> Vec<i64> {
     let reply: Value = server.query(&words);
     let fields = match reply {
         Value::Array(fields) => fields,
-        // How b898d96 grants.
+        // 31f0091 confirms a release with -5, where the others return `{3}`.
+        Value::Int(-5) => vec![Value::Int(3)],
+        // How b898d96 and 31f0091 grant.
         token => vec![Value::Int(1), token],
     };
     let number = |field| if let Value::Int(number) = field { Some(number) } else { None };
@@ -53,6 +56,9 @@ impl Version {
 
     fn releases(&self, server: &Server, owner: &str, token: i64) -> Vec<i64> {
         let token = token.to_string();
+        if self.release == V31F0091.release {
+            return run(server, self.release, &[owner, "", ""]);
+        }
         match self.release == B898D96.release {
             true => run(server, self.release, &[owner, "", "", &token, "0", "", "", ""]),
             false => run(server, self.release, &[owner, "", &token, "0"]),
@@ -61,7 +67,7 @@ impl Version {
 
     fn extends(&self, server: &Server, owner: &str, token: i64) -> Vec<i64> {
         let token = token.to_string();
-        let mode: &[&str] = if self.touch == B898D96.touch { &["", "adopt"] } else { &["adopt"] };
+        let mode: &[&str] = if self.touch != EARLIEST.touch { &["", "adopt"] } else { &["adopt"] };
         run(server, self.touch, &[&[owner, "900000", &token, "86400000"], mode].concat())
     }
 }
@@ -118,7 +124,7 @@ async fn what_is_kept_done_or_unfenced_is_refused() {
         let done = within(manager.lock("k").acquire()).await.unwrap();
         within(done.complete(secs(900))).await.unwrap();
         let refused = version.acquires(&server)[0];
-        assert_eq!(refused, if version.acquire == B898D96.acquire { 7 } else { 0 });
+        assert_eq!(refused, if version.acquire != EARLIEST.acquire { 7 } else { 0 });
         server.del("k");
         let _unfenced = within(manager.lock("k").unfenced().acquire()).await.unwrap();
         assert_eq!(version.acquires(&server)[0], 0);
