@@ -23,6 +23,15 @@ pub(crate) fn index(len: usize) -> usize {
     (unit() * len as f64) as usize
 }
 
+/// 64 random bits.
+pub(crate) fn bits() -> u64 {
+    #[cfg(test)]
+    if let Some(bits) = seeded::draw(|generator| generator.random()) {
+        return bits;
+    }
+    rand::rng().random()
+}
+
 /// 122 random bits from a cryptographically secure generator.
 pub(crate) fn uuid() -> Uuid {
     #[cfg(test)]

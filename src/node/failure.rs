@@ -22,6 +22,8 @@ pub(super) enum Failure {
     Withdrawn,
     #[error("unexpected reply")]
     Shape,
+    #[error("connection closed after a reply that does not match its request")]
+    MismatchedReply,
     #[error("not connected yet")]
     NotConnected,
     #[error("not a Redis server: it answered {0:?}")]
@@ -106,7 +108,8 @@ impl Failure {
 
     /// Whether the connection is of no use any more.
     pub(super) fn ends_connection(&self) -> bool {
-        matches!(self, Self::Redis(error) if error.is_unrecoverable_error())
+        matches!(self, Self::MismatchedReply)
+            || matches!(self, Self::Redis(error) if error.is_unrecoverable_error())
     }
 
     /// Whether none of a cluster's servers was found.

@@ -176,8 +176,9 @@ async fn a_refusal_says_nothing_of_the_secret(site: Site) {
     let secret = guard.owner_token().as_str().rsplit('\u{1}').next().unwrap().to_owned();
     let script = std::fs::read_to_string("src/node/scripts/acquire.lua").unwrap();
     for server in site.all() {
-        let args = ["EVAL", &script, "2", "k", "{k}:fence", "us", "9000", "1", "9000", ""];
-        let (code, left, hash, name): (i64, i64, String, String) = server.query(&args);
+        let args = ["EVAL", &script, "2", "k", "{k}:fence", "us", "9000", "1", "9000", "", "7"];
+        let (_request, code, left, hash, name): (String, i64, i64, String, String) =
+            server.query(&args);
         assert!(code == 0 && left > 0 && name == "db1", "{code} {left} {name}");
         assert!(hash.len() == 8 && !secret.contains(&hash), "{hash}");
     }

@@ -1,6 +1,6 @@
 //! The wire format, as a server reads and writes it.
 
-use crate::claim::command::{Answer, Released, Whose};
+use crate::claim::command::{Answer, Command, Released, Whose};
 
 /// Takes the first whole command from what was received.
 pub(super) fn take_command(received: &mut Vec<u8>) -> Option<Vec<Vec<u8>>> {
@@ -58,13 +58,18 @@ fn write_all(mark: u8, count: usize, words: &[Word], to: &mut Vec<u8>) {
     words.iter().for_each(|word| word.write(to));
 }
 
-/// A script's answer as the scripts write it.
-impl From<&Answer> for Word {
-    fn from(answer: &Answer) -> Self {
+impl Word {
+    /// The reply that the script of `command` gives for `answer`.
+    pub(super) fn script_reply(request_id: String, command: Command, answer: &Answer) -> Self {
+        let echo = Self::Text(request_id);
         let pttl = |time: Option<std::time::Duration>, none| {
             Self::Number(time.map_or(none, |time| int(time.as_millis())))
         };
-        Self::List(match answer {
+        let fields = match answer {
+            Answer::Granted { token } if matches!(command, Command::Acquire { proposal, .. } if proposal == *token) =>
+            {
+                return echo;
+            }
             Answer::Granted { token } => vec![Self::Number(1), Self::Number(int(*token))],
             Answer::Ours { token, expires_in } => {
                 vec![Self::Number(2), Self::Number(int(*token)), pttl(Some(*expires_in), 0)]
@@ -82,7 +87,7 @@ impl From<&Answer> for Word {
             }
             Answer::Gone => vec![Self::Number(-1)],
             Answer::Ended => vec![Self::Number(-2)],
-            Answer::Released(Released::Deleted) => return Self::Number(-5),
+            Answer::Released(Released::Deleted) => return echo,
             Answer::Released(Released::Gone { counter }) => {
                 vec![Self::Number(-1), Self::Number(int(*counter))]
             }
@@ -101,7 +106,8 @@ impl From<&Answer> for Word {
                     Self::Text(if seen.is_held { "h" } else { "" }.into()),
                 ]
             }
-        })
+        };
+        Self::List([echo].into_iter().chain(fields).collect())
     }
 }
 

@@ -197,7 +197,10 @@ impl Server {
             self.publish(&call.channel, &call.message);
         }
         match (&answer, call.script) {
-            (_, Some(_)) => Word::from(&answer),
+            (_, Some(_)) => {
+                let request_id = text(words, words.len() - 1).expect("a command is not empty");
+                Word::script_reply(request_id, call.command, &answer)
+            }
             (Answer::Granted { .. }, None) => Word::Ok,
             (_, None) => Word::Nothing,
         }
@@ -315,6 +318,7 @@ fn read_set(words: &[Vec<u8>]) -> Option<Call> {
 }
 
 fn read_script(words: &[Vec<u8>]) -> Option<Call> {
+    let (_request_id, words) = words.split_last()?;
     let (name, keys) = (text(words, 1)?, text(words, 2)?.parse::<usize>().ok()?);
     let script = scripts().into_iter().position(|(text, hash)| name == text || name == hash)?;
     // The arguments come behind the keys.

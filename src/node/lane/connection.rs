@@ -221,7 +221,13 @@ impl Connection {
             if self.via.is_to_one_server { Delivery::AtMostOnce } else { Delivery::AnyTimes };
         let route = Route { delivery, database: self.site.database.get(), announces };
         let whose = &posted.claim.identity;
-        Encoded { command: posted.command(), whose, encoding: posted.encoding, route }
+        Encoded {
+            command: posted.command(),
+            whose,
+            encoding: posted.encoding,
+            route,
+            request_id: posted.request_id,
+        }
     }
 
     /// Gives up what is not answered in time in place of a driver that should have done so: its thread is blocked, or its
@@ -287,6 +293,9 @@ impl Query {
     ) -> (Self, oneshot::Receiver<Replies>) {
         let (caller, replies) = oneshot::channel();
         let sent = clock::now();
-        (Self { cmds, server, sent, is_vote: false, caller: Some(caller) }, replies)
+        (
+            Self { cmds, server, sent, request_id: None, is_vote: false, caller: Some(caller) },
+            replies,
+        )
     }
 }

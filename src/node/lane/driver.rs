@@ -11,7 +11,9 @@ use std::{
 use redis::{RedisError, Value};
 use tokio::io::{AsyncRead, AsyncReadExt};
 
-use super::{clock::Clock, connection::Connection, entry::Reply, reply, site::Untold};
+use super::{
+    clock::Clock, connection::Connection, entry::Reply, queue::Mismatch, reply, site::Untold,
+};
 use crate::{
     host::{clock, sync::lock},
     node::failure::Failure,
@@ -114,7 +116,7 @@ impl<R: AsyncRead + Unpin> Driver<R> {
             }
             let mut queue = lock(&self.connection.queue);
             self.replies.push(reply);
-            match queue.take_answered(self.replies.len()) {
+            match queue.take_answered(&self.replies) {
                 Ok(Some(entry)) => {
                     self.connection.learn(&mut queue, &entry, &self.replies, now);
                     drop(queue);
@@ -122,13 +124,17 @@ impl<R: AsyncRead + Unpin> Driver<R> {
                     self.replies.clear();
                 }
                 Ok(None) => queue.hear(now),
-                // Nobody has asked.
-                Err(()) => return false,
+                // Servers and proxies may send an error just before they close a connection.
+                Err(Mismatch) if matches!(self.replies[..], [Err(_)]) => return false,
+                Err(Mismatch) => break reply::NoReply::Sense,
             }
         };
         let read_bytes = received.len() - rest.len();
         self.received = received;
         self.received.drain(..read_bytes);
+        if missing == reply::NoReply::Sense {
+            self.connection.on_mismatch();
+        }
         if missing == reply::NoReply::Room {
             let why = format!("the reply is larger than {} MiB", reply::LARGEST >> 20);
             self.cause = RedisError::from(io::Error::new(io::ErrorKind::BrokenPipe, why)).into();

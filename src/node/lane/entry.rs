@@ -10,7 +10,10 @@ use crate::{
         Claim,
         command::{Asked, Command},
     },
-    node::{failure::Failure, scripts::Encoding},
+    node::{
+        failure::Failure,
+        scripts::{Encoding, RequestId},
+    },
     types::few::Few,
 };
 
@@ -27,6 +30,7 @@ pub(in crate::node) struct Posted {
     pub(in crate::node) claim: Arc<Claim>,
     pub(in crate::node) asked: Asked,
     pub(super) encoding: Encoding,
+    pub(super) request_id: RequestId,
     /// It undoes on a connection out of use what was sent there. The release itself goes another way, and its answer counts.
     pub(super) is_undo: bool,
 }
@@ -37,6 +41,8 @@ pub(in crate::node) struct Query {
     /// The one server of a cluster that is asked.
     pub(super) server: Option<String>,
     pub(super) sent: Instant,
+    /// What the reply must echo, if this is a call of a lock script.
+    pub(super) request_id: Option<RequestId>,
     /// The answer counts as a vote.
     pub(super) is_vote: bool,
     /// `None`: nobody waits any more.
@@ -50,8 +56,14 @@ pub(super) type Reply = Result<Value, Failure>;
 pub(super) type Replies = Result<Few<Reply>, Failure>;
 
 impl Posted {
-    pub(in crate::node) const fn new(claim: Arc<Claim>, asked: Asked) -> Self {
-        Self { claim, asked, encoding: Encoding::Hash, is_undo: false }
+    pub(in crate::node) fn new(claim: Arc<Claim>, asked: Asked) -> Self {
+        Self {
+            claim,
+            asked,
+            encoding: Encoding::Hash,
+            request_id: RequestId::random(),
+            is_undo: false,
+        }
     }
 
     pub(super) const fn command(&self) -> Command {
@@ -65,8 +77,11 @@ impl Posted {
 
     /// The same release, for a connection out of use. It goes as text: nobody would hear of an unknown hash.
     pub(super) fn undo(&self) -> Self {
-        let Self { claim, asked, .. } = self;
-        Self { claim: claim.clone(), asked: *asked, encoding: Encoding::Text, is_undo: true }
+        Self {
+            encoding: Encoding::Text,
+            is_undo: true,
+            ..Self::new(self.claim.clone(), self.asked)
+        }
     }
 }
 
@@ -76,6 +91,20 @@ impl Entry {
             Self::Command(posted) => posted.asked.sent,
             Self::Query(query) => query.sent,
         }
+    }
+
+    /// Whether `replies` can belong to this request (safety rule 11).
+    ///
+    /// Errors carry no request ID and always pass, since they never count in favour of a lock.
+    pub(super) fn matches(&self, replies: &[Reply]) -> bool {
+        replies.iter().flatten().all(|reply| match self {
+            // `SET NX` cannot echo anything, so only its shape is checked.
+            Self::Command(Posted { encoding: Encoding::Plain, .. }) => {
+                matches!(reply, Value::Okay | Value::Nil)
+            }
+            Self::Command(posted) => posted.request_id.is_echoed_by(reply),
+            Self::Query(query) => query.request_id.is_none_or(|id| id.is_echoed_by(reply)),
+        })
     }
 
     /// How many replies it has.

@@ -19,7 +19,7 @@ use super::{
     clock::Clock,
     connection::{Connection, Write},
     entry::{Entry, Replies},
-    queue::Queue,
+    queue::{Mismatch, Queue},
     site::Untold,
     transport::Transport,
 };
@@ -98,18 +98,35 @@ impl LibraryDriver {
     }
 
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        let connection = self.connection.clone();
         let mut unsent = Vec::new();
-        let is_done = loop {
+        let polled = self.poll_calls(cx, &mut unsent).unwrap_or_else(|Mismatch| {
+            self.connection.on_mismatch();
+            Poll::Ready(())
+        });
+        self.connection.site.tell(&mut self.untold);
+        if let Some(lane) = self.lane.upgrade() {
+            unsent.into_iter().for_each(|entry| lane.post(entry, Write::Now));
+        }
+        polled
+    }
+
+    /// Dispatches replies and starts queued requests. Those that must go to another connection are added to `unsent`.
+    fn poll_calls(
+        &mut self,
+        cx: &mut Context<'_>,
+        unsent: &mut Vec<Entry>,
+    ) -> Result<Poll<()>, Mismatch> {
+        let connection = self.connection.clone();
+        loop {
             while let Some((number, replies)) = self.calls.next_answered(cx) {
-                connection.take_replies(number, replies, clock::now(), &mut self.untold);
+                connection.take_replies(number, replies, clock::now(), &mut self.untold)?;
             }
             let mut queue = lock(&connection.queue);
             let begun = self.begin(&mut queue);
             if begun.is_empty() {
                 self.clock.check(&connection, &mut queue, cx, &mut self.untold);
                 queue.driver = Some(cx.waker().clone());
-                break queue.is_done();
+                return Ok(if queue.is_done() { Poll::Ready(()) } else { Poll::Pending });
             }
             drop(queue);
             for mut call in begun {
@@ -120,16 +137,11 @@ impl LibraryDriver {
                         unsent.extend(connection.take_back(number, &failure));
                     }
                     Poll::Ready((number, replies)) => {
-                        connection.take_replies(number, replies, clock::now(), &mut self.untold);
+                        connection.take_replies(number, replies, clock::now(), &mut self.untold)?;
                     }
                 }
             }
-        };
-        connection.site.tell(&mut self.untold);
-        if let Some(lane) = self.lane.upgrade() {
-            unsent.into_iter().for_each(|entry| lane.post(entry, Write::Now));
         }
-        if is_done { Poll::Ready(()) } else { Poll::Pending }
     }
 
     /// Takes what there is room for. Calls that were given up take none.

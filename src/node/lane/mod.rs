@@ -46,7 +46,7 @@ use super::{
     message::Database,
     presence::Presence,
     runs::Runs,
-    scripts::{Delivery, Encoded, Encoding, Route, decode},
+    scripts::{Delivery, Encoded, Encoding, RequestId, Route, decode},
     servers::Servers,
     source::Source,
     stranger::Stranger,
@@ -183,16 +183,18 @@ impl Lane {
         let route = Route { delivery, database: self.shared.site.database.get(), announces: true };
         let mut encoding = Encoding::Hash;
         let reply = loop {
-            let cmd = Encoded { command, whose, encoding, route }.cmd();
+            let request_id = RequestId::random();
+            let cmd = Encoded { command, whose, encoding, route, request_id }.cmd();
             let (query, replies) = Query::new(SmallVec::from_elem(cmd, 1), None);
-            let query = Query { is_vote: command.releases(), ..query };
+            let query =
+                Query { request_id: Some(request_id), is_vote: command.releases(), ..query };
             let reply = self.send(query, replies).await.and_then(one);
             match encoding.after(reply.as_ref().map_err(Failure::code)) {
                 Some(next) => encoding = next,
                 None => break reply,
             }
         };
-        reply.and_then(|reply| Ok(decode(&reply)?)).map_err(|failure| self.error(failure))
+        reply.and_then(|reply| Ok(decode(command, &reply)?)).map_err(|failure| self.error(failure))
     }
 
     /// Asks what is about no lock, in one write and within the node timeout, connecting included.

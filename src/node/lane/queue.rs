@@ -9,7 +9,11 @@ use std::{
 
 use tokio::time::Instant;
 
-use super::{bytes::Bytes, connection::Standing, entry::Entry};
+use super::{
+    bytes::Bytes,
+    connection::Standing,
+    entry::{Entry, Reply},
+};
 use crate::{host::clock, node::failure::Failure};
 
 pub(super) struct Queue {
@@ -246,10 +250,19 @@ impl Queue {
         pending.map(|pending| pending.entry)
     }
 
-    /// Takes the first that was asked, if so many replies are all to it. `Err`: nobody has asked.
-    pub(super) fn take_answered(&mut self, replies: usize) -> Result<Option<Entry>, ()> {
-        let first = self.unanswered.front().and_then(Option::as_ref).ok_or(())?;
-        Ok(if replies >= first.entry.replies() { self.take(self.first) } else { None })
+    /// The request with this number, if it is still in flight.
+    pub(super) fn get(&self, number: u64) -> Option<&Entry> {
+        let pending = self.unanswered.get(self.place_of(number)?)?.as_ref()?;
+        Some(&pending.entry)
+    }
+
+    /// Takes the oldest request once `replies` is complete. After a mismatch it stays in flight.
+    pub(super) fn take_answered(&mut self, replies: &[Reply]) -> Result<Option<Entry>, Mismatch> {
+        let first = self.get(self.first).ok_or(Mismatch)?;
+        if replies.len() < first.replies() {
+            return Ok(None);
+        }
+        if first.matches(replies) { Ok(self.take(self.first)) } else { Err(Mismatch) }
     }
 
     /// Takes all that will not be answered.
@@ -316,6 +329,10 @@ impl Queue {
         self.last_timeout = None;
     }
 }
+
+/// A reply does not belong to the request at its position. The driver must stop: no later reply can be trusted.
+#[derive(Debug)]
+pub(super) struct Mismatch;
 
 /// What has waited for too long.
 pub(super) enum Late<'a> {

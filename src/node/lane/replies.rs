@@ -8,11 +8,11 @@ use tokio::time::Instant;
 use super::{
     connection::Connection,
     entry::{Entry, Posted, Replies, Reply},
-    queue::{Blame, Pending, Queue},
+    queue::{Blame, Mismatch, Pending, Queue},
     site::Untold,
 };
 use crate::{
-    claim::command::Outcome,
+    claim::command::{Command, Outcome},
     host::sync::lock,
     node::{
         failure::Failure,
@@ -81,13 +81,13 @@ impl Connection {
             }
             return;
         }
-        let outcome = outcome.unwrap_or_else(|| self.outcome(reply));
+        let outcome = outcome.unwrap_or_else(|| self.outcome(posted.command(), reply));
         let news = posted.claim.note(self.site.index, posted.asked, self.via, outcome);
         untold.claims.push((posted.claim, news));
     }
 
-    fn outcome(&self, reply: &Reply) -> Outcome {
-        match reply.as_ref().map_err(Failure::clone).and_then(|value| Ok(decode(value)?)) {
+    fn outcome(&self, command: Command, reply: &Reply) -> Outcome {
+        match reply.as_ref().map_err(Failure::clone).and_then(|value| Ok(decode(command, value)?)) {
             Ok(answer) => Outcome::Answered(answer),
             // The last reply is not all: a cluster's connection may have sent the command before.
             Err(failure) if self.via.is_to_one_server && failure.left_nothing() => {
@@ -171,9 +171,14 @@ impl Connection {
         replies: Replies,
         now: Instant,
         untold: &mut Untold,
-    ) {
+    ) -> Result<(), Mismatch> {
         let mut queue = lock(&self.queue);
-        let Some(entry) = queue.take(number) else { return };
+        if let (Some(entry), Ok(replies)) = (queue.get(number), &replies)
+            && !entry.matches(replies)
+        {
+            return Err(Mismatch);
+        }
+        let Some(entry) = queue.take(number) else { return Ok(()) };
         match replies {
             Ok(mut replies) => {
                 self.learn(&mut queue, &entry, &replies, now);
@@ -192,6 +197,13 @@ impl Connection {
                 self.fail(entry, failure, untold);
             }
         }
+        Ok(())
+    }
+
+    /// Retires the connection after a [`Mismatch`]. Dropping the driver then fails all requests in flight as indeterminate.
+    pub(super) fn on_mismatch(&self) {
+        lock(&self.queue).retire(Blame::Connection, &Failure::MismatchedReply);
+        tracing::warn!(node = %self.site.name, "reply does not match its request; closing the connection");
     }
 }
 

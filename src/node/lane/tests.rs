@@ -30,6 +30,7 @@ use crate::{
 
 mod adapter;
 mod learning;
+mod mismatch;
 mod phases;
 mod timeouts;
 mod writing;

@@ -2,13 +2,17 @@
 
 mod arguments;
 mod replies;
+mod request_id;
 
 use std::sync::LazyLock;
 
 use redis::{Cmd, Script, Value};
 
 use self::arguments::{Arguments, pack};
-pub(super) use self::replies::{decode, is_unannounced};
+pub(super) use self::{
+    replies::{decode, is_unannounced},
+    request_id::RequestId,
+};
 use super::message::Message;
 use crate::{
     claim::command::{Command, Identity, Keep, Touch},
@@ -62,6 +66,7 @@ pub(super) struct Encoded<'a> {
     pub(super) whose: &'a Identity,
     pub(super) encoding: Encoding,
     pub(super) route: Route,
+    pub(super) request_id: RequestId,
 }
 
 impl Encoded<'_> {
@@ -84,6 +89,7 @@ impl Encoded<'_> {
             Command::Acquire { ttl, .. } if self.encoding == Encoding::Plain => {
                 words.text("SET").text(key.lock_name()).text(owner.as_str());
                 words.text("NX").text("PX").number(millis(ttl));
+                return;
             }
             Command::Acquire { ttl, proposal } => {
                 self.spell_script(words);
@@ -102,6 +108,7 @@ impl Encoded<'_> {
             Command::Release { announced, keep } => self.spell_release(announced, keep, words),
             Command::Inspect => self.spell_script(words),
         }
+        words.number(self.request_id.get());
     }
 
     /// Names the script and its keys.
@@ -225,7 +232,9 @@ mod tests {
             let route = Route { delivery: Delivery::AtMostOnce, database, announces };
             let command = Command::Release { announced: Some(7), keep: None };
             let mut written = Vec::new();
-            Encoded { command, whose: &whose, encoding: Encoding::Hash, route }.write(&mut written);
+            let request_id = RequestId::random();
+            Encoded { command, whose: &whose, encoding: Encoding::Hash, route, request_id }
+                .write(&mut written);
             let text = String::from_utf8(written).unwrap();
             let words: Vec<_> = text.split("\r\n").skip(2).step_by(2).map(str::to_owned).collect();
             [6, 7].map(|at| words[at].clone())

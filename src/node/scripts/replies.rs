@@ -5,17 +5,22 @@ use std::time::Duration;
 use redis::{ErrorKind, RedisError, Value};
 
 use crate::{
-    claim::command::{Answer, KeyState, Released, Whose},
+    claim::command::{Answer, Command, KeyState, Released, Whose},
     types::{attempt_id::AttemptId, holder::is_name, token::OwnerToken},
 };
 
-/// Reads a reply.
-pub(in crate::node) fn decode(reply: &Value) -> Result<Answer, RedisError> {
-    let answer = match reply {
-        Value::Okay => Some(Answer::Granted { token: 0 }),
-        Value::Int(RELEASED) => Some(Answer::Released(Released::Deleted)),
-        Value::Int(_) => number(reply).map(|token| Answer::Granted { token }),
-        Value::Array(fields) => match fields.as_slice() {
+/// Decodes the reply to `command`. The connection has already checked its request ID.
+pub(in crate::node) fn decode(command: Command, reply: &Value) -> Result<Answer, RedisError> {
+    let answer = match (command, reply) {
+        (Command::Acquire { .. }, Value::Okay) => Some(Answer::Granted { token: 0 }),
+        // The usual results are the request ID alone, which saves the server a table.
+        (Command::Acquire { proposal, .. }, Value::BulkString(_)) => {
+            Some(Answer::Granted { token: proposal })
+        }
+        (Command::Release { .. }, Value::BulkString(_)) => {
+            Some(Answer::Released(Released::Deleted))
+        }
+        (_, Value::Array(fields)) => match fields.get(1..).unwrap_or_default() {
             [Value::Int(1), token] => number(token).map(|token| Answer::Granted { token }),
             [Value::Int(2), token, pttl] => ours(token, pttl),
             [Value::Int(code @ (0 | 6 | 7)), Value::Int(pttl), holder] => {
@@ -39,7 +44,7 @@ pub(in crate::node) fn decode(reply: &Value) -> Result<Answer, RedisError> {
 
 /// Whether the reply says that the user may not announce releases.
 pub(in crate::node) fn is_unannounced(reply: &Value) -> bool {
-    matches!(reply, Value::Array(fields) if matches!(**fields, [Value::Int(UNANNOUNCED)]))
+    matches!(reply, Value::Array(fields) if matches!(**fields, [_, Value::Int(UNANNOUNCED)]))
 }
 
 fn ours(token: &Value, pttl: &Value) -> Option<Answer> {
@@ -86,7 +91,7 @@ fn number(value: &Value) -> Option<u64> {
     }
 }
 
-fn bytes(value: &Value) -> Option<&[u8]> {
+pub(super) fn bytes(value: &Value) -> Option<&[u8]> {
     match value {
         Value::BulkString(bytes) => Some(bytes),
         Value::SimpleString(text) => Some(text.as_bytes()),
@@ -94,9 +99,7 @@ fn bytes(value: &Value) -> Option<&[u8]> {
     }
 }
 
-/// How the script that releases says that it has.
-const RELEASED: i64 = -5;
-/// How it says that it could not announce that.
+/// The release succeeded, but the user may not publish.
 const UNANNOUNCED: i64 = 5;
 /// What `PTTL` says of a key that does not exist.
 const NO_SUCH_KEY: i64 = -2;
@@ -108,6 +111,15 @@ mod tests {
 
     use super::*;
 
+    /// Decodes the reply to an acquire, after putting a request ID at the start of an array.
+    fn decode(reply: &Value) -> Result<Answer, RedisError> {
+        let mut reply = reply.clone();
+        if let Value::Array(fields) = &mut reply {
+            fields.insert(0, Value::BulkString(b"1".to_vec()));
+        }
+        super::decode(Command::Acquire { ttl: Duration::from_secs(1), proposal: 7 }, &reply)
+    }
+
     fn int(number: i64) -> Value {
         Value::Int(number)
     }
@@ -117,6 +129,7 @@ mod tests {
         let wrong = [
             Value::Nil,
             int(-1),
+            int(7),
             Value::Array(vec![]),
             Value::Array(vec![int(1), int(-5), int(1)]),
             Value::Array(vec![int(0), Value::Nil, Value::Nil]),
@@ -184,8 +197,7 @@ mod tests {
             };
             match decode(&reply) {
                 // What took the lock.
-                Ok(Answer::Granted { .. }) if matches!(reply, Value::Okay | Value::Int(_)) => {}
-                Ok(Answer::Released(_)) if reply == Value::Int(RELEASED) => {}
+                Ok(Answer::Granted { .. }) if matches!(reply, Value::Okay | Value::BulkString(_)) => {}
                 Ok(_) => prop_assert!(matches!(starts_with, Some(Value::Int(-3..=7)))),
                 Err(error) => prop_assert_eq!(error.kind(), ErrorKind::UnexpectedReturnType),
             }

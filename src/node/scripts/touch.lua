@@ -7,6 +7,8 @@
 -- What PTTL says is not the same on a replica. Redis 6 with `lua-replicate-commands no`, which has replicas run the
 -- script, allows no write after it, unless it is told to send them the writes instead. Others always do.
 if redis.replicate_commands then redis.replicate_commands() end
+-- The last argument is the request ID. Every array that is returned begins with it.
+local request = table.remove(ARGV)
 local KEYS, ARGV, call = KEYS, ARGV, redis.call
 local fence = KEYS[2] and call('GET', KEYS[2]) or '0'
 local held, ttl, mode = ARGV[3] + 0, ARGV[2] + 0, ARGV[6]
@@ -19,17 +21,17 @@ end
 if not counter or math.max(counter, held) > 9e15 then return redis.error_reply('ERR the fencing counter holds no usable number') end
 local owner = call('GET', KEYS[1])
 if owner ~= ARGV[1] or id ~= ARGV[5] then
-  if id == ARGV[5] and id ~= '' and state == 'x' then return {-2} end
+  if id == ARGV[5] and id ~= '' and state == 'x' then return {request, -2} end
   if owner then
     local hash = string.sub(redis.sha1hex(owner .. ' ' .. id), 1, 8)
     local name = #owner < 256 and string.match(owner, '^\1?([^/%c]+)/\1' .. string.rep('[%da-f]', 32) .. '$') or nil
-    return {owner == ARGV[1] and 6 or 0, call('PTTL', KEYS[1]), hash, name}
+    return {request, owner == ARGV[1] and 6 or 0, call('PTTL', KEYS[1]), hash, name}
   end
-  if mode ~= 'heal' then return {-1} end
+  if mode ~= 'heal' then return {request, -1} end
   call('SET', KEYS[1], ARGV[1], 'PX', ARGV[2])
   id, state = ARGV[5], ''
 elseif mode == 'adopt' and counter ~= held then
-  return {2, counter, call('PTTL', KEYS[1])}
+  return {request, 2, counter, call('PTTL', KEYS[1])}
 elseif ttl > call('PTTL', KEYS[1]) and ttl > 0 then
   call('PEXPIRE', KEYS[1], ARGV[2])
 end
@@ -50,5 +52,5 @@ if KEYS[2] then
     return counted
   end
 end
-if not owner then return {1, counter} end
-return {2, counter, ttl}
+if not owner then return {request, 1, counter} end
+return {request, 2, counter, ttl}

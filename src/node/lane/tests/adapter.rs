@@ -9,7 +9,7 @@ use super::*;
 use crate::node::lane::{library::LibraryDriver, transport::Transport};
 
 /// A connection with room for two calls, the server's end of it, and what ends its driver.
-async fn adapted() -> (Arc<Connection>, DuplexStream, AbortHandle) {
+pub(super) async fn adapted() -> (Arc<Connection>, DuplexStream, AbortHandle) {
     let (ours, theirs) = duplex(1 << 10);
     let info = RedisConnectionInfo::default().set_skip_set_lib_name();
     let config = AsyncConnectionConfig::new().set_response_timeout(None);

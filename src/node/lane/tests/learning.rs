@@ -12,10 +12,12 @@ fn exchange(connection: &Connection, asked: Entry, reply: &str) -> Encoding {
     let mut queue = lock(&connection.queue);
     let Some((number, Entry::Command(posted))) = queue.begin() else { panic!("it was posted") };
     let encoding = posted.encoding;
+    let id = posted.request_id.get().to_string();
+    let reply = reply.replace("<id>", &format!("${}\r\n{id}", id.len()));
     drop(queue);
     let reply = parse_redis_value(reply.as_bytes()).unwrap().extract_error();
     let replies = Ok([reply.map_err(Failure::from)].into());
-    connection.take_replies(number, replies, clock::now(), &mut Untold::default());
+    connection.take_replies(number, replies, clock::now(), &mut Untold::default()).unwrap();
     encoding
 }
 
@@ -59,7 +61,9 @@ fn one_broken_server_of_a_cluster_is_no_reason_to_back_off() {
     {
         let connection = undriven(is_to_one);
         post(&connection, entry());
-        connection.take_replies(0, Err(error.into()), clock::now(), &mut Untold::default());
+        connection
+            .take_replies(0, Err(error.into()), clock::now(), &mut Untold::default())
+            .unwrap();
         assert_eq!(connection.end().unwrap().failures, failures);
         assert_eq!(connection.is_broken(), is_to_one, "other servers may still answer");
     }
@@ -125,5 +129,5 @@ fn what_was_never_sent_is_not_counted_against_the_node() {
     }
 }
 
-const RELEASED: &str = ":-5\r\n";
-const UNANNOUNCED: &str = "*1\r\n:5\r\n";
+const RELEASED: &str = "<id>\r\n";
+const UNANNOUNCED: &str = "*2\r\n<id>\r\n:5\r\n";
