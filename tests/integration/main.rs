@@ -73,6 +73,7 @@ mod quarantine;
 mod reconnecting;
 mod refuted;
 mod release;
+mod reply_matching;
 mod resting;
 mod run;
 mod runtimes;

@@ -4,6 +4,7 @@ mod bare;
 mod chain;
 mod drive;
 mod events;
+pub(crate) mod frames;
 mod monitor;
 mod proxy;
 mod seeds;

@@ -3,10 +3,11 @@
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::thread::{sleep, spawn};
 use std::time::{Duration, Instant};
 
+use super::frames::{Frame, Frames};
 use super::server::Server;
 
 /// Forwards bytes to a server and back, until told otherwise.
@@ -22,6 +23,8 @@ struct Shared {
     /// What is said in the server's place of itself.
     info: Mutex<Option<String>>,
     faults: Mutex<Faults>,
+    /// Set if whole RESP frames are forwarded instead of bytes.
+    frames: OnceLock<Frames>,
     sockets: Mutex<Vec<TcpStream>>,
     /// Connections accepted so far.
     accepted: AtomicUsize,
@@ -53,6 +56,18 @@ struct Faults {
 impl Proxy {
     pub(crate) fn start(server: &Server) -> Self {
         Self::listening(Self::listener(), server)
+    }
+
+    /// Starts a proxy that parses RESP, so that [`frames`](Self::frames) can inject faults. It cannot carry TLS.
+    pub(crate) fn start_framed(server: &Server) -> Self {
+        let proxy = Self::start(server);
+        proxy.shared.frames.get_or_init(Frames::default);
+        proxy
+    }
+
+    /// Drops, duplicates and swaps single commands and replies.
+    pub(crate) fn frames(&self) -> &Frames {
+        self.shared.frames.get().expect("the proxy was started with `start_framed`")
     }
 
     /// Something to listen with, whose port can be told before there is a server.
@@ -192,6 +207,19 @@ impl Drop for Proxy {
 }
 
 impl Shared {
+    fn forward(
+        &self,
+        stream: (usize, Frame),
+        from: TcpStream,
+        to: TcpStream,
+        pass: impl FnMut(&[u8]) -> bool,
+    ) {
+        match self.frames.get() {
+            Some(frames) => frames.pump(stream, &from, &to, pass),
+            None => pump(from, to, pass),
+        }
+    }
+
     fn faults(&self) -> std::sync::MutexGuard<'_, Faults> {
         self.faults.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -317,7 +345,7 @@ fn connect(number: usize, client: TcpStream, server: TcpStream, shared: &Arc<Sha
     let (requests, onward) = (copy(&client), copy(&server));
     let (there, asker) = (Arc::clone(shared), copy(&client));
     spawn(move || {
-        pump(requests, onward, |piece| {
+        there.forward((number, Frame::Command), requests, onward, |piece| {
             !there.hangs_up(piece, &asker)
                 && there.passes_request(number)
                 && !there.is_forgotten(number)
@@ -328,7 +356,7 @@ fn connect(number: usize, client: TcpStream, server: TcpStream, shared: &Arc<Sha
     let back = Arc::clone(shared);
     let (mut is_first, asker) = (true, copy(&client));
     spawn(move || {
-        pump(server, client, |piece| {
+        back.forward((number, Frame::Reply), server, client, |piece| {
             if std::mem::take(&mut is_first) {
                 back.shake_hands();
             }
