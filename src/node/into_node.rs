@@ -61,7 +61,7 @@ impl From<deadpool_redis::cluster::Pool> for Node {
 #[cfg(all(feature = "sentinel", feature = "deadpool"))]
 impl From<deadpool_redis::sentinel::Pool> for Node {
     /// The pool's manager opens one extra connection at the lock manager's first use, and another after each failover.
-    /// The master and its replicas are one node.
+    /// It also opens short-lived connections to detect a planned failover. The master and its replicas are one node.
     ///
     /// A failover [can lose locks](crate::guide::promises#what-a-failover-can-break). The node only hears releases
     /// after [`with_notices`](Node::with_notices); one from [`Node::sentinel`] always does.
