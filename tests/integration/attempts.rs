@@ -391,7 +391,11 @@ fn scripts_sent(monitor: &Monitor<'_>) -> Vec<Vec<String>> {
 
 /// Sends words once more.
 fn run<T: FromRedisValue>(server: &Server, words: &[String]) -> T {
-    server.query(&words.iter().map(String::as_str).collect::<Vec<_>>())
+    let mut fields: Vec<Value> =
+        server.query(&words.iter().map(String::as_str).collect::<Vec<_>>());
+    let request_id = words.last().unwrap().clone();
+    assert_eq!(fields.remove(0), Value::BulkString(request_id.into()));
+    T::from_redis_value(Value::Array(fields)).unwrap()
 }
 
 /// Above all that clocks propose.

@@ -34,7 +34,7 @@ on_servers!(
     a_user_without_channel_rights_is_served,
     a_pool_without_notices_is_served,
     a_pool_with_notices_hears_them,
-    one_connection_will_do_for_those_who_wait,
+    waiters_use_one_extra_connection_per_node,
     a_channel_is_let_go_although_others_are_always_waited_for,
     waiting_survives_a_restart_of_the_servers,
     a_look_that_hangs_ends_with_the_wait_timeout,
@@ -378,7 +378,7 @@ fn pooled_at(url: &str) -> Node {
     config.create_pool(None).expect("the URL is valid").into()
 }
 
-async fn one_connection_will_do_for_those_who_wait(site: Site) {
+async fn waiters_use_one_extra_connection_per_node(site: Site) {
     let (holder, manager) = (site.manager(), site.manager());
     let guard = sleepy(&holder).await.unwrap();
     manager.lock("other").await.unwrap().release().await.unwrap();
@@ -387,7 +387,7 @@ async fn one_connection_will_do_for_those_who_wait(site: Site) {
     let before = all();
     let waiter = tokio::spawn(sleepy(&manager).acquire());
     eventually("it listens", async || subscribers(&site) == site.all().len()).await;
-    eventually("there is no other connection", async || all() <= before).await;
+    eventually("one more per node", async || all() <= before + site.all().len()).await;
     guard.release().await.unwrap();
     let guard = within(waiter).await.unwrap().unwrap();
     eventually("the channel is let go", async || subscribers(&site) == 0).await;
