@@ -6,8 +6,7 @@ use redlatch::LockGuard;
 use rustix::{
     io::Errno,
     process::{
-        Pid, Signal, WaitOptions, WaitStatus, getpid, kill_process_group, test_kill_process_group,
-        wait, waitpgid, waitpid,
+        Pid, Signal, WaitOptions, WaitStatus, getpid, kill_process_group, wait, waitpgid, waitpid,
     },
 };
 use tokio::{
@@ -127,7 +126,7 @@ impl Child {
     /// Whether any process is left. Discards the command's exit status.
     pub(crate) fn is_there(&mut self, scope: Scope) -> bool {
         let _known = self.reap();
-        test_kill_process_group(self.group) != Err(Errno::SRCH)
+        self.descendants.group_exists()
             || scope == Scope::Descendants && self.descendants.any_running()
     }
 

@@ -8,7 +8,10 @@ use std::{collections::HashSet, fs};
 use procfs_core::{FromRead, process::Stat};
 use rustix::{
     io::Errno,
-    process::{Pid, Signal, WaitOptions, getpid, kill_process, kill_process_group, waitpid},
+    process::{
+        Pid, Signal, WaitOptions, getpid, kill_process, kill_process_group,
+        test_kill_process_group, waitpid,
+    },
 };
 
 use crate::tag::Tag;
@@ -77,7 +80,19 @@ impl Descendants {
         any
     }
 
+    /// Whether the job's own group still has a process.
+    pub(crate) fn group_exists(&mut self) -> bool {
+        self.forget_empty_group();
+        self.group.is_some()
+    }
+
+    /// The ID of an empty group can go to an unrelated process while the job's other groups are still shutting down.
+    fn forget_empty_group(&mut self) {
+        self.group = self.group.filter(|group| test_kill_process_group(*group) != Err(Errno::SRCH));
+    }
+
     fn scan(&mut self) -> Scan {
+        self.forget_empty_group();
         let mut others = session_processes().unwrap_or_default();
         let mut members: Vec<Process> = Vec::new();
         loop {
@@ -126,4 +141,34 @@ fn session_processes() -> Option<Vec<Process>> {
         (stat.session == session).then(|| Process { stat, tag: Tag::of_process(pid) })
     });
     Some(processes.collect())
+}
+
+#[cfg(test)]
+#[cfg(target_os = "linux")]
+mod tests {
+    use std::{
+        io::{Read, Write},
+        process::{Command, Stdio},
+    };
+
+    use super::*;
+
+    #[test]
+    fn reused_group_id_is_not_signalled() {
+        // No group has this process's ID until it calls setsid, as if the ID had been freed and reused.
+        let mut unrelated = Command::new("sh")
+            .args(["-c", "read line; exec setsid sh -c 'echo; exec cat'"])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
+        let mut job = Descendants::new(getpid(), Some(Pid::from_child(&unrelated)), Tag::random());
+        assert!(!job.any_running());
+        unrelated.stdin.as_mut().unwrap().write_all(b"\n").unwrap();
+        unrelated.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+
+        job.signal(Signal::KILL);
+
+        assert_eq!(unrelated.wait().unwrap().code(), Some(0));
+    }
 }
