@@ -58,9 +58,9 @@ use crate::{
 /// | [`warn_before`](Self::warn_before) | work that needs time to clean up before the end |
 /// | [`is_valid`](Self::is_valid), [`remaining`](Self::remaining) | loops, and code that blocks |
 ///
-/// Dropping a lost guard logs a warning, unless the loss was already logged or returned to you.
-///
 /// All of them go by the deadline, and need no answer from Redis.
+///
+/// Dropping a lost guard logs a warning, unless the loss was already logged or returned to you.
 ///
 /// # Let go
 ///
