@@ -20,8 +20,11 @@ jobs:
       - uses: actions/checkout@v4
       - uses: dtolnay/rust-toolchain@stable
       - uses: Swatinem/rust-cache@v2
-      - run: cargo test --release --lib simulation
-        env: { REDLATCH_SEEDS: "100000" }
+      - name: New seeds in every run
+        run: |
+          export REDLATCH_SEEDS=$(((GITHUB_RUN_NUMBER - 1) * 100000))..$((GITHUB_RUN_NUMBER * 100000))
+          echo "seeds $REDLATCH_SEEDS"
+          cargo test -p redlatch --release --lib simulation
 
   model:
     name: Large search of the model
@@ -76,5 +79,5 @@ jobs:
         run: |
           if [ -s changed.diff ]; then
               cargo mutants --no-config --iterate --in-diff changed.diff --features serde,metrics,cli \
-                  --test-tool nextest --exclude-re 'impl (fmt::)?(Debug|Display)'
+                  --profile simulation --test-tool nextest --exclude-re 'impl (fmt::)?(Debug|Display)'
           fi

@@ -4,8 +4,9 @@
 //! break, processes that pause and die, clocks that drift. What is tested is the crate's own code down to its
 //! lanes. Chance is seeded: the same seed gives the same schedule, event by event. An oracle judges every step.
 //!
-//! `REDLATCH_SEEDS=100000` runs so many schedules of each kind, however long it takes; `REDLATCH_SEEDS=40000..60000`
-//! runs a part of them. `REDLATCH_SEED=n` runs the one of this seed and prints its trace.
+//! `scripts/test --simulation` runs [`SEEDS`] and [`REGRESSION_SEEDS`] for each kind of schedule, in an optimised build.
+//! `REDLATCH_SEEDS=100000` or `REDLATCH_SEEDS=40000..60000` selects other seeds. `REDLATCH_SEED=n` runs one seed and
+//! prints its trace.
 
 #![allow(
     clippy::unwrap_used,
@@ -16,10 +17,7 @@
 )]
 #![allow(clippy::disallowed_methods, reason = "servers and clients spawn as callers do")]
 
-use std::{
-    ops::Range,
-    time::{Duration, Instant},
-};
+use std::{ops::Range, time::Instant};
 
 mod chaos;
 mod client;
@@ -115,19 +113,16 @@ fn the_same_seed_gives_the_same_trace() {
     }
 }
 
-/// Runs the schedules of a kind, from the first seed on: as many as were asked for, or else as many as there is
-/// time for.
+/// Runs one schedule of this kind for each seed that the environment selects, or else for each default seed.
 fn simulate(kind: Kind) {
-    let one = asked("REDLATCH_SEED").map(|seed| number(&seed));
-    let asked = one
-        .map(|seed| seed..seed + 1)
-        .or_else(|| asked("REDLATCH_SEEDS").map(|asked| range(&asked)));
-    let is_bounded = asked.is_none();
+    let one = variable("REDLATCH_SEED").map(|seed| number(&seed));
+    let seeds: Box<dyn Iterator<Item = u64>> = match (one, variable("REDLATCH_SEEDS")) {
+        (Some(seed), _) => Box::new(std::iter::once(seed)),
+        (None, Some(text)) => Box::new(range(&text)),
+        (None, None) => Box::new(REGRESSION_SEEDS.into_iter().chain(SEEDS)),
+    };
     let (began, mut count, mut checked) = (Instant::now(), 0, 0);
-    for seed in asked.unwrap_or(0..SEEDS) {
-        if is_bounded && began.elapsed() > LONGEST {
-            break;
-        }
+    for seed in seeds {
         let outcome = run(kind, seed, Tracing::Off);
         if let Some(failure) = &outcome.failure {
             // The seed gives the same schedule once more.
@@ -140,6 +135,7 @@ fn simulate(kind: Kind) {
             eprintln!("{kind:?}: {count} schedules so far, in {:.0?}", began.elapsed());
         }
     }
+    assert!(count > 0, "REDLATCH_SEEDS selects no seed");
     if let Some(seed) = one {
         eprintln!("{}", traced(kind, seed).join("\n"));
     }
@@ -147,15 +143,15 @@ fn simulate(kind: Kind) {
     eprintln!("{kind:?}: {count} schedules in {took:.1?}, {checked} judgements");
 }
 
-fn asked(variable: &str) -> Option<String> {
-    std::env::var(variable).ok()
+fn variable(name: &str) -> Option<String> {
+    std::env::var(name).ok()
 }
 
 /// So many from the first on, or those from one seed up to another.
-fn range(asked: &str) -> Range<u64> {
-    match asked.split_once("..") {
+fn range(text: &str) -> Range<u64> {
+    match text.split_once("..") {
         Some((first, end)) => number(first)..number(end),
-        None => 0..number(asked),
+        None => 0..number(text),
     }
 }
 
@@ -170,7 +166,7 @@ fn traced(kind: Kind, seed: u64) -> Vec<String> {
     run(kind, seed, Tracing::On).trace
 }
 
-/// How many schedules of each kind are run unless told otherwise: seconds on a quiet machine.
-const SEEDS: u64 = 400;
-/// How long a kind's schedules may take unless their number was asked for: a busy machine runs fewer.
-const LONGEST: Duration = Duration::from_secs(90);
+/// The default seeds. They are fixed, so that a slow machine tests as much as a fast one.
+const SEEDS: Range<u64> = 0..400;
+/// Seeds that once failed. Every kind of schedule runs all of them.
+const REGRESSION_SEEDS: [u64; 4] = [2081, 4548, 5625, 89067];
