@@ -89,9 +89,6 @@ fn binary(name: &str) -> PathBuf {
     let target = test.ancestors().nth(2).expect("the test lies in target/PROFILE/deps");
     let file = format!("{name}{}", std::env::consts::EXE_SUFFIX);
     let path = target.join("examples").join(file);
-    assert!(
-        path.is_file(),
-        "the example is not built: run `cargo build --profile test --examples` first"
-    );
+    assert!(path.is_file(), "the example is not built: run `cargo build --examples` first");
     path
 }
