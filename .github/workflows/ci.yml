@@ -28,7 +28,7 @@ jobs:
       - uses: Swatinem/rust-cache@v2
       - uses: taiki-e/install-action@nextest
       - uses: mamba-org/setup-micromamba@v2
-      - run: bash .ci/run
+      - run: bash .ci/run --full
 
   servers:
     name: ${{ matrix.image }}
@@ -90,7 +90,8 @@ jobs:
       - uses: Swatinem/rust-cache@v2
       - uses: taiki-e/install-action@nextest
       - run: cargo build --all-targets --features "$FEATURES"
-      - run: cargo nextest run --lib --features "$FEATURES"
+      - run: cargo nextest run --lib --features "$FEATURES" -E 'not test(/^simulation::/)'
+      - run: ./scripts/test --simulation
       - name: In-memory tests
         run: cargo nextest run --test integration --features "$FEATURES" -E 'test(in_memory) | test(/^memory::/)'
 
@@ -111,7 +112,9 @@ jobs:
       - uses: actions/checkout@v4
       - uses: dtolnay/rust-toolchain@nightly
       - uses: dtolnay/rust-toolchain@stable
-      - run: cargo +nightly update -Z direct-minimal-versions
+      - name: Remove the examples and dev-dependencies, which users do not build
+        run: sed -i -e '/^members =/d;/^default-members =/d' -e '/^\[dev-dependencies\]/,/^$/d' Cargo.toml
+      - run: cargo +nightly generate-lockfile -Z direct-minimal-versions
       - run: cargo +stable check --lib --bins --features "$FEATURES"
 
   deny:
