@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use rustix::io::Errno;
-use rustix::process::{Pid, test_kill_process};
+use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 use tempfile::TempDir;
 use tokio::process::Command;
 
@@ -53,6 +53,21 @@ impl Scene {
         let pid = Pid::from_raw(pid).expect("it is not 0");
         eventually("the process is gone", async || test_kill_process(pid) == Err(Errno::SRCH))
             .await;
+    }
+}
+
+/// Kills the processes that still run in this directory. A script that waits for a file here would never end otherwise.
+impl Drop for Scene {
+    fn drop(&mut self) {
+        let Ok(dir) = self.0.path().canonicalize() else { return };
+        for entry in fs::read_dir("/proc").into_iter().flatten().flatten() {
+            let pid = entry.file_name().to_str().and_then(|name| Pid::from_raw(name.parse().ok()?));
+            if let Some(pid) = pid
+                && fs::read_link(entry.path().join("cwd")).is_ok_and(|cwd| cwd == dir)
+            {
+                let _killed = kill_process(pid, Signal::KILL);
+            }
+        }
     }
 }
 

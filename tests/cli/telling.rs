@@ -84,7 +84,6 @@ async fn a_lock_whose_holder_has_died_is_said_to_run_out() {
         on(&servers, &["inspect", "k"]).await.out.contains(", not renewed in time: it ends in ")
     })
     .await;
-    std::fs::write(scene.path("stop"), "").unwrap();
 }
 
 #[tokio::test]
