@@ -134,6 +134,17 @@ async fn idle_manager_follows_higher_epoch_and_ignores_stale_sentinels() {
 }
 
 #[tokio::test]
+async fn new_manager_waits_for_slow_majority_instead_of_fast_stale_sentinel() {
+    let site = SplitBrain::start();
+    for slow in [1, 2] {
+        site.report_new_master(slow);
+        site.proxies[slow].delay_replies(millis(400));
+    }
+    let manager = LockManager::single(site.url()).node_timeout(secs(10)).build().unwrap();
+    assert_locks_on(&manager, &site.new).await;
+}
+
+#[tokio::test]
 async fn unreachable_new_master_does_not_fall_back_to_stale_sentinels_master() {
     let site = SplitBrain::start();
     let manager = site.manager();

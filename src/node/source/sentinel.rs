@@ -167,8 +167,9 @@ impl Sentinel {
     ) -> Result<(T, Failover), Failure> {
         let step_timeout = node_timeout.saturating_mul(2);
         let mut poller = Poller::new(self, step_timeout);
-        poller.update_until(|reports| reports.best().is_some() || reports.is_complete()).await;
-        // The fastest Sentinel may be stale, but an unreachable one must not use up the caller's timeout.
+        // The fastest Sentinel may be stale, so a minority is only trusted once the other polls have failed.
+        poller.update_until(|reports| reports.has_agreement() || reports.is_complete()).await;
+        // A majority may be stale too, but an unreachable minority must not use up the caller's timeout.
         let grace = MAX_REPORT_GRACE.min(node_timeout / 4);
         unless_silent(grace, poller.update_until(Reports::is_complete)).await;
 
@@ -275,5 +276,5 @@ fn is_text(value: &Value, text: &str) -> bool {
     }
 }
 
-/// How long a new connection waits for the other Sentinels after the first report.
+/// How long a new connection waits for the other Sentinels once a majority agrees.
 const MAX_REPORT_GRACE: Duration = Duration::from_millis(250);

@@ -37,6 +37,11 @@ impl Reports {
         self.masters().min_by_key(|master| Reverse((master.epoch, self.count(&master.address))))
     }
 
+    /// Whether a majority of all configured Sentinels reports the best master.
+    pub(super) fn has_agreement(&self) -> bool {
+        self.best().is_some_and(|best| self.has_majority(&best.address))
+    }
+
     /// Whether a majority of all configured Sentinels reports this address.
     pub(super) fn has_majority(&self, address: &Address) -> bool {
         self.count(address) > self.0.len() / 2
