@@ -24,7 +24,7 @@ pub(crate) const STEP: &str =
     "trap '' TERM HUP; echo $$ >> $1; eval \"$2\"; while test -e step; do sleep 0.2; done";
 
 const RUN: &[&str] = &["run", "--grace", "200ms"];
-const LEAD: &[&str] = &["lead", "--ttl", "3s"];
+const LEAD: &[&str] = &["lead", "--ttl", "9s"];
 
 /// Starts `script` under a lock, from a shell that runs `before` and then replaces itself by redlatch.
 async fn start(servers: &[Server], before: &str, task: &[&str], script: &str) -> (Running, Scene) {
@@ -33,10 +33,13 @@ async fn start(servers: &[Server], before: &str, task: &[&str], script: &str) ->
     let script = format!("exec > /dev/null 2>&1; {script}");
     let inner = redlatch(servers, &[task, &["k", "bash", "-c", &script]].concat());
     let inner = inner.as_std();
-    let mut command = Command::new("sh");
-    command.args(["-c", &format!("{before}\nexec \"$TOOL\" \"$@\""), "sh"]).args(inner.get_args());
+    // In a session of its own, as under cron or systemd, so that it does not scan the processes of the other tests.
+    let mut command = Command::new("setsid");
+    command
+        .args(["sh", "-c", &format!("{before}\nexec \"$TOOL\" \"$@\""), "sh"])
+        .args(inner.get_args());
     command.env("TOOL", inner.get_program()).env("REDLATCH_NODES", servers[0].url());
-    let running = Running::start(scene.of(&mut command).process_group(0).kill_on_drop(true));
+    let running = Running::start(scene.of(&mut command).kill_on_drop(true));
     scene.comes_to_have("job").await;
     (running, scene)
 }
@@ -67,6 +70,18 @@ async fn term_stops_descendants_in_other_groups() {
         assert_eq!(alive(&scene, "job"), 0, "{script}");
         assert_eq!(servers[0].get("k"), None, "{script}");
     }
+}
+
+#[tokio::test]
+async fn term_stops_orphan_of_nested_redlatch_that_has_exited() {
+    let servers = [Server::start()];
+    let script = "$TOOL --node-timeout 10s run inner sh -c \
+                  'timeout 60 sh step job & until test -s job; do sleep 0.02; done'; sh step main; true";
+    let (running, scene) = start(&servers, "", RUN, script).await;
+    scene.comes_to_have("main").await;
+    running.signal(Signal::TERM);
+    running.end().await.is(143);
+    assert_eq!(alive(&scene, "job"), 0);
 }
 
 #[tokio::test]

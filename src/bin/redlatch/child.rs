@@ -140,13 +140,16 @@ impl Child {
         }
         let deadline = Instant::now() + LONGEST_DEATH;
         // Repeated, because a process can move to a new group between the scan and the signal.
-        loop {
+        let mut rounds = 0;
+        while rounds < MIN_KILL_ROUNDS || Instant::now() < deadline {
             self.signal(scope, Signal::KILL);
-            let is_gone = self.is_gone_by(scope, Instant::now() + LOOK_EVERY).await;
-            if is_gone || Instant::now() >= deadline {
-                return is_gone;
+            sleep(LOOK_EVERY).await;
+            if !self.is_there(scope) {
+                return true;
             }
+            rounds += 1;
         }
+        false
     }
 
     async fn is_gone_by(&mut self, scope: Scope, end: Instant) -> bool {
@@ -185,3 +188,6 @@ const LOOK_EVERY: Duration = Duration::from_millis(10);
 
 /// How long what was killed may take to be gone.
 const LONGEST_DEATH: Duration = Duration::from_secs(1);
+
+/// On an overloaded host a single scan of `/proc` can outlast that time, and the job forks meanwhile.
+const MIN_KILL_ROUNDS: u32 = 20;

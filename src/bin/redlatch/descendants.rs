@@ -5,6 +5,7 @@
 
 use std::{collections::HashSet, fs};
 
+use nix::unistd::{self, getsid};
 use procfs_core::{FromRead, process::Stat};
 use rustix::{
     io::Errno,
@@ -22,6 +23,8 @@ pub(crate) struct Descendants {
     supervisor: Pid,
     group: Option<Pid>,
     tag: Tag,
+    /// Our own tag, if we run inside another job. This job inherits it if it could not be tagged.
+    outer_tag: Option<Tag>,
     /// Tags of the jobs of any redlatch that runs inside this job.
     nested_tags: HashSet<Tag>,
     /// ID and start time of the last scan's members, so that one without a tag is still found after its parent exits.
@@ -41,7 +44,15 @@ struct Scan {
 
 impl Descendants {
     pub(crate) fn new(supervisor: Pid, group: Option<Pid>, tag: Tag) -> Self {
-        Self { supervisor, group, tag, nested_tags: HashSet::new(), known: HashSet::new() }
+        let outer_tag = Tag::of_process(getpid().as_raw_pid());
+        Self {
+            supervisor,
+            group,
+            tag,
+            outer_tag,
+            nested_tags: HashSet::new(),
+            known: HashSet::new(),
+        }
     }
 
     /// Sends the signal to each process once. Returns `false` if permission was denied for the job's own group.
@@ -102,10 +113,8 @@ impl Descendants {
             if found.is_empty() {
                 break;
             }
-            // If the job could not be tagged, it has inherited our own tag, which an outer job's processes share.
-            let inherited = Tag::of_process(getpid().as_raw_pid());
-            let tags = found.iter().filter_map(|process| process.tag);
-            self.nested_tags.extend(tags.filter(|tag| *tag != self.tag && Some(*tag) != inherited));
+            let tags: Vec<_> = found.iter().filter_map(|process| self.other_tag(process)).collect();
+            self.nested_tags.extend(tags);
             members.extend(found);
         }
         self.known =
@@ -118,9 +127,16 @@ impl Descendants {
         stat.pid != self.supervisor.as_raw_pid()
             && (*tag == Some(self.tag)
                 || self.is_nested(process)
+                // An adopted orphan of a nested redlatch, which may have exited before any scan saw it.
+                || stat.ppid == self.supervisor.as_raw_pid() && self.other_tag(process).is_some()
                 || self.group.is_some_and(|group| group.as_raw_pid() == stat.pgrp)
                 || parents.contains(&stat.ppid)
                 || self.known.contains(&(stat.pid, stat.starttime)))
+    }
+
+    /// The tag of a process, if neither this job nor an outer one has set it.
+    fn other_tag(&self, process: &Process) -> Option<Tag> {
+        process.tag.filter(|tag| *tag != self.tag && Some(*tag) != self.outer_tag)
     }
 
     fn is_nested(&self, process: &Process) -> bool {
@@ -136,7 +152,11 @@ fn session_processes() -> Option<Vec<Process>> {
     let pids: Vec<i32> =
         entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect();
     // Newest first, to catch short-lived processes before they fork and exit.
-    let processes = pids.into_iter().rev().filter_map(|pid| {
+    let pids = pids.into_iter().rev();
+    // Far cheaper than reading `stat`, and most of a host's processes are in other sessions.
+    let is_elsewhere =
+        |pid| getsid(Some(unistd::Pid::from_raw(pid))).is_ok_and(|other| other.as_raw() != session);
+    let processes = pids.filter(|pid| !is_elsewhere(*pid)).filter_map(|pid| {
         let stat = Stat::from_file(format!("/proc/{pid}/stat")).ok()?;
         (stat.session == session).then(|| Process { stat, tag: Tag::of_process(pid) })
     });

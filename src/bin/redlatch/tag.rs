@@ -4,12 +4,7 @@
 //! as the soft `RLIMIT_LOCKS`, which Linux has not enforced since 2.4.25. Every descendant inherits it, and `/proc` shows
 //! it without privileges. Unlike a variable or a descriptor, it survives `env -i`, `setproctitle` and `closefrom`.
 
-use std::ops::Range;
-
-use procfs_core::{
-    FromRead,
-    process::{LimitValue, Limits},
-};
+use std::{fs, ops::Range};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Tag(pub(crate) u64);
@@ -20,10 +15,11 @@ impl Tag {
     }
 
     pub(crate) fn of_process(pid: i32) -> Option<Self> {
-        match Limits::from_file(format!("/proc/{pid}/limits")).ok()?.max_file_locks.soft_limit {
-            LimitValue::Value(value) if TAGS.contains(&value) => Some(Self(value)),
-            _ => None,
-        }
+        // Only one line is parsed, because each scan calls this for every process of the session.
+        let limits = fs::read_to_string(format!("/proc/{pid}/limits")).ok()?;
+        let (_, values) = limits.split_once("Max file locks")?;
+        let soft_limit = values.split_whitespace().next()?.parse().ok()?;
+        TAGS.contains(&soft_limit).then_some(Self(soft_limit))
     }
 
     /// Tags the process that `spawn` starts, unless a hard limit or a sandbox prevents it. No other thread may spawn a

@@ -128,7 +128,7 @@ fn parse_pid(text: &str) -> Option<Pid> {
     Pid::from_raw(text.parse().ok().filter(|pid| *pid > 0)?)
 }
 
-/// Does not contain "redlatch", so that killing redlatch by name spares the watchdog.
+/// Does not contain "redlatch", so that `pkill redlatch` spares the watchdog. Tools that match the executable do not.
 const NAME: &str = "job-watchdog";
 const ARGUMENT: &str = "--internal-watchdog";
 const MAX_RESTARTS: u32 = 5;
