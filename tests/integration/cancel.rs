@@ -5,7 +5,7 @@ use std::time::Duration;
 use redlatch::{LockGuard, LockManager, OwnerToken, Result};
 
 use crate::support::{
-    Proxy, Seeds, Server, Site, eventually, everywhere, millis, on_servers, poll_times, secs, spin,
+    Proxy, Rng, Server, Site, eventually, everywhere, millis, on_servers, poll_times, secs, spin,
     within,
 };
 
@@ -158,10 +158,10 @@ async fn a_dropped_waiter_lets_the_next_one_in(site: Site) {
 }
 
 async fn acquire_dropped_after_any_delay_leaves_nothing(site: Site) {
-    let (manager, mut seeds) = (site.manager(), Seeds::new(5));
+    let (manager, mut rng) = (site.manager(), Rng::new(5));
     let _warm = request(&manager, 0).acquire().await.unwrap();
     for key in 1..200 {
-        let delay = seeds.duration(millis(1));
+        let delay = rng.duration(millis(1));
         drop_after(delay, request(&manager, key).acquire()).await;
     }
     drop(_warm);
@@ -169,9 +169,9 @@ async fn acquire_dropped_after_any_delay_leaves_nothing(site: Site) {
 }
 
 async fn acquire_timed_out_from_outside_leaves_nothing(site: Site) {
-    let (manager, mut seeds) = (site.manager(), Seeds::new(6));
+    let (manager, mut rng) = (site.manager(), Rng::new(6));
     for key in 1..50 {
-        let patience = seeds.duration(millis(3));
+        let patience = rng.duration(millis(3));
         let acquire = tokio::time::timeout(patience, request(&manager, key % 5).acquire());
         drop(acquire.await);
     }
@@ -220,9 +220,9 @@ async fn run_dropped_while_the_servers_are_silent_leaves_nothing(site: Site) {
 async fn acquire_dropped_before_a_late_answer_leaves_nothing(site: Site) {
     let (proxies, manager) = proxied(&site, secs(10));
     proxies.iter().for_each(|proxy| proxy.delay_replies(millis(3)));
-    let mut seeds = Seeds::new(7);
+    let mut rng = Rng::new(7);
     for key in 0..100 {
-        let delay = seeds.duration(millis(12));
+        let delay = rng.duration(millis(12));
         drop_after(delay, request(&manager, key).acquire()).await;
     }
     proxies.iter().for_each(Proxy::heal);
@@ -242,12 +242,12 @@ async fn acquire_that_lost_its_reply_leaves_nothing(site: Site) {
 async fn acquire_cut_off_leaves_nothing(site: Site) {
     let (proxies, manager) = proxied(&site, secs(1));
     proxies.iter().for_each(|proxy| proxy.delay_replies(millis(1)));
-    let mut seeds = Seeds::new(8);
+    let mut rng = Rng::new(8);
     for key in 0..40 {
-        let delay = seeds.duration(millis(8));
+        let delay = rng.duration(millis(8));
         let cut = async {
             spin(delay).await;
-            let chosen = usize::try_from(seeds.next() % 7).unwrap() % proxies.len();
+            let chosen = usize::try_from(rng.next() % 7).unwrap() % proxies.len();
             proxies[chosen].cut();
         };
         let (acquired, ()) =
@@ -273,10 +273,10 @@ async fn acquire_timed_out_by_its_nodes_leaves_nothing(site: Site) {
 #[tokio::test(flavor = "multi_thread")]
 async fn acquire_dropped_on_another_thread_leaves_nothing() {
     let site = Site::servers(3);
-    let (manager, mut seeds) = (site.manager(), Seeds::new(9));
+    let (manager, mut rng) = (site.manager(), Rng::new(9));
     for key in 0..200 {
         let task = tokio::spawn(request(&manager, key % 20).acquire());
-        spin(seeds.duration(millis(2))).await;
+        spin(rng.duration(millis(2))).await;
         task.abort();
         drop(task.await);
     }
@@ -286,11 +286,11 @@ async fn acquire_dropped_on_another_thread_leaves_nothing() {
 #[tokio::test(flavor = "multi_thread")]
 async fn futures_dropped_on_another_thread_leave_nothing_on_one_server() {
     let site = Site::servers(1);
-    let (manager, mut seeds) = (site.manager(), Seeds::new(10));
+    let (manager, mut rng) = (site.manager(), Rng::new(10));
     for key in 0..200 {
         let cycle = whole_life(manager.clone(), key % 20);
         let task = tokio::spawn(cycle);
-        spin(seeds.duration(millis(2))).await;
+        spin(rng.duration(millis(2))).await;
         task.abort();
         drop(task.await);
     }

@@ -8,9 +8,7 @@ use redlatch::{FencingToken, LockManager, OwnerToken, Retry};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::support::{
-    Seeds, Server, Site, eventually, everywhere, millis, on_servers, secs, within,
-};
+use crate::support::{Rng, Server, Site, eventually, everywhere, millis, on_servers, secs, within};
 
 everywhere!(
     tokens_grow_from_holder_to_holder,
@@ -250,9 +248,9 @@ async fn a_renewed_lock_keeps_its_token(site: Site) {
 #[tokio::test]
 async fn counters_that_differ_are_brought_to_one_token() {
     let site = Site::servers(3);
-    let mut seeds = Seeds::new(1);
+    let mut rng = Rng::new(1);
     for _ in 0..60 {
-        let counters: Vec<u64> = (0..3).map(|_| AHEAD + seeds.below(10)).collect();
+        let counters: Vec<u64> = (0..3).map(|_| AHEAD + rng.below(10)).collect();
         assert_token_exceeds_the_majority(&site, &counters).await;
     }
 }
@@ -260,10 +258,10 @@ async fn counters_that_differ_are_brought_to_one_token() {
 #[tokio::test]
 async fn counters_that_differ_on_five_servers_are_brought_to_one_token() {
     let site = Site::servers(5);
-    let mut seeds = Seeds::new(2);
+    let mut rng = Rng::new(2);
     for _ in 0..60 {
-        let base = AHEAD + seeds.below(1 << 40);
-        let counters: Vec<u64> = (0..5).map(|_| base + seeds.below(4)).collect();
+        let base = AHEAD + rng.below(1 << 40);
+        let counters: Vec<u64> = (0..5).map(|_| base + rng.below(4)).collect();
         assert_token_exceeds_the_majority(&site, &counters).await;
     }
 }
@@ -340,11 +338,11 @@ async fn tokens_grow_over_majorities_that_alternate_in_silence() {
 async fn tokens_grow_although_locks_vanish_under_their_holders() {
     let site = Site::servers(3);
     let managers = [site.manager(), site.manager(), site.manager()];
-    let mut seeds = Seeds::new(3);
+    let mut rng = Rng::new(3);
     preset(&site, &[AHEAD, AHEAD + 1, AHEAD + 2]);
     let (mut last, mut forgotten) = (FencingToken::new(AHEAD + 1), Vec::new());
     for round in 0..150 {
-        let spared = usize::try_from(seeds.below(4)).unwrap();
+        let spared = usize::try_from(rng.below(4)).unwrap();
         let victims = site.all().iter().enumerate().filter(|(n, _)| *n != spared);
         victims.for_each(|(_, server)| server.del("k"));
         let guard = within(managers[round % 3].lock("k").ttl(secs(600)).acquire()).await.unwrap();
@@ -361,14 +359,14 @@ async fn tokens_grow_although_locks_vanish_under_their_holders() {
 async fn tokens_grow_although_renewals_of_old_holders_go_on() {
     let site = Site::servers(3);
     let managers = [site.manager(), site.manager(), site.manager()];
-    let mut seeds = Seeds::new(4);
+    let mut rng = Rng::new(4);
     preset(&site, &[AHEAD, AHEAD + 3, AHEAD + 3]);
     let (mut last, mut old) = (FencingToken::new(AHEAD + 3), Vec::new());
     for round in 0..40 {
         let retry = Retry::jittered(millis(1), millis(5)).max_retries(u32::MAX);
         let request = managers[round % 3].lock("k").ttl(secs(600)).retry(retry);
         let acquire = request.auto_renew_every(millis(2)).acquire();
-        let guard = within(while_keys_vanish(&site, &mut seeds, acquire)).await.unwrap();
+        let guard = within(while_keys_vanish(&site, &mut rng, acquire)).await.unwrap();
         assert!(guard.fencing_token() > last, "round {round}");
         last = guard.fencing_token();
         old.push(guard);
@@ -376,13 +374,13 @@ async fn tokens_grow_although_renewals_of_old_holders_go_on() {
 }
 
 /// Awaits `future` while the key vanishes from one server after the other.
-async fn while_keys_vanish<F: Future>(site: &Site, seeds: &mut Seeds, future: F) -> F::Output {
+async fn while_keys_vanish<F: Future>(site: &Site, rng: &mut Rng, future: F) -> F::Output {
     let mut future = pin!(future);
     loop {
         if let Ok(output) = timeout(millis(3), &mut future).await {
             return output;
         }
-        let victim = usize::try_from(seeds.below(3)).unwrap();
+        let victim = usize::try_from(rng.below(3)).unwrap();
         site.all()[victim].del("k");
         site.all()[(victim + 1) % 3].del("k");
     }

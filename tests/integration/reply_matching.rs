@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::support::frames::{Fault, Frame};
 use crate::support::{
-    BOUND, LASTING, Proxy, Seeds, Server, Site, Trace, eventually, millis, secs, within,
+    BOUND, LASTING, Proxy, Rng, Server, Site, Trace, eventually, millis, secs, within,
 };
 
 macro_rules! on_both_drivers {
@@ -298,16 +298,16 @@ async fn locks_exclude_each_other_under_random_faults(driver: Driver) {
         let frames = fixture.proxy.frames();
         frames.inject_randomly(seed, 40);
         let work = async |task: u64, manager: &LockManager| {
-            let mut seeds = Seeds::new(100 * seed + task);
+            let mut rng = Rng::new(100 * seed + task);
             while frames.injected() < 30 || holders.grants.get() < 50 {
-                let result = manager.lock(format!("k{}", seeds.below(12))).try_acquire().await;
+                let result = manager.lock(format!("k{}", rng.below(12))).try_acquire().await;
                 if let Ok(guard) = &result {
                     holders.record(guard, seed);
-                    if seeds.below(2) == 0 {
+                    if rng.below(2) == 0 {
                         let _may_fail = guard.try_extend(secs(2)).await;
                     }
                 }
-                sleep(seeds.duration(millis(3))).await;
+                sleep(rng.duration(millis(3))).await;
             }
         };
         within(join_all(

@@ -30,6 +30,7 @@ mod oracle;
 mod plan;
 mod process;
 mod resp;
+mod rng;
 mod server;
 mod trace;
 mod world;

@@ -1,10 +1,8 @@
 //! A certificate for servers on the loopback, which is their clients' too. For the suites that are about TLS.
 
-use std::process::Command;
-
 use tempfile::TempDir;
 
-use crate::support::Server;
+use crate::support::{Server, self_signed};
 
 /// A certificate that vouches for itself, and its key, as files and as texts.
 #[derive(Debug)]
@@ -28,7 +26,7 @@ impl Certificate {
     }
 
     pub(crate) fn new() -> Self {
-        Self::saying(&["subjectAltName=IP:127.0.0.1", "basicConstraints=CA:FALSE"])
+        Self::saying(self_signed::LOOPBACK)
     }
 
     /// Makes one with these extensions.
@@ -36,14 +34,8 @@ impl Certificate {
         let dir = tempfile::tempdir().expect("a temporary directory can be made");
         let file = |name: &str| dir.path().join(name).display().to_string();
         let (key, cert) = (file("key.pem"), file("cert.pem"));
-        let made = Command::new("openssl")
-            .args(["req", "-x509", "-newkey", "rsa:2048", "-nodes", "-days", "2"])
-            .args(["-subj", "/CN=127.0.0.1"])
-            .args(extensions.iter().flat_map(|extension| ["-addext", extension]))
-            .args(["-keyout", &key, "-out", &cert])
-            .output()
-            .expect("`openssl` is there");
-        assert!(made.status.success(), "{made:?}");
+        self_signed::generate(cert.as_ref(), key.as_ref(), extensions)
+            .unwrap_or_else(|error| panic!("{error}"));
         Self { cert, key, _dir: dir }
     }
 

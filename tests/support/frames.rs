@@ -7,7 +7,7 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Shutdown, TcpStream};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use super::seeds::Seeds;
+use super::rng::Rng;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Frame {
@@ -42,7 +42,7 @@ pub(crate) struct Frames(Mutex<State>);
 #[derive(Debug, Default)]
 struct State {
     next: Option<(Frame, Fault)>,
-    random: Option<(Seeds, u64)>,
+    random: Option<(Rng, u64)>,
     injected: usize,
     connections: BTreeMap<usize, Connection>,
 }
@@ -55,7 +55,7 @@ impl Frames {
 
     /// Applies a random fault to one frame in `one_in`, on average.
     pub(crate) fn inject_randomly(&self, seed: u64, one_in: u64) {
-        self.state().random = Some((Seeds::new(seed), one_in));
+        self.state().random = Some((Rng::new(seed), one_in));
     }
 
     /// How many faults were applied so far.
@@ -136,8 +136,8 @@ impl State {
     }
 
     fn random_fault(&mut self) -> Option<Fault> {
-        let (seeds, one_in) = self.random.as_mut()?;
-        (seeds.below(*one_in) == 0).then(|| match seeds.below(4) {
+        let (rng, one_in) = self.random.as_mut()?;
+        (rng.below(*one_in) == 0).then(|| match rng.below(4) {
             0 => Fault::Drop,
             1 => Fault::Duplicate,
             2 => Fault::DuplicateLate,

@@ -7,8 +7,11 @@ mod events;
 pub(crate) mod frames;
 mod monitor;
 mod proxy;
-mod seeds;
+#[path = "../simulation/rng.rs"]
+mod rng;
+pub(crate) mod self_signed;
 mod server;
+mod server_process;
 mod site;
 mod stub;
 mod trace;
@@ -21,7 +24,7 @@ pub(crate) use drive::{
 pub(crate) use events::{Events, Seen};
 pub(crate) use monitor::Monitor;
 pub(crate) use proxy::Proxy;
-pub(crate) use seeds::Seeds;
+pub(crate) use rng::Rng;
 pub(crate) use server::Server;
 pub(crate) use site::{Site, over_a_slow_third};
 pub(crate) use stub::{Says, Stub};

@@ -3,26 +3,20 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Write as _;
-use std::net::TcpListener;
-use std::process::{Child, Command, Stdio};
-use std::sync::atomic::{AtomicU16, Ordering};
+use std::process::Command;
 use std::sync::{Mutex, PoisonError};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use redlatch::deadpool_redis::redis::{self, FromRedisValue, Value};
-use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
-use tempfile::TempDir;
 
 use super::drive::BOUND;
+use super::server_process::{self, SENTINEL, ServerProcess, connect};
 
 /// One server on a free loopback port, without persistence, killed when dropped.
 #[derive(Debug)]
 pub(crate) struct Server {
-    port: u16,
-    args: Vec<String>,
-    dir: TempDir,
-    child: Mutex<Child>,
+    process: ServerProcess,
     side: Mutex<Option<Side>>,
 }
 
@@ -34,22 +28,9 @@ impl Server {
     /// Starts a server with more arguments; `{dir}` in one stands for the server's own directory, and `{tls port}` for
     /// [that](Self::tls_port).
     pub(crate) fn start_with(args: &[&str]) -> Self {
-        let dir = tempfile::tempdir().expect("a temporary directory can be made");
-        let home = dir.path().to_str().expect("the directory's name is UTF-8");
-        let deadline = Instant::now() + BOUND;
-        loop {
-            let port = next_port();
-            let tls_port = Self::tls_port(port).to_string();
-            let fill = |arg: &&str| arg.replace("{dir}", home).replace("{tls port}", &tls_port);
-            let args: Vec<String> = args.iter().map(fill).collect();
-            let mut child = launch(port, &args, &dir);
-            if answers(port, &mut child) {
-                let (child, side) = (Mutex::new(child), Mutex::new(None));
-                return Self { port, args, dir, child, side };
-            }
-            end(&mut child);
-            assert!(Instant::now() < deadline, "no redis-server came up: {}", log(&dir));
-        }
+        let process =
+            ServerProcess::start(Self::binary, args).unwrap_or_else(|error| panic!("{error}"));
+        Self { process, side: Mutex::new(None) }
     }
 
     /// Starts a server that has failed to save its data, and takes no writes for that.
@@ -66,7 +47,7 @@ impl Server {
         self.command(&["BGSAVE"]);
         let deadline = Instant::now() + BOUND;
         while !self.query::<String>(&["INFO", "persistence"]).contains(SAVING_FAILED) {
-            assert!(Instant::now() < deadline, "it has saved: {}", log(&self.dir));
+            assert!(Instant::now() < deadline, "it has saved: {}", self.process.log());
             sleep(Duration::from_millis(3));
         }
     }
@@ -86,17 +67,17 @@ impl Server {
     }
 
     pub(crate) fn port(&self) -> u16 {
-        self.port
+        self.process.port()
     }
 
     /// Where a server speaks TLS, if it is started to, beside the port where it does not. Above that a cluster has a third.
     pub(crate) const fn tls_port(port: u16) -> u16 {
-        port + 22_000
+        server_process::tls_port(port)
     }
 
     /// `host:port`, as the crate names the node.
     pub(crate) fn name(&self) -> String {
-        format!("127.0.0.1:{}", self.port)
+        format!("127.0.0.1:{}", self.port())
     }
 
     pub(crate) fn url(&self) -> String {
@@ -105,39 +86,28 @@ impl Server {
 
     /// The path of a file in the server's own directory.
     pub(crate) fn path(&self, file: &str) -> String {
-        self.dir.path().join(file).display().to_string()
+        self.process.path(file).display().to_string()
     }
 
     /// Stops the process in its tracks; returns once it has stopped.
     pub(crate) fn pause(&self) {
-        let pid = self.pid();
-        kill_process(pid, Signal::STOP).expect("the server can be stopped");
-        waitpid(Some(pid), WaitOptions::UNTRACED).expect("the server stops");
+        self.process.pause().expect("the server can be stopped");
     }
 
     pub(crate) fn resume(&self) {
-        kill_process(self.pid(), Signal::CONT).expect("the server can continue");
+        self.process.resume().expect("the server can continue");
     }
 
     /// Kills the process; everything it knew is gone.
     pub(crate) fn kill(&self) {
-        end(&mut self.child.lock().unwrap_or_else(PoisonError::into_inner));
+        self.process.kill();
         *self.side() = None;
     }
 
     /// Starts the server again on its port, empty.
     pub(crate) fn restart(&self) {
         self.kill();
-        let deadline = Instant::now() + BOUND;
-        loop {
-            let mut child = launch(self.port, &self.args, &self.dir);
-            if answers(self.port, &mut child) {
-                *self.child.lock().unwrap_or_else(PoisonError::into_inner) = child;
-                return;
-            }
-            end(&mut child);
-            assert!(Instant::now() < deadline, "no restart: {}", log(&self.dir));
-        }
+        self.process.restart().unwrap_or_else(|error| panic!("{error}"));
     }
 
     /// Runs a command on the test's own connection and expects it to succeed.
@@ -148,7 +118,7 @@ impl Server {
     pub(crate) fn try_query<T: FromRedisValue>(&self, args: &[&str]) -> redis::RedisResult<T> {
         let mut side = self.side();
         if side.is_none() {
-            *side = Some(Side(connect(self.port, BOUND)?));
+            *side = Some(Side(connect(self.port(), BOUND)?));
         }
         let connection = side.as_mut().expect("the connection was just made");
         let result = request(args).query(&mut connection.0);
@@ -277,18 +247,8 @@ impl Server {
         format!("redis://{name}:{password}@{}", self.name())
     }
 
-    fn pid(&self) -> Pid {
-        Pid::from_child(&self.child.lock().unwrap_or_else(PoisonError::into_inner))
-    }
-
     fn side(&self) -> std::sync::MutexGuard<'_, Option<Side>> {
         self.side.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        end(self.child.get_mut().unwrap_or_else(PoisonError::into_inner));
     }
 }
 
@@ -301,87 +261,12 @@ impl std::fmt::Debug for Side {
     }
 }
 
-/// The next port to try: below the range of outgoing connections, and from elsewhere in each process.
-fn next_port() -> u16 {
-    loop {
-        let seed = u64::from(std::process::id()) * 61;
-        let step = u64::from(NEXT.fetch_add(1, Ordering::Relaxed));
-        let port = 10_000 + (seed + step) % 22_000;
-        let port = u16::try_from(port).expect("ports fit");
-        if TcpListener::bind(("127.0.0.1", port)).is_ok() {
-            return port;
-        }
-    }
-}
-
-fn launch(port: u16, args: &[String], dir: &TempDir) -> Child {
-    let log = File::create(dir.path().join("log")).expect("the log can be made");
-    let mut command = Server::binary();
-    let args = match args {
-        // A Sentinel wants a file, which it also writes to.
-        [first, config] if first == SENTINEL => {
-            let file = dir.path().join("sentinel.conf");
-            std::fs::write(&file, config).expect("the configuration can be written");
-            command.arg(file).arg(SENTINEL);
-            &[]
-        }
-        args => args,
-    };
-    command
-        .args(["--port", &port.to_string(), "--bind", "127.0.0.1"])
-        .args(["--save", "", "--appendonly", "no", "--daemonize", "no"])
-        .args(["--loglevel", "warning"])
-        .args(args)
-        .current_dir(dir.path())
-        .stdin(Stdio::null())
-        .stderr(log.try_clone().expect("the log can be shared"))
-        .stdout(log)
-        .spawn()
-        .expect("these tests need `redis-server` on the PATH: install Redis (see scripts/test)")
-}
-
-/// Waits until the server on `port` is the process just launched; false if that has ended.
-fn answers(port: u16, child: &mut Child) -> bool {
-    let deadline = Instant::now() + BOUND;
-    let own = format!("process_id:{}\r\n", child.id());
-    while Instant::now() < deadline {
-        let gone = child.try_wait().expect("the process can be asked").is_some();
-        if gone {
-            return false;
-        }
-        let info = connect(port, Duration::from_secs(1))
-            .and_then(|mut side| request(&["INFO", "server"]).query::<String>(&mut side));
-        if info.is_ok_and(|info| info.contains(&own)) {
-            return true;
-        }
-        sleep(Duration::from_millis(3));
-    }
-    false
-}
-
-fn connect(port: u16, patience: Duration) -> redis::RedisResult<redis::Connection> {
-    let client = redis::Client::open(format!("redis://127.0.0.1:{port}"))?;
-    let connection = client.get_connection_with_timeout(patience)?;
-    connection.set_read_timeout(Some(patience))?;
-    Ok(connection)
-}
-
 fn request(args: &[&str]) -> redis::Cmd {
     let mut command = redis::Cmd::new();
     for arg in args {
         command.arg(arg);
     }
     command
-}
-
-fn end(child: &mut Child) {
-    // Either the process is killed or it had ended before; both are fine.
-    drop(child.kill());
-    drop(child.wait());
-}
-
-fn log(dir: &TempDir) -> String {
-    std::fs::read_to_string(dir.path().join("log")).unwrap_or_default()
 }
 
 /// `cmdstat_evalsha:calls=5,usec=..` is five calls of `evalsha`.
@@ -392,6 +277,3 @@ fn parse_calls(line: &str) -> Option<(String, u64)> {
 }
 
 const SAVING_FAILED: &str = "rdb_last_bgsave_status:err";
-const SENTINEL: &str = "--sentinel";
-
-static NEXT: AtomicU16 = AtomicU16::new(0);

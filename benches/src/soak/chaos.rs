@@ -43,7 +43,7 @@ impl Chaos {
                 0..4 => self.stop().await?,
                 4..7 => self.cut().await?,
                 7..9 => self.flush()?,
-                _ if self.down.is_none() => self.kill()?,
+                _ if self.down.is_none() => self.kill(),
                 _ => {}
             }
             self.revive(Instant::now())?;
@@ -87,11 +87,10 @@ impl Chaos {
         self.tell(count, &["SCRIPT", "FLUSH"])
     }
 
-    fn kill(&mut self) -> Outcome<()> {
+    fn kill(&mut self) {
         let index = self.dice.below(self.servers.len());
-        self.servers[index].kill()?;
+        self.servers[index].kill();
         self.down = Some(Down { index, until: Instant::now() + LONGEST_TTL + MARGIN });
-        Ok(())
     }
 
     fn revive(&mut self, now: Instant) -> Outcome<()> {

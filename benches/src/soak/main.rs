@@ -5,6 +5,8 @@
 mod chaos;
 mod dice;
 mod leftovers;
+#[path = "../../../tests/simulation/rng.rs"]
+mod rng;
 mod tally;
 mod witness;
 mod worker;

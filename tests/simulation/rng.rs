@@ -1,11 +1,14 @@
-//! Seeded randomness (SplitMix64): the same seed gives the same test.
+//! A seeded random number generator (SplitMix64) for the simulation, the other tests and the soak.
+//!
+//! It is in this directory because the simulation is packaged with the crate and `tests/support` is not. The
+//! simulation's regression seeds depend on the exact sequence.
 
 use std::time::Duration;
 
 #[derive(Debug)]
-pub(crate) struct Seeds(u64);
+pub(crate) struct Rng(u64);
 
-impl Seeds {
+impl Rng {
     pub(crate) fn new(seed: u64) -> Self {
         Self(seed)
     }
@@ -23,7 +26,13 @@ impl Seeds {
         self.next() % end
     }
 
-    /// A length in `0..end`, to the microsecond.
+    /// An index in `0..len`.
+    pub(crate) fn index(&mut self, len: usize) -> usize {
+        usize::try_from(self.below(len as u64)).expect("it is below a usize")
+    }
+
+    /// A duration in `0..end`, to the microsecond.
+    #[allow(dead_code, reason = "the simulation draws whole milliseconds instead")]
     pub(crate) fn duration(&mut self, end: Duration) -> Duration {
         let micros = u64::try_from(end.as_micros()).expect("short durations only");
         Duration::from_micros(self.below(micros))
