@@ -79,7 +79,7 @@ async fn one_who_waits_ends_when_told_to() {
     let (servers, scene) = ([Server::start()], Scene::new());
     let mut leader = candidate(&servers, &scene);
     leader.tells("elected").await;
-    let mut other = candidate(&servers, &Scene::new());
+    let mut other = candidate(&servers, &scene);
     other.tells("waiting").await;
     other.signal(Signal::TERM);
     other.end().await.is(143).says("\"interrupted\"");
