@@ -91,6 +91,7 @@ mod preflight;
 #[cfg(feature = "model")]
 #[doc(hidden)]
 pub mod readers;
+mod targets;
 mod types;
 
 #[cfg(test)]

@@ -30,6 +30,7 @@ use crate::{
         quorum::Subscriptions,
     },
     metrics::{Acquiring, Waiting},
+    targets,
     types::{
         error::{Error, Result},
         key::Key,
@@ -56,7 +57,13 @@ pub(crate) fn acquire(
 
 /// The span of one attempt.
 pub(crate) fn attempt_span(spec: &LockSpec, attempt: u32) -> Span {
-    tracing::debug_span!("acquire", key = &*spec.key.name, attempt, label = spec.label)
+    tracing::debug_span!(
+        target: targets::ACQUIRE,
+        "acquire",
+        key = &*spec.key.name,
+        attempt,
+        label = spec.label
+    )
 }
 
 struct Acquire {

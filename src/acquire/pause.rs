@@ -11,6 +11,7 @@ use crate::{
         queue::Signal,
         quorum::Subscriptions,
     },
+    targets,
     types::{
         error::{Error, Result},
         retry::below,
@@ -105,7 +106,7 @@ impl Acquire {
         }
         let key = &*self.spec.key.name;
         let attempt = record.attempts;
-        tracing::debug!(key, attempt, %error, "attempt failed");
+        tracing::debug!(target: targets::ACQUIRE, key, attempt, %error, "attempt failed");
         match health {
             Health::Out(shortage) => shortage.error(key),
             _ => error,

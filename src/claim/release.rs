@@ -18,7 +18,7 @@ use super::{
 use crate::{
     claim::origin::Origin,
     host::{clock, sync::lock},
-    metrics,
+    metrics, targets,
     types::{
         error::{Error, LossReason, Result},
         few::Votes,
@@ -285,6 +285,7 @@ impl Claim {
         }
         let error = errors.first().map(|error| error as &dyn std::error::Error);
         tracing::warn!(
+            target: targets::LOCK,
             key = self.key(),
             label = self.label,
             error,

@@ -7,6 +7,7 @@ use tokio::time::sleep;
 use super::Election;
 use crate::{
     lock::{guard::LockGuard, watch::tell_unconfirmed},
+    targets,
     types::{
         error::{Error, Result},
         retry::{below, doubled},
@@ -73,7 +74,12 @@ impl Election {
                         }
                         Ok(ControlFlow::Continue(())) => tell_unconfirmed(guard.release().await),
                         Err(error) => {
-                            tracing::debug!(key = &*self.name, %error, "no longer leading");
+                            tracing::debug!(
+                                target: targets::ELECTION,
+                                key = &*self.name,
+                                %error,
+                                "no longer leading"
+                            );
                         }
                     }
                 }
@@ -92,9 +98,9 @@ impl Election {
     fn tell_failure(&self, error: &Error, is_told: &mut bool) {
         let key = &*self.name;
         if error.is_contended() || std::mem::replace(is_told, true) {
-            tracing::debug!(key, %error, "not elected");
+            tracing::debug!(target: targets::ELECTION, key, %error, "not elected");
         } else {
-            tracing::warn!(key, %error, "not elected; campaigns go on");
+            tracing::warn!(target: targets::ELECTION, key, %error, "not elected; campaigns go on");
         }
     }
 }

@@ -15,6 +15,7 @@ use crate::{
     host::tasks,
     inspect::LockStatus,
     keeper::{queue::Hearing, quorum::Subscriptions},
+    targets,
     types::{
         error::{Error, Result},
         retry::{below, doubled},
@@ -139,7 +140,12 @@ impl LeaderWatch {
                 }
                 Err(error @ (Error::Config { .. } | Error::Closed)) => return Err(error),
                 Err(error) => {
-                    tracing::debug!(key = &*self.election.name, %error, "could not find out who leads");
+                    tracing::debug!(
+                        target: targets::ELECTION,
+                        key = &*self.election.name,
+                        %error,
+                        "could not find out who leads"
+                    );
                     self.look_soon();
                 }
             }

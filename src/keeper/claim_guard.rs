@@ -12,6 +12,7 @@ use crate::{
     claim::{Claim, command::Identity, origin::Offer, waiting::Question},
     host::clock,
     keeper::{Keeper, tell::warn_of_unreported_loss},
+    targets,
     types::{
         attempt_id::AttemptId,
         error::{Error, Result},
@@ -101,7 +102,14 @@ impl ClaimGuard {
         let claim = self.claim();
         let key = claim.key();
         let label = claim.label;
-        let span = tracing::debug_span!(parent: caller, "hold", key, fencing_token = token, label);
+        let span = tracing::debug_span!(
+            target: targets::LOCK,
+            parent: caller,
+            "hold",
+            key,
+            fencing_token = token,
+            label
+        );
         if !claim.hold(token, ttl, span) {
             let key = claim.key().to_owned();
             let elapsed = clock::now() - began;

@@ -8,6 +8,7 @@ use crate::{
     claim::{Claim, command::Touch, waiting::Question},
     host::clock,
     keeper::Keeper,
+    targets,
     types::{
         error::{Error, LossReason, Result},
         retry::below,
@@ -22,7 +23,7 @@ pub(crate) async fn extend(keeper: &Arc<Keeper>, claim: &Arc<Claim>, ttl: Durati
         match extend_once(keeper, claim, ttl).await {
             Err(error) if error.is_unavailable() => {
                 let Ok(until) = claim.judge() else { return Err(error) };
-                tracing::debug!(key = claim.key(), %error, "extend failed");
+                tracing::debug!(target: targets::LOCK, key = claim.key(), %error, "extend failed");
                 outage = Some(error);
                 let left = until.saturating_duration_since(clock::now());
                 sleep((pause + below(pause)).min(left)).await;

@@ -18,6 +18,7 @@ use crate::{
     claim::{Claim, origin::Origin},
     host::sync::lock,
     keeper::{queue::Queues, quorum::Quorum},
+    targets,
     types::{attempt_id::AttemptId, key::Key, settings::Settings, token::OwnerToken},
 };
 
@@ -175,6 +176,7 @@ impl Ledger {
         let keys: Vec<_> = stranded.iter().take(MOST_NAMED).map(|claim| claim.key()).collect();
         let locks = if count == 1 { "lock was" } else { "locks were" };
         tracing::warn!(
+            target: targets::LOCK,
             ?keys,
             "{count} {locks} dropped but not released before the runtime ended; await LockManager::close() before it ends"
         );

@@ -26,6 +26,7 @@ use crate::{
     },
     metrics,
     node::Write,
+    targets,
     types::event::RenewalEvent,
 };
 
@@ -226,7 +227,13 @@ async fn renew(
 ) {
     let first = &items[0].claim;
     let locks = items.len();
-    let span = tracing::debug_span!("renew", key = first.key(), locks, label = first.label);
+    let span = tracing::debug_span!(
+        target: targets::LOCK,
+        "renew",
+        key = first.key(),
+        locks,
+        label = first.label
+    );
     async {
         let sent = clock::now();
         for item in &mut items {
@@ -308,7 +315,12 @@ impl Renewing {
         }
         let gone = claim.heal_where_gone();
         for node in &gone {
-            tracing::debug!(key = claim.key(), node = nodes.node(*node).name(), "lock restored");
+            tracing::debug!(
+                target: targets::LOCK,
+                key = claim.key(),
+                node = nodes.node(*node).name(),
+                "lock restored"
+            );
         }
         if !gone.is_empty() {
             nodes.ask(claim, gone, self.touch(Touch::Heal), clock::now());

@@ -21,6 +21,7 @@ use super::{
 use crate::{
     claim::Claim,
     host::{sync::lock, tasks},
+    targets,
 };
 
 #[derive(Debug, Default)]
@@ -135,6 +136,7 @@ impl Keeper {
     pub(super) fn tell_late(&self, claim: &Claim) {
         if claim.strand() && !mem::replace(&mut lock(&self.runtimes).has_told_late, true) {
             tracing::warn!(
+                target: targets::LOCK,
                 key = claim.key(),
                 "lock dropped after the runtime ended: it stays until its TTL is over, as will any lock dropped later; \
                  await LockManager::close() before the runtime ends"

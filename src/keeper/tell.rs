@@ -10,6 +10,7 @@ use tokio::time::Instant;
 use crate::{
     claim::{Claim, shortage::Shortage},
     host::clock,
+    targets,
     types::{error::LossReason, event::RenewalEvent},
 };
 
@@ -17,7 +18,7 @@ use crate::{
 pub(super) fn tell_failed(claim: &Claim, failed: Shortage, remaining: Duration) {
     let key = claim.key().to_owned();
     let error = failed.error(claim.key());
-    tracing::debug!(key, %error, ?remaining, "renewal failed");
+    tracing::debug!(target: targets::LOCK, key, %error, ?remaining, "renewal failed");
     tell(claim, || RenewalEvent::Failed { key, error, remaining });
 }
 
@@ -27,7 +28,7 @@ pub(super) fn tell_stop(claim: &Claim, until: Instant) {
         return;
     }
     let valid_until = clock::to_tokio(until);
-    tracing::debug!(key = claim.key(), "max_hold reached; renewal stops");
+    tracing::debug!(target: targets::LOCK, key = claim.key(), "max_hold reached; renewal stops");
     tell(claim, || RenewalEvent::Stopped { key: claim.key().to_owned(), valid_until });
 }
 
@@ -42,7 +43,15 @@ pub(crate) fn tell_loss(claim: &Claim, cause: Option<&str>) {
         let cause = failed.as_deref().or(cause).filter(|_| reason == LossReason::Expired);
         let key = claim.key();
         let label = claim.label;
-        tracing::warn!(key, label, fencing_token, %reason, cause, "lock lost");
+        tracing::warn!(
+            target: targets::LOCK,
+            key,
+            label,
+            fencing_token,
+            %reason,
+            cause,
+            "lock lost"
+        );
     }
     tell(claim, || RenewalEvent::Lost { key: claim.key().to_owned(), reason });
 }
@@ -62,6 +71,7 @@ pub(super) fn warn_of_unreported_loss(claim: &Claim) {
     let (key, label, ttl) = (claim.key(), claim.label, claim.ttl());
     let fencing_token = claim.fencing_token().get();
     tracing::warn!(
+        target: targets::LOCK,
         key,
         label,
         fencing_token,
@@ -78,6 +88,6 @@ pub(super) fn tell(claim: &Claim, event: impl FnOnce() -> RenewalEvent) {
     let Some(on_event) = renewal.and_then(|renewal| renewal.on_event.as_ref()) else { return };
     let event = event();
     if catch_unwind(AssertUnwindSafe(|| on_event(&event))).is_err() {
-        tracing::error!(key = claim.key(), "on_renewal panicked");
+        tracing::error!(target: targets::LOCK, key = claim.key(), "on_renewal panicked");
     }
 }

@@ -14,6 +14,7 @@ use crate::{
         extend::{extend, extend_once},
     },
     lock::watch::{Lost, WarnBefore, WhileHeld},
+    targets,
     types::{
         error::Result,
         ticket::LockTicket,
@@ -338,7 +339,13 @@ impl LockGuard {
         let key = self.key();
         let label = self.claim().label;
         let fencing_token = self.fencing_token().get();
-        let span = tracing::debug_span!("release", key, fencing_token, label);
+        let span = tracing::debug_span!(
+            target: targets::LOCK,
+            "release",
+            key,
+            fencing_token,
+            label
+        );
         self.claim_guard.release().instrument(span).await
     }
 

@@ -8,6 +8,7 @@ use std::{
 use crate::{
     claim::origin::{Renewal, longest_interval},
     metrics::Label,
+    targets,
     types::{
         error::{Error, Result},
         holder,
@@ -123,6 +124,7 @@ fn warn_of_shortened(every: Duration, longest: Duration) {
     if every > longest {
         WARNED.call_once(|| {
             tracing::warn!(
+                target: targets::LOCK,
                 ?every,
                 ?longest,
                 "the renewal interval leaves no time for a late renewal; the lock is renewed more often"

@@ -17,6 +17,7 @@ use crate::{
         guard::LockGuard, options::Options, request::LockRequest, set::LockSet, setters::setters,
         watch::check_work,
     },
+    targets,
     types::{
         error::{Error, Result},
         token::OwnerToken,
@@ -97,6 +98,7 @@ impl LockSetRequest {
                 // What outlives the loss is released: a waiter must hold nothing.
                 Err(error) if error.is_not_held() && losses < MOST_LOSSES => {
                     tracing::debug!(
+                        target: targets::LOCK,
                         key = error.key(),
                         "lock of a set lost while waiting for the others"
                     );
@@ -227,7 +229,7 @@ impl LockSetRequest {
             && let Err(error) = taken.try_extend(ttl).await
         {
             // Without it the locks are as good as they were.
-            tracing::debug!(key = error.key(), %error, "extend failed");
+            tracing::debug!(target: targets::LOCK, key = error.key(), %error, "extend failed");
         }
         Ok(taken)
     }

@@ -18,6 +18,7 @@ use tokio::{
 use crate::{
     claim::Claim,
     host::clock,
+    targets,
     types::error::{Error, LossReason, Result},
 };
 
@@ -130,7 +131,12 @@ pub(crate) fn check_work(released: Result<()>) -> Result<()> {
 /// Tells the log of a release that nobody can do anything about.
 pub(crate) fn tell_unconfirmed(released: Result<()>) {
     if let Err(error) = released {
-        tracing::warn!(key = error.key(), %error, "work finished, but its release was not confirmed");
+        tracing::warn!(
+            target: targets::LOCK,
+            key = error.key(),
+            %error,
+            "work finished, but its release was not confirmed"
+        );
     }
 }
 

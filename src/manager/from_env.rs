@@ -6,6 +6,7 @@ use crate::{node::Certificates, outside::NamedFile};
 use crate::{
     node::Node,
     outside::{named, odd_prefix, time_variable, unexpanded_variable, unknown_variables, variable},
+    targets,
     types::error::{Error, Result},
 };
 
@@ -51,7 +52,7 @@ impl LockManagerBuilder {
     /// [`Error::Config`] if `REDLATCH_NODES` is not set, or a variable has an invalid value. The message names the variable.
     pub fn from_env() -> Result<Self> {
         for variable in unknown_variables() {
-            tracing::warn!(variable, "unknown environment variable");
+            tracing::warn!(target: targets::MANAGER, variable, "unknown environment variable");
         }
         if variable(PASSWORD_COMMAND)?.is_some() {
             return Err(Error::config(format!(
@@ -93,7 +94,12 @@ fn prefix(name: &str) -> Result<Option<String>> {
         return Err(Error::config(format!("{name} {problem}")));
     }
     if let Some(unexpanded) = prefix.as_deref().and_then(unexpanded_variable) {
-        tracing::warn!(variable = name, unexpanded, "unexpanded variable in the key prefix");
+        tracing::warn!(
+            target: targets::MANAGER,
+            variable = name,
+            unexpanded,
+            "unexpanded variable in the key prefix"
+        );
     }
     Ok(prefix)
 }

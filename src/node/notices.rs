@@ -28,6 +28,7 @@ use super::{
 };
 use crate::{
     host::{background::Background, silence::unless_silent, sync::lock},
+    targets,
     types::{few::Few, key::Key, retry::doubled, settings::Settings},
 };
 
@@ -246,7 +247,12 @@ async fn tend(attendance: &mut Attendance) {
         shared.tell_unheard(true);
         if let Err(cause) = served {
             if failures == 0 {
-                tracing::debug!(node = %shared.name, %cause, "no release notices");
+                tracing::debug!(
+                    target: targets::NODE,
+                    node = %shared.name,
+                    %cause,
+                    "no release notices"
+                );
             }
             sleep(back_off(failures)).await;
             failures = failures.saturating_add(1);
@@ -324,7 +330,12 @@ impl SharedSubscriber {
                 let subscription = match reply {
                     Ok(()) => SubscriptionState::Confirmed,
                     Err(error) => {
-                        tracing::debug!(node = %self.name, %error, "no release notices");
+                        tracing::debug!(
+                            target: targets::NODE,
+                            node = %self.name,
+                            %error,
+                            "no release notices"
+                        );
                         SubscriptionState::Refused
                     }
                 };

@@ -10,7 +10,10 @@ use std::{
 
 use tokio::time::Instant;
 
-use crate::host::{clock, sync::lock};
+use crate::{
+    host::{clock, sync::lock},
+    targets,
+};
 
 /// What was last told of a node.
 #[derive(Debug)]
@@ -47,7 +50,7 @@ impl Presence {
         if away.is_none() {
             *away = Some(Away { since: clock::now(), how });
             self.is_away.store(true, Ordering::Relaxed);
-            tracing::warn!(node = %self.node, %cause, "node unreachable");
+            tracing::warn!(target: targets::NODE, node = %self.node, %cause, "node unreachable");
         }
     }
 
@@ -61,7 +64,7 @@ impl Presence {
         if let Some(Away { since, .. }) = away.take_if(is_back) {
             self.is_away.store(false, Ordering::Relaxed);
             let away = clock::now().saturating_duration_since(since);
-            tracing::info!(node = %self.node, ?away, "node reachable again");
+            tracing::info!(target: targets::NODE, node = %self.node, ?away, "node reachable again");
         }
     }
 }

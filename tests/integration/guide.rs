@@ -2,6 +2,7 @@
 //! `scripts/check-links` checks the links.
 
 use std::{
+    collections::BTreeSet,
     env, fs,
     path::{Path, PathBuf},
 };
@@ -58,6 +59,28 @@ fn every_message_has_an_entry_in_troubleshooting() {
     assert!(count > 70, "only {count} messages were found");
 }
 
+#[test]
+fn every_span_and_event_has_a_documented_target() {
+    let mut used = BTreeSet::new();
+    for file in sources(&root().join("src")) {
+        for call in read(&file).split("tracing::").skip(1) {
+            let arguments = call.trim_start_matches(|c: char| c.is_ascii_lowercase() || c == '_');
+            let Some(arguments) = arguments.strip_prefix("!(") else { continue };
+            let target = arguments.trim_start().strip_prefix("target: targets::");
+            let target = target.unwrap_or_else(|| panic!("{}: no target", file.display()));
+            used.insert(target.split(',').next().unwrap().to_owned());
+        }
+    }
+    assert_eq!(Vec::from_iter(&used), ["ACQUIRE", "ELECTION", "LOCK", "MANAGER", "NODE"]);
+    let code = read(&root().join("src/targets.rs"));
+    let manual = read(&root().join("docs/operations.md"));
+    for name in used {
+        let target = format!("redlatch::{}", name.to_lowercase());
+        assert!(code.contains(&format!("{name}: &str = \"{target}\"")), "{name} has changed");
+        assert!(manual.contains(&format!("`{target}`")), "{target} is not documented");
+    }
+}
+
 /// The crate's documentation has the pictures in its text, as links that are written from their files.
 #[test]
 fn every_picture_is_in_the_documentation() {
@@ -89,7 +112,7 @@ fn inline(picture: &Path) -> String {
 /// How the texts of errors and log lines begin, where they do not begin with a value.
 fn messages(code: &str) -> Vec<String> {
     let marks = ["#[error(", "tracing::", "Error::config(", "Fault::new("];
-    let code = code.split("#[cfg(test)]").next().unwrap_or_default();
+    let code = code.split("mod tests").next().unwrap_or_default();
     let calls = marks.iter().flat_map(|mark| code.split(mark).skip(1));
     let texts = calls.filter_map(|call| {
         let (before, text) = call.split_once('"')?;

@@ -25,6 +25,7 @@ use crate::{
         runs::{Ageless, Behind, Run},
         source::{Connected, Failover},
     },
+    targets,
 };
 
 impl SharedLane {
@@ -208,7 +209,7 @@ impl Opening {
             (Some(Ok(connection)), _) => (Ok(connection), *failures),
             (Some(Err(cause)), _) => {
                 let node = &self.lane.site.name;
-                tracing::debug!(%node, %cause, "connecting failed");
+                tracing::debug!(target: targets::NODE, %node, %cause, "connecting failed");
                 self.lane.site.presence.goes(Absence::Silent, &cause);
                 (Err(cause), failures.saturating_add(1))
             }
@@ -227,7 +228,11 @@ impl Drop for Opening {
         let dead =
             doubted.filter(|doubted| !opened.as_ref().is_ok_and(|used| Arc::ptr_eq(used, doubted)));
         if dead.is_some() {
-            tracing::debug!(node = %lane.site.name, "idle connection was dead");
+            tracing::debug!(
+                target: targets::NODE,
+                node = %lane.site.name,
+                "idle connection was dead"
+            );
         }
         let mut state = lock(&lane.state);
         let waiting = mem::take(&mut state.waiting);

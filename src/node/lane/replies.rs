@@ -19,6 +19,7 @@ use crate::{
         presence::Absence,
         scripts::{decode, is_unannounced},
     },
+    targets,
 };
 
 impl Connection {
@@ -72,7 +73,11 @@ impl Connection {
         }
         self.site.count(posted.asked.sent, reply.as_ref().err());
         if reply.as_ref().is_ok_and(is_unannounced) {
-            tracing::debug!(node = %self.site.name, "the user may not announce releases");
+            tracing::debug!(
+                target: targets::NODE,
+                node = %self.site.name,
+                "the user may not announce releases"
+            );
         }
         if posted.is_undo {
             if reply.is_err() {
@@ -124,7 +129,12 @@ impl Connection {
         let left = queue.take_all();
         let cause = queue.end.as_ref().map_or(cause, |end| &end.cause).clone();
         drop(queue);
-        tracing::debug!(node = %self.site.name, %cause, "connection abandoned");
+        tracing::debug!(
+            target: targets::NODE,
+            node = %self.site.name,
+            %cause,
+            "connection abandoned"
+        );
         for Pending { entry, .. } in left.into_iter().flatten() {
             self.fail(entry, cause.clone(), untold);
         }
@@ -203,7 +213,11 @@ impl Connection {
     /// Retires the connection after a [`Mismatch`]. Dropping the driver then fails all requests in flight as indeterminate.
     pub(super) fn on_mismatch(&self) {
         lock(&self.queue).retire(Blame::Connection, &Failure::MismatchedReply);
-        tracing::warn!(node = %self.site.name, "reply does not match its request; closing the connection");
+        tracing::warn!(
+            target: targets::NODE,
+            node = %self.site.name,
+            "reply does not match its request; closing the connection"
+        );
     }
 }
 

@@ -20,7 +20,7 @@ use redis::{
 use tokio::time::{Instant, sleep_until};
 
 use super::ASKING;
-use crate::host::sync::lock;
+use crate::{host::sync::lock, targets};
 
 /// A user, a password or token, and how long it is valid: what the provider of
 /// [`Node::with_credentials`](crate::Node::with_credentials) returns. `Debug` does not show the password.
@@ -237,7 +237,7 @@ impl Feed {
             }
             // Asked again before the end, if it comes to that.
             Err(error) => {
-                tracing::debug!(%error, "credentials provider failed");
+                tracing::debug!(target: targets::NODE, %error, "credentials provider failed");
                 self.due = Refresh::At(Instant::now() + again_in, again_in * 20);
                 Some((Err(error), self))
             }

@@ -25,6 +25,7 @@ use self::{
 };
 use crate::{
     outside::{next_setting, redact},
+    targets,
     types::error::{Error, Result},
 };
 
@@ -51,7 +52,12 @@ pub(super) fn read(url: &str) -> Result<Target> {
         fault.about(url)
     })?;
     for part in ignored {
-        tracing::warn!(node = %target.name(), %part, "a part of the URL has no effect");
+        tracing::warn!(
+            target: targets::NODE,
+            node = %target.name(),
+            %part,
+            "a part of the URL has no effect"
+        );
     }
     Ok(target)
 }
