@@ -43,7 +43,8 @@ impl Quorum {
             let waiting = queues.clone();
             let recovered = Arc::new(move || waiting.recovered());
             let told = Told { on_notice, recovered, on_release };
-            let servers = Arc::new(Servers::new(&nodes));
+            let names = nodes.iter().map(|node| (node.name(), node.is_in_memory()));
+            let servers = Arc::new(Servers::new(names));
             let link =
                 |(index, node): (usize, &Node)| node.link(index, &servers, settings, told.clone());
             let clients = nodes.iter().enumerate().map(link).collect();

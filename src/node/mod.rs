@@ -313,6 +313,10 @@ impl Node {
         matches!(&self.kind, Kind::Redis(source) if source.is_cluster())
     }
 
+    pub(crate) const fn is_in_memory(&self) -> bool {
+        matches!(self.kind, Kind::Memory(_))
+    }
+
     /// Whether the node replaces its masters by their replicas: it is a cluster or a deployment under Sentinel.
     pub(crate) const fn fails_over(&self) -> bool {
         matches!(&self.kind, Kind::Redis(source) if source.fails_over())

@@ -40,14 +40,14 @@ impl Peeking {
         if keys.len() > 1 && !is_one_by_one {
             match ask(lane, &[about("MGET", keys)]).await?.pop() {
                 Some(Ok(Value::Array(values))) if values.len() == keys.len() => {
-                    return Ok(values.into_iter().map(|value| read(Ok(value))).collect());
+                    return Ok(values.into_iter().map(|value| decode_peek(Ok(value))).collect());
                 }
                 Some(Err(failure)) if !forbids_many(&failure) => return Err(failure),
                 _ => self.is_one_by_one.store(true, Ordering::Relaxed),
             }
         }
         let replies = ask_each(lane, "GET", keys).await?;
-        Ok(replies.into_iter().map(read).collect())
+        Ok(replies.into_iter().map(decode_peek).collect())
     }
 }
 
@@ -96,7 +96,7 @@ fn about(command: &str, keys: &[Arc<Key>]) -> Cmd {
     asks
 }
 
-fn read(reply: Result<Value, Failure>) -> Peek {
+fn decode_peek(reply: Result<Value, Failure>) -> Peek {
     match reply {
         Ok(Value::Nil) => Peek::Nothing,
         Ok(Value::BulkString(value)) => Peek::Value(OwnerToken::found(&value)),

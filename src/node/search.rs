@@ -33,7 +33,7 @@ impl Search<'_> {
                 let mut scan = cmd("SCAN").arg(cursor).arg("MATCH").arg(&pattern).take();
                 scan.arg("COUNT").arg(STEP).arg("TYPE").arg("string");
                 let reply = lane.query_at(server.as_deref(), scan).await?;
-                let (next, names): (u64, Vec<Vec<u8>>) = read(reply)?;
+                let (next, names): (u64, Vec<Vec<u8>>) = decode_reply(reply)?;
                 found.extend(self.locks(lane, names).await?);
                 cursor = next;
                 if cursor == 0 {
@@ -60,7 +60,7 @@ impl Search<'_> {
         let mut replies = lane.query(&looks).await?.into_iter();
         let mut next = || -> Result<Vec<u8>, Failure> {
             match replies.next().unwrap_or(Err(Failure::Shape)) {
-                Ok(value) => read(value),
+                Ok(value) => decode_reply(value),
                 Err(failure) if is_none_of_ours(&failure) => Ok(Vec::new()),
                 Err(failure) => Err(failure),
             }
@@ -104,7 +104,7 @@ async fn servers(lane: &Lane) -> Result<Vec<Option<String>>, Failure> {
     let replies = lane.query(&[cmd("INFO").arg("server").take()]).await?.pop();
     match replies.unwrap_or(Err(Failure::Shape))? {
         Value::Map(infos) => {
-            infos.into_iter().map(|(address, _)| read(address).map(Some)).collect()
+            infos.into_iter().map(|(address, _)| decode_reply(address).map(Some)).collect()
         }
         _ => Err(Failure::Shape),
     }
@@ -122,7 +122,7 @@ fn is_owner(value: &[u8]) -> bool {
     value.left_by().unwrap_or(value).looks_random()
 }
 
-fn read<T: FromRedisValue>(reply: Value) -> Result<T, Failure> {
+fn decode_reply<T: FromRedisValue>(reply: Value) -> Result<T, Failure> {
     from_redis_value(reply).map_err(|error| Failure::Redis(error.into()))
 }
 

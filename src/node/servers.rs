@@ -23,7 +23,7 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-use super::{Kind, Node, failure::Failure};
+use super::failure::Failure;
 use crate::{host::sync::lock, types::validity::quorum};
 
 /// The servers of a manager's nodes.
@@ -52,13 +52,13 @@ enum Telling {
 }
 
 impl Servers {
-    pub(crate) fn new(nodes: &[Node]) -> Self {
-        let telling = |node: &Node| match node.kind {
-            Kind::Redis(_) => Telling::Awaited,
-            Kind::Memory(_) => Telling::Told(Vec::new()),
+    /// Takes each node's name, and whether the node is in memory and thus has no run ID.
+    pub(crate) fn new<'a>(nodes: impl Iterator<Item = (&'a str, bool)> + Clone) -> Self {
+        let telling = |(_, is_in_memory)| {
+            if is_in_memory { Telling::Told(Vec::new()) } else { Telling::Awaited }
         };
-        let known = Known { nodes: nodes.iter().map(telling).collect(), are_apart: false };
-        let names = nodes.iter().map(|node| node.name.clone()).collect();
+        let known = Known { nodes: nodes.clone().map(telling).collect(), are_apart: false };
+        let names = nodes.map(|(name, _)| name.into()).collect();
         Self { names, known: Mutex::new(known), changed: Notify::new() }
     }
 
@@ -189,8 +189,8 @@ mod tests {
     const PATIENCE: Duration = Duration::from_secs(1);
 
     fn servers(count: usize) -> Servers {
-        let node = |number| Node::open(format!("redis://n{number}")).unwrap();
-        Servers::new(&(0..count).map(node).collect::<Vec<_>>())
+        let names: Vec<_> = (0..count).map(|number| format!("n{number}:6379")).collect();
+        Servers::new(names.iter().map(|name| (name.as_str(), false)))
     }
 
     /// What comes of asking a node whose servers have these runs.

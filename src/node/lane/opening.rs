@@ -2,7 +2,7 @@
 
 use std::{convert::Infallible, mem, pin::pin, sync::Arc, time::Duration};
 
-use redis::{ErrorKind, cmd};
+use redis::{ErrorKind, RedisError, Value, cmd, from_redis_value};
 use tokio::{
     runtime::Handle,
     time::{Instant, sleep, timeout},
@@ -128,17 +128,17 @@ impl SharedLane {
     async fn meet(&self, connected: &mut Connected) -> Result<Vec<Run>, Failure> {
         let opened = &mut connected.opened;
         if self.quarantine.is_some() {
-            return Ok(opened.runs().await?);
+            return Ok(fetch_runs(opened).await?);
         }
         if !self.servers.are_several() {
             return Ok(Vec::new());
         }
         if opened.is_to_cluster() {
             // One of its servers may be silent, which must not hold up the others.
-            let told = timeout(self.soon(), opened.runs()).await;
+            let told = timeout(self.soon(), fetch_runs(opened)).await;
             return Ok(told.map(Result::unwrap_or_default).unwrap_or_default());
         }
-        match opened.runs().await {
+        match fetch_runs(opened).await {
             Err(error) if error.is_unrecoverable_error() => {
                 // Proxies hang up at what they do not know.
                 *connected = self.source.connect(&self.stranger, self.site.node_timeout).await?;
@@ -272,3 +272,15 @@ impl Drop for Opening {
 /// How long a connection that is doubted may take to prove alive before another is opened beside it; with a shorter node
 /// timeout a quarter of that, which leaves time to connect and to ask.
 const LONGEST_PROOF: Duration = Duration::from_secs(1);
+
+/// What the server says of its run, or each master of a cluster of its own.
+async fn fetch_runs(opened: &mut Opened) -> Result<Vec<Run>, RedisError> {
+    let infos: Vec<String> = match opened.ask(cmd("INFO").arg("server")).await? {
+        Value::Map(infos) => {
+            let infos = infos.into_iter().map(|(_address, info)| from_redis_value(info));
+            infos.collect::<Result<_, _>>()?
+        }
+        info => vec![from_redis_value(info)?],
+    };
+    Ok(infos.iter().map(|info| Run::read(info)).collect())
+}

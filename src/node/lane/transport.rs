@@ -5,12 +5,11 @@ use std::time::Duration;
 use redis::{
     Cmd, Pipeline, RedisError, Value,
     aio::{ConnectionLike, MultiplexedConnection},
-    cmd, from_redis_value,
 };
 use smallvec::smallvec;
 
 use super::stream::Stream;
-use crate::{node::runs::Run, types::few::Few};
+use crate::types::few::Few;
 
 #[cfg(feature = "cluster")]
 use redis::{
@@ -60,18 +59,6 @@ impl Opened {
             Self::Ours(stream) => stream.ask(cmd).await,
             Self::Library(connection) => connection.send_one(cmd).await,
         }
-    }
-
-    /// What the server says of its run, or each master of a cluster of its own.
-    pub(in crate::node) async fn runs(&mut self) -> Result<Vec<Run>, RedisError> {
-        let infos: Vec<String> = match self.ask(cmd("INFO").arg("server")).await? {
-            Value::Map(infos) => {
-                let infos = infos.into_iter().map(|(_address, info)| from_redis_value(info));
-                infos.collect::<Result<_, _>>()?
-            }
-            info => vec![from_redis_value(info)?],
-        };
-        Ok(infos.iter().map(|info| Run::read(info)).collect())
     }
 
     /// The number of the database that the connection is about.

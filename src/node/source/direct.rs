@@ -17,7 +17,10 @@ use tokio::{
 use super::{super::lane::stream::Stream, access::Access};
 
 /// Connects to a server over TCP, with TLS or without, or a Unix socket. `None`: it is reached in another way.
-pub(super) async fn connect(info: &ConnectionInfo, access: &Access) -> Option<RedisResult<Stream>> {
+pub(super) async fn connect_native(
+    info: &ConnectionInfo,
+    access: &Access,
+) -> Option<RedisResult<Stream>> {
     let settings = info.redis_settings();
     let connected = match info.addr() {
         ConnectionAddr::Tcp(host, port) => {

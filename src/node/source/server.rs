@@ -42,7 +42,7 @@ pub(super) async fn connect(
 async fn open(client: &Client, access: &Access, credentials: Option<Feeds>) -> RedisResult<Opened> {
     let info = client.get_connection_info();
     if credentials.is_none()
-        && let Some(connected) = direct::connect(info, access).await
+        && let Some(connected) = direct::connect_native(info, access).await
     {
         return connected.map(Opened::Ours);
     }

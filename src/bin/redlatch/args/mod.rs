@@ -129,8 +129,8 @@ pub(crate) enum Task {
     ///
     /// Ctrl-Z does not suspend a command that holds a lock. If redlatch itself is killed, a watchdog process kills the
     /// command. If it is stopped with SIGSTOP, nothing ends the command in time: only the fencing token protects then.
-    #[command(after_help = run::EXAMPLES)]
-    #[command(after_long_help = [run::EXAMPLES, "\n\n", &exit::help()].concat())]
+    #[command(after_help = run::RUN_EXAMPLES)]
+    #[command(after_long_help = [run::RUN_EXAMPLES, "\n\n", &exit::help()].concat())]
     Run(Run),
     /// Run a command on one host at a time: campaign, run it while leading, campaign again after a loss
     ///

@@ -140,7 +140,7 @@ pub(crate) struct Lead {
     pub(crate) work: Work,
 }
 
-pub(super) const EXAMPLES: &str = "\
+pub(super) const RUN_EXAMPLES: &str = "\
 Examples:
   redlatch run nightly ./report.sh                       wait for the lock, run, release
   redlatch run --wait 5m nightly ./report.sh             wait 5 minutes at most

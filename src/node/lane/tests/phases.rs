@@ -29,7 +29,7 @@ async fn scene(node_timeout: Duration) -> Scene {
         .unwrap();
     let node: &Node = manager.keeper().quorum.node(0);
     let Kind::Redis(source) = &node.kind else { panic!("it has a URL") };
-    let servers = Arc::new(Servers::new(&[node.clone(), node.clone()]));
+    let servers = Arc::new(Servers::new([(node.name(), false); 2].into_iter()));
     let recoveries = Arc::<AtomicUsize>::default();
     let counted = recoveries.clone();
     let recovered = Arc::new(move || _ = counted.fetch_add(1, Ordering::Relaxed));
