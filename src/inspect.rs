@@ -14,11 +14,11 @@ use crate::{
         command::{Answer, Command, Identity, KeyState},
         shortage::Shortage,
     },
+    error::{NodeError, Result},
     host::clock,
     keeper::Keeper,
     types::{
         attempt_id::AttemptId,
-        error::{NodeError, Result},
         key::Key,
         stamp::Stamp,
         ticket::LockTicket,

@@ -67,11 +67,13 @@
 //! `test-util` and `cli`: see [what each adds](guide::configuration#features).
 //!
 //! redlatch needs tokio, and Redis 6.2 or later or Valkey.
+
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod acquire;
 mod claim;
 mod election;
+mod error;
 #[cfg(any(doc, doctest))]
 pub mod guide;
 mod host;
@@ -94,15 +96,22 @@ pub mod readers;
 mod targets;
 mod types;
 
-#[cfg(test)]
-#[path = "../tests/simulation/mod.rs"]
-mod simulation;
-
 #[cfg(feature = "deadpool")]
-pub use {deadpool_redis, redis};
+pub use deadpool_redis;
+#[cfg(feature = "deadpool")]
+pub use redis;
 
+#[cfg(feature = "metrics")]
+pub use crate::metrics::describe_metrics;
+/// For the command `redlatch`.
+#[cfg(feature = "tls-rustls")]
+#[doc(hidden)]
+pub use crate::node::certificates::Certificates;
+#[cfg(feature = "test-util")]
+pub use crate::node::faults::Faults;
 pub use crate::{
-    election::{Election, Leader, LeaderWatch},
+    election::{Election, leader::Leader, watch::LeaderWatch},
+    error::{Error, LossReason, NodeError, Result},
     inspect::{LockStatus, NodeHealth, NodeVote},
     lock::{
         any_request::LockAnyRequest,
@@ -114,11 +123,10 @@ pub use crate::{
         set_request::LockSetRequest,
         watch::{Lost, WarnBefore, WhileHeld},
     },
-    manager::{LockManager, LockManagerBuilder},
-    node::{Credentials, IntoNode, Node},
+    manager::{LockManager, builder::LockManagerBuilder},
+    node::{Node, into_node::IntoNode, source::credentials::Credentials},
     preflight::{Finding, Preflight, Severity},
     types::{
-        error::{Error, LossReason, NodeError, Result},
         event::RenewalEvent,
         retry::Retry,
         ticket::LockTicket,
@@ -127,18 +135,11 @@ pub use crate::{
     },
 };
 
-#[cfg(feature = "test-util")]
-pub use crate::node::Faults;
-
-/// For the command `redlatch`.
-#[cfg(feature = "tls-rustls")]
-#[doc(hidden)]
-pub use crate::node::Certificates;
-
-#[cfg(feature = "metrics")]
-pub use crate::metrics::describe_metrics;
-
 /// The examples in the README are tested with the crate's own.
 #[cfg(doctest)]
 #[doc = include_str!("../README.md")]
 struct Readme;
+
+#[cfg(test)]
+#[path = "../tests/simulation/mod.rs"]
+mod simulation;

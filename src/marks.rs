@@ -6,9 +6,9 @@ use futures_util::future::join_all;
 
 use crate::{
     claim::command::{Answer, Command, Identity, Released},
+    error::Result,
     inspect::{NodeVote, inspect},
     keeper::Keeper,
-    types::error::Result,
 };
 
 /// Removes the marks under a key from every node, a minority too, and returns from how many. A mark is nobody's vote, so

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::types::error::{Error, LossReason};
+use crate::error::{Error, LossReason};
 
 /// What operators call locks of one kind: on every series that is about locks.
 pub(crate) type Label = Option<&'static str>;

@@ -3,6 +3,7 @@
 //! Nothing here is covered by the promise of compatibility. Nothing here decides anything either: an [`Attempt`] is the
 //! crate's own claim with its ballots and judges, and a [`Node`] is what the in-memory node keeps. Only the commands and
 //! answers have plain forms, which a search can compare. Times are left out: the model pauses tokio's clock.
+
 #![allow(
     clippy::exhaustive_enums,
     clippy::exhaustive_structs,
@@ -23,11 +24,10 @@ use crate::{
         origin::{Offer, Origin},
     },
     host::clock,
-    node::{Kept, Names},
+    node::memory::kept::{Kept, Names},
     types::{
         attempt_id::AttemptId,
-        fencing::Fencing,
-        key::Key,
+        key::{Fencing, Key},
         token::{Mark, OwnerToken},
         validity::ClockDrift,
     },

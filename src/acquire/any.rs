@@ -10,13 +10,14 @@ use tokio::time::Instant;
 use self::search::SlotSearch;
 use crate::{
     acquire::spec::{AskOrder, LockSpec, Refusal},
+    error::Error,
     keeper::{
         Keeper,
         claim_guard::ClaimGuard,
         outage::Health,
-        queue::{Place, Slots},
+        queue::{place::Place, slots::Slots},
     },
-    types::{error::Error, key::Key},
+    types::key::Key,
 };
 
 /// The keys of a group, sorted. Each is a lock of its own, and any of them will do.

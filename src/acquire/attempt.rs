@@ -11,8 +11,9 @@ use crate::{
         voting::{Proposal, Voting},
     },
     claim::origin::{Offer, Origin},
+    error::Result,
     keeper::{Keeper, claim_guard::ClaimGuard, outage::Health},
-    types::{attempt_id::AttemptId, error::Result, token::OwnerToken},
+    types::{attempt_id::AttemptId, token::OwnerToken},
 };
 
 /// Makes one attempt, and waits for its answers until then at the most. Dropping the future at any moment leaves no

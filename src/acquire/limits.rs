@@ -5,9 +5,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::Acquire;
-use crate::types::{
+use crate::{
     error::{Error, Result},
-    retry::Retry,
+    types::retry::Retry,
 };
 
 /// How long and how often to try.

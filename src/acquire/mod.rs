@@ -2,7 +2,7 @@
 
 pub(crate) mod any;
 pub(crate) mod attempt;
-mod limits;
+pub(crate) mod limits;
 mod pause;
 mod rivals;
 pub(crate) mod spec;
@@ -15,7 +15,7 @@ use std::{future::Future, slice::from_ref, sync::Arc, time::Duration};
 use tokio::time::Instant;
 use tracing::{Instrument, Span};
 
-pub(crate) use self::limits::Limits;
+use self::limits::Limits;
 use crate::{
     acquire::{
         any::{AnyOf, Tactics},
@@ -23,18 +23,20 @@ use crate::{
         rivals::Rivals,
         spec::{AskOrder, LockSpec, Refusal},
     },
+    error::{Error, Result},
     keeper::{
         Keeper,
         claim_guard::ClaimGuard,
-        queue::{Event, LocalHolder, Place, Signals, queue_name},
+        queue::{
+            place::Place,
+            queue_name,
+            signals::{Event, LocalHolder, Signals},
+        },
         quorum::Subscriptions,
     },
     metrics::{Acquiring, Waiting},
     targets,
-    types::{
-        error::{Error, Result},
-        key::Key,
-    },
+    types::key::Key,
 };
 
 /// Takes the lock, waiting for it in the local queue. Dropping the future leaves no lock behind.

@@ -6,16 +6,14 @@ use tokio::time::Instant;
 
 use super::{Acquire, SAFETY_LOOK, spec::Refusal};
 use crate::{
+    error::{Error, Result},
     keeper::{
         outage::{Health, pause_after_rounds},
-        queue::Signal,
+        queue::signals::Signal,
         quorum::Subscriptions,
     },
     targets,
-    types::{
-        error::{Error, Result},
-        retry::below,
-    },
+    types::retry::below,
 };
 
 /// How to rest before the next attempt.

@@ -6,9 +6,10 @@ use tracing::Span;
 
 use crate::{
     claim::origin::Renewal,
+    error::Error,
     keeper::outage::Health,
     metrics::Label,
-    types::{error::Error, key::Key, token::OwnerToken},
+    types::{key::Key, token::OwnerToken},
 };
 
 /// What is to be locked, and how.

@@ -14,19 +14,13 @@ use crate::{
         shortage::Shortage,
         waiting::Question,
     },
+    error::{Error, Result},
     host::clock,
     keeper::{
         Keeper,
         claim_guard::{ClaimGuard, Grant},
     },
-    types::{
-        attempt_id::AttemptId,
-        error::{Error, Result},
-        few::Few,
-        key::Key,
-        ticket::LockTicket,
-        token::OwnerToken,
-    },
+    types::{Few, attempt_id::AttemptId, key::Key, ticket::LockTicket, token::OwnerToken},
 };
 
 /// An owner's lock, as a majority has it.

@@ -1,5 +1,10 @@
 //! What an acquire makes of what has happened: whom it asks next, for how long, and how it rests before.
 
+#[cfg(feature = "test-util")]
+mod attempts;
+#[cfg(feature = "test-util")]
+mod turns;
+
 use std::io;
 
 use tokio::time::advance;
@@ -13,14 +18,10 @@ use super::{
 use crate::{
     LockManager, Node,
     claim::shortage::Shortage,
-    keeper::{outage::Health, queue::Signal},
-    types::{error::NodeError, fencing::Fencing, retry::Retry},
+    error::NodeError,
+    keeper::{outage::Health, queue::signals::Signal},
+    types::{key::Fencing, retry::Retry},
 };
-
-#[cfg(feature = "test-util")]
-mod attempts;
-#[cfg(feature = "test-util")]
-mod turns;
 
 const SECOND: Duration = Duration::from_secs(1);
 

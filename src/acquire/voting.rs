@@ -12,13 +12,13 @@ use crate::{
         fencing::Choice,
         waiting::Question,
     },
+    error::{Error, Result},
     host::clock,
     keeper::{
         claim_guard::{ClaimGuard, Grant},
         outage::Health,
         quorum::Quorum,
     },
-    types::error::{Error, Result},
 };
 
 /// The votes of one attempt.

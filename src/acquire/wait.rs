@@ -7,12 +7,15 @@ use tokio::time::{Instant, sleep_until};
 
 use super::{Acquire, SAFETY_LOOK, pause::Pause, take_over};
 use crate::{
+    error::Result,
     host::clock,
     keeper::{
         claim_guard::ClaimGuard,
-        queue::{Event, Place, Signal, Signals},
+        queue::{
+            place::Place,
+            signals::{Event, Signal, Signals},
+        },
     },
-    types::error::Result,
 };
 
 impl Acquire {

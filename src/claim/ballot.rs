@@ -8,7 +8,7 @@ use super::{
     refusals::Refused,
     vote::Vote,
 };
-use crate::types::error::NodeError;
+use crate::error::NodeError;
 
 #[derive(Debug, Default)]
 pub(crate) struct Ballot {

@@ -4,11 +4,13 @@ use std::{sync::Arc, time::Duration};
 
 use tokio::time::Instant;
 
-use crate::types::{
-    attempt_id::AttemptId,
+use crate::{
     error::NodeError,
-    key::Key,
-    token::{Mark, OwnerToken},
+    types::{
+        attempt_id::AttemptId,
+        key::Key,
+        token::{Mark, OwnerToken},
+    },
 };
 
 /// Whose lock a command is about: every command names all three.

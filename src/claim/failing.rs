@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, error::Error as _, time::Duration};
 use tokio::time::Instant;
 
 use super::shortage::Shortage;
-use crate::types::error::NodeError;
+use crate::error::NodeError;
 
 /// The renewals that have failed since one succeeded.
 #[derive(Debug)]

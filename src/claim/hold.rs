@@ -5,12 +5,12 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tracing::Span;
 
-use super::{Claim, News, Turn};
+use super::{Claim, News, release::Turn};
 use crate::{
+    error::LossReason,
     host::{clock, sync::lock},
     metrics::{self, Label},
     types::{
-        error::LossReason,
         token::{FencingToken, Mark},
         validity::ClockDrift,
     },

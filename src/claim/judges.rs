@@ -12,7 +12,7 @@ use super::{
     shortage::Shortage,
     waiting::Question,
 };
-use crate::types::error::{LossReason, NodeError};
+use crate::error::{LossReason, NodeError};
 
 impl ClaimState {
     /// Whether the ballots answer a question.

@@ -8,11 +8,11 @@ mod ballot;
 pub(crate) mod command;
 mod failing;
 pub(crate) mod fencing;
-mod hold;
+pub(crate) mod hold;
 mod judges;
 pub(crate) mod origin;
 pub(crate) mod refusals;
-mod release;
+pub(crate) mod release;
 mod renewing;
 pub(crate) mod shortage;
 mod vote;
@@ -34,18 +34,17 @@ use self::{
     failing::Failing,
     fencing::Report,
     hold::Held,
-    release::Release,
+    release::{Release, Turn},
     shortage::Shortage,
     waiting::Askers,
 };
-pub(crate) use self::{hold::Extension, release::Turn};
 use crate::{
     claim::origin::{Offer, Origin, Renewal},
+    error::{LossReason, NodeError, Result},
     host::{clock, sync::lock},
     metrics::Label,
     types::{
-        error::{LossReason, NodeError, Result},
-        few::{Few, Votes},
+        Few, Votes,
         validity::{ClockDrift, quorum, supported_by},
     },
 };

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::command::{Answer, Whose};
-use crate::types::{few::Few, validity::quorum};
+use crate::types::{Few, validity::quorum};
 
 /// What the nodes that refused have said.
 pub(crate) struct Refusals<'a> {

@@ -17,13 +17,10 @@ use super::{
 };
 use crate::{
     claim::origin::Origin,
+    error::{Error, LossReason, Result},
     host::{clock, sync::lock},
     metrics, targets,
-    types::{
-        error::{Error, LossReason, Result},
-        few::Votes,
-        token::Mark,
-    },
+    types::{Votes, token::Mark},
 };
 
 /// A release under way.

@@ -1,8 +1,8 @@
 //! That no majority of the nodes could be reached, and why.
 
-use crate::types::{
+use crate::{
     error::{Error, NodeError},
-    validity::quorum,
+    types::validity::quorum,
 };
 
 /// How many nodes have answered, and why the others have not. A node is *reached* if its answer is of use, whether that is a

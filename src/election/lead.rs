@@ -6,12 +6,10 @@ use tokio::time::sleep;
 
 use super::Election;
 use crate::{
+    error::{Error, Result},
     lock::{guard::LockGuard, watch::tell_unconfirmed},
     targets,
-    types::{
-        error::{Error, Result},
-        retry::{below, doubled},
-    },
+    types::retry::{below, doubled},
 };
 
 impl Election {

@@ -1,18 +1,18 @@
 //! Elections: one of several processes leads, as long as it holds a lock.
 
 mod lead;
-mod leader;
+pub(crate) mod leader;
 mod succession;
-mod watch;
+pub(crate) mod watch;
 
 use std::{fmt, sync::Arc, time::Duration};
 
-pub use self::{leader::Leader, watch::LeaderWatch};
+use self::{leader::Leader, watch::LeaderWatch};
 use crate::{
+    error::Result,
     inspect::{self, LockStatus},
     keeper::Keeper,
     lock::{guard::LockGuard, options::Options, request::LockRequest, setters::setters},
-    types::error::Result,
 };
 
 /// An election: of all candidates under one name, one leads at a time. Created by

@@ -7,10 +7,7 @@ use std::{collections::VecDeque, time::Duration};
 
 use tokio::time::Instant;
 
-use super::{
-    Leader,
-    leader::{is_vacant, last_term},
-};
+use super::leader::{Leader, is_vacant, last_term};
 use crate::{
     inspect::{LockStatus, NodeVote},
     types::token::{FencingToken, OwnerToken},

@@ -8,16 +8,17 @@ use tokio::{
 };
 
 use super::{
-    Election, Leader,
+    Election,
+    leader::Leader,
     succession::{Succession, Verdict},
 };
 use crate::{
+    error::{Error, Result},
     host::tasks,
     inspect::LockStatus,
-    keeper::{queue::Hearing, quorum::Subscriptions},
+    keeper::{queue::observers::Hearing, quorum::Subscriptions},
     targets,
     types::{
-        error::{Error, Result},
         retry::{below, doubled},
         token::FencingToken,
     },

@@ -21,8 +21,8 @@ use tokio::{
 };
 
 use crate::{
+    error::{Error, Result},
     host::sync::lock,
-    types::error::{Error, Result},
 };
 
 /// Where the tasks of a manager live: on the runtime of the first caller, or on a thread of their own, which ends

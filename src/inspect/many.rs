@@ -9,9 +9,10 @@ use futures_util::future::join_all;
 
 use super::{LockStatus, check_majority, inspect_key};
 use crate::{
+    error::Result,
     keeper::Keeper,
-    node::{Peek, Search},
-    types::{error::Result, key::Key},
+    node::{peek::Peek, search::Search},
+    types::key::Key,
 };
 
 /// Finds the locks that are held whose keys are like a pattern, and counts who waits for them.

@@ -10,15 +10,11 @@ use tracing::Span;
 
 use crate::{
     claim::{Claim, command::Identity, origin::Offer, waiting::Question},
+    error::{Error, Result},
     host::clock,
     keeper::{Keeper, tell::warn_of_unreported_loss},
     targets,
-    types::{
-        attempt_id::AttemptId,
-        error::{Error, Result},
-        key::Key,
-        token::OwnerToken,
-    },
+    types::{attempt_id::AttemptId, key::Key, token::OwnerToken},
 };
 
 /// A claim that is released when dropped, unless one of its methods has ended it.

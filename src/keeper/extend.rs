@@ -6,13 +6,11 @@ use tokio::time::sleep;
 
 use crate::{
     claim::{Claim, command::Touch, waiting::Question},
+    error::{Error, LossReason, Result},
     host::clock,
     keeper::Keeper,
     targets,
-    types::{
-        error::{Error, LossReason, Result},
-        retry::below,
-    },
+    types::retry::below,
 };
 
 /// Extends, and tries again after transient failures, as long as the lock is valid.

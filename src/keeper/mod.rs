@@ -21,12 +21,11 @@ use tokio::runtime::Handle;
 use self::{ledger::Ledger, queue::Queues, quorum::Quorum, runtimes::Runtimes};
 use crate::{
     claim::{Claim, origin::Renewal},
+    error::{Error, LossReason, Result},
     host::background::is_in_task,
     node::Node,
     types::{
-        error::{Error, LossReason, Result},
-        fencing::Fencing,
-        key::Key,
+        key::{Fencing, Key},
         settings::Settings,
     },
 };

@@ -6,10 +6,8 @@ use tokio::time::Instant;
 
 use crate::{
     claim::shortage::Shortage,
-    types::{
-        error::Error,
-        retry::{below, doubled},
-    },
+    error::Error,
+    types::retry::{below, doubled},
 };
 
 /// What a round says of the nodes.
@@ -91,7 +89,7 @@ mod tests {
     use std::io;
 
     use super::*;
-    use crate::types::{error::NodeError, validity::quorum};
+    use crate::{error::NodeError, types::validity::quorum};
 
     fn errors(passing: usize, lasting: usize) -> Vec<NodeError> {
         let error = || NodeError::new(&"a:1".into(), io::Error::other("no"));

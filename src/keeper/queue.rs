@@ -1,9 +1,9 @@
 //! Queues: this process' waiters for a key stand in a queue, and only its head asks the nodes.
 
-mod observers;
-mod place;
-mod signals;
-mod slots;
+pub(crate) mod observers;
+pub(crate) mod place;
+pub(crate) mod signals;
+pub(crate) mod slots;
 
 use std::{
     collections::{HashMap, VecDeque, hash_map::Entry},
@@ -14,9 +14,8 @@ use std::{
 
 use tokio::time::Instant;
 
-use self::observers::Observers;
-pub(crate) use self::{
-    observers::Hearing,
+use self::{
+    observers::Observers,
     place::Place,
     signals::{Event, LocalHolder, Signal, Signals},
     slots::{Slot, Slots},

@@ -18,7 +18,13 @@ use crate::{
         waiting::Question,
     },
     host::silence::attend,
-    node::{Node, NodeClient, NodeSubscription, Notice, OnNotice, OnRelease, Servers, Told, Write},
+    node::{
+        Node,
+        lane::{connection::Write, site::OnRelease},
+        link::{NodeClient, NodeSubscription, Told},
+        notices::{Notice, OnNotice},
+        servers::Servers,
+    },
     types::{key::Key, settings::Settings, validity::quorum},
 };
 

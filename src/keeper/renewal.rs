@@ -14,8 +14,9 @@ use tracing::Instrument;
 use self::agenda::Agenda;
 use crate::{
     claim::{
-        Claim, Extension,
+        Claim,
         command::{Command, Touch},
+        hold::Extension,
         waiting::Question,
     },
     host::clock,
@@ -25,7 +26,7 @@ use crate::{
         tell::{tell, tell_failed, tell_loss, tell_stop},
     },
     metrics,
-    node::Write,
+    node::lane::connection::Write,
     targets,
     types::event::RenewalEvent,
 };

@@ -9,9 +9,10 @@ use tokio::time::Instant;
 
 use crate::{
     claim::{Claim, shortage::Shortage},
+    error::LossReason,
     host::clock,
     targets,
-    types::{error::LossReason, event::RenewalEvent},
+    types::event::RenewalEvent,
 };
 
 /// Tells the log and the owner that a renewal failed.

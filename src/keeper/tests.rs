@@ -6,7 +6,7 @@ use tokio::time::sleep;
 
 use super::{
     claim_guard::ClaimGuard,
-    queue::{Place, Signal},
+    queue::{place::Place, signals::Signal},
     *,
 };
 use crate::{

@@ -16,6 +16,7 @@ use crate::{
         any::{AnyOf, Tactics},
         spec::{AskOrder, LockSpec},
     },
+    error::{Error, Result},
     inspect::{LockStatus, many},
     keeper::Keeper,
     lock::{
@@ -25,11 +26,7 @@ use crate::{
         take::{hand_over, key, lazily, run, spec, wait},
     },
     metrics::{self, Acquiring},
-    types::{
-        error::{Error, Result},
-        key::Key,
-        retry::below,
-    },
+    types::{key::Key, retry::below},
 };
 
 /// A request for any one of several locks. Created by [`LockManager::lock_any`](crate::LockManager::lock_any) or

@@ -2,14 +2,12 @@
 
 use std::{future::ready, time::Duration};
 
-#[cfg(doc)]
-use crate::Error;
 use crate::{
+    error::{LossReason, Result},
     lock::{
         any_request::LockAnyRequest, guard::LockGuard, request::LockRequest, set::LockSet,
         set_request::LockSetRequest, watch::check_work,
     },
-    types::error::{LossReason, Result},
 };
 
 /// The same three methods for each kind of request. Only the examples differ.

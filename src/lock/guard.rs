@@ -7,6 +7,7 @@ use tracing::Instrument;
 
 use crate::{
     claim::{Claim, origin::Renewal},
+    error::Result,
     host::clock,
     keeper::{
         Keeper,
@@ -16,7 +17,6 @@ use crate::{
     lock::watch::{Lost, WarnBefore, WhileHeld},
     targets,
     types::{
-        error::Result,
         ticket::LockTicket,
         token::{FencingToken, OwnerToken},
     },

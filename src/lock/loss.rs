@@ -10,8 +10,8 @@ use std::{
 
 use crate::{
     claim::Claim,
+    error::LossReason,
     lock::{guard::LockGuard, watch::Lost},
-    types::error::LossReason,
 };
 
 /// Resolves once a guard no longer holds its lock: see [`LockGuard::loss`](crate::LockGuard::loss). For a set, it resolves

@@ -9,9 +9,10 @@ use crate::{
     acquire::{
         self,
         attempt::attempt,
-        attempt_span,
+        attempt_span, limits,
         spec::{AskOrder, LockSpec, Refusal},
     },
+    error::{Error, Result},
     keeper::{Keeper, claim_guard::ClaimGuard},
     lock::{
         guard::LockGuard,
@@ -22,7 +23,6 @@ use crate::{
     },
     metrics::Acquiring,
     types::{
-        error::{Error, Result},
         retry::{Retry, below},
         settings::check_keep,
     },
@@ -149,7 +149,7 @@ impl LockRequest {
             wait_timeout => {
                 // Contenders that all gave up after a torn vote would leave the work to nobody.
                 let retry = if retry.is_limited() { Retry::default() } else { retry };
-                let limits = acquire::Limits { began, wait_timeout, retry };
+                let limits = limits::Limits { began, wait_timeout, retry };
                 acquire::acquire(self.keeper.clone(), spec, None, limits).await
             }
         };

@@ -7,14 +7,13 @@ use std::{
 
 use crate::{
     claim::origin::{Renewal, longest_interval},
+    error::{Error, Result},
     metrics::Label,
     targets,
     types::{
-        error::{Error, Result},
-        holder,
         retry::Retry,
         settings::Settings,
-        token::OwnerToken,
+        token::{self, OwnerToken},
     },
 };
 
@@ -104,7 +103,7 @@ impl Options {
     }
 
     fn check_owner(&self) -> Result<()> {
-        self.holder.as_deref().map_or(Ok(()), holder::check)?;
+        self.holder.as_deref().map_or(Ok(()), token::check)?;
         match self.owner {
             // Beside the counter lies what tells the locks of one owner apart.
             Some(_) if self.unfenced => {

@@ -11,14 +11,13 @@ use std::{
 use tokio::time::Instant;
 use tracing::Instrument;
 
-#[cfg(doc)]
-use crate::Error;
 use crate::{
     acquire::{
         attempt::attempt,
         attempt_span,
         spec::{AskOrder, LockSpec},
     },
+    error::Result,
     keeper::Keeper,
     lock::{
         guard::LockGuard,
@@ -27,7 +26,7 @@ use crate::{
         take::{hand_over, key, lazily, run, spec, wait},
     },
     metrics::Acquiring,
-    types::{error::Result, token::OwnerToken},
+    types::token::OwnerToken,
 };
 
 /// A request for a lock. Created by [`LockManager::lock`](crate::LockManager::lock), finished by

@@ -7,6 +7,7 @@ use tokio::time::Instant;
 
 use crate::{
     claim::{Claim, origin::Renewal},
+    error::{Error, Result},
     host::clock,
     keeper::Keeper,
     lock::{
@@ -14,10 +15,7 @@ use crate::{
         loss::Loss,
         watch::{Lost, WarnBefore, WhileHeld},
     },
-    types::{
-        error::{Error, Result},
-        token::FencingToken,
-    },
+    types::token::FencingToken,
 };
 
 /// Several held locks. Created by [`LockManager::lock_all`](crate::LockManager::lock_all). Dropping the set releases

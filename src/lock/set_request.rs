@@ -12,16 +12,14 @@ use futures_util::{TryFutureExt, future::join_all};
 use tokio::time::{Instant, Interval, interval};
 
 use crate::{
+    error::{Error, Result},
     keeper::Keeper,
     lock::{
         guard::LockGuard, options::Options, request::LockRequest, set::LockSet, setters::setters,
         watch::check_work,
     },
     targets,
-    types::{
-        error::{Error, Result},
-        token::OwnerToken,
-    },
+    types::token::OwnerToken,
 };
 
 /// A request for several locks, all or none. Created by [`LockManager::lock_all`](crate::LockManager::lock_all),

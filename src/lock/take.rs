@@ -7,12 +7,13 @@ use tokio::time::Instant;
 use tracing::Span;
 
 use crate::{
-    acquire::{self, any::AnyOf, spec::LockSpec},
+    acquire::{self, any::AnyOf, limits, spec::LockSpec},
     claim::origin::Origin,
+    error::Result,
     keeper::{Keeper, claim_guard::ClaimGuard},
     lock::{guard::LockGuard, options::Options, watch::check_work},
     metrics,
-    types::{error::Result, key::Key},
+    types::key::Key,
 };
 
 /// Names what a lock is kept under.
@@ -62,7 +63,7 @@ pub(super) fn wait(
     began: Instant,
 ) -> impl Future<Output = Result<LockGuard>> + Send {
     let Options { wait_timeout, retry, min_hold, .. } = options;
-    let limits = acquire::Limits { began, wait_timeout, retry };
+    let limits = limits::Limits { began, wait_timeout, retry };
     acquire::acquire(keeper, spec, any, limits).and_then(move |claim_guard| async move {
         // A caller who gives up while this yields would release a joined lock under those who share it.
         if claim_guard.claim().origin == Origin::Own {

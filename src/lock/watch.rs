@@ -17,9 +17,9 @@ use tokio::{
 
 use crate::{
     claim::Claim,
+    error::{Error, LossReason, Result},
     host::clock,
     targets,
-    types::error::{Error, LossReason, Result},
 };
 
 /// Resolves once a lock is lost: see [`LockGuard::lost`](crate::LockGuard::lost). For a set, once the first lock is

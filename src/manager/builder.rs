@@ -4,15 +4,11 @@ use std::{collections::HashSet, sync::Arc, time::Duration};
 
 use super::LockManager;
 use crate::{
+    error::{Error, Result},
     host::background::Background,
     keeper::Keeper,
     node::Node,
-    types::{
-        error::{Error, Result},
-        retry::Retry,
-        settings::Settings,
-        validity::ClockDrift,
-    },
+    types::{retry::Retry, settings::Settings, validity::ClockDrift},
 };
 
 /// The settings of a new [`LockManager`]. Created by [`single`](LockManager::single) or

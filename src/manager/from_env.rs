@@ -1,14 +1,17 @@
 //! Managers with the settings that the environment has for all.
 
-use super::{LockManager, LockManagerBuilder};
-#[cfg(feature = "tls-rustls")]
-use crate::{node::Certificates, outside::NamedFile};
+use super::{LockManager, builder::LockManagerBuilder};
 use crate::{
+    error::{Error, Result},
     node::Node,
-    outside::{named, odd_prefix, time_variable, unexpanded_variable, unknown_variables, variable},
+    outside::{
+        named, names::unknown_variables, odd_prefix, time_variable,
+        unexpanded::unexpanded_variable, variable,
+    },
     targets,
-    types::error::{Error, Result},
 };
+#[cfg(feature = "tls-rustls")]
+use crate::{node::certificates::Certificates, outside::file::NamedFile};
 
 impl LockManager {
     /// Creates a manager from the environment variables that the command `redlatch` reads, so that a service and its cron

@@ -1,6 +1,6 @@
 //! The manager: the way to every lock.
 
-mod builder;
+pub(crate) mod builder;
 mod from_env;
 
 use std::{
@@ -9,10 +9,11 @@ use std::{
     sync::Arc,
 };
 
-pub use self::builder::LockManagerBuilder;
+use self::builder::LockManagerBuilder;
 use crate::{
     acquire::take_over,
     election::Election,
+    error::{Error, Result},
     inspect::{self, LockStatus, NodeHealth, many},
     keeper::Keeper,
     lock::{
@@ -23,13 +24,9 @@ use crate::{
         set_request::LockSetRequest,
     },
     marks,
-    node::{IntoNode, Node, number},
+    node::{Node, into_node::IntoNode, list::number},
     preflight::{self, Preflight},
-    types::{
-        error::{Error, Result},
-        settings::Settings,
-        ticket::LockTicket,
-    },
+    types::{settings::Settings, ticket::LockTicket},
 };
 
 /// Creates requests for locks on one Redis node or on a quorum of independent ones. Cheap to clone; clones share

@@ -4,7 +4,7 @@ use std::{fmt, sync::Arc, time::Duration};
 
 use super::{
     Kind, Node,
-    memory::{Fault, Store},
+    memory::{Store, switch::Fault},
 };
 
 /// Switches the faults of an in-memory node. Created by [`Node::in_memory_with_faults`]. Clones are the same switch.

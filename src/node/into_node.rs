@@ -8,7 +8,7 @@ use redis::Client;
 use super::Node;
 #[cfg(feature = "deadpool")]
 use super::source::Source;
-use crate::types::error::Result;
+use crate::error::Result;
 
 #[cfg(feature = "deadpool")]
 impl From<Client> for Node {

@@ -5,10 +5,10 @@ use std::{collections::BTreeSet, convert::Infallible, fmt, sync::Arc, time::Dura
 use super::{
     Kind, Node, audience,
     facts::Facts,
-    lane::{Lane, OnRelease, Recovered, Write},
-    memory::{self, MemoryClient},
+    lane::{Lane, Recovered, connection::Write, site::OnRelease},
+    memory::{self, client::MemoryClient},
     message::Database,
-    notices::{self, OnNotice, Subscriber},
+    notices::{OnNotice, Subscriber, subscription},
     peek::{Peek, Peeking, lives},
     search::Search,
     servers::Servers,
@@ -19,7 +19,8 @@ use crate::{
         Claim,
         command::{Answer, Asked, Command, Identity, Via},
     },
-    types::{error::NodeError, key::Key, settings::Settings},
+    error::NodeError,
+    types::{key::Key, settings::Settings},
 };
 
 /// A manager's way to one node.
@@ -36,7 +37,7 @@ enum Backend {
 
 /// Somebody listens for the releases of a key at one node.
 pub(crate) enum NodeSubscription {
-    Redis(notices::Subscription),
+    Redis(subscription::Subscription),
     Memory(memory::MemorySubscription),
 }
 

@@ -2,8 +2,8 @@
 
 use super::Node;
 use crate::{
-    outside,
-    types::error::{Error, Result},
+    error::{Error, Result},
+    outside::urls,
 };
 
 impl Node {
@@ -30,7 +30,7 @@ impl Node {
     /// the message says which.
     pub fn list(text: &str) -> Result<Vec<Self>> {
         let mut nodes: Vec<_> =
-            outside::urls(text).into_iter().map(|(_, url)| Self::open(url)).collect();
+            urls::urls(text).into_iter().map(|(_, url)| Self::open(url)).collect();
         number(&mut nodes);
         nodes.into_iter().collect()
     }

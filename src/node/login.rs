@@ -8,7 +8,11 @@ use redis::{RedisConnectionInfo, RedisError};
 
 use super::{
     Kind, Node,
-    source::{Access, Credentials, Provider, Source},
+    source::{
+        Source,
+        access::Access,
+        credentials::{Credentials, Provider},
+    },
 };
 
 impl Node {

@@ -1,5 +1,10 @@
 //! The in-process node: the scripts' semantics without a server.
 
+pub(super) mod client;
+pub(crate) mod kept;
+mod search;
+pub(super) mod switch;
+
 use std::{
     collections::BTreeMap,
     fmt,
@@ -12,23 +17,16 @@ use std::{
 
 use tokio::time::Instant;
 
+use self::{
+    kept::{Kept, Names},
+    switch::Switch,
+};
 use super::notices::{Notice, OnNotice};
 use crate::{
     claim::command::{Answer, Command, Identity, Keep, Released},
     host::sync::lock,
     types::key::Key,
 };
-
-mod client;
-mod kept;
-mod search;
-mod switch;
-
-pub(super) use self::client::MemoryClient;
-pub(crate) use self::kept::{Kept, Names};
-#[cfg(feature = "test-util")]
-pub(super) use self::switch::Fault;
-use self::switch::Switch;
 
 /// What an in-memory node keeps. Expiry follows tokio's clock, so that a test can pause it.
 pub(super) struct Store {

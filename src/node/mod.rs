@@ -2,29 +2,29 @@
 
 mod audience;
 #[cfg(feature = "tls-rustls")]
-mod certificates;
+pub(crate) mod certificates;
 mod distrust;
-mod facts;
+pub(crate) mod facts;
 mod failure;
 #[cfg(feature = "test-util")]
-mod faults;
-mod into_node;
-mod lane;
-mod link;
-mod list;
+pub(crate) mod faults;
+pub(crate) mod into_node;
+pub(crate) mod lane;
+pub(crate) mod link;
+pub(crate) mod list;
 mod login;
-mod memory;
+pub(crate) mod memory;
 mod message;
-mod notices;
-mod peek;
+pub(crate) mod notices;
+pub(crate) mod peek;
 mod presence;
 mod runs;
-mod scripts;
-mod search;
-mod servers;
-mod source;
+pub(crate) mod scripts;
+pub(crate) mod search;
+pub(crate) mod servers;
+pub(crate) mod source;
 mod stranger;
-mod survey;
+pub(crate) mod survey;
 mod tls;
 mod url;
 mod words;
@@ -33,30 +33,8 @@ use std::{borrow::Cow, fmt, sync::Arc, time::Duration};
 
 use redis::RedisConnectionInfo;
 
-#[cfg(feature = "tls-rustls")]
-pub use self::certificates::Certificates;
-#[cfg(feature = "test-util")]
-pub use self::faults::Faults;
-#[cfg(feature = "model")]
-pub(crate) use self::lane::reply_length;
-#[cfg(any(test, feature = "model"))]
-pub(crate) use self::memory::{Kept, Names};
-#[cfg(test)]
-pub(crate) use self::scripts::scripts;
-pub(crate) use self::{
-    facts::{ClockOffset, Facts, Missing, Rights, ServerFacts},
-    lane::{OnRelease, Write},
-    link::{NodeClient, NodeSubscription, Told},
-    list::number,
-    notices::{Notice, OnNotice},
-    peek::Peek,
-    search::Search,
-    servers::Servers,
-    survey::Questions,
-};
 use self::{failure::Failure, memory::Store, source::Source};
-pub use self::{into_node::IntoNode, source::Credentials};
-use crate::types::error::{Error, NodeError, Result};
+use crate::error::{Error, NodeError, Result};
 
 /// One Redis deployment that votes on locks, or an in-memory replacement.
 ///

@@ -3,7 +3,7 @@
 //! It has a connection of its own. On the command connection, a garbled push would shift the replies (Valkey 9.0.3 and 9.1.0
 //! garble a message that a connection publishes to itself), and a proxy that rejects `HELLO 3` would fail unrelated commands.
 
-mod subscription;
+pub(super) mod subscription;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,7 +20,7 @@ use tokio::{
     time::{Instant, sleep, sleep_until},
 };
 
-pub(crate) use self::subscription::Subscription;
+use self::subscription::Subscription;
 use super::{
     failure::Failure,
     message::{Database, Message},
@@ -29,7 +29,7 @@ use super::{
 use crate::{
     host::{background::Background, silence::unless_silent, sync::lock},
     targets,
-    types::{few::Few, key::Key, retry::doubled, settings::Settings},
+    types::{Few, key::Key, retry::doubled, settings::Settings},
 };
 
 /// What a node lets those who listen know.

@@ -11,7 +11,7 @@ use std::{
 use redis::{Cmd, Value, cmd};
 
 use super::{failure::Failure, lane::Lane};
-use crate::types::{few::Few, key::Key, token::OwnerToken};
+use crate::types::{Few, key::Key, token::OwnerToken};
 
 /// What lies under a key at one node.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -5,7 +5,13 @@ use std::collections::BTreeSet;
 use redis::{Cmd, FromRedisValue, RedisError, Value, cmd, from_redis_value};
 
 use super::{failure::Failure, lane::Lane, memory::Store, survey::is_about_keys};
-use crate::types::{error::NodeError, fencing::Fencing, key::Key, token::OwnerToken};
+use crate::{
+    error::NodeError,
+    types::{
+        key::{Fencing, Key},
+        token::OwnerToken,
+    },
+};
 
 /// Which locks are looked for.
 #[derive(Clone, Copy, Debug)]

@@ -10,10 +10,7 @@ use super::{
     lane::Lane,
     words,
 };
-use crate::{
-    host::clock::wall_micros,
-    types::{error::NodeError, key::Key},
-};
+use crate::{error::NodeError, host::clock::wall_micros, types::key::Key};
 
 /// What is asked of a node.
 #[derive(Clone, Copy, Debug)]

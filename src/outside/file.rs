@@ -6,8 +6,8 @@ use std::{
     path::PathBuf,
 };
 
-use super::{decode, path_variable, redact};
-use crate::types::error::{Error, Result};
+use super::{path_variable, redact::redact, text::decode};
+use crate::error::{Error, Result};
 
 /// A file, and the option or variable that names it, as errors do.
 #[derive(Clone, Debug)]

@@ -1,17 +1,16 @@
 //! Settings from outside the program: what variables, files and the output of commands say. The library and the command
 //! read them here, so that they understand the same.
 
-mod file;
-mod names;
-mod redact;
-mod text;
+pub(crate) mod file;
+pub(crate) mod names;
+pub(crate) mod redact;
+pub(crate) mod text;
 pub mod time;
-mod unexpanded;
-mod urls;
+pub(crate) mod unexpanded;
+pub(crate) mod urls;
 
 use std::{env, ffi::OsString, path::PathBuf, time::Duration};
 
-pub(crate) use self::redact::next_setting;
 pub use self::{
     file::NamedFile,
     names::{SETTINGS, unknown_variables},
@@ -20,7 +19,7 @@ pub use self::{
     unexpanded::unexpanded_variable,
     urls::urls,
 };
-use crate::types::error::{Error, Result};
+use crate::error::{Error, Result};
 
 /// The value of a variable, or `None` if it is not set or empty.
 ///

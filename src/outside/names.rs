@@ -2,7 +2,7 @@
 
 use std::env;
 
-use super::redact;
+use super::redact::redact;
 
 /// Those that the command reads.
 pub const SETTINGS: &[&str] = &[

@@ -1,6 +1,6 @@
 //! Lists of URLs.
 
-use super::{read, redact::is_assignment};
+use super::{redact::is_assignment, text::read};
 
 /// The URLs in a text, each with the number of the line in which it begins.
 ///

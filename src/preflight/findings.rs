@@ -12,7 +12,7 @@ use super::{
     setup::{Setup, Surveyed, located},
 };
 use crate::{
-    node::{Facts, ServerFacts},
+    node::facts::{Facts, ServerFacts},
     types::validity::quorum,
 };
 
@@ -188,9 +188,11 @@ const OLDEST: (u32, u32) = (6, 2);
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::{ClockOffset, Missing, Rights};
-    use crate::preflight::among::OURS;
-    use crate::types::fencing::Fencing;
+    use crate::{
+        node::facts::{ClockOffset, Missing, Rights},
+        preflight::among::OURS,
+        types::key::Fencing,
+    };
 
     /// A server with which nothing is wrong.
     fn sound(run_id: &str) -> ServerFacts {

@@ -17,7 +17,7 @@ use self::{
 };
 use crate::{
     keeper::Keeper,
-    node::Questions,
+    node::survey::Questions,
     types::{key::Key, settings::Settings},
 };
 

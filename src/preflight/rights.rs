@@ -6,7 +6,7 @@ use super::{
     setup::{Setup, Surveyed},
 };
 use crate::{
-    node::{Missing, Rights},
+    node::facts::{Missing, Rights},
     types::key::Key,
 };
 

@@ -2,8 +2,8 @@
 
 use super::Finding;
 use crate::{
-    node::{Facts, ServerFacts},
-    types::fencing::Fencing,
+    node::facts::{Facts, ServerFacts},
+    types::key::Fencing,
 };
 
 /// The nodes of a manager, and what of its settings matters to them.

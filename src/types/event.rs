@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::types::error::{Error, LossReason};
+use crate::error::{Error, LossReason};
 
 /// An event of an auto-renewed lock, passed to [`on_renewal`](crate::LockRequest::on_renewal).
 #[derive(Debug)]

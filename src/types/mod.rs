@@ -1,16 +1,21 @@
 //! Values: what callers give and get, with their limits. They do nothing and send nothing.
+//!
+//! Short lists that take no memory of their own in most cases.
 
 pub(crate) mod attempt_id;
-pub(crate) mod error;
 pub(crate) mod event;
-pub(crate) mod fencing;
-pub(crate) mod few;
-pub(crate) mod holder;
 pub(crate) mod key;
-mod node_error;
 pub(crate) mod retry;
 pub(crate) mod settings;
 pub(crate) mod stamp;
 pub(crate) mod ticket;
 pub(crate) mod token;
 pub(crate) mod validity;
+
+use smallvec::SmallVec;
+
+/// As many as there are nodes, or commands that go together. One of them takes no memory of its own.
+pub(crate) type Few<T> = SmallVec<[T; 1]>;
+
+/// One for each node, for a moment: most quorums have five at most.
+pub(crate) type Votes<T> = SmallVec<[T; 5]>;

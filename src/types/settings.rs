@@ -2,12 +2,14 @@
 
 use std::{sync::Arc, time::Duration};
 
+use super::{
+    key::{Fencing, RETENTION, check_retention},
+    token,
+};
 use crate::{
+    error::{Error, Result},
     host::background::Background,
     types::{
-        error::{Error, Result},
-        fencing::{Fencing, RETENTION, check_retention},
-        holder,
         key::check_prefix,
         retry::Retry,
         validity::{ClockDrift, LONGEST_TTL, check_ttl},
@@ -45,7 +47,7 @@ impl Settings {
         }
         self.check_ttl(self.ttl)?;
         check_retention(self.fencing_retention)?;
-        self.holder.as_deref().map_or(Ok(()), holder::check)?;
+        self.holder.as_deref().map_or(Ok(()), token::check)?;
         let timeouts = [("node", self.node_timeout), ("release", self.release_timeout)];
         for (name, timeout) in timeouts {
             if timeout.is_zero() {

@@ -4,10 +4,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::types::{
-    error::{Error, Result},
-    few::Votes,
-};
+use super::Votes;
+use crate::error::{Error, Result};
 
 /// The allowance for clocks that run at different rates: `factor * TTL + floor`.
 ///

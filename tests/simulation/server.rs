@@ -23,11 +23,13 @@ use super::{
 use crate::{
     claim::command::{Answer, Command, Keep, Released, Touch},
     host::sync::lock,
-    node::{Kept, Names, scripts},
+    node::{
+        memory::kept::{Kept, Names},
+        scripts::scripts,
+    },
     types::{
         attempt_id::AttemptId,
-        fencing::Fencing,
-        key::Key,
+        key::{Fencing, Key},
         token::{Mark, OwnerToken},
     },
 };

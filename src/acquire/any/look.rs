@@ -9,7 +9,7 @@ use crate::{
     acquire::{any::Tactics, spec::AskOrder},
     claim::shortage::Shortage,
     keeper::{Keeper, outage::Health},
-    node::Peek,
+    node::peek::Peek,
     types::{key::Key, token::OwnerToken},
 };
 

@@ -20,15 +20,19 @@ use crate::{
         attempt_span,
         spec::{LockSpec, Refusal},
     },
+    error::Error,
     host::random,
     keeper::{
         Keeper,
         claim_guard::ClaimGuard,
         outage::Health,
-        queue::{Event, Place, Slot, Slots},
+        queue::{
+            place::Place,
+            signals::Event,
+            slots::{Slot, Slots},
+        },
     },
     types::{
-        error::Error,
         key::Key,
         token::{Mark, OwnerToken},
     },

@@ -2,6 +2,8 @@
 
 use std::io;
 
+use Said::{Failed, No, Yes};
+
 use super::*;
 use crate::{
     LockManager, Node,
@@ -10,7 +12,8 @@ use crate::{
         command::{Answer, Asked, Outcome, Via, Whose},
         origin::{Offer, Origin},
     },
-    types::{attempt_id::AttemptId, error::NodeError, fencing::Fencing, token::OwnerToken},
+    error::NodeError,
+    types::{attempt_id::AttemptId, key::Fencing, token::OwnerToken},
 };
 
 /// What a node has said.
@@ -21,7 +24,6 @@ enum Said {
     No(&'static str),
     Failed,
 }
-use Said::{Failed, No, Yes};
 
 /// What an attempt is refused with once each node has said that.
 fn refused(said: &[Said]) -> Refusal {

@@ -1,5 +1,8 @@
 //! What the answers of the nodes come to.
 
+mod judges;
+mod release;
+
 use std::{io, sync::Arc};
 
 use futures_util::FutureExt;
@@ -8,13 +11,9 @@ use tokio::time::advance;
 use super::{command::Released, fencing::Choice, *};
 use crate::types::{
     attempt_id::AttemptId,
-    fencing::Fencing,
-    key::Key,
+    key::{Fencing, Key},
     token::{FencingToken, OwnerToken},
 };
-
-mod judges;
-mod release;
 
 #[cfg(feature = "test-util")]
 impl Claim {

@@ -2,13 +2,16 @@
 
 use std::io;
 
+use Says::{Free, Led, Left, Nothing};
+
 use super::*;
 use crate::{
     LockManager, OwnerToken,
     claim::command::KeyState,
     election::leader::{self, last_term},
+    error::NodeError,
     inspect::NodeVote,
-    types::{attempt_id::AttemptId, error::NodeError, token::Mark},
+    types::{attempt_id::AttemptId, token::Mark},
 };
 
 const TTL: Duration = Duration::from_secs(30);
@@ -24,7 +27,6 @@ enum Says {
     Left(&'static str, u64),
     Nothing,
 }
-use Says::{Free, Led, Left, Nothing};
 
 fn vote(says: Says, expires_in: Duration) -> NodeVote {
     let owner = |name| OwnerToken::new(name).unwrap();

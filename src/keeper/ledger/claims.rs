@@ -5,7 +5,7 @@ use std::{
     sync::Arc,
 };
 
-use crate::{claim::Claim, types::few::Few};
+use crate::{claim::Claim, types::Few};
 
 #[derive(Debug, Default)]
 pub(super) struct Claims {
@@ -63,7 +63,9 @@ mod tests {
             origin::{Offer, Origin},
         },
         types::{
-            attempt_id::AttemptId, fencing::Fencing, key::Key, token::OwnerToken,
+            attempt_id::AttemptId,
+            key::{Fencing, Key},
+            token::OwnerToken,
             validity::ClockDrift,
         },
     };

@@ -14,9 +14,9 @@ use tokio::time::{Instant, sleep_until};
 
 use super::Ledger;
 use crate::{
-    claim::{Claim, Turn, command::Asked},
+    claim::{Claim, command::Asked, release::Turn},
     host::{clock, sync::lock},
-    node::Write,
+    node::lane::connection::Write,
     types::retry::{below, doubled},
 };
 

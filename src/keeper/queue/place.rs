@@ -4,7 +4,11 @@ use std::{collections::hash_map::Entry, future::poll_fn, sync::Arc, task::Poll};
 
 use tokio::time::Instant;
 
-use super::{Event, LocalHolder, Queues, Signal, Signals, Slots, WaitQueue};
+use super::{
+    Queues, WaitQueue,
+    signals::{Event, LocalHolder, Signal, Signals},
+    slots::Slots,
+};
 use crate::host::sync::lock;
 
 /// A place in a queue. Dropping it leaves the queue, and the next moves up.

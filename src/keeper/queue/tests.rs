@@ -6,12 +6,13 @@ use futures_util::FutureExt;
 use tokio::task::unconstrained;
 
 use super::{
-    Signal::{Doubt, Notice, Recovery, Release},
+    signals::Signal::{Doubt, Notice, Recovery, Release},
     *,
 };
 use crate::{
     claim::shortage::Shortage,
-    types::{error::NodeError, fencing::Fencing, token::OwnerToken},
+    error::NodeError,
+    types::{key::Fencing, token::OwnerToken},
 };
 
 fn key(name: &str) -> [Arc<Key>; 1] {

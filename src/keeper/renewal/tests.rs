@@ -13,7 +13,7 @@ use crate::{
         origin::Renewal,
         shortage::Shortage,
     },
-    types::error::NodeError,
+    error::NodeError,
 };
 
 /// A schedule of its own for the locks of a manager, which renews none of them itself.

@@ -39,7 +39,7 @@ use crate::{
         failure::Failure,
         scripts::{Delivery, Encoded, Encoding, Route},
     },
-    types::few::Few,
+    types::Few,
 };
 
 pub(super) struct Connection {

@@ -12,9 +12,9 @@ use crate::{
     },
     node::{
         failure::Failure,
-        scripts::{Encoding, RequestId},
+        scripts::{Encoding, request_id::RequestId},
     },
-    types::few::Few,
+    types::Few,
 };
 
 /// What is asked of a node.

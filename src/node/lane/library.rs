@@ -26,7 +26,7 @@ use super::{
 use crate::{
     host::{clock, sync::lock},
     node::failure::Failure,
-    types::few::Few,
+    types::Few,
 };
 
 pub(super) struct LibraryDriver {

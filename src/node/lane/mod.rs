@@ -5,7 +5,7 @@
 
 mod bytes;
 mod clock;
-mod connection;
+pub(crate) mod connection;
 mod driver;
 mod entry;
 mod library;
@@ -13,10 +13,10 @@ mod opening;
 mod queue;
 mod replies;
 mod reply;
-mod site;
+pub(crate) mod site;
 mod state;
-pub(in crate::node) mod stream;
-pub(in crate::node) mod transport;
+pub(super) mod stream;
+pub(super) mod transport;
 
 use std::{
     convert::Infallible,
@@ -35,18 +35,17 @@ use tokio::{
 };
 
 use self::{
-    connection::Unposted,
+    connection::{Unposted, Write},
     entry::{Entry, Posted, Query, Replies},
-    site::Site,
+    site::{OnRelease, Site},
     state::{LaneState, Phase, Way},
 };
-pub(crate) use self::{connection::Write, site::OnRelease};
 use super::{
     failure::Failure,
     message::Database,
     presence::Presence,
     runs::Runs,
-    scripts::{Delivery, Encoded, Encoding, RequestId, Route, decode},
+    scripts::{Delivery, Encoded, Encoding, Route, replies::decode, request_id::RequestId},
     servers::Servers,
     source::Source,
     stranger::Stranger,
@@ -56,8 +55,9 @@ use crate::{
         Claim,
         command::{Answer, Asked, Command, Identity, Via},
     },
+    error::NodeError,
     host::{background::Background, clock as host_clock, silence::attend, sync::lock},
-    types::{error::NodeError, few::Few, settings::Settings},
+    types::{Few, settings::Settings},
 };
 
 /// Is called when there is a connection again. It is called under no mutex and must not block.

@@ -17,7 +17,7 @@ use crate::{
     node::{
         failure::Failure,
         presence::Absence,
-        scripts::{decode, is_unannounced},
+        scripts::replies::{decode, is_unannounced},
     },
     targets,
 };

@@ -7,9 +7,11 @@ use tokio::{sync::oneshot, time::Instant};
 use super::entry::{Entry, Query, Replies};
 use crate::{
     claim::{
-        Claim, News, Turn,
+        Claim, News,
         command::{Outcome, Via},
+        release::Turn,
     },
+    error::NodeError,
     host::clock,
     metrics,
     node::{
@@ -17,7 +19,6 @@ use crate::{
         message::Database,
         presence::{Absence, Presence},
     },
-    types::error::NodeError,
 };
 
 /// Is told what an outcome has decided of a claim's release. It is called under no mutex and must not block.

@@ -1,5 +1,12 @@
 //! Connections of ours: what is written when, who is told what, and when they end.
 
+mod adapter;
+mod learning;
+mod mismatch;
+mod phases;
+mod timeouts;
+mod writing;
+
 use std::pin::Pin;
 
 use futures_util::FutureExt;
@@ -24,16 +31,12 @@ use crate::{
     host::{clock, tasks},
     node::presence::Presence,
     types::{
-        attempt_id::AttemptId, fencing::Fencing, key::Key, token::OwnerToken, validity::ClockDrift,
+        attempt_id::AttemptId,
+        key::{Fencing, Key},
+        token::OwnerToken,
+        validity::ClockDrift,
     },
 };
-
-mod adapter;
-mod learning;
-mod mismatch;
-mod phases;
-mod timeouts;
-mod writing;
 
 fn site() -> Arc<Site> {
     let name: Arc<str> = "a:1".into();

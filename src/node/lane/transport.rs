@@ -6,16 +6,17 @@ use redis::{
     Cmd, Pipeline, RedisError, Value,
     aio::{ConnectionLike, MultiplexedConnection},
 };
-use smallvec::smallvec;
-
-use super::stream::Stream;
-use crate::types::few::Few;
-
 #[cfg(feature = "cluster")]
 use redis::{
     cluster_async::ClusterConnection,
     cluster_routing::{RoutingInfo, SingleNodeRoutingInfo},
 };
+use smallvec::smallvec;
+
+use super::stream::Stream;
+#[cfg(test)]
+use crate::simulation::LONGEST_SILENCE;
+use crate::types::Few;
 
 /// A way to a node that was just opened.
 pub(in crate::node) enum Opened {
@@ -169,5 +170,3 @@ pub(super) fn gather(replies: Vec<Result<Value, RedisError>>) -> LibraryReplies 
 
 #[cfg(not(test))]
 const LONGEST_SILENCE: Duration = Duration::from_secs(5);
-#[cfg(test)]
-use crate::simulation::LONGEST_SILENCE;

@@ -14,15 +14,16 @@ use crate::{
         Claim,
         command::{Answer, Asked, Command, Identity, Outcome, Via},
     },
+    error::NodeError,
     host::{background::Background, tasks},
     node::{
         failure::Failure,
-        lane::{OnRelease, Recovered},
+        lane::{Recovered, site::OnRelease},
         notices::OnNotice,
         peek::Peek,
         search::Search,
     },
-    types::{error::NodeError, key::Key, token::OwnerToken},
+    types::{key::Key, token::OwnerToken},
 };
 
 #[derive(Clone)]

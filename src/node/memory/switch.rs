@@ -15,7 +15,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use crate::{node::failure::Failure, types::error::NodeError};
+use crate::{error::NodeError, node::failure::Failure};
 
 /// How a node in memory fares.
 #[derive(Debug)]

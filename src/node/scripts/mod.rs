@@ -1,16 +1,15 @@
 //! The commands as Lua scripts.
 
 mod arguments;
-mod replies;
-mod request_id;
+pub(super) mod replies;
+pub(super) mod request_id;
 
 use std::sync::LazyLock;
 
 use redis::{Cmd, Script, Value};
 
-use self::arguments::{Arguments, pack};
-pub(super) use self::{
-    replies::{decode, is_unannounced},
+use self::{
+    arguments::{Arguments, pack},
     request_id::RequestId,
 };
 use super::message::Message;
@@ -198,7 +197,11 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::types::{attempt_id::AttemptId, fencing::Fencing, key::Key, token::OwnerToken};
+    use crate::types::{
+        attempt_id::AttemptId,
+        key::{Fencing, Key},
+        token::OwnerToken,
+    };
 
     /// Redis 6 with `lua-replicate-commands no` refuses to write after what differs from server to server, unless
     /// the script says first that its writes be replicated.

@@ -6,7 +6,10 @@ use redis::{ErrorKind, RedisError, Value};
 
 use crate::{
     claim::command::{Answer, Command, KeyState, Released, Whose},
-    types::{attempt_id::AttemptId, holder::is_name, token::OwnerToken},
+    types::{
+        attempt_id::AttemptId,
+        token::{OwnerToken, is_name},
+    },
 };
 
 /// Decodes the reply to `command`. The connection has already checked its request ID.

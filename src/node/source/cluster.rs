@@ -13,14 +13,16 @@ use redis::{
 use tokio::time::timeout;
 
 use super::{
-    super::{failure::Failure, lane::transport::Opened, stranger::Stranger, url},
     access::Access,
     is_tls,
     server::{self, Address},
     tcp::tcp_settings,
     visits::Visits,
 };
-use crate::host::random;
+use crate::{
+    host::random,
+    node::{failure::Failure, lane::transport::Opened, stranger::Stranger, url},
+};
 
 /// A Redis Cluster.
 #[derive(Clone)]

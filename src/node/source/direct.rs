@@ -4,8 +4,8 @@ use std::io;
 
 use futures_util::future::select_ok;
 use redis::{
-    ConnectionAddr, ConnectionInfo, RedisConnectionInfo, RedisResult, io::tcp::TcpSettings,
-    io::tcp::socket2::SockRef,
+    ConnectionAddr, ConnectionInfo, RedisConnectionInfo, RedisResult,
+    io::tcp::{TcpSettings, socket2::SockRef},
 };
 #[cfg(unix)]
 use tokio::net::UnixStream;
@@ -14,7 +14,8 @@ use tokio::{
     net::{TcpStream, lookup_host},
 };
 
-use super::{super::lane::stream::Stream, access::Access};
+use super::access::Access;
+use crate::node::lane::stream::Stream;
 
 /// Connects to a server over TCP, with TLS or without, or a Unix socket. `None`: it is reached in another way.
 pub(super) async fn connect_native(

@@ -6,13 +6,11 @@ use redis::{Client, ConnectionInfo, RedisConnectionInfo, RedisError};
 use super::cluster::Cluster;
 #[cfg(feature = "sentinel")]
 use super::sentinel::Sentinel;
-use super::{
-    super::url::{self, Target},
-    Source,
-    access::Access,
-    tcp,
+use super::{Source, access::Access, tcp};
+use crate::{
+    error::{Error, Result},
+    node::url::{self, Target},
 };
-use crate::types::error::{Error, Result};
 
 impl Source {
     /// Reads a URL. It may hold a password, so that no error repeats it.

@@ -1,9 +1,9 @@
 //! Where the connections to a Redis node come from: addresses or a caller's pool.
 
-mod access;
+pub(super) mod access;
 #[cfg(feature = "cluster")]
 mod cluster;
-mod credentials;
+pub(crate) mod credentials;
 mod direct;
 mod making;
 #[cfg(feature = "cluster")]
@@ -36,12 +36,11 @@ use redis::{
 use tokio::io::split;
 use tokio::sync::Semaphore;
 
+use self::access::Access;
 #[cfg(feature = "cluster")]
 use self::cluster::Cluster;
-pub use self::credentials::Credentials;
 #[cfg(feature = "sentinel")]
 use self::sentinel::Sentinel;
-pub(super) use self::{access::Access, credentials::Provider};
 use super::{failure::Failure, lane::transport::Opened, stranger::Stranger, url};
 #[cfg(test)]
 use crate::simulation::Server;

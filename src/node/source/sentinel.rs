@@ -23,13 +23,15 @@ use self::{
     reports::{Master, Reports},
 };
 use super::{
-    super::{failure::Failure, lane::transport::Opened, stranger::Stranger, url},
     ASKING, Connected, Failover,
     access::Access,
     is_tls,
     server::{self, Address},
 };
-use crate::host::{silence::unless_silent, sync::lock, tasks};
+use crate::{
+    host::{silence::unless_silent, sync::lock, tasks},
+    node::{failure::Failure, lane::transport::Opened, stranger::Stranger, url},
+};
 
 /// A deployment under Sentinel.
 #[derive(Clone)]

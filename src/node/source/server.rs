@@ -8,12 +8,8 @@ use redis::{
     aio::{AsyncPushSender, MultiplexedConnection},
 };
 
-use super::{
-    super::{failure::Failure, lane::transport::Opened, stranger::Stranger},
-    access::Access,
-    credentials::Feeds,
-    direct,
-};
+use super::{access::Access, credentials::Feeds, direct};
+use crate::node::{failure::Failure, lane::transport::Opened, stranger::Stranger};
 
 /// Connects a lane, and finds out why if that comes to nothing.
 pub(super) async fn connect(

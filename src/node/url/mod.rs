@@ -24,9 +24,9 @@ use self::{
     several::MASTER_NAME,
 };
 use crate::{
-    outside::{next_setting, redact},
+    error::{Error, Result},
+    outside::redact::{next_setting, redact},
     targets,
-    types::error::{Error, Result},
 };
 
 /// What a URL leads to.
