@@ -15,8 +15,8 @@ use crate::{
         shortage::Shortage,
     },
     error::{NodeError, Result},
-    host::clock,
     keeper::Keeper,
+    rt::clock,
     types::{
         attempt_id::AttemptId,
         key::Key,

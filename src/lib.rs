@@ -76,7 +76,6 @@ mod election;
 mod error;
 #[cfg(any(doc, doctest))]
 pub mod guide;
-mod host;
 mod inspect;
 mod keeper;
 mod lock;
@@ -93,6 +92,7 @@ mod preflight;
 #[cfg(feature = "model")]
 #[doc(hidden)]
 pub mod readers;
+mod rt;
 mod targets;
 mod types;
 

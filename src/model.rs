@@ -23,8 +23,8 @@ use crate::{
         fencing::Choice,
         origin::{Offer, Origin},
     },
-    host::clock,
     node::memory::kept::{Kept, Names},
+    rt::clock,
     types::{
         attempt_id::AttemptId,
         key::{Fencing, Key},

@@ -15,11 +15,11 @@ use crate::{
         waiting::Question,
     },
     error::{Error, Result},
-    host::clock,
     keeper::{
         Keeper,
         claim_guard::{ClaimGuard, Grant},
     },
+    rt::clock,
     types::{Few, attempt_id::AttemptId, key::Key, ticket::LockTicket, token::OwnerToken},
 };
 

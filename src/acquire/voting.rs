@@ -13,12 +13,12 @@ use crate::{
         waiting::Question,
     },
     error::{Error, Result},
-    host::clock,
     keeper::{
         claim_guard::{ClaimGuard, Grant},
         outage::Health,
         quorum::Quorum,
     },
+    rt::clock,
 };
 
 /// The votes of one attempt.

@@ -8,7 +8,6 @@ use tokio::time::{Instant, sleep_until};
 use super::{Acquire, SAFETY_LOOK, pause::Pause, take_over};
 use crate::{
     error::Result,
-    host::clock,
     keeper::{
         claim_guard::ClaimGuard,
         queue::{
@@ -16,6 +15,7 @@ use crate::{
             signals::{Event, Signal, Signals},
         },
     },
+    rt::clock,
 };
 
 impl Acquire {

@@ -8,8 +8,8 @@ use tracing::Span;
 use super::{Claim, News, release::Turn};
 use crate::{
     error::LossReason,
-    host::{clock, sync::lock},
     metrics::{self, Label},
+    rt::{clock, lock},
     types::{
         token::{FencingToken, Mark},
         validity::ClockDrift,

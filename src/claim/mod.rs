@@ -41,8 +41,8 @@ use self::{
 use crate::{
     claim::origin::{Offer, Origin, Renewal},
     error::{LossReason, NodeError, Result},
-    host::{clock, sync::lock},
     metrics::Label,
+    rt::{clock, lock},
     types::{
         Few, Votes,
         validity::{ClockDrift, quorum, supported_by},

@@ -4,7 +4,7 @@ use std::{fmt, sync::Arc, time::Duration};
 
 use tokio::time::Instant;
 
-use crate::{host::random, metrics::Label, types::event::RenewalEvent};
+use crate::{metrics::Label, rt::random, types::event::RenewalEvent};
 
 /// What a claim is made with.
 #[derive(Debug)]

@@ -18,8 +18,9 @@ use super::{
 use crate::{
     claim::origin::Origin,
     error::{Error, LossReason, Result},
-    host::{clock, sync::lock},
-    metrics, targets,
+    metrics,
+    rt::{clock, lock},
+    targets,
     types::{Votes, token::Mark},
 };
 

@@ -12,7 +12,7 @@ use super::{
     origin::Renewal,
     shortage::Shortage,
 };
-use crate::host::{clock, sync::lock};
+use crate::rt::{clock, lock};
 
 impl Claim {
     /// How the lock is renewed, if it is.

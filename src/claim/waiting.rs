@@ -12,7 +12,7 @@ use std::{
 use tokio::task::coop::cooperative;
 
 use super::{Claim, ClaimState};
-use crate::{host::sync::lock, types::Few};
+use crate::{rt::lock, types::Few};
 
 /// What somebody waits to know of a claim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

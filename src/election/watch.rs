@@ -14,10 +14,9 @@ use super::{
 };
 use crate::{
     error::{Error, Result},
-    host::tasks,
     inspect::LockStatus,
     keeper::{queue::observers::Hearing, quorum::Subscriptions},
-    targets,
+    rt, targets,
     types::{
         retry::{below, doubled},
         token::FencingToken,
@@ -226,7 +225,7 @@ impl Inspection {
         let election = election.clone();
         let asked = Instant::now();
         if let Some(runtime) = election.keeper.settings.background.runtime() {
-            tasks::spawn(&runtime, async move {
+            rt::spawn(&runtime, async move {
                 // Nobody may want to know any more.
                 let _told = tell.send((election.look().await, Instant::now()));
             });

@@ -11,8 +11,8 @@ use tracing::Span;
 use crate::{
     claim::{Claim, command::Identity, origin::Offer, waiting::Question},
     error::{Error, Result},
-    host::clock,
     keeper::{Keeper, tell::warn_of_unreported_loss},
+    rt::clock,
     targets,
     types::{attempt_id::AttemptId, key::Key, token::OwnerToken},
 };

@@ -7,8 +7,8 @@ use tokio::time::sleep;
 use crate::{
     claim::{Claim, command::Touch, waiting::Question},
     error::{Error, LossReason, Result},
-    host::clock,
     keeper::Keeper,
+    rt::clock,
     targets,
     types::retry::below,
 };

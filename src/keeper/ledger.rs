@@ -16,8 +16,8 @@ use tokio::sync::{Notify, futures::Notified};
 use self::{claims::Claims, release::Retries};
 use crate::{
     claim::{Claim, origin::Origin},
-    host::sync::lock,
     keeper::{queue::Queues, quorum::Quorum},
+    rt::lock,
     targets,
     types::{attempt_id::AttemptId, key::Key, settings::Settings, token::OwnerToken},
 };

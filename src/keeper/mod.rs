@@ -22,8 +22,8 @@ use self::{ledger::Ledger, queue::Queues, quorum::Quorum, runtimes::Runtimes};
 use crate::{
     claim::{Claim, origin::Renewal},
     error::{Error, LossReason, Result},
-    host::background::is_in_task,
     node::Node,
+    rt::background::is_in_task,
     types::{
         key::{Fencing, Key},
         settings::Settings,

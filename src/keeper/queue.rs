@@ -21,8 +21,8 @@ use self::{
     slots::{Slot, Slots},
 };
 use crate::{
-    host::sync::lock,
     keeper::outage::{Health, Outage},
+    rt::lock,
     types::key::{Key, LONGEST_KEY},
 };
 

@@ -17,7 +17,6 @@ use crate::{
         command::{Asked, Command},
         waiting::Question,
     },
-    host::silence::attend,
     node::{
         Node,
         lane::{connection::Write, site::OnRelease},
@@ -25,6 +24,7 @@ use crate::{
         notices::{Notice, OnNotice},
         servers::Servers,
     },
+    rt::timeout::attend,
     types::{key::Key, settings::Settings, validity::quorum},
 };
 

@@ -19,7 +19,6 @@ use crate::{
         hold::Extension,
         waiting::Question,
     },
-    host::clock,
     keeper::{
         ledger::Ledger,
         quorum::Quorum,
@@ -27,6 +26,7 @@ use crate::{
     },
     metrics,
     node::lane::connection::Write,
+    rt::clock,
     targets,
     types::event::RenewalEvent,
 };

@@ -20,7 +20,7 @@ use super::{
 };
 use crate::{
     claim::Claim,
-    host::{sync::lock, tasks},
+    rt::{self, lock},
     targets,
 };
 
@@ -69,7 +69,7 @@ impl Keeper {
             && self.runs_on() != Some(runtime.id())
         {
             let stay = Stay { keeper: Arc::downgrade(self), runtime: runtime.id() };
-            tasks::spawn(&runtime, async move {
+            rt::spawn(&runtime, async move {
                 let _stay = stay;
                 let _ended = ended.await;
             });
@@ -101,7 +101,7 @@ impl Keeper {
             runtime: runtime.id(),
             _background: self.settings.background.clone(),
         };
-        tasks::spawn(runtime, run(task));
+        rt::spawn(runtime, run(task));
     }
 
     /// Goes on elsewhere, if the manager was used on another runtime than the one that has ended. Returns whether it

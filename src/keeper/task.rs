@@ -18,7 +18,7 @@ use tokio::{
 use super::{Keeper, ledger::Ledger, renewal::Schedule};
 use crate::{
     claim::Claim,
-    host::{background::Background, clock},
+    rt::{background::Background, clock},
 };
 
 /// What the background task owns. If its runtime ends before the manager, the task moves on.

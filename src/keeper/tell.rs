@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use crate::{
     claim::{Claim, shortage::Shortage},
     error::LossReason,
-    host::clock,
+    rt::clock,
     targets,
     types::event::RenewalEvent,
 };

@@ -15,7 +15,7 @@ use crate::{
         command::Command,
         origin::{Offer, Origin},
     },
-    host::clock,
+    rt::clock,
     types::attempt_id::AttemptId,
 };
 

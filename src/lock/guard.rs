@@ -8,13 +8,13 @@ use tracing::Instrument;
 use crate::{
     claim::{Claim, origin::Renewal},
     error::Result,
-    host::clock,
     keeper::{
         Keeper,
         claim_guard::ClaimGuard,
         extend::{extend, extend_once},
     },
     lock::watch::{Lost, WarnBefore, WhileHeld},
+    rt::clock,
     targets,
     types::{
         ticket::LockTicket,

@@ -8,13 +8,13 @@ use tokio::time::Instant;
 use crate::{
     claim::{Claim, origin::Renewal},
     error::{Error, Result},
-    host::clock,
     keeper::Keeper,
     lock::{
         guard::LockGuard,
         loss::Loss,
         watch::{Lost, WarnBefore, WhileHeld},
     },
+    rt::clock,
     types::token::FencingToken,
 };
 

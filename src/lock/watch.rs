@@ -18,7 +18,7 @@ use tokio::{
 use crate::{
     claim::Claim,
     error::{Error, LossReason, Result},
-    host::clock,
+    rt::clock,
     targets,
 };
 

@@ -5,9 +5,9 @@ use std::{collections::HashSet, sync::Arc, time::Duration};
 use super::LockManager;
 use crate::{
     error::{Error, Result},
-    host::background::Background,
     keeper::Keeper,
     node::Node,
+    rt::background::Background,
     types::{retry::Retry, settings::Settings, validity::ClockDrift},
 };
 

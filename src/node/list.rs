@@ -3,7 +3,7 @@
 use super::Node;
 use crate::{
     error::{Error, Result},
-    outside::urls,
+    outside::urls::urls,
 };
 
 impl Node {

@@ -24,7 +24,7 @@ use self::{
 use super::notices::{Notice, OnNotice};
 use crate::{
     claim::command::{Answer, Command, Identity, Keep, Released},
-    host::sync::lock,
+    rt::lock,
     types::key::Key,
 };
 

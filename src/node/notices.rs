@@ -27,7 +27,7 @@ use super::{
     source::Source,
 };
 use crate::{
-    host::{background::Background, silence::unless_silent, sync::lock},
+    rt::{background::Background, lock, timeout::unless_silent},
     targets,
     types::{Few, key::Key, retry::doubled, settings::Settings},
 };

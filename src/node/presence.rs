@@ -11,7 +11,7 @@ use std::{
 use tokio::time::Instant;
 
 use crate::{
-    host::{clock, sync::lock},
+    rt::{clock, lock},
     targets,
 };
 

@@ -22,7 +22,7 @@ use std::{
 
 use tokio::time::Instant;
 
-use crate::host::sync::lock;
+use crate::rt::lock;
 
 /// What a server says of its present run.
 #[derive(Clone, Debug, Default)]

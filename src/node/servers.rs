@@ -24,7 +24,7 @@ use tokio::{
 };
 
 use super::failure::Failure;
-use crate::{host::sync::lock, types::validity::quorum};
+use crate::{rt::lock, types::validity::quorum};
 
 /// The servers of a manager's nodes.
 #[derive(Debug)]

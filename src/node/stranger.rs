@@ -14,7 +14,7 @@ use tokio::{
 };
 
 use super::failure::Failure;
-use crate::host::sync::lock;
+use crate::rt::lock;
 
 /// What a node last said to a stranger.
 #[derive(Debug, Default)]

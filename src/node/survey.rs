@@ -10,7 +10,7 @@ use super::{
     lane::Lane,
     words,
 };
-use crate::{error::NodeError, host::clock::wall_micros, types::key::Key};
+use crate::{error::NodeError, rt::clock::wall_micros, types::key::Key};
 
 /// What is asked of a node.
 #[derive(Clone, Copy, Debug)]

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::host::random;
+use crate::rt::random;
 
 /// Tells one attempt of an owner, and the lock that it became, from all others of the same owner.
 ///

@@ -2,7 +2,7 @@
 
 use std::{fmt, sync::Arc, time::Duration};
 
-use crate::host::random;
+use crate::rt::random;
 
 /// The delays between the attempts of an [`acquire`](crate::LockRequest::acquire), and their number.
 ///

@@ -8,7 +8,7 @@ use super::{
 };
 use crate::{
     error::{Error, Result},
-    host::background::Background,
+    rt::background::Background,
     types::{
         key::check_prefix,
         retry::Retry,

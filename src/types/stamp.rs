@@ -76,7 +76,7 @@ const LONGEST_MS: u64 = 86_400_000;
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::host::random;
+    use crate::rt::random;
 
     const NOW: u64 = 1_790_000_000_123_456;
 

@@ -6,7 +6,7 @@ use std::{fmt, time::Duration};
 
 use crate::{
     error::{Error, Result},
-    host::random,
+    rt::random,
     types::stamp::{self, Stamp},
 };
 

@@ -18,9 +18,7 @@ use super::{
     server::Server,
     world::Setting,
 };
-use crate::{
-    LockGuard, LockManager, LockRequest, Node, OwnerToken, Result, Retry, host::sync::lock,
-};
+use crate::{LockGuard, LockManager, LockRequest, Node, OwnerToken, Result, Retry, rt::lock};
 
 /// A process and its manager.
 pub(super) struct Client {

@@ -3,7 +3,7 @@
 use std::{ops::Range, sync::Mutex, time::Duration};
 
 use super::rng::Rng;
-use crate::host::sync::lock;
+use crate::rt::lock;
 
 #[derive(Debug)]
 pub(super) struct Dice(Mutex<Rng>);

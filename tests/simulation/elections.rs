@@ -23,7 +23,7 @@ use super::{
     process::{Process, now},
     world::{Setting, World},
 };
-use crate::{Election, Error, Leader, LockGuard, claim::command::Answer, host::sync::lock};
+use crate::{Election, Error, Leader, LockGuard, claim::command::Answer, rt::lock};
 
 /// What is known of the terms of the election.
 #[derive(Default)]

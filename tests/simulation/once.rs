@@ -10,7 +10,7 @@ use super::{
     plan::Plan,
     process::now,
 };
-use crate::{LockGuard, LockRequest, Once, OwnerToken, host::sync::lock};
+use crate::{LockGuard, LockRequest, Once, OwnerToken, rt::lock};
 
 /// What is known of work that was to run once.
 #[derive(Default)]

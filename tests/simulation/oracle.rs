@@ -24,7 +24,7 @@ use crate::{
         Claim,
         command::{Answer, Command, Released},
     },
-    host::sync::lock,
+    rt::lock,
     types::{attempt_id::AttemptId, token::Mark},
 };
 

@@ -15,7 +15,7 @@ use std::{
 
 use tokio::time::Instant;
 
-use crate::host::{clock, sync::lock};
+use crate::rt::{clock, lock};
 
 #[derive(Debug)]
 pub(crate) struct Process {

@@ -22,11 +22,11 @@ use super::{
 };
 use crate::{
     claim::command::{Answer, Command, Keep, Released, Touch},
-    host::sync::lock,
     node::{
         memory::kept::{Kept, Names},
         scripts::scripts,
     },
+    rt::lock,
     types::{
         attempt_id::AttemptId,
         key::{Fencing, Key},

@@ -26,7 +26,7 @@ use super::{
     trace::{Trace, Tracing},
 };
 use crate::{
-    host::{random, sync::lock},
+    rt::{lock, random},
     types::validity::quorum,
 };
 

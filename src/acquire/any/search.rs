@@ -21,7 +21,6 @@ use crate::{
         spec::{LockSpec, Refusal},
     },
     error::Error,
-    host::random,
     keeper::{
         Keeper,
         claim_guard::ClaimGuard,
@@ -32,6 +31,7 @@ use crate::{
             slots::{Slot, Slots},
         },
     },
+    rt::random,
     types::{
         key::Key,
         token::{Mark, OwnerToken},

@@ -15,8 +15,8 @@ use tokio::time::{Instant, sleep_until};
 use super::Ledger;
 use crate::{
     claim::{Claim, command::Asked, release::Turn},
-    host::{clock, sync::lock},
     node::lane::connection::Write,
+    rt::{clock, lock},
     types::retry::{below, doubled},
 };
 

@@ -9,7 +9,7 @@ use std::{
 };
 
 use super::Queues;
-use crate::host::sync::lock;
+use crate::rt::lock;
 
 /// The observers of a manager, by key and by number.
 #[derive(Debug, Default)]

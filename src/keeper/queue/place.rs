@@ -9,7 +9,7 @@ use super::{
     signals::{Event, LocalHolder, Signal, Signals},
     slots::Slots,
 };
-use crate::host::sync::lock;
+use crate::rt::lock;
 
 /// A place in a queue. Dropping it leaves the queue, and the next moves up.
 #[derive(Debug)]

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use tokio::time::Instant;
 
 use crate::{
-    host::sync::lock,
+    rt::lock,
     types::{key::Key, token::OwnerToken},
 };
 

@@ -12,8 +12,8 @@ use super::{
 };
 use crate::{
     claim::command::Outcome,
-    host::clock,
     node::{failure::Failure, presence::Absence},
+    rt::clock,
 };
 
 pub(super) struct Clock {

@@ -34,11 +34,11 @@ use super::{
 };
 use crate::{
     claim::command::{Command, Via},
-    host::{clock, sync::lock},
     node::{
         failure::Failure,
         scripts::{Delivery, Encoded, Encoding, Route},
     },
+    rt::{clock, lock},
     types::Few,
 };
 

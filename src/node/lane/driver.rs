@@ -15,8 +15,8 @@ use super::{
     clock::Clock, connection::Connection, entry::Reply, queue::Mismatch, reply, site::Untold,
 };
 use crate::{
-    host::{clock, sync::lock},
     node::failure::Failure,
+    rt::{clock, lock},
 };
 
 pub(super) struct Driver<R> {

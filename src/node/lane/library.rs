@@ -24,8 +24,8 @@ use super::{
     transport::Transport,
 };
 use crate::{
-    host::{clock, sync::lock},
     node::failure::Failure,
+    rt::{clock, lock},
     types::Few,
 };
 

@@ -56,7 +56,7 @@ use crate::{
         command::{Answer, Asked, Command, Identity, Via},
     },
     error::NodeError,
-    host::{background::Background, clock as host_clock, silence::attend, sync::lock},
+    rt::{background::Background, clock as host_clock, lock, timeout::attend},
     types::{Few, settings::Settings},
 };
 

@@ -18,13 +18,13 @@ use super::{
     transport::Opened,
 };
 use crate::{
-    host::{silence::unless_silent, sync::lock, tasks},
     node::{
         failure::Failure,
         presence::Absence,
         runs::{Ageless, Behind, Run},
         source::{Connected, Failover},
     },
+    rt::{self, lock, timeout::unless_silent},
     targets,
 };
 
@@ -35,7 +35,7 @@ impl SharedLane {
         let mut opening = Opening { lane: self.clone(), dial, opened: None };
         // Where there is no runtime, the lane goes on with what it has.
         let Some(runtime) = self.background.runtime() else { return };
-        tasks::spawn(&runtime, async move {
+        rt::spawn(&runtime, async move {
             let lane = opening.lane.clone();
             let Dial { failures, doubted } = &opening.dial;
             let patience = lane.source.patience(lane.site.node_timeout);
@@ -171,9 +171,9 @@ fn spawn_driver(
     failover: Option<Failover>,
 ) {
     let runtime = Handle::current();
-    let Some(failover) = failover else { return tasks::spawn(&runtime, driver) };
+    let Some(failover) = failover else { return rt::spawn(&runtime, driver) };
     let connection = connection.clone();
-    tasks::spawn(&runtime, async move {
+    rt::spawn(&runtime, async move {
         let mut driver = pin!(driver);
         tokio::select! {
             // A busy driver would use up the task's budget and starve the polling if it came first.

@@ -14,7 +14,7 @@ use super::{
     connection::Standing,
     entry::{Entry, Reply},
 };
-use crate::{host::clock, node::failure::Failure};
+use crate::{node::failure::Failure, rt::clock};
 
 pub(super) struct Queue {
     /// What is to be written, where that is ours to do.

@@ -13,12 +13,12 @@ use super::{
 };
 use crate::{
     claim::command::{Command, Outcome},
-    host::sync::lock,
     node::{
         failure::Failure,
         presence::Absence,
         scripts::replies::{decode, is_unannounced},
     },
+    rt::lock,
     targets,
 };
 

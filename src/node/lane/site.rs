@@ -12,13 +12,13 @@ use crate::{
         release::Turn,
     },
     error::NodeError,
-    host::clock,
     metrics,
     node::{
         failure::Failure,
         message::Database,
         presence::{Absence, Presence},
     },
+    rt::clock,
 };
 
 /// Is told what an outcome has decided of a claim's release. It is called under no mutex and must not block.

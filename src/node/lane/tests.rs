@@ -28,8 +28,8 @@ use super::{
 };
 use crate::{
     claim::origin::{Offer, Origin},
-    host::{clock, tasks},
     node::presence::Presence,
+    rt::{self, clock},
     types::{
         attempt_id::AttemptId,
         key::{Fencing, Key},
@@ -86,7 +86,7 @@ fn connection(room: usize) -> (Arc<Connection>, DuplexStream) {
     let bytes = Bytes::new(Box::new(writer));
     let connection = Connection::new(site(), 0, FIT, TO_ONE_SERVER, None, Some(bytes));
     let driver = Driver::new(connection.clone(), reader, Vec::new());
-    tasks::spawn(&Handle::current(), driver.run());
+    rt::spawn(&Handle::current(), driver.run());
     (connection, theirs)
 }
 

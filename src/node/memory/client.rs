@@ -15,7 +15,6 @@ use crate::{
         command::{Answer, Asked, Command, Identity, Outcome, Via},
     },
     error::NodeError,
-    host::{background::Background, tasks},
     node::{
         failure::Failure,
         lane::{Recovered, site::OnRelease},
@@ -23,6 +22,7 @@ use crate::{
         peek::Peek,
         search::Search,
     },
+    rt::{self, background::Background},
     types::{key::Key, token::OwnerToken},
 };
 
@@ -51,7 +51,7 @@ impl MemoryClient {
             // Unconstrained: a caller that has used up its budget would be turned away, and the place in the order be lost.
             let mut call = Box::pin(unconstrained(call.see_through()));
             if call.as_mut().now_or_never().is_none() {
-                tasks::spawn(&runtime, call);
+                rt::spawn(&runtime, call);
             }
         }
     }

@@ -6,7 +6,7 @@ use tokio::time::Instant;
 
 use super::Store;
 use crate::{
-    host::sync::lock,
+    rt::lock,
     types::{key::Key, token::OwnerToken},
 };
 

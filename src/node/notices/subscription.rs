@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::{Attendance, SharedSubscriber, SubscriptionState, attend};
 use crate::{
-    host::{background::Background, sync::lock, tasks},
+    rt::{self, background::Background, lock},
     types::key::Key,
 };
 
@@ -27,7 +27,7 @@ impl Subscription {
         drop(state);
         if let Some(runtime) = runtime {
             let attendance = Attendance { shared: self.shared.clone(), is_over: false };
-            tasks::spawn(&runtime, attend(attendance));
+            rt::spawn(&runtime, attend(attendance));
         }
     }
 

@@ -2,7 +2,7 @@
 
 use redis::Value;
 
-use crate::host::random;
+use crate::rt::random;
 
 /// The last argument of a script call. The script echoes it, alone or as the first element of an array.
 ///

@@ -20,8 +20,8 @@ use super::{
     visits::Visits,
 };
 use crate::{
-    host::random,
     node::{failure::Failure, lane::transport::Opened, stranger::Stranger, url},
+    rt::random,
 };
 
 /// A Redis Cluster.

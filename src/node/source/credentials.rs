@@ -20,7 +20,7 @@ use redis::{
 use tokio::time::{Instant, sleep_until};
 
 use super::ASKING;
-use crate::{host::sync::lock, targets};
+use crate::{rt::lock, targets};
 
 /// A user, a password or token, and how long it is valid: what the provider of
 /// [`Node::with_credentials`](crate::Node::with_credentials) returns. `Debug` does not show the password.

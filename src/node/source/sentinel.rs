@@ -29,8 +29,8 @@ use super::{
     server::{self, Address},
 };
 use crate::{
-    host::{silence::unless_silent, sync::lock, tasks},
     node::{failure::Failure, lane::transport::Opened, stranger::Stranger, url},
+    rt::{self, lock, timeout::unless_silent},
 };
 
 /// A deployment under Sentinel.
@@ -130,7 +130,7 @@ impl Sentinel {
             async move { self.open_for_pushes(&address, forward).await }
         };
         let (connection, failover) = self.find_master(open, node_timeout).await?;
-        tasks::spawn(&Handle::current(), async move {
+        rt::spawn(&Handle::current(), async move {
             tokio::select! {
                 biased;
                 _ = closed.recv() => {}

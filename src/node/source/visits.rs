@@ -12,7 +12,7 @@ use redis::{RedisFuture, io::AsyncDNSResolver};
 use tokio::{net::lookup_host, sync::Notify, time::sleep};
 
 use super::{pace::Pace, server::Address};
-use crate::host::sync::lock;
+use crate::rt::lock;
 
 /// The addresses that one connection to a cluster begins with.
 #[derive(Clone, Default)]

@@ -6,7 +6,10 @@ use futures_util::future::{AbortHandle, abortable};
 use redis::{AsyncConnectionConfig, RedisConnectionInfo, aio::MultiplexedConnection};
 
 use super::*;
-use crate::node::lane::{library::LibraryDriver, transport::Transport};
+use crate::{
+    node::lane::{library::LibraryDriver, transport::Transport},
+    rt,
+};
 
 /// A connection with room for two calls, the server's end of it, and what ends its driver.
 pub(super) async fn adapted() -> (Arc<Connection>, DuplexStream, AbortHandle) {
@@ -17,8 +20,8 @@ pub(super) async fn adapted() -> (Arc<Connection>, DuplexStream, AbortHandle) {
     let connection = undriven(TO_ONE_SERVER);
     let driver = LibraryDriver::new(Weak::new(), connection.clone(), Transport::Server(wire), 2);
     let (driver, end) = abortable(driver.run());
-    tasks::spawn(&Handle::current(), task);
-    tasks::spawn(&Handle::current(), driver.map(drop));
+    rt::spawn(&Handle::current(), task);
+    rt::spawn(&Handle::current(), driver.map(drop));
     (connection, theirs, end)
 }
 

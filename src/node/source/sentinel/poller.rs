@@ -14,12 +14,12 @@ use super::{
     reports::{Master, Reports},
 };
 use crate::{
-    host::silence::unless_silent,
     node::{
         failure::Failure,
         source::server::{self, Address},
         url,
     },
+    rt::timeout::unless_silent,
 };
 
 /// Makes progress only in [`update`](Self::update). Dropping it closes its connections.

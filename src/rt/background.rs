@@ -20,10 +20,8 @@ use tokio::{
     task::{coop::consume_budget, yield_now},
 };
 
-use crate::{
-    error::{Error, Result},
-    host::sync::lock,
-};
+use super::lock;
+use crate::error::{Error, Result};
 
 /// Where the tasks of a manager live: on the runtime of the first caller, or on a thread of their own, which ends
 /// with the last clone.
