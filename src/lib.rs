@@ -72,26 +72,21 @@
 
 mod acquire;
 mod claim;
+mod config;
 mod election;
 mod error;
 #[cfg(any(doc, doctest))]
 pub mod guide;
 mod inspect;
+#[doc(hidden)]
+pub mod internals;
 mod keeper;
 mod lock;
 mod manager;
 mod marks;
 mod metrics;
-#[cfg(feature = "model")]
-#[doc(hidden)]
-pub mod model;
 mod node;
-#[doc(hidden)]
-pub mod outside;
 mod preflight;
-#[cfg(feature = "model")]
-#[doc(hidden)]
-pub mod readers;
 mod rt;
 mod targets;
 mod types;
@@ -103,10 +98,6 @@ pub use redis;
 
 #[cfg(feature = "metrics")]
 pub use crate::metrics::describe_metrics;
-/// For the command `redlatch`.
-#[cfg(feature = "tls-rustls")]
-#[doc(hidden)]
-pub use crate::node::certificates::Certificates;
 #[cfg(feature = "test-util")]
 pub use crate::node::faults::Faults;
 pub use crate::{
@@ -134,6 +125,16 @@ pub use crate::{
         validity::ClockDrift,
     },
 };
+
+// Earlier releases exported the internals under these paths.
+#[cfg(feature = "tls-rustls")]
+#[doc(hidden)]
+pub use crate::internals::Certificates;
+#[doc(hidden)]
+pub use crate::internals::config as outside;
+#[cfg(feature = "model")]
+#[doc(hidden)]
+pub use crate::internals::{model, readers};
 
 /// The examples in the README are tested with the crate's own.
 #[cfg(doctest)]

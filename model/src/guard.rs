@@ -1,6 +1,6 @@
 //! Whoever wants the lock: an attempt, and what drives it as `acquire` and the renewals do.
 
-use redlatch::model::{Ask, Attempt, Count, Leave, Name, Next, Reply};
+use redlatch::internals::model::{Ask, Attempt, Count, Leave, Name, Next, Reply};
 
 use crate::shortcut::Shortcut;
 

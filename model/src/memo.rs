@@ -6,7 +6,7 @@ use std::{
     sync::{PoisonError, RwLock},
 };
 
-use redlatch::model::{Ask, Name, Node, Reply, Seen};
+use redlatch::internals::model::{Ask, Name, Node, Reply, Seen};
 use tokio::runtime::Runtime;
 
 use crate::{

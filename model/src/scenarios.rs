@@ -1,6 +1,6 @@
 //! The worlds that are searched, and where each shortcut is refuted.
 
-use redlatch::model::{Count, Leave, Name};
+use redlatch::internals::model::{Count, Leave, Name};
 
 use crate::{
     memo::Memo,

@@ -1,6 +1,6 @@
 //! The rules that one might leave out, each with what the others do then. All of them are known to go wrong.
 
-use redlatch::model::{Ask, Count, Leave, Name, Node, Reply};
+use redlatch::internals::model::{Ask, Count, Leave, Name, Node, Reply};
 
 /// A rule that is left out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,6 +1,6 @@
 //! What can happen next in a world, and where it leads.
 
-use redlatch::model::{Ask, Leave, Name, Reply};
+use redlatch::internals::model::{Ask, Leave, Name, Reply};
 use stateright::{Model, Property};
 
 use crate::{

@@ -1,6 +1,6 @@
 //! Tells what happened, step by step.
 
-use redlatch::model::{Ask, Leave, Name, Reply};
+use redlatch::internals::model::{Ask, Leave, Name, Reply};
 
 use crate::{
     guard::Stage,

@@ -1,6 +1,6 @@
 //! The world that is searched: nodes, guards, and what is on its way between them in any order.
 
-use redlatch::model::{Ask, Count, Leave, Name, Reply};
+use redlatch::internals::model::{Ask, Count, Leave, Name, Reply};
 
 use crate::{
     guard::Stage,

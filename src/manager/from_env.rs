@@ -1,17 +1,17 @@
 //! Managers with the settings that the environment has for all.
 
 use super::{LockManager, builder::LockManagerBuilder};
+#[cfg(feature = "tls-rustls")]
+use crate::{config::NamedFile, node::certificates::Certificates};
 use crate::{
+    config::{
+        named, odd_prefix, time_variable, unexpanded::unexpanded_variable, unknown_variables,
+        variable,
+    },
     error::{Error, Result},
     node::Node,
-    outside::{
-        named, names::unknown_variables, odd_prefix, time_variable,
-        unexpanded::unexpanded_variable, variable,
-    },
     targets,
 };
-#[cfg(feature = "tls-rustls")]
-use crate::{node::certificates::Certificates, outside::file::NamedFile};
 
 impl LockManager {
     /// Creates a manager from the environment variables that the command `redlatch` reads, so that a service and its cron

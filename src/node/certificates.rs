@@ -4,8 +4,8 @@ use std::fmt;
 
 use super::Node;
 use crate::{
+    config::{NamedFile, named, parse::read},
     error::{Error, Result},
-    outside::{file::NamedFile, named, text::read},
 };
 
 /// The certificates that options or variables name, for all nodes.

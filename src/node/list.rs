@@ -2,8 +2,8 @@
 
 use super::Node;
 use crate::{
+    config::parse::urls,
     error::{Error, Result},
-    outside::urls::urls,
 };
 
 impl Node {
@@ -29,8 +29,7 @@ impl Node {
     /// [`Error::Config`](crate::Error::Config) if a URL is invalid, or needs a feature that is not enabled. Of several,
     /// the message says which.
     pub fn list(text: &str) -> Result<Vec<Self>> {
-        let mut nodes: Vec<_> =
-            urls::urls(text).into_iter().map(|(_, url)| Self::open(url)).collect();
+        let mut nodes: Vec<_> = urls(text).into_iter().map(|(_, url)| Self::open(url)).collect();
         number(&mut nodes);
         nodes.into_iter().collect()
     }

@@ -3,8 +3,9 @@
 use std::path::PathBuf;
 
 use redlatch::{
-    Certificates, Node,
-    outside::{NamedFile, time_variable, variable},
+    Node,
+    internals::Certificates,
+    internals::config::{NamedFile, time_variable, variable},
 };
 use rustix::process::Signal;
 use tokio::select;

@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use redlatch::{Node, outside::redact_trailing};
+use redlatch::{Node, internals::config::redact_trailing};
 use serde::Serialize;
 
 use crate::{

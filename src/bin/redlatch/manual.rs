@@ -3,7 +3,7 @@
 use clap::CommandFactory;
 use clap_complete::Shell;
 use clap_mangen::Man;
-use redlatch::outside::redact;
+use redlatch::internals::config::redact;
 
 use crate::{args::Cli, failure::Failure, output};
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use redlatch::{
     LockManager, Node,
-    outside::{NamedFile, urls, variable},
+    internals::config::{NamedFile, urls, variable},
 };
 
 use crate::{

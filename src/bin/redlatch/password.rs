@@ -14,7 +14,7 @@ use futures_util::{
     FutureExt,
     future::{BoxFuture, Shared},
 };
-use redlatch::{Credentials, outside};
+use redlatch::{Credentials, internals};
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::{
     io::AsyncReadExt,
@@ -134,8 +134,9 @@ async fn password(command: &str, limit: Duration) -> Result<String, String> {
     let printed = timeout(limit, run.output()).await;
     let printed = printed.unwrap_or_else(|_| Err(format!("took longer than {}", span(limit))));
     run.end().await;
-    let text = outside::decode(printed?).map_err(|_| "printed something that is not UTF-8")?;
-    outside::read(&text).map(str::to_owned).ok_or_else(|| "printed nothing".to_owned())
+    let text =
+        internals::config::decode(printed?).map_err(|_| "printed something that is not UTF-8")?;
+    internals::config::read(&text).map(str::to_owned).ok_or_else(|| "printed nothing".to_owned())
 }
 
 /// A command with all that it has started, which is killed when this is dropped.

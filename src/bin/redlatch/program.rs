@@ -2,7 +2,7 @@
 
 use std::{env, ffi::OsString, fs, io, os::unix::fs::PermissionsExt, path::Path};
 
-use redlatch::outside::redact;
+use redlatch::internals::config::redact;
 use rustix::io::Errno;
 
 use crate::text;

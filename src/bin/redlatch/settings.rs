@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::error::{ContextKind, ContextValue};
-use redlatch::outside::{
+use redlatch::internals::config::{
     SETTINGS, odd_prefix, redact, time_variable, unexpanded_variable, unknown_variables, variable,
 };
 

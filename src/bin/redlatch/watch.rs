@@ -2,7 +2,7 @@
 
 use std::{ffi::OsString, io, pin::pin, time::Duration};
 
-use redlatch::{LockGuard, LossReason, outside::redact};
+use redlatch::{LockGuard, LossReason, internals::config::redact};
 use rustix::process::Signal;
 use tokio::{
     select,

@@ -24,8 +24,8 @@ use self::{
     several::MASTER_NAME,
 };
 use crate::{
+    config::redact::{next_setting, redact},
     error::{Error, Result},
-    outside::redact::{next_setting, redact},
     targets,
 };
 

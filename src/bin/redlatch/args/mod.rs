@@ -7,7 +7,7 @@ use std::{num::NonZeroUsize, path::PathBuf, slice, time::Duration};
 
 use clap::{ArgAction, Args, Parser, Subcommand};
 use clap_complete::Shell;
-use redlatch::outside::time;
+use redlatch::internals::config::time;
 
 pub(crate) use self::{
     access::Access,

@@ -1,0 +1,14 @@
+//! Items for the `redlatch` command, the model and the fuzz targets. They are not part of the public API.
+
+#[cfg(feature = "model")]
+pub mod model;
+#[cfg(feature = "model")]
+pub mod readers;
+
+/// Parsers for environment variables and files.
+pub mod config {
+    pub use crate::config::*;
+}
+
+#[cfg(feature = "tls-rustls")]
+pub use crate::node::certificates::Certificates;
