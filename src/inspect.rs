@@ -12,7 +12,7 @@ use futures_util::future::join_all;
 use crate::{
     claim::{
         command::{Answer, Command, Identity, KeyState},
-        shortage::Shortage,
+        tally::Shortage,
     },
     error::{NodeError, Result},
     keeper::Keeper,

@@ -10,7 +10,7 @@ use crate::{
         take_over::join,
         voting::{Proposal, Voting},
     },
-    claim::origin::{Offer, Origin},
+    claim::options::{Offer, Origin},
     error::Result,
     keeper::{Keeper, claim_guard::ClaimGuard, outage::Health},
     types::{attempt_id::AttemptId, token::OwnerToken},

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use tracing::Span;
 
 use crate::{
-    claim::origin::Renewal,
+    claim::options::Renewal,
     error::Error,
     keeper::outage::Health,
     metrics::Label,

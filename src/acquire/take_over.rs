@@ -10,9 +10,9 @@ use crate::{
     acquire::spec::{LockSpec, Refusal},
     claim::{
         command::{Answer, Command, Identity, KeyState, Touch},
-        origin::{Offer, Origin},
-        shortage::Shortage,
-        waiting::Question,
+        options::{Offer, Origin},
+        tally::Shortage,
+        wait::Question,
     },
     error::{Error, Result},
     keeper::{

@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     LockManager, Node,
-    claim::shortage::Shortage,
+    claim::tally::Shortage,
     error::NodeError,
     keeper::{outage::Health, queue::signals::Signal},
     types::{key::Fencing, retry::Retry},

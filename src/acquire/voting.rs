@@ -10,7 +10,7 @@ use crate::{
         Claim,
         command::{Command, Touch},
         fencing::Choice,
-        waiting::Question,
+        wait::Question,
     },
     error::{Error, Result},
     keeper::{

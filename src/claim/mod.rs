@@ -4,19 +4,15 @@
 //! before the first byte leaves. The node's connection notes the answer, whether anybody waits for it or not. Every decision
 //! is a pure function of the ballots: see [`judges`].
 
-mod ballot;
 pub(crate) mod command;
-mod failing;
 pub(crate) mod fencing;
-pub(crate) mod hold;
-mod judges;
-pub(crate) mod origin;
-pub(crate) mod refusals;
+pub(crate) mod lease;
+mod node_state;
+pub(crate) mod options;
 pub(crate) mod release;
-mod renewing;
-pub(crate) mod shortage;
-mod vote;
-pub(crate) mod waiting;
+mod renewal;
+pub(crate) mod tally;
+pub(crate) mod wait;
 
 use std::{
     fmt,
@@ -29,17 +25,16 @@ use tokio::{sync::Notify, time::Instant};
 use tracing::Span;
 
 use self::{
-    ballot::{Ballot, Said},
     command::{Answer, Asked, Command, Identity, Outcome, Touch, Via},
-    failing::Failing,
     fencing::Report,
-    hold::Held,
+    lease::Held,
+    node_state::{Ballot, Said},
+    options::{Offer, Origin, Renewal},
     release::{Release, Turn},
-    shortage::Shortage,
-    waiting::Askers,
+    renewal::Failing,
+    wait::Askers,
 };
 use crate::{
-    claim::origin::{Offer, Origin, Renewal},
     error::{LossReason, NodeError, Result},
     metrics::Label,
     rt::{clock, lock},

@@ -12,11 +12,11 @@ use tracing::Span;
 
 use super::{
     Claim, ClaimState, News,
-    ballot::{Ballot, Said, Stage},
     command::{Answer, Command, Keep, Outcome, Released, Via},
+    node_state::{Ballot, Said, Stage},
+    options::Origin,
 };
 use crate::{
-    claim::origin::Origin,
     error::{Error, LossReason, Result},
     metrics,
     rt::{clock, lock},
@@ -400,11 +400,11 @@ impl ClaimState {
         is_told.then_some(release.was_valid)
     }
 
-    fn release_shortage(&self) -> super::Shortage {
+    fn release_shortage(&self) -> super::tally::Shortage {
         let errors = self.ballots.iter().filter(|ballot| ballot.release == Stage::Unanswered);
         let is_done = self.release.as_ref().is_some_and(|release| release.is_done());
         let stages = |stage| self.count(|ballot| ballot.release == stage);
-        super::Shortage {
+        super::tally::Shortage {
             needed: self.quorum,
             // Of those that must have marked it, the others are none.
             reached: stages(Stage::Deleted) + if is_done { 0 } else { stages(Stage::NotOurs) },

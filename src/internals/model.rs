@@ -21,7 +21,7 @@ use crate::{
             Answer, Asked, Command, Identity, Keep, KeyState, Outcome, Released, Touch, Via, Whose,
         },
         fencing::Choice,
-        origin::{Offer, Origin},
+        options::{Offer, Origin},
     },
     node::memory::kept::{Kept, Names},
     rt::clock,

@@ -9,7 +9,7 @@ use tokio::{runtime::Handle, time::Instant};
 use tracing::Span;
 
 use crate::{
-    claim::{Claim, command::Identity, origin::Offer, waiting::Question},
+    claim::{Claim, command::Identity, options::Offer, wait::Question},
     error::{Error, Result},
     keeper::{Keeper, tell::warn_of_unreported_loss},
     rt::clock,

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use tokio::time::sleep;
 
 use crate::{
-    claim::{Claim, command::Touch, waiting::Question},
+    claim::{Claim, command::Touch, wait::Question},
     error::{Error, LossReason, Result},
     keeper::Keeper,
     rt::clock,

@@ -15,7 +15,7 @@ use tokio::sync::{Notify, futures::Notified};
 
 use self::{claims::Claims, release::Retries};
 use crate::{
-    claim::{Claim, origin::Origin},
+    claim::{Claim, options::Origin},
     keeper::{queue::Queues, quorum::Quorum},
     rt::lock,
     targets,

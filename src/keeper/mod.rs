@@ -20,7 +20,7 @@ use tokio::runtime::Handle;
 
 use self::{ledger::Ledger, queue::Queues, quorum::Quorum, runtimes::Runtimes};
 use crate::{
-    claim::{Claim, origin::Renewal},
+    claim::{Claim, options::Renewal},
     error::{Error, LossReason, Result},
     node::Node,
     rt::background::is_in_task,

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::{
-    claim::shortage::Shortage,
+    claim::tally::Shortage,
     error::Error,
     types::retry::{below, doubled},
 };

@@ -15,7 +15,7 @@ use crate::{
     claim::{
         Claim,
         command::{Asked, Command},
-        waiting::Question,
+        wait::Question,
     },
     node::{
         Node,

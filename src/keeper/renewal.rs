@@ -16,8 +16,8 @@ use crate::{
     claim::{
         Claim,
         command::{Command, Touch},
-        hold::Extension,
-        waiting::Question,
+        lease::Extension,
+        wait::Question,
     },
     keeper::{
         ledger::Ledger,

@@ -8,7 +8,7 @@ use std::{
 use tokio::time::Instant;
 
 use crate::{
-    claim::{Claim, shortage::Shortage},
+    claim::{Claim, tally::Shortage},
     error::LossReason,
     rt::clock,
     targets,

@@ -13,7 +13,7 @@ use crate::{
     Faults, LockGuard, LockManager, OwnerToken,
     claim::{
         command::Command,
-        origin::{Offer, Origin},
+        options::{Offer, Origin},
     },
     rt::clock,
     types::attempt_id::AttemptId,

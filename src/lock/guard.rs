@@ -6,7 +6,7 @@ use tokio::time::Instant;
 use tracing::Instrument;
 
 use crate::{
-    claim::{Claim, origin::Renewal},
+    claim::{Claim, options::Renewal},
     error::Result,
     keeper::{
         Keeper,

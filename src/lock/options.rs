@@ -6,7 +6,7 @@ use std::{
 };
 
 use crate::{
-    claim::origin::{Renewal, longest_interval},
+    claim::options::{Renewal, longest_interval},
     error::{Error, Result},
     metrics::Label,
     targets,

@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use tokio::time::Instant;
 
 use crate::{
-    claim::{Claim, origin::Renewal},
+    claim::{Claim, options::Renewal},
     error::{Error, Result},
     keeper::Keeper,
     lock::{

@@ -8,7 +8,7 @@ use tracing::Span;
 
 use crate::{
     acquire::{self, any::AnyOf, limits, spec::LockSpec},
-    claim::origin::Origin,
+    claim::options::Origin,
     error::Result,
     keeper::{Keeper, claim_guard::ClaimGuard},
     lock::{guard::LockGuard, options::Options, watch::check_work},

@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use crate::{
     acquire::{any::Tactics, spec::AskOrder},
-    claim::shortage::Shortage,
+    claim::tally::Shortage,
     keeper::{Keeper, outage::Health},
     node::peek::Peek,
     types::{key::Key, token::OwnerToken},

@@ -10,7 +10,7 @@ use crate::{
     acquire::tests::spec,
     claim::{
         command::{Answer, Asked, Outcome, Via, Whose},
-        origin::{Offer, Origin},
+        options::{Offer, Origin},
     },
     error::NodeError,
     types::{attempt_id::AttemptId, key::Fencing, token::OwnerToken},

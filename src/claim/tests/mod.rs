@@ -1,13 +1,14 @@
 //! What the answers of the nodes come to.
 
-mod judges;
 mod release;
+mod tally;
 
 use std::{io, sync::Arc};
 
 use futures_util::FutureExt;
 use tokio::time::advance;
 
+use super::tally::Shortage;
 use super::{command::Released, fencing::Choice, *};
 use crate::types::{
     attempt_id::AttemptId,

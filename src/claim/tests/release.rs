@@ -1,7 +1,7 @@
 //! What the release of a claim deletes, where, and what the nodes' answers make of it.
 
 use super::*;
-use crate::{Error, claim::waiting::Question};
+use crate::{Error, claim::wait::Question};
 
 /// Withdraws a claim and asks the nodes to release it. Returns the round.
 fn release(claim: &Claim) -> u32 {

@@ -60,7 +60,7 @@ mod tests {
     use crate::{
         claim::{
             command::Identity,
-            origin::{Offer, Origin},
+            options::{Offer, Origin},
         },
         types::{
             attempt_id::AttemptId,

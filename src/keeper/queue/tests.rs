@@ -10,7 +10,7 @@ use super::{
     *,
 };
 use crate::{
-    claim::shortage::Shortage,
+    claim::tally::Shortage,
     error::NodeError,
     types::{key::Fencing, token::OwnerToken},
 };

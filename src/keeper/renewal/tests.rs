@@ -10,8 +10,8 @@ use crate::{
     Error, LockGuard, LockManager, LossReason, Node,
     claim::{
         command::{Answer, Asked, Outcome, Via},
-        origin::Renewal,
-        shortage::Shortage,
+        options::Renewal,
+        tally::Shortage,
     },
     error::NodeError,
 };

@@ -27,7 +27,7 @@ use super::{
     *,
 };
 use crate::{
-    claim::origin::{Offer, Origin},
+    claim::options::{Offer, Origin},
     node::presence::Presence,
     rt::{self, clock},
     types::{

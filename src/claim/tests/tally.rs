@@ -1,7 +1,9 @@
 //! What the votes come to so far: whether a voting is over, and how it was lost.
 
+use Word::{Failed, No, Nothing, Yes};
+
 use super::*;
-use crate::claim::{command::Whose, waiting::Question};
+use crate::claim::{command::Whose, wait::Question};
 
 /// What a node has said, if anything.
 #[derive(Clone, Copy)]
@@ -12,7 +14,6 @@ enum Word {
     Failed,
     Nothing,
 }
-use Word::{Failed, No, Nothing, Yes};
 
 /// An attempt for which all nodes were asked, once they have said that.
 fn voting(said: &[Word]) -> Claim {
