@@ -87,6 +87,7 @@ mod marks;
 mod metrics;
 mod node;
 mod preflight;
+mod protocol;
 mod rt;
 mod targets;
 mod types;
@@ -125,7 +126,6 @@ pub use crate::{
         validity::ClockDrift,
     },
 };
-
 // Earlier releases exported the internals under these paths.
 #[cfg(feature = "tls-rustls")]
 #[doc(hidden)]

@@ -2,11 +2,11 @@
 
 use redis::{cmd, from_redis_value};
 
-use super::{failure::Failure, lane::Lane};
-use crate::types::key::Key;
+use super::lane::Lane;
+use crate::{protocol::error::Failure, types::key::Key};
 
 /// Asks a server, in one step for all these locks. `None`: it cannot tell, as no server of a cluster can alone.
-pub(super) async fn of_lane(lane: &Lane, keys: &[Key]) -> Option<Vec<u64>> {
+pub(crate) async fn of_lane(lane: &Lane, keys: &[Key]) -> Option<Vec<u64>> {
     if lane.is_to_cluster() || keys.is_empty() {
         return None;
     }

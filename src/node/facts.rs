@@ -85,7 +85,7 @@ pub(crate) struct Missing {
 
 impl ServerFacts {
     /// Reads what `INFO` says.
-    pub(super) fn read(info: &str) -> Self {
+    pub(crate) fn read(info: &str) -> Self {
         let field = |name: &str| {
             let value = |line: &str| Some(line.strip_prefix(name)?.strip_prefix(':')?.to_owned());
             info.lines().find_map(|line| value(line.trim_end()))
@@ -123,7 +123,7 @@ impl ServerFacts {
 }
 
 /// Whether the server that says this, to `CLUSTER NODES`, has every slot, and gives none away.
-pub(super) fn has_all_slots(nodes: &str) -> bool {
+pub(crate) fn has_all_slots(nodes: &str) -> bool {
     let fields = |line: &'_ str| line.split_whitespace().map(str::to_owned).collect::<Vec<_>>();
     let is_own = |line: &Vec<String>| {
         line.get(2).is_some_and(|flags| flags.split(',').any(|flag| flag == "myself"))
@@ -134,7 +134,7 @@ pub(super) fn has_all_slots(nodes: &str) -> bool {
 
 impl ClockOffset {
     /// What the server's clock showed at some moment between two readings of ours.
-    pub(super) fn read(server: u64, before: u64, after: u64) -> Self {
+    pub(crate) fn read(server: u64, before: u64, after: u64) -> Self {
         let ahead = |of: u64| {
             server.saturating_sub(of).cast_signed() - of.saturating_sub(server).cast_signed()
         };
@@ -149,7 +149,7 @@ impl ClockOffset {
 
 impl Missing {
     /// Reads what the script found: names of commands, or what is out of bounds.
-    pub(super) fn read(found: Vec<String>) -> Self {
+    pub(crate) fn read(found: Vec<String>) -> Self {
         let mut missing = Self::default();
         for what in found {
             match &*what {

@@ -7,7 +7,6 @@ use super::{
     facts::Facts,
     lane::{Lane, Recovered, connection::Write, site::OnRelease},
     memory::{self, client::MemoryClient},
-    message::Database,
     notices::{OnNotice, Subscriber, subscription},
     peek::{Peek, Peeking, lives},
     search::Search,
@@ -20,6 +19,7 @@ use crate::{
         command::{Answer, Asked, Command, Identity, Via},
     },
     error::NodeError,
+    protocol::message::Database,
     types::{key::Key, settings::Settings},
 };
 

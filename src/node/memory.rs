@@ -29,9 +29,9 @@ use crate::{
 };
 
 /// What an in-memory node keeps. Expiry follows tokio's clock, so that a test can pause it.
-pub(super) struct Store {
-    pub(super) name: Arc<str>,
-    pub(super) switch: Switch,
+pub(crate) struct Store {
+    pub(crate) name: Arc<str>,
+    pub(crate) switch: Switch,
     contents: Mutex<Contents>,
 }
 
@@ -52,7 +52,7 @@ struct Listens {
 }
 
 impl Store {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         static COUNT: AtomicU64 = AtomicU64::new(1);
         let name = format!("memory:{}", COUNT.fetch_add(1, Ordering::Relaxed));
         Self { name: name.into(), switch: Switch::new(), contents: Mutex::default() }
@@ -60,7 +60,7 @@ impl Store {
 
     /// Tells `hear` of a key's releases, as long as the returned value lives. A waiter must look
     /// once more: one may have come before.
-    pub(super) fn listen(
+    pub(crate) fn listen(
         self: &Arc<Self>,
         node: usize,
         key: &Arc<Key>,
@@ -117,12 +117,12 @@ impl Store {
 #[cfg(feature = "test-util")]
 impl Store {
     /// Forgets a key of this name.
-    pub(super) fn lose(&self, name: &str) {
+    pub(crate) fn lose(&self, name: &str) {
         lock(&self.contents).kept.lose(name);
     }
 
     /// Tells all who wait for releases that they may have missed some.
-    pub(super) fn doubt(&self) {
+    pub(crate) fn doubt(&self) {
         self.tell(.., Notice::Missed);
     }
 }
@@ -141,7 +141,7 @@ pub(crate) struct MemorySubscription {
 
 impl MemorySubscription {
     /// Whether a release is sure to be heard.
-    pub(super) fn is_heard(&self) -> bool {
+    pub(crate) fn is_heard(&self) -> bool {
         self.store.switch.is_heard()
     }
 }

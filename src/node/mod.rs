@@ -3,9 +3,7 @@
 mod audience;
 #[cfg(feature = "tls-rustls")]
 pub(crate) mod certificates;
-mod distrust;
 pub(crate) mod facts;
-mod failure;
 #[cfg(feature = "test-util")]
 pub(crate) mod faults;
 pub(crate) mod into_node;
@@ -14,12 +12,10 @@ pub(crate) mod link;
 pub(crate) mod list;
 mod login;
 pub(crate) mod memory;
-mod message;
 pub(crate) mod notices;
 pub(crate) mod peek;
 mod presence;
 mod runs;
-pub(crate) mod scripts;
 pub(crate) mod search;
 pub(crate) mod servers;
 pub(crate) mod source;
@@ -27,14 +23,16 @@ mod stranger;
 pub(crate) mod survey;
 mod tls;
 mod url;
-mod words;
 
 use std::{borrow::Cow, fmt, sync::Arc, time::Duration};
 
 use redis::RedisConnectionInfo;
 
-use self::{failure::Failure, memory::Store, source::Source};
-use crate::error::{Error, NodeError, Result};
+use self::{memory::Store, source::Source};
+use crate::{
+    error::{Error, NodeError, Result},
+    protocol::{error::Failure, message},
+};
 
 /// One Redis deployment that votes on locks, or an in-memory replacement.
 ///

@@ -21,12 +21,12 @@ use tokio::{
 };
 
 use self::subscription::Subscription;
-use super::{
-    failure::Failure,
-    message::{Database, Message},
-    source::Source,
-};
+use super::source::Source;
 use crate::{
+    protocol::{
+        error::Failure,
+        message::{Database, Message},
+    },
     rt::{background::Background, lock, timeout::unless_silent},
     targets,
     types::{Few, key::Key, retry::doubled, settings::Settings},
@@ -46,7 +46,7 @@ pub(crate) type OnNotice = Arc<dyn Fn(usize, &Key, Notice) + Send + Sync>;
 
 /// The subscriber at one Redis node.
 #[derive(Debug)]
-pub(super) struct Subscriber {
+pub(crate) struct Subscriber {
     shared: Arc<SharedSubscriber>,
     /// Not for the task to keep, which lives on it.
     background: Background,
@@ -108,7 +108,7 @@ enum SubscriptionState {
 }
 
 impl Subscriber {
-    pub(super) fn new(
+    pub(crate) fn new(
         name: Arc<str>,
         index: usize,
         source: Source,
@@ -134,7 +134,7 @@ impl Subscriber {
     }
 
     /// Listens for the releases of a key, as long as the returned value lives.
-    pub(super) fn listen(&self, key: &Arc<Key>) -> Subscription {
+    pub(crate) fn listen(&self, key: &Arc<Key>) -> Subscription {
         let shared = &self.shared;
         let mut state = lock(&self.shared.state);
         let wanted = state.wanted.entry(key.channel().to_owned()).or_insert_with(|| Wanted {
@@ -156,7 +156,7 @@ impl Subscriber {
     }
 
     /// Hears nothing more, at once and for good.
-    pub(super) fn end(&self) {
+    pub(crate) fn end(&self) {
         lock(&self.shared.state).is_ended = true;
         // A task that has begun but does not wait yet finds it all the same.
         self.shared.ended.notify_one();

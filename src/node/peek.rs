@@ -10,8 +10,11 @@ use std::{
 
 use redis::{Cmd, Value, cmd};
 
-use super::{failure::Failure, lane::Lane};
-use crate::types::{Few, key::Key, token::OwnerToken};
+use super::lane::Lane;
+use crate::{
+    protocol::error::Failure,
+    types::{Few, key::Key, token::OwnerToken},
+};
 
 /// What lies under a key at one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -24,14 +27,14 @@ pub(crate) enum Peek {
 
 /// How a node is asked about many keys.
 #[derive(Debug, Default)]
-pub(super) struct Peeking {
+pub(crate) struct Peeking {
     /// One command must not name many keys: the user may not use `MGET`, or the server is one of a cluster.
     is_one_by_one: AtomicBool,
 }
 
 impl Peeking {
     /// What lies under each of the keys: one command where that will do.
-    pub(super) async fn values(
+    pub(crate) async fn values(
         &self,
         lane: &Lane,
         keys: &[Arc<Key>],
@@ -52,7 +55,7 @@ impl Peeking {
 }
 
 /// How long each of the keys still lives. `None`: for ever, or the node could not tell.
-pub(super) async fn lives(
+pub(crate) async fn lives(
     lane: &Lane,
     keys: &[Arc<Key>],
 ) -> Result<Vec<Option<Duration>>, Failure> {

@@ -17,7 +17,7 @@ use crate::{
 
 /// What was last told of a node.
 #[derive(Debug)]
-pub(super) struct Presence {
+pub(crate) struct Presence {
     node: Arc<str>,
     away: Mutex<Option<Away>>,
     /// The same in short, for each reply asks.
@@ -32,7 +32,7 @@ struct Away {
 
 /// How a node is away.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Absence {
+pub(crate) enum Absence {
     /// It does not answer: any answer shows that it is back.
     Silent,
     /// It answers that it cannot do its work: only work that was done shows that it is back.
@@ -40,12 +40,12 @@ pub(super) enum Absence {
 }
 
 impl Presence {
-    pub(super) fn new(node: Arc<str>) -> Self {
+    pub(crate) fn new(node: Arc<str>) -> Self {
         Self { node, away: Mutex::default(), is_away: AtomicBool::new(false) }
     }
 
     /// Notes that the node has gone.
-    pub(super) fn goes(&self, how: Absence, cause: &dyn Display) {
+    pub(crate) fn goes(&self, how: Absence, cause: &dyn Display) {
         let mut away = lock(&self.away);
         if away.is_none() {
             *away = Some(Away { since: clock::now(), how });
@@ -55,7 +55,7 @@ impl Presence {
     }
 
     /// Notes an answer; `has_worked`: to a command that takes or keeps a lock.
-    pub(super) fn answers(&self, has_worked: impl FnOnce() -> bool) {
+    pub(crate) fn answers(&self, has_worked: impl FnOnce() -> bool) {
         if !self.is_away.load(Ordering::Relaxed) {
             return;
         }

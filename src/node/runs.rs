@@ -26,9 +26,9 @@ use crate::rt::lock;
 
 /// What a server says of its present run.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Run {
+pub(crate) struct Run {
     /// A random number made at the start. `None`: it does not tell.
-    pub(super) id: Option<String>,
+    pub(crate) id: Option<String>,
     uptime: Option<Duration>,
 }
 
@@ -37,7 +37,7 @@ impl Run {
     ///
     /// The uptime is the difference of two readings in whole seconds, which is almost a second too much if the server came
     /// up late in one. It is negative where the clock was set back: then nobody knows more than that the server is up.
-    pub(super) fn read(info: &str) -> Self {
+    pub(crate) fn read(info: &str) -> Self {
         let field = |name: &str| info.lines().find_map(|line| line.strip_prefix(name));
         // Some services that are no single server put zeros there.
         let id = field("run_id:").map(str::trim).filter(|id| id.bytes().any(|byte| byte != b'0'));
@@ -49,7 +49,7 @@ impl Run {
 
 /// The runs that were met, by the names of their nodes.
 #[derive(Debug, Default)]
-pub(super) struct Runs(Mutex<BTreeMap<Arc<str>, Vec<Met>>>);
+pub(crate) struct Runs(Mutex<BTreeMap<Arc<str>, Vec<Met>>>);
 
 #[derive(Debug)]
 struct Met {
@@ -61,7 +61,7 @@ struct Met {
 
 /// What a name leads to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Behind {
+pub(crate) enum Behind {
     /// A server: another run means that it has restarted, or that another has taken its place.
     OneServer,
     /// Servers that take one another's places, and that may have been up for long before.
@@ -71,19 +71,19 @@ pub(super) enum Behind {
 impl Runs {
     /// What all managers of this process have met.
     #[cfg(not(test))]
-    pub(super) fn of_this_process() -> Arc<Self> {
+    pub(crate) fn of_this_process() -> Arc<Self> {
         static MET: std::sync::LazyLock<Arc<Runs>> = std::sync::LazyLock::new(Arc::default);
         MET.clone()
     }
 
     /// In the simulation, each manager is taken for a process of its own.
     #[cfg(test)]
-    pub(super) fn of_this_process() -> Arc<Self> {
+    pub(crate) fn of_this_process() -> Arc<Self> {
         Arc::default()
     }
 
     /// How long the run must not vote yet, if none may before it is so old. `Err`: it does not tell its age.
-    pub(super) fn quarantine(
+    pub(crate) fn quarantine(
         &self,
         node: &Arc<str>,
         behind: Behind,
@@ -111,7 +111,7 @@ impl Runs {
 
 /// That a server does not tell how long it has been up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Ageless;
+pub(crate) struct Ageless;
 
 /// How many runs are remembered of a node: more than there are servers behind a load balancer, of which each connection
 /// may meet another.

@@ -4,9 +4,10 @@ use std::collections::BTreeSet;
 
 use redis::{Cmd, FromRedisValue, RedisError, Value, cmd, from_redis_value};
 
-use super::{failure::Failure, lane::Lane, memory::Store, survey::is_about_keys};
+use super::{lane::Lane, memory::Store, survey::is_about_keys};
 use crate::{
     error::NodeError,
+    protocol::error::Failure,
     types::{
         key::{Fencing, Key},
         token::OwnerToken,
@@ -26,7 +27,7 @@ pub(crate) struct Search<'a> {
 
 impl Search<'_> {
     /// The keys that a server seems to have locks of, without the prefix.
-    pub(super) async fn of_lane(&self, lane: &Lane) -> Result<BTreeSet<String>, NodeError> {
+    pub(crate) async fn of_lane(&self, lane: &Lane) -> Result<BTreeSet<String>, NodeError> {
         self.walk(lane).await.map_err(|failure| lane.error(failure))
     }
 
@@ -88,7 +89,7 @@ impl Search<'_> {
         Key::new(self.prefix, name.strip_prefix(self.prefix)?.to_owned(), Fencing::default()).ok()
     }
 
-    pub(super) fn of_store(&self, store: &Store) -> BTreeSet<String> {
+    pub(crate) fn of_store(&self, store: &Store) -> BTreeSet<String> {
         let names = store.names_like(&self.whole_pattern()).into_iter();
         names.filter_map(|name| self.key(name.into())).map(|key| key.name.to_string()).collect()
     }

@@ -23,8 +23,7 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-use super::failure::Failure;
-use crate::{rt::lock, types::validity::quorum};
+use crate::{protocol::error::Failure, rt::lock, types::validity::quorum};
 
 /// The servers of a manager's nodes.
 #[derive(Debug)]
@@ -63,12 +62,12 @@ impl Servers {
     }
 
     /// Whether there is anything to compare.
-    pub(super) const fn are_several(&self) -> bool {
+    pub(crate) const fn are_several(&self) -> bool {
         self.names.len() > 1
     }
 
     /// Begins to ask a node. Dropping the roll call says that it is not to be waited for.
-    pub(super) fn ask(&self, node: usize) -> RollCall<'_> {
+    pub(crate) fn ask(&self, node: usize) -> RollCall<'_> {
         let mut known = lock(&self.known);
         // Later, what it was is another's only if it leads elsewhere now.
         if !known.are_apart {
@@ -147,7 +146,7 @@ impl Known {
 }
 
 /// A node that is being asked who it is.
-pub(super) struct RollCall<'a> {
+pub(crate) struct RollCall<'a> {
     servers: &'a Servers,
     node: usize,
 }
@@ -155,7 +154,7 @@ pub(super) struct RollCall<'a> {
 impl RollCall<'_> {
     /// Notes the answer. Returns why the node must not vote, if it must not, once the others have told too or `patience`
     /// is over.
-    pub(super) async fn answered(self, runs: Vec<String>, patience: Duration) -> Option<Failure> {
+    pub(crate) async fn answered(self, runs: Vec<String>, patience: Duration) -> Option<Failure> {
         if !self.servers.are_several() {
             return None;
         }

@@ -13,12 +13,11 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use super::failure::Failure;
-use crate::rt::lock;
+use crate::{protocol::error::Failure, rt::lock};
 
 /// What a node last said to a stranger.
 #[derive(Debug, Default)]
-pub(super) struct Stranger {
+pub(crate) struct Stranger {
     found: Mutex<Option<Diagnosis>>,
 }
 
@@ -32,7 +31,7 @@ struct Diagnosis {
 
 impl Stranger {
     /// Tells why connecting failed, if the server tells a stranger; else it is as the library says.
-    pub(super) async fn explain(
+    pub(crate) async fn explain(
         &self,
         info: &ConnectionInfo,
         error: RedisError,
@@ -51,7 +50,7 @@ impl Stranger {
 
     /// Resolves if a connection that should be encrypted is not, after a while: there each side waits for the
     /// other.
-    pub(super) async fn speaks_plainly(
+    pub(crate) async fn speaks_plainly(
         &self,
         info: &ConnectionInfo,
         patience: Duration,
@@ -66,7 +65,7 @@ impl Stranger {
     }
 
     /// Forgets what was found out: connecting has succeeded.
-    pub(super) fn forget(&self) {
+    pub(crate) fn forget(&self) {
         *lock(&self.found) = None;
     }
 

@@ -6,11 +6,14 @@ use redis::{Cmd, FromRedisValue, RedisError, Value, cmd, from_redis_value};
 
 use super::{
     facts::{ClockOffset, Facts, Missing, Rights, ServerFacts, has_all_slots},
-    failure::Failure,
     lane::Lane,
-    words,
 };
-use crate::{error::NodeError, rt::clock::wall_micros, types::key::Key};
+use crate::{
+    error::NodeError,
+    protocol::error::{self, Failure},
+    rt::clock::wall_micros,
+    types::key::Key,
+};
 
 /// What is asked of a node.
 #[derive(Clone, Copy, Debug)]
@@ -25,7 +28,7 @@ pub(crate) struct Questions<'a> {
 
 impl Questions<'_> {
     /// Asks them all at once, within the node timeout, and then what only some nodes must be asked.
-    pub(super) async fn ask(&self, lane: &Lane) -> Result<Facts, NodeError> {
+    pub(crate) async fn ask(&self, lane: &Lane) -> Result<Facts, NodeError> {
         self.facts(lane).await.map_err(|failure| lane.error(failure))
     }
 
@@ -181,7 +184,7 @@ fn read_rights(reply: Result<Value, Failure>) -> Result<(Rights, Option<String>)
 fn read_refusal(error: RedisError) -> Result<Rights, Failure> {
     let words = || error.detail().unwrap_or_default().to_owned();
     match error.code() {
-        _ if words::is_unknown_command(&error) => Ok(Rights::NoCommand(words())),
+        _ if error::is_unknown_command(&error) => Ok(Rights::NoCommand(words())),
         Some("NOPERM") if words().contains("run the") => {
             Ok(Rights::Missing(Missing::read(vec!["EVAL".to_owned()])))
         }
@@ -208,7 +211,7 @@ async fn one(lane: &Lane, command: Cmd) -> Result<Value, Failure> {
 }
 
 /// Whether the command was refused for its keys: the user may not use them, or another server of a cluster has them.
-pub(super) fn is_about_keys(refusal: &Failure) -> bool {
+pub(crate) fn is_about_keys(refusal: &Failure) -> bool {
     let Failure::Redis(error) = refusal else { return false };
     match error.code() {
         Some("NOPERM") => {
@@ -225,4 +228,4 @@ pub(super) fn is_about_keys(refusal: &Failure) -> bool {
 /// How servers begin that take no writes from anybody.
 const NO_WRITES: [&str; 4] = ["MISCONF", "NOREPLICAS", "OOM", "READONLY"];
 const ELSEWHERE: [&str; 4] = ["MOVED", "ASK", "TRYAGAIN", "CROSSSLOT"];
-const RIGHTS: &str = include_str!("scripts/rights.lua");
+const RIGHTS: &str = include_str!("../protocol/lua/rights.lua");

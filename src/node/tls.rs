@@ -3,18 +3,18 @@
 /// Whether rustls knows which cryptography to use. The application chooses it, or rustls' features do if they leave
 /// no choice.
 #[cfg(feature = "tls-rustls")]
-pub(super) fn has_provider() -> bool {
+pub(crate) fn has_provider() -> bool {
     rustls::crypto::CryptoProvider::get_default().is_some() || features::name_a_provider()
 }
 
 /// The system's library needs no choice.
 #[cfg(not(feature = "tls-rustls"))]
-pub(super) const fn has_provider() -> bool {
+pub(crate) const fn has_provider() -> bool {
     true
 }
 
 /// What to do about it.
-pub(super) const NO_PROVIDER: &str = "TLS with rustls needs a crypto provider: enable exactly one of rustls' features \
+pub(crate) const NO_PROVIDER: &str = "TLS with rustls needs a crypto provider: enable exactly one of rustls' features \
     `ring` and `aws_lc_rs`, or call `rustls::crypto::ring::default_provider().install_default()` before you build the \
     manager";
 

@@ -174,7 +174,7 @@ async fn a_refusal_says_nothing_of_the_secret(site: Site) {
     let guard = manager.lock("k").ttl(secs(600)).holder("db1").await.unwrap();
     site.fills("k").await;
     let secret = guard.owner_token().as_str().rsplit('\u{1}').next().unwrap().to_owned();
-    let script = std::fs::read_to_string("src/node/scripts/acquire.lua").unwrap();
+    let script = std::fs::read_to_string("src/protocol/lua/acquire.lua").unwrap();
     for server in site.all() {
         let args = ["EVAL", &script, "2", "k", "{k}:fence", "us", "9000", "1", "9000", "", "7"];
         let (_request, code, left, hash, name): (String, i64, i64, String, String) =

@@ -22,10 +22,8 @@ use super::{
 };
 use crate::{
     claim::command::{Answer, Command, Keep, Released, Touch},
-    node::{
-        memory::kept::{Kept, Names},
-        scripts::scripts,
-    },
+    node::memory::kept::{Kept, Names},
+    protocol::scripts,
     rt::lock,
     types::{
         attempt_id::AttemptId,

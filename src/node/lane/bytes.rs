@@ -8,9 +8,9 @@ use std::{
 
 use tokio::io::AsyncWrite;
 
-pub(super) struct Bytes {
+pub(crate) struct Bytes {
     writer: Box<dyn AsyncWrite + Send + Unpin>,
-    pub(super) outgoing: Vec<u8>,
+    pub(crate) outgoing: Vec<u8>,
     /// How many of them are written.
     written: usize,
     /// The bytes that went before those. It may start anew from zero, as [`end`](Self::end) does.
@@ -20,32 +20,32 @@ pub(super) struct Bytes {
 }
 
 impl Bytes {
-    pub(super) fn new(writer: Box<dyn AsyncWrite + Send + Unpin>) -> Self {
+    pub(crate) fn new(writer: Box<dyn AsyncWrite + Send + Unpin>) -> Self {
         Self { writer, outgoing: Vec::new(), written: 0, past: 0, is_flushed: true }
     }
 
     /// Where they end in all that is ever written.
-    pub(super) const fn end(&self) -> usize {
+    pub(crate) const fn end(&self) -> usize {
         self.past.wrapping_add(self.outgoing.len())
     }
 
     /// Where that is in what is to be written now.
-    pub(super) const fn place_of(&self, end: usize) -> usize {
+    pub(crate) const fn place_of(&self, end: usize) -> usize {
         end.wrapping_sub(self.past)
     }
 
     /// How many wait to be written, up to there.
-    pub(super) const fn unwritten(&self, until: usize) -> usize {
+    pub(crate) const fn unwritten(&self, until: usize) -> usize {
         until.saturating_sub(self.written)
     }
 
     /// Whether nothing has to leave, if they may be written up to there.
-    pub(super) const fn are_out(&self, until: usize) -> bool {
+    pub(crate) const fn are_out(&self, until: usize) -> bool {
         self.written >= until && self.is_flushed
     }
 
     /// Writes them up to there.
-    pub(super) fn write(&mut self, until: usize, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+    pub(crate) fn write(&mut self, until: usize, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while self.written < until {
             let rest = &self.outgoing[self.written..until];
             match ready!(Pin::new(&mut self.writer).poll_write(cx, rest))? {

@@ -11,12 +11,10 @@ use super::{
     site::Untold,
 };
 use crate::{
-    claim::command::Outcome,
-    node::{failure::Failure, presence::Absence},
-    rt::clock,
+    claim::command::Outcome, node::presence::Absence, protocol::error::Failure, rt::clock,
 };
 
-pub(super) struct Clock {
+pub(crate) struct Clock {
     sleep: Pin<Box<Sleep>>,
     /// When it is set to ring.
     set_to: Option<Instant>,
@@ -25,7 +23,7 @@ pub(super) struct Clock {
 }
 
 impl Clock {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self { sleep: Box::pin(sleep(Duration::ZERO)), set_to: None, held_up: 0 }
     }
 
@@ -34,7 +32,7 @@ impl Clock {
     /// It is looked at under the mutex under which the driver leaves its waker: a command that is posted in between would believe
     /// that the clock runs. The caller has read all that has come. Where the clock itself rings late, a thread was
     /// blocked or the machine is busy: then the node has another quarter of its time, a few times.
-    pub(super) fn check(
+    pub(crate) fn check(
         &mut self,
         connection: &Connection,
         queue: &mut Queue,
@@ -65,7 +63,7 @@ impl Clock {
 
 impl Connection {
     /// Gives up what has waited for too long. Returns when to look again.
-    pub(super) fn give_up_late(
+    pub(crate) fn give_up_late(
         &self,
         queue: &mut Queue,
         now: Instant,

@@ -34,32 +34,29 @@ use super::{
 };
 use crate::{
     claim::command::{Command, Via},
-    node::{
-        failure::Failure,
-        scripts::{Delivery, Encoded, Encoding, Route},
-    },
+    protocol::{Delivery, Encoded, Encoding, Route, error::Failure},
     rt::{clock, lock},
     types::Few,
 };
 
-pub(super) struct Connection {
-    pub(super) site: Arc<Site>,
-    pub(super) via: Via,
+pub(crate) struct Connection {
+    pub(crate) site: Arc<Site>,
+    pub(crate) via: Via,
     /// How long it may be silent and still be thought alive.
     longest_silence: Option<Duration>,
-    pub(super) queue: Mutex<Queue>,
+    pub(crate) queue: Mutex<Queue>,
 }
 
 /// What the connection to a server tells of it.
-pub(super) struct Standing {
+pub(crate) struct Standing {
     /// Until then the server, which has restarted, must not vote.
-    pub(super) quarantined_until: Option<Instant>,
+    pub(crate) quarantined_until: Option<Instant>,
     /// Why nothing that is said here of a lock counts.
-    pub(super) barred: Option<Failure>,
+    pub(crate) barred: Option<Failure>,
 }
 
 /// Why something was not posted.
-pub(super) enum Unposted {
+pub(crate) enum Unposted {
     /// The connection is out of use.
     Ended(Entry),
     /// Nothing was heard for so long that it may have died without a word.
@@ -77,7 +74,7 @@ pub(crate) enum Write {
 
 impl Connection {
     /// A connection of the lane's. So many in a row have come to nothing before this.
-    pub(super) fn new(
+    pub(crate) fn new(
         site: Arc<Site>,
         failures: u32,
         standing: Standing,
@@ -92,7 +89,7 @@ impl Connection {
     }
 
     /// Puts something behind all that was asked before. Works on any thread, and waits for nothing.
-    pub(super) fn post(&self, entry: Entry, write: Write) -> Result<(), Unposted> {
+    pub(crate) fn post(&self, entry: Entry, write: Write) -> Result<(), Unposted> {
         let mut queue = lock(&self.queue);
         if queue.end.is_some() {
             return Err(Unposted::Ended(entry));
@@ -110,7 +107,7 @@ impl Connection {
     }
 
     /// The same for all that has waited for the connection, however silent that was. Returns what cannot be posted.
-    pub(super) fn post_all(&self, entries: VecDeque<Entry>) -> Vec<(Entry, Failure)> {
+    pub(crate) fn post_all(&self, entries: VecDeque<Entry>) -> Vec<(Entry, Failure)> {
         let mut queue = lock(&self.queue);
         let ended = queue.end.as_ref().map(|end| end.cause.clone());
         let mut refused = Vec::new();
@@ -130,13 +127,13 @@ impl Connection {
     }
 
     /// Writes what was put here to be written later.
-    pub(super) fn flush(&self) {
+    pub(crate) fn flush(&self) {
         let driver = lock(&self.queue).write_or_wake();
         driver.into_iter().for_each(Waker::wake);
     }
 
     /// Undoes what was sent here on behalf of a claim, if something of it may yet be carried out.
-    pub(super) fn undo(&self, release: &Posted) {
+    pub(crate) fn undo(&self, release: &Posted) {
         let mut queue = lock(&self.queue);
         if queue.is_broken || !queue.owes(release.claim.id) {
             return;
@@ -148,7 +145,7 @@ impl Connection {
     }
 
     /// Asks what is about no lock, whether the connection is in use or not.
-    pub(super) async fn ask(&self, cmd: Cmd) -> Replies {
+    pub(crate) async fn ask(&self, cmd: Cmd) -> Replies {
         let (query, replies) = Query::new(SmallVec::from_elem(cmd, 1), None);
         let mut refused = self.post_all(VecDeque::from([Entry::Query(query.into())]));
         if let Some((_, failure)) = refused.pop() {
@@ -190,7 +187,7 @@ impl Connection {
     }
 
     /// Puts a command again that the server could not run as it was put. Gives it back if its claim is withdrawn.
-    pub(super) fn repeat(&self, mut posted: Posted, encoding: Encoding) -> Result<(), Posted> {
+    pub(crate) fn repeat(&self, mut posted: Posted, encoding: Encoding) -> Result<(), Posted> {
         let mut queue = lock(&self.queue);
         if !posted.may_follow() {
             return Err(posted);
@@ -216,7 +213,7 @@ impl Connection {
     }
 
     /// A claim's command, as it goes down this connection.
-    pub(super) fn encode<'a>(&self, posted: &'a Posted, announces: bool) -> Encoded<'a> {
+    pub(crate) fn encode<'a>(&self, posted: &'a Posted, announces: bool) -> Encoded<'a> {
         let delivery =
             if self.via.is_to_one_server { Delivery::AtMostOnce } else { Delivery::AnyTimes };
         let route = Route { delivery, database: self.site.database.get(), announces };
@@ -232,7 +229,7 @@ impl Connection {
 
     /// Gives up what is not answered in time in place of a driver that should have done so: its thread is blocked, or its
     /// runtime rests.
-    pub(super) fn give_up_for_driver(&self) {
+    pub(crate) fn give_up_for_driver(&self) {
         let mut untold = Untold::default();
         let now = clock::now();
         let patience = self.site.patience();
@@ -249,7 +246,7 @@ impl Connection {
     }
 
     /// Takes the connection out of use, since there is another.
-    pub(super) fn replace(&self) {
+    pub(crate) fn replace(&self) {
         let mut queue = lock(&self.queue);
         queue.retire(Blame::Connection, &Failure::NotConnected);
         let driver = queue.write_or_wake();
@@ -258,26 +255,26 @@ impl Connection {
     }
 
     /// Why it is out of use, if it is.
-    pub(super) fn end(&self) -> Option<End> {
+    pub(crate) fn end(&self) -> Option<End> {
         lock(&self.queue).end.clone()
     }
 
-    pub(super) fn is_barred(&self) -> bool {
+    pub(crate) fn is_barred(&self) -> bool {
         lock(&self.queue).standing.barred.is_some()
     }
 
     /// Whether nothing is heard on it any more.
-    pub(super) fn is_broken(&self) -> bool {
+    pub(crate) fn is_broken(&self) -> bool {
         lock(&self.queue).is_broken
     }
 
     /// How many connections in a row have come to nothing, as far as this one tells.
-    pub(super) fn failures(&self) -> u32 {
+    pub(crate) fn failures(&self) -> u32 {
         lock(&self.queue).failures
     }
 
     /// Has the connection end once nothing is to be heard any more.
-    pub(super) fn close(&self) {
+    pub(crate) fn close(&self) {
         let mut queue = lock(&self.queue);
         queue.is_closing = true;
         let driver = queue.driver.take();
@@ -287,7 +284,7 @@ impl Connection {
 }
 
 impl Query {
-    pub(super) fn new(
+    pub(crate) fn new(
         cmds: Few<Cmd>,
         server: Option<String>,
     ) -> (Self, oneshot::Receiver<Replies>) {

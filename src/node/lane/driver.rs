@@ -11,15 +11,13 @@ use std::{
 use redis::{RedisError, Value};
 use tokio::io::{AsyncRead, AsyncReadExt};
 
-use super::{
-    clock::Clock, connection::Connection, entry::Reply, queue::Mismatch, reply, site::Untold,
-};
+use super::{clock::Clock, connection::Connection, entry::Reply, queue::Mismatch, site::Untold};
 use crate::{
-    node::failure::Failure,
+    protocol::{error::Failure, resp},
     rt::{clock, lock},
 };
 
-pub(super) struct Driver<R> {
+pub(crate) struct Driver<R> {
     connection: Arc<Connection>,
     reader: R,
     received: Vec<u8>,
@@ -35,7 +33,7 @@ pub(super) struct Driver<R> {
 
 impl<R: AsyncRead + Unpin> Driver<R> {
     /// `received`: what has come already.
-    pub(super) fn new(connection: Arc<Connection>, reader: R, received: Vec<u8>) -> Self {
+    pub(crate) fn new(connection: Arc<Connection>, reader: R, received: Vec<u8>) -> Self {
         let clock = Clock::new();
         let untold = Untold::default();
         let cause = RedisError::from(io::Error::from(io::ErrorKind::BrokenPipe)).into();
@@ -52,7 +50,7 @@ impl<R: AsyncRead + Unpin> Driver<R> {
     }
 
     /// Goes on until the connection ends, or nobody needs it any more.
-    pub(super) async fn run(mut self) {
+    pub(crate) async fn run(mut self) {
         poll_fn(|cx| self.poll(cx)).await;
     }
 
@@ -106,7 +104,7 @@ impl<R: AsyncRead + Unpin> Driver<R> {
         let now = clock::now();
         let mut rest = &received[..];
         let missing = loop {
-            let reply = match reply::take(&mut rest) {
+            let reply = match resp::take(&mut rest) {
                 Ok(reply) => reply.map_err(Failure::from),
                 Err(missing) => break missing,
             };
@@ -126,20 +124,20 @@ impl<R: AsyncRead + Unpin> Driver<R> {
                 Ok(None) => queue.hear(now),
                 // Servers and proxies may send an error just before they close a connection.
                 Err(Mismatch) if matches!(self.replies[..], [Err(_)]) => return false,
-                Err(Mismatch) => break reply::NoReply::Sense,
+                Err(Mismatch) => break resp::NoReply::Sense,
             }
         };
         let read_bytes = received.len() - rest.len();
         self.received = received;
         self.received.drain(..read_bytes);
-        if missing == reply::NoReply::Sense {
+        if missing == resp::NoReply::Sense {
             self.connection.on_mismatch();
         }
-        if missing == reply::NoReply::Room {
-            let why = format!("the reply is larger than {} MiB", reply::LARGEST >> 20);
+        if missing == resp::NoReply::Room {
+            let why = format!("the reply is larger than {} MiB", resp::LARGEST >> 20);
             self.cause = RedisError::from(io::Error::new(io::ErrorKind::BrokenPipe, why)).into();
         }
-        missing == reply::NoReply::Rest
+        missing == resp::NoReply::Rest
     }
 }
 

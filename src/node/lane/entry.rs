@@ -10,15 +10,12 @@ use crate::{
         Claim,
         command::{Asked, Command},
     },
-    node::{
-        failure::Failure,
-        scripts::{Encoding, request_id::RequestId},
-    },
+    protocol::{Encoding, decode::RequestId, error::Failure},
     types::Few,
 };
 
 /// What is asked of a node.
-pub(in crate::node) enum Entry {
+pub(crate) enum Entry {
     /// A command of a claim, where its answer is noted.
     Command(Posted),
     /// Something else, for a caller who waits. Boxed, since it is large and rare.
@@ -26,37 +23,37 @@ pub(in crate::node) enum Entry {
 }
 
 /// A command of a claim.
-pub(in crate::node) struct Posted {
-    pub(in crate::node) claim: Arc<Claim>,
-    pub(in crate::node) asked: Asked,
-    pub(super) encoding: Encoding,
-    pub(super) request_id: RequestId,
+pub(crate) struct Posted {
+    pub(crate) claim: Arc<Claim>,
+    pub(crate) asked: Asked,
+    pub(crate) encoding: Encoding,
+    pub(crate) request_id: RequestId,
     /// It undoes on a connection out of use what was sent there. The release itself goes another way, and its answer counts.
-    pub(super) is_undo: bool,
+    pub(crate) is_undo: bool,
 }
 
 /// Commands that go together, and the caller who waits for the replies.
-pub(in crate::node) struct Query {
-    pub(super) cmds: Few<Cmd>,
+pub(crate) struct Query {
+    pub(crate) cmds: Few<Cmd>,
     /// The one server of a cluster that is asked.
-    pub(super) server: Option<String>,
-    pub(super) sent: Instant,
+    pub(crate) server: Option<String>,
+    pub(crate) sent: Instant,
     /// What the reply must echo, if this is a call of a lock script.
-    pub(super) request_id: Option<RequestId>,
+    pub(crate) request_id: Option<RequestId>,
     /// The answer counts as a vote.
-    pub(super) is_vote: bool,
+    pub(crate) is_vote: bool,
     /// `None`: nobody waits any more.
-    pub(super) caller: Option<oneshot::Sender<Replies>>,
+    pub(crate) caller: Option<oneshot::Sender<Replies>>,
 }
 
 /// What a server says to one command.
-pub(super) type Reply = Result<Value, Failure>;
+pub(crate) type Reply = Result<Value, Failure>;
 
 /// The reply to each command, or why there is none to any.
-pub(super) type Replies = Result<Few<Reply>, Failure>;
+pub(crate) type Replies = Result<Few<Reply>, Failure>;
 
 impl Posted {
-    pub(in crate::node) fn new(claim: Arc<Claim>, asked: Asked) -> Self {
+    pub(crate) fn new(claim: Arc<Claim>, asked: Asked) -> Self {
         Self {
             claim,
             asked,
@@ -66,17 +63,17 @@ impl Posted {
         }
     }
 
-    pub(super) const fn command(&self) -> Command {
+    pub(crate) const fn command(&self) -> Command {
         self.asked.command
     }
 
     /// Whether it may still go, although its claim may be withdrawn by now.
-    pub(super) fn may_follow(&self) -> bool {
+    pub(crate) fn may_follow(&self) -> bool {
         self.claim.may_follow(self.command())
     }
 
     /// The same release, for a connection out of use. It goes as text: nobody would hear of an unknown hash.
-    pub(super) fn undo(&self) -> Self {
+    pub(crate) fn undo(&self) -> Self {
         Self {
             encoding: Encoding::Text,
             is_undo: true,
@@ -86,7 +83,7 @@ impl Posted {
 }
 
 impl Entry {
-    pub(super) const fn sent(&self) -> Instant {
+    pub(crate) const fn sent(&self) -> Instant {
         match self {
             Self::Command(posted) => posted.asked.sent,
             Self::Query(query) => query.sent,
@@ -96,7 +93,7 @@ impl Entry {
     /// Whether `replies` can belong to this request (safety rule 11).
     ///
     /// Errors carry no request ID and always pass, since they never count in favour of a lock.
-    pub(super) fn matches(&self, replies: &[Reply]) -> bool {
+    pub(crate) fn matches(&self, replies: &[Reply]) -> bool {
         replies.iter().flatten().all(|reply| match self {
             // `SET NX` cannot echo anything, so only its shape is checked.
             Self::Command(Posted { encoding: Encoding::Plain, .. }) => {
@@ -108,7 +105,7 @@ impl Entry {
     }
 
     /// How many replies it has.
-    pub(super) fn replies(&self) -> usize {
+    pub(crate) fn replies(&self) -> usize {
         match self {
             Self::Command(_) => 1,
             Self::Query(query) => query.cmds.len(),
@@ -116,7 +113,7 @@ impl Entry {
     }
 
     /// Whether the answer says something of a lock that counts.
-    pub(super) const fn is_vote(&self) -> bool {
+    pub(crate) const fn is_vote(&self) -> bool {
         match self {
             Self::Command(_) => true,
             Self::Query(query) => query.is_vote,
@@ -124,12 +121,12 @@ impl Entry {
     }
 
     /// Whether it may yet leave a key behind that would have to be undone.
-    pub(super) fn may_grant(&self, now: Instant) -> bool {
+    pub(crate) fn may_grant(&self, now: Instant) -> bool {
         matches!(self, Self::Command(posted) if posted.command().grants() && !posted.claim.is_over(now))
     }
 
     /// The release that it is, if it is one.
-    pub(super) const fn release(&self) -> Option<&Posted> {
+    pub(crate) const fn release(&self) -> Option<&Posted> {
         match self {
             Self::Command(posted) if posted.command().releases() => Some(posted),
             _ => None,

@@ -24,12 +24,12 @@ use super::{
     transport::Transport,
 };
 use crate::{
-    node::failure::Failure,
+    protocol::error::Failure,
     rt::{clock, lock},
     types::Few,
 };
 
-pub(super) struct LibraryDriver {
+pub(crate) struct LibraryDriver {
     lane: Weak<SharedLane>,
     connection: Arc<Connection>,
     transport: Transport,
@@ -80,7 +80,7 @@ impl Calls {
 }
 
 impl LibraryDriver {
-    pub(super) fn new(
+    pub(crate) fn new(
         lane: Weak<SharedLane>,
         connection: Arc<Connection>,
         transport: Transport,
@@ -93,7 +93,7 @@ impl LibraryDriver {
     }
 
     /// Goes on until nobody needs the connection any more.
-    pub(super) async fn run(mut self) {
+    pub(crate) async fn run(mut self) {
         poll_fn(|cx| self.poll(cx)).await;
     }
 

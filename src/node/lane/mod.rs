@@ -12,7 +12,6 @@ mod library;
 mod opening;
 mod queue;
 mod replies;
-mod reply;
 pub(crate) mod site;
 mod state;
 pub(super) mod stream;
@@ -40,22 +39,20 @@ use self::{
     site::{OnRelease, Site},
     state::{LaneState, Phase, Way},
 };
-use super::{
-    failure::Failure,
-    message::Database,
-    presence::Presence,
-    runs::Runs,
-    scripts::{Delivery, Encoded, Encoding, Route, replies::decode, request_id::RequestId},
-    servers::Servers,
-    source::Source,
-    stranger::Stranger,
-};
+use super::{presence::Presence, runs::Runs, servers::Servers, source::Source, stranger::Stranger};
 use crate::{
     claim::{
         Claim,
         command::{Answer, Asked, Command, Identity, Via},
     },
     error::NodeError,
+    protocol::{
+        Delivery, Encoded, Encoding, Route,
+        decode::{RequestId, decode},
+        error::Failure,
+        message::Database,
+        resp,
+    },
     rt::{background::Background, clock as host_clock, lock, timeout::attend},
     types::{Few, settings::Settings},
 };
@@ -85,7 +82,7 @@ struct SharedLane {
 }
 
 impl Lane {
-    pub(super) fn new(
+    pub(crate) fn new(
         (name, index): (Arc<str>, usize),
         servers: Arc<Servers>,
         source: Source,
@@ -112,12 +109,12 @@ impl Lane {
     }
 
     /// Asks something on behalf of a claim, where the answer is noted.
-    pub(super) fn post(&self, claim: Arc<Claim>, asked: Asked, write: Write) {
+    pub(crate) fn post(&self, claim: Arc<Claim>, asked: Asked, write: Write) {
         self.shared.post(Entry::Command(Posted::new(claim, asked)), write);
     }
 
     /// Writes what was posted to be written later.
-    pub(super) fn flush(&self) {
+    pub(crate) fn flush(&self) {
         let state = lock(&self.shared.state);
         if let Phase::Up(connection) = &state.phase {
             connection.flush();
@@ -125,16 +122,16 @@ impl Lane {
     }
 
     /// Gives up what is not answered in time, where the connections' own tasks do not run.
-    pub(super) fn give_up_late(&self) {
+    pub(crate) fn give_up_late(&self) {
         self.shared.give_up_late();
     }
 
     /// Whether a connection is the one in use.
-    pub(super) fn stands(&self, via: Via) -> bool {
+    pub(crate) fn stands(&self, via: Via) -> bool {
         lock(&self.shared.state).stands(via)
     }
 
-    pub(super) fn is_up(&self) -> bool {
+    pub(crate) fn is_up(&self) -> bool {
         match &lock(&self.shared.state).phase {
             Phase::Up(connection) => connection.end().is_none(),
             Phase::Proving(_) => true,
@@ -143,7 +140,7 @@ impl Lane {
     }
 
     /// Opens a connection whenever there is none and the back-off is over, for those who wait for the node to come back.
-    pub(super) async fn mend(&self) -> Infallible {
+    pub(crate) async fn mend(&self) -> Infallible {
         let lane = &self.shared;
         loop {
             let mut changed = pin!(lane.changed.notified());
@@ -167,14 +164,14 @@ impl Lane {
     }
 
     /// The time that a `PING` takes, connecting included.
-    pub(super) async fn ping(&self) -> Result<Duration, NodeError> {
+    pub(crate) async fn ping(&self) -> Result<Duration, NodeError> {
         let start = Instant::now();
         let pong = self.query_at(None, redis::cmd("PING")).await;
         pong.map(|_| start.elapsed()).map_err(|failure| self.error(failure))
     }
 
     /// Asks about a lock on behalf of no claim.
-    pub(super) async fn ask(
+    pub(crate) async fn ask(
         &self,
         whose: &Identity,
         command: Command,
@@ -198,13 +195,13 @@ impl Lane {
     }
 
     /// Asks what is about no lock, in one write and within the node timeout, connecting included.
-    pub(super) async fn query(&self, cmds: &[Cmd]) -> Result<Few<Result<Value, Failure>>, Failure> {
+    pub(crate) async fn query(&self, cmds: &[Cmd]) -> Result<Few<Result<Value, Failure>>, Failure> {
         let (query, replies) = Query::new(cmds.into(), None);
         self.send(query, replies).await
     }
 
     /// Asks the server of a cluster that has this address, or the one server that there is.
-    pub(super) async fn query_at(&self, server: Option<&str>, cmd: Cmd) -> Result<Value, Failure> {
+    pub(crate) async fn query_at(&self, server: Option<&str>, cmd: Cmd) -> Result<Value, Failure> {
         let (query, replies) = Query::new(SmallVec::from_elem(cmd, 1), server.map(str::to_owned));
         self.send(query, replies).await.and_then(one)
     }
@@ -220,11 +217,11 @@ impl Lane {
         told.await.and_then(Result::ok).unwrap_or(Err(Failure::NotConnected))
     }
 
-    pub(super) fn error(&self, failure: Failure) -> NodeError {
+    pub(crate) fn error(&self, failure: Failure) -> NodeError {
         self.shared.site.error(failure)
     }
 
-    pub(super) fn is_to_cluster(&self) -> bool {
+    pub(crate) fn is_to_cluster(&self) -> bool {
         self.shared.source.is_cluster()
     }
 }
@@ -290,7 +287,7 @@ fn one(mut replies: Few<Result<Value, Failure>>) -> Result<Value, Failure> {
 #[cfg(feature = "model")]
 pub(crate) fn reply_length(received: &[u8]) -> Option<usize> {
     let mut rest = received;
-    reply::take(&mut rest).is_ok().then(|| received.len() - rest.len())
+    resp::take(&mut rest).is_ok().then(|| received.len() - rest.len())
 }
 
 impl Drop for Lane {

@@ -19,11 +19,11 @@ use super::{
 };
 use crate::{
     node::{
-        failure::Failure,
         presence::Absence,
         runs::{Ageless, Behind, Run},
         source::{Connected, Failover},
     },
+    protocol::error::Failure,
     rt::{self, lock, timeout::unless_silent},
     targets,
 };
@@ -31,7 +31,7 @@ use crate::{
 impl SharedLane {
     /// Opens a connection, unless the doubted one proves alive, on the background's runtime, which may be that of the
     /// caller. If that runtime ends, so does the connection, and the next call opens another on its own.
-    pub(super) fn connect(self: &Arc<Self>, dial: Dial) {
+    pub(crate) fn connect(self: &Arc<Self>, dial: Dial) {
         let mut opening = Opening { lane: self.clone(), dial, opened: None };
         // Where there is no runtime, the lane goes on with what it has.
         let Some(runtime) = self.background.runtime() else { return };

@@ -14,60 +14,60 @@ use super::{
     connection::Standing,
     entry::{Entry, Reply},
 };
-use crate::{node::failure::Failure, rt::clock};
+use crate::{protocol::error::Failure, rt::clock};
 
-pub(super) struct Queue {
+pub(crate) struct Queue {
     /// What is to be written, where that is ours to do.
-    pub(super) bytes: Option<Bytes>,
+    pub(crate) bytes: Option<Bytes>,
     /// What was asked and has no answer, in the order of the commands. `None`: it was answered before those in front.
     unanswered: VecDeque<Option<Pending>>,
     /// The number of the first of them.
     first: u64,
     /// The number of the first that the library's connection has not begun.
-    pub(super) next: u64,
+    pub(crate) next: u64,
     /// How many of them, from the first on, are not waited for any longer.
     given_up: usize,
     /// When something was last heard.
-    pub(super) heard: Instant,
+    pub(crate) heard: Instant,
     /// The connections in a row that came to nothing, and this is one of them until it has proved useful: that it was opened
     /// says little, since there are servers that let in and hang up.
-    pub(super) failures: u32,
+    pub(crate) failures: u32,
     /// Calls in a row that got no answer in time, and when the last of them was sent.
     timeouts: u32,
     last_timeout: Option<Instant>,
-    pub(super) standing: Standing,
+    pub(crate) standing: Standing,
     /// The user may announce releases, as far as that is known.
-    pub(super) announces: bool,
+    pub(crate) announces: bool,
     /// The server has run a release that came this way, so that it knows the script.
-    pub(super) knows_release: bool,
+    pub(crate) knows_release: bool,
     /// There once it is out of use: only undos of what was sent here still go out.
-    pub(super) end: Option<End>,
+    pub(crate) end: Option<End>,
     /// The claims, by their numbers, of which something is to be undone here. There once somebody has asked.
     owed: Option<HashSet<u64>>,
     /// Nothing is heard any more.
-    pub(super) is_broken: bool,
+    pub(crate) is_broken: bool,
     /// Nobody will ask anything any more.
-    pub(super) is_closing: bool,
+    pub(crate) is_closing: bool,
     /// How long an answer may take.
     patience: Duration,
     /// When the driver looks for answers that do not come. `None`: nothing was asked for a while.
-    pub(super) rings_at: Option<Instant>,
+    pub(crate) rings_at: Option<Instant>,
     /// Wakes the driver, unless that was done already.
-    pub(super) driver: Option<Waker>,
+    pub(crate) driver: Option<Waker>,
 }
 
 /// Why a connection is out of use.
 #[derive(Clone, Debug)]
-pub(super) struct End {
-    pub(super) since: Instant,
-    pub(super) cause: Failure,
+pub(crate) struct End {
+    pub(crate) since: Instant,
+    pub(crate) cause: Failure,
     /// How many connections in a row have come to nothing.
-    pub(super) failures: u32,
+    pub(crate) failures: u32,
 }
 
 /// Whose fault it is that a connection is given up.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Blame {
+pub(crate) enum Blame {
     /// The next waits for a back-off if this one came to nothing.
     Connection,
     /// The next waits for a back-off.
@@ -77,8 +77,8 @@ pub(super) enum Blame {
 }
 
 /// Something that was asked.
-pub(super) struct Pending {
-    pub(super) entry: Entry,
+pub(crate) struct Pending {
+    pub(crate) entry: Entry,
     /// When its time began.
     since: Instant,
     /// Where its commands end in all that is ever written.
@@ -86,7 +86,7 @@ pub(super) struct Pending {
 }
 
 impl Queue {
-    pub(super) fn new(
+    pub(crate) fn new(
         failures: u32,
         patience: Duration,
         standing: Standing,
@@ -115,7 +115,7 @@ impl Queue {
         }
     }
 
-    pub(super) fn push(&mut self, entry: Entry) {
+    pub(crate) fn push(&mut self, entry: Entry) {
         let since = entry.sent();
         let end = self.bytes.as_ref().map_or(0, Bytes::end);
         self.unanswered.push_back(Some(Pending { entry, since, end }));
@@ -123,7 +123,7 @@ impl Queue {
 
     /// Writes what was put here if few commands are under way, or if it makes a portion.
     /// Returns the driver if it has something to do.
-    pub(super) fn hurry(&mut self) -> Option<Waker> {
+    pub(crate) fn hurry(&mut self) -> Option<Waker> {
         let unwritten = self.bytes.as_ref().map_or(0, |bytes| bytes.unwritten(self.writable()));
         if self.unanswered.len() <= CROWD || unwritten >= PORTION {
             self.write_or_wake()
@@ -132,14 +132,14 @@ impl Queue {
         }
     }
 
-    pub(super) fn write_or_wake(&mut self) -> Option<Waker> {
+    pub(crate) fn write_or_wake(&mut self) -> Option<Waker> {
         // What cannot be written yet, or at all, is the driver's to see to.
         let _written = self.write(&mut Context::from_waker(Waker::noop()));
         self.wake()
     }
 
     /// Writes all that may be under way.
-    pub(super) fn write(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+    pub(crate) fn write(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let writable = self.writable();
         match &mut self.bytes {
             Some(bytes) => bytes.write(writable, cx),
@@ -158,7 +158,7 @@ impl Queue {
     }
 
     /// Whether something can go out that has not yet.
-    pub(super) fn has_to_write(&self) -> bool {
+    pub(crate) fn has_to_write(&self) -> bool {
         match &self.bytes {
             Some(bytes) => !bytes.are_out(self.writable()),
             None => self.next < self.end_of_numbers(),
@@ -175,13 +175,13 @@ impl Queue {
         }
     }
 
-    pub(super) fn is_crowded(&self) -> bool {
+    pub(crate) fn is_crowded(&self) -> bool {
         self.unanswered.len() >= CROWD
     }
 
     /// Whether something of a claim is unanswered here, and not undone yet. From here on it counts as undone. Nothing is asked on
     /// behalf of claims any more, so that they are looked through once.
-    pub(super) fn owes(&mut self, claim: u64) -> bool {
+    pub(crate) fn owes(&mut self, claim: u64) -> bool {
         let unanswered = self.unanswered.iter().flatten();
         let owed = self.owed.get_or_insert_with(|| {
             let claiming = unanswered.filter_map(|pending| match &pending.entry {
@@ -194,7 +194,7 @@ impl Queue {
     }
 
     /// Takes the connection out of use. The next call opens another.
-    pub(super) fn retire(&mut self, blame: Blame, cause: &Failure) {
+    pub(crate) fn retire(&mut self, blame: Blame, cause: &Failure) {
         let failures = match blame {
             Blame::Connection => self.failures,
             Blame::Node => self.failures.max(1),
@@ -206,12 +206,12 @@ impl Queue {
     }
 
     /// How many calls are under way for which nobody waits any more.
-    pub(super) const fn given_up(&self) -> usize {
+    pub(crate) const fn given_up(&self) -> usize {
         self.given_up
     }
 
     /// How long the server must not vote yet.
-    pub(super) fn quarantine(&self) -> Option<Duration> {
+    pub(crate) fn quarantine(&self) -> Option<Duration> {
         let left = self.standing.quarantined_until?.checked_duration_since(Instant::now());
         left.filter(|left| !left.is_zero())
     }
@@ -222,7 +222,7 @@ impl Queue {
     }
 
     /// The next that the library's connection is to begin, and its number. Its time begins now.
-    pub(super) fn begin(&mut self) -> Option<(u64, &Entry)> {
+    pub(crate) fn begin(&mut self) -> Option<(u64, &Entry)> {
         let mut place = self.place_of(self.next)?;
         while self.unanswered.get(place)?.is_none() {
             place += 1;
@@ -239,7 +239,7 @@ impl Queue {
     }
 
     /// Takes what was asked under this number.
-    pub(super) fn take(&mut self, number: u64) -> Option<Entry> {
+    pub(crate) fn take(&mut self, number: u64) -> Option<Entry> {
         let place = self.place_of(number)?;
         let pending = self.unanswered.get_mut(place)?.take();
         while let Some(None) = self.unanswered.front() {
@@ -251,13 +251,13 @@ impl Queue {
     }
 
     /// The request with this number, if it is still in flight.
-    pub(super) fn get(&self, number: u64) -> Option<&Entry> {
+    pub(crate) fn get(&self, number: u64) -> Option<&Entry> {
         let pending = self.unanswered.get(self.place_of(number)?)?.as_ref()?;
         Some(&pending.entry)
     }
 
     /// Takes the oldest request once `replies` is complete. After a mismatch it stays in flight.
-    pub(super) fn take_answered(&mut self, replies: &[Reply]) -> Result<Option<Entry>, Mismatch> {
+    pub(crate) fn take_answered(&mut self, replies: &[Reply]) -> Result<Option<Entry>, Mismatch> {
         let first = self.get(self.first).ok_or(Mismatch)?;
         if replies.len() < first.replies() {
             return Ok(None);
@@ -266,7 +266,7 @@ impl Queue {
     }
 
     /// Takes all that will not be answered.
-    pub(super) fn take_all(&mut self) -> VecDeque<Option<Pending>> {
+    pub(crate) fn take_all(&mut self) -> VecDeque<Option<Pending>> {
         // Dropped, so that the other side hears of it.
         self.is_broken = true;
         self.bytes = None;
@@ -275,7 +275,7 @@ impl Queue {
     }
 
     /// Whether the driver has nothing more to do: nobody asks here any more, and nothing that is under way matters.
-    pub(super) fn is_done(&self) -> bool {
+    pub(crate) fn is_done(&self) -> bool {
         if !self.is_closing && self.end.is_none() {
             return false;
         }
@@ -288,7 +288,7 @@ impl Queue {
     ///
     /// What waits behind others has its own time as long as those are answered. Of a cluster's servers, each answers for
     /// itself: there only what has not begun waits behind others.
-    pub(super) fn next_late(&mut self, now: Instant, is_cluster: bool) -> Late<'_> {
+    pub(crate) fn next_late(&mut self, now: Instant, is_cluster: bool) -> Late<'_> {
         let patience = self.patience;
         loop {
             let Some(pending) = self.unanswered.get(self.given_up) else {
@@ -318,12 +318,12 @@ impl Queue {
     }
 
     /// Whether so many calls in a row got no answer that another connection is worth a try.
-    pub(super) const fn is_silent(&self) -> bool {
+    pub(crate) const fn is_silent(&self) -> bool {
         self.timeouts >= TIMEOUTS_TO_REPLACE
     }
 
     /// Notes that something was heard.
-    pub(super) fn hear(&mut self, now: Instant) {
+    pub(crate) fn hear(&mut self, now: Instant) {
         self.heard = now;
         self.timeouts = 0;
         self.last_timeout = None;
@@ -332,10 +332,10 @@ impl Queue {
 
 /// A reply does not belong to the request at its position. The driver must stop: no later reply can be trusted.
 #[derive(Debug)]
-pub(super) struct Mismatch;
+pub(crate) struct Mismatch;
 
 /// What has waited for too long.
-pub(super) enum Late<'a> {
+pub(crate) enum Late<'a> {
     This(&'a mut Pending),
     /// The next will have then.
     At(Instant),
@@ -343,11 +343,11 @@ pub(super) enum Late<'a> {
 }
 
 /// With so many calls under way, one write for many of them is worth a short wait.
-pub(super) const CROWD: usize = 8;
+pub(crate) const CROWD: usize = 8;
 /// So many bytes of a crowd go out without waiting for the rest. The server works on them meanwhile, where otherwise each side
 /// would wait for the other in turn.
-pub(super) const PORTION: usize = 1 << 12;
+pub(crate) const PORTION: usize = 1 << 12;
 /// So many calls are written and unanswered at the most: few enough for a busy server to answer within any sensible node
 /// timeout, and enough for a distant one.
-pub(super) const MOST_UNDER_WAY: usize = 1 << 10;
+pub(crate) const MOST_UNDER_WAY: usize = 1 << 10;
 const TIMEOUTS_TO_REPLACE: u32 = 3;

@@ -13,10 +13,10 @@ use super::{
 };
 use crate::{
     claim::command::{Command, Outcome},
-    node::{
-        failure::Failure,
-        presence::Absence,
-        scripts::replies::{decode, is_unannounced},
+    node::presence::Absence,
+    protocol::{
+        decode::{decode, is_unannounced},
+        error::Failure,
     },
     rt::lock,
     targets,
@@ -24,7 +24,7 @@ use crate::{
 
 impl Connection {
     /// Learns from replies how the connection is.
-    pub(super) fn learn(&self, queue: &mut Queue, entry: &Entry, replies: &[Reply], now: Instant) {
+    pub(crate) fn learn(&self, queue: &mut Queue, entry: &Entry, replies: &[Reply], now: Instant) {
         queue.hear(now);
         let is_to_one = self.via.is_to_one_server;
         // A cluster's connection finds the new primary itself.
@@ -44,7 +44,7 @@ impl Connection {
     }
 
     /// Gives the replies to the caller, and notes what they say of a claim.
-    pub(super) fn deliver(&self, entry: Entry, replies: &mut [Reply], untold: &mut Untold) {
+    pub(crate) fn deliver(&self, entry: Entry, replies: &mut [Reply], untold: &mut Untold) {
         self.note_presence(&entry, replies, untold);
         match entry {
             Entry::Query(mut query) => {
@@ -123,7 +123,7 @@ impl Connection {
     /// Notes that nothing is heard any more: what was carried out of all that was asked, nobody knows.
     ///
     /// Rule 3: each node that may have the lock is asked to release it.
-    pub(super) fn end_all(&self, cause: &Failure, untold: &mut Untold) {
+    pub(crate) fn end_all(&self, cause: &Failure, untold: &mut Untold) {
         let mut queue = lock(&self.queue);
         queue.retire(Blame::Connection, cause);
         let left = queue.take_all();
@@ -141,7 +141,7 @@ impl Connection {
     }
 
     /// Notes that there was no reply.
-    pub(super) fn fail(&self, entry: Entry, failure: Failure, untold: &mut Untold) {
+    pub(crate) fn fail(&self, entry: Entry, failure: Failure, untold: &mut Untold) {
         self.site.count(entry.sent(), Some(&failure));
         match entry {
             Entry::Command(posted) => {
@@ -161,7 +161,7 @@ impl Connection {
     }
 
     /// Takes back what the connection has refused at once, since it had ended before.
-    pub(super) fn take_back(&self, number: u64, failure: &Failure) -> Option<Entry> {
+    pub(crate) fn take_back(&self, number: u64, failure: &Failure) -> Option<Entry> {
         let mut queue = lock(&self.queue);
         queue.retire(Blame::Connection, failure);
         let entry = queue.take(number)?;
@@ -175,7 +175,7 @@ impl Connection {
     }
 
     /// Takes replies of the library's connection.
-    pub(super) fn take_replies(
+    pub(crate) fn take_replies(
         &self,
         number: u64,
         replies: Replies,
@@ -211,7 +211,7 @@ impl Connection {
     }
 
     /// Retires the connection after a [`Mismatch`]. Dropping the driver then fails all requests in flight as indeterminate.
-    pub(super) fn on_mismatch(&self) {
+    pub(crate) fn on_mismatch(&self) {
         lock(&self.queue).retire(Blame::Connection, &Failure::MismatchedReply);
         tracing::warn!(
             target: targets::NODE,

@@ -13,52 +13,49 @@ use crate::{
     },
     error::NodeError,
     metrics,
-    node::{
-        failure::Failure,
-        message::Database,
-        presence::{Absence, Presence},
-    },
+    node::presence::{Absence, Presence},
+    protocol::{error::Failure, message::Database},
     rt::clock,
 };
 
 /// Is told what an outcome has decided of a claim's release. It is called under no mutex and must not block.
 pub(crate) type OnRelease = Arc<dyn Fn(&Arc<Claim>, Turn) + Send + Sync>;
 
-pub(super) struct Site {
-    pub(super) name: Arc<str>,
+pub(crate) struct Site {
+    pub(crate) name: Arc<str>,
     /// The node's place in the manager.
-    pub(super) index: usize,
-    pub(super) node_timeout: Duration,
-    pub(super) database: Arc<Database>,
-    pub(super) presence: Presence,
-    pub(super) on_release: OnRelease,
+    pub(crate) index: usize,
+    pub(crate) node_timeout: Duration,
+    pub(crate) database: Arc<Database>,
+    pub(crate) presence: Presence,
+    pub(crate) on_release: OnRelease,
 }
 
 /// What was learnt, and is to be told when nobody holds a mutex.
 #[derive(Default)]
-pub(super) struct Untold {
-    pub(super) claims: Vec<(Arc<Claim>, News)>,
+pub(crate) struct Untold {
+    pub(crate) claims: Vec<(Arc<Claim>, News)>,
     queries: Vec<(oneshot::Sender<Replies>, Replies)>,
     /// Why the node is away, if that is new.
-    pub(super) absence: Option<(Absence, Failure)>,
+    pub(crate) absence: Option<(Absence, Failure)>,
     /// How many calls got no answer in time.
-    pub(super) silent: usize,
+    pub(crate) silent: usize,
 }
 
 impl Untold {
     /// Has the caller of a query told, unless that was done before.
-    pub(super) fn answer(&mut self, query: &mut Query, replies: Replies) {
+    pub(crate) fn answer(&mut self, query: &mut Query, replies: Replies) {
         self.queries.extend(query.caller.take().map(|caller| (caller, replies)));
     }
 }
 
 impl Site {
     /// How long an answer may take.
-    pub(super) fn patience(&self) -> Duration {
+    pub(crate) fn patience(&self) -> Duration {
         self.node_timeout.min(LONGEST_PATIENCE)
     }
 
-    pub(super) fn error(&self, failure: Failure) -> NodeError {
+    pub(crate) fn error(&self, failure: Failure) -> NodeError {
         let is_setting = failure.is_setting();
         let is_lasting = failure.is_lasting();
         let error = NodeError::new(&self.name, failure);
@@ -70,7 +67,7 @@ impl Site {
     }
 
     /// Tells those who wait, and the ledger, which sees to releases.
-    pub(super) fn tell(&self, untold: &mut Untold) {
+    pub(crate) fn tell(&self, untold: &mut Untold) {
         if let Some((how, cause)) = untold.absence.take() {
             self.presence.goes(how, &cause);
         }
@@ -85,7 +82,7 @@ impl Site {
     }
 
     /// Tells the caller that nothing was sent.
-    pub(super) fn refuse(&self, entry: Entry, failure: Failure) {
+    pub(crate) fn refuse(&self, entry: Entry, failure: Failure) {
         self.count(entry.sent(), Some(&failure));
         let mut untold = Untold::default();
         if matches!(failure, Failure::SameServer { lasts: false, .. }) {
@@ -103,7 +100,7 @@ impl Site {
     }
 
     /// Counts an answer, or that there was none.
-    pub(super) fn count(&self, sent: Instant, failure: Option<&Failure>) {
+    pub(crate) fn count(&self, sent: Instant, failure: Option<&Failure>) {
         if !cfg!(feature = "metrics") {
             return;
         }

@@ -7,22 +7,22 @@ use tokio::time::Instant;
 use super::{connection::Connection, entry::Entry, queue::End};
 use crate::{
     claim::command::Via,
-    node::failure::Failure,
+    protocol::error::Failure,
     types::retry::{below, doubled},
 };
 
-pub(super) struct LaneState {
-    pub(super) phase: Phase,
+pub(crate) struct LaneState {
+    pub(crate) phase: Phase,
     /// What waits for a connection, in the order in which it came.
-    pub(super) waiting: VecDeque<Entry>,
+    pub(crate) waiting: VecDeque<Entry>,
     /// The connections out of use on which something may yet be carried out.
     retired: Vec<Arc<Connection>>,
     /// Nobody will ask anything any more.
-    pub(super) is_closing: bool,
+    pub(crate) is_closing: bool,
 }
 
 /// Whether there is a connection.
-pub(super) enum Phase {
+pub(crate) enum Phase {
     Up(Arc<Connection>),
     /// There is none, and none is being opened.
     Down(End),
@@ -37,7 +37,7 @@ pub(super) enum Phase {
 }
 
 /// Where something that is asked goes.
-pub(super) enum Way {
+pub(crate) enum Way {
     /// To this connection.
     On(Arc<Connection>, Entry),
     /// It waits for one that is being opened.
@@ -48,13 +48,13 @@ pub(super) enum Way {
 }
 
 /// A connection is to be opened, after so many that came to nothing, unless this one proves alive.
-pub(super) struct Dial {
-    pub(super) failures: u32,
-    pub(super) doubted: Option<Arc<Connection>>,
+pub(crate) struct Dial {
+    pub(crate) failures: u32,
+    pub(crate) doubted: Option<Arc<Connection>>,
 }
 
 impl LaneState {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let end = End { since: Instant::now(), cause: Failure::NotConnected, failures: 0 };
         Self {
             phase: Phase::Down(end),
@@ -68,7 +68,7 @@ impl LaneState {
     ///
     /// A caller that finds the lane down has a new connection opened and waits for it. The others wait too, unless the node has
     /// failed us before: then they fail fast, so that a dead node costs one caller per back-off.
-    pub(super) fn way(&mut self, entry: Entry) -> Way {
+    pub(crate) fn way(&mut self, entry: Entry) -> Way {
         self.undo(&entry);
         match &self.phase {
             Phase::Up(connection) => return Way::On(connection.clone(), entry),
@@ -89,7 +89,7 @@ impl LaneState {
     }
 
     /// Has a connection prove that it is alive. `Err`: it is not the one in use any more.
-    pub(super) fn doubt(&mut self, doubted: Arc<Connection>, entry: Entry) -> Result<Dial, Entry> {
+    pub(crate) fn doubt(&mut self, doubted: Arc<Connection>, entry: Entry) -> Result<Dial, Entry> {
         match &self.phase {
             Phase::Up(current) if Arc::ptr_eq(current, &doubted) => {}
             _ => return Err(entry),
@@ -101,20 +101,20 @@ impl LaneState {
 
     /// Whether a connection is the one in use. One that is being proved still is: it may bring the answers to what was asked
     /// just before.
-    pub(super) fn stands(&self, via: Via) -> bool {
+    pub(crate) fn stands(&self, via: Via) -> bool {
         self.current().is_some_and(|current| current.via == via && current.end().is_none())
     }
 
     /// Undoes on the connections out of use what a release is about: on its own connection, and only there, an undo cannot
     /// overtake what it undoes.
-    pub(super) fn undo(&self, entry: &Entry) {
+    pub(crate) fn undo(&self, entry: &Entry) {
         if let Some(release) = entry.release() {
             self.retired.iter().for_each(|connection| connection.undo(release));
         }
     }
 
     /// Notes that the connection is out of use, if it is by now.
-    pub(super) fn note_end(&mut self) {
+    pub(crate) fn note_end(&mut self) {
         let Phase::Up(connection) = &self.phase else { return };
         if let Some(end) = connection.end() {
             let connection = connection.clone();
@@ -124,7 +124,7 @@ impl LaneState {
     }
 
     /// Keeps a connection out of use as long as something may be carried out there.
-    pub(super) fn retire(&mut self, connection: Arc<Connection>) {
+    pub(crate) fn retire(&mut self, connection: Arc<Connection>) {
         // Its driver may have nothing more to do.
         connection.flush();
         self.retired.retain(|connection| !connection.is_broken());
@@ -132,7 +132,7 @@ impl LaneState {
     }
 
     /// Begins to open a connection, if there is none and the back-off is over. `Err`: why there is none.
-    pub(super) fn reopen(&mut self) -> Result<Dial, Failure> {
+    pub(crate) fn reopen(&mut self) -> Result<Dial, Failure> {
         let Phase::Down(End { failures, since, cause }) = &self.phase else {
             return Err(Failure::NotConnected);
         };
@@ -146,13 +146,13 @@ impl LaneState {
     }
 
     /// When a new connection is to be opened, if there is none: a little late, so that not all processes come at once.
-    pub(super) fn opens_at(&self) -> Option<Instant> {
+    pub(crate) fn opens_at(&self) -> Option<Instant> {
         let Phase::Down(End { failures, since, .. }) = &self.phase else { return None };
         let pause = back_off(*failures);
         Some(*since + pause + below(pause / 4))
     }
 
-    pub(super) fn close(&mut self) {
+    pub(crate) fn close(&mut self) {
         self.is_closing = true;
         // What waits for a proof still needs the connection. The end of the proof closes the lane once more.
         if !matches!(self.phase, Phase::Proving(_)) {
@@ -161,7 +161,7 @@ impl LaneState {
     }
 
     /// The one in use, and those out of use.
-    pub(super) fn connections(&self) -> impl Iterator<Item = &Arc<Connection>> {
+    pub(crate) fn connections(&self) -> impl Iterator<Item = &Arc<Connection>> {
         self.current().into_iter().chain(&self.retired)
     }
 

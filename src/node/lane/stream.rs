@@ -7,18 +7,18 @@ use redis::{
 };
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-use super::reply::{self, NoReply};
+use crate::protocol::resp::{self, NoReply};
 
 /// A connection of our own on which everything is said that comes before commands.
-pub(in crate::node) struct Stream {
-    pub(super) reader: Box<dyn AsyncRead + Send + Unpin>,
-    pub(super) writer: Box<dyn AsyncWrite + Send + Unpin>,
-    pub(super) received: Vec<u8>,
-    pub(super) database: i64,
+pub(crate) struct Stream {
+    pub(crate) reader: Box<dyn AsyncRead + Send + Unpin>,
+    pub(crate) writer: Box<dyn AsyncWrite + Send + Unpin>,
+    pub(crate) received: Vec<u8>,
+    pub(crate) database: i64,
 }
 
 impl Stream {
-    pub(in crate::node) fn new(
+    pub(crate) fn new(
         reader: impl AsyncRead + Send + Unpin + 'static,
         writer: impl AsyncWrite + Send + Unpin + 'static,
         database: i64,
@@ -28,7 +28,7 @@ impl Stream {
     }
 
     /// Logs in, chooses the database and says who we are, all in one write.
-    pub(in crate::node) async fn log_in(
+    pub(crate) async fn log_in(
         &mut self,
         settings: &RedisConnectionInfo,
     ) -> Result<(), RedisError> {
@@ -66,7 +66,7 @@ impl Stream {
         outcome
     }
 
-    pub(super) async fn ask(&mut self, cmd: &Cmd) -> Result<Value, RedisError> {
+    pub(crate) async fn ask(&mut self, cmd: &Cmd) -> Result<Value, RedisError> {
         self.write(&cmd.get_packed_command()).await?;
         self.next().await
     }
@@ -80,7 +80,7 @@ impl Stream {
     async fn next(&mut self) -> Result<Value, RedisError> {
         loop {
             let mut rest = &self.received[..];
-            let reply = reply::take(&mut rest);
+            let reply = resp::take(&mut rest);
             let read_bytes = self.received.len() - rest.len();
             match reply {
                 Ok(reply) => {

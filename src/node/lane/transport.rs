@@ -19,7 +19,7 @@ use crate::simulation::LONGEST_SILENCE;
 use crate::types::Few;
 
 /// A way to a node that was just opened.
-pub(in crate::node) enum Opened {
+pub(crate) enum Opened {
     /// It leads to one server, in plain text or through rustls.
     Ours(Stream),
     /// It needs what only the library knows.
@@ -28,7 +28,7 @@ pub(in crate::node) enum Opened {
 
 /// A connection of the library's.
 #[derive(Clone)]
-pub(in crate::node) enum Transport {
+pub(crate) enum Transport {
     Server(MultiplexedConnection),
     #[cfg(feature = "cluster")]
     Cluster(ClusterConnection),
@@ -40,22 +40,22 @@ pub(in crate::node) enum Transport {
 type LibraryReplies = Result<Few<Result<Value, RedisError>>, RedisError>;
 
 impl Opened {
-    pub(in crate::node) const fn server(server: MultiplexedConnection) -> Self {
+    pub(crate) const fn server(server: MultiplexedConnection) -> Self {
         Self::Library(Transport::Server(server))
     }
 
     #[cfg(feature = "cluster")]
-    pub(in crate::node) const fn cluster(cluster: ClusterConnection) -> Self {
+    pub(crate) const fn cluster(cluster: ClusterConnection) -> Self {
         Self::Library(Transport::Cluster(cluster))
     }
 
     #[cfg(test)]
-    pub(in crate::node) const fn simulated(server: crate::simulation::Wire) -> Self {
+    pub(crate) const fn simulated(server: crate::simulation::Wire) -> Self {
         Self::Library(Transport::Simulated(server))
     }
 
     /// Asks for something before the connection is in use.
-    pub(in crate::node) async fn ask(&mut self, cmd: &Cmd) -> Result<Value, RedisError> {
+    pub(crate) async fn ask(&mut self, cmd: &Cmd) -> Result<Value, RedisError> {
         match self {
             Self::Ours(stream) => stream.ask(cmd).await,
             Self::Library(connection) => connection.send_one(cmd).await,
@@ -63,7 +63,7 @@ impl Opened {
     }
 
     /// The number of the database that the connection is about.
-    pub(in crate::node) fn database(&self) -> i64 {
+    pub(crate) fn database(&self) -> i64 {
         match self {
             Self::Ours(stream) => stream.database,
             Self::Library(Transport::Server(server)) => server.get_db(),
@@ -74,7 +74,7 @@ impl Opened {
         }
     }
 
-    pub(in crate::node) const fn is_to_cluster(&self) -> bool {
+    pub(crate) const fn is_to_cluster(&self) -> bool {
         match self {
             #[cfg(feature = "cluster")]
             Self::Library(Transport::Cluster(_)) => true,
@@ -83,14 +83,14 @@ impl Opened {
     }
 
     /// How long it may be silent and still be thought alive. A cluster's connection is many, of which no one proof would tell.
-    pub(super) const fn longest_silence(&self) -> Option<Duration> {
+    pub(crate) const fn longest_silence(&self) -> Option<Duration> {
         if self.is_to_cluster() { None } else { Some(LONGEST_SILENCE) }
     }
 }
 
 impl Transport {
     /// Sends commands, in one write where they all go to one server. They take their places in the order at the first poll.
-    pub(super) async fn send(&mut self, cmds: Few<Cmd>) -> LibraryReplies {
+    pub(crate) async fn send(&mut self, cmds: Few<Cmd>) -> LibraryReplies {
         if let [cmd] = &*cmds {
             return match self.send_one(cmd).await {
                 // The server's own errors belong to the command, not to the connection.
@@ -120,7 +120,7 @@ impl Transport {
     }
 
     /// Sends a command to the server of a cluster that has this address, whatever keys it names.
-    pub(super) async fn send_to(&mut self, address: &str, cmds: Few<Cmd>) -> LibraryReplies {
+    pub(crate) async fn send_to(&mut self, address: &str, cmds: Few<Cmd>) -> LibraryReplies {
         #[cfg(feature = "cluster")]
         if let (Self::Cluster(cluster), Some((host, port)), [cmd]) =
             (&mut *self, address.rsplit_once(':'), &*cmds)
@@ -159,7 +159,7 @@ async fn spread(cluster: &ClusterConnection, cmds: &[Cmd]) -> LibraryReplies {
 
 /// Each command fares for itself; the connection has failed if none of them got a reply.
 #[cfg(feature = "cluster")]
-pub(super) fn gather(replies: Vec<Result<Value, RedisError>>) -> LibraryReplies {
+pub(crate) fn gather(replies: Vec<Result<Value, RedisError>>) -> LibraryReplies {
     let is_silence =
         |reply: &&Result<_, RedisError>| reply.as_ref().is_err_and(|error| error.code().is_none());
     match replies.iter().find(is_silence) {

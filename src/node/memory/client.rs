@@ -16,31 +16,31 @@ use crate::{
     },
     error::NodeError,
     node::{
-        failure::Failure,
         lane::{Recovered, site::OnRelease},
         notices::OnNotice,
         peek::Peek,
         search::Search,
     },
+    protocol::error::Failure,
     rt::{self, background::Background},
     types::{key::Key, token::OwnerToken},
 };
 
 #[derive(Clone)]
-pub(in crate::node) struct MemoryClient {
-    pub(in crate::node) index: usize,
-    pub(in crate::node) store: Arc<Store>,
-    pub(in crate::node) node_timeout: Duration,
-    pub(in crate::node) background: Background,
-    pub(in crate::node) on_notice: OnNotice,
+pub(crate) struct MemoryClient {
+    pub(crate) index: usize,
+    pub(crate) store: Arc<Store>,
+    pub(crate) node_timeout: Duration,
+    pub(crate) background: Background,
+    pub(crate) on_notice: OnNotice,
     /// Called when the node has gone and is back.
-    pub(in crate::node) recovered: Recovered,
-    pub(in crate::node) on_release: OnRelease,
+    pub(crate) recovered: Recovered,
+    pub(crate) on_release: OnRelease,
 }
 
 impl MemoryClient {
     /// Carries a command of a claim out at once, unless the node has a fault: then somebody has to wait for it.
-    pub(in crate::node) fn post(&self, claim: &Arc<Claim>, asked: Asked) {
+    pub(crate) fn post(&self, claim: &Arc<Claim>, asked: Asked) {
         let client = self.clone();
         let claim = claim.clone();
         let call = MemoryCall { client, claim, asked, has_begun: false, outcome: None };
@@ -56,7 +56,7 @@ impl MemoryClient {
         }
     }
 
-    pub(in crate::node) async fn ask(
+    pub(crate) async fn ask(
         &self,
         whose: &Identity,
         command: Command,
@@ -69,26 +69,23 @@ impl MemoryClient {
         answer
     }
 
-    pub(in crate::node) async fn ping(&self) -> Result<Duration, NodeError> {
+    pub(crate) async fn ping(&self) -> Result<Duration, NodeError> {
         let sent = Instant::now();
         self.pass(|| Ok(())).await.map(|()| sent.elapsed())
     }
 
-    pub(in crate::node) async fn search(
-        &self,
-        search: &Search<'_>,
-    ) -> Result<BTreeSet<String>, NodeError> {
+    pub(crate) async fn search(&self, search: &Search<'_>) -> Result<BTreeSet<String>, NodeError> {
         self.pass(|| Ok(search.of_store(&self.store))).await
     }
 
-    pub(in crate::node) async fn values(&self, keys: &[Arc<Key>]) -> Result<Vec<Peek>, NodeError> {
+    pub(crate) async fn values(&self, keys: &[Arc<Key>]) -> Result<Vec<Peek>, NodeError> {
         let value = |found: Option<(OwnerToken, _)>| {
             found.map_or(Peek::Nothing, |(value, _)| Peek::Value(value))
         };
         self.pass(|| Ok(self.store.find(keys).into_iter().map(value).collect())).await
     }
 
-    pub(in crate::node) async fn lives(
+    pub(crate) async fn lives(
         &self,
         keys: &[Arc<Key>],
     ) -> Result<Vec<Option<Duration>>, NodeError> {
@@ -97,11 +94,11 @@ impl MemoryClient {
         self.pass(|| Ok(self.store.find(keys).into_iter().map(life).collect())).await
     }
 
-    pub(in crate::node) fn listen(&self, key: &Arc<Key>) -> MemorySubscription {
+    pub(crate) fn listen(&self, key: &Arc<Key>) -> MemorySubscription {
         self.store.listen(self.index, key, &self.on_notice)
     }
 
-    pub(in crate::node) async fn mend(&self) -> Infallible {
+    pub(crate) async fn mend(&self) -> Infallible {
         loop {
             self.store.switch.comes_back().await;
             (self.recovered)();

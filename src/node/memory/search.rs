@@ -19,7 +19,7 @@ impl Store {
     }
 
     /// The names of all locks that are like a pattern.
-    pub(in crate::node) fn names_like(&self, pattern: &str) -> Vec<String> {
+    pub(crate) fn names_like(&self, pattern: &str) -> Vec<String> {
         let kept = &lock(&self.contents).kept;
         let now = Instant::now();
         let held = kept

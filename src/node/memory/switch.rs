@@ -15,11 +15,11 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use crate::{error::NodeError, node::failure::Failure};
+use crate::{error::NodeError, protocol::error::Failure};
 
 /// How a node in memory fares.
 #[derive(Debug)]
-pub(in crate::node) struct Switch {
+pub(crate) struct Switch {
     fault: watch::Sender<Fault>,
     /// What came while the node hung is carried out in the order in which it came.
     queue: Mutex<()>,
@@ -45,7 +45,7 @@ impl Drop for Queued<'_> {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[cfg_attr(not(feature = "test-util"), expect(dead_code, reason = "tests alone ask for faults"))]
-pub(in crate::node) enum Fault {
+pub(crate) enum Fault {
     None,
     Down,
     Hung,
@@ -62,16 +62,16 @@ impl Switch {
     }
 
     #[cfg(feature = "test-util")]
-    pub(in crate::node) fn set(&self, fault: Fault) {
+    pub(crate) fn set(&self, fault: Fault) {
         self.fault.send_replace(fault);
     }
 
-    pub(in crate::node) fn get(&self) -> Fault {
+    pub(crate) fn get(&self) -> Fault {
         *self.fault.borrow()
     }
 
     /// Whether the node can be asked without connecting first.
-    pub(in crate::node) fn is_up(&self) -> bool {
+    pub(crate) fn is_up(&self) -> bool {
         self.get() != Fault::Down
     }
 

@@ -18,7 +18,7 @@ pub(crate) struct Subscription {
 impl Subscription {
     /// Has the connection tended, unless a task does. It ends with its runtime, which may be another's than that of those
     /// who listen.
-    pub(in crate::node) fn keep_up(&self) {
+    pub(crate) fn keep_up(&self) {
         let mut state = lock(&self.shared.state);
         let needs_task = !state.is_attended && !state.is_ended;
         let runtime = self.background.runtime().filter(|_| needs_task);
@@ -32,7 +32,7 @@ impl Subscription {
     }
 
     /// Whether a release is sure to be heard, as far as the connection stands.
-    pub(in crate::node) fn is_heard(&self) -> bool {
+    pub(crate) fn is_heard(&self) -> bool {
         let state = lock(&self.shared.state);
         let wanted = state.wanted.get(self.key.channel());
         wanted.is_some_and(|wanted| wanted.subscription == SubscriptionState::Confirmed)

@@ -1,5 +1,7 @@
 //! What lets connections in, beside the user and password that a URL can say.
 
+#[cfg(all(feature = "tls-rustls", not(feature = "tls-native-tls")))]
+use redis::ConnectionAddr;
 #[cfg(feature = "tls-rustls")]
 use redis::{Client, ConnectionInfo, ErrorKind, RedisError, TlsCertificates};
 use redis::{RedisConnectionInfo, RedisResult};
@@ -8,7 +10,9 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
 #[cfg(not(all(feature = "tls-rustls", not(feature = "tls-native-tls"))))]
 use tokio::io::DuplexStream;
 #[cfg(all(feature = "tls-rustls", not(feature = "tls-native-tls")))]
-use {redis::ConnectionAddr, tokio::net::TcpStream, tokio_rustls::client::TlsStream};
+use tokio::net::TcpStream;
+#[cfg(all(feature = "tls-rustls", not(feature = "tls-native-tls")))]
+use tokio_rustls::client::TlsStream;
 
 use super::credentials::{Credentials, Feeds, Provider};
 #[cfg(all(feature = "tls-rustls", not(feature = "tls-native-tls")))]
@@ -16,10 +20,10 @@ use super::{direct::connect_tcp, secure::secured};
 
 /// Who is asked for credentials, and the certificates for TLS.
 #[derive(Clone, Default)]
-pub(in crate::node) struct Access {
-    pub(in crate::node) provider: Option<Provider>,
+pub(crate) struct Access {
+    pub(crate) provider: Option<Provider>,
     #[cfg(feature = "tls-rustls")]
-    pub(in crate::node) certificates: Option<TlsCertificates>,
+    pub(crate) certificates: Option<TlsCertificates>,
 }
 
 impl Access {
@@ -70,7 +74,7 @@ impl Access {
 
     /// The certificates so far.
     #[cfg(feature = "tls-rustls")]
-    pub(in crate::node) fn certificates(&mut self) -> &mut TlsCertificates {
+    pub(crate) fn certificates(&mut self) -> &mut TlsCertificates {
         let none = TlsCertificates { client_tls: None, root_cert: None };
         self.certificates.get_or_insert(none)
     }

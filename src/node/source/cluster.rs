@@ -20,13 +20,14 @@ use super::{
     visits::Visits,
 };
 use crate::{
-    node::{failure::Failure, lane::transport::Opened, stranger::Stranger, url},
+    node::{lane::transport::Opened, stranger::Stranger, url},
+    protocol::error::Failure,
     rt::random,
 };
 
 /// A Redis Cluster.
 #[derive(Clone)]
-pub(in crate::node) struct Cluster {
+pub(crate) struct Cluster {
     client: ClusterClient,
     /// Those that the caller has named, of which any leads to the others.
     servers: Vec<ConnectionInfo>,

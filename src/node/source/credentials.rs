@@ -75,7 +75,7 @@ type Fetching = Pin<Box<dyn Future<Output = RedisResult<Credentials>> + Send>>;
 
 /// Whom to ask for credentials.
 #[derive(Clone)]
-pub(in crate::node) struct Provider {
+pub(crate) struct Provider {
     ask: Arc<dyn Fn() -> Fetching + Send + Sync>,
     /// Who logs in if no other is named.
     user: Arc<str>,
@@ -110,7 +110,7 @@ impl Drop for Together<'_> {
 }
 
 impl Provider {
-    pub(in crate::node) fn new<F, A, E>(ask: F) -> Self
+    pub(crate) fn new<F, A, E>(ask: F) -> Self
     where
         F: Fn() -> A + Send + Sync + 'static,
         A: Future<Output = Result<Credentials, E>> + Send + 'static,

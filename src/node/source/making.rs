@@ -14,7 +14,7 @@ use crate::{
 
 impl Source {
     /// Reads a URL. It may hold a password, so that no error repeats it.
-    pub(in crate::node) fn url(url: &str) -> Result<Self> {
+    pub(crate) fn url(url: &str) -> Result<Self> {
         match url::read(url)? {
             Target::Server(info) => Self::server(tuned(info)),
             Target::Cluster(servers) => Self::cluster(servers),
@@ -26,7 +26,7 @@ impl Source {
 
     /// A client that the caller has set up.
     #[cfg(feature = "deadpool")]
-    pub(in crate::node) fn client(client: Client) -> Self {
+    pub(crate) fn client(client: Client) -> Self {
         let info = tcp::completed(client.get_connection_info().clone());
         Self::Server(Box::new(Client::open(info).unwrap_or(client)), Access::default())
     }
@@ -38,7 +38,7 @@ impl Source {
 
     /// A cluster, known by some of its servers.
     #[cfg(feature = "cluster")]
-    pub(in crate::node) fn cluster(servers: Vec<ConnectionInfo>) -> Result<Self> {
+    pub(crate) fn cluster(servers: Vec<ConnectionInfo>) -> Result<Self> {
         let name = url::names(&servers);
         // The library takes the settings of one server for all.
         let differ = |one: &RedisConnectionInfo, other: &RedisConnectionInfo| {
@@ -59,14 +59,14 @@ impl Source {
     }
 
     #[cfg(not(feature = "cluster"))]
-    pub(in crate::node) fn cluster(servers: Vec<ConnectionInfo>) -> Result<Self> {
+    pub(crate) fn cluster(servers: Vec<ConnectionInfo>) -> Result<Self> {
         let name = url::names(&servers);
         Err(Error::config(format!("the cluster {name} needs the feature `cluster` of redlatch")))
     }
 
     /// The master that Sentinels know by this name.
     #[cfg(feature = "sentinel")]
-    pub(in crate::node) fn sentinel(
+    pub(crate) fn sentinel(
         sentinels: Vec<ConnectionInfo>,
         master_name: String,
         settings: RedisConnectionInfo,
@@ -76,7 +76,7 @@ impl Source {
     }
 
     #[cfg(not(feature = "sentinel"))]
-    pub(in crate::node) fn sentinel(
+    pub(crate) fn sentinel(
         sentinels: Vec<ConnectionInfo>,
         master_name: String,
         _: RedisConnectionInfo,

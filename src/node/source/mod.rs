@@ -41,13 +41,14 @@ use self::access::Access;
 use self::cluster::Cluster;
 #[cfg(feature = "sentinel")]
 use self::sentinel::Sentinel;
-use super::{failure::Failure, lane::transport::Opened, stranger::Stranger, url};
+use super::{lane::transport::Opened, stranger::Stranger, url};
+use crate::protocol::error::Failure;
 #[cfg(test)]
 use crate::simulation::Server;
 
 /// A Redis deployment, and how to connect to it.
 #[derive(Clone)]
-pub(super) enum Source {
+pub(crate) enum Source {
     Server(Box<Client>, Access),
     #[cfg(feature = "cluster")]
     Cluster(Box<Cluster>),
@@ -64,14 +65,14 @@ pub(super) enum Source {
 }
 
 /// A new connection for a lane.
-pub(super) struct Connected {
-    pub(super) opened: Opened,
+pub(crate) struct Connected {
+    pub(crate) opened: Opened,
     /// `None` unless the server is a master under Sentinel.
-    pub(super) failover: Option<Failover>,
+    pub(crate) failover: Option<Failover>,
 }
 
 /// Completes when another master has replaced the server of a connection. Dropping it stops the polling.
-pub(super) type Failover = BoxFuture<'static, ()>;
+pub(crate) type Failover = BoxFuture<'static, ()>;
 
 /// How the servers of a deployment work together.
 #[allow(dead_code, reason = "which there are depends on the features")]
@@ -84,7 +85,7 @@ enum Topology {
 #[allow(unreachable_patterns, reason = "which others there are depends on the features")]
 impl Source {
     /// Has connections begin in another way. `None`: a pool opens them in its own.
-    pub(super) fn with_settings(
+    pub(crate) fn with_settings(
         self,
         change: impl Fn(RedisConnectionInfo) -> RedisConnectionInfo,
     ) -> Option<Self> {
@@ -106,7 +107,7 @@ impl Source {
     }
 
     /// Has connections let in in another way. `None`: a pool's are in its own.
-    pub(super) fn with_access(
+    pub(crate) fn with_access(
         self,
         change: impl FnOnce(&mut Access),
     ) -> Option<Result<Self, RedisError>> {
@@ -133,7 +134,7 @@ impl Source {
     }
 
     /// Has connections begin without `CLIENT SETINFO`. A pool opens them in its own way.
-    pub(super) fn without_client_info(self) -> Self {
+    pub(crate) fn without_client_info(self) -> Self {
         let changed = self.clone().with_settings(RedisConnectionInfo::set_skip_set_lib_name);
         changed.unwrap_or(self)
     }
@@ -165,12 +166,12 @@ impl Source {
     }
 
     /// Whether a connection can be had on which notices are heard.
-    pub(super) const fn can_hear(&self) -> bool {
+    pub(crate) const fn can_hear(&self) -> bool {
         !self.is_pool()
     }
 
     /// Whether it connects with TLS, as far as it tells.
-    pub(super) fn is_tls(&self) -> bool {
+    pub(crate) fn is_tls(&self) -> bool {
         match self {
             Self::Server(client, _) => is_tls(client.get_connection_info()),
             #[cfg(feature = "deadpool")]
@@ -185,22 +186,22 @@ impl Source {
 
     /// How many commands may be under way, if the connection's queue is short: a pool's and those of a cluster have room
     /// for 50, and a caller that finds one full loses its place in the order.
-    pub(super) const fn room(&self) -> usize {
+    pub(crate) const fn room(&self) -> usize {
         if self.is_pool() || self.is_cluster() { 32 } else { Semaphore::MAX_PERMITS }
     }
 
     /// Whether keys are spread over servers by their slots.
-    pub(super) const fn is_cluster(&self) -> bool {
+    pub(crate) const fn is_cluster(&self) -> bool {
         matches!(self.topology(), Topology::Cluster)
     }
 
     /// Whether it replaces its masters by their replicas.
-    pub(super) const fn fails_over(&self) -> bool {
+    pub(crate) const fn fails_over(&self) -> bool {
         !matches!(self.topology(), Topology::Server)
     }
 
     /// What tells a pool from others that keep their addresses to themselves.
-    pub(super) fn pool(&self) -> Option<Cow<'static, str>> {
+    pub(crate) fn pool(&self) -> Option<Cow<'static, str>> {
         match self {
             #[cfg(all(feature = "cluster", feature = "deadpool"))]
             Self::ClusterPool(pool) => Some(format!("{:p}", pool.manager()).into()),
@@ -211,13 +212,13 @@ impl Source {
     }
 
     /// Whether the source cannot tell where it connects to: these pools keep their addresses to themselves.
-    pub(super) const fn is_anonymous(&self) -> bool {
+    pub(crate) const fn is_anonymous(&self) -> bool {
         self.is_pool() && self.fails_over()
     }
 
     /// How long connecting may go on, though each caller waits for no longer than the node timeout: where servers are
     /// asked the way, each answer takes its time, and a provider of credentials may have to ask far away.
-    pub(super) fn patience(&self, node_timeout: Duration) -> Duration {
+    pub(crate) fn patience(&self, node_timeout: Duration) -> Duration {
         let asks = match self {
             Self::Server(_, access) => access.provider.is_some(),
             _ => self.fails_over(),
@@ -226,7 +227,7 @@ impl Source {
     }
 
     /// The number of the database, as far as it is known here.
-    pub(super) fn database(&self) -> i64 {
+    pub(crate) fn database(&self) -> i64 {
         match self {
             Self::Server(client, _) => client.get_connection_info().redis_settings().db(),
             #[cfg(feature = "cluster")]
@@ -240,7 +241,7 @@ impl Source {
     }
 
     /// The name of the node: `host:port`, a list of them, or the path of its socket.
-    pub(super) fn name(&self) -> String {
+    pub(crate) fn name(&self) -> String {
         match self {
             Self::Server(client, _) => url::name(client.get_connection_info().addr()),
             #[cfg(feature = "cluster")]
@@ -262,7 +263,7 @@ impl Source {
 
     /// Opens a connection on which pushes are heard. From a pool alone nobody can open one. The end of
     /// [`patience`](Self::patience) is the caller's to see to.
-    pub(super) async fn connect_for_pushes(
+    pub(crate) async fn connect_for_pushes(
         &self,
         hear: impl AsyncPushSender + Clone,
         node_timeout: Duration,
@@ -289,7 +290,7 @@ impl Source {
     /// Opens a connection of our own. Of a pool it is the manager that is asked for one: a connection out of
     /// the pool may have been moved to another database by its last borrower or lead to a master that was, and
     /// a pool in full use has none. The end of [`patience`](Self::patience) is the caller's to see to.
-    pub(super) async fn connect(
+    pub(crate) async fn connect(
         &self,
         stranger: &Stranger,
         node_timeout: Duration,

@@ -6,7 +6,7 @@ use deadpool::managed::Manager;
 use deadpool_redis::Pool;
 use redis::{RedisError, aio::MultiplexedConnection};
 
-use crate::node::{failure::Failure, url};
+use crate::{node::url, protocol::error::Failure};
 
 /// Connects a lane to one server. It is left to the node timeout how long to wait: a pool's connection has the library's
 /// own 500 ms otherwise.

@@ -29,13 +29,14 @@ use super::{
     server::{self, Address},
 };
 use crate::{
-    node::{failure::Failure, lane::transport::Opened, stranger::Stranger, url},
+    node::{lane::transport::Opened, stranger::Stranger, url},
+    protocol::error::Failure,
     rt::{self, lock, timeout::unless_silent},
 };
 
 /// A deployment under Sentinel.
 #[derive(Clone)]
-pub(in crate::node) struct Sentinel {
+pub(crate) struct Sentinel {
     sentinels: Vec<ConnectionInfo>,
     master_name: String,
     /// What is said to the master at first.

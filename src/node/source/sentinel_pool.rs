@@ -11,7 +11,7 @@ use redis::{InfoDict, aio::MultiplexedConnection, cmd};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{ASKING, Connected, pool};
-use crate::node::{failure::Failure, lane::transport::Opened};
+use crate::{node::lane::transport::Opened, protocol::error::Failure};
 
 pub(super) async fn connect(pool: &Pool) -> Result<Connected, Failure> {
     let master = pool::create(pool.manager()).await?;

@@ -9,7 +9,10 @@ use redis::{
 };
 
 use super::{access::Access, credentials::Feeds, direct};
-use crate::node::{failure::Failure, lane::transport::Opened, stranger::Stranger};
+use crate::{
+    node::{lane::transport::Opened, stranger::Stranger},
+    protocol::error::Failure,
+};
 
 /// Connects a lane, and finds out why if that comes to nothing.
 pub(super) async fn connect(

@@ -8,7 +8,7 @@ use redis::io::tcp::{TcpSettings, socket2::TcpKeepalive};
 
 /// `TCP_NODELAY` is on: a lock's commands are small and their latency is all. A peer that is gone without a word is
 /// found within a minute, also by a connection on which nothing is sent.
-pub(in crate::node) fn tcp_settings() -> TcpSettings {
+pub(crate) fn tcp_settings() -> TcpSettings {
     let keepalive = TcpKeepalive::new().with_time(FIRST_PROBE);
     // Other systems cannot be told, and probe in their own time.
     #[cfg(any(

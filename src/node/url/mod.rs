@@ -31,7 +31,7 @@ use crate::{
 
 /// What a URL leads to.
 #[derive(Debug)]
-pub(super) enum Target {
+pub(crate) enum Target {
     Server(ConnectionInfo),
     /// Some of a cluster's servers.
     Cluster(Vec<ConnectionInfo>),
@@ -44,7 +44,7 @@ pub(super) enum Target {
 }
 
 /// Reads a URL.
-pub(super) fn read(url: &str) -> Result<Target> {
+pub(crate) fn read(url: &str) -> Result<Target> {
     let url = url.trim();
     let (target, ignored) = target(url).map_err(|fault| {
         let is_quoted = url.starts_with(QUOTES) || url.ends_with(QUOTES);
@@ -78,7 +78,7 @@ impl Target {
 }
 
 /// Reads the URLs of some of a deployment's servers.
-pub(super) fn read_servers<U: AsRef<str>>(
+pub(crate) fn read_servers<U: AsRef<str>>(
     urls: impl IntoIterator<Item = U>,
 ) -> Result<Vec<ConnectionInfo>> {
     let read = |url: U| match read(url.as_ref())? {
@@ -89,7 +89,7 @@ pub(super) fn read_servers<U: AsRef<str>>(
 }
 
 /// Reads the URLs of Sentinels.
-pub(super) fn read_sentinels<U: AsRef<str>>(
+pub(crate) fn read_sentinels<U: AsRef<str>>(
     urls: impl IntoIterator<Item = U>,
 ) -> Result<Vec<ConnectionInfo>> {
     let sentinels = read_servers(urls)?;
@@ -107,18 +107,18 @@ pub(super) fn read_sentinels<U: AsRef<str>>(
 }
 
 /// Checks the name of a master.
-pub(super) fn check_master_name(name: &str) -> Result<()> {
+pub(crate) fn check_master_name(name: &str) -> Result<()> {
     if is_master_name(name) { Ok(()) } else { Err(Error::config(MASTER_NAME)) }
 }
 
 /// The names of several addresses.
-pub(super) fn names(servers: &[ConnectionInfo]) -> String {
+pub(crate) fn names(servers: &[ConnectionInfo]) -> String {
     let names: Vec<_> = servers.iter().map(|server| name(server.addr())).collect();
     names.join(",")
 }
 
 /// The name of an address: `host:port`, with brackets around an IPv6 address, or the path of a socket.
-pub(super) fn name(address: &ConnectionAddr) -> String {
+pub(crate) fn name(address: &ConnectionAddr) -> String {
     match address {
         ConnectionAddr::Tcp(host, port) | ConnectionAddr::TcpTls { host, port, .. } => {
             host_and_port(host, *port)
@@ -127,13 +127,13 @@ pub(super) fn name(address: &ConnectionAddr) -> String {
     }
 }
 
-pub(super) fn host_and_port(host: &str, port: u16) -> String {
+pub(crate) fn host_and_port(host: &str, port: u16) -> String {
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
 /// The addresses in a name, each in the one spelling that all of its names have. That of Sentinels names the master too:
 /// they know several.
-pub(super) fn places(name: &str) -> Vec<Cow<'_, str>> {
+pub(crate) fn places(name: &str) -> Vec<Cow<'_, str>> {
     if name.starts_with('/') {
         return vec![name.into()];
     }

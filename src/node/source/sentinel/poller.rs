@@ -15,10 +15,10 @@ use super::{
 };
 use crate::{
     node::{
-        failure::Failure,
         source::server::{self, Address},
         url,
     },
+    protocol::error::Failure,
     rt::timeout::unless_silent,
 };
 

@@ -6,7 +6,7 @@
 
 use std::cmp::Reverse;
 
-use crate::node::{failure::Failure, source::server::Address};
+use crate::{node::source::server::Address, protocol::error::Failure};
 
 /// The master according to one Sentinel.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -4,14 +4,14 @@ use std::borrow::Cow;
 
 use redis::RedisError;
 
+#[cfg(feature = "tls-rustls")]
+pub(crate) use self::of_rustls::distrust;
+
 /// Why a connection is not trusted. `None`: it failed for another reason.
 #[cfg(not(feature = "tls-rustls"))]
-pub(super) const fn distrust(_: &RedisError) -> Option<Cow<'static, str>> {
+pub(crate) const fn distrust(_: &RedisError) -> Option<Cow<'static, str>> {
     None
 }
-
-#[cfg(feature = "tls-rustls")]
-pub(super) use self::of_rustls::distrust;
 
 #[cfg(feature = "tls-rustls")]
 mod of_rustls {
@@ -23,7 +23,7 @@ mod of_rustls {
     use super::{Cow, RedisError};
 
     /// Why a connection is not trusted. `None`: it failed for another reason.
-    pub(in crate::node) fn distrust(error: &RedisError) -> Option<Cow<'static, str>> {
+    pub(crate) fn distrust(error: &RedisError) -> Option<Cow<'static, str>> {
         let cause = error.source()?.downcast_ref::<Arc<dyn StdError + Send + Sync>>()?;
         if let Some(broken) = cause.downcast_ref::<io::Error>() {
             return match broken.get_ref()?.downcast_ref()? {

@@ -6,14 +6,14 @@ use smallvec::SmallVec;
 
 /// What is published when a lock is released. Channels know no databases, so that it has to name its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Message {
-    pub(super) token: u64,
-    pub(super) database: Option<i64>,
+pub(crate) struct Message {
+    pub(crate) token: u64,
+    pub(crate) database: Option<i64>,
 }
 
 impl Message {
     /// What is published: the token, and the database behind a space.
-    pub(super) fn payload(self) -> SmallVec<[u8; 32]> {
+    pub(crate) fn payload(self) -> SmallVec<[u8; 32]> {
         let mut digits = itoa::Buffer::new();
         let mut payload = SmallVec::from_slice(digits.format(self.token).as_bytes());
         if let Some(database) = self.database {
@@ -24,7 +24,7 @@ impl Message {
     }
 
     /// Reads what was heard. Anybody may publish: what is no message of ours is `None`.
-    pub(super) fn read(payload: &[u8]) -> Option<Self> {
+    pub(crate) fn read(payload: &[u8]) -> Option<Self> {
         let payload = str::from_utf8(payload).ok()?;
         let (token, database) = match payload.split_once(' ') {
             Some((token, database)) => (token, Some(database.parse().ok()?)),
@@ -36,20 +36,20 @@ impl Message {
 
 /// The database in which a node's locks are. Of a pool it is known once it has given a connection.
 #[derive(Debug, Default)]
-pub(super) struct Database(OnceLock<i64>);
+pub(crate) struct Database(OnceLock<i64>);
 
 impl Database {
-    pub(super) fn found(&self, database: i64) {
+    pub(crate) fn found(&self, database: i64) {
         // The connections of a node all lead to the same.
         self.0.get_or_init(|| database);
     }
 
-    pub(super) fn get(&self) -> Option<i64> {
+    pub(crate) fn get(&self) -> Option<i64> {
         self.0.get().copied()
     }
 
     /// Whether a message is certainly about a lock of another one.
-    pub(super) fn is_foreign(&self, message: Message) -> bool {
+    pub(crate) fn is_foreign(&self, message: Message) -> bool {
         self.get().zip(message.database).is_some_and(|(own, other)| own != other)
     }
 }

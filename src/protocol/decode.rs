@@ -1,4 +1,6 @@
 //! What the scripts reply, read as answers.
+//!
+//! Request IDs, which tie a script's reply to its request (safety rule 11).
 
 use std::time::Duration;
 
@@ -6,6 +8,7 @@ use redis::{ErrorKind, RedisError, Value};
 
 use crate::{
     claim::command::{Answer, Command, KeyState, Released, Whose},
+    rt::random,
     types::{
         attempt_id::AttemptId,
         token::{OwnerToken, is_name},
@@ -13,7 +16,7 @@ use crate::{
 };
 
 /// Decodes the reply to `command`. The connection has already checked its request ID.
-pub(in crate::node) fn decode(command: Command, reply: &Value) -> Result<Answer, RedisError> {
+pub(crate) fn decode(command: Command, reply: &Value) -> Result<Answer, RedisError> {
     let answer = match (command, reply) {
         (Command::Acquire { .. }, Value::Okay) => Some(Answer::Granted { token: 0 }),
         // The usual results are the request ID alone, which saves the server a table.
@@ -46,7 +49,7 @@ pub(in crate::node) fn decode(command: Command, reply: &Value) -> Result<Answer,
 }
 
 /// Whether the reply says that the user may not announce releases.
-pub(in crate::node) fn is_unannounced(reply: &Value) -> bool {
+pub(crate) fn is_unannounced(reply: &Value) -> bool {
     matches!(reply, Value::Array(fields) if matches!(**fields, [_, Value::Int(UNANNOUNCED)]))
 }
 
@@ -106,6 +109,31 @@ pub(super) fn bytes(value: &Value) -> Option<&[u8]> {
 const UNANNOUNCED: i64 = 5;
 /// What `PTTL` says of a key that does not exist.
 const NO_SUCH_KEY: i64 = -2;
+
+/// The last argument of a script call. The script echoes it, alone or as the first element of an array.
+///
+/// It is random, not a counter or a timestamp, because a proxy may carry the requests of many processes on one connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct RequestId(u64);
+
+impl RequestId {
+    pub(crate) fn random() -> Self {
+        Self(random::bits())
+    }
+
+    pub(crate) const fn get(self) -> u64 {
+        self.0
+    }
+
+    pub(crate) fn is_echoed_by(self, reply: &Value) -> bool {
+        let echo = match reply {
+            Value::Array(fields) => fields.first(),
+            alone => Some(alone),
+        };
+        let mut digits = itoa::Buffer::new();
+        echo.and_then(bytes) == Some(digits.format(self.0).as_bytes())
+    }
+}
 
 #[cfg(test)]
 mod tests {

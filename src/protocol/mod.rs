@@ -1,18 +1,20 @@
 //! The commands as Lua scripts.
 
-mod arguments;
-pub(super) mod replies;
-pub(super) mod request_id;
+pub(crate) mod decode;
+pub(crate) mod error;
+pub(crate) mod message;
+pub(crate) mod resp;
+mod tls_error;
 
 use std::sync::LazyLock;
 
 use redis::{Cmd, Script, Value};
 
 use self::{
-    arguments::{Arguments, pack},
-    request_id::RequestId,
+    decode::RequestId,
+    message::Message,
+    resp::{Arguments, pack},
 };
-use super::message::Message;
 use crate::{
     claim::command::{Command, Identity, Keep, Touch},
     types::validity::millis,
@@ -20,7 +22,7 @@ use crate::{
 
 /// How a command is put to the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Encoding {
+pub(crate) enum Encoding {
     /// By its hash: short, but the server may not know it (`NOSCRIPT`).
     Hash,
     /// By its text.
@@ -31,7 +33,7 @@ pub(super) enum Encoding {
 
 impl Encoding {
     /// How the command is put again, if the reply asks for it.
-    pub(super) fn after(self, reply: Result<&Value, Option<&str>>) -> Option<Self> {
+    pub(crate) fn after(self, reply: Result<&Value, Option<&str>>) -> Option<Self> {
         match (self, reply) {
             // Another's: the script tells whose, also where memory is too short for a lock.
             (Self::Plain, Ok(Value::Nil) | Err(Some("OOM"))) => Some(Self::Hash),
@@ -43,7 +45,7 @@ impl Encoding {
 
 /// How often a command may reach the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Delivery {
+pub(crate) enum Delivery {
     AtMostOnce,
     /// The connection sends it again by itself if the reply is lost.
     AnyTimes,
@@ -51,31 +53,31 @@ pub(super) enum Delivery {
 
 /// What a command must know of the connection that it goes down.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Route {
-    pub(super) delivery: Delivery,
+pub(crate) struct Route {
+    pub(crate) delivery: Delivery,
     /// The database that it leads to, as far as that is known.
-    pub(super) database: Option<i64>,
+    pub(crate) database: Option<i64>,
     /// The user may announce releases, as far as that is known.
-    pub(super) announces: bool,
+    pub(crate) announces: bool,
 }
 
 /// A command about somebody's key, owner and attempt, as it is put to a server.
-pub(super) struct Encoded<'a> {
-    pub(super) command: Command,
-    pub(super) whose: &'a Identity,
-    pub(super) encoding: Encoding,
-    pub(super) route: Route,
-    pub(super) request_id: RequestId,
+pub(crate) struct Encoded<'a> {
+    pub(crate) command: Command,
+    pub(crate) whose: &'a Identity,
+    pub(crate) encoding: Encoding,
+    pub(crate) route: Route,
+    pub(crate) request_id: RequestId,
 }
 
 impl Encoded<'_> {
     /// Writes the command behind others.
-    pub(super) fn write(&self, out: &mut Vec<u8>) {
+    pub(crate) fn write(&self, out: &mut Vec<u8>) {
         pack(out, |words| self.spell(words));
     }
 
     /// The command for a connection of the library's.
-    pub(super) fn cmd(&self) -> Cmd {
+    pub(crate) fn cmd(&self) -> Cmd {
         let mut cmd = Cmd::new();
         self.spell(&mut cmd);
         cmd
@@ -182,10 +184,10 @@ pub(crate) fn scripts() -> [(&'static str, &'static str); 4] {
     ]
 }
 
-const ACQUIRE_TEXT: &str = include_str!("acquire.lua");
-const TOUCH_TEXT: &str = include_str!("touch.lua");
-const RELEASE_TEXT: &str = include_str!("release.lua");
-const INSPECT_TEXT: &str = include_str!("inspect.lua");
+const ACQUIRE_TEXT: &str = include_str!("lua/acquire.lua");
+const TOUCH_TEXT: &str = include_str!("lua/touch.lua");
+const RELEASE_TEXT: &str = include_str!("lua/release.lua");
+const INSPECT_TEXT: &str = include_str!("lua/inspect.lua");
 
 static ACQUIRE: LazyLock<Script> = LazyLock::new(|| Script::new(ACQUIRE_TEXT));
 static TOUCH: LazyLock<Script> = LazyLock::new(|| Script::new(TOUCH_TEXT));

@@ -1,10 +1,12 @@
 //! Reading replies: RESP2, and the RESP3 types that our commands can return.
+//!
+//! The arguments of a command: written straight behind other commands, or given to redis-rs.
 
-use redis::{PushKind, RedisError, Value, VerbatimFormat, parse_redis_value};
+use redis::{Cmd, PushKind, RedisError, Value, VerbatimFormat, parse_redis_value};
 
 /// Why there is no reply.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum NoReply {
+pub(crate) enum NoReply {
     /// The rest of it is still to come.
     Rest,
     /// It is no reply at all: what comes behind it cannot be told apart either.
@@ -14,7 +16,7 @@ pub(super) enum NoReply {
 }
 
 /// Takes the first reply off what was received.
-pub(super) fn take(received: &mut &[u8]) -> Result<Result<Value, RedisError>, NoReply> {
+pub(crate) fn take(received: &mut &[u8]) -> Result<Result<Value, RedisError>, NoReply> {
     let mut rest = *received;
     let value = value(&mut rest, DEEPEST).map_err(|missing| match missing {
         NoReply::Rest if received.len() > LARGEST => NoReply::Room,
@@ -101,13 +103,68 @@ fn number(text: &[u8]) -> Result<i64, NoReply> {
 
 const END: &[u8] = b"\r\n";
 /// How many bytes a reply may have. The largest are lists of locks and foreign values, and have a thousandth of it.
-pub(super) const LARGEST: usize = 16 << 20;
+pub(crate) const LARGEST: usize = 16 << 20;
 /// How deep lists may lie in lists: deeper than any server's.
 const DEEPEST: usize = 16;
 
+/// Takes the words of a command, in their order.
+pub(super) trait Arguments {
+    fn bytes(&mut self, word: &[u8]) -> &mut Self;
+
+    fn text(&mut self, text: &str) -> &mut Self {
+        self.bytes(text.as_bytes())
+    }
+
+    fn number(&mut self, number: u64) -> &mut Self {
+        self.text(itoa::Buffer::new().format(number))
+    }
+}
+
+impl Arguments for Cmd {
+    fn bytes(&mut self, word: &[u8]) -> &mut Self {
+        self.arg(word)
+    }
+}
+
+/// A command as a server reads it.
+pub(super) struct Packed<'a> {
+    out: &'a mut Vec<u8>,
+    words: u8,
+}
+
+/// Writes a command of fewer than a hundred words behind others.
+pub(super) fn pack(out: &mut Vec<u8>, write: impl FnOnce(&mut Packed<'_>)) {
+    // The number of the words comes first, and is known last.
+    let count_at = out.len() + 1;
+    out.extend_from_slice(b"*0\r\n");
+    let mut packed = Packed { out, words: 0 };
+    write(&mut packed);
+    let words = packed.words;
+    out[count_at] = b'0' + words % 10;
+    if words >= 10 {
+        out.insert(count_at, b'0' + words / 10);
+    }
+}
+
+impl Arguments for Packed<'_> {
+    fn bytes(&mut self, word: &[u8]) -> &mut Self {
+        self.words += 1;
+        // Nearly all words are short, and a head of a known size takes no call to be copied.
+        match u8::try_from(word.len()) {
+            Ok(len @ 0..10) => self.out.extend([b'$', b'0' + len]),
+            Ok(len @ 10..100) => self.out.extend([b'$', b'0' + len / 10, b'0' + len % 10]),
+            _ => self.out.extend(format!("${}", word.len()).bytes()),
+        }
+        self.out.extend_from_slice(b"\r\n");
+        self.out.extend_from_slice(word);
+        self.out.extend_from_slice(b"\r\n");
+        self
+    }
+}
+
 #[cfg(test)]
 mod tests {
-    use proptest::{prelude::*, sample::Index};
+    use proptest::{collection::vec, prelude::*, sample::Index};
 
     use super::*;
 
@@ -134,7 +191,7 @@ mod tests {
         ];
         scalar.prop_recursive(3, 24, 5, |inner| {
             let head = |kind: &str, count| format!("{kind}{count}\r\n").into_bytes();
-            let several = proptest::collection::vec(inner, 0..5);
+            let several = vec(inner, 0..5);
             let push = prop_oneof![Just("tracking-redir-broken"), Just("news")]
                 .prop_map(|kind| format!("${}\r\n{kind}\r\n", kind.len()).into_bytes());
             prop_oneof![
@@ -189,6 +246,19 @@ mod tests {
         let deep = b"*1\r\n".repeat(100);
         for received in [&b"HTTP/1.1 400\r\n"[..], b":x\r\n", b"$2\r\nabc\r\n", b"\r\n", &deep] {
             assert_eq!(taken(received).unwrap_err(), NoReply::Sense);
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn a_command_is_written_as_the_library_writes_it(words in vec(vec(any::<u8>(), 0..300), 0..25), number: u64) {
+            let mut cmd = Cmd::new();
+            words.iter().fold(cmd.arg(number), |cmd, word| cmd.bytes(word));
+            let mut written = b"before".to_vec();
+            pack(&mut written, |packed| {
+                words.iter().fold(packed.number(number), |packed, word| packed.bytes(word));
+            });
+            prop_assert_eq!(written, [&b"before"[..], &cmd.get_packed_command()].concat());
         }
     }
 }
