@@ -90,6 +90,7 @@ mod preflight;
 mod protocol;
 mod rt;
 mod targets;
+mod transport;
 mod types;
 
 #[cfg(feature = "deadpool")]
@@ -116,8 +117,9 @@ pub use crate::{
         watch::{Lost, WarnBefore, WhileHeld},
     },
     manager::{LockManager, builder::LockManagerBuilder},
-    node::{Node, into_node::IntoNode, source::credentials::Credentials},
+    node::{Node, into_node::IntoNode},
     preflight::{Finding, Preflight, Severity},
+    transport::auth::Credentials,
     types::{
         event::RenewalEvent,
         retry::Retry,

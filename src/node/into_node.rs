@@ -6,9 +6,9 @@ use deadpool_redis::Pool;
 use redis::Client;
 
 use super::Node;
-#[cfg(feature = "deadpool")]
-use super::source::Source;
 use crate::error::Result;
+#[cfg(feature = "deadpool")]
+use crate::transport::Source;
 
 #[cfg(feature = "deadpool")]
 impl From<Client> for Node {

@@ -6,13 +6,10 @@ use std::error::Error as StdError;
 use redis::ClientTlsConfig;
 use redis::{RedisConnectionInfo, RedisError};
 
-use super::{
-    Kind, Node,
-    source::{
-        Source,
-        access::Access,
-        credentials::{Credentials, Provider},
-    },
+use super::{Kind, Node};
+use crate::transport::{
+    Source,
+    auth::{Access, Credentials, Provider},
 };
 
 impl Node {

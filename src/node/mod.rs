@@ -18,20 +18,17 @@ mod presence;
 mod runs;
 pub(crate) mod search;
 pub(crate) mod servers;
-pub(crate) mod source;
-mod stranger;
 pub(crate) mod survey;
-mod tls;
-mod url;
 
 use std::{borrow::Cow, fmt, sync::Arc, time::Duration};
 
 use redis::RedisConnectionInfo;
 
-use self::{memory::Store, source::Source};
+use self::memory::Store;
 use crate::{
     error::{Error, NodeError, Result},
     protocol::{error::Failure, message},
+    transport::{Source, tls_provider, url},
 };
 
 /// One Redis deployment that votes on locks, or an in-memory replacement.
@@ -267,10 +264,10 @@ impl Node {
             Kind::Memory(_) => None,
         };
         let is_tls = source.into_iter().chain(&self.notices).any(Source::is_tls);
-        if !is_tls || tls::has_provider() {
+        if !is_tls || tls_provider::has_provider() {
             return Ok(());
         }
-        Err(Error::config(format!("node {}: {}", self.name, tls::NO_PROVIDER)))
+        Err(Error::config(format!("node {}: {}", self.name, tls_provider::NO_PROVIDER)))
     }
 
     /// That the node answered something else than was asked.

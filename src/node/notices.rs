@@ -21,7 +21,6 @@ use tokio::{
 };
 
 use self::subscription::Subscription;
-use super::source::Source;
 use crate::{
     protocol::{
         error::Failure,
@@ -29,6 +28,7 @@ use crate::{
     },
     rt::{background::Background, lock, timeout::unless_silent},
     targets,
+    transport::Source,
     types::{Few, key::Key, retry::doubled, settings::Settings},
 };
 

@@ -21,11 +21,11 @@ use super::{
     entry::{Entry, Replies},
     queue::{Mismatch, Queue},
     site::Untold,
-    transport::Transport,
 };
 use crate::{
     protocol::error::Failure,
     rt::{clock, lock},
+    transport::redis_rs::Transport,
     types::Few,
 };
 

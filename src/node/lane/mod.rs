@@ -14,8 +14,6 @@ mod queue;
 mod replies;
 pub(crate) mod site;
 mod state;
-pub(super) mod stream;
-pub(super) mod transport;
 
 use std::{
     convert::Infallible,
@@ -39,7 +37,7 @@ use self::{
     site::{OnRelease, Site},
     state::{LaneState, Phase, Way},
 };
-use super::{presence::Presence, runs::Runs, servers::Servers, source::Source, stranger::Stranger};
+use super::{presence::Presence, runs::Runs, servers::Servers};
 use crate::{
     claim::{
         Claim,
@@ -54,6 +52,7 @@ use crate::{
         resp,
     },
     rt::{background::Background, clock as host_clock, lock, timeout::attend},
+    transport::{Source, diagnose::Stranger},
     types::{Few, settings::Settings},
 };
 

@@ -15,17 +15,16 @@ use super::{
     driver, library,
     queue::End,
     state::{Dial, Phase},
-    transport::Opened,
 };
 use crate::{
     node::{
         presence::Absence,
         runs::{Ageless, Behind, Run},
-        source::{Connected, Failover},
     },
     protocol::error::Failure,
     rt::{self, lock, timeout::unless_silent},
     targets,
+    transport::{Connected, Failover, redis_rs::Opened},
 };
 
 impl SharedLane {

@@ -7,8 +7,9 @@ use redis::{AsyncConnectionConfig, RedisConnectionInfo, aio::MultiplexedConnecti
 
 use super::*;
 use crate::{
-    node::lane::{library::LibraryDriver, transport::Transport},
+    node::lane::library::LibraryDriver,
     rt,
+    transport::redis_rs::{self, Transport},
 };
 
 /// A connection with room for two calls, the server's end of it, and what ends its driver.
@@ -71,9 +72,9 @@ async fn callers_are_told_when_the_driver_ends_with_its_runtime() {
 #[test]
 fn a_cluster_has_failed_only_if_none_of_its_servers_replies() {
     let silence = || Err(std::io::Error::other("no route").into());
-    let replies = transport::gather(vec![silence(), Ok(Value::Nil)]).unwrap();
+    let replies = redis_rs::gather(vec![silence(), Ok(Value::Nil)]).unwrap();
     assert!(matches!(replies[..], [Err(_), Ok(Value::Nil)]));
-    assert!(transport::gather(vec![silence(), silence()]).is_err());
+    assert!(redis_rs::gather(vec![silence(), silence()]).is_err());
 }
 
 #[test]

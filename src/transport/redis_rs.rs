@@ -13,7 +13,7 @@ use redis::{
 };
 use smallvec::smallvec;
 
-use super::stream::Stream;
+use super::handshake::Stream;
 #[cfg(test)]
 use crate::simulation::LONGEST_SILENCE;
 use crate::types::Few;

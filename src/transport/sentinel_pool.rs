@@ -10,8 +10,8 @@ use deadpool_redis::sentinel::Pool;
 use redis::{InfoDict, aio::MultiplexedConnection, cmd};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{ASKING, Connected, pool};
-use crate::{node::lane::transport::Opened, protocol::error::Failure};
+use super::{ASKING, Connected, pool, redis_rs::Opened};
+use crate::protocol::error::Failure;
 
 pub(super) async fn connect(pool: &Pool) -> Result<Connected, Failure> {
     let master = pool::create(pool.manager()).await?;

@@ -1,4 +1,6 @@
 //! What a URL says beside the address: user, password, and what follows its `?`.
+//!
+//! What unknown parameters ask for, as other clients name them.
 
 use std::borrow::Cow;
 
@@ -6,9 +8,7 @@ use redis::{ProtocolVersion, RedisConnectionInfo};
 
 use super::{
     PERCENT, UrlFault, cut,
-    parts::{Parts, is_word},
-    scheme::Scheme,
-    wish::Wish,
+    parts::{Parts, Scheme, is_word},
 };
 
 /// What a connection begins with, as far as it was read.
@@ -268,3 +268,45 @@ fn encoded(high: Option<u8>, low: Option<u8>) -> Option<u8> {
     let [high, low] = [high?, low?].map(|digit| char::from(digit).to_digit(16));
     u8::try_from(high? * 16 + low?).ok()
 }
+
+/// Something without which a connection would be another one than was asked for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Wish {
+    Tls,
+    Login,
+    Database,
+}
+
+impl Wish {
+    /// What a parameter asks for, if that is one of these.
+    pub(super) fn of(name: &str, value: &str) -> Option<Self> {
+        let name = name.to_ascii_lowercase();
+        let asks_for = |words: &[&str]| name.split(['_', '-']).any(|part| words.contains(&part));
+        if asks_for(&["ssl", "tls", "sslmode"]) {
+            let is_declined = NO.contains(&&*value.to_ascii_lowercase());
+            return (!is_declined).then_some(Self::Tls);
+        }
+        if asks_for(&["user", "username", "pass", "password", "passwd", "pwd", "auth", "token"]) {
+            return Some(Self::Login);
+        }
+        asks_for(&["db", "database", "dbname"]).then_some(Self::Database)
+    }
+
+    /// How a URL of this scheme asks for it. `None`: it has it anyway.
+    pub(super) fn instead(self, scheme: Scheme) -> Option<&'static str> {
+        match (self, scheme) {
+            (Self::Tls, scheme) if scheme.is_tls() => None,
+            (Self::Tls, _) => Some("use rediss:// for TLS"),
+            (Self::Login, Scheme::Socket) => Some("user and password are `user` and `pass`"),
+            (Self::Login, Scheme::Sentinel(_)) => Some(
+                "credentials of the master go before the hosts, and those of the Sentinels are `sentinel_user` and \
+                 `sentinel_pass`",
+            ),
+            (Self::Login, _) => Some("credentials go before the host: redis://USER:PASSWORD@host"),
+            (Self::Database, _) => Some("the number of the database is `db`"),
+        }
+    }
+}
+
+/// Values with which TLS is not asked for.
+const NO: &[&str] = &["", "0", "disable", "disabled", "false", "no", "none", "off"];

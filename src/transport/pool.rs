@@ -6,7 +6,8 @@ use deadpool::managed::Manager;
 use deadpool_redis::Pool;
 use redis::{RedisError, aio::MultiplexedConnection};
 
-use crate::{node::url, protocol::error::Failure};
+use super::url;
+use crate::protocol::error::Failure;
 
 /// Connects a lane to one server. It is left to the node timeout how long to wait: a pool's connection has the library's
 /// own 500 ms otherwise.

@@ -14,12 +14,12 @@ use super::{
     reports::{Master, Reports},
 };
 use crate::{
-    node::{
-        source::server::{self, Address},
-        url,
-    },
     protocol::error::Failure,
     rt::timeout::unless_silent,
+    transport::{
+        standalone::{self, Address},
+        url,
+    },
 };
 
 /// Makes progress only in [`update`](Self::update). Dropping it closes its connections.
@@ -109,14 +109,14 @@ impl SentinelClient {
             (None, _) => master,
         };
         let Some(password) = master.password() else { return Ok(None) };
-        Ok(Some(server::with_settings(self.info.clone(), |settings| match master.username() {
+        Ok(Some(standalone::with_settings(self.info.clone(), |settings| match master.username() {
             Some(user) => settings.set_password(password).set_username(user),
             None => settings.set_password(password),
         })))
     }
 
     async fn query_as(&mut self, info: ConnectionInfo) -> Result<Master, Failure> {
-        let (client, config) = (Client::open(info)?, server::config(None));
+        let (client, config) = (Client::open(info)?, standalone::config(None));
         self.query(client.get_multiplexed_async_connection_with_config(&config).await?).await
     }
 

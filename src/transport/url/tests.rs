@@ -4,7 +4,6 @@ use proptest::{collection::vec, prelude::*, sample::select};
 use redis::{ProtocolVersion, RedisConnectionInfo};
 
 use super::*;
-
 use crate::Node;
 
 fn server(url: &str) -> ConnectionInfo {

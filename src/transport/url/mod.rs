@@ -4,24 +4,19 @@
 //! a password that is not encoded for the host. What cannot be read in one way only is refused, and so is what asks
 //! for TLS, a login or a database in a way that nobody here understands. Anything else is passed over, with a warning.
 //! Neither errors nor warnings repeat anything that may be a part of a password.
+//!
+//! What the URL of a cluster or of Sentinels says: some servers of one deployment, in one URL.
 
-mod address;
-mod parameters;
 mod parts;
-mod scheme;
-mod several;
-mod wish;
+mod query;
 
 use std::{borrow::Cow, net::IpAddr, path::PathBuf};
 
 use redis::{ConnectionAddr, ConnectionInfo, IntoConnectionInfo, RedisConnectionInfo};
 
 use self::{
-    address::{Authority, is_host, port},
-    parameters::{Draft, Parameters, decoded},
-    parts::Parts,
-    scheme::{DEFAULT_PORT, Scheme, Security, is_master_name},
-    several::MASTER_NAME,
+    parts::{Authority, DEFAULT_PORT, Parts, Scheme, Security, is_host, is_master_name, port},
+    query::{Draft, Parameters, decoded},
 };
 use crate::{
     config::redact::{next_setting, redact},
@@ -191,8 +186,8 @@ fn target(url: &str) -> Result<(Target, Ignored), UrlFault> {
     match Scheme::read(scheme) {
         Some(Scheme::Server(security)) => server(rest, security),
         Some(Scheme::Socket) => socket(rest),
-        Some(Scheme::Cluster(security)) => several::cluster(rest, security),
-        Some(Scheme::Sentinel(security)) => several::sentinel(rest, security),
+        Some(Scheme::Cluster(security)) => cluster(rest, security),
+        Some(Scheme::Sentinel(security)) => sentinel(rest, security),
         None => Err(UrlFault::new(SCHEMES)),
     }
 }
@@ -349,6 +344,59 @@ const BRACKETS: UrlFault =
 
 const PERCENT: UrlFault =
     UrlFault::new("a % must be followed by two hexadecimal digits; write a literal % as %25");
+
+/// `user:password@host:port,host:port/database?parameters`.
+fn cluster(rest: &str, security: Security) -> Result<(Target, Ignored), UrlFault> {
+    let parts = Parts::of(rest);
+    let (addresses, mut draft) = list(&parts, Scheme::Cluster(security))?;
+    read_database(&mut draft, parts.path)?;
+    draft.read(&parts)?;
+    if draft.hides_client_info() {
+        return Err(UrlFault::new(
+            "the parameter `client_info`: connections to a cluster always send it",
+        ));
+    }
+    let Parameters { settings, ignored, .. } = draft.said();
+    Ok((Target::Cluster(infos(addresses, security, &settings)?), ignored))
+}
+
+/// `user:password@host:port,host:port/master-name/database?parameters`, where user and password are the master's.
+fn sentinel(rest: &str, security: Security) -> Result<(Target, Ignored), UrlFault> {
+    let parts = Parts::of(rest);
+    let (addresses, mut draft) = list(&parts, Scheme::Sentinel(security))?;
+    let (name, database) = cut(parts.path.trim_start_matches('/'), '/');
+    let master_name = decoded(name)?;
+    if !is_master_name(&master_name) {
+        return Err(UrlFault::new(MASTER_NAME));
+    }
+    read_database(&mut draft, database.unwrap_or_default())?;
+    draft.read(&parts)?;
+    let Parameters { settings, to_sentinels, ignored } = draft.said();
+    let sentinels = infos(addresses, security, &to_sentinels)?;
+    Ok((Target::Sentinel { sentinels, master_name, settings }, ignored))
+}
+
+/// Where the servers are, and as whom to log in.
+fn list(parts: &Parts<'_>, scheme: Scheme) -> Result<(Vec<Authority>, Draft), UrlFault> {
+    let (credentials, list) = parts.credentials()?;
+    let addresses = list.split(',').map(|address| Authority::read(address, scheme.default_port()));
+    let addresses = addresses.collect::<Result<_, _>>()?;
+    let mut draft = Draft::new(scheme);
+    draft.log_in(credentials.unwrap_or_default())?;
+    Ok((addresses, draft))
+}
+
+fn infos(
+    addresses: Vec<Authority>,
+    security: Security,
+    settings: &RedisConnectionInfo,
+) -> Result<Vec<ConnectionInfo>, UrlFault> {
+    let info = |address: Authority| info(address.over(security), settings.clone());
+    addresses.into_iter().map(info).collect()
+}
+
+const MASTER_NAME: &str = "the name of the master (letters, digits and . - _) must follow the Sentinels, \
+                                      as in redis-sentinel://host1:26379,host2:26379/mymaster";
 
 #[cfg(test)]
 mod tests;

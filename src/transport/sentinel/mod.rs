@@ -24,12 +24,14 @@ use self::{
 };
 use super::{
     ASKING, Connected, Failover,
-    access::Access,
+    auth::Access,
+    diagnose::Stranger,
     is_tls,
-    server::{self, Address},
+    redis_rs::Opened,
+    standalone::{self, Address},
+    url,
 };
 use crate::{
-    node::{lane::transport::Opened, stranger::Stranger, url},
     protocol::error::Failure,
     rt::{self, lock, timeout::unless_silent},
 };
@@ -109,7 +111,8 @@ impl Sentinel {
         node_timeout: Duration,
     ) -> Result<Opened, Failure> {
         let client = Client::open(self.server(address)?)?;
-        let mut connection = server::connect(&client, &self.access, stranger, node_timeout).await?;
+        let mut connection =
+            standalone::connect(&client, &self.access, stranger, node_timeout).await?;
         prove_master(&mut connection).await?;
         Ok(connection)
     }
@@ -151,14 +154,14 @@ impl Sentinel {
     ) -> Result<MultiplexedConnection, Failure> {
         let (_, credentials) = self.access.ask().await?;
         let connection =
-            server::connect_for_pushes(&self.server(address)?, credentials, hear).await?;
+            standalone::connect_for_pushes(&self.server(address)?, credentials, hear).await?;
         prove_master(&mut Opened::server(connection.clone())).await?;
         Ok(connection)
     }
 
     /// How to connect to a server that a Sentinel has named.
     fn server(&self, address: &Address) -> Result<ConnectionInfo, RedisError> {
-        let server = server::named(address.clone(), self.is_tls(), self.settings.clone())?;
+        let server = standalone::named(address.clone(), self.is_tls(), self.settings.clone())?;
         self.access.certified(server)
     }
 

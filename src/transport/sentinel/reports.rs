@@ -6,7 +6,7 @@
 
 use std::cmp::Reverse;
 
-use crate::{node::source::server::Address, protocol::error::Failure};
+use crate::{protocol::error::Failure, transport::standalone::Address};
 
 /// The master according to one Sentinel.
 #[derive(Clone, Debug, PartialEq, Eq)]

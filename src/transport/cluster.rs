@@ -1,28 +1,44 @@
 //! A Redis Cluster, known by some of its servers.
+//!
+//! Where a cluster's client connects to: it has every address resolved here, and tells nobody which it could not reach.
+//!
+//! The pace at which the client of a cluster connects.
 
-use std::time::Duration;
+use std::{
+    collections::HashMap,
+    io, mem,
+    net::SocketAddr,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 
+use futures_util::FutureExt;
 use redis::{
-    Client, ConnectionInfo, ErrorKind, RedisConnectionInfo, RedisError,
+    Client, ConnectionInfo, ErrorKind, RedisConnectionInfo, RedisError, RedisFuture,
     aio::{AsyncPushSender, MultiplexedConnection},
     cluster::{ClusterClient, ClusterClientBuilder, ClusterConfig},
     cluster_async::ClusterConnection,
     cluster_routing::{RoutingInfo, SingleNodeRoutingInfo},
     cmd,
+    io::AsyncDNSResolver,
 };
-use tokio::time::timeout;
+use tokio::{
+    net::lookup_host,
+    sync::Notify,
+    time::{Instant, sleep, timeout},
+};
 
 use super::{
-    access::Access,
+    auth::Access,
+    diagnose::Stranger,
     is_tls,
-    server::{self, Address},
-    tcp::tcp_settings,
-    visits::Visits,
+    redis_rs::Opened,
+    standalone::{self, Address, tcp_settings},
+    url,
 };
 use crate::{
-    node::{lane::transport::Opened, stranger::Stranger, url},
     protocol::error::Failure,
-    rt::random,
+    rt::{lock, random},
 };
 
 /// A Redis Cluster.
@@ -72,7 +88,7 @@ impl Cluster {
         change: impl Fn(RedisConnectionInfo) -> RedisConnectionInfo,
     ) -> Result<Self, RedisError> {
         let servers = self.servers.into_iter();
-        let servers = servers.map(|info| server::with_settings(info, &change)).collect();
+        let servers = servers.map(|info| standalone::with_settings(info, &change)).collect();
         Self::new(servers, self.access)
     }
 
@@ -143,7 +159,7 @@ impl Cluster {
         let name = url::name(server.addr());
         let client = Client::open(server).ok()?;
         let stranger = Stranger::default();
-        let opening = server::connect(&client, &self.access, &stranger, patience);
+        let opening = standalone::connect(&client, &self.access, &stranger, patience);
         let opened = timeout(patience, opening).await;
         opened.unwrap_or(Err(Failure::TimedOut(patience))).err().map(|failure| failure.of(name))
     }
@@ -151,7 +167,7 @@ impl Cluster {
     /// How to connect to another server of the cluster.
     fn server_at(&self, address: Address) -> Result<ConnectionInfo, RedisError> {
         let known = &self.servers[0];
-        let server = server::named(address, is_tls(known), known.redis_settings().clone())?;
+        let server = standalone::named(address, is_tls(known), known.redis_settings().clone())?;
         self.access.certified(server)
     }
 
@@ -167,7 +183,7 @@ impl Cluster {
         servers.rotate_left(random::index(self.servers.len()));
         for server in servers {
             let (_, credentials) = self.access.ask().await?;
-            let opening = server::connect_for_pushes(&server, credentials, hear.clone());
+            let opening = standalone::connect_for_pushes(&server, credentials, hear.clone());
             match timeout(node_timeout, opening).await {
                 Ok(Ok(connection)) => return Ok(connection),
                 Ok(Err(cause)) => failure = cause,
@@ -196,3 +212,124 @@ const MOST_NAMED: usize = 5;
 /// How often a command is sent again, along redirections and where its slot is on the way or without a master, with
 /// pauses from 10 to 200 ms in between: for less than the node timeout by default, so that its error is told.
 const RETRIES: u32 = 6;
+
+/// The addresses that one connection to a cluster begins with.
+#[derive(Clone, Default)]
+pub(super) struct Visits(Arc<SharedVisits>);
+
+#[derive(Default)]
+struct SharedVisits {
+    state: Mutex<VisitState>,
+    turned_away: Notify,
+}
+
+enum VisitState {
+    Noted(Vec<Address>),
+    Forbidden,
+    Free(Pace),
+}
+
+impl Default for VisitState {
+    fn default() -> Self {
+        Self::Noted(Vec::new())
+    }
+}
+
+impl Visits {
+    /// The addresses so far. From now on the client must not visit any, until it is [free](Self::free) to.
+    pub(super) fn end(&self) -> Vec<Address> {
+        match mem::replace(&mut *lock(&self.0.state), VisitState::Forbidden) {
+            VisitState::Noted(visited) => visited,
+            VisitState::Forbidden | VisitState::Free(_) => Vec::new(),
+        }
+    }
+
+    /// Lets the client visit what it wants, though not again and again.
+    pub(super) fn free(&self) {
+        *lock(&self.0.state) = VisitState::Free(Pace::default());
+    }
+
+    /// Resolves when the client wants to visit something although it must not.
+    pub(super) async fn turned_away(&self) {
+        self.0.turned_away.notified().await;
+    }
+
+    fn is_allowed(&self, host: &str, port: u16) -> bool {
+        match &mut *lock(&self.0.state) {
+            VisitState::Noted(visited) => {
+                let address = (host.to_owned(), port);
+                if !visited.contains(&address) {
+                    visited.push(address);
+                }
+                true
+            }
+            VisitState::Forbidden => false,
+            VisitState::Free(pace) => pace.allows(host, port),
+        }
+    }
+}
+
+impl AsyncDNSResolver for Visits {
+    fn resolve<'a, 'b: 'a>(
+        &'a self,
+        host: &'b str,
+        port: u16,
+    ) -> RedisFuture<'a, Box<dyn Iterator<Item = SocketAddr> + Send + 'a>> {
+        async move {
+            if !self.is_allowed(host, port) {
+                self.0.turned_away.notify_one();
+                // It comes back at once.
+                sleep(REST).await;
+                return Err(io::Error::from(io::ErrorKind::NotConnected).into());
+            }
+            let addresses: Vec<_> = lookup_host((host, port)).await?.collect();
+            Ok(Box::new(addresses.into_iter()) as Box<dyn Iterator<Item = SocketAddr> + Send>)
+        }
+        .boxed()
+    }
+}
+
+const REST: Duration = Duration::from_millis(10);
+
+/// When each server was connected to last, and before that.
+///
+/// Where the client loses its servers, it asks those that it knows anew, with a new connection each time and without a pause.
+/// It cannot be told to rest, but it can be turned down.
+#[derive(Debug, Default)]
+pub(super) struct Pace(HashMap<Address, [Option<Instant>; 2]>);
+
+impl Pace {
+    /// Whether a server may be connected to now; notes that it is.
+    pub(super) fn allows(&mut self, host: &str, port: u16) -> bool {
+        let now = Instant::now();
+        let tries = self.0.entry((host.to_owned(), port)).or_default();
+        let [last, before] = *tries;
+        let is_free = before.is_none_or(|before| now.duration_since(before) >= FOR_TWO);
+        if is_free {
+            *tries = [Some(now), last];
+        }
+        is_free
+    }
+}
+
+/// The time for two connections to one server: the second is for a client that has two reasons at once.
+const FOR_TWO: Duration = Duration::from_millis(500);
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::advance;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_server_is_connected_to_twice_at_once_and_then_four_times_a_second() {
+        let (mut pace, mut tries) = (Pace::default(), Vec::new());
+        for millis in 0..2_000 {
+            let came = (0..10).filter(|_| pace.allows("127.0.0.1", 1)).count();
+            tries.extend([millis].repeat(came));
+            advance(Duration::from_millis(1)).await;
+        }
+        assert_eq!(tries, [0, 0, 500, 500, 1_000, 1_000, 1_500, 1_500]);
+        assert!(pace.allows("127.0.0.1", 2), "another is another's affair");
+    }
+}

@@ -1,25 +1,24 @@
 //! Where the connections to a Redis node come from: addresses or a caller's pool.
+//!
+//! What sources are made of.
 
-pub(super) mod access;
+pub(crate) mod auth;
 #[cfg(feature = "cluster")]
 mod cluster;
-pub(crate) mod credentials;
-mod direct;
-mod making;
-#[cfg(feature = "cluster")]
-mod pace;
+pub(crate) mod diagnose;
+mod handshake;
 #[cfg(feature = "deadpool")]
 mod pool;
-#[cfg(all(feature = "tls-rustls", not(feature = "tls-native-tls")))]
-mod secure;
+pub(crate) mod redis_rs;
 #[cfg(feature = "sentinel")]
 mod sentinel;
 #[cfg(all(feature = "sentinel", feature = "deadpool"))]
 mod sentinel_pool;
-mod server;
-mod tcp;
-#[cfg(feature = "cluster")]
-mod visits;
+mod standalone;
+#[cfg(all(feature = "tls-rustls", not(feature = "tls-native-tls")))]
+mod tls;
+pub(crate) mod tls_provider;
+pub(crate) mod url;
 
 #[cfg(test)]
 use std::sync::Arc;
@@ -36,15 +35,17 @@ use redis::{
 use tokio::io::split;
 use tokio::sync::Semaphore;
 
-use self::access::Access;
 #[cfg(feature = "cluster")]
 use self::cluster::Cluster;
 #[cfg(feature = "sentinel")]
 use self::sentinel::Sentinel;
-use super::{lane::transport::Opened, stranger::Stranger, url};
-use crate::protocol::error::Failure;
+use self::{auth::Access, diagnose::Stranger, redis_rs::Opened, url::Target};
 #[cfg(test)]
 use crate::simulation::Server;
+use crate::{
+    error::{Error, Result},
+    protocol::error::Failure,
+};
 
 /// A Redis deployment, and how to connect to it.
 #[derive(Clone)]
@@ -91,7 +92,7 @@ impl Source {
     ) -> Option<Self> {
         match self {
             Self::Server(client, access) => {
-                let info = server::with_settings(client.get_connection_info().clone(), change);
+                let info = standalone::with_settings(client.get_connection_info().clone(), change);
                 Client::open(info).ok().map(|client| Self::Server(Box::new(client), access))
             }
             #[cfg(feature = "cluster")]
@@ -273,7 +274,8 @@ impl Source {
         match self {
             Self::Server(client, access) => {
                 let (_, credentials) = access.ask().await?;
-                server::connect_for_pushes(client.get_connection_info(), credentials, hear).await
+                standalone::connect_for_pushes(client.get_connection_info(), credentials, hear)
+                    .await
             }
             #[cfg(feature = "cluster")]
             Self::Cluster(cluster) => cluster.connect_for_pushes(hear, node_timeout).await,
@@ -298,7 +300,7 @@ impl Source {
         let opened = match self {
             // Boxed, since it is rare and large.
             Self::Server(client, access) => {
-                Box::pin(server::connect(client, access, stranger, node_timeout)).await
+                Box::pin(standalone::connect(client, access, stranger, node_timeout)).await
             }
             #[cfg(feature = "cluster")]
             Self::Cluster(cluster) => Box::pin(cluster.connect(stranger, node_timeout)).await,
@@ -319,11 +321,11 @@ impl Source {
             Self::Simulated(server) if server.is_reached_directly() => {
                 let settings = RedisConnectionInfo::default();
                 let stream = server.reach().await?;
-                Ok(Opened::Ours(direct::begin(&settings, stream, split).await?))
+                Ok(Opened::Ours(standalone::begin(&settings, stream, split).await?))
             }
             #[cfg(test)]
             Self::Simulated(server) => {
-                Ok(Opened::simulated(server.connect(server::QUEUE_SIZE).await?))
+                Ok(Opened::simulated(server.connect(standalone::QUEUE_SIZE).await?))
             }
         }?;
         Ok(Connected { opened, failover: None })
@@ -335,3 +337,120 @@ fn is_tls(info: &ConnectionInfo) -> bool {
 }
 
 const ASKING: Duration = Duration::from_secs(5);
+
+impl Source {
+    /// Reads a URL. It may hold a password, so that no error repeats it.
+    pub(crate) fn url(url: &str) -> Result<Self> {
+        match url::read(url)? {
+            Target::Server(info) => Self::server(tuned(info)),
+            Target::Cluster(servers) => Self::cluster(servers),
+            Target::Sentinel { sentinels, master_name, settings } => {
+                Self::sentinel(sentinels, master_name, settings)
+            }
+        }
+    }
+
+    /// A client that the caller has set up.
+    #[cfg(feature = "deadpool")]
+    pub(crate) fn client(client: Client) -> Self {
+        let info = standalone::completed(client.get_connection_info().clone());
+        Self::Server(Box::new(Client::open(info).unwrap_or(client)), Access::default())
+    }
+
+    fn server(info: ConnectionInfo) -> Result<Self> {
+        let client = Client::open(info).map_err(|error| unusable("a node's URL", &error))?;
+        Ok(Self::Server(Box::new(client), Access::default()))
+    }
+
+    /// A cluster, known by some of its servers.
+    #[cfg(feature = "cluster")]
+    pub(crate) fn cluster(servers: Vec<ConnectionInfo>) -> Result<Self> {
+        let name = url::names(&servers);
+        // The library takes the settings of one server for all.
+        let differ = |one: &RedisConnectionInfo, other: &RedisConnectionInfo| {
+            one.username() != other.username()
+                || one.password() != other.password()
+                || one.db() != other.db()
+        };
+        let settings = servers.iter().map(ConnectionInfo::redis_settings);
+        if settings.clone().zip(settings.skip(1)).any(|(one, other)| differ(one, other)) {
+            return Err(Error::config(format!(
+                "the URLs of the cluster {name} differ in user, password or database"
+            )));
+        }
+        let servers = servers.into_iter().map(tuned).collect();
+        let cluster = Cluster::new(servers, Access::default());
+        let cluster = cluster.map_err(|error| unusable(&format!("the cluster {name}"), &error))?;
+        Ok(Self::Cluster(Box::new(cluster)))
+    }
+
+    #[cfg(not(feature = "cluster"))]
+    pub(crate) fn cluster(servers: Vec<ConnectionInfo>) -> Result<Self> {
+        let name = url::names(&servers);
+        Err(Error::config(format!("the cluster {name} needs the feature `cluster` of redlatch")))
+    }
+
+    /// The master that Sentinels know by this name.
+    #[cfg(feature = "sentinel")]
+    pub(crate) fn sentinel(
+        sentinels: Vec<ConnectionInfo>,
+        master_name: String,
+        settings: RedisConnectionInfo,
+    ) -> Result<Self> {
+        let sentinels = sentinels.into_iter().map(tuned).collect();
+        Ok(Self::Sentinel(Box::new(Sentinel::new(sentinels, master_name, settings))))
+    }
+
+    #[cfg(not(feature = "sentinel"))]
+    pub(crate) fn sentinel(
+        sentinels: Vec<ConnectionInfo>,
+        master_name: String,
+        _: RedisConnectionInfo,
+    ) -> Result<Self> {
+        let names = url::names(&sentinels);
+        Err(Error::config(format!(
+            "the master {master_name:?} of the Sentinels {names} needs the feature `sentinel` of redlatch"
+        )))
+    }
+}
+
+/// The same server, reached with our TCP settings.
+fn tuned(info: ConnectionInfo) -> ConnectionInfo {
+    info.set_tcp_settings(standalone::tcp_settings())
+}
+
+/// That something cannot be connected to; the library's words hold no credentials.
+fn unusable(what: &str, error: &RedisError) -> Error {
+    Error::config(format!("{what} is not usable: {error}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_bad_url_is_refused_without_repeating_it() {
+        for url in
+            ["", "http://secret@x", "redis://:secret@", "redis://h:99999999/secret", "secret"]
+        {
+            let message = Source::url(url).err().map(|error| error.to_string());
+            assert!(!message.unwrap_or_default().contains("secret"), "{url}");
+        }
+    }
+
+    #[cfg(not(all(feature = "cluster", feature = "sentinel")))]
+    #[test]
+    fn what_the_crate_was_built_without_is_named() {
+        for (feature, url) in [
+            ("cluster", "redis-cluster://:secret@a,b"),
+            ("sentinel", "redis-sentinel://:secret@a,b/locks"),
+        ] {
+            let Err(error) = Source::url(url) else { continue };
+            let said = error.to_string();
+            assert!(said.contains(&format!("the feature `{feature}`")), "{said}");
+            assert!(said.contains("a:") && !said.contains("secret"), "{said}");
+        }
+        assert!(Source::url("redis-cluster://a").is_ok() == cfg!(feature = "cluster"));
+        assert!(Source::url("redis-sentinel://a/locks").is_ok() == cfg!(feature = "sentinel"));
+    }
+}

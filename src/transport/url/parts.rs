@@ -1,0 +1,219 @@
+//! What stands behind the `://` of a URL, cut apart.
+//!
+//! Where a server is.
+//!
+//! How a URL says that a node is reached.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use redis::ConnectionAddr;
+
+use super::{BRACKETS, CUT_OFF, ENCODE, ONE_EACH, PORT, UrlFault, cut, is_database};
+
+/// What stands behind `://`, cut apart.
+#[derive(Debug)]
+pub(super) struct Parts<'a> {
+    pub(super) authority: &'a str,
+    pub(super) path: &'a str,
+    pub(super) query: Option<&'a str>,
+    pub(super) fragment: Option<&'a str>,
+}
+
+impl<'a> Parts<'a> {
+    pub(super) fn of(rest: &'a str) -> Self {
+        let (rest, fragment) = cut(rest, '#');
+        let (rest, query) = cut(rest, '?');
+        let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+        Self { authority, path, query, fragment }
+    }
+
+    /// User and password, if there are any, and the address. An `@` elsewhere tells that a part of them was not
+    /// encoded, and nobody knows which.
+    pub(super) fn credentials(&self) -> Result<(Option<&'a str>, &'a str), UrlFault> {
+        let behind = [Some(self.path), self.query, self.fragment];
+        if behind.into_iter().flatten().any(|part| part.contains('@')) {
+            return Err(UrlFault::new(ENCODE));
+        }
+        match self.authority.split_once('@') {
+            Some((_, address)) if address.contains('@') => Err(UrlFault::new(ENCODE)),
+            Some((credentials, address)) => Ok((Some(credentials), address)),
+            None if self.may_be_cut_short() => Err(UrlFault::new(CUT_OFF)),
+            None => Ok((None, self.authority)),
+        }
+    }
+
+    /// Whether what stands behind a `#` or a `?` may be the rest of a password, so that the text before it is no host.
+    fn may_be_cut_short(&self) -> bool {
+        let is_odd = |text: &str| !text.is_empty() && !is_word(text);
+        let is_number = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit());
+        let is_odd_query = self.parameters().any(|(name, value)| match value {
+            Some(value) => is_odd(name) && value.contains(':') || name.is_empty(),
+            None => is_odd(name),
+        });
+        is_odd_query || self.fragment.is_some_and(|text| is_odd(text) && !is_number(text))
+    }
+
+    /// The parameters, and what they are set to.
+    pub(super) fn parameters(&self) -> impl Iterator<Item = (&'a str, Option<&'a str>)> {
+        let parts = self.query.unwrap_or_default().split('&').filter(|part| !part.is_empty());
+        parts.map(|part| cut(part, '='))
+    }
+
+    /// Whether what stands behind the `?` looks like parameters.
+    pub(super) fn is_list(&self) -> bool {
+        self.parameters().all(|(name, value)| value.is_some() && is_word(name))
+    }
+}
+
+/// Whether this may stand in a message as the name of a parameter.
+pub(super) fn is_word(name: &str) -> bool {
+    let is_letter = |c: char| c.is_ascii_alphabetic() || matches!(c, '_' | '-');
+    !name.is_empty() && name.len() <= LONGEST_WORD && name.chars().all(is_letter)
+}
+
+const LONGEST_WORD: usize = 32;
+
+/// Host and port.
+pub(super) struct Authority {
+    pub(super) host: String,
+    pub(super) port: u16,
+}
+
+impl Authority {
+    pub(super) fn read(text: &str, default_port: u16) -> Result<Self, UrlFault> {
+        let (host, behind) = match text.strip_prefix('[') {
+            Some(text) => {
+                let Some((host, behind)) = text.split_once(']') else { return Err(BRACKETS) };
+                let address: Ipv6Addr = host.parse().map_err(|_| BRACKETS)?;
+                (address.to_string(), behind)
+            }
+            None if text.parse::<Ipv6Addr>().is_ok() => return Err(BRACKETS),
+            None => {
+                let (host, behind) = text.split_at(text.find(':').unwrap_or(text.len()));
+                (host.to_owned(), behind)
+            }
+        };
+        if host.is_empty() {
+            return Err(UrlFault::new("its host is missing"));
+        }
+        let port = match behind {
+            "" => default_port,
+            behind => behind
+                .strip_prefix(':')
+                .and_then(port)
+                .ok_or_else(|| UrlFault::new(if text.contains(',') { ONE_EACH } else { PORT }))?,
+        };
+        Self { host, port }.checked()
+    }
+
+    pub(super) fn over(self, security: Security) -> ConnectionAddr {
+        let Self { host, port } = self;
+        match security {
+            Security::Plain => ConnectionAddr::Tcp(host, port),
+            Security::Tls => {
+                ConnectionAddr::TcpTls { host, port, insecure: false, tls_params: None }
+            }
+        }
+    }
+
+    fn checked(self) -> Result<Self, UrlFault> {
+        match self.host.parse::<IpAddr>() {
+            Ok(address) if address.is_unspecified() => Err(UrlFault::new(
+                "0.0.0.0 and [::] are only for listening; name the address of the server",
+            )),
+            Ok(_) => Ok(self),
+            Err(_) if self.host.len() > LONGEST_HOST => Err(UrlFault::from(format!(
+                "its host has {} characters, and a host name at most {LONGEST_HOST}",
+                self.host.len()
+            ))),
+            Err(_) if is_host(&self.host) => Ok(self),
+            Err(_) if self.host.contains(',') => Err(UrlFault::new(ONE_EACH)),
+            Err(_) => {
+                Err(UrlFault::new("its host has characters that are not allowed in host names"))
+            }
+        }
+    }
+}
+
+/// How many characters a host name may have: no DNS answers longer ones.
+const LONGEST_HOST: usize = 253;
+
+/// Whether this may be the name of a host, or its IPv4 address.
+pub(super) fn is_host(text: &str) -> bool {
+    let is_part = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_');
+    (1..=LONGEST_HOST).contains(&text.len())
+        && (text.bytes().all(is_part) || text.parse::<Ipv4Addr>().is_ok())
+}
+
+pub(super) fn port(digits: &str) -> Option<u16> {
+    let is_number = digits.bytes().all(|byte| byte.is_ascii_digit());
+    digits.parse().ok().filter(|port| is_number && *port != 0)
+}
+
+/// How a node is reached.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Scheme {
+    Server(Security),
+    Socket,
+    Cluster(Security),
+    Sentinel(Security),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Security {
+    Plain,
+    Tls,
+}
+
+impl Scheme {
+    pub(super) fn read(scheme: &str) -> Option<Self> {
+        let scheme = scheme.to_ascii_lowercase();
+        let (name, kind) = cut(&scheme, '-');
+        let security = match name {
+            "redis" | "valkey" => Security::Plain,
+            "rediss" | "valkeys" => Security::Tls,
+            "redis+unix" | "valkey+unix" | "unix" => return kind.is_none().then_some(Self::Socket),
+            _ => return None,
+        };
+        match kind {
+            None => Some(Self::Server(security)),
+            Some("cluster") => Some(Self::Cluster(security)),
+            Some("sentinel") => Some(Self::Sentinel(security)),
+            Some(_) => None,
+        }
+    }
+
+    pub(super) const fn is_tls(self) -> bool {
+        use Security::Tls;
+        matches!(self, Self::Server(Tls) | Self::Cluster(Tls) | Self::Sentinel(Tls))
+    }
+
+    pub(super) const fn default_port(self) -> u16 {
+        if matches!(self, Self::Sentinel(_)) { SENTINEL_PORT } else { DEFAULT_PORT }
+    }
+
+    /// The addresses of the servers that it is about.
+    pub(super) fn addresses(self, text: &str) -> impl Iterator<Item = &str> {
+        let is_list = matches!(self, Self::Cluster(_) | Self::Sentinel(_));
+        text.split(move |c: char| is_list && c == ',')
+    }
+
+    /// Whether a path is what may follow the servers, and nothing else.
+    pub(super) fn explains(self, path: &str) -> bool {
+        match (self, path.strip_prefix('/').map(|path| cut(path, '/'))) {
+            (Self::Sentinel(_), Some((name, database))) => {
+                is_master_name(name) && is_database(database.unwrap_or_default())
+            }
+            _ => is_database(path),
+        }
+    }
+}
+
+/// Whether Sentinels may know a master by this name.
+pub(super) fn is_master_name(name: &str) -> bool {
+    let is_part = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
+    !name.is_empty() && name.chars().all(is_part)
+}
+
+pub(super) const DEFAULT_PORT: u16 = 6379;
+pub(super) const SENTINEL_PORT: u16 = 26379;
