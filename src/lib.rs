@@ -73,6 +73,7 @@
 mod acquire;
 mod claim;
 mod config;
+mod connection;
 mod election;
 mod error;
 #[cfg(any(doc, doctest))]

@@ -17,12 +17,11 @@ use crate::{
         command::{Asked, Command},
         wait::Question,
     },
+    connection::{context::OnRelease, duplicates::Servers, established::Write},
     node::{
         Node,
-        lane::{connection::Write, site::OnRelease},
         link::{NodeClient, NodeSubscription, Told},
         notices::{Notice, OnNotice},
-        servers::Servers,
     },
     rt::timeout::attend,
     types::{key::Key, settings::Settings, validity::quorum},

@@ -2,8 +2,7 @@
 
 use redis::{cmd, from_redis_value};
 
-use super::lane::Lane;
-use crate::{protocol::error::Failure, types::key::Key};
+use crate::{connection::Lane, protocol::error::Failure, types::key::Key};
 
 /// Asks a server, in one step for all these locks. `None`: it cannot tell, as no server of a cluster can alone.
 pub(crate) async fn of_lane(lane: &Lane, keys: &[Key]) -> Option<Vec<u64>> {

@@ -5,12 +5,10 @@ use std::{collections::BTreeSet, convert::Infallible, fmt, sync::Arc, time::Dura
 use super::{
     Kind, Node, audience,
     facts::Facts,
-    lane::{Lane, Recovered, connection::Write, site::OnRelease},
     memory::{self, client::MemoryClient},
     notices::{OnNotice, Subscriber, subscription},
     peek::{Peek, Peeking, lives},
     search::Search,
-    servers::Servers,
     survey::Questions,
 };
 use crate::{
@@ -18,6 +16,7 @@ use crate::{
         Claim,
         command::{Answer, Asked, Command, Identity, Via},
     },
+    connection::{Lane, Recovered, context::OnRelease, duplicates::Servers, established::Write},
     error::NodeError,
     protocol::message::Database,
     types::{key::Key, settings::Settings},

@@ -7,17 +7,13 @@ pub(crate) mod facts;
 #[cfg(feature = "test-util")]
 pub(crate) mod faults;
 pub(crate) mod into_node;
-pub(crate) mod lane;
 pub(crate) mod link;
 pub(crate) mod list;
 mod login;
 pub(crate) mod memory;
 pub(crate) mod notices;
 pub(crate) mod peek;
-mod presence;
-mod runs;
 pub(crate) mod search;
-pub(crate) mod servers;
 pub(crate) mod survey;
 
 use std::{borrow::Cow, fmt, sync::Arc, time::Duration};

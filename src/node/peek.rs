@@ -10,8 +10,8 @@ use std::{
 
 use redis::{Cmd, Value, cmd};
 
-use super::lane::Lane;
 use crate::{
+    connection::Lane,
     protocol::error::Failure,
     types::{Few, key::Key, token::OwnerToken},
 };

@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 
 use redis::{Cmd, FromRedisValue, RedisError, Value, cmd, from_redis_value};
 
-use super::{lane::Lane, memory::Store, survey::is_about_keys};
+use super::{memory::Store, survey::is_about_keys};
 use crate::{
+    connection::Lane,
     error::NodeError,
     protocol::error::Failure,
     types::{

@@ -4,11 +4,9 @@ use std::collections::HashMap;
 
 use redis::{Cmd, FromRedisValue, RedisError, Value, cmd, from_redis_value};
 
-use super::{
-    facts::{ClockOffset, Facts, Missing, Rights, ServerFacts, has_all_slots},
-    lane::Lane,
-};
+use super::facts::{ClockOffset, Facts, Missing, Rights, ServerFacts, has_all_slots};
 use crate::{
+    connection::Lane,
     error::NodeError,
     protocol::error::{self, Failure},
     rt::clock::wall_micros,

@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep_until};
 use super::Ledger;
 use crate::{
     claim::{Claim, command::Asked, release::Turn},
-    node::lane::connection::Write,
+    connection::established::Write,
     rt::{clock, lock},
     types::retry::{below, doubled},
 };

@@ -1,9 +1,9 @@
 //! Connections of ours: what is written when, who is told what, and when they end.
 
-mod adapter;
-mod learning;
+mod dispatch;
 mod mismatch;
-mod phases;
+mod reconnect;
+mod redis_rs_driver;
 mod timeouts;
 mod writing;
 
@@ -18,17 +18,14 @@ use tokio::{
 };
 
 use super::{
-    bytes::Bytes,
-    connection::{Connection, Standing},
-    driver::Driver,
-    entry::Replies,
-    queue::{CROWD, MOST_UNDER_WAY, PORTION},
-    site::Untold,
+    context::{Presence, Untold},
+    established::{Connection, Replies, Standing},
+    native_driver::Driver,
+    pipeline::{Bytes, CROWD, MOST_UNDER_WAY, PORTION},
     *,
 };
 use crate::{
     claim::options::{Offer, Origin},
-    node::presence::Presence,
     rt::{self, clock},
     types::{
         attempt_id::AttemptId,

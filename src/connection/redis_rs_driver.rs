@@ -16,11 +16,10 @@ use tokio::task::unconstrained;
 
 use super::{
     SharedLane,
-    clock::Clock,
-    connection::{Connection, Write},
-    entry::{Entry, Replies},
-    queue::{Mismatch, Queue},
-    site::Untold,
+    context::Untold,
+    dispatch::Clock,
+    established::{Connection, Entry, Replies, Write},
+    pipeline::{Mismatch, Queue},
 };
 use crate::{
     protocol::error::Failure,

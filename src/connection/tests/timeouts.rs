@@ -3,7 +3,7 @@
 use std::task::{Context, Waker};
 
 use super::*;
-use crate::node::lane::{clock::Clock, queue::Late};
+use crate::connection::{dispatch::Clock, pipeline::Late};
 
 /// Has the clock looked at, and returns how many calls it gives up.
 fn check(clock: &mut Clock, connection: &Connection) -> usize {

@@ -3,17 +3,15 @@
 //! Everything a manager says to a node goes down its lane in the order of the calls, so that a release can never overtake the
 //! acquire it undoes.
 
-mod bytes;
-mod clock;
-pub(crate) mod connection;
-mod driver;
-mod entry;
-mod library;
-mod opening;
-mod queue;
-mod replies;
-pub(crate) mod site;
-mod state;
+pub(crate) mod context;
+mod dispatch;
+pub(crate) mod duplicates;
+pub(crate) mod established;
+mod native_driver;
+mod pipeline;
+mod quarantine;
+mod reconnect;
+mod redis_rs_driver;
 
 use std::{
     convert::Infallible,
@@ -32,12 +30,12 @@ use tokio::{
 };
 
 use self::{
-    connection::{Unposted, Write},
-    entry::{Entry, Posted, Query, Replies},
-    site::{OnRelease, Site},
-    state::{LaneState, Phase, Way},
+    context::{OnRelease, Presence, Site},
+    duplicates::Servers,
+    established::{Entry, Posted, Query, Replies, Unposted, Write},
+    quarantine::Runs,
+    reconnect::{LaneState, Phase, Way},
 };
-use super::{presence::Presence, runs::Runs, servers::Servers};
 use crate::{
     claim::{
         Claim,

@@ -11,7 +11,12 @@ use std::{
 use redis::{RedisError, Value};
 use tokio::io::{AsyncRead, AsyncReadExt};
 
-use super::{clock::Clock, connection::Connection, entry::Reply, queue::Mismatch, site::Untold};
+use super::{
+    context::Untold,
+    dispatch::Clock,
+    established::{Connection, Reply},
+    pipeline::Mismatch,
+};
 use crate::{
     protocol::{error::Failure, resp},
     rt::{clock, lock},

@@ -7,10 +7,7 @@ use tokio::net::TcpListener;
 use super::*;
 use crate::{
     LockManager, Node,
-    node::{
-        Kind,
-        lane::{queue::End, state::Dial},
-    },
+    connection::{pipeline::End, reconnect::Dial},
 };
 
 /// The lane to the first of two nodes, whose server says nothing unless a test does.
@@ -28,12 +25,11 @@ async fn scene(node_timeout: Duration) -> Scene {
         .build()
         .unwrap();
     let node: &Node = manager.keeper().quorum.node(0);
-    let Kind::Redis(source) = &node.kind else { panic!("it has a URL") };
     let servers = Arc::new(Servers::new([(node.name(), false); 2].into_iter()));
     let recoveries = Arc::<AtomicUsize>::default();
     let counted = recoveries.clone();
     let recovered = Arc::new(move || _ = counted.fetch_add(1, Ordering::Relaxed));
-    let source = source.clone().without_client_info();
+    let source = Source::url(&format!("redis://{address}")).unwrap().without_client_info();
     let settings = &manager.keeper().settings;
     let lane = Lane::new(
         ("a:1".into(), 0),

@@ -7,7 +7,7 @@ use redis::{AsyncConnectionConfig, RedisConnectionInfo, aio::MultiplexedConnecti
 
 use super::*;
 use crate::{
-    node::lane::library::LibraryDriver,
+    connection::redis_rs_driver::LibraryDriver,
     rt,
     transport::redis_rs::{self, Transport},
 };

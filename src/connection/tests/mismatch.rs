@@ -1,6 +1,6 @@
 //! Replies that do not belong to the request at their position.
 
-use super::{adapter::adapted, *};
+use super::{redis_rs_driver::adapted, *};
 
 const EXTEND: Command =
     Command::Touch { ttl: Some(TTL), token: 7, mode: crate::claim::command::Touch::Extend };
