@@ -102,7 +102,7 @@ pub use redis;
 #[cfg(feature = "metrics")]
 pub use crate::metrics::describe_metrics;
 #[cfg(feature = "test-util")]
-pub use crate::node::faults::Faults;
+pub use crate::node::memory::faults::Faults;
 pub use crate::{
     election::{Election, leader::Leader, watch::LeaderWatch},
     error::{Error, LossReason, NodeError, Result},

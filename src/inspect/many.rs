@@ -11,7 +11,7 @@ use super::{LockStatus, check_majority, inspect_key};
 use crate::{
     error::Result,
     keeper::Keeper,
-    node::{peek::Peek, search::Search},
+    node::read::{Peek, Search},
     types::key::Key,
 };
 

@@ -23,7 +23,7 @@ use crate::{
         fencing::Choice,
         options::{Offer, Origin},
     },
-    node::memory::kept::{Kept, Names},
+    node::memory::keyspace::{Kept, Names},
     rt::clock,
     types::{
         attempt_id::AttemptId,

@@ -20,8 +20,8 @@ use crate::{
     connection::{context::OnRelease, duplicates::Servers, established::Write},
     node::{
         Node,
-        link::{NodeClient, NodeSubscription, Told},
-        notices::{Notice, OnNotice},
+        client::{NodeClient, NodeSubscription, Told},
+        subscriber::{Notice, OnNotice},
     },
     rt::timeout::attend,
     types::{key::Key, settings::Settings, validity::quorum},

@@ -24,7 +24,7 @@ use crate::{
         set_request::LockSetRequest,
     },
     marks,
-    node::{Node, into_node::IntoNode, list::number},
+    node::{Node, into_node::IntoNode, number},
     preflight::{self, Preflight},
     types::{settings::Settings, ticket::LockTicket},
 };

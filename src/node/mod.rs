@@ -1,20 +1,16 @@
 //! A node: one independent deployment that votes, whether a Redis or this process' memory.
+//!
+//! Several nodes in one text.
 
-mod audience;
+mod auth;
 #[cfg(feature = "tls-rustls")]
 pub(crate) mod certificates;
-pub(crate) mod facts;
-#[cfg(feature = "test-util")]
-pub(crate) mod faults;
+pub(crate) mod client;
+pub(crate) mod info;
 pub(crate) mod into_node;
-pub(crate) mod link;
-pub(crate) mod list;
-mod login;
 pub(crate) mod memory;
-pub(crate) mod notices;
-pub(crate) mod peek;
-pub(crate) mod search;
-pub(crate) mod survey;
+pub(crate) mod read;
+pub(crate) mod subscriber;
 
 use std::{borrow::Cow, fmt, sync::Arc, time::Duration};
 
@@ -22,6 +18,7 @@ use redis::RedisConnectionInfo;
 
 use self::memory::Store;
 use crate::{
+    config::parse::urls,
     error::{Error, NodeError, Result},
     protocol::{error::Failure, message},
     transport::{Source, tls_provider, url},
@@ -306,5 +303,44 @@ pub(crate) fn read_release(payload: &[u8]) -> Option<(u64, Option<i64>)> {
 impl fmt::Debug for Node {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Node").field(&self.name).finish()
+    }
+}
+
+impl Node {
+    /// Reads a list of URLs, as it is written in an environment variable or a file: with commas, spaces or line ends
+    /// between them. Does not connect.
+    ///
+    /// It reads what the command `redlatch` reads in `REDLATCH_NODES`. A part without `://` is one more server of the
+    /// URL before it, as in `redis-cluster://a:7000,b:7000`. A byte order mark, white space at the ends and one pair of
+    /// quotes around the whole list are dropped. An empty text has no nodes, which
+    /// [`build`](crate::LockManagerBuilder::build) refuses.
+    ///
+    /// ```
+    /// use redlatch::{LockManager, Node};
+    ///
+    /// let nodes = Node::list("redis://10.0.0.1, redis://10.0.0.2, redis://10.0.0.3")?;
+    /// assert_eq!(nodes.len(), 3);
+    /// let manager = LockManager::quorum(nodes).build()?; // one node is a quorum of one
+    /// # Ok::<(), redlatch::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Config`](crate::Error::Config) if a URL is invalid, or needs a feature that is not enabled. Of several,
+    /// the message says which.
+    pub fn list(text: &str) -> Result<Vec<Self>> {
+        let mut nodes: Vec<_> = urls(text).into_iter().map(|(_, url)| Self::open(url)).collect();
+        number(&mut nodes);
+        nodes.into_iter().collect()
+    }
+}
+
+/// Has each error say which of several nodes it is about.
+pub(crate) fn number(nodes: &mut [Result<Node>]) {
+    let all = nodes.len();
+    for (position, node) in nodes.iter_mut().enumerate().filter(|_| all > 1) {
+        if let Err(Error::Config { message }) = node {
+            message.insert_str(0, &format!("node {} of {all}: ", position + 1));
+        }
     }
 }

@@ -5,7 +5,7 @@ use super::{
     checks::{CLOCK, SAME_SERVER},
     setup::{Setup, Surveyed, located},
 };
-use crate::node::facts::{ClockOffset, ServerFacts};
+use crate::node::info::{ClockOffset, ServerFacts};
 
 /// Nodes that have a server in common.
 pub(super) fn same_servers(setup: &Setup) -> Vec<Finding> {

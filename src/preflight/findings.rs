@@ -12,7 +12,7 @@ use super::{
     setup::{Setup, Surveyed, located},
 };
 use crate::{
-    node::facts::{Facts, ServerFacts},
+    node::info::{Facts, ServerFacts},
     types::validity::quorum,
 };
 
@@ -189,7 +189,7 @@ const OLDEST: (u32, u32) = (6, 2);
 mod tests {
     use super::*;
     use crate::{
-        node::facts::{ClockOffset, Missing, Rights},
+        node::info::{ClockOffset, Missing, Rights},
         preflight::among::OURS,
         types::key::Fencing,
     };

@@ -17,7 +17,7 @@ use self::{
 };
 use crate::{
     keeper::Keeper,
-    node::survey::Questions,
+    node::info::Questions,
     types::{key::Key, settings::Settings},
 };
 

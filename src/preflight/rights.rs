@@ -6,7 +6,7 @@ use super::{
     setup::{Setup, Surveyed},
 };
 use crate::{
-    node::facts::{Missing, Rights},
+    node::info::{Missing, Rights},
     types::key::Key,
 };
 

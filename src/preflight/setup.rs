@@ -2,7 +2,7 @@
 
 use super::Finding;
 use crate::{
-    node::facts::{Facts, ServerFacts},
+    node::info::{Facts, ServerFacts},
     types::key::Fencing,
 };
 

@@ -22,7 +22,7 @@ use super::{
 };
 use crate::{
     claim::command::{Answer, Command, Keep, Released, Touch},
-    node::memory::kept::{Kept, Names},
+    node::memory::keyspace::{Kept, Names},
     protocol::scripts,
     rt::lock,
     types::{

@@ -9,7 +9,7 @@ use crate::{
     acquire::{any::Tactics, spec::AskOrder},
     claim::tally::Shortage,
     keeper::{Keeper, outage::Health},
-    node::peek::Peek,
+    node::read::Peek,
     types::{key::Key, token::OwnerToken},
 };
 

@@ -16,7 +16,10 @@ use crate::{
     },
     connection::{Recovered, context::OnRelease},
     error::NodeError,
-    node::{notices::OnNotice, peek::Peek, search::Search},
+    node::{
+        read::{Peek, Search},
+        subscriber::OnNotice,
+    },
     protocol::error::Failure,
     rt::{self, background::Background},
     types::{key::Key, token::OwnerToken},

@@ -2,10 +2,8 @@
 
 use std::{fmt, sync::Arc, time::Duration};
 
-use super::{
-    Kind, Node,
-    memory::{Store, switch::Fault},
-};
+use super::{Store, switch::Fault};
+use crate::node::{Kind, Node};
 
 /// Switches the faults of an in-memory node. Created by [`Node::in_memory_with_faults`]. Clones are the same switch.
 ///

@@ -3,13 +3,11 @@
 use std::{collections::BTreeSet, convert::Infallible, fmt, sync::Arc, time::Duration};
 
 use super::{
-    Kind, Node, audience,
-    facts::Facts,
+    Kind, Node,
+    info::{Facts, Questions},
     memory::{self, client::MemoryClient},
-    notices::{OnNotice, Subscriber, subscription},
-    peek::{Peek, Peeking, lives},
-    search::Search,
-    survey::Questions,
+    read::{self, Peek, Peeking, Search, lives},
+    subscriber::{self, OnNotice, Subscriber},
 };
 use crate::{
     claim::{
@@ -36,7 +34,7 @@ enum Backend {
 
 /// Somebody listens for the releases of a key at one node.
 pub(crate) enum NodeSubscription {
-    Redis(subscription::Subscription),
+    Redis(subscriber::Subscription),
     Memory(memory::MemorySubscription),
 }
 
@@ -189,7 +187,7 @@ impl NodeClient {
     /// How many connections listen for the release of each lock, if the node can tell.
     pub(crate) async fn audience(&self, keys: &[Key]) -> Option<Vec<u64>> {
         match &self.backend {
-            Backend::Redis(lane, _) => audience::of_lane(lane, keys).await,
+            Backend::Redis(lane, _) => read::of_lane(lane, keys).await,
             Backend::Memory(..) => None,
         }
     }

@@ -2,8 +2,8 @@
 //!
 //! It has a connection of its own. On the command connection, a garbled push would shift the replies (Valkey 9.0.3 and 9.1.0
 //! garble a message that a connection publishes to itself), and a proxy that rejects `HELLO 3` would fail unrelated commands.
-
-pub(super) mod subscription;
+//!
+//! Somebody's interest in the releases of a key.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,13 +20,12 @@ use tokio::{
     time::{Instant, sleep, sleep_until},
 };
 
-use self::subscription::Subscription;
 use crate::{
     protocol::{
         error::Failure,
         message::{Database, Message},
     },
-    rt::{background::Background, lock, timeout::unless_silent},
+    rt::{self, background::Background, lock, timeout::unless_silent},
     targets,
     transport::Source,
     types::{Few, key::Key, retry::doubled, settings::Settings},
@@ -450,3 +449,43 @@ const SUBSCRIPTIONS_AT_A_TIME: usize = 64;
 const LINGER: Duration = Duration::from_secs(5);
 /// How many times that the connection stays open without listeners.
 const QUIET_ENOUGH: u32 = 2;
+
+/// Somebody listens for the releases of a key.
+pub(crate) struct Subscription {
+    shared: Arc<SharedSubscriber>,
+    background: Background,
+    key: Arc<Key>,
+}
+
+impl Subscription {
+    /// Has the connection tended, unless a task does. It ends with its runtime, which may be another's than that of those
+    /// who listen.
+    pub(crate) fn keep_up(&self) {
+        let mut state = lock(&self.shared.state);
+        let needs_task = !state.is_attended && !state.is_ended;
+        let runtime = self.background.runtime().filter(|_| needs_task);
+        state.is_attended |= runtime.is_some();
+        // Unlocked first: a runtime that is ending drops the task, and so its presence, at once.
+        drop(state);
+        if let Some(runtime) = runtime {
+            let attendance = Attendance { shared: self.shared.clone(), is_over: false };
+            rt::spawn(&runtime, attend(attendance));
+        }
+    }
+
+    /// Whether a release is sure to be heard, as far as the connection stands.
+    pub(crate) fn is_heard(&self) -> bool {
+        let state = lock(&self.shared.state);
+        let wanted = state.wanted.get(self.key.channel());
+        wanted.is_some_and(|wanted| wanted.subscription == SubscriptionState::Confirmed)
+    }
+}
+
+impl Drop for Subscription {
+    fn drop(&mut self) {
+        // The channel stays subscribed for a while: the next waiter may be about to listen.
+        if let Some(wanted) = lock(&self.shared.state).wanted.get_mut(self.key.channel()) {
+            wanted.listeners -= 1;
+        }
+    }
+}
