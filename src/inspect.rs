@@ -14,8 +14,8 @@ use crate::{
         command::{Answer, Command, Identity, KeyState},
         tally::Shortage,
     },
+    engine::Keeper,
     error::{NodeError, Result},
-    keeper::Keeper,
     rt::clock,
     types::{
         attempt_id::AttemptId,

@@ -75,13 +75,13 @@ mod claim;
 mod config;
 mod connection;
 mod election;
+mod engine;
 mod error;
 #[cfg(any(doc, doctest))]
 pub mod guide;
 mod inspect;
 #[doc(hidden)]
 pub mod internals;
-mod keeper;
 mod lock;
 mod manager;
 mod marks;

@@ -6,9 +6,9 @@ use futures_util::future::join_all;
 
 use crate::{
     claim::command::{Answer, Command, Identity, Released},
+    engine::Keeper,
     error::Result,
     inspect::{NodeVote, inspect},
-    keeper::Keeper,
 };
 
 /// Removes the marks under a key from every node, a minority too, and returns from how many. A mark is nobody's vote, so

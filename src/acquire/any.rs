@@ -10,13 +10,13 @@ use tokio::time::Instant;
 use self::search::SlotSearch;
 use crate::{
     acquire::spec::{AskOrder, LockSpec, Refusal},
-    error::Error,
-    keeper::{
+    engine::{
         Keeper,
         claim_guard::ClaimGuard,
         outage::Health,
-        queue::{place::Place, slots::Slots},
+        queue::{Place, slots::Slots},
     },
+    error::Error,
     types::key::Key,
 };
 

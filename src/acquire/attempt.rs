@@ -11,8 +11,8 @@ use crate::{
         voting::{Proposal, Voting},
     },
     claim::options::{Offer, Origin},
+    engine::{Keeper, claim_guard::ClaimGuard, outage::Health},
     error::Result,
-    keeper::{Keeper, claim_guard::ClaimGuard, outage::Health},
     types::{attempt_id::AttemptId, token::OwnerToken},
 };
 

@@ -23,17 +23,13 @@ use crate::{
         rivals::Rivals,
         spec::{AskOrder, LockSpec, Refusal},
     },
-    error::{Error, Result},
-    keeper::{
+    engine::{
         Keeper,
         claim_guard::ClaimGuard,
-        queue::{
-            place::Place,
-            queue_name,
-            signals::{Event, LocalHolder, Signals},
-        },
+        queue::{Event, LocalHolder, Place, Signals, queue_name},
         quorum::Subscriptions,
     },
+    error::{Error, Result},
     metrics::{Acquiring, Waiting},
     targets,
     types::key::Key,

@@ -6,12 +6,12 @@ use tokio::time::Instant;
 
 use super::{Acquire, SAFETY_LOOK, spec::Refusal};
 use crate::{
-    error::{Error, Result},
-    keeper::{
+    engine::{
         outage::{Health, pause_after_rounds},
-        queue::signals::Signal,
+        queue::Signal,
         quorum::Subscriptions,
     },
+    error::{Error, Result},
     targets,
     types::retry::below,
 };

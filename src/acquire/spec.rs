@@ -6,8 +6,8 @@ use tracing::Span;
 
 use crate::{
     claim::options::Renewal,
+    engine::outage::Health,
     error::Error,
-    keeper::outage::Health,
     metrics::Label,
     types::{key::Key, token::OwnerToken},
 };

@@ -14,11 +14,11 @@ use crate::{
         tally::Shortage,
         wait::Question,
     },
-    error::{Error, Result},
-    keeper::{
+    engine::{
         Keeper,
         claim_guard::{ClaimGuard, Grant},
     },
+    error::{Error, Result},
     rt::clock,
     types::{Few, attempt_id::AttemptId, key::Key, ticket::LockTicket, token::OwnerToken},
 };

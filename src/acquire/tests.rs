@@ -18,8 +18,8 @@ use super::{
 use crate::{
     LockManager, Node,
     claim::tally::Shortage,
+    engine::{outage::Health, queue::Signal},
     error::NodeError,
-    keeper::{outage::Health, queue::signals::Signal},
     types::{key::Fencing, retry::Retry},
 };
 

@@ -12,12 +12,12 @@ use crate::{
         fencing::Choice,
         wait::Question,
     },
-    error::{Error, Result},
-    keeper::{
+    engine::{
         claim_guard::{ClaimGuard, Grant},
         outage::Health,
         quorum::Quorum,
     },
+    error::{Error, Result},
     rt::clock,
 };
 

@@ -7,14 +7,11 @@ use tokio::time::{Instant, sleep_until};
 
 use super::{Acquire, SAFETY_LOOK, pause::Pause, take_over};
 use crate::{
-    error::Result,
-    keeper::{
+    engine::{
         claim_guard::ClaimGuard,
-        queue::{
-            place::Place,
-            signals::{Event, Signal, Signals},
-        },
+        queue::{Event, Place, Signal, Signals},
     },
+    error::Result,
     rt::clock,
 };
 

@@ -9,9 +9,9 @@ use std::{fmt, sync::Arc, time::Duration};
 
 use self::{leader::Leader, watch::LeaderWatch};
 use crate::{
+    engine::Keeper,
     error::Result,
     inspect::{self, LockStatus},
-    keeper::Keeper,
     lock::{guard::LockGuard, options::Options, request::LockRequest, setters::setters},
 };
 

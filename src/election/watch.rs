@@ -13,9 +13,9 @@ use super::{
     succession::{Succession, Verdict},
 };
 use crate::{
+    engine::{queue::observers::Hearing, quorum::Subscriptions},
     error::{Error, Result},
     inspect::LockStatus,
-    keeper::{queue::observers::Hearing, quorum::Subscriptions},
     rt, targets,
     types::{
         retry::{below, doubled},

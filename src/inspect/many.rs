@@ -9,8 +9,8 @@ use futures_util::future::join_all;
 
 use super::{LockStatus, check_majority, inspect_key};
 use crate::{
+    engine::Keeper,
     error::Result,
-    keeper::Keeper,
     node::read::{Peek, Search},
     types::key::Key,
 };

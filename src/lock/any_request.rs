@@ -16,9 +16,9 @@ use crate::{
         any::{AnyOf, Tactics},
         spec::{AskOrder, LockSpec},
     },
+    engine::Keeper,
     error::{Error, Result},
     inspect::{LockStatus, many},
-    keeper::Keeper,
     lock::{
         guard::LockGuard,
         options::Options,

@@ -7,12 +7,12 @@ use tracing::Instrument;
 
 use crate::{
     claim::{Claim, options::Renewal},
-    error::Result,
-    keeper::{
+    engine::{
         Keeper,
         claim_guard::ClaimGuard,
         extend::{extend, extend_once},
     },
+    error::Result,
     lock::watch::{Lost, WarnBefore, WhileHeld},
     rt::clock,
     targets,

@@ -12,8 +12,8 @@ use crate::{
         attempt_span, limits,
         spec::{AskOrder, LockSpec, Refusal},
     },
+    engine::{Keeper, claim_guard::ClaimGuard},
     error::{Error, Result},
-    keeper::{Keeper, claim_guard::ClaimGuard},
     lock::{
         guard::LockGuard,
         options::Options,

@@ -17,8 +17,8 @@ use crate::{
         attempt_span,
         spec::{AskOrder, LockSpec},
     },
+    engine::Keeper,
     error::Result,
-    keeper::Keeper,
     lock::{
         guard::LockGuard,
         options::Options,

@@ -7,8 +7,8 @@ use tokio::time::Instant;
 
 use crate::{
     claim::{Claim, options::Renewal},
+    engine::Keeper,
     error::{Error, Result},
-    keeper::Keeper,
     lock::{
         guard::LockGuard,
         loss::Loss,

@@ -12,8 +12,8 @@ use futures_util::{TryFutureExt, future::join_all};
 use tokio::time::{Instant, Interval, interval};
 
 use crate::{
+    engine::Keeper,
     error::{Error, Result},
-    keeper::Keeper,
     lock::{
         guard::LockGuard, options::Options, request::LockRequest, set::LockSet, setters::setters,
         watch::check_work,

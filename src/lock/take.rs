@@ -9,8 +9,8 @@ use tracing::Span;
 use crate::{
     acquire::{self, any::AnyOf, limits, spec::LockSpec},
     claim::options::Origin,
+    engine::{Keeper, claim_guard::ClaimGuard},
     error::Result,
-    keeper::{Keeper, claim_guard::ClaimGuard},
     lock::{guard::LockGuard, options::Options, watch::check_work},
     metrics,
     types::key::Key,

@@ -4,8 +4,8 @@ use std::{collections::HashSet, sync::Arc, time::Duration};
 
 use super::LockManager;
 use crate::{
+    engine::Keeper,
     error::{Error, Result},
-    keeper::Keeper,
     node::Node,
     rt::background::Background,
     types::{retry::Retry, settings::Settings, validity::ClockDrift},

@@ -13,9 +13,9 @@ use self::builder::LockManagerBuilder;
 use crate::{
     acquire::take_over,
     election::Election,
+    engine::Keeper,
     error::{Error, Result},
     inspect::{self, LockStatus, NodeHealth, many},
-    keeper::Keeper,
     lock::{
         any_request::{LockAnyRequest, slots},
         guard::LockGuard,

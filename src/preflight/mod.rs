@@ -16,7 +16,7 @@ use self::{
     setup::{Setup, Surveyed},
 };
 use crate::{
-    keeper::Keeper,
+    engine::Keeper,
     node::info::Questions,
     types::{key::Key, settings::Settings},
 };

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use crate::{
     acquire::{any::Tactics, spec::AskOrder},
     claim::tally::Shortage,
-    keeper::{Keeper, outage::Health},
+    engine::{Keeper, outage::Health},
     node::read::Peek,
     types::{key::Key, token::OwnerToken},
 };

@@ -20,17 +20,16 @@ use crate::{
         attempt_span,
         spec::{LockSpec, Refusal},
     },
-    error::Error,
-    keeper::{
+    engine::{
         Keeper,
         claim_guard::ClaimGuard,
         outage::Health,
         queue::{
-            place::Place,
-            signals::Event,
+            Event, Place,
             slots::{Slot, Slots},
         },
     },
+    error::Error,
     rt::random,
     types::{
         key::Key,

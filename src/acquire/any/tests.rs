@@ -7,8 +7,8 @@ use super::{
     *,
 };
 use crate::{
-    LockGuard, LockManager, Node, acquire::tests::spec, claim::tally::Shortage, error::NodeError,
-    keeper::queue::slots::Slot, types::key::Fencing,
+    LockGuard, LockManager, Node, acquire::tests::spec, claim::tally::Shortage,
+    engine::queue::slots::Slot, error::NodeError, types::key::Fencing,
 };
 
 const SECOND: Duration = Duration::from_secs(1);

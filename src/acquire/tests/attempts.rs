@@ -4,7 +4,7 @@ use super::*;
 use crate::{
     Faults, OwnerToken,
     claim::command::{Command, Identity, Touch},
-    keeper::tests::Rig,
+    engine::tests::Rig,
     types::attempt_id::AttemptId,
 };
 

@@ -3,7 +3,7 @@
 use tokio::time::{sleep, timeout};
 
 use super::*;
-use crate::{OwnerToken, keeper::tests::Rig};
+use crate::{OwnerToken, engine::tests::Rig};
 
 #[tokio::test(start_paused = true)]
 async fn the_next_does_not_ask_for_a_lock_that_the_head_has_just_taken() {

@@ -7,7 +7,7 @@ use crate::{
         spec::AskOrder::Census,
         tests::spec,
     },
-    keeper::tests::Rig,
+    engine::tests::Rig,
 };
 
 async fn refusal(rig: &Rig, keys: &[Arc<Key>], slots: Arc<Slots>) -> Refusal {

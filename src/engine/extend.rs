@@ -4,10 +4,10 @@ use std::{sync::Arc, time::Duration};
 
 use tokio::time::sleep;
 
+use super::Keeper;
 use crate::{
     claim::{Claim, command::Touch, wait::Question},
     error::{Error, LossReason, Result},
-    keeper::Keeper,
     rt::clock,
     targets,
     types::retry::below,

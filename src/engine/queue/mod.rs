@@ -1,27 +1,25 @@
 //! Queues: this process' waiters for a key stand in a queue, and only its head asks the nodes.
+//!
+//! A place in a queue.
+//!
+//! Signals: the reasons to look at a key again, and how often each was heard.
 
 pub(crate) mod observers;
-pub(crate) mod place;
-pub(crate) mod signals;
 pub(crate) mod slots;
 
 use std::{
     collections::{HashMap, VecDeque, hash_map::Entry},
+    future::poll_fn,
     hash::{DefaultHasher, Hash, Hasher},
     sync::{Arc, Mutex},
-    task::Waker,
+    task::{Poll, Waker},
 };
 
 use tokio::time::Instant;
 
-use self::{
-    observers::Observers,
-    place::Place,
-    signals::{Event, LocalHolder, Signal, Signals},
-    slots::{Slot, Slots},
-};
+use self::{observers::Observers, slots::Slots};
+use super::outage::{Health, Outage};
 use crate::{
-    keeper::outage::{Health, Outage},
     rt::lock,
     types::key::{Key, LONGEST_KEY},
 };
@@ -301,6 +299,173 @@ impl WaitQueue {
     fn position(&self, waiter: u64) -> Option<usize> {
         self.waiters.binary_search_by_key(&waiter, |waiter| waiter.number).ok()
     }
+}
+
+/// A place in a queue. Dropping it leaves the queue, and the next moves up.
+#[derive(Debug)]
+pub(crate) struct Place {
+    queues: Arc<Queues>,
+    /// Its name.
+    queue: Arc<str>,
+    waiter: u64,
+    has_left: bool,
+    /// Whether nobody was waiting for a turn before.
+    pub(crate) is_first: bool,
+    /// What had been heard when the place was taken.
+    pub(crate) arrival: Signals,
+}
+
+impl Place {
+    /// Waits for something to happen, or for an outage to begin or end since that time. Nothing more happens once
+    /// the manager is closed.
+    ///
+    /// No wake-up is lost: the waiter looks and leaves its waker under the mutex under which things happen.
+    pub(crate) fn wait(&self, event: Event, outage: Option<Instant>) -> impl Future<Output = ()> {
+        poll_fn(move |cx| {
+            let mut state = lock(&self.queues.state);
+            let began = state.outage_of(&self.queue).map(|outage| outage.began);
+            if state.has_happened(event, self) || began != outage {
+                return Poll::Ready(());
+            }
+            if let Some(queue) = state.queues.get_mut(&*self.queue)
+                && let Some(position) = queue.position(self.waiter)
+            {
+                queue.waiters[position].waker = Some(cx.waker().clone());
+            }
+            Poll::Pending
+        })
+    }
+
+    /// Whether that has happened, or the manager is closed.
+    pub(crate) fn has_happened(&self, event: Event) -> bool {
+        lock(&self.queues.state).has_happened(event, self)
+    }
+
+    /// When the outage began that lasts, if there is one.
+    pub(crate) fn outage_began(&self) -> Option<Instant> {
+        lock(&self.queues.state).outage_of(&self.queue).map(|outage| outage.began)
+    }
+
+    /// What was heard so far. A waiter that asks before an attempt misses nothing after it.
+    pub(crate) fn news(&self) -> Signals {
+        self.read(|queue| queue.news).unwrap_or_default()
+    }
+
+    /// Tells the next in the queue that the lock was taken, so that it need not ask at once.
+    pub(crate) fn leave_to(mut self, holder: LocalHolder) {
+        self.leave(Some(holder));
+    }
+
+    /// What the one before in this queue left behind, if it took the lock and nothing was heard since.
+    pub(crate) fn holder(&self) -> Option<LocalHolder> {
+        self.read(|queue| {
+            queue.holder.filter(|holder| !queue.news.has_any(&[Signal::Release], holder.seen))
+        })?
+    }
+
+    /// What is known of the locks of the group, if it waits for one.
+    pub(crate) fn slots(&self) -> Option<Arc<Slots>> {
+        self.read(|queue| queue.slots.clone()).flatten()
+    }
+
+    /// Steps aside, so that the next has its turn, or back to where it stood.
+    pub(crate) fn step(&self, aside: bool) {
+        if let Some(queue) = lock(&self.queues.state).queues.get_mut(&*self.queue)
+            && let Some(position) = queue.position(self.waiter)
+        {
+            queue.waiters[position].is_aside = aside;
+            if aside {
+                queue.wake_head();
+            }
+        }
+    }
+
+    fn read<T>(&self, read: impl FnOnce(&WaitQueue) -> T) -> Option<T> {
+        lock(&self.queues.state).queues.get(&*self.queue).map(read)
+    }
+
+    fn leave(&mut self, holder: Option<LocalHolder>) {
+        self.has_left = true;
+        let mut state = lock(&self.queues.state);
+        let Entry::Occupied(mut entry) = state.queues.entry(self.queue.clone()) else { return };
+        let queue = entry.get_mut();
+        if queue.waiters.len() == 1 {
+            if let Some(slots) = entry.remove().slots {
+                state.dissolve(&self.queue, &slots);
+            }
+            return;
+        }
+        let was_head = queue.is_head(self.waiter);
+        // A lock that was taken out of turn may be long over when the next moves up.
+        queue.holder = holder.filter(|_| was_head).or(queue.holder);
+        let left = queue.position(self.waiter).and_then(|position| queue.waiters.remove(position));
+        // A waiter that is dropped while it stands aside gives back what the next may have seen as taken.
+        if left.is_some_and(|left| left.is_aside) {
+            queue.signal(Signal::Notice);
+        } else if was_head {
+            queue.wake_head();
+        }
+    }
+}
+
+impl Drop for Place {
+    fn drop(&mut self) {
+        if !self.has_left {
+            self.leave(None);
+        }
+    }
+}
+
+/// A reason for a waiter to look again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Signal {
+    /// A lock was released. Each release counts once, however many nodes tell of it.
+    Release,
+    /// The key may be free now: a release is new, or has reached the node that is asked first.
+    Notice,
+    /// A notice may have been missed.
+    Doubt,
+    /// A node that had failed has a connection again. It stands last, and so tells [`Signals`] how many there are.
+    Recovery,
+}
+
+/// How often each reason was heard. A waiter copies this before it asks the nodes, and so can tell what it has missed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Signals([u64; Signal::Recovery as usize + 1]);
+
+impl Signals {
+    const fn note(&mut self, reason: Signal) {
+        self.0[reason as usize] += 1;
+    }
+
+    /// Whether one of these reasons was heard since `seen` was copied.
+    pub(crate) fn has_any(self, reasons: &[Signal], seen: Self) -> bool {
+        reasons.iter().any(|&reason| self.0[reason as usize] > seen.0[reason as usize])
+    }
+
+    /// Takes one reason as seen, as far as `later` has heard it.
+    pub(crate) const fn catch_up(mut self, reason: Signal, later: Self) -> Self {
+        self.0[reason as usize] = later.0[reason as usize];
+        self
+    }
+}
+
+/// What a waiter waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Event {
+    /// To be the head of the queue.
+    Turn,
+    /// One of these reasons, beyond what it has seen.
+    Signals { seen: Signals, wake_on: &'static [Signal] },
+}
+
+/// What is known of the lock's holder.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LocalHolder {
+    /// When its lock ends at the latest, if nobody extends it.
+    pub(crate) until: Instant,
+    /// What had been heard when it took the lock.
+    pub(crate) seen: Signals,
 }
 
 #[cfg(test)]

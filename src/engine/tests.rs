@@ -6,7 +6,7 @@ use tokio::time::sleep;
 
 use super::{
     claim_guard::ClaimGuard,
-    queue::{place::Place, signals::Signal},
+    queue::{Place, Signal},
     *,
 };
 use crate::{

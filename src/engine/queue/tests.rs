@@ -5,8 +5,9 @@ use std::{io, slice::from_ref, time::Duration};
 use futures_util::FutureExt;
 use tokio::task::unconstrained;
 
+use super::slots::Slot;
 use super::{
-    signals::Signal::{Doubt, Notice, Recovery, Release},
+    Signal::{Doubt, Notice, Recovery, Release},
     *,
 };
 use crate::{

@@ -8,10 +8,10 @@ use std::{sync::Arc, time::Duration};
 use tokio::{runtime::Handle, time::Instant};
 use tracing::Span;
 
+use super::{Keeper, events::warn_of_unreported_loss};
 use crate::{
     claim::{Claim, command::Identity, options::Offer, wait::Question},
     error::{Error, Result},
-    keeper::{Keeper, tell::warn_of_unreported_loss},
     rt::clock,
     targets,
     types::{attempt_id::AttemptId, key::Key, token::OwnerToken},

@@ -1,15 +1,14 @@
 //! The keeper: what all clones of a manager share, and what goes on behind their callers' backs.
 
 pub(crate) mod claim_guard;
+mod events;
 pub(crate) mod extend;
-pub(crate) mod ledger;
 pub(crate) mod outage;
 pub(crate) mod queue;
 pub(crate) mod quorum;
+mod registry;
 mod renewal;
-mod runtimes;
 mod task;
-mod tell;
 
 use std::{
     future::Future,
@@ -18,7 +17,7 @@ use std::{
 
 use tokio::runtime::Handle;
 
-use self::{ledger::Ledger, queue::Queues, quorum::Quorum, runtimes::Runtimes};
+use self::{queue::Queues, quorum::Quorum, registry::Ledger, task::Runtimes};
 use crate::{
     claim::{Claim, options::Renewal},
     error::{Error, LossReason, Result},
@@ -118,7 +117,7 @@ impl Keeper {
         self.ledger.close();
         for claim in self.ledger.open().iter().filter(|claim| !claim.is_withdrawn()) {
             claim.lose(LossReason::Closed);
-            tell::tell_loss(claim, None);
+            events::tell_loss(claim, None);
         }
     }
 

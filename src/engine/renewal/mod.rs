@@ -1,8 +1,15 @@
 //! Renewing: which lock is due when, and the batches in which they are extended.
+//!
+//! An agenda: what is to be done about which lock, in the order of the times.
 
-mod agenda;
-
-use std::{collections::BTreeMap, future::Future, pin::Pin, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    future::Future,
+    ops::Bound::{Excluded, Unbounded},
+    pin::Pin,
+    sync::Arc,
+    time::Duration,
+};
 
 use tokio::{
     sync::mpsc,
@@ -11,7 +18,11 @@ use tokio::{
 };
 use tracing::Instrument;
 
-use self::agenda::Agenda;
+use super::{
+    events::{tell, tell_failed, tell_loss, tell_stop},
+    quorum::Quorum,
+    registry::Ledger,
+};
 use crate::{
     claim::{
         Claim,
@@ -20,11 +31,6 @@ use crate::{
         wait::Question,
     },
     connection::established::Write,
-    keeper::{
-        ledger::Ledger,
-        quorum::Quorum,
-        tell::{tell, tell_failed, tell_loss, tell_stop},
-    },
     metrics,
     rt::clock,
     targets,
@@ -415,6 +421,49 @@ const SHORTEST_PAUSE: Duration = Duration::from_millis(5);
 const MOST_AT_A_TIME: usize = 1024;
 /// For how long a lock that no majority has answered for keeps others from asking.
 const REST_PER_LOCK: Duration = Duration::from_micros(80);
+
+#[derive(Debug, Default)]
+struct Agenda {
+    entries: BTreeSet<Due>,
+    /// Up to here it was swept.
+    swept: Option<Due>,
+}
+
+impl Agenda {
+    fn enter(&mut self, due: Due) {
+        self.entries.insert(due);
+    }
+
+    /// When the first is due.
+    fn next(&self) -> Option<Instant> {
+        self.entries.first().map(|(at, ..)| *at)
+    }
+
+    /// Takes the first, if it is due by then.
+    fn take(&mut self, until: Instant) -> Option<Due> {
+        self.next().filter(|at| *at <= until)?;
+        self.entries.pop_first()
+    }
+
+    /// Drops what is about locks that are gone, and may have hours to go. Each call goes through a few entries: as long as
+    /// there is one call for each new entry, no more than half of them are such.
+    fn sweep(&mut self, is_gone: impl Fn(u64) -> bool) {
+        for _ in 0..SWEPT_AT_A_TIME {
+            let start = self.swept.map_or(Unbounded, Excluded);
+            self.swept = self.entries.range((start, Unbounded)).next().copied();
+            if let Some(due) = self.swept.filter(|(_, id, _)| is_gone(*id)) {
+                self.entries.remove(&due);
+            }
+        }
+    }
+
+    #[cfg(test)]
+    fn len(&self) -> usize {
+        self.entries.len()
+    }
+}
+
+const SWEPT_AT_A_TIME: usize = 2;
 
 #[cfg(test)]
 mod tests;
