@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep};
 use crate::{
     acquire::{
         any::{AnyOf, Tactics},
-        spec::{AskOrder, LockSpec},
+        attempt::{AskOrder, LockSpec},
     },
     engine::Keeper,
     error::{Error, Result},

@@ -8,9 +8,8 @@ use tracing::Instrument;
 use crate::{
     acquire::{
         self,
-        attempt::attempt,
-        attempt_span, limits,
-        spec::{AskOrder, LockSpec, Refusal},
+        attempt::{AskOrder, LockSpec, Refusal, attempt},
+        attempt_span, policy,
     },
     engine::{Keeper, claim_guard::ClaimGuard},
     error::{Error, Result},
@@ -149,7 +148,7 @@ impl LockRequest {
             wait_timeout => {
                 // Contenders that all gave up after a torn vote would leave the work to nobody.
                 let retry = if retry.is_limited() { Retry::default() } else { retry };
-                let limits = limits::Limits { began, wait_timeout, retry };
+                let limits = policy::Limits { began, wait_timeout, retry };
                 acquire::acquire(self.keeper.clone(), spec, None, limits).await
             }
         };

@@ -13,9 +13,8 @@ use tracing::Instrument;
 
 use crate::{
     acquire::{
-        attempt::attempt,
+        attempt::{AskOrder, LockSpec, attempt},
         attempt_span,
-        spec::{AskOrder, LockSpec},
     },
     engine::Keeper,
     error::Result,

@@ -7,7 +7,7 @@ use tokio::time::Instant;
 use tracing::Span;
 
 use crate::{
-    acquire::{self, any::AnyOf, limits, spec::LockSpec},
+    acquire::{self, any::AnyOf, attempt::LockSpec, policy},
     claim::options::Origin,
     engine::{Keeper, claim_guard::ClaimGuard},
     error::Result,
@@ -63,7 +63,7 @@ pub(super) fn wait(
     began: Instant,
 ) -> impl Future<Output = Result<LockGuard>> + Send {
     let Options { wait_timeout, retry, min_hold, .. } = options;
-    let limits = limits::Limits { began, wait_timeout, retry };
+    let limits = policy::Limits { began, wait_timeout, retry };
     acquire::acquire(keeper, spec, any, limits).and_then(move |claim_guard| async move {
         // A caller who gives up while this yields would release a joined lock under those who share it.
         if claim_guard.claim().origin == Origin::Own {

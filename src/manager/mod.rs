@@ -11,7 +11,7 @@ use std::{
 
 use self::builder::LockManagerBuilder;
 use crate::{
-    acquire::take_over,
+    acquire::adopt,
     election::Election,
     engine::Keeper,
     error::{Error, Result},
@@ -241,7 +241,7 @@ impl LockManager {
     /// # Ok(()) }
     /// ```
     pub async fn adopt(&self, ticket: LockTicket) -> Result<LockGuard> {
-        take_over::redeem(&self.keeper, ticket).await.map(LockGuard::new)
+        adopt::redeem(&self.keeper, ticket).await.map(LockGuard::new)
     }
 
     /// Returns who holds a lock and for how long. Takes nothing and changes nothing.

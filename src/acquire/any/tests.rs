@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, io, slice::from_ref};
 
 use super::{
-    look::{Look, ends, look},
+    scan::{Look, ends, look},
     *,
 };
 use crate::{

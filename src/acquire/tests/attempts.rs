@@ -3,6 +3,7 @@
 use super::*;
 use crate::{
     Faults, OwnerToken,
+    acquire::adopt,
     claim::command::{Command, Identity, Touch},
     engine::tests::Rig,
     types::attempt_id::AttemptId,
@@ -84,7 +85,7 @@ async fn a_lock_is_joined_that_a_bare_majority_has_and_one_node_has_marked() {
     let mark = Command::Touch { ttl: None, token: 7, mode: Touch::Extend };
     for (node, command, is_joined) in [(1, grant, false), (2, grant, false), (2, mark, true)] {
         rig.keeper.quorum.client(node).ask(&whose, command).await.unwrap();
-        let joined = take_over::join(&rig.keeper, &spec(&rig.key), &owner, None).await;
+        let joined = adopt::join(&rig.keeper, &spec(&rig.key), &owner, None).await;
         assert_eq!(joined.unwrap().is_some(), is_joined);
     }
 }
@@ -96,7 +97,7 @@ async fn a_join_whose_time_is_over_names_the_silent_nodes() {
     let spec = spec(&rig.key);
     let join = |millis| {
         let until = Instant::now() + MILLI * millis;
-        take_over::join(&rig.keeper, &spec, guard.owner_token(), Some(until))
+        adopt::join(&rig.keeper, &spec, guard.owner_token(), Some(until))
     };
     rig.faults[1..].iter().for_each(|node| node.delay(100 * MILLI));
     let slow = [1, 2].map(|node| rig.keeper.quorum.node(node).name());

@@ -4,7 +4,7 @@ use super::*;
 use crate::{
     acquire::{
         any::tests::{keys, tactics},
-        spec::AskOrder::Census,
+        attempt::AskOrder::Census,
         tests::spec,
     },
     engine::tests::Rig,

@@ -5,8 +5,9 @@ use std::sync::Arc;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::Instant;
 
+use super::Tactics;
 use crate::{
-    acquire::{any::Tactics, spec::AskOrder},
+    acquire::attempt::AskOrder,
     claim::tally::Shortage,
     engine::{Keeper, outage::Health},
     node::read::Peek,

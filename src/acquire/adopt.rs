@@ -6,8 +6,8 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::Instant;
 use tracing::Span;
 
+use super::attempt::{LockSpec, Refusal};
 use crate::{
-    acquire::spec::{LockSpec, Refusal},
     claim::{
         command::{Answer, Command, Identity, KeyState, Touch},
         options::{Offer, Origin},

@@ -1,6 +1,6 @@
 //! Any of several: an attempt at whichever lock of a group is free.
 
-mod look;
+mod scan;
 mod search;
 
 use std::{sync::Arc, time::Duration};
@@ -8,8 +8,8 @@ use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
 
 use self::search::SlotSearch;
+use super::attempt::{AskOrder, LockSpec, Refusal};
 use crate::{
-    acquire::spec::{AskOrder, LockSpec, Refusal},
     engine::{
         Keeper,
         claim_guard::ClaimGuard,

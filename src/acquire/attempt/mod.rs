@@ -1,25 +1,86 @@
+//! One attempt: joins the lock that the owner holds, if that will do, or has the nodes vote on it.
+//!
 //! The voting on one attempt: it asks the nodes for the lock, has them agree on a fencing token, and holds what a majority gave.
+//!
+//! What an attempt is told, and why it failed.
 
 use std::{sync::Arc, time::Duration};
 
 use tokio::time::Instant;
+use tracing::Span;
 
+use super::adopt::join;
 use crate::{
-    acquire::spec::{AskOrder, LockSpec, Refusal},
     claim::{
         Claim,
         command::{Command, Touch},
         fencing::Choice,
+        options::{Offer, Origin, Renewal},
         wait::Question,
     },
     engine::{
+        Keeper,
         claim_guard::{ClaimGuard, Grant},
         outage::Health,
         quorum::Quorum,
     },
     error::{Error, Result},
+    metrics::Label,
     rt::clock,
+    types::{attempt_id::AttemptId, key::Key, token::OwnerToken},
 };
+
+/// Makes one attempt, and waits for its answers until then at the most. Dropping the future at any moment leaves no
+/// lock behind.
+pub(crate) async fn attempt(
+    keeper: &Arc<Keeper>,
+    spec: &LockSpec,
+    ask_order: AskOrder,
+    until: Option<Instant>,
+) -> Result<ClaimGuard, Refusal> {
+    let began = Instant::now();
+    let mut outcome = attempt_by(keeper, spec, ask_order, until).await;
+    if let Err(Refusal { health, .. }) = &mut outcome
+        && health.is_out()
+        && until.is_some_and(|until| until <= Instant::now())
+    {
+        // An attempt that does not wait for the nodes learns nothing of them.
+        *health = Health::Unknown;
+    }
+    let answering = &Health::Answering;
+    let health = outcome.as_ref().map_or_else(|refusal| &refusal.health, |_| answering);
+    keeper.queues.note(&spec.key, began, health);
+    outcome
+}
+
+async fn attempt_by(
+    keeper: &Arc<Keeper>,
+    spec: &LockSpec,
+    ask_order: AskOrder,
+    until: Option<Instant>,
+) -> Result<ClaimGuard, Refusal> {
+    if spec.joins
+        && let Some(owner) = &spec.owner
+        && let Some(claim_guard) = Box::pin(join(keeper, spec, owner, until)).await?
+    {
+        return Ok(claim_guard);
+    }
+    let proposal = Proposal::now();
+    let (owner, id) = match &spec.owner {
+        None => {
+            let fenced = spec.key.fence.as_ref().map(|_| proposal.token);
+            let least_left = spec.renewal.as_ref().map(|renewal| renewal.least_left(spec.ttl));
+            let owner = OwnerToken::for_attempt(spec.holder.as_deref(), fenced, least_left);
+            (owner, AttemptId::EMPTY)
+        }
+        // Fresh for each attempt: a late undo of the one before must not fit this one.
+        Some(owner) => (owner.clone(), AttemptId::random()),
+    };
+    let offer = Offer::new(Origin::Own, spec.renewal.clone(), spec.label);
+    let claim_guard = keeper.arm(spec.key.clone(), owner, id, offer)?;
+    Voting::new(spec, &claim_guard, proposal, until).run(ask_order).await?;
+    Ok(claim_guard)
+}
 
 /// The votes of one attempt.
 pub(super) struct Voting<'a> {
@@ -239,6 +300,60 @@ impl<'a> Voting<'a> {
 const CANVASS_PATIENCE: Duration = Duration::from_millis(20);
 /// How long the others are heard out once a round is lost.
 const HEARING: Duration = Duration::from_millis(20);
+
+/// What is to be locked, and how.
+#[derive(Clone)]
+pub(crate) struct LockSpec {
+    pub(crate) key: Arc<Key>,
+    pub(crate) ttl: Duration,
+    /// The owner token that the caller chose.
+    pub(crate) owner: Option<OwnerToken>,
+    /// What people call who holds it, beside a random owner token.
+    pub(crate) holder: Option<Arc<str>>,
+    /// Whether a lock that the owner holds already will do.
+    pub(crate) joins: bool,
+    /// Whether a key that is done ends the waiting.
+    pub(crate) once: bool,
+    pub(crate) renewal: Option<Arc<Renewal>>,
+    pub(crate) label: Label,
+    /// The span that the lock's life belongs to.
+    pub(crate) caller: Span,
+}
+
+/// How an attempt begins.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum AskOrder {
+    /// All nodes are asked at once: one round trip if nobody else is at it.
+    AllAtOnce,
+    /// The same, and it is found out whether a majority answers: with an even number of nodes, fewer refusals rule
+    /// a majority out.
+    Census,
+    /// The key's first node is asked, and the others only after its yes: a contender that is refused there has torn
+    /// nobody's votes apart and has nothing to clean up.
+    OneFirst,
+}
+
+/// Why an attempt failed, and what it says of the next.
+#[derive(Debug)]
+pub(crate) struct Refusal {
+    pub(crate) error: Error,
+    /// It is worth another look soon: the contenders took the votes from one another, and will all give them back, or
+    /// another attempt of the owner got what this one will share.
+    pub(crate) is_brief: bool,
+    /// A majority answered, and nobody is known to have one.
+    pub(crate) is_split: bool,
+    /// What tells the lock in the way from others, if one is.
+    pub(crate) blocker: Option<String>,
+    /// What it says of the nodes.
+    pub(crate) health: Health,
+}
+
+impl From<Error> for Refusal {
+    fn from(error: Error) -> Self {
+        let health = Health::from(&error);
+        Self { error, is_brief: false, is_split: false, blocker: None, health }
+    }
+}
 
 #[cfg(test)]
 mod tests;

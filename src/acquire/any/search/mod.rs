@@ -10,15 +10,12 @@ use std::{
 use tokio::time::{Instant, timeout_at};
 use tracing::Instrument;
 
+use super::scan::{Look, ends, look};
 use crate::{
     acquire::{
-        any::{
-            Missed, Tactics,
-            look::{Look, ends, look},
-        },
-        attempt::attempt,
+        any::{Missed, Tactics},
+        attempt::{LockSpec, Refusal, attempt},
         attempt_span,
-        spec::{LockSpec, Refusal},
     },
     engine::{
         Keeper,

@@ -10,9 +10,7 @@ use std::io;
 use tokio::time::advance;
 
 use super::{
-    limits::{LAST_LOOK, OUTAGE_PATIENCE},
-    pause::Pause,
-    rivals::{Contention, HEARSAY, RACE},
+    policy::{Contention, HEARSAY, LAST_LOOK, OUTAGE_PATIENCE, Pause, RACE},
     *,
 };
 use crate::{
