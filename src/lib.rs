@@ -84,7 +84,6 @@ mod inspect;
 pub mod internals;
 mod lock;
 mod manager;
-mod marks;
 mod metrics;
 mod node;
 mod preflight;
@@ -110,12 +109,11 @@ pub use crate::{
     lock::{
         any_request::LockAnyRequest,
         guard::LockGuard,
-        loss::Loss,
+        loss::{Loss, Lost, WarnBefore, WhileHeld},
         once::Once,
         request::LockRequest,
         set::LockSet,
         set_request::LockSetRequest,
-        watch::{Lost, WarnBefore, WhileHeld},
     },
     manager::{LockManager, builder::LockManagerBuilder},
     node::{Node, into_node::IntoNode},

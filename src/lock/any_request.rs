@@ -11,6 +11,7 @@ use std::{
 
 use tokio::time::{Instant, sleep};
 
+use super::{hand_over, key, lazily, run, spec, wait};
 use crate::{
     acquire::{
         any::{AnyOf, Tactics},
@@ -18,13 +19,8 @@ use crate::{
     },
     engine::Keeper,
     error::{Error, Result},
-    inspect::{LockStatus, many},
-    lock::{
-        guard::LockGuard,
-        options::Options,
-        setters::setters,
-        take::{hand_over, key, lazily, run, spec, wait},
-    },
+    inspect::{LockStatus, list},
+    lock::{guard::LockGuard, options::Options, setters::setters},
     metrics::{self, Acquiring},
     types::{key::Key, retry::below},
 };
@@ -196,7 +192,7 @@ impl LockAnyRequest {
     /// # Ok(()) }
     /// ```
     pub async fn inspect(&self) -> Result<BTreeMap<String, LockStatus>> {
-        many::among(&self.keeper, &self.keys()?).await
+        list::among(&self.keeper, &self.keys()?).await
     }
 
     /// Checks everything before anything is sent.

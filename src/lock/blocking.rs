@@ -2,11 +2,12 @@
 
 use std::{future::ready, time::Duration};
 
+use super::loss::check_work;
 use crate::{
     error::{LossReason, Result},
     lock::{
         any_request::LockAnyRequest, guard::LockGuard, request::LockRequest, set::LockSet,
-        set_request::LockSetRequest, watch::check_work,
+        set_request::LockSetRequest,
     },
 };
 

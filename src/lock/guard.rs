@@ -5,6 +5,7 @@ use std::{fmt, future::Future, sync::Arc, time::Duration};
 use tokio::time::Instant;
 use tracing::Instrument;
 
+use super::loss::{Lost, WarnBefore, WhileHeld};
 use crate::{
     claim::{Claim, options::Renewal},
     engine::{
@@ -13,7 +14,6 @@ use crate::{
         extend::{extend, extend_once},
     },
     error::Result,
-    lock::watch::{Lost, WarnBefore, WhileHeld},
     rt::clock,
     targets,
     types::{

@@ -1,4 +1,6 @@
 //! What a caller holds in hand: requests before a lock is taken, guards while it is held, tickets to hand it over.
+//!
+//! From a request to a guard: what is checked before anything is sent, and what is handed over in the end.
 
 pub(crate) mod any_request;
 mod blocking;
@@ -10,5 +12,90 @@ pub(crate) mod request;
 pub(crate) mod set;
 pub(crate) mod set_request;
 pub(crate) mod setters;
-mod take;
-pub(crate) mod watch;
+
+use std::{future::Future, sync::Arc, time::Duration};
+
+use futures_util::{TryFutureExt, future::lazy};
+use tokio::time::Instant;
+use tracing::Span;
+
+use self::{guard::LockGuard, loss::check_work, options::Options};
+use crate::{
+    acquire::{self, any::AnyOf, attempt::LockSpec, policy},
+    claim::options::Origin,
+    engine::{Keeper, claim_guard::ClaimGuard},
+    error::Result,
+    metrics,
+    types::key::Key,
+};
+
+/// Names what a lock is kept under.
+fn key(keeper: &Keeper, options: &Options, name: String) -> Result<Arc<Key>> {
+    keeper.key(name, keeper.settings.fencing(options.unfenced)).map(Arc::new)
+}
+
+/// Says how the lock of a key is to be taken, unless something about that cannot work.
+fn spec(
+    keeper: &Arc<Keeper>,
+    options: &Options,
+    key: Result<Arc<Key>>,
+    joins: bool,
+) -> Result<LockSpec> {
+    let check = || {
+        let key = key?;
+        options.check(&keeper.settings)?;
+        keeper.check_runtime()?;
+        keeper.check_open()?;
+        keeper.start();
+        let renewal = options.renewal(&keeper.settings);
+        let caller = Span::current();
+        let Options { ttl, label, owner, holder, .. } = options;
+        let ttl = *ttl;
+        let label = *label;
+        let owner = owner.clone();
+        let holder = holder.clone();
+        Ok(LockSpec { key, ttl, owner, holder, joins, once: false, renewal, label, caller })
+    };
+    check().inspect_err(|error| metrics::refused(options.label, error))
+}
+
+/// Begins at the first poll, and then waits for the lock. An `async` block would keep what it begins with beside what it makes of
+/// that, for each of thousands who wait.
+fn lazily<F: Future<Output = Result<LockGuard>>>(
+    begin: impl FnOnce() -> Result<F>,
+) -> impl Future<Output = Result<LockGuard>> {
+    lazy(|_| begin()).try_flatten()
+}
+
+/// Waits for a lock, or for any of several, since then.
+fn wait(
+    keeper: Arc<Keeper>,
+    options: Options,
+    spec: LockSpec,
+    any: Option<AnyOf>,
+    began: Instant,
+) -> impl Future<Output = Result<LockGuard>> + Send {
+    let Options { wait_timeout, retry, min_hold, .. } = options;
+    let limits = policy::Limits { began, wait_timeout, retry };
+    acquire::acquire(keeper, spec, any, limits).and_then(move |claim_guard| async move {
+        // A caller who gives up while this yields would release a joined lock under those who share it.
+        if claim_guard.claim().origin == Origin::Own {
+            claim_guard.keeper().let_renewal_begin(claim_guard.claim().renewal()).await;
+        }
+        Ok(hand_over(min_hold, claim_guard))
+    })
+}
+
+/// Hands a lock that was taken to the caller. Only from here on it is kept for its shortest hold: what comes to
+/// nothing before leaves nothing behind.
+fn hand_over(min_hold: Duration, claim_guard: ClaimGuard) -> LockGuard {
+    claim_guard.claim().keep_for(min_hold);
+    LockGuard::new(claim_guard)
+}
+
+/// Runs `work` under a lock that is renewed, and releases it.
+async fn run<T>(guard: LockGuard, work: impl AsyncFnOnce(&LockGuard) -> T) -> Result<T> {
+    let value = guard.while_held(work(&guard)).await?;
+    check_work(guard.release().await)?;
+    Ok(value)
+}

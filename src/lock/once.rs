@@ -5,6 +5,10 @@ use std::{convert::Infallible, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep};
 use tracing::Instrument;
 
+use super::{
+    hand_over,
+    loss::{check_work, tell_unconfirmed},
+};
 use crate::{
     acquire::{
         self,
@@ -13,13 +17,7 @@ use crate::{
     },
     engine::{Keeper, claim_guard::ClaimGuard},
     error::{Error, Result},
-    lock::{
-        guard::LockGuard,
-        options::Options,
-        request::LockRequest,
-        take::hand_over,
-        watch::{check_work, tell_unconfirmed},
-    },
+    lock::{guard::LockGuard, options::Options, request::LockRequest},
     metrics::Acquiring,
     types::{
         retry::{Retry, below},

@@ -11,6 +11,7 @@ use std::{
 use tokio::time::Instant;
 use tracing::Instrument;
 
+use super::{hand_over, key, lazily, run, spec, wait};
 use crate::{
     acquire::{
         attempt::{AskOrder, LockSpec, attempt},
@@ -18,12 +19,7 @@ use crate::{
     },
     engine::Keeper,
     error::Result,
-    lock::{
-        guard::LockGuard,
-        options::Options,
-        setters::setters,
-        take::{hand_over, key, lazily, run, spec, wait},
-    },
+    lock::{guard::LockGuard, options::Options, setters::setters},
     metrics::Acquiring,
     types::token::OwnerToken,
 };

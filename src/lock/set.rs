@@ -5,15 +5,12 @@ use std::{fmt, future::Future, mem, sync::Arc, time::Duration};
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
+use super::loss::{Lost, WarnBefore, WhileHeld};
 use crate::{
     claim::{Claim, options::Renewal},
     engine::Keeper,
     error::{Error, Result},
-    lock::{
-        guard::LockGuard,
-        loss::Loss,
-        watch::{Lost, WarnBefore, WhileHeld},
-    },
+    lock::{guard::LockGuard, loss::Loss},
     rt::clock,
     types::token::FencingToken,
 };

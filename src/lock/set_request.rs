@@ -11,12 +11,12 @@ use std::{
 use futures_util::{TryFutureExt, future::join_all};
 use tokio::time::{Instant, Interval, interval};
 
+use super::loss::check_work;
 use crate::{
     engine::Keeper,
     error::{Error, Result},
     lock::{
         guard::LockGuard, options::Options, request::LockRequest, set::LockSet, setters::setters,
-        watch::check_work,
     },
     targets,
     types::token::OwnerToken,

@@ -15,7 +15,7 @@ use crate::{
     election::Election,
     engine::Keeper,
     error::{Error, Result},
-    inspect::{self, LockStatus, NodeHealth, many},
+    inspect::{self, LockStatus, NodeHealth, list},
     lock::{
         any_request::{LockAnyRequest, slots},
         guard::LockGuard,
@@ -23,7 +23,6 @@ use crate::{
         request::LockRequest,
         set_request::LockSetRequest,
     },
-    marks,
     node::{Node, into_node::IntoNode, number},
     preflight::{self, Preflight},
     types::{settings::Settings, ticket::LockTicket},
@@ -284,7 +283,7 @@ impl LockManager {
     /// node that fails later only counts as one from which nothing was removed.
     #[doc(hidden)]
     pub async fn forget_marks(&self, key: impl Into<String>) -> Result<usize> {
-        marks::forget(&self.keeper, key.into()).await
+        inspect::forget(&self.keeper, key.into()).await
     }
 
     /// Returns why no majority of the nodes answers those who wait for a lock, while that lasts. It is for the command alone.
@@ -328,7 +327,7 @@ impl LockManager {
     /// ```
     #[doc(alias("scan", "keys"))]
     pub async fn list(&self, pattern: &str, most: usize) -> Result<BTreeMap<String, LockStatus>> {
-        many::list(&self.keeper, pattern, most).await
+        list::list(&self.keeper, pattern, most).await
     }
 
     /// Pings all nodes at once. Returns one entry per node, in the order in which you named them.

@@ -1,24 +1,23 @@
 //! Preflight: finds server settings that make locks unsafe, before anyone relies on the locks.
+//!
+//! What a survey of the nodes has found, before it is judged.
 
-mod among;
+mod acl;
 mod checks;
-mod findings;
-mod rights;
-mod setup;
+mod evaluate;
 
 use std::{error::Error, fmt};
 
 use futures_util::future::join_all;
 
-use self::{
-    checks::Check,
-    findings::judge,
-    setup::{Setup, Surveyed},
-};
+use self::{checks::Check, evaluate::judge};
 use crate::{
     engine::Keeper,
-    node::info::Questions,
-    types::{key::Key, settings::Settings},
+    node::info::{Facts, Questions, ServerFacts},
+    types::{
+        key::{Fencing, Key},
+        settings::Settings,
+    },
 };
 
 /// The problems of a manager's nodes: see [`LockManager::preflight`](crate::LockManager::preflight).
@@ -223,7 +222,7 @@ pub(crate) async fn run(keeper: &Keeper) -> Preflight {
     let key_prefix = settings.key_prefix.clone();
     let fencing = settings.fencing(settings.unfenced);
     let setup = Setup { nodes, has_quarantine, key_prefix, fencing };
-    Preflight { findings: judge(&setup), notes: rights::notes(&setup) }
+    Preflight { findings: judge(&setup), notes: acl::notes(&setup) }
 }
 
 #[expect(clippy::expect_used, reason = "only the length of the name could be wrong")]
@@ -231,4 +230,41 @@ fn sample(settings: &Settings) -> Key {
     let name = "redlatch-preflight".to_owned();
     let fencing = settings.fencing(settings.unfenced);
     Key::new(&settings.key_prefix, name, fencing).expect("the name is neither empty nor long")
+}
+
+/// The nodes of a manager, and what of its settings matters to them.
+#[derive(Debug)]
+pub(crate) struct Setup {
+    pub(crate) nodes: Vec<Surveyed>,
+    /// Whether a node that has restarted does not vote at first.
+    pub(crate) has_quarantine: bool,
+    pub(crate) key_prefix: String,
+    /// Whether locks have counters, to which the user needs rights.
+    pub(crate) fencing: Fencing,
+}
+
+/// A node that was asked about itself.
+#[derive(Debug)]
+pub(crate) struct Surveyed {
+    pub(crate) name: String,
+    /// It is a cluster, or under Sentinel.
+    pub(crate) fails_over: bool,
+    /// `None` for a node in memory; the words of the failure for one that does not serve.
+    pub(crate) facts: Option<Result<Facts, String>>,
+}
+
+impl Surveyed {
+    fn servers(&self) -> impl Iterator<Item = &ServerFacts> {
+        let facts = self.facts.as_ref().and_then(|facts| facts.as_ref().ok());
+        facts.into_iter().flat_map(|facts| &facts.servers)
+    }
+}
+
+/// Names the node, and where it has many servers the server.
+fn located(finding: Finding, node: &Surveyed, server: &ServerFacts) -> Finding {
+    let problem = match &server.address {
+        Some(address) => format!("{address}: {}", finding.problem),
+        None => finding.problem,
+    };
+    Finding { node: Some(node.name.clone()), problem, ..finding }
 }

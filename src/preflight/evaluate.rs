@@ -1,18 +1,19 @@
 //! What the facts about the nodes come to.
+//!
+//! What is wrong among several nodes: servers in common, clocks apart.
 
 use std::cmp::Reverse;
 
 use super::{
-    Finding, Severity, among,
+    Finding, Setup, Severity, Surveyed, acl,
     checks::{
-        CLOCK_UNCHECKED, CLUSTER_SERVER, EVICTION, FSYNC, FSYNC_UNCHECKED, NO_ANSWER, NO_WRITES,
-        NOT_MASTER, OLD_VERSION, PERSISTENCE, REPLICAS, SAME_SERVER, SERVER_UNCHECKED,
+        CLOCK, CLOCK_UNCHECKED, CLUSTER_SERVER, EVICTION, FSYNC, FSYNC_UNCHECKED, NO_ANSWER,
+        NO_WRITES, NOT_MASTER, OLD_VERSION, PERSISTENCE, REPLICAS, SAME_SERVER, SERVER_UNCHECKED,
     },
-    rights,
-    setup::{Setup, Surveyed, located},
+    located,
 };
 use crate::{
-    node::info::{Facts, ServerFacts},
+    node::info::{ClockOffset, Facts, ServerFacts},
     types::validity::quorum,
 };
 
@@ -26,8 +27,8 @@ pub(crate) fn judge(setup: &Setup) -> Vec<Finding> {
     }
     let mut findings: Vec<Finding> = of_nodes.into_iter().flatten().collect();
     // Critical even on a minority: what the server forgets, several votes forget.
-    findings.extend(among::same_servers(setup));
-    findings.extend(among::clocks(setup));
+    findings.extend(same_servers(setup));
+    findings.extend(clocks(setup));
     findings.sort_by_key(|finding| Reverse(finding.severity));
     findings
 }
@@ -42,7 +43,7 @@ fn of_node(setup: &Setup, node: &Surveyed) -> Vec<Finding> {
                 servers.flat_map(|server| of_server(setup, node, server)).collect();
             findings.extend(fsync(node, facts));
             findings.extend(unchecked(setup, node, facts));
-            findings.extend(rights::judge(setup, &node.name, &facts.rights));
+            findings.extend(acl::judge(setup, &node.name, &facts.rights));
             findings
         }
     }
@@ -185,12 +186,69 @@ fn silent_on(setup: &Setup, server: &ServerFacts) -> Vec<&'static str> {
 
 const OLDEST: (u32, u32) = (6, 2);
 
+/// Nodes that have a server in common.
+pub(super) fn same_servers(setup: &Setup) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for (position, node) in setup.nodes.iter().enumerate() {
+        let earlier = setup.nodes[..position].iter();
+        if let Some((other, run_id)) = earlier.filter_map(|other| common_server(other, node)).next()
+        {
+            let problem = format!("it is the same server as {other} (run id {run_id})");
+            findings.push(SAME_SERVER.finding(Some(&node.name), problem));
+        }
+    }
+    findings
+}
+
+fn common_server<'a>(one: &'a Surveyed, other: &'a Surveyed) -> Option<(&'a str, &'a str)> {
+    let mut run_ids = other.servers().filter_map(|server| server.run_id.as_deref());
+    let is_of_one = |id: &&str| one.servers().any(|server| server.run_id.as_deref() == Some(*id));
+    run_ids.find(is_of_one).map(|id| (&*one.name, id))
+}
+
+/// Clocks that are apart from ours, or where none is, two nodes' from one another.
+pub(super) fn clocks(setup: &Setup) -> Vec<Finding> {
+    let known: Vec<(&Surveyed, &ServerFacts, ClockOffset)> = setup
+        .nodes
+        .iter()
+        .flat_map(|node| node.servers().map(move |server| (node, server)))
+        .filter_map(|(node, server)| Some((node, server, server.clock?)))
+        .collect();
+    let from_ours = known.iter().filter_map(|(node, server, clock)| {
+        let problem = apart(*clock, OURS)?;
+        let problem = format!("its clock is {problem} this machine's");
+        Some(located(CLOCK.finding(None, problem), node, server))
+    });
+    let findings: Vec<Finding> = from_ours.collect();
+    if !findings.is_empty() {
+        return findings;
+    }
+    let first = known.iter().max_by_key(|(.., clock)| clock.least);
+    let last = known.iter().min_by_key(|(.., clock)| clock.most);
+    let pair = first.zip(last).and_then(|(first, last)| {
+        let problem = format!("its clock is {} that of {}", apart(first.2, last.2)?, last.0.name);
+        Some(located(CLOCK.finding(None, problem), first.0, first.1))
+    });
+    pair.into_iter().collect()
+}
+
+/// How far one clock is from another, if that is certainly too much.
+fn apart(one: ClockOffset, other: ClockOffset) -> Option<String> {
+    let ahead = one.ahead_of(other);
+    let behind = other.ahead_of(one);
+    let (by, word) = if ahead > behind { (ahead, "ahead of") } else { (behind, "behind") };
+    (by > MOST_APART_MICROS)
+        .then(|| format!("{}.{} s {word}", by / 1_000_000, by % 1_000_000 / 100_000))
+}
+
+pub(super) const OURS: ClockOffset = ClockOffset { least: 0, most: 0 };
+const MOST_APART_MICROS: i64 = 1_000_000;
+
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use super::{OURS, *};
     use crate::{
         node::info::{ClockOffset, Missing, Rights},
-        preflight::among::OURS,
         types::key::Fencing,
     };
 
@@ -351,10 +409,7 @@ mod tests {
         }
         let setup = setup(vec![old, node("b", vec![sound("2")])]);
         assert!(judge(&setup).is_empty());
-        assert_eq!(
-            rights::notes(&setup),
-            ["a: rights not checked: the server is older than Redis 7"]
-        );
+        assert_eq!(acl::notes(&setup), ["a: rights not checked: the server is older than Redis 7"]);
     }
 
     #[test]

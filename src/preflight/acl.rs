@@ -1,9 +1,8 @@
 //! What the rights that a user lacks come to.
 
 use super::{
-    Finding,
+    Finding, Setup, Surveyed,
     checks::{KEYS_UNCHECKED, NO_COMMAND, NOTICE_RIGHTS, PING_RIGHT, RIGHTS, RIGHTS_UNCHECKED},
-    setup::{Setup, Surveyed},
 };
 use crate::{
     node::info::{Missing, Rights},

@@ -10,7 +10,7 @@ use tokio::{
 use super::{
     Election,
     leader::Leader,
-    succession::{Succession, Verdict},
+    tracker::{Succession, Verdict},
 };
 use crate::{
     engine::{queue::observers::Hearing, quorum::Subscriptions},
