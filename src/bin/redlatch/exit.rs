@@ -1,13 +1,17 @@
 //! Exit codes: those of sysexits.h, and those of shells.
+//!
+//! What can go wrong before a command runs, or without one.
 
 use std::{
+    fmt::{self, Display},
     io,
     sync::atomic::{AtomicI32, Ordering},
 };
 
+use redlatch::Error;
 use rustix::process::Signal;
 
-use crate::signals::ENDING;
+use crate::{output::format, process::signals::ENDING};
 
 /// Nobody holds the lock.
 pub(crate) const FREE: u8 = 1;
@@ -90,6 +94,52 @@ pub(crate) fn code_of(signal: i32) -> u8 {
 
 /// What ended the command or the wait last; 0: it ended by itself.
 static LAST_SIGNAL: AtomicI32 = AtomicI32::new(0);
+
+/// Why something was not done.
+#[derive(Debug)]
+pub(crate) enum Failure {
+    /// What was asked for cannot work.
+    Usage(String),
+    /// The lock or the servers are not as they would have to be.
+    Lock(Error),
+}
+
+impl Failure {
+    pub(crate) fn code(&self) -> u8 {
+        match self {
+            Self::Usage(_) | Self::Lock(Error::Config { .. }) => USAGE,
+            Self::Lock(Error::NotHeld { .. } | Error::Lost { .. } | Error::Closed) => LOST,
+            Self::Lock(error) if error.is_contended() => HELD,
+            // Also servers too slow for the TTL.
+            Self::Lock(_) => UNAVAILABLE,
+        }
+    }
+}
+
+impl Failure {
+    /// The lock that it is about, if it is about one.
+    pub(crate) fn key(&self) -> Option<&str> {
+        match self {
+            Self::Usage(_) => None,
+            Self::Lock(error) => error.key(),
+        }
+    }
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Self {
+        Self::Lock(error)
+    }
+}
+
+impl Display for Failure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Usage(message) => f.write_str(message),
+            Self::Lock(error) => f.write_str(&format::chain(error)),
+        }
+    }
+}
 
 #[cfg(test)]
 mod tests {

@@ -1,50 +1,14 @@
 //! `redlatch`: the command line of the crate, built on its public API only.
+//!
+//! What `--version` says.
 
-#[cfg(not(unix))]
-compile_error!(
-    "the command needs Unix: it works with process groups and signals; the library does not"
-);
-
-mod access;
 mod args;
-mod ask;
-mod breaking;
-mod child;
-mod common;
-mod descendants;
-mod doctor;
-mod event;
+mod commands;
+mod config;
 mod exit;
-mod failure;
-mod holding;
-mod inspect;
-mod layout;
-mod lead;
-mod leader;
-mod list;
-mod locking;
-mod manual;
-mod nodes;
-mod observe;
 mod output;
-mod owner;
 mod password;
-mod permits;
-mod ping;
-mod program;
-mod progress;
-mod reporter;
-mod run;
-mod settings;
-mod signals;
-mod since;
-mod table;
-mod tag;
-mod terminal;
-mod text;
-mod version;
-mod watch;
-mod watchdog;
+mod process;
 
 use std::{
     io::{Write, stderr},
@@ -52,7 +16,7 @@ use std::{
 };
 
 use clap::{
-    Parser,
+    Error, Parser,
     error::{ContextKind, ContextValue, ErrorKind},
 };
 use redlatch::LockManager;
@@ -61,12 +25,18 @@ use signal_hook::low_level::emulate_default_handler;
 use tokio::signal::unix::{self, SignalKind};
 
 use crate::{
-    access::Login,
     args::{Cli, Task},
-    event::Event,
-    failure::Failure,
-    reporter::Reporter,
+    commands::{break_lock, doctor, generate, inspect, lead, leader, list, ping, run, watch},
+    config::Login,
+    exit::Failure,
+    output::{event::Event, reporter::Reporter},
+    process::{terminal, watchdog},
 };
+
+#[cfg(not(unix))]
+compile_error!(
+    "the command needs Unix: it works with process groups and signals; the library does not"
+);
 
 fn main() -> ExitCode {
     if let Some((supervisor, tag)) = watchdog::arguments() {
@@ -100,10 +70,10 @@ fn end(code: u8) -> ExitCode {
 fn start(cli: Cli, reporter: &Reporter) -> u8 {
     match &cli.task {
         Task::Completions { shell } => {
-            manual::completions(*shell);
+            generate::completions(*shell);
             0
         }
-        Task::Man { command } => match manual::man(command.as_deref()) {
+        Task::Man { command } => match generate::man(command.as_deref()) {
             Ok(()) => 0,
             Err(failure) => fail(&failure, reporter),
         },
@@ -138,12 +108,12 @@ fn connect(mut cli: Cli, reporter: &Reporter) -> u8 {
 
 /// Reads all settings.
 fn prepare(cli: &mut Cli, reporter: &Reporter) -> Result<(LockManager, Login), Failure> {
-    settings::warn_of_slips(reporter);
+    config::warn_of_slips(reporter);
     cli.options.complete(reporter)?;
-    settings::warn_of_long_timeout(&cli.options, reporter);
-    cli.task.keys().iter().try_for_each(|key| settings::check("the name", key))?;
+    config::warn_of_long_timeout(&cli.options, reporter);
+    cli.task.keys().iter().try_for_each(|key| config::check("the name", key))?;
     let login = cli.options.access.login()?;
-    Ok((nodes::manager(cli, &login)?, login))
+    Ok((config::manager(cli, &login)?, login))
 }
 
 async fn perform(cli: Cli, manager: &LockManager, reporter: &Reporter) -> u8 {
@@ -159,11 +129,11 @@ async fn perform(cli: Cli, manager: &LockManager, reporter: &Reporter) -> u8 {
             list::list(&pattern, limit.get(), manager, &options).await
         }
         Task::List { pattern, limit, watch: true } => {
-            table::watch(&pattern, limit.get(), manager, &options, reporter).await
+            list::watch(&pattern, limit.get(), manager, &options, reporter).await
         }
-        Task::Watch { keys } => output::while_read(observe::watch(&keys, manager, &options)).await,
+        Task::Watch { keys } => output::while_read(watch::watch(&keys, manager, &options)).await,
         Task::Inspect { key } => inspect::inspect(&key, manager, &options).await,
-        Task::Break { key, yes } => breaking::break_lock(&key, yes, manager, &options).await,
+        Task::Break { key, yes } => break_lock::break_lock(&key, yes, manager, &options).await,
         Task::Ping => Ok(ping::ping(manager, &options).await),
         Task::Doctor => Ok(doctor::doctor(manager, &options, reporter).await),
         // They need no servers.
@@ -182,8 +152,8 @@ fn fail(failure: &Failure, reporter: &Reporter) -> u8 {
 }
 
 /// Help goes to the standard output, what is wrong to the standard error.
-fn usage(mut error: clap::Error) -> u8 {
-    settings::redact_arguments(&mut error);
+fn usage(mut error: Error) -> u8 {
+    config::redact_arguments(&mut error);
     let has_shell_option =
         error.get(ContextKind::InvalidArg) == Some(&ContextValue::String("-c".to_owned()));
     if error.kind() == ErrorKind::UnknownArgument && has_shell_option {
@@ -192,7 +162,7 @@ fn usage(mut error: clap::Error) -> u8 {
         error.insert(ContextKind::Suggested, tips);
     }
     match error.kind() {
-        ErrorKind::DisplayVersion => version::print(&error),
+        ErrorKind::DisplayVersion => print(&error),
         ErrorKind::DisplayHelp => output::note(error.print()),
         _ => {
             let _shown = error.print();
@@ -202,4 +172,31 @@ fn usage(mut error: clap::Error) -> u8 {
     let Some(failure) = output::failure() else { return 0 };
     let _told = writeln!(stderr(), "redlatch: {failure}");
     exit::OS_ERROR
+}
+
+/// Prints the version, and with `-v` the features of the library that are built in.
+pub(crate) fn print(version: &Error) {
+    let mut text = version.to_string();
+    if std::env::args().skip(1).any(|arg| is_verbose(&arg)) {
+        text.push_str(&format!("features: {}\n", features()));
+    }
+    output::print(text.as_bytes());
+}
+
+/// `--verbose` or `-v`, also among other letters, as in `-vV`.
+fn is_verbose(arg: &str) -> bool {
+    let letters = arg.strip_prefix('-').filter(|rest| !rest.starts_with('-'));
+    arg == "--verbose" || letters.is_some_and(|letters| letters.contains('v'))
+}
+
+fn features() -> String {
+    let features = [
+        ("cluster", cfg!(feature = "cluster")),
+        ("sentinel", cfg!(feature = "sentinel")),
+        ("tls-rustls", cfg!(feature = "tls-rustls")),
+        ("tls-native-tls", cfg!(feature = "tls-native-tls")),
+        ("metrics", cfg!(feature = "metrics")),
+    ];
+    let built_in = features.iter().filter_map(|(name, is_there)| is_there.then_some(*name));
+    built_in.collect::<Vec<_>>().join(", ")
 }

@@ -22,7 +22,7 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use crate::{child::OTHERS, text::span};
+use crate::{output::format::span, process::child::OTHERS};
 
 /// Whom to ask for the password: a shell command, which runs once for all nodes that are connected to at a time.
 #[derive(Clone)]

@@ -1,0 +1,400 @@
+//! What can be written on the command line.
+//!
+//! What `run` and `lead` are told.
+//!
+//! How the servers let us in, where a URL cannot say it.
+
+use std::{ffi::OsString, num::NonZeroUsize, path::PathBuf, slice, time::Duration};
+
+use clap::{ArgAction, Args, Parser, Subcommand};
+use clap_complete::Shell;
+use redlatch::internals::config::time;
+
+use crate::{exit, output::holder};
+
+/// Run commands under distributed locks on Redis.
+///
+/// A lock is a lease on one Redis server, or on a majority of several independent ones (Redlock). It expires after its
+/// TTL unless it is renewed, so a machine that crashes does not block others for long.
+///
+/// All processes that share locks need the same servers, key prefix and restart quarantine. Set them once, in the
+/// environment variables named below.
+#[derive(Debug, Parser)]
+#[command(name = "redlatch", version)]
+#[command(after_help = EXAMPLES, after_long_help = [EXAMPLES, "\n\n", &exit::help()].concat())]
+pub(crate) struct Cli {
+    #[command(flatten)]
+    pub(crate) options: Options,
+    #[command(subcommand)]
+    pub(crate) task: Task,
+}
+
+#[derive(Args, Debug)]
+#[command(next_help_heading = "Servers and output")]
+pub(crate) struct Options {
+    /// Redis servers to lock on: one, or several independent ones, of which a majority must agree [env: REDLATCH_NODES]
+    ///
+    /// Separate them by commas, or repeat the option. One server: redis://[user:password@]host:port[/database], or
+    /// rediss:// with TLS. A cluster: redis-cluster://[user:password@]host:port,host:port. A master behind Sentinels, with
+    /// the master's password: redis-sentinel://[user:password@]host:port,host:port/master-name[/database]. A part without
+    /// :// belongs to the URL before it. Everyone on the machine can read command lines: put passwords into
+    /// REDLATCH_NODES or a file. In user and password, write # as %23, / as %2F, ? as %3F, @ as %40.
+    #[arg(long, global = true, value_name = "URL,...")]
+    pub(crate) nodes: Vec<String>,
+
+    /// Read the servers from a file instead: one or several a line, # begins a comment
+    #[arg(long, global = true, value_name = "FILE")]
+    pub(crate) nodes_file: Option<PathBuf>,
+
+    #[command(flatten)]
+    pub(crate) access: Access,
+
+    /// Prefix of every key in Redis; the same for all processes that share locks [env: REDLATCH_KEY_PREFIX]
+    #[arg(long, global = true, value_name = "PREFIX")]
+    pub(crate) key_prefix: Option<String>,
+
+    /// Time limit for each answer of a server, connecting included [default: 500ms] [env: REDLATCH_NODE_TIMEOUT]
+    #[arg(long, global = true, value_name = "TIME", value_parser = time::parse)]
+    pub(crate) node_timeout: Option<Duration>,
+
+    /// Give up after too few servers have answered for this long [default: the value of --wait, or 5s] [env: REDLATCH_OUTAGE_PATIENCE]
+    ///
+    /// It counts from the start of the outage, or of the command if that was later. The exit code is then 69.
+    /// `run --no-wait` asks the servers once. A wrong password or a missing permission fails at once. `lead` goes on
+    /// through outages.
+    #[arg(long, global = true, value_name = "TIME", value_parser = time::parse)]
+    pub(crate) outage_patience: Option<Duration>,
+
+    /// Ignore votes of servers that restarted less than this long ago: they may have lost their locks [default: off] [env: REDLATCH_RESTART_QUARANTINE]
+    ///
+    /// Set it to the longest TTL in use, the same for all processes that share locks. The uptime comes from INFO.
+    #[arg(long, global = true, value_name = "TIME", value_parser = time::parse)]
+    pub(crate) restart_quarantine: Option<Duration>,
+
+    /// Write JSON, one object a line
+    ///
+    /// Answers go to the standard output. Errors, and the events of `run` and `lead`, go to the standard error. Fields
+    /// that end in `_ms` are milliseconds. Unknown values are null.
+    #[arg(long, global = true)]
+    pub(crate) json: bool,
+
+    /// Print errors and warnings only; the exit code tells the rest
+    #[arg(long, short, global = true)]
+    pub(crate) quiet: bool,
+
+    /// Also print a line when a lock is acquired and when it is released
+    #[arg(long, short, global = true, conflicts_with = "quiet", action = ArgAction::SetTrue)]
+    pub(crate) verbose: bool,
+}
+
+impl Options {
+    pub(crate) fn node_timeout(&self) -> Duration {
+        self.node_timeout.unwrap_or(Duration::from_millis(500))
+    }
+}
+
+impl Task {
+    /// The keys and names of elections that it is about.
+    pub(crate) fn keys(&self) -> &[String] {
+        match self {
+            Self::Run(run) => slice::from_ref(&run.key),
+            Self::Lead(lead) => slice::from_ref(&lead.name),
+            Self::Leader { name, .. } => slice::from_ref(name),
+            Self::Inspect { key } | Self::Break { key, .. } => slice::from_ref(key),
+            Self::Watch { keys } => keys,
+            _ => &[],
+        }
+    }
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Task {
+    /// Run a command while holding a lock
+    ///
+    /// redlatch acquires the lock, renews it while the command runs, and releases it. It passes the signals TERM, INT,
+    /// HUP, QUIT, USR1 and USR2 on to the command and its process group. The exit code is the command's, or 128 + n if
+    /// signal n killed it.
+    ///
+    /// The command finds the lock's name in the environment variable REDLATCH_KEY, and its fencing token in
+    /// REDLATCH_FENCING_TOKEN: a number that grows from holder to holder. Have the resource refuse a lower token than it
+    /// has seen. It also has REDLATCH_NODES, passwords included, unless --hide-nodes is given.
+    ///
+    /// If the lock is lost, or cannot be renewed in time, redlatch ends the command before the lock expires: with TERM,
+    /// then KILL. The exit code is then 70. This covers its process group and, on Linux, all its descendants except those
+    /// with their own session, as by setsid. After a normal exit, only what is left in its process group is ended before the
+    /// lock is released.
+    ///
+    /// Ctrl-Z does not suspend a command that holds a lock. If redlatch itself is killed, a watchdog process kills the
+    /// command. If it is stopped with SIGSTOP, nothing ends the command in time: only the fencing token protects then.
+    #[command(after_help = RUN_EXAMPLES)]
+    #[command(after_long_help = [RUN_EXAMPLES, "\n\n", &exit::help()].concat())]
+    Run(Run),
+    /// Run a command on one host at a time: campaign, run it while leading, campaign again after a loss
+    ///
+    /// Start it on every host. One of them leads and runs the command; the others wait. If the leader crashes, another
+    /// takes over when the TTL has passed. A leader that loses its lock ends the command, as `run` does,
+    /// and campaigns again. `lead` goes on through outages of any length.
+    ///
+    /// When the command exits, redlatch resigns and exits with its code: let a supervisor such as systemd restart it. TERM
+    /// and INT end the command, resign and exit. The command finds its term in REDLATCH_FENCING_TOKEN: a number that grows
+    /// from leader to leader.
+    #[command(after_long_help = exit::help())]
+    Lead(Lead),
+    /// Show who leads
+    ///
+    /// The exit code is 1 if there is no leader.
+    Leader {
+        /// Name of the election
+        name: String,
+        /// Go on, and print a line at each change of leader
+        #[arg(long, short)]
+        watch: bool,
+    },
+    /// Show who holds a lock, and until when
+    ///
+    /// The exit code is 0 if the lock is held, and 1 if it is free. A holder is shown by its name: host and process ID if
+    /// `redlatch` holds the lock. Without a name, the start of its owner token is shown. The fencing token is a plain
+    /// number without a unit; a later holder has a higher one.
+    Inspect {
+        /// Name of the lock
+        key: String,
+    },
+    /// List the locks that are held
+    ///
+    /// It walks through the keys of all servers in small steps (SCAN), which does not block them, and shows the locks that
+    /// a majority agrees on. The server's user needs the rights +scan and +getrange. Locks of other libraries are shown
+    /// only if redlatch has used the same key lately.
+    ///
+    /// With --watch, a table on the terminal shows them until you press Ctrl-C: who holds each lock and since when, whether it is
+    /// renewed or runs out, and how many processes wait for it or watch it.
+    List {
+        /// Names to show: * is any text, ? any character, [ab] a or b
+        #[arg(default_value = "*")]
+        pattern: String,
+        /// Show at most this many
+        #[arg(long, value_name = "N", default_value = "1000")]
+        limit: NonZeroUsize,
+        /// Go on, and keep a table on the terminal up to date
+        #[arg(long, short)]
+        watch: bool,
+    },
+    /// Print a line whenever a lock is taken, renewed, released or lost
+    ///
+    /// It first prints how each lock stands, and runs until it is interrupted. Releases are seen at once, everything else
+    /// within a second. A lock that is held for a few milliseconds only may be missed.
+    Watch {
+        /// Names of the locks
+        #[arg(required = true, value_name = "KEY")]
+        keys: Vec<String>,
+    },
+    /// Take a lock away from its holder
+    ///
+    /// It asks for confirmation on the terminal, and breaks the lock that it has shown, not a later one. `redlatch run`
+    /// notices at its next renewal and ends its command; other holders may not notice. The exit code is 1 if the lock is
+    /// free, 75 if it cannot be broken or you decline, and 64 if there is no terminal to ask on.
+    Break {
+        /// Name of the lock
+        key: String,
+        /// Do not ask for confirmation
+        #[arg(long, short)]
+        yes: bool,
+    },
+    /// Check that every server responds
+    ///
+    /// The exit code is 0 if a majority does, else 69.
+    Ping,
+    /// Check the servers for what makes locks unsafe: replicas, eviction, missing rights, clocks
+    ///
+    /// Each finding says what can happen and what to do. The exit code is 78 if one is critical, 69 if too few servers
+    /// answer, else 0.
+    Doctor,
+    /// Print completions for a shell
+    ///
+    /// For bash: redlatch completions bash > ~/.local/share/bash-completion/completions/redlatch
+    Completions { shell: Shell },
+    /// Print the manual page, in roff: of redlatch, or of one of its commands
+    ///
+    /// To read it: redlatch man run | man -l -
+    Man { command: Option<String> },
+}
+
+const EXAMPLES: &str = "\
+Examples:
+  export REDLATCH_NODES=redis://127.0.0.1:6379
+  redlatch run nightly ./report.sh                 wait for the lock, run, release
+  redlatch run -n nightly ./report.sh              exit with 75 if another host is at it
+  redlatch run --permits 3 api ./import.sh         up to 3 at a time
+  redlatch lead scheduler ./scheduler              one leader, the others stand by
+  redlatch inspect nightly                         who holds it?
+  redlatch list                                    which locks are held?";
+
+#[derive(Args, Debug)]
+pub(crate) struct Run {
+    /// Name of the lock
+    pub(crate) key: String,
+
+    /// Let up to N hold the lock at a time, 1 to 1024; the same number for all who use it
+    ///
+    /// Each of them holds one of the locks KEY#0, KEY#1 and so on. REDLATCH_KEY says which.
+    #[arg(long, value_name = "N", conflicts_with = "once")]
+    pub(crate) permits: Option<usize>,
+
+    /// How long the lock lasts without a renewal: the longest time that a crashed host can block others
+    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = time::parse)]
+    ttl: Duration,
+
+    /// Wait at most this long for the lock, outages included [default: no limit, but see --outage-patience]
+    #[arg(long, short, visible_alias = "timeout", value_name = "TIME", value_parser = time::parse)]
+    pub(crate) wait: Option<Duration>,
+
+    /// Do not wait: exit with 75 if the lock is held
+    #[arg(long, short, visible_alias = "nonblock", alias = "nb", conflicts_with = "wait")]
+    pub(crate) no_wait: bool,
+
+    /// Exit with this code, not 75, if the lock is held and was not acquired
+    #[arg(long, short = 'E', value_name = "CODE", default_value_t = exit::HELD)]
+    pub(crate) conflict_exit_code: u8,
+
+    /// If renewal fails, send TERM to the command this long before the lock expires [default: a third of the TTL]
+    ///
+    /// KILL follows a quarter of this time, but at most a second, before the lock expires. At most nine tenths of the TTL.
+    #[arg(long, value_name = "TIME", value_parser = time::parse)]
+    pub(crate) grace: Option<Duration>,
+
+    /// Keep the lock at least this long, even if the command ends earlier [default: off]
+    ///
+    /// For a short job that several hosts start at the same minute: it runs once, although their clocks differ. Combine it
+    /// with --no-wait.
+    #[arg(long, value_name = "TIME", value_parser = time::parse)]
+    pub(crate) min_hold: Option<Duration>,
+
+    /// End the command if it still runs after this time, so that a job that hangs does not block others [default: off]
+    ///
+    /// It gets TERM the grace time before, and KILL shortly before the time is over. The exit code is then 70. If it is shorter
+    /// than the TTL, the TTL is as short.
+    #[arg(long, value_name = "TIME", value_parser = time::parse)]
+    pub(crate) max_hold: Option<Duration>,
+
+    /// Run the command only if it has not succeeded within this time, on any host [default: off]
+    ///
+    /// If it has, the exit code is 0 at once. If it is running elsewhere, the exit code is 75, unless --wait says how long to
+    /// wait for it. A command that fails may run again. So may one to which redlatch has forwarded TERM or INT, even if it
+    /// exits with 0.
+    ///
+    /// The time counts from the end of the command. For a schedule, choose the interval minus the longest time that the job
+    /// may take, waiting and failed runs included, or less: 12h for a job that runs every night. From 1ms to 30 days. If a host crashes just after the command has succeeded,
+    /// the command can run twice.
+    #[arg(long, value_name = "TIME", value_parser = time::parse, conflicts_with = "min_hold")]
+    pub(crate) once: Option<Duration>,
+
+    #[command(flatten)]
+    pub(crate) work: Work,
+}
+
+/// What `run` and `lead` have in common.
+#[derive(Args, Debug)]
+pub(crate) struct Work {
+    /// Tell others this name of who holds the lock, not the host's name and the process ID
+    #[arg(long, value_name = "NAME")]
+    holder: Option<String>,
+
+    /// Remove REDLATCH_NODES, which may hold passwords, from the command's environment
+    ///
+    /// Without it, the command finds the servers there, unless they were named by a file, and can use `redlatch` itself.
+    #[arg(long)]
+    hide_nodes: bool,
+
+    /// Give the command the servers of a --nodes-file, too. The others it has unless --hide-nodes is given.
+    #[arg(long, hide = true)]
+    pass_nodes: bool,
+
+    /// The command and its arguments; a -- before it is optional
+    #[arg(trailing_var_arg = true, required = true)]
+    pub(crate) command: Vec<OsString>,
+}
+
+impl Work {
+    /// Under which name the lock is held.
+    pub(crate) fn holder(&self) -> String {
+        self.holder.clone().unwrap_or_else(holder::name)
+    }
+
+    /// The servers as the command is to find them in its environment, if it is.
+    pub(crate) fn nodes(&self, options: &Options) -> Option<String> {
+        // An operator who keeps passwords in a file does not want them in the environment of every job.
+        let is_hidden = self.hide_nodes || options.nodes_file.is_some() && !self.pass_nodes;
+        (!is_hidden).then(|| options.nodes.join(","))
+    }
+}
+
+impl Run {
+    /// How long the lock lasts without a renewal: no longer than it may be held at all.
+    pub(crate) fn ttl(&self) -> Duration {
+        self.max_hold.map_or(self.ttl, |max_hold| max_hold.min(self.ttl))
+    }
+
+    /// The locks of which one is wanted, as far as it is told who holds them.
+    pub(crate) fn locks(&self) -> Vec<String> {
+        let slots = |permits: usize| 0..permits.min(MOST_SHOWN);
+        let slots = self.permits.map(|permits| slots(permits).map(|n| format!("{}#{n}", self.key)));
+        slots.map_or_else(|| vec![self.key.clone()], Iterator::collect)
+    }
+
+    /// How long before the lock's end the command is told to end.
+    pub(crate) fn grace(&self) -> Duration {
+        self.grace.unwrap_or_else(|| self.ttl() / 3)
+    }
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct Lead {
+    /// Name of the election; it is a lock of that name
+    pub(crate) name: String,
+
+    /// How long a crashed leader blocks the next one; the same for all who campaign [default: 15s]
+    ///
+    /// If the lock cannot be renewed, the command is told to end a third of it before the lock expires.
+    #[arg(long, value_name = "TIME", value_parser = time::parse)]
+    pub(crate) ttl: Option<Duration>,
+
+    #[command(flatten)]
+    pub(crate) work: Work,
+}
+
+const RUN_EXAMPLES: &str = "\
+Examples:
+  redlatch run nightly ./report.sh                       wait for the lock, run, release
+  redlatch run --wait 5m nightly ./report.sh             wait 5 minutes at most
+  redlatch run -n --min-hold 60s nightly ./report.sh     from cron on several hosts: run once
+  redlatch run --once 12h --wait 4h nightly ./report.sh  once a night, by the next host if it fails
+  redlatch run --permits 3 api ./import.sh               up to 3 at a time";
+
+/// Of a semaphore no more slots than these are looked at to tell who is in the way.
+const MOST_SHOWN: usize = 8;
+
+#[derive(Args, Debug)]
+pub(crate) struct Access {
+    /// Run this shell command for new connections, and use its output as the password [env: REDLATCH_PASSWORD_COMMAND]
+    ///
+    /// For short-lived tokens and passwords that rotate. The user is that of the URL, as in redis://USER:@host, or the
+    /// default user; behind Sentinels it is the master's. The command has no input, and may print 64 kB. If it fails, that
+    /// counts as an outage: see --wait and --outage-patience.
+    #[arg(long, global = true, value_name = "COMMAND")]
+    pub(crate) password_command: Option<String>,
+
+    /// End the password command after this long [default: 10s] [env: REDLATCH_PASSWORD_TIMEOUT]
+    #[arg(long, global = true, value_name = "TIME", value_parser = time::parse)]
+    pub(crate) password_timeout: Option<Duration>,
+
+    /// Trust the certificates in this PEM file, not the system's, for TLS servers [env: REDLATCH_TLS_CA]
+    #[arg(long, global = true, value_name = "FILE")]
+    pub(crate) tls_ca: Option<PathBuf>,
+
+    /// Client certificate for TLS servers, a PEM file [env: REDLATCH_TLS_CERT]
+    #[arg(long, global = true, value_name = "FILE")]
+    pub(crate) tls_cert: Option<PathBuf>,
+
+    /// Key of the client certificate, a PEM file [env: REDLATCH_TLS_KEY]
+    #[arg(long, global = true, value_name = "FILE")]
+    pub(crate) tls_key: Option<PathBuf>,
+}

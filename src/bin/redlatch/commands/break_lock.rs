@@ -1,0 +1,139 @@
+//! `redlatch break`: taking a lock away from its holder.
+//!
+//! Questions on the terminal.
+
+use std::{
+    fmt::{self, Display},
+    io::{IsTerminal, Write, stderr, stdin},
+    time::Duration,
+};
+
+use redlatch::{LockManager, LockStatus, LockTicket};
+use serde::Serialize;
+
+use super::inspect::Lock;
+use crate::{
+    args::Options,
+    exit::{self, Failure},
+    output::{
+        self,
+        format::printable,
+        holder::{self, Standing},
+    },
+};
+
+/// Breaks the lock that is seen, and returns the exit code.
+pub(crate) async fn break_lock(
+    key: &str,
+    is_sure: bool,
+    manager: &LockManager,
+    options: &Options,
+) -> Result<u8, Failure> {
+    let status = manager.inspect(key).await?;
+    let outcome = match status.ticket(key, TTL) {
+        // Too few nodes to count may still refuse others what is done or was released.
+        None if manager.forget_marks(key).await? > 0 => Outcome::Cleared,
+        None => Outcome::NotHeld,
+        Some(_) if !is_sure && !is_wanted(key, &status)? => Outcome::Declined,
+        Some(ticket) => take_away(ticket, manager).await?,
+    };
+    let shown = |token| holder::shown(status.holder(), token, Standing::of(&status));
+    let held_by = status.owner_token().map(shown);
+    output::answer(&Report { key: key.to_owned(), outcome, held_by }, options);
+    Ok(outcome.code())
+}
+
+fn is_wanted(key: &str, status: &LockStatus) -> Result<bool, Failure> {
+    let lock = Lock::new(key, status);
+    confirm(&format!("{lock}\nBreak it? {CONSEQUENCE}"))
+}
+
+/// Takes the lock over and releases it. Nobody can have acquired it in between.
+async fn take_away(ticket: LockTicket, manager: &LockManager) -> Result<Outcome, Failure> {
+    let key = ticket.key().to_owned();
+    let owner = ticket.owner_token().clone();
+    match manager.adopt(ticket).await {
+        Ok(guard) => match guard.release().await {
+            Err(error) if !error.is_not_held() => Err(error.into()),
+            _ => Ok(Outcome::Broken),
+        },
+        Err(error) if error.is_not_held() => {
+            let seen = manager.inspect(key.clone()).await?.ticket(key, TTL);
+            let is_there = seen.is_some_and(|seen| *seen.owner_token() == owner);
+            Ok(if is_there { Outcome::Unbreakable } else { Outcome::Gone })
+        }
+        Err(error) => Err(error.into()),
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct Report {
+    key: String,
+    outcome: Outcome,
+    held_by: Option<String>,
+}
+
+#[derive(Clone, Copy, Debug, Serialize)]
+#[serde(rename_all = "kebab-case")]
+enum Outcome {
+    Broken,
+    /// Somebody said no.
+    Declined,
+    NotHeld,
+    /// Nobody held it, but a release had left marks on some of the nodes.
+    Cleared,
+    /// It ended before it could be broken.
+    Gone,
+    /// The nodes do not agree on which lock it is.
+    Unbreakable,
+}
+
+impl Outcome {
+    const fn code(self) -> u8 {
+        match self {
+            Self::Broken | Self::Cleared => 0,
+            Self::NotHeld | Self::Gone => exit::FREE,
+            Self::Declined | Self::Unbreakable => exit::HELD,
+        }
+    }
+}
+
+impl Display for Report {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let key = printable(&self.key);
+        let holder = self.held_by.as_deref().unwrap_or("nobody");
+        match self.outcome {
+            Outcome::Broken => write!(f, "broke {key}, held by {holder}"),
+            Outcome::Declined => write!(f, "left {key} as it was"),
+            Outcome::NotHeld => write!(f, "{key} is free: there is nothing to break"),
+            Outcome::Cleared => {
+                write!(f, "nobody held {key}; removed what an earlier release had left")
+            }
+            Outcome::Gone => {
+                write!(f, "{holder} no longer holds {key}; nothing was broken")
+            }
+            Outcome::Unbreakable => write!(
+                f,
+                "{key} cannot be broken: the servers disagree about its holder {holder} and its fencing counter. Wait until it \
+                 expires, or delete the key on each server"
+            ),
+        }
+    }
+}
+
+/// What becomes of the holder. Nothing tells for sure which of the two it is.
+const CONSEQUENCE: &str = "If `redlatch run` holds it, its command is ended at the next renewal. Other holders may not notice.";
+
+/// For as long as the lock lives on, if it cannot be released after it was taken over.
+const TTL: Duration = Duration::from_secs(5);
+
+/// Asks for a yes. Without a terminal there is nobody to ask.
+pub(crate) fn confirm(question: &str) -> Result<bool, Failure> {
+    if !stdin().is_terminal() {
+        let message = "there is no terminal to ask on: confirm with --yes";
+        return Err(Failure::Usage(message.to_owned()));
+    }
+    let mut answer = String::new();
+    let asked = write!(stderr(), "{question} [y/N] ").and_then(|()| stdin().read_line(&mut answer));
+    Ok(asked.is_ok() && matches!(answer.trim().to_lowercase().as_str(), "y" | "yes"))
+}

@@ -1,0 +1,179 @@
+//! `redlatch doctor`: what makes locks unsafe.
+//!
+//! The settings that all who share locks must have in common.
+
+use std::{
+    fmt::{self, Display, Write},
+    time::Duration,
+};
+
+use redlatch::{Finding, LockManager, Node, Severity, internals::config::redact_trailing};
+use serde::Serialize;
+
+use crate::{
+    args::Options,
+    exit,
+    output::{
+        self,
+        event::Event,
+        format::{exact, millis, printable},
+        reporter::Reporter,
+    },
+};
+
+/// Looks, and returns the exit code.
+pub(crate) async fn doctor(manager: &LockManager, options: &Options, reporter: &Reporter) -> u8 {
+    let preflight = manager.preflight().await;
+    let findings = preflight.findings();
+    if options.json {
+        let settings = Common::of(options);
+        let answer = |finding| output::answer(&Answer { finding, settings: &settings }, options);
+        findings.iter().map(Shown::new).for_each(answer);
+        // Sound servers have no findings, and so no answer that could say it.
+        reporter.say(&Event::Settings(settings.clone()));
+    } else {
+        output::answer(&report(findings, preflight.notes(), options), options);
+    }
+    // That a node does not answer is critical only where too few others serve.
+    let critical = || findings.iter().filter(|finding| finding.severity() == Severity::Critical);
+    match critical().any(|finding| finding.check() == "no-answer") {
+        true => exit::UNAVAILABLE,
+        false if critical().next().is_some() => exit::CONFIG,
+        false => 0,
+    }
+}
+
+/// A finding as programs read it.
+#[derive(Debug, Serialize)]
+struct Answer<'a> {
+    #[serde(flatten)]
+    finding: Shown<'a>,
+    settings: &'a Common,
+}
+
+impl Display for Answer<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.finding.fmt(f)
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct Shown<'a> {
+    severity: String,
+    check: &'a str,
+    node: Option<&'a str>,
+    problem: &'a str,
+    consequence: &'a str,
+    advice: &'a str,
+}
+
+impl<'a> Shown<'a> {
+    fn new(finding: &'a Finding) -> Self {
+        Self {
+            severity: finding.severity().to_string(),
+            check: finding.check(),
+            node: finding.node(),
+            problem: finding.problem(),
+            consequence: finding.consequence(),
+            advice: finding.advice(),
+        }
+    }
+}
+
+impl Display for Shown<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let node = self.node.map(|node| format!("{node}: ")).unwrap_or_default();
+        f.write_str(&printable(&format!(
+            "{}: {node}{} [{}]",
+            self.severity, self.problem, self.check
+        )))
+    }
+}
+
+/// Everything for people: what several servers have in common is explained once.
+fn report(findings: &[Finding], notes: &[String], options: &Options) -> String {
+    let mut text = format!("{}\n{}", looked_at(options), Common::of(options));
+    for (at, finding) in findings.iter().enumerate() {
+        let _written = write!(text, "\n{}", Shown::new(finding));
+        if !findings[at + 1..].iter().any(|next| is_alike(finding, next)) {
+            let consequence = finding.consequence();
+            let advice = finding.advice();
+            let _written =
+                write!(text, "\n    what can happen: {consequence}\n    what to do: {advice}");
+        }
+    }
+    notes.iter().for_each(|note| text.extend(["\nnote: ", &printable(note)]));
+    text.push_str(if findings.is_empty() { "\nno problems found" } else { "" });
+    text
+}
+
+/// Whether the same is to be said of both.
+fn is_alike(one: &Finding, other: &Finding) -> bool {
+    let of = |finding: &Finding| (finding.severity(), finding.check().to_owned());
+    of(one) == of(other) && one.advice() == other.advice()
+}
+
+fn looked_at(options: &Options) -> String {
+    let nodes = options.nodes.iter().filter_map(|url| Node::open(url).ok());
+    let names: Vec<_> = nodes.map(|node| node.name().to_owned()).collect();
+    let checks = "version, role, writes, replicas, eviction, persistence, clock, rights";
+    format!("checked {} ({checks})", names.join(", "))
+}
+
+/// They are shown so that hosts can be compared. What may differ, such as passwords, is not in them.
+#[derive(Clone, Debug, Serialize)]
+pub(crate) struct Common {
+    nodes: Vec<String>,
+    key_prefix: String,
+    restart_quarantine_ms: Option<u64>,
+    /// The same for the same settings, whatever the order of the nodes.
+    checksum: String,
+}
+
+impl Common {
+    /// Of options that are complete.
+    pub(crate) fn of(options: &Options) -> Self {
+        let nodes = options.nodes.iter().filter_map(|url| Node::open(url).ok());
+        let mut nodes: Vec<_> = nodes.map(|node| node.place().to_lowercase()).collect();
+        nodes.sort();
+        let key_prefix = options.key_prefix.clone().unwrap_or_default();
+        let restart_quarantine_ms = options.restart_quarantine.map(millis);
+        let all = format!("{nodes:?} {key_prefix:?} {restart_quarantine_ms:?}");
+        let key_prefix = redact_trailing(&key_prefix);
+        Self { nodes, key_prefix, restart_quarantine_ms, checksum: checksum(&all) }
+    }
+}
+
+impl Display for Common {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { nodes, key_prefix, restart_quarantine_ms, checksum } = self;
+        let quarantine = restart_quarantine_ms.map(Duration::from_millis).map(exact);
+        let quarantine = quarantine.unwrap_or_else(|| "off".to_owned());
+        write!(
+            f,
+            "the same on all hosts? checksum {checksum}\n    nodes: {}\n    key prefix: \"{}\"\n    \
+             restart quarantine: {quarantine}",
+            printable(&nodes.join(", ")),
+            printable(key_prefix)
+        )
+    }
+}
+
+/// FNV-1a, which is short and stays the same from version to version.
+fn checksum(text: &str) -> String {
+    let hash = text
+        .bytes()
+        .fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193));
+    format!("{hash:08x}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_checksum_is_that_of_every_version() {
+        assert_eq!(checksum(""), "811c9dc5");
+        assert_eq!(checksum("foobar"), "bf9cf968");
+    }
+}

@@ -1,0 +1,34 @@
+//! `redlatch completions` and `redlatch man`: what is generated from the command line's definition.
+
+use clap::CommandFactory;
+use clap_complete::Shell;
+use clap_mangen::Man;
+use redlatch::internals::config::redact;
+
+use crate::{args::Cli, exit::Failure, output};
+
+/// Prints the completions for a shell.
+pub(crate) fn completions(shell: Shell) {
+    let mut text = Vec::new();
+    clap_complete::generate(shell, &mut Cli::command(), "redlatch", &mut text);
+    output::print(&text);
+}
+
+/// Prints the manual page of the whole, or of one command.
+pub(crate) fn man(name: Option<&str>) -> Result<(), Failure> {
+    let mut all = Cli::command();
+    // Each command gets the options that it shares with the others.
+    all.build();
+    let page = match name {
+        None => all,
+        Some(name) => {
+            let command = all.find_subcommand(name).cloned();
+            command
+                .ok_or_else(|| Failure::Usage(format!("there is no command {:?}", redact(name))))?
+        }
+    };
+    let mut text = Vec::new();
+    Man::new(page).render(&mut text).map_err(|error| Failure::Usage(error.to_string()))?;
+    output::print(&text);
+    Ok(())
+}

@@ -1,0 +1,161 @@
+//! `redlatch inspect`: who holds a lock.
+//!
+//! The permits of a semaphore, which are locks of their own: `api#0`, `api#1` and so on.
+
+use std::{
+    fmt::{self, Display},
+    time::Duration,
+};
+
+use redlatch::{LockManager, LockStatus, NodeVote};
+use serde::Serialize;
+
+use crate::{
+    args::Options,
+    exit::{self, Failure},
+    output::{
+        self,
+        format::{chain, millis, printable, span},
+        holder::{self, Holding, Standing},
+    },
+};
+
+/// Looks, and returns the exit code.
+pub(crate) async fn inspect(
+    key: &str,
+    manager: &LockManager,
+    options: &Options,
+) -> Result<u8, Failure> {
+    let mut lock = Lock::new(key, &manager.inspect(key).await?);
+    if !lock.held {
+        let permits = held(key, manager).await;
+        lock.permits = permits.iter().map(|(key, status)| Permit::new(key, status)).collect();
+    }
+    output::answer(&lock, options);
+    Ok(if lock.held { 0 } else { exit::FREE })
+}
+
+/// A lock as it can be shown.
+#[derive(Debug, Serialize)]
+pub(crate) struct Lock {
+    key: String,
+    held: bool,
+    #[serde(flatten)]
+    holding: Holding,
+    fencing_token: Option<u64>,
+    votes: Vec<Vote>,
+    /// Those that are held, where the key is the name of a semaphore.
+    permits: Vec<Permit>,
+}
+
+/// A permit that is held.
+#[derive(Debug, Serialize)]
+struct Permit {
+    key: String,
+    #[serde(flatten)]
+    holding: Holding,
+    fencing_token: Option<u64>,
+}
+
+/// What one server has of it.
+#[derive(Debug, Serialize)]
+struct Vote {
+    node: String,
+    held_by: Option<String>,
+    expires_in_ms: Option<u64>,
+    fencing_token: Option<u64>,
+    error: Option<String>,
+}
+
+impl Lock {
+    pub(crate) fn new(key: &str, status: &LockStatus) -> Self {
+        Self {
+            key: key.to_owned(),
+            held: status.is_held(),
+            holding: Holding::of(status).unwrap_or_default(),
+            fencing_token: status.fencing_token().filter(|_| status.is_held()).map(u64::from),
+            votes: status.votes().iter().map(Vote::new).collect(),
+            permits: Vec::new(),
+        }
+    }
+}
+
+impl Permit {
+    fn new(key: &str, status: &LockStatus) -> Self {
+        Self {
+            key: key.to_owned(),
+            holding: Holding::of(status).unwrap_or_default(),
+            fencing_token: status.fencing_token().map(u64::from),
+        }
+    }
+}
+
+impl Vote {
+    fn new(vote: &NodeVote) -> Self {
+        let shown = |token| holder::shown(vote.holder(), token, Standing::at(vote));
+        Self {
+            node: vote.node().to_owned(),
+            held_by: vote.owner_token().map(shown),
+            expires_in_ms: vote.expires_in().map(millis),
+            fencing_token: vote.fencing_token().map(u64::from),
+            error: vote.error().map(|error| chain(error)),
+        }
+    }
+}
+
+impl Display for Lock {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let key = printable(&self.key);
+        match self.permits.len() {
+            _ if self.held => write!(f, "{key} is {}", self.holding)?,
+            0 if self.votes.iter().any(|vote| vote.held_by.is_some()) => {
+                write!(f, "{key} is free, but a minority of the servers has a holder")?;
+            }
+            0 => write!(f, "{key} is free")?,
+            1 => write!(f, "{key} is a semaphore, of which 1 permit is taken")?,
+            taken => write!(f, "{key} is a semaphore, of which {taken} permits are taken")?,
+        }
+        if let Some(token) = self.fencing_token {
+            write!(f, ", fencing token {token}")?;
+        }
+        if !self.permits.is_empty() {
+            return self.permits.iter().try_for_each(|permit| write!(f, "\n  {permit}"));
+        }
+        let width = self.votes.iter().map(|vote| vote.node.len()).max().unwrap_or_default();
+        self.votes.iter().try_for_each(|vote| write!(f, "\n  {:width$}  {vote}", vote.node))
+    }
+}
+
+impl Display for Permit {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}  {}", printable(&self.key), self.holding)?;
+        self.fencing_token.map_or(Ok(()), |token| write!(f, ", fencing token {token}"))
+    }
+}
+
+impl Display for Vote {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match (&self.error, &self.held_by, self.expires_in_ms) {
+            (Some(error), ..) => f.write_str(error)?,
+            (None, Some(holder), Some(left)) => {
+                write!(f, "{holder}, expires in {}", span(Duration::from_millis(left)))?;
+            }
+            (None, Some(holder), None) => write!(f, "{holder}, without an end")?,
+            (None, None, _) => f.write_str("free")?,
+        }
+        self.fencing_token.map_or(Ok(()), |token| write!(f, ", fencing counter {token}"))
+    }
+}
+
+/// The permits of this name that are held, in order. If they cannot be seen, there are none to show.
+pub(crate) async fn held(name: &str, manager: &LockManager) -> Vec<(String, LockStatus)> {
+    // Nobody tells how many there are, and holders begin anywhere among them.
+    let held = manager.semaphore(name, MOST).inspect().await.unwrap_or_default();
+    let mut held: Vec<_> = held.into_iter().collect();
+    // `api#9` comes before `api#10`.
+    held.sort_by(|(one, _), (other, _)| one.len().cmp(&other.len()).then_with(|| one.cmp(other)));
+    held
+}
+
+/// A semaphore has no more.
+const MOST: usize = 1_024;

@@ -1,0 +1,143 @@
+//! `redlatch lead`: a command that runs on one host at a time.
+
+use std::{convert::Infallible, pin::pin, time::Duration};
+
+use redlatch::{Election, Error, LockGuard, LockManager};
+use rustix::process::Signal;
+use tokio::{select, time::sleep};
+
+use super::{
+    acquire,
+    run::{leave, release},
+};
+use crate::{
+    args::{Lead, Options},
+    exit::{self, Failure},
+    output::{event::Event, format, progress::Progress, reporter::Reporter},
+    process::{
+        Job, Outcome, program,
+        signals::{PASSED_ON, Signals, suspend},
+    },
+};
+
+/// Leads until the command ends by itself, or somebody asks for the end. Returns the exit code.
+pub(crate) async fn lead(
+    lead: Lead,
+    manager: &LockManager,
+    options: &Options,
+    reporter: &Reporter,
+) -> Result<u8, Failure> {
+    let mut signals = match Signals::catch(PASSED_ON) {
+        Ok(signals) => signals,
+        Err(error) => return Ok(reporter.os_error(&error)),
+    };
+    let ttl = lead.ttl.unwrap_or_else(|| TTL.min(options.restart_quarantine.unwrap_or(TTL)));
+    let leader = lead.work.holder();
+    let election = manager.election(&lead.name).ttl(ttl).holder(&*leader);
+    let nodes = lead.work.nodes(options);
+    let job = Job { command: &lead.work.command, grace: ttl / 3, max_hold: None, nodes };
+    if let Err(error) = program::check(job.command) {
+        let message = job.not_started(&error) + &program::shell_tip(job.command);
+        let code = exit::not_started(&error);
+        reporter.say(&Event::failed(message, code));
+        return Ok(code);
+    }
+    loop {
+        // Anew for each term, which begins with renewals that work.
+        let election = election.clone().on_renewal(acquire::on_renewal(reporter));
+        let guard = match elected(&election, &lead.name, manager, &mut signals, reporter).await? {
+            Ok(guard) => guard,
+            Err(signal) => {
+                reporter.say(&Event::Interrupted { key: lead.name, signal: signal.as_raw() });
+                return Ok(exit::by_signal(signal));
+            }
+        };
+        let key = lead.name.clone();
+        let term = guard.fencing_token().get();
+        reporter.say(&Event::Elected { key, leader: leader.clone(), term });
+        if let Some(code) = work(&job, guard, &mut signals, reporter).await {
+            return Ok(code);
+        }
+        // What came while the command was ended was meant for that, unless it asked for the end of all.
+        if let Some(signal) = signals.take() {
+            return Ok(exit::by_signal(signal));
+        }
+    }
+}
+
+/// Runs the command while leading. `None`: the lock was lost, and another campaign is due.
+async fn work(
+    job: &Job<'_>,
+    guard: LockGuard,
+    signals: &mut Signals,
+    reporter: &Reporter,
+) -> Option<u8> {
+    match job.work(&guard, signals, reporter).await {
+        Ok(Outcome::Exited { code, is_gone: true, .. }) => {
+            Some(release(guard, None, code, signals, reporter).await)
+        }
+        Ok(Outcome::Exited { code, .. }) => Some(leave(guard, code, reporter).await),
+        Ok(Outcome::Lost { asked }) => asked.map(exit::by_signal),
+        // To campaign again could start a second copy. What runs us may be able to end the first.
+        Ok(Outcome::Unstoppable) => {
+            guard.forget();
+            Some(exit::LOST)
+        }
+        Err(error) => {
+            let code = exit::not_started(&error);
+            reporter.say(&Event::failed(job.not_started(&error), code));
+            Some(release(guard, None, code, signals, reporter).await)
+        }
+    }
+}
+
+/// Campaigns until elected, through outages of any length, or until a signal comes.
+async fn elected(
+    election: &Election,
+    name: &str,
+    manager: &LockManager,
+    signals: &mut Signals,
+    reporter: &Reporter,
+) -> Result<Result<LockGuard, Signal>, Failure> {
+    let progress = Progress::new(manager, vec![name.to_owned()], reporter);
+    let mut campaign = pin!(campaign(election, name, reporter));
+    let mut telling = pin!(progress.tell(|_| None::<Infallible>));
+    loop {
+        select! {
+            biased;
+            signal = signals.next() => match signal {
+                // Caught since we led. Now nothing speaks against it.
+                Signal::TSTP => suspend(),
+                signal => return Ok(Err(signal)),
+            },
+            guard = &mut campaign => return Ok(Ok(guard?)),
+            never = &mut telling => match never {},
+        }
+    }
+}
+
+async fn campaign(
+    election: &Election,
+    name: &str,
+    reporter: &Reporter,
+) -> redlatch::Result<LockGuard> {
+    let mut has_told = false;
+    loop {
+        match election.campaign().await {
+            Err(error) if !matches!(error, Error::Config { .. } | Error::Closed) => {
+                // Once an outage, whose words may change while it lasts.
+                if !std::mem::replace(&mut has_told, true) {
+                    let key = name.to_owned();
+                    let message = format::chain(&error);
+                    reporter.say(&Event::NotElected { key, message });
+                }
+                sleep(PAUSE).await;
+            }
+            outcome => return outcome,
+        }
+    }
+}
+
+const TTL: Duration = Duration::from_secs(15);
+/// Before the next campaign after an outage. The campaign itself outlasts short ones.
+const PAUSE: Duration = Duration::from_millis(500);

@@ -1,0 +1,11 @@
+mod acquire;
+pub(crate) mod break_lock;
+pub(crate) mod doctor;
+pub(crate) mod generate;
+pub(crate) mod inspect;
+pub(crate) mod lead;
+pub(crate) mod leader;
+pub(crate) mod list;
+pub(crate) mod ping;
+pub(crate) mod run;
+pub(crate) mod watch;

@@ -1,0 +1,203 @@
+//! How things are put for people.
+//!
+//! Points in time: for people by the clock on the wall, for programs in UTC.
+//!
+//! Fitting a table into a terminal.
+
+use std::{
+    error::Error,
+    fmt::{self, Display},
+    time::{Duration, SystemTime},
+};
+
+use humantime::format_rfc3339_seconds;
+use jiff::ZonedDateTime;
+use serde::{Serialize, Serializer};
+
+/// Text from elsewhere, without what a terminal would obey.
+pub(crate) fn printable(text: &str) -> String {
+    text.chars().map(|c| if c.is_control() { char::REPLACEMENT_CHARACTER } else { c }).collect()
+}
+
+/// An error with its causes.
+pub(crate) fn chain(error: &dyn Error) -> String {
+    let mut text = error.to_string();
+    let mut cause = error.source();
+    while let Some(error) = cause {
+        text.push_str(": ");
+        text.push_str(&error.to_string());
+        cause = error.source();
+    }
+    printable(&text)
+}
+
+/// `850 ms`, `12 s`, `2m 5s`.
+pub(crate) fn span(length: Duration) -> String {
+    match length.as_millis() {
+        ms @ 0..1_000 => format!("{ms} ms"),
+        ms @ 1_000..100_000 => format!("{} s", ms / 1_000),
+        _ => humantime::format_duration(Duration::from_secs(length.as_secs())).to_string(),
+    }
+}
+
+/// `1.5s`, as it can be given to an option; whole milliseconds.
+pub(crate) fn exact(length: Duration) -> String {
+    humantime::format_duration(Duration::from_millis(millis(length))).to_string()
+}
+
+/// A word as a shell reads it back.
+pub(crate) fn quoted(word: &str) -> String {
+    let is_plain = |c: char| c.is_alphanumeric() || "_-./:@%+=,#".contains(c);
+    let word = printable(word);
+    if word.chars().all(is_plain) && !word.starts_with('#') {
+        return word;
+    }
+    format!("'{}'", word.replace('\'', r"'\''"))
+}
+
+pub(crate) fn millis(length: Duration) -> u64 {
+    u64::try_from(length.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// When something was.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Since(pub(crate) SystemTime);
+
+impl Display for Since {
+    /// `02:00`, or `2026-11-27 02:00` if that was on another day.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Ok(time) = ZonedDateTime::try_from(self.0) else { return f.write_str("long ago") };
+        let is_today = time.date() == ZonedDateTime::now().date();
+        write!(f, "{}", time.strftime(if is_today { "%H:%M" } else { "%Y-%m-%d %H:%M" }))
+    }
+}
+
+impl Serialize for Since {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(&format_rfc3339_seconds(self.0))
+    }
+}
+
+/// How much room there is.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Size {
+    pub(crate) columns: usize,
+    pub(crate) lines: usize,
+}
+
+impl Size {
+    pub(crate) const fn usual() -> Self {
+        Self { columns: 80, lines: 24 }
+    }
+
+    pub(crate) const fn endless() -> Self {
+        Self { columns: usize::MAX, lines: usize::MAX }
+    }
+}
+
+/// A line and the rows below it, of which the first has the titles. The two first columns are cut where there is no room for
+/// all, and what does not fit below is counted.
+pub(crate) fn fitted<const N: usize>(head: &str, rows: &[[String; N]], size: Size) -> String {
+    let mut widths = [0; N];
+    for row in rows {
+        for (width, cell) in widths.iter_mut().zip(row) {
+            *width = cell.chars().count().max(*width);
+        }
+    }
+    let mut over = (widths.iter().sum::<usize>() + GAP * (N - 1)).saturating_sub(size.columns);
+    while over > 0 && widths[..2].iter().any(|width| *width > NARROWEST) {
+        let widest = usize::from(widths[1] > widths[0]);
+        widths[widest] -= 1;
+        over -= 1;
+    }
+    // One line for the head, and one that stays empty below.
+    let room = size.lines.saturating_sub(2).max(1);
+    let shown = if rows.len() > room { room - 1 } else { rows.len() };
+    let line = |row: &[String; N]| {
+        let cells =
+            row.iter().zip(widths).map(|(cell, width)| format!("{:width$}", cut(cell, width)));
+        cells.collect::<Vec<_>>().join(&" ".repeat(GAP)).trim_end().to_owned()
+    };
+    let mut lines = vec![cut(head, size.columns)];
+    lines.extend(rows[..shown].iter().map(line));
+    if shown < rows.len() {
+        lines.push(format!("and {} more", rows.len() - shown));
+    }
+    lines.join("\n") + "\n"
+}
+
+fn cut(text: &str, width: usize) -> String {
+    match text.char_indices().nth(width) {
+        None => text.to_owned(),
+        Some(_) => text.chars().take(width.saturating_sub(1)).chain(['…']).collect(),
+    }
+}
+
+const GAP: usize = 2;
+/// Below this a name says nothing.
+const NARROWEST: usize = 6;
+
+#[cfg(test)]
+mod tests {
+    use std::time::{Duration, UNIX_EPOCH};
+
+    use super::*;
+
+    #[test]
+    fn spans_are_short() {
+        let spans = [850, 12_345, 125_000].map(|ms| span(Duration::from_millis(ms)));
+        assert_eq!(spans, ["850 ms", "12 s", "2m 5s"]);
+    }
+
+    #[test]
+    fn a_shell_reads_a_quoted_word_back() {
+        let words = ["nightly", "app:1", "api#0", "a b", "it's", "$HOME", "#a"].map(quoted);
+        assert_eq!(words, ["nightly", "app:1", "api#0", "'a b'", r"'it'\''s'", "'$HOME'", "'#a'"]);
+    }
+
+    #[test]
+    fn another_day_is_named() {
+        let now = Since(ZonedDateTime::now().try_into().unwrap()).to_string();
+        assert_eq!(now.len(), "02:00".len(), "{now}");
+        let then = Since(UNIX_EPOCH + Duration::from_secs(1_764_208_800));
+        assert!(then.to_string().starts_with("2025-11-2"), "{then}");
+        assert_eq!(serde_json::to_string(&then).unwrap(), "\"2025-11-27T02:00:00Z\"");
+    }
+
+    fn rows() -> Vec<[String; 3]> {
+        let row = |cells: [&str; 3]| cells.map(str::to_owned);
+        vec![
+            row(["LOCK", "HOLDER", "STATE"]),
+            row(["nightly", "db1.example.com-4711", "renewed"]),
+            row(["a", "db2-1", "ends in 12 s"]),
+        ]
+    }
+
+    #[test]
+    fn columns_stand_below_each_other() {
+        let text = fitted("2 held", &rows(), Size::usual());
+        let expected = "2 held\n\
+                        LOCK     HOLDER                STATE\n\
+                        nightly  db1.example.com-4711  renewed\n\
+                        a        db2-1                 ends in 12 s\n";
+        assert_eq!(text, expected);
+    }
+
+    #[test]
+    fn where_it_is_narrow_names_are_cut_and_the_state_stays() {
+        let text = fitted("2 held", &rows(), Size { columns: 32, lines: 24 });
+        assert!(text.lines().all(|line| line.chars().count() <= 32), "{text}");
+        assert!(
+            text.contains("db1.exa") && text.contains("…") && text.contains("ends in 12 s"),
+            "{text}"
+        );
+    }
+
+    #[test]
+    fn what_has_no_room_below_is_counted() {
+        let text = fitted("2 held", &rows(), Size { columns: 80, lines: 4 });
+        assert_eq!(text.lines().count(), 3, "{text}");
+        assert!(text.ends_with("and 2 more\n"), "{text}");
+        assert!(fitted("", &rows(), Size { columns: 1, lines: 1 }).lines().count() <= 2);
+    }
+}

@@ -1,0 +1,68 @@
+//! Whether there is a program to run, before anybody waits for a lock.
+
+use std::{env, ffi::OsString, fs, io, os::unix::fs::PermissionsExt, path::Path};
+
+use redlatch::internals::config::redact;
+use rustix::io::Errno;
+
+use crate::output::format;
+
+/// Fails as starting the command would, if its program is not there or cannot be executed.
+pub(crate) fn check(command: &[OsString]) -> io::Result<()> {
+    let Some(program) = command.first() else { return Err(io::ErrorKind::NotFound.into()) };
+    if program.to_string_lossy().contains('/') {
+        return check_file(Path::new(program));
+    }
+    // Without a PATH the system has one of its own.
+    let Some(path) = env::var_os("PATH") else { return Ok(()) };
+    let mut missed = io::Error::from(Errno::NOENT);
+    for directory in env::split_paths(&path) {
+        match check_file(&directory.join(program)) {
+            Ok(()) => return Ok(()),
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => missed = error,
+            Err(_) => {}
+        }
+    }
+    Err(missed)
+}
+
+fn check_file(file: &Path) -> io::Result<()> {
+    let file = fs::metadata(file)?;
+    let is_executable = file.is_file() && file.permissions().mode() & 0o111 != 0;
+    if is_executable { Ok(()) } else { Err(Errno::ACCESS.into()) }
+}
+
+/// For those whose last tool had a shell read the command: `flock -c`, `consul lock`, crontabs.
+pub(crate) fn shell_tip(command: &[OsString]) -> String {
+    let [line] = command else { return String::new() };
+    let line = line.to_string_lossy();
+    if !line.contains(|c: char| c.is_whitespace() || "&|;<>$".contains(c)) {
+        return String::new();
+    }
+    format!(" (no shell reads the command: write sh -c {})", format::quoted(&redact(&line)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn kind(program: &str) -> Option<io::ErrorKind> {
+        check(&[program.into()]).err().map(|error| error.kind())
+    }
+
+    #[test]
+    fn what_the_system_would_not_start_is_found_out_before() {
+        use io::ErrorKind::{NotFound, PermissionDenied};
+        assert_eq!([kind("sh"), kind("/bin/sh")], [None, None]);
+        assert_eq!([kind("no-such-command"), kind("/no/such/command")], [Some(NotFound); 2]);
+        assert_eq!([kind("/"), kind("/etc/passwd")], [Some(PermissionDenied); 2]);
+    }
+
+    #[test]
+    fn a_line_of_shell_gets_a_tip() {
+        let tip =
+            |command: &[&str]| shell_tip(&command.iter().map(OsString::from).collect::<Vec<_>>());
+        assert!(tip(&["a && b"]).contains("sh -c 'a && b'"));
+        assert_eq!([tip(&["frob"]), tip(&["frob", "a b"])], ["", ""]);
+    }
+}

@@ -1,0 +1,140 @@
+//! A second process that kills the job if redlatch dies.
+//!
+//! The watchdog is this executable with a private argument. It reads a pipe that only redlatch can write to, so the input
+//! ends when redlatch does, for whatever reason. It has its own process group and blocks all signals, in order to survive
+//! what is sent to redlatch's group or to the job's.
+
+use std::{
+    env, fs,
+    io::{self, Write, stdin},
+    os::unix::process::CommandExt,
+    path::PathBuf,
+    process::{Child, Command, Stdio},
+    thread,
+    time::Duration,
+};
+
+use nix::sys::signal::{SigSet, SigmaskHow};
+use rustix::process::{Pid, Signal, getpid};
+
+use super::{descendants::Descendants, tag::Tag};
+use crate::output::{event::Event, reporter::Reporter};
+
+/// redlatch's handle on the watchdog. Dropping it without [`Self::disarm`], as in a panic, kills the job.
+#[derive(Debug)]
+pub(crate) struct Watchdog {
+    process: Option<Child>,
+    tag: Tag,
+    restarts: u32,
+    reporter: Reporter,
+}
+
+impl Watchdog {
+    /// Starts the watchdog. If that fails, the job runs without one, after a warning.
+    pub(crate) fn start(tag: Tag, reporter: &Reporter) -> Self {
+        let mut watchdog = Self { process: None, tag, restarts: 0, reporter: reporter.clone() };
+        watchdog.set_process(spawn(tag));
+        watchdog
+    }
+
+    /// Sends the job's process group. Until then the watchdog finds the job by its tag alone.
+    pub(crate) fn watch(&mut self, group: Pid) {
+        if let Some(pipe) = self.process.as_mut().and_then(|process| process.stdin.as_mut()) {
+            // A single write is atomic. It fails only if the watchdog has died, which SIGCHLD reports.
+            let _sent = pipe.write_all(group.as_raw_pid().to_string().as_bytes());
+        }
+    }
+
+    pub(crate) fn restart_if_dead(&mut self, group: Pid) {
+        if self.process.as_mut().is_none_or(is_running) {
+            return;
+        }
+        self.restarts += 1;
+        self.set_process(match self.restarts {
+            ..=MAX_RESTARTS => spawn(self.tag),
+            _ => Err(io::Error::other("it keeps exiting")),
+        });
+        self.watch(group);
+    }
+
+    /// Ends the watchdog without any effect on the job.
+    pub(crate) fn disarm(&mut self) {
+        if let Some(mut process) = self.process.take()
+            && is_running(&mut process)
+        {
+            let _reaped = process.kill().and_then(|()| process.wait());
+        }
+    }
+
+    fn set_process(&mut self, process: io::Result<Child>) {
+        if let Err(error) = &process {
+            let message = format!(
+                "cannot start the watchdog, so the command keeps running if redlatch is killed: {error}"
+            );
+            self.reporter.say(&Event::Warning { message });
+        }
+        self.process = process.ok();
+    }
+}
+
+/// An error means that the process was already reaped along with the job's orphans.
+fn is_running(process: &mut Child) -> bool {
+    matches!(process.try_wait(), Ok(None))
+}
+
+fn spawn(tag: Tag) -> io::Result<Child> {
+    // This link still works after an upgrade has replaced the file.
+    let link = PathBuf::from("/proc/self/exe");
+    let mut command = Command::new(if link.exists() { link } else { env::current_exe()? });
+    command
+        .arg0(NAME)
+        .args([ARGUMENT, &getpid().as_raw_pid().to_string(), &tag.0.to_string()])
+        .env_remove("REDLATCH_NODES")
+        .stdin(Stdio::piped())
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .process_group(0);
+    // The mask is inherited, so it protects the watchdog from its first instruction.
+    let original = SigSet::all().thread_swap_mask(SigmaskHow::SIG_BLOCK)?;
+    let process = command.spawn();
+    original.thread_set_mask()?;
+    process
+}
+
+/// The ID of redlatch and the job's tag, if this process was started as a watchdog.
+pub(crate) fn arguments() -> Option<(Pid, Tag)> {
+    let mut arguments = env::args_os().skip(1).map_while(|argument| argument.into_string().ok());
+    arguments.next().filter(|first| first == ARGUMENT)?;
+    Some((parse_pid(&arguments.next()?)?, Tag(arguments.next()?.parse().ok()?)))
+}
+
+/// The watchdog's main function. There is no grace time: nothing renews the lock, and its remaining validity is unknown.
+pub(crate) fn run(supervisor: Pid, tag: Tag) {
+    let _renamed = fs::write("/proc/self/comm", NAME);
+    let input = io::read_to_string(stdin()).unwrap_or_default();
+    let group = parse_pid(&input).filter(|group| !group.is_init());
+    let mut job = Descendants::new(supervisor, group, tag);
+    let mut empty_scans = 0;
+    for _ in 0..MAX_ROUNDS {
+        job.signal(Signal::KILL);
+        empty_scans = if job.any_running() { 0 } else { empty_scans + 1 };
+        if empty_scans == REQUIRED_EMPTY_SCANS {
+            return;
+        }
+        thread::sleep(ROUND_DELAY);
+    }
+}
+
+fn parse_pid(text: &str) -> Option<Pid> {
+    Pid::from_raw(text.parse().ok().filter(|pid| *pid > 0)?)
+}
+
+/// Does not contain "redlatch", so that `pkill redlatch` spares the watchdog. Tools that match the executable do not.
+const NAME: &str = "job-watchdog";
+const ARGUMENT: &str = "--internal-watchdog";
+const MAX_RESTARTS: u32 = 5;
+/// Another user's process never dies, so the attempts need a bound.
+const MAX_ROUNDS: u32 = 500;
+/// A single scan can miss a process whose parent forks it and exits meanwhile.
+const REQUIRED_EMPTY_SCANS: u32 = 5;
+const ROUND_DELAY: Duration = Duration::from_millis(10);
