@@ -93,7 +93,7 @@ jobs:
       - run: cargo nextest run --lib --features "$FEATURES" -E 'not test(/^simulation::/)'
       - run: ./scripts/test --simulation
       - name: In-memory tests
-        run: cargo nextest run --test integration --features "$FEATURES" -E 'test(in_memory) | test(/^memory::/)'
+        run: cargo nextest run --test integration --features "$FEATURES" -E 'test(in_memory) | test(/^memory::paused_clock::/)'
 
   features:
     name: Features, alone and together

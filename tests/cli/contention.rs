@@ -2,9 +2,9 @@
 
 use serde_json::Value;
 
-use crate::scene::Scene;
+use crate::process::{Running, on, redlatch, run};
 use crate::support::{Server, millis, secs, within};
-use crate::tool::{Running, on, redlatch, run};
+use crate::workdir::Scene;
 
 #[tokio::test]
 async fn a_held_lock_is_not_acquired_without_waiting() {

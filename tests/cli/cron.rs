@@ -9,8 +9,8 @@ use futures_util::future::join_all;
 use tempfile::TempDir;
 use tokio::process::Command;
 
+use crate::process::{Ended, Running, run};
 use crate::support::{Server, eventually};
-use crate::tool::{Ended, Running, run};
 
 const PAGE: &str = include_str!("../../docs/cron.md");
 

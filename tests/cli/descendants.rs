@@ -5,9 +5,9 @@ use std::fs;
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use tokio::process::Command;
 
-use crate::scene::Scene;
+use crate::process::{Running, redlatch};
 use crate::support::{Server, eventually};
-use crate::tool::{Running, redlatch};
+use crate::workdir::Scene;
 
 /// Scripts that run `step` outside the job's process group.
 const ESCAPES: &[&str] = &[

@@ -1,7 +1,7 @@
 //! `redlatch doctor`.
 
+use crate::process::on;
 use crate::support::Server;
-use crate::tool::on;
 
 #[tokio::test]
 async fn sound_servers_are_exit_code_0() {

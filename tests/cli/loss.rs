@@ -5,9 +5,9 @@ use std::time::{Duration, SystemTime};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::Command;
 
-use crate::scene::{Scene, heart};
+use crate::process::{Ended, Running, redlatch, redlatch_within};
 use crate::support::Server;
-use crate::tool::{Ended, Running, redlatch, redlatch_within};
+use crate::workdir::{Scene, heart};
 
 const TTL: Duration = Duration::from_secs(6);
 

@@ -19,26 +19,26 @@ mod certificate;
 #[path = "../support/mod.rs"]
 mod support;
 
-mod breaking;
+mod break_lock;
 mod contention;
+mod conventions;
 mod cron;
 #[cfg(target_os = "linux")]
 mod descendants;
 mod doctor;
-mod exits;
-mod habits;
-mod leading;
-mod listing;
+mod exit_codes;
+mod inspect;
+mod lead;
+mod list;
 mod loss;
 mod nodes;
 mod once;
-mod output;
 mod password;
-mod scene;
+mod process;
+mod progress;
 mod settings;
 mod signals;
-mod telling;
 #[cfg(target_os = "linux")]
 mod terminal;
 mod tls;
-mod tool;
+mod workdir;

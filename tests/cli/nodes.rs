@@ -1,8 +1,8 @@
 //! Which servers, and that their passwords stay secret.
 
-use crate::scene::Scene;
+use crate::process::{bare, on, redlatch, run};
 use crate::support::Server;
-use crate::tool::{bare, on, redlatch, run};
+use crate::workdir::Scene;
 
 #[tokio::test]
 async fn servers_are_named_by_option_or_environment() {

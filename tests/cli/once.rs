@@ -5,9 +5,9 @@ use std::time::Duration;
 use futures_util::{StreamExt, stream};
 use rustix::process::Signal;
 
-use crate::scene::Scene;
+use crate::process::{Running, on, redlatch, redlatch_within};
 use crate::support::{Server, eventually, millis, secs, within};
-use crate::tool::{Running, on, redlatch, redlatch_within};
+use crate::workdir::Scene;
 
 #[tokio::test]
 async fn a_command_that_has_succeeded_does_not_run_again() {

@@ -6,9 +6,9 @@ use futures_util::future::join_all;
 use rustix::process::Signal;
 use tokio::process::Command;
 
-use crate::scene::Scene;
+use crate::process::{Running, bare, run};
 use crate::support::{Server, secs};
-use crate::tool::{Running, bare, run};
+use crate::workdir::Scene;
 
 /// A server whose user has the password `right`, and its URL without it.
 fn locked() -> (Server, String) {

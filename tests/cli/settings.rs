@@ -4,9 +4,9 @@ use std::fs;
 
 use futures_util::future::join_all;
 
-use crate::scene::Scene;
+use crate::process::{bare, on, redlatch, run};
 use crate::support::Server;
-use crate::tool::{bare, on, redlatch, run};
+use crate::workdir::Scene;
 
 #[tokio::test]
 async fn what_is_set_to_nothing_is_not_set() {

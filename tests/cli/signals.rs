@@ -4,9 +4,9 @@ use std::os::unix::process::ExitStatusExt;
 
 use rustix::process::{Pid, Signal, getuid, kill_process, test_kill_process};
 
-use crate::scene::Scene;
+use crate::process::{Running, redlatch};
 use crate::support::{Server, eventually, secs, within};
-use crate::tool::{Running, redlatch};
+use crate::workdir::Scene;
 
 const ALL: [(Signal, &str); 6] = [
     (Signal::TERM, "TERM"),

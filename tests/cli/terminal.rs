@@ -7,8 +7,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 
 use crate::descendants::{STEP, alive};
-use crate::scene::Scene;
 use crate::support::{Server, eventually, secs, within};
+use crate::workdir::Scene;
 
 /// A shell on a terminal of its own.
 struct Session {

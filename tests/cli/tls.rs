@@ -1,9 +1,9 @@
 //! `rediss://`, with a certificate of the test's own.
 
 use crate::certificate::{Certificate, tls_name};
-use crate::scene::Scene;
+use crate::process::{bare, run};
 use crate::support::Server;
-use crate::tool::{bare, run};
+use crate::workdir::Scene;
 
 #[tokio::test]
 async fn a_command_runs_under_a_lock_over_tls() {

@@ -7,8 +7,8 @@ use std::process::Stdio;
 use rustix::process::Signal;
 use tokio::process::Command;
 
+use crate::process::{Running, redlatch};
 use crate::support::{Server, within};
-use crate::tool::{Running, redlatch};
 
 /// A line, its exit code, and a part of what it prints.
 type Line = (&'static str, i32, &'static str);

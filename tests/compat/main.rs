@@ -15,10 +15,10 @@
 )]
 #![allow(dead_code, unused_imports, unused_macros, reason = "the support serves other suites too")]
 
+#[path = "../cli/process.rs"]
+mod process;
 #[path = "../support/mod.rs"]
 mod support;
-#[path = "../cli/tool.rs"]
-mod tool;
 
 mod command;
 mod scripts;

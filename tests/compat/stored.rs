@@ -2,8 +2,8 @@
 
 use redlatch::{Error, LockStatus, Once, OwnerToken, Retry};
 
+use crate::process::on;
 use crate::support::{Server, Site, eventually, on_servers, secs, within};
-use crate::tool::on;
 
 on_servers!(
     what_is_held_is_refused_shown_listed_and_broken,

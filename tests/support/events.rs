@@ -6,7 +6,7 @@ use std::time::Duration;
 use redlatch::{LossReason, RenewalEvent};
 use tokio::time::Instant;
 
-use super::drive::eventually;
+use super::wait::eventually;
 
 /// One event, copied.
 #[derive(Clone, Debug, PartialEq, Eq)]

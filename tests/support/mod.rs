@@ -1,34 +1,34 @@
 //! What the tests stand on: real servers, sites of nodes, a faulty network and ways to drive futures.
 
-mod bare;
-mod chain;
-mod drive;
+mod error_chain;
 mod events;
+mod fixture;
 pub(crate) mod frames;
 mod monitor;
+mod no_runtime;
 mod proxy;
 #[path = "../simulation/rng.rs"]
 mod rng;
 pub(crate) mod self_signed;
 mod server;
 mod server_process;
-mod site;
 mod stub;
 mod trace;
+mod wait;
 
-pub(crate) use bare::outside_of_a_runtime;
-pub(crate) use chain::{chain, everything_said};
-pub(crate) use drive::{
-    BOUND, LASTING, eventually, let_pass, millis, poll_times, secs, spin, within,
-};
+pub(crate) use error_chain::{chain, everything_said};
 pub(crate) use events::{Events, Seen};
+pub(crate) use fixture::{Site, over_a_slow_third};
 pub(crate) use monitor::Monitor;
+pub(crate) use no_runtime::outside_of_a_runtime;
 pub(crate) use proxy::Proxy;
 pub(crate) use rng::Rng;
 pub(crate) use server::Server;
-pub(crate) use site::{Site, over_a_slow_third};
 pub(crate) use stub::{Says, Stub};
 pub(crate) use trace::{Record, Trace};
+pub(crate) use wait::{
+    BOUND, LASTING, eventually, let_pass, millis, poll_times, secs, spin, within,
+};
 
 /// Tests each fact on one server, on three, on one node in memory and on three of those.
 macro_rules! everywhere {

@@ -5,8 +5,8 @@ use std::net::TcpStream;
 use std::sync::mpsc::{Receiver, channel};
 use std::thread::spawn;
 
-use super::drive::BOUND;
 use super::server::Server;
+use super::wait::BOUND;
 
 /// Listens to everything a server is sent from now on.
 #[derive(Debug)]

@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 
 use redlatch::deadpool_redis::redis::{self, FromRedisValue, Value};
 
-use super::drive::BOUND;
 use super::server_process::{self, SENTINEL, ServerProcess, connect};
+use super::wait::BOUND;
 
 /// One server on a free loopback port, without persistence, killed when dropped.
 #[derive(Debug)]

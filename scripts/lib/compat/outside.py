@@ -8,7 +8,7 @@ it hides is found once it is mended.
 import json, os, re, shutil, subprocess, sys, tomllib
 from pathlib import Path
 
-SUITES = ("integration", "kinds", "cli")
+SUITES = ("integration", "kinds", "topology", "cli")
 # tls-native-tls needs the system's OpenSSL to build, and model is not covered by the promise of compatibility.
 LEFT_OUT = {"default", "model", "tls-native-tls"}
 BREAKS = set()

@@ -1,0 +1,10 @@
+//! Connecting, authentication, pipelining and reconnecting.
+
+mod acl;
+mod auth;
+mod half_open;
+mod nodes;
+mod pipelining;
+mod reconnect;
+mod reply_matching;
+mod resource_limits;

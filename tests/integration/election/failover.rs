@@ -1,0 +1,167 @@
+//! Takeover: of several processes one leads, and is killed, paused or cut off from the servers.
+
+#![allow(
+    clippy::print_stdout,
+    clippy::print_stderr,
+    reason = "the processes tell the test by their output how they fare"
+)]
+
+use std::{
+    env,
+    ops::ControlFlow,
+    process::Stdio,
+    sync::{Arc, Mutex},
+};
+
+use redlatch::{FencingToken, Leader, LeaderWatch, LockGuard, LockManager};
+use rustix::process::{Pid, Signal, kill_process};
+use tokio::{
+    io::{AsyncBufReadExt, BufReader},
+    process::{Child, Command},
+    time::{Instant, sleep},
+};
+
+use crate::support::{Proxy, Site, eventually, millis, on_servers, secs, within};
+
+on_servers!(whoever_leads_and_goes_is_replaced);
+
+/// What may become of a leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Fate {
+    CutOff,
+    Paused,
+    Killed,
+}
+
+async fn whoever_leads_and_goes_is_replaced(site: Site) {
+    let members: Vec<_> = ["a", "b", "c"].map(|name| Member::start(&site, name)).into();
+    let mut watch = site.manager().election("e").ttl(TTL).observe();
+    let mut terms = Vec::new();
+    let mut leader = next(&mut watch, &mut terms, None).await;
+    for fate in [Fate::CutOff, Fate::Paused, Fate::Killed] {
+        let old = leader;
+        let member = members.iter().find(|member| Some(member.name) == old.name()).unwrap();
+        member.says("began", old.term()).await;
+        let began = Instant::now();
+        member.meets(fate);
+        leader = next(&mut watch, &mut terms, old.name()).await;
+        eprintln!("{fate:?}: another leads after {:?} at a TTL of {TTL:?}", began.elapsed());
+        if fate == Fate::Paused {
+            member.signal(Signal::CONT);
+        }
+        if fate != Fate::Killed {
+            // Also while it is cut off.
+            member.says("ended", old.term()).await;
+        }
+        member.proxies.iter().for_each(Proxy::heal);
+    }
+    assert!(terms.is_sorted_by(|one, next| one < next), "each once, and in order: {terms:?}");
+    let late = members.iter().find(|member| member.has_said("late"));
+    assert!(late.is_none(), "worked after the end of its term");
+}
+
+/// Waits for a leader who is not this one, and notes whom it is told of.
+async fn next(watch: &mut LeaderWatch, terms: &mut Vec<FencingToken>, old: Option<&str>) -> Leader {
+    loop {
+        let Some(leader) = within(watch.changed()).await.unwrap() else { continue };
+        terms.push(leader.term());
+        if leader.name().is_some() && leader.name() != old {
+            return leader;
+        }
+    }
+}
+
+/// A process that campaigns, and its own way to the servers.
+struct Member {
+    name: &'static str,
+    process: Child,
+    proxies: Vec<Proxy>,
+    said: Arc<Mutex<String>>,
+}
+
+impl Member {
+    fn start(site: &Site, name: &'static str) -> Self {
+        let proxies: Vec<_> = site.all().iter().map(Proxy::start).collect();
+        let nodes: Vec<_> = proxies.iter().map(Proxy::url).collect();
+        let mut command = Command::new(env::current_exe().unwrap());
+        command.args([
+            "--exact",
+            "election::failover::a_member_campaigns",
+            "--ignored",
+            "--nocapture",
+        ]);
+        command.env(NODES, nodes.join(",")).env(NAME, name);
+        let mut process = command.stdout(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
+        let mut lines = BufReader::new(process.stdout.take().unwrap()).lines();
+        let said = Arc::<Mutex<String>>::default();
+        let hears = Arc::clone(&said);
+        tokio::spawn(async move {
+            while let Ok(Some(line)) = lines.next_line().await {
+                hears.lock().unwrap().extend([&*line, "\n"]);
+            }
+        });
+        Self { name, process, proxies, said }
+    }
+
+    fn meets(&self, fate: Fate) {
+        match fate {
+            Fate::CutOff => self.proxies.iter().for_each(|proxy| {
+                proxy.swallow_requests();
+                proxy.swallow_replies();
+            }),
+            Fate::Paused => self.signal(Signal::STOP),
+            Fate::Killed => self.signal(Signal::KILL),
+        }
+    }
+
+    fn signal(&self, signal: Signal) {
+        let id = i32::try_from(self.process.id().unwrap()).unwrap();
+        kill_process(Pid::from_raw(id).unwrap(), signal).unwrap();
+    }
+
+    fn has_said(&self, what: &str) -> bool {
+        self.said.lock().unwrap().contains(what)
+    }
+
+    async fn says(&self, what: &str, term: FencingToken) {
+        let what = format!("{what} {term}\n");
+        eventually(&what, async || self.has_said(&what)).await;
+    }
+}
+
+/// One of the processes. It ends with whom it talks to.
+#[tokio::test]
+#[ignore = "the tests above start it"]
+async fn a_member_campaigns() {
+    let (Ok(nodes), Ok(name)) = (env::var(NODES), env::var(NAME)) else { return };
+    let manager = LockManager::quorum(nodes.split(',')).build().unwrap();
+    let election = manager.election("e").ttl(TTL).holder(name);
+    let lead = election.lead(async |guard: &LockGuard| -> ControlFlow<()> {
+        let term = guard.fencing_token();
+        let _end = Farewell(term);
+        println!("\nbegan {term}");
+        let mut was_valid = true;
+        loop {
+            // The term may end within a step, but no other may follow.
+            if !was_valid {
+                println!("late {term}");
+            }
+            was_valid = guard.is_valid();
+            println!("leads");
+            sleep(millis(20)).await;
+        }
+    });
+    lead.await.unwrap();
+}
+
+struct Farewell(FencingToken);
+
+impl Drop for Farewell {
+    fn drop(&mut self) {
+        println!("ended {}", self.0);
+    }
+}
+
+const TTL: std::time::Duration = secs(3);
+const NODES: &str = "REDLATCH_TEST_MEMBER_NODES";
+const NAME: &str = "REDLATCH_TEST_MEMBER_NAME";

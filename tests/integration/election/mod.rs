@@ -1,0 +1,6 @@
+//! Leader elections.
+
+mod campaign;
+mod failover;
+#[cfg(feature = "test-util")]
+mod observers;

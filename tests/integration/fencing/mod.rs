@@ -1,0 +1,5 @@
+//! Fencing tokens, and locks without them.
+
+mod counterexamples;
+mod tokens;
+mod unfenced;

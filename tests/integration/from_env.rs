@@ -1,0 +1,182 @@
+//! Settings from the environment. Each test starts a process that has it.
+
+#![allow(clippy::print_stdout, reason = "the process tells the test by its output how it fares")]
+
+use std::env;
+
+use redlatch::{Error, LockManager, Node};
+use tokio::process::Command;
+
+use crate::support::{Server, Trace, within};
+
+/// What a service with these variables says of its lock on `k`, which it leaves behind.
+async fn service(variables: &[(&str, &str)]) -> String {
+    let output = service_output(variables).await;
+    let (_, said) = output.split_once("said: ").unwrap_or_else(|| panic!("{output}"));
+    said.lines().next().unwrap().to_owned()
+}
+
+/// The service's whole output, including its warnings.
+async fn service_output(variables: &[(&str, &str)]) -> String {
+    let mut command = Command::new(env::current_exe().unwrap());
+    command.args(["--exact", "from_env::a_service_locks", "--ignored", "--nocapture"]);
+    for (name, _) in env::vars().filter(|(name, _)| name.starts_with("REDLATCH_")) {
+        command.env_remove(name);
+    }
+    let output = within(command.env(SERVICE, "").envs(variables.iter().copied()).output()).await;
+    String::from_utf8(output.unwrap().stdout).unwrap()
+}
+
+#[tokio::test]
+#[ignore = "the tests below start it"]
+async fn a_service_locks() {
+    if env::var_os(SERVICE).is_none() {
+        return;
+    }
+    let trace = Trace::start();
+    let locked = async {
+        let manager = LockManager::from_env()?;
+        let guard = manager.lock("k").acquire().await?;
+        let ttl = guard.ttl();
+        guard.forget();
+        Ok::<_, Error>(ttl)
+    };
+    match locked.await {
+        Ok(ttl) => println!("\nsaid: locked for {ttl:?}"),
+        Err(error) => println!("\nsaid: {error}"),
+    }
+    for event in trace.events().iter().filter(|event| event.level == "WARN") {
+        println!("warning: {:?}", event.fields);
+    }
+}
+
+const SERVICE: &str = "REDLATCH_TEST_SERVICE";
+
+#[tokio::test]
+async fn a_service_shares_the_locks_of_the_command() {
+    for prefix in ["app:", "\"app:\"", "'app:'\r", "\u{feff}app:\r\n"] {
+        let server = Server::start();
+        let (url, timeout) = (format!("\"{}\"\r", server.url()), ("REDLATCH_NODE_TIMEOUT", "10\r"));
+        let variables = [("REDLATCH_NODES", &*url), ("REDLATCH_KEY_PREFIX", prefix), timeout];
+        assert_eq!(service(&variables).await, "locked for 30s");
+        assert!(server.pttl("app:k").is_some(), "{prefix:?}");
+    }
+}
+
+#[tokio::test]
+async fn unexpanded_variable_in_prefix_warns_and_is_used_literally() {
+    let server = Server::start();
+    let (nodes, timeout) = (("REDLATCH_NODES", &*server.url()), ("REDLATCH_NODE_TIMEOUT", "10s"));
+    for (prefix, warnings) in [("${STAGE}:", 1), ("app:$(STAGE):", 1), ("{STAGE}:", 0)] {
+        let output = service_output(&[nodes, timeout, ("REDLATCH_KEY_PREFIX", prefix)]).await;
+        let fields = r#""unexpanded": "STAGE", "variable": "REDLATCH_KEY_PREFIX""#;
+        assert_eq!(output.matches(fields).count(), warnings, "{output}");
+        assert!(server.pttl(&format!("{prefix}k")).is_some(), "{prefix}");
+    }
+}
+
+#[tokio::test]
+async fn white_space_in_quotes_stays() {
+    let server = Server::start();
+    let nodes = ("REDLATCH_NODES", &*server.url());
+    service(&[nodes, ("REDLATCH_KEY_PREFIX", "\"app \""), ("REDLATCH_NODE_TIMEOUT", "10s")]).await;
+    assert!(server.pttl("app k").is_some());
+}
+
+#[tokio::test]
+async fn what_is_empty_is_not_set() {
+    let server = Server::start();
+    let url = server.url();
+    let empty =
+        ["KEY_PREFIX", "RESTART_QUARANTINE", "OUTAGE_PATIENCE", "PASSWORD_COMMAND", "TLS_CA"];
+    let empty = empty.map(|name| format!("REDLATCH_{name}"));
+    let mut variables: Vec<_> = empty.iter().map(|name| (&**name, "\"\"\r")).collect();
+    variables.extend([("REDLATCH_NODES", &*url), ("REDLATCH_NODE_TIMEOUT", "10s")]);
+    assert_eq!(service(&variables).await, "locked for 30s");
+}
+
+/// Else it would exceed the quarantine.
+#[tokio::test]
+async fn a_quarantine_is_the_default_ttl_too() {
+    let server = Server::start();
+    let (nodes, timeout) = (("REDLATCH_NODES", &*server.url()), ("REDLATCH_NODE_TIMEOUT", "10s"));
+    let quarantine = ("REDLATCH_RESTART_QUARANTINE", "1s");
+    crate::support::eventually("the server votes", async || {
+        service(&[nodes, timeout, quarantine]).await == "locked for 1s"
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn what_is_wrong_is_told_with_its_variable() {
+    for (name, value, words) in [
+        ("REDLATCH_NODES", "", "is not set"),
+        ("REDLATCH_NODES", "redis://a,redis://b?ssl=hunter2", "node 2 of 2"),
+        ("REDLATCH_NODES", "\"redis://a\",\"redis://:hunter2@b\"", "quotes"),
+        ("REDLATCH_NODES", "redis://a,redis://a", "named twice"),
+        ("REDLATCH_NODES", "unix:///none\nhunter2", "node 2 of 2"),
+        ("REDLATCH_NODES", "unix:///none A=hunter2", "a space"),
+        ("REDLATCH_NODES", "redis://a\nA=b@hunter2/c", "node 2 of 2"),
+        ("REDLATCH_NODES", "redis://a A=b@hunter2", "a space"),
+        ("REDLATCH_TLS_CA", "/none\rA=hunter2", if TLS { "/none…" } else { "tls-rustls" }),
+        ("REDLATCH_NODE_TIMEOUT", "soon", "500ms"),
+        ("REDLATCH_NODE_TIMEOUT", "0", "more than zero"),
+        ("REDLATCH_KEY_PREFIX", &"long ".repeat(200), "512 bytes"),
+        ("REDLATCH_RESTART_QUARANTINE", "48h", "24 h"),
+        ("REDLATCH_PASSWORD_COMMAND", "echo hunter2", "with_credentials"),
+        ("REDLATCH_TLS_CA", "/there/is/none", if TLS { "/there/is/none" } else { "tls-rustls" }),
+        (
+            "REDLATCH_TLS_KEY",
+            "/there/is/none",
+            if TLS { "REDLATCH_TLS_CERT" } else { "tls-rustls" },
+        ),
+    ] {
+        let said = service(&[("REDLATCH_NODES", "redis://127.0.0.1:1"), (name, value)]).await;
+        assert!(said.contains(name) && said.contains(words), "{name}={value}: {said}");
+        assert!(!said.contains("hunter2"), "{said}");
+    }
+}
+
+#[cfg(feature = "tls-rustls")]
+#[tokio::test]
+async fn certificates_come_from_files() {
+    use crate::certificate::{Certificate, tls_name};
+
+    let Some(certificate) = Certificate::for_servers() else { return };
+    let server = Server::start_with(&certificate.args());
+    let url = format!("rediss://{}", tls_name(&server));
+    let (nodes, timeout) = (("REDLATCH_NODES", &*url), ("REDLATCH_NODE_TIMEOUT", "10s"));
+    let (ca, cert) =
+        (("REDLATCH_TLS_CA", &*certificate.cert), ("REDLATCH_TLS_CERT", &*certificate.cert));
+    let key = ("REDLATCH_TLS_KEY", &*certificate.key);
+    assert_eq!(service(&[nodes, timeout, ca, cert, key]).await, "locked for 30s");
+    let plain = ("REDLATCH_NODES", "redis://127.0.0.1:1");
+    let said = service(&[plain, ca]).await;
+    assert!(said.contains("REDLATCH_TLS_CA") && said.contains("rediss://"), "{said}");
+}
+
+const TLS: bool = cfg!(feature = "tls-rustls");
+
+#[test]
+fn a_text_has_several_nodes() {
+    let names = |text| {
+        let nodes = Node::list(text).unwrap();
+        nodes.iter().map(|node| node.name().to_owned()).collect::<Vec<_>>()
+    };
+    assert_eq!(
+        names("redis://a,redis://b redis://c\r\nredis://d\n"),
+        ["a", "b", "c", "d"].map(port)
+    );
+    assert_eq!(names("\u{feff}\"redis://a; redis://b\"\r"), ["a", "b"].map(port));
+    assert_eq!(names("\"\""), [""; 0]);
+    if cfg!(feature = "cluster") {
+        assert_eq!(names("redis-cluster://a,b"), ["a:6379,b:6379"]);
+    }
+    let said = Node::list("redis://a 'redis://b'").unwrap_err().to_string();
+    assert!(said.contains("node 2 of 2") && said.contains("quotes"), "{said}");
+    assert!(LockManager::quorum(Node::list("redis://a").unwrap()).build().is_ok());
+}
+
+fn port(host: &str) -> String {
+    format!("{host}:6379")
+}

@@ -1,0 +1,12 @@
+//! Acquiring, extending and releasing locks.
+
+mod acquire;
+mod any_of;
+mod error_kinds;
+mod extend;
+mod hold_limits;
+mod once;
+mod release;
+mod run;
+mod semaphore_contention;
+mod sets;

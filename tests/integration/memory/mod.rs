@@ -1,0 +1,5 @@
+//! In-memory nodes.
+
+#[cfg(feature = "test-util")]
+mod fault_injection;
+mod paused_clock;

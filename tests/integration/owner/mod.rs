@@ -1,0 +1,7 @@
+//! Owner tokens, attempt IDs, tickets and holder names.
+
+mod attempt_ids;
+mod chosen_owner;
+mod holder_names;
+mod shared_owner;
+mod tickets;

@@ -1,0 +1,6 @@
+//! Automatic renewal and the loss of locks.
+
+mod auto_renew;
+mod batching;
+mod loss;
+mod loss_signal;

@@ -1,0 +1,10 @@
+//! Cancellation, drops, shutdown and use across runtimes.
+
+mod blocking;
+mod cancel;
+mod close;
+mod dedicated;
+mod drop_order;
+mod drops;
+mod idle_runtime;
+mod runtimes;

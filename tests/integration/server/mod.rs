@@ -1,0 +1,9 @@
+//! Server errors, restarts, and what is sent to and stored on a server.
+
+mod command_counts;
+mod duplicate_nodes;
+mod errors;
+mod foreign_values;
+mod oom;
+mod quarantine;
+mod stored_format;

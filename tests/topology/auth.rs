@@ -1,0 +1,114 @@
+//! Passwords that change, of clusters and of a master that Sentinels know.
+
+use std::io;
+use std::sync::{Arc, Mutex};
+
+use redlatch::{Credentials, LockManager, Node};
+
+use tokio::time::sleep;
+
+use crate::cluster_fixture::{Cluster, wait};
+use crate::sentinel_fixture::Sentinels;
+use crate::support::{BOUND, Server, eventually, millis, secs, within};
+
+#[tokio::test]
+async fn a_clusters_password_may_change() {
+    let cluster = Cluster::of(3);
+    let password = Password::of("one", &cluster.servers);
+    let manager = LockManager::single(password.asked_by(cluster.node()));
+    let manager = manager.node_timeout(secs(10)).build().unwrap();
+    for word in ["one", "two", "three"] {
+        password.becomes(word, &cluster.servers);
+        for key in cluster.keys() {
+            within(manager.lock(key).acquire()).await.unwrap().release().await.unwrap();
+        }
+    }
+}
+
+#[tokio::test]
+async fn the_password_of_a_master_may_change_before_it_dies() {
+    let site = Sentinels::start();
+    let password = Password::of("one", &site.servers);
+    let manager = LockManager::single(password.asked_by(site.node()));
+    let manager = manager.node_timeout(secs(2)).outage_patience(BOUND).build().unwrap();
+    within(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
+    password.becomes("two", &site.servers);
+    within(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
+    password.becomes("three", &site.servers);
+    site.servers[0].kill();
+    let guard = within(manager.lock("k").acquire()).await.unwrap();
+    // A Sentinel cuts all connections to a server whose role it changes.
+    let held = || site.servers[1].try_query::<Option<String>>(&["GET", "k"]).ok().flatten();
+    wait("it is held on the new master", || {
+        held().as_deref() == Some(guard.owner_token().as_str())
+    });
+    within(guard.release()).await.unwrap();
+}
+
+/// Whoever is asked for credentials may take long, but no server may.
+#[tokio::test]
+async fn a_silent_server_keeps_nobody_from_the_others_whoever_is_asked_for_credentials() {
+    let cluster = Cluster::of(3);
+    let password = Password::of("one", &cluster.servers);
+    let silent = &cluster.servers[2];
+    let keys = cluster.keys();
+    let key = keys.iter().find(|key| cluster.server_of(key).port() != silent.port()).unwrap();
+    silent.pause();
+    let manager = LockManager::single(password.asked_by(cluster.node())).node_timeout(millis(500));
+    let manager = manager.outage_patience(BOUND).build().unwrap();
+    within(manager.lock(key).acquire()).await.unwrap().release().await.unwrap();
+}
+
+/// A connection has less time than it takes to ask, but the next one need not ask again.
+#[tokio::test]
+async fn a_server_that_is_back_is_reached_however_long_it_takes_to_ask_for_credentials() {
+    let cluster = Cluster::of(3);
+    Password::of("one", &cluster.servers);
+    let slow = async || {
+        sleep(millis(1_500)).await;
+        Ok::<_, io::Error>(Credentials::new("ann", "one"))
+    };
+    let manager = LockManager::single(cluster.node().with_credentials(slow));
+    let manager = manager.node_timeout(millis(500)).build().unwrap();
+    let keys = cluster.keys();
+    let [key, other] = [0, 1].map(|at| {
+        let is_there = |key: &&String| cluster.server_of(key).port() == cluster.servers[at].port();
+        keys.iter().find(is_there).unwrap()
+    });
+    eventually("it works", async || manager.lock(key).try_acquire().await.is_ok()).await;
+    cluster.servers[0].command(&["CLIENT", "KILL", "USER", "ann"]);
+    // The others answer all the time.
+    let again = async || {
+        drop(manager.lock(other).try_acquire().await);
+        manager.lock(key).try_acquire().await.is_ok()
+    };
+    eventually("it works again", again).await;
+}
+
+/// The password of the user `ann`.
+struct Password(Arc<Mutex<&'static str>>);
+
+impl Password {
+    fn of(word: &'static str, servers: &[Server]) -> Self {
+        let password = Self(Arc::new(Mutex::new(word)));
+        password.becomes(word, servers);
+        password
+    }
+
+    /// Changes it everywhere, and ends the connections of those who logged in before.
+    fn becomes(&self, word: &'static str, servers: &[Server]) {
+        *self.0.lock().unwrap() = word;
+        for server in servers {
+            server.user("ann", word, &["~*", "&*", "+@all"]);
+            server.command(&["CLIENT", "KILL", "USER", "ann"]);
+        }
+    }
+
+    fn asked_by(&self, node: Node) -> Node {
+        let password = self.0.clone();
+        node.with_credentials(move || {
+            let word = *password.lock().unwrap();
+            async move { Ok::<_, io::Error>(Credentials::new("ann", word)) }
+        })
+    }
+}
