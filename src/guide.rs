@@ -18,6 +18,7 @@
 //! [FAQ]: faq
 //! [architecture]: https://github.com/redlatch/redlatch/blob/main/docs/ARCHITECTURE.md
 //!
+
 #![doc = include_str!("../docs/README.md")]
 
 // Compiled for documentation and its tests alone, so that the guide reads as a book and its examples are tested.

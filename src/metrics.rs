@@ -6,6 +6,18 @@ use tokio::time::Instant;
 
 use crate::error::{Error, LossReason};
 
+const ACQUIRE: &str = "redlatch_acquire_seconds";
+const ATTEMPTS: &str = "redlatch_acquire_attempts";
+const HOLD: &str = "redlatch_hold_seconds";
+const MARGIN: &str = "redlatch_renewal_margin_seconds";
+const RENEWAL_FAILURES: &str = "redlatch_renewal_failures_total";
+const LOSSES: &str = "redlatch_losses_total";
+const RELEASE_FAILURES: &str = "redlatch_release_failures_total";
+const GUARDS: &str = "redlatch_guards";
+const WAITERS: &str = "redlatch_waiters";
+const NODE: &str = "redlatch_node_seconds";
+const NODE_FAILURES: &str = "redlatch_node_failures_total";
+
 /// What operators call locks of one kind: on every series that is about locks.
 pub(crate) type Label = Option<&'static str>;
 
@@ -137,18 +149,6 @@ pub fn describe_metrics() {
     describe_histogram!(NODE, Unit::Seconds, "time that a node took for a command");
     describe_counter!(NODE_FAILURES, Unit::Count, "commands that failed at a node");
 }
-
-const ACQUIRE: &str = "redlatch_acquire_seconds";
-const ATTEMPTS: &str = "redlatch_acquire_attempts";
-const HOLD: &str = "redlatch_hold_seconds";
-const MARGIN: &str = "redlatch_renewal_margin_seconds";
-const RENEWAL_FAILURES: &str = "redlatch_renewal_failures_total";
-const LOSSES: &str = "redlatch_losses_total";
-const RELEASE_FAILURES: &str = "redlatch_release_failures_total";
-const GUARDS: &str = "redlatch_guards";
-const WAITERS: &str = "redlatch_waiters";
-const NODE: &str = "redlatch_node_seconds";
-const NODE_FAILURES: &str = "redlatch_node_failures_total";
 
 /// A name and a value that tell apart what is recorded under one name, if there is one.
 type Pair<'a> = Option<(&'static str, &'a str)>;

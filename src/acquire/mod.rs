@@ -37,6 +37,9 @@ use crate::{
     types::key::Key,
 };
 
+/// How long to trust that nothing has happened unheard.
+const SAFETY_LOOK: Duration = Duration::from_millis(1_800);
+
 /// Takes the lock, waiting for it in the local queue. Dropping the future leaves no lock behind.
 ///
 /// With `any` it takes any of these keys, of which that of the `spec` is one.
@@ -198,9 +201,6 @@ impl Acquire {
         if is_doubtful { AskOrder::Census } else { AskOrder::OneFirst }
     }
 }
-
-/// How long to trust that nothing has happened unheard.
-const SAFETY_LOOK: Duration = Duration::from_millis(1_800);
 
 impl Acquire {
     /// Waits behind others, until it is worth asking. If the time is over before the first attempt, that is made all the same.

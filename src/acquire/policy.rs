@@ -34,6 +34,37 @@ use crate::{
     types::retry::{Retry, below},
 };
 
+/// How long to put up with an outage, where neither the manager nor the caller says.
+pub(super) const OUTAGE_PATIENCE: Duration = Duration::from_secs(5);
+/// How long somebody looks whose time was over while others were in the way.
+pub(super) const LAST_LOOK: Duration = Duration::from_millis(100);
+
+const SLEEP_ENDS_ON: &[Signal] = &[Signal::Notice, Signal::Doubt];
+/// A request that counts its attempts makes none for a mere doubt.
+const DELAY_ENDS_ON: &[Signal] = &[Signal::Notice];
+const OUTAGE_ENDS_ON: &[Signal] = &[Signal::Notice, Signal::Recovery];
+/// Rounds in a row that took longer than the TTL allows before it is given up.
+const MOST_LATE: u32 = 3;
+const SAFETY_JITTER: Duration = Duration::from_millis(400);
+/// Redis counts in whole milliseconds.
+const EXPIRED: Duration = Duration::from_millis(1);
+const EXPIRY_JITTER: Duration = Duration::from_millis(5);
+/// A timer set for later than this would overflow; nobody waits so long.
+const LONGEST_PAUSE: Duration = Duration::from_secs(365 * 24 * 60 * 60);
+
+pub(super) const RACE: Contention = Contention::Lively(Duration::from_millis(2));
+/// The quicker rival is all but sure to win a quorum.
+const BEATEN: Contention = Contention::Lively(Duration::from_millis(8));
+/// On a single node it has won. Only an end that nobody announces, as after `min_hold`, is still worth a look.
+const BEATEN_FOR_SURE: Contention = Contention::Lively(Duration::from_millis(128));
+const SHORTEST_PAUSE: Duration = Duration::from_millis(1);
+/// An attempt that takes longer tells more of a slow node than of the distance.
+const LONGEST_ROUND_TRIP: Duration = Duration::from_millis(125);
+/// How long one node's word is taken for all. It does not know how the others are.
+pub(super) const HEARSAY: Duration = Duration::from_millis(100);
+/// How often in a row it is, where the node names the same lock: that may be a dead client's leftover.
+const MOST_BLOCKED: u32 = 2;
+
 /// How long and how often to try.
 pub(crate) struct Limits {
     /// When the caller began to wait.
@@ -97,11 +128,6 @@ impl Acquire {
         }
     }
 }
-
-/// How long to put up with an outage, where neither the manager nor the caller says.
-pub(super) const OUTAGE_PATIENCE: Duration = Duration::from_secs(5);
-/// How long somebody looks whose time was over while others were in the way.
-pub(super) const LAST_LOOK: Duration = Duration::from_millis(100);
 
 /// How to rest before the next attempt.
 #[derive(Clone, Copy)]
@@ -221,19 +247,6 @@ impl Acquire {
     }
 }
 
-const SLEEP_ENDS_ON: &[Signal] = &[Signal::Notice, Signal::Doubt];
-/// A request that counts its attempts makes none for a mere doubt.
-const DELAY_ENDS_ON: &[Signal] = &[Signal::Notice];
-const OUTAGE_ENDS_ON: &[Signal] = &[Signal::Notice, Signal::Recovery];
-/// Rounds in a row that took longer than the TTL allows before it is given up.
-const MOST_LATE: u32 = 3;
-const SAFETY_JITTER: Duration = Duration::from_millis(400);
-/// Redis counts in whole milliseconds.
-const EXPIRED: Duration = Duration::from_millis(1);
-const EXPIRY_JITTER: Duration = Duration::from_millis(5);
-/// A timer set for later than this would overflow; nobody waits so long.
-const LONGEST_PAUSE: Duration = Duration::from_secs(365 * 24 * 60 * 60);
-
 #[derive(Default)]
 pub(super) struct Rivals {
     pub(super) contention: Contention,
@@ -331,16 +344,3 @@ impl Rivals {
         Some(SHORTEST_PAUSE + below(longest.clamp(two_attempts, SAFETY_LOOK)))
     }
 }
-
-pub(super) const RACE: Contention = Contention::Lively(Duration::from_millis(2));
-/// The quicker rival is all but sure to win a quorum.
-const BEATEN: Contention = Contention::Lively(Duration::from_millis(8));
-/// On a single node it has won. Only an end that nobody announces, as after `min_hold`, is still worth a look.
-const BEATEN_FOR_SURE: Contention = Contention::Lively(Duration::from_millis(128));
-const SHORTEST_PAUSE: Duration = Duration::from_millis(1);
-/// An attempt that takes longer tells more of a slow node than of the distance.
-const LONGEST_ROUND_TRIP: Duration = Duration::from_millis(125);
-/// How long one node's word is taken for all. It does not know how the others are.
-pub(super) const HEARSAY: Duration = Duration::from_millis(100);
-/// How often in a row it is, where the node names the same lock: that may be a dead client's leftover.
-const MOST_BLOCKED: u32 = 2;

@@ -16,6 +16,9 @@ use crate::{
     },
 };
 
+/// Which part of the TTL is left at the alarm.
+const ALARM: u32 = 10;
+
 /// A held lock.
 #[derive(Debug)]
 pub(super) struct Held {
@@ -288,12 +291,11 @@ impl Held {
     }
 }
 
-/// Which part of the TTL is left at the alarm.
-const ALARM: u32 = 10;
-
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
 
     fn drift() -> ClockDrift {
         ClockDrift::new(0.0, SECOND)
@@ -379,6 +381,4 @@ mod tests {
         assert_eq!(held.take_untold_loss(since), Some(LossReason::Taken));
         assert_eq!(held.take_untold_loss(since), None);
     }
-
-    const SECOND: Duration = Duration::from_secs(1);
 }

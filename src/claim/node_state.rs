@@ -11,6 +11,9 @@ use super::{
 };
 use crate::error::NodeError;
 
+/// How often one lock is put back on one node: enough for restarts.
+const MOST_HEALS: u32 = 16;
+
 #[derive(Debug, Default)]
 pub(crate) struct Ballot {
     /// The last round in which the node was asked something.
@@ -284,9 +287,6 @@ impl Vote {
         self.heals += 1;
     }
 }
-
-/// How often one lock is put back on one node: enough for restarts.
-const MOST_HEALS: u32 = 16;
 
 #[cfg(test)]
 mod tests {

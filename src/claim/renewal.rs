@@ -18,6 +18,10 @@ use crate::{
     rt::{clock, lock},
 };
 
+const FIRST_PAUSE: Duration = Duration::from_secs(1);
+/// What says something else each time is not told each time.
+const MOST_CAUSES: usize = 16;
+
 impl Claim {
     /// How the lock is renewed, if it is.
     pub(crate) fn renewal(&self) -> Option<&Renewal> {
@@ -151,10 +155,6 @@ fn cause(error: &NodeError) -> String {
     let words = error.source().map(ToString::to_string).unwrap_or_default();
     format!("{}: {words}", error.node())
 }
-
-const FIRST_PAUSE: Duration = Duration::from_secs(1);
-/// What says something else each time is not told each time.
-const MOST_CAUSES: usize = 16;
 
 #[cfg(test)]
 mod tests {

@@ -20,6 +20,9 @@ use crate::{
     types::{Few, validity::quorum},
 };
 
+/// Nodes tell how long a key lives in whole milliseconds.
+const ROUNDING: Duration = Duration::from_millis(2);
+
 impl ClaimState {
     /// Whether the ballots answer a question.
     pub(crate) fn can_tell(&self, question: Question) -> bool {
@@ -159,9 +162,6 @@ impl ClaimState {
         self.ballots.iter().filter(|ballot| is_one(ballot)).count()
     }
 }
-
-/// Nodes tell how long a key lives in whole milliseconds.
-const ROUNDING: Duration = Duration::from_millis(2);
 
 /// What the nodes that refused have said.
 pub(crate) struct Refusals<'a> {

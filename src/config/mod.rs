@@ -26,6 +26,33 @@ pub use self::{
 };
 use crate::error::{Error, Result};
 
+/// Those that the command reads.
+pub const SETTINGS: &[&str] = &[
+    "REDLATCH_NODES",
+    "REDLATCH_KEY_PREFIX",
+    "REDLATCH_RESTART_QUARANTINE",
+    "REDLATCH_NODE_TIMEOUT",
+    "REDLATCH_OUTAGE_PATIENCE",
+    "REDLATCH_PASSWORD_COMMAND",
+    "REDLATCH_PASSWORD_TIMEOUT",
+    "REDLATCH_TLS_CA",
+    "REDLATCH_TLS_CERT",
+    "REDLATCH_TLS_KEY",
+];
+
+/// What commands are told that run under a lock, and what tests read.
+const OTHERS: &[&str] = &[
+    "REDLATCH_KEY",
+    "REDLATCH_FENCING_TOKEN",
+    "REDLATCH_ONCE_ROUNDS",
+    "REDLATCH_SEED",
+    "REDLATCH_SEEDS",
+    "REDLATCH_UPDATE",
+];
+const TESTS: &str = "REDLATCH_TEST_";
+
+const LONGEST: u64 = 1_000_000;
+
 /// The value of a variable, or `None` if it is not set or empty.
 ///
 /// # Errors
@@ -79,20 +106,6 @@ pub(crate) fn named(name: &str, error: Error) -> Error {
     }
 }
 
-/// Those that the command reads.
-pub const SETTINGS: &[&str] = &[
-    "REDLATCH_NODES",
-    "REDLATCH_KEY_PREFIX",
-    "REDLATCH_RESTART_QUARANTINE",
-    "REDLATCH_NODE_TIMEOUT",
-    "REDLATCH_OUTAGE_PATIENCE",
-    "REDLATCH_PASSWORD_COMMAND",
-    "REDLATCH_PASSWORD_TIMEOUT",
-    "REDLATCH_TLS_CA",
-    "REDLATCH_TLS_CERT",
-    "REDLATCH_TLS_KEY",
-];
-
 /// The variables that begin with `REDLATCH_`, whatever their case, and that nothing reads: a setting with a slip in its name
 /// is none, and a host without the prefix has locks of its own.
 #[must_use]
@@ -113,17 +126,6 @@ fn is_unknown(name: &str) -> bool {
     let is_service = rest.contains("SERVICE_") || rest.contains("PORT");
     !is_known && !is_service && !name.starts_with(TESTS)
 }
-
-/// What commands are told that run under a lock, and what tests read.
-const OTHERS: &[&str] = &[
-    "REDLATCH_KEY",
-    "REDLATCH_FENCING_TOKEN",
-    "REDLATCH_ONCE_ROUNDS",
-    "REDLATCH_SEED",
-    "REDLATCH_SEEDS",
-    "REDLATCH_UPDATE",
-];
-const TESTS: &str = "REDLATCH_TEST_";
 
 /// A file, and the option or variable that names it, as errors do.
 #[derive(Clone, Debug)]
@@ -185,8 +187,6 @@ impl NamedFile {
         Error::config(format!("{by}: cannot read {}: {problem}", redact(&path.to_string_lossy())))
     }
 }
-
-const LONGEST: u64 = 1_000_000;
 
 #[cfg(test)]
 mod tests {

@@ -5,6 +5,8 @@
 
 use super::redact::is_assignment;
 
+const BYTE_ORDER_MARK: char = '\u{feff}';
+
 /// The text without a byte order mark, white space at its ends and one pair of quotes. `None`: nothing is left.
 #[must_use]
 pub fn read(text: &str) -> Option<&str> {
@@ -46,8 +48,6 @@ fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, String> {
     let text = String::from_utf16(&units).ok().filter(|_| rest.is_empty());
     text.ok_or_else(|| "it is damaged UTF-16; save it as UTF-8".into())
 }
-
-const BYTE_ORDER_MARK: char = '\u{feff}';
 
 /// The URLs in a text, each with the number of the line in which it begins.
 ///

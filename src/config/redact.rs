@@ -1,5 +1,8 @@
 //! Shortens a setting for a message, so that it shows no credentials that ended up in the wrong place.
 
+/// `-----B` in Base64, as in a Kubernetes secret.
+const BASE64_PEM_START: &str = "LS0tLS1C";
+
 /// The value up to where another setting may begin: a line end, or white space followed by `NAME=`.
 #[must_use]
 pub fn redact_trailing(value: &str) -> String {
@@ -41,9 +44,6 @@ fn truncate(value: &str, end: Option<usize>) -> String {
     let end = end.filter(|end| *end < value.len());
     end.map_or_else(|| value.to_owned(), |end| format!("{}…", &value[..end]))
 }
-
-/// `-----B` in Base64, as in a Kubernetes secret.
-const BASE64_PEM_START: &str = "LS0tLS1C";
 
 #[cfg(test)]
 mod tests {

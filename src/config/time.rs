@@ -2,6 +2,9 @@
 
 use std::time::Duration;
 
+/// How the units begin that are longer than a day. Nobody waits for months, but some type them.
+const LONG: &[&str] = &["w", "mon", "y"];
+
 /// Reads `500ms`, `30s`, `1h 30m`. A bare number is seconds, as for `sleep` and `timeout`.
 ///
 /// # Errors
@@ -25,9 +28,6 @@ pub fn parse(text: &str) -> Result<Duration, String> {
     }
     humantime::parse_duration(text).map_err(|_| example.to_owned())
 }
-
-/// How the units begin that are longer than a day. Nobody waits for months, but some type them.
-const LONG: &[&str] = &["w", "mon", "y"];
 
 #[cfg(test)]
 mod tests {

@@ -28,6 +28,9 @@ use crate::{
     targets,
 };
 
+/// No timeout is longer, whatever was asked for: instants have an end.
+const LONGEST_PATIENCE: Duration = Duration::from_secs(86_400 * 365);
+
 /// Is told what an outcome has decided of a claim's release. It is called under no mutex and must not block.
 pub(crate) type OnRelease = Arc<dyn Fn(&Arc<Claim>, Turn) + Send + Sync>;
 
@@ -121,9 +124,6 @@ impl Site {
         }
     }
 }
-
-/// No timeout is longer, whatever was asked for: instants have an end.
-const LONGEST_PATIENCE: Duration = Duration::from_secs(86_400 * 365);
 
 /// What was last told of a node.
 #[derive(Debug)]

@@ -22,6 +22,15 @@ use crate::{
     targets,
 };
 
+/// What a server says that is the primary no more, or not yet sure of it: the next connection may find another.
+const DEMOTED: [&str; 3] = ["READONLY", "NOREPLICAS", "MASTERDOWN"];
+/// What a server says that cannot do its work at this time, whatever the lock.
+const UNFIT: [&str; 8] =
+    ["READONLY", "NOREPLICAS", "MASTERDOWN", "LOADING", "BUSY", "CLUSTERDOWN", "MISCONF", "OOM"];
+
+/// How often a clock that rings late in a row is an excuse.
+const MOST_HELD_UP: u32 = 3;
+
 impl Connection {
     /// Learns from replies how the connection is.
     pub(crate) fn learn(&self, queue: &mut Queue, entry: &Entry, replies: &[Reply], now: Instant) {
@@ -225,12 +234,6 @@ fn has_code(failure: &Failure, codes: &[&str]) -> bool {
     failure.code().is_some_and(|code| codes.contains(&code))
 }
 
-/// What a server says that is the primary no more, or not yet sure of it: the next connection may find another.
-const DEMOTED: [&str; 3] = ["READONLY", "NOREPLICAS", "MASTERDOWN"];
-/// What a server says that cannot do its work at this time, whatever the lock.
-const UNFIT: [&str; 8] =
-    ["READONLY", "NOREPLICAS", "MASTERDOWN", "LOADING", "BUSY", "CLUSTERDOWN", "MISCONF", "OOM"];
-
 pub(crate) struct Clock {
     sleep: Pin<Box<Sleep>>,
     /// When it is set to ring.
@@ -317,6 +320,3 @@ impl Connection {
         next
     }
 }
-
-/// How often a clock that rings late in a row is an excuse.
-const MOST_HELD_UP: u32 = 3;

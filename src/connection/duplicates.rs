@@ -25,6 +25,9 @@ use tokio::{
 
 use crate::{protocol::error::Failure, rt::lock, types::validity::quorum};
 
+/// How long the last nodes may take to tell once a majority could: there can be a lock without them, and its time runs.
+const LAST_WORD: Duration = Duration::from_millis(100);
+
 /// The servers of a manager's nodes.
 #[derive(Debug)]
 pub(crate) struct Servers {
@@ -175,9 +178,6 @@ impl Drop for RollCall<'_> {
         }
     }
 }
-
-/// How long the last nodes may take to tell once a majority could: there can be a lock without them, and its time runs.
-const LAST_WORD: Duration = Duration::from_millis(100);
 
 #[cfg(test)]
 mod tests {

@@ -15,6 +15,19 @@ use tokio::{io::AsyncWrite, time::Instant};
 use super::established::{Entry, Reply, Standing};
 use crate::{protocol::error::Failure, rt::clock};
 
+/// With so many calls under way, one write for many of them is worth a short wait.
+pub(crate) const CROWD: usize = 8;
+/// So many bytes of a crowd go out without waiting for the rest. The server works on them meanwhile, where otherwise each side
+/// would wait for the other in turn.
+pub(crate) const PORTION: usize = 1 << 12;
+/// So many calls are written and unanswered at the most: few enough for a busy server to answer within any sensible node
+/// timeout, and enough for a distant one.
+pub(crate) const MOST_UNDER_WAY: usize = 1 << 10;
+const TIMEOUTS_TO_REPLACE: u32 = 3;
+
+/// The bytes that are kept for what is to be written next.
+const LARGE: usize = 1 << 16;
+
 pub(crate) struct Queue {
     /// What is to be written, where that is ours to do.
     pub(crate) bytes: Option<Bytes>,
@@ -341,16 +354,6 @@ pub(crate) enum Late<'a> {
     Nobody,
 }
 
-/// With so many calls under way, one write for many of them is worth a short wait.
-pub(crate) const CROWD: usize = 8;
-/// So many bytes of a crowd go out without waiting for the rest. The server works on them meanwhile, where otherwise each side
-/// would wait for the other in turn.
-pub(crate) const PORTION: usize = 1 << 12;
-/// So many calls are written and unanswered at the most: few enough for a busy server to answer within any sensible node
-/// timeout, and enough for a distant one.
-pub(crate) const MOST_UNDER_WAY: usize = 1 << 10;
-const TIMEOUTS_TO_REPLACE: u32 = 3;
-
 pub(crate) struct Bytes {
     writer: Box<dyn AsyncWrite + Send + Unpin>,
     pub(crate) outgoing: Vec<u8>,
@@ -410,6 +413,3 @@ impl Bytes {
         Poll::Ready(Ok(()))
     }
 }
-
-/// The bytes that are kept for what is to be written next.
-const LARGE: usize = 1 << 16;

@@ -24,6 +24,10 @@ use tokio::time::Instant;
 
 use crate::rt::lock;
 
+/// How many runs are remembered of a node: more than there are servers behind a load balancer, of which each connection
+/// may meet another.
+const MOST_MET: usize = 32;
+
 /// What a server says of its present run.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Run {
@@ -112,10 +116,6 @@ impl Runs {
 /// That a server does not tell how long it has been up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Ageless;
-
-/// How many runs are remembered of a node: more than there are servers behind a load balancer, of which each connection
-/// may meet another.
-const MOST_MET: usize = 32;
 
 #[cfg(test)]
 mod tests {

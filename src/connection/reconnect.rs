@@ -28,6 +28,13 @@ use crate::{
     types::retry::{below, doubled},
 };
 
+const FIRST_BACK_OFF: Duration = Duration::from_millis(50);
+const LONGEST_BACK_OFF: Duration = Duration::from_secs(1);
+
+/// How long a connection that is doubted may take to prove alive before another is opened beside it; with a shorter node
+/// timeout a quarter of that, which leaves time to connect and to ask.
+const LONGEST_PROOF: Duration = Duration::from_secs(1);
+
 pub(crate) struct LaneState {
     pub(crate) phase: Phase,
     /// What waits for a connection, in the order in which it came.
@@ -197,9 +204,6 @@ fn back_off(failures: u32) -> Duration {
         failures => LONGEST_BACK_OFF.min(doubled(FIRST_BACK_OFF, failures - 1)),
     }
 }
-
-const FIRST_BACK_OFF: Duration = Duration::from_millis(50);
-const LONGEST_BACK_OFF: Duration = Duration::from_secs(1);
 
 impl SharedLane {
     /// Opens a connection, unless the doubted one proves alive, on the background's runtime, which may be that of the
@@ -442,10 +446,6 @@ impl Drop for Opening {
         }
     }
 }
-
-/// How long a connection that is doubted may take to prove alive before another is opened beside it; with a shorter node
-/// timeout a quarter of that, which leaves time to connect and to ask.
-const LONGEST_PROOF: Duration = Duration::from_secs(1);
 
 /// What the server says of its run, or each master of a cluster of its own.
 async fn fetch_runs(opened: &mut Opened) -> Result<Vec<Run>, RedisError> {

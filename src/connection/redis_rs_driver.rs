@@ -28,6 +28,9 @@ use crate::{
     types::Few,
 };
 
+/// So many calls are polled at each turn of the driver.
+const FEW: usize = 4;
+
 pub(crate) struct LibraryDriver {
     lane: Weak<SharedLane>,
     connection: Arc<Connection>,
@@ -185,9 +188,6 @@ impl Drop for LibraryDriver {
         self.connection.site.tell(&mut self.untold);
     }
 }
-
-/// So many calls are polled at each turn of the driver.
-const FEW: usize = 4;
 
 #[cfg(test)]
 mod tests {

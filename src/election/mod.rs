@@ -23,6 +23,11 @@ use crate::{
     types::retry::{below, doubled},
 };
 
+const TTL: Duration = Duration::from_secs(15);
+
+const FIRST_PAUSE: Duration = Duration::from_millis(100);
+const LONGEST_PAUSE: Duration = Duration::from_secs(1);
+
 /// An election: of all candidates under one name, one leads at a time. Created by
 /// [`LockManager::election`](crate::LockManager::election).
 ///
@@ -190,8 +195,6 @@ impl fmt::Debug for Election {
     }
 }
 
-const TTL: Duration = Duration::from_secs(15);
-
 impl Election {
     /// Campaigns, runs `work` while elected, and campaigns again afterwards. It continues through outages of any
     /// length, until `work` returns [`Break`](ControlFlow::Break).
@@ -288,9 +291,6 @@ fn pause_after(failures: u32) -> Duration {
     let half = doubled(FIRST_PAUSE, failures).min(LONGEST_PAUSE) / 2;
     half + below(half)
 }
-
-const FIRST_PAUSE: Duration = Duration::from_millis(100);
-const LONGEST_PAUSE: Duration = Duration::from_secs(1);
 
 #[cfg(test)]
 mod tests {

@@ -13,6 +13,9 @@ use crate::{
     types::retry::below,
 };
 
+const FIRST_PAUSE: Duration = Duration::from_millis(10);
+const LONGEST_PAUSE: Duration = Duration::from_millis(250);
+
 /// Extends, and tries again after transient failures, as long as the lock is valid.
 pub(crate) async fn extend(keeper: &Arc<Keeper>, claim: &Arc<Claim>, ttl: Duration) -> Result<()> {
     let mut pause = FIRST_PAUSE;
@@ -81,6 +84,3 @@ fn check_held(claim: &Claim) -> Result<()> {
         }
     }
 }
-
-const FIRST_PAUSE: Duration = Duration::from_millis(10);
-const LONGEST_PAUSE: Duration = Duration::from_millis(250);

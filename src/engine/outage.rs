@@ -10,6 +10,9 @@ use crate::{
     types::retry::{below, doubled},
 };
 
+const FIRST_PAUSE: Duration = Duration::from_millis(20);
+const LONGEST_PAUSE: Duration = Duration::from_millis(500);
+
 /// What a round says of the nodes.
 #[derive(Debug)]
 pub(crate) enum Health {
@@ -80,9 +83,6 @@ pub(crate) fn pause_after_rounds(rounds: u32) -> Duration {
     let half = doubled(FIRST_PAUSE, rounds.saturating_sub(1)).min(LONGEST_PAUSE) / 2;
     half + below(half)
 }
-
-const FIRST_PAUSE: Duration = Duration::from_millis(20);
-const LONGEST_PAUSE: Duration = Duration::from_millis(500);
 
 #[cfg(test)]
 mod tests {

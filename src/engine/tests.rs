@@ -19,6 +19,8 @@ use crate::{
     types::attempt_id::AttemptId,
 };
 
+const SECOND: Duration = Duration::from_secs(1);
+
 /// A manager over nodes in memory, the switches of their faults, and the key `k`. Its timeouts are a second.
 pub(crate) struct Rig {
     pub(crate) manager: LockManager,
@@ -217,5 +219,3 @@ async fn a_key_that_is_done_is_announced_and_one_that_is_kept_is_not() {
     stranger.lock("k").await.unwrap().complete(SECOND).await.unwrap();
     assert!(has_heard(&place));
 }
-
-const SECOND: Duration = Duration::from_secs(1);

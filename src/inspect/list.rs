@@ -15,6 +15,9 @@ use crate::{
     types::key::Key,
 };
 
+/// So many locks are looked at at a time.
+const AT_ONCE: usize = 64;
+
 /// Finds the locks that are held whose keys are like a pattern, and counts who waits for them.
 pub(crate) async fn list(
     keeper: &Keeper,
@@ -87,6 +90,3 @@ async fn audience(keeper: &Keeper, names: Vec<String>) -> Vec<Option<u64>> {
     let most = |at: usize| counts.iter().flatten().filter_map(|counts| counts.get(at)).max();
     (0..count).map(|at| most(at).copied()).collect()
 }
-
-/// So many locks are looked at at a time.
-const AT_ONCE: usize = 64;

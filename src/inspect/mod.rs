@@ -29,6 +29,9 @@ use crate::{
     },
 };
 
+/// By how many microseconds the clocks of a holder and of who looks may differ.
+const MOST_APART: u64 = 60_000_000;
+
 /// Who holds a lock and for how long, according to a majority of nodes: see
 /// [`LockManager::inspect`](crate::LockManager::inspect).
 ///
@@ -385,9 +388,6 @@ fn holder(votes: &[NodeVote], quorum: usize) -> Option<Holder> {
         fencing_token,
     })
 }
-
-/// By how many microseconds the clocks of a holder and of who looks may differ.
-const MOST_APART: u64 = 60_000_000;
 
 /// Removes the marks under a key from every node, a minority too, and returns from how many. A mark is nobody's vote, so
 /// that no claim can have counted on it; what an owner holds stays.

@@ -5,10 +5,10 @@ pub mod model;
 #[cfg(feature = "model")]
 pub mod readers;
 
+#[cfg(feature = "tls-rustls")]
+pub use crate::node::certificates::Certificates;
+
 /// Parsers for environment variables and files.
 pub mod config {
     pub use crate::config::*;
 }
-
-#[cfg(feature = "tls-rustls")]
-pub use crate::node::certificates::Certificates;

@@ -33,6 +33,10 @@ use crate::{
     },
 };
 
+const LOCK: &str = "lock";
+const FENCE: &str = "fence";
+const TTL: Duration = Duration::from_secs(60);
+
 /// Whose a lock is: an owner, and the id of one of its attempts. An owner that is used once has no id: 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Name {
@@ -325,7 +329,3 @@ fn id(name: Name) -> AttemptId {
 fn names(owner: &OwnerToken, id: AttemptId) -> Names<'_> {
     Names { lock: LOCK, fence: Some(FENCE), retention: TTL * 2, owner, id }
 }
-
-const LOCK: &str = "lock";
-const FENCE: &str = "fence";
-const TTL: Duration = Duration::from_secs(60);

@@ -25,6 +25,12 @@ use crate::{
     types::{key::Key, retry::below},
 };
 
+const MOST_PERMITS: usize = 1024;
+/// How often `try_acquire` looks for a lock that is free, while others are quicker.
+const MOST_ATTEMPTS: u32 = 5;
+/// How long it leaves others to make up their minds, at the most and for each attempt that was made.
+const PAUSE: Duration = Duration::from_millis(2);
+
 /// A request for any one of several locks. Created by [`LockManager::lock_any`](crate::LockManager::lock_any) or
 /// [`LockManager::semaphore`](crate::LockManager::semaphore), finished by [`acquire`](Self::acquire),
 /// [`try_acquire`](Self::try_acquire) or [`run`](Self::run). Awaiting it is the same as `acquire`.
@@ -236,9 +242,3 @@ pub(crate) fn slots(name: &str, permits: usize) -> Result<BTreeSet<String>, Stri
     }
     Err(format!("a semaphore has 1 to {MOST_PERMITS} permits, not {permits}"))
 }
-
-const MOST_PERMITS: usize = 1024;
-/// How often `try_acquire` looks for a lock that is free, while others are quicker.
-const MOST_ATTEMPTS: u32 = 5;
-/// How long it leaves others to make up their minds, at the most and for each attempt that was made.
-const PAUSE: Duration = Duration::from_millis(2);

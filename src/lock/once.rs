@@ -25,6 +25,12 @@ use crate::{
     },
 };
 
+const SHORTEST_PAUSE: Duration = Duration::from_millis(1);
+const FIRST_PAUSE: Duration = Duration::from_millis(4);
+const LONGEST_PAUSE: Duration = Duration::from_millis(250);
+/// How long the votes may stay torn apart, as by somebody who has died in between, before that counts as held.
+const PATIENCE: Duration = Duration::from_secs(2);
+
 /// The result of work that should run once: see [`LockRequest::run_once`].
 ///
 /// ```
@@ -250,12 +256,6 @@ fn elsewhere<T, E>(error: Error) -> Result<Once<T, E>> {
         error => Err(error),
     }
 }
-
-const SHORTEST_PAUSE: Duration = Duration::from_millis(1);
-const FIRST_PAUSE: Duration = Duration::from_millis(4);
-const LONGEST_PAUSE: Duration = Duration::from_millis(250);
-/// How long the votes may stay torn apart, as by somebody who has died in between, before that counts as held.
-const PATIENCE: Duration = Duration::from_secs(2);
 
 #[cfg(test)]
 mod tests {

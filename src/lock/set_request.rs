@@ -22,6 +22,11 @@ use crate::{
     types::token::OwnerToken,
 };
 
+/// How often in a row a set is begun anew since one of its locks was lost while it waited for the others.
+const MOST_LOSSES: u32 = 3;
+/// Which part of the TTL the first of the locks may be old by without being extended.
+const FRESH: u32 = 20;
+
 /// A request for several locks, all or none. Created by [`LockManager::lock_all`](crate::LockManager::lock_all),
 /// finished by [`acquire`](Self::acquire), [`try_acquire`](Self::try_acquire) or [`run`](Self::run). Awaiting it is the
 /// same as `acquire`.
@@ -268,8 +273,3 @@ impl IntoFuture for LockSetRequest {
         Box::pin(self.acquire())
     }
 }
-
-/// How often in a row a set is begun anew since one of its locks was lost while it waited for the others.
-const MOST_LOSSES: u32 = 3;
-/// Which part of the TTL the first of the locks may be old by without being extended.
-const FRESH: u32 = 20;

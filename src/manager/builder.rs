@@ -11,6 +11,9 @@ use crate::{
     types::{retry::Retry, settings::Settings, validity::ClockDrift},
 };
 
+/// How many nodes a quorum may have. Every lock asks all of them: five are many.
+const MOST_NODES: usize = 100;
+
 /// The settings of a new [`LockManager`]. Created by [`single`](LockManager::single) or
 /// [`quorum`](LockManager::quorum), finished by [`build`](Self::build).
 ///
@@ -316,6 +319,3 @@ fn check_nodes(nodes: &[Node]) -> Result<()> {
     }
     Ok(())
 }
-
-/// How many nodes a quorum may have. Every lock asks all of them: five are many.
-const MOST_NODES: usize = 100;

@@ -13,6 +13,12 @@ use crate::{
     targets,
 };
 
+const NODES: &str = "REDLATCH_NODES";
+const PASSWORD_COMMAND: &str = "REDLATCH_PASSWORD_COMMAND";
+const TLS_CA: &str = "REDLATCH_TLS_CA";
+const TLS_CERT: &str = "REDLATCH_TLS_CERT";
+const TLS_KEY: &str = "REDLATCH_TLS_KEY";
+
 impl LockManager {
     /// Creates a manager from the environment variables that the command `redlatch` reads, so that a service and its cron
     /// jobs share their locks.
@@ -126,9 +132,3 @@ fn with_certificates(nodes: Vec<Node>) -> Result<Vec<Node>> {
     }
     Ok(nodes)
 }
-
-const NODES: &str = "REDLATCH_NODES";
-const PASSWORD_COMMAND: &str = "REDLATCH_PASSWORD_COMMAND";
-const TLS_CA: &str = "REDLATCH_TLS_CA";
-const TLS_CERT: &str = "REDLATCH_TLS_CERT";
-const TLS_KEY: &str = "REDLATCH_TLS_KEY";

@@ -14,6 +14,11 @@ use crate::{
     types::key::Key,
 };
 
+/// How servers begin that take no writes from anybody.
+const NO_WRITES: [&str; 4] = ["MISCONF", "NOREPLICAS", "OOM", "READONLY"];
+const ELSEWHERE: [&str; 4] = ["MOVED", "ASK", "TRYAGAIN", "CROSSSLOT"];
+const RIGHTS: &str = include_str!("../protocol/lua/rights.lua");
+
 /// What is asked of a node.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Questions<'a> {
@@ -223,11 +228,6 @@ pub(crate) fn is_about_keys(refusal: &Failure) -> bool {
         code => code.is_some_and(|code| ELSEWHERE.contains(&code)),
     }
 }
-
-/// How servers begin that take no writes from anybody.
-const NO_WRITES: [&str; 4] = ["MISCONF", "NOREPLICAS", "OOM", "READONLY"];
-const ELSEWHERE: [&str; 4] = ["MOVED", "ASK", "TRYAGAIN", "CROSSSLOT"];
-const RIGHTS: &str = include_str!("../protocol/lua/rights.lua");
 
 /// What a node tells, as far as it lets the user know.
 #[derive(Clone, Debug)]

@@ -27,6 +27,11 @@ use crate::{
     },
 };
 
+/// How many keys a server walks past before others have their turn.
+const STEP: usize = 500;
+/// Enough of a value to tell an owner token: a name, the random part, and marks.
+const LONGEST_OWNER: usize = 256;
+
 /// Which locks are looked for.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Search<'a> {
@@ -145,11 +150,6 @@ fn is_owner(value: &[u8]) -> bool {
 fn decode_reply<T: FromRedisValue>(reply: Value) -> Result<T, Failure> {
     from_redis_value(reply).map_err(|error| Failure::Redis(error.into()))
 }
-
-/// How many keys a server walks past before others have their turn.
-const STEP: usize = 500;
-/// Enough of a value to tell an owner token: a name, the random part, and marks.
-const LONGEST_OWNER: usize = 256;
 
 /// What lies under a key at one node.
 #[derive(Clone, Debug, PartialEq, Eq)]

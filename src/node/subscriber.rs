@@ -31,6 +31,18 @@ use crate::{
     types::{Few, key::Key, retry::doubled, settings::Settings},
 };
 
+/// How long a connection serves at least that was no failure.
+const LASTING: Duration = Duration::from_secs(1);
+
+const FIRST_BACK_OFF: Duration = Duration::from_millis(50);
+const LONGEST_BACK_OFF: Duration = Duration::from_secs(30);
+/// How many channels are subscribed in one round trip.
+const SUBSCRIPTIONS_AT_A_TIME: usize = 64;
+/// How long a channel without listeners stays subscribed at the most.
+const LINGER: Duration = Duration::from_secs(5);
+/// How many times that the connection stays open without listeners.
+const QUIET_ENOUGH: u32 = 2;
+
 /// What a node lets those who listen know.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Notice {
@@ -433,22 +445,10 @@ impl fmt::Debug for SharedSubscriber {
     }
 }
 
-/// How long a connection serves at least that was no failure.
-const LASTING: Duration = Duration::from_secs(1);
-
 /// The pause after so many failures in a row: from 50 ms, doubling, to 30 s. Nobody waits for the subscriber.
 fn back_off(failures: u32) -> Duration {
     LONGEST_BACK_OFF.min(doubled(FIRST_BACK_OFF, failures))
 }
-
-const FIRST_BACK_OFF: Duration = Duration::from_millis(50);
-const LONGEST_BACK_OFF: Duration = Duration::from_secs(30);
-/// How many channels are subscribed in one round trip.
-const SUBSCRIPTIONS_AT_A_TIME: usize = 64;
-/// How long a channel without listeners stays subscribed at the most.
-const LINGER: Duration = Duration::from_secs(5);
-/// How many times that the connection stays open without listeners.
-const QUIET_ENOUGH: u32 = 2;
 
 /// Somebody listens for the releases of a key.
 pub(crate) struct Subscription {

@@ -9,6 +9,8 @@ use crate::{
     types::key::Key,
 };
 
+const NOTICES: &[&str] = &["PUBLISH", "SUBSCRIBE", "UNSUBSCRIBE"];
+
 /// What is wrong with the rights of the user at a node.
 pub(crate) fn judge(setup: &Setup, node: &str, rights: &Rights) -> Vec<Finding> {
     let node = Some(node);
@@ -107,5 +109,3 @@ fn grant(commands: &[&str], patterns: Option<&str>) -> String {
     let rules: Vec<String> = commands.chain(patterns.map(str::to_owned)).collect();
     format!("grant the rights with ACL SETUSER: {}", rules.join(" "))
 }
-
-const NOTICES: &[&str] = &["PUBLISH", "SUBSCRIBE", "UNSUBSCRIBE"];

@@ -2,38 +2,6 @@
 
 use crate::preflight::{Finding, Severity};
 
-/// What is checked.
-#[derive(Debug)]
-pub(crate) struct Check {
-    pub(crate) code: &'static str,
-    severity: Severity,
-    pub(crate) consequence: &'static str,
-    advice: &'static str,
-}
-
-impl Check {
-    /// That the check failed, at a node or among them.
-    pub(crate) fn finding(&'static self, node: Option<&str>, problem: String) -> Finding {
-        Finding {
-            check: self,
-            severity: self.severity,
-            node: node.map(str::to_owned),
-            problem,
-            advice: self.advice.to_owned(),
-        }
-    }
-}
-
-impl Finding {
-    pub(crate) fn of_severity(self, severity: Severity) -> Self {
-        Self { severity, ..self }
-    }
-
-    pub(crate) fn advising(self, advice: String) -> Self {
-        Self { advice, ..self }
-    }
-}
-
 pub(crate) static SAME_SERVER: Check = Check {
     code: "same-server",
     severity: Severity::Critical,
@@ -157,3 +125,35 @@ pub(crate) static KEYS_UNCHECKED: Check = Check {
     consequence: "locks on other keys cannot be acquired, and their releases are not heard",
     advice: "set the key prefix, or compare the keys in use with the user's patterns",
 };
+
+/// What is checked.
+#[derive(Debug)]
+pub(crate) struct Check {
+    pub(crate) code: &'static str,
+    severity: Severity,
+    pub(crate) consequence: &'static str,
+    advice: &'static str,
+}
+
+impl Check {
+    /// That the check failed, at a node or among them.
+    pub(crate) fn finding(&'static self, node: Option<&str>, problem: String) -> Finding {
+        Finding {
+            check: self,
+            severity: self.severity,
+            node: node.map(str::to_owned),
+            problem,
+            advice: self.advice.to_owned(),
+        }
+    }
+}
+
+impl Finding {
+    pub(crate) fn of_severity(self, severity: Severity) -> Self {
+        Self { severity, ..self }
+    }
+
+    pub(crate) fn advising(self, advice: String) -> Self {
+        Self { advice, ..self }
+    }
+}

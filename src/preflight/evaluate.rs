@@ -17,6 +17,11 @@ use crate::{
     types::validity::quorum,
 };
 
+const OLDEST: (u32, u32) = (6, 2);
+
+pub(super) const OURS: ClockOffset = ClockOffset { least: 0, most: 0 };
+const MOST_APART_MICROS: i64 = 1_000_000;
+
 /// Everything that is wrong, the worst first.
 pub(crate) fn judge(setup: &Setup) -> Vec<Finding> {
     let mut of_nodes: Vec<_> = setup.nodes.iter().map(|node| of_node(setup, node)).collect();
@@ -184,8 +189,6 @@ fn silent_on(setup: &Setup, server: &ServerFacts) -> Vec<&'static str> {
     checks.into_iter().filter_map(|(is_missing, code)| is_missing.then_some(code)).collect()
 }
 
-const OLDEST: (u32, u32) = (6, 2);
-
 /// Nodes that have a server in common.
 pub(super) fn same_servers(setup: &Setup) -> Vec<Finding> {
     let mut findings = Vec::new();
@@ -240,9 +243,6 @@ fn apart(one: ClockOffset, other: ClockOffset) -> Option<String> {
     (by > MOST_APART_MICROS)
         .then(|| format!("{}.{} s {word}", by / 1_000_000, by % 1_000_000 / 100_000))
 }
-
-pub(super) const OURS: ClockOffset = ClockOffset { least: 0, most: 0 };
-const MOST_APART_MICROS: i64 = 1_000_000;
 
 #[cfg(test)]
 mod tests {

@@ -15,6 +15,11 @@ use crate::{
     },
 };
 
+/// The release succeeded, but the user may not publish.
+const UNANNOUNCED: i64 = 5;
+/// What `PTTL` says of a key that does not exist.
+const NO_SUCH_KEY: i64 = -2;
+
 /// Decodes the reply to `command`. The connection has already checked its request ID.
 pub(crate) fn decode(command: Command, reply: &Value) -> Result<Answer, RedisError> {
     let answer = match (command, reply) {
@@ -104,11 +109,6 @@ pub(super) fn bytes(value: &Value) -> Option<&[u8]> {
         _ => None,
     }
 }
-
-/// The release succeeded, but the user may not publish.
-const UNANNOUNCED: i64 = 5;
-/// What `PTTL` says of a key that does not exist.
-const NO_SUCH_KEY: i64 = -2;
 
 /// The last argument of a script call. The script echoes it, alone or as the first element of an array.
 ///

@@ -9,6 +9,54 @@ use redis::{ErrorKind, RedisError};
 
 use super::tls_error::distrust;
 
+const ARGUMENTS: &str = ", with args beginning with";
+
+/// What a server says before it runs anything, and says again until somebody does something about it. (Of `WRONGTYPE`, our
+/// scripts make sure.)
+const LASTING: [&str; 7] =
+    ["CROSSSLOT", "DENIED", "NOAUTH", "NOPERM", "NOPROTO", "WRONGPASS", "WRONGTYPE"];
+/// What a server says before it runs anything, and may not say the next time.
+const PASSING: [&str; 12] = [
+    "ASK",
+    "BUSY",
+    "CLUSTERDOWN",
+    "LOADING",
+    "MASTERDOWN",
+    "MISCONF",
+    "MOVED",
+    "NOREPLICAS",
+    "NOSCRIPT",
+    "OOM",
+    "READONLY",
+    "TRYAGAIN",
+];
+/// The same as [`LASTING`], where there is no code: the library takes it from a refusal of `SELECT`, and has only words for why
+/// it reached none of a cluster's servers; and what is said of a missing right within a script begins with `ERR`.
+const LASTING_WORDS: [&str; 11] = [
+    "authentication required",
+    "authenticationfailed",
+    "in protected mode",
+    "no permissions to",
+    "user executing the script can't",
+    "acl failure in script",
+    "db index is out of range",
+    "select is not allowed in cluster mode",
+    // Of a certificate that one side does not accept. The alert `unknown_ca` is the only one that does not name it.
+    "certificate",
+    "unknownca",
+    "unknown ca",
+];
+const PROVIDER_FAILED: &str = "the credentials provider failed";
+/// By the server, and within a script by Redis and by Valkey.
+const UNKNOWN_COMMAND: [&str; 2] = ["unknown command", "unknown redis command"];
+/// What tells that a script has failed: servers name the place, unless it returns the error that a command gave it.
+const SCRIPT_WORDS: [&str; 4] = [
+    "@user_script",
+    "user executing the script can't",
+    "acl failure in script",
+    "the fencing counter holds no usable number",
+];
+
 /// Why a node did not answer.
 #[cfg_attr(
     not(all(feature = "cluster", feature = "sentinel")),
@@ -129,8 +177,6 @@ impl Failure {
     }
 }
 
-const ARGUMENTS: &str = ", with args beginning with";
-
 /// Whether waiting does not mend it, as a password, a right or the type of a key.
 pub(crate) fn is_lasting(error: &RedisError) -> bool {
     // What a provider of credentials says is no server's, whatever its words.
@@ -173,52 +219,6 @@ fn says(error: &RedisError, words: &[&str]) -> bool {
     let said = error.to_string().to_ascii_lowercase();
     words.iter().any(|words| said.contains(words))
 }
-
-/// What a server says before it runs anything, and says again until somebody does something about it. (Of `WRONGTYPE`, our
-/// scripts make sure.)
-const LASTING: [&str; 7] =
-    ["CROSSSLOT", "DENIED", "NOAUTH", "NOPERM", "NOPROTO", "WRONGPASS", "WRONGTYPE"];
-/// What a server says before it runs anything, and may not say the next time.
-const PASSING: [&str; 12] = [
-    "ASK",
-    "BUSY",
-    "CLUSTERDOWN",
-    "LOADING",
-    "MASTERDOWN",
-    "MISCONF",
-    "MOVED",
-    "NOREPLICAS",
-    "NOSCRIPT",
-    "OOM",
-    "READONLY",
-    "TRYAGAIN",
-];
-/// The same as [`LASTING`], where there is no code: the library takes it from a refusal of `SELECT`, and has only words for why
-/// it reached none of a cluster's servers; and what is said of a missing right within a script begins with `ERR`.
-const LASTING_WORDS: [&str; 11] = [
-    "authentication required",
-    "authenticationfailed",
-    "in protected mode",
-    "no permissions to",
-    "user executing the script can't",
-    "acl failure in script",
-    "db index is out of range",
-    "select is not allowed in cluster mode",
-    // Of a certificate that one side does not accept. The alert `unknown_ca` is the only one that does not name it.
-    "certificate",
-    "unknownca",
-    "unknown ca",
-];
-const PROVIDER_FAILED: &str = "the credentials provider failed";
-/// By the server, and within a script by Redis and by Valkey.
-const UNKNOWN_COMMAND: [&str; 2] = ["unknown command", "unknown redis command"];
-/// What tells that a script has failed: servers name the place, unless it returns the error that a command gave it.
-const SCRIPT_WORDS: [&str; 4] = [
-    "@user_script",
-    "user executing the script can't",
-    "acl failure in script",
-    "the fencing counter holds no usable number",
-];
 
 #[cfg(test)]
 mod tests {

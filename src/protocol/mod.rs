@@ -20,6 +20,16 @@ use crate::{
     types::validity::millis,
 };
 
+const ACQUIRE_TEXT: &str = include_str!("lua/acquire.lua");
+const TOUCH_TEXT: &str = include_str!("lua/touch.lua");
+const RELEASE_TEXT: &str = include_str!("lua/release.lua");
+const INSPECT_TEXT: &str = include_str!("lua/inspect.lua");
+
+static ACQUIRE: LazyLock<Script> = LazyLock::new(|| Script::new(ACQUIRE_TEXT));
+static TOUCH: LazyLock<Script> = LazyLock::new(|| Script::new(TOUCH_TEXT));
+static RELEASE: LazyLock<Script> = LazyLock::new(|| Script::new(RELEASE_TEXT));
+static INSPECT: LazyLock<Script> = LazyLock::new(|| Script::new(INSPECT_TEXT));
+
 /// How a command is put to the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Encoding {
@@ -184,16 +194,6 @@ pub(crate) fn scripts() -> [(&'static str, &'static str); 4] {
     ]
 }
 
-const ACQUIRE_TEXT: &str = include_str!("lua/acquire.lua");
-const TOUCH_TEXT: &str = include_str!("lua/touch.lua");
-const RELEASE_TEXT: &str = include_str!("lua/release.lua");
-const INSPECT_TEXT: &str = include_str!("lua/inspect.lua");
-
-static ACQUIRE: LazyLock<Script> = LazyLock::new(|| Script::new(ACQUIRE_TEXT));
-static TOUCH: LazyLock<Script> = LazyLock::new(|| Script::new(TOUCH_TEXT));
-static RELEASE: LazyLock<Script> = LazyLock::new(|| Script::new(RELEASE_TEXT));
-static INSPECT: LazyLock<Script> = LazyLock::new(|| Script::new(INSPECT_TEXT));
-
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
@@ -204,6 +204,9 @@ mod tests {
         key::{Fencing, Key},
         token::OwnerToken,
     };
+
+    const RANDOM: [&str; 3] = ["'PTTL'", "'TTL'", "'TIME'"];
+    const WRITING: [&str; 5] = ["'SET'", "'DEL'", "'PEXPIRE'", "'INCR", "'PUBLISH'"];
 
     /// Redis 6 with `lua-replicate-commands no` refuses to write after what differs from server to server, unless
     /// the script says first that its writes be replicated.
@@ -225,9 +228,6 @@ mod tests {
     fn has_one_of(line: &str, words: &[&str]) -> bool {
         words.iter().any(|word| line.contains(word))
     }
-
-    const RANDOM: [&str; 3] = ["'PTTL'", "'TTL'", "'TIME'"];
-    const WRITING: [&str; 5] = ["'SET'", "'DEL'", "'PEXPIRE'", "'INCR", "'PUBLISH'"];
 
     #[test]
     fn a_release_names_its_database_and_its_channel_if_it_may() {

@@ -4,6 +4,12 @@
 
 use redis::{Cmd, PushKind, RedisError, Value, VerbatimFormat, parse_redis_value};
 
+const END: &[u8] = b"\r\n";
+/// How many bytes a reply may have. The largest are lists of locks and foreign values, and have a thousandth of it.
+pub(crate) const LARGEST: usize = 16 << 20;
+/// How deep lists may lie in lists: deeper than any server's.
+const DEEPEST: usize = 16;
+
 /// Why there is no reply.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum NoReply {
@@ -100,12 +106,6 @@ fn length(text: &[u8]) -> Result<Option<usize>, NoReply> {
 fn number(text: &[u8]) -> Result<i64, NoReply> {
     str::from_utf8(text).ok().and_then(|text| text.parse().ok()).ok_or(NoReply::Sense)
 }
-
-const END: &[u8] = b"\r\n";
-/// How many bytes a reply may have. The largest are lists of locks and foreign values, and have a thousandth of it.
-pub(crate) const LARGEST: usize = 16 << 20;
-/// How deep lists may lie in lists: deeper than any server's.
-const DEEPEST: usize = 16;
 
 /// Takes the words of a command, in their order.
 pub(super) trait Arguments {

@@ -10,6 +10,27 @@ use std::{
 
 use tokio::time::Instant;
 
+const LONGEST_NAP: Duration = Duration::from_secs(1);
+
+static START: LazyLock<Start> = LazyLock::new(|| {
+    loop {
+        let now = Instant::now();
+        let since_boot = system::since_boot();
+        // Else the thread was held up between the two.
+        if now.elapsed() < MOST_BETWEEN {
+            return Start { now, since_boot, suspended: system::suspended(Duration::MAX) };
+        }
+    }
+});
+
+/// What a machine cannot sleep less than.
+const SHORTEST_SLEEP: Duration = Duration::from_millis(10);
+/// What lies between two readings, unless the thread was held up.
+const MOST_BETWEEN: Duration = Duration::from_millis(1);
+
+/// Beyond this, in the year 2223, a clock is wrong, and the nodes' counters would soon run out of exact numbers.
+const LATEST_MICROS: u64 = 8_000_000_000_000_000;
+
 /// The present, on a time line that does not stand still while the machine is suspended.
 ///
 /// It is tokio's clock (so tests can pause it) plus the time spent asleep since boot. Every deadline of
@@ -29,8 +50,6 @@ pub(crate) fn to_tokio(instant: Instant) -> Instant {
 pub(crate) fn wake_at(instant: Instant) -> Instant {
     to_tokio(instant).min(Instant::now() + LONGEST_NAP)
 }
-
-const LONGEST_NAP: Duration = Duration::from_secs(1);
 
 /// How long this machine has been suspended since this process first asked.
 fn suspended() -> Duration {
@@ -68,22 +87,6 @@ struct Start {
     since_boot: Duration,
     suspended: Duration,
 }
-
-static START: LazyLock<Start> = LazyLock::new(|| {
-    loop {
-        let now = Instant::now();
-        let since_boot = system::since_boot();
-        // Else the thread was held up between the two.
-        if now.elapsed() < MOST_BETWEEN {
-            return Start { now, since_boot, suspended: system::suspended(Duration::MAX) };
-        }
-    }
-});
-
-/// What a machine cannot sleep less than.
-const SHORTEST_SLEEP: Duration = Duration::from_millis(10);
-/// What lies between two readings, unless the thread was held up.
-const MOST_BETWEEN: Duration = Duration::from_millis(1);
 
 #[cfg(any(target_os = "linux", target_os = "android"))]
 mod system {
@@ -162,9 +165,6 @@ pub(crate) fn wall_micros() -> u64 {
         .and_then(|since| u64::try_from(since.as_micros()).ok())
         .map_or(0, |micros| micros.min(LATEST_MICROS))
 }
-
-/// Beyond this, in the year 2223, a clock is wrong, and the nodes' counters would soon run out of exact numbers.
-const LATEST_MICROS: u64 = 8_000_000_000_000_000;
 
 #[cfg(test)]
 mod tests {

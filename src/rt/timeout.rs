@@ -13,6 +13,10 @@ use std::{
 use pin_project::pin_project;
 use tokio::time::{Instant, Sleep, sleep_until};
 
+const PARTS: u32 = 4;
+/// Instants have an end, but a wait may have none.
+const LONGEST: Duration = Duration::from_secs(86_400 * 365);
+
 /// Waits for `work`, unless it takes so long.
 pub(crate) fn unless_silent<F: Future>(
     longest: Duration,
@@ -72,10 +76,6 @@ fn end_of_part(part: Duration, until: Option<Instant>) -> Instant {
     let end = Instant::now() + part;
     until.map_or(end, |until| until.min(end))
 }
-
-const PARTS: u32 = 4;
-/// Instants have an end, but a wait may have none.
-const LONGEST: Duration = Duration::from_secs(86_400 * 365);
 
 #[cfg(test)]
 mod tests {

@@ -38,6 +38,23 @@ use super::ASKING;
 use super::{standalone::connect_tcp, tls::secured};
 use crate::{rt::lock, targets};
 
+#[cfg(feature = "tls-rustls")]
+const NO_PEM: (ErrorKind, &str) = (
+    ErrorKind::InvalidClientConfig,
+    "a certificate or its key is not in PEM, which has lines of their own for BEGIN and END",
+);
+#[cfg(feature = "tls-rustls")]
+const ENCRYPTED: (ErrorKind, &str) = (
+    ErrorKind::InvalidClientConfig,
+    "the key is encrypted; write it without its passphrase, as `openssl pkey` does",
+);
+#[cfg(feature = "tls-rustls")]
+const DAMAGED: (ErrorKind, &str) =
+    (ErrorKind::InvalidClientConfig, "one of the certificates to trust is damaged");
+
+const DEFAULT_USER: &str = "default";
+const SHORTEST_LIFE: Duration = Duration::from_secs(1);
+
 /// Who is asked for credentials, and the certificates for TLS.
 #[derive(Clone, Default)]
 pub(crate) struct Access {
@@ -144,20 +161,6 @@ fn unreadable(certificates: &TlsCertificates) -> RedisError {
     let are_read = are_ours_read && certificates.root_cert.iter().all(is_read);
     if are_read { DAMAGED.into() } else { NO_PEM.into() }
 }
-
-#[cfg(feature = "tls-rustls")]
-const NO_PEM: (ErrorKind, &str) = (
-    ErrorKind::InvalidClientConfig,
-    "a certificate or its key is not in PEM, which has lines of their own for BEGIN and END",
-);
-#[cfg(feature = "tls-rustls")]
-const ENCRYPTED: (ErrorKind, &str) = (
-    ErrorKind::InvalidClientConfig,
-    "the key is encrypted; write it without its passphrase, as `openssl pkey` does",
-);
-#[cfg(feature = "tls-rustls")]
-const DAMAGED: (ErrorKind, &str) =
-    (ErrorKind::InvalidClientConfig, "one of the certificates to trust is damaged");
 
 /// A user, a password or token, and how long it is valid: what the provider of
 /// [`Node::with_credentials`](crate::Node::with_credentials) returns. `Debug` does not show the password.
@@ -386,6 +389,3 @@ impl Feed {
 fn not_given(error: &(dyn StdError + Send + Sync)) -> RedisError {
     (ErrorKind::Io, "the credentials provider failed", error.to_string()).into()
 }
-
-const DEFAULT_USER: &str = "default";
-const SHORTEST_LIFE: Duration = Duration::from_secs(1);

@@ -41,6 +41,17 @@ use crate::{
     rt::{lock, random},
 };
 
+/// How many addresses are told.
+const MOST_NAMED: usize = 5;
+/// How often a command is sent again, along redirections and where its slot is on the way or without a master, with
+/// pauses from 10 to 200 ms in between: for less than the node timeout by default, so that its error is told.
+const RETRIES: u32 = 6;
+
+const REST: Duration = Duration::from_millis(10);
+
+/// The time for two connections to one server: the second is for a client that has two reasons at once.
+const FOR_TWO: Duration = Duration::from_millis(500);
+
 /// A Redis Cluster.
 #[derive(Clone)]
 pub(crate) struct Cluster {
@@ -207,12 +218,6 @@ async fn leads_anywhere(connection: &mut ClusterConnection, visits: &Visits) -> 
     }
 }
 
-/// How many addresses are told.
-const MOST_NAMED: usize = 5;
-/// How often a command is sent again, along redirections and where its slot is on the way or without a master, with
-/// pauses from 10 to 200 ms in between: for less than the node timeout by default, so that its error is told.
-const RETRIES: u32 = 6;
-
 /// The addresses that one connection to a cluster begins with.
 #[derive(Clone, Default)]
 pub(super) struct Visits(Arc<SharedVisits>);
@@ -289,8 +294,6 @@ impl AsyncDNSResolver for Visits {
     }
 }
 
-const REST: Duration = Duration::from_millis(10);
-
 /// When each server was connected to last, and before that.
 ///
 /// Where the client loses its servers, it asks those that it knows anew, with a new connection each time and without a pause.
@@ -311,9 +314,6 @@ impl Pace {
         is_free
     }
 }
-
-/// The time for two connections to one server: the second is for a client that has two reasons at once.
-const FOR_TWO: Duration = Duration::from_millis(500);
 
 #[cfg(test)]
 mod tests {

@@ -15,6 +15,18 @@ use tokio::{
 
 use crate::{protocol::error::Failure, rt::lock};
 
+/// For any Redis, and at its end for what waits for the end of a header.
+const PING: &[u8] = b"PING\r\n\r\n";
+/// The shortest that a TLS server takes for a greeting, and turns down in its own protocol.
+const TLS_HELLO: &[u8] = &[TLS_HANDSHAKE, 3, 1, 0, 4, 1, 0, 0, 0];
+const DEFAULT_USER: &str = "default";
+const TLS_ALERT: u8 = 0x15;
+const TLS_HANDSHAKE: u8 = 0x16;
+/// How long an answer stands for the next failures of its kind.
+const FRESH: Duration = Duration::from_secs(10);
+const LONGEST_ANSWER: usize = 256;
+const LONGEST_SHOWN: usize = 60;
+
 /// What a node last said to a stranger.
 #[derive(Debug, Default)]
 pub(crate) struct Stranger {
@@ -177,18 +189,6 @@ fn printable(said: &[u8]) -> String {
     let line = String::from_utf8_lossy(line);
     line.chars().take(LONGEST_SHOWN).map(|c| if c.is_control() { '.' } else { c }).collect()
 }
-
-/// For any Redis, and at its end for what waits for the end of a header.
-const PING: &[u8] = b"PING\r\n\r\n";
-/// The shortest that a TLS server takes for a greeting, and turns down in its own protocol.
-const TLS_HELLO: &[u8] = &[TLS_HANDSHAKE, 3, 1, 0, 4, 1, 0, 0, 0];
-const DEFAULT_USER: &str = "default";
-const TLS_ALERT: u8 = 0x15;
-const TLS_HANDSHAKE: u8 = 0x16;
-/// How long an answer stands for the next failures of its kind.
-const FRESH: Duration = Duration::from_secs(10);
-const LONGEST_ANSWER: usize = 256;
-const LONGEST_SHOWN: usize = 60;
 
 #[cfg(test)]
 mod tests {

@@ -9,6 +9,9 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use crate::protocol::resp::{self, NoReply};
 
+/// The bytes that are read at a time.
+const AT_ONCE: usize = 1 << 13;
+
 /// A connection of our own on which everything is said that comes before commands.
 pub(crate) struct Stream {
     pub(crate) reader: Box<dyn AsyncRead + Send + Unpin>,
@@ -152,9 +155,6 @@ fn refused(kind: ErrorKind, what: &'static str, error: &RedisError) -> RedisErro
     let [code, words] = [error.code(), error.detail()].map(Option::unwrap_or_default);
     (kind, what, format!("{code} {words}")).into()
 }
-
-/// The bytes that are read at a time.
-const AT_ONCE: usize = 1 << 13;
 
 #[cfg(test)]
 mod tests {

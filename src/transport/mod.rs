@@ -47,6 +47,8 @@ use crate::{
     protocol::error::Failure,
 };
 
+const ASKING: Duration = Duration::from_secs(5);
+
 /// A Redis deployment, and how to connect to it.
 #[derive(Clone)]
 pub(crate) enum Source {
@@ -335,8 +337,6 @@ impl Source {
 fn is_tls(info: &ConnectionInfo) -> bool {
     matches!(info.addr(), ConnectionAddr::TcpTls { .. })
 }
-
-const ASKING: Duration = Duration::from_secs(5);
 
 impl Source {
     /// Reads a URL. It may hold a password, so that no error repeats it.

@@ -9,6 +9,9 @@ use redis::{RedisError, aio::MultiplexedConnection};
 use super::url;
 use crate::protocol::error::Failure;
 
+/// Long enough for our own timeout to come first.
+const NEVER: Duration = Duration::from_secs(365 * 24 * 60 * 60);
+
 /// Connects a lane to one server. It is left to the node timeout how long to wait: a pool's connection has the library's
 /// own 500 ms otherwise.
 pub(super) async fn create<M>(manager: &M) -> Result<MultiplexedConnection, Failure>
@@ -41,9 +44,6 @@ pub(super) fn address_of(pool: &Pool) -> Option<String> {
 pub(super) fn is_tls(pool: &Pool) -> bool {
     format!("{:?}", pool.manager()).contains("addr: TcpTls {")
 }
-
-/// Long enough for our own timeout to come first.
-const NEVER: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
 #[cfg(test)]
 mod tests {

@@ -18,6 +18,9 @@ use super::handshake::Stream;
 use crate::simulation::LONGEST_SILENCE;
 use crate::types::Few;
 
+#[cfg(not(test))]
+const LONGEST_SILENCE: Duration = Duration::from_secs(5);
+
 /// A way to a node that was just opened.
 pub(crate) enum Opened {
     /// It leads to one server, in plain text or through rustls.
@@ -167,6 +170,3 @@ pub(crate) fn gather(replies: Vec<Result<Value, RedisError>>) -> LibraryReplies 
         _ => Ok(replies.into()),
     }
 }
-
-#[cfg(not(test))]
-const LONGEST_SILENCE: Duration = Duration::from_secs(5);

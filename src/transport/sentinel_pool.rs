@@ -13,6 +13,12 @@ use tokio::time::{Instant, sleep, timeout};
 use super::{ASKING, Connected, pool, redis_rs::Opened};
 use crate::protocol::error::Failure;
 
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The interval of lookups while nothing suggests a failover, and the delay after an error.
+const SLOW_INTERVAL: Duration = Duration::from_secs(5);
+/// How long the master is looked up at every poll after connecting, and after the number of replicas has changed.
+const FAILOVER_WINDOW: Duration = Duration::from_secs(15);
+
 pub(super) async fn connect(pool: &Pool) -> Result<Connected, Failure> {
     let master = pool::create(pool.manager()).await?;
     let failover = Box::pin(wait_for_failover(pool.clone(), master.clone()));
@@ -55,9 +61,3 @@ async fn previous_replication_id(pool: &Pool) -> Option<String> {
 async fn replication_info(server: &mut MultiplexedConnection) -> Option<InfoDict> {
     cmd("INFO").arg("replication").query_async(server).await.ok()
 }
-
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The interval of lookups while nothing suggests a failover, and the delay after an error.
-const SLOW_INTERVAL: Duration = Duration::from_secs(5);
-/// How long the master is looked up at every poll after connecting, and after the number of replicas has changed.
-const FAILOVER_WINDOW: Duration = Duration::from_secs(15);

@@ -31,6 +31,16 @@ use super::{
 };
 use crate::protocol::error::Failure;
 
+/// Commands that may wait for the connection's driver: more than there will ever be, since a caller that finds the
+/// queue full loses its place in the order. It takes memory only as it fills.
+pub(super) const QUEUE_SIZE: usize = 1 << 20;
+
+/// How long a connection is idle before its peer is asked for a sign, and a third of it where that does not come.
+const FIRST_PROBE: Duration = Duration::from_secs(30);
+/// How long what was sent may go without a sign that it has arrived.
+#[cfg(any(target_os = "android", target_os = "fuchsia", target_os = "linux"))]
+const LONGEST_UNACKNOWLEDGED: Duration = Duration::from_secs(30);
+
 /// Connects a lane, and finds out why if that comes to nothing.
 pub(super) async fn connect(
     client: &Client,
@@ -119,10 +129,6 @@ pub(super) fn config(credentials: Option<Feeds>) -> AsyncConnectionConfig {
         None => config,
     }
 }
-
-/// Commands that may wait for the connection's driver: more than there will ever be, since a caller that finds the
-/// queue full loses its place in the order. It takes memory only as it fills.
-pub(super) const QUEUE_SIZE: usize = 1 << 20;
 
 /// Connects to a server over TCP, with TLS or without, or a Unix socket. `None`: it is reached in another way.
 pub(super) async fn connect_native(
@@ -221,9 +227,3 @@ pub(super) fn completed(info: ConnectionInfo) -> ConnectionInfo {
     };
     info.set_tcp_settings(settings)
 }
-
-/// How long a connection is idle before its peer is asked for a sign, and a third of it where that does not come.
-const FIRST_PROBE: Duration = Duration::from_secs(30);
-/// How long what was sent may go without a sign that it has arrived.
-#[cfg(any(target_os = "android", target_os = "fuchsia", target_os = "linux"))]
-const LONGEST_UNACKNOWLEDGED: Duration = Duration::from_secs(30);

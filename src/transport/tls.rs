@@ -10,6 +10,12 @@ use rustls::{
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
+/// Trusts those whom the system trusts.
+static SYSTEMS: LazyLock<Option<Arc<ClientConfig>>> = LazyLock::new(|| {
+    let none = TlsCertificates { client_tls: None, root_cert: None };
+    config(&none).map(Arc::new)
+});
+
 /// Has the server prove that it is this host. `None`: it has not, or nobody can tell: the library finds out why.
 pub(super) async fn secured(
     stream: TcpStream,
@@ -23,12 +29,6 @@ pub(super) async fn secured(
     let host = ServerName::try_from(host.to_owned()).ok()?;
     TlsConnector::from(config).connect(host, stream).await.ok()
 }
-
-/// Trusts those whom the system trusts.
-static SYSTEMS: LazyLock<Option<Arc<ClientConfig>>> = LazyLock::new(|| {
-    let none = TlsCertificates { client_tls: None, root_cert: None };
-    config(&none).map(Arc::new)
-});
 
 fn config(certificates: &TlsCertificates) -> Option<ClientConfig> {
     let TlsCertificates { client_tls, root_cert } = certificates;

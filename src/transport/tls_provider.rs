@@ -1,5 +1,10 @@
 //! Whether TLS can begin: rustls panics at the first connection if nobody has chosen its cryptography.
 
+/// What to do about it.
+pub(crate) const NO_PROVIDER: &str = "TLS with rustls needs a crypto provider: enable exactly one of rustls' features \
+    `ring` and `aws_lc_rs`, or call `rustls::crypto::ring::default_provider().install_default()` before you build the \
+    manager";
+
 /// Whether rustls knows which cryptography to use. The application chooses it, or rustls' features do if they leave
 /// no choice.
 #[cfg(feature = "tls-rustls")]
@@ -12,11 +17,6 @@ pub(crate) fn has_provider() -> bool {
 pub(crate) const fn has_provider() -> bool {
     true
 }
-
-/// What to do about it.
-pub(crate) const NO_PROVIDER: &str = "TLS with rustls needs a crypto provider: enable exactly one of rustls' features \
-    `ring` and `aws_lc_rs`, or call `rustls::crypto::ring::default_provider().install_default()` before you build the \
-    manager";
 
 /// Which of rustls' features are on, whichever crate of the program has asked for them. Nothing else tells: rustls itself
 /// answers with a panic. The names of its modules hide those below, where it has them.

@@ -6,6 +6,21 @@ use std::{sync::Arc, time::Duration};
 
 use crate::error::{Error, Result};
 
+/// How many bytes a key may have, and as many the prefix before it.
+pub(crate) const LONGEST_KEY: usize = 512;
+
+const FENCE: &str = ":fence";
+const RELEASED: &str = ":released";
+/// What the names of channel and counter have beside that of the lock.
+const AROUND: usize = 2 * "{}".len() + RELEASED.len() + FENCE.len();
+
+/// How long a counter outlives the last use of its key, unless the caller says otherwise.
+pub(crate) const RETENTION: Duration = Duration::from_secs(24 * 60 * 60);
+/// In a simulation a day takes seconds.
+const SHORTEST_RETENTION: Duration =
+    if cfg!(test) { Duration::from_millis(500) } else { Duration::from_secs(60) };
+const LONGEST_RETENTION: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+
 /// A key as the caller gave it, and the three names under which Redis knows it.
 #[derive(Debug)]
 pub(crate) struct Key {
@@ -39,9 +54,6 @@ impl Fence {
         self.retention / 10
     }
 }
-
-/// How many bytes a key may have, and as many the prefix before it.
-pub(crate) const LONGEST_KEY: usize = 512;
 
 /// Refuses a prefix that is too long.
 pub(crate) fn check_prefix(prefix: &str) -> Result<()> {
@@ -138,11 +150,6 @@ fn hashed_part(key: &str) -> &str {
     hash_tag(key).unwrap_or(key)
 }
 
-const FENCE: &str = ":fence";
-const RELEASED: &str = ":released";
-/// What the names of channel and counter have beside that of the lock.
-const AROUND: usize = 2 * "{}".len() + RELEASED.len() + FENCE.len();
-
 /// What is counted for a lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Fencing {
@@ -165,13 +172,6 @@ pub(crate) fn check_retention(retention: Duration) -> Result<()> {
         "`fencing_retention` must be from 1 minute to 30 days, not {retention:?}"
     )))
 }
-
-/// How long a counter outlives the last use of its key, unless the caller says otherwise.
-pub(crate) const RETENTION: Duration = Duration::from_secs(24 * 60 * 60);
-/// In a simulation a day takes seconds.
-const SHORTEST_RETENTION: Duration =
-    if cfg!(test) { Duration::from_millis(500) } else { Duration::from_secs(60) };
-const LONGEST_RETENTION: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
 #[cfg(test)]
 mod tests {

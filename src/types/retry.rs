@@ -4,6 +4,8 @@ use std::{fmt, sync::Arc, time::Duration};
 
 use crate::rt::random;
 
+const SHORTEST_DELAY: Duration = Duration::from_millis(1);
+
 /// The delays between the attempts of an [`acquire`](crate::LockRequest::acquire), and their number.
 ///
 /// Without [`max_retries`](Self::max_retries), the number of attempts has no limit. A delay of zero still pauses for 1
@@ -164,8 +166,6 @@ fn grown(base: Duration, factor: f64, n: u32) -> Duration {
     let seconds = base.as_secs_f64() * factor.max(0.0).powi(exponent);
     Duration::try_from_secs_f64(seconds).unwrap_or(Duration::MAX)
 }
-
-const SHORTEST_DELAY: Duration = Duration::from_millis(1);
 
 #[cfg(test)]
 mod tests {

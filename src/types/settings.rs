@@ -16,6 +16,9 @@ use crate::{
     },
 };
 
+const SHORTEST_KEEP: Duration = Duration::from_millis(1);
+const LONGEST_KEEP: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+
 #[derive(Clone, Debug)]
 pub(crate) struct Settings {
     pub(crate) key_prefix: String,
@@ -90,9 +93,6 @@ pub(crate) fn check_keep(keep: Duration) -> Result<()> {
     }
     Err(Error::config(format!("`keep` must be from 1 ms to 30 days, not {keep:?}")))
 }
-
-const SHORTEST_KEEP: Duration = Duration::from_millis(1);
-const LONGEST_KEEP: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
 impl Default for Settings {
     fn default() -> Self {

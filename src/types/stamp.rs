@@ -7,6 +7,15 @@
 
 use std::time::Duration;
 
+pub(crate) const DIGITS: usize = 32;
+const RANDOM: usize = 24;
+const STAMPED: usize = RANDOM + 2;
+/// So many bits of a proposal are less than a second, or nearly so.
+const SECOND: u32 = 20;
+/// So many seconds the counter may have been ahead of the clock.
+const MOST_AHEAD: u64 = 60;
+const LONGEST_MS: u64 = 86_400_000;
+
 /// What is read from an owner token and the counter beside it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Stamp {
@@ -63,15 +72,6 @@ fn decode(code: u8) -> Option<Duration> {
     let code = u64::from(code.checked_sub(1)?);
     Some(Duration::from_millis((8 + code % 8) << (code / 8)))
 }
-
-pub(crate) const DIGITS: usize = 32;
-const RANDOM: usize = 24;
-const STAMPED: usize = RANDOM + 2;
-/// So many bits of a proposal are less than a second, or nearly so.
-const SECOND: u32 = 20;
-/// So many seconds the counter may have been ahead of the clock.
-const MOST_AHEAD: u64 = 60;
-const LONGEST_MS: u64 = 86_400_000;
 
 #[cfg(test)]
 mod tests {

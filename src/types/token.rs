@@ -10,6 +10,14 @@ use crate::{
     types::stamp::{self, Stamp},
 };
 
+/// What marks are made of.
+const MARK: char = '\u{1}';
+/// What stands between a holder's name and the secret. The scripts know it, too.
+const BEHIND_NAME: &str = "/\u{1}";
+
+const MOST_CHARACTERS: usize = 64;
+const MOST_BYTES: usize = 128;
+
 /// A number per key that grows strictly from holder to holder.
 ///
 /// Pass it to the resource that the lock protects, and let the resource refuse a number lower than the highest that it
@@ -238,11 +246,6 @@ impl Mark {
     }
 }
 
-/// What marks are made of.
-const MARK: char = '\u{1}';
-/// What stands between a holder's name and the secret. The scripts know it, too.
-const BEHIND_NAME: &str = "/\u{1}";
-
 impl fmt::Display for OwnerToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let secret = match self.name_and_secret() {
@@ -295,9 +298,6 @@ pub(crate) fn is_name(text: &str) -> bool {
         && text.chars().count() <= MOST_CHARACTERS
         && !text.contains(|c: char| c == '/' || c.is_control())
 }
-
-const MOST_CHARACTERS: usize = 64;
-const MOST_BYTES: usize = 128;
 
 #[cfg(test)]
 mod tests {

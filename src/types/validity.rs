@@ -7,6 +7,9 @@ use tokio::time::Instant;
 use super::Votes;
 use crate::error::{Error, Result};
 
+const SHORTEST_TTL: Duration = Duration::from_millis(1);
+pub(crate) const LONGEST_TTL: Duration = Duration::from_secs(24 * 60 * 60);
+
 /// The allowance for clocks that run at different rates: `factor * TTL + floor`.
 ///
 /// A lock is valid for its TTL minus this allowance, counted from before the first byte is sent. The default of 1 % and
@@ -103,9 +106,6 @@ pub(crate) fn supported_by(
 pub(crate) const fn quorum(nodes: usize) -> usize {
     nodes / 2 + 1
 }
-
-const SHORTEST_TTL: Duration = Duration::from_millis(1);
-pub(crate) const LONGEST_TTL: Duration = Duration::from_secs(24 * 60 * 60);
 
 #[cfg(test)]
 mod tests {

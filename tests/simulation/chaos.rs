@@ -12,6 +12,9 @@ use super::{
     world::{Setting, World},
 };
 
+/// In milliseconds.
+pub(super) const AN_HOUR: u64 = 3_600_000;
+
 pub(super) struct Chaos {
     world: Arc<World>,
     has_killed: bool,
@@ -225,6 +228,3 @@ impl Chaos {
         }
     }
 }
-
-/// In milliseconds.
-pub(super) const AN_HOUR: u64 = 3_600_000;

@@ -20,6 +20,8 @@ use super::{
 };
 use crate::{LockGuard, LockManager, LockRequest, Node, OwnerToken, Result, Retry, rt::lock};
 
+pub(super) const FOREVER: Duration = Duration::from_secs(100_000);
+
 /// A process and its manager.
 pub(super) struct Client {
     pub(super) process: Arc<Process>,
@@ -309,5 +311,3 @@ fn ask(
         Way::AcquireOrExtend => Box::pin(request.acquire_or_extend()),
     }
 }
-
-pub(super) const FOREVER: Duration = Duration::from_secs(100_000);

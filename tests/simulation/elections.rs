@@ -25,6 +25,11 @@ use super::{
 };
 use crate::{Election, Error, Leader, LockGuard, claim::command::Answer, rt::lock};
 
+/// How long it may take to be elected where others may have died.
+const LONGEST_CAMPAIGN: Duration = Duration::from_secs(20);
+/// How long an observer's look may take, if connections have to be given up first.
+const LONGEST_LOOK: Duration = Duration::from_secs(3);
+
 /// What is known of the terms of the election.
 #[derive(Default)]
 pub(super) struct Terms {
@@ -222,8 +227,3 @@ impl Oracle {
         told.find(missing).map(|told| told.process.name.clone())
     }
 }
-
-/// How long it may take to be elected where others may have died.
-const LONGEST_CAMPAIGN: Duration = Duration::from_secs(20);
-/// How long an observer's look may take, if connections have to be given up first.
-const LONGEST_LOOK: Duration = Duration::from_secs(3);

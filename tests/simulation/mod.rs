@@ -17,8 +17,6 @@
 )]
 #![allow(clippy::disallowed_methods, reason = "servers and clients spawn as callers do")]
 
-use std::{ops::Range, time::Instant};
-
 mod chaos;
 mod client;
 mod dice;
@@ -35,12 +33,19 @@ mod server;
 mod trace;
 mod world;
 
+use std::{ops::Range, time::Instant};
+
 pub(crate) use self::{
     network::{LONGEST_SILENCE, Wire},
     process::{in_this_process, proposal, suspended},
     server::Server,
 };
 use self::{plan::Kind, trace::Tracing, world::run};
+
+/// The default seeds. They are fixed, so that a slow machine tests as much as a fast one.
+const SEEDS: Range<u64> = 0..400;
+/// Seeds that once failed. Every kind of schedule runs all of them.
+const REGRESSION_SEEDS: [u64; 4] = [2081, 4548, 5625, 89067];
 
 #[test]
 fn nothing_goes_wrong_on_a_calm_day() {
@@ -166,8 +171,3 @@ fn number(text: &str) -> u64 {
 fn traced(kind: Kind, seed: u64) -> Vec<String> {
     run(kind, seed, Tracing::On).trace
 }
-
-/// The default seeds. They are fixed, so that a slow machine tests as much as a fast one.
-const SEEDS: Range<u64> = 0..400;
-/// Seeds that once failed. Every kind of schedule runs all of them.
-const REGRESSION_SEEDS: [u64; 4] = [2081, 4548, 5625, 89067];

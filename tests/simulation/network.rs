@@ -26,6 +26,11 @@ use super::{
 };
 use crate::rt::lock;
 
+/// How long a connection is silent before it is doubted: less than in life, so that it happens often.
+pub(crate) const LONGEST_SILENCE: Duration = Duration::from_millis(400);
+
+const LARGE: usize = 1 << 20;
+
 /// A client's end of a connection. As in production, its driver ends with the last clone.
 #[derive(Clone)]
 pub(crate) struct Wire {
@@ -316,8 +321,3 @@ async fn serve(seat: Seat, mut stream: DuplexStream) {
         }
     }
 }
-
-/// How long a connection is silent before it is doubted: less than in life, so that it happens often.
-pub(crate) const LONGEST_SILENCE: Duration = Duration::from_millis(400);
-
-const LARGE: usize = 1 << 20;

@@ -28,6 +28,13 @@ use crate::{
     types::{attempt_id::AttemptId, token::Mark},
 };
 
+/// How often a node is asked in peace for a lock that another has for long: by each who comes, and in each second that one
+/// waits.
+const MOST_A_TURN: usize = 8;
+const MOST_A_SECOND: usize = 2;
+/// Tokio's timers count in milliseconds.
+const A_TICK: Duration = Duration::from_millis(1);
+
 pub(super) struct Oracle {
     pub(super) plan: Plan,
     pub(super) trace: Arc<Trace>,
@@ -423,10 +430,3 @@ impl Oracle {
 fn is_chosen(owner: &str) -> bool {
     owner.starts_with("chosen")
 }
-
-/// How often a node is asked in peace for a lock that another has for long: by each who comes, and in each second that one
-/// waits.
-const MOST_A_TURN: usize = 8;
-const MOST_A_SECOND: usize = 2;
-/// Tokio's timers count in milliseconds.
-const A_TICK: Duration = Duration::from_millis(1);

@@ -4,6 +4,15 @@ use std::{ops::Range, time::Duration};
 
 use super::dice::Dice;
 
+/// What the semaphore is called whose slots are the keys.
+pub(super) const SEMAPHORE: &str = "s";
+/// What the election is called.
+pub(super) const ELECTION: &str = "e";
+/// In milliseconds.
+const A_DAY: Range<u64> = 86_400_000..86_400_001;
+/// The longest TTL of those that time may end.
+const LONGEST_LEASE: Duration = Duration::from_millis(1_500);
+
 /// What may happen in a schedule, and so what must hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
@@ -156,12 +165,3 @@ impl Plan {
         }
     }
 }
-
-/// What the semaphore is called whose slots are the keys.
-pub(super) const SEMAPHORE: &str = "s";
-/// What the election is called.
-pub(super) const ELECTION: &str = "e";
-/// In milliseconds.
-const A_DAY: Range<u64> = 86_400_000..86_400_001;
-/// The longest TTL of those that time may end.
-const LONGEST_LEASE: Duration = Duration::from_millis(1_500);

@@ -17,6 +17,9 @@ use tokio::time::Instant;
 
 use crate::rt::{clock, lock};
 
+/// What every wall clock shows at the start of a schedule that is not ahead.
+pub(super) const WALL_MICROS: u64 = 1_700_000_000_000_000;
+
 #[derive(Debug)]
 pub(crate) struct Process {
     pub(super) name: String,
@@ -173,6 +176,3 @@ pub(super) fn take_panic() -> bool {
 pub(super) fn now() -> Instant {
     Instant::now() + SUSPENDED.get().unwrap_or_default()
 }
-
-/// What every wall clock shows at the start of a schedule that is not ahead.
-pub(super) const WALL_MICROS: u64 = 1_700_000_000_000_000;

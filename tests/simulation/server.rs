@@ -32,6 +32,12 @@ use crate::{
     },
 };
 
+const AN_HOUR_AHEAD: u64 = WALL_MICROS + 3_600_000_000;
+/// Whoever is told of so much has no reason to ask again soon.
+const A_LONG_LIFE: Duration = Duration::from_secs(10);
+/// In seconds.
+const A_LONG_TIME: u64 = 1_000_000;
+
 pub(crate) struct Server {
     pub(crate) name: String,
     pub(super) setting: Arc<Setting>,
@@ -405,9 +411,3 @@ impl fmt::Display for Told<'_> {
 pub(super) fn short(token: u64) -> u64 {
     token % 10_000_000_000
 }
-
-const AN_HOUR_AHEAD: u64 = WALL_MICROS + 3_600_000_000;
-/// Whoever is told of so much has no reason to ask again soon.
-const A_LONG_LIFE: Duration = Duration::from_secs(10);
-/// In seconds.
-const A_LONG_TIME: u64 = 1_000_000;

@@ -30,6 +30,18 @@ use crate::{
     types::validity::quorum,
 };
 
+/// How long a waiter may sleep while its key is free.
+///
+/// A leftover on the key's first node refuses two looks, each about two seconds after the other.
+const LONGEST_SLEEP: Duration = Duration::from_secs(8);
+/// The same where nothing has ever broken: the release is heard of, and only contenders may be in the way. It is less than the
+/// time after which a waiter looks for what it may have missed.
+const LONGEST_PAUSE: Duration = Duration::from_millis(1_500);
+/// How long the workers may take to end their turns once nothing breaks any more.
+const PATIENCE: Duration = Duration::from_secs(20);
+/// Longer than any schedule.
+const LONGEST: Duration = Duration::from_secs(600);
+
 /// What everybody in a schedule shares.
 pub(crate) struct Setting {
     pub(super) plan: Plan,
@@ -347,15 +359,3 @@ impl World {
         }
     }
 }
-
-/// How long a waiter may sleep while its key is free.
-///
-/// A leftover on the key's first node refuses two looks, each about two seconds after the other.
-const LONGEST_SLEEP: Duration = Duration::from_secs(8);
-/// The same where nothing has ever broken: the release is heard of, and only contenders may be in the way. It is less than the
-/// time after which a waiter looks for what it may have missed.
-const LONGEST_PAUSE: Duration = Duration::from_millis(1_500);
-/// How long the workers may take to end their turns once nothing breaks any more.
-const PATIENCE: Duration = Duration::from_secs(20);
-/// Longer than any schedule.
-const LONGEST: Duration = Duration::from_secs(600);

@@ -30,6 +30,11 @@ use crate::{
     types::{attempt_id::AttemptId, key::Key, token::OwnerToken},
 };
 
+/// How long the first node alone may take over its vote.
+const CANVASS_PATIENCE: Duration = Duration::from_millis(20);
+/// How long the others are heard out once a round is lost.
+const HEARING: Duration = Duration::from_millis(20);
+
 /// Makes one attempt, and waits for its answers until then at the most. Dropping the future at any moment leaves no
 /// lock behind.
 pub(crate) async fn attempt(
@@ -295,11 +300,6 @@ impl<'a> Voting<'a> {
         })
     }
 }
-
-/// How long the first node alone may take over its vote.
-const CANVASS_PATIENCE: Duration = Duration::from_millis(20);
-/// How long the others are heard out once a round is lost.
-const HEARING: Duration = Duration::from_millis(20);
 
 /// What is to be locked, and how.
 #[derive(Clone)]

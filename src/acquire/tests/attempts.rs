@@ -9,6 +9,8 @@ use crate::{
     types::attempt_id::AttemptId,
 };
 
+const MILLI: Duration = Duration::from_millis(1);
+
 /// What a future comes to, and after how many milliseconds.
 async fn timed<T>(future: impl Future<Output = T>) -> (T, u128) {
     let began = Instant::now();
@@ -117,5 +119,3 @@ async fn one_node_of_three_cannot_say_that_a_ticket_is_void() {
     rig.faults[1].down();
     assert!(rig.manager.adopt(ticket).await.unwrap_err().is_unavailable());
 }
-
-const MILLI: Duration = Duration::from_millis(1);

@@ -12,6 +12,27 @@ use redlatch::internals::config::time;
 
 use crate::{exit, output::holder};
 
+const EXAMPLES: &str = "\
+Examples:
+  export REDLATCH_NODES=redis://127.0.0.1:6379
+  redlatch run nightly ./report.sh                 wait for the lock, run, release
+  redlatch run -n nightly ./report.sh              exit with 75 if another host is at it
+  redlatch run --permits 3 api ./import.sh         up to 3 at a time
+  redlatch lead scheduler ./scheduler              one leader, the others stand by
+  redlatch inspect nightly                         who holds it?
+  redlatch list                                    which locks are held?";
+
+const RUN_EXAMPLES: &str = "\
+Examples:
+  redlatch run nightly ./report.sh                       wait for the lock, run, release
+  redlatch run --wait 5m nightly ./report.sh             wait 5 minutes at most
+  redlatch run -n --min-hold 60s nightly ./report.sh     from cron on several hosts: run once
+  redlatch run --once 12h --wait 4h nightly ./report.sh  once a night, by the next host if it fails
+  redlatch run --permits 3 api ./import.sh               up to 3 at a time";
+
+/// Of a semaphore no more slots than these are looked at to tell who is in the way.
+const MOST_SHOWN: usize = 8;
+
 /// Run commands under distributed locks on Redis.
 ///
 /// A lock is a lease on one Redis server, or on a majority of several independent ones (Redlock). It expires after its
@@ -218,16 +239,6 @@ pub(crate) enum Task {
     Man { command: Option<String> },
 }
 
-const EXAMPLES: &str = "\
-Examples:
-  export REDLATCH_NODES=redis://127.0.0.1:6379
-  redlatch run nightly ./report.sh                 wait for the lock, run, release
-  redlatch run -n nightly ./report.sh              exit with 75 if another host is at it
-  redlatch run --permits 3 api ./import.sh         up to 3 at a time
-  redlatch lead scheduler ./scheduler              one leader, the others stand by
-  redlatch inspect nightly                         who holds it?
-  redlatch list                                    which locks are held?";
-
 #[derive(Args, Debug)]
 pub(crate) struct Run {
     /// Name of the lock
@@ -360,17 +371,6 @@ pub(crate) struct Lead {
     #[command(flatten)]
     pub(crate) work: Work,
 }
-
-const RUN_EXAMPLES: &str = "\
-Examples:
-  redlatch run nightly ./report.sh                       wait for the lock, run, release
-  redlatch run --wait 5m nightly ./report.sh             wait 5 minutes at most
-  redlatch run -n --min-hold 60s nightly ./report.sh     from cron on several hosts: run once
-  redlatch run --once 12h --wait 4h nightly ./report.sh  once a night, by the next host if it fails
-  redlatch run --permits 3 api ./import.sh               up to 3 at a time";
-
-/// Of a semaphore no more slots than these are looked at to tell who is in the way.
-const MOST_SHOWN: usize = 8;
 
 #[derive(Args, Debug)]
 pub(crate) struct Access {

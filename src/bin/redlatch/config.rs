@@ -32,6 +32,17 @@ use crate::{
     process::signals::{PASSED_ON, Signals},
 };
 
+const PREFIX: &str = "REDLATCH_KEY_PREFIX";
+const PREFIX_OPTION: &str = "--key-prefix";
+const LONG_TIMEOUT: Duration = Duration::from_secs(60);
+/// A byte order mark, and a space without a width.
+const INVISIBLE: [char; 2] = ['\u{feff}', '\u{200b}'];
+
+const VARIABLE: &str = "REDLATCH_NODES";
+
+/// How long a release may take at least.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
+
 impl Options {
     /// Takes from the environment what no option says.
     pub(crate) fn complete(&mut self, reporter: &Reporter) -> Result<(), Failure> {
@@ -134,12 +145,6 @@ fn nearest(name: &str) -> &'static str {
     nearest.copied().unwrap_or_default()
 }
 
-const PREFIX: &str = "REDLATCH_KEY_PREFIX";
-const PREFIX_OPTION: &str = "--key-prefix";
-const LONG_TIMEOUT: Duration = Duration::from_secs(60);
-/// A byte order mark, and a space without a width.
-const INVISIBLE: [char; 2] = ['\u{feff}', '\u{200b}'];
-
 /// A manager over one node, or over a quorum of several. It connects to nothing yet. The options have one URL a node then.
 pub(crate) fn manager(cli: &mut Cli, login: &Login) -> Result<LockManager, Failure> {
     let options = &mut cli.options;
@@ -218,11 +223,6 @@ fn nowhere(place: &Place) -> String {
     }
     text
 }
-
-const VARIABLE: &str = "REDLATCH_NODES";
-
-/// How long a release may take at least.
-const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What a connection begins with, beside what its URL says.
 #[derive(Debug)]

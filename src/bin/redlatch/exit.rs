@@ -50,6 +50,9 @@ const MEANINGS: &[(u8, &str)] = &[
     (SIGNALLED, "run, lead: signal n ended the command, or the wait for the lock"),
 ];
 
+/// What ended the command or the wait last; 0: it ended by itself.
+static LAST_SIGNAL: AtomicI32 = AtomicI32::new(0);
+
 /// The table as the help has it.
 pub(crate) fn help() -> String {
     let lines = MEANINGS.iter().map(|(code, meaning)| format!("  {:<7}{meaning}", shown(*code)));
@@ -91,9 +94,6 @@ pub(crate) fn by_raw_signal(signal: i32) -> u8 {
 pub(crate) fn code_of(signal: i32) -> u8 {
     u8::try_from(signal).map_or(u8::MAX, |signal| signal.saturating_add(SIGNALLED))
 }
-
-/// What ended the command or the wait last; 0: it ended by itself.
-static LAST_SIGNAL: AtomicI32 = AtomicI32::new(0);
 
 /// Why something was not done.
 #[derive(Debug)]

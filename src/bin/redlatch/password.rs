@@ -24,6 +24,15 @@ use tokio::{
 
 use crate::{output::format::span, process::child::OTHERS};
 
+/// How long the command may take.
+const LIMIT: Duration = Duration::from_secs(10);
+
+/// How many bytes it may print.
+const MOST: u64 = 64_000;
+
+/// How long an answer waits for a connection that has not had it.
+const FRESH: Duration = Duration::from_secs(10);
+
 /// Whom to ask for the password: a shell command, which runs once for all nodes that are connected to at a time.
 #[derive(Clone)]
 pub(crate) struct Password(Arc<Asker>);
@@ -189,15 +198,6 @@ impl Drop for Run {
         self.kill();
     }
 }
-
-/// How long the command may take.
-const LIMIT: Duration = Duration::from_secs(10);
-
-/// How many bytes it may print.
-const MOST: u64 = 64_000;
-
-/// How long an answer waits for a connection that has not had it.
-const FRESH: Duration = Duration::from_secs(10);
 
 #[cfg(test)]
 mod tests {

@@ -8,13 +8,20 @@ use std::{io, sync::Arc};
 use futures_util::FutureExt;
 use tokio::time::advance;
 
-use super::tally::Shortage;
-use super::{command::Released, fencing::Choice, *};
+use super::{command::Released, fencing::Choice, tally::Shortage, *};
 use crate::types::{
     attempt_id::AttemptId,
     key::{Fencing, Key},
     token::{FencingToken, OwnerToken},
 };
+
+/// The id of an owner token that is used once.
+const ALONE: AttemptId = AttemptId::EMPTY;
+const SECOND: Duration = Duration::from_secs(1);
+const TTL: Duration = Duration::from_secs(10);
+const VALID: Duration = Duration::from_secs(9);
+const ACQUIRE: Command = Command::Acquire { ttl: TTL, proposal: 7 };
+const EXTEND: Command = Command::Touch { ttl: Some(TTL), token: 7, mode: Touch::Extend };
 
 #[cfg(feature = "test-util")]
 impl Claim {
@@ -332,11 +339,3 @@ async fn votes_on_connections_that_do_not_stand_any_more_are_void() {
     assert_ne!(claim.read(ClaimState::choose), Choice::Agreed(7));
     assert!(!claim.hold(7, TTL, Span::none()));
 }
-
-/// The id of an owner token that is used once.
-const ALONE: AttemptId = AttemptId::EMPTY;
-const SECOND: Duration = Duration::from_secs(1);
-const TTL: Duration = Duration::from_secs(10);
-const VALID: Duration = Duration::from_secs(9);
-const ACQUIRE: Command = Command::Acquire { ttl: TTL, proposal: 7 };
-const EXTEND: Command = Command::Touch { ttl: Some(TTL), token: 7, mode: Touch::Extend };

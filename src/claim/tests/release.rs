@@ -3,6 +3,10 @@
 use super::*;
 use crate::{Error, claim::wait::Question};
 
+const GONE: Option<Released> = Some(Released::Gone { counter: 7 });
+const FORGOTTEN: Option<Released> = Some(Released::Gone { counter: 0 });
+const DELETED: Option<Released> = Some(Released::Deleted);
+
 /// Withdraws a claim and asks the nodes to release it. Returns the round.
 fn release(claim: &Claim) -> u32 {
     claim.withdraw();
@@ -43,10 +47,6 @@ fn command(claim: &Claim) -> (Option<u64>, Option<Duration>) {
     let Command::Release { announced, keep } = claim.release_command() else { panic!("a release") };
     (announced, keep.map(|keep| keep.time))
 }
-
-const GONE: Option<Released> = Some(Released::Gone { counter: 7 });
-const FORGOTTEN: Option<Released> = Some(Released::Gone { counter: 0 });
-const DELETED: Option<Released> = Some(Released::Deleted);
 
 #[tokio::test(start_paused = true)]
 async fn a_claim_is_released_where_it_was_asked_for_and_not_refused() {

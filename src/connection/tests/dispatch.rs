@@ -6,6 +6,9 @@ use redis::{ErrorKind, RedisError, parse_redis_value};
 
 use super::*;
 
+const RELEASED: &str = "<id>\r\n";
+const UNANNOUNCED: &str = "*2\r\n<id>\r\n:5\r\n";
+
 /// Has a command answered so. Returns in which form it went.
 fn exchange(connection: &Connection, asked: Entry, reply: &str) -> Encoding {
     post(connection, asked);
@@ -128,6 +131,3 @@ fn what_was_never_sent_is_not_counted_against_the_node() {
         assert_eq!(sum.0.load(Ordering::Relaxed), counted);
     }
 }
-
-const RELEASED: &str = "<id>\r\n";
-const UNANNOUNCED: &str = "*2\r\n<id>\r\n:5\r\n";

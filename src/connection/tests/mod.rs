@@ -35,6 +35,15 @@ use crate::{
     },
 };
 
+const NODE_TIMEOUT: Duration = Duration::from_millis(100);
+const TICK: Duration = Duration::from_millis(1);
+const TTL: Duration = Duration::from_secs(60);
+const ACQUIRE: Command = Command::Acquire { ttl: TTL, proposal: 7 };
+const RELEASE: Command = Command::Release { announced: Some(7), keep: None };
+const FIT: Standing = Standing { quarantined_until: None, barred: None };
+const TO_ONE_SERVER: bool = true;
+const TO_A_CLUSTER: bool = false;
+
 fn site() -> Arc<Site> {
     let name: Arc<str> = "a:1".into();
     Arc::new(Site {
@@ -259,12 +268,3 @@ async fn a_vote_counts_while_its_connection_is_being_proved() {
     connection.replace();
     assert!(!state.stands(connection.via));
 }
-
-const NODE_TIMEOUT: Duration = Duration::from_millis(100);
-const TICK: Duration = Duration::from_millis(1);
-const TTL: Duration = Duration::from_secs(60);
-const ACQUIRE: Command = Command::Acquire { ttl: TTL, proposal: 7 };
-const RELEASE: Command = Command::Release { announced: Some(7), keep: None };
-const FIT: Standing = Standing { quarantined_until: None, barred: None };
-const TO_ONE_SERVER: bool = true;
-const TO_A_CLUSTER: bool = false;

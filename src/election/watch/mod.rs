@@ -23,6 +23,13 @@ use crate::{
     },
 };
 
+/// What is released under a higher number had no term: an attempt that was given up, or an unfenced lock.
+const HIGHEST_TERM: u64 = 9_000_000_000_000_000;
+/// Redis counts in whole milliseconds, and those who wait are as quick.
+const EXPIRED: Duration = Duration::from_millis(5);
+const SHORTEST_PAUSE: Duration = Duration::from_millis(1);
+const FIRST_PAUSE: Duration = Duration::from_millis(8);
+
 /// Tells of each change of leader: see [`Election::observe`](super::Election::observe).
 ///
 /// It looks each third of the TTL, or when the leader's time is over, and at once when it hears that a leader has resigned.
@@ -242,13 +249,6 @@ impl fmt::Debug for LeaderWatch {
             .finish_non_exhaustive()
     }
 }
-
-/// What is released under a higher number had no term: an attempt that was given up, or an unfenced lock.
-const HIGHEST_TERM: u64 = 9_000_000_000_000_000;
-/// Redis counts in whole milliseconds, and those who wait are as quick.
-const EXPIRED: Duration = Duration::from_millis(5);
-const SHORTEST_PAUSE: Duration = Duration::from_millis(1);
-const FIRST_PAUSE: Duration = Duration::from_millis(8);
 
 #[cfg(test)]
 mod tests;

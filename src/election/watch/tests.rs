@@ -16,6 +16,8 @@ use crate::{
 
 const TTL: Duration = Duration::from_secs(30);
 
+const NONE: [u64; 0] = [];
+
 /// What one node says.
 #[derive(Clone, Copy)]
 enum Says {
@@ -78,8 +80,6 @@ impl LeaderWatch {
         terms
     }
 }
-
-const NONE: [u64; 0] = [];
 
 #[tokio::test(start_paused = true)]
 async fn a_leader_is_told_once() {

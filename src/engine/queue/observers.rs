@@ -11,6 +11,8 @@ use std::{
 use super::Queues;
 use crate::rt::lock;
 
+const MOST_REMEMBERED: usize = 256;
+
 /// The observers of a manager, by key and by number.
 #[derive(Debug, Default)]
 pub(super) struct Observers {
@@ -110,8 +112,6 @@ impl Heard {
         }
     }
 }
-
-const MOST_REMEMBERED: usize = 256;
 
 #[cfg(test)]
 mod tests {

@@ -5,9 +5,9 @@ use std::{io, slice::from_ref, time::Duration};
 use futures_util::FutureExt;
 use tokio::task::unconstrained;
 
-use super::slots::Slot;
 use super::{
     Signal::{Doubt, Notice, Recovery, Release},
+    slots::Slot,
     *,
 };
 use crate::{
@@ -15,6 +15,8 @@ use crate::{
     error::NodeError,
     types::{key::Fencing, token::OwnerToken},
 };
+
+const SECOND: Duration = Duration::from_secs(1);
 
 fn key(name: &str) -> [Arc<Key>; 1] {
     [Key::new("", name.to_owned(), Fencing::default()).unwrap().into()]
@@ -323,5 +325,3 @@ fn everything_has_happened_once_it_is_closed() {
     waiting.close();
     assert!(waits.iter_mut().all(|wait| wait.now_or_never().is_some()));
 }
-
-const SECOND: Duration = Duration::from_secs(1);

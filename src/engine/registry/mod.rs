@@ -24,6 +24,9 @@ use crate::{
     types::{Few, attempt_id::AttemptId, key::Key, settings::Settings, token::OwnerToken},
 };
 
+/// How many keys a line names.
+const MOST_NAMED: usize = 5;
+
 /// The claims of a manager that are not settled yet.
 #[derive(Debug)]
 pub(crate) struct Ledger {
@@ -184,9 +187,6 @@ impl Ledger {
         );
     }
 }
-
-/// How many keys a line names.
-const MOST_NAMED: usize = 5;
 
 #[derive(Debug, Default)]
 struct Claims {

@@ -20,6 +20,11 @@ use crate::{
     types::retry::{below, doubled},
 };
 
+const FIRST_PAUSE: Duration = Duration::from_millis(20);
+const LONGEST_PAUSE: Duration = Duration::from_secs(1);
+/// How many releases are asked for before others have their turn.
+const MOST_AT_A_TIME: usize = 256;
+
 impl Ledger {
     /// Asks every node that may hold a withdrawn claim's key to release it.
     pub(crate) fn release(&self, claim: &Arc<Claim>) {
@@ -158,8 +163,3 @@ impl Retries {
 fn pause_after(tries: u32) -> Duration {
     LONGEST_PAUSE.min(doubled(FIRST_PAUSE, tries.saturating_sub(1)))
 }
-
-const FIRST_PAUSE: Duration = Duration::from_millis(20);
-const LONGEST_PAUSE: Duration = Duration::from_secs(1);
-/// How many releases are asked for before others have their turn.
-const MOST_AT_A_TIME: usize = 256;

@@ -37,6 +37,28 @@ use crate::{
     types::event::RenewalEvent,
 };
 
+/// Why a lock has expired that was to be renewed, if no renewal has failed.
+const NOT_RUN: &str =
+    "its renewal was due, but the background task did not run: its runtime may be blocked";
+const NOT_ANSWERED: &str = "its renewal was not answered in time";
+/// For how long one lock may keep it from being told how others fared.
+const LONGEST_LOOK: Duration = Duration::from_millis(20);
+/// What is due within this time goes along.
+const QUANTUM: Duration = Duration::from_millis(20);
+const LARGEST_BATCH: usize = 256;
+/// Batches under way at one time, so that renewals leave room for acquires.
+const MOST_BATCHES: usize = 8;
+/// The same while no majority answers: one may hang on a connection that is dead.
+const FEWEST_BATCHES: usize = 2;
+const LONGEST_NAP: Duration = Duration::from_secs(1);
+const SHORTEST_PAUSE: Duration = Duration::from_millis(5);
+/// How many locks are gone through before others have their turn.
+const MOST_AT_A_TIME: usize = 1024;
+/// For how long a lock that no majority has answered for keeps others from asking.
+const REST_PER_LOCK: Duration = Duration::from_micros(80);
+
+const SWEPT_AT_A_TIME: usize = 2;
+
 /// The watched locks: for each there is the time of its next renewal and that of its deadline, and one more while its
 /// renewals fail.
 ///
@@ -402,26 +424,6 @@ fn next_renewal(claim: &Claim, now: Instant) -> Option<Instant> {
     claim.due_by(claim.renewal()?, now)
 }
 
-/// Why a lock has expired that was to be renewed, if no renewal has failed.
-const NOT_RUN: &str =
-    "its renewal was due, but the background task did not run: its runtime may be blocked";
-const NOT_ANSWERED: &str = "its renewal was not answered in time";
-/// For how long one lock may keep it from being told how others fared.
-const LONGEST_LOOK: Duration = Duration::from_millis(20);
-/// What is due within this time goes along.
-const QUANTUM: Duration = Duration::from_millis(20);
-const LARGEST_BATCH: usize = 256;
-/// Batches under way at one time, so that renewals leave room for acquires.
-const MOST_BATCHES: usize = 8;
-/// The same while no majority answers: one may hang on a connection that is dead.
-const FEWEST_BATCHES: usize = 2;
-const LONGEST_NAP: Duration = Duration::from_secs(1);
-const SHORTEST_PAUSE: Duration = Duration::from_millis(5);
-/// How many locks are gone through before others have their turn.
-const MOST_AT_A_TIME: usize = 1024;
-/// For how long a lock that no majority has answered for keeps others from asking.
-const REST_PER_LOCK: Duration = Duration::from_micros(80);
-
 #[derive(Debug, Default)]
 struct Agenda {
     entries: BTreeSet<Due>,
@@ -462,8 +464,6 @@ impl Agenda {
         self.entries.len()
     }
 }
-
-const SWEPT_AT_A_TIME: usize = 2;
 
 #[cfg(test)]
 mod tests;

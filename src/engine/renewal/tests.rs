@@ -16,6 +16,11 @@ use crate::{
     error::NodeError,
 };
 
+const SECOND: Duration = Duration::from_secs(1);
+const INTERVAL: Duration = Duration::from_millis(1);
+const LONG: Duration = Duration::from_secs(10);
+const TTL: Duration = Duration::from_secs(3600);
+
 /// A schedule of its own for the locks of a manager, which renews none of them itself.
 struct Scene {
     nodes: Vec<Node>,
@@ -405,8 +410,3 @@ async fn after_an_unanswered_batch_the_next_rests_and_each_answer_doubles_the_ro
     assert_eq!(schedule.next_due(), Some(rested));
     assert!(schedule.take_due(rested).is_some());
 }
-
-const SECOND: Duration = Duration::from_secs(1);
-const INTERVAL: Duration = Duration::from_millis(1);
-const LONG: Duration = Duration::from_secs(10);
-const TTL: Duration = Duration::from_secs(3600);

@@ -36,6 +36,9 @@ use crate::{
     rt::{self, lock, timeout::unless_silent},
 };
 
+/// How long a new connection waits for the other Sentinels once a majority agrees.
+const MAX_REPORT_GRACE: Duration = Duration::from_millis(250);
+
 /// A deployment under Sentinel.
 #[derive(Clone)]
 pub(crate) struct Sentinel {
@@ -281,6 +284,3 @@ fn is_text(value: &Value, text: &str) -> bool {
         _ => false,
     }
 }
-
-/// How long a new connection waits for the other Sentinels once a majority agrees.
-const MAX_REPORT_GRACE: Duration = Duration::from_millis(250);

@@ -22,6 +22,10 @@ use crate::{
     },
 };
 
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const RECONNECT_DELAY: Duration = Duration::from_secs(1);
+const PERMANENT_ERROR_DELAY: Duration = Duration::from_secs(5);
+
 /// Makes progress only in [`update`](Self::update). Dropping it closes its connections.
 pub(super) struct Poller {
     polls: SelectAll<BoxStream<'static, (usize, Result<Master, Failure>)>>,
@@ -146,7 +150,3 @@ fn config_epoch(state: Value) -> Option<u64> {
     let mut fields: HashMap<String, Value> = redis::from_redis_value(state).ok()?;
     redis::from_redis_value(fields.remove("config-epoch")?).ok()
 }
-
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
-const RECONNECT_DELAY: Duration = Duration::from_secs(1);
-const PERMANENT_ERROR_DELAY: Duration = Duration::from_secs(5);

@@ -24,6 +24,42 @@ use crate::{
     targets,
 };
 
+/// How URLs begin that were meant otherwise.
+const MISTAKEN: &[&str] = &["http://", "https://", "tcp://"];
+
+const SCHEMES: &str = "it must begin with redis://, as in redis://localhost:6379, or with rediss:// (TLS), \
+                       redis-cluster://, redis-sentinel:// or redis+unix:// (a socket)";
+
+const QUOTES: [char; 2] = ['"', '\''];
+
+const QUOTED: &str =
+    "it has quotes around it; remove them, or write one pair around the whole list";
+
+const ENCODE: &str = "it has an unexpected @; in user and password, percent-encode special characters: # as %23, / as %2F, ? as %3F, @ as %40, : as %3A, % as %25";
+
+const CUT_OFF: &str = "what follows its # or ? may be a part of a password; there, write them as %23 and %3F, and an @ before \
+                       the host";
+
+const ONE_EACH: &str = "it has a comma; each node needs its own URL (only clusters and Sentinels list several servers: \
+                        redis-cluster://host1:7000,host2:7000 and \
+                        redis-sentinel://host1:26379,host2:26379/mymaster)";
+
+const SERVERS: &str =
+    "use the URL of a single server here: redis://host:port, or rediss:// for TLS";
+
+const PORT: &str = "its port must be a number from 1 to 65535; put an @ after user and password";
+
+const NO_TLS: &str = "TLS needs the feature `tls-rustls` or `tls-native-tls` of redlatch";
+
+const BRACKETS: UrlFault =
+    UrlFault::new("an IPv6 address needs brackets, as in redis://[::1]:6379");
+
+const PERCENT: UrlFault =
+    UrlFault::new("a % must be followed by two hexadecimal digits; write a literal % as %25");
+
+const MASTER_NAME: &str = "the name of the master (letters, digits and . - _) must follow the Sentinels, \
+                                      as in redis-sentinel://host1:26379,host2:26379/mymaster";
+
 /// What a URL leads to.
 #[derive(Debug)]
 pub(crate) enum Target {
@@ -312,39 +348,6 @@ fn is_database(path: &str) -> bool {
     path.trim_matches('/').bytes().all(|byte| byte.is_ascii_digit())
 }
 
-/// How URLs begin that were meant otherwise.
-const MISTAKEN: &[&str] = &["http://", "https://", "tcp://"];
-
-const SCHEMES: &str = "it must begin with redis://, as in redis://localhost:6379, or with rediss:// (TLS), \
-                       redis-cluster://, redis-sentinel:// or redis+unix:// (a socket)";
-
-const QUOTES: [char; 2] = ['"', '\''];
-
-const QUOTED: &str =
-    "it has quotes around it; remove them, or write one pair around the whole list";
-
-const ENCODE: &str = "it has an unexpected @; in user and password, percent-encode special characters: # as %23, / as %2F, ? as %3F, @ as %40, : as %3A, % as %25";
-
-const CUT_OFF: &str = "what follows its # or ? may be a part of a password; there, write them as %23 and %3F, and an @ before \
-                       the host";
-
-const ONE_EACH: &str = "it has a comma; each node needs its own URL (only clusters and Sentinels list several servers: \
-                        redis-cluster://host1:7000,host2:7000 and \
-                        redis-sentinel://host1:26379,host2:26379/mymaster)";
-
-const SERVERS: &str =
-    "use the URL of a single server here: redis://host:port, or rediss:// for TLS";
-
-const PORT: &str = "its port must be a number from 1 to 65535; put an @ after user and password";
-
-const NO_TLS: &str = "TLS needs the feature `tls-rustls` or `tls-native-tls` of redlatch";
-
-const BRACKETS: UrlFault =
-    UrlFault::new("an IPv6 address needs brackets, as in redis://[::1]:6379");
-
-const PERCENT: UrlFault =
-    UrlFault::new("a % must be followed by two hexadecimal digits; write a literal % as %25");
-
 /// `user:password@host:port,host:port/database?parameters`.
 fn cluster(rest: &str, security: Security) -> Result<(Target, Ignored), UrlFault> {
     let parts = Parts::of(rest);
@@ -394,9 +397,6 @@ fn infos(
     let info = |address: Authority| info(address.over(security), settings.clone());
     addresses.into_iter().map(info).collect()
 }
-
-const MASTER_NAME: &str = "the name of the master (letters, digits and . - _) must follow the Sentinels, \
-                                      as in redis-sentinel://host1:26379,host2:26379/mymaster";
 
 #[cfg(test)]
 mod tests;

@@ -10,6 +10,14 @@ use redis::ConnectionAddr;
 
 use super::{BRACKETS, CUT_OFF, ENCODE, ONE_EACH, PORT, UrlFault, cut, is_database};
 
+const LONGEST_WORD: usize = 32;
+
+/// How many characters a host name may have: no DNS answers longer ones.
+const LONGEST_HOST: usize = 253;
+
+pub(super) const DEFAULT_PORT: u16 = 6379;
+pub(super) const SENTINEL_PORT: u16 = 26379;
+
 /// What stands behind `://`, cut apart.
 #[derive(Debug)]
 pub(super) struct Parts<'a> {
@@ -70,8 +78,6 @@ pub(super) fn is_word(name: &str) -> bool {
     let is_letter = |c: char| c.is_ascii_alphabetic() || matches!(c, '_' | '-');
     !name.is_empty() && name.len() <= LONGEST_WORD && name.chars().all(is_letter)
 }
-
-const LONGEST_WORD: usize = 32;
 
 /// Host and port.
 pub(super) struct Authority {
@@ -134,9 +140,6 @@ impl Authority {
         }
     }
 }
-
-/// How many characters a host name may have: no DNS answers longer ones.
-const LONGEST_HOST: usize = 253;
 
 /// Whether this may be the name of a host, or its IPv4 address.
 pub(super) fn is_host(text: &str) -> bool {
@@ -214,6 +217,3 @@ pub(super) fn is_master_name(name: &str) -> bool {
     let is_part = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
     !name.is_empty() && name.chars().all(is_part)
 }
-
-pub(super) const DEFAULT_PORT: u16 = 6379;
-pub(super) const SENTINEL_PORT: u16 = 26379;

@@ -11,6 +11,33 @@ use super::{
     parts::{Parts, Scheme, is_word},
 };
 
+/// All that may.
+const PARAMETERS: &[Parameter] = &[
+    Parameter { name: "db", of: Scope::All, read: Draft::database },
+    Parameter { name: "protocol", of: Scope::All, read: Draft::protocol },
+    Parameter { name: "client_info", of: Scope::All, read: Draft::client_info },
+    Parameter { name: "user", of: Scope::Sockets, read: |draft, text| draft.login.user(text) },
+    Parameter { name: "pass", of: Scope::Sockets, read: |draft, text| draft.login.password(text) },
+    Parameter {
+        name: "sentinel_user",
+        of: Scope::Sentinels,
+        read: |draft, text| draft.sentinels.user(text),
+    },
+    Parameter {
+        name: "sentinel_pass",
+        of: Scope::Sentinels,
+        read: |draft, text| draft.sentinels.password(text),
+    },
+];
+
+/// That a password ends early, at a mark that was meant to be a part of it.
+const CUT_SHORT: UrlFault = UrlFault::new(
+    "something unknown follows a password; in the password, write & as %26 and # as %23",
+);
+
+/// Values with which TLS is not asked for.
+const NO: &[&str] = &["", "0", "disable", "disabled", "false", "no", "none", "off"];
+
 /// What a connection begins with, as far as it was read.
 pub(super) struct Draft {
     scheme: Scheme,
@@ -54,25 +81,6 @@ enum Scope {
     /// What stands before their hosts is the master's.
     Sentinels,
 }
-
-/// All that may.
-const PARAMETERS: &[Parameter] = &[
-    Parameter { name: "db", of: Scope::All, read: Draft::database },
-    Parameter { name: "protocol", of: Scope::All, read: Draft::protocol },
-    Parameter { name: "client_info", of: Scope::All, read: Draft::client_info },
-    Parameter { name: "user", of: Scope::Sockets, read: |draft, text| draft.login.user(text) },
-    Parameter { name: "pass", of: Scope::Sockets, read: |draft, text| draft.login.password(text) },
-    Parameter {
-        name: "sentinel_user",
-        of: Scope::Sentinels,
-        read: |draft, text| draft.sentinels.user(text),
-    },
-    Parameter {
-        name: "sentinel_pass",
-        of: Scope::Sentinels,
-        read: |draft, text| draft.sentinels.password(text),
-    },
-];
 
 impl Parameter {
     fn is_of(&self, scheme: Scheme) -> bool {
@@ -245,11 +253,6 @@ impl Login {
     }
 }
 
-/// That a password ends early, at a mark that was meant to be a part of it.
-const CUT_SHORT: UrlFault = UrlFault::new(
-    "something unknown follows a password; in the password, write & as %26 and # as %23",
-);
-
 /// Text without percent-encoding.
 pub(super) fn decoded(text: &str) -> Result<String, UrlFault> {
     let mut bytes = Vec::with_capacity(text.len());
@@ -307,6 +310,3 @@ impl Wish {
         }
     }
 }
-
-/// Values with which TLS is not asked for.
-const NO: &[&str] = &["", "0", "disable", "disabled", "false", "no", "none", "off"];

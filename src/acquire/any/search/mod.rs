@@ -34,6 +34,16 @@ use crate::{
     },
 };
 
+/// How many locks are tried before others are given the time to make up their minds.
+const MOST_TRIES: usize = 8;
+/// How many of those are tried of which the nodes could not tell.
+const MOST_UNCLEAR: usize = 3;
+/// Of how many locks a look asks at first.
+const FIRST_LOOK: usize = 128;
+/// What ends sooner is asked for again with each look: its holder may have extended it, and a waiter would wake up for
+/// each of many.
+const SOON: Duration = Duration::from_secs(2);
+
 /// An attempt at any of several locks.
 ///
 /// It tries one that was released or seen to be free, or whichever if nobody has looked. If that is another's, it looks at
@@ -272,16 +282,6 @@ async fn await_turn(place: &Place, until: Option<Instant>) {
         None => turn.await,
     }
 }
-
-/// How many locks are tried before others are given the time to make up their minds.
-const MOST_TRIES: usize = 8;
-/// How many of those are tried of which the nodes could not tell.
-const MOST_UNCLEAR: usize = 3;
-/// Of how many locks a look asks at first.
-const FIRST_LOOK: usize = 128;
-/// What ends sooner is asked for again with each look: its holder may have extended it, and a waiter would wake up for
-/// each of many.
-const SOON: Duration = Duration::from_secs(2);
 
 #[cfg(test)]
 #[cfg(feature = "test-util")]

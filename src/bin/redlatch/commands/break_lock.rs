@@ -22,6 +22,12 @@ use crate::{
     },
 };
 
+/// What becomes of the holder. Nothing tells for sure which of the two it is.
+const CONSEQUENCE: &str = "If `redlatch run` holds it, its command is ended at the next renewal. Other holders may not notice.";
+
+/// For as long as the lock lives on, if it cannot be released after it was taken over.
+const TTL: Duration = Duration::from_secs(5);
+
 /// Breaks the lock that is seen, and returns the exit code.
 pub(crate) async fn break_lock(
     key: &str,
@@ -120,12 +126,6 @@ impl Display for Report {
         }
     }
 }
-
-/// What becomes of the holder. Nothing tells for sure which of the two it is.
-const CONSEQUENCE: &str = "If `redlatch run` holds it, its command is ended at the next renewal. Other holders may not notice.";
-
-/// For as long as the lock lives on, if it cannot be released after it was taken over.
-const TTL: Duration = Duration::from_secs(5);
 
 /// Asks for a yes. Without a terminal there is nobody to ask.
 pub(crate) fn confirm(question: &str) -> Result<bool, Failure> {

@@ -20,6 +20,9 @@ use crate::{
     },
 };
 
+/// A semaphore has no more.
+const MOST: usize = 1_024;
+
 /// Looks, and returns the exit code.
 pub(crate) async fn inspect(
     key: &str,
@@ -156,6 +159,3 @@ pub(crate) async fn held(name: &str, manager: &LockManager) -> Vec<(String, Lock
     held.sort_by(|(one, _), (other, _)| one.len().cmp(&other.len()).then_with(|| one.cmp(other)));
     held
 }
-
-/// A semaphore has no more.
-const MOST: usize = 1_024;

@@ -20,6 +20,10 @@ use crate::{
     },
 };
 
+const TTL: Duration = Duration::from_secs(15);
+/// Before the next campaign after an outage. The campaign itself outlasts short ones.
+const PAUSE: Duration = Duration::from_millis(500);
+
 /// Leads until the command ends by itself, or somebody asks for the end. Returns the exit code.
 pub(crate) async fn lead(
     lead: Lead,
@@ -137,7 +141,3 @@ async fn campaign(
         }
     }
 }
-
-const TTL: Duration = Duration::from_secs(15);
-/// Before the next campaign after an outage. The campaign itself outlasts short ones.
-const PAUSE: Duration = Duration::from_millis(500);

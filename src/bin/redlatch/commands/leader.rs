@@ -15,6 +15,8 @@ use crate::{
     output::{self, format::printable},
 };
 
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+
 /// Tells who leads. Returns the exit code.
 pub(crate) async fn leader(
     name: &str,
@@ -88,5 +90,3 @@ impl Display for Leader {
         }
     }
 }
-
-const LOOK_EVERY: Duration = Duration::from_secs(1);

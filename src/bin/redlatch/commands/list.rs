@@ -30,6 +30,15 @@ use crate::{
     process::signals::{PASSED_ON, Signals, suspend},
 };
 
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// What terminals do: change to the second screen, without a cursor and without wrapping long lines; and back.
+const OPEN: &[u8] = b"\x1b[?1049h\x1b[?25l\x1b[?7l";
+const LEAVE: &[u8] = b"\x1b[?7h\x1b[?25h\x1b[?1049l";
+/// Go to the first line; erase the rest of a line, and of the screen.
+const HOME: &str = "\x1b[H";
+const END_OF_LINE: &str = "\x1b[K\r\n";
+const CLEAR_REST: &str = "\x1b[J";
+
 /// Lists them, and returns the exit code.
 pub(crate) async fn list(
     pattern: &str,
@@ -269,12 +278,3 @@ impl Drop for Screen {
         print(LEAVE);
     }
 }
-
-const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// What terminals do: change to the second screen, without a cursor and without wrapping long lines; and back.
-const OPEN: &[u8] = b"\x1b[?1049h\x1b[?25l\x1b[?7l";
-const LEAVE: &[u8] = b"\x1b[?7h\x1b[?25h\x1b[?1049l";
-/// Go to the first line; erase the rest of a line, and of the screen.
-const HOME: &str = "\x1b[H";
-const END_OF_LINE: &str = "\x1b[K\r\n";
-const CLEAR_REST: &str = "\x1b[J";

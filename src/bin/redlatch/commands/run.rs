@@ -19,6 +19,9 @@ use crate::{
     },
 };
 
+/// How long to wait for a release that leaves no mark: longer than it takes to tell which server does not answer.
+const LONGEST_RELEASE: Duration = Duration::from_secs(6);
+
 /// Runs the command, and returns the exit code.
 pub(crate) async fn run(
     run: Run,
@@ -189,9 +192,6 @@ pub(crate) async fn release(
     });
     exit_code
 }
-
-/// How long to wait for a release that leaves no mark: longer than it takes to tell which server does not answer.
-const LONGEST_RELEASE: Duration = Duration::from_secs(6);
 
 /// Says why there is no lock: who has it, if it is another's.
 async fn not_acquired(

@@ -26,6 +26,8 @@ use crate::{
     },
 };
 
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+
 /// Tells of each change of these locks, until the process ends or an error says that it cannot be told.
 pub(crate) async fn watch(
     keys: &[String],
@@ -239,5 +241,3 @@ impl Display for Told<'_> {
         }
     }
 }
-
-const LOOK_EVERY: Duration = Duration::from_secs(1);

@@ -14,6 +14,10 @@ use humantime::format_rfc3339_seconds;
 use jiff::ZonedDateTime;
 use serde::{Serialize, Serializer};
 
+const GAP: usize = 2;
+/// Below this a name says nothing.
+const NARROWEST: usize = 6;
+
 /// Text from elsewhere, without what a terminal would obey.
 pub(crate) fn printable(text: &str) -> String {
     text.chars().map(|c| if c.is_control() { char::REPLACEMENT_CHARACTER } else { c }).collect()
@@ -132,10 +136,6 @@ fn cut(text: &str, width: usize) -> String {
         Some(_) => text.chars().take(width.saturating_sub(1)).chain(['…']).collect(),
     }
 }
-
-const GAP: usize = 2;
-/// Below this a name says nothing.
-const NARROWEST: usize = 6;
 
 #[cfg(test)]
 mod tests {

@@ -12,6 +12,12 @@ use serde::Serialize;
 
 use super::format::{self, Since, millis, span};
 
+/// What stood behind the owner token in a key that was kept after its release.
+const EARLIER_KEPT: &str = ":released";
+
+const MOST_CHARACTERS: usize = 64;
+const MOST_BYTES: usize = 128;
+
 /// Why nobody else can have a lock now. In JSON its fields stand among those of what is told.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub(crate) struct Holding {
@@ -170,12 +176,6 @@ fn earlier_name(token: &OwnerToken) -> Option<&str> {
     let is_number = !pid.is_empty() && pid.bytes().all(|byte| byte.is_ascii_digit());
     (!host.is_empty() && is_number && is_secret).then_some(name)
 }
-
-/// What stood behind the owner token in a key that was kept after its release.
-const EARLIER_KEPT: &str = ":released";
-
-const MOST_CHARACTERS: usize = 64;
-const MOST_BYTES: usize = 128;
 
 #[cfg(test)]
 mod tests {

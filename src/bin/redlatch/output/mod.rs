@@ -23,6 +23,11 @@ use tokio::{select, time::sleep};
 use self::reporter::Reporter;
 use crate::{args::Options, exit::Failure};
 
+/// The first error that has kept an answer from its reader.
+static FAILED: Mutex<Option<io::Error>> = Mutex::new(None);
+
+const LOOK_EVERY: Duration = Duration::from_millis(200);
+
 /// Writes an answer, for people or as one line of JSON.
 pub(crate) fn answer(answer: &(impl Display + Serialize), options: &Options) {
     if options.quiet {
@@ -93,8 +98,3 @@ fn is_unread() -> bool {
         poll(&mut watched, Some(&Timespec { tv_sec: 0, tv_nsec: 0 }));
     polled.is_ok() && watched[0].revents().intersects(PollFlags::ERR | PollFlags::HUP)
 }
-
-/// The first error that has kept an answer from its reader.
-static FAILED: Mutex<Option<io::Error>> = Mutex::new(None);
-
-const LOOK_EVERY: Duration = Duration::from_millis(200);

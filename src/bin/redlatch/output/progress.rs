@@ -11,6 +11,20 @@ use tokio::time::{Instant, sleep};
 
 use super::{event::Event, format, holder::Holding, reporter::Reporter};
 
+/// How long to wait in silence.
+const PATIENCE: Duration = Duration::from_millis(300);
+
+const LOOK_EVERY: Duration = Duration::from_secs(3);
+
+/// How often a line on the terminal is brought up to date.
+const DRAW_EVERY: Duration = Duration::from_millis(500);
+
+/// When to tell of the same holder again.
+const REMINDER: Duration = Duration::from_secs(60);
+
+/// How long an outage lasts before it is worth a line. Where `run` gives up by itself, it does so by then.
+const LONG_OUTAGE: Duration = Duration::from_secs(5);
+
 /// Tells what is in the way: on a terminal in a line that is kept up to date, else in a line for each holder.
 #[derive(Debug)]
 pub(crate) struct Progress<'a> {
@@ -135,17 +149,3 @@ impl Outage {
         }
     }
 }
-
-/// How long to wait in silence.
-const PATIENCE: Duration = Duration::from_millis(300);
-
-const LOOK_EVERY: Duration = Duration::from_secs(3);
-
-/// How often a line on the terminal is brought up to date.
-const DRAW_EVERY: Duration = Duration::from_millis(500);
-
-/// When to tell of the same holder again.
-const REMINDER: Duration = Duration::from_secs(60);
-
-/// How long an outage lasts before it is worth a line. Where `run` gives up by itself, it does so by then.
-const LONG_OUTAGE: Duration = Duration::from_secs(5);

@@ -11,6 +11,14 @@ use std::{
 use super::event::Event;
 use crate::{args::Options, exit, process::terminal};
 
+const LONGEST_FLUSH: Duration = Duration::from_secs(1);
+/// Before it is tried again to write where there is no room.
+const FULL: Duration = Duration::from_millis(10);
+/// What terminals do: go to the start of the line and erase it; cut long lines; wrap them again.
+const ERASE: &str = "\r\x1b[K";
+const CUT: &str = "\x1b[?7l";
+const WRAP: &str = "\x1b[?7h";
+
 /// Writes events on a thread of its own: a terminal or a pipe that takes nothing must not hold a renewal up.
 #[derive(Clone, Debug)]
 pub(crate) struct Reporter {
@@ -122,11 +130,3 @@ fn write_whole(mut text: &[u8]) -> io::Result<()> {
     }
     Ok(())
 }
-
-const LONGEST_FLUSH: Duration = Duration::from_secs(1);
-/// Before it is tried again to write where there is no room.
-const FULL: Duration = Duration::from_millis(10);
-/// What terminals do: go to the start of the line and erase it; cut long lines; wrap them again.
-const ERASE: &str = "\r\x1b[K";
-const CUT: &str = "\x1b[?7l";
-const WRAP: &str = "\x1b[?7h";

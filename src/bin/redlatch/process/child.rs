@@ -18,6 +18,18 @@ use tokio::{
 use super::{descendants::Descendants, tag::Tag, watchdog::Watchdog};
 use crate::{exit, output::reporter::Reporter};
 
+/// Read-locked while a child of ours runs whose end is waited for elsewhere.
+pub(crate) static OTHERS: RwLock<()> = RwLock::const_new(());
+
+/// How often to look whether a group is gone.
+const LOOK_EVERY: Duration = Duration::from_millis(10);
+
+/// How long what was killed may take to be gone.
+const LONGEST_DEATH: Duration = Duration::from_secs(1);
+
+/// On an overloaded host a single scan of `/proc` can outlast that time, and the job forks meanwhile.
+const MIN_KILL_ROUNDS: u32 = 20;
+
 /// A command and all that it has started.
 #[derive(Debug)]
 pub(crate) struct Child {
@@ -180,15 +192,3 @@ fn change(status: WaitStatus) -> Option<Change> {
     let killed = killed.map(|code| Change::Killed { code });
     exited.map(|code| Change::Exited { code }).or(killed).or(stopped)
 }
-
-/// Read-locked while a child of ours runs whose end is waited for elsewhere.
-pub(crate) static OTHERS: RwLock<()> = RwLock::const_new(());
-
-/// How often to look whether a group is gone.
-const LOOK_EVERY: Duration = Duration::from_millis(10);
-
-/// How long what was killed may take to be gone.
-const LONGEST_DEATH: Duration = Duration::from_secs(1);
-
-/// On an overloaded host a single scan of `/proc` can outlast that time, and the job forks meanwhile.
-const MIN_KILL_ROUNDS: u32 = 20;

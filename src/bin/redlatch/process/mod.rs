@@ -31,6 +31,12 @@ use crate::{
     },
 };
 
+/// How long what the command has left running may take to end: nobody hears our signals meanwhile.
+const LEFTOVERS: Duration = Duration::from_secs(10);
+
+/// How often to look whether there is a terminal to give.
+const LOOK_EVERY: Duration = Duration::from_millis(200);
+
 /// What is to run under a lock.
 #[derive(Debug)]
 pub(crate) struct Job<'a> {
@@ -264,9 +270,3 @@ impl Watch<'_> {
 fn reserve(grace: Duration) -> Duration {
     (grace / 4).min(Duration::from_secs(1))
 }
-
-/// How long what the command has left running may take to end: nobody hears our signals meanwhile.
-const LEFTOVERS: Duration = Duration::from_secs(10);
-
-/// How often to look whether there is a terminal to give.
-const LOOK_EVERY: Duration = Duration::from_millis(200);

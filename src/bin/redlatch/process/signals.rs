@@ -15,6 +15,16 @@ use tokio::signal::unix::{self, SignalKind};
 
 use super::terminal;
 
+/// What asks a command to end, or tells it something.
+pub(crate) const PASSED_ON: &[Signal] =
+    &[Signal::TERM, Signal::INT, Signal::HUP, Signal::QUIT, Signal::USR1, Signal::USR2];
+
+/// Those of them that ask to end, whatever the command makes of them: many reload their settings at HUP.
+pub(crate) const ENDING: &[Signal] = &[Signal::TERM, Signal::INT];
+
+/// What would suspend us.
+pub(crate) const SUSPENDING: &[Signal] = &[Signal::TSTP];
+
 /// Signals that are caught, as long as the process lives.
 #[derive(Debug)]
 pub(crate) struct Signals(Vec<(Signal, unix::Signal)>);
@@ -99,13 +109,3 @@ fn is_in(mask: u64, signal: Signal) -> bool {
 pub(crate) fn suspend() {
     let _stopped = kill_process(getpid(), Signal::STOP);
 }
-
-/// What asks a command to end, or tells it something.
-pub(crate) const PASSED_ON: &[Signal] =
-    &[Signal::TERM, Signal::INT, Signal::HUP, Signal::QUIT, Signal::USR1, Signal::USR2];
-
-/// Those of them that ask to end, whatever the command makes of them: many reload their settings at HUP.
-pub(crate) const ENDING: &[Signal] = &[Signal::TERM, Signal::INT];
-
-/// What would suspend us.
-pub(crate) const SUSPENDING: &[Signal] = &[Signal::TSTP];

@@ -6,6 +6,9 @@
 
 use std::{fs, ops::Range};
 
+/// Above the limits that people configure, and below "unlimited" on 32-bit systems.
+const TAGS: Range<u64> = 100_000_001..2_000_000_000;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Tag(pub(crate) u64);
 
@@ -40,6 +43,3 @@ impl Tag {
         spawn()
     }
 }
-
-/// Above the limits that people configure, and below "unlimited" on 32-bit systems.
-const TAGS: Range<u64> = 100_000_001..2_000_000_000;

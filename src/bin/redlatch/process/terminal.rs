@@ -12,6 +12,8 @@ use rustix::{
     termios::{tcgetpgrp, tcsetpgrp},
 };
 
+static WAS_LENT: AtomicBool = AtomicBool::new(false);
+
 /// This process' terminal, if it has one. Taken back when dropped.
 #[derive(Debug)]
 pub(crate) struct Terminal {
@@ -86,5 +88,3 @@ pub(crate) fn heard(signal: Signal) {
         WAS_LENT.store(false, Ordering::Relaxed);
     }
 }
-
-static WAS_LENT: AtomicBool = AtomicBool::new(false);

@@ -20,6 +20,16 @@ use rustix::process::{Pid, Signal, getpid};
 use super::{descendants::Descendants, tag::Tag};
 use crate::output::{event::Event, reporter::Reporter};
 
+/// Does not contain "redlatch", so that `pkill redlatch` spares the watchdog. Tools that match the executable do not.
+const NAME: &str = "job-watchdog";
+const ARGUMENT: &str = "--internal-watchdog";
+const MAX_RESTARTS: u32 = 5;
+/// Another user's process never dies, so the attempts need a bound.
+const MAX_ROUNDS: u32 = 500;
+/// A single scan can miss a process whose parent forks it and exits meanwhile.
+const REQUIRED_EMPTY_SCANS: u32 = 5;
+const ROUND_DELAY: Duration = Duration::from_millis(10);
+
 /// redlatch's handle on the watchdog. Dropping it without [`Self::disarm`], as in a panic, kills the job.
 #[derive(Debug)]
 pub(crate) struct Watchdog {
@@ -128,13 +138,3 @@ pub(crate) fn run(supervisor: Pid, tag: Tag) {
 fn parse_pid(text: &str) -> Option<Pid> {
     Pid::from_raw(text.parse().ok().filter(|pid| *pid > 0)?)
 }
-
-/// Does not contain "redlatch", so that `pkill redlatch` spares the watchdog. Tools that match the executable do not.
-const NAME: &str = "job-watchdog";
-const ARGUMENT: &str = "--internal-watchdog";
-const MAX_RESTARTS: u32 = 5;
-/// Another user's process never dies, so the attempts need a bound.
-const MAX_ROUNDS: u32 = 500;
-/// A single scan can miss a process whose parent forks it and exits meanwhile.
-const REQUIRED_EMPTY_SCANS: u32 = 5;
-const ROUND_DELAY: Duration = Duration::from_millis(10);

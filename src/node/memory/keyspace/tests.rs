@@ -4,6 +4,13 @@ use tokio::time::Instant;
 
 use super::*;
 
+const RETENTION: Duration = Duration::from_secs(60 * 60);
+const MICROSECOND: Duration = Duration::from_micros(1);
+/// A microsecond less than the retention.
+const JUST_BEFORE: Duration = Duration::from_micros(60 * 60 * 1_000_000 - 1);
+/// A client's clock.
+const TODAY: Duration = Duration::from_secs(1_795_000_000);
+
 /// A lock that is taken and released with a proposal, and the token that came of it.
 fn token(kept: &mut Kept, proposal: Duration, now: Instant) -> u64 {
     let owner = OwnerToken::random();
@@ -56,10 +63,3 @@ fn each_use_keeps_the_counter_anew() {
         last = next;
     }
 }
-
-const RETENTION: Duration = Duration::from_secs(60 * 60);
-const MICROSECOND: Duration = Duration::from_micros(1);
-/// A microsecond less than the retention.
-const JUST_BEFORE: Duration = Duration::from_micros(60 * 60 * 1_000_000 - 1);
-/// A client's clock.
-const TODAY: Duration = Duration::from_secs(1_795_000_000);
