@@ -43,7 +43,7 @@ pub enum Error {
     /// Another owner holds the lock.
     #[error(
         "lock {key:?} is {}",
-        Obstacle { is_done: *is_done, holder: holder.as_deref(), ttl_left: *retry_after }
+        HeldStatus { is_done: *is_done, holder: holder.as_deref(), ttl_left: *retry_after }
     )]
     #[non_exhaustive]
     AlreadyHeld {
@@ -66,7 +66,7 @@ pub enum Error {
         key: String,
     },
     /// The retry policy allowed no further attempt.
-    #[error("gave up on lock {key:?} after {} ({})", Count(*attempts, "attempt"), Gist(source))]
+    #[error("gave up on lock {key:?} after {} ({})", Count(*attempts, "attempt"), ShortCause(source))]
     #[non_exhaustive]
     RetriesExhausted {
         /// The lock's key.
@@ -80,7 +80,7 @@ pub enum Error {
     #[error(
         "gave up on lock {key:?} after {waited:.1?} and {} ({})",
         Count(*attempts, "attempt"),
-        Gist(source)
+        ShortCause(source)
     )]
     #[non_exhaustive]
     WaitTimeout {
@@ -108,7 +108,7 @@ pub enum Error {
     #[error(
         "lock {key:?} is unavailable: {} must agree, {}",
         Count(*needed, "node"),
-        Heard { reached: *reached, unheard: *unheard, nodes }
+        ReplyCounts { reached: *reached, unheard: *unheard, nodes }
     )]
     #[non_exhaustive]
     Unavailable {
@@ -180,7 +180,7 @@ impl Error {
     }
 
     /// Whether it is of no use to try again.
-    pub(crate) const fn is_final(&self) -> bool {
+    pub(crate) const fn is_fatal(&self) -> bool {
         matches!(self, Self::Closed | Self::Config { .. })
     }
 
@@ -236,13 +236,13 @@ impl Error {
 }
 
 /// Why a lock is not to be had, and who holds it, as far as that is known.
-struct Obstacle<'a> {
+struct HeldStatus<'a> {
     is_done: bool,
     holder: Option<&'a str>,
     ttl_left: Option<Duration>,
 }
 
-impl Display for Obstacle<'_> {
+impl Display for HeldStatus<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.holder {
             _ if self.is_done => return f.write_str("marked as done"),
@@ -254,15 +254,15 @@ impl Display for Obstacle<'_> {
 }
 
 /// Why an acquire gave up, in a few words.
-struct Gist<'a>(&'a Error);
+struct ShortCause<'a>(&'a Error);
 
-impl Display for Gist<'_> {
+impl Display for ShortCause<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0.last_cause() {
             Error::AlreadyHeld { is_done, holder, .. } => {
                 let is_done = *is_done;
                 let holder = holder.as_deref();
-                write!(f, "{}", Obstacle { is_done, holder, ttl_left: None })
+                write!(f, "{}", HeldStatus { is_done, holder, ttl_left: None })
             }
             Error::Unavailable { reached, nodes, unheard, .. } => {
                 match (nodes.len(), reached + nodes.len() + unheard) {
@@ -289,13 +289,13 @@ impl<N: Display + PartialEq + From<u8>> Display for Count<N> {
 }
 
 /// What the nodes said. One that was not waited for may be well, so that nobody is said to have failed to answer then.
-struct Heard<'a> {
+struct ReplyCounts<'a> {
     reached: usize,
     unheard: usize,
     nodes: &'a [NodeError],
 }
 
-impl Display for Heard<'_> {
+impl Display for ReplyCounts<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { reached, unheard, nodes } = *self;
         match (reached, unheard) {
@@ -317,8 +317,8 @@ struct Causes<'a>(&'a [NodeError]);
 
 impl Display for Causes<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (position, error) in self.0.iter().enumerate() {
-            f.write_str(if position == 0 { " (" } else { "; " })?;
+        for (index, error) in self.0.iter().enumerate() {
+            f.write_str(if index == 0 { " (" } else { "; " })?;
             write!(f, "{}: {}", error.node, error.cause)?;
         }
         f.write_str(if self.0.is_empty() { "" } else { ")" })
@@ -357,45 +357,45 @@ impl Display for LossReason {
 pub struct NodeError {
     pub(crate) node: Arc<str>,
     pub(crate) cause: Arc<dyn StdError + Send + Sync>,
-    remedy: Remedy,
+    class: ErrorClass,
 }
 
 /// What helps against an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Remedy {
+enum ErrorClass {
     /// Time, as far as anybody knows.
-    Waiting,
+    Transient,
     /// Somebody has to do something.
-    Somebody,
+    Permanent,
     /// The manager was built with a wrong setting.
-    Setting,
+    Config,
 }
 
 impl NodeError {
     pub(crate) fn new(node: &Arc<str>, cause: impl StdError + Send + Sync + 'static) -> Self {
-        Self { node: node.clone(), cause: Arc::new(cause), remedy: Remedy::Waiting }
+        Self { node: node.clone(), cause: Arc::new(cause), class: ErrorClass::Transient }
     }
 
     /// The same, as one that is not mended by waiting.
-    pub(crate) const fn lasting(mut self) -> Self {
-        self.remedy = Remedy::Somebody;
+    pub(crate) const fn permanent(mut self) -> Self {
+        self.class = ErrorClass::Permanent;
         self
     }
 
     /// The same, as one that comes from a wrong setting.
-    pub(crate) const fn of_setting(mut self) -> Self {
-        self.remedy = Remedy::Setting;
+    pub(crate) const fn misconfigured(mut self) -> Self {
+        self.class = ErrorClass::Config;
         self
     }
 
     /// Whether waiting does not mend it: somebody has to.
-    pub(crate) const fn is_lasting(&self) -> bool {
-        !matches!(self.remedy, Remedy::Waiting)
+    pub(crate) const fn is_permanent(&self) -> bool {
+        !matches!(self.class, ErrorClass::Transient)
     }
 
     /// What is wrong with the manager's settings, if that is the cause.
-    pub(crate) fn wrong_setting(&self) -> Option<String> {
-        (self.remedy == Remedy::Setting).then(|| self.cause.to_string())
+    pub(crate) fn config_message(&self) -> Option<String> {
+        (self.class == ErrorClass::Config).then(|| self.cause.to_string())
     }
 
     /// Returns the node's name: `host:port`, or the path of its socket.
@@ -428,10 +428,10 @@ mod tests {
     use super::*;
 
     fn unavailable() -> Error {
-        of_nodes(2, 1, 0)
+        unavailable_with(2, 1, 0)
     }
 
-    fn of_nodes(needed: usize, reached: usize, unheard: usize) -> Error {
+    fn unavailable_with(needed: usize, reached: usize, unheard: usize) -> Error {
         let down = NodeError::new(&"a:1".into(), std::io::Error::other("no route"));
         Error::Unavailable { key: "k".into(), needed, reached, nodes: vec![down], unheard }
     }
@@ -472,7 +472,7 @@ mod tests {
         ];
         for (error, expected) in errors {
             let kinds = [
-                (error.is_final(), "final"),
+                (error.is_fatal(), "final"),
                 (error.is_config(), "config"),
                 (error.is_contended(), "contended"),
                 (error.is_done(), "done"),
@@ -512,7 +512,7 @@ mod tests {
 
     #[test]
     fn messages_count_in_english() {
-        let one = of_nodes(1, 0, 0).to_string();
+        let one = unavailable_with(1, 0, 0).to_string();
         assert!(one.contains("1 node must agree, 0 gave a usable answer (a:1: no route)"), "{one}");
         let source = Box::new(unavailable());
         let once = Error::RetriesExhausted { key: "k".into(), attempts: 1, source };
@@ -535,26 +535,26 @@ mod tests {
             nodes: vec![],
             unheard: 2,
         };
-        for (cause, gist) in [
+        for (cause, short_cause) in [
             (held(Some("db1"), false), "held by \"db1\""),
             (held(None, false), "held by another owner"),
             (held(None, true), "marked as done"),
-            (of_nodes(1, 0, 0), "the node is unreachable"),
-            (of_nodes(2, 1, 1), "1 of 3 nodes unreachable"),
+            (unavailable_with(1, 0, 0), "the node is unreachable"),
+            (unavailable_with(2, 1, 1), "1 of 3 nodes unreachable"),
             (unanswered, "too few nodes answered"),
             (Error::ValidityExpired { key: "k".into(), ttl, elapsed }, "granted too late"),
             (Error::Closed, "the lock manager is closed"),
         ] {
             let message = given_up(cause).to_string();
-            assert!(message.ends_with(&format!("3 attempts ({gist})")), "{message}");
+            assert!(message.ends_with(&format!("3 attempts ({short_cause})")), "{message}");
         }
     }
 
     #[test]
     fn messages_do_not_count_out_nodes_that_were_not_waited_for() {
-        let none = of_nodes(2, 0, 2).to_string();
+        let none = unavailable_with(2, 0, 2).to_string();
         assert!(none.ends_with("1 failed (a:1: no route), 2 were not waited for"), "{none}");
-        let some = of_nodes(2, 1, 1).to_string();
+        let some = unavailable_with(2, 1, 1).to_string();
         let tail = "at least 1 gave a usable answer (a:1: no route), 1 was not waited for";
         assert!(some.ends_with(tail), "{some}");
     }

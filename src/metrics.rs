@@ -22,21 +22,21 @@ const NODE_FAILURES: &str = "redlatch_node_failures_total";
 pub(crate) type Label = Option<&'static str>;
 
 /// How an acquire fares. It is recorded when dropped, so that one that is given up counts too.
-pub(crate) struct Acquiring {
-    pub(crate) began: Instant,
+pub(crate) struct AcquireMetrics {
+    pub(crate) started: Instant,
     /// Those that were made and failed.
     pub(crate) attempts: u32,
     outcome: &'static str,
     label: Label,
 }
 
-impl Acquiring {
-    pub(crate) fn begin(label: Label) -> Self {
-        Self { began: Instant::now(), attempts: 0, outcome: "cancelled", label }
+impl AcquireMetrics {
+    pub(crate) fn start(label: Label) -> Self {
+        Self { started: Instant::now(), attempts: 0, outcome: "cancelled", label }
     }
 
     /// Notes how it ended.
-    pub(crate) fn end(&mut self, error: Option<&Error>) {
+    pub(crate) fn finish(&mut self, error: Option<&Error>) {
         self.outcome = match error {
             None => "acquired",
             Some(error) if error.is_contended() => "contended",
@@ -48,82 +48,82 @@ impl Acquiring {
     }
 }
 
-impl Drop for Acquiring {
+impl Drop for AcquireMetrics {
     fn drop(&mut self) {
-        let labels = [Some(("outcome", self.outcome)), of_lock(self.label)];
+        let labels = [Some(("outcome", self.outcome)), lock_label(self.label)];
         let succeeded = u32::from(self.outcome == "acquired");
-        recorder::sample(ACQUIRE, labels, || self.began.elapsed().as_secs_f64());
+        recorder::sample(ACQUIRE, labels, || self.started.elapsed().as_secs_f64());
         recorder::sample(ATTEMPTS, labels, || f64::from(self.attempts.saturating_add(succeeded)));
     }
 }
 
 /// Somebody waits in the local queue as long as this lives.
-pub(crate) struct Waiting {
+pub(crate) struct WaiterGauge {
     label: Label,
 }
 
-impl Waiting {
-    pub(crate) fn begin(label: Label) -> Self {
-        recorder::shift(WAITERS, [of_lock(label)], 1.0);
+impl WaiterGauge {
+    pub(crate) fn start(label: Label) -> Self {
+        recorder::shift(WAITERS, [lock_label(label)], 1.0);
         Self { label }
     }
 }
 
-impl Drop for Waiting {
+impl Drop for WaiterGauge {
     fn drop(&mut self) {
-        recorder::shift(WAITERS, [of_lock(self.label)], -1.0);
+        recorder::shift(WAITERS, [lock_label(self.label)], -1.0);
     }
 }
 
 /// An acquire was refused before its first attempt.
-pub(crate) fn refused(label: Label, error: &Error) {
-    Acquiring::begin(label).end(Some(error));
+pub(crate) fn record_refused(label: Label, error: &Error) {
+    AcquireMetrics::start(label).finish(Some(error));
 }
 
 /// A lock is held from now on.
-pub(crate) fn held(label: Label) {
-    recorder::shift(GUARDS, [of_lock(label)], 1.0);
+pub(crate) fn record_held(label: Label) {
+    recorder::shift(GUARDS, [lock_label(label)], 1.0);
 }
 
 /// A guard has gone that held a lock for so long.
-pub(crate) fn let_go(label: Label, held: Duration) {
-    recorder::shift(GUARDS, [of_lock(label)], -1.0);
-    recorder::sample(HOLD, [of_lock(label)], || held.as_secs_f64());
+pub(crate) fn record_hold_ended(label: Label, held_for: Duration) {
+    recorder::shift(GUARDS, [lock_label(label)], -1.0);
+    recorder::sample(HOLD, [lock_label(label)], || held_for.as_secs_f64());
 }
 
 /// A lock was lost under its guard.
-pub(crate) fn lost(label: Label, reason: LossReason) {
+pub(crate) fn record_lost(label: Label, reason: LossReason) {
     let reason = match reason {
         LossReason::Expired => "expired",
         LossReason::Taken => "taken",
         LossReason::Closed => "closed",
         LossReason::Released => return,
     };
-    recorder::count(LOSSES, [Some(("reason", reason)), of_lock(label)]);
+    recorder::count(LOSSES, [Some(("reason", reason)), lock_label(label)]);
 }
 
 /// A renewal was confirmed when so much of the validity was left.
-pub(crate) fn renewed(label: Label, margin: Duration) {
-    recorder::sample(MARGIN, [of_lock(label)], || margin.as_secs_f64());
+pub(crate) fn record_renewed(label: Label, margin: Duration) {
+    recorder::sample(MARGIN, [lock_label(label)], || margin.as_secs_f64());
 }
 
 /// A renewal was not confirmed.
-pub(crate) fn renewal_failed(label: Label) {
-    recorder::count(RENEWAL_FAILURES, [of_lock(label)]);
+pub(crate) fn record_renewal_failure(label: Label) {
+    recorder::count(RENEWAL_FAILURES, [lock_label(label)]);
 }
 
 /// A release was not confirmed within the release timeout.
-pub(crate) fn release_failed(label: Label) {
-    recorder::count(RELEASE_FAILURES, [of_lock(label)]);
+pub(crate) fn record_release_failure(label: Label) {
+    recorder::count(RELEASE_FAILURES, [lock_label(label)]);
 }
 
 /// A node took so long to answer.
-pub(crate) fn answered(node: &str, took: Duration) {
-    recorder::sample(NODE, [Some(("node", node))], || took.as_secs_f64());
+pub(crate) fn record_node_latency(node: &str, elapsed: Duration) {
+    recorder::sample(NODE, [Some(("node", node))], || elapsed.as_secs_f64());
 }
 
 /// A node has failed to answer.
-pub(crate) fn node_failed(node: &str) {
+pub(crate) fn record_node_failure(node: &str) {
     recorder::count(NODE_FAILURES, [Some(("node", node))]);
 }
 
@@ -153,7 +153,7 @@ pub fn describe_metrics() {
 /// A name and a value that tell apart what is recorded under one name, if there is one.
 type Pair<'a> = Option<(&'static str, &'a str)>;
 
-fn of_lock(label: Label) -> Pair<'static> {
+fn lock_label(label: Label) -> Pair<'static> {
     label.map(|label| ("label", label))
 }
 
@@ -180,8 +180,9 @@ mod recorder {
     }
 
     fn labels<const N: usize>(pairs: [Pair<'_>; N]) -> Vec<metrics::Label> {
-        let own = |(name, value): (&'static str, &str)| metrics::Label::new(name, value.to_owned());
-        pairs.into_iter().flatten().map(own).collect()
+        let to_label =
+            |(name, value): (&'static str, &str)| metrics::Label::new(name, value.to_owned());
+        pairs.into_iter().flatten().map(to_label).collect()
     }
 }
 

@@ -9,10 +9,10 @@ use tracing::Span;
 use super::attempt::{LockSpec, Refusal};
 use crate::{
     claim::{
-        command::{Answer, Command, Identity, KeyState, Touch},
-        options::{Offer, Origin},
-        tally::Shortage,
-        wait::Question,
+        command::{Command, Identity, KeyState, Response, TouchMode},
+        options::{ClaimOptions, Origin},
+        tally::RoundSummary,
+        wait::Condition,
     },
     engine::{
         Keeper,
@@ -20,7 +20,7 @@ use crate::{
     },
     error::{Error, Result},
     rt::clock,
-    types::{Few, attempt_id::AttemptId, key::Key, ticket::LockTicket, token::OwnerToken},
+    types::{SmallList, attempt_id::AttemptId, key::Key, ticket::LockTicket, token::OwnerToken},
 };
 
 /// An owner's lock, as a majority has it.
@@ -56,11 +56,12 @@ async fn look(
     let look = async |node| (node, nodes.client(node).ask(&whose, Command::Inspect).await);
     let mut looks: FuturesUnordered<_> = (0..nodes.len()).map(look).collect();
     let mut ours = Vec::new();
-    let mut shortage = Shortage::of(nodes.len());
-    let mut silent: Few<usize> = (0..nodes.len()).collect();
+    let mut shortage = RoundSummary::new(nodes.len());
+    let mut silent: SmallList<usize> = (0..nodes.len()).collect();
     while let Some((node, answer)) = nodes.attend(looks.next(), until).await.flatten() {
         silent.retain(|silent| *silent != node);
-        let Some(Answer::Seen(KeyState { value, token, id, is_held, .. })) = shortage.note(answer)
+        let Some(Response::Inspected(KeyState { value, token, id, is_held, .. })) =
+            shortage.record(answer)
         else {
             continue;
         };
@@ -79,9 +80,9 @@ async fn look(
     let waited = clock::now() - began;
     for node in silent {
         // None that is silent is waited for any longer.
-        let _blamed = shortage.note::<()>(Err(nodes.node(node).no_answer(waited)));
+        let _blamed = shortage.record::<()>(Err(nodes.node(node).no_answer(waited)));
     }
-    Err(shortage.error(&key.name))
+    Err(shortage.into_error(&key.name))
 }
 
 fn most_alike(seen: &[Seen]) -> Vec<Seen> {
@@ -132,7 +133,7 @@ pub(crate) async fn join(
         Err(_) => None,
     };
     let Some(Seen { token, id, .. }) = seen else { return Ok(None) };
-    let offer = Offer::new(Origin::Adopted, spec.renewal.clone(), spec.label);
+    let offer = ClaimOptions::new(Origin::Adopted, spec.renewal.clone(), spec.label);
     let claim_guard = keeper.arm(spec.key.clone(), owner.clone(), id, offer)?;
     let grant = Grant { token, ttl: spec.ttl, began: clock::now() };
     match adopt(claim_guard, grant, &spec.caller, until).await {
@@ -162,7 +163,7 @@ pub(crate) async fn redeem(keeper: &Arc<Keeper>, ticket: LockTicket) -> Result<C
         }
     };
     let grant = Grant { token, ttl, began: clock::now() };
-    let offer = Offer::new(Origin::Adopted, None, None);
+    let offer = ClaimOptions::new(Origin::Adopted, None, None);
     let claim_guard = keeper.arm(key, owner_token, attempt, offer)?;
     adopt(claim_guard, grant, &Span::current(), None).await
 }
@@ -181,20 +182,20 @@ async fn adopt(
     let claim = claim_guard.claim();
     let nodes = &keeper.quorum;
     let sent = clock::now();
-    claim.expect_until(sent, grant.ttl);
-    let proof = Command::Touch { ttl: Some(grant.ttl), token: grant.token, mode: Touch::Adopt };
+    claim.raise_max_expiry(sent, grant.ttl);
+    let proof = Command::Touch { ttl: Some(grant.ttl), token: grant.token, mode: TouchMode::Adopt };
     let round = nodes.ask(claim, 0..nodes.len(), proof, sent);
-    if !nodes.hear(claim, Question::Confirmed { round }, until).await {
+    if !nodes.hear(claim, Condition::Confirmed { round }, until).await {
         let waited = clock::now() - sent;
-        claim.blame_silent(|node| nodes.node(node).no_answer(waited));
+        claim.time_out_pending(|node| nodes.node(node).no_answer(waited));
     }
     let (confirmed, refused, shortage) =
-        claim.read(|state| (state.confirmed(round), state.refused(round), state.shortage(round)));
+        claim.read(|state| (state.confirmed(round), state.refused(round), state.summary(round)));
     if confirmed < nodes.needed() {
         if refused > nodes.len() - nodes.needed() {
             return Err(Error::NotHeld { key: claim.key().to_owned() });
         }
-        return Err(shortage.error(claim.key()));
+        return Err(shortage.into_error(claim.key()));
     }
     if let Err(error) = claim_guard.hold(grant, caller) {
         claim_guard.disarm();

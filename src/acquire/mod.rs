@@ -31,7 +31,7 @@ use crate::{
         quorum::Subscriptions,
     },
     error::{Error, Result},
-    metrics::{Acquiring, Waiting},
+    metrics::{AcquireMetrics, WaiterGauge},
     rt::clock,
     targets,
     types::key::Key,
@@ -53,7 +53,7 @@ pub(crate) fn acquire(
     // No `async fn`: that would keep the arguments beside what is made of them, for each of thousands who wait.
     async move {
         let result = acquire.run().await;
-        acquire.record.end(result.as_ref().err());
+        acquire.record.finish(result.as_ref().err());
         result
     }
 }
@@ -77,7 +77,7 @@ struct Acquire {
     /// The name of the queue in which it stands or may come to stand.
     queue: Arc<str>,
     limits: Limits,
-    record: Acquiring,
+    record: AcquireMetrics,
     deadline: Option<Instant>,
     tries: Tries,
     rivals: Rivals,
@@ -101,7 +101,7 @@ impl Acquire {
     fn new(keeper: Arc<Keeper>, spec: LockSpec, any: Option<AnyOf>, limits: Limits) -> Self {
         Self {
             deadline: limits.wait_timeout.and_then(|wait| limits.began.checked_add(wait)),
-            record: Acquiring::begin(spec.label),
+            record: AcquireMetrics::start(spec.label),
             queue: queue_name(any.as_ref().map_or_else(|| from_ref(&spec.key), AnyOf::keys)),
             keeper,
             spec,
@@ -119,7 +119,7 @@ impl Acquire {
             // A request that does not wait does not queue.
             return self.attempt(None).await?.map_err(|refusal| self.give_up(refusal));
         }
-        let _waiting = Waiting::begin(self.spec.label);
+        let _waiting = WaiterGauge::start(self.spec.label);
         let place = self.keeper.queues.stand(&self.queue, self.keys());
         // It is read before each attempt, so that no release after that is missed.
         let mut seen = place.arrival;
@@ -149,7 +149,7 @@ impl Acquire {
     fn leave(&self, place: Place, seen: Signals, claim_guard: ClaimGuard) -> ClaimGuard {
         // Others of several keys may be free.
         if self.keys().len() == 1 {
-            place.leave_to(LocalHolder { until: claim_guard.claim().ends(), seen });
+            place.leave_to(LocalHolder { until: claim_guard.claim().max_expiry(), seen });
         }
         claim_guard
     }

@@ -31,7 +31,7 @@ use crate::{
     },
     error::{Error, Result},
     targets,
-    types::retry::{Retry, below},
+    types::retry::{Retry, jitter},
 };
 
 /// How long to put up with an outage, where neither the manager nor the caller says.
@@ -76,7 +76,7 @@ pub(crate) struct Limits {
 impl Acquire {
     /// Whether the policy allows no attempt after the one that is not counted yet.
     pub(super) fn is_last_attempt(&self) -> bool {
-        !self.limits.retry.allows_another(self.record.attempts.saturating_add(1))
+        !self.limits.retry.allows_retry(self.record.attempts.saturating_add(1))
     }
 
     /// When the next attempt ends at the latest. One is always sent: a caller who does not wait at all sees it
@@ -111,7 +111,7 @@ impl Acquire {
         if let Some(outage) = self.keeper.queues.outage(&self.queue)
             && self.despair(outage.began).is_some_and(|end| end <= Instant::now())
         {
-            return Err(outage.shortage.error(&self.spec.key.name));
+            return Err(outage.shortage.into_error(&self.spec.key.name));
         }
         Ok(())
     }
@@ -193,7 +193,7 @@ impl Acquire {
 
     /// Whether no other attempt could succeed.
     fn is_final(&self, error: &Error) -> bool {
-        error.is_final() || self.spec.once && error.is_done()
+        error.is_fatal() || self.spec.once && error.is_done()
     }
 
     /// Counts an attempt that failed. Returns why: that one node has the lock held by another does not hide that the
@@ -219,7 +219,7 @@ impl Acquire {
         let attempt = record.attempts;
         tracing::debug!(target: targets::ACQUIRE, key, attempt, %error, "attempt failed");
         match health {
-            Health::Out(shortage) => shortage.error(key),
+            Health::Out(shortage) => shortage.into_error(key),
             _ => error,
         }
     }
@@ -236,11 +236,11 @@ impl Acquire {
         } else if let Some(pause) = self.rivals.next_pause() {
             pause
         } else if self.subscriptions.as_ref().is_some_and(Subscriptions::is_sure) {
-            SAFETY_LOOK + below(SAFETY_JITTER)
+            SAFETY_LOOK + jitter(SAFETY_JITTER)
         } else {
             self.delay()
         };
-        let expiry = free_in.map(|free_in| free_in + EXPIRED + below(EXPIRY_JITTER));
+        let expiry = free_in.map(|free_in| free_in + EXPIRED + jitter(EXPIRY_JITTER));
         let Some(expiry) = expiry.filter(|expiry| *expiry < pause) else { return pause };
         self.rivals.note_expiry();
         expiry
@@ -341,6 +341,6 @@ impl Rivals {
         };
         // Rivals whose pauses differ by less than an attempt takes would meet again.
         let two_attempts = 2 * self.took.min(LONGEST_ROUND_TRIP);
-        Some(SHORTEST_PAUSE + below(longest.clamp(two_attempts, SAFETY_LOOK)))
+        Some(SHORTEST_PAUSE + jitter(longest.clamp(two_attempts, SAFETY_LOOK)))
     }
 }

@@ -23,48 +23,48 @@ pub(crate) struct Identity {
 
 /// A command of a claim on its way to a node.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Asked {
+pub(crate) struct Request {
     pub(crate) command: Command,
     /// Which of the claim's rounds it belongs to.
     pub(crate) round: u32,
     /// Before the first byte: the node's time starts later, so that the claim's ends first.
-    pub(crate) sent: Instant,
+    pub(crate) sent_at: Instant,
 }
 
 /// What came of a command at a node.
 #[derive(Debug)]
 pub(crate) enum Outcome {
-    Answered(Answer),
+    Replied(Response),
     /// It was not sent.
-    Unsent(NodeError),
+    NotSent(NodeError),
     /// The node refused to run it, so that it left nothing behind.
-    Void(NodeError),
+    NotApplied(NodeError),
     /// It failed, but may have been carried out on the way there.
-    Doubtful(NodeError),
+    Indeterminate(NodeError),
     /// There was no answer in time. It may still come, and is noted then.
-    Silent(NodeError),
+    TimedOut(NodeError),
 }
 
 impl Outcome {
     /// The answer, or why there is none.
-    pub(crate) fn into_result(self) -> Result<Answer, NodeError> {
+    pub(crate) fn into_result(self) -> Result<Response, NodeError> {
         match self {
-            Self::Answered(answer) => Ok(answer),
-            Self::Unsent(error)
-            | Self::Void(error)
-            | Self::Doubtful(error)
-            | Self::Silent(error) => Err(error),
+            Self::Replied(response) => Ok(response),
+            Self::NotSent(error)
+            | Self::NotApplied(error)
+            | Self::Indeterminate(error)
+            | Self::TimedOut(error) => Err(error),
         }
     }
 }
 
 /// The connection on which an outcome was learnt.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Via {
+pub(crate) struct ConnectionId {
     /// No two connections have the same; 0: the node is in this process.
-    pub(crate) connection: u64,
+    pub(crate) serial: u64,
     /// It leads to one server, which has not restarted as long as the connection stands.
-    pub(crate) is_to_one_server: bool,
+    pub(crate) is_single_server: bool,
 }
 
 /// One thing asked of a node about a lock.
@@ -73,17 +73,17 @@ pub(crate) enum Command {
     /// Take the lock if it is free, proposing a fencing token.
     Acquire { ttl: Duration, proposal: u64 },
     /// Raise the fencing counter to `token`, and give the lock at least `ttl` to live if one is named.
-    Touch { ttl: Option<Duration>, token: u64, mode: Touch },
+    Touch { ttl: Option<Duration>, token: u64, mode: TouchMode },
     /// Delete the lock if it is the attempt's, and note that the attempt has ended. `announced`: tell those who wait, under
     /// this number. `keep`: keep it for nobody instead.
-    Release { announced: Option<u64>, keep: Option<Keep> },
+    Release { release_id: Option<u64>, keep: Option<Keep> },
     /// Look who holds the lock.
     Inspect,
 }
 
 impl Command {
     /// Whether the command may leave a key behind, so that it must not follow its claim's release.
-    pub(crate) const fn claims(self) -> bool {
+    pub(crate) const fn may_set_key(self) -> bool {
         matches!(self, Self::Acquire { .. } | Self::Touch { .. })
     }
 
@@ -97,25 +97,25 @@ impl Command {
     }
 
     /// Whether the command is a vote for a lock that the node does not have.
-    pub(crate) const fn grants(self) -> bool {
-        matches!(self, Self::Acquire { .. } | Self::Touch { mode: Touch::Heal, .. })
+    pub(crate) const fn may_grant(self) -> bool {
+        matches!(self, Self::Acquire { .. } | Self::Touch { mode: TouchMode::Heal, .. })
     }
 
     /// Whether the command releases the lock.
-    pub(crate) const fn releases(self) -> bool {
+    pub(crate) const fn is_release(self) -> bool {
         matches!(self, Self::Release { .. })
     }
 
     /// Whether the command does no more than mark a lock as held, so that it may follow when its guard has forgotten it.
-    pub(crate) const fn marks(self) -> bool {
-        matches!(self, Self::Touch { ttl: None, mode: Touch::Extend, .. })
+    pub(crate) const fn is_mark_held(self) -> bool {
+        matches!(self, Self::Touch { ttl: None, mode: TouchMode::Extend, .. })
     }
 }
 
 /// For how long a release leaves the key, for nobody, and as what.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Keep {
-    pub(crate) time: Duration,
+    pub(crate) duration: Duration,
     pub(crate) mark: Mark,
 }
 
@@ -127,7 +127,7 @@ impl Keep {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Touch {
+pub(crate) enum TouchMode {
     /// For an attempt that has votes: it may come to nothing yet.
     Raise,
     /// For a lock that is held. Never create a key.
@@ -140,7 +140,7 @@ pub(crate) enum Touch {
 
 /// A node's answer: the first five to what claims, the others to a release and to a look.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Answer {
+pub(crate) enum Response {
     /// The lock was free and is the attempt's now, under this fencing token.
     Granted {
         token: u64,
@@ -155,30 +155,30 @@ pub(crate) enum Answer {
         expires_in: Option<Duration>,
         holder: String,
         name: Option<String>,
-        whose: Whose,
+        conflict: Conflict,
     },
     /// There is no lock.
     Gone,
     /// The attempt's lock was released, by another guard that shared it.
     Ended,
-    Released(Released),
-    Seen(KeyState),
+    Released(ReleaseReply),
+    Inspected(KeyState),
 }
 
 /// Whose a lock is that is in the way.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Whose {
+pub(crate) enum Conflict {
     /// Another owner's.
-    Anothers,
+    OtherOwner,
     /// That of another attempt of the same owner.
-    Owners,
+    SameOwner,
     /// Nobody's: the key is done.
-    Nobodys,
+    Done,
 }
 
 /// What a release found at a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Released {
+pub(crate) enum ReleaseReply {
     /// The lock, which is deleted now, or kept for nobody.
     Deleted,
     /// No lock, beside this fencing counter.

@@ -9,13 +9,13 @@
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Report {
     /// No answer yet.
-    Awaited,
+    Pending,
     /// The counter's value while the lock there was ours.
-    Told(u64),
+    Reported(u64),
     /// The same, and a raise is under way.
     Raising(u64),
     /// The lock there is not ours, or the node failed.
-    Out,
+    Excluded,
 }
 
 /// What to do about the reports.
@@ -32,31 +32,31 @@ pub(crate) enum Choice {
 }
 
 pub(crate) fn choose(reports: impl Iterator<Item = Report> + Clone, quorum: usize) -> Choice {
-    let count = |wanted| reports.clone().filter(|report| *report == wanted).count();
-    let told = reports.clone().filter_map(|report| report.told());
-    let votes = told.clone().count();
+    let count = |expected| reports.clone().filter(|report| *report == expected).count();
+    let reported = reports.clone().filter_map(|report| report.token());
+    let votes = reported.clone().count();
     if votes < quorum {
-        let may_win = votes + count(Report::Awaited) >= quorum;
+        let may_win = votes + count(Report::Pending) >= quorum;
         return if may_win { Choice::Wait } else { Choice::Impossible };
     }
     // A node that is being raised will soon not stand by what it told.
-    if let Some(token) = told.clone().find(|token| count(Report::Told(*token)) >= quorum) {
+    if let Some(token) = reported.clone().find(|token| count(Report::Reported(*token)) >= quorum) {
         return Choice::Agreed(token);
     }
-    let to = told.max().unwrap_or_default();
+    let to = reported.max().unwrap_or_default();
     // A node gets one raise at a time: it is looked at again when it has answered.
     let lower = reports
         .enumerate()
-        .filter(|(_, report)| matches!(report, Report::Told(told) if *told < to));
+        .filter(|(_, report)| matches!(report, Report::Reported(reported) if *reported < to));
     let nodes: Vec<usize> = lower.map(|(node, _)| node).collect();
     if nodes.is_empty() { Choice::Wait } else { Choice::Raise { to, nodes } }
 }
 
 impl Report {
-    pub(crate) const fn told(&self) -> Option<u64> {
+    pub(crate) const fn token(&self) -> Option<u64> {
         match self {
-            Self::Told(token) | Self::Raising(token) => Some(*token),
-            Self::Awaited | Self::Out => None,
+            Self::Reported(token) | Self::Raising(token) => Some(*token),
+            Self::Pending | Self::Excluded => None,
         }
     }
 }
@@ -71,43 +71,49 @@ mod tests {
 
     #[test]
     fn equal_reports_of_a_majority_agree() {
-        assert_eq!(choose(&[Told(7), Awaited, Told(7)], 2), Agreed(7));
-        assert_eq!(choose(&[Told(9), Told(7), Told(7)], 2), Agreed(7));
+        assert_eq!(choose(&[Reported(7), Pending, Reported(7)], 2), Agreed(7));
+        assert_eq!(choose(&[Reported(9), Reported(7), Reported(7)], 2), Agreed(7));
     }
 
     #[test]
     fn unequal_reports_raise_the_lower_ones() {
         let raise = Raise { to: 9, nodes: vec![0, 2] };
-        assert_eq!(choose(&[Told(7), Told(9), Told(8)], 2), raise);
+        assert_eq!(choose(&[Reported(7), Reported(9), Reported(8)], 2), raise);
     }
 
     #[test]
     fn a_raise_under_way_does_not_count_before_its_answer() {
-        assert_eq!(choose(&[Raising(7), Told(9), Out], 2), Wait);
-        assert_eq!(choose(&[Told(9), Told(9), Out], 2), Agreed(9));
+        assert_eq!(choose(&[Raising(7), Reported(9), Excluded], 2), Wait);
+        assert_eq!(choose(&[Reported(9), Reported(9), Excluded], 2), Agreed(9));
     }
 
     #[test]
     fn a_raise_under_way_takes_back_what_was_told() {
-        assert_eq!(choose(&[Raising(5), Told(7), Told(5)], 2), Raise { to: 7, nodes: vec![2] });
+        assert_eq!(
+            choose(&[Raising(5), Reported(7), Reported(5)], 2),
+            Raise { to: 7, nodes: vec![2] }
+        );
     }
 
     #[test]
     fn a_higher_report_never_counts_for_a_lower_token() {
-        assert_eq!(choose(&[Told(12), Told(9), Out], 2), Raise { to: 12, nodes: vec![1] });
+        assert_eq!(
+            choose(&[Reported(12), Reported(9), Excluded], 2),
+            Raise { to: 12, nodes: vec![1] }
+        );
     }
 
     #[test]
     fn a_late_higher_report_raises_again() {
-        let reports = [Raising(7), Told(9), Told(12), Awaited, Awaited];
+        let reports = [Raising(7), Reported(9), Reported(12), Pending, Pending];
         assert_eq!(choose(&reports, 3), Raise { to: 12, nodes: vec![1] });
-        let reports = [Told(9), Raising(9), Told(12), Awaited, Awaited];
+        let reports = [Reported(9), Raising(9), Reported(12), Pending, Pending];
         assert_eq!(choose(&reports, 3), Raise { to: 12, nodes: vec![0] });
     }
 
     #[test]
     fn too_few_that_may_still_vote_are_no_majority() {
-        assert_eq!(choose(&[Out, Out, Told(1)], 2), Impossible);
-        assert_eq!(choose(&[Out, Awaited, Told(1)], 2), Wait);
+        assert_eq!(choose(&[Excluded, Excluded, Reported(1)], 2), Impossible);
+        assert_eq!(choose(&[Excluded, Pending, Reported(1)], 2), Wait);
     }
 }

@@ -11,9 +11,9 @@ use tokio::time::Instant;
 use tracing::Span;
 
 use super::{
-    Claim, ClaimState, News,
-    command::{Answer, Command, Keep, Outcome, Released, Via},
-    node_state::{Ballot, Said, Stage},
+    Claim, ClaimState, Wakeups,
+    command::{Command, ConnectionId, Keep, Outcome, ReleaseReply, Response},
+    node_state::{LastReply, NodeState, ReleaseState},
     options::Origin,
 };
 use crate::{
@@ -21,13 +21,13 @@ use crate::{
     metrics,
     rt::{clock, lock},
     targets,
-    types::{Votes, token::Mark},
+    types::{PerNode, token::Mark},
 };
 
 /// A release under way.
 #[derive(Debug)]
 pub(super) struct Release {
-    began: Instant,
+    started: Instant,
     /// How often the nodes were asked.
     tries: u32,
     /// The round in which they were asked last.
@@ -41,7 +41,7 @@ pub(super) struct Release {
     /// A majority of the nodes that are asked has answered.
     is_confirmed: bool,
     pub(super) has_warned: bool,
-    is_stranded: bool,
+    is_orphaned: bool,
 }
 
 impl Release {
@@ -53,7 +53,7 @@ impl Release {
 
 /// What an outcome has decided of a release. Each of these happens once.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Turn {
+pub(crate) struct ReleaseProgress {
     /// A majority of the nodes that are asked has answered.
     pub(crate) is_confirmed: bool,
     /// Every node has answered this round, or failed.
@@ -66,27 +66,31 @@ impl Claim {
         let mut state = lock(&self.state);
         if state.release.is_none() {
             let now = clock::now();
-            let was_held = state.held.is_some();
-            let lost = state.judge(now);
+            let was_held = state.lease.is_some();
+            let lost = state.check_lost(now);
             // A closed manager does not shorten what its nodes have granted.
-            let was_valid = state.held.as_ref().is_some_and(|held| match lost {
-                Some(LossReason::Closed) => now < held.valid_until,
+            let was_valid = state.lease.as_ref().is_some_and(|lease| match lost {
+                Some(LossReason::Closed) => now < lease.valid_until,
                 lost => lost.is_none(),
             });
             let is_ours = was_held || self.origin == Origin::Own;
-            for ballot in &mut state.ballots {
-                if is_ours && self.must_release(ballot) {
-                    ballot.release = Stage::Pending;
+            for node_state in &mut state.node_states {
+                if is_ours && self.must_release(node_state) {
+                    node_state.release = ReleaseState::Pending;
                 }
             }
-            let token = state.held.as_ref().map(|held| held.token);
-            let kept_until = state.held.as_ref().and_then(|held| held.left(was_valid, now));
-            if let Some(held) = &mut state.held {
-                held.is_let_go = lost.is_none();
-                metrics::let_go(self.label, now.saturating_duration_since(held.since));
+            let token = state.lease.as_ref().map(|lease| lease.token);
+            let kept_until =
+                state.lease.as_ref().and_then(|lease| lease.keep_until(was_valid, now));
+            if let Some(lease) = &mut state.lease {
+                lease.is_relinquished = lost.is_none();
+                metrics::record_hold_ended(
+                    self.label,
+                    now.saturating_duration_since(lease.acquired_at),
+                );
             }
             state.release = Some(Box::new(Release {
-                began: now,
+                started: now,
                 tries: 0,
                 round: 0,
                 was_valid,
@@ -94,7 +98,7 @@ impl Claim {
                 kept_until,
                 is_confirmed: false,
                 has_warned: false,
-                is_stranded: false,
+                is_orphaned: false,
             }));
         }
         let span = mem::replace(&mut state.span, Span::none());
@@ -110,8 +114,8 @@ impl Claim {
     }
 
     /// Notes that the attempt has lost. Its undo is not announced, or waiters would wake one another for ever.
-    pub(crate) fn concede(&self) {
-        lock(&self.state).has_conceded = true;
+    pub(crate) fn mark_attempt_failed(&self) {
+        lock(&self.state).attempt_failed = true;
     }
 
     /// Whether only releases may follow.
@@ -120,32 +124,32 @@ impl Claim {
     }
 
     /// Notes that nothing more is asked about the claim.
-    pub(crate) fn end(&self) {
+    pub(crate) fn finish(&self) {
         let mut state = lock(&self.state);
-        state.is_over = true;
-        let waiters = state.take_answered();
+        state.is_finished = true;
+        let waiters = state.take_ready();
         drop(state);
         waiters.into_iter().for_each(Waker::wake);
     }
 
     /// Whether nothing is to be undone any more, wherever a command of it may yet be carried out.
-    pub(crate) fn is_over(&self, now: Instant) -> bool {
+    pub(crate) fn is_finished(&self, now: Instant) -> bool {
         let state = lock(&self.state);
-        state.is_over || now >= state.ends
+        state.is_finished || now >= state.max_expiry
     }
 
     /// Whether a node may hold a key that this claim must delete.
     ///
     /// Rule 3: a node is left out only if it said no, and nothing that was sent there is unanswered or was overlapped.
     /// Silence may mean a key.
-    fn must_release(&self, ballot: &Ballot) -> bool {
+    fn must_release(&self, node_state: &NodeState) -> bool {
         // A lock that was taken over may also lie where this claim never got through.
-        let may_hold = ballot.may_hold() || self.origin == Origin::Adopted;
-        may_hold && !ballot.is_clear()
+        let may_hold = node_state.may_hold() || self.origin == Origin::Adopted;
+        may_hold && !node_state.has_final_refusal()
     }
 
     /// The nodes that may still hold the key, once the claim is withdrawn. From here on they are asked to release it.
-    pub(crate) fn ask_release(&self) -> (u32, Votes<usize>) {
+    pub(crate) fn begin_release_round(&self) -> (u32, PerNode<usize>) {
         let mut state = lock(&self.state);
         state.rounds += 1;
         let round = state.rounds;
@@ -153,21 +157,25 @@ impl Claim {
             release.round = round;
             release.tries += 1;
         }
-        let mut asked = Votes::new();
-        for (node, ballot) in state.ballots.iter_mut().enumerate() {
-            if ballot.owes_release() {
-                ballot.ask(round);
-                asked.push(node);
+        let mut nodes = PerNode::new();
+        for (node, node_state) in state.node_states.iter_mut().enumerate() {
+            if node_state.needs_release() {
+                node_state.open_round(round);
+                nodes.push(node);
             }
         }
-        (round, asked)
+        (round, nodes)
     }
 
     /// The nodes that may still hold the key, once the claim is withdrawn.
-    pub(crate) fn to_release(&self) -> Votes<usize> {
+    pub(crate) fn nodes_to_release(&self) -> PerNode<usize> {
         let state = lock(&self.state);
-        let open = state.ballots.iter().enumerate().filter(|(_, ballot)| ballot.owes_release());
-        open.map(|(node, _)| node).collect()
+        let pending = state
+            .node_states
+            .iter()
+            .enumerate()
+            .filter(|(_, node_state)| node_state.needs_release());
+        pending.map(|(node, _)| node).collect()
     }
 
     /// The command that releases the lock or undoes the attempt at a node.
@@ -175,39 +183,39 @@ impl Claim {
     /// It may arrive at any later time, when the owner has other locks: owner and attempt say which one is meant.
     pub(crate) fn release_command(&self) -> Command {
         let state = lock(&self.state);
-        let announced = self.announced_as(&state);
+        let release_id = self.announced_id(&state);
         let keep = state.kept_until().map(|(until, mark)| {
-            let time = until.saturating_duration_since(clock::now());
-            Keep { time, mark }
+            let duration = until.saturating_duration_since(clock::now());
+            Keep { duration, mark }
         });
-        Command::Release { announced, keep: keep.filter(|keep| !keep.time.is_zero()) }
+        Command::Release { release_id, keep: keep.filter(|keep| !keep.duration.is_zero()) }
     }
 
     /// The number under which its release is told to those who wait, if it is.
-    fn announced_as(&self, state: &ClaimState) -> Option<u64> {
-        match &state.held {
-            Some(held) => Some(self.release_number(held.token)),
-            None if state.has_conceded => None,
+    fn announced_id(&self, state: &ClaimState) -> Option<u64> {
+        match &state.lease {
+            Some(lease) => Some(self.make_release_id(lease.token)),
+            None if state.attempt_failed => None,
             // An attempt that was given up may have passed for a lock, so that somebody waits for its end.
-            None => Some(self.release_number(0)),
+            None => Some(self.make_release_id(0)),
         }
     }
 
     /// What tells the release of this lock from others of its key: the fencing token, or a hash of owner and attempt where
     /// there is none. The hash lies above all tokens, so that no observer of an election takes it for a term.
-    fn release_number(&self, token: u64) -> u64 {
+    fn make_release_id(&self, token: u64) -> u64 {
         if token > 0 {
             return token;
         }
         let mut hasher = DefaultHasher::new();
         self.identity.owner.hash(&mut hasher);
-        self.identity.id.text().hash(&mut hasher);
+        self.identity.id.to_hex().hash(&mut hasher);
         hasher.finish() | 1 << 63
     }
 
     /// The same, of a lock that was held.
-    pub(crate) fn released_as(&self) -> Option<u64> {
-        self.held(|held| held.token).map(|token| self.release_number(token))
+    pub(crate) fn release_id(&self) -> Option<u64> {
+        self.with_lease(|lease| lease.token).map(|token| self.make_release_id(token))
     }
 
     /// Whether its release leaves the key in place for now, and nobody is told.
@@ -217,9 +225,9 @@ impl Claim {
     }
 
     /// Has the release leave the key as done, unless the lock is lost by then.
-    pub(crate) fn done_for(&self, keep: Duration) {
-        if let Some(held) = &mut lock(&self.state).held {
-            held.done_for = Some(keep);
+    pub(crate) fn set_done_for(&self, keep: Duration) {
+        if let Some(lease) = &mut lock(&self.state).lease {
+            lease.done_for = Some(keep);
         }
     }
 
@@ -229,19 +237,23 @@ impl Claim {
     }
 
     /// Notes that an undo at a node has ended with its connection, as what it was to undo may have.
-    pub(crate) fn doubt_release(&self, node: usize) -> News {
-        News { turn: lock(&self.state).doubt_release(node), ..News::default() }
+    pub(crate) fn require_release_retry(&self, node: usize) -> Wakeups {
+        Wakeups { progress: lock(&self.state).require_release_retry(node), ..Wakeups::default() }
     }
 
     /// What the release came to, as soon as the answers tell.
-    pub(crate) fn verdict(&self) -> Option<Result<()>> {
-        let verdict = lock(&self.state).verdict()?;
-        Some(if verdict { Ok(()) } else { Err(Error::NotHeld { key: self.key().to_owned() }) })
+    pub(crate) fn release_result(&self) -> Option<Result<()>> {
+        let release_result = lock(&self.state).release_result()?;
+        Some(if release_result {
+            Ok(())
+        } else {
+            Err(Error::NotHeld { key: self.key().to_owned() })
+        })
     }
 
     /// That no majority has answered the release, and why.
-    pub(crate) fn release_unavailable(&self) -> Error {
-        lock(&self.state).release_shortage().error(self.key())
+    pub(crate) fn release_error(&self) -> Error {
+        lock(&self.state).release_summary().into_error(self.key())
     }
 
     /// Whether a majority of the nodes that were asked has answered the release.
@@ -252,16 +264,19 @@ impl Claim {
     /// How often the nodes were asked to release the lock, and since when.
     pub(crate) fn release_tries(&self) -> (u32, Instant) {
         let state = lock(&self.state);
-        state.release.as_ref().map_or((0, state.ends), |release| (release.tries, release.began))
+        state
+            .release
+            .as_ref()
+            .map_or((0, state.max_expiry), |release| (release.tries, release.started))
     }
 
     /// Notes that nothing goes on with its release. Returns whether that is new, and leaves a lock behind.
-    pub(crate) fn strand(&self) -> bool {
+    pub(crate) fn mark_orphaned(&self) -> bool {
         let mut state = lock(&self.state);
-        let was_held = state.held.is_some();
+        let was_held = state.lease.is_some();
         match &mut state.release {
             Some(release) if was_held && !release.is_confirmed => {
-                !mem::replace(&mut release.is_stranded, true)
+                !mem::replace(&mut release.is_orphaned, true)
             }
             _ => false,
         }
@@ -270,7 +285,7 @@ impl Claim {
     /// Tells the log, once, that nobody could be reached to release it.
     pub(crate) fn warn_unreleased(&self) {
         let mut state = lock(&self.state);
-        let errors = state.release_shortage().errors;
+        let errors = state.release_summary().errors;
         let Some(release) = &mut state.release else { return };
         if mem::replace(&mut release.has_warned, true) {
             return;
@@ -279,7 +294,7 @@ impl Claim {
         let was_held = release.token.is_some();
         drop(state);
         if was_held {
-            metrics::release_failed(self.label);
+            metrics::record_release_failure(self.label);
         }
         let error = errors.first().map(|error| error as &dyn std::error::Error);
         tracing::warn!(
@@ -298,41 +313,45 @@ impl ClaimState {
     }
 
     /// Notes what came of the release at a node.
-    pub(super) fn note_release(
+    pub(super) fn record_release(
         &mut self,
         node: usize,
         round: u32,
         outcome: Outcome,
-        via: Via,
-    ) -> Turn {
-        let said = match outcome.into_result() {
-            Ok(answer) => {
-                let released = match answer {
-                    Answer::Released(released) => released,
-                    _ => Released::NotOurs { counter: 0 },
+        connection_id: ConnectionId,
+    ) -> ReleaseProgress {
+        let reply = match outcome.into_result() {
+            Ok(response) => {
+                let released = match response {
+                    Response::Released(released) => released,
+                    _ => ReleaseReply::NotOurs { counter: 0 },
                 };
-                let was_deleted = self.was_deleted(node, released, via);
-                let stage = if was_deleted { Stage::Deleted } else { Stage::NotOurs };
-                self.settle(node, round, stage);
-                Said::Yes
+                let was_deleted = self.was_deleted(node, released, connection_id);
+                let release_state =
+                    if was_deleted { ReleaseState::Deleted } else { ReleaseState::NotOurs };
+                self.set_release_state(node, round, release_state);
+                LastReply::Confirmed
             }
             Err(error) => {
-                self.settle(node, round, Stage::Unanswered);
-                Said::Failed(error.into())
+                self.set_release_state(node, round, ReleaseState::Unconfirmed);
+                LastReply::Failed(error.into())
             }
         };
-        self.ballots[node].hear(round, said);
-        self.turn(round)
+        self.node_states[node].record_reply(round, reply);
+        self.release_progress(round)
     }
 
     /// A deletion is one, whatever a repeated release is told later.
-    fn settle(&mut self, node: usize, round: u32, stage: Stage) {
-        let ballot = &mut self.ballots[node];
-        ballot.doubted.take_if(|doubted| stage != Stage::Unanswered && round > *doubted);
+    fn set_release_state(&mut self, node: usize, round: u32, release_state: ReleaseState) {
+        let node_state = &mut self.node_states[node];
+        node_state.release_retry_round.take_if(|retry_round| {
+            release_state != ReleaseState::Unconfirmed && round > *retry_round
+        });
         // A late failure says nothing of a release that was answered since.
-        match (ballot.release, stage) {
-            (Stage::Deleted | Stage::NotAsked, _) | (Stage::NotOurs, Stage::Unanswered) => {}
-            _ => ballot.release = stage,
+        match (node_state.release, release_state) {
+            (ReleaseState::Deleted | ReleaseState::NotNeeded, _)
+            | (ReleaseState::NotOurs, ReleaseState::Unconfirmed) => {}
+            _ => node_state.release = release_state,
         }
     }
 
@@ -341,75 +360,88 @@ impl ClaimState {
     /// Nothing else ends a valid lock, unless the node has lost its memory, and then it has lost its counter as well. Where
     /// there is none, a connection that stands tells that the node has not restarted. If another has the key, the release
     /// before let it in.
-    fn was_deleted(&self, node: usize, released: Released, via: Via) -> bool {
+    fn was_deleted(
+        &self,
+        node: usize,
+        released: ReleaseReply,
+        connection_id: ConnectionId,
+    ) -> bool {
         let Some(release) = &self.release else { return false };
-        let ballot = &self.ballots[node];
-        let is_in_time = || self.held.as_ref().is_some_and(|held| clock::now() < held.valid_until);
+        let node_state = &self.node_states[node];
+        let is_still_valid =
+            || self.lease.as_ref().is_some_and(|lease| clock::now() < lease.valid_until);
         let counter = match released {
-            Released::Deleted => return true,
-            Released::Gone { counter } => counter,
-            Released::NotOurs { counter } if is_in_time() => counter,
-            Released::NotOurs { .. } => return false,
+            ReleaseReply::Deleted => return true,
+            ReleaseReply::Gone { counter } => counter,
+            ReleaseReply::NotOurs { counter } if is_still_valid() => counter,
+            ReleaseReply::NotOurs { .. } => return false,
         };
-        let has_memory = match release.token {
-            Some(0) => via.is_to_one_server && via == ballot.via(),
+        let has_kept_data = match release.token {
+            Some(0) => {
+                connection_id.is_single_server && connection_id == node_state.connection_id()
+            }
             token => token.is_some_and(|token| counter >= token),
         };
-        let was_asked = ballot.release == Stage::Unanswered;
-        release.was_valid && was_asked && has_memory && !release.is_done()
+        let is_retry = node_state.release == ReleaseState::Unconfirmed;
+        release.was_valid && is_retry && has_kept_data && !release.is_done()
     }
 
     /// Something that was under way at a node has ended with its connection: it may have come through behind the release,
     /// which went another way. One more finds the lock there.
-    pub(super) fn doubt_release(&mut self, node: usize) -> Turn {
+    pub(super) fn require_release_retry(&mut self, node: usize) -> ReleaseProgress {
         let round = self.rounds;
-        let ballot = &mut self.ballots[node];
-        if self.is_forgotten || ballot.release == Stage::NotAsked {
-            return Turn::default();
+        let node_state = &mut self.node_states[node];
+        if self.is_forgotten || node_state.release == ReleaseState::NotNeeded {
+            return ReleaseProgress::default();
         }
-        ballot.doubted = Some(round);
-        Turn { is_confirmed: false, is_round_over: true }
+        node_state.release_retry_round = Some(round);
+        ReleaseProgress { is_confirmed: false, is_round_over: true }
     }
 
     /// What has changed with the last answer to this round.
-    fn turn(&mut self, round: u32) -> Turn {
-        let asked = self.count(|ballot| ballot.release != Stage::NotAsked);
-        let answered = asked - self.count(Ballot::owes_release);
-        let is_enough = answered >= asked.min(self.quorum);
+    fn release_progress(&mut self, round: u32) -> ReleaseProgress {
+        let expected = self.count(|node_state| node_state.release != ReleaseState::NotNeeded);
+        let replied = expected - self.count(NodeState::needs_release);
+        let has_quorum = replied >= expected.min(self.quorum);
         let is_round_over = !self.is_open(round);
-        let Some(release) = &mut self.release else { return Turn::default() };
-        let is_confirmed = is_enough && !mem::replace(&mut release.is_confirmed, is_enough);
-        Turn { is_confirmed, is_round_over: is_round_over && round == release.round }
+        let Some(release) = &mut self.release else { return ReleaseProgress::default() };
+        let is_confirmed = has_quorum && !mem::replace(&mut release.is_confirmed, has_quorum);
+        ReleaseProgress { is_confirmed, is_round_over: is_round_over && round == release.round }
     }
 
     /// Whether the lock was the claim's until its release, as soon as the answers tell.
-    pub(super) fn verdict(&self) -> Option<bool> {
+    pub(super) fn release_result(&self) -> Option<bool> {
         let release = self.release.as_ref()?;
-        let stages = |stage| self.count(|ballot| ballot.release == stage);
-        let deleted = stages(Stage::Deleted);
-        let not_ours = stages(Stage::NotOurs);
+        let count_in = |release_state| self.count(|node_state| node_state.release == release_state);
+        let deleted = count_in(ReleaseState::Deleted);
+        let not_ours = count_in(ReleaseState::NotOurs);
         if deleted >= self.quorum {
             return Some(true);
         }
-        if not_ours + stages(Stage::NotAsked) > self.ballots.len() - self.quorum {
+        if not_ours + count_in(ReleaseState::NotNeeded) > self.node_states.len() - self.quorum {
             return Some(false);
         }
         // Some node will not tell. If a majority has answered, the deadline decides.
-        let is_told =
-            stages(Stage::Pending) == 0 && deleted + not_ours >= self.quorum && !release.is_done();
-        is_told.then_some(release.was_valid)
+        let is_decided = count_in(ReleaseState::Pending) == 0
+            && deleted + not_ours >= self.quorum
+            && !release.is_done();
+        is_decided.then_some(release.was_valid)
     }
 
-    fn release_shortage(&self) -> super::tally::Shortage {
-        let errors = self.ballots.iter().filter(|ballot| ballot.release == Stage::Unanswered);
+    fn release_summary(&self) -> super::tally::RoundSummary {
+        let errors = self
+            .node_states
+            .iter()
+            .filter(|node_state| node_state.release == ReleaseState::Unconfirmed);
         let is_done = self.release.as_ref().is_some_and(|release| release.is_done());
-        let stages = |stage| self.count(|ballot| ballot.release == stage);
-        super::tally::Shortage {
+        let count_in = |release_state| self.count(|node_state| node_state.release == release_state);
+        super::tally::RoundSummary {
             needed: self.quorum,
             // Of those that must have marked it, the others are none.
-            reached: stages(Stage::Deleted) + if is_done { 0 } else { stages(Stage::NotOurs) },
-            errors: errors.filter_map(Ballot::error).cloned().collect(),
-            unheard: stages(Stage::Pending),
+            reached: count_in(ReleaseState::Deleted)
+                + if is_done { 0 } else { count_in(ReleaseState::NotOurs) },
+            errors: errors.filter_map(NodeState::error).cloned().collect(),
+            unheard: count_in(ReleaseState::Pending),
         }
     }
 }

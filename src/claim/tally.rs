@@ -10,14 +10,14 @@ use tokio::time::Instant;
 
 use super::{
     ClaimState,
-    command::{Answer, Whose},
+    command::{Conflict, Response},
     fencing::{Choice, Report, choose},
-    node_state::Ballot,
-    wait::Question,
+    node_state::NodeState,
+    wait::Condition,
 };
 use crate::{
     error::{Error, LossReason, NodeError},
-    types::{Few, validity::quorum},
+    types::{SmallList, validity::quorum},
 };
 
 /// Nodes tell how long a key lives in whole milliseconds.
@@ -25,113 +25,119 @@ const ROUNDING: Duration = Duration::from_millis(2);
 
 impl ClaimState {
     /// Whether the ballots answer a question.
-    pub(crate) fn can_tell(&self, question: Question) -> bool {
-        match question {
-            Question::Voted { is_census } => match self.choose() {
+    pub(crate) fn is_met(&self, condition: Condition) -> bool {
+        match condition {
+            Condition::Voted { check_health } => match self.choose_token() {
                 Choice::Agreed(_) | Choice::Raise { .. } => true,
-                choice => self.is_final(&choice, is_census),
+                choice => self.is_final(&choice, check_health),
             },
-            Question::Refused { is_once } => {
-                let is_clear = self.refusals().are_decisive() && !(is_once && self.is_split());
-                is_clear || !self.is_anyone_awaited()
+            Condition::Refused { check_done } => {
+                let is_conclusive =
+                    self.refusals().is_decisive() && !(check_done && self.is_split());
+                is_conclusive || !self.has_pending()
             }
-            Question::Heard { node, round } => self.ballots[node].is_heard(round),
-            Question::Confirmed { round } => self.is_round_decided(round),
-            Question::Answered { round } => !self.is_open(round),
-            Question::Released => self.is_over || self.verdict().is_some(),
+            Condition::NodeOutcome { node, round } => self.node_states[node].has_outcome(round),
+            Condition::Confirmed { round } => self.is_round_decided(round),
+            Condition::RoundComplete { round } => !self.is_open(round),
+            Condition::Released => self.is_finished || self.release_result().is_some(),
         }
     }
 
     /// Which fencing token an attempt has, or what it lacks to have one.
-    pub(crate) fn choose(&self) -> Choice {
-        choose(self.ballots.iter().map(Ballot::report), self.quorum)
+    pub(crate) fn choose_token(&self) -> Choice {
+        choose(self.node_states.iter().map(NodeState::report), self.quorum)
     }
 
     /// Whether an attempt has lost, and enough is known of why.
-    pub(crate) fn is_defeated(&self, is_census: bool) -> bool {
-        let choice = self.choose();
-        matches!(choice, Choice::Impossible | Choice::Wait) && self.is_final(&choice, is_census)
+    pub(crate) fn is_defeated(&self, check_health: bool) -> bool {
+        let choice = self.choose_token();
+        matches!(choice, Choice::Impossible | Choice::Wait) && self.is_final(&choice, check_health)
     }
 
     /// Whether no answer is worth waiting for, where an attempt has no majority.
-    fn is_final(&self, choice: &Choice, is_census: bool) -> bool {
-        *choice == Choice::Impossible && self.is_classified(is_census) || !self.is_anyone_awaited()
+    fn is_final(&self, choice: &Choice, check_health: bool) -> bool {
+        *choice == Choice::Impossible && self.is_classified(check_health) || !self.has_pending()
     }
 
     pub(crate) fn refusals(&self) -> Refusals<'_> {
-        Refusals::new(self.ballots.iter().filter_map(Ballot::refusal), self.ballots.len())
+        Refusals::new(
+            self.node_states.iter().filter_map(NodeState::refusal),
+            self.node_states.len(),
+        )
     }
 
     /// Whether some node has reported a fencing token.
     pub(crate) fn has_votes(&self) -> bool {
-        self.ballots.iter().any(|ballot| ballot.report().told().is_some())
+        self.node_states.iter().any(|node_state| node_state.report().token().is_some())
     }
 
     /// Whether the answers that are still awaited cannot turn contention into an outage or back.
-    pub(crate) fn is_classified(&self, is_census: bool) -> bool {
-        let awaited = self.count(|ballot| ballot.report() == Report::Awaited);
+    pub(crate) fn is_classified(&self, check_health: bool) -> bool {
+        let pending = self.count(|node_state| node_state.report() == Report::Pending);
         let refusals = self.refusals();
-        if refusals.are_decisive() {
-            return !is_census || self.is_health_known();
+        if refusals.is_decisive() {
+            return !check_health || self.is_health_known();
         }
-        refusals.stay_indecisive(awaited) && self.is_health_known()
+        refusals.cannot_become_decisive(pending) && self.is_health_known()
     }
 
     /// Whether it is certain that a majority of the nodes answers, or that none does.
     fn is_health_known(&self) -> bool {
-        let failed = self.count(|ballot| ballot.error().is_some());
-        self.reached(0) >= self.quorum || failed > self.ballots.len() - self.quorum
+        let failed = self.count(|node_state| node_state.error().is_some());
+        self.reached(0) >= self.quorum || failed > self.node_states.len() - self.quorum
     }
 
     /// Whether a majority answers and nobody is seen to have one, so that the votes may be given back soon.
     pub(crate) fn is_split(&self) -> bool {
-        self.reached(0) >= self.quorum && self.refusals().are_split()
+        self.reached(0) >= self.quorum && self.refusals().is_split()
     }
 
     /// Whether a majority has the lock until then, but for what the nodes round off.
-    pub(crate) fn is_supported_until(&self, until: Instant) -> bool {
-        self.supported().is_some_and(|supported| supported + ROUNDING >= until)
+    pub(crate) fn has_quorum_until(&self, deadline: Instant) -> bool {
+        self.quorum_deadline().is_some_and(|quorum_deadline| quorum_deadline + ROUNDING >= deadline)
     }
 
     /// Whether every node has confirmed a round, and none has refused since.
     pub(crate) fn is_unanimous(&self, round: u32) -> bool {
-        self.ballots.iter().all(|ballot| ballot.has_confirmed(round) && !ballot.vote.is_refusal())
+        self.node_states
+            .iter()
+            .all(|node_state| node_state.has_confirmed(round) && !node_state.vote.is_refusal())
     }
 
     /// How many nodes have confirmed a round.
     pub(crate) fn confirmed(&self, round: u32) -> usize {
-        self.count(|ballot| ballot.has_confirmed(round))
+        self.count(|node_state| node_state.has_confirmed(round))
     }
 
     /// How many nodes have said that the lock is not the claim's.
     pub(crate) fn refused(&self, round: u32) -> usize {
-        if self.has_ended {
-            return self.ballots.len();
+        if self.released_by_peer {
+            return self.node_states.len();
         }
-        self.count(|ballot| ballot.has_refused(round))
+        self.count(|node_state| node_state.has_refused(round))
     }
 
     pub(crate) fn reached(&self, round: u32) -> usize {
-        self.count(|ballot| ballot.has_confirmed(round) || ballot.has_refused(round))
+        self.count(|node_state| node_state.has_confirmed(round) || node_state.has_refused(round))
     }
 
     /// Whom the round has reached, and why not the others.
-    pub(crate) fn shortage(&self, round: u32) -> Shortage {
+    pub(crate) fn summary(&self, round: u32) -> RoundSummary {
         let errors: Vec<NodeError> = self
-            .ballots
+            .node_states
             .iter()
-            .filter(|ballot| ballot.is_heard(round) && !ballot.has_confirmed(round))
-            .filter_map(Ballot::error)
+            .filter(|node_state| node_state.has_outcome(round) && !node_state.has_confirmed(round))
+            .filter_map(NodeState::error)
             .cloned()
             .collect();
         let reached = self.reached(round);
-        let unheard = self.ballots.len() - reached - errors.len();
-        Shortage { needed: self.quorum, reached, errors, unheard }
+        let unheard = self.node_states.len() - reached - errors.len();
+        RoundSummary { needed: self.quorum, reached, errors, unheard }
     }
 
     /// Whether it is certain that a majority has confirmed a round, or that none will.
     fn is_round_decided(&self, round: u32) -> bool {
-        let lost = self.held.as_ref().and_then(|held| held.lost);
+        let lost = self.lease.as_ref().and_then(|lease| lease.lost);
         // A lock that ran out of time may have done so in an outage: whether it has, the rest of the round tells.
         let is_lost = match lost {
             Some(LossReason::Expired) => self.reached(round) >= self.quorum,
@@ -139,61 +145,61 @@ impl ClaimState {
         };
         is_lost
             || self.confirmed(round) >= self.quorum
-            || self.refused(round) > self.ballots.len() - self.quorum
+            || self.refused(round) > self.node_states.len() - self.quorum
             || !self.is_open(round)
     }
 
     /// Whether some node owes something to a round.
     pub(super) fn is_open(&self, round: u32) -> bool {
-        self.ballots.iter().any(|ballot| ballot.is_open(round))
+        self.node_states.iter().any(|node_state| node_state.is_open(round))
     }
 
-    fn is_anyone_awaited(&self) -> bool {
-        self.ballots.iter().any(Ballot::is_awaited)
+    fn has_pending(&self) -> bool {
+        self.node_states.iter().any(NodeState::is_pending)
     }
 
     /// Whether everything that was asked is answered, each thing by itself.
     #[cfg(test)]
-    pub(crate) fn is_answered(&self) -> bool {
-        self.ballots.iter().all(Ballot::is_answered)
+    pub(crate) fn all_replied(&self) -> bool {
+        self.node_states.iter().all(NodeState::all_replied)
     }
 
-    pub(super) fn count(&self, is_one: impl Fn(&Ballot) -> bool) -> usize {
-        self.ballots.iter().filter(|ballot| is_one(ballot)).count()
+    pub(super) fn count(&self, predicate: impl Fn(&NodeState) -> bool) -> usize {
+        self.node_states.iter().filter(|node_state| predicate(node_state)).count()
     }
 }
 
 /// What the nodes that refused have said.
 pub(crate) struct Refusals<'a> {
-    all: Few<&'a Refused>,
+    all: SmallList<&'a NodeRefusal>,
     /// How many refusals rule a majority out.
-    decisive: usize,
+    decisive_count: usize,
     quorum: usize,
 }
 
 /// A node's refusal.
 #[derive(Debug)]
-pub(crate) struct Refused {
+pub(crate) struct NodeRefusal {
     pub(crate) expires_in: Option<Duration>,
     /// Tells locks apart.
     pub(crate) holder: String,
     /// What people call the holder.
     pub(crate) name: Option<String>,
-    whose: Whose,
+    conflict: Conflict,
 }
 
-impl From<Answer> for Refused {
-    fn from(answer: Answer) -> Self {
-        match answer {
-            Answer::Refused { expires_in, holder, name, whose } => {
-                Self { expires_in, holder, name, whose }
+impl From<Response> for NodeRefusal {
+    fn from(response: Response) -> Self {
+        match response {
+            Response::Refused { expires_in, holder, name, conflict } => {
+                Self { expires_in, holder, name, conflict }
             }
             // The lock is gone, or about to go.
             _ => Self {
                 expires_in: Some(Duration::ZERO),
                 holder: String::new(),
                 name: None,
-                whose: Whose::Anothers,
+                conflict: Conflict::OtherOwner,
             },
         }
     }
@@ -201,9 +207,9 @@ impl From<Answer> for Refused {
 
 impl<'a> Refusals<'a> {
     /// Those of so many nodes.
-    pub(crate) fn new(all: impl Iterator<Item = &'a Refused>, nodes: usize) -> Self {
-        let quorum = quorum(nodes);
-        Self { all: all.collect(), decisive: nodes - quorum + 1, quorum }
+    pub(crate) fn new(all: impl Iterator<Item = &'a NodeRefusal>, node_count: usize) -> Self {
+        let quorum = quorum(node_count);
+        Self { all: all.collect(), decisive_count: node_count - quorum + 1, quorum }
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -215,82 +221,82 @@ impl<'a> Refusals<'a> {
     }
 
     /// Whether they rule a majority out, whatever the other nodes say.
-    pub(crate) fn are_decisive(&self) -> bool {
-        self.all.len() >= self.decisive
+    pub(crate) fn is_decisive(&self) -> bool {
+        self.all.len() >= self.decisive_count
     }
 
     /// Whether they cannot become decisive by so many more.
-    pub(crate) fn stay_indecisive(&self, more: usize) -> bool {
-        self.all.len() + more < self.decisive
+    pub(crate) fn cannot_become_decisive(&self, more: usize) -> bool {
+        self.all.len() + more < self.decisive_count
     }
 
     /// Whether the marks of keys that are done rule a majority out alone, no matter who has left them.
     pub(crate) fn is_done(&self) -> bool {
-        self.marks() >= self.decisive
+        self.done_marks() >= self.decisive_count
     }
 
     /// Whether the key may turn out to be done, or not.
     pub(crate) fn may_be_done(&self) -> bool {
-        self.marks() > 0 && !self.is_done()
+        self.done_marks() > 0 && !self.is_done()
     }
 
-    fn marks(&self) -> usize {
-        self.count(|refused| refused.whose == Whose::Nobodys)
+    fn done_marks(&self) -> usize {
+        self.count(|refused| refused.conflict == Conflict::Done)
     }
 
     /// Whether nobody is seen to have a majority.
-    pub(crate) fn are_split(&self) -> bool {
-        let votes = |one: &Refused| self.count(|other| other.holder == one.holder);
+    pub(crate) fn is_split(&self) -> bool {
+        let votes = |one: &NodeRefusal| self.count(|other| other.holder == one.holder);
         !self.is_done() && self.all.iter().all(|one| votes(one) < self.quorum)
     }
 
     /// Whether the nodes have named different holders.
-    pub(crate) fn name_several(&self) -> bool {
+    pub(crate) fn has_multiple_holders(&self) -> bool {
         self.all.iter().any(|refused| refused.holder != self.all[0].holder)
     }
 
     /// Whether another attempt of the same owner is in the way.
-    pub(crate) fn name_owner(&self) -> bool {
-        self.count(|refused| refused.whose == Whose::Owners) > 0
+    pub(crate) fn has_same_owner(&self) -> bool {
+        self.count(|refused| refused.conflict == Conflict::SameOwner) > 0
     }
 
     /// The last of the keys in the way that must have expired before there can be a majority, if the holders do nothing
     /// about it and so many other nodes grant the lock.
-    pub(crate) fn last_in_the_way(&self, others: usize) -> Option<&'a Refused> {
-        let missing = self.quorum.saturating_sub(others).max(1);
-        let mut by_end = self.all.clone();
-        by_end.sort_by_key(|refused| refused.expires_in.unwrap_or(Duration::MAX));
-        by_end.get(missing - 1).copied()
+    pub(crate) fn last_blocker(&self, other_grants: usize) -> Option<&'a NodeRefusal> {
+        let missing = self.quorum.saturating_sub(other_grants).max(1);
+        let mut by_expiry = self.all.clone();
+        by_expiry.sort_by_key(|refused| refused.expires_in.unwrap_or(Duration::MAX));
+        by_expiry.get(missing - 1).copied()
     }
 
-    fn count(&self, is_one: impl Fn(&Refused) -> bool) -> usize {
-        self.all.iter().filter(|refused| is_one(refused)).count()
+    fn count(&self, predicate: impl Fn(&NodeRefusal) -> bool) -> usize {
+        self.all.iter().filter(|refused| predicate(refused)).count()
     }
 }
 
 /// How many nodes have answered, and why the others have not. A node is *reached* if its answer is of use, whether that is a
 /// yes or a no.
 #[derive(Clone, Debug)]
-pub(crate) struct Shortage {
+pub(crate) struct RoundSummary {
     pub(crate) needed: usize,
     pub(crate) reached: usize,
     pub(crate) errors: Vec<NodeError>,
     pub(crate) unheard: usize,
 }
 
-impl Shortage {
+impl RoundSummary {
     /// Nobody was heard yet.
-    pub(crate) const fn of(nodes: usize) -> Self {
-        Self { needed: quorum(nodes), reached: 0, errors: Vec::new(), unheard: nodes }
+    pub(crate) const fn new(node_count: usize) -> Self {
+        Self { needed: quorum(node_count), reached: 0, errors: Vec::new(), unheard: node_count }
     }
 
     /// Counts what a node says, and passes it on if it is an answer.
-    pub(crate) fn note<T>(&mut self, answer: Result<T, NodeError>) -> Option<T> {
+    pub(crate) fn record<T>(&mut self, result: Result<T, NodeError>) -> Option<T> {
         self.unheard -= 1;
-        match answer {
-            Ok(answer) => {
+        match result {
+            Ok(result) => {
                 self.reached += 1;
-                Some(answer)
+                Some(result)
             }
             Err(error) => {
                 self.errors.push(error);
@@ -300,10 +306,10 @@ impl Shortage {
     }
 
     /// The error of a request for this lock.
-    pub(crate) fn error(self, key: &str) -> Error {
+    pub(crate) fn into_error(self, key: &str) -> Error {
         let Self { needed, reached, errors, unheard } = self;
         // That two nodes are one server is a wrong setting, as where `build` sees it.
-        if let Some(cause) = errors.iter().find_map(NodeError::wrong_setting) {
+        if let Some(cause) = errors.iter().find_map(NodeError::config_message) {
             return Error::config(cause);
         }
         Error::Unavailable { key: key.to_owned(), needed, reached, nodes: errors, unheard }
@@ -316,97 +322,101 @@ mod tests {
 
     use super::*;
 
-    fn refused(holder: &str, whose: Whose, secs: u64) -> Refused {
+    fn refused(holder: &str, conflict: Conflict, secs: u64) -> NodeRefusal {
         let expires_in = Some(Duration::from_secs(secs));
-        Refused { expires_in, holder: holder.into(), name: None, whose }
+        NodeRefusal { expires_in, holder: holder.into(), name: None, conflict }
     }
 
     /// Of five nodes, these have refused: for whom, whose lock it was, and for how many seconds more.
-    fn refusals(all: &[(&str, Whose, u64)]) -> Vec<Refused> {
-        all.iter().map(|&(holder, whose, secs)| refused(holder, whose, secs)).collect()
+    fn refusals(all: &[(&str, Conflict, u64)]) -> Vec<NodeRefusal> {
+        all.iter().map(|&(holder, conflict, secs)| refused(holder, conflict, secs)).collect()
     }
 
-    fn of_five(all: &[Refused]) -> Refusals<'_> {
+    fn five_nodes(all: &[NodeRefusal]) -> Refusals<'_> {
         Refusals::new(all.iter(), 5)
     }
 
-    fn by(holders: &[&'static str]) -> Vec<Refused> {
-        holders.iter().map(|holder| refused(holder, Whose::Anothers, 1)).collect()
+    fn held_by(holders: &[&'static str]) -> Vec<NodeRefusal> {
+        holders.iter().map(|holder| refused(holder, Conflict::OtherOwner, 1)).collect()
     }
 
     #[test]
     fn as_many_as_a_majority_lacks_are_decisive() {
         for (count, is_decisive) in [(0, false), (1, false), (2, false), (3, true)] {
-            let all = by(&["a", "a", "b"][..count]);
-            let refusals = of_five(&all);
+            let all = held_by(&["a", "a", "b"][..count]);
+            let refusals = five_nodes(&all);
             assert_eq!((refusals.len(), refusals.is_empty()), (count, count == 0));
-            assert_eq!(refusals.are_decisive(), is_decisive);
+            assert_eq!(refusals.is_decisive(), is_decisive);
         }
-        let one = by(&["a"]);
-        assert!(of_five(&one).stay_indecisive(1) && !of_five(&one).stay_indecisive(2));
+        let one = held_by(&["a"]);
+        assert!(
+            five_nodes(&one).cannot_become_decisive(1)
+                && !five_nodes(&one).cannot_become_decisive(2)
+        );
         // Of four nodes, two are no majority.
-        let two = by(&["a", "a"]);
-        assert!(!Refusals::new(two[..1].iter(), 4).are_decisive());
-        assert!(Refusals::new(two.iter(), 4).are_decisive());
+        let two = held_by(&["a", "a"]);
+        assert!(!Refusals::new(two[..1].iter(), 4).is_decisive());
+        assert!(Refusals::new(two.iter(), 4).is_decisive());
     }
 
     #[test]
     fn a_split_leaves_nobody_a_majority() {
-        for (holders, are_split) in [
+        for (holders, is_split) in [
             (&[][..], true),
             (&["a", "b", "a", "b"], true),
             (&["a", "b", "a", "a"], false),
             (&["a"; 3], false),
         ] {
-            assert_eq!(of_five(&by(holders)).are_split(), are_split, "{holders:?}");
+            assert_eq!(five_nodes(&held_by(holders)).is_split(), is_split, "{holders:?}");
         }
-        assert!(of_five(&by(&["a", "b"])).name_several());
-        assert!(!of_five(&by(&["a", "a"])).name_several());
+        assert!(five_nodes(&held_by(&["a", "b"])).has_multiple_holders());
+        assert!(!five_nodes(&held_by(&["a", "a"])).has_multiple_holders());
     }
 
     #[test]
     fn a_key_is_done_where_its_marks_are_decisive() {
-        for (marks, is_done, may_be_done) in [(0, false, false), (2, false, true), (3, true, false)]
+        for (done_marks, is_done, may_be_done) in
+            [(0, false, false), (2, false, true), (3, true, false)]
         {
-            let (mark, lock) = (("", Whose::Nobodys, 1), ("b", Whose::Anothers, 1));
-            let all = refusals(&[vec![mark; marks], vec![lock]].concat());
-            let refusals = of_five(&all);
+            let (mark, lock) = (("", Conflict::Done, 1), ("b", Conflict::OtherOwner, 1));
+            let all = refusals(&[vec![mark; done_marks], vec![lock]].concat());
+            let refusals = five_nodes(&all);
             assert_eq!((refusals.is_done(), refusals.may_be_done()), (is_done, may_be_done));
-            assert_eq!(refusals.are_split(), !is_done);
+            assert_eq!(refusals.is_split(), !is_done);
         }
     }
 
     #[test]
     fn only_another_attempt_of_the_owner_is_the_owners() {
-        assert!(!of_five(&by(&["a"])).name_owner());
-        let all = refusals(&[("a", Whose::Anothers, 1), ("us", Whose::Owners, 1)]);
-        assert!(of_five(&all).name_owner());
+        assert!(!five_nodes(&held_by(&["a"])).has_same_owner());
+        let all = refusals(&[("a", Conflict::OtherOwner, 1), ("us", Conflict::SameOwner, 1)]);
+        assert!(five_nodes(&all).has_same_owner());
     }
 
     /// A waiter need not look before.
     #[test]
     fn the_way_is_free_once_a_majority_can_be_had() {
         let all = refusals(&[
-            ("a", Whose::Anothers, 30),
-            ("b", Whose::Anothers, 10),
-            ("c", Whose::Anothers, 20),
+            ("a", Conflict::OtherOwner, 30),
+            ("b", Conflict::OtherOwner, 10),
+            ("c", Conflict::OtherOwner, 20),
         ]);
-        for (others, secs) in [(0, 30), (1, 20), (2, 10), (3, 10)] {
-            let last = of_five(&all).last_in_the_way(others);
+        for (other_grants, secs) in [(0, 30), (1, 20), (2, 10), (3, 10)] {
+            let last = five_nodes(&all).last_blocker(other_grants);
             let expires_in = last.and_then(|refused| refused.expires_in);
-            assert_eq!(expires_in, Some(Duration::from_secs(secs)), "{others}");
+            assert_eq!(expires_in, Some(Duration::from_secs(secs)), "{other_grants}");
         }
-        let two = by(&["a", "a"]);
-        assert!(of_five(&two).last_in_the_way(0).is_none(), "the others are out of reach");
+        let two = held_by(&["a", "a"]);
+        assert!(five_nodes(&two).last_blocker(0).is_none(), "the others are out of reach");
     }
 
     #[test]
     fn each_node_is_counted_once() {
-        let mut shortage = Shortage::of(3);
+        let mut summary = RoundSummary::new(3);
         let error = NodeError::new(&"a:1".into(), io::Error::other("no"));
-        assert_eq!(shortage.note(Ok(7)), Some(7));
-        assert_eq!(shortage.note::<u8>(Err(error)), None);
-        let Shortage { needed, reached, errors, unheard } = shortage;
+        assert_eq!(summary.record(Ok(7)), Some(7));
+        assert_eq!(summary.record::<u8>(Err(error)), None);
+        let RoundSummary { needed, reached, errors, unheard } = summary;
         assert_eq!((needed, reached, errors.len(), unheard), (2, 1, 1, 1));
     }
 }

@@ -12,68 +12,68 @@ use std::{
 use tokio::task::coop::cooperative;
 
 use super::{Claim, ClaimState};
-use crate::{rt::lock, types::Few};
+use crate::{rt::lock, types::SmallList};
 
 /// What somebody waits to know of a claim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Question {
+pub(crate) enum Condition {
     /// Whether an attempt has won, or what is to be done about its votes. `is_census`: also whether a majority answers.
-    Voted { is_census: bool },
+    Voted { check_health: bool },
     /// Why an attempt has lost. `is_once`: also whether its key is done.
-    Refused { is_once: bool },
+    Refused { check_done: bool },
     /// What this node says.
-    Heard { node: usize, round: u32 },
+    NodeOutcome { node: usize, round: u32 },
     /// Whether a majority confirms a round.
     Confirmed { round: u32 },
     /// What every node says to a round.
-    Answered { round: u32 },
+    RoundComplete { round: u32 },
     /// What the release has come to.
     Released,
 }
 
 /// Those who wait for a claim: hardly ever more than one.
 #[derive(Debug, Default)]
-pub(super) struct Askers {
-    all: Few<Asker>,
-    next: u32,
+pub(super) struct ClaimWaiters {
+    all: SmallList<ClaimWaiter>,
+    next_id: u32,
 }
 
 #[derive(Debug)]
-struct Asker {
-    number: u32,
-    question: Question,
+struct ClaimWaiter {
+    id: u32,
+    condition: Condition,
     waker: Waker,
 }
 
-impl Askers {
-    fn leave(&mut self, number: u32) {
-        self.all.retain(|waiter| waiter.number != number);
+impl ClaimWaiters {
+    fn remove(&mut self, id: u32) {
+        self.all.retain(|waiter| waiter.id != id);
     }
 }
 
 impl ClaimState {
     /// Takes those whose question is answered.
-    pub(super) fn take_answered(&mut self) -> Few<Waker> {
-        let mut answered = Few::new();
-        for place in (0..self.waiters.all.len()).rev() {
-            if self.can_tell(self.waiters.all[place].question) {
-                answered.push(self.waiters.all.swap_remove(place).waker);
+    pub(super) fn take_ready(&mut self) -> SmallList<Waker> {
+        let mut ready = SmallList::new();
+        for index in (0..self.waiters.all.len()).rev() {
+            if self.is_met(self.waiters.all[index].condition) {
+                ready.push(self.waiters.all.swap_remove(index).waker);
             }
         }
-        answered
+        ready
     }
 
     #[cfg(test)]
-    pub(super) fn waiting(&self) -> usize {
+    pub(super) fn waiter_count(&self) -> usize {
         self.waiters.all.len()
     }
 }
 
 impl Claim {
     /// Waits until the ballots tell.
-    pub(crate) fn wait(&self, question: Question) -> impl Future<Output = ()> + Send + use<'_> {
+    pub(crate) fn wait(&self, condition: Condition) -> impl Future<Output = ()> + Send + use<'_> {
         // They may tell at once, again and again: the caller must not keep others from running.
-        cooperative(Wait { claim: self, question, number: None })
+        cooperative(Wait { claim: self, condition, id: None })
     }
 }
 
@@ -81,9 +81,9 @@ impl Claim {
 #[derive(Debug)]
 struct Wait<'a> {
     claim: &'a Claim,
-    question: Question,
+    condition: Condition,
     /// Its number among those who wait.
-    number: Option<u32>,
+    id: Option<u32>,
 }
 
 impl Future for Wait<'_> {
@@ -91,23 +91,23 @@ impl Future for Wait<'_> {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
         let mut state = lock(&self.claim.state);
-        if state.can_tell(self.question) {
-            if let Some(number) = self.number.take() {
-                state.waiters.leave(number);
+        if state.is_met(self.condition) {
+            if let Some(id) = self.id.take() {
+                state.waiters.remove(id);
             }
             return Poll::Ready(());
         }
-        let Askers { all, next } = &mut state.waiters;
-        match all.iter_mut().find(|waiter| Some(waiter.number) == self.number) {
+        let ClaimWaiters { all, next_id } = &mut state.waiters;
+        match all.iter_mut().find(|waiter| Some(waiter.id) == self.id) {
             Some(waiter) => waiter.waker.clone_from(cx.waker()),
             None => {
-                let number = *next;
-                let question = self.question;
+                let id = *next_id;
+                let condition = self.condition;
                 let waker = cx.waker().clone();
-                *next = next.wrapping_add(1);
-                all.push(Asker { number, question, waker });
+                *next_id = next_id.wrapping_add(1);
+                all.push(ClaimWaiter { id, condition, waker });
                 drop(state);
-                self.number = Some(number);
+                self.id = Some(id);
             }
         }
         Poll::Pending
@@ -116,8 +116,8 @@ impl Future for Wait<'_> {
 
 impl Drop for Wait<'_> {
     fn drop(&mut self) {
-        if let Some(number) = self.number {
-            lock(&self.claim.state).waiters.leave(number);
+        if let Some(id) = self.id {
+            lock(&self.claim.state).waiters.remove(id);
         }
     }
 }

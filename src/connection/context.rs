@@ -17,9 +17,9 @@ use tokio::{sync::oneshot, time::Instant};
 use super::established::{Entry, Query, Replies};
 use crate::{
     claim::{
-        Claim, News,
-        command::{Outcome, Via},
-        release::Turn,
+        Claim, Wakeups,
+        command::{ConnectionId, Outcome},
+        release::ReleaseProgress,
     },
     error::NodeError,
     metrics,
@@ -32,7 +32,7 @@ use crate::{
 const LONGEST_PATIENCE: Duration = Duration::from_secs(86_400 * 365);
 
 /// Is told what an outcome has decided of a claim's release. It is called under no mutex and must not block.
-pub(crate) type OnRelease = Arc<dyn Fn(&Arc<Claim>, Turn) + Send + Sync>;
+pub(crate) type OnRelease = Arc<dyn Fn(&Arc<Claim>, ReleaseProgress) + Send + Sync>;
 
 pub(crate) struct Site {
     pub(crate) name: Arc<str>,
@@ -47,7 +47,7 @@ pub(crate) struct Site {
 /// What was learnt, and is to be told when nobody holds a mutex.
 #[derive(Default)]
 pub(crate) struct Untold {
-    pub(crate) claims: Vec<(Arc<Claim>, News)>,
+    pub(crate) claims: Vec<(Arc<Claim>, Wakeups)>,
     queries: Vec<(oneshot::Sender<Replies>, Replies)>,
     /// Why the node is away, if that is new.
     pub(crate) absence: Option<(Absence, Failure)>,
@@ -73,8 +73,8 @@ impl Site {
         let is_lasting = failure.is_lasting();
         let error = NodeError::new(&self.name, failure);
         match (is_setting, is_lasting) {
-            (true, _) => error.of_setting(),
-            (false, true) => error.lasting(),
+            (true, _) => error.misconfigured(),
+            (false, true) => error.permanent(),
             (false, false) => error,
         }
     }
@@ -84,13 +84,13 @@ impl Site {
         if let Some((how, cause)) = untold.absence.take() {
             self.presence.goes(how, &cause);
         }
-        (0..mem::take(&mut untold.silent)).for_each(|_| metrics::node_failed(&self.name));
+        (0..mem::take(&mut untold.silent)).for_each(|_| metrics::record_node_failure(&self.name));
         for (caller, replies) in untold.queries.drain(..) {
             // A caller that has gone misses nothing.
             let _told = caller.send(replies);
         }
         for (claim, news) in untold.claims.drain(..) {
-            news.tell_all(&claim, &*self.on_release);
+            news.wake_and_report(&claim, &*self.on_release);
         }
     }
 
@@ -103,8 +103,13 @@ impl Site {
         }
         match entry {
             Entry::Command(posted) => {
-                let outcome = Outcome::Unsent(self.error(failure));
-                let news = posted.claim.note(self.index, posted.asked, Via::default(), outcome);
+                let outcome = Outcome::NotSent(self.error(failure));
+                let news = posted.claim.record_outcome(
+                    self.index,
+                    posted.asked,
+                    ConnectionId::default(),
+                    outcome,
+                );
                 untold.claims.push((posted.claim, news));
             }
             Entry::Query(mut query) => untold.answer(&mut query, Err(failure)),
@@ -118,9 +123,12 @@ impl Site {
             return;
         }
         match failure {
-            None => metrics::answered(&self.name, clock::now().saturating_duration_since(sent)),
+            None => metrics::record_node_latency(
+                &self.name,
+                clock::now().saturating_duration_since(sent),
+            ),
             Some(failure) if failure.is_our_own() => {}
-            Some(_) => metrics::node_failed(&self.name),
+            Some(_) => metrics::record_node_failure(&self.name),
         }
     }
 }

@@ -35,7 +35,7 @@ impl Connection {
     /// Learns from replies how the connection is.
     pub(crate) fn learn(&self, queue: &mut Queue, entry: &Entry, replies: &[Reply], now: Instant) {
         queue.hear(now);
-        let is_to_one = self.via.is_to_one_server;
+        let is_to_one = self.via.is_single_server;
         // A cluster's connection finds the new primary itself.
         let demoted = replies.iter().find_map(|reply| match reply {
             Err(failure) if is_to_one && has_code(failure, &DEMOTED) => Some(failure),
@@ -78,9 +78,9 @@ impl Connection {
                 // It has left nothing behind, and must not go again.
                 Err(withdrawn) => posted = withdrawn,
             }
-            outcome = Some(Outcome::Void(self.site.error(Failure::Withdrawn)));
+            outcome = Some(Outcome::NotApplied(self.site.error(Failure::Withdrawn)));
         }
-        self.site.count(posted.asked.sent, reply.as_ref().err());
+        self.site.count(posted.asked.sent_at, reply.as_ref().err());
         if reply.as_ref().is_ok_and(is_unannounced) {
             tracing::debug!(
                 target: targets::NODE,
@@ -90,24 +90,24 @@ impl Connection {
         }
         if posted.is_undo {
             if reply.is_err() {
-                let news = posted.claim.doubt_release(self.site.index);
+                let news = posted.claim.require_release_retry(self.site.index);
                 untold.claims.push((posted.claim, news));
             }
             return;
         }
         let outcome = outcome.unwrap_or_else(|| self.outcome(posted.command(), reply));
-        let news = posted.claim.note(self.site.index, posted.asked, self.via, outcome);
+        let news = posted.claim.record_outcome(self.site.index, posted.asked, self.via, outcome);
         untold.claims.push((posted.claim, news));
     }
 
     fn outcome(&self, command: Command, reply: &Reply) -> Outcome {
         match reply.as_ref().map_err(Failure::clone).and_then(|value| Ok(decode(command, value)?)) {
-            Ok(answer) => Outcome::Answered(answer),
+            Ok(answer) => Outcome::Replied(answer),
             // The last reply is not all: a cluster's connection may have sent the command before.
-            Err(failure) if self.via.is_to_one_server && failure.left_nothing() => {
-                Outcome::Void(self.site.error(failure))
+            Err(failure) if self.via.is_single_server && failure.left_nothing() => {
+                Outcome::NotApplied(self.site.error(failure))
             }
-            Err(failure) => Outcome::Doubtful(self.site.error(failure)),
+            Err(failure) => Outcome::Indeterminate(self.site.error(failure)),
         }
     }
 
@@ -115,7 +115,7 @@ impl Connection {
     /// server's.
     fn note_presence(&self, entry: &Entry, replies: &[Reply], untold: &mut Untold) {
         let presence = &self.site.presence;
-        if !self.via.is_to_one_server {
+        if !self.via.is_single_server {
             return presence.answers(|| true);
         }
         let mut failures = replies.iter().filter_map(|reply| reply.as_ref().err());
@@ -123,7 +123,7 @@ impl Connection {
             untold.absence = Some((Absence::Unfit, failure.clone()));
             return;
         }
-        let claims = matches!(entry, Entry::Command(posted) if posted.command().claims());
+        let claims = matches!(entry, Entry::Command(posted) if posted.command().may_set_key());
         let has_worked = claims && replies.iter().all(Result::is_ok);
         untold.absence.take_if(|_| has_worked);
         presence.answers(|| has_worked);
@@ -157,11 +157,14 @@ impl Connection {
                 let Posted { claim, asked, is_undo, .. } = posted;
                 let is_unsent = matches!(failure, Failure::Withdrawn);
                 let error = self.site.error(failure);
-                let outcome =
-                    if is_unsent { Outcome::Void(error) } else { Outcome::Doubtful(error) };
+                let outcome = if is_unsent {
+                    Outcome::NotApplied(error)
+                } else {
+                    Outcome::Indeterminate(error)
+                };
                 let news = match is_undo {
-                    true => claim.doubt_release(self.site.index),
-                    false => claim.note(self.site.index, asked, self.via, outcome),
+                    true => claim.require_release_retry(self.site.index),
+                    false => claim.record_outcome(self.site.index, asked, self.via, outcome),
                 };
                 untold.claims.push((claim, news));
             }
@@ -176,7 +179,7 @@ impl Connection {
         let entry = queue.take(number)?;
         drop(queue);
         if let Entry::Command(posted) = &entry {
-            posted.claim.take_back(self.site.index, posted.command());
+            posted.claim.cancel_send(self.site.index, posted.command());
         }
         // What was to be undone here has ended with the connection.
         let is_undo = matches!(&entry, Entry::Command(posted) if posted.is_undo);
@@ -207,10 +210,10 @@ impl Connection {
             Err(failure) => {
                 if failure.ends_connection() {
                     // Also a cluster is to blame as a whole if no server of it is found.
-                    let is_part = !self.via.is_to_one_server && !failure.is_of_all_servers();
+                    let is_part = !self.via.is_single_server && !failure.is_of_all_servers();
                     let blame = if is_part { Blame::Part } else { Blame::Connection };
                     queue.retire(blame, &failure);
-                    queue.is_broken |= self.via.is_to_one_server;
+                    queue.is_broken |= self.via.is_single_server;
                 }
                 drop(queue);
                 self.fail(entry, failure, untold);
@@ -290,7 +293,7 @@ impl Connection {
         untold: &mut Untold,
     ) -> Option<Instant> {
         let site = &self.site;
-        let is_cluster = !self.via.is_to_one_server;
+        let is_cluster = !self.via.is_single_server;
         let failure = Failure::TimedOut(site.node_timeout);
         let next = loop {
             let pending = match queue.next_late(now, is_cluster) {
@@ -302,8 +305,9 @@ impl Connection {
             match &mut pending.entry {
                 Entry::Command(posted) if posted.is_undo => {}
                 Entry::Command(posted) => {
-                    let outcome = Outcome::Silent(site.error(failure.clone()));
-                    let news = posted.claim.note(site.index, posted.asked, self.via, outcome);
+                    let outcome = Outcome::TimedOut(site.error(failure.clone()));
+                    let news =
+                        posted.claim.record_outcome(site.index, posted.asked, self.via, outcome);
                     untold.claims.push((posted.claim.clone(), news));
                 }
                 Entry::Query(query) => untold.answer(query, Err(failure.clone())),

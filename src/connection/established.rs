@@ -35,16 +35,16 @@ use super::{
 use crate::{
     claim::{
         Claim,
-        command::{Asked, Command, Via},
+        command::{Command, ConnectionId, Request},
     },
     protocol::{Delivery, Encoded, Encoding, Route, decode::RequestId, error::Failure},
     rt::{clock, lock},
-    types::Few,
+    types::SmallList,
 };
 
 pub(crate) struct Connection {
     pub(crate) site: Arc<Site>,
-    pub(crate) via: Via,
+    pub(crate) via: ConnectionId,
     /// How long it may be silent and still be thought alive.
     longest_silence: Option<Duration>,
     pub(crate) queue: Mutex<Queue>,
@@ -86,7 +86,10 @@ impl Connection {
         bytes: Option<Bytes>,
     ) -> Arc<Self> {
         static NEXT: AtomicU64 = AtomicU64::new(1);
-        let via = Via { connection: NEXT.fetch_add(1, Ordering::Relaxed), is_to_one_server };
+        let via = ConnectionId {
+            serial: NEXT.fetch_add(1, Ordering::Relaxed),
+            is_single_server: is_to_one_server,
+        };
         let queue = Mutex::new(Queue::new(failures, site.patience(), standing, bytes));
         Arc::new(Self { site, via, longest_silence, queue })
     }
@@ -172,11 +175,11 @@ impl Connection {
             return Ok(());
         };
         let command = posted.command();
-        if let Some(left) = queue.quarantine().filter(|_| command.grants()) {
+        if let Some(left) = queue.quarantine().filter(|_| command.may_grant()) {
             let quarantined = Failure::Quarantined(left).into();
             return Err(Unposted::Failed(Entry::Command(posted), quarantined));
         }
-        if !posted.claim.begin(self.site.index, command) {
+        if !posted.claim.begin_send(self.site.index, command) {
             return Err(Unposted::Failed(Entry::Command(posted), Failure::Withdrawn.into()));
         }
         posted.encoding = match command {
@@ -218,7 +221,7 @@ impl Connection {
     /// A claim's command, as it goes down this connection.
     pub(crate) fn encode<'a>(&self, posted: &'a Posted, announces: bool) -> Encoded<'a> {
         let delivery =
-            if self.via.is_to_one_server { Delivery::AtMostOnce } else { Delivery::AnyTimes };
+            if self.via.is_single_server { Delivery::AtMostOnce } else { Delivery::AnyTimes };
         let route = Route { delivery, database: self.site.database.get(), announces };
         let whose = &posted.claim.identity;
         Encoded {
@@ -288,7 +291,7 @@ impl Connection {
 
 impl Query {
     pub(crate) fn new(
-        cmds: Few<Cmd>,
+        cmds: SmallList<Cmd>,
         server: Option<String>,
     ) -> (Self, oneshot::Receiver<Replies>) {
         let (caller, replies) = oneshot::channel();
@@ -311,7 +314,7 @@ pub(crate) enum Entry {
 /// A command of a claim.
 pub(crate) struct Posted {
     pub(crate) claim: Arc<Claim>,
-    pub(crate) asked: Asked,
+    pub(crate) asked: Request,
     pub(crate) encoding: Encoding,
     pub(crate) request_id: RequestId,
     /// It undoes on a connection out of use what was sent there. The release itself goes another way, and its answer counts.
@@ -320,7 +323,7 @@ pub(crate) struct Posted {
 
 /// Commands that go together, and the caller who waits for the replies.
 pub(crate) struct Query {
-    pub(crate) cmds: Few<Cmd>,
+    pub(crate) cmds: SmallList<Cmd>,
     /// The one server of a cluster that is asked.
     pub(crate) server: Option<String>,
     pub(crate) sent: Instant,
@@ -336,10 +339,10 @@ pub(crate) struct Query {
 pub(crate) type Reply = Result<Value, Failure>;
 
 /// The reply to each command, or why there is none to any.
-pub(crate) type Replies = Result<Few<Reply>, Failure>;
+pub(crate) type Replies = Result<SmallList<Reply>, Failure>;
 
 impl Posted {
-    pub(crate) fn new(claim: Arc<Claim>, asked: Asked) -> Self {
+    pub(crate) fn new(claim: Arc<Claim>, asked: Request) -> Self {
         Self {
             claim,
             asked,
@@ -355,7 +358,7 @@ impl Posted {
 
     /// Whether it may still go, although its claim may be withdrawn by now.
     pub(crate) fn may_follow(&self) -> bool {
-        self.claim.may_follow(self.command())
+        self.claim.may_send(self.command())
     }
 
     /// The same release, for a connection out of use. It goes as text: nobody would hear of an unknown hash.
@@ -371,7 +374,7 @@ impl Posted {
 impl Entry {
     pub(crate) const fn sent(&self) -> Instant {
         match self {
-            Self::Command(posted) => posted.asked.sent,
+            Self::Command(posted) => posted.asked.sent_at,
             Self::Query(query) => query.sent,
         }
     }
@@ -408,13 +411,13 @@ impl Entry {
 
     /// Whether it may yet leave a key behind that would have to be undone.
     pub(crate) fn may_grant(&self, now: Instant) -> bool {
-        matches!(self, Self::Command(posted) if posted.command().grants() && !posted.claim.is_over(now))
+        matches!(self, Self::Command(posted) if posted.command().may_grant() && !posted.claim.is_finished(now))
     }
 
     /// The release that it is, if it is one.
     pub(crate) const fn release(&self) -> Option<&Posted> {
         match self {
-            Self::Command(posted) if posted.command().releases() => Some(posted),
+            Self::Command(posted) if posted.command().is_release() => Some(posted),
             _ => None,
         }
     }

@@ -39,7 +39,7 @@ use self::{
 use crate::{
     claim::{
         Claim,
-        command::{Answer, Asked, Command, Identity, Via},
+        command::{Command, ConnectionId, Identity, Request, Response},
     },
     error::NodeError,
     protocol::{
@@ -49,9 +49,9 @@ use crate::{
         message::Database,
         resp,
     },
-    rt::{background::Background, clock as host_clock, lock, timeout::attend},
+    rt::{background::Background, clock as host_clock, lock, timeout::timeout_with_tick},
     transport::{Source, diagnose::Stranger},
-    types::{Few, settings::Settings},
+    types::{SmallList, settings::Settings},
 };
 
 /// Is called when there is a connection again. It is called under no mutex and must not block.
@@ -106,7 +106,7 @@ impl Lane {
     }
 
     /// Asks something on behalf of a claim, where the answer is noted.
-    pub(crate) fn post(&self, claim: Arc<Claim>, asked: Asked, write: Write) {
+    pub(crate) fn post(&self, claim: Arc<Claim>, asked: Request, write: Write) {
         self.shared.post(Entry::Command(Posted::new(claim, asked)), write);
     }
 
@@ -124,7 +124,7 @@ impl Lane {
     }
 
     /// Whether a connection is the one in use.
-    pub(crate) fn stands(&self, via: Via) -> bool {
+    pub(crate) fn stands(&self, via: ConnectionId) -> bool {
         lock(&self.shared.state).stands(via)
     }
 
@@ -172,7 +172,7 @@ impl Lane {
         &self,
         whose: &Identity,
         command: Command,
-    ) -> Result<Answer, NodeError> {
+    ) -> Result<Response, NodeError> {
         let delivery = if self.is_to_cluster() { Delivery::AnyTimes } else { Delivery::AtMostOnce };
         let route = Route { delivery, database: self.shared.site.database.get(), announces: true };
         let mut encoding = Encoding::Hash;
@@ -181,7 +181,7 @@ impl Lane {
             let cmd = Encoded { command, whose, encoding, route, request_id }.cmd();
             let (query, replies) = Query::new(SmallVec::from_elem(cmd, 1), None);
             let query =
-                Query { request_id: Some(request_id), is_vote: command.releases(), ..query };
+                Query { request_id: Some(request_id), is_vote: command.is_release(), ..query };
             let reply = self.send(query, replies).await.and_then(one);
             match encoding.after(reply.as_ref().map_err(Failure::code)) {
                 Some(next) => encoding = next,
@@ -192,7 +192,10 @@ impl Lane {
     }
 
     /// Asks what is about no lock, in one write and within the node timeout, connecting included.
-    pub(crate) async fn query(&self, cmds: &[Cmd]) -> Result<Few<Result<Value, Failure>>, Failure> {
+    pub(crate) async fn query(
+        &self,
+        cmds: &[Cmd],
+    ) -> Result<SmallList<Result<Value, Failure>>, Failure> {
         let (query, replies) = Query::new(cmds.into(), None);
         self.send(query, replies).await
     }
@@ -207,7 +210,7 @@ impl Lane {
         Handle::try_current().map_err(|_| Failure::NoRuntime)?;
         let lane = &self.shared;
         lane.post(Entry::Query(query.into()), Write::Now);
-        let told = attend(replies, lane.site.patience(), None, || {
+        let told = timeout_with_tick(replies, lane.site.patience(), None, || {
             lane.give_up_late();
             true
         });
@@ -276,7 +279,7 @@ impl SharedLane {
     }
 }
 
-fn one(mut replies: Few<Result<Value, Failure>>) -> Result<Value, Failure> {
+fn one(mut replies: SmallList<Result<Value, Failure>>) -> Result<Value, Failure> {
     replies.pop().unwrap_or(Err(Failure::Shape))
 }
 

@@ -197,7 +197,7 @@ impl Queue {
         let unanswered = self.unanswered.iter().flatten();
         let owed = self.owed.get_or_insert_with(|| {
             let claiming = unanswered.filter_map(|pending| match &pending.entry {
-                Entry::Command(posted) if posted.command().claims() => Some(posted.claim.id),
+                Entry::Command(posted) if posted.command().may_set_key() => Some(posted.claim.id),
                 _ => None,
             });
             claiming.collect()

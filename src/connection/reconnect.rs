@@ -20,12 +20,12 @@ use super::{
     redis_rs_driver,
 };
 use crate::{
-    claim::command::Via,
+    claim::command::ConnectionId,
     protocol::error::Failure,
-    rt::{self, lock, timeout::unless_silent},
+    rt::{self, lock, timeout::stall_tolerant_timeout},
     targets,
     transport::{Connected, Failover, redis_rs::Opened},
-    types::retry::{below, doubled},
+    types::retry::{doubled, jitter},
 };
 
 const FIRST_BACK_OFF: Duration = Duration::from_millis(50);
@@ -125,7 +125,7 @@ impl LaneState {
 
     /// Whether a connection is the one in use. One that is being proved still is: it may bring the answers to what was asked
     /// just before.
-    pub(crate) fn stands(&self, via: Via) -> bool {
+    pub(crate) fn stands(&self, via: ConnectionId) -> bool {
         self.current().is_some_and(|current| current.via == via && current.end().is_none())
     }
 
@@ -173,7 +173,7 @@ impl LaneState {
     pub(crate) fn opens_at(&self) -> Option<Instant> {
         let Phase::Down(End { failures, since, .. }) = &self.phase else { return None };
         let pause = back_off(*failures);
-        Some(*since + pause + below(pause / 4))
+        Some(*since + pause + jitter(pause / 4))
     }
 
     pub(crate) fn close(&mut self) {
@@ -219,7 +219,7 @@ impl SharedLane {
             let opened = pin!(lane.prove_or_open(doubted.clone(), *failures));
             let opened = tokio::select! {
                 biased;
-                opened = unless_silent(patience, opened) => opened,
+                opened = stall_tolerant_timeout(patience, opened) => opened,
                 never = lane.tend_waiting() => match never {},
             };
             opening.opened = Some(opened.unwrap_or(Err(Failure::TimedOut(patience))));

@@ -25,7 +25,7 @@ use crate::{
     protocol::error::Failure,
     rt::{clock, lock},
     transport::redis_rs::Transport,
-    types::Few,
+    types::SmallList,
 };
 
 /// So many calls are polled at each turn of the driver.
@@ -154,7 +154,7 @@ impl LibraryDriver {
         while self.calls.len() + begun.len() < room
             && let Some((number, entry)) = queue.begin()
         {
-            let (cmds, server): (Few<Cmd>, _) = match entry {
+            let (cmds, server): (SmallList<Cmd>, _) = match entry {
                 Entry::Command(posted) if !posted.may_follow() => {
                     begun.push(Box::pin(async move { (number, Err(Failure::Withdrawn)) }));
                     continue;

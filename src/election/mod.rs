@@ -20,7 +20,7 @@ use crate::{
         setters::setters,
     },
     targets,
-    types::retry::{below, doubled},
+    types::retry::{doubled, jitter},
 };
 
 const TTL: Duration = Duration::from_secs(15);
@@ -289,7 +289,7 @@ impl Election {
 /// The pause before the next campaign, after so many in a row that failed. Half of it is jitter.
 fn pause_after(failures: u32) -> Duration {
     let half = doubled(FIRST_PAUSE, failures).min(LONGEST_PAUSE) / 2;
-    half + below(half)
+    half + jitter(half)
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use tracing::Span;
 
 use super::{Keeper, events::warn_of_unreported_loss};
 use crate::{
-    claim::{Claim, command::Identity, options::Offer, wait::Question},
+    claim::{Claim, command::Identity, options::ClaimOptions, wait::Condition},
     error::{Error, Result},
     rt::clock,
     targets,
@@ -39,7 +39,7 @@ impl Keeper {
         key: Arc<Key>,
         owner: OwnerToken,
         id: AttemptId,
-        offer: Offer,
+        offer: ClaimOptions,
     ) -> Result<ClaimGuard> {
         let number = self.ledger.next_id();
         let nodes = self.quorum.len();
@@ -106,7 +106,7 @@ impl ClaimGuard {
             fencing_token = token,
             label
         );
-        if !claim.hold(token, ttl, span) {
+        if !claim.try_hold(token, ttl, span) {
             let key = claim.key().to_owned();
             let elapsed = clock::now() - began;
             return Err(Error::ValidityExpired { key, ttl, elapsed });
@@ -132,8 +132,8 @@ impl ClaimGuard {
         let keeper = &self.keeper;
         keeper.release(&claim);
         // Whether they have told is looked at next.
-        let _in_time = keeper.see_through(claim.wait(Question::Released)).await;
-        claim.verdict().unwrap_or_else(|| Err(claim.release_unavailable()))
+        let _in_time = keeper.see_through(claim.wait(Condition::Released)).await;
+        claim.release_result().unwrap_or_else(|| Err(claim.release_error()))
     }
 }
 

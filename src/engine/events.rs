@@ -8,7 +8,7 @@ use std::{
 use tokio::time::Instant;
 
 use crate::{
-    claim::{Claim, tally::Shortage},
+    claim::{Claim, tally::RoundSummary},
     error::LossReason,
     rt::clock,
     targets,
@@ -16,16 +16,16 @@ use crate::{
 };
 
 /// Tells the log and the owner that a renewal failed.
-pub(super) fn tell_failed(claim: &Claim, failed: Shortage, remaining: Duration) {
+pub(super) fn tell_failed(claim: &Claim, failed: RoundSummary, remaining: Duration) {
     let key = claim.key().to_owned();
-    let error = failed.error(claim.key());
+    let error = failed.into_error(claim.key());
     tracing::debug!(target: targets::LOCK, key, %error, ?remaining, "renewal failed");
     tell(claim, || RenewalEvent::Failed { key, error, remaining });
 }
 
 /// Tells the owner that a lock is not renewed any more, and ends at this time.
 pub(super) fn tell_stop(claim: &Claim, until: Instant) {
-    if !claim.stop() {
+    if !claim.stop_renewal() {
         return;
     }
     let valid_until = clock::to_tokio(until);
@@ -36,11 +36,12 @@ pub(super) fn tell_stop(claim: &Claim, until: Instant) {
 /// Tells the log and the owner that a lock is lost, once. If it has expired because its last renewal failed, that is the
 /// cause, or else what the caller knows.
 pub(crate) fn tell_loss(claim: &Claim, cause: Option<&str>) {
-    let Some(reason) = claim.take_untold_loss() else { return };
+    let Some(reason) = claim.take_loss_event() else { return };
     let _span = claim.span().entered();
     if reason != LossReason::Closed {
         let fencing_token = claim.fencing_token().get();
-        let failed = claim.failed().map(|failed| failed.error(claim.key()).to_string());
+        let failed =
+            claim.last_renewal_failure().map(|failed| failed.into_error(claim.key()).to_string());
         let cause = failed.as_deref().or(cause).filter(|_| reason == LossReason::Expired);
         let key = claim.key();
         let label = claim.label;

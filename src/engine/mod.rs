@@ -19,7 +19,7 @@ use tokio::runtime::Handle;
 
 use self::{queue::Queues, quorum::Quorum, registry::Ledger, task::Runtimes};
 use crate::{
-    claim::{Claim, options::Renewal},
+    claim::{Claim, options::RenewalConfig},
     error::{Error, LossReason, Result},
     node::Node,
     rt::background::is_in_task,
@@ -60,7 +60,7 @@ impl Keeper {
     /// Names what a lock is kept under, unless some node cannot keep it.
     pub(crate) fn key(&self, name: String, fencing: Fencing) -> Result<Key> {
         let key = Key::new(&self.settings.key_prefix, name, fencing)?;
-        if self.quorum.has_cluster() && !key.keeps_to_one_slot() {
+        if self.quorum.has_cluster() && !key.is_single_slot() {
             return Err(Error::config(format!(
                 "key `{}` has no valid hash tag, so its fencing counter would be in another slot: avoid `}}`, or use `unfenced`",
                 key.lock_name()
@@ -94,9 +94,9 @@ impl Keeper {
     }
 
     /// Lets the background see a lock that it is to renew.
-    pub(crate) async fn let_renewal_begin(&self, renewal: Option<&Renewal>) {
+    pub(crate) async fn let_renewal_begin(&self, renewal: Option<&RenewalConfig>) {
         if renewal.is_some() {
-            self.settings.background.let_begin().await;
+            self.settings.background.yield_to_tasks().await;
         }
     }
 
@@ -116,7 +116,7 @@ impl Keeper {
     fn end_all(&self) {
         self.ledger.close();
         for claim in self.ledger.open().iter().filter(|claim| !claim.is_withdrawn()) {
-            claim.lose(LossReason::Closed);
+            claim.mark_lost(LossReason::Closed);
             events::tell_loss(claim, None);
         }
     }
@@ -144,7 +144,7 @@ impl Keeper {
         }
         // A background task that has begun elsewhere goes on there.
         if !self.is_running() {
-            self.settings.background.choose_own_thread();
+            self.settings.background.use_dedicated_thread();
         }
         self.settings.background.block_on(call)?
     }

@@ -5,9 +5,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::{
-    claim::tally::Shortage,
+    claim::tally::RoundSummary,
     error::Error,
-    types::retry::{below, doubled},
+    types::retry::{doubled, jitter},
 };
 
 const FIRST_PAUSE: Duration = Duration::from_millis(20);
@@ -19,7 +19,7 @@ pub(crate) enum Health {
     /// A majority answered.
     Answering,
     /// No majority can answer: so many failed.
-    Out(Box<Shortage>),
+    Out(Box<RoundSummary>),
     /// The same, but asking again would not help: what is wrong is not mended by waiting.
     Unfit,
     /// Too few were heard to tell.
@@ -32,16 +32,16 @@ pub(crate) struct Outage {
     /// The start of the first round that no majority answered.
     pub(crate) began: Instant,
     /// What the last round came to.
-    pub(crate) shortage: Shortage,
+    pub(crate) shortage: RoundSummary,
 }
 
 impl Health {
     /// Judges a round by whom it has reached so far.
-    pub(crate) fn of(shortage: Shortage) -> Self {
-        let Shortage { needed, reached, errors, unheard } = &shortage;
+    pub(crate) fn of(shortage: RoundSummary) -> Self {
+        let RoundSummary { needed, reached, errors, unheard } = &shortage;
         let nodes = reached + errors.len() + unheard;
         let is_ruled_out = |failed: usize| failed > nodes - needed;
-        let lasting = errors.iter().filter(|error| error.is_lasting()).count();
+        let lasting = errors.iter().filter(|error| error.is_permanent()).count();
         if reached >= needed {
             Self::Answering
         } else if is_ruled_out(lasting) {
@@ -69,7 +69,7 @@ impl From<&Error> for Health {
                 let needed = *needed;
                 let reached = *reached;
                 let unheard = *unheard;
-                Self::of(Shortage { needed, reached, errors: nodes.clone(), unheard })
+                Self::of(RoundSummary { needed, reached, errors: nodes.clone(), unheard })
             }
             // A majority granted it.
             Error::ValidityExpired { .. } => Self::Answering,
@@ -81,7 +81,7 @@ impl From<&Error> for Health {
 /// The pause after so many rounds in a row that no majority answered: growing, with half of it jitter.
 pub(crate) fn pause_after_rounds(rounds: u32) -> Duration {
     let half = doubled(FIRST_PAUSE, rounds.saturating_sub(1)).min(LONGEST_PAUSE) / 2;
-    half + below(half)
+    half + jitter(half)
 }
 
 #[cfg(test)]
@@ -94,12 +94,12 @@ mod tests {
     fn errors(passing: usize, lasting: usize) -> Vec<NodeError> {
         let error = || NodeError::new(&"a:1".into(), io::Error::other("no"));
         let passing = (0..passing).map(|_| error());
-        passing.chain((0..lasting).map(|_| error().lasting())).collect()
+        passing.chain((0..lasting).map(|_| error().permanent())).collect()
     }
 
     fn health(nodes: usize, reached: usize, errors: &[NodeError]) -> Health {
         let (needed, unheard) = (quorum(nodes), nodes - reached - errors.len());
-        Health::of(Shortage { needed, reached, errors: errors.to_vec(), unheard })
+        Health::of(RoundSummary { needed, reached, errors: errors.to_vec(), unheard })
     }
 
     #[test]

@@ -14,8 +14,8 @@ use super::queue::Queues;
 use crate::{
     claim::{
         Claim,
-        command::{Asked, Command},
-        wait::Question,
+        command::{Command, Request},
+        wait::Condition,
     },
     connection::{context::OnRelease, duplicates::Servers, established::Write},
     node::{
@@ -23,7 +23,7 @@ use crate::{
         client::{NodeClient, NodeSubscription, Told},
         subscriber::{Notice, OnNotice},
     },
-    rt::timeout::attend,
+    rt::timeout::timeout_with_tick,
     types::{key::Key, settings::Settings, validity::quorum},
 };
 
@@ -107,7 +107,7 @@ impl Quorum {
         let nodes = nodes.into_iter();
         let round = claim.begin_round(nodes.clone());
         for node in nodes {
-            self.clients[node].post(claim, Asked { command, round, sent }, write);
+            self.clients[node].post(claim, Request { command, round, sent_at: sent }, write);
         }
         round
     }
@@ -121,7 +121,7 @@ impl Quorum {
     pub(crate) fn hear(
         &self,
         claim: &Claim,
-        question: Question,
+        question: Condition,
         until: Option<Instant>,
     ) -> impl Future<Output = bool> {
         self.attend(claim.wait(question), until).map(|told| told.is_some())
@@ -134,7 +134,7 @@ impl Quorum {
         event: F,
         until: Option<Instant>,
     ) -> impl Future<Output = Option<F::Output>> {
-        attend(event, self.node_timeout, until, || {
+        timeout_with_tick(event, self.node_timeout, until, || {
             self.clients.iter().for_each(NodeClient::give_up_late);
             true
         })

@@ -191,7 +191,7 @@ impl Keeper {
 
     /// Tells the log of the first lock that is dropped where there is no runtime any more.
     pub(super) fn tell_late(&self, claim: &Claim) {
-        if claim.strand() && !mem::replace(&mut lock(&self.runtimes).has_told_late, true) {
+        if claim.mark_orphaned() && !mem::replace(&mut lock(&self.runtimes).has_told_late, true) {
             tracing::warn!(
                 target: targets::LOCK,
                 key = claim.key(),

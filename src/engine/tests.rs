@@ -13,7 +13,7 @@ use crate::{
     Faults, LockGuard, LockManager, OwnerToken,
     claim::{
         command::Command,
-        options::{Offer, Origin},
+        options::{ClaimOptions, Origin},
     },
     rt::clock,
     types::attempt_id::AttemptId,
@@ -54,7 +54,7 @@ impl Rig {
         self.manager.lock("k").ttl(ttl).try_acquire().await.unwrap()
     }
 
-    fn arm(&self, id: AttemptId, offer: Offer) -> ClaimGuard {
+    fn arm(&self, id: AttemptId, offer: ClaimOptions) -> ClaimGuard {
         self.keeper.arm(self.key.clone(), OwnerToken::random(), id, offer).unwrap()
     }
 }
@@ -138,7 +138,7 @@ fn a_release_that_ends_with_its_runtime_is_told_once() {
     let claim = guard.claim().clone();
     rig.faults[0].down();
     drop((guard, runtime));
-    assert!(!claim.is_released() && !claim.strand());
+    assert!(!claim.is_released() && !claim.mark_orphaned());
 }
 
 #[tokio::test(start_paused = true)]
@@ -146,7 +146,7 @@ async fn the_ledger_tells_attempts_from_locks_and_locks_from_those_that_are_lost
     let rig = Rig::of(1);
     let ledger = &rig.keeper.ledger;
     for (id, is_trying) in [(AttemptId::EMPTY, true), (AttemptId::random(), false)] {
-        let claim_guard = rig.arm(id, Offer::new(Origin::Own, None, None));
+        let claim_guard = rig.arm(id, ClaimOptions::new(Origin::Own, None, None));
         assert_eq!(ledger.is_trying(&rig.key, &claim_guard.claim().identity.owner), is_trying);
     }
     let guard = rig.take(SECOND).await;
@@ -158,8 +158,12 @@ async fn the_ledger_tells_attempts_from_locks_and_locks_from_those_that_are_lost
 #[tokio::test]
 async fn the_background_task_is_started_only_where_there_is_work_for_it() {
     let rig = Rig::of(1);
-    let renewed =
-        || rig.arm(AttemptId::EMPTY, Offer::new(Origin::Own, Some(Renewal::new().into()), None));
+    let renewed = || {
+        rig.arm(
+            AttemptId::EMPTY,
+            ClaimOptions::new(Origin::Own, Some(RenewalConfig::new().into()), None),
+        )
+    };
     drop(renewed());
     assert!(!rig.keeper.is_running());
     rig.keeper.watch(renewed().claim());
@@ -202,7 +206,7 @@ async fn a_release_is_news_when_it_is_first_told_and_when_the_first_node_tells_i
     let _subscriptions = quorum.listen(from_ref(&rig.key));
     for (node, is_news) in quorum.order_of(&rig.key).into_iter().rev().zip([true, false, true]) {
         let seen = place.news();
-        let release = Command::Release { announced: Some(7), keep: None };
+        let release = Command::Release { release_id: Some(7), keep: None };
         quorum.client(node).ask(&guard.claim().identity, release).await.unwrap();
         assert_eq!(place.news().has_any(&[Signal::Notice], seen), is_news);
     }

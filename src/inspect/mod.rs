@@ -13,8 +13,8 @@ use futures_util::future::join_all;
 
 use crate::{
     claim::{
-        command::{Answer, Command, Identity, KeyState, Released},
-        tally::Shortage,
+        command::{Command, Identity, KeyState, ReleaseReply, Response},
+        tally::RoundSummary,
     },
     engine::Keeper,
     error::{NodeError, Result},
@@ -60,7 +60,7 @@ impl Holder {
     }
 
     fn taken_at(&self) -> Option<SystemTime> {
-        let taken_at = self.stamp?.taken_at;
+        let taken_at = self.stamp?.acquired_at;
         let now = clock::wall_micros();
         // By a clock that differs so much, nothing can be told.
         let is_likely = taken_at < now + MOST_APART;
@@ -171,7 +171,7 @@ impl LockStatus {
     #[must_use]
     pub fn is_renewed(&self) -> Option<bool> {
         let holder = self.holder.as_ref().filter(|holder| holder.value.mark().is_none())?;
-        let least_left = holder.stamp?.least_left?;
+        let least_left = holder.stamp?.min_remaining?;
         Some(holder.expires_in.is_none_or(|left| left >= least_left))
     }
 
@@ -225,7 +225,7 @@ pub struct NodeVote {
 impl NodeVote {
     pub(crate) fn new(node: String, seen: Result<KeyState, NodeError>) -> Self {
         let value = seen.as_ref().ok().and_then(|seen| seen.value.as_ref());
-        let owner_token = value.map(|value| value.left_by().unwrap_or_else(|| value.clone()));
+        let owner_token = value.map(|value| value.unmarked().unwrap_or_else(|| value.clone()));
         Self { node, seen, owner_token }
     }
 
@@ -327,10 +327,10 @@ pub(crate) async fn inspect(keeper: &Keeper, key: String) -> Result<LockStatus> 
 pub(crate) async fn inspect_key(keeper: &Keeper, key: Arc<Key>) -> Result<LockStatus> {
     keeper.check_runtime()?;
     let nodes = &keeper.quorum;
-    let whose = Identity { key, owner: OwnerToken::found(b""), id: AttemptId::EMPTY };
+    let whose = Identity { key, owner: OwnerToken::from_stored(b""), id: AttemptId::EMPTY };
     let vote = async |node: usize| {
         let seen = match nodes.client(node).ask(&whose, Command::Inspect).await {
-            Ok(Answer::Seen(sighting)) => Ok(sighting),
+            Ok(Response::Inspected(sighting)) => Ok(sighting),
             Ok(_) => Err(nodes.node(node).odd_answer()),
             Err(error) => Err(error),
         };
@@ -352,7 +352,7 @@ fn check_majority(keeper: &Keeper, errors: Vec<NodeError>, name: &Arc<str>) -> R
     if reached >= needed {
         return Ok(());
     }
-    Err(Shortage { needed, reached, errors, unheard: 0 }.error(name))
+    Err(RoundSummary { needed, reached, errors, unheard: 0 }.into_error(name))
 }
 
 /// Pings every node.
@@ -379,7 +379,7 @@ fn holder(votes: &[NodeVote], quorum: usize) -> Option<Holder> {
     let tokens: Vec<FencingToken> = held.iter().filter_map(|vote| vote.fencing_token()).collect();
     let agreed = tokens.iter().find(|token| tokens.iter().filter(|t| t == token).count() >= quorum);
     let fencing_token = agreed.copied().or_else(|| tokens.iter().max().copied());
-    let owner_token = value.left_by().unwrap_or_else(|| value.clone());
+    let owner_token = value.unmarked().unwrap_or_else(|| value.clone());
     Some(Holder {
         stamp: fencing_token.and_then(|token| owner_token.stamp(token)),
         owner_token,
@@ -400,9 +400,9 @@ pub(crate) async fn forget(keeper: &Keeper, key: String) -> Result<usize> {
         let Some((value, id, token)) = vote.mark() else { return false };
         // What was seen is named, so that nothing else is removed.
         let whose = Identity { key: key.clone(), owner: value, id };
-        let release = Command::Release { announced: Some(token), keep: None };
+        let release = Command::Release { release_id: Some(token), keep: None };
         let answer = nodes.client(node).ask(&whose, release).await;
-        matches!(answer, Ok(Answer::Released(Released::Deleted)))
+        matches!(answer, Ok(Response::Released(ReleaseReply::Deleted)))
     };
     let forgotten = join_all(status.votes().iter().enumerate().map(forgets)).await;
     Ok(forgotten.into_iter().filter(|is_forgotten| *is_forgotten).count())

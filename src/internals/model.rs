@@ -18,10 +18,11 @@ use crate::{
     claim::{
         Claim,
         command::{
-            Answer, Asked, Command, Identity, Keep, KeyState, Outcome, Released, Touch, Via, Whose,
+            Command, Conflict, ConnectionId, Identity, Keep, KeyState, Outcome, ReleaseReply,
+            Request, Response, TouchMode,
         },
         fencing::Choice,
-        options::{Offer, Origin},
+        options::{ClaimOptions, Origin},
     },
     node::memory::keyspace::{Kept, Names},
     rt::clock,
@@ -136,31 +137,36 @@ impl Node {
     /// Carries a command out.
     pub fn run(&mut self, name: Name, ask: Ask) -> Reply {
         match self.0.answer(names(&owner(name), id(name)), ask.into(), clock::now()) {
-            Answer::Granted { token } => Reply::Granted(small(token)),
-            Answer::Ours { token, .. } => Reply::Ours(small(token)),
-            Answer::Refused { .. } | Answer::Seen(_) => Reply::Refused,
-            Answer::Gone => Reply::Gone,
-            Answer::Ended => Reply::Ended,
-            Answer::Released(Released::Deleted) => Reply::Deleted,
-            Answer::Released(Released::Gone { counter }) => Reply::NothingLeft(small(counter)),
-            Answer::Released(Released::NotOurs { counter }) => Reply::NotOurs(small(counter)),
+            Response::Granted { token } => Reply::Granted(to_count(token)),
+            Response::Ours { token, .. } => Reply::Ours(to_count(token)),
+            Response::Refused { .. } | Response::Inspected(_) => Reply::Refused,
+            Response::Gone => Reply::Gone,
+            Response::Ended => Reply::Ended,
+            Response::Released(ReleaseReply::Deleted) => Reply::Deleted,
+            Response::Released(ReleaseReply::Gone { counter }) => {
+                Reply::NothingLeft(to_count(counter))
+            }
+            Response::Released(ReleaseReply::NotOurs { counter }) => {
+                Reply::NotOurs(to_count(counter))
+            }
         }
     }
 
     /// Looks what is there.
     #[must_use]
     pub fn look(&self) -> Seen {
-        let mut kept = self.0.clone();
-        let anybody = OwnerToken::random();
-        let names = names(&anybody, AttemptId::EMPTY);
-        let Answer::Seen(seen) = kept.answer(names, Command::Inspect, clock::now()) else {
+        let mut keyspace = self.0.clone();
+        let any_owner = OwnerToken::random();
+        let names = names(&any_owner, AttemptId::EMPTY);
+        let Response::Inspected(key_state) = keyspace.answer(names, Command::Inspect, clock::now())
+        else {
             return Seen { counter: 0, id: 0, is_held: false, owner: None, is_left: false };
         };
-        let KeyState { value, token, id, is_held, .. } = seen;
+        let KeyState { value, token, id, is_held, .. } = key_state;
         let is_left = value.as_ref().is_some_and(|value| value.mark().is_some());
         let owner = value.filter(|_| !is_left).and_then(|value| value.as_str().chars().next());
-        let id = u8::from_str_radix(&id.text(), 16).unwrap_or_default();
-        Seen { counter: small(token), id, is_held, owner, is_left }
+        let id = u8::from_str_radix(&id.to_hex(), 16).unwrap_or_default();
+        Seen { counter: to_count(token), id, is_held, owner, is_left }
     }
 
     /// Loses the lock, as if its time had run out early.
@@ -186,32 +192,32 @@ impl Attempt {
         let key = Key::new("", LOCK.to_owned(), Fencing::default()).expect("a key");
         let identity = Identity { key: Arc::new(key), owner: owner(name), id: id(name) };
         let origin = if is_adopted { Origin::Adopted } else { Origin::Own };
-        let offer = Offer::new(origin, None, None);
-        let claim = Claim::new(0, identity, nodes, ClockDrift::default(), offer);
-        claim.expect_until(clock::now(), TTL);
+        let options = ClaimOptions::new(origin, None, None);
+        let claim = Claim::new(0, identity, nodes, ClockDrift::default(), options);
+        claim.raise_max_expiry(clock::now(), TTL);
         Self(claim)
     }
 
     /// Notes that these nodes are asked. Returns the number of the round, and which of them may be.
     pub fn ask(&self, nodes: &[usize], ask: Ask) -> (u32, Vec<usize>) {
         let round = self.0.begin_round(nodes.iter().copied());
-        let may_ask = |node: &usize| self.0.begin(*node, ask.into());
-        (round, nodes.iter().copied().filter(may_ask).collect())
+        let may_send = |node: &usize| self.0.begin_send(*node, ask.into());
+        (round, nodes.iter().copied().filter(may_send).collect())
     }
 
     /// Notes what a node has answered.
     pub fn hear(&self, node: usize, round: u32, ask: Ask, reply: Reply) {
-        let asked = Asked { command: ask.into(), round, sent: clock::now() };
-        let outcome = Outcome::Answered(reply.into());
-        self.0.note(node, asked, Via::default(), outcome).tell(&self.0);
+        let request = Request { command: ask.into(), round, sent_at: clock::now() };
+        let outcome = Outcome::Replied(reply.into());
+        self.0.record_outcome(node, request, ConnectionId::default(), outcome).wake(&self.0);
     }
 
     /// What a voting is to do about its votes.
     #[must_use]
     pub fn next(&self) -> Next {
-        match self.0.read(|state| state.choose()) {
-            Choice::Agreed(token) => Next::Hold(small(token)),
-            Choice::Raise { to, nodes } => Next::Raise(small(to), nodes),
+        match self.0.read(|state| state.choose_token()) {
+            Choice::Agreed(token) => Next::Hold(to_count(token)),
+            Choice::Raise { to, nodes } => Next::Raise(to_count(to), nodes),
             Choice::Wait => Next::Wait,
             Choice::Impossible => Next::GiveUp,
         }
@@ -226,19 +232,19 @@ impl Attempt {
     /// Holds the lock, if a majority still supports it.
     #[must_use]
     pub fn hold(&self, token: Count) -> bool {
-        self.0.hold(token.into(), TTL, Span::none())
+        self.0.try_hold(token.into(), TTL, Span::none())
     }
 
     /// Whether the lock is held and, as far as its guard knows, valid.
     #[must_use]
     pub fn is_valid(&self) -> bool {
-        self.0.judge().is_ok()
+        self.0.check_valid().is_ok()
     }
 
     /// The nodes to which the lock is to be put back.
     #[must_use]
     pub fn to_heal(&self) -> Vec<usize> {
-        self.0.heal_where_gone()
+        self.0.take_nodes_to_heal()
     }
 
     /// Ends the attempt or the lock, and wishes to leave this. Returns the round, who is asked in it, and for what.
@@ -246,11 +252,11 @@ impl Attempt {
     pub fn release(&self, leave: Leave) -> (u32, Vec<usize>, Ask) {
         match leave {
             Leave::Nothing => {}
-            Leave::Kept => self.0.keep_for(TTL),
-            Leave::Done => self.0.done_for(TTL),
+            Leave::Kept => self.0.set_min_hold(TTL),
+            Leave::Done => self.0.set_done_for(TTL),
         }
         self.0.withdraw();
-        let (round, nodes) = self.0.ask_release();
+        let (round, nodes) = self.0.begin_release_round();
         let leave = match self.0.release_command() {
             Command::Release { keep: Some(Keep { mark: Mark::Kept, .. }), .. } => Leave::Kept,
             Command::Release { keep: Some(Keep { mark: Mark::Done, .. }), .. } => Leave::Done,
@@ -262,7 +268,7 @@ impl Attempt {
     /// What its release has come to: whether the lock was its own until then.
     #[must_use]
     pub fn verdict(&self) -> Option<bool> {
-        self.0.verdict().map(|verdict| verdict.is_ok())
+        self.0.release_result().map(|verdict| verdict.is_ok())
     }
 
     /// All that is known of it. Two attempts of which the same is known behave alike.
@@ -275,22 +281,23 @@ impl Attempt {
 impl From<Ask> for Command {
     fn from(ask: Ask) -> Self {
         let touch = |ttl, token: Count, mode| Self::Touch { ttl, token: token.into(), mode };
-        let keep = |mark| Self::Release { announced: None, keep: Some(Keep { time: TTL, mark }) };
+        let keep =
+            |mark| Self::Release { release_id: None, keep: Some(Keep { duration: TTL, mark }) };
         match ask {
             Ask::Acquire(proposal) => Self::Acquire { ttl: TTL, proposal: proposal.into() },
-            Ask::Raise(token) => touch(None, token, Touch::Raise),
-            Ask::Mark(token) => touch(None, token, Touch::Extend),
-            Ask::Extend(token) => touch(Some(TTL), token, Touch::Extend),
-            Ask::Heal(token) => touch(Some(TTL), token, Touch::Heal),
-            Ask::Adopt(token) => touch(Some(TTL), token, Touch::Adopt),
-            Ask::Release(Leave::Nothing) => Self::Release { announced: None, keep: None },
+            Ask::Raise(token) => touch(None, token, TouchMode::Raise),
+            Ask::Mark(token) => touch(None, token, TouchMode::Extend),
+            Ask::Extend(token) => touch(Some(TTL), token, TouchMode::Extend),
+            Ask::Heal(token) => touch(Some(TTL), token, TouchMode::Heal),
+            Ask::Adopt(token) => touch(Some(TTL), token, TouchMode::Adopt),
+            Ask::Release(Leave::Nothing) => Self::Release { release_id: None, keep: None },
             Ask::Release(Leave::Kept) => keep(Mark::Kept),
             Ask::Release(Leave::Done) => keep(Mark::Done),
         }
     }
 }
 
-impl From<Reply> for Answer {
+impl From<Reply> for Response {
     fn from(reply: Reply) -> Self {
         match reply {
             Reply::Granted(token) => Self::Granted { token: token.into() },
@@ -299,31 +306,31 @@ impl From<Reply> for Answer {
                 expires_in: None,
                 holder: String::new(),
                 name: None,
-                whose: Whose::Anothers,
+                conflict: Conflict::OtherOwner,
             },
             Reply::Gone => Self::Gone,
             Reply::Ended => Self::Ended,
-            Reply::Deleted => Self::Released(Released::Deleted),
+            Reply::Deleted => Self::Released(ReleaseReply::Deleted),
             Reply::NothingLeft(counter) => {
-                Self::Released(Released::Gone { counter: counter.into() })
+                Self::Released(ReleaseReply::Gone { counter: counter.into() })
             }
             Reply::NotOurs(counter) => {
-                Self::Released(Released::NotOurs { counter: counter.into() })
+                Self::Released(ReleaseReply::NotOurs { counter: counter.into() })
             }
         }
     }
 }
 
-fn small(count: u64) -> Count {
+fn to_count(count: u64) -> Count {
     Count::try_from(count).unwrap_or(Count::MAX)
 }
 
 fn owner(name: Name) -> OwnerToken {
-    OwnerToken::found(name.owner.to_string().as_bytes())
+    OwnerToken::from_stored(name.owner.to_string().as_bytes())
 }
 
 fn id(name: Name) -> AttemptId {
-    AttemptId::found(&format!("{:x}", name.id)).unwrap_or(AttemptId::EMPTY)
+    AttemptId::parse(&format!("{:x}", name.id)).unwrap_or(AttemptId::EMPTY)
 }
 
 fn names(owner: &OwnerToken, id: AttemptId) -> Names<'_> {

@@ -21,8 +21,8 @@ use crate::{
     error::{Error, Result},
     inspect::{LockStatus, list},
     lock::{guard::LockGuard, options::Options, setters::setters},
-    metrics::{self, Acquiring},
-    types::{key::Key, retry::below},
+    metrics::{self, AcquireMetrics},
+    types::{key::Key, retry::jitter},
 };
 
 const MOST_PERMITS: usize = 1024;
@@ -126,7 +126,7 @@ impl LockAnyRequest {
     #[doc(alias = "try_lock")]
     pub async fn try_acquire(self) -> Result<LockGuard> {
         let (spec, any) = self.spec()?;
-        let mut record = Acquiring::begin(spec.label);
+        let mut record = AcquireMetrics::start(spec.label);
         let mut number = 1;
         let result = loop {
             let ask_order = AskOrder::AllAtOnce;
@@ -136,10 +136,10 @@ impl LockAnyRequest {
                 Err(refusal) if refusal.is_brief && number < MOST_ATTEMPTS => number += 1,
                 attempt => break attempt.map_err(|refusal| refusal.error),
             }
-            sleep(below(PAUSE * number)).await;
+            sleep(jitter(PAUSE * number)).await;
         };
         record.attempts = number - u32::from(result.is_ok());
-        record.end(result.as_ref().err());
+        record.finish(result.as_ref().err());
         let claim_guard = result?;
         self.keeper.let_renewal_begin(claim_guard.claim().renewal()).await;
         Ok(hand_over(self.options.min_hold, claim_guard))
@@ -203,7 +203,8 @@ impl LockAnyRequest {
 
     /// Checks everything before anything is sent.
     fn spec(&self) -> Result<(LockSpec, AnyOf)> {
-        let keys = self.keys().inspect_err(|error| metrics::refused(self.options.label, error))?;
+        let keys =
+            self.keys().inspect_err(|error| metrics::record_refused(self.options.label, error))?;
         let first = Ok(keys[0].clone());
         Ok((spec(&self.keeper, &self.options, first, false)?, AnyOf::new(keys)))
     }

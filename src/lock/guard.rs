@@ -7,7 +7,7 @@ use tracing::Instrument;
 
 use super::loss::{Lost, WarnBefore, WhileHeld};
 use crate::{
-    claim::{Claim, options::Renewal},
+    claim::{Claim, options::RenewalConfig},
     engine::{
         Keeper,
         claim_guard::ClaimGuard,
@@ -97,8 +97,8 @@ impl LockGuard {
     }
 
     /// Has the lock renewed from now on.
-    pub(crate) fn renew_by(&self, renewal: Arc<Renewal>) {
-        self.claim().renew_by(renewal);
+    pub(crate) fn renew_by(&self, renewal: Arc<RenewalConfig>) {
+        self.claim().enable_renewal(renewal);
         self.keeper().watch(self.claim());
     }
 
@@ -148,14 +148,14 @@ impl LockGuard {
 
     /// Like [`remaining`](Self::remaining), but zero does not count as a report of the loss.
     fn peek_remaining(&self) -> Duration {
-        let until = self.claim().judge();
+        let until = self.claim().check_valid();
         until.map_or(Duration::ZERO, |until| until.saturating_duration_since(clock::now()))
     }
 
     /// Whether you still hold the lock, judged by the local clock.
     #[must_use]
     pub fn is_valid(&self) -> bool {
-        self.claim().judge().inspect_err(|_| self.claim().mark_loss_returned()).is_ok()
+        self.claim().check_valid().inspect_err(|_| self.claim().mark_loss_returned()).is_ok()
     }
 
     /// Makes the lock last at least `ttl` from now. Retries after transient failures while the lock is valid.
@@ -367,7 +367,7 @@ impl LockGuard {
         let key = self.key().to_owned();
         let owner = self.owner_token().clone();
         let ticket = LockTicket::new(key, owner, self.fencing_token(), self.ttl());
-        let ticket = ticket.of(self.claim().identity.id);
+        let ticket = ticket.with_attempt(self.claim().identity.id);
         self.forget();
         ticket
     }

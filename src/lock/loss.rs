@@ -112,7 +112,7 @@ impl Loss {
     /// Like [`reason`](Self::reason), but does not count as a report of the loss.
     fn peek_reason(&self) -> Option<LossReason> {
         let Locks { claims, reason } = &*self.locks;
-        let ends = claims.iter().filter_map(|claim| claim.fate().err());
+        let ends = claims.iter().filter_map(|claim| claim.check_owned().err());
         // The holder of a set that loses one lock lets go of the others, which is no orderly end.
         let found = ends.min_by_key(|end| *end == LossReason::Released);
         found.map(|found| *reason.get_or_init(|| found))
@@ -181,7 +181,9 @@ impl<'a> Lost<'a> {
         let this = self.project_ref();
         let others = this.others.iter().map(|watch| watch.claim);
         let mut claims = std::iter::once(this.watch.claim).chain(others);
-        claims.try_for_each(|claim| claim.judge().map(drop).map_err(|reason| lost(claim, reason)))
+        claims.try_for_each(|claim| {
+            claim.check_valid().map(drop).map_err(|reason| lost(claim, reason))
+        })
     }
 
     /// Which lock is lost, and how.
@@ -352,7 +354,7 @@ impl<'a> Watch<'a> {
             while this.changed.as_mut().poll(cx).is_ready() {
                 this.changed.set(this.claim.changed.notified());
             }
-            let deadline = match this.claim.fate() {
+            let deadline = match this.claim.check_owned() {
                 Ok(deadline) => deadline,
                 Err(reason) => return Poll::Ready(Err(reason)),
             };

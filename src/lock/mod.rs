@@ -56,7 +56,7 @@ fn spec(
         let holder = holder.clone();
         Ok(LockSpec { key, ttl, owner, holder, joins, once: false, renewal, label, caller })
     };
-    check().inspect_err(|error| metrics::refused(options.label, error))
+    check().inspect_err(|error| metrics::record_refused(options.label, error))
 }
 
 /// Begins at the first poll, and then waits for the lock. An `async` block would keep what it begins with beside what it makes of
@@ -89,7 +89,7 @@ fn wait(
 /// Hands a lock that was taken to the caller. Only from here on it is kept for its shortest hold: what comes to
 /// nothing before leaves nothing behind.
 fn hand_over(min_hold: Duration, claim_guard: ClaimGuard) -> LockGuard {
-    claim_guard.claim().keep_for(min_hold);
+    claim_guard.claim().set_min_hold(min_hold);
     LockGuard::new(claim_guard)
 }
 

@@ -18,9 +18,9 @@ use crate::{
     engine::{Keeper, claim_guard::ClaimGuard},
     error::{Error, Result},
     lock::{guard::LockGuard, options::Options, request::LockRequest},
-    metrics::Acquiring,
+    metrics::AcquireMetrics,
     types::{
-        retry::{Retry, below},
+        retry::{Retry, jitter},
         settings::check_keep,
     },
 };
@@ -208,7 +208,7 @@ impl LockGuard {
             return Err(error);
         }
         let claim = self.claim().clone();
-        claim.done_for(keep);
+        claim.set_done_for(keep);
         let released = self.release().await;
         // What was lost before is released, and not done.
         if released.is_ok() && !claim.is_done() {
@@ -220,7 +220,7 @@ impl LockGuard {
 
 /// Makes one attempt, and others as long as the contenders tear the votes apart: one of them is to get it.
 async fn take_undivided(keeper: &Arc<Keeper>, spec: &LockSpec) -> Result<ClaimGuard> {
-    let mut record = Acquiring::begin(spec.label);
+    let mut record = AcquireMetrics::start(spec.label);
     let began = Instant::now();
     let mut most = FIRST_PAUSE;
     let result = loop {
@@ -236,10 +236,10 @@ async fn take_undivided(keeper: &Arc<Keeper>, spec: &LockSpec) -> Result<ClaimGu
                 }
             }
         }
-        sleep(SHORTEST_PAUSE + below(most)).await;
+        sleep(SHORTEST_PAUSE + jitter(most)).await;
         most = LONGEST_PAUSE.min(most * 2);
     };
-    record.end(result.as_ref().err());
+    record.finish(result.as_ref().err());
     result
 }
 

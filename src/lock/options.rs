@@ -6,7 +6,7 @@ use std::{
 };
 
 use crate::{
-    claim::options::{Renewal, longest_interval},
+    claim::options::{RenewalConfig, max_interval},
     error::{Error, Result},
     metrics::Label,
     targets,
@@ -27,7 +27,7 @@ pub(crate) struct Options {
     pub(crate) holder: Option<Arc<str>>,
     pub(crate) unfenced: bool,
     pub(crate) auto_renew: bool,
-    pub(crate) renewal: Renewal,
+    pub(crate) renewal: RenewalConfig,
     pub(crate) min_hold: Duration,
     pub(crate) label: Label,
 }
@@ -42,7 +42,7 @@ impl Options {
             holder: settings.holder.clone(),
             unfenced: settings.unfenced,
             auto_renew: false,
-            renewal: Renewal::new(),
+            renewal: RenewalConfig::new(),
             min_hold: Duration::ZERO,
             label: None,
         }
@@ -54,14 +54,14 @@ impl Options {
     }
 
     /// How the lock is renewed, if it is: so often that a late renewal is still in time.
-    pub(crate) fn renewal(&self, settings: &Settings) -> Option<Arc<Renewal>> {
+    pub(crate) fn renewal(&self, settings: &Settings) -> Option<Arc<RenewalConfig>> {
         let mut renewal = self.renewal.clone();
         renewal.every = renewal.every.map(|every| every.min(self.longest_interval(settings)));
         self.auto_renew.then(|| renewal.into())
     }
 
     fn longest_interval(&self, settings: &Settings) -> Duration {
-        longest_interval(self.ttl, settings.clock_drift.usable(self.ttl))
+        max_interval(self.ttl, settings.clock_drift.usable(self.ttl))
     }
 
     /// Refuses what cannot work.
@@ -103,7 +103,7 @@ impl Options {
     }
 
     fn check_owner(&self) -> Result<()> {
-        self.holder.as_deref().map_or(Ok(()), token::check)?;
+        self.holder.as_deref().map_or(Ok(()), token::check_holder_name)?;
         match self.owner {
             // Beside the counter lies what tells the locks of one owner apart.
             Some(_) if self.unfenced => {

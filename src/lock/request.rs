@@ -20,7 +20,7 @@ use crate::{
     engine::Keeper,
     error::Result,
     lock::{guard::LockGuard, options::Options, setters::setters},
-    metrics::Acquiring,
+    metrics::AcquireMetrics,
     types::token::OwnerToken,
 };
 
@@ -151,12 +151,12 @@ impl LockRequest {
     #[doc(alias = "try_lock")]
     pub async fn try_acquire(mut self) -> Result<LockGuard> {
         let spec = self.spec(false)?;
-        let mut record = Acquiring::begin(spec.label);
+        let mut record = AcquireMetrics::start(spec.label);
         let attempt = attempt(&self.keeper, &spec, AskOrder::AllAtOnce, None);
         let attempt = attempt.instrument(attempt_span(&spec, 1));
         let result = attempt.await.map_err(|refusal| refusal.error);
         record.attempts = u32::from(result.is_err());
-        record.end(result.as_ref().err());
+        record.finish(result.as_ref().err());
         let claim_guard = result?;
         self.keeper.let_renewal_begin(claim_guard.claim().renewal()).await;
         Ok(hand_over(self.options.min_hold, claim_guard))

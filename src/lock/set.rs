@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use super::loss::{Lost, WarnBefore, WhileHeld};
 use crate::{
-    claim::{Claim, options::Renewal},
+    claim::{Claim, options::RenewalConfig},
     engine::Keeper,
     error::{Error, Result},
     lock::{guard::LockGuard, loss::Loss},
@@ -67,12 +67,15 @@ impl LockSet {
     }
 
     /// Begins the hold of all the locks at one time, and has them renewed at the same times.
-    pub(crate) fn begin(&self, renewal: Option<&Renewal>) {
+    pub(crate) fn begin(&self, renewal: Option<&RenewalConfig>) {
         let now = clock::now();
-        self.guards.iter().for_each(|guard| guard.claim().begin_hold(now));
+        self.guards.iter().for_each(|guard| guard.claim().set_acquired_at(now));
         if let Some(mut renewal) = renewal.cloned() {
-            renewal.first =
-                self.guards.iter().filter_map(|guard| guard.claim().due_by(&renewal, now)).min();
+            renewal.first_due = self
+                .guards
+                .iter()
+                .filter_map(|guard| guard.claim().renewal_due_at(&renewal, now))
+                .min();
             let renewal = Arc::new(renewal);
             self.guards.iter().for_each(|guard| guard.renew_by(renewal.clone()));
         }
@@ -80,7 +83,7 @@ impl LockSet {
 
     /// Has an early release leave the keys in place until they were held for so long.
     pub(crate) fn keep_for(&self, min_hold: Duration) {
-        self.guards.iter().for_each(|guard| guard.claim().keep_for(min_hold));
+        self.guards.iter().for_each(|guard| guard.claim().set_min_hold(min_hold));
     }
 
     /// Enables the warning for a set that is dropped after an unreported loss.

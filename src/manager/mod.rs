@@ -291,7 +291,7 @@ impl LockManager {
     #[must_use]
     pub fn outage(&self, key: &str) -> Option<Error> {
         let outage = self.keeper.queues.outage(key)?;
-        Some(outage.shortage.error(key))
+        Some(outage.shortage.into_error(key))
     }
 
     /// Lists the locks that are held whose keys match a pattern, as a majority of the nodes sees them: at most `most` of them.

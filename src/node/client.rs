@@ -12,7 +12,7 @@ use super::{
 use crate::{
     claim::{
         Claim,
-        command::{Answer, Asked, Command, Identity, Via},
+        command::{Command, ConnectionId, Identity, Request, Response},
     },
     connection::{Lane, Recovered, context::OnRelease, duplicates::Servers, established::Write},
     error::NodeError,
@@ -92,7 +92,7 @@ impl Node {
 
 impl NodeClient {
     /// Asks something on behalf of a claim, where the answer is noted. The command takes its place in the order here and now.
-    pub(crate) fn post(&self, claim: &Arc<Claim>, asked: Asked, write: Write) {
+    pub(crate) fn post(&self, claim: &Arc<Claim>, asked: Request, write: Write) {
         match &self.backend {
             Backend::Redis(lane, _) => lane.post(claim.clone(), asked, write),
             Backend::Memory(client) => client.post(claim, asked),
@@ -116,7 +116,7 @@ impl NodeClient {
     }
 
     /// Whether the connection still stands on which something was learnt.
-    pub(crate) fn stands(&self, via: Via) -> bool {
+    pub(crate) fn stands(&self, via: ConnectionId) -> bool {
         match &self.backend {
             Backend::Redis(lane, _) => lane.stands(via),
             Backend::Memory(_) => true,
@@ -128,7 +128,7 @@ impl NodeClient {
         &self,
         whose: &Identity,
         command: Command,
-    ) -> Result<Answer, NodeError> {
+    ) -> Result<Response, NodeError> {
         match &self.backend {
             Backend::Redis(lane, _) => lane.ask(whose, command).await,
             Backend::Memory(client) => client.ask(whose, command).await,

@@ -21,7 +21,7 @@ use crate::{
     error::NodeError,
     protocol::error::Failure,
     types::{
-        Few,
+        SmallList,
         key::{Fencing, Key},
         token::OwnerToken,
     },
@@ -143,8 +143,8 @@ fn is_none_of_ours(refusal: &Failure) -> bool {
 
 /// Whether somebody's token lies there, or what one has left behind.
 fn is_owner(value: &[u8]) -> bool {
-    let value = OwnerToken::found(value);
-    value.left_by().unwrap_or(value).looks_random()
+    let value = OwnerToken::from_stored(value);
+    value.unmarked().unwrap_or(value).looks_random()
 }
 
 fn decode_reply<T: FromRedisValue>(reply: Value) -> Result<T, Failure> {
@@ -207,13 +207,13 @@ async fn ask_each(
     lane: &Lane,
     command: &str,
     keys: &[Arc<Key>],
-) -> Result<Few<Result<Value, Failure>>, Failure> {
+) -> Result<SmallList<Result<Value, Failure>>, Failure> {
     let each: Vec<_> = keys.chunks(1).map(|key| about(command, key)).collect();
     ask(lane, &each).await
 }
 
 /// Fails if nothing was answered.
-async fn ask(lane: &Lane, cmds: &[Cmd]) -> Result<Few<Result<Value, Failure>>, Failure> {
+async fn ask(lane: &Lane, cmds: &[Cmd]) -> Result<SmallList<Result<Value, Failure>>, Failure> {
     let mut replies = lane.query(cmds).await?;
     let is_silence =
         |reply: &Result<_, Failure>| reply.as_ref().is_err_and(|failure| failure.code().is_none());
@@ -237,7 +237,7 @@ fn about(command: &str, keys: &[Arc<Key>]) -> Cmd {
 fn decode_peek(reply: Result<Value, Failure>) -> Peek {
     match reply {
         Ok(Value::Nil) => Peek::Nothing,
-        Ok(Value::BulkString(value)) => Peek::Value(OwnerToken::found(&value)),
+        Ok(Value::BulkString(value)) => Peek::Value(OwnerToken::from_stored(&value)),
         _ => Peek::Unclear,
     }
 }

@@ -25,10 +25,10 @@ use crate::{
         error::Failure,
         message::{Database, Message},
     },
-    rt::{self, background::Background, lock, timeout::unless_silent},
+    rt::{self, background::Background, lock, timeout::stall_tolerant_timeout},
     targets,
     transport::Source,
-    types::{Few, key::Key, retry::doubled, settings::Settings},
+    types::{SmallList, key::Key, retry::doubled, settings::Settings},
 };
 
 /// How long a connection serves at least that was no failure.
@@ -92,7 +92,7 @@ struct Channels {
 /// Pipelines `cmds`. The outer error is a failed connection; an inner one is the server's error for that command.
 async fn send_all(
     connection: &MultiplexedConnection,
-    cmds: Few<Cmd>,
+    cmds: SmallList<Cmd>,
 ) -> Result<Vec<Result<(), Failure>>, Failure> {
     let replies = cmds.iter().map(async |cmd| {
         let reply = connection.clone().send_packed_command(cmd).await;
@@ -285,7 +285,7 @@ impl SharedSubscriber {
         };
         let patience = self.source.patience(self.node_timeout);
         let opening = pin!(self.source.connect_for_pushes(on_notice, self.node_timeout));
-        let opened = unless_silent(patience, opening).await;
+        let opened = stall_tolerant_timeout(patience, opening).await;
         opened.unwrap_or(Err(Failure::TimedOut(patience)))
     }
 
@@ -381,7 +381,7 @@ impl SharedSubscriber {
             wanted.listeners > 0 || wanted.subscription == SubscriptionState::Confirmed
         });
         // A refusal is a sign of life, too.
-        self.bounded(send_all(connection, Few::from_elem(cmd("PING"), 1))).await.map(drop)
+        self.bounded(send_all(connection, SmallList::from_elem(cmd("PING"), 1))).await.map(drop)
     }
 
     /// Notes that a channel is not subscribed any more, unless somebody has come who listens. A later listener has it
@@ -396,7 +396,7 @@ impl SharedSubscriber {
         &self,
         work: impl Future<Output = Result<T, Failure>>,
     ) -> Result<T, Failure> {
-        let told = unless_silent(self.node_timeout, pin!(work)).await;
+        let told = stall_tolerant_timeout(self.node_timeout, pin!(work)).await;
         told.unwrap_or(Err(Failure::TimedOut(self.node_timeout)))
     }
 

@@ -7,11 +7,11 @@ use std::time::Duration;
 use redis::{ErrorKind, RedisError, Value};
 
 use crate::{
-    claim::command::{Answer, Command, KeyState, Released, Whose},
+    claim::command::{Command, Conflict, KeyState, ReleaseReply, Response},
     rt::random,
     types::{
         attempt_id::AttemptId,
-        token::{OwnerToken, is_name},
+        token::{OwnerToken, is_holder_name},
     },
 };
 
@@ -21,18 +21,18 @@ const UNANNOUNCED: i64 = 5;
 const NO_SUCH_KEY: i64 = -2;
 
 /// Decodes the reply to `command`. The connection has already checked its request ID.
-pub(crate) fn decode(command: Command, reply: &Value) -> Result<Answer, RedisError> {
+pub(crate) fn decode(command: Command, reply: &Value) -> Result<Response, RedisError> {
     let answer = match (command, reply) {
-        (Command::Acquire { .. }, Value::Okay) => Some(Answer::Granted { token: 0 }),
+        (Command::Acquire { .. }, Value::Okay) => Some(Response::Granted { token: 0 }),
         // The usual results are the request ID alone, which saves the server a table.
         (Command::Acquire { proposal, .. }, Value::BulkString(_)) => {
-            Some(Answer::Granted { token: proposal })
+            Some(Response::Granted { token: proposal })
         }
         (Command::Release { .. }, Value::BulkString(_)) => {
-            Some(Answer::Released(Released::Deleted))
+            Some(Response::Released(ReleaseReply::Deleted))
         }
         (_, Value::Array(fields)) => match fields.get(1..).unwrap_or_default() {
-            [Value::Int(1), token] => number(token).map(|token| Answer::Granted { token }),
+            [Value::Int(1), token] => number(token).map(|token| Response::Granted { token }),
             [Value::Int(2), token, pttl] => ours(token, pttl),
             [Value::Int(code @ (0 | 6 | 7)), Value::Int(pttl), holder] => {
                 refused(*code, *pttl, holder, None)
@@ -40,11 +40,15 @@ pub(crate) fn decode(command: Command, reply: &Value) -> Result<Answer, RedisErr
             [Value::Int(code @ (0 | 6 | 7)), Value::Int(pttl), holder, name] => {
                 refused(*code, *pttl, holder, Some(name))
             }
-            [Value::Int(-1)] => Some(Answer::Gone),
-            [Value::Int(-2)] => Some(Answer::Ended),
-            [Value::Int(UNANNOUNCED)] => Some(Answer::Released(Released::Deleted)),
-            [Value::Int(-1), counter] => released(counter, |counter| Released::Gone { counter }),
-            [Value::Int(-3), counter] => released(counter, |counter| Released::NotOurs { counter }),
+            [Value::Int(-1)] => Some(Response::Gone),
+            [Value::Int(-2)] => Some(Response::Ended),
+            [Value::Int(UNANNOUNCED)] => Some(Response::Released(ReleaseReply::Deleted)),
+            [Value::Int(-1), counter] => {
+                released(counter, |counter| ReleaseReply::Gone { counter })
+            }
+            [Value::Int(-3), counter] => {
+                released(counter, |counter| ReleaseReply::NotOurs { counter })
+            }
             [Value::Int(4), rest @ ..] => seen(rest),
             _ => None,
         },
@@ -58,39 +62,39 @@ pub(crate) fn is_unannounced(reply: &Value) -> bool {
     matches!(reply, Value::Array(fields) if matches!(**fields, [_, Value::Int(UNANNOUNCED)]))
 }
 
-fn ours(token: &Value, pttl: &Value) -> Option<Answer> {
+fn ours(token: &Value, pttl: &Value) -> Option<Response> {
     // A key without expiry (somebody's PERSIST) or about to go counts as having nothing left.
     let Value::Int(pttl) = pttl else { return None };
     let expires_in = Duration::from_millis(u64::try_from(*pttl).unwrap_or(0));
-    Some(Answer::Ours { token: number(token)?, expires_in })
+    Some(Response::Ours { token: number(token)?, expires_in })
 }
 
-fn refused(code: i64, pttl: i64, holder: &Value, name: Option<&Value>) -> Option<Answer> {
+fn refused(code: i64, pttl: i64, holder: &Value, name: Option<&Value>) -> Option<Response> {
     let expires_in = u64::try_from(pttl).ok().map(Duration::from_millis);
     let holder = String::from_utf8_lossy(bytes(holder)?).into_owned();
     // Other programs may write values of this form with names that are none.
     let name = name.and_then(bytes).and_then(|name| str::from_utf8(name).ok());
-    let name = name.filter(|name| is_name(name)).map(str::to_owned);
+    let name = name.filter(|name| is_holder_name(name)).map(str::to_owned);
     let whose = match code {
-        6 => Whose::Owners,
-        7 => Whose::Nobodys,
-        _ => Whose::Anothers,
+        6 => Conflict::SameOwner,
+        7 => Conflict::Done,
+        _ => Conflict::OtherOwner,
     };
-    Some(Answer::Refused { expires_in, holder, name, whose })
+    Some(Response::Refused { expires_in, holder, name, conflict: whose })
 }
 
-fn released(counter: &Value, how: impl FnOnce(u64) -> Released) -> Option<Answer> {
-    number(counter).map(how).map(Answer::Released)
+fn released(counter: &Value, how: impl FnOnce(u64) -> ReleaseReply) -> Option<Response> {
+    number(counter).map(how).map(Response::Released)
 }
 
-fn seen(fields: &[Value]) -> Option<Answer> {
+fn seen(fields: &[Value]) -> Option<Response> {
     let [value, Value::Int(pttl), token, id, letter] = fields else { return None };
-    let value = OwnerToken::found(bytes(value)?);
-    Some(Answer::Seen(KeyState {
+    let value = OwnerToken::from_stored(bytes(value)?);
+    Some(Response::Inspected(KeyState {
         value: Some(value).filter(|_| *pttl != NO_SUCH_KEY),
         expires_in: u64::try_from(*pttl).ok().map(Duration::from_millis),
         token: number(token)?,
-        id: AttemptId::found(std::str::from_utf8(bytes(id)?).ok()?)?,
+        id: AttemptId::parse(std::str::from_utf8(bytes(id)?).ok()?)?,
         is_held: bytes(letter)? == b"h",
     }))
 }
@@ -143,7 +147,7 @@ mod tests {
     use super::*;
 
     /// Decodes the reply to an acquire, after putting a request ID at the start of an array.
-    fn decode(reply: &Value) -> Result<Answer, RedisError> {
+    fn decode(reply: &Value) -> Result<Response, RedisError> {
         let mut reply = reply.clone();
         if let Value::Array(fields) = &mut reply {
             fields.insert(0, Value::BulkString(b"1".to_vec()));
@@ -175,8 +179,8 @@ mod tests {
     fn a_holder_without_expiry_is_refused_without_a_time() {
         let reply = Value::Array(vec![int(0), int(-1), Value::BulkString(b"ab".to_vec())]);
         let (holder, name) = ("ab".into(), None);
-        let whose = Whose::Anothers;
-        let refused = Answer::Refused { expires_in: None, holder, name, whose };
+        let whose = Conflict::OtherOwner;
+        let refused = Response::Refused { expires_in: None, holder, name, conflict: whose };
         assert_eq!(decode(&reply).unwrap(), refused);
     }
 
@@ -185,7 +189,7 @@ mod tests {
         let told = |name: &[u8]| {
             let text = |bytes: &[u8]| Value::BulkString(bytes.to_vec());
             let reply = Value::Array(vec![int(0), int(5), text(b"ab"), text(name)]);
-            let Ok(Answer::Refused { name, .. }) = decode(&reply) else { panic!("a refusal") };
+            let Ok(Response::Refused { name, .. }) = decode(&reply) else { panic!("a refusal") };
             name
         };
         assert_eq!(told(b"db1-4711").as_deref(), Some("db1-4711"));
@@ -228,7 +232,7 @@ mod tests {
             };
             match decode(&reply) {
                 // What took the lock.
-                Ok(Answer::Granted { .. }) if matches!(reply, Value::Okay | Value::BulkString(_)) => {}
+                Ok(Response::Granted { .. }) if matches!(reply, Value::Okay | Value::BulkString(_)) => {}
                 Ok(_) => prop_assert!(matches!(starts_with, Some(Value::Int(-3..=7)))),
                 Err(error) => prop_assert_eq!(error.kind(), ErrorKind::UnexpectedReturnType),
             }
@@ -242,13 +246,13 @@ mod tests {
             let expires_in = u64::try_from(pttl).ok().map(Duration::from_millis);
             let refused = Value::Array(vec![int(0), int(pttl), bulk.clone()]);
             let holder = String::from_utf8_lossy(&holder).into_owned();
-            let (name, whose) = (None, Whose::Anothers);
+            let (name, whose) = (None, Conflict::OtherOwner);
             prop_assert_eq!(
                 decode(&refused).unwrap(),
-                Answer::Refused { expires_in, holder, name, whose }
+                Response::Refused { expires_in, holder, name, conflict: whose }
             );
             let granted = decode(&Value::Array(vec![int(1), int(token)])).ok();
-            prop_assert_eq!(granted, u64::try_from(token).ok().map(|token| Answer::Granted { token }));
+            prop_assert_eq!(granted, u64::try_from(token).ok().map(|token| Response::Granted { token }));
             let ours = decode(&Value::Array(vec![int(2), int(token), int(pttl)]));
             prop_assert_eq!(ours.is_ok(), token >= 0);
             let [id, letter] = [&b"a1"[..], b"h"].map(|text| Value::BulkString(text.to_vec()));

@@ -16,7 +16,7 @@ use self::{
     resp::{Arguments, pack},
 };
 use crate::{
-    claim::command::{Command, Identity, Keep, Touch},
+    claim::command::{Command, Identity, Keep, TouchMode},
     types::validity::millis,
 };
 
@@ -95,7 +95,7 @@ impl Encoded<'_> {
 
     fn spell(&self, words: &mut impl Arguments) {
         let Identity { key, owner, id } = self.whose;
-        let kept_for = |ttl| key.fence.as_ref().map_or(0, |fence| millis(fence.kept_for(ttl)));
+        let kept_for = |ttl| key.fence.as_ref().map_or(0, |fence| millis(fence.retention_for(ttl)));
         match self.command {
             Command::Acquire { ttl, .. } if self.encoding == Encoding::Plain => {
                 words.text("SET").text(key.lock_name()).text(owner.as_str());
@@ -107,16 +107,18 @@ impl Encoded<'_> {
                 words.text(owner.as_str()).number(millis(ttl));
                 words.number(proposal).number(kept_for(ttl));
                 if !id.is_empty() {
-                    words.text(&id.text());
+                    words.text(&id.to_hex());
                 }
             }
             Command::Touch { ttl, token, mode } => {
                 let ttl = ttl.unwrap_or_default();
                 self.spell_script(words);
                 words.text(owner.as_str()).number(millis(ttl)).number(token);
-                words.number(kept_for(ttl)).text(&id.text()).text(text_of(mode));
+                words.number(kept_for(ttl)).text(&id.to_hex()).text(text_of(mode));
             }
-            Command::Release { announced, keep } => self.spell_release(announced, keep, words),
+            Command::Release { release_id: announced, keep } => {
+                self.spell_release(announced, keep, words)
+            }
             Command::Inspect => self.spell_script(words),
         }
         words.number(self.request_id.get());
@@ -151,10 +153,10 @@ impl Encoded<'_> {
         };
         let again = announced.is_some() && self.route.delivery == Delivery::AnyTimes;
         if !id.is_empty() || again || keep.is_some() {
-            words.text(&id.text()).number(key.fence.as_ref().and(announced).unwrap_or_default());
-            words.number(keep.map_or(0, |keep| millis(keep.time)));
+            words.text(&id.to_hex()).number(key.fence.as_ref().and(announced).unwrap_or_default());
+            words.number(keep.map_or(0, |keep| millis(keep.duration)));
             words.text(if again { "again" } else { "" });
-            words.text(keep.map_or("", |keep| keep.mark.text()));
+            words.text(keep.map_or("", |keep| keep.mark.prefix()));
         }
     }
 }
@@ -168,12 +170,12 @@ const fn script_of(command: Command) -> (&'static LazyLock<Script>, &'static str
     }
 }
 
-const fn text_of(mode: Touch) -> &'static str {
+const fn text_of(mode: TouchMode) -> &'static str {
     match mode {
-        Touch::Raise => "raise",
-        Touch::Extend => "extend",
-        Touch::Heal => "heal",
-        Touch::Adopt => "adopt",
+        TouchMode::Raise => "raise",
+        TouchMode::Extend => "extend",
+        TouchMode::Heal => "heal",
+        TouchMode::Adopt => "adopt",
     }
 }
 
@@ -235,7 +237,7 @@ mod tests {
         let whose = Identity { key, owner: OwnerToken::random(), id: AttemptId::EMPTY };
         let release = |announces, database| {
             let route = Route { delivery: Delivery::AtMostOnce, database, announces };
-            let command = Command::Release { announced: Some(7), keep: None };
+            let command = Command::Release { release_id: Some(7), keep: None };
             let mut written = Vec::new();
             let request_id = RequestId::random();
             Encoded { command, whose: &whose, encoding: Encoding::Hash, route, request_id }

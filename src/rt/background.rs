@@ -26,13 +26,13 @@ use crate::error::{Error, Result};
 /// Where the tasks of a manager live: on the runtime of the first caller, or on a thread of their own, which ends
 /// with the last clone.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Background(Arc<OwnThread>);
+pub(crate) struct Background(Arc<DedicatedRuntime>);
 
 /// A runtime of one thread, once it is needed.
 #[derive(Debug, Default)]
-struct OwnThread {
+struct DedicatedRuntime {
     /// All tasks live there, and not only the timers of blocking calls.
-    is_chosen: AtomicBool,
+    runs_all_tasks: AtomicBool,
     running: Mutex<Option<Running>>,
 }
 
@@ -40,31 +40,31 @@ struct OwnThread {
 struct Running {
     runtime: Handle,
     /// The thread ends when this is dropped.
-    _end: oneshot::Sender<Infallible>,
+    _shutdown_tx: oneshot::Sender<Infallible>,
 }
 
 impl Background {
     pub(crate) fn dedicated() -> Self {
         let background = Self::default();
-        background.choose_own_thread();
+        background.use_dedicated_thread();
         background
     }
 
     /// Has the tasks that begin from now on live on a thread of their own.
-    pub(crate) fn choose_own_thread(&self) {
-        self.0.is_chosen.store(true, Ordering::Relaxed);
+    pub(crate) fn use_dedicated_thread(&self) {
+        self.0.runs_all_tasks.store(true, Ordering::Relaxed);
     }
 
     fn is_dedicated(&self) -> bool {
-        self.0.is_chosen.load(Ordering::Relaxed)
+        self.0.runs_all_tasks.load(Ordering::Relaxed)
     }
 
     /// Refuses to begin what could not go on.
     pub(crate) fn check(&self) -> Result<()> {
-        if self.is_dedicated() { self.own_runtime().map(drop) } else { Ok(()) }
+        if self.is_dedicated() { self.dedicated_runtime().map(drop) } else { Ok(()) }
     }
 
-    fn own_runtime(&self) -> Result<Handle> {
+    fn dedicated_runtime(&self) -> Result<Handle> {
         self.0.runtime().map_err(|error| {
             Error::config(format!("the dedicated runtime cannot be started: {error}"))
         })
@@ -75,18 +75,18 @@ impl Background {
         if self.is_dedicated() {
             return self.0.runtime().ok();
         }
-        Handle::try_current().ok().or_else(|| self.own_thread())
+        Handle::try_current().ok().or_else(|| self.running_runtime())
     }
 
     /// The runtime on the thread of our own, if that runs.
-    fn own_thread(&self) -> Option<Handle> {
+    fn running_runtime(&self) -> Option<Handle> {
         lock(&self.0.running).as_ref().map(|running| running.runtime.clone())
     }
 
     /// Lets a task of the background's begin that was woken just now, before the caller goes on and may block its thread:
     /// on a runtime of the caller's, what a task wakes waits in a slot of its own worker, where no other worker looks for
     /// something to do.
-    pub(crate) async fn let_begin(&self) {
+    pub(crate) async fn yield_to_tasks(&self) {
         if !self.is_dedicated() {
             yield_now().await;
         }
@@ -94,13 +94,13 @@ impl Background {
 
     /// Waits on this thread for a call that has its timers and connections on the thread of our own. So it ends although no
     /// other runtime runs, or that of the caller is blocked.
-    pub(crate) fn block_on<F: Future>(&self, call: F) -> Result<F::Output> {
-        let runtime = self.own_runtime()?;
+    pub(crate) fn block_on<F: Future>(&self, future: F) -> Result<F::Output> {
+        let runtime = self.dedicated_runtime()?;
         let _entered = runtime.enter();
         let waker = Waker::from(Arc::new(Unpark(thread::current())));
-        let mut call = pin!(call);
+        let mut future = pin!(future);
         loop {
-            if let Poll::Ready(output) = call.as_mut().poll(&mut Context::from_waker(&waker)) {
+            if let Poll::Ready(output) = future.as_mut().poll(&mut Context::from_waker(&waker)) {
                 return Ok(output);
             }
             thread::park();
@@ -128,7 +128,7 @@ impl Wake for Unpark {
     }
 }
 
-impl OwnThread {
+impl DedicatedRuntime {
     /// The runtime, whose thread starts at the first use.
     fn runtime(&self) -> io::Result<Handle> {
         let mut running = lock(&self.running);
@@ -142,21 +142,21 @@ impl OwnThread {
 
 impl Running {
     fn start() -> io::Result<Self> {
-        let (end, ended) = oneshot::channel();
-        let (started, start) = mpsc::sync_channel(1);
+        let (shutdown_tx, shutdown_rx) = oneshot::channel();
+        let (start_tx, start) = mpsc::sync_channel(1);
         // Made on its own thread: where it is dropped, if that cannot be started, must not be inside of another.
-        let live = move || {
+        let run = move || {
             let runtime = match Builder::new_current_thread().enable_all().build() {
                 Ok(runtime) => runtime,
-                Err(error) => return drop(started.send(Err(error))),
+                Err(error) => return drop(start_tx.send(Err(error))),
             };
             // The caller waits for it.
-            let _told = started.send(Ok(runtime.handle().clone()));
-            let _ended: Result<Infallible, _> = runtime.block_on(ended);
+            let _sent = start_tx.send(Ok(runtime.handle().clone()));
+            let _closed: Result<Infallible, _> = runtime.block_on(shutdown_rx);
             runtime.shutdown_background();
         };
-        drop(thread::Builder::new().name("redlatch".to_owned()).spawn(live)?);
-        let runtime = start.recv().unwrap_or_else(|gone| Err(io::Error::other(gone)))?;
-        Ok(Self { runtime, _end: end })
+        drop(thread::Builder::new().name("redlatch".to_owned()).spawn(run)?);
+        let runtime = start.recv().unwrap_or_else(|error| Err(io::Error::other(error)))?;
+        Ok(Self { runtime, _shutdown_tx: shutdown_tx })
     }
 }

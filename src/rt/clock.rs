@@ -10,26 +10,26 @@ use std::{
 
 use tokio::time::Instant;
 
-const LONGEST_NAP: Duration = Duration::from_secs(1);
+const MAX_TIMER_SLEEP: Duration = Duration::from_secs(1);
 
-static START: LazyLock<Start> = LazyLock::new(|| {
+static BASELINE: LazyLock<Baseline> = LazyLock::new(|| {
     loop {
         let now = Instant::now();
         let since_boot = system::since_boot();
         // Else the thread was held up between the two.
-        if now.elapsed() < MOST_BETWEEN {
-            return Start { now, since_boot, suspended: system::suspended(Duration::MAX) };
+        if now.elapsed() < MAX_READ_GAP {
+            return Baseline { now, since_boot, suspended: system::suspended(Duration::MAX) };
         }
     }
 });
 
 /// What a machine cannot sleep less than.
-const SHORTEST_SLEEP: Duration = Duration::from_millis(10);
+const MIN_SUSPEND: Duration = Duration::from_millis(10);
 /// What lies between two readings, unless the thread was held up.
-const MOST_BETWEEN: Duration = Duration::from_millis(1);
+const MAX_READ_GAP: Duration = Duration::from_millis(1);
 
 /// Beyond this, in the year 2223, a clock is wrong, and the nodes' counters would soon run out of exact numbers.
-const LATEST_MICROS: u64 = 8_000_000_000_000_000;
+const MAX_WALL_MICROS: u64 = 8_000_000_000_000_000;
 
 /// The present, on a time line that does not stand still while the machine is suspended.
 ///
@@ -37,7 +37,7 @@ const LATEST_MICROS: u64 = 8_000_000_000_000_000;
 /// the crate lies on this line; [`to_tokio`] brings it back to the clock that timers and callers use.
 pub(crate) fn now() -> Instant {
     let now = Instant::now();
-    now + suspended_by(now)
+    now + suspended_at(now)
 }
 
 /// The instant on tokio's clock at which [`now`] will reach `instant`, unless the machine sleeps until then.
@@ -48,41 +48,41 @@ pub(crate) fn to_tokio(instant: Instant) -> Instant {
 /// When to look whether `instant` has come: then, but no later than in a second, since timers stand still
 /// while the machine sleeps.
 pub(crate) fn wake_at(instant: Instant) -> Instant {
-    to_tokio(instant).min(Instant::now() + LONGEST_NAP)
+    to_tokio(instant).min(Instant::now() + MAX_TIMER_SLEEP)
 }
 
 /// How long this machine has been suspended since this process first asked.
 fn suspended() -> Duration {
-    suspended_by(Instant::now())
+    suspended_at(Instant::now())
 }
 
 /// The same, for a caller that has just read tokio's clock. One more reading is enough as long as the machine has not slept: the
 /// clock that goes on while it does is as far ahead as before.
-fn suspended_by(now: Instant) -> Duration {
+fn suspended_at(now: Instant) -> Duration {
     #[cfg(test)]
     if let Some(suspended) = crate::simulation::suspended() {
         return suspended;
     }
-    static NOTED_MS: AtomicU64 = AtomicU64::new(0);
-    let start = &*START;
-    let noted = Duration::from_millis(NOTED_MS.load(Ordering::Relaxed));
-    let expected = start.since_boot + now.saturating_duration_since(start.now) + noted;
-    if system::since_boot().abs_diff(expected) < SHORTEST_SLEEP / 2 {
-        return noted;
+    static RECORDED_MS: AtomicU64 = AtomicU64::new(0);
+    let baseline = &*BASELINE;
+    let recorded = Duration::from_millis(RECORDED_MS.load(Ordering::Relaxed));
+    let expected = baseline.since_boot + now.saturating_duration_since(baseline.now) + recorded;
+    if system::since_boot().abs_diff(expected) < MIN_SUSPEND / 2 {
+        return recorded;
     }
     // Or the thread was held up between the readings, or a test has its own time.
-    let slept = system::suspended(start.suspended + noted).saturating_sub(start.suspended);
+    let slept = system::suspended(baseline.suspended + recorded).saturating_sub(baseline.suspended);
     // The reading is a difference of two clocks and wavers a little. Once noted it stands, lest a deadline
     // set with one reading be judged with a smaller one.
-    if slept < noted + SHORTEST_SLEEP {
-        return noted;
+    if slept < recorded + MIN_SUSPEND {
+        return recorded;
     }
     let slept_ms = u64::try_from(slept.as_millis()).unwrap_or(u64::MAX);
-    Duration::from_millis(NOTED_MS.fetch_max(slept_ms, Ordering::Relaxed).max(slept_ms))
+    Duration::from_millis(RECORDED_MS.fetch_max(slept_ms, Ordering::Relaxed).max(slept_ms))
 }
 
 /// What the clocks said when this process first asked.
-struct Start {
+struct Baseline {
     now: Instant,
     since_boot: Duration,
     suspended: Duration,
@@ -94,7 +94,7 @@ mod system {
 
     use rustix::time::{ClockId, clock_gettime};
 
-    use super::{MOST_BETWEEN, SHORTEST_SLEEP};
+    use super::{MAX_READ_GAP, MIN_SUSPEND};
 
     /// How long the machine has been suspended since it booted. What differs from `expected` is read again
     /// until the thread was not held up between its readings.
@@ -103,8 +103,8 @@ mod system {
             let before = read(ClockId::Monotonic);
             let boot = read(ClockId::Boottime);
             let slept = boot.saturating_sub(before);
-            let is_as_expected = slept.abs_diff(expected) < SHORTEST_SLEEP;
-            if is_as_expected || read(ClockId::Monotonic).saturating_sub(before) < MOST_BETWEEN {
+            let is_as_expected = slept.abs_diff(expected) < MIN_SUSPEND;
+            if is_as_expected || read(ClockId::Monotonic).saturating_sub(before) < MAX_READ_GAP {
                 return slept;
             }
         }
@@ -145,11 +145,11 @@ pub(crate) fn proposal() -> u64 {
     if let Some(proposal) = crate::simulation::proposal() {
         return proposal;
     }
-    above(&LAST, wall_micros())
+    next_proposal(&LAST, wall_micros())
 }
 
 /// The wall clock's reading, or one above the `last` proposal if that is more.
-pub(crate) fn above(last: &AtomicU64, wall: u64) -> u64 {
+pub(crate) fn next_proposal(last: &AtomicU64, wall: u64) -> u64 {
     let last = last
         .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |last| Some(wall.max(last + 1)))
         .unwrap_or(wall);
@@ -163,7 +163,7 @@ pub(crate) fn wall_micros() -> u64 {
         .duration_since(UNIX_EPOCH)
         .ok()
         .and_then(|since| u64::try_from(since.as_micros()).ok())
-        .map_or(0, |micros| micros.min(LATEST_MICROS))
+        .map_or(0, |micros| micros.min(MAX_WALL_MICROS))
 }
 
 #[cfg(test)]

@@ -13,68 +13,68 @@ use std::{
 use pin_project::pin_project;
 use tokio::time::{Instant, Sleep, sleep_until};
 
-const PARTS: u32 = 4;
+const SLICES: u32 = 4;
 /// Instants have an end, but a wait may have none.
-const LONGEST: Duration = Duration::from_secs(86_400 * 365);
+const MAX_TIMEOUT: Duration = Duration::from_secs(86_400 * 365);
 
 /// Waits for `work`, unless it takes so long.
-pub(crate) fn unless_silent<F: Future>(
-    longest: Duration,
-    work: F,
+pub(crate) fn stall_tolerant_timeout<F: Future>(
+    timeout: Duration,
+    future: F,
 ) -> impl Future<Output = Option<F::Output>> {
-    attend(work, longest, None, || false)
+    timeout_with_tick(future, timeout, None, || false)
 }
 
 /// Waits for `work`, until then at the most. Whenever it has taken `longest` again, `goes_on` says whether to wait on.
-pub(crate) fn attend<F: Future, G: FnMut() -> bool>(
-    work: F,
-    longest: Duration,
-    until: Option<Instant>,
-    goes_on: G,
-) -> Attended<F, G> {
-    let part = longest.min(LONGEST) / PARTS;
-    let timer = sleep_until(end_of_part(part, until));
-    Attended { work, timer, part, parts: 0, until, goes_on }
+pub(crate) fn timeout_with_tick<F: Future, G: FnMut() -> bool>(
+    future: F,
+    timeout: Duration,
+    deadline: Option<Instant>,
+    keep_waiting: G,
+) -> TickTimeout<F, G> {
+    let slice = timeout.min(MAX_TIMEOUT) / SLICES;
+    let timer = sleep_until(slice_end(slice, deadline));
+    TickTimeout { future, timer, slice, elapsed_slices: 0, deadline, keep_waiting }
 }
 
 /// Something that is waited for with one timer and without an `async` block, which would take twice the room: thousands may
 /// wait.
 #[pin_project]
-pub(crate) struct Attended<F, G> {
+pub(crate) struct TickTimeout<F, G> {
     #[pin]
-    work: F,
+    future: F,
     #[pin]
     timer: Sleep,
-    part: Duration,
+    slice: Duration,
     /// How many are over.
-    parts: u32,
-    until: Option<Instant>,
-    goes_on: G,
+    elapsed_slices: u32,
+    deadline: Option<Instant>,
+    keep_waiting: G,
 }
 
-impl<F: Future, G: FnMut() -> bool> Future for Attended<F, G> {
+impl<F: Future, G: FnMut() -> bool> Future for TickTimeout<F, G> {
     type Output = Option<F::Output>;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let mut this = self.project();
         loop {
-            if let Poll::Ready(output) = this.work.as_mut().poll(cx) {
+            if let Poll::Ready(output) = this.future.as_mut().poll(cx) {
                 return Poll::Ready(Some(output));
             }
             ready!(this.timer.as_mut().poll(cx));
-            *this.parts += 1;
-            let is_over = this.until.is_some_and(|until| until <= Instant::now());
-            if is_over || this.parts.is_multiple_of(PARTS) && !(this.goes_on)() {
+            *this.elapsed_slices += 1;
+            let is_expired = this.deadline.is_some_and(|deadline| deadline <= Instant::now());
+            if is_expired || this.elapsed_slices.is_multiple_of(SLICES) && !(this.keep_waiting)() {
                 return Poll::Ready(None);
             }
-            this.timer.as_mut().reset(end_of_part(*this.part, *this.until));
+            this.timer.as_mut().reset(slice_end(*this.slice, *this.deadline));
         }
     }
 }
 
-fn end_of_part(part: Duration, until: Option<Instant>) -> Instant {
-    let end = Instant::now() + part;
-    until.map_or(end, |until| until.min(end))
+fn slice_end(slice: Duration, deadline: Option<Instant>) -> Instant {
+    let end = Instant::now() + slice;
+    deadline.map_or(end, |deadline| deadline.min(end))
 }
 
 #[cfg(test)]
@@ -92,20 +92,20 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn who_does_not_answer_has_its_time() {
-        let began = Instant::now();
-        assert_eq!(unless_silent(SECOND, pin!(pending::<()>())).await, None);
-        assert!(began.elapsed() >= SECOND && began.elapsed() < SECOND + SECOND / 10);
+        let started = Instant::now();
+        assert_eq!(stall_tolerant_timeout(SECOND, pin!(pending::<()>())).await, None);
+        assert!(started.elapsed() >= SECOND && started.elapsed() < SECOND + SECOND / 10);
     }
 
     #[tokio::test(start_paused = true)]
     async fn what_arrives_while_the_thread_is_blocked_is_in_time() {
-        let (answer, mut answered) = oneshot::channel();
+        let (sender, mut receiver) = oneshot::channel();
         let blocked = async {
             advance(100 * SECOND).await;
-            answer.send(()).unwrap();
+            sender.send(()).unwrap();
         };
-        let waits = unless_silent(SECOND, Pin::new(&mut answered));
-        let (heard, ()) = tokio::join!(biased; waits, blocked);
-        assert_eq!(heard, Some(Ok(())));
+        let wait = stall_tolerant_timeout(SECOND, Pin::new(&mut receiver));
+        let (result, ()) = tokio::join!(biased; wait, blocked);
+        assert_eq!(result, Some(Ok(())));
     }
 }

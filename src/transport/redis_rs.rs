@@ -16,7 +16,7 @@ use smallvec::smallvec;
 use super::handshake::Stream;
 #[cfg(test)]
 use crate::simulation::LONGEST_SILENCE;
-use crate::types::Few;
+use crate::types::SmallList;
 
 #[cfg(not(test))]
 const LONGEST_SILENCE: Duration = Duration::from_secs(5);
@@ -40,7 +40,7 @@ pub(crate) enum Transport {
 }
 
 /// The reply to each command, or why the connection gave none.
-type LibraryReplies = Result<Few<Result<Value, RedisError>>, RedisError>;
+type LibraryReplies = Result<SmallList<Result<Value, RedisError>>, RedisError>;
 
 impl Opened {
     pub(crate) const fn server(server: MultiplexedConnection) -> Self {
@@ -93,7 +93,7 @@ impl Opened {
 
 impl Transport {
     /// Sends commands, in one write where they all go to one server. They take their places in the order at the first poll.
-    pub(crate) async fn send(&mut self, cmds: Few<Cmd>) -> LibraryReplies {
+    pub(crate) async fn send(&mut self, cmds: SmallList<Cmd>) -> LibraryReplies {
         if let [cmd] = &*cmds {
             return match self.send_one(cmd).await {
                 // The server's own errors belong to the command, not to the connection.
@@ -123,7 +123,7 @@ impl Transport {
     }
 
     /// Sends a command to the server of a cluster that has this address, whatever keys it names.
-    pub(crate) async fn send_to(&mut self, address: &str, cmds: Few<Cmd>) -> LibraryReplies {
+    pub(crate) async fn send_to(&mut self, address: &str, cmds: SmallList<Cmd>) -> LibraryReplies {
         #[cfg(feature = "cluster")]
         if let (Self::Cluster(cluster), Some((host, port)), [cmd]) =
             (&mut *self, address.rsplit_once(':'), &*cmds)
@@ -140,7 +140,7 @@ impl Transport {
     }
 }
 
-async fn pipe(server: &mut MultiplexedConnection, cmds: Few<Cmd>) -> LibraryReplies {
+async fn pipe(server: &mut MultiplexedConnection, cmds: SmallList<Cmd>) -> LibraryReplies {
     let count = cmds.len();
     let mut pipeline = Pipeline::with_capacity(cmds.len());
     for cmd in cmds {

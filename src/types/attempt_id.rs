@@ -33,13 +33,13 @@ impl AttemptId {
     }
 
     /// Reads what a node tells.
-    pub(crate) fn found(text: &str) -> Option<Self> {
+    pub(crate) fn parse(text: &str) -> Option<Self> {
         let id = if text.is_empty() { Some(0) } else { u64::from_str_radix(text, 16).ok() };
         id.map(Self)
     }
 
     /// As it stands beside the counter.
-    pub(crate) fn text(self) -> String {
+    pub(crate) fn to_hex(self) -> String {
         if self.is_empty() { String::new() } else { format!("{:x}", self.0) }
     }
 }
@@ -56,14 +56,14 @@ impl TryFrom<String> for AttemptId {
     type Error = &'static str;
 
     fn try_from(text: String) -> Result<Self, Self::Error> {
-        Self::found(&text).ok_or("an attempt id has at most 16 hexadecimal digits")
+        Self::parse(&text).ok_or("an attempt id has at most 16 hexadecimal digits")
     }
 }
 
 #[cfg(feature = "serde")]
 impl From<AttemptId> for String {
     fn from(id: AttemptId) -> Self {
-        id.text()
+        id.to_hex()
     }
 }
 
@@ -74,12 +74,12 @@ mod tests {
     #[test]
     fn an_id_is_16_hex_digits_and_is_read_back() {
         let id = AttemptId::random();
-        assert_eq!(id.text().len(), 16);
-        assert_eq!(AttemptId::found(&id.text()), Some(id));
+        assert_eq!(id.to_hex().len(), 16);
+        assert_eq!(AttemptId::parse(&id.to_hex()), Some(id));
         assert_ne!(id, AttemptId::random());
-        assert_eq!(AttemptId::found(""), Some(AttemptId::EMPTY));
-        assert_eq!(AttemptId::found("12h"), None);
-        assert!(!format!("{id:?}").contains(&id.text()));
+        assert_eq!(AttemptId::parse(""), Some(AttemptId::EMPTY));
+        assert_eq!(AttemptId::parse("12h"), None);
+        assert!(!format!("{id:?}").contains(&id.to_hex()));
         #[cfg(feature = "serde")]
         assert_eq!(AttemptId::try_from(String::from(id)), Ok(id));
     }

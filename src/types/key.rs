@@ -7,19 +7,19 @@ use std::{sync::Arc, time::Duration};
 use crate::error::{Error, Result};
 
 /// How many bytes a key may have, and as many the prefix before it.
-pub(crate) const LONGEST_KEY: usize = 512;
+pub(crate) const MAX_KEY_LEN: usize = 512;
 
-const FENCE: &str = ":fence";
-const RELEASED: &str = ":released";
+const FENCE_SUFFIX: &str = ":fence";
+const CHANNEL_SUFFIX: &str = ":released";
 /// What the names of channel and counter have beside that of the lock.
-const AROUND: usize = 2 * "{}".len() + RELEASED.len() + FENCE.len();
+const NAMES_OVERHEAD: usize = 2 * "{}".len() + CHANNEL_SUFFIX.len() + FENCE_SUFFIX.len();
 
 /// How long a counter outlives the last use of its key, unless the caller says otherwise.
-pub(crate) const RETENTION: Duration = Duration::from_secs(24 * 60 * 60);
+pub(crate) const DEFAULT_RETENTION: Duration = Duration::from_secs(24 * 60 * 60);
 /// In a simulation a day takes seconds.
-const SHORTEST_RETENTION: Duration =
+const MIN_RETENTION: Duration =
     if cfg!(test) { Duration::from_millis(500) } else { Duration::from_secs(60) };
-const LONGEST_RETENTION: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+const MAX_RETENTION: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
 /// A key as the caller gave it, and the three names under which Redis knows it.
 #[derive(Debug)]
@@ -44,42 +44,42 @@ pub(crate) struct Fence {
 
 impl Fence {
     /// How long it is kept from a use on that gives the lock this TTL: never less than twice that.
-    pub(crate) fn kept_for(&self, ttl: Duration) -> Duration {
+    pub(crate) fn retention_for(&self, ttl: Duration) -> Duration {
         self.retention.max(2 * ttl)
     }
 
     /// How old an attempt may be when it is granted. Once a counter has gone, nothing but the clock keeps a token above
     /// those of before: a proposal that was paused on its way for longer than the counter lived would be below them.
-    pub(crate) fn longest_attempt(&self) -> Duration {
+    pub(crate) fn max_attempt_age(&self) -> Duration {
         self.retention / 10
     }
 }
 
 /// Refuses a prefix that is too long.
 pub(crate) fn check_prefix(prefix: &str) -> Result<()> {
-    if prefix.len() <= LONGEST_KEY {
+    if prefix.len() <= MAX_KEY_LEN {
         return Ok(());
     }
     Err(Error::config(format!(
-        "a key prefix may have up to {LONGEST_KEY} bytes; this one has {}",
+        "a key prefix may have up to {MAX_KEY_LEN} bytes; this one has {}",
         prefix.len()
     )))
 }
 
 impl Key {
     pub(crate) fn new(prefix: &str, name: String, fencing: Fencing) -> Result<Self> {
-        if !(1..=LONGEST_KEY).contains(&name.len()) {
+        if !(1..=MAX_KEY_LEN).contains(&name.len()) {
             return Err(Error::config(format!(
-                "a key must have 1 to {LONGEST_KEY} bytes; this one has {}",
+                "a key must have 1 to {MAX_KEY_LEN} bytes; this one has {}",
                 name.len()
             )));
         }
-        let mut names = String::with_capacity(2 * (prefix.len() + name.len()) + AROUND);
+        let mut names = String::with_capacity(2 * (prefix.len() + name.len()) + NAMES_OVERHEAD);
         names.extend(["{", prefix, &name]);
         let lock = &names[1..];
-        if let Some(counted) = counted_by(lock) {
+        if let Some(fenced_lock) = lock_of_fence_name(lock) {
             return Err(Error::config(format!(
-                "`{lock}` cannot be locked: it is the name of the fencing counter of `{counted}`"
+                "`{lock}` cannot be locked: it is the name of the fencing counter of `{fenced_lock}`"
             )));
         }
         let is_braced = hash_tag(lock).is_none();
@@ -89,10 +89,10 @@ impl Key {
             names.remove(0);
         }
         let stem = ..names.len();
-        names.push_str(RELEASED);
+        names.push_str(CHANNEL_SUFFIX);
         let channel_len = names.len();
         names.extend_from_within(stem);
-        names.push_str(FENCE);
+        names.push_str(FENCE_SUFFIX);
         let fence = fencing.retention.map(|retention| Fence { retention });
         Ok(Self { name: name.into(), fence, names: names.into(), channel_len, is_braced })
     }
@@ -100,7 +100,7 @@ impl Key {
     /// Prefix + key, which holds the owner token.
     pub(crate) fn lock_name(&self) -> &str {
         let brace = usize::from(self.is_braced);
-        &self.names[brace..self.channel_len - RELEASED.len() - brace]
+        &self.names[brace..self.channel_len - CHANNEL_SUFFIX.len() - brace]
     }
 
     /// The channel on which releases are announced.
@@ -124,25 +124,26 @@ impl Key {
     }
 
     /// Whether the fencing counter shares the key's cluster slot, as it does for all but a few odd keys.
-    pub(crate) fn keeps_to_one_slot(&self) -> bool {
+    pub(crate) fn is_single_slot(&self) -> bool {
         self.fence.is_none() || hashed_part(self.lock_name()) == hashed_part(self.fence_name())
     }
 }
 
 /// The lock whose fencing counter has this name, if that is what it looks like: the two would get into each other's
 /// way. Whether there ever is such a lock nobody knows.
-fn counted_by(name: &str) -> Option<&str> {
-    let counted = name.strip_suffix(FENCE)?;
-    let inner = || counted.strip_prefix('{')?.strip_suffix('}').filter(|inner| !inner.is_empty());
+fn lock_of_fence_name(name: &str) -> Option<&str> {
+    let fenced_lock = name.strip_suffix(FENCE_SUFFIX)?;
+    let inner =
+        || fenced_lock.strip_prefix('{')?.strip_suffix('}').filter(|inner| !inner.is_empty());
     let untagged = inner().filter(|inner| hash_tag(inner).is_none());
-    untagged.or_else(|| hash_tag(counted).map(|_| counted))
+    untagged.or_else(|| hash_tag(fenced_lock).map(|_| fenced_lock))
 }
 
 /// The part between the first `{` and the first `}` behind it, if there is one and it is not empty.
 /// See "Hash tags" in the Redis cluster specification.
 fn hash_tag(key: &str) -> Option<&str> {
-    let (_, behind) = key.split_once('{')?;
-    let (tag, _) = behind.split_once('}')?;
+    let (_, rest) = key.split_once('{')?;
+    let (tag, _) = rest.split_once('}')?;
     Some(tag).filter(|tag| !tag.is_empty())
 }
 
@@ -159,13 +160,13 @@ pub(crate) struct Fencing {
 
 impl Default for Fencing {
     fn default() -> Self {
-        Self { retention: Some(RETENTION) }
+        Self { retention: Some(DEFAULT_RETENTION) }
     }
 }
 
 /// Refuses a retention out of range.
 pub(crate) fn check_retention(retention: Duration) -> Result<()> {
-    if (SHORTEST_RETENTION..=LONGEST_RETENTION).contains(&retention) {
+    if (MIN_RETENTION..=MAX_RETENTION).contains(&retention) {
         return Ok(());
     }
     Err(Error::config(format!(
@@ -216,10 +217,10 @@ mod tests {
     #[test]
     fn helper_keys_keep_to_the_slot_wherever_that_is_possible() {
         for name in ["a", "a{b}c", "a{b", "{", "{a}{b}", "}{a}", "{{a}}", "user:42", "é"] {
-            assert!(key(name).keeps_to_one_slot(), "{name}");
+            assert!(key(name).is_single_slot(), "{name}");
         }
         for name in ["a}b", "{}", "{}{a}", "}"] {
-            assert!(!key(name).keeps_to_one_slot(), "{name}");
+            assert!(!key(name).is_single_slot(), "{name}");
         }
     }
 
@@ -232,9 +233,9 @@ mod tests {
             use redis::cluster_routing::Slot;
             let key = Key::new(&prefix, name, Fencing::default()).unwrap();
             let is_one_slot = Slot::for_key(key.lock_name()) == Slot::for_key(key.fence_name());
-            let is_odd = hash_tag(key.lock_name()).is_none() && key.lock_name().contains('}');
-            proptest::prop_assert_eq!(key.keeps_to_one_slot(), !is_odd);
-            proptest::prop_assert!(is_one_slot || is_odd);
+            let has_stray_brace = hash_tag(key.lock_name()).is_none() && key.lock_name().contains('}');
+            proptest::prop_assert_eq!(key.is_single_slot(), !has_stray_brace);
+            proptest::prop_assert!(is_one_slot || has_stray_brace);
         }
     }
 
@@ -267,9 +268,9 @@ mod tests {
 
     #[test]
     fn an_error_names_the_lock_that_is_in_the_way() {
-        for (name, counted) in [("{k}:fence", "`k`"), ("a{b}c:fence", "`a{b}c`")] {
+        for (name, fenced_lock) in [("{k}:fence", "`k`"), ("a{b}c:fence", "`a{b}c`")] {
             let error = Key::new("", name.to_owned(), Fencing::default()).unwrap_err().to_string();
-            assert!(error.ends_with(counted), "{error}");
+            assert!(error.ends_with(fenced_lock), "{error}");
         }
     }
 
@@ -281,9 +282,9 @@ mod tests {
             if let (Ok(one), Ok(other)) = (named(one), named(other)) {
                 prop_assert!(one.lock_name() != other.fence_name() && other.lock_name() != one.fence_name());
                 // By the rule, `k` and `{k}` have one counter between them: their tokens grow all the same.
-                let are_bare_and_braced = one.lock_name() == format!("{{{}}}", other.lock_name())
+                let differ_by_braces = one.lock_name() == format!("{{{}}}", other.lock_name())
                     || other.lock_name() == format!("{{{}}}", one.lock_name());
-                prop_assert!(one.lock_name() == other.lock_name() || one.fence_name() != other.fence_name() || are_bare_and_braced);
+                prop_assert!(one.lock_name() == other.lock_name() || one.fence_name() != other.fence_name() || differ_by_braces);
             }
         }
 
@@ -294,7 +295,7 @@ mod tests {
                 !lock.is_empty() && name == format!("{open}{lock}{close}:fence")
             };
             // The name of its lock is a part of it.
-            let ends: Vec<_> = (0..=name.len()).filter(|&at| name.is_char_boundary(at)).collect();
+            let ends: Vec<_> = (0..=name.len()).filter(|&index| name.is_char_boundary(index)).collect();
             let mut parts = ends.iter().flat_map(|&from| {
                 ends.iter().filter(move |&&to| to >= from).map(move |&to| (from, to))
             });

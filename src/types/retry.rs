@@ -4,7 +4,7 @@ use std::{fmt, sync::Arc, time::Duration};
 
 use crate::rt::random;
 
-const SHORTEST_DELAY: Duration = Duration::from_millis(1);
+const MIN_DELAY: Duration = Duration::from_millis(1);
 
 /// The delays between the attempts of an [`acquire`](crate::LockRequest::acquire), and their number.
 ///
@@ -33,7 +33,7 @@ pub struct Retry {
 enum Delays {
     Constant(Duration),
     Exponential { base: Duration, factor: f64, max_delay: Duration },
-    Chosen(Arc<dyn Fn(u32) -> Duration + Send + Sync>),
+    Custom(Arc<dyn Fn(u32) -> Duration + Send + Sync>),
 }
 
 impl Retry {
@@ -75,7 +75,7 @@ impl Retry {
     /// ```
     #[must_use]
     pub fn from_fn(delay: impl Fn(u32) -> Duration + Send + Sync + 'static) -> Self {
-        Self::unlimited(Delays::Chosen(Arc::new(delay)), Duration::ZERO)
+        Self::unlimited(Delays::Custom(Arc::new(delay)), Duration::ZERO)
     }
 
     /// Creates a policy of one attempt and no retry.
@@ -104,7 +104,7 @@ impl Retry {
     }
 
     /// Whether the policy allows a retry after `attempts` attempts.
-    pub(crate) fn allows_another(&self, attempts: u32) -> bool {
+    pub(crate) fn allows_retry(&self, attempts: u32) -> bool {
         self.max_retries.is_none_or(|max| attempts <= max)
     }
 
@@ -118,11 +118,11 @@ impl Retry {
         let delay = match &self.delays {
             Delays::Constant(delay) => *delay,
             Delays::Exponential { base, factor, max_delay } => {
-                grown(*base, *factor, n).min(*max_delay)
+                exponential_delay(*base, *factor, n).min(*max_delay)
             }
-            Delays::Chosen(delay) => delay(n),
+            Delays::Custom(delay) => delay(n),
         };
-        delay.saturating_add(below(self.jitter)).max(SHORTEST_DELAY)
+        delay.saturating_add(jitter(self.jitter)).max(MIN_DELAY)
     }
 }
 
@@ -141,23 +141,23 @@ impl fmt::Debug for Retry {
             Delays::Exponential { base, factor, max_delay } => {
                 debug.field("base", base).field("factor", factor).field("max_delay", max_delay)
             }
-            Delays::Chosen(_) => debug.field("delay", &"from_fn"),
+            Delays::Custom(_) => debug.field("delay", &"from_fn"),
         };
         debug.field("jitter", &self.jitter).field("max_retries", &self.max_retries).finish()
     }
 }
 
 /// A pause that has doubled so many times.
-pub(crate) const fn doubled(first: Duration, times: u32) -> Duration {
-    first.saturating_mul(2_u32.saturating_pow(times))
+pub(crate) const fn doubled(initial: Duration, times: u32) -> Duration {
+    initial.saturating_mul(2_u32.saturating_pow(times))
 }
 
 /// A random time in `[0, max)`.
-pub(crate) fn below(max: Duration) -> Duration {
+pub(crate) fn jitter(max: Duration) -> Duration {
     max.mul_f64(random::unit())
 }
 
-fn grown(base: Duration, factor: f64, n: u32) -> Duration {
+fn exponential_delay(base: Duration, factor: f64, n: u32) -> Duration {
     // Zero times infinity is no number.
     if base.is_zero() {
         return base;
@@ -180,7 +180,7 @@ mod tests {
     #[test]
     fn a_delay_that_begins_at_zero_stays_there() {
         let retry = Retry::exponential(ms(0), 2.0, ms(1_000));
-        assert_eq!([1, 2_000].map(|n| retry.delay(n)), [SHORTEST_DELAY; 2]);
+        assert_eq!([1, 2_000].map(|n| retry.delay(n)), [MIN_DELAY; 2]);
     }
 
     #[test]
@@ -225,10 +225,10 @@ mod tests {
 
     #[test]
     fn retries_are_counted_after_the_first_attempt() {
-        assert!(!Retry::never().allows_another(1));
+        assert!(!Retry::never().allows_retry(1));
         let two = Retry::default().max_retries(2);
-        assert!(two.allows_another(2) && !two.allows_another(3));
-        assert!(Retry::default().allows_another(u32::MAX));
+        assert!(two.allows_retry(2) && !two.allows_retry(3));
+        assert!(Retry::default().allows_retry(u32::MAX));
     }
 
     fn duration() -> impl Strategy<Value = Duration> {
@@ -245,36 +245,36 @@ mod tests {
             min in duration(), jitter in duration(), n in number(),
         ) {
             let delay = Retry::jittered(min, jitter).delay(n);
-            prop_assert!(delay >= min.max(SHORTEST_DELAY), "{delay:?}");
-            prop_assert!(delay <= min.saturating_add(jitter).max(SHORTEST_DELAY), "{delay:?}");
+            prop_assert!(delay >= min.max(MIN_DELAY), "{delay:?}");
+            prop_assert!(delay <= min.saturating_add(jitter).max(MIN_DELAY), "{delay:?}");
         }
 
         #[test]
         fn exponential_delays_are_bounded_whatever_is_asked(
-            base in duration(), factor: f64, most in duration(), jitter in duration(), n in number(),
+            base in duration(), factor: f64, max_delay in duration(), jitter in duration(), n in number(),
         ) {
-            let retry = Retry::exponential(base, factor, most);
-            prop_assert!(retry.delay(n) >= SHORTEST_DELAY);
-            prop_assert!(retry.delay(n) <= most.max(SHORTEST_DELAY));
+            let retry = Retry::exponential(base, factor, max_delay);
+            prop_assert!(retry.delay(n) >= MIN_DELAY);
+            prop_assert!(retry.delay(n) <= max_delay.max(MIN_DELAY));
             let delay = retry.with_jitter(jitter).delay(n);
-            prop_assert!(delay <= most.saturating_add(jitter).max(SHORTEST_DELAY), "{delay:?}");
+            prop_assert!(delay <= max_delay.saturating_add(jitter).max(MIN_DELAY), "{delay:?}");
         }
 
         #[test]
         fn exponential_delays_do_not_shrink(
-            base in duration(), factor in 1.0..10.0f64, most in duration(), n in 1..100u32,
+            base in duration(), factor in 1.0..10.0f64, max_delay in duration(), n in 1..100u32,
         ) {
-            let retry = Retry::exponential(base, factor, most);
+            let retry = Retry::exponential(base, factor, max_delay);
             prop_assert!(retry.delay(n) <= retry.delay(n + 1));
         }
 
         #[test]
         fn chosen_delays_are_bounded_whatever_is_chosen(
-            chosen in duration(), jitter in duration(), n: u32,
+            custom in duration(), jitter in duration(), n: u32,
         ) {
-            let delay = Retry::from_fn(move |_| chosen).with_jitter(jitter).delay(n);
-            prop_assert!(delay >= chosen.max(SHORTEST_DELAY), "{delay:?}");
-            prop_assert!(delay <= chosen.saturating_add(jitter).max(SHORTEST_DELAY), "{delay:?}");
+            let delay = Retry::from_fn(move |_| custom).with_jitter(jitter).delay(n);
+            prop_assert!(delay >= custom.max(MIN_DELAY), "{delay:?}");
+            prop_assert!(delay <= custom.saturating_add(jitter).max(MIN_DELAY), "{delay:?}");
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use super::{
-    key::{Fencing, RETENTION, check_retention},
+    key::{DEFAULT_RETENTION, Fencing, check_retention},
     token,
 };
 use crate::{
@@ -12,12 +12,12 @@ use crate::{
     types::{
         key::check_prefix,
         retry::Retry,
-        validity::{ClockDrift, LONGEST_TTL, check_ttl},
+        validity::{ClockDrift, MAX_TTL, check_ttl},
     },
 };
 
-const SHORTEST_KEEP: Duration = Duration::from_millis(1);
-const LONGEST_KEEP: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+const MIN_KEEP: Duration = Duration::from_millis(1);
+const MAX_KEEP: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
 #[derive(Clone, Debug)]
 pub(crate) struct Settings {
@@ -50,7 +50,7 @@ impl Settings {
         }
         self.check_ttl(self.ttl)?;
         check_retention(self.fencing_retention)?;
-        self.holder.as_deref().map_or(Ok(()), token::check)?;
+        self.holder.as_deref().map_or(Ok(()), token::check_holder_name)?;
         let timeouts = [("node", self.node_timeout), ("release", self.release_timeout)];
         for (name, timeout) in timeouts {
             if timeout.is_zero() {
@@ -78,17 +78,17 @@ impl Settings {
 
     /// Refuses to keep a key for longer than any lock may live.
     pub(crate) fn check_min_hold(&self, min_hold: Duration) -> Result<()> {
-        let longest = self.restart_quarantine.unwrap_or(LONGEST_TTL);
-        if min_hold <= longest {
+        let max = self.restart_quarantine.unwrap_or(MAX_TTL);
+        if min_hold <= max {
             return Ok(());
         }
-        Err(Error::config(format!("`min_hold` of {min_hold:?} exceeds the maximum of {longest:?}")))
+        Err(Error::config(format!("`min_hold` of {min_hold:?} exceeds the maximum of {max:?}")))
     }
 }
 
 /// Refuses to remember for so long that something is done.
 pub(crate) fn check_keep(keep: Duration) -> Result<()> {
-    if (SHORTEST_KEEP..=LONGEST_KEEP).contains(&keep) {
+    if (MIN_KEEP..=MAX_KEEP).contains(&keep) {
         return Ok(());
     }
     Err(Error::config(format!("`keep` must be from 1 ms to 30 days, not {keep:?}")))
@@ -105,7 +105,7 @@ impl Default for Settings {
             release_timeout: Duration::from_secs(5),
             outage_patience: None,
             restart_quarantine: None,
-            fencing_retention: RETENTION,
+            fencing_retention: DEFAULT_RETENTION,
             unfenced: false,
             holder: None,
             background: Background::default(),

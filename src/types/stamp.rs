@@ -8,51 +8,52 @@
 use std::time::Duration;
 
 pub(crate) const DIGITS: usize = 32;
-const RANDOM: usize = 24;
-const STAMPED: usize = RANDOM + 2;
+const RANDOM_DIGITS: usize = 24;
+const CHECKED_DIGITS: usize = RANDOM_DIGITS + 2;
 /// So many bits of a proposal are less than a second, or nearly so.
-const SECOND: u32 = 20;
+const SECOND_BITS: u32 = 20;
 /// So many seconds the counter may have been ahead of the clock.
-const MOST_AHEAD: u64 = 60;
-const LONGEST_MS: u64 = 86_400_000;
+const MAX_AHEAD_SECS: u64 = 60;
+const MAX_REMAINING_MS: u64 = 86_400_000;
 
 /// What is read from an owner token and the counter beside it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Stamp {
     /// When the lock was asked for, by its holder's clock, in microseconds since 1970.
-    pub(crate) taken_at: u64,
+    pub(crate) acquired_at: u64,
     /// What the lock always has left if it is renewed in time. `None`: nothing renews it in the background.
-    pub(crate) least_left: Option<Duration>,
+    pub(crate) min_remaining: Option<Duration>,
 }
 
 /// Puts the stamp of a lock that is asked for with this proposal in place of the last of these random digits.
-pub(crate) fn stamp(digits: &mut [u8; DIGITS], proposal: u64, least_left: Option<Duration>) {
-    write(&mut digits[RANDOM..STAMPED], least_left.map_or(0, encode).into());
-    let check = check(&digits[..STAMPED], proposal >> SECOND);
-    write(&mut digits[STAMPED..], check);
+pub(crate) fn stamp(digits: &mut [u8; DIGITS], proposal: u64, min_remaining: Option<Duration>) {
+    write_hex(&mut digits[RANDOM_DIGITS..CHECKED_DIGITS], min_remaining.map_or(0, encode).into());
+    let checksum = checksum(&digits[..CHECKED_DIGITS], proposal >> SECOND_BITS);
+    write_hex(&mut digits[CHECKED_DIGITS..], checksum);
 }
 
-fn write(digits: &mut [u8], number: u32) {
-    for (place, digit) in (0..).zip(digits.iter_mut().rev()) {
-        *digit = b"0123456789abcdef"[(number >> (4 * place)) as usize % 16];
+fn write_hex(digits: &mut [u8], number: u32) {
+    for (index, digit) in (0..).zip(digits.iter_mut().rev()) {
+        *digit = b"0123456789abcdef"[(number >> (4 * index)) as usize % 16];
     }
 }
 
 /// Reads the stamp of an owner token's 32 digits beside this counter.
-pub(crate) fn read(digits: &str, counter: u64) -> Option<Stamp> {
-    let (digits, told) = digits.split_at_checked(STAMPED)?;
-    let told = u32::from_str_radix(told, 16).ok()?;
-    let renewed = u8::from_str_radix(digits.get(RANDOM..)?, 16).ok()?;
-    let latest = counter >> SECOND;
+pub(crate) fn parse(digits: &str, counter: u64) -> Option<Stamp> {
+    let (digits, expected) = digits.split_at_checked(CHECKED_DIGITS)?;
+    let expected = u32::from_str_radix(expected, 16).ok()?;
+    let renewal_code = u8::from_str_radix(digits.get(RANDOM_DIGITS..)?, 16).ok()?;
+    let latest = counter >> SECOND_BITS;
     // A counter that was a little ahead of the holder's clock was counted up by one instead.
-    let mut seconds = (latest.saturating_sub(MOST_AHEAD)..=latest).rev();
-    let asked = seconds.find(|second| check(digits.as_bytes(), *second) == told)?;
-    let taken_at = counter.min((asked + 1) << SECOND);
-    Some(Stamp { taken_at, least_left: decode(renewed) })
+    let mut seconds = (latest.saturating_sub(MAX_AHEAD_SECS)..=latest).rev();
+    let proposal_second =
+        seconds.find(|second| checksum(digits.as_bytes(), *second) == expected)?;
+    let acquired_at = counter.min((proposal_second + 1) << SECOND_BITS);
+    Some(Stamp { acquired_at, min_remaining: decode(renewal_code) })
 }
 
 /// FNV-1a, folded to 24 bits. It guards against chance, not against forgers, who could only mislead onlookers.
-fn check(digits: &[u8], second: u64) -> u32 {
+fn checksum(digits: &[u8], second: u64) -> u32 {
     let bytes = second.to_le_bytes().into_iter().chain(digits.iter().copied());
     let hash = bytes.fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
         (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
@@ -61,8 +62,9 @@ fn check(digits: &[u8], second: u64) -> u32 {
 }
 
 /// One byte for a time from 8 ms to a day, rounded down by an eighth at the most: an exponent and the three bits behind the first.
-fn encode(least_left: Duration) -> u8 {
-    let ms = u64::try_from(least_left.as_millis()).unwrap_or(u64::MAX).clamp(8, LONGEST_MS);
+fn encode(min_remaining: Duration) -> u8 {
+    let ms =
+        u64::try_from(min_remaining.as_millis()).unwrap_or(u64::MAX).clamp(8, MAX_REMAINING_MS);
     let exponent = ms.ilog2() - 3;
     let code = u64::from(exponent) * 8 + (ms >> exponent) - 7;
     u8::try_from(code).unwrap_or(u8::MAX)
@@ -84,38 +86,41 @@ mod tests {
         random::uuid().simple().to_string()
     }
 
-    fn stamped(digits: &str, proposal: u64, least_left: Option<Duration>) -> String {
+    fn stamped(digits: &str, proposal: u64, min_remaining: Option<Duration>) -> String {
         let mut digits = digits.as_bytes().try_into().unwrap();
-        stamp(&mut digits, proposal, least_left);
+        stamp(&mut digits, proposal, min_remaining);
         String::from_utf8(digits.to_vec()).unwrap()
     }
 
     #[test]
     fn a_stamp_is_read_beside_the_counter_that_was_proposed_with_it() {
-        for least_left in [None, Some(Duration::from_secs(15))] {
-            let token = stamped(&digits(), NOW, least_left);
+        for min_remaining in [None, Some(Duration::from_secs(15))] {
+            let token = stamped(&digits(), NOW, min_remaining);
             assert_eq!(token.len(), 32);
-            let stamp = read(&token, NOW).unwrap();
-            assert_eq!((stamp.taken_at, stamp.least_left.is_some()), (NOW, least_left.is_some()));
+            let stamp = parse(&token, NOW).unwrap();
+            assert_eq!(
+                (stamp.acquired_at, stamp.min_remaining.is_some()),
+                (NOW, min_remaining.is_some())
+            );
         }
     }
 
     #[test]
     fn a_counter_that_was_a_little_ahead_tells_the_time_all_the_same() {
         let token = stamped(&digits(), NOW, None);
-        let taken_at = read(&token, NOW + 30_000_000).unwrap().taken_at;
-        assert!(taken_at.abs_diff(NOW) < 1 << SECOND, "{taken_at}");
-        assert_eq!(read(&token, NOW + 3_600_000_000), None, "an hour ahead");
+        let acquired_at = parse(&token, NOW + 30_000_000).unwrap().acquired_at;
+        assert!(acquired_at.abs_diff(NOW) < 1 << SECOND_BITS, "{acquired_at}");
+        assert_eq!(parse(&token, NOW + 3_600_000_000), None, "an hour ahead");
     }
 
     #[test]
     fn other_counters_and_other_tokens_do_not_fit() {
         let token = stamped(&digits(), NOW, None);
-        assert_eq!(read(&token, NOW - 3_600_000_000), None, "that of an earlier lock");
-        let fitting = (0..1_000).filter(|_| read(&digits(), NOW).is_some()).count();
-        assert!(fitting <= 1, "{fitting} of 1000 that were never stamped");
-        for odd in ["", "worker-7", "ääääääääääääääää", &"x".repeat(32)] {
-            assert_eq!(read(odd, NOW), None, "{odd}");
+        assert_eq!(parse(&token, NOW - 3_600_000_000), None, "that of an earlier lock");
+        let matching = (0..1_000).filter(|_| parse(&digits(), NOW).is_some()).count();
+        assert!(matching <= 1, "{matching} of 1000 that were never stamped");
+        for invalid in ["", "worker-7", "ääääääääääääääää", &"x".repeat(32)] {
+            assert_eq!(parse(invalid, NOW), None, "{invalid}");
         }
     }
 
@@ -123,11 +128,11 @@ mod tests {
     fn times_are_kept_to_an_eighth_and_never_rounded_up() {
         assert_eq!(decode(0), None);
         for ms in [8, 9, 15, 16, 17, 999, 15_000, 20_000, 86_400_000] {
-            let least = decode(encode(Duration::from_millis(ms))).unwrap().as_millis();
+            let decoded = decode(encode(Duration::from_millis(ms))).unwrap().as_millis();
             let ms = u128::from(ms);
-            assert!(least <= ms && ms - least <= ms / 8, "{ms} became {least}");
+            assert!(decoded <= ms && ms - decoded <= ms / 8, "{ms} became {decoded}");
         }
         assert_eq!(encode(Duration::ZERO), 1);
-        assert_eq!(encode(Duration::MAX), encode(Duration::from_millis(LONGEST_MS)));
+        assert_eq!(encode(Duration::MAX), encode(Duration::from_millis(MAX_REMAINING_MS)));
     }
 }

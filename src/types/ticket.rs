@@ -50,7 +50,7 @@ impl LockTicket {
     }
 
     /// The same ticket, for the lock that this attempt became.
-    pub(crate) fn of(self, attempt: AttemptId) -> Self {
+    pub(crate) fn with_attempt(self, attempt: AttemptId) -> Self {
         Self { attempt: Some(attempt), ..self }
     }
 
@@ -84,10 +84,10 @@ impl LockTicket {
 fn attempt_if_any<'de, D: serde::Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<AttemptId>, D::Error> {
-    let has_names = deserializer.is_human_readable();
+    let has_field_names = deserializer.is_human_readable();
     match serde::Deserialize::deserialize(deserializer) {
         // Nothing is lost: a manager that adopts a ticket without it asks the nodes.
-        Err(_) if !has_names => Ok(None),
+        Err(_) if !has_field_names => Ok(None),
         attempt => attempt,
     }
 }

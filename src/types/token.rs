@@ -13,10 +13,10 @@ use crate::{
 /// What marks are made of.
 const MARK: char = '\u{1}';
 /// What stands between a holder's name and the secret. The scripts know it, too.
-const BEHIND_NAME: &str = "/\u{1}";
+const NAME_SEPARATOR: &str = "/\u{1}";
 
-const MOST_CHARACTERS: usize = 64;
-const MOST_BYTES: usize = 128;
+const MAX_NAME_CHARS: usize = 64;
+const MAX_NAME_BYTES: usize = 128;
 
 /// A number per key that grows strictly from holder to holder.
 ///
@@ -134,16 +134,16 @@ impl OwnerToken {
     pub(crate) fn for_attempt(
         holder: Option<&str>,
         proposal: Option<u64>,
-        least_left: Option<Duration>,
+        min_remaining: Option<Duration>,
     ) -> Self {
         let mut digits = [0; stamp::DIGITS];
         random::uuid().simple().encode_lower(&mut digits);
         if let Some(proposal) = proposal {
-            stamp::stamp(&mut digits, proposal, least_left);
+            stamp::stamp(&mut digits, proposal, min_remaining);
         }
         let secret = str::from_utf8(&digits).unwrap_or_default();
         match holder {
-            Some(name) => Self([name, BEHIND_NAME, secret].concat().into()),
+            Some(name) => Self([name, NAME_SEPARATOR, secret].concat().into()),
             None => Self(secret.into()),
         }
     }
@@ -151,7 +151,7 @@ impl OwnerToken {
     /// What the token says of its lock, if this counter was made with it.
     pub(crate) fn stamp(&self, counter: FencingToken) -> Option<Stamp> {
         let secret = self.name_and_secret().map_or(&*self.0, |(_, secret)| secret);
-        stamp::read(secret, counter.get())
+        stamp::parse(secret, counter.get())
     }
 
     /// Whether it has the form of those that are made here, so that hardly anybody has chosen it.
@@ -166,8 +166,8 @@ impl OwnerToken {
 
     fn name_and_secret(&self) -> Option<(&str, &str)> {
         let owner = self.0.trim_start_matches(MARK);
-        let (name, secret) = owner.split_once(BEHIND_NAME)?;
-        (is_name(name) && is_random(secret)).then_some((name, secret))
+        let (name, secret) = owner.split_once(NAME_SEPARATOR)?;
+        (is_holder_name(name) && is_random(secret)).then_some((name, secret))
     }
 
     /// Wraps a token of your choice: 1 to 256 bytes that do not begin with U+0001.
@@ -199,7 +199,7 @@ impl OwnerToken {
     }
 
     /// A value found under a key, no matter who wrote it: any length, bytes that are no UTF-8 replaced.
-    pub(crate) fn found(value: &[u8]) -> Self {
+    pub(crate) fn from_stored(value: &[u8]) -> Self {
         Self(String::from_utf8_lossy(value).into())
     }
 
@@ -208,16 +208,16 @@ impl OwnerToken {
     /// No owner token begins with the mark. So the value differs from every owner's, and each command that compares the
     /// two refuses the key by itself: nobody can extend, adopt, take over or release it.
     pub(crate) fn marked(&self, mark: Mark) -> Self {
-        Self([mark.text(), &*self.0].concat().into())
+        Self([mark.prefix(), &*self.0].concat().into())
     }
 
     /// The mark in front of a value that was found, if there is one.
     pub(crate) fn mark(&self) -> Option<Mark> {
-        [Mark::Done, Mark::Kept].into_iter().find(|mark| self.0.starts_with(mark.text()))
+        [Mark::Done, Mark::Kept].into_iter().find(|mark| self.0.starts_with(mark.prefix()))
     }
 
     /// Who left a key with this value for nobody, if it was.
-    pub(crate) fn left_by(&self) -> Option<Self> {
+    pub(crate) fn unmarked(&self) -> Option<Self> {
         self.0.starts_with(MARK).then(|| Self(self.0.trim_start_matches(MARK).into()))
     }
 }
@@ -238,7 +238,7 @@ pub(crate) enum Mark {
 
 impl Mark {
     /// What stands in front of the owner token. The scripts know it, too.
-    pub(crate) const fn text(self) -> &'static str {
+    pub(crate) const fn prefix(self) -> &'static str {
         match self {
             Self::Kept => "\u{1}",
             Self::Done => "\u{1}\u{1}",
@@ -282,20 +282,20 @@ impl From<OwnerToken> for String {
 }
 
 /// Refuses a name that cannot stand in an owner token, or not on a line of a log.
-pub(crate) fn check(name: &str) -> Result<()> {
-    if is_name(name) {
+pub(crate) fn check_holder_name(name: &str) -> Result<()> {
+    if is_holder_name(name) {
         return Ok(());
     }
     // Not repeated: it may be long, or write to a terminal.
     Err(Error::config(format!(
-        "a holder's name must have 1 to {MOST_CHARACTERS} characters, at most {MOST_BYTES} bytes, and neither a control \
+        "a holder's name must have 1 to {MAX_NAME_CHARS} characters, at most {MAX_NAME_BYTES} bytes, and neither a control \
          character nor a slash"
     )))
 }
 
-pub(crate) fn is_name(text: &str) -> bool {
-    (1..=MOST_BYTES).contains(&text.len())
-        && text.chars().count() <= MOST_CHARACTERS
+pub(crate) fn is_holder_name(text: &str) -> bool {
+    (1..=MAX_NAME_BYTES).contains(&text.len())
+        && text.chars().count() <= MAX_NAME_CHARS
         && !text.contains(|c: char| c == '/' || c.is_control())
 }
 
@@ -364,21 +364,24 @@ mod tests {
     #[test]
     fn no_token_begins_with_the_mark_of_kept_keys() {
         for mark in [Mark::Kept, Mark::Done] {
-            let left = OwnerToken::new("us").unwrap().marked(mark);
-            assert!(OwnerToken::new(left.as_str()).unwrap_err().is_config());
-            assert_eq!((left.mark(), left.left_by()), (Some(mark), OwnerToken::new("us").ok()));
+            let marked = OwnerToken::new("us").unwrap().marked(mark);
+            assert!(OwnerToken::new(marked.as_str()).unwrap_err().is_config());
+            assert_eq!(
+                (marked.mark(), marked.unmarked()),
+                (Some(mark), OwnerToken::new("us").ok())
+            );
         }
-        assert_eq!(OwnerToken::new("us").unwrap().left_by(), None);
+        assert_eq!(OwnerToken::new("us").unwrap().unmarked(), None);
     }
 
     #[test]
     fn names_have_1_to_64_characters_and_128_bytes() {
         for good in ["a", "pod 7", "db1.example-4711", "Zürich", &"x".repeat(64), &"ü".repeat(64)]
         {
-            assert!(check(good).is_ok(), "{good}");
+            assert!(check_holder_name(good).is_ok(), "{good}");
         }
         for bad in ["", &"x".repeat(65), &"€".repeat(43), "a/b", "a\nb", "a\u{1}", "a\u{85}b"] {
-            assert!(check(bad).unwrap_err().is_config(), "{bad}");
+            assert!(check_holder_name(bad).unwrap_err().is_config(), "{bad}");
         }
     }
 }

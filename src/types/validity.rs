@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::Votes;
+use super::PerNode;
 use crate::error::{Error, Result};
 
-const SHORTEST_TTL: Duration = Duration::from_millis(1);
-pub(crate) const LONGEST_TTL: Duration = Duration::from_secs(24 * 60 * 60);
+const MIN_TTL: Duration = Duration::from_millis(1);
+pub(crate) const MAX_TTL: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// The allowance for clocks that run at different rates: `factor * TTL + floor`.
 ///
@@ -60,8 +60,8 @@ impl ClockDrift {
     }
 
     /// The instant until which a vote `sent` then, with `ttl` to live at that time, may be relied on.
-    pub(crate) fn deadline(self, sent: Instant, ttl: Duration) -> Instant {
-        sent + self.usable(ttl)
+    pub(crate) fn deadline(self, sent_at: Instant, ttl: Duration) -> Instant {
+        sent_at + self.usable(ttl)
     }
 }
 
@@ -73,7 +73,7 @@ impl Default for ClockDrift {
 
 /// Refuses a TTL below 1 ms, above 24 h, or of which the drift allowance leaves nothing.
 pub(crate) fn check_ttl(ttl: Duration, drift: ClockDrift) -> Result<()> {
-    if ttl < SHORTEST_TTL || ttl > LONGEST_TTL {
+    if ttl < MIN_TTL || ttl > MAX_TTL {
         return Err(Error::config(format!("the TTL must be from 1 ms to 24 h, not {ttl:?}")));
     }
     if drift.usable(ttl).is_zero() {
@@ -93,18 +93,18 @@ pub(crate) fn millis(ttl: Duration) -> u64 {
 /// The `quorum`-th largest of the votes' deadlines: until then a majority of them holds.
 ///
 /// Rules 4 and 5: a later one would rely on fewer nodes than any other majority must meet.
-pub(crate) fn supported_by(
+pub(crate) fn quorum_deadline(
     quorum: usize,
     deadlines: impl Iterator<Item = Instant>,
 ) -> Option<Instant> {
-    let mut deadlines: Votes<Instant> = deadlines.collect();
+    let mut deadlines: PerNode<Instant> = deadlines.collect();
     deadlines.sort_unstable_by(|a, b| b.cmp(a));
     deadlines.get(quorum - 1).copied()
 }
 
 /// More than half of the configured nodes.
-pub(crate) const fn quorum(nodes: usize) -> usize {
-    nodes / 2 + 1
+pub(crate) const fn quorum(node_count: usize) -> usize {
+    node_count / 2 + 1
 }
 
 #[cfg(test)]
@@ -117,15 +117,15 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_allowance_is_taken_from_the_ttl() {
-        let sent = Instant::now();
-        let deadline = ClockDrift::default().deadline(sent, ms(10_000));
-        assert_eq!(deadline - sent, ms(10_000 - 100 - 2));
+        let sent_at = Instant::now();
+        let deadline = ClockDrift::default().deadline(sent_at, ms(10_000));
+        assert_eq!(deadline - sent_at, ms(10_000 - 100 - 2));
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_vote_with_too_little_to_live_supports_nothing() {
-        let sent = Instant::now();
-        assert_eq!(ClockDrift::default().deadline(sent, ms(1)), sent);
+        let sent_at = Instant::now();
+        assert_eq!(ClockDrift::default().deadline(sent_at, ms(1)), sent_at);
     }
 
     #[test]
@@ -164,8 +164,8 @@ mod tests {
     async fn a_majority_supports_the_quorumth_largest_deadline() {
         let start = Instant::now();
         let deadlines = || [5, 1, 9, 7].map(|n| start + ms(n)).into_iter();
-        assert_eq!(supported_by(3, deadlines()), Some(start + ms(5)));
-        assert_eq!(supported_by(5, deadlines()), None);
+        assert_eq!(quorum_deadline(3, deadlines()), Some(start + ms(5)));
+        assert_eq!(quorum_deadline(5, deadlines()), None);
     }
 
     #[test]

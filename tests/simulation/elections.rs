@@ -23,7 +23,7 @@ use super::{
     process::{Process, now},
     world::{Setting, World},
 };
-use crate::{Election, Error, Leader, LockGuard, claim::command::Answer, rt::lock};
+use crate::{Election, Error, Leader, LockGuard, claim::command::Response, rt::lock};
 
 /// How long it may take to be elected where others may have died.
 const LONGEST_CAMPAIGN: Duration = Duration::from_secs(20);
@@ -186,8 +186,8 @@ async fn observe(setting: Arc<Setting>, client: Arc<Client>) {
 
 impl Oracle {
     /// A server has answered somebody who campaigns.
-    pub(super) fn counted(&self, answer: &Answer) {
-        if let Answer::Granted { token } | Answer::Ours { token, .. } = answer {
+    pub(super) fn counted(&self, answer: &Response) {
+        if let Response::Granted { token } | Response::Ours { token, .. } = answer {
             lock(&self.state).terms.given.insert(*token);
         }
     }

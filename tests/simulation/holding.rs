@@ -102,7 +102,7 @@ impl Worker {
     fn hand_over(&self, guard: LockGuard) {
         let (setting, dice) = (&self.setting, &self.setting.dice);
         let owner = guard.owner_token().clone();
-        let is_settled = guard.claim().read(ClaimState::is_answered);
+        let is_settled = guard.claim().read(ClaimState::all_replied);
         let ticket = guard.into_ticket();
         setting.oracle.exempt(&owner);
         let other = dice.pick(&self.clients).clone();

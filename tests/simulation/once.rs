@@ -54,7 +54,7 @@ impl Worker {
             self.within(std::slice::from_ref(key), cancelled, request.run_once(keep, work)).await;
         if let Some((held, claim, ended)) = lock(&held).take() {
             setting.oracle.gives_up(held);
-            let verdict = claim.verdict();
+            let verdict = claim.release_result();
             let is_confirmed = matches!(verdict, Some(Ok(())));
             if matches!(outcome, Some(Ok(Once::Ran(())))) && is_confirmed {
                 setting.oracle.done(key, ended, keep);
@@ -98,7 +98,7 @@ impl Oracle {
 
     /// A mark is left behind only by work that has succeeded.
     pub(super) fn left_done(&self, server: &str, key: &str, mark: &OwnerToken) {
-        let by = mark.left_by().map(|by| (key.to_owned(), by.as_str().to_owned()));
+        let by = mark.unmarked().map(|by| (key.to_owned(), by.as_str().to_owned()));
         let is_known = by.is_some_and(|by| lock(&self.state).completions.succeeded.contains(&by));
         self.check(is_known, || format!("{server}: {key} done by nobody"));
     }

@@ -22,7 +22,7 @@ use crate::{
     LockGuard, LossReason, OwnerToken,
     claim::{
         Claim,
-        command::{Answer, Command, Released},
+        command::{Command, ReleaseReply, Response},
     },
     rt::lock,
     types::{attempt_id::AttemptId, token::Mark},
@@ -165,11 +165,11 @@ impl Oracle {
         conn: &Conn,
         owner: &OwnerToken,
         command: Command,
-        answer: &Answer,
+        answer: &Response,
     ) {
         if !is_chosen(owner.as_str()) {
             let entry = (server.to_owned(), conn.id, owner.as_str().to_owned());
-            if command.claims() {
+            if command.may_set_key() {
                 let is_released = lock(&self.state).released.contains(&entry);
                 let is_adopted = matches!(command, Command::Touch { .. }) && self.is_exempt(owner);
                 self.check(!is_released || is_adopted, || {
@@ -189,19 +189,20 @@ impl Oracle {
         key: &str,
         attempt: Attempt,
         command: Command,
-        answer: &Answer,
+        answer: &Response,
     ) {
         let place = (server.to_owned(), key.to_owned());
         let mut state = lock(&self.state);
         let cast = state.votes.get(&place).cloned();
         match answer {
-            Answer::Granted { .. } => drop(state.votes.insert(place, attempt.clone())),
+            Response::Granted { .. } => drop(state.votes.insert(place, attempt.clone())),
             // What is kept is nobody's vote any more.
-            Answer::Released(Released::Deleted) => drop(state.votes.remove(&place)),
+            Response::Released(ReleaseReply::Deleted) => drop(state.votes.remove(&place)),
             _ => {}
         }
         drop(state);
-        let acts = matches!(answer, Answer::Ours { .. } | Answer::Released(Released::Deleted));
+        let acts =
+            matches!(answer, Response::Ours { .. } | Response::Released(ReleaseReply::Deleted));
         let is_anothers = acts && cast.is_some_and(|cast| cast != attempt);
         self.check(!is_anothers, || {
             format!("{server}: {} of {key} acted on another attempt's vote: {command:?}", attempt.0)
@@ -281,7 +282,7 @@ impl Oracle {
     pub(super) fn exclusion(&self) {
         let mut locked = lock(&self.state);
         let state = &mut *locked;
-        let is_valid = |claim: &Arc<Claim>| !claim.is_withdrawn() && claim.judge().is_ok();
+        let is_valid = |claim: &Arc<Claim>| !claim.is_withdrawn() && claim.check_valid().is_ok();
         state.guards.retain(|held| held.claim.strong_count() > 0);
         let mut valid: Vec<&Lock> = Vec::new();
         let given_up = &state.given_up;

@@ -118,7 +118,7 @@ impl Process {
 
     fn proposal(&self) -> u64 {
         let elapsed = u64::try_from((now() - self.start).as_micros()).unwrap_or(0);
-        clock::above(&self.last, self.wall.load(Ordering::Relaxed) + elapsed)
+        clock::next_proposal(&self.last, self.wall.load(Ordering::Relaxed) + elapsed)
     }
 }
 

@@ -1,6 +1,6 @@
 //! The wire format, as a server reads and writes it.
 
-use crate::claim::command::{Answer, Command, Released, Whose};
+use crate::claim::command::{Command, Conflict, ReleaseReply, Response};
 
 /// Takes the first whole command from what was received.
 pub(super) fn take_command(received: &mut Vec<u8>) -> Option<Vec<Vec<u8>>> {
@@ -60,41 +60,41 @@ fn write_all(mark: u8, count: usize, words: &[Word], to: &mut Vec<u8>) {
 
 impl Word {
     /// The reply that the script of `command` gives for `answer`.
-    pub(super) fn script_reply(request_id: String, command: Command, answer: &Answer) -> Self {
+    pub(super) fn script_reply(request_id: String, command: Command, answer: &Response) -> Self {
         let echo = Self::Text(request_id);
         let pttl = |time: Option<std::time::Duration>, none| {
             Self::Number(time.map_or(none, |time| int(time.as_millis())))
         };
         let fields = match answer {
-            Answer::Granted { token } if matches!(command, Command::Acquire { proposal, .. } if proposal == *token) =>
+            Response::Granted { token } if matches!(command, Command::Acquire { proposal, .. } if proposal == *token) =>
             {
                 return echo;
             }
-            Answer::Granted { token } => vec![Self::Number(1), Self::Number(int(*token))],
-            Answer::Ours { token, expires_in } => {
+            Response::Granted { token } => vec![Self::Number(1), Self::Number(int(*token))],
+            Response::Ours { token, expires_in } => {
                 vec![Self::Number(2), Self::Number(int(*token)), pttl(Some(*expires_in), 0)]
             }
-            Answer::Refused { expires_in, holder, name, whose } => {
+            Response::Refused { expires_in, holder, name, conflict: whose } => {
                 let code = match whose {
-                    Whose::Anothers => 0,
-                    Whose::Owners => 6,
-                    Whose::Nobodys => 7,
+                    Conflict::OtherOwner => 0,
+                    Conflict::SameOwner => 6,
+                    Conflict::Done => 7,
                 };
                 let texts = [Some(holder), name.as_ref()].into_iter().flatten().cloned();
                 let mut words = vec![Self::Number(code), pttl(*expires_in, -1)];
                 words.extend(texts.map(Self::Text));
                 words
             }
-            Answer::Gone => vec![Self::Number(-1)],
-            Answer::Ended => vec![Self::Number(-2)],
-            Answer::Released(Released::Deleted) => return echo,
-            Answer::Released(Released::Gone { counter }) => {
+            Response::Gone => vec![Self::Number(-1)],
+            Response::Ended => vec![Self::Number(-2)],
+            Response::Released(ReleaseReply::Deleted) => return echo,
+            Response::Released(ReleaseReply::Gone { counter }) => {
                 vec![Self::Number(-1), Self::Number(int(*counter))]
             }
-            Answer::Released(Released::NotOurs { counter }) => {
+            Response::Released(ReleaseReply::NotOurs { counter }) => {
                 vec![Self::Number(-3), Self::Number(int(*counter))]
             }
-            Answer::Seen(seen) => {
+            Response::Inspected(seen) => {
                 let owner = seen.value.as_ref().map(|owner| owner.as_str().to_owned());
                 let owner = Self::Text(owner.unwrap_or_default());
                 vec![
@@ -102,7 +102,7 @@ impl Word {
                     owner,
                     pttl(seen.expires_in, -2),
                     Self::Number(int(seen.token)),
-                    Self::Text(seen.id.text()),
+                    Self::Text(seen.id.to_hex()),
                     Self::Text(if seen.is_held { "h" } else { "" }.into()),
                 ]
             }

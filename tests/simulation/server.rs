@@ -21,7 +21,7 @@ use super::{
     world::Setting,
 };
 use crate::{
-    claim::command::{Answer, Command, Keep, Released, Touch},
+    claim::command::{Command, Keep, ReleaseReply, Response, TouchMode},
     node::memory::keyspace::{Kept, Names},
     protocol::scripts,
     rt::lock,
@@ -124,7 +124,7 @@ impl Server {
                 Names { lock: lock_name, fence, retention, owner: &owner, id: AttemptId::EMPTY };
             let proposal = AN_HOUR_AHEAD + self.setting.dice.from(0..4);
             let acquire = Command::Acquire { ttl: Duration::from_secs(1), proposal };
-            for command in [acquire, Command::Release { announced: None, keep: None }] {
+            for command in [acquire, Command::Release { release_id: None, keep: None }] {
                 lock(&self.state).kept.answer(names, command, self.now());
             }
         }
@@ -192,13 +192,14 @@ impl Server {
         self.oracle().ran(&self.name, conn, &call.owner, call.command, &answer);
         let attempt = (call.owner.as_str().to_owned(), call.id);
         self.oracle().counted(&answer);
-        if matches!(answer, Answer::Refused { expires_in: Some(left), .. } if left > A_LONG_LIFE) {
+        if matches!(answer, Response::Refused { expires_in: Some(left), .. } if left > A_LONG_LIFE)
+        {
             self.oracle().refused_for_long();
         }
         self.oracle().voted(&self.name, &call.lock, attempt, call.command, &answer);
-        if let Command::Release { announced: Some(_), keep } = call.command
+        if let Command::Release { release_id: Some(_), keep } = call.command
             && keep.is_none_or(Keep::is_announced)
-            && answer == Answer::Released(Released::Deleted)
+            && answer == Response::Released(ReleaseReply::Deleted)
         {
             self.publish(&call.channel, &call.message);
         }
@@ -207,7 +208,7 @@ impl Server {
                 let request_id = text(words, words.len() - 1).expect("a command is not empty");
                 Word::script_reply(request_id, call.command, &answer)
             }
-            (Answer::Granted { .. }, None) => Word::Ok,
+            (Response::Granted { .. }, None) => Word::Ok,
             (_, None) => Word::Nothing,
         }
     }
@@ -290,7 +291,7 @@ impl Server {
 /// Whether a command may leave a lock behind, and whose.
 pub(super) fn claimed_by(words: &[Vec<u8>]) -> Option<OwnerToken> {
     let call = read(words)?;
-    call.command.claims().then_some(call.owner)
+    call.command.may_set_key().then_some(call.owner)
 }
 
 /// Whose lock a command releases.
@@ -315,7 +316,7 @@ fn read_set(words: &[Vec<u8>]) -> Option<Call> {
         lock: text(words, 1)?,
         fence: None,
         retention: Duration::ZERO,
-        owner: OwnerToken::found(&words[2]),
+        owner: OwnerToken::from_stored(&words[2]),
         id: AttemptId::EMPTY,
         channel: String::new(),
         message: String::new(),
@@ -340,10 +341,10 @@ fn read_script(words: &[Vec<u8>]) -> Option<Call> {
         1 => {
             id = text_of(4)?;
             let mode = match &*text_of(5)? {
-                "raise" => Touch::Raise,
-                "heal" => Touch::Heal,
-                "adopt" => Touch::Adopt,
-                _ => Touch::Extend,
+                "raise" => TouchMode::Raise,
+                "heal" => TouchMode::Heal,
+                "adopt" => TouchMode::Adopt,
+                _ => TouchMode::Extend,
             };
             Command::Touch { ttl: time(1).filter(|ttl| !ttl.is_zero()), token: number(2)?, mode }
         }
@@ -352,17 +353,17 @@ fn read_script(words: &[Vec<u8>]) -> Option<Call> {
             let announced = message.split(' ').next().and_then(|token| token.parse().ok());
             let mark = [Mark::Kept, Mark::Done]
                 .into_iter()
-                .find(|mark| text_of(7).is_some_and(|text| text == mark.text()));
+                .find(|mark| text_of(7).is_some_and(|text| text == mark.prefix()));
             let time = time(5).filter(|time| !time.is_zero());
-            let keep = time.zip(mark).map(|(time, mark)| Keep { time, mark });
-            Command::Release { announced, keep }
+            let keep = time.zip(mark).map(|(time, mark)| Keep { duration: time, mark });
+            Command::Release { release_id: announced, keep }
         }
         _ => Command::Inspect,
     };
     let fence = (keys > 1).then(|| text(words, 4)).flatten();
-    let retention = time(3).filter(|_| command.claims()).unwrap_or_default();
-    let owner = OwnerToken::found(words.get(3 + keys).map_or(b"", |word| word));
-    let (script, lock, id) = (Some(scripts()[script].1), text(words, 3)?, AttemptId::found(&id)?);
+    let retention = time(3).filter(|_| command.may_set_key()).unwrap_or_default();
+    let owner = OwnerToken::from_stored(words.get(3 + keys).map_or(b"", |word| word));
+    let (script, lock, id) = (Some(scripts()[script].1), text(words, 3)?, AttemptId::parse(&id)?);
     Some(Call { script, lock, fence, retention, owner, id, channel, message, command })
 }
 
@@ -373,7 +374,7 @@ fn text(words: &[Vec<u8>], at: usize) -> Option<String> {
 impl fmt::Display for Call {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (lock, owner) = (&self.lock, &self.owner);
-        let id = self.id.text().get(..4).map(|id| format!("/{id}")).unwrap_or_default();
+        let id = self.id.to_hex().get(..4).map(|id| format!("/{id}")).unwrap_or_default();
         match self.command {
             Command::Acquire { ttl, proposal } => {
                 write!(f, "acquire {lock} {owner}{id} ttl {ttl:?} p {}", short(proposal))
@@ -381,7 +382,7 @@ impl fmt::Display for Call {
             Command::Touch { ttl, token, mode } => {
                 write!(f, "touch {lock} {owner}{id} ttl {ttl:?} T {} {mode:?}", short(token))
             }
-            Command::Release { announced, .. } => {
+            Command::Release { release_id: announced, .. } => {
                 write!(f, "release {lock} {owner}{id} as {:?}", announced.map(short))
             }
             Command::Inspect => write!(f, "inspect {lock}"),
@@ -390,17 +391,17 @@ impl fmt::Display for Call {
 }
 
 /// An answer as the trace shows it.
-struct Told<'a>(&'a Answer);
+struct Told<'a>(&'a Response);
 
 impl fmt::Display for Told<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0 {
-            Answer::Granted { token } => write!(f, "granted {}", short(*token)),
-            Answer::Ours { token, expires_in } => {
+            Response::Granted { token } => write!(f, "granted {}", short(*token)),
+            Response::Ours { token, expires_in } => {
                 write!(f, "ours {} {expires_in:?}", short(*token))
             }
-            Answer::Refused { expires_in, holder, .. } => {
-                write!(f, "refused {} {expires_in:?}", OwnerToken::found(holder.as_bytes()))
+            Response::Refused { expires_in, holder, .. } => {
+                write!(f, "refused {} {expires_in:?}", OwnerToken::from_stored(holder.as_bytes()))
             }
             other => write!(f, "{other:?}"),
         }

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use super::Tactics;
 use crate::{
     acquire::attempt::AskOrder,
-    claim::tally::Shortage,
+    claim::tally::RoundSummary,
     engine::{Keeper, outage::Health},
     node::read::Peek,
     types::{key::Key, token::OwnerToken},
@@ -52,10 +52,10 @@ pub(super) async fn look(
     let places = asked.iter().enumerate().filter(|(_, places)| !places.is_empty());
     let mut answers: FuturesUnordered<_> = places.map(values).collect();
     let mut sights = vec![Sight::default(); keys.len()];
-    let mut heard = Shortage::of(nodes);
+    let mut heard = RoundSummary::new(nodes);
     let mut looks = vec![Look::Unknown; keys.len()];
     while let Some((node, answer)) = quorum.attend(answers.next(), tactics.until).await.flatten() {
-        let values = heard.note(answer).into_iter().flatten();
+        let values = heard.record(answer).into_iter().flatten();
         for (&place, value) in asked[node].iter().zip(values) {
             sights[place].note(node, value);
             looks[place] = sights[place].judge(each, needed);

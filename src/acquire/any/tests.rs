@@ -7,7 +7,7 @@ use super::{
     *,
 };
 use crate::{
-    LockGuard, LockManager, Node, acquire::tests::spec, claim::tally::Shortage,
+    LockGuard, LockManager, Node, acquire::tests::spec, claim::tally::RoundSummary,
     engine::queue::slots::Slot, error::NodeError, types::key::Fencing,
 };
 
@@ -105,9 +105,9 @@ fn held(key: &str, secs: u64, health: Health) -> Refusal {
     Refusal { error, is_brief: false, is_split: false, blocker: None, health }
 }
 
-fn out() -> Shortage {
+fn out() -> RoundSummary {
     let errors = vec![NodeError::new(&"a:1".into(), io::Error::other("no route"))];
-    Shortage { needed: 1, reached: 0, errors, unheard: 0 }
+    RoundSummary { needed: 1, reached: 0, errors, unheard: 0 }
 }
 
 fn missed(refusals: impl IntoIterator<Item = Refusal>) -> Refusal {
@@ -118,7 +118,7 @@ fn missed(refusals: impl IntoIterator<Item = Refusal>) -> Refusal {
 
 #[test]
 fn of_all_refusals_that_counts_which_ends_first() {
-    let unavailable = || Refusal::from(out().error("d"));
+    let unavailable = || Refusal::from(out().into_error("d"));
     for order in [[0, 1, 2, 3], [3, 2, 1, 0]] {
         let refusals = order.map(|index| match index {
             0 => unavailable(),
@@ -147,7 +147,9 @@ fn one_brief_refusal_makes_all_worth_another_look() {
 /// What is wrong with one of the keys stays so; who holds another may have gone.
 #[test]
 fn a_second_look_forgets_who_held_the_locks_and_nothing_else() {
-    for (first, told) in [(held("a", 1, Health::Answering), "b"), (out().error("a").into(), "a")] {
+    for (first, told) in
+        [(held("a", 1, Health::Answering), "b"), (out().into_error("a").into(), "a")]
+    {
         let mut missed = Missed::default();
         missed.add(first);
         missed.look_again();
@@ -161,7 +163,7 @@ fn a_second_look_forgets_who_held_the_locks_and_nothing_else() {
 #[test]
 fn whoever_reached_a_majority_for_one_lock_has_seen_no_outage() {
     let of = |healths: Vec<Health>| missed(healths.into_iter().map(|health| held("a", 1, health)));
-    let outage = |needed| Health::Out(Box::new(Shortage { needed, ..out() }));
+    let outage = |needed| Health::Out(Box::new(RoundSummary { needed, ..out() }));
     for healths in [vec![Health::Answering, outage(1)], vec![outage(1), Health::Answering]] {
         assert!(matches!(of(healths).health, Health::Answering));
     }

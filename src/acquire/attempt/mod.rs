@@ -13,10 +13,10 @@ use super::adopt::join;
 use crate::{
     claim::{
         Claim,
-        command::{Command, Touch},
+        command::{Command, TouchMode},
         fencing::Choice,
-        options::{Offer, Origin, Renewal},
-        wait::Question,
+        options::{ClaimOptions, Origin, RenewalConfig},
+        wait::Condition,
     },
     engine::{
         Keeper,
@@ -74,14 +74,14 @@ async fn attempt_by(
     let (owner, id) = match &spec.owner {
         None => {
             let fenced = spec.key.fence.as_ref().map(|_| proposal.token);
-            let least_left = spec.renewal.as_ref().map(|renewal| renewal.least_left(spec.ttl));
+            let least_left = spec.renewal.as_ref().map(|renewal| renewal.min_remaining(spec.ttl));
             let owner = OwnerToken::for_attempt(spec.holder.as_deref(), fenced, least_left);
             (owner, AttemptId::EMPTY)
         }
         // Fresh for each attempt: a late undo of the one before must not fit this one.
         Some(owner) => (owner.clone(), AttemptId::random()),
     };
-    let offer = Offer::new(Origin::Own, spec.renewal.clone(), spec.label);
+    let offer = ClaimOptions::new(Origin::Own, spec.renewal.clone(), spec.label);
     let claim_guard = keeper.arm(spec.key.clone(), owner, id, offer)?;
     Voting::new(spec, &claim_guard, proposal, until).run(ask_order).await?;
     Ok(claim_guard)
@@ -136,7 +136,7 @@ impl<'a> Voting<'a> {
         let outcome = self.win(ask_order).await;
         // An attempt whose time is over might still have won.
         if outcome.is_err() && !self.is_over() {
-            self.claim.concede();
+            self.claim.mark_attempt_failed();
         }
         outcome
     }
@@ -157,7 +157,7 @@ impl<'a> Voting<'a> {
             let round = self.ask([node]);
             // A node that is slow may vote with the others.
             let patience = Instant::now() + CANVASS_PATIENCE;
-            if !self.hear(Question::Heard { node, round }, Some(patience)).await {
+            if !self.hear(Condition::NodeOutcome { node, round }, Some(patience)).await {
                 break;
             }
             let (has_refused, may_be_done, has_voted) = self.claim.read(|state| {
@@ -179,29 +179,32 @@ impl<'a> Voting<'a> {
         // Rule 5: the clock is read before there is a command, and a node starts the TTL later, so that the guard ends first.
         let ttl = self.spec.ttl;
         let sent = clock::now();
-        self.claim.expect_until(sent, ttl);
+        self.claim.raise_max_expiry(sent, ttl);
         let acquire = Command::Acquire { ttl, proposal: self.proposal.token };
         self.nodes.ask(self.claim, nodes, acquire, sent)
     }
 
     /// Waits for an answer until then, or until the attempt ends. Returns whether there is one.
-    fn hear(&self, question: Question, until: Option<Instant>) -> impl Future<Output = bool> {
+    fn hear(&self, question: Condition, until: Option<Instant>) -> impl Future<Output = bool> {
         self.nodes.hear(self.claim, question, until.into_iter().chain(self.until).min())
     }
 
     /// Waits until a majority has reported one and the same fencing token: rule F.
     async fn agree(&self, ask_order: AskOrder) -> Result<u64, Refusal> {
         let is_census = ask_order == AskOrder::Census;
-        while self.hear(Question::Voted { is_census }, None).await {
-            match self.claim.read(|state| state.choose()) {
+        while self.hear(Condition::Voted { check_health: is_census }, None).await {
+            match self.claim.read(|state| state.choose_token()) {
                 Choice::Agreed(token) => {
                     // Rule 4: the votes of nodes whose connection does not stand any more are void.
-                    if !self.claim.void_cut_off(|node, via| self.nodes.client(node).stands(via)) {
+                    if !self
+                        .claim
+                        .discard_disconnected_votes(|node, via| self.nodes.client(node).stands(via))
+                    {
                         return Ok(token);
                     }
                 }
                 Choice::Raise { to, nodes } => {
-                    let raise = Command::Touch { ttl: None, token: to, mode: Touch::Raise };
+                    let raise = Command::Touch { ttl: None, token: to, mode: TouchMode::Raise };
                     self.nodes.ask(self.claim, nodes, raise, clock::now());
                 }
                 Choice::Impossible | Choice::Wait => {
@@ -219,10 +222,10 @@ impl<'a> Voting<'a> {
     /// over.
     async fn lost(&self, is_cut: bool) -> Refusal {
         let until = Instant::now() + HEARING;
-        let question = Question::Refused { is_once: self.spec.once };
+        let question = Condition::Refused { check_done: self.spec.once };
         if is_cut || !self.hear(question, Some(until)).await && self.is_over() {
             let waited = clock::now() - self.proposal.began;
-            self.claim.blame_silent(|node| self.nodes.node(node).no_answer(waited));
+            self.claim.time_out_pending(|node| self.nodes.node(node).no_answer(waited));
         }
         self.refused()
     }
@@ -237,7 +240,7 @@ impl<'a> Voting<'a> {
         let key = &self.spec.key;
         let ttl = self.spec.ttl;
         let elapsed = clock::now() - self.proposal.began;
-        if key.fence.as_ref().is_some_and(|fence| elapsed > fence.longest_attempt()) {
+        if key.fence.as_ref().is_some_and(|fence| elapsed > fence.max_attempt_age()) {
             return Err(Error::ValidityExpired { key: key.name.to_string(), ttl, elapsed });
         }
         let grant = Grant { token, ttl, began: self.proposal.began };
@@ -245,14 +248,14 @@ impl<'a> Voting<'a> {
         if !self.claim.identity.id.is_empty() {
             // A lock that may be shared is marked as held, so that others of its owner may join it. Nobody waits for the
             // answers: a request that comes before them looks again.
-            let mark = Command::Touch { ttl: None, token, mode: Touch::Extend };
+            let mark = Command::Touch { ttl: None, token, mode: TouchMode::Extend };
             self.nodes.ask(self.claim, 0..self.nodes.len(), mark, clock::now());
         }
         Ok(())
     }
 
     fn health(&self) -> Health {
-        Health::of(self.claim.read(|state| state.shortage(0)))
+        Health::of(self.claim.read(|state| state.summary(0)))
     }
 
     /// Why there is no majority: held, if the refusals alone rule it out, else unavailable.
@@ -260,14 +263,14 @@ impl<'a> Voting<'a> {
         let (is_decisive, is_split, shortage) = self.claim.read(|state| {
             let refusals = state.refusals();
             let is_split = !refusals.is_empty() && state.is_split();
-            (refusals.are_decisive(), is_split, state.shortage(0))
+            (refusals.is_decisive(), is_split, state.summary(0))
         });
         if is_decisive {
             return self.contended();
         }
         let health = Health::of(shortage.clone());
         Refusal {
-            error: shortage.error(self.claim.key()),
+            error: shortage.into_error(self.claim.key()),
             is_brief: false,
             is_split,
             blocker: None,
@@ -279,14 +282,14 @@ impl<'a> Voting<'a> {
         self.claim.read(|state| {
             let refusals = state.refusals();
             // A node that has not refused may grant it next time, unless it is out of reach.
-            let shortage = state.shortage(0);
+            let shortage = state.summary(0);
             let out = refusals.len() + shortage.errors.len();
-            let last = refusals.last_in_the_way(self.nodes.len().saturating_sub(out));
+            let last = refusals.last_blocker(self.nodes.len().saturating_sub(out));
             let retry_after = last.and_then(|refused| refused.expires_in);
             let holder = last.and_then(|refused| refused.name.clone());
-            let is_brief = refusals.name_several()
+            let is_brief = refusals.has_multiple_holders()
                 || state.has_votes()
-                || self.spec.joins && refusals.name_owner();
+                || self.spec.joins && refusals.has_same_owner();
             let key = self.claim.key().to_owned();
             let is_done = refusals.is_done();
             let error = Error::AlreadyHeld { key, retry_after, holder, is_done };
@@ -314,7 +317,7 @@ pub(crate) struct LockSpec {
     pub(crate) joins: bool,
     /// Whether a key that is done ends the waiting.
     pub(crate) once: bool,
-    pub(crate) renewal: Option<Arc<Renewal>>,
+    pub(crate) renewal: Option<Arc<RenewalConfig>>,
     pub(crate) label: Label,
     /// The span that the lock's life belongs to.
     pub(crate) caller: Span,

@@ -9,8 +9,8 @@ use crate::{
     LockManager, Node,
     acquire::tests::spec,
     claim::{
-        command::{Answer, Asked, Outcome, Via, Whose},
-        options::{Offer, Origin},
+        command::{Conflict, ConnectionId, Outcome, Request, Response},
+        options::{ClaimOptions, Origin},
     },
     error::NodeError,
     types::{attempt_id::AttemptId, key::Fencing, token::OwnerToken},
@@ -31,24 +31,26 @@ fn refused(said: &[Said]) -> Refusal {
     let keeper = manager.keeper();
     let key = Arc::new(keeper.key("k".to_owned(), Fencing::default()).unwrap());
     let spec = spec(&key);
-    let offer = Offer::new(Origin::Own, None, None);
+    let offer = ClaimOptions::new(Origin::Own, None, None);
     let claim_guard = keeper.arm(key, OwnerToken::random(), AttemptId::EMPTY, offer).unwrap();
     let voting = Voting::new(&spec, &claim_guard, Proposal::now(), None);
     let (claim, command) = (voting.claim, Command::Acquire { ttl: spec.ttl, proposal: 7 });
-    let asked = Asked { command, round: claim.begin_round(0..said.len()), sent: clock::now() };
+    let asked = Request { command, round: claim.begin_round(0..said.len()), sent_at: clock::now() };
     for (node, said) in said.iter().enumerate() {
         let outcome = match said {
-            Yes => Outcome::Answered(Answer::Granted { token: 7 }),
-            No(holder) => Outcome::Answered(Answer::Refused {
+            Yes => Outcome::Replied(Response::Granted { token: 7 }),
+            No(holder) => Outcome::Replied(Response::Refused {
                 expires_in: Some(Duration::from_secs(1 + node as u64)),
                 holder: (*holder).to_owned(),
                 name: None,
-                whose: Whose::Anothers,
+                conflict: Conflict::OtherOwner,
             }),
-            Failed => Outcome::Silent(NodeError::new(&"a:1".into(), io::Error::other("no route"))),
+            Failed => {
+                Outcome::TimedOut(NodeError::new(&"a:1".into(), io::Error::other("no route")))
+            }
         };
-        assert!(claim.begin(node, command));
-        claim.note(node, asked, Via::default(), outcome).tell(claim);
+        assert!(claim.begin_send(node, command));
+        claim.record_outcome(node, asked, ConnectionId::default(), outcome).wake(claim);
     }
     voting.refused()
 }
@@ -87,14 +89,17 @@ async fn an_attempt_that_is_cut_short_is_announced_and_one_that_has_lost_is_not(
     let keeper = manager.keeper();
     let is_announced = async |key: &str, until| {
         let spec = spec(&Arc::new(keeper.key(key.to_owned(), Fencing::default()).unwrap()));
-        let offer = Offer::new(Origin::Own, None, None);
+        let offer = ClaimOptions::new(Origin::Own, None, None);
         let claim_guard =
             keeper.arm(spec.key.clone(), OwnerToken::random(), AttemptId::EMPTY, offer).unwrap();
         Voting::new(&spec, &claim_guard, Proposal::now(), until)
             .run(AskOrder::Census)
             .await
             .unwrap_err();
-        matches!(claim_guard.claim().release_command(), Command::Release { announced: Some(_), .. })
+        matches!(
+            claim_guard.claim().release_command(),
+            Command::Release { release_id: Some(_), .. }
+        )
     };
     let soon = || Some(Instant::now() + Duration::from_millis(100));
     let _held = manager.lock("held").await.unwrap();

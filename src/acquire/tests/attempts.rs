@@ -4,7 +4,7 @@ use super::*;
 use crate::{
     Faults, OwnerToken,
     acquire::adopt,
-    claim::command::{Command, Identity, Touch},
+    claim::command::{Command, Identity, TouchMode},
     engine::tests::Rig,
     types::attempt_id::AttemptId,
 };
@@ -84,7 +84,7 @@ async fn a_lock_is_joined_that_a_bare_majority_has_and_one_node_has_marked() {
     let owner = OwnerToken::new("me").unwrap();
     let whose = Identity { key: rig.key.clone(), owner: owner.clone(), id: AttemptId::random() };
     let grant = Command::Acquire { ttl: SECOND, proposal: 7 };
-    let mark = Command::Touch { ttl: None, token: 7, mode: Touch::Extend };
+    let mark = Command::Touch { ttl: None, token: 7, mode: TouchMode::Extend };
     for (node, command, is_joined) in [(1, grant, false), (2, grant, false), (2, mark, true)] {
         rig.keeper.quorum.client(node).ask(&whose, command).await.unwrap();
         let joined = adopt::join(&rig.keeper, &spec(&rig.key), &owner, None).await;

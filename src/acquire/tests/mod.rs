@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     LockManager, Node,
-    claim::tally::Shortage,
+    claim::tally::RoundSummary,
     engine::{outage::Health, queue::Signal},
     error::NodeError,
     types::{key::Fencing, retry::Retry},
@@ -61,7 +61,7 @@ fn lively(looks: u32) -> Contention {
 /// Notes that no majority answers since then.
 fn note_outage(acquire: &Acquire, began: Instant) {
     let errors = vec![NodeError::new(&"a:1".into(), io::Error::other("no route"))];
-    let out = Health::Out(Box::new(Shortage { needed: 1, reached: 0, errors, unheard: 0 }));
+    let out = Health::Out(Box::new(RoundSummary { needed: 1, reached: 0, errors, unheard: 0 }));
     acquire.keeper.queues.note(&acquire.spec.key, began, &out);
 }
 
@@ -360,7 +360,7 @@ async fn an_outage_is_told_before_a_lock_that_is_held() {
     let manager = LockManager::in_memory();
     let mut acquire = acquire(&manager, limits(None));
     let errors = vec![NodeError::new(&"a:1".into(), io::Error::other("no route"))];
-    let out = Health::Out(Box::new(Shortage { needed: 2, reached: 1, errors, unheard: 0 }));
+    let out = Health::Out(Box::new(RoundSummary { needed: 2, reached: 1, errors, unheard: 0 }));
     acquire.pause_after(refused(held(SECOND), out)).unwrap();
     assert!(acquire.tries.last.is_some_and(|last| last.is_unavailable()));
 }

@@ -8,7 +8,7 @@ use std::{io, sync::Arc};
 use futures_util::FutureExt;
 use tokio::time::advance;
 
-use super::{command::Released, fencing::Choice, tally::Shortage, *};
+use super::{command::ReleaseReply, fencing::Choice, tally::RoundSummary, *};
 use crate::types::{
     attempt_id::AttemptId,
     key::{Fencing, Key},
@@ -16,12 +16,12 @@ use crate::types::{
 };
 
 /// The id of an owner token that is used once.
-const ALONE: AttemptId = AttemptId::EMPTY;
+const NO_ID: AttemptId = AttemptId::EMPTY;
 const SECOND: Duration = Duration::from_secs(1);
 const TTL: Duration = Duration::from_secs(10);
-const VALID: Duration = Duration::from_secs(9);
+const VALIDITY: Duration = Duration::from_secs(9);
 const ACQUIRE: Command = Command::Acquire { ttl: TTL, proposal: 7 };
-const EXTEND: Command = Command::Touch { ttl: Some(TTL), token: 7, mode: Touch::Extend };
+const EXTEND: Command = Command::Touch { ttl: Some(TTL), token: 7, mode: TouchMode::Extend };
 
 #[cfg(feature = "test-util")]
 impl Claim {
@@ -32,11 +32,11 @@ impl Claim {
 }
 
 /// What may be locked on so many nodes, with a drift of a second.
-fn claim_on(nodes: usize, id: AttemptId, origin: Origin) -> Claim {
+fn claim_on(node_count: usize, id: AttemptId, origin: Origin) -> Claim {
     let key = Arc::new(Key::new("", "k".to_owned(), Fencing::default()).unwrap());
     let identity = Identity { key, owner: OwnerToken::random(), id };
-    let offer = Offer::new(origin, None, None);
-    Claim::new(1, identity, nodes, ClockDrift::new(0.0, SECOND), offer)
+    let options = ClaimOptions::new(origin, None, None);
+    Claim::new(1, identity, node_count, ClockDrift::new(0.0, SECOND), options)
 }
 
 fn claim(id: AttemptId) -> Claim {
@@ -53,265 +53,267 @@ fn granted(id: AttemptId) -> Claim {
 /// The same, held.
 fn held(id: AttemptId) -> Claim {
     let claim = granted(id);
-    assert!(claim.hold(7, TTL, Span::none()));
+    assert!(claim.try_hold(7, TTL, Span::none()));
     claim
 }
 
 /// Sends a command to a node.
-fn ask(claim: &Claim, node: usize, command: Command) -> Asked {
+fn send(claim: &Claim, node: usize, command: Command) -> Request {
     let round = claim.begin_round([node].into_iter());
-    assert!(claim.begin(node, command), "it must not follow");
-    Asked { command, round, sent: clock::now() }
+    assert!(claim.begin_send(node, command), "it must not follow");
+    Request { command, round, sent_at: clock::now() }
 }
 
 /// Notes what has come of a command. Returns whether the node counts for the claim.
-fn hear(claim: &Claim, node: usize, asked: Asked, outcome: Outcome) -> bool {
-    claim.note(node, asked, Via::default(), outcome).tell(claim);
-    claim.read(|state| state.confirmed(asked.round)) > 0
+fn record(claim: &Claim, node: usize, request: Request, outcome: Outcome) -> bool {
+    claim.record_outcome(node, request, ConnectionId::default(), outcome).wake(claim);
+    claim.read(|state| state.confirmed(request.round)) > 0
 }
 
 /// Has a node answer a command.
-fn says(claim: &Claim, node: usize, command: Command, answer: Answer) -> bool {
-    let asked = ask(claim, node, command);
-    hear(claim, node, asked, Outcome::Answered(answer))
+fn responds(claim: &Claim, node: usize, command: Command, response: Response) -> bool {
+    let request = send(claim, node, command);
+    record(claim, node, request, Outcome::Replied(response))
 }
 
 fn grants(claim: &Claim, node: usize) -> bool {
-    says(claim, node, ACQUIRE, Answer::Granted { token: 7 })
+    responds(claim, node, ACQUIRE, Response::Granted { token: 7 })
 }
 
-fn says_ours(claim: &Claim, node: usize, token: u64) -> bool {
-    says(claim, node, EXTEND, Answer::Ours { token, expires_in: TTL })
+fn responds_ours(claim: &Claim, node: usize, token: u64) -> bool {
+    responds(claim, node, EXTEND, Response::Ours { token, expires_in: TTL })
 }
 
 fn refuses(claim: &Claim, node: usize) {
-    assert!(!says(claim, node, EXTEND, Answer::Gone));
+    assert!(!responds(claim, node, EXTEND, Response::Gone));
 }
 
-fn silence() -> NodeError {
+fn timeout_error() -> NodeError {
     NodeError::new(&"a:1".into(), io::Error::other("no answer"))
 }
 
-fn failed(words: &'static str) -> Shortage {
-    let node = NodeError::new(&"a:1".into(), io::Error::other(words));
-    Shortage { needed: 2, reached: 0, errors: vec![node], unheard: 0 }
+fn failure(message: &'static str) -> RoundSummary {
+    let node = NodeError::new(&"a:1".into(), io::Error::other(message));
+    RoundSummary { needed: 2, reached: 0, errors: vec![node], unheard: 0 }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_lock_is_valid_for_as_long_as_a_majority_supports_it() {
-    let (claim, start) = (claim(ALONE), clock::now());
+    let (claim, start) = (claim(NO_ID), clock::now());
     for node in 0..3 {
         assert!(grants(&claim, node));
         advance(SECOND).await;
     }
-    assert!(claim.hold(7, TTL, Span::none()));
-    assert_eq!(claim.judge(), Ok(start + SECOND + VALID));
+    assert!(claim.try_hold(7, TTL, Span::none()));
+    assert_eq!(claim.check_valid(), Ok(start + SECOND + VALIDITY));
     assert_eq!((claim.fencing_token(), claim.ttl()), (FencingToken::new(7), TTL));
 }
 
 #[tokio::test(start_paused = true)]
 async fn one_vote_of_three_is_no_lock() {
-    let claim = claim(ALONE);
+    let claim = claim(NO_ID);
     assert!(grants(&claim, 0));
-    assert!(!claim.hold(7, TTL, Span::none()) && !claim.was_held());
-    assert_eq!(claim.judge(), Err(LossReason::Expired));
-    assert!(claim.valid_until().is_none() && !claim.is_taken() && !claim.stop());
+    assert!(!claim.try_hold(7, TTL, Span::none()) && !claim.was_held());
+    assert_eq!(claim.check_valid(), Err(LossReason::Expired));
+    assert!(claim.valid_until().is_none() && !claim.is_taken() && !claim.stop_renewal());
 }
 
 #[tokio::test(start_paused = true)]
 async fn votes_whose_time_is_over_are_no_lock() {
-    let claim = granted(ALONE);
-    advance(VALID).await;
-    assert!(!claim.hold(7, TTL, Span::none()));
+    let claim = granted(NO_ID);
+    advance(VALIDITY).await;
+    assert!(!claim.try_hold(7, TTL, Span::none()));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_vote_that_is_lost_moves_the_deadline_back() {
-    let (claim, start) = (held(ALONE), clock::now());
+    let (claim, start) = (held(NO_ID), clock::now());
     for node in [1, 2] {
         advance(SECOND).await;
-        assert!(says_ours(&claim, node, 7));
+        assert!(responds_ours(&claim, node, 7));
     }
-    assert_eq!(claim.valid_until(), Some(start + SECOND + VALID));
+    assert_eq!(claim.valid_until(), Some(start + SECOND + VALIDITY));
     refuses(&claim, 2);
-    assert_eq!(claim.valid_until(), Some(start + VALID));
+    assert_eq!(claim.valid_until(), Some(start + VALIDITY));
 }
 
 #[tokio::test(start_paused = true)]
 async fn without_a_majority_a_lock_is_taken_for_ever() {
-    let claim = held(ALONE);
+    let claim = held(NO_ID);
     refuses(&claim, 1);
     assert!(claim.is_taken());
-    assert!(!says_ours(&claim, 1, 7) && !says_ours(&claim, 2, 7));
-    claim.lose(LossReason::Closed);
-    assert_eq!(claim.judge(), Err(LossReason::Taken));
+    assert!(!responds_ours(&claim, 1, 7) && !responds_ours(&claim, 2, 7));
+    claim.mark_lost(LossReason::Closed);
+    assert_eq!(claim.check_valid(), Err(LossReason::Taken));
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_answer_that_comes_after_the_end_revives_nothing() {
-    let claim = held(ALONE);
-    advance(VALID).await;
-    assert!(!says_ours(&claim, 0, 7) && !says_ours(&claim, 1, 7));
-    assert_eq!(claim.judge(), Err(LossReason::Expired));
+    let claim = held(NO_ID);
+    advance(VALIDITY).await;
+    assert!(!responds_ours(&claim, 0, 7) && !responds_ours(&claim, 1, 7));
+    assert_eq!(claim.check_valid(), Err(LossReason::Expired));
     assert!(!claim.is_taken());
 }
 
 #[tokio::test(start_paused = true)]
 async fn whoever_watches_is_woken_when_the_deadline_moves_or_the_lock_is_lost() {
-    let claim = held(ALONE);
+    let claim = held(NO_ID);
     let is_woken_by = |act: &dyn Fn()| {
         let mut changed = std::pin::pin!(claim.changed.notified());
         assert!(changed.as_mut().now_or_never().is_none());
         act();
         changed.now_or_never().is_some()
     };
-    assert!(!is_woken_by(&|| assert!(says_ours(&claim, 0, 7))), "the other supports no more");
+    assert!(!is_woken_by(&|| assert!(responds_ours(&claim, 0, 7))), "the other supports no more");
     advance(SECOND).await;
-    assert!(!is_woken_by(&|| assert!(says_ours(&claim, 0, 7))), "the other supports no more");
-    assert!(is_woken_by(&|| assert!(says_ours(&claim, 1, 7))));
+    assert!(!is_woken_by(&|| assert!(responds_ours(&claim, 0, 7))), "the other supports no more");
+    assert!(is_woken_by(&|| assert!(responds_ours(&claim, 1, 7))));
     assert!(is_woken_by(&|| refuses(&claim, 0)));
-    assert!(!is_woken_by(&|| assert!(!says_ours(&claim, 0, 7))), "it is lost already");
+    assert!(!is_woken_by(&|| assert!(!responds_ours(&claim, 0, 7))), "it is lost already");
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_lock_is_lost_for_the_first_reason() {
-    let claim = held(ALONE);
+    let claim = held(NO_ID);
     let mut changed = std::pin::pin!(claim.changed.notified());
     assert!(changed.as_mut().now_or_never().is_none());
-    claim.lose(LossReason::Closed);
+    claim.mark_lost(LossReason::Closed);
     assert!(changed.now_or_never().is_some());
-    claim.lose(LossReason::Taken);
-    assert_eq!(claim.judge(), Err(LossReason::Closed));
-    assert_eq!(claim.take_untold_loss(), Some(LossReason::Closed));
-    assert_eq!(claim.take_untold_loss(), None);
+    claim.mark_lost(LossReason::Taken);
+    assert_eq!(claim.check_valid(), Err(LossReason::Closed));
+    assert_eq!(claim.take_loss_event(), Some(LossReason::Closed));
+    assert_eq!(claim.take_loss_event(), None);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_lock_that_is_not_shared_counts_beside_any_counter() {
-    assert!(says_ours(&claim(ALONE), 0, 8));
-    assert!(says_ours(&held(ALONE), 2, 8));
+    assert!(responds_ours(&claim(NO_ID), 0, 8));
+    assert!(responds_ours(&held(NO_ID), 2, 8));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_shared_lock_counts_beside_its_very_token_alone() {
     let id = AttemptId::random();
-    assert!(says_ours(&claim(id), 0, 8), "no token is agreed on yet");
+    assert!(responds_ours(&claim(id), 0, 8), "no token is agreed on yet");
     let held = held(id);
-    assert!(says_ours(&held, 2, 7));
-    assert!(!says_ours(&held, 2, 8), "another lock was there since");
-    assert!(held.judge().is_ok());
-    assert!(!says_ours(&held, 0, 8));
+    assert!(responds_ours(&held, 2, 7));
+    assert!(!responds_ours(&held, 2, 8), "another lock was there since");
+    assert!(held.check_valid().is_ok());
+    assert!(!responds_ours(&held, 0, 8));
     assert!(held.is_taken(), "one node of three is left");
 }
 
 #[tokio::test(start_paused = true)]
 async fn votes_beside_another_counter_are_none_once_a_shared_lock_is_held() {
     let claim = claim(AttemptId::random());
-    assert!(grants(&claim, 0) && says_ours(&claim, 1, 8));
-    assert!(!claim.hold(7, TTL, Span::none()));
+    assert!(grants(&claim, 0) && responds_ours(&claim, 1, 8));
+    assert!(!claim.try_hold(7, TTL, Span::none()));
     assert!(grants(&claim, 2));
-    assert!(claim.hold(7, TTL, Span::none()));
+    assert!(claim.try_hold(7, TTL, Span::none()));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_shared_lock_that_one_node_knows_as_released_is_lost() {
     let claim = held(AttemptId::random());
-    assert!(says_ours(&claim, 2, 7));
-    assert!(!says(&claim, 0, EXTEND, Answer::Ended));
+    assert!(responds_ours(&claim, 2, 7));
+    assert!(!responds(&claim, 0, EXTEND, Response::Ended));
     assert!(claim.is_taken());
 }
 
 #[tokio::test(start_paused = true)]
 async fn no_node_keeps_a_key_longer_than_the_last_ttl_by_a_slow_clock() {
-    let (claim, start) = (claim(ALONE), clock::now());
-    assert_eq!(claim.ends(), start);
+    let (claim, start) = (claim(NO_ID), clock::now());
+    assert_eq!(claim.max_expiry(), start);
     advance(SECOND).await;
-    claim.expect_until(clock::now(), TTL);
-    assert_eq!(claim.ends(), start + SECOND + TTL + SECOND);
-    claim.expect_until(clock::now(), 2 * SECOND);
-    assert_eq!(claim.ends(), start + SECOND + TTL + SECOND);
+    claim.raise_max_expiry(clock::now(), TTL);
+    assert_eq!(claim.max_expiry(), start + SECOND + TTL + SECOND);
+    claim.raise_max_expiry(clock::now(), 2 * SECOND);
+    assert_eq!(claim.max_expiry(), start + SECOND + TTL + SECOND);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_lock_is_extended_by_its_ttl_and_no_further_than_its_longest_hold() {
-    let claim = held(ALONE);
+    let claim = held(NO_ID);
     let next = |now| claim.next_extension(now).map(|it| (it.ttl, it.is_last));
     claim.set_ttl(2 * TTL);
     assert_eq!(next(clock::now()), Some((2 * TTL, false)));
     claim.set_ttl(TTL);
-    let mut renewal = Renewal::new();
+    let mut renewal = RenewalConfig::new();
     renewal.max_hold = Some(TTL + 5 * SECOND);
-    claim.renew_by(renewal.into());
-    claim.renew_by(Renewal::new().into());
+    claim.enable_renewal(renewal.into());
+    claim.enable_renewal(RenewalConfig::new().into());
     advance(8 * SECOND).await;
     assert_eq!(next(clock::now()), Some((7 * SECOND, true)));
-    claim.begin_hold(clock::now());
+    claim.set_acquired_at(clock::now());
     assert_eq!(next(clock::now()), Some((TTL, false)));
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_end_of_renewal_is_new_once() {
-    let claim = held(ALONE);
-    assert!(!claim.is_stopped());
-    assert!(claim.stop() && claim.is_stopped());
-    assert!(!claim.stop() && claim.is_stopped());
+    let claim = held(NO_ID);
+    assert!(!claim.is_renewal_stopped());
+    assert!(claim.stop_renewal() && claim.is_renewal_stopped());
+    assert!(!claim.stop_renewal() && claim.is_renewal_stopped());
 }
 
 #[tokio::test(start_paused = true)]
 async fn what_fails_is_known_until_a_renewal_succeeds() {
-    let claim = held(ALONE);
-    assert!(claim.failed().is_none() && claim.last_warning().is_none());
-    assert!(claim.note_failed(failed("no route")) && claim.failed().is_some());
-    assert!(!claim.note_failed(failed("no route")), "it is known");
-    claim.renewed();
-    assert!(claim.failed().is_none() && claim.last_warning().is_none());
-    assert!(claim.note_failed(failed("no route")));
+    let claim = held(NO_ID);
+    assert!(claim.last_renewal_failure().is_none() && claim.take_final_warning().is_none());
+    assert!(
+        claim.record_renewal_failure(failure("no route")) && claim.last_renewal_failure().is_some()
+    );
+    assert!(!claim.record_renewal_failure(failure("no route")), "it is known");
+    claim.clear_renewal_failures();
+    assert!(claim.last_renewal_failure().is_none() && claim.take_final_warning().is_none());
+    assert!(claim.record_renewal_failure(failure("no route")));
 }
 
 #[tokio::test(start_paused = true)]
 async fn that_renewals_fail_is_told_once_more_at_the_alarm() {
-    let (claim, start) = (held(ALONE), clock::now());
-    assert_eq!(claim.alarm(), Some(start + 8 * SECOND));
-    assert!(claim.note_failed(failed("no route")));
+    let (claim, start) = (held(NO_ID), clock::now());
+    assert_eq!(claim.final_warning_at(), Some(start + 8 * SECOND));
+    assert!(claim.record_renewal_failure(failure("no route")));
     advance(8 * SECOND).await;
-    assert!(claim.last_warning().is_some());
-    assert!(claim.last_warning().is_none());
-    assert!(!claim.note_failed(failed("no route")));
+    assert!(claim.take_final_warning().is_some());
+    assert!(claim.take_final_warning().is_none());
+    assert!(!claim.record_renewal_failure(failure("no route")));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_renewal_that_fails_at_the_alarm_is_told() {
-    let claim = held(ALONE);
-    assert!(claim.note_failed(failed("no route")));
+    let claim = held(NO_ID);
+    assert!(claim.record_renewal_failure(failure("no route")));
     advance(SECOND / 2).await;
-    assert!(!claim.note_failed(failed("no route")));
+    assert!(!claim.record_renewal_failure(failure("no route")));
     advance(15 * SECOND / 2).await;
-    assert!(claim.note_failed(failed("no route")));
-    assert!(claim.last_warning().is_none(), "it was told");
+    assert!(claim.record_renewal_failure(failure("no route")));
+    assert!(claim.take_final_warning().is_none(), "it was told");
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_extension_carries_the_fencing_token_and_lengthens_the_life_of_the_key() {
-    let (claim, start) = (held(ALONE), clock::now());
-    let Command::Touch { ttl, token, mode } = claim.touch(TTL, Touch::Heal) else {
+    let (claim, start) = (held(NO_ID), clock::now());
+    let Command::Touch { ttl, token, mode } = claim.touch_command(TTL, TouchMode::Heal) else {
         panic!("a touch");
     };
-    assert_eq!((ttl, token, mode), (Some(TTL), 7, Touch::Heal));
-    assert_eq!(claim.ends(), start + TTL + SECOND);
+    assert_eq!((ttl, token, mode), (Some(TTL), 7, TouchMode::Heal));
+    assert_eq!(claim.max_expiry(), start + TTL + SECOND);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_key_is_put_back_where_it_is_gone_from_until_that_is_in_vain() {
-    let claim = held(ALONE);
-    assert!(grants(&claim, 2) && claim.heal_where_gone().is_empty());
+    let claim = held(NO_ID);
+    assert!(grants(&claim, 2) && claim.take_nodes_to_heal().is_empty());
     let mut heals = 0;
     loop {
         refuses(&claim, 2);
-        if claim.heal_where_gone() != [2] {
+        if claim.take_nodes_to_heal() != [2] {
             break;
         }
-        let heal = Command::Touch { ttl: Some(TTL), token: 7, mode: Touch::Heal };
-        assert!(says(&claim, 2, heal, Answer::Granted { token: 7 }));
+        let heal = Command::Touch { ttl: Some(TTL), token: 7, mode: TouchMode::Heal };
+        assert!(responds(&claim, 2, heal, Response::Granted { token: 7 }));
         heals += 1;
         assert!(heals < 100, "without end");
     }
@@ -321,21 +323,21 @@ async fn a_key_is_put_back_where_it_is_gone_from_until_that_is_in_vain() {
 /// A node that answers an older command later, on another connection, has changed its mind since.
 #[tokio::test(start_paused = true)]
 async fn an_answer_to_an_older_command_is_old_news() {
-    let claim = held(ALONE);
-    let older = ask(&claim, 2, EXTEND);
-    assert!(says_ours(&claim, 2, 7));
-    hear(&claim, 2, older, Outcome::Answered(Answer::Gone));
-    assert!(claim.heal_where_gone().is_empty());
+    let claim = held(NO_ID);
+    let older = send(&claim, 2, EXTEND);
+    assert!(responds_ours(&claim, 2, 7));
+    record(&claim, 2, older, Outcome::Replied(Response::Gone));
+    assert!(claim.take_nodes_to_heal().is_empty());
     refuses(&claim, 0);
-    assert!(claim.judge().is_ok(), "the third supports it");
+    assert!(claim.check_valid().is_ok(), "the third supports it");
 }
 
 #[tokio::test(start_paused = true)]
 async fn votes_on_connections_that_do_not_stand_any_more_are_void() {
-    let claim = granted(ALONE);
-    assert!(!claim.void_cut_off(|_, _| true));
-    assert_eq!(claim.read(ClaimState::choose), Choice::Agreed(7));
-    assert!(claim.void_cut_off(|node, _| node != 1));
-    assert_ne!(claim.read(ClaimState::choose), Choice::Agreed(7));
-    assert!(!claim.hold(7, TTL, Span::none()));
+    let claim = granted(NO_ID);
+    assert!(!claim.discard_disconnected_votes(|_, _| true));
+    assert_eq!(claim.read(ClaimState::choose_token), Choice::Agreed(7));
+    assert!(claim.discard_disconnected_votes(|node, _| node != 1));
+    assert_ne!(claim.read(ClaimState::choose_token), Choice::Agreed(7));
+    assert!(!claim.try_hold(7, TTL, Span::none()));
 }

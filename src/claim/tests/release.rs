@@ -1,62 +1,73 @@
 //! What the release of a claim deletes, where, and what the nodes' answers make of it.
 
 use super::*;
-use crate::{Error, claim::wait::Question};
+use crate::{Error, claim::wait::Condition};
 
-const GONE: Option<Released> = Some(Released::Gone { counter: 7 });
-const FORGOTTEN: Option<Released> = Some(Released::Gone { counter: 0 });
-const DELETED: Option<Released> = Some(Released::Deleted);
+const GONE: Option<ReleaseReply> = Some(ReleaseReply::Gone { counter: 7 });
+const GONE_NO_COUNTER: Option<ReleaseReply> = Some(ReleaseReply::Gone { counter: 0 });
+const DELETED: Option<ReleaseReply> = Some(ReleaseReply::Deleted);
 
 /// Withdraws a claim and asks the nodes to release it. Returns the round.
 fn release(claim: &Claim) -> u32 {
     claim.withdraw();
-    claim.ask_release().0
+    claim.begin_release_round().0
 }
 
 /// Notes what a node has said to a release, if it has said anything.
-fn told(claim: &Claim, round: u32, node: usize, released: Option<Released>) -> Turn {
-    let asked = Asked { command: claim.release_command(), round, sent: clock::now() };
+fn record_release(
+    claim: &Claim,
+    round: u32,
+    node: usize,
+    released: Option<ReleaseReply>,
+) -> ReleaseProgress {
+    let request = Request { command: claim.release_command(), round, sent_at: clock::now() };
     let outcome = match released {
-        Some(released) => Outcome::Answered(Answer::Released(released)),
-        None => Outcome::Silent(silence()),
+        Some(released) => Outcome::Replied(Response::Released(released)),
+        None => Outcome::TimedOut(timeout_error()),
     };
-    let via = Via { connection: 1, is_to_one_server: true };
-    claim.note(node, asked, via, outcome).turn
+    let connection_id = ConnectionId { serial: 1, is_single_server: true };
+    claim.record_outcome(node, request, connection_id, outcome).progress
 }
 
 /// The same, asked anew: each node is heard in a round of its own.
-fn says(claim: &Claim, node: usize, released: Option<Released>) -> Turn {
-    let (round, _nodes) = claim.ask_release();
-    told(claim, round, node, released)
+fn release_on(claim: &Claim, node: usize, released: Option<ReleaseReply>) -> ReleaseProgress {
+    let (round, _nodes) = claim.begin_release_round();
+    record_release(claim, round, node, released)
 }
 
 /// A lock that three nodes have granted.
 fn held_by_all() -> Claim {
-    let claim = held(ALONE);
+    let claim = held(NO_ID);
     assert!(grants(&claim, 2));
     claim
 }
 
 /// Whether the lock was the claim's until its release. `None`: that is not known yet.
 fn was_held(claim: &Claim) -> Option<bool> {
-    claim.verdict().map(|verdict| verdict.is_ok())
+    claim.release_result().map(|result| result.is_ok())
 }
 
 /// With which fencing token a node is told that the lock was held, and for how long it is kept.
 fn command(claim: &Claim) -> (Option<u64>, Option<Duration>) {
-    let Command::Release { announced, keep } = claim.release_command() else { panic!("a release") };
-    (announced, keep.map(|keep| keep.time))
+    let Command::Release { release_id: announced, keep } = claim.release_command() else {
+        panic!("a release")
+    };
+    (announced, keep.map(|keep| keep.duration))
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_claim_is_released_where_it_was_asked_for_and_not_refused() {
-    let claim = claim(ALONE);
+    let claim = claim(NO_ID);
     assert!(grants(&claim, 0));
     refuses(&claim, 1);
-    assert!(claim.to_release().is_empty(), "not before it is withdrawn");
-    claim.concede();
+    assert!(claim.nodes_to_release().is_empty(), "not before it is withdrawn");
+    claim.mark_attempt_failed();
     claim.withdraw();
-    assert_eq!(claim.to_release()[..], [0], "the second has refused, the third was not asked");
+    assert_eq!(
+        claim.nodes_to_release()[..],
+        [0],
+        "the second has refused, the third was not asked"
+    );
     assert_eq!(command(&claim), (None, None));
 }
 
@@ -67,18 +78,18 @@ async fn an_attempt_is_announced_only_if_it_was_given_up_while_it_could_win() {
         claim.withdraw();
         command(claim).0.is_some()
     };
-    assert!(announced(&granted(ALONE)));
-    let refused_by_one = granted(ALONE);
+    assert!(announced(&granted(NO_ID)));
+    let refused_by_one = granted(NO_ID);
     refuses(&refused_by_one, 2);
     assert!(announced(&refused_by_one));
-    let lost = granted(ALONE);
-    lost.concede();
+    let lost = granted(NO_ID);
+    lost.mark_attempt_failed();
     assert!(!announced(&lost));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_lock_is_announced_under_its_fencing_token() {
-    assert_eq!(command(&held(ALONE)).0, Some(7));
+    assert_eq!(command(&held(NO_ID)).0, Some(7));
 }
 
 #[test]
@@ -92,7 +103,7 @@ fn attempts_of_one_owner_are_announced_under_different_numbers() {
 #[tokio::test]
 async fn an_attempt_is_announced_under_a_number_above_all_fencing_tokens() {
     for _ in 0..50 {
-        let claim = granted(ALONE);
+        let claim = granted(NO_ID);
         claim.withdraw();
         assert!(command(&claim).0 > Some(u64::MAX / 2));
     }
@@ -101,88 +112,88 @@ async fn an_attempt_is_announced_under_a_number_above_all_fencing_tokens() {
 /// Rule 3: silence may mean a key, and so may a refusal that another command may have overtaken.
 #[tokio::test(start_paused = true)]
 async fn a_claim_is_released_where_something_is_unanswered() {
-    let claim = claim(ALONE);
-    let _unanswered = ask(&claim, 0, ACQUIRE);
-    let silent = ask(&claim, 1, ACQUIRE);
-    hear(&claim, 1, silent, Outcome::Silent(silence()));
-    let (first, second) = (ask(&claim, 2, ACQUIRE), ask(&claim, 2, EXTEND));
-    hear(&claim, 2, first, Outcome::Answered(Answer::Granted { token: 7 }));
-    hear(&claim, 2, second, Outcome::Answered(Answer::Gone));
+    let claim = claim(NO_ID);
+    let _unanswered = send(&claim, 0, ACQUIRE);
+    let timed_out = send(&claim, 1, ACQUIRE);
+    record(&claim, 1, timed_out, Outcome::TimedOut(timeout_error()));
+    let (first, second) = (send(&claim, 2, ACQUIRE), send(&claim, 2, EXTEND));
+    record(&claim, 2, first, Outcome::Replied(Response::Granted { token: 7 }));
+    record(&claim, 2, second, Outcome::Replied(Response::Gone));
     claim.withdraw();
-    assert_eq!(claim.to_release()[..], [0, 1, 2]);
+    assert_eq!(claim.nodes_to_release()[..], [0, 1, 2]);
 }
 
 /// Each command sees whether another is under way: the first two of three are no reason to trust the last.
 #[tokio::test(start_paused = true)]
 async fn a_claim_is_released_where_three_commands_have_overlapped() {
-    let claim = claim(ALONE);
-    let all = [ACQUIRE, EXTEND, EXTEND].map(|command| ask(&claim, 0, command));
-    for asked in all {
-        hear(&claim, 0, asked, Outcome::Answered(Answer::Gone));
+    let claim = claim(NO_ID);
+    let all = [ACQUIRE, EXTEND, EXTEND].map(|command| send(&claim, 0, command));
+    for request in all {
+        record(&claim, 0, request, Outcome::Replied(Response::Gone));
     }
     claim.withdraw();
-    assert_eq!(claim.to_release()[..], [0]);
+    assert_eq!(claim.nodes_to_release()[..], [0]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn what_was_never_carried_out_needs_no_release() {
-    let claim = claim(ALONE);
-    ask(&claim, 2, ACQUIRE);
-    claim.take_back(2, ACQUIRE);
-    let void = ask(&claim, 0, ACQUIRE);
-    hear(&claim, 0, void, Outcome::Void(silence()));
-    let doubtful = ask(&claim, 1, ACQUIRE);
-    hear(&claim, 1, doubtful, Outcome::Doubtful(silence()));
+    let claim = claim(NO_ID);
+    send(&claim, 2, ACQUIRE);
+    claim.cancel_send(2, ACQUIRE);
+    let not_applied = send(&claim, 0, ACQUIRE);
+    record(&claim, 0, not_applied, Outcome::NotApplied(timeout_error()));
+    let indeterminate = send(&claim, 1, ACQUIRE);
+    record(&claim, 1, indeterminate, Outcome::Indeterminate(timeout_error()));
     claim.withdraw();
-    assert_eq!(claim.to_release()[..], [1]);
+    assert_eq!(claim.nodes_to_release()[..], [1]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn nothing_but_the_mark_of_a_lock_follows_when_it_is_forgotten() {
-    const MARK: Command = Command::Touch { ttl: None, token: 7, mode: Touch::Extend };
-    let (claim, released) = (held(ALONE), held(ALONE));
+    const MARK: Command = Command::Touch { ttl: None, token: 7, mode: TouchMode::Extend };
+    let (claim, released) = (held(NO_ID), held(NO_ID));
     claim.forget();
     released.withdraw();
-    assert!(claim.begin(0, MARK) && !released.begin(0, MARK));
-    let heal = Command::Touch { ttl: Some(TTL), token: 7, mode: Touch::Heal };
+    assert!(claim.begin_send(0, MARK) && !released.begin_send(0, MARK));
+    let heal = Command::Touch { ttl: Some(TTL), token: 7, mode: TouchMode::Heal };
     for command in [ACQUIRE, EXTEND, heal] {
-        assert!(!claim.begin(0, command) && !released.begin(0, command), "{command:?}");
+        assert!(!claim.begin_send(0, command) && !released.begin_send(0, command), "{command:?}");
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_lock_that_is_another_guards_is_released_everywhere_once_it_is_held() {
-    let adopting = claim_on(3, ALONE, Origin::Adopted);
+    let adopting = claim_on(3, NO_ID, Origin::Adopted);
     assert!(grants(&adopting, 0) && grants(&adopting, 1));
-    let adopted = claim_on(3, ALONE, Origin::Adopted);
-    assert!(grants(&adopted, 0) && grants(&adopted, 1) && adopted.hold(7, TTL, Span::none()));
+    let adopted = claim_on(3, NO_ID, Origin::Adopted);
+    assert!(grants(&adopted, 0) && grants(&adopted, 1) && adopted.try_hold(7, TTL, Span::none()));
     adopting.withdraw();
     adopted.withdraw();
-    assert!(adopting.to_release().is_empty());
-    assert_eq!(adopted.to_release()[..], [0, 1, 2]);
+    assert!(adopting.nodes_to_release().is_empty());
+    assert_eq!(adopted.nodes_to_release()[..], [0, 1, 2]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_majority_of_deletions_is_a_release() {
     let claim = held_by_all();
     let round = release(&claim);
-    assert_eq!(told(&claim, round, 0, DELETED), Turn::default());
+    assert_eq!(record_release(&claim, round, 0, DELETED), ReleaseProgress::default());
     assert_eq!(was_held(&claim), None);
-    let confirmed = Turn { is_confirmed: true, is_round_over: false };
-    assert_eq!(told(&claim, round, 2, DELETED), confirmed);
-    assert_eq!((was_held(&claim), claim.to_release()[..].to_vec()), (Some(true), vec![1]));
-    let over = Turn { is_confirmed: false, is_round_over: true };
-    assert_eq!(told(&claim, round, 1, DELETED), over, "it is confirmed once");
+    let confirmed = ReleaseProgress { is_confirmed: true, is_round_over: false };
+    assert_eq!(record_release(&claim, round, 2, DELETED), confirmed);
+    assert_eq!((was_held(&claim), claim.nodes_to_release()[..].to_vec()), (Some(true), vec![1]));
+    let over = ReleaseProgress { is_confirmed: false, is_round_over: true };
+    assert_eq!(record_release(&claim, round, 1, DELETED), over, "it is confirmed once");
     claim.withdraw();
-    assert!(claim.to_release().is_empty(), "it is withdrawn once");
+    assert!(claim.nodes_to_release().is_empty(), "it is withdrawn once");
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_majority_without_the_key_is_not_held() {
     let claim = held_by_all();
     let round = release(&claim);
-    told(&claim, round, 0, FORGOTTEN);
-    told(&claim, round, 1, FORGOTTEN);
+    record_release(&claim, round, 0, GONE_NO_COUNTER);
+    record_release(&claim, round, 1, GONE_NO_COUNTER);
     assert_eq!(was_held(&claim), Some(false));
 }
 
@@ -190,10 +201,10 @@ async fn a_majority_without_the_key_is_not_held() {
 async fn a_deletion_stays_one_when_a_repeated_release_finds_nothing() {
     let claim = held_by_all();
     claim.withdraw();
-    for said in [DELETED, FORGOTTEN, None] {
-        says(&claim, 0, said);
+    for reply in [DELETED, GONE_NO_COUNTER, None] {
+        release_on(&claim, 0, reply);
     }
-    says(&claim, 1, DELETED);
+    release_on(&claim, 1, DELETED);
     assert_eq!(was_held(&claim), Some(true));
 }
 
@@ -202,13 +213,13 @@ async fn a_split_majority_goes_by_the_deadline() {
     for was_valid in [true, false] {
         let claim = held_by_all();
         if !was_valid {
-            advance(VALID).await;
+            advance(VALIDITY).await;
         }
         let round = release(&claim);
-        told(&claim, round, 0, DELETED);
-        told(&claim, round, 1, FORGOTTEN);
+        record_release(&claim, round, 0, DELETED);
+        record_release(&claim, round, 1, GONE_NO_COUNTER);
         assert_eq!(was_held(&claim), None);
-        told(&claim, round, 2, None);
+        record_release(&claim, round, 2, None);
         assert_eq!(was_held(&claim), Some(was_valid));
     }
 }
@@ -216,56 +227,58 @@ async fn a_split_majority_goes_by_the_deadline() {
 #[tokio::test(start_paused = true)]
 async fn a_key_is_done_only_where_a_majority_has_said_so() {
     let claim = held_by_all();
-    claim.done_for(60 * SECOND);
+    claim.set_done_for(60 * SECOND);
     claim.withdraw();
     assert!(claim.is_done());
-    says(&claim, 0, DELETED);
-    says(&claim, 1, None);
-    says(&claim, 1, GONE);
-    says(&claim, 2, None);
+    release_on(&claim, 0, DELETED);
+    release_on(&claim, 1, None);
+    release_on(&claim, 1, GONE);
+    release_on(&claim, 2, None);
     assert_eq!(was_held(&claim), None, "the third may have marked it or not");
-    says(&claim, 2, Some(Released::NotOurs { counter: 8 }));
+    release_on(&claim, 2, Some(ReleaseReply::NotOurs { counter: 8 }));
     assert_eq!(was_held(&claim), Some(false));
 }
 
 /// The locks of a closed manager last for their time, and no longer.
 #[tokio::test(start_paused = true)]
 async fn a_key_that_is_gone_after_a_silent_release_was_deleted_by_it() {
-    for (said, late, was_ours) in
-        [(GONE, Duration::ZERO, true), (GONE, VALID, false), (FORGOTTEN, Duration::ZERO, false)]
-    {
+    for (reply, late, was_ours) in [
+        (GONE, Duration::ZERO, true),
+        (GONE, VALIDITY, false),
+        (GONE_NO_COUNTER, Duration::ZERO, false),
+    ] {
         let claim = held_by_all();
-        claim.lose(LossReason::Closed);
+        claim.mark_lost(LossReason::Closed);
         advance(late).await;
         claim.withdraw();
         for node in 0..2 {
-            says(&claim, node, None);
-            says(&claim, node, said);
+            release_on(&claim, node, None);
+            release_on(&claim, node, reply);
         }
-        assert_eq!(was_held(&claim), Some(was_ours), "{said:?} {late:?}");
+        assert_eq!(was_held(&claim), Some(was_ours), "{reply:?} {late:?}");
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_next_owner_shows_what_a_silent_release_did_only_while_the_lock_is_valid() {
     for (counter, late, was_ours) in
-        [(8, Duration::ZERO, true), (8, VALID, false), (6, Duration::ZERO, false)]
+        [(8, Duration::ZERO, true), (8, VALIDITY, false), (6, Duration::ZERO, false)]
     {
         let claim = held_by_all();
         claim.withdraw();
         for node in 0..2 {
-            says(&claim, node, None);
+            release_on(&claim, node, None);
         }
         advance(late).await;
         for node in 0..2 {
-            says(&claim, node, Some(Released::NotOurs { counter }));
+            release_on(&claim, node, Some(ReleaseReply::NotOurs { counter }));
         }
         assert_eq!(was_held(&claim), Some(was_ours), "{counter} {late:?}");
     }
     let claim = held_by_all();
     let round = release(&claim);
     for node in 0..2 {
-        told(&claim, round, node, Some(Released::NotOurs { counter: 8 }));
+        record_release(&claim, round, node, Some(ReleaseReply::NotOurs { counter: 8 }));
     }
     assert_eq!(was_held(&claim), Some(false), "nothing was unanswered");
 }
@@ -274,14 +287,14 @@ async fn the_next_owner_shows_what_a_silent_release_did_only_while_the_lock_is_v
 async fn without_a_majority_a_release_is_unavailable() {
     let claim = held_by_all();
     let round = release(&claim);
-    told(&claim, round, 0, DELETED);
-    let over = Turn { is_confirmed: false, is_round_over: true };
+    record_release(&claim, round, 0, DELETED);
+    let over = ReleaseProgress { is_confirmed: false, is_round_over: true };
     assert_eq!(
-        [told(&claim, round, 1, None), told(&claim, round, 2, None)],
-        [Turn::default(), over]
+        [record_release(&claim, round, 1, None), record_release(&claim, round, 2, None)],
+        [ReleaseProgress::default(), over]
     );
     assert_eq!(was_held(&claim), None);
-    let error = claim.release_unavailable();
+    let error = claim.release_error();
     let Error::Unavailable { needed: 2, reached: 1, nodes, .. } = &error else {
         panic!("{error:?}")
     };
@@ -292,33 +305,38 @@ async fn without_a_majority_a_release_is_unavailable() {
 #[tokio::test(start_paused = true)]
 async fn a_release_is_asked_once_more_where_a_connection_has_ended_since() {
     let claim = held_by_all();
-    let late = ask(&claim, 1, EXTEND);
+    let late = send(&claim, 1, EXTEND);
     let round = release(&claim);
     for node in 0..3 {
-        told(&claim, round, node, DELETED);
+        record_release(&claim, round, node, DELETED);
     }
-    assert!(claim.to_release().is_empty());
-    let news = claim.note(1, late, Via::default(), Outcome::Doubtful(silence()));
-    assert!(news.turn.is_round_over);
-    assert_eq!(claim.to_release()[..], [1]);
-    told(&claim, round, 1, DELETED);
-    assert_eq!(claim.to_release()[..], [1], "an answer from before says nothing");
-    says(&claim, 1, FORGOTTEN);
-    assert!(claim.to_release().is_empty());
+    assert!(claim.nodes_to_release().is_empty());
+    let wakeups = claim.record_outcome(
+        1,
+        late,
+        ConnectionId::default(),
+        Outcome::Indeterminate(timeout_error()),
+    );
+    assert!(wakeups.progress.is_round_over);
+    assert_eq!(claim.nodes_to_release()[..], [1]);
+    record_release(&claim, round, 1, DELETED);
+    assert_eq!(claim.nodes_to_release()[..], [1], "an answer from before says nothing");
+    release_on(&claim, 1, GONE_NO_COUNTER);
+    assert!(claim.nodes_to_release().is_empty());
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_lock_that_nobody_releases_is_told_of_once() {
     let claim = held_by_all();
-    assert!(!claim.strand(), "it is not withdrawn");
+    assert!(!claim.mark_orphaned(), "it is not withdrawn");
     let round = release(&claim);
-    assert_eq!([claim.strand(), claim.strand()], [true, false]);
+    assert_eq!([claim.mark_orphaned(), claim.mark_orphaned()], [true, false]);
     let released = held_by_all();
     let other = release(&released);
     for node in 0..2 {
-        told(&released, other, node, DELETED);
+        record_release(&released, other, node, DELETED);
     }
-    assert!(released.is_released() && !released.strand() && round > 0);
+    assert!(released.is_released() && !released.mark_orphaned() && round > 0);
 }
 
 #[tokio::test(start_paused = true)]
@@ -326,12 +344,12 @@ async fn a_key_is_kept_until_it_was_held_for_so_long() {
     for (loss, is_kept) in
         [(None, true), (Some(LossReason::Closed), true), (Some(LossReason::Taken), false)]
     {
-        let claim = held(ALONE);
-        claim.keep_for(5 * SECOND);
+        let claim = held(NO_ID);
+        claim.set_min_hold(5 * SECOND);
         advance(SECOND).await;
-        claim.begin_hold(clock::now());
+        claim.set_acquired_at(clock::now());
         advance(SECOND).await;
-        loss.into_iter().for_each(|reason| claim.lose(reason));
+        loss.into_iter().for_each(|reason| claim.mark_lost(reason));
         assert!(!claim.is_kept(), "it is not released yet");
         claim.withdraw();
         assert_eq!(claim.is_kept(), is_kept, "{loss:?}");
@@ -346,57 +364,57 @@ async fn a_key_is_kept_until_it_was_held_for_so_long() {
 #[tokio::test]
 async fn releases_of_unfenced_locks_differ() {
     let manager = crate::LockManager::in_memory();
-    let release = async || manager.lock("k").unfenced().await.unwrap().claim().released_as();
+    let release = async || manager.lock("k").unfenced().await.unwrap().claim().release_id();
     assert_ne!(release().await, release().await);
 }
 
 /// Where there is no counter, only a connection that stands tells that the node has not restarted.
 #[tokio::test(start_paused = true)]
 async fn an_unfenced_lock_that_is_gone_was_deleted_if_the_connection_stands() {
-    for (connection, was_ours) in [(1, true), (2, false)] {
-        let claim = claim(ALONE);
+    for (serial, was_ours) in [(1, true), (2, false)] {
+        let claim = claim(NO_ID);
         for node in 0..2 {
-            let asked = ask(&claim, node, ACQUIRE);
-            let via = Via { connection, is_to_one_server: true };
-            let granted = Outcome::Answered(Answer::Granted { token: 0 });
-            claim.note(node, asked, via, granted).tell(&claim);
+            let request = send(&claim, node, ACQUIRE);
+            let connection_id = ConnectionId { serial, is_single_server: true };
+            let granted = Outcome::Replied(Response::Granted { token: 0 });
+            claim.record_outcome(node, request, connection_id, granted).wake(&claim);
         }
-        assert!(claim.hold(0, TTL, Span::none()));
+        assert!(claim.try_hold(0, TTL, Span::none()));
         claim.withdraw();
         for node in 0..2 {
-            says(&claim, node, None);
-            says(&claim, node, FORGOTTEN);
+            release_on(&claim, node, None);
+            release_on(&claim, node, GONE_NO_COUNTER);
         }
-        assert_eq!(was_held(&claim), Some(was_ours), "{connection}");
+        assert_eq!(was_held(&claim), Some(was_ours), "{serial}");
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_minority_of_five_says_nothing_of_a_release() {
-    let claim = claim_on(5, ALONE, Origin::Own);
-    assert!((0..5).all(|node| grants(&claim, node)) && claim.hold(7, TTL, Span::none()));
+    let claim = claim_on(5, NO_ID, Origin::Own);
+    assert!((0..5).all(|node| grants(&claim, node)) && claim.try_hold(7, TTL, Span::none()));
     let round = release(&claim);
-    told(&claim, round, 0, FORGOTTEN);
-    told(&claim, round, 1, FORGOTTEN);
+    record_release(&claim, round, 0, GONE_NO_COUNTER);
+    record_release(&claim, round, 1, GONE_NO_COUNTER);
     assert_eq!(was_held(&claim), None);
     for node in 2..5 {
-        told(&claim, round, node, None);
+        record_release(&claim, round, node, None);
     }
-    let error = claim.release_unavailable();
+    let error = claim.release_error();
     assert!(matches!(error, Error::Unavailable { needed: 3, reached: 2, .. }), "{error:?}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn nothing_is_undone_once_a_claim_is_over_or_its_keys_have_ended() {
-    let (claim, ended) = (held(ALONE), held(ALONE));
-    claim.expect_until(clock::now(), TTL);
-    assert!(!claim.is_over(clock::now()) && claim.is_over(claim.ends()));
-    ended.expect_until(clock::now(), TTL);
+    let (claim, ended) = (held(NO_ID), held(NO_ID));
+    claim.raise_max_expiry(clock::now(), TTL);
+    assert!(!claim.is_finished(clock::now()) && claim.is_finished(claim.max_expiry()));
+    ended.raise_max_expiry(clock::now(), TTL);
     ended.withdraw();
-    assert!(ended.wait(Question::Released).now_or_never().is_none());
-    ended.end();
-    assert!(ended.is_over(clock::now()));
-    assert!(ended.wait(Question::Released).now_or_never().is_some());
+    assert!(ended.wait(Condition::Released).now_or_never().is_none());
+    ended.finish();
+    assert!(ended.is_finished(clock::now()));
+    assert!(ended.wait(Condition::Released).now_or_never().is_some());
 }
 
 /// What was to be undone on a connection that has ended may have come through.
@@ -405,10 +423,10 @@ async fn an_undo_that_ends_with_its_connection_is_asked_once_more() {
     let (claim, forgotten) = (held_by_all(), held_by_all());
     let round = release(&claim);
     for node in 0..3 {
-        told(&claim, round, node, DELETED);
+        record_release(&claim, round, node, DELETED);
     }
-    assert!(claim.doubt_release(1).turn.is_round_over);
-    assert_eq!(claim.to_release()[..], [1]);
+    assert!(claim.require_release_retry(1).progress.is_round_over);
+    assert_eq!(claim.nodes_to_release()[..], [1]);
     forgotten.forget();
-    assert_eq!(forgotten.doubt_release(1).turn, Turn::default());
+    assert_eq!(forgotten.require_release_retry(1).progress, ReleaseProgress::default());
 }

@@ -82,7 +82,7 @@ async fn a_connection_out_of_use_stays_only_for_an_acquire_that_may_need_its_und
         connection.give_up_for_driver();
         let mut queue = lock(&connection.queue);
         assert_eq!((queue.owes(claim.id), queue.is_done()), (stays, !stays));
-        claim.end();
+        claim.finish();
         assert!(queue.is_done());
     }
 }

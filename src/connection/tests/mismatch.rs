@@ -3,7 +3,7 @@
 use super::{redis_rs_driver::adapted, *};
 
 const EXTEND: Command =
-    Command::Touch { ttl: Some(TTL), token: 7, mode: crate::claim::command::Touch::Extend };
+    Command::Touch { ttl: Some(TTL), token: 7, mode: crate::claim::command::TouchMode::Extend };
 
 /// Commands, each with a reply that would be positive if it came from the right request.
 const MISMATCHES: [(Command, &str); 5] = [
@@ -27,7 +27,7 @@ async fn assert_closes(connection: &Connection, mut server: DuplexStream, case: 
     for claim in claims {
         assert!(!claim.read(|state| state.has_votes()));
         claim.withdraw();
-        assert_eq!(claim.to_release()[..], [0], "the node may hold the key");
+        assert_eq!(claim.nodes_to_release()[..], [0], "the node may hold the key");
     }
 }
 

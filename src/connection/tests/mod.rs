@@ -25,7 +25,7 @@ use super::{
     *,
 };
 use crate::{
-    claim::options::{Offer, Origin},
+    claim::options::{ClaimOptions, Origin},
     rt::{self, clock},
     types::{
         attempt_id::AttemptId,
@@ -39,7 +39,7 @@ const NODE_TIMEOUT: Duration = Duration::from_millis(100);
 const TICK: Duration = Duration::from_millis(1);
 const TTL: Duration = Duration::from_secs(60);
 const ACQUIRE: Command = Command::Acquire { ttl: TTL, proposal: 7 };
-const RELEASE: Command = Command::Release { announced: Some(7), keep: None };
+const RELEASE: Command = Command::Release { release_id: Some(7), keep: None };
 const FIT: Standing = Standing { quarantined_until: None, barred: None };
 const TO_ONE_SERVER: bool = true;
 const TO_A_CLUSTER: bool = false;
@@ -65,14 +65,19 @@ fn undriven(is_to_one_server: bool) -> Arc<Connection> {
 fn claim() -> Arc<Claim> {
     let key = Arc::new(Key::new("", "k".to_owned(), Fencing { retention: None }).unwrap());
     let identity = Identity { key, owner: OwnerToken::random(), id: AttemptId::EMPTY };
-    let claim =
-        Claim::new(1, identity, 1, ClockDrift::default(), Offer::new(Origin::Own, None, None));
-    claim.expect_until(clock::now(), TTL);
+    let claim = Claim::new(
+        1,
+        identity,
+        1,
+        ClockDrift::default(),
+        ClaimOptions::new(Origin::Own, None, None),
+    );
+    claim.raise_max_expiry(clock::now(), TTL);
     claim.into()
 }
 
 fn command(claim: &Arc<Claim>, command: Command) -> Entry {
-    let asked = Asked { command, round: claim.begin_round(0..1), sent: clock::now() };
+    let asked = Request { command, round: claim.begin_round(0..1), sent_at: clock::now() };
     Entry::Command(Posted::new(claim.clone(), asked))
 }
 
@@ -263,7 +268,7 @@ async fn a_vote_counts_while_its_connection_is_being_proved() {
     assert!(!state.stands(connection.via));
     state.phase = Phase::Up(connection.clone());
     assert!(state.doubt(connection.clone(), entry()).is_ok());
-    assert!(state.stands(connection.via) && !state.stands(Via::default()));
+    assert!(state.stands(connection.via) && !state.stands(ConnectionId::default()));
     assert_eq!(state.connections().count(), 1, "callers must find out if its driver does not run");
     connection.replace();
     assert!(!state.stands(connection.via));

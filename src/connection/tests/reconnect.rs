@@ -59,7 +59,7 @@ async fn a_server_that_does_not_tell_who_it_is_keeps_its_connection() {
     };
     let (pong, _server) = tokio::join!(lane.ping(), serve);
     assert!(pong.is_ok() && lane.is_up());
-    assert!(lock(&lane.shared.state).connections().all(|opened| opened.via.is_to_one_server));
+    assert!(lock(&lane.shared.state).connections().all(|opened| opened.via.is_single_server));
 }
 
 #[tokio::test(start_paused = true)]

@@ -57,7 +57,7 @@ async fn an_acquire_that_finds_the_connection_ended_needs_no_undo() {
     post(&connection, command(&claim, ACQUIRE));
     sleep(TICK).await;
     claim.withdraw();
-    assert!(connection.end().is_some() && claim.to_release().is_empty());
+    assert!(connection.end().is_some() && claim.nodes_to_release().is_empty());
 }
 
 #[tokio::test(start_paused = true)]

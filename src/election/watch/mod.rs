@@ -18,7 +18,7 @@ use crate::{
     inspect::LockStatus,
     rt, targets,
     types::{
-        retry::{below, doubled},
+        retry::{doubled, jitter},
         token::FencingToken,
     },
 };
@@ -222,7 +222,7 @@ impl LeaderWatch {
         let third = self.election.options.ttl / 3;
         let pause = doubled(FIRST_PAUSE, self.in_vain).min(third).max(SHORTEST_PAUSE);
         self.in_vain = self.in_vain.saturating_add(1);
-        self.next = Some(Instant::now() + pause - below(pause / 4));
+        self.next = Some(Instant::now() + pause - jitter(pause / 4));
     }
 }
 

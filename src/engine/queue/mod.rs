@@ -21,7 +21,7 @@ use self::{observers::Observers, slots::Slots};
 use super::outage::{Health, Outage};
 use crate::{
     rt::lock,
-    types::key::{Key, LONGEST_KEY},
+    types::key::{Key, MAX_KEY_LEN},
 };
 
 /// The queues of a manager, one for each key that somebody waits for, and for each group of keys of which any will do.
@@ -245,7 +245,7 @@ pub(crate) fn queue_name(keys: &[Arc<Key>]) -> Arc<str> {
     }
     let mut hasher = DefaultHasher::new();
     keys.iter().for_each(|key| key.name.hash(&mut hasher));
-    format!("any of {:x} {:>width$}", hasher.finish(), keys.len(), width = LONGEST_KEY).into()
+    format!("any of {:x} {:>width$}", hasher.finish(), keys.len(), width = MAX_KEY_LEN).into()
 }
 
 /// Notes that an outage lasts. Returns whether it is new; else it goes on as it began.

@@ -11,7 +11,7 @@ use super::{
     *,
 };
 use crate::{
-    claim::tally::Shortage,
+    claim::tally::RoundSummary,
     error::NodeError,
     types::{key::Fencing, token::OwnerToken},
 };
@@ -32,7 +32,7 @@ fn waiting() -> Arc<Queues> {
 
 fn out(needed: usize) -> Health {
     let errors = vec![NodeError::new(&"a:1".into(), io::Error::other("no route"))];
-    Health::Out(Box::new(Shortage { needed, reached: 0, errors, unheard: 0 }))
+    Health::Out(Box::new(RoundSummary { needed, reached: 0, errors, unheard: 0 }))
 }
 
 /// The reasons that were heard since.

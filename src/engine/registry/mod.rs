@@ -21,7 +21,7 @@ use crate::{
     claim::{Claim, options::Origin},
     rt::lock,
     targets,
-    types::{Few, attempt_id::AttemptId, key::Key, settings::Settings, token::OwnerToken},
+    types::{SmallList, attempt_id::AttemptId, key::Key, settings::Settings, token::OwnerToken},
 };
 
 /// How many keys a line names.
@@ -107,7 +107,7 @@ impl Ledger {
 
     /// Ends a claim about which nothing more is asked.
     pub(crate) fn end(&self, claim: &Claim) {
-        claim.end();
+        claim.finish();
         let mut books = lock(&self.books);
         books.claims.remove(claim);
         books.retries.end(claim);
@@ -173,7 +173,8 @@ impl Ledger {
     /// Tells the log, in one line, of the locks that were dropped and that nobody goes on to release. Each is told of
     /// once.
     pub(crate) fn tell_stranded(&self) {
-        let stranded: Vec<_> = self.open().into_iter().filter(|claim| claim.strand()).collect();
+        let stranded: Vec<_> =
+            self.open().into_iter().filter(|claim| claim.mark_orphaned()).collect();
         let count = stranded.len();
         if count == 0 {
             return;
@@ -192,7 +193,7 @@ impl Ledger {
 struct Claims {
     by_id: BTreeMap<u64, Arc<Claim>>,
     /// The numbers of those that are about the same key, sorted: hardly ever more than one.
-    by_key: HashMap<Arc<str>, Few<u64>>,
+    by_key: HashMap<Arc<str>, SmallList<u64>>,
 }
 
 impl Claims {
@@ -241,7 +242,7 @@ mod tests {
     use crate::{
         claim::{
             command::Identity,
-            options::{Offer, Origin},
+            options::{ClaimOptions, Origin},
         },
         types::{
             attempt_id::AttemptId,
@@ -258,7 +259,7 @@ mod tests {
         let claim = |id| {
             let identity =
                 Identity { key: key.clone(), owner: OwnerToken::random(), id: AttemptId::EMPTY };
-            let offer = Offer::new(Origin::Own, None, None);
+            let offer = ClaimOptions::new(Origin::Own, None, None);
             Arc::new(Claim::new(id, identity, 1, ClockDrift::default(), offer))
         };
         let (mut claims, all) = (Claims::default(), [2, 3, 1].map(claim));

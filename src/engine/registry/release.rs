@@ -14,10 +14,10 @@ use tokio::time::{Instant, sleep_until};
 
 use super::Ledger;
 use crate::{
-    claim::{Claim, command::Asked, release::Turn},
+    claim::{Claim, command::Request, release::ReleaseProgress},
     connection::established::Write,
     rt::{clock, lock},
-    types::retry::{below, doubled},
+    types::retry::{doubled, jitter},
 };
 
 const FIRST_PAUSE: Duration = Duration::from_millis(20);
@@ -28,11 +28,11 @@ const MOST_AT_A_TIME: usize = 256;
 impl Ledger {
     /// Asks every node that may hold a withdrawn claim's key to release it.
     pub(crate) fn release(&self, claim: &Arc<Claim>) {
-        let (round, nodes) = claim.ask_release();
+        let (round, nodes) = claim.begin_release_round();
         if nodes.is_empty() {
             return self.end(claim);
         }
-        let asked = Asked { command: claim.release_command(), round, sent: clock::now() };
+        let asked = Request { command: claim.release_command(), round, sent_at: clock::now() };
         for node in nodes {
             self.quorum.client(node).post(claim, asked, Write::Now);
         }
@@ -40,7 +40,7 @@ impl Ledger {
 
     /// Goes on with a release as the nodes' answers say: once a majority of those that were asked has answered, the next waiter
     /// is let in. The others are asked again and again, until they have answered or the TTL is over.
-    pub(crate) fn follow(&self, claim: &Arc<Claim>, turn: Turn) {
+    pub(crate) fn follow(&self, claim: &Arc<Claim>, turn: ReleaseProgress) {
         if turn.is_confirmed {
             self.let_next_in(claim);
         }
@@ -48,7 +48,7 @@ impl Ledger {
             return;
         }
         let is_released = claim.is_released();
-        if claim.to_release().is_empty() || clock::now() >= claim.ends() {
+        if claim.nodes_to_release().is_empty() || clock::now() >= claim.max_expiry() {
             if !is_released {
                 // Nobody has it any more.
                 self.let_next_in(claim);
@@ -65,7 +65,7 @@ impl Ledger {
         }
         let pause = pause_after(tries);
         let mut books = lock(&self.books);
-        books.retries.enter(now + pause + below(pause), claim.clone(), tries);
+        books.retries.enter(now + pause + jitter(pause), claim.clone(), tries);
         if is_released {
             // Every node was asked. What a minority still owes is no reason for `close` to wait.
             books.claims.remove(claim);
@@ -77,7 +77,7 @@ impl Ledger {
     /// Lets the next of those in who wait for a lock here.
     fn let_next_in(&self, claim: &Claim) {
         if !claim.is_kept()
-            && let Some(release) = claim.released_as()
+            && let Some(release) = claim.release_id()
         {
             self.queues.released(claim.key(), release, || false);
         }

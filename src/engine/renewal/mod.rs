@@ -26,9 +26,9 @@ use super::{
 use crate::{
     claim::{
         Claim,
-        command::{Command, Touch},
+        command::{Command, TouchMode},
         lease::Extension,
-        wait::Question,
+        wait::Condition,
     },
     connection::established::Write,
     metrics,
@@ -120,7 +120,7 @@ impl Schedule {
     }
 
     pub(crate) fn watch(&mut self, claim: &Arc<Claim>) {
-        let Ok(valid_until) = claim.judge() else { return tell_loss(claim, Some(NOT_RUN)) };
+        let Ok(valid_until) = claim.check_valid() else { return tell_loss(claim, Some(NOT_RUN)) };
         if let Some(next) = next_renewal(claim, clock::now()) {
             self.enter((next, claim.id, Duty::Renew));
         }
@@ -200,7 +200,7 @@ impl Schedule {
                 break;
             }
             let Some((_, claim)) = self.urgent.pop_first() else { break };
-            match claim.judge_live(now) {
+            match claim.check_active(now) {
                 None => {}
                 Some(Err(_)) => tell_loss(&claim, Some(NOT_ANSWERED)),
                 Some(Ok(until)) => match claim.next_extension(now) {
@@ -219,9 +219,11 @@ impl Schedule {
         for _ in 0..MOST_AT_A_TIME {
             let Some((_, id, duty)) = self.judgements.take(now) else { break };
             let Some(claim) = self.ledger.get(id) else { continue };
-            let Some(judged) = claim.judge_live(now) else { continue };
+            let Some(judged) = claim.check_active(now) else { continue };
             match (judged, duty) {
-                (Err(_), _) => tell_loss(&claim, (!claim.is_stopped()).then_some(NOT_ANSWERED)),
+                (Err(_), _) => {
+                    tell_loss(&claim, (!claim.is_renewal_stopped()).then_some(NOT_ANSWERED))
+                }
                 (Ok(until), Duty::Alarm) => {
                     alarm(&claim, now, until).into_iter().for_each(|due| self.enter(due));
                 }
@@ -238,7 +240,7 @@ impl Schedule {
             let until = if has_room { now + QUANTUM } else { now };
             let Some((_, id, _)) = self.renewals.take(until) else { break };
             let Some(claim) = self.ledger.get(id) else { continue };
-            match claim.judge_live(now) {
+            match claim.check_active(now) {
                 Some(Ok(until)) => drop(self.urgent.insert((until, id), claim)),
                 Some(Err(_)) => tell_loss(&claim, Some(NOT_RUN)),
                 None => {}
@@ -266,8 +268,8 @@ async fn renew(
     async {
         let sent = clock::now();
         for item in &mut items {
-            item.extension.begin(sent.saturating_duration_since(due));
-            let touch = item.touch(Touch::Extend);
+            item.extension.adjust_for_delay(sent.saturating_duration_since(due));
+            let touch = item.touch(TouchMode::Extend);
             item.round = nodes.post(&item.claim, 0..nodes.len(), touch, sent, Write::Later);
         }
         nodes.flush();
@@ -293,7 +295,7 @@ async fn tell_each(quorum: usize, items: &[Renewing], back: &mpsc::UnboundedSend
         let mut due = Vec::new();
         open.retain(|item| {
             let is_certain = item.claim.read(|state| {
-                let is_certain = state.can_tell(item.question());
+                let is_certain = state.is_met(item.question());
                 is_answered |= is_certain && state.reached(item.round) >= quorum;
                 is_certain
             });
@@ -317,12 +319,12 @@ struct Renewing {
 }
 
 impl Renewing {
-    fn touch(&self, mode: Touch) -> Command {
-        self.claim.touch(self.extension.ttl, mode)
+    fn touch(&self, mode: TouchMode) -> Command {
+        self.claim.touch_command(self.extension.ttl, mode)
     }
 
-    fn question(&self) -> Question {
-        Question::Confirmed { round: self.round }
+    fn question(&self) -> Condition {
+        Condition::Confirmed { round: self.round }
     }
 
     fn is_confirmed(&self, quorum: usize) -> bool {
@@ -335,14 +337,14 @@ impl Renewing {
         if claim.read(|state| state.is_unanimous(self.round)) {
             return;
         }
-        nodes.hear(claim, Question::Answered { round: self.round }, None).await;
+        nodes.hear(claim, Condition::RoundComplete { round: self.round }, None).await;
         // Rule 5: the deadline of before the round. After it, a contender that found the lock ended may have taken it elsewhere,
         // and a key put back would be in its way.
         let is_in_time = clock::now() < self.deadline;
-        if !self.is_confirmed(nodes.needed()) || !is_in_time || claim.judge().is_err() {
+        if !self.is_confirmed(nodes.needed()) || !is_in_time || claim.check_valid().is_err() {
             return;
         }
-        let gone = claim.heal_where_gone();
+        let gone = claim.take_nodes_to_heal();
         for node in &gone {
             tracing::debug!(
                 target: targets::LOCK,
@@ -352,7 +354,7 @@ impl Renewing {
             );
         }
         if !gone.is_empty() {
-            nodes.ask(claim, gone, self.touch(Touch::Heal), clock::now());
+            nodes.ask(claim, gone, self.touch(TouchMode::Heal), clock::now());
         }
     }
 
@@ -362,7 +364,7 @@ impl Renewing {
         // This is read before the deadline, which a late yes may move.
         let is_confirmed = self.is_confirmed(quorum);
         let now = clock::now();
-        let Some(judged) = claim.judge_live(now) else { return };
+        let Some(judged) = claim.check_active(now) else { return };
         let Ok(until) = judged else { return tell_loss(claim, Some(NOT_ANSWERED)) };
         if until < self.deadline {
             due.push((until, claim.id, Duty::Deadline));
@@ -370,18 +372,18 @@ impl Renewing {
         if is_confirmed {
             return due.extend(self.succeed(until, now).map(|next| (next, claim.id, Duty::Renew)));
         }
-        let is_first_failure = claim.failed().is_none();
+        let is_first_failure = claim.last_renewal_failure().is_none();
         due.push((self.fail(until, now), claim.id, Duty::Renew));
         if is_first_failure {
-            due.extend(claim.alarm().map(|alarm| (alarm, claim.id, Duty::Alarm)));
+            due.extend(claim.final_warning_at().map(|alarm| (alarm, claim.id, Duty::Alarm)));
         }
     }
 
     /// Tells the owner that the lock is renewed. Returns when the next renewal is due, if there is to be one.
     fn succeed(&self, until: Instant, now: Instant) -> Option<Instant> {
         let claim = &self.claim;
-        claim.renewed();
-        metrics::renewed(claim.label, self.deadline.saturating_duration_since(now));
+        claim.clear_renewal_failures();
+        metrics::record_renewed(claim.label, self.deadline.saturating_duration_since(now));
         tell(claim, || RenewalEvent::Renewed {
             key: claim.key().to_owned(),
             valid_until: clock::to_tokio(until),
@@ -396,10 +398,10 @@ impl Renewing {
     /// Tells the owner that the renewal has failed. Returns when to try again.
     fn fail(&self, until: Instant, now: Instant) -> Instant {
         let claim = &self.claim;
-        metrics::renewal_failed(claim.label);
-        let failed = claim.read(|state| state.shortage(self.round));
+        metrics::record_renewal_failure(claim.label);
+        let failed = claim.read(|state| state.summary(self.round));
         let remaining = until.saturating_duration_since(now);
-        if claim.note_failed(failed.clone()) {
+        if claim.record_renewal_failure(failed.clone()) {
             tell_failed(claim, failed, remaining);
         }
         // The last of the TTL must not see hundreds of attempts.
@@ -410,18 +412,18 @@ impl Renewing {
 /// Tells that the renewals fail, if they still do, shortly before the lock ends. Returns when to look again, if it was
 /// extended meanwhile.
 fn alarm(claim: &Claim, now: Instant, until: Instant) -> Option<Due> {
-    let alarm = claim.alarm()?;
+    let alarm = claim.final_warning_at()?;
     if alarm > now {
-        return claim.failed().map(|_| (alarm, claim.id, Duty::Alarm));
+        return claim.last_renewal_failure().map(|_| (alarm, claim.id, Duty::Alarm));
     }
-    if let Some(failed) = claim.last_warning() {
+    if let Some(failed) = claim.take_final_warning() {
         tell_failed(claim, failed, until.saturating_duration_since(now));
     }
     None
 }
 
 fn next_renewal(claim: &Claim, now: Instant) -> Option<Instant> {
-    claim.due_by(claim.renewal()?, now)
+    claim.renewal_due_at(claim.renewal()?, now)
 }
 
 #[derive(Debug, Default)]

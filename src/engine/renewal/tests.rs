@@ -9,9 +9,9 @@ use super::*;
 use crate::{
     Error, LockGuard, LockManager, LossReason, Node,
     claim::{
-        command::{Answer, Asked, Outcome, Via},
-        options::Renewal,
-        tally::Shortage,
+        command::{ConnectionId, Outcome, Request, Response},
+        options::RenewalConfig,
+        tally::RoundSummary,
     },
     error::NodeError,
 };
@@ -57,11 +57,11 @@ impl Scene {
         listen: impl Fn(&Claim, &RenewalEvent) + Send + Sync + 'static,
     ) -> LockGuard {
         let guard = self.manager.lock(key).ttl(ttl).await.unwrap();
-        let mut renewal = Renewal::new();
+        let mut renewal = RenewalConfig::new();
         let claim = Arc::downgrade(guard.claim());
         renewal.every = Some(self.every);
         renewal.on_event = Some(Arc::new(move |event| listen(&claim.upgrade().unwrap(), event)));
-        guard.claim().renew_by(renewal.into());
+        guard.claim().enable_renewal(renewal.into());
         guard
     }
 
@@ -93,25 +93,25 @@ fn item(guard: &LockGuard, confirmed: usize) -> Renewing {
     let extension = claim.next_extension(clock::now()).unwrap();
     let deadline = claim.valid_until().unwrap();
     let mut item = Renewing { claim: claim.clone(), extension, deadline, round: 0 };
-    let (command, sent) = (item.touch(Touch::Extend), clock::now());
+    let (command, sent) = (item.touch(TouchMode::Extend), clock::now());
     item.round = claim.begin_round(0..3);
-    let asked = Asked { command, round: item.round, sent };
+    let asked = Request { command, round: item.round, sent_at: sent };
     for node in 0..3 {
-        assert!(claim.begin(node, command));
+        assert!(claim.begin_send(node, command));
         let outcome = if node < confirmed {
             let (token, expires_in) = (guard.fencing_token().get(), item.extension.ttl);
-            Outcome::Answered(Answer::Ours { token, expires_in })
+            Outcome::Replied(Response::Ours { token, expires_in })
         } else {
             let error = std::io::Error::other("no route");
-            Outcome::Silent(NodeError::new(&"a:1".into(), error))
+            Outcome::TimedOut(NodeError::new(&"a:1".into(), error))
         };
-        claim.note(node, asked, Via::default(), outcome).tell(claim);
+        claim.record_outcome(node, asked, ConnectionId::default(), outcome).wake(claim);
     }
     item
 }
 
-fn failed(item: &Renewing) -> Shortage {
-    item.claim.read(|state| state.shortage(item.round))
+fn failed(item: &Renewing) -> RoundSummary {
+    item.claim.read(|state| state.summary(item.round))
 }
 
 /// What is due after a renewal, and in what time.
@@ -306,12 +306,15 @@ async fn a_key_is_put_back_only_if_a_majority_has_confirmed_the_renewal() {
         let guard = scene.take("k", TTL, |_, _| {}).await;
         scene.lose_at_first(&guard).await;
         let claim = guard.claim();
-        let asked =
-            Asked { command: claim.touch(TTL, Touch::Extend), round: 0, sent: clock::now() };
+        let asked = Request {
+            command: claim.touch_command(TTL, TouchMode::Extend),
+            round: 0,
+            sent_at: clock::now(),
+        };
         let mut item = item(&guard, 0);
         let nodes = &scene.schedule.quorum;
         // The first has lost it, and of the others so many have confirmed.
-        item.round = nodes.ask(claim, 0..=confirmed, asked.command, asked.sent);
+        item.round = nodes.ask(claim, 0..=confirmed, asked.command, asked.sent_at);
         item.heal(nodes).await;
         assert_eq!(scene.is_at_first(&guard).await, is_put_back);
     }
@@ -322,7 +325,7 @@ async fn a_key_of_a_lock_that_is_lost_in_its_renewal_is_not_put_back() {
     let mut scene = Scene::of(3);
     let lose = |claim: &Claim, event: &RenewalEvent| {
         if matches!(event, RenewalEvent::Renewed { .. }) {
-            claim.lose(LossReason::Closed);
+            claim.mark_lost(LossReason::Closed);
         }
     };
     let guard = scene.take("k", TTL, lose).await;
@@ -383,15 +386,15 @@ async fn the_alarm_comes_shortly_before_the_end_while_the_renewals_fail() {
     let guard = Scene::of(3).take("k", 100 * SECOND, |_, _| {}).await;
     let (claim, start) = (guard.claim(), clock::now());
     let until = claim.valid_until().unwrap();
-    let due = claim.alarm().unwrap();
+    let due = claim.final_warning_at().unwrap();
     assert_eq!(due + 10 * SECOND, until);
     assert_eq!(alarm(claim, start, until), None, "they do not fail");
-    claim.note_failed(failed(&item(&guard, 1)));
+    claim.record_renewal_failure(failed(&item(&guard, 1)));
     assert_eq!(alarm(claim, start, until), Some((due, claim.id, Duty::Alarm)));
-    assert!(claim.last_warning().is_some());
-    claim.note_failed(failed(&item(&guard, 1)));
+    assert!(claim.take_final_warning().is_some());
+    claim.record_renewal_failure(failed(&item(&guard, 1)));
     assert_eq!(alarm(claim, due, until), None);
-    assert!(claim.last_warning().is_none(), "it was told");
+    assert!(claim.take_final_warning().is_none(), "it was told");
 }
 
 #[tokio::test(start_paused = true)]

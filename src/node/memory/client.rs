@@ -12,7 +12,7 @@ use super::{MemorySubscription, Store};
 use crate::{
     claim::{
         Claim,
-        command::{Answer, Asked, Command, Identity, Outcome, Via},
+        command::{Command, ConnectionId, Identity, Outcome, Request, Response},
     },
     connection::{Recovered, context::OnRelease},
     error::NodeError,
@@ -39,7 +39,7 @@ pub(crate) struct MemoryClient {
 
 impl MemoryClient {
     /// Carries a command of a claim out at once, unless the node has a fault: then somebody has to wait for it.
-    pub(crate) fn post(&self, claim: &Arc<Claim>, asked: Asked) {
+    pub(crate) fn post(&self, claim: &Arc<Claim>, asked: Request) {
         let client = self.clone();
         let claim = claim.clone();
         let call = MemoryCall { client, claim, asked, has_begun: false, outcome: None };
@@ -59,7 +59,7 @@ impl MemoryClient {
         &self,
         whose: &Identity,
         command: Command,
-    ) -> Result<Answer, NodeError> {
+    ) -> Result<Response, NodeError> {
         let withdrawn = || self.error(Failure::Withdrawn);
         let carry_out = || self.store.carry_out(whose, command, || true).ok_or_else(withdrawn);
         let answer = self.pass(carry_out).await;
@@ -120,7 +120,7 @@ impl MemoryClient {
 struct MemoryCall {
     client: MemoryClient,
     claim: Arc<Claim>,
-    asked: Asked,
+    asked: Request,
     /// It was carried out, though the answer may not have come.
     has_begun: bool,
     outcome: Option<Outcome>,
@@ -133,8 +133,8 @@ impl MemoryCall {
         let outcome = client.pass(|| Ok(self.run())).await;
         self.outcome = match outcome {
             Ok(outcome) => Some(outcome),
-            Err(error) if self.has_begun => Some(Outcome::Doubtful(error)),
-            Err(error) => Some(Outcome::Unsent(error)),
+            Err(error) if self.has_begun => Some(Outcome::Indeterminate(error)),
+            Err(error) => Some(Outcome::NotSent(error)),
         };
     }
 
@@ -144,13 +144,13 @@ impl MemoryCall {
 
     fn run(&mut self) -> Outcome {
         let Self { client, claim, asked, .. } = self;
-        let may_follow = || claim.begin(client.index, asked.command);
+        let may_follow = || claim.begin_send(client.index, asked.command);
         match client.store.carry_out(&claim.identity, asked.command, may_follow) {
             Some(answer) => {
                 self.has_begun = true;
-                Outcome::Answered(answer)
+                Outcome::Replied(answer)
             }
-            None => Outcome::Unsent(client.error(Failure::Withdrawn)),
+            None => Outcome::NotSent(client.error(Failure::Withdrawn)),
         }
     }
 }
@@ -160,9 +160,9 @@ impl Drop for MemoryCall {
         let Self { client, claim, asked, has_begun, outcome } = self;
         let outcome = outcome.take().unwrap_or_else(|| {
             let error = client.error(Failure::NoRuntime);
-            if *has_begun { Outcome::Doubtful(error) } else { Outcome::Unsent(error) }
+            if *has_begun { Outcome::Indeterminate(error) } else { Outcome::NotSent(error) }
         });
-        let news = claim.note(client.index, *asked, Via::default(), outcome);
-        news.tell_all(claim, &*client.on_release);
+        let news = claim.record_outcome(client.index, *asked, ConnectionId::default(), outcome);
+        news.wake_and_report(claim, &*client.on_release);
     }
 }

@@ -27,7 +27,7 @@ use self::{
 };
 use super::subscriber::{Notice, OnNotice};
 use crate::{
-    claim::command::{Answer, Command, Identity, Keep, Released},
+    claim::command::{Command, Identity, Keep, ReleaseReply, Response},
     rt::lock,
     types::{key::Key, token::OwnerToken},
 };
@@ -98,7 +98,7 @@ impl Store {
         whose: &Identity,
         command: Command,
         may_follow: impl FnOnce() -> bool,
-    ) -> Option<Answer> {
+    ) -> Option<Response> {
         // Rule 7: this lock is the node's lane. A release takes it too, so that a claiming command is carried out before it or
         // not at all.
         let mut contents = lock(&self.contents);
@@ -107,9 +107,9 @@ impl Store {
         }
         let answer = contents.kept.answer(Names::of(whose, command), command, Instant::now());
         drop(contents);
-        if let Command::Release { announced: Some(token), keep } = command
+        if let Command::Release { release_id: Some(token), keep } = command
             && keep.is_none_or(Keep::is_announced)
-            && answer == Answer::Released(Released::Deleted)
+            && answer == Response::Released(ReleaseReply::Deleted)
         {
             let channel = whose.key.channel().to_owned();
             self.tell((channel.clone(), 0)..=(channel, u64::MAX), Notice::Released { token });

@@ -33,7 +33,7 @@ use super::{
 };
 use crate::{
     protocol::error::Failure,
-    rt::{self, lock, timeout::unless_silent},
+    rt::{self, lock, timeout::stall_tolerant_timeout},
 };
 
 /// How long a new connection waits for the other Sentinels once a majority agrees.
@@ -180,7 +180,7 @@ impl Sentinel {
         poller.update_until(|reports| reports.has_agreement() || reports.is_complete()).await;
         // A majority may be stale too, but an unreachable minority must not use up the caller's timeout.
         let grace = MAX_REPORT_GRACE.min(node_timeout / 4);
-        unless_silent(grace, poller.update_until(Reports::is_complete)).await;
+        stall_tolerant_timeout(grace, poller.update_until(Reports::is_complete)).await;
 
         let mut tried = Vec::new();
         let mut last_failure = None;
@@ -195,7 +195,7 @@ impl Sentinel {
             tried.push(master.address.clone());
             // The last candidate gets all of the caller's time: a credentials provider may be slow.
             let give_up = async {
-                unless_silent(step_timeout, poller.update_until(|_| false)).await;
+                stall_tolerant_timeout(step_timeout, poller.update_until(|_| false)).await;
                 poller.update_until(|reports| self.next_candidate(reports, &tried).is_some()).await;
             };
             let opened = tokio::select! {

@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     protocol::error::Failure,
-    rt::timeout::unless_silent,
+    rt::timeout::stall_tolerant_timeout,
     transport::{
         standalone::{self, Address},
         url,
@@ -80,7 +80,7 @@ impl SentinelClient {
             sleep(delay).await;
         }
         let was_connected = self.connection.is_some();
-        let report = unless_silent(timeout, Box::pin(self.connect_and_query())).await;
+        let report = stall_tolerant_timeout(timeout, Box::pin(self.connect_and_query())).await;
         let report = report.unwrap_or(Err(Failure::TimedOut(timeout)));
         self.delay = Some(match &report {
             Err(failure) if failure.is_lasting() => PERMANENT_ERROR_DELAY,

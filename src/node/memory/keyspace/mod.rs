@@ -5,7 +5,9 @@ use std::{collections::BTreeMap, time::Duration};
 use tokio::time::Instant;
 
 use crate::{
-    claim::command::{Answer, Command, Identity, Keep, KeyState, Released, Touch, Whose},
+    claim::command::{
+        Command, Conflict, Identity, Keep, KeyState, ReleaseReply, Response, TouchMode,
+    },
     types::{
         attempt_id::AttemptId,
         token::{Mark, OwnerToken},
@@ -30,7 +32,7 @@ impl<'a> Names<'a> {
         let Identity { key, owner, id } = whose;
         let fence = key.fence.as_ref();
         let ttl = command.ttl().unwrap_or_default();
-        let retention = fence.map_or(Duration::ZERO, |fence| fence.kept_for(ttl));
+        let retention = fence.map_or(Duration::ZERO, |fence| fence.retention_for(ttl));
         let fence = fence.map(|_| key.fence_name());
         Self { lock: key.lock_name(), fence, retention, owner, id: *id }
     }
@@ -63,13 +65,13 @@ enum Progress {
 
 impl Kept {
     /// Carries a command out, at the time that it is `now` on the node's clock.
-    pub(crate) fn answer(&mut self, names: Names<'_>, command: Command, now: Instant) -> Answer {
+    pub(crate) fn answer(&mut self, names: Names<'_>, command: Command, now: Instant) -> Response {
         self.expire(names.lock, names.fence, now);
         match command {
             Command::Acquire { ttl, proposal } => self.acquire(names, ttl, proposal, now),
             Command::Touch { ttl, token, mode } => self.touch(names, ttl, token, mode, now),
-            Command::Release { keep, .. } => Answer::Released(self.release(names, keep, now)),
-            Command::Inspect => Answer::Seen(self.look(names, now)),
+            Command::Release { keep, .. } => Response::Released(self.release(names, keep, now)),
+            Command::Inspect => Response::Inspected(self.look(names, now)),
         }
     }
 
@@ -99,15 +101,21 @@ impl Kept {
         alive.map(|(lock, (owner, _))| (lock.clone(), owner.clone())).collect()
     }
 
-    fn acquire(&mut self, names: Names<'_>, ttl: Duration, proposal: u64, now: Instant) -> Answer {
+    fn acquire(
+        &mut self,
+        names: Names<'_>,
+        ttl: Duration,
+        proposal: u64,
+        now: Instant,
+    ) -> Response {
         let StoredFence { counter, .. } = self.fence(names);
         if self.has_ended(names) {
-            return Answer::Ended;
+            return Response::Ended;
         }
         if self.locks.contains_key(names.lock) {
             let is_again = self.is_this(names) && (counter > 0 || names.fence.is_none());
             return if is_again {
-                Answer::Granted { token: counter }
+                Response::Granted { token: counter }
             } else {
                 self.refusal(names, now)
             };
@@ -115,7 +123,7 @@ impl Kept {
         let token = names.fence.map_or(0, |_| proposal.max(counter + 1));
         let fence = StoredFence { counter: token, id: names.id, state: Progress::Begun };
         self.take(names, ttl, fence, now + names.retention, now);
-        Answer::Granted { token }
+        Response::Granted { token }
     }
 
     fn touch(
@@ -123,27 +131,27 @@ impl Kept {
         names: Names<'_>,
         ttl: Option<Duration>,
         held: u64,
-        mode: Touch,
+        mode: TouchMode,
         now: Instant,
-    ) -> Answer {
+    ) -> Response {
         let ttl = ttl.unwrap_or_default();
         let mut fence = self.fence(names);
         let held_until = match self.locks.get(names.lock) {
             Some((_, end)) if self.is_this(names) => Some(*end),
-            _ if self.has_ended(names) => return Answer::Ended,
-            None if mode == Touch::Heal => {
+            _ if self.has_ended(names) => return Response::Ended,
+            None if mode == TouchMode::Heal => {
                 fence = StoredFence { id: names.id, state: Progress::Begun, ..fence };
                 None
             }
-            None => return Answer::Gone,
+            None => return Response::Gone,
             Some(_) => return self.refusal(names, now),
         };
         let left = held_until.unwrap_or(now) - now;
-        if mode == Touch::Adopt && fence.counter != held {
-            return Answer::Ours { token: fence.counter, expires_in: left };
+        if mode == TouchMode::Adopt && fence.counter != held {
+            return Response::Ours { token: fence.counter, expires_in: left };
         }
         fence.counter = fence.counter.max(held);
-        if fence.counter == held && matches!(mode, Touch::Extend | Touch::Heal) {
+        if fence.counter == held && matches!(mode, TouchMode::Extend | TouchMode::Heal) {
             fence.state = Progress::Held;
         }
         // As the lock's own expiry, the counter's is never shortened.
@@ -151,21 +159,21 @@ impl Kept {
         let counted_until = (now + names.retention).max(known.unwrap_or(now));
         self.take(names, ttl.max(left), fence, counted_until, now);
         match held_until {
-            Some(_) => Answer::Ours { token: fence.counter, expires_in: ttl },
-            None => Answer::Granted { token: fence.counter },
+            Some(_) => Response::Ours { token: fence.counter, expires_in: ttl },
+            None => Response::Granted { token: fence.counter },
         }
     }
 
-    fn release(&mut self, names: Names<'_>, keep: Option<Keep>, now: Instant) -> Released {
+    fn release(&mut self, names: Names<'_>, keep: Option<Keep>, now: Instant) -> ReleaseReply {
         let StoredFence { counter, .. } = self.fence(names);
         let is_this = self.is_this(names);
         let is_done_by_it = self.is_done_by(names);
         match (self.locks.get_mut(names.lock), keep) {
             (Some(_), Some(keep)) if is_done_by_it && keep.mark == Mark::Done => {
-                return Released::Deleted;
+                return ReleaseReply::Deleted;
             }
-            (Some(_), _) if !is_this => return Released::NotOurs { counter },
-            (Some((value, end)), Some(Keep { time, mark })) => {
+            (Some(_), _) if !is_this => return ReleaseReply::NotOurs { counter },
+            (Some((value, end)), Some(Keep { duration: time, mark })) => {
                 let ends = now + Duration::from_millis(millis(time));
                 (*value, *end) = (names.owner.marked(mark), ends);
             }
@@ -177,7 +185,7 @@ impl Kept {
             fence.id = names.id;
             fence.state = Progress::Ended;
         }
-        if is_this { Released::Deleted } else { Released::Gone { counter } }
+        if is_this { ReleaseReply::Deleted } else { ReleaseReply::Gone { counter } }
     }
 
     fn look(&self, names: Names<'_>, now: Instant) -> KeyState {
@@ -232,16 +240,16 @@ impl Kept {
     }
 
     /// Whose the lock is instead.
-    fn refusal(&self, names: Names<'_>, now: Instant) -> Answer {
-        let id = self.fence(names).id.text();
-        self.locks.get(names.lock).map_or(Answer::Gone, |(value, end)| Answer::Refused {
+    fn refusal(&self, names: Names<'_>, now: Instant) -> Response {
+        let id = self.fence(names).id.to_hex();
+        self.locks.get(names.lock).map_or(Response::Gone, |(value, end)| Response::Refused {
             expires_in: Some(*end - now),
             holder: [value.as_str(), " ", &id].concat(),
             name: value.holder().map(str::to_owned),
-            whose: match value.mark() {
-                _ if value == names.owner => Whose::Owners,
-                Some(Mark::Done) => Whose::Nobodys,
-                _ => Whose::Anothers,
+            conflict: match value.mark() {
+                _ if value == names.owner => Conflict::SameOwner,
+                Some(Mark::Done) => Conflict::Done,
+                _ => Conflict::OtherOwner,
             },
         })
     }

@@ -19,12 +19,12 @@ fn token(kept: &mut Kept, proposal: Duration, now: Instant) -> u64 {
         Names { lock: "k", fence: Some("{k}:fence"), retention: RETENTION, owner: &owner, id };
     let proposal = u64::try_from(proposal.as_micros()).unwrap();
     let ttl = Duration::from_secs(30);
-    let Answer::Granted { token } = kept.answer(names, Command::Acquire { ttl, proposal }, now)
+    let Response::Granted { token } = kept.answer(names, Command::Acquire { ttl, proposal }, now)
     else {
         panic!("the lock is free");
     };
-    let release = Command::Release { announced: Some(token), keep: None };
-    assert_eq!(kept.answer(names, release, now), Answer::Released(Released::Deleted));
+    let release = Command::Release { release_id: Some(token), keep: None };
+    assert_eq!(kept.answer(names, release, now), Response::Released(ReleaseReply::Deleted));
     token
 }
 
