@@ -69,8 +69,8 @@ impl Site {
     }
 
     pub(crate) fn error(&self, failure: Failure) -> NodeError {
-        let is_setting = failure.is_setting();
-        let is_lasting = failure.is_lasting();
+        let is_setting = failure.is_config_error();
+        let is_lasting = failure.is_permanent();
         let error = NodeError::new(&self.name, failure);
         match (is_setting, is_lasting) {
             (true, _) => error.misconfigured(),
@@ -98,7 +98,7 @@ impl Site {
     pub(crate) fn refuse(&self, entry: Entry, failure: Failure) {
         self.count(entry.sent(), Some(&failure));
         let mut untold = Untold::default();
-        if matches!(failure, Failure::SameServer { lasts: false, .. }) {
+        if matches!(failure, Failure::SameServer { permanent: false, .. }) {
             untold.absence = Some((Absence::Unfit, failure.clone()));
         }
         match entry {
@@ -127,7 +127,7 @@ impl Site {
                 &self.name,
                 clock::now().saturating_duration_since(sent),
             ),
-            Some(failure) if failure.is_our_own() => {}
+            Some(failure) if failure.is_local() => {}
             Some(_) => metrics::record_node_failure(&self.name),
         }
     }

@@ -62,7 +62,7 @@ impl Connection {
                 untold.answer(&mut query, Ok(replies.collect()));
             }
             Entry::Command(posted) => {
-                let reply = replies.first().unwrap_or(&Err(Failure::Shape));
+                let reply = replies.first().unwrap_or(&Err(Failure::UnexpectedReply));
                 self.note(posted, reply, untold);
             }
         }
@@ -70,7 +70,7 @@ impl Connection {
 
     /// Notes what came of a command, unless it has to be put in another way.
     fn note(&self, mut posted: Posted, reply: &Reply, untold: &mut Untold) {
-        let again = posted.encoding.after(reply.as_ref().map_err(Failure::code));
+        let again = posted.encoding.fallback(reply.as_ref().map_err(Failure::code));
         let mut outcome = None;
         if let Some(encoding) = again {
             match self.repeat(posted, encoding) {
@@ -104,7 +104,7 @@ impl Connection {
         match reply.as_ref().map_err(Failure::clone).and_then(|value| Ok(decode(command, value)?)) {
             Ok(answer) => Outcome::Replied(answer),
             // The last reply is not all: a cluster's connection may have sent the command before.
-            Err(failure) if self.via.is_single_server && failure.left_nothing() => {
+            Err(failure) if self.via.is_single_server && failure.was_not_applied() => {
                 Outcome::NotApplied(self.site.error(failure))
             }
             Err(failure) => Outcome::Indeterminate(self.site.error(failure)),
@@ -208,9 +208,9 @@ impl Connection {
                 self.deliver(entry, &mut replies, untold);
             }
             Err(failure) => {
-                if failure.ends_connection() {
+                if failure.breaks_connection() {
                     // Also a cluster is to blame as a whole if no server of it is found.
-                    let is_part = !self.via.is_single_server && !failure.is_of_all_servers();
+                    let is_part = !self.via.is_single_server && !failure.is_cluster_unreachable();
                     let blame = if is_part { Blame::Part } else { Blame::Connection };
                     queue.retire(blame, &failure);
                     queue.is_broken |= self.via.is_single_server;

@@ -104,11 +104,17 @@ impl Servers {
         if known.are_apart {
             let other = (0..nodes).find(|other| *other != node && known.are_one(*other, node))?;
             known.nodes[node] = Telling::Unreached;
-            return Some(Failure::SameServer { nodes: [named(other), named(node)], lasts: false });
+            return Some(Failure::SameServer {
+                nodes: [named(other), named(node)],
+                permanent: false,
+            });
         }
         let mut pairs = (0..nodes).flat_map(|one| (one + 1..nodes).map(move |other| (one, other)));
         if let Some((one, other)) = pairs.find(|(one, other)| known.are_one(*one, *other)) {
-            return Some(Failure::SameServer { nodes: [named(one), named(other)], lasts: true });
+            return Some(Failure::SameServer {
+                nodes: [named(one), named(other)],
+                permanent: true,
+            });
         }
         known.are_apart = known.told() >= quorum(nodes);
         None
@@ -196,7 +202,7 @@ mod tests {
     async fn asked(servers: &Servers, node: usize, runs: &[&str]) -> Option<String> {
         let runs = runs.iter().map(|run| (*run).to_owned()).collect();
         let failure = servers.ask(node).answered(runs, PATIENCE).await?;
-        Some(format!("{failure}{}", if failure.is_lasting() { ", for good" } else { "" }))
+        Some(format!("{failure}{}", if failure.is_permanent() { ", for good" } else { "" }))
     }
 
     async fn all_asked(servers: &Servers, runs: &[&[&str]]) -> Vec<Option<String>> {

@@ -37,7 +37,7 @@ use crate::{
         Claim,
         command::{Command, ConnectionId, Request},
     },
-    protocol::{Delivery, Encoded, Encoding, Route, decode::RequestId, error::Failure},
+    protocol::{Delivery, EncodedCommand, Encoding, Route, decode::RequestId, error::Failure},
     rt::{clock, lock},
     types::SmallList,
 };
@@ -183,7 +183,9 @@ impl Connection {
             return Err(Unposted::Failed(Entry::Command(posted), Failure::Withdrawn.into()));
         }
         posted.encoding = match command {
-            Command::Acquire { .. } if posted.claim.identity.key.fence.is_none() => Encoding::Plain,
+            Command::Acquire { .. } if posted.claim.identity.key.fence.is_none() => {
+                Encoding::PlainSet
+            }
             // By its text until the server has run one: if it had to be repeated, what was asked after it would go before it.
             Command::Release { .. } if !queue.knows_release => Encoding::Text,
             _ => Encoding::Hash,
@@ -219,14 +221,14 @@ impl Connection {
     }
 
     /// A claim's command, as it goes down this connection.
-    pub(crate) fn encode<'a>(&self, posted: &'a Posted, announces: bool) -> Encoded<'a> {
+    pub(crate) fn encode<'a>(&self, posted: &'a Posted, announces: bool) -> EncodedCommand<'a> {
         let delivery =
-            if self.via.is_single_server { Delivery::AtMostOnce } else { Delivery::AnyTimes };
-        let route = Route { delivery, database: self.site.database.get(), announces };
+            if self.via.is_single_server { Delivery::AtMostOnce } else { Delivery::AtLeastOnce };
+        let route = Route { delivery, database: self.site.database.get(), can_publish: announces };
         let whose = &posted.claim.identity;
-        Encoded {
+        EncodedCommand {
             command: posted.command(),
-            whose,
+            identity: whose,
             encoding: posted.encoding,
             route,
             request_id: posted.request_id,
@@ -385,7 +387,7 @@ impl Entry {
     pub(crate) fn matches(&self, replies: &[Reply]) -> bool {
         replies.iter().flatten().all(|reply| match self {
             // `SET NX` cannot echo anything, so only its shape is checked.
-            Self::Command(Posted { encoding: Encoding::Plain, .. }) => {
+            Self::Command(Posted { encoding: Encoding::PlainSet, .. }) => {
                 matches!(reply, Value::Okay | Value::Nil)
             }
             Self::Command(posted) => posted.request_id.is_echoed_by(reply),

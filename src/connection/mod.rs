@@ -43,14 +43,14 @@ use crate::{
     },
     error::NodeError,
     protocol::{
-        Delivery, Encoded, Encoding, Route,
+        Delivery, EncodedCommand, Encoding, Route,
         decode::{RequestId, decode},
         error::Failure,
         message::Database,
         resp,
     },
     rt::{background::Background, clock as host_clock, lock, timeout::timeout_with_tick},
-    transport::{Source, diagnose::Stranger},
+    transport::{Connector, diagnose::ConnectDiagnoser},
     types::{SmallList, settings::Settings},
 };
 
@@ -64,7 +64,7 @@ pub(crate) struct Lane {
 
 struct SharedLane {
     site: Arc<Site>,
-    source: Source,
+    source: Connector,
     /// How long after its restart the node does not vote.
     quarantine: Option<Duration>,
     runs: Arc<Runs>,
@@ -74,7 +74,7 @@ struct SharedLane {
     state: Mutex<LaneState>,
     /// Notified when a connection was opened, or could not be.
     changed: Notify,
-    stranger: Stranger,
+    stranger: ConnectDiagnoser,
     recovered: Recovered,
 }
 
@@ -82,7 +82,7 @@ impl Lane {
     pub(crate) fn new(
         (name, index): (Arc<str>, usize),
         servers: Arc<Servers>,
-        source: Source,
+        source: Connector,
         database: Arc<Database>,
         settings: &Settings,
         (recovered, on_release): (Recovered, OnRelease),
@@ -99,7 +99,7 @@ impl Lane {
             background: settings.background.clone(),
             state: Mutex::new(LaneState::new()),
             changed: Notify::new(),
-            stranger: Stranger::default(),
+            stranger: ConnectDiagnoser::default(),
             recovered,
         };
         Self { shared: Arc::new(shared) }
@@ -173,17 +173,20 @@ impl Lane {
         whose: &Identity,
         command: Command,
     ) -> Result<Response, NodeError> {
-        let delivery = if self.is_to_cluster() { Delivery::AnyTimes } else { Delivery::AtMostOnce };
-        let route = Route { delivery, database: self.shared.site.database.get(), announces: true };
+        let delivery =
+            if self.is_to_cluster() { Delivery::AtLeastOnce } else { Delivery::AtMostOnce };
+        let route =
+            Route { delivery, database: self.shared.site.database.get(), can_publish: true };
         let mut encoding = Encoding::Hash;
         let reply = loop {
             let request_id = RequestId::random();
-            let cmd = Encoded { command, whose, encoding, route, request_id }.cmd();
+            let cmd =
+                EncodedCommand { command, identity: whose, encoding, route, request_id }.cmd();
             let (query, replies) = Query::new(SmallVec::from_elem(cmd, 1), None);
             let query =
                 Query { request_id: Some(request_id), is_vote: command.is_release(), ..query };
             let reply = self.send(query, replies).await.and_then(one);
-            match encoding.after(reply.as_ref().map_err(Failure::code)) {
+            match encoding.fallback(reply.as_ref().map_err(Failure::code)) {
                 Some(next) => encoding = next,
                 None => break reply,
             }
@@ -280,14 +283,14 @@ impl SharedLane {
 }
 
 fn one(mut replies: SmallList<Result<Value, Failure>>) -> Result<Value, Failure> {
-    replies.pop().unwrap_or(Err(Failure::Shape))
+    replies.pop().unwrap_or(Err(Failure::UnexpectedReply))
 }
 
 /// How many bytes the first reply has, if it is whole.
 #[cfg(feature = "model")]
 pub(crate) fn reply_length(received: &[u8]) -> Option<usize> {
     let mut rest = received;
-    resp::take(&mut rest).is_ok().then(|| received.len() - rest.len())
+    resp::parse_reply(&mut rest).is_ok().then(|| received.len() - rest.len())
 }
 
 impl Drop for Lane {

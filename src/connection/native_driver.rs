@@ -109,7 +109,7 @@ impl<R: AsyncRead + Unpin> Driver<R> {
         let now = clock::now();
         let mut rest = &received[..];
         let missing = loop {
-            let reply = match resp::take(&mut rest) {
+            let reply = match resp::parse_reply(&mut rest) {
                 Ok(reply) => reply.map_err(Failure::from),
                 Err(missing) => break missing,
             };
@@ -129,20 +129,20 @@ impl<R: AsyncRead + Unpin> Driver<R> {
                 Ok(None) => queue.hear(now),
                 // Servers and proxies may send an error just before they close a connection.
                 Err(Mismatch) if matches!(self.replies[..], [Err(_)]) => return false,
-                Err(Mismatch) => break resp::NoReply::Sense,
+                Err(Mismatch) => break resp::ParseError::Invalid,
             }
         };
         let read_bytes = received.len() - rest.len();
         self.received = received;
         self.received.drain(..read_bytes);
-        if missing == resp::NoReply::Sense {
+        if missing == resp::ParseError::Invalid {
             self.connection.on_mismatch();
         }
-        if missing == resp::NoReply::Room {
-            let why = format!("the reply is larger than {} MiB", resp::LARGEST >> 20);
+        if missing == resp::ParseError::TooLarge {
+            let why = format!("the reply is larger than {} MiB", resp::MAX_REPLY_SIZE >> 20);
             self.cause = RedisError::from(io::Error::new(io::ErrorKind::BrokenPipe, why)).into();
         }
-        missing == resp::NoReply::Rest
+        missing == resp::ParseError::Incomplete
     }
 }
 

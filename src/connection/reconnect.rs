@@ -24,7 +24,7 @@ use crate::{
     protocol::error::Failure,
     rt::{self, lock, timeout::stall_tolerant_timeout},
     targets,
-    transport::{Connected, Failover, redis_rs::Opened},
+    transport::{Connected, Failover, redis_rs::RawConnection},
     types::retry::{doubled, jitter},
 };
 
@@ -215,7 +215,7 @@ impl SharedLane {
         rt::spawn(&runtime, async move {
             let lane = opening.lane.clone();
             let Dial { failures, doubted } = &opening.dial;
-            let patience = lane.source.patience(lane.site.node_timeout);
+            let patience = lane.source.connect_timeout(lane.site.node_timeout);
             let opened = pin!(lane.prove_or_open(doubted.clone(), *failures));
             let opened = tokio::select! {
                 biased;
@@ -260,7 +260,7 @@ impl SharedLane {
     async fn open(self: &Arc<Self>, failures: u32) -> Result<Arc<Connection>, Failure> {
         let roll_call = self.servers.ask(self.site.index);
         let mut connected = self.source.connect(&self.stranger, self.site.node_timeout).await?;
-        self.site.database.found(connected.opened.database());
+        self.site.database.record(connected.opened.database());
         let runs = self.meet(&mut connected).await?;
         // From the answer on: when the server read its uptime nobody knows.
         let quarantined_until = self.quarantined_until(&runs)?;
@@ -276,24 +276,24 @@ impl SharedLane {
         failures: u32,
         standing: Standing,
     ) -> Arc<Connection> {
-        let is_to_one = !opened.is_to_cluster();
-        let silence = opened.longest_silence();
+        let is_to_one = !opened.is_cluster();
+        let silence = opened.idle_check_after();
         let new = |bytes| {
             let site = self.site.clone();
             Connection::new(site, failures, standing, is_to_one, silence, bytes)
         };
         match opened {
-            Opened::Ours(stream) => {
+            RawConnection::Native(stream) => {
                 let connection = new(Some(Bytes::new(stream.writer)));
                 let driver =
                     native_driver::Driver::new(connection.clone(), stream.reader, stream.received);
                 spawn_driver(driver.run(), &connection, failover);
                 connection
             }
-            Opened::Library(transport) => {
+            RawConnection::RedisRs(transport) => {
                 let connection = new(None);
                 let lane = Arc::downgrade(self);
-                let room = self.source.room();
+                let room = self.source.max_in_flight();
                 let driver =
                     redis_rs_driver::LibraryDriver::new(lane, connection.clone(), transport, room);
                 spawn_driver(driver.run(), &connection, failover);
@@ -311,7 +311,7 @@ impl SharedLane {
         if !self.servers.are_several() {
             return Ok(Vec::new());
         }
-        if opened.is_to_cluster() {
+        if opened.is_cluster() {
             // One of its servers may be silent, which must not hold up the others.
             let told = timeout(self.soon(), fetch_runs(opened)).await;
             return Ok(told.map(Result::unwrap_or_default).unwrap_or_default());
@@ -328,7 +328,7 @@ impl SharedLane {
 
     fn quarantined_until(&self, runs: &[Run]) -> Result<Option<Instant>, Failure> {
         let (Some(length), [run]) = (self.quarantine, runs) else { return Ok(None) };
-        let behind = if self.source.fails_over() { Behind::Several } else { Behind::OneServer };
+        let behind = if self.source.has_failover() { Behind::Several } else { Behind::OneServer };
         let until = self.runs.quarantine(&self.site.name, behind, run, length);
         until.map_err(|Ageless| {
             let unknown = "the server does not report its uptime";
@@ -448,8 +448,8 @@ impl Drop for Opening {
 }
 
 /// What the server says of its run, or each master of a cluster of its own.
-async fn fetch_runs(opened: &mut Opened) -> Result<Vec<Run>, RedisError> {
-    let infos: Vec<String> = match opened.ask(cmd("INFO").arg("server")).await? {
+async fn fetch_runs(opened: &mut RawConnection) -> Result<Vec<Run>, RedisError> {
+    let infos: Vec<String> = match opened.query(cmd("INFO").arg("server")).await? {
         Value::Map(infos) => {
             let infos = infos.into_iter().map(|(_address, info)| from_redis_value(info));
             infos.collect::<Result<_, _>>()?

@@ -24,7 +24,7 @@ use super::{
 use crate::{
     protocol::error::Failure,
     rt::{clock, lock},
-    transport::redis_rs::Transport,
+    transport::redis_rs::RedisRsConnection,
     types::SmallList,
 };
 
@@ -34,7 +34,7 @@ const FEW: usize = 4;
 pub(crate) struct LibraryDriver {
     lane: Weak<SharedLane>,
     connection: Arc<Connection>,
-    transport: Transport,
+    transport: RedisRsConnection,
     /// So many may be under way.
     room: usize,
     calls: Calls,
@@ -85,7 +85,7 @@ impl LibraryDriver {
     pub(crate) fn new(
         lane: Weak<SharedLane>,
         connection: Arc<Connection>,
-        transport: Transport,
+        transport: RedisRsConnection,
         room: usize,
     ) -> Self {
         let calls = Calls::default();
@@ -135,7 +135,7 @@ impl LibraryDriver {
                 match call.as_mut().poll(cx) {
                     Poll::Pending => self.calls.push(call),
                     // The connection had ended while nothing was under way: another may be tried.
-                    Poll::Ready((number, Err(failure))) if failure.ends_connection() => {
+                    Poll::Ready((number, Err(failure))) if failure.breaks_connection() => {
                         unsent.extend(connection.take_back(number, &failure));
                     }
                     Poll::Ready((number, replies)) => {
@@ -217,7 +217,7 @@ mod tests {
     #[test]
     fn answers_that_have_come_are_taken_in_the_order_of_their_calls() {
         let mut calls = Calls::default();
-        let call = |number| Box::pin(ready((number, Err(Failure::Shape))));
+        let call = |number| Box::pin(ready((number, Err(Failure::UnexpectedReply))));
         (0..10).for_each(|number| calls.push(call(number)));
         for number in 0..20 {
             let answered = calls.next_answered(&mut Context::from_waker(Waker::noop()));

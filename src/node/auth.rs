@@ -8,8 +8,8 @@ use redis::{RedisConnectionInfo, RedisError};
 
 use super::{Kind, Node};
 use crate::transport::{
-    Source,
-    auth::{Access, Credentials, Provider},
+    Connector,
+    auth::{AuthConfig, Credentials, CredentialsProvider},
 };
 
 impl Node {
@@ -69,7 +69,7 @@ impl Node {
         A: Future<Output = Result<Credentials, E>> + Send + 'static,
         E: Into<Box<dyn StdError + Send + Sync>>,
     {
-        let provider = Provider::new(provider);
+        let provider = CredentialsProvider::new(provider);
         self.let_in("credentials", |access| access.provider = Some(provider))
     }
 
@@ -127,15 +127,15 @@ impl Node {
     }
 
     /// Changes what lets connections in.
-    fn let_in(self, what: &str, change: impl FnOnce(&mut Access)) -> Self {
-        self.changed(what, |source| source.with_access(change))
+    fn let_in(self, what: &str, change: impl FnOnce(&mut AuthConfig)) -> Self {
+        self.changed(what, |source| source.with_auth(change))
     }
 
     /// Changes the source, or notes why that cannot be: the manager's builder tells it.
     fn changed(
         mut self,
         what: &str,
-        change: impl FnOnce(Source) -> Option<Result<Source, RedisError>>,
+        change: impl FnOnce(Connector) -> Option<Result<Connector, RedisError>>,
     ) -> Self {
         let changed = match &self.kind {
             Kind::Redis(source) => change(source.clone()),

@@ -79,7 +79,7 @@ impl Node {
                 let place = (name(), index);
                 let told = (recovered, on_release);
                 let lane = Lane::new(place, servers, source_of, known, settings, told);
-                let own = Some(source).filter(|source| source.can_hear());
+                let own = Some(source).filter(|source| source.supports_pubsub());
                 let subscriber = self.notices.as_ref().or(own).map(|source| {
                     Subscriber::new(name(), index, source.clone(), database, settings, on_notice)
                 });

@@ -123,7 +123,7 @@ impl Questions<'_> {
         end: u64,
     ) -> Result<Facts, Failure> {
         let mut replies = replies.into_iter();
-        let mut next = || replies.next().unwrap_or(Err(Failure::Shape));
+        let mut next = || replies.next().unwrap_or(Err(Failure::UnexpectedReply));
         let (rights, refusal) = read_rights(next())?;
         let info = next();
         let (mut servers, silence) = match info.and_then(|info| read_servers(info, start, end)) {
@@ -145,7 +145,7 @@ impl Questions<'_> {
             let settings = next().and_then(read::<HashMap<String, String>>);
             let setting = settings.map(|mut settings| settings.remove("appendfsync"));
             setting
-                .and_then(|found| found.ok_or(Failure::Shape))
+                .and_then(|found| found.ok_or(Failure::UnexpectedReply))
                 .map_err(|failure| failure.to_string())
         });
         Ok(Facts { servers, silence, appendfsync, rights })
@@ -211,7 +211,7 @@ fn read<T: FromRedisValue>(reply: Value) -> Result<T, Failure> {
 }
 
 async fn one(lane: &Lane, command: Cmd) -> Result<Value, Failure> {
-    lane.query(&[command]).await?.pop().unwrap_or(Err(Failure::Shape))
+    lane.query(&[command]).await?.pop().unwrap_or(Err(Failure::UnexpectedReply))
 }
 
 /// Whether the command was refused for its keys: the user may not use them, or another server of a cluster has them.

@@ -21,7 +21,7 @@ use crate::{
     config::parse::urls,
     error::{Error, NodeError, Result},
     protocol::{error::Failure, message},
-    transport::{Source, tls_provider, url},
+    transport::{Connector, tls_provider, url},
 };
 
 /// One Redis deployment that votes on locks, or an in-memory replacement.
@@ -41,14 +41,14 @@ use crate::{
 pub struct Node {
     name: Arc<str>,
     kind: Kind,
-    notices: Option<Source>,
+    notices: Option<Connector>,
     /// What was asked of it in vain.
     fault: Option<Arc<str>>,
 }
 
 #[derive(Clone)]
 enum Kind {
-    Redis(Source),
+    Redis(Connector),
     Memory(Arc<Store>),
 }
 
@@ -77,7 +77,7 @@ impl Node {
     /// [`Error::Config`](crate::Error::Config) if the URL is invalid, or needs a feature that is not enabled. The
     /// message says how to fix it, and never repeats credentials.
     pub fn open(url: impl AsRef<str>) -> Result<Self> {
-        Ok(Self::from_source(Source::url(url.as_ref())?))
+        Ok(Self::from_source(Connector::url(url.as_ref())?))
     }
 
     /// Creates a node from the `redis://` or `rediss://` URLs of some servers of a Redis Cluster. Name several: the
@@ -104,11 +104,11 @@ impl Node {
     /// [`Error::Config`](crate::Error::Config) if there is no URL, if one is invalid, if they contradict one another,
     /// or if the feature `cluster` is not enabled.
     pub fn cluster<U: AsRef<str>>(urls: impl IntoIterator<Item = U>) -> Result<Self> {
-        let servers = url::read_servers(urls)?;
+        let servers = url::parse_servers(urls)?;
         if servers.is_empty() {
             return Err(Error::config("a cluster needs the URL of at least one of its servers"));
         }
-        Ok(Self::from_source(Source::cluster(servers)?))
+        Ok(Self::from_source(Connector::cluster(servers)?))
     }
 
     /// Creates a node from the `redis://` or `rediss://` URLs of Sentinels, with *their* users and passwords, and the
@@ -139,11 +139,11 @@ impl Node {
         urls: impl IntoIterator<Item = U>,
         master_name: impl AsRef<str>,
     ) -> Result<Self> {
-        let sentinels = url::read_sentinels(urls)?;
+        let sentinels = url::parse_sentinels(urls)?;
         let name = master_name.as_ref();
         url::check_master_name(name)?;
         let settings = RedisConnectionInfo::default();
-        Ok(Self::from_source(Source::sentinel(sentinels, name.to_owned(), settings)?))
+        Ok(Self::from_source(Connector::sentinel(sentinels, name.to_owned(), settings)?))
     }
 
     /// Creates an in-memory node, which behaves like a server.
@@ -170,7 +170,7 @@ impl Node {
     ///
     /// [`Error::Config`](crate::Error::Config) if the URL is invalid, or needs a TLS feature that is not enabled.
     pub fn with_notices(mut self, url: impl AsRef<str>) -> Result<Self> {
-        let notices = Source::url(url.as_ref())?;
+        let notices = Connector::url(url.as_ref())?;
         if let Kind::Redis(source) = &self.kind
             && source.is_anonymous()
         {
@@ -199,7 +199,7 @@ impl Node {
         if let Kind::Redis(source) = self.kind {
             self.kind = Kind::Redis(source.without_client_info());
         }
-        self.notices = self.notices.map(Source::without_client_info);
+        self.notices = self.notices.map(Connector::without_client_info);
         self
     }
 
@@ -228,10 +228,10 @@ impl Node {
 
     #[cfg(test)]
     pub(crate) fn simulated(server: Arc<crate::simulation::Server>) -> Self {
-        Self::from_source(Source::Simulated(server))
+        Self::from_source(Connector::Simulated(server))
     }
 
-    fn from_source(source: Source) -> Self {
+    fn from_source(source: Connector) -> Self {
         Self { name: source.name().into(), kind: Kind::Redis(source), notices: None, fault: None }
     }
 
@@ -240,7 +240,7 @@ impl Node {
     pub(crate) fn places(&self) -> Vec<Cow<'_, str>> {
         match &self.kind {
             Kind::Redis(source) if source.is_anonymous() => source.pool().into_iter().collect(),
-            _ => url::places(&self.name),
+            _ => url::canonical_addresses(&self.name),
         }
     }
 
@@ -256,7 +256,7 @@ impl Node {
             Kind::Redis(source) => Some(source),
             Kind::Memory(_) => None,
         };
-        let is_tls = source.into_iter().chain(&self.notices).any(Source::is_tls);
+        let is_tls = source.into_iter().chain(&self.notices).any(Connector::is_tls);
         if !is_tls || tls_provider::has_provider() {
             return Ok(());
         }
@@ -265,7 +265,7 @@ impl Node {
 
     /// That the node answered something else than was asked.
     pub(crate) fn odd_answer(&self) -> NodeError {
-        NodeError::new(&self.name, Failure::Shape)
+        NodeError::new(&self.name, Failure::UnexpectedReply)
     }
 
     /// That the node gave no answer in the time that a caller had.
@@ -285,19 +285,20 @@ impl Node {
 
     /// Whether the node replaces its masters by their replicas: it is a cluster or a deployment under Sentinel.
     pub(crate) const fn fails_over(&self) -> bool {
-        matches!(&self.kind, Kind::Redis(source) if source.fails_over())
+        matches!(&self.kind, Kind::Redis(source) if source.has_failover())
     }
 
     /// Whether release notices are heard with the same credentials that the lane has.
     pub(crate) const fn hears_as_it_asks(&self) -> bool {
-        self.notices.is_none() && matches!(&self.kind, Kind::Redis(source) if source.can_hear())
+        self.notices.is_none()
+            && matches!(&self.kind, Kind::Redis(source) if source.supports_pubsub())
     }
 }
 
 /// What a message tells of a release.
 #[cfg(feature = "model")]
 pub(crate) fn read_release(payload: &[u8]) -> Option<(u64, Option<i64>)> {
-    message::Message::read(payload).map(|message| (message.token, message.database))
+    message::ReleaseMessage::parse(payload).map(|message| (message.token, message.database))
 }
 
 impl fmt::Debug for Node {

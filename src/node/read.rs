@@ -84,7 +84,7 @@ impl Search<'_> {
         }
         let mut replies = lane.query(&looks).await?.into_iter();
         let mut next = || -> Result<Vec<u8>, Failure> {
-            match replies.next().unwrap_or(Err(Failure::Shape)) {
+            match replies.next().unwrap_or(Err(Failure::UnexpectedReply)) {
                 Ok(value) => decode_reply(value),
                 Err(failure) if is_none_of_ours(&failure) => Ok(Vec::new()),
                 Err(failure) => Err(failure),
@@ -127,11 +127,11 @@ async fn servers(lane: &Lane) -> Result<Vec<Option<String>>, Failure> {
         return Ok(vec![None]);
     }
     let replies = lane.query(&[cmd("INFO").arg("server").take()]).await?.pop();
-    match replies.unwrap_or(Err(Failure::Shape))? {
+    match replies.unwrap_or(Err(Failure::UnexpectedReply))? {
         Value::Map(infos) => {
             infos.into_iter().map(|(address, _)| decode_reply(address).map(Some)).collect()
         }
-        _ => Err(Failure::Shape),
+        _ => Err(Failure::UnexpectedReply),
     }
 }
 
@@ -258,6 +258,6 @@ pub(crate) async fn of_lane(lane: &Lane, keys: &[Key]) -> Option<Vec<u64>> {
     }
     let reply = lane.query(&[question]).await.ok()?.pop();
     let counts: Vec<(Vec<u8>, u64)> =
-        from_redis_value(reply.unwrap_or(Err(Failure::Shape)).ok()?).ok()?;
+        from_redis_value(reply.unwrap_or(Err(Failure::UnexpectedReply)).ok()?).ok()?;
     Some(counts.into_iter().map(|(_, count)| count).collect())
 }

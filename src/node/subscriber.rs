@@ -23,11 +23,11 @@ use tokio::{
 use crate::{
     protocol::{
         error::Failure,
-        message::{Database, Message},
+        message::{Database, ReleaseMessage},
     },
     rt::{self, background::Background, lock, timeout::stall_tolerant_timeout},
     targets,
-    transport::Source,
+    transport::Connector,
     types::{SmallList, key::Key, retry::doubled, settings::Settings},
 };
 
@@ -66,7 +66,7 @@ pub(crate) struct Subscriber {
 struct SharedSubscriber {
     name: Arc<str>,
     index: usize,
-    source: Source,
+    source: Connector,
     /// Where the locks are: messages may be heard at another.
     database: Arc<Database>,
     node_timeout: Duration,
@@ -122,7 +122,7 @@ impl Subscriber {
     pub(crate) fn new(
         name: Arc<str>,
         index: usize,
-        source: Source,
+        source: Connector,
         database: Arc<Database>,
         settings: &Settings,
         on_notice: OnNotice,
@@ -283,7 +283,7 @@ impl SharedSubscriber {
             }
             Ok::<_, std::convert::Infallible>(())
         };
-        let patience = self.source.patience(self.node_timeout);
+        let patience = self.source.connect_timeout(self.node_timeout);
         let opening = pin!(self.source.connect_for_pushes(on_notice, self.node_timeout));
         let opened = stall_tolerant_timeout(patience, opening).await;
         opened.unwrap_or(Err(Failure::TimedOut(patience)))
@@ -295,9 +295,9 @@ impl SharedSubscriber {
         let Ok(channel) = str::from_utf8(channel) else { return };
         let key = lock(&self.state).wanted.get(channel).map(|wanted| wanted.key.clone());
         let Some(key) = key else { return };
-        let notice = match Message::read(payload) {
+        let notice = match ReleaseMessage::parse(payload) {
             Some(message) if self.database.is_foreign(message) => return,
-            Some(Message { token, .. }) => Notice::Released { token },
+            Some(ReleaseMessage { token, .. }) => Notice::Released { token },
             // It is still a reason to look.
             None => Notice::Missed,
         };

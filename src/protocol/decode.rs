@@ -16,13 +16,13 @@ use crate::{
 };
 
 /// The release succeeded, but the user may not publish.
-const UNANNOUNCED: i64 = 5;
+const RELEASED_UNANNOUNCED: i64 = 5;
 /// What `PTTL` says of a key that does not exist.
 const NO_SUCH_KEY: i64 = -2;
 
 /// Decodes the reply to `command`. The connection has already checked its request ID.
 pub(crate) fn decode(command: Command, reply: &Value) -> Result<Response, RedisError> {
-    let answer = match (command, reply) {
+    let response = match (command, reply) {
         (Command::Acquire { .. }, Value::Okay) => Some(Response::Granted { token: 0 }),
         // The usual results are the request ID alone, which saves the server a table.
         (Command::Acquire { proposal, .. }, Value::BulkString(_)) => {
@@ -33,69 +33,69 @@ pub(crate) fn decode(command: Command, reply: &Value) -> Result<Response, RedisE
         }
         (_, Value::Array(fields)) => match fields.get(1..).unwrap_or_default() {
             [Value::Int(1), token] => number(token).map(|token| Response::Granted { token }),
-            [Value::Int(2), token, pttl] => ours(token, pttl),
+            [Value::Int(2), token, pttl] => decode_ours(token, pttl),
             [Value::Int(code @ (0 | 6 | 7)), Value::Int(pttl), holder] => {
-                refused(*code, *pttl, holder, None)
+                decode_refused(*code, *pttl, holder, None)
             }
             [Value::Int(code @ (0 | 6 | 7)), Value::Int(pttl), holder, name] => {
-                refused(*code, *pttl, holder, Some(name))
+                decode_refused(*code, *pttl, holder, Some(name))
             }
             [Value::Int(-1)] => Some(Response::Gone),
             [Value::Int(-2)] => Some(Response::Ended),
-            [Value::Int(UNANNOUNCED)] => Some(Response::Released(ReleaseReply::Deleted)),
+            [Value::Int(RELEASED_UNANNOUNCED)] => Some(Response::Released(ReleaseReply::Deleted)),
             [Value::Int(-1), counter] => {
-                released(counter, |counter| ReleaseReply::Gone { counter })
+                decode_released(counter, |counter| ReleaseReply::Gone { counter })
             }
             [Value::Int(-3), counter] => {
-                released(counter, |counter| ReleaseReply::NotOurs { counter })
+                decode_released(counter, |counter| ReleaseReply::NotOurs { counter })
             }
-            [Value::Int(4), rest @ ..] => seen(rest),
+            [Value::Int(4), rest @ ..] => decode_key_state(rest),
             _ => None,
         },
         _ => None,
     };
-    answer.ok_or_else(|| (ErrorKind::UnexpectedReturnType, "unexpected reply of a script").into())
+    response.ok_or_else(|| (ErrorKind::UnexpectedReturnType, "unexpected reply of a script").into())
 }
 
 /// Whether the reply says that the user may not announce releases.
 pub(crate) fn is_unannounced(reply: &Value) -> bool {
-    matches!(reply, Value::Array(fields) if matches!(**fields, [_, Value::Int(UNANNOUNCED)]))
+    matches!(reply, Value::Array(fields) if matches!(**fields, [_, Value::Int(RELEASED_UNANNOUNCED)]))
 }
 
-fn ours(token: &Value, pttl: &Value) -> Option<Response> {
+fn decode_ours(token: &Value, pttl: &Value) -> Option<Response> {
     // A key without expiry (somebody's PERSIST) or about to go counts as having nothing left.
     let Value::Int(pttl) = pttl else { return None };
     let expires_in = Duration::from_millis(u64::try_from(*pttl).unwrap_or(0));
     Some(Response::Ours { token: number(token)?, expires_in })
 }
 
-fn refused(code: i64, pttl: i64, holder: &Value, name: Option<&Value>) -> Option<Response> {
+fn decode_refused(code: i64, pttl: i64, holder: &Value, name: Option<&Value>) -> Option<Response> {
     let expires_in = u64::try_from(pttl).ok().map(Duration::from_millis);
     let holder = String::from_utf8_lossy(bytes(holder)?).into_owned();
     // Other programs may write values of this form with names that are none.
     let name = name.and_then(bytes).and_then(|name| str::from_utf8(name).ok());
     let name = name.filter(|name| is_holder_name(name)).map(str::to_owned);
-    let whose = match code {
+    let conflict = match code {
         6 => Conflict::SameOwner,
         7 => Conflict::Done,
         _ => Conflict::OtherOwner,
     };
-    Some(Response::Refused { expires_in, holder, name, conflict: whose })
+    Some(Response::Refused { expires_in, holder, name, conflict })
 }
 
-fn released(counter: &Value, how: impl FnOnce(u64) -> ReleaseReply) -> Option<Response> {
-    number(counter).map(how).map(Response::Released)
+fn decode_released(counter: &Value, variant: impl FnOnce(u64) -> ReleaseReply) -> Option<Response> {
+    number(counter).map(variant).map(Response::Released)
 }
 
-fn seen(fields: &[Value]) -> Option<Response> {
-    let [value, Value::Int(pttl), token, id, letter] = fields else { return None };
+fn decode_key_state(fields: &[Value]) -> Option<Response> {
+    let [value, Value::Int(pttl), token, id, state] = fields else { return None };
     let value = OwnerToken::from_stored(bytes(value)?);
     Some(Response::Inspected(KeyState {
         value: Some(value).filter(|_| *pttl != NO_SUCH_KEY),
         expires_in: u64::try_from(*pttl).ok().map(Duration::from_millis),
         token: number(token)?,
         id: AttemptId::parse(std::str::from_utf8(bytes(id)?).ok()?)?,
-        is_held: bytes(letter)? == b"h",
+        is_held: bytes(state)? == b"h",
     }))
 }
 
@@ -132,7 +132,7 @@ impl RequestId {
     pub(crate) fn is_echoed_by(self, reply: &Value) -> bool {
         let echo = match reply {
             Value::Array(fields) => fields.first(),
-            alone => Some(alone),
+            scalar => Some(scalar),
         };
         let mut digits = itoa::Buffer::new();
         echo.and_then(bytes) == Some(digits.format(self.0).as_bytes())
@@ -179,22 +179,22 @@ mod tests {
     fn a_holder_without_expiry_is_refused_without_a_time() {
         let reply = Value::Array(vec![int(0), int(-1), Value::BulkString(b"ab".to_vec())]);
         let (holder, name) = ("ab".into(), None);
-        let whose = Conflict::OtherOwner;
-        let refused = Response::Refused { expires_in: None, holder, name, conflict: whose };
+        let conflict = Conflict::OtherOwner;
+        let refused = Response::Refused { expires_in: None, holder, name, conflict };
         assert_eq!(decode(&reply).unwrap(), refused);
     }
 
     #[test]
     fn a_refusal_tells_what_may_be_a_holders_name_and_nothing_else() {
-        let told = |name: &[u8]| {
+        let decoded_name = |name: &[u8]| {
             let text = |bytes: &[u8]| Value::BulkString(bytes.to_vec());
             let reply = Value::Array(vec![int(0), int(5), text(b"ab"), text(name)]);
             let Ok(Response::Refused { name, .. }) = decode(&reply) else { panic!("a refusal") };
             name
         };
-        assert_eq!(told(b"db1-4711").as_deref(), Some("db1-4711"));
+        assert_eq!(decoded_name(b"db1-4711").as_deref(), Some("db1-4711"));
         for wrong in [&b""[..], b"\xff", b"a\x1b[2J", "a\u{85}".as_bytes(), &[b'x'; 65]] {
-            assert_eq!(told(wrong), None, "{wrong:?}");
+            assert_eq!(decoded_name(wrong), None, "{wrong:?}");
         }
     }
 
@@ -244,20 +244,20 @@ mod tests {
         ) {
             let bulk = Value::BulkString(holder.clone());
             let expires_in = u64::try_from(pttl).ok().map(Duration::from_millis);
-            let refused = Value::Array(vec![int(0), int(pttl), bulk.clone()]);
+            let decode_refused = Value::Array(vec![int(0), int(pttl), bulk.clone()]);
             let holder = String::from_utf8_lossy(&holder).into_owned();
-            let (name, whose) = (None, Conflict::OtherOwner);
+            let (name, conflict) = (None, Conflict::OtherOwner);
             prop_assert_eq!(
-                decode(&refused).unwrap(),
-                Response::Refused { expires_in, holder, name, conflict: whose }
+                decode(&decode_refused).unwrap(),
+                Response::Refused { expires_in, holder, name, conflict }
             );
             let granted = decode(&Value::Array(vec![int(1), int(token)])).ok();
             prop_assert_eq!(granted, u64::try_from(token).ok().map(|token| Response::Granted { token }));
-            let ours = decode(&Value::Array(vec![int(2), int(token), int(pttl)]));
-            prop_assert_eq!(ours.is_ok(), token >= 0);
-            let [id, letter] = [&b"a1"[..], b"h"].map(|text| Value::BulkString(text.to_vec()));
-            let seen = decode(&Value::Array(vec![int(4), bulk, int(pttl), int(token), id, letter]));
-            prop_assert_eq!(seen.is_ok(), token >= 0);
+            let decode_ours = decode(&Value::Array(vec![int(2), int(token), int(pttl)]));
+            prop_assert_eq!(decode_ours.is_ok(), token >= 0);
+            let [id, state] = [&b"a1"[..], b"h"].map(|text| Value::BulkString(text.to_vec()));
+            let decode_key_state = decode(&Value::Array(vec![int(4), bulk, int(pttl), int(token), id, state]));
+            prop_assert_eq!(decode_key_state.is_ok(), token >= 0);
         }
     }
 }

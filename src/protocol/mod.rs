@@ -12,7 +12,7 @@ use redis::{Cmd, Script, Value};
 
 use self::{
     decode::RequestId,
-    message::Message,
+    message::ReleaseMessage,
     resp::{Arguments, pack},
 };
 use crate::{
@@ -38,15 +38,15 @@ pub(crate) enum Encoding {
     /// By its text.
     Text,
     /// Not at all: a plain `SET`, which takes an unfenced lock if that is free, but does not tell whose it is if not.
-    Plain,
+    PlainSet,
 }
 
 impl Encoding {
     /// How the command is put again, if the reply asks for it.
-    pub(crate) fn after(self, reply: Result<&Value, Option<&str>>) -> Option<Self> {
+    pub(crate) fn fallback(self, reply: Result<&Value, Option<&str>>) -> Option<Self> {
         match (self, reply) {
             // Another's: the script tells whose, also where memory is too short for a lock.
-            (Self::Plain, Ok(Value::Nil) | Err(Some("OOM"))) => Some(Self::Hash),
+            (Self::PlainSet, Ok(Value::Nil) | Err(Some("OOM"))) => Some(Self::Hash),
             (Self::Hash, Err(Some("NOSCRIPT"))) => Some(Self::Text),
             _ => None,
         }
@@ -58,7 +58,7 @@ impl Encoding {
 pub(crate) enum Delivery {
     AtMostOnce,
     /// The connection sends it again by itself if the reply is lost.
-    AnyTimes,
+    AtLeastOnce,
 }
 
 /// What a command must know of the connection that it goes down.
@@ -68,100 +68,101 @@ pub(crate) struct Route {
     /// The database that it leads to, as far as that is known.
     pub(crate) database: Option<i64>,
     /// The user may announce releases, as far as that is known.
-    pub(crate) announces: bool,
+    pub(crate) can_publish: bool,
 }
 
 /// A command about somebody's key, owner and attempt, as it is put to a server.
-pub(crate) struct Encoded<'a> {
+pub(crate) struct EncodedCommand<'a> {
     pub(crate) command: Command,
-    pub(crate) whose: &'a Identity,
+    pub(crate) identity: &'a Identity,
     pub(crate) encoding: Encoding,
     pub(crate) route: Route,
     pub(crate) request_id: RequestId,
 }
 
-impl Encoded<'_> {
+impl EncodedCommand<'_> {
     /// Writes the command behind others.
     pub(crate) fn write(&self, out: &mut Vec<u8>) {
-        pack(out, |words| self.spell(words));
+        pack(out, |args| self.write_args(args));
     }
 
     /// The command for a connection of the library's.
     pub(crate) fn cmd(&self) -> Cmd {
         let mut cmd = Cmd::new();
-        self.spell(&mut cmd);
+        self.write_args(&mut cmd);
         cmd
     }
 
-    fn spell(&self, words: &mut impl Arguments) {
-        let Identity { key, owner, id } = self.whose;
-        let kept_for = |ttl| key.fence.as_ref().map_or(0, |fence| millis(fence.retention_for(ttl)));
+    fn write_args(&self, args: &mut impl Arguments) {
+        let Identity { key, owner, id } = self.identity;
+        let fence_ttl =
+            |ttl| key.fence.as_ref().map_or(0, |fence| millis(fence.retention_for(ttl)));
         match self.command {
-            Command::Acquire { ttl, .. } if self.encoding == Encoding::Plain => {
-                words.text("SET").text(key.lock_name()).text(owner.as_str());
-                words.text("NX").text("PX").number(millis(ttl));
+            Command::Acquire { ttl, .. } if self.encoding == Encoding::PlainSet => {
+                args.text("SET").text(key.lock_name()).text(owner.as_str());
+                args.text("NX").text("PX").number(millis(ttl));
                 return;
             }
             Command::Acquire { ttl, proposal } => {
-                self.spell_script(words);
-                words.text(owner.as_str()).number(millis(ttl));
-                words.number(proposal).number(kept_for(ttl));
+                self.write_script_args(args);
+                args.text(owner.as_str()).number(millis(ttl));
+                args.number(proposal).number(fence_ttl(ttl));
                 if !id.is_empty() {
-                    words.text(&id.to_hex());
+                    args.text(&id.to_hex());
                 }
             }
             Command::Touch { ttl, token, mode } => {
                 let ttl = ttl.unwrap_or_default();
-                self.spell_script(words);
-                words.text(owner.as_str()).number(millis(ttl)).number(token);
-                words.number(kept_for(ttl)).text(&id.to_hex()).text(text_of(mode));
+                self.write_script_args(args);
+                args.text(owner.as_str()).number(millis(ttl)).number(token);
+                args.number(fence_ttl(ttl)).text(&id.to_hex()).text(touch_mode_arg(mode));
             }
             Command::Release { release_id: announced, keep } => {
-                self.spell_release(announced, keep, words)
+                self.write_release_args(announced, keep, args)
             }
-            Command::Inspect => self.spell_script(words),
+            Command::Inspect => self.write_script_args(args),
         }
-        words.number(self.request_id.get());
+        args.number(self.request_id.get());
     }
 
     /// Names the script and its keys.
-    fn spell_script(&self, words: &mut impl Arguments) {
-        let key = &self.whose.key;
-        let (script, text) = script_of(self.command);
+    fn write_script_args(&self, args: &mut impl Arguments) {
+        let key = &self.identity.key;
+        let (script, text) = script_for(self.command);
         match self.encoding {
-            Encoding::Hash => words.text("EVALSHA").text(script.get_hash()),
-            Encoding::Text | Encoding::Plain => words.text("EVAL").text(text),
+            Encoding::Hash => args.text("EVALSHA").text(script.get_hash()),
+            Encoding::Text | Encoding::PlainSet => args.text("EVAL").text(text),
         };
         match key.fence {
-            Some(_) => words.text("2").text(key.lock_name()).text(key.fence_name()),
-            None => words.text("1").text(key.lock_name()),
+            Some(_) => args.text("2").text(key.lock_name()).text(key.fence_name()),
+            None => args.text("1").text(key.lock_name()),
         };
     }
 
-    fn spell_release(
+    fn write_release_args(
         &self,
         announced: Option<u64>,
         keep: Option<Keep>,
-        words: &mut impl Arguments,
+        args: &mut impl Arguments,
     ) {
-        let Identity { key, owner, id } = self.whose;
-        self.spell_script(words);
-        words.text(owner.as_str());
-        match announced.and_then(|token| notice(token, keep, self.route)) {
-            Some(message) => words.text(key.channel()).bytes(&message.payload()),
-            None => words.text("").text(""),
+        let Identity { key, owner, id } = self.identity;
+        self.write_script_args(args);
+        args.text(owner.as_str());
+        match announced.and_then(|token| release_message(token, keep, self.route)) {
+            Some(message) => args.text(key.channel()).bytes(&message.payload()),
+            None => args.text("").text(""),
         };
-        let again = announced.is_some() && self.route.delivery == Delivery::AnyTimes;
-        if !id.is_empty() || again || keep.is_some() {
-            words.text(&id.to_hex()).number(key.fence.as_ref().and(announced).unwrap_or_default());
-            words.number(keep.map_or(0, |keep| millis(keep.duration)));
-            words.text(if again { "again" } else { "" });
-            words.text(keep.map_or("", |keep| keep.mark.prefix()));
+        let may_repeat = announced.is_some() && self.route.delivery == Delivery::AtLeastOnce;
+        if !id.is_empty() || may_repeat || keep.is_some() {
+            args.text(&id.to_hex()).number(key.fence.as_ref().and(announced).unwrap_or_default());
+            args.number(keep.map_or(0, |keep| millis(keep.duration)));
+            args.text(if may_repeat { "again" } else { "" });
+            args.text(keep.map_or("", |keep| keep.mark.prefix()));
         }
     }
 }
 
-const fn script_of(command: Command) -> (&'static LazyLock<Script>, &'static str) {
+const fn script_for(command: Command) -> (&'static LazyLock<Script>, &'static str) {
     match command {
         Command::Acquire { .. } => (&ACQUIRE, ACQUIRE_TEXT),
         Command::Touch { .. } => (&TOUCH, TOUCH_TEXT),
@@ -170,7 +171,7 @@ const fn script_of(command: Command) -> (&'static LazyLock<Script>, &'static str
     }
 }
 
-const fn text_of(mode: TouchMode) -> &'static str {
+const fn touch_mode_arg(mode: TouchMode) -> &'static str {
     match mode {
         TouchMode::Raise => "raise",
         TouchMode::Extend => "extend",
@@ -180,9 +181,9 @@ const fn text_of(mode: TouchMode) -> &'static str {
 }
 
 /// What a release announces. For what is kept, nobody is woken.
-fn notice(token: u64, keep: Option<Keep>, route: Route) -> Option<Message> {
-    let tells = route.announces && keep.is_none_or(Keep::is_announced);
-    tells.then_some(Message { token, database: route.database })
+fn release_message(token: u64, keep: Option<Keep>, route: Route) -> Option<ReleaseMessage> {
+    let publishes = route.can_publish && keep.is_none_or(Keep::is_announced);
+    publishes.then_some(ReleaseMessage { token, database: route.database })
 }
 
 /// The text and the hash of the scripts: acquire, touch, release and inspect.
@@ -207,8 +208,8 @@ mod tests {
         token::OwnerToken,
     };
 
-    const RANDOM: [&str; 3] = ["'PTTL'", "'TTL'", "'TIME'"];
-    const WRITING: [&str; 5] = ["'SET'", "'DEL'", "'PEXPIRE'", "'INCR", "'PUBLISH'"];
+    const NONDETERMINISTIC: [&str; 3] = ["'PTTL'", "'TTL'", "'TIME'"];
+    const WRITE_COMMANDS: [&str; 5] = ["'SET'", "'DEL'", "'PEXPIRE'", "'INCR", "'PUBLISH'"];
 
     /// Redis 6 with `lua-replicate-commands no` refuses to write after what differs from server to server, unless
     /// the script says first that its writes be replicated.
@@ -218,33 +219,41 @@ mod tests {
             let code = text.lines().filter(|line| !line.trim_start().starts_with("--"));
             let code: Vec<_> = code.collect();
             // What a script returns at once it does not write after.
-            let differs = |line: &&str| !line.contains("return ") && has_one_of(line, &RANDOM);
-            let Some(at) = code.iter().position(differs) else { continue };
-            let (before, after) = code.split_at(at);
-            let says_so = before.iter().any(|line| line.contains("redis.replicate_commands()"));
-            let writes = after.iter().any(|line| has_one_of(line, &WRITING));
-            assert!(says_so || !writes, "{text}");
+            let is_nondeterministic =
+                |line: &&str| !line.contains("return ") && contains_any(line, &NONDETERMINISTIC);
+            let Some(index) = code.iter().position(is_nondeterministic) else { continue };
+            let (before, fallback) = code.split_at(index);
+            let replicates_effects =
+                before.iter().any(|line| line.contains("redis.replicate_commands()"));
+            let writes = fallback.iter().any(|line| contains_any(line, &WRITE_COMMANDS));
+            assert!(replicates_effects || !writes, "{text}");
         }
     }
 
-    fn has_one_of(line: &str, words: &[&str]) -> bool {
-        words.iter().any(|word| line.contains(word))
+    fn contains_any(line: &str, needles: &[&str]) -> bool {
+        needles.iter().any(|needle| line.contains(needle))
     }
 
     #[test]
     fn a_release_names_its_database_and_its_channel_if_it_may() {
         let key = Arc::new(Key::new("", "k".into(), Fencing::default()).unwrap());
-        let whose = Identity { key, owner: OwnerToken::random(), id: AttemptId::EMPTY };
-        let release = |announces, database| {
-            let route = Route { delivery: Delivery::AtMostOnce, database, announces };
+        let identity = Identity { key, owner: OwnerToken::random(), id: AttemptId::EMPTY };
+        let release = |can_publish, database| {
+            let route = Route { delivery: Delivery::AtMostOnce, database, can_publish };
             let command = Command::Release { release_id: Some(7), keep: None };
             let mut written = Vec::new();
             let request_id = RequestId::random();
-            Encoded { command, whose: &whose, encoding: Encoding::Hash, route, request_id }
-                .write(&mut written);
+            EncodedCommand {
+                command,
+                identity: &identity,
+                encoding: Encoding::Hash,
+                route,
+                request_id,
+            }
+            .write(&mut written);
             let text = String::from_utf8(written).unwrap();
-            let words: Vec<_> = text.split("\r\n").skip(2).step_by(2).map(str::to_owned).collect();
-            [6, 7].map(|at| words[at].clone())
+            let args: Vec<_> = text.split("\r\n").skip(2).step_by(2).map(str::to_owned).collect();
+            [6, 7].map(|index| args[index].clone())
         };
         assert_eq!(release(true, Some(3)), ["{k}:released", "7 3"]);
         assert_eq!(release(true, None), ["{k}:released", "7"]);

@@ -4,112 +4,114 @@
 
 use redis::{Cmd, PushKind, RedisError, Value, VerbatimFormat, parse_redis_value};
 
-const END: &[u8] = b"\r\n";
+const CRLF: &[u8] = b"\r\n";
 /// How many bytes a reply may have. The largest are lists of locks and foreign values, and have a thousandth of it.
-pub(crate) const LARGEST: usize = 16 << 20;
+pub(crate) const MAX_REPLY_SIZE: usize = 16 << 20;
 /// How deep lists may lie in lists: deeper than any server's.
-const DEEPEST: usize = 16;
+const MAX_DEPTH: usize = 16;
 
 /// Why there is no reply.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum NoReply {
+pub(crate) enum ParseError {
     /// The rest of it is still to come.
-    Rest,
+    Incomplete,
     /// It is no reply at all: what comes behind it cannot be told apart either.
-    Sense,
+    Invalid,
     /// It is larger than any that we ask for.
-    Room,
+    TooLarge,
 }
 
 /// Takes the first reply off what was received.
-pub(crate) fn take(received: &mut &[u8]) -> Result<Result<Value, RedisError>, NoReply> {
+pub(crate) fn parse_reply(received: &mut &[u8]) -> Result<Result<Value, RedisError>, ParseError> {
     let mut rest = *received;
-    let value = value(&mut rest, DEEPEST).map_err(|missing| match missing {
-        NoReply::Rest if received.len() > LARGEST => NoReply::Room,
-        missing => missing,
+    let value = value(&mut rest, MAX_DEPTH).map_err(|error| match error {
+        ParseError::Incomplete if received.len() > MAX_REPLY_SIZE => ParseError::TooLarge,
+        error => error,
     })?;
     *received = rest;
     Ok(value.extract_error())
 }
 
-fn value(rest: &mut &[u8], deepest: usize) -> Result<Value, NoReply> {
-    let whole = *rest;
+fn value(rest: &mut &[u8], max_depth: usize) -> Result<Value, ParseError> {
+    let input = *rest;
     let line = line(rest)?;
-    let (kind, text) = line.split_first().ok_or(NoReply::Sense)?;
+    let (kind, text) = line.split_first().ok_or(ParseError::Invalid)?;
     match kind {
         b':' => number(text).map(Value::Int),
         b'+' if text == b"OK" => Ok(Value::Okay),
         b'+' => Ok(Value::SimpleString(String::from_utf8_lossy(text).into_owned())),
         b'$' => Ok(match length(text)? {
-            Some(length) if length > LARGEST => return Err(NoReply::Room),
+            Some(length) if length > MAX_REPLY_SIZE => return Err(ParseError::TooLarge),
             Some(length) => Value::BulkString(bytes(rest, length)?.to_vec()),
             None => Value::Nil,
         }),
         b'*' => Ok(match length(text)? {
-            Some(count) => Value::Array(values(rest, count, deepest)?),
+            Some(count) => Value::Array(values(rest, count, max_depth)?),
             None => Value::Nil,
         }),
         b'_' => Ok(Value::Nil),
         b'%' => {
-            let count = length(text)?.ok_or(NoReply::Sense)?;
-            let mut all = values(rest, 2 * count, deepest)?.into_iter();
-            Ok(Value::Map((0..count).filter_map(|_| all.next().zip(all.next())).collect()))
+            let count = length(text)?.ok_or(ParseError::Invalid)?;
+            let mut items = values(rest, 2 * count, max_depth)?.into_iter();
+            Ok(Value::Map((0..count).filter_map(|_| items.next().zip(items.next())).collect()))
         }
-        b'>' => push(values(rest, length(text)?.ok_or(NoReply::Sense)?, deepest)?),
+        b'>' => push(values(rest, length(text)?.ok_or(ParseError::Invalid)?, max_depth)?),
         b'=' => {
-            let text = bytes(rest, length(text)?.ok_or(NoReply::Sense)?)?;
-            let text = text.strip_prefix(b"txt:").ok_or(NoReply::Sense)?;
+            let text = bytes(rest, length(text)?.ok_or(ParseError::Invalid)?)?;
+            let text = text.strip_prefix(b"txt:").ok_or(ParseError::Invalid)?;
             let text = String::from_utf8_lossy(text).into_owned();
             Ok(Value::VerbatimString { format: VerbatimFormat::Text, text })
         }
         // Only the library can make one of its errors.
-        b'-' => parse_redis_value(&whole[..line.len() + END.len()]).map_err(|_| NoReply::Sense),
-        _ => Err(NoReply::Sense),
+        b'-' => {
+            parse_redis_value(&input[..line.len() + CRLF.len()]).map_err(|_| ParseError::Invalid)
+        }
+        _ => Err(ParseError::Invalid),
     }
 }
 
-fn values(rest: &mut &[u8], count: usize, deepest: usize) -> Result<Vec<Value>, NoReply> {
-    let deepest = deepest.checked_sub(1).ok_or(NoReply::Sense)?;
-    (0..count).map(|_| value(rest, deepest)).collect()
+fn values(rest: &mut &[u8], count: usize, max_depth: usize) -> Result<Vec<Value>, ParseError> {
+    let max_depth = max_depth.checked_sub(1).ok_or(ParseError::Invalid)?;
+    (0..count).map(|_| value(rest, max_depth)).collect()
 }
 
 /// A RESP3 push. The command connection subscribes to nothing, so the kinds need not be told apart.
-fn push(mut data: Vec<Value>) -> Result<Value, NoReply> {
+fn push(mut data: Vec<Value>) -> Result<Value, ParseError> {
     if data.is_empty() {
-        return Err(NoReply::Sense);
+        return Err(ParseError::Invalid);
     }
     let kind = match data.remove(0) {
         Value::BulkString(kind) => PushKind::Other(String::from_utf8_lossy(&kind).into_owned()),
-        _ => return Err(NoReply::Sense),
+        _ => return Err(ParseError::Invalid),
     };
     Ok(Value::Push { kind, data })
 }
 
-fn line<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], NoReply> {
-    let end = rest.iter().position(|byte| *byte == END[0]).ok_or(NoReply::Rest)?;
+fn line<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], ParseError> {
+    let end = rest.iter().position(|byte| *byte == CRLF[0]).ok_or(ParseError::Incomplete)?;
     bytes(rest, end)
 }
 
 /// So many bytes, and the end of the line behind them.
-fn bytes<'a>(rest: &mut &'a [u8], length: usize) -> Result<&'a [u8], NoReply> {
-    let (bytes, behind) = rest.split_at_checked(length).ok_or(NoReply::Rest)?;
-    let (end, behind) = behind.split_at_checked(END.len()).ok_or(NoReply::Rest)?;
-    *rest = behind;
-    if end == END { Ok(bytes) } else { Err(NoReply::Sense) }
+fn bytes<'a>(rest: &mut &'a [u8], length: usize) -> Result<&'a [u8], ParseError> {
+    let (bytes, tail) = rest.split_at_checked(length).ok_or(ParseError::Incomplete)?;
+    let (end, tail) = tail.split_at_checked(CRLF.len()).ok_or(ParseError::Incomplete)?;
+    *rest = tail;
+    if end == CRLF { Ok(bytes) } else { Err(ParseError::Invalid) }
 }
 
 /// A length; `None`: there is nothing.
-fn length(text: &[u8]) -> Result<Option<usize>, NoReply> {
+fn length(text: &[u8]) -> Result<Option<usize>, ParseError> {
     Ok(usize::try_from(number(text)?).ok())
 }
 
-fn number(text: &[u8]) -> Result<i64, NoReply> {
-    str::from_utf8(text).ok().and_then(|text| text.parse().ok()).ok_or(NoReply::Sense)
+fn number(text: &[u8]) -> Result<i64, ParseError> {
+    str::from_utf8(text).ok().and_then(|text| text.parse().ok()).ok_or(ParseError::Invalid)
 }
 
 /// Takes the words of a command, in their order.
 pub(super) trait Arguments {
-    fn bytes(&mut self, word: &[u8]) -> &mut Self;
+    fn bytes(&mut self, arg: &[u8]) -> &mut Self;
 
     fn text(&mut self, text: &str) -> &mut Self {
         self.bytes(text.as_bytes())
@@ -121,42 +123,42 @@ pub(super) trait Arguments {
 }
 
 impl Arguments for Cmd {
-    fn bytes(&mut self, word: &[u8]) -> &mut Self {
-        self.arg(word)
+    fn bytes(&mut self, arg: &[u8]) -> &mut Self {
+        self.arg(arg)
     }
 }
 
 /// A command as a server reads it.
-pub(super) struct Packed<'a> {
+pub(super) struct PackedCommand<'a> {
     out: &'a mut Vec<u8>,
-    words: u8,
+    arg_count: u8,
 }
 
 /// Writes a command of fewer than a hundred words behind others.
-pub(super) fn pack(out: &mut Vec<u8>, write: impl FnOnce(&mut Packed<'_>)) {
+pub(super) fn pack(out: &mut Vec<u8>, write: impl FnOnce(&mut PackedCommand<'_>)) {
     // The number of the words comes first, and is known last.
-    let count_at = out.len() + 1;
+    let count_index = out.len() + 1;
     out.extend_from_slice(b"*0\r\n");
-    let mut packed = Packed { out, words: 0 };
+    let mut packed = PackedCommand { out, arg_count: 0 };
     write(&mut packed);
-    let words = packed.words;
-    out[count_at] = b'0' + words % 10;
-    if words >= 10 {
-        out.insert(count_at, b'0' + words / 10);
+    let arg_count = packed.arg_count;
+    out[count_index] = b'0' + arg_count % 10;
+    if arg_count >= 10 {
+        out.insert(count_index, b'0' + arg_count / 10);
     }
 }
 
-impl Arguments for Packed<'_> {
-    fn bytes(&mut self, word: &[u8]) -> &mut Self {
-        self.words += 1;
+impl Arguments for PackedCommand<'_> {
+    fn bytes(&mut self, arg: &[u8]) -> &mut Self {
+        self.arg_count += 1;
         // Nearly all words are short, and a head of a known size takes no call to be copied.
-        match u8::try_from(word.len()) {
+        match u8::try_from(arg.len()) {
             Ok(len @ 0..10) => self.out.extend([b'$', b'0' + len]),
             Ok(len @ 10..100) => self.out.extend([b'$', b'0' + len / 10, b'0' + len % 10]),
-            _ => self.out.extend(format!("${}", word.len()).bytes()),
+            _ => self.out.extend(format!("${}", arg.len()).bytes()),
         }
         self.out.extend_from_slice(b"\r\n");
-        self.out.extend_from_slice(word);
+        self.out.extend_from_slice(arg);
         self.out.extend_from_slice(b"\r\n");
         self
     }
@@ -168,8 +170,8 @@ mod tests {
 
     use super::*;
 
-    fn taken(mut received: &[u8]) -> Result<(Result<Value, RedisError>, &[u8]), NoReply> {
-        take(&mut received).map(|reply| (reply, received))
+    fn parse(mut received: &[u8]) -> Result<(Result<Value, RedisError>, &[u8]), ParseError> {
+        parse_reply(&mut received).map(|reply| (reply, received))
     }
 
     /// A reply as a server writes it.
@@ -181,7 +183,7 @@ mod tests {
             text.prop_map(|text| format!("-ERR {text}\r\n").into_bytes()),
             any::<Vec<u8>>().prop_map(|bytes| {
                 let head = format!("${}\r\n", bytes.len()).into_bytes();
-                [&head[..], &bytes, END].concat()
+                [&head[..], &bytes, CRLF].concat()
             }),
             Just(b"$-1\r\n".to_vec()),
             Just(b"*-1\r\n".to_vec()),
@@ -191,19 +193,20 @@ mod tests {
         ];
         scalar.prop_recursive(3, 24, 5, |inner| {
             let head = |kind: &str, count| format!("{kind}{count}\r\n").into_bytes();
-            let several = vec(inner, 0..5);
+            let list = vec(inner, 0..5);
             let push = prop_oneof![Just("tracking-redir-broken"), Just("news")]
                 .prop_map(|kind| format!("${}\r\n{kind}\r\n", kind.len()).into_bytes());
             prop_oneof![
-                several.clone().prop_map(move |all| [head("*", all.len()), all.concat()].concat()),
-                several.clone().prop_map(move |all| [
-                    head("%", all.len()),
-                    all.concat(),
-                    all.concat()
+                list.clone()
+                    .prop_map(move |items| [head("*", items.len()), items.concat()].concat()),
+                list.clone().prop_map(move |items| [
+                    head("%", items.len()),
+                    items.concat(),
+                    items.concat()
                 ]
                 .concat()),
-                (push, several).prop_map(move |(kind, all)| {
-                    [head(">", all.len() + 1), kind, all.concat()].concat()
+                (push, list).prop_map(move |(kind, items)| {
+                    [head(">", items.len() + 1), kind, items.concat()].concat()
                 }),
             ]
         })
@@ -211,52 +214,52 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_reply_is_read_as_the_library_reads_it(reply in reply(), behind: Vec<u8>) {
+        fn a_reply_is_read_as_the_library_reads_it(reply in reply(), tail: Vec<u8>) {
             let expected = parse_redis_value(&reply).unwrap().extract_error();
-            let received = [&reply[..], &behind].concat();
-            let (read, rest) = taken(&received).unwrap();
-            prop_assert_eq!(read, expected);
-            prop_assert_eq!(rest, &behind);
+            let received = [&reply[..], &tail].concat();
+            let (parsed, rest) = parse(&received).unwrap();
+            prop_assert_eq!(parsed, expected);
+            prop_assert_eq!(rest, &tail);
         }
 
         #[test]
         fn a_part_of_a_reply_waits_for_the_rest(reply in reply(), end: Index) {
             let part = &reply[..end.index(reply.len())];
-            prop_assert_eq!(taken(part).unwrap_err(), NoReply::Rest);
+            prop_assert_eq!(parse(part).unwrap_err(), ParseError::Incomplete);
         }
 
         #[test]
         fn noise_is_no_reason_to_panic(received: Vec<u8>) {
-            let _read = taken(&received);
+            let _parsed = parse(&received);
         }
     }
 
     #[test]
     fn a_reply_has_a_largest_size_which_is_told_by_its_first_line() {
         let head = |length: usize| format!("${length}\r\n").into_bytes();
-        assert_eq!(taken(&head(LARGEST)).unwrap_err(), NoReply::Rest);
-        assert_eq!(taken(&head(LARGEST + 1)).unwrap_err(), NoReply::Room);
-        assert_eq!(taken(&b"+".repeat(LARGEST)).unwrap_err(), NoReply::Rest);
-        let endless = [&b"*9000000000\r\n"[..], &b":1\r\n".repeat(LARGEST / 4)].concat();
-        assert_eq!(taken(&endless).unwrap_err(), NoReply::Room);
+        assert_eq!(parse(&head(MAX_REPLY_SIZE)).unwrap_err(), ParseError::Incomplete);
+        assert_eq!(parse(&head(MAX_REPLY_SIZE + 1)).unwrap_err(), ParseError::TooLarge);
+        assert_eq!(parse(&b"+".repeat(MAX_REPLY_SIZE)).unwrap_err(), ParseError::Incomplete);
+        let oversized = [&b"*9000000000\r\n"[..], &b":1\r\n".repeat(MAX_REPLY_SIZE / 4)].concat();
+        assert_eq!(parse(&oversized).unwrap_err(), ParseError::TooLarge);
     }
 
     #[test]
     fn what_is_no_reply_ends_the_connection() {
         let deep = b"*1\r\n".repeat(100);
         for received in [&b"HTTP/1.1 400\r\n"[..], b":x\r\n", b"$2\r\nabc\r\n", b"\r\n", &deep] {
-            assert_eq!(taken(received).unwrap_err(), NoReply::Sense);
+            assert_eq!(parse(received).unwrap_err(), ParseError::Invalid);
         }
     }
 
     proptest! {
         #[test]
-        fn a_command_is_written_as_the_library_writes_it(words in vec(vec(any::<u8>(), 0..300), 0..25), number: u64) {
+        fn a_command_is_written_as_the_library_writes_it(arg_count in vec(vec(any::<u8>(), 0..300), 0..25), number: u64) {
             let mut cmd = Cmd::new();
-            words.iter().fold(cmd.arg(number), |cmd, word| cmd.bytes(word));
+            arg_count.iter().fold(cmd.arg(number), |cmd, arg| cmd.bytes(arg));
             let mut written = b"before".to_vec();
             pack(&mut written, |packed| {
-                words.iter().fold(packed.number(number), |packed, word| packed.bytes(word));
+                arg_count.iter().fold(packed.number(number), |packed, arg| packed.bytes(arg));
             });
             prop_assert_eq!(written, [&b"before"[..], &cmd.get_packed_command()].concat());
         }

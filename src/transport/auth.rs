@@ -33,39 +33,39 @@ use tokio::time::{Instant, sleep_until};
 #[cfg(all(feature = "tls-rustls", not(feature = "tls-native-tls")))]
 use tokio_rustls::client::TlsStream;
 
-use super::ASKING;
+use super::DISCOVERY_TIMEOUT;
 #[cfg(all(feature = "tls-rustls", not(feature = "tls-native-tls")))]
-use super::{standalone::connect_tcp, tls::secured};
+use super::{standalone::connect_tcp, tls::tls_handshake};
 use crate::{rt::lock, targets};
 
 #[cfg(feature = "tls-rustls")]
-const NO_PEM: (ErrorKind, &str) = (
+const INVALID_PEM: (ErrorKind, &str) = (
     ErrorKind::InvalidClientConfig,
     "a certificate or its key is not in PEM, which has lines of their own for BEGIN and END",
 );
 #[cfg(feature = "tls-rustls")]
-const ENCRYPTED: (ErrorKind, &str) = (
+const ENCRYPTED_KEY: (ErrorKind, &str) = (
     ErrorKind::InvalidClientConfig,
     "the key is encrypted; write it without its passphrase, as `openssl pkey` does",
 );
 #[cfg(feature = "tls-rustls")]
-const DAMAGED: (ErrorKind, &str) =
+const CORRUPT_ROOT_CERT: (ErrorKind, &str) =
     (ErrorKind::InvalidClientConfig, "one of the certificates to trust is damaged");
 
 const DEFAULT_USER: &str = "default";
-const SHORTEST_LIFE: Duration = Duration::from_secs(1);
+const MIN_LIFETIME: Duration = Duration::from_secs(1);
 
 /// Who is asked for credentials, and the certificates for TLS.
 #[derive(Clone, Default)]
-pub(crate) struct Access {
-    pub(crate) provider: Option<Provider>,
+pub(crate) struct AuthConfig {
+    pub(crate) provider: Option<CredentialsProvider>,
     #[cfg(feature = "tls-rustls")]
     pub(crate) certificates: Option<TlsCertificates>,
 }
 
-impl Access {
+impl AuthConfig {
     /// The same, changed, for those that log in so.
-    pub(super) fn changed(
+    pub(super) fn modified(
         mut self,
         change: impl FnOnce(&mut Self),
         settings: &RedisConnectionInfo,
@@ -78,11 +78,13 @@ impl Access {
     }
 
     /// Asks for the credentials of one connection.
-    pub(super) async fn ask(&self) -> RedisResult<(Option<Credentials>, Option<Feeds>)> {
+    pub(super) async fn fetch_credentials(
+        &self,
+    ) -> RedisResult<(Option<Credentials>, Option<StreamingAdapter>)> {
         Ok(match &self.provider {
             Some(provider) => {
-                let (first, later) = provider.ask().await?;
-                (Some(first), Some(later))
+                let (first, adapter) = provider.fetch().await?;
+                (Some(first), Some(adapter))
             }
             None => (None, None),
         })
@@ -90,7 +92,7 @@ impl Access {
 
     /// Opens a stream with TLS to a server. `None`: there is none, or only the library can open it, or tell why not.
     #[cfg(all(feature = "tls-rustls", not(feature = "tls-native-tls")))]
-    pub(super) async fn secured(&self, info: &ConnectionInfo) -> Option<TlsStream<TcpStream>> {
+    pub(super) async fn connect_tls(&self, info: &ConnectionInfo) -> Option<TlsStream<TcpStream>> {
         let ConnectionAddr::TcpTls { host, port, insecure: false, tls_params } = info.addr() else {
             return None;
         };
@@ -100,40 +102,40 @@ impl Access {
             return None;
         }
         let stream = connect_tcp(host, *port, info.tcp_settings()).await.ok()?;
-        secured(stream, host, certificates).await
+        tls_handshake(stream, host, certificates).await
     }
 
     #[cfg(not(all(feature = "tls-rustls", not(feature = "tls-native-tls"))))]
     #[expect(clippy::unused_async, reason = "as with the feature")]
-    pub(super) async fn secured(&self, _: &redis::ConnectionInfo) -> Option<DuplexStream> {
+    pub(super) async fn connect_tls(&self, _: &redis::ConnectionInfo) -> Option<DuplexStream> {
         None
     }
 
     /// The certificates so far.
     #[cfg(feature = "tls-rustls")]
     pub(crate) fn certificates(&mut self) -> &mut TlsCertificates {
-        let none = TlsCertificates { client_tls: None, root_cert: None };
-        self.certificates.get_or_insert(none)
+        let empty = TlsCertificates { client_tls: None, root_cert: None };
+        self.certificates.get_or_insert(empty)
     }
 
     /// The same server, reached with the certificates.
     #[cfg(feature = "tls-rustls")]
-    pub(super) fn certified(&self, info: ConnectionInfo) -> RedisResult<ConnectionInfo> {
+    pub(super) fn apply_certificates(&self, info: ConnectionInfo) -> RedisResult<ConnectionInfo> {
         let Some(certificates) = &self.certificates else { return Ok(info) };
         let client = Client::build_with_tls(info, certificates.clone());
         let client = client
-            .map_err(|error| if error.is_io_error() { unreadable(certificates) } else { error })?;
+            .map_err(|error| if error.is_io_error() { pem_error(certificates) } else { error })?;
         // The library takes a text without any for no certificate at all, with which nobody can be trusted.
-        let ours = certificates.client_tls.iter().map(|ours| &ours.client_cert);
-        if !certificates.root_cert.iter().chain(ours).all(|pem| has_certificate(pem)) {
-            return Err(NO_PEM.into());
+        let client_tls = certificates.client_tls.iter().map(|client_tls| &client_tls.client_cert);
+        if !certificates.root_cert.iter().chain(client_tls).all(|pem| has_certificate(pem)) {
+            return Err(INVALID_PEM.into());
         }
         Ok(client.get_connection_info().clone())
     }
 
     #[cfg(not(feature = "tls-rustls"))]
     #[expect(clippy::unnecessary_wraps, reason = "as with the feature")]
-    pub(super) fn certified(
+    pub(super) fn apply_certificates(
         &self,
         info: redis::ConnectionInfo,
     ) -> RedisResult<redis::ConnectionInfo> {
@@ -143,23 +145,27 @@ impl Access {
 
 #[cfg(feature = "tls-rustls")]
 fn has_certificate(pem: &[u8]) -> bool {
-    CertificateDer::pem_slice_iter(pem).next().is_some_and(|read| read.is_ok())
+    CertificateDer::pem_slice_iter(pem).next().is_some_and(|parsed| parsed.is_ok())
 }
 
 /// Why a text is of no use. The library's own words repeat the line that it stumbles over, and a key that has lost its
 /// line breaks is one line.
 #[cfg(feature = "tls-rustls")]
-fn unreadable(certificates: &TlsCertificates) -> RedisError {
-    let is_read = |pem: &Vec<u8>| CertificateDer::pem_slice_iter(pem).all(|read| read.is_ok());
-    let ours = certificates.client_tls.as_ref();
-    if ours.is_some_and(|ours| ours.client_key.windows(9).any(|word| word == b"ENCRYPTED")) {
-        return ENCRYPTED.into();
+fn pem_error(certificates: &TlsCertificates) -> RedisError {
+    let is_valid_pem =
+        |pem: &Vec<u8>| CertificateDer::pem_slice_iter(pem).all(|parsed| parsed.is_ok());
+    let client_tls = certificates.client_tls.as_ref();
+    if client_tls.is_some_and(|client_tls| {
+        client_tls.client_key.windows(9).any(|window| window == b"ENCRYPTED")
+    }) {
+        return ENCRYPTED_KEY.into();
     }
-    let are_ours_read = ours.is_none_or(|ours| {
-        is_read(&ours.client_cert) && PrivateKeyDer::from_pem_slice(&ours.client_key).is_ok()
+    let is_client_valid = client_tls.is_none_or(|client_tls| {
+        is_valid_pem(&client_tls.client_cert)
+            && PrivateKeyDer::from_pem_slice(&client_tls.client_key).is_ok()
     });
-    let are_read = are_ours_read && certificates.root_cert.iter().all(is_read);
-    if are_read { DAMAGED.into() } else { NO_PEM.into() }
+    let is_all_valid = is_client_valid && certificates.root_cert.iter().all(is_valid_pem);
+    if is_all_valid { CORRUPT_ROOT_CERT.into() } else { INVALID_PEM.into() }
 }
 
 /// A user, a password or token, and how long it is valid: what the provider of
@@ -199,69 +205,70 @@ impl Credentials {
         settings.set_username(&self.user).set_password(&self.password)
     }
 
-    fn basic(&self) -> BasicAuth {
+    fn to_basic_auth(&self) -> BasicAuth {
         BasicAuth::new(self.user.clone(), self.password.clone())
     }
 }
 
 impl fmt::Debug for Credentials {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut shown = f.debug_struct("Credentials");
-        shown.field("user", &self.user).field("lifetime", &self.lifetime).finish_non_exhaustive()
+        let mut debug = f.debug_struct("Credentials");
+        debug.field("user", &self.user).field("lifetime", &self.lifetime).finish_non_exhaustive()
     }
 }
 
-type Fetching = Pin<Box<dyn Future<Output = RedisResult<Credentials>> + Send>>;
+type FetchFuture = Pin<Box<dyn Future<Output = RedisResult<Credentials>> + Send>>;
 
 /// Whom to ask for credentials.
 #[derive(Clone)]
-pub(crate) struct Provider {
-    ask: Arc<dyn Fn() -> Fetching + Send + Sync>,
+pub(crate) struct CredentialsProvider {
+    fetch: Arc<dyn Fn() -> FetchFuture + Send + Sync>,
     /// Who logs in if no other is named.
     user: Arc<str>,
     /// What was asked last.
-    question: Arc<Mutex<Option<Fetch>>>,
+    in_flight: Arc<Mutex<Option<SharedFetch>>>,
 }
 
 /// A question that several connections may have asked. One that has no time to wait for the answer leaves it to the next:
 /// otherwise nobody would get one where that takes longer than a connection may.
-struct Fetch {
-    began: Instant,
-    answer: Shared<Fetching>,
+struct SharedFetch {
+    started: Instant,
+    result: Shared<FetchFuture>,
     /// The answer goes for all connections that are opened together.
-    is_kept: bool,
+    is_cached: bool,
 }
 
-impl Fetch {
-    fn is_open(&self) -> bool {
-        self.is_kept || self.answer.peek().is_none() && self.began.elapsed() < ASKING
+impl SharedFetch {
+    fn is_reusable(&self) -> bool {
+        self.is_cached || self.result.peek().is_none() && self.started.elapsed() < DISCOVERY_TIMEOUT
     }
 }
 
 /// Connections that are opened together have the same credentials, until this is dropped.
 #[cfg(feature = "cluster")]
-pub(super) struct Together<'a>(&'a Provider);
+pub(super) struct CacheGuard<'a>(&'a CredentialsProvider);
 
 #[cfg(feature = "cluster")]
-impl Drop for Together<'_> {
+impl Drop for CacheGuard<'_> {
     fn drop(&mut self) {
-        *lock(&self.0.question) = None;
+        *lock(&self.0.in_flight) = None;
     }
 }
 
-impl Provider {
-    pub(crate) fn new<F, A, E>(ask: F) -> Self
+impl CredentialsProvider {
+    pub(crate) fn new<F, A, E>(fetch: F) -> Self
     where
         F: Fn() -> A + Send + Sync + 'static,
         A: Future<Output = Result<Credentials, E>> + Send + 'static,
         E: Into<Box<dyn StdError + Send + Sync>>,
     {
-        let ask = Arc::new(move || {
-            let asked = ask();
-            let given = async { asked.await.map_err(|error| not_given(error.into().as_ref())) };
-            Box::pin(given) as Fetching
+        let fetch = Arc::new(move || {
+            let future = fetch();
+            let credentials =
+                async { future.await.map_err(|error| provider_error(error.into().as_ref())) };
+            Box::pin(credentials) as FetchFuture
         });
-        Self { ask, user: DEFAULT_USER.into(), question: Arc::default() }
+        Self { fetch, user: DEFAULT_USER.into(), in_flight: Arc::default() }
     }
 
     /// Logs in the user of the URL, if no other is named.
@@ -269,43 +276,46 @@ impl Provider {
         self.user = settings.username().unwrap_or(DEFAULT_USER).into();
     }
 
-    async fn given(&self) -> RedisResult<Credentials> {
-        let answer = {
-            let mut question = lock(&self.question);
-            let open = question.take().filter(Fetch::is_open);
-            let ask =
-                || Fetch { began: Instant::now(), answer: (self.ask)().shared(), is_kept: false };
-            question.insert(open.unwrap_or_else(ask)).answer.clone()
+    async fn credentials(&self) -> RedisResult<Credentials> {
+        let result = {
+            let mut in_flight = lock(&self.in_flight);
+            let reusable = in_flight.take().filter(SharedFetch::is_reusable);
+            let fetch = || SharedFetch {
+                started: Instant::now(),
+                result: (self.fetch)().shared(),
+                is_cached: false,
+            };
+            in_flight.insert(reusable.unwrap_or_else(fetch)).result.clone()
         };
-        let mut given = answer.await?;
-        if given.user.is_empty() {
-            given.user.push_str(&self.user);
+        let mut credentials = result.await?;
+        if credentials.user.is_empty() {
+            credentials.user.push_str(&self.user);
         }
-        Ok(given)
+        Ok(credentials)
     }
 
     /// Asks for the credentials of one connection.
-    pub(super) async fn ask(&self) -> RedisResult<(Credentials, Feeds)> {
-        let first = self.given().await?;
-        Ok((first.clone(), Feeds::new(self.clone(), Some(first))))
+    pub(super) async fn fetch(&self) -> RedisResult<(Credentials, StreamingAdapter)> {
+        let first = self.credentials().await?;
+        Ok((first.clone(), StreamingAdapter::new(self.clone(), Some(first))))
     }
 
     /// Asks for the credentials of all connections that are opened until the answer is dropped. The time that it takes to
     /// ask is not theirs then, and a server that is silent can be given up early.
     #[cfg(feature = "cluster")]
-    pub(super) async fn ask_for_all(&self) -> RedisResult<Together<'_>> {
-        let _given = self.given().await?;
-        if let Some(question) = &mut *lock(&self.question) {
-            question.is_kept = true;
+    pub(super) async fn fetch_and_cache(&self) -> RedisResult<CacheGuard<'_>> {
+        let _credentials = self.credentials().await?;
+        if let Some(in_flight) = &mut *lock(&self.in_flight) {
+            in_flight.is_cached = true;
         }
-        Ok(Together(self))
+        Ok(CacheGuard(self))
     }
 
     /// For any number of connections. Nobody tells which of them is asking, so that each asks twice, unless they are opened
     /// together.
     #[cfg(feature = "cluster")]
-    pub(super) fn of_many_connections(&self) -> Feeds {
-        Feeds::new(self.clone(), None)
+    pub(super) fn shared_adapter(&self) -> StreamingAdapter {
+        StreamingAdapter::new(self.clone(), None)
     }
 }
 
@@ -313,34 +323,34 @@ impl Provider {
 ///
 /// Each of its connections subscribes twice. It logs in with the first item of the first stream, and drops that. Then it logs in
 /// again with every item of the second.
-pub(super) struct Feeds {
-    provider: Provider,
+pub(super) struct StreamingAdapter {
+    provider: CredentialsProvider,
     /// What the provider has given for the login, if this is for one connection.
     first: Option<Credentials>,
     subscriptions: AtomicUsize,
 }
 
-impl Feeds {
-    const fn new(provider: Provider, first: Option<Credentials>) -> Self {
+impl StreamingAdapter {
+    const fn new(provider: CredentialsProvider, first: Option<Credentials>) -> Self {
         Self { provider, first, subscriptions: AtomicUsize::new(0) }
     }
 }
 
-impl StreamingCredentialsProvider for Feeds {
+impl StreamingCredentialsProvider for StreamingAdapter {
     fn subscribe(&self) -> Pin<Box<dyn Stream<Item = RedisResult<BasicAuth>> + Send + 'static>> {
         let (login, due) = match (&self.first, self.subscriptions.fetch_add(1, Ordering::Relaxed)) {
-            (Some(first), 0) => (Some(Ok(first.basic())), Refresh::before_the_end_of(first)),
-            (Some(first), 1) => (None, Refresh::before_the_end_of(first)),
+            (Some(first), 0) => (Some(Ok(first.to_basic_auth())), Refresh::before_expiry(first)),
+            (Some(first), 1) => (None, Refresh::before_expiry(first)),
             _ => (None, Refresh::Now),
         };
-        let later = Feed { provider: self.provider.clone(), due };
-        Box::pin(stream::iter(login).chain(stream::unfold(later, Feed::next)))
+        let refresher = Refresher { provider: self.provider.clone(), due };
+        Box::pin(stream::iter(login).chain(stream::unfold(refresher, Refresher::next)))
     }
 }
 
 /// Asks the provider whenever credentials are due.
-struct Feed {
-    provider: Provider,
+struct Refresher {
+    provider: CredentialsProvider,
     due: Refresh,
 }
 
@@ -352,33 +362,33 @@ enum Refresh {
 }
 
 impl Refresh {
-    fn before_the_end_of(credentials: &Credentials) -> Self {
+    fn before_expiry(credentials: &Credentials) -> Self {
         let Some(lifetime) = credentials.lifetime else { return Self::Never };
-        let lifetime = lifetime.max(SHORTEST_LIFE);
+        let lifetime = lifetime.max(MIN_LIFETIME);
         let due = Instant::now().checked_add(lifetime / 4 * 3);
         due.map_or(Self::Never, |due| Self::At(due, lifetime))
     }
 }
 
-impl Feed {
+impl Refresher {
     async fn next(mut self) -> Option<(RedisResult<BasicAuth>, Self)> {
-        let again_in = match self.due {
-            Refresh::Now => SHORTEST_LIFE,
-            Refresh::At(when, lifetime) => {
-                sleep_until(when).await;
+        let retry_delay = match self.due {
+            Refresh::Now => MIN_LIFETIME,
+            Refresh::At(deadline, lifetime) => {
+                sleep_until(deadline).await;
                 lifetime / 20
             }
             Refresh::Never => pending().await,
         };
-        match self.provider.given().await {
+        match self.provider.credentials().await {
             Ok(credentials) => {
-                self.due = Refresh::before_the_end_of(&credentials);
-                Some((Ok(credentials.basic()), self))
+                self.due = Refresh::before_expiry(&credentials);
+                Some((Ok(credentials.to_basic_auth()), self))
             }
             // Asked again before the end, if it comes to that.
             Err(error) => {
                 tracing::debug!(target: targets::NODE, %error, "credentials provider failed");
-                self.due = Refresh::At(Instant::now() + again_in, again_in * 20);
+                self.due = Refresh::At(Instant::now() + retry_delay, retry_delay * 20);
                 Some((Err(error), self))
             }
         }
@@ -386,6 +396,6 @@ impl Feed {
 }
 
 /// An outage, as long as it lasts: what is to be said of it is the provider's to choose.
-fn not_given(error: &(dyn StdError + Send + Sync)) -> RedisError {
+fn provider_error(error: &(dyn StdError + Send + Sync)) -> RedisError {
     (ErrorKind::Io, "the credentials provider failed", error.to_string()).into()
 }

@@ -29,10 +29,10 @@ use tokio::{
 };
 
 use super::{
-    auth::Access,
-    diagnose::Stranger,
+    auth::AuthConfig,
+    diagnose::ConnectDiagnoser,
     is_tls,
-    redis_rs::Opened,
+    redis_rs::RawConnection,
     standalone::{self, Address, tcp_settings},
     url,
 };
@@ -42,15 +42,15 @@ use crate::{
 };
 
 /// How many addresses are told.
-const MOST_NAMED: usize = 5;
+const MAX_LISTED_ADDRESSES: usize = 5;
 /// How often a command is sent again, along redirections and where its slot is on the way or without a master, with
 /// pauses from 10 to 200 ms in between: for less than the node timeout by default, so that its error is told.
 const RETRIES: u32 = 6;
 
-const REST: Duration = Duration::from_millis(10);
+const REJECT_DELAY: Duration = Duration::from_millis(10);
 
 /// The time for two connections to one server: the second is for a client that has two reasons at once.
-const FOR_TWO: Duration = Duration::from_millis(500);
+const RATE_LIMIT_WINDOW: Duration = Duration::from_millis(500);
 
 /// A Redis Cluster.
 #[derive(Clone)]
@@ -58,12 +58,12 @@ pub(crate) struct Cluster {
     client: ClusterClient,
     /// Those that the caller has named, of which any leads to the others.
     servers: Vec<ConnectionInfo>,
-    access: Access,
+    auth: AuthConfig,
 }
 
 impl Cluster {
-    pub(super) fn new(servers: Vec<ConnectionInfo>, access: Access) -> Result<Self, RedisError> {
-        let servers = servers.into_iter().map(|info| access.certified(info));
+    pub(super) fn new(servers: Vec<ConnectionInfo>, auth: AuthConfig) -> Result<Self, RedisError> {
+        let servers = servers.into_iter().map(|info| auth.apply_certificates(info));
         let servers = servers.collect::<Result<Vec<_>, _>>()?;
         let mut builder = ClusterClientBuilder::new(servers.clone())
             .tcp_settings(tcp_settings())
@@ -72,21 +72,24 @@ impl Cluster {
             .min_retry_wait(10)
             .max_retry_wait(200)
             .retry_wait_formula(10, 2);
-        if let Some(provider) = &access.provider {
-            builder = builder.set_credentials_provider(provider.of_many_connections());
+        if let Some(provider) = &auth.provider {
+            builder = builder.set_credentials_provider(provider.shared_adapter());
         }
         #[cfg(feature = "tls-rustls")]
-        if let Some(certificates) = &access.certificates {
+        if let Some(certificates) = &auth.certificates {
             builder = builder.certs(certificates.clone());
         }
-        Ok(Self { client: builder.build()?, servers, access })
+        Ok(Self { client: builder.build()?, servers, auth })
     }
 
     /// The same cluster, let in in another way.
-    pub(super) fn with_access(self, change: impl FnOnce(&mut Access)) -> Result<Self, RedisError> {
+    pub(super) fn with_auth(
+        self,
+        change: impl FnOnce(&mut AuthConfig),
+    ) -> Result<Self, RedisError> {
         let settings = self.servers.first().map(|server| server.redis_settings().clone());
-        let access = self.access.changed(change, &settings.unwrap_or_default());
-        Self::new(self.servers, access)
+        let auth = self.auth.modified(change, &settings.unwrap_or_default());
+        Self::new(self.servers, auth)
     }
 
     pub(super) fn servers(&self) -> &[ConnectionInfo] {
@@ -100,92 +103,96 @@ impl Cluster {
     ) -> Result<Self, RedisError> {
         let servers = self.servers.into_iter();
         let servers = servers.map(|info| standalone::with_settings(info, &change)).collect();
-        Self::new(servers, self.access)
+        Self::new(servers, self.auth)
     }
 
     /// Connects to all servers.
     pub(super) async fn connect(
         &self,
-        stranger: &Stranger,
+        diagnoser: &ConnectDiagnoser,
         node_timeout: Duration,
-    ) -> Result<Opened, Failure> {
-        let _together = match &self.access.provider {
-            Some(provider) => Some(provider.ask_for_all().await?),
+    ) -> Result<RawConnection, Failure> {
+        let _cache_guard = match &self.auth.provider {
+            Some(provider) => Some(provider.fetch_and_cache().await?),
             None => None,
         };
-        let visits = Visits::default();
+        let resolver = GatedResolver::default();
         let config = ClusterConfig::new()
             .set_connection_timeout(node_timeout)
             .set_response_timeout(node_timeout.saturating_mul(2))
-            .set_dns_resolver(visits.clone());
+            .set_dns_resolver(resolver.clone());
         let opened = tokio::select! {
             biased;
             opened = self.client.get_async_connection_with_config(config) => opened,
-            failure = stranger.speaks_plainly(&self.servers[0], node_timeout / 2) => return Err(failure),
+            failure = diagnoser.detect_plaintext(&self.servers[0], node_timeout / 2) => return Err(failure),
         };
-        let visited = visits.end();
+        let resolved = resolver.close();
         let mut connection = match opened {
             Ok(connection) => connection,
             Err(error) => return Err(self.explain(error.into(), node_timeout).await),
         };
-        if !leads_anywhere(&mut connection, &visits).await {
+        if !reaches_any_server(&mut connection, &resolver).await {
             drop(connection);
-            return Err(self.explain_nowhere(visited, node_timeout).await);
+            return Err(self.explain_unreachable(resolved, node_timeout).await);
         }
-        visits.free();
-        stranger.forget();
-        Ok(Opened::cluster(connection))
+        resolver.open();
+        diagnoser.reset();
+        Ok(RawConnection::cluster(connection))
     }
 
     /// Why none of the servers lets us in. The library says it of one of them, but not of which, and in its own words.
-    async fn explain(&self, failure: Failure, patience: Duration) -> Failure {
-        if failure.is_lasting() {
+    async fn explain(&self, failure: Failure, time_limit: Duration) -> Failure {
+        if failure.is_permanent() {
             return failure;
         }
-        self.failure_at(self.servers[0].clone(), patience).await.unwrap_or(failure)
+        self.probe_server(self.servers[0].clone(), time_limit).await.unwrap_or(failure)
     }
 
     /// Why nothing can be reached although a server has told where the others are: often it calls them by names or
     /// addresses that only they know.
-    async fn explain_nowhere(&self, visited: Vec<Address>, patience: Duration) -> Failure {
-        let named = |(host, port): &Address| url::host_and_port(host, *port);
-        let ours: Vec<_> = self.servers.iter().map(|server| url::name(server.addr())).collect();
-        let told: Vec<_> =
-            visited.into_iter().filter(|address| !ours.contains(&named(address))).collect();
-        let Some(first) = told.first() else {
-            return self.explain(Failure::NotConnected, patience).await;
+    async fn explain_unreachable(&self, resolved: Vec<Address>, time_limit: Duration) -> Failure {
+        let display = |(host, port): &Address| url::host_and_port(host, *port);
+        let seeds: Vec<_> = self.servers.iter().map(|server| url::name(server.addr())).collect();
+        let announced: Vec<_> =
+            resolved.into_iter().filter(|address| !seeds.contains(&display(address))).collect();
+        let Some(first) = announced.first() else {
+            return self.explain(Failure::NotConnected, time_limit).await;
         };
-        let failure = match self.server_at(first.clone()) {
-            Ok(first) => self.failure_at(first, patience).await,
+        let failure = match self.connection_info(first.clone()) {
+            Ok(first) => self.probe_server(first, time_limit).await,
             Err(error) => Some(error.into()),
         };
-        let names: Vec<_> = told.iter().take(MOST_NAMED).map(named).collect();
-        let whole = if told.len() > MOST_NAMED { ", .." } else { "" };
+        let names: Vec<_> = announced.iter().take(MAX_LISTED_ADDRESSES).map(display).collect();
+        let ellipsis = if announced.len() > MAX_LISTED_ADDRESSES { ", .." } else { "" };
         let failure = failure.unwrap_or(Failure::NotConnected);
-        failure.of(format!("the cluster sends its clients to {}{whole}", names.join(", ")))
+        failure.context(format!("the cluster sends its clients to {}{ellipsis}", names.join(", ")))
     }
 
     /// What happens to a client that connects to this server alone.
-    async fn failure_at(&self, server: ConnectionInfo, patience: Duration) -> Option<Failure> {
+    async fn probe_server(&self, server: ConnectionInfo, time_limit: Duration) -> Option<Failure> {
         let name = url::name(server.addr());
         let client = Client::open(server).ok()?;
-        let stranger = Stranger::default();
-        let opening = standalone::connect(&client, &self.access, &stranger, patience);
-        let opened = timeout(patience, opening).await;
-        opened.unwrap_or(Err(Failure::TimedOut(patience))).err().map(|failure| failure.of(name))
+        let diagnoser = ConnectDiagnoser::default();
+        let opening = standalone::connect(&client, &self.auth, &diagnoser, time_limit);
+        let opened = timeout(time_limit, opening).await;
+        opened
+            .unwrap_or(Err(Failure::TimedOut(time_limit)))
+            .err()
+            .map(|failure| failure.context(name))
     }
 
     /// How to connect to another server of the cluster.
-    fn server_at(&self, address: Address) -> Result<ConnectionInfo, RedisError> {
-        let known = &self.servers[0];
-        let server = standalone::named(address, is_tls(known), known.redis_settings().clone())?;
-        self.access.certified(server)
+    fn connection_info(&self, address: Address) -> Result<ConnectionInfo, RedisError> {
+        let seed = &self.servers[0];
+        let server =
+            standalone::connection_info(address, is_tls(seed), seed.redis_settings().clone())?;
+        self.auth.apply_certificates(server)
     }
 
     /// Opens a connection to any of the servers: each passes on what is published at another.
     pub(super) async fn connect_for_pushes(
         &self,
-        hear: impl AsyncPushSender + Clone,
+        on_push: impl AsyncPushSender + Clone,
         node_timeout: Duration,
     ) -> Result<MultiplexedConnection, Failure> {
         let mut servers = self.servers.clone();
@@ -193,8 +200,8 @@ impl Cluster {
         // Not always the same, if that one is silent; and not all processes at one.
         servers.rotate_left(random::index(self.servers.len()));
         for server in servers {
-            let (_, credentials) = self.access.ask().await?;
-            let opening = standalone::connect_for_pushes(&server, credentials, hear.clone());
+            let (_, credentials) = self.auth.fetch_credentials().await?;
+            let opening = standalone::connect_for_pushes(&server, credentials, on_push.clone());
             match timeout(node_timeout, opening).await {
                 Ok(Ok(connection)) => return Ok(connection),
                 Ok(Err(cause)) => failure = cause,
@@ -207,84 +214,84 @@ impl Cluster {
 
 /// Whether a connection has reached any server. The library is content with one that has not, and begins anew with each
 /// command.
-async fn leads_anywhere(connection: &mut ClusterConnection, visits: &Visits) -> bool {
-    let anywhere = RoutingInfo::SingleNode(SingleNodeRoutingInfo::Random);
+async fn reaches_any_server(connection: &mut ClusterConnection, resolver: &GatedResolver) -> bool {
+    let any_server = RoutingInfo::SingleNode(SingleNodeRoutingInfo::Random);
     tokio::select! {
         biased;
-        pong = connection.route_command(cmd("PING"), anywhere) => {
+        pong = connection.route_command(cmd("PING"), any_server) => {
             !pong.is_err_and(|error| error.kind() == ErrorKind::ClusterConnectionNotFound)
         }
-        () = visits.turned_away() => false,
+        () = resolver.rejected() => false,
     }
 }
 
 /// The addresses that one connection to a cluster begins with.
 #[derive(Clone, Default)]
-pub(super) struct Visits(Arc<SharedVisits>);
+pub(super) struct GatedResolver(Arc<ResolverInner>);
 
 #[derive(Default)]
-struct SharedVisits {
-    state: Mutex<VisitState>,
-    turned_away: Notify,
+struct ResolverInner {
+    state: Mutex<GateState>,
+    rejected: Notify,
 }
 
-enum VisitState {
-    Noted(Vec<Address>),
-    Forbidden,
-    Free(Pace),
+enum GateState {
+    Recording(Vec<Address>),
+    Closed,
+    RateLimited(ConnectRateLimiter),
 }
 
-impl Default for VisitState {
+impl Default for GateState {
     fn default() -> Self {
-        Self::Noted(Vec::new())
+        Self::Recording(Vec::new())
     }
 }
 
-impl Visits {
+impl GatedResolver {
     /// The addresses so far. From now on the client must not visit any, until it is [free](Self::free) to.
-    pub(super) fn end(&self) -> Vec<Address> {
-        match mem::replace(&mut *lock(&self.0.state), VisitState::Forbidden) {
-            VisitState::Noted(visited) => visited,
-            VisitState::Forbidden | VisitState::Free(_) => Vec::new(),
+    pub(super) fn close(&self) -> Vec<Address> {
+        match mem::replace(&mut *lock(&self.0.state), GateState::Closed) {
+            GateState::Recording(resolved) => resolved,
+            GateState::Closed | GateState::RateLimited(_) => Vec::new(),
         }
     }
 
     /// Lets the client visit what it wants, though not again and again.
-    pub(super) fn free(&self) {
-        *lock(&self.0.state) = VisitState::Free(Pace::default());
+    pub(super) fn open(&self) {
+        *lock(&self.0.state) = GateState::RateLimited(ConnectRateLimiter::default());
     }
 
     /// Resolves when the client wants to visit something although it must not.
-    pub(super) async fn turned_away(&self) {
-        self.0.turned_away.notified().await;
+    pub(super) async fn rejected(&self) {
+        self.0.rejected.notified().await;
     }
 
-    fn is_allowed(&self, host: &str, port: u16) -> bool {
+    fn admit(&self, host: &str, port: u16) -> bool {
         match &mut *lock(&self.0.state) {
-            VisitState::Noted(visited) => {
+            GateState::Recording(resolved) => {
                 let address = (host.to_owned(), port);
-                if !visited.contains(&address) {
-                    visited.push(address);
+                if !resolved.contains(&address) {
+                    resolved.push(address);
                 }
                 true
             }
-            VisitState::Forbidden => false,
-            VisitState::Free(pace) => pace.allows(host, port),
+            GateState::Closed => false,
+            GateState::RateLimited(limiter) => limiter.try_acquire(host, port),
         }
     }
 }
 
-impl AsyncDNSResolver for Visits {
+impl AsyncDNSResolver for GatedResolver {
     fn resolve<'a, 'b: 'a>(
         &'a self,
         host: &'b str,
         port: u16,
     ) -> RedisFuture<'a, Box<dyn Iterator<Item = SocketAddr> + Send + 'a>> {
         async move {
-            if !self.is_allowed(host, port) {
-                self.0.turned_away.notify_one();
+            if !self.admit(host, port) {
+                self.0.rejected.notify_one();
                 // It comes back at once.
-                sleep(REST).await;
+                sleep(REJECT_DELAY).await;
                 return Err(io::Error::from(io::ErrorKind::NotConnected).into());
             }
             let addresses: Vec<_> = lookup_host((host, port)).await?.collect();
@@ -299,19 +306,20 @@ impl AsyncDNSResolver for Visits {
 /// Where the client loses its servers, it asks those that it knows anew, with a new connection each time and without a pause.
 /// It cannot be told to rest, but it can be turned down.
 #[derive(Debug, Default)]
-pub(super) struct Pace(HashMap<Address, [Option<Instant>; 2]>);
+pub(super) struct ConnectRateLimiter(HashMap<Address, [Option<Instant>; 2]>);
 
-impl Pace {
+impl ConnectRateLimiter {
     /// Whether a server may be connected to now; notes that it is.
-    pub(super) fn allows(&mut self, host: &str, port: u16) -> bool {
+    pub(super) fn try_acquire(&mut self, host: &str, port: u16) -> bool {
         let now = Instant::now();
-        let tries = self.0.entry((host.to_owned(), port)).or_default();
-        let [last, before] = *tries;
-        let is_free = before.is_none_or(|before| now.duration_since(before) >= FOR_TWO);
-        if is_free {
-            *tries = [Some(now), last];
+        let attempts = self.0.entry((host.to_owned(), port)).or_default();
+        let [last, previous] = *attempts;
+        let allowed =
+            previous.is_none_or(|previous| now.duration_since(previous) >= RATE_LIMIT_WINDOW);
+        if allowed {
+            *attempts = [Some(now), last];
         }
-        is_free
+        allowed
     }
 }
 
@@ -323,13 +331,13 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_server_is_connected_to_twice_at_once_and_then_four_times_a_second() {
-        let (mut pace, mut tries) = (Pace::default(), Vec::new());
+        let (mut limiter, mut attempts) = (ConnectRateLimiter::default(), Vec::new());
         for millis in 0..2_000 {
-            let came = (0..10).filter(|_| pace.allows("127.0.0.1", 1)).count();
-            tries.extend([millis].repeat(came));
+            let allowed = (0..10).filter(|_| limiter.try_acquire("127.0.0.1", 1)).count();
+            attempts.extend([millis].repeat(allowed));
             advance(Duration::from_millis(1)).await;
         }
-        assert_eq!(tries, [0, 0, 500, 500, 1_000, 1_000, 1_500, 1_500]);
-        assert!(pace.allows("127.0.0.1", 2), "another is another's affair");
+        assert_eq!(attempts, [0, 0, 500, 500, 1_000, 1_000, 1_500, 1_500]);
+        assert!(limiter.try_acquire("127.0.0.1", 2), "another is another's affair");
     }
 }

@@ -7,71 +7,71 @@ use redis::{
 };
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-use crate::protocol::resp::{self, NoReply};
+use crate::protocol::resp::{self, ParseError};
 
 /// The bytes that are read at a time.
-const AT_ONCE: usize = 1 << 13;
+const READ_BUFFER_SIZE: usize = 1 << 13;
 
 /// A connection of our own on which everything is said that comes before commands.
-pub(crate) struct Stream {
+pub(crate) struct NativeStream {
     pub(crate) reader: Box<dyn AsyncRead + Send + Unpin>,
     pub(crate) writer: Box<dyn AsyncWrite + Send + Unpin>,
     pub(crate) received: Vec<u8>,
     pub(crate) database: i64,
 }
 
-impl Stream {
+impl NativeStream {
     pub(crate) fn new(
         reader: impl AsyncRead + Send + Unpin + 'static,
         writer: impl AsyncWrite + Send + Unpin + 'static,
         database: i64,
     ) -> Self {
-        let received = Vec::with_capacity(AT_ONCE);
+        let received = Vec::with_capacity(READ_BUFFER_SIZE);
         Self { reader: Box::new(reader), writer: Box::new(writer), received, database }
     }
 
     /// Logs in, chooses the database and says who we are, all in one write.
-    pub(crate) async fn log_in(
+    pub(crate) async fn handshake(
         &mut self,
         settings: &RedisConnectionInfo,
     ) -> Result<(), RedisError> {
         let user = settings.username();
-        let greeted = self.greet(Greeting::new(settings, user)).await;
+        let result = self.send_handshake(Handshake::new(settings, user)).await;
         // Some proxies know a password alone.
-        if user.is_some() && greeted.as_ref().is_err_and(knows_no_users) {
-            return self.greet(Greeting::new(settings, None)).await;
+        if user.is_some() && result.as_ref().is_err_and(is_username_unsupported) {
+            return self.send_handshake(Handshake::new(settings, None)).await;
         }
-        greeted
+        result
     }
 
-    async fn greet(
+    async fn send_handshake(
         &mut self,
-        Greeting { login, select, infos }: Greeting,
+        Handshake { auth, select, set_info }: Handshake,
     ) -> Result<(), RedisError> {
-        let all = login.iter().chain(&select).chain(&infos);
-        self.write(&all.flat_map(Cmd::get_packed_command).collect::<Vec<_>>()).await?;
+        let commands = auth.iter().chain(&select).chain(&set_info);
+        self.write(&commands.flat_map(Cmd::get_packed_command).collect::<Vec<_>>()).await?;
         let mut outcome = Ok(());
-        if login.is_some() {
-            outcome = self.next().await.map(drop).map_err(refused_login);
+        if auth.is_some() {
+            outcome = self.read_reply().await.map(drop).map_err(map_auth_error);
         }
         if select.is_some() {
-            let selected = self.next().await.map(drop).map_err(refused_database);
+            let selected = self.read_reply().await.map(drop).map_err(map_select_error);
             outcome = outcome.and(selected);
         }
-        for _ in infos {
+        for _ in set_info {
             // A server that does not know this, or does not allow it, goes on all the same.
-            let told = match self.next().await {
+            let reply = match self.read_reply().await {
                 Err(error) if error.code().is_none() => Err(error),
                 _ => Ok(()),
             };
-            outcome = outcome.and(told);
+            outcome = outcome.and(reply);
         }
         outcome
     }
 
-    pub(crate) async fn ask(&mut self, cmd: &Cmd) -> Result<Value, RedisError> {
+    pub(crate) async fn query(&mut self, cmd: &Cmd) -> Result<Value, RedisError> {
         self.write(&cmd.get_packed_command()).await?;
-        self.next().await
+        self.read_reply().await
     }
 
     async fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
@@ -80,17 +80,18 @@ impl Stream {
     }
 
     /// The next reply.
-    async fn next(&mut self) -> Result<Value, RedisError> {
+    async fn read_reply(&mut self) -> Result<Value, RedisError> {
         loop {
             let mut rest = &self.received[..];
-            let reply = resp::take(&mut rest);
-            let read_bytes = self.received.len() - rest.len();
+            let reply = resp::parse_reply(&mut rest);
+            let consumed = self.received.len() - rest.len();
             match reply {
                 Ok(reply) => {
-                    self.received.drain(..read_bytes);
+                    self.received.drain(..consumed);
                     return reply;
                 }
-                Err(NoReply::Rest) if self.reader.read_buf(&mut self.received).await? > 0 => {}
+                Err(ParseError::Incomplete)
+                    if self.reader.read_buf(&mut self.received).await? > 0 => {}
                 Err(_) => return Err(io::Error::from(io::ErrorKind::BrokenPipe).into()),
             }
         }
@@ -98,15 +99,15 @@ impl Stream {
 }
 
 /// What a connection begins with.
-struct Greeting {
-    login: Option<Cmd>,
+struct Handshake {
+    auth: Option<Cmd>,
     select: Option<Cmd>,
-    infos: Vec<Cmd>,
+    set_info: Vec<Cmd>,
 }
 
-impl Greeting {
+impl Handshake {
     fn new(settings: &RedisConnectionInfo, user: Option<&str>) -> Self {
-        let login = match (settings.protocol(), settings.password()) {
+        let auth = match (settings.protocol(), settings.password()) {
             (ProtocolVersion::RESP2, password) => {
                 password.map(|password| cmd("AUTH").arg(user).arg(password).take())
             }
@@ -120,40 +121,42 @@ impl Greeting {
         let select = database.map(|database| cmd("SELECT").arg(database).take());
         let name = ("LIB-NAME", settings.lib_name().unwrap_or(env!("CARGO_PKG_NAME")));
         let version = ("LIB-VER", settings.lib_ver().unwrap_or(env!("CARGO_PKG_VERSION")));
-        let infos = [name, version].into_iter().filter(|_| !settings.skip_set_lib_name());
+        let set_info = [name, version].into_iter().filter(|_| !settings.skip_set_lib_name());
         Self {
-            login,
+            auth,
             select,
-            infos: infos
-                .map(|(what, value)| cmd("CLIENT").arg("SETINFO").arg(what).arg(value).take())
+            set_info: set_info
+                .map(|(attribute, value)| {
+                    cmd("CLIENT").arg("SETINFO").arg(attribute).arg(value).take()
+                })
                 .collect(),
         }
     }
 }
 
-fn knows_no_users(error: &RedisError) -> bool {
-    error.detail().is_some_and(|words| words.contains("wrong number of arguments for 'auth'"))
+fn is_username_unsupported(error: &RedisError) -> bool {
+    error.detail().is_some_and(|detail| detail.contains("wrong number of arguments for 'auth'"))
 }
 
 /// A password that was refused is told as the library tells it, so that a stranger may find out more.
-fn refused_login(error: RedisError) -> RedisError {
+fn map_auth_error(error: RedisError) -> RedisError {
     if !error.to_string().contains("password") {
         return error;
     }
-    refused(ErrorKind::AuthenticationFailed, "Password authentication failed", &error)
+    wrap_error(ErrorKind::AuthenticationFailed, "Password authentication failed", &error)
 }
 
-fn refused_database(error: RedisError) -> RedisError {
+fn map_select_error(error: RedisError) -> RedisError {
     if error.code().is_none() {
         return error;
     }
     let kind = ErrorKind::Server(ServerErrorKind::ResponseError);
-    refused(kind, "Redis server refused to switch database", &error)
+    wrap_error(kind, "Redis server refused to switch database", &error)
 }
 
-fn refused(kind: ErrorKind, what: &'static str, error: &RedisError) -> RedisError {
-    let [code, words] = [error.code(), error.detail()].map(Option::unwrap_or_default);
-    (kind, what, format!("{code} {words}")).into()
+fn wrap_error(kind: ErrorKind, description: &'static str, error: &RedisError) -> RedisError {
+    let [code, detail] = [error.code(), error.detail()].map(Option::unwrap_or_default);
+    (kind, description, format!("{code} {detail}")).into()
 }
 
 #[cfg(test)]
@@ -166,13 +169,13 @@ mod tests {
     async fn a_server_that_knows_no_users_gets_the_password_alone() {
         let replies =
             b"-ERR wrong number of arguments for 'auth' command\r\n-NOAUTH\r\n+OK\r\n+OK\r\n";
-        let (ours, mut theirs) = duplex(AT_ONCE);
+        let (client, mut server) = duplex(READ_BUFFER_SIZE);
         let settings = RedisConnectionInfo::default().set_skip_set_lib_name().set_db(3);
         let settings = settings.set_username("app").set_password("pw");
-        Stream::new(&replies[..], ours, 3).log_in(&settings).await.unwrap();
+        NativeStream::new(&replies[..], client, 3).handshake(&settings).await.unwrap();
         let mut sent = String::new();
-        theirs.read_to_string(&mut sent).await.unwrap();
-        let words: Vec<_> = sent.lines().filter(|line| !line.starts_with(['*', '$'])).collect();
-        assert_eq!(words.join(" "), "AUTH app pw SELECT 3 AUTH pw SELECT 3");
+        server.read_to_string(&mut sent).await.unwrap();
+        let args: Vec<_> = sent.lines().filter(|line| !line.starts_with(['*', '$'])).collect();
+        assert_eq!(args.join(" "), "AUTH app pw SELECT 3 AUTH pw SELECT 3");
     }
 }

@@ -39,7 +39,7 @@ use tokio::sync::Semaphore;
 use self::cluster::Cluster;
 #[cfg(feature = "sentinel")]
 use self::sentinel::Sentinel;
-use self::{auth::Access, diagnose::Stranger, redis_rs::Opened, url::Target};
+use self::{auth::AuthConfig, diagnose::ConnectDiagnoser, redis_rs::RawConnection, url::Target};
 #[cfg(test)]
 use crate::simulation::Server;
 use crate::{
@@ -47,12 +47,12 @@ use crate::{
     protocol::error::Failure,
 };
 
-const ASKING: Duration = Duration::from_secs(5);
+const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A Redis deployment, and how to connect to it.
 #[derive(Clone)]
-pub(crate) enum Source {
-    Server(Box<Client>, Access),
+pub(crate) enum Connector {
+    Standalone(Box<Client>, AuthConfig),
     #[cfg(feature = "cluster")]
     Cluster(Box<Cluster>),
     #[cfg(feature = "sentinel")]
@@ -69,7 +69,7 @@ pub(crate) enum Source {
 
 /// A new connection for a lane.
 pub(crate) struct Connected {
-    pub(crate) opened: Opened,
+    pub(crate) opened: RawConnection,
     /// `None` unless the server is a master under Sentinel.
     pub(crate) failover: Option<Failover>,
 }
@@ -80,22 +80,22 @@ pub(crate) type Failover = BoxFuture<'static, ()>;
 /// How the servers of a deployment work together.
 #[allow(dead_code, reason = "which there are depends on the features")]
 enum Topology {
-    Server,
+    Standalone,
     Cluster,
     Sentinel,
 }
 
 #[allow(unreachable_patterns, reason = "which others there are depends on the features")]
-impl Source {
+impl Connector {
     /// Has connections begin in another way. `None`: a pool opens them in its own.
     pub(crate) fn with_settings(
         self,
         change: impl Fn(RedisConnectionInfo) -> RedisConnectionInfo,
     ) -> Option<Self> {
         match self {
-            Self::Server(client, access) => {
+            Self::Standalone(client, auth) => {
                 let info = standalone::with_settings(client.get_connection_info().clone(), change);
-                Client::open(info).ok().map(|client| Self::Server(Box::new(client), access))
+                Client::open(info).ok().map(|client| Self::Standalone(Box::new(client), auth))
             }
             #[cfg(feature = "cluster")]
             Self::Cluster(cluster) => {
@@ -110,26 +110,26 @@ impl Source {
     }
 
     /// Has connections let in in another way. `None`: a pool's are in its own.
-    pub(crate) fn with_access(
+    pub(crate) fn with_auth(
         self,
-        change: impl FnOnce(&mut Access),
+        change: impl FnOnce(&mut AuthConfig),
     ) -> Option<Result<Self, RedisError>> {
         match self {
-            Self::Server(client, access) => {
+            Self::Standalone(client, auth) => {
                 let settings = client.get_connection_info().redis_settings();
-                let access = access.changed(change, settings);
-                let info = access.certified(client.get_connection_info().clone());
+                let auth = auth.modified(change, settings);
+                let info = auth.apply_certificates(client.get_connection_info().clone());
                 let client = info.and_then(Client::open);
-                Some(client.map(|client| Self::Server(Box::new(client), access)))
+                Some(client.map(|client| Self::Standalone(Box::new(client), auth)))
             }
             #[cfg(feature = "cluster")]
             Self::Cluster(cluster) => {
-                let cluster = cluster.with_access(change);
+                let cluster = cluster.with_auth(change);
                 Some(cluster.map(|cluster| Self::Cluster(Box::new(cluster))))
             }
             #[cfg(feature = "sentinel")]
             Self::Sentinel(sentinel) => {
-                let sentinel = sentinel.with_access(change);
+                let sentinel = sentinel.with_auth(change);
                 Some(sentinel.map(|sentinel| Self::Sentinel(Box::new(sentinel))))
             }
             _ => None,
@@ -152,7 +152,7 @@ impl Source {
             Self::Sentinel(_) => Topology::Sentinel,
             #[cfg(all(feature = "sentinel", feature = "deadpool"))]
             Self::SentinelPool(_) => Topology::Sentinel,
-            _ => Topology::Server,
+            _ => Topology::Standalone,
         }
     }
 
@@ -169,14 +169,14 @@ impl Source {
     }
 
     /// Whether a connection can be had on which notices are heard.
-    pub(crate) const fn can_hear(&self) -> bool {
+    pub(crate) const fn supports_pubsub(&self) -> bool {
         !self.is_pool()
     }
 
     /// Whether it connects with TLS, as far as it tells.
     pub(crate) fn is_tls(&self) -> bool {
         match self {
-            Self::Server(client, _) => is_tls(client.get_connection_info()),
+            Self::Standalone(client, _) => is_tls(client.get_connection_info()),
             #[cfg(feature = "deadpool")]
             Self::Pool(pool) => pool::is_tls(pool),
             #[cfg(feature = "cluster")]
@@ -189,7 +189,7 @@ impl Source {
 
     /// How many commands may be under way, if the connection's queue is short: a pool's and those of a cluster have room
     /// for 50, and a caller that finds one full loses its place in the order.
-    pub(crate) const fn room(&self) -> usize {
+    pub(crate) const fn max_in_flight(&self) -> usize {
         if self.is_pool() || self.is_cluster() { 32 } else { Semaphore::MAX_PERMITS }
     }
 
@@ -199,8 +199,8 @@ impl Source {
     }
 
     /// Whether it replaces its masters by their replicas.
-    pub(crate) const fn fails_over(&self) -> bool {
-        !matches!(self.topology(), Topology::Server)
+    pub(crate) const fn has_failover(&self) -> bool {
+        !matches!(self.topology(), Topology::Standalone)
     }
 
     /// What tells a pool from others that keep their addresses to themselves.
@@ -216,23 +216,27 @@ impl Source {
 
     /// Whether the source cannot tell where it connects to: these pools keep their addresses to themselves.
     pub(crate) const fn is_anonymous(&self) -> bool {
-        self.is_pool() && self.fails_over()
+        self.is_pool() && self.has_failover()
     }
 
     /// How long connecting may go on, though each caller waits for no longer than the node timeout: where servers are
     /// asked the way, each answer takes its time, and a provider of credentials may have to ask far away.
-    pub(crate) fn patience(&self, node_timeout: Duration) -> Duration {
-        let asks = match self {
-            Self::Server(_, access) => access.provider.is_some(),
-            _ => self.fails_over(),
+    pub(crate) fn connect_timeout(&self, node_timeout: Duration) -> Duration {
+        let needs_lookup = match self {
+            Self::Standalone(_, auth) => auth.provider.is_some(),
+            _ => self.has_failover(),
         };
-        if asks { ASKING.max(node_timeout.saturating_mul(4)) } else { node_timeout }
+        if needs_lookup {
+            DISCOVERY_TIMEOUT.max(node_timeout.saturating_mul(4))
+        } else {
+            node_timeout
+        }
     }
 
     /// The number of the database, as far as it is known here.
     pub(crate) fn database(&self) -> i64 {
         match self {
-            Self::Server(client, _) => client.get_connection_info().redis_settings().db(),
+            Self::Standalone(client, _) => client.get_connection_info().redis_settings().db(),
             #[cfg(feature = "cluster")]
             Self::Cluster(cluster) => {
                 cluster.servers().first().map_or(0, |server| server.redis_settings().db())
@@ -246,7 +250,7 @@ impl Source {
     /// The name of the node: `host:port`, a list of them, or the path of its socket.
     pub(crate) fn name(&self) -> String {
         match self {
-            Self::Server(client, _) => url::name(client.get_connection_info().addr()),
+            Self::Standalone(client, _) => url::name(client.get_connection_info().addr()),
             #[cfg(feature = "cluster")]
             Self::Cluster(cluster) => url::names(cluster.servers()),
             #[cfg(feature = "sentinel")]
@@ -268,25 +272,25 @@ impl Source {
     /// [`patience`](Self::patience) is the caller's to see to.
     pub(crate) async fn connect_for_pushes(
         &self,
-        hear: impl AsyncPushSender + Clone,
+        on_push: impl AsyncPushSender + Clone,
         node_timeout: Duration,
     ) -> Result<MultiplexedConnection, Failure> {
         #[cfg(not(any(feature = "cluster", feature = "sentinel")))]
         let _ = node_timeout;
         match self {
-            Self::Server(client, access) => {
-                let (_, credentials) = access.ask().await?;
-                standalone::connect_for_pushes(client.get_connection_info(), credentials, hear)
+            Self::Standalone(client, auth) => {
+                let (_, credentials) = auth.fetch_credentials().await?;
+                standalone::connect_for_pushes(client.get_connection_info(), credentials, on_push)
                     .await
             }
             #[cfg(feature = "cluster")]
-            Self::Cluster(cluster) => cluster.connect_for_pushes(hear, node_timeout).await,
+            Self::Cluster(cluster) => cluster.connect_for_pushes(on_push, node_timeout).await,
             #[cfg(feature = "sentinel")]
             Self::Sentinel(sentinel) => {
-                Box::pin(sentinel.connect_for_pushes(hear, node_timeout)).await
+                Box::pin(sentinel.connect_for_pushes(on_push, node_timeout)).await
             }
             #[cfg(test)]
-            Self::Simulated(server) => Ok(server.connect_for_pushes(hear).await?),
+            Self::Simulated(server) => Ok(server.connect_for_pushes(on_push).await?),
             _ => Err(Failure::NotConnected),
         }
     }
@@ -296,38 +300,38 @@ impl Source {
     /// a pool in full use has none. The end of [`patience`](Self::patience) is the caller's to see to.
     pub(crate) async fn connect(
         &self,
-        stranger: &Stranger,
+        diagnoser: &ConnectDiagnoser,
         node_timeout: Duration,
     ) -> Result<Connected, Failure> {
         let opened = match self {
             // Boxed, since it is rare and large.
-            Self::Server(client, access) => {
-                Box::pin(standalone::connect(client, access, stranger, node_timeout)).await
+            Self::Standalone(client, auth) => {
+                Box::pin(standalone::connect(client, auth, diagnoser, node_timeout)).await
             }
             #[cfg(feature = "cluster")]
-            Self::Cluster(cluster) => Box::pin(cluster.connect(stranger, node_timeout)).await,
+            Self::Cluster(cluster) => Box::pin(cluster.connect(diagnoser, node_timeout)).await,
             #[cfg(feature = "sentinel")]
             Self::Sentinel(sentinel) => {
-                return Box::pin(sentinel.connect(stranger, node_timeout)).await;
+                return Box::pin(sentinel.connect(diagnoser, node_timeout)).await;
             }
             #[cfg(feature = "deadpool")]
-            Self::Pool(pool) => pool::create(pool.manager()).await.map(Opened::server),
+            Self::Pool(pool) => pool::create(pool.manager()).await.map(RawConnection::server),
             #[cfg(all(feature = "sentinel", feature = "deadpool"))]
             Self::SentinelPool(pool) => return sentinel_pool::connect(pool).await,
             #[cfg(all(feature = "cluster", feature = "deadpool"))]
             Self::ClusterPool(pool) => {
                 let created = deadpool::managed::Manager::create(pool.manager()).await;
-                Ok(Opened::cluster(created?))
+                Ok(RawConnection::cluster(created?))
             }
             #[cfg(test)]
             Self::Simulated(server) if server.is_reached_directly() => {
                 let settings = RedisConnectionInfo::default();
                 let stream = server.reach().await?;
-                Ok(Opened::Ours(standalone::begin(&settings, stream, split).await?))
+                Ok(RawConnection::Native(standalone::handshake(&settings, stream, split).await?))
             }
             #[cfg(test)]
             Self::Simulated(server) => {
-                Ok(Opened::simulated(server.connect(standalone::QUEUE_SIZE).await?))
+                Ok(RawConnection::simulated(server.connect(standalone::QUEUE_SIZE).await?))
             }
         }?;
         Ok(Connected { opened, failover: None })
@@ -338,11 +342,11 @@ fn is_tls(info: &ConnectionInfo) -> bool {
     matches!(info.addr(), ConnectionAddr::TcpTls { .. })
 }
 
-impl Source {
+impl Connector {
     /// Reads a URL. It may hold a password, so that no error repeats it.
     pub(crate) fn url(url: &str) -> Result<Self> {
-        match url::read(url)? {
-            Target::Server(info) => Self::server(tuned(info)),
+        match url::parse(url)? {
+            Target::Standalone(info) => Self::server(with_tcp_settings(info)),
             Target::Cluster(servers) => Self::cluster(servers),
             Target::Sentinel { sentinels, master_name, settings } => {
                 Self::sentinel(sentinels, master_name, settings)
@@ -353,13 +357,13 @@ impl Source {
     /// A client that the caller has set up.
     #[cfg(feature = "deadpool")]
     pub(crate) fn client(client: Client) -> Self {
-        let info = standalone::completed(client.get_connection_info().clone());
-        Self::Server(Box::new(Client::open(info).unwrap_or(client)), Access::default())
+        let info = standalone::with_tcp_defaults(client.get_connection_info().clone());
+        Self::Standalone(Box::new(Client::open(info).unwrap_or(client)), AuthConfig::default())
     }
 
     fn server(info: ConnectionInfo) -> Result<Self> {
-        let client = Client::open(info).map_err(|error| unusable("a node's URL", &error))?;
-        Ok(Self::Server(Box::new(client), Access::default()))
+        let client = Client::open(info).map_err(|error| config_error("a node's URL", &error))?;
+        Ok(Self::Standalone(Box::new(client), AuthConfig::default()))
     }
 
     /// A cluster, known by some of its servers.
@@ -378,9 +382,10 @@ impl Source {
                 "the URLs of the cluster {name} differ in user, password or database"
             )));
         }
-        let servers = servers.into_iter().map(tuned).collect();
-        let cluster = Cluster::new(servers, Access::default());
-        let cluster = cluster.map_err(|error| unusable(&format!("the cluster {name}"), &error))?;
+        let servers = servers.into_iter().map(with_tcp_settings).collect();
+        let cluster = Cluster::new(servers, AuthConfig::default());
+        let cluster =
+            cluster.map_err(|error| config_error(&format!("the cluster {name}"), &error))?;
         Ok(Self::Cluster(Box::new(cluster)))
     }
 
@@ -397,7 +402,7 @@ impl Source {
         master_name: String,
         settings: RedisConnectionInfo,
     ) -> Result<Self> {
-        let sentinels = sentinels.into_iter().map(tuned).collect();
+        let sentinels = sentinels.into_iter().map(with_tcp_settings).collect();
         Ok(Self::Sentinel(Box::new(Sentinel::new(sentinels, master_name, settings))))
     }
 
@@ -415,13 +420,13 @@ impl Source {
 }
 
 /// The same server, reached with our TCP settings.
-fn tuned(info: ConnectionInfo) -> ConnectionInfo {
+fn with_tcp_settings(info: ConnectionInfo) -> ConnectionInfo {
     info.set_tcp_settings(standalone::tcp_settings())
 }
 
 /// That something cannot be connected to; the library's words hold no credentials.
-fn unusable(what: &str, error: &RedisError) -> Error {
-    Error::config(format!("{what} is not usable: {error}"))
+fn config_error(subject: &str, error: &RedisError) -> Error {
+    Error::config(format!("{subject} is not usable: {error}"))
 }
 
 #[cfg(test)]
@@ -433,7 +438,7 @@ mod tests {
         for url in
             ["", "http://secret@x", "redis://:secret@", "redis://h:99999999/secret", "secret"]
         {
-            let message = Source::url(url).err().map(|error| error.to_string());
+            let message = Connector::url(url).err().map(|error| error.to_string());
             assert!(!message.unwrap_or_default().contains("secret"), "{url}");
         }
     }
@@ -445,7 +450,7 @@ mod tests {
             ("cluster", "redis-cluster://:secret@a,b"),
             ("sentinel", "redis-sentinel://:secret@a,b/locks"),
         ] {
-            let Err(error) = Source::url(url) else { continue };
+            let Err(error) = Connector::url(url) else { continue };
             let said = error.to_string();
             assert!(said.contains(&format!("the feature `{feature}`")), "{said}");
             assert!(said.contains("a:") && !said.contains("secret"), "{said}");

@@ -10,7 +10,7 @@ use super::url;
 use crate::protocol::error::Failure;
 
 /// Long enough for our own timeout to come first.
-const NEVER: Duration = Duration::from_secs(365 * 24 * 60 * 60);
+const NO_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
 /// Connects a lane to one server. It is left to the node timeout how long to wait: a pool's connection has the library's
 /// own 500 ms otherwise.
@@ -19,7 +19,7 @@ where
     M: Manager<Type = MultiplexedConnection, Error = RedisError>,
 {
     let mut connection = manager.create().await?;
-    connection.set_response_timeout(NEVER);
+    connection.set_response_timeout(NO_TIMEOUT);
     Ok(connection)
 }
 

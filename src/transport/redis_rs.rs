@@ -13,7 +13,7 @@ use redis::{
 };
 use smallvec::smallvec;
 
-use super::handshake::Stream;
+use super::handshake::NativeStream;
 #[cfg(test)]
 use crate::simulation::LONGEST_SILENCE;
 use crate::types::SmallList;
@@ -22,16 +22,16 @@ use crate::types::SmallList;
 const LONGEST_SILENCE: Duration = Duration::from_secs(5);
 
 /// A way to a node that was just opened.
-pub(crate) enum Opened {
+pub(crate) enum RawConnection {
     /// It leads to one server, in plain text or through rustls.
-    Ours(Stream),
+    Native(NativeStream),
     /// It needs what only the library knows.
-    Library(Transport),
+    RedisRs(RedisRsConnection),
 }
 
 /// A connection of the library's.
 #[derive(Clone)]
-pub(crate) enum Transport {
+pub(crate) enum RedisRsConnection {
     Server(MultiplexedConnection),
     #[cfg(feature = "cluster")]
     Cluster(ClusterConnection),
@@ -40,60 +40,60 @@ pub(crate) enum Transport {
 }
 
 /// The reply to each command, or why the connection gave none.
-type LibraryReplies = Result<SmallList<Result<Value, RedisError>>, RedisError>;
+type BatchReplies = Result<SmallList<Result<Value, RedisError>>, RedisError>;
 
-impl Opened {
+impl RawConnection {
     pub(crate) const fn server(server: MultiplexedConnection) -> Self {
-        Self::Library(Transport::Server(server))
+        Self::RedisRs(RedisRsConnection::Server(server))
     }
 
     #[cfg(feature = "cluster")]
     pub(crate) const fn cluster(cluster: ClusterConnection) -> Self {
-        Self::Library(Transport::Cluster(cluster))
+        Self::RedisRs(RedisRsConnection::Cluster(cluster))
     }
 
     #[cfg(test)]
     pub(crate) const fn simulated(server: crate::simulation::Wire) -> Self {
-        Self::Library(Transport::Simulated(server))
+        Self::RedisRs(RedisRsConnection::Simulated(server))
     }
 
     /// Asks for something before the connection is in use.
-    pub(crate) async fn ask(&mut self, cmd: &Cmd) -> Result<Value, RedisError> {
+    pub(crate) async fn query(&mut self, cmd: &Cmd) -> Result<Value, RedisError> {
         match self {
-            Self::Ours(stream) => stream.ask(cmd).await,
-            Self::Library(connection) => connection.send_one(cmd).await,
+            Self::Native(stream) => stream.query(cmd).await,
+            Self::RedisRs(connection) => connection.send_one(cmd).await,
         }
     }
 
     /// The number of the database that the connection is about.
     pub(crate) fn database(&self) -> i64 {
         match self {
-            Self::Ours(stream) => stream.database,
-            Self::Library(Transport::Server(server)) => server.get_db(),
+            Self::Native(stream) => stream.database,
+            Self::RedisRs(RedisRsConnection::Server(server)) => server.get_db(),
             #[cfg(test)]
-            Self::Library(Transport::Simulated(server)) => server.get_db(),
+            Self::RedisRs(RedisRsConnection::Simulated(server)) => server.get_db(),
             #[cfg(feature = "cluster")]
-            Self::Library(Transport::Cluster(cluster)) => cluster.get_db(),
+            Self::RedisRs(RedisRsConnection::Cluster(cluster)) => cluster.get_db(),
         }
     }
 
-    pub(crate) const fn is_to_cluster(&self) -> bool {
+    pub(crate) const fn is_cluster(&self) -> bool {
         match self {
             #[cfg(feature = "cluster")]
-            Self::Library(Transport::Cluster(_)) => true,
+            Self::RedisRs(RedisRsConnection::Cluster(_)) => true,
             _ => false,
         }
     }
 
     /// How long it may be silent and still be thought alive. A cluster's connection is many, of which no one proof would tell.
-    pub(crate) const fn longest_silence(&self) -> Option<Duration> {
-        if self.is_to_cluster() { None } else { Some(LONGEST_SILENCE) }
+    pub(crate) const fn idle_check_after(&self) -> Option<Duration> {
+        if self.is_cluster() { None } else { Some(LONGEST_SILENCE) }
     }
 }
 
-impl Transport {
+impl RedisRsConnection {
     /// Sends commands, in one write where they all go to one server. They take their places in the order at the first poll.
-    pub(crate) async fn send(&mut self, cmds: SmallList<Cmd>) -> LibraryReplies {
+    pub(crate) async fn send(&mut self, cmds: SmallList<Cmd>) -> BatchReplies {
         if let [cmd] = &*cmds {
             return match self.send_one(cmd).await {
                 // The server's own errors belong to the command, not to the connection.
@@ -102,11 +102,11 @@ impl Transport {
             };
         }
         match self {
-            Self::Server(server) => pipe(server, cmds).await,
+            Self::Server(server) => send_pipeline(server, cmds).await,
             #[cfg(test)]
-            Self::Simulated(server) => pipe(server, cmds).await,
+            Self::Simulated(server) => send_pipeline(server, cmds).await,
             #[cfg(feature = "cluster")]
-            Self::Cluster(cluster) => spread(cluster, &cmds).await,
+            Self::Cluster(cluster) => send_concurrently(cluster, &cmds).await,
         }
     }
 
@@ -123,7 +123,7 @@ impl Transport {
     }
 
     /// Sends a command to the server of a cluster that has this address, whatever keys it names.
-    pub(crate) async fn send_to(&mut self, address: &str, cmds: SmallList<Cmd>) -> LibraryReplies {
+    pub(crate) async fn send_to(&mut self, address: &str, cmds: SmallList<Cmd>) -> BatchReplies {
         #[cfg(feature = "cluster")]
         if let (Self::Cluster(cluster), Some((host, port)), [cmd]) =
             (&mut *self, address.rsplit_once(':'), &*cmds)
@@ -140,7 +140,7 @@ impl Transport {
     }
 }
 
-async fn pipe(server: &mut MultiplexedConnection, cmds: SmallList<Cmd>) -> LibraryReplies {
+async fn send_pipeline(server: &mut MultiplexedConnection, cmds: SmallList<Cmd>) -> BatchReplies {
     let count = cmds.len();
     let mut pipeline = Pipeline::with_capacity(cmds.len());
     for cmd in cmds {
@@ -152,21 +152,23 @@ async fn pipe(server: &mut MultiplexedConnection, cmds: SmallList<Cmd>) -> Libra
 
 /// Sends commands whose keys lie on different servers: a cluster's pipeline must keep to one slot.
 #[cfg(feature = "cluster")]
-async fn spread(cluster: &ClusterConnection, cmds: &[Cmd]) -> LibraryReplies {
+async fn send_concurrently(cluster: &ClusterConnection, cmds: &[Cmd]) -> BatchReplies {
     let send = async |cmd| {
         let mut cluster = cluster.clone();
         cluster.req_packed_command(cmd).await.and_then(Value::extract_error)
     };
-    gather(futures_util::future::join_all(cmds.iter().map(send)).await)
+    merge_replies(futures_util::future::join_all(cmds.iter().map(send)).await)
 }
 
 /// Each command fares for itself; the connection has failed if none of them got a reply.
 #[cfg(feature = "cluster")]
-pub(crate) fn gather(replies: Vec<Result<Value, RedisError>>) -> LibraryReplies {
-    let is_silence =
+pub(crate) fn merge_replies(replies: Vec<Result<Value, RedisError>>) -> BatchReplies {
+    let is_connection_error =
         |reply: &&Result<_, RedisError>| reply.as_ref().is_err_and(|error| error.code().is_none());
-    match replies.iter().find(is_silence) {
-        Some(Err(error)) if replies.iter().all(|reply| is_silence(&reply)) => Err(error.clone()),
+    match replies.iter().find(is_connection_error) {
+        Some(Err(error)) if replies.iter().all(|reply| is_connection_error(&reply)) => {
+            Err(error.clone())
+        }
         _ => Ok(replies.into()),
     }
 }

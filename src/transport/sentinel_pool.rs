@@ -10,7 +10,7 @@ use deadpool_redis::sentinel::Pool;
 use redis::{InfoDict, aio::MultiplexedConnection, cmd};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{ASKING, Connected, pool, redis_rs::Opened};
+use super::{Connected, DISCOVERY_TIMEOUT, pool, redis_rs::RawConnection};
 use crate::protocol::error::Failure;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -22,7 +22,7 @@ const FAILOVER_WINDOW: Duration = Duration::from_secs(15);
 pub(super) async fn connect(pool: &Pool) -> Result<Connected, Failure> {
     let master = pool::create(pool.manager()).await?;
     let failover = Box::pin(wait_for_failover(pool.clone(), master.clone()));
-    Ok(Connected { opened: Opened::server(master), failover: Some(failover) })
+    Ok(Connected { opened: RawConnection::server(master), failover: Some(failover) })
 }
 
 async fn wait_for_failover(pool: Pool, mut master: MultiplexedConnection) {
@@ -43,7 +43,8 @@ async fn wait_for_failover(pool: Pool, mut master: MultiplexedConnection) {
         if replicas_changed.elapsed() < FAILOVER_WINDOW || last_lookup.elapsed() >= SLOW_INTERVAL {
             last_lookup = Instant::now();
             // Only a promoted replica of this master counts. A stale Sentinel may lead to an earlier master.
-            if let Ok(Some(previous)) = timeout(ASKING, previous_replication_id(&pool)).await
+            if let Ok(Some(previous)) =
+                timeout(DISCOVERY_TIMEOUT, previous_replication_id(&pool)).await
                 && info.get("master_replid") == Some(previous)
             {
                 return;

@@ -24,10 +24,10 @@ use tokio::{
 };
 
 use super::{
-    auth::{Access, Feeds},
-    diagnose::Stranger,
-    handshake::Stream,
-    redis_rs::Opened,
+    auth::{AuthConfig, StreamingAdapter},
+    diagnose::ConnectDiagnoser,
+    handshake::NativeStream,
+    redis_rs::RawConnection,
 };
 use crate::protocol::error::Failure;
 
@@ -36,56 +36,59 @@ use crate::protocol::error::Failure;
 pub(super) const QUEUE_SIZE: usize = 1 << 20;
 
 /// How long a connection is idle before its peer is asked for a sign, and a third of it where that does not come.
-const FIRST_PROBE: Duration = Duration::from_secs(30);
+const KEEPALIVE_IDLE: Duration = Duration::from_secs(30);
 /// How long what was sent may go without a sign that it has arrived.
 #[cfg(any(target_os = "android", target_os = "fuchsia", target_os = "linux"))]
-const LONGEST_UNACKNOWLEDGED: Duration = Duration::from_secs(30);
+const TCP_USER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Connects a lane, and finds out why if that comes to nothing.
 pub(super) async fn connect(
     client: &Client,
-    access: &Access,
-    stranger: &Stranger,
-    patience: Duration,
-) -> Result<Opened, Failure> {
-    let (_, credentials) = access.ask().await?;
+    auth: &AuthConfig,
+    diagnoser: &ConnectDiagnoser,
+    timeout: Duration,
+) -> Result<RawConnection, Failure> {
+    let (_, credentials) = auth.fetch_credentials().await?;
     let info = client.get_connection_info();
     let opened = tokio::select! {
         biased;
-        opened = open(client, access, credentials) => opened,
-        failure = stranger.speaks_plainly(info, patience / 2) => return Err(failure),
+        opened = open(client, auth, credentials) => opened,
+        failure = diagnoser.detect_plaintext(info, timeout / 2) => return Err(failure),
     };
     match opened {
         Ok(connection) => {
-            stranger.forget();
+            diagnoser.reset();
             Ok(connection)
         }
-        Err(error) => Err(stranger.explain(info, error, patience / 4).await),
+        Err(error) => Err(diagnoser.explain(info, error, timeout / 4).await),
     }
 }
 
 /// Opens a connection of our own where that will do. Logging in again later is the library's.
-async fn open(client: &Client, access: &Access, credentials: Option<Feeds>) -> RedisResult<Opened> {
+async fn open(
+    client: &Client,
+    auth: &AuthConfig,
+    credentials: Option<StreamingAdapter>,
+) -> RedisResult<RawConnection> {
     let info = client.get_connection_info();
     if credentials.is_none()
-        && let Some(connected) = connect_native(info, access).await
+        && let Some(connected) = connect_native(info, auth).await
     {
-        return connected.map(Opened::Ours);
+        return connected.map(RawConnection::Native);
     }
     let config = config(credentials).set_pipeline_buffer_size(QUEUE_SIZE);
-    client.get_multiplexed_async_connection_with_config(&config).await.map(Opened::server)
+    client.get_multiplexed_async_connection_with_config(&config).await.map(RawConnection::server)
 }
 
 /// Opens a connection on which pushes are heard.
 pub(super) async fn connect_for_pushes(
     info: &ConnectionInfo,
-    credentials: Option<Feeds>,
-    hear: impl AsyncPushSender,
+    credentials: Option<StreamingAdapter>,
+    on_push: impl AsyncPushSender,
 ) -> Result<MultiplexedConnection, Failure> {
-    let speaking_resp3 =
-        |settings: RedisConnectionInfo| settings.set_protocol(ProtocolVersion::RESP3);
-    let client = Client::open(with_settings(info.clone(), speaking_resp3))?;
-    let config = config(credentials).set_push_sender(hear);
+    let use_resp3 = |settings: RedisConnectionInfo| settings.set_protocol(ProtocolVersion::RESP3);
+    let client = Client::open(with_settings(info.clone(), use_resp3))?;
+    let config = config(credentials).set_push_sender(on_push);
     Ok(client.get_multiplexed_async_connection_with_config(&config).await?)
 }
 
@@ -95,7 +98,7 @@ pub(super) type Address = (String, u16);
 
 /// How to connect to a server that another of its deployment has named.
 #[cfg(any(feature = "cluster", feature = "sentinel"))]
-pub(super) fn named(
+pub(super) fn connection_info(
     (host, port): Address,
     is_tls: bool,
     settings: RedisConnectionInfo,
@@ -121,7 +124,7 @@ pub(super) fn with_settings(
 }
 
 /// The node timeout is ours to see to.
-pub(super) fn config(credentials: Option<Feeds>) -> AsyncConnectionConfig {
+pub(super) fn config(credentials: Option<StreamingAdapter>) -> AsyncConnectionConfig {
     let config =
         AsyncConnectionConfig::new().set_connection_timeout(None).set_response_timeout(None);
     match credentials {
@@ -133,23 +136,23 @@ pub(super) fn config(credentials: Option<Feeds>) -> AsyncConnectionConfig {
 /// Connects to a server over TCP, with TLS or without, or a Unix socket. `None`: it is reached in another way.
 pub(super) async fn connect_native(
     info: &ConnectionInfo,
-    access: &Access,
-) -> Option<RedisResult<Stream>> {
+    auth: &AuthConfig,
+) -> Option<RedisResult<NativeStream>> {
     let settings = info.redis_settings();
     let connected = match info.addr() {
         ConnectionAddr::Tcp(host, port) => {
             match connect_tcp(host, *port, info.tcp_settings()).await {
-                Ok(stream) => begin(settings, stream, TcpStream::into_split).await,
+                Ok(stream) => handshake(settings, stream, TcpStream::into_split).await,
                 Err(error) => Err(error.into()),
             }
         }
         #[cfg(unix)]
         ConnectionAddr::Unix(path) => match UnixStream::connect(path).await {
-            Ok(stream) => begin(settings, stream, UnixStream::into_split).await,
+            Ok(stream) => handshake(settings, stream, UnixStream::into_split).await,
             Err(error) => Err(error.into()),
         },
-        _ => match access.secured(info).await {
-            Some(stream) => begin(settings, stream, split).await,
+        _ => match auth.connect_tls(info).await {
+            Some(stream) => handshake(settings, stream, split).await,
             None => return None,
         },
     };
@@ -179,25 +182,25 @@ pub(super) async fn connect_tcp(
 }
 
 /// Begins to speak with a server.
-pub(super) async fn begin<S, R, W>(
+pub(super) async fn handshake<S, R, W>(
     settings: &RedisConnectionInfo,
     stream: S,
     split: impl FnOnce(S) -> (R, W),
-) -> RedisResult<Stream>
+) -> RedisResult<NativeStream>
 where
     R: AsyncRead + Send + Unpin + 'static,
     W: AsyncWrite + Send + Unpin + 'static,
 {
     let (reader, writer) = split(stream);
-    let mut stream = Stream::new(reader, writer, settings.db());
-    stream.log_in(settings).await?;
+    let mut stream = NativeStream::new(reader, writer, settings.db());
+    stream.handshake(settings).await?;
     Ok(stream)
 }
 
 /// `TCP_NODELAY` is on: a lock's commands are small and their latency is all. A peer that is gone without a word is
 /// found within a minute, also by a connection on which nothing is sent.
 pub(crate) fn tcp_settings() -> TcpSettings {
-    let keepalive = TcpKeepalive::new().with_time(FIRST_PROBE);
+    let keepalive = TcpKeepalive::new().with_time(KEEPALIVE_IDLE);
     // Other systems cannot be told, and probe in their own time.
     #[cfg(any(
         target_os = "android",
@@ -210,16 +213,16 @@ pub(crate) fn tcp_settings() -> TcpSettings {
         target_os = "macos",
         target_os = "netbsd",
     ))]
-    let keepalive = keepalive.with_interval(FIRST_PROBE / 3).with_retries(3);
+    let keepalive = keepalive.with_interval(KEEPALIVE_IDLE / 3).with_retries(3);
     let settings = TcpSettings::default().set_nodelay(true).set_keepalive(keepalive);
     #[cfg(any(target_os = "android", target_os = "fuchsia", target_os = "linux"))]
-    let settings = settings.set_user_timeout(LONGEST_UNACKNOWLEDGED);
+    let settings = settings.set_user_timeout(TCP_USER_TIMEOUT);
     settings
 }
 
 /// Adds what a caller's own settings leave out.
 #[cfg(feature = "deadpool")]
-pub(super) fn completed(info: ConnectionInfo) -> ConnectionInfo {
+pub(super) fn with_tcp_defaults(info: ConnectionInfo) -> ConnectionInfo {
     let settings = info.tcp_settings().clone();
     let settings = match settings.keepalive() {
         Some(_) => settings.set_nodelay(true),

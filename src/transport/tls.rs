@@ -11,20 +11,20 @@ use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
 /// Trusts those whom the system trusts.
-static SYSTEMS: LazyLock<Option<Arc<ClientConfig>>> = LazyLock::new(|| {
-    let none = TlsCertificates { client_tls: None, root_cert: None };
-    config(&none).map(Arc::new)
+static SYSTEM_CONFIG: LazyLock<Option<Arc<ClientConfig>>> = LazyLock::new(|| {
+    let empty = TlsCertificates { client_tls: None, root_cert: None };
+    config(&empty).map(Arc::new)
 });
 
 /// Has the server prove that it is this host. `None`: it has not, or nobody can tell: the library finds out why.
-pub(super) async fn secured(
+pub(super) async fn tls_handshake(
     stream: TcpStream,
     host: &str,
     certificates: Option<&TlsCertificates>,
 ) -> Option<TlsStream<TcpStream>> {
     let config = match certificates {
         Some(certificates) => Arc::new(config(certificates)?),
-        None => SYSTEMS.clone()?,
+        None => SYSTEM_CONFIG.clone()?,
     };
     let host = ServerName::try_from(host.to_owned()).ok()?;
     TlsConnector::from(config).connect(host, stream).await.ok()
@@ -39,8 +39,9 @@ fn config(certificates: &TlsCertificates) -> Option<ClientConfig> {
     };
     roots.add_parsable_certificates(trusted);
     let config = ClientConfig::builder().with_root_certificates(roots);
-    let Some(ours) = client_tls else { return Some(config.with_no_client_auth()) };
-    let chain = CertificateDer::pem_slice_iter(&ours.client_cert).collect::<Result<_, _>>().ok()?;
-    let key = PrivateKeyDer::from_pem_slice(&ours.client_key).ok()?;
+    let Some(identity) = client_tls else { return Some(config.with_no_client_auth()) };
+    let chain =
+        CertificateDer::pem_slice_iter(&identity.client_cert).collect::<Result<_, _>>().ok()?;
+    let key = PrivateKeyDer::from_pem_slice(&identity.client_key).ok()?;
     config.with_client_auth_cert(chain, key).ok()
 }

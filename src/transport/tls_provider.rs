@@ -9,7 +9,7 @@ pub(crate) const NO_PROVIDER: &str = "TLS with rustls needs a crypto provider: e
 /// no choice.
 #[cfg(feature = "tls-rustls")]
 pub(crate) fn has_provider() -> bool {
-    rustls::crypto::CryptoProvider::get_default().is_some() || features::name_a_provider()
+    rustls::crypto::CryptoProvider::get_default().is_some() || features::has_single_provider()
 }
 
 /// The system's library needs no choice.
@@ -25,31 +25,31 @@ mod features {
     use rustls::crypto::CryptoProvider;
 
     /// Whether there is just one provider, so that rustls takes it unasked.
-    pub(super) fn name_a_provider() -> bool {
+    pub(super) fn has_single_provider() -> bool {
         #[allow(
             unused_imports,
             reason = "without these features it brings nothing that is used here"
         )]
         use rustls::crypto::*;
-        is_there(ring::default_provider) != is_there(aws_lc_rs::default_provider)
+        is_enabled(ring::default_provider) != is_enabled(aws_lc_rs::default_provider)
     }
 
-    fn is_there<T: Provider>(_: fn() -> T) -> bool {
-        T::IS_THERE
+    fn is_enabled<T: Provider>(_: fn() -> T) -> bool {
+        T::IS_ENABLED
     }
 
     trait Provider {
-        const IS_THERE: bool;
+        const IS_ENABLED: bool;
     }
 
     impl Provider for CryptoProvider {
-        const IS_THERE: bool = true;
+        const IS_ENABLED: bool = true;
     }
 
     struct Missing;
 
     impl Provider for Missing {
-        const IS_THERE: bool = false;
+        const IS_ENABLED: bool = false;
     }
 
     #[allow(dead_code, reason = "hidden by rustls' own if that is there")]

@@ -29,7 +29,7 @@ fn a_release_goes_as_text_until_this_very_server_has_run_one() {
     for (is_to_one, later) in [(TO_ONE_SERVER, Encoding::Hash), (TO_A_CLUSTER, Encoding::Text)] {
         let connection = undriven(is_to_one);
         let ask = |asked, reply| exchange(&connection, command(&claim(), asked), reply);
-        assert_eq!(ask(ACQUIRE, "+OK\r\n"), Encoding::Plain);
+        assert_eq!(ask(ACQUIRE, "+OK\r\n"), Encoding::PlainSet);
         assert_eq!(ask(RELEASE, "-BUSY\r\n"), Encoding::Text);
         assert_eq!(ask(RELEASE, RELEASED), Encoding::Text);
         assert_eq!(ask(RELEASE, RELEASED), later);

@@ -184,7 +184,7 @@ async fn who_waits_when_the_connection_ends_is_told_and_who_comes_later_at_once(
             drop(server);
         }
         let told = waits.await;
-        assert!(told.is_ok() || told.unwrap_err().ends_connection());
+        assert!(told.is_ok() || told.unwrap_err().breaks_connection());
         // What the driver has done once it has told.
         yield_now().await;
         assert!(get(&connection, &[1]).await.is_err() && connection.end().is_some());

@@ -29,7 +29,7 @@ async fn scene(node_timeout: Duration) -> Scene {
     let recoveries = Arc::<AtomicUsize>::default();
     let counted = recoveries.clone();
     let recovered = Arc::new(move || _ = counted.fetch_add(1, Ordering::Relaxed));
-    let source = Source::url(&format!("redis://{address}")).unwrap().without_client_info();
+    let source = Connector::url(&format!("redis://{address}")).unwrap().without_client_info();
     let settings = &manager.keeper().settings;
     let lane = Lane::new(
         ("a:1".into(), 0),
@@ -64,7 +64,9 @@ async fn a_server_that_does_not_tell_who_it_is_keeps_its_connection() {
 
 #[tokio::test(start_paused = true)]
 async fn waiters_are_told_only_of_a_node_that_was_away_and_may_vote() {
-    for (failures, barred, told) in [(0, None, 0), (1, None, 1), (1, Some(Failure::Shape), 0)] {
+    for (failures, barred, told) in
+        [(0, None, 0), (1, None, 1), (1, Some(Failure::UnexpectedReply), 0)]
+    {
         let Scene { lane, listener, recoveries } = scene(NODE_TIMEOUT).await;
         let (connection, mut server) = connection(32);
         lock(&connection.queue).standing.barred = barred;
@@ -100,7 +102,7 @@ async fn a_call_waits_for_a_connection_no_longer_than_for_an_answer() {
 async fn a_server_without_a_vote_breaks_no_lock_and_a_query_opens_the_next_connection() {
     let scene = scene(NODE_TIMEOUT).await;
     let (connection, mut server) = connection(32);
-    lock(&connection.queue).standing.barred = Some(Failure::Shape);
+    lock(&connection.queue).standing.barred = Some(Failure::UnexpectedReply);
     lock(&scene.lane.shared.state).phase = Phase::Up(connection);
     scene.lane.ask(&claim().identity, RELEASE).await.unwrap_err();
     assert!(!matches!(server.read_u8().now_or_never(), Some(Ok(_))));

@@ -9,7 +9,7 @@ use super::*;
 use crate::{
     connection::redis_rs_driver::LibraryDriver,
     rt,
-    transport::redis_rs::{self, Transport},
+    transport::redis_rs::{self, RedisRsConnection},
 };
 
 /// A connection with room for two calls, the server's end of it, and what ends its driver.
@@ -19,7 +19,8 @@ pub(super) async fn adapted() -> (Arc<Connection>, DuplexStream, AbortHandle) {
     let config = AsyncConnectionConfig::new().set_response_timeout(None);
     let (wire, task) = MultiplexedConnection::new_with_config(&info, ours, config).await.unwrap();
     let connection = undriven(TO_ONE_SERVER);
-    let driver = LibraryDriver::new(Weak::new(), connection.clone(), Transport::Server(wire), 2);
+    let driver =
+        LibraryDriver::new(Weak::new(), connection.clone(), RedisRsConnection::Server(wire), 2);
     let (driver, end) = abortable(driver.run());
     rt::spawn(&Handle::current(), task);
     rt::spawn(&Handle::current(), driver.map(drop));
@@ -72,9 +73,9 @@ async fn callers_are_told_when_the_driver_ends_with_its_runtime() {
 #[test]
 fn a_cluster_has_failed_only_if_none_of_its_servers_replies() {
     let silence = || Err(std::io::Error::other("no route").into());
-    let replies = redis_rs::gather(vec![silence(), Ok(Value::Nil)]).unwrap();
+    let replies = redis_rs::merge_replies(vec![silence(), Ok(Value::Nil)]).unwrap();
     assert!(matches!(replies[..], [Err(_), Ok(Value::Nil)]));
-    assert!(redis_rs::gather(vec![silence(), silence()]).is_err());
+    assert!(redis_rs::merge_replies(vec![silence(), silence()]).is_err());
 }
 
 #[test]

@@ -23,11 +23,11 @@ use self::{
     reports::{Master, Reports},
 };
 use super::{
-    ASKING, Connected, Failover,
-    auth::Access,
-    diagnose::Stranger,
+    Connected, DISCOVERY_TIMEOUT, Failover,
+    auth::AuthConfig,
+    diagnose::ConnectDiagnoser,
     is_tls,
-    redis_rs::Opened,
+    redis_rs::RawConnection,
     standalone::{self, Address},
     url,
 };
@@ -46,7 +46,7 @@ pub(crate) struct Sentinel {
     master_name: String,
     /// What is said to the master at first.
     settings: RedisConnectionInfo,
-    access: Access,
+    auth: AuthConfig,
     /// The master that was last chosen, so that a stale Sentinel cannot lead a new connection back to an earlier one.
     known: Arc<Mutex<Option<Master>>>,
 }
@@ -57,16 +57,22 @@ impl Sentinel {
         master_name: String,
         settings: RedisConnectionInfo,
     ) -> Self {
-        Self { sentinels, master_name, settings, access: Access::default(), known: Arc::default() }
+        Self {
+            sentinels,
+            master_name,
+            settings,
+            auth: AuthConfig::default(),
+            known: Arc::default(),
+        }
     }
 
     /// The same deployment, whose master lets in in another way. Certificates are for the Sentinels too.
-    pub(super) fn with_access(
+    pub(super) fn with_auth(
         mut self,
-        change: impl FnOnce(&mut Access),
+        change: impl FnOnce(&mut AuthConfig),
     ) -> Result<Self, RedisError> {
-        self.access = self.access.changed(change, &self.settings);
-        let sentinels = self.sentinels.into_iter().map(|info| self.access.certified(info));
+        self.auth = self.auth.modified(change, &self.settings);
+        let sentinels = self.sentinels.into_iter().map(|info| self.auth.apply_certificates(info));
         self.sentinels = sentinels.collect::<Result<_, _>>()?;
         Ok(self)
     }
@@ -99,10 +105,10 @@ impl Sentinel {
     /// Connects a lane to the current master.
     pub(super) async fn connect(
         &self,
-        stranger: &Stranger,
+        diagnoser: &ConnectDiagnoser,
         node_timeout: Duration,
     ) -> Result<Connected, Failure> {
-        let open = |address| async move { self.open(&address, stranger, node_timeout).await };
+        let open = |address| async move { self.open(&address, diagnoser, node_timeout).await };
         let (opened, failover) = self.find_master(open, node_timeout).await?;
         Ok(Connected { opened, failover: Some(failover) })
     }
@@ -110,13 +116,13 @@ impl Sentinel {
     async fn open(
         &self,
         address: &Address,
-        stranger: &Stranger,
+        diagnoser: &ConnectDiagnoser,
         node_timeout: Duration,
-    ) -> Result<Opened, Failure> {
+    ) -> Result<RawConnection, Failure> {
         let client = Client::open(self.server(address)?)?;
         let mut connection =
-            standalone::connect(&client, &self.access, stranger, node_timeout).await?;
-        prove_master(&mut connection).await?;
+            standalone::connect(&client, &self.auth, diagnoser, node_timeout).await?;
+        verify_master(&mut connection).await?;
         Ok(connection)
     }
 
@@ -153,19 +159,20 @@ impl Sentinel {
     async fn open_for_pushes(
         &self,
         address: &Address,
-        hear: impl AsyncPushSender,
+        on_push: impl AsyncPushSender,
     ) -> Result<MultiplexedConnection, Failure> {
-        let (_, credentials) = self.access.ask().await?;
+        let (_, credentials) = self.auth.fetch_credentials().await?;
         let connection =
-            standalone::connect_for_pushes(&self.server(address)?, credentials, hear).await?;
-        prove_master(&mut Opened::server(connection.clone())).await?;
+            standalone::connect_for_pushes(&self.server(address)?, credentials, on_push).await?;
+        verify_master(&mut RawConnection::server(connection.clone())).await?;
         Ok(connection)
     }
 
     /// How to connect to a server that a Sentinel has named.
     fn server(&self, address: &Address) -> Result<ConnectionInfo, RedisError> {
-        let server = standalone::named(address.clone(), self.is_tls(), self.settings.clone())?;
-        self.access.certified(server)
+        let server =
+            standalone::connection_info(address.clone(), self.is_tls(), self.settings.clone())?;
+        self.auth.apply_certificates(server)
     }
 
     /// Tries the candidates for the master in order, until `open` succeeds.
@@ -211,7 +218,7 @@ impl Sentinel {
                 }
                 Err(failure) => {
                     let name = url::host_and_port(&master.address.0, master.address.1);
-                    last_failure = Some(failure.of(format!("master {name}")));
+                    last_failure = Some(failure.context(format!("master {name}")));
                 }
             }
         }
@@ -255,26 +262,26 @@ impl Sentinel {
     }
 
     async fn is_master(&self, address: &Address, node_timeout: Duration) -> bool {
-        let stranger = Stranger::default();
-        let open = Box::pin(self.open(address, &stranger, node_timeout));
-        matches!(timeout(ASKING.max(node_timeout), open).await, Ok(Ok(_)))
+        let diagnoser = ConnectDiagnoser::default();
+        let open = Box::pin(self.open(address, &diagnoser, node_timeout));
+        matches!(timeout(DISCOVERY_TIMEOUT.max(node_timeout), open).await, Ok(Ok(_)))
     }
 }
 
 /// Asks a server whether it is a master: Sentinels hear of a change before all servers do, or after them.
-async fn prove_master(server: &mut Opened) -> Result<(), Failure> {
-    let is_master = match server.ask(&cmd("ROLE")).await {
+async fn verify_master(server: &mut RawConnection) -> Result<(), Failure> {
+    let is_master = match server.query(&cmd("ROLE")).await {
         Ok(Value::Array(role)) => role.first().is_some_and(|role| is_text(role, "master")),
         Ok(_) => false,
         // It may be forbidden, or unknown.
         Err(error) if error.code().is_some() => {
-            let info = server.ask(cmd("INFO").arg("replication")).await?;
+            let info = server.query(cmd("INFO").arg("replication")).await?;
             let info: String = from_redis_value(info).map_err(RedisError::from)?;
             info.lines().any(|line| line.trim_end() == "role:master")
         }
         Err(error) => return Err(error.into()),
     };
-    if is_master { Ok(()) } else { Err(Failure::NoMaster) }
+    if is_master { Ok(()) } else { Err(Failure::NotMaster) }
 }
 
 fn is_text(value: &Value, text: &str) -> bool {

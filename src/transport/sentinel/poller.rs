@@ -83,11 +83,12 @@ impl SentinelClient {
         let report = stall_tolerant_timeout(timeout, Box::pin(self.connect_and_query())).await;
         let report = report.unwrap_or(Err(Failure::TimedOut(timeout)));
         self.delay = Some(match &report {
-            Err(failure) if failure.is_lasting() => PERMANENT_ERROR_DELAY,
+            Err(failure) if failure.is_permanent() => PERMANENT_ERROR_DELAY,
             Err(_) if !was_connected => RECONNECT_DELAY,
             _ => POLL_INTERVAL,
         });
-        report.map_err(|failure| failure.of(format!("Sentinel {}", url::name(self.info.addr()))))
+        report
+            .map_err(|failure| failure.context(format!("Sentinel {}", url::name(self.info.addr()))))
     }
 
     async fn connect_and_query(&mut self) -> Result<Master, Failure> {
@@ -108,7 +109,7 @@ impl SentinelClient {
     /// This Sentinel with the master's user and password, if there is a password.
     async fn with_master_login(&self) -> Result<Option<ConnectionInfo>, Failure> {
         let master = self.deployment.settings.clone();
-        let master = match self.deployment.access.ask().await? {
+        let master = match self.deployment.auth.fetch_credentials().await? {
             (Some(credentials), _) => credentials.apply(master),
             (None, _) => master,
         };
@@ -132,7 +133,8 @@ impl SentinelClient {
         pipeline.cmd("SENTINEL").arg("MASTER").arg(name);
         pipeline.cmd("SENTINEL").arg("GET-MASTER-ADDR-BY-NAME").arg(name);
         let replies = connection.send_packed_commands(&pipeline, 0, 2).await?;
-        let [state, address] = <[Value; 2]>::try_from(replies).map_err(|_| Failure::Shape)?;
+        let [state, address] =
+            <[Value; 2]>::try_from(replies).map_err(|_| Failure::UnexpectedReply)?;
         let address: Option<Address> =
             redis::from_redis_value(address.extract_error()?).map_err(redis::RedisError::from)?;
         if let Some(address) = address {
@@ -140,7 +142,7 @@ impl SentinelClient {
             return Ok(Master { address, epoch: config_epoch(state).unwrap_or(0) });
         }
         Err(match cmd("SENTINEL").arg("MASTERS").query_async(&mut connection).await {
-            Ok(Value::Array(masters)) if masters.is_empty() => Failure::WatchesNothing,
+            Ok(Value::Array(masters)) if masters.is_empty() => Failure::NoMonitoredMasters,
             _ => Failure::UnknownMaster(name.into()),
         })
     }

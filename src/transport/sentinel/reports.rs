@@ -80,7 +80,7 @@ impl Reports {
     pub(super) fn failure(&self) -> Failure {
         let mut failures: Vec<_> =
             self.0.iter().flatten().filter_map(|report| report.as_ref().err()).collect();
-        failures.sort_by_key(|failure| failure.is_lasting());
+        failures.sort_by_key(|failure| failure.is_permanent());
         let median = failures.len().saturating_sub(1) / 2;
         failures.into_iter().nth(median).cloned().unwrap_or(Failure::NotConnected)
     }

@@ -16,7 +16,7 @@ use redis::{ConnectionAddr, ConnectionInfo, IntoConnectionInfo, RedisConnectionI
 
 use self::{
     parts::{Authority, DEFAULT_PORT, Parts, Scheme, Security, is_host, is_master_name, port},
-    query::{Draft, Parameters, decoded},
+    query::{SettingsBuilder, UrlSettings, percent_decode},
 };
 use crate::{
     config::redact::{next_setting, redact},
@@ -25,45 +25,46 @@ use crate::{
 };
 
 /// How URLs begin that were meant otherwise.
-const MISTAKEN: &[&str] = &["http://", "https://", "tcp://"];
+const FOREIGN_SCHEMES: &[&str] = &["http://", "https://", "tcp://"];
 
-const SCHEMES: &str = "it must begin with redis://, as in redis://localhost:6379, or with rediss:// (TLS), \
+const BAD_SCHEME: &str = "it must begin with redis://, as in redis://localhost:6379, or with rediss:// (TLS), \
                        redis-cluster://, redis-sentinel:// or redis+unix:// (a socket)";
 
 const QUOTES: [char; 2] = ['"', '\''];
 
-const QUOTED: &str =
+const QUOTED_URL: &str =
     "it has quotes around it; remove them, or write one pair around the whole list";
 
-const ENCODE: &str = "it has an unexpected @; in user and password, percent-encode special characters: # as %23, / as %2F, ? as %3F, @ as %40, : as %3A, % as %25";
+const UNENCODED_AT: &str = "it has an unexpected @; in user and password, percent-encode special characters: # as %23, / as %2F, ? as %3F, @ as %40, : as %3A, % as %25";
 
-const CUT_OFF: &str = "what follows its # or ? may be a part of a password; there, write them as %23 and %3F, and an @ before \
+const AMBIGUOUS_PASSWORD: &str = "what follows its # or ? may be a part of a password; there, write them as %23 and %3F, and an @ before \
                        the host";
 
-const ONE_EACH: &str = "it has a comma; each node needs its own URL (only clusters and Sentinels list several servers: \
+const UNEXPECTED_COMMA: &str = "it has a comma; each node needs its own URL (only clusters and Sentinels list several servers: \
                         redis-cluster://host1:7000,host2:7000 and \
                         redis-sentinel://host1:26379,host2:26379/mymaster)";
 
-const SERVERS: &str =
+const NOT_SINGLE_SERVER: &str =
     "use the URL of a single server here: redis://host:port, or rediss:// for TLS";
 
-const PORT: &str = "its port must be a number from 1 to 65535; put an @ after user and password";
+const BAD_PORT: &str =
+    "its port must be a number from 1 to 65535; put an @ after user and password";
 
-const NO_TLS: &str = "TLS needs the feature `tls-rustls` or `tls-native-tls` of redlatch";
+const TLS_DISABLED: &str = "TLS needs the feature `tls-rustls` or `tls-native-tls` of redlatch";
 
-const BRACKETS: UrlFault =
-    UrlFault::new("an IPv6 address needs brackets, as in redis://[::1]:6379");
+const MISSING_BRACKETS: UrlError =
+    UrlError::new("an IPv6 address needs brackets, as in redis://[::1]:6379");
 
-const PERCENT: UrlFault =
-    UrlFault::new("a % must be followed by two hexadecimal digits; write a literal % as %25");
+const BAD_PERCENT_ENCODING: UrlError =
+    UrlError::new("a % must be followed by two hexadecimal digits; write a literal % as %25");
 
-const MASTER_NAME: &str = "the name of the master (letters, digits and . - _) must follow the Sentinels, \
+const BAD_MASTER_NAME: &str = "the name of the master (letters, digits and . - _) must follow the Sentinels, \
                                       as in redis-sentinel://host1:26379,host2:26379/mymaster";
 
 /// What a URL leads to.
 #[derive(Debug)]
 pub(crate) enum Target {
-    Server(ConnectionInfo),
+    Standalone(ConnectionInfo),
     /// Some of a cluster's servers.
     Cluster(Vec<ConnectionInfo>),
     /// Who knows the master of this name, and what is said to it at first.
@@ -75,12 +76,12 @@ pub(crate) enum Target {
 }
 
 /// Reads a URL.
-pub(crate) fn read(url: &str) -> Result<Target> {
+pub(crate) fn parse(url: &str) -> Result<Target> {
     let url = url.trim();
-    let (target, ignored) = target(url).map_err(|fault| {
+    let (target, ignored) = parse_target(url).map_err(|error| {
         let is_quoted = url.starts_with(QUOTES) || url.ends_with(QUOTES);
-        let fault = if is_quoted { UrlFault::new(QUOTED) } else { fault };
-        fault.about(url)
+        let error = if is_quoted { UrlError::new(QUOTED_URL) } else { error };
+        error.into_error(url)
     })?;
     for part in ignored {
         tracing::warn!(
@@ -99,7 +100,7 @@ type Ignored = Vec<Cow<'static, str>>;
 impl Target {
     fn name(&self) -> String {
         match self {
-            Self::Server(info) => name(info.addr()),
+            Self::Standalone(info) => name(info.addr()),
             Self::Cluster(servers) => names(servers),
             Self::Sentinel { sentinels, master_name, .. } => {
                 format!("{}/{master_name}", names(sentinels))
@@ -109,21 +110,21 @@ impl Target {
 }
 
 /// Reads the URLs of some of a deployment's servers.
-pub(crate) fn read_servers<U: AsRef<str>>(
+pub(crate) fn parse_servers<U: AsRef<str>>(
     urls: impl IntoIterator<Item = U>,
 ) -> Result<Vec<ConnectionInfo>> {
-    let read = |url: U| match read(url.as_ref())? {
-        Target::Server(info) if !matches!(info.addr(), ConnectionAddr::Unix(_)) => Ok(info),
-        _ => Err(UrlFault::new(SERVERS).about(url.as_ref().trim())),
+    let parse_one = |url: U| match parse(url.as_ref())? {
+        Target::Standalone(info) if !matches!(info.addr(), ConnectionAddr::Unix(_)) => Ok(info),
+        _ => Err(UrlError::new(NOT_SINGLE_SERVER).into_error(url.as_ref().trim())),
     };
-    urls.into_iter().map(read).collect()
+    urls.into_iter().map(parse_one).collect()
 }
 
 /// Reads the URLs of Sentinels.
-pub(crate) fn read_sentinels<U: AsRef<str>>(
+pub(crate) fn parse_sentinels<U: AsRef<str>>(
     urls: impl IntoIterator<Item = U>,
 ) -> Result<Vec<ConnectionInfo>> {
-    let sentinels = read_servers(urls)?;
+    let sentinels = parse_servers(urls)?;
     if sentinels.is_empty() {
         return Err(Error::config("a Sentinel node needs the URL of at least one Sentinel"));
     }
@@ -139,7 +140,7 @@ pub(crate) fn read_sentinels<U: AsRef<str>>(
 
 /// Checks the name of a master.
 pub(crate) fn check_master_name(name: &str) -> Result<()> {
-    if is_master_name(name) { Ok(()) } else { Err(Error::config(MASTER_NAME)) }
+    if is_master_name(name) { Ok(()) } else { Err(Error::config(BAD_MASTER_NAME)) }
 }
 
 /// The names of several addresses.
@@ -164,11 +165,11 @@ pub(crate) fn host_and_port(host: &str, port: u16) -> String {
 
 /// The addresses in a name, each in the one spelling that all of its names have. That of Sentinels names the master too:
 /// they know several.
-pub(crate) fn places(name: &str) -> Vec<Cow<'_, str>> {
+pub(crate) fn canonical_addresses(name: &str) -> Vec<Cow<'_, str>> {
     if name.starts_with('/') {
         return vec![name.into()];
     }
-    let (addresses, master) = cut(name, '/');
+    let (addresses, master) = split_optional(name, '/');
     let addresses = addresses.split(',').map(canonical);
     match master {
         Some(master) => addresses.map(|address| format!("{address}/{master}").into()).collect(),
@@ -189,42 +190,42 @@ fn canonical(name: &str) -> Cow<'_, str> {
 
 /// What is wrong with a URL, and what would do. It never holds a part of the URL that may be secret.
 #[derive(Debug)]
-struct UrlFault(Cow<'static, str>);
+struct UrlError(Cow<'static, str>);
 
-impl UrlFault {
-    const fn new(what: &'static str) -> Self {
-        Self(Cow::Borrowed(what))
+impl UrlError {
+    const fn new(reason: &'static str) -> Self {
+        Self(Cow::Borrowed(reason))
     }
 
     /// The error that tells of it.
-    fn about(self, url: &str) -> Error {
-        let Self(what) = self;
-        Error::config(match place(url) {
-            Some(place) => format!("the URL of node {place} is not usable: {what}"),
-            None => format!("a node's URL is not usable: {what}"),
+    fn into_error(self, url: &str) -> Error {
+        let Self(reason) = self;
+        Error::config(match safe_location(url) {
+            Some(location) => format!("the URL of node {location} is not usable: {reason}"),
+            None => format!("a node's URL is not usable: {reason}"),
         })
     }
 }
 
-impl From<String> for UrlFault {
-    fn from(what: String) -> Self {
-        Self(what.into())
+impl From<String> for UrlError {
+    fn from(reason: String) -> Self {
+        Self(reason.into())
     }
 }
 
-fn target(url: &str) -> Result<(Target, Ignored), UrlFault> {
-    let Some((scheme, rest)) = url.split_once("://") else { return Err(without_scheme(url)) };
+fn parse_target(url: &str) -> Result<(Target, Ignored), UrlError> {
+    let Some((scheme, rest)) = url.split_once("://") else { return Err(missing_scheme_error(url)) };
     if url.contains(|c: char| c.is_whitespace() || c.is_control()) {
-        return Err(UrlFault::new(
+        return Err(UrlError::new(
             "it contains a space or a control character; write a space as %20",
         ));
     }
-    match Scheme::read(scheme) {
-        Some(Scheme::Server(security)) => server(rest, security),
-        Some(Scheme::Socket) => socket(rest),
-        Some(Scheme::Cluster(security)) => cluster(rest, security),
-        Some(Scheme::Sentinel(security)) => sentinel(rest, security),
-        None => Err(UrlFault::new(SCHEMES)),
+    match Scheme::parse(scheme) {
+        Some(Scheme::Standalone(security)) => parse_standalone(rest, security),
+        Some(Scheme::Socket) => parse_socket(rest),
+        Some(Scheme::Cluster(security)) => parse_cluster(rest, security),
+        Some(Scheme::Sentinel(security)) => parse_sentinel(rest, security),
+        None => Err(UrlError::new(BAD_SCHEME)),
     }
 }
 
@@ -232,60 +233,61 @@ fn target(url: &str) -> Result<(Target, Ignored), UrlFault> {
 fn info(
     address: ConnectionAddr,
     settings: RedisConnectionInfo,
-) -> Result<ConnectionInfo, UrlFault> {
+) -> Result<ConnectionInfo, UrlError> {
     if !address.is_supported() {
-        return Err(UrlFault::new(match address {
-            ConnectionAddr::TcpTls { .. } => NO_TLS,
+        return Err(UrlError::new(match address {
+            ConnectionAddr::TcpTls { .. } => TLS_DISABLED,
             _ => "this system does not support Unix sockets",
         }));
     }
     let info = address.into_connection_info();
-    let info = info.map_err(|error| UrlFault::from(error.category().to_owned()))?;
+    let info = info.map_err(|error| UrlError::from(error.category().to_owned()))?;
     Ok(info.set_redis_settings(settings))
 }
 
 /// That nothing says how to connect. What looks like a server's address, and like nothing else, is shown as it
 /// ought to be.
-fn without_scheme(url: &str) -> UrlFault {
+fn missing_scheme_error(url: &str) -> UrlError {
     match url.rsplit_once(':') {
         Some((host, digits)) if is_host(host) && port(digits).is_some() => {
-            UrlFault::from(format!("it has no scheme; write redis://{url}"))
+            UrlError::from(format!("it has no scheme; write redis://{url}"))
         }
-        _ => UrlFault::new(SCHEMES),
+        _ => UrlError::new(BAD_SCHEME),
     }
 }
 
 /// Where a URL leads to, as far as that is beyond doubt. What stands before a `#` or a `?` may be the start of a
 /// password, unless credentials stand in their place before it.
-fn place(url: &str) -> Option<String> {
+fn safe_location(url: &str) -> Option<String> {
     let (scheme, rest) = url.split_once("://")?;
-    let parts = Parts::of(rest);
-    let scheme = Scheme::read(scheme);
+    let parts = Parts::split(rest);
+    let scheme = Scheme::parse(scheme);
     // Any other may be anything.
-    if scheme.is_none() && !MISTAKEN.iter().any(|mistaken| url.starts_with(mistaken)) {
+    if scheme.is_none() && !FOREIGN_SCHEMES.iter().any(|prefix| url.starts_with(prefix)) {
         return None;
     }
     if scheme == Some(Scheme::Socket) {
         return rest.starts_with('/').then(|| redact(parts.path));
     }
     // An `@` in a following setting would make the rest of its value look like the host.
-    if next_setting(rest).is_some_and(|at| rest[at..].contains('@')) {
+    if next_setting(rest).is_some_and(|index| rest[index..].contains('@')) {
         return None;
     }
-    let scheme = scheme.unwrap_or(Scheme::Server(Security::Plain));
+    let scheme = scheme.unwrap_or(Scheme::Standalone(Security::Plain));
     let (credentials, addresses) = parts.credentials().ok()?;
-    let is_plain = parts.fragment.is_none() && scheme.explains(parts.path) && parts.is_list();
-    if credentials.is_none() && !is_plain {
+    let is_unambiguous =
+        parts.fragment.is_none() && scheme.is_valid_path(parts.path) && parts.has_valid_query();
+    if credentials.is_none() && !is_unambiguous {
         return None;
     }
-    let shown = |address| shown(address, scheme.default_port());
-    let shown: Option<Vec<_>> = scheme.addresses(addresses).map(shown).collect();
-    shown.map(|shown| shown.join(","))
+    let display = |address| safe_address(address, scheme.default_port());
+    let display: Option<Vec<_>> = scheme.addresses(addresses).map(display).collect();
+    display.map(|display| display.join(","))
 }
 
 /// An address as it may be shown.
-fn shown(address: &str, default_port: u16) -> Option<String> {
-    match Authority::read(address, default_port) {
+fn safe_address(address: &str, default_port: u16) -> Option<String> {
+    match Authority::parse(address, default_port) {
         Ok(Authority { host, port }) => Some(host_and_port(&host, port)),
         // A port out of range.
         Err(_) => {
@@ -297,50 +299,50 @@ fn shown(address: &str, default_port: u16) -> Option<String> {
 }
 
 /// The text before a mark, and what is behind it, if it is there.
-fn cut(text: &str, mark: char) -> (&str, Option<&str>) {
-    text.split_once(mark).map_or((text, None), |(before, behind)| (before, Some(behind)))
+fn split_optional(text: &str, separator: char) -> (&str, Option<&str>) {
+    text.split_once(separator).map_or((text, None), |(before, after)| (before, Some(after)))
 }
 
 /// `user:password@host:port/database?parameters`.
-fn server(rest: &str, security: Security) -> Result<(Target, Ignored), UrlFault> {
-    let parts = Parts::of(rest);
+fn parse_standalone(rest: &str, security: Security) -> Result<(Target, Ignored), UrlError> {
+    let parts = Parts::split(rest);
     let (credentials, address) = parts.credentials()?;
-    let address = Authority::read(address, DEFAULT_PORT)?;
-    let mut draft = Draft::new(Scheme::Server(security));
-    draft.log_in(credentials.unwrap_or_default())?;
-    read_database(&mut draft, parts.path)?;
-    draft.read(&parts)?;
-    let Parameters { settings, ignored, .. } = draft.said();
-    Ok((Target::Server(info(address.over(security), settings)?), ignored))
+    let address = Authority::parse(address, DEFAULT_PORT)?;
+    let mut builder = SettingsBuilder::new(Scheme::Standalone(security));
+    builder.parse_userinfo(credentials.unwrap_or_default())?;
+    parse_database(&mut builder, parts.path)?;
+    builder.parse_query(&parts)?;
+    let UrlSettings { settings, ignored, .. } = builder.build();
+    Ok((Target::Standalone(info(address.into_addr(security), settings)?), ignored))
 }
 
 /// Reads the number of a database in a path.
-fn read_database(draft: &mut Draft, path: &str) -> Result<(), UrlFault> {
+fn parse_database(builder: &mut SettingsBuilder, path: &str) -> Result<(), UrlError> {
     if !is_database(path) {
-        return Err(UrlFault::new(
+        return Err(UrlError::new(
             "the path after the host must be a database number, as in redis://host:6379/3",
         ));
     }
     match path.trim_matches('/') {
         "" => Ok(()),
-        number => draft.database(number).map_err(UrlFault::new),
+        number => builder.database(number).map_err(UrlError::new),
     }
 }
 
 /// `/path/of/socket?parameters`.
-fn socket(rest: &str) -> Result<(Target, Ignored), UrlFault> {
-    let parts = Parts::of(rest);
+fn parse_socket(rest: &str) -> Result<(Target, Ignored), UrlError> {
+    let parts = Parts::split(rest);
     if !parts.authority.is_empty() || parts.path.is_empty() {
-        return Err(UrlFault::new(
+        return Err(UrlError::new(
             "a socket needs three slashes before its path, and user and password as parameters: \
              redis+unix:///run/redis.sock?user=USER&pass=PASSWORD",
         ));
     }
-    let path = PathBuf::from(decoded(parts.path)?);
-    let mut draft = Draft::new(Scheme::Socket);
-    draft.read(&parts)?;
-    let Parameters { settings, ignored, .. } = draft.said();
-    Ok((Target::Server(info(ConnectionAddr::Unix(path), settings)?), ignored))
+    let path = PathBuf::from(percent_decode(parts.path)?);
+    let mut builder = SettingsBuilder::new(Scheme::Socket);
+    builder.parse_query(&parts)?;
+    let UrlSettings { settings, ignored, .. } = builder.build();
+    Ok((Target::Standalone(info(ConnectionAddr::Unix(path), settings)?), ignored))
 }
 
 /// Whether a path is empty or names a database.
@@ -349,52 +351,56 @@ fn is_database(path: &str) -> bool {
 }
 
 /// `user:password@host:port,host:port/database?parameters`.
-fn cluster(rest: &str, security: Security) -> Result<(Target, Ignored), UrlFault> {
-    let parts = Parts::of(rest);
-    let (addresses, mut draft) = list(&parts, Scheme::Cluster(security))?;
-    read_database(&mut draft, parts.path)?;
-    draft.read(&parts)?;
-    if draft.hides_client_info() {
-        return Err(UrlFault::new(
+fn parse_cluster(rest: &str, security: Security) -> Result<(Target, Ignored), UrlError> {
+    let parts = Parts::split(rest);
+    let (addresses, mut builder) = server_list(&parts, Scheme::Cluster(security))?;
+    parse_database(&mut builder, parts.path)?;
+    builder.parse_query(&parts)?;
+    if builder.skips_client_info() {
+        return Err(UrlError::new(
             "the parameter `client_info`: connections to a cluster always send it",
         ));
     }
-    let Parameters { settings, ignored, .. } = draft.said();
-    Ok((Target::Cluster(infos(addresses, security, &settings)?), ignored))
+    let UrlSettings { settings, ignored, .. } = builder.build();
+    Ok((Target::Cluster(connection_infos(addresses, security, &settings)?), ignored))
 }
 
 /// `user:password@host:port,host:port/master-name/database?parameters`, where user and password are the master's.
-fn sentinel(rest: &str, security: Security) -> Result<(Target, Ignored), UrlFault> {
-    let parts = Parts::of(rest);
-    let (addresses, mut draft) = list(&parts, Scheme::Sentinel(security))?;
-    let (name, database) = cut(parts.path.trim_start_matches('/'), '/');
-    let master_name = decoded(name)?;
+fn parse_sentinel(rest: &str, security: Security) -> Result<(Target, Ignored), UrlError> {
+    let parts = Parts::split(rest);
+    let (addresses, mut builder) = server_list(&parts, Scheme::Sentinel(security))?;
+    let (name, database) = split_optional(parts.path.trim_start_matches('/'), '/');
+    let master_name = percent_decode(name)?;
     if !is_master_name(&master_name) {
-        return Err(UrlFault::new(MASTER_NAME));
+        return Err(UrlError::new(BAD_MASTER_NAME));
     }
-    read_database(&mut draft, database.unwrap_or_default())?;
-    draft.read(&parts)?;
-    let Parameters { settings, to_sentinels, ignored } = draft.said();
-    let sentinels = infos(addresses, security, &to_sentinels)?;
+    parse_database(&mut builder, database.unwrap_or_default())?;
+    builder.parse_query(&parts)?;
+    let UrlSettings { settings, sentinel_settings, ignored } = builder.build();
+    let sentinels = connection_infos(addresses, security, &sentinel_settings)?;
     Ok((Target::Sentinel { sentinels, master_name, settings }, ignored))
 }
 
 /// Where the servers are, and as whom to log in.
-fn list(parts: &Parts<'_>, scheme: Scheme) -> Result<(Vec<Authority>, Draft), UrlFault> {
-    let (credentials, list) = parts.credentials()?;
-    let addresses = list.split(',').map(|address| Authority::read(address, scheme.default_port()));
+fn server_list(
+    parts: &Parts<'_>,
+    scheme: Scheme,
+) -> Result<(Vec<Authority>, SettingsBuilder), UrlError> {
+    let (credentials, server_list) = parts.credentials()?;
+    let addresses =
+        server_list.split(',').map(|address| Authority::parse(address, scheme.default_port()));
     let addresses = addresses.collect::<Result<_, _>>()?;
-    let mut draft = Draft::new(scheme);
-    draft.log_in(credentials.unwrap_or_default())?;
-    Ok((addresses, draft))
+    let mut builder = SettingsBuilder::new(scheme);
+    builder.parse_userinfo(credentials.unwrap_or_default())?;
+    Ok((addresses, builder))
 }
 
-fn infos(
+fn connection_infos(
     addresses: Vec<Authority>,
     security: Security,
     settings: &RedisConnectionInfo,
-) -> Result<Vec<ConnectionInfo>, UrlFault> {
-    let info = |address: Authority| info(address.over(security), settings.clone());
+) -> Result<Vec<ConnectionInfo>, UrlError> {
+    let info = |address: Authority| info(address.into_addr(security), settings.clone());
     addresses.into_iter().map(info).collect()
 }
 

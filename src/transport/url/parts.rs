@@ -8,12 +8,15 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use redis::ConnectionAddr;
 
-use super::{BRACKETS, CUT_OFF, ENCODE, ONE_EACH, PORT, UrlFault, cut, is_database};
+use super::{
+    AMBIGUOUS_PASSWORD, BAD_PORT, MISSING_BRACKETS, UNENCODED_AT, UNEXPECTED_COMMA, UrlError,
+    is_database, split_optional,
+};
 
-const LONGEST_WORD: usize = 32;
+const MAX_PARAM_NAME_LEN: usize = 32;
 
 /// How many characters a host name may have: no DNS answers longer ones.
-const LONGEST_HOST: usize = 253;
+const MAX_HOST_LEN: usize = 253;
 
 pub(super) const DEFAULT_PORT: u16 = 6379;
 pub(super) const SENTINEL_PORT: u16 = 26379;
@@ -28,55 +31,56 @@ pub(super) struct Parts<'a> {
 }
 
 impl<'a> Parts<'a> {
-    pub(super) fn of(rest: &'a str) -> Self {
-        let (rest, fragment) = cut(rest, '#');
-        let (rest, query) = cut(rest, '?');
+    pub(super) fn split(rest: &'a str) -> Self {
+        let (rest, fragment) = split_optional(rest, '#');
+        let (rest, query) = split_optional(rest, '?');
         let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
         Self { authority, path, query, fragment }
     }
 
     /// User and password, if there are any, and the address. An `@` elsewhere tells that a part of them was not
     /// encoded, and nobody knows which.
-    pub(super) fn credentials(&self) -> Result<(Option<&'a str>, &'a str), UrlFault> {
-        let behind = [Some(self.path), self.query, self.fragment];
-        if behind.into_iter().flatten().any(|part| part.contains('@')) {
-            return Err(UrlFault::new(ENCODE));
+    pub(super) fn credentials(&self) -> Result<(Option<&'a str>, &'a str), UrlError> {
+        let tail = [Some(self.path), self.query, self.fragment];
+        if tail.into_iter().flatten().any(|part| part.contains('@')) {
+            return Err(UrlError::new(UNENCODED_AT));
         }
         match self.authority.split_once('@') {
-            Some((_, address)) if address.contains('@') => Err(UrlFault::new(ENCODE)),
+            Some((_, address)) if address.contains('@') => Err(UrlError::new(UNENCODED_AT)),
             Some((credentials, address)) => Ok((Some(credentials), address)),
-            None if self.may_be_cut_short() => Err(UrlFault::new(CUT_OFF)),
+            None if self.may_truncate_password() => Err(UrlError::new(AMBIGUOUS_PASSWORD)),
             None => Ok((None, self.authority)),
         }
     }
 
     /// Whether what stands behind a `#` or a `?` may be the rest of a password, so that the text before it is no host.
-    fn may_be_cut_short(&self) -> bool {
-        let is_odd = |text: &str| !text.is_empty() && !is_word(text);
+    fn may_truncate_password(&self) -> bool {
+        let is_suspicious = |text: &str| !text.is_empty() && !is_param_name(text);
         let is_number = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit());
-        let is_odd_query = self.parameters().any(|(name, value)| match value {
-            Some(value) => is_odd(name) && value.contains(':') || name.is_empty(),
-            None => is_odd(name),
+        let has_suspicious_query = self.parameters().any(|(name, value)| match value {
+            Some(value) => is_suspicious(name) && value.contains(':') || name.is_empty(),
+            None => is_suspicious(name),
         });
-        is_odd_query || self.fragment.is_some_and(|text| is_odd(text) && !is_number(text))
+        has_suspicious_query
+            || self.fragment.is_some_and(|text| is_suspicious(text) && !is_number(text))
     }
 
     /// The parameters, and what they are set to.
     pub(super) fn parameters(&self) -> impl Iterator<Item = (&'a str, Option<&'a str>)> {
         let parts = self.query.unwrap_or_default().split('&').filter(|part| !part.is_empty());
-        parts.map(|part| cut(part, '='))
+        parts.map(|part| split_optional(part, '='))
     }
 
     /// Whether what stands behind the `?` looks like parameters.
-    pub(super) fn is_list(&self) -> bool {
-        self.parameters().all(|(name, value)| value.is_some() && is_word(name))
+    pub(super) fn has_valid_query(&self) -> bool {
+        self.parameters().all(|(name, value)| value.is_some() && is_param_name(name))
     }
 }
 
 /// Whether this may stand in a message as the name of a parameter.
-pub(super) fn is_word(name: &str) -> bool {
-    let is_letter = |c: char| c.is_ascii_alphabetic() || matches!(c, '_' | '-');
-    !name.is_empty() && name.len() <= LONGEST_WORD && name.chars().all(is_letter)
+pub(super) fn is_param_name(name: &str) -> bool {
+    let is_allowed = |c: char| c.is_ascii_alphabetic() || matches!(c, '_' | '-');
+    !name.is_empty() && name.len() <= MAX_PARAM_NAME_LEN && name.chars().all(is_allowed)
 }
 
 /// Host and port.
@@ -86,33 +90,32 @@ pub(super) struct Authority {
 }
 
 impl Authority {
-    pub(super) fn read(text: &str, default_port: u16) -> Result<Self, UrlFault> {
-        let (host, behind) = match text.strip_prefix('[') {
+    pub(super) fn parse(text: &str, default_port: u16) -> Result<Self, UrlError> {
+        let (host, tail) = match text.strip_prefix('[') {
             Some(text) => {
-                let Some((host, behind)) = text.split_once(']') else { return Err(BRACKETS) };
-                let address: Ipv6Addr = host.parse().map_err(|_| BRACKETS)?;
-                (address.to_string(), behind)
+                let Some((host, tail)) = text.split_once(']') else { return Err(MISSING_BRACKETS) };
+                let address: Ipv6Addr = host.parse().map_err(|_| MISSING_BRACKETS)?;
+                (address.to_string(), tail)
             }
-            None if text.parse::<Ipv6Addr>().is_ok() => return Err(BRACKETS),
+            None if text.parse::<Ipv6Addr>().is_ok() => return Err(MISSING_BRACKETS),
             None => {
-                let (host, behind) = text.split_at(text.find(':').unwrap_or(text.len()));
-                (host.to_owned(), behind)
+                let (host, tail) = text.split_at(text.find(':').unwrap_or(text.len()));
+                (host.to_owned(), tail)
             }
         };
         if host.is_empty() {
-            return Err(UrlFault::new("its host is missing"));
+            return Err(UrlError::new("its host is missing"));
         }
-        let port = match behind {
+        let port = match tail {
             "" => default_port,
-            behind => behind
-                .strip_prefix(':')
-                .and_then(port)
-                .ok_or_else(|| UrlFault::new(if text.contains(',') { ONE_EACH } else { PORT }))?,
+            tail => tail.strip_prefix(':').and_then(port).ok_or_else(|| {
+                UrlError::new(if text.contains(',') { UNEXPECTED_COMMA } else { BAD_PORT })
+            })?,
         };
-        Self { host, port }.checked()
+        Self { host, port }.validate()
     }
 
-    pub(super) fn over(self, security: Security) -> ConnectionAddr {
+    pub(super) fn into_addr(self, security: Security) -> ConnectionAddr {
         let Self { host, port } = self;
         match security {
             Security::Plain => ConnectionAddr::Tcp(host, port),
@@ -122,20 +125,20 @@ impl Authority {
         }
     }
 
-    fn checked(self) -> Result<Self, UrlFault> {
+    fn validate(self) -> Result<Self, UrlError> {
         match self.host.parse::<IpAddr>() {
-            Ok(address) if address.is_unspecified() => Err(UrlFault::new(
+            Ok(address) if address.is_unspecified() => Err(UrlError::new(
                 "0.0.0.0 and [::] are only for listening; name the address of the server",
             )),
             Ok(_) => Ok(self),
-            Err(_) if self.host.len() > LONGEST_HOST => Err(UrlFault::from(format!(
-                "its host has {} characters, and a host name at most {LONGEST_HOST}",
+            Err(_) if self.host.len() > MAX_HOST_LEN => Err(UrlError::from(format!(
+                "its host has {} characters, and a host name at most {MAX_HOST_LEN}",
                 self.host.len()
             ))),
             Err(_) if is_host(&self.host) => Ok(self),
-            Err(_) if self.host.contains(',') => Err(UrlFault::new(ONE_EACH)),
+            Err(_) if self.host.contains(',') => Err(UrlError::new(UNEXPECTED_COMMA)),
             Err(_) => {
-                Err(UrlFault::new("its host has characters that are not allowed in host names"))
+                Err(UrlError::new("its host has characters that are not allowed in host names"))
             }
         }
     }
@@ -143,9 +146,9 @@ impl Authority {
 
 /// Whether this may be the name of a host, or its IPv4 address.
 pub(super) fn is_host(text: &str) -> bool {
-    let is_part = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_');
-    (1..=LONGEST_HOST).contains(&text.len())
-        && (text.bytes().all(is_part) || text.parse::<Ipv4Addr>().is_ok())
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_');
+    (1..=MAX_HOST_LEN).contains(&text.len())
+        && (text.bytes().all(is_allowed) || text.parse::<Ipv4Addr>().is_ok())
 }
 
 pub(super) fn port(digits: &str) -> Option<u16> {
@@ -156,7 +159,7 @@ pub(super) fn port(digits: &str) -> Option<u16> {
 /// How a node is reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Scheme {
-    Server(Security),
+    Standalone(Security),
     Socket,
     Cluster(Security),
     Sentinel(Security),
@@ -169,9 +172,9 @@ pub(super) enum Security {
 }
 
 impl Scheme {
-    pub(super) fn read(scheme: &str) -> Option<Self> {
+    pub(super) fn parse(scheme: &str) -> Option<Self> {
         let scheme = scheme.to_ascii_lowercase();
-        let (name, kind) = cut(&scheme, '-');
+        let (name, kind) = split_optional(&scheme, '-');
         let security = match name {
             "redis" | "valkey" => Security::Plain,
             "rediss" | "valkeys" => Security::Tls,
@@ -179,7 +182,7 @@ impl Scheme {
             _ => return None,
         };
         match kind {
-            None => Some(Self::Server(security)),
+            None => Some(Self::Standalone(security)),
             Some("cluster") => Some(Self::Cluster(security)),
             Some("sentinel") => Some(Self::Sentinel(security)),
             Some(_) => None,
@@ -188,7 +191,7 @@ impl Scheme {
 
     pub(super) const fn is_tls(self) -> bool {
         use Security::Tls;
-        matches!(self, Self::Server(Tls) | Self::Cluster(Tls) | Self::Sentinel(Tls))
+        matches!(self, Self::Standalone(Tls) | Self::Cluster(Tls) | Self::Sentinel(Tls))
     }
 
     pub(super) const fn default_port(self) -> u16 {
@@ -202,8 +205,8 @@ impl Scheme {
     }
 
     /// Whether a path is what may follow the servers, and nothing else.
-    pub(super) fn explains(self, path: &str) -> bool {
-        match (self, path.strip_prefix('/').map(|path| cut(path, '/'))) {
+    pub(super) fn is_valid_path(self, path: &str) -> bool {
+        match (self, path.strip_prefix('/').map(|path| split_optional(path, '/'))) {
             (Self::Sentinel(_), Some((name, database))) => {
                 is_master_name(name) && is_database(database.unwrap_or_default())
             }
@@ -214,6 +217,6 @@ impl Scheme {
 
 /// Whether Sentinels may know a master by this name.
 pub(super) fn is_master_name(name: &str) -> bool {
-    let is_part = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
-    !name.is_empty() && name.chars().all(is_part)
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
+    !name.is_empty() && name.chars().all(is_allowed)
 }

@@ -7,46 +7,55 @@ use std::borrow::Cow;
 use redis::{ProtocolVersion, RedisConnectionInfo};
 
 use super::{
-    PERCENT, UrlFault, cut,
-    parts::{Parts, Scheme, is_word},
+    BAD_PERCENT_ENCODING, UrlError,
+    parts::{Parts, Scheme, is_param_name},
+    split_optional,
 };
 
 /// All that may.
 const PARAMETERS: &[Parameter] = &[
-    Parameter { name: "db", of: Scope::All, read: Draft::database },
-    Parameter { name: "protocol", of: Scope::All, read: Draft::protocol },
-    Parameter { name: "client_info", of: Scope::All, read: Draft::client_info },
-    Parameter { name: "user", of: Scope::Sockets, read: |draft, text| draft.login.user(text) },
-    Parameter { name: "pass", of: Scope::Sockets, read: |draft, text| draft.login.password(text) },
+    Parameter { name: "db", scope: Scope::All, apply: SettingsBuilder::database },
+    Parameter { name: "protocol", scope: Scope::All, apply: SettingsBuilder::protocol },
+    Parameter { name: "client_info", scope: Scope::All, apply: SettingsBuilder::client_info },
+    Parameter {
+        name: "user",
+        scope: Scope::Sockets,
+        apply: |builder, text| builder.login.user(text),
+    },
+    Parameter {
+        name: "pass",
+        scope: Scope::Sockets,
+        apply: |builder, text| builder.login.password(text),
+    },
     Parameter {
         name: "sentinel_user",
-        of: Scope::Sentinels,
-        read: |draft, text| draft.sentinels.user(text),
+        scope: Scope::Sentinels,
+        apply: |builder, text| builder.sentinel_login.user(text),
     },
     Parameter {
         name: "sentinel_pass",
-        of: Scope::Sentinels,
-        read: |draft, text| draft.sentinels.password(text),
+        scope: Scope::Sentinels,
+        apply: |builder, text| builder.sentinel_login.password(text),
     },
 ];
 
 /// That a password ends early, at a mark that was meant to be a part of it.
-const CUT_SHORT: UrlFault = UrlFault::new(
+const TRUNCATED_PASSWORD: UrlError = UrlError::new(
     "something unknown follows a password; in the password, write & as %26 and # as %23",
 );
 
 /// Values with which TLS is not asked for.
-const NO: &[&str] = &["", "0", "disable", "disabled", "false", "no", "none", "off"];
+const FALSE_VALUES: &[&str] = &["", "0", "disable", "disabled", "false", "no", "none", "off"];
 
 /// What a connection begins with, as far as it was read.
-pub(super) struct Draft {
+pub(super) struct SettingsBuilder {
     scheme: Scheme,
     login: Login,
     /// Whom Sentinels let in, if not the same.
-    sentinels: Login,
+    sentinel_login: Login,
     database: Option<i64>,
     protocol: Option<ProtocolVersion>,
-    hides_client_info: bool,
+    skips_client_info: bool,
     ignored: Vec<Cow<'static, str>>,
 }
 
@@ -57,10 +66,10 @@ struct Login {
 }
 
 /// All that a URL says beside the addresses.
-pub(super) struct Parameters {
+pub(super) struct UrlSettings {
     pub(super) settings: RedisConnectionInfo,
     /// What is said to Sentinels at first.
-    pub(super) to_sentinels: RedisConnectionInfo,
+    pub(super) sentinel_settings: RedisConnectionInfo,
     /// The parts that have no effect, in words that hold nothing secret.
     pub(super) ignored: Vec<Cow<'static, str>>,
 }
@@ -68,8 +77,8 @@ pub(super) struct Parameters {
 /// What may follow the `?` of a URL.
 struct Parameter {
     name: &'static str,
-    of: Scope,
-    read: fn(&mut Draft, &str) -> Result<(), &'static str>,
+    scope: Scope,
+    apply: fn(&mut SettingsBuilder, &str) -> Result<(), &'static str>,
 }
 
 /// The URLs that have a parameter.
@@ -83,8 +92,8 @@ enum Scope {
 }
 
 impl Parameter {
-    fn is_of(&self, scheme: Scheme) -> bool {
-        match self.of {
+    fn applies_to(&self, scheme: Scheme) -> bool {
+        match self.scope {
             Scope::All => true,
             Scope::Sockets => scheme == Scheme::Socket,
             Scope::Sentinels => matches!(scheme, Scheme::Sentinel(_)),
@@ -92,69 +101,69 @@ impl Parameter {
     }
 
     fn is_secret(&self) -> bool {
-        self.of != Scope::All
+        self.scope != Scope::All
     }
 }
 
-impl Draft {
+impl SettingsBuilder {
     pub(super) fn new(scheme: Scheme) -> Self {
         Self {
             scheme,
             login: Login::default(),
-            sentinels: Login::default(),
+            sentinel_login: Login::default(),
             database: None,
             protocol: None,
-            hides_client_info: false,
+            skips_client_info: false,
             ignored: Vec::new(),
         }
     }
 
     /// Reads `user:password`.
-    pub(super) fn log_in(&mut self, credentials: &str) -> Result<(), UrlFault> {
-        match cut(credentials, ':') {
+    pub(super) fn parse_userinfo(&mut self, credentials: &str) -> Result<(), UrlError> {
+        match split_optional(credentials, ':') {
             ("", None | Some("")) => {}
             (user, password) => {
-                self.login.user = Some(decoded(user)?).filter(|user| !user.is_empty());
-                self.login.password = password.map(decoded).transpose()?;
+                self.login.user = Some(percent_decode(user)?).filter(|user| !user.is_empty());
+                self.login.password = password.map(percent_decode).transpose()?;
             }
         }
         Ok(())
     }
 
     /// Reads what follows the path: the parameters, each once at most.
-    pub(super) fn read(&mut self, parts: &Parts<'_>) -> Result<(), UrlFault> {
+    pub(super) fn parse_query(&mut self, parts: &Parts<'_>) -> Result<(), UrlError> {
         let mut seen = Vec::new();
-        let mut is_behind_a_secret = false;
+        let mut follows_secret = false;
         for (name, value) in parts.parameters() {
             let known =
-                PARAMETERS.iter().find(|known| known.name == name && known.is_of(self.scheme));
+                PARAMETERS.iter().find(|known| known.name == name && known.applies_to(self.scheme));
             let (Some(known), Some(value)) = (known, value) else {
-                if is_behind_a_secret {
-                    return Err(CUT_SHORT);
+                if follows_secret {
+                    return Err(TRUNCATED_PASSWORD);
                 }
-                self.pass_over(name, value)?;
+                self.ignore_parameter(name, value)?;
                 continue;
             };
             if seen.contains(&name) {
-                return Err(UrlFault::from(format!("the parameter `{name}` appears twice")));
+                return Err(UrlError::from(format!("the parameter `{name}` appears twice")));
             }
-            (known.read)(self, &decoded(value)?)
-                .map_err(|what| UrlFault::from(format!("the parameter `{name}`: {what}")))?;
+            (known.apply)(self, &percent_decode(value)?)
+                .map_err(|reason| UrlError::from(format!("the parameter `{name}`: {reason}")))?;
             seen.push(name);
-            is_behind_a_secret |= known.is_secret();
+            follows_secret |= known.is_secret();
         }
         match parts.fragment {
-            Some(_) if is_behind_a_secret => Err(CUT_SHORT),
-            Some(fragment) => self.pass_over_fragment(fragment),
+            Some(_) if follows_secret => Err(TRUNCATED_PASSWORD),
+            Some(fragment) => self.ignore_fragment(fragment),
             None => Ok(()),
         }
     }
 
     /// Passes over what follows a `#`, where some clients are told not to check certificates.
-    fn pass_over_fragment(&mut self, fragment: &str) -> Result<(), UrlFault> {
+    fn ignore_fragment(&mut self, fragment: &str) -> Result<(), UrlError> {
         let is_number = fragment.bytes().all(|byte| byte.is_ascii_digit());
         if is_number && !fragment.is_empty() {
-            return Err(UrlFault::new(
+            return Err(UrlError::new(
                 "a database goes into the path and not behind a #, as in redis://host:6379/3",
             ));
         }
@@ -163,13 +172,15 @@ impl Draft {
     }
 
     /// Passes over a parameter that is unknown, unless a connection without what it asks for would be another one.
-    fn pass_over(&mut self, name: &str, value: Option<&str>) -> Result<(), UrlFault> {
-        let Some(value) = value.filter(|_| is_word(name)) else {
+    fn ignore_parameter(&mut self, name: &str, value: Option<&str>) -> Result<(), UrlError> {
+        let Some(value) = value.filter(|_| is_param_name(name)) else {
             self.ignored.push("what follows its ? and is no parameter".into());
             return Ok(());
         };
-        if let Some(instead) = Wish::of(name, value).and_then(|wish| wish.instead(self.scheme)) {
-            return Err(UrlFault::from(format!("it has no parameter `{name}`; {instead}")));
+        if let Some(hint) =
+            UnsupportedParam::classify(name, value).and_then(|param| param.hint(self.scheme))
+        {
+            return Err(UrlError::from(format!("it has no parameter `{name}`; {hint}")));
         }
         self.ignored.push(format!("the parameter `{name}`").into());
         Ok(())
@@ -195,8 +206,8 @@ impl Draft {
     }
 
     /// Whether the server is told the client's name.
-    fn client_info(&mut self, whether: &str) -> Result<(), &'static str> {
-        self.hides_client_info = match whether {
+    fn client_info(&mut self, value: &str) -> Result<(), &'static str> {
+        self.skips_client_info = match value {
             "yes" => false,
             "no" => true,
             _ => return Err("it must be yes or no"),
@@ -204,24 +215,28 @@ impl Draft {
         Ok(())
     }
 
-    pub(super) const fn hides_client_info(&self) -> bool {
-        self.hides_client_info
+    pub(super) const fn skips_client_info(&self) -> bool {
+        self.skips_client_info
     }
 
-    pub(super) fn said(mut self) -> Parameters {
-        if self.login.lacks_password() || self.sentinels.lacks_password() {
+    pub(super) fn build(mut self) -> UrlSettings {
+        if self.login.lacks_password() || self.sentinel_login.lacks_password() {
             self.ignored
                 .push("its user, who has no password; one without a user is :PASSWORD@".into());
         }
         let mut settings = RedisConnectionInfo::default();
-        if self.hides_client_info {
+        if self.skips_client_info {
             settings = settings.set_skip_set_lib_name();
         }
-        let to_sentinels = self.sentinels.apply(settings.clone());
+        let sentinel_settings = self.sentinel_login.apply(settings.clone());
         let settings = settings
             .set_db(self.database.unwrap_or_default())
             .set_protocol(self.protocol.unwrap_or_default());
-        Parameters { settings: self.login.apply(settings), to_sentinels, ignored: self.ignored }
+        UrlSettings {
+            settings: self.login.apply(settings),
+            sentinel_settings,
+            ignored: self.ignored,
+        }
     }
 }
 
@@ -254,49 +269,51 @@ impl Login {
 }
 
 /// Text without percent-encoding.
-pub(super) fn decoded(text: &str) -> Result<String, UrlFault> {
+pub(super) fn percent_decode(text: &str) -> Result<String, UrlError> {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.bytes();
     while let Some(byte) = rest.next() {
         bytes.push(match byte {
-            b'%' => encoded(rest.next(), rest.next()).ok_or(PERCENT)?,
+            b'%' => hex_byte(rest.next(), rest.next()).ok_or(BAD_PERCENT_ENCODING)?,
             byte => byte,
         });
     }
-    String::from_utf8(bytes).map_err(|_| UrlFault::new("it is not UTF-8 when percent-decoded"))
+    String::from_utf8(bytes).map_err(|_| UrlError::new("it is not UTF-8 when percent-decoded"))
 }
 
 /// The byte of two hexadecimal digits.
-fn encoded(high: Option<u8>, low: Option<u8>) -> Option<u8> {
+fn hex_byte(high: Option<u8>, low: Option<u8>) -> Option<u8> {
     let [high, low] = [high?, low?].map(|digit| char::from(digit).to_digit(16));
     u8::try_from(high? * 16 + low?).ok()
 }
 
 /// Something without which a connection would be another one than was asked for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Wish {
+pub(super) enum UnsupportedParam {
     Tls,
     Login,
     Database,
 }
 
-impl Wish {
+impl UnsupportedParam {
     /// What a parameter asks for, if that is one of these.
-    pub(super) fn of(name: &str, value: &str) -> Option<Self> {
+    pub(super) fn classify(name: &str, value: &str) -> Option<Self> {
         let name = name.to_ascii_lowercase();
-        let asks_for = |words: &[&str]| name.split(['_', '-']).any(|part| words.contains(&part));
-        if asks_for(&["ssl", "tls", "sslmode"]) {
-            let is_declined = NO.contains(&&*value.to_ascii_lowercase());
-            return (!is_declined).then_some(Self::Tls);
+        let contains_any =
+            |keywords: &[&str]| name.split(['_', '-']).any(|part| keywords.contains(&part));
+        if contains_any(&["ssl", "tls", "sslmode"]) {
+            let is_disabled = FALSE_VALUES.contains(&&*value.to_ascii_lowercase());
+            return (!is_disabled).then_some(Self::Tls);
         }
-        if asks_for(&["user", "username", "pass", "password", "passwd", "pwd", "auth", "token"]) {
+        if contains_any(&["user", "username", "pass", "password", "passwd", "pwd", "auth", "token"])
+        {
             return Some(Self::Login);
         }
-        asks_for(&["db", "database", "dbname"]).then_some(Self::Database)
+        contains_any(&["db", "database", "dbname"]).then_some(Self::Database)
     }
 
     /// How a URL of this scheme asks for it. `None`: it has it anyway.
-    pub(super) fn instead(self, scheme: Scheme) -> Option<&'static str> {
+    pub(super) fn hint(self, scheme: Scheme) -> Option<&'static str> {
         match (self, scheme) {
             (Self::Tls, scheme) if scheme.is_tls() => None,
             (Self::Tls, _) => Some("use rediss:// for TLS"),

@@ -7,8 +7,8 @@ use super::*;
 use crate::Node;
 
 fn server(url: &str) -> ConnectionInfo {
-    match read(url).unwrap() {
-        Target::Server(info) => info,
+    match parse(url).unwrap() {
+        Target::Standalone(info) => info,
         target => panic!("{url} is no server: {target:?}"),
     }
 }
@@ -17,23 +17,23 @@ fn settings(url: &str) -> RedisConnectionInfo {
     server(url).redis_settings().clone()
 }
 
-fn refusal(url: &str) -> String {
-    read(url).unwrap_err().to_string()
+fn error_message(url: &str) -> String {
+    parse(url).unwrap_err().to_string()
 }
 
 /// What of a URL has no effect.
 fn ignored(url: &str) -> String {
-    target(url).unwrap().1.join("; ")
+    parse_target(url).unwrap().1.join("; ")
 }
 
 #[test]
 fn everything_that_a_url_says_is_taken() {
-    let said = settings("redis://ann:p%40s%3As@a:7001/3?protocol=resp3");
-    assert_eq!((said.username(), said.password()), (Some("ann"), Some("p@s:s")));
-    assert_eq!((said.db(), said.protocol()), (3, ProtocolVersion::RESP3));
-    let said = settings("redis+unix:///run/a.sock?db=4&user=ann&pass=p%26s+&protocol=2");
-    assert_eq!((said.username(), said.password()), (Some("ann"), Some("p&s+")));
-    assert_eq!((said.db(), said.protocol()), (4, ProtocolVersion::RESP2));
+    let parsed = settings("redis://ann:p%40s%3As@a:7001/3?protocol=resp3");
+    assert_eq!((parsed.username(), parsed.password()), (Some("ann"), Some("p@s:s")));
+    assert_eq!((parsed.db(), parsed.protocol()), (3, ProtocolVersion::RESP3));
+    let parsed = settings("redis+unix:///run/a.sock?db=4&user=ann&pass=p%26s+&protocol=2");
+    assert_eq!((parsed.username(), parsed.password()), (Some("ann"), Some("p&s+")));
+    assert_eq!((parsed.db(), parsed.protocol()), (4, ProtocolVersion::RESP2));
 }
 
 #[test]
@@ -44,75 +44,76 @@ fn the_database_is_a_path_or_a_parameter() {
         assert_eq!(settings(url).db(), 3, "{url}");
     }
     for url in ["redis://a/0?db=3", "redis://a?db=3&db=4", "redis://a?db=", "redis://a?db=-1"] {
-        assert!(refusal(url).contains("`db`"), "{url}");
+        assert!(error_message(url).contains("`db`"), "{url}");
     }
 }
 
 #[test]
 fn a_password_may_stand_alone_or_be_empty() {
-    let of = |url| {
-        let said = settings(url);
-        (said.username().map(str::to_owned), said.password().map(str::to_owned))
+    let credentials = |url| {
+        let parsed = settings(url);
+        (parsed.username().map(str::to_owned), parsed.password().map(str::to_owned))
     };
-    assert_eq!(of("redis://:pw@a"), (None, Some("pw".to_owned())));
-    assert_eq!(of("redis://ann:@a"), (Some("ann".to_owned()), Some(String::new())));
+    assert_eq!(credentials("redis://:pw@a"), (None, Some("pw".to_owned())));
+    assert_eq!(credentials("redis://ann:@a"), (Some("ann".to_owned()), Some(String::new())));
     for url in ["redis://a", "redis://@a", "redis://:@a"] {
-        assert_eq!(of(url), (None, None), "{url}");
+        assert_eq!(credentials(url), (None, None), "{url}");
     }
-    assert_eq!(of("redis://ann@a"), (Some("ann".to_owned()), None));
+    assert_eq!(credentials("redis://ann@a"), (Some("ann".to_owned()), None));
 }
 
 #[test]
 fn a_cluster_has_its_servers_and_one_user() {
-    let Target::Cluster(servers) = read("redis-cluster://ann:p%2Cw@a,[::1]:7001/2").unwrap() else {
+    let Target::Cluster(servers) = parse("redis-cluster://ann:p%2Cw@a,[::1]:7001/2").unwrap()
+    else {
         panic!("it is a cluster")
     };
     assert_eq!(names(&servers), "a:6379,[::1]:7001");
     for server in &servers {
-        let said = server.redis_settings();
-        assert_eq!((said.username(), said.password()), (Some("ann"), Some("p,w")));
-        assert_eq!(said.db(), 2);
+        let parsed = server.redis_settings();
+        assert_eq!((parsed.username(), parsed.password()), (Some("ann"), Some("p,w")));
+        assert_eq!(parsed.db(), 2);
     }
 }
 
 #[test]
 fn the_user_in_a_sentinel_url_is_the_masters() {
     let url = "redis-sentinel://ann:pw@a:7001,b/my.master-1/4?protocol=resp3";
-    let Target::Sentinel { sentinels, master_name, settings } = read(url).unwrap() else {
+    let Target::Sentinel { sentinels, master_name, settings } = parse(url).unwrap() else {
         panic!("they are Sentinels")
     };
     assert_eq!((names(&sentinels), &*master_name), ("a:7001,b:26379".to_owned(), "my.master-1"));
     assert_eq!((settings.username(), settings.password()), (Some("ann"), Some("pw")));
     assert_eq!((settings.db(), settings.protocol()), (4, ProtocolVersion::RESP3));
     for sentinel in &sentinels {
-        let said = sentinel.redis_settings();
-        assert_eq!((said.username(), said.password(), said.db()), (None, None, 0));
+        let parsed = sentinel.redis_settings();
+        assert_eq!((parsed.username(), parsed.password(), parsed.db()), (None, None, 0));
     }
 }
 
 #[test]
 fn sentinels_may_have_a_user_of_their_own() {
     let url = "redis-sentinel://ann:pw@a/m?sentinel_user=watch&sentinel_pass=p%26w&client_info=no";
-    let Target::Sentinel { sentinels, settings, .. } = read(url).unwrap() else {
+    let Target::Sentinel { sentinels, settings, .. } = parse(url).unwrap() else {
         panic!("they are Sentinels")
     };
     assert_eq!((settings.username(), settings.password()), (Some("ann"), Some("pw")));
-    let said = sentinels[0].redis_settings();
-    assert_eq!((said.username(), said.password()), (Some("watch"), Some("p&w")));
-    assert!(settings.skip_set_lib_name() && said.skip_set_lib_name());
-    assert!(refusal("redis://a?sentinel_pass=hunter").contains("before the host"));
+    let parsed = sentinels[0].redis_settings();
+    assert_eq!((parsed.username(), parsed.password()), (Some("watch"), Some("p&w")));
+    assert!(settings.skip_set_lib_name() && parsed.skip_set_lib_name());
+    assert!(error_message("redis://a?sentinel_pass=hunter").contains("before the host"));
 }
 
 #[test]
 fn one_url_of_several_wants_a_server() {
-    assert_eq!(names(&read_servers(["redis://a:1", "redis://b"]).unwrap()), "a:1,b:6379");
+    assert_eq!(names(&parse_servers(["redis://a:1", "redis://b"]).unwrap()), "a:1,b:6379");
     for url in ["redis-cluster://a:1,b:1", "redis-sentinel://a/m", "redis+unix:///run/a"] {
-        let said = read_servers([url]).unwrap_err().to_string();
-        assert!(said.contains("the URL of a single server"), "{said}");
+        let message = parse_servers([url]).unwrap_err().to_string();
+        assert!(message.contains("the URL of a single server"), "{message}");
     }
-    let said = read_sentinels(["redis://:hunter@a:1/3"]).unwrap_err().to_string();
-    assert!(said.contains("a:1") && !said.contains("hunter"), "{said}");
-    assert!(read_sentinels([""; 0]).is_err());
+    let message = parse_sentinels(["redis://:hunter@a:1/3"]).unwrap_err().to_string();
+    assert!(message.contains("a:1") && !message.contains("hunter"), "{message}");
+    assert!(parse_sentinels([""; 0]).is_err());
 }
 
 #[test]
@@ -124,11 +125,11 @@ fn blanks_around_a_url_are_no_part_of_it() {
 fn an_ipv6_address_has_brackets() {
     assert_eq!(name(server("redis://[0:0::1]").addr()), "[::1]:6379");
     assert_eq!(server("redis://[::1]:7001").addr(), &ConnectionAddr::Tcp("::1".into(), 7001));
-    assert!(refusal("redis://::1").contains("redis://[::1]:6379"));
+    assert!(error_message("redis://::1").contains("redis://[::1]:6379"));
 }
 
-fn is_same_place(one: &str, other: &str) -> bool {
-    places(one).iter().any(|place| places(other).contains(place))
+fn is_same_address(one: &str, other: &str) -> bool {
+    canonical_addresses(one).iter().any(|address| canonical_addresses(other).contains(address))
 }
 
 #[test]
@@ -142,7 +143,7 @@ fn spellings_of_one_address_are_one_place() {
         ("a:1", "c:1,a:1"),
         ("a:1,b:1/locks", "b:1/locks"),
     ] {
-        assert!(is_same_place(one, other), "{one} {other}");
+        assert!(is_same_address(one, other), "{one} {other}");
     }
     for (one, other) in [
         ("/run/a", "/run/A"),
@@ -153,7 +154,7 @@ fn spellings_of_one_address_are_one_place() {
         ("a:1,b:1", "c:1,b:2"),
         ("a:1,b:1/locks", "a:1,b:1/other"),
     ] {
-        assert!(!is_same_place(one, other), "{one} {other}");
+        assert!(!is_same_address(one, other), "{one} {other}");
     }
 }
 
@@ -170,9 +171,9 @@ fn an_unknown_parameter_is_named_and_not_its_value() {
         ("redis://b:7001?protocol=hunter", ["`protocol`", "resp3"]),
         ("redis://b:7001?client_info=hunter", ["`client_info`", "yes or no"]),
     ] {
-        let said = refusal(url);
-        assert!(names.iter().all(|name| said.contains(name)), "{url}: {said}");
-        assert!(said.contains("b:7001") && !said.contains("hunter"), "{url}: {said}");
+        let message = error_message(url);
+        assert!(names.iter().all(|name| message.contains(name)), "{url}: {message}");
+        assert!(message.contains("b:7001") && !message.contains("hunter"), "{url}: {message}");
     }
 }
 
@@ -203,9 +204,9 @@ fn what_changes_nothing_about_the_connection_is_passed_over_with_a_warning() {
 #[test]
 fn a_host_name_has_a_longest() {
     let name = |length| "h".repeat(length);
-    assert_eq!(names(&read_servers([format!("redis://{}:1", name(253))]).unwrap()).len(), 255);
-    assert!(refusal(&format!("redis://{}", name(254))).contains("at most 253"));
-    assert!(refusal(&format!("redis-cluster://b,{}", name(100_000))).contains("at most 253"));
+    assert_eq!(names(&parse_servers([format!("redis://{}:1", name(253))]).unwrap()).len(), 255);
+    assert!(error_message(&format!("redis://{}", name(254))).contains("at most 253"));
+    assert!(error_message(&format!("redis-cluster://b,{}", name(100_000))).contains("at most 253"));
 }
 
 #[test]
@@ -247,13 +248,13 @@ fn a_refusal_says_what_would_do() {
         ("redis://b,c", "each node"),
         ("redis+unix://ann:pw@/run/a.sock", "user=USER"),
     ] {
-        let said = refusal(url);
-        assert!(said.contains(hint), "{url}: {said}");
+        let message = error_message(url);
+        assert!(message.contains(hint), "{url}: {message}");
     }
 }
 
 /// All that can be seen of a URL: the node's name and text, or the error.
-fn shown(url: &str) -> String {
+fn displayed(url: &str) -> String {
     match Node::open(url) {
         Ok(node) => format!("{} {node:?}", node.name()),
         Err(error) => format!("{error} {error:?}"),
@@ -302,9 +303,9 @@ proptest! {
             urls.push(format!("redis://:{password}"));
         }
         for url in urls {
-            let shown = shown(&url);
+            let displayed = displayed(&url);
             let parts = ["Wc903z", "Qx7", "default"];
-            prop_assert!(!parts.iter().any(|part| shown.contains(part)), "{}: {}", url, shown);
+            prop_assert!(!parts.iter().any(|part| displayed.contains(part)), "{}: {}", url, displayed);
         }
     }
 
@@ -316,9 +317,9 @@ proptest! {
             format!("unix:///a?user={}&pass={}", encoded(&user), encoded(&password)),
         );
         for url in [in_url, in_query] {
-            let said = settings(&url);
-            prop_assert_eq!(said.username(), Some(&*user));
-            prop_assert_eq!(said.password(), Some(&*password));
+            let parsed = settings(&url);
+            prop_assert_eq!(parsed.username(), Some(&*user));
+            prop_assert_eq!(parsed.password(), Some(&*password));
         }
     }
 
@@ -326,18 +327,18 @@ proptest! {
     #[test]
     fn nothing_behind_the_host_leads_elsewhere(
         is_tls: bool,
-        behind in vec(select(vec!["?", "#", "&", "=", "db", "ssl", "x", "3", "%41", "/"]), 0..9),
+        suffix in vec(select(vec!["?", "#", "&", "=", "db", "ssl", "x", "3", "%41", "/"]), 0..9),
     ) {
         let scheme = if is_tls { "rediss" } else { "redis" };
-        let url = format!("{scheme}://ann:pw@a:7001{}", behind.concat());
-        if let Ok((Target::Server(info), ignored)) = target(&url) {
-            let said = info.redis_settings();
+        let url = format!("{scheme}://ann:pw@a:7001{}", suffix.concat());
+        if let Ok((Target::Standalone(info), ignored)) = parse_target(&url) {
+            let parsed = info.redis_settings();
             prop_assert_eq!(name(info.addr()), "a:7001");
-            prop_assert_eq!((said.username(), said.password()), (Some("ann"), Some("pw")));
+            prop_assert_eq!((parsed.username(), parsed.password()), (Some("ann"), Some("pw")));
             prop_assert_eq!(matches!(info.addr(), ConnectionAddr::TcpTls { .. }), is_tls);
             // A database that is named is the one that is used.
-            let named = behind.contains(&"3") && ignored.is_empty();
-            prop_assert!(!named || said.db() != 0, "{} {:?}", url, said);
+            let names_database = suffix.contains(&"3") && ignored.is_empty();
+            prop_assert!(!names_database || parsed.db() != 0, "{} {:?}", url, parsed);
         }
     }
 }
