@@ -53,7 +53,7 @@ async fn look(
     let quorum = keeper.quorum.needed();
     let began = clock::now();
     let whose = Identity { key: key.clone(), owner: owner.clone(), id: AttemptId::EMPTY };
-    let look = async |node| (node, nodes.client(node).ask(&whose, Command::Inspect).await);
+    let look = async |node| (node, nodes.client(node).execute(&whose, Command::Inspect).await);
     let mut looks: FuturesUnordered<_> = (0..nodes.len()).map(look).collect();
     let mut ours = Vec::new();
     let mut shortage = RoundSummary::new(nodes.len());
@@ -80,7 +80,7 @@ async fn look(
     let waited = clock::now() - began;
     for node in silent {
         // None that is silent is waited for any longer.
-        let _blamed = shortage.record::<()>(Err(nodes.node(node).no_answer(waited)));
+        let _blamed = shortage.record::<()>(Err(nodes.node(node).timeout_error(waited)));
     }
     Err(shortage.into_error(&key.name))
 }
@@ -187,7 +187,7 @@ async fn adopt(
     let round = nodes.ask(claim, 0..nodes.len(), proof, sent);
     if !nodes.hear(claim, Condition::Confirmed { round }, until).await {
         let waited = clock::now() - sent;
-        claim.time_out_pending(|node| nodes.node(node).no_answer(waited));
+        claim.time_out_pending(|node| nodes.node(node).timeout_error(waited));
     }
     let (confirmed, refused, shortage) =
         claim.read(|state| (state.confirmed(round), state.refused(round), state.summary(round)));

@@ -29,50 +29,50 @@ use crate::{
 };
 
 /// No timeout is longer, whatever was asked for: instants have an end.
-const LONGEST_PATIENCE: Duration = Duration::from_secs(86_400 * 365);
+const MAX_TIMEOUT: Duration = Duration::from_secs(86_400 * 365);
 
 /// Is told what an outcome has decided of a claim's release. It is called under no mutex and must not block.
 pub(crate) type OnRelease = Arc<dyn Fn(&Arc<Claim>, ReleaseProgress) + Send + Sync>;
 
-pub(crate) struct Site {
+pub(crate) struct NodeContext {
     pub(crate) name: Arc<str>,
     /// The node's place in the manager.
     pub(crate) index: usize,
     pub(crate) node_timeout: Duration,
     pub(crate) database: Arc<Database>,
-    pub(crate) presence: Presence,
+    pub(crate) reachability: ReachabilityLog,
     pub(crate) on_release: OnRelease,
 }
 
 /// What was learnt, and is to be told when nobody holds a mutex.
 #[derive(Default)]
-pub(crate) struct Untold {
+pub(crate) struct Deferred {
     pub(crate) claims: Vec<(Arc<Claim>, Wakeups)>,
     queries: Vec<(oneshot::Sender<Replies>, Replies)>,
     /// Why the node is away, if that is new.
-    pub(crate) absence: Option<(Absence, Failure)>,
+    pub(crate) node_down: Option<(DownReason, Failure)>,
     /// How many calls got no answer in time.
-    pub(crate) silent: usize,
+    pub(crate) timeouts: usize,
 }
 
-impl Untold {
+impl Deferred {
     /// Has the caller of a query told, unless that was done before.
-    pub(crate) fn answer(&mut self, query: &mut Query, replies: Replies) {
-        self.queries.extend(query.caller.take().map(|caller| (caller, replies)));
+    pub(crate) fn complete_query(&mut self, query: &mut Query, replies: Replies) {
+        self.queries.extend(query.reply_tx.take().map(|caller| (caller, replies)));
     }
 }
 
-impl Site {
+impl NodeContext {
     /// How long an answer may take.
-    pub(crate) fn patience(&self) -> Duration {
-        self.node_timeout.min(LONGEST_PATIENCE)
+    pub(crate) fn request_timeout(&self) -> Duration {
+        self.node_timeout.min(MAX_TIMEOUT)
     }
 
     pub(crate) fn error(&self, failure: Failure) -> NodeError {
-        let is_setting = failure.is_config_error();
-        let is_lasting = failure.is_permanent();
+        let is_config = failure.is_config_error();
+        let is_permanent = failure.is_permanent();
         let error = NodeError::new(&self.name, failure);
-        match (is_setting, is_lasting) {
+        match (is_config, is_permanent) {
             (true, _) => error.misconfigured(),
             (false, true) => error.permanent(),
             (false, false) => error,
@@ -80,45 +80,46 @@ impl Site {
     }
 
     /// Tells those who wait, and the ledger, which sees to releases.
-    pub(crate) fn tell(&self, untold: &mut Untold) {
-        if let Some((how, cause)) = untold.absence.take() {
-            self.presence.goes(how, &cause);
+    pub(crate) fn run_deferred(&self, deferred: &mut Deferred) {
+        if let Some((reason, cause)) = deferred.node_down.take() {
+            self.reachability.mark_down(reason, &cause);
         }
-        (0..mem::take(&mut untold.silent)).for_each(|_| metrics::record_node_failure(&self.name));
-        for (caller, replies) in untold.queries.drain(..) {
+        (0..mem::take(&mut deferred.timeouts))
+            .for_each(|_| metrics::record_node_failure(&self.name));
+        for (caller, replies) in deferred.queries.drain(..) {
             // A caller that has gone misses nothing.
-            let _told = caller.send(replies);
+            let _sent = caller.send(replies);
         }
-        for (claim, news) in untold.claims.drain(..) {
-            news.wake_and_report(&claim, &*self.on_release);
+        for (claim, wakeups) in deferred.claims.drain(..) {
+            wakeups.wake_and_report(&claim, &*self.on_release);
         }
     }
 
     /// Tells the caller that nothing was sent.
-    pub(crate) fn refuse(&self, entry: Entry, failure: Failure) {
-        self.count(entry.sent(), Some(&failure));
-        let mut untold = Untold::default();
+    pub(crate) fn reject(&self, entry: Entry, failure: Failure) {
+        self.record_metrics(entry.sent(), Some(&failure));
+        let mut deferred = Deferred::default();
         if matches!(failure, Failure::SameServer { permanent: false, .. }) {
-            untold.absence = Some((Absence::Unfit, failure.clone()));
+            deferred.node_down = Some((DownReason::Unhealthy, failure.clone()));
         }
         match entry {
-            Entry::Command(posted) => {
+            Entry::Command(claim_cmd) => {
                 let outcome = Outcome::NotSent(self.error(failure));
-                let news = posted.claim.record_outcome(
+                let wakeups = claim_cmd.claim.record_outcome(
                     self.index,
-                    posted.asked,
+                    claim_cmd.request,
                     ConnectionId::default(),
                     outcome,
                 );
-                untold.claims.push((posted.claim, news));
+                deferred.claims.push((claim_cmd.claim, wakeups));
             }
-            Entry::Query(mut query) => untold.answer(&mut query, Err(failure)),
+            Entry::Query(mut query) => deferred.complete_query(&mut query, Err(failure)),
         }
-        self.tell(&mut untold);
+        self.run_deferred(&mut deferred);
     }
 
     /// Counts an answer, or that there was none.
-    pub(crate) fn count(&self, sent: Instant, failure: Option<&Failure>) {
+    pub(crate) fn record_metrics(&self, sent: Instant, failure: Option<&Failure>) {
         if !cfg!(feature = "metrics") {
             return;
         }
@@ -135,52 +136,53 @@ impl Site {
 
 /// What was last told of a node.
 #[derive(Debug)]
-pub(crate) struct Presence {
+pub(crate) struct ReachabilityLog {
     node: Arc<str>,
-    away: Mutex<Option<Away>>,
+    down: Mutex<Option<Down>>,
     /// The same in short, for each reply asks.
-    is_away: AtomicBool,
+    is_down: AtomicBool,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Away {
+struct Down {
     since: Instant,
-    how: Absence,
+    reason: DownReason,
 }
 
 /// How a node is away.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Absence {
+pub(crate) enum DownReason {
     /// It does not answer: any answer shows that it is back.
-    Silent,
+    Unreachable,
     /// It answers that it cannot do its work: only work that was done shows that it is back.
-    Unfit,
+    Unhealthy,
 }
 
-impl Presence {
+impl ReachabilityLog {
     pub(crate) fn new(node: Arc<str>) -> Self {
-        Self { node, away: Mutex::default(), is_away: AtomicBool::new(false) }
+        Self { node, down: Mutex::default(), is_down: AtomicBool::new(false) }
     }
 
     /// Notes that the node has gone.
-    pub(crate) fn goes(&self, how: Absence, cause: &dyn Display) {
-        let mut away = lock(&self.away);
-        if away.is_none() {
-            *away = Some(Away { since: clock::now(), how });
-            self.is_away.store(true, Ordering::Relaxed);
+    pub(crate) fn mark_down(&self, reason: DownReason, cause: &dyn Display) {
+        let mut down = lock(&self.down);
+        if down.is_none() {
+            *down = Some(Down { since: clock::now(), reason });
+            self.is_down.store(true, Ordering::Relaxed);
             tracing::warn!(target: targets::NODE, node = %self.node, %cause, "node unreachable");
         }
     }
 
     /// Notes an answer; `has_worked`: to a command that takes or keeps a lock.
-    pub(crate) fn answers(&self, has_worked: impl FnOnce() -> bool) {
-        if !self.is_away.load(Ordering::Relaxed) {
+    pub(crate) fn mark_up(&self, lock_succeeded: impl FnOnce() -> bool) {
+        if !self.is_down.load(Ordering::Relaxed) {
             return;
         }
-        let mut away = lock(&self.away);
-        let is_back = |away: &mut Away| away.how == Absence::Silent || has_worked();
-        if let Some(Away { since, .. }) = away.take_if(is_back) {
-            self.is_away.store(false, Ordering::Relaxed);
+        let mut away = lock(&self.down);
+        let recovered =
+            |away: &mut Down| away.reason == DownReason::Unreachable || lock_succeeded();
+        if let Some(Down { since, .. }) = away.take_if(recovered) {
+            self.is_down.store(false, Ordering::Relaxed);
             let away = clock::now().saturating_duration_since(since);
             tracing::info!(target: targets::NODE, node = %self.node, ?away, "node reachable again");
         }
@@ -191,26 +193,26 @@ impl Presence {
 mod tests {
     use super::*;
 
-    fn is_away(presence: &Presence) -> bool {
-        lock(&presence.away).is_some()
+    fn is_down(reachability: &ReachabilityLog) -> bool {
+        lock(&reachability.down).is_some()
     }
 
     #[test]
     fn a_silent_node_is_back_with_any_answer() {
-        let presence = Presence::new("a:1".into());
-        presence.goes(Absence::Silent, &"no answer");
-        assert!(is_away(&presence));
-        presence.answers(|| false);
-        assert!(!is_away(&presence));
+        let reachability = ReachabilityLog::new("a:1".into());
+        reachability.mark_down(DownReason::Unreachable, &"no answer");
+        assert!(is_down(&reachability));
+        reachability.mark_up(|| false);
+        assert!(!is_down(&reachability));
     }
 
     #[test]
     fn an_unfit_node_is_back_when_it_works() {
-        let presence = Presence::new("a:1".into());
-        presence.goes(Absence::Unfit, &"read only");
-        presence.answers(|| false);
-        assert!(is_away(&presence));
-        presence.answers(|| true);
-        assert!(!is_away(&presence));
+        let reachability = ReachabilityLog::new("a:1".into());
+        reachability.mark_down(DownReason::Unhealthy, &"read only");
+        reachability.mark_up(|| false);
+        assert!(is_down(&reachability));
+        reachability.mark_up(|| true);
+        assert!(!is_down(&reachability));
     }
 }

@@ -8,9 +8,9 @@ use redis::Value;
 use tokio::time::{Instant, Sleep, sleep};
 
 use super::{
-    context::{Absence, Untold},
-    established::{Connection, Entry, Posted, Replies, Reply},
-    pipeline::{Blame, Late, Mismatch, Pending, Queue},
+    context::{Deferred, DownReason},
+    established::{ClaimCommand, Connection, Entry, Replies, Reply},
+    pipeline::{FailureScope, Mismatch, NextTimeout, Pending, Pipeline},
 };
 use crate::{
     claim::command::{Command, Outcome},
@@ -23,200 +23,220 @@ use crate::{
 };
 
 /// What a server says that is the primary no more, or not yet sure of it: the next connection may find another.
-const DEMOTED: [&str; 3] = ["READONLY", "NOREPLICAS", "MASTERDOWN"];
+const DEMOTED_CODES: [&str; 3] = ["READONLY", "NOREPLICAS", "MASTERDOWN"];
 /// What a server says that cannot do its work at this time, whatever the lock.
-const UNFIT: [&str; 8] =
+const UNHEALTHY_CODES: [&str; 8] =
     ["READONLY", "NOREPLICAS", "MASTERDOWN", "LOADING", "BUSY", "CLUSTERDOWN", "MISCONF", "OOM"];
 
 /// How often a clock that rings late in a row is an excuse.
-const MOST_HELD_UP: u32 = 3;
+const MAX_LATE_TICKS: u32 = 3;
 
 impl Connection {
     /// Learns from replies how the connection is.
-    pub(crate) fn learn(&self, queue: &mut Queue, entry: &Entry, replies: &[Reply], now: Instant) {
-        queue.hear(now);
-        let is_to_one = self.via.is_single_server;
+    pub(crate) fn update_state(
+        &self,
+        pipeline: &mut Pipeline,
+        entry: &Entry,
+        replies: &[Reply],
+        now: Instant,
+    ) {
+        pipeline.on_received(now);
+        let is_single_server = self.connection_id.is_single_server;
         // A cluster's connection finds the new primary itself.
         let demoted = replies.iter().find_map(|reply| match reply {
-            Err(failure) if is_to_one && has_code(failure, &DEMOTED) => Some(failure),
+            Err(failure) if is_single_server && has_code(failure, &DEMOTED_CODES) => Some(failure),
             _ => None,
         });
         match demoted {
-            Some(cause) => queue.retire(Blame::Node, cause),
-            None => queue.failures = 0,
+            Some(cause) => pipeline.retire(FailureScope::Node, cause),
+            None => pipeline.failures = 0,
         }
         if entry.release().is_some() && matches!(replies[..], [Ok(_)]) {
             // Each server of a cluster has a memory of its own.
-            queue.knows_release |= is_to_one;
-            queue.announces &= !replies.iter().flatten().any(is_unannounced);
+            pipeline.release_script_loaded |= is_single_server;
+            pipeline.can_publish &= !replies.iter().flatten().any(is_unannounced);
         }
     }
 
     /// Gives the replies to the caller, and notes what they say of a claim.
-    pub(crate) fn deliver(&self, entry: Entry, replies: &mut [Reply], untold: &mut Untold) {
-        self.note_presence(&entry, replies, untold);
+    pub(crate) fn deliver(&self, entry: Entry, replies: &mut [Reply], deferred: &mut Deferred) {
+        self.update_reachability(&entry, replies, deferred);
         match entry {
             Entry::Query(mut query) => {
-                self.site.count(query.sent, None);
+                self.context.record_metrics(query.sent, None);
                 let replies = replies.iter_mut().map(|reply| mem::replace(reply, Ok(Value::Nil)));
-                untold.answer(&mut query, Ok(replies.collect()));
+                deferred.complete_query(&mut query, Ok(replies.collect()));
             }
-            Entry::Command(posted) => {
+            Entry::Command(claim_cmd) => {
                 let reply = replies.first().unwrap_or(&Err(Failure::UnexpectedReply));
-                self.note(posted, reply, untold);
+                self.record_reply(claim_cmd, reply, deferred);
             }
         }
     }
 
     /// Notes what came of a command, unless it has to be put in another way.
-    fn note(&self, mut posted: Posted, reply: &Reply, untold: &mut Untold) {
-        let again = posted.encoding.fallback(reply.as_ref().map_err(Failure::code));
+    fn record_reply(&self, mut claim_cmd: ClaimCommand, reply: &Reply, deferred: &mut Deferred) {
+        let retry_encoding = claim_cmd.encoding.fallback(reply.as_ref().map_err(Failure::code));
         let mut outcome = None;
-        if let Some(encoding) = again {
-            match self.repeat(posted, encoding) {
+        if let Some(encoding) = retry_encoding {
+            match self.resend(claim_cmd, encoding) {
                 Ok(()) => return,
                 // It has left nothing behind, and must not go again.
-                Err(withdrawn) => posted = withdrawn,
+                Err(withdrawn) => claim_cmd = withdrawn,
             }
-            outcome = Some(Outcome::NotApplied(self.site.error(Failure::Withdrawn)));
+            outcome = Some(Outcome::NotApplied(self.context.error(Failure::Withdrawn)));
         }
-        self.site.count(posted.asked.sent_at, reply.as_ref().err());
+        self.context.record_metrics(claim_cmd.request.sent_at, reply.as_ref().err());
         if reply.as_ref().is_ok_and(is_unannounced) {
             tracing::debug!(
                 target: targets::NODE,
-                node = %self.site.name,
+                node = %self.context.name,
                 "the user may not announce releases"
             );
         }
-        if posted.is_undo {
+        if claim_cmd.is_undo {
             if reply.is_err() {
-                let news = posted.claim.require_release_retry(self.site.index);
-                untold.claims.push((posted.claim, news));
+                let wakeups = claim_cmd.claim.require_release_retry(self.context.index);
+                deferred.claims.push((claim_cmd.claim, wakeups));
             }
             return;
         }
-        let outcome = outcome.unwrap_or_else(|| self.outcome(posted.command(), reply));
-        let news = posted.claim.record_outcome(self.site.index, posted.asked, self.via, outcome);
-        untold.claims.push((posted.claim, news));
+        let outcome = outcome.unwrap_or_else(|| self.outcome(claim_cmd.command(), reply));
+        let wakeups = claim_cmd.claim.record_outcome(
+            self.context.index,
+            claim_cmd.request,
+            self.connection_id,
+            outcome,
+        );
+        deferred.claims.push((claim_cmd.claim, wakeups));
     }
 
     fn outcome(&self, command: Command, reply: &Reply) -> Outcome {
         match reply.as_ref().map_err(Failure::clone).and_then(|value| Ok(decode(command, value)?)) {
-            Ok(answer) => Outcome::Replied(answer),
+            Ok(response) => Outcome::Replied(response),
             // The last reply is not all: a cluster's connection may have sent the command before.
-            Err(failure) if self.via.is_single_server && failure.was_not_applied() => {
-                Outcome::NotApplied(self.site.error(failure))
+            Err(failure) if self.connection_id.is_single_server && failure.was_not_applied() => {
+                Outcome::NotApplied(self.context.error(failure))
             }
-            Err(failure) => Outcome::Indeterminate(self.site.error(failure)),
+            Err(failure) => Outcome::Indeterminate(self.context.error(failure)),
         }
     }
 
     /// Learns from the replies whether the node is there and does its work. Of a cluster they tell nothing: each is one
     /// server's.
-    fn note_presence(&self, entry: &Entry, replies: &[Reply], untold: &mut Untold) {
-        let presence = &self.site.presence;
-        if !self.via.is_single_server {
-            return presence.answers(|| true);
+    fn update_reachability(&self, entry: &Entry, replies: &[Reply], deferred: &mut Deferred) {
+        let reachability = &self.context.reachability;
+        if !self.connection_id.is_single_server {
+            return reachability.mark_up(|| true);
         }
         let mut failures = replies.iter().filter_map(|reply| reply.as_ref().err());
-        if let Some(failure) = failures.find(|failure| has_code(failure, &UNFIT)) {
-            untold.absence = Some((Absence::Unfit, failure.clone()));
+        if let Some(failure) = failures.find(|failure| has_code(failure, &UNHEALTHY_CODES)) {
+            deferred.node_down = Some((DownReason::Unhealthy, failure.clone()));
             return;
         }
-        let claims = matches!(entry, Entry::Command(posted) if posted.command().may_set_key());
-        let has_worked = claims && replies.iter().all(Result::is_ok);
-        untold.absence.take_if(|_| has_worked);
-        presence.answers(|| has_worked);
+        let is_claiming =
+            matches!(entry, Entry::Command(claim_cmd) if claim_cmd.command().may_set_key());
+        let lock_succeeded = is_claiming && replies.iter().all(Result::is_ok);
+        deferred.node_down.take_if(|_| lock_succeeded);
+        reachability.mark_up(|| lock_succeeded);
     }
 
     /// Notes that nothing is heard any more: what was carried out of all that was asked, nobody knows.
     ///
     /// Rule 3: each node that may have the lock is asked to release it.
-    pub(crate) fn end_all(&self, cause: &Failure, untold: &mut Untold) {
-        let mut queue = lock(&self.queue);
-        queue.retire(Blame::Connection, cause);
-        let left = queue.take_all();
-        let cause = queue.end.as_ref().map_or(cause, |end| &end.cause).clone();
-        drop(queue);
+    pub(crate) fn fail_all(&self, cause: &Failure, deferred: &mut Deferred) {
+        let mut pipeline = lock(&self.pipeline);
+        pipeline.retire(FailureScope::Connection, cause);
+        let in_flight = pipeline.take_all();
+        let cause =
+            pipeline.disconnect.as_ref().map_or(cause, |disconnect| &disconnect.cause).clone();
+        drop(pipeline);
         tracing::debug!(
             target: targets::NODE,
-            node = %self.site.name,
+            node = %self.context.name,
             %cause,
             "connection abandoned"
         );
-        for Pending { entry, .. } in left.into_iter().flatten() {
-            self.fail(entry, cause.clone(), untold);
+        for Pending { entry, .. } in in_flight.into_iter().flatten() {
+            self.fail(entry, cause.clone(), deferred);
         }
     }
 
     /// Notes that there was no reply.
-    pub(crate) fn fail(&self, entry: Entry, failure: Failure, untold: &mut Untold) {
-        self.site.count(entry.sent(), Some(&failure));
+    pub(crate) fn fail(&self, entry: Entry, failure: Failure, deferred: &mut Deferred) {
+        self.context.record_metrics(entry.sent(), Some(&failure));
         match entry {
-            Entry::Command(posted) => {
-                let Posted { claim, asked, is_undo, .. } = posted;
+            Entry::Command(claim_cmd) => {
+                let ClaimCommand { claim, request, is_undo, .. } = claim_cmd;
                 let is_unsent = matches!(failure, Failure::Withdrawn);
-                let error = self.site.error(failure);
+                let error = self.context.error(failure);
                 let outcome = if is_unsent {
                     Outcome::NotApplied(error)
                 } else {
                     Outcome::Indeterminate(error)
                 };
-                let news = match is_undo {
-                    true => claim.require_release_retry(self.site.index),
-                    false => claim.record_outcome(self.site.index, asked, self.via, outcome),
+                let wakeups = match is_undo {
+                    true => claim.require_release_retry(self.context.index),
+                    false => claim.record_outcome(
+                        self.context.index,
+                        request,
+                        self.connection_id,
+                        outcome,
+                    ),
                 };
-                untold.claims.push((claim, news));
+                deferred.claims.push((claim, wakeups));
             }
-            Entry::Query(mut query) => untold.answer(&mut query, Err(failure)),
+            Entry::Query(mut query) => deferred.complete_query(&mut query, Err(failure)),
         }
     }
 
     /// Takes back what the connection has refused at once, since it had ended before.
-    pub(crate) fn take_back(&self, number: u64, failure: &Failure) -> Option<Entry> {
-        let mut queue = lock(&self.queue);
-        queue.retire(Blame::Connection, failure);
-        let entry = queue.take(number)?;
-        drop(queue);
-        if let Entry::Command(posted) = &entry {
-            posted.claim.cancel_send(self.site.index, posted.command());
+    pub(crate) fn reclaim_unsent(&self, seq: u64, failure: &Failure) -> Option<Entry> {
+        let mut pipeline = lock(&self.pipeline);
+        pipeline.retire(FailureScope::Connection, failure);
+        let entry = pipeline.take(seq)?;
+        drop(pipeline);
+        if let Entry::Command(claim_cmd) = &entry {
+            claim_cmd.claim.cancel_send(self.context.index, claim_cmd.command());
         }
         // What was to be undone here has ended with the connection.
-        let is_undo = matches!(&entry, Entry::Command(posted) if posted.is_undo);
+        let is_undo = matches!(&entry, Entry::Command(claim_cmd) if claim_cmd.is_undo);
         Some(entry).filter(|_| !is_undo)
     }
 
     /// Takes replies of the library's connection.
-    pub(crate) fn take_replies(
+    pub(crate) fn on_replies(
         &self,
-        number: u64,
+        seq: u64,
         replies: Replies,
         now: Instant,
-        untold: &mut Untold,
+        deferred: &mut Deferred,
     ) -> Result<(), Mismatch> {
-        let mut queue = lock(&self.queue);
-        if let (Some(entry), Ok(replies)) = (queue.get(number), &replies)
+        let mut pipeline = lock(&self.pipeline);
+        if let (Some(entry), Ok(replies)) = (pipeline.get(seq), &replies)
             && !entry.matches(replies)
         {
             return Err(Mismatch);
         }
-        let Some(entry) = queue.take(number) else { return Ok(()) };
+        let Some(entry) = pipeline.take(seq) else { return Ok(()) };
         match replies {
             Ok(mut replies) => {
-                self.learn(&mut queue, &entry, &replies, now);
-                drop(queue);
-                self.deliver(entry, &mut replies, untold);
+                self.update_state(&mut pipeline, &entry, &replies, now);
+                drop(pipeline);
+                self.deliver(entry, &mut replies, deferred);
             }
             Err(failure) => {
                 if failure.breaks_connection() {
                     // Also a cluster is to blame as a whole if no server of it is found.
-                    let is_part = !self.via.is_single_server && !failure.is_cluster_unreachable();
-                    let blame = if is_part { Blame::Part } else { Blame::Connection };
-                    queue.retire(blame, &failure);
-                    queue.is_broken |= self.via.is_single_server;
+                    let is_shard =
+                        !self.connection_id.is_single_server && !failure.is_cluster_unreachable();
+                    let scope =
+                        if is_shard { FailureScope::Shard } else { FailureScope::Connection };
+                    pipeline.retire(scope, &failure);
+                    pipeline.is_broken |= self.connection_id.is_single_server;
                 }
-                drop(queue);
-                self.fail(entry, failure, untold);
+                drop(pipeline);
+                self.fail(entry, failure, deferred);
             }
         }
         Ok(())
@@ -224,10 +244,10 @@ impl Connection {
 
     /// Retires the connection after a [`Mismatch`]. Dropping the driver then fails all requests in flight as indeterminate.
     pub(crate) fn on_mismatch(&self) {
-        lock(&self.queue).retire(Blame::Connection, &Failure::MismatchedReply);
+        lock(&self.pipeline).retire(FailureScope::Connection, &Failure::MismatchedReply);
         tracing::warn!(
             target: targets::NODE,
-            node = %self.site.name,
+            node = %self.context.name,
             "reply does not match its request; closing the connection"
         );
     }
@@ -237,17 +257,17 @@ fn has_code(failure: &Failure, codes: &[&str]) -> bool {
     failure.code().is_some_and(|code| codes.contains(&code))
 }
 
-pub(crate) struct Clock {
+pub(crate) struct RequestTimer {
     sleep: Pin<Box<Sleep>>,
     /// When it is set to ring.
-    set_to: Option<Instant>,
+    armed_for: Option<Instant>,
     /// How often in a row it rang late, and nobody was blamed for that.
-    held_up: u32,
+    late_ticks: u32,
 }
 
-impl Clock {
+impl RequestTimer {
     pub(crate) fn new() -> Self {
-        Self { sleep: Box::pin(sleep(Duration::ZERO)), set_to: None, held_up: 0 }
+        Self { sleep: Box::pin(sleep(Duration::ZERO)), armed_for: None, late_ticks: 0 }
     }
 
     /// Gives up what has waited for too long, and the connection after several in a row.
@@ -258,67 +278,71 @@ impl Clock {
     pub(crate) fn check(
         &mut self,
         connection: &Connection,
-        queue: &mut Queue,
+        pipeline: &mut Pipeline,
         cx: &mut Context<'_>,
-        untold: &mut Untold,
+        deferred: &mut Deferred,
     ) {
-        let patience = connection.site.patience();
-        while let Some(at) = queue.rings_at {
-            if self.set_to.replace(at) != Some(at) {
-                self.sleep.as_mut().reset(clock::to_tokio(at));
+        let timeout = connection.context.request_timeout();
+        while let Some(deadline) = pipeline.timer_deadline {
+            if self.armed_for.replace(deadline) != Some(deadline) {
+                self.sleep.as_mut().reset(clock::to_tokio(deadline));
             }
             if self.sleep.as_mut().poll(cx).is_pending() {
                 return;
             }
             let now = clock::now();
-            let is_held_up = now > at + patience / 4;
-            if is_held_up && self.held_up < MOST_HELD_UP {
-                self.held_up += 1;
-                queue.rings_at = Some(now + patience / 4);
+            let fired_late = now > deadline + timeout / 4;
+            if fired_late && self.late_ticks < MAX_LATE_TICKS {
+                self.late_ticks += 1;
+                pipeline.timer_deadline = Some(now + timeout / 4);
                 continue;
             }
-            self.held_up = 0;
-            queue.rings_at = connection.give_up_late(queue, now, untold);
+            self.late_ticks = 0;
+            pipeline.timer_deadline = connection.expire_requests(pipeline, now, deferred);
         }
-        self.set_to = None;
+        self.armed_for = None;
     }
 }
 
 impl Connection {
     /// Gives up what has waited for too long. Returns when to look again.
-    pub(crate) fn give_up_late(
+    pub(crate) fn expire_requests(
         &self,
-        queue: &mut Queue,
+        pipeline: &mut Pipeline,
         now: Instant,
-        untold: &mut Untold,
+        deferred: &mut Deferred,
     ) -> Option<Instant> {
-        let site = &self.site;
-        let is_cluster = !self.via.is_single_server;
-        let failure = Failure::TimedOut(site.node_timeout);
+        let context = &self.context;
+        let is_cluster = !self.connection_id.is_single_server;
+        let failure = Failure::TimedOut(context.node_timeout);
         let next = loop {
-            let pending = match queue.next_late(now, is_cluster) {
-                Late::This(pending) => pending,
-                Late::At(next) => break Some(next),
-                Late::Nobody => break None,
+            let pending = match pipeline.next_timeout(now, is_cluster) {
+                NextTimeout::Expired(pending) => pending,
+                NextTimeout::At(next) => break Some(next),
+                NextTimeout::Idle => break None,
             };
-            untold.silent += 1;
+            deferred.timeouts += 1;
             match &mut pending.entry {
-                Entry::Command(posted) if posted.is_undo => {}
-                Entry::Command(posted) => {
-                    let outcome = Outcome::TimedOut(site.error(failure.clone()));
-                    let news =
-                        posted.claim.record_outcome(site.index, posted.asked, self.via, outcome);
-                    untold.claims.push((posted.claim.clone(), news));
+                Entry::Command(claim_cmd) if claim_cmd.is_undo => {}
+                Entry::Command(claim_cmd) => {
+                    let outcome = Outcome::TimedOut(context.error(failure.clone()));
+                    let wakeups = claim_cmd.claim.record_outcome(
+                        context.index,
+                        claim_cmd.request,
+                        self.connection_id,
+                        outcome,
+                    );
+                    deferred.claims.push((claim_cmd.claim.clone(), wakeups));
                 }
-                Entry::Query(query) => untold.answer(query, Err(failure.clone())),
+                Entry::Query(query) => deferred.complete_query(query, Err(failure.clone())),
             }
         };
-        if queue.is_silent() && queue.end.is_none() {
+        if pipeline.is_unresponsive() && pipeline.disconnect.is_none() {
             // One silent server of a cluster is no reason to keep away from the others.
-            let blame = if is_cluster { Blame::Part } else { Blame::Node };
-            queue.retire(blame, &failure);
+            let scope = if is_cluster { FailureScope::Shard } else { FailureScope::Node };
+            pipeline.retire(scope, &failure);
             if !is_cluster {
-                untold.absence = Some((Absence::Silent, failure));
+                deferred.node_down = Some((DownReason::Unreachable, failure));
             }
         }
         next

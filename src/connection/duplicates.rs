@@ -26,161 +26,166 @@ use tokio::{
 use crate::{protocol::error::Failure, rt::lock, types::validity::quorum};
 
 /// How long the last nodes may take to tell once a majority could: there can be a lock without them, and its time runs.
-const LAST_WORD: Duration = Duration::from_millis(100);
+const STRAGGLER_GRACE: Duration = Duration::from_millis(100);
 
 /// The servers of a manager's nodes.
 #[derive(Debug)]
-pub(crate) struct Servers {
+pub(crate) struct DuplicateDetector {
     names: Box<[Arc<str>]>,
-    known: Mutex<Known>,
+    state: Mutex<DetectorState>,
     changed: Notify,
 }
 
 #[derive(Debug)]
-struct Known {
-    nodes: Box<[Telling]>,
+struct DetectorState {
+    nodes: Box<[RunIds]>,
     /// A majority of the nodes is known to be as many servers.
-    are_apart: bool,
+    majority_distinct: bool,
 }
 
 /// What a node has told.
 #[derive(Clone, Debug)]
-enum Telling {
+enum RunIds {
     /// It was not asked, or has not answered yet.
-    Awaited,
-    Unreached,
+    Pending,
+    Unreachable,
     /// The IDs of its servers' runs, as far as it tells them.
-    Told(Vec<String>),
+    Reported(Vec<String>),
 }
 
-impl Servers {
+impl DuplicateDetector {
     /// Takes each node's name, and whether the node is in memory and thus has no run ID.
     pub(crate) fn new<'a>(nodes: impl Iterator<Item = (&'a str, bool)> + Clone) -> Self {
-        let telling = |(_, is_in_memory)| {
-            if is_in_memory { Telling::Told(Vec::new()) } else { Telling::Awaited }
+        let initial = |(_, is_in_memory)| {
+            if is_in_memory { RunIds::Reported(Vec::new()) } else { RunIds::Pending }
         };
-        let known = Known { nodes: nodes.clone().map(telling).collect(), are_apart: false };
+        let state =
+            DetectorState { nodes: nodes.clone().map(initial).collect(), majority_distinct: false };
         let names = nodes.map(|(name, _)| name.into()).collect();
-        Self { names, known: Mutex::new(known), changed: Notify::new() }
+        Self { names, state: Mutex::new(state), changed: Notify::new() }
     }
 
     /// Whether there is anything to compare.
-    pub(crate) const fn are_several(&self) -> bool {
+    pub(crate) const fn has_multiple_nodes(&self) -> bool {
         self.names.len() > 1
     }
 
     /// Begins to ask a node. Dropping the roll call says that it is not to be waited for.
-    pub(crate) fn ask(&self, node: usize) -> RollCall<'_> {
-        let mut known = lock(&self.known);
+    pub(crate) fn start_check(&self, node: usize) -> PendingCheck<'_> {
+        let mut state = lock(&self.state);
         // Later, what it was is another's only if it leads elsewhere now.
-        if !known.are_apart {
-            known.nodes[node] = Telling::Awaited;
+        if !state.majority_distinct {
+            state.nodes[node] = RunIds::Pending;
         }
-        RollCall { servers: self, node }
+        PendingCheck { detector: self, node }
     }
 
     /// Waits until the nodes have told who they are, or what the others would tell can wait.
-    async fn hear_out(&self, patience: Duration) {
-        let began = Instant::now();
+    async fn wait_for_reports(&self, timeout: Duration) {
+        let started = Instant::now();
         loop {
             let mut changed = pin!(self.changed.notified());
             changed.as_mut().enable();
-            let longest = match lock(&self.known).misses() {
-                Outstanding::Nobody => return,
-                Outstanding::Few => LAST_WORD.min(patience),
-                Outstanding::Many => patience,
+            let max_wait = match lock(&self.state).outstanding() {
+                Outstanding::None => return,
+                Outstanding::Minority => STRAGGLER_GRACE.min(timeout),
+                Outstanding::NoQuorum => timeout,
             };
-            if timeout_at(began + longest, changed).await.is_err() {
+            if timeout_at(started + max_wait, changed).await.is_err() {
                 return;
             }
         }
     }
 
     /// Why the node must not vote, if it must not.
-    fn judge(&self, node: usize) -> Option<Failure> {
-        let mut known = lock(&self.known);
-        let nodes = known.nodes.len();
-        let named = |node: usize| self.names[node].clone();
-        if known.are_apart {
-            let other = (0..nodes).find(|other| *other != node && known.are_one(*other, node))?;
-            known.nodes[node] = Telling::Unreached;
+    fn find_duplicate(&self, node: usize) -> Option<Failure> {
+        let mut state = lock(&self.state);
+        let node_count = state.nodes.len();
+        let name_of = |node: usize| self.names[node].clone();
+        if state.majority_distinct {
+            let other =
+                (0..node_count).find(|other| *other != node && state.share_server(*other, node))?;
+            state.nodes[node] = RunIds::Unreachable;
             return Some(Failure::SameServer {
-                nodes: [named(other), named(node)],
+                nodes: [name_of(other), name_of(node)],
                 permanent: false,
             });
         }
-        let mut pairs = (0..nodes).flat_map(|one| (one + 1..nodes).map(move |other| (one, other)));
-        if let Some((one, other)) = pairs.find(|(one, other)| known.are_one(*one, *other)) {
+        let mut pairs =
+            (0..node_count).flat_map(|one| (one + 1..node_count).map(move |other| (one, other)));
+        if let Some((one, other)) = pairs.find(|(one, other)| state.share_server(*one, *other)) {
             return Some(Failure::SameServer {
-                nodes: [named(one), named(other)],
+                nodes: [name_of(one), name_of(other)],
                 permanent: true,
             });
         }
-        known.are_apart = known.told() >= quorum(nodes);
+        state.majority_distinct = state.reported_count() >= quorum(node_count);
         None
     }
 }
 
 /// Who has not told yet.
 enum Outstanding {
-    Nobody,
+    None,
     /// A majority has told.
-    Few,
-    Many,
+    Minority,
+    NoQuorum,
 }
 
-impl Known {
-    fn told(&self) -> usize {
-        self.nodes.iter().filter(|node| matches!(node, Telling::Told(_))).count()
+impl DetectorState {
+    fn reported_count(&self) -> usize {
+        self.nodes.iter().filter(|node| matches!(node, RunIds::Reported(_))).count()
     }
 
-    fn misses(&self) -> Outstanding {
-        let is_awaited = |node: &Telling| matches!(node, Telling::Awaited);
-        if self.are_apart || !self.nodes.iter().any(is_awaited) {
-            Outstanding::Nobody
-        } else if self.told() >= quorum(self.nodes.len()) {
-            Outstanding::Few
+    fn outstanding(&self) -> Outstanding {
+        let is_pending = |node: &RunIds| matches!(node, RunIds::Pending);
+        if self.majority_distinct || !self.nodes.iter().any(is_pending) {
+            Outstanding::None
+        } else if self.reported_count() >= quorum(self.nodes.len()) {
+            Outstanding::Minority
         } else {
-            Outstanding::Many
+            Outstanding::NoQuorum
         }
     }
 
     /// Whether two nodes have a server in common.
-    fn are_one(&self, one: usize, other: usize) -> bool {
+    fn share_server(&self, one: usize, other: usize) -> bool {
         match (&self.nodes[one], &self.nodes[other]) {
-            (Telling::Told(one), Telling::Told(other)) => one.iter().any(|id| other.contains(id)),
+            (RunIds::Reported(one), RunIds::Reported(other)) => {
+                one.iter().any(|id| other.contains(id))
+            }
             _ => false,
         }
     }
 }
 
 /// A node that is being asked who it is.
-pub(crate) struct RollCall<'a> {
-    servers: &'a Servers,
+pub(crate) struct PendingCheck<'a> {
+    detector: &'a DuplicateDetector,
     node: usize,
 }
 
-impl RollCall<'_> {
+impl PendingCheck<'_> {
     /// Notes the answer. Returns why the node must not vote, if it must not, once the others have told too or `patience`
     /// is over.
-    pub(crate) async fn answered(self, runs: Vec<String>, patience: Duration) -> Option<Failure> {
-        if !self.servers.are_several() {
+    pub(crate) async fn finish(self, run_ids: Vec<String>, timeout: Duration) -> Option<Failure> {
+        if !self.detector.has_multiple_nodes() {
             return None;
         }
-        lock(&self.servers.known).nodes[self.node] = Telling::Told(runs);
-        self.servers.changed.notify_waiters();
-        self.servers.hear_out(patience).await;
-        self.servers.judge(self.node)
+        lock(&self.detector.state).nodes[self.node] = RunIds::Reported(run_ids);
+        self.detector.changed.notify_waiters();
+        self.detector.wait_for_reports(timeout).await;
+        self.detector.find_duplicate(self.node)
     }
 }
 
-impl Drop for RollCall<'_> {
+impl Drop for PendingCheck<'_> {
     fn drop(&mut self) {
-        let mut known = lock(&self.servers.known);
-        if matches!(known.nodes[self.node], Telling::Awaited) {
-            known.nodes[self.node] = Telling::Unreached;
-            drop(known);
-            self.servers.changed.notify_waiters();
+        let mut state = lock(&self.detector.state);
+        if matches!(state.nodes[self.node], RunIds::Pending) {
+            state.nodes[self.node] = RunIds::Unreachable;
+            drop(state);
+            self.detector.changed.notify_waiters();
         }
     }
 }
@@ -191,68 +196,76 @@ mod tests {
 
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_secs(1);
+    const TIMEOUT: Duration = Duration::from_secs(1);
 
-    fn servers(count: usize) -> Servers {
+    fn detector(count: usize) -> DuplicateDetector {
         let names: Vec<_> = (0..count).map(|number| format!("n{number}:6379")).collect();
-        Servers::new(names.iter().map(|name| (name.as_str(), false)))
+        DuplicateDetector::new(names.iter().map(|name| (name.as_str(), false)))
     }
 
     /// What comes of asking a node whose servers have these runs.
-    async fn asked(servers: &Servers, node: usize, runs: &[&str]) -> Option<String> {
-        let runs = runs.iter().map(|run| (*run).to_owned()).collect();
-        let failure = servers.ask(node).answered(runs, PATIENCE).await?;
+    async fn check_node(
+        detector: &DuplicateDetector,
+        node: usize,
+        run_ids: &[&str],
+    ) -> Option<String> {
+        let run_ids = run_ids.iter().map(|run| (*run).to_owned()).collect();
+        let failure = detector.start_check(node).finish(run_ids, TIMEOUT).await?;
         Some(format!("{failure}{}", if failure.is_permanent() { ", for good" } else { "" }))
     }
 
-    async fn all_asked(servers: &Servers, runs: &[&[&str]]) -> Vec<Option<String>> {
-        join_all(runs.iter().enumerate().map(|(node, runs)| asked(servers, node, runs))).await
+    async fn check_all(detector: &DuplicateDetector, run_ids: &[&[&str]]) -> Vec<Option<String>> {
+        join_all(
+            run_ids.iter().enumerate().map(|(node, run_ids)| check_node(detector, node, run_ids)),
+        )
+        .await
     }
 
     #[tokio::test(start_paused = true)]
     async fn none_is_used_while_two_are_one() {
-        let servers = servers(3);
-        let told = all_asked(&servers, &[&["a"], &["b"], &["a"]]).await;
+        let detector = detector(3);
+        let result = check_all(&detector, &[&["a"], &["b"], &["a"]]).await;
         let problem = "n0:6379 and n2:6379 are the same server, for good";
-        assert_eq!(told, vec![Some(problem.to_owned()); 3]);
-        assert_eq!(asked(&servers, 1, &["b"]).await.unwrap(), problem, "it stays so");
-        assert_eq!(asked(&servers, 2, &["c"]).await, None, "it is mended");
+        assert_eq!(result, vec![Some(problem.to_owned()); 3]);
+        assert_eq!(check_node(&detector, 1, &["b"]).await.unwrap(), problem, "it stays so");
+        assert_eq!(check_node(&detector, 2, &["c"]).await, None, "it is mended");
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_name_that_comes_to_lead_to_anothers_server_is_out() {
-        let servers = servers(3);
-        assert_eq!(all_asked(&servers, &[&["a"], &["b"], &["c"]]).await, vec![None; 3]);
+        let detector = detector(3);
+        assert_eq!(check_all(&detector, &[&["a"], &["b"], &["c"]]).await, vec![None; 3]);
         let problem = "n0:6379 and n1:6379 are the same server";
-        assert_eq!(asked(&servers, 1, &["a"]).await.unwrap(), problem);
-        assert_eq!(asked(&servers, 0, &["a"]).await, None, "the server is its own");
-        assert_eq!(asked(&servers, 2, &["b"]).await, None, "nobody has that now");
-        assert_eq!(asked(&servers, 1, &["c"]).await, None);
+        assert_eq!(check_node(&detector, 1, &["a"]).await.unwrap(), problem);
+        assert_eq!(check_node(&detector, 0, &["a"]).await, None, "the server is its own");
+        assert_eq!(check_node(&detector, 2, &["b"]).await, None, "nobody has that now");
+        assert_eq!(check_node(&detector, 1, &["c"]).await, None);
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_cluster_has_a_server_in_common_with_one_of_its_servers() {
-        let told = all_asked(&servers(2), &[&["a", "b", "c"], &["b"]]).await;
-        assert!(told.iter().all(Option::is_some), "{told:?}");
+        let result = check_all(&detector(2), &[&["a", "b", "c"], &["b"]]).await;
+        assert!(result.iter().all(Option::is_some), "{result:?}");
     }
 
     #[tokio::test(start_paused = true)]
     async fn who_does_not_tell_is_one_of_its_own() {
-        assert_eq!(all_asked(&servers(3), &[&[], &[], &["a"]]).await, vec![None; 3]);
+        assert_eq!(check_all(&detector(3), &[&[], &[], &["a"]]).await, vec![None; 3]);
     }
 
     #[tokio::test(start_paused = true)]
     async fn nobody_waits_long_for_the_silent() {
-        let (servers, began) = (servers(3), Instant::now());
-        let _silent = servers.ask(2);
-        assert_eq!(all_asked(&servers, &[&["a"], &["b"]]).await, vec![None; 2]);
-        assert_eq!(began.elapsed(), LAST_WORD);
+        let (detector, started) = (detector(3), Instant::now());
+        let _pending = detector.start_check(2);
+        assert_eq!(check_all(&detector, &[&["a"], &["b"]]).await, vec![None; 2]);
+        assert_eq!(started.elapsed(), STRAGGLER_GRACE);
     }
 
     #[tokio::test(start_paused = true)]
     async fn nobody_waits_for_who_is_out_of_reach() {
-        let (servers, began) = (servers(2), Instant::now());
-        let (told, ()) = tokio::join!(asked(&servers, 0, &["a"]), async { drop(servers.ask(1)) });
-        assert_eq!((told, began.elapsed()), (None, Duration::ZERO));
+        let (detector, started) = (detector(2), Instant::now());
+        let (result, ()) =
+            tokio::join!(check_node(&detector, 0, &["a"]), async { drop(detector.start_check(1)) });
+        assert_eq!((result, started.elapsed()), (None, Duration::ZERO));
     }
 }

@@ -29,8 +29,8 @@ use smallvec::SmallVec;
 use tokio::{sync::oneshot, time::Instant};
 
 use super::{
-    context::{Site, Untold},
-    pipeline::{Blame, Bytes, End, Queue},
+    context::{Deferred, NodeContext},
+    pipeline::{Disconnect, FailureScope, Pipeline, WriteBuffer},
 };
 use crate::{
     claim::{
@@ -43,33 +43,33 @@ use crate::{
 };
 
 pub(crate) struct Connection {
-    pub(crate) site: Arc<Site>,
-    pub(crate) via: ConnectionId,
+    pub(crate) context: Arc<NodeContext>,
+    pub(crate) connection_id: ConnectionId,
     /// How long it may be silent and still be thought alive.
-    longest_silence: Option<Duration>,
-    pub(crate) queue: Mutex<Queue>,
+    idle_check_after: Option<Duration>,
+    pub(crate) pipeline: Mutex<Pipeline>,
 }
 
 /// What the connection to a server tells of it.
-pub(crate) struct Standing {
+pub(crate) struct VoteEligibility {
     /// Until then the server, which has restarted, must not vote.
     pub(crate) quarantined_until: Option<Instant>,
     /// Why nothing that is said here of a lock counts.
-    pub(crate) barred: Option<Failure>,
+    pub(crate) excluded: Option<Failure>,
 }
 
 /// Why something was not posted.
-pub(crate) enum Unposted {
+pub(crate) enum SendError {
     /// The connection is out of use.
-    Ended(Entry),
+    Retired(Entry),
     /// Nothing was heard for so long that it may have died without a word.
-    Silent(Entry),
+    Idle(Entry),
     Failed(Entry, Box<Failure>),
 }
 
 /// When a command is to be written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Write {
+pub(crate) enum WriteMode {
     Now,
     /// With others that follow: see [`Connection::flush`].
     Later,
@@ -78,83 +78,82 @@ pub(crate) enum Write {
 impl Connection {
     /// A connection of the lane's. So many in a row have come to nothing before this.
     pub(crate) fn new(
-        site: Arc<Site>,
+        context: Arc<NodeContext>,
         failures: u32,
-        standing: Standing,
-        is_to_one_server: bool,
-        longest_silence: Option<Duration>,
-        bytes: Option<Bytes>,
+        eligibility: VoteEligibility,
+        is_single_server: bool,
+        idle_check_after: Option<Duration>,
+        buffer: Option<WriteBuffer>,
     ) -> Arc<Self> {
-        static NEXT: AtomicU64 = AtomicU64::new(1);
-        let via = ConnectionId {
-            serial: NEXT.fetch_add(1, Ordering::Relaxed),
-            is_single_server: is_to_one_server,
-        };
-        let queue = Mutex::new(Queue::new(failures, site.patience(), standing, bytes));
-        Arc::new(Self { site, via, longest_silence, queue })
+        static NEXT_ID: AtomicU64 = AtomicU64::new(1);
+        let connection_id =
+            ConnectionId { serial: NEXT_ID.fetch_add(1, Ordering::Relaxed), is_single_server };
+        let pipeline =
+            Mutex::new(Pipeline::new(failures, context.request_timeout(), eligibility, buffer));
+        Arc::new(Self { context, connection_id, idle_check_after, pipeline })
     }
 
     /// Puts something behind all that was asked before. Works on any thread, and waits for nothing.
-    pub(crate) fn post(&self, entry: Entry, write: Write) -> Result<(), Unposted> {
-        let mut queue = lock(&self.queue);
-        if queue.end.is_some() {
-            return Err(Unposted::Ended(entry));
+    pub(crate) fn send(&self, entry: Entry, write: WriteMode) -> Result<(), SendError> {
+        let mut pipeline = lock(&self.pipeline);
+        if pipeline.disconnect.is_some() {
+            return Err(SendError::Retired(entry));
         }
-        let silence = entry.sent().saturating_duration_since(queue.heard);
+        let idle_for = entry.sent().saturating_duration_since(pipeline.last_received);
         // Whatever lies between forgets connections that are idle.
-        if self.longest_silence.is_some_and(|longest| silence > longest) {
-            return Err(Unposted::Silent(entry));
+        if self.idle_check_after.is_some_and(|max_idle| idle_for > max_idle) {
+            return Err(SendError::Idle(entry));
         }
-        self.enter(&mut queue, entry)?;
-        let driver = if write == Write::Now { queue.hurry() } else { None };
-        drop(queue);
-        driver.into_iter().for_each(Waker::wake);
+        self.enqueue(&mut pipeline, entry)?;
+        let waker = if write == WriteMode::Now { pipeline.maybe_flush() } else { None };
+        drop(pipeline);
+        waker.into_iter().for_each(Waker::wake);
         Ok(())
     }
 
     /// The same for all that has waited for the connection, however silent that was. Returns what cannot be posted.
-    pub(crate) fn post_all(&self, entries: VecDeque<Entry>) -> Vec<(Entry, Failure)> {
-        let mut queue = lock(&self.queue);
-        let ended = queue.end.as_ref().map(|end| end.cause.clone());
-        let mut refused = Vec::new();
+    pub(crate) fn send_all(&self, entries: VecDeque<Entry>) -> Vec<(Entry, Failure)> {
+        let mut pipeline = lock(&self.pipeline);
+        let retired_cause = pipeline.disconnect.as_ref().map(|disconnect| disconnect.cause.clone());
+        let mut rejected = Vec::new();
         for entry in entries {
-            let entered = match &ended {
-                Some(cause) => Err(Unposted::Failed(entry, cause.clone().into())),
-                None => self.enter(&mut queue, entry),
+            let result = match &retired_cause {
+                Some(cause) => Err(SendError::Failed(entry, cause.clone().into())),
+                None => self.enqueue(&mut pipeline, entry),
             };
-            if let Err(Unposted::Failed(entry, failure)) = entered {
-                refused.push((entry, *failure));
+            if let Err(SendError::Failed(entry, failure)) = result {
+                rejected.push((entry, *failure));
             }
         }
-        let driver = queue.hurry();
-        drop(queue);
-        driver.into_iter().for_each(Waker::wake);
-        refused
+        let waker = pipeline.maybe_flush();
+        drop(pipeline);
+        waker.into_iter().for_each(Waker::wake);
+        rejected
     }
 
     /// Writes what was put here to be written later.
     pub(crate) fn flush(&self) {
-        let driver = lock(&self.queue).write_or_wake();
-        driver.into_iter().for_each(Waker::wake);
+        let waker = lock(&self.pipeline).write_or_wake();
+        waker.into_iter().for_each(Waker::wake);
     }
 
     /// Undoes what was sent here on behalf of a claim, if something of it may yet be carried out.
-    pub(crate) fn undo(&self, release: &Posted) {
-        let mut queue = lock(&self.queue);
-        if queue.is_broken || !queue.owes(release.claim.id) {
+    pub(crate) fn undo(&self, release: &ClaimCommand) {
+        let mut pipeline = lock(&self.pipeline);
+        if pipeline.is_broken || !pipeline.take_needs_undo(release.claim.id) {
             return;
         }
-        self.push(&mut queue, Entry::Command(release.undo()));
-        let driver = queue.write_or_wake();
-        drop(queue);
-        driver.into_iter().for_each(Waker::wake);
+        self.push(&mut pipeline, Entry::Command(release.to_undo()));
+        let waker = pipeline.write_or_wake();
+        drop(pipeline);
+        waker.into_iter().for_each(Waker::wake);
     }
 
     /// Asks what is about no lock, whether the connection is in use or not.
-    pub(crate) async fn ask(&self, cmd: Cmd) -> Replies {
+    pub(crate) async fn send_query(&self, cmd: Cmd) -> Replies {
         let (query, replies) = Query::new(SmallVec::from_elem(cmd, 1), None);
-        let mut refused = self.post_all(VecDeque::from([Entry::Query(query.into())]));
-        if let Some((_, failure)) = refused.pop() {
+        let mut rejected = self.send_all(VecDeque::from([Entry::Query(query.into())]));
+        if let Some((_, failure)) = rejected.pop() {
             return Err(failure);
         }
         replies.await.unwrap_or(Err(Failure::NotConnected))
@@ -164,130 +163,146 @@ impl Connection {
     ///
     /// Rules 2, 3 and 7: both happen under the queue's mutex. A withdrawal before that forbids the command; a release after it
     /// stands behind it.
-    fn enter(&self, queue: &mut Queue, entry: Entry) -> Result<(), Unposted> {
-        if let Some(cause) = queue.standing.barred.clone().filter(|_| entry.is_vote()) {
+    fn enqueue(&self, pipeline: &mut Pipeline, entry: Entry) -> Result<(), SendError> {
+        if let Some(cause) = pipeline.eligibility.excluded.clone().filter(|_| entry.is_vote()) {
             // The next connection may lead to another server.
-            queue.retire(Blame::Node, &cause);
-            return Err(Unposted::Failed(entry, cause.into()));
+            pipeline.retire(FailureScope::Node, &cause);
+            return Err(SendError::Failed(entry, cause.into()));
         }
-        let Entry::Command(mut posted) = entry else {
-            self.push(queue, entry);
+        let Entry::Command(mut claim_cmd) = entry else {
+            self.push(pipeline, entry);
             return Ok(());
         };
-        let command = posted.command();
-        if let Some(left) = queue.quarantine().filter(|_| command.may_grant()) {
-            let quarantined = Failure::Quarantined(left).into();
-            return Err(Unposted::Failed(Entry::Command(posted), quarantined));
+        let command = claim_cmd.command();
+        if let Some(remaining) = pipeline.quarantine_remaining().filter(|_| command.may_grant()) {
+            let quarantined = Failure::Quarantined(remaining).into();
+            return Err(SendError::Failed(Entry::Command(claim_cmd), quarantined));
         }
-        if !posted.claim.begin_send(self.site.index, command) {
-            return Err(Unposted::Failed(Entry::Command(posted), Failure::Withdrawn.into()));
+        if !claim_cmd.claim.begin_send(self.context.index, command) {
+            return Err(SendError::Failed(Entry::Command(claim_cmd), Failure::Withdrawn.into()));
         }
-        posted.encoding = match command {
-            Command::Acquire { .. } if posted.claim.identity.key.fence.is_none() => {
+        claim_cmd.encoding = match command {
+            Command::Acquire { .. } if claim_cmd.claim.identity.key.fence.is_none() => {
                 Encoding::PlainSet
             }
             // By its text until the server has run one: if it had to be repeated, what was asked after it would go before it.
-            Command::Release { .. } if !queue.knows_release => Encoding::Text,
+            Command::Release { .. } if !pipeline.release_script_loaded => Encoding::Text,
             _ => Encoding::Hash,
         };
-        self.push(queue, Entry::Command(posted));
+        self.push(pipeline, Entry::Command(claim_cmd));
         Ok(())
     }
 
     /// Puts a command again that the server could not run as it was put. Gives it back if its claim is withdrawn.
-    pub(crate) fn repeat(&self, mut posted: Posted, encoding: Encoding) -> Result<(), Posted> {
-        let mut queue = lock(&self.queue);
-        if !posted.may_follow() {
-            return Err(posted);
+    pub(crate) fn resend(
+        &self,
+        mut claim_cmd: ClaimCommand,
+        encoding: Encoding,
+    ) -> Result<(), ClaimCommand> {
+        let mut pipeline = lock(&self.pipeline);
+        if !claim_cmd.may_send() {
+            return Err(claim_cmd);
         }
-        posted.encoding = encoding;
+        claim_cmd.encoding = encoding;
         // The driver calls this, and writes before it rests.
-        self.push(&mut queue, Entry::Command(posted));
+        self.push(&mut pipeline, Entry::Command(claim_cmd));
         Ok(())
     }
 
-    fn push(&self, queue: &mut Queue, entry: Entry) {
-        if let Some(bytes) = &mut queue.bytes {
+    fn push(&self, pipeline: &mut Pipeline, entry: Entry) {
+        if let Some(buffer) = &mut pipeline.buffer {
             match &entry {
-                Entry::Command(posted) => {
-                    self.encode(posted, queue.announces).write(&mut bytes.outgoing);
+                Entry::Command(claim_cmd) => {
+                    self.encode(claim_cmd, pipeline.can_publish).write(&mut buffer.outgoing);
                 }
                 Entry::Query(query) => {
-                    query.cmds.iter().for_each(|cmd| cmd.write_packed_command(&mut bytes.outgoing));
+                    query
+                        .cmds
+                        .iter()
+                        .for_each(|cmd| cmd.write_packed_command(&mut buffer.outgoing));
                 }
             }
         }
-        queue.push(entry);
+        pipeline.push(entry);
     }
 
     /// A claim's command, as it goes down this connection.
-    pub(crate) fn encode<'a>(&self, posted: &'a Posted, announces: bool) -> EncodedCommand<'a> {
-        let delivery =
-            if self.via.is_single_server { Delivery::AtMostOnce } else { Delivery::AtLeastOnce };
-        let route = Route { delivery, database: self.site.database.get(), can_publish: announces };
-        let whose = &posted.claim.identity;
+    pub(crate) fn encode<'a>(
+        &self,
+        claim_cmd: &'a ClaimCommand,
+        can_publish: bool,
+    ) -> EncodedCommand<'a> {
+        let delivery = if self.connection_id.is_single_server {
+            Delivery::AtMostOnce
+        } else {
+            Delivery::AtLeastOnce
+        };
+        let route = Route { delivery, database: self.context.database.get(), can_publish };
+        let identity = &claim_cmd.claim.identity;
         EncodedCommand {
-            command: posted.command(),
-            identity: whose,
-            encoding: posted.encoding,
+            command: claim_cmd.command(),
+            identity,
+            encoding: claim_cmd.encoding,
             route,
-            request_id: posted.request_id,
+            request_id: claim_cmd.request_id,
         }
     }
 
     /// Gives up what is not answered in time in place of a driver that should have done so: its thread is blocked, or its
     /// runtime rests.
-    pub(crate) fn give_up_for_driver(&self) {
-        let mut untold = Untold::default();
+    pub(crate) fn expire_if_driver_stalled(&self) {
+        let mut deferred = Deferred::default();
         let now = clock::now();
-        let patience = self.site.patience();
-        let mut queue = lock(&self.queue);
-        let is_late = queue.rings_at.is_some_and(|at| now > at + patience / 2);
+        let timeout = self.context.request_timeout();
+        let mut pipeline = lock(&self.pipeline);
+        let timer_overdue =
+            pipeline.timer_deadline.is_some_and(|deadline| now > deadline + timeout / 2);
         // A driver that has just read something is busy at the most.
-        if is_late && now > queue.heard + patience {
-            self.give_up_late(&mut queue, now, &mut untold);
+        if timer_overdue && now > pipeline.last_received + timeout {
+            self.expire_requests(&mut pipeline, now, &mut deferred);
             // The caller that opens the next has its driver run.
-            queue.retire(Blame::Connection, &Failure::TimedOut(self.site.node_timeout));
+            pipeline
+                .retire(FailureScope::Connection, &Failure::TimedOut(self.context.node_timeout));
         }
-        drop(queue);
-        self.site.tell(&mut untold);
+        drop(pipeline);
+        self.context.run_deferred(&mut deferred);
     }
 
     /// Takes the connection out of use, since there is another.
-    pub(crate) fn replace(&self) {
-        let mut queue = lock(&self.queue);
-        queue.retire(Blame::Connection, &Failure::NotConnected);
-        let driver = queue.write_or_wake();
-        drop(queue);
-        driver.into_iter().for_each(Waker::wake);
+    pub(crate) fn mark_replaced(&self) {
+        let mut pipeline = lock(&self.pipeline);
+        pipeline.retire(FailureScope::Connection, &Failure::NotConnected);
+        let waker = pipeline.write_or_wake();
+        drop(pipeline);
+        waker.into_iter().for_each(Waker::wake);
     }
 
     /// Why it is out of use, if it is.
-    pub(crate) fn end(&self) -> Option<End> {
-        lock(&self.queue).end.clone()
+    pub(crate) fn disconnect_reason(&self) -> Option<Disconnect> {
+        lock(&self.pipeline).disconnect.clone()
     }
 
-    pub(crate) fn is_barred(&self) -> bool {
-        lock(&self.queue).standing.barred.is_some()
+    pub(crate) fn is_excluded(&self) -> bool {
+        lock(&self.pipeline).eligibility.excluded.is_some()
     }
 
     /// Whether nothing is heard on it any more.
     pub(crate) fn is_broken(&self) -> bool {
-        lock(&self.queue).is_broken
+        lock(&self.pipeline).is_broken
     }
 
     /// How many connections in a row have come to nothing, as far as this one tells.
     pub(crate) fn failures(&self) -> u32 {
-        lock(&self.queue).failures
+        lock(&self.pipeline).failures
     }
 
     /// Has the connection end once nothing is to be heard any more.
     pub(crate) fn close(&self) {
-        let mut queue = lock(&self.queue);
-        queue.is_closing = true;
-        let driver = queue.driver.take();
-        drop(queue);
-        driver.into_iter().for_each(Waker::wake);
+        let mut pipeline = lock(&self.pipeline);
+        pipeline.is_closing = true;
+        let waker = pipeline.driver_waker.take();
+        drop(pipeline);
+        waker.into_iter().for_each(Waker::wake);
     }
 }
 
@@ -296,10 +311,10 @@ impl Query {
         cmds: SmallList<Cmd>,
         server: Option<String>,
     ) -> (Self, oneshot::Receiver<Replies>) {
-        let (caller, replies) = oneshot::channel();
+        let (reply_tx, replies) = oneshot::channel();
         let sent = clock::now();
         (
-            Self { cmds, server, sent, request_id: None, is_vote: false, caller: Some(caller) },
+            Self { cmds, server, sent, request_id: None, is_vote: false, reply_tx: Some(reply_tx) },
             replies,
         )
     }
@@ -308,15 +323,15 @@ impl Query {
 /// What is asked of a node.
 pub(crate) enum Entry {
     /// A command of a claim, where its answer is noted.
-    Command(Posted),
+    Command(ClaimCommand),
     /// Something else, for a caller who waits. Boxed, since it is large and rare.
     Query(Box<Query>),
 }
 
 /// A command of a claim.
-pub(crate) struct Posted {
+pub(crate) struct ClaimCommand {
     pub(crate) claim: Arc<Claim>,
-    pub(crate) asked: Request,
+    pub(crate) request: Request,
     pub(crate) encoding: Encoding,
     pub(crate) request_id: RequestId,
     /// It undoes on a connection out of use what was sent there. The release itself goes another way, and its answer counts.
@@ -334,7 +349,7 @@ pub(crate) struct Query {
     /// The answer counts as a vote.
     pub(crate) is_vote: bool,
     /// `None`: nobody waits any more.
-    pub(crate) caller: Option<oneshot::Sender<Replies>>,
+    pub(crate) reply_tx: Option<oneshot::Sender<Replies>>,
 }
 
 /// What a server says to one command.
@@ -343,11 +358,11 @@ pub(crate) type Reply = Result<Value, Failure>;
 /// The reply to each command, or why there is none to any.
 pub(crate) type Replies = Result<SmallList<Reply>, Failure>;
 
-impl Posted {
-    pub(crate) fn new(claim: Arc<Claim>, asked: Request) -> Self {
+impl ClaimCommand {
+    pub(crate) fn new(claim: Arc<Claim>, request: Request) -> Self {
         Self {
             claim,
-            asked,
+            request,
             encoding: Encoding::Hash,
             request_id: RequestId::random(),
             is_undo: false,
@@ -355,20 +370,20 @@ impl Posted {
     }
 
     pub(crate) const fn command(&self) -> Command {
-        self.asked.command
+        self.request.command
     }
 
     /// Whether it may still go, although its claim may be withdrawn by now.
-    pub(crate) fn may_follow(&self) -> bool {
+    pub(crate) fn may_send(&self) -> bool {
         self.claim.may_send(self.command())
     }
 
     /// The same release, for a connection out of use. It goes as text: nobody would hear of an unknown hash.
-    pub(crate) fn undo(&self) -> Self {
+    pub(crate) fn to_undo(&self) -> Self {
         Self {
             encoding: Encoding::Text,
             is_undo: true,
-            ..Self::new(self.claim.clone(), self.asked)
+            ..Self::new(self.claim.clone(), self.request)
         }
     }
 }
@@ -376,7 +391,7 @@ impl Posted {
 impl Entry {
     pub(crate) const fn sent(&self) -> Instant {
         match self {
-            Self::Command(posted) => posted.asked.sent_at,
+            Self::Command(claim_cmd) => claim_cmd.request.sent_at,
             Self::Query(query) => query.sent,
         }
     }
@@ -387,10 +402,10 @@ impl Entry {
     pub(crate) fn matches(&self, replies: &[Reply]) -> bool {
         replies.iter().flatten().all(|reply| match self {
             // `SET NX` cannot echo anything, so only its shape is checked.
-            Self::Command(Posted { encoding: Encoding::PlainSet, .. }) => {
+            Self::Command(ClaimCommand { encoding: Encoding::PlainSet, .. }) => {
                 matches!(reply, Value::Okay | Value::Nil)
             }
-            Self::Command(posted) => posted.request_id.is_echoed_by(reply),
+            Self::Command(claim_cmd) => claim_cmd.request_id.is_echoed_by(reply),
             Self::Query(query) => query.request_id.is_none_or(|id| id.is_echoed_by(reply)),
         })
     }
@@ -413,13 +428,13 @@ impl Entry {
 
     /// Whether it may yet leave a key behind that would have to be undone.
     pub(crate) fn may_grant(&self, now: Instant) -> bool {
-        matches!(self, Self::Command(posted) if posted.command().may_grant() && !posted.claim.is_finished(now))
+        matches!(self, Self::Command(claim_cmd) if claim_cmd.command().may_grant() && !claim_cmd.claim.is_finished(now))
     }
 
     /// The release that it is, if it is one.
-    pub(crate) const fn release(&self) -> Option<&Posted> {
+    pub(crate) const fn release(&self) -> Option<&ClaimCommand> {
         match self {
-            Self::Command(posted) if posted.command().is_release() => Some(posted),
+            Self::Command(claim_cmd) if claim_cmd.command().is_release() => Some(claim_cmd),
             _ => None,
         }
     }

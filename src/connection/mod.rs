@@ -30,11 +30,11 @@ use tokio::{
 };
 
 use self::{
-    context::{OnRelease, Presence, Site},
-    duplicates::Servers,
-    established::{Entry, Posted, Query, Replies, Unposted, Write},
-    quarantine::Runs,
-    reconnect::{LaneState, Phase, Way},
+    context::{NodeContext, OnRelease, ReachabilityLog},
+    duplicates::DuplicateDetector,
+    established::{ClaimCommand, Entry, Query, Replies, SendError, WriteMode},
+    quarantine::RestartTracker,
+    reconnect::{ConnectionState, Phase, Routing},
 };
 use crate::{
     claim::{
@@ -55,59 +55,59 @@ use crate::{
 };
 
 /// Is called when there is a connection again. It is called under no mutex and must not block.
-pub(crate) type Recovered = Arc<dyn Fn() + Send + Sync>;
+pub(crate) type OnReconnect = Arc<dyn Fn() + Send + Sync>;
 
 /// The lane to one Redis node.
-pub(crate) struct Lane {
-    shared: Arc<SharedLane>,
+pub(crate) struct ManagedConnection {
+    shared: Arc<Shared>,
 }
 
-struct SharedLane {
-    site: Arc<Site>,
-    source: Connector,
+struct Shared {
+    context: Arc<NodeContext>,
+    connector: Connector,
     /// How long after its restart the node does not vote.
     quarantine: Option<Duration>,
-    runs: Arc<Runs>,
+    restarts: Arc<RestartTracker>,
     /// Which servers the manager's nodes lead to.
-    servers: Arc<Servers>,
+    duplicates: Arc<DuplicateDetector>,
     background: Background,
-    state: Mutex<LaneState>,
+    state: Mutex<ConnectionState>,
     /// Notified when a connection was opened, or could not be.
     changed: Notify,
-    stranger: ConnectDiagnoser,
-    recovered: Recovered,
+    diagnoser: ConnectDiagnoser,
+    on_reconnect: OnReconnect,
 }
 
-impl Lane {
+impl ManagedConnection {
     pub(crate) fn new(
         (name, index): (Arc<str>, usize),
-        servers: Arc<Servers>,
-        source: Connector,
+        duplicates: Arc<DuplicateDetector>,
+        connector: Connector,
         database: Arc<Database>,
         settings: &Settings,
-        (recovered, on_release): (Recovered, OnRelease),
+        (on_reconnect, on_release): (OnReconnect, OnRelease),
     ) -> Self {
-        let presence = Presence::new(name.clone());
+        let reachability = ReachabilityLog::new(name.clone());
         let node_timeout = settings.node_timeout;
-        let site = Site { name, index, node_timeout, database, presence, on_release };
-        let shared = SharedLane {
-            site: Arc::new(site),
-            source,
+        let context = NodeContext { name, index, node_timeout, database, reachability, on_release };
+        let shared = Shared {
+            context: Arc::new(context),
+            connector,
             quarantine: settings.restart_quarantine,
-            runs: Runs::of_this_process(),
-            servers,
+            restarts: RestartTracker::global(),
+            duplicates,
             background: settings.background.clone(),
-            state: Mutex::new(LaneState::new()),
+            state: Mutex::new(ConnectionState::new()),
             changed: Notify::new(),
-            stranger: ConnectDiagnoser::default(),
-            recovered,
+            diagnoser: ConnectDiagnoser::default(),
+            on_reconnect,
         };
         Self { shared: Arc::new(shared) }
     }
 
     /// Asks something on behalf of a claim, where the answer is noted.
-    pub(crate) fn post(&self, claim: Arc<Claim>, asked: Request, write: Write) {
-        self.shared.post(Entry::Command(Posted::new(claim, asked)), write);
+    pub(crate) fn send(&self, claim: Arc<Claim>, request: Request, write: WriteMode) {
+        self.shared.send(Entry::Command(ClaimCommand::new(claim, request)), write);
     }
 
     /// Writes what was posted to be written later.
@@ -119,41 +119,41 @@ impl Lane {
     }
 
     /// Gives up what is not answered in time, where the connections' own tasks do not run.
-    pub(crate) fn give_up_late(&self) {
-        self.shared.give_up_late();
+    pub(crate) fn expire_requests(&self) {
+        self.shared.expire_requests();
     }
 
     /// Whether a connection is the one in use.
-    pub(crate) fn stands(&self, via: ConnectionId) -> bool {
-        lock(&self.shared.state).stands(via)
+    pub(crate) fn is_current(&self, connection_id: ConnectionId) -> bool {
+        lock(&self.shared.state).is_current(connection_id)
     }
 
     pub(crate) fn is_up(&self) -> bool {
         match &lock(&self.shared.state).phase {
-            Phase::Up(connection) => connection.end().is_none(),
-            Phase::Proving(_) => true,
+            Phase::Up(connection) => connection.disconnect_reason().is_none(),
+            Phase::Checking(_) => true,
             Phase::Down(_) | Phase::Connecting { .. } => false,
         }
     }
 
     /// Opens a connection whenever there is none and the back-off is over, for those who wait for the node to come back.
-    pub(crate) async fn mend(&self) -> Infallible {
-        let lane = &self.shared;
+    pub(crate) async fn keep_reconnecting(&self) -> Infallible {
+        let shared = &self.shared;
         loop {
-            let mut changed = pin!(lane.changed.notified());
+            let mut changed = pin!(shared.changed.notified());
             changed.as_mut().enable();
-            let due = {
-                let mut state = lock(&lane.state);
-                state.note_end();
-                state.opens_at()
+            let connect_at = {
+                let mut state = lock(&shared.state);
+                state.retire_if_disconnected();
+                state.reconnect_at()
             };
             tokio::select! {
                 biased;
                 () = &mut changed => {}
-                () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
-                    let dial = lock(&lane.state).reopen();
-                    if let Ok(dial) = dial {
-                        lane.connect(dial);
+                () = sleep_until(connect_at.unwrap_or_else(Instant::now)), if connect_at.is_some() => {
+                    let job = lock(&shared.state).start_reconnect();
+                    if let Ok(job) = job {
+                        shared.connect(job);
                     }
                 }
             }
@@ -162,30 +162,28 @@ impl Lane {
 
     /// The time that a `PING` takes, connecting included.
     pub(crate) async fn ping(&self) -> Result<Duration, NodeError> {
-        let start = Instant::now();
+        let started = Instant::now();
         let pong = self.query_at(None, redis::cmd("PING")).await;
-        pong.map(|_| start.elapsed()).map_err(|failure| self.error(failure))
+        pong.map(|_| started.elapsed()).map_err(|failure| self.error(failure))
     }
 
     /// Asks about a lock on behalf of no claim.
-    pub(crate) async fn ask(
+    pub(crate) async fn execute(
         &self,
-        whose: &Identity,
+        identity: &Identity,
         command: Command,
     ) -> Result<Response, NodeError> {
-        let delivery =
-            if self.is_to_cluster() { Delivery::AtLeastOnce } else { Delivery::AtMostOnce };
+        let delivery = if self.is_cluster() { Delivery::AtLeastOnce } else { Delivery::AtMostOnce };
         let route =
-            Route { delivery, database: self.shared.site.database.get(), can_publish: true };
+            Route { delivery, database: self.shared.context.database.get(), can_publish: true };
         let mut encoding = Encoding::Hash;
         let reply = loop {
             let request_id = RequestId::random();
-            let cmd =
-                EncodedCommand { command, identity: whose, encoding, route, request_id }.cmd();
+            let cmd = EncodedCommand { command, identity, encoding, route, request_id }.cmd();
             let (query, replies) = Query::new(SmallVec::from_elem(cmd, 1), None);
             let query =
                 Query { request_id: Some(request_id), is_vote: command.is_release(), ..query };
-            let reply = self.send(query, replies).await.and_then(one);
+            let reply = self.send_query(query, replies).await.and_then(single_reply);
             match encoding.fallback(reply.as_ref().map_err(Failure::code)) {
                 Some(next) => encoding = next,
                 None => break reply,
@@ -200,58 +198,60 @@ impl Lane {
         cmds: &[Cmd],
     ) -> Result<SmallList<Result<Value, Failure>>, Failure> {
         let (query, replies) = Query::new(cmds.into(), None);
-        self.send(query, replies).await
+        self.send_query(query, replies).await
     }
 
     /// Asks the server of a cluster that has this address, or the one server that there is.
     pub(crate) async fn query_at(&self, server: Option<&str>, cmd: Cmd) -> Result<Value, Failure> {
         let (query, replies) = Query::new(SmallVec::from_elem(cmd, 1), server.map(str::to_owned));
-        self.send(query, replies).await.and_then(one)
+        self.send_query(query, replies).await.and_then(single_reply)
     }
 
-    async fn send(&self, query: Query, replies: oneshot::Receiver<Replies>) -> Replies {
+    async fn send_query(&self, query: Query, replies: oneshot::Receiver<Replies>) -> Replies {
         Handle::try_current().map_err(|_| Failure::NoRuntime)?;
-        let lane = &self.shared;
-        lane.post(Entry::Query(query.into()), Write::Now);
-        let told = timeout_with_tick(replies, lane.site.patience(), None, || {
-            lane.give_up_late();
+        let shared = &self.shared;
+        shared.send(Entry::Query(query.into()), WriteMode::Now);
+        let result = timeout_with_tick(replies, shared.context.request_timeout(), None, || {
+            shared.expire_requests();
             true
         });
-        told.await.and_then(Result::ok).unwrap_or(Err(Failure::NotConnected))
+        result.await.and_then(Result::ok).unwrap_or(Err(Failure::NotConnected))
     }
 
     pub(crate) fn error(&self, failure: Failure) -> NodeError {
-        self.shared.site.error(failure)
+        self.shared.context.error(failure)
     }
 
-    pub(crate) fn is_to_cluster(&self) -> bool {
-        self.shared.source.is_cluster()
+    pub(crate) fn is_cluster(&self) -> bool {
+        self.shared.connector.is_cluster()
     }
 }
 
-impl SharedLane {
+impl Shared {
     /// Puts something behind all that was asked before, on the connection or in front of one that is to come.
-    fn post(self: &Arc<Self>, mut entry: Entry, write: Write) {
+    fn send(self: &Arc<Self>, mut entry: Entry, write: WriteMode) {
         loop {
-            let way = lock(&self.state).way(entry);
-            let (connection, posted) = match way {
-                Way::On(connection, entry) => (connection, entry),
-                Way::Waits => return,
+            let routing = lock(&self.state).route(entry);
+            let (connection, routed) = match routing {
+                Routing::Ready(connection, entry) => (connection, entry),
+                Routing::Queued => return,
                 // Unlocked first: a runtime that is ending drops the task, and so its result, at once.
-                Way::Opens(dial) => return self.connect(dial),
-                Way::Nowhere(entry, failure) => return self.site.refuse(entry, failure),
+                Routing::Connect(job) => return self.connect(job),
+                Routing::Rejected(entry, failure) => return self.context.reject(entry, failure),
             };
-            entry = match connection.post(posted, write) {
+            entry = match connection.send(routed, write) {
                 Ok(()) => return,
-                Err(Unposted::Failed(entry, failure)) => return self.site.refuse(entry, *failure),
-                Err(Unposted::Ended(entry)) => {
-                    lock(&self.state).note_end();
+                Err(SendError::Failed(entry, failure)) => {
+                    return self.context.reject(entry, *failure);
+                }
+                Err(SendError::Retired(entry)) => {
+                    lock(&self.state).retire_if_disconnected();
                     entry
                 }
-                Err(Unposted::Silent(entry)) => {
-                    let doubted = lock(&self.state).doubt(connection, entry);
-                    match doubted {
-                        Ok(dial) => return self.connect(dial),
+                Err(SendError::Idle(entry)) => {
+                    let check = lock(&self.state).start_health_check(connection, entry);
+                    match check {
+                        Ok(job) => return self.connect(job),
                         Err(entry) => entry,
                     }
                 }
@@ -261,28 +261,31 @@ impl SharedLane {
 
     /// Gives up what is not answered in time, where the connections' own tasks do not run, and what has waited for a connection
     /// for too long.
-    fn give_up_late(&self) {
+    fn expire_requests(&self) {
         let connections: Vec<_> = lock(&self.state).connections().cloned().collect();
-        connections.iter().for_each(|connection| connection.give_up_for_driver());
-        self.refuse_late();
+        connections.iter().for_each(|connection| connection.expire_if_driver_stalled());
+        self.expire_waiting();
     }
 
     /// Tells those who have waited for a connection for too long.
-    fn refuse_late(&self) {
-        let failure = Failure::TimedOut(self.site.node_timeout);
+    fn expire_waiting(&self) {
+        let failure = Failure::TimedOut(self.context.node_timeout);
         let now = host_clock::now();
-        let mut late = Vec::new();
+        let mut expired = Vec::new();
         let mut state = lock(&self.state);
-        while state.waiting.front().is_some_and(|entry| entry.sent() + self.site.patience() <= now)
+        while state
+            .waiting
+            .front()
+            .is_some_and(|entry| entry.sent() + self.context.request_timeout() <= now)
         {
-            late.extend(state.waiting.pop_front());
+            expired.extend(state.waiting.pop_front());
         }
         drop(state);
-        late.into_iter().for_each(|entry| self.site.refuse(entry, failure.clone()));
+        expired.into_iter().for_each(|entry| self.context.reject(entry, failure.clone()));
     }
 }
 
-fn one(mut replies: SmallList<Result<Value, Failure>>) -> Result<Value, Failure> {
+fn single_reply(mut replies: SmallList<Result<Value, Failure>>) -> Result<Value, Failure> {
     replies.pop().unwrap_or(Err(Failure::UnexpectedReply))
 }
 
@@ -293,15 +296,15 @@ pub(crate) fn reply_length(received: &[u8]) -> Option<usize> {
     resp::parse_reply(&mut rest).is_ok().then(|| received.len() - rest.len())
 }
 
-impl Drop for Lane {
+impl Drop for ManagedConnection {
     fn drop(&mut self) {
         lock(&self.shared.state).close();
     }
 }
 
-impl fmt::Debug for Lane {
+impl fmt::Debug for ManagedConnection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Lane").field(&self.shared.site.name).finish()
+        f.debug_tuple("Lane").field(&self.shared.context.name).finish()
     }
 }
 

@@ -12,8 +12,8 @@ use redis::{RedisError, Value};
 use tokio::io::{AsyncRead, AsyncReadExt};
 
 use super::{
-    context::Untold,
-    dispatch::Clock,
+    context::Deferred,
+    dispatch::RequestTimer,
     established::{Connection, Reply},
     pipeline::Mismatch,
 };
@@ -22,34 +22,34 @@ use crate::{
     rt::{clock, lock},
 };
 
-pub(crate) struct Driver<R> {
+pub(crate) struct NativeDriver<R> {
     connection: Arc<Connection>,
     reader: R,
     received: Vec<u8>,
     /// The replies so far to the first that was asked.
     replies: Vec<Reply>,
-    clock: Clock,
+    timer: RequestTimer,
     /// The tasks that were ready before it have had their turns.
-    has_made_way: bool,
-    untold: Untold,
+    has_yielded: bool,
+    deferred: Deferred,
     /// Why the connection ends.
     cause: Failure,
 }
 
-impl<R: AsyncRead + Unpin> Driver<R> {
+impl<R: AsyncRead + Unpin> NativeDriver<R> {
     /// `received`: what has come already.
     pub(crate) fn new(connection: Arc<Connection>, reader: R, received: Vec<u8>) -> Self {
-        let clock = Clock::new();
-        let untold = Untold::default();
+        let timer = RequestTimer::new();
+        let deferred = Deferred::default();
         let cause = RedisError::from(io::Error::from(io::ErrorKind::BrokenPipe)).into();
         Self {
             connection,
             reader,
             received,
             replies: Vec::new(),
-            clock,
-            has_made_way: false,
-            untold,
+            timer,
+            has_yielded: false,
+            deferred,
             cause,
         }
     }
@@ -61,9 +61,9 @@ impl<R: AsyncRead + Unpin> Driver<R> {
 
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         // Reads first, and whatever the writing does: each side may wait for the other to read.
-        let end = if self.read(cx) { self.write(cx) } else { Poll::Ready(()) };
-        self.connection.site.tell(&mut self.untold);
-        end
+        let polled = if self.read(cx) { self.write(cx) } else { Poll::Ready(()) };
+        self.connection.context.run_deferred(&mut self.deferred);
+        polled
     }
 
     /// Reads all that has come. `false`: there will be no more.
@@ -83,23 +83,23 @@ impl<R: AsyncRead + Unpin> Driver<R> {
     }
 
     fn write(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        let mut queue = lock(&self.connection.queue);
-        self.clock.check(&self.connection, &mut queue, cx, &mut self.untold);
-        let is_crowded = queue.is_crowded() && queue.has_to_write();
-        if is_crowded && !mem::replace(&mut self.has_made_way, true) {
+        let mut pipeline = lock(&self.connection.pipeline);
+        self.timer.check(&self.connection, &mut pipeline, cx, &mut self.deferred);
+        let should_batch = pipeline.should_batch() && pipeline.has_unwritten();
+        if should_batch && !mem::replace(&mut self.has_yielded, true) {
             // Those who were just answered are about to ask again: their commands go out in the same write.
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
-        self.has_made_way = false;
-        if let Poll::Ready(Err(error)) = queue.write(cx) {
+        self.has_yielded = false;
+        if let Poll::Ready(Err(error)) = pipeline.write(cx) {
             self.cause = RedisError::from(error).into();
             return Poll::Ready(());
         }
-        if queue.is_done() {
+        if pipeline.is_done() {
             return Poll::Ready(());
         }
-        queue.driver.get_or_insert_with(|| cx.waker().clone()).clone_from(cx.waker());
+        pipeline.driver_waker.get_or_insert_with(|| cx.waker().clone()).clone_from(cx.waker());
         Poll::Pending
     }
 
@@ -108,48 +108,49 @@ impl<R: AsyncRead + Unpin> Driver<R> {
         let received = mem::take(&mut self.received);
         let now = clock::now();
         let mut rest = &received[..];
-        let missing = loop {
+        let parse_error = loop {
             let reply = match resp::parse_reply(&mut rest) {
                 Ok(reply) => reply.map_err(Failure::from),
-                Err(missing) => break missing,
+                Err(parse_error) => break parse_error,
             };
             // A RESP3 server may send pushes, such as maintenance notices. They are not replies.
             if matches!(reply, Ok(Value::Push { .. })) {
                 continue;
             }
-            let mut queue = lock(&self.connection.queue);
+            let mut pipeline = lock(&self.connection.pipeline);
             self.replies.push(reply);
-            match queue.take_answered(&self.replies) {
+            match pipeline.take_completed(&self.replies) {
                 Ok(Some(entry)) => {
-                    self.connection.learn(&mut queue, &entry, &self.replies, now);
-                    drop(queue);
-                    self.connection.deliver(entry, &mut self.replies, &mut self.untold);
+                    self.connection.update_state(&mut pipeline, &entry, &self.replies, now);
+                    drop(pipeline);
+                    self.connection.deliver(entry, &mut self.replies, &mut self.deferred);
                     self.replies.clear();
                 }
-                Ok(None) => queue.hear(now),
+                Ok(None) => pipeline.on_received(now),
                 // Servers and proxies may send an error just before they close a connection.
                 Err(Mismatch) if matches!(self.replies[..], [Err(_)]) => return false,
                 Err(Mismatch) => break resp::ParseError::Invalid,
             }
         };
-        let read_bytes = received.len() - rest.len();
+        let consumed = received.len() - rest.len();
         self.received = received;
-        self.received.drain(..read_bytes);
-        if missing == resp::ParseError::Invalid {
+        self.received.drain(..consumed);
+        if parse_error == resp::ParseError::Invalid {
             self.connection.on_mismatch();
         }
-        if missing == resp::ParseError::TooLarge {
-            let why = format!("the reply is larger than {} MiB", resp::MAX_REPLY_SIZE >> 20);
-            self.cause = RedisError::from(io::Error::new(io::ErrorKind::BrokenPipe, why)).into();
+        if parse_error == resp::ParseError::TooLarge {
+            let message = format!("the reply is larger than {} MiB", resp::MAX_REPLY_SIZE >> 20);
+            self.cause =
+                RedisError::from(io::Error::new(io::ErrorKind::BrokenPipe, message)).into();
         }
-        missing == resp::ParseError::Incomplete
+        parse_error == resp::ParseError::Incomplete
     }
 }
 
-impl<R> Drop for Driver<R> {
+impl<R> Drop for NativeDriver<R> {
     /// The connection has ended, or its runtime: tells those who wait, and those who come.
     fn drop(&mut self) {
-        self.connection.end_all(&self.cause, &mut self.untold);
-        self.connection.site.tell(&mut self.untold);
+        self.connection.fail_all(&self.cause, &mut self.deferred);
+        self.connection.context.run_deferred(&mut self.deferred);
     }
 }

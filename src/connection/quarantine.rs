@@ -26,7 +26,7 @@ use crate::rt::lock;
 
 /// How many runs are remembered of a node: more than there are servers behind a load balancer, of which each connection
 /// may meet another.
-const MOST_MET: usize = 32;
+const MAX_KNOWN_RUNS: usize = 32;
 
 /// What a server says of its present run.
 #[derive(Clone, Debug, Default)]
@@ -41,107 +41,123 @@ impl Run {
     ///
     /// The uptime is the difference of two readings in whole seconds, which is almost a second too much if the server came
     /// up late in one. It is negative where the clock was set back: then nobody knows more than that the server is up.
-    pub(crate) fn read(info: &str) -> Self {
+    pub(crate) fn parse(info: &str) -> Self {
         let field = |name: &str| info.lines().find_map(|line| line.strip_prefix(name));
         // Some services that are no single server put zeros there.
         let id = field("run_id:").map(str::trim).filter(|id| id.bytes().any(|byte| byte != b'0'));
-        let seconds = field("uptime_in_seconds:").and_then(|it| it.trim().parse::<i64>().ok());
-        let at_least = |seconds: i64| u64::try_from(seconds.saturating_sub(1)).unwrap_or_default();
-        Self { id: id.map(str::to_owned), uptime: seconds.map(at_least).map(Duration::from_secs) }
+        let seconds =
+            field("uptime_in_seconds:").and_then(|value| value.trim().parse::<i64>().ok());
+        let lower_bound =
+            |seconds: i64| u64::try_from(seconds.saturating_sub(1)).unwrap_or_default();
+        Self {
+            id: id.map(str::to_owned),
+            uptime: seconds.map(lower_bound).map(Duration::from_secs),
+        }
     }
 }
 
 /// The runs that were met, by the names of their nodes.
 #[derive(Debug, Default)]
-pub(crate) struct Runs(Mutex<BTreeMap<Arc<str>, Vec<Met>>>);
+pub(crate) struct RestartTracker(Mutex<BTreeMap<Arc<str>, Vec<KnownRun>>>);
 
 #[derive(Debug)]
-struct Met {
+struct KnownRun {
     id: String,
     /// When it was met, and how long it had been up by then: its start may lie before our clock's.
-    at: Instant,
+    first_seen: Instant,
     uptime: Duration,
 }
 
 /// What a name leads to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Behind {
+pub(crate) enum Topology {
     /// A server: another run means that it has restarted, or that another has taken its place.
-    OneServer,
+    SingleServer,
     /// Servers that take one another's places, and that may have been up for long before.
-    Several,
+    Failover,
 }
 
-impl Runs {
+impl RestartTracker {
     /// What all managers of this process have met.
     #[cfg(not(test))]
-    pub(crate) fn of_this_process() -> Arc<Self> {
-        static MET: std::sync::LazyLock<Arc<Runs>> = std::sync::LazyLock::new(Arc::default);
-        MET.clone()
+    pub(crate) fn global() -> Arc<Self> {
+        static GLOBAL: std::sync::LazyLock<Arc<RestartTracker>> =
+            std::sync::LazyLock::new(Arc::default);
+        GLOBAL.clone()
     }
 
     /// In the simulation, each manager is taken for a process of its own.
     #[cfg(test)]
-    pub(crate) fn of_this_process() -> Arc<Self> {
+    pub(crate) fn global() -> Arc<Self> {
         Arc::default()
     }
 
     /// How long the run must not vote yet, if none may before it is so old. `Err`: it does not tell its age.
-    pub(crate) fn quarantine(
+    pub(crate) fn quarantined_until(
         &self,
         node: &Arc<str>,
-        behind: Behind,
+        topology: Topology,
         run: &Run,
-        length: Duration,
-    ) -> Result<Option<Instant>, Ageless> {
-        let uptime = run.uptime.ok_or(Ageless)?;
+        duration: Duration,
+    ) -> Result<Option<Instant>, UptimeUnknown> {
+        let uptime = run.uptime.ok_or(UptimeUnknown)?;
         let now = Instant::now();
-        let until = |at: Instant, uptime| length.checked_sub(uptime).map(|left| at + left);
+        let until = |first_seen: Instant, uptime| {
+            duration.checked_sub(uptime).map(|remaining| first_seen + remaining)
+        };
         let Some(id) = &run.id else { return Ok(until(now, uptime)) };
-        let mut all = lock(&self.0);
-        let met = all.entry(node.clone()).or_default();
-        if let Some(met) = met.iter().find(|met| met.id == *id) {
-            return Ok(until(met.at, met.uptime));
+        let mut by_node = lock(&self.0);
+        let known = by_node.entry(node.clone()).or_default();
+        if let Some(known) = known.iter().find(|known| known.id == *id) {
+            return Ok(until(known.first_seen, known.uptime));
         }
-        let has_restarted = behind == Behind::OneServer && !met.is_empty();
+        let has_restarted = topology == Topology::SingleServer && !known.is_empty();
         let uptime = if has_restarted { Duration::ZERO } else { uptime };
-        if met.len() == MOST_MET {
-            met.remove(0);
+        if known.len() == MAX_KNOWN_RUNS {
+            known.remove(0);
         }
-        met.push(Met { id: id.clone(), at: now, uptime });
+        known.push(KnownRun { id: id.clone(), first_seen: now, uptime });
         Ok(until(now, uptime))
     }
 }
 
 /// That a server does not tell how long it has been up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Ageless;
+pub(crate) struct UptimeUnknown;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const LENGTH: Duration = Duration::from_secs(60);
+    const QUARANTINE: Duration = Duration::from_secs(60);
 
     fn run(id: &str, uptime: &str) -> Run {
-        Run::read(&format!("# Server\r\nrun_id:{id}\r\nuptime_in_seconds:{uptime}\r\n"))
+        Run::parse(&format!("# Server\r\nrun_id:{id}\r\nuptime_in_seconds:{uptime}\r\n"))
     }
 
     /// The seconds for which the run must not vote yet.
-    fn left(runs: &Runs, behind: Behind, run: &Run) -> u64 {
-        let until = runs.quarantine(&"a:1".into(), behind, run, LENGTH).unwrap();
+    fn remaining(tracker: &RestartTracker, topology: Topology, run: &Run) -> u64 {
+        let until = tracker.quarantined_until(&"a:1".into(), topology, run, QUARANTINE).unwrap();
         until.map_or(0, |until| until.saturating_duration_since(Instant::now()).as_secs())
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_run_that_follows_another_counts_from_the_first_connection() {
-        let (runs, old, new) = (Runs::default(), run("aa", "9999"), run("bb", "9999"));
-        assert_eq!(left(&runs, Behind::OneServer, &old), 0, "it is met for the first time");
-        assert_eq!(left(&runs, Behind::OneServer, &new), 60);
-        tokio::time::advance(Duration::from_secs(20)).await;
-        assert_eq!(left(&runs, Behind::OneServer, &new), 40, "later connections do not matter");
+        let (tracker, old, new) = (RestartTracker::default(), run("aa", "9999"), run("bb", "9999"));
         assert_eq!(
-            left(&runs, Behind::OneServer, &old),
+            remaining(&tracker, Topology::SingleServer, &old),
+            0,
+            "it is met for the first time"
+        );
+        assert_eq!(remaining(&tracker, Topology::SingleServer, &new), 60);
+        tokio::time::advance(Duration::from_secs(20)).await;
+        assert_eq!(
+            remaining(&tracker, Topology::SingleServer, &new),
+            40,
+            "later connections do not matter"
+        );
+        assert_eq!(
+            remaining(&tracker, Topology::SingleServer, &old),
             0,
             "behind a load balancer both are there"
         );
@@ -149,38 +165,42 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_clock_that_is_set_later_changes_nothing() {
-        let runs = Runs::default();
-        assert_eq!(left(&runs, Behind::OneServer, &run("aa", "11")), 50);
-        assert_eq!(left(&runs, Behind::OneServer, &run("aa", "9999")), 50);
-        assert_eq!(left(&runs, Behind::OneServer, &run("aa", "-9999")), 50);
+        let tracker = RestartTracker::default();
+        assert_eq!(remaining(&tracker, Topology::SingleServer, &run("aa", "11")), 50);
+        assert_eq!(remaining(&tracker, Topology::SingleServer, &run("aa", "9999")), 50);
+        assert_eq!(remaining(&tracker, Topology::SingleServer, &run("aa", "-9999")), 50);
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_negative_uptime_is_none() {
-        assert_eq!(left(&Runs::default(), Behind::OneServer, &run("aa", "-3600")), 60);
+        assert_eq!(
+            remaining(&RestartTracker::default(), Topology::SingleServer, &run("aa", "-3600")),
+            60
+        );
     }
 
     #[tokio::test(start_paused = true)]
     async fn who_takes_a_masters_place_may_have_been_up_for_long() {
-        let runs = Runs::default();
-        assert_eq!(left(&runs, Behind::Several, &run("aa", "9999")), 0);
-        assert_eq!(left(&runs, Behind::Several, &run("bb", "9999")), 0);
-        assert_eq!(left(&runs, Behind::Several, &run("cc", "11")), 50);
+        let tracker = RestartTracker::default();
+        assert_eq!(remaining(&tracker, Topology::Failover, &run("aa", "9999")), 0);
+        assert_eq!(remaining(&tracker, Topology::Failover, &run("bb", "9999")), 0);
+        assert_eq!(remaining(&tracker, Topology::Failover, &run("cc", "11")), 50);
     }
 
     #[tokio::test(start_paused = true)]
     async fn without_an_id_the_uptime_decides_each_time() {
         for id in ["", "0000000000000000000000000000000000000000"] {
-            let runs = Runs::default();
-            assert_eq!(left(&runs, Behind::OneServer, &run(id, "11")), 50);
-            assert_eq!(left(&runs, Behind::OneServer, &run(id, "9999")), 0);
+            let tracker = RestartTracker::default();
+            assert_eq!(remaining(&tracker, Topology::SingleServer, &run(id, "11")), 50);
+            assert_eq!(remaining(&tracker, Topology::SingleServer, &run(id, "9999")), 0);
         }
     }
 
     #[test]
     fn a_server_without_an_uptime_has_no_age() {
-        let (runs, run) = (Runs::default(), Run::read("run_id:aa\r\n"));
-        let age = runs.quarantine(&"a:1".into(), Behind::OneServer, &run, LENGTH);
-        assert_eq!(age.unwrap_err(), Ageless);
+        let (tracker, run) = (RestartTracker::default(), Run::parse("run_id:aa\r\n"));
+        let result =
+            tracker.quarantined_until(&"a:1".into(), Topology::SingleServer, &run, QUARANTINE);
+        assert_eq!(result.unwrap_err(), UptimeUnknown);
     }
 }

@@ -15,11 +15,11 @@ use smallvec::SmallVec;
 use tokio::task::unconstrained;
 
 use super::{
-    SharedLane,
-    context::Untold,
-    dispatch::Clock,
-    established::{Connection, Entry, Replies, Write},
-    pipeline::{Mismatch, Queue},
+    Shared,
+    context::Deferred,
+    dispatch::RequestTimer,
+    established::{Connection, Entry, Replies, WriteMode},
+    pipeline::{Mismatch, Pipeline},
 };
 use crate::{
     protocol::error::Failure,
@@ -29,17 +29,17 @@ use crate::{
 };
 
 /// So many calls are polled at each turn of the driver.
-const FEW: usize = 4;
+const MAX_DIRECT_CALLS: usize = 4;
 
-pub(crate) struct LibraryDriver {
-    lane: Weak<SharedLane>,
+pub(crate) struct RedisRsDriver {
+    shared: Weak<Shared>,
     connection: Arc<Connection>,
     transport: RedisRsConnection,
     /// So many may be under way.
-    room: usize,
+    max_in_flight: usize,
     calls: Calls,
-    clock: Clock,
-    untold: Untold,
+    timer: RequestTimer,
+    deferred: Deferred,
 }
 
 /// Something under way, by its number.
@@ -49,49 +49,49 @@ type Call = Pin<Box<dyn Future<Output = (u64, Replies)> + Send>>;
 #[derive(Default)]
 struct Calls {
     /// The oldest few wake the driver themselves. The set would wake it once more for each new one, and with it another thread.
-    few: Vec<Call>,
-    crowd: FuturesUnordered<Call>,
+    direct: Vec<Call>,
+    overflow: FuturesUnordered<Call>,
 }
 
 impl Calls {
     fn len(&self) -> usize {
-        self.few.len() + self.crowd.len()
+        self.direct.len() + self.overflow.len()
     }
 
     fn push(&mut self, call: Call) {
-        if self.few.len() < FEW && self.crowd.is_empty() {
-            self.few.push(call);
+        if self.direct.len() < MAX_DIRECT_CALLS && self.overflow.is_empty() {
+            self.direct.push(call);
         } else {
-            self.crowd.push(call);
+            self.overflow.push(call);
         }
     }
 
     /// Answers that arrive meanwhile may be taken out of order, as those of a cluster are. Ballots sort them by their rounds.
-    fn next_answered(&mut self, cx: &mut Context<'_>) -> Option<(u64, Replies)> {
-        for (place, call) in self.few.iter_mut().enumerate() {
-            if let Poll::Ready(answered) = call.as_mut().poll(cx) {
-                drop(self.few.remove(place));
-                return Some(answered);
+    fn next_completed(&mut self, cx: &mut Context<'_>) -> Option<(u64, Replies)> {
+        for (index, call) in self.direct.iter_mut().enumerate() {
+            if let Poll::Ready(completed) = call.as_mut().poll(cx) {
+                drop(self.direct.remove(index));
+                return Some(completed);
             }
         }
-        match self.crowd.poll_next_unpin(cx) {
-            Poll::Ready(answered) => answered,
+        match self.overflow.poll_next_unpin(cx) {
+            Poll::Ready(completed) => completed,
             Poll::Pending => None,
         }
     }
 }
 
-impl LibraryDriver {
+impl RedisRsDriver {
     pub(crate) fn new(
-        lane: Weak<SharedLane>,
+        shared: Weak<Shared>,
         connection: Arc<Connection>,
         transport: RedisRsConnection,
-        room: usize,
+        max_in_flight: usize,
     ) -> Self {
         let calls = Calls::default();
-        let clock = Clock::new();
-        let untold = Untold::default();
-        Self { lane, connection, transport, room, calls, clock, untold }
+        let timer = RequestTimer::new();
+        let deferred = Deferred::default();
+        Self { shared, connection, transport, max_in_flight, calls, timer, deferred }
     }
 
     /// Goes on until nobody needs the connection any more.
@@ -105,9 +105,9 @@ impl LibraryDriver {
             self.connection.on_mismatch();
             Poll::Ready(())
         });
-        self.connection.site.tell(&mut self.untold);
-        if let Some(lane) = self.lane.upgrade() {
-            unsent.into_iter().for_each(|entry| lane.post(entry, Write::Now));
+        self.connection.context.run_deferred(&mut self.deferred);
+        if let Some(shared) = self.shared.upgrade() {
+            unsent.into_iter().for_each(|entry| shared.send(entry, WriteMode::Now));
         }
         polled
     }
@@ -120,26 +120,26 @@ impl LibraryDriver {
     ) -> Result<Poll<()>, Mismatch> {
         let connection = self.connection.clone();
         loop {
-            while let Some((number, replies)) = self.calls.next_answered(cx) {
-                connection.take_replies(number, replies, clock::now(), &mut self.untold)?;
+            while let Some((seq, replies)) = self.calls.next_completed(cx) {
+                connection.on_replies(seq, replies, clock::now(), &mut self.deferred)?;
             }
-            let mut queue = lock(&connection.queue);
-            let begun = self.begin(&mut queue);
-            if begun.is_empty() {
-                self.clock.check(&connection, &mut queue, cx, &mut self.untold);
-                queue.driver = Some(cx.waker().clone());
-                return Ok(if queue.is_done() { Poll::Ready(()) } else { Poll::Pending });
+            let mut pipeline = lock(&connection.pipeline);
+            let started = self.start_calls(&mut pipeline);
+            if started.is_empty() {
+                self.timer.check(&connection, &mut pipeline, cx, &mut self.deferred);
+                pipeline.driver_waker = Some(cx.waker().clone());
+                return Ok(if pipeline.is_done() { Poll::Ready(()) } else { Poll::Pending });
             }
-            drop(queue);
-            for mut call in begun {
+            drop(pipeline);
+            for mut call in started {
                 match call.as_mut().poll(cx) {
                     Poll::Pending => self.calls.push(call),
                     // The connection had ended while nothing was under way: another may be tried.
-                    Poll::Ready((number, Err(failure))) if failure.breaks_connection() => {
-                        unsent.extend(connection.take_back(number, &failure));
+                    Poll::Ready((seq, Err(failure))) if failure.breaks_connection() => {
+                        unsent.extend(connection.reclaim_unsent(seq, &failure));
                     }
-                    Poll::Ready((number, replies)) => {
-                        connection.take_replies(number, replies, clock::now(), &mut self.untold)?;
+                    Poll::Ready((seq, replies)) => {
+                        connection.on_replies(seq, replies, clock::now(), &mut self.deferred)?;
                     }
                 }
             }
@@ -147,27 +147,27 @@ impl LibraryDriver {
     }
 
     /// Takes what there is room for. Calls that were given up take none.
-    fn begin(&self, queue: &mut Queue) -> Vec<Call> {
-        let announces = queue.announces;
-        let room = self.room.saturating_add(queue.given_up());
-        let mut begun: Vec<Call> = Vec::new();
-        while self.calls.len() + begun.len() < room
-            && let Some((number, entry)) = queue.begin()
+    fn start_calls(&self, pipeline: &mut Pipeline) -> Vec<Call> {
+        let can_publish = pipeline.can_publish;
+        let max_in_flight = self.max_in_flight.saturating_add(pipeline.timed_out());
+        let mut started: Vec<Call> = Vec::new();
+        while self.calls.len() + started.len() < max_in_flight
+            && let Some((seq, entry)) = pipeline.start_next()
         {
             let (cmds, server): (SmallList<Cmd>, _) = match entry {
-                Entry::Command(posted) if !posted.may_follow() => {
-                    begun.push(Box::pin(async move { (number, Err(Failure::Withdrawn)) }));
+                Entry::Command(claim_cmd) if !claim_cmd.may_send() => {
+                    started.push(Box::pin(async move { (seq, Err(Failure::Withdrawn)) }));
                     continue;
                 }
-                Entry::Command(posted) => {
-                    let cmd = self.connection.encode(posted, announces).cmd();
+                Entry::Command(claim_cmd) => {
+                    let cmd = self.connection.encode(claim_cmd, can_publish).cmd();
                     (SmallVec::from_elem(cmd, 1), None)
                 }
                 Entry::Query(query) => (query.cmds.clone(), query.server.clone()),
             };
             let mut transport = self.transport.clone();
             // Unconstrained: a driver that has used up its budget would be turned away, and the place in the order be lost.
-            begun.push(Box::pin(unconstrained(async move {
+            started.push(Box::pin(unconstrained(async move {
                 let replies = match server {
                     Some(server) => transport.send_to(&server, cmds).await,
                     None => transport.send(cmds).await,
@@ -175,17 +175,17 @@ impl LibraryDriver {
                 let replies = replies.map_err(Failure::from).map(|replies| {
                     replies.into_iter().map(|reply| reply.map_err(Failure::from)).collect()
                 });
-                (number, replies)
+                (seq, replies)
             })));
         }
-        begun
+        started
     }
 }
 
-impl Drop for LibraryDriver {
+impl Drop for RedisRsDriver {
     fn drop(&mut self) {
-        self.connection.end_all(&Failure::NotConnected, &mut self.untold);
-        self.connection.site.tell(&mut self.untold);
+        self.connection.fail_all(&Failure::NotConnected, &mut self.deferred);
+        self.connection.context.run_deferred(&mut self.deferred);
     }
 }
 
@@ -198,9 +198,9 @@ mod tests {
 
     use super::*;
 
-    struct Asleep;
+    struct PanicOnWake;
 
-    impl Wake for Asleep {
+    impl Wake for PanicOnWake {
         fn wake(self: Arc<Self>) {
             panic!("the driver was woken");
         }
@@ -210,19 +210,19 @@ mod tests {
     fn a_call_does_not_wake_the_driver_before_its_answer() {
         let mut calls = Calls::default();
         calls.push(Box::pin(pending()));
-        let driver = Waker::from(Arc::new(Asleep));
-        assert!(calls.next_answered(&mut Context::from_waker(&driver)).is_none());
+        let driver = Waker::from(Arc::new(PanicOnWake));
+        assert!(calls.next_completed(&mut Context::from_waker(&driver)).is_none());
     }
 
     #[test]
     fn answers_that_have_come_are_taken_in_the_order_of_their_calls() {
         let mut calls = Calls::default();
-        let call = |number| Box::pin(ready((number, Err(Failure::UnexpectedReply))));
-        (0..10).for_each(|number| calls.push(call(number)));
-        for number in 0..20 {
-            let answered = calls.next_answered(&mut Context::from_waker(Waker::noop()));
-            assert_eq!((answered.unwrap().0, calls.len()), (number, 9));
-            calls.push(call(number + 10));
+        let call = |seq| Box::pin(ready((seq, Err(Failure::UnexpectedReply))));
+        (0..10).for_each(|seq| calls.push(call(seq)));
+        for seq in 0..20 {
+            let completed = calls.next_completed(&mut Context::from_waker(Waker::noop()));
+            assert_eq!((completed.unwrap().0, calls.len()), (seq, 9));
+            calls.push(call(seq + 10));
         }
     }
 }

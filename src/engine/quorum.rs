@@ -17,10 +17,10 @@ use crate::{
         command::{Command, Request},
         wait::Condition,
     },
-    connection::{context::OnRelease, duplicates::Servers, established::Write},
+    connection::{context::OnRelease, duplicates::DuplicateDetector, established::WriteMode},
     node::{
         Node,
-        client::{NodeClient, NodeSubscription, Told},
+        client::{Callbacks, NodeClient, NodeSubscription},
         subscriber::{Notice, OnNotice},
     },
     rt::timeout::timeout_with_tick,
@@ -47,11 +47,12 @@ impl Quorum {
             let on_notice = on_notice_for(weak.clone(), queues.clone());
             let waiting = queues.clone();
             let recovered = Arc::new(move || waiting.recovered());
-            let told = Told { on_notice, recovered, on_release };
+            let told = Callbacks { on_notice, on_reconnect: recovered, on_release };
             let names = nodes.iter().map(|node| (node.name(), node.is_in_memory()));
-            let servers = Arc::new(Servers::new(names));
-            let link =
-                |(index, node): (usize, &Node)| node.link(index, &servers, settings, told.clone());
+            let servers = Arc::new(DuplicateDetector::new(names));
+            let link = |(index, node): (usize, &Node)| {
+                node.new_client(index, &servers, settings, told.clone())
+            };
             let clients = nodes.iter().enumerate().map(link).collect();
             Self { clients, nodes: nodes.into(), node_timeout: settings.node_timeout }
         })
@@ -80,7 +81,7 @@ impl Quorum {
 
     /// Hears of no more releases.
     pub(crate) fn hear_no_more(&self) {
-        self.clients.iter().for_each(NodeClient::hear_no_more);
+        self.clients.iter().for_each(NodeClient::close_subscriber);
     }
 
     /// Asks nodes something about a claim, which counts from `sent` on. Returns the number of the round. Nobody has to wait for
@@ -92,7 +93,7 @@ impl Quorum {
         command: Command,
         sent: Instant,
     ) -> u32 {
-        self.post(claim, nodes, command, sent, Write::Now)
+        self.post(claim, nodes, command, sent, WriteMode::Now)
     }
 
     /// The same, written at once or with others that follow: see [`flush`](Self::flush).
@@ -102,12 +103,12 @@ impl Quorum {
         nodes: impl IntoIterator<Item = usize, IntoIter: Clone>,
         command: Command,
         sent: Instant,
-        write: Write,
+        write: WriteMode,
     ) -> u32 {
         let nodes = nodes.into_iter();
         let round = claim.begin_round(nodes.clone());
         for node in nodes {
-            self.clients[node].post(claim, Request { command, round, sent_at: sent }, write);
+            self.clients[node].send(claim, Request { command, round, sent_at: sent }, write);
         }
         round
     }
@@ -135,7 +136,7 @@ impl Quorum {
         until: Option<Instant>,
     ) -> impl Future<Output = Option<F::Output>> {
         timeout_with_tick(event, self.node_timeout, until, || {
-            self.clients.iter().for_each(NodeClient::give_up_late);
+            self.clients.iter().for_each(NodeClient::expire_requests);
             true
         })
     }
@@ -158,7 +159,7 @@ impl Quorum {
     /// Opens connections to the nodes that have none as soon as it is time for the next, as long as this is awaited.
     pub(crate) async fn mend(&self) -> Infallible {
         // Every waiter has room for this future, and few need it.
-        Box::pin(join_all(self.clients.iter().map(NodeClient::mend))).await;
+        Box::pin(join_all(self.clients.iter().map(NodeClient::keep_reconnecting))).await;
         pending().await
     }
 
@@ -167,7 +168,7 @@ impl Quorum {
         Subscriptions {
             listening: keys
                 .iter()
-                .map(|key| self.clients.iter().filter_map(|client| client.listen(key)).collect())
+                .map(|key| self.clients.iter().filter_map(|client| client.subscribe(key)).collect())
                 .collect(),
             needed: self.needed(),
         }
@@ -184,14 +185,14 @@ pub(crate) struct Subscriptions {
 impl Subscriptions {
     /// Goes on listening if the runtime has ended on which that was done.
     pub(crate) fn keep_up(&self) {
-        self.listening.iter().flatten().for_each(NodeSubscription::keep_up);
+        self.listening.iter().flatten().for_each(NodeSubscription::ensure_task);
     }
 
     /// Whether a release of any of the keys is sure to be heard: it reaches a majority, and a majority is listened to.
     pub(crate) fn is_sure(&self) -> bool {
         self.listening
             .iter()
-            .all(|nodes| nodes.iter().filter(|node| node.is_heard()).count() >= self.needed)
+            .all(|nodes| nodes.iter().filter(|node| node.is_active()).count() >= self.needed)
     }
 }
 

@@ -207,7 +207,7 @@ async fn a_release_is_news_when_it_is_first_told_and_when_the_first_node_tells_i
     for (node, is_news) in quorum.order_of(&rig.key).into_iter().rev().zip([true, false, true]) {
         let seen = place.news();
         let release = Command::Release { release_id: Some(7), keep: None };
-        quorum.client(node).ask(&guard.claim().identity, release).await.unwrap();
+        quorum.client(node).execute(&guard.claim().identity, release).await.unwrap();
         assert_eq!(place.news().has_any(&[Signal::Notice], seen), is_news);
     }
 }

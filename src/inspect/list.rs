@@ -25,7 +25,7 @@ pub(crate) async fn list(
     most: usize,
 ) -> Result<BTreeMap<String, LockStatus>> {
     keeper.check_runtime()?;
-    let search = Search { prefix: &keeper.settings.key_prefix, pattern, most };
+    let search = Search { prefix: &keeper.settings.key_prefix, pattern, limit: most };
     let nodes = &keeper.quorum;
     let found = join_all((0..nodes.len()).map(|node| nodes.client(node).search(&search))).await;
     let errors = found.iter().filter_map(|found| found.as_ref().err().cloned()).collect();
@@ -54,7 +54,7 @@ pub(crate) async fn among(
     let errors = seen.iter().filter_map(|seen| seen.as_ref().err().cloned()).collect();
     check_majority(keeper, errors, &keys[0].name)?;
     let is_taken =
-        |at: usize| seen.iter().flatten().any(|values| values.get(at) != Some(&Peek::Nothing));
+        |at: usize| seen.iter().flatten().any(|values| values.get(at) != Some(&Peek::Missing));
     let taken = keys.iter().enumerate().filter(|(at, _)| is_taken(*at));
     held(keeper, &taken.map(|(_, key)| key.clone()).collect::<Vec<_>>(), keys.len()).await
 }
@@ -85,7 +85,8 @@ async fn audience(keeper: &Keeper, names: Vec<String>) -> Vec<Option<u64>> {
     let keys = names.into_iter().map(|name| keeper.key(name, fencing));
     let Ok(keys) = keys.collect::<Result<Vec<_>>>() else { return vec![None; count] };
     let nodes = &keeper.quorum;
-    let counts = join_all((0..nodes.len()).map(|node| nodes.client(node).audience(&keys))).await;
+    let counts =
+        join_all((0..nodes.len()).map(|node| nodes.client(node).subscriber_counts(&keys))).await;
     // A waiter listens at every node that it can reach.
     let most = |at: usize| counts.iter().flatten().filter_map(|counts| counts.get(at)).max();
     (0..count).map(|at| most(at).copied()).collect()

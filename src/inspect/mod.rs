@@ -329,9 +329,9 @@ pub(crate) async fn inspect_key(keeper: &Keeper, key: Arc<Key>) -> Result<LockSt
     let nodes = &keeper.quorum;
     let whose = Identity { key, owner: OwnerToken::from_stored(b""), id: AttemptId::EMPTY };
     let vote = async |node: usize| {
-        let seen = match nodes.client(node).ask(&whose, Command::Inspect).await {
+        let seen = match nodes.client(node).execute(&whose, Command::Inspect).await {
             Ok(Response::Inspected(sighting)) => Ok(sighting),
-            Ok(_) => Err(nodes.node(node).odd_answer()),
+            Ok(_) => Err(nodes.node(node).unexpected_reply_error()),
             Err(error) => Err(error),
         };
         NodeVote::new(nodes.node(node).name().to_owned(), seen)
@@ -401,7 +401,7 @@ pub(crate) async fn forget(keeper: &Keeper, key: String) -> Result<usize> {
         // What was seen is named, so that nothing else is removed.
         let whose = Identity { key: key.clone(), owner: value, id };
         let release = Command::Release { release_id: Some(token), keep: None };
-        let answer = nodes.client(node).ask(&whose, release).await;
+        let answer = nodes.client(node).execute(&whose, release).await;
         matches!(answer, Ok(Response::Released(ReleaseReply::Deleted)))
     };
     let forgotten = join_all(status.votes().iter().enumerate().map(forgets)).await;

@@ -24,7 +24,7 @@ use crate::{
         fencing::Choice,
         options::{ClaimOptions, Origin},
     },
-    node::memory::keyspace::{Kept, Names},
+    node::memory::keyspace::{Keyspace, LockTarget},
     rt::clock,
     types::{
         attempt_id::AttemptId,
@@ -131,12 +131,12 @@ pub enum Next {
 
 /// The lock and the counter of one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Node(Kept);
+pub struct Node(Keyspace);
 
 impl Node {
     /// Carries a command out.
     pub fn run(&mut self, name: Name, ask: Ask) -> Reply {
-        match self.0.answer(names(&owner(name), id(name)), ask.into(), clock::now()) {
+        match self.0.execute(names(&owner(name), id(name)), ask.into(), clock::now()) {
             Response::Granted { token } => Reply::Granted(to_count(token)),
             Response::Ours { token, .. } => Reply::Ours(to_count(token)),
             Response::Refused { .. } | Response::Inspected(_) => Reply::Refused,
@@ -158,7 +158,8 @@ impl Node {
         let mut keyspace = self.0.clone();
         let any_owner = OwnerToken::random();
         let names = names(&any_owner, AttemptId::EMPTY);
-        let Response::Inspected(key_state) = keyspace.answer(names, Command::Inspect, clock::now())
+        let Response::Inspected(key_state) =
+            keyspace.execute(names, Command::Inspect, clock::now())
         else {
             return Seen { counter: 0, id: 0, is_held: false, owner: None, is_left: false };
         };
@@ -171,12 +172,12 @@ impl Node {
 
     /// Loses the lock, as if its time had run out early.
     pub fn lose_lock(&mut self) {
-        self.0.lose(LOCK);
+        self.0.remove_key(LOCK);
     }
 
     /// Loses the counter, as a server does that evicts keys.
     pub fn lose_counter(&mut self) {
-        self.0.lose(FENCE);
+        self.0.remove_key(FENCE);
     }
 }
 
@@ -333,6 +334,6 @@ fn id(name: Name) -> AttemptId {
     AttemptId::parse(&format!("{:x}", name.id)).unwrap_or(AttemptId::EMPTY)
 }
 
-fn names(owner: &OwnerToken, id: AttemptId) -> Names<'_> {
-    Names { lock: LOCK, fence: Some(FENCE), retention: TTL * 2, owner, id }
+fn names(owner: &OwnerToken, id: AttemptId) -> LockTarget<'_> {
+    LockTarget { lock: LOCK, fence: Some(FENCE), retention: TTL * 2, owner, id }
 }

@@ -11,5 +11,5 @@ pub fn reply_length(received: &[u8]) -> Option<usize> {
 /// The fencing token and the database of a lock whose release was published, if that is what a message tells.
 #[must_use]
 pub fn release(payload: &[u8]) -> Option<(u64, Option<i64>)> {
-    node::read_release(payload)
+    node::parse_release(payload)
 }

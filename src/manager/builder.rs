@@ -310,7 +310,7 @@ fn check_nodes(nodes: &[Node]) -> Result<()> {
     }
     let mut known = HashSet::new();
     for node in nodes {
-        let places = node.places();
+        let places = node.canonical_addresses();
         if places.iter().any(|place| known.contains(place)) {
             return Err(Error::config(format!("node {} is named twice", node.name())));
         }

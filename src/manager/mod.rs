@@ -23,7 +23,7 @@ use crate::{
         request::LockRequest,
         set_request::LockSetRequest,
     },
-    node::{Node, into_node::IntoNode, number},
+    node::{Node, into_node::IntoNode, number_errors},
     preflight::{self, Preflight},
     types::{settings::Settings, ticket::LockTicket},
 };
@@ -102,7 +102,7 @@ impl LockManager {
     #[doc(alias = "redlock")]
     pub fn quorum<N: IntoNode>(nodes: impl IntoIterator<Item = N>) -> LockManagerBuilder {
         let mut nodes: Vec<_> = nodes.into_iter().map(IntoNode::into_node).collect();
-        number(&mut nodes);
+        number_errors(&mut nodes);
         LockManagerBuilder::new(nodes)
     }
 

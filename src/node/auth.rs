@@ -30,7 +30,7 @@ impl Node {
     pub fn with_password(self, user: impl Into<String>, password: impl Into<String>) -> Self {
         let user = user.into();
         let password = password.into();
-        self.logging_in("password", |settings| {
+        self.update_settings("password", |settings| {
             let user = if user.is_empty() { "default" } else { &user };
             settings.set_username(user).set_password(&password)
         })
@@ -70,7 +70,7 @@ impl Node {
         E: Into<Box<dyn StdError + Send + Sync>>,
     {
         let provider = CredentialsProvider::new(provider);
-        self.let_in("credentials", |access| access.provider = Some(provider))
+        self.update_auth("credentials", |access| access.provider = Some(provider))
     }
 
     /// Trusts only the certificates in this PEM text, in place of the system's, for every server of the node including
@@ -89,7 +89,7 @@ impl Node {
     #[must_use]
     pub fn with_ca(self, pem: impl Into<Vec<u8>>) -> Self {
         let pem = Some(pem.into());
-        self.let_in("certificates", |access| access.certificates().root_cert = pem)
+        self.update_auth("certificates", |access| access.certificates().root_cert = pem)
     }
 
     /// Sends this certificate to every server of the node, including Sentinels, and proves it with the key. Both are
@@ -113,46 +113,46 @@ impl Node {
     ) -> Self {
         let client_cert = certificate.into();
         let client_key = key.into();
-        let ours = Some(ClientTlsConfig { client_cert, client_key });
-        self.let_in("certificates", |access| access.certificates().client_tls = ours)
+        let client_tls = Some(ClientTlsConfig { client_cert, client_key });
+        self.update_auth("certificates", |access| access.certificates().client_tls = client_tls)
     }
 
     /// Changes what connections begin with.
-    fn logging_in(
+    fn update_settings(
         self,
-        what: &str,
+        setting: &str,
         change: impl Fn(RedisConnectionInfo) -> RedisConnectionInfo,
     ) -> Self {
-        self.changed(what, |source| source.with_settings(change).map(Ok))
+        self.update_connector(setting, |connector| connector.with_settings(change).map(Ok))
     }
 
     /// Changes what lets connections in.
-    fn let_in(self, what: &str, change: impl FnOnce(&mut AuthConfig)) -> Self {
-        self.changed(what, |source| source.with_auth(change))
+    fn update_auth(self, setting: &str, change: impl FnOnce(&mut AuthConfig)) -> Self {
+        self.update_connector(setting, |connector| connector.with_auth(change))
     }
 
     /// Changes the source, or notes why that cannot be: the manager's builder tells it.
-    fn changed(
+    fn update_connector(
         mut self,
-        what: &str,
+        setting: &str,
         change: impl FnOnce(Connector) -> Option<Result<Connector, RedisError>>,
     ) -> Self {
         let changed = match &self.kind {
-            Kind::Redis(source) => change(source.clone()),
+            Kind::Redis(connector) => change(connector.clone()),
             Kind::Memory(_) => None,
         };
         let name = &self.name;
         match changed {
-            Some(Ok(source)) => self.kind = Kind::Redis(source),
+            Some(Ok(connector)) => self.kind = Kind::Redis(connector),
             Some(Err(error)) => {
-                self.fault =
-                    Some(format!("node {name}: the {what} cannot be used: {error}").into());
+                self.config_error =
+                    Some(format!("node {name}: the {setting} cannot be used: {error}").into());
             }
             None => {
-                let fault = format!(
-                    "node {name} takes no {what}: only nodes opened from a URL or a client do"
+                let message = format!(
+                    "node {name} takes no {setting}: only nodes opened from a URL or a client do"
                 );
-                self.fault = Some(fault.into());
+                self.config_error = Some(message.into());
             }
         }
         self

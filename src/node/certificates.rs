@@ -13,12 +13,12 @@ use crate::{
 pub struct Certificates {
     ca: Option<Pem>,
     /// Our own, and its key.
-    ours: Option<(Pem, Pem)>,
+    client_cert: Option<(Pem, Pem)>,
 }
 
 /// A text, and the option or variable that names its file.
 struct Pem {
-    by: &'static str,
+    named_by: &'static str,
     text: String,
 }
 
@@ -33,13 +33,17 @@ impl Certificates {
         cert: Option<NamedFile>,
         key: Option<NamedFile>,
     ) -> Result<Self> {
-        let ours = match (cert, key) {
+        let client_cert = match (cert, key) {
             (Some(cert), Some(key)) => Some((Pem::read(&cert)?, Pem::read(&key)?)),
-            (Some(NamedFile { by, .. }), None) => return Err(lonely(by, "--tls-key")),
-            (None, Some(NamedFile { by, .. })) => return Err(lonely(by, "--tls-cert")),
+            (Some(NamedFile { by, .. }), None) => {
+                return Err(missing_option_error(by, "--tls-key"));
+            }
+            (None, Some(NamedFile { by, .. })) => {
+                return Err(missing_option_error(by, "--tls-cert"));
+            }
             (None, None) => None,
         };
-        Ok(Self { ca: ca.as_ref().map(Pem::read).transpose()?, ours })
+        Ok(Self { ca: ca.as_ref().map(Pem::read).transpose()?, client_cert })
     }
 
     /// The node with these certificates.
@@ -50,11 +54,11 @@ impl Certificates {
     pub fn of(&self, mut node: Node) -> Result<Node> {
         if let Some(ca) = &self.ca {
             node = node.with_ca(ca.text.clone());
-            node.check_access().map_err(|error| named(ca.by, error))?;
+            node.check_config().map_err(|error| named(ca.named_by, error))?;
         }
-        if let Some((cert, key)) = &self.ours {
+        if let Some((cert, key)) = &self.client_cert {
             node = node.with_client_certificate(cert.text.clone(), key.text.clone());
-            node.check_access().map_err(|error| named(cert.by, error))?;
+            node.check_config().map_err(|error| named(cert.named_by, error))?;
         }
         Ok(node)
     }
@@ -64,7 +68,7 @@ impl Pem {
     fn read(file: &NamedFile) -> Result<Self> {
         let text = file.read_pem()?;
         match read(&text) {
-            Some(text) => Ok(Self { by: file.by, text: text.to_owned() }),
+            Some(text) => Ok(Self { named_by: file.by, text: text.to_owned() }),
             None => Err(Error::config(format!("{}: {} is empty", file.by, file.path.display()))),
         }
     }
@@ -73,11 +77,11 @@ impl Pem {
 /// A key is a secret.
 impl fmt::Debug for Pem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Pem").field(&self.by).finish()
+        f.debug_tuple("Pem").field(&self.named_by).finish()
     }
 }
 
-fn lonely(by: &str, option: &str) -> Error {
+fn missing_option_error(named_by: &str, option: &str) -> Error {
     let variable = option.replace("--", "REDLATCH_").replace('-', "_").to_uppercase();
-    Error::config(format!("{by} also needs {variable}, or {option} of the command"))
+    Error::config(format!("{named_by} also needs {variable}, or {option} of the command"))
 }

@@ -4,9 +4,9 @@ use std::{collections::BTreeSet, convert::Infallible, fmt, sync::Arc, time::Dura
 
 use super::{
     Kind, Node,
-    info::{Facts, Questions},
+    info::{InfoRequest, NodeInfo},
     memory::{self, client::MemoryClient},
-    read::{self, Peek, Peeking, Search, lives},
+    read::{self, BatchReader, Peek, Search, ttls},
     subscriber::{self, OnNotice, Subscriber},
 };
 use crate::{
@@ -14,7 +14,10 @@ use crate::{
         Claim,
         command::{Command, ConnectionId, Identity, Request, Response},
     },
-    connection::{Lane, Recovered, context::OnRelease, duplicates::Servers, established::Write},
+    connection::{
+        ManagedConnection, OnReconnect, context::OnRelease, duplicates::DuplicateDetector,
+        established::WriteMode,
+    },
     error::NodeError,
     protocol::message::Database,
     types::{key::Key, settings::Settings},
@@ -24,11 +27,11 @@ use crate::{
 pub(crate) struct NodeClient {
     index: usize,
     backend: Backend,
-    peeking: Peeking,
+    reader: BatchReader,
 }
 
 enum Backend {
-    Redis(Lane, Option<Subscriber>),
+    Redis(ManagedConnection, Option<Subscriber>),
     Memory(MemoryClient),
 }
 
@@ -40,20 +43,20 @@ pub(crate) enum NodeSubscription {
 
 /// Who is told of what happens at a node. All are called under no mutex and must not block.
 #[derive(Clone)]
-pub(crate) struct Told {
+pub(crate) struct Callbacks {
     pub(crate) on_notice: OnNotice,
-    pub(crate) recovered: Recovered,
+    pub(crate) on_reconnect: OnReconnect,
     pub(crate) on_release: OnRelease,
 }
 
 impl Node {
     /// Opens a manager's way to the node.
-    pub(crate) fn link(
+    pub(crate) fn new_client(
         &self,
         index: usize,
-        servers: &Arc<Servers>,
+        duplicates: &Arc<DuplicateDetector>,
         settings: &Settings,
-        Told { on_notice, recovered, on_release }: Told,
+        Callbacks { on_notice, on_reconnect, on_release }: Callbacks,
     ) -> NodeClient {
         let backend = match &self.kind {
             Kind::Memory(store) => {
@@ -66,89 +69,96 @@ impl Node {
                     node_timeout,
                     background,
                     on_notice,
-                    recovered,
+                    on_reconnect,
                     on_release,
                 })
             }
-            Kind::Redis(source) => {
+            Kind::Redis(connector) => {
                 let name = || self.name.clone();
                 let database = Arc::<Database>::default();
-                let source_of = source.clone();
-                let known = database.clone();
-                let servers = servers.clone();
-                let place = (name(), index);
-                let told = (recovered, on_release);
-                let lane = Lane::new(place, servers, source_of, known, settings, told);
-                let own = Some(source).filter(|source| source.supports_pubsub());
-                let subscriber = self.notices.as_ref().or(own).map(|source| {
-                    Subscriber::new(name(), index, source.clone(), database, settings, on_notice)
+                let cloned_connector = connector.clone();
+                let shared_database = database.clone();
+                let duplicates = duplicates.clone();
+                let node_id = (name(), index);
+                let callbacks = (on_reconnect, on_release);
+                let managed = ManagedConnection::new(
+                    node_id,
+                    duplicates,
+                    cloned_connector,
+                    shared_database,
+                    settings,
+                    callbacks,
+                );
+                let own_connector = Some(connector).filter(|connector| connector.supports_pubsub());
+                let subscriber = self.notices.as_ref().or(own_connector).map(|connector| {
+                    Subscriber::new(name(), index, connector.clone(), database, settings, on_notice)
                 });
-                Backend::Redis(lane, subscriber)
+                Backend::Redis(managed, subscriber)
             }
         };
-        NodeClient { index, backend, peeking: Peeking::default() }
+        NodeClient { index, backend, reader: BatchReader::default() }
     }
 }
 
 impl NodeClient {
     /// Asks something on behalf of a claim, where the answer is noted. The command takes its place in the order here and now.
-    pub(crate) fn post(&self, claim: &Arc<Claim>, asked: Request, write: Write) {
+    pub(crate) fn send(&self, claim: &Arc<Claim>, request: Request, write: WriteMode) {
         match &self.backend {
-            Backend::Redis(lane, _) => lane.post(claim.clone(), asked, write),
-            Backend::Memory(client) => client.post(claim, asked),
+            Backend::Redis(managed, _) => managed.send(claim.clone(), request, write),
+            Backend::Memory(client) => client.send(claim, request),
         }
     }
 
     /// Writes what was posted to be written later.
     pub(crate) fn flush(&self) {
         match &self.backend {
-            Backend::Redis(lane, _) => lane.flush(),
+            Backend::Redis(managed, _) => managed.flush(),
             Backend::Memory(_) => {}
         }
     }
 
     /// Gives up what is not answered in time, where the connections' own tasks do not run.
-    pub(crate) fn give_up_late(&self) {
+    pub(crate) fn expire_requests(&self) {
         match &self.backend {
-            Backend::Redis(lane, _) => lane.give_up_late(),
+            Backend::Redis(managed, _) => managed.expire_requests(),
             Backend::Memory(_) => {}
         }
     }
 
     /// Whether the connection still stands on which something was learnt.
-    pub(crate) fn stands(&self, via: ConnectionId) -> bool {
+    pub(crate) fn is_current(&self, connection_id: ConnectionId) -> bool {
         match &self.backend {
-            Backend::Redis(lane, _) => lane.stands(via),
+            Backend::Redis(managed, _) => managed.is_current(connection_id),
             Backend::Memory(_) => true,
         }
     }
 
     /// Asks about a lock on behalf of no claim.
-    pub(crate) async fn ask(
+    pub(crate) async fn execute(
         &self,
-        whose: &Identity,
+        identity: &Identity,
         command: Command,
     ) -> Result<Response, NodeError> {
         match &self.backend {
-            Backend::Redis(lane, _) => lane.ask(whose, command).await,
-            Backend::Memory(client) => client.ask(whose, command).await,
+            Backend::Redis(managed, _) => managed.execute(identity, command).await,
+            Backend::Memory(client) => client.execute(identity, command).await,
         }
     }
 
     pub(crate) async fn ping(&self) -> Result<Duration, NodeError> {
         match &self.backend {
-            Backend::Redis(lane, _) => lane.ping().await,
+            Backend::Redis(managed, _) => managed.ping().await,
             Backend::Memory(client) => client.ping().await,
         }
     }
 
     /// Asks the node about itself and the user's rights. A node in memory has nothing to tell.
-    pub(crate) async fn survey(
+    pub(crate) async fn fetch_info(
         &self,
-        questions: &Questions<'_>,
-    ) -> Option<Result<Facts, NodeError>> {
+        request: &InfoRequest<'_>,
+    ) -> Option<Result<NodeInfo, NodeError>> {
         match &self.backend {
-            Backend::Redis(lane, _) => Some(questions.ask(lane).await),
+            Backend::Redis(managed, _) => Some(request.fetch(managed).await),
             Backend::Memory(..) => None,
         }
     }
@@ -156,7 +166,7 @@ impl NodeClient {
     /// Finds the keys of locks, perhaps of some that have just ended.
     pub(crate) async fn search(&self, search: &Search<'_>) -> Result<BTreeSet<String>, NodeError> {
         match &self.backend {
-            Backend::Redis(lane, _) => search.of_lane(lane).await,
+            Backend::Redis(managed, _) => search.scan_redis(managed).await,
             Backend::Memory(client) => client.search(search).await,
         }
     }
@@ -164,64 +174,61 @@ impl NodeClient {
     /// What lies under each of many keys.
     pub(crate) async fn values(&self, keys: &[Arc<Key>]) -> Result<Vec<Peek>, NodeError> {
         match &self.backend {
-            Backend::Redis(lane, _) => {
-                self.peeking.values(lane, keys).await.map_err(|failure| lane.error(failure))
+            Backend::Redis(managed, _) => {
+                self.reader.values(managed, keys).await.map_err(|failure| managed.error(failure))
             }
             Backend::Memory(client) => client.values(keys).await,
         }
     }
 
     /// How long each of many keys still lives, as far as it ends.
-    pub(crate) async fn lives(
-        &self,
-        keys: &[Arc<Key>],
-    ) -> Result<Vec<Option<Duration>>, NodeError> {
+    pub(crate) async fn ttls(&self, keys: &[Arc<Key>]) -> Result<Vec<Option<Duration>>, NodeError> {
         match &self.backend {
-            Backend::Redis(lane, _) => {
-                lives(lane, keys).await.map_err(|failure| lane.error(failure))
+            Backend::Redis(managed, _) => {
+                ttls(managed, keys).await.map_err(|failure| managed.error(failure))
             }
-            Backend::Memory(client) => client.lives(keys).await,
+            Backend::Memory(client) => client.ttls(keys).await,
         }
     }
 
     /// How many connections listen for the release of each lock, if the node can tell.
-    pub(crate) async fn audience(&self, keys: &[Key]) -> Option<Vec<u64>> {
+    pub(crate) async fn subscriber_counts(&self, keys: &[Key]) -> Option<Vec<u64>> {
         match &self.backend {
-            Backend::Redis(lane, _) => read::of_lane(lane, keys).await,
+            Backend::Redis(managed, _) => read::subscriber_counts(managed, keys).await,
             Backend::Memory(..) => None,
         }
     }
 
     /// Listens for the releases of a key, if this node lets anybody hear of them.
-    pub(crate) fn listen(&self, key: &Arc<Key>) -> Option<NodeSubscription> {
+    pub(crate) fn subscribe(&self, key: &Arc<Key>) -> Option<NodeSubscription> {
         match &self.backend {
             Backend::Redis(_, subscriber) => subscriber
                 .as_ref()
-                .map(|subscriber| NodeSubscription::Redis(subscriber.listen(key))),
-            Backend::Memory(client) => Some(NodeSubscription::Memory(client.listen(key))),
+                .map(|subscriber| NodeSubscription::Redis(subscriber.subscribe(key))),
+            Backend::Memory(client) => Some(NodeSubscription::Memory(client.subscribe(key))),
         }
     }
 
     /// Hears of no more releases.
-    pub(crate) fn hear_no_more(&self) {
+    pub(crate) fn close_subscriber(&self) {
         match &self.backend {
-            Backend::Redis(_, subscriber) => subscriber.iter().for_each(Subscriber::end),
+            Backend::Redis(_, subscriber) => subscriber.iter().for_each(Subscriber::close),
             Backend::Memory(..) => {}
         }
     }
 
     /// Opens a connection whenever there is none and it is time for the next, as long as this is awaited.
-    pub(crate) async fn mend(&self) -> Infallible {
+    pub(crate) async fn keep_reconnecting(&self) -> Infallible {
         match &self.backend {
-            Backend::Redis(lane, _) => lane.mend().await,
-            Backend::Memory(client) => client.mend().await,
+            Backend::Redis(managed, _) => managed.keep_reconnecting().await,
+            Backend::Memory(client) => client.keep_reconnecting().await,
         }
     }
 
     /// Whether the node can be asked without connecting first.
     pub(crate) fn is_up(&self) -> bool {
         match &self.backend {
-            Backend::Redis(lane, _) => lane.is_up(),
+            Backend::Redis(managed, _) => managed.is_up(),
             Backend::Memory(client) => client.store.switch.is_up(),
         }
     }
@@ -229,18 +236,18 @@ impl NodeClient {
 
 impl NodeSubscription {
     /// Goes on listening if the runtime has ended on which that was done.
-    pub(crate) fn keep_up(&self) {
+    pub(crate) fn ensure_task(&self) {
         match self {
-            Self::Redis(listening) => listening.keep_up(),
+            Self::Redis(subscription) => subscription.ensure_task(),
             Self::Memory(_) => {}
         }
     }
 
     /// Whether a release is sure to be heard, as far as the connection stands.
-    pub(crate) fn is_heard(&self) -> bool {
+    pub(crate) fn is_active(&self) -> bool {
         match self {
-            Self::Redis(listening) => listening.is_heard(),
-            Self::Memory(listening) => listening.is_heard(),
+            Self::Redis(subscription) => subscription.is_active(),
+            Self::Memory(subscription) => subscription.is_active(),
         }
     }
 }

@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use redis::{Cmd, FromRedisValue, RedisError, Value, cmd, from_redis_value};
 
 use crate::{
-    connection::Lane,
+    connection::ManagedConnection,
     error::NodeError,
     protocol::error::{self, Failure},
     rt::clock::wall_micros,
@@ -15,241 +15,252 @@ use crate::{
 };
 
 /// How servers begin that take no writes from anybody.
-const NO_WRITES: [&str; 4] = ["MISCONF", "NOREPLICAS", "OOM", "READONLY"];
-const ELSEWHERE: [&str; 4] = ["MOVED", "ASK", "TRYAGAIN", "CROSSSLOT"];
-const RIGHTS: &str = include_str!("../protocol/lua/rights.lua");
+const WRITE_ERROR_CODES: [&str; 4] = ["MISCONF", "NOREPLICAS", "OOM", "READONLY"];
+const CLUSTER_ROUTING_CODES: [&str; 4] = ["MOVED", "ASK", "TRYAGAIN", "CROSSSLOT"];
+const ACL_SCRIPT: &str = include_str!("../protocol/lua/rights.lua");
 
 /// What is asked of a node.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Questions<'a> {
+pub(crate) struct InfoRequest<'a> {
     /// A key as a lock's would be.
-    pub(crate) sample: &'a Key,
+    pub(crate) sample_key: &'a Key,
     /// Whether notices are heard as the same user.
-    pub(crate) hears: bool,
+    pub(crate) subscribes: bool,
     /// Whether it matters how safely the node keeps what it stored.
-    pub(crate) asks_for_fsync: bool,
+    pub(crate) include_fsync: bool,
 }
 
-impl Questions<'_> {
+impl InfoRequest<'_> {
     /// Asks them all at once, within the node timeout, and then what only some nodes must be asked.
-    pub(crate) async fn ask(&self, lane: &Lane) -> Result<Facts, NodeError> {
-        self.facts(lane).await.map_err(|failure| lane.error(failure))
+    pub(crate) async fn fetch(&self, managed: &ManagedConnection) -> Result<NodeInfo, NodeError> {
+        self.node_info(managed).await.map_err(|failure| managed.error(failure))
     }
 
-    async fn facts(&self, lane: &Lane) -> Result<Facts, Failure> {
+    async fn node_info(&self, managed: &ManagedConnection) -> Result<NodeInfo, Failure> {
         let start = wall_micros();
-        let is_cluster = lane.is_to_cluster();
-        let mut replies = lane.query(&self.commands(is_cluster)).await?.into_vec();
+        let is_cluster = managed.is_cluster();
+        let mut replies = managed.query(&self.commands(is_cluster)).await?.into_vec();
         let end = wall_micros();
-        if let Some(rights) = replies.first_mut()
-            && let Err(refusal) = rights
-            && is_about_keys(refusal)
+        if let Some(acl_reply) = replies.first_mut()
+            && let Err(failure) = acl_reply
+            && is_key_error(failure)
         {
-            let are_forbidden = refusal.code() == Some("NOPERM");
-            *rights = self.rights_without_keys(lane, are_forbidden).await;
+            let keys_denied = failure.code() == Some("NOPERM");
+            *acl_reply = self.check_acl_without_keys(managed, keys_denied).await;
         }
-        let mut facts = self.read(replies, start, end)?;
+        let mut node_info = self.parse_replies(replies, start, end)?;
         if is_cluster {
-            for server in facts.servers.iter_mut().filter(|server| server.has_failed_to_save) {
-                server.refusal = self.refusal_to_write(lane, server).await;
+            for server in node_info.servers.iter_mut().filter(|server| server.last_save_failed) {
+                server.write_error = self.fetch_write_error(managed, server).await;
             }
-            let of_many = || Err("the servers of a cluster are not asked one by one".to_owned());
-            facts.appendfsync = facts.appendfsync.map(|_| of_many());
-        } else if let [server] = &mut facts.servers[..]
+            let unsupported =
+                || Err("the servers of a cluster are not asked one by one".to_owned());
+            node_info.appendfsync = node_info.appendfsync.map(|_| unsupported());
+        } else if let [server] = &mut node_info.servers[..]
             && server.mode.as_deref() == Some("cluster")
         {
-            let nodes = one(lane, cmd("CLUSTER").arg("NODES").take()).await;
+            let nodes = query_one(managed, cmd("CLUSTER").arg("NODES").take()).await;
             server.has_all_slots =
-                nodes.and_then(read).ok().map(|nodes: String| has_all_slots(&nodes));
+                nodes.and_then(decode).ok().map(|nodes: String| has_all_slots(&nodes));
         }
-        Ok(facts)
+        Ok(node_info)
     }
 
     /// Keys that may not be named in a command may be in what the script is told.
-    async fn rights_without_keys(
+    async fn check_acl_without_keys(
         &self,
-        lane: &Lane,
-        are_forbidden: bool,
+        managed: &ManagedConnection,
+        keys_denied: bool,
     ) -> Result<Value, Failure> {
-        match one(lane, self.rights(&[])).await {
+        match query_one(managed, self.acl_check(&[])).await {
             // It cannot tell more, or takes no script without keys.
-            Ok(Value::BulkString(_)) | Err(_) if are_forbidden => {
-                let what = ["", "lock", "fence"].map(|what| Value::SimpleString(what.to_owned()));
-                Ok(Value::Array(what.into()))
+            Ok(Value::BulkString(_)) | Err(_) if keys_denied => {
+                let denied =
+                    ["", "lock", "fence"].map(|denied| Value::SimpleString(denied.to_owned()));
+                Ok(Value::Array(denied.into()))
             }
             reply => reply,
         }
     }
 
     /// Whether a server of a cluster takes no writes because its last snapshot failed: not if it is to take none.
-    async fn refusal_to_write(&self, lane: &Lane, server: &ServerFacts) -> Option<String> {
+    async fn fetch_write_error(
+        &self,
+        managed: &ManagedConnection,
+        server: &ServerInfo,
+    ) -> Option<String> {
         // This finds `save` and `stop-writes-on-bgsave-error`.
         let settings = cmd("CONFIG").arg("GET").arg("*save*").take();
-        let settings = lane.query_at(server.address.as_deref(), settings).await.and_then(read);
+        let settings = managed.query_at(server.address.as_deref(), settings).await.and_then(decode);
         let settings: HashMap<String, String> = settings.unwrap_or_default();
-        let is = |name: &str, value| settings.get(name).is_some_and(|found| found == value);
-        let goes_on = is("save", "") || is("stop-writes-on-bgsave-error", "no");
+        let is_set_to = |name: &str, value| settings.get(name).is_some_and(|found| found == value);
+        let accepts_writes =
+            is_set_to("save", "") || is_set_to("stop-writes-on-bgsave-error", "no");
         let failed = || "rdb_last_bgsave_status is err".to_owned();
-        server.refusal.clone().or_else(|| (!goes_on).then(failed))
+        server.write_error.clone().or_else(|| (!accepts_writes).then(failed))
     }
 
     /// A cluster is asked only what its client can ask of all its masters, or of any.
     fn commands(&self, is_cluster: bool) -> Vec<Cmd> {
-        let fence = self.sample.fence_name();
-        let keys = [self.sample.lock_name(), fence];
+        let fence = self.sample_key.fence_name();
+        let keys = [self.sample_key.lock_name(), fence];
         // Named, as those of locks are: some services refuse a script without keys.
         let keys = if fence.is_empty() { &keys[..1] } else { &keys };
-        let mut commands = vec![self.rights(keys), cmd("INFO")];
+        let mut commands = vec![self.acl_check(keys), cmd("INFO")];
         if !is_cluster {
             commands.push(cmd("TIME"));
         }
-        if self.asks_for_fsync && !is_cluster {
+        if self.include_fsync && !is_cluster {
             commands.push(cmd("CONFIG").arg("GET").arg("appendfsync").take());
         }
         commands
     }
 
-    fn rights(&self, keys: &[&str]) -> Cmd {
-        let key = self.sample;
-        let hears = if self.hears { "subscribe" } else { "" };
-        let mut eval = cmd("EVAL").arg(RIGHTS).arg(keys.len()).arg(keys).take();
-        eval.arg(key.lock_name()).arg(key.fence_name()).arg(key.channel()).arg(hears).take()
+    fn acl_check(&self, keys: &[&str]) -> Cmd {
+        let key = self.sample_key;
+        let subscribe_arg = if self.subscribes { "subscribe" } else { "" };
+        let mut eval = cmd("EVAL").arg(ACL_SCRIPT).arg(keys.len()).arg(keys).take();
+        eval.arg(key.lock_name()).arg(key.fence_name()).arg(key.channel()).arg(subscribe_arg).take()
     }
 
-    fn read(
+    fn parse_replies(
         &self,
         replies: Vec<Result<Value, Failure>>,
         start: u64,
         end: u64,
-    ) -> Result<Facts, Failure> {
+    ) -> Result<NodeInfo, Failure> {
         let mut replies = replies.into_iter();
         let mut next = || replies.next().unwrap_or(Err(Failure::UnexpectedReply));
-        let (rights, refusal) = read_rights(next())?;
+        let (acl, write_error) = parse_acl_reply(next())?;
         let info = next();
-        let (mut servers, silence) = match info.and_then(|info| read_servers(info, start, end)) {
+        let (mut servers, info_error) = match info.and_then(|info| parse_servers(info, start, end))
+        {
             Ok(servers) => (servers, None),
-            Err(failure) => (vec![ServerFacts::default()], Some(failure.to_string())),
+            Err(failure) => (vec![ServerInfo::default()], Some(failure.to_string())),
         };
         if let ([server], Ok((seconds, micros))) =
-            (&mut servers[..], next().and_then(read::<(u64, u64)>))
+            (&mut servers[..], next().and_then(decode::<(u64, u64)>))
         {
             let time = seconds.saturating_mul(1_000_000).saturating_add(micros);
-            server.clock = Some(ClockOffset::read(time, start, end));
+            server.clock = Some(ClockOffset::measure(time, start, end));
         }
         if let [server] = &mut servers[..] {
             // What it has said just now is more than what it says of before.
-            server.refusal = refusal.or_else(|| server.refusal.take());
+            server.write_error = write_error.or_else(|| server.write_error.take());
         }
-        let appendfsync = self.asks_for_fsync.then(|| {
+        let appendfsync = self.include_fsync.then(|| {
             // A list of pairs, or a map.
-            let settings = next().and_then(read::<HashMap<String, String>>);
+            let settings = next().and_then(decode::<HashMap<String, String>>);
             let setting = settings.map(|mut settings| settings.remove("appendfsync"));
             setting
                 .and_then(|found| found.ok_or(Failure::UnexpectedReply))
                 .map_err(|failure| failure.to_string())
         });
-        Ok(Facts { servers, silence, appendfsync, rights })
+        Ok(NodeInfo { servers, info_error, appendfsync, acl })
     }
 }
 
 /// A cluster answers with what each of its masters says.
-fn read_servers(info: Value, start: u64, end: u64) -> Result<Vec<ServerFacts>, Failure> {
+fn parse_servers(info: Value, start: u64, end: u64) -> Result<Vec<ServerInfo>, Failure> {
     let server = |info: Value| {
-        let info: String = read(info)?;
+        let info: String = decode(info)?;
         let time = info.lines().find_map(|line| line.strip_prefix("server_time_usec:"));
         let time = time.and_then(|time| time.trim().parse().ok());
-        let clock = time.map(|time| ClockOffset::read(time, start, end));
-        Ok::<_, Failure>(ServerFacts { clock, ..ServerFacts::read(&info) })
+        let clock = time.map(|time| ClockOffset::measure(time, start, end));
+        Ok::<_, Failure>(ServerInfo { clock, ..ServerInfo::parse(&info) })
     };
     let Value::Map(infos) = info else { return Ok(vec![server(info)?]) };
     let servers = infos
         .into_iter()
-        .map(|(address, info)| Ok(ServerFacts { address: Some(read(address)?), ..server(info)? }));
+        .map(|(address, info)| Ok(ServerInfo { address: Some(decode(address)?), ..server(info)? }));
     servers.collect()
 }
 
 /// Reads what the script says of the user's rights, and why the server takes no writes. A node that cannot run scripts now is
 /// of no use.
-fn read_rights(reply: Result<Value, Failure>) -> Result<(Rights, Option<String>), Failure> {
+fn parse_acl_reply(reply: Result<Value, Failure>) -> Result<(AclStatus, Option<String>), Failure> {
     match reply {
         Ok(Value::Array(found)) => {
-            let mut found: Vec<String> = read(Value::Array(found))?;
+            let mut found: Vec<String> = decode(Value::Array(found))?;
             let missing = found.split_off(1.min(found.len()));
-            let refusal = found.first().and_then(|written| refusal_of(written));
-            Ok((Rights::Missing(Missing::read(missing)), refusal))
+            let write_error = found.first().and_then(|write_reply| parse_write_error(write_reply));
+            Ok((AclStatus::Missing(MissingPermissions::parse(missing)), write_error))
         }
-        Ok(written) => Ok((Rights::TooOld, refusal_of(&read::<String>(written)?))),
-        Err(Failure::Redis(error)) => Ok((read_refusal(error)?, None)),
+        Ok(write_reply) => {
+            Ok((AclStatus::TooOld, parse_write_error(&decode::<String>(write_reply)?)))
+        }
+        Err(Failure::Redis(error)) => Ok((classify_script_error(error)?, None)),
         Err(failure) => Err(failure),
     }
 }
 
 /// What it means for the user's rights that the script was refused.
-fn read_refusal(error: RedisError) -> Result<Rights, Failure> {
-    let words = || error.detail().unwrap_or_default().to_owned();
+fn classify_script_error(error: RedisError) -> Result<AclStatus, Failure> {
+    let message = || error.detail().unwrap_or_default().to_owned();
     match error.code() {
-        _ if error::is_unknown_command(&error) => Ok(Rights::NoCommand(words())),
-        Some("NOPERM") if words().contains("run the") => {
-            Ok(Rights::Missing(Missing::read(vec!["EVAL".to_owned()])))
+        _ if error::is_unknown_command(&error) => Ok(AclStatus::UnknownCommand(message())),
+        Some("NOPERM") if message().contains("run the") => {
+            Ok(AclStatus::Missing(MissingPermissions::parse(vec!["EVAL".to_owned()])))
         }
-        Some("NOPERM") => Ok(Rights::Refused(words())),
-        Some("ERR") => Ok(Rights::Unknown(error.to_string())),
+        Some("NOPERM") => Ok(AclStatus::Denied(message())),
+        Some("ERR") => Ok(AclStatus::Unknown(error.to_string())),
         _ => Err(Failure::Redis(error)),
     }
 }
 
 /// Why a server takes no writes that says this to one that is no good. Redis 6 puts the place in the script before it.
-fn refusal_of(written: &str) -> Option<String> {
-    let words = written.strip_prefix("@user_script: ").and_then(|rest| rest.split_once(": -"));
-    let words = words.map_or(written, |(_line, words)| words);
-    let code = words.split(' ').next().unwrap_or_default();
-    NO_WRITES.contains(&code).then(|| words.to_owned())
+fn parse_write_error(write_reply: &str) -> Option<String> {
+    let message =
+        write_reply.strip_prefix("@user_script: ").and_then(|rest| rest.split_once(": -"));
+    let message = message.map_or(write_reply, |(_line, message)| message);
+    let code = message.split(' ').next().unwrap_or_default();
+    WRITE_ERROR_CODES.contains(&code).then(|| message.to_owned())
 }
 
-fn read<T: FromRedisValue>(reply: Value) -> Result<T, Failure> {
+fn decode<T: FromRedisValue>(reply: Value) -> Result<T, Failure> {
     from_redis_value(reply).map_err(|error| Failure::Redis(error.into()))
 }
 
-async fn one(lane: &Lane, command: Cmd) -> Result<Value, Failure> {
-    lane.query(&[command]).await?.pop().unwrap_or(Err(Failure::UnexpectedReply))
+async fn query_one(managed: &ManagedConnection, command: Cmd) -> Result<Value, Failure> {
+    managed.query(&[command]).await?.pop().unwrap_or(Err(Failure::UnexpectedReply))
 }
 
 /// Whether the command was refused for its keys: the user may not use them, or another server of a cluster has them.
-pub(crate) fn is_about_keys(refusal: &Failure) -> bool {
-    let Failure::Redis(error) = refusal else { return false };
+pub(crate) fn is_key_error(failure: &Failure) -> bool {
+    let Failure::Redis(error) = failure else { return false };
     match error.code() {
         Some("NOPERM") => {
-            let words = error.detail().unwrap_or_default();
+            let message = error.detail().unwrap_or_default();
             // A user may be called `key`.
-            words.contains("key") && !words.contains("run the")
+            message.contains("key") && !message.contains("run the")
         }
         // No server has the key now. If the whole cluster is down, that is about more than this key.
         Some("CLUSTERDOWN") => error.detail().unwrap_or_default().contains("slot"),
-        code => code.is_some_and(|code| ELSEWHERE.contains(&code)),
+        code => code.is_some_and(|code| CLUSTER_ROUTING_CODES.contains(&code)),
     }
 }
 
 /// What a node tells, as far as it lets the user know.
 #[derive(Clone, Debug)]
-pub(crate) struct Facts {
+pub(crate) struct NodeInfo {
     /// The server, or the masters of a cluster.
-    pub(crate) servers: Vec<ServerFacts>,
+    pub(crate) servers: Vec<ServerInfo>,
     /// Why the node did not tell about its servers: the server's words.
-    pub(crate) silence: Option<String>,
+    pub(crate) info_error: Option<String>,
     /// How often the append-only file is written to disk, or why that is not known; `None` if nobody asked.
     pub(crate) appendfsync: Option<Result<String, String>>,
-    pub(crate) rights: Rights,
+    pub(crate) acl: AclStatus,
 }
 
-impl Facts {
-    pub(crate) const fn is_too_old_to_tell(&self) -> bool {
-        matches!(self.rights, Rights::TooOld)
+impl NodeInfo {
+    pub(crate) const fn lacks_acl_check(&self) -> bool {
+        matches!(self.acl, AclStatus::TooOld)
     }
 }
 
 /// What one server tells about itself; `None` is what it does not tell.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct ServerFacts {
+pub(crate) struct ServerInfo {
     /// Where the server is, if the node has several.
     pub(crate) address: Option<String>,
     /// A random number made at the server's start.
@@ -270,9 +281,9 @@ pub(crate) struct ServerFacts {
     /// Whether it writes an append-only file.
     pub(crate) aof: Option<bool>,
     /// Why it takes no writes: in its own words, or what of `INFO` says so.
-    pub(crate) refusal: Option<String>,
+    pub(crate) write_error: Option<String>,
     /// Whether its last snapshot failed: by default it takes no writes then.
-    pub(crate) has_failed_to_save: bool,
+    pub(crate) last_save_failed: bool,
     /// Of a server of a cluster that was asked alone: whether every slot is its own.
     pub(crate) has_all_slots: Option<bool>,
     pub(crate) clock: Option<ClockOffset>,
@@ -281,27 +292,27 @@ pub(crate) struct ServerFacts {
 /// By how many microseconds a server's clock is ahead of ours: something between the two.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ClockOffset {
-    pub(crate) least: i64,
-    pub(crate) most: i64,
+    pub(crate) min: i64,
+    pub(crate) max: i64,
 }
 
 /// The rights that the user lacks.
 #[derive(Clone, Debug)]
-pub(crate) enum Rights {
+pub(crate) enum AclStatus {
     /// The server is of a version that cannot tell.
     TooOld,
     /// The server does not tell, for this reason.
     Unknown(String),
     /// The server runs none of our scripts for the user, and says why.
-    Refused(String),
+    Denied(String),
     /// The server does not know a command that locks need, and says which.
-    NoCommand(String),
-    Missing(Missing),
+    UnknownCommand(String),
+    Missing(MissingPermissions),
 }
 
 /// What the user may not do.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Missing {
+pub(crate) struct MissingPermissions {
     /// Commands that the user may not run.
     pub(crate) commands: Vec<String>,
     /// The sample of a lock's key is out of bounds.
@@ -312,9 +323,9 @@ pub(crate) struct Missing {
     pub(crate) channel: bool,
 }
 
-impl ServerFacts {
+impl ServerInfo {
     /// Reads what `INFO` says.
-    pub(crate) fn read(info: &str) -> Self {
+    pub(crate) fn parse(info: &str) -> Self {
         let field = |name: &str| {
             let value = |line: &str| Some(line.strip_prefix(name)?.strip_prefix(':')?.to_owned());
             info.lines().find_map(|line| value(line.trim_end()))
@@ -322,15 +333,15 @@ impl ServerFacts {
         let number = |name: &str| field(name)?.parse().ok();
         let master = field("master_host").zip(field("master_port"));
         let aof = number("aof_enabled").map(|enabled: u64| enabled != 0);
-        let refusals = [
+        let write_errors = [
             ("aof_last_write_status", "err", aof == Some(true)),
             // There only if some are demanded.
             ("min_slaves_good_slaves", "0", true),
         ];
-        let is_said = |(name, value, counts): &(&str, &str, bool)| {
-            *counts && field(name).is_some_and(|said| said == *value)
+        let is_reported = |(name, value, applies): &(&str, &str, bool)| {
+            *applies && field(name).is_some_and(|actual| actual == *value)
         };
-        let refusal = refusals.into_iter().find(is_said);
+        let write_error = write_errors.into_iter().find(is_reported);
         Self {
             address: None,
             run_id: field("run_id"),
@@ -343,8 +354,8 @@ impl ServerFacts {
             maxmemory: number("maxmemory"),
             maxmemory_policy: field("maxmemory_policy"),
             aof,
-            refusal: refusal.map(|(name, value, _)| format!("{name} is {value}")),
-            has_failed_to_save: field("rdb_last_bgsave_status").is_some_and(|said| said == "err"),
+            write_error: write_error.map(|(name, value, _)| format!("{name} is {value}")),
+            last_save_failed: field("rdb_last_bgsave_status").is_some_and(|actual| actual == "err"),
             has_all_slots: None,
             clock: None,
         }
@@ -354,39 +365,39 @@ impl ServerFacts {
 /// Whether the server that says this, to `CLUSTER NODES`, has every slot, and gives none away.
 pub(crate) fn has_all_slots(nodes: &str) -> bool {
     let fields = |line: &'_ str| line.split_whitespace().map(str::to_owned).collect::<Vec<_>>();
-    let is_own = |line: &Vec<String>| {
+    let is_myself = |line: &Vec<String>| {
         line.get(2).is_some_and(|flags| flags.split(',').any(|flag| flag == "myself"))
     };
-    let own = nodes.lines().map(fields).find(is_own);
+    let own = nodes.lines().map(fields).find(is_myself);
     own.is_some_and(|line| line.get(8..).is_some_and(|slots| slots == ["0-16383"]))
 }
 
 impl ClockOffset {
     /// What the server's clock showed at some moment between two readings of ours.
-    pub(crate) fn read(server: u64, before: u64, after: u64) -> Self {
-        let ahead = |of: u64| {
-            server.saturating_sub(of).cast_signed() - of.saturating_sub(server).cast_signed()
+    pub(crate) fn measure(server: u64, before: u64, after: u64) -> Self {
+        let offset_from = |local: u64| {
+            server.saturating_sub(local).cast_signed() - local.saturating_sub(server).cast_signed()
         };
-        Self { least: ahead(after), most: ahead(before.min(after)) }
+        Self { min: offset_from(after), max: offset_from(before.min(after)) }
     }
 
     /// By how much this clock is ahead of another at the least; negative if it may be behind.
-    pub(crate) const fn ahead_of(self, other: Self) -> i64 {
-        self.least.saturating_sub(other.most)
+    pub(crate) const fn min_ahead_of(self, other: Self) -> i64 {
+        self.min.saturating_sub(other.max)
     }
 }
 
-impl Missing {
+impl MissingPermissions {
     /// Reads what the script found: names of commands, or what is out of bounds.
-    pub(crate) fn read(found: Vec<String>) -> Self {
+    pub(crate) fn parse(found: Vec<String>) -> Self {
         let mut missing = Self::default();
-        for what in found {
-            match &*what {
+        for item in found {
+            match &*item {
                 "lock" => missing.lock = true,
                 "fence" => missing.fence = true,
                 "channel" => missing.channel = true,
-                _ if missing.commands.contains(&what) => {}
-                _ => missing.commands.push(what),
+                _ if missing.commands.contains(&item) => {}
+                _ => missing.commands.push(item),
             }
         }
         missing
@@ -403,17 +414,20 @@ mod tests {
             run_id:ab\r\n# Replication\r\nrole:slave\r\nmaster_host:10.0.0.1\r\nmaster_port:6379\r\n\
             connected_slaves:0\r\nmaxmemory:1000\r\nmaxmemory_human:1000B\r\n\
             maxmemory_policy:allkeys-lru\r\naof_enabled:1\r\n";
-        let facts = ServerFacts::read(info);
-        assert_eq!(facts.valkey_version.as_deref(), Some("8.0.1"));
-        assert_eq!(facts.mode.as_deref(), Some("standalone"));
-        assert_eq!(facts.master.as_deref(), Some("10.0.0.1:6379"));
-        assert_eq!((facts.maxmemory, facts.replicas, facts.aof), (Some(1000), Some(0), Some(true)));
-        assert_eq!(facts.maxmemory_policy.as_deref(), Some("allkeys-lru"));
+        let server = ServerInfo::parse(info);
+        assert_eq!(server.valkey_version.as_deref(), Some("8.0.1"));
+        assert_eq!(server.mode.as_deref(), Some("standalone"));
+        assert_eq!(server.master.as_deref(), Some("10.0.0.1:6379"));
+        assert_eq!(
+            (server.maxmemory, server.replicas, server.aof),
+            (Some(1000), Some(0), Some(true))
+        );
+        assert_eq!(server.maxmemory_policy.as_deref(), Some("allkeys-lru"));
     }
 
     #[test]
     fn what_keeps_a_server_from_writing_is_read() {
-        for (info, refusal) in [
+        for (info, write_error) in [
             (
                 "aof_enabled:1\r\naof_last_write_status:err\r\n",
                 Some("aof_last_write_status is err"),
@@ -423,15 +437,15 @@ mod tests {
             ("aof_enabled:0\r\naof_last_write_status:err\r\n", None),
             ("aof_enabled:1\r\naof_last_write_status:ok\r\nmin_slaves_good_slaves:1\r\n", None),
         ] {
-            assert_eq!(ServerFacts::read(info).refusal.as_deref(), refusal, "{info}");
+            assert_eq!(ServerInfo::parse(info).write_error.as_deref(), write_error, "{info}");
         }
-        assert!(ServerFacts::read("rdb_last_bgsave_status:err\r\n").has_failed_to_save);
+        assert!(ServerInfo::parse("rdb_last_bgsave_status:err\r\n").last_save_failed);
     }
 
     #[test]
     fn what_info_does_not_say_is_unknown() {
-        let facts = ServerFacts::read("garbage\r\nrole\r\nmaxmemory:much\r\n");
-        assert!(facts.role.is_none() && facts.maxmemory.is_none() && facts.aof.is_none());
+        let server = ServerInfo::parse("garbage\r\nrole\r\nmaxmemory:much\r\n");
+        assert!(server.role.is_none() && server.maxmemory.is_none() && server.aof.is_none());
     }
 
     #[test]
@@ -453,17 +467,17 @@ mod tests {
 
     #[test]
     fn a_clock_is_known_to_within_the_round_trip() {
-        let clock = ClockOffset::read(5_000, 1_000, 1_600);
-        assert_eq!(clock, ClockOffset { least: 3_400, most: 4_000 });
-        let behind = ClockOffset::read(1_000, 5_000, 5_600);
-        assert_eq!(behind, ClockOffset { least: -4_600, most: -4_000 });
-        assert_eq!(clock.ahead_of(behind), 7_400);
+        let clock = ClockOffset::measure(5_000, 1_000, 1_600);
+        assert_eq!(clock, ClockOffset { min: 3_400, max: 4_000 });
+        let behind = ClockOffset::measure(1_000, 5_000, 5_600);
+        assert_eq!(behind, ClockOffset { min: -4_600, max: -4_000 });
+        assert_eq!(clock.min_ahead_of(behind), 7_400);
     }
 
     #[test]
     fn a_missing_command_is_named_once() {
         let found = ["SET", "fence", "SET", "DEL"].map(str::to_owned);
-        let missing = Missing::read(found.into());
+        let missing = MissingPermissions::parse(found.into());
         assert_eq!(missing.commands, ["SET", "DEL"]);
         assert!(missing.fence && !missing.lock && !missing.channel);
     }

@@ -23,7 +23,7 @@ impl From<Client> for Node {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     fn from(client: Client) -> Self {
-        Self::from_source(Connector::client(client))
+        Self::from_connector(Connector::client(client))
     }
 }
 
@@ -32,7 +32,7 @@ impl From<Pool> for Node {
     /// The pool's manager opens one extra connection at the lock manager's first use. It is not part of the pool, and
     /// does not count against its size.
     fn from(pool: Pool) -> Self {
-        Self::from_source(Connector::Pool(pool))
+        Self::from_connector(Connector::Pool(pool))
     }
 }
 
@@ -54,7 +54,7 @@ impl From<deadpool_redis::cluster::Pool> for Node {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     fn from(pool: deadpool_redis::cluster::Pool) -> Self {
-        Self::from_source(Connector::ClusterPool(pool))
+        Self::from_connector(Connector::ClusterPool(pool))
     }
 }
 
@@ -75,7 +75,7 @@ impl From<deadpool_redis::sentinel::Pool> for Node {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     fn from(pool: deadpool_redis::sentinel::Pool) -> Self {
-        Self::from_source(Connector::SentinelPool(pool))
+        Self::from_connector(Connector::SentinelPool(pool))
     }
 }
 

@@ -43,7 +43,7 @@ pub struct Node {
     kind: Kind,
     notices: Option<Connector>,
     /// What was asked of it in vain.
-    fault: Option<Arc<str>>,
+    config_error: Option<Arc<str>>,
 }
 
 #[derive(Clone)]
@@ -77,7 +77,7 @@ impl Node {
     /// [`Error::Config`](crate::Error::Config) if the URL is invalid, or needs a feature that is not enabled. The
     /// message says how to fix it, and never repeats credentials.
     pub fn open(url: impl AsRef<str>) -> Result<Self> {
-        Ok(Self::from_source(Connector::url(url.as_ref())?))
+        Ok(Self::from_connector(Connector::url(url.as_ref())?))
     }
 
     /// Creates a node from the `redis://` or `rediss://` URLs of some servers of a Redis Cluster. Name several: the
@@ -108,7 +108,7 @@ impl Node {
         if servers.is_empty() {
             return Err(Error::config("a cluster needs the URL of at least one of its servers"));
         }
-        Ok(Self::from_source(Connector::cluster(servers)?))
+        Ok(Self::from_connector(Connector::cluster(servers)?))
     }
 
     /// Creates a node from the `redis://` or `rediss://` URLs of Sentinels, with *their* users and passwords, and the
@@ -143,7 +143,7 @@ impl Node {
         let name = master_name.as_ref();
         url::check_master_name(name)?;
         let settings = RedisConnectionInfo::default();
-        Ok(Self::from_source(Connector::sentinel(sentinels, name.to_owned(), settings)?))
+        Ok(Self::from_connector(Connector::sentinel(sentinels, name.to_owned(), settings)?))
     }
 
     /// Creates an in-memory node, which behaves like a server.
@@ -157,7 +157,7 @@ impl Node {
             name: store.name.clone(),
             kind: Kind::Memory(Arc::new(store)),
             notices: None,
-            fault: None,
+            config_error: None,
         }
     }
 
@@ -171,10 +171,10 @@ impl Node {
     /// [`Error::Config`](crate::Error::Config) if the URL is invalid, or needs a TLS feature that is not enabled.
     pub fn with_notices(mut self, url: impl AsRef<str>) -> Result<Self> {
         let notices = Connector::url(url.as_ref())?;
-        if let Kind::Redis(source) = &self.kind
-            && source.is_anonymous()
+        if let Kind::Redis(connector) = &self.kind
+            && connector.is_anonymous()
         {
-            self.name = format!("{} {}", source.name(), notices.name()).into();
+            self.name = format!("{} {}", connector.name(), notices.name()).into();
         }
         self.notices = Some(notices);
         Ok(self)
@@ -196,8 +196,8 @@ impl Node {
     /// ```
     #[must_use]
     pub fn without_client_info(mut self) -> Self {
-        if let Kind::Redis(source) = self.kind {
-            self.kind = Kind::Redis(source.without_client_info());
+        if let Kind::Redis(connector) = self.kind {
+            self.kind = Kind::Redis(connector.without_client_info());
         }
         self.notices = self.notices.map(Connector::without_client_info);
         self
@@ -219,8 +219,8 @@ impl Node {
     #[must_use]
     pub fn place(&self) -> String {
         match &self.kind {
-            Kind::Redis(source) if source.database() != 0 => {
-                format!("{}/{}", self.name, source.database())
+            Kind::Redis(connector) if connector.database() != 0 => {
+                format!("{}/{}", self.name, connector.database())
             }
             _ => self.name.to_string(),
         }
@@ -228,35 +228,42 @@ impl Node {
 
     #[cfg(test)]
     pub(crate) fn simulated(server: Arc<crate::simulation::Server>) -> Self {
-        Self::from_source(Connector::Simulated(server))
+        Self::from_connector(Connector::Simulated(server))
     }
 
-    fn from_source(source: Connector) -> Self {
-        Self { name: source.name().into(), kind: Kind::Redis(source), notices: None, fault: None }
+    fn from_connector(connector: Connector) -> Self {
+        Self {
+            name: connector.name().into(),
+            kind: Kind::Redis(connector),
+            notices: None,
+            config_error: None,
+        }
     }
 
     /// What it has in common with whatever fails together with it: they are one server, whatever the credentials or the
     /// database.
-    pub(crate) fn places(&self) -> Vec<Cow<'_, str>> {
+    pub(crate) fn canonical_addresses(&self) -> Vec<Cow<'_, str>> {
         match &self.kind {
-            Kind::Redis(source) if source.is_anonymous() => source.pool().into_iter().collect(),
+            Kind::Redis(connector) if connector.is_anonymous() => {
+                connector.pool().into_iter().collect()
+            }
             _ => url::canonical_addresses(&self.name),
         }
     }
 
     /// Refuses what was asked of it in vain.
-    pub(crate) fn check_access(&self) -> Result<()> {
-        self.fault.as_deref().map_or(Ok(()), |fault| Err(Error::config(fault)))
+    pub(crate) fn check_config(&self) -> Result<()> {
+        self.config_error.as_deref().map_or(Ok(()), |config_error| Err(Error::config(config_error)))
     }
 
     /// Refuses what was asked of it in vain, and TLS that cannot begin.
     pub(crate) fn check(&self) -> Result<()> {
-        self.check_access()?;
-        let source = match &self.kind {
-            Kind::Redis(source) => Some(source),
+        self.check_config()?;
+        let connector = match &self.kind {
+            Kind::Redis(connector) => Some(connector),
             Kind::Memory(_) => None,
         };
-        let is_tls = source.into_iter().chain(&self.notices).any(Connector::is_tls);
+        let is_tls = connector.into_iter().chain(&self.notices).any(Connector::is_tls);
         if !is_tls || tls_provider::has_provider() {
             return Ok(());
         }
@@ -264,19 +271,20 @@ impl Node {
     }
 
     /// That the node answered something else than was asked.
-    pub(crate) fn odd_answer(&self) -> NodeError {
+    pub(crate) fn unexpected_reply_error(&self) -> NodeError {
         NodeError::new(&self.name, Failure::UnexpectedReply)
     }
 
     /// That the node gave no answer in the time that a caller had.
-    pub(crate) fn no_answer(&self, within: Duration) -> NodeError {
-        let whole = Duration::from_millis(u64::try_from(within.as_millis()).unwrap_or(u64::MAX));
-        NodeError::new(&self.name, Failure::TimedOut(whole))
+    pub(crate) fn timeout_error(&self, timeout: Duration) -> NodeError {
+        let truncated =
+            Duration::from_millis(u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX));
+        NodeError::new(&self.name, Failure::TimedOut(truncated))
     }
 
     /// Whether the node is a cluster, which wants the keys of a command in one slot.
     pub(crate) const fn is_cluster(&self) -> bool {
-        matches!(&self.kind, Kind::Redis(source) if source.is_cluster())
+        matches!(&self.kind, Kind::Redis(connector) if connector.is_cluster())
     }
 
     pub(crate) const fn is_in_memory(&self) -> bool {
@@ -285,19 +293,19 @@ impl Node {
 
     /// Whether the node replaces its masters by their replicas: it is a cluster or a deployment under Sentinel.
     pub(crate) const fn fails_over(&self) -> bool {
-        matches!(&self.kind, Kind::Redis(source) if source.has_failover())
+        matches!(&self.kind, Kind::Redis(connector) if connector.has_failover())
     }
 
     /// Whether release notices are heard with the same credentials that the lane has.
-    pub(crate) const fn hears_as_it_asks(&self) -> bool {
+    pub(crate) const fn subscribes_as_same_user(&self) -> bool {
         self.notices.is_none()
-            && matches!(&self.kind, Kind::Redis(source) if source.supports_pubsub())
+            && matches!(&self.kind, Kind::Redis(connector) if connector.supports_pubsub())
     }
 }
 
 /// What a message tells of a release.
 #[cfg(feature = "model")]
-pub(crate) fn read_release(payload: &[u8]) -> Option<(u64, Option<i64>)> {
+pub(crate) fn parse_release(payload: &[u8]) -> Option<(u64, Option<i64>)> {
     message::ReleaseMessage::parse(payload).map(|message| (message.token, message.database))
 }
 
@@ -331,17 +339,17 @@ impl Node {
     /// the message says which.
     pub fn list(text: &str) -> Result<Vec<Self>> {
         let mut nodes: Vec<_> = urls(text).into_iter().map(|(_, url)| Self::open(url)).collect();
-        number(&mut nodes);
+        number_errors(&mut nodes);
         nodes.into_iter().collect()
     }
 }
 
 /// Has each error say which of several nodes it is about.
-pub(crate) fn number(nodes: &mut [Result<Node>]) {
-    let all = nodes.len();
-    for (position, node) in nodes.iter_mut().enumerate().filter(|_| all > 1) {
+pub(crate) fn number_errors(nodes: &mut [Result<Node>]) {
+    let total = nodes.len();
+    for (index, node) in nodes.iter_mut().enumerate().filter(|_| total > 1) {
         if let Err(Error::Config { message }) = node {
-            message.insert_str(0, &format!("node {} of {all}: ", position + 1));
+            message.insert_str(0, &format!("node {} of {total}: ", index + 1));
         }
     }
 }

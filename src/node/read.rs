@@ -15,9 +15,9 @@ use std::{
 
 use redis::{Cmd, FromRedisValue, RedisError, Value, cmd, from_redis_value};
 
-use super::{info::is_about_keys, memory::Store};
+use super::{info::is_key_error, memory::Store};
 use crate::{
-    connection::Lane,
+    connection::ManagedConnection,
     error::NodeError,
     protocol::error::Failure,
     types::{
@@ -28,9 +28,9 @@ use crate::{
 };
 
 /// How many keys a server walks past before others have their turn.
-const STEP: usize = 500;
+const SCAN_COUNT: usize = 500;
 /// Enough of a value to tell an owner token: a name, the random part, and marks.
-const LONGEST_OWNER: usize = 256;
+const MAX_OWNER_LEN: usize = 256;
 
 /// Which locks are looked for.
 #[derive(Clone, Copy, Debug)]
@@ -40,26 +40,29 @@ pub(crate) struct Search<'a> {
     /// The rest of the name, as Redis' `SCAN` has patterns.
     pub(crate) pattern: &'a str,
     /// With how many it is enough.
-    pub(crate) most: usize,
+    pub(crate) limit: usize,
 }
 
 impl Search<'_> {
     /// The keys that a server seems to have locks of, without the prefix.
-    pub(crate) async fn of_lane(&self, lane: &Lane) -> Result<BTreeSet<String>, NodeError> {
-        self.walk(lane).await.map_err(|failure| lane.error(failure))
+    pub(crate) async fn scan_redis(
+        &self,
+        managed: &ManagedConnection,
+    ) -> Result<BTreeSet<String>, NodeError> {
+        self.scan_servers(managed).await.map_err(|failure| managed.error(failure))
     }
 
-    async fn walk(&self, lane: &Lane) -> Result<BTreeSet<String>, Failure> {
-        let pattern = self.whole_pattern();
+    async fn scan_servers(&self, managed: &ManagedConnection) -> Result<BTreeSet<String>, Failure> {
+        let pattern = self.full_pattern();
         let mut found = BTreeSet::new();
-        for server in servers(lane).await? {
+        for server in servers(managed).await? {
             let mut cursor = 0;
-            while found.len() < self.most {
+            while found.len() < self.limit {
                 let mut scan = cmd("SCAN").arg(cursor).arg("MATCH").arg(&pattern).take();
-                scan.arg("COUNT").arg(STEP).arg("TYPE").arg("string");
-                let reply = lane.query_at(server.as_deref(), scan).await?;
+                scan.arg("COUNT").arg(SCAN_COUNT).arg("TYPE").arg("string");
+                let reply = managed.query_at(server.as_deref(), scan).await?;
                 let (next, names): (u64, Vec<Vec<u8>>) = decode_reply(reply)?;
-                found.extend(self.locks(lane, names).await?);
+                found.extend(self.locks(managed, names).await?);
                 cursor = next;
                 if cursor == 0 {
                     break;
@@ -70,23 +73,29 @@ impl Search<'_> {
     }
 
     /// Those of the names that are locks, by the beginnings of their values and of the fencing counters beside them.
-    async fn locks(&self, lane: &Lane, names: Vec<Vec<u8>>) -> Result<Vec<String>, Failure> {
+    async fn locks(
+        &self,
+        managed: &ManagedConnection,
+        names: Vec<Vec<u8>>,
+    ) -> Result<Vec<String>, Failure> {
         let keys: Vec<_> = names.into_iter().filter_map(|name| self.key(name)).collect();
-        let start = |name: &str, length: usize| -> Cmd {
+        let get_prefix = |name: &str, length: usize| -> Cmd {
             cmd("GETRANGE").arg(name).arg(0).arg(length - 1).take()
         };
-        let looks: Vec<_> = keys
+        let reads: Vec<_> = keys
             .iter()
-            .flat_map(|key| [start(key.lock_name(), LONGEST_OWNER), start(key.fence_name(), 1)])
+            .flat_map(|key| {
+                [get_prefix(key.lock_name(), MAX_OWNER_LEN), get_prefix(key.fence_name(), 1)]
+            })
             .collect();
-        if looks.is_empty() {
+        if reads.is_empty() {
             return Ok(Vec::new());
         }
-        let mut replies = lane.query(&looks).await?.into_iter();
+        let mut replies = managed.query(&reads).await?.into_iter();
         let mut next = || -> Result<Vec<u8>, Failure> {
             match replies.next().unwrap_or(Err(Failure::UnexpectedReply)) {
                 Ok(value) => decode_reply(value),
-                Err(failure) if is_none_of_ours(&failure) => Ok(Vec::new()),
+                Err(failure) if is_foreign_key(&failure) => Ok(Vec::new()),
                 Err(failure) => Err(failure),
             }
         };
@@ -94,7 +103,7 @@ impl Search<'_> {
         for key in keys {
             let value = next()?;
             let counter = next()?;
-            if !value.is_empty() && (!counter.is_empty() || is_owner(&value)) {
+            if !value.is_empty() && (!counter.is_empty() || is_owner_token(&value)) {
                 locks.push(key.name.to_string());
             }
         }
@@ -107,12 +116,12 @@ impl Search<'_> {
         Key::new(self.prefix, name.strip_prefix(self.prefix)?.to_owned(), Fencing::default()).ok()
     }
 
-    pub(crate) fn of_store(&self, store: &Store) -> BTreeSet<String> {
-        let names = store.names_like(&self.whole_pattern()).into_iter();
+    pub(crate) fn scan_memory(&self, store: &Store) -> BTreeSet<String> {
+        let names = store.matching_keys(&self.full_pattern()).into_iter();
         names.filter_map(|name| self.key(name.into())).map(|key| key.name.to_string()).collect()
     }
 
-    fn whole_pattern(&self) -> String {
+    fn full_pattern(&self) -> String {
         let escaped = self.prefix.chars().flat_map(|c| {
             let escape = matches!(c, '*' | '?' | '[' | ']' | '\\').then_some('\\');
             escape.into_iter().chain([c])
@@ -122,11 +131,11 @@ impl Search<'_> {
 }
 
 /// The masters of a cluster, or the one server that there is.
-async fn servers(lane: &Lane) -> Result<Vec<Option<String>>, Failure> {
-    if !lane.is_to_cluster() {
+async fn servers(managed: &ManagedConnection) -> Result<Vec<Option<String>>, Failure> {
+    if !managed.is_cluster() {
         return Ok(vec![None]);
     }
-    let replies = lane.query(&[cmd("INFO").arg("server").take()]).await?.pop();
+    let replies = managed.query(&[cmd("INFO").arg("server").take()]).await?.pop();
     match replies.unwrap_or(Err(Failure::UnexpectedReply))? {
         Value::Map(infos) => {
             infos.into_iter().map(|(address, _)| decode_reply(address).map(Some)).collect()
@@ -136,13 +145,13 @@ async fn servers(lane: &Lane) -> Result<Vec<Option<String>>, Failure> {
 }
 
 /// Whether the key is out of the user's bounds, or has become something else since it was found.
-fn is_none_of_ours(refusal: &Failure) -> bool {
-    let is_other = |error: &RedisError| error.code() == Some("WRONGTYPE");
-    is_about_keys(refusal) || matches!(refusal, Failure::Redis(error) if is_other(error))
+fn is_foreign_key(failure: &Failure) -> bool {
+    let is_wrong_type = |error: &RedisError| error.code() == Some("WRONGTYPE");
+    is_key_error(failure) || matches!(failure, Failure::Redis(error) if is_wrong_type(error))
 }
 
 /// Whether somebody's token lies there, or what one has left behind.
-fn is_owner(value: &[u8]) -> bool {
+fn is_owner_token(value: &[u8]) -> bool {
     let value = OwnerToken::from_stored(value);
     value.unmarked().unwrap_or(value).looks_random()
 }
@@ -154,71 +163,76 @@ fn decode_reply<T: FromRedisValue>(reply: Value) -> Result<T, Failure> {
 /// What lies under a key at one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Peek {
-    Nothing,
+    Missing,
     Value(OwnerToken),
     /// The node could not tell.
-    Unclear,
+    Unknown,
 }
 
 /// How a node is asked about many keys.
 #[derive(Debug, Default)]
-pub(crate) struct Peeking {
+pub(crate) struct BatchReader {
     /// One command must not name many keys: the user may not use `MGET`, or the server is one of a cluster.
-    is_one_by_one: AtomicBool,
+    avoid_mget: AtomicBool,
 }
 
-impl Peeking {
+impl BatchReader {
     /// What lies under each of the keys: one command where that will do.
     pub(crate) async fn values(
         &self,
-        lane: &Lane,
+        managed: &ManagedConnection,
         keys: &[Arc<Key>],
     ) -> Result<Vec<Peek>, Failure> {
-        let is_one_by_one = lane.is_to_cluster() || self.is_one_by_one.load(Ordering::Relaxed);
-        if keys.len() > 1 && !is_one_by_one {
-            match ask(lane, &[about("MGET", keys)]).await?.pop() {
+        let avoid_mget = managed.is_cluster() || self.avoid_mget.load(Ordering::Relaxed);
+        if keys.len() > 1 && !avoid_mget {
+            match query_all(managed, &[keys_command("MGET", keys)]).await?.pop() {
                 Some(Ok(Value::Array(values))) if values.len() == keys.len() => {
                     return Ok(values.into_iter().map(|value| decode_peek(Ok(value))).collect());
                 }
-                Some(Err(failure)) if !forbids_many(&failure) => return Err(failure),
-                _ => self.is_one_by_one.store(true, Ordering::Relaxed),
+                Some(Err(failure)) if !is_mget_rejected(&failure) => return Err(failure),
+                _ => self.avoid_mget.store(true, Ordering::Relaxed),
             }
         }
-        let replies = ask_each(lane, "GET", keys).await?;
+        let replies = query_each(managed, "GET", keys).await?;
         Ok(replies.into_iter().map(decode_peek).collect())
     }
 }
 
 /// How long each of the keys still lives. `None`: for ever, or the node could not tell.
-pub(crate) async fn lives(
-    lane: &Lane,
+pub(crate) async fn ttls(
+    managed: &ManagedConnection,
     keys: &[Arc<Key>],
 ) -> Result<Vec<Option<Duration>>, Failure> {
-    let life = |reply| match reply {
+    let decode_ttl = |reply| match reply {
         // The key has gone.
         Ok(Value::Int(-2)) => Some(Duration::ZERO),
         Ok(Value::Int(pttl)) => u64::try_from(pttl).ok().map(Duration::from_millis),
         _ => None,
     };
-    Ok(ask_each(lane, "PTTL", keys).await?.into_iter().map(life).collect())
+    Ok(query_each(managed, "PTTL", keys).await?.into_iter().map(decode_ttl).collect())
 }
 
-async fn ask_each(
-    lane: &Lane,
+async fn query_each(
+    managed: &ManagedConnection,
     command: &str,
     keys: &[Arc<Key>],
 ) -> Result<SmallList<Result<Value, Failure>>, Failure> {
-    let each: Vec<_> = keys.chunks(1).map(|key| about(command, key)).collect();
-    ask(lane, &each).await
+    let cmds: Vec<_> = keys.chunks(1).map(|key| keys_command(command, key)).collect();
+    query_all(managed, &cmds).await
 }
 
 /// Fails if nothing was answered.
-async fn ask(lane: &Lane, cmds: &[Cmd]) -> Result<SmallList<Result<Value, Failure>>, Failure> {
-    let mut replies = lane.query(cmds).await?;
-    let is_silence =
+async fn query_all(
+    managed: &ManagedConnection,
+    cmds: &[Cmd],
+) -> Result<SmallList<Result<Value, Failure>>, Failure> {
+    let mut replies = managed.query(cmds).await?;
+    let is_unanswered =
         |reply: &Result<_, Failure>| reply.as_ref().is_err_and(|failure| failure.code().is_none());
     match replies.pop() {
-        Some(last) if is_silence(&last) && replies.iter().all(is_silence) => last.map(|_| replies),
+        Some(last) if is_unanswered(&last) && replies.iter().all(is_unanswered) => {
+            last.map(|_| replies)
+        }
         last => {
             replies.extend(last);
             Ok(replies)
@@ -226,37 +240,40 @@ async fn ask(lane: &Lane, cmds: &[Cmd]) -> Result<SmallList<Result<Value, Failur
     }
 }
 
-fn about(command: &str, keys: &[Arc<Key>]) -> Cmd {
-    let mut asks = cmd(command);
+fn keys_command(command: &str, keys: &[Arc<Key>]) -> Cmd {
+    let mut request = cmd(command);
     for key in keys {
-        asks.arg(key.lock_name());
+        request.arg(key.lock_name());
     }
-    asks
+    request
 }
 
 fn decode_peek(reply: Result<Value, Failure>) -> Peek {
     match reply {
-        Ok(Value::Nil) => Peek::Nothing,
+        Ok(Value::Nil) => Peek::Missing,
         Ok(Value::BulkString(value)) => Peek::Value(OwnerToken::from_stored(&value)),
-        _ => Peek::Unclear,
+        _ => Peek::Unknown,
     }
 }
 
-fn forbids_many(failure: &Failure) -> bool {
+fn is_mget_rejected(failure: &Failure) -> bool {
     matches!(failure.code(), Some("NOPERM" | "CROSSSLOT" | "ERR"))
 }
 
 /// Asks a server, in one step for all these locks. `None`: it cannot tell, as no server of a cluster can alone.
-pub(crate) async fn of_lane(lane: &Lane, keys: &[Key]) -> Option<Vec<u64>> {
-    if lane.is_to_cluster() || keys.is_empty() {
+pub(crate) async fn subscriber_counts(
+    managed: &ManagedConnection,
+    keys: &[Key],
+) -> Option<Vec<u64>> {
+    if managed.is_cluster() || keys.is_empty() {
         return None;
     }
-    let mut question = cmd("PUBSUB");
-    question.arg("NUMSUB");
+    let mut numsub = cmd("PUBSUB");
+    numsub.arg("NUMSUB");
     for key in keys {
-        question.arg(key.channel());
+        numsub.arg(key.channel());
     }
-    let reply = lane.query(&[question]).await.ok()?.pop();
+    let reply = managed.query(&[numsub]).await.ok()?.pop();
     let counts: Vec<(Vec<u8>, u64)> =
         from_redis_value(reply.unwrap_or(Err(Failure::UnexpectedReply)).ok()?).ok()?;
     Some(counts.into_iter().map(|(_, count)| count).collect())

@@ -32,16 +32,16 @@ use crate::{
 };
 
 /// How long a connection serves at least that was no failure.
-const LASTING: Duration = Duration::from_secs(1);
+const MIN_STABLE_UPTIME: Duration = Duration::from_secs(1);
 
-const FIRST_BACK_OFF: Duration = Duration::from_millis(50);
-const LONGEST_BACK_OFF: Duration = Duration::from_secs(30);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
+const MAX_BACKOFF: Duration = Duration::from_secs(30);
 /// How many channels are subscribed in one round trip.
-const SUBSCRIPTIONS_AT_A_TIME: usize = 64;
+const SUBSCRIBE_BATCH_SIZE: usize = 64;
 /// How long a channel without listeners stays subscribed at the most.
 const LINGER: Duration = Duration::from_secs(5);
 /// How many times that the connection stays open without listeners.
-const QUIET_ENOUGH: u32 = 2;
+const MAX_IDLE_TICKS: u32 = 2;
 
 /// What a node lets those who listen know.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,27 +66,27 @@ pub(crate) struct Subscriber {
 struct SharedSubscriber {
     name: Arc<str>,
     index: usize,
-    source: Connector,
+    connector: Connector,
     /// Where the locks are: messages may be heard at another.
     database: Arc<Database>,
     node_timeout: Duration,
     on_notice: OnNotice,
-    state: Mutex<Channels>,
+    state: Mutex<SubscriberState>,
     changed: Notify,
     /// Told once, when there is to be no connection any more.
-    ended: Notify,
+    closed: Notify,
 }
 
 #[derive(Default)]
-struct Channels {
+struct SubscriberState {
     /// What is listened for, by channel.
-    wanted: BTreeMap<String, Wanted>,
+    channels: BTreeMap<String, Channel>,
     /// The channels that are to be subscribed: one more listener must not cost a walk through all.
     missing: BTreeSet<String>,
     /// A task tends the connection.
-    is_attended: bool,
+    task_running: bool,
     /// There is to be none any more.
-    is_ended: bool,
+    is_closed: bool,
 }
 
 /// Pipelines `cmds`. The outer error is a failed connection; an inner one is the server's error for that command.
@@ -104,7 +104,7 @@ async fn send_all(
     join_all(replies).await.into_iter().collect()
 }
 
-struct Wanted {
+struct Channel {
     key: Arc<Key>,
     listeners: usize,
     subscription: SubscriptionState,
@@ -115,104 +115,104 @@ enum SubscriptionState {
     Missing,
     Confirmed,
     /// The server does not let us listen here.
-    Refused,
+    Denied,
 }
 
 impl Subscriber {
     pub(crate) fn new(
         name: Arc<str>,
         index: usize,
-        source: Connector,
+        connector: Connector,
         database: Arc<Database>,
         settings: &Settings,
         on_notice: OnNotice,
     ) -> Self {
         let state = Mutex::default();
         let changed = Notify::new();
-        let ended = Notify::new();
+        let closed = Notify::new();
         let shared = Arc::new(SharedSubscriber {
             name,
             index,
-            source,
+            connector,
             database,
             node_timeout: settings.node_timeout,
             on_notice,
             state,
             changed,
-            ended,
+            closed,
         });
         Self { shared, background: settings.background.clone() }
     }
 
     /// Listens for the releases of a key, as long as the returned value lives.
-    pub(crate) fn listen(&self, key: &Arc<Key>) -> Subscription {
+    pub(crate) fn subscribe(&self, key: &Arc<Key>) -> Subscription {
         let shared = &self.shared;
         let mut state = lock(&self.shared.state);
-        let wanted = state.wanted.entry(key.channel().to_owned()).or_insert_with(|| Wanted {
+        let entry = state.channels.entry(key.channel().to_owned()).or_insert_with(|| Channel {
             key: key.clone(),
             listeners: 0,
             subscription: SubscriptionState::Missing,
         });
-        wanted.listeners += 1;
-        if wanted.listeners == 1 && wanted.subscription == SubscriptionState::Missing {
+        entry.listeners += 1;
+        if entry.listeners == 1 && entry.subscription == SubscriptionState::Missing {
             state.missing.insert(key.channel().to_owned());
         }
         drop(state);
         let shared = shared.clone();
         let background = self.background.clone();
         let subscription = Subscription { shared, background, key: key.clone() };
-        subscription.keep_up();
+        subscription.ensure_task();
         self.shared.changed.notify_one();
         subscription
     }
 
     /// Hears nothing more, at once and for good.
-    pub(crate) fn end(&self) {
-        lock(&self.shared.state).is_ended = true;
+    pub(crate) fn close(&self) {
+        lock(&self.shared.state).is_closed = true;
         // A task that has begun but does not wait yet finds it all the same.
-        self.shared.ended.notify_one();
+        self.shared.closed.notify_one();
     }
 }
 
 impl Drop for Subscriber {
     fn drop(&mut self) {
-        self.end();
+        self.close();
     }
 }
 
 /// The task's presence. When it ends, also with its runtime, the next who listens starts another.
-struct Attendance {
+struct TaskGuard {
     shared: Arc<SharedSubscriber>,
-    is_over: bool,
+    finished: bool,
 }
 
-impl Attendance {
+impl TaskGuard {
     /// Ends the task's presence if nobody listens, so that the next listener knows.
-    fn ends_if_idle(&mut self) -> bool {
+    fn finish_if_idle(&mut self) -> bool {
         let mut state = lock(&self.shared.state);
-        self.is_over = state.wanted.values().all(|wanted| wanted.listeners == 0);
-        if self.is_over {
-            state.wanted.clear();
-            state.is_attended = false;
+        self.finished = state.channels.values().all(|entry| entry.listeners == 0);
+        if self.finished {
+            state.channels.clear();
+            state.task_running = false;
         }
-        self.is_over
+        self.finished
     }
 }
 
-impl Drop for Attendance {
+impl Drop for TaskGuard {
     fn drop(&mut self) {
-        if !self.is_over {
-            self.shared.tell_unheard(false);
+        if !self.finished {
+            self.shared.notify_unsubscribed(false);
         }
     }
 }
 
-impl Channels {
-    fn unsubscribe_all(&mut self) {
-        for wanted in self.wanted.values_mut() {
-            wanted.subscription = SubscriptionState::Missing;
+impl SubscriberState {
+    fn mark_all_missing(&mut self) {
+        for entry in self.channels.values_mut() {
+            entry.subscription = SubscriptionState::Missing;
         }
-        self.missing = self.wanted.keys().cloned().collect();
+        self.missing = self.channels.keys().cloned().collect();
     }
 
     /// Takes the keys of these channels, as far as they are to be subscribed and somebody still listens.
@@ -220,43 +220,43 @@ impl Channels {
         let mut keys = Vec::new();
         for channel in channels {
             self.missing.remove(channel);
-            let wanted = self.wanted.get(channel).filter(|wanted| {
-                wanted.subscription == SubscriptionState::Missing && wanted.listeners > 0
+            let entry = self.channels.get(channel).filter(|entry| {
+                entry.subscription == SubscriptionState::Missing && entry.listeners > 0
             });
-            keys.extend(wanted.map(|wanted| wanted.key.clone()));
+            keys.extend(entry.map(|entry| entry.key.clone()));
         }
         keys
     }
 }
 
 /// Tends the push connection until the subscriber ends: then it is closed, wherever that stands.
-async fn attend(mut attendance: Attendance) {
-    let shared = attendance.shared.clone();
+async fn run_until_closed(mut guard: TaskGuard) {
+    let shared = guard.shared.clone();
     tokio::select! {
         biased;
-        () = shared.ended.notified() => {}
-        () = tend(&mut attendance) => {}
+        () = shared.closed.notified() => {}
+        () = run(&mut guard) => {}
     }
 }
 
 /// Tends the push connection as long as somebody listens.
-async fn tend(attendance: &mut Attendance) {
-    let shared = attendance.shared.clone();
+async fn run(guard: &mut TaskGuard) {
+    let shared = guard.shared.clone();
     let mut failures: u32 = 0;
-    while !attendance.ends_if_idle() {
-        let gone = Arc::new(Notify::new());
-        let served = match shared.open(&gone).await {
+    while !guard.finish_if_idle() {
+        let disconnected = Arc::new(Notify::new());
+        let result = match shared.open(&disconnected).await {
             Ok(connection) => {
-                let opened = Instant::now();
-                let served = shared.serve(connection, &gone).await;
+                let opened_at = Instant::now();
+                let result = shared.serve(connection, &disconnected).await;
                 // That it was opened is not enough: there are servers that let in and hang up.
-                failures = if opened.elapsed() < LASTING { failures } else { 0 };
-                served
+                failures = if opened_at.elapsed() < MIN_STABLE_UPTIME { failures } else { 0 };
+                result
             }
             Err(failure) => Err(failure),
         };
-        shared.tell_unheard(true);
-        if let Err(cause) = served {
+        shared.notify_unsubscribed(true);
+        if let Err(cause) = result {
             if failures == 0 {
                 tracing::debug!(
                     target: targets::NODE,
@@ -265,35 +265,38 @@ async fn tend(attendance: &mut Attendance) {
                     "no release notices"
                 );
             }
-            sleep(back_off(failures)).await;
+            sleep(backoff(failures)).await;
             failures = failures.saturating_add(1);
         }
     }
 }
 
 impl SharedSubscriber {
-    async fn open(self: &Arc<Self>, gone: &Arc<Notify>) -> Result<MultiplexedConnection, Failure> {
+    async fn open(
+        self: &Arc<Self>,
+        disconnected: &Arc<Notify>,
+    ) -> Result<MultiplexedConnection, Failure> {
         let shared = self.clone();
-        let gone = gone.clone();
-        let on_notice = move |push: PushInfo| {
+        let disconnected = disconnected.clone();
+        let on_push = move |push: PushInfo| {
             match push.kind {
                 PushKind::Message => shared.on_notice(&push.data),
-                PushKind::Disconnection => gone.notify_one(),
+                PushKind::Disconnection => disconnected.notify_one(),
                 _ => {}
             }
             Ok::<_, std::convert::Infallible>(())
         };
-        let patience = self.source.connect_timeout(self.node_timeout);
-        let opening = pin!(self.source.connect_for_pushes(on_notice, self.node_timeout));
-        let opened = stall_tolerant_timeout(patience, opening).await;
-        opened.unwrap_or(Err(Failure::TimedOut(patience)))
+        let timeout = self.connector.connect_timeout(self.node_timeout);
+        let connect = pin!(self.connector.connect_for_pushes(on_push, self.node_timeout));
+        let result = stall_tolerant_timeout(timeout, connect).await;
+        result.unwrap_or(Err(Failure::TimedOut(timeout)))
     }
 
     /// Passes a message on to those who wait for it.
     fn on_notice(&self, message: &[Value]) {
         let [Value::BulkString(channel), Value::BulkString(payload)] = message else { return };
         let Ok(channel) = str::from_utf8(channel) else { return };
-        let key = lock(&self.state).wanted.get(channel).map(|wanted| wanted.key.clone());
+        let key = lock(&self.state).channels.get(channel).map(|entry| entry.key.clone());
         let Some(key) = key else { return };
         let notice = match ReleaseMessage::parse(payload) {
             Some(message) if self.database.is_foreign(message) => return,
@@ -305,21 +308,25 @@ impl SharedSubscriber {
     }
 
     /// Keeps the subscriptions as they are wanted, until nobody has listened for a while.
-    async fn serve(&self, connection: MultiplexedConnection, gone: &Notify) -> Result<(), Failure> {
+    async fn serve(
+        &self,
+        connection: MultiplexedConnection,
+        disconnected: &Notify,
+    ) -> Result<(), Failure> {
         // Not anew at each change: somebody always comes.
-        let mut quiet = 0;
-        let mut tidy_at = Instant::now() + LINGER;
-        while quiet < QUIET_ENOUGH {
-            self.subscribe(&connection).await?;
+        let mut idle_ticks = 0;
+        let mut prune_at = Instant::now() + LINGER;
+        while idle_ticks < MAX_IDLE_TICKS {
+            self.subscribe_missing(&connection).await?;
             tokio::select! {
                 biased;
-                () = gone.notified() => return Err(Failure::NotConnected),
-                () = sleep_until(tidy_at) => {
-                    self.tidy(&connection).await?;
-                    quiet = if self.is_idle() { quiet + 1 } else { 0 };
-                    tidy_at = Instant::now() + LINGER;
+                () = disconnected.notified() => return Err(Failure::NotConnected),
+                () = sleep_until(prune_at) => {
+                    self.prune_and_ping(&connection).await?;
+                    idle_ticks = if self.is_idle() { idle_ticks + 1 } else { 0 };
+                    prune_at = Instant::now() + LINGER;
                 }
-                () = self.changed.notified() => quiet = 0,
+                () = self.changed.notified() => idle_ticks = 0,
             }
         }
         Ok(())
@@ -327,16 +334,16 @@ impl SharedSubscriber {
 
     /// Subscribes to what is wanted and not subscribed yet. A waiter must look once more: the
     /// release may have come in between.
-    async fn subscribe(&self, connection: &MultiplexedConnection) -> Result<(), Failure> {
-        let mut heard = Vec::new();
+    async fn subscribe_missing(&self, connection: &MultiplexedConnection) -> Result<(), Failure> {
+        let mut subscribed = Vec::new();
         // Listeners may come faster than the server answers. Those that come meanwhile have the next turn.
         let missing: Vec<_> = lock(&self.state).missing.iter().cloned().collect();
-        for channels in missing.chunks(SUBSCRIPTIONS_AT_A_TIME) {
+        for channels in missing.chunks(SUBSCRIBE_BATCH_SIZE) {
             let keys = lock(&self.state).take_missing(channels);
             if keys.is_empty() {
                 continue;
             }
-            let replies = self.ask_about(connection, "SUBSCRIBE", &keys).await?;
+            let replies = self.send_for_channels(connection, "SUBSCRIBE", &keys).await?;
             for (key, reply) in keys.iter().zip(replies) {
                 let subscription = match reply {
                     Ok(()) => SubscriptionState::Confirmed,
@@ -347,94 +354,97 @@ impl SharedSubscriber {
                             %error,
                             "no release notices"
                         );
-                        SubscriptionState::Refused
+                        SubscriptionState::Denied
                     }
                 };
-                if let Some(wanted) = lock(&self.state).wanted.get_mut(key.channel()) {
-                    wanted.subscription = subscription;
+                if let Some(entry) = lock(&self.state).channels.get_mut(key.channel()) {
+                    entry.subscription = subscription;
                 }
             }
-            heard.extend(keys);
+            subscribed.extend(keys);
         }
         // All at once: a waiter for any of many keys would look as often as there are keys.
-        heard.iter().for_each(|key| (self.on_notice)(self.index, key, Notice::Missed));
+        subscribed.iter().for_each(|key| (self.on_notice)(self.index, key, Notice::Missed));
         Ok(())
     }
 
-    async fn ask_about(
+    async fn send_for_channels(
         &self,
         connection: &MultiplexedConnection,
-        what: &str,
+        command: &str,
         keys: &[Arc<Key>],
     ) -> Result<Vec<Result<(), Failure>>, Failure> {
-        let cmds = keys.iter().map(|key| cmd(what).arg(key.channel()).take()).collect();
-        self.bounded(send_all(connection, cmds)).await
+        let cmds = keys.iter().map(|key| cmd(command).arg(key.channel()).take()).collect();
+        self.with_timeout(send_all(connection, cmds)).await
     }
 
     /// Lets go of what nobody listens for, and makes sure that the connection lives.
-    async fn tidy(&self, connection: &MultiplexedConnection) -> Result<(), Failure> {
-        let idle: Vec<_> = self.idle().into_iter().filter(|key| self.lets_go(key)).collect();
-        for keys in idle.chunks(SUBSCRIPTIONS_AT_A_TIME) {
-            self.ask_about(connection, "UNSUBSCRIBE", keys).await?;
+    async fn prune_and_ping(&self, connection: &MultiplexedConnection) -> Result<(), Failure> {
+        let idle_keys: Vec<_> =
+            self.idle_keys().into_iter().filter(|key| self.unsubscribe_if_idle(key)).collect();
+        for keys in idle_keys.chunks(SUBSCRIBE_BATCH_SIZE) {
+            self.send_for_channels(connection, "UNSUBSCRIBE", keys).await?;
         }
-        lock(&self.state).wanted.retain(|_, wanted| {
-            wanted.listeners > 0 || wanted.subscription == SubscriptionState::Confirmed
+        lock(&self.state).channels.retain(|_, entry| {
+            entry.listeners > 0 || entry.subscription == SubscriptionState::Confirmed
         });
         // A refusal is a sign of life, too.
-        self.bounded(send_all(connection, SmallList::from_elem(cmd("PING"), 1))).await.map(drop)
+        self.with_timeout(send_all(connection, SmallList::from_elem(cmd("PING"), 1)))
+            .await
+            .map(drop)
     }
 
     /// Notes that a channel is not subscribed any more, unless somebody has come who listens. A later listener has it
     /// subscribed again.
-    fn lets_go(&self, key: &Key) -> bool {
+    fn unsubscribe_if_idle(&self, key: &Key) -> bool {
         let mut state = lock(&self.state);
-        let wanted = state.wanted.get_mut(key.channel()).filter(|wanted| wanted.listeners == 0);
-        wanted.map(|wanted| wanted.subscription = SubscriptionState::Missing).is_some()
+        let entry = state.channels.get_mut(key.channel()).filter(|entry| entry.listeners == 0);
+        entry.map(|entry| entry.subscription = SubscriptionState::Missing).is_some()
     }
 
-    async fn bounded<T>(
+    async fn with_timeout<T>(
         &self,
-        work: impl Future<Output = Result<T, Failure>>,
+        future: impl Future<Output = Result<T, Failure>>,
     ) -> Result<T, Failure> {
-        let told = stall_tolerant_timeout(self.node_timeout, pin!(work)).await;
-        told.unwrap_or(Err(Failure::TimedOut(self.node_timeout)))
+        let result = stall_tolerant_timeout(self.node_timeout, pin!(future)).await;
+        result.unwrap_or(Err(Failure::TimedOut(self.node_timeout)))
     }
 
     /// The keys whose channels are subscribed, though nobody listens.
-    fn idle(&self) -> Vec<Arc<Key>> {
+    fn idle_keys(&self) -> Vec<Arc<Key>> {
         let state = lock(&self.state);
         state
-            .wanted
+            .channels
             .values()
-            .filter(|wanted| {
-                wanted.subscription == SubscriptionState::Confirmed && wanted.listeners == 0
+            .filter(|entry| {
+                entry.subscription == SubscriptionState::Confirmed && entry.listeners == 0
             })
-            .map(|wanted| wanted.key.clone())
+            .map(|entry| entry.key.clone())
             .collect()
     }
 
     fn is_idle(&self) -> bool {
-        lock(&self.state).wanted.values().all(|wanted| wanted.listeners == 0)
+        lock(&self.state).channels.values().all(|entry| entry.listeners == 0)
     }
 
     /// Tells those who listen that nothing is subscribed any more: waiters who relied on notices must not sleep on. To fail
     /// to open anew is no news to anybody.
-    fn tell_unheard(&self, goes_on: bool) {
-        let keys = self.unsubscribed(goes_on);
+    fn notify_unsubscribed(&self, task_running: bool) {
+        let keys = self.reset_subscriptions(task_running);
         keys.iter().for_each(|key| (self.on_notice)(self.index, key, Notice::Missed));
     }
 
     /// Notes that nothing is subscribed any more. Returns the keys whose releases somebody would have heard.
-    fn unsubscribed(&self, goes_on: bool) -> Vec<Arc<Key>> {
+    fn reset_subscriptions(&self, task_running: bool) -> Vec<Arc<Key>> {
         let mut state = lock(&self.state);
-        state.is_attended = goes_on;
-        state.wanted.retain(|_, wanted| wanted.listeners > 0);
-        let heard = state
-            .wanted
+        state.task_running = task_running;
+        state.channels.retain(|_, entry| entry.listeners > 0);
+        let subscribed = state
+            .channels
             .values()
-            .filter(|wanted| wanted.subscription == SubscriptionState::Confirmed);
-        let keys = heard.map(|wanted| wanted.key.clone()).collect();
-        state.unsubscribe_all();
+            .filter(|entry| entry.subscription == SubscriptionState::Confirmed);
+        let keys = subscribed.map(|entry| entry.key.clone()).collect();
+        state.mark_all_missing();
         keys
     }
 }
@@ -446,8 +456,8 @@ impl fmt::Debug for SharedSubscriber {
 }
 
 /// The pause after so many failures in a row: from 50 ms, doubling, to 30 s. Nobody waits for the subscriber.
-fn back_off(failures: u32) -> Duration {
-    LONGEST_BACK_OFF.min(doubled(FIRST_BACK_OFF, failures))
+fn backoff(failures: u32) -> Duration {
+    MAX_BACKOFF.min(doubled(INITIAL_BACKOFF, failures))
 }
 
 /// Somebody listens for the releases of a key.
@@ -460,32 +470,32 @@ pub(crate) struct Subscription {
 impl Subscription {
     /// Has the connection tended, unless a task does. It ends with its runtime, which may be another's than that of those
     /// who listen.
-    pub(crate) fn keep_up(&self) {
+    pub(crate) fn ensure_task(&self) {
         let mut state = lock(&self.shared.state);
-        let needs_task = !state.is_attended && !state.is_ended;
+        let needs_task = !state.task_running && !state.is_closed;
         let runtime = self.background.runtime().filter(|_| needs_task);
-        state.is_attended |= runtime.is_some();
+        state.task_running |= runtime.is_some();
         // Unlocked first: a runtime that is ending drops the task, and so its presence, at once.
         drop(state);
         if let Some(runtime) = runtime {
-            let attendance = Attendance { shared: self.shared.clone(), is_over: false };
-            rt::spawn(&runtime, attend(attendance));
+            let guard = TaskGuard { shared: self.shared.clone(), finished: false };
+            rt::spawn(&runtime, run_until_closed(guard));
         }
     }
 
     /// Whether a release is sure to be heard, as far as the connection stands.
-    pub(crate) fn is_heard(&self) -> bool {
+    pub(crate) fn is_active(&self) -> bool {
         let state = lock(&self.shared.state);
-        let wanted = state.wanted.get(self.key.channel());
-        wanted.is_some_and(|wanted| wanted.subscription == SubscriptionState::Confirmed)
+        let entry = state.channels.get(self.key.channel());
+        entry.is_some_and(|entry| entry.subscription == SubscriptionState::Confirmed)
     }
 }
 
 impl Drop for Subscription {
     fn drop(&mut self) {
         // The channel stays subscribed for a while: the next waiter may be about to listen.
-        if let Some(wanted) = lock(&self.shared.state).wanted.get_mut(self.key.channel()) {
-            wanted.listeners -= 1;
+        if let Some(entry) = lock(&self.shared.state).channels.get_mut(self.key.channel()) {
+            entry.listeners -= 1;
         }
     }
 }

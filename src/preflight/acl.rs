@@ -5,27 +5,27 @@ use super::{
     checks::{KEYS_UNCHECKED, NO_COMMAND, NOTICE_RIGHTS, PING_RIGHT, RIGHTS, RIGHTS_UNCHECKED},
 };
 use crate::{
-    node::info::{Missing, Rights},
+    node::info::{AclStatus, MissingPermissions},
     types::key::Key,
 };
 
 const NOTICES: &[&str] = &["PUBLISH", "SUBSCRIBE", "UNSUBSCRIBE"];
 
 /// What is wrong with the rights of the user at a node.
-pub(crate) fn judge(setup: &Setup, node: &str, rights: &Rights) -> Vec<Finding> {
+pub(crate) fn judge(setup: &Setup, node: &str, rights: &AclStatus) -> Vec<Finding> {
     let node = Some(node);
     let missing = match rights {
-        Rights::Missing(missing) => missing,
-        Rights::TooOld => return Vec::new(),
-        Rights::Unknown(why) => {
+        AclStatus::Missing(missing) => missing,
+        AclStatus::TooOld => return Vec::new(),
+        AclStatus::Unknown(why) => {
             return vec![RIGHTS_UNCHECKED.finding(node, format!("rights not checked: {why}"))];
         }
-        Rights::Refused(words) => {
+        AclStatus::Denied(words) => {
             let finding = RIGHTS.finding(node, format!("the server refuses the user: {words}"));
             let advice = "grant with ACL SETUSER what the server names";
             return vec![finding.advising(advice.to_owned())];
         }
-        Rights::NoCommand(words) => return vec![NO_COMMAND.finding(node, words.clone())],
+        AclStatus::UnknownCommand(words) => return vec![NO_COMMAND.finding(node, words.clone())],
     };
     // Without a prefix nobody knows which keys there will be, and the sample says nothing of them.
     let is_sampled = !setup.key_prefix.is_empty();
@@ -56,7 +56,7 @@ pub(crate) fn judge(setup: &Setup, node: &str, rights: &Rights) -> Vec<Finding> 
 /// What could not be checked at all, for a reason that nobody need mend.
 pub(crate) fn notes(setup: &Setup) -> Vec<String> {
     let told = |node: &Surveyed| {
-        let is_too_old = matches!(&node.facts, Some(Ok(facts)) if facts.is_too_old_to_tell());
+        let is_too_old = matches!(&node.facts, Some(Ok(facts)) if facts.lacks_acl_check());
         let note =
             || format!("{}: rights not checked: the server is older than Redis 7", node.name);
         is_too_old.then(note)
@@ -64,7 +64,7 @@ pub(crate) fn notes(setup: &Setup) -> Vec<String> {
     setup.nodes.iter().filter_map(told).collect()
 }
 
-impl Missing {
+impl MissingPermissions {
     fn which(&self, is_meant: impl Fn(&str) -> bool) -> Vec<&str> {
         self.commands.iter().map(String::as_str).filter(|command| is_meant(command)).collect()
     }

@@ -13,13 +13,13 @@ use super::{
     located,
 };
 use crate::{
-    node::info::{ClockOffset, Facts, ServerFacts},
+    node::info::{ClockOffset, NodeInfo, ServerInfo},
     types::validity::quorum,
 };
 
 const OLDEST: (u32, u32) = (6, 2);
 
-pub(super) const OURS: ClockOffset = ClockOffset { least: 0, most: 0 };
+pub(super) const OURS: ClockOffset = ClockOffset { min: 0, max: 0 };
 const MOST_APART_MICROS: i64 = 1_000_000;
 
 /// Everything that is wrong, the worst first.
@@ -48,13 +48,13 @@ fn of_node(setup: &Setup, node: &Surveyed) -> Vec<Finding> {
                 servers.flat_map(|server| of_server(setup, node, server)).collect();
             findings.extend(fsync(node, facts));
             findings.extend(unchecked(setup, node, facts));
-            findings.extend(acl::judge(setup, &node.name, &facts.rights));
+            findings.extend(acl::judge(setup, &node.name, &facts.acl));
             findings
         }
     }
 }
 
-fn of_server(setup: &Setup, node: &Surveyed, server: &ServerFacts) -> Vec<Finding> {
+fn of_server(setup: &Setup, node: &Surveyed, server: &ServerInfo) -> Vec<Finding> {
     let checks = [
         not_master(server).map(|problem| NOT_MASTER.finding(None, problem)),
         no_writes(server).map(|problem| NO_WRITES.finding(None, problem)),
@@ -68,7 +68,7 @@ fn of_server(setup: &Setup, node: &Surveyed, server: &ServerFacts) -> Vec<Findin
     found.map(|finding| located(finding, node, server)).collect()
 }
 
-fn not_master(server: &ServerFacts) -> Option<String> {
+fn not_master(server: &ServerInfo) -> Option<String> {
     if server.mode.as_deref() == Some("sentinel") {
         return Some("it is a Sentinel, which stores no keys".to_owned());
     }
@@ -80,13 +80,13 @@ fn not_master(server: &ServerFacts) -> Option<String> {
     })
 }
 
-fn no_writes(server: &ServerFacts) -> Option<String> {
+fn no_writes(server: &ServerInfo) -> Option<String> {
     // Of a replica that is said already.
-    let refusal = server.refusal.as_ref().filter(|_| not_master(server).is_none())?;
+    let refusal = server.write_error.as_ref().filter(|_| not_master(server).is_none())?;
     Some(format!("it takes no writes: {refusal}"))
 }
 
-fn old_version(server: &ServerFacts) -> Option<String> {
+fn old_version(server: &ServerInfo) -> Option<String> {
     // Valkey began at 7.2, and gives the version of Redis that it stands in for.
     let version = server.redis_version.as_deref().filter(|_| server.valkey_version.is_none())?;
     let mut numbers = version.split('.').map_while(|number| number.parse::<u32>().ok());
@@ -95,7 +95,7 @@ fn old_version(server: &ServerFacts) -> Option<String> {
     ((major, minor) < OLDEST).then(|| format!("it is Redis {version}"))
 }
 
-fn cluster_server(node: &Surveyed, server: &ServerFacts) -> Option<String> {
+fn cluster_server(node: &Surveyed, server: &ServerInfo) -> Option<String> {
     if server.mode.as_deref() != Some("cluster") || node.fails_over {
         return None;
     }
@@ -112,14 +112,14 @@ fn cluster_server(node: &Surveyed, server: &ServerFacts) -> Option<String> {
 
 /// All of our keys have expiries, so that `volatile-..` drops them as `allkeys-..` does: `..-lrm` those that were not
 /// written to for long, as a lock that is not renewed. Whatever else a server may name, `noeviction` alone drops nothing.
-fn eviction(server: &ServerFacts) -> Option<String> {
+fn eviction(server: &ServerInfo) -> Option<String> {
     let maxmemory = server.maxmemory.filter(|bytes| *bytes > 0)?;
     let policy = server.maxmemory_policy.as_deref()?;
     (policy != "noeviction")
         .then(|| format!("it evicts keys ({policy}) when it needs more than {maxmemory} bytes"))
 }
 
-fn persistence(setup: &Setup, server: &ServerFacts) -> Option<Finding> {
+fn persistence(setup: &Setup, server: &ServerInfo) -> Option<Finding> {
     if setup.has_quarantine || server.aof != Some(false) {
         return None;
     }
@@ -130,7 +130,7 @@ fn persistence(setup: &Setup, server: &ServerFacts) -> Option<Finding> {
     Some(if server.address.is_some() { finding.advising(by_hand.to_owned()) } else { finding })
 }
 
-fn replicas(node: &Surveyed, server: &ServerFacts) -> Option<Finding> {
+fn replicas(node: &Surveyed, server: &ServerInfo) -> Option<Finding> {
     let count = server.replicas.filter(|count| *count > 0)?;
     if server.role.as_deref() != Some("master") {
         return None;
@@ -140,7 +140,7 @@ fn replicas(node: &Surveyed, server: &ServerFacts) -> Option<Finding> {
     Some(finding.of_severity(severity))
 }
 
-fn fsync(node: &Surveyed, facts: &Facts) -> Option<Finding> {
+fn fsync(node: &Surveyed, facts: &NodeInfo) -> Option<Finding> {
     if !facts.servers.iter().any(|server| server.aof == Some(true)) {
         return None;
     }
@@ -154,14 +154,14 @@ fn fsync(node: &Surveyed, facts: &Facts) -> Option<Finding> {
 }
 
 /// What the node does not tell about itself.
-fn unchecked(setup: &Setup, node: &Surveyed, facts: &Facts) -> Vec<Finding> {
+fn unchecked(setup: &Setup, node: &Surveyed, facts: &NodeInfo) -> Vec<Finding> {
     let mut findings = Vec::new();
     let mut missing: Vec<&str> =
         facts.servers.iter().flat_map(|server| silent_on(setup, server)).collect();
     missing.sort_unstable();
     missing.dedup();
     if !missing.is_empty() {
-        let why = facts.silence.as_deref().unwrap_or("some of it is missing");
+        let why = facts.info_error.as_deref().unwrap_or("some of it is missing");
         let problem = format!("INFO: {why}; not checked: {}", missing.join(", "));
         findings.push(SERVER_UNCHECKED.finding(Some(&node.name), problem));
     }
@@ -173,7 +173,7 @@ fn unchecked(setup: &Setup, node: &Surveyed, facts: &Facts) -> Vec<Finding> {
 }
 
 /// The checks that lack a fact.
-fn silent_on(setup: &Setup, server: &ServerFacts) -> Vec<&'static str> {
+fn silent_on(setup: &Setup, server: &ServerInfo) -> Vec<&'static str> {
     if server.mode.as_deref() == Some("sentinel") {
         return Vec::new();
     }
@@ -211,7 +211,7 @@ fn common_server<'a>(one: &'a Surveyed, other: &'a Surveyed) -> Option<(&'a str,
 
 /// Clocks that are apart from ours, or where none is, two nodes' from one another.
 pub(super) fn clocks(setup: &Setup) -> Vec<Finding> {
-    let known: Vec<(&Surveyed, &ServerFacts, ClockOffset)> = setup
+    let known: Vec<(&Surveyed, &ServerInfo, ClockOffset)> = setup
         .nodes
         .iter()
         .flat_map(|node| node.servers().map(move |server| (node, server)))
@@ -226,8 +226,8 @@ pub(super) fn clocks(setup: &Setup) -> Vec<Finding> {
     if !findings.is_empty() {
         return findings;
     }
-    let first = known.iter().max_by_key(|(.., clock)| clock.least);
-    let last = known.iter().min_by_key(|(.., clock)| clock.most);
+    let first = known.iter().max_by_key(|(.., clock)| clock.min);
+    let last = known.iter().min_by_key(|(.., clock)| clock.max);
     let pair = first.zip(last).and_then(|(first, last)| {
         let problem = format!("its clock is {} that of {}", apart(first.2, last.2)?, last.0.name);
         Some(located(CLOCK.finding(None, problem), first.0, first.1))
@@ -237,8 +237,8 @@ pub(super) fn clocks(setup: &Setup) -> Vec<Finding> {
 
 /// How far one clock is from another, if that is certainly too much.
 fn apart(one: ClockOffset, other: ClockOffset) -> Option<String> {
-    let ahead = one.ahead_of(other);
-    let behind = other.ahead_of(one);
+    let ahead = one.min_ahead_of(other);
+    let behind = other.min_ahead_of(one);
     let (by, word) = if ahead > behind { (ahead, "ahead of") } else { (behind, "behind") };
     (by > MOST_APART_MICROS)
         .then(|| format!("{}.{} s {word}", by / 1_000_000, by % 1_000_000 / 100_000))
@@ -248,13 +248,13 @@ fn apart(one: ClockOffset, other: ClockOffset) -> Option<String> {
 mod tests {
     use super::{OURS, *};
     use crate::{
-        node::info::{ClockOffset, Missing, Rights},
+        node::info::{AclStatus, ClockOffset, MissingPermissions},
         types::key::Fencing,
     };
 
     /// A server with which nothing is wrong.
-    fn sound(run_id: &str) -> ServerFacts {
-        ServerFacts {
+    fn sound(run_id: &str) -> ServerInfo {
+        ServerInfo {
             run_id: Some(run_id.to_owned()),
             redis_version: Some("7.0.15".to_owned()),
             mode: Some("standalone".to_owned()),
@@ -264,13 +264,13 @@ mod tests {
             maxmemory_policy: Some("noeviction".to_owned()),
             aof: Some(true),
             clock: Some(OURS),
-            ..ServerFacts::default()
+            ..ServerInfo::default()
         }
     }
 
-    fn node(name: &str, servers: Vec<ServerFacts>) -> Surveyed {
-        let rights = Rights::Missing(Missing::default());
-        let facts = Facts { servers, silence: None, appendfsync: None, rights };
+    fn node(name: &str, servers: Vec<ServerInfo>) -> Surveyed {
+        let rights = AclStatus::Missing(MissingPermissions::default());
+        let facts = NodeInfo { servers, info_error: None, appendfsync: None, acl: rights };
         Surveyed { name: name.to_owned(), fails_over: false, facts: Some(Ok(facts)) }
     }
 
@@ -283,11 +283,11 @@ mod tests {
         }
     }
 
-    fn replica(run_id: &str) -> ServerFacts {
-        ServerFacts { role: Some("slave".to_owned()), ..sound(run_id) }
+    fn replica(run_id: &str) -> ServerInfo {
+        ServerInfo { role: Some("slave".to_owned()), ..sound(run_id) }
     }
 
-    fn one(change: impl FnOnce(&mut ServerFacts)) -> Vec<Finding> {
+    fn one(change: impl FnOnce(&mut ServerInfo)) -> Vec<Finding> {
         let mut server = sound("1");
         change(&mut server);
         judge(&setup(vec![node("a", vec![server])]))
@@ -295,8 +295,8 @@ mod tests {
 
     fn with_clocks(clocks: &[(i64, i64)]) -> Vec<Finding> {
         let server = |(at, &(least, most)): (usize, &(i64, i64))| {
-            let clock = Some(ClockOffset { least, most });
-            let server = ServerFacts { clock, ..sound(&at.to_string()) };
+            let clock = Some(ClockOffset { min: least, max: most });
+            let server = ServerInfo { clock, ..sound(&at.to_string()) };
             node(&format!("node{at}"), vec![server])
         };
         judge(&setup(clocks.iter().enumerate().map(server).collect()))
@@ -405,7 +405,7 @@ mod tests {
     fn a_server_that_is_too_old_to_tell_rights_is_noted_and_no_finding() {
         let mut old = node("a", vec![sound("1")]);
         if let Some(Ok(facts)) = &mut old.facts {
-            facts.rights = Rights::TooOld;
+            facts.acl = AclStatus::TooOld;
         }
         let setup = setup(vec![old, node("b", vec![sound("2")])]);
         assert!(judge(&setup).is_empty());
@@ -414,7 +414,7 @@ mod tests {
 
     #[test]
     fn a_server_of_a_cluster_goes_by_its_address() {
-        let at = |address: &str| ServerFacts {
+        let at = |address: &str| ServerInfo {
             address: Some(address.to_owned()),
             mode: Some("cluster".to_owned()),
             replicas: Some(1),
@@ -444,10 +444,10 @@ mod tests {
     fn the_worst_comes_first() {
         let mut forgetful = sound("2");
         forgetful.aof = Some(false);
-        let rights = Rights::Unknown("too old".to_owned());
+        let rights = AclStatus::Unknown("too old".to_owned());
         let mut untold = node("c", vec![sound("3")]);
         if let Some(Ok(facts)) = &mut untold.facts {
-            facts.rights = rights;
+            facts.acl = rights;
         }
         let found = judge(&setup(vec![
             untold,

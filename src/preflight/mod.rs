@@ -13,7 +13,7 @@ use futures_util::future::join_all;
 use self::{checks::Check, evaluate::judge};
 use crate::{
     engine::Keeper,
-    node::info::{Facts, Questions, ServerFacts},
+    node::info::{InfoRequest, NodeInfo, ServerInfo},
     types::{
         key::{Fencing, Key},
         settings::Settings,
@@ -211,9 +211,12 @@ pub(crate) async fn run(keeper: &Keeper) -> Preflight {
     let survey = async |at: usize| {
         let node = quorum.node(at);
         let asks_for_fsync = is_quorum && !has_quarantine;
-        let questions =
-            Questions { sample: &sample, hears: node.hears_as_it_asks(), asks_for_fsync };
-        let facts = quorum.client(at).survey(&questions).await.map(|facts| {
+        let questions = InfoRequest {
+            sample_key: &sample,
+            subscribes: node.subscribes_as_same_user(),
+            include_fsync: asks_for_fsync,
+        };
+        let facts = quorum.client(at).fetch_info(&questions).await.map(|facts| {
             facts.map_err(|error| error.source().map(ToString::to_string).unwrap_or_default())
         });
         Surveyed { name: node.name().to_owned(), fails_over: node.fails_over(), facts }
@@ -250,18 +253,18 @@ pub(crate) struct Surveyed {
     /// It is a cluster, or under Sentinel.
     pub(crate) fails_over: bool,
     /// `None` for a node in memory; the words of the failure for one that does not serve.
-    pub(crate) facts: Option<Result<Facts, String>>,
+    pub(crate) facts: Option<Result<NodeInfo, String>>,
 }
 
 impl Surveyed {
-    fn servers(&self) -> impl Iterator<Item = &ServerFacts> {
+    fn servers(&self) -> impl Iterator<Item = &ServerInfo> {
         let facts = self.facts.as_ref().and_then(|facts| facts.as_ref().ok());
         facts.into_iter().flat_map(|facts| &facts.servers)
     }
 }
 
 /// Names the node, and where it has many servers the server.
-fn located(finding: Finding, node: &Surveyed, server: &ServerFacts) -> Finding {
+fn located(finding: Finding, node: &Surveyed, server: &ServerInfo) -> Finding {
     let problem = match &server.address {
         Some(address) => format!("{address}: {}", finding.problem),
         None => finding.problem,

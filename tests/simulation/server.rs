@@ -22,7 +22,7 @@ use super::{
 };
 use crate::{
     claim::command::{Command, Keep, ReleaseReply, Response, TouchMode},
-    node::memory::keyspace::{Kept, Names},
+    node::memory::keyspace::{Keyspace, LockTarget},
     protocol::scripts,
     rt::lock,
     types::{
@@ -58,7 +58,7 @@ pub(super) struct State {
     /// When it was started again, by its own clock, and how often.
     restarted: Option<Instant>,
     restarts: u32,
-    kept: Kept,
+    kept: Keyspace,
     /// The hashes of the scripts that it was told.
     known: BTreeSet<String>,
     pub(super) conns: BTreeMap<u64, Arc<Conn>>,
@@ -120,12 +120,17 @@ impl Server {
             let key = Key::new("", key.clone(), Fencing::default()).expect("it is valid");
             let fence = key.fence.as_ref().map(|_| key.fence_name());
             let (lock_name, retention) = (key.lock_name(), Duration::from_secs(86_400));
-            let names =
-                Names { lock: lock_name, fence, retention, owner: &owner, id: AttemptId::EMPTY };
+            let names = LockTarget {
+                lock: lock_name,
+                fence,
+                retention,
+                owner: &owner,
+                id: AttemptId::EMPTY,
+            };
             let proposal = AN_HOUR_AHEAD + self.setting.dice.from(0..4);
             let acquire = Command::Acquire { ttl: Duration::from_secs(1), proposal };
             for command in [acquire, Command::Release { release_id: None, keep: None }] {
-                lock(&self.state).kept.answer(names, command, self.now());
+                lock(&self.state).kept.execute(names, command, self.now());
             }
         }
     }
@@ -164,12 +169,12 @@ impl Server {
     }
 
     fn value(&self, name: &str) -> Word {
-        let found = lock(&self.state).kept.find(name, self.now());
+        let found = lock(&self.state).kept.get(name, self.now());
         found.map_or(Word::Nothing, |(owner, _)| Word::Text(owner.as_str().to_owned()))
     }
 
     fn pttl(&self, name: &str) -> i64 {
-        let found = lock(&self.state).kept.find(name, self.now());
+        let found = lock(&self.state).kept.get(name, self.now());
         found.map_or(-2, |(_, life)| life.as_millis().try_into().expect("lives are short"))
     }
 
@@ -184,8 +189,8 @@ impl Server {
         }
         let Call { lock: name, fence, retention, owner, id, .. } = &call;
         let (fence, retention) = (fence.as_deref(), *retention);
-        let names = Names { lock: name, fence, retention, owner, id: *id };
-        let answer = state.kept.answer(names, call.command, self.now());
+        let names = LockTarget { lock: name, fence, retention, owner, id: *id };
+        let answer = state.kept.execute(names, call.command, self.now());
         drop(state);
         let told = Told(&answer);
         self.setting.trace.note(&self.name, format_args!("{conn} {call} -> {told}"));
@@ -257,7 +262,7 @@ impl Server {
         state.known.clear();
         state.subscribers.clear();
         if amnesia {
-            state.kept = Kept::default();
+            state.kept = Keyspace::default();
         }
     }
 

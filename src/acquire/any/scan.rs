@@ -83,7 +83,7 @@ pub(super) async fn ends(
     let at = |node: usize| (0..held.len()).filter(move |&place| held[place].1 == node);
     let lives = async |node: usize| {
         let keys: Vec<_> = at(node).map(|place| held[place].0.clone()).collect();
-        (node, keeper.quorum.client(node).lives(&keys).await)
+        (node, keeper.quorum.client(node).ttls(&keys).await)
     };
     let told = (0..keeper.quorum.len()).filter(|&node| at(node).next().is_some());
     let mut answers: FuturesUnordered<_> = told.map(lives).collect();
@@ -105,9 +105,9 @@ fn pick(keys: &[Arc<Key>], places: &[usize]) -> Vec<Arc<Key>> {
 impl Sight {
     fn note(&mut self, node: usize, value: Peek) {
         match value {
-            Peek::Nothing => self.free += 1,
+            Peek::Missing => self.free += 1,
             Peek::Value(value) => self.held.push((node, value)),
-            Peek::Unclear => {}
+            Peek::Unknown => {}
         }
     }
 

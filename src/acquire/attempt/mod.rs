@@ -196,10 +196,9 @@ impl<'a> Voting<'a> {
             match self.claim.read(|state| state.choose_token()) {
                 Choice::Agreed(token) => {
                     // Rule 4: the votes of nodes whose connection does not stand any more are void.
-                    if !self
-                        .claim
-                        .discard_disconnected_votes(|node, via| self.nodes.client(node).stands(via))
-                    {
+                    if !self.claim.discard_disconnected_votes(|node, via| {
+                        self.nodes.client(node).is_current(via)
+                    }) {
                         return Ok(token);
                     }
                 }
@@ -225,7 +224,7 @@ impl<'a> Voting<'a> {
         let question = Condition::Refused { check_done: self.spec.once };
         if is_cut || !self.hear(question, Some(until)).await && self.is_over() {
             let waited = clock::now() - self.proposal.began;
-            self.claim.time_out_pending(|node| self.nodes.node(node).no_answer(waited));
+            self.claim.time_out_pending(|node| self.nodes.node(node).timeout_error(waited));
         }
         self.refused()
     }

@@ -86,7 +86,7 @@ async fn a_lock_is_joined_that_a_bare_majority_has_and_one_node_has_marked() {
     let grant = Command::Acquire { ttl: SECOND, proposal: 7 };
     let mark = Command::Touch { ttl: None, token: 7, mode: TouchMode::Extend };
     for (node, command, is_joined) in [(1, grant, false), (2, grant, false), (2, mark, true)] {
-        rig.keeper.quorum.client(node).ask(&whose, command).await.unwrap();
+        rig.keeper.quorum.client(node).execute(&whose, command).await.unwrap();
         let joined = adopt::join(&rig.keeper, &spec(&rig.key), &owner, None).await;
         assert_eq!(joined.unwrap().is_some(), is_joined);
     }

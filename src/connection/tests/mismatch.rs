@@ -1,6 +1,6 @@
 //! Replies that do not belong to the request at their position.
 
-use super::{redis_rs_driver::adapted, *};
+use super::{redis_rs_driver::redis_rs_connection, *};
 
 const EXTEND: Command =
     Command::Touch { ttl: Some(TTL), token: 7, mode: crate::claim::command::TouchMode::Extend };
@@ -16,14 +16,14 @@ const MISMATCHES: [(Command, &str); 5] = [
 
 async fn assert_closes(connection: &Connection, mut server: DuplexStream, case: (Command, &str)) {
     let claims = [claim(), claim()];
-    post(connection, command(&claims[0], case.0));
-    post(connection, command(&claims[1], ACQUIRE));
+    send(connection, command(&claims[0], case.0));
+    send(connection, command(&claims[1], ACQUIRE));
     sleep(TICK).await;
     // The second reply has the right shape, but nothing after a mismatch may count.
     server.write_all(format!("{}+OK\r\n", case.1).as_bytes()).await.unwrap();
     sleep(TICK).await;
     assert!(connection.is_broken(), "{case:?}");
-    assert!(matches!(connection.end().unwrap().cause, Failure::MismatchedReply));
+    assert!(matches!(connection.disconnect_reason().unwrap().cause, Failure::MismatchedReply));
     for claim in claims {
         assert!(!claim.read(|state| state.has_votes()));
         claim.withdraw();
@@ -42,7 +42,7 @@ async fn mismatched_reply_closes_native_connection() {
 #[tokio::test(start_paused = true)]
 async fn mismatched_reply_closes_redis_rs_connection() {
     for case in MISMATCHES {
-        let (connection, server, _) = adapted().await;
+        let (connection, server, _) = redis_rs_connection().await;
         assert_closes(&connection, server, case).await;
     }
 }

@@ -18,10 +18,10 @@ use tokio::{
 };
 
 use super::{
-    context::{Presence, Untold},
-    established::{Connection, Replies, Standing},
-    native_driver::Driver,
-    pipeline::{Bytes, CROWD, MOST_UNDER_WAY, PORTION},
+    context::{Deferred, ReachabilityLog},
+    established::{Connection, Replies, VoteEligibility},
+    native_driver::NativeDriver,
+    pipeline::{BATCH_THRESHOLD, FLUSH_BYTES, MAX_IN_FLIGHT, WriteBuffer},
     *,
 };
 use crate::{
@@ -40,14 +40,14 @@ const TICK: Duration = Duration::from_millis(1);
 const TTL: Duration = Duration::from_secs(60);
 const ACQUIRE: Command = Command::Acquire { ttl: TTL, proposal: 7 };
 const RELEASE: Command = Command::Release { release_id: Some(7), keep: None };
-const FIT: Standing = Standing { quarantined_until: None, barred: None };
-const TO_ONE_SERVER: bool = true;
-const TO_A_CLUSTER: bool = false;
+const ELIGIBLE: VoteEligibility = VoteEligibility { quarantined_until: None, excluded: None };
+const SINGLE_SERVER: bool = true;
+const CLUSTER: bool = false;
 
-fn site() -> Arc<Site> {
+fn node_context() -> Arc<NodeContext> {
     let name: Arc<str> = "a:1".into();
-    Arc::new(Site {
-        presence: Presence::new(name.clone()),
+    Arc::new(NodeContext {
+        reachability: ReachabilityLog::new(name.clone()),
         name,
         index: 0,
         node_timeout: NODE_TIMEOUT,
@@ -57,8 +57,8 @@ fn site() -> Arc<Site> {
 }
 
 /// A connection of the library's, for which the test does what a driver would.
-fn undriven(is_to_one_server: bool) -> Arc<Connection> {
-    Connection::new(site(), 0, FIT, is_to_one_server, None, None)
+fn driverless(is_single_server: bool) -> Arc<Connection> {
+    Connection::new(node_context(), 0, ELIGIBLE, is_single_server, None, None)
 }
 
 /// An attempt at an unfenced lock.
@@ -77,8 +77,8 @@ fn claim() -> Arc<Claim> {
 }
 
 fn command(claim: &Arc<Claim>, command: Command) -> Entry {
-    let asked = Request { command, round: claim.begin_round(0..1), sent_at: clock::now() };
-    Entry::Command(Posted::new(claim.clone(), asked))
+    let request = Request { command, round: claim.begin_round(0..1), sent_at: clock::now() };
+    Entry::Command(ClaimCommand::new(claim.clone(), request))
 }
 
 /// A query for whose reply nobody waits.
@@ -86,41 +86,42 @@ fn entry() -> Entry {
     Entry::Query(Query::new([query(1)].into(), None).0.into())
 }
 
-fn post(connection: &Connection, entry: Entry) {
-    assert!(connection.post(entry, Write::Now).is_ok());
+fn send(connection: &Connection, entry: Entry) {
+    assert!(connection.send(entry, WriteMode::Now).is_ok());
 }
 
 /// A connection on which so much is on its way at the most, and the server's end of it.
-fn connection(room: usize) -> (Arc<Connection>, DuplexStream) {
-    let (ours, theirs) = duplex(room);
-    let (reader, writer) = split(ours);
-    let bytes = Bytes::new(Box::new(writer));
-    let connection = Connection::new(site(), 0, FIT, TO_ONE_SERVER, None, Some(bytes));
-    let driver = Driver::new(connection.clone(), reader, Vec::new());
+fn connection(capacity: usize) -> (Arc<Connection>, DuplexStream) {
+    let (client, server) = duplex(capacity);
+    let (reader, writer) = split(client);
+    let buffer = WriteBuffer::new(Box::new(writer));
+    let connection =
+        Connection::new(node_context(), 0, ELIGIBLE, SINGLE_SERVER, None, Some(buffer));
+    let driver = NativeDriver::new(connection.clone(), reader, Vec::new());
     rt::spawn(&Handle::current(), driver.run());
-    (connection, theirs)
+    (connection, server)
 }
 
 /// Asks for the values of these keys, in one piece.
 fn get(connection: &Connection, keys: &[usize]) -> Pin<Box<dyn Future<Output = Replies> + Send>> {
     let cmds = keys.iter().map(|key| query(*key)).collect();
     let (query, replies) = Query::new(cmds, None);
-    let posted = connection.post(Entry::Query(query.into()), Write::Now).is_ok();
-    async move { if posted { replies.await.unwrap() } else { Err(Failure::NotConnected) } }.boxed()
+    let sent = connection.send(Entry::Query(query.into()), WriteMode::Now).is_ok();
+    async move { if sent { replies.await.unwrap() } else { Err(Failure::NotConnected) } }.boxed()
 }
 
 fn query(key: usize) -> Cmd {
     cmd("GET").arg(key).take()
 }
 
-async fn hears(server: &mut DuplexStream, keys: impl Iterator<Item = usize>) {
+async fn assert_receives(server: &mut DuplexStream, keys: impl Iterator<Item = usize>) {
     let sent: Vec<u8> = keys.flat_map(|key| query(key).get_packed_command()).collect();
-    let mut heard = vec![0; sent.len()];
-    server.read_exact(&mut heard).await.unwrap();
-    assert_eq!(String::from_utf8_lossy(&heard), String::from_utf8_lossy(&sent));
+    let mut received = vec![0; sent.len()];
+    server.read_exact(&mut received).await.unwrap();
+    assert_eq!(String::from_utf8_lossy(&received), String::from_utf8_lossy(&sent));
 }
 
-async fn assert_hears_no_more(server: &mut DuplexStream) {
+async fn assert_receives_nothing(server: &mut DuplexStream) {
     for _ in 0..10 {
         yield_now().await;
     }
@@ -137,23 +138,23 @@ async fn commands_go_in_the_order_of_the_calls_whoever_stays() {
     let (connection, mut server) = connection(32);
     let mut calls: Vec<_> = (0..50).map(|key| get(&connection, &[key])).collect();
     calls.truncate(25);
-    hears(&mut server, 0..50).await;
+    assert_receives(&mut server, 0..50).await;
 }
 
 /// Nothing here awaits, so that the driver does not run.
 #[tokio::test(start_paused = true)]
 async fn a_crowd_is_written_in_portions_before_the_driver_has_its_turn() {
-    let (connection, mut server) = connection(PORTION * 2);
+    let (connection, mut server) = connection(FLUSH_BYTES * 2);
     let size = query(0).get_packed_command().len();
-    let mut written_by = |calls| {
+    let mut written_after = |calls| {
         (0..calls).for_each(|_| drop(get(&connection, &[0])));
-        server.read(&mut [0; PORTION * 2]).now_or_never().map_or(0, Result::unwrap) / size
+        server.read(&mut [0; FLUSH_BYTES * 2]).now_or_never().map_or(0, Result::unwrap) / size
     };
-    assert_eq!(written_by(CROWD), CROWD);
-    let portion = PORTION.div_ceil(size);
+    assert_eq!(written_after(BATCH_THRESHOLD), BATCH_THRESHOLD);
+    let batch = FLUSH_BYTES.div_ceil(size);
     for _ in 0..2 {
-        assert_eq!(written_by(portion - 1), 0);
-        assert_eq!(written_by(1), portion);
+        assert_eq!(written_after(batch - 1), 0);
+        assert_eq!(written_after(1), batch);
     }
 }
 
@@ -162,7 +163,7 @@ async fn each_caller_gets_its_own_replies() {
     let (connection, mut server) = connection(32);
     let calls = (get(&connection, &[1]), get(&connection, &[2, 3]), get(&connection, &[4]));
     let serve = async {
-        hears(&mut server, 1..5).await;
+        assert_receives(&mut server, 1..5).await;
         for part in [&b":1\r"[..], b"\n:2\r\n:", b"3\r\n-ERR ", b"x\r\n"] {
             server.write_all(part).await.unwrap();
             yield_now().await;
@@ -175,45 +176,45 @@ async fn each_caller_gets_its_own_replies() {
 
 #[tokio::test(start_paused = true)]
 async fn who_waits_when_the_connection_ends_is_told_and_who_comes_later_at_once() {
-    for last_words in [&b""[..], b"HTTP/1.1 400\r\n", b":1\r\n:2\r\n"] {
+    for final_bytes in [&b""[..], b"HTTP/1.1 400\r\n", b":1\r\n:2\r\n"] {
         let (connection, mut server) = connection(32);
-        let waits = get(&connection, &[1]);
-        hears(&mut server, 1..2).await;
-        server.write_all(last_words).await.unwrap();
-        if last_words.is_empty() {
+        let call = get(&connection, &[1]);
+        assert_receives(&mut server, 1..2).await;
+        server.write_all(final_bytes).await.unwrap();
+        if final_bytes.is_empty() {
             drop(server);
         }
-        let told = waits.await;
-        assert!(told.is_ok() || told.unwrap_err().breaks_connection());
+        let result = call.await;
+        assert!(result.is_ok() || result.unwrap_err().breaks_connection());
         // What the driver has done once it has told.
         yield_now().await;
-        assert!(get(&connection, &[1]).await.is_err() && connection.end().is_some());
+        assert!(get(&connection, &[1]).await.is_err() && connection.disconnect_reason().is_some());
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_connection_that_is_closed_ends_when_nobody_waits_any_more() {
     let (connection, mut server) = connection(32);
-    let waits = get(&connection, &[1]);
-    hears(&mut server, 1..2).await;
+    let call = get(&connection, &[1]);
+    assert_receives(&mut server, 1..2).await;
     connection.close();
-    assert_hears_no_more(&mut server).await;
+    assert_receives_nothing(&mut server).await;
     server.write_all(b":1\r\n").await.unwrap();
-    assert_eq!(numbers(waits.await), [1]);
+    assert_eq!(numbers(call.await), [1]);
     assert!(server.read_u8().await.is_err());
 }
 
 #[tokio::test(start_paused = true)]
 async fn only_so_many_are_under_way_until_the_connection_is_out_of_use() {
     let (connection, mut server) = connection(1 << 20);
-    let _calls: Vec<_> = (0..2 * MOST_UNDER_WAY).map(|key| get(&connection, &[key])).collect();
-    hears(&mut server, 0..MOST_UNDER_WAY).await;
-    assert_hears_no_more(&mut server).await;
+    let _calls: Vec<_> = (0..2 * MAX_IN_FLIGHT).map(|key| get(&connection, &[key])).collect();
+    assert_receives(&mut server, 0..MAX_IN_FLIGHT).await;
+    assert_receives_nothing(&mut server).await;
     server.write_all(b":1\r\n").await.unwrap();
-    hears(&mut server, MOST_UNDER_WAY..=MOST_UNDER_WAY).await;
-    assert_hears_no_more(&mut server).await;
-    connection.replace();
-    hears(&mut server, MOST_UNDER_WAY + 1..2 * MOST_UNDER_WAY).await;
+    assert_receives(&mut server, MAX_IN_FLIGHT..=MAX_IN_FLIGHT).await;
+    assert_receives_nothing(&mut server).await;
+    connection.mark_replaced();
+    assert_receives(&mut server, MAX_IN_FLIGHT + 1..2 * MAX_IN_FLIGHT).await;
 }
 
 /// The time behind others is not the server's, as long as those are answered.
@@ -226,50 +227,52 @@ async fn an_answer_has_its_time_from_the_one_before() {
         server.write_all(b":1\r\n").await.unwrap();
         assert_eq!(numbers(call.await), [1]);
     }
-    let (last, heard) = (calls.pop().unwrap(), clock::now());
+    let (last, last_received) = (calls.pop().unwrap(), clock::now());
     assert!(matches!(last.await, Err(Failure::TimedOut(_))));
-    let waited = clock::now() - heard;
+    let waited = clock::now() - last_received;
     assert!(waited >= NODE_TIMEOUT && waited < NODE_TIMEOUT * 3 / 2, "{waited:?}");
-    assert!(connection.end().is_none(), "one is no reason to replace it");
+    assert!(connection.disconnect_reason().is_none(), "one is no reason to replace it");
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_connection_on_which_nothing_is_answered_is_given_up() {
     let (connection, _server) = connection(1 << 10);
     for call in 1..=3 {
-        assert!(connection.end().is_none());
+        assert!(connection.disconnect_reason().is_none());
         assert!(matches!(get(&connection, &[call]).await, Err(Failure::TimedOut(_))));
     }
-    let end = connection.end().unwrap();
-    assert!(end.failures > 0 && matches!(end.cause, Failure::TimedOut(_)));
+    let disconnect = connection.disconnect_reason().unwrap();
+    assert!(disconnect.failures > 0 && matches!(disconnect.cause, Failure::TimedOut(_)));
 }
 
 /// A caller on another runtime must not wait for ever where that of the connection rests.
 #[test]
 fn who_waits_finds_out_what_is_not_answered_where_the_driver_does_not_run() {
     let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let (rests, runs) = (runtime(), runtime());
-    let (connection, _server) = rests.block_on(async { connection(1 << 10) });
-    runs.block_on(async {
+    let (idle_runtime, active_runtime) = (runtime(), runtime());
+    let (connection, _server) = idle_runtime.block_on(async { connection(1 << 10) });
+    active_runtime.block_on(async {
         let mut call = get(&connection, &[1]);
         while (&mut call).now_or_never().is_none() {
             sleep(NODE_TIMEOUT / 4).await;
-            connection.give_up_for_driver();
+            connection.expire_if_driver_stalled();
         }
     });
-    assert!(connection.end().is_some());
+    assert!(connection.disconnect_reason().is_some());
 }
 
 /// The silence may become too long between an acquire and its answer.
 #[tokio::test(start_paused = true)]
 async fn a_vote_counts_while_its_connection_is_being_proved() {
     let (connection, _server) = connection(32);
-    let mut state = LaneState::new();
-    assert!(!state.stands(connection.via));
+    let mut state = ConnectionState::new();
+    assert!(!state.is_current(connection.connection_id));
     state.phase = Phase::Up(connection.clone());
-    assert!(state.doubt(connection.clone(), entry()).is_ok());
-    assert!(state.stands(connection.via) && !state.stands(ConnectionId::default()));
+    assert!(state.start_health_check(connection.clone(), entry()).is_ok());
+    assert!(
+        state.is_current(connection.connection_id) && !state.is_current(ConnectionId::default())
+    );
     assert_eq!(state.connections().count(), 1, "callers must find out if its driver does not run");
-    connection.replace();
-    assert!(!state.stands(connection.via));
+    connection.mark_replaced();
+    assert!(!state.is_current(connection.connection_id));
 }

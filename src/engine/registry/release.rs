@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep_until};
 use super::Ledger;
 use crate::{
     claim::{Claim, command::Request, release::ReleaseProgress},
-    connection::established::Write,
+    connection::established::WriteMode,
     rt::{clock, lock},
     types::retry::{doubled, jitter},
 };
@@ -34,7 +34,7 @@ impl Ledger {
         }
         let asked = Request { command: claim.release_command(), round, sent_at: clock::now() };
         for node in nodes {
-            self.quorum.client(node).post(claim, asked, Write::Now);
+            self.quorum.client(node).send(claim, asked, WriteMode::Now);
         }
     }
 

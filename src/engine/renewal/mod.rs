@@ -30,7 +30,7 @@ use crate::{
         lease::Extension,
         wait::Condition,
     },
-    connection::established::Write,
+    connection::established::WriteMode,
     metrics,
     rt::clock,
     targets,
@@ -270,7 +270,7 @@ async fn renew(
         for item in &mut items {
             item.extension.adjust_for_delay(sent.saturating_duration_since(due));
             let touch = item.touch(TouchMode::Extend);
-            item.round = nodes.post(&item.claim, 0..nodes.len(), touch, sent, Write::Later);
+            item.round = nodes.post(&item.claim, 0..nodes.len(), touch, sent, WriteMode::Later);
         }
         nodes.flush();
         nodes.attend(tell_each(nodes.needed(), &items, &back), None).await;

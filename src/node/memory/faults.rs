@@ -39,7 +39,7 @@ impl Node {
         let store = Arc::new(Store::new());
         let name = store.name.clone();
         let kind = Kind::Memory(store.clone());
-        (Self { name, kind, notices: None, fault: None }, Faults { store })
+        (Self { name, kind, notices: None, config_error: None }, Faults { store })
     }
 }
 
@@ -69,20 +69,20 @@ impl Faults {
     /// assert!(guard.remaining() < Duration::from_millis(9_800));
     /// # Ok(()) }
     /// ```
-    pub fn delay(&self, by: Duration) {
-        self.store.switch.set(Fault::Late(by));
+    pub fn delay(&self, delay: Duration) {
+        self.store.switch.set(Fault::Delayed(delay));
     }
 
     /// Makes the node forget a key, once. Pass its name in Redis: `{prefix}{key}`. The holder learns of it at the next
     /// extend or renewal.
     pub fn lose(&self, key: &str) {
-        self.store.lose(key);
+        self.store.remove_key(key);
     }
 
     /// Ends the fault. Everyone who waits for the node tries again at once, as after a reconnect.
     pub fn up(&self) {
         self.store.switch.set(Fault::None);
-        self.store.doubt();
+        self.store.notify_missed();
     }
 }
 

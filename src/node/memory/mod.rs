@@ -22,8 +22,8 @@ use std::{
 use tokio::time::Instant;
 
 use self::{
-    keyspace::{Kept, Names},
-    switch::Switch,
+    keyspace::{Keyspace, LockTarget},
+    switch::FaultSwitch,
 };
 use super::subscriber::{Notice, OnNotice};
 use crate::{
@@ -35,21 +35,21 @@ use crate::{
 /// What an in-memory node keeps. Expiry follows tokio's clock, so that a test can pause it.
 pub(crate) struct Store {
     pub(crate) name: Arc<str>,
-    pub(crate) switch: Switch,
+    pub(crate) switch: FaultSwitch,
     contents: Mutex<Contents>,
 }
 
 #[derive(Default)]
 struct Contents {
-    kept: Kept,
+    keyspace: Keyspace,
     /// By channel, and by a number of their own.
-    listeners: BTreeMap<(String, u64), Listens>,
-    last_listener: u64,
+    listeners: BTreeMap<(String, u64), Listener>,
+    last_listener_id: u64,
 }
 
 /// Who is told of a key's releases.
 #[derive(Clone)]
-struct Listens {
+struct Listener {
     node: usize,
     key: Arc<Key>,
     on_notice: OnNotice,
@@ -59,75 +59,76 @@ impl Store {
     pub(crate) fn new() -> Self {
         static COUNT: AtomicU64 = AtomicU64::new(1);
         let name = format!("memory:{}", COUNT.fetch_add(1, Ordering::Relaxed));
-        Self { name: name.into(), switch: Switch::new(), contents: Mutex::default() }
+        Self { name: name.into(), switch: FaultSwitch::new(), contents: Mutex::default() }
     }
 
     /// Tells `hear` of a key's releases, as long as the returned value lives. A waiter must look
     /// once more: one may have come before.
-    pub(crate) fn listen(
+    pub(crate) fn subscribe(
         self: &Arc<Self>,
         node: usize,
         key: &Arc<Key>,
         on_notice: &OnNotice,
     ) -> MemorySubscription {
-        let listens = Listens { node, key: key.clone(), on_notice: on_notice.clone() };
+        let listener = Listener { node, key: key.clone(), on_notice: on_notice.clone() };
         let mut contents = lock(&self.contents);
-        contents.last_listener += 1;
-        let id = (key.channel().to_owned(), contents.last_listener);
-        contents.listeners.insert(id.clone(), listens);
+        contents.last_listener_id += 1;
+        let id = (key.channel().to_owned(), contents.last_listener_id);
+        contents.listeners.insert(id.clone(), listener);
         drop(contents);
         on_notice(node, key, Notice::Missed);
         MemorySubscription { store: self.clone(), id }
     }
 
     /// Tells these listeners, under no mutex.
-    fn tell(&self, whom: impl RangeBounds<(String, u64)>, notice: Notice) {
-        let told: Vec<_> = lock(&self.contents)
+    fn notify(&self, range: impl RangeBounds<(String, u64)>, notice: Notice) {
+        let listeners: Vec<_> = lock(&self.contents)
             .listeners
-            .range(whom)
-            .map(|(_, listens)| listens.clone())
+            .range(range)
+            .map(|(_, listener)| listener.clone())
             .collect();
-        for Listens { node, key, on_notice } in told {
+        for Listener { node, key, on_notice } in listeners {
             on_notice(node, &key, notice);
         }
     }
 
     /// Carries a command out, if it may follow when its turn has come.
-    fn carry_out(
+    fn execute(
         &self,
-        whose: &Identity,
+        identity: &Identity,
         command: Command,
-        may_follow: impl FnOnce() -> bool,
+        may_send: impl FnOnce() -> bool,
     ) -> Option<Response> {
         // Rule 7: this lock is the node's lane. A release takes it too, so that a claiming command is carried out before it or
         // not at all.
         let mut contents = lock(&self.contents);
-        if !may_follow() {
+        if !may_send() {
             return None;
         }
-        let answer = contents.kept.answer(Names::of(whose, command), command, Instant::now());
+        let response =
+            contents.keyspace.execute(LockTarget::new(identity, command), command, Instant::now());
         drop(contents);
         if let Command::Release { release_id: Some(token), keep } = command
             && keep.is_none_or(Keep::is_announced)
-            && answer == Response::Released(ReleaseReply::Deleted)
+            && response == Response::Released(ReleaseReply::Deleted)
         {
-            let channel = whose.key.channel().to_owned();
-            self.tell((channel.clone(), 0)..=(channel, u64::MAX), Notice::Released { token });
+            let channel = identity.key.channel().to_owned();
+            self.notify((channel.clone(), 0)..=(channel, u64::MAX), Notice::Released { token });
         }
-        Some(answer)
+        Some(response)
     }
 }
 
 #[cfg(feature = "test-util")]
 impl Store {
     /// Forgets a key of this name.
-    pub(crate) fn lose(&self, name: &str) {
-        lock(&self.contents).kept.lose(name);
+    pub(crate) fn remove_key(&self, name: &str) {
+        lock(&self.contents).keyspace.remove_key(name);
     }
 
     /// Tells all who wait for releases that they may have missed some.
-    pub(crate) fn doubt(&self) {
-        self.tell(.., Notice::Missed);
+    pub(crate) fn notify_missed(&self) {
+        self.notify(.., Notice::Missed);
     }
 }
 
@@ -145,8 +146,8 @@ pub(crate) struct MemorySubscription {
 
 impl MemorySubscription {
     /// Whether a release is sure to be heard.
-    pub(crate) fn is_heard(&self) -> bool {
-        self.store.switch.is_heard()
+    pub(crate) fn is_active(&self) -> bool {
+        self.store.switch.publishes_notices()
     }
 }
 
@@ -158,63 +159,62 @@ impl Drop for MemorySubscription {
 
 impl Store {
     /// What lies under each of the keys, and how long it still does.
-    fn find(&self, keys: &[Arc<Key>]) -> Vec<Option<(OwnerToken, Duration)>> {
-        let kept = &lock(&self.contents).kept;
+    fn get_all(&self, keys: &[Arc<Key>]) -> Vec<Option<(OwnerToken, Duration)>> {
+        let keyspace = &lock(&self.contents).keyspace;
         let now = Instant::now();
-        keys.iter().map(|key| kept.find(key.lock_name(), now)).collect()
+        keys.iter().map(|key| keyspace.get(key.lock_name(), now)).collect()
     }
 
     /// The names of all locks that are like a pattern.
-    pub(crate) fn names_like(&self, pattern: &str) -> Vec<String> {
-        let kept = &lock(&self.contents).kept;
+    pub(crate) fn matching_keys(&self, pattern: &str) -> Vec<String> {
+        let keyspace = &lock(&self.contents).keyspace;
         let now = Instant::now();
-        let held = kept
-            .locks
-            .iter()
-            .filter(|(name, (_, end))| *end > now && is_like(pattern.as_bytes(), name.as_bytes()));
+        let held = keyspace.locks.iter().filter(|(name, (_, expiry))| {
+            *expiry > now && glob_match(pattern.as_bytes(), name.as_bytes())
+        });
         held.map(|(name, _)| name.clone()).collect()
     }
 }
 
 /// Whether the whole text is as the pattern says: `*` any text, `?` any byte, `[a-c]` and `[^a-c]` one of these or none of
 /// them, `\` the next byte itself.
-fn is_like(pattern: &[u8], text: &[u8]) -> bool {
+fn glob_match(pattern: &[u8], text: &[u8]) -> bool {
     match (pattern, text) {
         ([], _) => text.is_empty(),
-        ([b'*', rest @ ..], _) => (0..=text.len()).any(|at| is_like(rest, &text[at..])),
+        ([b'*', rest @ ..], _) => (0..=text.len()).any(|index| glob_match(rest, &text[index..])),
         (_, []) => false,
-        ([b'?', rest @ ..], [_, text @ ..]) => is_like(rest, text),
+        ([b'?', rest @ ..], [_, text @ ..]) => glob_match(rest, text),
         ([b'[', b'^', set @ ..], [byte, text @ ..]) => {
-            let (is_in, rest) = find(set, *byte);
-            !is_in && is_like(rest, text)
+            let (matched, rest) = match_class(set, *byte);
+            !matched && glob_match(rest, text)
         }
         ([b'[', set @ ..], [byte, text @ ..]) => {
-            let (is_in, rest) = find(set, *byte);
-            is_in && is_like(rest, text)
+            let (matched, rest) = match_class(set, *byte);
+            matched && glob_match(rest, text)
         }
-        ([b'\\', wanted, rest @ ..] | [wanted, rest @ ..], [byte, text @ ..]) => {
-            wanted == byte && is_like(rest, text)
+        ([b'\\', expected, rest @ ..] | [expected, rest @ ..], [byte, text @ ..]) => {
+            expected == byte && glob_match(rest, text)
         }
     }
 }
 
 /// Whether the byte is in the set, and what comes behind the set's end.
-fn find(mut set: &[u8], byte: u8) -> (bool, &[u8]) {
-    let mut is_in = false;
+fn match_class(mut set: &[u8], byte: u8) -> (bool, &[u8]) {
+    let mut matched = false;
     loop {
         set = match set {
-            [] => return (is_in, set),
-            [b']', rest @ ..] => return (is_in, rest),
-            [b'\\', one, rest @ ..] => {
-                is_in |= *one == byte;
+            [] => return (matched, set),
+            [b']', rest @ ..] => return (matched, rest),
+            [b'\\', member, rest @ ..] => {
+                matched |= *member == byte;
                 rest
             }
             [from, b'-', to, rest @ ..] => {
-                is_in |= (*from.min(to)..=*from.max(to)).contains(&byte);
+                matched |= (*from.min(to)..=*from.max(to)).contains(&byte);
                 rest
             }
-            [one, rest @ ..] => {
-                is_in |= *one == byte;
+            [member, rest @ ..] => {
+                matched |= *member == byte;
                 rest
             }
         };
@@ -227,7 +227,7 @@ mod tests {
 
     #[test]
     fn patterns_are_those_of_redis() {
-        for (pattern, like, unlike) in [
+        for (pattern, matching, non_matching) in [
             ("*", &["", "a", "a:b"][..], &[][..]),
             ("app:*", &["app:", "app:k"], &["app", "xapp:k"]),
             ("*a*b", &["ab", "aab", "xaxbxb"], &["ba", "a"]),
@@ -237,11 +237,11 @@ mod tests {
             ("h[a-c]", &["ha", "hc"], &["hd", "h-"]),
             (r"a\*[\]]", &["a*]"], &["ab]", r"a\*]"]),
         ] {
-            for text in like {
-                assert!(is_like(pattern.as_bytes(), text.as_bytes()), "{pattern} {text}");
+            for text in matching {
+                assert!(glob_match(pattern.as_bytes(), text.as_bytes()), "{pattern} {text}");
             }
-            for text in unlike {
-                assert!(!is_like(pattern.as_bytes(), text.as_bytes()), "{pattern} {text}");
+            for text in non_matching {
+                assert!(!glob_match(pattern.as_bytes(), text.as_bytes()), "{pattern} {text}");
             }
         }
     }

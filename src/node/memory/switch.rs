@@ -19,7 +19,7 @@ use crate::{error::NodeError, protocol::error::Failure};
 
 /// How a node in memory fares.
 #[derive(Debug)]
-pub(crate) struct Switch {
+pub(crate) struct FaultSwitch {
     fault: watch::Sender<Fault>,
     /// What came while the node hung is carried out in the order in which it came.
     queue: Mutex<()>,
@@ -28,16 +28,16 @@ pub(crate) struct Switch {
 }
 
 /// A command in the queue.
-struct Queued<'a>(&'a AtomicUsize);
+struct QueuedGuard<'a>(&'a AtomicUsize);
 
-impl<'a> Queued<'a> {
+impl<'a> QueuedGuard<'a> {
     fn new(queued: &'a AtomicUsize) -> Self {
         queued.fetch_add(1, Ordering::SeqCst);
         Self(queued)
     }
 }
 
-impl Drop for Queued<'_> {
+impl Drop for QueuedGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::SeqCst);
     }
@@ -49,10 +49,10 @@ pub(crate) enum Fault {
     None,
     Down,
     Hung,
-    Late(Duration),
+    Delayed(Duration),
 }
 
-impl Switch {
+impl FaultSwitch {
     pub(super) fn new() -> Self {
         Self {
             fault: watch::Sender::new(Fault::None),
@@ -81,68 +81,69 @@ impl Switch {
     }
 
     /// Whether the node says when a key is released.
-    pub(super) fn is_heard(&self) -> bool {
-        !self.get().is_out()
+    pub(super) fn publishes_notices(&self) -> bool {
+        !self.get().is_unavailable()
     }
 
     /// Carries something out, if the node is there, and answers when it does.
-    pub(super) async fn pass<T>(
+    pub(super) async fn run<T>(
         &self,
         node: &Arc<str>,
         node_timeout: Duration,
-        carry_out: impl FnOnce() -> Result<T, NodeError>,
+        operation: impl FnOnce() -> Result<T, NodeError>,
     ) -> Result<T, NodeError> {
         if self.is_clear() {
-            return carry_out();
+            return operation();
         }
         // Boxed, so that calls to other nodes need no room for it.
-        Box::pin(self.fail(node, node_timeout, carry_out)).await
+        Box::pin(self.run_with_fault(node, node_timeout, operation)).await
     }
 
-    async fn fail<T>(
+    async fn run_with_fault<T>(
         &self,
         node: &Arc<str>,
         node_timeout: Duration,
-        carry_out: impl FnOnce() -> Result<T, NodeError>,
+        operation: impl FnOnce() -> Result<T, NodeError>,
     ) -> Result<T, NodeError> {
-        let silent = || NodeError::new(node, Failure::TimedOut(node_timeout));
+        let timed_out = || NodeError::new(node, Failure::TimedOut(node_timeout));
         let turn = async {
-            let turn = (Queued::new(&self.queued), self.queue.lock().await);
-            self.comes(|fault| fault != Fault::Hung).await;
+            let turn = (QueuedGuard::new(&self.queued), self.queue.lock().await);
+            self.wait_until(|fault| fault != Fault::Hung).await;
             turn
         };
         // Unconstrained: a task that has used up its budget would be turned away, and lose its place.
-        let turn = unconstrained(timeout(node_timeout, turn)).await.map_err(|_elapsed| silent())?;
+        let turn =
+            unconstrained(timeout(node_timeout, turn)).await.map_err(|_elapsed| timed_out())?;
         match self.get() {
-            Fault::None | Fault::Hung => carry_out(),
+            Fault::None | Fault::Hung => operation(),
             Fault::Down => {
                 let refused = io::Error::from(io::ErrorKind::ConnectionRefused);
                 Err(NodeError::new(node, Failure::Redis(refused.into())))
             }
-            Fault::Late(by) => {
-                let answer = carry_out();
+            Fault::Delayed(delay) => {
+                let result = operation();
                 drop(turn);
-                sleep(by.min(node_timeout)).await;
-                if by < node_timeout { answer } else { Err(silent()) }
+                sleep(delay.min(node_timeout)).await;
+                if delay < node_timeout { result } else { Err(timed_out()) }
             }
         }
     }
 
     /// Waits until the node has gone and is back.
-    pub(super) async fn comes_back(&self) {
-        self.comes(Fault::is_out).await;
-        self.comes(|fault| !fault.is_out()).await;
+    pub(super) async fn wait_for_recovery(&self) {
+        self.wait_until(Fault::is_unavailable).await;
+        self.wait_until(|fault| !fault.is_unavailable()).await;
     }
 
-    async fn comes(&self, is_so: fn(Fault) -> bool) {
+    async fn wait_until(&self, condition: fn(Fault) -> bool) {
         // It cannot fail: the sender is in our hands.
         let mut fault = self.fault.subscribe();
-        let _seen = fault.wait_for(|fault| is_so(*fault)).await;
+        let _seen = fault.wait_for(|fault| condition(*fault)).await;
     }
 }
 
 impl Fault {
-    const fn is_out(self) -> bool {
+    const fn is_unavailable(self) -> bool {
         matches!(self, Self::Down | Self::Hung)
     }
 }

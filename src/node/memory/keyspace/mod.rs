@@ -17,7 +17,7 @@ use crate::{
 
 /// What a command is about.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Names<'a> {
+pub(crate) struct LockTarget<'a> {
     pub(crate) lock: &'a str,
     /// None: the lock is unfenced.
     pub(crate) fence: Option<&'a str>,
@@ -27,9 +27,9 @@ pub(crate) struct Names<'a> {
     pub(crate) id: AttemptId,
 }
 
-impl<'a> Names<'a> {
-    pub(super) fn of(whose: &'a Identity, command: Command) -> Self {
-        let Identity { key, owner, id } = whose;
+impl<'a> LockTarget<'a> {
+    pub(super) fn new(identity: &'a Identity, command: Command) -> Self {
+        let Identity { key, owner, id } = identity;
         let fence = key.fence.as_ref();
         let ttl = command.ttl().unwrap_or_default();
         let retention = fence.map_or(Duration::ZERO, |fence| fence.retention_for(ttl));
@@ -40,7 +40,7 @@ impl<'a> Names<'a> {
 
 /// The locks and the fencing counters of one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(crate) struct Kept {
+pub(crate) struct Keyspace {
     pub(super) locks: BTreeMap<String, (OwnerToken, Instant)>,
     fences: BTreeMap<String, (StoredFence, Instant)>,
     /// The number of locks and fences at which those that have expired are dropped next.
@@ -52,220 +52,231 @@ pub(crate) struct Kept {
 struct StoredFence {
     counter: u64,
     id: AttemptId,
-    state: Progress,
+    state: AttemptState,
 }
 
 /// How an attempt stands; of a random owner's nothing is noted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-enum Progress {
-    Begun,
+enum AttemptState {
+    Started,
     Held,
     Ended,
 }
 
-impl Kept {
+impl Keyspace {
     /// Carries a command out, at the time that it is `now` on the node's clock.
-    pub(crate) fn answer(&mut self, names: Names<'_>, command: Command, now: Instant) -> Response {
-        self.expire(names.lock, names.fence, now);
+    pub(crate) fn execute(
+        &mut self,
+        target: LockTarget<'_>,
+        command: Command,
+        now: Instant,
+    ) -> Response {
+        self.expire(target.lock, target.fence, now);
         match command {
-            Command::Acquire { ttl, proposal } => self.acquire(names, ttl, proposal, now),
-            Command::Touch { ttl, token, mode } => self.touch(names, ttl, token, mode, now),
-            Command::Release { keep, .. } => Response::Released(self.release(names, keep, now)),
-            Command::Inspect => Response::Inspected(self.look(names, now)),
+            Command::Acquire { ttl, proposal } => self.acquire(target, ttl, proposal, now),
+            Command::Touch { ttl, token, mode } => self.touch(target, ttl, token, mode, now),
+            Command::Release { keep, .. } => Response::Released(self.release(target, keep, now)),
+            Command::Inspect => Response::Inspected(self.inspect(target, now)),
         }
     }
 
     /// Forgets a key of this name.
     #[cfg(any(feature = "test-util", feature = "model"))]
-    pub(crate) fn lose(&mut self, name: &str) {
+    pub(crate) fn remove_key(&mut self, name: &str) {
         self.locks.remove(name);
         self.fences.remove(name);
     }
 
     /// What lies under a lock's key at that time, and how long it still does.
-    pub(crate) fn find(&self, lock: &str, now: Instant) -> Option<(OwnerToken, Duration)> {
-        let (value, end) = self.locks.get(lock).filter(|(_, end)| *end > now)?;
-        Some((value.clone(), *end - now))
+    pub(crate) fn get(&self, lock: &str, now: Instant) -> Option<(OwnerToken, Duration)> {
+        let (value, expiry) = self.locks.get(lock).filter(|(_, expiry)| *expiry > now)?;
+        Some((value.clone(), *expiry - now))
     }
 
     /// Whether there is a lock at that time.
     #[cfg(test)]
     pub(crate) fn is_held(&self, lock: &str, now: Instant) -> bool {
-        self.locks.get(lock).is_some_and(|(_, end)| *end > now)
+        self.locks.get(lock).is_some_and(|(_, expiry)| *expiry > now)
     }
 
     /// The locks at that time, and their owners.
     #[cfg(test)]
     pub(crate) fn locks(&self, now: Instant) -> Vec<(String, OwnerToken)> {
-        let alive = self.locks.iter().filter(|(_, (_, end))| *end > now);
+        let alive = self.locks.iter().filter(|(_, (_, expiry))| *expiry > now);
         alive.map(|(lock, (owner, _))| (lock.clone(), owner.clone())).collect()
     }
 
     fn acquire(
         &mut self,
-        names: Names<'_>,
+        target: LockTarget<'_>,
         ttl: Duration,
         proposal: u64,
         now: Instant,
     ) -> Response {
-        let StoredFence { counter, .. } = self.fence(names);
-        if self.has_ended(names) {
+        let StoredFence { counter, .. } = self.fence(target);
+        if self.has_ended(target) {
             return Response::Ended;
         }
-        if self.locks.contains_key(names.lock) {
-            let is_again = self.is_this(names) && (counter > 0 || names.fence.is_none());
-            return if is_again {
+        if self.locks.contains_key(target.lock) {
+            let is_retry = self.is_same_attempt(target) && (counter > 0 || target.fence.is_none());
+            return if is_retry {
                 Response::Granted { token: counter }
             } else {
-                self.refusal(names, now)
+                self.conflict(target, now)
             };
         }
-        let token = names.fence.map_or(0, |_| proposal.max(counter + 1));
-        let fence = StoredFence { counter: token, id: names.id, state: Progress::Begun };
-        self.take(names, ttl, fence, now + names.retention, now);
+        let token = target.fence.map_or(0, |_| proposal.max(counter + 1));
+        let fence = StoredFence { counter: token, id: target.id, state: AttemptState::Started };
+        self.store_lock(target, ttl, fence, now + target.retention, now);
         Response::Granted { token }
     }
 
     fn touch(
         &mut self,
-        names: Names<'_>,
+        target: LockTarget<'_>,
         ttl: Option<Duration>,
-        held: u64,
+        held_token: u64,
         mode: TouchMode,
         now: Instant,
     ) -> Response {
         let ttl = ttl.unwrap_or_default();
-        let mut fence = self.fence(names);
-        let held_until = match self.locks.get(names.lock) {
-            Some((_, end)) if self.is_this(names) => Some(*end),
-            _ if self.has_ended(names) => return Response::Ended,
+        let mut fence = self.fence(target);
+        let held_until = match self.locks.get(target.lock) {
+            Some((_, expiry)) if self.is_same_attempt(target) => Some(*expiry),
+            _ if self.has_ended(target) => return Response::Ended,
             None if mode == TouchMode::Heal => {
-                fence = StoredFence { id: names.id, state: Progress::Begun, ..fence };
+                fence = StoredFence { id: target.id, state: AttemptState::Started, ..fence };
                 None
             }
             None => return Response::Gone,
-            Some(_) => return self.refusal(names, now),
+            Some(_) => return self.conflict(target, now),
         };
-        let left = held_until.unwrap_or(now) - now;
-        if mode == TouchMode::Adopt && fence.counter != held {
-            return Response::Ours { token: fence.counter, expires_in: left };
+        let remaining = held_until.unwrap_or(now) - now;
+        if mode == TouchMode::Adopt && fence.counter != held_token {
+            return Response::Ours { token: fence.counter, expires_in: remaining };
         }
-        fence.counter = fence.counter.max(held);
-        if fence.counter == held && matches!(mode, TouchMode::Extend | TouchMode::Heal) {
-            fence.state = Progress::Held;
+        fence.counter = fence.counter.max(held_token);
+        if fence.counter == held_token && matches!(mode, TouchMode::Extend | TouchMode::Heal) {
+            fence.state = AttemptState::Held;
         }
         // As the lock's own expiry, the counter's is never shortened.
-        let known = names.fence.and_then(|fence| self.fences.get(fence)).map(|(_, end)| *end);
-        let counted_until = (now + names.retention).max(known.unwrap_or(now));
-        self.take(names, ttl.max(left), fence, counted_until, now);
+        let fence_expiry =
+            target.fence.and_then(|fence| self.fences.get(fence)).map(|(_, expiry)| *expiry);
+        let fence_until = (now + target.retention).max(fence_expiry.unwrap_or(now));
+        self.store_lock(target, ttl.max(remaining), fence, fence_until, now);
         match held_until {
             Some(_) => Response::Ours { token: fence.counter, expires_in: ttl },
             None => Response::Granted { token: fence.counter },
         }
     }
 
-    fn release(&mut self, names: Names<'_>, keep: Option<Keep>, now: Instant) -> ReleaseReply {
-        let StoredFence { counter, .. } = self.fence(names);
-        let is_this = self.is_this(names);
-        let is_done_by_it = self.is_done_by(names);
-        match (self.locks.get_mut(names.lock), keep) {
-            (Some(_), Some(keep)) if is_done_by_it && keep.mark == Mark::Done => {
+    fn release(
+        &mut self,
+        target: LockTarget<'_>,
+        keep: Option<Keep>,
+        now: Instant,
+    ) -> ReleaseReply {
+        let StoredFence { counter, .. } = self.fence(target);
+        let is_same_attempt = self.is_same_attempt(target);
+        let already_done = self.is_marked_done(target);
+        match (self.locks.get_mut(target.lock), keep) {
+            (Some(_), Some(keep)) if already_done && keep.mark == Mark::Done => {
                 return ReleaseReply::Deleted;
             }
-            (Some(_), _) if !is_this => return ReleaseReply::NotOurs { counter },
-            (Some((value, end)), Some(Keep { duration: time, mark })) => {
-                let ends = now + Duration::from_millis(millis(time));
-                (*value, *end) = (names.owner.marked(mark), ends);
+            (Some(_), _) if !is_same_attempt => return ReleaseReply::NotOurs { counter },
+            (Some((value, expiry)), Some(Keep { duration: time, mark })) => {
+                let new_expiry = now + Duration::from_millis(millis(time));
+                (*value, *expiry) = (target.owner.marked(mark), new_expiry);
             }
-            (found, _) => drop(found.is_some().then(|| self.locks.remove(names.lock))),
+            (found, _) => drop(found.is_some().then(|| self.locks.remove(target.lock))),
         }
-        if let Some((fence, _)) = names.fence.and_then(|fence| self.fences.get_mut(fence))
-            && !names.id.is_empty()
+        if let Some((fence, _)) = target.fence.and_then(|fence| self.fences.get_mut(fence))
+            && !target.id.is_empty()
         {
-            fence.id = names.id;
-            fence.state = Progress::Ended;
+            fence.id = target.id;
+            fence.state = AttemptState::Ended;
         }
-        if is_this { ReleaseReply::Deleted } else { ReleaseReply::Gone { counter } }
+        if is_same_attempt { ReleaseReply::Deleted } else { ReleaseReply::Gone { counter } }
     }
 
-    fn look(&self, names: Names<'_>, now: Instant) -> KeyState {
-        let found = self.locks.get(names.lock);
-        let fence = self.fence(names);
+    fn inspect(&self, target: LockTarget<'_>, now: Instant) -> KeyState {
+        let found = self.locks.get(target.lock);
+        let fence = self.fence(target);
         KeyState {
             value: found.map(|(value, _)| value.clone()),
-            expires_in: found.map(|(_, end)| *end - now),
+            expires_in: found.map(|(_, expiry)| *expiry - now),
             token: fence.counter,
             id: fence.id,
-            is_held: !fence.id.is_empty() && fence.state == Progress::Held,
+            is_held: !fence.id.is_empty() && fence.state == AttemptState::Held,
         }
     }
 
-    fn take(
+    fn store_lock(
         &mut self,
-        names: Names<'_>,
+        target: LockTarget<'_>,
         ttl: Duration,
         fence: StoredFence,
-        counted_until: Instant,
+        fence_until: Instant,
         now: Instant,
     ) {
-        let end = now + Duration::from_millis(millis(ttl));
-        self.locks.insert(names.lock.to_owned(), (names.owner.clone(), end));
-        if let Some(name) = names.fence {
-            self.fences.insert(name.to_owned(), (fence, counted_until));
+        let expiry = now + Duration::from_millis(millis(ttl));
+        self.locks.insert(target.lock.to_owned(), (target.owner.clone(), expiry));
+        if let Some(name) = target.fence {
+            self.fences.insert(name.to_owned(), (fence, fence_until));
         }
         if self.fences.len() + self.locks.len() >= self.next_sweep {
-            self.fences.retain(|_, (_, end)| *end > now);
-            self.locks.retain(|_, (_, end)| *end > now);
+            self.fences.retain(|_, (_, expiry)| *expiry > now);
+            self.locks.retain(|_, (_, expiry)| *expiry > now);
             self.next_sweep = 64.max(2 * (self.fences.len() + self.locks.len()));
         }
     }
 
     /// Whether there is a lock, and it is this very attempt's.
-    fn is_this(&self, names: Names<'_>) -> bool {
-        let found = self.locks.get(names.lock);
-        found.is_some_and(|(value, _)| value == names.owner) && self.fence(names).id == names.id
+    fn is_same_attempt(&self, target: LockTarget<'_>) -> bool {
+        let found = self.locks.get(target.lock);
+        found.is_some_and(|(value, _)| value == target.owner) && self.fence(target).id == target.id
     }
 
     /// Whether the key is done, by this very attempt.
-    fn is_done_by(&self, names: Names<'_>) -> bool {
-        let done = names.owner.marked(Mark::Done);
-        let found = self.locks.get(names.lock);
-        found.is_some_and(|(value, _)| *value == done) && self.fence(names).id == names.id
+    fn is_marked_done(&self, target: LockTarget<'_>) -> bool {
+        let done = target.owner.marked(Mark::Done);
+        let found = self.locks.get(target.lock);
+        found.is_some_and(|(value, _)| *value == done) && self.fence(target).id == target.id
     }
 
     /// Whether this very attempt was released here last.
-    fn has_ended(&self, names: Names<'_>) -> bool {
-        let fence = self.fence(names);
-        fence.id == names.id && !fence.id.is_empty() && fence.state == Progress::Ended
+    fn has_ended(&self, target: LockTarget<'_>) -> bool {
+        let fence = self.fence(target);
+        fence.id == target.id && !fence.id.is_empty() && fence.state == AttemptState::Ended
     }
 
     /// Whose the lock is instead.
-    fn refusal(&self, names: Names<'_>, now: Instant) -> Response {
-        let id = self.fence(names).id.to_hex();
-        self.locks.get(names.lock).map_or(Response::Gone, |(value, end)| Response::Refused {
-            expires_in: Some(*end - now),
+    fn conflict(&self, target: LockTarget<'_>, now: Instant) -> Response {
+        let id = self.fence(target).id.to_hex();
+        self.locks.get(target.lock).map_or(Response::Gone, |(value, expiry)| Response::Refused {
+            expires_in: Some(*expiry - now),
             holder: [value.as_str(), " ", &id].concat(),
             name: value.holder().map(str::to_owned),
             conflict: match value.mark() {
-                _ if value == names.owner => Conflict::SameOwner,
+                _ if value == target.owner => Conflict::SameOwner,
                 Some(Mark::Done) => Conflict::Done,
                 _ => Conflict::OtherOwner,
             },
         })
     }
 
-    fn fence(&self, names: Names<'_>) -> StoredFence {
-        let none = StoredFence { counter: 0, id: AttemptId::EMPTY, state: Progress::Begun };
-        let found = names.fence.and_then(|fence| self.fences.get(fence));
-        found.map_or(none, |(fence, _)| *fence)
+    fn fence(&self, target: LockTarget<'_>) -> StoredFence {
+        let empty = StoredFence { counter: 0, id: AttemptId::EMPTY, state: AttemptState::Started };
+        let found = target.fence.and_then(|fence| self.fences.get(fence));
+        found.map_or(empty, |(fence, _)| *fence)
     }
 
     fn expire(&mut self, lock: &str, fence: Option<&str>, now: Instant) {
-        if self.locks.get(lock).is_some_and(|(_, end)| *end <= now) {
+        if self.locks.get(lock).is_some_and(|(_, expiry)| *expiry <= now) {
             self.locks.remove(lock);
         }
         if let Some(fence) = fence
-            && self.fences.get(fence).is_some_and(|(_, end)| *end <= now)
+            && self.fences.get(fence).is_some_and(|(_, expiry)| *expiry <= now)
         {
             self.fences.remove(fence);
         }

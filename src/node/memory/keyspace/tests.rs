@@ -12,53 +12,57 @@ const JUST_BEFORE: Duration = Duration::from_micros(60 * 60 * 1_000_000 - 1);
 const TODAY: Duration = Duration::from_secs(1_795_000_000);
 
 /// A lock that is taken and released with a proposal, and the token that came of it.
-fn token(kept: &mut Kept, proposal: Duration, now: Instant) -> u64 {
+fn token(keyspace: &mut Keyspace, proposal: Duration, now: Instant) -> u64 {
     let owner = OwnerToken::random();
     let id = AttemptId::EMPTY;
-    let names =
-        Names { lock: "k", fence: Some("{k}:fence"), retention: RETENTION, owner: &owner, id };
+    let target =
+        LockTarget { lock: "k", fence: Some("{k}:fence"), retention: RETENTION, owner: &owner, id };
     let proposal = u64::try_from(proposal.as_micros()).unwrap();
     let ttl = Duration::from_secs(30);
-    let Response::Granted { token } = kept.answer(names, Command::Acquire { ttl, proposal }, now)
+    let Response::Granted { token } =
+        keyspace.execute(target, Command::Acquire { ttl, proposal }, now)
     else {
         panic!("the lock is free");
     };
     let release = Command::Release { release_id: Some(token), keep: None };
-    assert_eq!(kept.answer(names, release, now), Response::Released(ReleaseReply::Deleted));
+    assert_eq!(keyspace.execute(target, release, now), Response::Released(ReleaseReply::Deleted));
     token
 }
 
 /// Two locks of one key, `apart` on the node's clock. The clock of whoever takes the second is `behind`.
-fn grows(apart: Duration, behind: Duration) -> bool {
-    let (mut kept, now) = (Kept::default(), Instant::now());
-    let first = token(&mut kept, TODAY, now);
-    let later = (TODAY + apart).checked_sub(behind).unwrap();
-    token(&mut kept, later, now + apart) > first
+fn token_increases(interval: Duration, clock_lag: Duration) -> bool {
+    let (mut keyspace, now) = (Keyspace::default(), Instant::now());
+    let first = token(&mut keyspace, TODAY, now);
+    let later = (TODAY + interval).checked_sub(clock_lag).unwrap();
+    token(&mut keyspace, later, now + interval) > first
 }
 
 #[test]
 fn tokens_grow_whatever_the_clocks_say_as_long_as_the_counter_is_kept() {
-    for behind in [Duration::ZERO, RETENTION, 5 * RETENTION] {
-        assert!(grows(JUST_BEFORE, behind), "{behind:?}");
+    for clock_lag in [Duration::ZERO, RETENTION, 5 * RETENTION] {
+        assert!(token_increases(JUST_BEFORE, clock_lag), "{clock_lag:?}");
     }
 }
 
 /// The limit of what tokens promise: see `fencing_retention`.
 #[test]
 fn tokens_grow_over_a_counter_that_has_gone_unless_clocks_differ_by_the_retention() {
-    assert!(grows(RETENTION, Duration::ZERO));
-    assert!(grows(RETENTION, JUST_BEFORE));
-    assert!(!grows(RETENTION, RETENTION), "the same token twice");
-    assert!(!grows(RETENTION, RETENTION + MICROSECOND));
-    assert!(grows(2 * RETENTION, RETENTION + MICROSECOND), "what counts is the time between");
+    assert!(token_increases(RETENTION, Duration::ZERO));
+    assert!(token_increases(RETENTION, JUST_BEFORE));
+    assert!(!token_increases(RETENTION, RETENTION), "the same token twice");
+    assert!(!token_increases(RETENTION, RETENTION + MICROSECOND));
+    assert!(
+        token_increases(2 * RETENTION, RETENTION + MICROSECOND),
+        "what counts is the time between"
+    );
 }
 
 #[test]
 fn each_use_keeps_the_counter_anew() {
-    let (mut kept, now) = (Kept::default(), Instant::now());
+    let (mut keyspace, now) = (Keyspace::default(), Instant::now());
     let mut last = 0;
     for uses in 0..4 {
-        let next = token(&mut kept, TODAY, now + uses * (JUST_BEFORE));
+        let next = token(&mut keyspace, TODAY, now + uses * (JUST_BEFORE));
         assert!(next > last, "the clock stands still, but the counter is kept");
         last = next;
     }
