@@ -6,7 +6,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::Instant;
 use tracing::Span;
 
-use super::attempt::{LockSpec, Refusal};
+use super::attempt::{AttemptError, LockSpec};
 use crate::{
     claim::{
         command::{Command, Identity, KeyState, Response, TouchMode},
@@ -15,7 +15,7 @@ use crate::{
         wait::Condition,
     },
     engine::{
-        Keeper,
+        Engine,
         claim_guard::{ClaimGuard, Grant},
     },
     error::{Error, Result},
@@ -25,14 +25,14 @@ use crate::{
 
 /// An owner's lock, as a majority has it.
 #[derive(Clone, Copy, Debug)]
-struct Seen {
+struct ExistingLock {
     token: u64,
     id: AttemptId,
     /// Whether some guard holds it, and has this very token.
     is_held: bool,
 }
 
-impl Seen {
+impl ExistingLock {
     fn is_same_as(self, other: &Self) -> bool {
         (self.token, self.id) == (other.token, other.id)
     }
@@ -43,66 +43,71 @@ impl Seen {
 ///
 /// The owner on a majority proves nothing: different attempts of the owner may have the nodes, and may even have been
 /// granted the same counter there. Only one attempt can have a majority beside one id.
-async fn look(
-    keeper: &Keeper,
+async fn find_existing(
+    engine: &Engine,
     key: &Arc<Key>,
     owner: &OwnerToken,
-    until: Option<Instant>,
-) -> Result<Option<Seen>> {
-    let nodes = &keeper.quorum;
-    let quorum = keeper.quorum.needed();
-    let began = clock::now();
-    let whose = Identity { key: key.clone(), owner: owner.clone(), id: AttemptId::EMPTY };
-    let look = async |node| (node, nodes.client(node).execute(&whose, Command::Inspect).await);
-    let mut looks: FuturesUnordered<_> = (0..nodes.len()).map(look).collect();
+    deadline: Option<Instant>,
+) -> Result<Option<ExistingLock>> {
+    let nodes = &engine.quorum;
+    let quorum = engine.quorum.needed();
+    let started = clock::now();
+    let identity = Identity { key: key.clone(), owner: owner.clone(), id: AttemptId::EMPTY };
+    let inspect_node =
+        async |node| (node, nodes.client(node).execute(&identity, Command::Inspect).await);
+    let mut replies: FuturesUnordered<_> = (0..nodes.len()).map(inspect_node).collect();
     let mut ours = Vec::new();
-    let mut shortage = RoundSummary::new(nodes.len());
-    let mut silent: SmallList<usize> = (0..nodes.len()).collect();
-    while let Some((node, answer)) = nodes.attend(looks.next(), until).await.flatten() {
-        silent.retain(|silent| *silent != node);
+    let mut summary = RoundSummary::new(nodes.len());
+    let mut pending: SmallList<usize> = (0..nodes.len()).collect();
+    while let Some((node, response)) =
+        nodes.wait_checking_timeouts(replies.next(), deadline).await.flatten()
+    {
+        pending.retain(|pending| *pending != node);
         let Some(Response::Inspected(KeyState { value, token, id, is_held, .. })) =
-            shortage.record(answer)
+            summary.record(response)
         else {
             continue;
         };
         if value.as_ref() == Some(owner) {
-            ours.push(Seen { token, id, is_held });
+            ours.push(ExistingLock { token, id, is_held });
         }
-        let alike = most_alike(&ours);
-        if alike.len() >= quorum {
-            let is_held = alike.iter().any(|seen| seen.is_held);
-            return Ok(Some(Seen { is_held, ..alike[0] }));
+        let matching = largest_matching_group(&ours);
+        if matching.len() >= quorum {
+            let is_held = matching.iter().any(|existing| existing.is_held);
+            return Ok(Some(ExistingLock { is_held, ..matching[0] }));
         }
-        if shortage.reached - alike.len() > nodes.len() - quorum {
+        if summary.reached - matching.len() > nodes.len() - quorum {
             return Ok(None);
         }
     }
-    let waited = clock::now() - began;
-    for node in silent {
+    let waited = clock::now() - started;
+    for node in pending {
         // None that is silent is waited for any longer.
-        let _blamed = shortage.record::<()>(Err(nodes.node(node).timeout_error(waited)));
+        let _timed_out = summary.record::<()>(Err(nodes.node(node).timeout_error(waited)));
     }
-    Err(shortage.into_error(&key.name))
+    Err(summary.into_error(&key.name))
 }
 
-fn most_alike(seen: &[Seen]) -> Vec<Seen> {
-    seen.iter()
-        .map(|one| -> Vec<Seen> {
-            seen.iter().copied().filter(|other| other.is_same_as(one)).collect()
+fn largest_matching_group(locks: &[ExistingLock]) -> Vec<ExistingLock> {
+    locks
+        .iter()
+        .map(|one| -> Vec<ExistingLock> {
+            locks.iter().copied().filter(|other| other.is_same_as(one)).collect()
         })
         .max_by_key(Vec::len)
         .unwrap_or_default()
 }
 
 /// Which attempt of the owner's has this fencing token, for a ticket that does not say.
-async fn attempt_of(
-    keeper: &Keeper,
+async fn find_attempt_id(
+    engine: &Engine,
     key: &Arc<Key>,
     owner: &OwnerToken,
     token: u64,
 ) -> Result<AttemptId> {
-    let seen = look(keeper, key, owner, None).await?.filter(|seen| seen.token == token);
-    seen.map(|seen| seen.id).ok_or_else(|| Error::NotHeld { key: key.name.to_string() })
+    let existing =
+        find_existing(engine, key, owner, None).await?.filter(|existing| existing.token == token);
+    existing.map(|existing| existing.id).ok_or_else(|| Error::NotHeld { key: key.name.to_string() })
 }
 
 /// Whether an owner's lock can be shared.
@@ -112,31 +117,31 @@ async fn attempt_of(
 ///   those who had joined it. The mark is written only beside the token of a guard, so that one node is enough to tell.
 ///   A random owner's attempt has no id and no mark: a caller who uses its text knows what that means.
 /// - A lock that is being released here is about to end for everybody who shares it.
-fn may_be_joined(keeper: &Keeper, key: &Key, owner: &OwnerToken, seen: &Seen) -> bool {
-    let Seen { token, id, is_held } = *seen;
-    token > 0 && (is_held || id.is_empty()) && !keeper.ledger.is_being_released(key, owner, id)
+fn can_join(engine: &Engine, key: &Key, owner: &OwnerToken, existing: &ExistingLock) -> bool {
+    let ExistingLock { token, id, is_held } = *existing;
+    token > 0 && (is_held || id.is_empty()) && !engine.registry.is_being_released(key, owner, id)
 }
 
 /// Extends the lock that an owner holds already. `None`: it holds none that can be shared.
 pub(crate) async fn join(
-    keeper: &Arc<Keeper>,
+    engine: &Arc<Engine>,
     spec: &LockSpec,
     owner: &OwnerToken,
-    until: Option<Instant>,
-) -> Result<Option<ClaimGuard>, Refusal> {
-    let seen = match look(keeper, &spec.key, owner, until).await {
-        Ok(seen) => seen.filter(|seen| may_be_joined(keeper, &spec.key, owner, seen)),
-        Err(error) if until.is_some_and(|until| until <= Instant::now()) => {
+    deadline: Option<Instant>,
+) -> Result<Option<ClaimGuard>, AttemptError> {
+    let existing = match find_existing(engine, &spec.key, owner, deadline).await {
+        Ok(existing) => existing.filter(|existing| can_join(engine, &spec.key, owner, existing)),
+        Err(error) if deadline.is_some_and(|deadline| deadline <= Instant::now()) => {
             return Err(error.into());
         }
         // The attempt that follows tells what is wrong with the nodes.
         Err(_) => None,
     };
-    let Some(Seen { token, id, .. }) = seen else { return Ok(None) };
-    let offer = ClaimOptions::new(Origin::Adopted, spec.renewal.clone(), spec.label);
-    let claim_guard = keeper.arm(spec.key.clone(), owner.clone(), id, offer)?;
-    let grant = Grant { token, ttl: spec.ttl, began: clock::now() };
-    match adopt(claim_guard, grant, &spec.caller, until).await {
+    let Some(ExistingLock { token, id, .. }) = existing else { return Ok(None) };
+    let options = ClaimOptions::new(Origin::Adopted, spec.renewal.clone(), spec.label);
+    let claim_guard = engine.arm(spec.key.clone(), owner.clone(), id, options)?;
+    let grant = Grant { token, ttl: spec.ttl, started: clock::now() };
+    match adopt(claim_guard, grant, &spec.caller, deadline).await {
         Ok(claim_guard) => Ok(Some(claim_guard)),
         Err(Error::NotHeld { .. }) => Ok(None),
         Err(error) => Err(error.into()),
@@ -144,27 +149,27 @@ pub(crate) async fn join(
 }
 
 /// Takes a ticket's lock over.
-pub(crate) async fn redeem(keeper: &Arc<Keeper>, ticket: LockTicket) -> Result<ClaimGuard> {
+pub(crate) async fn adopt_ticket(engine: &Arc<Engine>, ticket: LockTicket) -> Result<ClaimGuard> {
     let LockTicket { key, owner_token, fencing_token, ttl, attempt } = ticket;
-    let fencing = keeper.settings.fencing(fencing_token.is_none());
-    let key = Arc::new(keeper.key(key, fencing)?);
-    keeper.settings.check_ttl(ttl)?;
-    keeper.check_runtime()?;
-    keeper.check_open()?;
-    keeper.start();
+    let fencing = engine.settings.fencing(fencing_token.is_none());
+    let key = Arc::new(engine.key(key, fencing)?);
+    engine.settings.check_ttl(ttl)?;
+    engine.check_runtime()?;
+    engine.check_open()?;
+    engine.ensure_task();
     let token = fencing_token.get();
     let attempt = match attempt {
         Some(attempt) => attempt,
         // What would tell lies beside a counter, and a random owner has one lock only.
         None if fencing_token.is_none() && owner_token.looks_random() => AttemptId::EMPTY,
         None => {
-            let fenced = keeper.key(key.name.to_string(), keeper.settings.fencing(false))?;
-            attempt_of(keeper, &Arc::new(fenced), &owner_token, token).await?
+            let fenced = engine.key(key.name.to_string(), engine.settings.fencing(false))?;
+            find_attempt_id(engine, &Arc::new(fenced), &owner_token, token).await?
         }
     };
-    let grant = Grant { token, ttl, began: clock::now() };
-    let offer = ClaimOptions::new(Origin::Adopted, None, None);
-    let claim_guard = keeper.arm(key, owner_token, attempt, offer)?;
+    let grant = Grant { token, ttl, started: clock::now() };
+    let options = ClaimOptions::new(Origin::Adopted, None, None);
+    let claim_guard = engine.arm(key, owner_token, attempt, options)?;
     adopt(claim_guard, grant, &Span::current(), None).await
 }
 
@@ -176,26 +181,27 @@ async fn adopt(
     claim_guard: ClaimGuard,
     grant: Grant,
     caller: &Span,
-    until: Option<Instant>,
+    deadline: Option<Instant>,
 ) -> Result<ClaimGuard> {
-    let keeper = claim_guard.keeper();
+    let engine = claim_guard.engine();
     let claim = claim_guard.claim();
-    let nodes = &keeper.quorum;
+    let nodes = &engine.quorum;
     let sent = clock::now();
     claim.raise_max_expiry(sent, grant.ttl);
-    let proof = Command::Touch { ttl: Some(grant.ttl), token: grant.token, mode: TouchMode::Adopt };
-    let round = nodes.ask(claim, 0..nodes.len(), proof, sent);
-    if !nodes.hear(claim, Condition::Confirmed { round }, until).await {
+    let command =
+        Command::Touch { ttl: Some(grant.ttl), token: grant.token, mode: TouchMode::Adopt };
+    let round = nodes.send_round(claim, 0..nodes.len(), command, sent);
+    if !nodes.wait_for(claim, Condition::Confirmed { round }, deadline).await {
         let waited = clock::now() - sent;
         claim.time_out_pending(|node| nodes.node(node).timeout_error(waited));
     }
-    let (confirmed, refused, shortage) =
+    let (confirmed, refused, summary) =
         claim.read(|state| (state.confirmed(round), state.refused(round), state.summary(round)));
     if confirmed < nodes.needed() {
         if refused > nodes.len() - nodes.needed() {
             return Err(Error::NotHeld { key: claim.key().to_owned() });
         }
-        return Err(shortage.into_error(claim.key()));
+        return Err(summary.into_error(claim.key()));
     }
     if let Err(error) = claim_guard.hold(grant, caller) {
         claim_guard.disarm();
@@ -213,11 +219,15 @@ mod tests {
     #[test]
     fn only_one_attempt_under_one_token_makes_a_majority() {
         let [one, other] = [(); 2].map(|()| AttemptId::random());
-        let seen = |token, id| Seen { token, id, is_held: false };
-        assert_eq!(most_alike(&[seen(7, one), seen(7, other), seen(8, one)]).len(), 1);
-        let alike = most_alike(&[seen(7, one), seen(7, other), seen(7, other)]);
-        assert!(alike.len() == 2 && alike[0].id == other);
-        assert!(most_alike(&[]).is_empty());
+        let existing = |token, id| ExistingLock { token, id, is_held: false };
+        assert_eq!(
+            largest_matching_group(&[existing(7, one), existing(7, other), existing(8, one)]).len(),
+            1
+        );
+        let matching =
+            largest_matching_group(&[existing(7, one), existing(7, other), existing(7, other)]);
+        assert!(matching.len() == 2 && matching[0].id == other);
+        assert!(largest_matching_group(&[]).is_empty());
     }
 
     #[tokio::test]
@@ -225,22 +235,22 @@ mod tests {
         let manager = LockManager::in_memory();
         let guard = manager.lock("k").await.unwrap();
         let Identity { key, owner, .. } = &guard.claim().identity;
-        let may_be_joined = |token, id, is_held| {
-            may_be_joined(manager.keeper(), key, owner, &Seen { token, id, is_held })
+        let can_join = |token, id, is_held| {
+            can_join(manager.keeper(), key, owner, &ExistingLock { token, id, is_held })
         };
         let id = AttemptId::random();
-        assert!(may_be_joined(1, id, true) && may_be_joined(1, AttemptId::EMPTY, false));
-        assert!(!may_be_joined(0, id, true) && !may_be_joined(0, AttemptId::EMPTY, false));
-        assert!(!may_be_joined(1, id, false));
+        assert!(can_join(1, id, true) && can_join(1, AttemptId::EMPTY, false));
+        assert!(!can_join(0, id, true) && !can_join(0, AttemptId::EMPTY, false));
+        assert!(!can_join(1, id, false));
         // Nobody must share what is about to end.
         let id = guard.claim().identity.id;
-        assert!(may_be_joined(1, id, true));
+        assert!(can_join(1, id, true));
         guard.claim().withdraw();
-        assert!(!may_be_joined(1, id, true) && may_be_joined(1, AttemptId::random(), true));
-        let seen = Seen { token: 1, id, is_held: true };
+        assert!(!can_join(1, id, true) && can_join(1, AttemptId::random(), true));
+        let existing = ExistingLock { token: 1, id, is_held: true };
         let other = manager.lock("other").await.unwrap();
         let other = &other.claim().identity.key;
-        assert!(super::may_be_joined(manager.keeper(), other, owner, &seen));
+        assert!(super::can_join(manager.keeper(), other, owner, &existing));
     }
 
     #[tokio::test]

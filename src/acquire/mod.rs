@@ -16,18 +16,18 @@ use tokio::time::{Instant, sleep_until};
 use tracing::{Instrument, Span};
 
 use self::{
-    attempt::{AskOrder, LockSpec, Refusal},
-    policy::{Limits, Pause, Rivals},
+    attempt::{AttemptError, Fanout, LockSpec},
+    policy::{Limits, Sleep, WaitPolicy},
 };
 use crate::{
     acquire::{
-        any::{AnyOf, Tactics},
+        any::{AnyOf, AttemptParams},
         attempt::attempt,
     },
     engine::{
-        Keeper,
+        Engine,
         claim_guard::ClaimGuard,
-        queue::{Event, LocalHolder, Place, Signal, Signals, queue_name},
+        queue::{Event, LocalHolder, QueueGuard, Signal, SignalCounts, queue_name},
         quorum::Subscriptions,
     },
     error::{Error, Result},
@@ -38,22 +38,22 @@ use crate::{
 };
 
 /// How long to trust that nothing has happened unheard.
-const SAFETY_LOOK: Duration = Duration::from_millis(1_800);
+const FALLBACK_POLL_INTERVAL: Duration = Duration::from_millis(1_800);
 
 /// Takes the lock, waiting for it in the local queue. Dropping the future leaves no lock behind.
 ///
 /// With `any` it takes any of these keys, of which that of the `spec` is one.
 pub(crate) fn acquire(
-    keeper: Arc<Keeper>,
+    engine: Arc<Engine>,
     spec: LockSpec,
     any: Option<AnyOf>,
     limits: Limits,
 ) -> impl Future<Output = Result<ClaimGuard>> + Send {
-    let mut acquire = Acquire::new(keeper, spec, any, limits);
+    let mut acquire = Acquire::new(engine, spec, any, limits);
     // No `async fn`: that would keep the arguments beside what is made of them, for each of thousands who wait.
     async move {
         let result = acquire.run().await;
-        acquire.record.finish(result.as_ref().err());
+        acquire.metrics.finish(result.as_ref().err());
         result
     }
 }
@@ -70,45 +70,45 @@ pub(crate) fn attempt_span(spec: &LockSpec, attempt: u32) -> Span {
 }
 
 struct Acquire {
-    keeper: Arc<Keeper>,
+    engine: Arc<Engine>,
     /// Of several keys that would do, it has the one that the last refusal has named.
     spec: LockSpec,
     any: Option<AnyOf>,
     /// The name of the queue in which it stands or may come to stand.
     queue: Arc<str>,
     limits: Limits,
-    record: AcquireMetrics,
+    metrics: AcquireMetrics,
     deadline: Option<Instant>,
-    tries: Tries,
-    rivals: Rivals,
+    history: AttemptHistory,
+    policy: WaitPolicy,
     /// There once it has to wait.
     subscriptions: Option<Subscriptions>,
 }
 
 /// What came of the attempts so far.
 #[derive(Default)]
-struct Tries {
+struct AttemptHistory {
     /// Rounds in a row that no majority answered.
-    outages: u32,
+    outage_streak: u32,
     /// Rounds in a row that took too long.
-    late: u32,
-    last: Option<Box<Error>>,
+    late_streak: u32,
+    last_error: Option<Box<Error>>,
     /// It stood behind others, so that an attempt of theirs may have told what this one's first would.
-    has_stood: bool,
+    was_queued: bool,
 }
 
 impl Acquire {
-    fn new(keeper: Arc<Keeper>, spec: LockSpec, any: Option<AnyOf>, limits: Limits) -> Self {
+    fn new(engine: Arc<Engine>, spec: LockSpec, any: Option<AnyOf>, limits: Limits) -> Self {
         Self {
-            deadline: limits.wait_timeout.and_then(|wait| limits.began.checked_add(wait)),
-            record: AcquireMetrics::start(spec.label),
+            deadline: limits.wait_timeout.and_then(|wait| limits.started.checked_add(wait)),
+            metrics: AcquireMetrics::start(spec.label),
             queue: queue_name(any.as_ref().map_or_else(|| from_ref(&spec.key), AnyOf::keys)),
-            keeper,
+            engine,
             spec,
             any,
             limits,
-            tries: Tries::default(),
-            rivals: Rivals::default(),
+            history: AttemptHistory::default(),
+            policy: WaitPolicy::default(),
             subscriptions: None,
         }
     }
@@ -117,39 +117,49 @@ impl Acquire {
     async fn run(&mut self) -> Result<ClaimGuard> {
         if self.is_last_attempt() {
             // A request that does not wait does not queue.
-            return self.attempt(None).await?.map_err(|refusal| self.give_up(refusal));
+            return self.attempt(None).await?.map_err(|failure| self.give_up(failure));
         }
         let _waiting = WaiterGauge::start(self.spec.label);
-        let place = self.keeper.queues.stand(&self.queue, self.keys());
+        let queue_guard = self.engine.queues.enqueue(&self.queue, self.keys());
         // It is read before each attempt, so that no release after that is missed.
-        let mut seen = place.arrival;
-        if !place.is_first {
-            if !self.spec.joins {
-                Box::pin(self.stand(&place)).await?;
-            } else if let Some(claim_guard) = Box::pin(self.stand_as_owner(&place)).await? {
-                return Ok(self.leave(place, seen, claim_guard));
+        let mut seen = queue_guard.initial_counts;
+        if !queue_guard.is_first {
+            if !self.spec.join_existing {
+                Box::pin(self.wait_for_turn(&queue_guard)).await?;
+            } else if let Some(claim_guard) =
+                Box::pin(self.wait_for_turn_or_join(&queue_guard)).await?
+            {
+                return Ok(self.leave(queue_guard, seen, claim_guard));
             }
-            seen = place.news();
+            seen = queue_guard.signal_counts();
         }
         loop {
-            let pause = match self.attempt(Some(&place)).await? {
-                Ok(claim_guard) => return Ok(self.leave(place, seen, claim_guard)),
-                Err(refusal) => self.pause_after(refusal)?,
+            let sleep = match self.attempt(Some(&queue_guard)).await? {
+                Ok(claim_guard) => return Ok(self.leave(queue_guard, seen, claim_guard)),
+                Err(failure) => self.next_sleep(failure)?,
             };
-            Box::pin(self.sleep(&place, seen, pause)).await?;
+            Box::pin(self.sleep(&queue_guard, seen, sleep)).await?;
             // A waiter that stood aside may have come back in front of this one.
-            if !place.has_happened(Event::Turn) {
-                Box::pin(self.stand(&place)).await?;
+            if !queue_guard.is_ready(Event::Turn) {
+                Box::pin(self.wait_for_turn(&queue_guard)).await?;
             }
-            seen = place.news();
+            seen = queue_guard.signal_counts();
         }
     }
 
     /// Leaves the queue with the lock, and tells the next that there is no use in asking for it.
-    fn leave(&self, place: Place, seen: Signals, claim_guard: ClaimGuard) -> ClaimGuard {
+    fn leave(
+        &self,
+        queue_guard: QueueGuard,
+        seen: SignalCounts,
+        claim_guard: ClaimGuard,
+    ) -> ClaimGuard {
         // Others of several keys may be free.
         if self.keys().len() == 1 {
-            place.leave_to(LocalHolder { until: claim_guard.claim().max_expiry(), seen });
+            queue_guard.leave_as_holder(LocalHolder {
+                max_expiry: claim_guard.claim().max_expiry(),
+                seen,
+            });
         }
         claim_guard
     }
@@ -158,147 +168,180 @@ impl Acquire {
         self.any.as_ref().map_or_else(|| from_ref(&self.spec.key), AnyOf::keys)
     }
 
-    fn listen(&mut self) {
+    fn subscribe(&mut self) {
         match &self.subscriptions {
-            Some(subscriptions) => subscriptions.keep_up(),
-            None => self.subscriptions = Some(self.keeper.quorum.listen(self.keys())),
+            Some(subscriptions) => subscriptions.ensure_task(),
+            None => self.subscriptions = Some(self.engine.quorum.subscribe(self.keys())),
         }
     }
 
     /// Makes an attempt that ends in time.
-    async fn attempt(&mut self, place: Option<&Place>) -> Result<Result<ClaimGuard, Refusal>> {
-        self.keeper.check_open()?;
-        let number = self.record.attempts + 1;
-        let ask_order = self.ask_order();
-        let began = Instant::now();
-        let until = self.attempt_ends();
+    async fn attempt(
+        &mut self,
+        queue_guard: Option<&QueueGuard>,
+    ) -> Result<Result<ClaimGuard, AttemptError>> {
+        self.engine.check_open()?;
+        let number = self.metrics.attempts + 1;
+        let fanout = self.fanout();
+        let started = Instant::now();
+        let deadline = self.attempt_deadline();
         let mut outcome = if let Some(any) = &self.any {
-            let tactics = Tactics { number, ask_order, until, place };
-            Box::pin(any.attempt(&self.keeper, &self.spec, tactics)).await
+            let params = AttemptParams { number, fanout, deadline, queue_guard };
+            Box::pin(any.attempt(&self.engine, &self.spec, params)).await
         } else {
             let span = attempt_span(&self.spec, number);
-            Box::pin(attempt(&self.keeper, &self.spec, ask_order, until).instrument(span)).await
+            Box::pin(attempt(&self.engine, &self.spec, fanout, deadline).instrument(span)).await
         };
-        if let Err(refusal) = &mut outcome {
-            if let Some(key) = self.any.as_ref().and_then(|any| any.named_by(&refusal.error)) {
+        if let Err(failure) = &mut outcome {
+            if let Some(key) = self.any.as_ref().and_then(|any| any.key_for_error(&failure.error)) {
                 self.spec.key = key.clone();
             }
             // Of several keys, each attempt may name another, while the same one is blocked every time.
-            let blocker = refusal.blocker.take().filter(|_| self.any.is_none());
-            self.rivals.note_blocker(blocker, ask_order, began);
+            let blocker = failure.blocker.take().filter(|_| self.any.is_none());
+            self.policy.record_blocker(blocker, fanout, started);
         }
         Ok(outcome)
     }
 
-    fn ask_order(&self) -> AskOrder {
+    fn fanout(&self) -> Fanout {
         // No request gives up on the word of one node.
-        if !self.rivals.is_one_node_enough() || self.is_last_attempt() {
-            return AskOrder::Census;
+        if !self.policy.can_probe_first() || self.is_last_attempt() {
+            return Fanout::AllWithHealth;
         }
-        let Keeper { quorum, queues, .. } = &*self.keeper;
+        let Engine { quorum, queues, .. } = &*self.engine;
         // If too few are known to answer, all must tell whether that is an outage.
-        let is_doubtful = !quorum.is_majority_up() || queues.outage(&self.queue).is_some();
-        if is_doubtful { AskOrder::Census } else { AskOrder::OneFirst }
+        let may_be_outage = !quorum.is_majority_up() || queues.outage(&self.queue).is_some();
+        if may_be_outage { Fanout::AllWithHealth } else { Fanout::ProbeFirst }
     }
 }
 
 impl Acquire {
     /// Waits behind others, until it is worth asking. If the time is over before the first attempt, that is made all the same.
-    async fn stand(&mut self, place: &Place) -> Result<()> {
-        self.tries.has_stood = true;
-        while !place.has_happened(Event::Turn) {
-            if !self.await_event(place, Event::Turn, None).await {
-                return if self.tries.last.is_some() { Err(self.timed_out()) } else { Ok(()) };
+    async fn wait_for_turn(&mut self, queue_guard: &QueueGuard) -> Result<()> {
+        self.history.was_queued = true;
+        while !queue_guard.is_ready(Event::Turn) {
+            if !self.wait_for_event(queue_guard, Event::Turn, None).await {
+                return if self.history.last_error.is_some() {
+                    Err(self.timed_out())
+                } else {
+                    Ok(())
+                };
             }
-            self.check_patience()?;
+            self.check_outage_deadline()?;
         }
-        if let Some(holder) = place.holder() {
+        if let Some(holder) = queue_guard.holder() {
             // The waiter before this one has taken the lock, which tells as much as asking all nodes would.
-            self.rivals.asked_all = Some(Instant::now());
-            self.listen();
-            let until = clock::to_tokio(holder.until).min(Instant::now() + SAFETY_LOOK);
-            let pause = Pause { until, wake_on: &[Signal::Release, Signal::Doubt] };
-            let _in_time = self.await_signal(place, holder.seen, pause).await;
+            self.policy.last_full_round = Some(Instant::now());
+            self.subscribe();
+            let wake_at =
+                clock::to_tokio(holder.max_expiry).min(Instant::now() + FALLBACK_POLL_INTERVAL);
+            let sleep = Sleep { until: wake_at, wake_on: &[Signal::Release, Signal::Resync] };
+            let _in_time = self.wait_for_signal(queue_guard, holder.seen, sleep).await;
         }
-        self.check_patience()
+        self.check_outage_deadline()
     }
 
     /// Waits behind others for a request whose owner may hold the lock. Returns the lock if it gets it meanwhile.
     ///
     /// Those in front may wait for the end of that very lock, so the first attempt is made out of turn. One of them may also take
     /// the lock for the same owner, so the request looks for it now and then.
-    async fn stand_as_owner(&mut self, place: &Place) -> Result<Option<ClaimGuard>> {
-        let pause = match self.attempt(Some(place)).await? {
+    async fn wait_for_turn_or_join(
+        &mut self,
+        queue_guard: &QueueGuard,
+    ) -> Result<Option<ClaimGuard>> {
+        let sleep = match self.attempt(Some(queue_guard)).await? {
             Ok(claim_guard) => return Ok(Some(claim_guard)),
-            Err(refusal) => self.pause_after(refusal)?,
+            Err(failure) => self.next_sleep(failure)?,
         };
-        let mut has_turn = place.has_happened(Event::Turn);
+        let mut has_turn = queue_guard.is_ready(Event::Turn);
         while !has_turn {
-            if !self.await_event(place, Event::Turn, Some(Instant::now() + SAFETY_LOOK)).await {
+            if !self
+                .wait_for_event(
+                    queue_guard,
+                    Event::Turn,
+                    Some(Instant::now() + FALLBACK_POLL_INTERVAL),
+                )
+                .await
+            {
                 return Err(self.timed_out());
             }
-            self.check_patience()?;
-            self.keeper.check_open()?;
-            has_turn = place.has_happened(Event::Turn);
+            self.check_outage_deadline()?;
+            self.engine.check_open()?;
+            has_turn = queue_guard.is_ready(Event::Turn);
             // Only a request that counts its attempts loses something by asking as soon as it has its turn.
-            if has_turn && !pause.is_limited_delay() {
+            if has_turn && !sleep.is_limited_delay() {
                 return Ok(None);
             }
             if let Some(joined) = self.join().await {
                 return Ok(Some(joined));
             }
         }
-        self.sleep(place, place.arrival, pause).await.map(|()| None)
+        self.sleep(queue_guard, queue_guard.initial_counts, sleep).await.map(|()| None)
     }
 
     /// Joins the lock that its owner has, if there is one. What is wrong with the nodes, the head of the queue finds out.
     async fn join(&self) -> Option<ClaimGuard> {
         let owner = self.spec.owner.as_ref()?;
-        let joined = adopt::join(&self.keeper, &self.spec, owner, self.attempt_ends());
+        let joined = adopt::join(&self.engine, &self.spec, owner, self.attempt_deadline());
         Box::pin(joined).await.ok().flatten()
     }
 
     /// Sleeps after an attempt, before which it had `seen` these signals. Fails if a limit comes first.
-    async fn sleep(&mut self, place: &Place, seen: Signals, pause: Pause) -> Result<()> {
+    async fn sleep(
+        &mut self,
+        queue_guard: &QueueGuard,
+        seen: SignalCounts,
+        sleep: Sleep,
+    ) -> Result<()> {
         // A node that came back before the attempt was over has been tried.
-        let seen = seen.catch_up(Signal::Recovery, place.news());
-        if self.await_signal(place, seen, pause).await {
-            self.check_patience()
+        let seen = seen.mark_seen(Signal::Reconnected, queue_guard.signal_counts());
+        if self.wait_for_signal(queue_guard, seen, sleep).await {
+            self.check_outage_deadline()
         } else {
             Err(self.timed_out())
         }
     }
 
     /// Waits for the end of a pause. `false`: the deadline came first.
-    async fn await_signal(&mut self, place: &Place, seen: Signals, pause: Pause) -> bool {
-        let news = Event::Signals { seen, wake_on: pause.wake_on };
-        let is_in_time = self.await_event(place, news, Some(pause.until)).await;
-        if place.news().has_any(&[Signal::Notice], seen) {
-            self.rivals.note_release();
+    async fn wait_for_signal(
+        &mut self,
+        queue_guard: &QueueGuard,
+        seen: SignalCounts,
+        sleep: Sleep,
+    ) -> bool {
+        let event = Event::Signal { seen, wake_on: sleep.wake_on };
+        let is_in_time = self.wait_for_event(queue_guard, event, Some(sleep.until)).await;
+        if queue_guard.signal_counts().has_new(&[Signal::MaybeFree], seen) {
+            self.policy.on_notice();
         }
         is_in_time
     }
 
     /// Waits for something to happen, until then at the most, or until it is time to despair of an outage. `false`: the deadline
     /// came first.
-    async fn await_event(&self, place: &Place, event: Event, until: Option<Instant>) -> bool {
+    async fn wait_for_event(
+        &self,
+        queue_guard: &QueueGuard,
+        event: Event,
+        wake_at: Option<Instant>,
+    ) -> bool {
         // What has happened already must not win against a deadline that is over.
         while self.deadline.is_none_or(|deadline| deadline > Instant::now()) {
-            if place.has_happened(event) {
+            if queue_guard.is_ready(event) {
                 return true;
             }
-            let outage = place.outage_began();
-            let despair = outage.and_then(|began| self.despair(began));
-            let rested = until.into_iter().chain(despair).min();
-            let end = rested.into_iter().chain(self.deadline).min();
-            let hopes = matches!(event, Event::Signals { wake_on, .. } if wake_on.contains(&Signal::Recovery));
+            let outage_since = queue_guard.outage_since();
+            let outage_deadline = outage_since.and_then(|started| self.outage_deadline(started));
+            let sleep_end = wake_at.into_iter().chain(outage_deadline).min();
+            let end = sleep_end.into_iter().chain(self.deadline).min();
+            let wants_reconnect = matches!(event, Event::Signal { wake_on, .. } if wake_on.contains(&Signal::Reconnected));
             tokio::select! {
                 biased;
-                () = place.wait(event, outage) => {}
-                () = sleep_until(end.unwrap_or(self.limits.began)), if end.is_some() => {
-                    return rested.is_some_and(|rested| rested <= Instant::now());
+                () = queue_guard.wait(event, outage_since) => {}
+                () = sleep_until(end.unwrap_or(self.limits.started)), if end.is_some() => {
+                    return sleep_end.is_some_and(|sleep_end| sleep_end <= Instant::now());
                 }
-                never = self.keeper.quorum.mend(), if hopes => match never {},
+                never = self.engine.quorum.keep_reconnecting(), if wants_reconnect => match never {},
             }
         }
         false

@@ -12,7 +12,7 @@ use tokio::time::sleep;
 
 use self::{leader::Leader, watch::LeaderWatch};
 use crate::{
-    engine::Keeper,
+    engine::Engine,
     error::{Error, Result},
     inspect::{self, LockStatus},
     lock::{
@@ -52,13 +52,13 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(1);
 #[derive(Clone)]
 #[must_use = "an election is held by those who campaign"]
 pub struct Election {
-    keeper: Arc<Keeper>,
+    keeper: Arc<Engine>,
     name: String,
     options: Options,
 }
 
 impl Election {
-    pub(crate) fn new(keeper: Arc<Keeper>, name: String) -> Self {
+    pub(crate) fn new(keeper: Arc<Engine>, name: String) -> Self {
         let mut options = Options::new(&keeper.settings);
         let longest = keeper.settings.restart_quarantine.unwrap_or(TTL);
         options.ttl = TTL.min(longest);

@@ -8,7 +8,7 @@ use std::{sync::Arc, time::Duration};
 use tokio::{runtime::Handle, time::Instant};
 use tracing::Span;
 
-use super::{Keeper, events::warn_of_unreported_loss};
+use super::{Engine, events::warn_unreported_loss};
 use crate::{
     claim::{Claim, command::Identity, options::ClaimOptions, wait::Condition},
     error::{Error, Result},
@@ -21,7 +21,7 @@ use crate::{
 #[derive(Debug)]
 pub(crate) struct ClaimGuard {
     claim: Option<Arc<Claim>>,
-    keeper: Arc<Keeper>,
+    engine: Arc<Engine>,
 }
 
 /// What a lock is held on.
@@ -29,25 +29,25 @@ pub(crate) struct Grant {
     pub(crate) token: u64,
     pub(crate) ttl: Duration,
     /// When its votes began to be asked for.
-    pub(crate) began: Instant,
+    pub(crate) started: Instant,
 }
 
-impl Keeper {
+impl Engine {
     /// Enters a claim into the ledger. From here on it is settled whatever becomes of its caller.
     pub(crate) fn arm(
         self: &Arc<Self>,
         key: Arc<Key>,
         owner: OwnerToken,
         id: AttemptId,
-        offer: ClaimOptions,
+        options: ClaimOptions,
     ) -> Result<ClaimGuard> {
-        let number = self.ledger.next_id();
+        let claim_id = self.registry.next_id();
         let nodes = self.quorum.len();
         let identity = Identity { key, owner, id };
-        let claim = Claim::new(number, identity, nodes, self.settings.clock_drift, offer);
+        let claim = Claim::new(claim_id, identity, nodes, self.settings.clock_drift, options);
         let claim = Arc::new(claim);
-        self.ledger.enter(claim.clone());
-        let claim_guard = ClaimGuard { claim: Some(claim), keeper: self.clone() };
+        self.registry.insert(claim.clone());
+        let claim_guard = ClaimGuard { claim: Some(claim), engine: self.clone() };
         // Asked after the entry: either `close` sees the claim, or this sees that the manager is closed.
         self.check_open()?;
         Ok(claim_guard)
@@ -59,24 +59,25 @@ impl Keeper {
     /// comes behind the release.
     fn release(self: &Arc<Self>, claim: &Arc<Claim>) {
         claim.withdraw();
-        self.ledger.release(claim);
-        if self.is_running() || self.ledger.is_settled() {
+        self.registry.release(claim);
+        if self.is_task_running() || self.registry.is_settled() {
             return;
         }
-        self.start();
-        if !self.is_running() {
-            self.tell_late(claim);
+        self.ensure_task();
+        if !self.is_task_running() {
+            self.warn_no_runtime(claim);
         }
     }
 
     /// Waits for what follows from releases, as long as one may take.
-    pub(super) async fn see_through<F: Future>(&self, event: F) -> Option<F::Output> {
-        let until = Instant::now().checked_add(self.settings.release_timeout);
+    pub(super) async fn with_release_timeout<F: Future>(&self, future: F) -> Option<F::Output> {
+        let deadline = Instant::now().checked_add(self.settings.release_timeout);
         // The background task asks again for the releases that are due. If it lives on another runtime, that may rest.
-        if Handle::try_current().is_ok_and(|runtime| self.runs_on() == Some(runtime.id())) {
-            return self.quorum.attend(event, until).await;
+        if Handle::try_current().is_ok_and(|runtime| self.task_runtime() == Some(runtime.id())) {
+            return self.quorum.wait_checking_timeouts(future, deadline).await;
         }
-        Box::pin(self.quorum.attend(self.ledger.retrying(event), until)).await
+        Box::pin(self.quorum.wait_checking_timeouts(self.registry.with_retries(future), deadline))
+            .await
     }
 }
 
@@ -89,12 +90,12 @@ impl ClaimGuard {
         self.claim.as_ref().expect("a guard has its claim until it is disarmed")
     }
 
-    pub(crate) const fn keeper(&self) -> &Arc<Keeper> {
-        &self.keeper
+    pub(crate) const fn engine(&self) -> &Arc<Engine> {
+        &self.engine
     }
 
     /// Makes a held lock of the claim, for which a majority has voted, and has it watched.
-    pub(crate) fn hold(&self, Grant { token, ttl, began }: Grant, caller: &Span) -> Result<()> {
+    pub(crate) fn hold(&self, Grant { token, ttl, started }: Grant, caller: &Span) -> Result<()> {
         let claim = self.claim();
         let key = claim.key();
         let label = claim.label;
@@ -108,12 +109,12 @@ impl ClaimGuard {
         );
         if !claim.try_hold(token, ttl, span) {
             let key = claim.key().to_owned();
-            let elapsed = clock::now() - began;
+            let elapsed = clock::now() - started;
             return Err(Error::ValidityExpired { key, ttl, elapsed });
         }
         // Asked once the lock is held: either `close` sees it, or this sees that the manager is closed.
-        self.keeper.check_open()?;
-        self.keeper.watch(claim);
+        self.engine.check_open()?;
+        self.engine.schedule_renewal(claim);
         Ok(())
     }
 
@@ -121,7 +122,7 @@ impl ClaimGuard {
     pub(crate) fn disarm(mut self) {
         if let Some(claim) = self.claim.take() {
             claim.forget();
-            self.keeper.ledger.end(&claim);
+            self.engine.registry.finish(&claim);
         }
     }
 
@@ -129,10 +130,10 @@ impl ClaimGuard {
     /// not, the keeper sees the release through.
     pub(crate) async fn release(mut self) -> Result<()> {
         let Some(claim) = self.claim.take() else { return Ok(()) };
-        let keeper = &self.keeper;
-        keeper.release(&claim);
+        let engine = &self.engine;
+        engine.release(&claim);
         // Whether they have told is looked at next.
-        let _in_time = keeper.see_through(claim.wait(Condition::Released)).await;
+        let _in_time = engine.with_release_timeout(claim.wait(Condition::Released)).await;
         claim.release_result().unwrap_or_else(|| Err(claim.release_error()))
     }
 }
@@ -140,8 +141,8 @@ impl ClaimGuard {
 impl Drop for ClaimGuard {
     fn drop(&mut self) {
         if let Some(claim) = self.claim.take() {
-            self.keeper.release(&claim);
-            warn_of_unreported_loss(&claim);
+            self.engine.release(&claim);
+            warn_unreported_loss(&claim);
         }
     }
 }

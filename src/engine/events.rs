@@ -16,33 +16,34 @@ use crate::{
 };
 
 /// Tells the log and the owner that a renewal failed.
-pub(super) fn tell_failed(claim: &Claim, failed: RoundSummary, remaining: Duration) {
+pub(super) fn emit_failed(claim: &Claim, summary: RoundSummary, remaining: Duration) {
     let key = claim.key().to_owned();
-    let error = failed.into_error(claim.key());
+    let error = summary.into_error(claim.key());
     tracing::debug!(target: targets::LOCK, key, %error, ?remaining, "renewal failed");
-    tell(claim, || RenewalEvent::Failed { key, error, remaining });
+    emit(claim, || RenewalEvent::Failed { key, error, remaining });
 }
 
 /// Tells the owner that a lock is not renewed any more, and ends at this time.
-pub(super) fn tell_stop(claim: &Claim, until: Instant) {
+pub(super) fn emit_stopped(claim: &Claim, deadline: Instant) {
     if !claim.stop_renewal() {
         return;
     }
-    let valid_until = clock::to_tokio(until);
+    let valid_until = clock::to_tokio(deadline);
     tracing::debug!(target: targets::LOCK, key = claim.key(), "max_hold reached; renewal stops");
-    tell(claim, || RenewalEvent::Stopped { key: claim.key().to_owned(), valid_until });
+    emit(claim, || RenewalEvent::Stopped { key: claim.key().to_owned(), valid_until });
 }
 
 /// Tells the log and the owner that a lock is lost, once. If it has expired because its last renewal failed, that is the
 /// cause, or else what the caller knows.
-pub(crate) fn tell_loss(claim: &Claim, cause: Option<&str>) {
+pub(crate) fn emit_lost(claim: &Claim, cause: Option<&str>) {
     let Some(reason) = claim.take_loss_event() else { return };
     let _span = claim.span().entered();
     if reason != LossReason::Closed {
         let fencing_token = claim.fencing_token().get();
-        let failed =
-            claim.last_renewal_failure().map(|failed| failed.into_error(claim.key()).to_string());
-        let cause = failed.as_deref().or(cause).filter(|_| reason == LossReason::Expired);
+        let last_failure = claim
+            .last_renewal_failure()
+            .map(|last_failure| last_failure.into_error(claim.key()).to_string());
+        let cause = last_failure.as_deref().or(cause).filter(|_| reason == LossReason::Expired);
         let key = claim.key();
         let label = claim.label;
         tracing::warn!(
@@ -55,13 +56,13 @@ pub(crate) fn tell_loss(claim: &Claim, cause: Option<&str>) {
             "lock lost"
         );
     }
-    tell(claim, || RenewalEvent::Lost { key: claim.key().to_owned(), reason });
+    emit(claim, || RenewalEvent::Lost { key: claim.key().to_owned(), reason });
 }
 
 /// Warns that a dropped guard had lost its lock, unless that was already logged or returned to the caller.
 ///
 /// `on_renewal` is not called: `Drop` must not run code that may block.
-pub(super) fn warn_of_unreported_loss(claim: &Claim) {
+pub(super) fn warn_unreported_loss(claim: &Claim) {
     let Some(loss) = claim.take_unreported_loss() else { return };
     let advice = match (loss.reason, claim.renewal()) {
         (LossReason::Expired, None) => "use `auto_renew` or a longer TTL",
@@ -85,7 +86,7 @@ pub(super) fn warn_of_unreported_loss(claim: &Claim) {
 }
 
 /// Calls the owner's callback, if there is one. A panic in it is the owner's own affair.
-pub(super) fn tell(claim: &Claim, event: impl FnOnce() -> RenewalEvent) {
+pub(super) fn emit(claim: &Claim, event: impl FnOnce() -> RenewalEvent) {
     let renewal = claim.renewal();
     let Some(on_event) = renewal.and_then(|renewal| renewal.on_event.as_ref()) else { return };
     let event = event();

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use tokio::time::sleep;
 
-use super::Keeper;
+use super::Engine;
 use crate::{
     claim::{Claim, command::TouchMode, wait::Condition},
     error::{Error, LossReason, Result},
@@ -13,26 +13,26 @@ use crate::{
     types::retry::jitter,
 };
 
-const FIRST_PAUSE: Duration = Duration::from_millis(10);
-const LONGEST_PAUSE: Duration = Duration::from_millis(250);
+const INITIAL_DELAY: Duration = Duration::from_millis(10);
+const MAX_DELAY: Duration = Duration::from_millis(250);
 
 /// Extends, and tries again after transient failures, as long as the lock is valid.
-pub(crate) async fn extend(keeper: &Arc<Keeper>, claim: &Arc<Claim>, ttl: Duration) -> Result<()> {
-    let mut pause = FIRST_PAUSE;
-    let mut outage = None;
+pub(crate) async fn extend(engine: &Arc<Engine>, claim: &Arc<Claim>, ttl: Duration) -> Result<()> {
+    let mut delay = INITIAL_DELAY;
+    let mut outage_error = None;
     loop {
-        match extend_once(keeper, claim, ttl).await {
+        match extend_once(engine, claim, ttl).await {
             Err(error) if error.is_unavailable() => {
-                let Ok(until) = claim.check_valid() else { return Err(error) };
+                let Ok(valid_until) = claim.check_valid() else { return Err(error) };
                 tracing::debug!(target: targets::LOCK, key = claim.key(), %error, "extend failed");
-                outage = Some(error);
-                let left = until.saturating_duration_since(clock::now());
-                sleep((pause + jitter(pause)).min(left)).await;
-                pause = LONGEST_PAUSE.min(pause * 2);
+                outage_error = Some(error);
+                let remaining = valid_until.saturating_duration_since(clock::now());
+                sleep((delay + jitter(delay)).min(remaining)).await;
+                delay = MAX_DELAY.min(delay * 2);
             }
             // The validity ran out in the outage, before the next round or in it: the outage is what to tell.
             Err(error) if error.is_not_held() && !claim.is_taken() => {
-                return Err(outage.unwrap_or(error));
+                return Err(outage_error.unwrap_or(error));
             }
             result => return result,
         }
@@ -41,35 +41,35 @@ pub(crate) async fn extend(keeper: &Arc<Keeper>, claim: &Arc<Claim>, ttl: Durati
 
 /// Extends in one round.
 pub(crate) async fn extend_once(
-    keeper: &Arc<Keeper>,
+    engine: &Arc<Engine>,
     claim: &Arc<Claim>,
     ttl: Duration,
 ) -> Result<()> {
-    keeper.settings.check_ttl(ttl)?;
-    keeper.check_runtime()?;
-    keeper.check_open()?;
-    keeper.start();
+    engine.settings.check_ttl(ttl)?;
+    engine.check_runtime()?;
+    engine.check_open()?;
+    engine.ensure_task();
     check_held(claim)?;
-    let nodes = &keeper.quorum;
+    let nodes = &engine.quorum;
     // Rule 5: the claim's end is moved and the clock is read before anything is sent. An extend creates no key, and only a
     // majority of yeses is a success: a minority's cannot move the deadline.
-    let touch = claim.touch_command(ttl, TouchMode::Extend);
+    let command = claim.touch_command(ttl, TouchMode::Extend);
     let sent = clock::now();
-    let round = nodes.ask(claim, 0..nodes.len(), touch, sent);
-    nodes.hear(claim, Condition::Confirmed { round }, None).await;
-    let until = keeper.settings.clock_drift.deadline(sent, ttl);
+    let round = nodes.send_round(claim, 0..nodes.len(), command, sent);
+    nodes.wait_for(claim, Condition::Confirmed { round }, None).await;
+    let valid_until = engine.settings.clock_drift.deadline(sent, ttl);
     // All from one look. A node may have confirmed another round since, which gives the lock less time.
-    let (is_confirmed, shortage) = claim.read(|state| {
+    let (is_confirmed, summary) = claim.read(|state| {
         let is_confirmed = state.confirmed(round) >= nodes.needed();
-        (is_confirmed && state.has_quorum_until(until), state.summary(round))
+        (is_confirmed && state.has_quorum_until(valid_until), state.summary(round))
     });
     match check_held(claim) {
         // Too late. Whether the nodes were slow or out of reach, the rest of the round has told.
-        Err(Error::NotHeld { .. }) if shortage.reached < nodes.needed() && !claim.is_taken() => {}
+        Err(Error::NotHeld { .. }) if summary.reached < nodes.needed() && !claim.is_taken() => {}
         held => held?,
     }
     if !is_confirmed {
-        return Err(shortage.into_error(claim.key()));
+        return Err(summary.into_error(claim.key()));
     }
     claim.set_ttl(ttl);
     Ok(())

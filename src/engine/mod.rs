@@ -17,7 +17,7 @@ use std::{
 
 use tokio::runtime::Handle;
 
-use self::{queue::Queues, quorum::Quorum, registry::Ledger, task::Runtimes};
+use self::{queue::Queues, quorum::Quorum, registry::Registry, task::Runtimes};
 use crate::{
     claim::{Claim, options::RenewalConfig},
     error::{Error, LossReason, Result},
@@ -31,30 +31,30 @@ use crate::{
 
 /// What all clones of a manager, its requests and its guards share.
 #[derive(Debug)]
-pub(crate) struct Keeper {
+pub(crate) struct Engine {
     pub(crate) settings: Settings,
     pub(crate) quorum: Arc<Quorum>,
-    pub(crate) ledger: Arc<Ledger>,
+    pub(crate) registry: Arc<Registry>,
     /// Who waits for what in this process.
     pub(crate) queues: Arc<Queues>,
     runtimes: Mutex<Runtimes>,
 }
 
-impl Keeper {
+impl Engine {
     pub(crate) fn new(nodes: Vec<Node>, settings: Settings) -> Self {
         let queues = Arc::<Queues>::default();
-        let ledger = Arc::new_cyclic(|ledger: &Weak<Ledger>| {
-            let ledger = ledger.clone();
-            let on_release = move |claim: &Arc<Claim>, turn| {
-                if let Some(ledger) = ledger.upgrade() {
-                    ledger.follow(claim, turn);
+        let registry = Arc::new_cyclic(|registry: &Weak<Registry>| {
+            let registry = registry.clone();
+            let on_release = move |claim: &Arc<Claim>, progress| {
+                if let Some(registry) = registry.upgrade() {
+                    registry.on_release_progress(claim, progress);
                 }
             };
             let quorum = Quorum::new(nodes, &settings, &queues, Arc::new(on_release));
-            Ledger::new(quorum, queues.clone(), &settings)
+            Registry::new(quorum, queues.clone(), &settings)
         });
-        let quorum = ledger.quorum().clone();
-        Self { settings, quorum, ledger, queues, runtimes: Mutex::default() }
+        let quorum = registry.quorum().clone();
+        Self { settings, quorum, registry, queues, runtimes: Mutex::default() }
     }
 
     /// Names what a lock is kept under, unless some node cannot keep it.
@@ -71,7 +71,7 @@ impl Keeper {
 
     /// Refuses work that begins after `close`.
     pub(crate) fn check_open(&self) -> Result<()> {
-        if self.ledger.is_closed() { Err(Error::Closed) } else { Ok(()) }
+        if self.registry.is_closed() { Err(Error::Closed) } else { Ok(()) }
     }
 
     /// Refuses to wait for a node where tokio cannot wake anybody.
@@ -83,18 +83,18 @@ impl Keeper {
     }
 
     /// Has a lock renewed and its loss told.
-    pub(crate) fn watch(self: &Arc<Self>, claim: &Arc<Claim>) {
+    pub(crate) fn schedule_renewal(self: &Arc<Self>, claim: &Arc<Claim>) {
         if claim.renewal().is_none() {
             return;
         }
-        if !self.deliver(claim) {
+        if !self.send_to_task(claim) {
             // It finds the lock in the ledger.
-            self.start();
+            self.ensure_task();
         }
     }
 
     /// Lets the background see a lock that it is to renew.
-    pub(crate) async fn let_renewal_begin(&self, renewal: Option<&RenewalConfig>) {
+    pub(crate) async fn yield_to_renewal_task(&self, renewal: Option<&RenewalConfig>) {
         if renewal.is_some() {
             self.settings.background.yield_to_tasks().await;
         }
@@ -102,40 +102,40 @@ impl Keeper {
 
     /// Refuses new work, ends every live guard, and waits for the releases. Returns how many claims are left.
     pub(crate) async fn close(self: &Arc<Self>) -> usize {
-        self.end_all();
-        let ledger = &self.ledger;
-        if Handle::try_current().is_ok() && !ledger.is_empty() {
-            self.start();
+        self.invalidate_all();
+        let registry = &self.registry;
+        if Handle::try_current().is_ok() && !registry.is_empty() {
+            self.ensure_task();
             // Whether they all made it is counted next.
-            let _drained = self.see_through(ledger.drained()).await;
+            let _drained = self.with_release_timeout(registry.drained()).await;
         }
-        ledger.unreleased()
+        registry.unreleased_count()
     }
 
     /// Refuses new work, and ends every live guard.
-    fn end_all(&self) {
-        self.ledger.close();
-        for claim in self.ledger.open().iter().filter(|claim| !claim.is_withdrawn()) {
+    fn invalidate_all(&self) {
+        self.registry.close();
+        for claim in self.registry.open_claims().iter().filter(|claim| !claim.is_withdrawn()) {
             claim.mark_lost(LossReason::Closed);
-            events::tell_loss(claim, None);
+            events::emit_lost(claim, None);
         }
     }
 
     /// Closes the manager, and waits on this thread for the releases, unless it runs an async task.
     pub(crate) fn close_blocking(self: &Arc<Self>) -> usize {
-        self.end_all();
-        if !self.ledger.is_empty() && !is_in_task() {
+        self.invalidate_all();
+        if !self.registry.is_empty() && !is_in_task() {
             // Without a thread for its timers it cannot wait. What is left is counted next.
             let _waited = self.settings.background.block_on(self.close());
         }
-        self.ledger.unreleased()
+        self.registry.unreleased_count()
     }
 
     /// Waits on this thread for what `method` does, where that blocks no async task.
     pub(crate) fn block_on<T>(
         &self,
         method: &str,
-        call: impl Future<Output = Result<T>>,
+        future: impl Future<Output = Result<T>>,
     ) -> Result<T> {
         if is_in_task() {
             return Err(Error::config(format!(
@@ -143,10 +143,10 @@ impl Keeper {
             )));
         }
         // A background task that has begun elsewhere goes on there.
-        if !self.is_running() {
+        if !self.is_task_running() {
             self.settings.background.use_dedicated_thread();
         }
-        self.settings.background.block_on(call)?
+        self.settings.background.block_on(future)?
     }
 }
 

@@ -44,16 +44,16 @@ impl Quorum {
         on_release: OnRelease,
     ) -> Arc<Self> {
         Arc::new_cyclic(|weak: &Weak<Self>| {
-            let on_notice = on_notice_for(weak.clone(), queues.clone());
-            let waiting = queues.clone();
-            let recovered = Arc::new(move || waiting.recovered());
-            let told = Callbacks { on_notice, on_reconnect: recovered, on_release };
+            let on_notice = notice_handler(weak.clone(), queues.clone());
+            let wait_queues = queues.clone();
+            let on_reconnected = Arc::new(move || wait_queues.on_reconnected());
+            let callbacks = Callbacks { on_notice, on_reconnect: on_reconnected, on_release };
             let names = nodes.iter().map(|node| (node.name(), node.is_in_memory()));
-            let servers = Arc::new(DuplicateDetector::new(names));
-            let link = |(index, node): (usize, &Node)| {
-                node.new_client(index, &servers, settings, told.clone())
+            let duplicates = Arc::new(DuplicateDetector::new(names));
+            let make_client = |(index, node): (usize, &Node)| {
+                node.new_client(index, &duplicates, settings, callbacks.clone())
             };
-            let clients = nodes.iter().enumerate().map(link).collect();
+            let clients = nodes.iter().enumerate().map(make_client).collect();
             Self { clients, nodes: nodes.into(), node_timeout: settings.node_timeout }
         })
     }
@@ -80,24 +80,24 @@ impl Quorum {
     }
 
     /// Hears of no more releases.
-    pub(crate) fn hear_no_more(&self) {
+    pub(crate) fn close_subscribers(&self) {
         self.clients.iter().for_each(NodeClient::close_subscriber);
     }
 
     /// Asks nodes something about a claim, which counts from `sent` on. Returns the number of the round. Nobody has to wait for
     /// the answers: they are noted on the claim.
-    pub(crate) fn ask(
+    pub(crate) fn send_round(
         &self,
         claim: &Arc<Claim>,
         nodes: impl IntoIterator<Item = usize, IntoIter: Clone>,
         command: Command,
         sent: Instant,
     ) -> u32 {
-        self.post(claim, nodes, command, sent, WriteMode::Now)
+        self.send_round_with(claim, nodes, command, sent, WriteMode::Now)
     }
 
     /// The same, written at once or with others that follow: see [`flush`](Self::flush).
-    pub(crate) fn post(
+    pub(crate) fn send_round_with(
         &self,
         claim: &Arc<Claim>,
         nodes: impl IntoIterator<Item = usize, IntoIter: Clone>,
@@ -119,23 +119,23 @@ impl Quorum {
     }
 
     /// Waits until the nodes' answers tell something of a claim, until then at the most. Returns whether they do.
-    pub(crate) fn hear(
+    pub(crate) fn wait_for(
         &self,
         claim: &Claim,
-        question: Condition,
-        until: Option<Instant>,
+        condition: Condition,
+        deadline: Option<Instant>,
     ) -> impl Future<Output = bool> {
-        self.attend(claim.wait(question), until).map(|told| told.is_some())
+        self.wait_checking_timeouts(claim.wait(condition), deadline).map(|output| output.is_some())
     }
 
     /// Waits for something that follows from the nodes' answers, until then at the most. Where the connections' own tasks do not
     /// run, since their thread is blocked or their runtime rests, it is found out here which answers do not come.
-    pub(crate) fn attend<F: Future>(
+    pub(crate) fn wait_checking_timeouts<F: Future>(
         &self,
-        event: F,
-        until: Option<Instant>,
+        future: F,
+        deadline: Option<Instant>,
     ) -> impl Future<Output = Option<F::Output>> {
-        timeout_with_tick(event, self.node_timeout, until, || {
+        timeout_with_tick(future, self.node_timeout, deadline, || {
             self.clients.iter().for_each(NodeClient::expire_requests);
             true
         })
@@ -143,7 +143,7 @@ impl Quorum {
 
     /// The nodes in an order that is the key's own: the same in every process, another for most other keys.
     /// Those that cannot be reached at this moment come last.
-    pub(crate) fn order_of(&self, key: &Key) -> Vec<usize> {
+    pub(crate) fn probe_order(&self, key: &Key) -> Vec<usize> {
         let mut order: Vec<usize> = (0..self.nodes.len()).collect();
         order.sort_by_cached_key(|&node| {
             (!self.clients[node].is_up(), key.rank(self.nodes[node].name()))
@@ -157,16 +157,16 @@ impl Quorum {
     }
 
     /// Opens connections to the nodes that have none as soon as it is time for the next, as long as this is awaited.
-    pub(crate) async fn mend(&self) -> Infallible {
+    pub(crate) async fn keep_reconnecting(&self) -> Infallible {
         // Every waiter has room for this future, and few need it.
         Box::pin(join_all(self.clients.iter().map(NodeClient::keep_reconnecting))).await;
         pending().await
     }
 
     /// Listens for the releases of these keys at every node, as long as the returned value lives.
-    pub(crate) fn listen(&self, keys: &[Arc<Key>]) -> Subscriptions {
+    pub(crate) fn subscribe(&self, keys: &[Arc<Key>]) -> Subscriptions {
         Subscriptions {
-            listening: keys
+            by_key: keys
                 .iter()
                 .map(|key| self.clients.iter().filter_map(|client| client.subscribe(key)).collect())
                 .collect(),
@@ -178,31 +178,33 @@ impl Quorum {
 /// Somebody listens for the releases of one key or several.
 pub(crate) struct Subscriptions {
     /// At each node, for each key.
-    listening: Vec<Vec<NodeSubscription>>,
+    by_key: Vec<Vec<NodeSubscription>>,
     needed: usize,
 }
 
 impl Subscriptions {
     /// Goes on listening if the runtime has ended on which that was done.
-    pub(crate) fn keep_up(&self) {
-        self.listening.iter().flatten().for_each(NodeSubscription::ensure_task);
+    pub(crate) fn ensure_task(&self) {
+        self.by_key.iter().flatten().for_each(NodeSubscription::ensure_task);
     }
 
     /// Whether a release of any of the keys is sure to be heard: it reaches a majority, and a majority is listened to.
-    pub(crate) fn is_sure(&self) -> bool {
-        self.listening
+    pub(crate) fn covers_majority(&self) -> bool {
+        self.by_key
             .iter()
             .all(|nodes| nodes.iter().filter(|node| node.is_active()).count() >= self.needed)
     }
 }
 
 /// Passes the nodes' notices on to those who wait.
-fn on_notice_for(quorum: Weak<Quorum>, queues: Arc<Queues>) -> OnNotice {
+fn notice_handler(quorum: Weak<Quorum>, queues: Arc<Queues>) -> OnNotice {
     Arc::new(move |node, key, notice| match notice {
-        Notice::Missed => queues.doubt(&key.name),
+        Notice::Missed => queues.resync(&key.name),
         Notice::Released { token } => {
-            queues.released(&key.name, token, || {
-                quorum.upgrade().is_some_and(|quorum| quorum.order_of(key).first() == Some(&node))
+            queues.on_released(&key.name, token, || {
+                quorum
+                    .upgrade()
+                    .is_some_and(|quorum| quorum.probe_order(key).first() == Some(&node))
             });
         }
     })

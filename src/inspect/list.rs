@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 
 use super::{LockStatus, check_majority, inspect_key};
 use crate::{
-    engine::Keeper,
+    engine::Engine,
     error::Result,
     node::read::{Peek, Search},
     types::key::Key,
@@ -20,7 +20,7 @@ const AT_ONCE: usize = 64;
 
 /// Finds the locks that are held whose keys are like a pattern, and counts who waits for them.
 pub(crate) async fn list(
-    keeper: &Keeper,
+    keeper: &Engine,
     pattern: &str,
     most: usize,
 ) -> Result<BTreeMap<String, LockStatus>> {
@@ -45,7 +45,7 @@ pub(crate) async fn list(
 
 /// Finds those of some locks that are held. Most of a large semaphore are free, and one look is enough for them.
 pub(crate) async fn among(
-    keeper: &Keeper,
+    keeper: &Engine,
     keys: &[Arc<Key>],
 ) -> Result<BTreeMap<String, LockStatus>> {
     keeper.check_runtime()?;
@@ -61,7 +61,7 @@ pub(crate) async fn among(
 
 /// Asks all nodes about each of these locks, since a majority that has it need not be the nodes that have told of it.
 async fn held(
-    keeper: &Keeper,
+    keeper: &Engine,
     keys: &[Arc<Key>],
     most: usize,
 ) -> Result<BTreeMap<String, LockStatus>> {
@@ -79,7 +79,7 @@ async fn held(
 }
 
 /// How many connections listen for the release of each of these locks, as far as some node knows.
-async fn audience(keeper: &Keeper, names: Vec<String>) -> Vec<Option<u64>> {
+async fn audience(keeper: &Engine, names: Vec<String>) -> Vec<Option<u64>> {
     let count = names.len();
     let fencing = keeper.settings.fencing(false);
     let keys = names.into_iter().map(|name| keeper.key(name, fencing));

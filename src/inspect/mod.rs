@@ -16,7 +16,7 @@ use crate::{
         command::{Command, Identity, KeyState, ReleaseReply, Response},
         tally::RoundSummary,
     },
-    engine::Keeper,
+    engine::Engine,
     error::{NodeError, Result},
     rt::clock,
     types::{
@@ -318,13 +318,13 @@ impl NodeHealth {
 }
 
 /// Asks every node what it knows of a key.
-pub(crate) async fn inspect(keeper: &Keeper, key: String) -> Result<LockStatus> {
+pub(crate) async fn inspect(keeper: &Engine, key: String) -> Result<LockStatus> {
     let key = keeper.key(key, keeper.settings.fencing(keeper.settings.unfenced))?;
     inspect_key(keeper, key.into()).await
 }
 
 /// The same, of a key that is fenced or not.
-pub(crate) async fn inspect_key(keeper: &Keeper, key: Arc<Key>) -> Result<LockStatus> {
+pub(crate) async fn inspect_key(keeper: &Engine, key: Arc<Key>) -> Result<LockStatus> {
     keeper.check_runtime()?;
     let nodes = &keeper.quorum;
     let whose = Identity { key, owner: OwnerToken::from_stored(b""), id: AttemptId::EMPTY };
@@ -341,12 +341,12 @@ pub(crate) async fn inspect_key(keeper: &Keeper, key: Arc<Key>) -> Result<LockSt
     check_majority(keeper, errors, &whose.key.name)?;
     let mut status = LockStatus::of(votes);
     // An attempt of this manager that is under way, or is being undone, holds nothing.
-    status.holder.take_if(|holder| keeper.ledger.is_trying(&whose.key, &holder.value));
+    status.holder.take_if(|holder| keeper.registry.is_pending_attempt(&whose.key, &holder.value));
     Ok(status)
 }
 
 /// Refuses the view of fewer nodes than a majority.
-fn check_majority(keeper: &Keeper, errors: Vec<NodeError>, name: &Arc<str>) -> Result<()> {
+fn check_majority(keeper: &Engine, errors: Vec<NodeError>, name: &Arc<str>) -> Result<()> {
     let needed = keeper.quorum.needed();
     let reached = keeper.quorum.len() - errors.len();
     if reached >= needed {
@@ -356,7 +356,7 @@ fn check_majority(keeper: &Keeper, errors: Vec<NodeError>, name: &Arc<str>) -> R
 }
 
 /// Pings every node.
-pub(crate) async fn ping(keeper: &Keeper) -> Vec<NodeHealth> {
+pub(crate) async fn ping(keeper: &Engine) -> Vec<NodeHealth> {
     let nodes = &keeper.quorum;
     let health = async |node: usize| {
         let round_trip = nodes.client(node).ping().await;
@@ -391,7 +391,7 @@ fn holder(votes: &[NodeVote], quorum: usize) -> Option<Holder> {
 
 /// Removes the marks under a key from every node, a minority too, and returns from how many. A mark is nobody's vote, so
 /// that no claim can have counted on it; what an owner holds stays.
-pub(crate) async fn forget(keeper: &Keeper, key: String) -> Result<usize> {
+pub(crate) async fn forget(keeper: &Engine, key: String) -> Result<usize> {
     let status = inspect(keeper, key.clone()).await?;
     let fencing = keeper.settings.fencing(keeper.settings.unfenced);
     let key = Arc::new(keeper.key(key, fencing)?);

@@ -14,10 +14,10 @@ use tokio::time::{Instant, sleep};
 use super::{hand_over, key, lazily, run, spec, wait};
 use crate::{
     acquire::{
-        any::{AnyOf, Tactics},
-        attempt::{AskOrder, LockSpec},
+        any::{AnyOf, AttemptParams},
+        attempt::{Fanout, LockSpec},
     },
-    engine::Keeper,
+    engine::Engine,
     error::{Error, Result},
     inspect::{LockStatus, list},
     lock::{guard::LockGuard, options::Options, setters::setters},
@@ -50,7 +50,7 @@ const PAUSE: Duration = Duration::from_millis(2);
 #[derive(Clone)]
 #[must_use = "a request takes no lock before it is awaited"]
 pub struct LockAnyRequest {
-    pub(super) keeper: Arc<Keeper>,
+    pub(super) keeper: Arc<Engine>,
     /// Those of the keys, or why there can be none.
     names: Result<BTreeSet<String>, String>,
     pub(super) options: Options,
@@ -58,7 +58,7 @@ pub struct LockAnyRequest {
 
 impl LockAnyRequest {
     pub(crate) const fn new(
-        keeper: Arc<Keeper>,
+        keeper: Arc<Engine>,
         names: Result<BTreeSet<String>, String>,
         options: Options,
     ) -> Self {
@@ -129,11 +129,12 @@ impl LockAnyRequest {
         let mut record = AcquireMetrics::start(spec.label);
         let mut number = 1;
         let result = loop {
-            let ask_order = AskOrder::AllAtOnce;
-            let tactics = Tactics { number, ask_order, until: None, place: None };
+            let ask_order = Fanout::All;
+            let tactics =
+                AttemptParams { number, fanout: ask_order, deadline: None, queue_guard: None };
             match Box::pin(any.attempt(&self.keeper, &spec, tactics)).await {
                 // What was free went to others meanwhile, or came to nothing: there may be more.
-                Err(refusal) if refusal.is_brief && number < MOST_ATTEMPTS => number += 1,
+                Err(refusal) if refusal.retry_soon && number < MOST_ATTEMPTS => number += 1,
                 attempt => break attempt.map_err(|refusal| refusal.error),
             }
             sleep(jitter(PAUSE * number)).await;
@@ -141,7 +142,7 @@ impl LockAnyRequest {
         record.attempts = number - u32::from(result.is_ok());
         record.finish(result.as_ref().err());
         let claim_guard = result?;
-        self.keeper.let_renewal_begin(claim_guard.claim().renewal()).await;
+        self.keeper.yield_to_renewal_task(claim_guard.claim().renewal()).await;
         Ok(hand_over(self.options.min_hold, claim_guard))
     }
 

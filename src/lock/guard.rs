@@ -9,7 +9,7 @@ use super::loss::{Lost, WarnBefore, WhileHeld};
 use crate::{
     claim::{Claim, options::RenewalConfig},
     engine::{
-        Keeper,
+        Engine,
         claim_guard::ClaimGuard,
         extend::{extend, extend_once},
     },
@@ -92,14 +92,14 @@ impl LockGuard {
         self.claim_guard.claim()
     }
 
-    pub(crate) const fn keeper(&self) -> &Arc<Keeper> {
-        self.claim_guard.keeper()
+    pub(crate) const fn keeper(&self) -> &Arc<Engine> {
+        self.claim_guard.engine()
     }
 
     /// Has the lock renewed from now on.
     pub(crate) fn renew_by(&self, renewal: Arc<RenewalConfig>) {
         self.claim().enable_renewal(renewal);
-        self.keeper().watch(self.claim());
+        self.keeper().schedule_renewal(self.claim());
     }
 
     /// Returns the key without the manager's prefix.

@@ -23,20 +23,20 @@ use self::{guard::LockGuard, loss::check_work, options::Options};
 use crate::{
     acquire::{self, any::AnyOf, attempt::LockSpec, policy},
     claim::options::Origin,
-    engine::{Keeper, claim_guard::ClaimGuard},
+    engine::{Engine, claim_guard::ClaimGuard},
     error::Result,
     metrics,
     types::key::Key,
 };
 
 /// Names what a lock is kept under.
-fn key(keeper: &Keeper, options: &Options, name: String) -> Result<Arc<Key>> {
+fn key(keeper: &Engine, options: &Options, name: String) -> Result<Arc<Key>> {
     keeper.key(name, keeper.settings.fencing(options.unfenced)).map(Arc::new)
 }
 
 /// Says how the lock of a key is to be taken, unless something about that cannot work.
 fn spec(
-    keeper: &Arc<Keeper>,
+    keeper: &Arc<Engine>,
     options: &Options,
     key: Result<Arc<Key>>,
     joins: bool,
@@ -46,7 +46,7 @@ fn spec(
         options.check(&keeper.settings)?;
         keeper.check_runtime()?;
         keeper.check_open()?;
-        keeper.start();
+        keeper.ensure_task();
         let renewal = options.renewal(&keeper.settings);
         let caller = Span::current();
         let Options { ttl, label, owner, holder, .. } = options;
@@ -54,7 +54,17 @@ fn spec(
         let label = *label;
         let owner = owner.clone();
         let holder = holder.clone();
-        Ok(LockSpec { key, ttl, owner, holder, joins, once: false, renewal, label, caller })
+        Ok(LockSpec {
+            key,
+            ttl,
+            owner,
+            holder,
+            join_existing: joins,
+            once: false,
+            renewal,
+            label,
+            caller,
+        })
     };
     check().inspect_err(|error| metrics::record_refused(options.label, error))
 }
@@ -69,18 +79,18 @@ fn lazily<F: Future<Output = Result<LockGuard>>>(
 
 /// Waits for a lock, or for any of several, since then.
 fn wait(
-    keeper: Arc<Keeper>,
+    keeper: Arc<Engine>,
     options: Options,
     spec: LockSpec,
     any: Option<AnyOf>,
     began: Instant,
 ) -> impl Future<Output = Result<LockGuard>> + Send {
     let Options { wait_timeout, retry, min_hold, .. } = options;
-    let limits = policy::Limits { began, wait_timeout, retry };
+    let limits = policy::Limits { started: began, wait_timeout, retry };
     acquire::acquire(keeper, spec, any, limits).and_then(move |claim_guard| async move {
         // A caller who gives up while this yields would release a joined lock under those who share it.
         if claim_guard.claim().origin == Origin::Own {
-            claim_guard.keeper().let_renewal_begin(claim_guard.claim().renewal()).await;
+            claim_guard.engine().yield_to_renewal_task(claim_guard.claim().renewal()).await;
         }
         Ok(hand_over(min_hold, claim_guard))
     })

@@ -12,10 +12,10 @@ use super::{
 use crate::{
     acquire::{
         self,
-        attempt::{AskOrder, LockSpec, Refusal, attempt},
+        attempt::{AttemptError, Fanout, LockSpec, attempt},
         attempt_span, policy,
     },
-    engine::{Keeper, claim_guard::ClaimGuard},
+    engine::{Engine, claim_guard::ClaimGuard},
     error::{Error, Result},
     lock::{guard::LockGuard, options::Options, request::LockRequest},
     metrics::AcquireMetrics,
@@ -152,13 +152,13 @@ impl LockRequest {
             wait_timeout => {
                 // Contenders that all gave up after a torn vote would leave the work to nobody.
                 let retry = if retry.is_limited() { Retry::default() } else { retry };
-                let limits = policy::Limits { began, wait_timeout, retry };
+                let limits = policy::Limits { started: began, wait_timeout, retry };
                 acquire::acquire(self.keeper.clone(), spec, None, limits).await
             }
         };
         match taken {
             Ok(claim_guard) => {
-                self.keeper.let_renewal_begin(claim_guard.claim().renewal()).await;
+                self.keeper.yield_to_renewal_task(claim_guard.claim().renewal()).await;
                 Ok(Once::Ran(hand_over(min_hold, claim_guard)))
             }
             Err(error) => elsewhere(error),
@@ -219,17 +219,17 @@ impl LockGuard {
 }
 
 /// Makes one attempt, and others as long as the contenders tear the votes apart: one of them is to get it.
-async fn take_undivided(keeper: &Arc<Keeper>, spec: &LockSpec) -> Result<ClaimGuard> {
+async fn take_undivided(keeper: &Arc<Engine>, spec: &LockSpec) -> Result<ClaimGuard> {
     let mut record = AcquireMetrics::start(spec.label);
     let began = Instant::now();
     let mut most = FIRST_PAUSE;
     let result = loop {
         let number = record.attempts + 1;
         let span = attempt_span(spec, number);
-        let attempt = Box::pin(attempt(keeper, spec, AskOrder::Census, None).instrument(span));
+        let attempt = Box::pin(attempt(keeper, spec, Fanout::AllWithHealth, None).instrument(span));
         match attempt.await {
             Ok(claim_guard) => break Ok(claim_guard),
-            Err(Refusal { error, is_split, .. }) => {
+            Err(AttemptError { error, is_split, .. }) => {
                 record.attempts = number;
                 if !is_split || began.elapsed() >= PATIENCE {
                     break Err(error);

@@ -14,10 +14,10 @@ use tracing::Instrument;
 use super::{hand_over, key, lazily, run, spec, wait};
 use crate::{
     acquire::{
-        attempt::{AskOrder, LockSpec, attempt},
+        attempt::{Fanout, LockSpec, attempt},
         attempt_span,
     },
-    engine::Keeper,
+    engine::Engine,
     error::Result,
     lock::{guard::LockGuard, options::Options, setters::setters},
     metrics::AcquireMetrics,
@@ -41,13 +41,13 @@ use crate::{
 #[derive(Clone)]
 #[must_use = "a request takes no lock before it is awaited"]
 pub struct LockRequest {
-    pub(super) keeper: Arc<Keeper>,
+    pub(super) keeper: Arc<Engine>,
     pub(super) key: String,
     pub(super) options: Options,
 }
 
 impl LockRequest {
-    pub(crate) const fn new(keeper: Arc<Keeper>, key: String, options: Options) -> Self {
+    pub(crate) const fn new(keeper: Arc<Engine>, key: String, options: Options) -> Self {
         Self { keeper, key, options }
     }
 
@@ -152,13 +152,13 @@ impl LockRequest {
     pub async fn try_acquire(mut self) -> Result<LockGuard> {
         let spec = self.spec(false)?;
         let mut record = AcquireMetrics::start(spec.label);
-        let attempt = attempt(&self.keeper, &spec, AskOrder::AllAtOnce, None);
+        let attempt = attempt(&self.keeper, &spec, Fanout::All, None);
         let attempt = attempt.instrument(attempt_span(&spec, 1));
         let result = attempt.await.map_err(|refusal| refusal.error);
         record.attempts = u32::from(result.is_err());
         record.finish(result.as_ref().err());
         let claim_guard = result?;
-        self.keeper.let_renewal_begin(claim_guard.claim().renewal()).await;
+        self.keeper.yield_to_renewal_task(claim_guard.claim().renewal()).await;
         Ok(hand_over(self.options.min_hold, claim_guard))
     }
 

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use super::loss::{Lost, WarnBefore, WhileHeld};
 use crate::{
     claim::{Claim, options::RenewalConfig},
-    engine::Keeper,
+    engine::Engine,
     error::{Error, Result},
     lock::{guard::LockGuard, loss::Loss},
     rt::clock,
@@ -49,7 +49,7 @@ impl LockSet {
     }
 
     #[expect(clippy::expect_used, reason = "a set is made of at least one key")]
-    pub(super) fn keeper(&self) -> &Arc<Keeper> {
+    pub(super) fn keeper(&self) -> &Arc<Engine> {
         self.guards.first().expect("a set is never empty").keeper()
     }
 

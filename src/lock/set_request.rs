@@ -13,7 +13,7 @@ use tokio::time::{Instant, Interval, interval};
 
 use super::loss::check_work;
 use crate::{
-    engine::Keeper,
+    engine::Engine,
     error::{Error, Result},
     lock::{
         guard::LockGuard, options::Options, request::LockRequest, set::LockSet, setters::setters,
@@ -47,13 +47,13 @@ const FRESH: u32 = 20;
 #[derive(Clone)]
 #[must_use = "a request takes no lock before it is awaited"]
 pub struct LockSetRequest {
-    pub(super) keeper: Arc<Keeper>,
+    pub(super) keeper: Arc<Engine>,
     keys: BTreeSet<String>,
     pub(super) options: Options,
 }
 
 impl LockSetRequest {
-    pub(crate) const fn new(keeper: Arc<Keeper>, keys: BTreeSet<String>, options: Options) -> Self {
+    pub(crate) const fn new(keeper: Arc<Engine>, keys: BTreeSet<String>, options: Options) -> Self {
         Self { keeper, keys, options }
     }
 
@@ -242,7 +242,7 @@ impl LockSetRequest {
         set.check()?;
         let renewal = self.options.renewal(&self.keeper.settings);
         set.begin(renewal.as_deref());
-        self.keeper.let_renewal_begin(renewal.as_deref()).await;
+        self.keeper.yield_to_renewal_task(renewal.as_deref()).await;
         // Only what is handed over is kept: a caller who gives up before leaves nothing behind.
         set.keep_for(self.options.min_hold);
         set.warn_on_drop();

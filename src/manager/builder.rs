@@ -4,7 +4,7 @@ use std::{collections::HashSet, sync::Arc, time::Duration};
 
 use super::LockManager;
 use crate::{
-    engine::Keeper,
+    engine::Engine,
     error::{Error, Result},
     node::Node,
     rt::background::Background,
@@ -292,7 +292,7 @@ impl LockManagerBuilder {
                 "`restart_quarantine` does not work for the cluster {name}: its servers restart one by one"
             )));
         }
-        Ok(LockManager { keeper: Arc::new(Keeper::new(nodes, settings)) })
+        Ok(LockManager { keeper: Arc::new(Engine::new(nodes, settings)) })
     }
 }
 

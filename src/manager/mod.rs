@@ -13,7 +13,7 @@ use self::builder::LockManagerBuilder;
 use crate::{
     acquire::adopt,
     election::Election,
-    engine::Keeper,
+    engine::Engine,
     error::{Error, Result},
     inspect::{self, LockStatus, NodeHealth, list},
     lock::{
@@ -79,12 +79,12 @@ use crate::{
 #[derive(Clone)]
 #[doc(alias("redlock", "mutex"))]
 pub struct LockManager {
-    keeper: Arc<Keeper>,
+    keeper: Arc<Engine>,
 }
 
 impl LockManager {
     #[cfg(test)]
-    pub(crate) const fn keeper(&self) -> &Arc<Keeper> {
+    pub(crate) const fn keeper(&self) -> &Arc<Engine> {
         &self.keeper
     }
 
@@ -116,7 +116,7 @@ impl LockManager {
     #[must_use]
     #[doc(alias = "mock")]
     pub fn in_memory() -> Self {
-        Self { keeper: Arc::new(Keeper::new(vec![Node::in_memory()], Settings::default())) }
+        Self { keeper: Arc::new(Engine::new(vec![Node::in_memory()], Settings::default())) }
     }
 
     /// Starts a request for the lock on this key. A key has 1 to 512 bytes and any characters, but must not be the name
@@ -240,7 +240,7 @@ impl LockManager {
     /// # Ok(()) }
     /// ```
     pub async fn adopt(&self, ticket: LockTicket) -> Result<LockGuard> {
-        adopt::redeem(&self.keeper, ticket).await.map(LockGuard::new)
+        adopt::adopt_ticket(&self.keeper, ticket).await.map(LockGuard::new)
     }
 
     /// Returns who holds a lock and for how long. Takes nothing and changes nothing.
@@ -291,7 +291,7 @@ impl LockManager {
     #[must_use]
     pub fn outage(&self, key: &str) -> Option<Error> {
         let outage = self.keeper.queues.outage(key)?;
-        Some(outage.shortage.into_error(key))
+        Some(outage.summary.into_error(key))
     }
 
     /// Lists the locks that are held whose keys match a pattern, as a majority of the nodes sees them: at most `most` of them.

@@ -12,7 +12,7 @@ use futures_util::future::join_all;
 
 use self::{checks::Check, evaluate::judge};
 use crate::{
-    engine::Keeper,
+    engine::Engine,
     node::info::{InfoRequest, NodeInfo, ServerInfo},
     types::{
         key::{Fencing, Key},
@@ -202,7 +202,7 @@ impl fmt::Display for Severity {
 }
 
 /// Asks all nodes at once, and judges what they tell.
-pub(crate) async fn run(keeper: &Keeper) -> Preflight {
+pub(crate) async fn run(keeper: &Engine) -> Preflight {
     let quorum = &keeper.quorum;
     let settings = &keeper.settings;
     let sample = sample(settings);

@@ -349,7 +349,7 @@ impl World {
     /// Drops the managers: their background tasks must end.
     async fn leave(&self) {
         for client in self.clients.iter().filter(|client| !client.process.is_dead()) {
-            let ledger = Arc::downgrade(&client.replace_manager().keeper().ledger);
+            let ledger = Arc::downgrade(&client.replace_manager().keeper().registry);
             sleep(PATIENCE).await;
             let name = &client.process.name;
             let has_ended = ledger.strong_count() == 0;

@@ -5,18 +5,18 @@ use std::sync::Arc;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::Instant;
 
-use super::Tactics;
+use super::AttemptParams;
 use crate::{
-    acquire::attempt::AskOrder,
+    acquire::attempt::Fanout,
     claim::tally::RoundSummary,
-    engine::{Keeper, outage::Health},
+    engine::{Engine, outage::QuorumHealth},
     node::read::Peek,
     types::{key::Key, token::OwnerToken},
 };
 
 /// What the nodes say of a lock that nobody has tried to take.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Look {
+pub(super) enum SlotStatus {
     Free,
     /// Held, by the owner in this value, as this node says.
     Held(OwnerToken, usize),
@@ -25,85 +25,91 @@ pub(super) enum Look {
 
 /// What some nodes have said of one lock.
 #[derive(Clone, Default)]
-struct Sight {
+struct SlotReplies {
     free: usize,
     held: Vec<(usize, OwnerToken)>,
 }
 
 /// Looks whether each of the locks is held, in one round: at its first node, or at all where a majority is needed to tell.
-pub(super) async fn look(
-    keeper: &Arc<Keeper>,
+pub(super) async fn scan(
+    engine: &Arc<Engine>,
     keys: &[Arc<Key>],
-    tactics: &Tactics<'_>,
-) -> (Vec<Look>, Health) {
-    let quorum = &keeper.quorum;
-    let nodes = keeper.quorum.len();
-    let each = if tactics.ask_order == AskOrder::OneFirst { 1 } else { nodes };
+    params: &AttemptParams<'_>,
+) -> (Vec<SlotStatus>, QuorumHealth) {
+    let quorum = &engine.quorum;
+    let nodes = engine.quorum.len();
+    let nodes_per_key = if params.fanout == Fanout::ProbeFirst { 1 } else { nodes };
     // So many must say that a key is there.
-    let needed = if each == 1 { 1 } else { nodes - quorum.needed() + 1 };
-    let mut asked = vec![Vec::new(); nodes];
-    for (place, key) in keys.iter().enumerate() {
-        quorum.order_of(key).into_iter().take(each).for_each(|node| asked[node].push(place));
+    let needed = if nodes_per_key == 1 { 1 } else { nodes - quorum.needed() + 1 };
+    let mut indices_by_node = vec![Vec::new(); nodes];
+    for (index, key) in keys.iter().enumerate() {
+        quorum
+            .probe_order(key)
+            .into_iter()
+            .take(nodes_per_key)
+            .for_each(|node| indices_by_node[node].push(index));
     }
-    let began = Instant::now();
-    let values = async |(node, places): (usize, &Vec<usize>)| {
-        (node, quorum.client(node).values(&pick(keys, places)).await)
+    let started = Instant::now();
+    let values = async |(node, indices): (usize, &Vec<usize>)| {
+        (node, quorum.client(node).values(&select_keys(keys, indices)).await)
     };
-    let places = asked.iter().enumerate().filter(|(_, places)| !places.is_empty());
-    let mut answers: FuturesUnordered<_> = places.map(values).collect();
-    let mut sights = vec![Sight::default(); keys.len()];
-    let mut heard = RoundSummary::new(nodes);
-    let mut looks = vec![Look::Unknown; keys.len()];
-    while let Some((node, answer)) = quorum.attend(answers.next(), tactics.until).await.flatten() {
-        let values = heard.record(answer).into_iter().flatten();
-        for (&place, value) in asked[node].iter().zip(values) {
-            sights[place].note(node, value);
-            looks[place] = sights[place].judge(each, needed);
+    let indices = indices_by_node.iter().enumerate().filter(|(_, indices)| !indices.is_empty());
+    let mut responses: FuturesUnordered<_> = indices.map(values).collect();
+    let mut slot_replies = vec![SlotReplies::default(); keys.len()];
+    let mut summary = RoundSummary::new(nodes);
+    let mut statuses = vec![SlotStatus::Unknown; keys.len()];
+    while let Some((node, response)) =
+        quorum.wait_checking_timeouts(responses.next(), params.deadline).await.flatten()
+    {
+        let values = summary.record(response).into_iter().flatten();
+        for (&index, value) in indices_by_node[node].iter().zip(values) {
+            slot_replies[index].record(node, value);
+            statuses[index] = slot_replies[index].status(nodes_per_key, needed);
         }
         // Half of an even number rules a majority out, but does not tell whether one answers.
-        let is_known = each == 1 || Health::of(heard.clone()).is_known();
-        if is_known && !looks.contains(&Look::Unknown) {
+        let is_known = nodes_per_key == 1 || QuorumHealth::from_summary(summary.clone()).is_known();
+        if is_known && !statuses.contains(&SlotStatus::Unknown) {
             break;
         }
     }
-    let health = Health::of(heard.clone());
-    if let Some(held) = looks.iter().position(|look| matches!(look, Look::Held(..))) {
-        keeper.queues.note(&keys[held], began, &health);
+    let health = QuorumHealth::from_summary(summary.clone());
+    if let Some(held) = statuses.iter().position(|status| matches!(status, SlotStatus::Held(..))) {
+        engine.queues.record_health(&keys[held], started, &health);
     }
-    (looks, health)
+    (statuses, health)
 }
 
 /// Finds out until when locks are held, each at the node that has told of it. `None`: nobody knows, or for ever.
-pub(super) async fn ends(
-    keeper: &Arc<Keeper>,
+pub(super) async fn fetch_expiries(
+    engine: &Arc<Engine>,
     held: &[(Arc<Key>, usize)],
-    tactics: &Tactics<'_>,
+    params: &AttemptParams<'_>,
 ) -> Vec<Option<Instant>> {
-    let mut ends = vec![None; held.len()];
-    let at = |node: usize| (0..held.len()).filter(move |&place| held[place].1 == node);
-    let lives = async |node: usize| {
-        let keys: Vec<_> = at(node).map(|place| held[place].0.clone()).collect();
-        (node, keeper.quorum.client(node).ttls(&keys).await)
+    let mut expiries = vec![None; held.len()];
+    let indices_at = |node: usize| (0..held.len()).filter(move |&index| held[index].1 == node);
+    let fetch_ttls = async |node: usize| {
+        let keys: Vec<_> = indices_at(node).map(|index| held[index].0.clone()).collect();
+        (node, engine.quorum.client(node).ttls(&keys).await)
     };
-    let told = (0..keeper.quorum.len()).filter(|&node| at(node).next().is_some());
-    let mut answers: FuturesUnordered<_> = told.map(lives).collect();
-    while let Some((node, answer)) =
-        keeper.quorum.attend(answers.next(), tactics.until).await.flatten()
+    let nodes = (0..engine.quorum.len()).filter(|&node| indices_at(node).next().is_some());
+    let mut responses: FuturesUnordered<_> = nodes.map(fetch_ttls).collect();
+    while let Some((node, response)) =
+        engine.quorum.wait_checking_timeouts(responses.next(), params.deadline).await.flatten()
     {
         let now = Instant::now();
-        for (place, life) in at(node).zip(answer.into_iter().flatten()) {
-            ends[place] = life.and_then(|life| now.checked_add(life));
+        for (index, ttl) in indices_at(node).zip(response.into_iter().flatten()) {
+            expiries[index] = ttl.and_then(|ttl| now.checked_add(ttl));
         }
     }
-    ends
+    expiries
 }
 
-fn pick(keys: &[Arc<Key>], places: &[usize]) -> Vec<Arc<Key>> {
-    places.iter().map(|&place| keys[place].clone()).collect()
+fn select_keys(keys: &[Arc<Key>], indices: &[usize]) -> Vec<Arc<Key>> {
+    indices.iter().map(|&index| keys[index].clone()).collect()
 }
 
-impl Sight {
-    fn note(&mut self, node: usize, value: Peek) {
+impl SlotReplies {
+    fn record(&mut self, node: usize, value: Peek) {
         match value {
             Peek::Missing => self.free += 1,
             Peek::Value(value) => self.held.push((node, value)),
@@ -112,11 +118,13 @@ impl Sight {
     }
 
     /// Judges the lock, if `asked` nodes are asked and so many must say that it is held.
-    fn judge(&self, asked: usize, needed: usize) -> Look {
+    fn status(&self, queried: usize, needed: usize) -> SlotStatus {
         match self.held.first() {
-            Some((node, value)) if self.held.len() >= needed => Look::Held(value.clone(), *node),
-            _ if self.free > asked - needed => Look::Free,
-            _ => Look::Unknown,
+            Some((node, value)) if self.held.len() >= needed => {
+                SlotStatus::Held(value.clone(), *node)
+            }
+            _ if self.free > queried - needed => SlotStatus::Free,
+            _ => SlotStatus::Unknown,
         }
     }
 }

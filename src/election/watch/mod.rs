@@ -13,7 +13,7 @@ use super::{
     tracker::{Succession, Verdict},
 };
 use crate::{
-    engine::{queue::observers::Hearing, quorum::Subscriptions},
+    engine::{queue::observers::ReleaseReceiver, quorum::Subscriptions},
     error::{Error, Result},
     inspect::LockStatus,
     rt, targets,
@@ -51,7 +51,7 @@ pub struct LeaderWatch {
 }
 
 struct Listening {
-    hearing: Hearing,
+    hearing: ReleaseReceiver,
     subscriptions: Subscriptions,
 }
 
@@ -168,11 +168,11 @@ impl LeaderWatch {
         keeper.settings.check_ttl(self.election.options.ttl)?;
         keeper.check_runtime()?;
         keeper.check_open()?;
-        keeper.start();
+        keeper.ensure_task();
         let hearing = keeper.queues.observe(key.name.clone());
         self.listening = Some(Listening {
             hearing,
-            subscriptions: keeper.quorum.listen(std::slice::from_ref(&key)),
+            subscriptions: keeper.quorum.subscribe(std::slice::from_ref(&key)),
         });
         Ok(())
     }
@@ -180,7 +180,7 @@ impl LeaderWatch {
     /// Waits until it is time to look, or something is heard.
     async fn rest(&self) {
         let (Some(next), Some(listening)) = (self.next, &self.listening) else { return };
-        listening.subscriptions.keep_up();
+        listening.subscriptions.ensure_task();
         tokio::select! {
             biased;
             () = listening.hearing.wait() => {}
@@ -197,7 +197,7 @@ impl LeaderWatch {
         for term in news.released.into_iter().filter(|term| *term <= HIGHEST_TERM) {
             self.succession.note_resigned(FencingToken::new(term));
         }
-        news.is_any
+        news.notified
     }
 
     /// Takes note of what a look has shown that was begun then, and plans the next.

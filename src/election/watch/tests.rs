@@ -66,7 +66,7 @@ impl LeaderWatch {
     }
 
     fn hears_of(&mut self, term: u64) -> Vec<u64> {
-        self.election.keeper.queues.released("e", term, || true);
+        self.election.keeper.queues.on_released("e", term, || true);
         assert!(self.hear());
         self.tells()
     }

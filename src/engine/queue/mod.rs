@@ -18,7 +18,7 @@ use std::{
 use tokio::time::Instant;
 
 use self::{observers::Observers, slots::Slots};
-use super::outage::{Health, Outage};
+use super::outage::{Outage, QuorumHealth};
 use crate::{
     rt::lock,
     types::key::{Key, MAX_KEY_LEN},
@@ -45,10 +45,10 @@ struct QueueTable {
 struct WaitQueue {
     /// Who waits, in the order of arrival.
     waiters: VecDeque<Waiter>,
-    next_waiter: u64,
-    news: Signals,
+    next_waiter_id: u64,
+    signal_counts: SignalCounts,
     /// The fencing token of the lock that was released last.
-    released: Option<u64>,
+    last_released: Option<u64>,
     /// The locks of a group.
     slots: Option<Arc<Slots>>,
     /// Somebody of this queue holds the lock.
@@ -60,83 +60,83 @@ struct WaitQueue {
 /// A waiter's number, and what wakes it.
 #[derive(Debug)]
 struct Waiter {
-    number: u64,
+    id: u64,
     /// There once it has had to wait, until it is woken.
     waker: Option<Waker>,
     /// It tries to take one of several locks, while the next tries another.
-    is_aside: bool,
+    is_yielded: bool,
 }
 
 impl Queues {
     /// Takes a place at the end of the queue of those who want the one key, or any of the several: see [`queue_name`].
-    pub(crate) fn stand(self: &Arc<Self>, name: &Arc<str>, keys: &[Arc<Key>]) -> Place {
+    pub(crate) fn enqueue(self: &Arc<Self>, name: &Arc<str>, keys: &[Arc<Key>]) -> QueueGuard {
         let mut state = lock(&self.state);
-        let queue = state.join(name, keys);
-        let waiter = queue.next_waiter;
-        let arrival = queue.news;
+        let queue = state.get_or_create(name, keys);
+        let waiter_id = queue.next_waiter_id;
+        let initial_counts = queue.signal_counts;
         let is_first = queue.head().is_none();
-        queue.next_waiter += 1;
-        queue.waiters.push_back(Waiter { number: waiter, waker: None, is_aside: false });
+        queue.next_waiter_id += 1;
+        queue.waiters.push_back(Waiter { id: waiter_id, waker: None, is_yielded: false });
         drop(state);
-        Place {
+        QueueGuard {
             queues: self.clone(),
             queue: name.clone(),
-            waiter,
+            waiter_id,
             is_first,
-            arrival,
+            initial_counts,
             has_left: false,
         }
     }
 
     /// Notes that the lock with this fencing token was released, and wakes the head of the queue: for the first
     /// who tells it, and once more `at_first`, for the node that the head will ask first.
-    pub(crate) fn released(&self, key: &str, token: u64, at_first: impl Fn() -> bool) {
+    pub(crate) fn on_released(&self, key: &str, token: u64, is_from_probe_node: impl Fn() -> bool) {
         let mut state = lock(&self.state);
-        state.observers.tell(key, Some(token));
-        state.each_about(key, |queue| {
+        state.observers.notify(key, Some(token));
+        state.for_each_queue(key, |queue| {
             let is_new = match &queue.slots {
-                Some(slots) => slots.release(key, token),
-                None => queue.released.replace(token) != Some(token),
+                Some(slots) => slots.record_release(key, token),
+                None => queue.last_released.replace(token) != Some(token),
             };
             if is_new {
-                queue.news.note(Signal::Release);
-            } else if !at_first() {
+                queue.signal_counts.record(Signal::Release);
+            } else if !is_from_probe_node() {
                 return;
             }
-            queue.slots.iter().for_each(|slots| slots.free(key));
-            queue.signal(Signal::Notice);
+            queue.slots.iter().for_each(|slots| slots.mark_free(key));
+            queue.signal(Signal::MaybeFree);
         });
     }
 
     /// Has the head of the queue look once more: something may have been missed.
-    pub(crate) fn doubt(&self, key: &str) {
+    pub(crate) fn resync(&self, key: &str) {
         let mut state = lock(&self.state);
-        state.observers.tell(key, None);
-        state.each_about(key, |queue| queue.signal(Signal::Doubt));
+        state.observers.notify(key, None);
+        state.for_each_queue(key, |queue| queue.signal(Signal::Resync));
     }
 
     /// Has the heads of all queues look that wait for a node to come back.
-    pub(crate) fn recovered(&self) {
-        for queue in lock(&self.state).in_order() {
-            queue.signal(Signal::Recovery);
+    pub(crate) fn on_reconnected(&self) {
+        for queue in lock(&self.state).sorted_queues() {
+            queue.signal(Signal::Reconnected);
         }
     }
 
     /// Notes what a round for `key` that began then says of the nodes.
-    pub(crate) fn note(&self, key: &Key, began: Instant, health: &Health) {
+    pub(crate) fn record_health(&self, key: &Key, started: Instant, health: &QuorumHealth) {
         match health {
-            Health::Answering => lock(&self.state).mended(&key.name),
-            Health::Out(shortage) => {
+            QuorumHealth::Available => lock(&self.state).clear_outage(&key.name),
+            QuorumHealth::Outage(summary) => {
                 lock(&self.state)
-                    .failed(&key.name, Outage { began, shortage: (**shortage).clone() });
+                    .record_outage(&key.name, Outage { started, summary: (**summary).clone() });
             }
-            Health::Unfit | Health::Unknown => {}
+            QuorumHealth::PermanentFailure | QuorumHealth::Unknown => {}
         }
     }
 
     /// The outage that lasts, if somebody in this queue has met it.
     pub(crate) fn outage(&self, queue: &str) -> Option<Outage> {
-        lock(&self.state).outage_of(queue).cloned()
+        lock(&self.state).outage_for(queue).cloned()
     }
 
     #[cfg(test)]
@@ -148,21 +148,21 @@ impl Queues {
     pub(crate) fn close(&self) {
         let mut state = lock(&self.state);
         state.closed = true;
-        state.in_order().into_iter().for_each(WaitQueue::wake_all);
-        state.observers.tell_all();
+        state.sorted_queues().into_iter().for_each(WaitQueue::wake_all);
+        state.observers.notify_all();
     }
 }
 
 impl QueueTable {
     /// In the order of the keys, so that what follows can be repeated.
-    fn in_order(&mut self) -> Vec<&mut WaitQueue> {
+    fn sorted_queues(&mut self) -> Vec<&mut WaitQueue> {
         let mut queues: Vec<_> = self.queues.iter_mut().collect();
         queues.sort_unstable_by_key(|(key, _)| *key);
         queues.into_iter().map(|(_, queue)| queue).collect()
     }
 
     /// The queue of this name, and that of its group if it is a new one.
-    fn join(&mut self, name: &Arc<str>, keys: &[Arc<Key>]) -> &mut WaitQueue {
+    fn get_or_create(&mut self, name: &Arc<str>, keys: &[Arc<Key>]) -> &mut WaitQueue {
         let Self { queues, groups, .. } = self;
         queues.entry(name.clone()).or_insert_with(|| {
             let group = if keys.len() > 1 { keys } else { &[] };
@@ -175,7 +175,7 @@ impl QueueTable {
     }
 
     /// Forgets the keys of a group in whose queue nobody stands.
-    fn dissolve(&mut self, name: &Arc<str>, slots: &Slots) {
+    fn remove_group(&mut self, name: &Arc<str>, slots: &Slots) {
         for key in slots.names() {
             if let Entry::Occupied(mut groups) = self.groups.entry(key.clone()) {
                 groups.get_mut().retain(|group| group != name);
@@ -187,53 +187,53 @@ impl QueueTable {
     }
 
     /// Goes through the queues of those who want this key, alone or as one of a group.
-    fn each_about(&mut self, key: &str, mut each: impl FnMut(&mut WaitQueue)) {
+    fn for_each_queue(&mut self, key: &str, mut visit: impl FnMut(&mut WaitQueue)) {
         let Self { queues, groups, .. } = self;
-        queues.get_mut(key).into_iter().for_each(&mut each);
+        queues.get_mut(key).into_iter().for_each(&mut visit);
         for group in groups.get(key).into_iter().flatten() {
-            queues.get_mut(group).into_iter().for_each(&mut each);
+            queues.get_mut(group).into_iter().for_each(&mut visit);
         }
     }
 
-    fn mended(&mut self, key: &str) {
+    fn clear_outage(&mut self, key: &str) {
         self.outage = None;
-        self.each_about(key, |queue| queue.outage = None);
+        self.for_each_queue(key, |queue| queue.outage = None);
     }
 
     /// Notes a round that no majority answered. Those who wait for the key learn of the first.
-    fn failed(&mut self, key: &str, outage: Outage) {
-        let is_first = last_longer(&mut self.outage, outage.clone());
-        let mut is_first_here = false;
-        self.each_about(key, |queue| {
-            if last_longer(&mut queue.outage, outage.clone()) {
-                is_first_here = true;
+    fn record_outage(&mut self, key: &str, outage: Outage) {
+        let is_first = update_outage(&mut self.outage, outage.clone());
+        let mut is_first_for_key = false;
+        self.for_each_queue(key, |queue| {
+            if update_outage(&mut queue.outage, outage.clone()) {
+                is_first_for_key = true;
                 queue.wake_all();
             }
         });
-        if is_first && is_first_here {
+        if is_first && is_first_for_key {
             // The others look whether it is theirs too. If this key alone is out, they do so once.
-            for queue in self.in_order() {
-                queue.signal(Signal::Doubt);
+            for queue in self.sorted_queues() {
+                queue.signal(Signal::Resync);
             }
         }
     }
 
     /// The outage that somebody of this queue has met. It may have begun before, with rounds for other keys; but those alone
     /// are no reason to give up: the nodes may have been back at once, with nobody to notice.
-    fn outage_of(&self, queue: &str) -> Option<&Outage> {
+    fn outage_for(&self, queue: &str) -> Option<&Outage> {
         // Without a queue, only the manager's outage is known.
         let Some(queue) = self.queues.get(queue) else { return self.outage.as_deref() };
-        let met = queue.outage.as_deref()?;
-        self.outage.as_deref().into_iter().chain([met]).min_by_key(|outage| outage.began)
+        let local = queue.outage.as_deref()?;
+        self.outage.as_deref().into_iter().chain([local]).min_by_key(|outage| outage.started)
     }
 
-    fn has_happened(&self, event: Event, place: &Place) -> bool {
-        let Some(queue) = self.queues.get(&*place.queue).filter(|_| !self.closed) else {
+    fn is_ready(&self, event: Event, queue_guard: &QueueGuard) -> bool {
+        let Some(queue) = self.queues.get(&*queue_guard.queue).filter(|_| !self.closed) else {
             return true;
         };
         match event {
-            Event::Turn => queue.is_head(place.waiter),
-            Event::Signals { seen, wake_on } => queue.news.has_any(wake_on, seen),
+            Event::Turn => queue.is_head(queue_guard.waiter_id),
+            Event::Signal { seen, wake_on } => queue.signal_counts.has_new(wake_on, seen),
         }
     }
 }
@@ -249,14 +249,14 @@ pub(crate) fn queue_name(keys: &[Arc<Key>]) -> Arc<str> {
 }
 
 /// Notes that an outage lasts. Returns whether it is new; else it goes on as it began.
-fn last_longer(known: &mut Option<Box<Outage>>, latest: Outage) -> bool {
-    match known {
-        Some(known) => {
-            known.shortage = latest.shortage;
+fn update_outage(current: &mut Option<Box<Outage>>, latest: Outage) -> bool {
+    match current {
+        Some(current) => {
+            current.summary = latest.summary;
             false
         }
         None => {
-            *known = Some(latest.into());
+            *current = Some(latest.into());
             true
         }
     }
@@ -272,8 +272,8 @@ impl Waiter {
 
 impl WaitQueue {
     /// Gives the head a reason to look.
-    fn signal(&mut self, reason: Signal) {
-        self.news.note(reason);
+    fn signal(&mut self, signal: Signal) {
+        self.signal_counts.record(signal);
         self.wake_head();
     }
 
@@ -282,40 +282,40 @@ impl WaitQueue {
     }
 
     fn wake_head(&mut self) {
-        if let Some(head) = self.waiters.iter_mut().find(|waiter| !waiter.is_aside) {
+        if let Some(head) = self.waiters.iter_mut().find(|waiter| !waiter.is_yielded) {
             head.wake();
         }
     }
 
     /// The first of those who wait for their turn.
     fn head(&self) -> Option<&Waiter> {
-        self.waiters.iter().find(|waiter| !waiter.is_aside)
+        self.waiters.iter().find(|waiter| !waiter.is_yielded)
     }
 
-    fn is_head(&self, waiter: u64) -> bool {
-        self.head().is_some_and(|head| head.number == waiter)
+    fn is_head(&self, waiter_id: u64) -> bool {
+        self.head().is_some_and(|head| head.id == waiter_id)
     }
 
     fn position(&self, waiter: u64) -> Option<usize> {
-        self.waiters.binary_search_by_key(&waiter, |waiter| waiter.number).ok()
+        self.waiters.binary_search_by_key(&waiter, |waiter| waiter.id).ok()
     }
 }
 
 /// A place in a queue. Dropping it leaves the queue, and the next moves up.
 #[derive(Debug)]
-pub(crate) struct Place {
+pub(crate) struct QueueGuard {
     queues: Arc<Queues>,
     /// Its name.
     queue: Arc<str>,
-    waiter: u64,
+    waiter_id: u64,
     has_left: bool,
     /// Whether nobody was waiting for a turn before.
     pub(crate) is_first: bool,
     /// What had been heard when the place was taken.
-    pub(crate) arrival: Signals,
+    pub(crate) initial_counts: SignalCounts,
 }
 
-impl Place {
+impl QueueGuard {
     /// Waits for something to happen, or for an outage to begin or end since that time. Nothing more happens once
     /// the manager is closed.
     ///
@@ -323,12 +323,12 @@ impl Place {
     pub(crate) fn wait(&self, event: Event, outage: Option<Instant>) -> impl Future<Output = ()> {
         poll_fn(move |cx| {
             let mut state = lock(&self.queues.state);
-            let began = state.outage_of(&self.queue).map(|outage| outage.began);
-            if state.has_happened(event, self) || began != outage {
+            let started = state.outage_for(&self.queue).map(|outage| outage.started);
+            if state.is_ready(event, self) || started != outage {
                 return Poll::Ready(());
             }
             if let Some(queue) = state.queues.get_mut(&*self.queue)
-                && let Some(position) = queue.position(self.waiter)
+                && let Some(position) = queue.position(self.waiter_id)
             {
                 queue.waiters[position].waker = Some(cx.waker().clone());
             }
@@ -337,29 +337,31 @@ impl Place {
     }
 
     /// Whether that has happened, or the manager is closed.
-    pub(crate) fn has_happened(&self, event: Event) -> bool {
-        lock(&self.queues.state).has_happened(event, self)
+    pub(crate) fn is_ready(&self, event: Event) -> bool {
+        lock(&self.queues.state).is_ready(event, self)
     }
 
     /// When the outage began that lasts, if there is one.
-    pub(crate) fn outage_began(&self) -> Option<Instant> {
-        lock(&self.queues.state).outage_of(&self.queue).map(|outage| outage.began)
+    pub(crate) fn outage_since(&self) -> Option<Instant> {
+        lock(&self.queues.state).outage_for(&self.queue).map(|outage| outage.started)
     }
 
     /// What was heard so far. A waiter that asks before an attempt misses nothing after it.
-    pub(crate) fn news(&self) -> Signals {
-        self.read(|queue| queue.news).unwrap_or_default()
+    pub(crate) fn signal_counts(&self) -> SignalCounts {
+        self.read(|queue| queue.signal_counts).unwrap_or_default()
     }
 
     /// Tells the next in the queue that the lock was taken, so that it need not ask at once.
-    pub(crate) fn leave_to(mut self, holder: LocalHolder) {
+    pub(crate) fn leave_as_holder(mut self, holder: LocalHolder) {
         self.leave(Some(holder));
     }
 
     /// What the one before in this queue left behind, if it took the lock and nothing was heard since.
     pub(crate) fn holder(&self) -> Option<LocalHolder> {
         self.read(|queue| {
-            queue.holder.filter(|holder| !queue.news.has_any(&[Signal::Release], holder.seen))
+            queue
+                .holder
+                .filter(|holder| !queue.signal_counts.has_new(&[Signal::Release], holder.seen))
         })?
     }
 
@@ -369,12 +371,12 @@ impl Place {
     }
 
     /// Steps aside, so that the next has its turn, or back to where it stood.
-    pub(crate) fn step(&self, aside: bool) {
+    pub(crate) fn set_yielded(&self, yielded: bool) {
         if let Some(queue) = lock(&self.queues.state).queues.get_mut(&*self.queue)
-            && let Some(position) = queue.position(self.waiter)
+            && let Some(position) = queue.position(self.waiter_id)
         {
-            queue.waiters[position].is_aside = aside;
-            if aside {
+            queue.waiters[position].is_yielded = yielded;
+            if yielded {
                 queue.wake_head();
             }
         }
@@ -391,24 +393,25 @@ impl Place {
         let queue = entry.get_mut();
         if queue.waiters.len() == 1 {
             if let Some(slots) = entry.remove().slots {
-                state.dissolve(&self.queue, &slots);
+                state.remove_group(&self.queue, &slots);
             }
             return;
         }
-        let was_head = queue.is_head(self.waiter);
+        let was_head = queue.is_head(self.waiter_id);
         // A lock that was taken out of turn may be long over when the next moves up.
         queue.holder = holder.filter(|_| was_head).or(queue.holder);
-        let left = queue.position(self.waiter).and_then(|position| queue.waiters.remove(position));
+        let removed =
+            queue.position(self.waiter_id).and_then(|position| queue.waiters.remove(position));
         // A waiter that is dropped while it stands aside gives back what the next may have seen as taken.
-        if left.is_some_and(|left| left.is_aside) {
-            queue.signal(Signal::Notice);
+        if removed.is_some_and(|removed| removed.is_yielded) {
+            queue.signal(Signal::MaybeFree);
         } else if was_head {
             queue.wake_head();
         }
     }
 }
 
-impl Drop for Place {
+impl Drop for QueueGuard {
     fn drop(&mut self) {
         if !self.has_left {
             self.leave(None);
@@ -422,30 +425,30 @@ pub(crate) enum Signal {
     /// A lock was released. Each release counts once, however many nodes tell of it.
     Release,
     /// The key may be free now: a release is new, or has reached the node that is asked first.
-    Notice,
+    MaybeFree,
     /// A notice may have been missed.
-    Doubt,
-    /// A node that had failed has a connection again. It stands last, and so tells [`Signals`] how many there are.
-    Recovery,
+    Resync,
+    /// A node that had failed has a connection again. It stands last, and so tells [`SignalCounts`] how many there are.
+    Reconnected,
 }
 
 /// How often each reason was heard. A waiter copies this before it asks the nodes, and so can tell what it has missed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Signals([u64; Signal::Recovery as usize + 1]);
+pub(crate) struct SignalCounts([u64; Signal::Reconnected as usize + 1]);
 
-impl Signals {
-    const fn note(&mut self, reason: Signal) {
-        self.0[reason as usize] += 1;
+impl SignalCounts {
+    const fn record(&mut self, signal: Signal) {
+        self.0[signal as usize] += 1;
     }
 
     /// Whether one of these reasons was heard since `seen` was copied.
-    pub(crate) fn has_any(self, reasons: &[Signal], seen: Self) -> bool {
-        reasons.iter().any(|&reason| self.0[reason as usize] > seen.0[reason as usize])
+    pub(crate) fn has_new(self, signals: &[Signal], seen: Self) -> bool {
+        signals.iter().any(|&signal| self.0[signal as usize] > seen.0[signal as usize])
     }
 
     /// Takes one reason as seen, as far as `later` has heard it.
-    pub(crate) const fn catch_up(mut self, reason: Signal, later: Self) -> Self {
-        self.0[reason as usize] = later.0[reason as usize];
+    pub(crate) const fn mark_seen(mut self, signal: Signal, current: Self) -> Self {
+        self.0[signal as usize] = current.0[signal as usize];
         self
     }
 }
@@ -456,16 +459,16 @@ pub(crate) enum Event {
     /// To be the head of the queue.
     Turn,
     /// One of these reasons, beyond what it has seen.
-    Signals { seen: Signals, wake_on: &'static [Signal] },
+    Signal { seen: SignalCounts, wake_on: &'static [Signal] },
 }
 
 /// What is known of the lock's holder.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LocalHolder {
     /// When its lock ends at the latest, if nobody extends it.
-    pub(crate) until: Instant,
+    pub(crate) max_expiry: Instant,
     /// What had been heard when it took the lock.
-    pub(crate) seen: Signals,
+    pub(crate) seen: SignalCounts,
 }
 
 #[cfg(test)]

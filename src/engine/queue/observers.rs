@@ -11,28 +11,28 @@ use std::{
 use super::Queues;
 use crate::rt::lock;
 
-const MOST_REMEMBERED: usize = 256;
+const MAX_PENDING_RELEASES: usize = 256;
 
 /// The observers of a manager, by key and by number.
 #[derive(Debug, Default)]
 pub(super) struct Observers {
-    by_key: BTreeMap<Arc<str>, BTreeMap<u64, Heard>>,
-    last: u64,
+    by_key: BTreeMap<Arc<str>, BTreeMap<u64, PendingReleases>>,
+    last_id: u64,
 }
 
 /// One observer. Dropping it ends the observation.
 #[derive(Debug)]
-pub(crate) struct Hearing {
+pub(crate) struct ReleaseReceiver {
     queues: Arc<Queues>,
     key: Arc<str>,
-    number: u64,
+    id: u64,
 }
 
 /// What an observer has heard and not taken note of yet.
 #[derive(Debug, Default)]
-pub(crate) struct Heard {
+pub(crate) struct PendingReleases {
     /// Whether there is a reason to look.
-    pub(crate) is_any: bool,
+    pub(crate) notified: bool,
     /// The fencing tokens of the locks that were released, as far as they are remembered.
     pub(crate) released: Vec<u64>,
     waker: Option<Waker>,
@@ -40,44 +40,44 @@ pub(crate) struct Heard {
 
 impl Queues {
     /// Hears of a key's releases, as long as the returned value lives.
-    pub(crate) fn observe(self: &Arc<Self>, key: Arc<str>) -> Hearing {
-        let Observers { by_key, last } = &mut lock(&self.state).observers;
-        *last += 1;
-        by_key.entry(key.clone()).or_default().insert(*last, Heard::default());
-        Hearing { queues: self.clone(), key, number: *last }
+    pub(crate) fn observe(self: &Arc<Self>, key: Arc<str>) -> ReleaseReceiver {
+        let Observers { by_key, last_id } = &mut lock(&self.state).observers;
+        *last_id += 1;
+        by_key.entry(key.clone()).or_default().insert(*last_id, PendingReleases::default());
+        ReleaseReceiver { queues: self.clone(), key, id: *last_id }
     }
 }
 
-impl Hearing {
+impl ReleaseReceiver {
     /// Waits for news. Dropping the future loses none.
     pub(crate) fn wait(&self) -> impl Future<Output = ()> {
         poll_fn(|cx| {
-            self.with(|heard| {
-                if heard.is_any {
+            self.with_pending(|pending| {
+                if pending.notified {
                     return Poll::Ready(());
                 }
-                heard.waker = Some(cx.waker().clone());
+                pending.waker = Some(cx.waker().clone());
                 Poll::Pending
             })
         })
     }
 
-    pub(crate) fn take(&self) -> Heard {
-        self.with(mem::take)
+    pub(crate) fn take(&self) -> PendingReleases {
+        self.with_pending(mem::take)
     }
 
-    fn with<T>(&self, change: impl FnOnce(&mut Heard) -> T) -> T {
+    fn with_pending<T>(&self, f: impl FnOnce(&mut PendingReleases) -> T) -> T {
         let by_key = &mut lock(&self.queues.state).observers.by_key;
-        change(by_key.entry(self.key.clone()).or_default().entry(self.number).or_default())
+        f(by_key.entry(self.key.clone()).or_default().entry(self.id).or_default())
     }
 }
 
-impl Drop for Hearing {
+impl Drop for ReleaseReceiver {
     fn drop(&mut self) {
         let by_key = &mut lock(&self.queues.state).observers.by_key;
-        let Some(of_key) = by_key.get_mut(&self.key) else { return };
-        of_key.remove(&self.number);
-        if of_key.is_empty() {
+        let Some(observers) = by_key.get_mut(&self.key) else { return };
+        observers.remove(&self.id);
+        if observers.is_empty() {
             by_key.remove(&self.key);
         }
     }
@@ -85,24 +85,24 @@ impl Drop for Hearing {
 
 impl Observers {
     /// Tells those who observe a key of the release of a lock, or of a reason to look.
-    pub(super) fn tell(&mut self, key: &str, released: Option<u64>) {
-        if let Some(of_key) = self.by_key.get_mut(key) {
-            of_key.values_mut().for_each(|heard| heard.note(released));
+    pub(super) fn notify(&mut self, key: &str, released: Option<u64>) {
+        if let Some(observers) = self.by_key.get_mut(key) {
+            observers.values_mut().for_each(|pending| pending.record(released));
         }
     }
 
     /// Has all observers look.
-    pub(super) fn tell_all(&mut self) {
-        self.by_key.values_mut().flatten().for_each(|(_, heard)| heard.note(None));
+    pub(super) fn notify_all(&mut self) {
+        self.by_key.values_mut().flatten().for_each(|(_, pending)| pending.record(None));
     }
 }
 
-impl Heard {
-    fn note(&mut self, released: Option<u64>) {
-        self.is_any = true;
+impl PendingReleases {
+    fn record(&mut self, released: Option<u64>) {
+        self.notified = true;
         if let Some(token) = released.filter(|token| !self.released.contains(token)) {
             // An observer that does not ask for so long has missed them in any case.
-            if self.released.len() == MOST_REMEMBERED {
+            if self.released.len() == MAX_PENDING_RELEASES {
                 self.released.remove(0);
             }
             self.released.push(token);
@@ -125,33 +125,33 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn who_observes_is_woken_by_news_and_not_before() {
         let queues = Arc::<Queues>::default();
-        let hearing = queues.observe("a".into());
-        assert!(hearing.wait().now_or_never().is_none());
-        let began = Instant::now();
-        let waits = timeout(Duration::from_secs(1), hearing.wait());
-        let (woken, ()) = tokio::join!(biased; waits, async { queues.doubt("a") });
-        assert!(woken.is_ok() && began.elapsed().is_zero());
-        assert!(hearing.take().is_any && hearing.wait().now_or_never().is_none());
+        let receiver = queues.observe("a".into());
+        assert!(receiver.wait().now_or_never().is_none());
+        let started = Instant::now();
+        let wait = timeout(Duration::from_secs(1), receiver.wait());
+        let (woken, ()) = tokio::join!(biased; wait, async { queues.resync("a") });
+        assert!(woken.is_ok() && started.elapsed().is_zero());
+        assert!(receiver.take().notified && receiver.wait().now_or_never().is_none());
     }
 
     #[test]
     fn all_are_told_to_look_whatever_they_observe() {
         let queues = Arc::<Queues>::default();
         let [one, other] = ["a", "b"].map(|key| queues.observe(key.into()));
-        queues.released("a", 7, || false);
-        assert_eq!((one.take().released, other.take().is_any), (vec![7], false));
+        queues.on_released("a", 7, || false);
+        assert_eq!((one.take().released, other.take().notified), (vec![7], false));
         queues.close();
-        assert!(one.take().is_any && other.take().is_any);
+        assert!(one.take().notified && other.take().notified);
     }
 
     #[test]
     fn observers_that_have_gone_are_forgotten() {
         let queues = Arc::<Queues>::default();
-        let [stays, goes] = ["k"; 2].map(|key| queues.observe(key.into()));
-        drop(goes);
-        queues.doubt("k");
-        assert!(stays.take().is_any);
-        drop(stays);
+        let [kept, dropped] = ["k"; 2].map(|key| queues.observe(key.into()));
+        drop(dropped);
+        queues.resync("k");
+        assert!(kept.take().notified);
+        drop(kept);
         assert!(lock(&queues.state).observers.by_key.is_empty());
     }
 }

@@ -15,7 +15,7 @@ use std::{
 
 use tokio::sync::{Notify, futures::Notified};
 
-use self::release::Retries;
+use self::release::RetryQueue;
 use super::{queue::Queues, quorum::Quorum};
 use crate::{
     claim::{Claim, options::Origin},
@@ -25,15 +25,15 @@ use crate::{
 };
 
 /// How many keys a line names.
-const MOST_NAMED: usize = 5;
+const MAX_LOGGED_KEYS: usize = 5;
 
 /// The claims of a manager that are not settled yet.
 #[derive(Debug)]
-pub(crate) struct Ledger {
+pub(crate) struct Registry {
     quorum: Arc<Quorum>,
     queues: Arc<Queues>,
     release_timeout: Duration,
-    books: Mutex<Books>,
+    state: Mutex<RegistryState>,
     next_id: AtomicU64,
     is_closed: AtomicBool,
     /// Notified when a claim is settled while somebody waits for that, or is to be released again.
@@ -41,21 +41,21 @@ pub(crate) struct Ledger {
 }
 
 #[derive(Debug, Default)]
-struct Books {
-    claims: Claims,
+struct RegistryState {
+    claims: ClaimIndex,
     /// The releases that are to be asked for again.
-    retries: Retries,
+    retries: RetryQueue,
     /// Somebody waits until all is settled.
-    is_watched: bool,
+    notify_on_settle: bool,
 }
 
-impl Ledger {
+impl Registry {
     pub(crate) fn new(quorum: Arc<Quorum>, queues: Arc<Queues>, settings: &Settings) -> Self {
         Self {
             quorum,
             queues,
             release_timeout: settings.release_timeout,
-            books: Mutex::default(),
+            state: Mutex::default(),
             next_id: AtomicU64::new(0),
             is_closed: AtomicBool::new(false),
             changed: Notify::new(),
@@ -71,15 +71,15 @@ impl Ledger {
         self.next_id.fetch_add(1, Ordering::Relaxed)
     }
 
-    pub(crate) fn enter(&self, claim: Arc<Claim>) {
-        lock(&self.books).claims.insert(claim);
+    pub(crate) fn insert(&self, claim: Arc<Claim>) {
+        lock(&self.state).claims.insert(claim);
     }
 
     pub(crate) fn close(&self) {
         self.is_closed.store(true, Ordering::SeqCst);
         self.queues.close();
         // Nobody waits any more.
-        self.quorum.hear_no_more();
+        self.quorum.close_subscribers();
     }
 
     pub(crate) fn is_closed(&self) -> bool {
@@ -87,33 +87,33 @@ impl Ledger {
     }
 
     /// The claims that are not settled.
-    pub(crate) fn open(&self) -> Vec<Arc<Claim>> {
-        lock(&self.books).claims.all().cloned().collect()
+    pub(crate) fn open_claims(&self) -> Vec<Arc<Claim>> {
+        lock(&self.state).claims.all().cloned().collect()
     }
 
     /// How many claims no majority of nodes has released yet.
-    pub(crate) fn unreleased(&self) -> usize {
-        lock(&self.books).claims.all().filter(|claim| !claim.is_released()).count()
+    pub(crate) fn unreleased_count(&self) -> usize {
+        lock(&self.state).claims.all().filter(|claim| !claim.is_released()).count()
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        lock(&self.books).claims.is_empty()
+        lock(&self.state).claims.is_empty()
     }
 
     /// The claim of this id, unless it is settled.
     pub(crate) fn get(&self, id: u64) -> Option<Arc<Claim>> {
-        lock(&self.books).claims.get(id).cloned()
+        lock(&self.state).claims.get(id).cloned()
     }
 
     /// Ends a claim about which nothing more is asked.
-    pub(crate) fn end(&self, claim: &Claim) {
+    pub(crate) fn finish(&self, claim: &Claim) {
         claim.finish();
-        let mut books = lock(&self.books);
-        books.claims.remove(claim);
-        books.retries.end(claim);
-        let is_watched = books.is_watched;
-        drop(books);
-        if is_watched {
+        let mut state = lock(&self.state);
+        state.claims.remove(claim);
+        state.retries.finish(claim);
+        let notify_on_settle = state.notify_on_settle;
+        drop(state);
+        if notify_on_settle {
             self.changed.notify_waiters();
         }
     }
@@ -124,27 +124,27 @@ impl Ledger {
     }
 
     /// Has [`changed`](Self::changed) resolve for what is settled, too.
-    pub(crate) fn watch_settled(&self) {
-        lock(&self.books).is_watched = true;
+    pub(crate) fn enable_settle_notifications(&self) {
+        lock(&self.state).notify_on_settle = true;
     }
 
     /// Whether nothing is left to do.
     pub(crate) fn is_settled(&self) -> bool {
-        let books = lock(&self.books);
-        books.claims.is_empty() && books.retries.are_none()
+        let state = lock(&self.state);
+        state.claims.is_empty() && state.retries.is_empty()
     }
 
     /// Whether a lock is held here, or about to be. One that is lost is not, though its guard may live on.
-    pub(crate) fn is_held_here(&self, key: &Key) -> bool {
-        lock(&self.books)
+    pub(crate) fn is_held_locally(&self, key: &Key) -> bool {
+        lock(&self.state)
             .claims
-            .about(&key.name)
+            .for_key(&key.name)
             .any(|claim| !claim.is_withdrawn() && !claim.is_lost())
     }
 
     /// Whether this is the owner token of an attempt that has not won its lock, or never will.
-    pub(crate) fn is_trying(&self, key: &Key, owner: &OwnerToken) -> bool {
-        lock(&self.books).claims.about(&key.name).any(|claim| {
+    pub(crate) fn is_pending_attempt(&self, key: &Key, owner: &OwnerToken) -> bool {
+        lock(&self.state).claims.for_key(&key.name).any(|claim| {
             let is_own = claim.origin == Origin::Own && claim.identity.id.is_empty();
             is_own && claim.identity.owner == *owner && !claim.was_held()
         })
@@ -152,7 +152,7 @@ impl Ledger {
 
     /// Whether a lock is being released here, so that nobody must share it: it is about to end for all.
     pub(crate) fn is_being_released(&self, key: &Key, owner: &OwnerToken, id: AttemptId) -> bool {
-        lock(&self.books).claims.about(&key.name).any(|claim| {
+        lock(&self.state).claims.for_key(&key.name).any(|claim| {
             let identity = &claim.identity;
             identity.owner == *owner && identity.id == id && claim.is_withdrawn()
         })
@@ -160,7 +160,7 @@ impl Ledger {
 
     /// Waits until every claim is settled.
     pub(crate) async fn drained(&self) {
-        self.watch_settled();
+        self.enable_settle_notifications();
         loop {
             let changed = self.changed();
             if self.is_empty() {
@@ -172,14 +172,14 @@ impl Ledger {
 
     /// Tells the log, in one line, of the locks that were dropped and that nobody goes on to release. Each is told of
     /// once.
-    pub(crate) fn tell_stranded(&self) {
-        let stranded: Vec<_> =
-            self.open().into_iter().filter(|claim| claim.mark_orphaned()).collect();
-        let count = stranded.len();
+    pub(crate) fn warn_orphaned(&self) {
+        let orphaned: Vec<_> =
+            self.open_claims().into_iter().filter(|claim| claim.mark_orphaned()).collect();
+        let count = orphaned.len();
         if count == 0 {
             return;
         }
-        let keys: Vec<_> = stranded.iter().take(MOST_NAMED).map(|claim| claim.key()).collect();
+        let keys: Vec<_> = orphaned.iter().take(MAX_LOGGED_KEYS).map(|claim| claim.key()).collect();
         let locks = if count == 1 { "lock was" } else { "locks were" };
         tracing::warn!(
             target: targets::LOCK,
@@ -190,27 +190,27 @@ impl Ledger {
 }
 
 #[derive(Debug, Default)]
-struct Claims {
+struct ClaimIndex {
     by_id: BTreeMap<u64, Arc<Claim>>,
     /// The numbers of those that are about the same key, sorted: hardly ever more than one.
     by_key: HashMap<Arc<str>, SmallList<u64>>,
 }
 
-impl Claims {
+impl ClaimIndex {
     fn insert(&mut self, claim: Arc<Claim>) {
-        let same = self.by_key.entry(claim.identity.key.name.clone()).or_default();
-        let place = same.partition_point(|id| *id < claim.id);
-        same.insert(place, claim.id);
+        let ids = self.by_key.entry(claim.identity.key.name.clone()).or_default();
+        let index = ids.partition_point(|id| *id < claim.id);
+        ids.insert(index, claim.id);
         self.by_id.insert(claim.id, claim);
     }
 
     fn remove(&mut self, claim: &Claim) {
-        if let Entry::Occupied(mut same) = self.by_key.entry(claim.identity.key.name.clone()) {
-            if let Ok(place) = same.get().binary_search(&claim.id) {
-                same.get_mut().remove(place);
+        if let Entry::Occupied(mut ids) = self.by_key.entry(claim.identity.key.name.clone()) {
+            if let Ok(index) = ids.get().binary_search(&claim.id) {
+                ids.get_mut().remove(index);
             }
-            if same.get().is_empty() {
-                same.remove();
+            if ids.get().is_empty() {
+                ids.remove();
             }
         }
         self.by_id.remove(&claim.id);
@@ -226,9 +226,9 @@ impl Claims {
     }
 
     /// Those that are about this key.
-    fn about(&self, key: &str) -> impl Iterator<Item = &Arc<Claim>> {
-        let same = self.by_key.get(key).into_iter().flatten();
-        same.filter_map(|id| self.by_id.get(id))
+    fn for_key(&self, key: &str) -> impl Iterator<Item = &Arc<Claim>> {
+        let ids = self.by_key.get(key).into_iter().flatten();
+        ids.filter_map(|id| self.by_id.get(id))
     }
 
     fn is_empty(&self) -> bool {
@@ -259,19 +259,20 @@ mod tests {
         let claim = |id| {
             let identity =
                 Identity { key: key.clone(), owner: OwnerToken::random(), id: AttemptId::EMPTY };
-            let offer = ClaimOptions::new(Origin::Own, None, None);
-            Arc::new(Claim::new(id, identity, 1, ClockDrift::default(), offer))
+            let options = ClaimOptions::new(Origin::Own, None, None);
+            Arc::new(Claim::new(id, identity, 1, ClockDrift::default(), options))
         };
-        let (mut claims, all) = (Claims::default(), [2, 3, 1].map(claim));
+        let (mut claims, all) = (ClaimIndex::default(), [2, 3, 1].map(claim));
         all.iter().for_each(|claim| claims.insert(claim.clone()));
-        let about = |claims: &Claims| claims.about("k").map(|claim| claim.id).collect::<Vec<_>>();
-        assert_eq!((about(&claims), claims.is_empty()), (vec![1, 2, 3], false));
+        let for_key =
+            |claims: &ClaimIndex| claims.for_key("k").map(|claim| claim.id).collect::<Vec<_>>();
+        assert_eq!((for_key(&claims), claims.is_empty()), (vec![1, 2, 3], false));
         for claim in &all {
             assert!(claims.get(claim.id).is_some());
             claims.remove(claim);
             assert!(claims.get(claim.id).is_none());
             claims.remove(claim);
         }
-        assert!(claims.is_empty() && about(&claims).is_empty() && claims.by_key.is_empty());
+        assert!(claims.is_empty() && for_key(&claims).is_empty() && claims.by_key.is_empty());
     }
 }

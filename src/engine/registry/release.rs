@@ -12,7 +12,7 @@ use std::{
 
 use tokio::time::{Instant, sleep_until};
 
-use super::Ledger;
+use super::Registry;
 use crate::{
     claim::{Claim, command::Request, release::ReleaseProgress},
     connection::established::WriteMode,
@@ -20,80 +20,80 @@ use crate::{
     types::retry::{doubled, jitter},
 };
 
-const FIRST_PAUSE: Duration = Duration::from_millis(20);
-const LONGEST_PAUSE: Duration = Duration::from_secs(1);
+const INITIAL_DELAY: Duration = Duration::from_millis(20);
+const MAX_DELAY: Duration = Duration::from_secs(1);
 /// How many releases are asked for before others have their turn.
-const MOST_AT_A_TIME: usize = 256;
+const MAX_RETRIES_PER_PASS: usize = 256;
 
-impl Ledger {
+impl Registry {
     /// Asks every node that may hold a withdrawn claim's key to release it.
     pub(crate) fn release(&self, claim: &Arc<Claim>) {
         let (round, nodes) = claim.begin_release_round();
         if nodes.is_empty() {
-            return self.end(claim);
+            return self.finish(claim);
         }
-        let asked = Request { command: claim.release_command(), round, sent_at: clock::now() };
+        let request = Request { command: claim.release_command(), round, sent_at: clock::now() };
         for node in nodes {
-            self.quorum.client(node).send(claim, asked, WriteMode::Now);
+            self.quorum.client(node).send(claim, request, WriteMode::Now);
         }
     }
 
     /// Goes on with a release as the nodes' answers say: once a majority of those that were asked has answered, the next waiter
     /// is let in. The others are asked again and again, until they have answered or the TTL is over.
-    pub(crate) fn follow(&self, claim: &Arc<Claim>, turn: ReleaseProgress) {
-        if turn.is_confirmed {
-            self.let_next_in(claim);
+    pub(crate) fn on_release_progress(&self, claim: &Arc<Claim>, progress: ReleaseProgress) {
+        if progress.is_confirmed {
+            self.wake_next_waiter(claim);
         }
-        if !turn.is_round_over {
+        if !progress.is_round_over {
             return;
         }
         let is_released = claim.is_released();
         if claim.nodes_to_release().is_empty() || clock::now() >= claim.max_expiry() {
             if !is_released {
                 // Nobody has it any more.
-                self.let_next_in(claim);
+                self.wake_next_waiter(claim);
             }
             if !is_released && claim.was_held() {
                 claim.warn_unreleased();
             }
-            return self.end(claim);
+            return self.finish(claim);
         }
-        let (tries, began) = claim.release_tries();
+        let (attempts, started) = claim.release_tries();
         let now = clock::now();
-        if !is_released && now.saturating_duration_since(began) >= self.release_timeout {
+        if !is_released && now.saturating_duration_since(started) >= self.release_timeout {
             claim.warn_unreleased();
         }
-        let pause = pause_after(tries);
-        let mut books = lock(&self.books);
-        books.retries.enter(now + pause + jitter(pause), claim.clone(), tries);
+        let delay = retry_delay(attempts);
+        let mut state = lock(&self.state);
+        state.retries.schedule(now + delay + jitter(delay), claim.clone(), attempts);
         if is_released {
             // Every node was asked. What a minority still owes is no reason for `close` to wait.
-            books.claims.remove(claim);
+            state.claims.remove(claim);
         }
-        drop(books);
+        drop(state);
         self.changed.notify_waiters();
     }
 
     /// Lets the next of those in who wait for a lock here.
-    fn let_next_in(&self, claim: &Claim) {
+    fn wake_next_waiter(&self, claim: &Claim) {
         if !claim.is_kept()
-            && let Some(release) = claim.release_id()
+            && let Some(token) = claim.release_id()
         {
-            self.queues.released(claim.key(), release, || false);
+            self.queues.on_released(claim.key(), token, || false);
         }
     }
 
     /// When the next release is to be asked for again.
     pub(crate) fn next_retry(&self) -> Option<Instant> {
-        lock(&self.books).retries.next()
+        lock(&self.state).retries.next_due()
     }
 
     /// Asks again for the releases that are due.
-    pub(crate) fn retry(&self) {
+    pub(crate) fn retry_due(&self) {
         let now = clock::now();
-        for _ in 0..MOST_AT_A_TIME {
-            let Some((claim, is_owed)) = lock(&self.books).retries.take(now) else { return };
-            if is_owed {
+        for _ in 0..MAX_RETRIES_PER_PASS {
+            let Some((claim, is_current)) = lock(&self.state).retries.pop_due(now) else { return };
+            if is_current {
                 self.release(&claim);
             }
         }
@@ -101,15 +101,15 @@ impl Ledger {
 
     /// Asks again for the releases that are due while something is waited for. The background task does so too, but its runtime
     /// may rest.
-    pub(crate) async fn retrying<F: Future>(&self, event: F) -> F::Output {
-        let mut event = pin!(event);
+    pub(crate) async fn with_retries<F: Future>(&self, future: F) -> F::Output {
+        let mut future = pin!(future);
         loop {
             let changed = self.changed();
-            let retry = self.next_retry();
+            let retry_at = self.next_retry();
             tokio::select! {
                 biased;
-                output = event.as_mut() => return output,
-                () = sleep_until(retry.map_or_else(Instant::now, clock::wake_at)), if retry.is_some() => self.retry(),
+                output = future.as_mut() => return output,
+                () = sleep_until(retry_at.map_or_else(Instant::now, clock::wake_at)), if retry_at.is_some() => self.retry_due(),
                 () = changed => {}
             }
         }
@@ -118,48 +118,48 @@ impl Ledger {
 
 /// The releases that are to be asked for again, and when.
 #[derive(Debug, Default)]
-pub(super) struct Retries {
+pub(super) struct RetryQueue {
     /// With how often each was asked for when it was entered: somebody else may have asked again since.
     by_time: BTreeMap<(Instant, u64), (Arc<Claim>, u32)>,
     /// The numbers of those that were asked for again, until it is known what that came to: one may have to be asked for once
     /// more.
-    under_way: BTreeSet<u64>,
+    in_flight: BTreeSet<u64>,
 }
 
-impl Retries {
-    fn enter(&mut self, at: Instant, claim: Arc<Claim>, tries: u32) {
-        self.under_way.remove(&claim.id);
-        self.by_time.insert((at, claim.id), (claim, tries));
+impl RetryQueue {
+    fn schedule(&mut self, due: Instant, claim: Arc<Claim>, attempts: u32) {
+        self.in_flight.remove(&claim.id);
+        self.by_time.insert((due, claim.id), (claim, attempts));
     }
 
-    fn next(&self) -> Option<Instant> {
-        self.by_time.first_key_value().map(|((at, _), _)| *at)
+    fn next_due(&self) -> Option<Instant> {
+        self.by_time.first_key_value().map(|((due, _), _)| *due)
     }
 
     /// Takes the first that is due by now. `false`: somebody has asked for it again since it was entered.
     ///
     /// Such a claim is handed out too, since it owns the user's callback and must not be dropped under a mutex.
-    fn take(&mut self, now: Instant) -> Option<(Arc<Claim>, bool)> {
-        self.next().filter(|at| *at <= now)?;
-        let (_, (claim, tries)) = self.by_time.pop_first()?;
-        let is_owed = claim.release_tries().0 == tries;
-        if is_owed {
-            self.under_way.insert(claim.id);
+    fn pop_due(&mut self, now: Instant) -> Option<(Arc<Claim>, bool)> {
+        self.next_due().filter(|due| *due <= now)?;
+        let (_, (claim, attempts)) = self.by_time.pop_first()?;
+        let is_current = claim.release_tries().0 == attempts;
+        if is_current {
+            self.in_flight.insert(claim.id);
         }
-        Some((claim, is_owed))
+        Some((claim, is_current))
     }
 
     /// Forgets a claim about which nothing more is asked.
-    pub(super) fn end(&mut self, claim: &Claim) {
-        self.under_way.remove(&claim.id);
+    pub(super) fn finish(&mut self, claim: &Claim) {
+        self.in_flight.remove(&claim.id);
     }
 
-    pub(super) fn are_none(&self) -> bool {
-        self.by_time.is_empty() && self.under_way.is_empty()
+    pub(super) fn is_empty(&self) -> bool {
+        self.by_time.is_empty() && self.in_flight.is_empty()
     }
 }
 
 /// The pause after so many tries in vain: doubling from 20 ms to 1 s.
-fn pause_after(tries: u32) -> Duration {
-    LONGEST_PAUSE.min(doubled(FIRST_PAUSE, tries.saturating_sub(1)))
+fn retry_delay(attempts: u32) -> Duration {
+    MAX_DELAY.min(doubled(INITIAL_DELAY, attempts.saturating_sub(1)))
 }

@@ -10,19 +10,19 @@ use std::{
 use tokio::time::{Instant, timeout_at};
 use tracing::Instrument;
 
-use super::scan::{Look, ends, look};
+use super::scan::{SlotStatus, fetch_expiries, scan};
 use crate::{
     acquire::{
-        any::{Missed, Tactics},
-        attempt::{LockSpec, Refusal, attempt},
+        any::{AttemptParams, Failures},
+        attempt::{AttemptError, LockSpec, attempt},
         attempt_span,
     },
     engine::{
-        Keeper,
+        Engine,
         claim_guard::ClaimGuard,
-        outage::Health,
+        outage::QuorumHealth,
         queue::{
-            Event, Place,
+            Event, QueueGuard,
             slots::{Slot, Slots},
         },
     },
@@ -35,14 +35,14 @@ use crate::{
 };
 
 /// How many locks are tried before others are given the time to make up their minds.
-const MOST_TRIES: usize = 8;
+const MAX_ATTEMPTS: usize = 8;
 /// How many of those are tried of which the nodes could not tell.
-const MOST_UNCLEAR: usize = 3;
+const MAX_UNKNOWN_ATTEMPTS: usize = 3;
 /// Of how many locks a look asks at first.
-const FIRST_LOOK: usize = 128;
+const FIRST_SCAN_SIZE: usize = 128;
 /// What ends sooner is asked for again with each look: its holder may have extended it, and a waiter would wake up for
 /// each of many.
-const SOON: Duration = Duration::from_secs(2);
+const EXPIRY_REFRESH_WINDOW: Duration = Duration::from_secs(2);
 
 /// An attempt at any of several locks.
 ///
@@ -51,152 +51,160 @@ const SOON: Duration = Duration::from_secs(2);
 /// about twice.
 pub(super) struct SlotSearch<'a> {
     keys: &'a [Arc<Key>],
-    keeper: &'a Arc<Keeper>,
+    engine: &'a Arc<Engine>,
     spec: &'a LockSpec,
-    tactics: Tactics<'a>,
+    params: AttemptParams<'a>,
     slots: Arc<Slots>,
-    missed: Missed,
+    failures: Failures,
     /// Those that cannot be had for another reason than that they are held.
-    odd: Vec<usize>,
+    unusable: Vec<usize>,
     /// How many looks there had been when it last tried one in vain.
-    wrong_at: Option<u64>,
+    last_miss_scan: Option<u64>,
 }
 
 /// A lock to try next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Pick {
-    pub(super) place: usize,
+pub(super) struct Candidate {
+    pub(super) index: usize,
     /// Another looks as good.
     pub(super) has_more: bool,
 }
 
 /// What a look at all the locks has shown, if none is free.
 #[derive(Default)]
-struct Rest {
+struct ScanSummary {
     /// Those of which the nodes could not tell.
-    unclear: Vec<usize>,
+    unknown: Vec<usize>,
     /// Those that are held nobody knows how long, and the nodes that have told of them.
-    endless: Vec<(usize, usize)>,
-    health: Option<Health>,
+    unknown_ttl: Vec<(usize, usize)>,
+    health: Option<QuorumHealth>,
 }
 
 impl<'a> SlotSearch<'a> {
     pub(super) fn new(
         keys: &'a [Arc<Key>],
-        keeper: &'a Arc<Keeper>,
+        engine: &'a Arc<Engine>,
         spec: &'a LockSpec,
-        tactics: Tactics<'a>,
+        params: AttemptParams<'a>,
         slots: Arc<Slots>,
     ) -> Self {
-        let missed = Missed::default();
-        let odd = Vec::new();
-        Self { keys, keeper, spec, tactics, slots, missed, odd, wrong_at: None }
+        let failures = Failures::default();
+        let unusable = Vec::new();
+        Self { keys, engine, spec, params, slots, failures, unusable, last_miss_scan: None }
     }
 
     /// While it tries one of several that may be free, the next in the queue tries another.
-    pub(super) async fn run(mut self) -> Result<ClaimGuard, Refusal> {
-        for _ in 0..MOST_TRIES {
-            let choice = match self.guess() {
-                Some(guess) => guess,
-                None => match self.look().await {
+    pub(super) async fn run(mut self) -> Result<ClaimGuard, AttemptError> {
+        for _ in 0..MAX_ATTEMPTS {
+            let candidate = match self.cached_candidate() {
+                Some(cached) => cached,
+                None => match self.scan().await {
                     Ok(free) => free,
-                    Err(rest) => return self.conclude(rest).await,
+                    Err(summary) => return self.finish(summary).await,
                 },
             };
-            self.wrong_at = Some(self.slots.looks());
-            let aside = self.tactics.place.filter(|_| choice.has_more);
-            let until = self.tactics.until;
-            if let Some(claim_guard) = stand_aside(aside, self.try_one(choice.place)).await? {
+            self.last_miss_scan = Some(self.slots.scan_count());
+            let yield_guard = self.params.queue_guard.filter(|_| candidate.has_more);
+            let deadline = self.params.deadline;
+            if let Some(claim_guard) =
+                yield_turn_during(yield_guard, self.try_slot(candidate.index)).await?
+            {
                 return Ok(claim_guard);
             }
-            if let Some(place) = aside {
-                await_turn(place, until).await;
+            if let Some(queue_guard) = yield_guard {
+                wait_for_turn(queue_guard, deadline).await;
             }
         }
         // Others were faster each time. They may come to nothing.
-        self.missed.is_brief = true;
-        Err(self.missed.into_refusal())
+        self.failures.retry_soon = true;
+        Err(self.failures.into_error())
     }
 
     /// The lock to try next by what is known already, unless that has just been wrong.
-    pub(super) fn guess(&self) -> Option<Pick> {
-        let looks = self.slots.looks();
-        if self.wrong_at == Some(looks) {
+    pub(super) fn cached_candidate(&self) -> Option<Candidate> {
+        let scan_count = self.slots.scan_count();
+        if self.last_miss_scan == Some(scan_count) {
             return None;
         }
         match self.choose(|slot| *slot == Slot::Free) {
-            None if looks == 0 => self.choose(|slot| *slot == Slot::Unknown),
+            None if scan_count == 0 => self.choose(|slot| *slot == Slot::Unknown),
             free => free,
         }
     }
 
     /// One of those that stand so and that nobody holds here: at random, so that those who choose at the same time do not
     /// all choose the same.
-    fn choose(&self, is_so: impl Fn(&Slot) -> bool) -> Option<Pick> {
-        let mut places = self.slots.find(is_so);
+    fn choose(&self, predicate: impl Fn(&Slot) -> bool) -> Option<Candidate> {
+        let mut indices = self.slots.find(predicate);
         let mut next = || loop {
-            if places.is_empty() {
+            if indices.is_empty() {
                 return None;
             }
-            let place = places.swap_remove(random::index(places.len()));
-            if !self.odd.contains(&place) && !self.keeper.ledger.is_held_here(&self.keys[place]) {
-                return Some(place);
+            let index = indices.swap_remove(random::index(indices.len()));
+            if !self.unusable.contains(&index)
+                && !self.engine.registry.is_held_locally(&self.keys[index])
+            {
+                return Some(index);
             }
         };
-        next().map(|place| Pick { place, has_more: next().is_some() })
+        next().map(|index| Candidate { index, has_more: next().is_some() })
     }
 
     /// Tries to take one of the locks. `None`: it was not to be had, for a reason that is not that of all the others.
-    async fn try_one(&mut self, place: usize) -> Result<Option<ClaimGuard>, Refusal> {
-        let spec = LockSpec { key: self.keys[place].clone(), ..self.spec.clone() };
-        let span = attempt_span(&spec, self.tactics.number);
-        let Tactics { ask_order, until, .. } = self.tactics;
-        let attempt = attempt(self.keeper, &spec, ask_order, until).instrument(span);
-        let refusal = match attempt.await {
+    async fn try_slot(&mut self, index: usize) -> Result<Option<ClaimGuard>, AttemptError> {
+        let spec = LockSpec { key: self.keys[index].clone(), ..self.spec.clone() };
+        let span = attempt_span(&spec, self.params.number);
+        let AttemptParams { fanout, deadline: until, .. } = self.params;
+        let attempt = attempt(self.engine, &spec, fanout, until).instrument(span);
+        let failure = match attempt.await {
             Ok(claim_guard) => {
-                self.slots.set(place, Slot::Taken { value: None, until: None });
+                self.slots.set(index, Slot::Taken { value: None, expires_at: None });
                 return Ok(Some(claim_guard));
             }
-            Err(refusal) => refusal,
+            Err(failure) => failure,
         };
-        if let Error::AlreadyHeld { retry_after, .. } = &refusal.error {
-            let until = retry_after.and_then(|life| Instant::now().checked_add(life));
-            self.slots.set(place, Slot::Taken { value: None, until });
-        } else if matches!(refusal.health, Health::Unfit)
-            || refusal.health.is_out() && self.keeper.quorum.has_cluster()
+        if let Error::AlreadyHeld { retry_after, .. } = &failure.error {
+            let until = retry_after.and_then(|ttl| Instant::now().checked_add(ttl));
+            self.slots.set(index, Slot::Taken { value: None, expires_at: until });
+        } else if matches!(failure.health, QuorumHealth::PermanentFailure)
+            || failure.health.is_outage() && self.engine.quorum.has_cluster()
         {
             // Its key alone may be of no use, or out of reach where a cluster has lost some of them.
-            self.odd.push(place);
+            self.unusable.push(index);
         } else {
-            return Err(refusal);
+            return Err(failure);
         }
-        self.missed.add(refusal);
+        self.failures.add(failure);
         Ok(None)
     }
 
     /// Looks at the locks: at some of many, and at the others if none of these is free. Returns one that is.
-    async fn look(&mut self) -> Result<Pick, Rest> {
-        self.missed.look_again();
-        self.slots.look();
-        let mut places: Vec<usize> = (0..self.keys.len()).collect();
-        places.rotate_left(random::index(self.keys.len()));
-        let (some, others) = places.split_at(FIRST_LOOK.min(places.len()));
-        let mut rest = Rest::default();
-        for places in [some, others].into_iter().filter(|places| !places.is_empty()) {
-            let keys: Vec<_> = places.iter().map(|&place| self.keys[place].clone()).collect();
-            let (looks, health) = look(self.keeper, &keys, &self.tactics).await;
-            rest.health = Some(health);
-            for (&place, look) in places.iter().zip(looks) {
-                match look {
-                    Look::Free => self.slots.set(place, Slot::Free),
-                    Look::Unknown => {
+    async fn scan(&mut self) -> Result<Candidate, ScanSummary> {
+        self.failures.clear_contended();
+        self.slots.begin_scan();
+        let mut indices: Vec<usize> = (0..self.keys.len()).collect();
+        indices.rotate_left(random::index(self.keys.len()));
+        let (first, others) = indices.split_at(FIRST_SCAN_SIZE.min(indices.len()));
+        let mut summary = ScanSummary::default();
+        for indices in [first, others].into_iter().filter(|indices| !indices.is_empty()) {
+            let keys: Vec<_> = indices.iter().map(|&index| self.keys[index].clone()).collect();
+            let (statuses, health) = scan(self.engine, &keys, &self.params).await;
+            summary.health = Some(health);
+            for (&index, status) in indices.iter().zip(statuses) {
+                match status {
+                    SlotStatus::Free => self.slots.set(index, Slot::Free),
+                    SlotStatus::Unknown => {
                         // What was known of it may be long over.
-                        self.slots.set(place, Slot::Unknown);
-                        rest.unclear.push(place);
+                        self.slots.set(index, Slot::Unknown);
+                        summary.unknown.push(index);
                     }
-                    Look::Held(value, node) => {
-                        if !self.slots.note_value(place, value, Instant::now() + SOON) {
-                            rest.endless.push((place, node));
+                    SlotStatus::Held(value, node) => {
+                        if !self.slots.record_value(
+                            index,
+                            value,
+                            Instant::now() + EXPIRY_REFRESH_WINDOW,
+                        ) {
+                            summary.unknown_ttl.push((index, node));
                         }
                     }
                 }
@@ -205,80 +213,87 @@ impl<'a> SlotSearch<'a> {
                 return Ok(free);
             }
         }
-        Err(rest)
+        Err(summary)
     }
 
     /// Tries those of which the nodes could not tell, and finds out which of the others ends first.
-    async fn conclude(mut self, rest: Rest) -> Result<ClaimGuard, Refusal> {
-        for &place in rest.unclear.iter().take(MOST_UNCLEAR) {
-            if let Some(claim_guard) = self.try_one(place).await? {
+    async fn finish(mut self, summary: ScanSummary) -> Result<ClaimGuard, AttemptError> {
+        for &index in summary.unknown.iter().take(MAX_UNKNOWN_ATTEMPTS) {
+            if let Some(claim_guard) = self.try_slot(index).await? {
                 return Ok(claim_guard);
             }
         }
-        let held: Vec<_> =
-            rest.endless.iter().map(|&(place, node)| (self.keys[place].clone(), node)).collect();
-        let ends = ends(self.keeper, &held, &self.tactics).await;
-        for (&(place, _), end) in rest.endless.iter().zip(ends) {
-            self.slots.note_end(place, end);
+        let held: Vec<_> = summary
+            .unknown_ttl
+            .iter()
+            .map(|&(index, node)| (self.keys[index].clone(), node))
+            .collect();
+        let expiries = fetch_expiries(self.engine, &held, &self.params).await;
+        for (&(index, _), expiry) in summary.unknown_ttl.iter().zip(expiries) {
+            self.slots.record_expiry(index, expiry);
         }
-        if let Some((place, value, until)) = self.slots.soonest() {
-            let left = until.map(|until| until.saturating_duration_since(Instant::now()));
-            let health = rest.health.unwrap_or(Health::Unknown);
-            self.missed.add(self.held(place, left, value.as_ref(), health));
+        if let Some((index, value, expires_at)) = self.slots.earliest_expiry() {
+            let remaining =
+                expires_at.map(|expires_at| expires_at.saturating_duration_since(Instant::now()));
+            let health = summary.health.unwrap_or(QuorumHealth::Unknown);
+            self.failures.add(self.held_error(index, remaining, value.as_ref(), health));
         }
         // Somebody here has just been quicker, and may come to nothing. Why the nodes could not tell of others, the attempts
         // at some of those have told.
-        let open = self.slots.find(|slot| matches!(slot, Slot::Free | Slot::Unknown));
-        let busy = open
+        let candidates = self.slots.find(|slot| matches!(slot, Slot::Free | Slot::Unknown));
+        let busy = candidates
             .into_iter()
-            .find(|place| !self.odd.contains(place) && !rest.unclear.contains(place));
+            .find(|index| !self.unusable.contains(index) && !summary.unknown.contains(index));
         // Another thread may have changed the slots between the two looks at them.
-        if let Some(place) = busy.or_else(|| self.missed.soonest.is_none().then_some(0)) {
-            self.missed.add(self.held(place, None, None, Health::Unknown));
-            self.missed.is_brief = true;
+        if let Some(index) = busy.or_else(|| self.failures.earliest.is_none().then_some(0)) {
+            self.failures.add(self.held_error(index, None, None, QuorumHealth::Unknown));
+            self.failures.retry_soon = true;
         }
-        self.missed.is_brief |= rest.unclear.len() > MOST_UNCLEAR;
-        Err(self.missed.into_refusal())
+        self.failures.retry_soon |= summary.unknown.len() > MAX_UNKNOWN_ATTEMPTS;
+        Err(self.failures.into_error())
     }
 
-    fn held(
+    fn held_error(
         &self,
-        place: usize,
+        index: usize,
         retry_after: Option<Duration>,
         value: Option<&OwnerToken>,
-        health: Health,
-    ) -> Refusal {
+        health: QuorumHealth,
+    ) -> AttemptError {
         let holder = value.and_then(OwnerToken::holder).map(str::to_owned);
         let is_done = value.and_then(OwnerToken::mark) == Some(Mark::Done);
-        let key = self.keys[place].name.to_string();
+        let key = self.keys[index].name.to_string();
         let error = Error::AlreadyHeld { key, retry_after, holder, is_done };
-        Refusal { error, is_brief: false, is_split: false, blocker: None, health }
+        AttemptError { error, retry_soon: false, is_split: false, blocker: None, health }
     }
 }
 
 /// Lets the next in the queue have its turn meanwhile.
-async fn stand_aside<T>(place: Option<&Place>, tried: impl Future<Output = T>) -> T {
-    let Some(place) = place else { return tried.await };
-    let next = async {
-        place.step(true);
+async fn yield_turn_during<T>(
+    queue_guard: Option<&QueueGuard>,
+    future: impl Future<Output = T>,
+) -> T {
+    let Some(queue_guard) = queue_guard else { return future.await };
+    let yield_turn = async {
+        queue_guard.set_yielded(true);
         pending::<Infallible>().await
     };
     let outcome = tokio::select! {
         // In this order: the next is to see which one is about to be taken.
         biased;
-        outcome = tried => outcome,
-        never = next => match never {},
+        outcome = future => outcome,
+        never = yield_turn => match never {},
     };
-    place.step(false);
+    queue_guard.set_yielded(false);
     outcome
 }
 
 /// Waits until nobody stands in front any more.
-async fn await_turn(place: &Place, until: Option<Instant>) {
-    let turn = place.wait(Event::Turn, place.outage_began());
-    match until {
+async fn wait_for_turn(queue_guard: &QueueGuard, deadline: Option<Instant>) {
+    let turn = queue_guard.wait(Event::Turn, queue_guard.outage_since());
+    match deadline {
         // Whose time is over looks at once.
-        Some(until) => drop(timeout_at(until, turn).await),
+        Some(deadline) => drop(timeout_at(deadline, turn).await),
         None => turn.await,
     }
 }

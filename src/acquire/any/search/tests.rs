@@ -3,39 +3,45 @@
 use super::*;
 use crate::{
     acquire::{
-        any::tests::{keys, tactics},
-        attempt::AskOrder::Census,
+        any::tests::{keys, params},
+        attempt::Fanout::AllWithHealth,
         tests::spec,
     },
-    engine::tests::Rig,
+    engine::tests::Fixture,
 };
 
-async fn refusal(rig: &Rig, keys: &[Arc<Key>], slots: Arc<Slots>) -> Refusal {
+async fn failed_search(fixture: &Fixture, keys: &[Arc<Key>], slots: Arc<Slots>) -> AttemptError {
     let spec = spec(&keys[0]);
-    SlotSearch::new(keys, &rig.keeper, &spec, tactics(Census), slots).run().await.unwrap_err()
+    SlotSearch::new(keys, &fixture.engine, &spec, params(AllWithHealth), slots)
+        .run()
+        .await
+        .unwrap_err()
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_look_waits_for_no_minority_and_an_outage_is_met_once_for_all_keys() {
-    let rig = Rig::of(3);
-    let keys = keys(&rig.keeper, &["a", "b"]);
-    let began = Instant::now();
-    rig.faults[0].hang();
-    assert_eq!(look(&rig.keeper, &keys, &tactics(Census)).await.0, [Look::Free, Look::Free]);
-    rig.faults[1].hang();
-    assert!(refusal(&rig, &keys, Slots::new(&keys)).await.health.is_out());
-    assert_eq!(began.elapsed(), rig.keeper.settings.node_timeout);
+    let fixture = Fixture::new(3);
+    let keys = keys(&fixture.engine, &["a", "b"]);
+    let started = Instant::now();
+    fixture.faults[0].hang();
+    assert_eq!(
+        scan(&fixture.engine, &keys, &params(AllWithHealth)).await.0,
+        [SlotStatus::Free, SlotStatus::Free]
+    );
+    fixture.faults[1].hang();
+    assert!(failed_search(&fixture, &keys, Slots::new(&keys)).await.health.is_outage());
+    assert_eq!(started.elapsed(), fixture.engine.settings.node_timeout);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_lock_that_was_to_end_soon_is_asked_for_its_end_again() {
-    let rig = Rig::of(1);
-    let keys = [rig.key.clone()];
+    let fixture = Fixture::new(1);
+    let keys = [fixture.key.clone()];
     let slots = Slots::new(&keys);
-    let guard = rig.manager.lock("k").ttl(SOON / 2).await.unwrap();
-    for ttl in [SOON / 2, 9 * SOON] {
+    let guard = fixture.manager.lock("k").ttl(EXPIRY_REFRESH_WINDOW / 2).await.unwrap();
+    for ttl in [EXPIRY_REFRESH_WINDOW / 2, 9 * EXPIRY_REFRESH_WINDOW] {
         guard.extend(ttl).await.unwrap();
-        let error = refusal(&rig, &keys, slots.clone()).await.error;
+        let error = failed_search(&fixture, &keys, slots.clone()).await.error;
         assert!(
             matches!(error, Error::AlreadyHeld { retry_after, .. } if retry_after == Some(ttl))
         );
@@ -44,27 +50,33 @@ async fn a_lock_that_was_to_end_soon_is_asked_for_its_end_again() {
 
 #[tokio::test(start_paused = true)]
 async fn a_search_is_repeated_soon_if_it_has_left_a_lock_untried() {
-    let rig = Rig::of(1);
+    let fixture = Fixture::new(1);
     let names = ["a", "b", "c", "d"];
-    let _held = rig.stranger(&[0]).lock_all(names).acquire().await.unwrap();
-    for (count, unclear, is_brief) in [(3, 3, false), (4, 4, true), (4, 3, true)] {
-        let keys = keys(&rig.keeper, &names[..count]);
+    let _held = fixture.other_manager(&[0]).lock_all(names).acquire().await.unwrap();
+    for (count, unknown, retry_soon) in [(3, 3, false), (4, 4, true), (4, 3, true)] {
+        let keys = keys(&fixture.engine, &names[..count]);
         let spec = spec(&keys[0]);
-        let search = SlotSearch::new(&keys, &rig.keeper, &spec, tactics(Census), Slots::new(&keys));
-        let rest = Rest { unclear: (0..unclear).collect(), ..Rest::default() };
+        let search = SlotSearch::new(
+            &keys,
+            &fixture.engine,
+            &spec,
+            params(AllWithHealth),
+            Slots::new(&keys),
+        );
+        let summary = ScanSummary { unknown: (0..unknown).collect(), ..ScanSummary::default() };
         assert_eq!(
-            search.conclude(rest).await.unwrap_err().is_brief,
-            is_brief,
-            "{unclear} of {count}"
+            search.finish(summary).await.unwrap_err().retry_soon,
+            retry_soon,
+            "{unknown} of {count}"
         );
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_waiter_that_stood_aside_waits_for_its_turn_as_long_as_it_has_time() {
-    let rig = Rig::of(1);
-    let [_head, next] = [rig.place(), rig.place()];
-    let until = Instant::now() + SOON;
-    await_turn(&next, Some(until)).await;
-    assert_eq!(Instant::now(), until);
+    let fixture = Fixture::new(1);
+    let [_head, next] = [fixture.enqueue(), fixture.enqueue()];
+    let deadline = Instant::now() + EXPIRY_REFRESH_WINDOW;
+    wait_for_turn(&next, Some(deadline)).await;
+    assert_eq!(Instant::now(), deadline);
 }
