@@ -236,7 +236,7 @@ mod tests {
         let guard = manager.lock("k").await.unwrap();
         let Identity { key, owner, .. } = &guard.claim().identity;
         let can_join = |token, id, is_held| {
-            can_join(manager.keeper(), key, owner, &ExistingLock { token, id, is_held })
+            can_join(manager.engine(), key, owner, &ExistingLock { token, id, is_held })
         };
         let id = AttemptId::random();
         assert!(can_join(1, id, true) && can_join(1, AttemptId::EMPTY, false));
@@ -250,7 +250,7 @@ mod tests {
         let existing = ExistingLock { token: 1, id, is_held: true };
         let other = manager.lock("other").await.unwrap();
         let other = &other.claim().identity.key;
-        assert!(super::can_join(manager.keeper(), other, owner, &existing));
+        assert!(super::can_join(manager.engine(), other, owner, &existing));
     }
 
     #[tokio::test]

@@ -41,7 +41,7 @@ pub const SETTINGS: &[&str] = &[
 ];
 
 /// What commands are told that run under a lock, and what tests read.
-const OTHERS: &[&str] = &[
+const OTHER_VARIABLES: &[&str] = &[
     "REDLATCH_KEY",
     "REDLATCH_FENCING_TOKEN",
     "REDLATCH_ONCE_ROUNDS",
@@ -49,9 +49,9 @@ const OTHERS: &[&str] = &[
     "REDLATCH_SEEDS",
     "REDLATCH_UPDATE",
 ];
-const TESTS: &str = "REDLATCH_TEST_";
+const TEST_PREFIX: &str = "REDLATCH_TEST_";
 
-const LONGEST: u64 = 1_000_000;
+const MAX_FILE_BYTES: u64 = 1_000_000;
 
 /// The value of a variable, or `None` if it is not set or empty.
 ///
@@ -99,7 +99,7 @@ pub fn time_variable(name: &str) -> Result<Option<Duration>> {
 }
 
 /// The same error, and which variable it is about.
-pub(crate) fn named(name: &str, error: Error) -> Error {
+pub(crate) fn with_variable_name(name: &str, error: Error) -> Error {
     match error {
         Error::Config { message } => Error::config(format!("{name}: {message}")),
         error => error,
@@ -119,32 +119,32 @@ pub fn unknown_variables() -> Vec<String> {
 
 fn is_unknown(name: &str) -> bool {
     // A byte order mark at the start of an env file belongs to its first name.
-    let plain = name.trim_matches(|c: char| !c.is_ascii_alphanumeric()).to_ascii_uppercase();
-    let Some(rest) = plain.strip_prefix("REDLATCH_") else { return false };
-    let is_known = SETTINGS.contains(&name) || OTHERS.contains(&name);
+    let normalized = name.trim_matches(|c: char| !c.is_ascii_alphanumeric()).to_ascii_uppercase();
+    let Some(rest) = normalized.strip_prefix("REDLATCH_") else { return false };
+    let is_known = SETTINGS.contains(&name) || OTHER_VARIABLES.contains(&name);
     // Kubernetes tells so of a service called redlatch.
     let is_service = rest.contains("SERVICE_") || rest.contains("PORT");
-    !is_known && !is_service && !name.starts_with(TESTS)
+    !is_known && !is_service && !name.starts_with(TEST_PREFIX)
 }
 
 /// A file, and the option or variable that names it, as errors do.
 #[derive(Clone, Debug)]
 pub struct NamedFile {
-    pub(crate) by: &'static str,
+    pub(crate) setting: &'static str,
     pub(crate) path: PathBuf,
 }
 
 impl NamedFile {
     /// The file at this path, and what names it.
     #[must_use]
-    pub const fn new(by: &'static str, path: PathBuf) -> Self {
-        Self { by, path }
+    pub const fn new(setting: &'static str, path: PathBuf) -> Self {
+        Self { setting, path }
     }
 
     /// The file that a variable names.
     #[must_use]
     pub fn of_variable(name: &'static str) -> Option<Self> {
-        path_variable(name).map(|path| Self { by: name, path })
+        path_variable(name).map(|path| Self { setting: name, path })
     }
 
     /// Reads the file as text. It may have 1 MB.
@@ -153,24 +153,24 @@ impl NamedFile {
     ///
     /// [`Error::Config`] if it cannot be read.
     pub fn read(&self) -> Result<String> {
-        decode(self.all()?).map_err(|problem| self.fault(&problem))
+        decode(self.read_checked()?).map_err(|problem| self.read_error(&problem))
     }
 
     /// Reads certificates, beside which comments may have any encoding.
     #[cfg(feature = "tls-rustls")]
     pub(crate) fn read_pem(&self) -> Result<String> {
-        let bytes = self.all()?;
+        let bytes = self.read_checked()?;
         // With zeros it is UTF-16.
         if bytes.contains(&0) {
-            return decode(bytes).map_err(|problem| self.fault(&problem));
+            return decode(bytes).map_err(|problem| self.read_error(&problem));
         }
         Ok(String::from_utf8_lossy(&bytes).into_owned())
     }
 
-    fn all(&self) -> Result<Vec<u8>> {
-        let bytes = self.bytes().map_err(|error| self.fault(&error.to_string()))?;
-        if bytes.len() as u64 > LONGEST {
-            return Err(self.fault("it has more than 1 MB"));
+    fn read_checked(&self) -> Result<Vec<u8>> {
+        let bytes = self.bytes().map_err(|error| self.read_error(&error.to_string()))?;
+        if bytes.len() as u64 > MAX_FILE_BYTES {
+            return Err(self.read_error("it has more than 1 MB"));
         }
         Ok(bytes)
     }
@@ -178,13 +178,16 @@ impl NamedFile {
     fn bytes(&self) -> io::Result<Vec<u8>> {
         let mut bytes = Vec::new();
         // One more byte tells that there are too many. Some files have no length, and no end.
-        File::open(&self.path)?.take(LONGEST + 1).read_to_end(&mut bytes)?;
+        File::open(&self.path)?.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)?;
         Ok(bytes)
     }
 
-    fn fault(&self, problem: &str) -> Error {
-        let Self { by, path } = self;
-        Error::config(format!("{by}: cannot read {}: {problem}", redact(&path.to_string_lossy())))
+    fn read_error(&self, problem: &str) -> Error {
+        let Self { setting, path } = self;
+        Error::config(format!(
+            "{setting}: cannot read {}: {problem}",
+            redact(&path.to_string_lossy())
+        ))
     }
 }
 
@@ -213,16 +216,19 @@ mod tests {
             "REDLATCH_PORT_6379_TCP",
             "PATH",
         ];
-        for name in [SETTINGS, OTHERS, &others].concat() {
+        for name in [SETTINGS, OTHER_VARIABLES, &others].concat() {
             assert!(!is_unknown(name), "{name}");
         }
     }
 
     #[test]
     fn a_file_that_cannot_be_read_is_named() {
-        for (path, words) in [("/dev/zero", "1 MB"), ("/there/is/none", "")] {
-            let said = NamedFile::new("--file", path.into()).read().unwrap_err().to_string();
-            assert!(["--file", path, words].iter().all(|words| said.contains(words)), "{said}");
+        for (path, expected) in [("/dev/zero", "1 MB"), ("/there/is/none", "")] {
+            let message = NamedFile::new("--file", path.into()).read().unwrap_err().to_string();
+            assert!(
+                ["--file", path, expected].iter().all(|expected| message.contains(expected)),
+                "{message}"
+            );
         }
     }
 }

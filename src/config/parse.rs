@@ -60,10 +60,11 @@ pub fn urls(text: &str) -> Vec<(usize, String)> {
     let before = text.find(list).map_or("", |start| &text[..start]);
     let mut urls: Vec<(usize, String)> = Vec::new();
     for (line, text) in (1 + before.matches('\n').count()..).zip(list.split('\n')) {
-        let parts = without_comment(text).split(',').flat_map(apart);
-        let parts = parts.map(|part| part.trim_matches(is_between)).filter(|part| !part.is_empty());
-        for (position, part) in parts.enumerate() {
-            let last = urls.last_mut().filter(|(_, url)| position > 0 || may_continue(url, part));
+        let parts = without_comment(text).split(',').flat_map(split_urls);
+        let parts =
+            parts.map(|part| part.trim_matches(is_separator)).filter(|part| !part.is_empty());
+        for (index, part) in parts.enumerate() {
+            let last = urls.last_mut().filter(|(_, url)| index > 0 || may_continue(url, part));
             match last.filter(|_| !part.contains("://")) {
                 Some((_, url)) => {
                     url.push(',');
@@ -83,30 +84,31 @@ fn may_continue(url: &str, line: &str) -> bool {
 }
 
 fn without_comment(line: &str) -> &str {
-    let mut before = ' ';
+    let mut previous = ' ';
     let comment = line.char_indices().find(|(_, c)| {
-        let begins = *c == '#' && before.is_whitespace();
-        before = *c;
-        begins
+        let starts_comment = *c == '#' && previous.is_whitespace();
+        previous = *c;
+        starts_comment
     });
     comment.map_or(line, |(start, _)| &line[..start])
 }
 
 /// Takes URLs apart that no comma separates. Only where another begins: a password may hold a semicolon, and one with a
 /// space must be refused, not cut.
-fn apart(mut text: &str) -> Vec<&str> {
+fn split_urls(mut text: &str) -> Vec<&str> {
     let mut parts = Vec::new();
-    while let Some((end, _)) =
-        text.char_indices().find(|(at, c)| is_between(*c) && begins_url(&text[at + c.len_utf8()..]))
+    while let Some((end, _)) = text
+        .char_indices()
+        .find(|(index, c)| is_separator(*c) && begins_url(&text[index + c.len_utf8()..]))
     {
         parts.push(&text[..end]);
-        text = text[end..].trim_start_matches(is_between);
+        text = text[end..].trim_start_matches(is_separator);
     }
     parts.push(text);
     parts
 }
 
-fn is_between(c: char) -> bool {
+fn is_separator(c: char) -> bool {
     c == ';' || c.is_whitespace()
 }
 
@@ -148,7 +150,7 @@ mod tests {
 
     #[test]
     fn of_quotes_one_pair_goes_and_what_is_in_them_stays() {
-        for (text, meant) in [
+        for (text, expected) in [
             ("\" app: \"", " app: "),
             ("\"\"app:\"\"", "\"app:\""),
             ("'\"'", "\""),
@@ -157,14 +159,14 @@ mod tests {
             ("\"", "\""),
             ("a\"b\"", "a\"b\""),
         ] {
-            assert_eq!(read(text), Some(meant), "{text:?}");
+            assert_eq!(read(text), Some(expected), "{text:?}");
         }
     }
 
     #[test]
     fn an_encoding_is_read_or_named() {
-        let utf16 = |mark: &[u8], of: fn(u16) -> [u8; 2]| {
-            [mark.to_vec(), "grün\r\n".encode_utf16().flat_map(of).collect()].concat()
+        let utf16 = |mark: &[u8], to_bytes: fn(u16) -> [u8; 2]| {
+            [mark.to_vec(), "grün\r\n".encode_utf16().flat_map(to_bytes).collect()].concat()
         };
         for bytes in [
             "grün\r\n".into(),
@@ -173,13 +175,16 @@ mod tests {
         ] {
             assert_eq!(decode(bytes).unwrap(), "grün\r\n");
         }
-        for (bytes, words) in [
+        for (bytes, expected) in [
             (utf16(&[], u16::to_le_bytes), "UTF-16 without"),
             (b"a\nb\ngr\xfcn\n".to_vec(), "line 3 is not UTF-8"),
             (vec![0xff, 0xfe, 0x00, 0xd8], "damaged"),
         ] {
             let problem = decode(bytes).unwrap_err();
-            assert!(problem.contains(words) && problem.contains("save it as UTF-8"), "{problem}");
+            assert!(
+                problem.contains(expected) && problem.contains("save it as UTF-8"),
+                "{problem}"
+            );
         }
     }
 
@@ -205,7 +210,7 @@ mod tests {
         #[test]
         fn any_bytes_are_text_or_are_refused(bytes in vec(any::<u8>(), 0..40)) {
             if let Ok(text) = decode(bytes) {
-                prop_assert!(read(&text).is_none_or(|meant| text.contains(meant)));
+                prop_assert!(read(&text).is_none_or(|expected| text.contains(expected)));
             }
         }
     }

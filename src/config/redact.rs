@@ -12,9 +12,9 @@ pub fn redact_trailing(value: &str) -> String {
 /// Like [`redact_trailing`], and also without credentials in a URL, a comment, or the contents of a PEM file.
 #[must_use]
 pub fn redact(value: &str) -> String {
-    let after = |marker: &str| value.find(marker).map(|at| at + marker.len());
-    let login =
-        after(":").filter(|at| value[*at..].contains('@') && !value[*at..].starts_with("//"));
+    let after = |marker: &str| value.find(marker).map(|index| index + marker.len());
+    let login = after(":")
+        .filter(|index| value[*index..].contains('@') && !value[*index..].starts_with("//"));
     let assigned = after("=").filter(|_| is_assignment(value));
     // Elsewhere a backslash separates directories.
     let escaped_line_end = value.find("\\n").filter(|_| cfg!(unix));
@@ -32,11 +32,11 @@ pub(super) fn is_assignment(text: &str) -> bool {
 
 /// The position at which another setting may begin.
 pub(crate) fn next_setting(value: &str) -> Option<usize> {
-    value.char_indices().find_map(|(at, c)| {
+    value.char_indices().find_map(|(index, c)| {
         let is_line_end = c.is_control() || matches!(c, '\u{2028}' | '\u{2029}');
-        let is_separator = c.is_whitespace() && is_assignment(&value[at + c.len_utf8()..]);
+        let is_separator = c.is_whitespace() && is_assignment(&value[index + c.len_utf8()..]);
         // A stray line end with nothing after it is worth showing.
-        (is_separator || is_line_end && !value[at..].trim().is_empty()).then_some(at)
+        (is_separator || is_line_end && !value[index..].trim().is_empty()).then_some(index)
     })
 }
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 /// How the units begin that are longer than a day. Nobody waits for months, but some type them.
-const LONG: &[&str] = &["w", "mon", "y"];
+const UNSUPPORTED_UNITS: &[&str] = &["w", "mon", "y"];
 
 /// Reads `500ms`, `30s`, `1h 30m`. A bare number is seconds, as for `sleep` and `timeout`.
 ///
@@ -16,14 +16,15 @@ pub fn parse(text: &str) -> Result<Duration, String> {
         return Duration::try_from_secs_f64(seconds).map_err(|error| error.to_string());
     }
     let example = "write a number of seconds, or a unit, as in 500ms, 30s, 5m, 2h";
-    let small = text.to_lowercase();
-    if small != text {
+    let lowercase = text.to_lowercase();
+    if lowercase != text {
         // `M` would be months.
-        let meant = parse(&small).map(|_| format!("units have small letters: write {small}"));
-        return Err(meant.unwrap_or_else(|_| example.to_owned()));
+        let hint =
+            parse(&lowercase).map(|_| format!("units have small letters: write {lowercase}"));
+        return Err(hint.unwrap_or_else(|_| example.to_owned()));
     }
     let mut units = text.split(|c: char| !c.is_alphabetic());
-    if units.any(|unit| LONG.iter().any(|long| unit.starts_with(long))) {
+    if units.any(|unit| UNSUPPORTED_UNITS.iter().any(|prefix| unit.starts_with(prefix))) {
         return Err("the longest unit is a day: write 14d for two weeks".to_owned());
     }
     humantime::parse_duration(text).map_err(|_| example.to_owned())
@@ -50,10 +51,10 @@ mod tests {
 
     #[test]
     fn capital_letters_are_refused_with_what_was_meant() {
-        for (text, meant) in
+        for (text, expected) in
             [("5M", "5m"), ("30S", "30s"), ("12H", "12h"), ("1H 30Min", "1h 30min")]
         {
-            assert_eq!(parse(text), Err(format!("units have small letters: write {meant}")));
+            assert_eq!(parse(text), Err(format!("units have small letters: write {expected}")));
         }
     }
 

@@ -7,10 +7,10 @@ use super::redact::next_setting;
 pub fn unexpanded_variable(value: &str) -> Option<&str> {
     // A `$` in a following setting may be part of a password.
     let value = &value[..next_setting(value).unwrap_or(value.len())];
-    value.char_indices().find_map(|(at, _)| reference(&value[at..]))
+    value.char_indices().find_map(|(index, _)| parse_reference(&value[index..]))
 }
 
-fn reference(text: &str) -> Option<&str> {
+fn parse_reference(text: &str) -> Option<&str> {
     if let Some(rest) = ["${", "$(", "{{", "`"].iter().find_map(|open| text.strip_prefix(open)) {
         return name(rest.trim_start_matches([' ', '.']));
     }

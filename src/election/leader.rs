@@ -24,16 +24,16 @@ pub struct Leader {
 
 impl Leader {
     /// A leader of whom no more is known than that it has resigned.
-    pub(super) const fn past(term: FencingToken) -> Self {
+    pub(super) const fn resigned(term: FencingToken) -> Self {
         Self { name: None, term }
     }
 
-    pub(super) fn of(status: &LockStatus) -> Option<Self> {
+    pub(super) fn from_status(status: &LockStatus) -> Option<Self> {
         let owner = status.owner_token().filter(|_| !status.is_kept() && !status.is_done())?;
-        let is_its = |vote: &&NodeVote| vote.owner_token() == Some(owner);
-        let mut tokens: Vec<_> = terms(status.votes().iter().filter(is_its)).collect();
+        let is_owner_vote = |vote: &&NodeVote| vote.owner_token() == Some(owner);
+        let mut tokens: Vec<_> = terms(status.votes().iter().filter(is_owner_vote)).collect();
         tokens.sort_unstable();
-        let agreed = tokens.iter().copied().find(|token| is_agreed(*token, status));
+        let agreed = tokens.iter().copied().find(|token| has_quorum(*token, status));
         // Where some of those who agree are out of reach, another node may be ahead of the term, and none that was renewed is
         // behind.
         let term = agreed.or_else(|| tokens.first().copied())?;
@@ -41,8 +41,8 @@ impl Leader {
     }
 
     /// Whether a majority was seen beside this very term. Else its votes may still be about to agree on another.
-    pub(super) fn is_sure(&self, status: &LockStatus) -> bool {
-        is_agreed(self.term, status)
+    pub(super) fn is_confirmed(&self, status: &LockStatus) -> bool {
+        has_quorum(self.term, status)
     }
 
     /// Returns the leader's [name](super::Election::holder), if it campaigned under one. Of a leader that resigned before it
@@ -62,12 +62,15 @@ impl Leader {
 /// Whether nobody leads, whatever the nodes would say that did not answer.
 pub(super) fn is_vacant(status: &LockStatus) -> bool {
     let votes = status.votes();
-    let leads =
+    let is_active =
         |vote: &&NodeVote| !vote.is_kept() && !vote.is_done() && vote.owner_token().is_some();
-    let silent = votes.iter().filter(|vote| vote.error().is_some()).count();
-    votes.iter().filter(leads).all(|one| {
-        let its = votes.iter().filter(leads).filter(|vote| vote.owner_token() == one.owner_token());
-        its.count() + silent < quorum(votes.len())
+    let failed = votes.iter().filter(|vote| vote.error().is_some()).count();
+    votes.iter().filter(is_active).all(|candidate| {
+        let owner_votes = votes
+            .iter()
+            .filter(is_active)
+            .filter(|vote| vote.owner_token() == candidate.owner_token());
+        owner_votes.count() + failed < quorum(votes.len())
     })
 }
 
@@ -77,16 +80,17 @@ pub(super) fn is_vacant(status: &LockStatus) -> bool {
 /// later has a higher term.
 pub(super) fn last_term(status: &LockStatus) -> FencingToken {
     let votes = status.votes();
-    let silent = votes.iter().filter(|vote| vote.error().is_some()).count();
+    let failed = votes.iter().filter(|vote| vote.error().is_some()).count();
     let mut counters: Vec<_> = terms(votes.iter()).collect();
     counters.sort_unstable();
-    let have_counted = quorum(votes.len()) - silent;
-    counters.iter().nth_back(have_counted - 1).copied().unwrap_or(FencingToken::NONE)
+    let min_overlap = quorum(votes.len()) - failed;
+    counters.iter().nth_back(min_overlap - 1).copied().unwrap_or(FencingToken::NONE)
 }
 
-fn is_agreed(term: FencingToken, status: &LockStatus) -> bool {
-    let its = status.votes().iter().filter(|vote| vote.owner_token() == status.owner_token());
-    terms(its).filter(|other| *other == term).count() >= quorum(status.votes().len())
+fn has_quorum(term: FencingToken, status: &LockStatus) -> bool {
+    let owner_votes =
+        status.votes().iter().filter(|vote| vote.owner_token() == status.owner_token());
+    terms(owner_votes).filter(|other| *other == term).count() >= quorum(status.votes().len())
 }
 
 fn terms<'a>(votes: impl Iterator<Item = &'a NodeVote>) -> impl Iterator<Item = FencingToken> {

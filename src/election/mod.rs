@@ -16,17 +16,17 @@ use crate::{
     error::{Error, Result},
     inspect::{self, LockStatus},
     lock::{
-        guard::LockGuard, loss::tell_unconfirmed, options::Options, request::LockRequest,
+        guard::LockGuard, loss::warn_if_unconfirmed, options::Options, request::LockRequest,
         setters::setters,
     },
     targets,
     types::retry::{doubled, jitter},
 };
 
-const TTL: Duration = Duration::from_secs(15);
+const DEFAULT_TTL: Duration = Duration::from_secs(15);
 
-const FIRST_PAUSE: Duration = Duration::from_millis(100);
-const LONGEST_PAUSE: Duration = Duration::from_secs(1);
+const INITIAL_DELAY: Duration = Duration::from_millis(100);
+const MAX_DELAY: Duration = Duration::from_secs(1);
 
 /// An election: of all candidates under one name, one leads at a time. Created by
 /// [`LockManager::election`](crate::LockManager::election).
@@ -52,19 +52,19 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(1);
 #[derive(Clone)]
 #[must_use = "an election is held by those who campaign"]
 pub struct Election {
-    keeper: Arc<Engine>,
+    engine: Arc<Engine>,
     name: String,
     options: Options,
 }
 
 impl Election {
-    pub(crate) fn new(keeper: Arc<Engine>, name: String) -> Self {
-        let mut options = Options::new(&keeper.settings);
-        let longest = keeper.settings.restart_quarantine.unwrap_or(TTL);
-        options.ttl = TTL.min(longest);
+    pub(crate) fn new(engine: Arc<Engine>, name: String) -> Self {
+        let mut options = Options::new(&engine.settings);
+        let max_ttl = engine.settings.restart_quarantine.unwrap_or(DEFAULT_TTL);
+        options.ttl = DEFAULT_TTL.min(max_ttl);
         options.unfenced = false;
         options.auto_renew = true;
-        Self { keeper, name, options }
+        Self { engine, name, options }
     }
 
     setters!(holder retry on_renewal label);
@@ -111,7 +111,7 @@ impl Election {
     /// # Ok(()) }
     /// ```
     pub fn campaign(&self) -> impl Future<Output = Result<LockGuard>> + Send + use<> {
-        LockRequest::new(self.keeper.clone(), self.name.clone(), self.options.clone()).acquire()
+        LockRequest::new(self.engine.clone(), self.name.clone(), self.options.clone()).acquire()
     }
 
     /// As [`campaign`](Self::campaign), on a thread that runs no async task.
@@ -132,7 +132,7 @@ impl Election {
     /// # Ok::<(), redlatch::Error>(())
     /// ```
     pub fn blocking_campaign(&self) -> Result<LockGuard> {
-        self.keeper.block_on("campaign", self.campaign())
+        self.engine.block_on("campaign", self.campaign())
     }
 
     /// Returns who leads now, according to a majority of the nodes. It may be out of date by the time you read it.
@@ -157,13 +157,13 @@ impl Election {
     /// # Ok(()) }
     /// ```
     pub async fn leader(&self) -> Result<Option<Leader>> {
-        Ok(Leader::of(&self.look().await?))
+        Ok(Leader::from_status(&self.fetch_status().await?))
     }
 
-    async fn look(&self) -> Result<LockStatus> {
-        self.keeper.check_open()?;
-        let key = self.keeper.key(self.name.clone(), self.keeper.settings.fencing(false))?;
-        inspect::inspect_key(&self.keeper, key.into()).await
+    async fn fetch_status(&self) -> Result<LockStatus> {
+        self.engine.check_open()?;
+        let key = self.engine.key(self.name.clone(), self.engine.settings.fencing(false))?;
+        inspect::inspect_key(&self.engine, key.into()).await
     }
 
     /// Watches who leads, from the next call of [`changed`](LeaderWatch::changed) on.
@@ -242,18 +242,18 @@ impl Election {
         mut work: impl AsyncFnMut(&LockGuard) -> ControlFlow<T>,
     ) -> Result<T> {
         let mut failures = 0;
-        let mut is_told = false;
+        let mut warned = false;
         loop {
             match self.campaign().await {
                 Ok(guard) => {
                     failures = 0;
-                    is_told = false;
+                    warned = false;
                     match guard.while_held(work(&guard)).await {
                         Ok(ControlFlow::Break(value)) => {
-                            tell_unconfirmed(guard.release().await);
+                            warn_if_unconfirmed(guard.release().await);
                             return Ok(value);
                         }
-                        Ok(ControlFlow::Continue(())) => tell_unconfirmed(guard.release().await),
+                        Ok(ControlFlow::Continue(())) => warn_if_unconfirmed(guard.release().await),
                         Err(error) => {
                             tracing::debug!(
                                 target: targets::ELECTION,
@@ -267,18 +267,18 @@ impl Election {
                 Err(error @ (Error::Config { .. } | Error::Closed)) => return Err(error),
                 Err(error) => {
                     failures = u32::saturating_add(failures, 1);
-                    self.tell_failure(&error, &mut is_told);
+                    self.log_failure(&error, &mut warned);
                 }
             }
-            sleep(pause_after(failures)).await;
+            sleep(campaign_delay(failures)).await;
         }
     }
 
     /// Tells the log of a campaign that failed. Nobody else hears of it, so what others' leading does not explain is a warning,
     /// once until elected.
-    fn tell_failure(&self, error: &Error, is_told: &mut bool) {
+    fn log_failure(&self, error: &Error, warned: &mut bool) {
         let key = &*self.name;
-        if error.is_contended() || std::mem::replace(is_told, true) {
+        if error.is_contended() || std::mem::replace(warned, true) {
             tracing::debug!(target: targets::ELECTION, key, %error, "not elected");
         } else {
             tracing::warn!(target: targets::ELECTION, key, %error, "not elected; campaigns go on");
@@ -287,8 +287,8 @@ impl Election {
 }
 
 /// The pause before the next campaign, after so many in a row that failed. Half of it is jitter.
-fn pause_after(failures: u32) -> Duration {
-    let half = doubled(FIRST_PAUSE, failures).min(LONGEST_PAUSE) / 2;
+fn campaign_delay(failures: u32) -> Duration {
+    let half = doubled(INITIAL_DELAY, failures).min(MAX_DELAY) / 2;
     half + jitter(half)
 }
 
@@ -299,8 +299,8 @@ mod tests {
     #[test]
     fn pauses_grow_to_a_second_and_never_vanish() {
         for failures in [0, 1, 5, u32::MAX] {
-            let pause = pause_after(failures);
-            assert!(pause >= FIRST_PAUSE / 2 && pause <= LONGEST_PAUSE, "{pause:?}");
+            let delay = campaign_delay(failures);
+            assert!(delay >= INITIAL_DELAY / 2 && delay <= MAX_DELAY, "{delay:?}");
         }
     }
 }

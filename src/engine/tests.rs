@@ -35,7 +35,7 @@ impl Fixture {
             (0..nodes).map(|_| Node::in_memory_with_faults()).unzip();
         let builder = LockManager::quorum(nodes).node_timeout(SECOND).release_timeout(SECOND);
         let manager = builder.build().unwrap();
-        let engine = manager.keeper().clone();
+        let engine = manager.engine().clone();
         let key = Arc::new(engine.key("k".to_owned(), Fencing::default()).unwrap());
         Self { manager, engine, faults, key }
     }

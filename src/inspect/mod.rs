@@ -30,7 +30,7 @@ use crate::{
 };
 
 /// By how many microseconds the clocks of a holder and of who looks may differ.
-const MOST_APART: u64 = 60_000_000;
+const MAX_CLOCK_SKEW_MICROS: u64 = 60_000_000;
 
 /// Who holds a lock and for how long, according to a majority of nodes: see
 /// [`LockManager::inspect`](crate::LockManager::inspect).
@@ -41,7 +41,7 @@ pub struct LockStatus {
     holder: Option<Holder>,
     votes: Vec<NodeVote>,
     /// How many connections listen for its release.
-    audience: Option<u64>,
+    subscribers: Option<u64>,
 }
 
 #[derive(Clone, Debug)]
@@ -55,7 +55,7 @@ struct Holder {
 }
 
 impl Holder {
-    fn is_left_as(&self, mark: Mark) -> bool {
+    fn has_mark(&self, mark: Mark) -> bool {
         self.value.mark() == Some(mark)
     }
 
@@ -63,14 +63,14 @@ impl Holder {
         let taken_at = self.stamp?.acquired_at;
         let now = clock::wall_micros();
         // By a clock that differs so much, nothing can be told.
-        let is_likely = taken_at < now + MOST_APART;
-        is_likely.then(|| UNIX_EPOCH + Duration::from_micros(taken_at.min(now)))
+        let is_plausible = taken_at < now + MAX_CLOCK_SKEW_MICROS;
+        is_plausible.then(|| UNIX_EPOCH + Duration::from_micros(taken_at.min(now)))
     }
 }
 
 impl LockStatus {
-    pub(crate) fn of(votes: Vec<NodeVote>) -> Self {
-        Self { holder: holder(&votes, quorum(votes.len())), votes, audience: None }
+    pub(crate) fn from_votes(votes: Vec<NodeVote>) -> Self {
+        Self { holder: holder(&votes, quorum(votes.len())), votes, subscribers: None }
     }
 
     /// Whether one owner holds the lock on a majority of nodes.
@@ -83,7 +83,7 @@ impl LockStatus {
     /// It counts as held, and its owner token is that of the last holder.
     #[must_use]
     pub fn is_kept(&self) -> bool {
-        self.holder.as_ref().is_some_and(|holder| holder.is_left_as(Mark::Kept))
+        self.holder.as_ref().is_some_and(|holder| holder.has_mark(Mark::Kept))
     }
 
     /// Whether the key is marked as [done](crate::LockGuard::complete). It counts as held, and its owner token is that
@@ -100,7 +100,7 @@ impl LockStatus {
     /// ```
     #[must_use]
     pub fn is_done(&self) -> bool {
-        self.holder.as_ref().is_some_and(|holder| holder.is_left_as(Mark::Done))
+        self.holder.as_ref().is_some_and(|holder| holder.has_mark(Mark::Done))
     }
 
     /// Returns the holder's owner token.
@@ -171,8 +171,8 @@ impl LockStatus {
     #[must_use]
     pub fn is_renewed(&self) -> Option<bool> {
         let holder = self.holder.as_ref().filter(|holder| holder.value.mark().is_none())?;
-        let least_left = holder.stamp?.min_remaining?;
-        Some(holder.expires_in.is_none_or(|left| left >= least_left))
+        let min_remaining = holder.stamp?.min_remaining?;
+        Some(holder.expires_in.is_none_or(|remaining| remaining >= min_remaining))
     }
 
     /// The ticket by which the lock is taken away from its holder, or from nobody. It is for the command alone: it
@@ -203,7 +203,7 @@ impl LockStatus {
     /// ```
     #[must_use]
     pub const fn waiting(&self) -> Option<u64> {
-        self.audience
+        self.subscribers
     }
 
     /// Returns the vote of each node, in the order in which you named them.
@@ -217,16 +217,16 @@ impl LockStatus {
 #[derive(Clone, Debug)]
 pub struct NodeVote {
     node: String,
-    seen: Result<KeyState, NodeError>,
+    state: Result<KeyState, NodeError>,
     /// The owner token in the value that was seen.
     owner_token: Option<OwnerToken>,
 }
 
 impl NodeVote {
-    pub(crate) fn new(node: String, seen: Result<KeyState, NodeError>) -> Self {
-        let value = seen.as_ref().ok().and_then(|seen| seen.value.as_ref());
+    pub(crate) fn new(node: String, state: Result<KeyState, NodeError>) -> Self {
+        let value = state.as_ref().ok().and_then(|state| state.value.as_ref());
         let owner_token = value.map(|value| value.unmarked().unwrap_or_else(|| value.clone()));
-        Self { node, seen, owner_token }
+        Self { node, state, owner_token }
     }
 
     /// Returns the node's name.
@@ -261,32 +261,32 @@ impl NodeVote {
 
     /// What marks the key there as nobody's: the value, and the attempt and the fencing token that it lies beside.
     pub(crate) fn mark(&self) -> Option<(OwnerToken, AttemptId, u64)> {
-        let KeyState { value, id, token, .. } = self.seen.as_ref().ok()?;
+        let KeyState { value, id, token, .. } = self.state.as_ref().ok()?;
         let value = value.clone().filter(|value| value.mark().is_some())?;
         Some((value, *id, *token))
     }
 
     fn value(&self) -> Option<&OwnerToken> {
-        self.seen.as_ref().ok().and_then(|seen| seen.value.as_ref())
+        self.state.as_ref().ok().and_then(|state| state.value.as_ref())
     }
 
     /// Returns how long the key still lives at this node, or `None` for a key without an expiry.
     #[must_use]
     pub fn expires_in(&self) -> Option<Duration> {
-        self.seen.as_ref().ok().and_then(|seen| seen.expires_in)
+        self.state.as_ref().ok().and_then(|state| state.expires_in)
     }
 
     /// Returns the highest fencing token that this node knows for the key, if any.
     #[must_use]
     pub fn fencing_token(&self) -> Option<FencingToken> {
-        let token = self.seen.as_ref().ok().map(|seen| seen.token).filter(|token| *token > 0);
+        let token = self.state.as_ref().ok().map(|state| state.token).filter(|token| *token > 0);
         token.map(FencingToken::new)
     }
 
     /// Returns why the node did not answer, if it did not.
     #[must_use]
     pub fn error(&self) -> Option<&NodeError> {
-        self.seen.as_ref().err()
+        self.state.as_ref().err()
     }
 }
 
@@ -318,37 +318,39 @@ impl NodeHealth {
 }
 
 /// Asks every node what it knows of a key.
-pub(crate) async fn inspect(keeper: &Engine, key: String) -> Result<LockStatus> {
-    let key = keeper.key(key, keeper.settings.fencing(keeper.settings.unfenced))?;
-    inspect_key(keeper, key.into()).await
+pub(crate) async fn inspect(engine: &Engine, key: String) -> Result<LockStatus> {
+    let key = engine.key(key, engine.settings.fencing(engine.settings.unfenced))?;
+    inspect_key(engine, key.into()).await
 }
 
 /// The same, of a key that is fenced or not.
-pub(crate) async fn inspect_key(keeper: &Engine, key: Arc<Key>) -> Result<LockStatus> {
-    keeper.check_runtime()?;
-    let nodes = &keeper.quorum;
-    let whose = Identity { key, owner: OwnerToken::from_stored(b""), id: AttemptId::EMPTY };
+pub(crate) async fn inspect_key(engine: &Engine, key: Arc<Key>) -> Result<LockStatus> {
+    engine.check_runtime()?;
+    let nodes = &engine.quorum;
+    let identity = Identity { key, owner: OwnerToken::from_stored(b""), id: AttemptId::EMPTY };
     let vote = async |node: usize| {
-        let seen = match nodes.client(node).execute(&whose, Command::Inspect).await {
-            Ok(Response::Inspected(sighting)) => Ok(sighting),
+        let state = match nodes.client(node).execute(&identity, Command::Inspect).await {
+            Ok(Response::Inspected(state)) => Ok(state),
             Ok(_) => Err(nodes.node(node).unexpected_reply_error()),
             Err(error) => Err(error),
         };
-        NodeVote::new(nodes.node(node).name().to_owned(), seen)
+        NodeVote::new(nodes.node(node).name().to_owned(), state)
     };
     let votes = join_all((0..nodes.len()).map(vote)).await;
     let errors = votes.iter().filter_map(|vote| vote.error().cloned()).collect();
-    check_majority(keeper, errors, &whose.key.name)?;
-    let mut status = LockStatus::of(votes);
+    check_majority(engine, errors, &identity.key.name)?;
+    let mut status = LockStatus::from_votes(votes);
     // An attempt of this manager that is under way, or is being undone, holds nothing.
-    status.holder.take_if(|holder| keeper.registry.is_pending_attempt(&whose.key, &holder.value));
+    status
+        .holder
+        .take_if(|holder| engine.registry.is_pending_attempt(&identity.key, &holder.value));
     Ok(status)
 }
 
 /// Refuses the view of fewer nodes than a majority.
-fn check_majority(keeper: &Engine, errors: Vec<NodeError>, name: &Arc<str>) -> Result<()> {
-    let needed = keeper.quorum.needed();
-    let reached = keeper.quorum.len() - errors.len();
+fn check_majority(engine: &Engine, errors: Vec<NodeError>, name: &Arc<str>) -> Result<()> {
+    let needed = engine.quorum.needed();
+    let reached = engine.quorum.len() - errors.len();
     if reached >= needed {
         return Ok(());
     }
@@ -356,8 +358,8 @@ fn check_majority(keeper: &Engine, errors: Vec<NodeError>, name: &Arc<str>) -> R
 }
 
 /// Pings every node.
-pub(crate) async fn ping(keeper: &Engine) -> Vec<NodeHealth> {
-    let nodes = &keeper.quorum;
+pub(crate) async fn ping(engine: &Engine) -> Vec<NodeHealth> {
+    let nodes = &engine.quorum;
     let health = async |node: usize| {
         let round_trip = nodes.client(node).ping().await;
         NodeHealth { name: nodes.node(node).name().to_owned(), round_trip }
@@ -367,15 +369,15 @@ pub(crate) async fn ping(keeper: &Engine) -> Vec<NodeHealth> {
 
 /// Who holds the lock on a majority of nodes.
 fn holder(votes: &[NodeVote], quorum: usize) -> Option<Holder> {
-    let of = |value: &OwnerToken| -> Vec<&NodeVote> {
+    let votes_for = |value: &OwnerToken| -> Vec<&NodeVote> {
         votes.iter().filter(|vote| vote.value() == Some(value)).collect()
     };
     let values = votes.iter().filter_map(NodeVote::value);
     let (value, held) =
-        values.map(|value| (value, of(value))).find(|(_, held)| held.len() >= quorum)?;
-    let mut ends: Vec<Option<Duration>> = held.iter().map(|vote| vote.expires_in()).collect();
+        values.map(|value| (value, votes_for(value))).find(|(_, held)| held.len() >= quorum)?;
+    let mut ttls: Vec<Option<Duration>> = held.iter().map(|vote| vote.expires_in()).collect();
     // A key without expiry outlives the others.
-    ends.sort_unstable_by_key(|end| std::cmp::Reverse(end.unwrap_or(Duration::MAX)));
+    ttls.sort_unstable_by_key(|ttl| std::cmp::Reverse(ttl.unwrap_or(Duration::MAX)));
     let tokens: Vec<FencingToken> = held.iter().filter_map(|vote| vote.fencing_token()).collect();
     let agreed = tokens.iter().find(|token| tokens.iter().filter(|t| t == token).count() >= quorum);
     let fencing_token = agreed.copied().or_else(|| tokens.iter().max().copied());
@@ -384,28 +386,28 @@ fn holder(votes: &[NodeVote], quorum: usize) -> Option<Holder> {
         stamp: fencing_token.and_then(|token| owner_token.stamp(token)),
         owner_token,
         value: value.clone(),
-        expires_in: ends[quorum - 1],
+        expires_in: ttls[quorum - 1],
         fencing_token,
     })
 }
 
 /// Removes the marks under a key from every node, a minority too, and returns from how many. A mark is nobody's vote, so
 /// that no claim can have counted on it; what an owner holds stays.
-pub(crate) async fn forget(keeper: &Engine, key: String) -> Result<usize> {
-    let status = inspect(keeper, key.clone()).await?;
-    let fencing = keeper.settings.fencing(keeper.settings.unfenced);
-    let key = Arc::new(keeper.key(key, fencing)?);
-    let nodes = &keeper.quorum;
-    let forgets = async |(node, vote): (usize, &NodeVote)| {
+pub(crate) async fn forget_marks(engine: &Engine, key: String) -> Result<usize> {
+    let status = inspect(engine, key.clone()).await?;
+    let fencing = engine.settings.fencing(engine.settings.unfenced);
+    let key = Arc::new(engine.key(key, fencing)?);
+    let nodes = &engine.quorum;
+    let delete_mark = async |(node, vote): (usize, &NodeVote)| {
         let Some((value, id, token)) = vote.mark() else { return false };
         // What was seen is named, so that nothing else is removed.
-        let whose = Identity { key: key.clone(), owner: value, id };
+        let identity = Identity { key: key.clone(), owner: value, id };
         let release = Command::Release { release_id: Some(token), keep: None };
-        let answer = nodes.client(node).execute(&whose, release).await;
-        matches!(answer, Ok(Response::Released(ReleaseReply::Deleted)))
+        let response = nodes.client(node).execute(&identity, release).await;
+        matches!(response, Ok(Response::Released(ReleaseReply::Deleted)))
     };
-    let forgotten = join_all(status.votes().iter().enumerate().map(forgets)).await;
-    Ok(forgotten.into_iter().filter(|is_forgotten| *is_forgotten).count())
+    let deleted = join_all(status.votes().iter().enumerate().map(delete_mark)).await;
+    Ok(deleted.into_iter().filter(|is_deleted| *is_deleted).count())
 }
 
 #[cfg(test)]
@@ -430,12 +432,12 @@ mod tests {
     #[test]
     fn a_vote_tells_how_the_key_was_left() {
         let owner = OwnerToken::random();
-        let left = |value| {
+        let marks = |value| {
             let vote = vote(value, 7);
             (vote.is_kept(), vote.is_done())
         };
-        assert_eq!(left(owner.marked(Mark::Kept)), (true, false));
-        assert_eq!(left(owner.marked(Mark::Done)), (false, true));
-        assert_eq!(left(owner), (false, false));
+        assert_eq!(marks(owner.marked(Mark::Kept)), (true, false));
+        assert_eq!(marks(owner.marked(Mark::Done)), (false, true));
+        assert_eq!(marks(owner), (false, false));
     }
 }

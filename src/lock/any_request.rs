@@ -11,7 +11,7 @@ use std::{
 
 use tokio::time::{Instant, sleep};
 
-use super::{hand_over, key, lazily, run, spec, wait};
+use super::{build_key, build_spec, into_guard, lazy_acquire, run_locked, wait_for_lock};
 use crate::{
     acquire::{
         any::{AnyOf, AttemptParams},
@@ -25,11 +25,11 @@ use crate::{
     types::{key::Key, retry::jitter},
 };
 
-const MOST_PERMITS: usize = 1024;
+const MAX_PERMITS: usize = 1024;
 /// How often `try_acquire` looks for a lock that is free, while others are quicker.
-const MOST_ATTEMPTS: u32 = 5;
+const MAX_ATTEMPTS: u32 = 5;
 /// How long it leaves others to make up their minds, at the most and for each attempt that was made.
-const PAUSE: Duration = Duration::from_millis(2);
+const RETRY_DELAY_STEP: Duration = Duration::from_millis(2);
 
 /// A request for any one of several locks. Created by [`LockManager::lock_any`](crate::LockManager::lock_any) or
 /// [`LockManager::semaphore`](crate::LockManager::semaphore), finished by [`acquire`](Self::acquire),
@@ -50,7 +50,7 @@ const PAUSE: Duration = Duration::from_millis(2);
 #[derive(Clone)]
 #[must_use = "a request takes no lock before it is awaited"]
 pub struct LockAnyRequest {
-    pub(super) keeper: Arc<Engine>,
+    pub(super) engine: Arc<Engine>,
     /// Those of the keys, or why there can be none.
     names: Result<BTreeSet<String>, String>,
     pub(super) options: Options,
@@ -58,11 +58,11 @@ pub struct LockAnyRequest {
 
 impl LockAnyRequest {
     pub(crate) const fn new(
-        keeper: Arc<Engine>,
+        engine: Arc<Engine>,
         names: Result<BTreeSet<String>, String>,
         options: Options,
     ) -> Self {
-        Self { keeper, names, options }
+        Self { engine, names, options }
     }
 
     setters!();
@@ -94,10 +94,10 @@ impl LockAnyRequest {
     /// ```
     #[doc(alias = "lock")]
     pub fn acquire(self) -> impl Future<Output = Result<LockGuard>> + Send {
-        lazily(move || {
-            let began = Instant::now();
+        lazy_acquire(move || {
+            let started = Instant::now();
             let (spec, any) = self.spec()?;
-            Ok(wait(self.keeper, self.options, spec, Some(any), began))
+            Ok(wait_for_lock(self.engine, self.options, spec, Some(any), started))
         })
     }
 
@@ -129,21 +129,20 @@ impl LockAnyRequest {
         let mut record = AcquireMetrics::start(spec.label);
         let mut number = 1;
         let result = loop {
-            let ask_order = Fanout::All;
-            let tactics =
-                AttemptParams { number, fanout: ask_order, deadline: None, queue_guard: None };
-            match Box::pin(any.attempt(&self.keeper, &spec, tactics)).await {
+            let fanout = Fanout::All;
+            let params = AttemptParams { number, fanout, deadline: None, queue_guard: None };
+            match Box::pin(any.attempt(&self.engine, &spec, params)).await {
                 // What was free went to others meanwhile, or came to nothing: there may be more.
-                Err(refusal) if refusal.retry_soon && number < MOST_ATTEMPTS => number += 1,
-                attempt => break attempt.map_err(|refusal| refusal.error),
+                Err(failure) if failure.retry_soon && number < MAX_ATTEMPTS => number += 1,
+                attempt => break attempt.map_err(|failure| failure.error),
             }
-            sleep(jitter(PAUSE * number)).await;
+            sleep(jitter(RETRY_DELAY_STEP * number)).await;
         };
         record.attempts = number - u32::from(result.is_ok());
         record.finish(result.as_ref().err());
         let claim_guard = result?;
-        self.keeper.yield_to_renewal_task(claim_guard.claim().renewal()).await;
-        Ok(hand_over(self.options.min_hold, claim_guard))
+        self.engine.yield_to_renewal_task(claim_guard.claim().renewal()).await;
+        Ok(into_guard(self.options.min_hold, claim_guard))
     }
 
     /// Takes one of the locks, renews it while `work` runs, and releases it: see [`LockRequest::run`](crate::LockRequest::run).
@@ -171,7 +170,7 @@ impl LockAnyRequest {
     #[doc(alias("using", "with_lock"))]
     pub async fn run<T>(mut self, work: impl AsyncFnOnce(&LockGuard) -> T) -> Result<T> {
         self.options.auto_renew = true;
-        run(self.acquire().await?, work).await
+        run_locked(self.acquire().await?, work).await
     }
 
     /// Returns those of the locks that are held, by their keys: how many permits of a semaphore are taken, and by whom.
@@ -199,7 +198,7 @@ impl LockAnyRequest {
     /// # Ok(()) }
     /// ```
     pub async fn inspect(&self) -> Result<BTreeMap<String, LockStatus>> {
-        list::among(&self.keeper, &self.keys()?).await
+        list::list_keys(&self.engine, &self.keys()?).await
     }
 
     /// Checks everything before anything is sent.
@@ -207,15 +206,15 @@ impl LockAnyRequest {
         let keys =
             self.keys().inspect_err(|error| metrics::record_refused(self.options.label, error))?;
         let first = Ok(keys[0].clone());
-        Ok((spec(&self.keeper, &self.options, first, false)?, AnyOf::new(keys)))
+        Ok((build_spec(&self.engine, &self.options, first, false)?, AnyOf::new(keys)))
     }
 
     fn keys(&self) -> Result<Vec<Arc<Key>>> {
-        let names = self.names.as_ref().map_err(|refusal| Error::config(refusal.clone()))?;
+        let names = self.names.as_ref().map_err(|message| Error::config(message.clone()))?;
         if names.is_empty() {
             return Err(Error::config("`lock_any` needs at least one key"));
         }
-        names.iter().map(|name| key(&self.keeper, &self.options, name.clone())).collect()
+        names.iter().map(|name| build_key(&self.engine, &self.options, name.clone())).collect()
     }
 }
 
@@ -238,9 +237,9 @@ impl fmt::Debug for LockAnyRequest {
 }
 
 /// The names of the slots of a semaphore.
-pub(crate) fn slots(name: &str, permits: usize) -> Result<BTreeSet<String>, String> {
-    if (1..=MOST_PERMITS).contains(&permits) {
+pub(crate) fn slot_names(name: &str, permits: usize) -> Result<BTreeSet<String>, String> {
+    if (1..=MAX_PERMITS).contains(&permits) {
         return Ok((0..permits).map(|slot| format!("{name}#{slot}")).collect());
     }
-    Err(format!("a semaphore has 1 to {MOST_PERMITS} permits, not {permits}"))
+    Err(format!("a semaphore has 1 to {MAX_PERMITS} permits, not {permits}"))
 }

@@ -2,7 +2,7 @@
 
 use std::{future::ready, time::Duration};
 
-use super::loss::check_work;
+use super::loss::check_release;
 use crate::{
     error::{LossReason, Result},
     lock::{
@@ -36,8 +36,8 @@ macro_rules! blocking_requests {
             /// # Ok::<(), redlatch::Error>(())
             /// ```
             pub fn blocking_acquire(self) -> Result<$Held> {
-                let keeper = self.keeper.clone();
-                keeper.block_on("acquire", self.acquire())
+                let engine = self.engine.clone();
+                engine.block_on("acquire", self.acquire())
             }
 
             /// As [`try_acquire`](Self::try_acquire), on a thread that runs no async task.
@@ -57,8 +57,8 @@ macro_rules! blocking_requests {
             /// # Ok::<(), redlatch::Error>(())
             /// ```
             pub fn blocking_try_acquire(self) -> Result<$Held> {
-                let keeper = self.keeper.clone();
-                keeper.block_on("try_acquire", self.try_acquire())
+                let engine = self.engine.clone();
+                engine.block_on("try_acquire", self.try_acquire())
             }
 
             /// Acquires, renews while `work` runs on this thread, and releases.
@@ -85,11 +85,11 @@ macro_rules! blocking_requests {
             /// ```
             pub fn blocking_run<T>(mut self, work: impl FnOnce(&$Held) -> T) -> Result<T> {
                 self.options.auto_renew = true;
-                let keeper = self.keeper.clone();
-                let held = keeper.block_on("run", self.acquire())?;
+                let engine = self.engine.clone();
+                let held = engine.block_on("run", self.acquire())?;
                 let value = work(&held);
-                keeper.block_on("run", held.while_held(ready(())))?;
-                check_work(held.blocking_release())?;
+                engine.block_on("run", held.while_held(ready(())))?;
+                check_release(held.blocking_release())?;
                 Ok(value)
             }
         }
@@ -124,7 +124,7 @@ macro_rules! blocking_guards {
             /// # Ok::<(), redlatch::Error>(())
             /// ```
             pub fn blocking_extend(&self, ttl: Duration) -> Result<()> {
-                self.keeper().block_on("extend", self.extend(ttl))
+                self.engine().block_on("extend", self.extend(ttl))
             }
 
             /// Waits on this thread until the lock is no longer yours, and returns the reason: as [`lost`](Self::lost).
@@ -146,7 +146,7 @@ macro_rules! blocking_guards {
             /// # Ok::<(), redlatch::Error>(())
             /// ```
             pub fn blocking_lost(&self) -> Result<LossReason> {
-                self.keeper().block_on("lost", async { Ok(self.lost().await) })
+                self.engine().block_on("lost", async { Ok(self.lost().await) })
             }
 
             /// As [`release`](Self::release), on a thread that runs no async task.
@@ -167,8 +167,8 @@ macro_rules! blocking_guards {
             /// ```
             #[doc(alias = "unlock")]
             pub fn blocking_release(self) -> Result<()> {
-                let keeper = self.keeper().clone();
-                keeper.block_on("release", self.release())
+                let engine = self.engine().clone();
+                engine.block_on("release", self.release())
             }
         }
     )+};

@@ -92,14 +92,14 @@ impl LockGuard {
         self.claim_guard.claim()
     }
 
-    pub(crate) const fn keeper(&self) -> &Arc<Engine> {
+    pub(crate) const fn engine(&self) -> &Arc<Engine> {
         self.claim_guard.engine()
     }
 
     /// Has the lock renewed from now on.
-    pub(crate) fn renew_by(&self, renewal: Arc<RenewalConfig>) {
+    pub(crate) fn start_renewal(&self, renewal: Arc<RenewalConfig>) {
         self.claim().enable_renewal(renewal);
-        self.keeper().schedule_renewal(self.claim());
+        self.engine().schedule_renewal(self.claim());
     }
 
     /// Returns the key without the manager's prefix.
@@ -148,8 +148,8 @@ impl LockGuard {
 
     /// Like [`remaining`](Self::remaining), but zero does not count as a report of the loss.
     fn peek_remaining(&self) -> Duration {
-        let until = self.claim().check_valid();
-        until.map_or(Duration::ZERO, |until| until.saturating_duration_since(clock::now()))
+        let deadline = self.claim().check_valid();
+        deadline.map_or(Duration::ZERO, |deadline| deadline.saturating_duration_since(clock::now()))
     }
 
     /// Whether you still hold the lock, judged by the local clock.
@@ -188,7 +188,7 @@ impl LockGuard {
     /// ```
     #[doc(alias("renew", "refresh"))]
     pub async fn extend(&self, ttl: Duration) -> Result<()> {
-        let result = extend(self.keeper(), self.claim(), ttl).await;
+        let result = extend(self.engine(), self.claim(), ttl).await;
         result.inspect_err(|_| self.claim().mark_loss_returned())
     }
 
@@ -214,7 +214,7 @@ impl LockGuard {
     /// # Ok(()) }
     /// ```
     pub async fn try_extend(&self, ttl: Duration) -> Result<()> {
-        let result = extend_once(self.keeper(), self.claim(), ttl).await;
+        let result = extend_once(self.engine(), self.claim(), ttl).await;
         result.inspect_err(|_| self.claim().mark_loss_returned())
     }
 
@@ -335,7 +335,7 @@ impl LockGuard {
     /// ```
     #[doc(alias = "unlock")]
     pub async fn release(self) -> Result<()> {
-        self.keeper().check_runtime()?;
+        self.engine().check_runtime()?;
         let key = self.key();
         let label = self.claim().label;
         let fencing_token = self.fencing_token().get();

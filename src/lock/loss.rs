@@ -33,12 +33,12 @@ use crate::{
 /// [`LossReason::Released`]. All clones resolve at once.
 #[must_use = "futures do nothing unless awaited"]
 pub struct Loss {
-    locks: Arc<Locks>,
+    state: Arc<LossState>,
     /// There once it is awaited.
     wait: Option<LossFuture>,
 }
 
-struct Locks {
+struct LossState {
     /// At least one.
     claims: Vec<Arc<Claim>>,
     /// Why the first of them ended, once somebody has asked.
@@ -87,7 +87,7 @@ impl LockGuard {
 
 impl Loss {
     pub(crate) fn new(claims: Vec<Arc<Claim>>) -> Self {
-        Self { locks: Arc::new(Locks { claims, reason: OnceLock::new() }), wait: None }
+        Self { state: Arc::new(LossState { claims, reason: OnceLock::new() }), wait: None }
     }
 
     /// Returns why the guard no longer holds the lock, or `None` while it does. The first reason stays.
@@ -105,16 +105,16 @@ impl Loss {
     #[must_use]
     pub fn reason(&self) -> Option<LossReason> {
         let reason = self.peek_reason()?;
-        self.locks.claims.iter().for_each(|claim| claim.mark_loss_returned());
+        self.state.claims.iter().for_each(|claim| claim.mark_loss_returned());
         Some(reason)
     }
 
     /// Like [`reason`](Self::reason), but does not count as a report of the loss.
     fn peek_reason(&self) -> Option<LossReason> {
-        let Locks { claims, reason } = &*self.locks;
-        let ends = claims.iter().filter_map(|claim| claim.check_owned().err());
+        let LossState { claims, reason } = &*self.state;
+        let reasons = claims.iter().filter_map(|claim| claim.check_owned().err());
         // The holder of a set that loses one lock lets go of the others, which is no orderly end.
-        let found = ends.min_by_key(|end| *end == LossReason::Released);
+        let found = reasons.min_by_key(|candidate| *candidate == LossReason::Released);
         found.map(|found| *reason.get_or_init(|| found))
     }
 }
@@ -127,18 +127,18 @@ impl Future for Loss {
             self.wait = None;
             return Poll::Ready(reason);
         }
-        let Self { locks, wait } = &mut *self;
-        let wait = wait.get_or_insert_with(|| Box::pin(watch(locks.clone())));
+        let Self { state, wait } = &mut *self;
+        let wait = wait.get_or_insert_with(|| Box::pin(wait_for_loss(state.clone())));
         wait.as_mut().poll(cx)
     }
 }
 
-async fn watch(locks: Arc<Locks>) -> LossReason {
-    let mut claims = locks.claims.iter().map(|claim| &**claim);
+async fn wait_for_loss(state: Arc<LossState>) -> LossReason {
+    let mut claims = state.claims.iter().map(|claim| &**claim);
     match claims.next() {
         Some(first) => {
             let reason = Lost::new(first, claims).await;
-            *locks.reason.get_or_init(|| reason)
+            *state.reason.get_or_init(|| reason)
         }
         None => LossReason::Released,
     }
@@ -146,14 +146,14 @@ async fn watch(locks: Arc<Locks>) -> LossReason {
 
 impl Clone for Loss {
     fn clone(&self) -> Self {
-        Self { locks: self.locks.clone(), wait: None }
+        Self { state: self.state.clone(), wait: None }
     }
 }
 
 impl fmt::Debug for Loss {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Loss")
-            .field("keys", &self.locks.claims.iter().map(|claim| claim.key()).collect::<Vec<_>>())
+            .field("keys", &self.state.claims.iter().map(|claim| claim.key()).collect::<Vec<_>>())
             .field("reason", &self.peek_reason())
             .finish_non_exhaustive()
     }
@@ -165,29 +165,32 @@ impl fmt::Debug for Loss {
 #[must_use = "futures do nothing unless awaited"]
 pub struct Lost<'a> {
     #[pin]
-    watch: Watch<'a>,
+    watch: DeadlineWatch<'a>,
     /// The other locks of a set.
-    others: Vec<Pin<Box<Watch<'a>>>>,
+    others: Vec<Pin<Box<DeadlineWatch<'a>>>>,
 }
 
 impl<'a> Lost<'a> {
     pub(crate) fn new(first: &'a Claim, others: impl Iterator<Item = &'a Claim>) -> Self {
-        let watch = |claim| Watch::new(claim, Duration::ZERO);
+        let watch = |claim| DeadlineWatch::new(claim, Duration::ZERO);
         Self { watch: watch(first), others: others.map(watch).map(Box::pin).collect() }
     }
 
     /// Refuses what was done under a lock that is lost at this moment.
-    fn check(self: Pin<&Self>) -> Result<()> {
+    fn check_valid(self: Pin<&Self>) -> Result<()> {
         let this = self.project_ref();
         let others = this.others.iter().map(|watch| watch.claim);
         let mut claims = std::iter::once(this.watch.claim).chain(others);
         claims.try_for_each(|claim| {
-            claim.check_valid().map(drop).map_err(|reason| lost(claim, reason))
+            claim.check_valid().map(drop).map_err(|reason| lost_error(claim, reason))
         })
     }
 
     /// Which lock is lost, and how.
-    fn poll_which(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<(&'a Claim, LossReason)> {
+    fn poll_first_loss(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<(&'a Claim, LossReason)> {
         let this = self.project();
         let first = this.watch.poll_loss(cx);
         let others = this.others.iter_mut().map(|watch| watch.as_mut().poll_loss(cx));
@@ -203,7 +206,7 @@ impl Future for Lost<'_> {
     type Output = LossReason;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<LossReason> {
-        self.poll_which(cx).map(|(claim, reason)| {
+        self.poll_first_loss(cx).map(|(claim, reason)| {
             claim.mark_loss_returned();
             reason
         })
@@ -239,36 +242,36 @@ impl<F: Future> Future for WhileHeld<'_, F> {
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let mut this = self.project();
         // The loss first: work must not take one step more under a lock that is gone.
-        if let Poll::Ready((claim, reason)) = this.lost.as_mut().poll_which(cx) {
+        if let Poll::Ready((claim, reason)) = this.lost.as_mut().poll_first_loss(cx) {
             this.work.set(None);
-            return Poll::Ready(Err(lost(claim, reason)));
+            return Poll::Ready(Err(lost_error(claim, reason)));
         }
         let Some(work) = this.work.as_mut().as_pin_mut() else { return Poll::Pending };
         let value = ready!(work.poll(cx));
         this.work.set(None);
         // And afterwards: it may have held the thread past the deadline, where nothing could drop it.
-        Poll::Ready(this.lost.as_ref().check().map(|()| value))
+        Poll::Ready(this.lost.as_ref().check_valid().map(|()| value))
     }
 }
 
-fn lost(claim: &Claim, reason: LossReason) -> Error {
+fn lost_error(claim: &Claim, reason: LossReason) -> Error {
     claim.mark_loss_returned();
     Error::Lost { key: claim.key().to_owned(), reason }
 }
 
 /// What a release says of the work that was done before: whether the lock was ours to its end.
-pub(crate) fn check_work(released: Result<()>) -> Result<()> {
+pub(crate) fn check_release(released: Result<()>) -> Result<()> {
     match released {
         Err(Error::NotHeld { key }) => Err(Error::Lost { key, reason: LossReason::Taken }),
         released => {
-            tell_unconfirmed(released);
+            warn_if_unconfirmed(released);
             Ok(())
         }
     }
 }
 
 /// Tells the log of a release that nobody can do anything about.
-pub(crate) fn tell_unconfirmed(released: Result<()>) {
+pub(crate) fn warn_if_unconfirmed(released: Result<()>) {
     if let Err(error) = released {
         tracing::warn!(
             target: targets::LOCK,
@@ -289,12 +292,12 @@ impl<F> fmt::Debug for WhileHeld<'_, F> {
 /// before the first lock ends.
 #[must_use = "futures do nothing unless awaited"]
 pub struct WarnBefore<'a> {
-    watches: Vec<Pin<Box<Watch<'a>>>>,
+    watches: Vec<Pin<Box<DeadlineWatch<'a>>>>,
 }
 
 impl<'a> WarnBefore<'a> {
     pub(crate) fn new(claims: impl Iterator<Item = &'a Claim>, early: Duration) -> Self {
-        Self { watches: claims.map(|claim| Box::pin(Watch::new(claim, early))).collect() }
+        Self { watches: claims.map(|claim| Box::pin(DeadlineWatch::new(claim, early))).collect() }
     }
 }
 
@@ -302,7 +305,7 @@ impl Future for WarnBefore<'_> {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        let polls = self.watches.iter_mut().map(|watch| watch.as_mut().poll_early(cx));
+        let polls = self.watches.iter_mut().map(|watch| watch.as_mut().poll_due(cx));
         // All are polled, lest one that has changed wakes nobody.
         let due = polls.filter(Poll::is_ready).count();
         if due > 0 { Poll::Ready(()) } else { Poll::Pending }
@@ -318,7 +321,7 @@ impl fmt::Debug for WarnBefore<'_> {
 
 /// An eye on the deadline of one lock, or on some time before it.
 #[pin_project]
-pub(super) struct Watch<'a> {
+pub(super) struct DeadlineWatch<'a> {
     claim: &'a Claim,
     early: Duration,
     /// Wakes when the claim has changed.
@@ -329,7 +332,7 @@ pub(super) struct Watch<'a> {
     timer: Option<Sleep>,
 }
 
-impl<'a> Watch<'a> {
+impl<'a> DeadlineWatch<'a> {
     pub(super) fn new(claim: &'a Claim, early: Duration) -> Self {
         Self { claim, early, changed: claim.changed.notified(), timer: None }
     }
@@ -341,14 +344,14 @@ impl<'a> Watch<'a> {
     ) -> Poll<(&'a Claim, LossReason)> {
         loop {
             // What is early by nothing is the deadline itself, of which the claim will say that it is over.
-            if let Err(reason) = ready!(self.as_mut().poll_early(cx)) {
+            if let Err(reason) = ready!(self.as_mut().poll_due(cx)) {
                 return Poll::Ready((self.claim, reason));
             }
         }
     }
 
     /// Waits until so little is left, or for the loss.
-    fn poll_early(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<(), LossReason>> {
+    fn poll_due(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<(), LossReason>> {
         let mut this = self.project();
         loop {
             while this.changed.as_mut().poll(cx).is_ready() {

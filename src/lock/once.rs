@@ -6,8 +6,8 @@ use tokio::time::{Instant, sleep};
 use tracing::Instrument;
 
 use super::{
-    hand_over,
-    loss::{check_work, tell_unconfirmed},
+    into_guard,
+    loss::{check_release, warn_if_unconfirmed},
 };
 use crate::{
     acquire::{
@@ -25,11 +25,11 @@ use crate::{
     },
 };
 
-const SHORTEST_PAUSE: Duration = Duration::from_millis(1);
-const FIRST_PAUSE: Duration = Duration::from_millis(4);
-const LONGEST_PAUSE: Duration = Duration::from_millis(250);
+const MIN_DELAY: Duration = Duration::from_millis(1);
+const INITIAL_DELAY: Duration = Duration::from_millis(4);
+const MAX_DELAY: Duration = Duration::from_millis(250);
 /// How long the votes may stay torn apart, as by somebody who has died in between, before that counts as held.
-const PATIENCE: Duration = Duration::from_secs(2);
+const SPLIT_VOTE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The result of work that should run once: see [`LockRequest::run_once`].
 ///
@@ -129,9 +129,9 @@ impl LockRequest {
             Once::Done { retry_after } => return Ok(Once::Done { retry_after }),
         };
         match guard.while_held(work(&guard)).await? {
-            Ok(value) => check_work(guard.complete(keep).await).map(|()| Once::Ran(value)),
+            Ok(value) => check_release(guard.complete(keep).await).map(|()| Once::Ran(value)),
             Err(error) => {
-                tell_unconfirmed(guard.release().await);
+                warn_if_unconfirmed(guard.release().await);
                 Ok(Once::Failed(error))
             }
         }
@@ -144,24 +144,24 @@ impl LockRequest {
         check_keep(keep)?;
         self.options.auto_renew = true;
         self.options.min_hold = Duration::ZERO;
-        let began = Instant::now();
+        let started = Instant::now();
         let spec = LockSpec { once: true, ..self.spec(false)? };
         let Options { wait_timeout, retry, min_hold, .. } = self.options;
-        let taken = match wait_timeout.filter(|wait| !wait.is_zero()) {
-            None => take_undivided(&self.keeper, &spec).await,
+        let acquired = match wait_timeout.filter(|wait| !wait.is_zero()) {
+            None => acquire_retrying_splits(&self.engine, &spec).await,
             wait_timeout => {
                 // Contenders that all gave up after a torn vote would leave the work to nobody.
                 let retry = if retry.is_limited() { Retry::default() } else { retry };
-                let limits = policy::Limits { started: began, wait_timeout, retry };
-                acquire::acquire(self.keeper.clone(), spec, None, limits).await
+                let limits = policy::Limits { started, wait_timeout, retry };
+                acquire::acquire(self.engine.clone(), spec, None, limits).await
             }
         };
-        match taken {
+        match acquired {
             Ok(claim_guard) => {
-                self.keeper.yield_to_renewal_task(claim_guard.claim().renewal()).await;
-                Ok(Once::Ran(hand_over(min_hold, claim_guard)))
+                self.engine.yield_to_renewal_task(claim_guard.claim().renewal()).await;
+                Ok(Once::Ran(into_guard(min_hold, claim_guard)))
             }
-            Err(error) => elsewhere(error),
+            Err(error) => outcome_from_error(error),
         }
     }
 }
@@ -219,39 +219,39 @@ impl LockGuard {
 }
 
 /// Makes one attempt, and others as long as the contenders tear the votes apart: one of them is to get it.
-async fn take_undivided(keeper: &Arc<Engine>, spec: &LockSpec) -> Result<ClaimGuard> {
+async fn acquire_retrying_splits(engine: &Arc<Engine>, spec: &LockSpec) -> Result<ClaimGuard> {
     let mut record = AcquireMetrics::start(spec.label);
-    let began = Instant::now();
-    let mut most = FIRST_PAUSE;
+    let started = Instant::now();
+    let mut window = INITIAL_DELAY;
     let result = loop {
         let number = record.attempts + 1;
         let span = attempt_span(spec, number);
-        let attempt = Box::pin(attempt(keeper, spec, Fanout::AllWithHealth, None).instrument(span));
+        let attempt = Box::pin(attempt(engine, spec, Fanout::AllWithHealth, None).instrument(span));
         match attempt.await {
             Ok(claim_guard) => break Ok(claim_guard),
             Err(AttemptError { error, is_split, .. }) => {
                 record.attempts = number;
-                if !is_split || began.elapsed() >= PATIENCE {
+                if !is_split || started.elapsed() >= SPLIT_VOTE_TIMEOUT {
                     break Err(error);
                 }
             }
         }
-        sleep(SHORTEST_PAUSE + jitter(most)).await;
-        most = LONGEST_PAUSE.min(most * 2);
+        sleep(MIN_DELAY + jitter(window)).await;
+        window = MAX_DELAY.min(window * 2);
     };
     record.finish(result.as_ref().err());
     result
 }
 
 /// What it means for work that is to run once that the lock was not to be had.
-fn elsewhere<T, E>(error: Error) -> Result<Once<T, E>> {
+fn outcome_from_error<T, E>(error: Error) -> Result<Once<T, E>> {
     match error {
         Error::AlreadyHeld { retry_after, is_done: true, .. } => Ok(Once::Done { retry_after }),
         Error::AlreadyHeld { retry_after, holder, .. } => Ok(Once::Running { retry_after, holder }),
         Error::WaitTimeout { source, .. } | Error::RetriesExhausted { source, .. }
             if source.is_contended() =>
         {
-            elsewhere(*source)
+            outcome_from_error(*source)
         }
         error => Err(error),
     }
@@ -266,7 +266,12 @@ mod tests {
         let key = || "k".to_owned();
         let after_waiting = |source| {
             let (waited, source) = (Duration::ZERO, Box::new(source));
-            elsewhere::<(), ()>(Error::WaitTimeout { key: key(), attempts: 1, waited, source })
+            outcome_from_error::<(), ()>(Error::WaitTimeout {
+                key: key(),
+                attempts: 1,
+                waited,
+                source,
+            })
         };
         let held =
             Error::AlreadyHeld { key: key(), retry_after: None, holder: None, is_done: false };

@@ -49,18 +49,18 @@ impl Options {
     }
 
     /// The options of one lock of a set, which is renewed and kept by the set once that is complete.
-    pub(crate) fn of_one(&self) -> Self {
+    pub(crate) fn for_set_member(&self) -> Self {
         Self { auto_renew: false, min_hold: Duration::ZERO, ..self.clone() }
     }
 
     /// How the lock is renewed, if it is: so often that a late renewal is still in time.
     pub(crate) fn renewal(&self, settings: &Settings) -> Option<Arc<RenewalConfig>> {
         let mut renewal = self.renewal.clone();
-        renewal.every = renewal.every.map(|every| every.min(self.longest_interval(settings)));
+        renewal.every = renewal.every.map(|every| every.min(self.max_interval(settings)));
         self.auto_renew.then(|| renewal.into())
     }
 
-    fn longest_interval(&self, settings: &Settings) -> Duration {
+    fn max_interval(&self, settings: &Settings) -> Duration {
         max_interval(self.ttl, settings.clock_drift.usable(self.ttl))
     }
 
@@ -69,8 +69,8 @@ impl Options {
         settings.check_ttl(self.ttl)?;
         settings.check_min_hold(self.min_hold)?;
         self.check_owner()?;
-        if let Some(every) = self.renewal.every {
-            self.check_interval(every, settings)?;
+        if let Some(interval) = self.renewal.every {
+            self.check_interval(interval, settings)?;
         }
         let ttl = self.ttl;
         let max_hold = self.renewal.max_hold;
@@ -82,23 +82,23 @@ impl Options {
         }
     }
 
-    fn check_interval(&self, every: Duration, settings: &Settings) -> Result<()> {
+    fn check_interval(&self, interval: Duration, settings: &Settings) -> Result<()> {
         let ttl = self.ttl;
-        let longest = self.longest_interval(settings);
+        let limit = self.max_interval(settings);
         // Where clocks may drift by much, the lock is valid for a small part of its TTL: a caller who names an interval beyond
         // that does not know it.
-        let is_short_lived = longest < ttl.saturating_mul(4) / 5;
-        if every.is_zero() || every >= ttl || is_short_lived && every > longest {
-            let most = if is_short_lived {
-                format!("at most {longest:?} with this clock drift")
+        let is_drift_limited = limit < ttl.saturating_mul(4) / 5;
+        if interval.is_zero() || interval >= ttl || is_drift_limited && interval > limit {
+            let bound = if is_drift_limited {
+                format!("at most {limit:?} with this clock drift")
             } else {
                 format!("less than the TTL of {ttl:?}")
             };
             return Err(Error::config(format!(
-                "the renewal interval must be more than zero and {most}, not {every:?}"
+                "the renewal interval must be more than zero and {bound}, not {interval:?}"
             )));
         }
-        warn_of_shortened(every, longest);
+        warn_if_shortened(interval, limit);
         Ok(())
     }
 
@@ -118,7 +118,7 @@ impl Options {
 }
 
 /// Says once that locks are renewed more often than somebody wished.
-fn warn_of_shortened(every: Duration, longest: Duration) {
+fn warn_if_shortened(every: Duration, longest: Duration) {
     static WARNED: Once = Once::new();
     if every > longest {
         WARNED.call_once(|| {
@@ -141,10 +141,10 @@ mod tests {
         let settings = Settings::default();
         let mut options = Options::new(&settings);
         options.auto_renew = true;
-        for (every, renewed) in [(5, 5), (24, 24), (25, 24), (29, 24)] {
+        for (every, expected) in [(5, 5), (24, 24), (25, 24), (29, 24)] {
             options.renewal.every = Some(Duration::from_secs(every));
             let renewal = options.renewal(&settings).unwrap();
-            assert_eq!(renewal.every, Some(Duration::from_secs(renewed)), "{every}");
+            assert_eq!(renewal.every, Some(Duration::from_secs(expected)), "{every}");
         }
     }
 }

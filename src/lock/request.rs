@@ -11,7 +11,7 @@ use std::{
 use tokio::time::Instant;
 use tracing::Instrument;
 
-use super::{hand_over, key, lazily, run, spec, wait};
+use super::{build_key, build_spec, into_guard, lazy_acquire, run_locked, wait_for_lock};
 use crate::{
     acquire::{
         attempt::{Fanout, LockSpec, attempt},
@@ -41,46 +41,46 @@ use crate::{
 #[derive(Clone)]
 #[must_use = "a request takes no lock before it is awaited"]
 pub struct LockRequest {
-    pub(super) keeper: Arc<Engine>,
+    pub(super) engine: Arc<Engine>,
     pub(super) key: String,
     pub(super) options: Options,
 }
 
 impl LockRequest {
-    pub(crate) const fn new(keeper: Arc<Engine>, key: String, options: Options) -> Self {
-        Self { keeper, key, options }
+    pub(crate) const fn new(engine: Arc<Engine>, key: String, options: Options) -> Self {
+        Self { engine, key, options }
     }
 
     /// Refuses what cannot work.
     pub(crate) fn check(&self) -> Result<()> {
-        key(&self.keeper, &self.options, self.key.clone())?;
-        self.options.check(&self.keeper.settings)
+        build_key(&self.engine, &self.options, self.key.clone())?;
+        self.options.check(&self.engine.settings)
     }
 
     /// Acquires for a caller who waits since then.
     pub(crate) fn acquire_since(
         self,
-        began: Instant,
+        started: Instant,
     ) -> impl Future<Output = Result<LockGuard>> + Send {
-        self.take(false, Some(began))
+        self.acquire_inner(false, Some(started))
     }
 
-    pub(super) fn take(
+    pub(super) fn acquire_inner(
         mut self,
-        joins: bool,
-        began: Option<Instant>,
+        join_existing: bool,
+        started: Option<Instant>,
     ) -> impl Future<Output = Result<LockGuard>> + Send {
-        lazily(move || {
-            let began = began.unwrap_or_else(Instant::now);
-            let spec = self.spec(joins)?;
-            Ok(wait(self.keeper, self.options, spec, None, began))
+        lazy_acquire(move || {
+            let started = started.unwrap_or_else(Instant::now);
+            let spec = self.spec(join_existing)?;
+            Ok(wait_for_lock(self.engine, self.options, spec, None, started))
         })
     }
 
     /// Checks everything before anything is sent. The request has no key afterwards.
-    pub(super) fn spec(&mut self, joins: bool) -> Result<LockSpec> {
-        let key = key(&self.keeper, &self.options, mem::take(&mut self.key));
-        spec(&self.keeper, &self.options, key, joins)
+    pub(super) fn spec(&mut self, join_existing: bool) -> Result<LockSpec> {
+        let key = build_key(&self.engine, &self.options, mem::take(&mut self.key));
+        build_spec(&self.engine, &self.options, key, join_existing)
     }
 
     setters!();
@@ -123,7 +123,7 @@ impl LockRequest {
     /// ```
     #[doc(alias = "lock")]
     pub fn acquire(self) -> impl Future<Output = Result<LockGuard>> + Send {
-        self.take(false, None)
+        self.acquire_inner(false, None)
     }
 
     /// Takes the lock in one round or fails, without queueing.
@@ -152,14 +152,14 @@ impl LockRequest {
     pub async fn try_acquire(mut self) -> Result<LockGuard> {
         let spec = self.spec(false)?;
         let mut record = AcquireMetrics::start(spec.label);
-        let attempt = attempt(&self.keeper, &spec, Fanout::All, None);
+        let attempt = attempt(&self.engine, &spec, Fanout::All, None);
         let attempt = attempt.instrument(attempt_span(&spec, 1));
-        let result = attempt.await.map_err(|refusal| refusal.error);
+        let result = attempt.await.map_err(|failure| failure.error);
         record.attempts = u32::from(result.is_err());
         record.finish(result.as_ref().err());
         let claim_guard = result?;
-        self.keeper.yield_to_renewal_task(claim_guard.claim().renewal()).await;
-        Ok(hand_over(self.options.min_hold, claim_guard))
+        self.engine.yield_to_renewal_task(claim_guard.claim().renewal()).await;
+        Ok(into_guard(self.options.min_hold, claim_guard))
     }
 
     /// Extends the lock if the [owner token](Self::owner) already holds it, takes it if it is free, and waits like
@@ -190,7 +190,7 @@ impl LockRequest {
     /// # Ok(()) }
     /// ```
     pub fn acquire_or_extend(self) -> impl Future<Output = Result<LockGuard>> + Send {
-        self.take(true, None)
+        self.acquire_inner(true, None)
     }
 
     /// Takes the lock, renews it while `work` runs, and releases it.
@@ -224,7 +224,7 @@ impl LockRequest {
     #[doc(alias("using", "with_lock"))]
     pub async fn run<T>(mut self, work: impl AsyncFnOnce(&LockGuard) -> T) -> Result<T> {
         self.options.auto_renew = true;
-        run(self.acquire().await?, work).await
+        run_locked(self.acquire().await?, work).await
     }
 }
 

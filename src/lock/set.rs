@@ -49,17 +49,17 @@ impl LockSet {
     }
 
     #[expect(clippy::expect_used, reason = "a set is made of at least one key")]
-    pub(super) fn keeper(&self) -> &Arc<Engine> {
-        self.guards.first().expect("a set is never empty").keeper()
+    pub(super) fn engine(&self) -> &Arc<Engine> {
+        self.guards.first().expect("a set is never empty").engine()
     }
 
     /// How long the lock that was taken last may still be relied on.
-    pub(crate) fn newest(&self) -> Duration {
+    pub(crate) fn newest_remaining(&self) -> Duration {
         self.guards.last().map(LockGuard::remaining).unwrap_or_default()
     }
 
     /// Tells which lock is not valid any more, if one is not.
-    pub(crate) fn check(&self) -> Result<()> {
+    pub(crate) fn check_valid(&self) -> Result<()> {
         match self.guards.iter().find(|guard| !guard.is_valid()) {
             Some(lost) => Err(Error::NotHeld { key: lost.key().to_owned() }),
             None => Ok(()),
@@ -67,7 +67,7 @@ impl LockSet {
     }
 
     /// Begins the hold of all the locks at one time, and has them renewed at the same times.
-    pub(crate) fn begin(&self, renewal: Option<&RenewalConfig>) {
+    pub(crate) fn begin_hold(&self, renewal: Option<&RenewalConfig>) {
         let now = clock::now();
         self.guards.iter().for_each(|guard| guard.claim().set_acquired_at(now));
         if let Some(mut renewal) = renewal.cloned() {
@@ -77,12 +77,12 @@ impl LockSet {
                 .filter_map(|guard| guard.claim().renewal_due_at(&renewal, now))
                 .min();
             let renewal = Arc::new(renewal);
-            self.guards.iter().for_each(|guard| guard.renew_by(renewal.clone()));
+            self.guards.iter().for_each(|guard| guard.start_renewal(renewal.clone()));
         }
     }
 
     /// Has an early release leave the keys in place until they were held for so long.
-    pub(crate) fn keep_for(&self, min_hold: Duration) {
+    pub(crate) fn set_min_hold(&self, min_hold: Duration) {
         self.guards.iter().for_each(|guard| guard.claim().set_min_hold(min_hold));
     }
 
@@ -118,8 +118,8 @@ impl LockSet {
     /// Returns the end of the validity of all the locks.
     #[must_use]
     pub fn valid_until(&self) -> Instant {
-        let ends = self.guards.iter().map(LockGuard::valid_until);
-        ends.min().unwrap_or_else(Instant::now)
+        let deadlines = self.guards.iter().map(LockGuard::valid_until);
+        deadlines.min().unwrap_or_else(Instant::now)
     }
 
     /// Returns how long all the locks are still valid; zero if one is not.
@@ -157,7 +157,7 @@ impl LockSet {
     /// ```
     #[doc(alias("renew", "refresh"))]
     pub async fn extend(&self, ttl: Duration) -> Result<()> {
-        all(self.guards.iter().map(|guard| guard.extend(ttl))).await
+        join_results(self.guards.iter().map(|guard| guard.extend(ttl))).await
     }
 
     /// As [`extend`](Self::extend), in one round.
@@ -181,7 +181,7 @@ impl LockSet {
     /// # Ok(()) }
     /// ```
     pub async fn try_extend(&self, ttl: Duration) -> Result<()> {
-        all(self.guards.iter().map(|guard| guard.try_extend(ttl))).await
+        join_results(self.guards.iter().map(|guard| guard.try_extend(ttl))).await
     }
 
     /// Returns a future that resolves with the reason once the first of the locks is lost: see [`LockGuard::lost`].
@@ -309,7 +309,7 @@ impl LockSet {
     /// ```
     #[doc(alias = "unlock")]
     pub async fn release(self) -> Result<()> {
-        all(self.into_guards().into_iter().map(LockGuard::release)).await
+        join_results(self.into_guards().into_iter().map(LockGuard::release)).await
     }
 
     fn claims(&self) -> impl Iterator<Item = &Claim> {
@@ -338,9 +338,9 @@ impl fmt::Debug for LockSet {
 }
 
 /// Waits for all. The error is the first that says that a lock is gone, or else the first.
-async fn all(calls: impl Iterator<Item = impl Future<Output = Result<()>>>) -> Result<()> {
+async fn join_results(calls: impl Iterator<Item = impl Future<Output = Result<()>>>) -> Result<()> {
     let mut errors: Vec<Error> =
         join_all(calls).await.into_iter().filter_map(Result::err).collect();
-    let gone = errors.iter().position(Error::is_not_held).unwrap_or(0);
-    if errors.is_empty() { Ok(()) } else { Err(errors.swap_remove(gone)) }
+    let index = errors.iter().position(Error::is_not_held).unwrap_or(0);
+    if errors.is_empty() { Ok(()) } else { Err(errors.swap_remove(index)) }
 }

@@ -11,7 +11,7 @@ use std::{
 use futures_util::{TryFutureExt, future::join_all};
 use tokio::time::{Instant, Interval, interval};
 
-use super::loss::check_work;
+use super::loss::check_release;
 use crate::{
     engine::Engine,
     error::{Error, Result},
@@ -23,9 +23,9 @@ use crate::{
 };
 
 /// How often in a row a set is begun anew since one of its locks was lost while it waited for the others.
-const MOST_LOSSES: u32 = 3;
+const MAX_RESTARTS: u32 = 3;
 /// Which part of the TTL the first of the locks may be old by without being extended.
-const FRESH: u32 = 20;
+const STALE_TTL_DIVISOR: u32 = 20;
 
 /// A request for several locks, all or none. Created by [`LockManager::lock_all`](crate::LockManager::lock_all),
 /// finished by [`acquire`](Self::acquire), [`try_acquire`](Self::try_acquire) or [`run`](Self::run). Awaiting it is the
@@ -47,14 +47,14 @@ const FRESH: u32 = 20;
 #[derive(Clone)]
 #[must_use = "a request takes no lock before it is awaited"]
 pub struct LockSetRequest {
-    pub(super) keeper: Arc<Engine>,
+    pub(super) engine: Arc<Engine>,
     keys: BTreeSet<String>,
     pub(super) options: Options,
 }
 
 impl LockSetRequest {
-    pub(crate) const fn new(keeper: Arc<Engine>, keys: BTreeSet<String>, options: Options) -> Self {
-        Self { keeper, keys, options }
+    pub(crate) const fn new(engine: Arc<Engine>, keys: BTreeSet<String>, options: Options) -> Self {
+        Self { engine, keys, options }
     }
 
     setters!();
@@ -93,19 +93,19 @@ impl LockSetRequest {
     /// ```
     #[doc(alias = "lock")]
     pub async fn acquire(self) -> Result<LockSet> {
-        let began = Instant::now();
+        let started = Instant::now();
         let requests = self.requests()?;
-        let mut losses = 0;
+        let mut restarts = 0;
         loop {
-            match self.gather(&requests, began).await {
+            match self.acquire_in_order(&requests, started).await {
                 // What outlives the loss is released: a waiter must hold nothing.
-                Err(error) if error.is_not_held() && losses < MOST_LOSSES => {
+                Err(error) if error.is_not_held() && restarts < MAX_RESTARTS => {
                     tracing::debug!(
                         target: targets::LOCK,
                         key = error.key(),
                         "lock of a set lost while waiting for the others"
                     );
-                    losses += 1;
+                    restarts += 1;
                 }
                 result => return result,
             }
@@ -138,8 +138,9 @@ impl LockSetRequest {
     pub async fn try_acquire(self) -> Result<LockSet> {
         let requests = self.requests()?.into_iter();
         // All are heard out: one that was refused cancels none of the others, which are given back.
-        let guards = join_all(requests.map(|request| request.try_acquire().map_ok(member))).await;
-        self.complete(LockSet::new(guards.into_iter().collect::<Result<_>>()?)).await
+        let guards =
+            join_all(requests.map(|request| request.try_acquire().map_ok(into_member))).await;
+        self.finish(LockSet::new(guards.into_iter().collect::<Result<_>>()?)).await
     }
 
     /// Takes all the locks, renews them while `work` runs, and releases them: see [`LockRequest::run`].
@@ -168,22 +169,26 @@ impl LockSetRequest {
         self.options.auto_renew = true;
         let set = self.acquire().await?;
         let value = set.while_held(work(&set)).await?;
-        check_work(set.release().await)?;
+        check_release(set.release().await)?;
         Ok(value)
     }
 
     /// Takes the locks one after the other, for a caller who waits since then. Fails with [`Error::NotHeld`] if one was
     /// lost meanwhile.
-    async fn gather(&self, requests: &[LockRequest], began: Instant) -> Result<LockSet> {
-        let mut taken = LockSet::new(Vec::with_capacity(requests.len()));
-        let mut upkeep = interval(self.options.ttl / 3);
+    async fn acquire_in_order(
+        &self,
+        requests: &[LockRequest],
+        started: Instant,
+    ) -> Result<LockSet> {
+        let mut held = LockSet::new(Vec::with_capacity(requests.len()));
+        let mut ticker = interval(self.options.ttl / 3);
         for request in requests {
             // Boxed, since it is large, and moves.
-            let acquire = Box::pin(request.clone().acquire_since(began));
-            let guard = self.keep(&taken, &mut upkeep, acquire).await?;
-            taken.push(member(guard));
+            let acquire = Box::pin(request.clone().acquire_since(started));
+            let guard = self.extend_during(&held, &mut ticker, acquire).await?;
+            held.push(into_member(guard));
         }
-        self.complete(self.freshen(taken).await?).await
+        self.finish(self.extend_if_stale(held).await?).await
     }
 
     /// The requests for the single keys, in their order. They are not renewed before all have been taken.
@@ -191,26 +196,26 @@ impl LockSetRequest {
         if self.keys.is_empty() {
             return Err(Error::config("`lock_all` needs at least one key"));
         }
-        let one = |key: &String| {
-            LockRequest::new(self.keeper.clone(), key.clone(), self.options.of_one())
+        let request_for = |key: &String| {
+            LockRequest::new(self.engine.clone(), key.clone(), self.options.for_set_member())
         };
-        let requests: Vec<_> = self.keys.iter().map(one).collect();
+        let requests: Vec<_> = self.keys.iter().map(request_for).collect();
         // All of them before anything is sent.
         requests.iter().try_for_each(LockRequest::check)?;
         Ok(requests)
     }
 
     /// Awaits `work`, and extends what was taken each time that it is due.
-    async fn keep<T>(
+    async fn extend_during<T>(
         &self,
-        taken: &LockSet,
-        due: &mut Interval,
+        held: &LockSet,
+        ticker: &mut Interval,
         work: impl Future<Output = Result<T>>,
     ) -> Result<T> {
-        let upkeep = async {
+        let extend_loop = async {
             loop {
-                due.tick().await;
-                match taken.extend(self.options.ttl).await {
+                ticker.tick().await;
+                match held.extend(self.options.ttl).await {
                     // It was tried for as long as the lock was valid.
                     Err(Error::Unavailable { key, .. }) => return Error::NotHeld { key },
                     Err(error) => return error,
@@ -221,37 +226,37 @@ impl LockSetRequest {
         tokio::select! {
             biased;
             result = work => result,
-            error = upkeep => Err(error),
+            error = extend_loop => Err(error),
         }
     }
 
     /// Extends all the locks, unless the first is about as new as the last.
-    async fn freshen(&self, taken: LockSet) -> Result<LockSet> {
+    async fn extend_if_stale(&self, held: LockSet) -> Result<LockSet> {
         let ttl = self.options.ttl;
-        if taken.newest().saturating_sub(taken.remaining()) > ttl / FRESH
-            && let Err(error) = taken.try_extend(ttl).await
+        if held.newest_remaining().saturating_sub(held.remaining()) > ttl / STALE_TTL_DIVISOR
+            && let Err(error) = held.try_extend(ttl).await
         {
             // Without it the locks are as good as they were.
             tracing::debug!(target: targets::LOCK, key = error.key(), %error, "extend failed");
         }
-        Ok(taken)
+        Ok(held)
     }
 
     /// Hands the set over, unless one of its locks was lost meanwhile.
-    async fn complete(&self, set: LockSet) -> Result<LockSet> {
-        set.check()?;
-        let renewal = self.options.renewal(&self.keeper.settings);
-        set.begin(renewal.as_deref());
-        self.keeper.yield_to_renewal_task(renewal.as_deref()).await;
+    async fn finish(&self, set: LockSet) -> Result<LockSet> {
+        set.check_valid()?;
+        let renewal = self.options.renewal(&self.engine.settings);
+        set.begin_hold(renewal.as_deref());
+        self.engine.yield_to_renewal_task(renewal.as_deref()).await;
         // Only what is handed over is kept: a caller who gives up before leaves nothing behind.
-        set.keep_for(self.options.min_hold);
+        set.set_min_hold(self.options.min_hold);
         set.warn_on_drop();
         Ok(set)
     }
 }
 
 /// Prepares a guard for an incomplete set. No work runs under it yet, so its loss needs no warning.
-fn member(guard: LockGuard) -> LockGuard {
+fn into_member(guard: LockGuard) -> LockGuard {
     guard.claim().warn_on_drop(false);
     guard
 }

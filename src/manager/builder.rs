@@ -12,7 +12,7 @@ use crate::{
 };
 
 /// How many nodes a quorum may have. Every lock asks all of them: five are many.
-const MOST_NODES: usize = 100;
+const MAX_NODES: usize = 100;
 
 /// The settings of a new [`LockManager`]. Created by [`single`](LockManager::single) or
 /// [`quorum`](LockManager::quorum), finished by [`build`](Self::build).
@@ -145,8 +145,8 @@ impl LockManagerBuilder {
     /// assert!(manager.lock("report").await.unwrap_err().is_unavailable());
     /// # Ok(()) }
     /// ```
-    pub const fn outage_patience(mut self, patience: Duration) -> Self {
-        self.settings.outage_patience = Some(patience);
+    pub const fn outage_patience(mut self, timeout: Duration) -> Self {
+        self.settings.outage_patience = Some(timeout);
         self
     }
 
@@ -281,10 +281,10 @@ impl LockManagerBuilder {
         let nodes: Vec<Node> = self.nodes.into_iter().collect::<Result<_>>()?;
         check_nodes(&nodes)?;
         self.settings.check()?;
-        Self::build_of(nodes, self.settings)
+        Self::build_from(nodes, self.settings)
     }
 
-    fn build_of(nodes: Vec<Node>, settings: Settings) -> Result<LockManager> {
+    fn build_from(nodes: Vec<Node>, settings: Settings) -> Result<LockManager> {
         let cluster = nodes.iter().find(|node| node.is_cluster());
         if let Some(cluster) = cluster.filter(|_| settings.restart_quarantine.is_some()) {
             let name = cluster.name();
@@ -292,7 +292,7 @@ impl LockManagerBuilder {
                 "`restart_quarantine` does not work for the cluster {name}: its servers restart one by one"
             )));
         }
-        Ok(LockManager { keeper: Arc::new(Engine::new(nodes, settings)) })
+        Ok(LockManager { engine: Arc::new(Engine::new(nodes, settings)) })
     }
 }
 
@@ -302,19 +302,19 @@ fn check_nodes(nodes: &[Node]) -> Result<()> {
     if nodes.is_empty() {
         return Err(Error::config("a manager needs at least one node"));
     }
-    if nodes.len() > MOST_NODES {
+    if nodes.len() > MAX_NODES {
         return Err(Error::config(format!(
-            "a quorum can have at most {MOST_NODES} nodes; this one has {}",
+            "a quorum can have at most {MAX_NODES} nodes; this one has {}",
             nodes.len()
         )));
     }
     let mut known = HashSet::new();
     for node in nodes {
-        let places = node.canonical_addresses();
-        if places.iter().any(|place| known.contains(place)) {
+        let addresses = node.canonical_addresses();
+        if addresses.iter().any(|address| known.contains(address)) {
             return Err(Error::config(format!("node {} is named twice", node.name())));
         }
-        known.extend(places);
+        known.extend(addresses);
         node.check()?;
     }
     Ok(())

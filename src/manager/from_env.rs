@@ -5,8 +5,8 @@ use super::{LockManager, builder::LockManagerBuilder};
 use crate::{config::NamedFile, node::certificates::Certificates};
 use crate::{
     config::{
-        named, odd_prefix, time_variable, unexpanded::unexpanded_variable, unknown_variables,
-        variable,
+        odd_prefix, time_variable, unexpanded::unexpanded_variable, unknown_variables, variable,
+        with_variable_name,
     },
     error::{Error, Result},
     node::Node,
@@ -39,7 +39,7 @@ impl LockManager {
     /// [`Error::Config`] if `REDLATCH_NODES` is not set, or a variable has an invalid value. The message names the variable.
     pub fn from_env() -> Result<Self> {
         // What else can be wrong was checked with its variable.
-        LockManagerBuilder::from_env()?.build().map_err(|error| named(NODES, error))
+        LockManagerBuilder::from_env()?.build().map_err(|error| with_variable_name(NODES, error))
     }
 }
 
@@ -71,33 +71,33 @@ impl LockManagerBuilder {
         let nodes = variable(NODES)?.ok_or_else(|| {
             Error::config(format!("{NODES} is not set; write redis://127.0.0.1:6379, for example"))
         })?;
-        let nodes = Node::list(&nodes).map_err(|error| named(NODES, error))?;
+        let nodes = Node::list(&nodes).map_err(|error| with_variable_name(NODES, error))?;
         LockManager::quorum(with_certificates(nodes)?)
-            .with("REDLATCH_KEY_PREFIX", prefix, Self::key_prefix)?
+            .apply_variable("REDLATCH_KEY_PREFIX", prefix_variable, Self::key_prefix)?
             // No TTL may be longer, the default neither.
-            .with("REDLATCH_RESTART_QUARANTINE", time_variable, |all, max_ttl| {
-                all.restart_quarantine(max_ttl).ttl(max_ttl)
+            .apply_variable("REDLATCH_RESTART_QUARANTINE", time_variable, |builder, max_ttl| {
+                builder.restart_quarantine(max_ttl).ttl(max_ttl)
             })?
-            .with("REDLATCH_NODE_TIMEOUT", time_variable, Self::node_timeout)?
-            .with("REDLATCH_OUTAGE_PATIENCE", time_variable, Self::outage_patience)
+            .apply_variable("REDLATCH_NODE_TIMEOUT", time_variable, Self::node_timeout)?
+            .apply_variable("REDLATCH_OUTAGE_PATIENCE", time_variable, Self::outage_patience)
     }
 
     /// Changes a setting if the variable is set, and checks it at once: later nobody knows where it came from.
-    fn with<T>(
+    fn apply_variable<T>(
         self,
         name: &str,
         read: impl FnOnce(&str) -> Result<Option<T>>,
         set: impl FnOnce(Self, T) -> Self,
     ) -> Result<Self> {
         let Some(value) = read(name)? else { return Ok(self) };
-        let changed = set(self, value);
-        changed.settings.check().map_err(|error| named(name, error))?;
-        Ok(changed)
+        let builder = set(self, value);
+        builder.settings.check().map_err(|error| with_variable_name(name, error))?;
+        Ok(builder)
     }
 }
 
 /// The key prefix in a variable, as far as the command takes it, too.
-fn prefix(name: &str) -> Result<Option<String>> {
+fn prefix_variable(name: &str) -> Result<Option<String>> {
     let prefix = variable(name)?;
     if let Some(problem) = prefix.as_deref().and_then(odd_prefix) {
         return Err(Error::config(format!("{name} {problem}")));

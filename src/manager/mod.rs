@@ -17,7 +17,7 @@ use crate::{
     error::{Error, Result},
     inspect::{self, LockStatus, NodeHealth, list},
     lock::{
-        any_request::{LockAnyRequest, slots},
+        any_request::{LockAnyRequest, slot_names},
         guard::LockGuard,
         options::Options,
         request::LockRequest,
@@ -79,13 +79,13 @@ use crate::{
 #[derive(Clone)]
 #[doc(alias("redlock", "mutex"))]
 pub struct LockManager {
-    keeper: Arc<Engine>,
+    engine: Arc<Engine>,
 }
 
 impl LockManager {
     #[cfg(test)]
-    pub(crate) const fn keeper(&self) -> &Arc<Engine> {
-        &self.keeper
+    pub(crate) const fn engine(&self) -> &Arc<Engine> {
+        &self.engine
     }
 
     /// Starts a manager over one node: a URL, a [`Node`], or a pool.
@@ -116,7 +116,7 @@ impl LockManager {
     #[must_use]
     #[doc(alias = "mock")]
     pub fn in_memory() -> Self {
-        Self { keeper: Arc::new(Engine::new(vec![Node::in_memory()], Settings::default())) }
+        Self { engine: Arc::new(Engine::new(vec![Node::in_memory()], Settings::default())) }
     }
 
     /// Starts a request for the lock on this key. A key has 1 to 512 bytes and any characters, but must not be the name
@@ -125,7 +125,7 @@ impl LockManager {
     /// Nothing is checked or sent until you await one of the request's methods.
     #[doc(alias("lease", "mutex"))]
     pub fn lock(&self, key: impl Into<String>) -> LockRequest {
-        LockRequest::new(self.keeper.clone(), key.into(), Options::new(&self.keeper.settings))
+        LockRequest::new(self.engine.clone(), key.into(), Options::new(&self.engine.settings))
     }
 
     /// Starts a request for the locks on all these keys, all or none. A key that appears twice is locked once.
@@ -144,7 +144,7 @@ impl LockManager {
     #[doc(alias = "multilock")]
     pub fn lock_all<K: Into<String>>(&self, keys: impl IntoIterator<Item = K>) -> LockSetRequest {
         let keys = keys.into_iter().map(Into::into).collect();
-        LockSetRequest::new(self.keeper.clone(), keys, Options::new(&self.keeper.settings))
+        LockSetRequest::new(self.engine.clone(), keys, Options::new(&self.engine.settings))
     }
 
     /// Starts a request for the lock on any one of these keys, whichever is free. A key that appears twice counts once.
@@ -162,7 +162,7 @@ impl LockManager {
     /// # Ok(()) }
     /// ```
     pub fn lock_any<K: Into<String>>(&self, keys: impl IntoIterator<Item = K>) -> LockAnyRequest {
-        self.any_of(Ok(keys.into_iter().map(Into::into).collect()))
+        self.any_request(Ok(keys.into_iter().map(Into::into).collect()))
     }
 
     /// Starts a request for one of `permits` permits (1 to 1024): any one of the locks `name#0` to
@@ -188,11 +188,11 @@ impl LockManager {
     /// ```
     #[doc(alias("permit", "rate_limit", "concurrency"))]
     pub fn semaphore(&self, name: impl Into<String>, permits: usize) -> LockAnyRequest {
-        self.any_of(slots(&name.into(), permits))
+        self.any_request(slot_names(&name.into(), permits))
     }
 
-    fn any_of(&self, names: Result<BTreeSet<String>, String>) -> LockAnyRequest {
-        LockAnyRequest::new(self.keeper.clone(), names, Options::new(&self.keeper.settings))
+    fn any_request(&self, names: Result<BTreeSet<String>, String>) -> LockAnyRequest {
+        LockAnyRequest::new(self.engine.clone(), names, Options::new(&self.engine.settings))
     }
 
     /// Starts an election under this name: of all candidates, one leads at a time. The name is a key, so do not lock
@@ -210,7 +210,7 @@ impl LockManager {
     /// ```
     #[doc(alias("leader", "leadership"))]
     pub fn election(&self, name: impl Into<String>) -> Election {
-        Election::new(self.keeper.clone(), name.into())
+        Election::new(self.engine.clone(), name.into())
     }
 
     /// Takes over the lock of a ticket, with the same owner token and fencing token, and extends it to the ticket's
@@ -240,7 +240,7 @@ impl LockManager {
     /// # Ok(()) }
     /// ```
     pub async fn adopt(&self, ticket: LockTicket) -> Result<LockGuard> {
-        adopt::adopt_ticket(&self.keeper, ticket).await.map(LockGuard::new)
+        adopt::adopt_ticket(&self.engine, ticket).await.map(LockGuard::new)
     }
 
     /// Returns who holds a lock and for how long. Takes nothing and changes nothing.
@@ -266,7 +266,7 @@ impl LockManager {
     /// ```
     #[doc(alias = "is_locked")]
     pub async fn inspect(&self, key: impl Into<String>) -> Result<LockStatus> {
-        inspect::inspect(&self.keeper, key.into()).await
+        inspect::inspect(&self.engine, key.into()).await
     }
 
     /// Removes the marks that a release has left under a key, as [done](LockGuard::complete) or kept, from every node, and
@@ -283,14 +283,14 @@ impl LockManager {
     /// node that fails later only counts as one from which nothing was removed.
     #[doc(hidden)]
     pub async fn forget_marks(&self, key: impl Into<String>) -> Result<usize> {
-        inspect::forget(&self.keeper, key.into()).await
+        inspect::forget_marks(&self.engine, key.into()).await
     }
 
     /// Returns why no majority of the nodes answers those who wait for a lock, while that lasts. It is for the command alone.
     #[doc(hidden)]
     #[must_use]
     pub fn outage(&self, key: &str) -> Option<Error> {
-        let outage = self.keeper.queues.outage(key)?;
+        let outage = self.engine.queues.outage(key)?;
         Some(outage.summary.into_error(key))
     }
 
@@ -326,8 +326,8 @@ impl LockManager {
     /// # Ok(()) }
     /// ```
     #[doc(alias("scan", "keys"))]
-    pub async fn list(&self, pattern: &str, most: usize) -> Result<BTreeMap<String, LockStatus>> {
-        list::list(&self.keeper, pattern, most).await
+    pub async fn list(&self, pattern: &str, limit: usize) -> Result<BTreeMap<String, LockStatus>> {
+        list::list(&self.engine, pattern, limit).await
     }
 
     /// Pings all nodes at once. Returns one entry per node, in the order in which you named them.
@@ -346,7 +346,7 @@ impl LockManager {
     /// # Ok(()) }
     /// ```
     pub async fn ping(&self) -> Vec<NodeHealth> {
-        inspect::ping(&self.keeper).await
+        inspect::ping(&self.engine).await
     }
 
     /// Checks the nodes for anything that would make locks unsafe: two nodes that are one server, nodes that forget,
@@ -371,7 +371,7 @@ impl LockManager {
     /// ```
     #[doc(alias = "doctor")]
     pub async fn preflight(&self) -> Preflight {
-        preflight::run(&self.keeper).await
+        preflight::run(&self.engine).await
     }
 
     /// Closes the manager and all its clones, and waits for pending releases, up to the release timeout.
@@ -399,7 +399,7 @@ impl LockManager {
     /// # Ok(()) }
     /// ```
     pub async fn close(&self) -> usize {
-        self.keeper.close().await
+        self.engine.close().await
     }
 
     /// As [`close`](Self::close), on a thread that runs no async task. Inside one, it closes the manager but waits for
@@ -414,17 +414,18 @@ impl LockManager {
     /// ```
     #[expect(clippy::must_use_candidate, reason = "most callers only wait for the releases")]
     pub fn blocking_close(&self) -> usize {
-        self.keeper.close_blocking()
+        self.engine.close_blocking()
     }
 }
 
 impl fmt::Debug for LockManager {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let nodes: Vec<_> =
-            (0..self.keeper.quorum.len()).map(|at| self.keeper.quorum.node(at).name()).collect();
+        let nodes: Vec<_> = (0..self.engine.quorum.len())
+            .map(|index| self.engine.quorum.node(index).name())
+            .collect();
         f.debug_struct("LockManager")
             .field("nodes", &nodes)
-            .field("key_prefix", &self.keeper.settings.key_prefix)
+            .field("key_prefix", &self.engine.settings.key_prefix)
             .finish_non_exhaustive()
     }
 }

@@ -4,7 +4,7 @@ use std::fmt;
 
 use super::Node;
 use crate::{
-    config::{NamedFile, named, parse::read},
+    config::{NamedFile, parse::read, with_variable_name},
     error::{Error, Result},
 };
 
@@ -35,10 +35,10 @@ impl Certificates {
     ) -> Result<Self> {
         let client_cert = match (cert, key) {
             (Some(cert), Some(key)) => Some((Pem::read(&cert)?, Pem::read(&key)?)),
-            (Some(NamedFile { by, .. }), None) => {
+            (Some(NamedFile { setting: by, .. }), None) => {
                 return Err(missing_option_error(by, "--tls-key"));
             }
-            (None, Some(NamedFile { by, .. })) => {
+            (None, Some(NamedFile { setting: by, .. })) => {
                 return Err(missing_option_error(by, "--tls-cert"));
             }
             (None, None) => None,
@@ -54,11 +54,11 @@ impl Certificates {
     pub fn of(&self, mut node: Node) -> Result<Node> {
         if let Some(ca) = &self.ca {
             node = node.with_ca(ca.text.clone());
-            node.check_config().map_err(|error| named(ca.named_by, error))?;
+            node.check_config().map_err(|error| with_variable_name(ca.named_by, error))?;
         }
         if let Some((cert, key)) = &self.client_cert {
             node = node.with_client_certificate(cert.text.clone(), key.text.clone());
-            node.check_config().map_err(|error| named(cert.named_by, error))?;
+            node.check_config().map_err(|error| with_variable_name(cert.named_by, error))?;
         }
         Ok(node)
     }
@@ -68,8 +68,10 @@ impl Pem {
     fn read(file: &NamedFile) -> Result<Self> {
         let text = file.read_pem()?;
         match read(&text) {
-            Some(text) => Ok(Self { named_by: file.by, text: text.to_owned() }),
-            None => Err(Error::config(format!("{}: {} is empty", file.by, file.path.display()))),
+            Some(text) => Ok(Self { named_by: file.setting, text: text.to_owned() }),
+            None => {
+                Err(Error::config(format!("{}: {} is empty", file.setting, file.path.display())))
+            }
         }
     }
 }

@@ -1,52 +1,58 @@
 //! What the rights that a user lacks come to.
 
 use super::{
-    Finding, Setup, Surveyed,
-    checks::{KEYS_UNCHECKED, NO_COMMAND, NOTICE_RIGHTS, PING_RIGHT, RIGHTS, RIGHTS_UNCHECKED},
+    Finding, NodeReport, Setup,
+    checks::{ACL_PERMISSIONS, ACL_PING, ACL_PUBSUB, ACL_UNCHECKED, KEYS_UNCHECKED, NO_COMMAND},
 };
 use crate::{
     node::info::{AclStatus, MissingPermissions},
     types::key::Key,
 };
 
-const NOTICES: &[&str] = &["PUBLISH", "SUBSCRIBE", "UNSUBSCRIBE"];
+const PUBSUB_COMMANDS: &[&str] = &["PUBLISH", "SUBSCRIBE", "UNSUBSCRIBE"];
 
 /// What is wrong with the rights of the user at a node.
-pub(crate) fn judge(setup: &Setup, node: &str, rights: &AclStatus) -> Vec<Finding> {
+pub(crate) fn evaluate(setup: &Setup, node: &str, status: &AclStatus) -> Vec<Finding> {
     let node = Some(node);
-    let missing = match rights {
+    let missing = match status {
         AclStatus::Missing(missing) => missing,
         AclStatus::TooOld => return Vec::new(),
-        AclStatus::Unknown(why) => {
-            return vec![RIGHTS_UNCHECKED.finding(node, format!("rights not checked: {why}"))];
+        AclStatus::Unknown(reason) => {
+            return vec![ACL_UNCHECKED.finding(node, format!("rights not checked: {reason}"))];
         }
-        AclStatus::Denied(words) => {
-            let finding = RIGHTS.finding(node, format!("the server refuses the user: {words}"));
+        AclStatus::Denied(message) => {
+            let finding =
+                ACL_PERMISSIONS.finding(node, format!("the server refuses the user: {message}"));
             let advice = "grant with ACL SETUSER what the server names";
-            return vec![finding.advising(advice.to_owned())];
+            return vec![finding.with_advice(advice.to_owned())];
         }
-        AclStatus::UnknownCommand(words) => return vec![NO_COMMAND.finding(node, words.clone())],
+        AclStatus::UnknownCommand(message) => {
+            return vec![NO_COMMAND.finding(node, message.clone())];
+        }
     };
     // Without a prefix nobody knows which keys there will be, and the sample says nothing of them.
-    let is_sampled = !setup.key_prefix.is_empty();
+    let has_prefix = !setup.key_prefix.is_empty();
     let patterns = Patterns::new(setup);
     let mut findings = Vec::new();
-    let commands = missing.which(|command| !NOTICES.contains(&command) && command != "PING");
-    if !commands.is_empty() || missing.keys(is_sampled) {
-        let keys = missing.keys(is_sampled).then_some(&*patterns.keys);
-        let finding = RIGHTS.finding(node, lack(&commands, keys.and(Some("keys"))));
-        findings.push(finding.advising(grant(&commands, keys)));
+    let commands = missing
+        .commands_matching(|command| !PUBSUB_COMMANDS.contains(&command) && command != "PING");
+    if !commands.is_empty() || missing.lacks_keys(has_prefix) {
+        let keys = missing.lacks_keys(has_prefix).then_some(&*patterns.keys);
+        let finding =
+            ACL_PERMISSIONS.finding(node, describe_missing(&commands, keys.and(Some("keys"))));
+        findings.push(finding.with_advice(grant_advice(&commands, keys)));
     }
-    let commands = missing.which(|command| NOTICES.contains(&command));
-    let channels = (missing.channel && is_sampled).then_some(&*patterns.channels);
+    let commands = missing.commands_matching(|command| PUBSUB_COMMANDS.contains(&command));
+    let channels = (missing.channel && has_prefix).then_some(&*patterns.channels);
     if channels.is_some() || !commands.is_empty() && !missing.channel {
-        let finding = NOTICE_RIGHTS.finding(node, lack(&commands, channels.and(Some("channels"))));
-        findings.push(finding.advising(grant(&commands, channels)));
+        let finding =
+            ACL_PUBSUB.finding(node, describe_missing(&commands, channels.and(Some("channels"))));
+        findings.push(finding.with_advice(grant_advice(&commands, channels)));
     }
-    if !missing.which(|command| command == "PING").is_empty() {
-        findings.push(PING_RIGHT.finding(node, "the user may not run PING".to_owned()));
+    if !missing.commands_matching(|command| command == "PING").is_empty() {
+        findings.push(ACL_PING.finding(node, "the user may not run PING".to_owned()));
     }
-    if !is_sampled && (missing.lock || missing.channel) {
+    if !has_prefix && (missing.lock || missing.channel) {
         let problem = "the user may only use some keys or channels, and no key prefix is set";
         findings.push(KEYS_UNCHECKED.finding(node, problem.to_owned()));
     }
@@ -55,24 +61,24 @@ pub(crate) fn judge(setup: &Setup, node: &str, rights: &AclStatus) -> Vec<Findin
 
 /// What could not be checked at all, for a reason that nobody need mend.
 pub(crate) fn notes(setup: &Setup) -> Vec<String> {
-    let told = |node: &Surveyed| {
-        let is_too_old = matches!(&node.facts, Some(Ok(facts)) if facts.lacks_acl_check());
+    let note_for = |node: &NodeReport| {
+        let is_too_old = matches!(&node.info, Some(Ok(info)) if info.lacks_acl_check());
         let note =
             || format!("{}: rights not checked: the server is older than Redis 7", node.name);
         is_too_old.then(note)
     };
-    setup.nodes.iter().filter_map(told).collect()
+    setup.nodes.iter().filter_map(note_for).collect()
 }
 
 impl MissingPermissions {
-    fn which(&self, is_meant: impl Fn(&str) -> bool) -> Vec<&str> {
-        self.commands.iter().map(String::as_str).filter(|command| is_meant(command)).collect()
+    fn commands_matching(&self, predicate: impl Fn(&str) -> bool) -> Vec<&str> {
+        self.commands.iter().map(String::as_str).filter(|command| predicate(command)).collect()
     }
 
     /// Whether the keys that there will be are out of bounds. If the sample of a lock is not, its fencing counter
     /// must not be either, whatever the prefix.
-    const fn keys(&self, is_sampled: bool) -> bool {
-        self.fence && !self.lock || self.lock && is_sampled
+    const fn lacks_keys(&self, has_prefix: bool) -> bool {
+        self.fence && !self.lock || self.lock && has_prefix
     }
 }
 
@@ -84,8 +90,8 @@ struct Patterns {
 
 impl Patterns {
     fn new(setup: &Setup) -> Self {
-        let all = Key::new(&setup.key_prefix, "*".to_owned(), setup.fencing);
-        let [fence, channel, lock] = all.map_or_else(
+        let wildcard = Key::new(&setup.key_prefix, "*".to_owned(), setup.fencing);
+        let [fence, channel, lock] = wildcard.map_or_else(
             |_| Default::default(),
             |key| {
                 let fence = key.fence.as_ref().map(|_| format!(" ~{}", key.fence_name()));
@@ -97,14 +103,14 @@ impl Patterns {
 }
 
 /// That the user may not run these commands, nor use the things that locks need.
-fn lack(commands: &[&str], things: Option<&str>) -> String {
+fn describe_missing(commands: &[&str], objects: Option<&str>) -> String {
     let commands = (!commands.is_empty()).then(|| format!("run {}", commands.join(", ")));
-    let things = things.map(|things| format!("use the {things} of locks"));
-    let lacks: Vec<String> = commands.into_iter().chain(things).collect();
-    format!("the user may not {}", lacks.join(", nor "))
+    let objects = objects.map(|objects| format!("use the {objects} of locks"));
+    let parts: Vec<String> = commands.into_iter().chain(objects).collect();
+    format!("the user may not {}", parts.join(", nor "))
 }
 
-fn grant(commands: &[&str], patterns: Option<&str>) -> String {
+fn grant_advice(commands: &[&str], patterns: Option<&str>) -> String {
     let commands = commands.iter().map(|command| format!("+{}", command.to_lowercase()));
     let rules: Vec<String> = commands.chain(patterns.map(str::to_owned)).collect();
     format!("grant the rights with ACL SETUSER: {}", rules.join(" "))

@@ -33,7 +33,7 @@ pub(crate) static OLD_VERSION: Check = Check {
     consequence: "scripts can fail there, so locks may not be granted or released",
     advice: "upgrade to Redis 6.2 or later, or to Valkey",
 };
-pub(crate) static RIGHTS: Check = Check {
+pub(crate) static ACL_PERMISSIONS: Check = Check {
     code: "rights",
     severity: Severity::Critical,
     consequence: "locks cannot be acquired, extended or released there",
@@ -77,7 +77,7 @@ pub(crate) static CLOCK: Check = Check {
                   lost",
     advice: "synchronize the clocks of all machines, for example with NTP",
 };
-pub(crate) static NOTICE_RIGHTS: Check = Check {
+pub(crate) static ACL_PUBSUB: Check = Check {
     code: "notice-rights",
     severity: Severity::Warning,
     consequence: "releases are not announced or not heard, so waiters wait longer",
@@ -89,7 +89,7 @@ pub(crate) static FSYNC: Check = Check {
     consequence: "after a power failure, it may have forgotten its last locks, and a second owner can get them",
     advice: "set appendfsync to always, or the restart quarantine to the longest TTL in use",
 };
-pub(crate) static PING_RIGHT: Check = Check {
+pub(crate) static ACL_PING: Check = Check {
     code: "ping-right",
     severity: Severity::Advice,
     consequence: "`ping` reports the node as failed, although locks work",
@@ -113,7 +113,7 @@ pub(crate) static FSYNC_UNCHECKED: Check = Check {
     consequence: "unless appendfsync is always, a power failure can make the server forget locks",
     advice: "grant the right +config|get, check by hand, or set the restart quarantine",
 };
-pub(crate) static RIGHTS_UNCHECKED: Check = Check {
+pub(crate) static ACL_UNCHECKED: Check = Check {
     code: "rights-unchecked",
     severity: Severity::Unchecked,
     consequence: "a missing right only shows when it is needed",
@@ -149,11 +149,11 @@ impl Check {
 }
 
 impl Finding {
-    pub(crate) fn of_severity(self, severity: Severity) -> Self {
+    pub(crate) fn with_severity(self, severity: Severity) -> Self {
         Self { severity, ..self }
     }
 
-    pub(crate) fn advising(self, advice: String) -> Self {
+    pub(crate) fn with_advice(self, advice: String) -> Self {
         Self { advice, ..self }
     }
 }

@@ -5,32 +5,33 @@
 use std::cmp::Reverse;
 
 use super::{
-    Finding, Setup, Severity, Surveyed, acl,
+    Finding, NodeReport, Setup, Severity, acl,
     checks::{
         CLOCK, CLOCK_UNCHECKED, CLUSTER_SERVER, EVICTION, FSYNC, FSYNC_UNCHECKED, NO_ANSWER,
         NO_WRITES, NOT_MASTER, OLD_VERSION, PERSISTENCE, REPLICAS, SAME_SERVER, SERVER_UNCHECKED,
     },
-    located,
+    with_location,
 };
 use crate::{
     node::info::{ClockOffset, NodeInfo, ServerInfo},
     types::validity::quorum,
 };
 
-const OLDEST: (u32, u32) = (6, 2);
+const MIN_VERSION: (u32, u32) = (6, 2);
 
-pub(super) const OURS: ClockOffset = ClockOffset { min: 0, max: 0 };
-const MOST_APART_MICROS: i64 = 1_000_000;
+pub(super) const LOCAL_CLOCK: ClockOffset = ClockOffset { min: 0, max: 0 };
+const MAX_CLOCK_SKEW_MICROS: i64 = 1_000_000;
 
 /// Everything that is wrong, the worst first.
-pub(crate) fn judge(setup: &Setup) -> Vec<Finding> {
-    let mut of_nodes: Vec<_> = setup.nodes.iter().map(|node| of_node(setup, node)).collect();
-    let serves = |found: &&Vec<Finding>| found.iter().all(|one| one.severity < Severity::Critical);
-    if of_nodes.iter().filter(serves).count() >= quorum(setup.nodes.len()) {
-        let critical = of_nodes.iter_mut().flatten();
+pub(crate) fn evaluate(setup: &Setup) -> Vec<Finding> {
+    let mut per_node: Vec<_> = setup.nodes.iter().map(|node| check_node(setup, node)).collect();
+    let is_usable =
+        |found: &&Vec<Finding>| found.iter().all(|finding| finding.severity < Severity::Critical);
+    if per_node.iter().filter(is_usable).count() >= quorum(setup.nodes.len()) {
+        let critical = per_node.iter_mut().flatten();
         critical.for_each(|finding| finding.severity = finding.severity.min(Severity::Warning));
     }
-    let mut findings: Vec<Finding> = of_nodes.into_iter().flatten().collect();
+    let mut findings: Vec<Finding> = per_node.into_iter().flatten().collect();
     // Critical even on a minority: what the server forgets, several votes forget.
     findings.extend(same_servers(setup));
     findings.extend(clocks(setup));
@@ -38,23 +39,23 @@ pub(crate) fn judge(setup: &Setup) -> Vec<Finding> {
     findings
 }
 
-fn of_node(setup: &Setup, node: &Surveyed) -> Vec<Finding> {
-    match &node.facts {
+fn check_node(setup: &Setup, node: &NodeReport) -> Vec<Finding> {
+    match &node.info {
         None => Vec::new(),
-        Some(Err(words)) => vec![NO_ANSWER.finding(Some(&node.name), words.clone())],
-        Some(Ok(facts)) => {
-            let servers = facts.servers.iter();
+        Some(Err(message)) => vec![NO_ANSWER.finding(Some(&node.name), message.clone())],
+        Some(Ok(info)) => {
+            let servers = info.servers.iter();
             let mut findings: Vec<_> =
-                servers.flat_map(|server| of_server(setup, node, server)).collect();
-            findings.extend(fsync(node, facts));
-            findings.extend(unchecked(setup, node, facts));
-            findings.extend(acl::judge(setup, &node.name, &facts.acl));
+                servers.flat_map(|server| check_server(setup, node, server)).collect();
+            findings.extend(fsync(node, info));
+            findings.extend(unchecked(setup, node, info));
+            findings.extend(acl::evaluate(setup, &node.name, &info.acl));
             findings
         }
     }
 }
 
-fn of_server(setup: &Setup, node: &Surveyed, server: &ServerInfo) -> Vec<Finding> {
+fn check_server(setup: &Setup, node: &NodeReport, server: &ServerInfo) -> Vec<Finding> {
     let checks = [
         not_master(server).map(|problem| NOT_MASTER.finding(None, problem)),
         no_writes(server).map(|problem| NO_WRITES.finding(None, problem)),
@@ -65,7 +66,7 @@ fn of_server(setup: &Setup, node: &Surveyed, server: &ServerInfo) -> Vec<Finding
         replicas(node, server),
     ];
     let found = checks.into_iter().flatten();
-    found.map(|finding| located(finding, node, server)).collect()
+    found.map(|finding| with_location(finding, node, server)).collect()
 }
 
 fn not_master(server: &ServerInfo) -> Option<String> {
@@ -82,8 +83,8 @@ fn not_master(server: &ServerInfo) -> Option<String> {
 
 fn no_writes(server: &ServerInfo) -> Option<String> {
     // Of a replica that is said already.
-    let refusal = server.write_error.as_ref().filter(|_| not_master(server).is_none())?;
-    Some(format!("it takes no writes: {refusal}"))
+    let write_error = server.write_error.as_ref().filter(|_| not_master(server).is_none())?;
+    Some(format!("it takes no writes: {write_error}"))
 }
 
 fn old_version(server: &ServerInfo) -> Option<String> {
@@ -92,10 +93,10 @@ fn old_version(server: &ServerInfo) -> Option<String> {
     let mut numbers = version.split('.').map_while(|number| number.parse::<u32>().ok());
     let major = numbers.next()?;
     let minor = numbers.next().unwrap_or(0);
-    ((major, minor) < OLDEST).then(|| format!("it is Redis {version}"))
+    ((major, minor) < MIN_VERSION).then(|| format!("it is Redis {version}"))
 }
 
-fn cluster_server(node: &Surveyed, server: &ServerInfo) -> Option<String> {
+fn cluster_server(node: &NodeReport, server: &ServerInfo) -> Option<String> {
     if server.mode.as_deref() != Some("cluster") || node.fails_over {
         return None;
     }
@@ -125,47 +126,47 @@ fn persistence(setup: &Setup, server: &ServerInfo) -> Option<Finding> {
     }
     let finding = PERSISTENCE.finding(None, "it writes no append-only file".to_owned());
     let severity = if setup.nodes.len() > 1 { Severity::Warning } else { Severity::Advice };
-    let finding = finding.of_severity(severity);
-    let by_hand = "set appendonly to yes and appendfsync to always";
-    Some(if server.address.is_some() { finding.advising(by_hand.to_owned()) } else { finding })
+    let finding = finding.with_severity(severity);
+    let advice = "set appendonly to yes and appendfsync to always";
+    Some(if server.address.is_some() { finding.with_advice(advice.to_owned()) } else { finding })
 }
 
-fn replicas(node: &Surveyed, server: &ServerInfo) -> Option<Finding> {
+fn replicas(node: &NodeReport, server: &ServerInfo) -> Option<Finding> {
     let count = server.replicas.filter(|count| *count > 0)?;
     if server.role.as_deref() != Some("master") {
         return None;
     }
     let finding = REPLICAS.finding(None, format!("it has replicas: {count}"));
     let severity = if node.fails_over { Severity::Advice } else { Severity::Warning };
-    Some(finding.of_severity(severity))
+    Some(finding.with_severity(severity))
 }
 
-fn fsync(node: &Surveyed, facts: &NodeInfo) -> Option<Finding> {
-    if !facts.servers.iter().any(|server| server.aof == Some(true)) {
+fn fsync(node: &NodeReport, info: &NodeInfo) -> Option<Finding> {
+    if !info.servers.iter().any(|server| server.aof == Some(true)) {
         return None;
     }
-    match facts.appendfsync.as_ref()? {
-        Ok(when) if when == "always" => None,
-        Ok(when) => Some(FSYNC.finding(Some(&node.name), format!("its appendfsync is {when}"))),
-        Err(words) => {
-            Some(FSYNC_UNCHECKED.finding(Some(&node.name), format!("appendfsync: {words}")))
+    match info.appendfsync.as_ref()? {
+        Ok(policy) if policy == "always" => None,
+        Ok(policy) => Some(FSYNC.finding(Some(&node.name), format!("its appendfsync is {policy}"))),
+        Err(message) => {
+            Some(FSYNC_UNCHECKED.finding(Some(&node.name), format!("appendfsync: {message}")))
         }
     }
 }
 
 /// What the node does not tell about itself.
-fn unchecked(setup: &Setup, node: &Surveyed, facts: &NodeInfo) -> Vec<Finding> {
+fn unchecked(setup: &Setup, node: &NodeReport, info: &NodeInfo) -> Vec<Finding> {
     let mut findings = Vec::new();
     let mut missing: Vec<&str> =
-        facts.servers.iter().flat_map(|server| silent_on(setup, server)).collect();
+        info.servers.iter().flat_map(|server| skipped_checks(setup, server)).collect();
     missing.sort_unstable();
     missing.dedup();
     if !missing.is_empty() {
-        let why = facts.info_error.as_deref().unwrap_or("some of it is missing");
-        let problem = format!("INFO: {why}; not checked: {}", missing.join(", "));
+        let reason = info.info_error.as_deref().unwrap_or("some of it is missing");
+        let problem = format!("INFO: {reason}; not checked: {}", missing.join(", "));
         findings.push(SERVER_UNCHECKED.finding(Some(&node.name), problem));
     }
-    if facts.servers.iter().any(|server| server.clock.is_none()) {
+    if info.servers.iter().any(|server| server.clock.is_none()) {
         let problem = "it does not report its time".to_owned();
         findings.push(CLOCK_UNCHECKED.finding(Some(&node.name), problem));
     }
@@ -173,7 +174,7 @@ fn unchecked(setup: &Setup, node: &Surveyed, facts: &NodeInfo) -> Vec<Finding> {
 }
 
 /// The checks that lack a fact.
-fn silent_on(setup: &Setup, server: &ServerInfo) -> Vec<&'static str> {
+fn skipped_checks(setup: &Setup, server: &ServerInfo) -> Vec<&'static str> {
     if server.mode.as_deref() == Some("sentinel") {
         return Vec::new();
     }
@@ -192,8 +193,8 @@ fn silent_on(setup: &Setup, server: &ServerInfo) -> Vec<&'static str> {
 /// Nodes that have a server in common.
 pub(super) fn same_servers(setup: &Setup) -> Vec<Finding> {
     let mut findings = Vec::new();
-    for (position, node) in setup.nodes.iter().enumerate() {
-        let earlier = setup.nodes[..position].iter();
+    for (index, node) in setup.nodes.iter().enumerate() {
+        let earlier = setup.nodes[..index].iter();
         if let Some((other, run_id)) = earlier.filter_map(|other| common_server(other, node)).next()
         {
             let problem = format!("it is the same server as {other} (run id {run_id})");
@@ -203,57 +204,58 @@ pub(super) fn same_servers(setup: &Setup) -> Vec<Finding> {
     findings
 }
 
-fn common_server<'a>(one: &'a Surveyed, other: &'a Surveyed) -> Option<(&'a str, &'a str)> {
+fn common_server<'a>(one: &'a NodeReport, other: &'a NodeReport) -> Option<(&'a str, &'a str)> {
     let mut run_ids = other.servers().filter_map(|server| server.run_id.as_deref());
-    let is_of_one = |id: &&str| one.servers().any(|server| server.run_id.as_deref() == Some(*id));
-    run_ids.find(is_of_one).map(|id| (&*one.name, id))
+    let is_shared = |id: &&str| one.servers().any(|server| server.run_id.as_deref() == Some(*id));
+    run_ids.find(is_shared).map(|id| (&*one.name, id))
 }
 
 /// Clocks that are apart from ours, or where none is, two nodes' from one another.
 pub(super) fn clocks(setup: &Setup) -> Vec<Finding> {
-    let known: Vec<(&Surveyed, &ServerInfo, ClockOffset)> = setup
+    let known: Vec<(&NodeReport, &ServerInfo, ClockOffset)> = setup
         .nodes
         .iter()
         .flat_map(|node| node.servers().map(move |server| (node, server)))
         .filter_map(|(node, server)| Some((node, server, server.clock?)))
         .collect();
-    let from_ours = known.iter().filter_map(|(node, server, clock)| {
-        let problem = apart(*clock, OURS)?;
+    let from_local = known.iter().filter_map(|(node, server, clock)| {
+        let problem = describe_skew(*clock, LOCAL_CLOCK)?;
         let problem = format!("its clock is {problem} this machine's");
-        Some(located(CLOCK.finding(None, problem), node, server))
+        Some(with_location(CLOCK.finding(None, problem), node, server))
     });
-    let findings: Vec<Finding> = from_ours.collect();
+    let findings: Vec<Finding> = from_local.collect();
     if !findings.is_empty() {
         return findings;
     }
-    let first = known.iter().max_by_key(|(.., clock)| clock.min);
-    let last = known.iter().min_by_key(|(.., clock)| clock.max);
-    let pair = first.zip(last).and_then(|(first, last)| {
-        let problem = format!("its clock is {} that of {}", apart(first.2, last.2)?, last.0.name);
-        Some(located(CLOCK.finding(None, problem), first.0, first.1))
+    let ahead = known.iter().max_by_key(|(.., clock)| clock.min);
+    let behind = known.iter().min_by_key(|(.., clock)| clock.max);
+    let pair = ahead.zip(behind).and_then(|(ahead, behind)| {
+        let problem =
+            format!("its clock is {} that of {}", describe_skew(ahead.2, behind.2)?, behind.0.name);
+        Some(with_location(CLOCK.finding(None, problem), ahead.0, ahead.1))
     });
     pair.into_iter().collect()
 }
 
 /// How far one clock is from another, if that is certainly too much.
-fn apart(one: ClockOffset, other: ClockOffset) -> Option<String> {
+fn describe_skew(one: ClockOffset, other: ClockOffset) -> Option<String> {
     let ahead = one.min_ahead_of(other);
     let behind = other.min_ahead_of(one);
-    let (by, word) = if ahead > behind { (ahead, "ahead of") } else { (behind, "behind") };
-    (by > MOST_APART_MICROS)
-        .then(|| format!("{}.{} s {word}", by / 1_000_000, by % 1_000_000 / 100_000))
+    let (skew, direction) = if ahead > behind { (ahead, "ahead of") } else { (behind, "behind") };
+    (skew > MAX_CLOCK_SKEW_MICROS)
+        .then(|| format!("{}.{} s {direction}", skew / 1_000_000, skew % 1_000_000 / 100_000))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{OURS, *};
+    use super::{LOCAL_CLOCK, *};
     use crate::{
         node::info::{AclStatus, ClockOffset, MissingPermissions},
         types::key::Fencing,
     };
 
     /// A server with which nothing is wrong.
-    fn sound(run_id: &str) -> ServerInfo {
+    fn healthy_server(run_id: &str) -> ServerInfo {
         ServerInfo {
             run_id: Some(run_id.to_owned()),
             redis_version: Some("7.0.15".to_owned()),
@@ -263,18 +265,18 @@ mod tests {
             maxmemory: Some(0),
             maxmemory_policy: Some("noeviction".to_owned()),
             aof: Some(true),
-            clock: Some(OURS),
+            clock: Some(LOCAL_CLOCK),
             ..ServerInfo::default()
         }
     }
 
-    fn node(name: &str, servers: Vec<ServerInfo>) -> Surveyed {
-        let rights = AclStatus::Missing(MissingPermissions::default());
-        let facts = NodeInfo { servers, info_error: None, appendfsync: None, acl: rights };
-        Surveyed { name: name.to_owned(), fails_over: false, facts: Some(Ok(facts)) }
+    fn node(name: &str, servers: Vec<ServerInfo>) -> NodeReport {
+        let acl_status = AclStatus::Missing(MissingPermissions::default());
+        let info = NodeInfo { servers, info_error: None, appendfsync: None, acl: acl_status };
+        NodeReport { name: name.to_owned(), fails_over: false, info: Some(Ok(info)) }
     }
 
-    fn setup(nodes: Vec<Surveyed>) -> Setup {
+    fn setup(nodes: Vec<NodeReport>) -> Setup {
         Setup {
             nodes,
             has_quarantine: false,
@@ -284,22 +286,22 @@ mod tests {
     }
 
     fn replica(run_id: &str) -> ServerInfo {
-        ServerInfo { role: Some("slave".to_owned()), ..sound(run_id) }
+        ServerInfo { role: Some("slave".to_owned()), ..healthy_server(run_id) }
     }
 
-    fn one(change: impl FnOnce(&mut ServerInfo)) -> Vec<Finding> {
-        let mut server = sound("1");
+    fn evaluate_single(change: impl FnOnce(&mut ServerInfo)) -> Vec<Finding> {
+        let mut server = healthy_server("1");
         change(&mut server);
-        judge(&setup(vec![node("a", vec![server])]))
+        evaluate(&setup(vec![node("a", vec![server])]))
     }
 
     fn with_clocks(clocks: &[(i64, i64)]) -> Vec<Finding> {
-        let server = |(at, &(least, most)): (usize, &(i64, i64))| {
-            let clock = Some(ClockOffset { min: least, max: most });
-            let server = ServerInfo { clock, ..sound(&at.to_string()) };
-            node(&format!("node{at}"), vec![server])
+        let server = |(index, &(min, max)): (usize, &(i64, i64))| {
+            let clock = Some(ClockOffset { min, max });
+            let server = ServerInfo { clock, ..healthy_server(&index.to_string()) };
+            node(&format!("node{index}"), vec![server])
         };
-        judge(&setup(clocks.iter().enumerate().map(server).collect()))
+        evaluate(&setup(clocks.iter().enumerate().map(server).collect()))
     }
 
     fn checks(findings: &[Finding]) -> Vec<&str> {
@@ -308,8 +310,8 @@ mod tests {
 
     #[test]
     fn nothing_is_wrong_with_sound_nodes() {
-        let nodes = ["1", "2", "3"].map(|id| node(id, vec![sound(id)]));
-        assert!(judge(&setup(nodes.into())).is_empty());
+        let nodes = ["1", "2", "3"].map(|id| node(id, vec![healthy_server(id)]));
+        assert!(evaluate(&setup(nodes.into())).is_empty());
     }
 
     #[test]
@@ -321,14 +323,14 @@ mod tests {
             ("10.0", false),
             ("255.255.255", false),
         ] {
-            let found = one(|server| server.redis_version = Some(version.to_owned()));
+            let found = evaluate_single(|server| server.redis_version = Some(version.to_owned()));
             assert_eq!(checks(&found) == ["old-version"], is_old, "{version}");
         }
     }
 
     #[test]
     fn no_valkey_is_old() {
-        let found = one(|server| {
+        let found = evaluate_single(|server| {
             server.redis_version = Some("1.0.0".to_owned());
             server.valkey_version = Some("8.0.1".to_owned());
         });
@@ -361,7 +363,8 @@ mod tests {
 
     #[test]
     fn what_a_server_hides_is_listed() {
-        let found = one(|server| (server.maxmemory_policy, server.clock) = (None, None));
+        let found =
+            evaluate_single(|server| (server.maxmemory_policy, server.clock) = (None, None));
         assert_eq!(checks(&found), ["server-unchecked", "clock-unchecked"]);
         assert!(found[0].problem().ends_with("not checked: eviction"), "{}", found[0]);
     }
@@ -370,7 +373,7 @@ mod tests {
     fn every_policy_but_noeviction_drops_locks() {
         for policy in ["volatile-lrm", "allkeys-lrm", "volatile-lru", "eviction", "noeviction"] {
             let is_found = policy != "noeviction";
-            let found = one(|server| {
+            let found = evaluate_single(|server| {
                 server.maxmemory = Some(1_000_000);
                 server.maxmemory_policy = Some(policy.to_owned());
             });
@@ -381,7 +384,7 @@ mod tests {
     #[test]
     fn a_server_that_has_all_slots_of_its_cluster_is_well() {
         for (has_all_slots, is_found) in [(Some(true), false), (Some(false), true), (None, true)] {
-            let found = one(|server| {
+            let found = evaluate_single(|server| {
                 server.mode = Some("cluster".to_owned());
                 server.has_all_slots = has_all_slots;
             });
@@ -391,37 +394,42 @@ mod tests {
 
     #[test]
     fn what_is_critical_is_a_warning_while_the_other_nodes_are_a_majority() {
-        let silent = || Surveyed { facts: Some(Err("silence".to_owned())), ..node("s", vec![]) };
-        let spoilt = |nodes: Vec<Surveyed>| judge(&setup(nodes))[0].severity();
-        let (well, a_replica) = (|id| node(id, vec![sound(id)]), || node("r", vec![replica("0")]));
-        assert_eq!(spoilt(vec![a_replica(), well("1"), well("2")]), Severity::Warning);
-        assert_eq!(spoilt(vec![a_replica(), well("1")]), Severity::Critical);
-        assert_eq!(spoilt(vec![a_replica(), silent(), well("1")]), Severity::Critical);
-        assert_eq!(spoilt(vec![a_replica()]), Severity::Critical);
-        assert_eq!(spoilt(vec![well("1"), well("1"), well("2")]), Severity::Critical);
+        let unreachable =
+            || NodeReport { info: Some(Err("silence".to_owned())), ..node("s", vec![]) };
+        let worst = |nodes: Vec<NodeReport>| evaluate(&setup(nodes))[0].severity();
+        let (healthy, replica_node) =
+            (|id| node(id, vec![healthy_server(id)]), || node("r", vec![replica("0")]));
+        assert_eq!(worst(vec![replica_node(), healthy("1"), healthy("2")]), Severity::Warning);
+        assert_eq!(worst(vec![replica_node(), healthy("1")]), Severity::Critical);
+        assert_eq!(worst(vec![replica_node(), unreachable(), healthy("1")]), Severity::Critical);
+        assert_eq!(worst(vec![replica_node()]), Severity::Critical);
+        assert_eq!(worst(vec![healthy("1"), healthy("1"), healthy("2")]), Severity::Critical);
     }
 
     #[test]
     fn a_server_that_is_too_old_to_tell_rights_is_noted_and_no_finding() {
-        let mut old = node("a", vec![sound("1")]);
-        if let Some(Ok(facts)) = &mut old.facts {
-            facts.acl = AclStatus::TooOld;
+        let mut old = node("a", vec![healthy_server("1")]);
+        if let Some(Ok(info)) = &mut old.info {
+            info.acl = AclStatus::TooOld;
         }
-        let setup = setup(vec![old, node("b", vec![sound("2")])]);
-        assert!(judge(&setup).is_empty());
+        let setup = setup(vec![old, node("b", vec![healthy_server("2")])]);
+        assert!(evaluate(&setup).is_empty());
         assert_eq!(acl::notes(&setup), ["a: rights not checked: the server is older than Redis 7"]);
     }
 
     #[test]
     fn a_server_of_a_cluster_goes_by_its_address() {
-        let at = |address: &str| ServerInfo {
+        let server_at = |address: &str| ServerInfo {
             address: Some(address.to_owned()),
             mode: Some("cluster".to_owned()),
             replicas: Some(1),
-            ..sound(address)
+            ..healthy_server(address)
         };
-        let cluster = Surveyed { fails_over: true, ..node("cluster", vec![at("h:1"), at("h:2")]) };
-        let found = judge(&setup(vec![cluster]));
+        let cluster = NodeReport {
+            fails_over: true,
+            ..node("cluster", vec![server_at("h:1"), server_at("h:2")])
+        };
+        let found = evaluate(&setup(vec![cluster]));
         assert_eq!(checks(&found), ["replicas"; 2]);
         assert!(found.iter().all(|finding| finding.severity() == Severity::Advice));
         assert_eq!(found[1].problem(), "h:2: it has replicas: 1");
@@ -430,11 +438,11 @@ mod tests {
     #[test]
     fn nodes_with_a_server_in_common_are_found() {
         let nodes = vec![
-            node("cluster", vec![sound("1"), sound("2")]),
-            node("other", vec![sound("3")]),
-            node("part", vec![sound("2")]),
+            node("cluster", vec![healthy_server("1"), healthy_server("2")]),
+            node("other", vec![healthy_server("3")]),
+            node("part", vec![healthy_server("2")]),
         ];
-        let found = judge(&setup(nodes));
+        let found = evaluate(&setup(nodes));
         assert_eq!(checks(&found), ["same-server"]);
         assert_eq!(found[0].node(), Some("part"));
         assert_eq!(found[0].problem(), "it is the same server as cluster (run id 2)");
@@ -442,16 +450,16 @@ mod tests {
 
     #[test]
     fn the_worst_comes_first() {
-        let mut forgetful = sound("2");
-        forgetful.aof = Some(false);
-        let rights = AclStatus::Unknown("too old".to_owned());
-        let mut untold = node("c", vec![sound("3")]);
-        if let Some(Ok(facts)) = &mut untold.facts {
-            facts.acl = rights;
+        let mut no_aof = healthy_server("2");
+        no_aof.aof = Some(false);
+        let acl_status = AclStatus::Unknown("too old".to_owned());
+        let mut acl_unknown = node("c", vec![healthy_server("3")]);
+        if let Some(Ok(info)) = &mut acl_unknown.info {
+            info.acl = acl_status;
         }
-        let found = judge(&setup(vec![
-            untold,
-            node("a", vec![forgetful]),
+        let found = evaluate(&setup(vec![
+            acl_unknown,
+            node("a", vec![no_aof]),
             node("b", vec![replica("1")]),
             node("d", vec![replica("4")]),
         ]));

@@ -10,7 +10,7 @@ use std::{error::Error, fmt};
 
 use futures_util::future::join_all;
 
-use self::{checks::Check, evaluate::judge};
+use self::{checks::Check, evaluate::evaluate};
 use crate::{
     engine::Engine,
     node::info::{InfoRequest, NodeInfo, ServerInfo},
@@ -108,8 +108,8 @@ impl fmt::Display for Preflight {
         if self.findings.is_empty() {
             f.write_str("nothing found")?;
         }
-        for (position, finding) in self.findings.iter().enumerate() {
-            f.write_str(if position == 0 { "" } else { "\n" })?;
+        for (index, finding) in self.findings.iter().enumerate() {
+            f.write_str(if index == 0 { "" } else { "\n" })?;
             finding.fmt(f)?;
         }
         self.notes.iter().try_for_each(|note| write!(f, "\nnote: {note}"))
@@ -202,34 +202,34 @@ impl fmt::Display for Severity {
 }
 
 /// Asks all nodes at once, and judges what they tell.
-pub(crate) async fn run(keeper: &Engine) -> Preflight {
-    let quorum = &keeper.quorum;
-    let settings = &keeper.settings;
-    let sample = sample(settings);
+pub(crate) async fn run(engine: &Engine) -> Preflight {
+    let quorum = &engine.quorum;
+    let settings = &engine.settings;
+    let sample_key = sample_key(settings);
     let is_quorum = quorum.len() > 1;
     let has_quarantine = settings.restart_quarantine.is_some();
-    let survey = async |at: usize| {
-        let node = quorum.node(at);
-        let asks_for_fsync = is_quorum && !has_quarantine;
-        let questions = InfoRequest {
-            sample_key: &sample,
+    let fetch_report = async |index: usize| {
+        let node = quorum.node(index);
+        let check_fsync = is_quorum && !has_quarantine;
+        let request = InfoRequest {
+            sample_key: &sample_key,
             subscribes: node.subscribes_as_same_user(),
-            include_fsync: asks_for_fsync,
+            include_fsync: check_fsync,
         };
-        let facts = quorum.client(at).fetch_info(&questions).await.map(|facts| {
-            facts.map_err(|error| error.source().map(ToString::to_string).unwrap_or_default())
+        let info = quorum.client(index).fetch_info(&request).await.map(|info| {
+            info.map_err(|error| error.source().map(ToString::to_string).unwrap_or_default())
         });
-        Surveyed { name: node.name().to_owned(), fails_over: node.fails_over(), facts }
+        NodeReport { name: node.name().to_owned(), fails_over: node.fails_over(), info }
     };
-    let nodes = join_all((0..quorum.len()).map(survey)).await;
+    let nodes = join_all((0..quorum.len()).map(fetch_report)).await;
     let key_prefix = settings.key_prefix.clone();
     let fencing = settings.fencing(settings.unfenced);
     let setup = Setup { nodes, has_quarantine, key_prefix, fencing };
-    Preflight { findings: judge(&setup), notes: acl::notes(&setup) }
+    Preflight { findings: evaluate(&setup), notes: acl::notes(&setup) }
 }
 
 #[expect(clippy::expect_used, reason = "only the length of the name could be wrong")]
-fn sample(settings: &Settings) -> Key {
+fn sample_key(settings: &Settings) -> Key {
     let name = "redlatch-preflight".to_owned();
     let fencing = settings.fencing(settings.unfenced);
     Key::new(&settings.key_prefix, name, fencing).expect("the name is neither empty nor long")
@@ -238,7 +238,7 @@ fn sample(settings: &Settings) -> Key {
 /// The nodes of a manager, and what of its settings matters to them.
 #[derive(Debug)]
 pub(crate) struct Setup {
-    pub(crate) nodes: Vec<Surveyed>,
+    pub(crate) nodes: Vec<NodeReport>,
     /// Whether a node that has restarted does not vote at first.
     pub(crate) has_quarantine: bool,
     pub(crate) key_prefix: String,
@@ -248,23 +248,23 @@ pub(crate) struct Setup {
 
 /// A node that was asked about itself.
 #[derive(Debug)]
-pub(crate) struct Surveyed {
+pub(crate) struct NodeReport {
     pub(crate) name: String,
     /// It is a cluster, or under Sentinel.
     pub(crate) fails_over: bool,
     /// `None` for a node in memory; the words of the failure for one that does not serve.
-    pub(crate) facts: Option<Result<NodeInfo, String>>,
+    pub(crate) info: Option<Result<NodeInfo, String>>,
 }
 
-impl Surveyed {
+impl NodeReport {
     fn servers(&self) -> impl Iterator<Item = &ServerInfo> {
-        let facts = self.facts.as_ref().and_then(|facts| facts.as_ref().ok());
-        facts.into_iter().flat_map(|facts| &facts.servers)
+        let info = self.info.as_ref().and_then(|info| info.as_ref().ok());
+        info.into_iter().flat_map(|info| &info.servers)
     }
 }
 
 /// Names the node, and where it has many servers the server.
-fn located(finding: Finding, node: &Surveyed, server: &ServerInfo) -> Finding {
+fn with_location(finding: Finding, node: &NodeReport, server: &ServerInfo) -> Finding {
     let problem = match &server.address {
         Some(address) => format!("{address}: {}", finding.problem),
         None => finding.problem,

@@ -333,7 +333,7 @@ impl World {
             let left = client.process.run(manager.close()).await;
             let name = &client.process.name;
             oracle.check(left == 0, || format!("{name}: {left} claims left at the end"));
-            let is_idle = manager.keeper().queues.is_empty();
+            let is_idle = manager.engine().queues.is_empty();
             oracle.check(is_idle, || format!("{name}: queues left at the end"));
         }
         for server in &self.servers {
@@ -349,7 +349,7 @@ impl World {
     /// Drops the managers: their background tasks must end.
     async fn leave(&self) {
         for client in self.clients.iter().filter(|client| !client.process.is_dead()) {
-            let ledger = Arc::downgrade(&client.replace_manager().keeper().registry);
+            let ledger = Arc::downgrade(&client.replace_manager().engine().registry);
             sleep(PATIENCE).await;
             let name = &client.process.name;
             let has_ended = ledger.strong_count() == 0;

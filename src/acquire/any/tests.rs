@@ -25,7 +25,7 @@ pub(super) const fn params(fanout: Fanout) -> AttemptParams<'static> {
 #[tokio::test]
 async fn what_looks_free_is_tried_first_or_any_if_nobody_has_looked_but_none_that_is_held_here() {
     let manager = LockManager::in_memory();
-    let (engine, keys) = (manager.keeper(), keys(manager.keeper(), &["a", "b", "c", "d"]));
+    let (engine, keys) = (manager.engine(), keys(manager.engine(), &["a", "b", "c", "d"]));
     let mut held = vec![manager.lock("a").await.unwrap(), manager.lock("c").await.unwrap()];
     let slots = Slots::new(&keys);
     let candidates = || {
@@ -74,7 +74,7 @@ async fn a_lock_is_held_where_no_majority_of_the_nodes_can_grant_it() {
         let nodes: Vec<_> = (0..count).map(|_| Node::in_memory()).collect();
         let _held = hold(&nodes[held_at.clone()]).await;
         let manager = LockManager::quorum(nodes).build().unwrap();
-        let engine = manager.keeper();
+        let engine = manager.engine();
         let keys = keys(engine, &["k"]);
         let is_free = count - held_at.len() > count / 2;
         let (statuses, health) = scan(engine, &keys, &params(Fanout::AllWithHealth)).await;

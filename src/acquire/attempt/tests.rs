@@ -28,7 +28,7 @@ enum Reply {
 /// What an attempt is refused with once each node has said that.
 fn attempt_error(replies: &[Reply]) -> AttemptError {
     let manager = LockManager::quorum(replies.iter().map(|_| Node::in_memory())).build().unwrap();
-    let engine = manager.keeper();
+    let engine = manager.engine();
     let key = Arc::new(engine.key("k".to_owned(), Fencing::default()).unwrap());
     let spec = spec(&key);
     let options = ClaimOptions::new(Origin::Own, None, None);
@@ -87,7 +87,7 @@ async fn a_lock_is_free_when_enough_of_its_keys_have_expired() {
 async fn an_attempt_that_is_cut_short_is_announced_and_one_that_has_lost_is_not() {
     let (node, faults) = Node::in_memory_with_faults();
     let manager = LockManager::single(node).node_timeout(Duration::from_secs(9)).build().unwrap();
-    let engine = manager.keeper();
+    let engine = manager.engine();
     let is_announced = async |key: &str, deadline| {
         let spec = spec(&Arc::new(engine.key(key.to_owned(), Fencing::default()).unwrap()));
         let options = ClaimOptions::new(Origin::Own, None, None);

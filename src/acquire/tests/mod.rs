@@ -46,7 +46,7 @@ pub(super) fn spec(key: &Arc<Key>) -> LockSpec {
 }
 
 fn acquire(manager: &LockManager, limits: Limits) -> Acquire {
-    let engine = manager.keeper();
+    let engine = manager.engine();
     let key = Arc::new(engine.key("k".to_owned(), Fencing::default()).unwrap());
     Acquire::new(engine.clone(), spec(&key), None, limits)
 }
@@ -389,7 +389,7 @@ async fn whoever_waited_in_vain_is_told_of_one_key() {
     let mut acquire = acquire(&manager, limits(Some(SECOND)));
     drop(acquire.next_sleep(attempt_error(held(SECOND), QuorumHealth::Available)));
     advance(SECOND).await;
-    acquire.spec.key = Arc::new(manager.keeper().key("l".into(), Fencing::default()).unwrap());
+    acquire.spec.key = Arc::new(manager.engine().key("l".into(), Fencing::default()).unwrap());
     let cut_short = Error::ValidityExpired { key: "l".into(), elapsed: SECOND, ttl: SECOND };
     let error = acquire.next_sleep(attempt_error(cut_short, QuorumHealth::Unknown)).err().unwrap();
     assert!(error.is_timeout() && error.is_contended() && error.key() == Some("k"), "{error:?}");

@@ -243,9 +243,9 @@ impl Access {
             None => time_variable("REDLATCH_PASSWORD_TIMEOUT")?,
         };
         let certificates = Certificates::read(
-            named("--tls-ca", &self.tls_ca, "REDLATCH_TLS_CA"),
-            named("--tls-cert", &self.tls_cert, "REDLATCH_TLS_CERT"),
-            named("--tls-key", &self.tls_key, "REDLATCH_TLS_KEY"),
+            with_variable_name("--tls-ca", &self.tls_ca, "REDLATCH_TLS_CA"),
+            with_variable_name("--tls-cert", &self.tls_cert, "REDLATCH_TLS_CERT"),
+            with_variable_name("--tls-key", &self.tls_key, "REDLATCH_TLS_KEY"),
         )?;
         let password = command.map(|command| Password::new(command, limit));
         Ok(Login { password, certificates })
@@ -262,7 +262,11 @@ fn password_command() -> redlatch::Result<Option<String>> {
     Ok(Some(if has_more { written.to_owned() } else { read }))
 }
 
-fn named(by: &'static str, path: &Option<PathBuf>, variable: &'static str) -> Option<NamedFile> {
+fn with_variable_name(
+    by: &'static str,
+    path: &Option<PathBuf>,
+    variable: &'static str,
+) -> Option<NamedFile> {
     let typed = path.clone().map(|path| NamedFile::new(by, path));
     typed.or_else(|| NamedFile::of_variable(variable))
 }

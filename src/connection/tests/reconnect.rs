@@ -24,13 +24,13 @@ async fn fixture(node_timeout: Duration) -> Fixture {
         .node_timeout(node_timeout)
         .build()
         .unwrap();
-    let node: &Node = manager.keeper().quorum.node(0);
+    let node: &Node = manager.engine().quorum.node(0);
     let duplicates = Arc::new(DuplicateDetector::new([(node.name(), false); 2].into_iter()));
     let reconnects = Arc::<AtomicUsize>::default();
     let counter = reconnects.clone();
     let on_reconnect = Arc::new(move || _ = counter.fetch_add(1, Ordering::Relaxed));
     let connector = Connector::url(&format!("redis://{address}")).unwrap().without_client_info();
-    let settings = &manager.keeper().settings;
+    let settings = &manager.engine().settings;
     let managed = ManagedConnection::new(
         ("a:1".into(), 0),
         duplicates,

@@ -10,7 +10,7 @@ use tokio::{
 use super::{
     Election,
     leader::Leader,
-    tracker::{Succession, Verdict},
+    tracker::{LeaderTracker, PollOutcome},
 };
 use crate::{
     engine::{queue::observers::ReleaseReceiver, quorum::Subscriptions},
@@ -24,11 +24,11 @@ use crate::{
 };
 
 /// What is released under a higher number had no term: an attempt that was given up, or an unfenced lock.
-const HIGHEST_TERM: u64 = 9_000_000_000_000_000;
+const MAX_TERM: u64 = 9_000_000_000_000_000;
 /// Redis counts in whole milliseconds, and those who wait are as quick.
-const EXPIRED: Duration = Duration::from_millis(5);
-const SHORTEST_PAUSE: Duration = Duration::from_millis(1);
-const FIRST_PAUSE: Duration = Duration::from_millis(8);
+const EXPIRY_MARGIN: Duration = Duration::from_millis(5);
+const MIN_DELAY: Duration = Duration::from_millis(1);
+const INITIAL_DELAY: Duration = Duration::from_millis(8);
 
 /// Tells of each change of leader: see [`Election::observe`](super::Election::observe).
 ///
@@ -38,46 +38,46 @@ const FIRST_PAUSE: Duration = Duration::from_millis(8);
 pub struct LeaderWatch {
     election: Election,
     /// There once somebody has asked.
-    listening: Option<Listening>,
-    succession: Succession,
-    told: Option<Leader>,
+    listener: Option<Listener>,
+    tracker: LeaderTracker,
+    current: Option<Leader>,
     /// When to look next; `None`: now.
-    next: Option<Instant>,
+    next_poll: Option<Instant>,
     /// It is looking. That goes on where the caller stops to wait for it, so that a caller who never waits for long learns
     /// of what takes longer.
-    look: Option<Inspection>,
+    pending_poll: Option<PendingPoll>,
     /// The looks in a row that found nobody, or no majority.
-    in_vain: u32,
+    empty_polls: u32,
 }
 
-struct Listening {
-    hearing: ReleaseReceiver,
+struct Listener {
+    releases: ReleaseReceiver,
     subscriptions: Subscriptions,
 }
 
-struct Inspection {
-    asked: Instant,
+struct PendingPoll {
+    started: Instant,
     /// What was seen, and when.
-    seen: oneshot::Receiver<(Result<LockStatus>, Instant)>,
+    result: oneshot::Receiver<(Result<LockStatus>, Instant)>,
 }
 
 impl LeaderWatch {
     pub(super) fn new(election: Election) -> Self {
         Self {
             election,
-            listening: None,
-            succession: Succession::new(),
-            told: None,
-            next: None,
-            look: None,
-            in_vain: 0,
+            listener: None,
+            tracker: LeaderTracker::new(),
+            current: None,
+            next_poll: None,
+            pending_poll: None,
+            empty_polls: 0,
         }
     }
 
     /// Returns who leads, as far as was told last.
     #[must_use]
     pub fn current(&self) -> Option<Leader> {
-        self.told.clone()
+        self.current.clone()
     }
 
     /// Waits for another state than that which was told last: another leader, or none. The first call gives the present leader,
@@ -110,40 +110,40 @@ impl LeaderWatch {
     /// # }
     /// ```
     pub async fn changed(&mut self) -> Result<Option<Leader>> {
-        self.listen()?;
+        self.subscribe()?;
         loop {
-            if let Some(change) = self.succession.changes.pop_front() {
-                self.told.clone_from(&change);
+            if let Some(change) = self.tracker.changes.pop_front() {
+                self.current.clone_from(&change);
                 return Ok(change);
             }
-            if self.look.is_none() {
-                self.rest().await;
-                self.next = None;
-                self.hear();
-                self.look = Some(Inspection::begin(&self.election));
+            if self.pending_poll.is_none() {
+                self.wait_for_next_poll().await;
+                self.next_poll = None;
+                self.drain_releases();
+                self.pending_poll = Some(PendingPoll::spawn(&self.election));
             }
-            let Some(Inspection { asked, seen }) = &mut self.look else { continue };
+            let Some(PendingPoll { started, result }) = &mut self.pending_poll else { continue };
             // Its runtime may have ended, or rest.
-            let end = *asked + self.election.keeper.settings.node_timeout.saturating_mul(3);
-            let asked = *asked;
-            let seen = timeout_at(end, seen).await;
-            self.look = None;
-            let Ok(Ok((status, at))) = seen else {
-                self.look_soon();
+            let deadline = *started + self.election.engine.settings.node_timeout.saturating_mul(3);
+            let started = *started;
+            let result = timeout_at(deadline, result).await;
+            self.pending_poll = None;
+            let Ok(Ok((status, finished))) = result else {
+                self.schedule_retry();
                 continue;
             };
             match status {
                 // Nobody has asked for long.
-                Ok(_) if at.elapsed() > self.election.options.ttl / 3 => {}
+                Ok(_) if finished.elapsed() > self.election.options.ttl / 3 => {}
                 Ok(status) => {
-                    self.succession.begin_at(&status);
-                    let before = self.succession.term;
-                    let is_news = self.hear();
+                    self.tracker.init_baseline(&status);
+                    let term_before = self.tracker.highest_term;
+                    let was_notified = self.drain_releases();
                     // A leader that came and went meanwhile may have led after the one who is seen.
-                    if self.succession.term == before {
-                        self.note(&status, asked);
+                    if self.tracker.highest_term == term_before {
+                        self.on_poll(&status, started);
                     }
-                    self.next = self.next.filter(|_| !is_news);
+                    self.next_poll = self.next_poll.filter(|_| !was_notified);
                 }
                 Err(error @ (Error::Config { .. } | Error::Closed)) => return Err(error),
                 Err(error) => {
@@ -153,91 +153,91 @@ impl LeaderWatch {
                         %error,
                         "could not find out who leads"
                     );
-                    self.look_soon();
+                    self.schedule_retry();
                 }
             }
         }
     }
 
-    fn listen(&mut self) -> Result<()> {
-        if self.listening.is_some() {
+    fn subscribe(&mut self) -> Result<()> {
+        if self.listener.is_some() {
             return Ok(());
         }
-        let Election { keeper, name, .. } = &self.election;
-        let key = Arc::new(keeper.key(name.clone(), keeper.settings.fencing(false))?);
-        keeper.settings.check_ttl(self.election.options.ttl)?;
-        keeper.check_runtime()?;
-        keeper.check_open()?;
-        keeper.ensure_task();
-        let hearing = keeper.queues.observe(key.name.clone());
-        self.listening = Some(Listening {
-            hearing,
-            subscriptions: keeper.quorum.subscribe(std::slice::from_ref(&key)),
+        let Election { engine, name, .. } = &self.election;
+        let key = Arc::new(engine.key(name.clone(), engine.settings.fencing(false))?);
+        engine.settings.check_ttl(self.election.options.ttl)?;
+        engine.check_runtime()?;
+        engine.check_open()?;
+        engine.ensure_task();
+        let releases = engine.queues.observe(key.name.clone());
+        self.listener = Some(Listener {
+            releases,
+            subscriptions: engine.quorum.subscribe(std::slice::from_ref(&key)),
         });
         Ok(())
     }
 
     /// Waits until it is time to look, or something is heard.
-    async fn rest(&self) {
-        let (Some(next), Some(listening)) = (self.next, &self.listening) else { return };
-        listening.subscriptions.ensure_task();
+    async fn wait_for_next_poll(&self) {
+        let (Some(next_poll), Some(listener)) = (self.next_poll, &self.listener) else { return };
+        listener.subscriptions.ensure_task();
         tokio::select! {
             biased;
-            () = listening.hearing.wait() => {}
-            () = sleep_until(next) => {}
+            () = listener.releases.wait() => {}
+            () = sleep_until(next_poll) => {}
         }
     }
 
     /// Takes note of leaders that have resigned, also of those that nobody has looked at meanwhile. Returns whether there is
     /// a reason to look.
-    fn hear(&mut self) -> bool {
-        let Some(listening) = &self.listening else { return false };
-        let mut news = listening.hearing.take();
-        news.released.sort_unstable();
-        for term in news.released.into_iter().filter(|term| *term <= HIGHEST_TERM) {
-            self.succession.note_resigned(FencingToken::new(term));
+    fn drain_releases(&mut self) -> bool {
+        let Some(listener) = &self.listener else { return false };
+        let mut pending = listener.releases.take();
+        pending.released.sort_unstable();
+        for term in pending.released.into_iter().filter(|term| *term <= MAX_TERM) {
+            self.tracker.on_resigned(FencingToken::new(term));
         }
-        news.notified
+        pending.notified
     }
 
     /// Takes note of what a look has shown that was begun then, and plans the next.
-    fn note(&mut self, status: &LockStatus, asked: Instant) {
+    fn on_poll(&mut self, status: &LockStatus, started: Instant) {
         let ttl = self.election.options.ttl;
-        match self.succession.note(status, asked, ttl) {
-            Verdict::Same | Verdict::New => {
-                let until_end = status.expires_in().unwrap_or(ttl).saturating_add(EXPIRED);
-                self.in_vain = 0;
-                self.next = Some(Instant::now() + until_end.min(ttl / 3));
+        match self.tracker.on_poll(status, started, ttl) {
+            PollOutcome::Unchanged | PollOutcome::NewLeader => {
+                let until_expiry = status.expires_in().unwrap_or(ttl).saturating_add(EXPIRY_MARGIN);
+                self.empty_polls = 0;
+                self.next_poll = Some(Instant::now() + until_expiry.min(ttl / 3));
             }
-            Verdict::Gone => {
-                self.in_vain = 0;
-                self.look_soon();
+            PollOutcome::LeaderGone => {
+                self.empty_polls = 0;
+                self.schedule_retry();
             }
-            Verdict::Doubtful | Verdict::Nobody => self.look_soon(),
+            PollOutcome::Unconfirmed | PollOutcome::NoLeader => self.schedule_retry(),
         }
     }
 
     /// Looks again after a pause that grows to a third of the TTL: somebody may be elected at this moment.
-    fn look_soon(&mut self) {
-        let third = self.election.options.ttl / 3;
-        let pause = doubled(FIRST_PAUSE, self.in_vain).min(third).max(SHORTEST_PAUSE);
-        self.in_vain = self.in_vain.saturating_add(1);
-        self.next = Some(Instant::now() + pause - jitter(pause / 4));
+    fn schedule_retry(&mut self) {
+        let max_delay = self.election.options.ttl / 3;
+        let delay = doubled(INITIAL_DELAY, self.empty_polls).min(max_delay).max(MIN_DELAY);
+        self.empty_polls = self.empty_polls.saturating_add(1);
+        self.next_poll = Some(Instant::now() + delay - jitter(delay / 4));
     }
 }
 
-impl Inspection {
-    fn begin(election: &Election) -> Self {
-        let (tell, seen) = oneshot::channel();
+impl PendingPoll {
+    fn spawn(election: &Election) -> Self {
+        let (sender, result) = oneshot::channel();
         let election = election.clone();
-        let asked = Instant::now();
-        if let Some(runtime) = election.keeper.settings.background.runtime() {
+        let started = Instant::now();
+        if let Some(runtime) = election.engine.settings.background.runtime() {
             rt::spawn(&runtime, async move {
                 // Nobody may want to know any more.
-                let _told = tell.send((election.look().await, Instant::now()));
+                let _sent = sender.send((election.fetch_status().await, Instant::now()));
             });
         }
-        Self { asked, seen }
+        Self { started, result }
     }
 }
 
@@ -245,7 +245,7 @@ impl fmt::Debug for LeaderWatch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("LeaderWatch")
             .field("name", &self.election.name)
-            .field("current", &self.told)
+            .field("current", &self.current)
             .finish_non_exhaustive()
     }
 }

@@ -37,7 +37,7 @@ impl Fixture {
 
     fn with_nodes(nodes: Vec<Node>) -> Self {
         let manager = LockManager::quorum(nodes.clone()).build().unwrap();
-        let engine = manager.keeper();
+        let engine = manager.engine();
         let scheduler = Scheduler::new(engine.quorum.clone(), engine.registry.clone());
         Self { nodes, manager, scheduler, interval: INTERVAL }
     }
