@@ -2,16 +2,16 @@
 
 use serde_json::Value;
 
-use crate::process::{Running, on, redlatch, run};
+use crate::process::{Running, redlatch, run, run_on};
 use crate::support::{Server, millis, secs, within};
-use crate::workdir::Scene;
+use crate::workdir::WorkDir;
 
 #[tokio::test]
 async fn a_held_lock_is_not_acquired_without_waiting() {
     let servers = Server::group(3);
     servers.iter().for_each(|server| assert!(server.foreign_lock("k", "another", secs(60))));
-    let ended = on(&servers, &["run", "--no-wait", "k", "--", "echo", "ran"]).await;
-    ended.is(75).says("did not acquire k, held by another for another ");
+    let ended = run_on(&servers, &["run", "--no-wait", "k", "--", "echo", "ran"]).await;
+    ended.assert_code(75).assert_stderr("did not acquire k, held by another for another ");
     assert_eq!(ended.out, "");
 }
 
@@ -19,8 +19,8 @@ async fn a_held_lock_is_not_acquired_without_waiting() {
 async fn a_held_lock_is_not_acquired_when_the_wait_is_over() {
     let servers = [Server::start()];
     assert!(servers[0].foreign_lock("k", "another", secs(60)));
-    let ended = on(&servers, &["run", "--wait", "3s", "k", "--", "echo", "ran"]).await;
-    ended.is(75).says("did not acquire k, held by another for another ");
+    let ended = run_on(&servers, &["run", "--wait", "3s", "k", "--", "echo", "ran"]).await;
+    ended.assert_code(75).assert_stderr("did not acquire k, held by another for another ");
     assert_eq!(ended.out, "");
 }
 
@@ -28,24 +28,32 @@ async fn a_held_lock_is_not_acquired_when_the_wait_is_over() {
 async fn quiet_leaves_it_to_the_exit_code() {
     let servers = [Server::start()];
     assert!(servers[0].foreign_lock("k", "another", secs(60)));
-    on(&servers, &["run", "-q", "--wait", "1s", "k", "--", "true"]).await.is(75).is_silent();
+    run_on(&servers, &["run", "-q", "--wait", "1s", "k", "--", "true"])
+        .await
+        .assert_code(75)
+        .assert_silent();
 }
 
 #[tokio::test]
 async fn a_waiter_tells_for_whom_and_gets_the_lock() {
     let servers = Server::group(3);
-    let scene = Scene::new();
+    let scene = WorkDir::new();
     let script = "echo up > up; while ! test -e stop; do sleep 0.02; done";
     let mut command = redlatch(&servers, &["run", "k", "--", "sh", "-c", script]);
-    let holder = Running::start(scene.of(&mut command));
-    scene.comes_to_have("up").await;
+    let holder = Running::start(scene.apply_to(&mut command));
+    scene.wait_for_file("up").await;
 
     let mut waiter = Running::start(&mut redlatch(&servers, &["run", "k", "--", "echo", "ran"]));
-    let waiting = waiter.says("waiting for k").await;
+    let waiting = waiter.wait_for_stderr("waiting for k").await;
     assert!(waiting.contains(&format!("-{} since ", holder.pid())), "{waiting}");
     std::fs::write(scene.path("stop"), "").unwrap();
-    holder.end().await.is(0).is_silent();
-    waiter.end().await.is(0).says("acquired k, fencing token ").prints("ran\n");
+    holder.finish().await.assert_code(0).assert_silent();
+    waiter
+        .finish()
+        .await
+        .assert_code(0)
+        .assert_stderr("acquired k, fencing token ")
+        .assert_stdout("ran\n");
 }
 
 #[tokio::test]
@@ -54,29 +62,29 @@ async fn waiting_is_told_in_json_too() {
     assert!(servers[0].foreign_lock("k", "another", secs(60)));
     let mut command = redlatch(&servers, &["--json", "run", "k", "--", "sh", "-c", "exit 3"]);
     let mut waiter = Running::start(&mut command);
-    let waiting = waiter.tells("waiting").await;
+    let waiting = waiter.wait_for_event("waiting").await;
     assert_eq!((&waiting["key"], &waiting["held_by"]), (&"k".into(), &"another".into()));
     assert!(waiting["expires_in_ms"].as_u64().is_some_and(|left| left <= 60_000), "{waiting}");
     servers[0].del("k");
-    let acquired = waiter.tells("acquired").await;
+    let acquired = waiter.wait_for_event("acquired").await;
     let owner = acquired["owner"].as_str().unwrap();
     assert!(owner.ends_with(&format!("-{}", waiter.pid())), "{acquired}");
     assert_eq!(acquired["fencing_token"].as_u64(), servers[0].counter("{k}:fence"));
-    let released = waiter.tells("released").await;
+    let released = waiter.wait_for_event("released").await;
     assert_eq!((&released["key"], &released["exit_code"]), (&"k".into(), &Value::from(3)));
-    waiter.end().await.is(3);
+    waiter.finish().await.assert_code(3);
 }
 
 #[tokio::test]
 async fn two_commands_never_run_at_once() {
     let servers = Server::group(3);
-    let scene = Scene::new();
+    let scene = WorkDir::new();
     // Fails if the directory is there, that is, while another one runs.
     let script = "mkdir busy && echo $REDLATCH_FENCING_TOKEN >> tokens && rmdir busy";
     let one = async || {
         let mut command = redlatch(&servers, &["run", "k", "--", "sh", "-c", script]);
-        scene.of(&mut command);
-        run(command).await.is(0);
+        scene.apply_to(&mut command);
+        run(command).await.assert_code(0);
     };
     within(async { tokio::join!(one(), one(), one(), one()) }).await;
     let tokens: Vec<u64> =
@@ -88,19 +96,19 @@ async fn two_commands_never_run_at_once() {
 async fn a_short_command_runs_once_within_its_shortest_hold() {
     let servers = Server::group(3);
     let args = ["run", "--no-wait", "--min-hold", "60s", "k", "--", "echo", "ran"];
-    on(&servers, &args).await.is(0).prints("ran\n");
-    let late = on(&servers, &args).await;
-    late.is(75).says("(released) for another ");
+    run_on(&servers, &args).await.assert_code(0).assert_stdout("ran\n");
+    let late = run_on(&servers, &args).await;
+    late.assert_code(75).assert_stderr("(released) for another ");
     assert_eq!(late.out, "");
     let too_long = ["run", "--min-hold", "25h", "k", "--", "true"];
-    on(&servers, &too_long).await.is(64).says("min_hold");
+    run_on(&servers, &too_long).await.assert_code(64).assert_stderr("min_hold");
 }
 
 #[tokio::test]
 async fn a_command_that_cannot_start_keeps_nobody_out() {
     let servers = Server::group(3);
     let args = ["run", "--no-wait", "--min-hold", "60s", "k", "--", "/nowhere/to/be/found"];
-    on(&servers, &args).await.is(127);
+    run_on(&servers, &args).await.assert_code(127);
     let kept = servers.iter().filter(|server| server.get("k").is_some()).count();
     assert!(kept <= 1, "a majority is free again");
 }
@@ -111,11 +119,11 @@ async fn the_wait_goes_on_through_an_outage() {
     assert!(servers[0].foreign_lock("k", "another", secs(600)));
     let args = ["run", "--wait", "60s", "k", "--", "echo", "ran"];
     let mut waiter = Running::start(&mut redlatch(&servers, &args));
-    waiter.says("waiting for k").await;
+    waiter.wait_for_stderr("waiting for k").await;
     servers[0].kill();
     tokio::time::sleep(millis(300)).await;
     servers[0].restart();
-    waiter.end().await.is(0).prints("ran\n");
+    waiter.finish().await.assert_code(0).assert_stdout("ran\n");
 }
 
 #[tokio::test]
@@ -123,46 +131,46 @@ async fn the_patience_with_an_outage_can_be_set() {
     let servers = [Server::start()];
     servers[0].kill();
     let args = ["run", "--wait", "60s", "--outage-patience", "0s", "k", "--", "echo", "ran"];
-    assert_eq!(within(on(&servers, &args)).await.is(69).out, "");
+    assert_eq!(within(run_on(&servers, &args)).await.assert_code(69).out, "");
     let mut command = redlatch(&servers, &["run", "--wait", "60s", "k", "--", "echo", "ran"]);
     command.env("REDLATCH_OUTAGE_PATIENCE", "10ms");
-    assert_eq!(within(run(command)).await.is(69).out, "");
+    assert_eq!(within(run(command)).await.assert_code(69).out, "");
 }
 
 #[tokio::test]
 async fn as_many_run_at_a_time_as_there_are_permits() {
     let servers = Server::group(3);
-    let scenes = [Scene::new(), Scene::new()];
+    let scenes = [WorkDir::new(), WorkDir::new()];
     let script = "echo $REDLATCH_KEY > up; while ! test -e stop; do sleep 0.02; done";
     let args = ["run", "k", "--permits", "2", "--", "sh", "-c", script];
     let mut holders = Vec::new();
     for scene in &scenes {
-        holders.push(Running::start(scene.of(&mut redlatch(&servers, &args))));
+        holders.push(Running::start(scene.apply_to(&mut redlatch(&servers, &args))));
     }
     for scene in &scenes {
-        scene.comes_to_have("up").await;
+        scene.wait_for_file("up").await;
     }
     let mut slots = scenes.each_ref().map(|scene| scene.read("up").trim().to_owned());
     slots.sort();
     assert_eq!(slots, ["k#0", "k#1"]);
     let third = ["run", "--no-wait", "--permits", "2", "k", "--", "true"];
-    on(&servers, &third).await.is(75).says("did not acquire k#");
+    run_on(&servers, &third).await.assert_code(75).assert_stderr("did not acquire k#");
 
     let third = ["run", "--permits", "2", "k", "--", "echo", "ran"];
     let mut waiter = Running::start(&mut redlatch(&servers, &third));
-    assert!(waiter.says("waiting for k#").await.contains(", held by "));
+    assert!(waiter.wait_for_stderr("waiting for k#").await.contains(", held by "));
     std::fs::write(scenes[1].path("stop"), "").unwrap();
-    waiter.end().await.is(0).prints("ran\n");
+    waiter.finish().await.assert_code(0).assert_stdout("ran\n");
     std::fs::write(scenes[0].path("stop"), "").unwrap();
     for holder in holders {
-        holder.end().await.is(0);
+        holder.finish().await.assert_code(0);
     }
 }
 
 #[tokio::test]
 async fn a_semaphore_without_permits_is_refused() {
     let servers = [Server::start()];
-    let ended = on(&servers, &["run", "--permits", "0", "k", "--", "echo", "ran"]).await;
-    ended.is(64).says("a semaphore has 1 to 1024 permits, not 0");
+    let ended = run_on(&servers, &["run", "--permits", "0", "k", "--", "echo", "ran"]).await;
+    ended.assert_code(64).assert_stderr("a semaphore has 1 to 1024 permits, not 0");
     assert_eq!(ended.out, "");
 }

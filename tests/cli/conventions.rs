@@ -2,9 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use crate::process::{Running, bare, on, redlatch, run};
+use crate::process::{Running, bare_command, redlatch, run, run_on};
 use crate::support::{Server, eventually, secs, within};
-use crate::workdir::Scene;
+use crate::workdir::WorkDir;
 
 #[tokio::test]
 async fn a_command_needs_no_dashes_before_it() {
@@ -16,7 +16,7 @@ async fn a_command_needs_no_dashes_before_it() {
         (&["run", "k", "--", "echo", "--", "-x"], "-- -x\n"),
         (&["lead", "k", "echo", "hi"], "hi\n"),
     ] {
-        assert_eq!(on(&servers, args).await.is(0).out, out, "{args:?}");
+        assert_eq!(run_on(&servers, args).await.assert_code(0).out, out, "{args:?}");
     }
 }
 
@@ -32,21 +32,27 @@ async fn flags_of_other_tools_do_what_they_do_there() {
         (&["run", "--timeout", "0.2s", "k", "true"], 75),
         (&["run", "--wait", "1", "k", "true"], 75),
     ] {
-        on(&servers, args).await.is(code).says("did not acquire k, held by another");
+        run_on(&servers, args)
+            .await
+            .assert_code(code)
+            .assert_stderr("did not acquire k, held by another");
     }
     let start = Instant::now();
-    on(&servers, &["run", "--wait", "1", "k", "true"]).await.is(75);
+    run_on(&servers, &["run", "--wait", "1", "k", "true"]).await.assert_code(75);
     assert!(start.elapsed() >= Duration::from_secs(1), "a bare number is seconds");
     // Elsewhere the number of holders.
-    on(&servers, &["run", "-n", "3", "command", "--"]).await.is(127).says("--permits 3");
+    run_on(&servers, &["run", "-n", "3", "command", "--"])
+        .await
+        .assert_code(127)
+        .assert_stderr("--permits 3");
 }
 
 #[tokio::test]
 async fn acquire_and_release_are_told_on_demand() {
     let servers = [Server::start()];
-    let told = on(&servers, &["run", "-v", "k", "true"]).await;
-    told.is(0).says("acquired k, fencing token ").says("released k");
-    on(&servers, &["run", "k", "true"]).await.is(0).is_silent();
+    let told = run_on(&servers, &["run", "-v", "k", "true"]).await;
+    told.assert_code(0).assert_stderr("acquired k, fencing token ").assert_stderr("released k");
+    run_on(&servers, &["run", "k", "true"]).await.assert_code(0).assert_silent();
 }
 
 #[tokio::test]
@@ -55,31 +61,40 @@ async fn the_quiet_print_errors_only() {
     for (args, code) in
         [(&["inspect", "k"][..], 1), (&["ping"], 0), (&["doctor"], 0), (&["list"], 0)]
     {
-        on(&servers, &[&["-q"], args].concat()).await.is(code).is_silent();
+        run_on(&servers, &[&["-q"], args].concat()).await.assert_code(code).assert_silent();
     }
     servers[0].kill();
-    on(&servers, &["-q", "inspect", "k"]).await.is(69).says("refused");
+    run_on(&servers, &["-q", "inspect", "k"]).await.assert_code(69).assert_stderr("refused");
 }
 
 #[tokio::test]
 async fn numbers_are_for_people() {
     let servers = [Server::start()];
-    let ping = on(&servers, &["ping", "--json"]).await.is(0).json()[0]["round_trip_ms"].to_string();
+    let ping =
+        run_on(&servers, &["ping", "--json"]).await.assert_code(0).json()[0]["round_trip_ms"]
+            .to_string();
     assert!(ping.split('.').next_back().is_some_and(|digits| digits.len() <= 3), "{ping}");
     assert!(servers[0].foreign_lock("k", "another", secs(600)));
-    let ended = on(&servers, &["--json", "run", "--wait", "30ms", "k", "true"]).await;
+    let ended = run_on(&servers, &["--json", "run", "--wait", "30ms", "k", "true"]).await;
     let (_, waited) = ended.err.split_once("\\\" after ").unwrap();
     let (waited, _) = waited.split_once("s and ").unwrap();
     let digits = waited.trim_end_matches(char::is_alphabetic).split('.').nth(1).unwrap_or_default();
     assert!(digits.len() <= 1, "{waited}");
-    on(&servers, &["run", "--ttl", "0s", "k", "true"]).await.is(64).says("TTL must be from 1 ms");
+    run_on(&servers, &["run", "--ttl", "0s", "k", "true"])
+        .await
+        .assert_code(64)
+        .assert_stderr("TTL must be from 1 ms");
     let grace = ["run", "--ttl", "10s", "--grace", "9.5s", "k", "true"];
-    on(&servers, &grace).await.is(64).says("at most 9s").says("not 9s 500ms");
+    run_on(&servers, &grace)
+        .await
+        .assert_code(64)
+        .assert_stderr("at most 9s")
+        .assert_stderr("not 9s 500ms");
 }
 
 #[tokio::test]
 async fn completions_and_manual_pages_know_every_command() {
-    let help = run(bare(&["--help"])).await.is(0).out.clone();
+    let help = run(bare_command(&["--help"])).await.assert_code(0).out.clone();
     let (_, commands) = help.split_once("Commands:\n").unwrap();
     let (commands, _) = commands.split_once("\n\n").unwrap();
     let is_name = |line: &&str| line.starts_with("  ") && !line.starts_with("   ");
@@ -88,29 +103,29 @@ async fn completions_and_manual_pages_know_every_command() {
     assert!(names.len() > 10, "{names:?}");
     let guide = include_str!("../../docs/cli.md");
     for shell in ["bash", "zsh", "fish", "elvish", "powershell"] {
-        let script = run(bare(&["completions", shell])).await.is(0).out.clone();
+        let script = run(bare_command(&["completions", shell])).await.assert_code(0).out.clone();
         assert!(names.iter().all(|name| script.contains(name)), "{shell}");
     }
-    let page = run(bare(&["man"])).await.is(0).out.clone();
+    let page = run(bare_command(&["man"])).await.assert_code(0).out.clone();
     for name in &names {
         assert!(page.contains(name) && guide.contains(&format!("`{name}")), "{name}");
-        run(bare(&["man", name]))
+        run(bare_command(&["man", name]))
             .await
-            .is(0)
-            .prints(".SH SYNOPSIS")
-            .prints(&format!("redlatch\\-{name}"));
+            .assert_code(0)
+            .assert_stdout(".SH SYNOPSIS")
+            .assert_stdout(&format!("redlatch\\-{name}"));
     }
-    run(bare(&["man", "frob"])).await.is(64).says("frob");
+    run(bare_command(&["man", "frob"])).await.assert_code(64).assert_stderr("frob");
 }
 
 #[tokio::test]
 async fn the_version_is_one_line_and_the_features_are_told_on_demand() {
     let version = concat!("redlatch ", env!("CARGO_PKG_VERSION"), "\n");
     for args in [&["--version"][..], &["-V"]] {
-        assert_eq!(run(bare(args)).await.is(0).out, version);
+        assert_eq!(run(bare_command(args)).await.assert_code(0).out, version);
     }
     for args in [&["-v", "--version"][..], &["--version", "--verbose"], &["-vV"]] {
-        let said = run(bare(args)).await.is(0).out.clone();
+        let said = run(bare_command(args)).await.assert_code(0).out.clone();
         let features = said.strip_prefix(version).unwrap();
         assert!(features.starts_with("features: cluster, sentinel, tls-rustls"), "{said}");
     }
@@ -119,21 +134,35 @@ async fn the_version_is_one_line_and_the_features_are_told_on_demand() {
 #[tokio::test]
 async fn times_that_are_hardly_meant_so_are_refused_or_warned_of() {
     let servers = [Server::start()];
-    on(&servers, &["run", "--wait", "5M", "k", "true"]).await.is(64).says("write 5m");
-    on(&servers, &["run", "--once", "2w", "k", "true"]).await.is(64).says("write 14d");
-    let mut command = bare(&["run", "k", "true"]);
+    run_on(&servers, &["run", "--wait", "5M", "k", "true"])
+        .await
+        .assert_code(64)
+        .assert_stderr("write 5m");
+    run_on(&servers, &["run", "--once", "2w", "k", "true"])
+        .await
+        .assert_code(64)
+        .assert_stderr("write 14d");
+    let mut command = bare_command(&["run", "k", "true"]);
     command.env("REDLATCH_NODES", servers[0].url()).env("REDLATCH_NODE_TIMEOUT", "500");
-    run(command).await.is(0).says("REDLATCH_NODE_TIMEOUT").says("8m 20s").says("seconds");
+    run(command)
+        .await
+        .assert_code(0)
+        .assert_stderr("REDLATCH_NODE_TIMEOUT")
+        .assert_stderr("8m 20s")
+        .assert_stderr("seconds");
 }
 
 #[tokio::test]
 async fn who_expects_a_shell_is_told_to_write_one() {
     let servers = [Server::start()];
-    let line = on(&servers, &["run", "k", "date && date"]).await;
-    line.is(127).says("write sh -c 'date && date'");
-    let option = on(&servers, &["run", "k", "-c", "date && date"]).await;
-    option.is(64).says("sh -c 'COMMAND'");
-    on(&servers, &["lead", "k", "date | cat"]).await.is(127).says("write sh -c 'date | cat'");
+    let line = run_on(&servers, &["run", "k", "date && date"]).await;
+    line.assert_code(127).assert_stderr("write sh -c 'date && date'");
+    let option = run_on(&servers, &["run", "k", "-c", "date && date"]).await;
+    option.assert_code(64).assert_stderr("sh -c 'COMMAND'");
+    run_on(&servers, &["lead", "k", "date | cat"])
+        .await
+        .assert_code(127)
+        .assert_stderr("write sh -c 'date | cat'");
 }
 
 #[tokio::test]
@@ -142,8 +171,8 @@ async fn a_missing_command_is_found_before_the_wait() {
     assert!(servers[0].foreign_lock("k", "another", secs(600)));
     for (program, code) in [("no-such-command", 127), ("/no/such/command", 127), ("/", 126)] {
         for task in ["run", "lead"] {
-            let ended = on(&servers, &[task, "k", program]).await;
-            ended.is(code).says(&format!("redlatch: {program}: "));
+            let ended = run_on(&servers, &[task, "k", program]).await;
+            ended.assert_code(code).assert_stderr(&format!("redlatch: {program}: "));
             assert!(!ended.err.contains("waiting"), "{ended:?}");
         }
     }
@@ -151,35 +180,44 @@ async fn a_missing_command_is_found_before_the_wait() {
 
 #[tokio::test]
 async fn a_command_that_hangs_is_ended_on_demand() {
-    let (servers, scene) = (Server::group(3), Scene::new());
+    let (servers, scene) = (Server::group(3), WorkDir::new());
     let args =
         ["--json", "run", "--max-hold", "3s", "k", "sh", "-c", "echo $$ > pid; exec sleep 600"];
-    let mut hanging = Running::start(scene.of(&mut redlatch(&servers, &args)));
-    assert_eq!(hanging.tells("ending").await["reason"], "max-hold");
-    hanging.end().await.is(70);
-    scene.loses("pid").await;
+    let mut hanging = Running::start(scene.apply_to(&mut redlatch(&servers, &args)));
+    assert_eq!(hanging.wait_for_event("ending").await["reason"], "max-hold");
+    hanging.finish().await.assert_code(70);
+    scene.wait_for_exit("pid").await;
     // Longer than the TTL, so that it is renewed in between.
     let args = ["run", "--ttl", "1s", "--max-hold", "4s", "k", "sleep", "600"];
     let start = Instant::now();
-    on(&servers, &args).await.is(70).says("--max-hold");
+    run_on(&servers, &args).await.assert_code(70).assert_stderr("--max-hold");
     assert!(start.elapsed() >= secs(2), "{:?}", start.elapsed());
-    on(&servers, &["run", "--max-hold", "1h", "k", "true"]).await.is(0).is_silent();
+    run_on(&servers, &["run", "--max-hold", "1h", "k", "true"])
+        .await
+        .assert_code(0)
+        .assert_silent();
 }
 
 #[tokio::test]
 async fn a_holder_is_called_as_it_wishes() {
-    let (servers, scene) = ([Server::start()], Scene::new());
+    let (servers, scene) = ([Server::start()], WorkDir::new());
     let script = "echo up > up; while ! test -e stop; do sleep 0.02; done";
     for task in ["run", "lead"] {
         let args = [task, "--holder", "web 7", "k", "sh", "-c", script];
-        let holder = Running::start(scene.of(&mut redlatch(&servers, &args)));
-        scene.comes_to_have("up").await;
-        on(&servers, &["inspect", "k"]).await.is(0).prints("k is held by web 7 since ");
+        let holder = Running::start(scene.apply_to(&mut redlatch(&servers, &args)));
+        scene.wait_for_file("up").await;
+        run_on(&servers, &["inspect", "k"])
+            .await
+            .assert_code(0)
+            .assert_stdout("k is held by web 7 since ");
         std::fs::write(scene.path("stop"), "").unwrap();
-        holder.end().await.is(0);
+        holder.finish().await.assert_code(0);
         ["up", "stop"].iter().for_each(|file| std::fs::remove_file(scene.path(file)).unwrap());
     }
-    on(&servers, &["run", "--holder", "a/b", "k", "true"]).await.is(64).says("holder's name");
+    run_on(&servers, &["run", "--holder", "a/b", "k", "true"])
+        .await
+        .assert_code(64)
+        .assert_stderr("holder's name");
 }
 
 /// As on a disk that is full.
@@ -211,7 +249,7 @@ async fn an_answer_that_cannot_be_written_is_an_error() {
 
 #[tokio::test]
 async fn the_guide_lists_every_option_of_run() {
-    let help = run(bare(&["run", "--help"])).await.is(0).out.clone();
+    let help = run(bare_command(&["run", "--help"])).await.assert_code(0).out.clone();
     let words = help.split_whitespace().filter(|word| word.starts_with("--") && word.len() > 2);
     let guide = include_str!("../../docs/cli.md");
     for word in words {
@@ -223,15 +261,15 @@ async fn the_guide_lists_every_option_of_run() {
 
 #[tokio::test]
 async fn a_password_command_works_while_a_command_runs() {
-    let (server, scene) = (Server::start(), Scene::new());
+    let (server, scene) = (Server::start(), WorkDir::new());
     server.user("tool", "right", &["~*", "&*", "+@all"]);
     let url = format!("redis://tool:@{}", server.name());
     let script = "echo up > up; while ! test -e stop; do sleep 0.02; done";
     let args = ["--nodes", &url, "run", "--ttl", "6s", "k", "sh", "-c", script];
     let mut command = redlatch(&[], &args);
     command.env("REDLATCH_PASSWORD_COMMAND", "echo asked >> asked; echo right");
-    let running = Running::start(scene.of(&mut command));
-    scene.comes_to_have("up").await;
+    let running = Running::start(scene.apply_to(&mut command));
+    scene.wait_for_file("up").await;
     let asked = || scene.read("asked").lines().count();
     let before = asked();
     server.command(&["CLIENT", "KILL", "USER", "tool"]);
@@ -239,5 +277,5 @@ async fn a_password_command_works_while_a_command_runs() {
     let renewed = async || server.pttl("k").is_some_and(|left| left > secs(5));
     eventually("the lock is renewed", renewed).await;
     std::fs::write(scene.path("stop"), "").unwrap();
-    running.end().await.is(0).is_silent();
+    running.finish().await.assert_code(0).assert_silent();
 }

@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 use tempfile::TempDir;
 use tokio::process::Command;
 
-use crate::process::{Ended, Running, run};
+use crate::process::{Finished, Running, run};
 use crate::support::{Server, eventually};
 
 const PAGE: &str = include_str!("../../docs/cron.md");
@@ -28,7 +28,7 @@ impl Host {
     async fn new(server: &Server, job: &str) -> Self {
         let host = Self(tempfile::tempdir().unwrap());
         host.script("fake/cargo", CARGO);
-        host.shell(blocks("sh")[0], "fake").await.is(0);
+        host.shell(blocks("sh")[0], "fake").await.assert_code(0);
         let url = server.user("ops", "secret", &["~*", "&*", "+@all"]);
         let settings = blocks("env")[0].replace("redis://:secret@redis1:6379", &url);
         assert!(settings.contains(&url), "{settings}");
@@ -54,7 +54,7 @@ impl Host {
     }
 
     /// Runs a block in a shell that finds programs in this directory first.
-    async fn shell(&self, block: &str, programs: &str) -> Ended {
+    async fn shell(&self, block: &str, programs: &str) -> Finished {
         let path = format!("{}:/usr/bin:/bin", self.path(programs).display());
         let mut command = Command::new("/bin/sh");
         command.args(["-c", &self.here(block)]).env_clear().env("PATH", path);
@@ -105,16 +105,20 @@ async fn of_three_hosts_with_the_same_crontab_one_runs_the_job_and_nobody_gets_m
     let log = log.path().join("log");
     let job = format!("echo \"$1\" >> {}; sleep 1", log.display());
     let hosts = join_all((0..3).map(|_| Host::new(&server, &job))).await;
-    for ended in join_all(hosts.iter().map(|host| host.cron().end())).await {
-        ended.is(0).is_silent();
+    for ended in join_all(hosts.iter().map(|host| host.cron().finish())).await {
+        ended.assert_code(0).assert_silent();
     }
     let ran = || fs::read_to_string(&log).unwrap();
     let today = ran().trim().to_owned();
     assert!(today.len() == "2026-11-27".len() && today.starts_with("20"), "{today}");
 
     let [_, list, again, _] = blocks("sh")[..] else { panic!("the page has other blocks") };
-    hosts[0].shell(list, "bin").await.is(0).prints("nightly  done: it has succeeded on ");
-    hosts[1].shell(again, "bin").await.is(0);
+    hosts[0]
+        .shell(list, "bin")
+        .await
+        .assert_code(0)
+        .assert_stdout("nightly  done: it has succeeded on ");
+    hosts[1].shell(again, "bin").await.assert_code(0);
     assert_eq!(ran().lines().count(), 2);
 }
 
@@ -131,9 +135,12 @@ async fn a_job_that_hangs_is_ended_and_another_host_runs_it() {
         hosts[0].shell(list, "bin").await.out.contains("nightly  held by ")
     })
     .await;
-    hosts[0].shell(blocks("sh")[3], "bin").await.is(0).prints("broke nightly");
-    let mut codes: Vec<_> =
-        join_all(jobs.into_iter().map(Running::end)).await.iter().map(|ended| ended.code).collect();
+    hosts[0].shell(blocks("sh")[3], "bin").await.assert_code(0).assert_stdout("broke nightly");
+    let mut codes: Vec<_> = join_all(jobs.into_iter().map(Running::finish))
+        .await
+        .iter()
+        .map(|ended| ended.code)
+        .collect();
     codes.sort_unstable();
     assert_eq!(codes, [0, 70]);
     assert!(shared.path().join("ran").exists());

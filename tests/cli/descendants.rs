@@ -7,7 +7,7 @@ use tokio::process::Command;
 
 use crate::process::{Running, redlatch};
 use crate::support::{Server, eventually};
-use crate::workdir::Scene;
+use crate::workdir::WorkDir;
 
 /// Scripts that run `step` outside the job's process group.
 const ESCAPES: &[&str] = &[
@@ -27,8 +27,13 @@ const RUN: &[&str] = &["run", "--grace", "200ms"];
 const LEAD: &[&str] = &["lead", "--ttl", "9s"];
 
 /// Starts `script` under a lock, from a shell that runs `before` and then replaces itself by redlatch.
-async fn start(servers: &[Server], before: &str, task: &[&str], script: &str) -> (Running, Scene) {
-    let scene = Scene::new();
+async fn start(
+    servers: &[Server],
+    before: &str,
+    task: &[&str],
+    script: &str,
+) -> (Running, WorkDir) {
+    let scene = WorkDir::new();
     fs::write(scene.path("step"), STEP).unwrap();
     let script = format!("exec > /dev/null 2>&1; {script}");
     let inner = redlatch(servers, &[task, &["k", "bash", "-c", &script]].concat());
@@ -39,13 +44,13 @@ async fn start(servers: &[Server], before: &str, task: &[&str], script: &str) ->
         .args(["sh", "-c", &format!("{before}\nexec \"$TOOL\" \"$@\""), "sh"])
         .args(inner.get_args());
     command.env("TOOL", inner.get_program()).env("REDLATCH_NODES", servers[0].url());
-    let running = Running::start(scene.of(&mut command).kill_on_drop(true));
-    scene.comes_to_have("job").await;
+    let running = Running::start(scene.apply_to(&mut command).kill_on_drop(true));
+    scene.wait_for_file("job").await;
     (running, scene)
 }
 
 /// How many of the processes listed in a file are alive.
-pub(crate) fn alive(scene: &Scene, file: &str) -> usize {
+pub(crate) fn alive(scene: &WorkDir, file: &str) -> usize {
     let stat = |pid| fs::read_to_string(format!("/proc/{pid}/stat")).ok();
     let pids = scene.read(file);
     pids.lines().map(str::to_owned).filter_map(stat).filter(|stat| !stat.contains(") Z ")).count()
@@ -66,7 +71,7 @@ async fn term_stops_descendants_in_other_groups() {
     for (task, script) in ESCAPES.iter().map(|script| (RUN, *script)).chain([(LEAD, ESCAPES[0])]) {
         let (running, scene) = start(&servers, "", task, script).await;
         running.signal(Signal::TERM);
-        running.end().await.is(143);
+        running.finish().await.assert_code(143);
         assert_eq!(alive(&scene, "job"), 0, "{script}");
         assert_eq!(servers[0].get("k"), None, "{script}");
     }
@@ -78,9 +83,9 @@ async fn term_stops_orphan_of_nested_redlatch_that_has_exited() {
     let script = "$TOOL --node-timeout 10s run inner sh -c \
                   'timeout 60 sh step job & until test -s job; do sleep 0.02; done'; sh step main; true";
     let (running, scene) = start(&servers, "", RUN, script).await;
-    scene.comes_to_have("main").await;
+    scene.wait_for_file("main").await;
     running.signal(Signal::TERM);
-    running.end().await.is(143);
+    running.finish().await.assert_code(143);
     assert_eq!(alive(&scene, "job"), 0);
 }
 
@@ -90,7 +95,7 @@ async fn lost_lock_stops_descendants_in_other_groups() {
         let servers = [Server::start()];
         let (mut running, scene) = start(&servers, "", task, ESCAPES[1]).await;
         servers[0].command(&["SET", "k", "another"]);
-        running.says("the command ended").await;
+        running.wait_for_stderr("the command ended").await;
         assert_eq!(alive(&scene, "job"), 0, "{task:?}");
     }
 }
@@ -108,7 +113,7 @@ async fn descendants_in_other_groups_survive_only_a_normal_exit() {
         let script =
             format!("timeout 60 sh step job & until test -s job; do sleep 0.02; done; {end}");
         let (running, scene) = start(&servers, "", RUN, &script).await;
-        running.end().await.is(code);
+        running.finish().await.assert_code(code);
         assert_eq!(alive(&scene, "job"), survivors, "{end}");
     }
 }
@@ -150,7 +155,7 @@ async fn daemons_and_unrelated_children_are_left_alone() {
         eventually("all have started", async || alive(&scene, "others") == 3).await;
         running.signal(signal);
         eventually("the watchdog exits", async || watchdog(&running).is_none()).await;
-        running.end().await;
+        running.finish().await;
         assert_eq!((alive(&scene, "job"), alive(&scene, "others")), (0, 3), "{signal:?}");
     }
 }

@@ -1,17 +1,17 @@
 //! `redlatch doctor`.
 
-use crate::process::on;
+use crate::process::run_on;
 use crate::support::Server;
 
 #[tokio::test]
 async fn sound_servers_are_exit_code_0() {
     let server = [Server::start_with(&["--appendonly", "yes", "--appendfsync", "always"])];
-    on(&server, &["doctor"]).await.is(0).prints("no problems found");
+    run_on(&server, &["doctor"]).await.assert_code(0).assert_stdout("no problems found");
     if server[0].version() < (7, 0) {
-        on(&server, &["doctor"]).await.is(0).prints("note: ");
+        run_on(&server, &["doctor"]).await.assert_code(0).assert_stdout("note: ");
     }
-    let ended = on(&server, &["doctor", "--json"]).await;
-    assert_eq!(ended.is(0).out, "");
+    let ended = run_on(&server, &["doctor", "--json"]).await;
+    assert_eq!(ended.assert_code(0).out, "");
 }
 
 #[tokio::test]
@@ -20,10 +20,14 @@ async fn what_is_critical_is_exit_code_78() {
     for replica in &servers[1..] {
         replica.command(&["REPLICAOF", "127.0.0.1", &servers[0].port().to_string()]);
     }
-    let ended = on(&servers, &["doctor"]).await;
+    let ended = run_on(&servers, &["doctor"]).await;
     let words = format!("critical: {}: ", servers[1].name());
-    ended.is(78).prints(&words).prints("[not-master]").prints("what to do: ");
-    let found = on(&servers, &["doctor", "--json"]).await.json();
+    ended
+        .assert_code(78)
+        .assert_stdout(&words)
+        .assert_stdout("[not-master]")
+        .assert_stdout("what to do: ");
+    let found = run_on(&servers, &["doctor", "--json"]).await.json();
     assert_eq!(found[0]["severity"], "critical");
     assert_eq!(
         (&found[0]["check"], &found[0]["node"]),
@@ -38,9 +42,9 @@ async fn what_is_critical_is_exit_code_78() {
 async fn too_few_servers_are_exit_code_69() {
     let servers = Server::group(3);
     servers[0].kill();
-    on(&servers, &["doctor"]).await.is(0).prints("[no-answer]");
+    run_on(&servers, &["doctor"]).await.assert_code(0).assert_stdout("[no-answer]");
     servers[1].kill();
-    on(&servers, &["doctor"]).await.is(69).prints("[no-answer]");
+    run_on(&servers, &["doctor"]).await.assert_code(69).assert_stdout("[no-answer]");
 }
 
 #[tokio::test]
@@ -50,8 +54,8 @@ async fn missing_rights_are_found() {
         return;
     }
     let url = server.user("tool", "hunter2", &["~*", "&*", "+@all", "-evalsha"]);
-    let ended = on(&[], &["--nodes", &url, "doctor"]).await;
-    ended.is(78).prints("[rights]").prints("evalsha");
+    let ended = run_on(&[], &["--nodes", &url, "doctor"]).await;
+    ended.assert_code(78).assert_stdout("[rights]").assert_stdout("evalsha");
     assert!(!ended.out.contains("hunter2"), "{ended:?}");
 }
 
@@ -64,6 +68,10 @@ async fn servers_that_keep_no_locks_are_exit_code_78() {
         (alone, "[no-writes]"),
         (renamed, "[no-command]"),
     ] {
-        on(&[server], &["doctor"]).await.is(78).prints("critical: ").prints(check);
+        run_on(&[server], &["doctor"])
+            .await
+            .assert_code(78)
+            .assert_stdout("critical: ")
+            .assert_stdout(check);
     }
 }

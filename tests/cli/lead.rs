@@ -4,22 +4,22 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 
-use crate::process::{Running, on, redlatch};
+use crate::process::{Running, redlatch, run_on};
 use crate::support::{Server, eventually, within};
-use crate::workdir::{Scene, heart};
+use crate::workdir::{WorkDir, heartbeat_script};
 
 const TTL: Duration = Duration::from_secs(3);
 
 /// Campaigns with a command that writes its term to `terms` and goes on until it is ended.
-fn candidate(servers: &[Server], scene: &Scene) -> Running {
+fn candidate(servers: &[Server], scene: &WorkDir) -> Running {
     let script = "echo $REDLATCH_FENCING_TOKEN >> terms; exec sleep 600";
     let args = ["--json", "lead", "--ttl", "3s", "job", "sh", "-c", script];
-    Running::start(scene.of(&mut redlatch(servers, &args)))
+    Running::start(scene.apply_to(&mut redlatch(servers, &args)))
 }
 
 #[tokio::test]
 async fn a_leader_that_is_killed_is_replaced_within_its_ttl_and_terms_grow() {
-    let (servers, scenes) = (Server::group(3), [Scene::new(), Scene::new(), Scene::new()]);
+    let (servers, scenes) = (Server::group(3), [WorkDir::new(), WorkDir::new(), WorkDir::new()]);
     let mut candidates: Vec<_> =
         scenes.iter().map(|scene| Some(candidate(&servers, scene))).collect();
     let mut terms = Vec::new();
@@ -40,9 +40,9 @@ async fn a_leader_that_is_killed_is_replaced_within_its_ttl_and_terms_grow() {
 }
 
 /// Waits until one of them leads in a new term.
-async fn next_leader(scenes: &[Scene], terms: &[u64]) -> usize {
+async fn next_leader(scenes: &[WorkDir], terms: &[u64]) -> usize {
     loop {
-        let is_new = |scene: &Scene| term(scene).is_some_and(|term| !terms.contains(&term));
+        let is_new = |scene: &WorkDir| term(scene).is_some_and(|term| !terms.contains(&term));
         if let Some(leader) = scenes.iter().position(is_new) {
             return leader;
         }
@@ -50,58 +50,58 @@ async fn next_leader(scenes: &[Scene], terms: &[u64]) -> usize {
     }
 }
 
-fn term(scene: &Scene) -> Option<u64> {
+fn term(scene: &WorkDir) -> Option<u64> {
     scene.read("terms").lines().last()?.parse().ok()
 }
 
 #[tokio::test]
 async fn a_leader_that_is_told_to_end_resigns() {
     for signal in [Signal::TERM, Signal::INT] {
-        let (servers, scene) = (Server::group(3), Scene::new());
+        let (servers, scene) = (Server::group(3), WorkDir::new());
         let mut leader = candidate(&servers, &scene);
-        let elected = leader.tells("elected").await;
-        scene.comes_to_have("terms").await;
+        let elected = leader.wait_for_event("elected").await;
+        scene.wait_for_file("terms").await;
         assert_eq!(elected["term"].as_u64(), term(&scene));
-        let elsewhere = Scene::new();
+        let elsewhere = WorkDir::new();
         let mut other = candidate(&servers, &elsewhere);
-        other.tells("waiting").await;
+        other.wait_for_event("waiting").await;
         leader.signal(signal);
-        leader.tells("released").await;
-        leader.end().await.is(128 + signal.as_raw());
-        other.tells("elected").await;
+        leader.wait_for_event("released").await;
+        leader.finish().await.assert_code(128 + signal.as_raw());
+        other.wait_for_event("elected").await;
         other.signal(signal);
-        other.end().await.is(128 + signal.as_raw());
+        other.finish().await.assert_code(128 + signal.as_raw());
     }
 }
 
 #[tokio::test]
 async fn one_who_waits_ends_when_told_to() {
-    let (servers, scene) = ([Server::start()], Scene::new());
+    let (servers, scene) = ([Server::start()], WorkDir::new());
     let mut leader = candidate(&servers, &scene);
-    leader.tells("elected").await;
+    leader.wait_for_event("elected").await;
     let mut other = candidate(&servers, &scene);
-    other.tells("waiting").await;
+    other.wait_for_event("waiting").await;
     other.signal(Signal::TERM);
-    other.end().await.is(143).says("\"interrupted\"");
+    other.finish().await.assert_code(143).assert_stderr("\"interrupted\"");
     leader.signal(Signal::TERM);
-    leader.end().await.is(143);
+    leader.finish().await.assert_code(143);
 }
 
 #[tokio::test]
 async fn who_loses_the_lock_ends_the_whole_group_and_campaigns_again() {
-    let (servers, scene) = (Server::group(3), Scene::new());
+    let (servers, scene) = (Server::group(3), WorkDir::new());
     // Both ignore TERM. The group is gone before the lock can be another's.
-    let hearts = format!("{} & {}", heart("child"), heart("parent"));
+    let hearts = format!("{} & {}", heartbeat_script("child"), heartbeat_script("parent"));
     let script = format!("trap '' TERM; echo $REDLATCH_FENCING_TOKEN >> terms; {hearts}");
     let args = ["--json", "lead", "--ttl", "3s", "job", "sh", "-c", &script];
-    let mut leader = Running::start(scene.of(&mut redlatch(&servers, &args)));
-    scene.comes_to_have("child").await;
-    scene.comes_to_have("parent").await;
+    let mut leader = Running::start(scene.apply_to(&mut redlatch(&servers, &args)));
+    scene.wait_for_file("child").await;
+    scene.wait_for_file("parent").await;
     let (first, pids) =
         (term(&scene).unwrap(), ["child.pid", "parent.pid"].map(|pid| scene.read(pid)));
     servers.iter().for_each(|server| server.del("job"));
-    assert_eq!(leader.tells("ending").await["reason"], "taken");
-    let again = leader.tells("elected").await;
+    assert_eq!(leader.wait_for_event("ending").await["reason"], "taken");
+    let again = leader.wait_for_event("elected").await;
     assert!(again["term"].as_u64() > Some(first), "{again}");
     for pid in pids {
         let pid = rustix::process::Pid::from_raw(pid.trim().parse().unwrap()).unwrap();
@@ -114,82 +114,94 @@ async fn who_loses_the_lock_ends_the_whole_group_and_campaigns_again() {
     // The command ignores it; the loss ends it, and then nobody campaigns again.
     leader.signal(Signal::TERM);
     servers.iter().for_each(|server| server.del("job"));
-    leader.end().await.is(143);
+    leader.finish().await.assert_code(143);
 }
 
 /// Many reload their settings at this signal.
 #[tokio::test]
 async fn a_signal_that_the_command_has_handled_ends_no_later_campaign() {
-    let (servers, scene) = ([Server::start()], Scene::new());
+    let (servers, scene) = ([Server::start()], WorkDir::new());
     let script = "trap 'echo HUP > heard' HUP; echo up > up; while :; do sleep 0.02; done";
     let args = ["--json", "lead", "--ttl", "3s", "job", "sh", "-c", script];
-    let mut leader = Running::start(scene.of(&mut redlatch(&servers, &args)));
-    leader.tells("elected").await;
-    scene.comes_to_have("up").await;
+    let mut leader = Running::start(scene.apply_to(&mut redlatch(&servers, &args)));
+    leader.wait_for_event("elected").await;
+    scene.wait_for_file("up").await;
     leader.signal(Signal::HUP);
-    scene.comes_to_have("heard").await;
+    scene.wait_for_file("heard").await;
     servers[0].del("job");
-    leader.tells("elected").await;
+    leader.wait_for_event("elected").await;
     leader.signal(Signal::TERM);
-    leader.end().await.is(143);
+    leader.finish().await.assert_code(143);
 }
 
 /// It was meant for the command, which is gone by then.
 #[tokio::test]
 async fn a_signal_that_comes_while_the_command_is_ended_ends_no_later_campaign() {
-    let (servers, scene) = ([Server::start()], Scene::new());
+    let (servers, scene) = ([Server::start()], WorkDir::new());
     let script = "trap '' HUP; trap 'kill -HUP $PPID' TERM; grep SigBlk /proc/self/status >> masks; while :; do sleep 0.02; done";
     let args = ["--json", "lead", "--ttl", "3s", "job", "sh", "-c", script];
-    let mut leader = Running::start(scene.of(&mut redlatch(&servers, &args)));
-    leader.tells("elected").await;
-    scene.comes_to_have("masks").await;
+    let mut leader = Running::start(scene.apply_to(&mut redlatch(&servers, &args)));
+    leader.wait_for_event("elected").await;
+    scene.wait_for_file("masks").await;
     servers[0].del("job");
-    leader.tells("elected").await;
+    leader.wait_for_event("elected").await;
     eventually("it runs again", async || scene.read("masks").lines().count() == 2).await;
     let masks = scene.read("masks");
     let masks: Vec<_> = masks.lines().collect();
     assert_eq!(masks[0], masks[1], "each command starts alike");
     leader.signal(Signal::TERM);
     servers[0].del("job");
-    leader.end().await.is(143);
+    leader.finish().await.assert_code(143);
 }
 
 #[tokio::test]
 async fn an_outage_is_outlasted() {
-    let (servers, scene) = ([Server::start()], Scene::new());
+    let (servers, scene) = ([Server::start()], WorkDir::new());
     servers[0].kill();
     let args = ["--json", "--outage-patience", "0s", "lead", "job", "echo", "ran"];
-    let mut leader = Running::start(scene.of(&mut redlatch(&servers, &args)));
-    leader.tells("not-elected").await;
+    let mut leader = Running::start(scene.apply_to(&mut redlatch(&servers, &args)));
+    leader.wait_for_event("not-elected").await;
     servers[0].restart();
-    leader.end().await.is(0).prints("ran\n");
+    leader.finish().await.assert_code(0).assert_stdout("ran\n");
 }
 
 #[tokio::test]
 async fn when_the_command_ends_its_leader_resigns_with_its_code() {
     let servers = Server::group(3);
-    on(&servers, &["lead", "job", "sh", "-c", "exit 3"]).await.is(3).says("leading job, term ");
+    run_on(&servers, &["lead", "job", "sh", "-c", "exit 3"])
+        .await
+        .assert_code(3)
+        .assert_stderr("leading job, term ");
     assert!(servers.iter().filter(|server| server.get("job").is_some()).count() <= 1);
-    on(&servers, &["lead", "job", "/no/such/command"]).await.is(127).says("/no/such/command: ");
-    on(&servers, &["lead", "--ttl", "25h", "job", "true"]).await.is(64).says("TTL");
+    run_on(&servers, &["lead", "job", "/no/such/command"])
+        .await
+        .assert_code(127)
+        .assert_stderr("/no/such/command: ");
+    run_on(&servers, &["lead", "--ttl", "25h", "job", "true"])
+        .await
+        .assert_code(64)
+        .assert_stderr("TTL");
 }
 
 #[tokio::test]
 async fn the_leader_is_shown() {
-    let (servers, scene) = (Server::group(3), Scene::new());
-    on(&servers, &["leader", "job"]).await.is(1).prints("job has no leader\n");
+    let (servers, scene) = (Server::group(3), WorkDir::new());
+    run_on(&servers, &["leader", "job"]).await.assert_code(1).assert_stdout("job has no leader\n");
     let leader = candidate(&servers, &scene);
-    scene.comes_to_have("terms").await;
+    scene.wait_for_file("terms").await;
     let (name, term) = (format!("-{}", leader.pid()), term(&scene).unwrap());
-    let shown = on(&servers, &["leader", "job"]).await;
-    shown.is(0).prints("job is led by ").prints(&format!("{name}, term {term}\n"));
-    let json = on(&servers, &["leader", "job", "--json"]).await.is(0).json().remove(0);
+    let shown = run_on(&servers, &["leader", "job"]).await;
+    shown
+        .assert_code(0)
+        .assert_stdout("job is led by ")
+        .assert_stdout(&format!("{name}, term {term}\n"));
+    let json = run_on(&servers, &["leader", "job", "--json"]).await.assert_code(0).json().remove(0);
     assert_eq!((&json["election"], &json["term"]), (&"job".into(), &term.into()));
     assert!(json["leader"].as_str().unwrap().ends_with(&name), "{json}");
 
     let mut watch = Running::start(&mut redlatch(&servers, &["leader", "--watch", "job"]));
-    assert!(watch.prints_line().await.contains(&name));
+    assert!(watch.next_stdout_line().await.contains(&name));
     leader.signal(Signal::TERM);
-    leader.end().await.is(143);
-    assert_eq!(watch.prints_line().await, "job has no leader");
+    leader.finish().await.assert_code(143);
+    assert_eq!(watch.next_stdout_line().await, "job has no leader");
 }

@@ -5,44 +5,51 @@ use std::process::Stdio;
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, BufReader};
 
-use crate::process::{Running, on, redlatch};
+use crate::process::{Running, redlatch, run_on};
 use crate::support::{Server, millis, secs, within};
-use crate::workdir::Scene;
+use crate::workdir::WorkDir;
 
 #[tokio::test]
 async fn locks_are_listed_with_their_holders() {
-    let (servers, scene) = (Server::group(3), Scene::new());
+    let (servers, scene) = (Server::group(3), WorkDir::new());
     let script = "echo up > up; while ! test -e stop; do sleep 0.02; done";
     let mut command = redlatch(&servers, &["run", "app:1", "sh", "-c", script]);
-    let holder = Running::start(scene.of(&mut command));
-    scene.comes_to_have("up").await;
-    on(&servers, &["run", "--once", "1h", "job", "true"]).await.is(0);
+    let holder = Running::start(scene.apply_to(&mut command));
+    scene.wait_for_file("up").await;
+    run_on(&servers, &["run", "--once", "1h", "job", "true"]).await.assert_code(0);
     // Other things that lie in Redis, a lock that only a minority has, and one that has ended.
     for server in &servers {
         server.command(&["SET", "cache", "some page"]);
         server.command(&["RPUSH", "app:list", "1"]);
     }
     servers[0].command(&["SET", "app:2", "0123456789abcdef0123456789abcdef", "EX", "60"]);
-    on(&servers, &["run", "app:3", "true"]).await.is(0);
+    run_on(&servers, &["run", "app:3", "true"]).await.assert_code(0);
 
     let name = format!("-{}", holder.pid());
-    let all = on(&servers, &["list"]).await;
-    all.is(0).prints("app:1  held by ").prints(&format!("{name} since "));
-    all.prints("job    done: it has succeeded on ").prints("; it can run again in 59m");
+    let all = run_on(&servers, &["list"]).await;
+    all.assert_code(0).assert_stdout("app:1  held by ").assert_stdout(&format!("{name} since "));
+    all.assert_stdout("job    done: it has succeeded on ")
+        .assert_stdout("; it can run again in 59m");
     assert_eq!(all.out.lines().count(), 2, "{all:?}");
-    let some = on(&servers, &["list", "--json", "app:*"]).await.is(0).json();
+    let some = run_on(&servers, &["list", "--json", "app:*"]).await.assert_code(0).json();
     assert_eq!((some.len(), &some[0]["key"]), (1, &"app:1".into()));
     assert!(some[0]["held_by"].as_str().unwrap().ends_with(&name), "{some:?}");
     assert!(some[0]["expires_in_ms"].as_u64().is_some_and(|left| left <= 30_000), "{some:?}");
-    on(&servers, &["list", "none*"]).await.is(0).prints("no lock like none* is held\n");
-    on(&servers, &["list", "--limit", "1"]).await.is(0).prints("there may be more");
+    run_on(&servers, &["list", "none*"])
+        .await
+        .assert_code(0)
+        .assert_stdout("no lock like none* is held\n");
+    run_on(&servers, &["list", "--limit", "1"])
+        .await
+        .assert_code(0)
+        .assert_stdout("there may be more");
 
     servers[2].kill();
-    on(&servers, &["list"]).await.is(0).prints("app:1  held by ");
+    run_on(&servers, &["list"]).await.assert_code(0).assert_stdout("app:1  held by ");
     servers[1].kill();
-    on(&servers, &["list"]).await.is(69).says("2 nodes must agree");
+    run_on(&servers, &["list"]).await.assert_code(69).assert_stderr("2 nodes must agree");
     std::fs::write(scene.path("stop"), "").unwrap();
-    holder.end().await;
+    holder.finish().await;
 }
 
 #[tokio::test]
@@ -54,7 +61,7 @@ async fn a_long_list_is_cut_and_a_prefix_is_left_out() {
     servers[0].command(&["SET", "ab:1", &"0".repeat(32)]);
     let of = async |args: &[&str]| {
         let args = [&["--json", "--key-prefix", "a[b]*:", "list"], args].concat();
-        on(&servers, &args).await.is(0).json()
+        run_on(&servers, &args).await.assert_code(0).json()
     };
     assert_eq!(of(&[]).await.len(), 1_000);
     assert_eq!(of(&["--limit", "5000"]).await.len(), 1_200);
@@ -63,10 +70,10 @@ async fn a_long_list_is_cut_and_a_prefix_is_left_out() {
 
 #[tokio::test]
 async fn each_change_of_a_lock_is_told() {
-    let (servers, scene) = (Server::group(3), Scene::new());
+    let (servers, scene) = (Server::group(3), WorkDir::new());
     let mut watch = Running::start(&mut redlatch(&servers, &["--json", "watch", "k"]));
     let mut event = async |name: &str| -> Value {
-        let line = watch.prints_line().await;
+        let line = watch.next_stdout_line().await;
         let event: Value = serde_json::from_str(&line).unwrap();
         assert_eq!((&event["event"], &event["key"]), (&name.into(), &"k".into()), "{line}");
         event
@@ -74,22 +81,22 @@ async fn each_change_of_a_lock_is_told() {
     event("free").await;
     let script = "while ! test -e stop; do sleep 0.02; done";
     let mut command = redlatch(&servers, &["run", "--ttl", "9s", "k", "sh", "-c", script]);
-    let holder = Running::start(scene.of(&mut command));
+    let holder = Running::start(scene.apply_to(&mut command));
     let name = format!("-{}", holder.pid());
     assert!(event("taken").await["held_by"].as_str().unwrap().ends_with(&name));
     assert!(event("renewed").await["held_by"].as_str().unwrap().ends_with(&name));
     std::fs::write(scene.path("stop"), "").unwrap();
-    holder.end().await.is(0);
+    holder.finish().await.assert_code(0);
     // It may have been renewed once more.
-    let last = watch.prints_line().await;
-    let last = if last.contains("renewed") { watch.prints_line().await } else { last };
+    let last = watch.next_stdout_line().await;
+    let last = if last.contains("renewed") { watch.next_stdout_line().await } else { last };
     assert!(last.contains("released") && last.contains(&name), "{last}");
 
     servers.iter().for_each(|server| assert!(server.foreign_lock("k", "another", millis(2_500))));
-    assert!(watch.prints_line().await.contains("taken"));
+    assert!(watch.next_stdout_line().await.contains("taken"));
     // The servers were locked one after the other, and end so: seen by the last, the lock has gained a little.
-    let lost = watch.prints_line().await;
-    let lost = if lost.contains("renewed") { watch.prints_line().await } else { lost };
+    let lost = watch.next_stdout_line().await;
+    let lost = if lost.contains("renewed") { watch.next_stdout_line().await } else { lost };
     assert!(lost.contains("lost") && lost.contains("another"), "{lost}");
 }
 
@@ -111,16 +118,16 @@ async fn several_locks_are_watched_through_an_outage() {
     let servers = [Server::start()];
     assert!(servers[0].foreign_lock("a", "another", secs(600)));
     let mut watch = Running::start(&mut redlatch(&servers, &["watch", "a", "b"]));
-    let mut first = [watch.prints_line().await, watch.prints_line().await];
+    let mut first = [watch.next_stdout_line().await, watch.next_stdout_line().await];
     first.sort();
     assert!(first[0].starts_with("a is held by another for another "), "{first:?}");
     assert_eq!(first[1], "b is free");
     servers[0].kill();
-    assert!(watch.prints_line().await.contains("cannot be seen: "));
-    assert!(watch.prints_line().await.contains("cannot be seen: "));
+    assert!(watch.next_stdout_line().await.contains("cannot be seen: "));
+    assert!(watch.next_stdout_line().await.contains("cannot be seen: "));
     servers[0].restart();
-    let mut back = [watch.prints_line().await, watch.prints_line().await];
+    let mut back = [watch.next_stdout_line().await, watch.next_stdout_line().await];
     back.sort();
     assert_eq!(back, ["a is free", "b is free"], "the server has forgotten");
-    on(&servers, &["watch", "{k}:fence"]).await.is(64);
+    run_on(&servers, &["watch", "{k}:fence"]).await.assert_code(64);
 }

@@ -1,8 +1,8 @@
 //! Which servers, and that their passwords stay secret.
 
-use crate::process::{bare, on, redlatch, run};
+use crate::process::{bare_command, redlatch, run, run_on};
 use crate::support::Server;
-use crate::workdir::Scene;
+use crate::workdir::WorkDir;
 
 #[tokio::test]
 async fn servers_are_named_by_option_or_environment() {
@@ -10,24 +10,24 @@ async fn servers_are_named_by_option_or_environment() {
     let urls: Vec<_> = servers.iter().map(Server::url).collect();
     let all = urls.join(",");
     for args in [&["ping", "--nodes", &all][..], &["--nodes", &all, "ping"]] {
-        assert_eq!(on(&[], args).await.is(0).out.lines().count(), 3);
+        assert_eq!(run_on(&[], args).await.assert_code(0).out.lines().count(), 3);
     }
     let apart = ["ping", "--nodes", &urls[0], "--nodes", &urls[1]];
-    assert_eq!(on(&[], &apart).await.is(0).out.lines().count(), 2);
+    assert_eq!(run_on(&[], &apart).await.assert_code(0).out.lines().count(), 2);
     let mut command = redlatch(&[], &["ping"]);
     command.env("REDLATCH_NODES", format!(" {}, {},", urls[0], urls[1]));
-    assert_eq!(run(command).await.is(0).out.lines().count(), 2);
+    assert_eq!(run(command).await.assert_code(0).out.lines().count(), 2);
     let mut command = redlatch(&[], &["ping", "--nodes", &urls[0]]);
     command.env("REDLATCH_NODES", &all);
-    assert_eq!(run(command).await.is(0).out.lines().count(), 1, "the option goes before");
+    assert_eq!(run(command).await.assert_code(0).out.lines().count(), 1, "the option goes before");
 }
 
 #[tokio::test]
 async fn without_servers_it_says_what_to_set() {
     for nodes in [None, Some(""), Some(" ,")] {
-        let mut command = bare(&["run", "k", "--", "true"]);
+        let mut command = bare_command(&["run", "k", "--", "true"]);
         nodes.map(|nodes| command.env("REDLATCH_NODES", nodes));
-        run(command).await.is(64).says("REDLATCH_NODES").says("--nodes");
+        run(command).await.assert_code(64).assert_stderr("REDLATCH_NODES").assert_stderr("--nodes");
     }
 }
 
@@ -48,10 +48,10 @@ async fn passwords_are_never_shown() {
             &["run", "--frob"],
             &["break", "k"],
         ] {
-            let mut command = bare(args);
+            let mut command = bare_command(args);
             command.env("REDLATCH_NODES", nodes);
             let by_environment = run(command).await;
-            let by_option = run(bare(&[&["--nodes", nodes], args].concat())).await;
+            let by_option = run(bare_command(&[&["--nodes", nodes], args].concat())).await;
             for ended in [by_environment, by_option] {
                 assert!(!format!("{ended:?}").contains("hunter2"), "{ended:?}");
             }
@@ -67,7 +67,7 @@ async fn the_servers_are_handed_on_to_the_command_unless_they_are_hidden() {
     let of = async |nodes_by: &[&str], options: &[&str]| {
         let mut command = redlatch(&[], &[nodes_by, &["run"], options, &script].concat());
         command.env("REDLATCH_NODES", &url);
-        run(command).await.is(0).out.clone()
+        run(command).await.assert_code(0).out.clone()
     };
     for nodes_by in [&[][..], &["--nodes", &url]] {
         assert_eq!(of(nodes_by, &[]).await, format!("[{url}]\n"));
@@ -86,32 +86,39 @@ async fn the_servers_are_handed_on_to_the_command_unless_they_are_hidden() {
 #[tokio::test]
 async fn a_command_can_use_redlatch_itself_unless_the_servers_are_hidden() {
     let (servers, inner) = ([Server::start()], env!("CARGO_BIN_EXE_redlatch"));
-    on(&servers, &["run", "k", inner, "ping"]).await.is(0).prints(" ms");
-    on(&servers, &["lead", "k", inner, "run", "other", "echo", "ran"]).await.is(0).prints("ran");
-    let ended = on(&servers, &["run", "--hide-nodes", "k", inner, "ping"]).await;
-    ended.is(64).says("--hide-nodes");
+    run_on(&servers, &["run", "k", inner, "ping"]).await.assert_code(0).assert_stdout(" ms");
+    run_on(&servers, &["lead", "k", inner, "run", "other", "echo", "ran"])
+        .await
+        .assert_code(0)
+        .assert_stdout("ran");
+    let ended = run_on(&servers, &["run", "--hide-nodes", "k", inner, "ping"]).await;
+    ended.assert_code(64).assert_stderr("--hide-nodes");
 }
 
 #[tokio::test]
 async fn a_wrong_password_is_said_to_be_wrong() {
     let server = Server::start();
     let url = server.user("tool", "right", &["~*", "&*", "+@all"]).replace("right", "left");
-    let ended = on(&[], &["--nodes", &url, "run", "k", "--", "true"]).await;
-    ended.is(69).says("Password authentication failed");
+    let ended = run_on(&[], &["--nodes", &url, "run", "k", "--", "true"]).await;
+    ended.assert_code(69).assert_stderr("Password authentication failed");
 }
 
 #[tokio::test]
 async fn ping_tells_of_every_server_and_needs_a_majority() {
     let servers = Server::group(3);
     servers[2].kill();
-    let ended = on(&servers, &["ping"]).await;
-    ended.is(0).prints(&format!("{}  ", servers[0].name())).prints(" ms").prints("refused");
-    let pings = on(&servers, &["ping", "--json"]).await.json();
+    let ended = run_on(&servers, &["ping"]).await;
+    ended
+        .assert_code(0)
+        .assert_stdout(&format!("{}  ", servers[0].name()))
+        .assert_stdout(" ms")
+        .assert_stdout("refused");
+    let pings = run_on(&servers, &["ping", "--json"]).await.json();
     assert_eq!(pings[1]["node"], servers[1].name());
     assert!(pings[1]["round_trip_ms"].is_f64() && pings[1]["error"].is_null(), "{pings:?}");
     assert!(pings[2]["round_trip_ms"].is_null() && pings[2]["error"].is_string(), "{pings:?}");
     servers[1].kill();
-    on(&servers, &["ping"]).await.is(69).prints("refused");
+    run_on(&servers, &["ping"]).await.assert_code(69).assert_stdout("refused");
 }
 
 #[tokio::test]
@@ -119,7 +126,7 @@ async fn a_cause_is_told_once() {
     let servers = Server::group(3);
     servers[2].kill();
     for args in [&["ping"][..], &["inspect", "k"]] {
-        let out = on(&servers, args).await.out;
+        let out = run_on(&servers, args).await.out;
         let line = out.lines().find(|line| line.contains(&servers[2].name())).unwrap();
         assert_eq!(line.matches("refused").count(), 1, "{line}");
     }
@@ -136,11 +143,11 @@ async fn a_url_that_cannot_work_is_said_to_be_which_and_why() {
         ("redis-cluster://ann:hunter2@a,b/x", &["a:6379,b:6379", "database"]),
         ("redis-sentinel://ann:hunter2@a,b", &["redis-sentinel://host1:26379"]),
     ] {
-        let mut command = bare(&["ping"]);
+        let mut command = bare_command(&["ping"]);
         command.env("REDLATCH_NODES", nodes);
         let ended = run(command).await;
         for words in words {
-            ended.is(64).says(words);
+            ended.assert_code(64).assert_stderr(words);
         }
         assert!(!ended.err.contains("hunter2") && !ended.err.contains("57"), "{ended:?}");
     }
@@ -149,16 +156,19 @@ async fn a_url_that_cannot_work_is_said_to_be_which_and_why() {
 #[tokio::test]
 async fn servers_are_read_from_a_file() {
     let servers = Server::group(3);
-    let scene = Scene::new();
+    let scene = WorkDir::new();
     let [one, two, three] = [0, 1, 2].map(|at| servers[at].url());
     std::fs::write(scene.path("nodes"), format!("# ours\n{one}, {two}\n\n  {three}\n")).unwrap();
     let file = scene.path("nodes").display().to_string();
     let command = redlatch(&servers[..1], &["--nodes-file", &file, "ping"]);
-    assert_eq!(run(command).await.is(0).out.lines().count(), 3);
+    assert_eq!(run(command).await.assert_code(0).out.lines().count(), 3);
     let script = ["run", "--pass-nodes", "k", "--", "sh", "-c", "echo $REDLATCH_NODES"];
-    let ended = run(bare(&[&["--nodes-file", &file], &script[..]].concat())).await;
-    ended.is(0).prints(&format!("{one},{two},{three}\n"));
-    run(bare(&["--nodes-file", "/there/is/none", "ping"])).await.is(64).says("--nodes-file");
+    let ended = run(bare_command(&[&["--nodes-file", &file], &script[..]].concat())).await;
+    ended.assert_code(0).assert_stdout(&format!("{one},{two},{three}\n"));
+    run(bare_command(&["--nodes-file", "/there/is/none", "ping"]))
+        .await
+        .assert_code(64)
+        .assert_stderr("--nodes-file");
 }
 
 /// The system keeps nothing of a child's end then.
@@ -166,32 +176,32 @@ async fn servers_are_read_from_a_file() {
 async fn a_password_command_works_where_the_end_of_children_is_ignored() {
     let servers = [Server::start()];
     let url = servers[0].user("ann", "right", &["~*", "&*", "+@all"]).replace("right", "");
-    let inner = bare(&["--password-command", "echo right", "--nodes", &url, "ping"]);
+    let inner = bare_command(&["--password-command", "echo right", "--nodes", &url, "ping"]);
     let mut command = tokio::process::Command::new("env");
     command.arg("--ignore-signal=CHLD").arg(inner.as_std().get_program());
     command.args(inner.as_std().get_args());
-    run(command).await.is(0);
+    run(command).await.assert_code(0);
 }
 
 #[tokio::test]
 async fn the_password_is_what_a_command_prints() {
     let server = Server::start();
     server.user("tool", "right", &["~*", "&*", "+@all"]);
-    let scene = Scene::new();
+    let scene = WorkDir::new();
     std::fs::write(scene.path("password"), "right\n").unwrap();
     let url = format!("redis://tool:@{}", server.name());
     let with = async |how: &str, code: i32| {
         let args = ["--node-timeout", "10s", "--nodes", &url, "run", "k", "--", "echo", "ran"];
-        let mut command = bare(&args);
+        let mut command = bare_command(&args);
         command.env("REDLATCH_PASSWORD_COMMAND", how).env("REDLATCH_OUTAGE_PATIENCE", "0s");
-        scene.of(&mut command);
+        scene.apply_to(&mut command);
         let ended = run(command).await;
-        ended.is(code);
+        ended.assert_code(code);
         ended
     };
-    with("cat password", 0).await.prints("ran\n");
-    with("echo left", 69).await.says("Password authentication failed");
-    with("echo oh >&2; exit 3", 69).await.says("exit status: 3").says("oh");
+    with("cat password", 0).await.assert_stdout("ran\n");
+    with("echo left", 69).await.assert_stderr("Password authentication failed");
+    with("echo oh >&2; exit 3", 69).await.assert_stderr("exit status: 3").assert_stderr("oh");
 }
 
 #[tokio::test]
@@ -201,34 +211,34 @@ async fn a_prefix_goes_before_every_key() {
     let mut command =
         redlatch(&servers, &["--key-prefix", "app:", "run", "k", "--", "sh", "-c", script]);
     command.env("URL", servers[0].url());
-    run(command).await.is(0).prints("app:k\n").prints("\nk\n");
+    run(command).await.assert_code(0).assert_stdout("app:k\n").assert_stdout("\nk\n");
 }
 
 #[tokio::test]
 async fn what_processes_must_agree_on_can_be_set_by_variable() {
-    let help = run(bare(&["--help"])).await;
+    let help = run(bare_command(&["--help"])).await;
     for variable in ["NODES", "KEY_PREFIX", "RESTART_QUARANTINE", "NODE_TIMEOUT"] {
-        help.is(0).prints(&format!("REDLATCH_{variable}"));
+        help.assert_code(0).assert_stdout(&format!("REDLATCH_{variable}"));
         assert!(include_str!("../../docs/cli.md").contains(&format!("| `REDLATCH_{variable}` |")));
     }
-    let mut command = bare(&["ping"]);
+    let mut command = bare_command(&["ping"]);
     command.env("REDLATCH_NODES", "redis://a").env("REDLATCH_NODE_TIMEOUT", "0s");
-    run(command).await.is(64).says("node timeout");
+    run(command).await.assert_code(64).assert_stderr("node timeout");
 }
 
 #[tokio::test]
 async fn a_server_that_has_just_restarted_can_be_kept_from_voting() {
     let servers = [Server::start()];
     let args = ["--restart-quarantine", "1h", "run", "k", "--", "echo", "ran"];
-    let ended = on(&servers, &args).await;
-    ended.is(69).says(&servers[0].name());
+    let ended = run_on(&servers, &args).await;
+    ended.assert_code(69).assert_stderr(&servers[0].name());
     assert_eq!(ended.out, "");
     let mut command = redlatch(&servers, &["run", "k", "--", "true"]);
     command.env("REDLATCH_RESTART_QUARANTINE", "1h");
-    run(command).await.is(69).says(&servers[0].name());
+    run(command).await.assert_code(69).assert_stderr(&servers[0].name());
     // A TTL that is longer than the quarantine would defeat it.
     let args = ["--restart-quarantine", "1s", "run", "--ttl", "2s", "k", "--", "true"];
-    on(&servers, &args).await.is(64).says("TTL");
+    run_on(&servers, &args).await.assert_code(64).assert_stderr("TTL");
 }
 
 #[tokio::test]
@@ -237,7 +247,7 @@ async fn two_names_of_one_server_are_refused_before_the_command_runs() {
     let alias = format!("localhost:{}", server.port());
     let nodes = format!("{},redis://{alias}", server.url());
     let args = ["--node-timeout", "10s", "--nodes", &nodes, "run", "k", "--", "echo", "ran"];
-    let ended = run(bare(&args)).await;
-    ended.is(64).says(&server.name()).says(&alias);
+    let ended = run(bare_command(&args)).await;
+    ended.assert_code(64).assert_stderr(&server.name()).assert_stderr(&alias);
     assert_eq!(ended.out, "");
 }

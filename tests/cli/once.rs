@@ -5,35 +5,38 @@ use std::time::Duration;
 use futures_util::{StreamExt, stream};
 use rustix::process::Signal;
 
-use crate::process::{Running, on, redlatch, redlatch_within};
+use crate::process::{Running, redlatch, redlatch_with_timeout, run_on};
 use crate::support::{Server, eventually, millis, secs, within};
-use crate::workdir::Scene;
+use crate::workdir::WorkDir;
 
 #[tokio::test]
 async fn a_command_that_has_succeeded_does_not_run_again() {
     let servers = Server::group(3);
     let args = ["run", "--once", "24h", "k", "--", "echo", "ran"];
-    on(&servers, &args).await.is(0).prints("ran\n");
-    let again = on(&servers, &args).await;
-    again.is(0).says("k is already done; it can run again in 23h");
+    run_on(&servers, &args).await.assert_code(0).assert_stdout("ran\n");
+    let again = run_on(&servers, &args).await;
+    again.assert_code(0).assert_stderr("k is already done; it can run again in 23h");
     assert_eq!(again.out, "");
-    on(&servers, &["inspect", "k"])
+    run_on(&servers, &["inspect", "k"])
         .await
-        .is(0)
-        .prints("k is done: ")
-        .prints("can run again in 23h");
-    on(&servers, &["break", "--yes", "k"]).await.is(0).prints("(done)");
-    on(&servers, &args).await.is(0).prints("ran\n");
+        .assert_code(0)
+        .assert_stdout("k is done: ")
+        .assert_stdout("can run again in 23h");
+    run_on(&servers, &["break", "--yes", "k"]).await.assert_code(0).assert_stdout("(done)");
+    run_on(&servers, &args).await.assert_code(0).assert_stdout("ran\n");
 }
 
 #[tokio::test]
 async fn that_it_is_done_is_told_in_json_and_not_to_the_quiet() {
     let servers = [Server::start()];
-    on(&servers, &["run", "--once", "1h", "k", "--", "true"]).await.is(0);
-    on(&servers, &["run", "-q", "--once", "1h", "k", "--", "true"]).await.is(0).is_silent();
+    run_on(&servers, &["run", "--once", "1h", "k", "--", "true"]).await.assert_code(0);
+    run_on(&servers, &["run", "-q", "--once", "1h", "k", "--", "true"])
+        .await
+        .assert_code(0)
+        .assert_silent();
     let args = ["--json", "run", "--once", "1h", "k", "--", "true"];
     let mut told = Running::start(&mut redlatch(&servers, &args));
-    let done = told.tells("done").await;
+    let done = told.wait_for_event("done").await;
     assert!(done["forgotten_in_ms"].as_u64().is_some_and(|left| left > 3_000_000), "{done}");
 }
 
@@ -41,36 +44,47 @@ async fn that_it_is_done_is_told_in_json_and_not_to_the_quiet() {
 async fn a_command_that_fails_may_run_again() {
     let servers = Server::group(3);
     let args = ["run", "--once", "24h", "k", "--", "sh", "-c", "exit 3"];
-    on(&servers, &args).await.is(3);
-    on(&servers, &args).await.is(3);
-    on(&servers, &["run", "--once", "24h", "k", "--", "/nowhere/to/be/found"]).await.is(127);
-    on(&servers, &["run", "--once", "24h", "k", "--", "true"]).await.is(0).is_silent();
+    run_on(&servers, &args).await.assert_code(3);
+    run_on(&servers, &args).await.assert_code(3);
+    run_on(&servers, &["run", "--once", "24h", "k", "--", "/nowhere/to/be/found"])
+        .await
+        .assert_code(127);
+    run_on(&servers, &["run", "--once", "24h", "k", "--", "true"])
+        .await
+        .assert_code(0)
+        .assert_silent();
 }
 
 #[tokio::test]
 async fn a_command_that_runs_elsewhere_is_waited_for_on_demand() {
-    let (servers, scene) = (Server::group(3), Scene::new());
+    let (servers, scene) = (Server::group(3), WorkDir::new());
     let script = "echo up > up; while ! test -e stop; do sleep 0.02; done";
     let mut command = redlatch(&servers, &["run", "--once", "24h", "k", "--", "sh", "-c", script]);
-    let running = Running::start(scene.of(&mut command));
-    scene.comes_to_have("up").await;
-    on(&servers, &["run", "--once", "24h", "k", "--", "true"]).await.is(75).says("k, held by ");
+    let running = Running::start(scene.apply_to(&mut command));
+    scene.wait_for_file("up").await;
+    run_on(&servers, &["run", "--once", "24h", "k", "--", "true"])
+        .await
+        .assert_code(75)
+        .assert_stderr("k, held by ");
     let args = ["run", "--once", "24h", "--wait", "10m", "k", "--", "echo", "ran"];
     let mut waiting = Running::start(&mut redlatch(&servers, &args));
-    waiting.says("waiting for k").await;
+    waiting.wait_for_stderr("waiting for k").await;
     std::fs::write(scene.path("stop"), "").unwrap();
-    running.end().await.is(0);
-    let waited = waiting.end().await;
-    waited.is(0).says("k is already done");
+    running.finish().await.assert_code(0);
+    let waited = waiting.finish().await;
+    waited.assert_code(0).assert_stderr("k is already done");
     assert_eq!(waited.out, "", "it has not run");
 }
 
 #[tokio::test]
 async fn what_cannot_be_remembered_for_so_long_is_refused() {
     let servers = [Server::start()];
-    on(&servers, &["run", "--once", "31days", "k", "--", "true"]).await.is(64).says("`keep`");
+    run_on(&servers, &["run", "--once", "31days", "k", "--", "true"])
+        .await
+        .assert_code(64)
+        .assert_stderr("`keep`");
     let both = ["run", "--once", "1h", "--min-hold", "1m", "k", "--", "true"];
-    on(&servers, &both).await.is(64);
+    run_on(&servers, &both).await.assert_code(64);
 }
 
 /// Five processes start the same job at the same moment; two are killed in its middle, and one run of it fails.
@@ -79,7 +93,7 @@ async fn of_five_processes_two_of_which_die_and_one_fails_one_succeeds() {
     let servers = Server::group(3);
     // Some at a time, since each waits for two TTLs.
     let rounds = stream::iter(0..rounds()).for_each_concurrent(4, async |round| {
-        let (scene, key) = (Scene::new(), format!("job{round}"));
+        let (scene, key) = (WorkDir::new(), format!("job{round}"));
         within(a_round(&servers, &scene, &key)).await;
         let successes = scene.read("succeeded").lines().count();
         assert_eq!(successes, 1, "round {round}");
@@ -87,7 +101,7 @@ async fn of_five_processes_two_of_which_die_and_one_fails_one_succeeds() {
     rounds.await;
 }
 
-async fn a_round(servers: &[Server], scene: &Scene, key: &str) {
+async fn a_round(servers: &[Server], scene: &WorkDir, key: &str) {
     // The first two to run it kill the process that holds the lock, the third fails, the next succeeds.
     let script = "n=$(ls -d turn* 2>/dev/null | wc -l); mkdir turn$n || exit 9
                   case $n in 0|1) kill -KILL $PPID; exit 8;; 2) exit 7;; *) echo $n >> succeeded;; esac";
@@ -96,7 +110,7 @@ async fn a_round(servers: &[Server], scene: &Scene, key: &str) {
     let mut processes: Vec<_> = (0..5)
         .map(|_| {
             let mut command = redlatch(servers, &args);
-            let piped = scene.of(&mut command).stdout(std::process::Stdio::null());
+            let piped = scene.apply_to(&mut command).stdout(std::process::Stdio::null());
             piped.stderr(std::process::Stdio::null()).spawn().expect("it starts")
         })
         .collect();
@@ -119,25 +133,28 @@ fn rounds() -> usize {
 
 #[tokio::test]
 async fn a_signal_to_a_command_that_is_to_run_once_is_a_failure() {
-    let (servers, scene) = ([Server::start()], Scene::new());
+    let (servers, scene) = ([Server::start()], WorkDir::new());
     let args = ["run", "--once", "24h", "k", "--", "sh", "-c", "echo up > up; exec sleep 600"];
     let mut command = redlatch(&servers, &args);
-    let running = Running::start(scene.of(&mut command));
-    scene.comes_to_have("up").await;
+    let running = Running::start(scene.apply_to(&mut command));
+    scene.wait_for_file("up").await;
     running.signal(Signal::TERM);
-    running.end().await.is(143);
-    on(&servers, &["run", "--once", "24h", "k", "--", "echo", "ran"]).await.is(0).prints("ran\n");
+    running.finish().await.assert_code(143);
+    run_on(&servers, &["run", "--once", "24h", "k", "--", "echo", "ran"])
+        .await
+        .assert_code(0)
+        .assert_stdout("ran\n");
 }
 
 /// A command that succeeds so long after the beginning of an outage.
-async fn succeeds_in_an_outage(server: &Server, ttl: &str, after: Duration) -> (Running, Scene) {
+async fn succeeds_in_an_outage(server: &Server, ttl: &str, after: Duration) -> (Running, WorkDir) {
     let url = server.user("tool", "pw", &["~*", "&*", "+@all"]);
-    let scene = Scene::new();
+    let scene = WorkDir::new();
     let script = "echo up > up; while ! test -e stop; do sleep 0.02; done";
     let args = ["--nodes", &url, "run", "--ttl", ttl, "--once", "24h", "k", "sh", "-c", script];
-    let mut command = redlatch_within("500ms", &[], &args);
-    let running = Running::start(scene.of(&mut command));
-    scene.comes_to_have("up").await;
+    let mut command = redlatch_with_timeout("500ms", &[], &args);
+    let running = Running::start(scene.apply_to(&mut command));
+    scene.wait_for_file("up").await;
     server.command(&["ACL", "SETUSER", "tool", "-eval", "-evalsha"]);
     tokio::time::sleep(after).await;
     std::fs::write(scene.path("stop"), "").unwrap();
@@ -153,8 +170,8 @@ async fn a_command_that_succeeds_in_an_outage_is_done_after_it() {
     let (running, _scene) = succeeds_in_an_outage(&server, "10m", secs(0)).await;
     tokio::time::sleep(LONG).await;
     server.command(&["ACL", "SETUSER", "tool", "+eval", "+evalsha"]);
-    running.end().await.is(0).is_silent();
-    on(&[server], &["inspect", "k"]).await.is(0).prints("(done)");
+    running.finish().await.assert_code(0).assert_silent();
+    run_on(&[server], &["inspect", "k"]).await.assert_code(0).assert_stdout("(done)");
 }
 
 #[tokio::test]
@@ -163,7 +180,11 @@ async fn a_signal_ends_the_wait_until_it_is_remembered() {
     let (running, _scene) = succeeds_in_an_outage(&server, "10m", secs(0)).await;
     tokio::time::sleep(LONG).await;
     running.signal(Signal::TERM);
-    running.end().await.is(0).says("the command may run again: signal 15 ended the wait");
+    running
+        .finish()
+        .await
+        .assert_code(0)
+        .assert_stderr("the command may run again: signal 15 ended the wait");
 }
 
 #[tokio::test]
@@ -173,23 +194,27 @@ async fn a_command_that_has_succeeded_is_not_told_that_it_lost_its_lock() {
     let (running, _scene) = succeeds_in_an_outage(&server, "9s", millis(2_500)).await;
     eventually("the key ends before the outage", async || server.get("k").is_none()).await;
     server.command(&["ACL", "SETUSER", "tool", "+eval", "+evalsha"]);
-    running.end().await.is(0).says("the command may run again");
+    running.finish().await.assert_code(0).assert_stderr("the command may run again");
 }
 
 #[tokio::test]
 async fn exit_0_after_term_or_int_is_not_marked_as_done() {
     for (signal, is_done) in [(Signal::TERM, false), (Signal::INT, false), (Signal::USR1, true)] {
-        let (servers, scene) = ([Server::start()], Scene::new());
+        let (servers, scene) = ([Server::start()], WorkDir::new());
         let script =
             "trap 'exit 0' TERM INT USR1; echo up > up; while test -e up; do sleep 0.02; done";
         let mut command =
             redlatch(&servers, &["-q", "run", "--once", "1h", "k", "sh", "-c", script]);
-        let running = Running::start(scene.of(&mut command));
-        scene.comes_to_have("up").await;
+        let running = Running::start(scene.apply_to(&mut command));
+        scene.wait_for_file("up").await;
         running.signal(signal);
-        let first = running.end().await;
-        let second = on(&servers, &["run", "--once", "1h", "k", "echo", "ran"]).await;
-        assert_eq!(second.is(0).out.is_empty(), is_done, "{signal:?}");
-        assert_eq!(first.is(0).err.contains("k is not marked as done"), !is_done, "{first:?}");
+        let first = running.finish().await;
+        let second = run_on(&servers, &["run", "--once", "1h", "k", "echo", "ran"]).await;
+        assert_eq!(second.assert_code(0).out.is_empty(), is_done, "{signal:?}");
+        assert_eq!(
+            first.assert_code(0).err.contains("k is not marked as done"),
+            !is_done,
+            "{first:?}"
+        );
     }
 }

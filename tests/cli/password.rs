@@ -6,9 +6,9 @@ use futures_util::future::join_all;
 use rustix::process::Signal;
 use tokio::process::Command;
 
-use crate::process::{Running, bare, run};
+use crate::process::{Running, bare_command, run};
 use crate::support::{Server, secs};
-use crate::workdir::Scene;
+use crate::workdir::WorkDir;
 
 /// A server whose user has the password `right`, and its URL without it.
 fn locked() -> (Server, String) {
@@ -19,7 +19,7 @@ fn locked() -> (Server, String) {
 }
 
 fn asking(how: &str, url: &str, args: &[&str]) -> Command {
-    let mut command = bare(&[&["--nodes", url], args].concat());
+    let mut command = bare_command(&[&["--nodes", url], args].concat());
     command.env("REDLATCH_PASSWORD_COMMAND", how);
     command
 }
@@ -45,11 +45,11 @@ async fn a_password_command_runs_once_for_all_servers() {
         server.user("tool", "right", &["~*", "&*", "+@all"]);
         format!("redis://tool:@{}", server.name())
     });
-    let (urls, scene) = (urls.collect::<Vec<_>>().join(","), Scene::new());
+    let (urls, scene) = (urls.collect::<Vec<_>>().join(","), WorkDir::new());
     let args = ["--node-timeout", "10s", "ping"];
     let mut command = asking("echo asked >> asked; echo right", &urls, &args);
-    scene.of(&mut command);
-    assert_eq!(run(command).await.is(0).out.lines().count(), 3);
+    scene.apply_to(&mut command);
+    assert_eq!(run(command).await.assert_code(0).out.lines().count(), 3);
     assert_eq!(scene.read("asked"), "asked\n");
 }
 
@@ -57,21 +57,21 @@ async fn a_password_command_runs_once_for_all_servers() {
 async fn a_password_is_read_however_it_was_saved() {
     let (_server, url) = locked();
     for how in [r"printf '\357\273\277right\r\n'", r#"echo '"right"'"#, "echo; echo ' right '"] {
-        run(asking(how, &url, &["--node-timeout", "10s", "ping"])).await.is(0);
+        run(asking(how, &url, &["--node-timeout", "10s", "ping"])).await.assert_code(0);
     }
 }
 
 #[tokio::test]
 async fn a_password_command_that_hangs_is_ended_with_all_that_it_started() {
-    let ((_server, url), scene) = (locked(), Scene::new());
+    let ((_server, url), scene) = (locked(), WorkDir::new());
     let how = "echo hunter2; sleep 600 & echo $! > sleeper; wait";
     let args = ["--password-timeout", "300ms", "--outage-patience", "0s", "run", "k", "true"];
     let mut command = asking(how, &url, &args);
-    scene.of(&mut command);
+    scene.apply_to(&mut command);
     let ended = run(command).await;
-    ended.is(69).says("password command `echo` took longer than 300 ms");
+    ended.assert_code(69).assert_stderr("password command `echo` took longer than 300 ms");
     assert!(!ended.err.contains("hunter2"), "{ended:?}");
-    scene.loses("sleeper").await;
+    scene.wait_for_exit("sleeper").await;
 }
 
 #[tokio::test]
@@ -82,21 +82,21 @@ async fn a_password_command_that_prints_without_end_is_ended() {
         [("yes", "`yes` printed more than 64 kB"), ("true", "`true` printed nothing")]
     {
         let ended = run(asking(how, &url, &["--node-timeout", "10s", "ping"])).await;
-        ended.is(69).prints(words);
+        ended.assert_code(69).assert_stdout(words);
     }
     assert!(began.elapsed() < secs(20), "neither took as long as it may");
 }
 
 #[tokio::test]
 async fn a_signal_ends_the_wait_for_a_password_and_its_command() {
-    let ((_server, url), scene) = (locked(), Scene::new());
+    let ((_server, url), scene) = (locked(), WorkDir::new());
     for args in [&["ping"][..], &["run", "k", "true"]] {
         let how = "echo $$ > asking; sleep 600";
-        let running = Running::start(scene.of(&mut asking(how, &url, args)));
-        scene.comes_to_have("asking").await;
+        let running = Running::start(scene.apply_to(&mut asking(how, &url, args)));
+        scene.wait_for_file("asking").await;
         running.signal(Signal::TERM);
-        running.end().await.is(143);
-        scene.loses("asking").await;
+        running.finish().await.assert_code(143);
+        scene.wait_for_exit("asking").await;
         std::fs::remove_file(scene.path("asking")).unwrap();
     }
 }
@@ -106,7 +106,7 @@ async fn a_signal_ends_a_command_that_has_its_password() {
     let (_server, url) = locked();
     let args = ["--node-timeout", "10s", "watch", "k"];
     let mut running = Running::start(&mut asking("echo right", &url, &args));
-    assert!(running.prints_line().await.contains("free"));
+    assert!(running.next_stdout_line().await.contains("free"));
     running.signal(Signal::INT);
-    running.end().await.is(130);
+    running.finish().await.assert_code(130);
 }

@@ -4,65 +4,75 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use crate::process::{Running, on, redlatch, redlatch_within};
+use crate::process::{Running, redlatch, redlatch_with_timeout, run_on};
 use crate::support::{Proxy, Server, eventually, secs, within};
-use crate::workdir::Scene;
+use crate::workdir::WorkDir;
 
 const UNTIL_STOPPED: &str = "echo up > up; while ! test -e stop; do sleep 0.02; done";
 
 /// Runs a command under a lock until there is a file `stop`.
-async fn holder(servers: &[Server], scene: &Scene, options: &[&str], key: &str) -> Running {
+async fn holder(servers: &[Server], scene: &WorkDir, options: &[&str], key: &str) -> Running {
     let args = [&["run"], options, &[key, "sh", "-c", UNTIL_STOPPED]].concat();
-    let holder = Running::start(scene.of(&mut redlatch(servers, &args)));
-    scene.comes_to_have("up").await;
+    let holder = Running::start(scene.apply_to(&mut redlatch(servers, &args)));
+    scene.wait_for_file("up").await;
     holder
 }
 
 #[tokio::test]
 async fn a_plain_run_of_what_is_done_ends_at_once_and_says_how_to_run_it() {
     let servers = Server::group(3);
-    on(&servers, &["run", "--once", "12h", "--holder", "db1", "a job", "true"]).await.is(0);
+    run_on(&servers, &["run", "--once", "12h", "--holder", "db1", "a job", "true"])
+        .await
+        .assert_code(0);
     let again = "a job has succeeded on db1, begun at ";
     for options in [&[][..], &["-n"], &["--wait", "1h"]] {
         let args = [&["run"], options, &["a job", "echo", "ran"]].concat();
-        let ended = within(on(&servers, &args)).await;
-        ended.is(75).says(again).says("; to run it again: redlatch break 'a job'");
+        let ended = within(run_on(&servers, &args)).await;
+        ended
+            .assert_code(75)
+            .assert_stderr(again)
+            .assert_stderr("; to run it again: redlatch break 'a job'");
         assert_eq!(ended.out, "");
     }
-    within(on(&servers, &["run", "-E", "3", "a job", "true"])).await.is(3);
+    within(run_on(&servers, &["run", "-E", "3", "a job", "true"])).await.assert_code(3);
     let mut told = Running::start(&mut redlatch(&servers, &["--json", "run", "a job", "true"]));
-    let event = told.tells("not-acquired").await;
+    let event = told.wait_for_event("not-acquired").await;
     assert_eq!(event["done"], true);
     assert!(event["message"].as_str().unwrap().starts_with(again), "{event}");
-    on(&servers, &["run", "--once", "12h", "a job", "echo", "ran"]).await.is(0);
-    on(&servers, &["break", "--yes", "a job"]).await.is(0);
-    on(&servers, &["run", "a job", "echo", "ran"]).await.is(0).prints("ran\n");
+    run_on(&servers, &["run", "--once", "12h", "a job", "echo", "ran"]).await.assert_code(0);
+    run_on(&servers, &["break", "--yes", "a job"]).await.assert_code(0);
+    run_on(&servers, &["run", "a job", "echo", "ran"]).await.assert_code(0).assert_stdout("ran\n");
 }
 
 #[tokio::test]
 async fn it_is_told_since_when_a_lock_is_held_and_that_it_is_renewed() {
-    let (servers, scene) = (Server::group(3), Scene::new());
+    let (servers, scene) = (Server::group(3), WorkDir::new());
     let holder = holder(&servers, &scene, &["--holder", "db1"], "k").await;
     for args in [&["inspect", "k"][..], &["list"]] {
-        let told = on(&servers, args).await.is(0).out.clone();
+        let told = run_on(&servers, args).await.assert_code(0).out.clone();
         let (_, since) = told.split_once("held by db1 since ").unwrap();
         let (time, rest) = since.split_once(", ").unwrap();
         assert!(time.len() == 5 && time.as_bytes()[2] == b':', "{told}");
         assert!(rest.starts_with("renewed"), "{told}");
     }
-    on(&servers, &["run", "-n", "k", "true"]).await.is(75).says("k, held by db1 since ");
+    run_on(&servers, &["run", "-n", "k", "true"])
+        .await
+        .assert_code(75)
+        .assert_stderr("k, held by db1 since ");
     let mut waiter = Running::start(&mut redlatch(&servers, &["run", "k", "true"]));
-    assert!(waiter.says("waiting for k, held by db1 since ").await.ends_with(", renewed"));
+    assert!(
+        waiter.wait_for_stderr("waiting for k, held by db1 since ").await.ends_with(", renewed")
+    );
     drop(waiter);
 
     let json = |text: &str| -> Value { serde_json::from_str(text).unwrap() };
     let mut waiter = Running::start(&mut redlatch(&servers, &["--json", "run", "k", "true"]));
     let mut watch = Running::start(&mut redlatch(&servers, &["--json", "watch", "k"]));
     let told = [
-        waiter.tells("waiting").await,
-        json(&watch.prints_line().await),
-        on(&servers, &["--json", "inspect", "k"]).await.json().remove(0),
-        on(&servers, &["--json", "list"]).await.json().remove(0),
+        waiter.wait_for_event("waiting").await,
+        json(&watch.next_stdout_line().await),
+        run_on(&servers, &["--json", "inspect", "k"]).await.json().remove(0),
+        run_on(&servers, &["--json", "list"]).await.json().remove(0),
     ];
     for one in &told {
         let since = one["held_since"].as_str().unwrap();
@@ -70,18 +80,18 @@ async fn it_is_told_since_when_a_lock_is_held_and_that_it_is_renewed() {
         assert_eq!((&one["held_since"], &one["done"]), (&told[0]["held_since"], &false.into()));
     }
     std::fs::write(scene.path("stop"), "").unwrap();
-    holder.end().await.is(0);
-    waiter.end().await.is(0);
+    holder.finish().await.assert_code(0);
+    waiter.finish().await.assert_code(0);
 }
 
 #[tokio::test]
 async fn a_lock_whose_holder_has_died_is_said_to_run_out() {
-    let (servers, scene) = ([Server::start()], Scene::new());
+    let (servers, scene) = ([Server::start()], WorkDir::new());
     let holder = holder(&servers, &scene, &["--ttl", "20s"], "k").await;
-    on(&servers, &["inspect", "k"]).await.is(0).prints(", renewed");
+    run_on(&servers, &["inspect", "k"]).await.assert_code(0).assert_stdout(", renewed");
     holder.signal(rustix::process::Signal::KILL);
     eventually("it is late", async || {
-        on(&servers, &["inspect", "k"]).await.out.contains(", not renewed in time: it ends in ")
+        run_on(&servers, &["inspect", "k"]).await.out.contains(", not renewed in time: it ends in ")
     })
     .await;
 }
@@ -92,12 +102,12 @@ async fn who_waits_for_servers_is_told_once_and_when_they_are_back() {
     servers[0].kill();
     for task in [&["--wait", "10m"][..], &["--once", "12h", "--wait", "4h"]] {
         let args = [&["run"], task, &["k", "echo", "ran"]].concat();
-        let mut waiting = Running::start(&mut redlatch_within("500ms", &servers, &args));
-        waiting.says("still waiting for k: ").await;
+        let mut waiting = Running::start(&mut redlatch_with_timeout("500ms", &servers, &args));
+        waiting.wait_for_stderr("still waiting for k: ").await;
         tokio::time::sleep(secs(1)).await;
         servers[0].restart();
-        let ended = waiting.end().await;
-        ended.is(0).says("acquired k").prints("ran\n");
+        let ended = waiting.finish().await;
+        ended.assert_code(0).assert_stderr("acquired k").assert_stdout("ran\n");
         assert_eq!(ended.err.matches("still waiting").count(), 1, "{ended:?}");
         servers[0].kill();
     }
@@ -108,15 +118,15 @@ async fn the_end_of_an_outage_is_told_to_who_goes_on_waiting() {
     let servers = [Server::start()];
     assert!(servers[0].foreign_lock("k", "another", secs(600)));
     let args = ["--json", "run", "--wait", "10m", "k", "echo", "ran"];
-    let mut waiting = Running::start(&mut redlatch_within("500ms", &servers, &args));
-    waiting.tells("waiting").await;
+    let mut waiting = Running::start(&mut redlatch_with_timeout("500ms", &servers, &args));
+    waiting.wait_for_event("waiting").await;
     servers[0].pause();
-    let outage = waiting.tells("unreachable").await;
+    let outage = waiting.wait_for_event("unreachable").await;
     assert!(outage["message"].as_str().unwrap().contains("no answer within"), "{outage}");
     servers[0].resume();
-    assert_eq!(waiting.tells("reachable").await["key"], "k");
+    assert_eq!(waiting.wait_for_event("reachable").await["key"], "k");
     servers[0].del("k");
-    waiting.end().await.is(0).prints("ran\n");
+    waiting.finish().await.assert_code(0).assert_stdout("ran\n");
 }
 
 /// One server has counted further than the others, so that a majority must be raised to its counter after it was won.
@@ -129,37 +139,39 @@ async fn who_is_slow_to_acquire_a_lock_does_not_wait_for_itself() {
     let urls: Vec<_> = proxies.iter().map(Proxy::url).collect();
     let args = ["--nodes", &urls.join(","), "run", "k", "echo", "ran"];
     let start = Instant::now();
-    let ended = on(&[], &args).await;
+    let ended = run_on(&[], &args).await;
     assert!(start.elapsed() > secs(1), "it was slow");
-    ended.is(0).prints("ran\n");
+    ended.assert_code(0).assert_stdout("ran\n");
     assert_eq!(ended.err, "");
 }
 
 #[tokio::test]
 async fn the_permits_of_a_semaphore_are_shown_under_its_name() {
-    let (servers, scenes) = (Server::group(3), [Scene::new(), Scene::new()]);
+    let (servers, scenes) = (Server::group(3), [WorkDir::new(), WorkDir::new()]);
     let mut holders = Vec::new();
     for scene in &scenes {
         holders.push(holder(&servers, scene, &["--permits", "2", "--holder", "db1"], "api").await);
     }
-    let told = on(&servers, &["inspect", "api"]).await;
-    told.is(1).prints("api is a semaphore, of which 2 permits are taken");
-    told.prints("\n  api#0  held by db1 since ").prints("\n  api#1  held by db1 since ");
-    let lock = on(&servers, &["--json", "inspect", "api"]).await.is(1).json().remove(0);
+    let told = run_on(&servers, &["inspect", "api"]).await;
+    told.assert_code(1).assert_stdout("api is a semaphore, of which 2 permits are taken");
+    told.assert_stdout("\n  api#0  held by db1 since ")
+        .assert_stdout("\n  api#1  held by db1 since ");
+    let lock =
+        run_on(&servers, &["--json", "inspect", "api"]).await.assert_code(1).json().remove(0);
     assert_eq!((&lock["held"], &lock["permits"][1]["key"]), (&false.into(), &"api#1".into()));
 
     let mut watch = Running::start(&mut redlatch(&servers, &["watch", "api"]));
     let mut first = [(); 3].map(|()| String::new());
     for line in &mut first {
-        *line = watch.prints_line().await;
+        *line = watch.next_stdout_line().await;
     }
     first.sort();
     assert!(first[0].starts_with("api is free"), "{first:?}");
     assert!(first[1].starts_with("api#0 is held by db1 since "), "{first:?}");
     scenes.iter().for_each(|scene| std::fs::write(scene.path("stop"), "").unwrap());
-    assert!(watch.prints_line().await.contains("was released by db1"));
+    assert!(watch.next_stdout_line().await.contains("was released by db1"));
     for holder in holders {
-        holder.end().await.is(0);
+        holder.finish().await.assert_code(0);
     }
 }
 
@@ -167,22 +179,22 @@ async fn the_permits_of_a_semaphore_are_shown_under_its_name() {
 async fn one_permit_among_many_is_found() {
     let servers = [Server::start()];
     assert!(servers[0].foreign_lock("api#700", "another", secs(600)));
-    let told = on(&servers, &["inspect", "api"]).await;
-    told.is(1).prints("of which 1 permit is taken\n  api#700  held by another ");
+    let told = run_on(&servers, &["inspect", "api"]).await;
+    told.assert_code(1).assert_stdout("of which 1 permit is taken\n  api#700  held by another ");
 }
 
 #[tokio::test]
 async fn the_list_tells_how_many_wait() {
-    let (servers, scene) = (Server::group(3), Scene::new());
+    let (servers, scene) = (Server::group(3), WorkDir::new());
     let holder = holder(&servers, &scene, &[], "k").await;
-    let waiting = async || on(&servers, &["--json", "list"]).await.json()[0]["waiting"].clone();
+    let waiting = async || run_on(&servers, &["--json", "list"]).await.json()[0]["waiting"].clone();
     assert_eq!(waiting().await, 0);
     let waiters = [(); 2].map(|()| Running::start(&mut redlatch(&servers, &["run", "k", "true"])));
     eventually("both are counted", async || waiting().await == 2).await;
-    on(&servers, &["list"]).await.is(0).prints("; 2 processes wait or watch");
+    run_on(&servers, &["list"]).await.assert_code(0).assert_stdout("; 2 processes wait or watch");
     std::fs::write(scene.path("stop"), "").unwrap();
-    holder.end().await.is(0);
+    holder.finish().await.assert_code(0);
     for waiter in waiters {
-        waiter.end().await.is(0);
+        waiter.finish().await.assert_code(0);
     }
 }

@@ -4,9 +4,9 @@ use std::fs;
 
 use futures_util::future::join_all;
 
-use crate::process::{bare, on, redlatch, run};
+use crate::process::{bare_command, redlatch, run, run_on};
 use crate::support::Server;
-use crate::workdir::Scene;
+use crate::workdir::WorkDir;
 
 #[tokio::test]
 async fn what_is_set_to_nothing_is_not_set() {
@@ -24,16 +24,16 @@ async fn what_is_set_to_nothing_is_not_set() {
         "TLS_KEY",
     ] {
         for value in ["", "\"\"", "\r"] {
-            let mut command = bare(&["run", "k", "echo", "ran"]);
+            let mut command = bare_command(&["run", "k", "echo", "ran"]);
             command.env("REDLATCH_NODES", &url).env(format!("REDLATCH_{name}"), value);
-            run(command).await.is(0).prints("ran\n").says("");
+            run(command).await.assert_code(0).assert_stdout("ran\n").assert_stderr("");
         }
     }
 }
 
 #[tokio::test]
 async fn hosts_that_read_one_env_file_differently_run_a_job_once() {
-    let (server, scene) = (Server::start(), Scene::new());
+    let (server, scene) = (Server::start(), WorkDir::new());
     let file = [("REDLATCH_NODES", server.url()), ("REDLATCH_KEY_PREFIX", "\"app:\"".to_owned())];
     let systemd = |value: &str| value.trim_matches('"').to_owned();
     let docker = str::to_owned;
@@ -41,13 +41,13 @@ async fn hosts_that_read_one_env_file_differently_run_a_job_once() {
     let readings: [fn(&str) -> String; 3] = [systemd, docker, saved_on_windows];
     let hosts = readings.map(|read| {
         let job = ["--once", "1h", "--wait", "1m", "nightly", "sh", "-c", "echo ran >> ran"];
-        let mut command = bare(&[&["--node-timeout", "10s", "run"], &job[..]].concat());
+        let mut command = bare_command(&[&["--node-timeout", "10s", "run"], &job[..]].concat());
         command.envs(file.iter().map(|(name, value)| (name, read(value))));
-        scene.of(&mut command);
+        scene.apply_to(&mut command);
         run(command)
     });
     for host in join_all(hosts).await {
-        host.is(0);
+        host.assert_code(0);
     }
     assert_eq!(scene.read("ran"), "ran\n");
 }
@@ -68,10 +68,10 @@ async fn an_error_names_the_variable_and_not_an_option_that_nobody_typed() {
         ("REDLATCH_NODES", "redis://a,redis://b?ssl=true", "node 2 of 2"),
         ("REDLATCH_NODES", "\"redis://a\",\"redis://b\"", "quotes"),
     ] {
-        let mut command = bare(&["ping"]);
+        let mut command = bare_command(&["ping"]);
         command.env("REDLATCH_NODES", "redis://127.0.0.1:1").env(name, value);
         let ended = run(command).await;
-        ended.is(64).says(name).says(words);
+        ended.assert_code(64).assert_stderr(name).assert_stderr(words);
         assert!(!ended.err.contains("--node-timeout"), "{ended:?}");
     }
 }
@@ -83,7 +83,7 @@ async fn what_is_typed_goes_before_a_variable_even_a_broken_one() {
     let script = ["redis-cli", "-u", &servers[0].url(), "keys", "b:*"];
     let mut command = redlatch(&servers, &[&args[..], &script].concat());
     command.env("REDLATCH_OUTAGE_PATIENCE", "soon").env("REDLATCH_KEY_PREFIX", "a:");
-    run(command).await.is(0).prints("b:k\n");
+    run(command).await.assert_code(0).assert_stdout("b:k\n");
 }
 
 #[tokio::test]
@@ -99,10 +99,13 @@ async fn a_name_with_something_unseen_at_an_end_is_refused() {
             &["break", "--yes", key],
             &["--key-prefix", key, "run", "k", "true"],
         ] {
-            on(&servers, args).await.is(64).says("white space or a control character");
+            run_on(&servers, args)
+                .await
+                .assert_code(64)
+                .assert_stderr("white space or a control character");
         }
     }
-    on(&servers, &["run", "a key", "true"]).await.is(0);
+    run_on(&servers, &["run", "a key", "true"]).await.assert_code(0);
 }
 
 #[tokio::test]
@@ -113,7 +116,7 @@ async fn a_file_of_servers_is_read_however_it_was_saved() {
         let units = text.encode_utf16().flat_map(u16::to_le_bytes);
         [0xff, 0xfe].into_iter().chain(units).collect::<Vec<_>>()
     };
-    let scene = Scene::new();
+    let scene = WorkDir::new();
     let file = scene.path("nodes").display().to_string();
     for text in [
         format!("{a}\r\n{b}\r\n").into_bytes(),
@@ -128,14 +131,19 @@ async fn a_file_of_servers_is_read_however_it_was_saved() {
     ] {
         fs::write(&file, &text).unwrap();
         let args = ["--node-timeout", "10s", "--nodes-file", &file, "ping"];
-        let ended = run(bare(&args)).await;
-        assert_eq!(ended.is(0).out.lines().count(), 2, "{}", String::from_utf8_lossy(&text));
+        let ended = run(bare_command(&args)).await;
+        assert_eq!(
+            ended.assert_code(0).out.lines().count(),
+            2,
+            "{}",
+            String::from_utf8_lossy(&text)
+        );
     }
 }
 
 #[tokio::test]
 async fn an_error_names_the_file_and_its_line() {
-    let scene = Scene::new();
+    let scene = WorkDir::new();
     let file = scene.path("nodes").display().to_string();
     let long = "# and so on\n".repeat(100_000);
     for (text, words) in [
@@ -147,8 +155,8 @@ async fn an_error_names_the_file_and_its_line() {
         (long.as_bytes(), "1 MB"),
     ] {
         fs::write(&file, text).unwrap();
-        let ended = run(bare(&["--nodes-file", &file, "ping"])).await;
-        ended.is(64).says(&file).says(words);
+        let ended = run(bare_command(&["--nodes-file", &file, "ping"])).await;
+        ended.assert_code(64).assert_stderr(&file).assert_stderr(words);
         assert!(!ended.err.contains("hunter2"), "{ended:?}");
     }
 }
@@ -159,12 +167,15 @@ async fn a_slip_in_the_name_of_a_variable_is_warned_of() {
     let mut command = redlatch(&servers, &["run", "k", "true"]);
     command.env("REDLATCH_PREFIX", "app:").env("redlatch_key_prefix", "app:");
     let ended = run(command).await;
-    ended.is(0).says("REDLATCH_PREFIX: did you mean REDLATCH_KEY_PREFIX?");
-    ended.says("redlatch_key_prefix: did you mean REDLATCH_KEY_PREFIX?");
+    ended.assert_code(0).assert_stderr("REDLATCH_PREFIX: did you mean REDLATCH_KEY_PREFIX?");
+    ended.assert_stderr("redlatch_key_prefix: did you mean REDLATCH_KEY_PREFIX?");
     assert_eq!(ended.err.lines().count(), 2, "{ended:?}");
     // What it tells its own commands is no slip.
     let inner = env!("CARGO_BIN_EXE_redlatch");
-    on(&servers, &["run", "--pass-nodes", "k", inner, "inspect", "j"]).await.is(1).says("");
+    run_on(&servers, &["run", "--pass-nodes", "k", inner, "inspect", "j"])
+        .await
+        .assert_code(1)
+        .assert_stderr("");
 }
 
 #[tokio::test]
@@ -172,7 +183,7 @@ async fn doctor_shows_what_all_hosts_must_have_in_common() {
     let servers = Server::group(2);
     let [a, b] = [0, 1].map(|at| servers[at].user("tool", "hunter2", &["~*", "&*", "+@all"]));
     let shown = async |nodes: String, prefix: &str| {
-        let mut command = bare(&["--node-timeout", "10s", "doctor"]);
+        let mut command = bare_command(&["--node-timeout", "10s", "doctor"]);
         command.env("REDLATCH_NODES", nodes).env("REDLATCH_KEY_PREFIX", prefix);
         let ended = run(command).await;
         assert!(!ended.out.contains("hunter2"), "{ended:?}");
@@ -180,17 +191,20 @@ async fn doctor_shows_what_all_hosts_must_have_in_common() {
         (sum.lines().next().unwrap().to_owned(), ended)
     };
     let (sum, ended) = shown(format!("{a},{b}/3"), "app:").await;
-    ended.prints(&format!("{}/3", servers[1].name())).prints("\"app:\"").prints("quarantine: off");
+    ended
+        .assert_stdout(&format!("{}/3", servers[1].name()))
+        .assert_stdout("\"app:\"")
+        .assert_stdout("quarantine: off");
     assert_eq!(shown(format!("{b}/3;{a}"), "\"app:\"\r").await.0, sum, "the same settings");
     for (nodes, prefix) in
         [(format!("{a},{b}"), "app:"), (a.clone(), "app:"), (format!("{a},{b}/3"), "")]
     {
         assert_ne!(shown(nodes, prefix).await.0, sum);
     }
-    let mut command = bare(&["--node-timeout", "10s", "--json", "doctor"]);
+    let mut command = bare_command(&["--node-timeout", "10s", "--json", "doctor"]);
     command.env("REDLATCH_NODES", format!("{a},{b}/3")).env("REDLATCH_KEY_PREFIX", "app:");
     let ended = run(command).await;
-    ended.says(&format!("\"checksum\":\"{sum}\""));
+    ended.assert_stderr(&format!("\"checksum\":\"{sum}\""));
     assert!(ended.json().iter().all(|found| found["settings"]["checksum"] == *sum), "{ended:?}");
 }
 
@@ -202,11 +216,17 @@ async fn unexpanded_variable_in_prefix_warns_and_is_used_literally() {
         let mut command = redlatch(&servers, &job);
         command.env("REDLATCH_KEY_PREFIX", prefix);
         let ended = run(command).await;
-        ended.is(0).prints(prefix).says("REDLATCH_KEY_PREFIX has an unexpanded variable, STAGE");
-        let ended = on(&servers, &["--key-prefix", prefix, "ping"]).await;
-        ended.is(0).says("--key-prefix has an unexpanded variable, STAGE");
+        ended
+            .assert_code(0)
+            .assert_stdout(prefix)
+            .assert_stderr("REDLATCH_KEY_PREFIX has an unexpanded variable, STAGE");
+        let ended = run_on(&servers, &["--key-prefix", prefix, "ping"]).await;
+        ended.assert_code(0).assert_stderr("--key-prefix has an unexpanded variable, STAGE");
     }
-    on(&servers, &["--key-prefix", "{app}:", "run", "k", "true"]).await.is(0).is_silent();
+    run_on(&servers, &["--key-prefix", "{app}:", "run", "k", "true"])
+        .await
+        .assert_code(0)
+        .assert_silent();
 }
 
 #[tokio::test]
@@ -217,7 +237,7 @@ async fn no_setting_echoes_the_line_after_it() {
         for name in redlatch::outside::SETTINGS.iter().filter(|name| !name.ends_with("COMMAND")) {
             let option = name.replace("REDLATCH_", "--").replace('_', "-").to_lowercase();
             for args in [&["doctor"][..], &["--help"], &[&option, value, "--json", "doctor"]] {
-                let mut command = bare(args);
+                let mut command = bare_command(args);
                 command.env("REDLATCH_NODES", servers[0].url()).env(name, value);
                 let output = format!("{:?}", run(command).await);
                 assert!(!output.contains("hunter2"), "{name} {args:?}: {output}");

@@ -6,7 +6,7 @@ use rustix::process::{Pid, Signal, getuid, kill_process, test_kill_process};
 
 use crate::process::{Running, redlatch};
 use crate::support::{Server, eventually, secs, within};
-use crate::workdir::Scene;
+use crate::workdir::WorkDir;
 
 const ALL: [(Signal, &str); 6] = [
     (Signal::TERM, "TERM"),
@@ -21,7 +21,7 @@ const ALL: [(Signal, &str); 6] = [
 async fn every_signal_reaches_the_command_and_its_children() {
     let servers = [Server::start()];
     for (signal, name) in ALL {
-        let scene = Scene::new();
+        let scene = WorkDir::new();
         let script = format!(
             "listen() {{ trap \"echo {name} > $1.heard; exit $2\" {name}; echo up > $1.up
                while :; do sleep 0.02; done; }}
@@ -29,12 +29,12 @@ async fn every_signal_reaches_the_command_and_its_children() {
              while :; do sleep 0.02; done"
         );
         let mut command = redlatch(&servers, &["run", "k", "--", "bash", "-c", &script]);
-        let running = Running::start(scene.of(&mut command));
-        scene.comes_to_have("child.up").await;
-        scene.comes_to_have("parent.up").await;
+        let running = Running::start(scene.apply_to(&mut command));
+        scene.wait_for_file("child.up").await;
+        scene.wait_for_file("parent.up").await;
         running.signal(signal);
-        running.end().await.is(5);
-        assert!(scene.has("child.heard") && scene.has("parent.heard"), "{name}");
+        running.finish().await.assert_code(5);
+        assert!(scene.contains("child.heard") && scene.contains("parent.heard"), "{name}");
         assert!(servers[0].lock_keys().is_empty(), "it is released");
     }
 }
@@ -42,27 +42,27 @@ async fn every_signal_reaches_the_command_and_its_children() {
 #[tokio::test]
 async fn who_watches_over_a_command_cannot_be_suspended() {
     let servers = [Server::start()];
-    let scene = Scene::new();
+    let scene = WorkDir::new();
     let script = "echo up > up; while ! test -e stop; do sleep 0.02; done";
     let mut command = redlatch(&servers, &["run", "k", "--", "sh", "-c", script]);
-    let mut running = Running::start(scene.of(&mut command));
-    scene.comes_to_have("up").await;
+    let mut running = Running::start(scene.apply_to(&mut command));
+    scene.wait_for_file("up").await;
     running.signal(Signal::TSTP);
-    running.says("cannot be suspended").await;
+    running.wait_for_stderr("cannot be suspended").await;
     std::fs::write(scene.path("stop"), "").unwrap();
-    running.end().await.is(0);
+    running.finish().await.assert_code(0);
 }
 
 #[tokio::test]
 async fn a_command_killed_by_a_signal_is_128_and_that() {
     let servers = [Server::start()];
-    let scene = Scene::new();
+    let scene = WorkDir::new();
     let script = "echo up > up; exec sleep 600";
     let mut command = redlatch(&servers, &["run", "k", "--", "sh", "-c", script]);
-    let running = Running::start(scene.of(&mut command));
-    scene.comes_to_have("up").await;
+    let running = Running::start(scene.apply_to(&mut command));
+    scene.wait_for_file("up").await;
     running.signal(Signal::TERM);
-    running.end().await.is(143);
+    running.finish().await.assert_code(143);
     assert!(servers[0].lock_keys().is_empty(), "it is released");
 }
 
@@ -71,14 +71,14 @@ async fn a_signal_ends_the_waiting_and_leaves_nothing() {
     let servers = [Server::start()];
     assert!(servers[0].foreign_lock("k", "another", secs(600)));
     for (signal, _) in ALL {
-        let scene = Scene::new();
+        let scene = WorkDir::new();
         let mut command = redlatch(&servers, &["run", "k", "--", "touch", "ran"]);
-        let mut waiter = Running::start(scene.of(&mut command));
-        waiter.says("waiting for k").await;
+        let mut waiter = Running::start(scene.apply_to(&mut command));
+        waiter.wait_for_stderr("waiting for k").await;
         waiter.signal(signal);
-        let ended = waiter.end().await;
-        ended.is(128 + signal.as_raw()).says("stopped waiting for k");
-        assert!(!scene.has("ran"));
+        let ended = waiter.finish().await;
+        ended.assert_code(128 + signal.as_raw()).assert_stderr("stopped waiting for k");
+        assert!(!scene.contains("ran"));
     }
     assert_eq!(servers[0].get("k").as_deref(), Some("another"));
     assert_eq!(servers[0].lock_keys(), ["k"]);
@@ -87,30 +87,34 @@ async fn a_signal_ends_the_waiting_and_leaves_nothing() {
 #[tokio::test]
 async fn what_was_ignored_stays_ignored() {
     let servers = [Server::start()];
-    let scene = Scene::new();
+    let scene = WorkDir::new();
     let script = "echo up > up; while ! test -e stop; do sleep 0.02; done";
     let inner = redlatch(&servers, &["run", "k", "--", "sh", "-c", script]);
     // As `nohup` does. The shell replaces itself, so that its process is the command's.
     let mut command = tokio::process::Command::new("sh");
     command.args(["-c", r#"trap "" HUP; exec "$0" "$@""#]).arg(inner.as_std().get_program());
     command.args(inner.as_std().get_args()).env("REDLATCH_NODES", servers[0].url());
-    let running = Running::start(scene.of(&mut command).kill_on_drop(true));
-    scene.comes_to_have("up").await;
+    let running = Running::start(scene.apply_to(&mut command).kill_on_drop(true));
+    scene.wait_for_file("up").await;
     running.signal(Signal::HUP);
     std::fs::write(scene.path("stop"), "").unwrap();
-    running.end().await.is(0);
+    running.finish().await.assert_code(0);
 }
 
 #[tokio::test]
 async fn what_the_command_leaves_running_is_ended_before_the_release() {
     let servers = [Server::start()];
-    let scene = Scene::new();
+    let scene = WorkDir::new();
     let script = "(trap 'redis-cli -u $URL get k > held; exit' TERM; echo up > up
                    while :; do sleep 0.02; done) &
                   until test -s up; do sleep 0.02; done; exit 6";
     let mut command = redlatch(&servers, &["run", "k", "--", "sh", "-c", script]);
-    let running = Running::start(scene.of(&mut command).env("URL", servers[0].url()));
-    running.end().await.is(6).says("ending processes that the command left running");
+    let running = Running::start(scene.apply_to(&mut command).env("URL", servers[0].url()));
+    running
+        .finish()
+        .await
+        .assert_code(6)
+        .assert_stderr("ending processes that the command left running");
     assert!(
         scene.read("held").trim().len() > 32,
         "the lock was still held: {:?}",
@@ -121,21 +125,21 @@ async fn what_the_command_leaves_running_is_ended_before_the_release() {
 
 #[tokio::test]
 async fn what_is_left_running_does_not_end_with_its_ttl_but_soon() {
-    let (servers, scene) = ([Server::start()], Scene::new());
+    let (servers, scene) = ([Server::start()], WorkDir::new());
     let script = "(trap '' TERM; echo up > up; exec sleep 600) &
                   until test -s up; do sleep 0.02; done; exit 6";
     let args = ["run", "--ttl", "10h", "k", "--", "sh", "-c", script];
     let mut command = redlatch(&servers, &args);
-    Running::start(scene.of(&mut command)).end().await.is(6);
+    Running::start(scene.apply_to(&mut command)).finish().await.assert_code(6);
 }
 
 /// Their parents have ended, and nobody else waits for their ends.
 #[tokio::test]
 async fn what_has_left_the_group_is_no_zombie_when_it_ends() {
-    let (servers, scene) = ([Server::start()], Scene::new());
+    let (servers, scene) = ([Server::start()], WorkDir::new());
     let script = "for n in 1 2 3; do setsid -f sh -c 'echo $$ >> pids'; done; exec sleep 600";
     let mut command = redlatch(&servers, &["run", "k", "--", "sh", "-c", script]);
-    let running = Running::start(scene.of(&mut command));
+    let running = Running::start(scene.apply_to(&mut command));
     eventually("all have run", async || scene.read("pids").lines().count() == 3).await;
     let pids: Vec<i32> = scene.read("pids").lines().map(|pid| pid.parse().unwrap()).collect();
     eventually("nothing is left of them", async || {
@@ -144,17 +148,17 @@ async fn what_has_left_the_group_is_no_zombie_when_it_ends() {
     })
     .await;
     running.signal(Signal::TERM);
-    running.end().await.is(143);
+    running.finish().await.assert_code(143);
 }
 
 #[tokio::test]
 async fn what_has_a_session_of_its_own_outlives_the_lock() {
     let servers = [Server::start()];
-    let scene = Scene::new();
+    let scene = WorkDir::new();
     let script = "setsid sh -c 'echo $$ > pid; exec sleep 600' > /dev/null 2>&1 &
                   until test -s pid; do sleep 0.02; done";
     let mut command = redlatch(&servers, &["run", "k", "--", "sh", "-c", script]);
-    Running::start(scene.of(&mut command)).end().await.is(0).is_silent();
+    Running::start(scene.apply_to(&mut command)).finish().await.assert_code(0).assert_silent();
     assert!(servers[0].lock_keys().is_empty(), "it is released");
     let pid = scene.read("pid").trim().parse().unwrap();
     let pid = Pid::from_raw(pid).unwrap();
@@ -177,10 +181,10 @@ async fn what_cannot_be_ended_keeps_the_lock() {
     let mut command = tokio::process::Command::new("setpriv");
     command.arg("--bounding-set=-kill").arg(inner.as_std().get_program());
     command.args(inner.as_std().get_args()).env("REDLATCH_NODES", servers[0].url());
-    let ended = Running::start(command.kill_on_drop(true)).end().await;
+    let ended = Running::start(command.kill_on_drop(true)).finish().await;
     let left = Pid::from_raw(ended.out.trim().parse().unwrap()).unwrap();
     kill_process(left, Signal::KILL).unwrap();
-    ended.is(0).says("a process of the command is still there after KILL");
+    ended.assert_code(0).assert_stderr("a process of the command is still there after KILL");
     assert_eq!(servers[0].lock_keys(), ["k"]);
 }
 

@@ -8,7 +8,7 @@ use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 
 use crate::descendants::{STEP, alive};
 use crate::support::{Server, eventually, secs, within};
-use crate::workdir::Scene;
+use crate::workdir::WorkDir;
 
 /// A shell on a terminal of its own.
 struct Session {
@@ -189,13 +189,13 @@ async fn break_asks_first() {
 #[tokio::test]
 async fn ctrl_c_and_kill_on_a_terminal_stop_descendants_in_other_groups() {
     for keys in ["\x03", "\n"] {
-        let (server, scene) = (Server::start(), Scene::new());
+        let (server, scene) = (Server::start(), WorkDir::new());
         std::fs::write(scene.path("step"), STEP).unwrap();
         let job = "timeout 60 sh step job & read line; kill -KILL $PPID; wait";
         let directory = scene.path("").display().to_string();
         let line = format!("cd {directory}; redlatch run --grace 200ms k sh -c '{job}'; exit");
         let mut session = Session::start(&server, &line);
-        scene.comes_to_have("job").await;
+        scene.wait_for_file("job").await;
         session.types(keys).await;
         eventually("the step is stopped", async || alive(&scene, "job") == 0).await;
         session.end().await;

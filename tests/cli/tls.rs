@@ -1,21 +1,21 @@
 //! `rediss://`, with a certificate of the test's own.
 
 use crate::certificate::{Certificate, tls_name};
-use crate::process::{bare, run};
+use crate::process::{bare_command, run};
 use crate::support::Server;
-use crate::workdir::Scene;
+use crate::workdir::WorkDir;
 
 #[tokio::test]
 async fn a_command_runs_under_a_lock_over_tls() {
     let Some(site) = Site::start("no") else { return };
     let args = ["--node-timeout", "10s", "--nodes", &site.url, "run", "k", "--", "echo", "ran"];
-    let mut trusting = bare(&args);
+    let mut trusting = bare_command(&args);
     trusting.env("SSL_CERT_FILE", &site.certificate.cert);
-    run(trusting).await.is(0).prints("ran\n");
-    run(bare(&args)).await.is(69).says("certificate");
+    run(trusting).await.assert_code(0).assert_stdout("ran\n");
+    run(bare_command(&args)).await.assert_code(69).assert_stderr("certificate");
     let plain = site.url.replace("rediss", "redis");
     let args = ["--node-timeout", "10s", "--nodes", &plain, "run", "k", "--", "echo", "ran"];
-    run(bare(&args)).await.is(69).says("speaks TLS on this port");
+    run(bare_command(&args)).await.assert_code(69).assert_stderr("speaks TLS on this port");
 }
 
 /// However patient somebody is.
@@ -31,8 +31,9 @@ async fn what_is_wrong_with_tls_is_not_waited_for() {
         (&site.url, &["--tls-ca", cert], ""),
     ] {
         let args = ["--node-timeout", "10s", "--outage-patience", "1h", "--nodes", url];
-        let ended = run(bare(&[&args, options, &["run", "k", "--", "echo", "ran"]].concat())).await;
-        ended.is(69).says(words);
+        let ended =
+            run(bare_command(&[&args, options, &["run", "k", "--", "echo", "ran"]].concat())).await;
+        ended.assert_code(69).assert_stderr(words);
     }
 }
 
@@ -41,18 +42,19 @@ async fn certificates_are_read_from_files() {
     let Some(site) = Site::start("yes") else { return };
     let on = async |nodes: &str, options: &[&str], code: i32| {
         let args = ["--node-timeout", "10s", "--outage-patience", "0s", "--nodes", nodes];
-        let ended = run(bare(&[&args, options, &["run", "k", "--", "echo", "ran"]].concat())).await;
-        ended.is(code);
+        let ended =
+            run(bare_command(&[&args, options, &["run", "k", "--", "echo", "ran"]].concat())).await;
+        ended.assert_code(code);
         ended
     };
     let Certificate { cert, key, .. } = &site.certificate;
     let ours = ["--tls-ca", cert, "--tls-cert", cert, "--tls-key", key];
-    on(&site.url, &ours, 0).await.prints("ran\n");
+    on(&site.url, &ours, 0).await.assert_stdout("ran\n");
     // The server wants to see one.
     on(&site.url, &ours[..2], 69).await;
-    on(&site.url, &ours[..4], 64).await.says("--tls-key");
-    on(&site.url, &["--tls-ca", "/there/is/none"], 64).await.says("--tls-ca");
-    on(&site.url.replace("rediss", "redis"), &ours, 64).await.says("rediss://");
+    on(&site.url, &ours[..4], 64).await.assert_stderr("--tls-key");
+    on(&site.url, &["--tls-ca", "/there/is/none"], 64).await.assert_stderr("--tls-ca");
+    on(&site.url.replace("rediss", "redis"), &ours, 64).await.assert_stderr("rediss://");
 }
 
 #[tokio::test]
@@ -77,7 +79,7 @@ async fn a_certificate_that_cannot_be_trusted_is_explained_at_once() {
         let url = format!("rediss://{}", tls_name(&server));
         let args = ["--node-timeout", "10s", "--nodes", &url, "--tls-ca", &certificate.cert];
         let args = [&args[..], &["run", "--wait", "1h", "k", "true"]].concat();
-        run(bare(&args)).await.is(69).says(why);
+        run(bare_command(&args)).await.assert_code(69).assert_stderr(why);
     }
 }
 
@@ -87,33 +89,37 @@ async fn a_store_of_the_system_that_cannot_be_read_is_told() {
     let broken = site.certificate.broken();
     let args = ["--node-timeout", "10s", "--nodes", &site.url];
     let run_in = async |args: &[&str]| {
-        let mut command = bare(&[args, &["run", "--wait", "1h", "k", "true"]].concat());
+        let mut command = bare_command(&[args, &["run", "--wait", "1h", "k", "true"]].concat());
         command.env("SSL_CERT_FILE", &broken);
         run(command).await
     };
     let told = run_in(&args).await;
-    told.is(69).says("the certificates that this system trusts cannot be read");
+    told.assert_code(69).assert_stderr("the certificates that this system trusts cannot be read");
     // Whoever names a certificate does not need them.
-    run_in(&[&args[..], &["--tls-ca", &site.certificate.cert]].concat()).await.is(0);
+    run_in(&[&args[..], &["--tls-ca", &site.certificate.cert]].concat()).await.assert_code(0);
 }
 
 #[tokio::test]
 async fn certificates_are_read_however_they_were_saved() {
     let Some(site) = Site::start("yes") else { return };
-    let scene = Scene::new();
+    let scene = WorkDir::new();
     let saved = |name: &str, file: &str| {
         let text = std::fs::read_to_string(file).unwrap().replace('\n', "\r\n");
         std::fs::write(scene.path(name), format!("\u{feff}{text}")).unwrap();
         format!("\"{}\"\r", scene.path(name).display())
     };
     let Certificate { cert, key, .. } = &site.certificate;
-    let mut command = bare(&["--node-timeout", "10s", "--nodes", &site.url, "ping"]);
+    let mut command = bare_command(&["--node-timeout", "10s", "--nodes", &site.url, "ping"]);
     command.env("REDLATCH_TLS_CA", saved("ca", cert)).env("REDLATCH_TLS_CERT", saved("cert", cert));
-    run(command).await.is(64).says("REDLATCH_TLS_CERT").says("REDLATCH_TLS_KEY");
-    let mut command = bare(&["--node-timeout", "10s", "--nodes", &site.url, "ping"]);
+    run(command)
+        .await
+        .assert_code(64)
+        .assert_stderr("REDLATCH_TLS_CERT")
+        .assert_stderr("REDLATCH_TLS_KEY");
+    let mut command = bare_command(&["--node-timeout", "10s", "--nodes", &site.url, "ping"]);
     command.env("REDLATCH_TLS_CA", saved("ca", cert)).env("REDLATCH_TLS_CERT", saved("cert", cert));
     command.env("REDLATCH_TLS_KEY", saved("key", key));
-    run(command).await.is(0);
+    run(command).await.assert_code(0);
 }
 
 /// A server with TLS, and its certificate, which is the clients' too.
@@ -138,5 +144,5 @@ async fn a_server_without_tls_is_told_as_such() {
     let server = Server::start();
     let url = format!("rediss://{}", server.name());
     let args = ["--node-timeout", "5s", "--nodes", &url, "run", "k", "--", "echo", "ran"];
-    run(bare(&args)).await.is(69).says("does not speak TLS on this port");
+    run(bare_command(&args)).await.assert_code(69).assert_stderr("does not speak TLS on this port");
 }

@@ -13,14 +13,14 @@ use crate::support::eventually;
 
 /// A directory of facts, the working directory of a command.
 #[derive(Debug)]
-pub(crate) struct Scene(TempDir);
+pub(crate) struct WorkDir(TempDir);
 
-impl Scene {
+impl WorkDir {
     pub(crate) fn new() -> Self {
         Self(tempfile::tempdir().expect("a temporary directory can be made"))
     }
 
-    pub(crate) fn of<'a>(&self, command: &'a mut Command) -> &'a mut Command {
+    pub(crate) fn apply_to<'a>(&self, command: &'a mut Command) -> &'a mut Command {
         command.current_dir(self.0.path())
     }
 
@@ -28,7 +28,7 @@ impl Scene {
         self.0.path().join(file)
     }
 
-    pub(crate) fn has(&self, file: &str) -> bool {
+    pub(crate) fn contains(&self, file: &str) -> bool {
         self.path(file).exists()
     }
 
@@ -36,19 +36,21 @@ impl Scene {
         fs::read_to_string(self.path(file)).unwrap_or_default()
     }
 
-    pub(crate) async fn comes_to_have(&self, file: &str) {
+    pub(crate) async fn wait_for_file(&self, file: &str) {
         eventually(&format!("there is a {file}"), async || !self.read(file).is_empty()).await;
     }
 
     /// The time of the last beat that `HEART` wrote to `file`, since 1970.
-    pub(crate) fn last_beat(&self, file: &str) -> Duration {
+    pub(crate) fn last_heartbeat(&self, file: &str) -> Duration {
         let text = self.read(file);
-        let beat = text.lines().rfind(|line| line.len() == "1234567890123".len());
-        Duration::from_millis(beat.expect("it has beaten").parse().expect("a beat is a number"))
+        let timestamp = text.lines().rfind(|line| line.len() == "1234567890123".len());
+        Duration::from_millis(
+            timestamp.expect("it has beaten").parse().expect("a beat is a number"),
+        )
     }
 
     /// Waits until the process that wrote its id to `file` is gone.
-    pub(crate) async fn loses(&self, file: &str) {
+    pub(crate) async fn wait_for_exit(&self, file: &str) {
         let pid = self.read(file).trim().parse().expect("it is a process id");
         let pid = Pid::from_raw(pid).expect("it is not 0");
         eventually("the process is gone", async || test_kill_process(pid) == Err(Errno::SRCH))
@@ -57,7 +59,7 @@ impl Scene {
 }
 
 /// Kills the processes that still run in this directory. A script that waits for a file here would never end otherwise.
-impl Drop for Scene {
+impl Drop for WorkDir {
     fn drop(&mut self) {
         let Ok(dir) = self.0.path().canonicalize() else { return };
         for entry in fs::read_dir("/proc").into_iter().flatten().flatten() {
@@ -72,7 +74,7 @@ impl Drop for Scene {
 }
 
 /// Shell code: ignores TERM, writes its process id to `NAME.pid`, and its time to `NAME` until it is killed.
-pub(crate) fn heart(name: &str) -> String {
+pub(crate) fn heartbeat_script(name: &str) -> String {
     format!(
         "(trap '' TERM; exec sh -c 'echo $$ > {name}.pid; while :; do date +%s%3N >> {name}; sleep 0.02; done')"
     )

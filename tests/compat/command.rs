@@ -156,7 +156,7 @@ async fn do_as_before(lines: &[Line]) {
     }
     // So that it ends its command.
     holder.signal(Signal::TERM);
-    holder.end().await;
+    holder.finish().await;
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 

@@ -2,7 +2,7 @@
 
 use redlatch::{Error, LockStatus, Once, OwnerToken, Retry};
 
-use crate::process::on;
+use crate::process::run_on;
 use crate::support::{Server, Site, eventually, on_servers, secs, within};
 
 on_servers!(
@@ -105,7 +105,7 @@ async fn what_is_held_is_refused_shown_listed_and_broken(site: Site) {
 
         let listed = manager.list("*", 10).await.unwrap();
         assert_eq!(listed.into_keys().collect::<Vec<_>>(), ["k"], "{value:?}");
-        on(site.all(), &["break", "--yes", "k"]).await.is(0);
+        run_on(site.all(), &["break", "--yes", "k"]).await.assert_code(0);
         let next = within(manager.lock("k").acquire()).await.unwrap();
         assert!(fence.is_none() || next.fencing_token().get() > TOKEN, "{value:?}");
         next.release().await.unwrap();
@@ -212,7 +212,7 @@ async fn a_leader_is_recognised(site: Site) {
     let election = site.manager().election("k");
     let leader = election.leader().await.unwrap().unwrap();
     assert_eq!((leader.name(), leader.term().get()), (Some("db1-4711"), TOKEN));
-    on(site.all(), &["break", "--yes", "k"]).await.is(0);
+    run_on(site.all(), &["break", "--yes", "k"]).await.assert_code(0);
     let next = within(election.campaign()).await.unwrap();
     assert!(next.fencing_token().get() > TOKEN);
 }

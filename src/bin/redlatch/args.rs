@@ -31,7 +31,7 @@ Examples:
   redlatch run --permits 3 api ./import.sh               up to 3 at a time";
 
 /// Of a semaphore no more slots than these are looked at to tell who is in the way.
-const MOST_SHOWN: usize = 8;
+const MAX_INSPECTED_SLOTS: usize = 8;
 
 /// Run commands under distributed locks on Redis.
 ///
@@ -68,7 +68,7 @@ pub(crate) struct Options {
     pub(crate) nodes_file: Option<PathBuf>,
 
     #[command(flatten)]
-    pub(crate) access: Access,
+    pub(crate) access: AuthArgs,
 
     /// Prefix of every key in Redis; the same for all processes that share locks [env: REDLATCH_KEY_PREFIX]
     #[arg(long, global = true, value_name = "PREFIX")]
@@ -299,12 +299,12 @@ pub(crate) struct Run {
     pub(crate) once: Option<Duration>,
 
     #[command(flatten)]
-    pub(crate) work: Work,
+    pub(crate) work: JobArgs,
 }
 
 /// What `run` and `lead` have in common.
 #[derive(Args, Debug)]
-pub(crate) struct Work {
+pub(crate) struct JobArgs {
     /// Tell others this name of who holds the lock, not the host's name and the process ID
     #[arg(long, value_name = "NAME")]
     holder: Option<String>,
@@ -324,7 +324,7 @@ pub(crate) struct Work {
     pub(crate) command: Vec<OsString>,
 }
 
-impl Work {
+impl JobArgs {
     /// Under which name the lock is held.
     pub(crate) fn holder(&self) -> String {
         self.holder.clone().unwrap_or_else(holder::name)
@@ -345,8 +345,8 @@ impl Run {
     }
 
     /// The locks of which one is wanted, as far as it is told who holds them.
-    pub(crate) fn locks(&self) -> Vec<String> {
-        let slots = |permits: usize| 0..permits.min(MOST_SHOWN);
+    pub(crate) fn keys_to_inspect(&self) -> Vec<String> {
+        let slots = |permits: usize| 0..permits.min(MAX_INSPECTED_SLOTS);
         let slots = self.permits.map(|permits| slots(permits).map(|n| format!("{}#{n}", self.key)));
         slots.map_or_else(|| vec![self.key.clone()], Iterator::collect)
     }
@@ -369,11 +369,11 @@ pub(crate) struct Lead {
     pub(crate) ttl: Option<Duration>,
 
     #[command(flatten)]
-    pub(crate) work: Work,
+    pub(crate) work: JobArgs,
 }
 
 #[derive(Args, Debug)]
-pub(crate) struct Access {
+pub(crate) struct AuthArgs {
     /// Run this shell command for new connections, and use its output as the password [env: REDLATCH_PASSWORD_COMMAND]
     ///
     /// For short-lived tokens and passwords that rotate. The user is that of the URL, as in redis://USER:@host, or the

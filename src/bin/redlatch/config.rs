@@ -21,56 +21,56 @@ use rustix::process::Signal;
 use tokio::select;
 
 use crate::{
-    args::{Access, Cli, Options, Task},
+    args::{AuthArgs, Cli, Options, Task},
     exit::Failure,
     output::{
         event::Event,
-        format::{exact, printable},
+        format::{exact_duration, printable},
         reporter::Reporter,
     },
     password::Password,
-    process::signals::{PASSED_ON, Signals},
+    process::signals::{FORWARDED, Signals},
 };
 
-const PREFIX: &str = "REDLATCH_KEY_PREFIX";
-const PREFIX_OPTION: &str = "--key-prefix";
+const KEY_PREFIX_VAR: &str = "REDLATCH_KEY_PREFIX";
+const KEY_PREFIX_OPTION: &str = "--key-prefix";
 const LONG_TIMEOUT: Duration = Duration::from_secs(60);
 /// A byte order mark, and a space without a width.
 const INVISIBLE: [char; 2] = ['\u{feff}', '\u{200b}'];
 
-const VARIABLE: &str = "REDLATCH_NODES";
+const NODES_VAR: &str = "REDLATCH_NODES";
 
 /// How long a release may take at least.
-const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
+const MIN_RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Options {
     /// Takes from the environment what no option says.
-    pub(crate) fn complete(&mut self, reporter: &Reporter) -> Result<(), Failure> {
-        complete(&mut self.node_timeout, "REDLATCH_NODE_TIMEOUT")?;
-        complete(&mut self.outage_patience, "REDLATCH_OUTAGE_PATIENCE")?;
-        complete(&mut self.restart_quarantine, "REDLATCH_RESTART_QUARANTINE")?;
+    pub(crate) fn apply_env(&mut self, reporter: &Reporter) -> Result<(), Failure> {
+        default_from_env(&mut self.node_timeout, "REDLATCH_NODE_TIMEOUT")?;
+        default_from_env(&mut self.outage_patience, "REDLATCH_OUTAGE_PATIENCE")?;
+        default_from_env(&mut self.restart_quarantine, "REDLATCH_RESTART_QUARANTINE")?;
         let setting = match &self.key_prefix {
             Some(prefix) => {
-                check(PREFIX_OPTION, prefix)?;
-                PREFIX_OPTION
+                check_name(KEY_PREFIX_OPTION, prefix)?;
+                KEY_PREFIX_OPTION
             }
             None => {
-                self.key_prefix = variable(PREFIX)?;
-                self.key_prefix.as_deref().map_or(Ok(()), check_variable)?;
-                PREFIX
+                self.key_prefix = variable(KEY_PREFIX_VAR)?;
+                self.key_prefix.as_deref().map_or(Ok(()), check_prefix_var)?;
+                KEY_PREFIX_VAR
             }
         };
         if let Some(name) = self.key_prefix.as_deref().and_then(unexpanded_variable) {
             let message = format!(
                 "{setting} has an unexpanded variable, {name}: hosts that expand it use different locks; write its value instead"
             );
-            reporter.say(&Event::Warning { message });
+            reporter.emit(&Event::Warning { message });
         }
         Ok(())
     }
 }
 
-fn complete(time: &mut Option<Duration>, variable: &str) -> Result<(), Failure> {
+fn default_from_env(time: &mut Option<Duration>, variable: &str) -> Result<(), Failure> {
     if time.is_none() {
         *time = time_variable(variable)?;
     }
@@ -78,22 +78,26 @@ fn complete(time: &mut Option<Duration>, variable: &str) -> Result<(), Failure> 
 }
 
 /// Refuses a name with something at an end that nobody sees: it would be the name of another lock than on other hosts.
-pub(crate) fn check(what: &str, name: &str) -> Result<(), Failure> {
-    let is_unseen = |c: char| c.is_whitespace() || c.is_control() || INVISIBLE.contains(&c);
-    if name.starts_with(is_unseen) || name.ends_with(is_unseen) {
-        return Err(odd(what, name, "begins or ends with white space or a control character"));
+pub(crate) fn check_name(label: &str, name: &str) -> Result<(), Failure> {
+    let is_invisible = |c: char| c.is_whitespace() || c.is_control() || INVISIBLE.contains(&c);
+    if name.starts_with(is_invisible) || name.ends_with(is_invisible) {
+        return Err(invalid_name(
+            label,
+            name,
+            "begins or ends with white space or a control character",
+        ));
     }
     Ok(())
 }
 
 /// Refuses a prefix that was written for another reader of env files.
-fn check_variable(prefix: &str) -> Result<(), Failure> {
-    check(PREFIX, prefix)?;
-    odd_prefix(prefix).map_or(Ok(()), |problem| Err(odd(PREFIX, prefix, problem)))
+fn check_prefix_var(prefix: &str) -> Result<(), Failure> {
+    check_name(KEY_PREFIX_VAR, prefix)?;
+    odd_prefix(prefix).map_or(Ok(()), |problem| Err(invalid_name(KEY_PREFIX_VAR, prefix, problem)))
 }
 
-fn odd(what: &str, name: &str, problem: &str) -> Failure {
-    Failure::Usage(format!("{what} {problem}: {:?}", redact(name)))
+fn invalid_name(label: &str, name: &str, problem: &str) -> Failure {
+    Failure::Usage(format!("{label} {problem}: {:?}", redact(name)))
 }
 
 /// Removes credentials from the arguments that an error of clap quotes.
@@ -111,67 +115,67 @@ pub(crate) fn redact_arguments(error: &mut clap::Error) {
 }
 
 /// Warns of variables that look like settings and are none.
-pub(crate) fn warn_of_slips(reporter: &Reporter) {
+pub(crate) fn warn_unknown_env_vars(reporter: &Reporter) {
     for name in unknown_variables() {
-        let meant = nearest(&name);
+        let suggestion = closest_setting(&name);
         let name = printable(&name);
-        let message = format!("nothing reads the variable {name}: did you mean {meant}?");
-        reporter.say(&Event::Warning { message });
+        let message = format!("nothing reads the variable {name}: did you mean {suggestion}?");
+        reporter.emit(&Event::Warning { message });
     }
 }
 
 /// Warns of a node timeout that was hardly meant to be in seconds.
-pub(crate) fn warn_of_long_timeout(options: &Options, reporter: &Reporter) {
+pub(crate) fn warn_long_node_timeout(options: &Options, reporter: &Reporter) {
     let timeout = options.node_timeout();
     if timeout > LONG_TIMEOUT {
-        let timeout = exact(timeout);
+        let timeout = exact_duration(timeout);
         let message = format!(
             "each server may take {timeout} to answer (REDLATCH_NODE_TIMEOUT or --node-timeout): a number without a unit is seconds"
         );
-        reporter.say(&Event::Warning { message });
+        reporter.emit(&Event::Warning { message });
     }
 }
 
 /// The setting whose name is most like this one.
-fn nearest(name: &str) -> &'static str {
-    let plain = |name: &str| name.to_uppercase().replace("REDLATCH_", "");
-    let slip = plain(name);
-    let likeness = |setting: &str| {
-        let setting = plain(setting);
-        let is_part = setting.contains(&slip) || slip.contains(&setting);
-        f64::from(u8::from(is_part)) + strsim::jaro_winkler(&setting, &slip)
+fn closest_setting(name: &str) -> &'static str {
+    let normalize = |name: &str| name.to_uppercase().replace("REDLATCH_", "");
+    let typo = normalize(name);
+    let similarity = |setting: &str| {
+        let setting = normalize(setting);
+        let is_substring = setting.contains(&typo) || typo.contains(&setting);
+        f64::from(u8::from(is_substring)) + strsim::jaro_winkler(&setting, &typo)
     };
-    let nearest = SETTINGS.iter().max_by(|one, other| likeness(one).total_cmp(&likeness(other)));
-    nearest.copied().unwrap_or_default()
+    let closest_setting = SETTINGS.iter().max_by(|a, b| similarity(a).total_cmp(&similarity(b)));
+    closest_setting.copied().unwrap_or_default()
 }
 
 /// A manager over one node, or over a quorum of several. It connects to nothing yet. The options have one URL a node then.
-pub(crate) fn manager(cli: &mut Cli, login: &Login) -> Result<LockManager, Failure> {
+pub(crate) fn build_manager(cli: &mut Cli, login: &Login) -> Result<LockManager, Failure> {
     let options = &mut cli.options;
-    let nodes = nodes(options)?.into_iter().map(|node| login.of(node));
+    let nodes = nodes(options)?.into_iter().map(|node| login.apply_to(node));
     let builder = LockManager::quorum(nodes.collect::<Result<Vec<_>, _>>()?)
         .key_prefix(options.key_prefix.as_deref().unwrap_or_default())
         .node_timeout(options.node_timeout());
     let builder = match options.outage_patience {
-        Some(patience) => builder.outage_patience(patience),
+        Some(timeout) => builder.outage_patience(timeout),
         None => builder,
     };
     let builder = match &cli.task {
         // Whether it is done must be remembered, as long as there is a lock for it.
         Task::Run(run) if run.once.is_some() => {
-            builder.release_timeout(run.ttl().max(RELEASE_TIMEOUT))
+            builder.release_timeout(run.ttl().max(MIN_RELEASE_TIMEOUT))
         }
         _ => builder,
     };
     Ok(match options.restart_quarantine {
         // The TTL of a manager must not be longer, though every `run` has its own.
-        Some(longest) => builder.restart_quarantine(longest).ttl(longest).build()?,
+        Some(quarantine) => builder.restart_quarantine(quarantine).ttl(quarantine).build()?,
         None => builder.build()?,
     })
 }
 
 /// Where the URLs are written.
-enum Place {
+enum UrlSource {
     File(String),
     Option,
     Variable,
@@ -179,28 +183,28 @@ enum Place {
 
 /// The nodes, from the file if one is named. Errors say which URL they are about.
 fn nodes(options: &mut Options) -> Result<Vec<Node>, Failure> {
-    let (text, place) = match &options.nodes_file {
+    let (text, source) = match &options.nodes_file {
         Some(path) => {
             let text = NamedFile::new("--nodes-file", path.clone()).read()?;
-            (text, Place::File(path.display().to_string()))
+            (text, UrlSource::File(path.display().to_string()))
         }
-        None if !options.nodes.is_empty() => (options.nodes.join(","), Place::Option),
-        None => (variable(VARIABLE)?.unwrap_or_default(), Place::Variable),
+        None if !options.nodes.is_empty() => (options.nodes.join(","), UrlSource::Option),
+        None => (variable(NODES_VAR)?.unwrap_or_default(), UrlSource::Variable),
     };
     let urls = urls(&text);
     if urls.is_empty() {
-        return Err(Failure::Usage(nowhere(&place)));
+        return Err(Failure::Usage(no_nodes_message(&source)));
     }
-    let of = urls.len();
-    let open = |(at, (line, url)): (usize, &(usize, String))| {
-        let which = match &place {
-            Place::File(file) => format!("{file}, line {line}: "),
-            _ if of > 1 => format!("node {} of {of}: ", at + 1),
+    let total = urls.len();
+    let open = |(index, (line, url)): (usize, &(usize, String))| {
+        let location = match &source {
+            UrlSource::File(file) => format!("{file}, line {line}: "),
+            _ if total > 1 => format!("node {} of {total}: ", index + 1),
             _ => String::new(),
         };
-        Node::open(url).map_err(|error| match place {
-            Place::Variable => Failure::Usage(format!("{VARIABLE}: {which}{error}")),
-            _ => Failure::Usage(format!("{which}{error}")),
+        Node::open(url).map_err(|error| match source {
+            UrlSource::Variable => Failure::Usage(format!("{NODES_VAR}: {location}{error}")),
+            _ => Failure::Usage(format!("{location}{error}")),
         })
     };
     let nodes = urls.iter().enumerate().map(open).collect();
@@ -209,8 +213,8 @@ fn nodes(options: &mut Options) -> Result<Vec<Node>, Failure> {
 }
 
 /// That no server is named, and what to do.
-fn nowhere(place: &Place) -> String {
-    if let Place::File(file) = place {
+fn no_nodes_message(source: &UrlSource) -> String {
+    if let UrlSource::File(file) = source {
         return format!(
             "there is no URL in {file}: write one a line, as in redis://127.0.0.1:6379"
         );
@@ -231,15 +235,15 @@ pub(crate) struct Login {
     certificates: Certificates,
 }
 
-impl Access {
+impl AuthArgs {
     /// Reads what the options say, or else the variables.
     pub(crate) fn login(&self) -> Result<Login, Failure> {
         let command = match &self.password_command {
             Some(command) => Some(command.clone()).filter(|command| !command.trim().is_empty()),
             None => password_command()?,
         };
-        let limit = match self.password_timeout {
-            Some(limit) => Some(limit),
+        let timeout = match self.password_timeout {
+            Some(timeout) => Some(timeout),
             None => time_variable("REDLATCH_PASSWORD_TIMEOUT")?,
         };
         let certificates = Certificates::read(
@@ -247,7 +251,7 @@ impl Access {
             with_variable_name("--tls-cert", &self.tls_cert, "REDLATCH_TLS_CERT"),
             with_variable_name("--tls-key", &self.tls_key, "REDLATCH_TLS_KEY"),
         )?;
-        let password = command.map(|command| Password::new(command, limit));
+        let password = command.map(|command| Password::new(command, timeout));
         Ok(Login { password, certificates })
     }
 }
@@ -255,45 +259,45 @@ impl Access {
 /// The command in the variable. `"a b" "c"` are two words in quotes, and not one text.
 fn password_command() -> redlatch::Result<Option<String>> {
     const NAME: &str = "REDLATCH_PASSWORD_COMMAND";
-    let Some(read) = variable(NAME)? else { return Ok(None) };
-    let written = std::env::var(NAME).unwrap_or_default();
-    let written = written.trim();
-    let has_more = written.starts_with(['"', '\'']) && read.contains(&written[..1]);
-    Ok(Some(if has_more { written.to_owned() } else { read }))
+    let Some(unquoted) = variable(NAME)? else { return Ok(None) };
+    let raw = std::env::var(NAME).unwrap_or_default();
+    let raw = raw.trim();
+    let has_inner_quotes = raw.starts_with(['"', '\'']) && unquoted.contains(&raw[..1]);
+    Ok(Some(if has_inner_quotes { raw.to_owned() } else { unquoted }))
 }
 
 fn with_variable_name(
-    by: &'static str,
+    option: &'static str,
     path: &Option<PathBuf>,
     variable: &'static str,
 ) -> Option<NamedFile> {
-    let typed = path.clone().map(|path| NamedFile::new(by, path));
-    typed.or_else(|| NamedFile::of_variable(variable))
+    let from_option = path.clone().map(|path| NamedFile::new(option, path));
+    from_option.or_else(|| NamedFile::of_variable(variable))
 }
 
 impl Login {
     /// Has the connections to a node begin so.
-    pub(crate) fn of(&self, node: Node) -> redlatch::Result<Node> {
+    pub(crate) fn apply_to(&self, node: Node) -> redlatch::Result<Node> {
         let node = match &self.password {
-            Some(password) => node.with_credentials(password.for_one_node()),
+            Some(password) => node.with_credentials(password.provider()),
             None => node,
         };
         self.certificates.of(node)
     }
 
     /// Gets the password before anything else is timed. Returns the signal that came meanwhile and asks to end.
-    pub(crate) async fn ask_first(&self, task: &Task) -> Option<Signal> {
+    pub(crate) async fn prefetch_password(&self, task: &Task) -> Option<Signal> {
         let password = self.password.as_ref()?;
         // They would end us at once, and leave the password command behind.
-        let mut signals = Signals::catch(PASSED_ON).ok()?;
+        let mut signals = Signals::catch(FORWARDED).ok()?;
         select! {
             biased;
             signal = signals.next() => return Some(signal),
-            () = password.ask_first() => {}
+            () = password.prefetch() => {}
         }
         // These go on catching them.
         if !matches!(task, Task::Run(_) | Task::Lead(_) | Task::List { watch: true, .. }) {
-            signals.give_back();
+            signals.restore_defaults();
         }
         None
     }
@@ -305,7 +309,7 @@ mod tests {
 
     #[test]
     fn the_setting_that_was_meant_is_found() {
-        for (slip, meant) in [
+        for (typo, expected) in [
             ("REDLATCH_PREFIX", "REDLATCH_KEY_PREFIX"),
             ("redlatch_key_prefix", "REDLATCH_KEY_PREFIX"),
             ("REDLATCH_KEYPREFX", "REDLATCH_KEY_PREFIX"),
@@ -314,7 +318,7 @@ mod tests {
             ("REDLATCH_QUARANTINE", "REDLATCH_RESTART_QUARANTINE"),
             ("REDLATCH_TLS_CA_FILE", "REDLATCH_TLS_CA"),
         ] {
-            assert_eq!(nearest(slip), meant, "{slip}");
+            assert_eq!(closest_setting(typo), expected, "{typo}");
         }
     }
 }

@@ -11,7 +11,7 @@ use std::{
 use redlatch::Error;
 use rustix::process::Signal;
 
-use crate::{output::format, process::signals::ENDING};
+use crate::{output::format, process::signals::TERMINATING};
 
 /// Nobody holds the lock.
 pub(crate) const FREE: u8 = 1;
@@ -24,10 +24,10 @@ pub(crate) const CONFIG: u8 = 78;
 const NOT_EXECUTABLE: u8 = 126;
 const NOT_FOUND: u8 = 127;
 /// What shells add to the number of a signal.
-const SIGNALLED: u8 = 128;
+const SIGNAL_BASE: u8 = 128;
 
 /// Each exit code and what it means: the help shows it, and the guide has the same table.
-const MEANINGS: &[(u8, &str)] = &[
+const DESCRIPTIONS: &[(u8, &str)] = &[
     (0, "success; run and lead exit with the command's own code, which can be any of these"),
     (FREE, "inspect, break: the lock is free; leader: there is none"),
     (
@@ -47,7 +47,7 @@ const MEANINGS: &[(u8, &str)] = &[
     (CONFIG, "doctor: something critical was found"),
     (NOT_EXECUTABLE, "run, lead: the command cannot be executed"),
     (NOT_FOUND, "run, lead: the command was not found"),
-    (SIGNALLED, "run, lead: signal n ended the command, or the wait for the lock"),
+    (SIGNAL_BASE, "run, lead: signal n ended the command, or the wait for the lock"),
 ];
 
 /// What ended the command or the wait last; 0: it ended by itself.
@@ -55,16 +55,18 @@ static LAST_SIGNAL: AtomicI32 = AtomicI32::new(0);
 
 /// The table as the help has it.
 pub(crate) fn help() -> String {
-    let lines = MEANINGS.iter().map(|(code, meaning)| format!("  {:<7}{meaning}", shown(*code)));
+    let lines = DESCRIPTIONS
+        .iter()
+        .map(|(code, description)| format!("  {:<7}{description}", code_label(*code)));
     ["Exit codes:".to_owned()].into_iter().chain(lines).collect::<Vec<_>>().join("\n")
 }
 
-fn shown(code: u8) -> String {
-    if code == SIGNALLED { "128+n".to_owned() } else { code.to_string() }
+fn code_label(code: u8) -> String {
+    if code == SIGNAL_BASE { "128+n".to_owned() } else { code.to_string() }
 }
 
 /// The exit code for a command that could not be started, as shells have it.
-pub(crate) fn not_started(error: &io::Error) -> u8 {
+pub(crate) fn from_spawn_error(error: &io::Error) -> u8 {
     if error.kind() == io::ErrorKind::NotFound { NOT_FOUND } else { NOT_EXECUTABLE }
 }
 
@@ -72,27 +74,27 @@ pub(crate) fn not_started(error: &io::Error) -> u8 {
 /// something else.
 pub(crate) fn ending_signal(code: u8) -> Option<Signal> {
     let last = LAST_SIGNAL.load(Ordering::Relaxed);
-    ENDING.iter().copied().find(|signal| signal.as_raw() == last && code_of(last) == code)
+    TERMINATING.iter().copied().find(|signal| signal.as_raw() == last && signal_code(last) == code)
 }
 
 /// The exit code of a command that ended by itself.
-pub(crate) fn by_itself(code: i32) -> Option<u8> {
+pub(crate) fn from_status(code: i32) -> Option<u8> {
     LAST_SIGNAL.store(0, Ordering::Relaxed);
     u8::try_from(code).ok()
 }
 
 /// The exit code of what was ended by a signal.
-pub(crate) fn by_signal(signal: Signal) -> u8 {
-    by_raw_signal(signal.as_raw())
+pub(crate) fn from_signal(signal: Signal) -> u8 {
+    from_raw_signal(signal.as_raw())
 }
 
-pub(crate) fn by_raw_signal(signal: i32) -> u8 {
+pub(crate) fn from_raw_signal(signal: i32) -> u8 {
     LAST_SIGNAL.store(signal, Ordering::Relaxed);
-    code_of(signal)
+    signal_code(signal)
 }
 
-pub(crate) fn code_of(signal: i32) -> u8 {
-    u8::try_from(signal).map_or(u8::MAX, |signal| signal.saturating_add(SIGNALLED))
+pub(crate) fn signal_code(signal: i32) -> u8 {
+    u8::try_from(signal).map_or(u8::MAX, |signal| signal.saturating_add(SIGNAL_BASE))
 }
 
 /// Why something was not done.
@@ -136,7 +138,7 @@ impl Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Usage(message) => f.write_str(message),
-            Self::Lock(error) => f.write_str(&format::chain(error)),
+            Self::Lock(error) => f.write_str(&format::error_chain(error)),
         }
     }
 }
@@ -150,8 +152,9 @@ mod tests {
         let guide = include_str!("../../../docs/cli.md");
         let (_, table) = guide.split_once("| exit code | |\n|---|---|\n").unwrap();
         let rows = table.lines().take_while(|line| line.starts_with('|'));
-        let known =
-            MEANINGS.iter().map(|(code, meaning)| format!("| {} | {meaning} |", shown(*code)));
-        assert_eq!(rows.collect::<Vec<_>>(), known.collect::<Vec<_>>());
+        let expected = DESCRIPTIONS
+            .iter()
+            .map(|(code, description)| format!("| {} | {description} |", code_label(*code)));
+        assert_eq!(rows.collect::<Vec<_>>(), expected.collect::<Vec<_>>());
     }
 }

@@ -45,29 +45,29 @@ fn main() -> ExitCode {
     }
     let cli = match Cli::try_parse() {
         Ok(cli) => cli,
-        Err(error) => return ExitCode::from(usage(error)),
+        Err(error) => return ExitCode::from(handle_parse_error(error)),
     };
-    let (reporter, flushed) = Reporter::start(&cli.options);
-    let code = output::judged(start(cli, &reporter), &reporter);
+    let (reporter, flush_handle) = Reporter::start(&cli.options);
+    let code = output::final_exit_code(dispatch(cli, &reporter), &reporter);
     drop(reporter);
-    flushed.wait();
-    end(code)
+    flush_handle.wait();
+    finish(code)
 }
 
 /// Ends by the signal that has ended the command or the wait, as the command itself would have. So a script or a loop around
 /// us ends at Ctrl-C, too, and a supervisor sees an orderly end.
-fn end(code: u8) -> ExitCode {
+fn finish(code: u8) -> ExitCode {
     // The first process of a container cannot end so.
     if let Some(signal) = exit::ending_signal(code)
         && !getpid().is_init()
     {
-        terminal::pass_back(signal);
-        let _alive = emulate_default_handler(signal.as_raw());
+        terminal::propagate_interrupt(signal);
+        let _survived = emulate_default_handler(signal.as_raw());
     }
     ExitCode::from(code)
 }
 
-fn start(cli: Cli, reporter: &Reporter) -> u8 {
+fn dispatch(cli: Cli, reporter: &Reporter) -> u8 {
     match &cli.task {
         Task::Completions { shell } => {
             generate::completions(*shell);
@@ -77,25 +77,25 @@ fn start(cli: Cli, reporter: &Reporter) -> u8 {
             Ok(()) => 0,
             Err(failure) => fail(&failure, reporter),
         },
-        _ => connect(cli, reporter),
+        _ => run_on_runtime(cli, reporter),
     }
 }
 
 /// Does what needs servers. One thread does it all: nothing here blocks it.
-fn connect(mut cli: Cli, reporter: &Reporter) -> u8 {
-    let _chosen = rustls::crypto::ring::default_provider().install_default();
+fn run_on_runtime(mut cli: Cli, reporter: &Reporter) -> u8 {
+    let _installed = rustls::crypto::ring::default_provider().install_default();
     match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => {
             let code = runtime.block_on(async {
                 // Where this signal was ignored from the start, the system would not keep how a child ended.
-                let _children = unix::signal(SignalKind::child());
-                let (manager, login) = match prepare(&mut cli, reporter) {
-                    Ok(prepared) => prepared,
+                let _sigchld = unix::signal(SignalKind::child());
+                let (manager, login) = match load_config(&mut cli, reporter) {
+                    Ok(loaded) => loaded,
                     Err(failure) => return fail(&failure, reporter),
                 };
-                match login.ask_first(&cli.task).await {
-                    Some(signal) => exit::by_signal(signal),
-                    None => perform(cli, &manager, reporter).await,
+                match login.prefetch_password(&cli.task).await {
+                    Some(signal) => exit::from_signal(signal),
+                    None => run_task(cli, &manager, reporter).await,
                 }
             });
             // Not dropped: that would wait for a name server that does not answer.
@@ -107,23 +107,23 @@ fn connect(mut cli: Cli, reporter: &Reporter) -> u8 {
 }
 
 /// Reads all settings.
-fn prepare(cli: &mut Cli, reporter: &Reporter) -> Result<(LockManager, Login), Failure> {
-    config::warn_of_slips(reporter);
-    cli.options.complete(reporter)?;
-    config::warn_of_long_timeout(&cli.options, reporter);
-    cli.task.keys().iter().try_for_each(|key| config::check("the name", key))?;
+fn load_config(cli: &mut Cli, reporter: &Reporter) -> Result<(LockManager, Login), Failure> {
+    config::warn_unknown_env_vars(reporter);
+    cli.options.apply_env(reporter)?;
+    config::warn_long_node_timeout(&cli.options, reporter);
+    cli.task.keys().iter().try_for_each(|key| config::check_name("the name", key))?;
     let login = cli.options.access.login()?;
-    Ok((config::manager(cli, &login)?, login))
+    Ok((config::build_manager(cli, &login)?, login))
 }
 
-async fn perform(cli: Cli, manager: &LockManager, reporter: &Reporter) -> u8 {
+async fn run_task(cli: Cli, manager: &LockManager, reporter: &Reporter) -> u8 {
     let options = cli.options;
     let code = match cli.task {
         Task::Run(run) => Ok(run::run(run, manager, &options, reporter).await),
         Task::Lead(lead) => lead::lead(lead, manager, &options, reporter).await,
         Task::Leader { name, watch: false } => leader::leader(&name, manager, &options).await,
         Task::Leader { name, watch: true } => {
-            output::while_read(leader::watch(&name, manager, &options)).await
+            output::until_stdout_closed(leader::watch(&name, manager, &options)).await
         }
         Task::List { pattern, limit, watch: false } => {
             list::list(&pattern, limit.get(), manager, &options).await
@@ -131,7 +131,9 @@ async fn perform(cli: Cli, manager: &LockManager, reporter: &Reporter) -> u8 {
         Task::List { pattern, limit, watch: true } => {
             list::watch(&pattern, limit.get(), manager, &options, reporter).await
         }
-        Task::Watch { keys } => output::while_read(watch::watch(&keys, manager, &options)).await,
+        Task::Watch { keys } => {
+            output::until_stdout_closed(watch::watch(&keys, manager, &options)).await
+        }
         Task::Inspect { key } => inspect::inspect(&key, manager, &options).await,
         Task::Break { key, yes } => break_lock::break_lock(&key, yes, manager, &options).await,
         Task::Ping => Ok(ping::ping(manager, &options).await),
@@ -141,18 +143,18 @@ async fn perform(cli: Cli, manager: &LockManager, reporter: &Reporter) -> u8 {
     };
     let code = code.unwrap_or_else(|failure| fail(&failure, reporter));
     // What was dropped is released now, and slower nodes hear of what was released. No node may take longer.
-    let _told = tokio::time::timeout(options.node_timeout(), manager.close()).await;
+    let _closed = tokio::time::timeout(options.node_timeout(), manager.close()).await;
     code
 }
 
 fn fail(failure: &Failure, reporter: &Reporter) -> u8 {
     let code = failure.code();
-    reporter.say(&Event::failed(failure.to_string(), code));
+    reporter.emit(&Event::failed(failure.to_string(), code));
     code
 }
 
 /// Help goes to the standard output, what is wrong to the standard error.
-fn usage(mut error: Error) -> u8 {
+fn handle_parse_error(mut error: Error) -> u8 {
     config::redact_arguments(&mut error);
     let has_shell_option =
         error.get(ContextKind::InvalidArg) == Some(&ContextValue::String("-c".to_owned()));
@@ -162,20 +164,20 @@ fn usage(mut error: Error) -> u8 {
         error.insert(ContextKind::Suggested, tips);
     }
     match error.kind() {
-        ErrorKind::DisplayVersion => print(&error),
-        ErrorKind::DisplayHelp => output::note(error.print()),
+        ErrorKind::DisplayVersion => print_version(&error),
+        ErrorKind::DisplayHelp => output::record_write(error.print()),
         _ => {
-            let _shown = error.print();
+            let _printed = error.print();
             return exit::USAGE;
         }
     }
-    let Some(failure) = output::failure() else { return 0 };
-    let _told = writeln!(stderr(), "redlatch: {failure}");
+    let Some(failure) = output::take_write_error() else { return 0 };
+    let _written = writeln!(stderr(), "redlatch: {failure}");
     exit::OS_ERROR
 }
 
 /// Prints the version, and with `-v` the features of the library that are built in.
-pub(crate) fn print(version: &Error) {
+pub(crate) fn print_version(version: &Error) {
     let mut text = version.to_string();
     if std::env::args().skip(1).any(|arg| is_verbose(&arg)) {
         text.push_str(&format!("features: {}\n", features()));
@@ -197,6 +199,6 @@ fn features() -> String {
         ("tls-native-tls", cfg!(feature = "tls-native-tls")),
         ("metrics", cfg!(feature = "metrics")),
     ];
-    let built_in = features.iter().filter_map(|(name, is_there)| is_there.then_some(*name));
+    let built_in = features.iter().filter_map(|(name, enabled)| enabled.then_some(*name));
     built_in.collect::<Vec<_>>().join(", ")
 }

@@ -22,69 +22,69 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use crate::{output::format::span, process::child::OTHERS};
+use crate::{output::format::short_duration, process::child::OTHER_CHILDREN};
 
 /// How long the command may take.
-const LIMIT: Duration = Duration::from_secs(10);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How many bytes it may print.
-const MOST: u64 = 64_000;
+const MAX_OUTPUT_BYTES: u64 = 64_000;
 
 /// How long an answer waits for a connection that has not had it.
-const FRESH: Duration = Duration::from_secs(10);
+const MAX_CACHE_AGE: Duration = Duration::from_secs(10);
 
 /// Whom to ask for the password: a shell command, which runs once for all nodes that are connected to at a time.
 #[derive(Clone)]
-pub(crate) struct Password(Arc<Asker>);
+pub(crate) struct Password(Arc<Fetcher>);
 
-struct Asker {
+struct Fetcher {
     command: String,
-    limit: Duration,
-    last: Mutex<Option<Question>>,
+    time_limit: Duration,
+    last: Mutex<Option<Fetch>>,
 }
 
 /// One run of the command.
 #[derive(Clone)]
-struct Question {
-    number: u64,
-    answer: Shared<BoxFuture<'static, Answer>>,
+struct Fetch {
+    generation: u64,
+    result: Shared<BoxFuture<'static, FetchResult>>,
 }
 
 #[derive(Clone)]
-struct Answer {
-    at: Instant,
+struct FetchResult {
+    fetched_at: Instant,
     password: Result<String, String>,
 }
 
 impl Password {
-    pub(crate) fn new(command: String, limit: Option<Duration>) -> Self {
-        let limit = limit.unwrap_or(LIMIT);
-        Self(Arc::new(Asker { command, limit, last: Mutex::default() }))
+    pub(crate) fn new(command: String, time_limit: Option<Duration>) -> Self {
+        let time_limit = time_limit.unwrap_or(DEFAULT_TIMEOUT);
+        Self(Arc::new(Fetcher { command, time_limit, last: Mutex::default() }))
     }
 
     /// Asks before anything else is timed: a password may take longer than a server. The first connection to each node gets
     /// the answer, or tells why there is none.
-    pub(crate) async fn ask_first(&self) {
-        let _known = self.0.question(0).answer.await;
+    pub(crate) async fn prefetch(&self) {
+        let _result = self.0.fetch(0).result.await;
     }
 
     /// Asks for the connections to a node. None of them gets an answer that another had: the password may have changed since.
-    pub(crate) fn for_one_node(
+    pub(crate) fn provider(
         &self,
     ) -> impl Fn() -> BoxFuture<'static, io::Result<Credentials>> + Send + Sync + 'static {
-        let asker = self.0.clone();
-        let known = Arc::new(AtomicU64::new(0));
+        let fetcher = self.0.clone();
+        let last_seen = Arc::new(AtomicU64::new(0));
         move || {
-            let asker = asker.clone();
-            let known = known.clone();
-            let given = async move {
-                let question = asker.question(known.load(Ordering::Relaxed));
-                let answer = question.answer.await;
-                known.fetch_max(question.number, Ordering::Relaxed);
-                let password = answer.password.map_err(io::Error::other)?;
+            let fetcher = fetcher.clone();
+            let last_seen = last_seen.clone();
+            let credentials = async move {
+                let fetch = fetcher.fetch(last_seen.load(Ordering::Relaxed));
+                let result = fetch.result.await;
+                last_seen.fetch_max(fetch.generation, Ordering::Relaxed);
+                let password = result.password.map_err(io::Error::other)?;
                 Ok(Credentials::new("", password))
             };
-            given.boxed()
+            credentials.boxed()
         }
     }
 }
@@ -95,67 +95,72 @@ impl fmt::Debug for Password {
     }
 }
 
-impl Asker {
+impl Fetcher {
     /// The question that is open for those who know the answers up to this number.
-    fn question(&self, known: u64) -> Question {
+    fn fetch(&self, last_seen: u64) -> Fetch {
         let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
-        let number = last.as_ref().map_or(0, |question| question.number);
-        let open = last.take().filter(|question| question.is_open(known));
-        let open = open.unwrap_or_else(|| Question::ask(number + 1, &self.command, self.limit));
-        last.insert(open).clone()
+        let generation = last.as_ref().map_or(0, |fetch| fetch.generation);
+        let current = last.take().filter(|fetch| fetch.is_reusable(last_seen));
+        let current =
+            current.unwrap_or_else(|| Fetch::start(generation + 1, &self.command, self.time_limit));
+        last.insert(current).clone()
     }
 }
 
-impl Question {
-    fn ask(number: u64, command: &str, limit: Duration) -> Self {
-        let name = name(command);
+impl Fetch {
+    fn start(generation: u64, command: &str, time_limit: Duration) -> Self {
+        let program_label = program_label(command);
         let command = command.to_owned();
-        let answer = async move {
-            let password = password(&command, limit).await;
-            let password =
-                password.map_err(|problem| format!("the password command{name} {problem}"));
-            Answer { at: Instant::now(), password }
+        let result = async move {
+            let password = password(&command, time_limit).await;
+            let password = password
+                .map_err(|problem| format!("the password command{program_label} {problem}"));
+            FetchResult { fetched_at: Instant::now(), password }
         };
-        let answer = answer.boxed().shared();
+        let result = result.boxed().shared();
         // It goes on when the connection that asked has been given up: the next one wants the answer.
         #[expect(clippy::disallowed_methods, reason = "the command has one runtime")]
-        let _task = tokio::spawn(answer.clone());
-        Self { number, answer }
+        let _task = tokio::spawn(result.clone());
+        Self { generation, result }
     }
 
-    fn is_open(&self, known: u64) -> bool {
-        let is_fresh = |answer: &Answer| answer.at.elapsed() < FRESH && self.number > known;
-        self.answer.peek().is_none_or(is_fresh)
+    fn is_reusable(&self, last_seen: u64) -> bool {
+        let is_fresh = |result: &FetchResult| {
+            result.fetched_at.elapsed() < MAX_CACHE_AGE && self.generation > last_seen
+        };
+        self.result.peek().is_none_or(is_fresh)
     }
 }
 
 /// The program, as errors name it. The rest of the command may hold secrets.
-fn name(command: &str) -> String {
+fn program_label(command: &str) -> String {
     let program = command.split_whitespace().next().unwrap_or_default();
     let is_plain = program.chars().all(|c| c.is_alphanumeric() || "/._-+".contains(c));
     if is_plain { format!(" `{program}`") } else { String::new() }
 }
 
 /// What the command prints, or what is wrong with it.
-async fn password(command: &str, limit: Duration) -> Result<String, String> {
-    let _waited_for = OTHERS.read().await;
-    let mut run = Run::start(command).map_err(|error| format!("cannot be started: {error}"))?;
-    let printed = timeout(limit, run.output()).await;
-    let printed = printed.unwrap_or_else(|_| Err(format!("took longer than {}", span(limit))));
-    run.end().await;
+async fn password(command: &str, time_limit: Duration) -> Result<String, String> {
+    let _reap_guard = OTHER_CHILDREN.read().await;
+    let mut subprocess =
+        Subprocess::start(command).map_err(|error| format!("cannot be started: {error}"))?;
+    let printed = timeout(time_limit, subprocess.output()).await;
+    let printed =
+        printed.unwrap_or_else(|_| Err(format!("took longer than {}", short_duration(time_limit))));
+    subprocess.kill_and_wait().await;
     let text =
         internals::config::decode(printed?).map_err(|_| "printed something that is not UTF-8")?;
     internals::config::read(&text).map(str::to_owned).ok_or_else(|| "printed nothing".to_owned())
 }
 
 /// A command with all that it has started, which is killed when this is dropped.
-struct Run {
+struct Subprocess {
     child: Child,
     /// None: it has ended by itself.
     group: Option<Pid>,
 }
 
-impl Run {
+impl Subprocess {
     fn start(command: &str) -> io::Result<Self> {
         // What it complains of is for the user to see.
         let mut shell = Command::new("sh");
@@ -169,10 +174,10 @@ impl Run {
     async fn output(&mut self) -> Result<Vec<u8>, String> {
         let mut printed = Vec::new();
         if let Some(output) = self.child.stdout.take() {
-            let read = output.take(MOST + 1).read_to_end(&mut printed).await;
+            let read = output.take(MAX_OUTPUT_BYTES + 1).read_to_end(&mut printed).await;
             read.map_err(|error| format!("cannot be read from: {error}"))?;
         }
-        if printed.len() as u64 > MOST {
+        if printed.len() as u64 > MAX_OUTPUT_BYTES {
             return Err("printed more than 64 kB".to_owned());
         }
         let status = self.child.wait().await.map_err(|error| format!("is lost: {error}"))?;
@@ -180,7 +185,7 @@ impl Run {
         if status.success() { Ok(printed) } else { Err(format!("failed: {status}")) }
     }
 
-    async fn end(&mut self) {
+    async fn kill_and_wait(&mut self) {
         if self.kill() {
             let _status = self.child.wait().await;
         }
@@ -193,7 +198,7 @@ impl Run {
     }
 }
 
-impl Drop for Run {
+impl Drop for Subprocess {
     fn drop(&mut self) {
         self.kill();
     }
@@ -205,9 +210,9 @@ mod tests {
 
     #[test]
     fn of_a_command_only_the_program_is_named() {
-        assert_eq!(name("/usr/bin/vault read -token=hunter2"), " `/usr/bin/vault`");
+        assert_eq!(program_label("/usr/bin/vault read -token=hunter2"), " `/usr/bin/vault`");
         for command in ["TOKEN=hunter2 vault read", "'hunter2'", "<<<hunter2 cat"] {
-            assert_eq!(name(command), "", "{command}");
+            assert_eq!(program_label(command), "", "{command}");
         }
     }
 }

@@ -12,7 +12,7 @@ use tokio::select;
 use crate::{
     args::Run,
     exit::Failure,
-    output::{event::Event, format, holder::Holding, progress::Progress, reporter::Reporter},
+    output::{event::Event, format, holder::HolderInfo, progress::Progress, reporter::Reporter},
     process::signals::Signals,
 };
 
@@ -22,59 +22,63 @@ pub(crate) async fn acquire(
     manager: &LockManager,
     signals: &mut Signals,
     reporter: &Reporter,
-) -> Result<LockGuard, Stop> {
-    let progress = Progress::new(manager, run.locks(), reporter);
+) -> Result<LockGuard, NotAcquired> {
+    let progress = Progress::new(manager, run.keys_to_inspect(), reporter);
     let guard = select! {
         biased;
-        signal = signals.next() => return Err(Stop::Signal(signal)),
+        signal = signals.next() => return Err(NotAcquired::Signal(signal)),
         guard = wait(run, request(run, manager, reporter)?) => guard??,
-        done = progress.tell(|holding| is_in_vain(run, holding)) => {
-            return Err(Stop::Succeeded(done));
+        done = progress.run(|holding| done_holder(run, holding)) => {
+            return Err(NotAcquired::MarkedDone(done));
         }
     };
     let owner = run.work.holder();
     let key = guard.key().to_owned();
     let fencing_token = guard.fencing_token().get();
-    reporter.say(&Event::Acquired { key, owner, fencing_token, waited: progress.has_told() });
+    reporter.emit(&Event::Acquired { key, owner, fencing_token, waited: progress.has_reported() });
     Ok(guard)
 }
 
 /// Why there is no lock.
 #[derive(Debug)]
-pub(crate) enum Stop {
+pub(crate) enum NotAcquired {
     Signal(Signal),
     Failure(Failure),
     /// The command is to run once, and runs elsewhere.
-    Running,
+    RunningElsewhere,
     /// It is marked as done, and this one is not to run once.
-    Succeeded(Holding),
+    MarkedDone(HolderInfo),
     /// It has run, and for so long that is remembered.
     Done {
-        forgotten_in: Option<Duration>,
+        retry_after: Option<Duration>,
     },
 }
 
-impl<T: Into<Failure>> From<T> for Stop {
+impl<T: Into<Failure>> From<T> for NotAcquired {
     fn from(failure: T) -> Self {
         Self::Failure(failure.into())
     }
 }
 
 /// To wait for a lock that is done is to wait for hours. Where the command is to run once, the acquire itself ends.
-fn is_in_vain(run: &Run, holding: &Holding) -> Option<Holding> {
+fn done_holder(run: &Run, holding: &HolderInfo) -> Option<HolderInfo> {
     let is_plain = run.once.is_none() && run.permits.is_none();
     (is_plain && holding.done).then(|| holding.clone())
 }
 
 /// A lock that is renewed at least twice before its grace time.
-fn request(run: &Run, manager: &LockManager, reporter: &Reporter) -> Result<Wanted, Failure> {
+fn request(
+    run: &Run,
+    manager: &LockManager,
+    reporter: &Reporter,
+) -> Result<AcquireRequest, Failure> {
     let grace = run.grace();
-    let most = run.ttl() / 10 * 9;
-    if run.grace.is_some_and(|grace| grace.is_zero() || grace > most) {
-        let most = format::exact(most);
-        let grace = format::exact(grace);
+    let max_grace = run.ttl() / 10 * 9;
+    if run.grace.is_some_and(|grace| grace.is_zero() || grace > max_grace) {
+        let max_grace = format::exact_duration(max_grace);
+        let grace = format::exact_duration(grace);
         return Err(Failure::Usage(format!(
-            "--grace must be more than zero and at most {most}, nine tenths of the TTL, not {grace}"
+            "--grace must be more than zero and at most {max_grace}, nine tenths of the TTL, not {grace}"
         )));
     }
     let interval = (run.ttl() / 3).min(run.ttl().saturating_sub(grace) / 2);
@@ -95,44 +99,49 @@ fn request(run: &Run, manager: &LockManager, reporter: &Reporter) -> Result<Want
         }};
     }
     Ok(match run.permits {
-        None => Wanted::Lock(told!(manager.lock(&run.key))),
-        Some(permits) => Wanted::Permit(told!(manager.semaphore(&run.key, permits))),
+        None => AcquireRequest::Lock(told!(manager.lock(&run.key))),
+        Some(permits) => AcquireRequest::Permit(told!(manager.semaphore(&run.key, permits))),
     })
 }
 
 /// What is asked for: one lock, or one of so many permits.
-enum Wanted {
+enum AcquireRequest {
     Lock(LockRequest),
     Permit(LockAnyRequest),
 }
 
-async fn wait(run: &Run, wanted: Wanted) -> redlatch::Result<Result<LockGuard, Stop>> {
+async fn wait(
+    run: &Run,
+    wanted: AcquireRequest,
+) -> redlatch::Result<Result<LockGuard, NotAcquired>> {
     match (wanted, run.once, run.wait) {
-        (Wanted::Lock(request), Some(keep), _) => return once(run, request, keep).await,
-        (Wanted::Lock(request), ..) if run.no_wait => request.try_acquire().await,
-        (Wanted::Lock(request), _, Some(longest)) => request.wait_timeout(longest).await,
-        (Wanted::Lock(request), ..) => request.await,
-        (Wanted::Permit(request), ..) if run.no_wait => request.try_acquire().await,
-        (Wanted::Permit(request), _, Some(longest)) => request.wait_timeout(longest).await,
-        (Wanted::Permit(request), ..) => request.await,
+        (AcquireRequest::Lock(request), Some(keep), _) => {
+            return acquire_once(run, request, keep).await;
+        }
+        (AcquireRequest::Lock(request), ..) if run.no_wait => request.try_acquire().await,
+        (AcquireRequest::Lock(request), _, Some(timeout)) => request.wait_timeout(timeout).await,
+        (AcquireRequest::Lock(request), ..) => request.await,
+        (AcquireRequest::Permit(request), ..) if run.no_wait => request.try_acquire().await,
+        (AcquireRequest::Permit(request), _, Some(timeout)) => request.wait_timeout(timeout).await,
+        (AcquireRequest::Permit(request), ..) => request.await,
     }
     .map(Ok)
 }
 
 /// Takes the lock unless the command runs elsewhere, which is waited for if that is wished, or is done.
-async fn once(
+async fn acquire_once(
     run: &Run,
     request: LockRequest,
     keep: Duration,
-) -> redlatch::Result<Result<LockGuard, Stop>> {
+) -> redlatch::Result<Result<LockGuard, NotAcquired>> {
     let request = match run.wait {
-        Some(longest) => request.wait_timeout(longest),
+        Some(timeout) => request.wait_timeout(timeout),
         None => request,
     };
     Ok(match request.acquire_once(keep).await? {
         Once::Ran(guard) => Ok(guard),
-        Once::Done { retry_after } => Err(Stop::Done { forgotten_in: retry_after }),
-        _ => Err(Stop::Running),
+        Once::Done { retry_after } => Err(NotAcquired::Done { retry_after }),
+        _ => Err(NotAcquired::RunningElsewhere),
     })
 }
 
@@ -141,14 +150,14 @@ pub(crate) fn on_renewal(reporter: &Reporter) -> impl Fn(&RenewalEvent) + Send +
     let reporter = reporter.clone();
     let failing = AtomicBool::new(false);
     move |event| {
-        if let Some(event) = news(event, &failing) {
-            reporter.say(&event);
+        if let Some(event) = renewal_transition(event, &failing) {
+            reporter.emit(&event);
         }
     }
 }
 
 /// What is new in a renewal: that renewals begin to fail, or to work again.
-fn news(event: &RenewalEvent, failing: &AtomicBool) -> Option<Event> {
+fn renewal_transition(event: &RenewalEvent, failing: &AtomicBool) -> Option<Event> {
     match event {
         RenewalEvent::Renewed { key, .. } => {
             let was_failing = failing.swap(false, Ordering::Relaxed);
@@ -157,7 +166,7 @@ fn news(event: &RenewalEvent, failing: &AtomicBool) -> Option<Event> {
         RenewalEvent::Failed { key, error, remaining, .. } => {
             let was_failing = failing.swap(true, Ordering::Relaxed);
             let remaining_ms = format::millis(*remaining);
-            let message = format::chain(error);
+            let message = format::error_chain(error);
             (!was_failing).then(|| Event::RenewalFailed { key: key.clone(), remaining_ms, message })
         }
         _ => None,

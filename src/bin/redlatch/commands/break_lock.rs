@@ -11,14 +11,14 @@ use std::{
 use redlatch::{LockManager, LockStatus, LockTicket};
 use serde::Serialize;
 
-use super::inspect::Lock;
+use super::inspect::LockReport;
 use crate::{
     args::Options,
     exit::{self, Failure},
     output::{
         self,
         format::printable,
-        holder::{self, Standing},
+        holder::{self, HoldState},
     },
 };
 
@@ -26,36 +26,36 @@ use crate::{
 const CONSEQUENCE: &str = "If `redlatch run` holds it, its command is ended at the next renewal. Other holders may not notice.";
 
 /// For as long as the lock lives on, if it cannot be released after it was taken over.
-const TTL: Duration = Duration::from_secs(5);
+const ADOPT_TTL: Duration = Duration::from_secs(5);
 
 /// Breaks the lock that is seen, and returns the exit code.
 pub(crate) async fn break_lock(
     key: &str,
-    is_sure: bool,
+    confirmed: bool,
     manager: &LockManager,
     options: &Options,
 ) -> Result<u8, Failure> {
     let status = manager.inspect(key).await?;
-    let outcome = match status.ticket(key, TTL) {
+    let outcome = match status.ticket(key, ADOPT_TTL) {
         // Too few nodes to count may still refuse others what is done or was released.
         None if manager.forget_marks(key).await? > 0 => Outcome::Cleared,
         None => Outcome::NotHeld,
-        Some(_) if !is_sure && !is_wanted(key, &status)? => Outcome::Declined,
-        Some(ticket) => take_away(ticket, manager).await?,
+        Some(_) if !confirmed && !confirm_break(key, &status)? => Outcome::Declined,
+        Some(ticket) => adopt_and_release(ticket, manager).await?,
     };
-    let shown = |token| holder::shown(status.holder(), token, Standing::of(&status));
-    let held_by = status.owner_token().map(shown);
-    output::answer(&Report { key: key.to_owned(), outcome, held_by }, options);
+    let label = |token| holder::label(status.holder(), token, HoldState::from_status(&status));
+    let held_by = status.owner_token().map(label);
+    output::report(&Report { key: key.to_owned(), outcome, held_by }, options);
     Ok(outcome.code())
 }
 
-fn is_wanted(key: &str, status: &LockStatus) -> Result<bool, Failure> {
-    let lock = Lock::new(key, status);
+fn confirm_break(key: &str, status: &LockStatus) -> Result<bool, Failure> {
+    let lock = LockReport::new(key, status);
     confirm(&format!("{lock}\nBreak it? {CONSEQUENCE}"))
 }
 
 /// Takes the lock over and releases it. Nobody can have acquired it in between.
-async fn take_away(ticket: LockTicket, manager: &LockManager) -> Result<Outcome, Failure> {
+async fn adopt_and_release(ticket: LockTicket, manager: &LockManager) -> Result<Outcome, Failure> {
     let key = ticket.key().to_owned();
     let owner = ticket.owner_token().clone();
     match manager.adopt(ticket).await {
@@ -64,9 +64,9 @@ async fn take_away(ticket: LockTicket, manager: &LockManager) -> Result<Outcome,
             _ => Ok(Outcome::Broken),
         },
         Err(error) if error.is_not_held() => {
-            let seen = manager.inspect(key.clone()).await?.ticket(key, TTL);
-            let is_there = seen.is_some_and(|seen| *seen.owner_token() == owner);
-            Ok(if is_there { Outcome::Unbreakable } else { Outcome::Gone })
+            let current = manager.inspect(key.clone()).await?.ticket(key, ADOPT_TTL);
+            let still_held = current.is_some_and(|current| *current.owner_token() == owner);
+            Ok(if still_held { Outcome::Unbreakable } else { Outcome::Gone })
         }
         Err(error) => Err(error.into()),
     }
@@ -134,6 +134,7 @@ pub(crate) fn confirm(question: &str) -> Result<bool, Failure> {
         return Err(Failure::Usage(message.to_owned()));
     }
     let mut answer = String::new();
-    let asked = write!(stderr(), "{question} [y/N] ").and_then(|()| stdin().read_line(&mut answer));
-    Ok(asked.is_ok() && matches!(answer.trim().to_lowercase().as_str(), "y" | "yes"))
+    let result =
+        write!(stderr(), "{question} [y/N] ").and_then(|()| stdin().read_line(&mut answer));
+    Ok(result.is_ok() && matches!(answer.trim().to_lowercase().as_str(), "y" | "yes"))
 }

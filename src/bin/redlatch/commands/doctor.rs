@@ -16,7 +16,7 @@ use crate::{
     output::{
         self,
         event::Event,
-        format::{exact, millis, printable},
+        format::{exact_duration, millis, printable},
         reporter::Reporter,
     },
 };
@@ -26,13 +26,14 @@ pub(crate) async fn doctor(manager: &LockManager, options: &Options, reporter: &
     let preflight = manager.preflight().await;
     let findings = preflight.findings();
     if options.json {
-        let settings = Common::of(options);
-        let answer = |finding| output::answer(&Answer { finding, settings: &settings }, options);
-        findings.iter().map(Shown::new).for_each(answer);
+        let settings = SharedSettings::from_options(options);
+        let print_finding =
+            |finding| output::report(&JsonFinding { finding, settings: &settings }, options);
+        findings.iter().map(FindingView::new).for_each(print_finding);
         // Sound servers have no findings, and so no answer that could say it.
-        reporter.say(&Event::Settings(settings.clone()));
+        reporter.emit(&Event::Settings(settings.clone()));
     } else {
-        output::answer(&report(findings, preflight.notes(), options), options);
+        output::report(&format_report(findings, preflight.notes(), options), options);
     }
     // That a node does not answer is critical only where too few others serve.
     let critical = || findings.iter().filter(|finding| finding.severity() == Severity::Critical);
@@ -45,20 +46,20 @@ pub(crate) async fn doctor(manager: &LockManager, options: &Options, reporter: &
 
 /// A finding as programs read it.
 #[derive(Debug, Serialize)]
-struct Answer<'a> {
+struct JsonFinding<'a> {
     #[serde(flatten)]
-    finding: Shown<'a>,
-    settings: &'a Common,
+    finding: FindingView<'a>,
+    settings: &'a SharedSettings,
 }
 
-impl Display for Answer<'_> {
+impl Display for JsonFinding<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.finding.fmt(f)
     }
 }
 
 #[derive(Debug, Serialize)]
-struct Shown<'a> {
+struct FindingView<'a> {
     severity: String,
     check: &'a str,
     node: Option<&'a str>,
@@ -67,7 +68,7 @@ struct Shown<'a> {
     advice: &'a str,
 }
 
-impl<'a> Shown<'a> {
+impl<'a> FindingView<'a> {
     fn new(finding: &'a Finding) -> Self {
         Self {
             severity: finding.severity().to_string(),
@@ -80,7 +81,7 @@ impl<'a> Shown<'a> {
     }
 }
 
-impl Display for Shown<'_> {
+impl Display for FindingView<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let node = self.node.map(|node| format!("{node}: ")).unwrap_or_default();
         f.write_str(&printable(&format!(
@@ -91,11 +92,12 @@ impl Display for Shown<'_> {
 }
 
 /// Everything for people: what several servers have in common is explained once.
-fn report(findings: &[Finding], notes: &[String], options: &Options) -> String {
-    let mut text = format!("{}\n{}", looked_at(options), Common::of(options));
-    for (at, finding) in findings.iter().enumerate() {
-        let _written = write!(text, "\n{}", Shown::new(finding));
-        if !findings[at + 1..].iter().any(|next| is_alike(finding, next)) {
+fn format_report(findings: &[Finding], notes: &[String], options: &Options) -> String {
+    let mut text =
+        format!("{}\n{}", checked_summary(options), SharedSettings::from_options(options));
+    for (index, finding) in findings.iter().enumerate() {
+        let _written = write!(text, "\n{}", FindingView::new(finding));
+        if !findings[index + 1..].iter().any(|next| has_same_advice(finding, next)) {
             let consequence = finding.consequence();
             let advice = finding.advice();
             let _written =
@@ -108,12 +110,12 @@ fn report(findings: &[Finding], notes: &[String], options: &Options) -> String {
 }
 
 /// Whether the same is to be said of both.
-fn is_alike(one: &Finding, other: &Finding) -> bool {
-    let of = |finding: &Finding| (finding.severity(), finding.check().to_owned());
-    of(one) == of(other) && one.advice() == other.advice()
+fn has_same_advice(a: &Finding, b: &Finding) -> bool {
+    let kind = |finding: &Finding| (finding.severity(), finding.check().to_owned());
+    kind(a) == kind(b) && a.advice() == b.advice()
 }
 
-fn looked_at(options: &Options) -> String {
+fn checked_summary(options: &Options) -> String {
     let nodes = options.nodes.iter().filter_map(|url| Node::open(url).ok());
     let names: Vec<_> = nodes.map(|node| node.name().to_owned()).collect();
     let checks = "version, role, writes, replicas, eviction, persistence, clock, rights";
@@ -122,7 +124,7 @@ fn looked_at(options: &Options) -> String {
 
 /// They are shown so that hosts can be compared. What may differ, such as passwords, is not in them.
 #[derive(Clone, Debug, Serialize)]
-pub(crate) struct Common {
+pub(crate) struct SharedSettings {
     nodes: Vec<String>,
     key_prefix: String,
     restart_quarantine_ms: Option<u64>,
@@ -130,24 +132,24 @@ pub(crate) struct Common {
     checksum: String,
 }
 
-impl Common {
+impl SharedSettings {
     /// Of options that are complete.
-    pub(crate) fn of(options: &Options) -> Self {
+    pub(crate) fn from_options(options: &Options) -> Self {
         let nodes = options.nodes.iter().filter_map(|url| Node::open(url).ok());
         let mut nodes: Vec<_> = nodes.map(|node| node.place().to_lowercase()).collect();
         nodes.sort();
         let key_prefix = options.key_prefix.clone().unwrap_or_default();
         let restart_quarantine_ms = options.restart_quarantine.map(millis);
-        let all = format!("{nodes:?} {key_prefix:?} {restart_quarantine_ms:?}");
+        let canonical = format!("{nodes:?} {key_prefix:?} {restart_quarantine_ms:?}");
         let key_prefix = redact_trailing(&key_prefix);
-        Self { nodes, key_prefix, restart_quarantine_ms, checksum: checksum(&all) }
+        Self { nodes, key_prefix, restart_quarantine_ms, checksum: checksum(&canonical) }
     }
 }
 
-impl Display for Common {
+impl Display for SharedSettings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { nodes, key_prefix, restart_quarantine_ms, checksum } = self;
-        let quarantine = restart_quarantine_ms.map(Duration::from_millis).map(exact);
+        let quarantine = restart_quarantine_ms.map(Duration::from_millis).map(exact_duration);
         let quarantine = quarantine.unwrap_or_else(|| "off".to_owned());
         write!(
             f,

@@ -16,13 +16,13 @@ pub(crate) fn completions(shell: Shell) {
 
 /// Prints the manual page of the whole, or of one command.
 pub(crate) fn man(name: Option<&str>) -> Result<(), Failure> {
-    let mut all = Cli::command();
+    let mut root = Cli::command();
     // Each command gets the options that it shares with the others.
-    all.build();
+    root.build();
     let page = match name {
-        None => all,
+        None => root,
         Some(name) => {
-            let command = all.find_subcommand(name).cloned();
+            let command = root.find_subcommand(name).cloned();
             command
                 .ok_or_else(|| Failure::Usage(format!("there is no command {:?}", redact(name))))?
         }

@@ -15,13 +15,13 @@ use crate::{
     exit::{self, Failure},
     output::{
         self,
-        format::{chain, millis, printable, span},
-        holder::{self, Holding, Standing},
+        format::{error_chain, millis, printable, short_duration},
+        holder::{self, HoldState, HolderInfo},
     },
 };
 
 /// A semaphore has no more.
-const MOST: usize = 1_024;
+const MAX_PERMITS: usize = 1_024;
 
 /// Looks, and returns the exit code.
 pub(crate) async fn inspect(
@@ -29,40 +29,40 @@ pub(crate) async fn inspect(
     manager: &LockManager,
     options: &Options,
 ) -> Result<u8, Failure> {
-    let mut lock = Lock::new(key, &manager.inspect(key).await?);
+    let mut lock = LockReport::new(key, &manager.inspect(key).await?);
     if !lock.held {
         let permits = held(key, manager).await;
-        lock.permits = permits.iter().map(|(key, status)| Permit::new(key, status)).collect();
+        lock.permits = permits.iter().map(|(key, status)| PermitReport::new(key, status)).collect();
     }
-    output::answer(&lock, options);
+    output::report(&lock, options);
     Ok(if lock.held { 0 } else { exit::FREE })
 }
 
 /// A lock as it can be shown.
 #[derive(Debug, Serialize)]
-pub(crate) struct Lock {
+pub(crate) struct LockReport {
     key: String,
     held: bool,
     #[serde(flatten)]
-    holding: Holding,
+    holding: HolderInfo,
     fencing_token: Option<u64>,
-    votes: Vec<Vote>,
+    votes: Vec<VoteReport>,
     /// Those that are held, where the key is the name of a semaphore.
-    permits: Vec<Permit>,
+    permits: Vec<PermitReport>,
 }
 
 /// A permit that is held.
 #[derive(Debug, Serialize)]
-struct Permit {
+struct PermitReport {
     key: String,
     #[serde(flatten)]
-    holding: Holding,
+    holding: HolderInfo,
     fencing_token: Option<u64>,
 }
 
 /// What one server has of it.
 #[derive(Debug, Serialize)]
-struct Vote {
+struct VoteReport {
     node: String,
     held_by: Option<String>,
     expires_in_ms: Option<u64>,
@@ -70,43 +70,43 @@ struct Vote {
     error: Option<String>,
 }
 
-impl Lock {
+impl LockReport {
     pub(crate) fn new(key: &str, status: &LockStatus) -> Self {
         Self {
             key: key.to_owned(),
             held: status.is_held(),
-            holding: Holding::of(status).unwrap_or_default(),
+            holding: HolderInfo::from_status(status).unwrap_or_default(),
             fencing_token: status.fencing_token().filter(|_| status.is_held()).map(u64::from),
-            votes: status.votes().iter().map(Vote::new).collect(),
+            votes: status.votes().iter().map(VoteReport::new).collect(),
             permits: Vec::new(),
         }
     }
 }
 
-impl Permit {
+impl PermitReport {
     fn new(key: &str, status: &LockStatus) -> Self {
         Self {
             key: key.to_owned(),
-            holding: Holding::of(status).unwrap_or_default(),
+            holding: HolderInfo::from_status(status).unwrap_or_default(),
             fencing_token: status.fencing_token().map(u64::from),
         }
     }
 }
 
-impl Vote {
+impl VoteReport {
     fn new(vote: &NodeVote) -> Self {
-        let shown = |token| holder::shown(vote.holder(), token, Standing::at(vote));
+        let label = |token| holder::label(vote.holder(), token, HoldState::from_vote(vote));
         Self {
             node: vote.node().to_owned(),
-            held_by: vote.owner_token().map(shown),
+            held_by: vote.owner_token().map(label),
             expires_in_ms: vote.expires_in().map(millis),
             fencing_token: vote.fencing_token().map(u64::from),
-            error: vote.error().map(|error| chain(error)),
+            error: vote.error().map(|error| error_chain(error)),
         }
     }
 }
 
-impl Display for Lock {
+impl Display for LockReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let key = printable(&self.key);
         match self.permits.len() {
@@ -129,19 +129,23 @@ impl Display for Lock {
     }
 }
 
-impl Display for Permit {
+impl Display for PermitReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}  {}", printable(&self.key), self.holding)?;
         self.fencing_token.map_or(Ok(()), |token| write!(f, ", fencing token {token}"))
     }
 }
 
-impl Display for Vote {
+impl Display for VoteReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (&self.error, &self.held_by, self.expires_in_ms) {
             (Some(error), ..) => f.write_str(error)?,
-            (None, Some(holder), Some(left)) => {
-                write!(f, "{holder}, expires in {}", span(Duration::from_millis(left)))?;
+            (None, Some(holder), Some(remaining)) => {
+                write!(
+                    f,
+                    "{holder}, expires in {}",
+                    short_duration(Duration::from_millis(remaining))
+                )?;
             }
             (None, Some(holder), None) => write!(f, "{holder}, without an end")?,
             (None, None, _) => f.write_str("free")?,
@@ -153,9 +157,9 @@ impl Display for Vote {
 /// The permits of this name that are held, in order. If they cannot be seen, there are none to show.
 pub(crate) async fn held(name: &str, manager: &LockManager) -> Vec<(String, LockStatus)> {
     // Nobody tells how many there are, and holders begin anywhere among them.
-    let held = manager.semaphore(name, MOST).inspect().await.unwrap_or_default();
+    let held = manager.semaphore(name, MAX_PERMITS).inspect().await.unwrap_or_default();
     let mut held: Vec<_> = held.into_iter().collect();
     // `api#9` comes before `api#10`.
-    held.sort_by(|(one, _), (other, _)| one.len().cmp(&other.len()).then_with(|| one.cmp(other)));
+    held.sort_by(|(a, _), (b, _)| a.len().cmp(&b.len()).then_with(|| a.cmp(b)));
     held
 }

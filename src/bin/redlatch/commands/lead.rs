@@ -8,7 +8,7 @@ use tokio::{select, time::sleep};
 
 use super::{
     acquire,
-    run::{leave, release},
+    run::{extend_and_forget, release},
 };
 use crate::{
     args::{Lead, Options},
@@ -16,13 +16,13 @@ use crate::{
     output::{event::Event, format, progress::Progress, reporter::Reporter},
     process::{
         Job, Outcome, program,
-        signals::{PASSED_ON, Signals, suspend},
+        signals::{FORWARDED, Signals, suspend},
     },
 };
 
-const TTL: Duration = Duration::from_secs(15);
+const DEFAULT_TTL: Duration = Duration::from_secs(15);
 /// Before the next campaign after an outage. The campaign itself outlasts short ones.
-const PAUSE: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Leads until the command ends by itself, or somebody asks for the end. Returns the exit code.
 pub(crate) async fn lead(
@@ -31,72 +31,76 @@ pub(crate) async fn lead(
     options: &Options,
     reporter: &Reporter,
 ) -> Result<u8, Failure> {
-    let mut signals = match Signals::catch(PASSED_ON) {
+    let mut signals = match Signals::catch(FORWARDED) {
         Ok(signals) => signals,
         Err(error) => return Ok(reporter.os_error(&error)),
     };
-    let ttl = lead.ttl.unwrap_or_else(|| TTL.min(options.restart_quarantine.unwrap_or(TTL)));
+    let ttl = lead
+        .ttl
+        .unwrap_or_else(|| DEFAULT_TTL.min(options.restart_quarantine.unwrap_or(DEFAULT_TTL)));
     let leader = lead.work.holder();
     let election = manager.election(&lead.name).ttl(ttl).holder(&*leader);
     let nodes = lead.work.nodes(options);
     let job = Job { command: &lead.work.command, grace: ttl / 3, max_hold: None, nodes };
     if let Err(error) = program::check(job.command) {
-        let message = job.not_started(&error) + &program::shell_tip(job.command);
-        let code = exit::not_started(&error);
-        reporter.say(&Event::failed(message, code));
+        let message = job.spawn_error_message(&error) + &program::shell_tip(job.command);
+        let code = exit::from_spawn_error(&error);
+        reporter.emit(&Event::failed(message, code));
         return Ok(code);
     }
     loop {
         // Anew for each term, which begins with renewals that work.
         let election = election.clone().on_renewal(acquire::on_renewal(reporter));
-        let guard = match elected(&election, &lead.name, manager, &mut signals, reporter).await? {
+        let guard = match wait_until_elected(&election, &lead.name, manager, &mut signals, reporter)
+            .await?
+        {
             Ok(guard) => guard,
             Err(signal) => {
-                reporter.say(&Event::Interrupted { key: lead.name, signal: signal.as_raw() });
-                return Ok(exit::by_signal(signal));
+                reporter.emit(&Event::Interrupted { key: lead.name, signal: signal.as_raw() });
+                return Ok(exit::from_signal(signal));
             }
         };
         let key = lead.name.clone();
         let term = guard.fencing_token().get();
-        reporter.say(&Event::Elected { key, leader: leader.clone(), term });
-        if let Some(code) = work(&job, guard, &mut signals, reporter).await {
+        reporter.emit(&Event::Elected { key, leader: leader.clone(), term });
+        if let Some(code) = run_term(&job, guard, &mut signals, reporter).await {
             return Ok(code);
         }
         // What came while the command was ended was meant for that, unless it asked for the end of all.
-        if let Some(signal) = signals.take() {
-            return Ok(exit::by_signal(signal));
+        if let Some(signal) = signals.drain() {
+            return Ok(exit::from_signal(signal));
         }
     }
 }
 
 /// Runs the command while leading. `None`: the lock was lost, and another campaign is due.
-async fn work(
+async fn run_term(
     job: &Job<'_>,
     guard: LockGuard,
     signals: &mut Signals,
     reporter: &Reporter,
 ) -> Option<u8> {
-    match job.work(&guard, signals, reporter).await {
-        Ok(Outcome::Exited { code, is_gone: true, .. }) => {
+    match job.run(&guard, signals, reporter).await {
+        Ok(Outcome::Exited { code, all_exited: true, .. }) => {
             Some(release(guard, None, code, signals, reporter).await)
         }
-        Ok(Outcome::Exited { code, .. }) => Some(leave(guard, code, reporter).await),
-        Ok(Outcome::Lost { asked }) => asked.map(exit::by_signal),
+        Ok(Outcome::Exited { code, .. }) => Some(extend_and_forget(guard, code, reporter).await),
+        Ok(Outcome::Lost { interrupted_by }) => interrupted_by.map(exit::from_signal),
         // To campaign again could start a second copy. What runs us may be able to end the first.
         Ok(Outcome::Unstoppable) => {
             guard.forget();
             Some(exit::LOST)
         }
         Err(error) => {
-            let code = exit::not_started(&error);
-            reporter.say(&Event::failed(job.not_started(&error), code));
+            let code = exit::from_spawn_error(&error);
+            reporter.emit(&Event::failed(job.spawn_error_message(&error), code));
             Some(release(guard, None, code, signals, reporter).await)
         }
     }
 }
 
 /// Campaigns until elected, through outages of any length, or until a signal comes.
-async fn elected(
+async fn wait_until_elected(
     election: &Election,
     name: &str,
     manager: &LockManager,
@@ -105,7 +109,7 @@ async fn elected(
 ) -> Result<Result<LockGuard, Signal>, Failure> {
     let progress = Progress::new(manager, vec![name.to_owned()], reporter);
     let mut campaign = pin!(campaign(election, name, reporter));
-    let mut telling = pin!(progress.tell(|_| None::<Infallible>));
+    let mut reporting = pin!(progress.run(|_| None::<Infallible>));
     loop {
         select! {
             biased;
@@ -115,7 +119,7 @@ async fn elected(
                 signal => return Ok(Err(signal)),
             },
             guard = &mut campaign => return Ok(Ok(guard?)),
-            never = &mut telling => match never {},
+            never = &mut reporting => match never {},
         }
     }
 }
@@ -125,17 +129,17 @@ async fn campaign(
     name: &str,
     reporter: &Reporter,
 ) -> redlatch::Result<LockGuard> {
-    let mut has_told = false;
+    let mut has_reported = false;
     loop {
         match election.campaign().await {
             Err(error) if !matches!(error, Error::Config { .. } | Error::Closed) => {
                 // Once an outage, whose words may change while it lasts.
-                if !std::mem::replace(&mut has_told, true) {
+                if !std::mem::replace(&mut has_reported, true) {
                     let key = name.to_owned();
-                    let message = format::chain(&error);
-                    reporter.say(&Event::NotElected { key, message });
+                    let message = format::error_chain(&error);
+                    reporter.emit(&Event::NotElected { key, message });
                 }
-                sleep(PAUSE).await;
+                sleep(RETRY_DELAY).await;
             }
             outcome => return outcome,
         }

@@ -15,7 +15,7 @@ use crate::{
     output::{self, format::printable},
 };
 
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Tells who leads. Returns the exit code.
 pub(crate) async fn leader(
@@ -23,9 +23,9 @@ pub(crate) async fn leader(
     manager: &LockManager,
     options: &Options,
 ) -> Result<u8, Failure> {
-    let now = Leader::new(name, manager.election(name).leader().await?);
-    output::answer(&now, options);
-    Ok(if now.term.is_some() { 0 } else { exit::FREE })
+    let current = LeaderReport::new(name, manager.election(name).leader().await?);
+    output::report(&current, options);
+    Ok(if current.term.is_some() { 0 } else { exit::FREE })
 }
 
 /// Tells who leads, and each change of that.
@@ -35,40 +35,40 @@ pub(crate) async fn watch(
     options: &Options,
 ) -> Result<u8, Failure> {
     let election = manager.election(name);
-    let now = Leader::new(name, election.leader().await?);
-    output::answer(&now, options);
+    let current = LeaderReport::new(name, election.leader().await?);
+    output::report(&current, options);
     let mut changes = election.observe();
-    let mut told = now;
+    let mut last_reported = current;
     loop {
         // It tells of no vacancy before it has told of a leader, who may have resigned before it began.
         let is_vacant = changes.current().is_none();
         let next = select! {
             biased;
             change = changes.changed() => change?,
-            () = sleep(LOOK_EVERY), if is_vacant => match election.leader().await {
+            () = sleep(POLL_INTERVAL), if is_vacant => match election.leader().await {
                 Ok(leader) => leader,
                 // An outage changes nothing.
                 Err(_) => continue,
             },
         };
-        let next = Leader::new(name, next);
+        let next = LeaderReport::new(name, next);
         // It begins with the leader that is known already.
-        if next != told {
-            output::answer(&next, options);
-            told = next;
+        if next != last_reported {
+            output::report(&next, options);
+            last_reported = next;
         }
     }
 }
 
 /// A leader as it can be shown.
 #[derive(Debug, PartialEq, Eq, Serialize)]
-struct Leader {
+struct LeaderReport {
     election: String,
     leader: Option<String>,
     term: Option<u64>,
 }
 
-impl Leader {
+impl LeaderReport {
     fn new(election: &str, leader: Option<redlatch::Leader>) -> Self {
         Self {
             election: election.to_owned(),
@@ -78,7 +78,7 @@ impl Leader {
     }
 }
 
-impl Display for Leader {
+impl Display for LeaderReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let election = printable(&self.election);
         match (&self.leader, self.term) {

@@ -22,20 +22,20 @@ use crate::{
     exit::{self, Failure},
     output::{
         self,
-        format::{Since, Size, chain, fitted, printable},
-        holder::Holding,
+        format::{Size, Timestamp, error_chain, printable, render_table},
+        holder::HolderInfo,
         print,
         reporter::Reporter,
     },
-    process::signals::{PASSED_ON, Signals, suspend},
+    process::signals::{FORWARDED, Signals, suspend},
 };
 
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// What terminals do: change to the second screen, without a cursor and without wrapping long lines; and back.
-const OPEN: &[u8] = b"\x1b[?1049h\x1b[?25l\x1b[?7l";
-const LEAVE: &[u8] = b"\x1b[?7h\x1b[?25h\x1b[?1049l";
+const ENTER_ALT_SCREEN: &[u8] = b"\x1b[?1049h\x1b[?25l\x1b[?7l";
+const LEAVE_ALT_SCREEN: &[u8] = b"\x1b[?7h\x1b[?25h\x1b[?1049l";
 /// Go to the first line; erase the rest of a line, and of the screen.
-const HOME: &str = "\x1b[H";
+const CURSOR_HOME: &str = "\x1b[H";
 const END_OF_LINE: &str = "\x1b[K\r\n";
 const CLEAR_REST: &str = "\x1b[J";
 
@@ -46,16 +46,16 @@ pub(crate) async fn list(
     manager: &LockManager,
     options: &Options,
 ) -> Result<u8, Failure> {
-    let locks = held(pattern, limit, manager).await?;
+    let locks = held_locks(pattern, limit, manager).await?;
     let width = locks.iter().map(|lock| printable(&lock.key).chars().count()).max();
     for lock in &locks {
-        output::answer(&Line { lock, width: width.unwrap_or_default() }, options);
+        output::report(&Line { lock, width: width.unwrap_or_default() }, options);
     }
     if !options.json {
         match locks.len() {
-            0 => output::answer(&none_like(pattern), options),
+            0 => output::report(&no_locks_message(pattern), options),
             count if count == limit => {
-                output::answer(&format!("these are {limit}; there may be more (--limit)"), options);
+                output::report(&format!("these are {limit}; there may be more (--limit)"), options);
             }
             _ => {}
         }
@@ -64,37 +64,37 @@ pub(crate) async fn list(
 }
 
 /// Finds the locks that are held, in the order of their names.
-pub(crate) async fn held(
+pub(crate) async fn held_locks(
     pattern: &str,
     limit: usize,
     manager: &LockManager,
-) -> redlatch::Result<Vec<Held>> {
+) -> redlatch::Result<Vec<HeldLock>> {
     let locks = manager.list(pattern, limit).await?;
-    Ok(locks.iter().map(|(key, status)| Held::new(key, status)).collect())
+    Ok(locks.iter().map(|(key, status)| HeldLock::new(key, status)).collect())
 }
 
-pub(crate) fn none_like(pattern: &str) -> String {
-    let names =
+pub(crate) fn no_locks_message(pattern: &str) -> String {
+    let filter =
         if pattern == "*" { String::new() } else { format!(" like {}", printable(pattern)) };
-    format!("no lock{names} is held")
+    format!("no lock{filter} is held")
 }
 
 /// A lock in the list.
 #[derive(Debug, Serialize)]
-pub(crate) struct Held {
+pub(crate) struct HeldLock {
     pub(crate) key: String,
     #[serde(flatten)]
-    pub(crate) holding: Holding,
+    pub(crate) holding: HolderInfo,
     fencing_token: Option<u64>,
     /// How many processes wait for it or watch it, as far as the servers tell.
     pub(crate) waiting: Option<u64>,
 }
 
-impl Held {
+impl HeldLock {
     fn new(key: &str, status: &LockStatus) -> Self {
         Self {
             key: key.to_owned(),
-            holding: Holding::of(status).unwrap_or_default(),
+            holding: HolderInfo::from_status(status).unwrap_or_default(),
             fencing_token: status.fencing_token().map(u64::from),
             waiting: status.waiting(),
         }
@@ -104,7 +104,7 @@ impl Held {
 #[derive(Debug, Serialize)]
 struct Line<'a> {
     #[serde(flatten)]
-    lock: &'a Held,
+    lock: &'a HeldLock,
     #[serde(skip)]
     width: usize,
 }
@@ -133,35 +133,35 @@ pub(crate) async fn watch(
         let message = "--watch needs a terminal: in a script, use `redlatch watch KEY` or `redlatch list --json`";
         return Err(Failure::Usage(message.to_owned()));
     }
-    let mut signals = match Signals::catch(&[PASSED_ON, &[Signal::TSTP, Signal::WINCH]].concat()) {
+    let mut signals = match Signals::catch(&[FORWARDED, &[Signal::TSTP, Signal::WINCH]].concat()) {
         Ok(signals) => signals,
         Err(error) => return Ok(reporter.os_error(&error)),
     };
     let mut table = Table::new(pattern);
-    let mut next = Instant::now();
-    let screen = Screen::open();
+    let mut next_poll = Instant::now();
+    let screen = AltScreen::enter();
     loop {
         select! {
             biased;
             signal = signals.next() => match signal {
                 Signal::WINCH => table.draw(),
-                Signal::TSTP => screen.leave_for(suspend),
+                Signal::TSTP => screen.leave_during(suspend),
                 signal => {
                     drop(screen);
                     // What was seen last stays to be read.
-                    print(table.text(Size::endless()).as_bytes());
-                    return Ok(exit::by_signal(signal));
+                    print(table.render(Size::unlimited()).as_bytes());
+                    return Ok(exit::from_signal(signal));
                 }
             },
-            locks = async { sleep_until(next).await; held(pattern, limit, manager).await } => {
+            locks = async { sleep_until(next_poll).await; held_locks(pattern, limit, manager).await } => {
                 match locks {
-                    Ok(locks) => table.note(locks),
+                    Ok(locks) => table.update(locks),
                     Err(error @ (Error::Config { .. } | Error::Closed)) => return Err(error.into()),
-                    Err(error) => table.trouble = Some(chain(&error)),
+                    Err(error) => table.last_error = Some(error_chain(&error)),
                 }
                 table.draw();
                 // Where there is much to look through, the servers have other things to do, too.
-                next = Instant::now() + LOOK_EVERY.max(next.elapsed() * 4);
+                next_poll = Instant::now() + POLL_INTERVAL.max(next_poll.elapsed() * 4);
             }
         }
     }
@@ -171,37 +171,45 @@ pub(crate) async fn watch(
 #[derive(Debug)]
 struct Table<'a> {
     pattern: &'a str,
-    locks: Vec<Held>,
+    locks: Vec<HeldLock>,
     /// Of each lock, what it had left when it was last seen to be renewed.
     renewed: HashMap<String, u64>,
-    seen: Option<Since>,
+    updated_at: Option<Timestamp>,
     /// Why nothing could be seen since.
-    trouble: Option<String>,
+    last_error: Option<String>,
 }
 
 impl<'a> Table<'a> {
     fn new(pattern: &'a str) -> Self {
-        Self { pattern, locks: Vec::new(), renewed: HashMap::new(), seen: None, trouble: None }
+        Self {
+            pattern,
+            locks: Vec::new(),
+            renewed: HashMap::new(),
+            updated_at: None,
+            last_error: None,
+        }
     }
 
     /// Notes what is held now, and which locks have more time left than before.
-    fn note(&mut self, locks: Vec<Held>) {
+    fn update(&mut self, locks: Vec<HeldLock>) {
         let mut renewed = HashMap::new();
         for lock in &locks {
-            let before = self.locks.iter().find(|before| {
-                before.key == lock.key && before.holding.held_by == lock.holding.held_by
+            let previous = self.locks.iter().find(|previous| {
+                previous.key == lock.key && previous.holding.held_by == lock.holding.held_by
             });
-            let Some((before, left)) = before.zip(lock.holding.expires_in_ms) else { continue };
-            let most = match before.holding.expires_in_ms {
-                Some(had) if left > had => Some(left),
+            let Some((previous, remaining)) = previous.zip(lock.holding.expires_in_ms) else {
+                continue;
+            };
+            let renewed_ms = match previous.holding.expires_in_ms {
+                Some(previous_ms) if remaining > previous_ms => Some(remaining),
                 _ => self.renewed.get(&lock.key).copied(),
             };
-            renewed.extend(most.map(|most| (lock.key.clone(), most)));
+            renewed.extend(renewed_ms.map(|renewed_ms| (lock.key.clone(), renewed_ms)));
         }
-        (self.locks, self.renewed, self.trouble) = (locks, renewed, None);
+        (self.locks, self.renewed, self.last_error) = (locks, renewed, None);
         #[expect(clippy::disallowed_methods, reason = "people read it beside their own clock")]
         let now = SystemTime::now();
-        self.seen = Some(Since(now));
+        self.updated_at = Some(Timestamp(now));
     }
 
     fn draw(&self) {
@@ -211,26 +219,30 @@ impl<'a> Table<'a> {
                 Size { columns: usize::from(size.ws_col) - 1, lines: size.ws_row.into() }
             }
             // Some do not know.
-            _ => Size::usual(),
+            _ => Size::fallback(),
         };
-        print([HOME, &self.text(size).replace('\n', END_OF_LINE), CLEAR_REST].concat().as_bytes());
+        print(
+            [CURSOR_HOME, &self.render(size).replace('\n', END_OF_LINE), CLEAR_REST]
+                .concat()
+                .as_bytes(),
+        );
     }
 
-    fn text(&self, size: Size) -> String {
-        let head = match (&self.trouble, self.seen) {
-            (Some(trouble), _) => format!("cannot be seen now: {trouble}"),
-            (None, Some(_)) if self.locks.is_empty() => none_like(self.pattern),
-            (None, Some(seen)) => format!("{} held at {seen}", self.locks.len()),
+    fn render(&self, size: Size) -> String {
+        let heading = match (&self.last_error, self.updated_at) {
+            (Some(last_error), _) => format!("cannot be seen now: {last_error}"),
+            (None, Some(_)) if self.locks.is_empty() => no_locks_message(self.pattern),
+            (None, Some(updated_at)) => format!("{} held at {updated_at}", self.locks.len()),
             (None, None) => String::new(),
         };
         let titles = ["LOCK", "HOLDER", "SINCE", "STATE", "WAITING"].map(str::to_owned);
         let rows = [titles].into_iter().filter(|_| !self.locks.is_empty());
         let rows: Vec<_> = rows.chain(self.locks.iter().map(|lock| self.row(lock))).collect();
-        fitted(&head, &rows, size)
+        render_table(&heading, &rows, size)
     }
 
-    fn row(&self, lock: &Held) -> [String; 5] {
-        let Held { key, holding, waiting, .. } = lock;
+    fn row(&self, lock: &HeldLock) -> [String; 5] {
+        let HeldLock { key, holding, waiting, .. } = lock;
         let since = holding.held_since.map(|since| since.to_string());
         let waiting = waiting.map(|waiting| waiting.to_string());
         [
@@ -243,38 +255,39 @@ impl<'a> Table<'a> {
     }
 
     /// Whether it is renewed or runs out.
-    fn state(&self, lock: &Held) -> String {
-        let Some(left) = lock.holding.left() else { return "has no end".to_owned() };
-        let most = self.renewed.get(&lock.key);
+    fn state(&self, lock: &HeldLock) -> String {
+        let Some(remaining) = lock.holding.remaining() else { return "has no end".to_owned() };
+        let renewed_ms = self.renewed.get(&lock.key);
         // Renewals are due long before half of the time is over.
-        let is_kept_up = most.is_some_and(|most| lock.holding.expires_in_ms >= Some(most / 2));
-        if lock.holding.is_renewed() || is_kept_up {
+        let recently_renewed =
+            renewed_ms.is_some_and(|renewed_ms| lock.holding.expires_in_ms >= Some(renewed_ms / 2));
+        if lock.holding.is_renewed() || recently_renewed {
             "renewed".to_owned()
         } else {
-            format!("ends in {left}")
+            format!("ends in {remaining}")
         }
     }
 }
 
 /// The terminal's second screen, on which a table disturbs nothing. Left when dropped.
 #[derive(Debug)]
-struct Screen;
+struct AltScreen;
 
-impl Screen {
-    fn open() -> Self {
-        print(OPEN);
+impl AltScreen {
+    fn enter() -> Self {
+        print(ENTER_ALT_SCREEN);
         Self
     }
 
-    fn leave_for(&self, meanwhile: impl FnOnce()) {
-        print(LEAVE);
-        meanwhile();
-        print(OPEN);
+    fn leave_during(&self, action: impl FnOnce()) {
+        print(LEAVE_ALT_SCREEN);
+        action();
+        print(ENTER_ALT_SCREEN);
     }
 }
 
-impl Drop for Screen {
+impl Drop for AltScreen {
     fn drop(&mut self) {
-        print(LEAVE);
+        print(LEAVE_ALT_SCREEN);
     }
 }

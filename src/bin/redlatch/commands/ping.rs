@@ -12,14 +12,14 @@ use serde::Serialize;
 use crate::{
     args::Options,
     exit,
-    output::{self, format::chain},
+    output::{self, format::error_chain},
 };
 
 /// Asks, and returns the exit code.
 pub(crate) async fn ping(manager: &LockManager, options: &Options) -> u8 {
     let nodes: Vec<Health> = manager.ping().await.iter().map(Health::new).collect();
     for node in &nodes {
-        output::answer(node, options);
+        output::report(node, options);
     }
     let alive = nodes.iter().filter(|node| node.error.is_none()).count();
     if alive > nodes.len() / 2 { 0 } else { exit::UNAVAILABLE }
@@ -38,7 +38,9 @@ impl Health {
         Self {
             node: node.name().to_owned(),
             round_trip_ms: round_trip.ok().map(|time| f64::from(micros(time)) / 1_000.0),
-            error: round_trip.err().map(|error| error.source().map_or_else(|| chain(error), chain)),
+            error: round_trip
+                .err()
+                .map(|error| error.source().map_or_else(|| error_chain(error), error_chain)),
         }
     }
 }

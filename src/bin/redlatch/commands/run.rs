@@ -8,19 +8,19 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::acquire::{self, Stop};
+use super::acquire::{self, NotAcquired};
 use crate::{
     args::{Options, Run},
     exit,
-    output::{event::Event, format, holder::Holding, reporter::Reporter},
+    output::{event::Event, format, holder::HolderInfo, reporter::Reporter},
     process::{
         Job, Outcome, program,
-        signals::{PASSED_ON, Signals},
+        signals::{FORWARDED, Signals},
     },
 };
 
 /// How long to wait for a release that leaves no mark: longer than it takes to tell which server does not answer.
-const LONGEST_RELEASE: Duration = Duration::from_secs(6);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// Runs the command, and returns the exit code.
 pub(crate) async fn run(
@@ -29,7 +29,7 @@ pub(crate) async fn run(
     options: &Options,
     reporter: &Reporter,
 ) -> u8 {
-    let mut signals = match Signals::catch(PASSED_ON) {
+    let mut signals = match Signals::catch(FORWARDED) {
         Ok(signals) => signals,
         Err(error) => return reporter.os_error(&error),
     };
@@ -41,42 +41,42 @@ pub(crate) async fn run(
     };
     // Before the wait, which may take hours.
     if let Err(error) = program::check(job.command) {
-        let code = exit::not_started(&error);
-        reporter.say(&Event::failed(job.not_started(&error) + &tip(&run), code));
+        let code = exit::from_spawn_error(&error);
+        reporter.emit(&Event::failed(job.spawn_error_message(&error) + &usage_tip(&run), code));
         return code;
     }
     match acquire::acquire(&run, manager, &mut signals, reporter).await {
-        Ok(guard) => hold(&run, &job, guard, manager, &mut signals, reporter).await,
-        Err(Stop::Failure(failure)) => {
+        Ok(guard) => run_under_lock(&run, &job, guard, manager, &mut signals, reporter).await,
+        Err(NotAcquired::Failure(failure)) => {
             let code = failure.code();
             let message = failure.to_string();
             // Of several, that which ends first.
             let key = failure.key().unwrap_or(&run.key);
-            not_acquired(&run, key, code, message, manager, reporter).await
+            report_not_acquired(&run, key, code, message, manager, reporter).await
         }
-        Err(Stop::Running) => {
+        Err(NotAcquired::RunningElsewhere) => {
             let message = format!("{} is running elsewhere", format::printable(&run.key));
-            not_acquired(&run, &run.key, exit::HELD, message, manager, reporter).await
+            report_not_acquired(&run, &run.key, exit::HELD, message, manager, reporter).await
         }
-        Err(Stop::Succeeded(holding)) => {
-            let message = has_succeeded(&run.key, &holding);
-            reporter.say(&Event::NotAcquired { key: run.key, holding, message });
+        Err(NotAcquired::MarkedDone(holding)) => {
+            let message = already_done_message(&run.key, &holding);
+            reporter.emit(&Event::NotAcquired { key: run.key, holding, message });
             run.conflict_exit_code
         }
-        Err(Stop::Done { forgotten_in }) => {
-            let forgotten_in_ms = forgotten_in.map(format::millis);
-            reporter.say(&Event::Done { key: run.key, forgotten_in_ms });
+        Err(NotAcquired::Done { retry_after }) => {
+            let forgotten_in_ms = retry_after.map(format::millis);
+            reporter.emit(&Event::Done { key: run.key, forgotten_in_ms });
             0
         }
-        Err(Stop::Signal(signal)) => {
-            reporter.say(&Event::Interrupted { key: run.key, signal: signal.as_raw() });
-            exit::by_signal(signal)
+        Err(NotAcquired::Signal(signal)) => {
+            reporter.emit(&Event::Interrupted { key: run.key, signal: signal.as_raw() });
+            exit::from_signal(signal)
         }
     }
 }
 
 /// Runs the command under the lock, and releases it.
-async fn hold(
+async fn run_under_lock(
     run: &Run,
     job: &Job<'_>,
     guard: LockGuard,
@@ -84,17 +84,17 @@ async fn hold(
     signals: &mut Signals,
     reporter: &Reporter,
 ) -> u8 {
-    match job.work(&guard, signals, reporter).await {
-        Ok(Outcome::Exited { code, is_gone, interrupted_by }) => {
+    match job.run(&guard, signals, reporter).await {
+        Ok(Outcome::Exited { code, all_exited, interrupted_by }) => {
             let mut keep = run.once.filter(|_| code == 0);
             // After TERM or INT, exit code 0 means a clean shutdown, not finished work.
             if let (Some(_), Some(signal)) = (keep, interrupted_by) {
-                reporter.say(&Event::NotDone { key: run.key.clone(), signal: signal.as_raw() });
+                reporter.emit(&Event::NotDone { key: run.key.clone(), signal: signal.as_raw() });
                 keep = None;
             }
             // What is done needs no lock.
-            if !is_gone && keep.is_none() {
-                return leave(guard, code, reporter).await;
+            if !all_exited && keep.is_none() {
+                return extend_and_forget(guard, code, reporter).await;
             }
             release(guard, keep, code, signals, reporter).await
         }
@@ -106,23 +106,26 @@ async fn hold(
             exit::LOST
         }
         Err(error) => {
-            let message = job.not_started(&error) + &tip(run);
-            reporter.say(&Event::failed(message, exit::not_started(&error)));
-            let guard =
-                if run.min_hold.is_some() { unkept(guard, manager).await } else { Ok(guard) };
+            let message = job.spawn_error_message(&error) + &usage_tip(run);
+            reporter.emit(&Event::failed(message, exit::from_spawn_error(&error)));
+            let guard = if run.min_hold.is_some() {
+                without_min_hold(guard, manager).await
+            } else {
+                Ok(guard)
+            };
             match guard {
                 Ok(guard) => {
-                    release(guard, None, exit::not_started(&error), signals, reporter).await
+                    release(guard, None, exit::from_spawn_error(&error), signals, reporter).await
                 }
                 // Its TTL ends it.
-                Err(_) => exit::not_started(&error),
+                Err(_) => exit::from_spawn_error(&error),
             }
         }
     }
 }
 
 /// For those who know another tool: one where `-n 3` lets three in at a time, or one that has a shell read the command.
-fn tip(run: &Run) -> String {
+fn usage_tip(run: &Run) -> String {
     if let (true, Ok(number)) = (run.no_wait, run.key.parse::<usize>()) {
         return format!(
             " (-n takes no number: for {number} holders at a time, write --permits {number})"
@@ -133,17 +136,17 @@ fn tip(run: &Run) -> String {
 
 /// The lock without its shortest hold, which a command that was never started has not earned: a guard that is handed
 /// over loses it.
-async fn unkept(guard: LockGuard, manager: &LockManager) -> redlatch::Result<LockGuard> {
+async fn without_min_hold(guard: LockGuard, manager: &LockManager) -> redlatch::Result<LockGuard> {
     manager.adopt(guard.into_ticket()).await
 }
 
 /// Leaves the lock to what the command has left running and what cannot be ended, until the TTL is over.
-pub(crate) async fn leave(guard: LockGuard, exit_code: u8, reporter: &Reporter) -> u8 {
+pub(crate) async fn extend_and_forget(guard: LockGuard, exit_code: u8, reporter: &Reporter) -> u8 {
     let key = guard.key().to_owned();
     let extended = guard.try_extend(guard.ttl()).await;
     guard.forget();
     if extended.is_err_and(|error| error.is_not_held()) {
-        reporter.say(&Event::Unprotected { key });
+        reporter.emit(&Event::Unprotected { key });
         return exit::LOST;
     }
     exit_code
@@ -160,7 +163,7 @@ pub(crate) async fn release(
 ) -> u8 {
     let key = guard.key().to_owned();
     let was_valid = guard.is_valid();
-    let until = guard.valid_until();
+    let valid_until = guard.valid_until();
     let released = async {
         match keep {
             Some(keep) => guard.complete(keep).await,
@@ -171,22 +174,22 @@ pub(crate) async fn release(
         biased;
         released = released => match released {
             Ok(()) if was_valid => {
-                reporter.say(&Event::Released { key, exit_code });
+                reporter.emit(&Event::Released { key, exit_code });
                 return exit_code;
             }
             // What ended during the wait had protected the command to its end.
-            Err(error) if was_valid && (!error.is_not_held() || until <= Instant::now()) => {
-                format::chain(&error)
+            Err(error) if was_valid && (!error.is_not_held() || valid_until <= Instant::now()) => {
+                format::error_chain(&error)
             }
             _ => {
-                reporter.say(&Event::Unprotected { key });
+                reporter.emit(&Event::Unprotected { key });
                 return exit::LOST;
             }
         },
-        signal = signals.ending() => format!("signal {} ended the wait", signal.as_raw()),
-        () = sleep(LONGEST_RELEASE), if keep.is_none() => "no answer in time".to_owned(),
+        signal = signals.next_terminating() => format!("signal {} ended the wait", signal.as_raw()),
+        () = sleep(RELEASE_TIMEOUT), if keep.is_none() => "no answer in time".to_owned(),
     };
-    reporter.say(&match keep {
+    reporter.emit(&match keep {
         Some(_) => Event::NotRemembered { key, message: unconfirmed },
         None => Event::NotReleased { key, message: unconfirmed },
     });
@@ -194,7 +197,7 @@ pub(crate) async fn release(
 }
 
 /// Says why there is no lock: who has it, if it is another's.
-async fn not_acquired(
+async fn report_not_acquired(
     run: &Run,
     key: &str,
     code: u8,
@@ -203,19 +206,19 @@ async fn not_acquired(
     reporter: &Reporter,
 ) -> u8 {
     if code != exit::HELD {
-        reporter.say(&Event::failed(message, code));
+        reporter.emit(&Event::failed(message, code));
         return code;
     }
     let status = manager.inspect(key).await.ok();
-    let holding = status.as_ref().and_then(Holding::of).unwrap_or_default();
-    let message = if holding.done { has_succeeded(key, &holding) } else { message };
-    reporter.say(&Event::NotAcquired { key: key.to_owned(), holding, message });
+    let holding = status.as_ref().and_then(HolderInfo::from_status).unwrap_or_default();
+    let message = if holding.done { already_done_message(key, &holding) } else { message };
+    reporter.emit(&Event::NotAcquired { key: key.to_owned(), holding, message });
     run.conflict_exit_code
 }
 
 /// Why a lock is not to be had under which something was to run once, and what to do about it.
-fn has_succeeded(key: &str, holding: &Holding) -> String {
+fn already_done_message(key: &str, holding: &HolderInfo) -> String {
     let name = format::printable(key);
-    let success = holding.success();
-    format!("{name} {success}; to run it again: redlatch break {}", format::quoted(key))
+    let success = holding.success_message();
+    format!("{name} {success}; to run it again: redlatch break {}", format::shell_quote(key))
 }

@@ -22,11 +22,11 @@ use crate::{
     output::{
         self,
         format::{self, printable},
-        holder::{Holding, Standing},
+        holder::{HoldState, HolderInfo},
     },
 };
 
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Tells of each change of these locks, until the process ends or an error says that it cannot be told.
 pub(crate) async fn watch(
@@ -56,165 +56,170 @@ async fn watch_one(
     manager: &LockManager,
     options: &Options,
 ) -> Result<Infallible, Failure> {
-    let tell = |news: News| output::answer(&Told { key, news }, options);
+    let emit = |event: WatchEvent| output::report(&WatchLine { key, news: event }, options);
     // It is woken by releases. Who holds the lock is looked up, since not every holder is a leader.
     let mut releases = manager.election(key).observe();
-    let mut known = None;
-    let mut is_out = false;
+    let mut previous = None;
+    let mut in_outage = false;
     loop {
-        let asked = Instant::now();
+        let started = Instant::now();
         match manager.inspect(key).await {
             Ok(status) => {
-                is_out = false;
-                let seen = Seen::new(&status, asked);
-                seen.news(known.as_ref()).into_iter().for_each(tell);
-                known = Some(seen);
+                in_outage = false;
+                let snapshot = Snapshot::new(&status, started);
+                snapshot.events_since(previous.as_ref()).into_iter().for_each(emit);
+                previous = Some(snapshot);
             }
             Err(error @ (Error::Config { .. } | Error::Closed)) => return Err(error.into()),
             Err(error) => {
-                if !std::mem::replace(&mut is_out, true) {
-                    tell(News::Unknown { message: format::chain(&error) });
+                if !std::mem::replace(&mut in_outage, true) {
+                    emit(WatchEvent::Unknown { message: format::error_chain(&error) });
                 }
                 // Nobody can tell what happens meanwhile.
-                known = None;
+                previous = None;
             }
         }
-        let end =
-            known.as_ref().and_then(|seen| seen.holder.as_ref()?.ends).map(|ends| ends.latest);
-        let next = asked + LOOK_EVERY;
-        let next = end.filter(|end| *end > Instant::now()).map_or(next, |end| next.min(end));
-        rest(next, &mut releases).await?;
+        let expires_at = previous
+            .as_ref()
+            .and_then(|snapshot| snapshot.holder.as_ref()?.expiry)
+            .map(|expiry| expiry.latest);
+        let next_poll = started + POLL_INTERVAL;
+        let next_poll = expires_at
+            .filter(|expires_at| *expires_at > Instant::now())
+            .map_or(next_poll, |expires_at| next_poll.min(expires_at));
+        wait_for_release(next_poll, &mut releases).await?;
     }
 }
 
 /// Waits until it is time to look, or a release is heard.
-async fn rest(next: Instant, releases: &mut LeaderWatch) -> Result<(), Failure> {
+async fn wait_for_release(next_poll: Instant, releases: &mut LeaderWatch) -> Result<(), Failure> {
     select! {
         change = releases.changed() => change.map(drop).map_err(Failure::from),
-        () = sleep_until(next) => Ok(()),
+        () = sleep_until(next_poll) => Ok(()),
     }
 }
 
 /// How a lock stood when it was looked at.
 #[derive(Debug)]
-struct Seen {
+struct Snapshot {
     holder: Option<Holder>,
-    at: Instant,
+    observed_at: Instant,
 }
 
 #[derive(Debug)]
 struct Holder {
     token: OwnerToken,
-    standing: Standing,
-    holding: Holding,
+    state: HoldState,
+    holding: HolderInfo,
     fencing_token: Option<u64>,
-    ends: Option<Ends>,
+    expiry: Option<ExpiryRange>,
 }
 
 /// When a lock ends, as far as that can be known: somewhere between the two.
 #[derive(Clone, Copy, Debug)]
-struct Ends {
+struct ExpiryRange {
     earliest: Instant,
     latest: Instant,
 }
 
-impl Seen {
-    fn new(status: &LockStatus, asked: Instant) -> Self {
-        let at = Instant::now();
-        let standing = Standing::of(status);
+impl Snapshot {
+    fn new(status: &LockStatus, started: Instant) -> Self {
+        let observed_at = Instant::now();
+        let state = HoldState::from_status(status);
         let holder = status.owner_token().map(|token| Holder {
             token: token.clone(),
-            standing,
-            holding: Holding::of(status).unwrap_or_default(),
+            state,
+            holding: HolderInfo::from_status(status).unwrap_or_default(),
             fencing_token: status.fencing_token().map(u64::from),
-            ends: status
-                .expires_in()
-                .map(|left| Ends { earliest: asked + left, latest: at + left }),
+            expiry: status.expires_in().map(|remaining| ExpiryRange {
+                earliest: started + remaining,
+                latest: observed_at + remaining,
+            }),
         });
-        Self { holder, at }
+        Self { holder, observed_at }
     }
 
     /// What has happened since the lock was looked at before.
-    fn news(&self, before: Option<&Self>) -> Vec<News> {
-        let Some(before) = before else {
-            return vec![self.holder.as_ref().map_or(News::Free, Holder::held)];
+    fn events_since(&self, previous: Option<&Self>) -> Vec<WatchEvent> {
+        let Some(previous) = previous else {
+            return vec![self.holder.as_ref().map_or(WatchEvent::Free, Holder::held_event)];
         };
-        match (&before.holder, &self.holder) {
+        match (&previous.holder, &self.holder) {
             (None, None) => Vec::new(),
-            (None, Some(new)) => vec![new.taken()],
-            (Some(old), None) => vec![old.gone(self.at)],
+            (None, Some(new)) => vec![new.taken_event()],
+            (Some(old), None) => vec![old.end_event(self.observed_at)],
             (Some(old), Some(new)) if old.is_same(new) => {
                 let was_renewed = matches!(
-                    (old.ends, new.ends), (Some(old), Some(new)) if new.earliest > old.latest
+                    (old.expiry, new.expiry), (Some(old), Some(new)) if new.earliest > old.latest
                 );
-                was_renewed.then(|| new.renewed()).into_iter().collect()
+                was_renewed.then(|| new.renewed_event()).into_iter().collect()
             }
             // It was released, but its key is kept.
             (Some(old), Some(new)) if old.token == new.token => {
-                vec![old.gone(before.at), new.held()]
+                vec![old.end_event(previous.observed_at), new.held_event()]
             }
-            (Some(old), Some(new)) => vec![old.gone(self.at), new.taken()],
+            (Some(old), Some(new)) => vec![old.end_event(self.observed_at), new.taken_event()],
         }
     }
 }
 
 impl Holder {
     fn is_same(&self, other: &Self) -> bool {
-        (&self.token, self.standing) == (&other.token, other.standing)
+        (&self.token, self.state) == (&other.token, other.state)
             && self.fencing_token == other.fencing_token
     }
 
-    fn held(&self) -> News {
-        News::Held { holding: self.holding.clone(), fencing_token: self.fencing_token }
+    fn held_event(&self) -> WatchEvent {
+        WatchEvent::Held { holding: self.holding.clone(), fencing_token: self.fencing_token }
     }
 
-    fn taken(&self) -> News {
-        News::Taken { holding: self.holding.clone(), fencing_token: self.fencing_token }
+    fn taken_event(&self) -> WatchEvent {
+        WatchEvent::Taken { holding: self.holding.clone(), fencing_token: self.fencing_token }
     }
 
-    fn renewed(&self) -> News {
-        News::Renewed { holding: self.holding.clone() }
+    fn renewed_event(&self) -> WatchEvent {
+        WatchEvent::Renewed { holding: self.holding.clone() }
     }
 
     /// How it came to an end, of which we know since `at`.
-    fn gone(&self, at: Instant) -> News {
+    fn end_event(&self, observed_at: Instant) -> WatchEvent {
         let held_by = self.holding.held_by.clone().unwrap_or_default();
-        let has_expired = self.ends.is_some_and(|ends| ends.earliest <= at);
-        match self.standing {
-            Standing::Held if has_expired => News::Lost { held_by },
-            Standing::Held => News::Released { held_by },
-            Standing::Kept | Standing::Done => News::Free,
+        let has_expired = self.expiry.is_some_and(|expiry| expiry.earliest <= observed_at);
+        match self.state {
+            HoldState::Held if has_expired => WatchEvent::Lost { held_by },
+            HoldState::Held => WatchEvent::Released { held_by },
+            HoldState::Kept | HoldState::Done => WatchEvent::Free,
         }
     }
 }
 
 #[derive(Debug, Serialize)]
-struct Told<'a> {
+struct WatchLine<'a> {
     #[serde(flatten)]
-    news: News,
+    news: WatchEvent,
     key: &'a str,
 }
 
 /// What is told of a lock; in JSON its name is in `event`.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 #[serde(tag = "event", rename_all = "kebab-case")]
-enum News {
+enum WatchEvent {
     /// It is held at the beginning, or kept after a release.
     Held {
         #[serde(flatten)]
-        holding: Holding,
+        holding: HolderInfo,
         fencing_token: Option<u64>,
     },
     /// It is free at the beginning, or after it was kept.
     Free,
     Taken {
         #[serde(flatten)]
-        holding: Holding,
+        holding: HolderInfo,
         fencing_token: Option<u64>,
     },
     Renewed {
         #[serde(flatten)]
-        holding: Holding,
+        holding: HolderInfo,
     },
     /// It ended before its time was over.
     Released { held_by: String },
@@ -224,20 +229,20 @@ enum News {
     Unknown { message: String },
 }
 
-impl Display for Told<'_> {
+impl Display for WatchLine<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} ", printable(self.key))?;
         match &self.news {
-            News::Held { holding, .. } => write!(f, "is {holding}"),
-            News::Free => f.write_str("is free"),
-            News::Taken { holding, fencing_token } => {
+            WatchEvent::Held { holding, .. } => write!(f, "is {holding}"),
+            WatchEvent::Free => f.write_str("is free"),
+            WatchEvent::Taken { holding, fencing_token } => {
                 write!(f, "was taken by {}", holding.held_by.as_deref().unwrap_or_default())?;
                 fencing_token.map_or(Ok(()), |token| write!(f, ", fencing token {token}"))
             }
-            News::Renewed { holding } => write!(f, "was renewed: it is {holding}"),
-            News::Released { held_by } => write!(f, "was released by {held_by}"),
-            News::Lost { held_by } => write!(f, "was lost by {held_by}: it expired"),
-            News::Unknown { message } => write!(f, "cannot be seen: {message}"),
+            WatchEvent::Renewed { holding } => write!(f, "was renewed: it is {holding}"),
+            WatchEvent::Released { held_by } => write!(f, "was released by {held_by}"),
+            WatchEvent::Lost { held_by } => write!(f, "was lost by {held_by}: it expired"),
+            WatchEvent::Unknown { message } => write!(f, "cannot be seen: {message}"),
         }
     }
 }

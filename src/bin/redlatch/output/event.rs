@@ -8,10 +8,10 @@ use std::{
 use serde::Serialize;
 
 use super::{
-    format::{printable, span},
-    holder::Holding,
+    format::{printable, short_duration},
+    holder::HolderInfo,
 };
-use crate::commands::doctor::Common;
+use crate::commands::doctor::SharedSettings;
 
 /// An event; in JSON its name is in `event`.
 #[derive(Debug, Serialize)]
@@ -21,7 +21,7 @@ pub(crate) enum Event {
     Waiting {
         key: String,
         #[serde(flatten)]
-        holding: Holding,
+        holding: HolderInfo,
     },
     /// Too few servers answer, and it is tried again.
     Unreachable { key: String, message: String },
@@ -43,7 +43,7 @@ pub(crate) enum Event {
     NotAcquired {
         key: String,
         #[serde(flatten)]
-        holding: Holding,
+        holding: HolderInfo,
         message: String,
     },
     /// The command has succeeded lately, and is to do so once.
@@ -55,7 +55,7 @@ pub(crate) enum Event {
     /// A renewal worked after one that failed.
     Renewed { key: String },
     /// The command is told to end, because the lock has ended or is about to.
-    Ending { key: String, reason: Reason, remaining_ms: u64 },
+    Ending { key: String, reason: TerminationReason, remaining_ms: u64 },
     /// The command and all of its group has ended. `remaining_ms`: what is left of the lock.
     Ended { key: String, remaining_ms: u64 },
     /// The lock was renewed after the command had been told to end.
@@ -83,7 +83,7 @@ pub(crate) enum Event {
     /// A setting is probably not what was meant.
     Warning { message: String },
     /// What hosts that share locks have in common.
-    Settings(Common),
+    Settings(SharedSettings),
     /// Something else went wrong.
     Failed { message: String, exit_code: u8 },
 }
@@ -91,7 +91,7 @@ pub(crate) enum Event {
 /// Why a command is told to end.
 #[derive(Clone, Copy, Debug, Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub(crate) enum Reason {
+pub(crate) enum TerminationReason {
     /// The lock ends soon and could not be renewed.
     NotRenewed,
     /// The lock has ended unnoticed, as when the machine was suspended.
@@ -157,43 +157,47 @@ impl Display for Event {
             Self::NotAcquired { message, .. } => f.write_str(message),
             Self::Done { key, forgotten_in_ms } => {
                 write!(f, "{} is already done", printable(key))?;
-                let left = forgotten_in_ms.map(for_another);
-                left.map_or(Ok(()), |left| write!(f, "; it can run again in {left}"))
+                let remaining = forgotten_in_ms.map(format_ms);
+                remaining.map_or(Ok(()), |remaining| write!(f, "; it can run again in {remaining}"))
             }
             Self::Interrupted { key, signal } => {
                 write!(f, "stopped waiting for {} on signal {signal}", printable(key))
             }
             Self::RenewalFailed { key, remaining_ms, message } => {
-                let left = for_another(*remaining_ms);
-                write!(f, "could not renew {}, which expires in {left}: {message}", printable(key))
+                let remaining = format_ms(*remaining_ms);
+                write!(
+                    f,
+                    "could not renew {}, which expires in {remaining}: {message}",
+                    printable(key)
+                )
             }
             Self::Renewed { key } => write!(f, "renewed {} again", printable(key)),
             Self::Settings(settings) => settings.fmt(f),
             Self::Warning { message } | Self::Failed { message, .. } => f.write_str(message),
-            event => event.fmt_end(f),
+            event => event.fmt_termination(f),
         }
     }
 }
 
 impl Event {
     /// How it ends.
-    fn fmt_end(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    fn fmt_termination(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Ending { key, reason, remaining_ms } => {
                 let key = printable(key);
                 match reason {
-                    Reason::NotRenewed => {
-                        let left = for_another(*remaining_ms);
-                        write!(f, "ending the command: {key} could not be renewed and expires in {left}")
+                    TerminationReason::NotRenewed => {
+                        let remaining = format_ms(*remaining_ms);
+                        write!(f, "ending the command: {key} could not be renewed and expires in {remaining}")
                     }
-                    Reason::Expired => write!(f, "ending the command: {key} has expired"),
-                    Reason::Taken => write!(f, "ending the command: {key} was taken away"),
-                    Reason::MaxHold => f.write_str("ending the command: it has reached --max-hold"),
+                    TerminationReason::Expired => write!(f, "ending the command: {key} has expired"),
+                    TerminationReason::Taken => write!(f, "ending the command: {key} was taken away"),
+                    TerminationReason::MaxHold => f.write_str("ending the command: it has reached --max-hold"),
                 }
             }
             Self::Ended { remaining_ms: 0, .. } => f.write_str("the command ended after the lock was lost"),
             Self::Ended { remaining_ms, .. } => {
-                write!(f, "the command ended {} before the lock expired", for_another(*remaining_ms))
+                write!(f, "the command ended {} before the lock expired", format_ms(*remaining_ms))
             }
             Self::RenewedTooLate { key } => {
                 write!(f, "{} was renewed after all, but the command had already been told to end", printable(key))
@@ -226,6 +230,6 @@ impl Event {
     }
 }
 
-fn for_another(ms: u64) -> String {
-    span(Duration::from_millis(ms))
+fn format_ms(ms: u64) -> String {
+    short_duration(Duration::from_millis(ms))
 }

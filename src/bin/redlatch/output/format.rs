@@ -14,9 +14,9 @@ use humantime::format_rfc3339_seconds;
 use jiff::ZonedDateTime;
 use serde::{Serialize, Serializer};
 
-const GAP: usize = 2;
+const COLUMN_GAP: usize = 2;
 /// Below this a name says nothing.
-const NARROWEST: usize = 6;
+const MIN_COLUMN_WIDTH: usize = 6;
 
 /// Text from elsewhere, without what a terminal would obey.
 pub(crate) fn printable(text: &str) -> String {
@@ -24,7 +24,7 @@ pub(crate) fn printable(text: &str) -> String {
 }
 
 /// An error with its causes.
-pub(crate) fn chain(error: &dyn Error) -> String {
+pub(crate) fn error_chain(error: &dyn Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
     while let Some(error) = cause {
@@ -36,21 +36,21 @@ pub(crate) fn chain(error: &dyn Error) -> String {
 }
 
 /// `850 ms`, `12 s`, `2m 5s`.
-pub(crate) fn span(length: Duration) -> String {
-    match length.as_millis() {
+pub(crate) fn short_duration(duration: Duration) -> String {
+    match duration.as_millis() {
         ms @ 0..1_000 => format!("{ms} ms"),
         ms @ 1_000..100_000 => format!("{} s", ms / 1_000),
-        _ => humantime::format_duration(Duration::from_secs(length.as_secs())).to_string(),
+        _ => humantime::format_duration(Duration::from_secs(duration.as_secs())).to_string(),
     }
 }
 
 /// `1.5s`, as it can be given to an option; whole milliseconds.
-pub(crate) fn exact(length: Duration) -> String {
-    humantime::format_duration(Duration::from_millis(millis(length))).to_string()
+pub(crate) fn exact_duration(duration: Duration) -> String {
+    humantime::format_duration(Duration::from_millis(millis(duration))).to_string()
 }
 
 /// A word as a shell reads it back.
-pub(crate) fn quoted(word: &str) -> String {
+pub(crate) fn shell_quote(word: &str) -> String {
     let is_plain = |c: char| c.is_alphanumeric() || "_-./:@%+=,#".contains(c);
     let word = printable(word);
     if word.chars().all(is_plain) && !word.starts_with('#') {
@@ -59,15 +59,15 @@ pub(crate) fn quoted(word: &str) -> String {
     format!("'{}'", word.replace('\'', r"'\''"))
 }
 
-pub(crate) fn millis(length: Duration) -> u64 {
-    u64::try_from(length.as_millis()).unwrap_or(u64::MAX)
+pub(crate) fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// When something was.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Since(pub(crate) SystemTime);
+pub(crate) struct Timestamp(pub(crate) SystemTime);
 
-impl Display for Since {
+impl Display for Timestamp {
     /// `02:00`, or `2026-11-27 02:00` if that was on another day.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Ok(time) = ZonedDateTime::try_from(self.0) else { return f.write_str("long ago") };
@@ -76,7 +76,7 @@ impl Display for Since {
     }
 }
 
-impl Serialize for Since {
+impl Serialize for Timestamp {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_str(&format_rfc3339_seconds(self.0))
     }
@@ -90,47 +90,52 @@ pub(crate) struct Size {
 }
 
 impl Size {
-    pub(crate) const fn usual() -> Self {
+    pub(crate) const fn fallback() -> Self {
         Self { columns: 80, lines: 24 }
     }
 
-    pub(crate) const fn endless() -> Self {
+    pub(crate) const fn unlimited() -> Self {
         Self { columns: usize::MAX, lines: usize::MAX }
     }
 }
 
 /// A line and the rows below it, of which the first has the titles. The two first columns are cut where there is no room for
 /// all, and what does not fit below is counted.
-pub(crate) fn fitted<const N: usize>(head: &str, rows: &[[String; N]], size: Size) -> String {
+pub(crate) fn render_table<const N: usize>(
+    heading: &str,
+    rows: &[[String; N]],
+    size: Size,
+) -> String {
     let mut widths = [0; N];
     for row in rows {
         for (width, cell) in widths.iter_mut().zip(row) {
             *width = cell.chars().count().max(*width);
         }
     }
-    let mut over = (widths.iter().sum::<usize>() + GAP * (N - 1)).saturating_sub(size.columns);
-    while over > 0 && widths[..2].iter().any(|width| *width > NARROWEST) {
+    let mut excess =
+        (widths.iter().sum::<usize>() + COLUMN_GAP * (N - 1)).saturating_sub(size.columns);
+    while excess > 0 && widths[..2].iter().any(|width| *width > MIN_COLUMN_WIDTH) {
         let widest = usize::from(widths[1] > widths[0]);
         widths[widest] -= 1;
-        over -= 1;
+        excess -= 1;
     }
     // One line for the head, and one that stays empty below.
-    let room = size.lines.saturating_sub(2).max(1);
-    let shown = if rows.len() > room { room - 1 } else { rows.len() };
+    let max_rows = size.lines.saturating_sub(2).max(1);
+    let visible = if rows.len() > max_rows { max_rows - 1 } else { rows.len() };
     let line = |row: &[String; N]| {
         let cells =
-            row.iter().zip(widths).map(|(cell, width)| format!("{:width$}", cut(cell, width)));
-        cells.collect::<Vec<_>>().join(&" ".repeat(GAP)).trim_end().to_owned()
+            row.iter().zip(widths).map(|(cell, width)| format!("{:width$}", truncate(cell, width)));
+        cells.collect::<Vec<_>>().join(&" ".repeat(COLUMN_GAP)).trim_end().to_owned()
     };
-    let mut lines = vec![cut(head, size.columns)];
-    lines.extend(rows[..shown].iter().map(line));
-    if shown < rows.len() {
-        lines.push(format!("and {} more", rows.len() - shown));
+    let mut lines = vec![truncate(heading, size.columns)];
+    lines.extend(rows[..visible].iter().map(line));
+    if visible < rows.len() {
+        lines.push(format!("and {} more", rows.len() - visible));
     }
     lines.join("\n") + "\n"
 }
 
-fn cut(text: &str, width: usize) -> String {
+fn truncate(text: &str, width: usize) -> String {
     match text.char_indices().nth(width) {
         None => text.to_owned(),
         Some(_) => text.chars().take(width.saturating_sub(1)).chain(['…']).collect(),
@@ -145,21 +150,21 @@ mod tests {
 
     #[test]
     fn spans_are_short() {
-        let spans = [850, 12_345, 125_000].map(|ms| span(Duration::from_millis(ms)));
+        let spans = [850, 12_345, 125_000].map(|ms| short_duration(Duration::from_millis(ms)));
         assert_eq!(spans, ["850 ms", "12 s", "2m 5s"]);
     }
 
     #[test]
     fn a_shell_reads_a_quoted_word_back() {
-        let words = ["nightly", "app:1", "api#0", "a b", "it's", "$HOME", "#a"].map(quoted);
+        let words = ["nightly", "app:1", "api#0", "a b", "it's", "$HOME", "#a"].map(shell_quote);
         assert_eq!(words, ["nightly", "app:1", "api#0", "'a b'", r"'it'\''s'", "'$HOME'", "'#a'"]);
     }
 
     #[test]
     fn another_day_is_named() {
-        let now = Since(ZonedDateTime::now().try_into().unwrap()).to_string();
+        let now = Timestamp(ZonedDateTime::now().try_into().unwrap()).to_string();
         assert_eq!(now.len(), "02:00".len(), "{now}");
-        let then = Since(UNIX_EPOCH + Duration::from_secs(1_764_208_800));
+        let then = Timestamp(UNIX_EPOCH + Duration::from_secs(1_764_208_800));
         assert!(then.to_string().starts_with("2025-11-2"), "{then}");
         assert_eq!(serde_json::to_string(&then).unwrap(), "\"2025-11-27T02:00:00Z\"");
     }
@@ -175,7 +180,7 @@ mod tests {
 
     #[test]
     fn columns_stand_below_each_other() {
-        let text = fitted("2 held", &rows(), Size::usual());
+        let text = render_table("2 held", &rows(), Size::fallback());
         let expected = "2 held\n\
                         LOCK     HOLDER                STATE\n\
                         nightly  db1.example.com-4711  renewed\n\
@@ -185,7 +190,7 @@ mod tests {
 
     #[test]
     fn where_it_is_narrow_names_are_cut_and_the_state_stays() {
-        let text = fitted("2 held", &rows(), Size { columns: 32, lines: 24 });
+        let text = render_table("2 held", &rows(), Size { columns: 32, lines: 24 });
         assert!(text.lines().all(|line| line.chars().count() <= 32), "{text}");
         assert!(
             text.contains("db1.exa") && text.contains("…") && text.contains("ends in 12 s"),
@@ -195,9 +200,9 @@ mod tests {
 
     #[test]
     fn what_has_no_room_below_is_counted() {
-        let text = fitted("2 held", &rows(), Size { columns: 80, lines: 4 });
+        let text = render_table("2 held", &rows(), Size { columns: 80, lines: 4 });
         assert_eq!(text.lines().count(), 3, "{text}");
         assert!(text.ends_with("and 2 more\n"), "{text}");
-        assert!(fitted("", &rows(), Size { columns: 1, lines: 1 }).lines().count() <= 2);
+        assert!(render_table("", &rows(), Size { columns: 1, lines: 1 }).lines().count() <= 2);
     }
 }

@@ -10,20 +10,20 @@ use std::{
 use redlatch::{LockStatus, NodeVote, OwnerToken};
 use serde::Serialize;
 
-use super::format::{self, Since, millis, span};
+use super::format::{self, Timestamp, millis, short_duration};
 
 /// What stood behind the owner token in a key that was kept after its release.
-const EARLIER_KEPT: &str = ":released";
+const LEGACY_KEPT_SUFFIX: &str = ":released";
 
-const MOST_CHARACTERS: usize = 64;
-const MOST_BYTES: usize = 128;
+const MAX_NAME_CHARS: usize = 64;
+const MAX_NAME_BYTES: usize = 128;
 
 /// Why nobody else can have a lock now. In JSON its fields stand among those of what is told.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub(crate) struct Holding {
+pub(crate) struct HolderInfo {
     pub(crate) held_by: Option<String>,
     pub(crate) expires_in_ms: Option<u64>,
-    pub(crate) held_since: Option<Since>,
+    pub(crate) held_since: Option<Timestamp>,
     /// Nobody holds it: what was to be done under it is done.
     pub(crate) done: bool,
     #[serde(skip)]
@@ -36,30 +36,30 @@ struct Details {
     /// What the holder is called, if it has a name.
     name: Option<String>,
     /// When the work began that is done.
-    begun: Option<Since>,
+    taken_at: Option<Timestamp>,
     /// Whether it is renewed in time, if that can be told.
     is_renewed: Option<bool>,
     /// It may be renewed, for all that can be told.
-    is_open: bool,
+    may_be_renewed: bool,
 }
 
-impl Holding {
+impl HolderInfo {
     /// `None`: the lock is free.
-    pub(crate) fn of(status: &LockStatus) -> Option<Self> {
+    pub(crate) fn from_status(status: &LockStatus) -> Option<Self> {
         let token = status.owner_token()?;
-        let standing = Standing::of(status);
-        let held_since = status.held_since().map(Since);
-        let is_open = standing == Standing::Held && held_since.is_none();
+        let state = HoldState::from_status(status);
+        let held_since = status.held_since().map(Timestamp);
+        let may_be_renewed = state == HoldState::Held && held_since.is_none();
         Some(Self {
-            held_by: Some(shown(status.holder(), token, standing)),
+            held_by: Some(label(status.holder(), token, state)),
             expires_in_ms: status.expires_in().map(millis),
             held_since,
-            done: standing == Standing::Done,
+            done: state == HoldState::Done,
             details: Details {
                 name: status.holder().map(str::to_owned),
-                begun: status.taken_at().map(Since),
+                taken_at: status.taken_at().map(Timestamp),
                 is_renewed: status.is_renewed(),
-                is_open,
+                may_be_renewed,
             },
         })
     }
@@ -69,37 +69,40 @@ impl Holding {
         self.details.is_renewed == Some(true)
     }
 
-    pub(crate) fn left(&self) -> Option<String> {
-        self.expires_in_ms.map(Duration::from_millis).map(span)
+    pub(crate) fn remaining(&self) -> Option<String> {
+        self.expires_in_ms.map(Duration::from_millis).map(short_duration)
     }
 
     /// `has succeeded on db1-4711, begun at 02:00`, as far as that is known.
-    pub(crate) fn success(&self) -> String {
-        let on = self.details.name.iter().map(|name| format!(" on {name}"));
-        let at = self.details.begun.iter().map(|begun| format!(", begun at {begun}"));
-        ["has succeeded".to_owned()].into_iter().chain(on).chain(at).collect()
+    pub(crate) fn success_message(&self) -> String {
+        let host = self.details.name.iter().map(|name| format!(" on {name}"));
+        let started = self.details.taken_at.iter().map(|taken_at| format!(", begun at {taken_at}"));
+        ["has succeeded".to_owned()].into_iter().chain(host).chain(started).collect()
     }
 }
 
-impl Display for Holding {
+impl Display for HolderInfo {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let left = self.left();
+        let remaining = self.remaining();
         if self.done {
-            write!(f, "done: it {}", self.success())?;
-            return left.map_or(Ok(()), |left| write!(f, "; it can run again in {left}"));
+            write!(f, "done: it {}", self.success_message())?;
+            return remaining
+                .map_or(Ok(()), |remaining| write!(f, "; it can run again in {remaining}"));
         }
         write!(f, "held by {}", self.held_by.as_deref().unwrap_or("nobody"))?;
         if let Some(since) = self.held_since {
             write!(f, " since {since}")?;
         }
-        match (self.details.is_renewed, left) {
+        match (self.details.is_renewed, remaining) {
             (Some(true), _) => f.write_str(", renewed"),
             (_, None) => f.write_str(" without an end"),
-            (Some(false), Some(left)) => write!(f, ", not renewed in time: it ends in {left}"),
-            (None, Some(left)) if self.details.is_open => {
-                write!(f, " for another {left} unless it is renewed")
+            (Some(false), Some(remaining)) => {
+                write!(f, ", not renewed in time: it ends in {remaining}")
             }
-            (None, Some(left)) => write!(f, " for another {left}"),
+            (None, Some(remaining)) if self.details.may_be_renewed => {
+                write!(f, " for another {remaining} unless it is renewed")
+            }
+            (None, Some(remaining)) => write!(f, " for another {remaining}"),
         }
     }
 }
@@ -108,25 +111,25 @@ impl Display for Holding {
 pub(crate) fn name() -> String {
     let host = rustix::system::uname();
     let pid = std::process::id();
-    fitted(&host.nodename().to_string_lossy(), &format!("-{pid}"))
+    sanitized_name(&host.nodename().to_string_lossy(), &format!("-{pid}"))
 }
 
 /// A host's name with `end` behind it, so changed and cut that it may be a holder's.
-fn fitted(host: &str, end: &str) -> String {
+fn sanitized_name(host: &str, suffix: &str) -> String {
     let mut name = String::new();
-    let fits = host.chars().map(|c| if c.is_control() || c == '/' { '_' } else { c });
-    for c in fits.take(MOST_CHARACTERS.saturating_sub(end.len())) {
-        if name.len() + c.len_utf8() + end.len() > MOST_BYTES {
+    let chars = host.chars().map(|c| if c.is_control() || c == '/' { '_' } else { c });
+    for c in chars.take(MAX_NAME_CHARS.saturating_sub(suffix.len())) {
+        if name.len() + c.len_utf8() + suffix.len() > MAX_NAME_BYTES {
             break;
         }
         name.push(c);
     }
-    name + end
+    name + suffix
 }
 
 /// How a lock stands to whom it is known by.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Standing {
+pub(crate) enum HoldState {
     Held,
     /// Released, and left to nobody for a while.
     Kept,
@@ -134,8 +137,8 @@ pub(crate) enum Standing {
     Done,
 }
 
-impl Standing {
-    pub(crate) fn of(status: &LockStatus) -> Self {
+impl HoldState {
+    pub(crate) fn from_status(status: &LockStatus) -> Self {
         match () {
             () if status.is_done() => Self::Done,
             () if status.is_kept() => Self::Kept,
@@ -143,7 +146,7 @@ impl Standing {
         }
     }
 
-    pub(crate) fn at(vote: &NodeVote) -> Self {
+    pub(crate) fn from_vote(vote: &NodeVote) -> Self {
         match () {
             () if vote.is_done() => Self::Done,
             () if vote.is_kept() => Self::Kept,
@@ -153,24 +156,25 @@ impl Standing {
 }
 
 /// A holder's name, or the first characters of an owner token that has none.
-pub(crate) fn shown(holder: Option<&str>, token: &OwnerToken, standing: Standing) -> String {
-    let shown = match holder.or_else(|| earlier_name(token)) {
+pub(crate) fn label(holder: Option<&str>, token: &OwnerToken, state: HoldState) -> String {
+    let label = match holder.or_else(|| legacy_name(token)) {
         Some(name) => format::printable(name),
         None => format::printable(&token.to_string()),
     };
-    let standing = match standing {
-        Standing::Held if token.as_str().ends_with(EARLIER_KEPT) => " (released)",
-        Standing::Held => "",
-        Standing::Kept => " (released)",
-        Standing::Done => " (done)",
+    let state = match state {
+        HoldState::Held if token.as_str().ends_with(LEGACY_KEPT_SUFFIX) => " (released)",
+        HoldState::Held => "",
+        HoldState::Kept => " (released)",
+        HoldState::Done => " (done)",
     };
-    format!("{shown}{standing}")
+    format!("{label}{state}")
 }
 
 /// `db1-4711` of `db1-4711-0f3c..`, as this command wrote it before b898d96.
-fn earlier_name(token: &OwnerToken) -> Option<&str> {
+fn legacy_name(token: &OwnerToken) -> Option<&str> {
     let token = token.as_str();
-    let (name, secret) = token.strip_suffix(EARLIER_KEPT).unwrap_or(token).rsplit_once('-')?;
+    let (name, secret) =
+        token.strip_suffix(LEGACY_KEPT_SUFFIX).unwrap_or(token).rsplit_once('-')?;
     let (host, pid) = name.rsplit_once('-')?;
     let is_secret = secret.len() == 32 && secret.bytes().all(|byte| byte.is_ascii_hexdigit());
     let is_number = !pid.is_empty() && pid.bytes().all(|byte| byte.is_ascii_digit());
@@ -189,12 +193,15 @@ mod tests {
 
     #[test]
     fn whatever_a_host_is_called_its_name_is_made_to_fit() {
-        assert_eq!(fitted("db1", "-4711"), "db1-4711");
-        assert_eq!(fitted("a/b\n", "-4711"), "a_b_-4711");
-        assert_eq!(fitted("", "-4711"), "-4711");
-        let long = ["x", "ü", "€", "𝄞"].map(|c| fitted(&c.repeat(200), "-4294967295"));
+        assert_eq!(sanitized_name("db1", "-4711"), "db1-4711");
+        assert_eq!(sanitized_name("a/b\n", "-4711"), "a_b_-4711");
+        assert_eq!(sanitized_name("", "-4711"), "-4711");
+        let long = ["x", "ü", "€", "𝄞"].map(|c| sanitized_name(&c.repeat(200), "-4294967295"));
         for name in long {
-            assert!(name.len() <= MOST_BYTES && name.chars().count() <= MOST_CHARACTERS, "{name}");
+            assert!(
+                name.len() <= MAX_NAME_BYTES && name.chars().count() <= MAX_NAME_CHARS,
+                "{name}"
+            );
             assert!(name.ends_with("-4294967295"), "{name}");
         }
     }
@@ -202,27 +209,27 @@ mod tests {
     #[test]
     fn of_a_holder_without_a_name_eight_characters_are_shown() {
         let token = OwnerToken::random();
-        assert_eq!(shown(None, &token, Standing::Held), format!("{}…", &token.as_str()[..8]));
-        assert_eq!(shown(Some("db1-4711"), &token, Standing::Kept), "db1-4711 (released)");
+        assert_eq!(label(None, &token, HoldState::Held), format!("{}…", &token.as_str()[..8]));
+        assert_eq!(label(Some("db1-4711"), &token, HoldState::Kept), "db1-4711 (released)");
     }
 
     #[test]
     fn a_holder_of_an_earlier_version_is_shown_by_host_and_pid() {
         let secret = OwnerToken::random();
-        let shown = |text: &str| {
+        let label = |text: &str| {
             let token = OwnerToken::new(text.replace('*', secret.as_str())).unwrap();
-            shown(None, &token, Standing::Held)
+            label(None, &token, HoldState::Held)
         };
-        assert_eq!(shown("db-1-4711-*"), "db-1-4711");
-        assert_eq!(shown("db-1-4711-*:released"), "db-1-4711 (released)");
+        assert_eq!(label("db-1-4711-*"), "db-1-4711");
+        assert_eq!(label("db-1-4711-*:released"), "db-1-4711 (released)");
         for other in ["db-x-*", "-4711-*", "db--*", "db-4711-*0", "4711-*"] {
-            assert!(shown(other).ends_with('…'), "{other}");
+            assert!(label(other).ends_with('…'), "{other}");
         }
     }
 
     #[test]
     fn a_token_cannot_write_to_the_terminal() {
         let token = OwnerToken::new("\u{1b}[2J").unwrap();
-        assert_eq!(shown(None, &token, Standing::Held), "\u{fffd}[2J");
+        assert_eq!(label(None, &token, HoldState::Held), "\u{fffd}[2J");
     }
 }

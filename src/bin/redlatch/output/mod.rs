@@ -24,18 +24,18 @@ use self::reporter::Reporter;
 use crate::{args::Options, exit::Failure};
 
 /// The first error that has kept an answer from its reader.
-static FAILED: Mutex<Option<io::Error>> = Mutex::new(None);
+static WRITE_ERROR: Mutex<Option<io::Error>> = Mutex::new(None);
 
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Writes an answer, for people or as one line of JSON.
-pub(crate) fn answer(answer: &(impl Display + Serialize), options: &Options) {
+pub(crate) fn report(report: &(impl Display + Serialize), options: &Options) {
     if options.quiet {
         return;
     }
     let text = match options.json {
-        true => serde_json::to_string(answer).unwrap_or_else(|error| error.to_string()),
-        false => answer.to_string(),
+        true => serde_json::to_string(report).unwrap_or_else(|error| error.to_string()),
+        false => report.to_string(),
     };
     print(format!("{text}\n").as_bytes());
 }
@@ -44,57 +44,56 @@ pub(crate) fn answer(answer: &(impl Display + Serialize), options: &Options) {
 pub(crate) fn print(text: &[u8]) {
     let mut stdout = stdout();
     let written = stdout.write_all(text).and_then(|()| stdout.flush());
-    note(written);
+    record_write(written);
 }
 
 /// Notes how it went to write something to the standard output.
-pub(crate) fn note(written: io::Result<()>) {
+pub(crate) fn record_write(written: io::Result<()>) {
     if let Err(error) = written
         && error.kind() != ErrorKind::BrokenPipe
-        && let Ok(mut failed) = FAILED.lock()
+        && let Ok(mut first_error) = WRITE_ERROR.lock()
     {
-        failed.get_or_insert(error);
+        first_error.get_or_insert(error);
     }
 }
 
 /// The exit code, unless an answer could not be written: then that is told, and counts.
-pub(crate) fn judged(code: u8, reporter: &Reporter) -> u8 {
-    match failure() {
+pub(crate) fn final_exit_code(code: u8, reporter: &Reporter) -> u8 {
+    match take_write_error() {
         Some(error) => reporter.os_error(&error),
         None => code,
     }
 }
 
 /// What has kept an answer from its reader, if anything has.
-pub(crate) fn failure() -> Option<io::Error> {
-    let error = FAILED.lock().ok()?.take()?;
+pub(crate) fn take_write_error() -> Option<io::Error> {
+    let error = WRITE_ERROR.lock().ok()?.take()?;
     Some(io::Error::other(format!("cannot write the answer: {error}")))
 }
 
 /// Does something that answers again and again, until it ends or nobody reads the answers any more.
-pub(crate) async fn while_read(
-    answering: impl Future<Output = Result<u8, Failure>>,
+pub(crate) async fn until_stdout_closed(
+    task: impl Future<Output = Result<u8, Failure>>,
 ) -> Result<u8, Failure> {
-    let unread = async {
-        while !is_unread() {
-            sleep(LOOK_EVERY).await;
+    let closed = async {
+        while !is_stdout_closed() {
+            sleep(POLL_INTERVAL).await;
         }
     };
     select! {
         biased;
-        code = answering => code,
-        () = unread => Ok(0),
+        code = task => code,
+        () = closed => Ok(0),
     }
 }
 
 /// Whether nothing more can be written, or the standard output is a pipe or a socket whose reader has gone.
-fn is_unread() -> bool {
-    if FAILED.lock().is_ok_and(|failed| failed.is_some()) {
+fn is_stdout_closed() -> bool {
+    if WRITE_ERROR.lock().is_ok_and(|first_error| first_error.is_some()) {
         return true;
     }
     let stdout = stdout();
-    let mut watched = [PollFd::new(&stdout, PollFlags::empty())];
-    let polled: Result<usize, Errno> =
-        poll(&mut watched, Some(&Timespec { tv_sec: 0, tv_nsec: 0 }));
-    polled.is_ok() && watched[0].revents().intersects(PollFlags::ERR | PollFlags::HUP)
+    let mut fds = [PollFd::new(&stdout, PollFlags::empty())];
+    let polled: Result<usize, Errno> = poll(&mut fds, Some(&Timespec { tv_sec: 0, tv_nsec: 0 }));
+    polled.is_ok() && fds[0].revents().intersects(PollFlags::ERR | PollFlags::HUP)
 }

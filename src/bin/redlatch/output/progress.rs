@@ -9,21 +9,21 @@ use futures_util::future::join_all;
 use redlatch::LockManager;
 use tokio::time::{Instant, sleep};
 
-use super::{event::Event, format, holder::Holding, reporter::Reporter};
+use super::{event::Event, format, holder::HolderInfo, reporter::Reporter};
 
 /// How long to wait in silence.
-const PATIENCE: Duration = Duration::from_millis(300);
+const INITIAL_DELAY: Duration = Duration::from_millis(300);
 
-const LOOK_EVERY: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_secs(3);
 
 /// How often a line on the terminal is brought up to date.
-const DRAW_EVERY: Duration = Duration::from_millis(500);
+const REDRAW_INTERVAL: Duration = Duration::from_millis(500);
 
 /// When to tell of the same holder again.
-const REMINDER: Duration = Duration::from_secs(60);
+const REMINDER_INTERVAL: Duration = Duration::from_secs(60);
 
 /// How long an outage lasts before it is worth a line. Where `run` gives up by itself, it does so by then.
-const LONG_OUTAGE: Duration = Duration::from_secs(5);
+const OUTAGE_REPORT_DELAY: Duration = Duration::from_secs(5);
 
 /// Tells what is in the way: on a terminal in a line that is kept up to date, else in a line for each holder.
 #[derive(Debug)]
@@ -31,23 +31,23 @@ pub(crate) struct Progress<'a> {
     manager: &'a LockManager,
     keys: Vec<String>,
     reporter: &'a Reporter,
-    has_told: AtomicBool,
+    has_reported: AtomicBool,
 }
 
 /// Who is in the way, as it was seen last.
 #[derive(Clone, Debug)]
-struct Obstacle {
+struct Blocker {
     key: String,
-    holding: Holding,
+    holding: HolderInfo,
     /// `None`: it has no end.
-    ends: Option<Instant>,
+    expires_at: Option<Instant>,
 }
 
 /// An outage of the servers, as those who wait are told of it.
 #[derive(Debug, Default)]
 struct Outage {
-    began: Option<Instant>,
-    is_told: bool,
+    started: Option<Instant>,
+    is_reported: bool,
 }
 
 impl<'a> Progress<'a> {
@@ -56,96 +56,100 @@ impl<'a> Progress<'a> {
         keys: Vec<String>,
         reporter: &'a Reporter,
     ) -> Self {
-        Self { manager, keys, reporter, has_told: AtomicBool::new(false) }
+        Self { manager, keys, reporter, has_reported: AtomicBool::new(false) }
     }
 
-    pub(crate) fn has_told(&self) -> bool {
-        self.has_told.load(Ordering::Relaxed)
+    pub(crate) fn has_reported(&self) -> bool {
+        self.has_reported.load(Ordering::Relaxed)
     }
 
     /// Looks and tells until it is dropped, or the lock is such that `ends` returns why there is no use in waiting.
-    pub(crate) async fn tell<T>(&self, ends: impl Fn(&Holding) -> Option<T>) -> T {
-        let start = Instant::now();
-        let mut told: Option<(Option<String>, Instant)> = None;
+    pub(crate) async fn run<T>(&self, stop_reason: impl Fn(&HolderInfo) -> Option<T>) -> T {
+        let started = Instant::now();
+        let mut last_report: Option<(Option<String>, Instant)> = None;
         let mut outage = Outage::default();
-        sleep(PATIENCE).await;
+        sleep(INITIAL_DELAY).await;
         loop {
-            let seen = self.first_to_end().await;
-            let looked = Instant::now();
-            if let Some(end) = seen.as_ref().and_then(|seen| ends(&seen.holding)) {
-                return end;
+            let current = self.first_to_expire().await;
+            let polled_at = Instant::now();
+            if let Some(reason) = current.as_ref().and_then(|current| stop_reason(&current.holding))
+            {
+                return reason;
             }
-            if let Some(obstacle) = &seen {
-                self.has_told.store(true, Ordering::Relaxed);
-                let by = &obstacle.holding.held_by;
-                let is_known =
-                    told.as_ref().is_some_and(|(last, at)| last == by && at.elapsed() < REMINDER);
-                if !is_known && !self.reporter.is_live() {
-                    told = Some((by.clone(), looked));
-                    self.reporter.say(&obstacle.event());
+            if let Some(blocker) = &current {
+                self.has_reported.store(true, Ordering::Relaxed);
+                let held_by = &blocker.holding.held_by;
+                let is_repeat = last_report.as_ref().is_some_and(|(last, reported_at)| {
+                    last == held_by && reported_at.elapsed() < REMINDER_INTERVAL
+                });
+                if !is_repeat && !self.reporter.is_live() {
+                    last_report = Some((held_by.clone(), polled_at));
+                    self.reporter.emit(&blocker.event());
                 }
             }
-            while looked.elapsed() < LOOK_EVERY {
-                outage.follow(self);
+            while polled_at.elapsed() < POLL_INTERVAL {
+                outage.update(self);
                 if self.reporter.is_live() {
-                    let waited = format::span(start.elapsed());
-                    let line =
-                        seen.as_ref().map(|seen| format!("{} (waited {waited})", seen.event()));
-                    self.reporter.show(line);
+                    let waited = format::short_duration(started.elapsed());
+                    let line = current
+                        .as_ref()
+                        .map(|current| format!("{} (waited {waited})", current.event()));
+                    self.reporter.set_live_line(line);
                 }
-                sleep(DRAW_EVERY).await;
+                sleep(REDRAW_INTERVAL).await;
             }
         }
     }
 
     /// The lock that ends first, and its holder. Of servers that do not answer the acquire tells.
-    async fn first_to_end(&self) -> Option<Obstacle> {
-        let look = async |key: &String| {
-            let holding = Holding::of(&self.manager.inspect(key).await.ok()?)?;
-            let left = holding.expires_in_ms.map(Duration::from_millis);
-            Some(Obstacle {
+    async fn first_to_expire(&self) -> Option<Blocker> {
+        let inspect = async |key: &String| {
+            let holding = HolderInfo::from_status(&self.manager.inspect(key).await.ok()?)?;
+            let remaining = holding.expires_in_ms.map(Duration::from_millis);
+            Some(Blocker {
                 key: key.clone(),
-                ends: left.map(|left| Instant::now() + left),
+                expires_at: remaining.map(|remaining| Instant::now() + remaining),
                 holding,
             })
         };
-        let held = join_all(self.keys.iter().map(look)).await.into_iter().flatten();
-        held.min_by_key(|obstacle| (obstacle.ends.is_none(), obstacle.ends))
+        let held = join_all(self.keys.iter().map(inspect)).await.into_iter().flatten();
+        held.min_by_key(|blocker| (blocker.expires_at.is_none(), blocker.expires_at))
     }
 }
 
 impl Drop for Progress<'_> {
     fn drop(&mut self) {
-        self.reporter.show(None);
+        self.reporter.set_live_line(None);
     }
 }
 
-impl Obstacle {
+impl Blocker {
     fn event(&self) -> Event {
-        let left = self.ends.map(|end| end.saturating_duration_since(Instant::now()));
+        let remaining =
+            self.expires_at.map(|expires_at| expires_at.saturating_duration_since(Instant::now()));
         let mut holding = self.holding.clone();
-        holding.expires_in_ms = left.map(format::millis);
+        holding.expires_in_ms = remaining.map(format::millis);
         Event::Waiting { key: self.key.clone(), holding }
     }
 }
 
 impl Outage {
     /// Tells of an outage once it has lasted for a while, and of its end.
-    fn follow(&mut self, progress: &Progress<'_>) {
+    fn update(&mut self, progress: &Progress<'_>) {
         let key = &progress.keys[0];
         let Some(error) = progress.manager.outage(key) else {
-            if self.is_told {
-                progress.reporter.say(&Event::Reachable { key: key.clone() });
+            if self.is_reported {
+                progress.reporter.emit(&Event::Reachable { key: key.clone() });
             }
             *self = Self::default();
             return;
         };
-        let began = *self.began.get_or_insert_with(Instant::now);
-        if !self.is_told && began.elapsed() >= LONG_OUTAGE {
-            self.is_told = true;
-            progress.has_told.store(true, Ordering::Relaxed);
-            let message = format::chain(&error);
-            progress.reporter.say(&Event::Unreachable { key: key.clone(), message });
+        let started = *self.started.get_or_insert_with(Instant::now);
+        if !self.is_reported && started.elapsed() >= OUTAGE_REPORT_DELAY {
+            self.is_reported = true;
+            progress.has_reported.store(true, Ordering::Relaxed);
+            let message = format::error_chain(&error);
+            progress.reporter.emit(&Event::Unreachable { key: key.clone(), message });
         }
     }
 }

@@ -19,13 +19,13 @@ use super::{descendants::Descendants, tag::Tag, watchdog::Watchdog};
 use crate::{exit, output::reporter::Reporter};
 
 /// Read-locked while a child of ours runs whose end is waited for elsewhere.
-pub(crate) static OTHERS: RwLock<()> = RwLock::const_new(());
+pub(crate) static OTHER_CHILDREN: RwLock<()> = RwLock::const_new(());
 
 /// How often to look whether a group is gone.
-const LOOK_EVERY: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// How long what was killed may take to be gone.
-const LONGEST_DEATH: Duration = Duration::from_secs(1);
+const KILL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// On an overloaded host a single scan of `/proc` can outlast that time, and the job forks meanwhile.
 const MIN_KILL_ROUNDS: u32 = 20;
@@ -35,7 +35,7 @@ const MIN_KILL_ROUNDS: u32 = 20;
 pub(crate) struct Child {
     group: Pid,
     /// Tells that some child has stopped or ended.
-    news: unix::Signal,
+    sigchld: unix::Signal,
     descendants: Descendants,
     watchdog: Watchdog,
 }
@@ -51,7 +51,7 @@ pub(crate) enum Scope {
 
 /// What has become of the command.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Change {
+pub(crate) enum StateChange {
     Stopped { signal: i32 },
     Exited { code: u8 },
     Killed { code: u8 },
@@ -68,7 +68,7 @@ impl Child {
         let [program, arguments @ ..] = command else { return Err(io::ErrorKind::NotFound.into()) };
         adopt_orphans();
         // Before the command is there.
-        let news = unix::signal(SignalKind::child())?;
+        let sigchld = unix::signal(SignalKind::child())?;
         let mut command = Command::new(program);
         match nodes {
             Some(nodes) => command.env("REDLATCH_NODES", nodes),
@@ -86,7 +86,7 @@ impl Child {
         let group = Pid::from_child(&child);
         watchdog.watch(group);
         let descendants = Descendants::new(getpid(), Some(group), tag);
-        Ok(Self { group, news, descendants, watchdog })
+        Ok(Self { group, sigchld, descendants, watchdog })
     }
 
     /// Lets any remaining processes outlive redlatch.
@@ -99,33 +99,33 @@ impl Child {
     }
 
     /// Waits until the command stops or ends. Dropping the future loses nothing.
-    pub(crate) async fn change(&mut self) -> Change {
+    pub(crate) async fn change(&mut self) -> StateChange {
         loop {
             if let Some(change) = self.reap() {
                 return change;
             }
             self.watchdog.restart_if_dead(self.group);
-            self.news.recv().await;
+            self.sigchld.recv().await;
         }
     }
 
     /// Reaps all that has ended: what is left of the group is then running, and orphans that had left it do not pile up
     /// as zombies. Returns what has become of the command, if that is new.
-    fn reap(&self) -> Option<Change> {
+    fn reap(&self) -> Option<StateChange> {
         // By itself first: it may have moved to another group.
         let command = waitpid(Some(self.group), WaitOptions::NOHANG | WaitOptions::UNTRACED);
-        let mut news = command.ok().flatten().and_then(|(_, status)| change(status));
-        let no_others = OTHERS.try_write();
-        let next = || match no_others {
+        let mut latest = command.ok().flatten().and_then(|(_, status)| change(status));
+        let exclusive = OTHER_CHILDREN.try_write();
+        let next = || match exclusive {
             Ok(_) => wait(WaitOptions::NOHANG),
             Err(_) => waitpgid(self.group, WaitOptions::NOHANG),
         };
         while let Ok(Some((pid, status))) = next() {
             if pid == self.group {
-                news = change(status).or(news);
+                latest = change(status).or(latest);
             }
         }
-        news
+        latest
     }
 
     /// Sends a signal. Returns `false` if permission was denied, because the command runs as another user.
@@ -137,27 +137,27 @@ impl Child {
     }
 
     /// Whether any process is left. Discards the command's exit status.
-    pub(crate) fn is_there(&mut self, scope: Scope) -> bool {
-        let _known = self.reap();
+    pub(crate) fn any_alive(&mut self, scope: Scope) -> bool {
+        let _change = self.reap();
         self.descendants.group_exists()
             || scope == Scope::Descendants && self.descendants.any_running()
     }
 
     /// Sends TERM, and KILL at `kill_at`. Returns whether all processes have ended.
-    pub(crate) async fn end(&mut self, scope: Scope, kill_at: Instant) -> bool {
+    pub(crate) async fn terminate(&mut self, scope: Scope, kill_at: Instant) -> bool {
         self.signal(scope, Signal::TERM);
         // A stopped process handles TERM only once it continues.
         self.signal(scope, Signal::CONT);
-        if self.is_gone_by(scope, kill_at).await {
+        if self.wait_for_exit(scope, kill_at).await {
             return true;
         }
-        let deadline = Instant::now() + LONGEST_DEATH;
+        let deadline = Instant::now() + KILL_TIMEOUT;
         // Repeated, because a process can move to a new group between the scan and the signal.
         let mut rounds = 0;
         while rounds < MIN_KILL_ROUNDS || Instant::now() < deadline {
             self.signal(scope, Signal::KILL);
-            sleep(LOOK_EVERY).await;
-            if !self.is_there(scope) {
+            sleep(POLL_INTERVAL).await;
+            if !self.any_alive(scope) {
                 return true;
             }
             rounds += 1;
@@ -165,14 +165,15 @@ impl Child {
         false
     }
 
-    async fn is_gone_by(&mut self, scope: Scope, end: Instant) -> bool {
-        while self.is_there(scope) {
-            let Some(left) =
-                end.checked_duration_since(Instant::now()).filter(|left| !left.is_zero())
+    async fn wait_for_exit(&mut self, scope: Scope, deadline: Instant) -> bool {
+        while self.any_alive(scope) {
+            let Some(remaining) = deadline
+                .checked_duration_since(Instant::now())
+                .filter(|remaining| !remaining.is_zero())
             else {
                 return false;
             };
-            sleep(left.min(LOOK_EVERY)).await;
+            sleep(remaining.min(POLL_INTERVAL)).await;
         }
         true
     }
@@ -185,10 +186,10 @@ fn adopt_orphans() {
     let _adopted = rustix::process::set_child_subreaper(Some(getpid()));
 }
 
-fn change(status: WaitStatus) -> Option<Change> {
-    let exited = status.exit_status().and_then(exit::by_itself);
-    let killed = status.terminating_signal().map(exit::by_raw_signal);
-    let stopped = status.stopping_signal().map(|signal| Change::Stopped { signal });
-    let killed = killed.map(|code| Change::Killed { code });
-    exited.map(|code| Change::Exited { code }).or(killed).or(stopped)
+fn change(status: WaitStatus) -> Option<StateChange> {
+    let exited = status.exit_status().and_then(exit::from_status);
+    let killed = status.terminating_signal().map(exit::from_raw_signal);
+    let stopped = status.stopping_signal().map(|signal| StateChange::Stopped { signal });
+    let killed = killed.map(|code| StateChange::Killed { code });
+    exited.map(|code| StateChange::Exited { code }).or(killed).or(stopped)
 }

@@ -44,7 +44,7 @@ struct Scan {
 
 impl Descendants {
     pub(crate) fn new(supervisor: Pid, group: Option<Pid>, tag: Tag) -> Self {
-        let outer_tag = Tag::of_process(getpid().as_raw_pid());
+        let outer_tag = Tag::from_pid(getpid().as_raw_pid());
         Self {
             supervisor,
             group,
@@ -154,11 +154,11 @@ fn session_processes() -> Option<Vec<Process>> {
     // Newest first, to catch short-lived processes before they fork and exit.
     let pids = pids.into_iter().rev();
     // Far cheaper than reading `stat`, and most of a host's processes are in other sessions.
-    let is_elsewhere =
+    let in_other_session =
         |pid| getsid(Some(unistd::Pid::from_raw(pid))).is_ok_and(|other| other.as_raw() != session);
-    let processes = pids.filter(|pid| !is_elsewhere(*pid)).filter_map(|pid| {
+    let processes = pids.filter(|pid| !in_other_session(*pid)).filter_map(|pid| {
         let stat = Stat::from_file(format!("/proc/{pid}/stat")).ok()?;
-        (stat.session == session).then(|| Process { stat, tag: Tag::of_process(pid) })
+        (stat.session == session).then(|| Process { stat, tag: Tag::from_pid(pid) })
     });
     Some(processes.collect())
 }

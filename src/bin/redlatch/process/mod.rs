@@ -18,24 +18,24 @@ use tokio::{
 };
 
 use self::{
-    child::{Change, Child, Scope},
-    signals::{ENDING, SUSPENDING, Signals},
+    child::{Child, Scope, StateChange},
+    signals::{SUSPENDING, Signals, TERMINATING},
     terminal::Terminal,
 };
 use crate::{
     exit,
     output::{
-        event::{Event, Reason},
+        event::{Event, TerminationReason},
         format,
         reporter::Reporter,
     },
 };
 
 /// How long what the command has left running may take to end: nobody hears our signals meanwhile.
-const LEFTOVERS: Duration = Duration::from_secs(10);
+const LEFTOVER_GRACE: Duration = Duration::from_secs(10);
 
 /// How often to look whether there is a terminal to give.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const TERMINAL_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// What is to run under a lock.
 #[derive(Debug)]
@@ -51,18 +51,18 @@ pub(crate) struct Job<'a> {
 
 /// A command that runs under a lock.
 #[derive(Debug)]
-struct Watch<'a> {
+struct Supervisor<'a> {
     guard: &'a LockGuard,
     child: Child,
     grace: Duration,
     /// When the lock ends, however well it is renewed.
-    last: Option<Instant>,
+    hold_deadline: Option<Instant>,
     terminal: Terminal,
     reporter: &'a Reporter,
     /// The command was stopped because it wants the terminal.
     needs_terminal: bool,
     /// Somebody has asked us to end.
-    asked: Option<Signal>,
+    interrupted_by: Option<Signal>,
     /// Whether any signal was forwarded to the command.
     was_signalled: bool,
 }
@@ -71,9 +71,9 @@ struct Watch<'a> {
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Outcome {
     /// The command ended by itself. `is_gone`: nothing of it is left. `interrupted_by`: a TERM or INT that came first.
-    Exited { code: u8, is_gone: bool, interrupted_by: Option<Signal> },
+    Exited { code: u8, all_exited: bool, interrupted_by: Option<Signal> },
     /// It was ended, because the lock was about to be lost. `asked`: it had been asked to end before.
-    Lost { asked: Option<Signal> },
+    Lost { interrupted_by: Option<Signal> },
     /// The same, but something of it is still there.
     Unstoppable,
 }
@@ -82,7 +82,7 @@ impl Job<'_> {
     /// Runs the command under a lock, until nothing of it is left.
     ///
     /// An error says that it could not be started.
-    pub(crate) async fn work(
+    pub(crate) async fn run(
         &self,
         guard: &LockGuard,
         signals: &mut Signals,
@@ -94,134 +94,146 @@ impl Job<'_> {
         let terminal = Terminal::open();
         let grace = self.grace;
         let needs_terminal = false;
-        let asked = None;
-        let last = self.max_hold.and_then(|max_hold| Instant::now().checked_add(max_hold));
-        let mut watch = Watch {
+        let interrupted_by = None;
+        let hold_deadline = self.max_hold.and_then(|max_hold| Instant::now().checked_add(max_hold));
+        let mut supervisor = Supervisor {
             guard,
             child,
             grace,
-            last,
+            hold_deadline,
             terminal,
             reporter,
             needs_terminal,
-            asked,
+            interrupted_by,
             was_signalled: false,
         };
-        let outcome = watch.over(signals).await;
-        watch.child.detach();
+        let outcome = supervisor.supervise(signals).await;
+        supervisor.child.detach();
         Ok(outcome)
     }
 
     /// That the command could not be started, and why.
-    pub(crate) fn not_started(&self, error: &io::Error) -> String {
+    pub(crate) fn spawn_error_message(&self, error: &io::Error) -> String {
         let program = self.command.first().map(|program| redact(&program.to_string_lossy()));
         format!("{}: {error}", format::printable(&program.unwrap_or_default()))
     }
 }
 
-impl Watch<'_> {
+impl Supervisor<'_> {
     /// Watches until nothing of the command is left. Signals are passed on, also of those that handle jobs.
-    async fn over(&mut self, signals: &mut Signals) -> Outcome {
+    async fn supervise(&mut self, signals: &mut Signals) -> Outcome {
         if Terminal::is_interactive() {
             self.lend_terminal();
         }
         let guard = self.guard;
         let mut lost = pin!(guard.lost());
-        let mut ending = pin!(guard.warn_before(self.grace));
+        let mut expiring = pin!(guard.warn_before(self.grace));
         let reason = loop {
             select! {
                 biased;
                 change = self.child.change() => match change {
-                    Change::Exited { code } => {
+                    StateChange::Exited { code } => {
                         // A supervisor may have signalled both processes at once.
-                        self.asked = self.asked.or_else(|| signals.take());
-                        return self.exited(code, self.scope_after_exit(code)).await;
+                        self.interrupted_by = self.interrupted_by.or_else(|| signals.drain());
+                        return self.on_exit(code, self.scope_after_exit(code)).await;
                     }
-                    Change::Killed { code } => return self.exited(code, Scope::Descendants).await,
-                    Change::Stopped { signal } => self.stopped(signal),
+                    StateChange::Killed { code } => return self.on_exit(code, Scope::Descendants).await,
+                    StateChange::Stopped { signal } => self.on_stop(signal),
                 },
                 reason = &mut lost => break match reason {
-                    LossReason::Taken => Reason::Taken,
-                    _ => Reason::Expired,
+                    LossReason::Taken => TerminationReason::Taken,
+                    _ => TerminationReason::Expired,
                 },
-                () = &mut ending => break self.why_ending(),
-                signal = signals.next() => self.pass_on(signal),
+                () = &mut expiring => break self.expiry_reason(),
+                signal = signals.next() => self.on_signal(signal),
                 // Nothing tells that we are in the foreground by now.
-                () = sleep(LOOK_EVERY), if self.needs_terminal => self.lend_terminal(),
+                () = sleep(TERMINAL_POLL_INTERVAL), if self.needs_terminal => self.lend_terminal(),
             }
         };
-        let asked = self.asked;
-        if self.end(reason).await { Outcome::Lost { asked } } else { Outcome::Unstoppable }
+        let interrupted_by = self.interrupted_by;
+        if self.terminate(reason).await {
+            Outcome::Lost { interrupted_by }
+        } else {
+            Outcome::Unstoppable
+        }
     }
 
     /// Why the lock ends that is still held: it could not be renewed, or was not to be.
-    fn why_ending(&self) -> Reason {
+    fn expiry_reason(&self) -> TerminationReason {
         // Its last renewal reaches to the end, less what clocks may differ by.
-        let is_last = |last: Instant| last <= self.guard.valid_until() + self.guard.ttl() / 10;
-        if self.last.is_some_and(is_last) { Reason::MaxHold } else { Reason::NotRenewed }
+        let reaches_max_hold = |hold_deadline: Instant| {
+            hold_deadline <= self.guard.valid_until() + self.guard.ttl() / 10
+        };
+        if self.hold_deadline.is_some_and(reaches_max_hold) {
+            TerminationReason::MaxHold
+        } else {
+            TerminationReason::NotRenewed
+        }
     }
 
     /// Only a normal exit leaves processes in other groups running.
     fn scope_after_exit(&self, code: u8) -> Scope {
         // Ctrl-C goes straight to a command that has the terminal, so the exit code is the only sign of it.
-        let is_ctrl_c = code == exit::code_of(Signal::INT.as_raw()) && Terminal::is_interactive();
-        let was_interrupted = self.asked.is_some() || is_ctrl_c || self.was_signalled && code != 0;
+        let is_ctrl_c =
+            code == exit::signal_code(Signal::INT.as_raw()) && Terminal::is_interactive();
+        let was_interrupted =
+            self.interrupted_by.is_some() || is_ctrl_c || self.was_signalled && code != 0;
         if was_interrupted || !self.guard.is_valid() { Scope::Descendants } else { Scope::Group }
     }
 
     /// Ends what the command has left running: nothing protects it any longer.
-    async fn exited(&mut self, code: u8, scope: Scope) -> Outcome {
+    async fn on_exit(&mut self, code: u8, scope: Scope) -> Outcome {
         self.terminal.take_back();
-        let mut is_gone = !self.child.is_there(scope);
-        if !is_gone {
-            self.reporter.say(&Event::EndingLeftovers { key: self.key() });
-            is_gone = self.end_processes(scope, LEFTOVERS.min(self.grace)).await;
+        let mut all_exited = !self.child.any_alive(scope);
+        if !all_exited {
+            self.reporter.emit(&Event::EndingLeftovers { key: self.key() });
+            all_exited = self.terminate_processes(scope, LEFTOVER_GRACE.min(self.grace)).await;
         }
-        Outcome::Exited { code, is_gone, interrupted_by: self.asked }
+        Outcome::Exited { code, all_exited, interrupted_by: self.interrupted_by }
     }
 
     /// Ends the command for the lock's sake. Returns whether nothing of it is left.
-    async fn end(&mut self, reason: Reason) -> bool {
+    async fn terminate(&mut self, reason: TerminationReason) -> bool {
         let key = self.key();
-        let known = self.guard.valid_until();
+        let old_valid_until = self.guard.valid_until();
         let remaining_ms = format::millis(self.guard.remaining());
-        self.reporter.say(&Event::Ending { key: key.clone(), reason, remaining_ms });
+        self.reporter.emit(&Event::Ending { key: key.clone(), reason, remaining_ms });
         // What was taken away may be somebody else's by now.
-        let farewell = if self.guard.is_valid() { self.grace } else { reserve(self.grace) };
-        let has_ended = self.end_processes(Scope::Descendants, farewell).await;
+        let term_grace = if self.guard.is_valid() { self.grace } else { kill_margin(self.grace) };
+        let all_exited = self.terminate_processes(Scope::Descendants, term_grace).await;
         self.terminal.take_back();
-        if has_ended {
+        if all_exited {
             let remaining_ms = format::millis(self.guard.remaining());
-            self.reporter.say(&Event::Ended { key: key.clone(), remaining_ms });
+            self.reporter.emit(&Event::Ended { key: key.clone(), remaining_ms });
         }
-        if self.guard.is_valid() && self.guard.valid_until() > known {
-            self.reporter.say(&Event::RenewedTooLate { key });
+        if self.guard.is_valid() && self.guard.valid_until() > old_valid_until {
+            self.reporter.emit(&Event::RenewedTooLate { key });
         }
-        has_ended
+        all_exited
     }
 
     /// Ends the processes, in time for them to be gone before the lock is. What does not end within `farewell` is killed.
     /// Returns whether nothing is left.
-    async fn end_processes(&mut self, scope: Scope, farewell: Duration) -> bool {
-        let last = self.guard.valid_until().checked_sub(reserve(self.grace));
+    async fn terminate_processes(&mut self, scope: Scope, term_grace: Duration) -> bool {
+        let latest_kill = self.guard.valid_until().checked_sub(kill_margin(self.grace));
         let now = Instant::now();
-        let kill_at = last.map_or(now, |last| last.min(now + farewell));
-        let has_ended = self.child.end(scope, kill_at).await;
-        if !has_ended {
-            self.reporter.say(&Event::NotKilled { key: self.key() });
+        let kill_at = latest_kill.map_or(now, |latest_kill| latest_kill.min(now + term_grace));
+        let all_exited = self.child.terminate(scope, kill_at).await;
+        if !all_exited {
+            self.reporter.emit(&Event::NotKilled { key: self.key() });
         }
-        has_ended
+        all_exited
     }
 
-    fn pass_on(&mut self, signal: Signal) {
+    fn on_signal(&mut self, signal: Signal) {
         match signal {
             // To stop would be to leave the command without anybody who ends it in time.
-            Signal::TSTP => self.reporter.say(&Event::NotSuspended { key: self.key() }),
+            Signal::TSTP => self.reporter.emit(&Event::NotSuspended { key: self.key() }),
             signal => {
                 if !self.forward(signal) {
                     let key = self.key();
                     let signal = signal.as_raw();
-                    self.reporter.say(&Event::NotSignalled { key, signal });
+                    self.reporter.emit(&Event::NotSignalled { key, signal });
                 }
             }
         }
@@ -230,25 +242,25 @@ impl Watch<'_> {
     /// Returns `false` if permission was denied.
     fn forward(&mut self, signal: Signal) -> bool {
         self.was_signalled = true;
-        if !ENDING.contains(&signal) {
+        if !TERMINATING.contains(&signal) {
             return self.child.signal(Scope::Group, signal);
         }
-        self.asked = Some(signal);
+        self.interrupted_by = Some(signal);
         let is_sent = self.child.signal(Scope::Descendants, signal);
         // A stopped process handles the signal only once it continues.
         self.child.signal(Scope::Descendants, Signal::CONT);
         is_sent
     }
 
-    fn stopped(&mut self, signal: i32) {
+    fn on_stop(&mut self, signal: i32) {
         if signal == Signal::TSTP.as_raw() {
             self.child.signal(Scope::Group, Signal::CONT);
-            self.reporter.say(&Event::NotSuspended { key: self.key() });
+            self.reporter.emit(&Event::NotSuspended { key: self.key() });
         } else if [Signal::TTIN, Signal::TTOU].map(Signal::as_raw).contains(&signal) {
             self.needs_terminal = true;
             self.lend_terminal();
             if self.needs_terminal {
-                self.reporter.say(&Event::NeedsTerminal { key: self.key() });
+                self.reporter.emit(&Event::NeedsTerminal { key: self.key() });
             }
         }
     }
@@ -267,6 +279,6 @@ impl Watch<'_> {
 }
 
 /// How long before the lock's end what has not ended is killed.
-fn reserve(grace: Duration) -> Duration {
+fn kill_margin(grace: Duration) -> Duration {
     (grace / 4).min(Duration::from_secs(1))
 }

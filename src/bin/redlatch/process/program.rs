@@ -15,15 +15,15 @@ pub(crate) fn check(command: &[OsString]) -> io::Result<()> {
     }
     // Without a PATH the system has one of its own.
     let Some(path) = env::var_os("PATH") else { return Ok(()) };
-    let mut missed = io::Error::from(Errno::NOENT);
+    let mut lookup_error = io::Error::from(Errno::NOENT);
     for directory in env::split_paths(&path) {
         match check_file(&directory.join(program)) {
             Ok(()) => return Ok(()),
-            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => missed = error,
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => lookup_error = error,
             Err(_) => {}
         }
     }
-    Err(missed)
+    Err(lookup_error)
 }
 
 fn check_file(file: &Path) -> io::Result<()> {
@@ -39,23 +39,26 @@ pub(crate) fn shell_tip(command: &[OsString]) -> String {
     if !line.contains(|c: char| c.is_whitespace() || "&|;<>$".contains(c)) {
         return String::new();
     }
-    format!(" (no shell reads the command: write sh -c {})", format::quoted(&redact(&line)))
+    format!(" (no shell reads the command: write sh -c {})", format::shell_quote(&redact(&line)))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn kind(program: &str) -> Option<io::ErrorKind> {
+    fn error_kind(program: &str) -> Option<io::ErrorKind> {
         check(&[program.into()]).err().map(|error| error.kind())
     }
 
     #[test]
     fn what_the_system_would_not_start_is_found_out_before() {
         use io::ErrorKind::{NotFound, PermissionDenied};
-        assert_eq!([kind("sh"), kind("/bin/sh")], [None, None]);
-        assert_eq!([kind("no-such-command"), kind("/no/such/command")], [Some(NotFound); 2]);
-        assert_eq!([kind("/"), kind("/etc/passwd")], [Some(PermissionDenied); 2]);
+        assert_eq!([error_kind("sh"), error_kind("/bin/sh")], [None, None]);
+        assert_eq!(
+            [error_kind("no-such-command"), error_kind("/no/such/command")],
+            [Some(NotFound); 2]
+        );
+        assert_eq!([error_kind("/"), error_kind("/etc/passwd")], [Some(PermissionDenied); 2]);
     }
 
     #[test]

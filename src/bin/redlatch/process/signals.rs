@@ -16,11 +16,11 @@ use tokio::signal::unix::{self, SignalKind};
 use super::terminal;
 
 /// What asks a command to end, or tells it something.
-pub(crate) const PASSED_ON: &[Signal] =
+pub(crate) const FORWARDED: &[Signal] =
     &[Signal::TERM, Signal::INT, Signal::HUP, Signal::QUIT, Signal::USR1, Signal::USR2];
 
 /// Those of them that ask to end, whatever the command makes of them: many reload their settings at HUP.
-pub(crate) const ENDING: &[Signal] = &[Signal::TERM, Signal::INT];
+pub(crate) const TERMINATING: &[Signal] = &[Signal::TERM, Signal::INT];
 
 /// What would suspend us.
 pub(crate) const SUSPENDING: &[Signal] = &[Signal::TSTP];
@@ -38,8 +38,8 @@ impl Signals {
 
     /// Catches these too, except those that this process was started to ignore, as by `nohup`.
     pub(crate) fn also_catch(&mut self, signals: &[Signal]) -> io::Result<()> {
-        let ignored = ignored();
-        for signal in signals.iter().filter(|signal| !is_in(ignored, **signal)) {
+        let ignored_mask = ignored_mask();
+        for signal in signals.iter().filter(|signal| !mask_contains(ignored_mask, **signal)) {
             if self.0.iter().any(|(caught, _)| caught == signal) {
                 continue;
             }
@@ -50,10 +50,10 @@ impl Signals {
     }
 
     /// Has them do what they do where nobody catches them: once caught, they would do nothing for as long as we live.
-    pub(crate) fn give_back(self) {
+    pub(crate) fn restore_defaults(self) {
         for (signal, _) in self.0 {
             let always = Arc::new(AtomicBool::new(true));
-            let _given = register_conditional_default(signal.as_raw(), always);
+            let _registered = register_conditional_default(signal.as_raw(), always);
         }
     }
 
@@ -62,7 +62,7 @@ impl Signals {
         poll_fn(|cx| {
             for (signal, stream) in &mut self.0 {
                 if stream.poll_recv(cx).is_ready() {
-                    terminal::heard(*signal);
+                    terminal::on_signal(*signal);
                     return Poll::Ready(*signal);
                 }
             }
@@ -72,22 +72,22 @@ impl Signals {
     }
 
     /// Takes those that have come already. Returns one that asks to end, if there is any.
-    pub(crate) fn take(&mut self) -> Option<Signal> {
-        let mut ending = None;
+    pub(crate) fn drain(&mut self) -> Option<Signal> {
+        let mut terminating = None;
         while let Some(signal) = self.next().now_or_never() {
-            if ENDING.contains(&signal) {
-                ending = Some(signal);
+            if TERMINATING.contains(&signal) {
+                terminating = Some(signal);
             }
         }
-        ending
+        terminating
     }
 
     /// Waits for one that asks to end. Those that have come already do not count.
-    pub(crate) async fn ending(&mut self) -> Signal {
-        let _past = self.take();
+    pub(crate) async fn next_terminating(&mut self) -> Signal {
+        let _earlier = self.drain();
         loop {
             let signal = self.next().await;
-            if ENDING.contains(&signal) {
+            if TERMINATING.contains(&signal) {
                 return signal;
             }
         }
@@ -95,13 +95,13 @@ impl Signals {
 }
 
 /// One bit for each signal that this process ignores, as far as the system tells.
-fn ignored() -> u64 {
+fn ignored_mask() -> u64 {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
     mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or(0)
 }
 
-fn is_in(mask: u64, signal: Signal) -> bool {
+fn mask_contains(mask: u64, signal: Signal) -> bool {
     mask & (1 << (signal.as_raw() - 1)) != 0
 }
 

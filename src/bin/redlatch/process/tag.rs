@@ -17,7 +17,7 @@ impl Tag {
         Self(rand::random_range(TAGS))
     }
 
-    pub(crate) fn of_process(pid: i32) -> Option<Self> {
+    pub(crate) fn from_pid(pid: i32) -> Option<Self> {
         // Only one line is parsed, because each scan calls this for every process of the session.
         let limits = fs::read_to_string(format!("/proc/{pid}/limits")).ok()?;
         let (_, values) = limits.split_once("Max file locks")?;

@@ -24,7 +24,7 @@ pub(crate) struct Terminal {
 impl Terminal {
     pub(crate) fn open() -> Self {
         // A process that is not in the foreground is stopped for moving it, unless the signal is blocked.
-        let is_blocked = stopping().thread_block().is_ok();
+        let is_blocked = sigttou_set().thread_block().is_ok();
         let tty = File::options().read(true).write(true).open("/dev/tty");
         Self { tty: tty.ok().filter(|_| is_blocked), lent_to: None }
     }
@@ -62,28 +62,28 @@ impl Drop for Terminal {
     fn drop(&mut self) {
         self.take_back();
         // The next command would inherit it.
-        let _unblocked = stopping().thread_unblock();
+        let _unblocked = sigttou_set().thread_unblock();
     }
 }
 
 /// Has the thread write to the terminal also where others in the background are stopped for that.
-pub(crate) fn write_always() {
-    let _blocked = stopping().thread_block();
+pub(crate) fn allow_background_writes() {
+    let _blocked = sigttou_set().thread_block();
 }
 
-fn stopping() -> SigSet {
+fn sigttou_set() -> SigSet {
     SigSet::from(signal::Signal::SIGTTOU)
 }
 
 /// Sends Ctrl-C to those with whom we have the terminal in common, if it was lent: they have not heard the key.
-pub(crate) fn pass_back(signal: Signal) {
+pub(crate) fn propagate_interrupt(signal: Signal) {
     if WAS_LENT.load(Ordering::Relaxed) && signal == Signal::INT {
         let _sent = kill_current_process_group(signal);
     }
 }
 
 /// Notes a signal that has reached us: it was meant for us alone, or has reached the others, too.
-pub(crate) fn heard(signal: Signal) {
+pub(crate) fn on_signal(signal: Signal) {
     if signal == Signal::INT {
         WAS_LENT.store(false, Ordering::Relaxed);
     }

@@ -81,7 +81,7 @@ impl Watchdog {
             let message = format!(
                 "cannot start the watchdog, so the command keeps running if redlatch is killed: {error}"
             );
-            self.reporter.say(&Event::Warning { message });
+            self.reporter.emit(&Event::Warning { message });
         }
         self.process = process.ok();
     }
