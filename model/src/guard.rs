@@ -2,7 +2,7 @@
 
 use redlatch::internals::model::{Ask, Attempt, Count, Leave, Name, Next, Reply};
 
-use crate::shortcut::Shortcut;
+use crate::shortcut::OmittedRule;
 
 /// What happens to a guard. Its whole life follows from these.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -11,10 +11,10 @@ pub enum Event {
     Acquire(Name, Count),
     /// It begins, and wants to share the lock that has this token.
     Adopt(Name, Count),
-    Hear {
+    Receive {
         node: u8,
         round: u8,
-        ask: Ask,
+        request: Ask,
         reply: Reply,
     },
     /// It does what its votes allow by now.
@@ -24,7 +24,7 @@ pub enum Event {
     /// The renewal has succeeded, and what is gone is put back.
     Heal,
     /// It goes, and wishes to leave this.
-    Go(Leave),
+    Release(Leave),
 }
 
 /// How a guard stands.
@@ -32,7 +32,7 @@ pub enum Event {
 pub enum Stage {
     #[default]
     Idle,
-    Asking {
+    Acquiring {
         /// Its votes allow something.
         is_ready: bool,
     },
@@ -44,15 +44,15 @@ pub enum Stage {
         is_renewed: bool,
     },
     /// It has gone. It had this token, if ever it had the lock, and knows by now whether that was its own to the end.
-    Over { token: Option<Count>, verdict: Option<bool> },
+    Released { token: Option<Count>, release_ok: Option<bool> },
 }
 
 /// A command that is sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Sent {
+pub struct Outgoing {
     pub node: u8,
     pub round: u8,
-    pub ask: Ask,
+    pub request: Ask,
 }
 
 #[derive(Debug)]
@@ -60,60 +60,60 @@ pub struct Guard {
     attempt: Attempt,
     name: Name,
     nodes: usize,
-    without: Option<Shortcut>,
+    omitted: Option<OmittedRule>,
     /// The token of the lock that it wants to share.
-    shares: Option<Count>,
+    adopt_token: Option<Count>,
     /// The round of its last renewal, or that in which it asked to share the lock.
     round: u32,
     token: Option<Count>,
-    is_over: bool,
-    sent: Vec<Sent>,
+    is_released: bool,
+    sent: Vec<Outgoing>,
 }
 
 impl Guard {
     /// Lives through these events. Returns also what is sent at the last.
-    pub fn after(
+    pub fn replay(
         events: &[Event],
         nodes: usize,
-        without: Option<Shortcut>,
-    ) -> Option<(Self, Vec<Sent>)> {
+        omitted: Option<OmittedRule>,
+    ) -> Option<(Self, Vec<Outgoing>)> {
         let (Event::Acquire(name, _) | Event::Adopt(name, _)) = *events.first()? else {
             return None;
         };
-        let shares = match events[0] {
+        let adopt_token = match events[0] {
             Event::Adopt(_, token) => Some(token),
             _ => None,
         };
-        let attempt = Attempt::new(name, nodes, shares.is_some());
-        let (token, is_over, sent) = (None, false, Vec::new());
+        let attempt = Attempt::new(name, nodes, adopt_token.is_some());
+        let (token, is_released, sent) = (None, false, Vec::new());
         let mut guard =
-            Self { attempt, name, nodes, without, shares, round: 0, token, is_over, sent };
+            Self { attempt, name, nodes, omitted, adopt_token, round: 0, token, is_released, sent };
         for event in events {
             guard.sent.clear();
-            guard.live(*event);
+            guard.apply(*event);
         }
         let sent = std::mem::take(&mut guard.sent);
         Some((guard, sent))
     }
 
-    fn live(&mut self, event: Event) {
+    fn apply(&mut self, event: Event) {
         match event {
-            Event::Acquire(_, proposal) => drop(self.ask_all(Ask::Acquire(proposal))),
-            Event::Adopt(_, token) => self.round = self.ask_all(Ask::Adopt(token)),
-            Event::Hear { node, round, ask, reply } => {
-                self.attempt.hear(node.into(), round.into(), ask, reply);
+            Event::Acquire(_, proposal) => drop(self.request_all(Ask::Acquire(proposal))),
+            Event::Adopt(_, token) => self.round = self.request_all(Ask::Adopt(token)),
+            Event::Receive { node, round, request, reply } => {
+                self.attempt.hear(node.into(), round.into(), request, reply);
             }
             Event::Decide => self.decide(),
             Event::Extend => {
-                self.round = self.ask_all(Ask::Extend(self.token.unwrap_or_default()));
+                self.round = self.request_all(Ask::Extend(self.token.unwrap_or_default()));
             }
             Event::Heal => {
                 let gone = self.attempt.to_heal();
                 if !gone.is_empty() {
-                    self.ask(&gone, Ask::Heal(self.token.unwrap_or_default()));
+                    self.request(&gone, Ask::Heal(self.token.unwrap_or_default()));
                 }
             }
-            Event::Go(leave) => self.go(leave),
+            Event::Release(leave) => self.release(leave),
         }
     }
 
@@ -121,25 +121,25 @@ impl Guard {
         match self.next() {
             Next::Hold(token) if self.attempt.hold(token) => {
                 self.token = Some(token);
-                if self.name.id != 0 && self.shares.is_none() {
-                    self.ask_all(Ask::Mark(token));
+                if self.name.id != 0 && self.adopt_token.is_none() {
+                    self.request_all(Ask::Mark(token));
                 }
             }
             Next::Raise(to, nodes) => {
-                let round = self.ask(&nodes, Ask::Raise(to));
-                if self.without == Some(Shortcut::AwaitedRaise) {
+                let round = self.request(&nodes, Ask::Raise(to));
+                if self.omitted == Some(OmittedRule::AwaitedRaise) {
                     for node in nodes {
                         self.attempt.hear(node, round, Ask::Raise(to), Reply::Ours(to));
                     }
                 }
             }
-            Next::Hold(_) | Next::GiveUp => self.go(Leave::Nothing),
+            Next::Hold(_) | Next::GiveUp => self.release(Leave::Nothing),
             Next::Wait => {}
         }
     }
 
     fn next(&self) -> Next {
-        match self.shares {
+        match self.adopt_token {
             Some(token) if self.is_confirmed() => Next::Hold(token),
             Some(_) => Next::Wait,
             None => self.attempt.next(),
@@ -151,34 +151,34 @@ impl Guard {
         self.round > 0 && self.attempt.confirmed(self.round) > self.nodes / 2
     }
 
-    fn go(&mut self, leave: Leave) {
-        self.is_over = true;
-        let (round, nodes, ask) = self.attempt.release(leave);
-        self.send(round, &nodes, ask);
+    fn release(&mut self, leave: Leave) {
+        self.is_released = true;
+        let (round, nodes, request) = self.attempt.release(leave);
+        self.send(round, &nodes, request);
     }
 
-    fn ask_all(&mut self, ask: Ask) -> u32 {
-        self.ask(&(0..self.nodes).collect::<Vec<_>>(), ask)
+    fn request_all(&mut self, request: Ask) -> u32 {
+        self.request(&(0..self.nodes).collect::<Vec<_>>(), request)
     }
 
-    fn ask(&mut self, nodes: &[usize], ask: Ask) -> u32 {
-        let (round, nodes) = self.attempt.ask(nodes, ask);
-        self.send(round, &nodes, ask);
+    fn request(&mut self, nodes: &[usize], request: Ask) -> u32 {
+        let (round, nodes) = self.attempt.ask(nodes, request);
+        self.send(round, &nodes, request);
         round
     }
 
-    fn send(&mut self, round: u32, nodes: &[usize], ask: Ask) {
-        let sent = |node: &usize| Sent { node: *node as u8, round: round as u8, ask };
+    fn send(&mut self, round: u32, nodes: &[usize], request: Ask) {
+        let sent = |node: &usize| Outgoing { node: *node as u8, round: round as u8, request };
         self.sent.extend(nodes.iter().map(sent));
     }
 
     pub fn stage(&self) -> Stage {
-        match (self.is_over, self.token) {
-            (true, token) => Stage::Over { token, verdict: self.attempt.verdict() },
+        match (self.is_released, self.token) {
+            (true, token) => Stage::Released { token, release_ok: self.attempt.verdict() },
             // It may give up at any time, so that this needs no reason.
-            (false, None) => {
-                Stage::Asking { is_ready: matches!(self.next(), Next::Hold(_) | Next::Raise(..)) }
-            }
+            (false, None) => Stage::Acquiring {
+                is_ready: matches!(self.next(), Next::Hold(_) | Next::Raise(..)),
+            },
             (false, Some(token)) => Stage::Held {
                 token,
                 is_valid: self.attempt.is_valid(),
@@ -188,8 +188,8 @@ impl Guard {
     }
 
     /// All that is known to it: two guards that know the same live on alike.
-    pub fn known(&self) -> String {
-        let Self { attempt, name, shares, round, token, is_over, .. } = self;
-        format!("{name:?} {shares:?} {round} {token:?} {is_over} {}", attempt.known())
+    pub fn fingerprint(&self) -> String {
+        let Self { attempt, name, adopt_token, round, token, is_released, .. } = self;
+        format!("{name:?} {adopt_token:?} {round} {token:?} {is_released} {}", attempt.known())
     }
 }

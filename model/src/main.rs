@@ -16,9 +16,9 @@ mod world;
 use std::{process::ExitCode, thread::available_parallelism};
 
 use crate::{
-    scenarios::refutation,
-    search::{search, way_to},
-    shortcut::Shortcut,
+    scenarios::counterexample_scenario,
+    search::{search, shortest_counterexample},
+    shortcut::OmittedRule,
 };
 
 fn main() -> ExitCode {
@@ -27,19 +27,19 @@ fn main() -> ExitCode {
     match arguments[..] {
         [] => check(scenarios::quick()),
         ["--deep"] => check(scenarios::deep()),
-        ["--without", rule] => match Shortcut::named(rule) {
+        ["--without", rule] => match OmittedRule::from_name(rule) {
             Some(shortcut) => refute(shortcut),
             None => {
                 eprintln!("there is no rule '{rule}'; these can be left out:");
-                list();
+                print_rules();
                 ExitCode::from(2)
             }
         },
         _ => {
             println!("usage: cargo run -p model [-- --deep | --without RULE]\n\nRULE is one of:");
-            list();
-            let is_asked = matches!(arguments[..], ["--help" | "-h"]);
-            if is_asked { ExitCode::SUCCESS } else { ExitCode::from(2) }
+            print_rules();
+            let is_help = matches!(arguments[..], ["--help" | "-h"]);
+            if is_help { ExitCode::SUCCESS } else { ExitCode::from(2) }
         }
     }
 }
@@ -54,49 +54,49 @@ fn check(scenarios: Vec<world::Scenario>) -> ExitCode {
     let threads = available_parallelism().map_or(1, usize::from);
     let mut exit = ExitCode::SUCCESS;
     for scenario in scenarios {
-        let (title, again) = (scenario.title, scenario.afresh());
-        let found = search(scenario, threads);
-        let seconds = found.took.as_secs_f64();
-        let rest = if found.is_complete { "" } else { " (not all of it)" };
-        println!("{:>12} {:>6} {seconds:>8.1}   {title}{rest}", found.states, found.depth);
-        for rule in &found.broken {
+        let (title, fresh) = (scenario.title, scenario.with_empty_memo());
+        let report = search(scenario, threads);
+        let seconds = report.elapsed.as_secs_f64();
+        let suffix = if report.is_complete { "" } else { " (not all of it)" };
+        println!("{:>12} {:>6} {seconds:>8.1}   {title}{suffix}", report.states, report.depth);
+        for rule in &report.violated {
             println!("\nBROKEN: {rule}");
-            print(&way_to(rule, &again).unwrap_or_default());
+            print_steps(&shortest_counterexample(rule, &fresh).unwrap_or_default());
             exit = ExitCode::FAILURE;
         }
-        if found.broken.is_empty() && found.is_complete && !found.is_telling {
+        if report.violated.is_empty() && report.is_complete && !report.all_acquired {
             println!("\nThis shows nothing: not every guard can get the lock.");
             exit = ExitCode::FAILURE;
         }
     }
     if exit == ExitCode::SUCCESS {
-        println!("\n{ADVICE}\n");
-        list();
+        println!("\n{EPILOGUE}\n");
+        print_rules();
     }
     exit
 }
 
 /// Prints what goes wrong without a rule.
-fn refute(without: Shortcut) -> ExitCode {
-    let (scenario, harm) = refutation(without);
-    println!("Left out: {}.\n\n{}\n", without.rule(), scenario.cast().join("\n"));
-    let Some(steps) = way_to(harm, &scenario) else {
+fn refute(omitted: OmittedRule) -> ExitCode {
+    let (scenario, property) = counterexample_scenario(omitted);
+    println!("Left out: {}.\n\n{}\n", omitted.rule(), scenario.describe_roles().join("\n"));
+    let Some(steps) = shortest_counterexample(property, &scenario) else {
         println!("Nothing goes wrong: the rule may not be needed any more.");
         return ExitCode::FAILURE;
     };
-    print(&steps);
-    println!("\nSo this does not hold any more: {harm}.");
+    print_steps(&steps);
+    println!("\nSo this does not hold any more: {property}.");
     ExitCode::SUCCESS
 }
 
-fn print(steps: &[String]) {
+fn print_steps(steps: &[String]) {
     for (number, step) in steps.iter().enumerate() {
         println!("{:>4}. {step}", number + 1);
     }
 }
 
-fn list() {
-    for (_, name, rule) in Shortcut::ALL {
+fn print_rules() {
+    for (_, name, rule) in OmittedRule::ALL {
         println!("  {name:<14} {rule}");
     }
 }
@@ -111,6 +111,6 @@ here: the simulation (cargo test --lib simulation) has clocks, connections and t
 
 In every state:";
 
-const ADVICE: &str = "\
+const EPILOGUE: &str = "\
 All of that holds. The code needs each of these rules for it: `cargo run -p model -- --without RULE` leaves one out, and
 prints the shortest way to the harm. `-- --deep` searches more, and wants `--release` and some gigabytes of memory.";

@@ -10,125 +10,132 @@ use redlatch::internals::model::{Ask, Name, Node, Reply, Seen};
 use tokio::runtime::Runtime;
 
 use crate::{
-    guard::{Event, Guard, Sent, Stage},
-    shortcut::{self, Shortcut},
+    guard::{Event, Guard, Outgoing, Stage},
+    shortcut::{self, OmittedRule},
 };
 
 /// The number of a guard or node in a certain condition.
-pub type Number = u32;
+pub type StateId = u32;
 
 pub struct Memo {
     nodes: usize,
-    without: Option<Shortcut>,
-    all_nodes: RwLock<Nodes>,
-    all_guards: RwLock<Guards>,
+    omitted: Option<OmittedRule>,
+    node_table: RwLock<NodeTable>,
+    guard_table: RwLock<GuardTable>,
     /// Its clock stands still: what the rules do must not depend on how long the search takes.
-    clock: Runtime,
+    runtime: Runtime,
 }
 
 #[derive(Default)]
-struct Nodes {
-    all: Vec<(Node, Seen)>,
-    numbers: HashMap<Node, Number>,
-    steps: HashMap<(Number, Name, Ask), (Number, Reply)>,
+struct NodeTable {
+    states: Vec<(Node, Seen)>,
+    ids: HashMap<Node, StateId>,
+    transitions: HashMap<(StateId, Name, Ask), (StateId, Reply)>,
 }
 
 #[derive(Default)]
-struct Guards {
+struct GuardTable {
     /// The shortest life that leads there.
-    lives: Vec<Vec<Event>>,
+    histories: Vec<Vec<Event>>,
     /// By a hash of all that is known to them.
-    numbers: HashMap<u64, Number>,
-    steps: HashMap<(Number, Event), Step>,
+    ids: HashMap<u64, StateId>,
+    transitions: HashMap<(StateId, Event), Transition>,
 }
 
 /// Where an event leads a guard.
 #[derive(Clone, Debug)]
-pub struct Step {
-    pub guard: Number,
+pub struct Transition {
+    pub guard: StateId,
     pub stage: Stage,
-    pub sent: Vec<Sent>,
+    pub sent: Vec<Outgoing>,
 }
 
 impl Memo {
-    pub fn new(nodes: usize, without: Option<Shortcut>) -> Self {
-        let clock = tokio::runtime::Builder::new_current_thread()
+    pub fn new(nodes: usize, omitted: Option<OmittedRule>) -> Self {
+        let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_time()
             .start_paused(true)
             .build()
             .expect("a runtime without I/O needs nothing of the system");
         // The first guard is none yet.
-        let all_guards = Guards { lives: vec![Vec::new()], ..Guards::default() };
-        Self { nodes, without, all_nodes: RwLock::default(), all_guards: all_guards.into(), clock }
+        let guard_table = GuardTable { histories: vec![Vec::new()], ..GuardTable::default() };
+        Self {
+            nodes,
+            omitted,
+            node_table: RwLock::default(),
+            guard_table: guard_table.into(),
+            runtime,
+        }
     }
 
     /// A node whose counter stands at `counter`.
-    pub fn node(&self, counter: u16) -> Number {
-        let _clock = self.clock.enter();
+    pub fn node(&self, counter: u16) -> StateId {
+        let _enter = self.runtime.enter();
         let mut node = Node::default();
-        shortcut::count_up(&mut node, counter);
-        self.number(node)
+        shortcut::set_counter(&mut node, counter);
+        self.intern(node)
     }
 
     /// Changes a node.
-    pub fn change(&self, node: Number, change: impl FnOnce(&mut Node)) -> Number {
-        let _clock = self.clock.enter();
-        let mut changed = read(&self.all_nodes).all[node as usize].0.clone();
+    pub fn change(&self, node: StateId, change: impl FnOnce(&mut Node)) -> StateId {
+        let _enter = self.runtime.enter();
+        let mut changed = read(&self.node_table).states[node as usize].0.clone();
         change(&mut changed);
-        self.number(changed)
+        self.intern(changed)
     }
 
     /// Carries a command out at a node.
-    pub fn run(&self, node: Number, name: Name, ask: Ask) -> (Number, Reply) {
-        if let Some(step) = read(&self.all_nodes).steps.get(&(node, name, ask)) {
+    pub fn run(&self, node: StateId, name: Name, request: Ask) -> (StateId, Reply) {
+        if let Some(step) = read(&self.node_table).transitions.get(&(node, name, request)) {
             return *step;
         }
         let mut reply = Reply::Gone;
-        let next = self.change(node, |node| reply = shortcut::run(self.without, node, name, ask));
-        write(&self.all_nodes).steps.insert((node, name, ask), (next, reply));
+        let next =
+            self.change(node, |node| reply = shortcut::run(self.omitted, node, name, request));
+        write(&self.node_table).transitions.insert((node, name, request), (next, reply));
         (next, reply)
     }
 
-    pub fn look(&self, node: Number) -> Seen {
-        read(&self.all_nodes).all[node as usize].1
+    pub fn inspect(&self, node: StateId) -> Seen {
+        read(&self.node_table).states[node as usize].1
     }
 
-    fn number(&self, node: Node) -> Number {
-        let mut nodes = write(&self.all_nodes);
-        if let Some(number) = nodes.numbers.get(&node) {
-            return *number;
+    fn intern(&self, node: Node) -> StateId {
+        let mut nodes = write(&self.node_table);
+        if let Some(id) = nodes.ids.get(&node) {
+            return *id;
         }
-        let number = nodes.all.len() as Number;
-        nodes.all.push((node.clone(), node.look()));
-        nodes.numbers.insert(node, number);
-        number
+        let id = nodes.states.len() as StateId;
+        nodes.states.push((node.clone(), node.look()));
+        nodes.ids.insert(node, id);
+        id
     }
 
     /// What an event does to a guard.
-    pub fn live(&self, guard: Number, event: Event) -> Step {
-        if let Some(step) = read(&self.all_guards).steps.get(&(guard, event)) {
+    pub fn apply(&self, guard: StateId, event: Event) -> Transition {
+        if let Some(step) = read(&self.guard_table).transitions.get(&(guard, event)) {
             return step.clone();
         }
-        let mut life = read(&self.all_guards).lives[guard as usize].clone();
-        life.push(event);
-        let step = self.after(life);
-        write(&self.all_guards).steps.insert((guard, event), step.clone());
+        let mut history = read(&self.guard_table).histories[guard as usize].clone();
+        history.push(event);
+        let step = self.replay(history);
+        write(&self.guard_table).transitions.insert((guard, event), step.clone());
         step
     }
 
-    fn after(&self, life: Vec<Event>) -> Step {
-        let _clock = self.clock.enter();
-        let (guard, sent) = Guard::after(&life, self.nodes, self.without)
+    fn replay(&self, history: Vec<Event>) -> Transition {
+        let _enter = self.runtime.enter();
+        let (guard, sent) = Guard::replay(&history, self.nodes, self.omitted)
             .expect("a guard begins when it acquires or adopts");
-        let (mut known, stage) = (DefaultHasher::new(), guard.stage());
-        guard.known().hash(&mut known);
-        let mut guards = write(&self.all_guards);
-        let next = guards.lives.len() as Number;
-        let guard = *guards.numbers.entry(known.finish()).or_insert(next);
+        let (mut hasher, stage) = (DefaultHasher::new(), guard.stage());
+        guard.fingerprint().hash(&mut hasher);
+        let mut guards = write(&self.guard_table);
+        let next = guards.histories.len() as StateId;
+        let guard = *guards.ids.entry(hasher.finish()).or_insert(next);
         if guard == next {
-            guards.lives.push(life);
+            guards.histories.push(history);
         }
-        Step { guard, stage, sent }
+        Transition { guard, stage, sent }
     }
 }
 

@@ -4,77 +4,82 @@ use redlatch::internals::model::{Count, Leave, Name};
 
 use crate::{
     memo::Memo,
-    past::Cue,
+    past::ScriptedStep,
     rules,
-    shortcut::Shortcut,
+    shortcut::OmittedRule,
     world::{Faults, Role, Scenario},
 };
 
 /// A random owner, which is used for one attempt.
-const fn random(owner: char, proposal: Count) -> Role {
-    Role::Taker { name: Name { owner, id: 0 }, proposal, after: None }
+const fn random_owner(owner: char, proposal: Count) -> Role {
+    Role::Acquirer { name: Name { owner, id: 0 }, proposal, after: None }
 }
 
 /// An attempt of an owner that somebody has chosen.
-const fn chosen(id: u8, proposal: Count) -> Role {
-    Role::Taker { name: Name { owner: 'a', id }, proposal, after: None }
+const fn explicit_owner(id: u8, proposal: Count) -> Role {
+    Role::Acquirer { name: Name { owner: 'a', id }, proposal, after: None }
 }
 
 /// The next attempt of the request whose first attempt is the first guard.
 const fn next_attempt(id: u8) -> Role {
-    Role::Taker { name: Name { owner: 'a', id }, proposal: 1, after: Some(0) }
+    Role::Acquirer { name: Name { owner: 'a', id }, proposal: 1, after: Some(0) }
 }
 
 const JOINER: Role = Role::Joiner { owner: 'a' };
-const HEIR: Role = Role::Heir { of: 0 };
+const ADOPTER: Role = Role::Adopter { source: 0 };
 
-const OWNERS: [Role; 2] = [random('a', 1), random('b', 1)];
-const ATTEMPTS: [Role; 2] = [chosen(1, 1), chosen(2, 1)];
-const REQUEST: [Role; 2] = [chosen(1, 1), next_attempt(2)];
-const SHARED: [Role; 2] = [chosen(1, 1), JOINER];
-const HANDED: [Role; 2] = [chosen(1, 1), HEIR];
+const OWNERS: [Role; 2] = [random_owner('a', 1), random_owner('b', 1)];
+const ATTEMPTS: [Role; 2] = [explicit_owner(1, 1), explicit_owner(2, 1)];
+const REQUEST: [Role; 2] = [explicit_owner(1, 1), next_attempt(2)];
+const SHARED: [Role; 2] = [explicit_owner(1, 1), JOINER];
+const HANDOVER: [Role; 2] = [explicit_owner(1, 1), ADOPTER];
 
-const PEACE: Faults = Faults { expiry: false, evictions: 0, repeats: 0, delays: 0 };
-const EXPIRY: Faults = Faults { expiry: true, ..PEACE };
+const NO_FAULTS: Faults = Faults { expiry: false, evictions: 0, repeats: 0, delays: 0 };
+const EXPIRY: Faults = Faults { expiry: true, ..NO_FAULTS };
 
 /// What the tests search.
 pub fn small() -> Vec<Scenario> {
     vec![
-        scenario("two owners", &OWNERS, &[0, 0, 1], PEACE),
-        scenario("two attempts of one owner", &ATTEMPTS, &[0, 0, 1], PEACE),
-        scenario("a lock that is shared", &SHARED, &[0, 0, 1], PEACE),
+        scenario("two owners", &OWNERS, &[0, 0, 1], NO_FAULTS),
+        scenario("two attempts of one owner", &ATTEMPTS, &[0, 0, 1], NO_FAULTS),
+        scenario("a lock that is shared", &SHARED, &[0, 0, 1], NO_FAULTS),
         Scenario {
             leaves: vec![Leave::Nothing, Leave::Kept],
-            ..scenario("a lock that is handed over, or kept for a while", &HANDED, &[0; 3], PEACE)
+            ..scenario(
+                "a lock that is handed over, or kept for a while",
+                &HANDOVER,
+                &[0; 3],
+                NO_FAULTS,
+            )
         },
     ]
 }
 
 /// What is searched by default: all of it together takes less than a minute.
 pub fn quick() -> Vec<Scenario> {
-    let late = Faults { delays: 1, ..PEACE };
+    let late = Faults { delays: 1, ..NO_FAULTS };
     let mut all = small();
     all.extend([
         scenario("two owners; an answer is late", &OWNERS, &[0, 0, 1], late),
         scenario("two owners; keys go early", &OWNERS, &[0; 3], EXPIRY),
-        scenario("two attempts of one request", &REQUEST, &[0, 0, 1], PEACE),
+        scenario("two attempts of one request", &REQUEST, &[0, 0, 1], NO_FAULTS),
         scenario("a lock that is shared; keys go early", &SHARED, &[0; 3], EXPIRY),
         Scenario {
             renewals: 1,
-            past: SHARED_BY_TWO,
-            ..scenario("a lock that is renewed, once two share it", &SHARED, &[0; 3], PEACE)
+            prefix: SHARED_BY_TWO,
+            ..scenario("a lock that is renewed, once two share it", &SHARED, &[0; 3], NO_FAULTS)
         },
         Scenario {
             leaves: vec![Leave::Nothing, Leave::Done],
-            ..scenario("work that is done once", &OWNERS, &[0; 3], PEACE)
+            ..scenario("work that is done once", &OWNERS, &[0; 3], NO_FAULTS)
         },
         Scenario {
-            past: HELD_BY_THREE,
+            prefix: HELD_ON_THREE,
             ..scenario(
                 "two owners on four nodes, once the first has the lock",
                 &OWNERS,
                 &[0; 4],
-                PEACE,
+                NO_FAULTS,
             )
         },
     ]);
@@ -85,7 +90,7 @@ pub fn quick() -> Vec<Scenario> {
 pub fn deep() -> Vec<Scenario> {
     let all_faults = Faults { repeats: 1, delays: 1, ..EXPIRY };
     let evictions = Faults { evictions: 1, ..EXPIRY };
-    let joined = [chosen(1, 1), chosen(2, 1), JOINER];
+    let joined = [explicit_owner(1, 1), explicit_owner(2, 1), JOINER];
     vec![
         scenario(
             "two owners; an answer is late, a command runs twice, keys go early",
@@ -102,57 +107,62 @@ pub fn deep() -> Vec<Scenario> {
         ),
         Scenario {
             renewals: 2,
-            ..scenario("a lock that is shared and renewed", &SHARED, &[0; 3], PEACE)
+            ..scenario("a lock that is shared and renewed", &SHARED, &[0; 3], NO_FAULTS)
         },
-        scenario("two attempts of one owner, and a guard that joins one", &joined, &[0; 3], PEACE),
-        scenario("two owners on four nodes", &OWNERS, &[0; 4], PEACE),
+        scenario(
+            "two attempts of one owner, and a guard that joins one",
+            &joined,
+            &[0; 3],
+            NO_FAULTS,
+        ),
+        scenario("two owners on four nodes", &OWNERS, &[0; 4], NO_FAULTS),
     ]
 }
 
 /// The lock is held on the first three nodes. The fourth has not heard of it.
 #[rustfmt::skip]
-const HELD_BY_THREE: &[Cue] = {
-    use Cue::*;
+const HELD_ON_THREE: &[ScriptedStep] = {
+    use ScriptedStep::*;
     &[
-        Begin(0), Run(0, 0), Run(0, 1), Run(0, 2), Decide(0),
+        Acquire(0), Run(0, 0), Run(0, 1), Run(0, 2), Decide(0),
     ]
 };
 
 /// Two nodes have voted with different counters, so that the first is being raised. What was sent to it has a late copy.
 #[rustfmt::skip]
-const RAISED_LATE: &[Cue] = {
-    use Cue::*;
+const RAISED_LATE: &[ScriptedStep] = {
+    use ScriptedStep::*;
     &[
-        Begin(0), Repeat(0, 0), Run(0, 0), Run(0, 1), Decide(0),
+        Acquire(0), Repeat(0, 0), Run(0, 0), Run(0, 1), Decide(0),
     ]
 };
 
 /// The lock is held on the first two nodes.
 #[rustfmt::skip]
-const HELD_BEFORE: &[Cue] = {
-    use Cue::*;
+const HELD_ON_TWO: &[ScriptedStep] = {
+    use ScriptedStep::*;
     &[
-        Begin(0), Run(0, 0), Run(0, 1), Decide(0),
+        Acquire(0), Run(0, 0), Run(0, 1), Decide(0),
     ]
 };
 
 /// Two guards share a lock on all nodes.
 #[rustfmt::skip]
-const SHARED_BY_TWO: &[Cue] = {
-    use Cue::*;
+const SHARED_BY_TWO: &[ScriptedStep] = {
+    use ScriptedStep::*;
     &[
-        Begin(0), Run(0, 0), Run(0, 1), Run(0, 2), Decide(0), Run(0, 0), Look(1, 0), Run(1, 0),
+        Acquire(0), Run(0, 0), Run(0, 1), Run(0, 2), Decide(0), Run(0, 0), Adopt(1, 0), Run(1, 0),
         Run(1, 1), Run(1, 2), Decide(1),
     ]
 };
 
 /// A shared lock is released, on the third node first. The other guard renews it before it hears of that.
 #[rustfmt::skip]
-const RENEWED_BEHIND: &[Cue] = {
-    use Cue::*;
+const RENEWED_AFTER_RELEASE: &[ScriptedStep] = {
+    use ScriptedStep::*;
     &[
-        Begin(0), Run(0, 0), Run(0, 1), Run(0, 2), Decide(0), Run(0, 0), Look(1, 0), Run(1, 0),
-        Run(1, 1), Run(1, 2), Decide(1), Go(0), Run(0, 2), Run(0, 2), Renew(1), Run(1, 0),
+        Acquire(0), Run(0, 0), Run(0, 1), Run(0, 2), Decide(0), Run(0, 0), Adopt(1, 0), Run(1, 0),
+        Run(1, 1), Run(1, 2), Decide(1), Release(0), Run(0, 2), Run(0, 2), Renew(1), Run(1, 0),
         Run(1, 1), Run(1, 2),
     ]
 };
@@ -160,51 +170,71 @@ const RENEWED_BEHIND: &[Cue] = {
 /// A lock on the first two nodes is shared. The other guard releases it on the first node alone, and somebody else gets the
 /// lock there and on the third.
 #[rustfmt::skip]
-const BESIDE_ANOTHER: &[Cue] = {
-    use Cue::*;
+const REACQUIRED_BY_OTHER: &[ScriptedStep] = {
+    use ScriptedStep::*;
     &[
-        Begin(0), Run(0, 0), Run(0, 1), Decide(0), Run(0, 0), Look(1, 0), Run(1, 0), Run(1, 1),
-        Decide(1), Go(1), Run(1, 0), Begin(2), Run(2, 0), Run(2, 2), Decide(2), Go(2),
+        Acquire(0), Run(0, 0), Run(0, 1), Decide(0), Run(0, 0), Adopt(1, 0), Run(1, 0), Run(1, 1),
+        Decide(1), Release(1), Run(1, 0), Acquire(2), Run(2, 0), Run(2, 2), Decide(2), Release(2),
     ]
 };
 
 /// Where a shortcut goes wrong, and what does not hold there any more. As little else as possible can happen.
-pub fn refutation(without: Shortcut) -> (Scenario, &'static str) {
-    use Shortcut::*;
-    let (roles, counters, faults, harm): (&[Role], _, _, _) = match without {
-        ExactRaise => (&OWNERS, [0, 1, 1], Faults { repeats: 1, ..EXPIRY }, rules::UNIQUE),
-        AwaitedRaise => (&OWNERS, [0, 1, 0], EXPIRY, rules::UNIQUE),
-        RaiseOwn => (&OWNERS, [0, 1, 1], EXPIRY, rules::UNIQUE),
-        RaisePresent => (&OWNERS[..1], [0, 1, 1], EXPIRY, rules::GIVEN),
-        RaiseAttempt => (&ATTEMPTS, [0, 1, 1], EXPIRY, rules::UNIQUE),
-        AttemptId => (&ATTEMPTS, [0, 0, 0], PEACE, rules::OWN),
-        RequestId => (&REQUEST, [0, 0, 0], PEACE, rules::OWN),
-        EmptyId => (&[random('a', 1), chosen(2, 1)], [0, 0, 0], PEACE, rules::OWN),
-        KeptMark => (&HANDED, [0, 0, 0], PEACE, rules::NOBODYS),
-        HeldMark => (&SHARED, [0, 0, 1], PEACE, rules::SHARED),
-        EndedMark => (&SHARED, [0, 0, 0], PEACE, rules::ENDED),
-        ExactToken => (&[chosen(1, 1), JOINER, random('b', 1)], [0, 0, 1], PEACE, rules::ENDED),
-        AdoptToken => (&[chosen(1, 1), chosen(2, 1), HEIR], [0, 0, 0], EXPIRY, rules::GIVEN),
-        AdoptAttempt => (&[chosen(1, 1), chosen(2, 1), HEIR], [0, 0, 0], PEACE, rules::GIVEN),
+pub fn counterexample_scenario(omitted: OmittedRule) -> (Scenario, &'static str) {
+    use OmittedRule::*;
+    let (roles, counters, faults, property): (&[Role], _, _, _) = match omitted {
+        ExactRaise => (&OWNERS, [0, 1, 1], Faults { repeats: 1, ..EXPIRY }, rules::UNIQUE_TOKENS),
+        AwaitedRaise => (&OWNERS, [0, 1, 0], EXPIRY, rules::UNIQUE_TOKENS),
+        RaiseOwn => (&OWNERS, [0, 1, 1], EXPIRY, rules::UNIQUE_TOKENS),
+        RaisePresent => (&OWNERS[..1], [0, 1, 1], EXPIRY, rules::MAJORITY_GRANT),
+        RaiseAttempt => (&ATTEMPTS, [0, 1, 1], EXPIRY, rules::UNIQUE_TOKENS),
+        AttemptId => (&ATTEMPTS, [0, 0, 0], NO_FAULTS, rules::NO_FOREIGN_WRITES),
+        RequestId => (&REQUEST, [0, 0, 0], NO_FAULTS, rules::NO_FOREIGN_WRITES),
+        EmptyId => (
+            &[random_owner('a', 1), explicit_owner(2, 1)],
+            [0, 0, 0],
+            NO_FAULTS,
+            rules::NO_FOREIGN_WRITES,
+        ),
+        KeptMark => (&HANDOVER, [0, 0, 0], NO_FAULTS, rules::MARKS_NOT_REUSED),
+        HeldMark => (&SHARED, [0, 0, 1], NO_FAULTS, rules::SHARED_LOCK_CONSISTENT),
+        EndedMark => (&SHARED, [0, 0, 0], NO_FAULTS, rules::NO_RENEWAL_AFTER_END),
+        ExactToken => (
+            &[explicit_owner(1, 1), JOINER, random_owner('b', 1)],
+            [0, 0, 1],
+            NO_FAULTS,
+            rules::NO_RENEWAL_AFTER_END,
+        ),
+        AdoptToken => (
+            &[explicit_owner(1, 1), explicit_owner(2, 1), ADOPTER],
+            [0, 0, 0],
+            EXPIRY,
+            rules::MAJORITY_GRANT,
+        ),
+        AdoptAttempt => (
+            &[explicit_owner(1, 1), explicit_owner(2, 1), ADOPTER],
+            [0, 0, 0],
+            NO_FAULTS,
+            rules::MAJORITY_GRANT,
+        ),
     };
-    let (leaves, renewals) = match without {
+    let (leaves, renewals) = match omitted {
         AttemptId | RequestId | EmptyId => (vec![Leave::Nothing], 0),
         KeptMark => (vec![Leave::Kept], 0),
         EndedMark => (vec![Leave::Nothing], 2),
         ExactToken => (vec![Leave::Nothing], 1),
         _ => (Vec::new(), 0),
     };
-    let past = match without {
+    let prefix = match omitted {
         ExactRaise => RAISED_LATE,
-        AdoptToken => HELD_BEFORE,
-        EndedMark => RENEWED_BEHIND,
-        ExactToken => BESIDE_ANOTHER,
+        AdoptToken => HELD_ON_TWO,
+        EndedMark => RENEWED_AFTER_RELEASE,
+        ExactToken => REACQUIRED_BY_OTHER,
         _ => &[],
     };
-    let memo = Memo::new(counters.len(), Some(without));
-    let all = scenario("", roles, &counters, faults);
-    let without = Some(without);
-    (Scenario { leaves, renewals, without, past, memo, ..all }, harm)
+    let memo = Memo::new(counters.len(), Some(omitted));
+    let base = scenario("", roles, &counters, faults);
+    let omitted = Some(omitted);
+    (Scenario { leaves, renewals, omitted, prefix, memo, ..base }, property)
 }
 
 fn scenario(title: &'static str, roles: &[Role], counters: &[Count], faults: Faults) -> Scenario {
@@ -215,8 +245,8 @@ fn scenario(title: &'static str, roles: &[Role], counters: &[Count], faults: Fau
         faults,
         renewals: 0,
         leaves: vec![Leave::Nothing],
-        without: None,
-        past: &[],
+        omitted: None,
+        prefix: &[],
         memo: Memo::new(counters.len(), None),
     }
 }

@@ -8,50 +8,50 @@ use tokio::time::Instant;
 use crate::{rules, world::Scenario};
 
 /// What a search has come to.
-pub struct Found {
+pub struct SearchReport {
     pub states: usize,
     /// The most steps to a state.
     pub depth: usize,
-    pub took: Duration,
+    pub elapsed: Duration,
     /// The rules that do not hold.
-    pub broken: Vec<&'static str>,
+    pub violated: Vec<&'static str>,
     /// Whether that is all there are.
     pub is_complete: bool,
     /// Whether it got to where every guard has had the lock. If not, it shows nothing.
-    pub is_telling: bool,
+    pub all_acquired: bool,
 }
 
 /// Visits every state, unless a rule is broken.
-pub fn search(scenario: Scenario, threads: usize) -> Found {
-    let began = Instant::now();
+pub fn search(scenario: Scenario, threads: usize) -> SearchReport {
+    let started = Instant::now();
     let checker = scenario.checker().threads(threads).finish_when(HasDiscoveries::AnyFailures);
-    let checker = checker.target_state_count(MOST_STEPS);
+    let checker = checker.target_state_count(MAX_STATES);
     let checked = checker.spawn_bfs().join();
     let (states, depth) = (checked.unique_state_count(), checked.max_depth());
-    let mut broken: Vec<_> = checked.discoveries().into_keys().collect();
-    let reached = broken.iter().position(|rule| *rule == rules::REACHED);
-    let is_telling = reached.map(|at| broken.swap_remove(at)).is_some();
-    let is_complete = checked.state_count() < MOST_STEPS;
-    Found { states, depth, took: began.elapsed(), broken, is_complete, is_telling }
+    let mut violated: Vec<_> = checked.discoveries().into_keys().collect();
+    let reached = violated.iter().position(|rule| *rule == rules::ALL_ACQUIRE);
+    let all_acquired = reached.map(|index| violated.swap_remove(index)).is_some();
+    let is_complete = checked.state_count() < MAX_STATES;
+    SearchReport { states, depth, elapsed: started.elapsed(), violated, is_complete, all_acquired }
 }
 
 /// After so many steps a search ends, which need some gigabytes of memory.
-const MOST_STEPS: usize = 100_000_000;
+const MAX_STATES: usize = 100_000_000;
 
 /// The shortest way to where a rule is broken, if there is one.
-pub fn way_to(harm: &'static str, scenario: &Scenario) -> Option<Vec<String>> {
-    let (mut way, mut below) = (None, None);
+pub fn shortest_counterexample(property: &'static str, scenario: &Scenario) -> Option<Vec<String>> {
+    let (mut shortest, mut max_depth) = (None, None);
     loop {
-        let scenario = scenario.afresh();
-        let mut checker = scenario.checker().finish_when(HasDiscoveries::AnyOf([harm].into()));
-        if let Some(below) = below {
-            checker = checker.target_max_depth(below);
+        let scenario = scenario.with_empty_memo();
+        let mut checker = scenario.checker().finish_when(HasDiscoveries::AnyOf([property].into()));
+        if let Some(max_depth) = max_depth {
+            checker = checker.target_max_depth(max_depth);
         }
         // One thread goes from the near to the far, but tells what it has found last.
         let checked = checker.threads(1).spawn_bfs().join();
-        let Some(path) = checked.discovery(harm) else { return way };
+        let Some(path) = checked.discovery(property) else { return shortest };
         let path = path.into_vec();
-        below = Some(path.len());
-        way = Some(checked.model().tell(&path));
+        max_depth = Some(path.len());
+        shortest = Some(checked.model().format_trace(&path));
     }
 }

@@ -4,7 +4,7 @@ use redlatch::internals::model::{Ask, Count, Leave, Name, Node, Reply};
 
 /// A rule that is left out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Shortcut {
+pub enum OmittedRule {
     ExactRaise,
     AwaitedRaise,
     RaiseOwn,
@@ -21,7 +21,7 @@ pub enum Shortcut {
     AdoptAttempt,
 }
 
-impl Shortcut {
+impl OmittedRule {
     pub const ALL: [(Self, &str, &str); 14] = [
         (
             Self::ExactRaise,
@@ -67,61 +67,61 @@ impl Shortcut {
         ),
     ];
 
-    pub fn named(name: &str) -> Option<Self> {
-        Self::ALL.iter().find(|(_, known, _)| *known == name).map(|(shortcut, ..)| *shortcut)
+    pub fn from_name(name: &str) -> Option<Self> {
+        Self::ALL.iter().find(|(_, rule_name, _)| *rule_name == name).map(|(omitted, ..)| *omitted)
     }
 
     /// The rule that is left out.
     pub fn rule(self) -> &'static str {
-        Self::ALL.iter().find(|(shortcut, ..)| *shortcut == self).map_or("", |(_, _, rule)| rule)
+        Self::ALL.iter().find(|(omitted, ..)| *omitted == self).map_or("", |(_, _, rule)| rule)
     }
 }
 
 /// What a node does with a command.
-pub fn run(without: Option<Shortcut>, node: &mut Node, name: Name, ask: Ask) -> Reply {
+pub fn run(omitted: Option<OmittedRule>, node: &mut Node, name: Name, request: Ask) -> Reply {
     let seen = node.look();
     // Whoever has the key, as the node would take it for the sender's.
     let holder = seen.owner.map(|owner| Name { owner, id: seen.id });
     let own = holder.filter(|holder| holder.owner == name.owner);
-    match (without, ask) {
-        (Some(Shortcut::RaiseOwn), Ask::Raise(_)) => node.run(holder.unwrap_or(name), ask),
-        (Some(Shortcut::RaiseAttempt), Ask::Raise(_)) => node.run(own.unwrap_or(name), ask),
-        (Some(Shortcut::RaisePresent), Ask::Raise(token)) if holder.is_none() => {
-            count_up(node, token);
+    match (omitted, request) {
+        (Some(OmittedRule::RaiseOwn), Ask::Raise(_)) => node.run(holder.unwrap_or(name), request),
+        (Some(OmittedRule::RaiseAttempt), Ask::Raise(_)) => node.run(own.unwrap_or(name), request),
+        (Some(OmittedRule::RaisePresent), Ask::Raise(token)) if holder.is_none() => {
+            set_counter(node, token);
             Reply::Ours(token.max(seen.counter))
         }
-        (Some(Shortcut::EmptyId), _) if name.id == 0 => node.run(own.unwrap_or(name), ask),
-        (Some(Shortcut::KeptMark), Ask::Release(Leave::Kept)) => {
+        (Some(OmittedRule::EmptyId), _) if name.id == 0 => node.run(own.unwrap_or(name), request),
+        (Some(OmittedRule::KeptMark), Ask::Release(Leave::Kept)) => {
             let reply = node.run(name, Ask::Release(Leave::Nothing));
             if reply == Reply::Deleted {
                 node.run(Name { id: 0, ..name }, Ask::Heal(seen.counter));
             }
             reply
         }
-        (Some(Shortcut::EndedMark), Ask::Release(_)) => {
-            let reply = node.run(name, ask);
-            let left = node.look();
-            if left.owner.is_none() && !left.is_left && left.counter > 0 {
-                count_up(node, left.counter);
+        (Some(OmittedRule::EndedMark), Ask::Release(_)) => {
+            let reply = node.run(name, request);
+            let after = node.look();
+            if after.owner.is_none() && !after.is_left && after.counter > 0 {
+                set_counter(node, after.counter);
             }
             reply
         }
-        (Some(Shortcut::AdoptToken), Ask::Adopt(token)) => {
+        (Some(OmittedRule::AdoptToken), Ask::Adopt(token)) => {
             match node.run(name, Ask::Adopt(seen.counter)) {
                 Reply::Ours(_) => Reply::Ours(token),
                 reply => reply,
             }
         }
-        (Some(Shortcut::AdoptAttempt), Ask::Adopt(_)) => node.run(own.unwrap_or(name), ask),
-        _ => node.run(name, ask),
+        (Some(OmittedRule::AdoptAttempt), Ask::Adopt(_)) => node.run(own.unwrap_or(name), request),
+        _ => node.run(name, request),
     }
 }
 
 /// What a guard takes an answer for.
-pub fn hear(without: Option<Shortcut>, ask: Ask, reply: Reply) -> Reply {
-    match (without, ask, reply) {
-        (Some(Shortcut::ExactRaise), Ask::Raise(token), Reply::Ours(_)) => Reply::Ours(token),
-        (Some(Shortcut::ExactToken), Ask::Extend(token) | Ask::Mark(token), Reply::Ours(_)) => {
+pub fn map_reply(omitted: Option<OmittedRule>, request: Ask, reply: Reply) -> Reply {
+    match (omitted, request, reply) {
+        (Some(OmittedRule::ExactRaise), Ask::Raise(token), Reply::Ours(_)) => Reply::Ours(token),
+        (Some(OmittedRule::ExactToken), Ask::Extend(token) | Ask::Mark(token), Reply::Ours(_)) => {
             Reply::Ours(token)
         }
         _ => reply,
@@ -129,10 +129,10 @@ pub fn hear(without: Option<Shortcut>, ask: Ask, reply: Reply) -> Reply {
 }
 
 /// Has a node without a key count up to this, beside no attempt: somebody had a lock there.
-pub fn count_up(node: &mut Node, counter: Count) {
-    let stranger = Name { owner: 'z', id: 0 };
+pub fn set_counter(node: &mut Node, counter: Count) {
+    let other = Name { owner: 'z', id: 0 };
     if counter > 0 {
-        node.run(stranger, Ask::Heal(counter));
-        node.run(stranger, Ask::Release(Leave::Nothing));
+        node.run(other, Ask::Heal(counter));
+        node.run(other, Ask::Release(Leave::Nothing));
     }
 }

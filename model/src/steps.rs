@@ -4,11 +4,11 @@ use redlatch::internals::model::{Ask, Leave, Name, Reply};
 use stateright::{Model, Property};
 
 use crate::{
-    guard::{Event, Sent, Stage},
-    memo::{Memo, Number},
+    guard::{Event, Outgoing, Stage},
+    memo::{Memo, StateId},
     rules,
-    shortcut::{self, Shortcut},
-    world::{Action, Actor, MOST_ACTORS, Mail, Place, Role, Scenario, World, Wrong},
+    shortcut::{self, OmittedRule},
+    world::{Action, Actor, MAX_ACTORS, Message, NodeSlot, Role, Scenario, Violation, World},
 };
 
 impl Model for Scenario {
@@ -16,82 +16,85 @@ impl Model for Scenario {
     type Action = Action;
 
     fn init_states(&self) -> Vec<World> {
-        self.past().pop().into_iter().map(|(world, _)| world).collect()
+        self.replay_prefix().pop().into_iter().map(|(world, _)| world).collect()
     }
 
     fn actions(&self, world: &World, actions: &mut Vec<Action>) {
-        for mail in &world.mail {
-            if mail.reply.is_some() {
-                actions.push(Action::Hear(*mail));
+        for message in &world.messages {
+            if message.reply.is_some() {
+                actions.push(Action::Receive(*message));
                 continue;
             }
-            actions.push(Action::Run(*mail));
-            if world.left.delays > 0 && self.is_awaited(world, mail) {
-                actions.push(Action::RunLate(*mail));
+            actions.push(Action::Run(*message));
+            if world.faults_left.delays > 0 && self.is_awaited(world, message) {
+                actions.push(Action::RunLate(*message));
             }
-            if world.left.repeats > 0 && !mail.is_copy && !is_release(mail.ask) {
-                actions.push(Action::Repeat(*mail));
+            if world.faults_left.repeats > 0
+                && !message.is_duplicate
+                && !is_release(message.request)
+            {
+                actions.push(Action::Repeat(*message));
             }
         }
         for node in 0..self.counters.len() {
-            if world.left.expiry && world.places[node].lock != 0 {
+            if world.faults_left.expiry && world.nodes[node].lock != 0 {
                 actions.push(Action::Expire(node));
             }
-            if world.left.evictions > 0 {
+            if world.faults_left.evictions > 0 {
                 actions.push(Action::Evict(node));
             }
         }
-        for at in 0..self.roles.len() {
-            self.actions_of(world, at, actions);
+        for index in 0..self.roles.len() {
+            self.actor_actions(world, index, actions);
         }
     }
 
     fn next_state(&self, world: &World, action: Action) -> Option<World> {
         let mut next = world.clone();
         match action {
-            Action::Begin(at) => self.begin(&mut next, at)?,
-            Action::Look(at, node) => self.look(&mut next, at, node),
-            Action::Run(mail) => {
-                if let Some(answer) = self.run(&mut next, mail) {
-                    self.hear(&mut next, answer);
+            Action::Acquire(index) => self.acquire(&mut next, index)?,
+            Action::Adopt(index, node) => self.adopt(&mut next, index, node),
+            Action::Run(message) => {
+                if let Some(response) = self.run(&mut next, message) {
+                    self.deliver(&mut next, response);
                 }
             }
-            Action::RunLate(mail) => {
-                next.left.delays -= 1;
-                let answer = self.run(&mut next, mail);
-                next.mail.extend(answer);
+            Action::RunLate(message) => {
+                next.faults_left.delays -= 1;
+                let response = self.run(&mut next, message);
+                next.messages.extend(response);
             }
-            Action::Repeat(mail) => {
-                next.left.repeats -= 1;
-                next.mail.push(Mail { is_copy: true, ..mail });
+            Action::Repeat(message) => {
+                next.faults_left.repeats -= 1;
+                next.messages.push(Message { is_duplicate: true, ..message });
             }
-            Action::Hear(mail) => {
-                next.mail.retain(|other| *other != mail);
-                self.hear(&mut next, mail);
+            Action::Receive(message) => {
+                next.messages.retain(|other| *other != message);
+                self.deliver(&mut next, message);
             }
-            Action::Decide(at) => self.live(&mut next, at, Event::Decide),
-            Action::Renew(at) => {
+            Action::Decide(index) => self.apply(&mut next, index, Event::Decide),
+            Action::Renew(index) => {
                 next.renewals -= 1;
-                next.actors[at].renews_ended = self.has_ended(world, &world.actors[at]);
-                self.live(&mut next, at, Event::Extend);
+                next.actors[index].renews_ended = self.has_ended(world, &world.actors[index]);
+                self.apply(&mut next, index, Event::Extend);
             }
-            Action::Heal(at) => self.live(&mut next, at, Event::Heal),
-            Action::Go(at, leave) => {
-                next.actors[at].has_done = leave == Leave::Done;
-                self.live(&mut next, at, Event::Go(leave));
+            Action::Heal(index) => self.apply(&mut next, index, Event::Heal),
+            Action::Release(index, leave) => {
+                next.actors[index].marked_done = leave == Leave::Done;
+                self.apply(&mut next, index, Event::Release(leave));
             }
             Action::Expire(node) => {
-                let place = &mut next.places[node];
-                let node = self.memo.change(place.node, |node| node.lose_lock());
-                *place = Place { node, ..Place::default() };
+                let slot = &mut next.nodes[node];
+                let node = self.memo.change(slot.node, |node| node.lose_lock());
+                *slot = NodeSlot { node, ..NodeSlot::default() };
             }
             Action::Evict(node) => {
-                next.left.evictions -= 1;
-                let place = &mut next.places[node];
-                place.node = self.memo.change(place.node, |node| node.lose_counter());
+                next.faults_left.evictions -= 1;
+                let slot = &mut next.nodes[node];
+                slot.node = self.memo.change(slot.node, |node| node.lose_counter());
             }
         }
-        next.mail.sort_unstable();
+        next.messages.sort_unstable();
         Some(next)
     }
 
@@ -102,12 +105,12 @@ impl Model for Scenario {
 
 impl Scenario {
     /// The same, with nothing remembered.
-    pub fn afresh(&self) -> Self {
+    pub fn with_empty_memo(&self) -> Self {
         Self {
             roles: self.roles.clone(),
             counters: self.counters.clone(),
             leaves: self.leaves.clone(),
-            memo: Memo::new(self.counters.len(), self.without),
+            memo: Memo::new(self.counters.len(), self.omitted),
             ..*self
         }
     }
@@ -118,212 +121,224 @@ impl Scenario {
 
     /// Whether somebody may share a lock.
     fn is_shared(&self) -> bool {
-        self.roles.iter().any(|role| !matches!(role, Role::Taker { .. }))
+        self.roles.iter().any(|role| !matches!(role, Role::Acquirer { .. }))
     }
 
-    fn actions_of(&self, world: &World, at: usize, actions: &mut Vec<Action>) {
-        match (world.actors[at].stage, self.roles[at]) {
-            (Stage::Idle, Role::Taker { after, .. }) => {
-                let is_over = |at: usize| matches!(world.actors[at].stage, Stage::Over { .. });
-                if after.is_none_or(is_over) {
-                    actions.push(Action::Begin(at));
+    fn actor_actions(&self, world: &World, index: usize, actions: &mut Vec<Action>) {
+        match (world.actors[index].stage, self.roles[index]) {
+            (Stage::Idle, Role::Acquirer { after, .. }) => {
+                let is_released =
+                    |index: usize| matches!(world.actors[index].stage, Stage::Released { .. });
+                if after.is_none_or(is_released) {
+                    actions.push(Action::Acquire(index));
                 }
             }
             (Stage::Idle, _) => {
                 let nodes = 0..self.counters.len();
-                let found = nodes.filter(|node| self.may_share(world, at, *node));
-                actions.extend(found.map(|node| Action::Look(at, node)));
+                let found = nodes.filter(|node| self.can_adopt(world, index, *node));
+                actions.extend(found.map(|node| Action::Adopt(index, node)));
             }
-            (Stage::Asking { is_ready }, _) => {
+            (Stage::Acquiring { is_ready }, _) => {
                 if !self.leaves.is_empty() {
-                    actions.push(Action::Go(at, Leave::Nothing));
+                    actions.push(Action::Release(index, Leave::Nothing));
                 }
                 if is_ready {
-                    actions.push(Action::Decide(at));
+                    actions.push(Action::Decide(index));
                 }
             }
             (Stage::Held { is_valid, is_renewed, .. }, _) => {
-                actions.extend(self.leaves.iter().map(|leave| Action::Go(at, *leave)));
+                actions.extend(self.leaves.iter().map(|leave| Action::Release(index, *leave)));
                 if is_valid && world.renewals > 0 {
-                    actions.push(Action::Renew(at));
+                    actions.push(Action::Renew(index));
                 }
                 if is_valid && is_renewed {
-                    actions.push(Action::Heal(at));
+                    actions.push(Action::Heal(index));
                 }
             }
-            (Stage::Over { .. }, _) => {}
+            (Stage::Released { .. }, _) => {}
         }
     }
 
-    fn begin(&self, world: &mut World, at: usize) -> Option<()> {
-        let Role::Taker { mut name, proposal, after } = self.roles[at] else { return None };
+    fn acquire(&self, world: &mut World, index: usize) -> Option<()> {
+        let Role::Acquirer { mut name, proposal, after } = self.roles[index] else { return None };
         if name.id != 0 {
-            name.id = match (self.without, after) {
-                (Some(Shortcut::AttemptId), _) => 1,
-                (Some(Shortcut::RequestId), Some(first)) => world.actors[first].name?.id,
+            name.id = match (self.omitted, after) {
+                (Some(OmittedRule::AttemptId), _) => 1,
+                (Some(OmittedRule::RequestId), Some(first)) => world.actors[first].name?.id,
                 _ => name.id,
             };
         }
-        let held = (0..MOST_ACTORS).filter(|other| world.actors[*other].token().is_some());
-        let before = held.map(|other| 1 << other).sum();
-        let lock = at as u8 + 1;
-        world.actors[at] = Actor { name: Some(name), lock, before, ..Actor::default() };
-        self.live(world, at, Event::Acquire(name, proposal));
+        let held = (0..MAX_ACTORS).filter(|other| world.actors[*other].token().is_some());
+        let predecessors = held.map(|other| 1 << other).sum();
+        let lock = index as u8 + 1;
+        world.actors[index] = Actor { name: Some(name), lock, predecessors, ..Actor::default() };
+        self.apply(world, index, Event::Acquire(name, proposal));
         Some(())
     }
 
     /// Whether somebody who looks at this node finds the lock that it wants to share. The crate asks a majority for it: here
     /// one node is enough, which allows more.
-    fn may_share(&self, world: &World, at: usize, node: usize) -> bool {
-        let (seen, owner) = (self.memo.look(world.places[node].node), self.owner(at));
-        let is_it = match self.roles[at] {
-            Role::Heir { of } => {
-                let token = world.actors[of].token();
+    fn can_adopt(&self, world: &World, index: usize, node: usize) -> bool {
+        let (seen, owner) = (self.memo.inspect(world.nodes[node].node), self.owner(index));
+        let is_target = match self.roles[index] {
+            Role::Adopter { source } => {
+                let token = world.actors[source].token();
                 token.is_some_and(|token| {
-                    seen.counter == token || self.without == Some(Shortcut::AdoptToken)
+                    seen.counter == token || self.omitted == Some(OmittedRule::AdoptToken)
                 })
             }
-            _ => seen.id != 0 && (seen.is_held || self.without == Some(Shortcut::HeldMark)),
+            _ => seen.id != 0 && (seen.is_held || self.omitted == Some(OmittedRule::HeldMark)),
         };
-        is_it && seen.owner == Some(owner)
+        is_target && seen.owner == Some(owner)
     }
 
-    fn owner(&self, at: usize) -> char {
-        match self.roles[at] {
-            Role::Taker { name, .. } => name.owner,
+    fn owner(&self, index: usize) -> char {
+        match self.roles[index] {
+            Role::Acquirer { name, .. } => name.owner,
             Role::Joiner { owner } => owner,
-            Role::Heir { of } => self.owner(of),
+            Role::Adopter { source } => self.owner(source),
         }
     }
 
-    fn look(&self, world: &mut World, at: usize, node: usize) {
-        let seen = self.memo.look(world.places[node].node);
-        let name = Name { owner: self.owner(at), id: seen.id };
-        let (token, lock) = match self.roles[at] {
-            Role::Heir { of } => {
-                let of = &world.actors[of];
-                (of.token().unwrap_or_default(), of.lock)
+    fn adopt(&self, world: &mut World, index: usize, node: usize) {
+        let seen = self.memo.inspect(world.nodes[node].node);
+        let name = Name { owner: self.owner(index), id: seen.id };
+        let (token, lock) = match self.roles[index] {
+            Role::Adopter { source } => {
+                let source = &world.actors[source];
+                (source.token().unwrap_or_default(), source.lock)
             }
-            _ => (seen.counter, world.places[node].lock),
+            _ => (seen.counter, world.nodes[node].lock),
         };
-        world.actors[at] = Actor { name: Some(name), lock, ..Actor::default() };
-        self.live(world, at, Event::Adopt(name, token));
+        world.actors[index] = Actor { name: Some(name), lock, ..Actor::default() };
+        self.apply(world, index, Event::Adopt(name, token));
     }
 
     /// Has a guard live through an event, and sends what it sends.
-    fn live(&self, world: &mut World, at: usize, event: Event) {
-        let actor = &mut world.actors[at];
-        let (was_held, step) = (actor.token().is_some(), self.memo.live(actor.guard, event));
+    fn apply(&self, world: &mut World, index: usize, event: Event) {
+        let actor = &mut world.actors[index];
+        let (was_held, step) = (actor.token().is_some(), self.memo.apply(actor.guard, event));
         (actor.guard, actor.stage) = (step.guard, step.stage);
         if !was_held && actor.token().is_some() {
-            if (actor.given.count_ones() as usize) < self.quorum() {
-                world.wrong = Some(Wrong::Minority);
+            if (actor.grants.count_ones() as usize) < self.quorum() {
+                world.violation = Some(Violation::NoMajority);
             }
-            actor.given = 0;
+            actor.grants = 0;
         }
-        let is_over = matches!(actor.stage, Stage::Over { .. });
-        if is_over {
-            actor.given = 0;
-            if !actor.has_done {
+        let is_released = matches!(actor.stage, Stage::Released { .. });
+        if is_released {
+            actor.grants = 0;
+            if !actor.marked_done {
                 // What it knows is of no use any more.
-                actor.guard = Number::default();
+                actor.guard = StateId::default();
             }
             // Nobody listens to these any more.
-            world.mail.retain(|mail| {
-                usize::from(mail.actor) != at || mail.reply.is_none() || is_release(mail.ask)
+            world.messages.retain(|message| {
+                usize::from(message.actor) != index
+                    || message.reply.is_none()
+                    || is_release(message.request)
             });
         }
         let sent = step.sent.iter().map(|sent| {
-            let Sent { node, round, ask } = *sent;
-            Mail { actor: at as u8, node, round, ask, reply: None, is_copy: false }
+            let Outgoing { node, round, request } = *sent;
+            Message { actor: index as u8, node, round, request, reply: None, is_duplicate: false }
         });
         // The mark of a held lock is for those who want to share it.
         let is_shared = self.is_shared();
-        world.mail.extend(sent.filter(|mail| is_shared || !matches!(mail.ask, Ask::Mark(_))));
+        world
+            .messages
+            .extend(sent.filter(|message| is_shared || !matches!(message.request, Ask::Mark(_))));
     }
 
-    fn hear(&self, world: &mut World, answer: Mail) {
-        let Mail { actor, node, round, ask, reply, .. } = answer;
+    fn deliver(&self, world: &mut World, response: Message) {
+        let Message { actor, node, round, request, reply, .. } = response;
         if let Some(reply) = reply {
-            let reply = shortcut::hear(self.without, ask, reply);
-            self.live(world, actor.into(), Event::Hear { node, round, ask, reply });
+            let reply = shortcut::map_reply(self.omitted, request, reply);
+            self.apply(world, actor.into(), Event::Receive { node, round, request, reply });
         }
     }
 
     /// Whether somebody listens to the answer.
-    fn is_awaited(&self, world: &World, mail: &Mail) -> bool {
-        let actor = &world.actors[usize::from(mail.actor)];
-        let is_over = matches!(actor.stage, Stage::Over { .. });
-        match mail.ask {
-            _ if mail.is_copy => false,
+    fn is_awaited(&self, world: &World, message: &Message) -> bool {
+        let actor = &world.actors[usize::from(message.actor)];
+        let is_released = matches!(actor.stage, Stage::Released { .. });
+        match message.request {
+            _ if message.is_duplicate => false,
             // What a release comes to is of interest only for work that is done.
-            Ask::Release(_) => actor.has_done,
+            Ask::Release(_) => actor.marked_done,
             // Renewals bring the same answers.
             Ask::Mark(_) => false,
-            _ => !is_over,
+            _ => !is_released,
         }
     }
 
     /// Has a node carry out a command. Returns the answer, if anybody listens.
-    fn run(&self, world: &mut World, mail: Mail) -> Option<Mail> {
-        let (at, node) = (usize::from(mail.actor), usize::from(mail.node));
-        let (actor, place) = (world.actors[at], world.places[node]);
+    fn run(&self, world: &mut World, message: Message) -> Option<Message> {
+        let (index, node) = (usize::from(message.actor), usize::from(message.node));
+        let (actor, slot) = (world.actors[index], world.nodes[node]);
         let name = actor.name?;
-        let (number, reply) = self.memo.run(place.node, name, mail.ask);
-        world.wrong = self.judge(world, mail, reply, number != place.node).or(world.wrong);
-        let (seen, is_found) = (self.memo.look(number), reply == Reply::Deleted);
-        let place = &mut world.places[node];
-        place.node = number;
+        let (next_id, reply) = self.memo.run(slot.node, name, message.request);
+        world.violation =
+            self.find_violation(world, message, reply, next_id != slot.node).or(world.violation);
+        let (seen, has_deleted) = (self.memo.inspect(next_id), reply == Reply::Deleted);
+        let slot = &mut world.nodes[node];
+        slot.node = next_id;
         if seen.owner.is_none() && !seen.is_left {
-            (place.lock, place.is_left) = (0, false);
-        } else if place.lock == 0 {
-            place.lock = actor.lock;
+            (slot.lock, slot.is_ownerless) = (0, false);
+        } else if slot.lock == 0 {
+            slot.lock = actor.lock;
         }
-        if is_release(mail.ask) {
-            place.is_left |= is_found && place.lock != 0;
+        if is_release(message.request) {
+            slot.is_ownerless |= has_deleted && slot.lock != 0;
             if self.is_shared() {
-                world.actors[at].deleted |= u8::from(is_found) << node;
+                world.actors[index].deleted |= u8::from(has_deleted) << node;
             }
         }
-        if matches!(actor.stage, Stage::Asking { .. }) && !mail.is_copy {
-            let is_given = place.lock == actor.lock && has_claimed(reply);
-            let given = &mut world.actors[at].given;
-            *given = *given & !(1 << node) | u8::from(is_given) << node;
+        if matches!(actor.stage, Stage::Acquiring { .. }) && !message.is_duplicate {
+            let is_granted = slot.lock == actor.lock && is_grant(reply);
+            let grants = &mut world.actors[index].grants;
+            *grants = *grants & !(1 << node) | u8::from(is_granted) << node;
         }
         // A release may be carried out again at any time, so that it stays, unless somebody wants to know what it comes to.
-        let is_awaited = self.is_awaited(world, &mail);
-        if is_awaited || !is_release(mail.ask) {
-            world.mail.retain(|other| *other != mail);
+        let is_awaited = self.is_awaited(world, &message);
+        if is_awaited || !is_release(message.request) {
+            world.messages.retain(|other| *other != message);
         }
-        is_awaited.then_some(Mail { reply: Some(reply), ..mail })
+        is_awaited.then_some(Message { reply: Some(reply), ..message })
     }
 
     /// Whether a command has done what it must not.
-    fn judge(&self, world: &World, mail: Mail, reply: Reply, is_new: bool) -> Option<Wrong> {
-        let (at, place) = (usize::from(mail.actor), world.places[usize::from(mail.node)]);
-        let actor = world.actors[at];
-        let has_deleted = reply == Reply::Deleted && is_new;
-        if place.lock == 0 || !(has_claimed(reply) || has_deleted) {
+    fn find_violation(
+        &self,
+        world: &World,
+        message: Message,
+        reply: Reply,
+        has_changed: bool,
+    ) -> Option<Violation> {
+        let (index, slot) = (usize::from(message.actor), world.nodes[usize::from(message.node)]);
+        let actor = world.actors[index];
+        let has_deleted = reply == Reply::Deleted && has_changed;
+        if slot.lock == 0 || !(is_grant(reply) || has_deleted) {
             return None;
         }
-        if place.is_left {
-            return Some(Wrong::Revived);
+        if slot.is_ownerless {
+            return Some(Violation::MarkReused);
         }
         let is_wanted = |other: &Actor| match other.stage {
-            Stage::Asking { .. } => true,
+            Stage::Acquiring { .. } => true,
             Stage::Held { is_valid, .. } => is_valid,
-            Stage::Idle | Stage::Over { .. } => false,
+            Stage::Idle | Stage::Released { .. } => false,
         };
-        let mut rest = world.actors.iter().enumerate().filter(|(other, _)| *other != at);
-        let is_shared = rest.any(|(_, other)| other.lock == place.lock && is_wanted(other));
-        if place.lock != actor.lock {
+        let mut others = world.actors.iter().enumerate().filter(|(other, _)| *other != index);
+        let is_shared = others.any(|(_, other)| other.lock == slot.lock && is_wanted(other));
+        if slot.lock != actor.lock {
             // Who wants to take a lock over only proves something by this.
-            let is_proof = matches!(mail.ask, Ask::Adopt(_));
-            return (is_shared && !is_proof).then_some(Wrong::Changed);
+            let is_adopt = matches!(message.request, Ask::Adopt(_));
+            return (is_shared && !is_adopt).then_some(Violation::ForeignWrite);
         }
         let held = |other: &Actor| matches!(other.stage, Stage::Held { is_valid: true, .. });
-        let is_held = world.actors.iter().any(|other| other.lock == place.lock && held(other));
-        (has_deleted && actor.token().is_none() && is_held).then_some(Wrong::Undone)
+        let is_held = world.actors.iter().any(|other| other.lock == slot.lock && held(other));
+        (has_deleted && actor.token().is_none() && is_held).then_some(Violation::SharedLockDeleted)
     }
 
     /// Whether a guard's lock has ended: another guard has released it on a majority, or somebody has had the next one. Where
@@ -337,10 +352,10 @@ impl Scenario {
     }
 }
 
-const fn has_claimed(reply: Reply) -> bool {
+const fn is_grant(reply: Reply) -> bool {
     matches!(reply, Reply::Granted(_) | Reply::Ours(_))
 }
 
-const fn is_release(ask: Ask) -> bool {
-    matches!(ask, Ask::Release(_))
+const fn is_release(request: Ask) -> bool {
+    matches!(request, Ask::Release(_))
 }

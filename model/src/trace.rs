@@ -4,7 +4,7 @@ use redlatch::internals::model::{Ask, Leave, Name, Reply};
 
 use crate::{
     guard::Stage,
-    world::{Action, Mail, Role, Scenario, World},
+    world::{Action, Message, Role, Scenario, World},
 };
 
 /// Who takes part, in the order of the steps' letters.
@@ -12,108 +12,128 @@ const LETTERS: [char; 3] = ['A', 'B', 'C'];
 
 impl Scenario {
     /// The steps to a world in which a rule is broken.
-    pub fn tell(&self, path: &[(World, Option<Action>)]) -> Vec<String> {
-        let mut all = self.past();
+    pub fn format_trace(&self, path: &[(World, Option<Action>)]) -> Vec<String> {
+        let mut all = self.replay_prefix();
         all.pop();
         all.extend_from_slice(path);
         let steps = all.windows(2).filter_map(|pair| {
             let [(before, action), (after, _)] = pair else { return None };
-            Some(self.step(before, (*action)?, after))
+            Some(self.describe_step(before, (*action)?, after))
         });
         steps.collect()
     }
 
     /// Who takes part.
-    pub fn cast(&self) -> Vec<String> {
+    pub fn describe_roles(&self) -> Vec<String> {
         let roles = LETTERS.into_iter().zip(&self.roles);
-        let told = roles.map(|(who, role)| match *role {
-            Role::Taker { name, after: Some(first), .. } => {
+        let lines = roles.map(|(letter, role)| match *role {
+            Role::Acquirer { name, after: Some(first), .. } => {
                 format!(
-                    "{who} is the next attempt of {}'s request, of owner {}",
+                    "{letter} is the next attempt of {}'s request, of owner {}",
                     LETTERS[first], name.owner
                 )
             }
-            Role::Taker { name: Name { owner, id: 0 }, .. } => {
-                format!("{who} is the only attempt of owner {owner}, a random one")
+            Role::Acquirer { name: Name { owner, id: 0 }, .. } => {
+                format!("{letter} is the only attempt of owner {owner}, a random one")
             }
-            Role::Taker { name, .. } => format!("{who} is an attempt of owner {}", name.owner),
-            Role::Joiner { owner } => format!("{who} shares whatever lock owner {owner} has"),
-            Role::Heir { of } => format!("{who} has a ticket for {}'s lock", LETTERS[of]),
+            Role::Acquirer { name, .. } => {
+                format!("{letter} is an attempt of owner {}", name.owner)
+            }
+            Role::Joiner { owner } => format!("{letter} shares whatever lock owner {owner} has"),
+            Role::Adopter { source: of } => {
+                format!("{letter} has a ticket for {}'s lock", LETTERS[of])
+            }
         });
-        told.collect()
+        lines.collect()
     }
 
-    fn step(&self, before: &World, action: Action, after: &World) -> String {
-        let who = |at: usize| LETTERS[at];
-        let (at, told) = match action {
-            Action::Begin(at) => (at, format!("{} asks every node for the lock", who(at))),
-            Action::Look(at, node) => {
-                let what = "and asks every node to share the lock that is there";
-                (at, format!("{} looks at node {}, {what}", who(at), node + 1))
+    fn describe_step(&self, before: &World, action: Action, after: &World) -> String {
+        let letter = |index: usize| LETTERS[index];
+        let (index, line) = match action {
+            Action::Acquire(index) => {
+                (index, format!("{} asks every node for the lock", letter(index)))
             }
-            Action::Run(mail) => (mail.actor.into(), self.run_told(before, mail)),
-            Action::RunLate(mail) => return self.run_told(before, mail) + " (a late answer)",
-            Action::Decide(at) => (at, format!("{} counts its votes", who(at))),
-            Action::Repeat(mail) => {
-                let Mail { actor, node, ask, .. } = mail;
-                let (who, node) = (who(actor.into()), node + 1);
-                return format!("{who}'s connection sends {} to node {node} once more", noun(ask));
+            Action::Adopt(index, node) => {
+                let suffix = "and asks every node to share the lock that is there";
+                (index, format!("{} looks at node {}, {suffix}", letter(index), node + 1))
             }
-            Action::Hear(Mail { actor, node, ask, reply, .. }) => {
-                let (who, node) = (who(actor.into()), node + 1);
-                let heard = format!("{who} hears node {node}'s answer to {}", noun(ask));
-                let reply = reply.map(said).unwrap_or_default();
-                (actor.into(), format!("{heard}: {reply}"))
+            Action::Run(message) => (message.actor.into(), self.describe_run(before, message)),
+            Action::RunLate(message) => {
+                return self.describe_run(before, message) + " (a late answer)";
             }
-            Action::Renew(at) => (at, format!("{} asks every node to extend the lock", who(at))),
-            Action::Heal(at) => {
-                (at, format!("{} asks to put the lock back where it is gone", who(at)))
+            Action::Decide(index) => (index, format!("{} counts its votes", letter(index))),
+            Action::Repeat(message) => {
+                let Message { actor, node, request, .. } = message;
+                let (letter, node) = (letter(actor.into()), node + 1);
+                return format!(
+                    "{letter}'s connection sends {} to node {node} once more",
+                    describe_request(request)
+                );
             }
-            Action::Go(at, leave) => (at, format!("{} {}", who(at), gone(before, at, leave))),
+            Action::Receive(Message { actor, node, request, reply, .. }) => {
+                let (letter, node) = (letter(actor.into()), node + 1);
+                let prefix =
+                    format!("{letter} hears node {node}'s answer to {}", describe_request(request));
+                let reply = reply.map(describe_reply).unwrap_or_default();
+                (actor.into(), format!("{prefix}: {reply}"))
+            }
+            Action::Renew(index) => {
+                (index, format!("{} asks every node to extend the lock", letter(index)))
+            }
+            Action::Heal(index) => {
+                (index, format!("{} asks to put the lock back where it is gone", letter(index)))
+            }
+            Action::Release(index, leave) => {
+                (index, format!("{} {}", letter(index), describe_release(before, index, leave)))
+            }
             Action::Expire(node) => return format!("the key at node {} goes, too early", node + 1),
             Action::Evict(node) => return format!("node {} loses its counter", node + 1),
         };
-        let (was, is) = (before.actors[at].stage, after.actors[at].stage);
-        told + &turned(was, is)
+        let (old, new) = (before.actors[index].stage, after.actors[index].stage);
+        line + &describe_transition(old, new)
     }
 
-    fn run_told(&self, before: &World, mail: Mail) -> String {
-        let (actor, node) = (usize::from(mail.actor), usize::from(mail.node));
+    fn describe_run(&self, before: &World, message: Message) -> String {
+        let (actor, node) = (usize::from(message.actor), usize::from(message.node));
         let reply = before.actors[actor].name.map(|name| {
-            let (_, reply) = self.memo.run(before.places[node].node, name, mail.ask);
-            said(reply)
+            let (_, reply) = self.memo.run(before.nodes[node].node, name, message.request);
+            describe_reply(reply)
         });
         let (node, reply) = (node + 1, reply.unwrap_or_default());
-        format!("node {node} carries out {}'s {}: {reply}", LETTERS[actor], noun(mail.ask))
+        format!(
+            "node {node} carries out {}'s {}: {reply}",
+            LETTERS[actor],
+            describe_request(message.request)
+        )
     }
 }
 
 /// What has become of a guard, if that is new.
-fn turned(was: Stage, is: Stage) -> String {
+fn describe_transition(old: Stage, new: Stage) -> String {
     let valid = |stage| matches!(stage, Stage::Held { is_valid: true, .. });
-    match is {
-        Stage::Held { token, .. } if !matches!(was, Stage::Held { .. }) => {
+    match new {
+        Stage::Held { token, .. } if !matches!(old, Stage::Held { .. }) => {
             format!("; it HOLDS the lock with token {token}")
         }
-        Stage::Held { .. } if valid(was) && !valid(is) => "; it has lost the lock".to_owned(),
-        Stage::Over { token: None, .. } if matches!(was, Stage::Asking { .. }) => {
+        Stage::Held { .. } if valid(old) && !valid(new) => "; it has lost the lock".to_owned(),
+        Stage::Released { token: None, .. } if matches!(old, Stage::Acquiring { .. }) => {
             "; it gives back what it has".to_owned()
         }
         _ => String::new(),
     }
 }
 
-fn gone(before: &World, at: usize, leave: Leave) -> &'static str {
-    match (before.actors[at].stage, leave) {
-        (Stage::Asking { .. }, _) => "goes away while it asks",
+fn describe_release(before: &World, index: usize, leave: Leave) -> &'static str {
+    match (before.actors[index].stage, leave) {
+        (Stage::Acquiring { .. }, _) => "goes away while it asks",
         (_, Leave::Nothing) => "releases the lock",
         (_, Leave::Kept) => "releases the lock, and leaves the key for nobody",
         (_, Leave::Done) => "has done its work, and marks the key",
     }
 }
 
-fn noun(ask: Ask) -> String {
-    match ask {
+fn describe_request(request: Ask) -> String {
+    match request {
         Ask::Acquire(proposal) => format!("acquire (proposing {proposal})"),
         Ask::Raise(token) => format!("raise to {token}"),
         Ask::Mark(token) => format!("mark that {token} is held"),
@@ -124,7 +144,7 @@ fn noun(ask: Ask) -> String {
     }
 }
 
-fn said(reply: Reply) -> String {
+fn describe_reply(reply: Reply) -> String {
     match reply {
         Reply::Granted(counter) => format!("granted, counter {counter}"),
         Reply::Ours(counter) => format!("yours, counter {counter}"),

@@ -4,9 +4,9 @@ use redlatch::internals::model::{Ask, Count, Leave, Name, Reply};
 
 use crate::{
     guard::Stage,
-    memo::{Memo, Number},
-    past::Cue,
-    shortcut::Shortcut,
+    memo::{Memo, StateId},
+    past::ScriptedStep,
+    shortcut::OmittedRule,
 };
 
 /// What is searched.
@@ -20,9 +20,9 @@ pub struct Scenario {
     pub renewals: u8,
     /// What a guard may leave when it goes. None goes if there is nothing.
     pub leaves: Vec<Leave>,
-    pub without: Option<Shortcut>,
+    pub omitted: Option<OmittedRule>,
     /// What has happened before the search begins.
-    pub past: &'static [Cue],
+    pub prefix: &'static [ScriptedStep],
     pub memo: Memo,
 }
 
@@ -43,94 +43,94 @@ pub struct Faults {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
     /// Takes the lock, once the guard `after` has gone.
-    Taker { name: Name, proposal: Count, after: Option<usize> },
+    Acquirer { name: Name, proposal: Count, after: Option<usize> },
     /// Shares whatever lock its owner has.
     Joiner { owner: char },
     /// Takes the lock of this guard over, by a ticket that tells its owner and token.
-    Heir { of: usize },
+    Adopter { source: usize },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct World {
-    pub places: [Place; MOST_NODES],
-    pub actors: [Actor; MOST_ACTORS],
+    pub nodes: [NodeSlot; MAX_NODES],
+    pub actors: [Actor; MAX_ACTORS],
     /// What is under way, sorted.
-    pub mail: Vec<Mail>,
-    pub left: Faults,
+    pub messages: Vec<Message>,
+    pub faults_left: Faults,
     pub renewals: u8,
-    pub wrong: Option<Wrong>,
+    pub violation: Option<Violation>,
 }
 
-pub const MOST_NODES: usize = 4;
-pub const MOST_ACTORS: usize = 3;
+pub const MAX_NODES: usize = 4;
+pub const MAX_ACTORS: usize = 3;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Place {
-    pub node: Number,
+pub struct NodeSlot {
+    pub node: StateId,
     /// Whose key really lies there: the number of a lock, or 0.
     pub lock: u8,
     /// It lies there for nobody.
-    pub is_left: bool,
+    pub is_ownerless: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Actor {
-    pub guard: Number,
+    pub guard: StateId,
     pub stage: Stage,
     pub name: Option<Name>,
     /// Which lock it is about. A lock has the number of its taker, from 1.
     pub lock: u8,
     /// Who had got a lock before it asked for its own.
-    pub before: u8,
+    pub predecessors: u8,
     /// The nodes where its release has found the lock, if somebody may share it.
     pub deleted: u8,
     /// The nodes whose last answer to it was a yes while they had this very lock, until it is held.
-    pub given: u8,
+    pub grants: u8,
     /// Its last renewal began when the lock had ended already.
     pub renews_ended: bool,
-    pub has_done: bool,
+    pub marked_done: bool,
 }
 
 /// A command under way, or the answer to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct Mail {
+pub struct Message {
     pub actor: u8,
     pub node: u8,
     pub round: u8,
-    pub ask: Ask,
+    pub request: Ask,
     pub reply: Option<Reply>,
     /// Nobody waits for the answer: it was sent once more.
-    pub is_copy: bool,
+    pub is_duplicate: bool,
 }
 
 /// What no command may do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Wrong {
+pub enum Violation {
     /// It has changed another lock.
-    Changed,
+    ForeignWrite,
     /// It has taken what lies there for nobody.
-    Revived,
+    MarkReused,
     /// It has ended a lock that others were told they share.
-    Undone,
+    SharedLockDeleted,
     /// It has made a holder of somebody to whom no majority has given the lock.
-    Minority,
+    NoMajority,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
-    Begin(usize),
+    Acquire(usize),
     /// Looks at this node whose lock is to be shared.
-    Look(usize, usize),
+    Adopt(usize, usize),
     /// A node carries a command out, and the answer is heard at once.
-    Run(Mail),
+    Run(Message),
     /// The same, but the answer takes its time.
-    RunLate(Mail),
-    Repeat(Mail),
-    Hear(Mail),
+    RunLate(Message),
+    Repeat(Message),
+    Receive(Message),
     Decide(usize),
     Renew(usize),
     Heal(usize),
-    Go(usize, Leave),
+    Release(usize, Leave),
     Expire(usize),
     Evict(usize),
 }
@@ -140,8 +140,8 @@ impl Actor {
     pub const fn token(&self) -> Option<Count> {
         match self.stage {
             Stage::Held { token, .. } => Some(token),
-            Stage::Over { token, .. } => token,
-            Stage::Idle | Stage::Asking { .. } => None,
+            Stage::Released { token, .. } => token,
+            Stage::Idle | Stage::Acquiring { .. } => None,
         }
     }
 }

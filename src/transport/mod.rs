@@ -324,9 +324,9 @@ impl Connector {
                 Ok(RawConnection::cluster(created?))
             }
             #[cfg(test)]
-            Self::Simulated(server) if server.is_reached_directly() => {
+            Self::Simulated(server) if server.roll_native_driver() => {
                 let settings = RedisConnectionInfo::default();
-                let stream = server.reach().await?;
+                let stream = server.open_stream().await?;
                 Ok(RawConnection::Native(standalone::handshake(&settings, stream, split).await?))
             }
             #[cfg(test)]

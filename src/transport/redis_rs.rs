@@ -15,11 +15,11 @@ use smallvec::smallvec;
 
 use super::handshake::NativeStream;
 #[cfg(test)]
-use crate::simulation::LONGEST_SILENCE;
+use crate::simulation::IDLE_CHECK_AFTER;
 use crate::types::SmallList;
 
 #[cfg(not(test))]
-const LONGEST_SILENCE: Duration = Duration::from_secs(5);
+const IDLE_CHECK_AFTER: Duration = Duration::from_secs(5);
 
 /// A way to a node that was just opened.
 pub(crate) enum RawConnection {
@@ -36,7 +36,7 @@ pub(crate) enum RedisRsConnection {
     #[cfg(feature = "cluster")]
     Cluster(ClusterConnection),
     #[cfg(test)]
-    Simulated(crate::simulation::Wire),
+    Simulated(crate::simulation::SimConnection),
 }
 
 /// The reply to each command, or why the connection gave none.
@@ -53,7 +53,7 @@ impl RawConnection {
     }
 
     #[cfg(test)]
-    pub(crate) const fn simulated(server: crate::simulation::Wire) -> Self {
+    pub(crate) const fn simulated(server: crate::simulation::SimConnection) -> Self {
         Self::RedisRs(RedisRsConnection::Simulated(server))
     }
 
@@ -87,7 +87,7 @@ impl RawConnection {
 
     /// How long it may be silent and still be thought alive. A cluster's connection is many, of which no one proof would tell.
     pub(crate) const fn idle_check_after(&self) -> Option<Duration> {
-        if self.is_cluster() { None } else { Some(LONGEST_SILENCE) }
+        if self.is_cluster() { None } else { Some(IDLE_CHECK_AFTER) }
     }
 }
 

@@ -6,12 +6,12 @@ use crate::workdir::WorkDir;
 
 #[tokio::test]
 async fn a_broken_lock_is_free_and_its_command_ends() {
-    let (scene, servers) = (WorkDir::new(), Server::group(3));
+    let (workdir, servers) = (WorkDir::new(), Server::start_many(3));
     let script = "echo up > up; exec sleep 600";
     // Renewed, and so found gone, every 1.5 seconds.
     let args = ["run", "--ttl", "30s", "--grace", "27s", "k", "--", "sh", "-c", script];
-    let running = Running::start(scene.apply_to(&mut redlatch(&servers, &args)));
-    scene.wait_for_file("up").await;
+    let running = Running::start(workdir.apply_to(&mut redlatch(&servers, &args)));
+    workdir.wait_for_file("up").await;
     let holder = format!("-{}", running.pid());
     let broken = run_on(&servers, &["break", "--yes", "k"]).await;
     broken.assert_code(0).assert_stdout("broke k, held by ").assert_stdout(&holder);
@@ -29,7 +29,7 @@ async fn without_a_terminal_somebody_has_to_be_sure() {
 
 #[tokio::test]
 async fn what_nobody_holds_cannot_be_broken() {
-    let servers = Server::group(3);
+    let servers = Server::start_many(3);
     assert!(servers[0].foreign_lock("k", "another", secs(60)), "on a minority");
     run_on(&servers, &["break", "--yes", "k"]).await.assert_code(1).assert_stdout("k is free");
     let broken = run_on(&servers, &["break", "--yes", "k", "--json"]).await;
@@ -38,7 +38,7 @@ async fn what_nobody_holds_cannot_be_broken() {
 
 #[tokio::test]
 async fn locks_of_other_libraries_are_broken_too() {
-    let servers = Server::group(3);
+    let servers = Server::start_many(3);
     for with_counter in [false, true] {
         servers.iter().for_each(|server| assert!(server.foreign_lock("k", "another", secs(60))));
         run_on(&servers, &["break", "--yes", "k"])
@@ -68,7 +68,7 @@ async fn a_key_without_an_end_is_broken_too() {
 
 #[tokio::test]
 async fn what_is_kept_for_nobody_is_broken_too() {
-    let servers = Server::group(3);
+    let servers = Server::start_many(3);
     let args = ["run", "--no-wait", "--min-hold", "60s", "k", "--", "true"];
     run_on(&servers, &args).await.assert_code(0);
     let broken = run_on(&servers, &["break", "--yes", "k"]).await;
@@ -78,7 +78,7 @@ async fn what_is_kept_for_nobody_is_broken_too() {
 
 #[tokio::test]
 async fn what_a_release_has_left_on_a_minority_is_removed() {
-    let servers = Server::group(3);
+    let servers = Server::start_many(3);
     run_on(&servers, &["run", "--once", "1h", "k", "--", "true"]).await.assert_code(0);
     servers[1..].iter().for_each(|server| server.del("k"));
     run_on(&servers, &["inspect", "k"]).await.assert_code(1);
@@ -92,7 +92,7 @@ async fn what_a_release_has_left_on_a_minority_is_removed() {
 
 #[tokio::test]
 async fn a_lock_on_which_the_counters_disagree_is_said_to_be_unbreakable() {
-    let servers = Server::group(3);
+    let servers = Server::start_many(3);
     for (server, counter) in servers.iter().zip(["7", "8", "9"]) {
         assert!(server.foreign_lock("k", "another", secs(60)));
         server.command(&["SET", "{k}:fence", counter, "EX", "60"]);

@@ -3,12 +3,12 @@
 use serde_json::Value;
 
 use crate::process::{Running, redlatch, run, run_on};
-use crate::support::{Server, millis, secs, within};
+use crate::support::{Server, millis, secs, with_timeout};
 use crate::workdir::WorkDir;
 
 #[tokio::test]
 async fn a_held_lock_is_not_acquired_without_waiting() {
-    let servers = Server::group(3);
+    let servers = Server::start_many(3);
     servers.iter().for_each(|server| assert!(server.foreign_lock("k", "another", secs(60))));
     let ended = run_on(&servers, &["run", "--no-wait", "k", "--", "echo", "ran"]).await;
     ended.assert_code(75).assert_stderr("did not acquire k, held by another for another ");
@@ -36,17 +36,17 @@ async fn quiet_leaves_it_to_the_exit_code() {
 
 #[tokio::test]
 async fn a_waiter_tells_for_whom_and_gets_the_lock() {
-    let servers = Server::group(3);
-    let scene = WorkDir::new();
+    let servers = Server::start_many(3);
+    let workdir = WorkDir::new();
     let script = "echo up > up; while ! test -e stop; do sleep 0.02; done";
     let mut command = redlatch(&servers, &["run", "k", "--", "sh", "-c", script]);
-    let holder = Running::start(scene.apply_to(&mut command));
-    scene.wait_for_file("up").await;
+    let holder = Running::start(workdir.apply_to(&mut command));
+    workdir.wait_for_file("up").await;
 
     let mut waiter = Running::start(&mut redlatch(&servers, &["run", "k", "--", "echo", "ran"]));
     let waiting = waiter.wait_for_stderr("waiting for k").await;
     assert!(waiting.contains(&format!("-{} since ", holder.pid())), "{waiting}");
-    std::fs::write(scene.path("stop"), "").unwrap();
+    std::fs::write(workdir.path("stop"), "").unwrap();
     holder.finish().await.assert_code(0).assert_silent();
     waiter
         .finish()
@@ -77,24 +77,24 @@ async fn waiting_is_told_in_json_too() {
 
 #[tokio::test]
 async fn two_commands_never_run_at_once() {
-    let servers = Server::group(3);
-    let scene = WorkDir::new();
+    let servers = Server::start_many(3);
+    let workdir = WorkDir::new();
     // Fails if the directory is there, that is, while another one runs.
     let script = "mkdir busy && echo $REDLATCH_FENCING_TOKEN >> tokens && rmdir busy";
     let one = async || {
         let mut command = redlatch(&servers, &["run", "k", "--", "sh", "-c", script]);
-        scene.apply_to(&mut command);
+        workdir.apply_to(&mut command);
         run(command).await.assert_code(0);
     };
-    within(async { tokio::join!(one(), one(), one(), one()) }).await;
+    with_timeout(async { tokio::join!(one(), one(), one(), one()) }).await;
     let tokens: Vec<u64> =
-        scene.read("tokens").lines().map(|token| token.parse().unwrap()).collect();
+        workdir.read("tokens").lines().map(|token| token.parse().unwrap()).collect();
     assert!(tokens.len() == 4 && tokens.is_sorted(), "{tokens:?}");
 }
 
 #[tokio::test]
 async fn a_short_command_runs_once_within_its_shortest_hold() {
-    let servers = Server::group(3);
+    let servers = Server::start_many(3);
     let args = ["run", "--no-wait", "--min-hold", "60s", "k", "--", "echo", "ran"];
     run_on(&servers, &args).await.assert_code(0).assert_stdout("ran\n");
     let late = run_on(&servers, &args).await;
@@ -106,7 +106,7 @@ async fn a_short_command_runs_once_within_its_shortest_hold() {
 
 #[tokio::test]
 async fn a_command_that_cannot_start_keeps_nobody_out() {
-    let servers = Server::group(3);
+    let servers = Server::start_many(3);
     let args = ["run", "--no-wait", "--min-hold", "60s", "k", "--", "/nowhere/to/be/found"];
     run_on(&servers, &args).await.assert_code(127);
     let kept = servers.iter().filter(|server| server.get("k").is_some()).count();
@@ -131,26 +131,26 @@ async fn the_patience_with_an_outage_can_be_set() {
     let servers = [Server::start()];
     servers[0].kill();
     let args = ["run", "--wait", "60s", "--outage-patience", "0s", "k", "--", "echo", "ran"];
-    assert_eq!(within(run_on(&servers, &args)).await.assert_code(69).out, "");
+    assert_eq!(with_timeout(run_on(&servers, &args)).await.assert_code(69).out, "");
     let mut command = redlatch(&servers, &["run", "--wait", "60s", "k", "--", "echo", "ran"]);
     command.env("REDLATCH_OUTAGE_PATIENCE", "10ms");
-    assert_eq!(within(run(command)).await.assert_code(69).out, "");
+    assert_eq!(with_timeout(run(command)).await.assert_code(69).out, "");
 }
 
 #[tokio::test]
 async fn as_many_run_at_a_time_as_there_are_permits() {
-    let servers = Server::group(3);
+    let servers = Server::start_many(3);
     let scenes = [WorkDir::new(), WorkDir::new()];
     let script = "echo $REDLATCH_KEY > up; while ! test -e stop; do sleep 0.02; done";
     let args = ["run", "k", "--permits", "2", "--", "sh", "-c", script];
     let mut holders = Vec::new();
-    for scene in &scenes {
-        holders.push(Running::start(scene.apply_to(&mut redlatch(&servers, &args))));
+    for workdir in &scenes {
+        holders.push(Running::start(workdir.apply_to(&mut redlatch(&servers, &args))));
     }
-    for scene in &scenes {
-        scene.wait_for_file("up").await;
+    for workdir in &scenes {
+        workdir.wait_for_file("up").await;
     }
-    let mut slots = scenes.each_ref().map(|scene| scene.read("up").trim().to_owned());
+    let mut slots = scenes.each_ref().map(|workdir| workdir.read("up").trim().to_owned());
     slots.sort();
     assert_eq!(slots, ["k#0", "k#1"]);
     let third = ["run", "--no-wait", "--permits", "2", "k", "--", "true"];

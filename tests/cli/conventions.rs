@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use crate::process::{Running, bare_command, redlatch, run, run_on};
-use crate::support::{Server, eventually, secs, within};
+use crate::support::{Server, eventually, secs, with_timeout};
 use crate::workdir::WorkDir;
 
 #[tokio::test]
@@ -180,13 +180,13 @@ async fn a_missing_command_is_found_before_the_wait() {
 
 #[tokio::test]
 async fn a_command_that_hangs_is_ended_on_demand() {
-    let (servers, scene) = (Server::group(3), WorkDir::new());
+    let (servers, workdir) = (Server::start_many(3), WorkDir::new());
     let args =
         ["--json", "run", "--max-hold", "3s", "k", "sh", "-c", "echo $$ > pid; exec sleep 600"];
-    let mut hanging = Running::start(scene.apply_to(&mut redlatch(&servers, &args)));
+    let mut hanging = Running::start(workdir.apply_to(&mut redlatch(&servers, &args)));
     assert_eq!(hanging.wait_for_event("ending").await["reason"], "max-hold");
     hanging.finish().await.assert_code(70);
-    scene.wait_for_exit("pid").await;
+    workdir.wait_for_exit("pid").await;
     // Longer than the TTL, so that it is renewed in between.
     let args = ["run", "--ttl", "1s", "--max-hold", "4s", "k", "sleep", "600"];
     let start = Instant::now();
@@ -200,19 +200,19 @@ async fn a_command_that_hangs_is_ended_on_demand() {
 
 #[tokio::test]
 async fn a_holder_is_called_as_it_wishes() {
-    let (servers, scene) = ([Server::start()], WorkDir::new());
+    let (servers, workdir) = ([Server::start()], WorkDir::new());
     let script = "echo up > up; while ! test -e stop; do sleep 0.02; done";
     for task in ["run", "lead"] {
         let args = [task, "--holder", "web 7", "k", "sh", "-c", script];
-        let holder = Running::start(scene.apply_to(&mut redlatch(&servers, &args)));
-        scene.wait_for_file("up").await;
+        let holder = Running::start(workdir.apply_to(&mut redlatch(&servers, &args)));
+        workdir.wait_for_file("up").await;
         run_on(&servers, &["inspect", "k"])
             .await
             .assert_code(0)
             .assert_stdout("k is held by web 7 since ");
-        std::fs::write(scene.path("stop"), "").unwrap();
+        std::fs::write(workdir.path("stop"), "").unwrap();
         holder.finish().await.assert_code(0);
-        ["up", "stop"].iter().for_each(|file| std::fs::remove_file(scene.path(file)).unwrap());
+        ["up", "stop"].iter().for_each(|file| std::fs::remove_file(workdir.path(file)).unwrap());
     }
     run_on(&servers, &["run", "--holder", "a/b", "k", "true"])
         .await
@@ -240,7 +240,7 @@ async fn an_answer_that_cannot_be_written_is_an_error() {
         let full = std::fs::File::options().write(true).open("/dev/full").unwrap();
         let mut command = redlatch(&servers, args);
         let child = command.stdout(full).stderr(std::process::Stdio::piped()).spawn().unwrap();
-        let output = within(child.wait_with_output()).await.unwrap();
+        let output = with_timeout(child.wait_with_output()).await.unwrap();
         let said = String::from_utf8(output.stderr).unwrap();
         assert_eq!(output.status.code(), Some(71), "{args:?}: {said}");
         assert!(said.contains("No space left on device"), "{args:?}: {said}");
@@ -261,21 +261,21 @@ async fn the_guide_lists_every_option_of_run() {
 
 #[tokio::test]
 async fn a_password_command_works_while_a_command_runs() {
-    let (server, scene) = (Server::start(), WorkDir::new());
-    server.user("tool", "right", &["~*", "&*", "+@all"]);
+    let (server, workdir) = (Server::start(), WorkDir::new());
+    server.create_user("tool", "right", &["~*", "&*", "+@all"]);
     let url = format!("redis://tool:@{}", server.name());
     let script = "echo up > up; while ! test -e stop; do sleep 0.02; done";
     let args = ["--nodes", &url, "run", "--ttl", "6s", "k", "sh", "-c", script];
     let mut command = redlatch(&[], &args);
     command.env("REDLATCH_PASSWORD_COMMAND", "echo asked >> asked; echo right");
-    let running = Running::start(scene.apply_to(&mut command));
-    scene.wait_for_file("up").await;
-    let asked = || scene.read("asked").lines().count();
+    let running = Running::start(workdir.apply_to(&mut command));
+    workdir.wait_for_file("up").await;
+    let asked = || workdir.read("asked").lines().count();
     let before = asked();
     server.command(&["CLIENT", "KILL", "USER", "tool"]);
     eventually("it has asked again", async || asked() > before).await;
     let renewed = async || server.pttl("k").is_some_and(|left| left > secs(5));
     eventually("the lock is renewed", renewed).await;
-    std::fs::write(scene.path("stop"), "").unwrap();
+    std::fs::write(workdir.path("stop"), "").unwrap();
     running.finish().await.assert_code(0).assert_silent();
 }

@@ -29,7 +29,7 @@ impl Host {
         let host = Self(tempfile::tempdir().unwrap());
         host.script("fake/cargo", CARGO);
         host.shell(blocks("sh")[0], "fake").await.assert_code(0);
-        let url = server.user("ops", "secret", &["~*", "&*", "+@all"]);
+        let url = server.create_user("ops", "secret", &["~*", "&*", "+@all"]);
         let settings = blocks("env")[0].replace("redis://:secret@redis1:6379", &url);
         assert!(settings.contains(&url), "{settings}");
         fs::write(host.path("redlatch.env"), settings).unwrap();

@@ -33,8 +33,8 @@ async fn start(
     task: &[&str],
     script: &str,
 ) -> (Running, WorkDir) {
-    let scene = WorkDir::new();
-    fs::write(scene.path("step"), STEP).unwrap();
+    let workdir = WorkDir::new();
+    fs::write(workdir.path("step"), STEP).unwrap();
     let script = format!("exec > /dev/null 2>&1; {script}");
     let inner = redlatch(servers, &[task, &["k", "bash", "-c", &script]].concat());
     let inner = inner.as_std();
@@ -44,15 +44,15 @@ async fn start(
         .args(["sh", "-c", &format!("{before}\nexec \"$TOOL\" \"$@\""), "sh"])
         .args(inner.get_args());
     command.env("TOOL", inner.get_program()).env("REDLATCH_NODES", servers[0].url());
-    let running = Running::start(scene.apply_to(&mut command).kill_on_drop(true));
-    scene.wait_for_file("job").await;
-    (running, scene)
+    let running = Running::start(workdir.apply_to(&mut command).kill_on_drop(true));
+    workdir.wait_for_file("job").await;
+    (running, workdir)
 }
 
 /// How many of the processes listed in a file are alive.
-pub(crate) fn alive(scene: &WorkDir, file: &str) -> usize {
+pub(crate) fn alive(workdir: &WorkDir, file: &str) -> usize {
     let stat = |pid| fs::read_to_string(format!("/proc/{pid}/stat")).ok();
-    let pids = scene.read(file);
+    let pids = workdir.read(file);
     pids.lines().map(str::to_owned).filter_map(stat).filter(|stat| !stat.contains(") Z ")).count()
 }
 
@@ -69,10 +69,10 @@ fn watchdog(running: &Running) -> Option<Pid> {
 async fn term_stops_descendants_in_other_groups() {
     let servers = [Server::start()];
     for (task, script) in ESCAPES.iter().map(|script| (RUN, *script)).chain([(LEAD, ESCAPES[0])]) {
-        let (running, scene) = start(&servers, "", task, script).await;
+        let (running, workdir) = start(&servers, "", task, script).await;
         running.signal(Signal::TERM);
         running.finish().await.assert_code(143);
-        assert_eq!(alive(&scene, "job"), 0, "{script}");
+        assert_eq!(alive(&workdir, "job"), 0, "{script}");
         assert_eq!(servers[0].get("k"), None, "{script}");
     }
 }
@@ -82,21 +82,21 @@ async fn term_stops_orphan_of_nested_redlatch_that_has_exited() {
     let servers = [Server::start()];
     let script = "$TOOL --node-timeout 10s run inner sh -c \
                   'timeout 60 sh step job & until test -s job; do sleep 0.02; done'; sh step main; true";
-    let (running, scene) = start(&servers, "", RUN, script).await;
-    scene.wait_for_file("main").await;
+    let (running, workdir) = start(&servers, "", RUN, script).await;
+    workdir.wait_for_file("main").await;
     running.signal(Signal::TERM);
     running.finish().await.assert_code(143);
-    assert_eq!(alive(&scene, "job"), 0);
+    assert_eq!(alive(&workdir, "job"), 0);
 }
 
 #[tokio::test]
 async fn lost_lock_stops_descendants_in_other_groups() {
     for task in [&["run", "--ttl", "3s"], LEAD] {
         let servers = [Server::start()];
-        let (mut running, scene) = start(&servers, "", task, ESCAPES[1]).await;
+        let (mut running, workdir) = start(&servers, "", task, ESCAPES[1]).await;
         servers[0].command(&["SET", "k", "another"]);
         running.wait_for_stderr("the command ended").await;
-        assert_eq!(alive(&scene, "job"), 0, "{task:?}");
+        assert_eq!(alive(&workdir, "job"), 0, "{task:?}");
     }
 }
 
@@ -112,9 +112,9 @@ async fn descendants_in_other_groups_survive_only_a_normal_exit() {
     ] {
         let script =
             format!("timeout 60 sh step job & until test -s job; do sleep 0.02; done; {end}");
-        let (running, scene) = start(&servers, "", RUN, &script).await;
+        let (running, workdir) = start(&servers, "", RUN, &script).await;
         running.finish().await.assert_code(code);
-        assert_eq!(alive(&scene, "job"), survivors, "{end}");
+        assert_eq!(alive(&workdir, "job"), survivors, "{end}");
     }
 }
 
@@ -123,9 +123,10 @@ async fn killing_redlatch_or_its_group_kills_the_job() {
     for script in ESCAPES {
         for (task, kill) in [(RUN, kill_process_group as fn(_, _) -> _), (LEAD, kill_process)] {
             let servers = [Server::start()];
-            let (running, scene) = start(&servers, "", task, script).await;
+            let (running, workdir) = start(&servers, "", task, script).await;
             kill(Pid::from_raw(running.pid().try_into().unwrap()).unwrap(), Signal::KILL).unwrap();
-            eventually(script, async || alive(&scene, "job") + alive(&scene, "main") == 0).await;
+            eventually(script, async || alive(&workdir, "job") + alive(&workdir, "main") == 0)
+                .await;
             eventually("the watchdog exits", async || watchdog(&running).is_none()).await;
         }
     }
@@ -134,13 +135,13 @@ async fn killing_redlatch_or_its_group_kills_the_job() {
 #[tokio::test]
 async fn killed_watchdog_is_replaced() {
     let servers = [Server::start()];
-    let (running, scene) = start(&servers, "", RUN, ESCAPES[0]).await;
+    let (running, workdir) = start(&servers, "", RUN, ESCAPES[0]).await;
     let first = watchdog(&running).unwrap();
     kill_process(first, Signal::KILL).unwrap();
     eventually("it is replaced", async || watchdog(&running).is_some_and(|pid| pid != first)).await;
     kill_process(watchdog(&running).unwrap(), Signal::TERM).unwrap();
     running.signal(Signal::KILL);
-    eventually("the job is killed", async || alive(&scene, "job") == 0).await;
+    eventually("the job is killed", async || alive(&workdir, "job") == 0).await;
 }
 
 #[tokio::test]
@@ -151,11 +152,11 @@ async fn daemons_and_unrelated_children_are_left_alone() {
     for signal in [Signal::TERM, Signal::KILL] {
         let servers = [Server::start()];
         let script = "setsid sh step others & timeout 60 sh step job; true";
-        let (running, scene) = start(&servers, before, RUN, script).await;
-        eventually("all have started", async || alive(&scene, "others") == 3).await;
+        let (running, workdir) = start(&servers, before, RUN, script).await;
+        eventually("all have started", async || alive(&workdir, "others") == 3).await;
         running.signal(signal);
         eventually("the watchdog exits", async || watchdog(&running).is_none()).await;
         running.finish().await;
-        assert_eq!((alive(&scene, "job"), alive(&scene, "others")), (0, 3), "{signal:?}");
+        assert_eq!((alive(&workdir, "job"), alive(&workdir, "others")), (0, 3), "{signal:?}");
     }
 }

@@ -16,7 +16,7 @@ async fn sound_servers_are_exit_code_0() {
 
 #[tokio::test]
 async fn what_is_critical_is_exit_code_78() {
-    let servers = Server::group(3);
+    let servers = Server::start_many(3);
     for replica in &servers[1..] {
         replica.command(&["REPLICAOF", "127.0.0.1", &servers[0].port().to_string()]);
     }
@@ -40,7 +40,7 @@ async fn what_is_critical_is_exit_code_78() {
 
 #[tokio::test]
 async fn too_few_servers_are_exit_code_69() {
-    let servers = Server::group(3);
+    let servers = Server::start_many(3);
     servers[0].kill();
     run_on(&servers, &["doctor"]).await.assert_code(0).assert_stdout("[no-answer]");
     servers[1].kill();
@@ -50,10 +50,10 @@ async fn too_few_servers_are_exit_code_69() {
 #[tokio::test]
 async fn missing_rights_are_found() {
     let server = Server::start();
-    if server.lacks("redis.acl_check_cmd", (7, 0)) {
+    if server.skip_if_unsupported("redis.acl_check_cmd", (7, 0)) {
         return;
     }
-    let url = server.user("tool", "hunter2", &["~*", "&*", "+@all", "-evalsha"]);
+    let url = server.create_user("tool", "hunter2", &["~*", "&*", "+@all", "-evalsha"]);
     let ended = run_on(&[], &["--nodes", &url, "doctor"]).await;
     ended.assert_code(78).assert_stdout("[rights]").assert_stdout("evalsha");
     assert!(!ended.out.contains("hunter2"), "{ended:?}");
@@ -64,7 +64,7 @@ async fn servers_that_keep_no_locks_are_exit_code_78() {
     let renamed = Server::start_with(&["--rename-command", "EVAL", ""]);
     let alone = Server::start_with(&["--min-replicas-to-write", "1"]);
     for (server, check) in [
-        (Server::start_unable_to_save(), "[no-writes]"),
+        (Server::start_with_failed_save(), "[no-writes]"),
         (alone, "[no-writes]"),
         (renamed, "[no-command]"),
     ] {

@@ -24,13 +24,13 @@ async fn the_exit_code_of_the_command_is_passed_on() {
 
 #[tokio::test]
 async fn the_command_has_its_input_output_and_environment() {
-    let servers = Server::group(3);
+    let servers = Server::start_many(3);
     let script = r#"cat in; echo "$1 $REDLATCH_KEY $REDLATCH_FENCING_TOKEN"; echo oops >&2"#;
-    let scene = WorkDir::new();
-    std::fs::write(scene.path("in"), "given\n").unwrap();
+    let workdir = WorkDir::new();
+    std::fs::write(workdir.path("in"), "given\n").unwrap();
     let args = ["run", "nightly report", "--", "sh", "-c", script, "name", "an arg"];
     let mut command = redlatch(&servers, &args);
-    scene.apply_to(&mut command).env("REDLATCH_KEY", "of an outer one");
+    workdir.apply_to(&mut command).env("REDLATCH_KEY", "of an outer one");
     let ended = run(command).await;
     // Nobody waits for the slowest of them.
     let token = servers.iter().find_map(|server| server.counter("{nightly report}:fence")).unwrap();
@@ -94,18 +94,18 @@ async fn each_exit_code_of_the_help_comes_of_what_it_says() {
 #[tokio::test]
 async fn what_has_ended_already_is_not_taken_for_left_running() {
     let servers = [Server::start()];
-    let scene = WorkDir::new();
+    let workdir = WorkDir::new();
     // The child ends when the shell has become `cat`, which does not know of it and never waits for it.
     let script = "mkfifo stop
                   (until grep -q cat /proc/$$/comm; do sleep 0.02; done) & echo $! > pid
                   exec cat stop";
     let mut command = redlatch(&servers, &["run", "k", "--", "sh", "-c", script]);
-    let running = Running::start(scene.apply_to(&mut command));
-    scene.wait_for_file("pid").await;
-    let stat = format!("/proc/{}/stat", scene.read("pid").trim());
+    let running = Running::start(workdir.apply_to(&mut command));
+    workdir.wait_for_file("pid").await;
+    let stat = format!("/proc/{}/stat", workdir.read("pid").trim());
     let is_zombie = || std::fs::read_to_string(&stat).is_ok_and(|stat| stat.contains(") Z "));
     eventually("it has ended", async || is_zombie()).await;
-    std::fs::write(scene.path("stop"), "").unwrap();
+    std::fs::write(workdir.path("stop"), "").unwrap();
     running.finish().await.assert_code(0).assert_silent();
 }
 
@@ -130,7 +130,7 @@ async fn what_cannot_work_is_a_usage_error() {
         let ended = run_on(&server, args).await;
         assert!(ended.code == 64 && !ended.err.is_empty() && ended.out.is_empty(), "{ended:?}");
     }
-    assert_eq!(server[0].scripts(), 0, "nothing was sent");
+    assert_eq!(server[0].script_calls(), 0, "nothing was sent");
 }
 
 #[tokio::test]
@@ -145,7 +145,7 @@ async fn help_and_version_are_no_errors() {
 
 #[tokio::test]
 async fn too_few_servers_are_unavailable() {
-    let servers = Server::group(3);
+    let servers = Server::start_many(3);
     servers[1..].iter().for_each(Server::kill);
     for args in [
         &["run", "k", "--", "echo", "ran"][..],
@@ -173,15 +173,15 @@ async fn errors_are_told_in_json_too() {
 #[tokio::test]
 async fn an_unconfirmed_release_keeps_the_exit_code() {
     let servers = [Server::start()];
-    let url = servers[0].user("tool", "pw", &["~*", "&*", "+@all"]);
-    let scene = WorkDir::new();
+    let url = servers[0].create_user("tool", "pw", &["~*", "&*", "+@all"]);
+    let workdir = WorkDir::new();
     let script = "echo up > up; while ! test -e stop; do sleep 0.02; done; exit 4";
     let args = ["--nodes", &url, "run", "k", "--", "sh", "-c", script];
     let mut command = redlatch_with_timeout("1s", &[], &args);
-    let running = Running::start(scene.apply_to(&mut command));
-    scene.wait_for_file("up").await;
+    let running = Running::start(workdir.apply_to(&mut command));
+    workdir.wait_for_file("up").await;
     servers[0].command(&["ACL", "SETUSER", "tool", "-eval", "-evalsha"]);
-    std::fs::write(scene.path("stop"), "").unwrap();
+    std::fs::write(workdir.path("stop"), "").unwrap();
     let ended = running.finish().await;
     ended
         .assert_code(4)

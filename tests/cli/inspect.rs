@@ -6,13 +6,13 @@ use crate::workdir::WorkDir;
 
 #[tokio::test]
 async fn inspect_shows_the_holder_and_every_vote() {
-    let (scene, servers) = (WorkDir::new(), Server::group(3));
+    let (workdir, servers) = (WorkDir::new(), Server::start_many(3));
     let script = "echo $REDLATCH_FENCING_TOKEN > up; while ! test -e stop; do sleep 0.02; done";
     let mut command = redlatch(&servers, &["run", "k", "--", "sh", "-c", script]);
-    let running = Running::start(scene.apply_to(&mut command));
-    scene.wait_for_file("up").await;
+    let running = Running::start(workdir.apply_to(&mut command));
+    workdir.wait_for_file("up").await;
     servers[2].kill();
-    let token = scene.read("up").trim().to_owned();
+    let token = workdir.read("up").trim().to_owned();
     let holder = format!("-{} since ", running.pid());
     let ended = run_on(&servers, &["inspect", "k"]).await;
     ended.assert_code(0).assert_stdout("k is held by ").assert_stdout(&holder);
@@ -26,13 +26,13 @@ async fn inspect_shows_the_holder_and_every_vote() {
     assert_eq!((votes.len(), &votes[1]["node"]), (3, &servers[1].name().into()));
     assert_eq!(votes[1]["held_by"], lock["held_by"]);
     assert!(votes[0]["error"].is_null() && votes[2]["error"].is_string(), "{lock}");
-    std::fs::write(scene.path("stop"), "").unwrap();
+    std::fs::write(workdir.path("stop"), "").unwrap();
     running.finish().await.assert_code(0);
 }
 
 #[tokio::test]
 async fn a_free_lock_is_exit_code_1() {
-    let servers = Server::group(3);
+    let servers = Server::start_many(3);
     run_on(&servers, &["inspect", "k"]).await.assert_code(1).assert_stdout("k is free\n");
     assert!(servers[1].foreign_lock("k", "another", secs(60)));
     run_on(&servers, &["inspect", "k"])
@@ -46,11 +46,11 @@ async fn a_free_lock_is_exit_code_1() {
 
 #[tokio::test]
 async fn owner_tokens_are_never_shown_whole() {
-    let (scene, servers) = (WorkDir::new(), [Server::start()]);
+    let (workdir, servers) = (WorkDir::new(), [Server::start()]);
     let script = "echo up > up; while ! test -e stop; do sleep 0.02; done; env";
     let mut command = redlatch(&servers, &["--json", "run", "k", "--", "sh", "-c", script]);
-    let running = Running::start(scene.apply_to(&mut command));
-    scene.wait_for_file("up").await;
+    let running = Running::start(workdir.apply_to(&mut command));
+    workdir.wait_for_file("up").await;
     let owner = servers[0].get("k").unwrap();
     let (name, secret) = owner.split_once("/\u{1}").unwrap();
     assert!(name.ends_with(&format!("-{}", running.pid())) && secret.len() == 32, "{owner}");
@@ -62,7 +62,7 @@ async fn owner_tokens_are_never_shown_whole() {
         all.push(run_on(&servers, args).await);
         all.push(run_on(&servers, &[&["--json"], args].concat()).await);
     }
-    std::fs::write(scene.path("stop"), "").unwrap();
+    std::fs::write(workdir.path("stop"), "").unwrap();
     all.push(running.finish().await);
     let text = format!("{all:?}");
     assert!(text.contains(shown) && !text.contains(secret), "{text}");

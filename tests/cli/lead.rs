@@ -5,27 +5,28 @@ use std::time::{Duration, Instant};
 use rustix::process::Signal;
 
 use crate::process::{Running, redlatch, run_on};
-use crate::support::{Server, eventually, within};
+use crate::support::{Server, eventually, with_timeout};
 use crate::workdir::{WorkDir, heartbeat_script};
 
 const TTL: Duration = Duration::from_secs(3);
 
 /// Campaigns with a command that writes its term to `terms` and goes on until it is ended.
-fn candidate(servers: &[Server], scene: &WorkDir) -> Running {
+fn candidate(servers: &[Server], workdir: &WorkDir) -> Running {
     let script = "echo $REDLATCH_FENCING_TOKEN >> terms; exec sleep 600";
     let args = ["--json", "lead", "--ttl", "3s", "job", "sh", "-c", script];
-    Running::start(scene.apply_to(&mut redlatch(servers, &args)))
+    Running::start(workdir.apply_to(&mut redlatch(servers, &args)))
 }
 
 #[tokio::test]
 async fn a_leader_that_is_killed_is_replaced_within_its_ttl_and_terms_grow() {
-    let (servers, scenes) = (Server::group(3), [WorkDir::new(), WorkDir::new(), WorkDir::new()]);
+    let (servers, scenes) =
+        (Server::start_many(3), [WorkDir::new(), WorkDir::new(), WorkDir::new()]);
     let mut candidates: Vec<_> =
-        scenes.iter().map(|scene| Some(candidate(&servers, scene))).collect();
+        scenes.iter().map(|workdir| Some(candidate(&servers, workdir))).collect();
     let mut terms = Vec::new();
     let mut vacant_since = None;
     for _ in 0..3 {
-        let leading = within(next_leader(&scenes, &terms)).await;
+        let leading = with_timeout(next_leader(&scenes, &terms)).await;
         if let Some(since) = vacant_since {
             let vacancy = Instant::now() - since;
             // The bound is a second beyond the TTL; a busy machine may need some more.
@@ -42,7 +43,7 @@ async fn a_leader_that_is_killed_is_replaced_within_its_ttl_and_terms_grow() {
 /// Waits until one of them leads in a new term.
 async fn next_leader(scenes: &[WorkDir], terms: &[u64]) -> usize {
     loop {
-        let is_new = |scene: &WorkDir| term(scene).is_some_and(|term| !terms.contains(&term));
+        let is_new = |workdir: &WorkDir| term(workdir).is_some_and(|term| !terms.contains(&term));
         if let Some(leader) = scenes.iter().position(is_new) {
             return leader;
         }
@@ -50,18 +51,18 @@ async fn next_leader(scenes: &[WorkDir], terms: &[u64]) -> usize {
     }
 }
 
-fn term(scene: &WorkDir) -> Option<u64> {
-    scene.read("terms").lines().last()?.parse().ok()
+fn term(workdir: &WorkDir) -> Option<u64> {
+    workdir.read("terms").lines().last()?.parse().ok()
 }
 
 #[tokio::test]
 async fn a_leader_that_is_told_to_end_resigns() {
     for signal in [Signal::TERM, Signal::INT] {
-        let (servers, scene) = (Server::group(3), WorkDir::new());
-        let mut leader = candidate(&servers, &scene);
+        let (servers, workdir) = (Server::start_many(3), WorkDir::new());
+        let mut leader = candidate(&servers, &workdir);
         let elected = leader.wait_for_event("elected").await;
-        scene.wait_for_file("terms").await;
-        assert_eq!(elected["term"].as_u64(), term(&scene));
+        workdir.wait_for_file("terms").await;
+        assert_eq!(elected["term"].as_u64(), term(&workdir));
         let elsewhere = WorkDir::new();
         let mut other = candidate(&servers, &elsewhere);
         other.wait_for_event("waiting").await;
@@ -76,10 +77,10 @@ async fn a_leader_that_is_told_to_end_resigns() {
 
 #[tokio::test]
 async fn one_who_waits_ends_when_told_to() {
-    let (servers, scene) = ([Server::start()], WorkDir::new());
-    let mut leader = candidate(&servers, &scene);
+    let (servers, workdir) = ([Server::start()], WorkDir::new());
+    let mut leader = candidate(&servers, &workdir);
     leader.wait_for_event("elected").await;
-    let mut other = candidate(&servers, &scene);
+    let mut other = candidate(&servers, &workdir);
     other.wait_for_event("waiting").await;
     other.signal(Signal::TERM);
     other.finish().await.assert_code(143).assert_stderr("\"interrupted\"");
@@ -89,16 +90,16 @@ async fn one_who_waits_ends_when_told_to() {
 
 #[tokio::test]
 async fn who_loses_the_lock_ends_the_whole_group_and_campaigns_again() {
-    let (servers, scene) = (Server::group(3), WorkDir::new());
+    let (servers, workdir) = (Server::start_many(3), WorkDir::new());
     // Both ignore TERM. The group is gone before the lock can be another's.
     let hearts = format!("{} & {}", heartbeat_script("child"), heartbeat_script("parent"));
     let script = format!("trap '' TERM; echo $REDLATCH_FENCING_TOKEN >> terms; {hearts}");
     let args = ["--json", "lead", "--ttl", "3s", "job", "sh", "-c", &script];
-    let mut leader = Running::start(scene.apply_to(&mut redlatch(&servers, &args)));
-    scene.wait_for_file("child").await;
-    scene.wait_for_file("parent").await;
+    let mut leader = Running::start(workdir.apply_to(&mut redlatch(&servers, &args)));
+    workdir.wait_for_file("child").await;
+    workdir.wait_for_file("parent").await;
     let (first, pids) =
-        (term(&scene).unwrap(), ["child.pid", "parent.pid"].map(|pid| scene.read(pid)));
+        (term(&workdir).unwrap(), ["child.pid", "parent.pid"].map(|pid| workdir.read(pid)));
     servers.iter().for_each(|server| server.del("job"));
     assert_eq!(leader.wait_for_event("ending").await["reason"], "taken");
     let again = leader.wait_for_event("elected").await;
@@ -110,7 +111,7 @@ async fn who_loses_the_lock_ends_the_whole_group_and_campaigns_again() {
             "it had ended before the election"
         );
     }
-    eventually("it runs again", async || scene.read("terms").lines().count() == 2).await;
+    eventually("it runs again", async || workdir.read("terms").lines().count() == 2).await;
     // The command ignores it; the loss ends it, and then nobody campaigns again.
     leader.signal(Signal::TERM);
     servers.iter().for_each(|server| server.del("job"));
@@ -120,14 +121,14 @@ async fn who_loses_the_lock_ends_the_whole_group_and_campaigns_again() {
 /// Many reload their settings at this signal.
 #[tokio::test]
 async fn a_signal_that_the_command_has_handled_ends_no_later_campaign() {
-    let (servers, scene) = ([Server::start()], WorkDir::new());
+    let (servers, workdir) = ([Server::start()], WorkDir::new());
     let script = "trap 'echo HUP > heard' HUP; echo up > up; while :; do sleep 0.02; done";
     let args = ["--json", "lead", "--ttl", "3s", "job", "sh", "-c", script];
-    let mut leader = Running::start(scene.apply_to(&mut redlatch(&servers, &args)));
+    let mut leader = Running::start(workdir.apply_to(&mut redlatch(&servers, &args)));
     leader.wait_for_event("elected").await;
-    scene.wait_for_file("up").await;
+    workdir.wait_for_file("up").await;
     leader.signal(Signal::HUP);
-    scene.wait_for_file("heard").await;
+    workdir.wait_for_file("heard").await;
     servers[0].del("job");
     leader.wait_for_event("elected").await;
     leader.signal(Signal::TERM);
@@ -137,16 +138,16 @@ async fn a_signal_that_the_command_has_handled_ends_no_later_campaign() {
 /// It was meant for the command, which is gone by then.
 #[tokio::test]
 async fn a_signal_that_comes_while_the_command_is_ended_ends_no_later_campaign() {
-    let (servers, scene) = ([Server::start()], WorkDir::new());
+    let (servers, workdir) = ([Server::start()], WorkDir::new());
     let script = "trap '' HUP; trap 'kill -HUP $PPID' TERM; grep SigBlk /proc/self/status >> masks; while :; do sleep 0.02; done";
     let args = ["--json", "lead", "--ttl", "3s", "job", "sh", "-c", script];
-    let mut leader = Running::start(scene.apply_to(&mut redlatch(&servers, &args)));
+    let mut leader = Running::start(workdir.apply_to(&mut redlatch(&servers, &args)));
     leader.wait_for_event("elected").await;
-    scene.wait_for_file("masks").await;
+    workdir.wait_for_file("masks").await;
     servers[0].del("job");
     leader.wait_for_event("elected").await;
-    eventually("it runs again", async || scene.read("masks").lines().count() == 2).await;
-    let masks = scene.read("masks");
+    eventually("it runs again", async || workdir.read("masks").lines().count() == 2).await;
+    let masks = workdir.read("masks");
     let masks: Vec<_> = masks.lines().collect();
     assert_eq!(masks[0], masks[1], "each command starts alike");
     leader.signal(Signal::TERM);
@@ -156,10 +157,10 @@ async fn a_signal_that_comes_while_the_command_is_ended_ends_no_later_campaign()
 
 #[tokio::test]
 async fn an_outage_is_outlasted() {
-    let (servers, scene) = ([Server::start()], WorkDir::new());
+    let (servers, workdir) = ([Server::start()], WorkDir::new());
     servers[0].kill();
     let args = ["--json", "--outage-patience", "0s", "lead", "job", "echo", "ran"];
-    let mut leader = Running::start(scene.apply_to(&mut redlatch(&servers, &args)));
+    let mut leader = Running::start(workdir.apply_to(&mut redlatch(&servers, &args)));
     leader.wait_for_event("not-elected").await;
     servers[0].restart();
     leader.finish().await.assert_code(0).assert_stdout("ran\n");
@@ -167,7 +168,7 @@ async fn an_outage_is_outlasted() {
 
 #[tokio::test]
 async fn when_the_command_ends_its_leader_resigns_with_its_code() {
-    let servers = Server::group(3);
+    let servers = Server::start_many(3);
     run_on(&servers, &["lead", "job", "sh", "-c", "exit 3"])
         .await
         .assert_code(3)
@@ -185,11 +186,11 @@ async fn when_the_command_ends_its_leader_resigns_with_its_code() {
 
 #[tokio::test]
 async fn the_leader_is_shown() {
-    let (servers, scene) = (Server::group(3), WorkDir::new());
+    let (servers, workdir) = (Server::start_many(3), WorkDir::new());
     run_on(&servers, &["leader", "job"]).await.assert_code(1).assert_stdout("job has no leader\n");
-    let leader = candidate(&servers, &scene);
-    scene.wait_for_file("terms").await;
-    let (name, term) = (format!("-{}", leader.pid()), term(&scene).unwrap());
+    let leader = candidate(&servers, &workdir);
+    workdir.wait_for_file("terms").await;
+    let (name, term) = (format!("-{}", leader.pid()), term(&workdir).unwrap());
     let shown = run_on(&servers, &["leader", "job"]).await;
     shown
         .assert_code(0)

@@ -6,16 +6,16 @@ use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, BufReader};
 
 use crate::process::{Running, redlatch, run_on};
-use crate::support::{Server, millis, secs, within};
+use crate::support::{Server, millis, secs, with_timeout};
 use crate::workdir::WorkDir;
 
 #[tokio::test]
 async fn locks_are_listed_with_their_holders() {
-    let (servers, scene) = (Server::group(3), WorkDir::new());
+    let (servers, workdir) = (Server::start_many(3), WorkDir::new());
     let script = "echo up > up; while ! test -e stop; do sleep 0.02; done";
     let mut command = redlatch(&servers, &["run", "app:1", "sh", "-c", script]);
-    let holder = Running::start(scene.apply_to(&mut command));
-    scene.wait_for_file("up").await;
+    let holder = Running::start(workdir.apply_to(&mut command));
+    workdir.wait_for_file("up").await;
     run_on(&servers, &["run", "--once", "1h", "job", "true"]).await.assert_code(0);
     // Other things that lie in Redis, a lock that only a minority has, and one that has ended.
     for server in &servers {
@@ -48,7 +48,7 @@ async fn locks_are_listed_with_their_holders() {
     run_on(&servers, &["list"]).await.assert_code(0).assert_stdout("app:1  held by ");
     servers[1].kill();
     run_on(&servers, &["list"]).await.assert_code(69).assert_stderr("2 nodes must agree");
-    std::fs::write(scene.path("stop"), "").unwrap();
+    std::fs::write(workdir.path("stop"), "").unwrap();
     holder.finish().await;
 }
 
@@ -70,7 +70,7 @@ async fn a_long_list_is_cut_and_a_prefix_is_left_out() {
 
 #[tokio::test]
 async fn each_change_of_a_lock_is_told() {
-    let (servers, scene) = (Server::group(3), WorkDir::new());
+    let (servers, workdir) = (Server::start_many(3), WorkDir::new());
     let mut watch = Running::start(&mut redlatch(&servers, &["--json", "watch", "k"]));
     let mut event = async |name: &str| -> Value {
         let line = watch.next_stdout_line().await;
@@ -81,11 +81,11 @@ async fn each_change_of_a_lock_is_told() {
     event("free").await;
     let script = "while ! test -e stop; do sleep 0.02; done";
     let mut command = redlatch(&servers, &["run", "--ttl", "9s", "k", "sh", "-c", script]);
-    let holder = Running::start(scene.apply_to(&mut command));
+    let holder = Running::start(workdir.apply_to(&mut command));
     let name = format!("-{}", holder.pid());
     assert!(event("taken").await["held_by"].as_str().unwrap().ends_with(&name));
     assert!(event("renewed").await["held_by"].as_str().unwrap().ends_with(&name));
-    std::fs::write(scene.path("stop"), "").unwrap();
+    std::fs::write(workdir.path("stop"), "").unwrap();
     holder.finish().await.assert_code(0);
     // It may have been renewed once more.
     let last = watch.next_stdout_line().await;
@@ -107,9 +107,9 @@ async fn nobody_is_told_who_has_stopped_to_read() {
         let mut command = redlatch(&servers, args);
         let mut watch = command.stdout(Stdio::piped()).spawn().unwrap();
         let mut out = BufReader::new(watch.stdout.take().unwrap()).lines();
-        within(out.next_line()).await.unwrap().expect("it tells how the lock stands");
+        with_timeout(out.next_line()).await.unwrap().expect("it tells how the lock stands");
         drop(out);
-        assert!(within(watch.wait()).await.unwrap().success());
+        assert!(with_timeout(watch.wait()).await.unwrap().success());
     }
 }
 

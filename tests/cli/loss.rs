@@ -14,26 +14,26 @@ const TTL: Duration = Duration::from_secs(6);
 const HEARTS: [&str; 3] = ["parent", "child", "grandchild"];
 
 /// A command under a lock, whose process, child and grandchild all ignore TERM.
-async fn stubborn(scene: &WorkDir, servers: &[Server], args: &[&str]) -> Running {
+async fn stubborn(workdir: &WorkDir, servers: &[Server], args: &[&str]) -> Running {
     let [parent, child, grandchild] = HEARTS.map(heartbeat_script);
     let script = format!("trap '' TERM; ({grandchild} & {child}) & {parent}");
     let options = ["--json", "run", "--ttl", "6s", "--grace", "4s", "k"];
     // A short node timeout: what is left to do without any servers is soon given up.
     let mut command = redlatch_with_timeout("2s", servers, &options);
     let running =
-        Running::start(scene.apply_to(&mut command).args(args).args(["--", "sh", "-c", &script]));
+        Running::start(workdir.apply_to(&mut command).args(args).args(["--", "sh", "-c", &script]));
     for name in HEARTS {
-        scene.wait_for_file(name).await;
+        workdir.wait_for_file(name).await;
     }
     running
 }
 
 /// All have ended before `end`, the time since 1970 until which the lock can have been held.
-async fn assert_ended_before(end: Duration, scene: &WorkDir) {
+async fn assert_ended_before(end: Duration, workdir: &WorkDir) {
     for name in HEARTS {
-        let beat = scene.last_heartbeat(name);
+        let beat = workdir.last_heartbeat(name);
         assert!(beat < end, "{name} was alive at {beat:?}, and the lock was over at {end:?}");
-        scene.wait_for_exit(&format!("{name}.pid")).await;
+        workdir.wait_for_exit(&format!("{name}.pid")).await;
     }
 }
 
@@ -58,29 +58,29 @@ fn assert_lost(ended: &Finished, reason: &str) {
 
 #[tokio::test]
 async fn all_has_ended_in_time_when_the_servers_are_killed() {
-    let (scene, servers) = (WorkDir::new(), Server::group(3));
-    let running = stubborn(&scene, &servers, &[]).await;
+    let (workdir, servers) = (WorkDir::new(), Server::start_many(3));
+    let running = stubborn(&workdir, &servers, &[]).await;
     servers.iter().for_each(Server::kill);
     let end = end_from_now();
     assert_lost(&running.finish().await, "not-renewed");
-    assert_ended_before(end, &scene).await;
+    assert_ended_before(end, &workdir).await;
 }
 
 #[tokio::test]
 async fn all_has_ended_in_time_when_the_servers_are_silent() {
-    let (scene, servers) = (WorkDir::new(), Server::group(3));
-    let running = stubborn(&scene, &servers, &[]).await;
+    let (workdir, servers) = (WorkDir::new(), Server::start_many(3));
+    let running = stubborn(&workdir, &servers, &[]).await;
     servers[1..].iter().for_each(Server::pause);
     let end = end_from_now();
     assert_lost(&running.finish().await, "not-renewed");
-    assert_ended_before(end, &scene).await;
+    assert_ended_before(end, &workdir).await;
 }
 
 #[tokio::test]
 async fn all_has_ended_before_the_key_has() {
-    let (scene, server) = (WorkDir::new(), Server::start());
-    let url = server.user("tool", "pw", &["~*", "&*", "+@all"]);
-    let mut running = stubborn(&scene, &[], &["--nodes", &url]).await;
+    let (workdir, server) = (WorkDir::new(), Server::start());
+    let url = server.create_user("tool", "pw", &["~*", "&*", "+@all"]);
+    let mut running = stubborn(&workdir, &[], &["--nodes", &url]).await;
     server.command(&["ACL", "SETUSER", "tool", "-eval", "-evalsha"]);
     let end = expiry(&server); // nothing moves it any more
     let failed = running.wait_for_event("renewal-failed").await;
@@ -88,55 +88,55 @@ async fn all_has_ended_before_the_key_has() {
     let ended = running.wait_for_event("ended").await;
     assert!(ended["remaining_ms"].as_u64().is_some_and(|left| left > 0), "{ended}");
     assert_lost(&running.finish().await, "not-renewed");
-    assert_ended_before(end, &scene).await;
+    assert_ended_before(end, &workdir).await;
 }
 
 #[tokio::test]
 async fn all_is_ended_when_the_key_is_gone() {
-    let (scene, servers) = (WorkDir::new(), Server::group(3));
-    let running = stubborn(&scene, &servers, &[]).await;
+    let (workdir, servers) = (WorkDir::new(), Server::start_many(3));
+    let running = stubborn(&workdir, &servers, &[]).await;
     let end = expiry(&servers[0]) + TTL; // renewed at most once more
     servers[..2].iter().for_each(|server| server.del("k"));
     assert_lost(&running.finish().await, "taken");
-    assert_ended_before(end, &scene).await;
+    assert_ended_before(end, &workdir).await;
     assert!(servers.iter().all(|server| server.get("k").is_none()), "the rest is released");
 }
 
 /// A command that ends when `stop` is there, also when it is told to end.
-async fn obliging(scene: &WorkDir, servers: &[Server], args: &[&str]) -> Running {
+async fn obliging(workdir: &WorkDir, servers: &[Server], args: &[&str]) -> Running {
     let script = "trap 'echo TERM > heard' TERM; echo $$ > up
                   while ! test -e stop; do sleep 0.02; done; exit 4";
     let mut command = redlatch(servers, args);
     let running =
-        Running::start(scene.apply_to(&mut command).args(["k", "--", "sh", "-c", script]));
-    scene.wait_for_file("up").await;
+        Running::start(workdir.apply_to(&mut command).args(["k", "--", "sh", "-c", script]));
+    workdir.wait_for_file("up").await;
     running
 }
 
 #[tokio::test]
 async fn a_command_whose_lock_was_taken_may_clean_up() {
-    let (scene, servers) = (WorkDir::new(), [Server::start()]);
+    let (workdir, servers) = (WorkDir::new(), [Server::start()]);
     let args = ["run", "--ttl", "30s", "--grace", "27s"]; // renewed every 1.5 seconds
-    let running = obliging(&scene, &servers, &args).await;
+    let running = obliging(&workdir, &servers, &args).await;
     servers[0].command(&["SET", "k", "another", "PX", "600000"]);
-    scene.wait_for_file("heard").await;
-    std::fs::write(scene.path("stop"), "").unwrap();
+    workdir.wait_for_file("heard").await;
+    std::fs::write(workdir.path("stop"), "").unwrap();
     running.finish().await.assert_code(70).assert_stderr("ending the command: k was taken away");
     assert_eq!(servers[0].get("k").as_deref(), Some("another"));
 }
 
 #[tokio::test]
 async fn a_command_that_was_told_to_end_is_not_spared() {
-    let (scene, server) = (WorkDir::new(), Server::start());
-    let url = server.user("tool", "pw", &["~*", "&*", "+@all"]);
+    let (workdir, server) = (WorkDir::new(), Server::start());
+    let url = server.create_user("tool", "pw", &["~*", "&*", "+@all"]);
     let args = ["--nodes", &url, "--json", "run", "--ttl", "30s", "--grace", "26s"];
-    let mut running = obliging(&scene, &[], &args).await;
+    let mut running = obliging(&workdir, &[], &args).await;
     server.command(&["ACL", "SETUSER", "tool", "-eval", "-evalsha"]);
     running.wait_for_event("ending").await;
     server.command(&["ACL", "SETUSER", "tool", "+eval", "+evalsha"]);
     running.wait_for_event("renewed").await;
-    scene.wait_for_file("heard").await;
-    std::fs::write(scene.path("stop"), "").unwrap();
+    workdir.wait_for_file("heard").await;
+    std::fs::write(workdir.path("stop"), "").unwrap();
     running.wait_for_event("renewed-too-late").await;
     running.finish().await.assert_code(70);
     assert_eq!(server.lock_keys(), [] as [&str; 0], "it is released, so that others need not wait");
@@ -144,22 +144,22 @@ async fn a_command_that_was_told_to_end_is_not_spared() {
 
 #[tokio::test]
 async fn a_lock_that_was_gone_in_the_end_has_not_protected() {
-    let (scene, servers) = (WorkDir::new(), [Server::start()]);
-    let running = obliging(&scene, &servers, &["run", "--ttl", "1h"]).await;
+    let (workdir, servers) = (WorkDir::new(), [Server::start()]);
+    let running = obliging(&workdir, &servers, &["run", "--ttl", "1h"]).await;
     servers[0].del("k"); // long before the next renewal
-    std::fs::write(scene.path("stop"), "").unwrap();
+    std::fs::write(workdir.path("stop"), "").unwrap();
     running.finish().await.assert_code(70).assert_stderr("k was lost before the command ended");
 }
 
 #[tokio::test]
 async fn a_stopped_command_hears_that_it_is_to_end() {
-    let (scene, servers) = (WorkDir::new(), [Server::start()]);
+    let (workdir, servers) = (WorkDir::new(), [Server::start()]);
     let args = ["run", "--ttl", "30s", "--grace", "27s"]; // renewed every 1.5 seconds
-    let running = obliging(&scene, &servers, &args).await;
-    let pid = scene.read("up").trim().parse().unwrap();
+    let running = obliging(&workdir, &servers, &args).await;
+    let pid = workdir.read("up").trim().parse().unwrap();
     kill_process(Pid::from_raw(pid).unwrap(), Signal::STOP).unwrap();
     servers[0].del("k");
-    scene.wait_for_file("heard").await;
-    std::fs::write(scene.path("stop"), "").unwrap();
+    workdir.wait_for_file("heard").await;
+    std::fs::write(workdir.path("stop"), "").unwrap();
     running.finish().await.assert_code(70);
 }

@@ -6,7 +6,7 @@ use crate::workdir::WorkDir;
 
 #[tokio::test]
 async fn servers_are_named_by_option_or_environment() {
-    let servers = Server::group(3);
+    let servers = Server::start_many(3);
     let urls: Vec<_> = servers.iter().map(Server::url).collect();
     let all = urls.join(",");
     for args in [&["ping", "--nodes", &all][..], &["--nodes", &all, "ping"]] {
@@ -34,7 +34,7 @@ async fn without_servers_it_says_what_to_set() {
 #[tokio::test]
 async fn passwords_are_never_shown() {
     let server = Server::start();
-    let good = server.user("tool", "hunter2", &["~*", "&*", "+@all"]);
+    let good = server.create_user("tool", "hunter2", &["~*", "&*", "+@all"]);
     let wrong = good.replace("hunter2", "hunter2x");
     let down = "redis://tool:hunter2@127.0.0.1:1";
     let twice = format!("{good},{good}");
@@ -62,7 +62,7 @@ async fn passwords_are_never_shown() {
 #[tokio::test]
 async fn the_servers_are_handed_on_to_the_command_unless_they_are_hidden() {
     let server = Server::start();
-    let url = server.user("tool", "hunter2", &["~*", "&*", "+@all"]);
+    let url = server.create_user("tool", "hunter2", &["~*", "&*", "+@all"]);
     let script = ["k", "--", "sh", "-c", r#"echo "[$REDLATCH_NODES]""#];
     let of = async |nodes_by: &[&str], options: &[&str]| {
         let mut command = redlatch(&[], &[nodes_by, &["run"], options, &script].concat());
@@ -98,14 +98,14 @@ async fn a_command_can_use_redlatch_itself_unless_the_servers_are_hidden() {
 #[tokio::test]
 async fn a_wrong_password_is_said_to_be_wrong() {
     let server = Server::start();
-    let url = server.user("tool", "right", &["~*", "&*", "+@all"]).replace("right", "left");
+    let url = server.create_user("tool", "right", &["~*", "&*", "+@all"]).replace("right", "left");
     let ended = run_on(&[], &["--nodes", &url, "run", "k", "--", "true"]).await;
     ended.assert_code(69).assert_stderr("Password authentication failed");
 }
 
 #[tokio::test]
 async fn ping_tells_of_every_server_and_needs_a_majority() {
-    let servers = Server::group(3);
+    let servers = Server::start_many(3);
     servers[2].kill();
     let ended = run_on(&servers, &["ping"]).await;
     ended
@@ -123,7 +123,7 @@ async fn ping_tells_of_every_server_and_needs_a_majority() {
 
 #[tokio::test]
 async fn a_cause_is_told_once() {
-    let servers = Server::group(3);
+    let servers = Server::start_many(3);
     servers[2].kill();
     for args in [&["ping"][..], &["inspect", "k"]] {
         let out = run_on(&servers, args).await.out;
@@ -155,11 +155,11 @@ async fn a_url_that_cannot_work_is_said_to_be_which_and_why() {
 
 #[tokio::test]
 async fn servers_are_read_from_a_file() {
-    let servers = Server::group(3);
-    let scene = WorkDir::new();
+    let servers = Server::start_many(3);
+    let workdir = WorkDir::new();
     let [one, two, three] = [0, 1, 2].map(|at| servers[at].url());
-    std::fs::write(scene.path("nodes"), format!("# ours\n{one}, {two}\n\n  {three}\n")).unwrap();
-    let file = scene.path("nodes").display().to_string();
+    std::fs::write(workdir.path("nodes"), format!("# ours\n{one}, {two}\n\n  {three}\n")).unwrap();
+    let file = workdir.path("nodes").display().to_string();
     let command = redlatch(&servers[..1], &["--nodes-file", &file, "ping"]);
     assert_eq!(run(command).await.assert_code(0).out.lines().count(), 3);
     let script = ["run", "--pass-nodes", "k", "--", "sh", "-c", "echo $REDLATCH_NODES"];
@@ -175,7 +175,7 @@ async fn servers_are_read_from_a_file() {
 #[tokio::test]
 async fn a_password_command_works_where_the_end_of_children_is_ignored() {
     let servers = [Server::start()];
-    let url = servers[0].user("ann", "right", &["~*", "&*", "+@all"]).replace("right", "");
+    let url = servers[0].create_user("ann", "right", &["~*", "&*", "+@all"]).replace("right", "");
     let inner = bare_command(&["--password-command", "echo right", "--nodes", &url, "ping"]);
     let mut command = tokio::process::Command::new("env");
     command.arg("--ignore-signal=CHLD").arg(inner.as_std().get_program());
@@ -186,15 +186,15 @@ async fn a_password_command_works_where_the_end_of_children_is_ignored() {
 #[tokio::test]
 async fn the_password_is_what_a_command_prints() {
     let server = Server::start();
-    server.user("tool", "right", &["~*", "&*", "+@all"]);
-    let scene = WorkDir::new();
-    std::fs::write(scene.path("password"), "right\n").unwrap();
+    server.create_user("tool", "right", &["~*", "&*", "+@all"]);
+    let workdir = WorkDir::new();
+    std::fs::write(workdir.path("password"), "right\n").unwrap();
     let url = format!("redis://tool:@{}", server.name());
     let with = async |how: &str, code: i32| {
         let args = ["--node-timeout", "10s", "--nodes", &url, "run", "k", "--", "echo", "ran"];
         let mut command = bare_command(&args);
         command.env("REDLATCH_PASSWORD_COMMAND", how).env("REDLATCH_OUTAGE_PATIENCE", "0s");
-        scene.apply_to(&mut command);
+        workdir.apply_to(&mut command);
         let ended = run(command).await;
         ended.assert_code(code);
         ended

@@ -6,12 +6,12 @@ use futures_util::{StreamExt, stream};
 use rustix::process::Signal;
 
 use crate::process::{Running, redlatch, redlatch_with_timeout, run_on};
-use crate::support::{Server, eventually, millis, secs, within};
+use crate::support::{Server, eventually, millis, secs, with_timeout};
 use crate::workdir::WorkDir;
 
 #[tokio::test]
 async fn a_command_that_has_succeeded_does_not_run_again() {
-    let servers = Server::group(3);
+    let servers = Server::start_many(3);
     let args = ["run", "--once", "24h", "k", "--", "echo", "ran"];
     run_on(&servers, &args).await.assert_code(0).assert_stdout("ran\n");
     let again = run_on(&servers, &args).await;
@@ -42,7 +42,7 @@ async fn that_it_is_done_is_told_in_json_and_not_to_the_quiet() {
 
 #[tokio::test]
 async fn a_command_that_fails_may_run_again() {
-    let servers = Server::group(3);
+    let servers = Server::start_many(3);
     let args = ["run", "--once", "24h", "k", "--", "sh", "-c", "exit 3"];
     run_on(&servers, &args).await.assert_code(3);
     run_on(&servers, &args).await.assert_code(3);
@@ -57,11 +57,11 @@ async fn a_command_that_fails_may_run_again() {
 
 #[tokio::test]
 async fn a_command_that_runs_elsewhere_is_waited_for_on_demand() {
-    let (servers, scene) = (Server::group(3), WorkDir::new());
+    let (servers, workdir) = (Server::start_many(3), WorkDir::new());
     let script = "echo up > up; while ! test -e stop; do sleep 0.02; done";
     let mut command = redlatch(&servers, &["run", "--once", "24h", "k", "--", "sh", "-c", script]);
-    let running = Running::start(scene.apply_to(&mut command));
-    scene.wait_for_file("up").await;
+    let running = Running::start(workdir.apply_to(&mut command));
+    workdir.wait_for_file("up").await;
     run_on(&servers, &["run", "--once", "24h", "k", "--", "true"])
         .await
         .assert_code(75)
@@ -69,7 +69,7 @@ async fn a_command_that_runs_elsewhere_is_waited_for_on_demand() {
     let args = ["run", "--once", "24h", "--wait", "10m", "k", "--", "echo", "ran"];
     let mut waiting = Running::start(&mut redlatch(&servers, &args));
     waiting.wait_for_stderr("waiting for k").await;
-    std::fs::write(scene.path("stop"), "").unwrap();
+    std::fs::write(workdir.path("stop"), "").unwrap();
     running.finish().await.assert_code(0);
     let waited = waiting.finish().await;
     waited.assert_code(0).assert_stderr("k is already done");
@@ -90,18 +90,18 @@ async fn what_cannot_be_remembered_for_so_long_is_refused() {
 /// Five processes start the same job at the same moment; two are killed in its middle, and one run of it fails.
 #[tokio::test]
 async fn of_five_processes_two_of_which_die_and_one_fails_one_succeeds() {
-    let servers = Server::group(3);
+    let servers = Server::start_many(3);
     // Some at a time, since each waits for two TTLs.
     let rounds = stream::iter(0..rounds()).for_each_concurrent(4, async |round| {
-        let (scene, key) = (WorkDir::new(), format!("job{round}"));
-        within(a_round(&servers, &scene, &key)).await;
-        let successes = scene.read("succeeded").lines().count();
+        let (workdir, key) = (WorkDir::new(), format!("job{round}"));
+        with_timeout(a_round(&servers, &workdir, &key)).await;
+        let successes = workdir.read("succeeded").lines().count();
         assert_eq!(successes, 1, "round {round}");
     });
     rounds.await;
 }
 
-async fn a_round(servers: &[Server], scene: &WorkDir, key: &str) {
+async fn a_round(servers: &[Server], workdir: &WorkDir, key: &str) {
     // The first two to run it kill the process that holds the lock, the third fails, the next succeeds.
     let script = "n=$(ls -d turn* 2>/dev/null | wc -l); mkdir turn$n || exit 9
                   case $n in 0|1) kill -KILL $PPID; exit 8;; 2) exit 7;; *) echo $n >> succeeded;; esac";
@@ -110,7 +110,7 @@ async fn a_round(servers: &[Server], scene: &WorkDir, key: &str) {
     let mut processes: Vec<_> = (0..5)
         .map(|_| {
             let mut command = redlatch(servers, &args);
-            let piped = scene.apply_to(&mut command).stdout(std::process::Stdio::null());
+            let piped = workdir.apply_to(&mut command).stdout(std::process::Stdio::null());
             piped.stderr(std::process::Stdio::null()).spawn().expect("it starts")
         })
         .collect();
@@ -133,11 +133,11 @@ fn rounds() -> usize {
 
 #[tokio::test]
 async fn a_signal_to_a_command_that_is_to_run_once_is_a_failure() {
-    let (servers, scene) = ([Server::start()], WorkDir::new());
+    let (servers, workdir) = ([Server::start()], WorkDir::new());
     let args = ["run", "--once", "24h", "k", "--", "sh", "-c", "echo up > up; exec sleep 600"];
     let mut command = redlatch(&servers, &args);
-    let running = Running::start(scene.apply_to(&mut command));
-    scene.wait_for_file("up").await;
+    let running = Running::start(workdir.apply_to(&mut command));
+    workdir.wait_for_file("up").await;
     running.signal(Signal::TERM);
     running.finish().await.assert_code(143);
     run_on(&servers, &["run", "--once", "24h", "k", "--", "echo", "ran"])
@@ -148,17 +148,17 @@ async fn a_signal_to_a_command_that_is_to_run_once_is_a_failure() {
 
 /// A command that succeeds so long after the beginning of an outage.
 async fn succeeds_in_an_outage(server: &Server, ttl: &str, after: Duration) -> (Running, WorkDir) {
-    let url = server.user("tool", "pw", &["~*", "&*", "+@all"]);
-    let scene = WorkDir::new();
+    let url = server.create_user("tool", "pw", &["~*", "&*", "+@all"]);
+    let workdir = WorkDir::new();
     let script = "echo up > up; while ! test -e stop; do sleep 0.02; done";
     let args = ["--nodes", &url, "run", "--ttl", ttl, "--once", "24h", "k", "sh", "-c", script];
     let mut command = redlatch_with_timeout("500ms", &[], &args);
-    let running = Running::start(scene.apply_to(&mut command));
-    scene.wait_for_file("up").await;
+    let running = Running::start(workdir.apply_to(&mut command));
+    workdir.wait_for_file("up").await;
     server.command(&["ACL", "SETUSER", "tool", "-eval", "-evalsha"]);
     tokio::time::sleep(after).await;
-    std::fs::write(scene.path("stop"), "").unwrap();
-    (running, scene)
+    std::fs::write(workdir.path("stop"), "").unwrap();
+    (running, workdir)
 }
 
 /// Longer than a release takes at the most.
@@ -200,13 +200,13 @@ async fn a_command_that_has_succeeded_is_not_told_that_it_lost_its_lock() {
 #[tokio::test]
 async fn exit_0_after_term_or_int_is_not_marked_as_done() {
     for (signal, is_done) in [(Signal::TERM, false), (Signal::INT, false), (Signal::USR1, true)] {
-        let (servers, scene) = ([Server::start()], WorkDir::new());
+        let (servers, workdir) = ([Server::start()], WorkDir::new());
         let script =
             "trap 'exit 0' TERM INT USR1; echo up > up; while test -e up; do sleep 0.02; done";
         let mut command =
             redlatch(&servers, &["-q", "run", "--once", "1h", "k", "sh", "-c", script]);
-        let running = Running::start(scene.apply_to(&mut command));
-        scene.wait_for_file("up").await;
+        let running = Running::start(workdir.apply_to(&mut command));
+        workdir.wait_for_file("up").await;
         running.signal(signal);
         let first = running.finish().await;
         let second = run_on(&servers, &["run", "--once", "1h", "k", "echo", "ran"]).await;

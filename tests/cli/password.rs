@@ -13,7 +13,7 @@ use crate::workdir::WorkDir;
 /// A server whose user has the password `right`, and its URL without it.
 fn locked() -> (Server, String) {
     let server = Server::start();
-    server.user("tool", "right", &["~*", "&*", "+@all"]);
+    server.create_user("tool", "right", &["~*", "&*", "+@all"]);
     let url = format!("redis://tool:@{}", server.name());
     (server, url)
 }
@@ -40,17 +40,17 @@ async fn a_password_may_take_longer_than_a_server() {
 
 #[tokio::test]
 async fn a_password_command_runs_once_for_all_servers() {
-    let servers = Server::group(3);
+    let servers = Server::start_many(3);
     let urls = servers.iter().map(|server| {
-        server.user("tool", "right", &["~*", "&*", "+@all"]);
+        server.create_user("tool", "right", &["~*", "&*", "+@all"]);
         format!("redis://tool:@{}", server.name())
     });
-    let (urls, scene) = (urls.collect::<Vec<_>>().join(","), WorkDir::new());
+    let (urls, workdir) = (urls.collect::<Vec<_>>().join(","), WorkDir::new());
     let args = ["--node-timeout", "10s", "ping"];
     let mut command = asking("echo asked >> asked; echo right", &urls, &args);
-    scene.apply_to(&mut command);
+    workdir.apply_to(&mut command);
     assert_eq!(run(command).await.assert_code(0).out.lines().count(), 3);
-    assert_eq!(scene.read("asked"), "asked\n");
+    assert_eq!(workdir.read("asked"), "asked\n");
 }
 
 #[tokio::test]
@@ -63,15 +63,15 @@ async fn a_password_is_read_however_it_was_saved() {
 
 #[tokio::test]
 async fn a_password_command_that_hangs_is_ended_with_all_that_it_started() {
-    let ((_server, url), scene) = (locked(), WorkDir::new());
+    let ((_server, url), workdir) = (locked(), WorkDir::new());
     let how = "echo hunter2; sleep 600 & echo $! > sleeper; wait";
     let args = ["--password-timeout", "300ms", "--outage-patience", "0s", "run", "k", "true"];
     let mut command = asking(how, &url, &args);
-    scene.apply_to(&mut command);
+    workdir.apply_to(&mut command);
     let ended = run(command).await;
     ended.assert_code(69).assert_stderr("password command `echo` took longer than 300 ms");
     assert!(!ended.err.contains("hunter2"), "{ended:?}");
-    scene.wait_for_exit("sleeper").await;
+    workdir.wait_for_exit("sleeper").await;
 }
 
 #[tokio::test]
@@ -89,15 +89,15 @@ async fn a_password_command_that_prints_without_end_is_ended() {
 
 #[tokio::test]
 async fn a_signal_ends_the_wait_for_a_password_and_its_command() {
-    let ((_server, url), scene) = (locked(), WorkDir::new());
+    let ((_server, url), workdir) = (locked(), WorkDir::new());
     for args in [&["ping"][..], &["run", "k", "true"]] {
         let how = "echo $$ > asking; sleep 600";
-        let running = Running::start(scene.apply_to(&mut asking(how, &url, args)));
-        scene.wait_for_file("asking").await;
+        let running = Running::start(workdir.apply_to(&mut asking(how, &url, args)));
+        workdir.wait_for_file("asking").await;
         running.signal(Signal::TERM);
         running.finish().await.assert_code(143);
-        scene.wait_for_exit("asking").await;
-        std::fs::remove_file(scene.path("asking")).unwrap();
+        workdir.wait_for_exit("asking").await;
+        std::fs::remove_file(workdir.path("asking")).unwrap();
     }
 }
 

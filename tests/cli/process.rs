@@ -9,7 +9,7 @@ use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader, Lines};
 use tokio::process::{Child, ChildStderr, ChildStdout, Command};
 
-use crate::support::{Server, within};
+use crate::support::{Server, with_timeout};
 
 /// The command on these servers, as patient as a loaded machine needs it.
 pub(crate) fn redlatch(servers: &[Server], args: &[&str]) -> Command {
@@ -86,7 +86,7 @@ impl Running {
     /// Waits until it says a line with these words.
     pub(crate) async fn wait_for_stderr(&mut self, text: &str) -> String {
         loop {
-            let line = within(self.err.next_line()).await.expect("it can be read");
+            let line = with_timeout(self.err.next_line()).await.expect("it can be read");
             let line =
                 line.unwrap_or_else(|| panic!("{text:?} is not in {:#?}", self.stderr_lines));
             self.stderr_lines.push(line.clone());
@@ -100,7 +100,7 @@ impl Running {
     pub(crate) async fn next_stdout_line(&mut self) -> String {
         let mut stdout = || self.child.stdout.take().expect("its standard output is piped");
         let lines = self.out.get_or_insert_with(|| BufReader::new(stdout()).lines());
-        within(lines.next_line()).await.expect("it can be read").expect("it goes on")
+        with_timeout(lines.next_line()).await.expect("it can be read").expect("it goes on")
     }
 
     /// Waits until it tells of this event, in JSON.
@@ -116,7 +116,7 @@ impl Running {
             None => BufReader::new(self.child.stdout.take().expect("its standard output is piped")),
         };
         // Both at once: neither may fill up.
-        let (read, rest) = within(async {
+        let (read, rest) = with_timeout(async {
             tokio::join!(stdout.read_to_string(&mut out), async {
                 let mut rest = Vec::new();
                 while let Some(line) = self.err.next_line().await.expect("it can be read") {
@@ -128,7 +128,7 @@ impl Running {
         .await;
         read.expect("it is UTF-8");
         self.stderr_lines.extend(rest);
-        let status = within(self.child.wait()).await.expect("it ends");
+        let status = with_timeout(self.child.wait()).await.expect("it ends");
         // As shells have it.
         let code = status.code().or_else(|| status.signal().map(|signal| 128 + signal));
         let code = code.expect("it ended by itself or by a signal");

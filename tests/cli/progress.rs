@@ -5,36 +5,36 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 use crate::process::{Running, redlatch, redlatch_with_timeout, run_on};
-use crate::support::{Proxy, Server, eventually, secs, within};
+use crate::support::{Proxy, Server, eventually, secs, with_timeout};
 use crate::workdir::WorkDir;
 
 const UNTIL_STOPPED: &str = "echo up > up; while ! test -e stop; do sleep 0.02; done";
 
 /// Runs a command under a lock until there is a file `stop`.
-async fn holder(servers: &[Server], scene: &WorkDir, options: &[&str], key: &str) -> Running {
+async fn holder(servers: &[Server], workdir: &WorkDir, options: &[&str], key: &str) -> Running {
     let args = [&["run"], options, &[key, "sh", "-c", UNTIL_STOPPED]].concat();
-    let holder = Running::start(scene.apply_to(&mut redlatch(servers, &args)));
-    scene.wait_for_file("up").await;
+    let holder = Running::start(workdir.apply_to(&mut redlatch(servers, &args)));
+    workdir.wait_for_file("up").await;
     holder
 }
 
 #[tokio::test]
 async fn a_plain_run_of_what_is_done_ends_at_once_and_says_how_to_run_it() {
-    let servers = Server::group(3);
+    let servers = Server::start_many(3);
     run_on(&servers, &["run", "--once", "12h", "--holder", "db1", "a job", "true"])
         .await
         .assert_code(0);
     let again = "a job has succeeded on db1, begun at ";
     for options in [&[][..], &["-n"], &["--wait", "1h"]] {
         let args = [&["run"], options, &["a job", "echo", "ran"]].concat();
-        let ended = within(run_on(&servers, &args)).await;
+        let ended = with_timeout(run_on(&servers, &args)).await;
         ended
             .assert_code(75)
             .assert_stderr(again)
             .assert_stderr("; to run it again: redlatch break 'a job'");
         assert_eq!(ended.out, "");
     }
-    within(run_on(&servers, &["run", "-E", "3", "a job", "true"])).await.assert_code(3);
+    with_timeout(run_on(&servers, &["run", "-E", "3", "a job", "true"])).await.assert_code(3);
     let mut told = Running::start(&mut redlatch(&servers, &["--json", "run", "a job", "true"]));
     let event = told.wait_for_event("not-acquired").await;
     assert_eq!(event["done"], true);
@@ -46,8 +46,8 @@ async fn a_plain_run_of_what_is_done_ends_at_once_and_says_how_to_run_it() {
 
 #[tokio::test]
 async fn it_is_told_since_when_a_lock_is_held_and_that_it_is_renewed() {
-    let (servers, scene) = (Server::group(3), WorkDir::new());
-    let holder = holder(&servers, &scene, &["--holder", "db1"], "k").await;
+    let (servers, workdir) = (Server::start_many(3), WorkDir::new());
+    let holder = holder(&servers, &workdir, &["--holder", "db1"], "k").await;
     for args in [&["inspect", "k"][..], &["list"]] {
         let told = run_on(&servers, args).await.assert_code(0).out.clone();
         let (_, since) = told.split_once("held by db1 since ").unwrap();
@@ -79,15 +79,15 @@ async fn it_is_told_since_when_a_lock_is_held_and_that_it_is_renewed() {
         assert!(since.starts_with("20") && since.ends_with('Z'), "{one}");
         assert_eq!((&one["held_since"], &one["done"]), (&told[0]["held_since"], &false.into()));
     }
-    std::fs::write(scene.path("stop"), "").unwrap();
+    std::fs::write(workdir.path("stop"), "").unwrap();
     holder.finish().await.assert_code(0);
     waiter.finish().await.assert_code(0);
 }
 
 #[tokio::test]
 async fn a_lock_whose_holder_has_died_is_said_to_run_out() {
-    let (servers, scene) = ([Server::start()], WorkDir::new());
-    let holder = holder(&servers, &scene, &["--ttl", "20s"], "k").await;
+    let (servers, workdir) = ([Server::start()], WorkDir::new());
+    let holder = holder(&servers, &workdir, &["--ttl", "20s"], "k").await;
     run_on(&servers, &["inspect", "k"]).await.assert_code(0).assert_stdout(", renewed");
     holder.signal(rustix::process::Signal::KILL);
     eventually("it is late", async || {
@@ -132,7 +132,7 @@ async fn the_end_of_an_outage_is_told_to_who_goes_on_waiting() {
 /// One server has counted further than the others, so that a majority must be raised to its counter after it was won.
 #[tokio::test]
 async fn who_is_slow_to_acquire_a_lock_does_not_wait_for_itself() {
-    let servers = Server::group(3);
+    let servers = Server::start_many(3);
     servers[0].command(&["SET", "{k}:fence", "8000000000000000"]);
     let proxies: Vec<_> = servers.iter().map(Proxy::start).collect();
     proxies.iter().for_each(|proxy| proxy.delay_replies(Duration::from_millis(400)));
@@ -147,10 +147,11 @@ async fn who_is_slow_to_acquire_a_lock_does_not_wait_for_itself() {
 
 #[tokio::test]
 async fn the_permits_of_a_semaphore_are_shown_under_its_name() {
-    let (servers, scenes) = (Server::group(3), [WorkDir::new(), WorkDir::new()]);
+    let (servers, scenes) = (Server::start_many(3), [WorkDir::new(), WorkDir::new()]);
     let mut holders = Vec::new();
-    for scene in &scenes {
-        holders.push(holder(&servers, scene, &["--permits", "2", "--holder", "db1"], "api").await);
+    for workdir in &scenes {
+        holders
+            .push(holder(&servers, workdir, &["--permits", "2", "--holder", "db1"], "api").await);
     }
     let told = run_on(&servers, &["inspect", "api"]).await;
     told.assert_code(1).assert_stdout("api is a semaphore, of which 2 permits are taken");
@@ -168,7 +169,7 @@ async fn the_permits_of_a_semaphore_are_shown_under_its_name() {
     first.sort();
     assert!(first[0].starts_with("api is free"), "{first:?}");
     assert!(first[1].starts_with("api#0 is held by db1 since "), "{first:?}");
-    scenes.iter().for_each(|scene| std::fs::write(scene.path("stop"), "").unwrap());
+    scenes.iter().for_each(|workdir| std::fs::write(workdir.path("stop"), "").unwrap());
     assert!(watch.next_stdout_line().await.contains("was released by db1"));
     for holder in holders {
         holder.finish().await.assert_code(0);
@@ -185,14 +186,14 @@ async fn one_permit_among_many_is_found() {
 
 #[tokio::test]
 async fn the_list_tells_how_many_wait() {
-    let (servers, scene) = (Server::group(3), WorkDir::new());
-    let holder = holder(&servers, &scene, &[], "k").await;
+    let (servers, workdir) = (Server::start_many(3), WorkDir::new());
+    let holder = holder(&servers, &workdir, &[], "k").await;
     let waiting = async || run_on(&servers, &["--json", "list"]).await.json()[0]["waiting"].clone();
     assert_eq!(waiting().await, 0);
     let waiters = [(); 2].map(|()| Running::start(&mut redlatch(&servers, &["run", "k", "true"])));
     eventually("both are counted", async || waiting().await == 2).await;
     run_on(&servers, &["list"]).await.assert_code(0).assert_stdout("; 2 processes wait or watch");
-    std::fs::write(scene.path("stop"), "").unwrap();
+    std::fs::write(workdir.path("stop"), "").unwrap();
     holder.finish().await.assert_code(0);
     for waiter in waiters {
         waiter.finish().await.assert_code(0);

@@ -11,7 +11,7 @@ use crate::workdir::WorkDir;
 #[tokio::test]
 async fn what_is_set_to_nothing_is_not_set() {
     let server = Server::start();
-    let url = server.user("tool", "right", &["~*", "&*", "+@all"]);
+    let url = server.create_user("tool", "right", &["~*", "&*", "+@all"]);
     for name in [
         "KEY_PREFIX",
         "NODE_TIMEOUT",
@@ -33,7 +33,7 @@ async fn what_is_set_to_nothing_is_not_set() {
 
 #[tokio::test]
 async fn hosts_that_read_one_env_file_differently_run_a_job_once() {
-    let (server, scene) = (Server::start(), WorkDir::new());
+    let (server, workdir) = (Server::start(), WorkDir::new());
     let file = [("REDLATCH_NODES", server.url()), ("REDLATCH_KEY_PREFIX", "\"app:\"".to_owned())];
     let systemd = |value: &str| value.trim_matches('"').to_owned();
     let docker = str::to_owned;
@@ -43,13 +43,13 @@ async fn hosts_that_read_one_env_file_differently_run_a_job_once() {
         let job = ["--once", "1h", "--wait", "1m", "nightly", "sh", "-c", "echo ran >> ran"];
         let mut command = bare_command(&[&["--node-timeout", "10s", "run"], &job[..]].concat());
         command.envs(file.iter().map(|(name, value)| (name, read(value))));
-        scene.apply_to(&mut command);
+        workdir.apply_to(&mut command);
         run(command)
     });
     for host in join_all(hosts).await {
         host.assert_code(0);
     }
-    assert_eq!(scene.read("ran"), "ran\n");
+    assert_eq!(workdir.read("ran"), "ran\n");
 }
 
 #[tokio::test]
@@ -110,14 +110,14 @@ async fn a_name_with_something_unseen_at_an_end_is_refused() {
 
 #[tokio::test]
 async fn a_file_of_servers_is_read_however_it_was_saved() {
-    let servers = Server::group(2);
+    let servers = Server::start_many(2);
     let [a, b] = [0, 1].map(|at| servers[at].url());
     let utf16 = |text: String| {
         let units = text.encode_utf16().flat_map(u16::to_le_bytes);
         [0xff, 0xfe].into_iter().chain(units).collect::<Vec<_>>()
     };
-    let scene = WorkDir::new();
-    let file = scene.path("nodes").display().to_string();
+    let workdir = WorkDir::new();
+    let file = workdir.path("nodes").display().to_string();
     for text in [
         format!("{a}\r\n{b}\r\n").into_bytes(),
         format!("\u{feff}# ours\r\n{a}\r\n{b}").into_bytes(),
@@ -143,8 +143,8 @@ async fn a_file_of_servers_is_read_however_it_was_saved() {
 
 #[tokio::test]
 async fn an_error_names_the_file_and_its_line() {
-    let scene = WorkDir::new();
-    let file = scene.path("nodes").display().to_string();
+    let workdir = WorkDir::new();
+    let file = workdir.path("nodes").display().to_string();
     let long = "# and so on\n".repeat(100_000);
     for (text, words) in [
         (&b"# ours\n\nredis://ann:hunter2@a\nredis://ann:hunter2@b/x\n"[..], "line 4"),
@@ -180,8 +180,9 @@ async fn a_slip_in_the_name_of_a_variable_is_warned_of() {
 
 #[tokio::test]
 async fn doctor_shows_what_all_hosts_must_have_in_common() {
-    let servers = Server::group(2);
-    let [a, b] = [0, 1].map(|at| servers[at].user("tool", "hunter2", &["~*", "&*", "+@all"]));
+    let servers = Server::start_many(2);
+    let [a, b] =
+        [0, 1].map(|at| servers[at].create_user("tool", "hunter2", &["~*", "&*", "+@all"]));
     let shown = async |nodes: String, prefix: &str| {
         let mut command = bare_command(&["--node-timeout", "10s", "doctor"]);
         command.env("REDLATCH_NODES", nodes).env("REDLATCH_KEY_PREFIX", prefix);

@@ -7,7 +7,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 
 use crate::descendants::{STEP, alive};
-use crate::support::{Server, eventually, secs, within};
+use crate::support::{Server, eventually, secs, with_timeout};
 use crate::workdir::WorkDir;
 
 /// A shell on a terminal of its own.
@@ -40,12 +40,12 @@ impl Session {
                 self.reads_on().await;
             }
         };
-        within(comes).await;
+        with_timeout(comes).await;
     }
 
     async fn reads_on(&mut self) {
         let mut piece = [0; 1024];
-        let length = within(self.screen.read(&mut piece)).await.expect("it can be read");
+        let length = with_timeout(self.screen.read(&mut piece)).await.expect("it can be read");
         assert!(length > 0, "there is no more than {:?}", self.seen);
         self.seen.push_str(&String::from_utf8_lossy(&piece[..length]));
     }
@@ -58,14 +58,14 @@ impl Session {
     /// All that was shown, once the line has ended.
     async fn rest(mut self) -> String {
         let mut rest = Vec::new();
-        within(self.screen.read_to_end(&mut rest)).await.expect("it can be read");
-        within(self.child.wait()).await.unwrap();
+        with_timeout(self.screen.read_to_end(&mut rest)).await.expect("it can be read");
+        with_timeout(self.child.wait()).await.unwrap();
         self.seen + &String::from_utf8_lossy(&rest)
     }
 
     /// The exit code of the line.
     async fn end(mut self) -> Option<i32> {
-        within(self.child.wait()).await.unwrap().code()
+        with_timeout(self.child.wait()).await.unwrap().code()
     }
 }
 
@@ -189,15 +189,15 @@ async fn break_asks_first() {
 #[tokio::test]
 async fn ctrl_c_and_kill_on_a_terminal_stop_descendants_in_other_groups() {
     for keys in ["\x03", "\n"] {
-        let (server, scene) = (Server::start(), WorkDir::new());
-        std::fs::write(scene.path("step"), STEP).unwrap();
+        let (server, workdir) = (Server::start(), WorkDir::new());
+        std::fs::write(workdir.path("step"), STEP).unwrap();
         let job = "timeout 60 sh step job & read line; kill -KILL $PPID; wait";
-        let directory = scene.path("").display().to_string();
+        let directory = workdir.path("").display().to_string();
         let line = format!("cd {directory}; redlatch run --grace 200ms k sh -c '{job}'; exit");
         let mut session = Session::start(&server, &line);
-        scene.wait_for_file("job").await;
+        workdir.wait_for_file("job").await;
         session.types(keys).await;
-        eventually("the step is stopped", async || alive(&scene, "job") == 0).await;
+        eventually("the step is stopped", async || alive(&workdir, "job") == 0).await;
         session.end().await;
     }
 }

@@ -1,19 +1,19 @@
 //! `rediss://`, with a certificate of the test's own.
 
-use crate::certificate::{Certificate, tls_name};
+use crate::certificate::{Certificate, tls_address};
 use crate::process::{bare_command, run};
 use crate::support::Server;
 use crate::workdir::WorkDir;
 
 #[tokio::test]
 async fn a_command_runs_under_a_lock_over_tls() {
-    let Some(site) = Site::start("no") else { return };
-    let args = ["--node-timeout", "10s", "--nodes", &site.url, "run", "k", "--", "echo", "ran"];
+    let Some(fixture) = Site::start("no") else { return };
+    let args = ["--node-timeout", "10s", "--nodes", &fixture.url, "run", "k", "--", "echo", "ran"];
     let mut trusting = bare_command(&args);
-    trusting.env("SSL_CERT_FILE", &site.certificate.cert);
+    trusting.env("SSL_CERT_FILE", &fixture.certificate.cert);
     run(trusting).await.assert_code(0).assert_stdout("ran\n");
     run(bare_command(&args)).await.assert_code(69).assert_stderr("certificate");
-    let plain = site.url.replace("rediss", "redis");
+    let plain = fixture.url.replace("rediss", "redis");
     let args = ["--node-timeout", "10s", "--nodes", &plain, "run", "k", "--", "echo", "ran"];
     run(bare_command(&args)).await.assert_code(69).assert_stderr("speaks TLS on this port");
 }
@@ -21,14 +21,14 @@ async fn a_command_runs_under_a_lock_over_tls() {
 /// However patient somebody is.
 #[tokio::test]
 async fn what_is_wrong_with_tls_is_not_waited_for() {
-    let Some(site) = Site::start("yes") else { return };
-    let Certificate { cert, .. } = &site.certificate;
-    let plain = site.url.replace("rediss", "redis");
+    let Some(fixture) = Site::start("yes") else { return };
+    let Certificate { cert, .. } = &fixture.certificate;
+    let plain = fixture.url.replace("rediss", "redis");
     for (url, options, words) in [
         (&plain, &[][..], "speaks TLS on this port"),
-        (&site.url, &[], "certificate"),
+        (&fixture.url, &[], "certificate"),
         // The server wants to see one.
-        (&site.url, &["--tls-ca", cert], ""),
+        (&fixture.url, &["--tls-ca", cert], ""),
     ] {
         let args = ["--node-timeout", "10s", "--outage-patience", "1h", "--nodes", url];
         let ended =
@@ -39,7 +39,7 @@ async fn what_is_wrong_with_tls_is_not_waited_for() {
 
 #[tokio::test]
 async fn certificates_are_read_from_files() {
-    let Some(site) = Site::start("yes") else { return };
+    let Some(fixture) = Site::start("yes") else { return };
     let on = async |nodes: &str, options: &[&str], code: i32| {
         let args = ["--node-timeout", "10s", "--outage-patience", "0s", "--nodes", nodes];
         let ended =
@@ -47,14 +47,14 @@ async fn certificates_are_read_from_files() {
         ended.assert_code(code);
         ended
     };
-    let Certificate { cert, key, .. } = &site.certificate;
+    let Certificate { cert, key, .. } = &fixture.certificate;
     let ours = ["--tls-ca", cert, "--tls-cert", cert, "--tls-key", key];
-    on(&site.url, &ours, 0).await.assert_stdout("ran\n");
+    on(&fixture.url, &ours, 0).await.assert_stdout("ran\n");
     // The server wants to see one.
-    on(&site.url, &ours[..2], 69).await;
-    on(&site.url, &ours[..4], 64).await.assert_stderr("--tls-key");
-    on(&site.url, &["--tls-ca", "/there/is/none"], 64).await.assert_stderr("--tls-ca");
-    on(&site.url.replace("rediss", "redis"), &ours, 64).await.assert_stderr("rediss://");
+    on(&fixture.url, &ours[..2], 69).await;
+    on(&fixture.url, &ours[..4], 64).await.assert_stderr("--tls-key");
+    on(&fixture.url, &["--tls-ca", "/there/is/none"], 64).await.assert_stderr("--tls-ca");
+    on(&fixture.url.replace("rediss", "redis"), &ours, 64).await.assert_stderr("rediss://");
 }
 
 #[tokio::test]
@@ -74,9 +74,9 @@ async fn a_certificate_that_cannot_be_trusted_is_explained_at_once() {
         ),
         (&["basicConstraints=CA:FALSE", "subjectAltName=DNS:a.example"], "is for a.example and"),
     ] {
-        let certificate = Certificate::saying(extensions);
+        let certificate = Certificate::with_extensions(extensions);
         let server = Server::start_with(&certificate.args());
-        let url = format!("rediss://{}", tls_name(&server));
+        let url = format!("rediss://{}", tls_address(&server));
         let args = ["--node-timeout", "10s", "--nodes", &url, "--tls-ca", &certificate.cert];
         let args = [&args[..], &["run", "--wait", "1h", "k", "true"]].concat();
         run(bare_command(&args)).await.assert_code(69).assert_stderr(why);
@@ -85,9 +85,9 @@ async fn a_certificate_that_cannot_be_trusted_is_explained_at_once() {
 
 #[tokio::test]
 async fn a_store_of_the_system_that_cannot_be_read_is_told() {
-    let Some(site) = Site::start("no") else { return };
-    let broken = site.certificate.broken();
-    let args = ["--node-timeout", "10s", "--nodes", &site.url];
+    let Some(fixture) = Site::start("no") else { return };
+    let broken = fixture.certificate.corrupted_file();
+    let args = ["--node-timeout", "10s", "--nodes", &fixture.url];
     let run_in = async |args: &[&str]| {
         let mut command = bare_command(&[args, &["run", "--wait", "1h", "k", "true"]].concat());
         command.env("SSL_CERT_FILE", &broken);
@@ -96,27 +96,27 @@ async fn a_store_of_the_system_that_cannot_be_read_is_told() {
     let told = run_in(&args).await;
     told.assert_code(69).assert_stderr("the certificates that this system trusts cannot be read");
     // Whoever names a certificate does not need them.
-    run_in(&[&args[..], &["--tls-ca", &site.certificate.cert]].concat()).await.assert_code(0);
+    run_in(&[&args[..], &["--tls-ca", &fixture.certificate.cert]].concat()).await.assert_code(0);
 }
 
 #[tokio::test]
 async fn certificates_are_read_however_they_were_saved() {
-    let Some(site) = Site::start("yes") else { return };
-    let scene = WorkDir::new();
+    let Some(fixture) = Site::start("yes") else { return };
+    let workdir = WorkDir::new();
     let saved = |name: &str, file: &str| {
         let text = std::fs::read_to_string(file).unwrap().replace('\n', "\r\n");
-        std::fs::write(scene.path(name), format!("\u{feff}{text}")).unwrap();
-        format!("\"{}\"\r", scene.path(name).display())
+        std::fs::write(workdir.path(name), format!("\u{feff}{text}")).unwrap();
+        format!("\"{}\"\r", workdir.path(name).display())
     };
-    let Certificate { cert, key, .. } = &site.certificate;
-    let mut command = bare_command(&["--node-timeout", "10s", "--nodes", &site.url, "ping"]);
+    let Certificate { cert, key, .. } = &fixture.certificate;
+    let mut command = bare_command(&["--node-timeout", "10s", "--nodes", &fixture.url, "ping"]);
     command.env("REDLATCH_TLS_CA", saved("ca", cert)).env("REDLATCH_TLS_CERT", saved("cert", cert));
     run(command)
         .await
         .assert_code(64)
         .assert_stderr("REDLATCH_TLS_CERT")
         .assert_stderr("REDLATCH_TLS_KEY");
-    let mut command = bare_command(&["--node-timeout", "10s", "--nodes", &site.url, "ping"]);
+    let mut command = bare_command(&["--node-timeout", "10s", "--nodes", &fixture.url, "ping"]);
     command.env("REDLATCH_TLS_CA", saved("ca", cert)).env("REDLATCH_TLS_CERT", saved("cert", cert));
     command.env("REDLATCH_TLS_KEY", saved("key", key));
     run(command).await.assert_code(0);
@@ -135,7 +135,11 @@ impl Site {
         let certificate = Certificate::for_servers()?;
         let args = [&certificate.args()[..], &["--tls-auth-clients", auth_clients]].concat();
         let server = Server::start_with(&args);
-        Some(Self { url: format!("rediss://{}", tls_name(&server)), certificate, _server: server })
+        Some(Self {
+            url: format!("rediss://{}", tls_address(&server)),
+            certificate,
+            _server: server,
+        })
     }
 }
 

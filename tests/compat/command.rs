@@ -8,7 +8,7 @@ use rustix::process::Signal;
 use tokio::process::Command;
 
 use crate::process::{Running, redlatch};
-use crate::support::{Server, within};
+use crate::support::{Server, with_timeout};
 
 /// A line, its exit code, and a part of what it prints.
 type Line = (&'static str, i32, &'static str);
@@ -141,14 +141,14 @@ async fn do_as_before(lines: &[Line]) {
     servers[1].kill();
     std::os::unix::fs::symlink("/bin/echo", home.path().join("say")).unwrap();
     std::fs::write(home.path().join("page"), "no program").unwrap();
-    servers[0].user("tool", "hunter2", &["~*", "&*", "+@all"]);
+    servers[0].create_user("tool", "hunter2", &["~*", "&*", "+@all"]);
     let holder = Running::start(&mut redlatch(&servers[..1], &["run", "held", "sleep", "600"]));
     while servers[0].get("held").is_none() {
         tokio::time::sleep(std::time::Duration::from_millis(5)).await;
     }
     let mut wrong = Vec::new();
     for (line, code, part) in lines {
-        let output = within(shell(line, &servers, home.path()).output()).await.unwrap();
+        let output = with_timeout(shell(line, &servers, home.path()).output()).await.unwrap();
         let out = String::from_utf8_lossy(&output.stdout);
         if output.status.code() != Some(*code) || !out.contains(part) {
             wrong.push(format!("{line}\n  not {code} with {part:?}: {output:?}"));

@@ -3,7 +3,7 @@
 use redlatch::deadpool_redis::redis::Value;
 use redlatch::{LockGuard, LockManager, Node, OwnerToken};
 
-use crate::support::{Server, eventually, secs, within};
+use crate::support::{Server, eventually, secs, with_timeout};
 
 /// The scripts of one version.
 struct Version {
@@ -87,11 +87,11 @@ async fn a_held_lock_is_refused_and_its_successor_has_a_higher_token() {
         for holder in [None, Some("db1")] {
             let request = manager(&server).lock("k");
             let request = if let Some(name) = holder { request.holder(name) } else { request };
-            let guard = within(request.acquire()).await.unwrap();
+            let guard = with_timeout(request.acquire()).await.unwrap();
             let refused = version.acquires(&server);
             assert_eq!((refused[0], refused[1] > 500_000), (0, true), "{refused:?}");
             let token = token(&guard);
-            within(guard.release()).await.unwrap();
+            with_timeout(guard.release()).await.unwrap();
             let granted = version.acquires(&server);
             assert_eq!(granted, [1, token + 1]);
             assert_eq!(version.releases(&server, OWNER, token + 1), [3]);
@@ -103,7 +103,8 @@ async fn a_held_lock_is_refused_and_its_successor_has_a_higher_token() {
 async fn a_lock_is_taken_over_extended_and_released() {
     let server = Server::start();
     for version in VERSIONS {
-        let ticket = within(manager(&server).lock("k").acquire()).await.unwrap().into_ticket();
+        let ticket =
+            with_timeout(manager(&server).lock("k").acquire()).await.unwrap().into_ticket();
         let (owner, token) = (ticket.owner_token().as_str(), ticket.fencing_token().get());
         let token = token.try_into().unwrap();
         assert_eq!(version.extends(&server, owner, token), [2, token, 900_000]);
@@ -118,15 +119,15 @@ async fn what_is_kept_done_or_unfenced_is_refused() {
     let manager = manager(&server);
     for version in VERSIONS {
         let kept = manager.lock("k").min_hold(secs(900));
-        within(within(kept.acquire()).await.unwrap().release()).await.unwrap();
+        with_timeout(with_timeout(kept.acquire()).await.unwrap().release()).await.unwrap();
         assert_eq!(version.acquires(&server)[0], 0);
         server.del("k");
-        let done = within(manager.lock("k").acquire()).await.unwrap();
-        within(done.complete(secs(900))).await.unwrap();
+        let done = with_timeout(manager.lock("k").acquire()).await.unwrap();
+        with_timeout(done.complete(secs(900))).await.unwrap();
         let refused = version.acquires(&server)[0];
         assert_eq!(refused, if version.acquire != EARLIEST.acquire { 7 } else { 0 });
         server.del("k");
-        let _unfenced = within(manager.lock("k").unfenced().acquire()).await.unwrap();
+        let _unfenced = with_timeout(manager.lock("k").unfenced().acquire()).await.unwrap();
         assert_eq!(version.acquires(&server)[0], 0);
         server.del("k");
     }
@@ -136,7 +137,7 @@ async fn what_is_kept_done_or_unfenced_is_refused() {
 async fn a_chosen_owners_lock_is_shared_with_b898d96() {
     let server = Server::start();
     let owner = OwnerToken::new("worker-7").unwrap();
-    let guard = within(manager(&server).lock("k").owner(owner).acquire()).await.unwrap();
+    let guard = with_timeout(manager(&server).lock("k").owner(owner).acquire()).await.unwrap();
     let token = token(&guard).to_string();
     // Its value, time and counter, then the id and the letter of a lock that may be joined.
     let look = || server.query::<(i64, String, i64, i64, String, String)>(&look_at(&B898D96));
@@ -145,10 +146,10 @@ async fn a_chosen_owners_lock_is_shared_with_b898d96() {
     assert_eq!((&*value, counter.to_string()), ("worker-7", token.clone()));
     let joins = ["worker-7", "900000", &token, "86400000", &id, "extend"];
     assert_eq!(run(&server, B898D96.touch, &joins), [2, counter, 900_000]);
-    within(guard.extend(secs(1_200))).await.unwrap();
+    with_timeout(guard.extend(secs(1_200))).await.unwrap();
     let releases = ["worker-7", &id, "", &token, "0", "", "", ""];
     assert_eq!(run(&server, B898D96.release, &releases), [3]);
-    assert!(within(guard.release()).await.unwrap_err().is_not_held());
+    assert!(with_timeout(guard.release()).await.unwrap_err().is_not_held());
     assert_eq!(B898D96.acquires(&server), [1, counter + 1]);
 }
 
@@ -163,9 +164,9 @@ async fn a_lock_that_was_released_on_a_cluster_is_free() {
     let manager = LockManager::single(Node::cluster([server.url()]).unwrap());
     let manager = manager.node_timeout(secs(10)).build().unwrap();
     for version in VERSIONS {
-        let guard = within(manager.lock("k").acquire()).await.unwrap();
+        let guard = with_timeout(manager.lock("k").acquire()).await.unwrap();
         let token = token(&guard);
-        within(guard.release()).await.unwrap();
+        with_timeout(guard.release()).await.unwrap();
         assert_eq!(server.get("{k}:fence"), Some(format!("{token} ")));
         assert_eq!(version.acquires(&server), [1, token + 1]);
         assert_eq!(version.releases(&server, OWNER, token + 1), [3]);

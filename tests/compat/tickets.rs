@@ -2,7 +2,7 @@
 
 use redlatch::{LockTicket, OwnerToken};
 
-use crate::support::{Site, on_servers, secs, within};
+use crate::support::{Fixture, on_servers, secs, with_timeout};
 
 on_servers!(a_ticket_is_adopted_whatever_its_format, a_ticket_for_a_lock_that_is_gone_is_refused,);
 
@@ -56,27 +56,27 @@ fn bytes(hex: &str) -> Vec<u8> {
     (0..hex.len()).step_by(2).map(byte).collect()
 }
 
-async fn a_ticket_is_adopted_whatever_its_format(site: Site) {
+async fn a_ticket_is_adopted_whatever_its_format(fixture: Fixture) {
     for given in GIVEN {
         for ticket in given.tickets() {
-            for server in site.all() {
+            for server in fixture.servers() {
                 server.command(&["SET", "k", given.owner, "PX", "20000"]);
                 server.command(&["SET", "{k}:fence", given.fence, "PX", "86400000"]);
             }
-            let guard = within(site.manager().adopt(ticket)).await.unwrap();
+            let guard = with_timeout(fixture.manager().adopt(ticket)).await.unwrap();
             assert_eq!((guard.key(), guard.ttl()), ("k", secs(50)));
             assert_eq!(guard.fencing_token().get(), 4000000000000000);
             guard.extend(secs(600)).await.unwrap();
             guard.release().await.unwrap();
-            site.empties("k").await;
+            fixture.wait_until_empty("k").await;
         }
     }
 }
 
-async fn a_ticket_for_a_lock_that_is_gone_is_refused(site: Site) {
+async fn a_ticket_for_a_lock_that_is_gone_is_refused(fixture: Fixture) {
     for given in GIVEN {
         for ticket in given.tickets() {
-            assert!(within(site.manager().adopt(ticket)).await.unwrap_err().is_not_held());
+            assert!(with_timeout(fixture.manager().adopt(ticket)).await.unwrap_err().is_not_held());
         }
     }
 }
@@ -85,7 +85,7 @@ async fn a_ticket_for_a_lock_that_is_gone_is_refused(site: Site) {
 #[tokio::test]
 async fn a_ticket_is_written_as_earlier_versions_read_it() {
     let owner = OwnerToken::new("worker-7").unwrap();
-    let guard = Site::memory(1).manager().lock("k").owner(owner).ttl(secs(50)).await.unwrap();
+    let guard = Fixture::in_memory(1).manager().lock("k").owner(owner).ttl(secs(50)).await.unwrap();
     let token = guard.fencing_token().get();
     let ticket = guard.into_ticket();
     let json: serde_json::Value = serde_json::to_value(&ticket).unwrap();

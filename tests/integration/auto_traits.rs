@@ -9,7 +9,7 @@ use redlatch::{
     NodeError, NodeHealth, NodeVote, OwnerToken, RenewalEvent, Retry, WhileHeld,
 };
 
-use crate::support::{Site, everywhere, secs};
+use crate::support::{Fixture, everywhere, secs};
 
 everywhere!(
     every_future_can_be_spawned,
@@ -80,8 +80,8 @@ fn errors_are_errors() {
     assert_eq!(boxed(Error::Closed).to_string(), "the lock manager is closed");
 }
 
-async fn every_future_can_be_spawned(site: Site) {
-    let manager = site.manager();
+async fn every_future_can_be_spawned(fixture: Fixture) {
+    let manager = fixture.manager();
     spawned(manager.lock("a").acquire()).await.unwrap().forget();
     spawned(manager.lock("b").try_acquire()).await.unwrap().forget();
     spawned(manager.lock("c").acquire_or_extend()).await.unwrap().forget();
@@ -97,8 +97,8 @@ async fn every_future_can_be_spawned(site: Site) {
     sendable(manager.close()).await;
 }
 
-async fn a_run_can_be_spawned(site: Site) {
-    let request = site.manager().lock("k");
+async fn a_run_can_be_spawned(fixture: Fixture) {
+    let request = fixture.manager().lock("k");
     let work = async |guard: &LockGuard| {
         tokio::task::yield_now().await;
         guard.fencing_token()
@@ -106,18 +106,18 @@ async fn a_run_can_be_spawned(site: Site) {
     let run = async move { request.run(work).await };
     assert!(spawned(run).await.unwrap().get() > 0);
     let owned = String::from("owned");
-    let run = site.manager().lock("k").run(async move |_| owned.len());
+    let run = fixture.manager().lock("k").run(async move |_| owned.len());
     assert_eq!(spawned(run).await.unwrap(), 5);
 }
 
-async fn a_request_can_be_awaited_in_a_spawned_task(site: Site) {
-    let request = site.manager().lock("k");
+async fn a_request_can_be_awaited_in_a_spawned_task(fixture: Fixture) {
+    let request = fixture.manager().lock("k");
     let guard = spawned(async move { request.await }).await.unwrap();
     assert!(guard.is_valid());
 }
 
-async fn a_guard_can_be_shared_between_tasks(site: Site) {
-    let guard = std::sync::Arc::new(site.manager().lock("k").ttl(secs(60)).await.unwrap());
+async fn a_guard_can_be_shared_between_tasks(fixture: Fixture) {
+    let guard = std::sync::Arc::new(fixture.manager().lock("k").ttl(secs(60)).await.unwrap());
     let mut tasks = tokio::task::JoinSet::new();
     for _ in 0..4 {
         let guard = std::sync::Arc::clone(&guard);

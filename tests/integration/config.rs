@@ -8,7 +8,7 @@ use redlatch::{
     Node, OwnerToken,
 };
 
-use crate::support::{Server, Site, everything_said, everywhere, millis, secs};
+use crate::support::{Fixture, Server, all_error_text, everywhere, millis, secs};
 
 everywhere!(
     a_request_with_a_ttl_out_of_range_is_refused,
@@ -278,7 +278,7 @@ fn a_node_is_named_by_its_address_alone() {
 #[test]
 fn a_bad_url_is_not_repeated() {
     for url in BAD_URLS {
-        let said = everything_said(&Node::open(url).unwrap_err());
+        let said = all_error_text(&Node::open(url).unwrap_err());
         assert!(!said.contains("hunter2"), "{url}: {said}");
         let said = format!("{:?}", LockManager::single(*url));
         assert!(!said.contains("hunter2"), "{url}: {said}");
@@ -320,14 +320,14 @@ fn credentials_do_not_show_in_what_is_built() {
 #[test]
 fn credentials_do_not_show_in_a_refusal() {
     let twice = quorum(&["redis://ann:hunter2@a:7001", "redis://ann:hunter2@a:7001"]);
-    let said = everything_said(&twice.build().unwrap_err());
+    let said = all_error_text(&twice.build().unwrap_err());
     assert!(said.contains("a:7001") && !said.contains("hunter2") && !said.contains("ann"));
 }
 
 #[tokio::test]
 async fn credentials_do_not_show_in_what_comes_of_a_login() {
     let server = Server::start();
-    let url = server.user("ann", "hunter2", &["~*", "&*", "+@all"]);
+    let url = server.create_user("ann", "hunter2", &["~*", "&*", "+@all"]);
     let manager = LockManager::single(url).node_timeout(secs(10)).build().unwrap();
     assert_secret(&manager.lock("k"));
     let guard = manager.lock("k").acquire().await.unwrap();
@@ -337,7 +337,7 @@ async fn credentials_do_not_show_in_what_comes_of_a_login() {
     assert_secret(&manager.ping().await);
     assert_secret(&manager);
     let held = manager.lock("k").try_acquire().await.unwrap_err();
-    assert!(!everything_said(&held).contains("hunter2"));
+    assert!(!all_error_text(&held).contains("hunter2"));
 }
 
 #[tokio::test]
@@ -356,7 +356,7 @@ async fn the_database_of_a_url_is_the_one_that_is_locked_in() {
 #[tokio::test]
 async fn credentials_do_not_show_in_what_comes_of_a_refused_login() {
     let server = Server::start();
-    server.user("ann", "another", &["~*", "+@all"]);
+    server.create_user("ann", "another", &["~*", "+@all"]);
     for url in [
         format!("redis://ann:hunter2@{}", server.name()),
         format!("redis://:hunter2@{}", server.name()),
@@ -367,57 +367,57 @@ async fn credentials_do_not_show_in_what_comes_of_a_refused_login() {
             let manager = LockManager::single(node).node_timeout(secs(10)).build().unwrap();
             let error = manager.lock("k").try_acquire().await.unwrap_err();
             assert!(error.is_unavailable(), "{error:?}");
-            assert!(!everything_said(&error).contains("hunter2"), "{error:?}");
+            assert!(!all_error_text(&error).contains("hunter2"), "{error:?}");
             assert_secret(&manager.ping().await);
             assert_secret(&manager);
         }
     }
 }
 
-async fn a_request_with_a_ttl_out_of_range_is_refused(site: Site) {
-    let manager = site.builder().clock_drift(no_drift()).build().unwrap();
+async fn a_request_with_a_ttl_out_of_range_is_refused(fixture: Fixture) {
+    let manager = fixture.builder().clock_drift(no_drift()).build().unwrap();
     for ttl in out_of_range() {
-        assert_refused_unsent(&site, "TTL", || manager.lock("k").ttl(ttl)).await;
+        assert_refused_unsent(&fixture, "TTL", || manager.lock("k").ttl(ttl)).await;
     }
 }
 
-async fn a_request_with_a_ttl_that_drift_eats_up_is_refused(site: Site) {
+async fn a_request_with_a_ttl_that_drift_eats_up_is_refused(fixture: Fixture) {
     for (ttl, drift) in eaten_up() {
-        let manager = site.builder().ttl(secs(3600)).clock_drift(drift).build().unwrap();
-        assert_refused_unsent(&site, "drift", || manager.lock("k").ttl(ttl)).await;
+        let manager = fixture.builder().ttl(secs(3600)).clock_drift(drift).build().unwrap();
+        assert_refused_unsent(&fixture, "drift", || manager.lock("k").ttl(ttl)).await;
     }
 }
 
-async fn a_request_with_a_renewal_interval_out_of_range_is_refused(site: Site) {
-    let manager = site.manager();
+async fn a_request_with_a_renewal_interval_out_of_range_is_refused(fixture: Fixture) {
+    let manager = fixture.manager();
     for interval in [Duration::ZERO, secs(10), Duration::MAX] {
         let request = || manager.lock("k").ttl(secs(10)).auto_renew_every(interval);
-        assert_refused_unsent(&site, "interval", request).await;
+        assert_refused_unsent(&fixture, "interval", request).await;
         let set = || manager.lock_all(["k", "l"]).ttl(secs(10)).auto_renew_every(interval);
         for refused in [set().acquire().await, set().try_acquire().await] {
             assert!(refused.unwrap_err().to_string().contains("interval"), "{interval:?}");
         }
     }
-    assert!(site.all().iter().all(|server| server.scripts() == 0), "nothing was sent");
+    assert!(fixture.servers().iter().all(|server| server.script_calls() == 0), "nothing was sent");
 }
 
-async fn a_request_renewed_shortly_before_its_end_is_accepted(site: Site) {
-    let manager = site.manager();
+async fn a_request_renewed_shortly_before_its_end_is_accepted(fixture: Fixture) {
+    let manager = fixture.manager();
     for interval in [Duration::from_nanos(1), millis(9_999)] {
         let request = manager.lock("k").ttl(secs(10)).auto_renew_every(interval);
         request.try_acquire().await.unwrap().release().await.unwrap();
     }
 }
 
-async fn a_request_refused_can_be_made_again_rightly(site: Site) {
-    let manager = site.manager();
+async fn a_request_refused_can_be_made_again_rightly(fixture: Fixture) {
+    let manager = fixture.manager();
     manager.lock("k").ttl(Duration::ZERO).acquire().await.unwrap_err();
     manager.lock("k").acquire().await.unwrap().release().await.unwrap();
 }
 
 /// What would tell the locks of one owner apart lies beside the counter.
-async fn an_owner_of_an_unfenced_lock_is_refused(site: Site) {
-    let (fenced, unfenced) = (site.manager(), site.builder().unfenced().build().unwrap());
+async fn an_owner_of_an_unfenced_lock_is_refused(fixture: Fixture) {
+    let (fenced, unfenced) = (fixture.manager(), fixture.builder().unfenced().build().unwrap());
     let owner = OwnerToken::new("worker-7").unwrap();
     for request in [
         fenced.lock("k").unfenced().owner(owner.clone()),
@@ -425,7 +425,7 @@ async fn an_owner_of_an_unfenced_lock_is_refused(site: Site) {
         unfenced.lock("k").owner(owner.clone()),
     ] {
         for word in ["unfenced", "owner token"] {
-            assert_refused_unsent(&site, word, || request.clone()).await;
+            assert_refused_unsent(&fixture, word, || request.clone()).await;
         }
     }
     let set = || unfenced.lock_all(["k", "l"]).owner(owner.clone());
@@ -433,11 +433,11 @@ async fn an_owner_of_an_unfenced_lock_is_refused(site: Site) {
         let error = refused.unwrap_err();
         assert!(error.is_config() && error.to_string().contains("unfenced"), "{error:?}");
     }
-    assert_unsent(&site);
+    assert_unsent(&fixture);
 }
 
-async fn the_name_of_a_counter_is_refused_wherever_a_key_is_named(site: Site) {
-    let manager = site.builder().key_prefix("app:").build().unwrap();
+async fn the_name_of_a_counter_is_refused_wherever_a_key_is_named(fixture: Fixture) {
+    let manager = fixture.builder().key_prefix("app:").build().unwrap();
     let (owner, ttl) = (OwnerToken::random(), secs(60));
     for key in ["{k}:fence", "a{b}c:fence"] {
         let ticket = LockTicket::new(key, owner.clone(), FencingToken::new(1), ttl);
@@ -454,12 +454,12 @@ async fn the_name_of_a_counter_is_refused_wherever_a_key_is_named(site: Site) {
             assert!(error.is_config() && error.to_string().contains(key), "{error:?}");
         }
     }
-    assert!(site.lock_keys().is_empty());
+    assert!(fixture.lock_keys().is_empty());
     drop(manager.lock("k:fence").await.unwrap());
 }
 
-async fn an_extend_by_a_ttl_that_drift_eats_up_is_refused(site: Site) {
-    let manager = site.builder().clock_drift(ClockDrift::new(0.0, secs(10))).build().unwrap();
+async fn an_extend_by_a_ttl_that_drift_eats_up_is_refused(fixture: Fixture) {
+    let manager = fixture.builder().clock_drift(ClockDrift::new(0.0, secs(10))).build().unwrap();
     let guard = manager.lock("k").ttl(secs(60)).await.unwrap();
     for refused in [guard.extend(secs(10)).await, guard.try_extend(secs(10)).await] {
         let error = refused.unwrap_err();
@@ -467,8 +467,8 @@ async fn an_extend_by_a_ttl_that_drift_eats_up_is_refused(site: Site) {
     }
 }
 
-async fn a_refused_extend_leaves_the_lock_alone(site: Site) {
-    let guard = site.manager().lock("k").ttl(secs(60)).await.unwrap();
+async fn a_refused_extend_leaves_the_lock_alone(fixture: Fixture) {
+    let guard = fixture.manager().lock("k").ttl(secs(60)).await.unwrap();
     let (ttl, until) = (guard.ttl(), guard.valid_until());
     guard.extend(Duration::ZERO).await.unwrap_err();
     guard.try_extend(Duration::MAX).await.unwrap_err();
@@ -476,15 +476,15 @@ async fn a_refused_extend_leaves_the_lock_alone(site: Site) {
     guard.release().await.expect("it is still ours");
 }
 
-async fn a_lock_of_the_longest_ttl_can_be_taken(site: Site) {
-    let guard = site.manager().lock("k").ttl(secs(86_400)).await.unwrap();
+async fn a_lock_of_the_longest_ttl_can_be_taken(fixture: Fixture) {
+    let guard = fixture.manager().lock("k").ttl(secs(86_400)).await.unwrap();
     guard.extend(secs(86_400)).await.unwrap();
     assert!(guard.remaining() > secs(80_000));
 }
 
 /// Every end of the request is refused, with this word, and no server hears of it.
-async fn assert_refused_unsent(site: &Site, word: &str, request: impl Fn() -> LockRequest) {
-    site.all().iter().for_each(Server::reset_calls);
+async fn assert_refused_unsent(fixture: &Fixture, word: &str, request: impl Fn() -> LockRequest) {
+    fixture.servers().iter().for_each(Server::reset_calls);
     let ends = [
         request().acquire().await.unwrap_err(),
         request().await.unwrap_err(),
@@ -496,13 +496,13 @@ async fn assert_refused_unsent(site: &Site, word: &str, request: impl Fn() -> Lo
         assert!(matches!(error, Error::Config { .. }) && error.is_config(), "{error:?}");
         assert!(error.to_string().contains(word), "{error}");
     }
-    assert_unsent(site);
+    assert_unsent(fixture);
 }
 
 /// No server has heard of a lock.
-fn assert_unsent(site: &Site) {
-    for server in site.all() {
-        assert_eq!((server.scripts(), server.calls("set")), (0, 0));
+fn assert_unsent(fixture: &Fixture) {
+    for server in fixture.servers() {
+        assert_eq!((server.script_calls(), server.calls("set")), (0, 0));
     }
 }
 

@@ -5,13 +5,13 @@ use std::process::Stdio;
 
 use tokio::process::Command;
 
-use crate::support::{Server, Site, within};
+use crate::support::{Fixture, Server, with_timeout};
 
 /// Runs each example in memory, on one server and on three, and looks for what it must say.
 macro_rules! examples {
     ($($name:ident: $words:expr;)+) => {$(
         mod $name {
-            use crate::support::Site;
+            use crate::support::Fixture;
 
             #[tokio::test]
             async fn runs_in_memory() {
@@ -20,12 +20,12 @@ macro_rules! examples {
 
             #[tokio::test]
             async fn runs_on_one_server() {
-                super::assert_says(stringify!($name), Some(Site::servers(1)), $words).await;
+                super::assert_says(stringify!($name), Some(Fixture::with_servers(1)), $words).await;
             }
 
             #[tokio::test]
             async fn runs_on_three_servers() {
-                super::assert_says(stringify!($name), Some(Site::servers(3)), $words).await;
+                super::assert_says(stringify!($name), Some(Fixture::with_servers(3)), $words).await;
             }
         }
     )+};
@@ -54,9 +54,9 @@ examples! {
 }
 
 /// The example succeeds, says all these words, uses the servers, and leaves none of its locks held.
-async fn assert_says(name: &str, site: Option<Site>, words: &[&str]) {
-    let servers = site.as_ref().map_or(&[][..], Site::all);
-    let output = within(run(name, servers)).await;
+async fn assert_says(name: &str, fixture: Option<Fixture>, words: &[&str]) {
+    let servers = fixture.as_ref().map_or(&[][..], Fixture::servers);
+    let output = with_timeout(run(name, servers)).await;
     for word in words {
         assert!(output.contains(word), "{word:?} is not in {output}");
     }

@@ -7,7 +7,7 @@ use std::env;
 use redlatch::{Error, LockManager, Node};
 use tokio::process::Command;
 
-use crate::support::{Server, Trace, within};
+use crate::support::{Server, Trace, with_timeout};
 
 /// What a service with these variables says of its lock on `k`, which it leaves behind.
 async fn service(variables: &[(&str, &str)]) -> String {
@@ -23,7 +23,8 @@ async fn service_output(variables: &[(&str, &str)]) -> String {
     for (name, _) in env::vars().filter(|(name, _)| name.starts_with("REDLATCH_")) {
         command.env_remove(name);
     }
-    let output = within(command.env(SERVICE, "").envs(variables.iter().copied()).output()).await;
+    let output =
+        with_timeout(command.env(SERVICE, "").envs(variables.iter().copied()).output()).await;
     String::from_utf8(output.unwrap().stdout).unwrap()
 }
 
@@ -140,11 +141,11 @@ async fn what_is_wrong_is_told_with_its_variable() {
 #[cfg(feature = "tls-rustls")]
 #[tokio::test]
 async fn certificates_come_from_files() {
-    use crate::certificate::{Certificate, tls_name};
+    use crate::certificate::{Certificate, tls_address};
 
     let Some(certificate) = Certificate::for_servers() else { return };
     let server = Server::start_with(&certificate.args());
-    let url = format!("rediss://{}", tls_name(&server));
+    let url = format!("rediss://{}", tls_address(&server));
     let (nodes, timeout) = (("REDLATCH_NODES", &*url), ("REDLATCH_NODE_TIMEOUT", "10s"));
     let (ca, cert) =
         (("REDLATCH_TLS_CA", &*certificate.cert), ("REDLATCH_TLS_CERT", &*certificate.cert));

@@ -20,7 +20,7 @@ fn a_dropped_server_is_gone() {
 
 #[test]
 fn servers_of_a_group_are_different_ones() {
-    let mut ports: Vec<_> = Server::group(5).iter().map(Server::port).collect();
+    let mut ports: Vec<_> = Server::start_many(5).iter().map(Server::port).collect();
     ports.sort_unstable();
     ports.dedup();
     assert_eq!(ports.len(), 5);
@@ -69,7 +69,7 @@ fn a_proxy_loses_replies_but_not_requests() {
     let client = Client::open(proxy.url()).unwrap();
     let mut connection = client.get_connection().unwrap();
     connection.set_read_timeout(Some(Duration::from_millis(100))).unwrap();
-    proxy.swallow_replies();
+    proxy.drop_replies();
     let reply = cmd("SET").arg("k").arg("v").query::<()>(&mut connection);
     assert!(reply.is_err() && server.get("k").is_some());
 }

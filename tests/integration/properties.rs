@@ -5,7 +5,7 @@ use std::time::Duration;
 use proptest::prelude::*;
 use redlatch::{ClockDrift, Error, FencingToken, LockManager, LockTicket, Node, OwnerToken, Retry};
 
-use crate::support::{everything_said, millis, secs};
+use crate::support::{all_error_text, millis, secs};
 
 proptest! {
     #[test]
@@ -155,7 +155,7 @@ proptest! {
         for url in urls {
             let said = match Node::open(&url) {
                 Ok(node) => format!("{node:?} {} {:?}", node.name(), LockManager::single(node.clone())),
-                Err(error) => everything_said(&error),
+                Err(error) => all_error_text(&error),
             };
             prop_assert!(!said.to_lowercase().contains(PASSWORD), "{url:?} said {said}");
         }

@@ -16,7 +16,7 @@ use super::{
     plan::{Kind, SEMAPHORE},
     process::{Process, now},
     server::Server,
-    world::Setting,
+    world::Sim,
 };
 use crate::{LockGuard, LockManager, LockRequest, Node, OwnerToken, Result, Retry, rt::lock};
 
@@ -31,7 +31,7 @@ pub(super) struct Client {
 
 impl Client {
     pub(super) fn new(process: Arc<Process>, servers: Vec<Arc<Server>>) -> Arc<Self> {
-        let manager = Mutex::new(build(&servers));
+        let manager = Mutex::new(build_manager(&servers));
         Arc::new(Self { process, manager, servers })
     }
 
@@ -41,13 +41,13 @@ impl Client {
 
     /// Drops the manager, while its guards and calls may go on, and builds another.
     pub(super) fn replace_manager(&self) -> LockManager {
-        std::mem::replace(&mut lock(&self.manager), build(&self.servers))
+        std::mem::replace(&mut lock(&self.manager), build_manager(&self.servers))
     }
 }
 
-fn build(servers: &[Arc<Server>]) -> LockManager {
+fn build_manager(servers: &[Arc<Server>]) -> LockManager {
     let nodes = servers.iter().map(|server| Node::simulated(server.clone()));
-    let plan = &servers[0].setting.plan;
+    let plan = &servers[0].sim.plan;
     let builder = LockManager::quorum(nodes).fencing_retention(plan.retention);
     let builder = if plan.unfenced { builder.unfenced() } else { builder };
     let builder = match plan.kind.quarantine() {
@@ -62,16 +62,16 @@ fn build(servers: &[Arc<Server>]) -> LockManager {
 
 /// One task of a client that takes locks one after the other.
 pub(super) struct Worker {
-    pub(super) setting: Arc<Setting>,
+    pub(super) sim: Arc<Sim>,
     pub(super) clients: Vec<Arc<Client>>,
     /// Which of the clients it belongs to.
-    pub(super) client: usize,
+    pub(super) client_index: usize,
     pub(super) number: usize,
 }
 
 /// How a worker asks for a lock.
 #[derive(Clone, Copy, Debug)]
-enum Way {
+enum Method {
     Acquire,
     AcquireWithin,
     AcquireRetrying,
@@ -83,231 +83,238 @@ enum Way {
 
 impl Worker {
     pub(super) async fn work(self) {
-        let dice = &self.setting.dice;
-        for _ in 0..self.setting.plan.rounds {
-            sleep(dice.millis(0..300)).await;
-            if self.setting.is_over() {
+        let rng = &self.sim.rng;
+        for _ in 0..self.sim.plan.rounds {
+            sleep(rng.millis(0..300)).await;
+            if self.sim.is_stopping() {
                 return;
             }
-            Box::pin(self.turn()).await;
+            Box::pin(self.run_round()).await;
         }
     }
 
     /// Comes for one lock, at once.
-    pub(super) async fn visit(self) {
-        Box::pin(self.turn()).await;
+    pub(super) async fn run_single_round(self) {
+        Box::pin(self.run_round()).await;
     }
 
-    pub(super) fn me(&self) -> &Arc<Client> {
-        &self.clients[self.client]
+    pub(super) fn client(&self) -> &Arc<Client> {
+        &self.clients[self.client_index]
     }
 
-    pub(super) fn note(&self, what: impl std::fmt::Display) {
-        let name = &self.me().process.name;
-        self.setting.trace.note(format_args!("{name}.{}", self.number), what);
+    pub(super) fn log(&self, message: impl std::fmt::Display) {
+        let name = &self.client().process.name;
+        self.sim.trace.log(format_args!("{name}.{}", self.number), message);
     }
 
     /// Takes a lock once.
-    async fn turn(&self) {
-        let (setting, dice) = (&self.setting, &self.setting.dice);
-        if setting.plan.kind == Kind::Elections {
-            return self.turn_to_lead().await;
+    async fn run_round(&self) {
+        let (sim, rng) = (&self.sim, &self.sim.rng);
+        if sim.plan.kind == Kind::Elections {
+            return self.election_round().await;
         }
-        if setting.plan.keys.len() > 1 && dice.chance(10) {
-            return self.turn_for_all().await;
+        if sim.plan.keys.len() > 1 && rng.chance(10) {
+            return self.lock_all_round().await;
         }
-        if setting.plan.kind == Kind::Slots && dice.chance(80) {
-            return self.turn_for_any().await;
+        if sim.plan.kind == Kind::Slots && rng.chance(80) {
+            return self.semaphore_round().await;
         }
-        let key = dice.pick(&setting.plan.keys).clone();
-        let way = self.way();
-        let (request, is_chosen) = self.request(&key, way);
-        let joins = is_chosen && matches!(way, Way::AcquireOrExtend);
-        let began = now();
-        let cancelled = if dice.chance(25) { dice.millis(0..120) } else { FOREVER };
-        if matches!(way, Way::RunOnce) {
-            return Box::pin(self.run_once(&key, request, cancelled)).await;
+        let key = rng.pick(&sim.plan.keys).clone();
+        let method = self.method();
+        let (request, has_explicit_owner) = self.request(&key, method);
+        let joins = has_explicit_owner && matches!(method, Method::AcquireOrExtend);
+        let started = now();
+        let cancel_after = if rng.chance(25) { rng.millis(0..120) } else { FOREVER };
+        if matches!(method, Method::RunOnce) {
+            return Box::pin(self.run_once(&key, request, cancel_after)).await;
         }
-        if matches!(way, Way::Run) {
+        if matches!(method, Method::Run) {
             let held = Mutex::new(None);
             let work = async |guard: &LockGuard| {
-                *lock(&held) = Some(Lock::of(guard));
-                setting.oracle.acquired(&self.me().process, guard, began, joins);
-                sleep(dice.millis(0..200)).await;
-                setting.oracle.ends(guard);
+                *lock(&held) = Some(Lock::from_guard(guard));
+                sim.oracle.acquired(&self.client().process, guard, started, joins);
+                sleep(rng.millis(0..200)).await;
+                sim.oracle.on_release_start(guard);
             };
-            let outcome = self.within(from_ref(&key), cancelled, request.run(work)).await;
+            let outcome =
+                self.wait_or_cancel(from_ref(&key), cancel_after, request.run(work)).await;
             if let Some(held) = lock(&held).take() {
                 // Also where it was cancelled, or lost.
-                setting.oracle.gives_up(held);
+                sim.oracle.on_guard_gone(held);
             }
-            return self.tell(outcome.map(|outcome| outcome.map(drop)));
+            return self.record_outcome(outcome.map(|outcome| outcome.map(drop)));
         }
-        let asked: Pin<Box<dyn Future<Output = Result<LockGuard>> + Send>> =
-            ask(way, request, dice);
-        let outcome = self.within(from_ref(&key), cancelled, asked).await;
+        let future: Pin<Box<dyn Future<Output = Result<LockGuard>> + Send>> =
+            acquire_with(method, request, rng);
+        let outcome = self.wait_or_cancel(from_ref(&key), cancel_after, future).await;
         match outcome {
             Some(Ok(guard)) => {
-                setting.oracle.acquired(&self.me().process, &guard, began, joins);
+                sim.oracle.acquired(&self.client().process, &guard, started, joins);
                 self.hold(guard).await;
             }
-            outcome => self.tell(outcome.map(|outcome| outcome.map(drop))),
+            outcome => self.record_outcome(outcome.map(|outcome| outcome.map(drop))),
         }
     }
 
-    fn way(&self) -> Way {
-        let (setting, dice) = (&self.setting, &self.setting.dice);
-        let ways =
-            [Way::Acquire, Way::Acquire, Way::Acquire, Way::AcquireWithin, Way::AcquireRetrying];
-        match dice.from(0..10) {
-            0 => Way::TryAcquire,
-            1 => Way::AcquireOrExtend,
-            2 => Way::Run,
-            3..=8 if setting.plan.kind.completes() => Way::RunOnce,
-            3..=6 if setting.plan.kind.shares() => Way::AcquireOrExtend,
-            _ => *dice.pick(&ways),
+    fn method(&self) -> Method {
+        let (sim, rng) = (&self.sim, &self.sim.rng);
+        let methods = [
+            Method::Acquire,
+            Method::Acquire,
+            Method::Acquire,
+            Method::AcquireWithin,
+            Method::AcquireRetrying,
+        ];
+        match rng.range(0..10) {
+            0 => Method::TryAcquire,
+            1 => Method::AcquireOrExtend,
+            2 => Method::Run,
+            3..=8 if sim.plan.kind.uses_run_once() => Method::RunOnce,
+            3..=6 if sim.plan.kind.shares_owner() => Method::AcquireOrExtend,
+            _ => *rng.pick(&methods),
         }
     }
 
     /// A request for a key, and whether its owner token is chosen.
-    fn request(&self, key: &str, way: Way) -> (LockRequest, bool) {
-        let (setting, dice) = (&self.setting, &self.setting.dice);
-        let ttl = setting.plan.ttl(dice);
-        let mut request = self.me().manager().lock(key).ttl(ttl);
-        if dice.chance(30) {
+    fn request(&self, key: &str, method: Method) -> (LockRequest, bool) {
+        let (sim, rng) = (&self.sim, &self.sim.rng);
+        let ttl = sim.plan.ttl(rng);
+        let mut request = self.client().manager().lock(key).ttl(ttl);
+        if rng.chance(30) {
             request = request.auto_renew();
         }
         // Nobody is told when a key ends that was left in place.
-        if dice.chance(10) && setting.plan.kind.breaks() {
-            request = request.min_hold(dice.millis(0..600));
+        if rng.chance(10) && sim.plan.kind.has_faults() {
+            request = request.min_hold(rng.millis(0..600));
         }
-        let wishes = matches!(way, Way::AcquireOrExtend) || dice.chance(10);
-        let wishes = wishes || setting.plan.kind.shares() && dice.chance(60);
-        let is_chosen = wishes && setting.plan.owners;
-        if is_chosen {
+        let wants_owner = matches!(method, Method::AcquireOrExtend) || rng.chance(10);
+        let wants_owner = wants_owner || sim.plan.kind.shares_owner() && rng.chance(60);
+        let has_explicit_owner = wants_owner && sim.plan.explicit_owners;
+        if has_explicit_owner {
             request = request.owner(self.owner());
         }
-        self.note(format_args!(
-            "{way:?} {key} ttl {ttl:?}{}",
-            if is_chosen { ", own token" } else { "" }
+        self.log(format_args!(
+            "{method:?} {key} ttl {ttl:?}{}",
+            if has_explicit_owner { ", own token" } else { "" }
         ));
-        (request, is_chosen)
+        (request, has_explicit_owner)
     }
 
     /// Takes a slot of the semaphore, whichever is free.
-    async fn turn_for_any(&self) {
-        let (setting, dice) = (&self.setting, &self.setting.dice);
-        let ttl = setting.plan.ttl(dice);
+    async fn semaphore_round(&self) {
+        let (sim, rng) = (&self.sim, &self.sim.rng);
+        let ttl = sim.plan.ttl(rng);
         let mut request =
-            self.me().manager().semaphore(SEMAPHORE, setting.plan.keys.len()).ttl(ttl);
-        if dice.chance(30) {
+            self.client().manager().semaphore(SEMAPHORE, sim.plan.keys.len()).ttl(ttl);
+        if rng.chance(30) {
             request = request.auto_renew();
         }
         // Nobody is told when a key ends that was left in place.
-        if dice.chance(10) && setting.plan.kind.breaks() {
-            request = request.min_hold(dice.millis(0..600));
+        if rng.chance(10) && sim.plan.kind.has_faults() {
+            request = request.min_hold(rng.millis(0..600));
         }
-        let (choice, began) = (dice.from(0..10), now());
-        self.note(format_args!("a slot, ttl {ttl:?}, {choice}"));
-        let asked: Pin<Box<dyn Future<Output = Result<LockGuard>> + Send>> = match choice {
+        let (choice, started) = (rng.range(0..10), now());
+        self.log(format_args!("a slot, ttl {ttl:?}, {choice}"));
+        let future: Pin<Box<dyn Future<Output = Result<LockGuard>> + Send>> = match choice {
             0 | 1 => Box::pin(request.try_acquire()),
-            2 => Box::pin(request.wait_timeout(dice.millis(0..2_000)).acquire()),
-            3 => Box::pin(request.retry(retry(dice)).acquire()),
+            2 => Box::pin(request.wait_timeout(rng.millis(0..2_000)).acquire()),
+            3 => Box::pin(request.retry(random_retry(rng)).acquire()),
             _ => Box::pin(request.acquire()),
         };
-        let cancelled = if dice.chance(25) { dice.millis(0..120) } else { FOREVER };
-        match self.within(&setting.plan.keys, cancelled, asked).await {
+        let cancel_after = if rng.chance(25) { rng.millis(0..120) } else { FOREVER };
+        match self.wait_or_cancel(&sim.plan.keys, cancel_after, future).await {
             Some(Ok(guard)) => {
-                setting.oracle.acquired(&self.me().process, &guard, began, false);
+                sim.oracle.acquired(&self.client().process, &guard, started, false);
                 self.hold(guard).await;
             }
-            outcome => self.tell(outcome.map(|outcome| outcome.map(drop))),
+            outcome => self.record_outcome(outcome.map(|outcome| outcome.map(drop))),
         }
     }
 
     /// Takes the locks of all the keys, and holds each by itself.
-    async fn turn_for_all(&self) {
-        let (setting, dice) = (&self.setting, &self.setting.dice);
-        let ttl = setting.plan.ttl(dice);
-        let request = self.me().manager().lock_all(setting.plan.keys.iter().cloned()).ttl(ttl);
-        self.note(format_args!("all keys, ttl {ttl:?}"));
-        let began = now();
-        let cancelled = if dice.chance(25) { dice.millis(0..120) } else { FOREVER };
+    async fn lock_all_round(&self) {
+        let (sim, rng) = (&self.sim, &self.sim.rng);
+        let ttl = sim.plan.ttl(rng);
+        let request = self.client().manager().lock_all(sim.plan.keys.iter().cloned()).ttl(ttl);
+        self.log(format_args!("all keys, ttl {ttl:?}"));
+        let started = now();
+        let cancel_after = if rng.chance(25) { rng.millis(0..120) } else { FOREVER };
         // Its looks are counted, so its time must be. Which key it waits for is its own affair: it may sleep beside a free one.
-        let outcome =
-            self.within(&["all keys".to_owned()], cancelled, Box::pin(request.acquire())).await;
+        let outcome = self
+            .wait_or_cancel(&["all keys".to_owned()], cancel_after, Box::pin(request.acquire()))
+            .await;
         match outcome {
             Some(Ok(set)) => {
                 let guards = set.into_guards();
                 for guard in &guards {
-                    setting.oracle.acquired(&self.me().process, guard, began, false);
+                    sim.oracle.acquired(&self.client().process, guard, started, false);
                 }
                 join_all(guards.into_iter().map(|guard| self.hold(guard))).await;
             }
-            outcome => self.tell(outcome.map(|outcome| outcome.map(drop))),
+            outcome => self.record_outcome(outcome.map(|outcome| outcome.map(drop))),
         }
     }
 
-    pub(super) fn tell(&self, outcome: Option<Result<()>>) {
+    pub(super) fn record_outcome(&self, outcome: Option<Result<()>>) {
         match outcome {
-            Some(Ok(())) => self.note("done"),
+            Some(Ok(())) => self.log("done"),
             Some(Err(error)) => {
-                if !self.setting.plan.kind.breaks() {
+                if !self.sim.plan.kind.has_faults() {
                     // Whoever waits for less than a round trip has no answer.
-                    let is_short = error.is_timeout();
-                    let is_odd = error.is_unavailable() && !is_short || error.is_config();
-                    self.setting.oracle.check(!is_odd, || format!("without any fault: {error}"));
+                    let is_timeout = error.is_timeout();
+                    let is_unexpected = error.is_unavailable() && !is_timeout || error.is_config();
+                    self.sim.oracle.check(!is_unexpected, || format!("without any fault: {error}"));
                 }
-                self.note(format_args!("got nothing: {error}"));
+                self.log(format_args!("got nothing: {error}"));
             }
-            None => self.note("cancelled"),
+            None => self.log("cancelled"),
         }
     }
 
     /// Waits for one of the locks, unless cancelled or all is over.
-    pub(super) async fn within<T>(
+    pub(super) async fn wait_or_cancel<T>(
         &self,
         keys: &[String],
-        cancelled: Duration,
-        asked: impl Future<Output = T>,
+        cancel_after: Duration,
+        future: impl Future<Output = T>,
     ) -> Option<T> {
-        let waits = |key: &String| self.setting.waits(key, &self.me().process);
-        let _waiters: Vec<_> = keys.iter().map(waits).collect();
+        let register = |key: &String| self.sim.register_waiter(key, &self.client().process);
+        let _waiters: Vec<_> = keys.iter().map(register).collect();
         tokio::select! {
             biased;
-            outcome = asked => Some(outcome),
-            () = sleep(cancelled) => None,
-            () = self.setting.gives_up() => None,
+            outcome = future => Some(outcome),
+            () = sleep(cancel_after) => None,
+            () = self.sim.aborted() => None,
         }
     }
 
     /// The owner token that this worker chooses when it chooses.
     fn owner(&self) -> OwnerToken {
-        if self.setting.plan.kind.shares() {
+        if self.sim.plan.kind.shares_owner() {
             return OwnerToken::new("chosen-by-all").expect("it is short");
         }
         // Two workers of a process share one.
-        let name = format!("chosen-{}.{}", self.me().process.name, self.number / 2);
+        let name = format!("chosen-{}.{}", self.client().process.name, self.number / 2);
         OwnerToken::new(name).expect("it is short")
     }
 }
 
 /// A policy with a limit.
-fn retry(dice: &super::dice::Dice) -> Retry {
-    let retry = Retry::jittered(dice.millis(0..30), dice.millis(0..60));
-    retry.max_retries(u32::try_from(dice.from(0..8)).expect("it is small"))
+fn random_retry(rng: &super::dice::SimRng) -> Retry {
+    let random_retry = Retry::jittered(rng.millis(0..30), rng.millis(0..60));
+    random_retry.max_retries(u32::try_from(rng.range(0..8)).expect("it is small"))
 }
 
-fn ask(
-    way: Way,
+fn acquire_with(
+    method: Method,
     request: LockRequest,
-    dice: &super::dice::Dice,
+    rng: &super::dice::SimRng,
 ) -> Pin<Box<dyn Future<Output = Result<LockGuard>> + Send>> {
-    match way {
-        Way::Acquire | Way::Run | Way::RunOnce => Box::pin(request.acquire()),
-        Way::AcquireWithin => Box::pin(request.wait_timeout(dice.millis(0..2_000)).acquire()),
-        Way::AcquireRetrying => Box::pin(request.retry(retry(dice)).acquire()),
-        Way::TryAcquire => Box::pin(request.try_acquire()),
-        Way::AcquireOrExtend => Box::pin(request.acquire_or_extend()),
+    match method {
+        Method::Acquire | Method::Run | Method::RunOnce => Box::pin(request.acquire()),
+        Method::AcquireWithin => Box::pin(request.wait_timeout(rng.millis(0..2_000)).acquire()),
+        Method::AcquireRetrying => Box::pin(request.retry(random_retry(rng)).acquire()),
+        Method::TryAcquire => Box::pin(request.try_acquire()),
+        Method::AcquireOrExtend => Box::pin(request.acquire_or_extend()),
     }
 }

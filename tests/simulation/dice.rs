@@ -6,9 +6,9 @@ use super::rng::Rng;
 use crate::rt::lock;
 
 #[derive(Debug)]
-pub(super) struct Dice(Mutex<Rng>);
+pub(super) struct SimRng(Mutex<Rng>);
 
-impl Dice {
+impl SimRng {
     pub(super) fn new(seed: u64) -> Self {
         Self(Mutex::new(Rng::new(seed.wrapping_mul(0x2545_f491_4f6c_dd1d))))
     }
@@ -17,7 +17,7 @@ impl Dice {
         lock(&self.0).next()
     }
 
-    pub(super) fn from(&self, range: Range<u64>) -> u64 {
+    pub(super) fn range(&self, range: Range<u64>) -> u64 {
         range.start + lock(&self.0).below(range.end - range.start)
     }
 
@@ -25,17 +25,17 @@ impl Dice {
         lock(&self.0).index(len)
     }
 
-    pub(super) fn pick<'a, T>(&self, from: &'a [T]) -> &'a T {
-        &from[self.index(from.len())]
+    pub(super) fn pick<'a, T>(&self, items: &'a [T]) -> &'a T {
+        &items[self.index(items.len())]
     }
 
     /// Whether something comes true that does so `percent` times in a hundred.
     pub(super) fn chance(&self, percent: u64) -> bool {
-        self.from(0..100) < percent
+        self.range(0..100) < percent
     }
 
     /// A time in whole milliseconds, as tokio's timers count.
     pub(super) fn millis(&self, range: Range<u64>) -> Duration {
-        Duration::from_millis(self.from(range))
+        Duration::from_millis(self.range(range))
     }
 }

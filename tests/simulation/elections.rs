@@ -21,104 +21,107 @@ use super::{
     oracle::Oracle,
     plan::{ELECTION, Kind},
     process::{Process, now},
-    world::{Setting, World},
+    world::{Sim, World},
 };
 use crate::{Election, Error, Leader, LockGuard, claim::command::Response, rt::lock};
 
 /// How long it may take to be elected where others may have died.
-const LONGEST_CAMPAIGN: Duration = Duration::from_secs(20);
+const CAMPAIGN_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long an observer's look may take, if connections have to be given up first.
-const LONGEST_LOOK: Duration = Duration::from_secs(3);
+const POLL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// What is known of the terms of the election.
 #[derive(Default)]
 pub(super) struct Terms {
     /// Those that a server has given. A look takes time, so that votes may seem to be a majority which never were one.
-    given: BTreeSet<u64>,
+    granted: BTreeSet<u64>,
     /// Who was told of which, the last one last.
-    told: BTreeMap<u64, Told>,
+    observers: BTreeMap<u64, Observer>,
 }
 
-struct Told {
+struct Observer {
     process: Arc<Process>,
     terms: Vec<u64>,
 }
 
 impl Client {
-    fn election(&self, setting: &Setting) -> Election {
-        self.manager().election(ELECTION).ttl(setting.plan.term).holder(&*self.process.name)
+    fn election(&self, sim: &Sim) -> Election {
+        self.manager().election(ELECTION).ttl(sim.plan.election_ttl).holder(&*self.process.name)
     }
 }
 
 impl Worker {
     /// Takes part in the election until it has led, or gives up.
-    pub(super) async fn turn_to_lead(&self) {
-        let (setting, dice, key) = (&self.setting, &self.setting.dice, ELECTION.to_owned());
-        let (election, began) = (self.me().election(setting), now());
-        let cancelled = if dice.chance(25) { dice.millis(0..1_000) } else { FOREVER };
-        if dice.chance(40) {
-            self.note("campaigns");
-            return match self.within(from_ref(&key), cancelled, election.campaign()).await {
+    pub(super) async fn election_round(&self) {
+        let (sim, rng, key) = (&self.sim, &self.sim.rng, ELECTION.to_owned());
+        let (election, started) = (self.client().election(sim), now());
+        let cancel_after = if rng.chance(25) { rng.millis(0..1_000) } else { FOREVER };
+        if rng.chance(40) {
+            self.log("campaigns");
+            return match self
+                .wait_or_cancel(from_ref(&key), cancel_after, election.campaign())
+                .await
+            {
                 Some(Ok(guard)) => {
-                    setting.oracle.acquired(&self.me().process, &guard, began, false);
+                    sim.oracle.acquired(&self.client().process, &guard, started, false);
                     self.hold(guard).await;
                 }
-                outcome => self.tell(outcome.map(|outcome| outcome.map(drop))),
+                outcome => self.record_outcome(outcome.map(|outcome| outcome.map(drop))),
             };
         }
-        self.note("leads");
-        let (of_work, process) = (setting.clone(), self.me().process.clone());
+        self.log("leads");
+        let (work_sim, process) = (sim.clone(), self.client().process.clone());
         let lead = async move {
             let work = async move |guard: &LockGuard| {
-                of_work.oracle.acquired(&process, guard, began, false);
-                let time = of_work.dice.millis(0..2_000);
-                Work {
+                work_sim.oracle.acquired(&process, guard, started, false);
+                let duration = work_sim.rng.millis(0..2_000);
+                CheckedWork {
                     process: &process,
                     guard,
-                    oracle: &of_work.oracle,
-                    rest: Box::pin(toil(time)),
+                    oracle: &work_sim.oracle,
+                    inner: Box::pin(busy_work(duration)),
                 }
                 .await;
-                of_work.oracle.ends(guard);
-                let is_enough = of_work.is_over() || of_work.dice.chance(50);
-                if is_enough { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+                work_sim.oracle.on_release_start(guard);
+                let should_stop = work_sim.is_stopping() || work_sim.rng.chance(50);
+                if should_stop { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             };
             election.lead(work).await
         };
-        self.tell(self.within(from_ref(&key), cancelled, lead).await);
+        self.record_outcome(self.wait_or_cancel(from_ref(&key), cancel_after, lead).await);
     }
 }
 
 /// Work that does something each few milliseconds.
-async fn toil(time: Duration) {
-    let end = now() + time;
+async fn busy_work(duration: Duration) {
+    let end = now() + duration;
     while now() < end {
         sleep(Duration::from_millis(7)).await;
     }
 }
 
 /// The work of a leader. The oracle sees each step of it, and its end.
-struct Work<'a> {
+struct CheckedWork<'a> {
     process: &'a Arc<Process>,
     guard: &'a LockGuard,
     oracle: &'a Oracle,
-    rest: Pin<Box<dyn Future<Output = ()> + Send>>,
+    inner: Pin<Box<dyn Future<Output = ()> + Send>>,
 }
 
-impl Future for Work<'_> {
+impl Future for CheckedWork<'_> {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
         let term = self.guard.fencing_token();
         self.oracle.check(self.guard.is_valid(), || format!("works after the end of term {term}"));
-        self.rest.as_mut().poll(cx)
+        self.inner.as_mut().poll(cx)
     }
 }
 
-impl Drop for Work<'_> {
+impl Drop for CheckedWork<'_> {
     fn drop(&mut self) {
         if let Some(reason) = self.guard.loss().reason() {
-            self.oracle.lost(self.process, self.guard, reason);
+            self.oracle.on_lost(self.process, self.guard, reason);
         }
     }
 }
@@ -127,58 +130,58 @@ impl World {
     /// Has somebody in each process look on.
     pub(super) fn start_observers(&self) -> JoinSet<()> {
         let mut observers = JoinSet::new();
-        let elects = self.setting.plan.kind == Kind::Elections;
-        for client in self.clients.iter().filter(|_| elects) {
-            let observing = observe(self.setting.clone(), client.clone());
+        let is_election = self.sim.plan.kind == Kind::Elections;
+        for client in self.clients.iter().filter(|_| is_election) {
+            let observing = observe(self.sim.clone(), client.clone());
             observers.spawn(client.process.run(observing));
         }
         observers
     }
 
     /// Has others lead once nothing breaks any more: whoever observes is told of each of them.
-    pub(super) async fn lead_in_peace(&self) {
-        let (setting, oracle) = (&self.setting, &self.setting.oracle);
-        let alive: Vec<_> = self.clients.iter().filter(|one| !one.process.is_dead()).collect();
+    pub(super) async fn elect_without_faults(&self) {
+        let (sim, oracle) = (&self.sim, &self.sim.oracle);
+        let alive: Vec<_> =
+            self.clients.iter().filter(|client| !client.process.is_dead()).collect();
         for _ in 0..3 {
-            let (client, began) = (*setting.dice.pick(&alive), now());
-            let campaign = client.process.run(client.election(setting).campaign());
-            let Ok(Ok(guard)) = timeout(LONGEST_CAMPAIGN, campaign).await else {
+            let (client, started) = (*sim.rng.pick(&alive), now());
+            let campaign = client.process.run(client.election(sim).campaign());
+            let Ok(Ok(guard)) = timeout(CAMPAIGN_TIMEOUT, campaign).await else {
                 return oracle.fail("nobody is elected in peace");
             };
-            oracle.acquired(&client.process, &guard, began, false);
+            oracle.acquired(&client.process, &guard, started, false);
             let term = guard.fencing_token().get();
-            let all_know = async {
-                while let Some(name) = oracle.who_misses(term) {
-                    setting.trace.note(name, "does not know who leads");
+            let all_observed = async {
+                while let Some(name) = oracle.lagging_observer(term) {
+                    sim.trace.log(name, "does not know who leads");
                     sleep(Duration::from_millis(50)).await;
                 }
             };
-            let longest = setting.plan.term / 3 + LONGEST_LOOK;
-            let is_known = timeout(longest, all_know).await.is_ok();
-            oracle.check(is_known, || format!("term {term} is not seen"));
-            oracle.ends(&guard);
+            let limit = sim.plan.election_ttl / 3 + POLL_TIMEOUT;
+            let is_observed = timeout(limit, all_observed).await.is_ok();
+            oracle.check(is_observed, || format!("term {term} is not seen"));
+            oracle.on_release_start(&guard);
             let released = client.process.run(guard.release()).await;
-            setting.trace.note(&client.process.name, format_args!("resigns: {released:?}"));
+            sim.trace.log(&client.process.name, format_args!("resigns: {released:?}"));
         }
     }
 }
 
 /// Observes the election, through one manager after the other.
-async fn observe(setting: Arc<Setting>, client: Arc<Client>) {
+async fn observe(sim: Arc<Sim>, client: Arc<Client>) {
     loop {
-        let (mut watch, number) = (client.election(&setting).observe(), setting.dice.next());
-        setting.oracle.observes(number, &client.process);
+        let (mut watch, id) = (client.election(&sim).observe(), sim.rng.next());
+        sim.oracle.add_observer(id, &client.process);
         loop {
-            let patience =
-                if setting.dice.chance(30) { setting.dice.millis(1..60) } else { FOREVER };
-            match timeout(patience, watch.changed()).await {
-                Ok(Ok(leader)) => setting.oracle.told(number, leader.as_ref()),
+            let cancel_after = if sim.rng.chance(30) { sim.rng.millis(1..60) } else { FOREVER };
+            match timeout(cancel_after, watch.changed()).await {
+                Ok(Ok(leader)) => sim.oracle.on_observed(id, leader.as_ref()),
                 Ok(Err(Error::Closed)) => break,
-                Ok(Err(error)) => return setting.oracle.fail(format!("observers end: {error}")),
+                Ok(Err(error)) => return sim.oracle.fail(format!("observers end: {error}")),
                 Err(_) => {}
             }
         }
-        setting.oracle.observes_no_more(number);
+        sim.oracle.remove_observer(id);
         // The manager that takes the place of a closed one is there already.
         sleep(Duration::from_millis(1)).await;
     }
@@ -186,44 +189,46 @@ async fn observe(setting: Arc<Setting>, client: Arc<Client>) {
 
 impl Oracle {
     /// A server has answered somebody who campaigns.
-    pub(super) fn counted(&self, answer: &Response) {
-        if let Response::Granted { token } | Response::Ours { token, .. } = answer {
-            lock(&self.state).terms.given.insert(*token);
+    pub(super) fn record_term(&self, response: &Response) {
+        if let Response::Granted { token } | Response::Ours { token, .. } = response {
+            lock(&self.state).terms.granted.insert(*token);
         }
     }
 
-    fn observes(&self, number: u64, process: &Arc<Process>) {
-        let told = Told { process: process.clone(), terms: Vec::new() };
-        lock(&self.state).terms.told.insert(number, told);
+    fn add_observer(&self, id: u64, process: &Arc<Process>) {
+        let observer = Observer { process: process.clone(), terms: Vec::new() };
+        lock(&self.state).terms.observers.insert(id, observer);
     }
 
-    fn observes_no_more(&self, number: u64) {
-        lock(&self.state).terms.told.remove(&number);
+    fn remove_observer(&self, id: u64) {
+        lock(&self.state).terms.observers.remove(&id);
     }
 
     /// An observer was told who leads.
-    fn told(&self, number: u64, leader: Option<&Leader>) {
+    fn on_observed(&self, id: u64, leader: Option<&Leader>) {
         let mut state = lock(&self.state);
-        let Terms { given, told } = &mut state.terms;
-        let Some(Told { process, terms }) = told.get_mut(&number) else { return };
+        let Terms { granted, observers } = &mut state.terms;
+        let Some(Observer { process, terms }) = observers.get_mut(&id) else { return };
         let (name, last) = (process.name.clone(), terms.last().copied());
-        self.trace.note(&name, format_args!("is told of {leader:?}"));
+        self.trace.log(&name, format_args!("is told of {leader:?}"));
         let Some(term) = leader.map(|leader| leader.term().get()) else {
             drop(state);
             return self.check(last.is_some(), || format!("{name}: told of nobody at first"));
         };
         terms.push(term);
-        let is_real = given.contains(&term);
+        let was_granted = granted.contains(&term);
         drop(state);
-        self.check(is_real, || format!("{name}: told of term {term}, which nobody had"));
+        self.check(was_granted, || format!("{name}: told of term {term}, which nobody had"));
         self.check(last < Some(term), || format!("{name}: told of term {term} after {last:?}"));
     }
 
     /// Somebody who observes and was not told of this term.
-    fn who_misses(&self, term: u64) -> Option<String> {
+    fn lagging_observer(&self, term: u64) -> Option<String> {
         let state = lock(&self.state);
-        let mut told = state.terms.told.values();
-        let missing = |told: &&Told| !told.process.is_dead() && told.terms.last() != Some(&term);
-        told.find(missing).map(|told| told.process.name.clone())
+        let mut observer = state.terms.observers.values();
+        let is_lagging = |observer: &&Observer| {
+            !observer.process.is_dead() && observer.terms.last() != Some(&term)
+        };
+        observer.find(is_lagging).map(|observer| observer.process.name.clone())
     }
 }

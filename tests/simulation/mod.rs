@@ -36,7 +36,7 @@ mod world;
 use std::{ops::Range, time::Instant};
 
 pub(crate) use self::{
-    network::{LONGEST_SILENCE, Wire},
+    network::{IDLE_CHECK_AFTER, SimConnection},
     process::{in_this_process, proposal, suspended},
     server::Server,
 };
@@ -107,67 +107,72 @@ fn the_same_seed_gives_the_same_trace() {
     use Kind::{
         Amnesia, Calm, Drift, Elections, Jumps, Leases, Leftovers, Once, Restarts, Sharing, Slots,
     };
-    let breaking =
+    let faulty =
         [Leases, Leftovers, Amnesia, Restarts, Drift, Jumps, Sharing, Slots, Once, Elections];
-    for kind in [Calm].into_iter().chain(breaking) {
+    for kind in [Calm].into_iter().chain(faulty) {
         for seed in 0..8 {
-            let (once, again) = (traced(kind, seed), traced(kind, seed));
-            let differs = once.iter().zip(&again).position(|(one, other)| one != other);
-            let at = differs.unwrap_or_else(|| once.len().min(again.len()));
-            assert!(once == again, "{kind:?} {seed}: {:?} / {:?}", once.get(at), again.get(at));
+            let (first, second) = (run_traced(kind, seed), run_traced(kind, seed));
+            let mismatch = first.iter().zip(&second).position(|(a, b)| a != b);
+            let index = mismatch.unwrap_or_else(|| first.len().min(second.len()));
+            assert!(
+                first == second,
+                "{kind:?} {seed}: {:?} / {:?}",
+                first.get(index),
+                second.get(index)
+            );
         }
     }
 }
 
 /// Runs one schedule of this kind for each seed that the environment selects, or else for each default seed.
 fn simulate(kind: Kind) {
-    let one = variable("REDLATCH_SEED").map(|seed| number(&seed));
-    let seeds: Box<dyn Iterator<Item = u64>> = match (one, variable("REDLATCH_SEEDS")) {
+    let single_seed = env_var("REDLATCH_SEED").map(|seed| parse_number(&seed));
+    let seeds: Box<dyn Iterator<Item = u64>> = match (single_seed, env_var("REDLATCH_SEEDS")) {
         (Some(seed), _) => Box::new(std::iter::once(seed)),
-        (None, Some(text)) => Box::new(range(&text)),
+        (None, Some(text)) => Box::new(parse_range(&text)),
         (None, None) => Box::new(REGRESSION_SEEDS.into_iter().chain(SEEDS)),
     };
-    let (began, mut count, mut checked) = (Instant::now(), 0, 0);
+    let (started, mut count, mut checks) = (Instant::now(), 0, 0);
     for seed in seeds {
         let outcome = run(kind, seed, Tracing::Off);
         if let Some(failure) = &outcome.failure {
             // The seed gives the same schedule once more.
-            let trace = traced(kind, seed).join("\n");
+            let trace = run_traced(kind, seed).join("\n");
             panic!("{kind:?}, seed {seed}: {failure}\n{trace}\nREDLATCH_SEED={seed} replays it");
         }
         count += 1;
-        checked += outcome.checked;
+        checks += outcome.checks;
         if count % 10_000 == 0 {
-            eprintln!("{kind:?}: {count} schedules so far, in {:.0?}", began.elapsed());
+            eprintln!("{kind:?}: {count} schedules so far, in {:.0?}", started.elapsed());
         }
     }
     assert!(count > 0, "REDLATCH_SEEDS selects no seed");
-    if let Some(seed) = one {
-        eprintln!("{}", traced(kind, seed).join("\n"));
+    if let Some(seed) = single_seed {
+        eprintln!("{}", run_traced(kind, seed).join("\n"));
     }
-    let took = began.elapsed();
-    eprintln!("{kind:?}: {count} schedules in {took:.1?}, {checked} judgements");
+    let elapsed = started.elapsed();
+    eprintln!("{kind:?}: {count} schedules in {elapsed:.1?}, {checks} judgements");
 }
 
-fn variable(name: &str) -> Option<String> {
+fn env_var(name: &str) -> Option<String> {
     std::env::var(name).ok()
 }
 
 /// So many from the first on, or those from one seed up to another.
-fn range(text: &str) -> Range<u64> {
+fn parse_range(text: &str) -> Range<u64> {
     match text.split_once("..") {
-        Some((first, end)) => number(first)..number(end),
-        None => 0..number(text),
+        Some((first, end)) => parse_number(first)..parse_number(end),
+        None => 0..parse_number(text),
     }
 }
 
 /// A number that is none would let a test pass that has run nothing.
-fn number(text: &str) -> u64 {
+fn parse_number(text: &str) -> u64 {
     text.parse()
         .unwrap_or_else(|_| panic!("REDLATCH_SEED or REDLATCH_SEEDS: `{text}` is no number"))
 }
 
 /// The trace of the schedule that a seed gives.
-fn traced(kind: Kind, seed: u64) -> Vec<String> {
+fn run_traced(kind: Kind, seed: u64) -> Vec<String> {
     run(kind, seed, Tracing::On).trace
 }

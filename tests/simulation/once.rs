@@ -27,44 +27,54 @@ struct Done {
     /// From when everybody must know.
     confirmed: Instant,
     /// From when some node may have forgotten it.
-    until: Instant,
+    expires: Instant,
 }
 
 impl Worker {
     /// Does work that is to run once, and may fail.
-    pub(super) async fn run_once(&self, key: &String, request: LockRequest, cancelled: Duration) {
-        let (setting, dice) = (&self.setting, &self.setting.dice);
-        let (keep, fails, began) = (Plan::keep(dice), dice.chance(30), now());
-        let waits = dice.chance(50);
-        let request = if waits { request.wait_timeout(dice.millis(0..2_000)) } else { request };
+    pub(super) async fn run_once(
+        &self,
+        key: &String,
+        request: LockRequest,
+        cancel_after: Duration,
+    ) {
+        let (sim, rng) = (&self.sim, &self.sim.rng);
+        let (done_ttl, fails, started) = (Plan::done_ttl(rng), rng.chance(30), now());
+        let waits = rng.chance(50);
+        let request = if waits { request.wait_timeout(rng.millis(0..2_000)) } else { request };
         let held = Mutex::new(None);
         let work = async |guard: &LockGuard| {
-            *lock(&held) = Some((Lock::of(guard), guard.claim().clone(), now()));
-            setting.oracle.acquired(&self.me().process, guard, began, false);
-            sleep(dice.millis(0..200)).await;
-            setting.oracle.ends(guard);
+            *lock(&held) = Some((Lock::from_guard(guard), guard.claim().clone(), now()));
+            sim.oracle.acquired(&self.client().process, guard, started, false);
+            sleep(rng.millis(0..200)).await;
+            sim.oracle.on_release_start(guard);
             if fails {
                 return Err("as planned");
             }
-            *lock(&held) = Some((Lock::of(guard), guard.claim().clone(), now()));
-            setting.oracle.succeeded(guard);
+            *lock(&held) = Some((Lock::from_guard(guard), guard.claim().clone(), now()));
+            sim.oracle.succeeded(guard);
             Ok(())
         };
-        let outcome =
-            self.within(std::slice::from_ref(key), cancelled, request.run_once(keep, work)).await;
+        let outcome = self
+            .wait_or_cancel(
+                std::slice::from_ref(key),
+                cancel_after,
+                request.run_once(done_ttl, work),
+            )
+            .await;
         if let Some((held, claim, ended)) = lock(&held).take() {
-            setting.oracle.gives_up(held);
-            let verdict = claim.release_result();
-            let is_confirmed = matches!(verdict, Some(Ok(())));
+            sim.oracle.on_guard_gone(held);
+            let release_result = claim.release_result();
+            let is_confirmed = matches!(release_result, Some(Ok(())));
             if matches!(outcome, Some(Ok(Once::Ran(())))) && is_confirmed {
-                setting.oracle.done(key, ended, keep);
+                sim.oracle.done(key, ended, done_ttl);
             }
         }
         if let Some(Ok(Once::Done { .. })) = outcome {
-            setting.oracle.told_done(key);
+            sim.oracle.check_done_reported(key);
         }
-        self.note(format_args!("once {key} for {keep:?}: {outcome:?}"));
-        self.tell(outcome.map(|outcome| outcome.map(drop)));
+        self.log(format_args!("once {key} for {done_ttl:?}: {outcome:?}"));
+        self.record_outcome(outcome.map(|outcome| outcome.map(drop)));
     }
 }
 
@@ -76,30 +86,32 @@ impl Oracle {
     }
 
     /// It was confirmed that a key is done for so long from then on.
-    pub(super) fn done(&self, key: &str, from: Instant, keep: Duration) {
+    pub(super) fn done(&self, key: &str, since: Instant, done_ttl: Duration) {
         // The nodes' clocks run fast by a hundredth at most.
-        let (key, until) = (key.to_owned(), from + keep.mul_f64(0.98));
-        lock(&self.state).completions.done.push(Done { key, confirmed: now(), until });
+        let (key, expires) = (key.to_owned(), since + done_ttl.mul_f64(0.98));
+        lock(&self.state).completions.done.push(Done { key, confirmed: now(), expires });
     }
 
     /// Somebody was told that a key is done.
-    pub(super) fn told_done(&self, key: &str) {
-        let has_succeeded = lock(&self.state).completions.succeeded.iter().any(|(of, _)| of == key);
+    pub(super) fn check_done_reported(&self, key: &str) {
+        let has_succeeded =
+            lock(&self.state).completions.succeeded.iter().any(|(done_key, _)| done_key == key);
         self.check(has_succeeded, || format!("{key}: done by nobody"));
     }
 
     /// Nobody gets a key that was known to be done when he asked.
-    pub(super) fn is_not_done(&self, key: &str, began: Instant) {
-        let is_in_the_way =
-            |done: &Done| done.key == key && done.confirmed < began && now() < done.until;
-        let is_done = lock(&self.state).completions.done.iter().any(is_in_the_way);
+    pub(super) fn check_not_done(&self, key: &str, started: Instant) {
+        let blocks =
+            |done: &Done| done.key == key && done.confirmed < started && now() < done.expires;
+        let is_done = lock(&self.state).completions.done.iter().any(blocks);
         self.check(!is_done, || format!("{key}: got although it is done"));
     }
 
     /// A mark is left behind only by work that has succeeded.
-    pub(super) fn left_done(&self, server: &str, key: &str, mark: &OwnerToken) {
-        let by = mark.unmarked().map(|by| (key.to_owned(), by.as_str().to_owned()));
-        let is_known = by.is_some_and(|by| lock(&self.state).completions.succeeded.contains(&by));
+    pub(super) fn check_done_mark(&self, server: &str, key: &str, mark: &OwnerToken) {
+        let entry = mark.unmarked().map(|entry| (key.to_owned(), entry.as_str().to_owned()));
+        let is_known =
+            entry.is_some_and(|entry| lock(&self.state).completions.succeeded.contains(&entry));
         self.check(is_known, || format!("{server}: {key} done by nobody"));
     }
 }

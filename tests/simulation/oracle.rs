@@ -15,7 +15,7 @@ use super::{
     once::Completions,
     plan::{Kind, Plan},
     process::{Process, now},
-    server::short,
+    server::short_token,
     trace::Trace,
 };
 use crate::{
@@ -30,10 +30,10 @@ use crate::{
 
 /// How often a node is asked in peace for a lock that another has for long: by each who comes, and in each second that one
 /// waits.
-const MOST_A_TURN: usize = 8;
-const MOST_A_SECOND: usize = 2;
+const MAX_REFUSALS_PER_WAIT: usize = 8;
+const MAX_REFUSALS_PER_SECOND: usize = 2;
 /// Tokio's timers count in milliseconds.
-const A_TICK: Duration = Duration::from_millis(1);
+const TIMER_TICK: Duration = Duration::from_millis(1);
 
 pub(super) struct Oracle {
     pub(super) plan: Plan,
@@ -44,17 +44,17 @@ pub(super) struct Oracle {
 
 #[derive(Default)]
 pub(super) struct State {
-    guards: Vec<Held>,
+    guards: Vec<TrackedGuard>,
     /// By key, in the order of acquisition.
-    acquired: BTreeMap<String, Vec<Acquired>>,
+    acquired: BTreeMap<String, Vec<Acquisition>>,
     /// Releases that a server ran: server, connection, owner.
     released: BTreeSet<(String, u64, String)>,
     /// When the release of an owner's lock began.
-    ended: BTreeMap<String, Instant>,
+    release_started: BTreeMap<String, Instant>,
     /// Locks of chosen owners whose release one of their guards has begun: that ends them for all.
-    given_up: Vec<Lock>,
+    releasing: Vec<Lock>,
     /// Those that were released for certain.
-    over: Vec<Lock>,
+    confirmed_releases: Vec<Lock>,
     /// Whose vote each server has cast last, by server and key.
     votes: BTreeMap<(String, String), Attempt>,
     /// Owners whose locks are left to their TTL.
@@ -64,7 +64,7 @@ pub(super) struct State {
     pub(super) completions: Completions,
     pub(super) terms: Terms,
     failure: Option<String>,
-    checked: u64,
+    checks: u64,
     /// How often somebody was told that a lock will last for long.
     refusals: usize,
 }
@@ -81,24 +81,24 @@ pub(super) struct Lock {
 }
 
 impl Lock {
-    pub(super) fn of(guard: &LockGuard) -> Self {
+    pub(super) fn from_guard(guard: &LockGuard) -> Self {
         let attempt = (guard.owner_token().as_str().to_owned(), guard.claim().identity.id);
         Self { key: guard.key().to_owned(), attempt, token: guard.fencing_token().get() }
     }
 }
 
 /// A guard, as far as it still exists.
-struct Held {
+struct TrackedGuard {
     process: Arc<Process>,
     lock: Lock,
     claim: Weak<Claim>,
     /// Its deadline when it was last seen valid.
     deadline: Instant,
     /// For how long it was valid when it was handed out.
-    life: Duration,
+    initial_validity: Duration,
 }
 
-struct Acquired {
+struct Acquisition {
     attempt: Attempt,
     token: u64,
     at: Instant,
@@ -116,95 +116,96 @@ impl Oracle {
     }
 
     /// How many judgements were made.
-    pub(super) fn checked(&self) -> u64 {
-        lock(&self.state).checked
+    pub(super) fn checks(&self) -> u64 {
+        lock(&self.state).checks
     }
 
     /// A server has refused a lock that another has for long.
-    pub(super) fn refused_for_long(&self) {
+    pub(super) fn record_refusal(&self) {
         lock(&self.state).refusals += 1;
     }
 
     /// All has ended in peace. So many have come for locks, and all together have waited for so long.
-    pub(super) fn was_sparing(&self, turns: usize, waited: Duration) {
+    pub(super) fn check_refusal_budget(&self, waits: usize, waited: Duration) {
         let refusals = lock(&self.state).refusals;
         let seconds = usize::try_from(waited.as_secs()).expect("it is short");
-        let most = self.plan.nodes * (MOST_A_TURN * turns + MOST_A_SECOND * seconds);
-        self.check(refusals <= most, || {
-            format!("{refusals} looks at held locks for {turns} turns and {waited:?} of waiting")
+        let budget =
+            self.plan.nodes * (MAX_REFUSALS_PER_WAIT * waits + MAX_REFUSALS_PER_SECOND * seconds);
+        self.check(refusals <= budget, || {
+            format!("{refusals} looks at held locks for {waits} turns and {waited:?} of waiting")
         });
     }
 
-    pub(super) fn fail(&self, what: impl Display) {
-        self.trace.note("ORACLE", &what);
-        lock(&self.state).failure.get_or_insert_with(|| what.to_string());
+    pub(super) fn fail(&self, message: impl Display) {
+        self.trace.log("ORACLE", &message);
+        lock(&self.state).failure.get_or_insert_with(|| message.to_string());
         self.failed.notify_one();
     }
 
-    pub(super) fn check(&self, holds: bool, what: impl FnOnce() -> String) {
-        lock(&self.state).checked += 1;
-        if !holds {
-            self.fail(what());
+    pub(super) fn check(&self, condition: bool, message: impl FnOnce() -> String) {
+        lock(&self.state).checks += 1;
+        if !condition {
+            self.fail(message());
         }
     }
 
     /// A client sends a command that may leave a lock behind.
-    pub(super) fn sent(&self, owner: &OwnerToken, process: &Arc<Process>) {
+    pub(super) fn on_send(&self, owner: &OwnerToken, process: &Arc<Process>) {
         let mut state = lock(&self.state);
         state.processes.insert(owner.as_str().to_owned(), process.clone());
-        let ended = state.ended.get(owner.as_str()).copied();
+        let release_started = state.release_started.get(owner.as_str()).copied();
         drop(state);
-        let is_late = ended.is_some_and(|at| now() > at && process.has_run_since(at));
+        let is_late = release_started.is_some_and(|at| now() > at && process.has_run_since(at));
         self.check(!is_late, || format!("{owner}: sent after its release began"));
     }
 
     /// A server ran a command.
-    pub(super) fn ran(
+    pub(super) fn on_command(
         &self,
         server: &str,
         conn: &Conn,
         owner: &OwnerToken,
         command: Command,
-        answer: &Response,
+        response: &Response,
     ) {
-        if !is_chosen(owner.as_str()) {
+        if !is_explicit_owner(owner.as_str()) {
             let entry = (server.to_owned(), conn.id, owner.as_str().to_owned());
             if command.may_set_key() {
                 let is_released = lock(&self.state).released.contains(&entry);
                 let is_adopted = matches!(command, Command::Touch { .. }) && self.is_exempt(owner);
                 self.check(!is_released || is_adopted, || {
-                    format!("{owner}: {answer:?} after its release on the same connection")
+                    format!("{owner}: {response:?} after its release on the same connection")
                 });
             } else if matches!(command, Command::Release { .. }) {
                 lock(&self.state).released.insert(entry);
             }
         }
-        self.exclusion();
+        self.check_exclusion();
     }
 
     /// A server ran a command of an attempt: whatever it does to a vote, it does to that of this attempt.
-    pub(super) fn voted(
+    pub(super) fn check_vote(
         &self,
         server: &str,
         key: &str,
         attempt: Attempt,
         command: Command,
-        answer: &Response,
+        response: &Response,
     ) {
-        let place = (server.to_owned(), key.to_owned());
+        let entry = (server.to_owned(), key.to_owned());
         let mut state = lock(&self.state);
-        let cast = state.votes.get(&place).cloned();
-        match answer {
-            Response::Granted { .. } => drop(state.votes.insert(place, attempt.clone())),
+        let voter = state.votes.get(&entry).cloned();
+        match response {
+            Response::Granted { .. } => drop(state.votes.insert(entry, attempt.clone())),
             // What is kept is nobody's vote any more.
-            Response::Released(ReleaseReply::Deleted) => drop(state.votes.remove(&place)),
+            Response::Released(ReleaseReply::Deleted) => drop(state.votes.remove(&entry)),
             _ => {}
         }
         drop(state);
-        let acts =
-            matches!(answer, Response::Ours { .. } | Response::Released(ReleaseReply::Deleted));
-        let is_anothers = acts && cast.is_some_and(|cast| cast != attempt);
-        self.check(!is_anothers, || {
+        let has_effect =
+            matches!(response, Response::Ours { .. } | Response::Released(ReleaseReply::Deleted));
+        let is_foreign = has_effect && voter.is_some_and(|voter| voter != attempt);
+        self.check(!is_foreign, || {
             format!("{server}: {} of {key} acted on another attempt's vote: {command:?}", attempt.0)
         });
     }
@@ -214,62 +215,80 @@ impl Oracle {
         &self,
         process: &Arc<Process>,
         guard: &LockGuard,
-        began: Instant,
+        started: Instant,
         is_shared: bool,
     ) {
-        let (now, got) = (now(), Lock::of(guard));
-        let Lock { key, attempt, token } = got.clone();
+        let (now, new_lock) = (now(), Lock::from_guard(guard));
+        let Lock { key, attempt, token } = new_lock.clone();
         let is_unfenced = guard.fencing_token().is_none();
         self.check(is_unfenced == self.plan.unfenced, || format!("{key}: a token of {token}"));
-        self.trace.note(
+        self.trace.log(
             &process.name,
-            format_args!("got {key} {} T {}", guard.owner_token(), short(token)),
+            format_args!("got {key} {} T {}", guard.owner_token(), short_token(token)),
         );
         let claim = Arc::downgrade(guard.claim());
-        let life = guard.claim().valid_until().unwrap_or(now).saturating_duration_since(now);
-        let held = Held { process: process.clone(), lock: got, claim, deadline: now, life };
+        let initial_validity =
+            guard.claim().valid_until().unwrap_or(now).saturating_duration_since(now);
+        let held = TrackedGuard {
+            process: process.clone(),
+            lock: new_lock,
+            claim,
+            deadline: now,
+            initial_validity,
+        };
         lock(&self.state).guards.push(held);
-        self.exclusion();
-        self.is_not_done(&key, began);
+        self.check_exclusion();
+        self.check_not_done(&key, started);
         let mut state = lock(&self.state);
         let acquired = state.acquired.entry(key.clone()).or_default();
         if is_unfenced {
-            return acquired.push(Acquired { attempt, token, at: now, is_shared });
+            return acquired.push(Acquisition { attempt, token, at: now, is_shared });
         }
-        let is_same = |other: &&Acquired| other.attempt == attempt && other.token == token;
+        let is_same = |other: &&Acquisition| other.attempt == attempt && other.token == token;
         let is_known = acquired.iter().any(|other| is_same(&other));
         // Who shares it may be told so before the one who got it.
-        let is_given = acquired.iter().any(|other| is_same(&other) && !other.is_shared);
+        let already_issued = acquired.iter().any(|other| is_same(&other) && !other.is_shared);
         let others = acquired.iter().filter(|other| !is_same(other));
         // Whoever had it before must have a lower token.
         let before: Vec<u64> = others
             .clone()
             .filter(|other| match self.plan.kind {
-                Kind::Drift | Kind::Jumps => other.at < began,
+                Kind::Drift | Kind::Jumps => other.at < started,
                 // Some node remembers, or has been in quarantine since; unless the process slept meanwhile, it
                 // has read its clock hardly before the last grant.
                 Kind::Restarts => {
-                    other.at < began
-                        && (process.has_run_since(began)
-                            || other.at + Duration::from_micros(self.plan.skew) + A_TICK < began)
+                    other.at < started
+                        && (process.has_run_since(started)
+                            || other.at + Duration::from_micros(self.plan.skew) + TIMER_TICK
+                                < started)
                 }
-                Kind::Amnesia => self.plan.skew == 0 && other.at + Duration::from_millis(1) < began,
+                Kind::Amnesia => {
+                    self.plan.skew == 0 && other.at + Duration::from_millis(1) < started
+                }
                 _ => true,
             })
             .map(|other| other.token)
             .collect();
-        let is_taken =
-            self.plan.kind.remembers() && others.clone().any(|other| other.token == token);
+        let is_duplicate =
+            self.plan.kind.is_durable() && others.clone().any(|other| other.token == token);
         let highest = before.into_iter().max();
-        let is_other_token = attempt.1 != AttemptId::EMPTY
+        let token_differs = attempt.1 != AttemptId::EMPTY
             && acquired.iter().any(|other| other.attempt == attempt && other.token != token);
-        acquired.push(Acquired { attempt, token, at: now, is_shared });
+        acquired.push(Acquisition { attempt, token, at: now, is_shared });
         drop(state);
-        self.check(!is_given || is_shared, || format!("{key}: token {} given twice", short(token)));
-        self.check(!is_taken, || format!("{key}: token {} given to two attempts", short(token)));
-        self.check(!is_other_token, || format!("{key}: joined under another token"));
+        self.check(!already_issued || is_shared, || {
+            format!("{key}: token {} given twice", short_token(token))
+        });
+        self.check(!is_duplicate, || {
+            format!("{key}: token {} given to two attempts", short_token(token))
+        });
+        self.check(!token_differs, || format!("{key}: joined under another token"));
         self.check(is_known || highest.is_none_or(|highest| highest < token), || {
-            format!("{key}: token {} after {}", short(token), short(highest.unwrap_or(0)))
+            format!(
+                "{key}: token {} after {}",
+                short_token(token),
+                short_token(highest.unwrap_or(0))
+            )
         });
     }
 
@@ -279,34 +298,34 @@ impl Oracle {
     }
 
     /// No two guards are valid at once.
-    pub(super) fn exclusion(&self) {
+    pub(super) fn check_exclusion(&self) {
         let mut locked = lock(&self.state);
         let state = &mut *locked;
         let is_valid = |claim: &Arc<Claim>| !claim.is_withdrawn() && claim.check_valid().is_ok();
         state.guards.retain(|held| held.claim.strong_count() > 0);
         let mut valid: Vec<&Lock> = Vec::new();
-        let given_up = &state.given_up;
+        let releasing = &state.releasing;
         for held in state.guards.iter_mut().filter(|held| !held.process.is_dead()) {
             let Some(claim) = held.claim.upgrade().filter(is_valid) else { continue };
             held.deadline = claim.valid_until().unwrap_or(held.deadline);
-            if !given_up.contains(&held.lock) {
+            if !releasing.contains(&held.lock) {
                 valid.push(&held.lock);
             }
         }
-        let clash = valid.iter().enumerate().find_map(|(at, one)| {
+        let conflict = valid.iter().enumerate().find_map(|(index, current)| {
             // Guards of one owner may share one lock, but no more than that.
-            let mut others = valid[..at].iter().filter(|other| other.key == one.key);
-            let other = others.find(|other| *other != one)?;
-            let (key, tokens) = (&one.key, [one.token, other.token].map(short));
+            let mut others = valid[..index].iter().filter(|other| other.key == current.key);
+            let other = others.find(|other| *other != current)?;
+            let (key, tokens) = (&current.key, [current.token, other.token].map(short_token));
             Some(format!("{key}: {} and {} are valid at once", tokens[0], tokens[1]))
         });
         // Those that share a lock have one permit.
-        let is_first = |(at, lock): &(usize, &&Lock)| !valid[..*at].contains(*lock);
+        let is_first = |(index, lock): &(usize, &&Lock)| !valid[..*index].contains(*lock);
         let taken = valid.iter().enumerate().filter(is_first).count();
         let permits = self.plan.keys.len();
         drop(locked);
-        if self.plan.kind.excludes() {
-            self.check(clash.is_none(), || clash.unwrap_or_default());
+        if self.plan.kind.guarantees_exclusion() {
+            self.check(conflict.is_none(), || conflict.unwrap_or_default());
         }
         if self.plan.kind == Kind::Slots {
             self.check(taken <= permits, || format!("{taken} of {permits} permits are taken"));
@@ -314,80 +333,95 @@ impl Oracle {
     }
 
     /// A guard's release begins.
-    pub(super) fn ends(&self, guard: &LockGuard) {
+    pub(super) fn on_release_start(&self, guard: &LockGuard) {
         let owner = guard.owner_token().as_str().to_owned();
         let mut state = lock(&self.state);
-        if is_chosen(&owner) {
-            state.given_up.push(Lock::of(guard));
+        if is_explicit_owner(&owner) {
+            state.releasing.push(Lock::from_guard(guard));
         } else {
-            state.ended.insert(owner, now());
+            state.release_started.insert(owner, now());
         }
     }
 
     /// A guard that may share this lock is gone: it ends for all.
-    pub(super) fn gives_up(&self, held: Lock) {
-        lock(&self.state).given_up.push(held);
+    pub(super) fn on_guard_gone(&self, held: Lock) {
+        lock(&self.state).releasing.push(held);
     }
 
     /// A release has told that the lock is released.
-    pub(super) fn is_over(&self, released: Lock) {
-        lock(&self.state).over.push(released);
+    pub(super) fn on_released(&self, released: Lock) {
+        lock(&self.state).confirmed_releases.push(released);
     }
 
     /// Whether a lock was released for certain by now.
-    pub(super) fn was_over(&self, held: &Lock) -> bool {
-        lock(&self.state).over.contains(held)
+    pub(super) fn is_release_confirmed(&self, held: &Lock) -> bool {
+        lock(&self.state).confirmed_releases.contains(held)
     }
 
     /// A lost lock was told of.
-    pub(super) fn lost(&self, process: &Arc<Process>, guard: &LockGuard, reason: LossReason) {
+    pub(super) fn on_lost(&self, process: &Arc<Process>, guard: &LockGuard, reason: LossReason) {
         let (now, owner) = (now(), guard.owner_token());
-        self.trace.note(&process.name, format_args!("lost {} {owner}: {reason}", guard.key()));
+        self.trace.log(&process.name, format_args!("lost {} {owner}: {reason}", guard.key()));
         self.check(!guard.is_valid(), || format!("{owner}: valid after its loss"));
         // A node's no may move the deadline back to where it was before: what counts is what was known.
-        let known = |held: &&Held| held.claim.as_ptr() == Arc::as_ptr(guard.claim());
-        let (known, life) = lock(&self.state)
+        let tracked = |held: &&TrackedGuard| held.claim.as_ptr() == Arc::as_ptr(guard.claim());
+        let (tracked, initial_validity) = lock(&self.state)
             .guards
             .iter()
-            .find(known)
-            .map(|held| (held.deadline, held.life))
+            .find(tracked)
+            .map(|held| (held.deadline, held.initial_validity))
             .unzip();
-        let deadline = guard.claim().valid_until().max(known).unwrap_or(now).max(process.changed());
+        let deadline =
+            guard.claim().valid_until().max(tracked).unwrap_or(now).max(process.last_change());
         let slack = if self.plan.suspends { Duration::from_secs(1) } else { Duration::ZERO };
-        let is_late = now > deadline + slack + A_TICK;
+        let is_late = now > deadline + slack + TIMER_TICK;
         self.check(!is_late, || format!("{owner}: loss told {:?} late", now - deadline));
         // In peace a renewal comes in time if there is time for it. It takes four messages where a server does not know the
         // script. The first has what the acquire has left of the TTL, and the others two thirds of it.
-        let renewal = Duration::from_millis(4 * self.plan.slowness);
-        let lasts = life.is_none_or(|life| life >= renewal) && guard.ttl() >= 2 * renewal;
-        let is_renewed = lasts && guard.claim().renewal().is_some();
-        let is_needless = is_renewed
-            && !self.plan.kind.breaks()
-            && !is_chosen(owner.as_str())
+        let renewal = Duration::from_millis(4 * self.plan.max_latency_ms);
+        let has_time = initial_validity.is_none_or(|initial_validity| initial_validity >= renewal)
+            && guard.ttl() >= 2 * renewal;
+        let is_renewed = has_time && guard.claim().renewal().is_some();
+        let is_avoidable = is_renewed
+            && !self.plan.kind.has_faults()
+            && !is_explicit_owner(owner.as_str())
             && !self.is_exempt(owner);
-        self.check(!is_needless, || format!("{owner}: renewed, and lost in peace"));
-        let is_whim = reason == LossReason::Taken && self.is_exclusive(owner);
-        self.check(!is_whim, || format!("{owner}: taken by nobody"));
+        self.check(!is_avoidable, || format!("{owner}: renewed, and lost in peace"));
+        let is_spurious = reason == LossReason::Taken && self.is_exclusive(owner);
+        self.check(!is_spurious, || format!("{owner}: taken by nobody"));
     }
 
     /// What a release or an extend of a guard came to.
-    pub(super) fn refused(&self, owner: &OwnerToken, deadline: Option<Instant>, is_not_held: bool) {
+    pub(super) fn check_not_held_error(
+        &self,
+        owner: &OwnerToken,
+        deadline: Option<Instant>,
+        is_not_held: bool,
+    ) {
         let is_valid = deadline.is_some_and(|deadline| now() < deadline);
         let is_wrong = is_not_held && is_valid && self.is_exclusive(owner);
         self.check(!is_wrong, || format!("{owner}: told not held before its deadline"));
     }
 
     /// Whether a server was told on another connection that an owner's lock is released.
-    pub(super) fn is_released_beside(&self, server: &str, conn: &Conn, owner: &OwnerToken) -> bool {
-        lock(&self.state).released.iter().any(|(released_at, by, released)| {
-            released_at == server && *by != conn.id && released == owner.as_str()
+    pub(super) fn is_released_on_other_conn(
+        &self,
+        server: &str,
+        conn: &Conn,
+        owner: &OwnerToken,
+    ) -> bool {
+        lock(&self.state).released.iter().any(|(on_server, conn_id, released)| {
+            on_server == server && *conn_id != conn.id && released == owner.as_str()
         })
     }
 
     /// Whether an owner's lock can be lost by time alone.
     fn is_exclusive(&self, owner: &OwnerToken) -> bool {
         let kind = self.plan.kind;
-        kind.excludes() && kind.remembers() && !is_chosen(owner.as_str()) && !self.is_exempt(owner)
+        kind.guarantees_exclusion()
+            && kind.is_durable()
+            && !is_explicit_owner(owner.as_str())
+            && !self.is_exempt(owner)
     }
 
     /// The lock of this owner is left to its TTL.
@@ -396,9 +430,9 @@ impl Oracle {
     }
 
     /// Another process has taken the lock over: now it has to be released.
-    pub(super) fn adopted(&self, owner: &OwnerToken, process: &Arc<Process>) {
+    pub(super) fn on_adopted(&self, owner: &OwnerToken, process: &Arc<Process>) {
         let mut state = lock(&self.state);
-        if !is_chosen(owner.as_str()) {
+        if !is_explicit_owner(owner.as_str()) {
             // A chosen owner may have left others of its locks.
             state.exempt.remove(owner.as_str());
         }
@@ -412,22 +446,23 @@ impl Oracle {
     }
 
     /// All is quiet: nobody may have left anything behind.
-    pub(super) fn left_behind(&self, server: &str, locks: Vec<(String, OwnerToken)>) {
+    pub(super) fn check_leftovers(&self, server: &str, locks: Vec<(String, OwnerToken)>) {
         for (key, owner) in locks {
             if owner.mark() == Some(Mark::Done) {
-                self.left_done(server, &key, &owner);
+                self.check_done_mark(server, &key, &owner);
                 continue;
             }
             // What a stray acquire of a chosen owner was granted above its proposal is left to its TTL.
-            let is_stray = is_chosen(owner.as_str()) && self.plan.kind.breaks();
+            let is_stray = is_explicit_owner(owner.as_str()) && self.plan.kind.has_faults();
             // And what a clock that was set back does not end.
-            let is_excused = self.is_exempt(&owner) || is_stray || !self.plan.kind.keeps_time();
-            self.check(is_excused, || format!("{server}: {key} left behind by {owner}"));
+            let is_allowed =
+                self.is_exempt(&owner) || is_stray || !self.plan.kind.has_steady_clocks();
+            self.check(is_allowed, || format!("{server}: {key} left behind by {owner}"));
         }
     }
 }
 
 /// Whether an owner token was chosen by the caller, so that many locks may have it.
-fn is_chosen(owner: &str) -> bool {
+fn is_explicit_owner(owner: &str) -> bool {
     owner.starts_with("chosen")
 }

@@ -2,16 +2,16 @@
 
 use std::{ops::Range, time::Duration};
 
-use super::dice::Dice;
+use super::dice::SimRng;
 
 /// What the semaphore is called whose slots are the keys.
 pub(super) const SEMAPHORE: &str = "s";
 /// What the election is called.
 pub(super) const ELECTION: &str = "e";
 /// In milliseconds.
-const A_DAY: Range<u64> = 86_400_000..86_400_001;
+const ONE_DAY_MS: Range<u64> = 86_400_000..86_400_001;
 /// The longest TTL of those that time may end.
-const LONGEST_LEASE: Duration = Duration::from_millis(1_500);
+const MAX_SHORT_TTL: Duration = Duration::from_millis(1_500);
 
 /// What may happen in a schedule, and so what must hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,10 +51,10 @@ pub(super) struct Plan {
     /// How far the processes' wall clocks may differ, in microseconds.
     pub(super) skew: u64,
     /// How slow the network is at most, in general.
-    pub(super) slowness: u64,
+    pub(super) max_latency_ms: u64,
     pub(super) suspends: bool,
     /// Whether callers choose owner tokens, and use them again.
-    pub(super) owners: bool,
+    pub(super) explicit_owners: bool,
     /// Whether locks have no fencing counters.
     pub(super) unfenced: bool,
     /// How long counters outlive the last use of their key.
@@ -62,106 +62,110 @@ pub(super) struct Plan {
     /// Whether the fencing counters are ahead of all wall clocks, and differ from node to node.
     pub(super) counters_ahead: bool,
     /// The TTL of those who campaign.
-    pub(super) term: Duration,
+    pub(super) election_ttl: Duration,
 }
 
 impl Kind {
-    pub(super) const fn breaks(self) -> bool {
+    pub(super) const fn has_faults(self) -> bool {
         !matches!(self, Self::Calm)
     }
 
     /// Whether no two guards may be valid at once.
-    pub(super) const fn excludes(self) -> bool {
+    pub(super) const fn guarantees_exclusion(self) -> bool {
         !matches!(self, Self::Amnesia | Self::Drift | Self::Jumps)
     }
 
     /// Whether the nodes keep their locks and fencing counters.
-    pub(super) const fn remembers(self) -> bool {
+    pub(super) const fn is_durable(self) -> bool {
         !matches!(self, Self::Amnesia | Self::Restarts)
     }
 
     /// Whether keys end when their TTL is over.
-    pub(super) const fn keeps_time(self) -> bool {
+    pub(super) const fn has_steady_clocks(self) -> bool {
         !matches!(self, Self::Jumps)
     }
 
     /// Whether most work is to run once.
-    pub(super) const fn completes(self) -> bool {
+    pub(super) const fn uses_run_once(self) -> bool {
         matches!(self, Self::Once)
     }
 
     /// Whether one owner is shared by all processes.
-    pub(super) const fn shares(self) -> bool {
+    pub(super) const fn shares_owner(self) -> bool {
         matches!(self, Self::Sharing)
     }
 
     /// How long a node that has restarted must not vote.
     pub(super) fn quarantine(self) -> Option<Duration> {
-        (self == Self::Restarts).then_some(LONGEST_LEASE)
+        (self == Self::Restarts).then_some(MAX_SHORT_TTL)
     }
 }
 
 impl Plan {
-    pub(super) fn new(kind: Kind, dice: &Dice) -> Self {
-        let owners = dice.chance(40) || kind.shares();
-        let forgets_soon = kind.remembers() && kind.keeps_time() && dice.chance(25);
-        let retention = dice.millis(if forgets_soon { 2_000..4_000 } else { A_DAY });
+    pub(super) fn new(kind: Kind, rng: &SimRng) -> Self {
+        let explicit_owners = rng.chance(40) || kind.shares_owner();
+        let short_retention = kind.is_durable() && kind.has_steady_clocks() && rng.chance(25);
+        let retention = rng.millis(if short_retention { 2_000..4_000 } else { ONE_DAY_MS });
         Self {
             kind,
-            nodes: *dice.pick(&[1, 3, 3, 3, 4, 5, 5]),
-            processes: match *dice.pick(&[2, 2, 3, 4]) {
-                4 if kind.shares() => 3,
+            nodes: *rng.pick(&[1, 3, 3, 3, 4, 5, 5]),
+            processes: match *rng.pick(&[2, 2, 3, 4]) {
+                4 if kind.shares_owner() => 3,
                 processes => processes,
             },
-            workers: *dice.pick(&[1, 1, 2, 3]),
-            rounds: dice.from(2..6),
+            workers: *rng.pick(&[1, 1, 2, 3]),
+            rounds: rng.range(2..6),
             keys: match kind {
                 Kind::Slots => {
-                    (0..dice.from(1..5)).map(|slot| format!("{SEMAPHORE}#{slot}")).collect()
+                    (0..rng.range(1..5)).map(|slot| format!("{SEMAPHORE}#{slot}")).collect()
                 }
                 Kind::Elections => vec![ELECTION.into()],
-                _ => (0..*dice.pick(&[1, 1, 2])).map(|key| format!("k{key}")).collect(),
+                _ => (0..*rng.pick(&[1, 1, 2])).map(|key| format!("k{key}")).collect(),
             },
             skew: match kind {
                 // What a quarantine can make up for: less than its length.
-                Kind::Restarts => *dice.pick(&[0, 5_000, 300_000]),
+                Kind::Restarts => *rng.pick(&[0, 5_000, 300_000]),
                 // What the retention makes up for: less than its length.
-                _ if forgets_soon => *dice.pick(&[0, 5_000, 400_000]),
-                _ => *dice.pick(&[0, 5_000, 10_000_000]),
+                _ if short_retention => *rng.pick(&[0, 5_000, 400_000]),
+                _ => *rng.pick(&[0, 5_000, 10_000_000]),
             },
-            slowness: *dice.pick(&[2, 8, 40, 40]),
-            owners,
-            unfenced: !owners && dice.chance(25) && kind != Kind::Elections,
+            max_latency_ms: *rng.pick(&[2, 8, 40, 40]),
+            explicit_owners,
+            unfenced: !explicit_owners && rng.chance(25) && kind != Kind::Elections,
             retention,
-            suspends: kind.breaks() && dice.chance(25),
-            counters_ahead: kind.remembers() && !forgets_soon && dice.chance(30),
-            term: if kind == Kind::Elections { dice.millis(300..1_500) } else { Duration::ZERO },
+            suspends: kind.has_faults() && rng.chance(25),
+            counters_ahead: kind.is_durable() && !short_retention && rng.chance(30),
+            election_ttl: if kind == Kind::Elections {
+                rng.millis(300..1_500)
+            } else {
+                Duration::ZERO
+            },
         }
     }
 
-    pub(super) fn ttl(&self, dice: &Dice) -> Duration {
+    pub(super) fn ttl(&self, rng: &SimRng) -> Duration {
         match self.kind {
-            Kind::Leftovers => dice.millis(600_000..900_000),
-            Kind::Calm if dice.chance(50) => dice.millis(600_000..900_000),
-            Kind::Restarts if dice.chance(50) => LONGEST_LEASE,
-            _ => dice.millis(60..1_500),
+            Kind::Leftovers => rng.millis(600_000..900_000),
+            Kind::Calm if rng.chance(50) => rng.millis(600_000..900_000),
+            Kind::Restarts if rng.chance(50) => MAX_SHORT_TTL,
+            _ => rng.millis(60..1_500),
         }
     }
 
     /// For how long it is remembered that something is done: past the end of the schedule, or not.
-    pub(super) fn keep(dice: &Dice) -> Duration {
-        if dice.chance(50) { dice.millis(600..3_000) } else { Duration::from_secs(3_600) }
+    pub(super) fn done_ttl(rng: &SimRng) -> Duration {
+        if rng.chance(50) { rng.millis(600..3_000) } else { Duration::from_secs(3_600) }
     }
 
     /// The rate of a node's clock.
-    pub(super) fn rate(&self, dice: &Dice) -> f64 {
+    pub(super) fn clock_rate(&self, rng: &SimRng) -> f64 {
         // Clocks may run so fast that a key ends after its TTL less 1 %; in steps of a ten-thousandth.
-        let fast = u32::try_from(dice.from(0..101)).expect("small");
-        let far = u32::try_from(dice.from(5_000..20_000)).expect("small");
+        let small_drift = u32::try_from(rng.range(0..101)).expect("small");
+        let large_drift = u32::try_from(rng.range(5_000..20_000)).expect("small");
         match self.kind {
-            Kind::Drift => f64::from(far) / 10_000.0,
-            _ if dice.chance(50) => 1.0 + f64::from(fast) / 10_000.0,
-            _ => 1.0 - f64::from(fast) / 10_000.0,
+            Kind::Drift => f64::from(large_drift) / 10_000.0,
+            _ if rng.chance(50) => 1.0 + f64::from(small_drift) / 10_000.0,
+            _ => 1.0 - f64::from(small_drift) / 10_000.0,
         }
     }
 }

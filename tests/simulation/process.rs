@@ -24,14 +24,14 @@ pub(super) const WALL_MICROS: u64 = 1_700_000_000_000_000;
 pub(crate) struct Process {
     pub(super) name: String,
     /// The wall clock at the start of the schedule, in microseconds; and its last reading.
-    wall: AtomicU64,
-    last: AtomicU64,
+    wall_start: AtomicU64,
+    last_proposal: AtomicU64,
     start: Instant,
     is_paused: AtomicBool,
     is_dead: AtomicBool,
     /// When it was paused or resumed last.
-    changed: Mutex<Instant>,
-    sleepers: Mutex<Vec<Waker>>,
+    last_change: Mutex<Instant>,
+    wakers: Mutex<Vec<Waker>>,
 }
 
 thread_local! {
@@ -45,25 +45,25 @@ impl Process {
         let start = now();
         Arc::new(Self {
             name,
-            wall: AtomicU64::new(WALL_MICROS + skew_micros),
-            last: AtomicU64::new(0),
+            wall_start: AtomicU64::new(WALL_MICROS + skew_micros),
+            last_proposal: AtomicU64::new(0),
             start,
             is_paused: AtomicBool::new(false),
             is_dead: AtomicBool::new(false),
-            changed: Mutex::new(start),
-            sleepers: Mutex::default(),
+            last_change: Mutex::new(start),
+            wakers: Mutex::default(),
         })
     }
 
     pub(super) fn pause(&self) {
         self.is_paused.store(true, Ordering::Relaxed);
-        *lock(&self.changed) = now();
+        *lock(&self.last_change) = now();
     }
 
     pub(super) fn resume(&self) {
         self.is_paused.store(false, Ordering::Relaxed);
-        *lock(&self.changed) = now();
-        lock(&self.sleepers).drain(..).for_each(Waker::wake);
+        *lock(&self.last_change) = now();
+        lock(&self.wakers).drain(..).for_each(Waker::wake);
     }
 
     /// Ends it without a word: none of its tasks runs again.
@@ -72,8 +72,8 @@ impl Process {
     }
 
     /// Notes that its timers have stood still until now.
-    pub(super) fn has_slept(&self) {
-        *lock(&self.changed) = now();
+    pub(super) fn on_suspend(&self) {
+        *lock(&self.last_change) = now();
     }
 
     pub(super) fn is_dead(&self) -> bool {
@@ -81,13 +81,13 @@ impl Process {
     }
 
     /// Whether it runs and has done so since `then`.
-    pub(super) fn has_run_since(&self, then: Instant) -> bool {
-        self.is_running() && *lock(&self.changed) <= then
+    pub(super) fn has_run_since(&self, cutoff: Instant) -> bool {
+        self.is_running() && *lock(&self.last_change) <= cutoff
     }
 
     /// When it was paused or resumed last.
-    pub(super) fn changed(&self) -> Instant {
-        *lock(&self.changed)
+    pub(super) fn last_change(&self) -> Instant {
+        *lock(&self.last_change)
     }
 
     pub(super) fn is_running(&self) -> bool {
@@ -96,7 +96,7 @@ impl Process {
 
     /// Sets the wall clock back or forth.
     pub(super) fn step_wall_clock(&self, skew_micros: u64) {
-        self.wall.store(WALL_MICROS + skew_micros, Ordering::Relaxed);
+        self.wall_start.store(WALL_MICROS + skew_micros, Ordering::Relaxed);
     }
 
     /// Runs a future as a part of the process.
@@ -105,10 +105,10 @@ impl Process {
     }
 
     /// Does something as a part of the process.
-    pub(super) fn enter<T>(self: &Arc<Self>, act: impl FnOnce() -> T) -> T {
-        let before = CURRENT.replace(Some(self.clone()));
-        let result = act();
-        CURRENT.set(before);
+    pub(super) fn enter<T>(self: &Arc<Self>, action: impl FnOnce() -> T) -> T {
+        let previous = CURRENT.replace(Some(self.clone()));
+        let result = action();
+        CURRENT.set(previous);
         result
     }
 
@@ -118,7 +118,7 @@ impl Process {
 
     fn proposal(&self) -> u64 {
         let elapsed = u64::try_from((now() - self.start).as_micros()).unwrap_or(0);
-        clock::next_proposal(&self.last, self.wall.load(Ordering::Relaxed) + elapsed)
+        clock::next_proposal(&self.last_proposal, self.wall_start.load(Ordering::Relaxed) + elapsed)
     }
 }
 
@@ -134,7 +134,7 @@ impl<F: Future> Future for InProcess<F> {
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
         let Some(process) = self.process.clone() else { return self.future.as_mut().poll(cx) };
         if !process.is_running() {
-            lock(&process.sleepers).push(cx.waker().clone());
+            lock(&process.wakers).push(cx.waker().clone());
             return Poll::Pending;
         }
         let polled =
@@ -162,8 +162,8 @@ pub(crate) fn suspended() -> Option<Duration> {
 }
 
 /// Sends all clients' machines to sleep for a while in which their timers stand still.
-pub(super) fn suspend(time: Option<Duration>) {
-    SUSPENDED.set(time.map(|time| SUSPENDED.get().unwrap_or_default() + time));
+pub(super) fn suspend(duration: Option<Duration>) {
+    SUSPENDED.set(duration.map(|duration| SUSPENDED.get().unwrap_or_default() + duration));
 }
 
 /// Whether a task has panicked since this was asked last.

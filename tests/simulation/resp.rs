@@ -3,111 +3,111 @@
 use crate::claim::command::{Command, Conflict, ReleaseReply, Response};
 
 /// Takes the first whole command from what was received.
-pub(super) fn take_command(received: &mut Vec<u8>) -> Option<Vec<Vec<u8>>> {
-    let mut at = 0;
-    let count = number(received, &mut at, b'*')?;
-    let mut words = Vec::with_capacity(count);
+pub(super) fn take_command(buffer: &mut Vec<u8>) -> Option<Vec<Vec<u8>>> {
+    let mut offset = 0;
+    let count = parse_length(buffer, &mut offset, b'*')?;
+    let mut args = Vec::with_capacity(count);
     for _ in 0..count {
-        let len = number(received, &mut at, b'$')?;
-        words.push(received.get(at..at + len)?.to_vec());
-        at += len + 2;
+        let len = parse_length(buffer, &mut offset, b'$')?;
+        args.push(buffer.get(offset..offset + len)?.to_vec());
+        offset += len + 2;
     }
-    (at <= received.len()).then(|| drop(received.drain(..at)))?;
-    Some(words)
+    (offset <= buffer.len()).then(|| drop(buffer.drain(..offset)))?;
+    Some(args)
 }
 
-fn number(bytes: &[u8], at: &mut usize, mark: u8) -> Option<usize> {
-    let rest = bytes.get(*at..)?;
+fn parse_length(bytes: &[u8], offset: &mut usize, prefix: u8) -> Option<usize> {
+    let rest = bytes.get(*offset..)?;
     let end = rest.windows(2).position(|pair| pair == b"\r\n")?;
-    assert_eq!(rest[0], mark, "a command is an array of bulk strings");
-    *at += end + 2;
+    assert_eq!(rest[0], prefix, "a command is an array of bulk strings");
+    *offset += end + 2;
     str::from_utf8(&rest[1..end]).ok()?.parse().ok()
 }
 
 /// What a server says.
 #[derive(Clone, Debug)]
-pub(super) enum Word {
+pub(super) enum Value {
     Ok,
-    Nothing,
-    Text(String),
-    Number(i64),
+    Null,
+    Bulk(String),
+    Integer(i64),
     Error(String),
     Map(Vec<Self>),
     Push(Vec<Self>),
-    List(Vec<Self>),
+    Array(Vec<Self>),
 }
 
-impl Word {
-    pub(super) fn write(&self, to: &mut Vec<u8>) {
+impl Value {
+    pub(super) fn write(&self, out: &mut Vec<u8>) {
         match self {
-            Self::Ok => to.extend(b"+OK\r\n"),
-            Self::Nothing => to.extend(b"$-1\r\n"),
-            Self::Text(text) => to.extend(format!("${}\r\n{text}\r\n", text.len()).bytes()),
-            Self::Number(number) => to.extend(format!(":{number}\r\n").bytes()),
-            Self::Error(error) => to.extend(format!("-{error}\r\n").bytes()),
-            Self::Map(words) => write_all(b'%', words.len() / 2, words, to),
-            Self::Push(words) => write_all(b'>', words.len(), words, to),
-            Self::List(words) => write_all(b'*', words.len(), words, to),
+            Self::Ok => out.extend(b"+OK\r\n"),
+            Self::Null => out.extend(b"$-1\r\n"),
+            Self::Bulk(text) => out.extend(format!("${}\r\n{text}\r\n", text.len()).bytes()),
+            Self::Integer(number) => out.extend(format!(":{number}\r\n").bytes()),
+            Self::Error(error) => out.extend(format!("-{error}\r\n").bytes()),
+            Self::Map(items) => write_aggregate(b'%', items.len() / 2, items, out),
+            Self::Push(items) => write_aggregate(b'>', items.len(), items, out),
+            Self::Array(items) => write_aggregate(b'*', items.len(), items, out),
         }
     }
 }
 
-fn write_all(mark: u8, count: usize, words: &[Word], to: &mut Vec<u8>) {
-    to.push(mark);
-    to.extend(format!("{count}\r\n").bytes());
-    words.iter().for_each(|word| word.write(to));
+fn write_aggregate(prefix: u8, count: usize, items: &[Value], out: &mut Vec<u8>) {
+    out.push(prefix);
+    out.extend(format!("{count}\r\n").bytes());
+    items.iter().for_each(|item| item.write(out));
 }
 
-impl Word {
+impl Value {
     /// The reply that the script of `command` gives for `answer`.
-    pub(super) fn script_reply(request_id: String, command: Command, answer: &Response) -> Self {
-        let echo = Self::Text(request_id);
+    pub(super) fn script_reply(request_id: String, command: Command, response: &Response) -> Self {
+        let echo = Self::Bulk(request_id);
         let pttl = |time: Option<std::time::Duration>, none| {
-            Self::Number(time.map_or(none, |time| int(time.as_millis())))
+            Self::Integer(time.map_or(none, |time| int(time.as_millis())))
         };
-        let fields = match answer {
+        let fields = match response {
             Response::Granted { token } if matches!(command, Command::Acquire { proposal, .. } if proposal == *token) =>
             {
                 return echo;
             }
-            Response::Granted { token } => vec![Self::Number(1), Self::Number(int(*token))],
+            Response::Granted { token } => vec![Self::Integer(1), Self::Integer(int(*token))],
             Response::Ours { token, expires_in } => {
-                vec![Self::Number(2), Self::Number(int(*token)), pttl(Some(*expires_in), 0)]
+                vec![Self::Integer(2), Self::Integer(int(*token)), pttl(Some(*expires_in), 0)]
             }
-            Response::Refused { expires_in, holder, name, conflict: whose } => {
-                let code = match whose {
+            Response::Refused { expires_in, holder, name, conflict } => {
+                let code = match conflict {
                     Conflict::OtherOwner => 0,
                     Conflict::SameOwner => 6,
                     Conflict::Done => 7,
                 };
                 let texts = [Some(holder), name.as_ref()].into_iter().flatten().cloned();
-                let mut words = vec![Self::Number(code), pttl(*expires_in, -1)];
-                words.extend(texts.map(Self::Text));
-                words
+                let mut items = vec![Self::Integer(code), pttl(*expires_in, -1)];
+                items.extend(texts.map(Self::Bulk));
+                items
             }
-            Response::Gone => vec![Self::Number(-1)],
-            Response::Ended => vec![Self::Number(-2)],
+            Response::Gone => vec![Self::Integer(-1)],
+            Response::Ended => vec![Self::Integer(-2)],
             Response::Released(ReleaseReply::Deleted) => return echo,
             Response::Released(ReleaseReply::Gone { counter }) => {
-                vec![Self::Number(-1), Self::Number(int(*counter))]
+                vec![Self::Integer(-1), Self::Integer(int(*counter))]
             }
             Response::Released(ReleaseReply::NotOurs { counter }) => {
-                vec![Self::Number(-3), Self::Number(int(*counter))]
+                vec![Self::Integer(-3), Self::Integer(int(*counter))]
             }
             Response::Inspected(seen) => {
                 let owner = seen.value.as_ref().map(|owner| owner.as_str().to_owned());
-                let owner = Self::Text(owner.unwrap_or_default());
+                let owner = Self::Bulk(owner.unwrap_or_default());
                 vec![
-                    Self::Number(4),
+                    Self::Integer(4),
                     owner,
                     pttl(seen.expires_in, -2),
-                    Self::Number(int(seen.token)),
-                    Self::Text(seen.id.to_hex()),
-                    Self::Text(if seen.is_held { "h" } else { "" }.into()),
+                    Self::Integer(int(seen.token)),
+                    Self::Bulk(seen.id.to_hex()),
+                    Self::Bulk(if seen.is_held { "h" } else { "" }.into()),
                 ]
             }
         };
-        Self::List([echo].into_iter().chain(fields).collect())
+        Self::Array([echo].into_iter().chain(fields).collect())
     }
 }
 

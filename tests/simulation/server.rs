@@ -13,12 +13,12 @@ use std::{
 use tokio::time::Instant;
 
 use super::{
-    chaos::AN_HOUR,
+    chaos::ONE_HOUR_MS,
     network::Conn,
     oracle::Oracle,
     process::{WALL_MICROS, now},
-    resp::Word,
-    world::Setting,
+    resp::Value,
+    world::Sim,
 };
 use crate::{
     claim::command::{Command, Keep, ReleaseReply, Response, TouchMode},
@@ -32,20 +32,20 @@ use crate::{
     },
 };
 
-const AN_HOUR_AHEAD: u64 = WALL_MICROS + 3_600_000_000;
+const ONE_HOUR_AHEAD: u64 = WALL_MICROS + 3_600_000_000;
 /// Whoever is told of so much has no reason to ask again soon.
-const A_LONG_LIFE: Duration = Duration::from_secs(10);
+const LONG_TTL: Duration = Duration::from_secs(10);
 /// In seconds.
-const A_LONG_TIME: u64 = 1_000_000;
+const INITIAL_UPTIME_SECS: u64 = 1_000_000;
 
 pub(crate) struct Server {
     pub(crate) name: String,
-    pub(super) setting: Arc<Setting>,
+    pub(super) sim: Arc<Sim>,
     /// How fast its clock runs.
-    rate: f64,
+    clock_rate: f64,
     start: Instant,
     /// How far it is ahead, in milliseconds.
-    ahead: AtomicU64,
+    clock_offset: AtomicU64,
     /// How far into a second its wall clock was at the start.
     phase: Duration,
     pub(super) state: Mutex<State>,
@@ -58,9 +58,9 @@ pub(super) struct State {
     /// When it was started again, by its own clock, and how often.
     restarted: Option<Instant>,
     restarts: u32,
-    kept: Keyspace,
+    keyspace: Keyspace,
     /// The hashes of the scripts that it was told.
-    known: BTreeSet<String>,
+    script_cache: BTreeSet<String>,
     pub(super) conns: BTreeMap<u64, Arc<Conn>>,
     pub(super) next_conn: u64,
     /// By channel, and by connection.
@@ -82,26 +82,26 @@ struct Call {
 }
 
 impl Server {
-    pub(super) fn new(name: String, setting: Arc<Setting>, rate: f64) -> Arc<Self> {
-        let phase = setting.dice.millis(0..1_000);
+    pub(super) fn new(name: String, sim: Arc<Sim>, clock_rate: f64) -> Arc<Self> {
+        let phase = sim.rng.millis(0..1_000);
         // So that it can be set back.
-        let ahead = if setting.plan.kind.keeps_time() { 0 } else { AN_HOUR };
-        let (ahead, state) = (ahead.into(), Mutex::default());
-        Arc::new(Self { name, setting, rate, start: now(), ahead, phase, state })
+        let clock_offset = if sim.plan.kind.has_steady_clocks() { 0 } else { ONE_HOUR_MS };
+        let (clock_offset, state) = (clock_offset.into(), Mutex::default());
+        Arc::new(Self { name, sim, clock_rate, start: now(), clock_offset, phase, state })
     }
 
     fn oracle(&self) -> &Oracle {
-        &self.setting.oracle
+        &self.sim.oracle
     }
 
     fn now(&self) -> Instant {
-        let ahead = Duration::from_millis(self.ahead.load(Ordering::Relaxed));
-        self.start + (now() - self.start).mul_f64(self.rate) + ahead
+        let clock_offset = Duration::from_millis(self.clock_offset.load(Ordering::Relaxed));
+        self.start + (now() - self.start).mul_f64(self.clock_rate) + clock_offset
     }
 
-    pub(super) fn set_clock(&self, ahead: Duration) {
-        let ahead = u64::try_from(ahead.as_millis()).expect("it is short");
-        self.ahead.store(ahead, Ordering::Relaxed);
+    pub(super) fn set_clock(&self, clock_offset: Duration) {
+        let clock_offset = u64::try_from(clock_offset.as_millis()).expect("it is short");
+        self.clock_offset.store(clock_offset, Ordering::Relaxed);
     }
 
     /// Its uptime as Redis tells it: the difference of two readings in whole seconds, which is almost a second
@@ -109,14 +109,15 @@ impl Server {
     fn uptime_in_seconds(&self) -> u64 {
         let reading = |at: Instant| (at - self.start + self.phase).as_secs();
         let restarted = lock(&self.state).restarted;
-        restarted
-            .map_or(A_LONG_TIME, |restarted| reading(self.now()).saturating_sub(reading(restarted)))
+        restarted.map_or(INITIAL_UPTIME_SECS, |restarted| {
+            reading(self.now()).saturating_sub(reading(restarted))
+        })
     }
 
     /// Leaves fencing counters that are ahead of all wall clocks, as a clock that was wrong once does.
-    pub(super) fn count_ahead(&self) {
+    pub(super) fn seed_counters_ahead(&self) {
         let owner = OwnerToken::random();
-        for key in &self.setting.plan.keys {
+        for key in &self.sim.plan.keys {
             let key = Key::new("", key.clone(), Fencing::default()).expect("it is valid");
             let fence = key.fence.as_ref().map(|_| key.fence_name());
             let (lock_name, retention) = (key.lock_name(), Duration::from_secs(86_400));
@@ -127,94 +128,93 @@ impl Server {
                 owner: &owner,
                 id: AttemptId::EMPTY,
             };
-            let proposal = AN_HOUR_AHEAD + self.setting.dice.from(0..4);
+            let proposal = ONE_HOUR_AHEAD + self.sim.rng.range(0..4);
             let acquire = Command::Acquire { ttl: Duration::from_secs(1), proposal };
             for command in [acquire, Command::Release { release_id: None, keep: None }] {
-                lock(&self.state).kept.execute(names, command, self.now());
+                lock(&self.state).keyspace.execute(names, command, self.now());
             }
         }
     }
 
     /// Runs one command of a connection.
-    pub(super) fn run(&self, conn: &Arc<Conn>, words: &[Vec<u8>]) -> Word {
-        let text = |at: usize| String::from_utf8_lossy(&words[at]).into_owned();
+    pub(super) fn run(&self, conn: &Arc<Conn>, args: &[Vec<u8>]) -> Value {
+        let text = |index: usize| String::from_utf8_lossy(&args[index]).into_owned();
         match &*text(0).to_uppercase() {
-            "CLIENT" => Word::Ok,
+            "CLIENT" => Value::Ok,
             "INFO" => {
                 let run = lock(&self.state).restarts;
                 let (name, uptime) = (&self.name, self.uptime_in_seconds());
-                Word::Text(format!("run_id:{name}.{run}\r\nuptime_in_seconds:{uptime}\r\n"))
+                Value::Bulk(format!("run_id:{name}.{run}\r\nuptime_in_seconds:{uptime}\r\n"))
             }
-            "PING" => Word::Text("PONG".into()),
-            "HELLO" => Word::Map(vec![Word::Text("proto".into()), Word::Number(3)]),
+            "PING" => Value::Bulk("PONG".into()),
+            "HELLO" => Value::Map(vec![Value::Bulk("proto".into()), Value::Integer(3)]),
             "SUBSCRIBE" => {
                 lock(&self.state).subscribers.insert((text(1), conn.id));
-                Word::Push(vec![
-                    Word::Text("subscribe".into()),
-                    Word::Text(text(1)),
-                    Word::Number(1),
+                Value::Push(vec![
+                    Value::Bulk("subscribe".into()),
+                    Value::Bulk(text(1)),
+                    Value::Integer(1),
                 ])
             }
             "UNSUBSCRIBE" => {
                 lock(&self.state).subscribers.remove(&(text(1), conn.id));
-                let kind = Word::Text("unsubscribe".into());
-                Word::Push(vec![kind, Word::Text(text(1)), Word::Number(0)])
+                let kind = Value::Bulk("unsubscribe".into());
+                Value::Push(vec![kind, Value::Bulk(text(1)), Value::Integer(0)])
             }
             "GET" => self.value(&text(1)),
-            "MGET" => Word::List((1..words.len()).map(|at| self.value(&text(at))).collect()),
-            "PTTL" => Word::Number(self.pttl(&text(1))),
-            "EVAL" | "EVALSHA" | "SET" => self.call(conn, words),
+            "MGET" => Value::Array((1..args.len()).map(|index| self.value(&text(index))).collect()),
+            "PTTL" => Value::Integer(self.pttl(&text(1))),
+            "EVAL" | "EVALSHA" | "SET" => self.call(conn, args),
             other => unreachable!("{other} is not used by the crate"),
         }
     }
 
-    fn value(&self, name: &str) -> Word {
-        let found = lock(&self.state).kept.get(name, self.now());
-        found.map_or(Word::Nothing, |(owner, _)| Word::Text(owner.as_str().to_owned()))
+    fn value(&self, name: &str) -> Value {
+        let found = lock(&self.state).keyspace.get(name, self.now());
+        found.map_or(Value::Null, |(owner, _)| Value::Bulk(owner.as_str().to_owned()))
     }
 
     fn pttl(&self, name: &str) -> i64 {
-        let found = lock(&self.state).kept.get(name, self.now());
-        found.map_or(-2, |(_, life)| life.as_millis().try_into().expect("lives are short"))
+        let found = lock(&self.state).keyspace.get(name, self.now());
+        found.map_or(-2, |(_, ttl)| ttl.as_millis().try_into().expect("lives are short"))
     }
 
-    fn call(&self, conn: &Arc<Conn>, words: &[Vec<u8>]) -> Word {
-        let Some(call) = read(words) else { unreachable!("no command of ours: {words:?}") };
+    fn call(&self, conn: &Arc<Conn>, args: &[Vec<u8>]) -> Value {
+        let Some(call) = parse_call(args) else { unreachable!("no command of ours: {args:?}") };
         let mut state = lock(&self.state);
-        if words[0].eq_ignore_ascii_case(b"EVAL") {
-            state.known.extend(call.script.map(str::to_owned));
-        } else if call.script.is_some_and(|hash| !state.known.contains(hash)) {
-            self.setting.trace.note(&self.name, format_args!("{conn} {call} NOSCRIPT"));
-            return Word::Error("NOSCRIPT No matching script".into());
+        if args[0].eq_ignore_ascii_case(b"EVAL") {
+            state.script_cache.extend(call.script.map(str::to_owned));
+        } else if call.script.is_some_and(|hash| !state.script_cache.contains(hash)) {
+            self.sim.trace.log(&self.name, format_args!("{conn} {call} NOSCRIPT"));
+            return Value::Error("NOSCRIPT No matching script".into());
         }
         let Call { lock: name, fence, retention, owner, id, .. } = &call;
         let (fence, retention) = (fence.as_deref(), *retention);
         let names = LockTarget { lock: name, fence, retention, owner, id: *id };
-        let answer = state.kept.execute(names, call.command, self.now());
+        let response = state.keyspace.execute(names, call.command, self.now());
         drop(state);
-        let told = Told(&answer);
-        self.setting.trace.note(&self.name, format_args!("{conn} {call} -> {told}"));
-        self.oracle().ran(&self.name, conn, &call.owner, call.command, &answer);
+        let shown = DisplayResponse(&response);
+        self.sim.trace.log(&self.name, format_args!("{conn} {call} -> {shown}"));
+        self.oracle().on_command(&self.name, conn, &call.owner, call.command, &response);
         let attempt = (call.owner.as_str().to_owned(), call.id);
-        self.oracle().counted(&answer);
-        if matches!(answer, Response::Refused { expires_in: Some(left), .. } if left > A_LONG_LIFE)
-        {
-            self.oracle().refused_for_long();
+        self.oracle().record_term(&response);
+        if matches!(response, Response::Refused { expires_in: Some(ttl), .. } if ttl > LONG_TTL) {
+            self.oracle().record_refusal();
         }
-        self.oracle().voted(&self.name, &call.lock, attempt, call.command, &answer);
+        self.oracle().check_vote(&self.name, &call.lock, attempt, call.command, &response);
         if let Command::Release { release_id: Some(_), keep } = call.command
             && keep.is_none_or(Keep::is_announced)
-            && answer == Response::Released(ReleaseReply::Deleted)
+            && response == Response::Released(ReleaseReply::Deleted)
         {
             self.publish(&call.channel, &call.message);
         }
-        match (&answer, call.script) {
+        match (&response, call.script) {
             (_, Some(_)) => {
-                let request_id = text(words, words.len() - 1).expect("a command is not empty");
-                Word::script_reply(request_id, call.command, &answer)
+                let request_id = text(args, args.len() - 1).expect("a command is not empty");
+                Value::script_reply(request_id, call.command, &response)
             }
-            (Response::Granted { .. }, None) => Word::Ok,
-            (_, None) => Word::Nothing,
+            (Response::Granted { .. }, None) => Value::Ok,
+            (_, None) => Value::Null,
         }
     }
 
@@ -227,47 +227,47 @@ impl Server {
             .filter_map(|(_, id)| state.conns.get(id).cloned())
             .collect();
         drop(state);
-        let words = ["message", channel, message].map(|word| Word::Text(word.to_owned()));
+        let args = ["message", channel, message].map(|arg| Value::Bulk(arg.to_owned()));
         for conn in subscribers {
-            if !self.setting.are_notices_lost() {
-                conn.reply(&Word::Push(words.to_vec()));
+            if !self.sim.roll_notice_loss() {
+                conn.reply(&Value::Push(args.to_vec()));
             }
         }
     }
 
     /// The locks that have not expired, and their owners.
     pub(super) fn locks(&self) -> Vec<(String, OwnerToken)> {
-        lock(&self.state).kept.locks(self.now())
+        lock(&self.state).keyspace.locks(self.now())
     }
 
     /// Whether it would answer about a key now, and has none.
     pub(super) fn is_free(&self, key: &str) -> bool {
         let state = lock(&self.state);
         let is_reachable = !state.is_down && !state.is_hung;
-        is_reachable && !state.kept.is_held(key, self.now())
+        is_reachable && !state.keyspace.is_held(key, self.now())
     }
 
-    pub(super) fn hang(&self, is_hung: bool) {
+    pub(super) fn set_hung(&self, is_hung: bool) {
         lock(&self.state).is_hung = is_hung;
-        self.poke_all();
+        self.wake_all();
     }
 
     /// Crashes: every connection breaks, and with `amnesia` all that was kept is lost.
     pub(super) fn crash(&self, amnesia: bool) {
         let conns: Vec<_> = lock(&self.state).conns.values().cloned().collect();
-        conns.iter().for_each(|conn| conn.cut(0));
+        conns.iter().for_each(|conn| conn.disconnect(0));
         let mut state = lock(&self.state);
         state.is_down = true;
         state.is_hung = false;
-        state.known.clear();
+        state.script_cache.clear();
         state.subscribers.clear();
         if amnesia {
-            state.kept = Keyspace::default();
+            state.keyspace = Keyspace::default();
         }
     }
 
-    pub(super) fn forget_scripts(&self) {
-        lock(&self.state).known.clear();
+    pub(super) fn flush_scripts(&self) {
+        lock(&self.state).script_cache.clear();
     }
 
     pub(super) fn start(&self) {
@@ -282,46 +282,46 @@ impl Server {
         lock(&self.state).conns.values().cloned().collect()
     }
 
-    pub(super) fn forget(&self, conn: u64) {
+    pub(super) fn remove_conn(&self, conn: u64) {
         let mut state = lock(&self.state);
         state.conns.remove(&conn);
         state.subscribers.retain(|(_, id)| *id != conn);
     }
 
-    fn poke_all(&self) {
-        self.conns().iter().for_each(|conn| conn.poke());
+    fn wake_all(&self) {
+        self.conns().iter().for_each(|conn| conn.wake());
     }
 }
 
 /// Whether a command may leave a lock behind, and whose.
-pub(super) fn claimed_by(words: &[Vec<u8>]) -> Option<OwnerToken> {
-    let call = read(words)?;
+pub(super) fn claimed_by(args: &[Vec<u8>]) -> Option<OwnerToken> {
+    let call = parse_call(args)?;
     call.command.may_set_key().then_some(call.owner)
 }
 
 /// Whose lock a command releases.
-pub(super) fn released_by(words: &[Vec<u8>]) -> Option<OwnerToken> {
-    let call = read(words)?;
+pub(super) fn released_by(args: &[Vec<u8>]) -> Option<OwnerToken> {
+    let call = parse_call(args)?;
     matches!(call.command, Command::Release { .. }).then_some(call.owner)
 }
 
 /// Reads a command of the crate's about a lock.
-fn read(words: &[Vec<u8>]) -> Option<Call> {
-    match &*words[0].to_ascii_uppercase() {
-        b"SET" => read_set(words),
-        b"EVAL" | b"EVALSHA" => read_script(words),
+fn parse_call(args: &[Vec<u8>]) -> Option<Call> {
+    match &*args[0].to_ascii_uppercase() {
+        b"SET" => parse_set(args),
+        b"EVAL" | b"EVALSHA" => parse_script(args),
         _ => None,
     }
 }
 
-fn read_set(words: &[Vec<u8>]) -> Option<Call> {
-    let ttl = Duration::from_millis(text(words, 5)?.parse().ok()?);
+fn parse_set(args: &[Vec<u8>]) -> Option<Call> {
+    let ttl = Duration::from_millis(text(args, 5)?.parse().ok()?);
     Some(Call {
         script: None,
-        lock: text(words, 1)?,
+        lock: text(args, 1)?,
         fence: None,
         retention: Duration::ZERO,
-        owner: OwnerToken::from_stored(&words[2]),
+        owner: OwnerToken::from_stored(&args[2]),
         id: AttemptId::EMPTY,
         channel: String::new(),
         message: String::new(),
@@ -329,23 +329,23 @@ fn read_set(words: &[Vec<u8>]) -> Option<Call> {
     })
 }
 
-fn read_script(words: &[Vec<u8>]) -> Option<Call> {
-    let (_request_id, words) = words.split_last()?;
-    let (name, keys) = (text(words, 1)?, text(words, 2)?.parse::<usize>().ok()?);
+fn parse_script(args: &[Vec<u8>]) -> Option<Call> {
+    let (_request_id, args) = args.split_last()?;
+    let (name, keys) = (text(args, 1)?, text(args, 2)?.parse::<usize>().ok()?);
     let script = scripts().into_iter().position(|(text, hash)| name == text || name == hash)?;
     // The arguments come behind the keys.
-    let text_of = |at: usize| text(words, 3 + keys + at);
-    let number = |at: usize| text_of(at)?.parse::<u64>().ok();
-    let time = |at: usize| number(at).map(Duration::from_millis);
+    let argv = |index: usize| text(args, 3 + keys + index);
+    let number = |index: usize| argv(index)?.parse::<u64>().ok();
+    let time = |index: usize| number(index).map(Duration::from_millis);
     let (mut channel, mut message, mut id) = Default::default();
     let command = match script {
         0 => {
-            id = text_of(4).unwrap_or_default();
+            id = argv(4).unwrap_or_default();
             Command::Acquire { ttl: time(1)?, proposal: number(2)? }
         }
         1 => {
-            id = text_of(4)?;
-            let mode = match &*text_of(5)? {
+            id = argv(4)?;
+            let mode = match &*argv(5)? {
                 "raise" => TouchMode::Raise,
                 "heal" => TouchMode::Heal,
                 "adopt" => TouchMode::Adopt,
@@ -354,26 +354,26 @@ fn read_script(words: &[Vec<u8>]) -> Option<Call> {
             Command::Touch { ttl: time(1).filter(|ttl| !ttl.is_zero()), token: number(2)?, mode }
         }
         2 => {
-            (channel, message, id) = (text_of(1)?, text_of(2)?, text_of(3).unwrap_or_default());
+            (channel, message, id) = (argv(1)?, argv(2)?, argv(3).unwrap_or_default());
             let announced = message.split(' ').next().and_then(|token| token.parse().ok());
             let mark = [Mark::Kept, Mark::Done]
                 .into_iter()
-                .find(|mark| text_of(7).is_some_and(|text| text == mark.prefix()));
+                .find(|mark| argv(7).is_some_and(|text| text == mark.prefix()));
             let time = time(5).filter(|time| !time.is_zero());
             let keep = time.zip(mark).map(|(time, mark)| Keep { duration: time, mark });
             Command::Release { release_id: announced, keep }
         }
         _ => Command::Inspect,
     };
-    let fence = (keys > 1).then(|| text(words, 4)).flatten();
+    let fence = (keys > 1).then(|| text(args, 4)).flatten();
     let retention = time(3).filter(|_| command.may_set_key()).unwrap_or_default();
-    let owner = OwnerToken::from_stored(words.get(3 + keys).map_or(b"", |word| word));
-    let (script, lock, id) = (Some(scripts()[script].1), text(words, 3)?, AttemptId::parse(&id)?);
+    let owner = OwnerToken::from_stored(args.get(3 + keys).map_or(b"", |arg| arg));
+    let (script, lock, id) = (Some(scripts()[script].1), text(args, 3)?, AttemptId::parse(&id)?);
     Some(Call { script, lock, fence, retention, owner, id, channel, message, command })
 }
 
-fn text(words: &[Vec<u8>], at: usize) -> Option<String> {
-    words.get(at).map(|word| str::from_utf8(word).expect("the crate sends text").to_owned())
+fn text(args: &[Vec<u8>], index: usize) -> Option<String> {
+    args.get(index).map(|arg| str::from_utf8(arg).expect("the crate sends text").to_owned())
 }
 
 impl fmt::Display for Call {
@@ -382,13 +382,13 @@ impl fmt::Display for Call {
         let id = self.id.to_hex().get(..4).map(|id| format!("/{id}")).unwrap_or_default();
         match self.command {
             Command::Acquire { ttl, proposal } => {
-                write!(f, "acquire {lock} {owner}{id} ttl {ttl:?} p {}", short(proposal))
+                write!(f, "acquire {lock} {owner}{id} ttl {ttl:?} p {}", short_token(proposal))
             }
             Command::Touch { ttl, token, mode } => {
-                write!(f, "touch {lock} {owner}{id} ttl {ttl:?} T {} {mode:?}", short(token))
+                write!(f, "touch {lock} {owner}{id} ttl {ttl:?} T {} {mode:?}", short_token(token))
             }
             Command::Release { release_id: announced, .. } => {
-                write!(f, "release {lock} {owner}{id} as {:?}", announced.map(short))
+                write!(f, "release {lock} {owner}{id} as {:?}", announced.map(short_token))
             }
             Command::Inspect => write!(f, "inspect {lock}"),
         }
@@ -396,14 +396,14 @@ impl fmt::Display for Call {
 }
 
 /// An answer as the trace shows it.
-struct Told<'a>(&'a Response);
+struct DisplayResponse<'a>(&'a Response);
 
-impl fmt::Display for Told<'_> {
+impl fmt::Display for DisplayResponse<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0 {
-            Response::Granted { token } => write!(f, "granted {}", short(*token)),
+            Response::Granted { token } => write!(f, "granted {}", short_token(*token)),
             Response::Ours { token, expires_in } => {
-                write!(f, "ours {} {expires_in:?}", short(*token))
+                write!(f, "ours {} {expires_in:?}", short_token(*token))
             }
             Response::Refused { expires_in, holder, .. } => {
                 write!(f, "refused {} {expires_in:?}", OwnerToken::from_stored(holder.as_bytes()))
@@ -414,6 +414,6 @@ impl fmt::Display for Told<'_> {
 }
 
 /// A fencing token without the digits that are the same all day.
-pub(super) fn short(token: u64) -> u64 {
+pub(super) fn short_token(token: u64) -> u64 {
     token % 10_000_000_000
 }

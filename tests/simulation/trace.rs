@@ -28,12 +28,12 @@ impl Trace {
         now() - self.start
     }
 
-    pub(super) fn note(&self, who: impl Display, what: impl Display) {
+    pub(super) fn log(&self, source: impl Display, message: impl Display) {
         if self.tracing == Tracing::Off {
             return;
         }
-        let at = self.elapsed().as_secs_f64() * 1e3;
-        lock(&self.lines).push(format!("{at:>12.3} ms  {who:<9} {what}"));
+        let millis = self.elapsed().as_secs_f64() * 1e3;
+        lock(&self.lines).push(format!("{millis:>12.3} ms  {source:<9} {message}"));
     }
 
     pub(super) fn lines(&self) -> Vec<String> {

@@ -18,7 +18,7 @@ use tokio::{
 use super::{
     chaos::Chaos,
     client::{Client, Worker},
-    dice::Dice,
+    dice::SimRng,
     oracle::Oracle,
     plan::{Kind, Plan},
     process::{self, Process},
@@ -33,31 +33,31 @@ use crate::{
 /// How long a waiter may sleep while its key is free.
 ///
 /// A leftover on the key's first node refuses two looks, each about two seconds after the other.
-const LONGEST_SLEEP: Duration = Duration::from_secs(8);
+const MAX_WAKE_DELAY: Duration = Duration::from_secs(8);
 /// The same where nothing has ever broken: the release is heard of, and only contenders may be in the way. It is less than the
 /// time after which a waiter looks for what it may have missed.
-const LONGEST_PAUSE: Duration = Duration::from_millis(1_500);
+const MAX_CALM_WAKE_DELAY: Duration = Duration::from_millis(1_500);
 /// How long the workers may take to end their turns once nothing breaks any more.
-const PATIENCE: Duration = Duration::from_secs(20);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
 /// Longer than any schedule.
-const LONGEST: Duration = Duration::from_secs(600);
+const SCHEDULE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// What everybody in a schedule shares.
-pub(crate) struct Setting {
+pub(crate) struct Sim {
     pub(super) plan: Plan,
-    pub(super) dice: Dice,
+    pub(super) rng: SimRng,
     pub(super) trace: Arc<Trace>,
     pub(super) oracle: Oracle,
     /// Whether things may break at this time.
-    breaks: AtomicBool,
+    faults_enabled: AtomicBool,
     /// No new turns begin.
-    is_over: AtomicBool,
-    gives_up: AtomicBool,
-    given_up: Notify,
-    errands: Mutex<JoinSet<()>>,
+    is_stopping: AtomicBool,
+    aborted: AtomicBool,
+    abort_notify: Notify,
+    tasks: Mutex<JoinSet<()>>,
     waiters: Mutex<BTreeMap<u64, Waiter>>,
     /// How many have come for a lock, and for how long they have waited.
-    visits: Mutex<(usize, Duration)>,
+    wait_stats: Mutex<(usize, Duration)>,
 }
 
 /// Somebody waits for a lock.
@@ -71,7 +71,7 @@ struct Waiter {
 pub(super) struct Outcome {
     pub(super) failure: Option<String>,
     pub(super) trace: Vec<String>,
-    pub(super) checked: u64,
+    pub(super) checks: u64,
 }
 
 /// Runs the schedule of a kind that a seed gives.
@@ -80,18 +80,18 @@ pub(super) fn run(kind: Kind, seed: u64, tracing: Tracing) -> Outcome {
     process::suspend(Some(Duration::ZERO));
     let mut builder = tokio::runtime::Builder::new_current_thread();
     let runtime = builder.enable_time().start_paused(true).build().expect("a runtime");
-    let setting = runtime.block_on(async {
-        let setting = Setting::new(kind, seed, tracing);
+    let sim = runtime.block_on(async {
+        let sim = Sim::new(kind, seed, tracing);
         tokio::select! {
             biased;
-            () = setting.oracle.failed.notified() => {}
-            over = timeout(LONGEST, World::new(setting.clone()).course()) => {
-                setting.oracle.check(over.is_ok(), || "the schedule does not end".into());
+            () = sim.oracle.failed.notified() => {}
+            finished = timeout(SCHEDULE_TIMEOUT, World::new(sim.clone()).run()) => {
+                sim.oracle.check(finished.is_ok(), || "the schedule does not end".into());
             }
         }
-        setting
+        sim
     });
-    let failure = setting.oracle.failure();
+    let failure = sim.oracle.failure();
     // What ends with the runtime is not judged any more.
     drop(runtime);
     let has_panicked = process::take_panic();
@@ -99,62 +99,62 @@ pub(super) fn run(kind: Kind, seed: u64, tracing: Tracing) -> Outcome {
     random::seeded::seed(None);
     Outcome {
         failure: failure.or_else(|| has_panicked.then(|| "a task panicked".into())),
-        trace: setting.trace.lines(),
-        checked: setting.oracle.checked(),
+        trace: sim.trace.lines(),
+        checks: sim.oracle.checks(),
     }
 }
 
-impl Setting {
+impl Sim {
     fn new(kind: Kind, seed: u64, tracing: Tracing) -> Arc<Self> {
-        let dice = Dice::new(seed);
-        let plan = Plan::new(kind, &dice);
+        let rng = SimRng::new(seed);
+        let plan = Plan::new(kind, &rng);
         let trace = Arc::new(Trace::start(tracing));
-        trace.note("plan", format!("seed {seed}: {plan:?}"));
+        trace.log("plan", format!("seed {seed}: {plan:?}"));
         Arc::new(Self {
             oracle: Oracle::new(plan.clone(), trace.clone()),
             plan,
-            dice,
+            rng,
             trace,
-            breaks: AtomicBool::new(kind.breaks()),
-            is_over: AtomicBool::new(false),
-            gives_up: AtomicBool::new(false),
-            given_up: Notify::new(),
-            errands: Mutex::default(),
+            faults_enabled: AtomicBool::new(kind.has_faults()),
+            is_stopping: AtomicBool::new(false),
+            aborted: AtomicBool::new(false),
+            abort_notify: Notify::new(),
+            tasks: Mutex::default(),
             waiters: Mutex::default(),
-            visits: Mutex::default(),
+            wait_stats: Mutex::default(),
         })
     }
 
-    fn may_break(&self, percent: u64) -> bool {
-        self.breaks.load(Ordering::Relaxed) && self.dice.chance(percent)
+    fn roll_fault(&self, percent: u64) -> bool {
+        self.faults_enabled.load(Ordering::Relaxed) && self.rng.chance(percent)
     }
 
     /// How long a message takes.
     pub(super) fn delay(&self) -> Duration {
-        if self.may_break(1) {
-            return self.dice.millis(50..900);
+        if self.roll_fault(1) {
+            return self.rng.millis(50..900);
         }
-        self.dice.millis(0..self.plan.slowness)
+        self.rng.millis(0..self.plan.max_latency_ms)
     }
 
     pub(super) fn connect_delay(&self) -> Duration {
-        if self.may_break(10) {
-            return self.dice.millis(50..900);
+        if self.roll_fault(10) {
+            return self.rng.millis(50..900);
         }
-        self.dice.millis(0..self.plan.slowness)
+        self.rng.millis(0..self.plan.max_latency_ms)
     }
 
-    pub(super) fn is_refused(&self) -> bool {
-        self.may_break(5)
+    pub(super) fn roll_refusal(&self) -> bool {
+        self.roll_fault(5)
     }
 
-    pub(super) fn are_notices_lost(&self) -> bool {
-        self.may_break(20)
+    pub(super) fn roll_notice_loss(&self) -> bool {
+        self.roll_fault(20)
     }
 
     /// Whether workers shall begin nothing new.
-    pub(super) fn is_over(&self) -> bool {
-        self.is_over.load(Ordering::Relaxed)
+    pub(super) fn is_stopping(&self) -> bool {
+        self.is_stopping.load(Ordering::Relaxed)
     }
 
     /// Whether time will end a lock before the schedule ends.
@@ -163,197 +163,206 @@ impl Setting {
     }
 
     /// Resolves when nobody shall wait for a lock any longer.
-    pub(super) async fn gives_up(&self) {
-        let given_up = self.given_up.notified();
-        if !self.gives_up.load(Ordering::Relaxed) {
-            given_up.await;
+    pub(super) async fn aborted(&self) {
+        let abort_notify = self.abort_notify.notified();
+        if !self.aborted.load(Ordering::Relaxed) {
+            abort_notify.await;
         }
     }
 
     /// Starts what is no worker's own, such as the adoption of a lock.
-    pub(super) fn starts(&self, errand: impl Future<Output = ()> + Send + 'static) {
-        drop(lock(&self.errands).spawn(errand));
+    pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        drop(lock(&self.tasks).spawn(task));
     }
 
     /// Waits until all errands have ended, and those that they began.
-    async fn errands_end(&self) {
+    async fn join_tasks(&self) {
         loop {
-            let mut errands = std::mem::take(&mut *lock(&self.errands));
-            if errands.is_empty() {
+            let mut tasks = std::mem::take(&mut *lock(&self.tasks));
+            if tasks.is_empty() {
                 return;
             }
-            while errands.join_next().await.is_some() {}
+            while tasks.join_next().await.is_some() {}
         }
     }
 
     /// Enters a waiter in the oracle's list, until the returned value is dropped.
-    pub(super) fn waits(self: &Arc<Self>, key: &str, process: &Arc<Process>) -> Waits {
-        let number = self.dice.next();
+    pub(super) fn register_waiter(
+        self: &Arc<Self>,
+        key: &str,
+        process: &Arc<Process>,
+    ) -> WaiterGuard {
+        let id = self.rng.next();
         let waiter =
             Waiter { key: key.to_owned(), process: process.clone(), since: Instant::now() };
-        lock(&self.waiters).insert(number, waiter);
-        Waits { setting: self.clone(), number }
+        lock(&self.waiters).insert(id, waiter);
+        WaiterGuard { sim: self.clone(), id }
     }
 
     /// The processes whose waiters have waited for a key since before `then`.
-    fn waiting_since(&self, key: &str, then: Instant) -> Vec<String> {
+    fn waiting_since(&self, key: &str, cutoff: Instant) -> Vec<String> {
         let waiters = lock(&self.waiters);
         let mut waiting = waiters.values().filter(|waiter| {
-            waiter.key == key && waiter.since <= then && waiter.process.has_run_since(then)
+            waiter.key == key && waiter.since <= cutoff && waiter.process.has_run_since(cutoff)
         });
         waiting.by_ref().map(|waiter| waiter.process.name.clone()).collect()
     }
 }
 
 /// A waiter's entry.
-pub(super) struct Waits {
-    setting: Arc<Setting>,
-    number: u64,
+pub(super) struct WaiterGuard {
+    sim: Arc<Sim>,
+    id: u64,
 }
 
-impl Drop for Waits {
+impl Drop for WaiterGuard {
     fn drop(&mut self) {
-        let left = lock(&self.setting.waiters).remove(&self.number);
-        let mut visits = lock(&self.setting.visits);
-        visits.0 += 1;
-        visits.1 += left.map(|waiter| waiter.since.elapsed()).unwrap_or_default();
+        let removed = lock(&self.sim.waiters).remove(&self.id);
+        let mut wait_stats = lock(&self.sim.wait_stats);
+        wait_stats.0 += 1;
+        wait_stats.1 += removed.map(|waiter| waiter.since.elapsed()).unwrap_or_default();
     }
 }
 
 pub(super) struct World {
-    pub(super) setting: Arc<Setting>,
+    pub(super) sim: Arc<Sim>,
     pub(super) servers: Vec<Arc<Server>>,
     pub(super) clients: Vec<Arc<Client>>,
 }
 
 impl World {
-    fn new(setting: Arc<Setting>) -> Self {
-        let (plan, dice) = (&setting.plan, &setting.dice);
-        let server = |number| Server::new(format!("n{number}"), setting.clone(), plan.rate(dice));
+    fn new(sim: Arc<Sim>) -> Self {
+        let (plan, rng) = (&sim.plan, &sim.rng);
+        let server = |number| Server::new(format!("n{number}"), sim.clone(), plan.clock_rate(rng));
         let servers: Vec<_> = (0..plan.nodes).map(server).collect();
         if plan.counters_ahead {
-            servers.iter().for_each(|server| server.count_ahead());
+            servers.iter().for_each(|server| server.seed_counters_ahead());
         }
         let client = |number: usize| {
-            let skew = dice.from(0..plan.skew + 1);
+            let skew = rng.range(0..plan.skew + 1);
             let name = char::from(b'A' + u8::try_from(number).expect("few processes"));
             Client::new(Process::new(name.to_string(), skew), servers.clone())
         };
         let clients = (0..plan.processes).map(client).collect();
-        Self { setting, servers, clients }
+        Self { sim, servers, clients }
     }
 
-    async fn course(self) {
+    async fn run(self) {
         let mut workers = self.start_workers();
         let mut observers = self.start_observers();
         let world = Arc::new(self);
-        let watch = tokio::spawn(world.clone().watch());
-        if world.setting.plan.kind.breaks() {
-            Chaos::new(world.clone()).rage().await;
-            world.setting.breaks.store(false, Ordering::Relaxed);
-            world.setting.is_over.store(true, Ordering::Relaxed);
-            world.setting.trace.note("chaos", "is over");
+        let monitor = tokio::spawn(world.clone().monitor());
+        if world.sim.plan.kind.has_faults() {
+            Chaos::new(world.clone()).run().await;
+            world.sim.faults_enabled.store(false, Ordering::Relaxed);
+            world.sim.is_stopping.store(true, Ordering::Relaxed);
+            world.sim.trace.log("chaos", "is over");
         }
         let all_done = async {
             while workers.join_next().await.is_some() {}
-            world.setting.errands_end().await;
+            world.sim.join_tasks().await;
         };
         let mut all_done = std::pin::pin!(all_done);
         // Those who died never end, and what they hold nobody gets: give up in the end.
-        if timeout(PATIENCE, all_done.as_mut()).await.is_err() {
-            world.setting.gives_up.store(true, Ordering::Relaxed);
-            world.setting.given_up.notify_waiters();
-            world.setting.is_over.store(true, Ordering::Relaxed);
-            let is_alive = world.clients.iter().all(|client| !client.process.is_dead());
-            let ended = timeout(PATIENCE, all_done).await;
-            world.setting.oracle.check(ended.is_ok() || !is_alive, || "workers do not end".into());
+        if timeout(DRAIN_TIMEOUT, all_done.as_mut()).await.is_err() {
+            world.sim.aborted.store(true, Ordering::Relaxed);
+            world.sim.abort_notify.notify_waiters();
+            world.sim.is_stopping.store(true, Ordering::Relaxed);
+            let all_alive = world.clients.iter().all(|client| !client.process.is_dead());
+            let ended = timeout(DRAIN_TIMEOUT, all_done).await;
+            world.sim.oracle.check(ended.is_ok() || !all_alive, || "workers do not end".into());
         }
-        if world.setting.plan.kind == Kind::Elections {
-            world.lead_in_peace().await;
+        if world.sim.plan.kind == Kind::Elections {
+            world.elect_without_faults().await;
         }
         observers.shutdown().await;
-        watch.abort();
-        world.close().await;
-        world.leave().await;
+        monitor.abort();
+        world.close_managers().await;
+        world.drop_managers().await;
     }
 
     fn start_workers(&self) -> JoinSet<()> {
         let mut workers = JoinSet::new();
-        for (client, place) in self.clients.iter().zip(0..) {
-            for number in 0..self.setting.plan.workers {
-                workers.spawn(client.process.run(self.worker(place, number).work()));
+        for (client, index) in self.clients.iter().zip(0..) {
+            for number in 0..self.sim.plan.workers {
+                workers.spawn(client.process.run(self.worker(index, number).work()));
             }
         }
         workers
     }
 
     pub(super) fn worker(&self, client: usize, number: usize) -> Worker {
-        let (setting, clients) = (self.setting.clone(), self.clients.clone());
-        Worker { setting, clients, client, number }
+        let (sim, clients) = (self.sim.clone(), self.clients.clone());
+        Worker { sim, clients, client_index: client, number }
     }
 
     /// Looks for waiters that sleep while their key is free.
-    async fn watch(self: Arc<Self>) {
+    async fn monitor(self: Arc<Self>) {
         let mut free_since: BTreeMap<&str, (usize, Instant)> = BTreeMap::new();
         loop {
             sleep(Duration::from_millis(100)).await;
             let now = Instant::now();
-            for key in &self.setting.plan.keys {
+            for key in &self.sim.plan.keys {
                 let free = self.servers.iter().filter(|server| server.is_free(key)).count();
-                let breaks = self.setting.breaks.load(Ordering::Relaxed);
-                if free < quorum(self.servers.len()) || breaks {
+                let faults_enabled = self.sim.faults_enabled.load(Ordering::Relaxed);
+                if free < quorum(self.servers.len()) || faults_enabled {
                     free_since.remove(&**key);
                     continue;
                 }
-                let acquired = self.setting.oracle.acquisitions(key);
-                let (known, since) = *free_since.entry(key).or_insert((acquired, now));
-                if acquired != known {
+                let acquired = self.sim.oracle.acquisitions(key);
+                let (last_count, since) = *free_since.entry(key).or_insert((acquired, now));
+                if acquired != last_count {
                     free_since.insert(key, (acquired, now));
                     continue;
                 }
-                let longest =
-                    if self.setting.plan.kind.breaks() { LONGEST_SLEEP } else { LONGEST_PAUSE };
-                if now - since > longest {
-                    let asleep = self.setting.waiting_since(key, now - longest);
-                    self.setting.oracle.check(asleep.is_empty(), || {
+                let max_delay = if self.sim.plan.kind.has_faults() {
+                    MAX_WAKE_DELAY
+                } else {
+                    MAX_CALM_WAKE_DELAY
+                };
+                if now - since > max_delay {
+                    let asleep = self.sim.waiting_since(key, now - max_delay);
+                    self.sim.oracle.check(asleep.is_empty(), || {
                         format!("{key} is free, and {asleep:?} sleep")
                     });
                 }
             }
-            self.setting.oracle.exclusion();
+            self.sim.oracle.check_exclusion();
         }
     }
 
     /// Closes all that lives, and looks what is left.
-    async fn close(&self) {
-        let oracle = &self.setting.oracle;
+    async fn close_managers(&self) {
+        let oracle = &self.sim.oracle;
         sleep(Duration::from_secs(10)).await;
         for client in self.clients.iter().filter(|client| !client.process.is_dead()) {
             let manager = client.manager();
-            let left = client.process.run(manager.close()).await;
+            let open_claims = client.process.run(manager.close()).await;
             let name = &client.process.name;
-            oracle.check(left == 0, || format!("{name}: {left} claims left at the end"));
+            oracle.check(open_claims == 0, || {
+                format!("{name}: {open_claims} claims left at the end")
+            });
             let is_idle = manager.engine().queues.is_empty();
             oracle.check(is_idle, || format!("{name}: queues left at the end"));
         }
         for server in &self.servers {
-            oracle.left_behind(&server.name, server.locks());
+            oracle.check_leftovers(&server.name, server.locks());
         }
-        oracle.exclusion();
-        if !self.setting.plan.kind.breaks() {
-            let (visits, waited) = *lock(&self.setting.visits);
-            oracle.was_sparing(visits, waited);
+        oracle.check_exclusion();
+        if !self.sim.plan.kind.has_faults() {
+            let (waits, waited) = *lock(&self.sim.wait_stats);
+            oracle.check_refusal_budget(waits, waited);
         }
     }
 
     /// Drops the managers: their background tasks must end.
-    async fn leave(&self) {
+    async fn drop_managers(&self) {
         for client in self.clients.iter().filter(|client| !client.process.is_dead()) {
-            let ledger = Arc::downgrade(&client.replace_manager().engine().registry);
-            sleep(PATIENCE).await;
+            let registry = Arc::downgrade(&client.replace_manager().engine().registry);
+            sleep(DRAIN_TIMEOUT).await;
             let name = &client.process.name;
-            let has_ended = ledger.strong_count() == 0;
-            self.setting
+            let has_ended = registry.strong_count() == 0;
+            self.sim
                 .oracle
                 .check(has_ended, || format!("{name}: the background task does not end"));
         }

@@ -16,9 +16,9 @@ impl Certificate {
     /// Makes one, unless the servers were built without TLS: then it says that the test is skipped.
     pub(crate) fn for_servers() -> Option<Self> {
         // One that has TLS asks for a certificate, and ends; one that has not says something else.
-        let ended =
+        let output =
             Server::binary().args(["--port", "0", "--tls-port", "1"]).output().expect("it starts");
-        if !String::from_utf8_lossy(&ended.stdout).contains("tls-cert-file") {
+        if !String::from_utf8_lossy(&output.stdout).contains("tls-cert-file") {
             Server::skip("the server was built without TLS");
             return None;
         }
@@ -26,11 +26,11 @@ impl Certificate {
     }
 
     pub(crate) fn new() -> Self {
-        Self::saying(self_signed::LOOPBACK)
+        Self::with_extensions(self_signed::LOOPBACK)
     }
 
     /// Makes one with these extensions.
-    pub(crate) fn saying(extensions: &[&str]) -> Self {
+    pub(crate) fn with_extensions(extensions: &[&str]) -> Self {
         let dir = tempfile::tempdir().expect("a temporary directory can be made");
         let file = |name: &str| dir.path().join(name).display().to_string();
         let (key, cert) = (file("key.pem"), file("cert.pem"));
@@ -40,13 +40,14 @@ impl Certificate {
     }
 
     /// The texts of the certificate and of its key.
-    pub(crate) fn texts(&self) -> [String; 2] {
+    pub(crate) fn read_pems(&self) -> [String; 2] {
         [&self.cert, &self.key].map(|file| std::fs::read_to_string(file).expect("it was made"))
     }
 
     /// A file of the same certificate that was damaged.
-    pub(crate) fn broken(&self) -> String {
-        let (text, file) = (self.texts()[0].replace("\nM", "\n?"), format!("{}.broken", self.cert));
+    pub(crate) fn corrupted_file(&self) -> String {
+        let (text, file) =
+            (self.read_pems()[0].replace("\nM", "\n?"), format!("{}.broken", self.cert));
         std::fs::write(&file, text).expect("it can be written");
         file
     }
@@ -67,6 +68,6 @@ impl Certificate {
 }
 
 /// The address at which a server speaks TLS.
-pub(crate) fn tls_name(server: &Server) -> String {
+pub(crate) fn tls_address(server: &Server) -> String {
     format!("127.0.0.1:{}", Server::tls_port(server.port()))
 }

@@ -3,12 +3,12 @@
 use std::error::Error;
 
 /// The messages of an error and of every cause behind it, from the outside in.
-pub(crate) fn chain(error: &dyn Error) -> Vec<String> {
+pub(crate) fn error_messages(error: &dyn Error) -> Vec<String> {
     causes(error).iter().map(ToString::to_string).collect()
 }
 
 /// All that an error and its causes can be made to say, in `Display` and in `Debug`.
-pub(crate) fn everything_said(error: &dyn Error) -> String {
+pub(crate) fn all_error_text(error: &dyn Error) -> String {
     causes(error).iter().map(|error| format!("{error}\n{error:?}\n{error:#?}\n")).collect()
 }
 

@@ -10,7 +10,7 @@ use super::wait::eventually;
 
 /// One event, copied.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Seen {
+pub(crate) enum RecordedEvent {
     Renewed { key: String, valid_until: Instant },
     Failed { key: String, nodes: Vec<String>, remaining: Duration },
     Stopped { key: String, valid_until: Instant },
@@ -19,66 +19,66 @@ pub(crate) enum Seen {
 
 /// Collects the events of one guard.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Events(Arc<Mutex<Vec<Seen>>>);
+pub(crate) struct Events(Arc<Mutex<Vec<RecordedEvent>>>);
 
 impl Events {
     /// The callback for `on_renewal`.
-    pub(crate) fn listener(&self) -> impl Fn(&RenewalEvent) + Send + Sync + 'static {
+    pub(crate) fn callback(&self) -> impl Fn(&RenewalEvent) + Send + Sync + 'static {
         let events = self.clone();
-        move |event| events.lock().push(copy(event))
+        move |event| events.lock().push(to_recorded(event))
     }
 
-    pub(crate) fn all(&self) -> Vec<Seen> {
+    pub(crate) fn all(&self) -> Vec<RecordedEvent> {
         self.lock().clone()
     }
 
     pub(crate) fn renewals(&self) -> usize {
-        self.count(|event| matches!(event, Seen::Renewed { .. }))
+        self.count(|event| matches!(event, RecordedEvent::Renewed { .. }))
     }
 
     pub(crate) fn failures(&self) -> usize {
-        self.count(|event| matches!(event, Seen::Failed { .. }))
+        self.count(|event| matches!(event, RecordedEvent::Failed { .. }))
     }
 
     pub(crate) fn losses(&self) -> Vec<LossReason> {
         let all = self.all().into_iter();
         all.filter_map(|event| match event {
-            Seen::Lost { reason, .. } => Some(reason),
+            RecordedEvent::Lost { reason, .. } => Some(reason),
             _ => None,
         })
         .collect()
     }
 
     /// Waits for this many more renewals.
-    pub(crate) async fn more_renewals(&self, more: usize) {
-        let enough = self.renewals() + more;
-        eventually("more renewals", async || self.renewals() >= enough).await;
+    pub(crate) async fn wait_for_renewals(&self, additional: usize) {
+        let target = self.renewals() + additional;
+        eventually("more renewals", async || self.renewals() >= target).await;
     }
 
-    fn count(&self, matching: impl Fn(&Seen) -> bool) -> usize {
-        self.lock().iter().filter(|event| matching(event)).count()
+    fn count(&self, predicate: impl Fn(&RecordedEvent) -> bool) -> usize {
+        self.lock().iter().filter(|event| predicate(event)).count()
     }
 
-    fn lock(&self) -> MutexGuard<'_, Vec<Seen>> {
+    fn lock(&self) -> MutexGuard<'_, Vec<RecordedEvent>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-fn copy(event: &RenewalEvent) -> Seen {
+fn to_recorded(event: &RenewalEvent) -> RecordedEvent {
     match event {
         RenewalEvent::Renewed { key, valid_until, .. } => {
-            Seen::Renewed { key: key.to_string(), valid_until: *valid_until }
+            RecordedEvent::Renewed { key: key.to_string(), valid_until: *valid_until }
         }
-        RenewalEvent::Failed { key, error, remaining, .. } => Seen::Failed {
+        RenewalEvent::Failed { key, error, remaining, .. } => RecordedEvent::Failed {
             key: key.to_string(),
             nodes: error.node_errors().iter().map(|node| node.node().to_owned()).collect(),
             remaining: *remaining,
         },
         RenewalEvent::Stopped { key, valid_until, .. } => {
-            Seen::Stopped { key: key.to_string(), valid_until: *valid_until }
+            RecordedEvent::Stopped { key: key.to_string(), valid_until: *valid_until }
         }
         RenewalEvent::Lost { key, reason, .. } => {
-            Seen::Lost { key: key.to_string(), reason: *reason }
+            RecordedEvent::Lost { key: key.to_string(), reason: *reason }
         }
         other => panic!("an unknown event: {other:?}"),
     }

@@ -7,20 +7,20 @@ use tokio::runtime::Builder;
 
 use super::proxy::Proxy;
 use super::server::Server;
-use super::wait::{BOUND, LASTING, eventually, within};
+use super::wait::{LONG_TTL, MAX_WAIT, eventually, with_timeout};
 
 #[derive(Debug)]
-pub(crate) enum Site {
+pub(crate) enum Fixture {
     Servers(Vec<Server>),
     Memory(Vec<Node>),
 }
 
-impl Site {
-    pub(crate) fn servers(n: usize) -> Self {
-        Self::Servers(Server::group(n))
+impl Fixture {
+    pub(crate) fn with_servers(n: usize) -> Self {
+        Self::Servers(Server::start_many(n))
     }
 
-    pub(crate) fn memory(n: usize) -> Self {
+    pub(crate) fn in_memory(n: usize) -> Self {
         Self::Memory((0..n).map(|_| Node::in_memory()).collect())
     }
 
@@ -36,13 +36,13 @@ impl Site {
                 several => LockManager::quorum(several.to_vec()),
             },
         };
-        patient(builder)
+        with_test_defaults(builder)
     }
 
     /// A faulty network in front of each server, and a builder over them.
     pub(crate) fn proxied(&self) -> (Vec<Proxy>, LockManagerBuilder) {
-        let proxies: Vec<_> = self.all().iter().map(Proxy::start).collect();
-        let builder = patient(LockManager::quorum(proxies.iter().map(Proxy::url)));
+        let proxies: Vec<_> = self.servers().iter().map(Proxy::start).collect();
+        let builder = with_test_defaults(LockManager::quorum(proxies.iter().map(Proxy::url)));
         (proxies, builder)
     }
 
@@ -52,7 +52,7 @@ impl Site {
     }
 
     /// The real servers; none for nodes in memory.
-    pub(crate) fn all(&self) -> &[Server] {
+    pub(crate) fn servers(&self) -> &[Server] {
         match self {
             Self::Servers(servers) => servers,
             Self::Memory(_) => &[],
@@ -74,8 +74,8 @@ impl Site {
         match self {
             Self::Servers(servers) => servers.iter().for_each(|server| server.del(key)),
             Self::Memory(_) => {
-                let thief = self.manager();
-                let request = thief.lock(key).owner(owner.clone());
+                let other_manager = self.manager();
+                let request = other_manager.lock(key).owner(owner.clone());
                 let held = request.acquire_or_extend().await.expect("the owner may take it over");
                 held.release().await.expect("the owner may release it");
             }
@@ -83,104 +83,107 @@ impl Site {
     }
 
     /// Gives `key` to another owner, behind its holder's back, on all nodes.
-    pub(crate) async fn seize(&self, key: &str, owner: &OwnerToken) {
+    pub(crate) async fn steal(&self, key: &str, owner: &OwnerToken) {
         self.delete(key, owner).await;
-        let other = OwnerToken::new(ANOTHER).expect("the token is valid");
+        let other = OwnerToken::new(OTHER_OWNER).expect("the token is valid");
         let request = self.manager().lock(key).owner(other).ttl(Duration::from_secs(600));
         request.try_acquire().await.expect("the key is free").forget();
     }
 
     /// Holds this thread, and all that runs on it, until another owner has had `key`.
-    pub(crate) fn blocks_until_anothers_turn(&self, key: &str) {
-        let turn = async {
+    pub(crate) fn block_until_other_acquires(&self, key: &str) {
+        let acquire_and_release = async {
             // Its runtime ends once a majority has released it: what a slow server still has, the TTL ends.
             let request = self.manager().lock(key).ttl(Duration::from_secs(5));
-            within(request.acquire()).await.expect("it ends some time").release().await
+            with_timeout(request.acquire()).await.expect("it ends some time").release().await
         };
         let runtime = || Builder::new_current_thread().enable_all().build();
-        let other = || runtime().expect("a runtime can be made").block_on(turn);
+        let other = || runtime().expect("a runtime can be made").block_on(acquire_and_release);
         let released = std::thread::scope(|scope| scope.spawn(other).join());
         released.expect("the other does not panic").expect("it is the other's");
     }
 
     /// Lock keys on every node; empty for nodes in memory.
     pub(crate) fn lock_keys(&self) -> Vec<String> {
-        self.all().iter().flat_map(Server::lock_keys).collect()
+        self.servers().iter().flat_map(Server::lock_keys).collect()
     }
 
     /// Has every real server know the scripts: a lost answer that says it does not would cost the command as well.
-    pub(crate) async fn learns_the_scripts(&self) {
+    pub(crate) async fn preload_scripts(&self) {
         let (manager, key) = (self.manager(), "warm");
         let guard = manager.lock(key).await.expect("the key is free");
-        self.fills(key).await;
-        guard.extend(2 * LASTING).await.expect("it is held");
-        eventually("every server has extended it", async || self.live_longer(key, LASTING)).await;
+        self.wait_until_set(key).await;
+        guard.extend(2 * LONG_TTL).await.expect("it is held");
+        eventually("every server has extended it", async || self.pttl_exceeds(key, LONG_TTL)).await;
         manager.inspect(key).await.expect("the nodes answer");
         guard.release().await.expect("it is held");
-        self.empties_of(key).await;
+        self.wait_until_deleted(key).await;
     }
 
     /// Whether `key` lives longer than `least` on every real server.
-    pub(crate) fn live_longer(&self, key: &str, least: Duration) -> bool {
-        self.all().iter().all(|server| server.pttl(key) > Some(least))
+    pub(crate) fn pttl_exceeds(&self, key: &str, min: Duration) -> bool {
+        self.servers().iter().all(|server| server.pttl(key) > Some(min))
     }
 
     /// Waits until every real server holds `key`.
-    pub(crate) async fn fills(&self, key: &str) {
+    pub(crate) async fn wait_until_set(&self, key: &str) {
         eventually("every server has the key", async || {
-            self.all().iter().all(|server| server.get(key).is_some())
+            self.servers().iter().all(|server| server.get(key).is_some())
         })
         .await;
     }
 
     /// Waits until somebody listens for the releases of `key` on every real server.
-    pub(crate) async fn is_listened_to(&self, key: &str) {
-        self.is_listened_to_by(1, key).await;
+    pub(crate) async fn wait_for_subscriber(&self, key: &str) {
+        self.wait_for_subscribers(1, key).await;
     }
 
     /// The same, of so many managers.
-    pub(crate) async fn is_listened_to_by(&self, managers: u64, key: &str) {
+    pub(crate) async fn wait_for_subscribers(&self, managers: u64, key: &str) {
         let channel = format!("{{{key}}}:released");
-        let listeners =
+        let subscribers =
             |server: &Server| server.query::<(String, u64)>(&["PUBSUB", "NUMSUB", &channel]).1;
         eventually("they listen on every server", async || {
-            self.all().iter().all(|server| listeners(server) >= managers)
+            self.servers().iter().all(|server| subscribers(server) >= managers)
         })
         .await;
     }
 
     /// Waits until no real server holds `key`.
-    pub(crate) async fn empties_of(&self, key: &str) {
+    pub(crate) async fn wait_until_deleted(&self, key: &str) {
         eventually("the key is gone", async || {
-            self.all().iter().all(|server| server.get(key).is_none())
+            self.servers().iter().all(|server| server.get(key).is_none())
         })
         .await;
     }
 
     /// Waits until no node holds `key`, and no real server any lock key.
-    pub(crate) async fn empties(&self, key: &str) {
+    pub(crate) async fn wait_until_empty(&self, key: &str) {
         eventually("no node holds a lock key", async || self.lock_keys().is_empty()).await;
-        let watcher = self.manager();
+        let inspector = self.manager();
         eventually("the key is free", async || {
-            !watcher.inspect(key).await.expect("the nodes answer").is_held()
+            !inspector.inspect(key).await.expect("the nodes answer").is_held()
         })
         .await;
     }
 }
 
-fn patient(builder: LockManagerBuilder) -> LockManagerBuilder {
-    let patience = Duration::from_secs(10);
-    builder.node_timeout(patience).release_timeout(patience).ttl(LASTING)
+fn with_test_defaults(builder: LockManagerBuilder) -> LockManagerBuilder {
+    let timeout = Duration::from_secs(10);
+    builder.node_timeout(timeout).release_timeout(timeout).ttl(LONG_TTL)
 }
 
-/// The owner token that [`Site::seize`] leaves.
-const ANOTHER: &str = "another-owner";
+/// The owner token that [`Fixture::seize`] leaves.
+const OTHER_OWNER: &str = "another-owner";
 
 /// A manager whose connections stand, over three servers of which the third answers late.
-pub(crate) async fn over_a_slow_third(site: &Site, delay: Duration) -> (LockManager, Proxy) {
-    let slow = Proxy::start(&site.all()[2]);
-    let urls = [site.all()[0].url(), site.all()[1].url(), slow.url()];
-    let builder = LockManager::quorum(urls).node_timeout(BOUND).release_timeout(BOUND * 2);
+pub(crate) async fn manager_with_slow_node(
+    fixture: &Fixture,
+    delay: Duration,
+) -> (LockManager, Proxy) {
+    let slow = Proxy::start(&fixture.servers()[2]);
+    let urls = [fixture.servers()[0].url(), fixture.servers()[1].url(), slow.url()];
+    let builder = LockManager::quorum(urls).node_timeout(MAX_WAIT).release_timeout(MAX_WAIT * 2);
     let manager = builder.build().unwrap();
     drop(manager.ping().await);
     slow.delay_replies(delay);

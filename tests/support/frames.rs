@@ -74,12 +74,12 @@ impl Frames {
         (connection, frame): (usize, Frame),
         from: &TcpStream,
         mut to: &TcpStream,
-        mut pass: impl FnMut(&[u8]) -> bool,
+        mut filter: impl FnMut(&[u8]) -> bool,
     ) {
         let mut reader = BufReader::new(from);
         let (mut before_next, mut after_next) = (Vec::new(), Vec::new());
         while let Some(bytes) = read_frame(&mut reader) {
-            if !pass(&bytes) {
+            if !filter(&bytes) {
                 continue;
             }
             let before = std::mem::take(&mut before_next);
@@ -154,16 +154,16 @@ fn summary(command: &[u8]) -> String {
 
 /// Reads one RESP2 or RESP3 value with its nested values; `None` at the end of the stream.
 fn read_frame(reader: &mut BufReader<&TcpStream>) -> Option<Vec<u8>> {
-    let (mut bytes, mut missing) = (Vec::new(), 1);
-    while missing > 0 {
-        missing -= 1;
+    let (mut bytes, mut remaining) = (Vec::new(), 1);
+    while remaining > 0 {
+        remaining -= 1;
         let start = bytes.len();
         reader.read_until(b'\n', &mut bytes).ok()?;
         let (&kind, rest) = bytes[start..].strip_suffix(b"\r\n")?.split_first()?;
         // The length of a null is -1, which does not parse.
         match (kind, String::from_utf8_lossy(rest).parse::<usize>()) {
-            (b'*' | b'>' | b'~', Ok(count)) => missing += count,
-            (b'%', Ok(pairs)) => missing += 2 * pairs,
+            (b'*' | b'>' | b'~', Ok(count)) => remaining += count,
+            (b'%', Ok(pairs)) => remaining += 2 * pairs,
             (b'$' | b'=' | b'!', Ok(length)) => {
                 let start = bytes.len();
                 bytes.resize(start + length + 2, 0);

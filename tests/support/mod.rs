@@ -16,44 +16,44 @@ mod stub;
 mod trace;
 mod wait;
 
-pub(crate) use error_chain::{chain, everything_said};
-pub(crate) use events::{Events, Seen};
-pub(crate) use fixture::{Site, over_a_slow_third};
+pub(crate) use error_chain::{all_error_text, error_messages};
+pub(crate) use events::{Events, RecordedEvent};
+pub(crate) use fixture::{Fixture, manager_with_slow_node};
 pub(crate) use monitor::Monitor;
-pub(crate) use no_runtime::outside_of_a_runtime;
+pub(crate) use no_runtime::block_on_without_runtime;
 pub(crate) use proxy::Proxy;
 pub(crate) use rng::Rng;
 pub(crate) use server::Server;
-pub(crate) use stub::{Says, Stub};
+pub(crate) use stub::{Stub, StubReply};
 pub(crate) use trace::{Record, Trace};
 pub(crate) use wait::{
-    BOUND, LASTING, eventually, let_pass, millis, poll_times, secs, spin, within,
+    LONG_TTL, MAX_WAIT, advance_clock, eventually, millis, poll_times, secs, spin, with_timeout,
 };
 
 /// Tests each fact on one server, on three, on one node in memory and on three of those.
 macro_rules! everywhere {
     ($($fact:ident),+ $(,)?) => {$(
         mod $fact {
-            use crate::support::Site;
+            use crate::support::Fixture;
 
             #[tokio::test]
             async fn on_one_server() {
-                super::$fact(Site::servers(1)).await;
+                super::$fact(Fixture::with_servers(1)).await;
             }
 
             #[tokio::test]
             async fn on_three_servers() {
-                super::$fact(Site::servers(3)).await;
+                super::$fact(Fixture::with_servers(3)).await;
             }
 
             #[tokio::test]
             async fn on_one_node_in_memory() {
-                super::$fact(Site::memory(1)).await;
+                super::$fact(Fixture::in_memory(1)).await;
             }
 
             #[tokio::test]
             async fn on_three_nodes_in_memory() {
-                super::$fact(Site::memory(3)).await;
+                super::$fact(Fixture::in_memory(3)).await;
             }
         }
     )+};
@@ -63,26 +63,26 @@ macro_rules! everywhere {
 macro_rules! everywhere_outside {
     ($($fact:ident),+ $(,)?) => {$(
         mod $fact {
-            use crate::support::Site;
+            use crate::support::Fixture;
 
             #[test]
             fn on_one_server() {
-                super::$fact(Site::servers(1));
+                super::$fact(Fixture::with_servers(1));
             }
 
             #[test]
             fn on_three_servers() {
-                super::$fact(Site::servers(3));
+                super::$fact(Fixture::with_servers(3));
             }
 
             #[test]
             fn on_one_node_in_memory() {
-                super::$fact(Site::memory(1));
+                super::$fact(Fixture::in_memory(1));
             }
 
             #[test]
             fn on_three_nodes_in_memory() {
-                super::$fact(Site::memory(3));
+                super::$fact(Fixture::in_memory(3));
             }
         }
     )+};
@@ -92,16 +92,16 @@ macro_rules! everywhere_outside {
 macro_rules! on_servers {
     ($($fact:ident),+ $(,)?) => {$(
         mod $fact {
-            use crate::support::Site;
+            use crate::support::Fixture;
 
             #[tokio::test]
             async fn on_one_server() {
-                super::$fact(Site::servers(1)).await;
+                super::$fact(Fixture::with_servers(1)).await;
             }
 
             #[tokio::test]
             async fn on_three_servers() {
-                super::$fact(Site::servers(3)).await;
+                super::$fact(Fixture::with_servers(3)).await;
             }
         }
     )+};

@@ -6,7 +6,7 @@ use std::sync::mpsc::{Receiver, channel};
 use std::thread::spawn;
 
 use super::server::Server;
-use super::wait::BOUND;
+use super::wait::MAX_WAIT;
 
 /// Listens to everything a server is sent from now on.
 #[derive(Debug)]
@@ -29,19 +29,19 @@ impl<'a> Monitor<'a> {
         assert_eq!(first.trim(), "+OK", "MONITOR is accepted");
         let (sender, lines) = channel();
         spawn(move || {
-            let arrived = reader.lines().map_while(Result::ok);
-            arrived.take_while(|line| sender.send(line.clone()).is_ok()).for_each(drop);
+            let received = reader.lines().map_while(Result::ok);
+            received.take_while(|line| sender.send(line.clone()).is_ok()).for_each(drop);
         });
         Self { server, lines, socket }
     }
 
     /// What clients sent up to now; what scripts called is left out.
     pub(crate) fn commands(&self) -> Vec<String> {
-        self.server.command(&["ECHO", END]);
+        self.server.command(&["ECHO", END_MARKER]);
         let mut commands = Vec::new();
         loop {
-            let line = self.lines.recv_timeout(BOUND).expect("the end mark arrives");
-            if line.contains(END) {
+            let line = self.lines.recv_timeout(MAX_WAIT).expect("the end mark arrives");
+            if line.contains(END_MARKER) {
                 return commands;
             }
             if !line.contains(" lua] ") {
@@ -57,4 +57,4 @@ impl Drop for Monitor<'_> {
     }
 }
 
-const END: &str = "the-monitor-ends-here";
+const END_MARKER: &str = "the-monitor-ends-here";

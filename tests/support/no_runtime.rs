@@ -6,17 +6,17 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::thread::{Thread, current, park_timeout};
 use std::time::{Duration, Instant};
 
-use super::wait::BOUND;
+use super::wait::MAX_WAIT;
 
 /// Runs `future` on this thread, outside of any runtime.
-pub(crate) fn outside_of_a_runtime<F: Future>(future: F) -> F::Output {
+pub(crate) fn block_on_without_runtime<F: Future>(future: F) -> F::Output {
     let waker = Waker::from(Arc::new(Unpark(current())));
     let (mut future, start) = (pin!(future), Instant::now());
     loop {
         if let Poll::Ready(output) = future.as_mut().poll(&mut Context::from_waker(&waker)) {
             return output;
         }
-        assert!(start.elapsed() < BOUND, "the future must end in bounded time");
+        assert!(start.elapsed() < MAX_WAIT, "the future must end in bounded time");
         park_timeout(Duration::from_millis(10));
     }
 }

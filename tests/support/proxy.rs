@@ -29,33 +29,33 @@ struct Shared {
     /// Connections accepted so far.
     accepted: AtomicUsize,
     /// The connections up to this one pass nothing any more.
-    forgotten: AtomicUsize,
+    blackholed: AtomicUsize,
     /// The connections up to this one keep what is sent on them.
     stalled: AtomicUsize,
     /// Requests lost so far.
-    swallowed: AtomicUsize,
+    dropped: AtomicUsize,
     /// Requests kept so far.
     held: AtomicUsize,
-    ended: AtomicBool,
+    stopped: AtomicBool,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Faults {
-    swallow_requests: bool,
+    drop_requests: bool,
     hold_requests: bool,
-    swallow_replies: bool,
+    drop_replies: bool,
     hold_replies: bool,
-    hang_up_at: Option<&'static str>,
-    turn_away_at: Option<&'static str>,
-    refuse_scripts: Option<&'static str>,
-    deny_replies: Option<&'static str>,
+    disconnect_all_on: Option<&'static str>,
+    disconnect_on: Option<&'static str>,
+    reject_scripts: Option<&'static str>,
+    replace_replies: Option<&'static str>,
     reply_delay: Duration,
     handshake_delay: Duration,
 }
 
 impl Proxy {
     pub(crate) fn start(server: &Server) -> Self {
-        Self::listening(Self::listener(), server)
+        Self::with_listener(Self::bind(), server)
     }
 
     /// Starts a proxy that parses RESP, so that [`frames`](Self::frames) can inject faults. It cannot carry TLS.
@@ -71,16 +71,16 @@ impl Proxy {
     }
 
     /// Something to listen with, whose port can be told before there is a server.
-    pub(crate) fn listener() -> TcpListener {
+    pub(crate) fn bind() -> TcpListener {
         TcpListener::bind("127.0.0.1:0").expect("a free port is found")
     }
 
-    pub(crate) fn listening(listener: TcpListener, server: &Server) -> Self {
+    pub(crate) fn with_listener(listener: TcpListener, server: &Server) -> Self {
         let port = listener.local_addr().expect("it is bound").port();
         let upstream = AtomicU16::new(server.port());
         let shared = Arc::new(Shared { upstream, ..Shared::default() });
-        let accepting = Arc::clone(&shared);
-        spawn(move || accept(&listener, &accepting));
+        let for_thread = Arc::clone(&shared);
+        spawn(move || accept(&listener, &for_thread));
         Self { port, shared }
     }
 
@@ -89,18 +89,18 @@ impl Proxy {
     }
 
     /// Lets requests through and loses every reply from now on.
-    pub(crate) fn swallow_replies(&self) {
-        self.shared.faults().swallow_replies = true;
+    pub(crate) fn drop_replies(&self) {
+        self.shared.faults().drop_replies = true;
     }
 
     /// Loses every request from now on.
-    pub(crate) fn swallow_requests(&self) {
-        self.shared.faults().swallow_requests = true;
+    pub(crate) fn drop_requests(&self) {
+        self.shared.faults().drop_requests = true;
     }
 
     /// How often something was lost by [`swallow_requests`](Self::swallow_requests).
-    pub(crate) fn swallowed_requests(&self) -> usize {
-        self.shared.swallowed.load(Ordering::SeqCst)
+    pub(crate) fn dropped_requests(&self) -> usize {
+        self.shared.dropped.load(Ordering::SeqCst)
     }
 
     /// Keeps every request from now on until [`heal`](Self::heal); then they go on in their order.
@@ -119,20 +119,20 @@ impl Proxy {
     }
 
     /// Lets replies through again, also those that were kept, whatever becomes of requests.
-    pub(crate) fn pass_replies(&self) {
+    pub(crate) fn resume_replies(&self) {
         self.shared.faults().hold_replies = false;
     }
 
     /// Answers every script with this error from now on, as a server does that cannot work at this time. Nothing else may
     /// be under way.
-    pub(crate) fn refuse_scripts(&self, error: &'static str) {
-        self.shared.faults().refuse_scripts = Some(error);
+    pub(crate) fn reject_scripts(&self, error: &'static str) {
+        self.shared.faults().reject_scripts = Some(error);
     }
 
     /// Has the server carry everything out, and answers with this error in its place, as proxies do that have waited for it
     /// long enough.
-    pub(crate) fn deny_replies(&self, error: &'static str) {
-        self.shared.faults().deny_replies = Some(error);
+    pub(crate) fn replace_replies(&self, error: &'static str) {
+        self.shared.faults().replace_replies = Some(error);
     }
 
     /// Lets each reply through this much later.
@@ -146,23 +146,23 @@ impl Proxy {
     }
 
     /// Turns everybody away who sends this command.
-    pub(crate) fn turn_away_at(&self, command: &'static str) {
-        self.shared.faults().turn_away_at = Some(command);
+    pub(crate) fn disconnect_on(&self, command: &'static str) {
+        self.shared.faults().disconnect_on = Some(command);
     }
 
     /// Hangs up on everybody when somebody sends this command, as proxies do that do not know it.
-    pub(crate) fn hang_up_at(&self, command: &'static str) {
-        self.shared.faults().hang_up_at = Some(command);
+    pub(crate) fn disconnect_all_on(&self, command: &'static str) {
+        self.shared.faults().disconnect_all_on = Some(command);
     }
 
     /// Answers `INFO` in the server's place: it runs under this ID and claims to have been up for so many seconds.
-    pub(crate) fn claim(&self, run_id: &str, uptime: i64) {
+    pub(crate) fn fake_info(&self, run_id: &str, uptime: i64) {
         let info = format!("# Server\r\nrun_id:{run_id}\r\nuptime_in_seconds:{uptime}\r\n");
         *self.shared.info() = Some(info);
     }
 
     /// Leads to another server from the next connection on, as a name does that was changed.
-    pub(crate) fn lead_to(&self, server: &Server) {
+    pub(crate) fn set_upstream(&self, server: &Server) {
         self.shared.upstream.store(server.port(), Ordering::SeqCst);
     }
 
@@ -173,8 +173,8 @@ impl Proxy {
 
     /// Forgets the connections there are, as what lies between does with idle ones: they stay open and pass
     /// nothing any more, in either direction. New ones work.
-    pub(crate) fn forget(&self) {
-        self.shared.forgotten.store(self.accepted(), Ordering::SeqCst);
+    pub(crate) fn blackhole(&self) {
+        self.shared.blackholed.store(self.accepted(), Ordering::SeqCst);
     }
 
     /// Keeps what is sent on the connections there are until [`go_on`](Self::go_on). New ones work.
@@ -183,7 +183,7 @@ impl Proxy {
     }
 
     /// Lets through what was kept by [`stall`](Self::stall).
-    pub(crate) fn go_on(&self) {
+    pub(crate) fn unstall(&self) {
         self.shared.stalled.store(0, Ordering::SeqCst);
     }
 
@@ -193,15 +193,15 @@ impl Proxy {
     }
 
     /// Cuts all connections; new ones are accepted.
-    pub(crate) fn cut(&self) {
-        self.shared.cut();
+    pub(crate) fn disconnect_all(&self) {
+        self.shared.disconnect_all();
     }
 }
 
 impl Drop for Proxy {
     fn drop(&mut self) {
-        self.shared.ended.store(true, Ordering::SeqCst);
-        self.cut();
+        self.shared.stopped.store(true, Ordering::SeqCst);
+        self.disconnect_all();
         drop(TcpStream::connect(("127.0.0.1", self.port)));
     }
 }
@@ -212,11 +212,11 @@ impl Shared {
         stream: (usize, Frame),
         from: TcpStream,
         to: TcpStream,
-        pass: impl FnMut(&[u8]) -> bool,
+        filter: impl FnMut(&[u8]) -> bool,
     ) {
         match self.frames.get() {
-            Some(frames) => frames.pump(stream, &from, &to, pass),
-            None => pump(from, to, pass),
+            Some(frames) => frames.pump(stream, &from, &to, filter),
+            None => pump(from, to, filter),
         }
     }
 
@@ -229,90 +229,92 @@ impl Shared {
     }
 
     /// Whether somebody has said what ends connections.
-    fn hangs_up(&self, piece: &[u8], client: &TcpStream) -> bool {
-        let is_command =
-            |command: &str| piece.windows(command.len()).any(|word| word == command.as_bytes());
-        let (hang_up_at, turn_away_at) = {
+    fn maybe_disconnect(&self, chunk: &[u8], client: &TcpStream) -> bool {
+        let has_command =
+            |command: &str| chunk.windows(command.len()).any(|window| window == command.as_bytes());
+        let (disconnect_all_on, disconnect_on) = {
             let faults = self.faults();
-            (faults.hang_up_at, faults.turn_away_at)
+            (faults.disconnect_all_on, faults.disconnect_on)
         };
-        if hang_up_at.is_some_and(is_command) {
-            self.cut();
+        if disconnect_all_on.is_some_and(has_command) {
+            self.disconnect_all();
             return true;
         }
-        let is_turned_away = turn_away_at.is_some_and(is_command);
-        if is_turned_away {
+        let must_disconnect = disconnect_on.is_some_and(has_command);
+        if must_disconnect {
             drop(client.shutdown(Shutdown::Both));
         }
-        is_turned_away
+        must_disconnect
     }
 
     /// Says of the server what it should say of itself. Returns whether it did.
-    fn claims(&self, piece: &[u8], mut client: &TcpStream) -> bool {
-        let info = self.info().clone().filter(|_| piece.windows(8).any(|it| it == b"\r\nINFO\r\n"));
+    fn maybe_fake_info(&self, chunk: &[u8], mut client: &TcpStream) -> bool {
+        let info = self.info().clone().filter(|_| chunk.windows(8).any(|it| it == b"\r\nINFO\r\n"));
         let Some(info) = info else { return false };
         drop(client.write_all(format!("${}\r\n{info}\r\n", info.len()).as_bytes()));
         true
     }
 
-    fn cut(&self) {
+    fn disconnect_all(&self) {
         for socket in self.sockets().drain(..) {
             drop(socket.shutdown(Shutdown::Both));
         }
     }
 
-    fn is_forgotten(&self, connection: usize) -> bool {
-        connection <= self.forgotten.load(Ordering::SeqCst)
+    fn is_blackholed(&self, connection: usize) -> bool {
+        connection <= self.blackholed.load(Ordering::SeqCst)
     }
 
-    fn passes_request(&self, connection: usize) -> bool {
-        self.keep_request(connection);
-        let lost = self.faults().swallow_requests;
-        self.swallowed.fetch_add(usize::from(lost), Ordering::SeqCst);
+    fn filter_request(&self, connection: usize) -> bool {
+        self.wait_while_held(connection);
+        let lost = self.faults().drop_requests;
+        self.dropped.fetch_add(usize::from(lost), Ordering::SeqCst);
         !lost
     }
 
     /// Answers scripts in the server's place. Returns whether it did.
-    fn refuses_scripts(&self, piece: &[u8], mut client: &TcpStream) -> bool {
-        let Some(error) = self.faults().refuse_scripts else { return false };
+    fn maybe_reject_scripts(&self, chunk: &[u8], mut client: &TcpStream) -> bool {
+        let Some(error) = self.faults().reject_scripts else { return false };
         // `EVAL` and `EVALSHA`, as the first words of their commands.
-        let scripts = piece.windows(6).filter(|word| word == b"\r\nEVAL").count();
+        let scripts = chunk.windows(6).filter(|window| window == b"\r\nEVAL").count();
         let replies = format!("-{error}\r\n").repeat(scripts);
         drop(client.write_all(replies.as_bytes()));
         scripts > 0
     }
 
     /// Gives an error for what the server has carried out. Returns whether it did.
-    fn denies_replies(&self, piece: &[u8], mut client: &TcpStream) -> bool {
-        let Some(error) = self.faults().deny_replies else { return false };
-        drop(client.write_all(denied(piece, error).as_bytes()));
+    fn maybe_replace_replies(&self, chunk: &[u8], mut client: &TcpStream) -> bool {
+        let Some(error) = self.faults().replace_replies else { return false };
+        drop(client.write_all(replace_with_errors(chunk, error).as_bytes()));
         true
     }
 
     /// Waits while requests are kept.
-    fn keep_request(&self, connection: usize) {
+    fn wait_while_held(&self, connection: usize) {
         let is_stalled = || connection <= self.stalled.load(Ordering::SeqCst);
-        let is_kept =
-            || (self.faults().hold_requests || is_stalled()) && !self.ended.load(Ordering::SeqCst);
-        self.held.fetch_add(usize::from(is_kept()), Ordering::SeqCst);
-        while is_kept() {
+        let is_held = || {
+            (self.faults().hold_requests || is_stalled()) && !self.stopped.load(Ordering::SeqCst)
+        };
+        self.held.fetch_add(usize::from(is_held()), Ordering::SeqCst);
+        while is_held() {
             sleep(Duration::from_millis(1));
         }
     }
 
-    fn passes_reply(&self) -> bool {
+    fn filter_reply(&self) -> bool {
         let faults = *self.faults();
         sleep(faults.reply_delay);
-        while self.faults().hold_replies && !self.ended.load(Ordering::SeqCst) {
+        while self.faults().hold_replies && !self.stopped.load(Ordering::SeqCst) {
             sleep(Duration::from_millis(1));
         }
-        !faults.swallow_replies
+        !faults.drop_replies
     }
 
     /// Holds the first reply up.
-    fn shake_hands(&self) {
-        let began = Instant::now();
-        while began.elapsed() < self.faults().handshake_delay && !self.ended.load(Ordering::SeqCst)
+    fn wait_handshake_delay(&self) {
+        let started = Instant::now();
+        while started.elapsed() < self.faults().handshake_delay
+            && !self.stopped.load(Ordering::SeqCst)
         {
             sleep(Duration::from_millis(1));
         }
@@ -325,60 +327,62 @@ impl Shared {
 
 fn accept(listener: &TcpListener, shared: &Arc<Shared>) {
     for client in listener.incoming().map_while(Result::ok) {
-        if shared.ended.load(Ordering::SeqCst) {
+        if shared.stopped.load(Ordering::SeqCst) {
             return;
         }
-        let number = shared.accepted.fetch_add(1, Ordering::SeqCst) + 1;
+        let id = shared.accepted.fetch_add(1, Ordering::SeqCst) + 1;
         if let Ok(server) =
             TcpStream::connect(("127.0.0.1", shared.upstream.load(Ordering::SeqCst)))
         {
-            connect(number, client, server, shared);
+            spawn_pumps(id, client, server, shared);
         }
     }
 }
 
-fn connect(number: usize, client: TcpStream, server: TcpStream, shared: &Arc<Shared>) {
+fn spawn_pumps(id: usize, client: TcpStream, server: TcpStream, shared: &Arc<Shared>) {
     let copy = |socket: &TcpStream| socket.try_clone().expect("a socket can be cloned");
     drop(client.set_nodelay(true));
     drop(server.set_nodelay(true));
     shared.sockets().extend([copy(&client), copy(&server)]);
-    let (requests, onward) = (copy(&client), copy(&server));
-    let (there, asker) = (Arc::clone(shared), copy(&client));
+    let (from_client, to_server) = (copy(&client), copy(&server));
+    let (outbound, to_client) = (Arc::clone(shared), copy(&client));
     spawn(move || {
-        there.forward((number, Frame::Command), requests, onward, |piece| {
-            !there.hangs_up(piece, &asker)
-                && there.passes_request(number)
-                && !there.is_forgotten(number)
-                && !there.refuses_scripts(piece, &asker)
-                && !there.claims(piece, &asker)
+        outbound.forward((id, Frame::Command), from_client, to_server, |chunk| {
+            !outbound.maybe_disconnect(chunk, &to_client)
+                && outbound.filter_request(id)
+                && !outbound.is_blackholed(id)
+                && !outbound.maybe_reject_scripts(chunk, &to_client)
+                && !outbound.maybe_fake_info(chunk, &to_client)
         });
     });
-    let back = Arc::clone(shared);
-    let (mut is_first, asker) = (true, copy(&client));
+    let inbound = Arc::clone(shared);
+    let (mut is_first, to_client) = (true, copy(&client));
     spawn(move || {
-        back.forward((number, Frame::Reply), server, client, |piece| {
+        inbound.forward((id, Frame::Reply), server, client, |chunk| {
             if std::mem::take(&mut is_first) {
-                back.shake_hands();
+                inbound.wait_handshake_delay();
             }
-            back.passes_reply() && !back.is_forgotten(number) && !back.denies_replies(piece, &asker)
+            inbound.filter_reply()
+                && !inbound.is_blackholed(id)
+                && !inbound.maybe_replace_replies(chunk, &to_client)
         });
     });
 }
 
 /// Whole replies, each replaced by this error unless it is one.
-fn denied(replies: &[u8], error: &str) -> String {
+fn replace_with_errors(replies: &[u8], error: &str) -> String {
     let replies = String::from_utf8_lossy(replies);
     let (mut lines, mut errors) = (replies.split_terminator("\r\n"), String::new());
-    let mut open: usize = 0;
+    let mut remaining: usize = 0;
     while let Some(line) = lines.next() {
-        if open == 0 {
+        if remaining == 0 {
             let error = line.strip_prefix('-').unwrap_or(error);
             errors.extend(["-", error, "\r\n"]);
-            open = 1;
+            remaining = 1;
         }
-        open -= 1;
+        remaining -= 1;
         match line.split_at_checked(1).unwrap_or_default() {
-            ("*", count) => open += count.parse::<usize>().unwrap_or_default(),
+            ("*", count) => remaining += count.parse::<usize>().unwrap_or_default(),
             ("$", length) if length != "-1" => {
                 let _text = lines.next();
             }
@@ -389,12 +393,12 @@ fn denied(replies: &[u8], error: &str) -> String {
 }
 
 /// Copies bytes until either side ends; a piece that `pass` refuses is lost.
-fn pump(mut from: TcpStream, mut to: TcpStream, mut pass: impl FnMut(&[u8]) -> bool) {
-    let mut piece = [0; 4096];
+fn pump(mut from: TcpStream, mut to: TcpStream, mut filter: impl FnMut(&[u8]) -> bool) {
+    let mut chunk = [0; 4096];
     loop {
-        match from.read(&mut piece) {
+        match from.read(&mut chunk) {
             Ok(0) => break,
-            Ok(n) if pass(&piece[..n]) && to.write_all(&piece[..n]).is_err() => break,
+            Ok(n) if filter(&chunk[..n]) && to.write_all(&chunk[..n]).is_err() => break,
             Err(error) if error.kind() != ErrorKind::Interrupted => break,
             _ => {}
         }

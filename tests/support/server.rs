@@ -11,13 +11,13 @@ use std::time::{Duration, Instant};
 use redlatch::deadpool_redis::redis::{self, FromRedisValue, Value};
 
 use super::server_process::{self, SENTINEL, ServerProcess, connect};
-use super::wait::BOUND;
+use super::wait::MAX_WAIT;
 
 /// One server on a free loopback port, without persistence, killed when dropped.
 #[derive(Debug)]
 pub(crate) struct Server {
     process: ServerProcess,
-    side: Mutex<Option<Side>>,
+    admin: Mutex<Option<AdminConnection>>,
 }
 
 impl Server {
@@ -30,23 +30,23 @@ impl Server {
     pub(crate) fn start_with(args: &[&str]) -> Self {
         let process =
             ServerProcess::start(Self::binary, args).unwrap_or_else(|error| panic!("{error}"));
-        Self { process, side: Mutex::new(None) }
+        Self { process, admin: Mutex::new(None) }
     }
 
     /// Starts a server that has failed to save its data, and takes no writes for that.
-    pub(crate) fn start_unable_to_save() -> Self {
+    pub(crate) fn start_with_failed_save() -> Self {
         let server = Self::start();
-        server.fail_to_save();
+        server.force_save_failure();
         server
     }
 
     /// Has it fail to save its data, and take no writes for that.
-    pub(crate) fn fail_to_save(&self) {
+    pub(crate) fn force_save_failure(&self) {
         std::fs::create_dir(self.path("dump.rdb")).expect("a directory can be made");
         self.command(&["CONFIG", "SET", "save", "3600 1000000"]);
         self.command(&["BGSAVE"]);
-        let deadline = Instant::now() + BOUND;
-        while !self.query::<String>(&["INFO", "persistence"]).contains(SAVING_FAILED) {
+        let deadline = Instant::now() + MAX_WAIT;
+        while !self.query::<String>(&["INFO", "persistence"]).contains(BGSAVE_FAILED) {
             assert!(Instant::now() < deadline, "it has saved: {}", self.process.log());
             sleep(Duration::from_millis(3));
         }
@@ -58,10 +58,10 @@ impl Server {
     }
 
     /// Starts `n` servers.
-    pub(crate) fn group(n: usize) -> Vec<Self> {
+    pub(crate) fn start_many(n: usize) -> Vec<Self> {
         std::thread::scope(|scope| {
-            let starts: Vec<_> = (0..n).map(|_| scope.spawn(Self::start)).collect();
-            let started = starts.into_iter().map(|start| start.join());
+            let handles: Vec<_> = (0..n).map(|_| scope.spawn(Self::start)).collect();
+            let started = handles.into_iter().map(|start| start.join());
             started.map(|server| server.expect("the server starts")).collect()
         })
     }
@@ -101,7 +101,7 @@ impl Server {
     /// Kills the process; everything it knew is gone.
     pub(crate) fn kill(&self) {
         self.process.kill();
-        *self.side() = None;
+        *self.admin() = None;
     }
 
     /// Starts the server again on its port, empty.
@@ -116,14 +116,14 @@ impl Server {
     }
 
     pub(crate) fn try_query<T: FromRedisValue>(&self, args: &[&str]) -> redis::RedisResult<T> {
-        let mut side = self.side();
-        if side.is_none() {
-            *side = Some(Side(connect(self.port(), BOUND)?));
+        let mut admin = self.admin();
+        if admin.is_none() {
+            *admin = Some(AdminConnection(connect(self.port(), MAX_WAIT)?));
         }
-        let connection = side.as_mut().expect("the connection was just made");
-        let result = request(args).query(&mut connection.0);
+        let connection = admin.as_mut().expect("the connection was just made");
+        let result = build_command(args).query(&mut connection.0);
         if result.as_ref().is_err_and(redis::RedisError::is_unrecoverable_error) {
-            *side = None;
+            *admin = None;
         }
         result
     }
@@ -144,12 +144,12 @@ impl Server {
     }
 
     /// Whether the server lacks what came with a later version: then it says that the test is skipped, and why.
-    pub(crate) fn lacks(&self, what: &str, since: (u32, u32)) -> bool {
+    pub(crate) fn skip_if_unsupported(&self, feature: &str, since: (u32, u32)) -> bool {
         let (major, minor) = self.version();
         let is_older = (major, minor) < since;
         if is_older {
             let since = format!("new in {}.{}", since.0, since.1);
-            Self::skip(&format!("Redis {major}.{minor} lacks {what}, {since}"));
+            Self::skip(&format!("Redis {major}.{minor} lacks {feature}, {since}"));
         }
         is_older
     }
@@ -206,7 +206,7 @@ impl Server {
     }
 
     /// Every key and what it holds, as `DUMP` writes it.
-    pub(crate) fn contents(&self) -> BTreeMap<String, Vec<u8>> {
+    pub(crate) fn dump_all(&self) -> BTreeMap<String, Vec<u8>> {
         let keys: Vec<String> = self.query(&["KEYS", "*"]);
         let dump = |key: String| (key.clone(), self.query(&["DUMP", &key]));
         keys.into_iter().map(dump).collect()
@@ -230,7 +230,7 @@ impl Server {
     }
 
     /// Scripts run so far.
-    pub(crate) fn scripts(&self) -> u64 {
+    pub(crate) fn script_calls(&self) -> u64 {
         self.calls("eval") + self.calls("evalsha")
     }
 
@@ -239,7 +239,7 @@ impl Server {
     }
 
     /// Makes a user of the given rules and returns the URL that logs in as it.
-    pub(crate) fn user(&self, name: &str, password: &str, rules: &[&str]) -> String {
+    pub(crate) fn create_user(&self, name: &str, password: &str, rules: &[&str]) -> String {
         let secret = format!(">{password}");
         let mut args = vec!["ACL", "SETUSER", name, "reset", "on", &secret];
         args.extend(rules);
@@ -247,21 +247,21 @@ impl Server {
         format!("redis://{name}:{password}@{}", self.name())
     }
 
-    fn side(&self) -> std::sync::MutexGuard<'_, Option<Side>> {
-        self.side.lock().unwrap_or_else(PoisonError::into_inner)
+    fn admin(&self) -> std::sync::MutexGuard<'_, Option<AdminConnection>> {
+        self.admin.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// The test's own connection.
-struct Side(redis::Connection);
+struct AdminConnection(redis::Connection);
 
-impl std::fmt::Debug for Side {
+impl std::fmt::Debug for AdminConnection {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Side")
     }
 }
 
-fn request(args: &[&str]) -> redis::Cmd {
+fn build_command(args: &[&str]) -> redis::Cmd {
     let mut command = redis::Cmd::new();
     for arg in args {
         command.arg(arg);
@@ -276,4 +276,4 @@ fn parse_calls(line: &str) -> Option<(String, u64)> {
     Some((name.to_owned(), calls.parse().ok()?))
 }
 
-const SAVING_FAILED: &str = "rdb_last_bgsave_status:err";
+const BGSAVE_FAILED: &str = "rdb_last_bgsave_status:err";

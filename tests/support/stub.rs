@@ -18,35 +18,35 @@ struct Shared {
     accepted: AtomicUsize,
     /// Kept, so that whoever is not answered waits.
     sockets: Mutex<Vec<TcpStream>>,
-    ended: AtomicBool,
+    stopped: AtomicBool,
 }
 
 /// What a stub says to a command, of which it is told the number on its connection, from one on, and the name.
-type Answer = fn(usize, &str) -> Says;
+type Handler = fn(usize, &str) -> StubReply;
 
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Says {
-    This(&'static str),
+pub(crate) enum StubReply {
+    Send(&'static str),
     /// It hangs up after this.
-    Last(&'static str),
-    Nothing,
+    SendAndClose(&'static str),
+    Ignore,
 }
 
 impl Stub {
-    pub(crate) fn start(answer: Answer) -> Self {
+    pub(crate) fn start(handler: Handler) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a free port is found");
         let port = listener.local_addr().expect("it is bound").port();
         let shared = Arc::<Shared>::default();
-        let accepting = Arc::clone(&shared);
+        let for_thread = Arc::clone(&shared);
         spawn(move || {
             for client in listener.incoming().map_while(Result::ok) {
-                if accepting.ended.load(Ordering::SeqCst) {
+                if for_thread.stopped.load(Ordering::SeqCst) {
                     return;
                 }
-                accepting.accepted.fetch_add(1, Ordering::SeqCst);
-                let kept = client.try_clone().expect("a socket can be cloned");
-                accepting.sockets.lock().unwrap_or_else(PoisonError::into_inner).push(kept);
-                spawn(move || serve(&client, answer));
+                for_thread.accepted.fetch_add(1, Ordering::SeqCst);
+                let socket = client.try_clone().expect("a socket can be cloned");
+                for_thread.sockets.lock().unwrap_or_else(PoisonError::into_inner).push(socket);
+                spawn(move || serve(&client, handler));
             }
         });
         Self { port, shared }
@@ -64,21 +64,23 @@ impl Stub {
 
 impl Drop for Stub {
     fn drop(&mut self) {
-        self.shared.ended.store(true, Ordering::SeqCst);
+        self.shared.stopped.store(true, Ordering::SeqCst);
         drop(TcpStream::connect(("127.0.0.1", self.port)));
     }
 }
 
-fn serve(mut client: &TcpStream, answer: Answer) {
+fn serve(mut client: &TcpStream, handler: Handler) {
     let mut requests = BufReader::new(client);
     for number in 1.. {
-        let Some(command) = next_command(&mut requests) else { break };
-        let says = answer(number, &command);
-        let is_told = match says {
-            Says::This(reply) | Says::Last(reply) => client.write_all(reply.as_bytes()).is_ok(),
-            Says::Nothing => true,
+        let Some(command) = read_command(&mut requests) else { break };
+        let action = handler(number, &command);
+        let written = match action {
+            StubReply::Send(reply) | StubReply::SendAndClose(reply) => {
+                client.write_all(reply.as_bytes()).is_ok()
+            }
+            StubReply::Ignore => true,
         };
-        if !is_told || matches!(says, Says::Last(_)) {
+        if !written || matches!(action, StubReply::SendAndClose(_)) {
             break;
         }
     }
@@ -86,19 +88,19 @@ fn serve(mut client: &TcpStream, answer: Answer) {
 }
 
 /// Reads a command, and returns its name.
-fn next_command(requests: &mut impl BufRead) -> Option<String> {
-    let words = number_after(b'*', requests)?;
+fn read_command(requests: &mut impl BufRead) -> Option<String> {
+    let argc = read_length(b'*', requests)?;
     let mut name = None;
-    for _ in 0..words {
-        let mut word = vec![0; number_after(b'$', requests)? + 2];
-        requests.read_exact(&mut word).ok()?;
-        name.get_or_insert_with(|| String::from_utf8_lossy(&word).trim().to_uppercase());
+    for _ in 0..argc {
+        let mut arg = vec![0; read_length(b'$', requests)? + 2];
+        requests.read_exact(&mut arg).ok()?;
+        name.get_or_insert_with(|| String::from_utf8_lossy(&arg).trim().to_uppercase());
     }
     name
 }
 
-fn number_after(sign: u8, requests: &mut impl BufRead) -> Option<usize> {
+fn read_length(prefix: u8, requests: &mut impl BufRead) -> Option<usize> {
     let mut line = String::new();
     requests.read_line(&mut line).ok()?;
-    line.strip_prefix(char::from(sign))?.trim().parse().ok()
+    line.strip_prefix(char::from(prefix))?.trim().parse().ok()
 }

@@ -45,9 +45,9 @@ impl Trace {
     }
 
     /// The crate's own spans with this word in their name.
-    pub(crate) fn spans_named(&self, word: &str) -> Vec<Record> {
+    pub(crate) fn spans_named(&self, substring: &str) -> Vec<Record> {
         let spans = self.spans().into_iter();
-        spans.filter(|span| span.name.contains(word)).collect()
+        spans.filter(|span| span.name.contains(substring)).collect()
     }
 
     /// All that was traced, as text.
@@ -75,8 +75,8 @@ impl<S: Subscriber> Layer<S> for Capture {
         let mut fields = Fields::default();
         values.record(&mut fields);
         let mut records = lock(&self.0);
-        let own = |record: &&mut Record| record.id == Some(id.into_u64());
-        if let Some(span) = records.iter_mut().rev().find(own) {
+        let is_this_span = |record: &&mut Record| record.id == Some(id.into_u64());
+        if let Some(span) = records.iter_mut().rev().find(is_this_span) {
             span.fields.append(&mut fields.0);
         }
     }

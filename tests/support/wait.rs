@@ -8,30 +8,30 @@ use std::time::Duration;
 use tokio::time::{Instant, advance, pause, resume, sleep, timeout};
 
 /// Longest anything may take; far beyond what a loaded machine needs.
-pub(crate) const BOUND: Duration = Duration::from_secs(30);
+pub(crate) const MAX_WAIT: Duration = Duration::from_secs(30);
 
 /// The TTL of locks whose release is looked for: within [`BOUND`], none of them is gone because it has expired.
-pub(crate) const LASTING: Duration = Duration::from_secs(20 * BOUND.as_secs());
+pub(crate) const LONG_TTL: Duration = Duration::from_secs(20 * MAX_WAIT.as_secs());
 
 /// Waits until `condition` is true; fails the test when it is not within [`BOUND`].
-pub(crate) async fn eventually(what: &str, mut condition: impl AsyncFnMut() -> bool) {
+pub(crate) async fn eventually(description: &str, mut condition: impl AsyncFnMut() -> bool) {
     let start = Instant::now();
     while !condition().await {
-        assert!(start.elapsed() < BOUND, "never came true: {what}");
+        assert!(start.elapsed() < MAX_WAIT, "never came true: {description}");
         sleep(Duration::from_millis(5)).await;
     }
 }
 
 /// Moves tokio's clock on: to the crate so much time has passed, to the servers none.
-pub(crate) async fn let_pass(time: Duration) {
+pub(crate) async fn advance_clock(duration: Duration) {
     pause();
-    advance(time).await;
+    advance(duration).await;
     resume();
 }
 
 /// Awaits `future`; fails the test when it does not end within [`BOUND`].
-pub(crate) async fn within<F: Future>(future: F) -> F::Output {
-    timeout(BOUND, future).await.expect("the future must end in bounded time")
+pub(crate) async fn with_timeout<F: Future>(future: F) -> F::Output {
+    timeout(MAX_WAIT, future).await.expect("the future must end in bounded time")
 }
 
 /// Polls `future` at most `polls` times, each time it is woken, and drops it then.
@@ -53,9 +53,9 @@ pub(crate) async fn poll_times<F: Future>(polls: usize, future: F) -> Option<F::
 }
 
 /// Lets time pass more finely than tokio's millisecond timer, without blocking the other tasks.
-pub(crate) async fn spin(length: Duration) {
+pub(crate) async fn spin(duration: Duration) {
     let start = std::time::Instant::now();
-    while start.elapsed() < length {
+    while start.elapsed() < duration {
         tokio::task::yield_now().await;
     }
 }

@@ -7,62 +7,62 @@ use redlatch::{Credentials, LockManager, Node};
 
 use tokio::time::sleep;
 
-use crate::cluster_fixture::{Cluster, wait};
+use crate::cluster_fixture::{Cluster, wait_until};
 use crate::sentinel_fixture::Sentinels;
-use crate::support::{BOUND, Server, eventually, millis, secs, within};
+use crate::support::{MAX_WAIT, Server, eventually, millis, secs, with_timeout};
 
 #[tokio::test]
 async fn a_clusters_password_may_change() {
-    let cluster = Cluster::of(3);
+    let cluster = Cluster::with_masters(3);
     let password = Password::of("one", &cluster.servers);
     let manager = LockManager::single(password.asked_by(cluster.node()));
     let manager = manager.node_timeout(secs(10)).build().unwrap();
     for word in ["one", "two", "three"] {
         password.becomes(word, &cluster.servers);
         for key in cluster.keys() {
-            within(manager.lock(key).acquire()).await.unwrap().release().await.unwrap();
+            with_timeout(manager.lock(key).acquire()).await.unwrap().release().await.unwrap();
         }
     }
 }
 
 #[tokio::test]
 async fn the_password_of_a_master_may_change_before_it_dies() {
-    let site = Sentinels::start();
-    let password = Password::of("one", &site.servers);
-    let manager = LockManager::single(password.asked_by(site.node()));
-    let manager = manager.node_timeout(secs(2)).outage_patience(BOUND).build().unwrap();
-    within(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
-    password.becomes("two", &site.servers);
-    within(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
-    password.becomes("three", &site.servers);
-    site.servers[0].kill();
-    let guard = within(manager.lock("k").acquire()).await.unwrap();
+    let fixture = Sentinels::start();
+    let password = Password::of("one", &fixture.servers);
+    let manager = LockManager::single(password.asked_by(fixture.node()));
+    let manager = manager.node_timeout(secs(2)).outage_patience(MAX_WAIT).build().unwrap();
+    with_timeout(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
+    password.becomes("two", &fixture.servers);
+    with_timeout(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
+    password.becomes("three", &fixture.servers);
+    fixture.servers[0].kill();
+    let guard = with_timeout(manager.lock("k").acquire()).await.unwrap();
     // A Sentinel cuts all connections to a server whose role it changes.
-    let held = || site.servers[1].try_query::<Option<String>>(&["GET", "k"]).ok().flatten();
-    wait("it is held on the new master", || {
+    let held = || fixture.servers[1].try_query::<Option<String>>(&["GET", "k"]).ok().flatten();
+    wait_until("it is held on the new master", || {
         held().as_deref() == Some(guard.owner_token().as_str())
     });
-    within(guard.release()).await.unwrap();
+    with_timeout(guard.release()).await.unwrap();
 }
 
 /// Whoever is asked for credentials may take long, but no server may.
 #[tokio::test]
 async fn a_silent_server_keeps_nobody_from_the_others_whoever_is_asked_for_credentials() {
-    let cluster = Cluster::of(3);
+    let cluster = Cluster::with_masters(3);
     let password = Password::of("one", &cluster.servers);
     let silent = &cluster.servers[2];
     let keys = cluster.keys();
-    let key = keys.iter().find(|key| cluster.server_of(key).port() != silent.port()).unwrap();
+    let key = keys.iter().find(|key| cluster.master_for(key).port() != silent.port()).unwrap();
     silent.pause();
     let manager = LockManager::single(password.asked_by(cluster.node())).node_timeout(millis(500));
-    let manager = manager.outage_patience(BOUND).build().unwrap();
-    within(manager.lock(key).acquire()).await.unwrap().release().await.unwrap();
+    let manager = manager.outage_patience(MAX_WAIT).build().unwrap();
+    with_timeout(manager.lock(key).acquire()).await.unwrap().release().await.unwrap();
 }
 
 /// A connection has less time than it takes to ask, but the next one need not ask again.
 #[tokio::test]
 async fn a_server_that_is_back_is_reached_however_long_it_takes_to_ask_for_credentials() {
-    let cluster = Cluster::of(3);
+    let cluster = Cluster::with_masters(3);
     Password::of("one", &cluster.servers);
     let slow = async || {
         sleep(millis(1_500)).await;
@@ -72,7 +72,7 @@ async fn a_server_that_is_back_is_reached_however_long_it_takes_to_ask_for_crede
     let manager = manager.node_timeout(millis(500)).build().unwrap();
     let keys = cluster.keys();
     let [key, other] = [0, 1].map(|at| {
-        let is_there = |key: &&String| cluster.server_of(key).port() == cluster.servers[at].port();
+        let is_there = |key: &&String| cluster.master_for(key).port() == cluster.servers[at].port();
         keys.iter().find(is_there).unwrap()
     });
     eventually("it works", async || manager.lock(key).try_acquire().await.is_ok()).await;
@@ -99,7 +99,7 @@ impl Password {
     fn becomes(&self, word: &'static str, servers: &[Server]) {
         *self.0.lock().unwrap() = word;
         for server in servers {
-            server.user("ann", word, &["~*", "&*", "+@all"]);
+            server.create_user("ann", word, &["~*", "&*", "+@all"]);
             server.command(&["CLIENT", "KILL", "USER", "ann"]);
         }
     }

@@ -7,27 +7,29 @@ use redlatch::deadpool_redis::redis::Value;
 use redlatch::{Error, LockManager, Node, OwnerToken, Retry};
 
 use crate::cluster_fixture::{Cluster, pool};
-use crate::support::{Events, Monitor, Proxy, Server, chain, eventually, millis, secs, within};
+use crate::support::{
+    Events, Monitor, Proxy, Server, error_messages, eventually, millis, secs, with_timeout,
+};
 
 #[tokio::test]
 async fn keys_in_many_slots_live_a_whole_life() {
-    let cluster = Cluster::of(3);
+    let cluster = Cluster::with_masters(3);
     let manager = cluster.manager();
     let odd = ["{a}b", "a{b", "{", "}{a}", "{{a}}", "{a}{b}", "a{b{c}", "é{ü}", "{x}}", " "];
     let keys = cluster.keys().into_iter().chain(odd.map(str::to_owned));
     let mut ports = BTreeSet::new();
     for key in keys {
-        let guard = within(manager.lock(&key).ttl(secs(60)).acquire()).await.unwrap();
+        let guard = with_timeout(manager.lock(&key).ttl(secs(60)).acquire()).await.unwrap();
         assert_eq!(cluster.get(&key).as_deref(), Some(guard.owner_token().as_str()), "{key}");
-        ports.insert(cluster.server_of(&key).port());
-        let status = within(manager.inspect(&key)).await.unwrap();
+        ports.insert(cluster.master_for(&key).port());
+        let status = with_timeout(manager.inspect(&key)).await.unwrap();
         assert_eq!(status.fencing_token(), Some(guard.fencing_token()), "{key}");
-        within(guard.extend(secs(600))).await.unwrap();
-        assert!(cluster.server_of(&key).pttl(&key).unwrap() > secs(60), "{key}");
-        let error = within(manager.lock(&key).try_acquire()).await.unwrap_err();
+        with_timeout(guard.extend(secs(600))).await.unwrap();
+        assert!(cluster.master_for(&key).pttl(&key).unwrap() > secs(60), "{key}");
+        let error = with_timeout(manager.lock(&key).try_acquire()).await.unwrap_err();
         assert!(matches!(error, Error::AlreadyHeld { .. }), "{error:?}");
-        within(guard.release()).await.unwrap();
-        let next = within(manager.lock(&key).acquire()).await.unwrap();
+        with_timeout(guard.release()).await.unwrap();
+        let next = with_timeout(manager.lock(&key).acquire()).await.unwrap();
         drop(next);
     }
     assert_eq!(ports.len(), 3);
@@ -36,39 +38,39 @@ async fn keys_in_many_slots_live_a_whole_life() {
 
 #[tokio::test]
 async fn locks_on_all_servers_are_listed() {
-    let cluster = Cluster::of(3);
+    let cluster = Cluster::with_masters(3);
     let manager = cluster.manager();
     let mut held = Vec::new();
     for key in cluster.keys() {
-        held.push(within(manager.lock(key).acquire()).await.unwrap());
+        held.push(with_timeout(manager.lock(key).acquire()).await.unwrap());
     }
     let keys: BTreeSet<String> = cluster.keys().into_iter().collect();
-    let listed = within(manager.list("*", 100)).await.unwrap();
+    let listed = with_timeout(manager.list("*", 100)).await.unwrap();
     assert_eq!(listed.into_keys().collect::<BTreeSet<_>>(), keys);
-    assert_eq!(within(manager.list("*", 1)).await.unwrap().len(), 1);
+    assert_eq!(with_timeout(manager.list("*", 1)).await.unwrap().len(), 1);
 }
 
 #[tokio::test]
 async fn fencing_tokens_grow_from_holder_to_holder() {
-    let cluster = Cluster::of(3);
+    let cluster = Cluster::with_masters(3);
     let mut last = None;
     for _ in 0..20 {
-        let guard = within(cluster.manager().lock("k").acquire()).await.unwrap();
+        let guard = with_timeout(cluster.manager().lock("k").acquire()).await.unwrap();
         assert!(last < Some(guard.fencing_token()));
         last = Some(guard.fencing_token());
-        within(guard.release()).await.unwrap();
+        with_timeout(guard.release()).await.unwrap();
     }
 }
 
 #[tokio::test]
 async fn locks_on_different_servers_are_renewed_together() {
-    let cluster = Cluster::of(3);
+    let cluster = Cluster::with_masters(3);
     let manager = cluster.manager();
     let mut held = Vec::new();
     for key in cluster.keys() {
         let events = Events::default();
         let request = manager.lock(&key).ttl(secs(600)).auto_renew_every(millis(200));
-        let guard = within(request.on_renewal(events.listener()).acquire()).await.unwrap();
+        let guard = with_timeout(request.on_renewal(events.callback()).acquire()).await.unwrap();
         held.push((guard, events));
     }
     for (guard, events) in &held {
@@ -81,15 +83,15 @@ async fn locks_on_different_servers_are_renewed_together() {
 
 #[tokio::test]
 async fn a_key_that_cannot_keep_to_one_slot_is_refused_before_anything_is_sent() {
-    let cluster = Cluster::of(3);
+    let cluster = Cluster::with_masters(3);
     let manager = cluster.manager();
-    within(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
+    with_timeout(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
     let monitors: Vec<Monitor> = cluster.servers.iter().map(Monitor::start).collect();
     for key in ["a}b", "{}", "{}{a}", "}"] {
-        let error = within(manager.lock(key).acquire()).await.unwrap_err();
+        let error = with_timeout(manager.lock(key).acquire()).await.unwrap_err();
         assert!(error.is_config() && error.to_string().contains(key), "{error}");
-        assert!(within(manager.lock(key).try_acquire()).await.unwrap_err().is_config());
-        assert!(within(manager.inspect(key)).await.unwrap_err().is_config());
+        assert!(with_timeout(manager.lock(key).try_acquire()).await.unwrap_err().is_config());
+        assert!(with_timeout(manager.inspect(key)).await.unwrap_err().is_config());
     }
     for monitor in monitors {
         let said = monitor.commands();
@@ -100,30 +102,30 @@ async fn a_key_that_cannot_keep_to_one_slot_is_refused_before_anything_is_sent()
 
 #[tokio::test]
 async fn a_prefix_decides_whether_a_key_keeps_to_one_slot() {
-    let cluster = Cluster::of(1);
+    let cluster = Cluster::with_masters(1);
     let manager = cluster.builder().key_prefix("{app}:").build().unwrap();
-    within(manager.lock("a}b").acquire()).await.unwrap().release().await.unwrap();
+    with_timeout(manager.lock("a}b").acquire()).await.unwrap().release().await.unwrap();
     let manager = cluster.builder().key_prefix("}").build().unwrap();
-    assert!(within(manager.lock("k").acquire()).await.unwrap_err().is_config());
+    assert!(with_timeout(manager.lock("k").acquire()).await.unwrap_err().is_config());
 }
 
 #[tokio::test]
 async fn a_quorum_with_a_cluster_in_it_refuses_such_keys_too() {
-    let cluster = Cluster::of(1);
+    let cluster = Cluster::with_masters(1);
     let nodes = [cluster.pool().into(), Node::in_memory(), Node::in_memory()];
     let manager = LockManager::quorum(nodes).build().unwrap();
-    assert!(within(manager.lock("a}b").acquire()).await.unwrap_err().is_config());
-    within(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
+    assert!(with_timeout(manager.lock("a}b").acquire()).await.unwrap_err().is_config());
+    with_timeout(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
 }
 
 /// Each master is one of its servers, whichever of them a URL names.
 #[tokio::test]
 async fn a_cluster_named_by_two_of_its_servers_is_refused() {
-    let cluster = Cluster::of(3);
+    let cluster = Cluster::with_masters(3);
     let names = cluster.servers[..2].iter().map(Server::name);
     let nodes = names.clone().map(|name| Node::open(format!("redis-cluster://{name}")).unwrap());
     let manager = LockManager::quorum(nodes).node_timeout(secs(10)).build().unwrap();
-    let error = within(manager.lock("k").acquire()).await.unwrap_err();
+    let error = with_timeout(manager.lock("k").acquire()).await.unwrap_err();
     assert!(error.is_config(), "{error:?}");
     assert!(names.into_iter().all(|name| error.to_string().contains(&name)), "{error}");
     assert!(cluster.lock_keys().is_empty());
@@ -132,12 +134,12 @@ async fn a_cluster_named_by_two_of_its_servers_is_refused() {
 #[test]
 fn what_the_crate_takes_for_one_slot_is_one_slot_to_the_server() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let cluster = Cluster::of(1);
+    let cluster = Cluster::with_masters(1);
     let (manager, server) = (cluster.manager(), &cluster.servers[0]);
     let config = Config { failure_persistence: None, ..Config::default() };
     let property = TestRunner::new(config).run(&"[{}ab:]{1,8}", |key| {
         // The server refuses a script whose keys lie in different slots.
-        match runtime.block_on(async { within(manager.inspect(&key)).await }) {
+        match runtime.block_on(async { with_timeout(manager.inspect(&key)).await }) {
             Ok(_) => assert_eq!(slot(server, &key), slot(server, &fence(&key)), "{key:?}"),
             Err(error) => assert!(error.is_config() && !has_tag(&key), "{key:?}: {error:?}"),
         }
@@ -148,105 +150,107 @@ fn what_the_crate_takes_for_one_slot_is_one_slot_to_the_server() {
 
 #[tokio::test]
 async fn a_lock_is_extended_and_released_after_its_slot_has_moved() {
-    let cluster = Cluster::of(3);
+    let cluster = Cluster::with_masters(3);
     let manager = cluster.manager();
-    let guard = within(manager.lock("k").ttl(secs(60)).acquire()).await.unwrap();
-    let moving = cluster.begin_move("k");
-    moving.carry();
-    moving.end();
-    within(guard.extend(secs(600))).await.unwrap();
+    let guard = with_timeout(manager.lock("k").ttl(secs(60)).acquire()).await.unwrap();
+    let moving = cluster.start_migration("k");
+    moving.migrate_all_keys();
+    moving.finish();
+    with_timeout(guard.extend(secs(600))).await.unwrap();
     assert!(moving.to().pttl("k").unwrap() > secs(60));
-    within(guard.release()).await.unwrap();
+    with_timeout(guard.release()).await.unwrap();
     assert_eq!(moving.to().get("k"), None);
 }
 
 #[tokio::test]
 async fn a_lock_is_extended_and_released_while_its_slot_is_moving() {
-    let cluster = Cluster::of(3);
+    let cluster = Cluster::with_masters(3);
     let manager = cluster.manager();
-    let guard = within(manager.lock("k").ttl(secs(60)).acquire()).await.unwrap();
-    let moving = cluster.begin_move("k");
-    within(guard.extend(secs(300))).await.unwrap();
-    moving.carry();
-    within(guard.extend(secs(600))).await.unwrap();
-    within(guard.release()).await.unwrap();
-    moving.end();
+    let guard = with_timeout(manager.lock("k").ttl(secs(60)).acquire()).await.unwrap();
+    let moving = cluster.start_migration("k");
+    with_timeout(guard.extend(secs(300))).await.unwrap();
+    moving.migrate_all_keys();
+    with_timeout(guard.extend(secs(600))).await.unwrap();
+    with_timeout(guard.release()).await.unwrap();
+    moving.finish();
     assert_eq!(moving.to().get("k"), None);
-    within(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
+    with_timeout(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
 }
 
 #[tokio::test]
 async fn a_lock_dropped_after_its_slot_has_moved_is_released() {
-    let cluster = Cluster::of(3);
+    let cluster = Cluster::with_masters(3);
     let manager = cluster.manager();
-    let guard = within(manager.lock("k").ttl(secs(600)).acquire()).await.unwrap();
-    let moving = cluster.begin_move("k");
-    moving.carry();
-    moving.end();
+    let guard = with_timeout(manager.lock("k").ttl(secs(600)).acquire()).await.unwrap();
+    let moving = cluster.start_migration("k");
+    moving.migrate_all_keys();
+    moving.finish();
     drop(guard);
     eventually("it is released", async || cluster.lock_keys().is_empty()).await;
 }
 
 #[tokio::test]
 async fn a_dead_server_is_an_outage_of_its_own_keys_only() {
-    let cluster = Cluster::of(3);
+    let cluster = Cluster::with_masters(3);
     let manager = cluster.builder().node_timeout(secs(1)).build().unwrap();
     let keys = cluster.keys();
-    let dead = cluster.server_of(&keys[0]);
-    let alive = keys.iter().find(|key| cluster.server_of(key).port() != dead.port()).unwrap();
+    let dead = cluster.master_for(&keys[0]);
+    let alive = keys.iter().find(|key| cluster.master_for(key).port() != dead.port()).unwrap();
     for key in [&keys[0], alive] {
-        within(manager.lock(key).acquire()).await.unwrap().release().await.unwrap();
+        with_timeout(manager.lock(key).acquire()).await.unwrap().release().await.unwrap();
     }
     dead.kill();
     for _ in 0..5 {
-        let error = within(manager.lock(&keys[0]).try_acquire()).await.unwrap_err();
+        let error = with_timeout(manager.lock(&keys[0]).try_acquire()).await.unwrap_err();
         assert!(error.is_unavailable(), "{error:?}");
         assert_eq!(error.node_errors()[0].node(), cluster.addresses());
-        assert!(chain(&error.node_errors()[0]).len() > 1, "it says why");
-        let guard = within(manager.lock(alive).acquire()).await.unwrap();
-        within(guard.release()).await.unwrap();
+        assert!(error_messages(&error.node_errors()[0]).len() > 1, "it says why");
+        let guard = with_timeout(manager.lock(alive).acquire()).await.unwrap();
+        with_timeout(guard.release()).await.unwrap();
     }
 }
 
 #[tokio::test]
 async fn a_manager_works_again_once_the_dead_server_is_back() {
-    let cluster = Cluster::of(3);
+    let cluster = Cluster::with_masters(3);
     let manager = cluster.builder().node_timeout(millis(500)).build().unwrap();
-    within(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
-    let server = cluster.server_of("k");
+    with_timeout(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
+    let server = cluster.master_for("k");
     server.kill();
-    assert!(within(manager.lock("k").try_acquire()).await.unwrap_err().is_unavailable());
+    assert!(with_timeout(manager.lock("k").try_acquire()).await.unwrap_err().is_unavailable());
     server.restart();
-    eventually("it works again", async || within(manager.lock("k").try_acquire()).await.is_ok())
-        .await;
+    eventually("it works again", async || {
+        with_timeout(manager.lock("k").try_acquire()).await.is_ok()
+    })
+    .await;
 }
 
 #[tokio::test]
 async fn a_silent_server_is_an_outage_of_its_own_keys_only() {
-    let cluster = Cluster::of(3);
+    let cluster = Cluster::with_masters(3);
     for silent in [0, 2] {
         let manager = cluster.builder().node_timeout(millis(500)).build().unwrap();
         let silent = &cluster.servers[silent];
         let keys = cluster.keys();
-        let is_silent = |key: &&String| cluster.server_of(key).port() == silent.port();
+        let is_silent = |key: &&String| cluster.master_for(key).port() == silent.port();
         let sick = keys.iter().find(is_silent).unwrap();
         let healthy = keys.iter().find(|key| !is_silent(key)).unwrap();
         for key in [sick, healthy] {
-            within(manager.lock(key).acquire()).await.unwrap().release().await.unwrap();
+            with_timeout(manager.lock(key).acquire()).await.unwrap().release().await.unwrap();
         }
         silent.pause();
         for _ in 0..2 {
-            let error = within(manager.lock(sick).ttl(secs(3)).acquire()).await.unwrap_err();
+            let error = with_timeout(manager.lock(sick).ttl(secs(3)).acquire()).await.unwrap_err();
             assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
             // What the client sends late, behind its release, the TTL ends.
             eventually("the others are found again", async || {
-                within(manager.lock(healthy).ttl(secs(3)).try_acquire()).await.is_ok()
+                with_timeout(manager.lock(healthy).ttl(secs(3)).try_acquire()).await.is_ok()
             })
             .await;
         }
         silent.resume();
         eventually("it works again", async || {
-            within(manager.lock(sick).ttl(secs(3)).try_acquire()).await.is_ok()
+            with_timeout(manager.lock(sick).ttl(secs(3)).try_acquire()).await.is_ok()
         })
         .await;
     }
@@ -254,25 +258,25 @@ async fn a_silent_server_is_an_outage_of_its_own_keys_only() {
 
 #[tokio::test]
 async fn broken_connections_are_survived() {
-    let cluster = Cluster::of(3);
+    let cluster = Cluster::with_masters(3);
     let manager = cluster.manager();
-    let guard = within(manager.lock("k").ttl(secs(60)).acquire()).await.unwrap();
+    let guard = with_timeout(manager.lock("k").ttl(secs(60)).acquire()).await.unwrap();
     for _ in 0..5 {
         for server in &cluster.servers {
             server.command(&["CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes"]);
         }
-        within(guard.extend(secs(60))).await.unwrap();
+        with_timeout(guard.extend(secs(60))).await.unwrap();
     }
-    within(guard.release()).await.unwrap();
+    with_timeout(guard.release()).await.unwrap();
     assert_eq!(cluster.get("k"), None);
 }
 
 /// A cluster of one server, which everybody reaches through a proxy.
 fn behind_a_proxy() -> (Cluster, Proxy, LockManager) {
     // Said when the server starts: Redis 6 does not take it later, and everybody would connect past the proxy.
-    let listener = Proxy::listener();
-    let cluster = Cluster::announced_at(listener.local_addr().unwrap().port());
-    let proxy = Proxy::listening(listener, &cluster.servers[0]);
+    let listener = Proxy::bind();
+    let cluster = Cluster::with_announced_port(listener.local_addr().unwrap().port());
+    let proxy = Proxy::with_listener(listener, &cluster.servers[0]);
     let builder = LockManager::single(pool(vec![proxy.url()]));
     let patience = secs(10);
     let manager = builder.node_timeout(patience).release_timeout(patience).build().unwrap();
@@ -281,14 +285,14 @@ fn behind_a_proxy() -> (Cluster, Proxy, LockManager) {
 
 /// Runs `work` while its first reply is lost together with the connection, and the next goes through.
 async fn with_a_lost_reply<T>(server: &Server, proxy: &Proxy, work: impl Future<Output = T>) -> T {
-    let scripts = server.scripts();
-    proxy.swallow_replies();
+    let scripts = server.script_calls();
+    proxy.drop_replies();
     let accident = async {
-        eventually("the server has run it", async || server.scripts() > scripts).await;
+        eventually("the server has run it", async || server.script_calls() > scripts).await;
         proxy.heal();
-        proxy.cut();
+        proxy.disconnect_all();
     };
-    within(async { tokio::join!(work, accident).0 }).await
+    with_timeout(async { tokio::join!(work, accident).0 }).await
 }
 
 #[tokio::test]
@@ -296,13 +300,13 @@ async fn a_release_that_is_sent_twice_is_a_release() {
     let (cluster, proxy, manager) = behind_a_proxy();
     let server = &cluster.servers[0];
     // The server knows the script.
-    within(manager.lock("other").acquire()).await.unwrap().release().await.unwrap();
-    let guard = within(manager.lock("k").acquire()).await.unwrap();
+    with_timeout(manager.lock("other").acquire()).await.unwrap().release().await.unwrap();
+    let guard = with_timeout(manager.lock("k").acquire()).await.unwrap();
     let token = guard.fencing_token();
-    let before = server.scripts();
+    let before = server.script_calls();
     with_a_lost_reply(server, &proxy, guard.release()).await.unwrap();
-    assert!(server.scripts() >= before + 2, "it was sent twice");
-    let next = within(manager.lock("k").acquire()).await.unwrap();
+    assert!(server.script_calls() >= before + 2, "it was sent twice");
+    let next = with_timeout(manager.lock("k").acquire()).await.unwrap();
     assert!(next.fencing_token() > token);
 }
 
@@ -310,12 +314,12 @@ async fn a_release_that_is_sent_twice_is_a_release() {
 async fn an_acquire_that_is_sent_twice_is_one_grant() {
     let (cluster, proxy, manager) = behind_a_proxy();
     let server = &cluster.servers[0];
-    within(manager.lock("other").acquire()).await.unwrap().release().await.unwrap();
+    with_timeout(manager.lock("other").acquire()).await.unwrap().release().await.unwrap();
     let request = manager.lock("k").ttl(secs(600)).acquire();
     let guard = with_a_lost_reply(server, &proxy, request).await.unwrap();
     assert_eq!(cluster.get("k").as_deref(), Some(guard.owner_token().as_str()));
     assert_eq!(server.counter("{k}:fence"), Some(guard.fencing_token().get()));
-    within(guard.release()).await.unwrap();
+    with_timeout(guard.release()).await.unwrap();
     assert_eq!(cluster.get("k"), None);
 }
 
@@ -323,7 +327,7 @@ async fn an_acquire_that_is_sent_twice_is_one_grant() {
 async fn a_chosen_owners_acquire_that_is_sent_twice_is_one_grant() {
     let (cluster, proxy, manager) = behind_a_proxy();
     let server = &cluster.servers[0];
-    within(manager.lock("other").acquire()).await.unwrap().release().await.unwrap();
+    with_timeout(manager.lock("other").acquire()).await.unwrap().release().await.unwrap();
     let owner = OwnerToken::new("ann").unwrap();
     let request = manager.lock("k").owner(owner.clone()).ttl(secs(600)).acquire();
     let guard = with_a_lost_reply(server, &proxy, request).await.unwrap();
@@ -336,8 +340,8 @@ async fn a_chosen_owners_acquire_that_is_sent_twice_is_one_grant() {
 async fn a_lock_that_was_deleted_is_not_held_even_if_its_release_is_sent_twice() {
     let (cluster, proxy, manager) = behind_a_proxy();
     let server = &cluster.servers[0];
-    within(manager.lock("other").acquire()).await.unwrap().release().await.unwrap();
-    let guard = within(manager.lock("k").acquire()).await.unwrap();
+    with_timeout(manager.lock("other").acquire()).await.unwrap().release().await.unwrap();
+    let guard = with_timeout(manager.lock("k").acquire()).await.unwrap();
     server.del("k");
     let error = with_a_lost_reply(server, &proxy, guard.release()).await.unwrap_err();
     assert!(error.is_not_held(), "{error:?}");
@@ -345,12 +349,13 @@ async fn a_lock_that_was_deleted_is_not_held_even_if_its_release_is_sent_twice()
 
 #[tokio::test]
 async fn a_release_is_heard_on_any_server_of_the_cluster() {
-    let cluster = Cluster::of(3);
+    let cluster = Cluster::with_masters(3);
     for server in &cluster.servers {
         let node = Node::from(cluster.pool()).with_notices(server.url()).unwrap();
         let patience = secs(10);
         let manager = LockManager::single(node).node_timeout(patience).build().unwrap();
-        let guard = within(cluster.manager().lock("k").ttl(secs(600)).acquire()).await.unwrap();
+        let guard =
+            with_timeout(cluster.manager().lock("k").ttl(secs(600)).acquire()).await.unwrap();
         // Only a notice can wake it: each look counts, and the delay is longer than anything lasts.
         let retry = Retry::jittered(secs(500), millis(0)).max_retries(5);
         let waiter = tokio::spawn(manager.lock("k").retry(retry).acquire());
@@ -359,36 +364,36 @@ async fn a_release_is_heard_on_any_server_of_the_cluster() {
             !heard.is_empty()
         })
         .await;
-        within(guard.release()).await.unwrap();
-        within(within(waiter).await.unwrap().unwrap().release()).await.unwrap();
+        with_timeout(guard.release()).await.unwrap();
+        with_timeout(with_timeout(waiter).await.unwrap().unwrap().release()).await.unwrap();
     }
 }
 
 #[tokio::test]
 async fn a_waiter_without_notices_all_served() {
-    let cluster = Cluster::of(3);
-    let guard = within(cluster.manager().lock("k").acquire()).await.unwrap();
+    let cluster = Cluster::with_masters(3);
+    let guard = with_timeout(cluster.manager().lock("k").acquire()).await.unwrap();
     let waiter = tokio::spawn(cluster.manager().lock("k").acquire());
     tokio::task::yield_now().await;
-    within(guard.release()).await.unwrap();
-    within(within(waiter).await.unwrap().unwrap().release()).await.unwrap();
+    with_timeout(guard.release()).await.unwrap();
+    with_timeout(with_timeout(waiter).await.unwrap().unwrap().release()).await.unwrap();
 }
 
 #[tokio::test]
 async fn a_user_with_few_rights_can_lock() {
-    let cluster = Cluster::of(3);
+    let cluster = Cluster::with_masters(3);
     let rules = "resetkeys ~app:* ~{app:*}:fence resetchannels &app:*:released &{app:*}:released \
                  -@all +eval +evalsha +ping +get +set +pttl +pexpire +del +publish +cluster|slots";
     let rules: Vec<&str> = rules.split_whitespace().collect();
-    let urls = cluster.servers.iter().map(|server| server.user("locks", "secret", &rules));
+    let urls = cluster.servers.iter().map(|server| server.create_user("locks", "secret", &rules));
     let builder = LockManager::single(Node::cluster(urls).unwrap()).key_prefix("app:");
     let manager = builder.node_timeout(secs(10)).build().unwrap();
     for key in cluster.keys() {
-        let guard = within(manager.lock(&key).acquire()).await.unwrap();
-        within(guard.extend(secs(60))).await.unwrap();
-        within(guard.release()).await.unwrap();
+        let guard = with_timeout(manager.lock(&key).acquire()).await.unwrap();
+        with_timeout(guard.extend(secs(60))).await.unwrap();
+        with_timeout(guard.release()).await.unwrap();
     }
-    let pinged = within(manager.ping()).await;
+    let pinged = with_timeout(manager.ping()).await;
     assert!(pinged[0].round_trip().is_ok(), "{pinged:?}");
 }
 
@@ -445,13 +450,13 @@ fn the_urls_of_a_cluster_say_the_same() {
 /// By default a cluster serves no key at all while some have no master.
 #[tokio::test]
 async fn a_cluster_that_is_down_is_not_taken_for_one_without_locks() {
-    let cluster = Cluster::of(3);
-    let guard = within(cluster.manager().lock("k").acquire()).await.unwrap();
+    let cluster = Cluster::with_masters(3);
+    let guard = with_timeout(cluster.manager().lock("k").acquire()).await.unwrap();
     for server in &cluster.servers {
         server.command(&["CONFIG", "SET", "cluster-require-full-coverage", "yes"]);
         server.command(&["CONFIG", "SET", "cluster-node-timeout", "500"]);
     }
-    let holds = cluster.server_of("k").port();
+    let holds = cluster.master_for("k").port();
     cluster.servers.iter().find(|server| server.port() != holds).unwrap().kill();
     eventually("the cluster is down", async || {
         let info =
@@ -460,9 +465,9 @@ async fn a_cluster_that_is_down_is_not_taken_for_one_without_locks() {
     })
     .await;
     let manager = cluster.builder().node_timeout(secs(2)).build().unwrap();
-    let error = within(manager.list("*", 100)).await.unwrap_err();
+    let error = with_timeout(manager.list("*", 100)).await.unwrap_err();
     assert!(error.is_unavailable(), "{error}");
-    let preflight = within(manager.preflight()).await;
+    let preflight = with_timeout(manager.preflight()).await;
     let found: Vec<&str> = preflight.findings().iter().map(redlatch::Finding::check).collect();
     assert!(found.contains(&"no-answer"), "{preflight}");
     guard.forget();

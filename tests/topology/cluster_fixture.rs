@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 use redlatch::deadpool_redis::{cluster, redis::Value};
 use redlatch::{LockManager, LockManagerBuilder, Node};
 
-use crate::certificate::{Certificate, tls_name};
-use crate::support::{BOUND, LASTING, Server};
+use crate::certificate::{Certificate, tls_address};
+use crate::support::{LONG_TTL, MAX_WAIT, Server};
 
 #[derive(Debug)]
 pub(crate) struct Cluster {
@@ -15,31 +15,32 @@ pub(crate) struct Cluster {
 
 impl Cluster {
     /// Starts `n` servers that share the slots evenly, and waits until all agree.
-    pub(crate) fn of(n: usize) -> Self {
+    pub(crate) fn with_masters(n: usize) -> Self {
         Self::start(n, 0, &[])
     }
 
     /// Starts `n` masters and as many replicas, which take over soon after a master has died.
     pub(crate) fn with_replicas(n: usize) -> Self {
-        let soon = ["--cluster-node-timeout", "1000", "--repl-diskless-sync-delay", "0"];
-        let cluster = Self::start(n, n, &soon);
+        let fast_failover = ["--cluster-node-timeout", "1000", "--repl-diskless-sync-delay", "0"];
+        let cluster = Self::start(n, n, &fast_failover);
         let (masters, replicas) = cluster.servers.split_at(n);
         for (master, replica) in masters.iter().zip(replicas) {
-            replica.command(&["CLUSTER", "REPLICATE", &id(master)]);
+            replica.command(&["CLUSTER", "REPLICATE", &node_id(master)]);
         }
-        let is_linked = |replica: &Server| replication(replica, "master_link_status") == "up";
-        wait("the replicas are up", || replicas.iter().all(is_linked));
+        let is_connected =
+            |replica: &Server| replication_info(replica, "master_link_status") == "up";
+        wait_until("the replicas are up", || replicas.iter().all(is_connected));
         // A master that dies before its replica is known to all has none.
-        let knows_all = |server: &Server| {
+        let sees_all_replicas = |server: &Server| {
             let nodes: String = server.query(&["CLUSTER", "NODES"]);
             nodes.lines().filter(|node| node.contains("slave")).count() == n
         };
-        wait("all know the replicas", || cluster.servers.iter().all(knows_all));
+        wait_until("all know the replicas", || cluster.servers.iter().all(sees_all_replicas));
         cluster
     }
 
     /// Starts one server that sends its clients to this port.
-    pub(crate) fn announced_at(port: u16) -> Self {
+    pub(crate) fn with_announced_port(port: u16) -> Self {
         Self::start(1, 0, &["--cluster-announce-port", &port.to_string()])
     }
 
@@ -48,33 +49,33 @@ impl Cluster {
         Self::start(n, 0, &[&certificate.args()[..], &["--tls-cluster", "yes"]].concat())
     }
 
-    fn start(masters: usize, replicas: usize, more: &[&str]) -> Self {
+    fn start(masters: usize, replicas: usize, extra_args: &[&str]) -> Self {
         let args = ["--cluster-enabled", "yes", "--cluster-require-full-coverage", "no"];
-        let args = [&args, more].concat();
+        let args = [&args, extra_args].concat();
         let start = || Server::start_with(&args);
         let servers: Vec<Server> = std::thread::scope(|scope| {
-            let starts: Vec<_> = (0..masters + replicas).map(|_| scope.spawn(start)).collect();
-            starts.into_iter().map(|start| start.join().expect("the server starts")).collect()
+            let handles: Vec<_> = (0..masters + replicas).map(|_| scope.spawn(start)).collect();
+            handles.into_iter().map(|start| start.join().expect("the server starts")).collect()
         });
         let n = masters;
-        for (at, server) in servers.iter().enumerate() {
-            server.command(&["CLUSTER", "SET-CONFIG-EPOCH", &(at + 1).to_string()]);
+        for (index, server) in servers.iter().enumerate() {
+            server.command(&["CLUSTER", "SET-CONFIG-EPOCH", &(index + 1).to_string()]);
         }
-        for (at, server) in servers[..n].iter().enumerate() {
-            let slots = at * SLOTS / n..(at + 1) * SLOTS / n;
+        for (index, server) in servers[..n].iter().enumerate() {
+            let slots = index * SLOT_COUNT / n..(index + 1) * SLOT_COUNT / n;
             let slots: Vec<String> = slots.map(|slot| slot.to_string()).collect();
             let mut add = vec!["CLUSTER", "ADDSLOTS"];
             add.extend(slots.iter().map(String::as_str));
             server.command(&add);
         }
-        let is_tls = more.contains(&"--tls-cluster");
+        let is_tls = extra_args.contains(&"--tls-cluster");
         for server in &servers[1..] {
-            let name = if is_tls { tls_name(server) } else { server.name() };
+            let name = if is_tls { tls_address(server) } else { server.name() };
             let (host, port) = name.split_once(':').expect("a name has a port");
             servers[0].command(&["CLUSTER", "MEET", host, port]);
         }
         let cluster = Self { servers };
-        wait("all servers know the whole cluster", || cluster.is_whole());
+        wait_until("all servers know the whole cluster", || cluster.is_converged());
         cluster
     }
 
@@ -99,11 +100,11 @@ impl Cluster {
 
     /// A builder over the cluster, patient enough for a loaded machine.
     pub(crate) fn builder(&self) -> LockManagerBuilder {
-        let patience = Duration::from_secs(10);
+        let timeout = Duration::from_secs(10);
         LockManager::single(self.node())
-            .node_timeout(patience)
-            .release_timeout(patience)
-            .ttl(LASTING)
+            .node_timeout(timeout)
+            .release_timeout(timeout)
+            .ttl(LONG_TTL)
     }
 
     pub(crate) fn manager(&self) -> LockManager {
@@ -111,20 +112,20 @@ impl Cluster {
     }
 
     /// The server that answers for a key.
-    pub(crate) fn server_of(&self, key: &str) -> &Server {
+    pub(crate) fn master_for(&self, key: &str) -> &Server {
         let serves = |server: &&Server| server.try_query::<Value>(&["GET", key]).is_ok();
         self.servers.iter().find(serves).expect("some server has the slot")
     }
 
     /// The replica of a master, with which it was started.
     pub(crate) fn replica_of(&self, master: &Server) -> &Server {
-        let at = self.servers.iter().position(|server| server.port() == master.port());
-        &self.servers[at.expect("it is of this cluster") + self.servers.len() / 2]
+        let index = self.servers.iter().position(|server| server.port() == master.port());
+        &self.servers[index.expect("it is of this cluster") + self.servers.len() / 2]
     }
 
     /// What is stored under a key, wherever it lies.
     pub(crate) fn get(&self, key: &str) -> Option<String> {
-        self.server_of(key).get(key)
+        self.master_for(key).get(key)
     }
 
     pub(crate) fn lock_keys(&self) -> Vec<String> {
@@ -137,52 +138,53 @@ impl Cluster {
     }
 
     /// Begins to move a key's slot to another server; returns the slot, its old and its new server.
-    pub(crate) fn begin_move(&self, key: &str) -> Move<'_> {
-        let from = self.server_of(key);
+    pub(crate) fn start_migration(&self, key: &str) -> SlotMigration<'_> {
+        let from = self.master_for(key);
         let is_other = |server: &&Server| {
-            server.port() != from.port() && replication(server, "role") == "master"
+            server.port() != from.port() && replication_info(server, "role") == "master"
         };
         let to = self.servers.iter().find(is_other);
         let to = to.expect("there is another server");
         let slot: u64 = from.query(&["CLUSTER", "KEYSLOT", key]);
         let slot = slot.to_string();
-        to.command(&["CLUSTER", "SETSLOT", &slot, "IMPORTING", &id(from)]);
-        from.command(&["CLUSTER", "SETSLOT", &slot, "MIGRATING", &id(to)]);
-        Move { cluster: self, slot, from, to }
+        to.command(&["CLUSTER", "SETSLOT", &slot, "IMPORTING", &node_id(from)]);
+        from.command(&["CLUSTER", "SETSLOT", &slot, "MIGRATING", &node_id(to)]);
+        SlotMigration { cluster: self, slot, from, to }
     }
 
-    fn is_whole(&self) -> bool {
+    fn is_converged(&self) -> bool {
         self.servers.iter().all(|server| {
             let info: String = server.query(&["CLUSTER", "INFO"]);
             let known = format!("cluster_known_nodes:{}\r\n", self.servers.len());
             let lines = ["cluster_state:ok", "cluster_slots_assigned:16384", known.as_str()];
             let nodes: String = server.query(&["CLUSTER", "NODES"]);
             // What is published goes only to those with whom the handshake is over and the link stands.
-            let is_linked = |node: &str| node.contains(" connected") && !node.contains("handshake");
-            lines.iter().all(|line| info.contains(line)) && nodes.lines().all(is_linked)
+            let is_connected =
+                |node: &str| node.contains(" connected") && !node.contains("handshake");
+            lines.iter().all(|line| info.contains(line)) && nodes.lines().all(is_connected)
         })
     }
 }
 
 /// A slot on its way from one server to another.
 #[derive(Debug)]
-pub(crate) struct Move<'a> {
+pub(crate) struct SlotMigration<'a> {
     cluster: &'a Cluster,
     slot: String,
     from: &'a Server,
     to: &'a Server,
 }
 
-impl Move<'_> {
+impl SlotMigration<'_> {
     /// Moves the keys; the slot still belongs to the old server, which points to the new one.
-    pub(crate) fn carry(&self) {
+    pub(crate) fn migrate_all_keys(&self) {
         let keys: Vec<String> = self.from.query(&["CLUSTER", "GETKEYSINSLOT", &self.slot, "1000"]);
         assert!(!keys.is_empty(), "there is something to move");
         self.migrate(&keys.iter().map(String::as_str).collect::<Vec<_>>());
     }
 
     /// Moves one key only.
-    pub(crate) fn carry_one(&self, key: &str) {
+    pub(crate) fn migrate_key(&self, key: &str) {
         self.migrate(&[key]);
     }
 
@@ -194,16 +196,16 @@ impl Move<'_> {
     }
 
     /// Gives the slot to the new server.
-    pub(crate) fn end(&self) {
-        let id = id(self.to);
+    pub(crate) fn finish(&self) {
+        let target_id = node_id(self.to);
         for server in [self.to, self.from] {
-            server.command(&["CLUSTER", "SETSLOT", &self.slot, "NODE", &id]);
+            server.command(&["CLUSTER", "SETSLOT", &self.slot, "NODE", &target_id]);
         }
-        let first = self.slot.clone();
-        wait("everybody knows of the move", || {
+        let slot = self.slot.clone();
+        wait_until("everybody knows of the move", || {
             let moved = |server: &Server| {
                 let nodes: String = server.query(&["CLUSTER", "NODES"]);
-                nodes.lines().any(|line| line.starts_with(&id) && has_slot(line, &first))
+                nodes.lines().any(|line| line.starts_with(&target_id) && has_slot(line, &slot))
             };
             self.cluster.servers.iter().all(moved)
         });
@@ -220,23 +222,23 @@ pub(crate) fn pool(urls: Vec<String>) -> cluster::Pool {
 }
 
 /// Waits until `condition` is true; fails the test when it is not within [`BOUND`].
-pub(crate) fn wait(what: &str, condition: impl Fn() -> bool) {
+pub(crate) fn wait_until(description: &str, condition: impl Fn() -> bool) {
     let start = Instant::now();
     while !condition() {
-        assert!(start.elapsed() < BOUND, "never came true: {what}");
+        assert!(start.elapsed() < MAX_WAIT, "never came true: {description}");
         std::thread::sleep(Duration::from_millis(10));
     }
 }
 
 /// What a server tells of its replication; nothing, while it does not answer.
-pub(crate) fn replication(server: &Server, field: &str) -> String {
+pub(crate) fn replication_info(server: &Server, field: &str) -> String {
     // A Sentinel cuts all connections to a server whose role it changes.
     let info: String = server.try_query(&["INFO", "replication"]).unwrap_or_default();
     let value = info.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'));
     value.unwrap_or_default().trim().to_owned()
 }
 
-fn id(server: &Server) -> String {
+fn node_id(server: &Server) -> String {
     server.query(&["CLUSTER", "MYID"])
 }
 
@@ -250,4 +252,4 @@ fn has_slot(line: &str, slot: &str) -> bool {
     })
 }
 
-const SLOTS: usize = 16_384;
+const SLOT_COUNT: usize = 16_384;

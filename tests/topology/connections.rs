@@ -8,31 +8,31 @@ use redlatch::{LockManager, Node, Retry};
 
 use crate::cluster_fixture::Cluster;
 use crate::notices::is_listened_to;
-use crate::sentinel_fixture::{MASTER, Sentinels};
-use crate::support::{Proxy, Server, eventually, millis, secs, within};
+use crate::sentinel_fixture::{MASTER_NAME, Sentinels};
+use crate::support::{Proxy, Server, eventually, millis, secs, with_timeout};
 
 /// Our settings are put on a connection all at once, `TCP_NODELAY` with them; of the keepalive alone Linux tells.
 #[cfg(target_os = "linux")]
 #[tokio::test]
 async fn every_connection_is_kept_alive_and_ends_with_its_manager() {
-    let cluster = Cluster::of(3);
+    let cluster = Cluster::with_masters(3);
     let urls = cluster.servers.iter().map(as_ann);
     // Who waits for a cluster has a connection of its own for notices.
     let node = Node::cluster(urls).unwrap();
     lives_and_ends(&cluster.servers, node, cluster.keys(), 4).await;
-    let site = Sentinels::start();
-    let urls = site.sentinels.iter().map(Server::url);
-    as_ann(&site.servers[0]);
-    let node = Node::sentinel(urls, MASTER).unwrap().with_password("ann", "right");
-    lives_and_ends(&site.servers[..1], node, vec!["k".to_owned()], 1).await;
+    let fixture = Sentinels::start();
+    let urls = fixture.sentinels.iter().map(Server::url);
+    as_ann(&fixture.servers[0]);
+    let node = Node::sentinel(urls, MASTER_NAME).unwrap().with_password("ann", "right");
+    lives_and_ends(&fixture.servers[..1], node, vec!["k".to_owned()], 1).await;
 }
 
 async fn lives_and_ends(servers: &[Server], node: Node, keys: Vec<String>, connections: usize) {
     let manager = LockManager::single(node).node_timeout(secs(10)).build().unwrap();
     for key in keys {
-        within(manager.lock(key).acquire()).await.unwrap().release().await.unwrap();
+        with_timeout(manager.lock(key).acquire()).await.unwrap().release().await.unwrap();
     }
-    let guard = within(manager.lock("k").ttl(secs(600)).acquire()).await.unwrap();
+    let guard = with_timeout(manager.lock("k").ttl(secs(600)).acquire()).await.unwrap();
     let retry = Retry::jittered(secs(500), secs(0)).max_retries(5);
     let waiter = tokio::spawn(manager.lock("k").retry(retry).acquire());
     eventually("the waiter listens", async || servers.iter().any(is_listened_to)).await;
@@ -45,7 +45,7 @@ async fn lives_and_ends(servers: &[Server], node: Node, keys: Vec<String>, conne
     .await;
     waiter.abort();
     drop(waiter.await);
-    within(guard.release()).await.unwrap();
+    with_timeout(guard.release()).await.unwrap();
     drop(manager);
     eventually("none is left", async || servers.iter().all(|s| ports_of_ann(s).is_empty())).await;
 }
@@ -74,20 +74,20 @@ fn ports_of_ann(server: &Server) -> Vec<u16> {
 }
 
 fn as_ann(server: &Server) -> String {
-    server.user("ann", "right", &["~*", "&*", "+@all"])
+    server.create_user("ann", "right", &["~*", "&*", "+@all"])
 }
 
 #[tokio::test]
 async fn a_wrong_password_is_no_outage() {
-    let cluster = Cluster::of(1);
-    cluster.servers[0].user("ann", "right", &["~*", "&*", "+@all"]);
-    let site = Sentinels::start();
-    site.servers[0].user("ann", "right", &["~*", "&*", "+@all"]);
-    for node in [cluster.node(), site.node()] {
+    let cluster = Cluster::with_masters(1);
+    cluster.servers[0].create_user("ann", "right", &["~*", "&*", "+@all"]);
+    let fixture = Sentinels::start();
+    fixture.servers[0].create_user("ann", "right", &["~*", "&*", "+@all"]);
+    for node in [cluster.node(), fixture.node()] {
         let manager = LockManager::single(node.with_password("ann", "hunter2"));
         // Longer than a test may take.
         let manager = manager.node_timeout(secs(2)).outage_patience(secs(3600)).build().unwrap();
-        let error = within(manager.lock("k").acquire()).await.unwrap_err();
+        let error = with_timeout(manager.lock("k").acquire()).await.unwrap_err();
         assert!(
             error.is_unavailable() && error.to_string().contains("AuthenticationFailed"),
             "{error}"
@@ -100,10 +100,10 @@ async fn a_wrong_password_is_no_outage() {
 #[tokio::test]
 async fn a_cluster_that_announces_what_cannot_be_reached_is_told_as_such() {
     // Nobody listens there any more.
-    let port = Proxy::listener().local_addr().unwrap().port();
-    let cluster = Cluster::announced_at(port);
+    let port = Proxy::bind().local_addr().unwrap().port();
+    let cluster = Cluster::with_announced_port(port);
     let manager = LockManager::single(cluster.node()).node_timeout(secs(2)).build().unwrap();
-    let error = within(manager.lock("k").try_acquire()).await.unwrap_err().to_string();
+    let error = with_timeout(manager.lock("k").try_acquire()).await.unwrap_err().to_string();
     let told = format!("the cluster sends its clients to 127.0.0.1:{port}: ");
     assert!(error.contains(&told) && error.contains("refused"), "{error}");
 }
@@ -111,22 +111,22 @@ async fn a_cluster_that_announces_what_cannot_be_reached_is_told_as_such() {
 /// The client's library gives up a connection after a second.
 #[tokio::test]
 async fn a_cluster_may_be_far_away() {
-    let listener = Proxy::listener();
-    let cluster = Cluster::announced_at(listener.local_addr().unwrap().port());
-    let proxy = Proxy::listening(listener, &cluster.servers[0]);
+    let listener = Proxy::bind();
+    let cluster = Cluster::with_announced_port(listener.local_addr().unwrap().port());
+    let proxy = Proxy::with_listener(listener, &cluster.servers[0]);
     proxy.delay_replies(millis(1_200));
     let url = proxy.url().replace("redis:", "redis-cluster:");
     let manager = LockManager::single(url).node_timeout(secs(10)).build().unwrap();
-    within(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
+    with_timeout(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
 }
 
 #[tokio::test]
 async fn a_cluster_without_tls_is_told_as_such() {
-    let cluster = Cluster::of(1);
+    let cluster = Cluster::with_masters(1);
     let node = Node::open(cluster.url().replace("redis-", "rediss-"));
     let Ok(node) = node else { return }; // The crate was built without TLS.
     let manager = LockManager::single(node).node_timeout(secs(2)).build().unwrap();
-    let error = within(manager.lock("k").try_acquire()).await.unwrap_err();
+    let error = with_timeout(manager.lock("k").try_acquire()).await.unwrap_err();
     assert!(error.to_string().contains("does not speak TLS on this port"), "{error}");
 }
 
@@ -147,19 +147,19 @@ async fn assert_rests(manager: &LockManager, key: &str, server: &Server) {
 
 #[tokio::test]
 async fn a_cluster_whose_addresses_nobody_reaches_is_left_in_peace() {
-    let closed = Proxy::listener().local_addr().unwrap().port();
-    let cluster = Cluster::announced_at(closed);
+    let closed = Proxy::bind().local_addr().unwrap().port();
+    let cluster = Cluster::with_announced_port(closed);
     let manager = LockManager::single(cluster.node()).outage_patience(secs(600)).build().unwrap();
     assert_rests(&manager, "k", &cluster.servers[0]).await;
 }
 
 #[tokio::test]
 async fn a_cluster_without_one_of_its_servers_is_left_in_peace() {
-    let cluster = Cluster::of(2);
+    let cluster = Cluster::with_masters(2);
     let manager = LockManager::single(cluster.node()).outage_patience(secs(600)).build().unwrap();
-    let dead = cluster.server_of("k");
+    let dead = cluster.master_for("k");
     let alive = cluster.servers.iter().find(|server| server.port() != dead.port()).unwrap();
-    within(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
+    with_timeout(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
     dead.kill();
     assert_rests(&manager, "k", alive).await;
 }
@@ -167,11 +167,11 @@ async fn a_cluster_without_one_of_its_servers_is_left_in_peace() {
 /// A proxy that hangs up at the first command of each connection.
 #[tokio::test]
 async fn a_cluster_that_hangs_up_is_left_in_peace() {
-    let listener = Proxy::listener();
-    let cluster = Cluster::announced_at(listener.local_addr().unwrap().port());
-    let proxy = Proxy::listening(listener, &cluster.servers[0]);
+    let listener = Proxy::bind();
+    let cluster = Cluster::with_announced_port(listener.local_addr().unwrap().port());
+    let proxy = Proxy::with_listener(listener, &cluster.servers[0]);
     let node = Node::open(proxy.url().replace("redis:", "redis-cluster:")).unwrap();
     let manager = LockManager::single(node).outage_patience(secs(600)).build().unwrap();
-    proxy.hang_up_at("EVAL");
+    proxy.disconnect_all_on("EVAL");
     assert_rests(&manager, "k", &cluster.servers[0]).await;
 }

@@ -6,22 +6,22 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use redlatch::LockManager;
 use tokio::task::JoinSet;
 
-use crate::support::LASTING;
+use crate::support::LONG_TTL;
 
 /// Those who wait, and what became of them.
-pub(crate) struct Crowd {
+pub(crate) struct Contenders {
     waiters: JoinSet<redlatch::Result<()>>,
     holders: Arc<AtomicUsize>,
 }
 
-impl Crowd {
+impl Contenders {
     /// Has them wait for the key.
-    pub(crate) fn before(key: &str, manager: impl Fn() -> LockManager) -> Self {
+    pub(crate) fn spawn(key: &str, manager: impl Fn() -> LockManager) -> Self {
         let (mut waiters, holders) = (JoinSet::new(), Arc::<AtomicUsize>::default());
         for _ in 0..4 {
             let manager = manager();
             for _ in 0..25 {
-                let request = manager.lock(key).ttl(LASTING);
+                let request = manager.lock(key).ttl(LONG_TTL);
                 waiters.spawn(hold_once(request, holders.clone()));
             }
         }
@@ -29,13 +29,13 @@ impl Crowd {
     }
 
     /// Waits until each of them has held the lock.
-    pub(crate) async fn all_served(mut self) {
-        let mut served = 0;
+    pub(crate) async fn join_all(mut self) {
+        let mut acquired = 0;
         while let Some(waiter) = self.waiters.join_next().await {
             waiter.expect("a waiter does not panic").expect("every waiter gets the lock");
-            served += 1;
+            acquired += 1;
         }
-        assert_eq!((served, self.holders.load(Ordering::SeqCst)), (100, 0));
+        assert_eq!((acquired, self.holders.load(Ordering::SeqCst)), (100, 0));
     }
 }
 

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use crate::cluster_fixture::Cluster;
 use crate::sentinel_fixture::{Sentinels, role};
-use crate::support::{Server, eventually, millis, secs, within};
+use crate::support::{Server, eventually, millis, secs, with_timeout};
 
 #[tokio::test]
 async fn a_waiter_on_a_cluster_is_woken_by_a_release() {
@@ -26,21 +26,23 @@ async fn a_listener_on_a_cluster_survives_the_server_it_listens_at() {
     handed_on(&mine, &theirs, &cluster.servers).await;
     let heard_at = cluster.servers.iter().find(|server| is_listened_to(server)).unwrap();
     heard_at.kill();
-    eventually("the cluster goes on", async || within(mine.lock("k").try_acquire()).await.is_ok())
-        .await;
+    eventually("the cluster goes on", async || {
+        with_timeout(mine.lock("k").try_acquire()).await.is_ok()
+    })
+    .await;
     handed_on(&mine, &theirs, &cluster.servers).await;
 }
 
 #[tokio::test]
 async fn a_waiter_behind_sentinel_is_woken_before_and_after_a_failover() {
-    let site = Sentinels::start();
+    let fixture = Sentinels::start();
     let manager = |builder: LockManagerBuilder| builder.outage_patience(secs(30)).build().unwrap();
-    let (mine, theirs) = (manager(site.builder()), manager(site.builder()));
-    handed_on(&mine, &theirs, &site.servers[..1]).await;
-    site.servers[0].kill();
-    site.wait_for_master(&site.servers[1]);
-    handed_on(&mine, &theirs, &site.servers[1..]).await;
-    assert_eq!(role(&site.servers[1]), "master");
+    let (mine, theirs) = (manager(fixture.builder()), manager(fixture.builder()));
+    handed_on(&mine, &theirs, &fixture.servers[..1]).await;
+    fixture.servers[0].kill();
+    fixture.wait_for_master(&fixture.servers[1]);
+    handed_on(&mine, &theirs, &fixture.servers[1..]).await;
+    assert_eq!(role(&fixture.servers[1]), "master");
 }
 
 /// The time from the release by one manager to the acquire by another. Only a notice can wake the waiter: each look
@@ -50,7 +52,7 @@ pub(crate) async fn handed_on(
     theirs: &LockManager,
     servers: &[Server],
 ) -> Duration {
-    let guard = within(mine.lock("k").ttl(secs(600)).acquire()).await.unwrap();
+    let guard = with_timeout(mine.lock("k").ttl(secs(600)).acquire()).await.unwrap();
     let retry = Retry::jittered(secs(500), millis(0)).max_retries(50);
     let looks = looks(servers);
     let waiter = tokio::spawn(theirs.lock("k").retry(retry).acquire());
@@ -59,10 +61,10 @@ pub(crate) async fn handed_on(
     })
     .await;
     let released = Instant::now();
-    within(guard.release()).await.unwrap();
-    let next = within(waiter).await.unwrap().unwrap();
+    with_timeout(guard.release()).await.unwrap();
+    let next = with_timeout(waiter).await.unwrap().unwrap();
     let took = released.elapsed();
-    within(next.release()).await.unwrap();
+    with_timeout(next.release()).await.unwrap();
     took
 }
 

@@ -4,28 +4,28 @@ use redlatch::{LockManager, Node, deadpool_redis::Config};
 
 use crate::cluster_fixture::Cluster;
 use crate::sentinel_fixture::Sentinels;
-use crate::support::{eventually, secs, within};
+use crate::support::{eventually, secs, with_timeout};
 
 #[tokio::test]
 async fn a_pool_over_a_cluster_is_a_node() {
-    let cluster = Cluster::of(3);
+    let cluster = Cluster::with_masters(3);
     let manager = LockManager::single(cluster.pool()).node_timeout(secs(10)).build().unwrap();
     for key in cluster.keys() {
-        let guard = within(manager.lock(&key).acquire()).await.unwrap();
+        let guard = with_timeout(manager.lock(&key).acquire()).await.unwrap();
         assert_eq!(cluster.get(&key).as_deref(), Some(guard.owner_token().as_str()), "{key}");
-        within(guard.release()).await.unwrap();
+        with_timeout(guard.release()).await.unwrap();
     }
     assert_eq!(cluster.lock_keys(), [""; 0]);
 }
 
 #[tokio::test]
 async fn a_pool_behind_sentinel_finds_the_new_master() {
-    let site = Sentinels::start();
-    let manager = LockManager::single(site.pool()).node_timeout(secs(2)).build().unwrap();
-    within(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
-    site.servers[0].kill();
+    let fixture = Sentinels::start();
+    let manager = LockManager::single(fixture.pool()).node_timeout(secs(2)).build().unwrap();
+    with_timeout(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
+    fixture.servers[0].kill();
     eventually("the manager follows", async || {
-        within(manager.lock("k").try_acquire()).await.is_ok()
+        with_timeout(manager.lock("k").try_acquire()).await.is_ok()
     })
     .await;
 }

@@ -4,11 +4,11 @@ use redlatch::{Finding, LockManager, LockManagerBuilder, Node, Preflight, Severi
 
 use crate::cluster_fixture::{Cluster, pool};
 use crate::sentinel_fixture::Sentinels;
-use crate::support::{Server, secs, within};
+use crate::support::{Server, secs, with_timeout};
 
 #[tokio::test]
 async fn each_master_of_a_cluster_is_looked_at() {
-    let cluster = Cluster::of(3);
+    let cluster = Cluster::with_masters(3);
     let preflight = asked(cluster.builder()).await;
     assert_eq!(checks(&preflight), ["persistence"; 3], "{preflight}");
     for server in &cluster.servers {
@@ -28,7 +28,7 @@ async fn each_master_of_a_cluster_is_looked_at() {
 
 #[tokio::test]
 async fn a_master_of_a_cluster_that_takes_no_writes_is_found() {
-    let cluster = Cluster::of(3);
+    let cluster = Cluster::with_masters(3);
     let found = async || {
         let preflight = asked(cluster.builder()).await;
         let found = preflight.findings().iter().filter(|finding| finding.check() == "no-writes");
@@ -39,7 +39,7 @@ async fn a_master_of_a_cluster_that_takes_no_writes_is_found() {
     assert_eq!(found().await.len(), 1);
     assert!(found().await[0].starts_with(&alone.name()));
     alone.command(&["CONFIG", "SET", "min-replicas-to-write", "0"]);
-    unable.fail_to_save();
+    unable.force_save_failure();
     assert!(found().await[0].starts_with(&unable.name()));
     // None are to be taken: that the last one failed does no harm.
     unable.command(&["CONFIG", "SET", "save", ""]);
@@ -48,7 +48,7 @@ async fn a_master_of_a_cluster_that_takes_no_writes_is_found() {
 
 #[tokio::test]
 async fn a_cluster_and_one_of_its_servers_are_one_server() {
-    let cluster = Cluster::of(3);
+    let cluster = Cluster::with_masters(3);
     let nodes = [Node::from(cluster.pool()), Node::open(cluster.servers[2].url()).unwrap()];
     let preflight = asked(LockManager::quorum(nodes)).await;
     assert_eq!(checks(&preflight)[0], "same-server", "{preflight}");
@@ -56,14 +56,14 @@ async fn a_cluster_and_one_of_its_servers_are_one_server() {
 
 #[tokio::test]
 async fn a_user_of_a_cluster_hears_what_is_missing() {
-    let cluster = Cluster::of(3);
-    if cluster.servers[0].lacks("redis.acl_check_cmd", (7, 0)) {
+    let cluster = Cluster::with_masters(3);
+    if cluster.servers[0].skip_if_unsupported("redis.acl_check_cmd", (7, 0)) {
         return;
     }
     let rules = "~app:* ~{app:*}:fence resetchannels &app:*:released &{app:*}:released -@all +eval +evalsha \
                  +ping +get +set +pttl +pexpire +publish +cluster|slots";
     let rules: Vec<&str> = rules.split_whitespace().collect();
-    let urls = cluster.servers.iter().map(|server| server.user("locks", "secret", &rules));
+    let urls = cluster.servers.iter().map(|server| server.create_user("locks", "secret", &rules));
     let builder = LockManager::single(pool(urls.collect())).key_prefix("app:");
     let preflight = asked(builder).await;
     let expected = ["rights", "server-unchecked", "clock-unchecked"];
@@ -73,18 +73,18 @@ async fn a_user_of_a_cluster_hears_what_is_missing() {
 
 #[tokio::test]
 async fn replicas_under_sentinel_are_pointed_out() {
-    let site = Sentinels::start();
-    let preflight = asked(site.builder().ttl(secs(60)).restart_quarantine(secs(60))).await;
+    let fixture = Sentinels::start();
+    let preflight = asked(fixture.builder().ttl(secs(60)).restart_quarantine(secs(60))).await;
     assert_eq!(checks(&preflight), ["replicas"], "{preflight}");
     assert_eq!(preflight.worst(), Some(Severity::Advice));
-    let master: &Server = &site.servers[0];
-    let nodes = [Node::from(site.pool()), Node::open(master.url()).unwrap()];
+    let master: &Server = &fixture.servers[0];
+    let nodes = [Node::from(fixture.pool()), Node::open(master.url()).unwrap()];
     let preflight = asked(LockManager::quorum(nodes)).await;
     assert_eq!(checks(&preflight)[0], "same-server", "{preflight}");
 }
 
 async fn asked(builder: LockManagerBuilder) -> Preflight {
-    within(builder.node_timeout(secs(10)).build().unwrap().preflight()).await
+    with_timeout(builder.node_timeout(secs(10)).build().unwrap().preflight()).await
 }
 
 fn checks(preflight: &Preflight) -> Vec<&str> {

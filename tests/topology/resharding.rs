@@ -1,53 +1,54 @@
 //! A slot that moves while only a part of a lock has moved with it.
 
 use crate::cluster_fixture::Cluster;
-use crate::support::{BOUND, Server, eventually, secs, within};
+use crate::support::{MAX_WAIT, Server, eventually, secs, with_timeout};
 
 #[tokio::test]
 async fn a_lock_whose_parts_are_apart_is_extended_once_they_are_together() {
-    let cluster = Cluster::of(3);
+    let cluster = Cluster::with_masters(3);
     let manager = cluster.manager();
-    let guard = within(manager.lock("k").ttl(secs(60)).acquire()).await.unwrap();
-    let moving = cluster.begin_move("k");
-    let from = cluster.server_of("k");
+    let guard = with_timeout(manager.lock("k").ttl(secs(60)).acquire()).await.unwrap();
+    let moving = cluster.start_migration("k");
+    let from = cluster.master_for("k");
     // Neither server has both, so that each sends away who asks for both.
-    moving.carry_one("{k}:fence");
+    moving.migrate_key("{k}:fence");
     let refusals = refusals(&cluster.servers);
     let extending = async {
         guard.extend(secs(600)).await.unwrap();
     };
     let joining = async {
         eventually("it is sent away", async || self::refusals(&cluster.servers) > refusals).await;
-        moving.carry();
+        moving.migrate_all_keys();
     };
-    within(async { tokio::join!(extending, joining) }).await;
-    moving.end();
+    with_timeout(async { tokio::join!(extending, joining) }).await;
+    moving.finish();
     assert_ne!(from.port(), moving.to().port());
     assert!(moving.to().pttl("k").unwrap() > secs(60));
-    within(guard.release()).await.unwrap();
+    with_timeout(guard.release()).await.unwrap();
     assert_eq!(moving.to().get("k"), None);
 }
 
 /// Its counter lies at one server, and the lock would be made at the other: until the slot has moved neither will.
 #[tokio::test]
 async fn a_lock_that_is_free_is_taken_once_its_slot_has_moved() {
-    let cluster = Cluster::of(3);
-    let manager = cluster.builder().outage_patience(BOUND).build().unwrap();
-    let before = within(manager.lock("k").acquire()).await.unwrap();
+    let cluster = Cluster::with_masters(3);
+    let manager = cluster.builder().outage_patience(MAX_WAIT).build().unwrap();
+    let before = with_timeout(manager.lock("k").acquire()).await.unwrap();
     let token = before.fencing_token();
-    within(before.release()).await.unwrap();
-    let moving = cluster.begin_move("k");
+    with_timeout(before.release()).await.unwrap();
+    let moving = cluster.start_migration("k");
     let refusals = refusals(&cluster.servers);
     let moves = async {
         eventually("it is sent away", async || self::refusals(&cluster.servers) > refusals).await;
-        moving.carry();
-        moving.end();
+        moving.migrate_all_keys();
+        moving.finish();
     };
-    let (guard, ()) = within(async { tokio::join!(manager.lock("k").acquire(), moves) }).await;
+    let (guard, ()) =
+        with_timeout(async { tokio::join!(manager.lock("k").acquire(), moves) }).await;
     let guard = guard.unwrap();
     assert_eq!(moving.to().get("k").as_deref(), Some(guard.owner_token().as_str()));
     assert!(guard.fencing_token() > token);
-    within(guard.release()).await.unwrap();
+    with_timeout(guard.release()).await.unwrap();
 }
 
 /// How often these servers have said `TRYAGAIN`.

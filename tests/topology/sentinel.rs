@@ -4,92 +4,95 @@ use redlatch::{
     Credentials, Error, LockGuard, LockManager, LossReason, Node, Retry, deadpool_redis::sentinel,
 };
 
-use crate::cluster_fixture::wait;
-use crate::sentinel_fixture::{MASTER, Sentinels, role};
-use crate::support::{Events, Proxy, Server, eventually, millis, secs, within};
+use crate::cluster_fixture::wait_until;
+use crate::sentinel_fixture::{MASTER_NAME, Sentinels, role};
+use crate::support::{Events, Proxy, Server, eventually, millis, secs, with_timeout};
 
 #[tokio::test]
 async fn a_lock_lives_on_the_master() {
-    let site = Sentinels::start();
-    let manager = site.manager();
-    let guard = within(manager.lock("k").ttl(secs(60)).acquire()).await.unwrap();
-    assert_eq!(site.servers[0].get("k").as_deref(), Some(guard.owner_token().as_str()));
-    within(guard.extend(secs(600))).await.unwrap();
-    within(guard.release()).await.unwrap();
-    assert_eq!(site.servers[0].get("k"), None);
-    drop(within(manager.lock("dropped").acquire()).await.unwrap());
-    eventually("it is released", async || site.servers[0].lock_keys().is_empty()).await;
+    let fixture = Sentinels::start();
+    let manager = fixture.manager();
+    let guard = with_timeout(manager.lock("k").ttl(secs(60)).acquire()).await.unwrap();
+    assert_eq!(fixture.servers[0].get("k").as_deref(), Some(guard.owner_token().as_str()));
+    with_timeout(guard.extend(secs(600))).await.unwrap();
+    with_timeout(guard.release()).await.unwrap();
+    assert_eq!(fixture.servers[0].get("k"), None);
+    drop(with_timeout(manager.lock("dropped").acquire()).await.unwrap());
+    eventually("it is released", async || fixture.servers[0].lock_keys().is_empty()).await;
 }
 
 #[tokio::test]
 async fn after_a_dead_master_locks_are_taken_on_the_new_one() {
-    let site = Sentinels::start();
-    let manager = site.manager();
-    within(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
-    site.servers[0].kill();
+    let fixture = Sentinels::start();
+    let manager = fixture.manager();
+    with_timeout(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
+    fixture.servers[0].kill();
     let mut taken = None;
     eventually("the manager follows", async || {
-        taken = within(manager.lock("k").try_acquire()).await.ok();
+        taken = with_timeout(manager.lock("k").try_acquire()).await.ok();
         taken.is_some()
     })
     .await;
     let guard = taken.unwrap();
-    site.wait_for_master(&site.servers[1]);
-    assert_eq!(site.servers[1].get("k").as_deref(), Some(guard.owner_token().as_str()));
-    within(guard.release()).await.unwrap();
+    fixture.wait_for_master(&fixture.servers[1]);
+    assert_eq!(fixture.servers[1].get("k").as_deref(), Some(guard.owner_token().as_str()));
+    with_timeout(guard.release()).await.unwrap();
 }
 
 #[tokio::test]
 async fn sentinels_and_their_master_have_passwords_of_their_own() {
-    let site = Sentinels::start();
-    site.servers[0].user("ann", "right", &["~*", "&*", "+@all"]);
-    let one_url = Node::open(format!("redis-sentinel://ann:right@{}", site.name())).unwrap();
-    locks_as_ann(&site, one_url).await;
-    let urls = site.sentinels.iter().enumerate().map(|(at, sentinel)| {
+    let fixture = Sentinels::start();
+    fixture.servers[0].create_user("ann", "right", &["~*", "&*", "+@all"]);
+    let one_url = Node::open(format!("redis-sentinel://ann:right@{}", fixture.name())).unwrap();
+    locks_as_ann(&fixture, one_url).await;
+    let urls = fixture.sentinels.iter().enumerate().map(|(at, sentinel)| {
         sentinel.command(&["ACL", "SETUSER", "watch", "on", &format!(">of-{at}"), "+@all"]);
         // Who names no user, or another's password, learns nothing.
         sentinel.command(&["ACL", "SETUSER", "default", "off"]);
         format!("redis://watch:of-{at}@{}", sentinel.name())
     });
     let urls: Vec<String> = urls.collect();
-    assert_eq!(Node::sentinel(&urls, MASTER).unwrap().name(), site.name());
+    assert_eq!(Node::sentinel(&urls, MASTER_NAME).unwrap().name(), fixture.name());
     for url in urls {
-        let node = Node::sentinel([url], MASTER).unwrap();
-        locks_as_ann(&site, node.with_password("ann", "right")).await;
+        let node = Node::sentinel([url], MASTER_NAME).unwrap();
+        locks_as_ann(&fixture, node.with_password("ann", "right")).await;
     }
 }
 
 #[tokio::test]
 async fn sentinels_that_want_a_password_get_the_masters_or_their_own() {
-    let site = Sentinels::start();
-    site.servers[0].user("ann", "right", &["~*", "&*", "+@all"]);
-    for sentinel in &site.sentinels {
+    let fixture = Sentinels::start();
+    fixture.servers[0].create_user("ann", "right", &["~*", "&*", "+@all"]);
+    for sentinel in &fixture.sentinels {
         sentinel.command(&["ACL", "SETUSER", "ann", "on", ">right", "+@all"]);
         sentinel.command(&["ACL", "SETUSER", "watch", "on", ">of them", "+@all"]);
         sentinel.command(&["ACL", "SETUSER", "default", "off"]);
     }
     let open = |url: String| Node::open(url).unwrap();
-    locks_as_ann(&site, open(format!("redis-sentinel://ann:right@{}", site.name()))).await;
-    locks_as_ann(&site, open(site.node_url()).with_password("ann", "right")).await;
+    locks_as_ann(&fixture, open(format!("redis-sentinel://ann:right@{}", fixture.name()))).await;
+    locks_as_ann(&fixture, open(fixture.node_url()).with_password("ann", "right")).await;
     let given = async || Ok::<_, std::io::Error>(Credentials::new("ann", "right"));
-    locks_as_ann(&site, open(site.node_url()).with_credentials(given)).await;
-    for sentinel in &site.sentinels {
+    locks_as_ann(&fixture, open(fixture.node_url()).with_credentials(given)).await;
+    for sentinel in &fixture.sentinels {
         sentinel.command(&["ACL", "DELUSER", "ann"]);
     }
     let own = "?sentinel_user=watch&sentinel_pass=of%20them";
-    locks_as_ann(&site, open(format!("redis-sentinel://ann:right@{}{own}", site.name()))).await;
+    locks_as_ann(&fixture, open(format!("redis-sentinel://ann:right@{}{own}", fixture.name())))
+        .await;
     // Who is not let in learns by whom.
-    let refused = refusal(open(site.node_url())).await;
+    let refused = refusal(open(fixture.node_url())).await;
     assert!(refused.contains("Sentinel 127.0.0.1:") && refused.contains("NOAUTH"), "{refused}");
-    let refused = refusal(open(format!("redis-sentinel://ann:hunter@{}{own}", site.name()))).await;
-    let master = format!("master {}: Password authentication failed", site.servers[0].name());
+    let refused =
+        refusal(open(format!("redis-sentinel://ann:hunter@{}{own}", fixture.name()))).await;
+    let master = format!("master {}: Password authentication failed", fixture.servers[0].name());
     assert!(refused.contains(&master) && !refused.contains("hunter"), "{refused}");
 }
 
 #[tokio::test]
 async fn a_master_that_no_sentinel_knows_is_not_waited_for() {
-    let site = Sentinels::start();
-    let refused = refusal(Node::open(site.node_url().replace(MASTER, "other")).unwrap()).await;
+    let fixture = Sentinels::start();
+    let refused =
+        refusal(Node::open(fixture.node_url().replace(MASTER_NAME, "other")).unwrap()).await;
     assert!(refused.contains("knows no master with the name \"other\""), "{refused}");
 }
 
@@ -97,21 +100,21 @@ async fn a_master_that_no_sentinel_knows_is_not_waited_for() {
 #[tokio::test]
 async fn a_sentinel_that_watches_nothing_yet_is_waited_for() {
     let (master, sentinel) = (Server::start(), Server::start_sentinel(""));
-    let url = format!("redis-sentinel://{}/{MASTER}", sentinel.name());
+    let url = format!("redis-sentinel://{}/{MASTER_NAME}", sentinel.name());
     let manager = LockManager::single(url).node_timeout(secs(5)).outage_patience(secs(3600));
     let manager = manager.build().unwrap();
     let thrice = Retry::jittered(millis(1), millis(1)).max_retries(2);
-    let error = within(manager.lock("k").retry(thrice).acquire()).await.unwrap_err();
+    let error = with_timeout(manager.lock("k").retry(thrice).acquire()).await.unwrap_err();
     assert!(matches!(error, Error::RetriesExhausted { attempts: 3, .. }), "{error:?}");
     let port = master.port().to_string();
-    sentinel.command(&["SENTINEL", "MONITOR", MASTER, "127.0.0.1", &port, "1"]);
-    within(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
+    sentinel.command(&["SENTINEL", "MONITOR", MASTER_NAME, "127.0.0.1", &port, "1"]);
+    with_timeout(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
 }
 
 /// What an acquire that may wait for an hour says at once.
 async fn refusal(node: Node) -> String {
     let manager = LockManager::single(node).node_timeout(secs(5)).outage_patience(secs(3600));
-    let error = within(manager.build().unwrap().lock("k").acquire()).await.unwrap_err();
+    let error = with_timeout(manager.build().unwrap().lock("k").acquire()).await.unwrap_err();
     assert!(error.is_unavailable(), "{error:?}");
     error.to_string()
 }
@@ -122,23 +125,23 @@ async fn sentinels_and_masters_may_be_far_away() {
     let master = Server::start();
     let distant = Proxy::start(&master);
     let port = distant.url().rsplit_once(':').unwrap().1.to_owned();
-    let config = format!("sentinel monitor {MASTER} 127.0.0.1 {port} 1\n");
+    let config = format!("sentinel monitor {MASTER_NAME} 127.0.0.1 {port} 1\n");
     let sentinel = Server::start_sentinel(&config);
     let way = Proxy::start(&sentinel);
     for proxy in [&distant, &way] {
         proxy.delay_replies(millis(700));
     }
-    let url = format!("{}/{MASTER}", way.url().replace("redis:", "redis-sentinel:"));
+    let url = format!("{}/{MASTER_NAME}", way.url().replace("redis:", "redis-sentinel:"));
     let manager = LockManager::single(url).node_timeout(secs(10)).build().unwrap();
-    within(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
+    with_timeout(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
 }
 
-async fn locks_as_ann(site: &Sentinels, node: Node) {
+async fn locks_as_ann(fixture: &Sentinels, node: Node) {
     let manager = LockManager::single(node).node_timeout(secs(2)).build().unwrap();
-    let guard = within(manager.lock("k").acquire()).await.unwrap();
-    let clients: String = site.servers[0].query(&["CLIENT", "LIST"]);
+    let guard = with_timeout(manager.lock("k").acquire()).await.unwrap();
+    let clients: String = fixture.servers[0].query(&["CLIENT", "LIST"]);
     assert!(clients.contains("user=ann"), "{clients}");
-    within(guard.release()).await.unwrap();
+    with_timeout(guard.release()).await.unwrap();
 }
 
 #[test]
@@ -152,117 +155,119 @@ fn sentinels_with_an_address_in_common_are_one_node_unless_their_masters_differ(
 
 #[tokio::test]
 async fn silent_sentinels_are_passed_over() {
-    let site = Sentinels::start();
-    site.sentinels[..2].iter().for_each(Server::pause);
-    let manager = site.builder().node_timeout(millis(500)).build().unwrap();
+    let fixture = Sentinels::start();
+    fixture.sentinels[..2].iter().for_each(Server::pause);
+    let manager = fixture.builder().node_timeout(millis(500)).build().unwrap();
     eventually("the last one is asked", async || {
-        within(manager.lock("k").try_acquire()).await.is_ok()
+        with_timeout(manager.lock("k").try_acquire()).await.is_ok()
     })
     .await;
-    within(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
+    with_timeout(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
 }
 
 #[tokio::test]
 async fn while_there_is_no_master_acquire_says_unavailable() {
-    let site = Sentinels::start();
-    let manager = site.manager();
-    within(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
-    site.servers.iter().for_each(Server::kill);
-    let error = within(manager.lock("k").acquire()).await.unwrap_err();
+    let fixture = Sentinels::start();
+    let manager = fixture.manager();
+    with_timeout(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
+    fixture.servers.iter().for_each(Server::kill);
+    let error = with_timeout(manager.lock("k").acquire()).await.unwrap_err();
     assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
-    assert_eq!(error.node_errors()[0].node(), site.name());
+    assert_eq!(error.node_errors()[0].node(), fixture.name());
 }
 
 #[tokio::test]
 async fn after_a_planned_failover_locks_are_taken_on_the_new_master() {
-    let site = Sentinels::start();
-    let manager = site.manager();
-    within(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
-    site.fail_over();
-    site.wait_for_master(&site.servers[1]);
+    let fixture = Sentinels::start();
+    let manager = fixture.manager();
+    with_timeout(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
+    fixture.fail_over();
+    fixture.wait_for_master(&fixture.servers[1]);
     // Until the old master hears of it, it goes on giving locks: that is what a failover can break.
-    wait("the old master is demoted", || role(&site.servers[0]) == "slave");
-    let guard = taken_on_the_new_master(&site, &manager).await;
-    within(guard.release()).await.unwrap();
+    wait_until("the old master is demoted", || role(&fixture.servers[0]) == "slave");
+    let guard = taken_on_the_new_master(&fixture, &manager).await;
+    with_timeout(guard.release()).await.unwrap();
 }
 
 #[tokio::test]
 async fn a_lock_that_was_replicated_outlives_its_master() {
-    let site = Sentinels::start();
-    let manager = site.manager();
-    let guard = within(manager.lock("k").ttl(secs(600)).acquire()).await.unwrap();
-    site.wait_for_replication("k");
-    site.wait_for_replication("{k}:fence");
-    site.servers[0].kill();
-    site.wait_for_master(&site.servers[1]);
-    within(guard.extend(secs(1200))).await.unwrap();
+    let fixture = Sentinels::start();
+    let manager = fixture.manager();
+    let guard = with_timeout(manager.lock("k").ttl(secs(600)).acquire()).await.unwrap();
+    fixture.wait_for_replication("k");
+    fixture.wait_for_replication("{k}:fence");
+    fixture.servers[0].kill();
+    fixture.wait_for_master(&fixture.servers[1]);
+    with_timeout(guard.extend(secs(1200))).await.unwrap();
     assert!(guard.is_valid());
-    let error = within(site.manager().lock("k").try_acquire()).await.unwrap_err();
+    let error = with_timeout(fixture.manager().lock("k").try_acquire()).await.unwrap_err();
     assert!(error.is_contended(), "{error:?}");
     let token = guard.fencing_token();
-    within(guard.release()).await.unwrap();
-    let next = within(manager.lock("k").acquire()).await.unwrap();
+    with_timeout(guard.release()).await.unwrap();
+    let next = with_timeout(manager.lock("k").acquire()).await.unwrap();
     assert!(next.fencing_token() > token);
 }
 
 #[tokio::test]
 async fn a_lock_that_was_not_replicated_is_reported_as_lost() {
-    let site = Sentinels::start();
-    let manager = site.manager();
+    let fixture = Sentinels::start();
+    let manager = fixture.manager();
     let events = Events::default();
     let request = manager.lock("k").ttl(secs(600)).auto_renew_every(millis(200));
-    let guard = within(request.on_renewal(events.listener()).acquire()).await.unwrap();
-    let unlucky = within(manager.lock("j").ttl(secs(600)).acquire()).await.unwrap();
-    site.wait_for_replication("j");
-    site.servers[0].kill();
-    site.wait_for_master(&site.servers[1]);
+    let guard = with_timeout(request.on_renewal(events.callback()).acquire()).await.unwrap();
+    let unlucky = with_timeout(manager.lock("j").ttl(secs(600)).acquire()).await.unwrap();
+    fixture.wait_for_replication("j");
+    fixture.servers[0].kill();
+    fixture.wait_for_master(&fixture.servers[1]);
     // As if the master had died before it could pass them on.
-    ["k", "j"].iter().for_each(|key| site.servers[1].del(key));
-    assert_eq!(within(guard.lost()).await, LossReason::Taken);
+    ["k", "j"].iter().for_each(|key| fixture.servers[1].del(key));
+    assert_eq!(with_timeout(guard.lost()).await, LossReason::Taken);
     assert!(!guard.is_valid());
-    let error = within(unlucky.extend(secs(600))).await.unwrap_err();
+    let error = with_timeout(unlucky.extend(secs(600))).await.unwrap_err();
     assert!(error.is_not_held() || error.is_lost(), "{error:?}");
-    assert!(within(guard.release()).await.unwrap_err().is_not_held());
-    let next = within(site.manager().lock("k").acquire()).await.unwrap();
-    within(next.release()).await.unwrap();
+    assert!(with_timeout(guard.release()).await.unwrap_err().is_not_held());
+    let next = with_timeout(fixture.manager().lock("k").acquire()).await.unwrap();
+    with_timeout(next.release()).await.unwrap();
 }
 
 #[tokio::test]
 async fn a_master_without_enough_replicas_is_left_for_a_new_one() {
-    let site = Sentinels::start();
-    let manager = site.manager();
-    within(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
-    site.servers[0].command(&["CONFIG", "SET", "min-replicas-to-write", "2"]);
-    let error = within(manager.lock("k").try_acquire()).await.unwrap_err();
+    let fixture = Sentinels::start();
+    let manager = fixture.manager();
+    with_timeout(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
+    fixture.servers[0].command(&["CONFIG", "SET", "min-replicas-to-write", "2"]);
+    let error = with_timeout(manager.lock("k").try_acquire()).await.unwrap_err();
     assert!(error.is_unavailable(), "{error:?}");
-    site.fail_over();
-    site.wait_for_master(&site.servers[1]);
+    fixture.fail_over();
+    fixture.wait_for_master(&fixture.servers[1]);
     // The old master is left although it is alive and nobody has demoted it yet.
-    let _guard = taken_on_the_new_master(&site, &manager).await;
+    let _guard = taken_on_the_new_master(&fixture, &manager).await;
 }
 
 #[tokio::test]
 async fn releases_are_heard_across_a_failover() {
-    let site = Sentinels::start();
+    let fixture = Sentinels::start();
     // A replica passes on what its master publishes.
-    let node = Node::from(site.pool()).with_notices(site.servers[1].url()).unwrap();
+    let node = Node::from(fixture.pool()).with_notices(fixture.servers[1].url()).unwrap();
     let manager = LockManager::single(node).node_timeout(secs(2)).build().unwrap();
     for _ in 0..2 {
-        let guard = within(site.manager().lock("k").ttl(secs(600)).acquire()).await.unwrap();
+        let guard =
+            with_timeout(fixture.manager().lock("k").ttl(secs(600)).acquire()).await.unwrap();
         let retry = Retry::jittered(secs(500), millis(0)).max_retries(5);
         let waiter = tokio::spawn(manager.lock("k").retry(retry).acquire());
         eventually("the waiter listens", async || {
-            let heard: Vec<String> = site.servers[1].query(&["PUBSUB", "CHANNELS", "{k}:released"]);
+            let heard: Vec<String> =
+                fixture.servers[1].query(&["PUBSUB", "CHANNELS", "{k}:released"]);
             !heard.is_empty()
         })
         .await;
-        within(guard.release()).await.unwrap();
-        within(within(waiter).await.unwrap().unwrap().release()).await.unwrap();
-        if role(&site.servers[0]) == "master" {
-            site.servers[0].kill();
-            site.wait_for_master(&site.servers[1]);
+        with_timeout(guard.release()).await.unwrap();
+        with_timeout(with_timeout(waiter).await.unwrap().unwrap().release()).await.unwrap();
+        if role(&fixture.servers[0]) == "master" {
+            fixture.servers[0].kill();
+            fixture.wait_for_master(&fixture.servers[1]);
             eventually("the manager follows", async || {
-                within(manager.lock("other").try_acquire()).await.is_ok()
+                with_timeout(manager.lock("other").try_acquire()).await.is_ok()
             })
             .await;
         }
@@ -286,14 +291,14 @@ fn a_sentinel_pool_is_a_node_of_its_own() {
 }
 
 /// Tries until the manager has found the new master, and sees that the lock lies there.
-async fn taken_on_the_new_master(site: &Sentinels, manager: &LockManager) -> LockGuard {
+async fn taken_on_the_new_master(fixture: &Sentinels, manager: &LockManager) -> LockGuard {
     let mut taken = None;
     eventually("the manager follows", async || {
-        taken = within(manager.lock("k").try_acquire()).await.ok();
+        taken = with_timeout(manager.lock("k").try_acquire()).await.ok();
         taken.is_some()
     })
     .await;
     let guard = taken.unwrap();
-    assert_eq!(site.servers[1].get("k").as_deref(), Some(guard.owner_token().as_str()));
+    assert_eq!(fixture.servers[1].get("k").as_deref(), Some(guard.owner_token().as_str()));
     guard
 }

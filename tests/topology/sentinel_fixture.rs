@@ -5,8 +5,8 @@ use std::time::Duration;
 use redlatch::deadpool_redis::sentinel;
 use redlatch::{LockManager, LockManagerBuilder, Node};
 
-use crate::cluster_fixture::{replication, wait};
-use crate::support::{LASTING, Server};
+use crate::cluster_fixture::{replication_info, wait_until};
+use crate::support::{LONG_TTL, Server};
 
 #[derive(Debug)]
 pub(crate) struct Sentinels {
@@ -22,20 +22,20 @@ impl Sentinels {
         let port = master.port().to_string();
         let replica = Server::start_with(&["--replicaof", "127.0.0.1", &port]);
         let config = format!(
-            "sentinel monitor {MASTER} 127.0.0.1 {port} 2\n\
-             sentinel down-after-milliseconds {MASTER} 500\n\
-             sentinel failover-timeout {MASTER} 3000\n"
+            "sentinel monitor {MASTER_NAME} 127.0.0.1 {port} 2\n\
+             sentinel down-after-milliseconds {MASTER_NAME} 500\n\
+             sentinel failover-timeout {MASTER_NAME} 3000\n"
         );
         let sentinels = (0..3).map(|_| Server::start_sentinel(&config)).collect();
-        let site = Self { servers: [master, replica], sentinels };
-        wait("the Sentinels know one another", || site.is_complete());
-        site
+        let fixture = Self { servers: [master, replica], sentinels };
+        wait_until("the Sentinels know one another", || fixture.is_converged());
+        fixture
     }
 
     /// The name of the node.
     pub(crate) fn name(&self) -> String {
         let names: Vec<String> = self.sentinels.iter().map(Server::name).collect();
-        format!("{}/{MASTER}", names.join(","))
+        format!("{}/{MASTER_NAME}", names.join(","))
     }
 
     /// The URL without a user.
@@ -50,16 +50,16 @@ impl Sentinels {
     pub(crate) fn pool(&self) -> sentinel::Pool {
         let urls: Vec<String> = self.sentinels.iter().map(Server::url).collect();
         let server_type = sentinel::SentinelServerType::Master;
-        let config = sentinel::Config::from_urls(urls, MASTER.to_owned(), server_type);
+        let config = sentinel::Config::from_urls(urls, MASTER_NAME.to_owned(), server_type);
         config.create_pool(None).expect("the URLs are valid")
     }
 
     pub(crate) fn builder(&self) -> LockManagerBuilder {
-        let patience = Duration::from_secs(2);
+        let timeout = Duration::from_secs(2);
         LockManager::single(self.node())
-            .node_timeout(patience)
-            .release_timeout(patience)
-            .ttl(LASTING)
+            .node_timeout(timeout)
+            .release_timeout(timeout)
+            .ttl(LONG_TTL)
     }
 
     pub(crate) fn manager(&self) -> LockManager {
@@ -68,18 +68,18 @@ impl Sentinels {
 
     /// Has the Sentinels promote the replica while the master is well.
     pub(crate) fn fail_over(&self) {
-        self.sentinels[0].command(&["SENTINEL", "FAILOVER", MASTER]);
+        self.sentinels[0].command(&["SENTINEL", "FAILOVER", MASTER_NAME]);
     }
 
     /// Waits until all Sentinels name this server as the master, and it is.
     pub(crate) fn wait_for_master(&self, server: &Server) {
-        wait("the failover", || {
-            let named = |sentinel: &Server| {
+        wait_until("the failover", || {
+            let reports_server = |sentinel: &Server| {
                 let [_, port]: [String; 2] =
-                    sentinel.query(&["SENTINEL", "GET-MASTER-ADDR-BY-NAME", MASTER]);
+                    sentinel.query(&["SENTINEL", "GET-MASTER-ADDR-BY-NAME", MASTER_NAME]);
                 port == server.port().to_string()
             };
-            self.sentinels.iter().all(named) && role(server) == "master"
+            self.sentinels.iter().all(reports_server) && role(server) == "master"
         });
     }
 
@@ -87,14 +87,14 @@ impl Sentinels {
     pub(crate) fn wait_for_replication(&self, key: &str) {
         // See `replication`: a busy machine may have its Sentinels change the roles at any time.
         let value = || self.servers[1].try_query::<Option<String>>(&["GET", key]);
-        wait("the key is replicated", || value().is_ok_and(|value| value.is_some()));
+        wait_until("the key is replicated", || value().is_ok_and(|value| value.is_some()));
     }
 
-    fn is_complete(&self) -> bool {
+    fn is_converged(&self) -> bool {
         self.sentinels.iter().all(|sentinel| {
             let info: String = sentinel.query(&["INFO", "sentinel"]);
             info.contains("status=ok") && info.contains("slaves=1,sentinels=3")
-        }) && link(&self.servers[1]) == "up"
+        }) && link_status(&self.servers[1]) == "up"
     }
 }
 
@@ -102,16 +102,16 @@ impl Sentinels {
 pub(crate) fn fixed_sentinel(master: &Server, epoch: u64) -> Server {
     let port = master.port();
     Server::start_sentinel(&format!(
-        "sentinel monitor {MASTER} 127.0.0.1 {port} 9\nsentinel config-epoch {MASTER} {epoch}\n"
+        "sentinel monitor {MASTER_NAME} 127.0.0.1 {port} 9\nsentinel config-epoch {MASTER_NAME} {epoch}\n"
     ))
 }
 
 pub(crate) fn role(server: &Server) -> String {
-    replication(server, "role")
+    replication_info(server, "role")
 }
 
-fn link(replica: &Server) -> String {
-    replication(replica, "master_link_status")
+fn link_status(replica: &Server) -> String {
+    replication_info(replica, "master_link_status")
 }
 
-pub(crate) const MASTER: &str = "locks";
+pub(crate) const MASTER_NAME: &str = "locks";

@@ -2,27 +2,27 @@
 
 use redlatch::{LockManager, Node};
 
-use crate::certificate::{Certificate, tls_name};
+use crate::certificate::{Certificate, tls_address};
 use crate::cluster_fixture::Cluster;
 use crate::notices::handed_on;
-use crate::sentinel_fixture::MASTER;
-use crate::support::{Server, secs, within};
+use crate::sentinel_fixture::MASTER_NAME;
+use crate::support::{Server, secs, with_timeout};
 
 #[tokio::test]
 async fn locks_on_a_cluster_live_over_tls() {
     let Some(certificate) = Certificate::for_servers() else { return };
     let cluster = Cluster::with_tls(3, &certificate);
-    let names: Vec<String> = cluster.servers.iter().map(tls_name).collect();
+    let names: Vec<String> = cluster.servers.iter().map(tls_address).collect();
     let node = open(&format!("rediss-cluster://{}", names.join(",")), &certificate);
     for key in cluster.keys() {
-        let guard = within(manager(&node).lock(&key).acquire()).await.unwrap();
+        let guard = with_timeout(manager(&node).lock(&key).acquire()).await.unwrap();
         assert_eq!(cluster.get(&key).as_deref(), Some(guard.owner_token().as_str()));
-        within(guard.release()).await.unwrap();
+        with_timeout(guard.release()).await.unwrap();
     }
     handed_on(&manager(&node), &manager(&node), &cluster.servers).await;
     // Nobody is trusted who does not show what was asked for, and nobody is let in.
     let stranger = Node::open(format!("rediss-cluster://{}", names[0])).unwrap();
-    let error = within(manager(&stranger).lock("k").try_acquire()).await.unwrap_err();
+    let error = with_timeout(manager(&stranger).lock("k").try_acquire()).await.unwrap_err();
     assert!(error.is_unavailable(), "{error:?}");
 }
 
@@ -31,7 +31,7 @@ async fn locks_behind_sentinel_live_over_tls() {
     let Some(certificate) = Certificate::for_servers() else { return };
     let master = Server::start_with(&certificate.args());
     let sentinel = tls_sentinel(&master, &certificate);
-    let url = format!("rediss-sentinel://{}/{MASTER}", tls_name(&sentinel));
+    let url = format!("rediss-sentinel://{}/{MASTER_NAME}", tls_address(&sentinel));
     let node = open(&url, &certificate);
     handed_on(&manager(&node), &manager(&node), &[master]).await;
 }
@@ -39,7 +39,7 @@ async fn locks_behind_sentinel_live_over_tls() {
 #[test]
 fn certificates_that_cannot_be_read_are_refused_and_not_repeated() {
     let certificate = Certificate::new();
-    let [cert, key] = certificate.texts();
+    let [cert, key] = certificate.read_pems();
     // As a variable of the environment may hold it.
     let on_one_line = key.replace('\n', " ");
     let secret = on_one_line.split(' ').nth(5).unwrap();
@@ -64,7 +64,7 @@ fn certificates_that_cannot_be_read_are_refused_and_not_repeated() {
 #[test]
 fn an_encrypted_key_is_called_so() {
     let certificate = Certificate::new();
-    let [cert, _] = certificate.texts();
+    let [cert, _] = certificate.read_pems();
     let key = std::process::Command::new("openssl")
         .args(["pkey", "-aes128", "-passout", "pass:x", "-in", &certificate.key])
         .output()
@@ -78,7 +78,8 @@ fn an_encrypted_key_is_called_so() {
 fn sentinels_with_a_certificate_of_their_own_may_have_several_users() {
     let certificate = Certificate::new();
     let urls = ["rediss://watch:one@a", "rediss://watch:two@b"];
-    let node = Node::sentinel(urls, MASTER).unwrap().with_ca(certificate.texts()[0].clone());
+    let node =
+        Node::sentinel(urls, MASTER_NAME).unwrap().with_ca(certificate.read_pems()[0].clone());
     LockManager::single(node).build().unwrap();
 }
 
@@ -88,24 +89,26 @@ async fn an_address_that_a_certificate_lacks_is_told() {
     if Certificate::for_servers().is_none() {
         return;
     }
-    let of_name =
-        Certificate::saying(&["subjectAltName=DNS:localhost", "basicConstraints=CA:FALSE"]);
+    let of_name = Certificate::with_extensions(&[
+        "subjectAltName=DNS:localhost",
+        "basicConstraints=CA:FALSE",
+    ]);
     let why = "the server's certificate is for localhost and not for 127.0.0.1";
-    let by_name = |server: &Server| tls_name(server).replace("127.0.0.1", "localhost");
+    let by_name = |server: &Server| tls_address(server).replace("127.0.0.1", "localhost");
 
     // A server alone does not know its own address.
     let cluster = Cluster::with_tls(2, &of_name);
     let url = format!("rediss-cluster://{}", by_name(&cluster.servers[0]));
     let error = refusal(&url, &of_name).await;
-    let is_told = |server| error.contains(&tls_name(server));
+    let is_told = |server| error.contains(&tls_address(server));
     assert!(error.contains("the cluster sends its clients to 127.0.0.1:"), "{error}");
     assert!(cluster.servers.iter().all(is_told) && error.contains(why), "{error}");
 
     let master = Server::start_with(&of_name.args());
     let sentinel = tls_sentinel(&master, &of_name);
-    let url = format!("rediss-sentinel://{}/{MASTER}", by_name(&sentinel));
+    let url = format!("rediss-sentinel://{}/{MASTER_NAME}", by_name(&sentinel));
     let error = refusal(&url, &of_name).await;
-    let told = format!("master {}: {why}", tls_name(&master));
+    let told = format!("master {}: {why}", tls_address(&master));
     assert!(error.contains(&told), "{error}");
 }
 
@@ -113,20 +116,20 @@ async fn an_address_that_a_certificate_lacks_is_told() {
 async fn refusal(url: &str, certificate: &Certificate) -> String {
     let manager = LockManager::single(open(url, certificate)).node_timeout(secs(10));
     let manager = manager.outage_patience(secs(3600)).build().unwrap();
-    within(manager.lock("k").acquire()).await.unwrap_err().to_string()
+    with_timeout(manager.lock("k").acquire()).await.unwrap_err().to_string()
 }
 
 fn tls_sentinel(master: &Server, certificate: &Certificate) -> Server {
-    let address = tls_name(master).replace(':', " ");
+    let address = tls_address(master).replace(':', " ");
     let args = certificate.args().join(" ").replace(" --", "\n");
     Server::start_sentinel(&format!(
-        "{}\ntls-replication yes\nsentinel monitor {MASTER} {address} 1\n",
+        "{}\ntls-replication yes\nsentinel monitor {MASTER_NAME} {address} 1\n",
         args.trim_start_matches('-')
     ))
 }
 
 fn open(url: &str, certificate: &Certificate) -> Node {
-    let [cert, key] = certificate.texts();
+    let [cert, key] = certificate.read_pems();
     Node::open(url).unwrap().with_ca(cert.clone()).with_client_certificate(cert, key)
 }
 

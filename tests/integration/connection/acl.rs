@@ -6,7 +6,8 @@ use redlatch::deadpool_redis::redis::{Client, Connection, PubSub, Value, from_re
 use redlatch::{LockGuard, LockManager, LockManagerBuilder};
 
 use crate::support::{
-    BOUND, Events, LASTING, Server, Site, eventually, millis, on_servers, poll_times, secs, within,
+    Events, Fixture, LONG_TTL, MAX_WAIT, Server, eventually, millis, on_servers, poll_times, secs,
+    with_timeout,
 };
 
 on_servers!(
@@ -36,11 +37,11 @@ on_servers!(
 /// What every user needs to take, extend, release and look.
 const LEAST: &[&str] = &["+eval", "+evalsha", "+get", "+set", "+pttl", "+pexpire", "+del"];
 
-async fn the_least_rights_suffice_for_a_whole_life(site: Site) {
-    let manager = built(limited(&site, &with_ping(&["~*"])));
+async fn the_least_rights_suffice_for_a_whole_life(fixture: Fixture) {
+    let manager = built(limited(&fixture, &with_ping(&["~*"])));
     assert_whole_life(&manager, "k").await;
     assert!(manager.ping().await.iter().all(|node| node.round_trip().is_ok()));
-    site.empties("k").await;
+    fixture.wait_until_empty("k").await;
 }
 
 /// Each refusal leaves an entry there, which is to tell of nothing but trouble.
@@ -54,7 +55,7 @@ async fn the_recommended_rights_leave_the_acl_log_empty() {
         let (_, more) = guide.split_once("From Redis 7.2 on and for Valkey, add `").unwrap();
         rules.push(more.split('`').next().unwrap());
     }
-    let mut url = server.user("locks", "secret", &rules);
+    let mut url = server.create_user("locks", "secret", &rules);
     if server.version() < (7, 0) {
         url += "?client_info=no"; // as the guide says
     }
@@ -64,95 +65,95 @@ async fn the_recommended_rights_leave_the_acl_log_empty() {
     assert!(log.is_empty(), "{log:?}");
 }
 
-async fn the_least_rights_suffice_for_waiting(site: Site) {
-    let manager = built(limited(&site, &with_ping(&["~*"])));
+async fn the_least_rights_suffice_for_waiting(fixture: Fixture) {
+    let manager = built(limited(&fixture, &with_ping(&["~*"])));
     let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
     let waiter = tokio::spawn(manager.lock("k").acquire());
     tokio::time::sleep(millis(20)).await;
     guard.release().await.unwrap();
-    drop(within(waiter).await.unwrap().unwrap());
+    drop(with_timeout(waiter).await.unwrap().unwrap());
 }
 
-async fn the_least_rights_suffice_for_waiting_in_another_process(site: Site) {
-    let urls = limited(&site, &with_ping(&["~*"]));
+async fn the_least_rights_suffice_for_waiting_in_another_process(fixture: Fixture) {
+    let urls = limited(&fixture, &with_ping(&["~*"]));
     let (holder, waiter) = (built(urls.clone()), built(urls));
     let guard = holder.lock("k").ttl(secs(600)).await.unwrap();
     let waiting = tokio::spawn(waiter.lock("k").acquire());
     tokio::time::sleep(millis(20)).await;
     guard.release().await.unwrap();
-    drop(within(waiting).await.unwrap().unwrap());
+    drop(with_timeout(waiting).await.unwrap().unwrap());
 }
 
-async fn the_least_rights_suffice_for_a_dropped_attempt(site: Site) {
-    let manager = built(limited(&site, &with_ping(&["~*"])));
+async fn the_least_rights_suffice_for_a_dropped_attempt(fixture: Fixture) {
+    let manager = built(limited(&fixture, &with_ping(&["~*"])));
     for polls in 1..5 {
         poll_times(polls, manager.lock("k").ttl(secs(600)).acquire()).await;
     }
-    assert_eq!(within(manager.close()).await, 0);
-    site.empties("k").await;
+    assert_eq!(with_timeout(manager.close()).await, 0);
+    fixture.wait_until_empty("k").await;
 }
 
-async fn the_least_rights_suffice_after_flushed_scripts(site: Site) {
-    let manager = built(limited(&site, &with_ping(&["~*"])));
+async fn the_least_rights_suffice_after_flushed_scripts(fixture: Fixture) {
+    let manager = built(limited(&fixture, &with_ping(&["~*"])));
     for _ in 0..3 {
         assert_whole_life(&manager, "k").await;
-        site.all().iter().for_each(|server| drop(server.command(&["SCRIPT", "FLUSH"])));
+        fixture.servers().iter().for_each(|server| drop(server.command(&["SCRIPT", "FLUSH"])));
     }
 }
 
-async fn the_least_rights_suffice_after_a_broken_connection(site: Site) {
-    let manager = built(limited(&site, &with_ping(&["~*"])));
+async fn the_least_rights_suffice_after_a_broken_connection(fixture: Fixture) {
+    let manager = built(limited(&fixture, &with_ping(&["~*"])));
     for _ in 0..3 {
         assert_whole_life(&manager, "k").await;
         let kill = ["CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes"];
-        site.all().iter().for_each(|server| drop(server.command(&kill)));
+        fixture.servers().iter().for_each(|server| drop(server.command(&kill)));
     }
 }
 
-async fn rights_to_the_prefix_suffice(site: Site) {
+async fn rights_to_the_prefix_suffice(fixture: Fixture) {
     let rights = with_ping(&["~app:*", "~{app:*}:fence"]);
-    let builder = patient(limited(&site, &rights)).key_prefix("app:");
+    let builder = patient(limited(&fixture, &rights)).key_prefix("app:");
     let manager = builder.build().unwrap();
     for key in ["k", "with space", "käse", "a{b", "{tag}x"] {
         assert_whole_life(&manager, key).await;
     }
 }
 
-async fn rights_to_a_hash_tagged_prefix_suffice(site: Site) {
-    let builder = patient(limited(&site, &with_ping(&["~{app}:*"]))).key_prefix("{app}:");
+async fn rights_to_a_hash_tagged_prefix_suffice(fixture: Fixture) {
+    let builder = patient(limited(&fixture, &with_ping(&["~{app}:*"]))).key_prefix("{app}:");
     assert_whole_life(&builder.build().unwrap(), "k").await;
 }
 
-async fn keys_beyond_the_rights_are_unavailable(site: Site) {
-    let manager = built(limited(&site, &with_ping(&["~app:*", "~{app:*}:fence"])));
+async fn keys_beyond_the_rights_are_unavailable(fixture: Fixture) {
+    let manager = built(limited(&fixture, &with_ping(&["~app:*", "~{app:*}:fence"])));
     assert_whole_life(&manager, "app:k").await;
-    let error = within(manager.lock("k").acquire()).await.unwrap_err();
+    let error = with_timeout(manager.lock("k").acquire()).await.unwrap_err();
     assert!(error.is_unavailable(), "{error:?}");
-    assert!(within(manager.inspect("k")).await.unwrap_err().is_unavailable());
+    assert!(with_timeout(manager.inspect("k")).await.unwrap_err().is_unavailable());
 }
 
-async fn without_the_right_to_publish_a_lock_is_released(site: Site) {
-    let manager = built(limited(&site, &with_ping(&["~*", "allchannels"])));
-    assert_released_silently(&site, &manager).await;
+async fn without_the_right_to_publish_a_lock_is_released(fixture: Fixture) {
+    let manager = built(limited(&fixture, &with_ping(&["~*", "allchannels"])));
+    assert_released_silently(&fixture, &manager).await;
 }
 
-async fn without_a_right_to_the_channel_a_lock_is_released(site: Site) {
-    let manager = built(limited(&site, &with_ping(&["~*", "resetchannels", "+publish"])));
-    assert_released_silently(&site, &manager).await;
+async fn without_a_right_to_the_channel_a_lock_is_released(fixture: Fixture) {
+    let manager = built(limited(&fixture, &with_ping(&["~*", "resetchannels", "+publish"])));
+    assert_released_silently(&fixture, &manager).await;
 }
 
-async fn a_refusal_to_announce_is_logged_once_for_each_connection(site: Site) {
+async fn a_refusal_to_announce_is_logged_once_for_each_connection(fixture: Fixture) {
     for rights in [&["~*", "allchannels"][..], &["~*", "resetchannels", "+publish"]] {
-        site.all().iter().for_each(|server| drop(server.command(&["ACL", "LOG", "RESET"])));
-        let manager = built(limited(&site, &with_ping(rights)));
+        fixture.servers().iter().for_each(|server| drop(server.command(&["ACL", "LOG", "RESET"])));
+        let manager = built(limited(&fixture, &with_ping(rights)));
         for connections in 1..=2 {
             for key in ["one", "two", "three"] {
                 manager.lock(key).ttl(secs(600)).await.unwrap().release().await.unwrap();
-                site.empties(key).await;
+                fixture.wait_until_empty(key).await;
                 drop(manager.lock(key).ttl(secs(600)).await.unwrap());
-                site.empties(key).await;
+                fixture.wait_until_empty(key).await;
             }
-            for server in site.all() {
+            for server in fixture.servers() {
                 assert_eq!(refusals(server), connections, "{rights:?}");
                 server.command(&["CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes"]);
             }
@@ -165,114 +166,120 @@ async fn a_refusal_to_announce_is_logged_once_for_each_connection(site: Site) {
     }
 }
 
-async fn a_new_connection_announces_again(site: Site) {
-    let manager = built(limited(&site, &with_ping(&["~*", "allchannels"])));
-    assert_released_silently(&site, &manager).await;
-    for server in site.all() {
+async fn a_new_connection_announces_again(fixture: Fixture) {
+    let manager = built(limited(&fixture, &with_ping(&["~*", "allchannels"])));
+    assert_released_silently(&fixture, &manager).await;
+    for server in fixture.servers() {
         server.command(&["ACL", "SETUSER", "limited", "+publish"]);
         server.command(&["CLIENT", "KILL", "USER", "limited"]);
     }
-    let mut ears: Vec<_> = site.all().iter().map(ear).collect();
+    let mut ears: Vec<_> = fixture.servers().iter().map(ear).collect();
     let mut ears: Vec<_> = ears.iter_mut().map(|ear| subscribed(ear, "{k}:released")).collect();
     let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
-    eventually("every server has it", async || site.lock_keys().len() == site.all().len()).await;
+    eventually("every server has it", async || {
+        fixture.lock_keys().len() == fixture.servers().len()
+    })
+    .await;
     guard.release().await.unwrap();
-    site.empties_of("k").await;
+    fixture.wait_until_deleted("k").await;
     for ear in &mut ears {
         assert_eq!(ear.get_message().unwrap().get_channel_name(), "{k}:released");
     }
 }
 
-async fn with_the_right_to_publish_a_release_is_announced(site: Site) {
-    assert_announced(&site, async |guard| guard.release().await.unwrap()).await;
+async fn with_the_right_to_publish_a_release_is_announced(fixture: Fixture) {
+    assert_announced(&fixture, async |guard| guard.release().await.unwrap()).await;
 }
 
-async fn with_the_right_to_publish_a_drop_is_announced(site: Site) {
-    assert_announced(&site, async |guard| drop(guard)).await;
+async fn with_the_right_to_publish_a_drop_is_announced(fixture: Fixture) {
+    assert_announced(&fixture, async |guard| drop(guard)).await;
 }
 
 /// What ends a lock is heard from every server that had it.
-async fn assert_announced(site: &Site, end: impl AsyncFnOnce(LockGuard)) {
-    let manager = built(limited(site, &announcing()));
-    let mut ears: Vec<_> = site.all().iter().map(ear).collect();
+async fn assert_announced(fixture: &Fixture, end: impl AsyncFnOnce(LockGuard)) {
+    let manager = built(limited(fixture, &announcing()));
+    let mut ears: Vec<_> = fixture.servers().iter().map(ear).collect();
     let mut ears: Vec<_> = ears.iter_mut().map(|ear| subscribed(ear, "{k}:released")).collect();
     let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
-    eventually("every server has it", async || site.lock_keys().len() == site.all().len()).await;
+    eventually("every server has it", async || {
+        fixture.lock_keys().len() == fixture.servers().len()
+    })
+    .await;
     end(guard).await;
     // Blocking here earlier would keep what is left of the round from being sent.
-    site.empties("k").await;
+    fixture.wait_until_empty("k").await;
     for ear in &mut ears {
         assert_eq!(ear.get_message().unwrap().get_channel_name(), "{k}:released");
     }
 }
 
-async fn a_database_needs_the_right_to_select(site: Site) {
-    let urls = limited(&site, &with_ping(&["~*"]));
+async fn a_database_needs_the_right_to_select(fixture: Fixture) {
+    let urls = limited(&fixture, &with_ping(&["~*"]));
     let there = |urls: &[String]| urls.iter().map(|url| format!("{url}/3")).collect();
     // That is not mended by waiting.
     let request = built(there(&urls)).lock("k").wait_timeout(secs(600));
-    let error = within(request.acquire()).await.unwrap_err();
+    let error = with_timeout(request.acquire()).await.unwrap_err();
     assert!(error.is_unavailable(), "{error:?}");
-    let urls = limited(&site, &with_ping(&["~*", "+select"]));
+    let urls = limited(&fixture, &with_ping(&["~*", "+select"]));
     assert_whole_life(&built(there(&urls)), "k").await;
 }
 
-async fn a_database_may_need_a_right_of_its_own(site: Site) {
-    let server = &site.all()[0];
+async fn a_database_may_need_a_right_of_its_own(fixture: Fixture) {
+    let server = &fixture.servers()[0];
     if server.try_query::<()>(&["ACL", "SETUSER", "limited", "resetdbs"]).is_err() {
         return Server::skip("the server knows no rights to databases");
     }
-    let urls = limited(&site, &with_ping(&["~*", "+select", "resetdbs", "db=1"]));
+    let urls = limited(&fixture, &with_ping(&["~*", "+select", "resetdbs", "db=1"]));
     let there = |path: &str| built(urls.iter().map(|url| format!("{url}{path}")).collect());
     for path in ["", "/3"] {
         let request = there(path).lock("k").wait_timeout(secs(600));
-        let error = within(request.acquire()).await.unwrap_err();
+        let error = with_timeout(request.acquire()).await.unwrap_err();
         assert!(error.is_unavailable(), "{error:?}");
     }
     assert_whole_life(&there("/1"), "k").await;
 }
 
-async fn resp3_needs_no_more_rights(site: Site) {
-    let urls = limited(&site, &with_ping(&["~*"])).into_iter();
+async fn resp3_needs_no_more_rights(fixture: Fixture) {
+    let urls = limited(&fixture, &with_ping(&["~*"])).into_iter();
     let manager = built(urls.map(|url| format!("{url}?protocol=resp3")).collect());
     assert_whole_life(&manager, "k").await;
 }
 
-async fn an_unfenced_manager_needs_no_rights_to_counters(site: Site) {
-    let builder = patient(limited(&site, &with_ping(&["~app:*"]))).key_prefix("app:");
+async fn an_unfenced_manager_needs_no_rights_to_counters(fixture: Fixture) {
+    let builder = patient(limited(&fixture, &with_ping(&["~app:*"]))).key_prefix("app:");
     let manager = builder.unfenced().build().unwrap();
     for key in ["k", "with space", "{tag}x"] {
         assert_whole_life(&manager, key).await;
     }
 }
 
-async fn a_counter_that_may_only_be_read_leaves_no_lock(site: Site) {
-    if site.all()[0].lacks("rights to read a key and no more", (7, 0)) {
+async fn a_counter_that_may_only_be_read_leaves_no_lock(fixture: Fixture) {
+    if fixture.servers()[0].skip_if_unsupported("rights to read a key and no more", (7, 0)) {
         return;
     }
-    let manager = built(limited(&site, &with_ping(&["~k", "%R~{k}:fence"])));
-    assert_leaves_no_lock(&site, &manager).await;
+    let manager = built(limited(&fixture, &with_ping(&["~k", "%R~{k}:fence"])));
+    assert_leaves_no_lock(&fixture, &manager).await;
 }
 
 /// Here the script runs, and is refused half-way.
-async fn a_counter_that_may_not_be_set_leaves_no_lock(site: Site) {
-    if site.all()[0].lacks("ACL selectors", (7, 0)) {
+async fn a_counter_that_may_not_be_set_leaves_no_lock(fixture: Fixture) {
+    if fixture.servers()[0].skip_if_unsupported("ACL selectors", (7, 0)) {
         return;
     }
-    let manager = built(limited(&site, &no_set_of_counters()));
-    assert_leaves_no_lock(&site, &manager).await;
-    for server in site.all() {
+    let manager = built(limited(&fixture, &no_set_of_counters()));
+    assert_leaves_no_lock(&fixture, &manager).await;
+    for server in fixture.servers() {
         server.command(&["SET", "{k}:fence", "7", "PX", "600000"]);
     }
-    assert_leaves_no_lock(&site, &manager).await;
-    assert!(site.all().iter().all(|server| server.counter("{k}:fence") == Some(7)));
+    assert_leaves_no_lock(&fixture, &manager).await;
+    assert!(fixture.servers().iter().all(|server| server.counter("{k}:fence") == Some(7)));
 }
 
-async fn assert_leaves_no_lock(site: &Site, manager: &LockManager) {
+async fn assert_leaves_no_lock(fixture: &Fixture, manager: &LockManager) {
     // A script that fails is not undone, so that nobody else takes the lock back.
-    let error = within(manager.lock("k").try_acquire()).await.unwrap_err();
+    let error = with_timeout(manager.lock("k").try_acquire()).await.unwrap_err();
     assert!(error.is_unavailable(), "{error:?}");
-    for server in site.all() {
+    for server in fixture.servers() {
         eventually("it was refused", async || refusals_of(server, "{k}:fence") > 0).await;
         assert_eq!(server.lock_keys(), Vec::<String>::new());
     }
@@ -281,20 +288,20 @@ async fn assert_leaves_no_lock(site: &Site, manager: &LockManager) {
 /// A lock cannot be put back without its counter.
 #[tokio::test]
 async fn a_counter_that_may_not_be_set_leaves_no_healed_lock() {
-    let site = Site::servers(3);
-    if site.all()[0].lacks("ACL selectors", (7, 0)) {
+    let fixture = Fixture::with_servers(3);
+    if fixture.servers()[0].skip_if_unsupported("ACL selectors", (7, 0)) {
         return;
     }
-    let manager = built(limited(&site, &with_ping(&["~*"])));
+    let manager = built(limited(&fixture, &with_ping(&["~*"])));
     let (events, request) = (Events::default(), manager.lock("k").ttl(secs(600)));
-    let request = request.on_renewal(events.listener());
+    let request = request.on_renewal(events.callback());
     let guard = request.auto_renew_every(millis(10)).await.unwrap();
-    site.fills("k").await;
-    let server = &site.all()[1];
-    server.user("limited", "secret", &no_set_of_counters());
+    fixture.wait_until_set("k").await;
+    let server = &fixture.servers()[1];
+    server.create_user("limited", "secret", &no_set_of_counters());
     server.command(&["DEL", "k", "{k}:fence"]);
     eventually("it could not be put back", async || refusals_of(server, "{k}:fence") > 0).await;
-    events.more_renewals(3).await;
+    events.wait_for_renewals(3).await;
     assert!(guard.is_valid());
     assert_eq!(server.get("k"), None);
 }
@@ -302,26 +309,26 @@ async fn a_counter_that_may_not_be_set_leaves_no_healed_lock() {
 #[tokio::test]
 async fn each_of_the_least_rights_is_needed() {
     for missing in LEAST {
-        let site = Site::servers(1);
+        let fixture = Fixture::with_servers(1);
         let rights = ["~*"].iter().chain(LEAST.iter().filter(|right| *right != missing));
-        let builder = patient(limited(&site, &rights.copied().collect::<Vec<_>>()));
+        let builder = patient(limited(&fixture, &rights.copied().collect::<Vec<_>>()));
         let manager = builder.release_timeout(millis(100)).build().unwrap();
-        assert!(within(whole_life(&manager, "k")).await.is_err(), "{missing} is not needed");
+        assert!(with_timeout(whole_life(&manager, "k")).await.is_err(), "{missing} is not needed");
     }
 }
 
 #[tokio::test]
 async fn a_ping_needs_its_right() {
-    let site = Site::servers(1);
+    let fixture = Fixture::with_servers(1);
     let rights: Vec<_> = ["~*"].iter().chain(LEAST).copied().collect();
-    let manager = built(limited(&site, &rights));
+    let manager = built(limited(&fixture, &rights));
     assert_whole_life(&manager, "k").await;
-    let health = within(manager.ping()).await;
+    let health = with_timeout(manager.ping()).await;
     assert!(health[0].round_trip().is_err());
 }
 
 async fn assert_whole_life(manager: &LockManager, key: &str) {
-    within(whole_life(manager, key)).await.unwrap();
+    with_timeout(whole_life(manager, key)).await.unwrap();
 }
 
 /// Takes, extends, renews, hands over, looks at and releases a lock.
@@ -333,19 +340,19 @@ async fn whole_life(manager: &LockManager, key: &str) -> redlatch::Result<()> {
     assert!(manager.inspect(key).await?.is_held());
     guard.release().await?;
     let events = Events::default();
-    let request = manager.lock(key).on_renewal(events.listener());
+    let request = manager.lock(key).on_renewal(events.callback());
     let guard = request.auto_renew_every(millis(5)).await?;
-    events.more_renewals(1).await;
+    events.wait_for_renewals(1).await;
     guard.release().await
 }
 
-async fn assert_released_silently(site: &Site, manager: &LockManager) {
-    let mut ears: Vec<_> = site.all().iter().map(ear).collect();
+async fn assert_released_silently(fixture: &Fixture, manager: &LockManager) {
+    let mut ears: Vec<_> = fixture.servers().iter().map(ear).collect();
     let mut ears: Vec<_> = ears.iter_mut().map(|ear| subscribed(ear, "{k}:released")).collect();
     manager.lock("k").ttl(secs(600)).await.unwrap().release().await.unwrap();
     drop(manager.lock("k").ttl(secs(600)).await.unwrap());
-    site.empties("k").await;
-    for (server, ear) in site.all().iter().zip(&mut ears) {
+    fixture.wait_until_empty("k").await;
+    for (server, ear) in fixture.servers().iter().zip(&mut ears) {
         server.command(&["PUBLISH", "{k}:released", "the end"]);
         let heard: String = ear.get_message().unwrap().get_payload().unwrap();
         assert_eq!(heard, "the end", "nothing was heard before it");
@@ -376,8 +383,8 @@ fn refusals(server: &Server) -> u64 {
 }
 
 /// The URLs of a user who has these rights only.
-fn limited(site: &Site, rights: &[&str]) -> Vec<String> {
-    site.all().iter().map(|server| server.user("limited", "secret", rights)).collect()
+fn limited(fixture: &Fixture, rights: &[&str]) -> Vec<String> {
+    fixture.servers().iter().map(|server| server.create_user("limited", "secret", rights)).collect()
 }
 
 fn with_ping<'a>(more: &[&'a str]) -> Vec<&'a str> {
@@ -401,7 +408,7 @@ fn built(urls: Vec<String>) -> LockManager {
 }
 
 fn patient(urls: Vec<String>) -> LockManagerBuilder {
-    LockManager::quorum(urls).node_timeout(secs(10)).release_timeout(secs(10)).ttl(LASTING)
+    LockManager::quorum(urls).node_timeout(secs(10)).release_timeout(secs(10)).ttl(LONG_TTL)
 }
 
 fn ear(server: &Server) -> Connection {
@@ -411,7 +418,7 @@ fn ear(server: &Server) -> Connection {
 
 fn subscribed<'a>(ear: &'a mut Connection, channel: &str) -> PubSub<'a> {
     let mut ear = ear.as_pubsub();
-    ear.set_read_timeout(Some(BOUND)).expect("the socket is open");
+    ear.set_read_timeout(Some(MAX_WAIT)).expect("the socket is open");
     ear.subscribe(channel).expect("everybody may subscribe");
     ear
 }

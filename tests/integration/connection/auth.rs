@@ -9,31 +9,31 @@ use redlatch::deadpool_redis::{Config, redis};
 use redlatch::{Credentials, LockManager, Node};
 
 use crate::support::{
-    BOUND, Server, Site, Trace, eventually, everything_said, on_servers, secs, within,
+    Fixture, MAX_WAIT, Server, Trace, all_error_text, eventually, on_servers, secs, with_timeout,
 };
 
 on_servers!(a_password_beside_the_url_is_used, a_client_that_is_set_up_is_used);
 
-async fn a_password_beside_the_url_is_used(site: Site) {
-    let nodes = site.all().iter().map(|server| {
-        let url = server.user("ann", "p@ss/word", &["~*", "&*", "+@all"]);
+async fn a_password_beside_the_url_is_used(fixture: Fixture) {
+    let nodes = fixture.servers().iter().map(|server| {
+        let url = server.create_user("ann", "p@ss/word", &["~*", "&*", "+@all"]);
         assert!(url.contains("ann"));
         // What it says is taken back.
         let url = format!("redis://bob:wrong@{}", server.name());
         Node::open(url).unwrap().with_password("ann", "p@ss/word")
     });
-    locks_as("ann", &site, nodes).await;
+    locks_as("ann", &fixture, nodes).await;
 }
 
-async fn a_client_that_is_set_up_is_used(site: Site) {
-    let nodes = site.all().iter().map(|server| {
-        let url = server.user("ann", "right", &["~*", "&*", "+@all"]);
+async fn a_client_that_is_set_up_is_used(fixture: Fixture) {
+    let nodes = fixture.servers().iter().map(|server| {
+        let url = server.create_user("ann", "right", &["~*", "&*", "+@all"]);
         let client = redis::Client::open(url).unwrap();
         let node = Node::from(client);
         assert_eq!(node.name(), server.name());
         node
     });
-    locks_as("ann", &site, nodes).await;
+    locks_as("ann", &fixture, nodes).await;
 }
 
 #[tokio::test]
@@ -42,7 +42,7 @@ async fn without_a_user_the_password_is_the_default_users() {
     server.command(&["CONFIG", "SET", "requirepass", "right"]);
     let node = Node::open(server.url()).unwrap().with_password("", "right");
     let manager = LockManager::single(node).node_timeout(secs(10)).build().unwrap();
-    within(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
+    with_timeout(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
 }
 
 #[tokio::test]
@@ -50,7 +50,7 @@ async fn the_default_user_may_name_a_password_before_the_server_has_one() {
     let server = Server::start();
     let url = format!("redis://default:soon@{}", server.name());
     let manager = LockManager::single(url).node_timeout(secs(10)).build().unwrap();
-    within(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
+    with_timeout(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
 }
 
 #[test]
@@ -80,40 +80,40 @@ async fn a_provider_is_asked_for_each_connection() {
         }
     });
     let manager = LockManager::single(node).node_timeout(secs(10)).build().unwrap();
-    within(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
+    with_timeout(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
     assert_eq!(asked.load(Ordering::SeqCst), 1, "once, though the library asks twice");
     server.command(&["CONFIG", "SET", "requirepass", "two"]);
     *password.lock().unwrap() = "two";
     // Who is logged in stays so.
-    within(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
+    with_timeout(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
     server.command(&["CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes"]);
-    within(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
+    with_timeout(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
     assert_eq!(asked.load(Ordering::SeqCst), 2);
 }
 
 #[tokio::test]
 async fn a_connection_logs_in_anew_before_its_credentials_end() {
     let server = Server::start();
-    server.user("ann", "right", &["~*", "&*", "+@all"]);
+    server.create_user("ann", "right", &["~*", "&*", "+@all"]);
     let node = Node::open(server.url()).unwrap().with_credentials(|| async {
         Ok::<_, io::Error>(Credentials::new("ann", "right").valid_for(secs(1)))
     });
     let manager = LockManager::single(node).node_timeout(secs(10)).build().unwrap();
-    let guard = within(manager.lock("k").ttl(secs(600)).acquire()).await.unwrap();
+    let guard = with_timeout(manager.lock("k").ttl(secs(600)).acquire()).await.unwrap();
     let at_first = server.calls("auth");
     eventually("it logs in anew", async || server.calls("auth") >= at_first + 2).await;
-    within(guard.release()).await.unwrap();
+    with_timeout(guard.release()).await.unwrap();
 }
 
 #[tokio::test]
 async fn credentials_may_be_valid_for_ever() {
     let server = Server::start();
-    server.user("ann", "right", &["~*", "&*", "+@all"]);
+    server.create_user("ann", "right", &["~*", "&*", "+@all"]);
     let node = Node::open(server.url()).unwrap().with_credentials(|| async {
         Ok::<_, io::Error>(Credentials::new("ann", "right").valid_for(Duration::MAX))
     });
     let manager = LockManager::single(node).node_timeout(secs(10)).build().unwrap();
-    within(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
+    with_timeout(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
 }
 
 /// A server repeats the arguments of a command that it does not know, and one command may log in.
@@ -121,17 +121,17 @@ async fn credentials_may_be_valid_for_ever() {
 async fn no_password_is_told_that_a_server_repeats() {
     let trace = Trace::start();
     let server = Server::start_with(&["--rename-command", "HELLO", ""]);
-    let url = server.user("ann", "hunter2", &["~*", "&*", "+@all"]);
+    let url = server.create_user("ann", "hunter2", &["~*", "&*", "+@all"]);
     let resp3 = LockManager::single(format!("{url}?protocol=resp3"));
     let manager = resp3.node_timeout(secs(10)).build().unwrap();
-    let error = within(manager.lock("k").try_acquire()).await.unwrap_err();
-    let said = everything_said(&error) + &everything_said(&error.node_errors()[0]);
+    let error = with_timeout(manager.lock("k").try_acquire()).await.unwrap_err();
+    let said = all_error_text(&error) + &all_error_text(&error.node_errors()[0]);
     assert!(said.contains("HELLO") && !said.contains("hunter2"), "{said}");
     // Whoever waits listens by the same protocol.
     let manager = LockManager::single(url).node_timeout(secs(10)).build().unwrap();
-    let _guard = within(manager.lock("k").ttl(secs(600)).acquire()).await.unwrap();
+    let _guard = with_timeout(manager.lock("k").ttl(secs(600)).acquire()).await.unwrap();
     let waiter = manager.lock("k").wait_timeout(secs(1));
-    assert!(within(waiter.acquire()).await.unwrap_err().is_timeout());
+    assert!(with_timeout(waiter.acquire()).await.unwrap_err().is_timeout());
     let said = trace.text();
     assert!(said.contains("no release notices") && !said.contains("hunter2"), "{said}");
 }
@@ -142,9 +142,9 @@ async fn a_provider_that_fails_is_an_outage_that_says_why() {
     let down = || async { Err::<Credentials, _>(io::Error::other("the vault is sealed")) };
     let node = Node::open(server.url()).unwrap().with_credentials(down);
     let manager = LockManager::single(node).node_timeout(secs(10)).build().unwrap();
-    let error = within(manager.lock("k").try_acquire()).await.unwrap_err();
+    let error = with_timeout(manager.lock("k").try_acquire()).await.unwrap_err();
     assert!(error.is_unavailable(), "{error:?}");
-    assert!(everything_said(&error.node_errors()[0]).contains("the vault is sealed"), "{error:?}");
+    assert!(all_error_text(&error.node_errors()[0]).contains("the vault is sealed"), "{error:?}");
 }
 
 /// Its words are its own, and not a server's.
@@ -160,9 +160,14 @@ async fn a_provider_that_fails_is_waited_for_whatever_it_says() {
             std::future::ready(is_up.then(credentials).ok_or_else(|| io::Error::other(words)))
         }
     });
-    server.user("ann", "right", &["~*", "&*", "+@all"]);
-    let manager = LockManager::single(node).node_timeout(secs(10)).outage_patience(BOUND);
-    within(manager.build().unwrap().lock("k").acquire()).await.unwrap().release().await.unwrap();
+    server.create_user("ann", "right", &["~*", "&*", "+@all"]);
+    let manager = LockManager::single(node).node_timeout(secs(10)).outage_patience(MAX_WAIT);
+    with_timeout(manager.build().unwrap().lock("k").acquire())
+        .await
+        .unwrap()
+        .release()
+        .await
+        .unwrap();
     assert!(asked.load(Ordering::SeqCst) > 2);
 }
 
@@ -171,13 +176,13 @@ fn ask(password: &'static str) -> impl Fn() -> std::future::Ready<io::Result<Cre
     move || std::future::ready(Ok(Credentials::new("", password)))
 }
 
-async fn locks_as(user: &str, site: &Site, nodes: impl Iterator<Item = Node>) {
+async fn locks_as(user: &str, fixture: &Fixture, nodes: impl Iterator<Item = Node>) {
     let manager = LockManager::quorum(nodes).node_timeout(secs(10)).build().unwrap();
-    let guard = within(manager.lock("k").ttl(secs(60)).acquire()).await.unwrap();
+    let guard = with_timeout(manager.lock("k").ttl(secs(60)).acquire()).await.unwrap();
     let waiter = tokio::spawn(manager.lock("k").acquire());
-    within(guard.release()).await.unwrap();
-    within(within(waiter).await.unwrap().unwrap().release()).await.unwrap();
-    for server in site.all() {
+    with_timeout(guard.release()).await.unwrap();
+    with_timeout(with_timeout(waiter).await.unwrap().unwrap().release()).await.unwrap();
+    for server in fixture.servers() {
         let clients: String = server.query(&["CLIENT", "LIST"]);
         assert!(clients.contains(&format!("user={user}")), "{clients}");
     }

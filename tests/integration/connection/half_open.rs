@@ -6,7 +6,7 @@ use std::{future::Future, time::Duration};
 use redlatch::{LockManager, LockManagerBuilder};
 
 use crate::support::{
-    Events, Proxy, Server, eventually, let_pass, millis, poll_times, secs, within,
+    Events, Proxy, Server, advance_clock, eventually, millis, poll_times, secs, with_timeout,
 };
 
 /// Longer than a line is trusted without a sign.
@@ -20,7 +20,7 @@ struct Site {
 
 impl Site {
     fn of(nodes: usize) -> Self {
-        let servers = Server::group(nodes);
+        let servers = Server::start_many(nodes);
         let proxies = servers.iter().map(Proxy::start).collect();
         Self { servers, proxies }
     }
@@ -56,8 +56,8 @@ impl Site {
     /// An idle time goes by, in which all connections are forgotten.
     async fn is_forgotten(&self, manager: &LockManager) {
         comes_to_rest(manager).await;
-        self.proxies.iter().for_each(Proxy::forget);
-        let_pass(IDLE).await;
+        self.proxies.iter().for_each(Proxy::blackhole);
+        advance_clock(IDLE).await;
     }
 
     fn connections(&self) -> usize {
@@ -118,181 +118,182 @@ behind_proxies!(
     a_silent_server_is_unavailable_after_an_idle_time,
 );
 
-async fn a_lock_tried_for_now_and_then_is_taken_each_time(site: Site) {
-    let manager = site.manager().await;
+async fn a_lock_tried_for_now_and_then_is_taken_each_time(fixture: Site) {
+    let manager = fixture.manager().await;
     for _ in 0..3 {
-        site.is_forgotten(&manager).await;
-        let guard = within(manager.lock("k").ttl(secs(3600)).try_acquire()).await.unwrap();
-        within(guard.release()).await.unwrap();
-        site.empties().await;
+        fixture.is_forgotten(&manager).await;
+        let guard = with_timeout(manager.lock("k").ttl(secs(3600)).try_acquire()).await.unwrap();
+        with_timeout(guard.release()).await.unwrap();
+        fixture.empties().await;
     }
 }
 
-async fn acquire_needs_one_attempt_after_an_idle_time(site: Site) {
-    let manager = site.manager().await;
-    site.is_forgotten(&manager).await;
+async fn acquire_needs_one_attempt_after_an_idle_time(fixture: Site) {
+    let manager = fixture.manager().await;
+    fixture.is_forgotten(&manager).await;
     let retry = redlatch::Retry::never();
-    within(manager.lock("k").retry(retry).acquire()).await.unwrap().release().await.unwrap();
+    with_timeout(manager.lock("k").retry(retry).acquire()).await.unwrap().release().await.unwrap();
 }
 
-async fn an_extend_works_after_an_idle_time(site: Site) {
-    let manager = site.manager().await;
+async fn an_extend_works_after_an_idle_time(fixture: Site) {
+    let manager = fixture.manager().await;
     let guard = manager.lock("k").ttl(secs(3600)).await.unwrap();
-    site.all_have_it().await;
-    site.is_forgotten(&manager).await;
-    within(guard.try_extend(secs(7200))).await.unwrap();
+    fixture.all_have_it().await;
+    fixture.is_forgotten(&manager).await;
+    with_timeout(guard.try_extend(secs(7200))).await.unwrap();
     eventually("all have it extended", async || {
-        site.servers.iter().all(|server| server.pttl("k") > Some(secs(7000)))
+        fixture.servers.iter().all(|server| server.pttl("k") > Some(secs(7000)))
     })
     .await;
     guard.release().await.unwrap();
-    site.empties().await;
+    fixture.empties().await;
 }
 
-async fn a_release_works_after_an_idle_time(site: Site) {
-    let manager = site.builder().node_timeout(secs(10)).release_timeout(secs(20)).build().unwrap();
-    site.connect(&manager).await;
+async fn a_release_works_after_an_idle_time(fixture: Site) {
+    let manager =
+        fixture.builder().node_timeout(secs(10)).release_timeout(secs(20)).build().unwrap();
+    fixture.connect(&manager).await;
     let guard = manager.lock("k").ttl(secs(3600)).await.unwrap();
-    site.is_forgotten(&manager).await;
-    within(guard.release()).await.unwrap();
-    site.empties().await;
+    fixture.is_forgotten(&manager).await;
+    with_timeout(guard.release()).await.unwrap();
+    fixture.empties().await;
 }
 
-async fn a_drop_works_after_an_idle_time(site: Site) {
-    let manager = site.manager().await;
+async fn a_drop_works_after_an_idle_time(fixture: Site) {
+    let manager = fixture.manager().await;
     let guard = manager.lock("k").ttl(secs(3600)).await.unwrap();
-    site.is_forgotten(&manager).await;
+    fixture.is_forgotten(&manager).await;
     drop(guard);
-    site.empties().await;
+    fixture.empties().await;
 }
 
 /// Its release waits for the proof that the connection is alive, and what is asked meanwhile does not overtake it.
-async fn a_lock_dropped_after_an_idle_time_can_be_taken_at_once(site: Site) {
-    let manager = site.manager().await;
+async fn a_lock_dropped_after_an_idle_time_can_be_taken_at_once(fixture: Site) {
+    let manager = fixture.manager().await;
     for _ in 0..20 {
-        let guard = within(manager.lock("k").ttl(secs(3600)).try_acquire()).await.unwrap();
+        let guard = with_timeout(manager.lock("k").ttl(secs(3600)).try_acquire()).await.unwrap();
         comes_to_rest(&manager).await;
-        let_pass(IDLE).await;
+        advance_clock(IDLE).await;
         drop(guard);
-        drop(within(manager.lock("k").ttl(secs(3600)).try_acquire()).await.unwrap());
+        drop(with_timeout(manager.lock("k").ttl(secs(3600)).try_acquire()).await.unwrap());
     }
 }
 
 /// It takes its place before others that come after it, but it may be left unpolled.
-async fn a_release_that_nobody_polls_holds_nobody_up_for_long(site: Site) {
-    let manager = site.builder().node_timeout(secs(4)).build().unwrap();
-    site.connect(&manager).await;
-    let guard = within(manager.lock("k").ttl(secs(3600)).try_acquire()).await.unwrap();
+async fn a_release_that_nobody_polls_holds_nobody_up_for_long(fixture: Site) {
+    let manager = fixture.builder().node_timeout(secs(4)).build().unwrap();
+    fixture.connect(&manager).await;
+    let guard = with_timeout(manager.lock("k").ttl(secs(3600)).try_acquire()).await.unwrap();
     comes_to_rest(&manager).await;
-    let_pass(IDLE).await;
+    advance_clock(IDLE).await;
     let mut release = std::pin::pin!(guard.release());
     let once = std::future::poll_fn(|cx| std::task::Poll::Ready(release.as_mut().poll(cx))).await;
     assert!(once.is_pending());
-    let other = within(manager.lock("other").ttl(secs(3600)).try_acquire()).await.unwrap();
-    within(other.extend(secs(7200))).await.unwrap();
-    within(release).await.unwrap();
+    let other = with_timeout(manager.lock("other").ttl(secs(3600)).try_acquire()).await.unwrap();
+    with_timeout(other.extend(secs(7200))).await.unwrap();
+    with_timeout(release).await.unwrap();
 }
 
-async fn renewals_go_on_over_forgotten_connections(site: Site) {
-    let (manager, events) = (site.manager().await, Events::default());
+async fn renewals_go_on_over_forgotten_connections(fixture: Site) {
+    let (manager, events) = (fixture.manager().await, Events::default());
     let request = manager.lock("k").ttl(secs(600)).auto_renew_every(secs(20));
-    let guard = request.on_renewal(events.listener()).await.unwrap();
+    let guard = request.on_renewal(events.callback()).await.unwrap();
     for _ in 0..3 {
         // What is under way at the slowest server would be cut short by the time that passes.
         comes_to_rest(&manager).await;
         let renewals = events.renewals();
-        site.proxies.iter().for_each(Proxy::forget);
-        let_pass(secs(20)).await;
+        fixture.proxies.iter().for_each(Proxy::blackhole);
+        advance_clock(secs(20)).await;
         eventually("it is renewed", async || events.renewals() > renewals).await;
     }
     assert_eq!(events.failures(), 0);
-    within(guard.release()).await.unwrap();
-    site.empties().await;
+    with_timeout(guard.release()).await.unwrap();
+    fixture.empties().await;
 }
 
 /// An acquire whose answer was forgotten on the way is given up; the locks that it took are released by way of
 /// new connections.
-async fn what_was_under_way_on_a_forgotten_connection_is_undone(site: Site) {
-    let manager = site.manager().await;
-    site.proxies.iter().for_each(Proxy::hold_replies);
+async fn what_was_under_way_on_a_forgotten_connection_is_undone(fixture: Site) {
+    let manager = fixture.manager().await;
+    fixture.proxies.iter().for_each(Proxy::hold_replies);
     let acquire = manager.lock("k").ttl(secs(3600)).acquire();
     poll_times(1, async {
         tokio::pin!(acquire);
         tokio::select! {
             biased;
             _ = &mut acquire => unreachable!("no answer came"),
-            () = site.all_have_it() => {}
+            () = fixture.all_have_it() => {}
         }
     })
     .await;
-    site.proxies.iter().for_each(Proxy::forget);
-    let_pass(IDLE).await;
-    site.proxies.iter().for_each(Proxy::heal);
-    site.empties().await;
-    within(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
+    fixture.proxies.iter().for_each(Proxy::blackhole);
+    advance_clock(IDLE).await;
+    fixture.proxies.iter().for_each(Proxy::heal);
+    fixture.empties().await;
+    with_timeout(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
 }
 
 /// The release has a majority long before the slow server can be asked on a new connection; what waits on the old one is
 /// undone all the same.
 #[tokio::test]
 async fn what_a_minority_has_under_way_is_undone_after_the_release_is_settled() {
-    let site = Site::of(3);
-    let manager = site.builder().node_timeout(secs(2)).build().unwrap();
-    site.connect(&manager).await;
-    let (slow, server) = (&site.proxies[2], &site.servers[2]);
+    let fixture = Site::of(3);
+    let manager = fixture.builder().node_timeout(secs(2)).build().unwrap();
+    fixture.connect(&manager).await;
+    let (slow, server) = (&fixture.proxies[2], &fixture.servers[2]);
     slow.stall();
-    let guard = within(manager.lock("late").ttl(secs(3600)).acquire()).await.unwrap();
-    let_pass(IDLE).await;
+    let guard = with_timeout(manager.lock("late").ttl(secs(3600)).acquire()).await.unwrap();
+    advance_clock(IDLE).await;
     slow.delay_handshakes(secs(3600));
-    within(guard.release()).await.unwrap();
+    with_timeout(guard.release()).await.unwrap();
     eventually("the release is settled", async || manager.close().await == 0).await;
-    let scripts = server.scripts();
+    let scripts = server.script_calls();
     slow.heal();
-    eventually("a new connection has told it to release", async || server.scripts() > scripts)
+    eventually("a new connection has told it to release", async || server.script_calls() > scripts)
         .await;
-    slow.go_on();
+    slow.unstall();
     eventually("the acquire has arrived", async || server.counter("{late}:fence").is_some()).await;
-    site.empties().await;
+    fixture.empties().await;
 }
 
-async fn a_connection_that_answers_is_kept(site: Site) {
-    let manager = site.manager().await;
-    let connections = site.connections();
+async fn a_connection_that_answers_is_kept(fixture: Site) {
+    let manager = fixture.manager().await;
+    let connections = fixture.connections();
     for _ in 0..3 {
         comes_to_rest(&manager).await;
-        let_pass(IDLE).await;
-        within(manager.lock("k").try_acquire()).await.unwrap().release().await.unwrap();
+        advance_clock(IDLE).await;
+        with_timeout(manager.lock("k").try_acquire()).await.unwrap().release().await.unwrap();
     }
-    assert_eq!(site.connections(), connections);
+    assert_eq!(fixture.connections(), connections);
 }
 
-async fn many_calls_at_once_replace_a_forgotten_connection_once(site: Site) {
-    let manager = site.manager().await;
-    let connections = site.connections();
-    site.is_forgotten(&manager).await;
+async fn many_calls_at_once_replace_a_forgotten_connection_once(fixture: Site) {
+    let manager = fixture.manager().await;
+    let connections = fixture.connections();
+    fixture.is_forgotten(&manager).await;
     let tries: Vec<_> = (0..50)
         .map(|n| tokio::spawn(manager.lock(format!("k{n}")).ttl(secs(600)).try_acquire()))
         .collect();
     for tried in tries {
-        within(tried).await.unwrap().unwrap().release().await.unwrap();
+        with_timeout(tried).await.unwrap().unwrap().release().await.unwrap();
     }
-    site.empties().await;
-    let replaced = connections + site.proxies.len();
+    fixture.empties().await;
+    let replaced = connections + fixture.proxies.len();
     // Nobody waits for the slowest of three servers.
-    eventually("each is replaced, and once", async || site.connections() == replaced).await;
+    eventually("each is replaced, and once", async || fixture.connections() == replaced).await;
 }
 
-async fn a_silent_server_is_unavailable_after_an_idle_time(site: Site) {
-    let manager = site.builder().node_timeout(millis(200)).build().unwrap();
-    site.connect(&manager).await;
+async fn a_silent_server_is_unavailable_after_an_idle_time(fixture: Site) {
+    let manager = fixture.builder().node_timeout(millis(200)).build().unwrap();
+    fixture.connect(&manager).await;
     comes_to_rest(&manager).await;
-    let_pass(IDLE).await;
-    let connections = site.connections();
-    site.servers.iter().for_each(Server::pause);
-    let error = within(manager.lock("k").try_acquire()).await.unwrap_err();
-    site.servers.iter().for_each(Server::resume);
+    advance_clock(IDLE).await;
+    let connections = fixture.connections();
+    fixture.servers.iter().for_each(Server::pause);
+    let error = with_timeout(manager.lock("k").try_acquire()).await.unwrap_err();
+    fixture.servers.iter().for_each(Server::resume);
     assert!(error.is_unavailable(), "{error}");
-    assert!(site.connections() <= connections + site.proxies.len(), "one each is tried");
+    assert!(fixture.connections() <= connections + fixture.proxies.len(), "one each is tried");
     eventually("it works again", async || manager.lock("k").try_acquire().await.is_ok()).await;
 }
 
@@ -310,17 +311,17 @@ async fn a_distant_server_is_reached_within_the_node_timeout() {
 /// timeout is time enough each time, so that it is tried until it has succeeded three times in a row: now and then a
 /// connection is replaced because calls have timed out.
 async fn assert_replaced_within(node_timeout: Duration, distance: Duration) {
-    let site = Site::of(1);
-    let manager = site.builder().node_timeout(node_timeout).build().unwrap();
-    site.connect(&manager).await;
-    site.proxies[0].delay_replies(distance);
+    let fixture = Site::of(1);
+    let manager = fixture.builder().node_timeout(node_timeout).build().unwrap();
+    fixture.connect(&manager).await;
+    fixture.proxies[0].delay_replies(distance);
     let mut in_a_row = 0;
     for _ in 0..200 {
-        site.is_forgotten(&manager).await;
-        let tried = within(manager.lock("k").ttl(secs(3600)).try_acquire()).await;
+        fixture.is_forgotten(&manager).await;
+        let tried = with_timeout(manager.lock("k").ttl(secs(3600)).try_acquire()).await;
         in_a_row = if tried.is_ok() { in_a_row + 1 } else { 0 };
         drop(tried);
-        site.empties().await;
+        fixture.empties().await;
         if in_a_row == 3 {
             return;
         }
@@ -331,36 +332,36 @@ async fn assert_replaced_within(node_timeout: Duration, distance: Duration) {
 /// A server that takes longer over its answers than a line is given to prove alive keeps its line.
 #[tokio::test]
 async fn a_slow_server_keeps_its_connection() {
-    let site = Site::of(1);
-    let manager = site.builder().node_timeout(secs(20)).build().unwrap();
-    site.connect(&manager).await;
+    let fixture = Site::of(1);
+    let manager = fixture.builder().node_timeout(secs(20)).build().unwrap();
+    fixture.connect(&manager).await;
     comes_to_rest(&manager).await;
-    let line = who_sent_last(&site.servers[0], "ping");
+    let line = who_sent_last(&fixture.servers[0], "ping");
     assert_eq!(line.len(), 1, "{line:?}");
-    site.proxies[0].delay_replies(millis(1500));
-    let_pass(IDLE).await;
-    let guard = within(manager.lock("k").ttl(secs(3600)).try_acquire()).await.unwrap();
-    assert_eq!(who_sent_last(&site.servers[0], "evalsha"), line);
+    fixture.proxies[0].delay_replies(millis(1500));
+    advance_clock(IDLE).await;
+    let guard = with_timeout(manager.lock("k").ttl(secs(3600)).try_acquire()).await.unwrap();
+    assert_eq!(who_sent_last(&fixture.servers[0], "evalsha"), line);
     drop(guard);
 }
 
 /// A lock may be held for years.
 #[tokio::test]
 async fn a_lock_that_is_held_through_many_stalls_keeps_no_connection_for_each() {
-    let (site, events) = (Site::of(1), Events::default());
-    let manager = site.builder().node_timeout(millis(100)).build().unwrap();
-    site.connect(&manager).await;
+    let (fixture, events) = (Site::of(1), Events::default());
+    let manager = fixture.builder().node_timeout(millis(100)).build().unwrap();
+    fixture.connect(&manager).await;
     let request = manager.lock("k").ttl(secs(3600)).auto_renew_every(millis(50));
-    let guard = within(request.on_renewal(events.listener()).acquire()).await.unwrap();
+    let guard = with_timeout(request.on_renewal(events.callback()).acquire()).await.unwrap();
     for _ in 0..3 {
-        let before = site.connections();
-        site.proxies[0].stall();
-        eventually("another is opened", async || site.connections() > before).await;
-        site.proxies[0].go_on();
-        events.more_renewals(2).await;
+        let before = fixture.connections();
+        fixture.proxies[0].stall();
+        eventually("another is opened", async || fixture.connections() > before).await;
+        fixture.proxies[0].unstall();
+        events.wait_for_renewals(2).await;
     }
     eventually("one is left", async || {
-        let clients: String = site.servers[0].query(&["CLIENT", "LIST", "TYPE", "normal"]);
+        let clients: String = fixture.servers[0].query(&["CLIENT", "LIST", "TYPE", "normal"]);
         // Beside that which asks.
         clients.lines().count() <= 2
     })

@@ -4,7 +4,9 @@ use redlatch::deadpool_redis::redis::cmd;
 use redlatch::deadpool_redis::{Config, Connection, Pool, PoolConfig, Runtime};
 use redlatch::{Error, LockManager, LockManagerBuilder, Node};
 
-use crate::support::{LASTING, Proxy, Server, Site, chain, eventually, on_servers, secs, within};
+use crate::support::{
+    Fixture, LONG_TTL, Proxy, Server, error_messages, eventually, on_servers, secs, with_timeout,
+};
 
 on_servers!(
     a_pool_of_one_connection_serves_a_manager,
@@ -31,17 +33,17 @@ on_servers!(
     a_pool_in_full_use_still_locks,
 );
 
-async fn a_pool_of_one_connection_serves_a_manager(site: Site) {
-    let manager = pooled(&site).build().unwrap();
+async fn a_pool_of_one_connection_serves_a_manager(fixture: Fixture) {
+    let manager = pooled(&fixture).build().unwrap();
     assert_works(&manager).await;
     let (one, other) = (manager.lock("one"), manager.lock("other"));
-    let (one, other) = within(async { tokio::join!(one.acquire(), other.acquire()) }).await;
+    let (one, other) = with_timeout(async { tokio::join!(one.acquire(), other.acquire()) }).await;
     drop((one.unwrap(), other.unwrap()));
-    site.empties("one").await;
+    fixture.wait_until_empty("one").await;
 }
 
-async fn a_pool_stays_usable_beside_a_manager(site: Site) {
-    let pools: Vec<_> = site.all().iter().map(pool).collect();
+async fn a_pool_stays_usable_beside_a_manager(fixture: Fixture) {
+    let pools: Vec<_> = fixture.servers().iter().map(pool).collect();
     let manager = patient(LockManager::quorum(pools.clone())).build().unwrap();
     for _ in 0..3 {
         assert_works(&manager).await;
@@ -51,12 +53,12 @@ async fn a_pool_stays_usable_beside_a_manager(site: Site) {
     }
 }
 
-async fn a_manager_does_not_notice_its_pools_other_users(site: Site) {
-    let pools: Vec<_> = site.all().iter().map(pool).collect();
+async fn a_manager_does_not_notice_its_pools_other_users(fixture: Fixture) {
+    let pools: Vec<_> = fixture.servers().iter().map(pool).collect();
     let manager = patient(LockManager::quorum(pools.clone())).build().unwrap();
     let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
     for pool in &pools {
-        let mut connection = within(pool.get()).await.unwrap();
+        let mut connection = with_timeout(pool.get()).await.unwrap();
         let moved: String = query(&mut connection, &["SELECT", "5"]).await;
         assert_eq!(moved, "OK");
         // A transaction left open would swallow every command that follows on the same connection.
@@ -64,24 +66,24 @@ async fn a_manager_does_not_notice_its_pools_other_users(site: Site) {
         assert_eq!(opened, "OK");
     }
     guard.extend(secs(900)).await.unwrap();
-    let extended = site.all().iter().filter(|server| server.pttl("k") > Some(secs(700)));
-    assert!(extended.count() > site.all().len() / 2, "the lock is where it was");
+    let extended = fixture.servers().iter().filter(|server| server.pttl("k") > Some(secs(700)));
+    assert!(extended.count() > fixture.servers().len() / 2, "the lock is where it was");
     guard.release().await.unwrap();
 }
 
-async fn a_drained_pool_does_no_harm(site: Site) {
-    let pools: Vec<_> = site.all().iter().map(pool).collect();
+async fn a_drained_pool_does_no_harm(fixture: Fixture) {
+    let pools: Vec<_> = fixture.servers().iter().map(pool).collect();
     let manager = patient(LockManager::quorum(pools.clone())).build().unwrap();
     let mut borrowed = Vec::new();
     for pool in &pools {
-        borrowed.push(within(pool.get()).await.unwrap());
+        borrowed.push(with_timeout(pool.get()).await.unwrap());
     }
     assert_works(&manager).await;
     drop(borrowed);
 }
 
-async fn a_manager_takes_nothing_out_of_its_pool(site: Site) {
-    let pools: Vec<_> = site.all().iter().map(pool).collect();
+async fn a_manager_takes_nothing_out_of_its_pool(fixture: Fixture) {
+    let pools: Vec<_> = fixture.servers().iter().map(pool).collect();
     let manager = patient(LockManager::quorum(pools.clone())).build().unwrap();
     assert_works(&manager).await;
     for pool in &pools {
@@ -90,15 +92,15 @@ async fn a_manager_takes_nothing_out_of_its_pool(site: Site) {
     }
 }
 
-async fn a_closed_pool_does_no_harm(site: Site) {
-    let pools: Vec<_> = site.all().iter().map(pool).collect();
+async fn a_closed_pool_does_no_harm(fixture: Fixture) {
+    let pools: Vec<_> = fixture.servers().iter().map(pool).collect();
     let manager = patient(LockManager::quorum(pools.clone())).build().unwrap();
     pools.iter().for_each(Pool::close);
     assert_works(&manager).await;
 }
 
-async fn managers_over_one_pool_exclude_each_other(site: Site) {
-    let pools: Vec<_> = site.all().iter().map(pool).collect();
+async fn managers_over_one_pool_exclude_each_other(fixture: Fixture) {
+    let pools: Vec<_> = fixture.servers().iter().map(pool).collect();
     let manager = || patient(LockManager::quorum(pools.clone())).build().unwrap();
     let (one, other) = (manager(), manager());
     let guard = one.lock("k").await.unwrap();
@@ -108,99 +110,101 @@ async fn managers_over_one_pool_exclude_each_other(site: Site) {
     drop(other.lock("k").try_acquire().await.unwrap());
 }
 
-async fn pools_and_urls_exclude_each_other(site: Site) {
-    let pooled = pooled(&site).build().unwrap();
+async fn pools_and_urls_exclude_each_other(fixture: Fixture) {
+    let pooled = pooled(&fixture).build().unwrap();
     let guard = pooled.lock("k").await.unwrap();
-    assert!(site.manager().lock("k").try_acquire().await.unwrap_err().is_contended());
+    assert!(fixture.manager().lock("k").try_acquire().await.unwrap_err().is_contended());
     guard.release().await.unwrap();
-    let _guard = site.manager().lock("k").try_acquire().await.unwrap();
+    let _guard = fixture.manager().lock("k").try_acquire().await.unwrap();
     assert!(pooled.lock("k").try_acquire().await.unwrap_err().is_contended());
 }
 
-async fn a_pool_reconnects(site: Site) {
-    let manager = pooled(&site).build().unwrap();
+async fn a_pool_reconnects(fixture: Fixture) {
+    let manager = pooled(&fixture).build().unwrap();
     let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
-    for server in site.all() {
+    for server in fixture.servers() {
         server.command(&["CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes"]);
     }
-    within(guard.extend(secs(900))).await.unwrap();
-    within(guard.release()).await.unwrap();
-    site.empties("k").await;
+    with_timeout(guard.extend(secs(900))).await.unwrap();
+    with_timeout(guard.release()).await.unwrap();
+    fixture.wait_until_empty("k").await;
 }
 
-async fn a_pools_login_is_used(site: Site) {
-    let pools = site.all().iter().map(|server| pool_of(&login(server, "right")));
+async fn a_pools_login_is_used(fixture: Fixture) {
+    let pools = fixture.servers().iter().map(|server| pool_of(&login(server, "right")));
     assert_works(&patient(LockManager::quorum(pools)).build().unwrap()).await;
 }
 
-async fn a_pools_database_is_used(site: Site) {
-    let pools = site.all().iter().map(|server| pool_of(&format!("{}/3", server.url())));
+async fn a_pools_database_is_used(fixture: Fixture) {
+    let pools = fixture.servers().iter().map(|server| pool_of(&format!("{}/3", server.url())));
     let manager = patient(LockManager::quorum(pools)).build().unwrap();
-    assert_in_database_3(&site, &manager).await;
+    assert_in_database_3(&fixture, &manager).await;
 }
 
-async fn a_pool_with_a_wrong_login_is_told(site: Site) {
-    let pools =
-        site.all().iter().map(|server| pool_of(&login(server, "right").replace("right", "wrong")));
+async fn a_pool_with_a_wrong_login_is_told(fixture: Fixture) {
+    let pools = fixture
+        .servers()
+        .iter()
+        .map(|server| pool_of(&login(server, "right").replace("right", "wrong")));
     let manager = patient(LockManager::quorum(pools)).build().unwrap();
-    let error = within(manager.lock("k").acquire()).await.unwrap_err();
-    assert_named(&site, &error);
-    let causes = chain(&error.node_errors()[0]).join(": ");
+    let error = with_timeout(manager.lock("k").acquire()).await.unwrap_err();
+    assert_named(&fixture, &error);
+    let causes = error_messages(&error.node_errors()[0]).join(": ");
     assert!(causes.contains("authentication failed"), "{causes}");
 }
 
-async fn resp3_is_spoken(site: Site) {
-    let urls = site.all().iter().map(|server| format!("{}?protocol=resp3", server.url()));
+async fn resp3_is_spoken(fixture: Fixture) {
+    let urls = fixture.servers().iter().map(|server| format!("{}?protocol=resp3", server.url()));
     let manager = patient(LockManager::quorum(urls)).build().unwrap();
     assert_works(&manager).await;
-    assert_resp3(&site);
+    assert_resp3(&fixture);
 }
 
-async fn resp3_is_spoken_by_a_pool(site: Site) {
+async fn resp3_is_spoken_by_a_pool(fixture: Fixture) {
     let pools =
-        site.all().iter().map(|server| pool_of(&format!("{}?protocol=resp3", server.url())));
+        fixture.servers().iter().map(|server| pool_of(&format!("{}?protocol=resp3", server.url())));
     assert_works(&patient(LockManager::quorum(pools)).build().unwrap()).await;
-    assert_resp3(&site);
+    assert_resp3(&fixture);
 }
 
-async fn the_valkey_scheme_is_understood(site: Site) {
-    let urls = site.all().iter().map(|server| server.url().replace("redis:", "valkey:"));
+async fn the_valkey_scheme_is_understood(fixture: Fixture) {
+    let urls = fixture.servers().iter().map(|server| server.url().replace("redis:", "valkey:"));
     assert_works(&patient(LockManager::quorum(urls)).build().unwrap()).await;
 }
 
-async fn the_database_of_the_url_is_used(site: Site) {
-    let urls = site.all().iter().map(|server| format!("{}/3", server.url()));
+async fn the_database_of_the_url_is_used(fixture: Fixture) {
+    let urls = fixture.servers().iter().map(|server| format!("{}/3", server.url()));
     let manager = patient(LockManager::quorum(urls)).build().unwrap();
-    assert_in_database_3(&site, &manager).await;
+    assert_in_database_3(&fixture, &manager).await;
 }
 
-async fn databases_are_apart(site: Site) {
-    let urls = site.all().iter().map(|server| format!("{}/3", server.url()));
+async fn databases_are_apart(fixture: Fixture) {
+    let urls = fixture.servers().iter().map(|server| format!("{}/3", server.url()));
     let manager = patient(LockManager::quorum(urls)).build().unwrap();
     let _there = manager.lock("k").try_acquire().await.unwrap();
-    let _here = site.manager().lock("k").try_acquire().await.unwrap();
+    let _here = fixture.manager().lock("k").try_acquire().await.unwrap();
 }
 
-async fn the_login_of_the_url_is_used(site: Site) {
-    let urls: Vec<_> = site.all().iter().map(|server| login(server, "right")).collect();
+async fn the_login_of_the_url_is_used(fixture: Fixture) {
+    let urls: Vec<_> = fixture.servers().iter().map(|server| login(server, "right")).collect();
     let manager = patient(LockManager::quorum(&urls)).build().unwrap();
     assert_works(&manager).await;
-    for server in site.all() {
+    for server in fixture.servers() {
         let clients: String = server.query(&["CLIENT", "LIST"]);
         assert!(clients.contains("user=ann"), "{clients}");
     }
 }
 
-async fn a_password_without_a_user_is_used(site: Site) {
-    for server in site.all() {
+async fn a_password_without_a_user_is_used(fixture: Fixture) {
+    for server in fixture.servers() {
         server.command(&["CONFIG", "SET", "requirepass", "right"]);
     }
-    let urls = site.all().iter().map(|server| format!("redis://:right@{}", server.name()));
+    let urls = fixture.servers().iter().map(|server| format!("redis://:right@{}", server.name()));
     assert_works(&patient(LockManager::quorum(urls)).build().unwrap()).await;
 }
 
-async fn odd_characters_of_a_login_are_decoded(site: Site) {
-    let urls = site.all().iter().map(|server| {
+async fn odd_characters_of_a_login_are_decoded(fixture: Fixture) {
+    let urls = fixture.servers().iter().map(|server| {
         login(server, "p@ss:/#%?ü").replace("p@ss:/#%?ü", "p%40ss%3A%2F%23%25%3F%C3%BC")
     });
     assert_works(&patient(LockManager::quorum(urls)).build().unwrap()).await;
@@ -208,7 +212,7 @@ async fn odd_characters_of_a_login_are_decoded(site: Site) {
 
 #[tokio::test]
 async fn a_quorum_may_be_mixed_of_pools_urls_and_memory() {
-    let servers = Server::group(3);
+    let servers = Server::start_many(3);
     let nodes = || {
         [
             Node::from(pool(&servers[0])),
@@ -241,7 +245,7 @@ async fn a_socket_is_named_by_its_path() {
     assert_eq!(Node::open(&url).unwrap().name(), path);
     assert_eq!(Node::from(pool_of(&url)).name(), path);
     let manager = patient(LockManager::single(&url)).build().unwrap();
-    let error = within(manager.lock("k").acquire()).await.unwrap_err();
+    let error = with_timeout(manager.lock("k").acquire()).await.unwrap_err();
     assert_eq!(error.node_errors()[0].node(), path, "the login is wrong there");
 }
 
@@ -250,7 +254,7 @@ async fn a_socket_that_is_not_there_is_told() {
     let server = with_socket();
     let path = server.path("nothing");
     let manager = LockManager::single(format!("redis+unix://{path}")).build().unwrap();
-    let error = within(manager.lock("k").acquire()).await.unwrap_err();
+    let error = with_timeout(manager.lock("k").acquire()).await.unwrap_err();
     assert!(error.is_unavailable() && error.to_string().contains(&path), "{error}");
 }
 
@@ -341,43 +345,43 @@ async fn a_quorum_of_clones_in_memory_decides_by_its_majority() {
 
 /// Takes, looks at, extends and releases a lock.
 async fn assert_works(manager: &LockManager) {
-    let guard = within(manager.lock("k").ttl(secs(60)).acquire()).await.unwrap();
-    let status = within(manager.inspect("k")).await.unwrap();
+    let guard = with_timeout(manager.lock("k").ttl(secs(60)).acquire()).await.unwrap();
+    let status = with_timeout(manager.inspect("k")).await.unwrap();
     assert_eq!(status.owner_token(), Some(guard.owner_token()));
     assert_eq!(status.fencing_token(), Some(guard.fencing_token()));
-    let error: Error = within(manager.lock("k").try_acquire()).await.unwrap_err();
+    let error: Error = with_timeout(manager.lock("k").try_acquire()).await.unwrap_err();
     assert!(error.is_contended(), "{error:?}");
-    within(guard.extend(secs(600))).await.unwrap();
-    within(guard.release()).await.unwrap();
+    with_timeout(guard.extend(secs(600))).await.unwrap();
+    with_timeout(guard.release()).await.unwrap();
     assert!(manager.ping().await.iter().all(|node| node.round_trip().is_ok()));
 }
 
-async fn assert_in_database_3(site: &Site, manager: &LockManager) {
+async fn assert_in_database_3(fixture: &Fixture, manager: &LockManager) {
     let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
-    for server in site.all() {
+    for server in fixture.servers() {
         assert_eq!(server.get("k"), None, "nothing lies in database 0");
         server.command(&["SELECT", "3"]);
     }
     eventually("every server has it in database 3", async || {
-        site.all().iter().all(|server| server.get("k").is_some())
+        fixture.servers().iter().all(|server| server.get("k").is_some())
     })
     .await;
     guard.release().await.unwrap();
 }
 
 /// Every server was greeted as RESP3 demands.
-fn assert_resp3(site: &Site) {
-    for server in site.all() {
+fn assert_resp3(fixture: &Fixture) {
+    for server in fixture.servers() {
         assert!(server.calls("hello") >= 1);
     }
 }
 
 /// Only these servers are blamed.
-fn assert_named(site: &Site, error: &Error) {
+fn assert_named(fixture: &Fixture, error: &Error) {
     assert!(matches!(error, Error::Unavailable { reached: 0, .. }), "{error:?}");
-    assert!(error.node_errors().len() > site.all().len() / 2);
+    assert!(error.node_errors().len() > fixture.servers().len() / 2);
     for node in error.node_errors() {
-        assert!(site.all().iter().any(|server| server.name() == node.node()), "{node:?}");
+        assert!(fixture.servers().iter().any(|server| server.name() == node.node()), "{node:?}");
     }
 }
 
@@ -386,7 +390,7 @@ fn manager_of(node: Node) -> LockManager {
 }
 
 fn patient(builder: LockManagerBuilder) -> LockManagerBuilder {
-    builder.node_timeout(secs(10)).release_timeout(secs(10)).ttl(LASTING)
+    builder.node_timeout(secs(10)).release_timeout(secs(10)).ttl(LONG_TTL)
 }
 
 /// A builder over pools of one connection each.
@@ -394,20 +398,20 @@ fn patient(builder: LockManagerBuilder) -> LockManagerBuilder {
 async fn a_proxy_that_hangs_up_at_client_is_used_without_client_info() {
     let server = Server::start();
     let proxy = Proxy::start(&server);
-    proxy.hang_up_at("CLIENT");
+    proxy.disconnect_all_on("CLIENT");
     let as_usual = LockManager::single(proxy.url()).node_timeout(secs(10)).build().unwrap();
-    assert!(within(as_usual.lock("k").try_acquire()).await.unwrap_err().is_unavailable());
+    assert!(with_timeout(as_usual.lock("k").try_acquire()).await.unwrap_err().is_unavailable());
     let by_url = LockManager::single(format!("{}?client_info=no", proxy.url()));
     let by_url = by_url.node_timeout(secs(10)).build().unwrap();
-    within(by_url.lock("k").try_acquire()).await.unwrap().release().await.unwrap();
+    with_timeout(by_url.lock("k").try_acquire()).await.unwrap().release().await.unwrap();
     let node = Node::open(proxy.url()).unwrap().without_client_info();
     let manager = LockManager::single(node).node_timeout(secs(10)).build().unwrap();
-    let guard = within(manager.lock("k").ttl(secs(600)).try_acquire()).await.unwrap();
+    let guard = with_timeout(manager.lock("k").ttl(secs(600)).try_acquire()).await.unwrap();
     // A waiter hears by a connection of its own.
     let waiter = tokio::spawn(manager.lock("k").acquire());
     eventually("it listens", async || server.calls("subscribe") > 0).await;
     guard.release().await.unwrap();
-    within(waiter).await.unwrap().unwrap().release().await.unwrap();
+    with_timeout(waiter).await.unwrap().unwrap().release().await.unwrap();
 }
 
 /// Where the system tells of its connections, those of a manager are seen to wait for a sign of their peers.
@@ -437,8 +441,8 @@ fn probed_within_a_minute(port: u16) -> usize {
     timers.filter_map(due).count()
 }
 
-fn pooled(site: &Site) -> LockManagerBuilder {
-    patient(LockManager::quorum(site.all().iter().map(pool)))
+fn pooled(fixture: &Fixture) -> LockManagerBuilder {
+    patient(LockManager::quorum(fixture.servers().iter().map(pool)))
 }
 
 fn pool(server: &Server) -> Pool {
@@ -453,7 +457,7 @@ fn pool_of(url: &str) -> Pool {
 }
 
 fn login(server: &Server, password: &str) -> String {
-    server.user("ann", password, &["~*", "&*", "+@all"])
+    server.create_user("ann", password, &["~*", "&*", "+@all"])
 }
 
 fn with_socket() -> Server {
@@ -461,7 +465,7 @@ fn with_socket() -> Server {
 }
 
 async fn ping(pool: &Pool) -> String {
-    let mut connection = within(pool.get()).await.unwrap();
+    let mut connection = with_timeout(pool.get()).await.unwrap();
     query(&mut connection, &["PING"]).await
 }
 
@@ -470,12 +474,12 @@ async fn query(connection: &mut Connection, args: &[&str]) -> String {
     for arg in &args[1..] {
         command.arg(arg);
     }
-    within(command.query_async(connection)).await.unwrap()
+    with_timeout(command.query_async(connection)).await.unwrap()
 }
 
-async fn a_pools_borrower_cannot_move_the_lane_to_another_database(site: Site) {
+async fn a_pools_borrower_cannot_move_the_lane_to_another_database(fixture: Fixture) {
     let mut pools = Vec::new();
-    for server in site.all() {
+    for server in fixture.servers() {
         let pool = pool(server);
         let mut borrowed = pool.get().await.unwrap();
         let () = cmd("SELECT").arg(5).query_async(&mut borrowed).await.unwrap();
@@ -484,11 +488,11 @@ async fn a_pools_borrower_cannot_move_the_lane_to_another_database(site: Site) {
     }
     let manager = LockManager::quorum(pools).build().unwrap();
     let _guard = manager.lock("k").try_acquire().await.unwrap();
-    assert!(site.manager().lock("k").try_acquire().await.unwrap_err().is_contended());
+    assert!(fixture.manager().lock("k").try_acquire().await.unwrap_err().is_contended());
 }
 
-async fn a_pool_in_full_use_still_locks(site: Site) {
-    let pools: Vec<_> = site.all().iter().map(pool).collect();
+async fn a_pool_in_full_use_still_locks(fixture: Fixture) {
+    let pools: Vec<_> = fixture.servers().iter().map(pool).collect();
     let mut in_use = Vec::new();
     for pool in &pools {
         in_use.push(pool.get().await.unwrap());

@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 use redlatch::{IntoNode, LockManager, Result, deadpool_redis};
 use tokio::task::JoinHandle;
 
-use crate::support::{Proxy, Server, eventually, millis, secs, within};
+use crate::support::{Proxy, Server, eventually, millis, secs, with_timeout};
 
 /// More than are under way at a time.
 const CROWD: usize = 3_000;
@@ -38,7 +38,7 @@ fn whole_lives(manager: &LockManager, count: usize) -> Vec<JoinHandle<Result<()>
 }
 
 async fn assert_all_succeed(lives: Vec<JoinHandle<Result<()>>>) {
-    let ended = within(join_all(lives)).await;
+    let ended = with_timeout(join_all(lives)).await;
     let failed: Vec<_> = ended.into_iter().filter_map(|life| life.unwrap().err()).collect();
     assert!(failed.is_empty(), "{} failed, the first: {}", failed.len(), failed[0]);
 }
@@ -82,7 +82,7 @@ async fn whoever_waits_behind_a_silent_server_fails_too() {
     let server = Server::start();
     let manager = warm(server.url(), millis(500)).await;
     server.pause();
-    for life in within(join_all(whole_lives(&manager, CROWD))).await {
+    for life in with_timeout(join_all(whole_lives(&manager, CROWD))).await {
         let error = life.unwrap().unwrap_err();
         assert!(error.is_unavailable(), "{error}");
     }
@@ -111,7 +111,7 @@ async fn what_was_given_up_in_a_crowd_is_undone_in_its_order() {
     drop(asked(requests).await);
     let last = manager.lock(format!("k{}", CROWD - 1)).try_acquire();
     proxy.heal();
-    drop(within(last).await.expect("it was given back before"));
+    drop(with_timeout(last).await.expect("it was given back before"));
     eventually("nothing is left", async || server.lock_keys().is_empty()).await;
 }
 
@@ -122,9 +122,9 @@ async fn what_a_crowd_has_under_way_on_a_silent_connection_is_undone() {
     let proxy = Proxy::start(&server);
     let manager = warm(proxy.url(), millis(500)).await;
     proxy.stall();
-    let lives = within(join_all(whole_lives(&manager, CROWD))).await;
+    let lives = with_timeout(join_all(whole_lives(&manager, CROWD))).await;
     assert!(lives.into_iter().any(|life| life.unwrap().is_err()), "it was silent");
-    proxy.go_on();
+    proxy.unstall();
     eventually("the silent connection has ended", async || {
         let clients: String = server.query(&["CLIENT", "LIST", "TYPE", "normal"]);
         // Beside the next, and that which asks.

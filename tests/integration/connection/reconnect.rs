@@ -3,7 +3,7 @@
 use redlatch::LockManager;
 use tokio::time::{Instant, sleep};
 
-use crate::support::{Proxy, Says, Server, Stub, eventually, millis, secs, within};
+use crate::support::{Proxy, Server, Stub, StubReply, eventually, millis, secs, with_timeout};
 
 /// The connections that one waiter may open in a second.
 const MOST: f64 = 5.0;
@@ -24,7 +24,7 @@ async fn assert_few_come(accepted: impl Fn() -> usize) {
     assert!(came as f64 <= MOST * took.as_secs_f64(), "{came} connections in {took:?}");
 }
 
-async fn assert_rests_at(answer: fn(usize, &str) -> Says) {
+async fn assert_rests_at(answer: fn(usize, &str) -> StubReply) {
     let stub = Stub::start(answer);
     assert_rests(stub.url(), || stub.accepted()).await;
 }
@@ -35,34 +35,43 @@ const OK: &str = "+OK\r\n";
 
 #[tokio::test]
 async fn a_server_that_is_silent_is_left_in_peace() {
-    assert_rests_at(|_, _| Says::Nothing).await;
+    assert_rests_at(|_, _| StubReply::Ignore).await;
 }
 
 #[tokio::test]
 async fn a_server_that_is_silent_after_the_login_is_left_in_peace() {
-    assert_rests_at(|number, _| if number <= LOGIN { Says::This(OK) } else { Says::Nothing }).await;
+    assert_rests_at(
+        |number, _| if number <= LOGIN { StubReply::Send(OK) } else { StubReply::Ignore },
+    )
+    .await;
 }
 
 #[tokio::test]
 async fn a_server_that_hangs_up_at_once_is_left_in_peace() {
-    assert_rests_at(|_, _| Says::Last("")).await;
+    assert_rests_at(|_, _| StubReply::SendAndClose("")).await;
 }
 
 #[tokio::test]
 async fn a_server_that_hangs_up_after_the_login_is_left_in_peace() {
-    assert_rests_at(|number, _| if number < LOGIN { Says::This(OK) } else { Says::Last(OK) }).await;
+    assert_rests_at(
+        |number, _| if number < LOGIN { StubReply::Send(OK) } else { StubReply::SendAndClose(OK) },
+    )
+    .await;
 }
 
 #[tokio::test]
 async fn a_server_that_hangs_up_at_the_first_command_is_left_in_peace() {
-    assert_rests_at(|number, _| if number <= LOGIN { Says::This(OK) } else { Says::Last("") })
-        .await;
+    assert_rests_at(|number, _| {
+        if number <= LOGIN { StubReply::Send(OK) } else { StubReply::SendAndClose("") }
+    })
+    .await;
 }
 
 #[tokio::test]
 async fn a_server_that_is_loading_is_left_in_peace() {
     const LOADING: &str = "-LOADING Redis is loading the dataset in memory\r\n";
-    assert_rests_at(|_, command| Says::This(if command == "CLIENT" { OK } else { LOADING })).await;
+    assert_rests_at(|_, command| StubReply::Send(if command == "CLIENT" { OK } else { LOADING }))
+        .await;
 }
 
 #[tokio::test]
@@ -95,5 +104,5 @@ async fn a_server_that_dies_under_a_waiter_is_left_in_peace_and_found_again() {
     let before = proxy.accepted();
     assert_few_come(|| proxy.accepted() - before).await;
     server.restart();
-    within(waiter).await.unwrap().unwrap().release().await.unwrap();
+    with_timeout(waiter).await.unwrap().unwrap().release().await.unwrap();
 }

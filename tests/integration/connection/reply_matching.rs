@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::support::frames::{Fault, Frame};
 use crate::support::{
-    BOUND, LASTING, Proxy, Rng, Server, Site, Trace, eventually, millis, secs, within,
+    Fixture, LONG_TTL, MAX_WAIT, Proxy, Rng, Server, Trace, eventually, millis, secs, with_timeout,
 };
 
 macro_rules! on_both_drivers {
@@ -70,30 +70,30 @@ impl Driver {
                 Node::from(pool.unwrap()).with_notices(proxy.url()).unwrap()
             }
         };
-        LockManager::single(node).node_timeout(secs(10)).release_timeout(secs(10)).ttl(LASTING)
+        LockManager::single(node).node_timeout(secs(10)).release_timeout(secs(10)).ttl(LONG_TTL)
     }
 }
 
 /// A connected manager behind a proxy, on a server that has cached the scripts.
-struct Fixture {
+struct Setup {
     manager: LockManager,
     proxy: Proxy,
-    site: Site,
+    fixture: Fixture,
 }
 
-impl Fixture {
+impl Setup {
     async fn start(driver: Driver) -> Self {
-        let site = Site::servers(1);
-        let proxy = Proxy::start_framed(&site.all()[0]);
+        let fixture = Fixture::with_servers(1);
+        let proxy = Proxy::start_framed(&fixture.servers()[0]);
         let manager = driver.builder(&proxy).build().unwrap();
         let guard = manager.lock("warm").await.unwrap();
-        guard.extend(LASTING).await.unwrap();
+        guard.extend(LONG_TTL).await.unwrap();
         guard.release().await.unwrap();
-        Self { manager, proxy, site }
+        Self { manager, proxy, fixture }
     }
 
     fn server(&self) -> &Server {
-        &self.site.all()[0]
+        &self.fixture.servers()[0]
     }
 
     /// Sets the counters of both keys ahead of the clock. Their tokens are then equal, and cannot identify a reply.
@@ -105,7 +105,7 @@ impl Fixture {
 
     fn give_to_another_owner(&self, key: &str) {
         self.server().del(key);
-        assert!(self.server().foreign_lock(key, "another-owner", LASTING));
+        assert!(self.server().foreign_lock(key, "another-owner", LONG_TTL));
     }
 
     /// Two guards with equal tokens. The key of the first has another owner by now.
@@ -129,9 +129,9 @@ impl Fixture {
         frames.inject(frame, fault);
         let injected = eventually("the fault is injected", async || frames.injected() == 1);
         if fault == Fault::DuplicateLate {
-            let _kept = within(other).await;
+            let _kept = with_timeout(other).await;
             injected.await;
-            return within(victim).await;
+            return with_timeout(victim).await;
         }
         let other = async {
             injected.await;
@@ -139,7 +139,7 @@ impl Fixture {
             std::future::pending().await
         };
         let result = tokio::select! {
-            result = within(victim) => result,
+            result = with_timeout(victim) => result,
             never = other => never,
         };
         assert_eq!(frames.injected(), 1);
@@ -162,39 +162,39 @@ fn mismatch_warnings(trace: &Trace) -> usize {
 
 async fn held_key_is_not_acquired_on_another_keys_reply(driver: Driver) {
     for fault in FAULTS {
-        Fixture::start(driver).await.assert_held_key_is_refused(fault).await;
+        Setup::start(driver).await.assert_held_key_is_refused(fault).await;
     }
 }
 
 async fn held_key_is_not_acquired_on_another_keys_reply_when_counters_are_ahead(driver: Driver) {
     for fault in FAULTS {
-        let fixture = Fixture::start(driver).await;
-        fixture.align_counters();
-        fixture.assert_held_key_is_refused(fault).await;
+        let setup = Setup::start(driver).await;
+        setup.align_counters();
+        setup.assert_held_key_is_refused(fault).await;
     }
 }
 
 async fn extend_does_not_succeed_on_another_keys_reply(driver: Driver) {
     for fault in FAULTS {
-        let fixture = Fixture::start(driver).await;
-        let (stale, valid) = fixture.stale_and_valid_guard().await;
-        let ttl = 2 * LASTING;
-        let result = fixture.misdeliver(fault, stale.try_extend(ttl), valid.try_extend(ttl)).await;
-        assert!(stale.remaining() <= LASTING, "{fault:?}: {stale:?}");
+        let setup = Setup::start(driver).await;
+        let (stale, valid) = setup.stale_and_valid_guard().await;
+        let ttl = 2 * LONG_TTL;
+        let result = setup.misdeliver(fault, stale.try_extend(ttl), valid.try_extend(ttl)).await;
+        assert!(stale.remaining() <= LONG_TTL, "{fault:?}: {stale:?}");
         assert!(result.is_err(), "{fault:?}");
     }
 }
 
 async fn extend_does_not_succeed_on_duplicated_reply_of_earlier_extend(driver: Driver) {
     // With the same TTL, the caller's two requests are identical.
-    for ttl in [LASTING, 2 * LASTING] {
-        let fixture = Fixture::start(driver).await;
-        let guard = fixture.manager.lock("k").await.unwrap();
-        fixture.proxy.frames().inject(Frame::Reply, Fault::DuplicateLate);
-        guard.try_extend(LASTING).await.unwrap();
+    for ttl in [LONG_TTL, 2 * LONG_TTL] {
+        let setup = Setup::start(driver).await;
+        let guard = setup.manager.lock("k").await.unwrap();
+        setup.proxy.frames().inject(Frame::Reply, Fault::DuplicateLate);
+        guard.try_extend(LONG_TTL).await.unwrap();
         let remaining = guard.remaining();
-        fixture.give_to_another_owner("k");
-        let result = within(guard.try_extend(ttl)).await;
+        setup.give_to_another_owner("k");
+        let result = with_timeout(guard.try_extend(ttl)).await;
         assert!(result.is_err(), "{ttl:?}: {guard:?}");
         assert!(guard.remaining() <= remaining, "{ttl:?}: {guard:?}");
     }
@@ -202,64 +202,64 @@ async fn extend_does_not_succeed_on_duplicated_reply_of_earlier_extend(driver: D
 
 async fn adopt_does_not_succeed_on_another_keys_reply(driver: Driver) {
     for fault in FAULTS {
-        let fixture = Fixture::start(driver).await;
-        let (stale, valid) = fixture.stale_and_valid_guard().await;
-        let adopt = |guard: LockGuard| fixture.manager.adopt(guard.into_ticket());
-        let result = fixture.misdeliver(fault, adopt(stale), adopt(valid)).await;
+        let setup = Setup::start(driver).await;
+        let (stale, valid) = setup.stale_and_valid_guard().await;
+        let adopt = |guard: LockGuard| setup.manager.adopt(guard.into_ticket());
+        let result = setup.misdeliver(fault, adopt(stale), adopt(valid)).await;
         assert!(result.is_err(), "{fault:?}: {result:?}");
     }
 }
 
 async fn adopt_does_not_succeed_on_duplicated_reply_of_earlier_adopt(driver: Driver) {
-    let fixture = Fixture::start(driver).await;
-    let ticket = fixture.manager.lock("k").await.unwrap().into_ticket();
-    fixture.proxy.frames().inject(Frame::Reply, Fault::DuplicateLate);
-    let ticket = fixture.manager.adopt(ticket).await.unwrap().into_ticket();
-    fixture.give_to_another_owner("k");
-    within(fixture.manager.adopt(ticket)).await.unwrap_err();
+    let setup = Setup::start(driver).await;
+    let ticket = setup.manager.lock("k").await.unwrap().into_ticket();
+    setup.proxy.frames().inject(Frame::Reply, Fault::DuplicateLate);
+    let ticket = setup.manager.adopt(ticket).await.unwrap().into_ticket();
+    setup.give_to_another_owner("k");
+    with_timeout(setup.manager.adopt(ticket)).await.unwrap_err();
 }
 
 async fn done_mark_does_not_succeed_on_another_keys_done_mark(driver: Driver) {
     for fault in FAULTS {
-        let fixture = Fixture::start(driver).await;
-        let (stale, valid) = fixture.stale_and_valid_guard().await;
-        let result = fixture.misdeliver(fault, stale.complete(LASTING), valid.complete(LASTING));
+        let setup = Setup::start(driver).await;
+        let (stale, valid) = setup.stale_and_valid_guard().await;
+        let result = setup.misdeliver(fault, stale.complete(LONG_TTL), valid.complete(LONG_TTL));
         assert!(result.await.is_err(), "{fault:?}");
     }
 }
 
 async fn done_mark_does_not_succeed_on_another_keys_release(driver: Driver) {
     for fault in FAULTS {
-        let fixture = Fixture::start(driver).await;
-        let (stale, valid) = fixture.stale_and_valid_guard().await;
-        let result = fixture.misdeliver(fault, stale.complete(LASTING), valid.release()).await;
+        let setup = Setup::start(driver).await;
+        let (stale, valid) = setup.stale_and_valid_guard().await;
+        let result = setup.misdeliver(fault, stale.complete(LONG_TTL), valid.release()).await;
         assert!(result.is_err(), "{fault:?}");
     }
 }
 
 async fn mismatch_closes_connection_warns_once_and_releases_acquires_in_flight(driver: Driver) {
-    let (trace, fixture) = (Trace::start(), Fixture::start(driver).await);
-    let Fixture { manager, proxy, site } = &fixture;
+    let (trace, setup) = (Trace::start(), Setup::start(driver).await);
+    let Setup { manager, proxy, fixture } = &setup;
     let keys = ["a", "b", "c"];
     proxy.hold_replies();
     proxy.frames().inject(Frame::Reply, Fault::Swap);
     let acquires = join_all(keys.map(|key| manager.lock(key).try_acquire()));
-    let (results, ()) = tokio::join!(within(acquires), async {
-        eventually("all keys are set", async || site.lock_keys().len() == keys.len()).await;
-        proxy.pass_replies();
+    let (results, ()) = tokio::join!(with_timeout(acquires), async {
+        eventually("all keys are set", async || fixture.lock_keys().len() == keys.len()).await;
+        proxy.resume_replies();
     });
     // An acquire may have been repeated on a new connection.
     for guard in results.into_iter().flatten() {
-        let counter = fixture.server().counter(&format!("{{{}}}:fence", guard.key()));
+        let counter = setup.server().counter(&format!("{{{}}}:fence", guard.key()));
         assert_eq!(Some(guard.fencing_token().get()), counter, "{guard:?}");
     }
     eventually("the connection is closed", async || {
         proxy.frames().command_connections()[0].is_closed
     })
     .await;
-    eventually("all keys are released", async || site.lock_keys().is_empty()).await;
+    eventually("all keys are released", async || fixture.lock_keys().is_empty()).await;
     for key in keys {
-        within(manager.lock(key).acquire()).await.unwrap().release().await.unwrap();
+        with_timeout(manager.lock(key).acquire()).await.unwrap().release().await.unwrap();
     }
     assert_eq!(mismatch_warnings(&trace), 1, "{}", trace.text());
 }
@@ -288,14 +288,14 @@ impl Holders {
 /// The seed fixes the sequence of faults and each task's keys, but not how the tasks interleave.
 async fn locks_exclude_each_other_under_random_faults(driver: Driver) {
     for seed in 0..3 {
-        let (fixture, holders) = (Fixture::start(driver).await, Holders::default());
-        let held_throughout = fixture.site.manager().lock("k0").await.unwrap();
+        let (setup, holders) = (Setup::start(driver).await, Holders::default());
+        let held_throughout = setup.fixture.manager().lock("k0").await.unwrap();
         holders.record(&held_throughout, seed);
         let managers = [(); 3].map(|()| {
-            let builder = driver.builder(&fixture.proxy).ttl(secs(2));
+            let builder = driver.builder(&setup.proxy).ttl(secs(2));
             builder.node_timeout(millis(500)).release_timeout(millis(500)).build().unwrap()
         });
-        let frames = fixture.proxy.frames();
+        let frames = setup.proxy.frames();
         frames.inject_randomly(seed, 40);
         let work = async |task: u64, manager: &LockManager| {
             let mut rng = Rng::new(100 * seed + task);
@@ -310,7 +310,7 @@ async fn locks_exclude_each_other_under_random_faults(driver: Driver) {
                 sleep(rng.duration(millis(3))).await;
             }
         };
-        within(join_all(
+        with_timeout(join_all(
             (0..12).zip(managers.iter().cycle()).map(|(task, manager)| work(task, manager)),
         ))
         .await;
@@ -319,14 +319,14 @@ async fn locks_exclude_each_other_under_random_faults(driver: Driver) {
 }
 
 async fn command_connection_is_not_used_for_pub_sub(driver: Driver) {
-    let fixture = Fixture::start(driver).await;
-    let holder = fixture.site.manager().lock("k").await.unwrap();
-    let (waiter, ()) = tokio::join!(within(fixture.manager.lock("k").acquire()), async {
-        fixture.site.is_listened_to("k").await;
+    let setup = Setup::start(driver).await;
+    let holder = setup.fixture.manager().lock("k").await.unwrap();
+    let (waiter, ()) = tokio::join!(with_timeout(setup.manager.lock("k").acquire()), async {
+        setup.fixture.wait_for_subscriber("k").await;
         holder.release().await.unwrap();
     });
     waiter.unwrap().release().await.unwrap();
-    let connections = fixture.proxy.frames().command_connections();
+    let connections = setup.proxy.frames().command_connections();
     assert!(!connections.is_empty());
     for command in connections.iter().flat_map(|connection| &connection.commands) {
         let name = command.split(' ').next().unwrap();
@@ -339,9 +339,9 @@ async fn command_connection_is_not_used_for_pub_sub(driver: Driver) {
 #[tokio::test]
 async fn hand_overs_do_not_shift_replies_on_a_server_with_io_threads() {
     let trace = Trace::start();
-    let site = Site::Servers(vec![Server::start_with(&["--io-threads", "8"])]);
-    let held = site.manager().lock("held").await.unwrap();
-    let managers = [(); 3].map(|()| site.builder().node_timeout(BOUND).build().unwrap());
+    let fixture = Fixture::Servers(vec![Server::start_with(&["--io-threads", "8"])]);
+    let held = fixture.manager().lock("held").await.unwrap();
+    let managers = [(); 3].map(|()| fixture.builder().node_timeout(MAX_WAIT).build().unwrap());
     let end = Instant::now() + secs(3);
     let work = async |manager: &LockManager, side: usize, task: usize| {
         for round in 0..200 {
@@ -363,7 +363,7 @@ async fn hand_overs_do_not_shift_replies_on_a_server_with_io_threads() {
             }
         }
     };
-    within(join_all((0..36).map(|n| work(&managers[n / 12], n / 12, n % 12)))).await;
+    with_timeout(join_all((0..36).map(|n| work(&managers[n / 12], n / 12, n % 12)))).await;
     held.release().await.unwrap();
     assert_eq!(mismatch_warnings(&trace), 0);
 }

@@ -15,7 +15,7 @@ use redlatch::{Error, LockManager, Retry};
 use tokio::runtime::Handle;
 use tokio::time::timeout;
 
-use crate::support::{Proxy, Server, Site, eventually, millis, on_servers, secs, within};
+use crate::support::{Fixture, Proxy, Server, eventually, millis, on_servers, secs, with_timeout};
 
 on_servers!(an_outage_of_silence_piles_nothing_up, an_outage_of_absence_piles_nothing_up);
 
@@ -25,31 +25,31 @@ const OUTAGE: Duration = secs(4);
 /// How many call at a time.
 const CALLERS: usize = 100;
 
-async fn an_outage_of_silence_piles_nothing_up(site: Site) {
-    assert_nothing_piles_up(&site, Server::pause).await;
+async fn an_outage_of_silence_piles_nothing_up(fixture: Fixture) {
+    assert_nothing_piles_up(&fixture, Server::pause).await;
 }
 
-async fn an_outage_of_absence_piles_nothing_up(site: Site) {
-    assert_nothing_piles_up(&site, Server::kill).await;
+async fn an_outage_of_absence_piles_nothing_up(fixture: Fixture) {
+    assert_nothing_piles_up(&fixture, Server::kill).await;
 }
 
 /// What is pending stays below a bound that has nothing to do with the number of calls or the length of the outage,
 /// and is over soon after the last of the TTLs, although no server has come back.
-async fn assert_nothing_piles_up(site: &Site, take_away: impl Fn(&Server)) {
+async fn assert_nothing_piles_up(fixture: &Fixture, take_away: impl Fn(&Server)) {
     let before = tasks();
-    let manager = site.builder().node_timeout(millis(50)).build().unwrap();
+    let manager = fixture.builder().node_timeout(millis(50)).build().unwrap();
     let names = (0..CALLERS).map(|place| format!("held-{place}"));
     let held = join_all(names.map(|name| manager.lock(name).ttl(secs(1)).acquire())).await;
     let held: Vec<_> = held.into_iter().flatten().collect();
-    site.all().iter().for_each(take_away);
+    fixture.servers().iter().for_each(take_away);
     let (began, mut most, mut calls) = (Instant::now(), 0, 0);
     while began.elapsed() < OUTAGE {
-        within(join_all((0..CALLERS).map(|place| call(&manager, place)))).await;
+        with_timeout(join_all((0..CALLERS).map(|place| call(&manager, place)))).await;
         drop(join_all(held.iter().map(|guard| guard.try_extend(secs(1)))).await);
         (most, calls) = (most.max(tasks()), calls + 2 * CALLERS);
     }
     // The background task; and for each node a line, those before it that are undone on, and its notices.
-    let bound = before + 1 + 6 * site.all().len();
+    let bound = before + 1 + 6 * fixture.servers().len();
     assert!(most <= bound, "{most} tasks after {calls} calls, {before} before");
     drop(held);
     drop(manager);
@@ -75,17 +75,18 @@ fn tasks() -> usize {
 
 #[tokio::test]
 async fn undos_owed_to_a_silent_minority_end_with_their_ttl() {
-    let site = Site::servers(3);
+    let fixture = Fixture::with_servers(3);
     let before = tasks();
-    let manager = site.builder().node_timeout(millis(50)).build().unwrap();
+    let manager = fixture.builder().node_timeout(millis(50)).build().unwrap();
     eventually("all connections stand", async || {
         manager.ping().await.iter().all(|node| node.round_trip().is_ok())
     })
     .await;
-    site.all()[2].pause();
+    fixture.servers()[2].pause();
     for _ in 0..10 {
         let names = (0..CALLERS).map(|place| format!("k-{place}"));
-        let taken = within(join_all(names.map(|name| manager.lock(name).ttl(TTL).acquire()))).await;
+        let taken =
+            with_timeout(join_all(names.map(|name| manager.lock(name).ttl(TTL).acquire()))).await;
         drop(taken);
     }
     drop(manager);
@@ -99,7 +100,7 @@ async fn a_dead_node_is_not_stormed() {
     let manager = LockManager::single(url).build().unwrap();
     let (began, mut calls) = (Instant::now(), 0);
     while began.elapsed() < OUTAGE {
-        within(join_all((0..CALLERS).map(|place| call(&manager, place)))).await;
+        with_timeout(join_all((0..CALLERS).map(|place| call(&manager, place)))).await;
         calls += CALLERS;
     }
     let made = connections.load(Ordering::SeqCst);
@@ -137,11 +138,11 @@ async fn a_node_whose_handshake_takes_too_long_is_an_outage_until_it_does_not() 
     let manager = builder.outage_patience(millis(100)).build().unwrap();
     let began = Instant::now();
     for _ in 0..10 {
-        let error = within(manager.lock("k").acquire()).await.unwrap_err();
+        let error = with_timeout(manager.lock("k").acquire()).await.unwrap_err();
         assert!(matches!(error, Error::Unavailable { reached: 0, .. }), "{error:?}");
     }
     while began.elapsed() < OUTAGE {
-        within(join_all((0..CALLERS).map(|place| call(&manager, place)))).await;
+        with_timeout(join_all((0..CALLERS).map(|place| call(&manager, place)))).await;
     }
     let made = proxy.accepted();
     assert!(made <= most_connections(began), "{made} connections in {:?}", began.elapsed());

@@ -11,9 +11,11 @@ use redlatch::{Election, Error, FencingToken, Leader, LeaderWatch, LockGuard, Re
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::support::{
+    Fixture, Server, eventually, everywhere, millis, on_servers, secs, with_timeout,
+};
 #[cfg(feature = "test-util")]
 use crate::support::{Record, Trace};
-use crate::support::{Server, Site, eventually, everywhere, millis, on_servers, secs, within};
 
 everywhere!(
     of_those_who_campaign_one_leads_at_a_time,
@@ -36,12 +38,12 @@ everywhere!(
 on_servers!(a_lead_goes_on_through_an_outage, observers_wait_through_an_outage);
 
 /// An election of which this is a member.
-fn member(site: &Site, name: &str) -> Election {
-    site.manager().election("e").holder(name).ttl(secs(600))
+fn member(fixture: &Fixture, name: &str) -> Election {
+    fixture.manager().election("e").holder(name).ttl(secs(600))
 }
 
 async fn next(watch: &mut LeaderWatch) -> Option<Leader> {
-    within(watch.changed()).await.unwrap()
+    with_timeout(watch.changed()).await.unwrap()
 }
 
 /// Waits until somebody of this name leads, and returns the term.
@@ -55,47 +57,47 @@ async fn leads(watch: &mut LeaderWatch, name: &str) -> FencingToken {
     }
 }
 
-async fn of_those_who_campaign_one_leads_at_a_time(site: Site) {
-    let (one, other) = (member(&site, "one"), member(&site, "other"));
-    let guard = within(one.campaign()).await.unwrap();
+async fn of_those_who_campaign_one_leads_at_a_time(fixture: Fixture) {
+    let (one, other) = (member(&fixture, "one"), member(&fixture, "other"));
+    let guard = with_timeout(one.campaign()).await.unwrap();
     let leader = other.leader().await.unwrap().unwrap();
     assert_eq!((leader.name(), leader.term()), (Some("one"), guard.fencing_token()));
     let waiting = other.clone().retry(Retry::never()).campaign().await;
     assert!(waiting.unwrap_err().is_contended());
     let next = tokio::spawn(other.campaign());
     guard.release().await.unwrap();
-    let next = within(next).await.unwrap().unwrap();
+    let next = with_timeout(next).await.unwrap().unwrap();
     assert!(next.fencing_token() > leader.term());
     let leader = one.leader().await.unwrap().unwrap();
     assert_eq!((leader.name(), leader.term()), (Some("other"), next.fencing_token()));
 }
 
-async fn nobody_leads_before_a_campaign(site: Site) {
-    let election = member(&site, "one");
+async fn nobody_leads_before_a_campaign(fixture: Fixture) {
+    let election = member(&fixture, "one");
     assert_eq!(election.leader().await.unwrap(), None);
     let mut watch = election.observe();
     assert!(timeout(millis(50), watch.changed()).await.is_err(), "the first that is told leads");
     assert_eq!(watch.current(), None);
 }
 
-async fn work_that_breaks_resigns_and_returns(site: Site) {
-    let lead = member(&site, "one");
-    let term = within(lead.lead(async |guard| {
+async fn work_that_breaks_resigns_and_returns(fixture: Fixture) {
+    let lead = member(&fixture, "one");
+    let term = with_timeout(lead.lead(async |guard| {
         assert!(guard.is_valid());
         ControlFlow::Break(guard.fencing_token())
     }));
     assert!(!term.await.unwrap().is_none());
-    site.empties("e").await;
+    fixture.wait_until_empty("e").await;
 }
 
-async fn work_that_continues_is_called_for_the_next_term(site: Site) {
+async fn work_that_continues_is_called_for_the_next_term(fixture: Fixture) {
     let mut terms = Vec::new();
-    let lead = member(&site, "one");
+    let lead = member(&fixture, "one");
     let lead = lead.lead(async |guard: &LockGuard| {
         terms.push(guard.fencing_token());
         if terms.len() == 3 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     });
-    within(lead).await.unwrap();
+    with_timeout(lead).await.unwrap();
     assert!(terms.len() == 3 && terms.is_sorted_by(|one, next| one < next), "{terms:?}");
 }
 
@@ -132,61 +134,61 @@ impl Drop for Farewell {
 }
 
 async fn began(told: &mut mpsc::UnboundedReceiver<Told>) -> (redlatch::OwnerToken, FencingToken) {
-    match within(told.recv()).await {
+    match with_timeout(told.recv()).await {
         Some(Told::Began { owner, term }) => (owner, term),
         other => panic!("{other:?}"),
     }
 }
 
 async fn ended(told: &mut mpsc::UnboundedReceiver<Told>) {
-    let told = within(told.recv()).await;
+    let told = with_timeout(told.recv()).await;
     assert!(matches!(told, Some(Told::Ended)), "{told:?}");
 }
 
-async fn work_whose_lock_is_taken_is_dropped_and_leads_again(site: Site) {
-    let (task, mut told) = lead_for_ever(member(&site, "one").ttl(secs(2)));
+async fn work_whose_lock_is_taken_is_dropped_and_leads_again(fixture: Fixture) {
+    let (task, mut told) = lead_for_ever(member(&fixture, "one").ttl(secs(2)));
     let (owner, first) = began(&mut told).await;
-    site.delete("e", &owner).await;
+    fixture.delete("e", &owner).await;
     ended(&mut told).await;
     let (_, second) = began(&mut told).await;
     assert!(second > first);
     task.abort();
 }
 
-async fn a_lead_that_is_dropped_resigns(site: Site) {
-    let (task, mut told) = lead_for_ever(member(&site, "one"));
+async fn a_lead_that_is_dropped_resigns(fixture: Fixture) {
+    let (task, mut told) = lead_for_ever(member(&fixture, "one"));
     began(&mut told).await;
     task.abort();
     ended(&mut told).await;
-    site.empties("e").await;
+    fixture.wait_until_empty("e").await;
 }
 
-async fn a_lead_ends_with_its_manager(site: Site) {
-    let manager = site.manager();
+async fn a_lead_ends_with_its_manager(fixture: Fixture) {
+    let manager = fixture.manager();
     let (task, mut told) = lead_for_ever(manager.election("e").ttl(secs(600)));
     began(&mut told).await;
     assert_eq!(manager.close().await, 0);
     ended(&mut told).await;
-    assert!(matches!(within(task).await.unwrap(), Err(Error::Closed)));
+    assert!(matches!(with_timeout(task).await.unwrap(), Err(Error::Closed)));
 }
 
-async fn a_lead_goes_on_whatever_the_retry_says(site: Site) {
-    let guard = site.manager().lock("e").ttl(secs(600)).await.unwrap();
+async fn a_lead_goes_on_whatever_the_retry_says(fixture: Fixture) {
+    let guard = fixture.manager().lock("e").ttl(secs(600)).await.unwrap();
     let looks = Arc::new(AtomicU32::new(0));
     let counted = looks.clone();
     let retry = Retry::from_fn(move |_| {
         counted.fetch_add(1, Ordering::SeqCst);
         Duration::ZERO
     });
-    let (task, mut told) = lead_for_ever(member(&site, "one").retry(retry.max_retries(1)));
+    let (task, mut told) = lead_for_ever(member(&fixture, "one").retry(retry.max_retries(1)));
     eventually("it has given up and begun anew", async || looks.load(Ordering::SeqCst) > 2).await;
     guard.release().await.unwrap();
     began(&mut told).await;
     task.abort();
 }
 
-async fn what_cannot_work_is_told(site: Site) {
-    let manager = site.manager();
+async fn what_cannot_work_is_told(fixture: Fixture) {
+    let manager = fixture.manager();
     let bad = manager.election("");
     assert!(bad.campaign().await.unwrap_err().is_config());
     assert!(bad.leader().await.unwrap_err().is_config());
@@ -199,9 +201,9 @@ async fn what_cannot_work_is_told(site: Site) {
     assert!(manager.election("e").holder("a/b").lead(work).await.unwrap_err().is_config());
 }
 
-async fn observers_see_each_term_once_and_in_order(site: Site) {
-    let (one, other) = (member(&site, "one"), member(&site, "other"));
-    let watches = [one.observe(), other.observe(), site.manager().election("e").observe()];
+async fn observers_see_each_term_once_and_in_order(fixture: Fixture) {
+    let (one, other) = (member(&fixture, "one"), member(&fixture, "other"));
+    let watches = [one.observe(), other.observe(), fixture.manager().election("e").observe()];
     let first = one.campaign().await.unwrap();
     let mut terms = vec![first.fencing_token()];
     let mut watching = Vec::new();
@@ -216,31 +218,31 @@ async fn observers_see_each_term_once_and_in_order(site: Site) {
             seen
         }));
     }
-    site.is_listened_to_by(3, "e").await;
+    fixture.wait_for_subscribers(3, "e").await;
     let mut guard = first;
     for turn in 0..8 {
         guard.release().await.unwrap();
-        guard = within([&one, &other][turn % 2].campaign()).await.unwrap();
+        guard = with_timeout([&one, &other][turn % 2].campaign()).await.unwrap();
         terms.push(guard.fencing_token());
     }
     for watching in watching {
-        assert_eq!(within(watching).await.unwrap(), terms);
+        assert_eq!(with_timeout(watching).await.unwrap(), terms);
     }
 }
 
-async fn an_observer_that_asks_now_and_then_misses_no_leader(site: Site) {
-    let election = member(&site, "one");
-    let mut watch = site.manager().election("e").ttl(secs(600)).observe();
+async fn an_observer_that_asks_now_and_then_misses_no_leader(fixture: Fixture) {
+    let election = member(&fixture, "one");
+    let mut watch = fixture.manager().election("e").ttl(secs(600)).observe();
     let guard = election.campaign().await.unwrap();
     let mut terms = vec![leads(&mut watch, "one").await];
-    site.is_listened_to("e").await;
+    fixture.wait_for_subscriber("e").await;
     guard.release().await.unwrap();
     for _ in 0..3 {
-        let guard = within(election.campaign()).await.unwrap();
+        let guard = with_timeout(election.campaign()).await.unwrap();
         terms.push(guard.fencing_token());
         guard.release().await.unwrap();
     }
-    let last = within(election.campaign()).await.unwrap();
+    let last = with_timeout(election.campaign()).await.unwrap();
     terms.push(last.fencing_token());
     let mut seen = vec![terms[0]];
     while seen.last() < terms.last() {
@@ -250,11 +252,11 @@ async fn an_observer_that_asks_now_and_then_misses_no_leader(site: Site) {
     assert_eq!(watch.current().unwrap().name(), Some("one"));
 }
 
-async fn an_observer_that_gives_up_asking_loses_nothing(site: Site) {
-    let election = member(&site, "one");
+async fn an_observer_that_gives_up_asking_loses_nothing(fixture: Fixture) {
+    let election = member(&fixture, "one");
     let mut watch = election.observe();
     let guard = election.campaign().await.unwrap();
-    let found = within(async {
+    let found = with_timeout(async {
         loop {
             if let Ok(leader) = timeout(millis(1), watch.changed()).await {
                 return leader.unwrap();
@@ -264,57 +266,57 @@ async fn an_observer_that_gives_up_asking_loses_nothing(site: Site) {
     assert_eq!(found.await.unwrap().term(), guard.fencing_token());
 }
 
-async fn observers_end_with_their_manager(site: Site) {
-    let manager = site.manager();
+async fn observers_end_with_their_manager(fixture: Fixture) {
+    let manager = fixture.manager();
     let mut watch = manager.election("e").observe();
     let watching = tokio::spawn(async move { watch.changed().await });
     eventually("it watches", async || manager.inspect("e").await.is_ok()).await;
     manager.close().await;
-    assert!(matches!(within(watching).await.unwrap(), Err(Error::Closed)));
+    assert!(matches!(with_timeout(watching).await.unwrap(), Err(Error::Closed)));
 }
 
-async fn an_election_is_fenced_on_an_unfenced_manager(site: Site) {
-    let manager = site.builder().unfenced().build().unwrap();
+async fn an_election_is_fenced_on_an_unfenced_manager(fixture: Fixture) {
+    let manager = fixture.builder().unfenced().build().unwrap();
     let election = manager.election("e");
     let guard = election.campaign().await.unwrap();
     assert!(!guard.fencing_token().is_none());
     assert_eq!(election.leader().await.unwrap().unwrap().term(), guard.fencing_token());
 }
 
-async fn what_is_done_or_kept_under_the_name_leads_nobody(site: Site) {
-    let manager = site.manager();
+async fn what_is_done_or_kept_under_the_name_leads_nobody(fixture: Fixture) {
+    let manager = fixture.manager();
     manager.lock("e").await.unwrap().complete(secs(600)).await.unwrap();
     assert_eq!(manager.election("e").leader().await.unwrap(), None);
     manager.lock("f").min_hold(secs(600)).await.unwrap().release().await.unwrap();
     assert_eq!(manager.election("f").leader().await.unwrap(), None);
 }
 
-async fn a_lead_goes_on_through_an_outage(site: Site) {
-    let manager = site.builder().outage_patience(millis(50)).build().unwrap();
+async fn a_lead_goes_on_through_an_outage(fixture: Fixture) {
+    let manager = fixture.builder().outage_patience(millis(50)).build().unwrap();
     let (task, mut told) = lead_for_ever(manager.election("e").ttl(secs(2)));
     let (_, first) = began(&mut told).await;
-    site.all().iter().for_each(Server::kill);
+    fixture.servers().iter().for_each(Server::kill);
     ended(&mut told).await;
     // Some campaigns end in vain.
     sleep(millis(500)).await;
     assert!(!task.is_finished());
-    site.all().iter().for_each(Server::restart);
+    fixture.servers().iter().for_each(Server::restart);
     let (_, second) = began(&mut told).await;
     assert!(second > first);
     task.abort();
 }
 
-async fn observers_wait_through_an_outage(site: Site) {
-    let election = member(&site, "one").ttl(secs(2));
+async fn observers_wait_through_an_outage(fixture: Fixture) {
+    let election = member(&fixture, "one").ttl(secs(2));
     let mut watch = election.observe();
     let guard = election.campaign().await.unwrap();
     let first = leads(&mut watch, "one").await;
-    site.all().iter().for_each(Server::kill);
-    within(guard.lost()).await;
+    fixture.servers().iter().for_each(Server::kill);
+    with_timeout(guard.lost()).await;
     assert!(timeout(millis(100), watch.changed()).await.is_err(), "nobody can tell");
-    site.all().iter().for_each(Server::restart);
+    fixture.servers().iter().for_each(Server::restart);
     drop(guard);
-    let next = within(election.campaign()).await.unwrap();
+    let next = with_timeout(election.campaign()).await.unwrap();
     assert_eq!(leads(&mut watch, "one").await, next.fencing_token());
     assert!(next.fencing_token() > first);
 }
@@ -322,12 +324,12 @@ async fn observers_wait_through_an_outage(site: Site) {
 /// Who leads and dies is replaced within the TTL, and observers see it within a third of it.
 #[tokio::test(start_paused = true)]
 async fn a_leader_that_dies_is_replaced_within_the_ttl() {
-    let site = Site::memory(3);
+    let fixture = Fixture::in_memory(3);
     let (ttl, start) = (secs(15), Instant::now());
-    let dead = site.manager().election("e").campaign().await.unwrap();
-    let mut watch = site.manager().election("e").observe();
+    let dead = fixture.manager().election("e").campaign().await.unwrap();
+    let mut watch = fixture.manager().election("e").observe();
     let first = watch.changed().await.unwrap().unwrap();
-    let waiting = tokio::spawn(site.manager().election("e").holder("next").campaign());
+    let waiting = tokio::spawn(fixture.manager().election("e").holder("next").campaign());
     sleep(secs(1)).await;
     // As one whose process was killed: no longer renewed, and not released.
     dead.forget();

@@ -21,7 +21,7 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use crate::support::{Proxy, Site, eventually, millis, on_servers, secs, within};
+use crate::support::{Fixture, Proxy, eventually, millis, on_servers, secs, with_timeout};
 
 on_servers!(whoever_leads_and_goes_is_replaced);
 
@@ -33,9 +33,9 @@ enum Fate {
     Killed,
 }
 
-async fn whoever_leads_and_goes_is_replaced(site: Site) {
-    let members: Vec<_> = ["a", "b", "c"].map(|name| Member::start(&site, name)).into();
-    let mut watch = site.manager().election("e").ttl(TTL).observe();
+async fn whoever_leads_and_goes_is_replaced(fixture: Fixture) {
+    let members: Vec<_> = ["a", "b", "c"].map(|name| Member::start(&fixture, name)).into();
+    let mut watch = fixture.manager().election("e").ttl(TTL).observe();
     let mut terms = Vec::new();
     let mut leader = next(&mut watch, &mut terms, None).await;
     for fate in [Fate::CutOff, Fate::Paused, Fate::Killed] {
@@ -63,7 +63,7 @@ async fn whoever_leads_and_goes_is_replaced(site: Site) {
 /// Waits for a leader who is not this one, and notes whom it is told of.
 async fn next(watch: &mut LeaderWatch, terms: &mut Vec<FencingToken>, old: Option<&str>) -> Leader {
     loop {
-        let Some(leader) = within(watch.changed()).await.unwrap() else { continue };
+        let Some(leader) = with_timeout(watch.changed()).await.unwrap() else { continue };
         terms.push(leader.term());
         if leader.name().is_some() && leader.name() != old {
             return leader;
@@ -80,8 +80,8 @@ struct Member {
 }
 
 impl Member {
-    fn start(site: &Site, name: &'static str) -> Self {
-        let proxies: Vec<_> = site.all().iter().map(Proxy::start).collect();
+    fn start(fixture: &Fixture, name: &'static str) -> Self {
+        let proxies: Vec<_> = fixture.servers().iter().map(Proxy::start).collect();
         let nodes: Vec<_> = proxies.iter().map(Proxy::url).collect();
         let mut command = Command::new(env::current_exe().unwrap());
         command.args([
@@ -106,8 +106,8 @@ impl Member {
     fn meets(&self, fate: Fate) {
         match fate {
             Fate::CutOff => self.proxies.iter().for_each(|proxy| {
-                proxy.swallow_requests();
-                proxy.swallow_replies();
+                proxy.drop_requests();
+                proxy.drop_replies();
             }),
             Fate::Paused => self.signal(Signal::STOP),
             Fate::Killed => self.signal(Signal::KILL),

@@ -3,7 +3,7 @@
 use redlatch::{Election, Faults, LeaderWatch, LockManager, Node};
 use tokio::time::{sleep, timeout};
 
-use crate::support::{Site, everywhere, millis, on_servers, poll_times, secs, within};
+use crate::support::{Fixture, everywhere, millis, on_servers, poll_times, secs, with_timeout};
 
 everywhere!(
     a_leader_is_told_that_came_and_went_after_a_look_that_found_nobody,
@@ -12,8 +12,8 @@ everywhere!(
 
 on_servers!(who_campaigned_before_the_first_look_is_the_past);
 
-fn member(site: &Site) -> Election {
-    site.manager().election("e").ttl(secs(600))
+fn member(fixture: &Fixture) -> Election {
+    fixture.manager().election("e").ttl(secs(600))
 }
 
 /// Has it look, and find nobody.
@@ -21,48 +21,48 @@ async fn finds_nobody(watch: &mut LeaderWatch) {
     assert!(timeout(millis(200), watch.changed()).await.is_err(), "nobody leads");
 }
 
-async fn a_leader_is_told_that_came_and_went_after_a_look_that_found_nobody(site: Site) {
-    let (election, mut watch) = (member(&site), member(&site).observe());
+async fn a_leader_is_told_that_came_and_went_after_a_look_that_found_nobody(fixture: Fixture) {
+    let (election, mut watch) = (member(&fixture), member(&fixture).observe());
     finds_nobody(&mut watch).await;
-    site.is_listened_to("e").await;
+    fixture.wait_for_subscriber("e").await;
     finds_nobody(&mut watch).await;
-    let guard = within(election.campaign()).await.unwrap();
+    let guard = with_timeout(election.campaign()).await.unwrap();
     let term = guard.fencing_token();
     guard.release().await.unwrap();
-    let told = within(watch.changed()).await.unwrap();
+    let told = with_timeout(watch.changed()).await.unwrap();
     assert_eq!(told.map(|leader| leader.term()), Some(term));
-    assert_eq!(within(watch.changed()).await.unwrap(), None);
+    assert_eq!(with_timeout(watch.changed()).await.unwrap(), None);
 }
 
-async fn a_look_that_is_given_up_is_made_anew(site: Site) {
-    let (election, mut watch) = (member(&site), member(&site).observe());
-    let first = within(election.campaign()).await.unwrap();
-    within(watch.changed()).await.unwrap().expect("the first leads");
+async fn a_look_that_is_given_up_is_made_anew(fixture: Fixture) {
+    let (election, mut watch) = (member(&fixture), member(&fixture).observe());
+    let first = with_timeout(election.campaign()).await.unwrap();
+    with_timeout(watch.changed()).await.unwrap().expect("the first leads");
     // Now it looks no more before a third of the TTL.
     assert!(timeout(millis(500), watch.changed()).await.is_err(), "the first still leads");
     drop(first);
-    let next = within(election.campaign()).await.unwrap();
+    let next = with_timeout(election.campaign()).await.unwrap();
     // What it has heard is lost with the look, but not that there was a reason for one.
     for _ in 0..50 {
         drop(poll_times(1, watch.changed()).await);
         sleep(millis(2)).await;
     }
     while watch.current().map(|leader| leader.term()) != Some(next.fencing_token()) {
-        within(watch.changed()).await.unwrap();
+        with_timeout(watch.changed()).await.unwrap();
     }
 }
 
-async fn who_campaigned_before_the_first_look_is_the_past(site: Site) {
-    let election = member(&site);
-    within(election.campaign()).await.unwrap().release().await.unwrap();
-    let last = within(election.campaign()).await.unwrap();
+async fn who_campaigned_before_the_first_look_is_the_past(fixture: Fixture) {
+    let election = member(&fixture);
+    with_timeout(election.campaign()).await.unwrap().release().await.unwrap();
+    let last = with_timeout(election.campaign()).await.unwrap();
     let term = last.fencing_token();
     last.release().await.unwrap();
-    site.empties("e").await;
+    fixture.wait_until_empty("e").await;
     let mut watch = election.observe();
     finds_nobody(&mut watch).await;
-    site.is_listened_to("e").await;
-    for server in site.all() {
+    fixture.wait_for_subscriber("e").await;
+    for server in fixture.servers() {
         // Of a release that was late.
         server.command(&["PUBLISH", "{e}:released", &term.to_string()]);
     }
@@ -98,27 +98,27 @@ async fn whoever_may_still_lead_is_not_told_to_be_gone() {
 /// Its votes lie about where its release has not arrived.
 #[tokio::test]
 async fn whoever_has_resigned_is_not_told_to_lead() {
-    let site = Site::servers(3);
-    let election = member(&site);
-    let guard = within(election.campaign()).await.unwrap();
-    let mut watch = member(&site).observe();
-    let leader = within(watch.changed()).await.unwrap().unwrap();
-    site.is_listened_to("e").await;
-    site.all()[0].command(&["PUBLISH", "{e}:released", &leader.term().to_string()]);
-    assert_eq!(within(watch.changed()).await.unwrap(), None);
+    let fixture = Fixture::with_servers(3);
+    let election = member(&fixture);
+    let guard = with_timeout(election.campaign()).await.unwrap();
+    let mut watch = member(&fixture).observe();
+    let leader = with_timeout(watch.changed()).await.unwrap().unwrap();
+    fixture.wait_for_subscriber("e").await;
+    fixture.servers()[0].command(&["PUBLISH", "{e}:released", &leader.term().to_string()]);
+    assert_eq!(with_timeout(watch.changed()).await.unwrap(), None);
     assert!(timeout(millis(200), watch.changed()).await.is_err() && guard.is_valid());
 }
 
 /// Has a majority of votes for somebody beside these counters.
-fn votes(site: &Site, counters: [&str; 3]) {
-    for (server, counter) in site.all().iter().zip(counters) {
+fn votes(fixture: &Fixture, counters: [&str; 3]) {
+    for (server, counter) in fixture.servers().iter().zip(counters) {
         server.command(&["SET", "e", "somebody", "PX", "60000", "NX"]);
         server.command(&["SET", "{e}:fence", counter]);
     }
 }
 
-fn renew_votes(site: &Site) {
-    for server in site.all() {
+fn renew_votes(fixture: &Fixture) {
+    for server in fixture.servers() {
         server.command(&["PEXPIRE", "e", "120000"]);
     }
 }
@@ -126,12 +126,12 @@ fn renew_votes(site: &Site) {
 /// Votes that have not agreed on a term yet are nobody's, however many there are.
 #[tokio::test]
 async fn votes_that_do_not_agree_are_told_once_they_are_renewed() {
-    let site = Site::servers(3);
-    votes(&site, ["5", "7", "9"]);
-    let mut watch = site.manager().election("e").ttl(secs(6)).observe();
+    let fixture = Fixture::with_servers(3);
+    votes(&fixture, ["5", "7", "9"]);
+    let mut watch = fixture.manager().election("e").ttl(secs(6)).observe();
     assert!(timeout(secs(1), watch.changed()).await.is_err(), "it may be an election");
-    renew_votes(&site);
-    let leader = within(watch.changed()).await.unwrap().unwrap();
+    renew_votes(&fixture);
+    let leader = with_timeout(watch.changed()).await.unwrap().unwrap();
     assert_eq!(leader.term().get(), 5, "none that is renewed is behind");
 }
 
@@ -139,15 +139,15 @@ async fn votes_that_do_not_agree_are_told_once_they_are_renewed() {
 /// nothing then.
 #[tokio::test]
 async fn a_leader_that_was_told_is_not_told_under_an_earlier_term() {
-    let site = Site::servers(3);
-    votes(&site, ["5", "7", "9"]);
-    let mut watch = site.manager().election("e").ttl(secs(3)).observe();
+    let fixture = Fixture::with_servers(3);
+    votes(&fixture, ["5", "7", "9"]);
+    let mut watch = fixture.manager().election("e").ttl(secs(3)).observe();
     assert!(timeout(secs(1), watch.changed()).await.is_err(), "it may be an election");
-    votes(&site, ["5", "9", "9"]);
-    let leader = within(watch.changed()).await.unwrap().unwrap();
+    votes(&fixture, ["5", "9", "9"]);
+    let leader = with_timeout(watch.changed()).await.unwrap().unwrap();
     assert_eq!(leader.term().get(), 9);
-    renew_votes(&site);
-    votes(&site, ["5", "7", "9"]);
+    renew_votes(&fixture);
+    votes(&fixture, ["5", "7", "9"]);
     let told = timeout(secs(3), watch.changed()).await;
     assert!(told.is_err(), "{told:?}");
 }

@@ -7,7 +7,8 @@ use redlatch::{
 };
 
 use crate::support::{
-    Events, Server, Site, eventually, everywhere, millis, on_servers, poll_times, secs, within,
+    Events, Fixture, Server, eventually, everywhere, millis, on_servers, poll_times, secs,
+    with_timeout,
 };
 
 everywhere!(
@@ -30,30 +31,30 @@ everywhere!(
 
 on_servers!(an_unfenced_lock_is_one_key, nothing_is_left_of_an_unfenced_lock);
 
-async fn an_unfenced_request_is_a_lock_for_all_its_life(site: Site) {
-    let manager = site.manager();
-    assert_whole_life(&site, || manager.lock("k").unfenced()).await;
+async fn an_unfenced_request_is_a_lock_for_all_its_life(fixture: Fixture) {
+    let manager = fixture.manager();
+    assert_whole_life(&fixture, || manager.lock("k").unfenced()).await;
 }
 
-async fn a_request_to_an_unfenced_manager_is_a_lock_for_all_its_life(site: Site) {
-    let manager = unfenced(&site);
-    assert_whole_life(&site, || manager.lock("k")).await;
+async fn a_request_to_an_unfenced_manager_is_a_lock_for_all_its_life(fixture: Fixture) {
+    let manager = unfenced(&fixture);
+    assert_whole_life(&fixture, || manager.lock("k")).await;
 }
 
 /// Takes a lock, is refused it, extends it, looks at it, releases it and takes it again.
-async fn assert_whole_life(site: &Site, request: impl Fn() -> LockRequest) {
+async fn assert_whole_life(fixture: &Fixture, request: impl Fn() -> LockRequest) {
     let guard = request().ttl(secs(600)).acquire().await.unwrap();
     assert!(guard.is_valid() && guard.fencing_token().is_none());
     assert_eq!(guard.fencing_token(), FencingToken::NONE);
     assert_refused(request()).await;
     guard.extend(secs(900)).await.unwrap();
     assert!(guard.remaining() > secs(600));
-    let status = site.manager().inspect("k").await.unwrap();
+    let status = fixture.manager().inspect("k").await.unwrap();
     assert_eq!(status.owner_token(), Some(guard.owner_token()));
     assert!(status.expires_in() > Some(secs(600)) && !status.is_kept(), "{status:?}");
     assert_eq!(status.fencing_token(), None);
     guard.release().await.unwrap();
-    site.empties("k").await;
+    fixture.wait_until_empty("k").await;
     request().try_acquire().await.expect("it is free").release().await.unwrap();
 }
 
@@ -66,8 +67,8 @@ async fn assert_refused(request: LockRequest) {
     assert!(key == "k" && *left > secs(300) && *left <= secs(600), "{error:?}");
 }
 
-async fn fenced_and_unfenced_locks_exclude_each_other(site: Site) {
-    let (fenced, unfenced) = (site.manager(), unfenced(&site));
+async fn fenced_and_unfenced_locks_exclude_each_other(fixture: Fixture) {
+    let (fenced, unfenced) = (fixture.manager(), unfenced(&fixture));
     let guard = fenced.lock("k").ttl(secs(600)).await.unwrap();
     assert_refused(unfenced.lock("k")).await;
     assert_refused(fenced.lock("k").unfenced()).await;
@@ -79,50 +80,50 @@ async fn fenced_and_unfenced_locks_exclude_each_other(site: Site) {
     assert!(!guard.fencing_token().is_none());
 }
 
-async fn an_unfenced_lock_is_renewed(site: Site) {
-    let (manager, events) = (unfenced(&site), Events::default());
-    let request = manager.lock("k").ttl(secs(600)).on_renewal(events.listener());
+async fn an_unfenced_lock_is_renewed(fixture: Fixture) {
+    let (manager, events) = (unfenced(&fixture), Events::default());
+    let request = manager.lock("k").ttl(secs(600)).on_renewal(events.callback());
     let guard = request.auto_renew_every(millis(20)).await.unwrap();
     let first = guard.valid_until();
-    events.more_renewals(3).await;
+    events.wait_for_renewals(3).await;
     assert!(guard.valid_until() > first && guard.fencing_token().is_none());
     guard.release().await.unwrap();
-    site.empties("k").await;
+    fixture.wait_until_empty("k").await;
 }
 
-async fn an_unfenced_lock_is_lost_when_it_is_gone(site: Site) {
-    let guard = renewed(&unfenced(&site)).await;
-    released_elsewhere(&site, &guard).await;
-    assert_eq!(within(guard.lost()).await, LossReason::Taken);
+async fn an_unfenced_lock_is_lost_when_it_is_gone(fixture: Fixture) {
+    let guard = renewed(&unfenced(&fixture)).await;
+    released_elsewhere(&fixture, &guard).await;
+    assert_eq!(with_timeout(guard.lost()).await, LossReason::Taken);
     assert!(guard.release().await.unwrap_err().is_not_held());
 }
 
-async fn an_unfenced_lock_is_lost_when_it_is_anothers(site: Site) {
-    let manager = unfenced(&site);
+async fn an_unfenced_lock_is_lost_when_it_is_anothers(fixture: Fixture) {
+    let manager = unfenced(&fixture);
     let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
-    released_elsewhere(&site, &guard).await;
+    released_elsewhere(&fixture, &guard).await;
     let next = manager.lock("k").ttl(secs(600)).try_acquire().await.unwrap();
     assert!(guard.try_extend(secs(600)).await.unwrap_err().is_not_held());
-    assert_eq!(within(guard.lost()).await, LossReason::Taken);
+    assert_eq!(with_timeout(guard.lost()).await, LossReason::Taken);
     assert!(guard.release().await.unwrap_err().is_not_held());
     next.release().await.expect("it is the other's still");
 }
 
-async fn an_unfenced_lock_is_lost_when_its_validity_ends(site: Site) {
-    let guard = unfenced(&site).lock("k").ttl(millis(200)).await.unwrap();
-    assert_eq!(within(guard.lost()).await, LossReason::Expired);
+async fn an_unfenced_lock_is_lost_when_its_validity_ends(fixture: Fixture) {
+    let guard = unfenced(&fixture).lock("k").ttl(millis(200)).await.unwrap();
+    assert_eq!(with_timeout(guard.lost()).await, LossReason::Expired);
     assert!(guard.try_extend(secs(600)).await.unwrap_err().is_not_held());
 }
 
-async fn an_abandoned_unfenced_lock_goes_to_the_next(site: Site) {
-    let manager = unfenced(&site);
+async fn an_abandoned_unfenced_lock_goes_to_the_next(fixture: Fixture) {
+    let manager = unfenced(&fixture);
     manager.lock("k").ttl(millis(300)).await.unwrap().forget();
-    let next = within(manager.lock("k").acquire()).await.unwrap();
+    let next = with_timeout(manager.lock("k").acquire()).await.unwrap();
     next.release().await.unwrap();
 }
 
-async fn an_unfenced_manager_locks_sets(site: Site) {
-    let manager = unfenced(&site);
+async fn an_unfenced_manager_locks_sets(fixture: Fixture) {
+    let manager = unfenced(&fixture);
     let set = manager.lock_all(["a", "b"]).acquire().await.unwrap();
     let tokens: Vec<_> = set.fencing_tokens().collect();
     assert_eq!(tokens, [("a", FencingToken::NONE), ("b", FencingToken::NONE)]);
@@ -132,61 +133,61 @@ async fn an_unfenced_manager_locks_sets(site: Site) {
     drop(manager.lock("c").try_acquire().await.expect("the refused set has left nothing"));
     set.release().await.unwrap();
     for key in ["a", "b", "c"] {
-        site.empties(key).await;
+        fixture.wait_until_empty(key).await;
     }
 }
 
-async fn an_unfenced_request_locks_a_set(site: Site) {
-    let set = site.manager().lock_all(["a", "b"]).unfenced().await.unwrap();
+async fn an_unfenced_request_locks_a_set(fixture: Fixture) {
+    let set = fixture.manager().lock_all(["a", "b"]).unfenced().await.unwrap();
     assert!(set.fencing_tokens().all(|(_, token)| token.is_none()));
-    let fenced = site.manager().lock_all(["b", "c"]);
+    let fenced = fixture.manager().lock_all(["b", "c"]);
     assert!(fenced.try_acquire().await.unwrap_err().is_contended());
     set.release().await.unwrap();
 }
 
-async fn an_unfenced_lock_is_kept_for_nobody_until_its_min_hold(site: Site) {
-    let manager = unfenced(&site);
+async fn an_unfenced_lock_is_kept_for_nobody_until_its_min_hold(fixture: Fixture) {
+    let manager = unfenced(&fixture);
     let guard = manager.lock("k").ttl(secs(30)).min_hold(secs(600)).await.unwrap();
     let owner = guard.owner_token().clone();
     guard.release().await.unwrap();
-    let status = site.manager().inspect("k").await.unwrap();
+    let status = fixture.manager().inspect("k").await.unwrap();
     assert!(status.is_held() && status.is_kept(), "{status:?}");
     assert_refused(manager.lock("k")).await;
     let ticket = LockTicket::new("k", owner, FencingToken::NONE, secs(600));
     assert!(manager.adopt(ticket).await.unwrap_err().is_not_held(), "not even its last owner's");
 }
 
-async fn an_unfenced_manager_runs_work(site: Site) {
-    let request = unfenced(&site).lock("k").ttl(secs(600));
+async fn an_unfenced_manager_runs_work(fixture: Fixture) {
+    let request = unfenced(&fixture).lock("k").ttl(secs(600));
     let token = request.run(async |guard| guard.fencing_token()).await.unwrap();
     assert!(token.is_none());
-    site.empties("k").await;
+    fixture.wait_until_empty("k").await;
 }
 
-async fn a_dropped_unfenced_lock_can_be_taken_again_at_once(site: Site) {
-    let manager = unfenced(&site);
+async fn a_dropped_unfenced_lock_can_be_taken_again_at_once(fixture: Fixture) {
+    let manager = unfenced(&fixture);
     for _ in 0..20 {
         let guard = manager.lock("k").try_acquire().await.expect("the drop came first");
         drop(guard);
     }
 }
 
-async fn a_dropped_attempt_at_an_unfenced_lock_leaves_nothing(site: Site) {
-    let manager = unfenced(&site);
+async fn a_dropped_attempt_at_an_unfenced_lock_leaves_nothing(fixture: Fixture) {
+    let manager = unfenced(&fixture);
     for polls in 1..6 {
         drop(poll_times(polls, manager.lock("k").acquire()).await);
     }
-    let held = site.manager().lock("held").await.unwrap();
+    let held = fixture.manager().lock("held").await.unwrap();
     for polls in 1..6 {
         drop(poll_times(polls, manager.lock("held").try_acquire()).await);
     }
-    assert_eq!(within(manager.close()).await, 0);
+    assert_eq!(with_timeout(manager.close()).await, 0);
     held.release().await.expect("it is held");
-    site.empties("k").await;
+    fixture.wait_until_empty("k").await;
 }
 
-async fn many_contenders_for_an_unfenced_lock_are_all_served_once(site: Site) {
-    let managers = [unfenced(&site), unfenced(&site), site.manager()];
+async fn many_contenders_for_an_unfenced_lock_are_all_served_once(fixture: Fixture) {
+    let managers = [unfenced(&fixture), unfenced(&fixture), fixture.manager()];
     let inside = std::sync::Arc::new(tokio::sync::Semaphore::new(1));
     let mut tasks = tokio::task::JoinSet::new();
     for n in 0..30 {
@@ -200,53 +201,53 @@ async fn many_contenders_for_an_unfenced_lock_are_all_served_once(site: Site) {
             guard.release().await.unwrap();
         });
     }
-    assert_eq!(within(tasks.join_all()).await.len(), 30);
+    assert_eq!(with_timeout(tasks.join_all()).await.len(), 30);
 }
 
-async fn an_unfenced_lock_is_one_key(site: Site) {
-    let guard = unfenced(&site).lock("k").ttl(secs(600)).await.unwrap();
-    site.fills("k").await;
+async fn an_unfenced_lock_is_one_key(fixture: Fixture) {
+    let guard = unfenced(&fixture).lock("k").ttl(secs(600)).await.unwrap();
+    fixture.wait_until_set("k").await;
     guard.extend(secs(900)).await.unwrap();
-    eventually("every server has extended it", async || site.live_longer("k", secs(600))).await;
-    for server in site.all() {
+    eventually("every server has extended it", async || fixture.pttl_exceeds("k", secs(600))).await;
+    for server in fixture.servers() {
         assert_eq!(server.query::<Vec<String>>(&["KEYS", "*"]), ["k"]);
         assert_eq!(server.get("k").unwrap(), guard.owner_token().as_str());
     }
 }
 
-async fn nothing_is_left_of_an_unfenced_lock(site: Site) {
-    let manager = unfenced(&site);
+async fn nothing_is_left_of_an_unfenced_lock(fixture: Fixture) {
+    let manager = unfenced(&fixture);
     manager.lock("k").await.unwrap().release().await.unwrap();
     drop(manager.lock("k").await.unwrap());
     manager.lock_all(["a", "b"]).await.unwrap().release().await.unwrap();
     assert_eq!(manager.close().await, 0);
     eventually("every server is empty", async || {
-        site.all().iter().all(|server| server.contents() == BTreeMap::new())
+        fixture.servers().iter().all(|server| server.dump_all() == BTreeMap::new())
     })
     .await;
 }
 
 #[tokio::test]
 async fn an_unfenced_lock_is_put_back_where_a_minority_has_lost_it() {
-    let site = Site::servers(3);
-    let guard = renewed(&unfenced(&site)).await;
-    site.fills("k").await;
-    site.all()[1].del("k");
-    site.fills("k").await;
+    let fixture = Fixture::with_servers(3);
+    let guard = renewed(&unfenced(&fixture)).await;
+    fixture.wait_until_set("k").await;
+    fixture.servers()[1].del("k");
+    fixture.wait_until_set("k").await;
     assert!(guard.is_valid());
-    assert!(site.all().iter().all(|server| server.counter("{k}:fence").is_none()));
+    assert!(fixture.servers().iter().all(|server| server.counter("{k}:fence").is_none()));
 }
 
 #[tokio::test]
 async fn an_unfenced_lock_leaves_the_counter_alone() {
-    let site = Site::servers(1);
-    let server = &site.all()[0];
+    let fixture = Fixture::with_servers(1);
+    let server = &fixture.servers()[0];
     server.command(&["SET", "{k}:fence", "7", "PX", "100000"]);
-    let guard = renewed(&unfenced(&site)).await;
+    let guard = renewed(&unfenced(&fixture)).await;
     guard.extend(secs(900)).await.unwrap();
-    let guard = site.manager().adopt(guard.into_ticket()).await.unwrap();
+    let guard = fixture.manager().adopt(guard.into_ticket()).await.unwrap();
     guard.release().await.unwrap();
-    let kept = unfenced(&site).lock("k").min_hold(secs(60)).await.unwrap();
+    let kept = unfenced(&fixture).lock("k").min_hold(secs(60)).await.unwrap();
     kept.release().await.unwrap();
     assert_eq!(server.get("{k}:fence").as_deref(), Some("7"));
     assert!(server.pttl("{k}:fence") <= Some(secs(100)));
@@ -254,12 +255,12 @@ async fn an_unfenced_lock_leaves_the_counter_alone() {
 
 #[tokio::test]
 async fn releases_of_unfenced_locks_survive_restarts_of_a_minority() {
-    let site = Site::servers(3);
-    let guard = unfenced(&site).lock("k").ttl(secs(600)).await.unwrap();
-    site.fills("k").await;
-    Server::restart(&site.all()[0]);
-    within(guard.release()).await.unwrap();
-    site.empties("k").await;
+    let fixture = Fixture::with_servers(3);
+    let guard = unfenced(&fixture).lock("k").ttl(secs(600)).await.unwrap();
+    fixture.wait_until_set("k").await;
+    Server::restart(&fixture.servers()[0]);
+    with_timeout(guard.release()).await.unwrap();
+    fixture.wait_until_empty("k").await;
 }
 
 /// A lock that is renewed all the time.
@@ -269,13 +270,13 @@ async fn renewed(manager: &LockManager) -> LockGuard {
 }
 
 /// Ends a lock behind its holder's back, by what its holder knows.
-async fn released_elsewhere(site: &Site, guard: &LockGuard) {
+async fn released_elsewhere(fixture: &Fixture, guard: &LockGuard) {
     let owner = guard.owner_token().clone();
     let ticket = LockTicket::new(guard.key(), owner, FencingToken::NONE, secs(600));
-    let adopted = site.manager().adopt(ticket).await.unwrap();
+    let adopted = fixture.manager().adopt(ticket).await.unwrap();
     adopted.release().await.unwrap();
 }
 
-fn unfenced(site: &Site) -> LockManager {
-    site.builder().unfenced().build().unwrap()
+fn unfenced(fixture: &Fixture) -> LockManager {
+    fixture.builder().unfenced().build().unwrap()
 }

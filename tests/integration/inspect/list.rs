@@ -2,7 +2,7 @@
 
 use redlatch::{LockManager, OwnerToken};
 
-use crate::support::{Server, Site, eventually, everywhere, on_servers, secs, within};
+use crate::support::{Fixture, Server, eventually, everywhere, on_servers, secs, with_timeout};
 
 everywhere!(
     locks_that_are_held_are_listed_with_their_holders,
@@ -18,8 +18,8 @@ on_servers!(
     free_permits_are_seen_in_one_look,
 );
 
-async fn locks_that_are_held_are_listed_with_their_holders(site: Site) {
-    let manager = site.manager();
+async fn locks_that_are_held_are_listed_with_their_holders(fixture: Fixture) {
+    let manager = fixture.manager();
     assert!(manager.list("*", 10).await.unwrap().is_empty());
     let ours = manager.lock("a").holder("db1").await.unwrap();
     let _unfenced = manager.lock("b").unfenced().await.unwrap();
@@ -35,17 +35,17 @@ async fn locks_that_are_held_are_listed_with_their_holders(site: Site) {
     assert!(held["c"].is_done());
 }
 
-async fn a_list_is_as_long_as_it_may_be(site: Site) {
-    let _all = site.manager().lock_all((0..9).map(|n| n.to_string())).await.unwrap();
+async fn a_list_is_as_long_as_it_may_be(fixture: Fixture) {
+    let _all = fixture.manager().lock_all((0..9).map(|n| n.to_string())).await.unwrap();
     for (most, length) in [(0, 0), (4, 4), (9, 9), (10, 9)] {
-        assert_eq!(site.manager().list("*", most).await.unwrap().len(), length);
+        assert_eq!(fixture.manager().list("*", most).await.unwrap().len(), length);
     }
 }
 
-async fn a_pattern_is_about_what_stands_behind_the_prefix(site: Site) {
-    let manager = site.builder().key_prefix("a*[b]?:").build().unwrap();
+async fn a_pattern_is_about_what_stands_behind_the_prefix(fixture: Fixture) {
+    let manager = fixture.builder().key_prefix("a*[b]?:").build().unwrap();
     let (_one, _two) = (manager.lock("one").await.unwrap(), manager.lock("two").await.unwrap());
-    let _other = site.manager().lock("axxb?:one").await.unwrap();
+    let _other = fixture.manager().lock("axxb?:one").await.unwrap();
     let keys = async |pattern: &str| -> Vec<String> {
         manager.list(pattern, 10).await.unwrap().into_keys().collect()
     };
@@ -54,8 +54,8 @@ async fn a_pattern_is_about_what_stands_behind_the_prefix(site: Site) {
     assert_eq!(keys("o").await, [""; 0]);
 }
 
-async fn who_has_which_permit_is_told(site: Site) {
-    let manager = site.builder().key_prefix("app:").build().unwrap();
+async fn who_has_which_permit_is_told(fixture: Fixture) {
+    let manager = fixture.builder().key_prefix("app:").build().unwrap();
     let permits = manager.semaphore("s", 12);
     assert!(permits.inspect().await.unwrap().is_empty());
     let one = permits.clone().holder("db1").await.unwrap();
@@ -79,28 +79,28 @@ async fn who_has_which_permit_is_told(site: Site) {
     assert_eq!(taken.into_keys().collect::<Vec<_>>(), ["gpu:1"]);
 }
 
-async fn what_a_minority_has_is_not_listed(site: Site) {
-    let manager = site.manager();
+async fn what_a_minority_has_is_not_listed(fixture: Fixture) {
+    let manager = fixture.manager();
     let _held = manager.lock("held").await.unwrap();
-    let majority = site.all().len() / 2;
+    let majority = fixture.servers().len() / 2;
     let orphan = "0123456789abcdef0123456789abcdef";
-    for server in &site.all()[..majority] {
+    for server in &fixture.servers()[..majority] {
         assert!(server.foreign_lock("orphan", orphan, secs(600)));
     }
-    for server in site.all() {
+    for server in fixture.servers() {
         server.command(&["SET", "cache", "a page"]);
         server.command(&["HSET", "hash", "a", "b"]);
     }
     assert_eq!(manager.list("*", 10).await.unwrap().into_keys().collect::<Vec<_>>(), ["held"]);
 }
 
-async fn a_list_sends_nothing_that_writes_or_blocks(site: Site) {
-    let manager = site.manager();
+async fn a_list_sends_nothing_that_writes_or_blocks(fixture: Fixture) {
+    let manager = fixture.manager();
     let _held = manager.lock("k").await.unwrap();
     manager.inspect("k").await.unwrap();
-    site.all().iter().for_each(Server::reset_calls);
+    fixture.servers().iter().for_each(Server::reset_calls);
     assert_eq!(manager.list("*", 10).await.unwrap().len(), 1);
-    for server in site.all() {
+    for server in fixture.servers() {
         let calls: Vec<_> = server.all_calls().into_keys().collect();
         // The first is the test's own; Redis 6 does not tell which of its kind.
         let known = ["config", "evalsha", "get", "getrange", "info", "pttl", "pubsub", "scan"];
@@ -109,12 +109,12 @@ async fn a_list_sends_nothing_that_writes_or_blocks(site: Site) {
     }
 }
 
-async fn who_waits_is_counted(site: Site) {
-    let _held = site.manager().lock("k").await.unwrap();
-    let _free_to_others = site.manager().lock("other").await.unwrap();
-    let waits = [site.manager(), site.manager()]
+async fn who_waits_is_counted(fixture: Fixture) {
+    let _held = fixture.manager().lock("k").await.unwrap();
+    let _free_to_others = fixture.manager().lock("other").await.unwrap();
+    let waits = [fixture.manager(), fixture.manager()]
         .map(|manager| tokio::spawn(async move { manager.lock("k").await.map(drop) }));
-    let watcher = site.manager();
+    let watcher = fixture.manager();
     eventually("both are counted", async || {
         let held = watcher.list("*", 10).await.unwrap();
         assert_eq!(held["other"].waiting(), Some(0));
@@ -125,14 +125,14 @@ async fn who_waits_is_counted(site: Site) {
     waits.iter().for_each(tokio::task::JoinHandle::abort);
 }
 
-async fn free_permits_are_seen_in_one_look(site: Site) {
-    let manager = site.manager();
+async fn free_permits_are_seen_in_one_look(fixture: Fixture) {
+    let manager = fixture.manager();
     let permits = manager.semaphore("s", 1_024);
     let held = permits.clone().await.unwrap();
-    site.fills(held.key()).await;
-    site.all().iter().for_each(Server::reset_calls);
+    fixture.wait_until_set(held.key()).await;
+    fixture.servers().iter().for_each(Server::reset_calls);
     assert_eq!(permits.inspect().await.unwrap().len(), 1);
-    for server in site.all() {
+    for server in fixture.servers() {
         let calls = server.all_calls();
         assert_eq!((calls.get("mget"), calls.get("evalsha")), (Some(&1), Some(&1)), "{calls:?}");
     }
@@ -144,7 +144,7 @@ async fn a_user_sees_the_locks_of_its_keys() {
     let rights =
         ["~app:*", "~{app:*}:fence", "&*", "+eval", "+evalsha", "+get", "+pttl", "+getrange"];
     let of = |rights: &[&str]| {
-        LockManager::single(&*server.user("locks", "pw", rights))
+        LockManager::single(&*server.create_user("locks", "pw", rights))
             .node_timeout(secs(10))
             .build()
             .unwrap()
@@ -152,25 +152,25 @@ async fn a_user_sees_the_locks_of_its_keys() {
     for key in ["app:k", "other"] {
         assert!(server.foreign_lock(key, &"0".repeat(32), secs(600)));
     }
-    let error = within(of(&rights).list("*", 10)).await.unwrap_err();
+    let error = with_timeout(of(&rights).list("*", 10)).await.unwrap_err();
     assert!(error.to_string().contains("scan"), "{error}");
     for (more, waiting) in [(&["+scan"][..], None), (&["+scan", "+pubsub"], Some(0))] {
-        let held = within(of(&[&rights[..], more].concat()).list("*", 10)).await.unwrap();
+        let held = with_timeout(of(&[&rights[..], more].concat()).list("*", 10)).await.unwrap();
         assert_eq!((held.len(), held["app:k"].waiting()), (1, waiting));
     }
 }
 
 #[tokio::test]
 async fn dead_servers_cannot_be_listed() {
-    let servers = Server::group(3);
+    let servers = Server::start_many(3);
     let manager = LockManager::quorum(servers.iter().map(Server::url))
         .node_timeout(secs(10))
         .build()
         .unwrap();
     let _held = manager.lock("k").await.unwrap();
     servers[0].kill();
-    assert_eq!(within(manager.list("*", 10)).await.unwrap().len(), 1);
+    assert_eq!(with_timeout(manager.list("*", 10)).await.unwrap().len(), 1);
     servers[1].kill();
-    assert!(within(manager.list("*", 10)).await.unwrap_err().is_unavailable());
-    assert!(within(manager.semaphore("s", 3).inspect()).await.unwrap_err().is_unavailable());
+    assert!(with_timeout(manager.list("*", 10)).await.unwrap_err().is_unavailable());
+    assert!(with_timeout(manager.semaphore("s", 3).inspect()).await.unwrap_err().is_unavailable());
 }

@@ -13,7 +13,7 @@ use metrics::{
 };
 use redlatch::{LockManager, Retry};
 
-use crate::support::{Server, Site, eventually, millis, secs, within};
+use crate::support::{Fixture, Server, eventually, millis, secs, with_timeout};
 
 /// What was recorded, by the names that Prometheus shows.
 #[derive(Clone, Debug, Default)]
@@ -116,8 +116,8 @@ fn recorded<F: Future<Output = ()>>(test: impl FnOnce(Scrape) -> F) {
 #[test]
 fn acquires_count_by_their_outcome_with_their_attempts() {
     recorded(async |scrape| {
-        let site = Site::memory(3);
-        let manager = site.manager();
+        let fixture = Fixture::in_memory(3);
+        let manager = fixture.manager();
         let guard = manager.lock("k").await.unwrap();
         manager.lock("k").try_acquire().await.unwrap_err();
         let retry = Retry::jittered(millis(1), millis(1)).max_retries(2);
@@ -152,7 +152,7 @@ fn guards_and_waiters_are_counted_while_they_are_there() {
         released.release().await.unwrap();
         forgotten.forget();
         drop(guard);
-        drop(within(waiting).await.unwrap().unwrap());
+        drop(with_timeout(waiting).await.unwrap().unwrap());
         scrape.is("guards", 0);
         scrape.is("waiters", 0);
         scrape.is("hold_seconds_count", 4);
@@ -162,10 +162,10 @@ fn guards_and_waiters_are_counted_while_they_are_there() {
 #[test]
 fn a_loss_counts_once_with_its_reason() {
     recorded(async |scrape| {
-        let manager = Site::memory(1).builder().release_timeout(millis(20)).build().unwrap();
+        let manager = Fixture::in_memory(1).builder().release_timeout(millis(20)).build().unwrap();
         let guard = manager.lock("k").ttl(millis(20)).await.unwrap();
-        within(guard.lost()).await;
-        within(guard.lost()).await;
+        with_timeout(guard.lost()).await;
+        with_timeout(guard.lost()).await;
         drop(guard);
         let kept = manager.lock("kept").ttl(secs(60)).await.unwrap();
         drop(manager.lock("dropped").ttl(secs(60)).await.unwrap());
@@ -180,14 +180,14 @@ fn a_loss_counts_once_with_its_reason() {
 #[test]
 fn renewals_leave_their_margin_and_nodes_their_round_trips() {
     recorded(async |scrape| {
-        let site = Site::servers(3);
-        let request = site.manager().lock("k").ttl(secs(600));
+        let fixture = Fixture::with_servers(3);
+        let request = fixture.manager().lock("k").ttl(secs(600));
         let guard = request.auto_renew_every(millis(20)).await.unwrap();
         eventually("it is renewed", async || scrape.value("renewal_margin_seconds_count") > 1.5)
             .await;
         assert!(scrape.value("renewal_margin_seconds_sum") > 600.0);
         guard.release().await.unwrap();
-        for server in site.all() {
+        for server in fixture.servers() {
             let series = format!("node_seconds_count{{node=\"{}\"}}", server.name());
             assert!(scrape.value(&series) > 1.5, "{series}");
         }
@@ -198,30 +198,30 @@ fn renewals_leave_their_margin_and_nodes_their_round_trips() {
 #[test]
 fn failures_are_counted() {
     recorded(async |scrape| {
-        let site = Site::servers(1);
-        let builder = site.builder().node_timeout(millis(100)).release_timeout(millis(150));
+        let fixture = Fixture::with_servers(1);
+        let builder = fixture.builder().node_timeout(millis(100)).release_timeout(millis(150));
         let manager = builder.build().unwrap();
         let request = manager.lock("k").ttl(secs(600));
         let guard = request.auto_renew_every(millis(50)).await.unwrap();
-        site.all().iter().for_each(Server::pause);
+        fixture.servers().iter().for_each(Server::pause);
         eventually("a renewal fails", async || scrape.value("renewal_failures_total") > 0.5).await;
         assert!(guard.release().await.unwrap_err().is_unavailable());
         eventually("the release fails", async || scrape.value("release_failures_total") > 0.5)
             .await;
-        let name = site.all()[0].name();
+        let name = fixture.servers()[0].name();
         assert!(scrape.value(&format!("node_failures_total{{node=\"{name}\"}}")) > 0.5);
         let outage = manager.lock("k").try_acquire().await.unwrap_err();
         assert!(outage.is_unavailable());
         scrape.is("acquire_seconds_count{outcome=\"unavailable\"}", 1);
-        site.all().iter().for_each(Server::resume);
+        fixture.servers().iter().for_each(Server::resume);
     });
 }
 
 #[test]
 fn a_label_is_on_every_series_that_is_about_locks() {
     recorded(async |scrape| {
-        let site = Site::servers(1);
-        let builder = site.builder().node_timeout(millis(100)).release_timeout(millis(150));
+        let fixture = Fixture::with_servers(1);
+        let builder = fixture.builder().node_timeout(millis(100)).release_timeout(millis(150));
         let manager = builder.build().unwrap();
         let request = |key: &str| manager.lock(key).ttl(secs(600)).label("nightly");
         let guard = request("k").auto_renew_every(millis(50)).await.unwrap();
@@ -230,7 +230,7 @@ fn a_label_is_on_every_series_that_is_about_locks() {
         request("").await.unwrap_err();
         let labelled = |name: &str| scrape.value(&format!("{name}{{label=\"nightly\"}}"));
         eventually("it is renewed", async || labelled("renewal_margin_seconds_count") > 0.5).await;
-        site.all().iter().for_each(Server::pause);
+        fixture.servers().iter().for_each(Server::pause);
         eventually("a renewal fails", async || labelled("renewal_failures_total") > 0.5).await;
         assert!(guard.release().await.unwrap_err().is_unavailable());
         eventually("the release fails", async || labelled("release_failures_total") > 0.5).await;
@@ -245,7 +245,7 @@ fn a_label_is_on_every_series_that_is_about_locks() {
         for name in named.into_iter().chain(counted) {
             assert!(ours.iter().any(|series| series[9..].starts_with(name)), "{name}: {ours:#?}");
         }
-        site.all().iter().for_each(Server::resume);
+        fixture.servers().iter().for_each(Server::resume);
     });
 }
 

@@ -2,7 +2,9 @@
 
 use redlatch::{Finding, LockManager, LockManagerBuilder, Node, Preflight, Severity};
 
-use crate::support::{Monitor, Server, eventually, millis, outside_of_a_runtime, secs, within};
+use crate::support::{
+    Monitor, Server, block_on_without_runtime, eventually, millis, secs, with_timeout,
+};
 
 /// What a server must be started with to have nothing found.
 const SOUND: &[&str] = &["--appendonly", "yes", "--appendfsync", "always"];
@@ -41,20 +43,20 @@ async fn keys_are_left_alone() {
     server.command(&["SET", "redlatch-preflight", "mine"]);
     server.command(&["SET", "redlatch-preflight:none", "mine"]);
     server.command(&["SET", "{redlatch-preflight}:fence", "7"]);
-    let before = server.contents();
+    let before = server.dump_all();
     asked(LockManager::single(server.url())).await;
     let rules = ["~*", "+eval"];
-    asked(LockManager::single(server.user("limited", "secret", &rules))).await;
-    assert_eq!(server.contents(), before);
+    asked(LockManager::single(server.create_user("limited", "secret", &rules))).await;
+    assert_eq!(server.dump_all(), before);
 }
 
 #[tokio::test]
 async fn each_node_is_asked_in_one_piece() {
     let server = Server::start();
     let manager = LockManager::single(server.url()).node_timeout(secs(10)).build().unwrap();
-    within(manager.ping()).await;
+    with_timeout(manager.ping()).await;
     let monitor = Monitor::start(&server);
-    within(manager.preflight()).await;
+    with_timeout(manager.preflight()).await;
     let commands = monitor.commands();
     assert_eq!(commands.len(), 3, "{commands:?}");
 }
@@ -65,9 +67,9 @@ async fn keys_are_named_as_those_of_a_lock_are() {
     let server = Server::start();
     let asks = async |builder: LockManagerBuilder| {
         let manager = builder.node_timeout(secs(10)).build().unwrap();
-        within(manager.ping()).await;
+        with_timeout(manager.ping()).await;
         let monitor = Monitor::start(&server);
-        within(manager.preflight()).await;
+        with_timeout(manager.preflight()).await;
         let mut commands = monitor.commands().into_iter();
         commands.find(|line| line.contains("\"EVAL\"")).unwrap()
     };
@@ -117,7 +119,7 @@ async fn what_is_critical_at_a_minority_is_a_warning() {
     let servers = sound_group(3);
     let urls = || {
         let limited =
-            servers[0].user("limited", "secret", &["~*", "&*", "+info", "+time", "+ping"]);
+            servers[0].create_user("limited", "secret", &["~*", "&*", "+info", "+time", "+ping"]);
         let others = servers[1..].iter().map(Server::url);
         LockManager::quorum([limited].into_iter().chain(others)).restart_quarantine(secs(60))
     };
@@ -152,7 +154,7 @@ async fn a_policy_that_evicts_locks_is_found_once_memory_is_bounded() {
 
 #[tokio::test]
 async fn nodes_that_forget_are_found_unless_they_are_quarantined() {
-    let servers = Server::group(3);
+    let servers = Server::start_many(3);
     let preflight = asked(quorum(&servers)).await;
     assert_eq!(checks(&preflight), ["persistence"; 3], "{preflight}");
     assert_eq!(preflight.worst(), Some(Severity::Warning));
@@ -165,7 +167,7 @@ async fn nodes_that_forget_are_found_unless_they_are_quarantined() {
 
 #[tokio::test]
 async fn a_server_whose_snapshot_failed_is_found_while_it_takes_no_writes() {
-    let server = Server::start_unable_to_save();
+    let server = Server::start_with_failed_save();
     let asked =
         async || asked(LockManager::single(server.url()).restart_quarantine(secs(60))).await;
     let preflight = asked().await;
@@ -210,7 +212,8 @@ async fn a_missing_right_to_a_database_is_told_in_the_servers_words() {
     if servers[0].try_query::<()>(&["ACL", "SETUSER", "limited", "resetdbs"]).is_err() {
         return Server::skip("the server knows no rights to databases");
     }
-    let url = servers[0].user("limited", "secret", &["~*", "&*", "+@all", "resetdbs", "db=1"]);
+    let url =
+        servers[0].create_user("limited", "secret", &["~*", "&*", "+@all", "resetdbs", "db=1"]);
     let preflight = asked(LockManager::single(url)).await;
     let found = the_only(&preflight, "rights");
     assert!(found.problem().contains("No permissions to access database"), "{found}");
@@ -248,7 +251,7 @@ async fn a_silent_node_is_found_after_the_node_timeout() {
     let servers = sound_group(1);
     servers[0].pause();
     let builder = LockManager::single(servers[0].url()).node_timeout(millis(50));
-    let preflight = within(builder.build().unwrap().preflight()).await;
+    let preflight = with_timeout(builder.build().unwrap().preflight()).await;
     let found = the_only(&preflight, "no-answer");
     assert_eq!(found.severity(), Severity::Critical);
     assert!(found.problem().contains("no answer within 50ms"), "{found}");
@@ -288,7 +291,7 @@ async fn the_one_server_that_has_all_slots_of_a_cluster_is_well() {
     .await;
     let preflight = asked(LockManager::single(server.url())).await;
     assert!(preflight.findings().is_empty(), "{preflight}");
-    let url = server.user("limited", "secret", &["~*", "&*", "+@all", "-cluster"]);
+    let url = server.create_user("limited", "secret", &["~*", "&*", "+@all", "-cluster"]);
     let preflight = asked(LockManager::single(url)).await;
     let found = the_only(&preflight, "cluster-server");
     assert!(found.problem().contains("CLUSTER NODES"), "{found}");
@@ -306,7 +309,7 @@ async fn a_sentinel_is_found() {
 #[tokio::test]
 async fn the_user_of_the_readme_lacks_nothing_but_what_preflight_asks_beyond() {
     let servers = sound_group(3);
-    let urls = servers.iter().map(|server| server.user("locks", "secret", &guide_rules()));
+    let urls = servers.iter().map(|server| server.create_user("locks", "secret", &guide_rules()));
     let preflight = asked(LockManager::quorum(urls).key_prefix("app:")).await;
     assert_eq!(preflight.worst(), Some(Severity::Unchecked), "{preflight}");
     let mut found = checks(&preflight);
@@ -319,14 +322,14 @@ async fn the_user_of_the_readme_lacks_nothing_but_what_preflight_asks_beyond() {
         "not checked: eviction, not-master, old-version, persistence, replicas, same-server"
     ));
     let more = ["+info", "+time", "+config|get"];
-    let urls = servers
-        .iter()
-        .map(|server| server.user("curious", "secret", &[guide_rules(), more.to_vec()].concat()));
+    let urls = servers.iter().map(|server| {
+        server.create_user("curious", "secret", &[guide_rules(), more.to_vec()].concat())
+    });
     let preflight = asked(LockManager::quorum(urls).key_prefix("app:")).await;
     assert!(preflight.findings().is_empty(), "{preflight}");
-    let urls = servers
-        .iter()
-        .map(|server| server.user("curious", "secret", &[guide_rules(), vec!["+info"]].concat()));
+    let urls = servers.iter().map(|server| {
+        server.create_user("curious", "secret", &[guide_rules(), vec!["+info"]].concat())
+    });
     let preflight = asked(LockManager::quorum(urls).key_prefix("app:")).await;
     assert_eq!(checks(&preflight), ["fsync-unchecked"; 3], "{preflight}");
 }
@@ -334,7 +337,7 @@ async fn the_user_of_the_readme_lacks_nothing_but_what_preflight_asks_beyond() {
 #[tokio::test]
 async fn each_missing_command_is_found() {
     let servers = sound_group(1);
-    if servers[0].lacks("redis.acl_check_cmd", (7, 0)) {
+    if servers[0].skip_if_unsupported("redis.acl_check_cmd", (7, 0)) {
         return;
     }
     for (command, check) in [
@@ -352,7 +355,7 @@ async fn each_missing_command_is_found() {
     ] {
         let without = format!("-{command}");
         let rules = [guide_rules(), vec!["+info", &without]].concat();
-        let url = servers[0].user("limited", "secret", &rules);
+        let url = servers[0].create_user("limited", "secret", &rules);
         let preflight = asked(LockManager::single(url).key_prefix("app:")).await;
         let found = the_only(&preflight, check);
         assert!(found.problem().contains(&command.to_uppercase()), "{preflight}");
@@ -363,7 +366,7 @@ async fn each_missing_command_is_found() {
 #[tokio::test]
 async fn keys_and_channels_out_of_bounds_are_found() {
     let servers = sound_group(1);
-    if servers[0].lacks("redis.acl_check_cmd", (7, 0)) {
+    if servers[0].skip_if_unsupported("redis.acl_check_cmd", (7, 0)) {
         return;
     }
     let commands =
@@ -377,7 +380,7 @@ async fn keys_and_channels_out_of_bounds_are_found() {
     ] {
         let rules = ["resetkeys", "resetchannels"].into_iter();
         let rules: Vec<&str> = rules.chain(bounds.split(' ')).chain(commands.split(' ')).collect();
-        let url = servers[0].user("limited", "secret", &rules);
+        let url = servers[0].create_user("limited", "secret", &rules);
         let preflight = asked(LockManager::single(url).key_prefix("app:")).await;
         match expected {
             None => assert!(preflight.findings().is_empty(), "{bounds}: {preflight}"),
@@ -393,7 +396,7 @@ async fn keys_and_channels_out_of_bounds_are_found() {
 async fn keys_out_of_bounds_are_found() {
     let servers = sound_group(1);
     for bounds in ["~app:*", "~other:*", "~{app:*}:fence"] {
-        let url = servers[0].user("limited", "secret", &[bounds, "&*", "+@all"]);
+        let url = servers[0].create_user("limited", "secret", &[bounds, "&*", "+@all"]);
         let preflight = asked(LockManager::single(url).key_prefix("app:")).await;
         let found = the_only(&preflight, "rights");
         assert!(found.advice().ends_with(": ~app:* ~{app:*}:fence"), "{found}");
@@ -403,14 +406,14 @@ async fn keys_out_of_bounds_are_found() {
 #[tokio::test]
 async fn an_unfenced_manager_needs_no_rights_to_counters() {
     let servers = sound_group(1);
-    if servers[0].lacks("redis.acl_check_cmd", (7, 0)) {
+    if servers[0].skip_if_unsupported("redis.acl_check_cmd", (7, 0)) {
         return;
     }
     let commands = ["+info", "+eval", "+evalsha", "+ping", "+get", "+set", "+pttl", "+pexpire"];
     let more = ["+del", "+publish", "+subscribe", "+unsubscribe"];
     let unfenced = async |bounds: &[&str]| {
         let rules = [&["resetchannels"], bounds, &commands, &more].concat();
-        let url = servers[0].user("limited", "secret", &rules);
+        let url = servers[0].create_user("limited", "secret", &rules);
         asked(LockManager::single(url).key_prefix("app:").unfenced()).await
     };
     let preflight = unfenced(&["~app:*", "&{app:*}:released"]).await;
@@ -422,14 +425,14 @@ async fn an_unfenced_manager_needs_no_rights_to_counters() {
 #[tokio::test]
 async fn without_a_prefix_bounds_cannot_be_judged() {
     let servers = sound_group(1);
-    let url = servers[0].user("limited", "secret", &[guide_rules(), vec!["+info"]].concat());
+    let url = servers[0].create_user("limited", "secret", &[guide_rules(), vec!["+info"]].concat());
     let preflight = asked(LockManager::single(url)).await;
     assert_eq!(the_only(&preflight, "keys-unchecked").severity(), Severity::Unchecked);
-    if servers[0].lacks("redis.acl_check_cmd", (7, 0)) {
+    if servers[0].skip_if_unsupported("redis.acl_check_cmd", (7, 0)) {
         return;
     }
     let rules = [guide_rules(), vec!["+info", "-del", "-publish"]].concat();
-    let url = servers[0].user("limited", "secret", &rules);
+    let url = servers[0].create_user("limited", "secret", &rules);
     let preflight = asked(LockManager::single(url)).await;
     assert!(by_check(&preflight, "rights").problem().contains("DEL"), "{preflight}");
 }
@@ -437,7 +440,7 @@ async fn without_a_prefix_bounds_cannot_be_judged() {
 #[tokio::test]
 async fn a_refused_quarantine_is_found() {
     let servers = sound_group(1);
-    let url = servers[0].user("locks", "secret", &guide_rules());
+    let url = servers[0].create_user("locks", "secret", &guide_rules());
     let builder = LockManager::single(url).key_prefix("app:").restart_quarantine(secs(60));
     let preflight = asked(builder).await;
     let found = the_only(&preflight, "no-answer");
@@ -448,14 +451,14 @@ async fn a_refused_quarantine_is_found() {
 async fn a_closed_manager_can_be_looked_at() {
     let servers = sound_group(1);
     let manager = LockManager::single(servers[0].url()).node_timeout(secs(10)).build().unwrap();
-    within(manager.close()).await;
-    assert!(within(manager.preflight()).await.findings().is_empty());
+    with_timeout(manager.close()).await;
+    assert!(with_timeout(manager.preflight()).await.findings().is_empty());
 }
 
 #[test]
 fn preflight_outside_of_a_runtime_says_so() {
     let manager = LockManager::single("redis://127.0.0.1:1").build().unwrap();
-    let preflight = outside_of_a_runtime(manager.preflight());
+    let preflight = block_on_without_runtime(manager.preflight());
     assert!(the_only(&preflight, "no-answer").problem().contains("runtime"), "{preflight}");
 }
 
@@ -475,7 +478,7 @@ async fn a_report_says_what_can_happen_and_what_to_do() {
 
 /// What is found by a manager that is patient enough for a loaded machine.
 async fn asked(builder: LockManagerBuilder) -> Preflight {
-    within(builder.node_timeout(secs(10)).build().unwrap().preflight()).await
+    with_timeout(builder.node_timeout(secs(10)).build().unwrap().preflight()).await
 }
 
 fn quorum(servers: &[Server]) -> LockManagerBuilder {

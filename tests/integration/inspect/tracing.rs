@@ -7,8 +7,8 @@ use redlatch::{LockGuard, LockManager, LockRequest, LossReason, OwnerToken, Retr
 use tokio::time::sleep;
 
 use crate::support::{
-    Events, Proxy, Record, Server, Site, Trace, eventually, everywhere, millis, on_servers, secs,
-    within,
+    Events, Fixture, Proxy, Record, Server, Trace, eventually, everywhere, millis, on_servers,
+    secs, with_timeout,
 };
 
 everywhere!(
@@ -43,59 +43,59 @@ on_servers!(
     every_event_names_what_it_is_about,
 );
 
-async fn acquiring_is_a_span_with_key_and_attempt(site: Site) {
+async fn acquiring_is_a_span_with_key_and_attempt(fixture: Fixture) {
     let trace = Trace::start();
-    let _guard = site.manager().lock("orders:42").await.unwrap();
+    let _guard = fixture.manager().lock("orders:42").await.unwrap();
     assert_fields(&trace, "acquire", &[("key", "orders:42"), ("attempt", "1")]);
 }
 
-async fn trying_once_is_a_span_with_key_and_attempt(site: Site) {
+async fn trying_once_is_a_span_with_key_and_attempt(fixture: Fixture) {
     let trace = Trace::start();
-    let _guard = site.manager().lock("orders:42").try_acquire().await.unwrap();
+    let _guard = fixture.manager().lock("orders:42").try_acquire().await.unwrap();
     assert_fields(&trace, "acquire", &[("key", "orders:42"), ("attempt", "1")]);
 }
 
-async fn holding_is_a_span_with_key_and_fencing_token(site: Site) {
+async fn holding_is_a_span_with_key_and_fencing_token(fixture: Fixture) {
     let trace = Trace::start();
-    let guard = site.manager().lock("orders:42").await.unwrap();
+    let guard = fixture.manager().lock("orders:42").await.unwrap();
     let token = guard.fencing_token().to_string();
     assert_fields(&trace, "hold", &[("key", "orders:42"), ("fencing_token", &token)]);
 }
 
-async fn releasing_is_a_span_with_key_and_fencing_token(site: Site) {
+async fn releasing_is_a_span_with_key_and_fencing_token(fixture: Fixture) {
     let trace = Trace::start();
-    let guard = site.manager().lock("orders:42").await.unwrap();
+    let guard = fixture.manager().lock("orders:42").await.unwrap();
     let token = guard.fencing_token().to_string();
     assert!(trace.spans_named("release").is_empty());
     guard.release().await.unwrap();
     assert_fields(&trace, "release", &[("key", "orders:42"), ("fencing_token", &token)]);
 }
 
-async fn renewing_is_a_span_with_the_key(site: Site) {
+async fn renewing_is_a_span_with_the_key(fixture: Fixture) {
     let (trace, events) = (Trace::start(), Events::default());
-    let request = site.manager().lock("orders:42").on_renewal(events.listener());
+    let request = fixture.manager().lock("orders:42").on_renewal(events.callback());
     let _guard = request.auto_renew_every(millis(5)).await.unwrap();
-    events.more_renewals(1).await;
+    events.wait_for_renewals(1).await;
     assert_fields(&trace, "renew", &[("key", "orders:42")]);
 }
 
-async fn retries_are_spans_that_count_the_attempts(site: Site) {
-    let _guard = site.manager().lock("k").ttl(secs(600)).await.unwrap();
+async fn retries_are_spans_that_count_the_attempts(fixture: Fixture) {
+    let _guard = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
     let trace = Trace::start();
     let retry = Retry::jittered(millis(1), millis(1)).max_retries(3);
-    within(site.manager().lock("k").retry(retry).acquire()).await.unwrap_err();
+    with_timeout(fixture.manager().lock("k").retry(retry).acquire()).await.unwrap_err();
     let mut attempts: Vec<_> = trace.spans_named("acquire").iter().map(attempt).collect();
     attempts.dedup();
     assert_eq!(attempts, ["1", "2", "3", "4"]);
 }
 
-async fn a_label_is_on_every_span_of_its_locks(site: Site) {
+async fn a_label_is_on_every_span_of_its_locks(fixture: Fixture) {
     for label in [Some("nightly"), None] {
         let (trace, events) = (Trace::start(), Events::default());
-        let request = site.manager().lock("k").on_renewal(events.listener());
+        let request = fixture.manager().lock("k").on_renewal(events.callback());
         let request = label.into_iter().fold(request, |request, label| request.label(label));
         let guard = request.auto_renew_every(millis(5)).await.unwrap();
-        events.more_renewals(1).await;
+        events.wait_for_renewals(1).await;
         guard.release().await.unwrap();
         for name in ["acquire", "hold", "renew", "release"] {
             let spans = trace.spans_named(name);
@@ -106,21 +106,21 @@ async fn a_label_is_on_every_span_of_its_locks(site: Site) {
     }
 }
 
-async fn the_prefix_is_no_part_of_the_key_shown(site: Site) {
+async fn the_prefix_is_no_part_of_the_key_shown(fixture: Fixture) {
     let trace = Trace::start();
-    let manager = site.builder().key_prefix("app:").build().unwrap();
+    let manager = fixture.builder().key_prefix("app:").build().unwrap();
     manager.lock("k").await.unwrap().release().await.unwrap();
     for name in ["acquire", "hold", "release"] {
         assert_fields(&trace, name, &[("key", "k")]);
     }
 }
 
-async fn an_owner_token_is_never_shown_in_full(site: Site) {
+async fn an_owner_token_is_never_shown_in_full(fixture: Fixture) {
     let trace = Trace::start();
     let mut tokens = Vec::new();
     for owner in [OwnerToken::random(), OwnerToken::new("a-chosen-owner-token").unwrap()] {
         tokens.push(owner.as_str().to_owned());
-        tokens.extend(whole_life(&site, owner).await);
+        tokens.extend(whole_life(&fixture, owner).await);
     }
     let text = trace.text();
     assert!(text.len() > 1000, "there is something to look at: {text}");
@@ -130,8 +130,8 @@ async fn an_owner_token_is_never_shown_in_full(site: Site) {
 }
 
 /// Everything that may happen to a lock. Returns the owner tokens of those who met it.
-async fn whole_life(site: &Site, owner: OwnerToken) -> Vec<String> {
-    let (manager, other, events) = (site.manager(), site.manager(), Events::default());
+async fn whole_life(fixture: &Fixture, owner: OwnerToken) -> Vec<String> {
+    let (manager, other, events) = (fixture.manager(), fixture.manager(), Events::default());
     let request = || manager.lock("k").ttl(secs(600)).owner(owner.clone());
     let guard = request().await.unwrap();
     other.lock("k").wait_timeout(millis(20)).acquire().await.unwrap_err();
@@ -140,14 +140,14 @@ async fn whole_life(site: &Site, owner: OwnerToken) -> Vec<String> {
     again.forget();
     let ticket = guard.into_ticket();
     manager.adopt(ticket).await.unwrap().release().await.unwrap();
-    let renewed = request().auto_renew_every(millis(5)).on_renewal(events.listener());
+    let renewed = request().auto_renew_every(millis(5)).on_renewal(events.callback());
     let renewed = renewed.await.unwrap();
-    events.more_renewals(1).await;
-    site.seize("k", &owner).await;
+    events.wait_for_renewals(1).await;
+    fixture.steal("k", &owner).await;
     eventually("it is lost", async || !events.losses().is_empty()).await;
     drop(renewed);
     manager.inspect("k").await.unwrap();
-    site.delete("k", &OwnerToken::new("another-owner").unwrap()).await;
+    fixture.delete("k", &OwnerToken::new("another-owner").unwrap()).await;
     let fresh = other.lock("k").await.unwrap();
     let token = fresh.owner_token().as_str().to_owned();
     drop(fresh);
@@ -156,17 +156,17 @@ async fn whole_life(site: &Site, owner: OwnerToken) -> Vec<String> {
     vec![token]
 }
 
-async fn a_lost_lock_is_warned_of(site: Site) {
+async fn a_lost_lock_is_warned_of(fixture: Fixture) {
     let (trace, events) = (Trace::start(), Events::default());
-    let guard = watched(&site, &events, millis(200)).await;
-    site.delete("k", guard.owner_token()).await;
+    let guard = watched(&fixture, &events, millis(200)).await;
+    fixture.delete("k", guard.owner_token()).await;
     eventually("it is lost", async || !events.losses().is_empty()).await;
     assert_loss_is_warned_of(&trace, &guard);
 }
 
-async fn a_lock_that_ran_out_is_warned_of(site: Site) {
+async fn a_lock_that_ran_out_is_warned_of(fixture: Fixture) {
     let (trace, events) = (Trace::start(), Events::default());
-    let request = renewed(site.manager().lock("k"), &events, millis(800));
+    let request = renewed(fixture.manager().lock("k"), &events, millis(800));
     let guard = request.ttl(secs(1)).await.unwrap();
     // A blocked thread renews nothing.
     std::thread::sleep(secs(1));
@@ -180,7 +180,7 @@ async fn a_lock_that_ran_out_is_warned_of(site: Site) {
 #[tokio::test(start_paused = true)]
 async fn a_lock_that_was_held_as_long_as_it_may_be_is_lost_without_a_cause_in_memory() {
     let (trace, events) = (Trace::start(), Events::default());
-    let request = renewed(Site::memory(3).manager().lock("k"), &events, secs(20));
+    let request = renewed(Fixture::in_memory(3).manager().lock("k"), &events, secs(20));
     let guard = request.ttl(secs(60)).max_hold(secs(60)).await.unwrap();
     guard.lost().await;
     eventually("its loss is told", async || !events.losses().is_empty()).await;
@@ -200,7 +200,7 @@ fn drop_warning(trace: &Trace, key: &str) -> Record {
 
 /// An in-memory manager whose locks expire after ten seconds.
 fn short_lived() -> LockManager {
-    Site::memory(1).builder().ttl(secs(10)).build().unwrap()
+    Fixture::in_memory(1).builder().ttl(secs(10)).build().unwrap()
 }
 
 #[tokio::test(start_paused = true)]
@@ -240,7 +240,7 @@ async fn dropping_expired_set_warns_once() {
 #[test]
 fn dropping_expired_blocking_guard_warns() {
     let trace = Trace::start();
-    let manager = Site::memory(1).builder().dedicated_runtime().build().unwrap();
+    let manager = Fixture::in_memory(1).builder().dedicated_runtime().build().unwrap();
     let guard = manager.lock("k").ttl(secs(1)).blocking_acquire().unwrap();
     std::thread::sleep(guard.ttl());
     drop(guard);
@@ -320,33 +320,33 @@ async fn dropping_does_not_warn_of_a_set_that_was_never_returned() {
     assert_eq!(loud(&trace), Vec::<String>::new());
 }
 
-async fn a_life_without_trouble_warns_of_nothing(site: Site) {
+async fn a_life_without_trouble_warns_of_nothing(fixture: Fixture) {
     let (trace, events) = (Trace::start(), Events::default());
-    let guard = watched(&site, &events, millis(5)).await;
-    events.more_renewals(2).await;
+    let guard = watched(&fixture, &events, millis(5)).await;
+    events.wait_for_renewals(2).await;
     guard.extend(secs(900)).await.unwrap();
     guard.release().await.unwrap();
-    let manager = site.manager();
+    let manager = fixture.manager();
     drop(manager.lock("k").await.unwrap());
     assert_eq!(manager.close().await, 0);
     assert_eq!(loud(&trace), Vec::<String>::new());
 }
 
-async fn an_error_that_is_returned_is_not_logged_as_well(site: Site) {
-    let guard = site.manager().lock("k").await.unwrap();
+async fn an_error_that_is_returned_is_not_logged_as_well(fixture: Fixture) {
+    let guard = fixture.manager().lock("k").await.unwrap();
     let trace = Trace::start();
-    site.manager().lock("k").try_acquire().await.unwrap_err();
-    site.manager().lock("").acquire().await.unwrap_err();
+    fixture.manager().lock("k").try_acquire().await.unwrap_err();
+    fixture.manager().lock("").acquire().await.unwrap_err();
     guard.extend(millis(0)).await.unwrap_err();
-    site.delete("k", guard.owner_token()).await;
+    fixture.delete("k", guard.owner_token()).await;
     guard.extend(secs(60)).await.unwrap_err();
     guard.release().await.unwrap_err();
     assert_eq!(loud(&trace), Vec::<String>::new());
 }
 
-async fn a_closed_manager_is_no_loss_to_warn_of(site: Site) {
+async fn a_closed_manager_is_no_loss_to_warn_of(fixture: Fixture) {
     let (trace, events) = (Trace::start(), Events::default());
-    let manager = site.builder().release_timeout(millis(50)).build().unwrap();
+    let manager = fixture.builder().release_timeout(millis(50)).build().unwrap();
     let guard = renewed(manager.lock("k"), &events, secs(1)).await.unwrap();
     manager.close().await;
     eventually("it is told", async || !events.losses().is_empty()).await;
@@ -354,9 +354,9 @@ async fn a_closed_manager_is_no_loss_to_warn_of(site: Site) {
     drop(guard);
 }
 
-async fn a_panic_in_the_callback_is_an_error(site: Site) {
+async fn a_panic_in_the_callback_is_an_error(fixture: Fixture) {
     let trace = Trace::start();
-    let request = site.manager().lock("k").on_renewal(|_| panic!("the callback fails"));
+    let request = fixture.manager().lock("k").on_renewal(|_| panic!("the callback fails"));
     let _guard = request.auto_renew_every(millis(5)).await.unwrap();
     eventually("it is logged", async || {
         trace.events().iter().any(|event| event.level == "ERROR" && about(event, "k"))
@@ -364,9 +364,10 @@ async fn a_panic_in_the_callback_is_an_error(site: Site) {
     .await;
 }
 
-async fn passwords_are_never_shown(site: Site) {
+async fn passwords_are_never_shown(fixture: Fixture) {
     let trace = Trace::start();
-    let urls: Vec<_> = site.all().iter().map(|server| secret_url(server, "hunter2")).collect();
+    let urls: Vec<_> =
+        fixture.servers().iter().map(|server| secret_url(server, "hunter2")).collect();
     let pools = urls.iter().map(|url| {
         Config::from_url(url).create_pool(Some(Runtime::Tokio1)).expect("the URL is good")
     });
@@ -374,117 +375,120 @@ async fn passwords_are_never_shown(site: Site) {
         let manager = manager.node_timeout(secs(10)).build().unwrap();
         let guard = manager.lock("k").auto_renew_every(millis(5)).await.unwrap();
         guard.extend(secs(60)).await.unwrap();
-        break_connections(&site);
-        within(guard.release()).await.unwrap();
+        break_connections(&fixture);
+        with_timeout(guard.release()).await.unwrap();
         manager.ping().await;
         manager.close().await;
     }
     assert!(!trace.text().contains("hunter2"), "{}", trace.text());
 }
 
-async fn passwords_of_failed_logins_are_never_shown(site: Site) {
+async fn passwords_of_failed_logins_are_never_shown(fixture: Fixture) {
     let trace = Trace::start();
     let wrong = |server| secret_url(server, "right").replace("right", "hunter2");
-    let manager = LockManager::quorum(site.all().iter().map(wrong)).build().unwrap();
-    within(manager.lock("k").acquire()).await.unwrap_err();
-    within(manager.lock("k").try_acquire()).await.unwrap_err();
+    let manager = LockManager::quorum(fixture.servers().iter().map(wrong)).build().unwrap();
+    with_timeout(manager.lock("k").acquire()).await.unwrap_err();
+    with_timeout(manager.lock("k").try_acquire()).await.unwrap_err();
     manager.ping().await;
     assert!(!trace.text().contains("hunter2"), "{}", trace.text());
 }
 
-async fn a_drop_that_cannot_release_is_warned_of(site: Site) {
+async fn a_drop_that_cannot_release_is_warned_of(fixture: Fixture) {
     let trace = Trace::start();
-    let manager = hasty(&site);
+    let manager = hasty(&fixture);
     let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
-    site.all().iter().for_each(Server::pause);
+    fixture.servers().iter().for_each(Server::pause);
     drop(guard);
     eventually("it is warned of", async || warnings(&trace).iter().any(|w| about(w, "k"))).await;
-    site.all().iter().for_each(Server::resume);
-    site.empties("k").await;
+    fixture.servers().iter().for_each(Server::resume);
+    fixture.wait_until_empty("k").await;
 }
 
 #[tokio::test]
 async fn a_drop_that_a_majority_confirms_is_not_warned_of() {
-    let (trace, site) = (Trace::start(), Site::servers(3));
-    let guard = hasty(&site).lock("k").ttl(secs(600)).await.unwrap();
-    site.all()[2].pause();
+    let (trace, fixture) = (Trace::start(), Fixture::with_servers(3));
+    let guard = hasty(&fixture).lock("k").ttl(secs(600)).await.unwrap();
+    fixture.servers()[2].pause();
     drop(guard);
     // Several attempts at the third, each longer than the release may take.
     sleep(millis(1_500)).await;
     assert!(!warnings(&trace).iter().any(|warning| about(warning, "k")), "{}", trace.text());
-    site.all()[2].resume();
+    fixture.servers()[2].resume();
 }
 
-async fn a_run_that_cannot_release_is_warned_of(site: Site) {
+async fn a_run_that_cannot_release_is_warned_of(fixture: Fixture) {
     let trace = Trace::start();
-    let request = hasty(&site).lock("k").ttl(secs(600));
-    let work = async |_: &_| site.all().iter().for_each(Server::pause);
-    within(request.run(work)).await.unwrap();
+    let request = hasty(&fixture).lock("k").ttl(secs(600));
+    let work = async |_: &_| fixture.servers().iter().for_each(Server::pause);
+    with_timeout(request.run(work)).await.unwrap();
     assert!(warnings(&trace).iter().any(|warning| about(warning, "k")));
-    site.all().iter().for_each(Server::resume);
+    fixture.servers().iter().for_each(Server::resume);
 }
 
-async fn a_server_that_goes_and_comes_back_is_told_of_once(site: Site) {
-    let (trace, manager) = (Trace::start(), site.manager());
-    site.all().iter().for_each(Server::kill);
+async fn a_server_that_goes_and_comes_back_is_told_of_once(fixture: Fixture) {
+    let (trace, manager) = (Trace::start(), fixture.manager());
+    fixture.servers().iter().for_each(Server::kill);
     all_fail(&manager).await;
-    assert_told_once(&site, &trace, "WARN", "node unreachable", "cause");
-    site.all().iter().for_each(Server::restart);
+    assert_told_once(&fixture, &trace, "WARN", "node unreachable", "cause");
+    fixture.servers().iter().for_each(Server::restart);
     all_answer(&manager).await;
-    assert_told_once(&site, &trace, "INFO", "node reachable again", "away");
-    assert_eq!(loud(&trace).len(), site.all().len());
+    assert_told_once(&fixture, &trace, "INFO", "node reachable again", "away");
+    assert_eq!(loud(&trace).len(), fixture.servers().len());
 }
 
-async fn a_server_that_was_never_there_is_told_of_once(site: Site) {
+async fn a_server_that_was_never_there_is_told_of_once(fixture: Fixture) {
     let trace = Trace::start();
-    site.all().iter().for_each(Server::kill);
-    let manager = site.manager();
+    fixture.servers().iter().for_each(Server::kill);
+    let manager = fixture.manager();
     all_fail(&manager).await;
     manager.close().await;
-    assert_told_once(&site, &trace, "WARN", "node unreachable", "cause");
-    assert_eq!(loud(&trace).len(), site.all().len());
+    assert_told_once(&fixture, &trace, "WARN", "node unreachable", "cause");
+    assert_eq!(loud(&trace).len(), fixture.servers().len());
 }
 
-async fn a_silent_server_is_told_of_once(site: Site) {
-    let manager = hasty(&site);
+async fn a_silent_server_is_told_of_once(fixture: Fixture) {
+    let manager = hasty(&fixture);
     all_answer(&manager).await;
     let trace = Trace::start();
-    site.all().iter().for_each(Server::pause);
+    fixture.servers().iter().for_each(Server::pause);
     eventually("all are told of", async || {
         manager.ping().await;
-        told(&trace, "WARN", "node unreachable").len() == site.all().len()
+        told(&trace, "WARN", "node unreachable").len() == fixture.servers().len()
     })
     .await;
     all_fail(&manager).await;
-    assert_told_once(&site, &trace, "WARN", "node unreachable", "cause");
-    site.all().iter().for_each(Server::resume);
+    assert_told_once(&fixture, &trace, "WARN", "node unreachable", "cause");
+    fixture.servers().iter().for_each(Server::resume);
     all_answer(&manager).await;
-    assert_told_once(&site, &trace, "INFO", "node reachable again", "away");
+    assert_told_once(&fixture, &trace, "INFO", "node reachable again", "away");
 }
 
-async fn a_read_only_server_is_told_of_once(site: Site) {
-    let (trace, manager) = (Trace::start(), site.manager());
-    site.all().iter().for_each(|server| drop(server.command(&["REPLICAOF", "127.0.0.1", "1"])));
+async fn a_read_only_server_is_told_of_once(fixture: Fixture) {
+    let (trace, manager) = (Trace::start(), fixture.manager());
+    fixture
+        .servers()
+        .iter()
+        .for_each(|server| drop(server.command(&["REPLICAOF", "127.0.0.1", "1"])));
     for _ in 0..3 {
-        within(manager.lock("k").try_acquire()).await.unwrap_err();
+        with_timeout(manager.lock("k").try_acquire()).await.unwrap_err();
         // It answers, and yet does no work.
         all_answer(&manager).await;
     }
     // A round is over once its vote is certain.
     eventually("all are told of", async || {
         manager.lock("k").try_acquire().await.unwrap_err();
-        told(&trace, "WARN", "node unreachable").len() == site.all().len()
+        told(&trace, "WARN", "node unreachable").len() == fixture.servers().len()
     })
     .await;
     assert!(told(&trace, "INFO", "node reachable again").is_empty());
-    site.all().iter().for_each(|server| drop(server.command(&["REPLICAOF", "NO", "ONE"])));
+    fixture.servers().iter().for_each(|server| drop(server.command(&["REPLICAOF", "NO", "ONE"])));
     eventually("all work again", async || {
         let _taken = manager.lock("k").try_acquire().await;
-        told(&trace, "INFO", "node reachable again").len() == site.all().len()
+        told(&trace, "INFO", "node reachable again").len() == fixture.servers().len()
     })
     .await;
-    assert_told_once(&site, &trace, "WARN", "node unreachable", "cause");
-    assert_told_once(&site, &trace, "INFO", "node reachable again", "away");
+    assert_told_once(&fixture, &trace, "WARN", "node unreachable", "cause");
+    assert_told_once(&fixture, &trace, "INFO", "node reachable again", "away");
 }
 
 /// Whatever keeps it from its work.
@@ -495,9 +499,9 @@ async fn a_server_that_cannot_work_is_told_of_until_it_works() {
         let (trace, proxy) = (Trace::start(), Proxy::start(&server));
         let manager = LockManager::single(proxy.url()).node_timeout(secs(10)).build().unwrap();
         all_answer(&manager).await;
-        proxy.refuse_scripts(error);
+        proxy.reject_scripts(error);
         for _ in 0..2 {
-            within(manager.lock("k").try_acquire()).await.unwrap_err();
+            with_timeout(manager.lock("k").try_acquire()).await.unwrap_err();
             // It answers, and yet does no work.
             all_answer(&manager).await;
         }
@@ -507,7 +511,7 @@ async fn a_server_that_cannot_work_is_told_of_until_it_works() {
         assert!(gone.fields["cause"].contains(words), "{gone:?}");
         assert!(told(&trace, "INFO", "node reachable again").is_empty(), "{error}");
         proxy.heal();
-        within(manager.lock("k").try_acquire()).await.unwrap().release().await.unwrap();
+        with_timeout(manager.lock("k").try_acquire()).await.unwrap().release().await.unwrap();
         assert_eq!(told(&trace, "INFO", "node reachable again").len(), 1, "{error}");
     }
 }
@@ -521,13 +525,13 @@ const UNFIT: [&str; 5] = [
     "OOM command not allowed when used memory > 'maxmemory'",
 ];
 
-async fn broken_connections_alone_are_not_told_of(site: Site) {
-    let (trace, manager) = (Trace::start(), site.manager());
+async fn broken_connections_alone_are_not_told_of(fixture: Fixture) {
+    let (trace, manager) = (Trace::start(), fixture.manager());
     for _ in 0..3 {
-        within(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
+        with_timeout(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
         // One that breaks while it is being made is an outage.
         all_answer(&manager).await;
-        break_connections(&site);
+        break_connections(&fixture);
     }
     manager.close().await;
     assert_eq!(loud(&trace), Vec::<String>::new());
@@ -537,7 +541,7 @@ async fn broken_connections_alone_are_not_told_of(site: Site) {
 async fn all_fail(manager: &LockManager) {
     for _ in 0..3 {
         assert!(manager.ping().await.iter().all(|node| node.round_trip().is_err()));
-        within(manager.lock("k").try_acquire()).await.unwrap_err();
+        with_timeout(manager.lock("k").try_acquire()).await.unwrap_err();
     }
 }
 
@@ -556,9 +560,9 @@ fn told(trace: &Trace, level: &str, message: &str) -> Vec<Record> {
 }
 
 /// One such event was told of each node, and it has this field.
-fn assert_told_once(site: &Site, trace: &Trace, level: &str, message: &str, field: &str) {
+fn assert_told_once(fixture: &Fixture, trace: &Trace, level: &str, message: &str, field: &str) {
     let told = told(trace, level, message);
-    for server in site.all() {
+    for server in fixture.servers() {
         let of_it: Vec<_> =
             told.iter().filter(|event| event.fields["node"] == server.name()).collect();
         assert_eq!(of_it.len(), 1, "{told:?}");
@@ -566,30 +570,30 @@ fn assert_told_once(site: &Site, trace: &Trace, level: &str, message: &str, fiel
     }
 }
 
-async fn a_loss_is_warned_of_with_the_error_of_the_last_renewal(site: Site) {
+async fn a_loss_is_warned_of_with_the_error_of_the_last_renewal(fixture: Fixture) {
     let (trace, events) = (Trace::start(), Events::default());
-    let manager = site.builder().node_timeout(millis(100)).build().unwrap();
+    let manager = fixture.builder().node_timeout(millis(100)).build().unwrap();
     let request = renewed(manager.lock("k"), &events, millis(100));
     let guard = request.ttl(secs(2)).await.unwrap();
-    site.all().iter().for_each(Server::pause);
-    within(guard.lost()).await;
+    fixture.servers().iter().for_each(Server::pause);
+    with_timeout(guard.lost()).await;
     eventually("it is told", async || !events.losses().is_empty()).await;
-    site.all().iter().for_each(Server::resume);
+    fixture.servers().iter().for_each(Server::resume);
     let warnings = losses(&trace);
     let [warning] = warnings.as_slice() else { panic!("one warning: {warnings:?}") };
     let cause = &warning.fields["cause"];
-    assert!(site.all().iter().any(|server| cause.contains(&server.name())), "{cause}");
+    assert!(fixture.servers().iter().any(|server| cause.contains(&server.name())), "{cause}");
     assert!(cause.contains("no answer within 100ms"), "{cause}");
 }
 
-async fn every_event_names_what_it_is_about(site: Site) {
+async fn every_event_names_what_it_is_about(fixture: Fixture) {
     let (trace, events) = (Trace::start(), Events::default());
-    let guard = watched(&site, &events, millis(5)).await;
-    events.more_renewals(1).await;
-    break_connections(&site);
-    site.manager().lock("k").wait_timeout(millis(20)).acquire().await.unwrap_err();
+    let guard = watched(&fixture, &events, millis(5)).await;
+    events.wait_for_renewals(1).await;
+    break_connections(&fixture);
+    fixture.manager().lock("k").wait_timeout(millis(20)).acquire().await.unwrap_err();
     drop(guard);
-    site.empties("k").await;
+    fixture.wait_until_empty("k").await;
     let own = trace.events().into_iter().filter(|event| event.name.starts_with("redlatch"));
     for event in own {
         let named = ["key", "node"].iter().any(|field| event.fields.contains_key(*field));
@@ -615,12 +619,12 @@ fn attempt(span: &Record) -> String {
 }
 
 /// A lock kept by a watchdog that reports to `events`.
-async fn watched(site: &Site, events: &Events, every: Duration) -> LockGuard {
-    renewed(site.manager().lock("k"), events, every).await.unwrap()
+async fn watched(fixture: &Fixture, events: &Events, every: Duration) -> LockGuard {
+    renewed(fixture.manager().lock("k"), events, every).await.unwrap()
 }
 
 fn renewed(request: LockRequest, events: &Events, every: Duration) -> LockRequest {
-    request.ttl(secs(600)).auto_renew_every(every).on_renewal(events.listener())
+    request.ttl(secs(600)).auto_renew_every(every).on_renewal(events.callback())
 }
 
 fn assert_loss_is_warned_of(trace: &Trace, guard: &LockGuard) {
@@ -656,17 +660,17 @@ fn about(event: &Record, key: &str) -> bool {
 }
 
 /// A manager that soon gives up on silent servers.
-fn hasty(site: &Site) -> LockManager {
-    let builder = site.builder().node_timeout(millis(500)).release_timeout(millis(500));
+fn hasty(fixture: &Fixture) -> LockManager {
+    let builder = fixture.builder().node_timeout(millis(500)).release_timeout(millis(500));
     builder.build().unwrap()
 }
 
 fn secret_url(server: &Server, password: &str) -> String {
-    server.user("ann", password, &["~*", "&*", "+@all"])
+    server.create_user("ann", password, &["~*", "&*", "+@all"])
 }
 
-fn break_connections(site: &Site) {
-    for server in site.all() {
+fn break_connections(fixture: &Fixture) {
+    for server in fixture.servers() {
         server.command(&["CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes"]);
     }
 }

@@ -7,7 +7,7 @@ use futures_util::future::{join, poll_immediate};
 use redlatch::{Error, LockManager, OwnerToken, Retry};
 use tokio::task::JoinSet;
 
-use crate::support::{Site, eventually, everywhere, millis, secs, within};
+use crate::support::{Fixture, eventually, everywhere, millis, secs, with_timeout};
 
 everywhere!(
     an_acquired_lock_belongs_to_its_owner_token,
@@ -31,35 +31,35 @@ everywhere!(
     a_refused_attempt_leaves_nothing_behind,
 );
 
-async fn an_acquired_lock_belongs_to_its_owner_token(site: Site) {
-    let guard = site.manager().lock("k").acquire().await.unwrap();
-    let holder = site.holder("k").await;
+async fn an_acquired_lock_belongs_to_its_owner_token(fixture: Fixture) {
+    let guard = fixture.manager().lock("k").acquire().await.unwrap();
+    let holder = fixture.holder("k").await;
     assert_eq!(holder.as_deref(), Some(guard.owner_token().as_str()));
 }
 
-async fn a_request_can_be_awaited_itself(site: Site) {
-    let guard = site.manager().lock("k").await.unwrap();
+async fn a_request_can_be_awaited_itself(fixture: Fixture) {
+    let guard = fixture.manager().lock("k").await.unwrap();
     assert!(guard.is_valid());
 }
 
-async fn a_guard_tells_what_was_asked_for(site: Site) {
+async fn a_guard_tells_what_was_asked_for(fixture: Fixture) {
     let ttl = secs(50);
     let before = tokio::time::Instant::now();
-    let guard = site.manager().lock("k").ttl(ttl).acquire().await.unwrap();
+    let guard = fixture.manager().lock("k").ttl(ttl).acquire().await.unwrap();
     assert_eq!((guard.key(), guard.ttl()), ("k", ttl));
     assert!(guard.valid_until() > before && guard.valid_until() < before + ttl);
     assert!(!guard.remaining().is_zero() && guard.remaining() < ttl);
 }
 
-async fn a_default_ttl_comes_from_the_manager(site: Site) {
-    let manager = site.builder().ttl(secs(77)).build().unwrap();
+async fn a_default_ttl_comes_from_the_manager(fixture: Fixture) {
+    let manager = fixture.builder().ttl(secs(77)).build().unwrap();
     let guard = manager.lock("k").await.unwrap();
     assert_eq!(guard.ttl(), secs(77));
 }
 
-async fn another_manager_is_refused(site: Site) {
-    let _guard = site.manager().lock("k").ttl(secs(60)).await.unwrap();
-    let error = site.manager().lock("k").try_acquire().await.unwrap_err();
+async fn another_manager_is_refused(fixture: Fixture) {
+    let _guard = fixture.manager().lock("k").ttl(secs(60)).await.unwrap();
+    let error = fixture.manager().lock("k").try_acquire().await.unwrap_err();
     let Error::AlreadyHeld { key, retry_after, .. } = &error else {
         panic!("{error:?}");
     };
@@ -69,64 +69,64 @@ async fn another_manager_is_refused(site: Site) {
     assert!(error.is_contended() && !error.is_unavailable() && !error.is_timeout());
 }
 
-async fn another_request_of_the_same_manager_is_refused(site: Site) {
-    let manager = site.manager();
+async fn another_request_of_the_same_manager_is_refused(fixture: Fixture) {
+    let manager = fixture.manager();
     let _guard = manager.lock("k").await.unwrap();
     let error = manager.clone().lock("k").try_acquire().await.unwrap_err();
     assert!(matches!(error, Error::AlreadyHeld { .. }), "{error:?}");
 }
 
-async fn different_keys_do_not_exclude_each_other(site: Site) {
-    let manager = site.manager();
+async fn different_keys_do_not_exclude_each_other(fixture: Fixture) {
+    let manager = fixture.manager();
     let _a = manager.lock("a").try_acquire().await.unwrap();
     let _b = manager.lock("b").try_acquire().await.unwrap();
 }
 
-async fn a_released_lock_can_be_taken_again(site: Site) {
-    let (one, other) = (site.manager(), site.manager());
+async fn a_released_lock_can_be_taken_again(fixture: Fixture) {
+    let (one, other) = (fixture.manager(), fixture.manager());
     one.lock("k").await.unwrap().release().await.unwrap();
     let _guard = other.lock("k").try_acquire().await.unwrap();
 }
 
-async fn a_waiter_gets_a_released_lock(site: Site) {
-    let guard = site.manager().lock("k").ttl(secs(600)).await.unwrap();
-    let waiter = tokio::spawn(site.manager().lock("k").acquire());
+async fn a_waiter_gets_a_released_lock(fixture: Fixture) {
+    let guard = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
+    let waiter = tokio::spawn(fixture.manager().lock("k").acquire());
     tokio::time::sleep(millis(20)).await;
     assert!(!waiter.is_finished(), "the lock is held");
     guard.release().await.unwrap();
-    let _guard = within(waiter).await.unwrap().unwrap();
+    let _guard = with_timeout(waiter).await.unwrap().unwrap();
 }
 
-async fn a_waiter_gets_an_expired_lock(site: Site) {
-    let guard = site.manager().lock("k").ttl(millis(500)).await.unwrap();
+async fn a_waiter_gets_an_expired_lock(fixture: Fixture) {
+    let guard = fixture.manager().lock("k").ttl(millis(500)).await.unwrap();
     guard.forget();
-    let _guard = within(site.manager().lock("k").acquire()).await.unwrap();
+    let _guard = with_timeout(fixture.manager().lock("k").acquire()).await.unwrap();
 }
 
-async fn the_caller_may_choose_the_owner_token(site: Site) {
+async fn the_caller_may_choose_the_owner_token(fixture: Fixture) {
     let owner = OwnerToken::new("worker-7").unwrap();
-    let guard = site.manager().lock("k").owner(owner.clone()).await.unwrap();
+    let guard = fixture.manager().lock("k").owner(owner.clone()).await.unwrap();
     assert_eq!(guard.owner_token(), &owner);
-    assert_eq!(site.holder("k").await.as_deref(), Some("worker-7"));
+    assert_eq!(fixture.holder("k").await.as_deref(), Some("worker-7"));
 }
 
-async fn owner_tokens_differ_from_request_to_request(site: Site) {
-    let manager = site.manager();
+async fn owner_tokens_differ_from_request_to_request(fixture: Fixture) {
+    let manager = fixture.manager();
     let a = manager.lock("a").await.unwrap();
     let b = manager.lock("b").await.unwrap();
     assert_ne!(a.owner_token(), b.owner_token());
 }
 
-async fn at_most_one_holder_at_any_time(site: Site) {
+async fn at_most_one_holder_at_any_time(fixture: Fixture) {
     let (inside, entries) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU32::new(0)));
     let mut tasks = JoinSet::new();
     for _ in 0..3 {
-        let manager = site.manager();
+        let manager = fixture.manager();
         for _ in 0..3 {
             tasks.spawn(enter_often(manager.clone(), Arc::clone(&inside), Arc::clone(&entries)));
         }
     }
-    within(tasks.join_all()).await;
+    with_timeout(tasks.join_all()).await;
     assert_eq!(entries.load(Ordering::SeqCst), 9 * ENTRIES);
 }
 
@@ -142,11 +142,11 @@ async fn enter_often(manager: LockManager, inside: Arc<AtomicBool>, entries: Arc
     }
 }
 
-async fn a_wait_timeout_ends_the_waiting(site: Site) {
-    let _guard = site.manager().lock("k").ttl(secs(600)).await.unwrap();
+async fn a_wait_timeout_ends_the_waiting(fixture: Fixture) {
+    let _guard = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
     // Long enough for an answer on a busy machine, which tells who is in the way.
-    let request = site.manager().lock("k").wait_timeout(secs(1));
-    let error = within(request.acquire()).await.unwrap_err();
+    let request = fixture.manager().lock("k").wait_timeout(secs(1));
+    let error = with_timeout(request.acquire()).await.unwrap_err();
     let Error::WaitTimeout { key, attempts, waited, source, .. } = &error else {
         panic!("{error:?}");
     };
@@ -156,19 +156,19 @@ async fn a_wait_timeout_ends_the_waiting(site: Site) {
     assert!(error.is_timeout() && error.is_contended() && !error.is_unavailable());
 }
 
-async fn a_zero_wait_timeout_still_makes_one_attempt(site: Site) {
-    let manager = site.manager();
+async fn a_zero_wait_timeout_still_makes_one_attempt(fixture: Fixture) {
+    let manager = fixture.manager();
     let request = || manager.lock("k").wait_timeout(millis(0));
     let _guard = request().acquire().await.expect("the one attempt finds it free");
-    let error = within(request().acquire()).await.unwrap_err();
+    let error = with_timeout(request().acquire()).await.unwrap_err();
     assert!(matches!(error, Error::WaitTimeout { attempts: 1, .. }), "{error:?}");
 }
 
-async fn retries_used_up_are_told_with_the_last_cause(site: Site) {
-    let _guard = site.manager().lock("k").ttl(secs(600)).await.unwrap();
+async fn retries_used_up_are_told_with_the_last_cause(fixture: Fixture) {
+    let _guard = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
     let retry = Retry::jittered(millis(1), millis(1)).max_retries(3);
-    let request = site.manager().lock("k").retry(retry);
-    let error = within(request.acquire()).await.unwrap_err();
+    let request = fixture.manager().lock("k").retry(retry);
+    let error = with_timeout(request.acquire()).await.unwrap_err();
     let Error::RetriesExhausted { key, attempts, source, .. } = &error else {
         panic!("{error:?}");
     };
@@ -177,40 +177,40 @@ async fn retries_used_up_are_told_with_the_last_cause(site: Site) {
     assert!(error.is_contended() && !error.is_timeout() && !error.is_unavailable());
 }
 
-async fn never_retrying_makes_one_attempt(site: Site) {
-    let _guard = site.manager().lock("k").ttl(secs(600)).await.unwrap();
-    let request = site.manager().lock("k").retry(Retry::never());
-    let error = within(request.acquire()).await.unwrap_err();
+async fn never_retrying_makes_one_attempt(fixture: Fixture) {
+    let _guard = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
+    let request = fixture.manager().lock("k").retry(Retry::never());
+    let error = with_timeout(request.acquire()).await.unwrap_err();
     assert!(matches!(error, Error::RetriesExhausted { attempts: 1, .. }), "{error:?}");
 }
 
-async fn a_custom_retry_is_asked_for_each_delay(site: Site) {
-    let _guard = site.manager().lock("k").ttl(secs(600)).await.unwrap();
+async fn a_custom_retry_is_asked_for_each_delay(fixture: Fixture) {
+    let _guard = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
     let asked = Arc::new(AtomicU32::new(0));
     let seen = Arc::clone(&asked);
     let retry = Retry::from_fn(move |n| {
         assert_eq!(seen.fetch_add(1, Ordering::SeqCst) + 1, n, "one by one from 1");
         millis(1)
     });
-    let request = site.manager().lock("k").retry(retry.max_retries(4));
-    within(request.acquire()).await.unwrap_err();
+    let request = fixture.manager().lock("k").retry(retry.max_retries(4));
+    with_timeout(request.acquire()).await.unwrap_err();
     assert_eq!(asked.load(Ordering::SeqCst), 4);
 }
 
-async fn a_refused_attempt_leaves_nothing_behind(site: Site) {
-    let manager = site.manager();
+async fn a_refused_attempt_leaves_nothing_behind(fixture: Fixture) {
+    let manager = fixture.manager();
     let guard = manager.lock("k").await.unwrap();
     for _ in 0..10 {
-        site.manager().lock("k").try_acquire().await.unwrap_err();
+        fixture.manager().lock("k").try_acquire().await.unwrap_err();
     }
     guard.release().await.unwrap();
-    site.empties("k").await;
+    fixture.wait_until_empty("k").await;
 }
 
 #[tokio::test]
 async fn a_short_retry_delay_does_not_starve_others_of_the_runtime() {
-    let site = Site::memory(1);
-    let manager = site.manager();
+    let fixture = Fixture::in_memory(1);
+    let manager = fixture.manager();
     let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
     let retry = Retry::jittered(millis(0), millis(0)).max_retries(u32::MAX);
     let waiter = tokio::spawn(manager.lock("k").retry(retry).acquire());
@@ -222,17 +222,17 @@ async fn a_short_retry_delay_does_not_starve_others_of_the_runtime() {
 /// It has forgotten the lock, so that the late vote of another makes no majority with its own.
 #[tokio::test]
 async fn the_vote_of_a_server_that_has_restarted_since_does_not_count() {
-    let site = Site::servers(3);
-    site.learns_the_scripts().await;
-    let (proxies, builder) = site.proxied();
+    let fixture = Fixture::with_servers(3);
+    fixture.preload_scripts().await;
+    let (proxies, builder) = fixture.proxied();
     let manager = builder.build().unwrap();
     assert!(manager.ping().await.iter().all(|node| node.round_trip().is_ok()));
-    proxies[1].swallow_requests();
+    proxies[1].drop_requests();
     proxies[2].hold_replies();
     let restart = async {
-        eventually("two have voted", async || site.lock_keys().len() == 2).await;
+        eventually("two have voted", async || fixture.lock_keys().len() == 2).await;
         let connections = proxies[0].accepted();
-        site.all()[0].restart();
+        fixture.servers()[0].restart();
         eventually("it is connected to anew", async || {
             // Whoever says something to it finds out.
             drop(poll_immediate(manager.ping()).await);
@@ -240,9 +240,9 @@ async fn the_vote_of_a_server_that_has_restarted_since_does_not_count() {
         })
         .await;
         proxies[2].heal();
-        proxies[1].cut();
+        proxies[1].disconnect_all();
     };
-    let (acquired, ()) = within(join(manager.lock("k").try_acquire(), restart)).await;
+    let (acquired, ()) = with_timeout(join(manager.lock("k").try_acquire(), restart)).await;
     assert!(acquired.unwrap_err().is_unavailable());
 }
 

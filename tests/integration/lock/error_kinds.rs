@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use redlatch::{ClockDrift, Error, LockManager, LockManagerBuilder, Retry};
 
-use crate::support::{Proxy, Server, Site, eventually, millis, on_servers, secs, within};
+use crate::support::{Fixture, Proxy, Server, eventually, millis, on_servers, secs, with_timeout};
 
 on_servers!(
     a_grant_that_comes_too_late_is_told_as_such,
@@ -21,11 +21,11 @@ on_servers!(
 #[tokio::test]
 async fn held_by_a_majority_beside_a_dead_node_is_held() {
     for dead in 0..3 {
-        let site = site_of(&places(3, dead, &[Dead], Held));
-        let error = within(site.manager().lock("k").try_acquire()).await.unwrap_err();
+        let fixture = site_of(&places(3, dead, &[Dead], Held));
+        let error = with_timeout(fixture.manager().lock("k").try_acquire()).await.unwrap_err();
         assert_held(&error);
-        let request = site.manager().lock("k").wait_timeout(secs(1));
-        let error = within(request.acquire()).await.unwrap_err();
+        let request = fixture.manager().lock("k").wait_timeout(secs(1));
+        let error = with_timeout(request.acquire()).await.unwrap_err();
         assert!(error.is_timeout() && error.is_contended() && !error.is_unavailable());
     }
 }
@@ -33,10 +33,10 @@ async fn held_by_a_majority_beside_a_dead_node_is_held() {
 #[tokio::test]
 async fn held_by_a_majority_beside_a_silent_node_is_held() {
     for silent in 0..3 {
-        let site = site_of(&places(3, silent, &[Silent], Held));
-        let builder = site.builder().node_timeout(secs(3600));
+        let fixture = site_of(&places(3, silent, &[Silent], Held));
+        let builder = fixture.builder().node_timeout(secs(3600));
         let manager = builder.build().unwrap();
-        let error = within(manager.lock("k").try_acquire()).await.unwrap_err();
+        let error = with_timeout(manager.lock("k").try_acquire()).await.unwrap_err();
         assert_held(&error);
     }
 }
@@ -44,11 +44,11 @@ async fn held_by_a_majority_beside_a_silent_node_is_held() {
 #[tokio::test]
 async fn held_by_a_minority_beside_a_dead_node_is_unavailable() {
     for turn in 0..3 {
-        let site = site_of(&places(3, turn, &[Dead, Held], Free));
-        let error = within(site.manager().lock("k").try_acquire()).await.unwrap_err();
-        assert_unavailable(&site, &error, turn, (2, 2));
+        let fixture = site_of(&places(3, turn, &[Dead, Held], Free));
+        let error = with_timeout(fixture.manager().lock("k").try_acquire()).await.unwrap_err();
+        assert_unavailable(&fixture, &error, turn, (2, 2));
         eventually("the free node is free again", async || {
-            site.all()[(turn + 2) % 3].lock_keys().is_empty()
+            fixture.servers()[(turn + 2) % 3].lock_keys().is_empty()
         })
         .await;
     }
@@ -56,69 +56,69 @@ async fn held_by_a_minority_beside_a_dead_node_is_unavailable() {
 
 #[tokio::test]
 async fn held_by_a_minority_beside_a_silent_node_is_unavailable() {
-    let site = site_of(&[Silent, Held, Free]);
-    let manager = site.builder().node_timeout(millis(500)).build().unwrap();
-    let error = within(manager.lock("k").try_acquire()).await.unwrap_err();
-    assert_unavailable(&site, &error, 0, (2, 2));
+    let fixture = site_of(&[Silent, Held, Free]);
+    let manager = fixture.builder().node_timeout(millis(500)).build().unwrap();
+    let error = with_timeout(manager.lock("k").try_acquire()).await.unwrap_err();
+    assert_unavailable(&fixture, &error, 0, (2, 2));
 }
 
 #[tokio::test]
 async fn held_by_one_of_three_with_the_others_dead_is_unavailable() {
-    let site = site_of(&[Dead, Dead, Held]);
-    let error = within(site.manager().lock("k").try_acquire()).await.unwrap_err();
+    let fixture = site_of(&[Dead, Dead, Held]);
+    let error = with_timeout(fixture.manager().lock("k").try_acquire()).await.unwrap_err();
     assert!(matches!(error, Error::Unavailable { needed: 2, reached: 0..=1, .. }), "{error:?}");
     assert_eq!(error.node_errors().len(), 2);
 }
 
 #[tokio::test]
 async fn three_of_five_held_beside_two_dead_nodes_is_held() {
-    let site = site_of(&[Dead, Held, Held, Dead, Held]);
-    assert_held(&within(site.manager().lock("k").try_acquire()).await.unwrap_err());
+    let fixture = site_of(&[Dead, Held, Held, Dead, Held]);
+    assert_held(&with_timeout(fixture.manager().lock("k").try_acquire()).await.unwrap_err());
 }
 
 #[tokio::test]
 async fn two_of_five_held_beside_two_dead_nodes_is_unavailable() {
-    let site = site_of(&[Held, Dead, Free, Held, Dead]);
-    let error = within(site.manager().lock("k").try_acquire()).await.unwrap_err();
+    let fixture = site_of(&[Held, Dead, Free, Held, Dead]);
+    let error = with_timeout(fixture.manager().lock("k").try_acquire()).await.unwrap_err();
     assert!(matches!(error, Error::Unavailable { needed: 3, reached: 2..=3, .. }), "{error:?}");
     assert_eq!(error.node_errors().len(), 2);
 }
 
 #[tokio::test]
 async fn two_of_five_held_beside_three_dead_nodes_is_unavailable() {
-    let site = site_of(&[Dead, Held, Held, Dead, Dead]);
-    let error = within(site.manager().lock("k").try_acquire()).await.unwrap_err();
+    let fixture = site_of(&[Dead, Held, Held, Dead, Dead]);
+    let error = with_timeout(fixture.manager().lock("k").try_acquire()).await.unwrap_err();
     assert!(matches!(error, Error::Unavailable { needed: 3, reached: 0..=2, .. }), "{error:?}");
 }
 
 #[tokio::test]
 async fn two_of_five_held_beside_one_dead_node_is_free() {
-    let site = site_of(&[Held, Held, Free, Free, Free]);
-    drop(within(site.manager().lock("k").try_acquire()).await.unwrap());
-    let site = site_of(&[Held, Dead, Free, Free, Free]);
-    drop(within(site.manager().lock("k").try_acquire()).await.unwrap());
+    let fixture = site_of(&[Held, Held, Free, Free, Free]);
+    drop(with_timeout(fixture.manager().lock("k").try_acquire()).await.unwrap());
+    let fixture = site_of(&[Held, Dead, Free, Free, Free]);
+    drop(with_timeout(fixture.manager().lock("k").try_acquire()).await.unwrap());
 }
 
 #[tokio::test]
 async fn two_of_four_are_no_majority() {
-    let site = site_of(&[Held, Held, Free, Free]);
-    assert_held(&within(site.manager().lock("k").try_acquire()).await.unwrap_err());
-    let site = site_of(&[Dead, Dead, Free, Free]);
-    let error = within(site.manager().lock("k").try_acquire()).await.unwrap_err();
+    let fixture = site_of(&[Held, Held, Free, Free]);
+    assert_held(&with_timeout(fixture.manager().lock("k").try_acquire()).await.unwrap_err());
+    let fixture = site_of(&[Dead, Dead, Free, Free]);
+    let error = with_timeout(fixture.manager().lock("k").try_acquire()).await.unwrap_err();
     assert!(matches!(error, Error::Unavailable { needed: 3, .. }), "{error:?}");
-    let site = site_of(&[Dead, Free, Free, Free]);
-    drop(within(site.manager().lock("k").try_acquire()).await.unwrap());
+    let fixture = site_of(&[Dead, Free, Free, Free]);
+    drop(with_timeout(fixture.manager().lock("k").try_acquire()).await.unwrap());
 }
 
 #[tokio::test]
 async fn the_wait_goes_on_while_a_majority_answers() {
-    let site = site_of(&[Dead, Held, Free]);
-    let manager = site.builder().outage_patience(Duration::ZERO).build().unwrap();
+    let fixture = site_of(&[Dead, Held, Free]);
+    let manager = fixture.builder().outage_patience(Duration::ZERO).build().unwrap();
     let (rounds, retry) = counted();
     let waiting = tokio::spawn(manager.lock("k").retry(retry).acquire());
     eventually("it makes some rounds", async || rounds.load(Ordering::SeqCst) > 3).await;
-    site.all()[1].del("k");
-    drop(within(waiting).await.unwrap().expect("the holder is gone"));
+    fixture.servers()[1].del("k");
+    drop(with_timeout(waiting).await.unwrap().expect("the holder is gone"));
 }
 
 #[tokio::test]
@@ -131,8 +131,8 @@ async fn retry_after_is_no_later_than_when_a_majority_can_be_free() {
         (&[Until(100), Until(200), Until(300), Free, Free][..], 100),
         (&[Until(500), Until(400), Until(300), Until(200), Until(100)][..], 300),
     ] {
-        let site = site_of(nodes);
-        let error = within(site.manager().lock("k").try_acquire()).await.unwrap_err();
+        let fixture = site_of(nodes);
+        let error = with_timeout(fixture.manager().lock("k").try_acquire()).await.unwrap_err();
         let Error::AlreadyHeld { retry_after: Some(left), .. } = error else {
             panic!("{nodes:?}: {error:?}");
         };
@@ -140,9 +140,9 @@ async fn retry_after_is_no_later_than_when_a_majority_can_be_free() {
     }
 }
 
-async fn a_grant_that_comes_too_late_is_told_as_such(site: Site) {
-    let (_proxies, manager) = slow(&site, 300);
-    let error = within(manager.lock("k").ttl(millis(100)).try_acquire()).await.unwrap_err();
+async fn a_grant_that_comes_too_late_is_told_as_such(fixture: Fixture) {
+    let (_proxies, manager) = slow(&fixture, 300);
+    let error = with_timeout(manager.lock("k").ttl(millis(100)).try_acquire()).await.unwrap_err();
     let Error::ValidityExpired { key, ttl, elapsed, .. } = &error else {
         panic!("{error:?}");
     };
@@ -153,31 +153,31 @@ async fn a_grant_that_comes_too_late_is_told_as_such(site: Site) {
     assert!(![error.is_not_held(), error.is_lost(), error.is_config()].contains(&true));
 }
 
-async fn a_grant_that_comes_too_late_leaves_nothing_behind(site: Site) {
+async fn a_grant_that_comes_too_late_leaves_nothing_behind(fixture: Fixture) {
     // Held until the drift allowance eats up what the delay has left; the key itself lives on.
-    let (_proxies, builder) = slow_builder(&site, 300);
+    let (_proxies, builder) = slow_builder(&fixture, 300);
     let drift = ClockDrift::new(0.0, millis(599_900));
     let manager = builder.ttl(secs(600)).clock_drift(drift).build().unwrap();
-    let error = within(manager.lock("k").try_acquire()).await.unwrap_err();
+    let error = with_timeout(manager.lock("k").try_acquire()).await.unwrap_err();
     assert!(matches!(error, Error::ValidityExpired { .. }), "{error:?}");
-    site.empties("k").await;
+    fixture.wait_until_empty("k").await;
 }
 
-async fn acquire_gives_up_after_rounds_in_a_row_that_came_too_late(site: Site) {
-    let (_proxies, builder) = slow_builder(&site, 60);
+async fn acquire_gives_up_after_rounds_in_a_row_that_came_too_late(fixture: Fixture) {
+    let (_proxies, builder) = slow_builder(&fixture, 60);
     let manager = builder.build().unwrap();
     let (pauses, retry) = counted();
     let request = manager.lock("k").ttl(millis(40)).retry(retry);
-    let error = within(request.acquire()).await.unwrap_err();
+    let error = with_timeout(request.acquire()).await.unwrap_err();
     assert!(matches!(error, Error::ValidityExpired { .. }), "{error:?}");
     assert_eq!(pauses.load(Ordering::SeqCst), 2, "two pauses between three rounds");
 }
 
-async fn retries_used_up_by_late_rounds_are_told_as_such(site: Site) {
-    let (_proxies, manager) = slow(&site, 60);
+async fn retries_used_up_by_late_rounds_are_told_as_such(fixture: Fixture) {
+    let (_proxies, manager) = slow(&fixture, 60);
     let retry = Retry::jittered(millis(1), millis(1)).max_retries(1);
     let request = manager.lock("k").ttl(millis(40)).retry(retry);
-    let error = within(request.acquire()).await.unwrap_err();
+    let error = with_timeout(request.acquire()).await.unwrap_err();
     let Error::RetriesExhausted { attempts: 2, source, .. } = &error else {
         panic!("{error:?}");
     };
@@ -185,51 +185,51 @@ async fn retries_used_up_by_late_rounds_are_told_as_such(site: Site) {
     assert!(!error.is_contended() && !error.is_unavailable());
 }
 
-async fn late_nodes_that_hurry_up_are_fine(site: Site) {
-    let (proxies, manager) = slow(&site, 300);
-    within(manager.lock("k").ttl(millis(100)).try_acquire()).await.unwrap_err();
+async fn late_nodes_that_hurry_up_are_fine(fixture: Fixture) {
+    let (proxies, manager) = slow(&fixture, 300);
+    with_timeout(manager.lock("k").ttl(millis(100)).try_acquire()).await.unwrap_err();
     proxies.iter().for_each(Proxy::heal);
-    let guard = within(manager.lock("k").ttl(secs(60)).acquire()).await.unwrap();
-    within(guard.release()).await.unwrap();
+    let guard = with_timeout(manager.lock("k").ttl(secs(60)).acquire()).await.unwrap();
+    with_timeout(guard.release()).await.unwrap();
 }
 
-async fn the_time_of_the_round_is_taken_off_the_validity(site: Site) {
-    let (_proxies, builder) = slow_builder(&site, 300);
+async fn the_time_of_the_round_is_taken_off_the_validity(fixture: Fixture) {
+    let (_proxies, builder) = slow_builder(&fixture, 300);
     let manager = builder.clock_drift(NO_DRIFT).build().unwrap();
-    let guard = within(manager.lock("k").ttl(secs(60)).acquire()).await.unwrap();
+    let guard = with_timeout(manager.lock("k").ttl(secs(60)).acquire()).await.unwrap();
     assert!(guard.remaining() + millis(300) <= secs(60), "{guard:?}");
 }
 
-async fn the_time_of_an_extend_is_taken_off_the_validity(site: Site) {
-    let (proxies, builder) = slow_builder(&site, 0);
+async fn the_time_of_an_extend_is_taken_off_the_validity(fixture: Fixture) {
+    let (proxies, builder) = slow_builder(&fixture, 0);
     let manager = builder.clock_drift(NO_DRIFT).build().unwrap();
-    let guard = within(manager.lock("k").ttl(secs(60)).acquire()).await.unwrap();
+    let guard = with_timeout(manager.lock("k").ttl(secs(60)).acquire()).await.unwrap();
     proxies.iter().for_each(|proxy| proxy.delay_replies(millis(300)));
-    within(guard.extend(secs(600))).await.unwrap();
+    with_timeout(guard.extend(secs(600))).await.unwrap();
     assert!(guard.remaining() + millis(300) <= secs(600), "{guard:?}");
 }
 
 #[tokio::test]
 async fn a_late_minority_does_no_harm() {
-    let site = Site::servers(3);
-    let slow = Proxy::start(&site.all()[0]);
+    let fixture = Fixture::with_servers(3);
+    let slow = Proxy::start(&fixture.servers()[0]);
     slow.delay_replies(secs(3600));
-    let urls = [slow.url(), site.all()[1].url(), site.all()[2].url()];
+    let urls = [slow.url(), fixture.servers()[1].url(), fixture.servers()[2].url()];
     let manager = LockManager::quorum(urls).node_timeout(secs(3600)).build().unwrap();
-    let guard = within(manager.lock("k").ttl(secs(60)).try_acquire()).await.unwrap();
+    let guard = with_timeout(manager.lock("k").ttl(secs(60)).try_acquire()).await.unwrap();
     assert!(guard.is_valid());
-    within(guard.release()).await.unwrap();
+    with_timeout(guard.release()).await.unwrap();
 }
 
 #[tokio::test]
 async fn a_dead_server_is_not_blamed_for_anothers_lock() {
-    let site = site_of(&[Held]);
-    assert_held(&site.manager().lock("k").try_acquire().await.unwrap_err());
-    site.all()[0].kill();
-    let error = within(site.manager().lock("k").try_acquire()).await.unwrap_err();
+    let fixture = site_of(&[Held]);
+    assert_held(&fixture.manager().lock("k").try_acquire().await.unwrap_err());
+    fixture.servers()[0].kill();
+    let error = with_timeout(fixture.manager().lock("k").try_acquire()).await.unwrap_err();
     assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
-    site.all().iter().for_each(Server::restart);
-    drop(within(site.manager().lock("k").try_acquire()).await.unwrap());
+    fixture.servers().iter().for_each(Server::restart);
+    drop(with_timeout(fixture.manager().lock("k").try_acquire()).await.unwrap());
 }
 
 /// How a node stands before a test.
@@ -247,9 +247,9 @@ enum State {
 use State::{Dead, Free, Held, Silent, Until};
 
 /// Servers in these states.
-fn site_of(states: &[State]) -> Site {
-    let site = Site::servers(states.len());
-    for (server, state) in site.all().iter().zip(states) {
+fn site_of(states: &[State]) -> Fixture {
+    let fixture = Fixture::with_servers(states.len());
+    for (server, state) in fixture.servers().iter().zip(states) {
         match state {
             Free => {}
             Held => assert!(server.foreign_lock("k", "another", secs(600))),
@@ -258,7 +258,7 @@ fn site_of(states: &[State]) -> Site {
             Silent => server.pause(),
         }
     }
-    site
+    fixture
 }
 
 /// States of `n` nodes: from the place `first` on these, one after the other, and `rest` elsewhere.
@@ -276,24 +276,24 @@ fn assert_held(error: &Error) {
 }
 
 /// `Unavailable` for lack of this one server.
-fn assert_unavailable(site: &Site, error: &Error, lacking: usize, figures: (usize, usize)) {
+fn assert_unavailable(fixture: &Fixture, error: &Error, lacking: usize, figures: (usize, usize)) {
     let Error::Unavailable { needed, reached, nodes, .. } = error else {
         panic!("{error:?}");
     };
     assert_eq!((*needed, *reached), figures, "{error:?}");
     let blamed: Vec<_> = nodes.iter().map(redlatch::NodeError::node).collect();
-    assert_eq!(blamed, [site.all()[lacking].name()]);
+    assert_eq!(blamed, [fixture.servers()[lacking].name()]);
     assert!(error.is_unavailable() && !error.is_contended());
 }
 
 /// A manager whose servers answer so many milliseconds late.
-fn slow(site: &Site, delay: u64) -> (Vec<Proxy>, LockManager) {
-    let (proxies, builder) = slow_builder(site, delay);
+fn slow(fixture: &Fixture, delay: u64) -> (Vec<Proxy>, LockManager) {
+    let (proxies, builder) = slow_builder(fixture, delay);
     (proxies, builder.build().unwrap())
 }
 
-fn slow_builder(site: &Site, delay: u64) -> (Vec<Proxy>, LockManagerBuilder) {
-    let proxies: Vec<_> = site.all().iter().map(Proxy::start).collect();
+fn slow_builder(fixture: &Fixture, delay: u64) -> (Vec<Proxy>, LockManagerBuilder) {
+    let proxies: Vec<_> = fixture.servers().iter().map(Proxy::start).collect();
     proxies.iter().for_each(|proxy| proxy.delay_replies(millis(delay)));
     let builder = LockManager::quorum(proxies.iter().map(Proxy::url));
     (proxies, builder.node_timeout(secs(20)).release_timeout(secs(20)))

@@ -7,7 +7,7 @@ use redlatch::{ClockDrift, Error, LockGuard, LockManager};
 use tokio::time::Instant;
 
 use crate::support::{
-    Proxy, Server, Site, Trace, eventually, everywhere, millis, on_servers, secs, within,
+    Fixture, Proxy, Server, Trace, eventually, everywhere, millis, on_servers, secs, with_timeout,
 };
 
 everywhere!(
@@ -42,66 +42,66 @@ on_servers!(
     extend_in_an_outage_is_unavailable,
 );
 
-async fn extend_moves_the_deadline(site: Site) {
-    let guard = site.manager().lock("k").ttl(secs(30)).await.unwrap();
+async fn extend_moves_the_deadline(fixture: Fixture) {
+    let guard = fixture.manager().lock("k").ttl(secs(30)).await.unwrap();
     let before = guard.valid_until();
     guard.extend(secs(300)).await.unwrap();
     assert_eq!(guard.ttl(), secs(300));
     assert!(guard.valid_until() > before + secs(200));
 }
 
-async fn try_extend_moves_the_deadline(site: Site) {
-    let guard = site.manager().lock("k").ttl(secs(30)).await.unwrap();
+async fn try_extend_moves_the_deadline(fixture: Fixture) {
+    let guard = fixture.manager().lock("k").ttl(secs(30)).await.unwrap();
     let before = guard.valid_until();
     guard.try_extend(secs(300)).await.unwrap();
     assert!(guard.valid_until() > before + secs(200));
 }
 
-async fn a_shorter_extend_never_moves_the_deadline_back(site: Site) {
-    let guard = site.manager().lock("k").ttl(secs(300)).await.unwrap();
+async fn a_shorter_extend_never_moves_the_deadline_back(fixture: Fixture) {
+    let guard = fixture.manager().lock("k").ttl(secs(300)).await.unwrap();
     let before = guard.valid_until();
     guard.extend(secs(1)).await.unwrap();
     guard.try_extend(secs(1)).await.unwrap();
     assert!(guard.valid_until() >= before);
-    let status = site.manager().inspect("k").await.unwrap();
+    let status = fixture.manager().inspect("k").await.unwrap();
     assert!(status.expires_in() > Some(secs(150)), "{status:?}");
 }
 
-async fn extend_of_a_vanished_key_is_refused(site: Site) {
-    let guard = site.manager().lock("k").await.unwrap();
-    site.delete("k", guard.owner_token()).await;
+async fn extend_of_a_vanished_key_is_refused(fixture: Fixture) {
+    let guard = fixture.manager().lock("k").await.unwrap();
+    fixture.delete("k", guard.owner_token()).await;
     let error = guard.extend(secs(30)).await.unwrap_err();
     assert!(matches!(&error, Error::NotHeld { key, .. } if key == "k"), "{error:?}");
     assert!(error.is_not_held() && !guard.is_valid());
-    assert_eq!(site.holder("k").await, None);
+    assert_eq!(fixture.holder("k").await, None);
 }
 
-async fn try_extend_of_a_vanished_key_is_refused(site: Site) {
-    let guard = site.manager().lock("k").await.unwrap();
-    site.delete("k", guard.owner_token()).await;
+async fn try_extend_of_a_vanished_key_is_refused(fixture: Fixture) {
+    let guard = fixture.manager().lock("k").await.unwrap();
+    fixture.delete("k", guard.owner_token()).await;
     let error = guard.try_extend(secs(30)).await.unwrap_err();
     assert!(matches!(error, Error::NotHeld { .. }), "{error:?}");
-    assert_eq!(site.holder("k").await, None);
+    assert_eq!(fixture.holder("k").await, None);
 }
 
-async fn extend_of_anothers_lock_is_refused(site: Site) {
-    let guard = site.manager().lock("k").await.unwrap();
-    site.seize("k", guard.owner_token()).await;
+async fn extend_of_anothers_lock_is_refused(fixture: Fixture) {
+    let guard = fixture.manager().lock("k").await.unwrap();
+    fixture.steal("k", guard.owner_token()).await;
     let error = guard.extend(secs(30)).await.unwrap_err();
     assert!(matches!(error, Error::NotHeld { .. }), "{error:?}");
-    assert_eq!(site.holder("k").await.as_deref(), Some("another-owner"));
+    assert_eq!(fixture.holder("k").await.as_deref(), Some("another-owner"));
 }
 
-async fn try_extend_of_anothers_lock_is_refused(site: Site) {
-    let guard = site.manager().lock("k").await.unwrap();
-    site.seize("k", guard.owner_token()).await;
+async fn try_extend_of_anothers_lock_is_refused(fixture: Fixture) {
+    let guard = fixture.manager().lock("k").await.unwrap();
+    fixture.steal("k", guard.owner_token()).await;
     let error = guard.try_extend(secs(30)).await.unwrap_err();
     assert!(matches!(error, Error::NotHeld { .. }), "{error:?}");
-    assert_eq!(site.holder("k").await.as_deref(), Some("another-owner"));
+    assert_eq!(fixture.holder("k").await.as_deref(), Some("another-owner"));
 }
 
-async fn an_extend_out_of_range_changes_nothing(site: Site) {
-    let guard = site.manager().lock("k").await.unwrap();
+async fn an_extend_out_of_range_changes_nothing(fixture: Fixture) {
+    let guard = fixture.manager().lock("k").await.unwrap();
     let before = guard.valid_until();
     for ttl in [secs(0), Duration::from_micros(500), secs(86_401)] {
         let error = guard.extend(ttl).await.unwrap_err();
@@ -112,8 +112,8 @@ async fn an_extend_out_of_range_changes_nothing(site: Site) {
     assert!(guard.is_valid());
 }
 
-async fn a_lock_can_be_extended_often(site: Site) {
-    let guard = site.manager().lock("k").await.unwrap();
+async fn a_lock_can_be_extended_often(fixture: Fixture) {
+    let guard = fixture.manager().lock("k").await.unwrap();
     let mut deadline = guard.valid_until();
     for _ in 0..20 {
         guard.extend(secs(30)).await.unwrap();
@@ -123,133 +123,136 @@ async fn a_lock_can_be_extended_often(site: Site) {
     guard.release().await.unwrap();
 }
 
-async fn extend_moves_the_keys_expiry(site: Site) {
-    let guard = site.manager().lock("k").ttl(secs(30)).await.unwrap();
-    eventually("every server has it", async || site.lock_keys().len() == site.all().len()).await;
+async fn extend_moves_the_keys_expiry(fixture: Fixture) {
+    let guard = fixture.manager().lock("k").ttl(secs(30)).await.unwrap();
+    eventually("every server has it", async || {
+        fixture.lock_keys().len() == fixture.servers().len()
+    })
+    .await;
     guard.extend(secs(300)).await.unwrap();
     eventually("every key lives longer", async || {
-        site.all().iter().all(|server| server.pttl("k") > Some(secs(100)))
+        fixture.servers().iter().all(|server| server.pttl("k") > Some(secs(100)))
     })
     .await;
 }
 
-async fn a_shorter_extend_never_shortens_the_keys_expiry(site: Site) {
-    let guard = site.manager().lock("k").ttl(secs(300)).await.unwrap();
+async fn a_shorter_extend_never_shortens_the_keys_expiry(fixture: Fixture) {
+    let guard = fixture.manager().lock("k").ttl(secs(300)).await.unwrap();
     for _ in 0..5 {
         guard.extend(secs(1)).await.unwrap();
     }
     // The slowest server may have been asked for nothing yet; a shortened expiry would stay short.
-    eventually("all keep it", async || site.live_longer("k", secs(150))).await;
+    eventually("all keep it", async || fixture.pttl_exceeds("k", secs(150))).await;
 }
 
-async fn extend_never_creates_a_key(site: Site) {
-    let manager = site.manager();
+async fn extend_never_creates_a_key(fixture: Fixture) {
+    let manager = fixture.manager();
     let guard = manager.lock("k").await.unwrap();
-    site.delete("k", guard.owner_token()).await;
+    fixture.delete("k", guard.owner_token()).await;
     guard.extend(secs(30)).await.unwrap_err();
     guard.try_extend(secs(30)).await.unwrap_err();
     drop(guard);
     manager.close().await;
-    assert!(site.lock_keys().is_empty());
+    assert!(fixture.lock_keys().is_empty());
 }
 
-async fn extend_leaves_anothers_key_alone(site: Site) {
-    let guard = site.manager().lock("k").await.unwrap();
-    for server in site.all() {
+async fn extend_leaves_anothers_key_alone(fixture: Fixture) {
+    let guard = fixture.manager().lock("k").await.unwrap();
+    for server in fixture.servers() {
         server.command(&["SET", "k", "foreign", "PX", "5000000"]);
     }
     guard.extend(secs(30)).await.unwrap_err();
     guard.extend(secs(20_000)).await.unwrap_err();
-    for server in site.all() {
+    for server in fixture.servers() {
         assert_eq!(server.get("k").as_deref(), Some("foreign"));
         let left = server.pttl("k").unwrap();
         assert!(left > secs(4000) && left <= secs(5000), "{left:?}");
     }
 }
 
-async fn extend_survives_a_broken_connection(site: Site) {
-    let guard = site.manager().lock("k").await.unwrap();
-    for server in site.all() {
+async fn extend_survives_a_broken_connection(fixture: Fixture) {
+    let guard = fixture.manager().lock("k").await.unwrap();
+    for server in fixture.servers() {
         server.command(&["CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes"]);
     }
-    within(guard.extend(secs(60))).await.unwrap();
+    with_timeout(guard.extend(secs(60))).await.unwrap();
 }
 
-async fn extend_survives_flushed_scripts(site: Site) {
-    let guard = site.manager().lock("k").await.unwrap();
-    for server in site.all() {
+async fn extend_survives_flushed_scripts(fixture: Fixture) {
+    let guard = fixture.manager().lock("k").await.unwrap();
+    for server in fixture.servers() {
         server.command(&["SCRIPT", "FLUSH"]);
     }
     guard.try_extend(secs(60)).await.unwrap();
 }
 
-async fn extend_retries_while_the_lock_is_valid(site: Site) {
-    let manager = site.builder().node_timeout(millis(100)).build().unwrap();
+async fn extend_retries_while_the_lock_is_valid(fixture: Fixture) {
+    let manager = fixture.builder().node_timeout(millis(100)).build().unwrap();
     let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
-    site.all().iter().for_each(Server::pause);
+    fixture.servers().iter().for_each(Server::pause);
     let extend = guard.extend(secs(900));
     let resume = async {
         tokio::time::sleep(millis(400)).await;
-        site.all().iter().for_each(Server::resume);
+        fixture.servers().iter().for_each(Server::resume);
     };
-    let (extended, ()) = within(join(extend, resume)).await;
+    let (extended, ()) = with_timeout(join(extend, resume)).await;
     extended.expect("the servers came back in time");
     assert!(guard.remaining() > secs(600));
 }
 
-async fn try_extend_tells_what_is_down(site: Site) {
-    let manager = site.builder().node_timeout(millis(100)).build().unwrap();
+async fn try_extend_tells_what_is_down(fixture: Fixture) {
+    let manager = fixture.builder().node_timeout(millis(100)).build().unwrap();
     let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
-    site.all().iter().for_each(Server::pause);
-    let error = within(guard.try_extend(secs(900))).await.unwrap_err();
+    fixture.servers().iter().for_each(Server::pause);
+    let error = with_timeout(guard.try_extend(secs(900))).await.unwrap_err();
     assert!(matches!(error, Error::Unavailable { reached: 0, .. }), "{error:?}");
     assert!(guard.is_valid(), "unknown is not lost");
-    site.all().iter().for_each(Server::resume);
+    fixture.servers().iter().for_each(Server::resume);
 }
 
-async fn a_failed_extend_leaves_the_deadline_where_it_was(site: Site) {
-    let manager = site.builder().node_timeout(millis(100)).build().unwrap();
+async fn a_failed_extend_leaves_the_deadline_where_it_was(fixture: Fixture) {
+    let manager = fixture.builder().node_timeout(millis(100)).build().unwrap();
     let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
     let (before, acquired) = (guard.valid_until(), Instant::now());
-    site.all().iter().for_each(Server::pause);
-    within(guard.try_extend(secs(900))).await.unwrap_err();
+    fixture.servers().iter().for_each(Server::pause);
+    with_timeout(guard.try_extend(secs(900))).await.unwrap_err();
     // A vote for the lock that comes late may move it, but not beyond what the lock was taken for.
     let after = guard.valid_until();
     assert!(before <= after && after <= acquired + secs(600), "{:?}", after - before);
-    site.all().iter().for_each(Server::resume);
+    fixture.servers().iter().for_each(Server::resume);
 }
 
-async fn extend_gives_up_when_validity_ends(site: Site) {
-    let manager = site.builder().node_timeout(millis(100)).build().unwrap();
+async fn extend_gives_up_when_validity_ends(fixture: Fixture) {
+    let manager = fixture.builder().node_timeout(millis(100)).build().unwrap();
     let guard = manager.lock("k").ttl(secs(1)).await.unwrap();
-    site.all().iter().for_each(Server::pause);
-    within(guard.extend(secs(600))).await.unwrap_err();
+    fixture.servers().iter().for_each(Server::pause);
+    with_timeout(guard.extend(secs(600))).await.unwrap_err();
     assert!(!guard.is_valid());
-    site.all().iter().for_each(Server::resume);
+    fixture.servers().iter().for_each(Server::resume);
 }
 
 /// Pauses of 10, 20, 40, 80 and 160 ms and then of 250 ms, or longer ones, leave room for so many in two seconds.
-async fn extend_asks_servers_that_are_gone_more_and_more_rarely(site: Site) {
+async fn extend_asks_servers_that_are_gone_more_and_more_rarely(fixture: Fixture) {
     let trace = Trace::start();
-    let guard = site.manager().lock("k").ttl(secs(2)).await.unwrap();
-    site.all().iter().for_each(Server::kill);
-    within(guard.extend(secs(600))).await.unwrap_err();
+    let guard = fixture.manager().lock("k").ttl(secs(2)).await.unwrap();
+    fixture.servers().iter().for_each(Server::kill);
+    with_timeout(guard.extend(secs(600))).await.unwrap_err();
     let times = trace.text().matches("extend failed").count();
     assert!((1..=13).contains(&times), "{times} times");
 }
 
-async fn try_extend_that_nobody_answers_before_the_end_tells_of_the_outage(site: Site) {
-    let manager = site.builder().node_timeout(secs(3)).build().unwrap();
+async fn try_extend_that_nobody_answers_before_the_end_tells_of_the_outage(fixture: Fixture) {
+    let manager = fixture.builder().node_timeout(secs(3)).build().unwrap();
     let guard = manager.lock("k").ttl(secs(2)).await.unwrap();
-    site.all().iter().for_each(Server::pause);
-    let error = within(guard.try_extend(secs(600))).await.unwrap_err();
-    site.all().iter().for_each(Server::resume);
+    fixture.servers().iter().for_each(Server::pause);
+    let error = with_timeout(guard.try_extend(secs(600))).await.unwrap_err();
+    fixture.servers().iter().for_each(Server::resume);
     assert!(!guard.is_valid());
     assert!(matches!(error, Error::Unavailable { reached: 0, .. }), "{error:?}");
 }
 
-async fn an_extend_that_is_answered_too_late_is_a_loss_and_no_outage(site: Site) {
-    let proxies: Vec<_> = site.all().iter().map(Proxy::start).collect();
+async fn an_extend_that_is_answered_too_late_is_a_loss_and_no_outage(fixture: Fixture) {
+    let proxies: Vec<_> = fixture.servers().iter().map(Proxy::start).collect();
     let builder = LockManager::quorum(proxies.iter().map(Proxy::url));
     let manager = builder.node_timeout(secs(10)).build().unwrap();
     let guard = manager.lock("k").ttl(secs(1)).await.unwrap();
@@ -258,30 +261,30 @@ async fn an_extend_that_is_answered_too_late_is_a_loss_and_no_outage(site: Site)
         guard.lost().await;
         proxies.iter().for_each(Proxy::heal);
     };
-    let (extended, ()) = within(join(guard.extend(secs(600)), answer)).await;
+    let (extended, ()) = with_timeout(join(guard.extend(secs(600)), answer)).await;
     let error = extended.unwrap_err();
     assert!(error.is_not_held(), "all nodes have answered: {error:?}");
 }
 
-async fn a_lock_once_lost_cannot_be_extended(site: Site) {
-    let guard = site.manager().lock("k").ttl(secs(1)).await.unwrap();
-    for server in site.all() {
+async fn a_lock_once_lost_cannot_be_extended(fixture: Fixture) {
+    let guard = fixture.manager().lock("k").ttl(secs(1)).await.unwrap();
+    for server in fixture.servers() {
         server.command(&["PEXPIRE", "k", "600000"]);
     }
-    within(guard.lost()).await;
+    with_timeout(guard.lost()).await;
     let error = guard.extend(secs(600)).await.unwrap_err();
     assert!(error.is_not_held() || error.is_lost(), "{error:?}");
     guard.try_extend(secs(600)).await.unwrap_err();
     assert!(!guard.is_valid() && guard.remaining().is_zero());
 }
 
-async fn extend_is_refused_by_restarted_servers(site: Site) {
-    let guard = site.manager().lock("k").ttl(secs(600)).await.unwrap();
-    eventually("all have it", async || site.lock_keys().len() == site.all().len()).await;
-    site.all().iter().for_each(Server::restart);
-    let error = within(guard.extend(secs(600))).await.unwrap_err();
+async fn extend_is_refused_by_restarted_servers(fixture: Fixture) {
+    let guard = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
+    eventually("all have it", async || fixture.lock_keys().len() == fixture.servers().len()).await;
+    fixture.servers().iter().for_each(Server::restart);
+    let error = with_timeout(guard.extend(secs(600))).await.unwrap_err();
     assert!(matches!(error, Error::NotHeld { .. }), "{error:?}");
-    assert!(site.lock_keys().is_empty());
+    assert!(fixture.lock_keys().is_empty());
 }
 
 /// Redis 6 may have replicas run the scripts, and is strict about what those do then. Later servers ignore the setting.
@@ -299,42 +302,43 @@ async fn a_lock_is_extended_where_replicas_run_the_scripts() {
 }
 
 /// However long its answer takes.
-async fn an_extend_counts_from_before_it_was_sent(site: Site) {
-    site.learns_the_scripts().await;
-    let (proxies, builder) = site.proxied();
+async fn an_extend_counts_from_before_it_was_sent(fixture: Fixture) {
+    fixture.preload_scripts().await;
+    let (proxies, builder) = fixture.proxied();
     let manager = builder.clock_drift(ClockDrift::new(0.0, Duration::ZERO)).build().unwrap();
     let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
-    site.fills("k").await;
+    fixture.wait_until_set("k").await;
     proxies.iter().for_each(Proxy::hold_replies);
     let answer_late = async {
-        eventually("every server has extended it", async || site.live_longer("k", secs(650))).await;
+        eventually("every server has extended it", async || fixture.pttl_exceeds("k", secs(650)))
+            .await;
         let asked = Instant::now();
         tokio::time::sleep(millis(300)).await;
         proxies.iter().for_each(Proxy::heal);
         asked
     };
-    let (extended, asked) = within(join(guard.extend(secs(700)), answer_late)).await;
+    let (extended, asked) = with_timeout(join(guard.extend(secs(700)), answer_late)).await;
     extended.unwrap();
     assert!(guard.valid_until() <= asked + secs(700), "{:?}", guard.valid_until() - asked);
 }
 
 #[tokio::test]
 async fn extend_holds_while_a_majority_does() {
-    let site = Site::servers(3);
-    let guard = site.manager().lock("k").ttl(secs(30)).await.unwrap();
-    eventually("all have it", async || site.lock_keys().len() == 3).await;
-    site.all()[0].del("k");
+    let fixture = Fixture::with_servers(3);
+    let guard = fixture.manager().lock("k").ttl(secs(30)).await.unwrap();
+    eventually("all have it", async || fixture.lock_keys().len() == 3).await;
+    fixture.servers()[0].del("k");
     guard.extend(secs(300)).await.unwrap();
     assert!(guard.remaining() > secs(200));
-    assert_eq!(site.all()[0].get("k"), None, "extend never creates a key");
+    assert_eq!(fixture.servers()[0].get("k"), None, "extend never creates a key");
 }
 
 #[tokio::test]
 async fn extend_is_refused_once_a_majority_has_lost_the_key() {
-    let site = Site::servers(3);
-    let guard = site.manager().lock("k").ttl(secs(30)).await.unwrap();
-    eventually("all have it", async || site.lock_keys().len() == 3).await;
-    site.all()[..2].iter().for_each(|server| server.del("k"));
+    let fixture = Fixture::with_servers(3);
+    let guard = fixture.manager().lock("k").ttl(secs(30)).await.unwrap();
+    eventually("all have it", async || fixture.lock_keys().len() == 3).await;
+    fixture.servers()[..2].iter().for_each(|server| server.del("k"));
     let error = guard.extend(secs(300)).await.unwrap_err();
     assert!(matches!(error, Error::NotHeld { .. }), "{error:?}");
     assert!(!guard.is_valid());
@@ -342,33 +346,33 @@ async fn extend_is_refused_once_a_majority_has_lost_the_key() {
 
 #[tokio::test]
 async fn a_minority_that_was_extended_does_not_move_the_deadline() {
-    let site = Site::servers(3);
-    let manager = site.builder().node_timeout(secs(1)).build().unwrap();
+    let fixture = Fixture::with_servers(3);
+    let manager = fixture.builder().node_timeout(secs(1)).build().unwrap();
     let guard = manager.lock("k").ttl(secs(30)).await.unwrap();
     let (before, acquired) = (guard.valid_until(), Instant::now());
-    site.all()[..2].iter().for_each(Server::pause);
-    let error = within(guard.try_extend(secs(300))).await.unwrap_err();
+    fixture.servers()[..2].iter().for_each(Server::pause);
+    let error = with_timeout(guard.try_extend(secs(300))).await.unwrap_err();
     assert!(matches!(error, Error::Unavailable { needed: 2, reached: 1, .. }), "{error:?}");
     let after = guard.valid_until();
     assert!(before <= after && after <= acquired + secs(30), "{:?}", after - before);
-    site.all()[..2].iter().for_each(Server::resume);
+    fixture.servers()[..2].iter().for_each(Server::resume);
 }
 
 /// What it stood on there is gone, though the others have it for longer than the rest.
 #[tokio::test]
 async fn a_deadline_that_rests_on_a_lost_vote_moves_back() {
-    let site = Site::servers(3);
-    let (proxies, builder) = site.proxied();
+    let fixture = Fixture::with_servers(3);
+    let (proxies, builder) = fixture.proxied();
     let manager = builder.node_timeout(millis(500)).build().unwrap();
     let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
-    site.fills("k").await;
-    proxies[2].cut();
-    proxies[2].swallow_requests();
+    fixture.wait_until_set("k").await;
+    proxies[2].disconnect_all();
+    proxies[2].drop_requests();
     let first = guard.valid_until();
     guard.extend(secs(900)).await.unwrap();
     assert!(guard.valid_until() > first, "two servers have it for longer");
     proxies[2].heal();
-    site.all()[0].del("k");
+    fixture.servers()[0].del("k");
     // Too short to move the deadline forward anywhere.
     eventually("the first server's vote is lost", async || {
         guard.extend(secs(1)).await.unwrap();
@@ -378,12 +382,12 @@ async fn a_deadline_that_rests_on_a_lost_vote_moves_back() {
     assert!(guard.is_valid(), "two servers have it for as long");
 }
 
-async fn extend_in_an_outage_is_unavailable(site: Site) {
-    let manager = site.builder().node_timeout(millis(30)).build().unwrap();
+async fn extend_in_an_outage_is_unavailable(fixture: Fixture) {
+    let manager = fixture.builder().node_timeout(millis(30)).build().unwrap();
     for round in 0..4 {
-        let guard = held_in_an_outage(&site, &manager, &format!("k{round}")).await;
-        let error = within(guard.extend(secs(5))).await.unwrap_err();
-        site.all().iter().for_each(Server::resume);
+        let guard = held_in_an_outage(&fixture, &manager, &format!("k{round}")).await;
+        let error = with_timeout(guard.extend(secs(5))).await.unwrap_err();
+        fixture.servers().iter().for_each(Server::resume);
         assert!(error.is_unavailable(), "{error:?}");
         eventually("the servers are back", async || {
             manager.ping().await.iter().all(|node| node.round_trip().is_ok())
@@ -393,16 +397,16 @@ async fn extend_in_an_outage_is_unavailable(site: Site) {
 }
 
 /// A lock on servers that are paused now. On a busy machine it takes several attempts to be so quick.
-async fn held_in_an_outage(site: &Site, manager: &LockManager, key: &str) -> LockGuard {
+async fn held_in_an_outage(fixture: &Fixture, manager: &LockManager, key: &str) -> LockGuard {
     for _ in 0..100 {
-        let Ok(guard) = within(manager.lock(key).ttl(millis(400)).acquire()).await else {
+        let Ok(guard) = with_timeout(manager.lock(key).ttl(millis(400)).acquire()).await else {
             continue;
         };
-        site.all().iter().for_each(Server::pause);
+        fixture.servers().iter().for_each(Server::pause);
         if guard.remaining() > millis(200) {
             return guard;
         }
-        site.all().iter().for_each(Server::resume);
+        fixture.servers().iter().for_each(Server::resume);
     }
     panic!("the machine is too slow for a lock of 400 ms");
 }

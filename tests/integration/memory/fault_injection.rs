@@ -7,7 +7,7 @@ use redlatch::{
 use tokio::runtime::Builder;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::support::{Events, Seen, eventually, millis, secs};
+use crate::support::{Events, RecordedEvent, eventually, millis, secs};
 
 /// So many nodes, a manager over them, and their switches.
 fn faulty(nodes: usize) -> (LockManager, Vec<Faults>) {
@@ -83,14 +83,14 @@ async fn a_lock_is_renewed_in_time_whatever_part_of_its_ttl_an_answer_took() {
 async fn a_lock_outlives_an_outage_shorter_than_its_ttl() {
     let (manager, faults) = faulty(1);
     let events = Events::default();
-    let request = manager.lock("k").on_renewal(events.listener());
+    let request = manager.lock("k").on_renewal(events.callback());
     let guard = request.auto_renew().await.unwrap();
     faults[0].down();
     sleep(secs(5)).await;
     faults[0].up();
     sleep(secs(20)).await;
     assert!(guard.is_valid());
-    assert!(events.all().iter().any(|event| matches!(event, Seen::Failed { .. })));
+    assert!(events.all().iter().any(|event| matches!(event, RecordedEvent::Failed { .. })));
 }
 
 #[tokio::test(start_paused = true)]

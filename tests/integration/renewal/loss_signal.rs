@@ -6,7 +6,7 @@ use futures_util::FutureExt;
 use redlatch::{LockGuard, LockManager, Loss, LossReason};
 use tokio::time::Instant;
 
-use crate::support::{Site, everywhere, millis, poll_times, secs, within};
+use crate::support::{Fixture, everywhere, millis, poll_times, secs, with_timeout};
 
 everywhere!(
     a_guard_that_goes_while_valid_has_released,
@@ -21,8 +21,8 @@ everywhere!(
     a_set_that_goes_because_a_lock_was_lost_has_not_released,
 );
 
-async fn a_guard_that_goes_while_valid_has_released(site: Site) {
-    let manager = site.manager();
+async fn a_guard_that_goes_while_valid_has_released(fixture: Fixture) {
+    let manager = fixture.manager();
     let ends: [fn(LockGuard); 3] = [drop, LockGuard::forget, |guard| drop(guard.into_ticket())];
     for (n, end) in ends.into_iter().enumerate() {
         let guard = manager.lock(n.to_string()).await.unwrap();
@@ -35,29 +35,29 @@ async fn a_guard_that_goes_while_valid_has_released(site: Site) {
     let guard = manager.lock("k").await.unwrap();
     let loss = guard.loss();
     guard.release().await.unwrap();
-    assert_eq!(within(loss).await, LossReason::Released);
+    assert_eq!(with_timeout(loss).await, LossReason::Released);
 }
 
-async fn a_dropped_guard_wakes_all_clones(site: Site) {
-    let guard = site.manager().lock("k").ttl(secs(600)).await.unwrap();
+async fn a_dropped_guard_wakes_all_clones(fixture: Fixture) {
+    let guard = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
     let waiting = spawned(&guard.loss()).await;
     drop(guard);
     all_tell(waiting, LossReason::Released).await;
 }
 
-async fn a_lock_that_is_gone_wakes_all_clones(site: Site) {
-    let guard = site.manager().lock("k").ttl(secs(600)).await.unwrap();
+async fn a_lock_that_is_gone_wakes_all_clones(fixture: Fixture) {
+    let guard = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
     let waiting = spawned(&guard.loss()).await;
-    site.delete("k", guard.owner_token()).await;
+    fixture.delete("k", guard.owner_token()).await;
     guard.extend(secs(600)).await.unwrap_err();
     all_tell(waiting, LossReason::Taken).await;
 }
 
-async fn the_first_reason_stays(site: Site) {
-    let manager = site.manager();
+async fn the_first_reason_stays(fixture: Fixture) {
+    let manager = fixture.manager();
     let guard = manager.lock("a").ttl(millis(300)).await.unwrap();
     let loss = guard.loss();
-    assert_eq!(within(loss.clone()).await, LossReason::Expired);
+    assert_eq!(with_timeout(loss.clone()).await, LossReason::Expired);
     assert!(!guard.is_valid());
     drop(guard);
     assert_eq!(loss.reason(), Some(LossReason::Expired));
@@ -70,34 +70,34 @@ async fn the_first_reason_stays(site: Site) {
     assert_eq!(loss.now_or_never(), Some(LossReason::Released));
 }
 
-async fn a_closed_manager_is_the_reason(site: Site) {
-    let manager = site.builder().release_timeout(millis(50)).build().unwrap();
+async fn a_closed_manager_is_the_reason(fixture: Fixture) {
+    let manager = fixture.builder().release_timeout(millis(50)).build().unwrap();
     let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
     let waiting = spawned(&guard.loss()).await;
     let loss = guard.loss();
-    within(manager.close()).await;
+    with_timeout(manager.close()).await;
     all_tell(waiting, LossReason::Closed).await;
     drop(guard);
     assert_eq!(loss.reason(), Some(LossReason::Closed));
 }
 
-async fn who_never_waited_learns_the_reason(site: Site) {
-    let guard = site.manager().lock("k").ttl(secs(1)).await.unwrap();
+async fn who_never_waited_learns_the_reason(fixture: Fixture) {
+    let guard = fixture.manager().lock("k").ttl(secs(1)).await.unwrap();
     let loss = guard.loss();
     tokio::time::sleep_until(guard.valid_until()).await;
     assert_eq!(loss.reason(), Some(LossReason::Expired));
 }
 
-async fn an_adopted_lock_has_a_signal_of_its_own(site: Site) {
-    let guard = site.manager().lock("k").ttl(secs(600)).await.unwrap();
+async fn an_adopted_lock_has_a_signal_of_its_own(fixture: Fixture) {
+    let guard = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
     let before = guard.loss();
-    let adopted = site.manager().adopt(guard.into_ticket()).await.unwrap();
+    let adopted = fixture.manager().adopt(guard.into_ticket()).await.unwrap();
     assert_eq!(before.reason(), Some(LossReason::Released));
     assert_eq!(adopted.loss().reason(), None);
 }
 
-async fn waiting_for_a_loss_takes_no_task(site: Site) {
-    let guard = site.manager().lock("k").ttl(secs(600)).await.unwrap();
+async fn waiting_for_a_loss_takes_no_task(fixture: Fixture) {
+    let guard = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
     let tasks = || tokio::runtime::Handle::current().metrics().num_alive_tasks();
     let before = tasks();
     let mut waiting: Vec<_> = (0..100).map(|_| guard.loss()).collect();
@@ -107,7 +107,7 @@ async fn waiting_for_a_loss_takes_no_task(site: Site) {
     assert!(tasks() <= before, "{} tasks, {before} before", tasks());
     drop(guard);
     for loss in waiting {
-        assert_eq!(within(loss).await, LossReason::Released);
+        assert_eq!(with_timeout(loss).await, LossReason::Released);
     }
 }
 
@@ -121,7 +121,7 @@ async fn a_loss_is_heard_of_at_the_deadline_to_the_millisecond() {
     guard.extend(secs(20)).await.unwrap();
     let moved = guard.valid_until();
     assert!(moved > until && guard.loss().reason().is_none());
-    let (reason, at) = within(worker).await.unwrap();
+    let (reason, at) = with_timeout(worker).await.unwrap();
     assert_eq!(reason, LossReason::Expired);
     assert!(at >= moved && at <= moved + Duration::from_millis(1), "{at:?}, not {moved:?}");
 }
@@ -149,28 +149,28 @@ async fn spawned(loss: &Loss) -> Vec<tokio::task::JoinHandle<LossReason>> {
 
 async fn all_tell(tasks: Vec<tokio::task::JoinHandle<LossReason>>, reason: LossReason) {
     for task in tasks {
-        assert_eq!(within(task).await.unwrap(), reason);
+        assert_eq!(with_timeout(task).await.unwrap(), reason);
     }
 }
 
-async fn a_set_that_goes_because_a_lock_was_lost_has_not_released(site: Site) {
-    let set = site.manager().lock_all(["a", "b"]).ttl(secs(600)).acquire().await.unwrap();
+async fn a_set_that_goes_because_a_lock_was_lost_has_not_released(fixture: Fixture) {
+    let set = fixture.manager().lock_all(["a", "b"]).ttl(secs(600)).acquire().await.unwrap();
     let loss = set.loss();
-    let b = site.manager().inspect("b").await.unwrap();
-    site.delete("b", b.owner_token().unwrap()).await;
+    let b = fixture.manager().inspect("b").await.unwrap();
+    fixture.delete("b", b.owner_token().unwrap()).await;
     set.extend(secs(600)).await.unwrap_err();
     drop(set);
     assert_eq!(loss.reason(), Some(LossReason::Taken));
 }
 
-async fn a_set_is_lost_with_the_first_of_its_locks(site: Site) {
-    let set = site.manager().lock_all(["a", "b"]).ttl(secs(600)).acquire().await.unwrap();
+async fn a_set_is_lost_with_the_first_of_its_locks(fixture: Fixture) {
+    let set = fixture.manager().lock_all(["a", "b"]).ttl(secs(600)).acquire().await.unwrap();
     let waiting = spawned(&set.loss()).await;
     let loss = set.loss();
     assert_eq!(loss.reason(), None);
     let mut guards = set.into_guards();
     let (b, a) = (guards.pop().unwrap(), guards.pop().unwrap());
-    site.delete("b", b.owner_token()).await;
+    fixture.delete("b", b.owner_token()).await;
     b.extend(secs(600)).await.unwrap_err();
     all_tell(waiting, LossReason::Taken).await;
     assert_eq!(loss.reason(), Some(LossReason::Taken));

@@ -5,8 +5,8 @@ use std::time::Duration;
 use redlatch::{LockGuard, LockManager, OwnerToken, Result};
 
 use crate::support::{
-    Proxy, Rng, Server, Site, eventually, everywhere, millis, on_servers, poll_times, secs, spin,
-    within,
+    Fixture, Proxy, Rng, Server, eventually, everywhere, millis, on_servers, poll_times, secs,
+    spin, with_timeout,
 };
 
 everywhere!(
@@ -48,35 +48,35 @@ async fn at_every_await<T>(mut start: impl AsyncFnMut(u32, usize) -> Option<T>) 
     }
 }
 
-async fn acquire_dropped_at_every_await_leaves_nothing(site: Site) {
-    let manager = site.manager();
+async fn acquire_dropped_at_every_await_leaves_nothing(fixture: Fixture) {
+    let manager = fixture.manager();
     at_every_await(async |key, polls| poll_times(polls, request(&manager, key).acquire()).await)
         .await;
-    nothing_is_left(&site).await;
+    nothing_is_left(&fixture).await;
 }
 
-async fn try_acquire_dropped_at_every_await_leaves_nothing(site: Site) {
-    let manager = site.manager();
+async fn try_acquire_dropped_at_every_await_leaves_nothing(fixture: Fixture) {
+    let manager = fixture.manager();
     at_every_await(async |key, polls| {
         poll_times(polls, request(&manager, key).try_acquire()).await
     })
     .await;
-    nothing_is_left(&site).await;
+    nothing_is_left(&fixture).await;
 }
 
-async fn acquire_or_extend_dropped_at_every_await_leaves_nothing(site: Site) {
-    let manager = site.manager();
+async fn acquire_or_extend_dropped_at_every_await_leaves_nothing(fixture: Fixture) {
+    let manager = fixture.manager();
     let owner = OwnerToken::new("worker-7").unwrap();
     at_every_await(async |key, polls| {
         let request = request(&manager, key).owner(owner.clone());
         poll_times(polls, request.acquire_or_extend()).await
     })
     .await;
-    nothing_is_left(&site).await;
+    nothing_is_left(&fixture).await;
 }
 
-async fn run_dropped_at_every_await_leaves_nothing(site: Site) {
-    let manager = site.manager();
+async fn run_dropped_at_every_await_leaves_nothing(fixture: Fixture) {
+    let manager = fixture.manager();
     at_every_await(async |key, polls| {
         let work = async |_: &LockGuard| {
             for _ in 0..3 {
@@ -86,11 +86,11 @@ async fn run_dropped_at_every_await_leaves_nothing(site: Site) {
         poll_times(polls, request(&manager, key).run(work)).await
     })
     .await;
-    nothing_is_left(&site).await;
+    nothing_is_left(&fixture).await;
 }
 
-async fn extend_dropped_at_every_await_leaves_nothing(site: Site) {
-    let manager = site.manager();
+async fn extend_dropped_at_every_await_leaves_nothing(fixture: Fixture) {
+    let manager = fixture.manager();
     at_every_await(async |key, polls| {
         let guard = request(&manager, key).acquire().await.unwrap();
         let deadline = guard.valid_until();
@@ -99,21 +99,21 @@ async fn extend_dropped_at_every_await_leaves_nothing(site: Site) {
         output
     })
     .await;
-    nothing_is_left(&site).await;
+    nothing_is_left(&fixture).await;
 }
 
-async fn release_dropped_at_every_await_leaves_nothing(site: Site) {
-    let manager = site.manager();
+async fn release_dropped_at_every_await_leaves_nothing(fixture: Fixture) {
+    let manager = fixture.manager();
     at_every_await(async |key, polls| {
         let guard = request(&manager, key).auto_renew().await.unwrap();
         poll_times(polls, guard.release()).await
     })
     .await;
-    nothing_is_left(&site).await;
+    nothing_is_left(&fixture).await;
 }
 
-async fn a_waiting_acquire_dropped_at_every_await_leaves_nothing(site: Site) {
-    let (holder, waiter) = (site.manager(), site.manager());
+async fn a_waiting_acquire_dropped_at_every_await_leaves_nothing(fixture: Fixture) {
+    let (holder, waiter) = (fixture.manager(), fixture.manager());
     for polls in 0..40 {
         let guard = request(&holder, 1).acquire().await.unwrap();
         let wait = poll_times(polls, request(&waiter, 1).acquire());
@@ -121,14 +121,14 @@ async fn a_waiting_acquire_dropped_at_every_await_leaves_nothing(site: Site) {
             tokio::task::yield_now().await;
             guard.release().await.unwrap();
         };
-        within(futures_util::future::join(wait, release)).await;
+        with_timeout(futures_util::future::join(wait, release)).await;
     }
-    nothing_is_left(&site).await;
+    nothing_is_left(&fixture).await;
 }
 
-async fn a_dropped_waiter_leaves_the_holder_alone(site: Site) {
-    let guard = request(&site.manager(), 1).acquire().await.unwrap();
-    let waiter = site.manager();
+async fn a_dropped_waiter_leaves_the_holder_alone(fixture: Fixture) {
+    let guard = request(&fixture.manager(), 1).acquire().await.unwrap();
+    let waiter = fixture.manager();
     for polls in 0..30 {
         let wait = poll_times(polls, request(&waiter, 1).acquire());
         let got = tokio::time::timeout(millis(3), wait).await.ok().flatten();
@@ -136,12 +136,12 @@ async fn a_dropped_waiter_leaves_the_holder_alone(site: Site) {
     }
     waiter.close().await;
     guard.extend(secs(600)).await.expect("it is held on a majority");
-    let holder = site.holder("1").await;
+    let holder = fixture.holder("1").await;
     assert_eq!(holder.as_deref(), Some(guard.owner_token().as_str()));
 }
 
-async fn a_dropped_waiter_lets_the_next_one_in(site: Site) {
-    let (holder, waiters) = (site.manager(), site.manager());
+async fn a_dropped_waiter_lets_the_next_one_in(fixture: Fixture) {
+    let (holder, waiters) = (fixture.manager(), fixture.manager());
     for polls in 0..10 {
         let guard = request(&holder, 1).acquire().await.unwrap();
         let mut first = Box::pin(request(&waiters, 1).acquire());
@@ -152,73 +152,73 @@ async fn a_dropped_waiter_lets_the_next_one_in(site: Site) {
         }
         guard.release().await.unwrap();
         drop(first);
-        within(second).await.unwrap().unwrap().release().await.unwrap();
+        with_timeout(second).await.unwrap().unwrap().release().await.unwrap();
     }
-    nothing_is_left(&site).await;
+    nothing_is_left(&fixture).await;
 }
 
-async fn acquire_dropped_after_any_delay_leaves_nothing(site: Site) {
-    let (manager, mut rng) = (site.manager(), Rng::new(5));
+async fn acquire_dropped_after_any_delay_leaves_nothing(fixture: Fixture) {
+    let (manager, mut rng) = (fixture.manager(), Rng::new(5));
     let _warm = request(&manager, 0).acquire().await.unwrap();
     for key in 1..200 {
         let delay = rng.duration(millis(1));
         drop_after(delay, request(&manager, key).acquire()).await;
     }
     drop(_warm);
-    nothing_is_left(&site).await;
+    nothing_is_left(&fixture).await;
 }
 
-async fn acquire_timed_out_from_outside_leaves_nothing(site: Site) {
-    let (manager, mut rng) = (site.manager(), Rng::new(6));
+async fn acquire_timed_out_from_outside_leaves_nothing(fixture: Fixture) {
+    let (manager, mut rng) = (fixture.manager(), Rng::new(6));
     for key in 1..50 {
         let patience = rng.duration(millis(3));
         let acquire = tokio::time::timeout(patience, request(&manager, key % 5).acquire());
         drop(acquire.await);
     }
-    nothing_is_left(&site).await;
+    nothing_is_left(&fixture).await;
 }
 
-async fn acquire_dropped_while_the_servers_are_silent_leaves_nothing(site: Site) {
-    let manager = site.builder().node_timeout(millis(200)).build().unwrap();
+async fn acquire_dropped_while_the_servers_are_silent_leaves_nothing(fixture: Fixture) {
+    let manager = fixture.builder().node_timeout(millis(200)).build().unwrap();
     request(&manager, 0).acquire().await.unwrap().release().await.unwrap();
-    site.all()[0].pause();
+    fixture.servers()[0].pause();
     for key in 1..60_usize {
         let acquire = request(&manager, u32::try_from(key).unwrap()).acquire();
         drop(tokio::time::timeout(millis(1), poll_times(key % 6, acquire)).await);
     }
-    site.all()[0].resume();
-    nothing_is_left(&site).await;
+    fixture.servers()[0].resume();
+    nothing_is_left(&fixture).await;
 }
 
-async fn release_dropped_while_the_servers_are_silent_leaves_nothing(site: Site) {
-    let manager = site.builder().node_timeout(millis(200)).build().unwrap();
+async fn release_dropped_while_the_servers_are_silent_leaves_nothing(fixture: Fixture) {
+    let manager = fixture.builder().node_timeout(millis(200)).build().unwrap();
     let mut guards = Vec::new();
     for key in 0..30 {
         guards.push(request(&manager, key).acquire().await.unwrap());
     }
-    site.all()[0].pause();
+    fixture.servers()[0].pause();
     for (polls, guard) in guards.into_iter().enumerate() {
         drop(tokio::time::timeout(millis(1), poll_times(polls % 5, guard.release())).await);
     }
-    site.all()[0].resume();
-    nothing_is_left(&site).await;
+    fixture.servers()[0].resume();
+    nothing_is_left(&fixture).await;
 }
 
-async fn run_dropped_while_the_servers_are_silent_leaves_nothing(site: Site) {
-    let manager = site.builder().node_timeout(millis(200)).build().unwrap();
+async fn run_dropped_while_the_servers_are_silent_leaves_nothing(fixture: Fixture) {
+    let manager = fixture.builder().node_timeout(millis(200)).build().unwrap();
     for key in 0..5 {
         let run = request(&manager, key).run(async |_| {
-            site.all()[0].pause();
+            fixture.servers()[0].pause();
             std::future::pending::<()>().await;
         });
         drop(tokio::time::timeout(millis(50), run).await);
-        site.all()[0].resume();
+        fixture.servers()[0].resume();
     }
-    nothing_is_left(&site).await;
+    nothing_is_left(&fixture).await;
 }
 
-async fn acquire_dropped_before_a_late_answer_leaves_nothing(site: Site) {
-    let (proxies, manager) = proxied(&site, secs(10));
+async fn acquire_dropped_before_a_late_answer_leaves_nothing(fixture: Fixture) {
+    let (proxies, manager) = proxied(&fixture, secs(10));
     proxies.iter().for_each(|proxy| proxy.delay_replies(millis(3)));
     let mut rng = Rng::new(7);
     for key in 0..100 {
@@ -226,21 +226,21 @@ async fn acquire_dropped_before_a_late_answer_leaves_nothing(site: Site) {
         drop_after(delay, request(&manager, key).acquire()).await;
     }
     proxies.iter().for_each(Proxy::heal);
-    nothing_is_left(&site).await;
+    nothing_is_left(&fixture).await;
 }
 
-async fn acquire_that_lost_its_reply_leaves_nothing(site: Site) {
-    let (proxies, manager) = proxied(&site, millis(100));
+async fn acquire_that_lost_its_reply_leaves_nothing(fixture: Fixture) {
+    let (proxies, manager) = proxied(&fixture, millis(100));
     request(&manager, 0).acquire().await.unwrap().release().await.unwrap();
-    proxies.iter().for_each(Proxy::swallow_replies);
-    let error = within(request(&manager, 1).try_acquire()).await.unwrap_err();
+    proxies.iter().for_each(Proxy::drop_replies);
+    let error = with_timeout(request(&manager, 1).try_acquire()).await.unwrap_err();
     assert!(error.is_unavailable(), "{error:?}");
     proxies.iter().for_each(Proxy::heal);
-    nothing_is_left(&site).await;
+    nothing_is_left(&fixture).await;
 }
 
-async fn acquire_cut_off_leaves_nothing(site: Site) {
-    let (proxies, manager) = proxied(&site, secs(1));
+async fn acquire_cut_off_leaves_nothing(fixture: Fixture) {
+    let (proxies, manager) = proxied(&fixture, secs(1));
     proxies.iter().for_each(|proxy| proxy.delay_replies(millis(1)));
     let mut rng = Rng::new(8);
     for key in 0..40 {
@@ -248,45 +248,45 @@ async fn acquire_cut_off_leaves_nothing(site: Site) {
         let cut = async {
             spin(delay).await;
             let chosen = usize::try_from(rng.next() % 7).unwrap() % proxies.len();
-            proxies[chosen].cut();
+            proxies[chosen].disconnect_all();
         };
         let (acquired, ()) =
             futures_util::future::join(request(&manager, key).try_acquire(), cut).await;
         drop(acquired);
     }
     proxies.iter().for_each(Proxy::heal);
-    nothing_is_left(&site).await;
+    nothing_is_left(&fixture).await;
 }
 
-async fn acquire_timed_out_by_its_nodes_leaves_nothing(site: Site) {
-    let manager = site.builder().node_timeout(millis(100)).build().unwrap();
+async fn acquire_timed_out_by_its_nodes_leaves_nothing(fixture: Fixture) {
+    let manager = fixture.builder().node_timeout(millis(100)).build().unwrap();
     request(&manager, 0).acquire().await.unwrap().release().await.unwrap();
-    site.all().iter().for_each(Server::pause);
+    fixture.servers().iter().for_each(Server::pause);
     for key in 1..4 {
-        let error = within(request(&manager, key).try_acquire()).await.unwrap_err();
+        let error = with_timeout(request(&manager, key).try_acquire()).await.unwrap_err();
         assert!(error.is_unavailable(), "{error:?}");
     }
-    site.all().iter().for_each(Server::resume);
-    nothing_is_left(&site).await;
+    fixture.servers().iter().for_each(Server::resume);
+    nothing_is_left(&fixture).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn acquire_dropped_on_another_thread_leaves_nothing() {
-    let site = Site::servers(3);
-    let (manager, mut rng) = (site.manager(), Rng::new(9));
+    let fixture = Fixture::with_servers(3);
+    let (manager, mut rng) = (fixture.manager(), Rng::new(9));
     for key in 0..200 {
         let task = tokio::spawn(request(&manager, key % 20).acquire());
         spin(rng.duration(millis(2))).await;
         task.abort();
         drop(task.await);
     }
-    nothing_is_left(&site).await;
+    nothing_is_left(&fixture).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn futures_dropped_on_another_thread_leave_nothing_on_one_server() {
-    let site = Site::servers(1);
-    let (manager, mut rng) = (site.manager(), Rng::new(10));
+    let fixture = Fixture::with_servers(1);
+    let (manager, mut rng) = (fixture.manager(), Rng::new(10));
     for key in 0..200 {
         let cycle = whole_life(manager.clone(), key % 20);
         let task = tokio::spawn(cycle);
@@ -294,7 +294,7 @@ async fn futures_dropped_on_another_thread_leave_nothing_on_one_server() {
         task.abort();
         drop(task.await);
     }
-    nothing_is_left(&site).await;
+    nothing_is_left(&fixture).await;
 }
 
 /// Acquire, extend and release in one future.
@@ -318,16 +318,16 @@ async fn drop_after<F: Future>(delay: Duration, future: F) {
 }
 
 /// A manager that talks to the servers through faulty networks.
-fn proxied(site: &Site, node_timeout: Duration) -> (Vec<Proxy>, LockManager) {
-    let proxies: Vec<_> = site.all().iter().map(Proxy::start).collect();
+fn proxied(fixture: &Fixture, node_timeout: Duration) -> (Vec<Proxy>, LockManager) {
+    let proxies: Vec<_> = fixture.servers().iter().map(Proxy::start).collect();
     let manager = LockManager::quorum(proxies.iter().map(Proxy::url));
     let manager = manager.node_timeout(node_timeout).build().unwrap();
     (proxies, manager)
 }
 
-async fn nothing_is_left(site: &Site) {
-    eventually("no node holds a lock key", async || site.lock_keys().is_empty()).await;
-    let watcher = site.manager();
+async fn nothing_is_left(fixture: &Fixture) {
+    eventually("no node holds a lock key", async || fixture.lock_keys().is_empty()).await;
+    let watcher = fixture.manager();
     for key in 0..200 {
         let key = key.to_string();
         eventually("the key is free", async || !watcher.inspect(&key).await.unwrap().is_held())

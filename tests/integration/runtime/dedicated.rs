@@ -7,7 +7,8 @@ use tokio::time::Instant;
 
 use super::runtimes::{runtime, threaded};
 use crate::support::{
-    BOUND, Events, Server, Site, everywhere_outside, millis, outside_of_a_runtime, secs, within,
+    Events, Fixture, MAX_WAIT, Server, block_on_without_runtime, everywhere_outside, millis, secs,
+    with_timeout,
 };
 
 everywhere_outside!(
@@ -25,23 +26,23 @@ everywhere_outside!(
     close_waits_for_what_was_dropped,
 );
 
-fn a_lock_is_renewed_while_no_runtime_runs(site: Site) {
-    let (manager, runtime) = (dedicated(&site), runtime());
+fn a_lock_is_renewed_while_no_runtime_runs(fixture: Fixture) {
+    let (manager, runtime) = (dedicated(&fixture), runtime());
     let guard = runtime.block_on(renewed(&manager, "k").acquire()).unwrap();
     blocks_until_renewed(|| guard.valid_until());
     assert!(guard.is_valid());
     runtime.block_on(guard.release()).expect("it is ours");
 }
 
-fn a_guard_dropped_outside_of_a_runtime_is_released(site: Site) {
-    let manager = dedicated(&site);
+fn a_guard_dropped_outside_of_a_runtime_is_released(fixture: Fixture) {
+    let manager = dedicated(&fixture);
     let guard = runtime().block_on(locked(&manager));
     drop(guard);
-    runtime().block_on(site.empties("k"));
+    runtime().block_on(fixture.wait_until_empty("k"));
 }
 
-fn a_lock_is_renewed_while_every_worker_is_blocked(site: Site) {
-    let (manager, runtime) = (dedicated(&site), threaded());
+fn a_lock_is_renewed_while_every_worker_is_blocked(fixture: Fixture) {
+    let (manager, runtime) = (dedicated(&fixture), threaded());
     let blocked = std::sync::Arc::new(Barrier::new(2));
     let held = (0..2).map(|n| {
         let (request, blocked) = (renewed(&manager, &format!("k{n}")), blocked.clone());
@@ -54,14 +55,14 @@ fn a_lock_is_renewed_while_every_worker_is_blocked(site: Site) {
         })
     });
     for held in held.collect::<Vec<_>>() {
-        assert!(runtime.block_on(within(held)).unwrap());
+        assert!(runtime.block_on(with_timeout(held)).unwrap());
     }
 }
 
 /// Whatever was taken, its renewal does not wait for the worker that took it.
-fn without_a_runtime_of_its_own_one_free_worker_is_enough(site: Site) {
-    let (manager, runtime) = (site.manager(), threaded());
-    let blocked = runtime.spawn(within(async move {
+fn without_a_runtime_of_its_own_one_free_worker_is_enough(fixture: Fixture) {
+    let (manager, runtime) = (fixture.manager(), threaded());
+    let blocked = runtime.spawn(with_timeout(async move {
         let guard = renewed(&manager, "a").acquire().await.unwrap();
         blocks_until_renewed(|| guard.valid_until());
         let any = manager.lock_any(["b"]).ttl(TTL).auto_renew_every(INTERVAL);
@@ -80,42 +81,42 @@ fn without_a_runtime_of_its_own_one_free_worker_is_enough(site: Site) {
     runtime.block_on(blocked).unwrap();
 }
 
-fn run_keeps_the_lock_of_work_that_blocks(site: Site) {
-    let run = renewed(&dedicated(&site), "k").run(async |guard| {
+fn run_keeps_the_lock_of_work_that_blocks(fixture: Fixture) {
+    let run = renewed(&dedicated(&fixture), "k").run(async |guard| {
         blocks_until_renewed(|| guard.valid_until());
         42
     });
     assert_eq!(runtime().block_on(run).unwrap(), 42);
 }
 
-fn a_set_is_renewed_while_no_runtime_runs(site: Site) {
-    let (manager, runtime) = (dedicated(&site), runtime());
+fn a_set_is_renewed_while_no_runtime_runs(fixture: Fixture) {
+    let (manager, runtime) = (dedicated(&fixture), runtime());
     let set = manager.lock_all(["a", "b"]).ttl(TTL).auto_renew_every(INTERVAL).acquire();
     let set = runtime.block_on(set).unwrap();
     blocks_until_renewed(|| set.valid_until());
     drop(set);
     runtime.block_on(async {
-        site.empties("a").await;
-        site.empties("b").await;
+        fixture.wait_until_empty("a").await;
+        fixture.wait_until_empty("b").await;
     });
 }
 
-fn a_manager_works_on_runtime_after_runtime(site: Site) {
-    let manager = dedicated(&site);
+fn a_manager_works_on_runtime_after_runtime(fixture: Fixture) {
+    let manager = dedicated(&fixture);
     let guard = runtime().block_on(locked(&manager));
     for _ in 0..3 {
         runtime().block_on(async {
-            let other = within(manager.lock("other").ttl(secs(600)).acquire()).await.unwrap();
-            within(other.extend(secs(900))).await.unwrap();
+            let other = with_timeout(manager.lock("other").ttl(secs(600)).acquire()).await.unwrap();
+            with_timeout(other.extend(secs(900))).await.unwrap();
             assert!(manager.lock("k").try_acquire().await.unwrap_err().is_contended());
-            within(other.release()).await.unwrap();
+            with_timeout(other.release()).await.unwrap();
         });
     }
     runtime().block_on(guard.release()).expect("it is ours");
 }
 
-fn a_waiter_hears_of_a_release(site: Site) {
-    let (manager, holder) = (dedicated(&site), dedicated(&site));
+fn a_waiter_hears_of_a_release(fixture: Fixture) {
+    let (manager, holder) = (dedicated(&fixture), dedicated(&fixture));
     let guard = runtime().block_on(locked(&holder));
     let waiter = thread::spawn(move || runtime().block_on(locked(&manager)));
     thread::sleep(millis(20));
@@ -123,10 +124,10 @@ fn a_waiter_hears_of_a_release(site: Site) {
     drop(waiter.join().expect("it gets the lock"));
 }
 
-fn a_guard_outlives_its_manager(site: Site) {
+fn a_guard_outlives_its_manager(fixture: Fixture) {
     let runtime = runtime();
-    let (events, manager) = (Events::default(), dedicated(&site));
-    let request = manager.lock("k").ttl(secs(600)).on_renewal(events.listener());
+    let (events, manager) = (Events::default(), dedicated(&fixture));
+    let request = manager.lock("k").ttl(secs(600)).on_renewal(events.callback());
     let guard = runtime.block_on(request.auto_renew_every(millis(5)).acquire()).unwrap();
     drop(manager);
     let renewals = events.renewals();
@@ -134,59 +135,59 @@ fn a_guard_outlives_its_manager(site: Site) {
     runtime.block_on(guard.release()).expect("it is ours");
 }
 
-fn what_is_dropped_last_is_released(site: Site) {
+fn what_is_dropped_last_is_released(fixture: Fixture) {
     for _ in 0..10 {
         let guard = runtime().block_on(async {
-            let manager = dedicated(&site);
+            let manager = dedicated(&fixture);
             locked(&manager).await
         });
         drop(guard);
-        runtime().block_on(site.empties("k"));
+        runtime().block_on(fixture.wait_until_empty("k"));
     }
 }
 
-fn acquiring_outside_of_a_runtime_is_refused(site: Site) {
-    let manager = dedicated(&site);
-    let error = outside_of_a_runtime(manager.lock("k").acquire()).unwrap_err();
+fn acquiring_outside_of_a_runtime_is_refused(fixture: Fixture) {
+    let manager = dedicated(&fixture);
+    let error = block_on_without_runtime(manager.lock("k").acquire()).unwrap_err();
     assert!(error.is_config() && error.to_string().contains("runtime"), "{error:?}");
 }
 
-fn close_waits_for_what_was_dropped(site: Site) {
-    let manager = dedicated(&site);
+fn close_waits_for_what_was_dropped(fixture: Fixture) {
+    let manager = dedicated(&fixture);
     let runtime = runtime();
     drop(runtime.block_on(locked(&manager)));
-    assert_eq!(runtime.block_on(within(manager.close())), 0);
-    assert!(site.all().len() == 3 || site.lock_keys().is_empty());
+    assert_eq!(runtime.block_on(with_timeout(manager.close())), 0);
+    assert!(fixture.servers().len() == 3 || fixture.lock_keys().is_empty());
 }
 
 /// What its caller left under way keeps no time that ends with the caller's runtime.
 #[test]
 fn a_release_goes_on_after_the_callers_runtime_has_ended() {
-    let site = Site::servers(1);
-    let builder = site.builder().node_timeout(millis(200)).release_timeout(millis(100));
+    let fixture = Fixture::with_servers(1);
+    let builder = fixture.builder().node_timeout(millis(200)).release_timeout(millis(100));
     let manager = builder.dedicated_runtime().build().unwrap();
     for _ in 0..3 {
         let runtime = runtime();
         let guard = runtime.block_on(locked(&manager));
-        site.all().iter().for_each(Server::pause);
+        fixture.servers().iter().for_each(Server::pause);
         runtime.block_on(guard.release()).unwrap_err();
         drop(runtime);
         thread::sleep(millis(500));
-        site.all().iter().for_each(Server::resume);
-        self::runtime().block_on(site.empties("k"));
+        fixture.servers().iter().for_each(Server::resume);
+        self::runtime().block_on(fixture.wait_until_empty("k"));
     }
 }
 
 #[test]
 fn a_loss_is_noticed_while_the_servers_are_silent() {
-    let site = Site::servers(1);
-    let (manager, events) = (dedicated(&site), Events::default());
-    let request = manager.lock("k").ttl(secs(1)).auto_renew().on_renewal(events.listener());
+    let fixture = Fixture::with_servers(1);
+    let (manager, events) = (dedicated(&fixture), Events::default());
+    let request = manager.lock("k").ttl(secs(1)).auto_renew().on_renewal(events.callback());
     let guard = runtime().block_on(request.acquire()).unwrap();
-    site.all()[0].pause();
+    fixture.servers()[0].pause();
     blocks_until("it is lost", || events.losses() == [LossReason::Expired]);
     assert!(!guard.is_valid());
-    site.all()[0].resume();
+    fixture.servers()[0].resume();
 }
 
 /// In a process of its own, since other tests have such threads too.
@@ -203,10 +204,10 @@ fn one_thread_a_manager_comes_and_goes() {
 #[test]
 #[ignore = "the test above runs it"]
 fn threads_are_counted() {
-    let site = Site::servers(1);
+    let fixture = Fixture::with_servers(1);
     assert_eq!(threads(), 0);
     for _ in 0..5 {
-        let builder = site.builder().dedicated_runtime();
+        let builder = fixture.builder().dedicated_runtime();
         let manager = builder.build().unwrap();
         assert_eq!(threads(), 0, "none before the first use");
         let guards: Vec<_> = (0..3).map(|_| runtime().block_on(take_any(&manager))).collect();
@@ -215,14 +216,14 @@ fn threads_are_counted() {
         assert_eq!(threads(), 1, "guards need it");
         drop(guards);
         blocks_until("the thread ends", || threads() == 0);
-        assert!(site.lock_keys().is_empty(), "but not before all is released");
+        assert!(fixture.lock_keys().is_empty(), "but not before all is released");
     }
 }
 
 #[cfg(target_os = "linux")]
 async fn take_any(manager: &LockManager) -> LockGuard {
     let key = redlatch::OwnerToken::random();
-    within(manager.lock(key.as_str()).ttl(secs(600)).auto_renew().acquire()).await.unwrap()
+    with_timeout(manager.lock(key.as_str()).ttl(secs(600)).auto_renew().acquire()).await.unwrap()
 }
 
 /// The threads of this process that managers have started.
@@ -233,8 +234,8 @@ fn threads() -> usize {
     names.filter(|name| name.trim() == "redlatch").count()
 }
 
-fn dedicated(site: &Site) -> LockManager {
-    site.builder().dedicated_runtime().build().expect("the settings are valid")
+fn dedicated(fixture: &Fixture) -> LockManager {
+    fixture.builder().dedicated_runtime().build().expect("the settings are valid")
 }
 
 /// A lock that is renewed often, and that no busy machine loses between two renewals.
@@ -252,14 +253,14 @@ const TTL: Duration = secs(20);
 const INTERVAL: Duration = millis(50);
 
 async fn locked(manager: &LockManager) -> LockGuard {
-    within(manager.lock("k").ttl(secs(600)).acquire()).await.unwrap()
+    with_timeout(manager.lock("k").ttl(secs(600)).acquire()).await.unwrap()
 }
 
 /// Holds this thread until `condition` is true.
 fn blocks_until(what: &str, condition: impl Fn() -> bool) {
     let start = std::time::Instant::now();
     while !condition() {
-        assert!(start.elapsed() < BOUND, "never came true: {what}");
+        assert!(start.elapsed() < MAX_WAIT, "never came true: {what}");
         thread::sleep(millis(5));
     }
 }

@@ -3,7 +3,9 @@
 use futures_util::future::join_all;
 use redlatch::{LockGuard, LockManager};
 
-use crate::support::{Server, Site, eventually, everywhere, millis, on_servers, poll_times, secs};
+use crate::support::{
+    Fixture, Server, eventually, everywhere, millis, on_servers, poll_times, secs,
+};
 
 everywhere!(
     a_dropped_lock_can_be_taken_at_once,
@@ -23,26 +25,27 @@ on_servers!(
 
 /// The same where the background and the caller run side by side.
 mod on_many_threads {
-    use super::Site;
+    use super::Fixture;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
     async fn a_dropped_lock_can_be_taken_at_once() {
-        super::a_dropped_lock_can_be_taken_at_once(Site::servers(1)).await;
+        super::a_dropped_lock_can_be_taken_at_once(Fixture::with_servers(1)).await;
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
     async fn a_dropped_lock_of_a_quorum_can_be_taken_at_once() {
-        super::a_dropped_lock_can_be_taken_at_once(Site::servers(3)).await;
+        super::a_dropped_lock_can_be_taken_at_once(Fixture::with_servers(3)).await;
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
     async fn a_hundred_locks_dropped_at_once_can_be_taken_at_once() {
-        super::a_hundred_locks_dropped_at_once_can_be_taken_at_once(Site::servers(3)).await;
+        super::a_hundred_locks_dropped_at_once_can_be_taken_at_once(Fixture::with_servers(3)).await;
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
     async fn a_lock_dropped_while_it_is_renewed_can_be_taken_at_once() {
-        super::a_lock_dropped_while_it_is_renewed_can_be_taken_at_once(Site::servers(3)).await;
+        super::a_lock_dropped_while_it_is_renewed_can_be_taken_at_once(Fixture::with_servers(3))
+            .await;
     }
 }
 
@@ -50,39 +53,39 @@ async fn taken_at_once(manager: &LockManager, key: &str) -> LockGuard {
     manager.lock(key).ttl(secs(600)).try_acquire().await.unwrap()
 }
 
-async fn a_dropped_lock_can_be_taken_at_once(site: Site) {
-    let manager = site.manager();
+async fn a_dropped_lock_can_be_taken_at_once(fixture: Fixture) {
+    let manager = fixture.manager();
     for _ in 0..10_000 {
         drop(taken_at_once(&manager, "k").await);
     }
 }
 
-async fn a_lock_dropped_on_a_blocking_thread_can_be_taken_at_once(site: Site) {
-    let manager = site.manager();
+async fn a_lock_dropped_on_a_blocking_thread_can_be_taken_at_once(fixture: Fixture) {
+    let manager = fixture.manager();
     for _ in 0..1_000 {
         let guard = taken_at_once(&manager, "k").await;
         tokio::task::spawn_blocking(move || drop(guard)).await.unwrap();
     }
 }
 
-async fn a_lock_dropped_in_another_task_can_be_taken_at_once(site: Site) {
-    let manager = site.manager();
+async fn a_lock_dropped_in_another_task_can_be_taken_at_once(fixture: Fixture) {
+    let manager = fixture.manager();
     for _ in 0..1_000 {
         let guard = taken_at_once(&manager, "k").await;
         tokio::spawn(async move { drop(guard) }).await.unwrap();
     }
 }
 
-async fn a_hundred_locks_dropped_at_once_can_be_taken_at_once(site: Site) {
-    let manager = site.manager();
+async fn a_hundred_locks_dropped_at_once_can_be_taken_at_once(fixture: Fixture) {
+    let manager = fixture.manager();
     let keys: Vec<_> = (0..100).map(|number| format!("k{number}")).collect();
     for _ in 0..10 {
         drop(join_all(keys.iter().map(|key| taken_at_once(&manager, key))).await);
     }
 }
 
-async fn a_dropped_set_can_be_taken_at_once(site: Site) {
-    let manager = site.manager();
+async fn a_dropped_set_can_be_taken_at_once(fixture: Fixture) {
+    let manager = fixture.manager();
     for _ in 0..100 {
         let set = manager.lock_all(["a", "b", "c"]).ttl(secs(600)).try_acquire().await.unwrap();
         drop(set);
@@ -90,8 +93,8 @@ async fn a_dropped_set_can_be_taken_at_once(site: Site) {
     }
 }
 
-async fn a_lock_dropped_while_it_is_renewed_can_be_taken_at_once(site: Site) {
-    let manager = site.manager();
+async fn a_lock_dropped_while_it_is_renewed_can_be_taken_at_once(fixture: Fixture) {
+    let manager = fixture.manager();
     for hold in 0..100 {
         let lock = manager.lock("k").ttl(millis(60_000)).auto_renew_every(millis(2));
         let guard = lock.try_acquire().await.unwrap();
@@ -101,8 +104,8 @@ async fn a_lock_dropped_while_it_is_renewed_can_be_taken_at_once(site: Site) {
 }
 
 /// What an attempt has taken on a minority is given back before the next asks.
-async fn an_acquire_given_up_is_in_nobodys_way(site: Site) {
-    let manager = site.manager();
+async fn an_acquire_given_up_is_in_nobodys_way(fixture: Fixture) {
+    let manager = fixture.manager();
     for polls in 1..20 {
         let acquire = manager.lock("k").ttl(secs(600)).try_acquire();
         poll_times(polls, acquire).await;
@@ -110,11 +113,11 @@ async fn an_acquire_given_up_is_in_nobodys_way(site: Site) {
     }
 }
 
-async fn the_first_lock_dropped_on_a_fresh_server_can_be_taken_at_once(site: Site) {
+async fn the_first_lock_dropped_on_a_fresh_server_can_be_taken_at_once(fixture: Fixture) {
     for _ in 0..20 {
-        let manager = site.manager();
+        let manager = fixture.manager();
         let guard = taken_at_once(&manager, "k").await;
-        for server in site.all() {
+        for server in fixture.servers() {
             server.command(&["SCRIPT", "FLUSH"]);
         }
         drop(guard);
@@ -122,29 +125,29 @@ async fn the_first_lock_dropped_on_a_fresh_server_can_be_taken_at_once(site: Sit
     }
 }
 
-async fn a_dropped_lock_costs_what_a_released_one_costs(site: Site) {
-    let manager = site.manager();
+async fn a_dropped_lock_costs_what_a_released_one_costs(fixture: Fixture) {
+    let manager = fixture.manager();
     let first = taken_at_once(&manager, "k").await;
     // A slow server has none at first either.
-    site.fills("k").await;
+    fixture.wait_until_set("k").await;
     drop(first);
-    site.empties_of("k").await;
-    site.all().iter().for_each(Server::reset_calls);
+    fixture.wait_until_deleted("k").await;
+    fixture.servers().iter().for_each(Server::reset_calls);
     for _ in 0..100 {
         drop(taken_at_once(&manager, "k").await);
     }
     eventually("every server has run all", async || {
-        site.all().iter().all(|server| server.scripts() >= 200)
+        fixture.servers().iter().all(|server| server.script_calls() >= 200)
     })
     .await;
-    site.empties_of("k").await;
-    for server in site.all() {
-        assert_eq!(server.scripts(), 200);
+    fixture.wait_until_deleted("k").await;
+    for server in fixture.servers() {
+        assert_eq!(server.script_calls(), 200);
     }
 }
 
-async fn a_lock_dropped_beside_a_dedicated_runtime_can_be_taken_at_once(site: Site) {
-    let manager = site.builder().dedicated_runtime().build().unwrap();
+async fn a_lock_dropped_beside_a_dedicated_runtime_can_be_taken_at_once(fixture: Fixture) {
+    let manager = fixture.builder().dedicated_runtime().build().unwrap();
     for _ in 0..1_000 {
         let guard = taken_at_once(&manager, "k").await;
         std::thread::spawn(move || drop(guard)).join().unwrap();

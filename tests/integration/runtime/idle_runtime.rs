@@ -6,15 +6,15 @@ use std::thread;
 use redlatch::LockManager;
 use tokio::runtime::{Builder, Runtime};
 
-use crate::support::{Site, millis, secs, within};
+use crate::support::{Fixture, millis, secs, with_timeout};
 
 fn runtime() -> Runtime {
     Builder::new_current_thread().enable_all().build().unwrap()
 }
 
 /// A manager, and the runtime that its connection lives on.
-fn at_rest(site: &Site) -> (LockManager, Runtime) {
-    let manager = site.builder().node_timeout(millis(200)).build().unwrap();
+fn at_rest(fixture: &Fixture) -> (LockManager, Runtime) {
+    let manager = fixture.builder().node_timeout(millis(200)).build().unwrap();
     let rests = runtime();
     rests.block_on(async { manager.lock("first").await.unwrap().release().await.unwrap() });
     (manager, rests)
@@ -22,13 +22,13 @@ fn at_rest(site: &Site) -> (LockManager, Runtime) {
 
 #[test]
 fn calls_that_begin_one_after_the_other_all_end() {
-    let site = Site::servers(1);
-    let (manager, _rests) = at_rest(&site);
+    let fixture = Fixture::with_servers(1);
+    let (manager, _rests) = at_rest(&fixture);
     let call = |n: u64| {
         let manager = manager.clone();
         thread::spawn(move || {
             thread::sleep(millis(300 * n));
-            runtime().block_on(within(async {
+            runtime().block_on(with_timeout(async {
                 // The first of them finds out that nobody reads the answers.
                 let _status = manager.inspect("k").await;
                 manager.lock(format!("k{n}")).await.unwrap().release().await.unwrap();
@@ -41,18 +41,18 @@ fn calls_that_begin_one_after_the_other_all_end() {
 
 #[test]
 fn a_lock_taken_on_a_runtime_that_rests_is_released_on_a_plain_thread() {
-    let site = Site::servers(1);
-    let (manager, rests) = at_rest(&site);
+    let fixture = Fixture::with_servers(1);
+    let (manager, rests) = at_rest(&fixture);
     let guard = rests.block_on(manager.lock("k").acquire()).unwrap();
     thread::spawn(move || guard.blocking_release().unwrap()).join().unwrap();
-    assert!(site.lock_keys().is_empty());
+    assert!(fixture.lock_keys().is_empty());
 }
 
 /// Nothing was heard for so long that the connection has to prove that it is alive, and there is no runtime to ask on.
 #[test]
 fn a_lock_dropped_on_a_plain_thread_after_an_idle_time_is_in_nobodys_way() {
-    let site = Site::servers(1);
-    let (manager, runtime) = (site.manager(), runtime());
+    let fixture = Fixture::with_servers(1);
+    let (manager, runtime) = (fixture.manager(), runtime());
     let guard = runtime.block_on(manager.lock("k").ttl(secs(600)).acquire()).unwrap();
     thread::sleep(millis(5_200));
     thread::spawn(move || drop(guard)).join().unwrap();

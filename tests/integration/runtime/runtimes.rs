@@ -11,8 +11,8 @@ use redlatch::{Error, LockGuard, LockManager, LockRequest, LockTicket, Retry};
 use tokio::runtime::{Builder, Runtime};
 
 use crate::support::{
-    BOUND, Events, Proxy, Record, Site, Trace, eventually, everywhere, everywhere_outside,
-    let_pass, millis, outside_of_a_runtime, poll_times, secs, within,
+    Events, Fixture, MAX_WAIT, Proxy, Record, Trace, advance_clock, block_on_without_runtime,
+    eventually, everywhere, everywhere_outside, millis, poll_times, secs, with_timeout,
 };
 
 everywhere_outside!(
@@ -56,32 +56,32 @@ fn a_manager_in_a_static_works_on_runtime_after_runtime() {
 
 #[test]
 fn a_manager_of_a_server_in_a_static_works_on_runtime_after_runtime() {
-    let site = Site::servers(1);
+    let fixture = Fixture::with_servers(1);
     for _ in 0..5 {
-        let manager = ON_A_SERVER.get_or_init(|| site.manager());
-        runtime().block_on(assert_whole_life(&site, manager));
+        let manager = ON_A_SERVER.get_or_init(|| fixture.manager());
+        runtime().block_on(assert_whole_life(&fixture, manager));
     }
-    assert!(site.lock_keys().is_empty());
+    assert!(fixture.lock_keys().is_empty());
 }
 
-fn a_manager_works_on_runtime_after_runtime(site: Site) {
-    let manager = site.manager();
+fn a_manager_works_on_runtime_after_runtime(fixture: Fixture) {
+    let manager = fixture.manager();
     for _ in 0..5 {
-        runtime().block_on(assert_whole_life(&site, &manager));
+        runtime().block_on(assert_whole_life(&fixture, &manager));
     }
-    runtime().block_on(site.empties("k"));
+    runtime().block_on(fixture.wait_until_empty("k"));
 }
 
-fn a_manager_works_on_runtimes_of_both_kinds(site: Site) {
-    let manager = site.manager();
+fn a_manager_works_on_runtimes_of_both_kinds(fixture: Fixture) {
+    let manager = fixture.manager();
     for n in 0..4 {
         let runtime = if n % 2 == 0 { threaded() } else { runtime() };
-        runtime.block_on(assert_whole_life(&site, &manager));
+        runtime.block_on(assert_whole_life(&fixture, &manager));
     }
 }
 
-fn a_manager_works_on_two_runtimes_at_once(site: Site) {
-    let (manager, inside) = (site.manager(), AtomicBool::new(false));
+fn a_manager_works_on_two_runtimes_at_once(fixture: Fixture) {
+    let (manager, inside) = (fixture.manager(), AtomicBool::new(false));
     let (entries, start) = (AtomicU32::new(0), Barrier::new(2));
     scope(|scope| {
         for _ in 0..2 {
@@ -99,78 +99,78 @@ async fn enter_often(manager: &LockManager, inside: &AtomicBool, entries: &Atomi
         // The runtime that the connection lived on may end at any moment.
         let retry = Retry::jittered(millis(0), millis(10));
         let request = manager.lock("k").ttl(secs(600)).retry(retry);
-        let guard = within(request.acquire()).await.unwrap();
+        let guard = with_timeout(request.acquire()).await.unwrap();
         assert!(!inside.swap(true, Ordering::SeqCst), "two holders at once");
         entries.fetch_add(1, Ordering::SeqCst);
         assert!(inside.swap(false, Ordering::SeqCst), "two holders at once");
         // The other runtime may take the answer with it, but not the release.
-        let released = within(guard.release()).await;
+        let released = with_timeout(guard.release()).await;
         assert!(released.is_ok() || released.is_err_and(|error| error.is_not_held()));
     }
 }
 
-fn a_manager_outlives_the_runtime_it_was_first_used_on(site: Site) {
-    let manager = site.manager();
+fn a_manager_outlives_the_runtime_it_was_first_used_on(fixture: Fixture) {
+    let manager = fixture.manager();
     let (first, second) = (threaded(), runtime());
     let guard = first.block_on(locked(&manager));
     second.block_on(async {
         assert!(manager.lock("k").try_acquire().await.unwrap_err().is_contended());
         first.shutdown_background();
-        within(guard.extend(secs(900))).await.unwrap();
-        within(guard.release()).await.unwrap();
-        assert_whole_life(&site, &manager).await;
+        with_timeout(guard.extend(secs(900))).await.unwrap();
+        with_timeout(guard.release()).await.unwrap();
+        assert_whole_life(&fixture, &manager).await;
     });
 }
 
-fn a_guard_is_used_on_a_runtime_after_its_own(site: Site) {
-    let manager = site.manager();
+fn a_guard_is_used_on_a_runtime_after_its_own(fixture: Fixture) {
+    let manager = fixture.manager();
     let guard = runtime().block_on(locked(&manager));
     runtime().block_on(async {
-        within(guard.extend(secs(900))).await.unwrap();
+        with_timeout(guard.extend(secs(900))).await.unwrap();
         assert_eq!(guard.while_held(async { 42 }).await.unwrap(), 42);
     });
     runtime().block_on(async {
-        within(guard.release()).await.unwrap();
-        site.empties("k").await;
+        with_timeout(guard.release()).await.unwrap();
+        fixture.wait_until_empty("k").await;
     });
 }
 
-fn a_guard_dropped_on_a_later_runtime_is_released(site: Site) {
-    let manager = site.manager();
+fn a_guard_dropped_on_a_later_runtime_is_released(fixture: Fixture) {
+    let manager = fixture.manager();
     let guard = runtime().block_on(locked(&manager));
     runtime().block_on(async {
         drop(guard);
-        site.empties("k").await;
+        fixture.wait_until_empty("k").await;
     });
 }
 
-fn a_guard_dropped_between_runtimes_is_released_on_the_next(site: Site) {
-    let manager = site.manager();
+fn a_guard_dropped_between_runtimes_is_released_on_the_next(fixture: Fixture) {
+    let manager = fixture.manager();
     drop(runtime().block_on(locked(&manager)));
     runtime().block_on(async {
         manager.lock("other").await.unwrap().release().await.unwrap();
-        site.empties("k").await;
+        fixture.wait_until_empty("k").await;
     });
 }
 
-fn a_renewed_lock_is_renewed_again_on_the_next_runtime(site: Site) {
-    let (manager, events) = (site.manager(), Events::default());
-    let request = manager.lock("k").ttl(secs(600)).on_renewal(events.listener());
+fn a_renewed_lock_is_renewed_again_on_the_next_runtime(fixture: Fixture) {
+    let (manager, events) = (fixture.manager(), Events::default());
+    let request = manager.lock("k").ttl(secs(600)).on_renewal(events.callback());
     let guard = runtime().block_on(async {
         let guard = request.auto_renew_every(millis(5)).await.unwrap();
-        events.more_renewals(1).await;
+        events.wait_for_renewals(1).await;
         guard
     });
     runtime().block_on(async {
         manager.lock("other").await.unwrap().release().await.unwrap();
-        events.more_renewals(3).await;
+        events.wait_for_renewals(3).await;
         assert!(guard.is_valid() && events.losses().is_empty());
-        within(guard.release()).await.unwrap();
+        with_timeout(guard.release()).await.unwrap();
     });
 }
 
-fn a_closed_manager_stays_closed_on_the_next_runtime(site: Site) {
-    let manager = site.manager();
+fn a_closed_manager_stays_closed_on_the_next_runtime(fixture: Fixture) {
+    let manager = fixture.manager();
     runtime().block_on(async {
         drop(locked(&manager).await);
         assert_eq!(manager.close().await, 0);
@@ -179,88 +179,88 @@ fn a_closed_manager_stays_closed_on_the_next_runtime(site: Site) {
     assert!(matches!(error, Error::Closed), "{error:?}");
 }
 
-fn a_ticket_is_adopted_on_the_next_runtime(site: Site) {
-    let manager = site.manager();
+fn a_ticket_is_adopted_on_the_next_runtime(fixture: Fixture) {
+    let manager = fixture.manager();
     let ticket = runtime().block_on(locked(&manager)).into_ticket();
     runtime().block_on(async {
-        let guard = within(manager.adopt(ticket)).await.unwrap();
-        within(guard.release()).await.unwrap();
+        let guard = with_timeout(manager.adopt(ticket)).await.unwrap();
+        with_timeout(guard.release()).await.unwrap();
     });
 }
 
-fn acquiring_outside_of_a_runtime_is_refused(site: Site) {
-    let manager = site.manager();
+fn acquiring_outside_of_a_runtime_is_refused(fixture: Fixture) {
+    let manager = fixture.manager();
     let request = || manager.lock("k").wait_timeout(secs(1));
-    assert_no_runtime(outside_of_a_runtime(request().acquire()).unwrap_err());
-    assert_no_runtime(outside_of_a_runtime(request().into_future()).unwrap_err());
-    assert_no_runtime(outside_of_a_runtime(request().try_acquire()).unwrap_err());
-    assert_no_runtime(outside_of_a_runtime(request().acquire_or_extend()).unwrap_err());
-    assert_no_runtime(outside_of_a_runtime(request().run(async |_| ())).unwrap_err());
-    assert!(site.lock_keys().is_empty());
+    assert_no_runtime(block_on_without_runtime(request().acquire()).unwrap_err());
+    assert_no_runtime(block_on_without_runtime(request().into_future()).unwrap_err());
+    assert_no_runtime(block_on_without_runtime(request().try_acquire()).unwrap_err());
+    assert_no_runtime(block_on_without_runtime(request().acquire_or_extend()).unwrap_err());
+    assert_no_runtime(block_on_without_runtime(request().run(async |_| ())).unwrap_err());
+    assert!(fixture.lock_keys().is_empty());
 }
 
-fn extending_outside_of_a_runtime_is_refused(site: Site) {
-    let (manager, runtime) = (site.manager(), runtime());
+fn extending_outside_of_a_runtime_is_refused(fixture: Fixture) {
+    let (manager, runtime) = (fixture.manager(), runtime());
     let guard = runtime.block_on(locked(&manager));
-    assert_no_runtime(outside_of_a_runtime(guard.extend(secs(900))).unwrap_err());
-    assert_no_runtime(outside_of_a_runtime(guard.try_extend(secs(900))).unwrap_err());
+    assert_no_runtime(block_on_without_runtime(guard.extend(secs(900))).unwrap_err());
+    assert_no_runtime(block_on_without_runtime(guard.try_extend(secs(900))).unwrap_err());
     assert!(guard.is_valid());
     runtime.block_on(guard.release()).expect("it is still ours");
 }
 
-fn releasing_outside_of_a_runtime_is_refused_and_done_in_the_background(site: Site) {
-    let manager = site.manager();
+fn releasing_outside_of_a_runtime_is_refused_and_done_in_the_background(fixture: Fixture) {
+    let manager = fixture.manager();
     let runtime = threaded();
     let guard = runtime.block_on(locked(&manager));
-    assert_no_runtime(outside_of_a_runtime(guard.release()).unwrap_err());
-    runtime.block_on(site.empties("k"));
+    assert_no_runtime(block_on_without_runtime(guard.release()).unwrap_err());
+    runtime.block_on(fixture.wait_until_empty("k"));
 }
 
-fn adopting_outside_of_a_runtime_is_refused(site: Site) {
-    let (manager, runtime) = (site.manager(), runtime());
+fn adopting_outside_of_a_runtime_is_refused(fixture: Fixture) {
+    let (manager, runtime) = (fixture.manager(), runtime());
     let ticket: LockTicket = runtime.block_on(locked(&manager)).into_ticket();
-    assert_no_runtime(outside_of_a_runtime(manager.adopt(ticket.clone())).unwrap_err());
+    assert_no_runtime(block_on_without_runtime(manager.adopt(ticket.clone())).unwrap_err());
     drop(runtime.block_on(manager.adopt(ticket)).expect("the ticket is still good"));
 }
 
-fn inspecting_outside_of_a_runtime_is_refused(site: Site) {
-    let manager = site.manager();
-    assert_no_runtime(outside_of_a_runtime(manager.inspect("k")).unwrap_err());
+fn inspecting_outside_of_a_runtime_is_refused(fixture: Fixture) {
+    let manager = fixture.manager();
+    assert_no_runtime(block_on_without_runtime(manager.inspect("k")).unwrap_err());
     let _guard = runtime().block_on(locked(&manager));
-    assert_no_runtime(outside_of_a_runtime(manager.inspect("k")).unwrap_err());
+    assert_no_runtime(block_on_without_runtime(manager.inspect("k")).unwrap_err());
 }
 
-fn pinging_outside_of_a_runtime_is_no_panic(site: Site) {
-    let manager = site.manager();
-    let health = outside_of_a_runtime(manager.ping());
-    assert!(site.is_memory() || health.iter().all(|node| node.round_trip().is_err()));
+fn pinging_outside_of_a_runtime_is_no_panic(fixture: Fixture) {
+    let manager = fixture.manager();
+    let health = block_on_without_runtime(manager.ping());
+    assert!(fixture.is_memory() || health.iter().all(|node| node.round_trip().is_err()));
     let health = runtime().block_on(manager.ping());
     assert!(health.iter().all(|node| node.round_trip().is_ok()), "{health:?}");
-    let again = outside_of_a_runtime(manager.ping());
+    let again = block_on_without_runtime(manager.ping());
     assert_eq!(again.len(), health.len());
 }
 
-fn closing_outside_of_a_runtime_counts_what_is_left(site: Site) {
-    let manager = site.manager();
-    assert_eq!(outside_of_a_runtime(site.manager().close()), 0);
+fn closing_outside_of_a_runtime_counts_what_is_left(fixture: Fixture) {
+    let manager = fixture.manager();
+    assert_eq!(block_on_without_runtime(fixture.manager().close()), 0);
     let runtime = runtime();
     let guard = runtime.block_on(locked(&manager));
-    assert_eq!(outside_of_a_runtime(manager.close()), 1);
+    assert_eq!(block_on_without_runtime(manager.close()), 1);
     assert!(!guard.is_valid());
     runtime.block_on(guard.release()).expect("it may still be released");
 }
 
-fn a_refusal_outside_of_a_runtime_spoils_nothing(site: Site) {
-    let manager = site.manager();
+fn a_refusal_outside_of_a_runtime_spoils_nothing(fixture: Fixture) {
+    let manager = fixture.manager();
     for _ in 0..3 {
-        outside_of_a_runtime(manager.lock("k").acquire()).unwrap_err();
-        runtime().block_on(assert_whole_life(&site, &manager));
+        block_on_without_runtime(manager.lock("k").acquire()).unwrap_err();
+        runtime().block_on(assert_whole_life(&fixture, &manager));
     }
     assert_eq!(runtime().block_on(manager.close()), 0);
 }
 
-fn a_guard_tells_of_itself_outside_of_a_runtime(site: Site) {
-    let (manager, runtime) = (site.manager(), runtime());
+fn a_guard_tells_of_itself_outside_of_a_runtime(fixture: Fixture) {
+    let (manager, runtime) = (fixture.manager(), runtime());
     let guard = runtime.block_on(locked(&manager));
     assert!(guard.is_valid() && guard.remaining() > secs(300));
     assert_eq!((guard.key(), guard.ttl()), ("k", secs(600)));
@@ -268,24 +268,24 @@ fn a_guard_tells_of_itself_outside_of_a_runtime(site: Site) {
     spawn(move || drop(guard)).join().expect("a drop does not panic");
 }
 
-fn futures_never_awaited_do_nothing(site: Site) {
-    let manager = site.manager();
+fn futures_never_awaited_do_nothing(fixture: Fixture) {
+    let manager = fixture.manager();
     drop(manager.lock("k").acquire());
     drop(manager.lock("k").run(async |_| ()));
     drop((manager.inspect("k"), manager.ping(), manager.close()));
-    runtime().block_on(assert_whole_life(&site, &manager));
+    runtime().block_on(assert_whole_life(&fixture, &manager));
 }
 
 /// What is left of a release there has the timers of the runtime that ends.
 #[test]
 fn a_lock_is_renewed_after_the_runtime_of_an_unfinished_release_has_ended() {
-    let site = Site::servers(3);
-    let (first, second, manager) = (threaded(), threaded(), site.manager());
+    let fixture = Fixture::with_servers(3);
+    let (first, second, manager) = (threaded(), threaded(), fixture.manager());
     let dropped = first.block_on(manager.lock("dropped").ttl(secs(600)).acquire()).unwrap();
     let renewed = manager.lock("renewed").ttl(secs(20)).auto_renew_every(millis(50));
     let renewed = second.block_on(renewed.acquire()).unwrap();
-    first.block_on(site.fills("dropped"));
-    site.all()[2].kill();
+    first.block_on(fixture.wait_until_set("dropped"));
+    fixture.servers()[2].kill();
     first.block_on(async { drop(dropped) });
     drop(first);
     let end = renewed.valid_until();
@@ -294,16 +294,16 @@ fn a_lock_is_renewed_after_the_runtime_of_an_unfinished_release_has_ended() {
     second.block_on(async { drop(renewed) });
 }
 
-fn locks_dropped_as_the_runtime_ends_are_counted_in_one_warning(site: Site) {
+fn locks_dropped_as_the_runtime_ends_are_counted_in_one_warning(fixture: Fixture) {
     let (trace, runtime) = (Trace::start(), runtime());
     runtime.block_on(async {
-        let manager = site.manager();
+        let manager = fixture.manager();
         let _guards = many_locked(&manager, 7).await;
-        let _other = site.manager().lock("held by another manager").await.unwrap();
+        let _other = fixture.manager().lock("held by another manager").await.unwrap();
     });
     drop(runtime);
     let warnings = warnings(&trace);
-    if site.is_memory() {
+    if fixture.is_memory() {
         // Nodes in memory have released them by the time that the drop is over.
         return assert!(warnings.is_empty(), "{warnings:?}");
     }
@@ -315,41 +315,41 @@ fn locks_dropped_as_the_runtime_ends_are_counted_in_one_warning(site: Site) {
     assert_eq!(warnings.len(), 2, "one for each manager: {warnings:?}");
 }
 
-fn locks_dropped_after_the_runtime_has_ended_are_warned_of_once(site: Site) {
-    let (trace, manager) = (Trace::start(), site.manager());
+fn locks_dropped_after_the_runtime_has_ended_are_warned_of_once(fixture: Fixture) {
+    let (trace, manager) = (Trace::start(), fixture.manager());
     for round in 1..3 {
         let guards = runtime().block_on(many_locked(&manager, 7));
         drop(guards);
         let warnings = warnings(&trace);
         // Nodes in memory need no runtime to release them.
-        let expected = if site.all().is_empty() { 0 } else { round };
+        let expected = if fixture.servers().is_empty() { 0 } else { round };
         assert_eq!(warnings.len(), expected, "{warnings:?}");
         let tells = |warning: &Record| warning.fields["message"].contains("close()");
         assert!(warnings.iter().all(tells), "{warnings:?}");
         // The next runtime releases them.
         runtime().block_on(async {
             manager.lock("other").await.unwrap().release().await.unwrap();
-            site.empties("k6").await;
+            fixture.wait_until_empty("k6").await;
         });
     }
 }
 
-fn a_manager_that_was_closed_leaves_nothing_to_warn_of(site: Site) {
+fn a_manager_that_was_closed_leaves_nothing_to_warn_of(fixture: Fixture) {
     let trace = Trace::start();
     runtime().block_on(async {
-        let manager = site.manager();
+        let manager = fixture.manager();
         drop(many_locked(&manager, 7).await);
-        assert_eq!(within(manager.close()).await, 0);
+        assert_eq!(with_timeout(manager.close()).await, 0);
     });
     assert!(warnings(&trace).is_empty(), "{}", trace.text());
 }
 
-fn a_lock_that_is_not_renewed_ends_in_silence_on_the_next_runtime(site: Site) {
-    let (trace, manager) = (Trace::start(), site.manager());
+fn a_lock_that_is_not_renewed_ends_in_silence_on_the_next_runtime(fixture: Fixture) {
+    let (trace, manager) = (Trace::start(), fixture.manager());
     let guard = runtime().block_on(locked(&manager));
     runtime().block_on(async {
         manager.lock("other").ttl(secs(6000)).await.unwrap().release().await.unwrap();
-        let_pass(secs(1000)).await;
+        advance_clock(secs(1000)).await;
         assert!(!guard.is_valid());
         manager.lock("another").await.unwrap().release().await.unwrap();
     });
@@ -359,74 +359,74 @@ fn a_lock_that_is_not_renewed_ends_in_silence_on_the_next_runtime(site: Site) {
 /// What was never held is in nobody's way.
 #[test]
 fn an_acquire_given_up_after_its_runtime_has_ended_is_not_warned_of() {
-    let (trace, site) = (Trace::start(), Site::servers(1));
-    let (manager, runtime) = (site.manager(), runtime());
+    let (trace, fixture) = (Trace::start(), Fixture::with_servers(1));
+    let (manager, runtime) = (fixture.manager(), runtime());
     runtime.block_on(manager.ping());
-    site.all()[0].pause();
+    fixture.servers()[0].pause();
     let mut acquire = Box::pin(manager.lock("k").acquire());
     assert!(runtime.block_on(poll_times(1, &mut acquire)).is_none());
     drop(runtime);
     drop(acquire);
-    site.all()[0].resume();
+    fixture.servers()[0].resume();
     assert!(warnings(&trace).is_empty(), "{}", trace.text());
 }
 
 #[test]
 fn a_release_that_its_runtime_leaves_undone_is_done_on_another() {
-    let site = Site::servers(1);
-    let proxy = Proxy::start(&site.all()[0]);
+    let fixture = Fixture::with_servers(1);
+    let proxy = Proxy::start(&fixture.servers()[0]);
     let builder = LockManager::single(proxy.url()).node_timeout(millis(200));
-    let manager = builder.outage_patience(BOUND).build().unwrap();
+    let manager = builder.outage_patience(MAX_WAIT).build().unwrap();
     let (first, second) = (threaded(), threaded());
     first.block_on(async { drop(manager.lock("other").await.unwrap()) });
     let guard = second.block_on(locked(&manager));
-    proxy.swallow_requests();
+    proxy.drop_requests();
     second.block_on(async { drop(guard) });
     drop(second);
     proxy.heal();
-    first.block_on(site.empties("k"));
+    first.block_on(fixture.wait_until_empty("k"));
     assert_eq!(first.block_on(manager.close()), 0);
 }
 
 /// Also one that was awaited there, and of which its caller has heard the last.
 #[test]
 fn a_release_whose_caller_has_gone_with_its_runtime_is_done_on_another() {
-    let site = Site::servers(1);
-    let proxy = Proxy::start(&site.all()[0]);
+    let fixture = Fixture::with_servers(1);
+    let proxy = Proxy::start(&fixture.servers()[0]);
     let builder = LockManager::single(proxy.url()).node_timeout(millis(200));
-    let builder = builder.outage_patience(BOUND).release_timeout(millis(500));
+    let builder = builder.outage_patience(MAX_WAIT).release_timeout(millis(500));
     let manager = builder.build().unwrap();
     let (first, second) = (threaded(), threaded());
     first.block_on(async { drop(manager.lock("other").await.unwrap()) });
     let guard = second.block_on(locked(&manager));
-    proxy.swallow_requests();
+    proxy.drop_requests();
     assert!(second.block_on(guard.release()).unwrap_err().is_unavailable());
     drop(second);
     proxy.heal();
-    first.block_on(site.empties("k"));
+    first.block_on(fixture.wait_until_empty("k"));
     assert_eq!(first.block_on(manager.close()), 0);
 }
 
 #[test]
 fn whoever_listens_goes_on_when_the_runtime_has_ended_on_which_that_was_done() {
-    let site = Site::servers(1);
-    let (manager, other) = (site.manager(), site.manager());
+    let fixture = Fixture::with_servers(1);
+    let (manager, other) = (fixture.manager(), fixture.manager());
     let (first, second) = (threaded(), threaded());
     let _guard = second.block_on(locked(&other));
     first.spawn(manager.lock("k").acquire());
-    let channels = || site.all()[0].query::<Vec<String>>(&["PUBSUB", "CHANNELS"]).len();
+    let channels = || fixture.servers()[0].query::<Vec<String>>(&["PUBSUB", "CHANNELS"]).len();
     second.block_on(async {
         eventually("it listens", async || channels() == 1).await;
-        let leader = within(other.election("e").ttl(secs(600)).campaign()).await.unwrap();
+        let leader = with_timeout(other.election("e").ttl(secs(600)).campaign()).await.unwrap();
         let mut watch = manager.election("e").ttl(secs(600)).observe();
-        assert!(within(watch.changed()).await.unwrap().is_some());
+        assert!(with_timeout(watch.changed()).await.unwrap().is_some());
         first.shutdown_background();
         eventually("the connection is closed", async || channels() == 0).await;
         let resigns = async {
             eventually("it listens again", async || channels() == 1).await;
             leader.release().await.unwrap();
         };
-        let (told, ()) = within(join(watch.changed(), resigns)).await;
+        let (told, ()) = with_timeout(join(watch.changed(), resigns)).await;
         assert_eq!(told.unwrap(), None);
     });
 }
@@ -450,10 +450,10 @@ fn runtimes_that_have_ended_leave_nothing_open() {
 
 #[test]
 fn what_goes_on_elsewhere_is_not_warned_of() {
-    let (trace, site) = (Trace::start(), Site::servers(1));
-    let proxy = Proxy::start(&site.all()[0]);
+    let (trace, fixture) = (Trace::start(), Fixture::with_servers(1));
+    let proxy = Proxy::start(&fixture.servers()[0]);
     let builder = LockManager::single(proxy.url()).node_timeout(millis(200));
-    let manager = builder.outage_patience(BOUND).build().unwrap();
+    let manager = builder.outage_patience(MAX_WAIT).build().unwrap();
     let (first, second) = (runtime(), threaded());
     let guard = first.block_on(async {
         let other = manager.clone();
@@ -462,19 +462,20 @@ fn what_goes_on_elsewhere_is_not_warned_of() {
         second.spawn(elsewhere).await.unwrap();
         guard
     });
-    proxy.swallow_requests();
+    proxy.drop_requests();
     first.block_on(async { drop(guard) });
     drop(first);
     proxy.heal();
-    second.block_on(site.empties("k"));
+    second.block_on(fixture.wait_until_empty("k"));
     assert!(warnings(&trace).is_empty(), "{}", trace.text());
 }
 
 /// On a pool each waits for the connection of the one before it.
 #[test]
 fn thousands_dropped_before_the_runtime_ends_overflow_no_stack() {
-    let site = Site::servers(1);
-    let pool = deadpool_redis::Config::from_url(site.all()[0].url()).create_pool(None).unwrap();
+    let fixture = Fixture::with_servers(1);
+    let pool =
+        deadpool_redis::Config::from_url(fixture.servers()[0].url()).create_pool(None).unwrap();
     let manager = LockManager::single(pool).node_timeout(secs(20)).build().unwrap();
     let runtime = runtime();
     let guards = runtime.block_on(async {
@@ -482,10 +483,10 @@ fn thousands_dropped_before_the_runtime_ends_overflow_no_stack() {
         join_all(requests.map(LockRequest::acquire)).await
     });
     assert!(guards.iter().all(Result::is_ok));
-    site.all()[0].pause();
+    fixture.servers()[0].pause();
     runtime.block_on(async { drop(guards) });
     drop(runtime);
-    site.all()[0].resume();
+    fixture.servers()[0].resume();
 }
 
 async fn many_locked(manager: &LockManager, count: usize) -> Vec<LockGuard> {
@@ -502,40 +503,40 @@ fn warnings(trace: &Trace) -> Vec<Record> {
 
 #[test]
 fn a_runtime_that_ends_while_connecting_leaves_the_manager_usable() {
-    let site = Site::servers(1);
-    let manager = site.manager();
+    let fixture = Fixture::with_servers(1);
+    let manager = fixture.manager();
     for _ in 0..3 {
-        site.all()[0].pause();
+        fixture.servers()[0].pause();
         runtime().block_on(async {
             let acquire = manager.lock("k").ttl(secs(600)).try_acquire();
             tokio::time::timeout(millis(20), acquire).await.unwrap_err();
         });
-        site.all()[0].resume();
-        runtime().block_on(assert_whole_life(&site, &manager));
+        fixture.servers()[0].resume();
+        runtime().block_on(assert_whole_life(&fixture, &manager));
     }
 }
 
 #[test]
 fn a_runtime_that_ends_during_an_acquire_leaves_the_manager_usable() {
-    let site = Site::servers(1);
-    let proxy = Proxy::start(&site.all()[0]);
+    let fixture = Fixture::with_servers(1);
+    let proxy = Proxy::start(&fixture.servers()[0]);
     let manager = LockManager::single(proxy.url()).node_timeout(secs(10)).build().unwrap();
     for _ in 0..3 {
         runtime().block_on(async {
             manager.ping().await;
-            proxy.swallow_replies();
+            proxy.drop_replies();
             let acquire = manager.lock("k").ttl(millis(500)).try_acquire();
             tokio::time::timeout(millis(20), acquire).await.unwrap_err();
         });
         proxy.heal();
-        runtime().block_on(assert_whole_life(&site, &manager));
+        runtime().block_on(assert_whole_life(&fixture, &manager));
     }
 }
 
 #[test]
 fn a_waiter_outlives_the_runtime_of_the_one_before_it() {
-    let site = Site::servers(1);
-    let manager = Arc::new(site.manager());
+    let fixture = Fixture::with_servers(1);
+    let manager = Arc::new(fixture.manager());
     let (first, second) = (runtime(), runtime());
     let guard = second.block_on(locked(&manager));
     let ahead = first.spawn(manager.lock("k").acquire());
@@ -544,22 +545,22 @@ fn a_waiter_outlives_the_runtime_of_the_one_before_it() {
     first.shutdown_background();
     second.block_on(async {
         guard.release().await.unwrap();
-        drop(within(behind).await.unwrap().unwrap());
+        drop(with_timeout(behind).await.unwrap().unwrap());
     });
     assert!(ahead.is_finished());
 }
 
 #[test]
 fn locks_on_many_runtimes_are_all_released_by_the_last() {
-    let site = Site::servers(1);
-    let manager = site.manager();
+    let fixture = Fixture::with_servers(1);
+    let manager = fixture.manager();
     for n in 0..10 {
         let request = manager.lock(format!("k{n}")).ttl(secs(600));
         drop(runtime().block_on(request.acquire()).unwrap());
     }
     runtime().block_on(async {
         manager.lock("last").await.unwrap().release().await.unwrap();
-        eventually("all are gone", async || site.lock_keys().is_empty()).await;
+        eventually("all are gone", async || fixture.lock_keys().is_empty()).await;
         assert_eq!(manager.close().await, 0);
     });
 }
@@ -576,20 +577,20 @@ pub(crate) fn threaded() -> Runtime {
 }
 
 async fn locked(manager: &LockManager) -> LockGuard {
-    within(manager.lock("k").ttl(secs(600)).acquire()).await.unwrap()
+    with_timeout(manager.lock("k").ttl(secs(600)).acquire()).await.unwrap()
 }
 
 /// Takes, extends and releases a lock, until every server has heard of it: nothing goes on once a runtime has ended.
-async fn assert_whole_life(site: &Site, manager: &LockManager) {
+async fn assert_whole_life(fixture: &Fixture, manager: &LockManager) {
     assert_lives(manager, "k").await;
-    site.empties_of("k").await;
+    fixture.wait_until_deleted("k").await;
 }
 
 async fn assert_lives(manager: &LockManager, key: &str) {
-    let guard = within(manager.lock(key).ttl(secs(600)).acquire()).await.unwrap();
-    within(guard.extend(secs(900))).await.unwrap();
+    let guard = with_timeout(manager.lock(key).ttl(secs(600)).acquire()).await.unwrap();
+    with_timeout(guard.extend(secs(900))).await.unwrap();
     assert!(manager.lock(key).try_acquire().await.unwrap_err().is_contended());
-    within(guard.release()).await.unwrap();
+    with_timeout(guard.release()).await.unwrap();
 }
 
 fn assert_no_runtime(error: Error) {
@@ -597,8 +598,8 @@ fn assert_no_runtime(error: Error) {
 }
 
 /// Runs on threads of its own: the test's runtime is the third.
-async fn renewal_goes_on_when_the_runtime_of_the_first_use_ends(site: Site) {
-    let manager = site.manager();
+async fn renewal_goes_on_when_the_runtime_of_the_first_use_ends(fixture: Fixture) {
+    let manager = fixture.manager();
     let (first, second) = (threaded(), threaded());
     let once = manager.clone();
     let used = first.spawn(async move { once.lock("x").await?.release().await });
@@ -611,25 +612,25 @@ async fn renewal_goes_on_when_the_runtime_of_the_first_use_ends(site: Site) {
     }));
     tokio::time::sleep(millis(100)).await;
     first.shutdown_background();
-    within(run).await.unwrap().expect("it was renewed throughout");
+    with_timeout(run).await.unwrap().expect("it was renewed throughout");
     second.shutdown_background();
 }
 
 #[test]
 fn a_release_reaches_every_server_although_its_runtime_has_ended() {
-    let site = Site::servers(3);
-    let manager = site.manager();
+    let fixture = Fixture::with_servers(3);
+    let manager = fixture.manager();
     let guard = threaded().block_on(async {
         let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
-        eventually("every server has it", async || site.lock_keys().len() == 3).await;
+        eventually("every server has it", async || fixture.lock_keys().len() == 3).await;
         guard
     });
-    site.all()[2].pause();
-    threaded().block_on(within(guard.release())).unwrap();
-    site.all()[2].resume();
+    fixture.servers()[2].pause();
+    threaded().block_on(with_timeout(guard.release())).unwrap();
+    fixture.servers()[2].resume();
     threaded().block_on(async {
         manager.lock("other").await.unwrap().release().await.unwrap();
-        site.empties_of("k").await;
+        fixture.wait_until_deleted("k").await;
     });
 }
 
@@ -649,7 +650,7 @@ fn a_runtime_that_ends_while_lanes_connect_ends() {
         }
     });
     for _ in 0..100 {
-        rounds.recv_timeout(BOUND).expect("the runtime ends");
+        rounds.recv_timeout(MAX_WAIT).expect("the runtime ends");
     }
 }
 

@@ -7,7 +7,7 @@ use std::thread::spawn;
 
 use redlatch::{Error, LockManager, LockManagerBuilder};
 
-use crate::support::{LASTING, Proxy, Server, chain, millis, secs, within};
+use crate::support::{LONG_TTL, Proxy, Server, error_messages, millis, secs, with_timeout};
 
 /// Tests what each fault comes to.
 macro_rules! each_fault {
@@ -109,14 +109,14 @@ each_lasting_fault!(
 
 async fn assert_not_waited_for(faulty: Faulty) {
     let manager = faulty.builder(&[]).outage_patience(secs(3600)).build().unwrap();
-    let error = within(manager.lock("k").acquire()).await.unwrap_err();
+    let error = with_timeout(manager.lock("k").acquire()).await.unwrap_err();
     faulty.assert_told(&error, 0);
 }
 
 async fn assert_acquire_gives_up(faulty: Faulty) {
     let before = faulty.contents();
     let manager = faulty.builder(&[]).outage_patience(millis(50)).build().unwrap();
-    let error = within(manager.lock("k").acquire()).await.unwrap_err();
+    let error = with_timeout(manager.lock("k").acquire()).await.unwrap_err();
     faulty.assert_told(&error, 0);
     assert_eq!(faulty.contents(), before);
 }
@@ -124,31 +124,31 @@ async fn assert_acquire_gives_up(faulty: Faulty) {
 async fn assert_told_at_once(faulty: Faulty) {
     let before = faulty.contents();
     let manager = faulty.builder(&[]).build().unwrap();
-    let error = within(manager.lock("k").try_acquire()).await.unwrap_err();
+    let error = with_timeout(manager.lock("k").try_acquire()).await.unwrap_err();
     faulty.assert_told(&error, 0);
     assert_eq!(faulty.contents(), before);
 }
 
 async fn assert_a_majority_works(faulty: Faulty) {
-    let (before, healthy) = (faulty.contents(), Server::group(2));
+    let (before, healthy) = (faulty.contents(), Server::start_many(2));
     let manager = || faulty.builder(&healthy).build().unwrap();
-    let guard = within(manager().lock("k").ttl(secs(60)).acquire()).await.unwrap();
-    within(guard.extend(secs(600))).await.unwrap();
-    let error = within(manager().lock("k").try_acquire()).await.unwrap_err();
+    let guard = with_timeout(manager().lock("k").ttl(secs(60)).acquire()).await.unwrap();
+    with_timeout(guard.extend(secs(600))).await.unwrap();
+    let error = with_timeout(manager().lock("k").try_acquire()).await.unwrap_err();
     assert!(matches!(error, Error::AlreadyHeld { .. }), "{error:?}");
-    let status = within(manager().inspect("k")).await.unwrap();
+    let status = with_timeout(manager().inspect("k")).await.unwrap();
     assert_eq!(status.owner_token(), Some(guard.owner_token()));
-    within(guard.release()).await.unwrap();
+    with_timeout(guard.release()).await.unwrap();
     assert!(healthy.iter().all(|server| server.lock_keys().is_empty()));
     assert_eq!(faulty.contents(), before);
 }
 
 async fn assert_a_minority_is_too_few(faulty: Faulty) {
-    let (before, healthy) = (faulty.contents(), Server::group(1));
+    let (before, healthy) = (faulty.contents(), Server::start_many(1));
     let manager = faulty.builder(&healthy).build().unwrap();
-    let error = within(manager.lock("k").try_acquire()).await.unwrap_err();
+    let error = with_timeout(manager.lock("k").try_acquire()).await.unwrap_err();
     faulty.assert_told(&error, 1);
-    assert_eq!(within(manager.close()).await, 0);
+    assert_eq!(with_timeout(manager.close()).await, 0);
     assert!(healthy[0].lock_keys().is_empty(), "what the healthy node gave is given back");
     assert_eq!(faulty.contents(), before);
 }
@@ -167,7 +167,7 @@ struct Faulty {
 impl Faulty {
     /// Servers that `spoil` makes faulty; it returns the URL to use.
     fn servers(n: usize, words: &'static str, spoil: impl Fn(&Server) -> String) -> Self {
-        let servers = Server::group(n);
+        let servers = Server::start_many(n);
         let urls = servers.iter().map(spoil).collect();
         Self { servers, proxies: Vec::new(), urls, words }
     }
@@ -189,16 +189,16 @@ impl Faulty {
 
     /// Servers that answer every script with this error.
     fn refusing(n: usize, words: &'static str, error: &'static str) -> Self {
-        let servers = Server::group(n);
+        let servers = Server::start_many(n);
         let proxies: Vec<_> = servers.iter().map(Proxy::start).collect();
-        proxies.iter().for_each(|proxy| proxy.refuse_scripts(error));
+        proxies.iter().for_each(|proxy| proxy.reject_scripts(error));
         let urls = proxies.iter().map(Proxy::url).collect();
         Self { servers, proxies, urls, words }
     }
 
     /// Servers with a user of these rights only.
     fn limited(n: usize, words: &'static str, rules: &[&str]) -> Self {
-        Self::servers(n, words, |server| server.user("limited", "secret", rules))
+        Self::servers(n, words, |server| server.create_user("limited", "secret", rules))
     }
 
     /// Addresses that are no servers.
@@ -210,11 +210,11 @@ impl Faulty {
     /// A builder over the faulty nodes and some healthy ones.
     fn builder(&self, healthy: &[Server]) -> LockManagerBuilder {
         let urls = self.urls.iter().cloned().chain(healthy.iter().map(Server::url));
-        LockManager::quorum(urls).node_timeout(secs(10)).release_timeout(secs(10)).ttl(LASTING)
+        LockManager::quorum(urls).node_timeout(secs(10)).release_timeout(secs(10)).ttl(LONG_TTL)
     }
 
     fn contents(&self) -> Vec<BTreeMap<String, Vec<u8>>> {
-        self.servers.iter().map(Server::contents).collect()
+        self.servers.iter().map(Server::dump_all).collect()
     }
 
     /// The error says that these nodes are to blame, and what for; at most so many others have answered.
@@ -233,7 +233,7 @@ impl Faulty {
             let host = node.node().trim_end_matches(":6379");
             assert!(self.urls.iter().any(|url| url.contains(host)), "{node:?}");
             assert!(node.to_string().contains(host), "{node}");
-            let causes = chain(node).split_off(1);
+            let causes = error_messages(node).split_off(1);
             let mut pairs = causes.windows(2);
             assert!(pairs.all(|pair| !pair[0].contains(&*pair[1])), "said twice: {causes:?}");
             let causes = causes.join(": ");
@@ -256,13 +256,13 @@ fn an_unknown_host(n: u16) -> Faulty {
 fn a_wrong_password(n: usize) -> Faulty {
     // The client has its own words where RESP2 is spoken.
     Faulty::servers(n, "authentication failed", |server| {
-        server.user("ann", "right", &["~*", "+@all"]).replace("right", "wrong")
+        server.create_user("ann", "right", &["~*", "+@all"]).replace("right", "wrong")
     })
 }
 
 fn a_wrong_password_over_resp3(n: usize) -> Faulty {
     Faulty::servers(n, "WRONGPASS", |server| {
-        let url = server.user("ann", "right", &["~*", "+@all"]);
+        let url = server.create_user("ann", "right", &["~*", "+@all"]);
         format!("{}?protocol=resp3", url.replace("right", "wrong"))
     })
 }
@@ -307,7 +307,7 @@ fn a_server_out_of_memory(n: usize) -> Faulty {
 }
 
 fn a_server_that_cannot_save(n: usize) -> Faulty {
-    let servers: Vec<_> = (0..n).map(|_| Server::start_unable_to_save()).collect();
+    let servers: Vec<_> = (0..n).map(|_| Server::start_with_failed_save()).collect();
     let urls = servers.iter().map(Server::url).collect();
     Faulty { servers, proxies: Vec::new(), urls, words: "configured to save RDB snapshots" }
 }
@@ -333,7 +333,7 @@ fn a_server_with_too_many_clients(n: usize) -> Faulty {
 
 fn a_server_with_too_many_clients_for_who_sends_a_password_first(n: usize) -> Faulty {
     Faulty::servers(n, "max number of clients reached", |server| {
-        let url = server.user("ann", "right", &["~*", "&*", "+@all"]);
+        let url = server.create_user("ann", "right", &["~*", "&*", "+@all"]);
         server.command(&["CONFIG", "SET", "maxclients", "1"]);
         format!("{url}?client_info=no")
     })

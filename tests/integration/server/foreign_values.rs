@@ -2,7 +2,7 @@
 
 use redlatch::{Error, OwnerToken};
 
-use crate::support::{Server, Site, eventually, millis, on_servers, secs, within};
+use crate::support::{Fixture, Server, eventually, millis, on_servers, secs, with_timeout};
 
 on_servers!(
     a_value_that_is_no_text_is_anothers_lock,
@@ -22,175 +22,175 @@ on_servers!(
     a_counter_without_expiry_is_used,
 );
 
-async fn a_value_that_is_no_text_is_anothers_lock(site: Site) {
-    binary_lock(&site);
-    assert_held(&site).await;
+async fn a_value_that_is_no_text_is_anothers_lock(fixture: Fixture) {
+    binary_lock(&fixture);
+    assert_held(&fixture).await;
 }
 
-async fn a_value_that_is_no_text_can_be_inspected(site: Site) {
-    binary_lock(&site);
-    let status = site.manager().inspect("k").await.unwrap();
+async fn a_value_that_is_no_text_can_be_inspected(fixture: Fixture) {
+    binary_lock(&fixture);
+    let status = fixture.manager().inspect("k").await.unwrap();
     assert!(status.is_held() && status.owner_token().is_some());
     assert!(status.expires_in() > Some(secs(300)), "{status:?}");
 }
 
-async fn an_empty_value_is_anothers_lock(site: Site) {
-    command(&site, &["SET", "k", "", "PX", "600000"]);
-    assert_held(&site).await;
-    let status = site.manager().inspect("k").await.unwrap();
+async fn an_empty_value_is_anothers_lock(fixture: Fixture) {
+    command(&fixture, &["SET", "k", "", "PX", "600000"]);
+    assert_held(&fixture).await;
+    let status = fixture.manager().inspect("k").await.unwrap();
     assert!(status.is_held());
 }
 
-async fn a_huge_value_is_anothers_lock(site: Site) {
+async fn a_huge_value_is_anothers_lock(fixture: Fixture) {
     let huge = "x".repeat(1 << 20);
-    command(&site, &["SET", "k", &huge, "PX", "600000"]);
-    assert_held(&site).await;
-    let status = site.manager().inspect("k").await.unwrap();
+    command(&fixture, &["SET", "k", &huge, "PX", "600000"]);
+    assert_held(&fixture).await;
+    let status = fixture.manager().inspect("k").await.unwrap();
     assert_eq!(status.owner_token().unwrap().as_str(), huge);
     assert!(format!("{status:?}").len() < 10_000, "it is not shown in full");
 }
 
-async fn a_value_beyond_all_bounds_is_anothers_lock_that_cannot_be_inspected(site: Site) {
+async fn a_value_beyond_all_bounds_is_anothers_lock_that_cannot_be_inspected(fixture: Fixture) {
     let endless = "x".repeat((16 << 20) + 1);
-    command(&site, &["SET", "k", &endless, "PX", "600000"]);
-    assert_held(&site).await;
-    let error = site.manager().inspect("k").await.unwrap_err();
+    command(&fixture, &["SET", "k", &endless, "PX", "600000"]);
+    assert_held(&fixture).await;
+    let error = fixture.manager().inspect("k").await.unwrap_err();
     let said = format!("{error} {:?}", error.node_errors());
     assert!(said.contains("larger than 16 MiB"), "{said}");
     // The connection has ended, and the next one works.
-    assert_held(&site).await;
+    assert_held(&fixture).await;
 }
 
-async fn a_value_that_begins_like_ours_is_anothers_lock(site: Site) {
+async fn a_value_that_begins_like_ours_is_anothers_lock(fixture: Fixture) {
     let (owner, longer) = ("worker-7", "worker-70");
-    command(&site, &["SET", "k", longer, "PX", "600000"]);
-    let request = site.manager().lock("k").owner(OwnerToken::new(owner).unwrap());
+    command(&fixture, &["SET", "k", longer, "PX", "600000"]);
+    let request = fixture.manager().lock("k").owner(OwnerToken::new(owner).unwrap());
     let error = request.try_acquire().await.unwrap_err();
     assert!(matches!(error, Error::AlreadyHeld { .. }), "{error:?}");
-    assert_eq!(site.holder("k").await.as_deref(), Some(longer));
+    assert_eq!(fixture.holder("k").await.as_deref(), Some(longer));
 }
 
-async fn a_value_that_is_a_number_is_anothers_lock(site: Site) {
-    command(&site, &["INCR", "k"]);
-    assert_held(&site).await;
-    let request = site.manager().lock("k").owner(OwnerToken::new("1.0").unwrap());
+async fn a_value_that_is_a_number_is_anothers_lock(fixture: Fixture) {
+    command(&fixture, &["INCR", "k"]);
+    assert_held(&fixture).await;
+    let request = fixture.manager().lock("k").owner(OwnerToken::new("1.0").unwrap());
     request.try_acquire().await.unwrap_err();
-    assert_eq!(site.holder("k").await.as_deref(), Some("1"));
+    assert_eq!(fixture.holder("k").await.as_deref(), Some("1"));
 }
 
-async fn a_key_of_another_type_cannot_be_inspected(site: Site) {
-    command(&site, &["RPUSH", "k", "a list"]);
-    let error = within(site.manager().inspect("k")).await.unwrap_err();
+async fn a_key_of_another_type_cannot_be_inspected(fixture: Fixture) {
+    command(&fixture, &["RPUSH", "k", "a list"]);
+    let error = with_timeout(fixture.manager().inspect("k")).await.unwrap_err();
     assert!(matches!(error, Error::Unavailable { reached: 0, .. }), "{error:?}");
 }
 
-async fn a_key_turned_into_another_type_is_not_extended(site: Site) {
-    let guard = site.manager().lock("k").ttl(secs(600)).await.unwrap();
-    turn_into_a_list(&site).await;
-    let error = within(guard.try_extend(secs(900))).await.unwrap_err();
+async fn a_key_turned_into_another_type_is_not_extended(fixture: Fixture) {
+    let guard = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
+    turn_into_a_list(&fixture).await;
+    let error = with_timeout(guard.try_extend(secs(900))).await.unwrap_err();
     assert!(error.is_unavailable() || error.is_not_held(), "{error:?}");
-    assert_still_a_list(&site);
+    assert_still_a_list(&fixture);
 }
 
-async fn a_key_turned_into_another_type_is_not_deleted(site: Site) {
-    let builder = site.builder().release_timeout(millis(300));
+async fn a_key_turned_into_another_type_is_not_deleted(fixture: Fixture) {
+    let builder = fixture.builder().release_timeout(millis(300));
     let manager = builder.build().unwrap();
     let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
-    turn_into_a_list(&site).await;
-    let error = within(guard.release()).await.unwrap_err();
+    turn_into_a_list(&fixture).await;
+    let error = with_timeout(guard.release()).await.unwrap_err();
     assert!(error.is_unavailable() || error.is_not_held(), "{error:?}");
-    assert_still_a_list(&site);
+    assert_still_a_list(&fixture);
 }
 
-async fn a_key_without_expiry_of_ours_is_released(site: Site) {
-    let guard = site.manager().lock("k").await.unwrap();
-    command(&site, &["PERSIST", "k"]);
+async fn a_key_without_expiry_of_ours_is_released(fixture: Fixture) {
+    let guard = fixture.manager().lock("k").await.unwrap();
+    command(&fixture, &["PERSIST", "k"]);
     guard.release().await.unwrap();
-    site.empties("k").await;
+    fixture.wait_until_empty("k").await;
 }
 
-async fn a_key_without_expiry_of_ours_gets_one_by_extending(site: Site) {
-    let guard = site.manager().lock("k").await.unwrap();
-    command(&site, &["PERSIST", "k"]);
+async fn a_key_without_expiry_of_ours_gets_one_by_extending(fixture: Fixture) {
+    let guard = fixture.manager().lock("k").await.unwrap();
+    command(&fixture, &["PERSIST", "k"]);
     guard.extend(secs(600)).await.unwrap();
-    let extended = site.all().iter().filter(|server| server.pttl("k") > Some(secs(300)));
-    assert!(extended.count() > site.all().len() / 2);
+    let extended = fixture.servers().iter().filter(|server| server.pttl("k") > Some(secs(300)));
+    assert!(extended.count() > fixture.servers().len() / 2);
 }
 
-async fn a_counter_written_oddly_is_no_panic(site: Site) {
+async fn a_counter_written_oddly_is_no_panic(fixture: Fixture) {
     for counter in ODD_COUNTERS {
-        command(&site, &["SET", "{k}:fence", counter]);
-        let manager = site.manager();
-        match within(manager.lock("k").ttl(secs(600)).try_acquire()).await {
+        command(&fixture, &["SET", "{k}:fence", counter]);
+        let manager = fixture.manager();
+        match with_timeout(manager.lock("k").ttl(secs(600)).try_acquire()).await {
             Ok(guard) => {
                 assert!(guard.fencing_token().get() > 0, "{counter:?}");
-                within(guard.release()).await.unwrap();
+                with_timeout(guard.release()).await.unwrap();
             }
             Err(error) => assert!(error.is_unavailable(), "{counter:?}: {error:?}"),
         }
-        within(manager.close()).await;
-        site.empties_of("k").await;
-        drop(within(manager.inspect("k")).await);
+        with_timeout(manager.close()).await;
+        fixture.wait_until_deleted("k").await;
+        drop(with_timeout(manager.inspect("k")).await);
     }
 }
 
-async fn a_counter_behind_the_clock_is_caught_up(site: Site) {
-    command(&site, &["SET", "{k}:fence", "7"]);
-    let guard = site.manager().lock("k").await.unwrap();
+async fn a_counter_behind_the_clock_is_caught_up(fixture: Fixture) {
+    command(&fixture, &["SET", "{k}:fence", "7"]);
+    let guard = fixture.manager().lock("k").await.unwrap();
     assert!(guard.fencing_token().get() > 1_600_000_000_000_000, "microseconds since 1970");
 }
 
-async fn a_counter_without_expiry_is_used(site: Site) {
-    command(&site, &["SET", "{k}:fence", "4000000000000000"]);
-    let guard = site.manager().lock("k").await.unwrap();
+async fn a_counter_without_expiry_is_used(fixture: Fixture) {
+    command(&fixture, &["SET", "{k}:fence", "4000000000000000"]);
+    let guard = fixture.manager().lock("k").await.unwrap();
     assert_eq!(guard.fencing_token().get(), 4_000_000_000_000_001);
-    let expiring = site.all().iter().filter(|server| server.pttl("{k}:fence").is_some());
-    assert!(expiring.count() > site.all().len() / 2, "it expires from now on");
+    let expiring = fixture.servers().iter().filter(|server| server.pttl("{k}:fence").is_some());
+    assert!(expiring.count() > fixture.servers().len() / 2, "it expires from now on");
 }
 
 #[tokio::test]
 async fn a_key_of_another_type_on_a_minority_shows_in_the_votes() {
-    let site = Site::servers(3);
-    let guard = site.manager().lock("k").await.unwrap();
-    eventually("all have it", async || site.lock_keys().len() == 3).await;
-    site.all()[1].del("k");
-    site.all()[1].command(&["RPUSH", "k", "a list"]);
-    let status = site.manager().inspect("k").await.unwrap();
+    let fixture = Fixture::with_servers(3);
+    let guard = fixture.manager().lock("k").await.unwrap();
+    eventually("all have it", async || fixture.lock_keys().len() == 3).await;
+    fixture.servers()[1].del("k");
+    fixture.servers()[1].command(&["RPUSH", "k", "a list"]);
+    let status = fixture.manager().inspect("k").await.unwrap();
     assert_eq!(status.owner_token(), Some(guard.owner_token()));
     let vote = &status.votes()[1];
-    assert_eq!((vote.node(), vote.owner_token()), (site.all()[1].name().as_str(), None));
+    assert_eq!((vote.node(), vote.owner_token()), (fixture.servers()[1].name().as_str(), None));
     assert!(vote.error().is_some_and(|error| error.node() == vote.node()));
     assert!(status.votes()[0].error().is_none());
 }
 
-async fn assert_held(site: &Site) {
-    let before: Vec<_> = site.all().iter().map(Server::contents).collect();
-    let manager = site.manager();
-    let error = within(manager.lock("k").try_acquire()).await.unwrap_err();
+async fn assert_held(fixture: &Fixture) {
+    let before: Vec<_> = fixture.servers().iter().map(Server::dump_all).collect();
+    let manager = fixture.manager();
+    let error = with_timeout(manager.lock("k").try_acquire()).await.unwrap_err();
     assert!(matches!(error, Error::AlreadyHeld { .. }), "{error:?}");
-    assert_eq!(site.all().iter().map(Server::contents).collect::<Vec<_>>(), before);
+    assert_eq!(fixture.servers().iter().map(Server::dump_all).collect::<Vec<_>>(), before);
 }
 
 /// Another owner's lock whose value is not UTF-8.
-fn binary_lock(site: &Site) {
+fn binary_lock(fixture: &Fixture) {
     let set = r"return redis.call('SET', 'k', '\255\254\0\128', 'PX', 600000)";
-    command(site, &["EVAL", set, "1", "k"]);
+    command(fixture, &["EVAL", set, "1", "k"]);
 }
 
-async fn turn_into_a_list(site: &Site) {
-    eventually("all have it", async || site.lock_keys().len() == site.all().len()).await;
-    command(site, &["DEL", "k"]);
-    command(site, &["RPUSH", "k", "a list"]);
+async fn turn_into_a_list(fixture: &Fixture) {
+    eventually("all have it", async || fixture.lock_keys().len() == fixture.servers().len()).await;
+    command(fixture, &["DEL", "k"]);
+    command(fixture, &["RPUSH", "k", "a list"]);
 }
 
-fn assert_still_a_list(site: &Site) {
-    for server in site.all() {
+fn assert_still_a_list(fixture: &Fixture) {
+    for server in fixture.servers() {
         assert_eq!(server.query::<String>(&["TYPE", "k"]), "list");
     }
 }
 
-fn command(site: &Site, args: &[&str]) {
-    site.all().iter().for_each(|server| drop(server.command(args)));
+fn command(fixture: &Fixture, args: &[&str]) {
+    fixture.servers().iter().for_each(|server| drop(server.command(args)));
 }
 
 const ODD_COUNTERS: &[&str] = &[

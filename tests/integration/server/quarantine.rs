@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use redlatch::{LockManager, OwnerToken, Retry};
 
-use crate::support::{Events, Proxy, Server, Site, eventually, millis, on_servers, secs, within};
+use crate::support::{
+    Events, Fixture, Proxy, Server, eventually, millis, on_servers, secs, with_timeout,
+};
 
 on_servers!(
     fresh_servers_do_not_vote,
@@ -13,39 +15,42 @@ on_servers!(
     a_longer_ttl_is_refused,
 );
 
-async fn fresh_servers_do_not_vote(site: Site) {
-    let manager = site.builder().restart_quarantine(secs(86_400)).build().unwrap();
+async fn fresh_servers_do_not_vote(fixture: Fixture) {
+    let manager = fixture.builder().restart_quarantine(secs(86_400)).build().unwrap();
     let error = manager.lock("k").try_acquire().await.unwrap_err();
     assert!(error.is_unavailable(), "{error:?}");
     assert!(error.to_string().contains("restarted too recently to vote"), "{error}");
-    assert!(site.lock_keys().is_empty());
+    assert!(fixture.lock_keys().is_empty());
 }
 
-async fn they_vote_when_the_quarantine_is_over(site: Site) {
-    let builder = site.builder().ttl(secs(2)).restart_quarantine(secs(2));
+async fn they_vote_when_the_quarantine_is_over(fixture: Fixture) {
+    let builder = fixture.builder().ttl(secs(2)).restart_quarantine(secs(2));
     let manager = builder.outage_patience(Duration::MAX).build().unwrap();
     let retry = Retry::jittered(millis(20), millis(20));
-    let _guard = within(manager.lock("k").retry(retry).acquire()).await.unwrap();
+    let _guard = with_timeout(manager.lock("k").retry(retry).acquire()).await.unwrap();
     let uptime = |server: &Server| {
         let info: String = server.query(&["INFO", "server"]);
         let line = info.lines().find_map(|line| line.strip_prefix("uptime_in_seconds:"));
         line.unwrap().parse::<u64>().unwrap()
     };
-    assert!(site.all().iter().map(uptime).filter(|up| *up >= 2).count() > site.all().len() / 2);
+    assert!(
+        fixture.servers().iter().map(uptime).filter(|up| *up >= 2).count()
+            > fixture.servers().len() / 2
+    );
 }
 
-async fn a_lock_of_before_can_be_inspected_extended_and_released(site: Site) {
-    let ticket = site.manager().lock("k").ttl(secs(600)).await.unwrap().into_ticket();
-    let manager = site.builder().restart_quarantine(secs(86_400)).build().unwrap();
+async fn a_lock_of_before_can_be_inspected_extended_and_released(fixture: Fixture) {
+    let ticket = fixture.manager().lock("k").ttl(secs(600)).await.unwrap().into_ticket();
+    let manager = fixture.builder().restart_quarantine(secs(86_400)).build().unwrap();
     let guard = manager.adopt(ticket).await.unwrap();
     assert!(manager.inspect("k").await.unwrap().is_held());
     guard.extend(secs(700)).await.unwrap();
     guard.release().await.unwrap();
-    site.empties("k").await;
+    fixture.wait_until_empty("k").await;
 }
 
-async fn a_longer_ttl_is_refused(site: Site) {
-    let builder = || site.builder().ttl(secs(60)).restart_quarantine(secs(60));
+async fn a_longer_ttl_is_refused(fixture: Fixture) {
+    let builder = || fixture.builder().ttl(secs(60)).restart_quarantine(secs(60));
     assert!(builder().ttl(secs(61)).build().unwrap_err().is_config());
     let request = builder().build().unwrap().lock("k").ttl(secs(61));
     assert!(request.try_acquire().await.unwrap_err().is_config());
@@ -53,37 +58,37 @@ async fn a_longer_ttl_is_refused(site: Site) {
 
 #[tokio::test]
 async fn a_restarted_minority_is_not_healed_before_its_time() {
-    let (site, events) = (Site::servers(3), Events::default());
+    let (fixture, events) = (Fixture::with_servers(3), Events::default());
     let owner = OwnerToken::new("us").unwrap();
-    let request = site.manager().lock("k").owner(owner.clone()).ttl(secs(600));
+    let request = fixture.manager().lock("k").owner(owner.clone()).ttl(secs(600));
     let held = request.await.unwrap();
     // What is forgotten before it is marked as held nobody joins.
     let is_marked = |server: &Server| server.get("{k}:fence").is_some_and(|it| it.ends_with('h'));
-    eventually("all have it", async || site.all().iter().all(is_marked)).await;
+    eventually("all have it", async || fixture.servers().iter().all(is_marked)).await;
     held.forget();
-    let quarantined = site.builder().restart_quarantine(secs(86_400)).build().unwrap();
-    let request = quarantined.lock("k").owner(owner).ttl(secs(600)).on_renewal(events.listener());
+    let quarantined = fixture.builder().restart_quarantine(secs(86_400)).build().unwrap();
+    let request = quarantined.lock("k").owner(owner).ttl(secs(600)).on_renewal(events.callback());
     let guard = request.auto_renew_every(millis(20)).acquire_or_extend().await.unwrap();
-    site.all()[0].restart();
-    events.more_renewals(20).await;
-    assert_eq!(site.all()[0].get("k"), None);
+    fixture.servers()[0].restart();
+    events.wait_for_renewals(20).await;
+    assert_eq!(fixture.servers()[0].get("k"), None);
     assert!(guard.is_valid());
 }
 
 /// Tries that a node in quarantine turns away are not counted among those that one lock has.
 #[tokio::test]
 async fn a_restarted_minority_is_healed_when_its_time_is_over() {
-    let (site, events) = (Site::servers(3), Events::default());
-    let builder = site.builder().ttl(secs(3)).restart_quarantine(secs(3));
+    let (fixture, events) = (Fixture::with_servers(3), Events::default());
+    let builder = fixture.builder().ttl(secs(3)).restart_quarantine(secs(3));
     let manager = builder.outage_patience(Duration::MAX).build().unwrap();
     let retry = Retry::jittered(millis(20), millis(20));
-    let request = manager.lock("k").retry(retry).on_renewal(events.listener());
-    let _guard = within(request.auto_renew_every(millis(20)).acquire()).await.unwrap();
-    eventually("all have it", async || site.lock_keys().len() == 3).await;
-    site.all()[0].restart();
+    let request = manager.lock("k").retry(retry).on_renewal(events.callback());
+    let _guard = with_timeout(request.auto_renew_every(millis(20)).acquire()).await.unwrap();
+    eventually("all have it", async || fixture.lock_keys().len() == 3).await;
+    fixture.servers()[0].restart();
     // More than one lock has of them.
-    events.more_renewals(20).await;
-    eventually("it is put back", async || site.all()[0].get("k").is_some()).await;
+    events.wait_for_renewals(20).await;
+    eventually("it is put back", async || fixture.servers()[0].get("k").is_some()).await;
 }
 
 /// A server's uptime is a difference of wall clocks, and so whatever they were set to meanwhile.
@@ -95,13 +100,13 @@ async fn a_restarted_server_does_not_vote_however_old_it_claims_to_be() {
         let builder = LockManager::single(proxy.url()).node_timeout(secs(10));
         builder.restart_quarantine(secs(600)).build().unwrap()
     };
-    proxy.claim("before", 1_000_000);
+    proxy.fake_info("before", 1_000_000);
     let manager = build();
-    let guard = within(manager.lock("k").try_acquire()).await;
+    let guard = with_timeout(manager.lock("k").try_acquire()).await;
     let guard = guard.expect("a server that was up for long votes for those who have just come");
     server.restart();
-    proxy.claim("after", 1_000_000);
-    proxy.cut();
+    proxy.fake_info("after", 1_000_000);
+    proxy.disconnect_all();
     // What one manager has seen, the whole process knows.
     for manager in [manager, build()] {
         eventually("it is refused for that", async || {
@@ -117,11 +122,11 @@ async fn a_restarted_server_does_not_vote_however_old_it_claims_to_be() {
 async fn a_server_whose_clock_was_set_back_votes_after_the_quarantine() {
     let server = Server::start();
     let proxy = Proxy::start(&server);
-    proxy.claim("set-back", -3_600);
+    proxy.fake_info("set-back", -3_600);
     let builder = LockManager::single(proxy.url()).node_timeout(secs(10)).ttl(secs(2));
     let builder = builder.restart_quarantine(secs(2)).outage_patience(Duration::MAX);
     let manager = builder.build().unwrap();
-    let error = within(manager.lock("k").try_acquire()).await.unwrap_err();
+    let error = with_timeout(manager.lock("k").try_acquire()).await.unwrap_err();
     assert!(error.to_string().contains("restarted too recently to vote"), "{error}");
-    within(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
+    with_timeout(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
 }

@@ -7,8 +7,8 @@ use redlatch::{LockManager, Node, OwnerToken, Retry, deadpool_redis};
 use tokio::task::{JoinHandle, JoinSet};
 
 use crate::support::{
-    BOUND, Proxy, Server, Site, eventually, everywhere, millis, on_servers, poll_times, secs,
-    within,
+    Fixture, MAX_WAIT, Proxy, Server, eventually, everywhere, millis, on_servers, poll_times, secs,
+    with_timeout,
 };
 
 everywhere!(
@@ -45,15 +45,15 @@ fn sleepy(manager: &LockManager) -> redlatch::LockRequest {
     manager.lock("k").ttl(secs(600)).retry(Retry::jittered(secs(500), millis(0)))
 }
 
-async fn an_owner_hears_of_a_release_during_its_first_attempt(site: Site) {
-    site.learns_the_scripts().await;
-    let manager = site.manager();
-    let guard = site.manager().lock("k").await.unwrap();
-    site.fills("k").await;
+async fn an_owner_hears_of_a_release_during_its_first_attempt(fixture: Fixture) {
+    fixture.preload_scripts().await;
+    let manager = fixture.manager();
+    let guard = fixture.manager().lock("k").await.unwrap();
+    fixture.wait_until_set("k").await;
     // An observer keeps the channel subscribed, so that no new subscription is a reason to look.
     let mut watch = manager.election("k").observe();
-    within(watch.changed()).await.unwrap();
-    site.is_listened_to("k").await;
+    with_timeout(watch.changed()).await.unwrap();
+    fixture.wait_for_subscriber("k").await;
     let request = manager.lock("k").owner(OwnerToken::new("me").unwrap());
     let retry = Retry::jittered(secs(500), millis(0)).max_retries(5);
     let mut joins = Box::pin(request.retry(retry).acquire_or_extend());
@@ -63,9 +63,9 @@ async fn an_owner_hears_of_a_release_during_its_first_attempt(site: Site) {
         drop(manager.ping().await);
     }
     guard.release().await.unwrap();
-    site.empties_of("k").await;
+    fixture.wait_until_deleted("k").await;
     drop(manager.ping().await);
-    drop(within(joins).await.unwrap());
+    drop(with_timeout(joins).await.unwrap());
 }
 
 /// Starts waiters one after the other, each in its place before the next comes.
@@ -85,30 +85,30 @@ async fn queue(manager: &LockManager, n: usize, served: &Served) -> Vec<JoinHand
 
 type Served = Arc<Mutex<Vec<usize>>>;
 
-async fn waiters_of_one_manager_are_served_in_the_order_of_arrival(site: Site) {
-    let (manager, served) = (site.manager(), Served::default());
+async fn waiters_of_one_manager_are_served_in_the_order_of_arrival(fixture: Fixture) {
+    let (manager, served) = (fixture.manager(), Served::default());
     let guard = sleepy(&manager).await.unwrap();
     let tasks = queue(&manager, 30, &served).await;
     guard.release().await.unwrap();
     for task in tasks {
-        within(task).await.unwrap();
+        with_timeout(task).await.unwrap();
     }
     assert_eq!(*served.lock().unwrap(), (0..30).collect::<Vec<_>>());
 }
 
-async fn a_head_that_gives_up_hands_its_place_on(site: Site) {
-    let (holder, manager) = (site.manager(), site.manager());
+async fn a_head_that_gives_up_hands_its_place_on(fixture: Fixture) {
+    let (holder, manager) = (fixture.manager(), fixture.manager());
     let guard = sleepy(&holder).await.unwrap();
     let head = tokio::spawn(sleepy(&manager).wait_timeout(millis(100)).acquire());
     tokio::task::yield_now().await;
     let next = tokio::spawn(sleepy(&manager).acquire());
-    assert!(within(head).await.unwrap().unwrap_err().is_timeout());
+    assert!(with_timeout(head).await.unwrap().unwrap_err().is_timeout());
     guard.release().await.unwrap();
-    within(next).await.unwrap().unwrap().release().await.unwrap();
+    with_timeout(next).await.unwrap().unwrap().release().await.unwrap();
 }
 
-async fn a_waiter_dropped_while_head_hands_its_place_on(site: Site) {
-    let (holder, manager) = (site.manager(), site.manager());
+async fn a_waiter_dropped_while_head_hands_its_place_on(fixture: Fixture) {
+    let (holder, manager) = (fixture.manager(), fixture.manager());
     let guard = sleepy(&holder).await.unwrap();
     let head = tokio::spawn(sleepy(&manager).acquire());
     tokio::time::sleep(millis(50)).await;
@@ -116,56 +116,56 @@ async fn a_waiter_dropped_while_head_hands_its_place_on(site: Site) {
     tokio::time::sleep(millis(10)).await;
     head.abort();
     guard.release().await.unwrap();
-    within(next).await.unwrap().unwrap().release().await.unwrap();
+    with_timeout(next).await.unwrap().unwrap().release().await.unwrap();
 }
 
-async fn a_waiter_dropped_in_the_middle_hinders_nobody(site: Site) {
-    let (manager, served) = (site.manager(), Served::default());
+async fn a_waiter_dropped_in_the_middle_hinders_nobody(fixture: Fixture) {
+    let (manager, served) = (fixture.manager(), Served::default());
     let guard = sleepy(&manager).await.unwrap();
     let tasks = queue(&manager, 9, &served).await;
     tasks.iter().skip(1).step_by(2).for_each(JoinHandle::abort);
     tokio::task::yield_now().await;
     guard.release().await.unwrap();
     for (position, task) in tasks.into_iter().enumerate() {
-        assert_eq!(within(task).await.is_ok(), position % 2 == 0);
+        assert_eq!(with_timeout(task).await.is_ok(), position % 2 == 0);
     }
     assert_eq!(*served.lock().unwrap(), [0, 2, 4, 6, 8]);
 }
 
-async fn waiters_outlive_a_forgotten_guard(site: Site) {
-    let (manager, served) = (site.manager(), Served::default());
+async fn waiters_outlive_a_forgotten_guard(fixture: Fixture) {
+    let (manager, served) = (fixture.manager(), Served::default());
     // Not a sleepy one: on a busy machine it may be granted too late, and is tried again after its delay.
     let request = manager.lock("k").ttl(millis(300)).retry(Retry::jittered(millis(1), millis(1)));
-    within(request.acquire()).await.unwrap().forget();
+    with_timeout(request.acquire()).await.unwrap().forget();
     for task in queue(&manager, 5, &served).await {
-        within(task).await.unwrap();
+        with_timeout(task).await.unwrap();
     }
     assert_eq!(*served.lock().unwrap(), [0, 1, 2, 3, 4]);
 }
 
-async fn a_waiting_owner_does_not_stand_behind_those_who_wait_for_it(site: Site) {
-    let manager = site.manager();
+async fn a_waiting_owner_does_not_stand_behind_those_who_wait_for_it(fixture: Fixture) {
+    let manager = fixture.manager();
     let owner = OwnerToken::new("worker-7").unwrap();
     let guard = sleepy(&manager).owner(owner.clone()).await.unwrap();
     let waiter = tokio::spawn(sleepy(&manager).acquire());
     tokio::time::sleep(millis(20)).await;
-    let again = within(sleepy(&manager).owner(owner).acquire_or_extend()).await.unwrap();
+    let again = with_timeout(sleepy(&manager).owner(owner).acquire_or_extend()).await.unwrap();
     assert_eq!(again.fencing_token(), guard.fencing_token());
     waiter.abort();
 }
 
-async fn a_request_that_never_retries_does_not_queue(site: Site) {
-    let manager = site.manager();
+async fn a_request_that_never_retries_does_not_queue(fixture: Fixture) {
+    let manager = fixture.manager();
     let _guard = sleepy(&manager).await.unwrap();
     let waiter = tokio::spawn(sleepy(&manager).acquire());
     tokio::time::sleep(millis(20)).await;
-    let error = within(sleepy(&manager).retry(Retry::never()).acquire()).await.unwrap_err();
+    let error = with_timeout(sleepy(&manager).retry(Retry::never()).acquire()).await.unwrap_err();
     assert!(error.is_contended(), "{error:?}");
     waiter.abort();
 }
 
-async fn standing_in_the_queue_is_no_attempt(site: Site) {
-    let (holder, manager) = (site.manager(), site.manager());
+async fn standing_in_the_queue_is_no_attempt(fixture: Fixture) {
+    let (holder, manager) = (fixture.manager(), fixture.manager());
     let guard = sleepy(&holder).await.unwrap();
     let head = tokio::spawn(sleepy(&manager).acquire());
     tokio::time::sleep(millis(20)).await;
@@ -174,25 +174,25 @@ async fn standing_in_the_queue_is_no_attempt(site: Site) {
     tokio::time::sleep(millis(50)).await;
     assert!(!queued.is_finished(), "it stands in the queue");
     guard.release().await.unwrap();
-    within(head).await.unwrap().unwrap().release().await.unwrap();
-    let _guard = within(queued).await.unwrap().unwrap();
+    with_timeout(head).await.unwrap().unwrap().release().await.unwrap();
+    let _guard = with_timeout(queued).await.unwrap().unwrap();
 }
 
-async fn many_waiters_are_all_served_once(site: Site) {
-    let (manager, served) = (site.manager(), Served::default());
+async fn many_waiters_are_all_served_once(fixture: Fixture) {
+    let (manager, served) = (fixture.manager(), Served::default());
     let guard = sleepy(&manager).await.unwrap();
     let tasks = queue(&manager, 300, &served).await;
     drop(guard);
     for task in tasks {
-        within(task).await.unwrap();
+        with_timeout(task).await.unwrap();
     }
     assert_eq!(served.lock().unwrap().len(), 300);
 }
 
 /// Each is released by another manager than that of those who wait, so that a notice has to wake them. Twenty looks by
 /// themselves would take too long.
-async fn each_of_many_releases_of_unfenced_locks_wakes_a_waiter(site: Site) {
-    let (holder, manager) = (site.manager(), site.manager());
+async fn each_of_many_releases_of_unfenced_locks_wakes_a_waiter(fixture: Fixture) {
+    let (holder, manager) = (fixture.manager(), fixture.manager());
     let guard = sleepy(&holder).unfenced().await.unwrap();
     let (served, mut tickets) = tokio::sync::mpsc::unbounded_channel();
     for _ in 0..20 {
@@ -212,54 +212,55 @@ async fn each_of_many_releases_of_unfenced_locks_wakes_a_waiter(site: Site) {
             times += 1;
         }
     };
-    assert_eq!(within(hand_on).await, 20);
+    assert_eq!(with_timeout(hand_on).await, 20);
 }
 
-async fn a_release_elsewhere_wakes_a_waiter_whose_retry_delay_is_long(site: Site) {
-    let (holder, manager) = (site.manager(), site.manager());
+async fn a_release_elsewhere_wakes_a_waiter_whose_retry_delay_is_long(fixture: Fixture) {
+    let (holder, manager) = (fixture.manager(), fixture.manager());
     for _ in 0..20 {
         let guard = sleepy(&holder).await.unwrap();
         let waiter = tokio::spawn(sleepy(&manager).acquire());
         tokio::time::sleep(millis(5)).await;
         guard.release().await.unwrap();
-        within(waiter).await.unwrap().unwrap().release().await.unwrap();
+        with_timeout(waiter).await.unwrap().unwrap().release().await.unwrap();
     }
 }
 
-async fn a_waiter_costs_next_to_nothing(site: Site) {
-    let (holder, manager) = (site.manager(), site.manager());
+async fn a_waiter_costs_next_to_nothing(fixture: Fixture) {
+    let (holder, manager) = (fixture.manager(), fixture.manager());
     let guard = sleepy(&holder).await.unwrap();
-    site.fills("k").await;
+    fixture.wait_until_set("k").await;
     let mut waiters = JoinSet::new();
     for _ in 0..100 {
         waiters.spawn(manager.lock("k").acquire());
     }
-    eventually("the waiters listen", async || subscribers(&site) >= site.all().len()).await;
-    site.all().iter().for_each(Server::reset_calls);
+    eventually("the waiters listen", async || subscribers(&fixture) >= fixture.servers().len())
+        .await;
+    fixture.servers().iter().for_each(Server::reset_calls);
     tokio::time::sleep(secs(2)).await;
-    let looks: u64 = site.all().iter().map(Server::scripts).sum();
-    assert!(looks <= 4 * site.all().len() as u64, "{looks} looks in two seconds");
+    let looks: u64 = fixture.servers().iter().map(Server::script_calls).sum();
+    assert!(looks <= 4 * fixture.servers().len() as u64, "{looks} looks in two seconds");
     waiters.shutdown().await;
     guard.release().await.unwrap();
 }
 
 /// The channels that somebody listens to, over all servers.
-fn subscribers(site: &Site) -> usize {
+fn subscribers(fixture: &Fixture) -> usize {
     let channels = |server: &Server| server.query::<Vec<String>>(&["PUBSUB", "CHANNELS"]).len();
-    site.all().iter().map(channels).sum()
+    fixture.servers().iter().map(channels).sum()
 }
 
-async fn a_lost_notice_does_not_leave_a_waiter_asleep(site: Site) {
-    let (holder, manager) = (site.manager(), site.manager());
+async fn a_lost_notice_does_not_leave_a_waiter_asleep(fixture: Fixture) {
+    let (holder, manager) = (fixture.manager(), fixture.manager());
     for _ in 0..3 {
         let guard = sleepy(&holder).await.unwrap();
         let waiter = tokio::spawn(sleepy(&manager).acquire());
-        eventually("it listens", async || subscribers(&site) == site.all().len()).await;
-        for server in site.all() {
+        eventually("it listens", async || subscribers(&fixture) == fixture.servers().len()).await;
+        for server in fixture.servers() {
             server.command(&["CLIENT", "KILL", "TYPE", "pubsub"]);
         }
         guard.release().await.unwrap();
-        within(waiter).await.unwrap().unwrap().release().await.unwrap();
+        with_timeout(waiter).await.unwrap().unwrap().release().await.unwrap();
     }
 }
 
@@ -284,53 +285,54 @@ async fn channels_are_let_go_while_waiters_for_new_keys_come_faster_than_the_ser
     eventually("its channel is let go", async || listeners() == 0).await;
 }
 
-async fn a_foreign_release_is_found_out(site: Site) {
-    for server in site.all() {
+async fn a_foreign_release_is_found_out(fixture: Fixture) {
+    for server in fixture.servers() {
         assert!(server.foreign_lock("k", "foreign", secs(600)));
     }
-    let waiter = tokio::spawn(sleepy(&site.manager()).acquire());
-    eventually("it listens", async || subscribers(&site) == site.all().len()).await;
-    site.all().iter().for_each(|server| server.del("k"));
-    let _guard = within(waiter).await.unwrap().unwrap();
+    let waiter = tokio::spawn(sleepy(&fixture.manager()).acquire());
+    eventually("it listens", async || subscribers(&fixture) == fixture.servers().len()).await;
+    fixture.servers().iter().for_each(|server| server.del("k"));
+    let _guard = with_timeout(waiter).await.unwrap().unwrap();
 }
 
-async fn a_user_without_push_rights_is_served(site: Site) {
-    served_as_user(&site, &["~*", "+@all", "-hello", "-subscribe"]).await;
+async fn a_user_without_push_rights_is_served(fixture: Fixture) {
+    served_as_user(&fixture, &["~*", "+@all", "-hello", "-subscribe"]).await;
 }
 
-async fn a_user_without_channel_rights_is_served(site: Site) {
-    served_as_user(&site, &["~*", "+@all", "resetchannels"]).await;
+async fn a_user_without_channel_rights_is_served(fixture: Fixture) {
+    served_as_user(&fixture, &["~*", "+@all", "resetchannels"]).await;
 }
 
 /// Holder and waiter are users of these rules.
-async fn served_as_user(site: &Site, rules: &[&str]) {
-    let urls: Vec<_> = site.all().iter().map(|server| server.user("u", "pw", rules)).collect();
+async fn served_as_user(fixture: &Fixture, rules: &[&str]) {
+    let urls: Vec<_> =
+        fixture.servers().iter().map(|server| server.create_user("u", "pw", rules)).collect();
     let manager = || LockManager::quorum(&urls).build().unwrap();
     let guard = manager().lock("k").ttl(secs(600)).await.unwrap();
     let waiter = tokio::spawn(manager().lock("k").acquire());
     tokio::time::sleep(millis(50)).await;
     guard.release().await.unwrap();
-    within(waiter).await.unwrap().unwrap().release().await.unwrap();
+    with_timeout(waiter).await.unwrap().unwrap().release().await.unwrap();
 }
 
-async fn a_pool_without_notices_is_served(site: Site) {
-    let manager = || LockManager::quorum(site.all().iter().map(pooled)).build().unwrap();
+async fn a_pool_without_notices_is_served(fixture: Fixture) {
+    let manager = || LockManager::quorum(fixture.servers().iter().map(pooled)).build().unwrap();
     let guard = manager().lock("k").ttl(secs(600)).await.unwrap();
     let waiter = tokio::spawn(manager().lock("k").acquire());
     tokio::time::sleep(millis(50)).await;
     guard.release().await.unwrap();
-    within(waiter).await.unwrap().unwrap().release().await.unwrap();
-    assert_eq!(subscribers(&site), 0);
+    with_timeout(waiter).await.unwrap().unwrap().release().await.unwrap();
+    assert_eq!(subscribers(&fixture), 0);
 }
 
-async fn a_pool_with_notices_hears_them(site: Site) {
+async fn a_pool_with_notices_hears_them(fixture: Fixture) {
     let hearing = |server: &Server| pooled(server).with_notices(server.url()).unwrap();
-    let manager = || LockManager::quorum(site.all().iter().map(hearing)).build().unwrap();
+    let manager = || LockManager::quorum(fixture.servers().iter().map(hearing)).build().unwrap();
     let guard = sleepy(&manager()).await.unwrap();
     let waiter = tokio::spawn(sleepy(&manager()).acquire());
-    eventually("it listens", async || subscribers(&site) == site.all().len()).await;
+    eventually("it listens", async || subscribers(&fixture) == fixture.servers().len()).await;
     guard.release().await.unwrap();
-    let _guard = within(waiter).await.unwrap().unwrap();
+    let _guard = with_timeout(waiter).await.unwrap().unwrap();
 }
 
 #[tokio::test]
@@ -366,7 +368,7 @@ async fn assert_keep_to_themselves(server: &Server, there: &Node, here: &Node) {
         sleepy(&other).await.unwrap().release().await.unwrap();
     }
     guard.release().await.unwrap();
-    within(waiter).await.unwrap().unwrap().release().await.unwrap();
+    with_timeout(waiter).await.unwrap().unwrap().release().await.unwrap();
 }
 
 fn pooled(server: &Server) -> Node {
@@ -378,19 +380,19 @@ fn pooled_at(url: &str) -> Node {
     config.create_pool(None).expect("the URL is valid").into()
 }
 
-async fn waiters_use_one_extra_connection_per_node(site: Site) {
-    let (holder, manager) = (site.manager(), site.manager());
+async fn waiters_use_one_extra_connection_per_node(fixture: Fixture) {
+    let (holder, manager) = (fixture.manager(), fixture.manager());
     let guard = sleepy(&holder).await.unwrap();
     manager.lock("other").await.unwrap().release().await.unwrap();
     let clients = |server: &Server| server.query::<String>(&["CLIENT", "LIST"]).lines().count();
-    let all = || site.all().iter().map(clients).sum::<usize>();
+    let all = || fixture.servers().iter().map(clients).sum::<usize>();
     let before = all();
     let waiter = tokio::spawn(sleepy(&manager).acquire());
-    eventually("it listens", async || subscribers(&site) == site.all().len()).await;
-    eventually("one more per node", async || all() <= before + site.all().len()).await;
+    eventually("it listens", async || subscribers(&fixture) == fixture.servers().len()).await;
+    eventually("one more per node", async || all() <= before + fixture.servers().len()).await;
     guard.release().await.unwrap();
-    let guard = within(waiter).await.unwrap().unwrap();
-    eventually("the channel is let go", async || subscribers(&site) == 0).await;
+    let guard = with_timeout(waiter).await.unwrap().unwrap();
+    eventually("the channel is let go", async || subscribers(&fixture) == 0).await;
     guard.release().await.unwrap();
 }
 
@@ -398,19 +400,19 @@ async fn waiters_use_one_extra_connection_per_node(site: Site) {
 async fn assert_goes_on_behind_a_proxy_that_hangs_up_at(command: &'static str) {
     let server = Server::start();
     let proxy = Proxy::start(&server);
-    proxy.turn_away_at(command);
+    proxy.disconnect_on(command);
     let holder = LockManager::single(server.url()).build().unwrap();
     let guard = sleepy(&holder).await.unwrap();
     let manager = LockManager::single(proxy.url()).build().unwrap();
     let waiter = tokio::spawn(manager.lock("k").ttl(secs(600)).acquire());
     let mut cut_off = 0;
     while proxy.accepted() < 8 {
-        let other = within(manager.lock("other").try_acquire()).await;
+        let other = with_timeout(manager.lock("other").try_acquire()).await;
         cut_off += usize::from(other.is_err_and(|error| error.is_unavailable()));
     }
     assert_eq!(cut_off, 0);
     guard.release().await.unwrap();
-    within(waiter).await.unwrap().unwrap().release().await.unwrap();
+    with_timeout(waiter).await.unwrap().unwrap().release().await.unwrap();
 }
 
 #[tokio::test]
@@ -423,14 +425,14 @@ async fn a_proxy_that_hangs_up_at_subscribe_fails_no_lock_command() {
     assert_goes_on_behind_a_proxy_that_hangs_up_at("SUBSCRIBE").await;
 }
 
-async fn a_channel_is_let_go_although_others_are_always_waited_for(site: Site) {
-    let (holder, manager) = (site.manager(), site.manager());
+async fn a_channel_is_let_go_although_others_are_always_waited_for(fixture: Fixture) {
+    let (holder, manager) = (fixture.manager(), fixture.manager());
     let _held = holder.lock("first").ttl(secs(600)).await.unwrap();
     let first = tokio::spawn(manager.lock("first").acquire());
     let is_heard = |server: &Server| {
         !server.query::<Vec<String>>(&["PUBSUB", "CHANNELS", "{first}:released"]).is_empty()
     };
-    eventually("it listens", async || site.all().iter().all(is_heard)).await;
+    eventually("it listens", async || fixture.servers().iter().all(is_heard)).await;
     first.abort();
     let mut busy = JoinSet::new();
     busy.spawn(async move {
@@ -441,65 +443,66 @@ async fn a_channel_is_let_go_although_others_are_always_waited_for(site: Site) {
             drop(guard);
         }
     });
-    eventually("it is let go", async || !site.all().iter().any(is_heard)).await;
+    eventually("it is let go", async || !fixture.servers().iter().any(is_heard)).await;
     assert!(busy.try_join_next().is_none(), "others are still waited for");
 }
 
-async fn waiting_survives_a_restart_of_the_servers(site: Site) {
-    let (holder, manager) = (site.manager(), site.manager());
+async fn waiting_survives_a_restart_of_the_servers(fixture: Fixture) {
+    let (holder, manager) = (fixture.manager(), fixture.manager());
     let _guard = sleepy(&holder).await.unwrap();
     let waiter = tokio::spawn(manager.lock("k").ttl(secs(600)).acquire());
-    eventually("it listens", async || subscribers(&site) == site.all().len()).await;
-    site.all().iter().for_each(Server::restart);
-    let _guard = within(waiter).await.unwrap().unwrap();
+    eventually("it listens", async || subscribers(&fixture) == fixture.servers().len()).await;
+    fixture.servers().iter().for_each(Server::restart);
+    let _guard = with_timeout(waiter).await.unwrap().unwrap();
 }
 
-async fn a_look_that_hangs_ends_with_the_wait_timeout(site: Site) {
-    let _held = site.manager().lock("k").await.unwrap();
-    let (proxies, builder) = site.proxied();
-    let manager = builder.node_timeout(BOUND * 2).build().unwrap();
+async fn a_look_that_hangs_ends_with_the_wait_timeout(fixture: Fixture) {
+    let _held = fixture.manager().lock("k").await.unwrap();
+    let (proxies, builder) = fixture.proxied();
+    let manager = builder.node_timeout(MAX_WAIT * 2).build().unwrap();
     let often = Retry::jittered(millis(5), millis(5)).max_retries(u32::MAX);
-    site.all().iter().for_each(Server::reset_calls);
+    fixture.servers().iter().for_each(Server::reset_calls);
     let request = manager.lock("k").retry(often).wait_timeout(secs(3));
     let hang = async {
         eventually("it has looked again", async || {
-            site.all().iter().map(Server::scripts).sum::<u64>() > 2 * site.all().len() as u64
+            fixture.servers().iter().map(Server::script_calls).sum::<u64>()
+                > 2 * fixture.servers().len() as u64
         })
         .await;
-        proxies.iter().for_each(Proxy::swallow_requests);
+        proxies.iter().for_each(Proxy::drop_requests);
     };
-    let (acquired, ()) = within(join(request.acquire(), hang)).await;
+    let (acquired, ()) = with_timeout(join(request.acquire(), hang)).await;
     assert!(acquired.unwrap_err().is_timeout());
 }
 
 #[tokio::test]
 async fn a_thousand_waiters_with_a_hung_node_are_all_served_once() {
-    let (site, served) = (Site::servers(5), Served::default());
-    let manager = site.builder().node_timeout(secs(1)).build().unwrap();
+    let (fixture, served) = (Fixture::with_servers(5), Served::default());
+    let manager = fixture.builder().node_timeout(secs(1)).build().unwrap();
     let guard = sleepy(&manager).await.unwrap();
     let tasks = queue(&manager, 1000, &served).await;
-    site.all()[2].pause();
+    fixture.servers()[2].pause();
     guard.release().await.unwrap();
     for task in tasks {
-        within(task).await.unwrap();
+        with_timeout(task).await.unwrap();
     }
     assert_eq!(*served.lock().unwrap(), (0..1000).collect::<Vec<_>>());
-    site.all()[2].resume();
+    fixture.servers()[2].resume();
 }
 
 #[tokio::test]
 async fn processes_take_turns() {
-    let site = Site::servers(1);
+    let fixture = Fixture::with_servers(1);
     let counts: Vec<_> = (0..4).map(|_| Arc::new(Mutex::new(0))).collect();
     let mut tasks = JoinSet::new();
     for count in &counts {
-        let manager = site.manager();
+        let manager = fixture.manager();
         for _ in 0..5 {
             tasks.spawn(take_turns(manager.clone(), Arc::clone(count)));
         }
     }
     // Four hundred turns are much for a busy machine.
-    tokio::time::timeout(4 * BOUND, tasks.join_all()).await.expect("all have their turns");
+    tokio::time::timeout(4 * MAX_WAIT, tasks.join_all()).await.expect("all have their turns");
     for count in &counts {
         assert_eq!(*count.lock().unwrap(), 5 * 20);
     }

@@ -11,7 +11,7 @@ use redlatch::{
 use tokio::task::JoinHandle;
 
 use crate::support::{
-    Proxy, Record, Server, Site, Trace, eventually, millis, on_servers, secs, within,
+    Fixture, Proxy, Record, Server, Trace, eventually, millis, on_servers, secs, with_timeout,
 };
 
 on_servers!(
@@ -30,28 +30,28 @@ on_servers!(
     a_wait_timeout_of_zero_is_one_attempt,
 );
 
-async fn waiters_outlast_50_ms(site: Site) {
-    assert_waiters_outlast(site, millis(50)).await;
+async fn waiters_outlast_50_ms(fixture: Fixture) {
+    assert_waiters_outlast(fixture, millis(50)).await;
 }
 
-async fn waiters_outlast_200_ms(site: Site) {
-    assert_waiters_outlast(site, millis(200)).await;
+async fn waiters_outlast_200_ms(fixture: Fixture) {
+    assert_waiters_outlast(fixture, millis(200)).await;
 }
 
-async fn waiters_outlast_2_s(site: Site) {
-    assert_waiters_outlast(site, secs(2)).await;
+async fn waiters_outlast_2_s(fixture: Fixture) {
+    assert_waiters_outlast(fixture, secs(2)).await;
 }
 
-async fn waiters_outlast_4_s(site: Site) {
-    assert_waiters_outlast(site, secs(4)).await;
+async fn waiters_outlast_4_s(fixture: Fixture) {
+    assert_waiters_outlast(fixture, secs(4)).await;
 }
 
 /// Heads of queues and those behind them, sets, owners who extend, and users of a pool.
-async fn assert_waiters_outlast(site: Site, length: Duration) {
-    let (manager, served) = (site.manager(), Served::default());
-    let pools = site.all().iter().map(pooled);
+async fn assert_waiters_outlast(fixture: Fixture, length: Duration) {
+    let (manager, served) = (fixture.manager(), Served::default());
+    let pools = fixture.servers().iter().map(pooled);
     let pooled = LockManager::quorum(pools).node_timeout(secs(10)).build().unwrap();
-    hold(&site, &["a", "b"]);
+    hold(&fixture, &["a", "b"]);
     let mut waiters = queue(&manager, "a", 0..20, &served).await;
     waiters.extend(queue(&manager, "b", 100..105, &served).await);
     waiters.extend(queue(&pooled, "a", 200..205, &served).await);
@@ -61,11 +61,11 @@ async fn assert_waiters_outlast(site: Site, length: Duration) {
     let owned = manager.lock("b").owner(owner).wait_timeout(LONG).acquire_or_extend();
     waiters.push(tokio::spawn(async { owned.await.unwrap().release().await.unwrap() }));
     tokio::time::sleep(millis(100)).await;
-    site.all().iter().for_each(Server::kill);
+    fixture.servers().iter().for_each(Server::kill);
     tokio::time::sleep(length).await;
-    site.all().iter().for_each(Server::restart);
+    fixture.servers().iter().for_each(Server::restart);
     for waiter in waiters {
-        within(waiter).await.unwrap();
+        with_timeout(waiter).await.unwrap();
     }
     let served = served.lock().unwrap();
     for first in [0, 100, 200] {
@@ -76,78 +76,78 @@ async fn assert_waiters_outlast(site: Site, length: Duration) {
 
 #[tokio::test]
 async fn waiters_outlast_two_of_three_servers() {
-    let (site, served) = (Site::servers(3), Served::default());
-    let manager = site.manager();
-    hold(&site, &["k"]);
+    let (fixture, served) = (Fixture::with_servers(3), Served::default());
+    let manager = fixture.manager();
+    hold(&fixture, &["k"]);
     let waiters = queue(&manager, "k", 0..20, &served).await;
     tokio::time::sleep(millis(100)).await;
-    site.all()[1..].iter().for_each(Server::kill);
+    fixture.servers()[1..].iter().for_each(Server::kill);
     tokio::time::sleep(secs(1)).await;
-    site.all()[1..].iter().for_each(Server::restart);
+    fixture.servers()[1..].iter().for_each(Server::restart);
     for waiter in waiters {
-        within(waiter).await.unwrap();
+        with_timeout(waiter).await.unwrap();
     }
     assert!(served.lock().unwrap().is_sorted());
 }
 
-async fn a_waiter_outlasts_silence(site: Site) {
-    let manager = site.builder().node_timeout(millis(100)).build().unwrap();
-    hold(&site, &["k"]);
+async fn a_waiter_outlasts_silence(fixture: Fixture) {
+    let manager = fixture.builder().node_timeout(millis(100)).build().unwrap();
+    hold(&fixture, &["k"]);
     let waiter = tokio::spawn(waiting(&manager, "k").acquire());
     tokio::time::sleep(millis(50)).await;
-    site.all().iter().for_each(|server| server.del("k"));
-    site.all().iter().for_each(Server::pause);
+    fixture.servers().iter().for_each(|server| server.del("k"));
+    fixture.servers().iter().for_each(Server::pause);
     tokio::time::sleep(secs(1)).await;
-    site.all().iter().for_each(Server::resume);
-    within(waiter).await.unwrap().unwrap().release().await.unwrap();
+    fixture.servers().iter().for_each(Server::resume);
+    with_timeout(waiter).await.unwrap().unwrap().release().await.unwrap();
 }
 
-async fn a_waiter_outlasts_a_missing_master(site: Site) {
-    command(&site, &["CONFIG", "SET", "replica-serve-stale-data", "no"]);
-    command(&site, &["REPLICAOF", "127.0.0.1", "1"]);
-    let manager = site.manager();
+async fn a_waiter_outlasts_a_missing_master(fixture: Fixture) {
+    command(&fixture, &["CONFIG", "SET", "replica-serve-stale-data", "no"]);
+    command(&fixture, &["REPLICAOF", "127.0.0.1", "1"]);
+    let manager = fixture.manager();
     assert!(manager.lock("k").try_acquire().await.unwrap_err().is_unavailable());
     let waiter = tokio::spawn(waiting(&manager, "k").acquire());
     tokio::time::sleep(secs(1)).await;
-    command(&site, &["REPLICAOF", "NO", "ONE"]);
-    within(waiter).await.unwrap().unwrap().release().await.unwrap();
+    command(&fixture, &["REPLICAOF", "NO", "ONE"]);
+    with_timeout(waiter).await.unwrap().unwrap().release().await.unwrap();
 }
 
-async fn a_waiter_outlasts_a_lack_of_memory(site: Site) {
-    command(&site, &["CONFIG", "SET", "maxmemory", "1"]);
-    let manager = site.manager();
+async fn a_waiter_outlasts_a_lack_of_memory(fixture: Fixture) {
+    command(&fixture, &["CONFIG", "SET", "maxmemory", "1"]);
+    let manager = fixture.manager();
     assert!(manager.lock("k").try_acquire().await.unwrap_err().is_unavailable());
     let waiter = tokio::spawn(waiting(&manager, "k").acquire());
     tokio::time::sleep(secs(1)).await;
-    command(&site, &["CONFIG", "SET", "maxmemory", "0"]);
-    within(waiter).await.unwrap().unwrap().release().await.unwrap();
+    command(&fixture, &["CONFIG", "SET", "maxmemory", "0"]);
+    with_timeout(waiter).await.unwrap().unwrap().release().await.unwrap();
 }
 
-async fn a_waiter_outlasts_the_loading_of_data(site: Site) {
-    assert_outlasts_refusals(&site, "LOADING Redis is loading the dataset in memory").await;
+async fn a_waiter_outlasts_the_loading_of_data(fixture: Fixture) {
+    assert_outlasts_refusals(&fixture, "LOADING Redis is loading the dataset in memory").await;
 }
 
-async fn a_waiter_outlasts_a_cluster_that_is_down(site: Site) {
-    assert_outlasts_refusals(&site, "CLUSTERDOWN The cluster is down").await;
+async fn a_waiter_outlasts_a_cluster_that_is_down(fixture: Fixture) {
+    assert_outlasts_refusals(&fixture, "CLUSTERDOWN The cluster is down").await;
 }
 
-async fn assert_outlasts_refusals(site: &Site, error: &'static str) {
-    let (proxies, builder) = site.proxied();
+async fn assert_outlasts_refusals(fixture: &Fixture, error: &'static str) {
+    let (proxies, builder) = fixture.proxied();
     let manager = builder.build().unwrap();
     drop(manager.ping().await);
-    proxies.iter().for_each(|proxy| proxy.refuse_scripts(error));
+    proxies.iter().for_each(|proxy| proxy.reject_scripts(error));
     let waiter = waits_for_nodes(&manager).await;
     proxies.iter().for_each(Proxy::heal);
-    within(waiter).await.unwrap().unwrap().release().await.unwrap();
+    with_timeout(waiter).await.unwrap().unwrap().release().await.unwrap();
 }
 
 #[tokio::test]
 async fn a_waiter_outlasts_a_failure_to_save() {
-    let server = Server::start_unable_to_save();
+    let server = Server::start_with_failed_save();
     let manager = LockManager::single(server.url()).node_timeout(secs(10)).build().unwrap();
     let waiter = waits_for_nodes(&manager).await;
     server.command(&["CONFIG", "SET", "stop-writes-on-bgsave-error", "no"]);
-    within(waiter).await.unwrap().unwrap().release().await.unwrap();
+    with_timeout(waiter).await.unwrap().unwrap().release().await.unwrap();
 }
 
 #[tokio::test]
@@ -163,7 +163,7 @@ async fn a_waiter_outlasts_a_script_that_does_not_end() {
     .await;
     let waiter = waits_for_nodes(&manager).await;
     server.command(&["SCRIPT", "KILL"]);
-    within(waiter).await.unwrap().unwrap().release().await.unwrap();
+    with_timeout(waiter).await.unwrap().unwrap().release().await.unwrap();
 }
 
 /// A waiter that has met an outage several times.
@@ -181,47 +181,47 @@ async fn waits_for_nodes(manager: &LockManager) -> JoinHandle<Result<LockGuard>>
     waiter
 }
 
-async fn a_set_that_loses_one_of_its_locks_in_an_outage_begins_anew(site: Site) {
-    let manager = site.manager();
-    hold(&site, &["held"]);
+async fn a_set_that_loses_one_of_its_locks_in_an_outage_begins_anew(fixture: Fixture) {
+    let manager = fixture.manager();
+    hold(&fixture, &["held"]);
     let set = manager.lock_all(["free", "held"]).ttl(secs(10)).wait_timeout(LONG).acquire();
     let set = tokio::spawn(set);
     eventually("it has the first", async || {
-        site.all().iter().all(|server| server.get("free").is_some())
+        fixture.servers().iter().all(|server| server.get("free").is_some())
     })
     .await;
-    site.all().iter().for_each(Server::kill);
+    fixture.servers().iter().for_each(Server::kill);
     // So that the first is worth an extend once the second is taken.
     tokio::time::sleep(secs(1)).await;
-    site.all().iter().for_each(Server::restart);
-    let set = within(set).await.unwrap().unwrap();
+    fixture.servers().iter().for_each(Server::restart);
+    let set = with_timeout(set).await.unwrap().unwrap();
     for key in ["free", "held"] {
         assert!(manager.lock(key).try_acquire().await.unwrap_err().is_contended());
     }
     set.release().await.unwrap();
 }
 
-async fn waiters_cost_the_nodes_no_more_in_an_outage(site: Site) {
-    let manager = site.manager();
-    hold(&site, &["k"]);
+async fn waiters_cost_the_nodes_no_more_in_an_outage(fixture: Fixture) {
+    let manager = fixture.manager();
+    hold(&fixture, &["k"]);
     let waiters: Vec<_> =
         (0..100).map(|_| tokio::spawn(waiting(&manager, "k").acquire())).collect();
     tokio::time::sleep(millis(100)).await;
-    command(&site, &["CONFIG", "SET", "maxmemory", "1"]);
-    site.all().iter().for_each(|server| server.del("k"));
-    site.all().iter().for_each(Server::reset_calls);
+    command(&fixture, &["CONFIG", "SET", "maxmemory", "1"]);
+    fixture.servers().iter().for_each(|server| server.del("k"));
+    fixture.servers().iter().for_each(Server::reset_calls);
     tokio::time::sleep(secs(2)).await;
-    for server in site.all() {
-        let looks = server.scripts();
+    for server in fixture.servers() {
+        let looks = server.script_calls();
         assert!(looks < 40, "{looks} looks of 100 waiters in two seconds");
     }
     waiters.iter().for_each(JoinHandle::abort);
 }
 
-async fn a_wait_timeout_bounds_the_first_attempt(site: Site) {
-    let manager = site.manager();
+async fn a_wait_timeout_bounds_the_first_attempt(fixture: Fixture) {
+    let manager = fixture.manager();
     manager.ping().await;
-    site.all().iter().for_each(Server::pause);
+    fixture.servers().iter().for_each(Server::pause);
     let request = || manager.lock("k").ttl(secs(600)).wait_timeout(millis(150));
     let set = manager.lock_all(["k", "l"]).ttl(secs(600)).wait_timeout(millis(150));
     let owner = OwnerToken::new("worker").unwrap();
@@ -241,30 +241,30 @@ async fn a_wait_timeout_bounds_the_first_attempt(site: Site) {
         assert!(matches!(**source, Error::Unavailable { reached: 0, .. }), "{source:?}");
         assert!(error.is_timeout() && error.is_unavailable());
     }
-    site.all().iter().for_each(Server::resume);
-    site.empties("k").await;
-    site.empties("l").await;
+    fixture.servers().iter().for_each(Server::resume);
+    fixture.wait_until_empty("k").await;
+    fixture.wait_until_empty("l").await;
 }
 
-async fn a_wait_timeout_of_zero_is_one_attempt(site: Site) {
-    let manager = site.manager();
+async fn a_wait_timeout_of_zero_is_one_attempt(fixture: Fixture) {
+    let manager = fixture.manager();
     manager.ping().await;
-    site.all().iter().for_each(Server::pause);
+    fixture.servers().iter().for_each(Server::pause);
     let waiter = tokio::spawn(manager.lock("k").wait_timeout(Duration::ZERO).acquire());
     tokio::time::sleep(millis(300)).await;
     assert!(!waiter.is_finished(), "it may take as long as a node may");
-    site.all().iter().for_each(Server::resume);
-    drop(within(waiter).await.unwrap().unwrap());
+    fixture.servers().iter().for_each(Server::resume);
+    drop(with_timeout(waiter).await.unwrap().unwrap());
 }
 
 #[tokio::test]
 async fn a_node_that_is_well_is_not_counted_out() {
-    let site = Site::servers(3);
-    let manager = site.manager();
+    let fixture = Fixture::with_servers(3);
+    let manager = fixture.manager();
     manager.ping().await;
-    site.all()[1..].iter().for_each(Server::kill);
+    fixture.servers()[1..].iter().for_each(Server::kill);
     for _ in 0..5 {
-        let error = within(manager.lock("k").try_acquire()).await.unwrap_err();
+        let error = with_timeout(manager.lock("k").try_acquire()).await.unwrap_err();
         assert!(error.is_unavailable(), "{error:?}");
         assert!(!error.to_string().contains("0 gave a usable answer"), "{error}");
     }
@@ -272,15 +272,15 @@ async fn a_node_that_is_well_is_not_counted_out() {
 
 #[tokio::test]
 async fn one_of_two_nodes_that_has_it_held_does_not_hide_the_others_silence() {
-    let site = Site::servers(2);
-    let builder = site.builder().node_timeout(secs(1)).outage_patience(millis(200));
+    let fixture = Fixture::with_servers(2);
+    let builder = fixture.builder().node_timeout(secs(1)).outage_patience(millis(200));
     let manager = builder.build().unwrap();
-    hold(&site, &["k"]);
-    site.all()[1].pause();
-    let error = within(manager.lock("k").acquire()).await.unwrap_err();
+    hold(&fixture, &["k"]);
+    fixture.servers()[1].pause();
+    let error = with_timeout(manager.lock("k").acquire()).await.unwrap_err();
     assert!(matches!(error, Error::Unavailable { needed: 2, reached: 1, .. }), "{error:?}");
     assert!(manager.lock("k").try_acquire().await.unwrap_err().is_contended());
-    site.all()[1].resume();
+    fixture.servers()[1].resume();
 }
 
 fn waiting(manager: &LockManager, key: &str) -> LockRequest {
@@ -310,9 +310,12 @@ async fn queue(
 }
 
 /// Has another hold the keys until the servers forget them.
-fn hold(site: &Site, keys: &[&str]) {
+fn hold(fixture: &Fixture, keys: &[&str]) {
     for key in keys {
-        site.all().iter().for_each(|server| assert!(server.foreign_lock(key, "other", secs(600))));
+        fixture
+            .servers()
+            .iter()
+            .for_each(|server| assert!(server.foreign_lock(key, "other", secs(600))));
     }
 }
 
@@ -321,8 +324,8 @@ fn pooled(server: &Server) -> Node {
     config.create_pool(None).expect("the URL is valid").into()
 }
 
-fn command(site: &Site, args: &[&str]) {
-    site.all().iter().for_each(|server| drop(server.command(args)));
+fn command(fixture: &Fixture, args: &[&str]) {
+    fixture.servers().iter().for_each(|server| drop(server.command(args)));
 }
 
 /// Longer than any of these outages.
