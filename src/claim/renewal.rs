@@ -16,9 +16,11 @@ use super::{
 use crate::{
     error::NodeError,
     rt::{clock, lock},
+    types::backoff::Backoff,
 };
 
-const INITIAL_REPORT_DELAY: Duration = Duration::from_secs(1);
+/// Limits how often a known cause of failure is reported. No lock outlasts the maximum without a renewal.
+const REPORT_BACKOFF: Backoff = Backoff::from_millis(1_000, 24 * 60 * 60 * 1_000);
 /// What says something else each time is not told each time.
 const MAX_CAUSES: usize = 16;
 
@@ -122,20 +124,14 @@ pub(super) struct RenewalFailures {
     causes: BTreeSet<String>,
     /// When it is told again, if nothing new happens.
     next_report_at: Instant,
-    delay: Duration,
+    reports: u32,
     final_warning_sent: bool,
 }
 
 impl RenewalFailures {
     pub(super) fn new(first: RoundSummary, now: Instant) -> Self {
         let causes = BTreeSet::new();
-        Self {
-            last: first,
-            causes,
-            next_report_at: now,
-            delay: INITIAL_REPORT_DELAY,
-            final_warning_sent: false,
-        }
+        Self { last: first, causes, next_report_at: now, reports: 0, final_warning_sent: false }
     }
 
     pub(super) fn last(&self) -> RoundSummary {
@@ -157,8 +153,8 @@ impl RenewalFailures {
         self.last = failure;
         let is_due = self.is_due(now, is_near_expiry);
         if is_new || is_due {
-            self.next_report_at = now + self.delay;
-            self.delay *= 2;
+            self.next_report_at = now + REPORT_BACKOFF.delay(self.reports);
+            self.reports = self.reports.saturating_add(1);
         }
         is_new || is_due
     }

@@ -25,11 +25,10 @@ use crate::{
     rt::{self, lock, timeout::stall_tolerant_timeout},
     targets,
     transport::{Connected, Failover, redis_rs::RawConnection},
-    types::retry::{doubled, jitter},
+    types::{backoff::Backoff, retry::jitter},
 };
 
-const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
-const MAX_BACKOFF: Duration = Duration::from_secs(1);
+const BACKOFF: Backoff = Backoff::from_millis(50, 1_000);
 
 /// How long a connection that is doubted may take to prove alive before another is opened beside it; with a shorter node
 /// timeout a quarter of that, which leaves time to connect and to ask.
@@ -208,7 +207,7 @@ impl ConnectionState {
 fn backoff(failures: u32) -> Duration {
     match failures {
         0 => Duration::ZERO,
-        failures => MAX_BACKOFF.min(doubled(INITIAL_BACKOFF, failures - 1)),
+        failures => BACKOFF.delay(failures - 1),
     }
 }
 

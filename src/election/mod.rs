@@ -20,13 +20,12 @@ use crate::{
         setters::setters,
     },
     targets,
-    types::retry::{doubled, jitter},
+    types::backoff::Backoff,
 };
 
 const DEFAULT_TTL: Duration = Duration::from_secs(15);
 
-const INITIAL_DELAY: Duration = Duration::from_millis(100);
-const MAX_DELAY: Duration = Duration::from_secs(1);
+const BACKOFF: Backoff = Backoff::from_millis(100, 1_000);
 
 /// An election: of all candidates under one name, one leads at a time. Created by
 /// [`LockManager::election`](crate::LockManager::election).
@@ -288,8 +287,7 @@ impl Election {
 
 /// The pause before the next campaign, after so many in a row that failed. Half of it is jitter.
 fn campaign_delay(failures: u32) -> Duration {
-    let half = doubled(INITIAL_DELAY, failures).min(MAX_DELAY) / 2;
-    half + jitter(half)
+    BACKOFF.jittered_delay(failures)
 }
 
 #[cfg(test)]
@@ -300,7 +298,7 @@ mod tests {
     fn pauses_grow_to_a_second_and_never_vanish() {
         for failures in [0, 1, 5, u32::MAX] {
             let delay = campaign_delay(failures);
-            assert!(delay >= INITIAL_DELAY / 2 && delay <= MAX_DELAY, "{delay:?}");
+            assert!(delay >= BACKOFF.initial / 2 && delay <= BACKOFF.max, "{delay:?}");
         }
     }
 }

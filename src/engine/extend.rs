@@ -10,15 +10,14 @@ use crate::{
     error::{Error, LossReason, Result},
     rt::clock,
     targets,
-    types::retry::jitter,
+    types::{backoff::Backoff, retry::jitter},
 };
 
-const INITIAL_DELAY: Duration = Duration::from_millis(10);
-const MAX_DELAY: Duration = Duration::from_millis(250);
+const BACKOFF: Backoff = Backoff::from_millis(10, 250);
 
 /// Extends, and tries again after transient failures, as long as the lock is valid.
 pub(crate) async fn extend(engine: &Arc<Engine>, claim: &Arc<Claim>, ttl: Duration) -> Result<()> {
-    let mut delay = INITIAL_DELAY;
+    let mut retries = 0_u32;
     let mut outage_error = None;
     loop {
         match extend_once(engine, claim, ttl).await {
@@ -27,8 +26,9 @@ pub(crate) async fn extend(engine: &Arc<Engine>, claim: &Arc<Claim>, ttl: Durati
                 tracing::debug!(target: targets::LOCK, key = claim.key(), %error, "extend failed");
                 outage_error = Some(error);
                 let remaining = valid_until.saturating_duration_since(clock::now());
+                let delay = BACKOFF.delay(retries);
                 sleep((delay + jitter(delay)).min(remaining)).await;
-                delay = MAX_DELAY.min(delay * 2);
+                retries = retries.saturating_add(1);
             }
             // The validity ran out in the outage, before the next round or in it: the outage is what to tell.
             Err(error) if error.is_not_held() && !claim.is_taken() => {

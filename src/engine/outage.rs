@@ -4,14 +4,9 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::{
-    claim::tally::RoundSummary,
-    error::Error,
-    types::retry::{doubled, jitter},
-};
+use crate::{claim::tally::RoundSummary, error::Error, types::backoff::Backoff};
 
-const INITIAL_DELAY: Duration = Duration::from_millis(20);
-const MAX_DELAY: Duration = Duration::from_millis(500);
+const BACKOFF: Backoff = Backoff::from_millis(20, 500);
 
 /// What a round says of the nodes.
 #[derive(Debug)]
@@ -80,8 +75,7 @@ impl From<&Error> for QuorumHealth {
 
 /// The pause after so many rounds in a row that no majority answered: growing, with half of it jitter.
 pub(crate) fn outage_delay(rounds: u32) -> Duration {
-    let half = doubled(INITIAL_DELAY, rounds.saturating_sub(1)).min(MAX_DELAY) / 2;
-    half + jitter(half)
+    BACKOFF.jittered_delay(rounds.saturating_sub(1))
 }
 
 #[cfg(test)]

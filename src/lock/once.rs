@@ -20,14 +20,14 @@ use crate::{
     lock::{guard::LockGuard, options::Options, request::LockRequest},
     metrics::AcquireMetrics,
     types::{
+        backoff::Backoff,
         retry::{Retry, jitter},
         settings::check_keep,
     },
 };
 
 const MIN_DELAY: Duration = Duration::from_millis(1);
-const INITIAL_DELAY: Duration = Duration::from_millis(4);
-const MAX_DELAY: Duration = Duration::from_millis(250);
+const BACKOFF: Backoff = Backoff::from_millis(4, 250);
 /// How long the votes may stay torn apart, as by somebody who has died in between, before that counts as held.
 const SPLIT_VOTE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -222,7 +222,6 @@ impl LockGuard {
 async fn acquire_retrying_splits(engine: &Arc<Engine>, spec: &LockSpec) -> Result<ClaimGuard> {
     let mut record = AcquireMetrics::start(spec.label);
     let started = Instant::now();
-    let mut window = INITIAL_DELAY;
     let result = loop {
         let number = record.attempts + 1;
         let span = attempt_span(spec, number);
@@ -236,8 +235,7 @@ async fn acquire_retrying_splits(engine: &Arc<Engine>, spec: &LockSpec) -> Resul
                 }
             }
         }
-        sleep(MIN_DELAY + jitter(window)).await;
-        window = MAX_DELAY.min(window * 2);
+        sleep(MIN_DELAY + jitter(BACKOFF.delay(number - 1))).await;
     };
     record.finish(result.as_ref().err());
     result

@@ -28,14 +28,13 @@ use crate::{
     rt::{self, background::Background, lock, timeout::stall_tolerant_timeout},
     targets,
     transport::Connector,
-    types::{SmallList, key::Key, retry::doubled, settings::Settings},
+    types::{SmallList, backoff::Backoff, key::Key, settings::Settings},
 };
 
 /// How long a connection serves at least that was no failure.
 const MIN_STABLE_UPTIME: Duration = Duration::from_secs(1);
 
-const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
-const MAX_BACKOFF: Duration = Duration::from_secs(30);
+const BACKOFF: Backoff = Backoff::from_millis(50, 30_000);
 /// How many channels are subscribed in one round trip.
 const SUBSCRIBE_BATCH_SIZE: usize = 64;
 /// How long a channel without listeners stays subscribed at the most.
@@ -457,7 +456,7 @@ impl fmt::Debug for SharedSubscriber {
 
 /// The pause after so many failures in a row: from 50 ms, doubling, to 30 s. Nobody waits for the subscriber.
 fn backoff(failures: u32) -> Duration {
-    MAX_BACKOFF.min(doubled(INITIAL_BACKOFF, failures))
+    BACKOFF.delay(failures)
 }
 
 /// Somebody listens for the releases of a key.

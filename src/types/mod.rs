@@ -3,6 +3,7 @@
 //! Short lists that take no memory of their own in most cases.
 
 pub(crate) mod attempt_id;
+pub(crate) mod backoff;
 pub(crate) mod event;
 pub(crate) mod key;
 pub(crate) mod retry;

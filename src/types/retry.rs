@@ -147,11 +147,6 @@ impl fmt::Debug for Retry {
     }
 }
 
-/// A pause that has doubled so many times.
-pub(crate) const fn doubled(initial: Duration, times: u32) -> Duration {
-    initial.saturating_mul(2_u32.saturating_pow(times))
-}
-
 /// A random time in `[0, max)`.
 pub(crate) fn jitter(max: Duration) -> Duration {
     max.mul_f64(random::unit())

@@ -17,10 +17,7 @@ use crate::{
     error::{Error, Result},
     inspect::LockStatus,
     rt, targets,
-    types::{
-        retry::{doubled, jitter},
-        token::FencingToken,
-    },
+    types::{backoff::Backoff, retry::jitter, token::FencingToken},
 };
 
 /// What is released under a higher number had no term: an attempt that was given up, or an unfenced lock.
@@ -219,8 +216,8 @@ impl LeaderWatch {
 
     /// Looks again after a pause that grows to a third of the TTL: somebody may be elected at this moment.
     fn schedule_retry(&mut self) {
-        let max_delay = self.election.options.ttl / 3;
-        let delay = doubled(INITIAL_DELAY, self.empty_polls).min(max_delay).max(MIN_DELAY);
+        let backoff = Backoff { initial: INITIAL_DELAY, max: self.election.options.ttl / 3 };
+        let delay = backoff.delay(self.empty_polls).max(MIN_DELAY);
         self.empty_polls = self.empty_polls.saturating_add(1);
         self.next_poll = Some(Instant::now() + delay - jitter(delay / 4));
     }

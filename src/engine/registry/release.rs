@@ -17,11 +17,10 @@ use crate::{
     claim::{Claim, command::Request, release::ReleaseProgress},
     connection::established::WriteMode,
     rt::{clock, lock},
-    types::retry::{doubled, jitter},
+    types::{backoff::Backoff, retry::jitter},
 };
 
-const INITIAL_DELAY: Duration = Duration::from_millis(20);
-const MAX_DELAY: Duration = Duration::from_secs(1);
+const BACKOFF: Backoff = Backoff::from_millis(20, 1_000);
 /// How many releases are asked for before others have their turn.
 const MAX_RETRIES_PER_PASS: usize = 256;
 
@@ -161,5 +160,5 @@ impl RetryQueue {
 
 /// The pause after so many tries in vain: doubling from 20 ms to 1 s.
 fn retry_delay(attempts: u32) -> Duration {
-    MAX_DELAY.min(doubled(INITIAL_DELAY, attempts.saturating_sub(1)))
+    BACKOFF.delay(attempts.saturating_sub(1))
 }
