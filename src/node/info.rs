@@ -9,7 +9,10 @@ use redis::{Cmd, FromRedisValue, RedisError, Value, cmd, from_redis_value};
 use crate::{
     connection::ManagedConnection,
     error::NodeError,
-    protocol::error::{self, Failure},
+    protocol::{
+        error::{self, Failure},
+        script::CHECK_ACL,
+    },
     rt::clock::wall_micros,
     types::key::Key,
 };
@@ -17,7 +20,6 @@ use crate::{
 /// How servers begin that take no writes from anybody.
 const WRITE_ERROR_CODES: [&str; 4] = ["MISCONF", "NOREPLICAS", "OOM", "READONLY"];
 const CLUSTER_ROUTING_CODES: [&str; 4] = ["MOVED", "ASK", "TRYAGAIN", "CROSSSLOT"];
-const ACL_SCRIPT: &str = include_str!("../protocol/lua/rights.lua");
 
 /// What is asked of a node.
 #[derive(Clone, Copy, Debug)]
@@ -119,7 +121,7 @@ impl InfoRequest<'_> {
     fn acl_check(&self, keys: &[&str]) -> Cmd {
         let key = self.sample_key;
         let subscribe_arg = if self.subscribes { "subscribe" } else { "" };
-        let mut eval = cmd("EVAL").arg(ACL_SCRIPT).arg(keys.len()).arg(keys).take();
+        let mut eval = cmd("EVAL").arg(&CHECK_ACL.text).arg(keys.len()).arg(keys).take();
         eval.arg(key.lock_name()).arg(key.fence_name()).arg(key.channel()).arg(subscribe_arg).take()
     }
 

@@ -15,8 +15,19 @@ use crate::{
     },
 };
 
-/// The release succeeded, but the user may not publish.
-const RELEASED_UNANNOUNCED: i64 = 5;
+// Reply codes. The header of each script explains those that it returns.
+const NOT_OURS: i64 = -3;
+const ATTEMPT_ENDED: i64 = -2;
+const GONE: i64 = -1;
+const OTHER_OWNER: i64 = 0;
+/// `RESTORED` in touch.lua has the same code and meaning: the node has set the key.
+const GRANTED: i64 = 1;
+const OURS: i64 = 2;
+const INSPECTED: i64 = 4;
+const UNANNOUNCED: i64 = 5;
+const SAME_OWNER: i64 = 6;
+const DONE: i64 = 7;
+
 /// What `PTTL` says of a key that does not exist.
 const NO_SUCH_KEY: i64 = -2;
 
@@ -32,24 +43,27 @@ pub(crate) fn decode(command: Command, reply: &Value) -> Result<Response, RedisE
             Some(Response::Released(ReleaseReply::Deleted))
         }
         (_, Value::Array(fields)) => match fields.get(1..).unwrap_or_default() {
-            [Value::Int(1), token] => number(token).map(|token| Response::Granted { token }),
-            [Value::Int(2), token, pttl] => decode_ours(token, pttl),
-            [Value::Int(code @ (0 | 6 | 7)), Value::Int(pttl), holder] => {
+            [Value::Int(GRANTED), token] => number(token).map(|token| Response::Granted { token }),
+            [Value::Int(OURS), token, pttl] => decode_ours(token, pttl),
+            [Value::Int(code @ (OTHER_OWNER | SAME_OWNER | DONE)), Value::Int(pttl), holder] => {
                 decode_refused(*code, *pttl, holder, None)
             }
-            [Value::Int(code @ (0 | 6 | 7)), Value::Int(pttl), holder, name] => {
-                decode_refused(*code, *pttl, holder, Some(name))
-            }
-            [Value::Int(-1)] => Some(Response::Gone),
-            [Value::Int(-2)] => Some(Response::Ended),
-            [Value::Int(RELEASED_UNANNOUNCED)] => Some(Response::Released(ReleaseReply::Deleted)),
-            [Value::Int(-1), counter] => {
+            [
+                Value::Int(code @ (OTHER_OWNER | SAME_OWNER | DONE)),
+                Value::Int(pttl),
+                holder,
+                name,
+            ] => decode_refused(*code, *pttl, holder, Some(name)),
+            [Value::Int(GONE)] => Some(Response::Gone),
+            [Value::Int(ATTEMPT_ENDED)] => Some(Response::Ended),
+            [Value::Int(UNANNOUNCED)] => Some(Response::Released(ReleaseReply::Deleted)),
+            [Value::Int(GONE), counter] => {
                 decode_released(counter, |counter| ReleaseReply::Gone { counter })
             }
-            [Value::Int(-3), counter] => {
+            [Value::Int(NOT_OURS), counter] => {
                 decode_released(counter, |counter| ReleaseReply::NotOurs { counter })
             }
-            [Value::Int(4), rest @ ..] => decode_key_state(rest),
+            [Value::Int(INSPECTED), rest @ ..] => decode_key_state(rest),
             _ => None,
         },
         _ => None,
@@ -59,7 +73,7 @@ pub(crate) fn decode(command: Command, reply: &Value) -> Result<Response, RedisE
 
 /// Whether the reply says that the user may not announce releases.
 pub(crate) fn is_unannounced(reply: &Value) -> bool {
-    matches!(reply, Value::Array(fields) if matches!(**fields, [_, Value::Int(RELEASED_UNANNOUNCED)]))
+    matches!(reply, Value::Array(fields) if matches!(**fields, [_, Value::Int(UNANNOUNCED)]))
 }
 
 fn decode_ours(token: &Value, pttl: &Value) -> Option<Response> {
@@ -76,8 +90,8 @@ fn decode_refused(code: i64, pttl: i64, holder: &Value, name: Option<&Value>) ->
     let name = name.and_then(bytes).and_then(|name| str::from_utf8(name).ok());
     let name = name.filter(|name| is_holder_name(name)).map(str::to_owned);
     let conflict = match code {
-        6 => Conflict::SameOwner,
-        7 => Conflict::Done,
+        SAME_OWNER => Conflict::SameOwner,
+        DONE => Conflict::Done,
         _ => Conflict::OtherOwner,
     };
     Some(Response::Refused { expires_in, holder, name, conflict })

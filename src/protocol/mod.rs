@@ -4,31 +4,21 @@ pub(crate) mod decode;
 pub(crate) mod error;
 pub(crate) mod message;
 pub(crate) mod resp;
+pub(crate) mod script;
 mod tls_error;
 
-use std::sync::LazyLock;
-
-use redis::{Cmd, Script, Value};
+use redis::{Cmd, Value};
 
 use self::{
     decode::RequestId,
     message::ReleaseMessage,
     resp::{Arguments, pack},
+    script::{ACQUIRE, INSPECT, RELEASE, Script, TOUCH},
 };
 use crate::{
     claim::command::{Command, Identity, Keep, TouchMode},
     types::validity::millis,
 };
-
-const ACQUIRE_TEXT: &str = include_str!("lua/acquire.lua");
-const TOUCH_TEXT: &str = include_str!("lua/touch.lua");
-const RELEASE_TEXT: &str = include_str!("lua/release.lua");
-const INSPECT_TEXT: &str = include_str!("lua/inspect.lua");
-
-static ACQUIRE: LazyLock<Script> = LazyLock::new(|| Script::new(ACQUIRE_TEXT));
-static TOUCH: LazyLock<Script> = LazyLock::new(|| Script::new(TOUCH_TEXT));
-static RELEASE: LazyLock<Script> = LazyLock::new(|| Script::new(RELEASE_TEXT));
-static INSPECT: LazyLock<Script> = LazyLock::new(|| Script::new(INSPECT_TEXT));
 
 /// How a command is put to the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -128,10 +118,10 @@ impl EncodedCommand<'_> {
     /// Names the script and its keys.
     fn write_script_args(&self, args: &mut impl Arguments) {
         let key = &self.identity.key;
-        let (script, text) = script_for(self.command);
+        let script = script_for(self.command);
         match self.encoding {
-            Encoding::Hash => args.text("EVALSHA").text(script.get_hash()),
-            Encoding::Text | Encoding::PlainSet => args.text("EVAL").text(text),
+            Encoding::Hash => args.text("EVALSHA").text(&script.hash),
+            Encoding::Text | Encoding::PlainSet => args.text("EVAL").text(&script.text),
         };
         match key.fence {
             Some(_) => args.text("2").text(key.lock_name()).text(key.fence_name()),
@@ -162,12 +152,12 @@ impl EncodedCommand<'_> {
     }
 }
 
-const fn script_for(command: Command) -> (&'static LazyLock<Script>, &'static str) {
+fn script_for(command: Command) -> &'static Script {
     match command {
-        Command::Acquire { .. } => (&ACQUIRE, ACQUIRE_TEXT),
-        Command::Touch { .. } => (&TOUCH, TOUCH_TEXT),
-        Command::Release { .. } => (&RELEASE, RELEASE_TEXT),
-        Command::Inspect => (&INSPECT, INSPECT_TEXT),
+        Command::Acquire { .. } => &ACQUIRE,
+        Command::Touch { .. } => &TOUCH,
+        Command::Release { .. } => &RELEASE,
+        Command::Inspect => &INSPECT,
     }
 }
 
@@ -189,12 +179,8 @@ fn release_message(token: u64, keep: Option<Keep>, route: Route) -> Option<Relea
 /// The text and the hash of the scripts: acquire, touch, release and inspect.
 #[cfg(test)]
 pub(crate) fn scripts() -> [(&'static str, &'static str); 4] {
-    [
-        (ACQUIRE_TEXT, ACQUIRE.get_hash()),
-        (TOUCH_TEXT, TOUCH.get_hash()),
-        (RELEASE_TEXT, RELEASE.get_hash()),
-        (INSPECT_TEXT, INSPECT.get_hash()),
-    ]
+    [&ACQUIRE, &TOUCH, &RELEASE, &INSPECT]
+        .map(|script| (script.text.as_str(), script.hash.as_str()))
 }
 
 #[cfg(test)]

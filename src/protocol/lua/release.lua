@@ -1,59 +1,92 @@
--- Deletes the lock if it is this attempt's, and announces it where somebody may wait for it; or leaves it for nobody until its end.
--- Notes that the attempt has ended, so that whatever of it comes later is refused.
--- KEYS: lock, fence (none: the lock is unfenced)
--- ARGV: owner, channel ('': announce nothing), what to announce; and where there is more to it than the lock of a random owner:
---       id ('' for a random owner), fencing token if the lock was held, ms after which it is to end by itself (0: now),
---       'again' where the command may come twice, or '', what then marks the key: '\1' as kept, '\1\1' as done
--- Returns the request ID: done; {5}: done, but the user may not announce it;
---         {-1, counter}: gone; {-3, counter}: another lock. A node that lost its memory has lost its counter too.
--- The last argument is the request ID. Every array that is returned begins with it.
-local request = table.remove(ARGV)
-local KEYS, ARGV, try = KEYS, ARGV, redis.pcall
-local owner = try('GET', KEYS[1])
-local fence = KEYS[2] and try('GET', KEYS[2]) or ''
-local keep = false
--- In the usual case there is nothing to note beside the counter. The counter has 16 digits, and a fence with an id is longer.
-if ARGV[4] or owner ~= ARGV[1] or KEYS[2] and #fence ~= 16 then
-  local this, token, keep_for, may_come_twice, mark = ARGV[4] or '', ARGV[5], ARGV[6] or '0', ARGV[7] == 'again', ARGV[8]
-  keep = keep_for ~= '0'
-  if type(owner) == 'table' then
-    -- What is no string is no lock.
-    if string.sub(owner.err, 1, 9) == 'WRONGTYPE' then return {request, -3, 0} end
-    return owner
+-- Deletes the lock if it belongs to this attempt, or keeps the key under a mark for a while, and publishes a notice.
+-- Records in the fence that the attempt has ended, so that its late commands are refused.
+--
+-- KEYS: lock, fence (absent for an unfenced lock)
+-- ARGV: owner token, channel ('' to publish nothing), notice, [options], request ID
+--
+-- The options are absent in the plain release of a random owner token. Otherwise there are five:
+--   attempt ID ('' for a random owner token)
+--   fencing token (0 if the lock was never held)
+--   how long to keep the key, in ms (0 to delete it)
+--   'again' if the connection may send this command twice, or ''
+--   the mark for a key that is kept: KEPT_MARK, DONE_MARK or ''
+--
+-- Replies:
+--   request ID                        released
+--   {request ID, UNANNOUNCED}         released, but the user may not publish
+--   {request ID, GONE, counter}       there is no lock; a server that lost its data has lost the counter too
+--   {request ID, NOT_OURS, counter}   the lock belongs to another attempt
+
+local GONE, NOT_OURS, UNANNOUNCED = -1, -3, 5
+-- See acquire.lua.
+local FENCE_PATTERN = '^(%d+) (%x*)([hx]?) ?$'
+local STATE_ENDED = 'x'
+-- No owner token begins with this byte, so no command matches a marked key.
+local KEPT_MARK, DONE_MARK = '\1', '\1\1'
+-- A counter is a time in microseconds. A fence with an attempt ID is longer.
+local COUNTER_DIGITS = 16
+
+local request_id = table.remove(ARGV)
+local lock_key, fence_key = KEYS[1], KEYS[2]
+local owner, channel, notice, attempt_id, token, keep_ms, delivery, mark = unpack(ARGV)
+
+local function announce()
+  -- A user who may not publish can still release.
+  if channel ~= '' and type(redis.pcall('PUBLISH', channel, notice)) == 'table' then
+    return {request_id, UNANNOUNCED}
   end
-  fence = type(fence) == 'string' and fence or ''
-  local counter, id, state = string.match(fence .. ' ', '^(%d+) (%x*)([hx]?) ?$')
-  local told = tonumber(counter) or 0
-  -- Of a random owner's attempt only the blank is noted: the number can then be read by every version, see ARCHITECTURE.md.
-  local mine = told > 0 and counter .. ' ' .. (this ~= '' and this .. 'x' or '')
-  -- A late undo ends here: a later attempt has another random owner token, or has written another id beside a chosen one.
-  if owner ~= ARGV[1] or (id or '') ~= this then
-    -- No owner token begins with this byte, so that nobody's commands match a kept key.
-    -- That it is done is told again to whoever has done it: that it was its own must not be guessed from anything else.
-    local is_again = mark == '\1\1' and owner == '\1\1' .. ARGV[1] or may_come_twice and owner == '\1' .. ARGV[1]
-    if is_again and (id or '') == this then return request end
-    if owner then return {request, -3, told} end
-    local is_ended = id == this and (state == 'x' or fence == mine)
-    -- A second release of this token, whose first reply was lost.
-    if is_ended and may_come_twice and (this ~= '' or counter == token) then return request end
-    -- When memory is short, a late acquire finds no mark, and what it takes ends with its TTL.
-    if mine and this ~= '' and not is_ended then try('SET', KEYS[2], mine, 'KEEPTTL') end
-    return {request, -1, told}
-  end
-  if keep then
-    -- When memory is short, a SET is refused unless the script has written before.
-    redis.call('PEXPIRE', KEYS[1], keep_for)
-    redis.call('SET', KEYS[1], mark .. ARGV[1], 'PX', keep_for)
-  end
-  if mine and (this ~= '' or may_come_twice and counter == token) then
-    if not keep then redis.call('DEL', KEYS[1]) end
-    redis.call('SET', KEYS[2], mine, 'KEEPTTL')
-  end
+  return request_id
 end
-if not keep then redis.call('DEL', KEYS[1]) end
-if ARGV[2] ~= '' then
-  -- A user without the right to publish can still release.
-  local heard = try('PUBLISH', ARGV[2], ARGV[3])
-  if heard ~= 0 and type(heard) == 'table' then return {request, 5} end
+
+local value = redis.pcall('GET', lock_key)
+local fence = fence_key and redis.pcall('GET', fence_key) or ''
+
+-- The usual case: a random owner token holds the lock, and there is nothing to record in the fence.
+if not attempt_id and value == owner and (not fence_key or #fence == COUNTER_DIGITS) then
+  redis.call('DEL', lock_key)
+  return announce()
 end
-return request
+
+if type(value) == 'table' then
+  -- A key of another type is not a lock.
+  if string.find(value.err, '^WRONGTYPE') then return {request_id, NOT_OURS, 0} end
+  return value
+end
+if type(fence) == 'table' then fence = '' end
+attempt_id = attempt_id or ''
+local is_chosen_owner = attempt_id ~= ''
+local may_repeat = delivery == 'again'
+local counter_text, id, state = string.match(fence .. ' ', FENCE_PATTERN)
+local counter = tonumber(counter_text) or 0
+local id_matches = (id or '') == attempt_id
+-- Whether the end of this attempt can be recognized in the fence, by its ID or else by its token.
+local can_record_end = is_chosen_owner or may_repeat and counter_text == token
+-- A random owner token leaves only a space after the counter, which every version can parse.
+local ended_fence = counter > 0 and counter_text .. ' ' .. (is_chosen_owner and attempt_id .. STATE_ENDED or '')
+
+if value == owner and id_matches then
+  if keep_ms and keep_ms ~= '0' then
+    -- A full server refuses SET unless the script has already written something.
+    redis.call('PEXPIRE', lock_key, keep_ms)
+    redis.call('SET', lock_key, mark .. owner, 'PX', keep_ms)
+  else
+    redis.call('DEL', lock_key)
+  end
+  if ended_fence and can_record_end then redis.call('SET', fence_key, ended_fence, 'KEEPTTL') end
+  return announce()
+end
+
+-- The lock is not this attempt's. A late release ends up here, because a later attempt has another random owner token or
+-- another attempt ID. So does a repeated release whose first reply was lost, and that one must succeed again.
+local is_done_by_us = mark == DONE_MARK and value == DONE_MARK .. owner
+local is_kept_by_us = may_repeat and value == KEPT_MARK .. owner
+if id_matches and (is_done_by_us or is_kept_by_us) then return request_id end
+if value then return {request_id, NOT_OURS, counter} end
+
+local has_ended = id == attempt_id and (state == STATE_ENDED or fence == ended_fence)
+if has_ended and may_repeat and can_record_end then return request_id end
+if is_chosen_owner and ended_fence and not has_ended then
+  -- This fails on a full server. A late acquire is then not refused, and its lock ends with its TTL.
+  redis.pcall('SET', fence_key, ended_fence, 'KEEPTTL')
+end
+return {request_id, GONE, counter}

@@ -1,56 +1,92 @@
--- Raises the fencing counter and extends, heals or adopts, only for the owner and the attempt.
--- KEYS: lock, fence (none: the lock is unfenced)
--- ARGV: owner, ttl ms (0: leave the expiry), token, fence ttl ms, id ('' for a random owner),
---       'raise' | 'extend' | 'heal' | 'adopt'
--- Returns {2, counter, pttl}: this lock; {1, counter}: put back; {0, pttl, hash, name}: another owner's lock, with its
---         holder's name if it has one; {6, pttl, hash}: another attempt's; {-1}: gone; {-2}: the attempt has ended.
--- What PTTL says is not the same on a replica. Redis 6 with `lua-replicate-commands no`, which has replicas run the
--- script, allows no write after it, unless it is told to send them the writes instead. Others always do.
+-- Raises the fencing counter of a lock that belongs to this attempt, and extends the lock. Never shortens an expiry.
+--
+-- KEYS: lock, fence (absent for an unfenced lock)
+-- ARGV: owner token, TTL in ms (0 to leave the expiry), fencing token, TTL of the fence in ms, attempt ID ('' for a random
+--       owner token), mode, request ID
+--
+-- Modes:
+--   raise    for an attempt that does not hold the lock yet
+--   extend   for a held lock; marks it as held in the fence
+--   heal     like extend, and recreates a missing key
+--   adopt    changes nothing unless the counter equals the token
+--
+-- Replies:
+--   {request ID, OURS, counter, ttl}              the lock is this attempt's
+--   {request ID, RESTORED, counter}               the key was missing and has been recreated
+--   {request ID, OTHER_OWNER, pttl, hash, name}   held by another owner; see acquire.lua
+--   {request ID, SAME_OWNER, pttl, hash}          held by another attempt of this owner
+--   {request ID, GONE}                            there is no lock
+--   {request ID, ATTEMPT_ENDED}                   this attempt has already been released
+
+local OTHER_OWNER, RESTORED, OURS, SAME_OWNER, GONE, ATTEMPT_ENDED = 0, 1, 2, 6, -1, -2
+-- See acquire.lua.
+local FENCE_PATTERN = '^(%d+) (%x*)([hx]?) ?$'
+local STATE_HELD, STATE_ENDED = 'h', 'x'
+local MAX_TOKEN = 9e15
+local MAX_VALUE_LENGTH = 255
+
+-- Redis 6 with `lua-replicate-commands no` runs scripts on its replicas too, and so forbids writes after PTTL, whose result
+-- differs there. This makes it replicate the writes instead, as later versions always do.
 if redis.replicate_commands then redis.replicate_commands() end
--- The last argument is the request ID. Every array that is returned begins with it.
-local request = table.remove(ARGV)
-local KEYS, ARGV, call = KEYS, ARGV, redis.call
-local fence = KEYS[2] and call('GET', KEYS[2]) or '0'
-local held, ttl, mode = ARGV[3] + 0, ARGV[2] + 0, ARGV[6]
--- Numbers are slow to read and to write. So the usual fence is compared as text, and arguments are passed on as they came.
-local counter, id, state = held, '', ''
-if fence ~= ARGV[3] then
-  counter, id, state = string.match(fence .. ' ', '^(%d+) (%x*)([hx]?) ?$')
+
+local request_id = table.remove(ARGV)
+local lock_key, fence_key = KEYS[1], KEYS[2]
+-- Converting numbers is slow, so the texts are compared and passed on where possible.
+local owner, ttl_text, token_text, fence_ttl, attempt_id, mode = unpack(ARGV)
+local token, ttl = tonumber(token_text), tonumber(ttl_text)
+
+local fence = fence_key and redis.call('GET', fence_key) or '0'
+local counter, id, state = token, '', ''
+if fence ~= token_text then
+  counter, id, state = string.match(fence .. ' ', FENCE_PATTERN)
   counter = tonumber(counter)
 end
-if not counter or math.max(counter, held) > 9e15 then return redis.error_reply('ERR the fencing counter holds no usable number') end
-local owner = call('GET', KEYS[1])
-if owner ~= ARGV[1] or id ~= ARGV[5] then
-  if id == ARGV[5] and id ~= '' and state == 'x' then return {request, -2} end
-  if owner then
-    local hash = string.sub(redis.sha1hex(owner .. ' ' .. id), 1, 8)
-    local name = #owner < 256 and string.match(owner, '^\1?([^/%c]+)/\1' .. string.rep('[%da-f]', 32) .. '$') or nil
-    return {request, owner == ARGV[1] and 6 or 0, call('PTTL', KEYS[1]), hash, name}
-  end
-  if mode ~= 'heal' then return {request, -1} end
-  call('SET', KEYS[1], ARGV[1], 'PX', ARGV[2])
-  id, state = ARGV[5], ''
-elseif mode == 'adopt' and counter ~= held then
-  return {request, 2, counter, call('PTTL', KEYS[1])}
-elseif ttl > call('PTTL', KEYS[1]) and ttl > 0 then
-  call('PEXPIRE', KEYS[1], ARGV[2])
+if not counter or math.max(counter, token) > MAX_TOKEN then
+  return redis.error_reply('ERR the fencing counter holds no usable number')
 end
-counter = math.max(counter, held)
-if KEYS[2] then
-  -- Only who holds the lock extends or heals it. Beside its token, that tells others of this owner that they may share it.
-  if counter == held and (mode == 'extend' or mode == 'heal') then state = 'h' end
-  local value = (counter == held and ARGV[3] or string.format('%.0f', counter)) .. (id ~= '' and ' ' .. id .. state or '')
-  -- As the lock's own expiry, the counter's is never shortened: without it a lock that still lives could not be told.
-  local left = call('PTTL', KEYS[2])
-  local keeps = left > ARGV[4] + 0 and left or ARGV[4]
-  -- When memory is short, a SET is refused unless the script has written before, so that PEXPIRE comes first.
-  local is_there = redis.pcall('PEXPIRE', KEYS[2], keeps)
-  local counted = (is_there ~= 1 or value ~= fence) and redis.pcall('SET', KEYS[2], value, 'PX', keeps)
-  if counted and counted.err then
-    -- What fails must have left no lock behind.
-    if not owner then call('DEL', KEYS[1]) end
-    return counted
+
+local value = redis.call('GET', lock_key)
+if value == owner and id == attempt_id then
+  local pttl = redis.call('PTTL', lock_key)
+  if mode == 'adopt' and counter ~= token then return {request_id, OURS, counter, pttl} end
+  if ttl > 0 and ttl > pttl then redis.call('PEXPIRE', lock_key, ttl_text) end
+elseif id == attempt_id and id ~= '' and state == STATE_ENDED then
+  return {request_id, ATTEMPT_ENDED}
+elseif value then
+  local conflict = value == owner and SAME_OWNER or OTHER_OWNER
+  local hash = string.sub(redis.sha1hex(value .. ' ' .. id), 1, 8)
+  local name
+  if #value <= MAX_VALUE_LENGTH then
+    name = string.match(value, '^\1?([^/%c]+)/\1' .. string.rep('[%da-f]', 32) .. '$')
+  end
+  return {request_id, conflict, redis.call('PTTL', lock_key), hash, name}
+elseif mode == 'heal' then
+  redis.call('SET', lock_key, owner, 'PX', ttl_text)
+  id, state = attempt_id, ''
+else
+  return {request_id, GONE}
+end
+local is_restored = not value
+
+counter = math.max(counter, token)
+if fence_key then
+  -- Only a holder extends or heals. The state tells other attempts of this owner that they may join the lock.
+  if counter == token and (mode == 'extend' or mode == 'heal') then state = STATE_HELD end
+  local new_fence = counter == token and token_text or string.format('%.0f', counter)
+  if id ~= '' then new_fence = new_fence .. ' ' .. id .. state end
+  -- The fence must outlive the lock, which cannot be identified without it.
+  local fence_pttl = redis.call('PTTL', fence_key)
+  if fence_pttl > tonumber(fence_ttl) then fence_ttl = fence_pttl end
+  -- A full server refuses SET unless the script has already written something, so PEXPIRE comes first.
+  local fence_exists = redis.pcall('PEXPIRE', fence_key, fence_ttl) == 1
+  if not fence_exists or new_fence ~= fence then
+    local written = redis.pcall('SET', fence_key, new_fence, 'PX', fence_ttl)
+    if written.err then
+      -- An error must not leave a new lock behind.
+      if is_restored then redis.call('DEL', lock_key) end
+      return written
+    end
   end
 end
-if not owner then return {request, 1, counter} end
-return {request, 2, counter, ttl}
+if is_restored then return {request_id, RESTORED, counter} end
+return {request_id, OURS, counter, ttl}

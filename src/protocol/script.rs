@@ -1,0 +1,50 @@
+//! The Lua scripts, in the form in which they are sent.
+
+use std::sync::LazyLock;
+
+pub(crate) static ACQUIRE: LazyLock<Script> =
+    LazyLock::new(|| Script::new(include_str!("lua/acquire.lua")));
+pub(crate) static TOUCH: LazyLock<Script> =
+    LazyLock::new(|| Script::new(include_str!("lua/touch.lua")));
+pub(crate) static RELEASE: LazyLock<Script> =
+    LazyLock::new(|| Script::new(include_str!("lua/release.lua")));
+pub(crate) static INSPECT: LazyLock<Script> =
+    LazyLock::new(|| Script::new(include_str!("lua/inspect.lua")));
+pub(crate) static CHECK_ACL: LazyLock<Script> =
+    LazyLock::new(|| Script::new(include_str!("lua/check_acl.lua")));
+
+pub(crate) struct Script {
+    /// The source without comments, blank lines and indentation. On a cluster, every release carries this text.
+    pub(crate) text: String,
+    /// The SHA-1 of `text`, for `EVALSHA`.
+    pub(crate) hash: String,
+}
+
+impl Script {
+    fn new(source: &str) -> Self {
+        let lines = source.lines().map(str::trim);
+        let code: Vec<_> =
+            lines.filter(|line| !line.is_empty() && !line.starts_with("--")).collect();
+        let text = code.join("\n");
+        Self { hash: redis::Script::new(&text).get_hash().to_owned(), text }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn comments_and_indentation_are_removed() {
+        let script =
+            Script::new("-- Header\r\n\r\nif a then\r\n  -- Why\r\n  return -1\r\nend\r\n");
+        assert_eq!(script.text, "if a then\nreturn -1\nend");
+    }
+
+    #[test]
+    fn no_script_is_sent_with_a_comment() {
+        for script in [&ACQUIRE, &TOUCH, &RELEASE, &INSPECT, &CHECK_ACL] {
+            assert!(!script.text.contains("--"), "{}", script.text);
+        }
+    }
+}
