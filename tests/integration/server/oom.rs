@@ -114,7 +114,8 @@ async fn a_held_lock_is_waited_for(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
     fill(&fixture).await;
     let waiter = tokio::spawn(fixture.manager().lock("k").ttl(secs(600)).acquire());
-    eventually("it waits", async || fixture.servers().iter().all(is_listened_to)).await;
+    eventually("it waits", async || fixture.servers().iter().all(has_received_subscribe)).await;
+    assert!(!waiter.is_finished());
     empty(&fixture);
     with_timeout(guard.release()).await.unwrap();
     with_timeout(waiter).await.unwrap().unwrap().release().await.unwrap();
@@ -137,8 +138,9 @@ async fn an_unfenced_lock_is_extended_known_and_released(fixture: Fixture) {
     fixture.wait_until_empty("k").await;
 }
 
-fn is_listened_to(server: &Server) -> bool {
-    !server.query::<Vec<String>>(&["PUBSUB", "CHANNELS"]).is_empty()
+/// Redis 8.8 refuses `SUBSCRIBE` when it is full, and the waiter then polls. The statistics list refused commands too.
+fn has_received_subscribe(server: &Server) -> bool {
+    server.query::<String>(&["INFO", "commandstats"]).contains("cmdstat_subscribe:")
 }
 
 /// Leaves no room for anything new, once every server has the lock.
