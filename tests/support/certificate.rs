@@ -1,10 +1,10 @@
-//! A certificate for servers on the loopback, which is their clients' too. For the suites that are about TLS.
+//! A self-signed certificate for the TLS test suites, used by both the servers and their clients.
 
 use tempfile::TempDir;
 
 use crate::support::{Server, self_signed};
 
-/// A certificate that vouches for itself, and its key, as files and as texts.
+/// The paths of a self-signed certificate and its private key.
 #[derive(Debug)]
 pub(crate) struct Certificate {
     pub(crate) cert: String,
@@ -13,11 +13,11 @@ pub(crate) struct Certificate {
 }
 
 impl Certificate {
-    /// Makes one, unless the servers were built without TLS: then it says that the test is skipped.
+    /// Generates a certificate. If the server was built without TLS, reports the test as skipped and returns `None`.
     pub(crate) fn for_servers() -> Option<Self> {
-        // One that has TLS asks for a certificate, and ends; one that has not says something else.
+        // A server with TLS support exits because `tls-cert-file` is missing. One without it fails with another error.
         let output =
-            Server::binary().args(["--port", "0", "--tls-port", "1"]).output().expect("it starts");
+            Server::binary().args(["--port", "0", "--tls-port", "1"]).output().expect("the server binary runs");
         if !String::from_utf8_lossy(&output.stdout).contains("tls-cert-file") {
             Server::skip("the server was built without TLS");
             return None;
@@ -29,9 +29,9 @@ impl Certificate {
         Self::with_extensions(self_signed::LOOPBACK)
     }
 
-    /// Makes one with these extensions.
+    /// Generates a certificate with these X.509 extensions.
     pub(crate) fn with_extensions(extensions: &[&str]) -> Self {
-        let dir = tempfile::tempdir().expect("a temporary directory can be made");
+        let dir = tempfile::tempdir().expect("a temporary directory can be created");
         let file = |name: &str| dir.path().join(name).display().to_string();
         let (key, cert) = (file("key.pem"), file("cert.pem"));
         self_signed::generate(cert.as_ref(), key.as_ref(), extensions)
@@ -39,20 +39,20 @@ impl Certificate {
         Self { cert, key, _dir: dir }
     }
 
-    /// The texts of the certificate and of its key.
+    /// Returns the certificate and the key as PEM text.
     pub(crate) fn read_pems(&self) -> [String; 2] {
-        [&self.cert, &self.key].map(|file| std::fs::read_to_string(file).expect("it was made"))
+        [&self.cert, &self.key].map(|file| std::fs::read_to_string(file).expect("the PEM file is readable"))
     }
 
-    /// A file of the same certificate that was damaged.
+    /// Writes a corrupted copy of the certificate and returns its path.
     pub(crate) fn corrupted_file(&self) -> String {
         let (text, file) =
             (self.read_pems()[0].replace("\nM", "\n?"), format!("{}.broken", self.cert));
-        std::fs::write(&file, text).expect("it can be written");
+        std::fs::write(&file, text).expect("the temporary directory is writable");
         file
     }
 
-    /// What a server is started with to speak TLS on a port of its own, and to want to see a certificate.
+    /// Server arguments that enable TLS on a separate port and require a client certificate.
     pub(crate) fn args(&self) -> [&str; 8] {
         [
             "--tls-port",
@@ -67,7 +67,7 @@ impl Certificate {
     }
 }
 
-/// The address at which a server speaks TLS.
+/// The `host:port` on which `server` accepts TLS connections.
 pub(crate) fn tls_address(server: &Server) -> String {
     format!("127.0.0.1:{}", Server::tls_port(server.port()))
 }

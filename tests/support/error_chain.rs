@@ -1,13 +1,13 @@
-//! An error with all its causes.
+//! Formats an error together with its chain of sources.
 
 use std::error::Error;
 
-/// The messages of an error and of every cause behind it, from the outside in.
+/// The messages of `error` and each of its sources, outermost first.
 pub(crate) fn error_messages(error: &dyn Error) -> Vec<String> {
     causes(error).iter().map(ToString::to_string).collect()
 }
 
-/// All that an error and its causes can be made to say, in `Display` and in `Debug`.
+/// The concatenated `Display` and `Debug` output of `error` and each of its sources.
 pub(crate) fn all_error_text(error: &dyn Error) -> String {
     causes(error).iter().map(|error| format!("{error}\n{error:?}\n{error:#?}\n")).collect()
 }

@@ -1,4 +1,4 @@
-//! What a watchdog reports, kept for the test to look at.
+//! Records `RenewalEvent`s for tests to check.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use super::wait::eventually;
 
-/// One event, copied.
+/// An owned, comparable copy of a `RenewalEvent`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum RecordedEvent {
     Renewed { key: String, valid_until: Instant },
@@ -49,7 +49,7 @@ impl Events {
         .collect()
     }
 
-    /// Waits for this many more renewals.
+    /// Waits until `additional` more renewals have been recorded.
     pub(crate) async fn wait_for_renewals(&self, additional: usize) {
         let target = self.renewals() + additional;
         eventually("more renewals", async || self.renewals() >= target).await;

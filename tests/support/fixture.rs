@@ -1,4 +1,4 @@
-//! The nodes a fact is tested on: one or several, real servers or in memory.
+//! The nodes that a test runs against: one or several, either real servers or in-memory nodes.
 
 use std::time::Duration;
 
@@ -24,7 +24,8 @@ impl Fixture {
         Self::Memory((0..n).map(|_| Node::in_memory()).collect())
     }
 
-    /// A builder over all nodes, patient enough for a loaded machine, of locks that no test sees expire unawares.
+    /// A builder for all nodes. Its timeouts allow for a loaded machine, and its TTL is so long that no lock expires
+    /// unless the test sets a shorter one.
     pub(crate) fn builder(&self) -> LockManagerBuilder {
         let builder = match self {
             Self::Servers(servers) => match servers.as_slice() {
@@ -39,19 +40,19 @@ impl Fixture {
         with_test_defaults(builder)
     }
 
-    /// A faulty network in front of each server, and a builder over them.
+    /// Starts a fault-injecting proxy in front of each server, and returns a builder that connects through them.
     pub(crate) fn proxied(&self) -> (Vec<Proxy>, LockManagerBuilder) {
         let proxies: Vec<_> = self.servers().iter().map(Proxy::start).collect();
         let builder = with_test_defaults(LockManager::quorum(proxies.iter().map(Proxy::url)));
         (proxies, builder)
     }
 
-    /// A manager of its own over all nodes.
+    /// A new, independent manager for all nodes.
     pub(crate) fn manager(&self) -> LockManager {
         self.builder().build().expect("the settings are valid")
     }
 
-    /// The real servers; none for nodes in memory.
+    /// The real servers; empty for in-memory nodes.
     pub(crate) fn servers(&self) -> &[Server] {
         match self {
             Self::Servers(servers) => servers,
@@ -65,24 +66,24 @@ impl Fixture {
 
     /// The owner token that holds `key` on a majority of nodes.
     pub(crate) async fn holder(&self, key: &str) -> Option<String> {
-        let status = self.manager().inspect(key).await.expect("the nodes answer");
+        let status = self.manager().inspect(key).await.expect("the nodes reply");
         status.owner_token().map(|owner| owner.as_str().to_owned())
     }
 
-    /// Deletes `key` on all nodes behind its holder's back.
+    /// Deletes `key` on all nodes without notifying its holder.
     pub(crate) async fn delete(&self, key: &str, owner: &OwnerToken) {
         match self {
             Self::Servers(servers) => servers.iter().for_each(|server| server.del(key)),
             Self::Memory(_) => {
                 let other_manager = self.manager();
                 let request = other_manager.lock(key).owner(owner.clone());
-                let held = request.acquire_or_extend().await.expect("the owner may take it over");
-                held.release().await.expect("the owner may release it");
+                let held = request.acquire_or_extend().await.expect("the owner can join its own lock");
+                held.release().await.expect("the owner can release its own lock");
             }
         }
     }
 
-    /// Gives `key` to another owner, behind its holder's back, on all nodes.
+    /// Replaces the lock on `key` with another owner's, on all nodes, without notifying its holder.
     pub(crate) async fn steal(&self, key: &str, owner: &OwnerToken) {
         self.delete(key, owner).await;
         let other = OwnerToken::new(OTHER_OWNER).expect("the token is valid");
@@ -90,37 +91,39 @@ impl Fixture {
         request.try_acquire().await.expect("the key is free").forget();
     }
 
-    /// Holds this thread, and all that runs on it, until another owner has had `key`.
+    /// Blocks this thread, including any runtime on it, until another owner has acquired and released `key`.
     pub(crate) fn block_until_other_acquires(&self, key: &str) {
         let acquire_and_release = async {
-            // Its runtime ends once a majority has released it: what a slow server still has, the TTL ends.
+            // The runtime below shuts down once a majority has confirmed the release. The short TTL removes a key that
+            // is left on a slower server.
             let request = self.manager().lock(key).ttl(Duration::from_secs(5));
-            with_timeout(request.acquire()).await.expect("it ends some time").release().await
+            with_timeout(request.acquire()).await.expect("the current lock expires").release().await
         };
         let runtime = || Builder::new_current_thread().enable_all().build();
-        let other = || runtime().expect("a runtime can be made").block_on(acquire_and_release);
+        let other = || runtime().expect("a runtime can be created").block_on(acquire_and_release);
         let released = std::thread::scope(|scope| scope.spawn(other).join());
-        released.expect("the other does not panic").expect("it is the other's");
+        released.expect("the other thread does not panic").expect("the other owner releases its lock");
     }
 
-    /// Lock keys on every node; empty for nodes in memory.
+    /// The lock keys on all servers; empty for in-memory nodes.
     pub(crate) fn lock_keys(&self) -> Vec<String> {
         self.servers().iter().flat_map(Server::lock_keys).collect()
     }
 
-    /// Has every real server know the scripts: a lost answer that says it does not would cost the command as well.
+    /// Loads the scripts on every real server. Otherwise a test that drops or holds replies could lose a `NOSCRIPT`
+    /// reply, and the command would never run.
     pub(crate) async fn preload_scripts(&self) {
         let (manager, key) = (self.manager(), "warm");
         let guard = manager.lock(key).await.expect("the key is free");
         self.wait_until_set(key).await;
-        guard.extend(2 * LONG_TTL).await.expect("it is held");
-        eventually("every server has extended it", async || self.pttl_exceeds(key, LONG_TTL)).await;
-        manager.inspect(key).await.expect("the nodes answer");
-        guard.release().await.expect("it is held");
+        guard.extend(2 * LONG_TTL).await.expect("the lock is still held");
+        eventually("every server has extended the key", async || self.pttl_exceeds(key, LONG_TTL)).await;
+        manager.inspect(key).await.expect("the nodes reply");
+        guard.release().await.expect("the lock is still held");
         self.wait_until_deleted(key).await;
     }
 
-    /// Whether `key` lives longer than `least` on every real server.
+    /// Whether the remaining TTL of `key` exceeds `min` on every real server.
     pub(crate) fn pttl_exceeds(&self, key: &str, min: Duration) -> bool {
         self.servers().iter().all(|server| server.pttl(key) > Some(min))
     }
@@ -133,17 +136,17 @@ impl Fixture {
         .await;
     }
 
-    /// Waits until somebody listens for the releases of `key` on every real server.
+    /// Waits until the release channel of `key` has a subscriber on every real server.
     pub(crate) async fn wait_for_subscriber(&self, key: &str) {
         self.wait_for_subscribers(1, key).await;
     }
 
-    /// The same, of so many managers.
+    /// Waits until the release channel of `key` has at least `managers` subscribers on every real server.
     pub(crate) async fn wait_for_subscribers(&self, managers: u64, key: &str) {
         let channel = format!("{{{key}}}:released");
         let subscribers =
             |server: &Server| server.query::<(String, u64)>(&["PUBSUB", "NUMSUB", &channel]).1;
-        eventually("they listen on every server", async || {
+        eventually("every server has enough subscribers", async || {
             self.servers().iter().all(|server| subscribers(server) >= managers)
         })
         .await;
@@ -157,12 +160,12 @@ impl Fixture {
         .await;
     }
 
-    /// Waits until no node holds `key`, and no real server any lock key.
+    /// Waits until `key` is free and no real server has any lock key left.
     pub(crate) async fn wait_until_empty(&self, key: &str) {
         eventually("no node holds a lock key", async || self.lock_keys().is_empty()).await;
         let inspector = self.manager();
         eventually("the key is free", async || {
-            !inspector.inspect(key).await.expect("the nodes answer").is_held()
+            !inspector.inspect(key).await.expect("the nodes reply").is_held()
         })
         .await;
     }
@@ -173,10 +176,10 @@ fn with_test_defaults(builder: LockManagerBuilder) -> LockManagerBuilder {
     builder.node_timeout(timeout).release_timeout(timeout).ttl(LONG_TTL)
 }
 
-/// The owner token that [`Fixture::seize`] leaves.
+/// The owner token that [`Fixture::steal`] writes.
 const OTHER_OWNER: &str = "another-owner";
 
-/// A manager whose connections stand, over three servers of which the third answers late.
+/// A connected manager for three servers, the third of which replies after `delay`.
 pub(crate) async fn manager_with_slow_node(
     fixture: &Fixture,
     delay: Duration,

@@ -1,6 +1,7 @@
-//! Faults of single RESP messages, for the [proxy](super::Proxy): commands and replies are dropped, duplicated or swapped.
+//! Fault injection for individual RESP messages in the [proxy](super::Proxy): drops, duplicates or swaps commands and
+//! replies.
 //!
-//! Faults begin with a connection's first script, so handshakes and pub/sub connections are left alone.
+//! Faults begin with a connection's first script, so they do not affect handshakes or pub/sub connections.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -68,7 +69,7 @@ impl Frames {
         self.state().connections.values().filter(|it| it.has_scripts).cloned().collect()
     }
 
-    /// Copies frames until either side ends; a frame that `pass` refuses is lost.
+    /// Copies frames until either side closes. Drops the frames for which `filter` returns false.
     pub(super) fn pump(
         &self,
         (connection, frame): (usize, Frame),

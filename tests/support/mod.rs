@@ -1,4 +1,4 @@
-//! What the tests stand on: real servers, sites of nodes, a faulty network and ways to drive futures.
+//! Shared test infrastructure: real servers, fixtures, a fault-injecting proxy and helpers for driving futures.
 
 mod error_chain;
 mod events;
@@ -30,78 +30,78 @@ pub(crate) use wait::{
     LONG_TTL, MAX_WAIT, advance_clock, eventually, millis, poll_times, secs, spin, with_timeout,
 };
 
-/// Tests each fact on one server, on three, on one node in memory and on three of those.
+/// Runs each async test function against one server, three servers, one in-memory node and three in-memory nodes.
 macro_rules! everywhere {
-    ($($fact:ident),+ $(,)?) => {$(
-        mod $fact {
+    ($($test:ident),+ $(,)?) => {$(
+        mod $test {
             use crate::support::Fixture;
 
             #[tokio::test]
             async fn on_one_server() {
-                super::$fact(Fixture::with_servers(1)).await;
+                super::$test(Fixture::with_servers(1)).await;
             }
 
             #[tokio::test]
             async fn on_three_servers() {
-                super::$fact(Fixture::with_servers(3)).await;
+                super::$test(Fixture::with_servers(3)).await;
             }
 
             #[tokio::test]
             async fn on_one_node_in_memory() {
-                super::$fact(Fixture::in_memory(1)).await;
+                super::$test(Fixture::in_memory(1)).await;
             }
 
             #[tokio::test]
             async fn on_three_nodes_in_memory() {
-                super::$fact(Fixture::in_memory(3)).await;
+                super::$test(Fixture::in_memory(3)).await;
             }
         }
     )+};
 }
 
-/// Tests each fact on one server, on three, on one node in memory and on three of those, outside of any runtime.
+/// Like `everywhere!`, but for synchronous test functions, which run outside any runtime.
 macro_rules! everywhere_outside {
-    ($($fact:ident),+ $(,)?) => {$(
-        mod $fact {
+    ($($test:ident),+ $(,)?) => {$(
+        mod $test {
             use crate::support::Fixture;
 
             #[test]
             fn on_one_server() {
-                super::$fact(Fixture::with_servers(1));
+                super::$test(Fixture::with_servers(1));
             }
 
             #[test]
             fn on_three_servers() {
-                super::$fact(Fixture::with_servers(3));
+                super::$test(Fixture::with_servers(3));
             }
 
             #[test]
             fn on_one_node_in_memory() {
-                super::$fact(Fixture::in_memory(1));
+                super::$test(Fixture::in_memory(1));
             }
 
             #[test]
             fn on_three_nodes_in_memory() {
-                super::$fact(Fixture::in_memory(3));
+                super::$test(Fixture::in_memory(3));
             }
         }
     )+};
 }
 
-/// Tests each fact on one server and on three.
+/// Runs each async test function against one server and against three servers.
 macro_rules! on_servers {
-    ($($fact:ident),+ $(,)?) => {$(
-        mod $fact {
+    ($($test:ident),+ $(,)?) => {$(
+        mod $test {
             use crate::support::Fixture;
 
             #[tokio::test]
             async fn on_one_server() {
-                super::$fact(Fixture::with_servers(1)).await;
+                super::$test(Fixture::with_servers(1)).await;
             }
 
             #[tokio::test]
             async fn on_three_servers() {
-                super::$fact(Fixture::with_servers(3)).await;
+                super::$test(Fixture::with_servers(3)).await;
             }
         }
     )+};

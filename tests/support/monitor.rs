@@ -1,4 +1,4 @@
-//! What a server is sent, as `MONITOR` shows it.
+//! Captures the commands that a server receives, using `MONITOR`.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
@@ -8,7 +8,7 @@ use std::thread::spawn;
 use super::server::Server;
 use super::wait::MAX_WAIT;
 
-/// Listens to everything a server is sent from now on.
+/// Records every command that a server receives after [`Monitor::start`].
 #[derive(Debug)]
 pub(crate) struct Monitor<'a> {
     server: &'a Server,
@@ -18,14 +18,14 @@ pub(crate) struct Monitor<'a> {
 
 impl<'a> Monitor<'a> {
     pub(crate) fn start(server: &'a Server) -> Self {
-        // The test's own connection introduces itself, if it is new: before anybody listens.
+        // Open the admin connection first, so that its handshake is not recorded.
         server.command(&["PING"]);
         let address = ("127.0.0.1", server.port());
-        let mut socket = TcpStream::connect(address).expect("the server accepts");
-        socket.write_all(b"MONITOR\r\n").expect("the server reads");
+        let mut socket = TcpStream::connect(address).expect("the server accepts the connection");
+        socket.write_all(b"MONITOR\r\n").expect("MONITOR can be sent");
         let mut reader = BufReader::new(socket.try_clone().expect("a socket can be cloned"));
         let mut first = String::new();
-        reader.read_line(&mut first).expect("the server answers");
+        reader.read_line(&mut first).expect("the server replies to MONITOR");
         assert_eq!(first.trim(), "+OK", "MONITOR is accepted");
         let (sender, lines) = channel();
         spawn(move || {
@@ -35,12 +35,12 @@ impl<'a> Monitor<'a> {
         Self { server, lines, socket }
     }
 
-    /// What clients sent up to now; what scripts called is left out.
+    /// The commands that clients have sent since the previous call, excluding those issued by scripts.
     pub(crate) fn commands(&self) -> Vec<String> {
         self.server.command(&["ECHO", END_MARKER]);
         let mut commands = Vec::new();
         loop {
-            let line = self.lines.recv_timeout(MAX_WAIT).expect("the end mark arrives");
+            let line = self.lines.recv_timeout(MAX_WAIT).expect("the end marker arrives");
             if line.contains(END_MARKER) {
                 return commands;
             }

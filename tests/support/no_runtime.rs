@@ -1,4 +1,4 @@
-//! Futures driven without any runtime.
+//! A minimal `block_on` for testing futures without a tokio runtime.
 
 use std::pin::pin;
 use std::sync::Arc;

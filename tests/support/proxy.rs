@@ -1,4 +1,4 @@
-//! A faulty network in front of a server.
+//! A TCP proxy that injects network faults between a client and a server.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use super::frames::{Frame, Frames};
 use super::server::Server;
 
-/// Forwards bytes to a server and back, until told otherwise.
+/// Forwards traffic to a server and back, unchanged until a fault is enabled.
 #[derive(Debug)]
 pub(crate) struct Proxy {
     port: u16,
@@ -20,7 +20,7 @@ pub(crate) struct Proxy {
 #[derive(Debug, Default)]
 struct Shared {
     upstream: AtomicU16,
-    /// What is said in the server's place of itself.
+    /// If set, the proxy replies to `INFO` with this text instead of forwarding the command.
     info: Mutex<Option<String>>,
     faults: Mutex<Faults>,
     /// Set if whole RESP frames are forwarded instead of bytes.
@@ -28,13 +28,13 @@ struct Shared {
     sockets: Mutex<Vec<TcpStream>>,
     /// Connections accepted so far.
     accepted: AtomicUsize,
-    /// The connections up to this one pass nothing any more.
+    /// Connections with an ID up to this one drop all traffic.
     blackholed: AtomicUsize,
-    /// The connections up to this one keep what is sent on them.
+    /// Connections with an ID up to this one hold back their requests.
     stalled: AtomicUsize,
-    /// Requests lost so far.
+    /// Request chunks dropped so far.
     dropped: AtomicUsize,
-    /// Requests kept so far.
+    /// Request chunks held back so far.
     held: AtomicUsize,
     stopped: AtomicBool,
 }
@@ -70,13 +70,13 @@ impl Proxy {
         self.shared.frames.get().expect("the proxy was started with `start_framed`")
     }
 
-    /// Something to listen with, whose port can be told before there is a server.
+    /// Binds a listener for [`with_listener`](Self::with_listener), so that the port is known before the server exists.
     pub(crate) fn bind() -> TcpListener {
         TcpListener::bind("127.0.0.1:0").expect("a free port is found")
     }
 
     pub(crate) fn with_listener(listener: TcpListener, server: &Server) -> Self {
-        let port = listener.local_addr().expect("it is bound").port();
+        let port = listener.local_addr().expect("the listener is bound").port();
         let upstream = AtomicU16::new(server.port());
         let shared = Arc::new(Shared { upstream, ..Shared::default() });
         let for_thread = Arc::clone(&shared);
@@ -88,111 +88,111 @@ impl Proxy {
         format!("redis://127.0.0.1:{}", self.port)
     }
 
-    /// Lets requests through and loses every reply from now on.
+    /// Forwards requests but drops every reply from now on.
     pub(crate) fn drop_replies(&self) {
         self.shared.faults().drop_replies = true;
     }
 
-    /// Loses every request from now on.
+    /// Drops every request from now on.
     pub(crate) fn drop_requests(&self) {
         self.shared.faults().drop_requests = true;
     }
 
-    /// How often something was lost by [`swallow_requests`](Self::swallow_requests).
+    /// How many chunks [`drop_requests`](Self::drop_requests) has dropped.
     pub(crate) fn dropped_requests(&self) -> usize {
         self.shared.dropped.load(Ordering::SeqCst)
     }
 
-    /// Keeps every request from now on until [`heal`](Self::heal); then they go on in their order.
+    /// Holds back every request until [`heal`](Self::heal), then forwards them in order.
     pub(crate) fn hold_requests(&self) {
         self.shared.faults().hold_requests = true;
     }
 
-    /// How often something was kept by [`hold_requests`](Self::hold_requests).
+    /// How many chunks [`hold_requests`](Self::hold_requests) or [`stall`](Self::stall) has held back.
     pub(crate) fn held_requests(&self) -> usize {
         self.shared.held.load(Ordering::SeqCst)
     }
 
-    /// Lets requests through and keeps every reply until [`heal`](Self::heal).
+    /// Forwards requests but holds back every reply until [`heal`](Self::heal).
     pub(crate) fn hold_replies(&self) {
         self.shared.faults().hold_replies = true;
     }
 
-    /// Lets replies through again, also those that were kept, whatever becomes of requests.
+    /// Forwards replies again, including those held back. Faults that affect requests stay enabled.
     pub(crate) fn resume_replies(&self) {
         self.shared.faults().hold_replies = false;
     }
 
-    /// Answers every script with this error from now on, as a server does that cannot work at this time. Nothing else may
-    /// be under way.
+    /// Replies to every script with `error` instead of forwarding it, like a server that is temporarily unavailable. No
+    /// other command may be in flight, because the replies would be out of order.
     pub(crate) fn reject_scripts(&self, error: &'static str) {
         self.shared.faults().reject_scripts = Some(error);
     }
 
-    /// Has the server carry everything out, and answers with this error in its place, as proxies do that have waited for it
-    /// long enough.
+    /// Forwards every command but replaces its reply with `error`, like a proxy that timed out waiting for the server.
     pub(crate) fn replace_replies(&self, error: &'static str) {
         self.shared.faults().replace_replies = Some(error);
     }
 
-    /// Lets each reply through this much later.
+    /// Delays each reply by `delay`.
     pub(crate) fn delay_replies(&self, delay: Duration) {
         self.shared.faults().reply_delay = delay;
     }
 
-    /// Lets the first reply on each connection through this much later, or once healed.
+    /// Delays the first reply on each connection by `delay`, or until [`heal`](Self::heal).
     pub(crate) fn delay_handshakes(&self, delay: Duration) {
         self.shared.faults().handshake_delay = delay;
     }
 
-    /// Turns everybody away who sends this command.
+    /// Closes any connection that sends `command`.
     pub(crate) fn disconnect_on(&self, command: &'static str) {
         self.shared.faults().disconnect_on = Some(command);
     }
 
-    /// Hangs up on everybody when somebody sends this command, as proxies do that do not know it.
+    /// Closes all connections when one of them sends `command`, as some proxies do for an unsupported command.
     pub(crate) fn disconnect_all_on(&self, command: &'static str) {
         self.shared.faults().disconnect_all_on = Some(command);
     }
 
-    /// Answers `INFO` in the server's place: it runs under this ID and claims to have been up for so many seconds.
+    /// Replies to `INFO` on behalf of the server, with this run ID and this uptime in seconds.
     pub(crate) fn fake_info(&self, run_id: &str, uptime: i64) {
         let info = format!("# Server\r\nrun_id:{run_id}\r\nuptime_in_seconds:{uptime}\r\n");
         *self.shared.info() = Some(info);
     }
 
-    /// Leads to another server from the next connection on, as a name does that was changed.
+    /// Forwards new connections to another server, as after a DNS change.
     pub(crate) fn set_upstream(&self, server: &Server) {
         self.shared.upstream.store(server.port(), Ordering::SeqCst);
     }
 
-    /// How many connections were made.
+    /// How many connections the proxy has accepted.
     pub(crate) fn accepted(&self) -> usize {
         self.shared.accepted.load(Ordering::SeqCst)
     }
 
-    /// Forgets the connections there are, as what lies between does with idle ones: they stay open and pass
-    /// nothing any more, in either direction. New ones work.
+    /// Keeps the existing connections open but drops their traffic in both directions, like a NAT or firewall that has
+    /// expired an idle connection. New connections work.
     pub(crate) fn blackhole(&self) {
         self.shared.blackholed.store(self.accepted(), Ordering::SeqCst);
     }
 
-    /// Keeps what is sent on the connections there are until [`go_on`](Self::go_on). New ones work.
+    /// Holds back requests on the existing connections until [`unstall`](Self::unstall). New connections work.
     pub(crate) fn stall(&self) {
         self.shared.stalled.store(self.accepted(), Ordering::SeqCst);
     }
 
-    /// Lets through what was kept by [`stall`](Self::stall).
+    /// Forwards the requests that [`stall`](Self::stall) held back.
     pub(crate) fn unstall(&self) {
         self.shared.stalled.store(0, Ordering::SeqCst);
     }
 
-    /// Ends all faults; what was swallowed stays lost.
+    /// Disables all faults except [`blackhole`](Self::blackhole), [`stall`](Self::stall),
+    /// [`fake_info`](Self::fake_info) and those of [`frames`](Self::frames). Dropped data stays lost.
     pub(crate) fn heal(&self) {
         *self.shared.faults() = Faults::default();
     }
 
-    /// Cuts all connections; new ones are accepted.
+    /// Closes all existing connections. New connections are still accepted.
     pub(crate) fn disconnect_all(&self) {
         self.shared.disconnect_all();
     }
@@ -228,7 +228,7 @@ impl Shared {
         self.info.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether somebody has said what ends connections.
+    /// Disconnects if `chunk` contains a command that is configured to trigger it. Returns whether it did.
     fn maybe_disconnect(&self, chunk: &[u8], client: &TcpStream) -> bool {
         let has_command =
             |command: &str| chunk.windows(command.len()).any(|window| window == command.as_bytes());
@@ -247,7 +247,7 @@ impl Shared {
         must_disconnect
     }
 
-    /// Says of the server what it should say of itself. Returns whether it did.
+    /// Sends the fake `INFO` reply if one is set and `chunk` contains that command. Returns whether it did.
     fn maybe_fake_info(&self, chunk: &[u8], mut client: &TcpStream) -> bool {
         let info = self.info().clone().filter(|_| chunk.windows(8).any(|it| it == b"\r\nINFO\r\n"));
         let Some(info) = info else { return false };
@@ -272,24 +272,24 @@ impl Shared {
         !lost
     }
 
-    /// Answers scripts in the server's place. Returns whether it did.
+    /// Replies to the scripts in `chunk` with the configured error, if any. Returns whether it did.
     fn maybe_reject_scripts(&self, chunk: &[u8], mut client: &TcpStream) -> bool {
         let Some(error) = self.faults().reject_scripts else { return false };
-        // `EVAL` and `EVALSHA`, as the first words of their commands.
+        // Counts the command names `EVAL` and `EVALSHA`.
         let scripts = chunk.windows(6).filter(|window| window == b"\r\nEVAL").count();
         let replies = format!("-{error}\r\n").repeat(scripts);
         drop(client.write_all(replies.as_bytes()));
         scripts > 0
     }
 
-    /// Gives an error for what the server has carried out. Returns whether it did.
+    /// Sends the configured error, if any, in place of each reply in `chunk`. Returns whether it did.
     fn maybe_replace_replies(&self, chunk: &[u8], mut client: &TcpStream) -> bool {
         let Some(error) = self.faults().replace_replies else { return false };
         drop(client.write_all(replace_with_errors(chunk, error).as_bytes()));
         true
     }
 
-    /// Waits while requests are kept.
+    /// Blocks while requests on `connection` are held back.
     fn wait_while_held(&self, connection: usize) {
         let is_stalled = || connection <= self.stalled.load(Ordering::SeqCst);
         let is_held = || {
@@ -310,7 +310,7 @@ impl Shared {
         !faults.drop_replies
     }
 
-    /// Holds the first reply up.
+    /// Blocks for the handshake delay. Called before a connection's first reply.
     fn wait_handshake_delay(&self) {
         let started = Instant::now();
         while started.elapsed() < self.faults().handshake_delay
@@ -369,7 +369,8 @@ fn spawn_pumps(id: usize, client: TcpStream, server: TcpStream, shared: &Arc<Sha
     });
 }
 
-/// Whole replies, each replaced by this error unless it is one.
+/// Replaces each reply with `error`, except replies that are errors already. `replies` must contain only complete
+/// replies.
 fn replace_with_errors(replies: &[u8], error: &str) -> String {
     let replies = String::from_utf8_lossy(replies);
     let (mut lines, mut errors) = (replies.split_terminator("\r\n"), String::new());
@@ -392,7 +393,7 @@ fn replace_with_errors(replies: &[u8], error: &str) -> String {
     errors
 }
 
-/// Copies bytes until either side ends; a piece that `pass` refuses is lost.
+/// Copies bytes until either side closes. Drops the chunks for which `filter` returns false.
 fn pump(mut from: TcpStream, mut to: TcpStream, mut filter: impl FnMut(&[u8]) -> bool) {
     let mut chunk = [0; 4096];
     loop {

@@ -1,4 +1,4 @@
-//! A real `redis-server` process, started and ended by the test that owns it.
+//! A real `redis-server` process owned by one test, with helpers to inspect and change its data.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -25,29 +25,29 @@ impl Server {
         Self::start_with(&[])
     }
 
-    /// Starts a server with more arguments; `{dir}` in one stands for the server's own directory, and `{tls port}` for
-    /// [that](Self::tls_port).
+    /// Starts a server with extra arguments. In `args`, `{dir}` stands for the server's directory and `{tls port}` for
+    /// its [`tls_port`](Self::tls_port).
     pub(crate) fn start_with(args: &[&str]) -> Self {
         let process =
             ServerProcess::start(Self::binary, args).unwrap_or_else(|error| panic!("{error}"));
         Self { process, admin: Mutex::new(None) }
     }
 
-    /// Starts a server that has failed to save its data, and takes no writes for that.
+    /// Starts a server that rejects writes because its last `BGSAVE` failed.
     pub(crate) fn start_with_failed_save() -> Self {
         let server = Self::start();
         server.force_save_failure();
         server
     }
 
-    /// Has it fail to save its data, and take no writes for that.
+    /// Makes a `BGSAVE` fail, after which the server rejects writes.
     pub(crate) fn force_save_failure(&self) {
-        std::fs::create_dir(self.path("dump.rdb")).expect("a directory can be made");
+        std::fs::create_dir(self.path("dump.rdb")).expect("a directory can be created");
         self.command(&["CONFIG", "SET", "save", "3600 1000000"]);
         self.command(&["BGSAVE"]);
         let deadline = Instant::now() + MAX_WAIT;
         while !self.query::<String>(&["INFO", "persistence"]).contains(BGSAVE_FAILED) {
-            assert!(Instant::now() < deadline, "it has saved: {}", self.process.log());
+            assert!(Instant::now() < deadline, "BGSAVE did not fail: {}", self.process.log());
             sleep(Duration::from_millis(3));
         }
     }
@@ -70,7 +70,8 @@ impl Server {
         self.process.port()
     }
 
-    /// Where a server speaks TLS, if it is started to, beside the port where it does not. Above that a cluster has a third.
+    /// The TLS port of the server whose plain port is `port`. A cluster node also uses a third, higher port for its
+    /// bus.
     pub(crate) const fn tls_port(port: u16) -> u16 {
         server_process::tls_port(port)
     }
@@ -89,7 +90,7 @@ impl Server {
         self.process.path(file).display().to_string()
     }
 
-    /// Stops the process in its tracks; returns once it has stopped.
+    /// Suspends the process with `SIGSTOP` and waits until it has stopped.
     pub(crate) fn pause(&self) {
         self.process.pause().expect("the server can be stopped");
     }
@@ -98,7 +99,7 @@ impl Server {
         self.process.resume().expect("the server can continue");
     }
 
-    /// Kills the process; everything it knew is gone.
+    /// Kills the process. All its data is lost.
     pub(crate) fn kill(&self) {
         self.process.kill();
         *self.admin() = None;
@@ -110,7 +111,7 @@ impl Server {
         self.process.restart().unwrap_or_else(|error| panic!("{error}"));
     }
 
-    /// Runs a command on the test's own connection and expects it to succeed.
+    /// Runs a command on the admin connection, and panics if it fails.
     pub(crate) fn query<T: FromRedisValue>(&self, args: &[&str]) -> T {
         self.try_query(args).unwrap_or_else(|error| panic!("{args:?} on {}: {error}", self.name()))
     }
@@ -120,7 +121,7 @@ impl Server {
         if admin.is_none() {
             *admin = Some(AdminConnection(connect(self.port(), MAX_WAIT)?));
         }
-        let connection = admin.as_mut().expect("the connection was just made");
+        let connection = admin.as_mut().expect("the connection was just opened");
         let result = build_command(args).query(&mut connection.0);
         if result.as_ref().is_err_and(redis::RedisError::is_unrecoverable_error) {
             *admin = None;
@@ -128,22 +129,22 @@ impl Server {
         result
     }
 
-    /// The server that is tested: the system's, or another whose path is in this variable.
+    /// The server binary: the path in `REDLATCH_TEST_SERVER`, or `redis-server` by default.
     pub(crate) fn binary() -> Command {
         let server = std::env::var_os("REDLATCH_TEST_SERVER");
         Command::new(server.unwrap_or_else(|| "redis-server".into()))
     }
 
-    /// The version of Redis, or that which a Valkey stands in for.
+    /// The major and minor Redis version. Valkey reports the Redis version that it is compatible with.
     pub(crate) fn version(&self) -> (u32, u32) {
         let info: String = self.query(&["INFO", "server"]);
         let version = info.lines().find_map(|line| line.strip_prefix("redis_version:"));
-        let mut numbers = version.expect("it tells its version").trim().split('.');
+        let mut numbers = version.expect("INFO contains redis_version").trim().split('.');
         let mut number = || numbers.next().and_then(|number| number.parse().ok());
         number().zip(number()).expect("a version begins with two numbers")
     }
 
-    /// Whether the server lacks what came with a later version: then it says that the test is skipped, and why.
+    /// If the server is older than `since`, reports the test as skipped for lack of `feature` and returns true.
     pub(crate) fn skip_if_unsupported(&self, feature: &str, since: (u32, u32)) -> bool {
         let (major, minor) = self.version();
         let is_older = (major, minor) < since;
@@ -154,12 +155,12 @@ impl Server {
         is_older
     }
 
-    /// Says that this test is skipped, and keeps that for `scripts/test`: the runner does not show what a test prints that
-    /// passes.
+    /// Reports the current test as skipped. The message is also appended to a file for `scripts/test`, because the test
+    /// runner hides the output of passing tests.
     pub(crate) fn skip(reason: &str) {
         let thread = std::thread::current();
         let reason = format!("skipped: {}: {reason}\n", thread.name().unwrap_or("a test"));
-        std::io::stdout().write_all(reason.as_bytes()).expect("it can be printed");
+        std::io::stdout().write_all(reason.as_bytes()).expect("stdout is writable");
         if let Some(path) = std::env::var_os("REDLATCH_TEST_SKIPPED") {
             let mut file = File::options().append(true).open(path).expect("the file can be opened");
             file.write_all(reason.as_bytes()).expect("the file can be written");
@@ -178,13 +179,13 @@ impl Server {
         self.command(&["DEL", key]);
     }
 
-    /// What is left of a key's life; `None` for a key that is not there or never expires.
+    /// The remaining TTL of `key`; `None` if the key does not exist or has no expiry.
     pub(crate) fn pttl(&self, key: &str) -> Option<Duration> {
         let millis: i64 = self.query(&["PTTL", key]);
         u64::try_from(millis).ok().map(Duration::from_millis)
     }
 
-    /// Takes a key as another library's client does: `SET key value NX PX ttl`.
+    /// Locks `key` as other Redlock clients do: `SET key value NX PX ttl`.
     pub(crate) fn foreign_lock(&self, key: &str, owner: &str, ttl: Duration) -> bool {
         let ttl = ttl.as_millis().to_string();
         let reply: Option<String> = self.query(&["SET", key, owner, "NX", "PX", &ttl]);
@@ -197,15 +198,15 @@ impl Server {
         keys.into_iter().filter(|key| !key.ends_with(":fence")).collect()
     }
 
-    /// How many connections it has accepted.
+    /// How many connections the server has accepted.
     pub(crate) fn accepted(&self) -> u64 {
         let info: String = self.query(&["INFO", "stats"]);
         let field =
             |line: &str| line.strip_prefix("total_connections_received:")?.trim().parse().ok();
-        info.lines().find_map(field).expect("it counts them")
+        info.lines().find_map(field).expect("INFO contains total_connections_received")
     }
 
-    /// Every key and what it holds, as `DUMP` writes it.
+    /// Every key with its value, serialized by `DUMP`.
     pub(crate) fn dump_all(&self) -> BTreeMap<String, Vec<u8>> {
         let keys: Vec<String> = self.query(&["KEYS", "*"]);
         let dump = |key: String| (key.clone(), self.query(&["DUMP", &key]));
@@ -219,7 +220,7 @@ impl Server {
         Some(digits.parse().expect("a counter begins with a plain number"))
     }
 
-    /// Commands served since the last [`reset_calls`](Self::reset_calls), by name, also those sent by scripts.
+    /// Call counts by command name since the last [`reset_calls`](Self::reset_calls), including calls from scripts.
     pub(crate) fn all_calls(&self) -> BTreeMap<String, u64> {
         let info: String = self.query(&["INFO", "commandstats"]);
         info.lines().filter_map(parse_calls).collect()
@@ -238,7 +239,7 @@ impl Server {
         self.command(&["CONFIG", "RESETSTAT"]);
     }
 
-    /// Makes a user of the given rules and returns the URL that logs in as it.
+    /// Creates an ACL user with these rules, and returns a URL that authenticates as that user.
     pub(crate) fn create_user(&self, name: &str, password: &str, rules: &[&str]) -> String {
         let secret = format!(">{password}");
         let mut args = vec!["ACL", "SETUSER", name, "reset", "on", &secret];
@@ -252,12 +253,12 @@ impl Server {
     }
 }
 
-/// The test's own connection.
+/// The connection on which the test itself sends commands.
 struct AdminConnection(redis::Connection);
 
 impl std::fmt::Debug for AdminConnection {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Side")
+        f.write_str("AdminConnection")
     }
 }
 
@@ -269,7 +270,7 @@ fn build_command(args: &[&str]) -> redis::Cmd {
     command
 }
 
-/// `cmdstat_evalsha:calls=5,usec=..` is five calls of `evalsha`.
+/// Parses a line of `INFO commandstats`: `cmdstat_evalsha:calls=5,usec=..` becomes `("evalsha", 5)`.
 fn parse_calls(line: &str) -> Option<(String, u64)> {
     let (name, rest) = line.strip_prefix("cmdstat_")?.split_once(":calls=")?;
     let (calls, _) = rest.split_once(',')?;

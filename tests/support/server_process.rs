@@ -34,7 +34,7 @@ pub(crate) struct ServerProcess {
 impl ServerProcess {
     /// Starts a server and waits until it replies.
     ///
-    /// `program` makes the command for each start and restart, so it can choose the binary or install a `pre_exec` hook.
+    /// `program` builds the command for each start and restart, so it can choose the binary or add a `pre_exec` hook.
     /// In `args`, `{dir}` stands for the server's directory and `{tls port}` for its [`tls_port`].
     pub(crate) fn start(program: fn() -> Command, args: &[&str]) -> io::Result<Self> {
         let dir = tempfile::tempdir()?;

@@ -1,4 +1,4 @@
-//! Servers that let everybody in and do no work.
+//! A fake server that accepts every connection and sends canned replies.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::spawn;
 
-/// Accepts connections and answers commands in its own way, until it is dropped.
+/// Accepts connections until it is dropped, and replies to each command as its handler decides.
 #[derive(Debug)]
 pub(crate) struct Stub {
     port: u16,
@@ -16,18 +16,18 @@ pub(crate) struct Stub {
 #[derive(Debug, Default)]
 struct Shared {
     accepted: AtomicUsize,
-    /// Kept, so that whoever is not answered waits.
+    /// Keeps the sockets open, so that a client whose command is ignored keeps waiting.
     sockets: Mutex<Vec<TcpStream>>,
     stopped: AtomicBool,
 }
 
-/// What a stub says to a command, of which it is told the number on its connection, from one on, and the name.
+/// Chooses a reply from the command's position on its connection (starting at 1) and its name in upper case.
 type Handler = fn(usize, &str) -> StubReply;
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum StubReply {
     Send(&'static str),
-    /// It hangs up after this.
+    /// Sends the reply, then closes the connection.
     SendAndClose(&'static str),
     Ignore,
 }
@@ -35,7 +35,7 @@ pub(crate) enum StubReply {
 impl Stub {
     pub(crate) fn start(handler: Handler) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a free port is found");
-        let port = listener.local_addr().expect("it is bound").port();
+        let port = listener.local_addr().expect("the listener is bound").port();
         let shared = Arc::<Shared>::default();
         let for_thread = Arc::clone(&shared);
         spawn(move || {
@@ -56,7 +56,7 @@ impl Stub {
         format!("redis://127.0.0.1:{}", self.port)
     }
 
-    /// How many connections were made.
+    /// How many connections the stub has accepted.
     pub(crate) fn accepted(&self) -> usize {
         self.shared.accepted.load(Ordering::SeqCst)
     }

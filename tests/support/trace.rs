@@ -1,4 +1,4 @@
-//! A subscriber that keeps what it is told.
+//! A `tracing` subscriber that records spans and events for tests to check.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -10,7 +10,7 @@ use tracing::{Event, Subscriber};
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 use tracing_subscriber::registry;
 
-/// Everything traced on this thread while it lives.
+/// Records all spans and events on this thread until it is dropped.
 pub(crate) struct Trace {
     records: Arc<Mutex<Vec<Record>>>,
     _default: tracing::subscriber::DefaultGuard,
@@ -44,13 +44,13 @@ impl Trace {
         records.iter().filter(|record| record.id.is_none()).cloned().collect()
     }
 
-    /// The crate's own spans with this word in their name.
+    /// The spans whose name contains `substring`.
     pub(crate) fn spans_named(&self, substring: &str) -> Vec<Record> {
         let spans = self.spans().into_iter();
         spans.filter(|span| span.name.contains(substring)).collect()
     }
 
-    /// All that was traced, as text.
+    /// The `Debug` output of all recorded spans and events.
     pub(crate) fn text(&self) -> String {
         format!("{:?}", lock(&self.records))
     }

@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use tokio::time::{Instant, advance, pause, resume, sleep, timeout};
 
-/// Longest anything may take; far beyond what a loaded machine needs.
+/// The upper limit for any wait in a test, far above what a loaded machine needs.
 pub(crate) const MAX_WAIT: Duration = Duration::from_secs(30);
 
-/// The TTL of locks whose release is looked for: within [`BOUND`], none of them is gone because it has expired.
+/// A TTL that cannot elapse within [`MAX_WAIT`], so that a test for a release cannot pass because the key expired.
 pub(crate) const LONG_TTL: Duration = Duration::from_secs(20 * MAX_WAIT.as_secs());
 
-/// Waits until `condition` is true; fails the test when it is not within [`BOUND`].
+/// Waits until `condition` is true. Panics after [`MAX_WAIT`].
 pub(crate) async fn eventually(description: &str, mut condition: impl AsyncFnMut() -> bool) {
     let start = Instant::now();
     while !condition().await {
@@ -22,19 +22,19 @@ pub(crate) async fn eventually(description: &str, mut condition: impl AsyncFnMut
     }
 }
 
-/// Moves tokio's clock on: to the crate so much time has passed, to the servers none.
+/// Advances tokio's clock. The time passes for the crate, but not for real servers.
 pub(crate) async fn advance_clock(duration: Duration) {
     pause();
     advance(duration).await;
     resume();
 }
 
-/// Awaits `future`; fails the test when it does not end within [`BOUND`].
+/// Awaits `future`. Panics after [`MAX_WAIT`].
 pub(crate) async fn with_timeout<F: Future>(future: F) -> F::Output {
     timeout(MAX_WAIT, future).await.expect("the future must end in bounded time")
 }
 
-/// Polls `future` at most `polls` times, each time it is woken, and drops it then.
+/// Polls `future` at most `polls` times, once per wake-up, then drops it. Returns `None` if it did not complete.
 pub(crate) async fn poll_times<F: Future>(polls: usize, future: F) -> Option<F::Output> {
     let mut future = pin!(future);
     let mut done = 0;
@@ -52,7 +52,7 @@ pub(crate) async fn poll_times<F: Future>(polls: usize, future: F) -> Option<F::
     .await
 }
 
-/// Lets time pass more finely than tokio's millisecond timer, without blocking the other tasks.
+/// Waits with a finer resolution than tokio's millisecond timer, yielding to other tasks meanwhile.
 pub(crate) async fn spin(duration: Duration) {
     let start = std::time::Instant::now();
     while start.elapsed() < duration {
