@@ -1,4 +1,4 @@
-//! Taking a lock: who gets it, who waits, who is told what.
+//! Acquiring a lock: mutual exclusion, waiting, retries and the resulting errors.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -10,39 +10,39 @@ use tokio::task::JoinSet;
 use crate::support::{Fixture, eventually, everywhere, millis, secs, with_timeout};
 
 everywhere!(
-    an_acquired_lock_belongs_to_its_owner_token,
-    a_request_can_be_awaited_itself,
-    a_guard_tells_what_was_asked_for,
-    a_default_ttl_comes_from_the_manager,
-    another_manager_is_refused,
-    another_request_of_the_same_manager_is_refused,
+    acquire_stores_owner_token,
+    awaiting_request_acquires_lock,
+    guard_reports_key_ttl_and_validity,
+    ttl_defaults_to_manager_setting,
+    try_acquire_fails_while_other_manager_holds_lock,
+    try_acquire_fails_while_same_manager_holds_lock,
     different_keys_do_not_exclude_each_other,
-    a_released_lock_can_be_taken_again,
-    a_waiter_gets_a_released_lock,
-    a_waiter_gets_an_expired_lock,
-    the_caller_may_choose_the_owner_token,
-    owner_tokens_differ_from_request_to_request,
-    at_most_one_holder_at_any_time,
-    a_wait_timeout_ends_the_waiting,
-    a_zero_wait_timeout_still_makes_one_attempt,
-    retries_used_up_are_told_with_the_last_cause,
-    never_retrying_makes_one_attempt,
-    a_custom_retry_is_asked_for_each_delay,
-    a_refused_attempt_leaves_nothing_behind,
+    released_lock_can_be_reacquired,
+    waiter_acquires_after_release,
+    waiter_acquires_after_expiry,
+    acquire_uses_chosen_owner_token,
+    each_request_gets_unique_owner_token,
+    contending_acquires_are_mutually_exclusive,
+    acquire_fails_after_wait_timeout,
+    zero_wait_timeout_makes_one_attempt,
+    retries_exhausted_has_last_error_as_source,
+    retry_never_makes_one_attempt,
+    retry_from_fn_is_called_for_each_delay,
+    refused_attempt_leaves_no_keys,
 );
 
-async fn an_acquired_lock_belongs_to_its_owner_token(fixture: Fixture) {
+async fn acquire_stores_owner_token(fixture: Fixture) {
     let guard = fixture.manager().lock("k").acquire().await.unwrap();
     let holder = fixture.holder("k").await;
     assert_eq!(holder.as_deref(), Some(guard.owner_token().as_str()));
 }
 
-async fn a_request_can_be_awaited_itself(fixture: Fixture) {
+async fn awaiting_request_acquires_lock(fixture: Fixture) {
     let guard = fixture.manager().lock("k").await.unwrap();
     assert!(guard.is_valid());
 }
 
-async fn a_guard_tells_what_was_asked_for(fixture: Fixture) {
+async fn guard_reports_key_ttl_and_validity(fixture: Fixture) {
     let ttl = secs(50);
     let before = tokio::time::Instant::now();
     let guard = fixture.manager().lock("k").ttl(ttl).acquire().await.unwrap();
@@ -51,13 +51,13 @@ async fn a_guard_tells_what_was_asked_for(fixture: Fixture) {
     assert!(!guard.remaining().is_zero() && guard.remaining() < ttl);
 }
 
-async fn a_default_ttl_comes_from_the_manager(fixture: Fixture) {
+async fn ttl_defaults_to_manager_setting(fixture: Fixture) {
     let manager = fixture.builder().ttl(secs(77)).build().unwrap();
     let guard = manager.lock("k").await.unwrap();
     assert_eq!(guard.ttl(), secs(77));
 }
 
-async fn another_manager_is_refused(fixture: Fixture) {
+async fn try_acquire_fails_while_other_manager_holds_lock(fixture: Fixture) {
     let _guard = fixture.manager().lock("k").ttl(secs(60)).await.unwrap();
     let error = fixture.manager().lock("k").try_acquire().await.unwrap_err();
     let Error::AlreadyHeld { key, retry_after, .. } = &error else {
@@ -69,7 +69,7 @@ async fn another_manager_is_refused(fixture: Fixture) {
     assert!(error.is_contended() && !error.is_unavailable() && !error.is_timeout());
 }
 
-async fn another_request_of_the_same_manager_is_refused(fixture: Fixture) {
+async fn try_acquire_fails_while_same_manager_holds_lock(fixture: Fixture) {
     let manager = fixture.manager();
     let _guard = manager.lock("k").await.unwrap();
     let error = manager.clone().lock("k").try_acquire().await.unwrap_err();
@@ -82,13 +82,13 @@ async fn different_keys_do_not_exclude_each_other(fixture: Fixture) {
     let _b = manager.lock("b").try_acquire().await.unwrap();
 }
 
-async fn a_released_lock_can_be_taken_again(fixture: Fixture) {
+async fn released_lock_can_be_reacquired(fixture: Fixture) {
     let (one, other) = (fixture.manager(), fixture.manager());
     one.lock("k").await.unwrap().release().await.unwrap();
     let _guard = other.lock("k").try_acquire().await.unwrap();
 }
 
-async fn a_waiter_gets_a_released_lock(fixture: Fixture) {
+async fn waiter_acquires_after_release(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
     let waiter = tokio::spawn(fixture.manager().lock("k").acquire());
     tokio::time::sleep(millis(20)).await;
@@ -97,27 +97,27 @@ async fn a_waiter_gets_a_released_lock(fixture: Fixture) {
     let _guard = with_timeout(waiter).await.unwrap().unwrap();
 }
 
-async fn a_waiter_gets_an_expired_lock(fixture: Fixture) {
+async fn waiter_acquires_after_expiry(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(millis(500)).await.unwrap();
     guard.forget();
     let _guard = with_timeout(fixture.manager().lock("k").acquire()).await.unwrap();
 }
 
-async fn the_caller_may_choose_the_owner_token(fixture: Fixture) {
+async fn acquire_uses_chosen_owner_token(fixture: Fixture) {
     let owner = OwnerToken::new("worker-7").unwrap();
     let guard = fixture.manager().lock("k").owner(owner.clone()).await.unwrap();
     assert_eq!(guard.owner_token(), &owner);
     assert_eq!(fixture.holder("k").await.as_deref(), Some("worker-7"));
 }
 
-async fn owner_tokens_differ_from_request_to_request(fixture: Fixture) {
+async fn each_request_gets_unique_owner_token(fixture: Fixture) {
     let manager = fixture.manager();
     let a = manager.lock("a").await.unwrap();
     let b = manager.lock("b").await.unwrap();
     assert_ne!(a.owner_token(), b.owner_token());
 }
 
-async fn at_most_one_holder_at_any_time(fixture: Fixture) {
+async fn contending_acquires_are_mutually_exclusive(fixture: Fixture) {
     let (inside, entries) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU32::new(0)));
     let mut tasks = JoinSet::new();
     for _ in 0..3 {
@@ -142,9 +142,9 @@ async fn enter_often(manager: LockManager, inside: Arc<AtomicBool>, entries: Arc
     }
 }
 
-async fn a_wait_timeout_ends_the_waiting(fixture: Fixture) {
+async fn acquire_fails_after_wait_timeout(fixture: Fixture) {
     let _guard = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
-    // Long enough for an answer on a busy machine, which tells who is in the way.
+    // Long enough for a reply to arrive on a busy machine, so that the error's source is `AlreadyHeld`.
     let request = fixture.manager().lock("k").wait_timeout(secs(1));
     let error = with_timeout(request.acquire()).await.unwrap_err();
     let Error::WaitTimeout { key, attempts, waited, source, .. } = &error else {
@@ -156,15 +156,15 @@ async fn a_wait_timeout_ends_the_waiting(fixture: Fixture) {
     assert!(error.is_timeout() && error.is_contended() && !error.is_unavailable());
 }
 
-async fn a_zero_wait_timeout_still_makes_one_attempt(fixture: Fixture) {
+async fn zero_wait_timeout_makes_one_attempt(fixture: Fixture) {
     let manager = fixture.manager();
     let request = || manager.lock("k").wait_timeout(millis(0));
-    let _guard = request().acquire().await.expect("the one attempt finds it free");
+    let _guard = request().acquire().await.expect("the first attempt succeeds on a free key");
     let error = with_timeout(request().acquire()).await.unwrap_err();
     assert!(matches!(error, Error::WaitTimeout { attempts: 1, .. }), "{error:?}");
 }
 
-async fn retries_used_up_are_told_with_the_last_cause(fixture: Fixture) {
+async fn retries_exhausted_has_last_error_as_source(fixture: Fixture) {
     let _guard = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
     let retry = Retry::jittered(millis(1), millis(1)).max_retries(3);
     let request = fixture.manager().lock("k").retry(retry);
@@ -177,19 +177,19 @@ async fn retries_used_up_are_told_with_the_last_cause(fixture: Fixture) {
     assert!(error.is_contended() && !error.is_timeout() && !error.is_unavailable());
 }
 
-async fn never_retrying_makes_one_attempt(fixture: Fixture) {
+async fn retry_never_makes_one_attempt(fixture: Fixture) {
     let _guard = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
     let request = fixture.manager().lock("k").retry(Retry::never());
     let error = with_timeout(request.acquire()).await.unwrap_err();
     assert!(matches!(error, Error::RetriesExhausted { attempts: 1, .. }), "{error:?}");
 }
 
-async fn a_custom_retry_is_asked_for_each_delay(fixture: Fixture) {
+async fn retry_from_fn_is_called_for_each_delay(fixture: Fixture) {
     let _guard = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
     let asked = Arc::new(AtomicU32::new(0));
     let seen = Arc::clone(&asked);
     let retry = Retry::from_fn(move |n| {
-        assert_eq!(seen.fetch_add(1, Ordering::SeqCst) + 1, n, "one by one from 1");
+        assert_eq!(seen.fetch_add(1, Ordering::SeqCst) + 1, n, "retries are numbered consecutively from 1");
         millis(1)
     });
     let request = fixture.manager().lock("k").retry(retry.max_retries(4));
@@ -197,7 +197,7 @@ async fn a_custom_retry_is_asked_for_each_delay(fixture: Fixture) {
     assert_eq!(asked.load(Ordering::SeqCst), 4);
 }
 
-async fn a_refused_attempt_leaves_nothing_behind(fixture: Fixture) {
+async fn refused_attempt_leaves_no_keys(fixture: Fixture) {
     let manager = fixture.manager();
     let guard = manager.lock("k").await.unwrap();
     for _ in 0..10 {
@@ -208,7 +208,7 @@ async fn a_refused_attempt_leaves_nothing_behind(fixture: Fixture) {
 }
 
 #[tokio::test]
-async fn a_short_retry_delay_does_not_starve_others_of_the_runtime() {
+async fn zero_retry_delay_does_not_starve_runtime() {
     let fixture = Fixture::in_memory(1);
     let manager = fixture.manager();
     let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
@@ -216,12 +216,13 @@ async fn a_short_retry_delay_does_not_starve_others_of_the_runtime() {
     let waiter = tokio::spawn(manager.lock("k").retry(retry).acquire());
     tokio::time::sleep(millis(20)).await;
     guard.release().await.unwrap();
-    eventually("the waiter holds it", async || waiter.is_finished()).await;
+    eventually("the waiter acquires the lock", async || waiter.is_finished()).await;
 }
 
-/// It has forgotten the lock, so that the late vote of another makes no majority with its own.
+/// Safety rule 4: the restarted server has lost the key, so its vote and a late vote from another server must not form
+/// a majority.
 #[tokio::test]
-async fn the_vote_of_a_server_that_has_restarted_since_does_not_count() {
+async fn vote_from_server_restarted_before_quorum_is_discarded() {
     let fixture = Fixture::with_servers(3);
     fixture.preload_scripts().await;
     let (proxies, builder) = fixture.proxied();
@@ -230,11 +231,11 @@ async fn the_vote_of_a_server_that_has_restarted_since_does_not_count() {
     proxies[1].drop_requests();
     proxies[2].hold_replies();
     let restart = async {
-        eventually("two have voted", async || fixture.lock_keys().len() == 2).await;
+        eventually("two servers have granted the lock", async || fixture.lock_keys().len() == 2).await;
         let connections = proxies[0].accepted();
         fixture.servers()[0].restart();
-        eventually("it is connected to anew", async || {
-            // Whoever says something to it finds out.
+        eventually("the manager reconnects to the restarted server", async || {
+            // The manager only reconnects when it has a command to send.
             drop(poll_immediate(manager.ping()).await);
             proxies[0].accepted() > connections
         })
@@ -246,5 +247,5 @@ async fn the_vote_of_a_server_that_has_restarted_since_does_not_count() {
     assert!(acquired.unwrap_err().is_unavailable());
 }
 
-/// How often each contender enters.
+/// How many times each task enters the critical section.
 const ENTRIES: u32 = 20;

@@ -1,4 +1,4 @@
-//! Any of several locks, and semaphores: as many as there are, taken where they are free.
+//! `lock_any` and `semaphore`: acquiring whichever of several keys is free.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,35 +13,35 @@ use crate::support::{
 };
 
 everywhere!(
-    the_one_that_is_free_is_taken,
-    those_of_one_manager_take_different_ones,
-    whoever_finds_all_taken_is_told_which_ends_first,
-    a_semaphore_and_a_lock_on_its_slot_exclude_each_other,
-    there_are_never_more_guards_than_permits,
-    the_release_of_any_wakes_whoever_waits,
-    those_who_wait_are_served_in_the_order_of_arrival,
-    whoever_gives_up_leaves_nothing_behind,
-    a_wait_timeout_tells_which_ends_first,
-    a_slot_that_is_done_is_told_to_be,
-    retries_used_up_tell_which_ends_first,
-    work_runs_under_a_permit_that_is_renewed,
-    a_permit_is_kept_for_its_shortest_hold,
-    an_unfenced_permit_has_no_token,
-    tokens_of_a_slot_grow,
-    a_closed_manager_gives_no_permits,
-    what_cannot_work_is_refused,
-    a_key_that_is_named_twice_counts_once,
+    lock_any_acquires_only_free_key,
+    permits_from_one_manager_use_distinct_slots,
+    lock_any_error_names_key_that_expires_first,
+    semaphore_permit_excludes_lock_on_same_slot,
+    semaphore_holders_never_exceed_permits,
+    release_of_any_slot_wakes_waiter,
+    semaphore_waiters_are_served_in_fifo_order,
+    cancelled_semaphore_acquire_leaves_no_keys,
+    lock_any_wait_timeout_names_key_that_expires_first,
+    lock_any_error_reports_done_key,
+    lock_any_retries_exhausted_names_key_that_expires_first,
+    semaphore_run_renews_and_releases_permit,
+    released_permit_is_kept_for_min_hold,
+    unfenced_permit_has_no_fencing_token,
+    slot_fencing_tokens_increase,
+    closed_manager_grants_no_permits,
+    invalid_semaphore_or_lock_any_request_is_config_error,
+    lock_any_deduplicates_keys,
 );
 
 on_servers!(
-    where_this_manager_holds_the_others_one_round_trip_takes_a_permit,
-    whoever_waits_for_permits_costs_next_to_nothing,
-    a_slot_that_is_no_lock_is_passed_over,
-    slots_that_never_end_are_waited_for,
-    an_outage_is_told,
+    permit_takes_one_round_trip_when_same_manager_holds_other_slots,
+    semaphore_waiters_send_few_commands,
+    semaphore_skips_slot_of_wrong_type,
+    semaphore_waits_for_slots_without_expiry,
+    semaphore_is_unavailable_during_outage,
 );
 
-/// Locks that other managers hold.
+/// Locks each key through a separate manager, with the given TTL in seconds.
 async fn hold(fixture: &Fixture, keys: &[(&str, u64)]) -> Vec<LockGuard> {
     let mut guards = Vec::new();
     for (key, ttl) in keys {
@@ -51,7 +51,7 @@ async fn hold(fixture: &Fixture, keys: &[(&str, u64)]) -> Vec<LockGuard> {
     guards
 }
 
-async fn the_one_that_is_free_is_taken(fixture: Fixture) {
+async fn lock_any_acquires_only_free_key(fixture: Fixture) {
     let _held = hold(&fixture, &[("a", 600), ("b", 600), ("d", 600)]).await;
     let guard = fixture.manager().lock_any(["a", "b", "c", "d"]).try_acquire().await.unwrap();
     assert_eq!(guard.key(), "c");
@@ -61,7 +61,7 @@ async fn the_one_that_is_free_is_taken(fixture: Fixture) {
     assert_eq!(guard.key(), "c");
 }
 
-async fn those_of_one_manager_take_different_ones(fixture: Fixture) {
+async fn permits_from_one_manager_use_distinct_slots(fixture: Fixture) {
     let manager = fixture.manager();
     let mut slots = BTreeSet::new();
     let mut guards = Vec::new();
@@ -74,7 +74,7 @@ async fn those_of_one_manager_take_different_ones(fixture: Fixture) {
     assert!(manager.semaphore("s", 8).try_acquire().await.unwrap_err().is_contended());
 }
 
-async fn whoever_finds_all_taken_is_told_which_ends_first(fixture: Fixture) {
+async fn lock_any_error_names_key_that_expires_first(fixture: Fixture) {
     let _held = hold(&fixture, &[("a", 900), ("b", 300), ("c", 600)]).await;
     for manager in [fixture.manager(), fixture.manager()] {
         let error = manager.lock_any(["c", "b", "a"]).try_acquire().await.unwrap_err();
@@ -84,13 +84,13 @@ async fn whoever_finds_all_taken_is_told_which_ends_first(fixture: Fixture) {
     }
 }
 
-async fn a_semaphore_and_a_lock_on_its_slot_exclude_each_other(fixture: Fixture) {
+async fn semaphore_permit_excludes_lock_on_same_slot(fixture: Fixture) {
     let guard = fixture.manager().semaphore("s", 1).try_acquire().await.unwrap();
     assert_eq!(guard.key(), "s#0");
     assert!(fixture.manager().lock("s#0").try_acquire().await.unwrap_err().is_contended());
 }
 
-async fn there_are_never_more_guards_than_permits(fixture: Fixture) {
+async fn semaphore_holders_never_exceed_permits(fixture: Fixture) {
     const PERMITS: usize = 3;
     let (now, most) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
     let mut tasks = JoinSet::new();
@@ -115,13 +115,14 @@ async fn there_are_never_more_guards_than_permits(fixture: Fixture) {
     assert!(most.load(Ordering::SeqCst) <= PERMITS);
 }
 
-/// A request that only a notice wakes: a policy with a limit makes no looks of its own.
+/// A request that only a release notice can wake in time: its retry delay is very long, and limiting the retries
+/// disables fallback polling.
 fn sleepy(manager: &LockManager) -> redlatch::LockAnyRequest {
     let retry = Retry::jittered(secs(500), millis(0)).max_retries(1_000);
     manager.semaphore("s", 3).ttl(LONG_TTL).retry(retry)
 }
 
-async fn the_release_of_any_wakes_whoever_waits(fixture: Fixture) {
+async fn release_of_any_slot_wakes_waiter(fixture: Fixture) {
     let holder = fixture.manager();
     let mut held = Vec::new();
     for _ in 0..3 {
@@ -143,7 +144,7 @@ async fn the_release_of_any_wakes_whoever_waits(fixture: Fixture) {
     }
 }
 
-async fn those_who_wait_are_served_in_the_order_of_arrival(fixture: Fixture) {
+async fn semaphore_waiters_are_served_in_fifo_order(fixture: Fixture) {
     let manager = fixture.manager();
     let mut held = Vec::new();
     for _ in 0..3 {
@@ -166,7 +167,7 @@ async fn those_who_wait_are_served_in_the_order_of_arrival(fixture: Fixture) {
     }
 }
 
-async fn whoever_gives_up_leaves_nothing_behind(fixture: Fixture) {
+async fn cancelled_semaphore_acquire_leaves_no_keys(fixture: Fixture) {
     let _held = hold(&fixture, &[("s#0", 600)]).await;
     let manager = fixture.manager();
     for polls in 0..8 {
@@ -177,13 +178,13 @@ async fn whoever_gives_up_leaves_nothing_behind(fixture: Fixture) {
     for slot in ["s#1", "s#2"] {
         let watcher = fixture.manager();
         eventually("the slot is free", async || {
-            !watcher.inspect(slot).await.expect("the nodes answer").is_held()
+            !watcher.inspect(slot).await.expect("the nodes reply").is_held()
         })
         .await;
     }
 }
 
-async fn a_wait_timeout_tells_which_ends_first(fixture: Fixture) {
+async fn lock_any_wait_timeout_names_key_that_expires_first(fixture: Fixture) {
     let _held = hold(&fixture, &[("a", 600), ("b", 300)]).await;
     let request = fixture.manager().lock_any(["a", "b"]).wait_timeout(secs(2));
     let error = with_timeout(request.acquire()).await.unwrap_err();
@@ -191,7 +192,7 @@ async fn a_wait_timeout_tells_which_ends_first(fixture: Fixture) {
     assert_eq!(error.key(), Some("b"));
 }
 
-async fn a_slot_that_is_done_is_told_to_be(fixture: Fixture) {
+async fn lock_any_error_reports_done_key(fixture: Fixture) {
     fixture.manager().lock("a").await.unwrap().complete(secs(300)).await.unwrap();
     let _held = hold(&fixture, &[("b", 600)]).await;
     let error = fixture.manager().lock_any(["a", "b"]).try_acquire().await.unwrap_err();
@@ -199,7 +200,7 @@ async fn a_slot_that_is_done_is_told_to_be(fixture: Fixture) {
     assert!(is_done && key == "a");
 }
 
-async fn retries_used_up_tell_which_ends_first(fixture: Fixture) {
+async fn lock_any_retries_exhausted_names_key_that_expires_first(fixture: Fixture) {
     let _held = hold(&fixture, &[("a", 600), ("b", 300)]).await;
     let retry = Retry::jittered(millis(1), millis(1)).max_retries(2);
     let error = with_timeout(fixture.manager().lock_any(["a", "b"]).retry(retry).acquire()).await;
@@ -208,25 +209,25 @@ async fn retries_used_up_tell_which_ends_first(fixture: Fixture) {
     assert_eq!(error.key(), Some("b"));
 }
 
-async fn work_runs_under_a_permit_that_is_renewed(fixture: Fixture) {
+async fn semaphore_run_renews_and_releases_permit(fixture: Fixture) {
     let request = fixture.manager().semaphore("s", 2).ttl(secs(2));
     let slot = request.run(async |permit| {
         let start = tokio::time::Instant::now();
-        eventually("it was renewed", async || permit.valid_until() > start + secs(2)).await;
+        eventually("the permit is renewed", async || permit.valid_until() > start + secs(2)).await;
         permit.key().to_owned()
     });
     let slot = with_timeout(slot).await.unwrap();
     fixture.wait_until_empty(&slot).await;
 }
 
-async fn a_permit_is_kept_for_its_shortest_hold(fixture: Fixture) {
+async fn released_permit_is_kept_for_min_hold(fixture: Fixture) {
     let manager = fixture.manager();
     let guard = manager.semaphore("s", 1).min_hold(secs(600)).try_acquire().await.unwrap();
     guard.release().await.unwrap();
     assert!(manager.semaphore("s", 1).try_acquire().await.unwrap_err().is_contended());
 }
 
-async fn an_unfenced_permit_has_no_token(fixture: Fixture) {
+async fn unfenced_permit_has_no_fencing_token(fixture: Fixture) {
     let manager = fixture.manager();
     let permits = [(); 2].map(|()| manager.semaphore("s", 2).unfenced());
     for permit in permits {
@@ -237,7 +238,7 @@ async fn an_unfenced_permit_has_no_token(fixture: Fixture) {
     assert!(manager.semaphore("s", 2).unfenced().try_acquire().await.unwrap_err().is_contended());
 }
 
-async fn tokens_of_a_slot_grow(fixture: Fixture) {
+async fn slot_fencing_tokens_increase(fixture: Fixture) {
     let mut last = None;
     for manager in [fixture.manager(), fixture.manager(), fixture.manager()] {
         let guard = manager.semaphore("s", 1).try_acquire().await.unwrap();
@@ -247,7 +248,7 @@ async fn tokens_of_a_slot_grow(fixture: Fixture) {
     }
 }
 
-async fn a_closed_manager_gives_no_permits(fixture: Fixture) {
+async fn closed_manager_grants_no_permits(fixture: Fixture) {
     let manager = fixture.manager();
     let held = [manager.semaphore("s", 2).await.unwrap(), manager.semaphore("s", 2).await.unwrap()];
     let waits = tokio::spawn(manager.semaphore("s", 2).acquire());
@@ -255,7 +256,7 @@ async fn a_closed_manager_gives_no_permits(fixture: Fixture) {
     drop(held);
     assert_eq!(with_timeout(manager.close()).await, 0);
     match with_timeout(waits).await.unwrap() {
-        // It was faster than the end.
+        // The waiter acquired a permit just before the manager closed.
         Ok(guard) => assert!(!guard.is_valid()),
         Err(error) => assert!(matches!(error, Error::Closed), "{error:?}"),
     }
@@ -263,7 +264,7 @@ async fn a_closed_manager_gives_no_permits(fixture: Fixture) {
     assert!(matches!(late, Err(Error::Closed)));
 }
 
-async fn what_cannot_work_is_refused(fixture: Fixture) {
+async fn invalid_semaphore_or_lock_any_request_is_config_error(fixture: Fixture) {
     let manager = fixture.manager();
     for permits in [0, 1025, usize::MAX] {
         let error = manager.semaphore("s", permits).await.unwrap_err();
@@ -277,13 +278,13 @@ async fn what_cannot_work_is_refused(fixture: Fixture) {
     assert!(fixture.lock_keys().is_empty());
 }
 
-async fn a_key_that_is_named_twice_counts_once(fixture: Fixture) {
+async fn lock_any_deduplicates_keys(fixture: Fixture) {
     let manager = fixture.manager();
     let _guard = manager.lock_any(["a", "a"]).await.unwrap();
     assert!(manager.lock_any(["a", "a"]).try_acquire().await.unwrap_err().is_contended());
 }
 
-async fn where_this_manager_holds_the_others_one_round_trip_takes_a_permit(fixture: Fixture) {
+async fn permit_takes_one_round_trip_when_same_manager_holds_other_slots(fixture: Fixture) {
     let manager = fixture.manager();
     fixture.preload_scripts().await;
     drop(manager.ping().await);
@@ -294,11 +295,11 @@ async fn where_this_manager_holds_the_others_one_round_trip_takes_a_permit(fixtu
         held.push(manager.semaphore("s", 8).await.unwrap());
     }
     let needed = 8 * fixture.servers().len() as u64;
-    eventually("all servers have answered", async || scripts() - before >= needed).await;
+    eventually("every server has run the acquires", async || scripts() - before >= needed).await;
     assert_eq!(scripts() - before, needed);
 }
 
-async fn whoever_waits_for_permits_costs_next_to_nothing(fixture: Fixture) {
+async fn semaphore_waiters_send_few_commands(fixture: Fixture) {
     let _held = hold(&fixture, &[("s#0", 600), ("s#1", 600), ("s#2", 600)]).await;
     let manager = fixture.manager();
     drop(manager.ping().await);
@@ -307,7 +308,7 @@ async fn whoever_waits_for_permits_costs_next_to_nothing(fixture: Fixture) {
     let waits: Vec<_> =
         (0..50).map(|_| tokio::spawn(manager.semaphore("s", 3).ttl(LONG_TTL).acquire())).collect();
     tokio::time::sleep(secs(4)).await;
-    // The head of the queue looks at first, when it is sure to hear of releases, and then about every two seconds.
+    // The head of the queue polls at the start, again once it has subscribed, and then about every two seconds.
     let looks = began.elapsed().as_secs() + 4;
     let most = looks * 4 * fixture.servers().len() as u64;
     let cost = scripts() - before;
@@ -315,7 +316,7 @@ async fn whoever_waits_for_permits_costs_next_to_nothing(fixture: Fixture) {
     waits.iter().for_each(|wait| wait.abort());
 }
 
-async fn a_slot_that_is_no_lock_is_passed_over(fixture: Fixture) {
+async fn semaphore_skips_slot_of_wrong_type(fixture: Fixture) {
     for server in fixture.servers() {
         server.command(&["RPUSH", "s#1", "a list"]);
     }
@@ -326,14 +327,15 @@ async fn a_slot_that_is_no_lock_is_passed_over(fixture: Fixture) {
     waits_in_vain(&manager, 3).await;
 }
 
-async fn slots_that_never_end_are_waited_for(fixture: Fixture) {
+async fn semaphore_waits_for_slots_without_expiry(fixture: Fixture) {
     for server in fixture.servers() {
         server.command(&["MSET", "s#0", "foreign", "s#1", "foreign"]);
     }
     waits_in_vain(&fixture.manager(), 2).await;
 }
 
-/// Two who wait for a permit are told that all are held. What a busy machine takes for an outage is tried again.
+/// Asserts that two concurrent waiters both time out with a contention error. Retries if a busy machine causes a
+/// spurious outage.
 async fn waits_in_vain(manager: &LockManager, permits: usize) {
     let wait = || with_timeout(manager.semaphore("s", permits).wait_timeout(millis(100)).acquire());
     let are_told = async || {
@@ -343,11 +345,11 @@ async fn waits_in_vain(manager: &LockManager, permits: usize) {
         assert!(is_outage || errors.iter().all(Error::is_contended), "{errors:?}");
         !is_outage
     };
-    eventually("both are told that all are held", are_told).await;
+    eventually("both waiters fail with contention", are_told).await;
 }
 
 #[tokio::test]
-async fn with_one_of_two_nodes_down_it_is_an_outage_though_the_other_has_all_slots_held() {
+async fn semaphore_is_unavailable_when_one_of_two_nodes_is_down_and_slots_are_held() {
     let node = Node::in_memory();
     let other = LockManager::single(node.clone()).build().unwrap();
     let _held = [other.lock("s#0").ttl(secs(600)).await, other.lock("s#1").ttl(secs(300)).await];
@@ -358,9 +360,9 @@ async fn with_one_of_two_nodes_down_it_is_an_outage_though_the_other_has_all_slo
     assert!(error.is_unavailable(), "{error:?}");
 }
 
-/// Whichever it tries first.
+/// The result must not depend on which key is tried first, so the acquire is repeated.
 #[tokio::test]
-async fn a_leftover_on_one_server_keeps_no_slot_from_being_taken() {
+async fn lock_any_acquires_key_despite_stale_key_on_minority() {
     let fixture = Fixture::with_servers(3);
     let _held = hold(&fixture, &[("b", 600)]).await;
     fixture.servers()[0].foreign_lock("a", "a leftover", secs(600));
@@ -371,7 +373,7 @@ async fn a_leftover_on_one_server_keeps_no_slot_from_being_taken() {
     }
 }
 
-async fn an_outage_is_told(fixture: Fixture) {
+async fn semaphore_is_unavailable_during_outage(fixture: Fixture) {
     let manager =
         fixture.builder().node_timeout(millis(50)).outage_patience(secs(0)).build().unwrap();
     fixture.servers().iter().for_each(Server::pause);
@@ -381,9 +383,9 @@ async fn an_outage_is_told(fixture: Fixture) {
     assert!(error.is_unavailable() && tried.is_unavailable(), "{error:?} {tried:?}");
 }
 
-/// Also where there are more permits than an attempt tries.
+/// Includes semaphores with more slots than one attempt tries.
 #[tokio::test]
-async fn a_fault_that_lasts_is_told_however_many_permits_there_are() {
+async fn semaphore_reports_permanent_failure_for_any_permit_count() {
     let server = Server::start();
     let url = server.url().replace("redis://", "redis://:wrong@");
     for permits in [1, 3, 5, 40] {

@@ -1,4 +1,4 @@
-//! Held, unreachable and too late are told apart.
+//! How a failed acquire is classified: `AlreadyHeld`, `Unavailable` or `ValidityExpired`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -9,17 +9,17 @@ use redlatch::{ClockDrift, Error, LockManager, LockManagerBuilder, Retry};
 use crate::support::{Fixture, Proxy, Server, eventually, millis, on_servers, secs, with_timeout};
 
 on_servers!(
-    a_grant_that_comes_too_late_is_told_as_such,
-    a_grant_that_comes_too_late_leaves_nothing_behind,
-    acquire_gives_up_after_rounds_in_a_row_that_came_too_late,
-    retries_used_up_by_late_rounds_are_told_as_such,
-    late_nodes_that_hurry_up_are_fine,
-    the_time_of_the_round_is_taken_off_the_validity,
-    the_time_of_an_extend_is_taken_off_the_validity,
+    late_grant_returns_validity_expired,
+    late_grant_leaves_no_keys,
+    acquire_gives_up_after_three_consecutive_late_rounds,
+    retries_exhausted_by_late_rounds_has_validity_expired_source,
+    acquire_succeeds_after_slow_nodes_recover,
+    acquire_latency_is_subtracted_from_validity,
+    extend_latency_is_subtracted_from_validity,
 );
 
 #[tokio::test]
-async fn held_by_a_majority_beside_a_dead_node_is_held() {
+async fn majority_held_with_dead_node_is_already_held() {
     for dead in 0..3 {
         let fixture = site_of(&places(3, dead, &[Dead], Held));
         let error = with_timeout(fixture.manager().lock("k").try_acquire()).await.unwrap_err();
@@ -31,7 +31,7 @@ async fn held_by_a_majority_beside_a_dead_node_is_held() {
 }
 
 #[tokio::test]
-async fn held_by_a_majority_beside_a_silent_node_is_held() {
+async fn majority_held_with_paused_node_is_already_held() {
     for silent in 0..3 {
         let fixture = site_of(&places(3, silent, &[Silent], Held));
         let builder = fixture.builder().node_timeout(secs(3600));
@@ -42,7 +42,7 @@ async fn held_by_a_majority_beside_a_silent_node_is_held() {
 }
 
 #[tokio::test]
-async fn held_by_a_minority_beside_a_dead_node_is_unavailable() {
+async fn minority_held_with_dead_node_is_unavailable() {
     for turn in 0..3 {
         let fixture = site_of(&places(3, turn, &[Dead, Held], Free));
         let error = with_timeout(fixture.manager().lock("k").try_acquire()).await.unwrap_err();
@@ -55,7 +55,7 @@ async fn held_by_a_minority_beside_a_dead_node_is_unavailable() {
 }
 
 #[tokio::test]
-async fn held_by_a_minority_beside_a_silent_node_is_unavailable() {
+async fn minority_held_with_paused_node_is_unavailable() {
     let fixture = site_of(&[Silent, Held, Free]);
     let manager = fixture.builder().node_timeout(millis(500)).build().unwrap();
     let error = with_timeout(manager.lock("k").try_acquire()).await.unwrap_err();
@@ -63,7 +63,7 @@ async fn held_by_a_minority_beside_a_silent_node_is_unavailable() {
 }
 
 #[tokio::test]
-async fn held_by_one_of_three_with_the_others_dead_is_unavailable() {
+async fn one_held_two_dead_of_three_is_unavailable() {
     let fixture = site_of(&[Dead, Dead, Held]);
     let error = with_timeout(fixture.manager().lock("k").try_acquire()).await.unwrap_err();
     assert!(matches!(error, Error::Unavailable { needed: 2, reached: 0..=1, .. }), "{error:?}");
@@ -71,13 +71,13 @@ async fn held_by_one_of_three_with_the_others_dead_is_unavailable() {
 }
 
 #[tokio::test]
-async fn three_of_five_held_beside_two_dead_nodes_is_held() {
+async fn three_held_two_dead_of_five_is_already_held() {
     let fixture = site_of(&[Dead, Held, Held, Dead, Held]);
     assert_held(&with_timeout(fixture.manager().lock("k").try_acquire()).await.unwrap_err());
 }
 
 #[tokio::test]
-async fn two_of_five_held_beside_two_dead_nodes_is_unavailable() {
+async fn two_held_two_dead_of_five_is_unavailable() {
     let fixture = site_of(&[Held, Dead, Free, Held, Dead]);
     let error = with_timeout(fixture.manager().lock("k").try_acquire()).await.unwrap_err();
     assert!(matches!(error, Error::Unavailable { needed: 3, reached: 2..=3, .. }), "{error:?}");
@@ -85,14 +85,14 @@ async fn two_of_five_held_beside_two_dead_nodes_is_unavailable() {
 }
 
 #[tokio::test]
-async fn two_of_five_held_beside_three_dead_nodes_is_unavailable() {
+async fn two_held_three_dead_of_five_is_unavailable() {
     let fixture = site_of(&[Dead, Held, Held, Dead, Dead]);
     let error = with_timeout(fixture.manager().lock("k").try_acquire()).await.unwrap_err();
     assert!(matches!(error, Error::Unavailable { needed: 3, reached: 0..=2, .. }), "{error:?}");
 }
 
 #[tokio::test]
-async fn two_of_five_held_beside_one_dead_node_is_free() {
+async fn acquire_succeeds_with_three_free_of_five() {
     let fixture = site_of(&[Held, Held, Free, Free, Free]);
     drop(with_timeout(fixture.manager().lock("k").try_acquire()).await.unwrap());
     let fixture = site_of(&[Held, Dead, Free, Free, Free]);
@@ -100,7 +100,7 @@ async fn two_of_five_held_beside_one_dead_node_is_free() {
 }
 
 #[tokio::test]
-async fn two_of_four_are_no_majority() {
+async fn two_of_four_nodes_are_not_quorum() {
     let fixture = site_of(&[Held, Held, Free, Free]);
     assert_held(&with_timeout(fixture.manager().lock("k").try_acquire()).await.unwrap_err());
     let fixture = site_of(&[Dead, Dead, Free, Free]);
@@ -111,18 +111,18 @@ async fn two_of_four_are_no_majority() {
 }
 
 #[tokio::test]
-async fn the_wait_goes_on_while_a_majority_answers() {
+async fn acquire_keeps_waiting_while_majority_replies() {
     let fixture = site_of(&[Dead, Held, Free]);
     let manager = fixture.builder().outage_patience(Duration::ZERO).build().unwrap();
     let (rounds, retry) = counted();
     let waiting = tokio::spawn(manager.lock("k").retry(retry).acquire());
-    eventually("it makes some rounds", async || rounds.load(Ordering::SeqCst) > 3).await;
+    eventually("the acquire has retried several times", async || rounds.load(Ordering::SeqCst) > 3).await;
     fixture.servers()[1].del("k");
     drop(with_timeout(waiting).await.unwrap().expect("the holder is gone"));
 }
 
 #[tokio::test]
-async fn retry_after_is_no_later_than_when_a_majority_can_be_free() {
+async fn retry_after_is_at_most_time_until_majority_is_free() {
     for (nodes, at_most) in [
         (&[Until(100)][..], 100),
         (&[Until(1000), Until(100), Free][..], 100),
@@ -140,7 +140,7 @@ async fn retry_after_is_no_later_than_when_a_majority_can_be_free() {
     }
 }
 
-async fn a_grant_that_comes_too_late_is_told_as_such(fixture: Fixture) {
+async fn late_grant_returns_validity_expired(fixture: Fixture) {
     let (_proxies, manager) = slow(&fixture, 300);
     let error = with_timeout(manager.lock("k").ttl(millis(100)).try_acquire()).await.unwrap_err();
     let Error::ValidityExpired { key, ttl, elapsed, .. } = &error else {
@@ -153,8 +153,9 @@ async fn a_grant_that_comes_too_late_is_told_as_such(fixture: Fixture) {
     assert!(![error.is_not_held(), error.is_lost(), error.is_config()].contains(&true));
 }
 
-async fn a_grant_that_comes_too_late_leaves_nothing_behind(fixture: Fixture) {
-    // Held until the drift allowance eats up what the delay has left; the key itself lives on.
+async fn late_grant_leaves_no_keys(fixture: Fixture) {
+    // The drift allowance leaves less validity than the reply delay. The key's TTL is long, so only a release can
+    // remove it in time.
     let (_proxies, builder) = slow_builder(&fixture, 300);
     let drift = ClockDrift::new(0.0, millis(599_900));
     let manager = builder.ttl(secs(600)).clock_drift(drift).build().unwrap();
@@ -163,17 +164,17 @@ async fn a_grant_that_comes_too_late_leaves_nothing_behind(fixture: Fixture) {
     fixture.wait_until_empty("k").await;
 }
 
-async fn acquire_gives_up_after_rounds_in_a_row_that_came_too_late(fixture: Fixture) {
+async fn acquire_gives_up_after_three_consecutive_late_rounds(fixture: Fixture) {
     let (_proxies, builder) = slow_builder(&fixture, 60);
     let manager = builder.build().unwrap();
     let (pauses, retry) = counted();
     let request = manager.lock("k").ttl(millis(40)).retry(retry);
     let error = with_timeout(request.acquire()).await.unwrap_err();
     assert!(matches!(error, Error::ValidityExpired { .. }), "{error:?}");
-    assert_eq!(pauses.load(Ordering::SeqCst), 2, "two pauses between three rounds");
+    assert_eq!(pauses.load(Ordering::SeqCst), 2, "three rounds need two retry delays");
 }
 
-async fn retries_used_up_by_late_rounds_are_told_as_such(fixture: Fixture) {
+async fn retries_exhausted_by_late_rounds_has_validity_expired_source(fixture: Fixture) {
     let (_proxies, manager) = slow(&fixture, 60);
     let retry = Retry::jittered(millis(1), millis(1)).max_retries(1);
     let request = manager.lock("k").ttl(millis(40)).retry(retry);
@@ -185,7 +186,7 @@ async fn retries_used_up_by_late_rounds_are_told_as_such(fixture: Fixture) {
     assert!(!error.is_contended() && !error.is_unavailable());
 }
 
-async fn late_nodes_that_hurry_up_are_fine(fixture: Fixture) {
+async fn acquire_succeeds_after_slow_nodes_recover(fixture: Fixture) {
     let (proxies, manager) = slow(&fixture, 300);
     with_timeout(manager.lock("k").ttl(millis(100)).try_acquire()).await.unwrap_err();
     proxies.iter().for_each(Proxy::heal);
@@ -193,14 +194,14 @@ async fn late_nodes_that_hurry_up_are_fine(fixture: Fixture) {
     with_timeout(guard.release()).await.unwrap();
 }
 
-async fn the_time_of_the_round_is_taken_off_the_validity(fixture: Fixture) {
+async fn acquire_latency_is_subtracted_from_validity(fixture: Fixture) {
     let (_proxies, builder) = slow_builder(&fixture, 300);
     let manager = builder.clock_drift(NO_DRIFT).build().unwrap();
     let guard = with_timeout(manager.lock("k").ttl(secs(60)).acquire()).await.unwrap();
     assert!(guard.remaining() + millis(300) <= secs(60), "{guard:?}");
 }
 
-async fn the_time_of_an_extend_is_taken_off_the_validity(fixture: Fixture) {
+async fn extend_latency_is_subtracted_from_validity(fixture: Fixture) {
     let (proxies, builder) = slow_builder(&fixture, 0);
     let manager = builder.clock_drift(NO_DRIFT).build().unwrap();
     let guard = with_timeout(manager.lock("k").ttl(secs(60)).acquire()).await.unwrap();
@@ -210,7 +211,7 @@ async fn the_time_of_an_extend_is_taken_off_the_validity(fixture: Fixture) {
 }
 
 #[tokio::test]
-async fn a_late_minority_does_no_harm() {
+async fn slow_minority_does_not_block_acquire_or_release() {
     let fixture = Fixture::with_servers(3);
     let slow = Proxy::start(&fixture.servers()[0]);
     slow.delay_replies(secs(3600));
@@ -222,7 +223,7 @@ async fn a_late_minority_does_no_harm() {
 }
 
 #[tokio::test]
-async fn a_dead_server_is_not_blamed_for_anothers_lock() {
+async fn error_changes_from_already_held_to_unavailable_when_server_dies() {
     let fixture = site_of(&[Held]);
     assert_held(&fixture.manager().lock("k").try_acquire().await.unwrap_err());
     fixture.servers()[0].kill();
@@ -232,13 +233,13 @@ async fn a_dead_server_is_not_blamed_for_anothers_lock() {
     drop(with_timeout(fixture.manager().lock("k").try_acquire()).await.unwrap());
 }
 
-/// How a node stands before a test.
+/// The initial state of a node.
 #[derive(Clone, Copy, Debug)]
 enum State {
     Free,
-    /// The key is another owner's.
+    /// Another owner holds the key.
     Held,
-    /// The key is another owner's for so many seconds.
+    /// Another owner holds the key for this many seconds.
     Until(u64),
     Dead,
     Silent,
@@ -246,7 +247,7 @@ enum State {
 
 use State::{Dead, Free, Held, Silent, Until};
 
-/// Servers in these states.
+/// Starts one server for each state.
 fn site_of(states: &[State]) -> Fixture {
     let fixture = Fixture::with_servers(states.len());
     for (server, state) in fixture.servers().iter().zip(states) {
@@ -261,7 +262,7 @@ fn site_of(states: &[State]) -> Fixture {
     fixture
 }
 
-/// States of `n` nodes: from the place `first` on these, one after the other, and `rest` elsewhere.
+/// The states of `n` nodes: `some` from index `first` onwards, wrapping around, and `rest` everywhere else.
 fn places(n: usize, first: usize, some: &[State], rest: State) -> Vec<State> {
     let mut all = vec![rest; n];
     for (step, state) in some.iter().enumerate() {
@@ -275,7 +276,8 @@ fn assert_held(error: &Error) {
     assert!(error.is_contended() && !error.is_unavailable() && error.node_errors().is_empty());
 }
 
-/// `Unavailable` for lack of this one server.
+/// Asserts that `error` is `Unavailable` with these `(needed, reached)` counts, and names only the server at
+/// `failed_index`.
 fn assert_unavailable(fixture: &Fixture, error: &Error, lacking: usize, figures: (usize, usize)) {
     let Error::Unavailable { needed, reached, nodes, .. } = error else {
         panic!("{error:?}");
@@ -286,7 +288,7 @@ fn assert_unavailable(fixture: &Fixture, error: &Error, lacking: usize, figures:
     assert!(error.is_unavailable() && !error.is_contended());
 }
 
-/// A manager whose servers answer so many milliseconds late.
+/// A manager whose servers reply after `delay` milliseconds.
 fn slow(fixture: &Fixture, delay: u64) -> (Vec<Proxy>, LockManager) {
     let (proxies, builder) = slow_builder(fixture, delay);
     (proxies, builder.build().unwrap())
@@ -299,7 +301,7 @@ fn slow_builder(fixture: &Fixture, delay: u64) -> (Vec<Proxy>, LockManagerBuilde
     (proxies, builder.node_timeout(secs(20)).release_timeout(secs(20)))
 }
 
-/// A policy of short pauses, and their number.
+/// A retry policy with 1 ms delays, and a counter of the retries.
 fn counted() -> (Arc<AtomicU32>, Retry) {
     let pauses = Arc::new(AtomicU32::new(0));
     let counting = Arc::clone(&pauses);

@@ -1,4 +1,4 @@
-//! Extending a lock one holds, and only that.
+//! `extend` and `try_extend`: they prolong a lock that is still held, and never create or shorten a key.
 
 use std::time::Duration;
 
@@ -11,38 +11,38 @@ use crate::support::{
 };
 
 everywhere!(
-    extend_moves_the_deadline,
-    a_shorter_extend_never_moves_the_deadline_back,
-    extend_of_a_vanished_key_is_refused,
-    extend_of_anothers_lock_is_refused,
-    try_extend_moves_the_deadline,
-    try_extend_of_a_vanished_key_is_refused,
-    try_extend_of_anothers_lock_is_refused,
-    an_extend_out_of_range_changes_nothing,
-    a_lock_can_be_extended_often,
+    extend_moves_deadline,
+    shorter_extend_does_not_move_deadline_back,
+    extend_of_deleted_key_returns_not_held,
+    extend_of_stolen_lock_returns_not_held,
+    try_extend_moves_deadline,
+    try_extend_of_deleted_key_returns_not_held,
+    try_extend_of_stolen_lock_returns_not_held,
+    extend_with_ttl_out_of_range_changes_nothing,
+    lock_can_be_extended_repeatedly,
 );
 
 on_servers!(
-    extend_moves_the_keys_expiry,
-    a_shorter_extend_never_shortens_the_keys_expiry,
-    extend_never_creates_a_key,
-    extend_leaves_anothers_key_alone,
-    extend_survives_a_broken_connection,
+    extend_increases_key_ttl,
+    shorter_extend_does_not_shorten_key_ttl,
+    extend_never_creates_key,
+    extend_does_not_modify_foreign_key,
+    extend_survives_broken_connection,
     extend_survives_flushed_scripts,
-    extend_retries_while_the_lock_is_valid,
-    try_extend_tells_what_is_down,
-    a_failed_extend_leaves_the_deadline_where_it_was,
+    extend_retries_while_lock_is_valid,
+    try_extend_during_outage_returns_unavailable_and_keeps_lock,
+    failed_extend_does_not_move_deadline,
     extend_gives_up_when_validity_ends,
-    extend_asks_servers_that_are_gone_more_and_more_rarely,
-    try_extend_that_nobody_answers_before_the_end_tells_of_the_outage,
-    an_extend_that_is_answered_too_late_is_a_loss_and_no_outage,
-    a_lock_once_lost_cannot_be_extended,
-    extend_is_refused_by_restarted_servers,
-    an_extend_counts_from_before_it_was_sent,
-    extend_in_an_outage_is_unavailable,
+    extend_backs_off_while_servers_are_down,
+    try_extend_without_reply_before_deadline_returns_unavailable,
+    extend_with_reply_after_deadline_returns_not_held,
+    lost_lock_cannot_be_extended,
+    extend_after_server_restart_returns_not_held,
+    extend_validity_starts_before_send,
+    extend_during_outage_returns_unavailable,
 );
 
-async fn extend_moves_the_deadline(fixture: Fixture) {
+async fn extend_moves_deadline(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(secs(30)).await.unwrap();
     let before = guard.valid_until();
     guard.extend(secs(300)).await.unwrap();
@@ -50,14 +50,14 @@ async fn extend_moves_the_deadline(fixture: Fixture) {
     assert!(guard.valid_until() > before + secs(200));
 }
 
-async fn try_extend_moves_the_deadline(fixture: Fixture) {
+async fn try_extend_moves_deadline(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(secs(30)).await.unwrap();
     let before = guard.valid_until();
     guard.try_extend(secs(300)).await.unwrap();
     assert!(guard.valid_until() > before + secs(200));
 }
 
-async fn a_shorter_extend_never_moves_the_deadline_back(fixture: Fixture) {
+async fn shorter_extend_does_not_move_deadline_back(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(secs(300)).await.unwrap();
     let before = guard.valid_until();
     guard.extend(secs(1)).await.unwrap();
@@ -67,7 +67,7 @@ async fn a_shorter_extend_never_moves_the_deadline_back(fixture: Fixture) {
     assert!(status.expires_in() > Some(secs(150)), "{status:?}");
 }
 
-async fn extend_of_a_vanished_key_is_refused(fixture: Fixture) {
+async fn extend_of_deleted_key_returns_not_held(fixture: Fixture) {
     let guard = fixture.manager().lock("k").await.unwrap();
     fixture.delete("k", guard.owner_token()).await;
     let error = guard.extend(secs(30)).await.unwrap_err();
@@ -76,7 +76,7 @@ async fn extend_of_a_vanished_key_is_refused(fixture: Fixture) {
     assert_eq!(fixture.holder("k").await, None);
 }
 
-async fn try_extend_of_a_vanished_key_is_refused(fixture: Fixture) {
+async fn try_extend_of_deleted_key_returns_not_held(fixture: Fixture) {
     let guard = fixture.manager().lock("k").await.unwrap();
     fixture.delete("k", guard.owner_token()).await;
     let error = guard.try_extend(secs(30)).await.unwrap_err();
@@ -84,7 +84,7 @@ async fn try_extend_of_a_vanished_key_is_refused(fixture: Fixture) {
     assert_eq!(fixture.holder("k").await, None);
 }
 
-async fn extend_of_anothers_lock_is_refused(fixture: Fixture) {
+async fn extend_of_stolen_lock_returns_not_held(fixture: Fixture) {
     let guard = fixture.manager().lock("k").await.unwrap();
     fixture.steal("k", guard.owner_token()).await;
     let error = guard.extend(secs(30)).await.unwrap_err();
@@ -92,7 +92,7 @@ async fn extend_of_anothers_lock_is_refused(fixture: Fixture) {
     assert_eq!(fixture.holder("k").await.as_deref(), Some("another-owner"));
 }
 
-async fn try_extend_of_anothers_lock_is_refused(fixture: Fixture) {
+async fn try_extend_of_stolen_lock_returns_not_held(fixture: Fixture) {
     let guard = fixture.manager().lock("k").await.unwrap();
     fixture.steal("k", guard.owner_token()).await;
     let error = guard.try_extend(secs(30)).await.unwrap_err();
@@ -100,7 +100,7 @@ async fn try_extend_of_anothers_lock_is_refused(fixture: Fixture) {
     assert_eq!(fixture.holder("k").await.as_deref(), Some("another-owner"));
 }
 
-async fn an_extend_out_of_range_changes_nothing(fixture: Fixture) {
+async fn extend_with_ttl_out_of_range_changes_nothing(fixture: Fixture) {
     let guard = fixture.manager().lock("k").await.unwrap();
     let before = guard.valid_until();
     for ttl in [secs(0), Duration::from_micros(500), secs(86_401)] {
@@ -112,7 +112,7 @@ async fn an_extend_out_of_range_changes_nothing(fixture: Fixture) {
     assert!(guard.is_valid());
 }
 
-async fn a_lock_can_be_extended_often(fixture: Fixture) {
+async fn lock_can_be_extended_repeatedly(fixture: Fixture) {
     let guard = fixture.manager().lock("k").await.unwrap();
     let mut deadline = guard.valid_until();
     for _ in 0..20 {
@@ -123,29 +123,29 @@ async fn a_lock_can_be_extended_often(fixture: Fixture) {
     guard.release().await.unwrap();
 }
 
-async fn extend_moves_the_keys_expiry(fixture: Fixture) {
+async fn extend_increases_key_ttl(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(secs(30)).await.unwrap();
-    eventually("every server has it", async || {
+    eventually("every server has the key", async || {
         fixture.lock_keys().len() == fixture.servers().len()
     })
     .await;
     guard.extend(secs(300)).await.unwrap();
-    eventually("every key lives longer", async || {
+    eventually("the TTL has increased on every server", async || {
         fixture.servers().iter().all(|server| server.pttl("k") > Some(secs(100)))
     })
     .await;
 }
 
-async fn a_shorter_extend_never_shortens_the_keys_expiry(fixture: Fixture) {
+async fn shorter_extend_does_not_shorten_key_ttl(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(secs(300)).await.unwrap();
     for _ in 0..5 {
         guard.extend(secs(1)).await.unwrap();
     }
-    // The slowest server may have been asked for nothing yet; a shortened expiry would stay short.
-    eventually("all keep it", async || fixture.pttl_exceeds("k", secs(150))).await;
+    // The slowest server may not have the key yet. Waiting is safe, because a shortened TTL would stay short.
+    eventually("every server keeps the longer TTL", async || fixture.pttl_exceeds("k", secs(150))).await;
 }
 
-async fn extend_never_creates_a_key(fixture: Fixture) {
+async fn extend_never_creates_key(fixture: Fixture) {
     let manager = fixture.manager();
     let guard = manager.lock("k").await.unwrap();
     fixture.delete("k", guard.owner_token()).await;
@@ -156,7 +156,7 @@ async fn extend_never_creates_a_key(fixture: Fixture) {
     assert!(fixture.lock_keys().is_empty());
 }
 
-async fn extend_leaves_anothers_key_alone(fixture: Fixture) {
+async fn extend_does_not_modify_foreign_key(fixture: Fixture) {
     let guard = fixture.manager().lock("k").await.unwrap();
     for server in fixture.servers() {
         server.command(&["SET", "k", "foreign", "PX", "5000000"]);
@@ -170,7 +170,7 @@ async fn extend_leaves_anothers_key_alone(fixture: Fixture) {
     }
 }
 
-async fn extend_survives_a_broken_connection(fixture: Fixture) {
+async fn extend_survives_broken_connection(fixture: Fixture) {
     let guard = fixture.manager().lock("k").await.unwrap();
     for server in fixture.servers() {
         server.command(&["CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes"]);
@@ -186,7 +186,7 @@ async fn extend_survives_flushed_scripts(fixture: Fixture) {
     guard.try_extend(secs(60)).await.unwrap();
 }
 
-async fn extend_retries_while_the_lock_is_valid(fixture: Fixture) {
+async fn extend_retries_while_lock_is_valid(fixture: Fixture) {
     let manager = fixture.builder().node_timeout(millis(100)).build().unwrap();
     let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
     fixture.servers().iter().for_each(Server::pause);
@@ -200,23 +200,23 @@ async fn extend_retries_while_the_lock_is_valid(fixture: Fixture) {
     assert!(guard.remaining() > secs(600));
 }
 
-async fn try_extend_tells_what_is_down(fixture: Fixture) {
+async fn try_extend_during_outage_returns_unavailable_and_keeps_lock(fixture: Fixture) {
     let manager = fixture.builder().node_timeout(millis(100)).build().unwrap();
     let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
     fixture.servers().iter().for_each(Server::pause);
     let error = with_timeout(guard.try_extend(secs(900))).await.unwrap_err();
     assert!(matches!(error, Error::Unavailable { reached: 0, .. }), "{error:?}");
-    assert!(guard.is_valid(), "unknown is not lost");
+    assert!(guard.is_valid(), "an outage alone does not lose the lock");
     fixture.servers().iter().for_each(Server::resume);
 }
 
-async fn a_failed_extend_leaves_the_deadline_where_it_was(fixture: Fixture) {
+async fn failed_extend_does_not_move_deadline(fixture: Fixture) {
     let manager = fixture.builder().node_timeout(millis(100)).build().unwrap();
     let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
     let (before, acquired) = (guard.valid_until(), Instant::now());
     fixture.servers().iter().for_each(Server::pause);
     with_timeout(guard.try_extend(secs(900))).await.unwrap_err();
-    // A vote for the lock that comes late may move it, but not beyond what the lock was taken for.
+    // A late reply to the acquire may move the deadline, but not beyond the original TTL.
     let after = guard.valid_until();
     assert!(before <= after && after <= acquired + secs(600), "{:?}", after - before);
     fixture.servers().iter().for_each(Server::resume);
@@ -231,8 +231,8 @@ async fn extend_gives_up_when_validity_ends(fixture: Fixture) {
     fixture.servers().iter().for_each(Server::resume);
 }
 
-/// Pauses of 10, 20, 40, 80 and 160 ms and then of 250 ms, or longer ones, leave room for so many in two seconds.
-async fn extend_asks_servers_that_are_gone_more_and_more_rarely(fixture: Fixture) {
+/// Retry delays of at least 10, 20, 40, 80, 160 and then 250 ms allow at most 13 attempts in two seconds.
+async fn extend_backs_off_while_servers_are_down(fixture: Fixture) {
     let trace = Trace::start();
     let guard = fixture.manager().lock("k").ttl(secs(2)).await.unwrap();
     fixture.servers().iter().for_each(Server::kill);
@@ -241,7 +241,7 @@ async fn extend_asks_servers_that_are_gone_more_and_more_rarely(fixture: Fixture
     assert!((1..=13).contains(&times), "{times} times");
 }
 
-async fn try_extend_that_nobody_answers_before_the_end_tells_of_the_outage(fixture: Fixture) {
+async fn try_extend_without_reply_before_deadline_returns_unavailable(fixture: Fixture) {
     let manager = fixture.builder().node_timeout(secs(3)).build().unwrap();
     let guard = manager.lock("k").ttl(secs(2)).await.unwrap();
     fixture.servers().iter().for_each(Server::pause);
@@ -251,7 +251,7 @@ async fn try_extend_that_nobody_answers_before_the_end_tells_of_the_outage(fixtu
     assert!(matches!(error, Error::Unavailable { reached: 0, .. }), "{error:?}");
 }
 
-async fn an_extend_that_is_answered_too_late_is_a_loss_and_no_outage(fixture: Fixture) {
+async fn extend_with_reply_after_deadline_returns_not_held(fixture: Fixture) {
     let proxies: Vec<_> = fixture.servers().iter().map(Proxy::start).collect();
     let builder = LockManager::quorum(proxies.iter().map(Proxy::url));
     let manager = builder.node_timeout(secs(10)).build().unwrap();
@@ -263,10 +263,10 @@ async fn an_extend_that_is_answered_too_late_is_a_loss_and_no_outage(fixture: Fi
     };
     let (extended, ()) = with_timeout(join(guard.extend(secs(600)), answer)).await;
     let error = extended.unwrap_err();
-    assert!(error.is_not_held(), "all nodes have answered: {error:?}");
+    assert!(error.is_not_held(), "every node replied, so this is not an outage: {error:?}");
 }
 
-async fn a_lock_once_lost_cannot_be_extended(fixture: Fixture) {
+async fn lost_lock_cannot_be_extended(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(secs(1)).await.unwrap();
     for server in fixture.servers() {
         server.command(&["PEXPIRE", "k", "600000"]);
@@ -278,18 +278,18 @@ async fn a_lock_once_lost_cannot_be_extended(fixture: Fixture) {
     assert!(!guard.is_valid() && guard.remaining().is_zero());
 }
 
-async fn extend_is_refused_by_restarted_servers(fixture: Fixture) {
+async fn extend_after_server_restart_returns_not_held(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
-    eventually("all have it", async || fixture.lock_keys().len() == fixture.servers().len()).await;
+    eventually("every server has the key", async || fixture.lock_keys().len() == fixture.servers().len()).await;
     fixture.servers().iter().for_each(Server::restart);
     let error = with_timeout(guard.extend(secs(600))).await.unwrap_err();
     assert!(matches!(error, Error::NotHeld { .. }), "{error:?}");
     assert!(fixture.lock_keys().is_empty());
 }
 
-/// Redis 6 may have replicas run the scripts, and is strict about what those do then. Later servers ignore the setting.
+/// With this setting, Redis 6 replicates whole scripts and restricts what they may do. Later versions ignore it.
 #[tokio::test]
-async fn a_lock_is_extended_where_replicas_run_the_scripts() {
+async fn extend_works_with_lua_replicate_commands_disabled() {
     let server = Server::start_with(&["--lua-replicate-commands", "no"]);
     let manager = LockManager::single(server.url()).node_timeout(secs(10)).build().unwrap();
     let guard = manager.lock("k").ttl(secs(30)).await.unwrap();
@@ -301,8 +301,8 @@ async fn a_lock_is_extended_where_replicas_run_the_scripts() {
     assert!(server.lock_keys().is_empty());
 }
 
-/// However long its answer takes.
-async fn an_extend_counts_from_before_it_was_sent(fixture: Fixture) {
+/// Safety rule 5: a slow reply must not lengthen the validity.
+async fn extend_validity_starts_before_send(fixture: Fixture) {
     fixture.preload_scripts().await;
     let (proxies, builder) = fixture.proxied();
     let manager = builder.clock_drift(ClockDrift::new(0.0, Duration::ZERO)).build().unwrap();
@@ -310,7 +310,7 @@ async fn an_extend_counts_from_before_it_was_sent(fixture: Fixture) {
     fixture.wait_until_set("k").await;
     proxies.iter().for_each(Proxy::hold_replies);
     let answer_late = async {
-        eventually("every server has extended it", async || fixture.pttl_exceeds("k", secs(650)))
+        eventually("every server has extended the key", async || fixture.pttl_exceeds("k", secs(650)))
             .await;
         let asked = Instant::now();
         tokio::time::sleep(millis(300)).await;
@@ -323,10 +323,10 @@ async fn an_extend_counts_from_before_it_was_sent(fixture: Fixture) {
 }
 
 #[tokio::test]
-async fn extend_holds_while_a_majority_does() {
+async fn extend_succeeds_when_minority_lost_key() {
     let fixture = Fixture::with_servers(3);
     let guard = fixture.manager().lock("k").ttl(secs(30)).await.unwrap();
-    eventually("all have it", async || fixture.lock_keys().len() == 3).await;
+    eventually("every server has the key", async || fixture.lock_keys().len() == 3).await;
     fixture.servers()[0].del("k");
     guard.extend(secs(300)).await.unwrap();
     assert!(guard.remaining() > secs(200));
@@ -334,10 +334,10 @@ async fn extend_holds_while_a_majority_does() {
 }
 
 #[tokio::test]
-async fn extend_is_refused_once_a_majority_has_lost_the_key() {
+async fn extend_returns_not_held_when_majority_lost_key() {
     let fixture = Fixture::with_servers(3);
     let guard = fixture.manager().lock("k").ttl(secs(30)).await.unwrap();
-    eventually("all have it", async || fixture.lock_keys().len() == 3).await;
+    eventually("every server has the key", async || fixture.lock_keys().len() == 3).await;
     fixture.servers()[..2].iter().for_each(|server| server.del("k"));
     let error = guard.extend(secs(300)).await.unwrap_err();
     assert!(matches!(error, Error::NotHeld { .. }), "{error:?}");
@@ -345,7 +345,7 @@ async fn extend_is_refused_once_a_majority_has_lost_the_key() {
 }
 
 #[tokio::test]
-async fn a_minority_that_was_extended_does_not_move_the_deadline() {
+async fn extend_on_minority_does_not_move_deadline() {
     let fixture = Fixture::with_servers(3);
     let manager = fixture.builder().node_timeout(secs(1)).build().unwrap();
     let guard = manager.lock("k").ttl(secs(30)).await.unwrap();
@@ -358,9 +358,10 @@ async fn a_minority_that_was_extended_does_not_move_the_deadline() {
     fixture.servers()[..2].iter().for_each(Server::resume);
 }
 
-/// What it stood on there is gone, though the others have it for longer than the rest.
+/// Servers 0 and 1 are extended, but server 2 is not. When server 0 loses the key, the majority includes server 2, so
+/// the deadline falls back to its earlier expiry.
 #[tokio::test]
-async fn a_deadline_that_rests_on_a_lost_vote_moves_back() {
+async fn deadline_moves_back_when_supporting_vote_is_lost() {
     let fixture = Fixture::with_servers(3);
     let (proxies, builder) = fixture.proxied();
     let manager = builder.node_timeout(millis(500)).build().unwrap();
@@ -370,19 +371,19 @@ async fn a_deadline_that_rests_on_a_lost_vote_moves_back() {
     proxies[2].drop_requests();
     let first = guard.valid_until();
     guard.extend(secs(900)).await.unwrap();
-    assert!(guard.valid_until() > first, "two servers have it for longer");
+    assert!(guard.valid_until() > first, "two servers have extended the key");
     proxies[2].heal();
     fixture.servers()[0].del("k");
-    // Too short to move the deadline forward anywhere.
+    // This TTL is too short to extend the key on any server.
     eventually("the first server's vote is lost", async || {
         guard.extend(secs(1)).await.unwrap();
         guard.valid_until() <= first
     })
     .await;
-    assert!(guard.is_valid(), "two servers have it for as long");
+    assert!(guard.is_valid(), "two servers still have the key");
 }
 
-async fn extend_in_an_outage_is_unavailable(fixture: Fixture) {
+async fn extend_during_outage_returns_unavailable(fixture: Fixture) {
     let manager = fixture.builder().node_timeout(millis(30)).build().unwrap();
     for round in 0..4 {
         let guard = held_in_an_outage(&fixture, &manager, &format!("k{round}")).await;
@@ -396,7 +397,8 @@ async fn extend_in_an_outage_is_unavailable(fixture: Fixture) {
     }
 }
 
-/// A lock on servers that are paused now. On a busy machine it takes several attempts to be so quick.
+/// Acquires a lock with a short TTL and pauses the servers. Retries if too little validity is left, which can happen on
+/// a busy machine.
 async fn held_in_an_outage(fixture: &Fixture, manager: &LockManager, key: &str) -> LockGuard {
     for _ in 0..100 {
         let Ok(guard) = with_timeout(manager.lock(key).ttl(millis(400)).acquire()).await else {

@@ -1,4 +1,4 @@
-//! Time policies: how long a lock is held at most and at least, and the warning before its end.
+//! `max_hold`, `min_hold` and `warn_before`: limits on how long a lock is held, and the warning before it ends.
 
 use std::sync::{
     Arc,
@@ -14,35 +14,35 @@ use crate::support::{
 };
 
 everywhere!(
-    renewal_keeps_a_lock_no_longer_than_max_hold,
-    a_lock_of_max_hold_goes_to_the_next,
-    an_extend_is_not_bounded_by_max_hold,
-    a_key_stays_for_min_hold_although_it_is_released,
-    a_key_stays_for_min_hold_although_its_guard_is_dropped,
-    min_hold_shortens_a_longer_ttl,
-    a_lock_held_for_min_hold_is_deleted_by_its_release,
-    a_lost_lock_is_not_kept,
-    a_waiter_gets_the_lock_when_min_hold_is_over,
-    a_warning_comes_while_the_lock_is_valid,
-    a_lost_lock_warns_at_once,
-    policies_that_cannot_work_are_refused,
-    the_longest_max_hold_bounds_nothing,
-    a_kept_key_is_nobodys,
-    no_text_takes_a_kept_key_over,
-    a_kept_lock_ends_for_all_who_shared_it,
-    waiting_retries_are_not_spent_on_a_kept_key,
+    renewal_stops_at_max_hold,
+    next_waiter_acquires_after_max_hold,
+    extend_is_not_limited_by_max_hold,
+    release_keeps_key_for_min_hold,
+    dropped_guard_keeps_key_for_min_hold,
+    release_shortens_longer_ttl_to_min_hold,
+    release_after_min_hold_deletes_key,
+    lost_lock_is_not_kept_for_min_hold,
+    waiter_acquires_after_min_hold,
+    warn_before_fires_while_lock_is_valid,
+    warn_before_fires_immediately_on_loss,
+    invalid_hold_limits_are_config_errors,
+    max_hold_of_duration_max_does_not_limit_renewal,
+    kept_key_cannot_be_reacquired_by_last_owner,
+    kept_key_cannot_be_taken_with_lookalike_owner_token,
+    release_with_min_hold_ends_lock_for_all_shared_guards,
+    release_with_min_hold_does_not_consume_waiter_retries,
 );
 
-on_servers!(a_node_that_was_away_is_released_for_min_hold_later);
+on_servers!(delayed_release_keeps_key_only_for_remaining_min_hold);
 
-async fn renewal_keeps_a_lock_no_longer_than_max_hold(fixture: Fixture) {
+async fn renewal_stops_at_max_hold(fixture: Fixture) {
     let (events, before) = (Events::default(), Instant::now());
     let request = fixture.manager().lock("k").ttl(secs(2)).max_hold(secs(3)).auto_renew();
     let guard = request.on_renewal(events.callback()).await.unwrap();
     let latest = Instant::now() + secs(3);
     assert_eq!(with_timeout(guard.lost()).await, LossReason::Expired);
-    assert!(guard.valid_until() <= latest, "it was carried beyond its longest hold");
-    assert!(guard.valid_until() > before + secs(2), "it was renewed");
+    assert!(guard.valid_until() <= latest, "the lock was renewed beyond max_hold");
+    assert!(guard.valid_until() > before + secs(2), "the lock was renewed");
     let all = events.all();
     let stops: Vec<_> =
         all.iter().filter(|event| matches!(event, RecordedEvent::Stopped { .. })).collect();
@@ -53,14 +53,14 @@ async fn renewal_keeps_a_lock_no_longer_than_max_hold(fixture: Fixture) {
     assert_eq!(guard.ttl(), secs(2));
 }
 
-async fn a_lock_of_max_hold_goes_to_the_next(fixture: Fixture) {
+async fn next_waiter_acquires_after_max_hold(fixture: Fixture) {
     let request = fixture.manager().lock("k").ttl(millis(500)).max_hold(secs(1)).auto_renew();
     let hung = request.await.unwrap();
     let next = with_timeout(fixture.manager().lock("k").acquire()).await.unwrap();
     assert!(!hung.is_valid() && next.fencing_token() > hung.fencing_token());
 }
 
-async fn an_extend_is_not_bounded_by_max_hold(fixture: Fixture) {
+async fn extend_is_not_limited_by_max_hold(fixture: Fixture) {
     let events = Events::default();
     let request = fixture.manager().lock("k").ttl(secs(10)).max_hold(secs(10));
     let request = request.auto_renew_every(millis(100)).on_renewal(events.callback());
@@ -73,13 +73,13 @@ async fn an_extend_is_not_bounded_by_max_hold(fixture: Fixture) {
     assert!(guard.remaining() > secs(300));
 }
 
-async fn a_key_stays_for_min_hold_although_it_is_released(fixture: Fixture) {
+async fn release_keeps_key_for_min_hold(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(secs(1)).min_hold(secs(600)).await.unwrap();
     guard.release().await.unwrap();
     assert_is_kept(&fixture).await;
 }
 
-async fn a_key_stays_for_min_hold_although_its_guard_is_dropped(fixture: Fixture) {
+async fn dropped_guard_keeps_key_for_min_hold(fixture: Fixture) {
     let manager = fixture.manager();
     drop(manager.lock("k").ttl(secs(1)).min_hold(secs(600)).await.unwrap());
     assert_eq!(manager.close().await, 0);
@@ -93,20 +93,20 @@ async fn assert_is_kept(fixture: &Fixture) {
     assert!(fixture.manager().lock("k").try_acquire().await.unwrap_err().is_contended());
 }
 
-async fn min_hold_shortens_a_longer_ttl(fixture: Fixture) {
+async fn release_shortens_longer_ttl_to_min_hold(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(secs(6_000)).min_hold(secs(600)).await.unwrap();
     guard.release().await.unwrap();
     assert_is_kept(&fixture).await;
 }
 
-async fn a_lock_held_for_min_hold_is_deleted_by_its_release(fixture: Fixture) {
+async fn release_after_min_hold_deletes_key(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(secs(600)).min_hold(millis(20)).await.unwrap();
     sleep(millis(21)).await;
     guard.release().await.unwrap();
     fixture.wait_until_empty("k").await;
 }
 
-async fn a_lost_lock_is_not_kept(fixture: Fixture) {
+async fn lost_lock_is_not_kept_for_min_hold(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(secs(1)).min_hold(secs(600)).await.unwrap();
     with_timeout(guard.lost()).await;
     drop(guard.release().await);
@@ -114,7 +114,7 @@ async fn a_lost_lock_is_not_kept(fixture: Fixture) {
     assert!(status.expires_in().is_none_or(|left| left < secs(1)), "{status:?}");
 }
 
-async fn a_waiter_gets_the_lock_when_min_hold_is_over(fixture: Fixture) {
+async fn waiter_acquires_after_min_hold(fixture: Fixture) {
     let manager = fixture.manager();
     let guard = manager.lock("k").ttl(secs(600)).min_hold(secs(1)).await.unwrap();
     let kept_until = Instant::now() + secs(1);
@@ -128,19 +128,19 @@ async fn a_waiter_gets_the_lock_when_min_hold_is_over(fixture: Fixture) {
     });
     guard.release().await.unwrap();
     for waiter in waiters {
-        // What the clocks of client and server count differently in a second.
+        // The 100 ms allow for differences between the client's and the server's clocks.
         assert!(with_timeout(waiter).await.unwrap() + millis(100) > kept_until);
     }
 }
 
-async fn a_warning_comes_while_the_lock_is_valid(fixture: Fixture) {
+async fn warn_before_fires_while_lock_is_valid(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(secs(2)).await.unwrap();
     let first = guard.valid_until();
     let warning = guard.warn_before(secs(1));
     guard.extend(secs(600)).await.unwrap();
-    // It follows the deadline, so that it is not due when the old one would be near.
+    // The warning follows the extended deadline, so it must not fire as the original deadline approaches.
     tokio::select! {
-        () = warning => panic!("there is time enough"),
+        () = warning => panic!("the warning fired for the original deadline"),
         () = tokio::time::sleep_until(first) => {}
     }
     let soon = guard.remaining().saturating_sub(millis(100));
@@ -149,7 +149,7 @@ async fn a_warning_comes_while_the_lock_is_valid(fixture: Fixture) {
     with_timeout(guard.warn_before(secs(6_000))).await;
 }
 
-async fn a_lost_lock_warns_at_once(fixture: Fixture) {
+async fn warn_before_fires_immediately_on_loss(fixture: Fixture) {
     let request = fixture.manager().lock("k").ttl(secs(600));
     let guard = request.auto_renew_every(millis(50)).await.unwrap();
     let warning = guard.warn_before(secs(1));
@@ -158,7 +158,7 @@ async fn a_lost_lock_warns_at_once(fixture: Fixture) {
     assert!(!guard.is_valid());
 }
 
-async fn policies_that_cannot_work_are_refused(fixture: Fixture) {
+async fn invalid_hold_limits_are_config_errors(fixture: Fixture) {
     let request = || fixture.manager().lock("k").ttl(secs(10));
     let too_short = request().auto_renew().max_hold(secs(9)).try_acquire().await.unwrap_err();
     assert!(too_short.is_config() && too_short.to_string().contains("max_hold"), "{too_short}");
@@ -170,7 +170,7 @@ async fn policies_that_cannot_work_are_refused(fixture: Fixture) {
     assert!(fixture.lock_keys().is_empty());
 }
 
-async fn the_longest_max_hold_bounds_nothing(fixture: Fixture) {
+async fn max_hold_of_duration_max_does_not_limit_renewal(fixture: Fixture) {
     let (manager, events) = (fixture.manager(), Events::default());
     let request = manager.lock("k").ttl(secs(600)).max_hold(std::time::Duration::MAX);
     let request = request.auto_renew_every(millis(20)).on_renewal(events.callback());
@@ -180,8 +180,7 @@ async fn the_longest_max_hold_bounds_nothing(fixture: Fixture) {
     fixture.wait_until_empty("k").await;
 }
 
-/// Not even its last owner can take over what is kept.
-async fn a_kept_key_is_nobodys(fixture: Fixture) {
+async fn kept_key_cannot_be_reacquired_by_last_owner(fixture: Fixture) {
     let us = OwnerToken::new("us").unwrap();
     let request = || fixture.manager().lock("k").owner(us.clone()).ttl(secs(30));
     request().min_hold(secs(600)).await.unwrap().release().await.unwrap();
@@ -191,8 +190,8 @@ async fn a_kept_key_is_nobodys(fixture: Fixture) {
     assert_is_kept_by_us(&fixture).await;
 }
 
-/// A text that looks like what lies under a kept key is another owner's.
-async fn no_text_takes_a_kept_key_over(fixture: Fixture) {
+/// An owner token that resembles the stored value of a kept key must not match it.
+async fn kept_key_cannot_be_taken_with_lookalike_owner_token(fixture: Fixture) {
     let us = OwnerToken::new("us").unwrap();
     let guard =
         fixture.manager().lock("k").owner(us).ttl(secs(30)).min_hold(secs(600)).await.unwrap();
@@ -210,7 +209,7 @@ async fn no_text_takes_a_kept_key_over(fixture: Fixture) {
     assert_is_kept_by_us(&fixture).await;
 }
 
-async fn a_kept_lock_ends_for_all_who_shared_it(fixture: Fixture) {
+async fn release_with_min_hold_ends_lock_for_all_shared_guards(fixture: Fixture) {
     let (us, manager) = (OwnerToken::new("us").unwrap(), fixture.manager());
     let request = || manager.lock("k").owner(us.clone()).ttl(secs(600));
     let first = request().min_hold(secs(60)).acquire_or_extend().await.unwrap();
@@ -218,7 +217,7 @@ async fn a_kept_lock_ends_for_all_who_shared_it(fixture: Fixture) {
     let third = request().acquire_or_extend().await.unwrap();
     assert_eq!(first.fencing_token(), second.fencing_token());
     first.release().await.unwrap();
-    assert!(third.release().await.unwrap_err().is_not_held(), "it ended before");
+    assert!(third.release().await.unwrap_err().is_not_held(), "the shared lock has already ended");
     assert!(second.extend(secs(600)).await.unwrap_err().is_not_held());
     drop(second);
     assert_eq!(manager.close().await, 0);
@@ -234,8 +233,8 @@ async fn assert_is_kept_by_us(fixture: &Fixture) {
     assert!(fixture.is_memory() || left.count() > fixture.servers().len() / 2);
 }
 
-/// A release that frees nothing wakes nobody.
-async fn waiting_retries_are_not_spent_on_a_kept_key(fixture: Fixture) {
+/// A release that keeps the key must not wake waiters, which would waste their only retry.
+async fn release_with_min_hold_does_not_consume_waiter_retries(fixture: Fixture) {
     let manager = fixture.manager();
     let guard = manager.lock("k").ttl(secs(600)).min_hold(secs(2)).await.unwrap();
     let looks = Arc::new(AtomicU32::new(0));
@@ -248,15 +247,15 @@ async fn waiting_retries_are_not_spent_on_a_kept_key(fixture: Fixture) {
         let retry = retry.clone().max_retries(1);
         tokio::spawn(manager.lock("k").retry(retry).acquire())
     });
-    eventually("both have looked", async || looks.load(Ordering::SeqCst) >= 2).await;
+    eventually("both waiters have made an attempt", async || looks.load(Ordering::SeqCst) >= 2).await;
     guard.release().await.unwrap();
     let [one, other] = waiting;
     let (one, other) = (with_timeout(one).await.unwrap(), with_timeout(other).await.unwrap());
     assert!(one.is_ok() || other.is_ok(), "{one:?}, {other:?}");
 }
 
-/// A release that a node answers late keeps the key for what is left of the hold, not for all of it again.
-async fn a_node_that_was_away_is_released_for_min_hold_later(fixture: Fixture) {
+/// A release that reaches a node late keeps the key for the rest of `min_hold`, instead of starting it again.
+async fn delayed_release_keeps_key_only_for_remaining_min_hold(fixture: Fixture) {
     let manager = fixture.builder().node_timeout(millis(300)).build().unwrap();
     let guard = manager.lock("k").ttl(secs(600)).min_hold(secs(1)).await.unwrap();
     fixture.servers().iter().for_each(Server::pause);
@@ -267,7 +266,7 @@ async fn a_node_that_was_away_is_released_for_min_hold_later(fixture: Fixture) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_warning_follows_renewals_and_comes_on_time() {
+async fn warn_before_follows_renewals_and_fires_on_time() {
     let fixture = Fixture::in_memory(3);
     let request = fixture.manager().lock("k").ttl(secs(30)).max_hold(secs(100)).auto_renew();
     let guard = request.await.unwrap();

@@ -1,4 +1,4 @@
-//! Once: work that runs under a lock, and is remembered as done.
+//! `run_once` and `complete`: running work under a lock, then marking the key as done.
 
 use std::io;
 use std::sync::{
@@ -15,31 +15,31 @@ use crate::support::{
 };
 
 everywhere!(
-    work_that_succeeded_does_not_run_again,
-    work_that_failed_runs_again,
-    work_that_runs_elsewhere_is_not_waited_for,
-    whoever_waits_learns_that_it_is_done,
-    whoever_waits_gets_what_has_failed,
-    running_is_the_answer_when_the_wait_is_over,
-    of_many_that_start_together_one_runs_it,
-    a_done_key_is_nobodys,
-    a_done_lock_ends_for_all_who_shared_it,
-    what_is_done_is_forgotten_after_its_time,
-    unfenced_work_runs_once_too,
-    what_is_lost_is_not_done,
-    work_whose_lock_is_taken_is_lost_and_not_done,
-    what_cannot_be_remembered_for_so_long_is_refused,
-    a_complete_that_is_dropped_goes_on,
-    work_that_is_dropped_is_not_done,
+    run_once_does_not_repeat_successful_work,
+    run_once_repeats_failed_work,
+    run_once_returns_running_without_waiting_by_default,
+    run_once_waiters_get_done_after_success,
+    one_run_once_waiter_runs_work_after_failure,
+    run_once_returns_running_after_wait_timeout,
+    concurrent_run_once_runs_work_exactly_once,
+    done_key_cannot_be_acquired_joined_or_adopted,
+    complete_ends_lock_for_all_shared_guards,
+    done_mark_expires_after_keep,
+    unfenced_run_once_does_not_repeat_work,
+    complete_on_lost_lock_does_not_mark_done,
+    run_once_on_stolen_lock_returns_lost_and_does_not_mark_done,
+    keep_out_of_range_is_config_error,
+    cancelled_complete_still_marks_done,
+    cancelled_run_once_does_not_mark_done,
 );
 
 on_servers!(
-    a_renewal_leaves_what_is_done_alone,
-    a_majority_decides_what_is_done,
-    marks_on_too_few_nodes_can_be_forgotten,
+    renewal_does_not_overwrite_done_mark,
+    key_is_done_only_when_majority_is_marked,
+    forget_marks_removes_partial_done_marks,
 );
 
-/// A day.
+/// How long a key stays marked as done: one day.
 const KEEP: std::time::Duration = std::time::Duration::from_secs(86_400);
 
 type Outcome = redlatch::Result<Once<u32, io::Error>>;
@@ -59,7 +59,7 @@ fn assert_done(outcome: &Outcome) {
     assert!(*left > KEEP / 2 && *left <= KEEP, "{left:?}");
 }
 
-async fn work_that_succeeded_does_not_run_again(fixture: Fixture) {
+async fn run_once_does_not_repeat_successful_work(fixture: Fixture) {
     assert_ran(&succeed(fixture.manager().lock("k").holder("db1")).await);
     assert_done(&succeed(fixture.manager().lock("k")).await);
     assert_done(&succeed(fixture.manager().lock("k").wait_timeout(secs(600))).await);
@@ -73,23 +73,23 @@ async fn work_that_succeeded_does_not_run_again(fixture: Fixture) {
     );
 }
 
-async fn work_that_failed_runs_again(fixture: Fixture) {
+async fn run_once_repeats_failed_work(fixture: Fixture) {
     let manager = fixture.manager();
     let fails = async |_: &LockGuard| Err::<u32, _>(io::Error::other("no"));
-    // Also where a shortest hold was asked for.
+    // Failed work frees the key immediately, even with `min_hold`.
     let request = manager.lock("k").ttl(secs(600)).min_hold(secs(600));
     let outcome = with_timeout(request.run_once(KEEP, fails)).await;
     assert!(matches!(outcome, Ok(Once::Failed(_))), "{outcome:?}");
     assert_ran(&succeed(fixture.manager().lock("k")).await);
 }
 
-async fn work_that_runs_elsewhere_is_not_waited_for(fixture: Fixture) {
+async fn run_once_returns_running_without_waiting_by_default(fixture: Fixture) {
     let request = fixture.manager().lock("k").ttl(secs(600)).holder("db1");
     let outcome = request.run_once(KEEP, async |_| {
         let Once::Running { retry_after: Some(left), holder, .. } =
             succeed(fixture.manager().lock("k")).await.unwrap()
         else {
-            panic!("it runs")
+            panic!("the work is running")
         };
         assert!(left > secs(300) && holder.as_deref() == Some("db1"), "{left:?}, {holder:?}");
         Ok(42)
@@ -97,7 +97,7 @@ async fn work_that_runs_elsewhere_is_not_waited_for(fixture: Fixture) {
     assert_ran(&with_timeout(outcome).await);
 }
 
-/// Work that is told when to end, and tells that it has begun.
+/// Work that signals `started` when it begins, and returns the result that it receives on `end`.
 fn told(
     begun: oneshot::Sender<()>,
     end: oneshot::Receiver<io::Result<u32>>,
@@ -108,7 +108,7 @@ fn told(
     }
 }
 
-/// Somebody runs it until `result` is told, and two others wait for that meanwhile.
+/// Runs work that returns `result` while two other callers wait for it. Returns the outcomes of all three.
 async fn two_wait(fixture: &Fixture, result: io::Result<u32>) -> (Outcome, [Outcome; 2]) {
     let ((begun, has_begun), (end, ends)) = (oneshot::channel(), oneshot::channel());
     let runs = fixture.manager().lock("k").ttl(secs(600)).run_once(KEEP, told(begun, ends));
@@ -119,7 +119,7 @@ async fn two_wait(fixture: &Fixture, result: io::Result<u32>) -> (Outcome, [Outc
             succeed(manager.lock("k").ttl(secs(600)).wait_timeout(secs(600)))
         };
         let ending = async {
-            // Both have looked in vain by then, or look for the first time: it is all the same to them.
+            // Both waiters have usually been refused once by now. If not, their outcome is the same.
             tokio::time::sleep(millis(50)).await;
             end.send(result).unwrap();
         };
@@ -129,14 +129,14 @@ async fn two_wait(fixture: &Fixture, result: io::Result<u32>) -> (Outcome, [Outc
     with_timeout(async { tokio::join!(runs, waits) }).await
 }
 
-async fn whoever_waits_learns_that_it_is_done(fixture: Fixture) {
+async fn run_once_waiters_get_done_after_success(fixture: Fixture) {
     let (ran, [one, two]) = two_wait(&fixture, Ok(42)).await;
     assert_ran(&ran);
     assert_done(&one);
     assert_done(&two);
 }
 
-async fn whoever_waits_gets_what_has_failed(fixture: Fixture) {
+async fn one_run_once_waiter_runs_work_after_failure(fixture: Fixture) {
     let (failed, outcomes) = two_wait(&fixture, Err(io::Error::other("no"))).await;
     assert!(matches!(failed, Ok(Once::Failed(_))), "{failed:?}");
     let ran = outcomes.iter().filter(|outcome| matches!(outcome, Ok(Once::Ran(42)))).count();
@@ -144,23 +144,23 @@ async fn whoever_waits_gets_what_has_failed(fixture: Fixture) {
     assert_eq!((ran, done), (1, 1), "{outcomes:?}");
 }
 
-async fn running_is_the_answer_when_the_wait_is_over(fixture: Fixture) {
+async fn run_once_returns_running_after_wait_timeout(fixture: Fixture) {
     let _guard = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
     for retry in [Retry::default(), Retry::never()] {
         let request = fixture.manager().lock("k").wait_timeout(secs(2)).retry(retry);
         let (began, outcome) = (Instant::now(), succeed(request).await);
         assert!(matches!(outcome, Ok(Once::Running { .. })), "{outcome:?}");
-        // Whoever gave up at the first refusal, as a torn vote is, would leave the work to nobody.
+        // The first refusal may be a split vote. If every caller gave up after it, the work would never run.
         assert!(began.elapsed() >= secs(2), "{:?}", began.elapsed());
     }
 }
 
-async fn of_many_that_start_together_one_runs_it(fixture: Fixture) {
+async fn concurrent_run_once_runs_work_exactly_once(fixture: Fixture) {
     let managers: Vec<_> = (0..6).map(|_| fixture.manager()).collect();
     for round in 0..10 {
         let (key, count) = (format!("k{round}"), AtomicU32::new(0));
         let outcomes = join_all(managers.iter().map(|manager| {
-            // Whoever says that it does not wait does not leave the work to nobody either.
+            // Even with a zero wait timeout, one of the callers must run the work.
             let request = manager.lock(&key);
             let request = if round % 2 > 0 { request.wait_timeout(secs(0)) } else { request };
             request.run_once(KEEP, async |_| {
@@ -175,8 +175,8 @@ async fn of_many_that_start_together_one_runs_it(fixture: Fixture) {
     }
 }
 
-/// Neither who has done it nor anybody else gets it, by whatever way.
-async fn a_done_key_is_nobodys(fixture: Fixture) {
+/// A done key is unavailable to every owner, including the one that completed it.
+async fn done_key_cannot_be_acquired_joined_or_adopted(fixture: Fixture) {
     let us = OwnerToken::new("us").unwrap();
     let request = || fixture.manager().lock("k").owner(us.clone()).ttl(secs(30));
     let guard = request().await.unwrap();
@@ -190,21 +190,21 @@ async fn a_done_key_is_nobodys(fixture: Fixture) {
     assert_done(&succeed(fixture.manager().lock("k")).await);
 }
 
-async fn a_done_lock_ends_for_all_who_shared_it(fixture: Fixture) {
+async fn complete_ends_lock_for_all_shared_guards(fixture: Fixture) {
     let (us, manager) = (OwnerToken::new("us").unwrap(), fixture.manager());
     let request = || manager.lock("k").owner(us.clone()).ttl(secs(600));
     let first = request().acquire_or_extend().await.unwrap();
     let second = request().acquire_or_extend().await.unwrap();
     let third = request().acquire_or_extend().await.unwrap();
     first.complete(KEEP).await.unwrap();
-    assert!(third.release().await.unwrap_err().is_not_held(), "it ended before");
+    assert!(third.release().await.unwrap_err().is_not_held(), "the shared lock has already ended");
     assert!(second.extend(secs(600)).await.unwrap_err().is_not_held());
     drop(second);
     assert_eq!(manager.close().await, 0);
     assert_done(&succeed(fixture.manager().lock("k")).await);
 }
 
-async fn what_is_done_is_forgotten_after_its_time(fixture: Fixture) {
+async fn done_mark_expires_after_keep(fixture: Fixture) {
     let manager = fixture.manager();
     manager.lock("k").ttl(secs(600)).await.unwrap().complete(millis(300)).await.unwrap();
     let next = with_timeout(fixture.manager().lock("k").acquire()).await.unwrap();
@@ -212,21 +212,22 @@ async fn what_is_done_is_forgotten_after_its_time(fixture: Fixture) {
     fixture.wait_until_empty("k").await;
 }
 
-async fn unfenced_work_runs_once_too(fixture: Fixture) {
+async fn unfenced_run_once_does_not_repeat_work(fixture: Fixture) {
     assert_ran(&succeed(fixture.manager().lock("k").unfenced()).await);
     assert_done(&succeed(fixture.manager().lock("k").unfenced()).await);
     assert_done(&succeed(fixture.manager().lock("k")).await);
 }
 
-async fn what_is_lost_is_not_done(fixture: Fixture) {
+async fn complete_on_lost_lock_does_not_mark_done(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(secs(1)).await.unwrap();
     with_timeout(guard.lost()).await;
     assert!(guard.complete(KEEP).await.unwrap_err().is_not_held());
     assert_ran(&succeed(fixture.manager().lock("k").wait_timeout(secs(600))).await);
 }
 
-async fn work_whose_lock_is_taken_is_lost_and_not_done(fixture: Fixture) {
-    // Of a random owner nothing is told while it is held, so that nobody notices before the end.
+async fn run_once_on_stolen_lock_returns_lost_and_does_not_mark_done(fixture: Fixture) {
+    // A lock with a random owner sends no commands between its acquire and its first renewal, so the loss is only
+    // detected when the work ends.
     let request = fixture.manager().lock("k").ttl(secs(600));
     let outcome = with_timeout(request.run_once(KEEP, async |guard| {
         fixture.steal("k", guard.owner_token()).await;
@@ -241,13 +242,13 @@ async fn work_whose_lock_is_taken_is_lost_and_not_done(fixture: Fixture) {
     assert!(matches!(outcome, Ok(Once::Running { .. })), "{outcome:?}");
 }
 
-async fn what_cannot_be_remembered_for_so_long_is_refused(fixture: Fixture) {
+async fn keep_out_of_range_is_config_error(fixture: Fixture) {
     for keep in [secs(0), secs(30 * 86_400 + 1)] {
         let guard = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
         let error = guard.complete(keep).await.unwrap_err();
         assert!(error.is_config() && error.to_string().contains("`keep`"), "{error}");
         fixture.wait_until_empty("k").await;
-        let work = async |_: &LockGuard| -> io::Result<u32> { panic!("it must not run") };
+        let work = async |_: &LockGuard| -> io::Result<u32> { panic!("the work must not run") };
         let error = fixture.manager().lock("k").run_once(keep, work).await.unwrap_err();
         assert!(error.is_config(), "{error}");
     }
@@ -255,7 +256,7 @@ async fn what_cannot_be_remembered_for_so_long_is_refused(fixture: Fixture) {
     guard.complete(secs(30 * 86_400)).await.unwrap();
 }
 
-async fn a_complete_that_is_dropped_goes_on(fixture: Fixture) {
+async fn cancelled_complete_still_marks_done(fixture: Fixture) {
     let manager = fixture.manager();
     let mut completing = Box::pin(manager.lock("k").ttl(secs(600)).await.unwrap().complete(KEEP));
     crate::support::poll_times(1, &mut completing).await;
@@ -264,13 +265,13 @@ async fn a_complete_that_is_dropped_goes_on(fixture: Fixture) {
     assert_done(&succeed(fixture.manager().lock("k")).await);
 }
 
-async fn work_that_is_dropped_is_not_done(fixture: Fixture) {
+async fn cancelled_run_once_does_not_mark_done(fixture: Fixture) {
     let manager = fixture.manager();
     let work = async |_: &LockGuard| -> io::Result<u32> { std::future::pending().await };
     let mut running = Box::pin(manager.lock("k").ttl(secs(600)).run_once(KEEP, work));
     tokio::select! {
         outcome = &mut running => panic!("{outcome:?}"),
-        () = eventually("it runs", async || {
+        () = eventually("the work is running", async || {
             manager.inspect("k").await.unwrap().is_held()
         }) => {}
     }
@@ -278,8 +279,8 @@ async fn work_that_is_dropped_is_not_done(fixture: Fixture) {
     assert_ran(&succeed(manager.lock("k").wait_timeout(secs(600))).await);
 }
 
-/// What another has done, on a node that a guard has lost, is not put back.
-async fn a_renewal_leaves_what_is_done_alone(fixture: Fixture) {
+/// Healing must not restore the key on a node where another owner's done mark has replaced it.
+async fn renewal_does_not_overwrite_done_mark(fixture: Fixture) {
     let events = Events::default();
     let request = fixture.manager().lock("k").ttl(secs(600)).auto_renew_every(millis(20));
     let guard = request.on_renewal(events.callback()).await.unwrap();
@@ -297,7 +298,7 @@ async fn a_renewal_leaves_what_is_done_alone(fixture: Fixture) {
     assert_eq!(server.get("k").as_deref(), Some(mark));
 }
 
-async fn a_majority_decides_what_is_done(fixture: Fixture) {
+async fn key_is_done_only_when_majority_is_marked(fixture: Fixture) {
     let mark = |server: &Server| {
         server.command(&["SET", "k", "\u{1}\u{1}another", "PX", "86400000"]);
     };
@@ -317,7 +318,7 @@ async fn a_majority_decides_what_is_done(fixture: Fixture) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_month_later_it_runs_again() {
+async fn run_once_runs_again_after_30_day_keep() {
     let fixture = Fixture::in_memory(3);
     let month = secs(30 * 86_400);
     let run = || fixture.manager().lock("k").run_once(month, async |_| Ok::<_, io::Error>(42));
@@ -328,9 +329,8 @@ async fn a_month_later_it_runs_again() {
     assert!(matches!(run().await, Ok(Once::Ran(42))));
 }
 
-/// Work is renewed while it runs.
 #[tokio::test(start_paused = true)]
-async fn work_that_takes_longer_than_the_ttl_is_done() {
+async fn run_once_renews_lock_for_work_longer_than_ttl() {
     let fixture = Fixture::in_memory(3);
     let request = fixture.manager().lock("k").ttl(secs(2));
     let ran = request.run_once(KEEP, async |_| {
@@ -340,8 +340,8 @@ async fn work_that_takes_longer_than_the_ttl_is_done() {
     assert!(matches!(ran.await, Ok(Once::Ran(42))));
 }
 
-/// As after a crash while it was told to the nodes that the work is done.
-async fn marks_on_too_few_nodes_can_be_forgotten(fixture: Fixture) {
+/// Simulates a client that crashed during `complete`, after marking only some of the nodes.
+async fn forget_marks_removes_partial_done_marks(fixture: Fixture) {
     let manager = fixture.manager();
     let done = with_timeout(manager.lock("k").acquire()).await.unwrap();
     let owner = done.owner_token().as_str().to_owned();
@@ -354,7 +354,7 @@ async fn marks_on_too_few_nodes_can_be_forgotten(fixture: Fixture) {
     fixture.servers()[1..].iter().for_each(|server| server.del("k"));
     assert_eq!(with_timeout(manager.forget_marks("k")).await.unwrap(), 1);
     assert!(fixture.lock_keys().is_empty());
-    // What somebody holds is no mark.
+    // `forget_marks` does not remove a held lock.
     let held = with_timeout(manager.lock("k").acquire()).await.unwrap();
     assert_eq!(with_timeout(manager.forget_marks("k")).await.unwrap(), 0);
     with_timeout(held.release()).await.unwrap();

@@ -1,4 +1,4 @@
-//! Ending a lock: by release, by forgetting it.
+//! Ending a lock with `release` or `forget`.
 
 use futures_util::future::join3;
 use redlatch::{Error, LockManager, LockRequest, Result};
@@ -9,38 +9,38 @@ use crate::support::{
 };
 
 everywhere!(
-    release_frees_the_lock,
-    release_of_a_vanished_key_is_not_held,
-    release_keeps_a_lock_taken_by_another_owner,
-    a_forgotten_lock_stays_until_its_ttl_is_over,
-    a_forgotten_lock_is_no_longer_renewed,
+    release_frees_lock,
+    release_of_deleted_key_returns_not_held,
+    release_keeps_lock_of_other_owner,
+    forgotten_lock_stays_held_after_close,
+    forgotten_lock_is_not_renewed,
 );
 
 on_servers!(
-    release_deletes_the_key_on_every_server,
-    release_keeps_a_key_taken_by_another_owner,
-    release_of_an_expired_lock_is_not_held,
-    release_is_unavailable_in_bounded_time,
-    release_goes_on_in_the_background,
-    release_survives_a_broken_connection,
+    release_deletes_key_on_every_server,
+    release_keeps_foreign_key_and_its_ttl,
+    release_of_expired_lock_returns_not_held,
+    release_returns_unavailable_after_release_timeout,
+    timed_out_release_continues_in_background,
+    release_survives_broken_connection,
     release_survives_flushed_scripts,
-    release_reaches_a_server_that_was_away_for_a_while,
-    release_of_restarted_servers_is_not_held,
-    release_asks_again_where_refusals_overlapped,
-    release_whose_answer_came_too_late_is_confirmed,
-    release_of_an_unfenced_lock_whose_answer_came_too_late_is_confirmed,
-    release_of_an_unfenced_lock_whose_answer_was_lost_with_its_connection_is_not_held,
-    a_release_whose_answer_was_lost_with_its_connection_is_confirmed,
-    what_a_proxy_says_has_failed_is_released,
+    release_succeeds_when_servers_resume_within_timeout,
+    release_after_server_restart_returns_not_held,
+    release_is_sent_after_overlapping_refusals,
+    release_succeeds_after_reply_timeout,
+    unfenced_release_succeeds_after_reply_timeout,
+    unfenced_release_returns_not_held_when_reply_is_lost_in_disconnect,
+    release_succeeds_when_reply_is_lost_in_disconnect,
+    acquire_failed_by_proxy_error_is_released,
 );
 
-async fn release_frees_the_lock(fixture: Fixture) {
+async fn release_frees_lock(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
     guard.release().await.unwrap();
     let _guard = fixture.manager().lock("k").try_acquire().await.unwrap();
 }
 
-async fn release_of_a_vanished_key_is_not_held(fixture: Fixture) {
+async fn release_of_deleted_key_returns_not_held(fixture: Fixture) {
     let guard = fixture.manager().lock("k").await.unwrap();
     fixture.delete("k", guard.owner_token()).await;
     let error = guard.release().await.unwrap_err();
@@ -48,7 +48,7 @@ async fn release_of_a_vanished_key_is_not_held(fixture: Fixture) {
     assert!(error.is_not_held());
 }
 
-async fn release_keeps_a_lock_taken_by_another_owner(fixture: Fixture) {
+async fn release_keeps_lock_of_other_owner(fixture: Fixture) {
     let guard = fixture.manager().lock("k").await.unwrap();
     fixture.steal("k", guard.owner_token()).await;
     let error = guard.release().await.unwrap_err();
@@ -56,7 +56,7 @@ async fn release_keeps_a_lock_taken_by_another_owner(fixture: Fixture) {
     assert_eq!(fixture.holder("k").await.as_deref(), Some("another-owner"));
 }
 
-async fn a_forgotten_lock_stays_until_its_ttl_is_over(fixture: Fixture) {
+async fn forgotten_lock_stays_held_after_close(fixture: Fixture) {
     let manager = fixture.manager();
     let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
     let owner = guard.owner_token().as_str().to_owned();
@@ -65,19 +65,19 @@ async fn a_forgotten_lock_stays_until_its_ttl_is_over(fixture: Fixture) {
     assert_eq!(fixture.holder("k").await, Some(owner));
 }
 
-async fn a_forgotten_lock_is_no_longer_renewed(fixture: Fixture) {
+async fn forgotten_lock_is_not_renewed(fixture: Fixture) {
     let request = fixture.manager().lock("k").ttl(secs(1));
     request.auto_renew_every(millis(20)).await.unwrap().forget();
     fixture.wait_until_empty("k").await;
 }
 
-async fn release_deletes_the_key_on_every_server(fixture: Fixture) {
+async fn release_deletes_key_on_every_server(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
     guard.release().await.unwrap();
     fixture.wait_until_empty("k").await;
 }
 
-async fn release_keeps_a_key_taken_by_another_owner(fixture: Fixture) {
+async fn release_keeps_foreign_key_and_its_ttl(fixture: Fixture) {
     let manager = fixture.manager();
     let guard = manager.lock("k").await.unwrap();
     for server in fixture.servers() {
@@ -91,14 +91,14 @@ async fn release_keeps_a_key_taken_by_another_owner(fixture: Fixture) {
     }
 }
 
-async fn release_of_an_expired_lock_is_not_held(fixture: Fixture) {
+async fn release_of_expired_lock_returns_not_held(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(millis(300)).await.unwrap();
     eventually("the key expires", async || fixture.lock_keys().is_empty()).await;
     let error = guard.release().await.unwrap_err();
     assert!(matches!(error, Error::NotHeld { .. }), "{error:?}");
 }
 
-async fn release_is_unavailable_in_bounded_time(fixture: Fixture) {
+async fn release_returns_unavailable_after_release_timeout(fixture: Fixture) {
     let builder = fixture.builder().node_timeout(millis(100));
     let manager = builder.release_timeout(millis(400)).build().unwrap();
     let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
@@ -112,7 +112,7 @@ async fn release_is_unavailable_in_bounded_time(fixture: Fixture) {
     fixture.servers().iter().for_each(Server::resume);
 }
 
-async fn release_goes_on_in_the_background(fixture: Fixture) {
+async fn timed_out_release_continues_in_background(fixture: Fixture) {
     let builder = fixture.builder().node_timeout(millis(100));
     let manager = builder.release_timeout(millis(200)).build().unwrap();
     let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
@@ -122,7 +122,7 @@ async fn release_goes_on_in_the_background(fixture: Fixture) {
     fixture.wait_until_empty("k").await;
 }
 
-async fn release_survives_a_broken_connection(fixture: Fixture) {
+async fn release_survives_broken_connection(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
     for server in fixture.servers() {
         server.command(&["CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes"]);
@@ -140,7 +140,7 @@ async fn release_survives_flushed_scripts(fixture: Fixture) {
     fixture.wait_until_empty("k").await;
 }
 
-async fn release_reaches_a_server_that_was_away_for_a_while(fixture: Fixture) {
+async fn release_succeeds_when_servers_resume_within_timeout(fixture: Fixture) {
     let manager = fixture.builder().node_timeout(millis(100)).build().unwrap();
     let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
     fixture.servers().iter().for_each(Server::pause);
@@ -154,7 +154,7 @@ async fn release_reaches_a_server_that_was_away_for_a_while(fixture: Fixture) {
     fixture.wait_until_empty("k").await;
 }
 
-async fn release_of_restarted_servers_is_not_held(fixture: Fixture) {
+async fn release_after_server_restart_returns_not_held(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
     fixture.servers().iter().for_each(Server::restart);
     let error = with_timeout(guard.release()).await.unwrap_err();
@@ -162,31 +162,31 @@ async fn release_of_restarted_servers_is_not_held(fixture: Fixture) {
 }
 
 #[tokio::test]
-async fn release_is_confirmed_by_a_majority_that_still_held_the_key() {
+async fn release_succeeds_when_majority_still_has_key() {
     let fixture = Fixture::with_servers(3);
     let guard = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
-    eventually("all have it", async || fixture.lock_keys().len() == 3).await;
+    eventually("every server has the key", async || fixture.lock_keys().len() == 3).await;
     fixture.servers()[0].del("k");
     guard.release().await.unwrap();
     fixture.wait_until_empty("k").await;
 }
 
 #[tokio::test]
-async fn release_is_not_held_when_a_majority_had_lost_the_key() {
+async fn release_returns_not_held_when_majority_lost_key() {
     let fixture = Fixture::with_servers(3);
     let guard = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
-    eventually("all have it", async || fixture.lock_keys().len() == 3).await;
+    eventually("every server has the key", async || fixture.lock_keys().len() == 3).await;
     fixture.servers()[..2].iter().for_each(|server| server.del("k"));
     let error = guard.release().await.unwrap_err();
     assert!(matches!(error, Error::NotHeld { .. }), "{error:?}");
     fixture.wait_until_empty("k").await;
 }
 
-async fn release_whose_answer_came_too_late_is_confirmed(fixture: Fixture) {
+async fn release_succeeds_after_reply_timeout(fixture: Fixture) {
     assert_confirmed_when_asked_again(&fixture, |request| request).await;
 }
 
-async fn release_of_an_unfenced_lock_whose_answer_came_too_late_is_confirmed(fixture: Fixture) {
+async fn unfenced_release_succeeds_after_reply_timeout(fixture: Fixture) {
     assert_confirmed_when_asked_again(&fixture, LockRequest::unfenced).await;
 }
 
@@ -195,16 +195,17 @@ async fn assert_confirmed_when_asked_again(
     request: impl Fn(LockRequest) -> LockRequest,
 ) {
     let (proxies, release) = deleted_unheard(fixture, request, Proxy::hold_replies).await;
-    eventually("it is asked again", async || {
+    eventually("the release is retried", async || {
         fixture.servers().iter().all(|s| s.script_calls() >= 2)
     })
     .await;
     proxies.iter().for_each(Proxy::heal);
-    with_timeout(release).await.unwrap().expect("it was ours when it was deleted");
+    with_timeout(release).await.unwrap().expect("the first release deleted our key");
 }
 
-/// The servers may have restarted: there is no counter to tell that they have not.
-async fn release_of_an_unfenced_lock_whose_answer_was_lost_with_its_connection_is_not_held(
+/// After a reconnect, a missing key could also mean that the server restarted. An unfenced lock has no counter to rule
+/// that out.
+async fn unfenced_release_returns_not_held_when_reply_is_lost_in_disconnect(
     fixture: Fixture,
 ) {
     let unfenced = LockRequest::unfenced;
@@ -214,27 +215,28 @@ async fn release_of_an_unfenced_lock_whose_answer_was_lost_with_its_connection_i
     assert!(with_timeout(release).await.unwrap().unwrap_err().is_not_held());
 }
 
-/// A release that all servers have carried out, through a network that is `dark` since.
+/// Starts a release and waits until every server has deleted the key. `fault` is applied to each proxy first, so that
+/// the replies do not reach the client.
 async fn deleted_unheard(
     fixture: &Fixture,
     request: impl Fn(LockRequest) -> LockRequest,
     dark: impl Fn(&Proxy),
 ) -> (Vec<Proxy>, JoinHandle<Result<()>>) {
     let (proxies, builder) = fixture.proxied();
-    // A connection is given up after three timeouts: so long is the time to heal it.
+    // A connection is retired after three timeouts, so the caller has that long to heal the proxies.
     let manager = builder.node_timeout(secs(2)).build().unwrap();
     let guard = request(manager.lock("k").ttl(secs(600))).await.unwrap();
     fixture.wait_until_set("k").await;
     fixture.servers().iter().for_each(Server::reset_calls);
     proxies.iter().for_each(dark);
     let release = tokio::spawn(guard.release());
-    eventually("it is deleted", async || fixture.lock_keys().is_empty()).await;
+    eventually("the key is deleted", async || fixture.lock_keys().is_empty()).await;
     (proxies, release)
 }
 
-/// Of commands under way at the same time nobody knows which was carried out last: one whose script was unknown
-/// goes again, behind the others.
-async fn release_asks_again_where_refusals_overlapped(fixture: Fixture) {
+/// When commands overlap, their replies do not show which one ran last, because a script that got `NOSCRIPT` is resent
+/// after the others. The release must therefore be sent even though the server refused both extends.
+async fn release_is_sent_after_overlapping_refusals(fixture: Fixture) {
     fixture.preload_scripts().await;
     let (proxies, builder) = fixture.proxied();
     let guard = builder.build().unwrap().lock("k").await.unwrap();
@@ -244,7 +246,7 @@ async fn release_asks_again_where_refusals_overlapped(fixture: Fixture) {
     fixture.servers().iter().for_each(Server::reset_calls);
     let are_asked = |times| fixture.servers().iter().all(|server| server.script_calls() >= times);
     let answer_both = async {
-        eventually("the extends are under way", async || are_asked(2)).await;
+        eventually("both extends have reached the servers", async || are_asked(2)).await;
         proxies.iter().for_each(Proxy::heal);
     };
     let extend = || guard.try_extend(secs(700));
@@ -252,31 +254,31 @@ async fn release_asks_again_where_refusals_overlapped(fixture: Fixture) {
     assert!(one.unwrap_err().is_not_held() && other.unwrap_err().is_not_held());
     fixture.servers().iter().for_each(Server::reset_calls);
     assert!(guard.release().await.unwrap_err().is_not_held());
-    eventually("the release is asked", async || are_asked(1)).await;
+    eventually("the release reaches the servers", async || are_asked(1)).await;
 }
 
-async fn a_release_whose_answer_was_lost_with_its_connection_is_confirmed(fixture: Fixture) {
+async fn release_succeeds_when_reply_is_lost_in_disconnect(fixture: Fixture) {
     let proxies: Vec<_> = fixture.servers().iter().map(Proxy::start).collect();
     let builder = LockManager::quorum(proxies.iter().map(Proxy::url));
     let manager = builder.node_timeout(secs(10)).release_timeout(secs(10)).build().unwrap();
     let all_have_it = async || fixture.lock_keys().len() == fixture.servers().len();
-    // Every server knows the scripts by then.
+    // Load the scripts on every server.
     let warm = manager.lock("warm").await.unwrap();
-    eventually("all have it", all_have_it).await;
+    eventually("every server has the key", all_have_it).await;
     warm.release().await.unwrap();
     fixture.wait_until_empty("warm").await;
     let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
-    eventually("all have it", all_have_it).await;
+    eventually("every server has the key", all_have_it).await;
     proxies.iter().for_each(Proxy::drop_replies);
     let release = tokio::spawn(guard.release());
-    eventually("it is deleted", async || fixture.lock_keys().is_empty()).await;
+    eventually("the key is deleted", async || fixture.lock_keys().is_empty()).await;
     proxies.iter().for_each(Proxy::heal);
     proxies.iter().for_each(Proxy::disconnect_all);
-    with_timeout(release).await.unwrap().expect("it was ours when it was deleted");
+    with_timeout(release).await.unwrap().expect("the first release deleted our key");
 }
 
 #[tokio::test]
-async fn a_release_that_one_of_three_confirmed_is_unavailable() {
+async fn release_confirmed_by_minority_returns_unavailable() {
     let servers = Server::start_many(2);
     let nobody = "redis://127.0.0.1:1".to_owned();
     let builder = LockManager::quorum([servers[0].url(), servers[1].url(), nobody]);
@@ -288,8 +290,8 @@ async fn a_release_that_one_of_three_confirmed_is_unavailable() {
     assert!(error.is_unavailable(), "{error:?}");
 }
 
-/// It may have been carried out: twemproxy says so of what a server took too long for.
-async fn what_a_proxy_says_has_failed_is_released(fixture: Fixture) {
+/// The acquire may have run despite the error: twemproxy returns this error when the server replies too slowly.
+async fn acquire_failed_by_proxy_error_is_released(fixture: Fixture) {
     fixture.preload_scripts().await;
     let (proxies, builder) = fixture.proxied();
     let manager = builder.build().unwrap();

@@ -1,4 +1,4 @@
-//! `run`: acquire, renew, work, release.
+//! `run`: acquires a lock, renews it while the work runs, then releases it.
 
 use std::sync::Arc;
 
@@ -7,25 +7,25 @@ use redlatch::{Error, LossReason, OwnerToken};
 use crate::support::{Fixture, Server, everywhere, millis, secs, with_timeout};
 
 everywhere!(
-    run_returns_the_works_value,
-    run_holds_the_lock_while_the_work_runs,
-    run_releases_after_the_work,
-    run_renews_while_the_work_runs,
-    run_drops_the_work_once_the_lock_is_taken,
-    run_releases_when_the_work_panics,
-    run_waits_no_longer_than_allowed,
-    work_that_blocks_until_another_had_the_lock_is_lost,
-    the_value_of_lost_work_is_dropped,
-    work_whose_lock_was_taken_before_the_release_is_lost,
+    run_returns_work_output,
+    run_holds_lock_during_work,
+    run_releases_after_work,
+    run_renews_during_work,
+    run_cancels_work_when_lock_is_taken,
+    run_releases_when_work_panics,
+    run_respects_wait_timeout,
+    run_returns_lost_when_work_blocks_past_expiry,
+    run_drops_output_when_lock_is_lost,
+    run_returns_lost_when_lock_is_taken_before_release,
 );
 
-async fn run_returns_the_works_value(fixture: Fixture) {
+async fn run_returns_work_output(fixture: Fixture) {
     let work = async |guard: &redlatch::LockGuard| guard.key().to_owned();
     let value = fixture.manager().lock("k").run(work).await.unwrap();
     assert_eq!(value, "k");
 }
 
-async fn run_holds_the_lock_while_the_work_runs(fixture: Fixture) {
+async fn run_holds_lock_during_work(fixture: Fixture) {
     let run = fixture.manager().lock("k").run(async |guard| {
         assert!(guard.is_valid());
         (guard.owner_token().as_str().to_owned(), fixture.holder("k").await)
@@ -34,13 +34,13 @@ async fn run_holds_the_lock_while_the_work_runs(fixture: Fixture) {
     assert_eq!(holder, Some(owner));
 }
 
-async fn run_releases_after_the_work(fixture: Fixture) {
+async fn run_releases_after_work(fixture: Fixture) {
     fixture.manager().lock("k").ttl(secs(600)).run(async |_| ()).await.unwrap();
     let free = fixture.manager().lock("k").try_acquire().await;
-    assert!(free.is_ok(), "it is free at once: {free:?}");
+    assert!(free.is_ok(), "the key is free when run returns: {free:?}");
 }
 
-async fn run_renews_while_the_work_runs(fixture: Fixture) {
+async fn run_renews_during_work(fixture: Fixture) {
     let ttl = secs(2);
     let run = fixture.manager().lock("k").ttl(ttl).run(async |guard| {
         let start = tokio::time::Instant::now();
@@ -48,10 +48,10 @@ async fn run_renews_while_the_work_runs(fixture: Fixture) {
             tokio::time::sleep(millis(20)).await;
         }
     });
-    with_timeout(run).await.expect("it was held throughout");
+    with_timeout(run).await.expect("the lock is held throughout the work");
 }
 
-async fn run_drops_the_work_once_the_lock_is_taken(fixture: Fixture) {
+async fn run_cancels_work_when_lock_is_taken(fixture: Fixture) {
     let owner = OwnerToken::random();
     let request = fixture.manager().lock("k").owner(owner.clone());
     let held = Arc::new(());
@@ -64,10 +64,10 @@ async fn run_drops_the_work_once_the_lock_is_taken(fixture: Fixture) {
     let error = with_timeout(run).await.unwrap_err();
     let taken = matches!(error, Error::Lost { reason: LossReason::Taken, .. });
     assert!(taken && error.is_lost(), "{error:?}");
-    assert!(dropped.upgrade().is_none(), "the work is gone");
+    assert!(dropped.upgrade().is_none(), "the work is dropped");
 }
 
-async fn run_releases_when_the_work_panics(fixture: Fixture) {
+async fn run_releases_when_work_panics(fixture: Fixture) {
     let manager = fixture.manager();
     let request = manager.lock("k").ttl(secs(600));
     let run = async move { request.run(async |_| panic!("the work fails")).await };
@@ -76,14 +76,14 @@ async fn run_releases_when_the_work_panics(fixture: Fixture) {
     fixture.wait_until_empty("k").await;
 }
 
-async fn run_waits_no_longer_than_allowed(fixture: Fixture) {
+async fn run_respects_wait_timeout(fixture: Fixture) {
     let _guard = fixture.manager().lock("k").await.unwrap();
     let request = fixture.manager().lock("k").wait_timeout(millis(50));
     let error = with_timeout(request.run(async |_| panic!("never held"))).await.unwrap_err();
     assert!(error.is_timeout(), "{error:?}");
 }
 
-async fn work_that_blocks_until_another_had_the_lock_is_lost(fixture: Fixture) {
+async fn run_returns_lost_when_work_blocks_past_expiry(fixture: Fixture) {
     let request = fixture.manager().lock("k").ttl(secs(1));
     let error = request.run(async |_| fixture.block_until_other_acquires("k")).await.unwrap_err();
     let expired = matches!(error, Error::Lost { reason: LossReason::Expired, .. });
@@ -91,7 +91,7 @@ async fn work_that_blocks_until_another_had_the_lock_is_lost(fixture: Fixture) {
     fixture.wait_until_empty("k").await;
 }
 
-async fn the_value_of_lost_work_is_dropped(fixture: Fixture) {
+async fn run_drops_output_when_lock_is_lost(fixture: Fixture) {
     let value = Arc::new(());
     let dropped = Arc::downgrade(&value);
     let run = fixture.manager().lock("k").ttl(millis(200)).run(async move |guard| {
@@ -101,15 +101,15 @@ async fn the_value_of_lost_work_is_dropped(fixture: Fixture) {
         value
     });
     assert!(with_timeout(run).await.unwrap_err().is_lost());
-    assert!(dropped.upgrade().is_none(), "the value is gone");
+    assert!(dropped.upgrade().is_none(), "the output is dropped");
 }
 
-async fn work_whose_lock_was_taken_before_the_release_is_lost(fixture: Fixture) {
+async fn run_returns_lost_when_lock_is_taken_before_release(fixture: Fixture) {
     let owner = OwnerToken::random();
     let request = fixture.manager().lock("k").owner(owner.clone()).ttl(secs(600));
     let run = request.run(async |guard| {
         fixture.steal("k", &owner).await;
-        assert!(guard.is_valid(), "nobody has noticed yet");
+        assert!(guard.is_valid(), "the loss is not detected yet");
     });
     let error = with_timeout(run).await.unwrap_err();
     let taken = matches!(error, Error::Lost { reason: LossReason::Taken, .. });
@@ -117,7 +117,7 @@ async fn work_whose_lock_was_taken_before_the_release_is_lost(fixture: Fixture) 
 }
 
 #[tokio::test]
-async fn run_returns_the_works_value_even_if_the_release_is_not_confirmed() {
+async fn run_returns_output_when_release_is_unconfirmed() {
     let fixture = Fixture::Servers(vec![Server::start()]);
     let builder = fixture.builder().node_timeout(millis(100));
     let manager = builder.release_timeout(millis(300)).build().unwrap();
@@ -131,7 +131,7 @@ async fn run_returns_the_works_value_even_if_the_release_is_not_confirmed() {
 }
 
 #[tokio::test]
-async fn run_drops_the_work_when_validity_ends() {
+async fn run_cancels_work_when_validity_ends() {
     let server = Server::start();
     let fixture = Fixture::Servers(vec![server]);
     let manager = fixture.builder().node_timeout(millis(100)).build().unwrap();

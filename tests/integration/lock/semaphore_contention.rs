@@ -1,4 +1,4 @@
-//! Many who want permits of a semaphore at the same time.
+//! Throughput and command counts of semaphores under contention.
 
 use std::time::Duration;
 
@@ -11,10 +11,10 @@ use crate::support::{
     Fixture, LONG_TTL, MAX_WAIT, Proxy, Server, eventually, millis, on_servers, with_timeout,
 };
 
-on_servers!(free_permits_are_taken_at_the_same_time);
+on_servers!(free_permits_are_acquired_concurrently);
 
-/// No answer comes before all have asked.
-async fn free_permits_are_taken_at_the_same_time(fixture: Fixture) {
+/// Replies are held back until every task has sent its acquire, which requires the acquires to run concurrently.
+async fn free_permits_are_acquired_concurrently(fixture: Fixture) {
     const CROWD: u64 = 40;
     fixture.preload_scripts().await;
     let (proxies, builder) = fixture.proxied();
@@ -26,7 +26,7 @@ async fn free_permits_are_taken_at_the_same_time(fixture: Fixture) {
     for _ in 0..CROWD {
         crowd.spawn(manager.semaphore("s", 64).acquire());
     }
-    eventually("all have asked each server", async || {
+    eventually("every acquire has reached every server", async || {
         fixture
             .servers()
             .iter()
@@ -39,10 +39,10 @@ async fn free_permits_are_taken_at_the_same_time(fixture: Fixture) {
     assert!(permits.iter().all(|permit| permit.as_ref().unwrap().is_valid()));
 }
 
-/// One process, or several, whose every round trip takes a millisecond.
+/// Simulates one process and then four, with a round trip time of 1 ms.
 #[cfg(feature = "test-util")]
 #[tokio::test(start_paused = true)]
-async fn few_permits_serve_many_in_almost_the_ideal_time() {
+async fn contended_semaphore_has_near_ideal_throughput() {
     const CROWD: u32 = 200;
     const PERMITS: u32 = 3;
     const WORK: Duration = millis(20);
@@ -70,9 +70,9 @@ async fn few_permits_serve_many_in_almost_the_ideal_time() {
     }
 }
 
-/// No answer comes before all channels are subscribed.
+/// Replies are held back until every `SUBSCRIBE` has been sent, which requires them to be pipelined.
 #[tokio::test]
-async fn the_releases_of_many_slots_are_subscribed_to_at_the_same_time() {
+async fn slot_subscriptions_are_pipelined() {
     let fixture = Fixture::with_servers(1);
     let (server, holder) = (&fixture.servers()[0], fixture.manager());
     let mut held = Vec::new();
@@ -86,7 +86,7 @@ async fn the_releases_of_many_slots_are_subscribed_to_at_the_same_time() {
     let mut waiters = JoinSet::new();
     waiters.spawn(manager.lock("other").acquire());
     let mut token = 0;
-    eventually("it hears of releases", async || {
+    eventually("the waiter receives release notices", async || {
         let (has_asked, looks) = (server.calls("subscribe") >= 1, server.script_calls());
         token += 1;
         let _heard: u64 = server.query(&["PUBLISH", "{other}:released", &format!("{token} 0")]);
@@ -96,18 +96,18 @@ async fn the_releases_of_many_slots_are_subscribed_to_at_the_same_time() {
     .await;
     proxy.hold_replies();
     waiters.spawn(manager.semaphore("s", 8).acquire());
-    eventually("all are asked for", async || server.calls("subscribe") >= 9).await;
+    eventually("the manager has subscribed to every slot", async || server.calls("subscribe") >= 9).await;
     proxy.heal();
 }
 
-/// All commands that a server has run, those of its scripts included.
+/// The number of commands that the server has run, including those called by scripts.
 fn commands(server: &Server) -> u64 {
     server.all_calls().values().sum()
 }
 
-/// Both take half of them, so that in the end few are free among many that are taken.
+/// Each manager acquires half of the permits, so the last acquires must find a few free slots among many held ones.
 #[tokio::test]
-async fn permits_that_two_managers_take_at_once_cost_a_few_commands() {
+async fn two_managers_filling_semaphore_use_few_commands_per_permit() {
     const PERMITS: usize = 400;
     let fixture = Fixture::with_servers(1);
     let (server, managers) = (&fixture.servers()[0], [fixture.manager(), fixture.manager()]);
@@ -126,7 +126,8 @@ async fn permits_that_two_managers_take_at_once_cost_a_few_commands() {
     drop(held);
 }
 
-/// How many commands a permit costs, its release included, if so many workers each take one again and again.
+/// The average number of commands per permit, including its release, when `workers` tasks each acquire and release
+/// repeatedly.
 async fn cost_of_turns(fixture: &Fixture, managers: usize, workers: usize, permits: usize) -> f64 {
     const TURNS: usize = 20;
     let (server, managers) =
@@ -150,13 +151,13 @@ async fn cost_of_turns(fixture: &Fixture, managers: usize, workers: usize, permi
 }
 
 #[tokio::test]
-async fn a_permit_costs_a_few_commands_while_many_workers_take_turns() {
+async fn repeated_acquires_use_few_commands_per_permit() {
     let fixture = Fixture::with_servers(1);
     for managers in [1, 2, 32] {
         let each = cost_of_turns(&fixture, managers, 32, 100).await;
         assert!(each <= 20.0, "{each} commands a permit, with {managers} managers");
     }
-    // All but a few are taken for long, and nobody waits for them in vain.
+    // Hold all but five slots for a long time. The workers must not waste commands on those.
     let holder = fixture.manager();
     let held = (0..95).map(|slot| holder.lock(format!("s#{slot}")).ttl(LONG_TTL).acquire());
     let held: Vec<_> = with_timeout(join_all(held)).await.into_iter().map(Result::unwrap).collect();
@@ -165,7 +166,7 @@ async fn a_permit_costs_a_few_commands_while_many_workers_take_turns() {
     drop(held);
 }
 
-/// The quickest of many permits, so that whatever else the machine does counts for neither.
+/// The minimum time to acquire and release a permit. Taking the minimum filters out other load on the machine.
 async fn quickest_permit(manager: &LockManager) -> Duration {
     let mut quickest = Duration::MAX;
     for _ in 0..50 {
@@ -176,9 +177,9 @@ async fn quickest_permit(manager: &LockManager) -> Duration {
     quickest
 }
 
-/// Looking through all of them for a permit would take dozens of times as long.
+/// An acquire that scanned all of the manager's locks would take dozens of times as long.
 #[tokio::test]
-async fn a_permit_takes_no_longer_beside_thousands_of_other_locks() {
+async fn permit_latency_is_independent_of_number_of_other_locks() {
     let manager = LockManager::in_memory();
     let alone = quickest_permit(&manager).await;
     let others = (0..5_000).map(|n| manager.lock(format!("k{n}")).ttl(LONG_TTL).acquire());

@@ -1,4 +1,4 @@
-//! Sets: several locks taken, renewed, lost and released as one.
+//! `lock_all`: several locks that are acquired, renewed, lost and released together.
 
 use std::collections::BTreeSet;
 
@@ -11,37 +11,37 @@ use crate::support::{
 };
 
 everywhere!(
-    all_keys_are_locked_and_released,
-    a_dropped_set_releases_all,
-    each_key_has_a_token_that_grows,
-    keys_are_sorted_and_locked_once,
-    one_held_key_refuses_the_set_and_leaves_nothing,
-    a_set_waits_for_the_last_of_its_keys,
-    what_was_taken_is_kept_while_the_set_waits,
-    the_wait_timeout_is_that_of_the_whole_set,
+    lock_all_acquires_and_releases_every_key,
+    dropped_set_releases_every_key,
+    set_has_increasing_fencing_token_per_key,
+    set_keys_are_sorted_and_deduplicated,
+    lock_all_fails_and_releases_others_when_one_key_is_held,
+    lock_all_waits_for_last_key,
+    waiting_set_extends_acquired_keys,
+    wait_timeout_applies_to_whole_set,
     sets_in_opposite_order_do_not_deadlock,
-    a_set_that_is_dropped_while_it_waits_leaves_nothing,
-    the_loss_of_one_is_the_loss_of_the_set,
-    extend_extends_all,
-    work_that_blocks_until_another_had_one_of_the_locks_is_lost,
-    work_of_a_set_that_was_broken_before_the_release_is_lost,
-    run_renews_and_works,
-    run_releases_all,
-    the_release_says_that_a_key_was_lost,
-    a_set_without_keys_is_refused,
-    a_bad_key_is_refused_before_anything_is_sent,
-    an_owner_is_the_owner_of_all,
-    a_refused_set_does_not_keep_its_keys_for_min_hold,
-    a_set_is_kept_for_min_hold_after_all_were_taken,
-    a_set_of_max_hold_ends_as_one,
-    a_set_can_be_awaited_and_taken_apart,
+    cancelled_lock_all_leaves_no_keys,
+    set_is_lost_when_one_lock_is_lost,
+    set_extend_extends_every_lock,
+    set_is_lost_when_work_blocks_past_expiry,
+    set_run_returns_lost_when_key_deleted_before_release,
+    set_run_renews_and_returns_output,
+    set_run_releases_every_key,
+    set_release_reports_lost_key,
+    empty_set_is_config_error,
+    invalid_set_request_fails_before_sending_commands,
+    chosen_owner_applies_to_every_key,
+    failed_lock_all_ignores_min_hold,
+    released_set_keeps_every_key_for_min_hold,
+    set_max_hold_ends_all_locks_together,
+    set_can_be_awaited_and_split_into_guards,
 );
 
-on_servers!(a_set_is_renewed_in_one_piece, a_waiting_set_that_extends_too_late_begins_anew);
+on_servers!(set_locks_are_renewed_in_one_batch, waiting_set_restarts_after_late_extend);
 
 const KEYS: [&str; 3] = ["a", "b", "c"];
 
-async fn all_keys_are_locked_and_released(fixture: Fixture) {
+async fn lock_all_acquires_and_releases_every_key(fixture: Fixture) {
     let set = fixture.manager().lock_all(KEYS).acquire().await.unwrap();
     for key in KEYS {
         assert!(fixture.holder(key).await.is_some());
@@ -51,12 +51,12 @@ async fn all_keys_are_locked_and_released(fixture: Fixture) {
     are_empty(&fixture).await;
 }
 
-async fn a_dropped_set_releases_all(fixture: Fixture) {
+async fn dropped_set_releases_every_key(fixture: Fixture) {
     drop(fixture.manager().lock_all(KEYS).try_acquire().await.unwrap());
     are_empty(&fixture).await;
 }
 
-async fn each_key_has_a_token_that_grows(fixture: Fixture) {
+async fn set_has_increasing_fencing_token_per_key(fixture: Fixture) {
     let manager = fixture.manager();
     let before = manager.lock("b").await.unwrap();
     let token = before.fencing_token();
@@ -68,19 +68,19 @@ async fn each_key_has_a_token_that_grows(fixture: Fixture) {
     assert_eq!(set.fencing_token("c"), status.fencing_token());
 }
 
-async fn keys_are_sorted_and_locked_once(fixture: Fixture) {
+async fn set_keys_are_sorted_and_deduplicated(fixture: Fixture) {
     let set = fixture.manager().lock_all(["c", "a", "b", "a"]).acquire().await.unwrap();
     assert!(set.keys().eq(KEYS));
     assert!(set.fencing_tokens().map(|(key, _)| key).eq(KEYS));
 }
 
-async fn one_held_key_refuses_the_set_and_leaves_nothing(fixture: Fixture) {
+async fn lock_all_fails_and_releases_others_when_one_key_is_held(fixture: Fixture) {
     let manager = fixture.manager();
     let other = fixture.manager().lock("b").await.unwrap();
     let request = manager.lock_all(KEYS);
     let error = request.try_acquire().await.unwrap_err();
     assert!(error.is_contended() && error.key() == Some("b"), "{error:?}");
-    eventually("what was taken is given back", async || fixture.holder("a").await.is_none()).await;
+    eventually("the first key is released", async || fixture.holder("a").await.is_none()).await;
     let request = manager.lock_all(KEYS).retry(Retry::never());
     let error = request.acquire().await.unwrap_err();
     assert!(error.is_contended() && error.key() == Some("b"), "{error:?}");
@@ -88,22 +88,22 @@ async fn one_held_key_refuses_the_set_and_leaves_nothing(fixture: Fixture) {
     are_empty(&fixture).await;
 }
 
-async fn a_set_waits_for_the_last_of_its_keys(fixture: Fixture) {
+async fn lock_all_waits_for_last_key(fixture: Fixture) {
     let other = fixture.manager().lock("c").await.unwrap();
     let request = fixture.manager().lock_all(KEYS);
     let waiting = tokio::spawn(request.acquire());
-    eventually("it has the first", async || fixture.holder("a").await.is_some()).await;
+    eventually("the set has acquired the free keys", async || fixture.holder("a").await.is_some()).await;
     let token = other.fencing_token();
     other.release().await.unwrap();
     let set = with_timeout(waiting).await.unwrap().unwrap();
     assert!(set.fencing_token("c").unwrap() > token);
 }
 
-async fn what_was_taken_is_kept_while_the_set_waits(fixture: Fixture) {
+async fn waiting_set_extends_acquired_keys(fixture: Fixture) {
     let other = fixture.manager().lock("c").ttl(secs(600)).await.unwrap();
     let ttl = secs(1);
     let waiting = tokio::spawn(fixture.manager().lock_all(KEYS).ttl(ttl).acquire());
-    eventually("it has the first", async || fixture.holder("b").await.is_some()).await;
+    eventually("the set has acquired the free keys", async || fixture.holder("b").await.is_some()).await;
     let (first, start) = (fixture.holder("a").await, tokio::time::Instant::now());
     assert!(first.is_some());
     eventually("three TTLs pass", async || {
@@ -117,28 +117,29 @@ async fn what_was_taken_is_kept_while_the_set_waits(fixture: Fixture) {
     assert_eq!(fixture.holder("a").await, first);
 }
 
-/// Every node has answered, if too late: that is a loss, after which it goes on, and no outage, which would end it.
-async fn a_waiting_set_that_extends_too_late_begins_anew(fixture: Fixture) {
+/// Every node replies to the extend, but too late. That is a loss, after which `lock_all` starts over. An outage would
+/// make it fail instead.
+async fn waiting_set_restarts_after_late_extend(fixture: Fixture) {
     let other = fixture.manager().lock("c").ttl(secs(600)).await.unwrap();
     let proxies: Vec<_> = fixture.servers().iter().map(Proxy::start).collect();
     let builder = LockManager::quorum(proxies.iter().map(Proxy::url));
     let manager = builder.node_timeout(secs(10)).build().unwrap();
     let (ttl, start) = (secs(1), tokio::time::Instant::now());
     let waiting = tokio::spawn(manager.lock_all(["a", "c"]).ttl(ttl).acquire());
-    eventually("it has extended the first", async || {
+    eventually("the set has extended the first key", async || {
         start.elapsed() > ttl && fixture.holder("a").await.is_some()
     })
     .await;
     proxies.iter().for_each(Proxy::hold_replies);
     fixture.wait_until_deleted("a").await;
     proxies.iter().for_each(Proxy::heal);
-    eventually("it has the first again", async || fixture.holder("a").await.is_some()).await;
+    eventually("the set has reacquired the first key", async || fixture.holder("a").await.is_some()).await;
     other.release().await.unwrap();
     let set = with_timeout(waiting).await.unwrap().unwrap();
     assert!(set.keys().eq(["a", "c"]));
 }
 
-async fn the_wait_timeout_is_that_of_the_whole_set(fixture: Fixture) {
+async fn wait_timeout_applies_to_whole_set(fixture: Fixture) {
     let _other = fixture.manager().lock("c").await.unwrap();
     let request = fixture.manager().lock_all(KEYS).wait_timeout(secs(1));
     let error = with_timeout(request.acquire()).await.unwrap_err();
@@ -162,19 +163,19 @@ async fn sets_in_opposite_order_do_not_deadlock(fixture: Fixture) {
     are_empty(&fixture).await;
 }
 
-async fn a_set_that_is_dropped_while_it_waits_leaves_nothing(fixture: Fixture) {
+async fn cancelled_lock_all_leaves_no_keys(fixture: Fixture) {
     for polls in 1..12 {
         let other = fixture.manager().lock("c").await.unwrap();
         let request = fixture.manager().lock_all(KEYS);
         let done = with_timeout(poll_times(polls, request.acquire()));
-        // Without a wake there is no more to poll.
+        // `poll_times` stalls if the future is not woken again, so cancel it after a timeout.
         let _ended = tokio::time::timeout(millis(100), done).await;
         other.release().await.unwrap();
         are_empty(&fixture).await;
     }
 }
 
-async fn the_loss_of_one_is_the_loss_of_the_set(fixture: Fixture) {
+async fn set_is_lost_when_one_lock_is_lost(fixture: Fixture) {
     let owner = OwnerToken::new("us").unwrap();
     let request = fixture.manager().lock_all(KEYS).ttl(secs(600)).owner(owner.clone());
     let set = request.auto_renew_every(millis(50)).acquire().await.unwrap();
@@ -186,7 +187,7 @@ async fn the_loss_of_one_is_the_loss_of_the_set(fixture: Fixture) {
     assert!(error.is_lost() && error.key() == Some("b"), "{error:?}");
 }
 
-async fn extend_extends_all(fixture: Fixture) {
+async fn set_extend_extends_every_lock(fixture: Fixture) {
     let set = fixture.manager().lock_all(KEYS).ttl(secs(30)).acquire().await.unwrap();
     set.extend(secs(600)).await.unwrap();
     assert!(set.remaining() > secs(300));
@@ -194,23 +195,23 @@ async fn extend_extends_all(fixture: Fixture) {
     assert!(set.remaining() > secs(600));
 }
 
-async fn run_renews_and_works(fixture: Fixture) {
+async fn set_run_renews_and_returns_output(fixture: Fixture) {
     let request = fixture.manager().lock_all(KEYS).ttl(secs(1));
     let held = async |set: &redlatch::LockSet| {
         let start = tokio::time::Instant::now();
-        eventually("two TTLs are covered", async || set.valid_until() > start + secs(2)).await;
+        eventually("the set is renewed beyond two TTLs", async || set.valid_until() > start + secs(2)).await;
         set.keys().count()
     };
     assert_eq!(with_timeout(request.run(held)).await.unwrap(), 3);
 }
 
-async fn run_releases_all(fixture: Fixture) {
+async fn set_run_releases_every_key(fixture: Fixture) {
     let run = fixture.manager().lock_all(KEYS).run(async |set| set.keys().count());
     assert_eq!(with_timeout(run).await.unwrap(), 3);
     are_empty(&fixture).await;
 }
 
-async fn work_that_blocks_until_another_had_one_of_the_locks_is_lost(fixture: Fixture) {
+async fn set_is_lost_when_work_blocks_past_expiry(fixture: Fixture) {
     let set = fixture.manager().lock_all(KEYS).ttl(secs(1)).auto_renew().acquire().await.unwrap();
     let error =
         set.while_held(async { fixture.block_until_other_acquires("b") }).await.unwrap_err();
@@ -222,7 +223,7 @@ async fn work_that_blocks_until_another_had_one_of_the_locks_is_lost(fixture: Fi
     are_empty(&fixture).await;
 }
 
-async fn work_of_a_set_that_was_broken_before_the_release_is_lost(fixture: Fixture) {
+async fn set_run_returns_lost_when_key_deleted_before_release(fixture: Fixture) {
     let owner = OwnerToken::new("us").unwrap();
     let request = fixture.manager().lock_all(KEYS).ttl(secs(600)).owner(owner.clone());
     let error = request.run(async |_| fixture.delete("b", &owner).await).await.unwrap_err();
@@ -230,7 +231,7 @@ async fn work_of_a_set_that_was_broken_before_the_release_is_lost(fixture: Fixtu
     are_empty(&fixture).await;
 }
 
-async fn the_release_says_that_a_key_was_lost(fixture: Fixture) {
+async fn set_release_reports_lost_key(fixture: Fixture) {
     let owner = OwnerToken::new("us").unwrap();
     let set = fixture.manager().lock_all(KEYS).owner(owner.clone()).acquire().await.unwrap();
     fixture.delete("b", &owner).await;
@@ -239,13 +240,13 @@ async fn the_release_says_that_a_key_was_lost(fixture: Fixture) {
     are_empty(&fixture).await;
 }
 
-async fn a_set_without_keys_is_refused(fixture: Fixture) {
+async fn empty_set_is_config_error(fixture: Fixture) {
     let none: [&str; 0] = [];
     assert!(fixture.manager().lock_all(none).acquire().await.unwrap_err().is_config());
     assert!(fixture.manager().lock_all(none).try_acquire().await.unwrap_err().is_config());
 }
 
-async fn a_bad_key_is_refused_before_anything_is_sent(fixture: Fixture) {
+async fn invalid_set_request_fails_before_sending_commands(fixture: Fixture) {
     let monitors: Vec<Monitor> = fixture.servers().iter().map(Monitor::start).collect();
     let request = || fixture.manager().lock_all(["a", &"k".repeat(513)]);
     assert!(request().acquire().await.unwrap_err().is_config());
@@ -255,7 +256,7 @@ async fn a_bad_key_is_refused_before_anything_is_sent(fixture: Fixture) {
     assert!(monitors.iter().all(|monitor| monitor.commands().is_empty()));
 }
 
-async fn an_owner_is_the_owner_of_all(fixture: Fixture) {
+async fn chosen_owner_applies_to_every_key(fixture: Fixture) {
     let owner = OwnerToken::new("us").unwrap();
     let _set = fixture.manager().lock_all(KEYS).owner(owner).acquire().await.unwrap();
     for key in KEYS {
@@ -263,8 +264,8 @@ async fn an_owner_is_the_owner_of_all(fixture: Fixture) {
     }
 }
 
-/// All its locks are renewed together, however long it took to get them.
-async fn a_set_is_renewed_in_one_piece(fixture: Fixture) {
+/// The locks of a set are renewed together, even if they were acquired at different times.
+async fn set_locks_are_renewed_in_one_batch(fixture: Fixture) {
     let (events, manager) = (Events::default(), fixture.manager());
     let held = manager.lock(KEYS[2]).acquire().await.unwrap();
     let request = manager.lock_all(KEYS).ttl(secs(600)).on_renewal(events.callback());
@@ -283,11 +284,11 @@ async fn a_set_is_renewed_in_one_piece(fixture: Fixture) {
         let (keys, ends): (BTreeSet<_>, BTreeSet<_>) = renewed.take(3).unzip();
         keys.len() == 3 && ends.len() == 1
     };
-    eventually("all are renewed at once", are_together).await;
+    eventually("all locks are renewed in one batch", are_together).await;
     assert!(set.is_valid());
 }
 
-async fn a_refused_set_does_not_keep_its_keys_for_min_hold(fixture: Fixture) {
+async fn failed_lock_all_ignores_min_hold(fixture: Fixture) {
     let other = fixture.manager().lock("b").await.unwrap();
     let manager = fixture.manager();
     let request = || manager.lock_all(KEYS).min_hold(secs(600));
@@ -298,7 +299,7 @@ async fn a_refused_set_does_not_keep_its_keys_for_min_hold(fixture: Fixture) {
     are_empty(&fixture).await;
 }
 
-async fn a_set_is_kept_for_min_hold_after_all_were_taken(fixture: Fixture) {
+async fn released_set_keeps_every_key_for_min_hold(fixture: Fixture) {
     let set = fixture.manager().lock_all(KEYS).ttl(secs(6_000)).min_hold(secs(600)).await.unwrap();
     set.release().await.unwrap();
     for key in KEYS {
@@ -307,8 +308,8 @@ async fn a_set_is_kept_for_min_hold_after_all_were_taken(fixture: Fixture) {
     }
 }
 
-/// Its longest hold begins when all its locks are taken, however long that took.
-async fn a_set_of_max_hold_ends_as_one(fixture: Fixture) {
+/// `max_hold` starts when the last lock of the set is acquired, however long that took.
+async fn set_max_hold_ends_all_locks_together(fixture: Fixture) {
     let other = fixture.manager().lock("c").ttl(secs(2)).await.unwrap();
     let request = fixture.manager().lock_all(KEYS).ttl(secs(1)).max_hold(millis(1_500));
     let set = with_timeout(request.auto_renew().acquire()).await.unwrap();
@@ -317,11 +318,11 @@ async fn a_set_of_max_hold_ends_as_one(fixture: Fixture) {
     with_timeout(set.lost()).await;
     for guard in set.into_guards() {
         assert!(guard.valid_until() <= latest);
-        assert!(guard.valid_until() + millis(1_000) > latest, "it was renewed until then");
+        assert!(guard.valid_until() + millis(1_000) > latest, "every lock is renewed until max_hold");
     }
 }
 
-async fn a_set_can_be_awaited_and_taken_apart(fixture: Fixture) {
+async fn set_can_be_awaited_and_split_into_guards(fixture: Fixture) {
     let manager = fixture.manager();
     let guards = manager.lock_all(KEYS).await.unwrap().into_guards();
     let [a, b, c] = <[_; 3]>::try_from(guards).unwrap();
@@ -331,9 +332,9 @@ async fn a_set_can_be_awaited_and_taken_apart(fixture: Fixture) {
     assert!(fixture.holder("c").await.is_none() && fixture.holder("a").await.is_some());
 }
 
-/// However many keys it waits for, each for less than an upkeep takes to come round.
+/// Each wait is shorter than the interval at which the set extends its keys, but together they exceed the TTL.
 #[tokio::test(start_paused = true)]
-async fn what_was_taken_is_kept_over_several_waits() {
+async fn waiting_set_extends_keys_across_several_short_waits() {
     let fixture = Fixture::in_memory(3);
     let manager = fixture.manager();
     for (place, key) in ["b", "c", "d", "e"].into_iter().enumerate() {
