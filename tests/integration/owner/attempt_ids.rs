@@ -1,4 +1,5 @@
-//! Attempts of one chosen owner, by several processes: whatever comes late of one touches no lock of another.
+//! Attempt IDs: when several processes use the same chosen owner, a delayed command from one attempt must not affect
+//! the lock of another.
 
 use redlatch::deadpool_redis::redis::{FromRedisValue, Value};
 use redlatch::{LockGuard, LockManager, LockRequest, LossReason, OwnerToken, Result, Retry};
@@ -10,14 +11,14 @@ use crate::support::{
 };
 
 everywhere!(
-    what_a_later_lock_leaves_is_no_release_of_an_earlier_one,
-    a_join_that_is_given_up_keeps_the_lock,
+    release_of_earlier_lock_returns_not_held_when_later_lock_is_kept,
+    cancelled_join_keeps_lock,
 );
 
 on_servers!(
-    a_late_acquire_and_its_undo_keep_what_another_process_got,
-    a_random_owners_late_release_keeps_the_lock_under_its_text,
-    a_lock_whose_counter_has_gone_is_not_joined,
+    late_acquire_and_undo_keep_lock_of_other_process,
+    late_release_by_random_owner_keeps_lock_that_reuses_its_token,
+    join_fails_when_fencing_counter_is_missing,
 );
 
 fn us() -> OwnerToken {
@@ -28,29 +29,30 @@ fn ours(manager: &LockManager) -> LockRequest {
     manager.lock("k").owner(us()).ttl(secs(600))
 }
 
-/// The acquire of the first process is on its way when the second gets the lock, and its undo comes right behind.
-/// By the owner alone, the one would pass for a grant, and the other would delete the second's votes.
-async fn a_late_acquire_and_its_undo_keep_what_another_process_got(fixture: Fixture) {
+/// The first process's acquire is still in flight when the second process gets the lock, and its undo follows. If only
+/// the owner were compared, the acquire would count as granted and the undo would delete the second process's keys.
+async fn late_acquire_and_undo_keep_lock_of_other_process(fixture: Fixture) {
     let (proxies, builder) = fixture.proxied();
     let first = builder.build().unwrap();
     fixture.preload_scripts().await;
     drop(first.ping().await);
     proxies.iter().for_each(Proxy::hold_requests);
     let late = tokio::spawn(ours(&first).try_acquire());
-    eventually("it is on its way", async || proxies.iter().all(is_kept)).await;
+    eventually("the proxies are holding the command", async || proxies.iter().all(is_kept)).await;
     let second = with_timeout(ours(&fixture.manager()).try_acquire()).await.unwrap();
     fixture.wait_until_set("k").await;
     proxies.iter().for_each(Proxy::heal);
-    let refused = with_timeout(late).await.unwrap().expect_err("it is the second's");
+    let refused = with_timeout(late).await.unwrap().expect_err("the second process holds the lock");
     assert!(refused.is_contended(), "{refused:?}");
     assert_eq!(with_timeout(first.close()).await, 0);
     assert_eq!(fixture.lock_keys().len(), fixture.servers().len(), "no vote is deleted");
-    with_timeout(second.extend(secs(600))).await.expect("it is held");
+    with_timeout(second.extend(secs(600))).await.expect("the lock is still held");
     with_timeout(second.release()).await.unwrap();
 }
 
-/// The key that a later lock of the owner leaves in place does not say that the earlier one was released in time.
-async fn what_a_later_lock_leaves_is_no_release_of_an_earlier_one(fixture: Fixture) {
+/// The key that a later lock of the same owner leaves for `min_hold` must not count as a successful release of the
+/// earlier lock.
+async fn release_of_earlier_lock_returns_not_held_when_later_lock_is_kept(fixture: Fixture) {
     let (manager, other) = (fixture.manager(), fixture.manager());
     let earlier = with_timeout(ours(&manager).try_acquire()).await.unwrap();
     fixture.wait_until_set("k").await;
@@ -58,12 +60,12 @@ async fn what_a_later_lock_leaves_is_no_release_of_an_earlier_one(fixture: Fixtu
     let later = with_timeout(ours(&other).min_hold(secs(600)).try_acquire()).await.unwrap();
     fixture.wait_until_set("k").await;
     with_timeout(later.release()).await.unwrap();
-    let error = with_timeout(earlier.release()).await.expect_err("it had ended before");
+    let error = with_timeout(earlier.release()).await.expect_err("the earlier lock has already ended");
     assert!(error.is_not_held(), "{error}");
 }
 
-/// Whenever it is given up: a lock that was joined is no one's to release before the guard is handed over.
-async fn a_join_that_is_given_up_keeps_the_lock(fixture: Fixture) {
+/// Cancels the join at every await point. A joined lock must not be released before its guard has been returned.
+async fn cancelled_join_keeps_lock(fixture: Fixture) {
     let manager = fixture.manager();
     let guard = with_timeout(ours(&manager).try_acquire()).await.unwrap();
     fixture.wait_until_set("k").await;
@@ -74,16 +76,17 @@ async fn a_join_that_is_given_up_keeps_the_lock(fixture: Fixture) {
             break;
         }
     }
-    with_timeout(guard.extend(secs(600))).await.expect("nobody has released it");
+    with_timeout(guard.extend(secs(600))).await.expect("the cancelled joins did not release the lock");
 }
 
-/// Its id has gone with the counter, and a token made of nothing would be lower than all before.
-async fn a_lock_whose_counter_has_gone_is_not_joined(fixture: Fixture) {
+/// The attempt ID is lost with the counter, and a fencing token from a new counter would be lower than all earlier
+/// ones.
+async fn join_fails_when_fencing_counter_is_missing(fixture: Fixture) {
     let guard = with_timeout(ours(&fixture.manager()).try_acquire()).await.unwrap();
     fixture.wait_until_set("k").await;
     fixture.servers().iter().for_each(|server| server.del("{k}:fence"));
     let join = ours(&fixture.manager()).retry(Retry::never()).acquire_or_extend();
-    with_timeout(join).await.expect_err("whose it is nobody knows");
+    with_timeout(join).await.expect_err("the lock's attempt ID is unknown");
     assert!(fixture.servers().iter().all(|server| server.get("{k}:fence").is_none()));
     drop(guard);
 }
@@ -92,8 +95,8 @@ fn is_kept(proxy: &Proxy) -> bool {
     proxy.held_requests() > 0
 }
 
-/// Somebody has used the text of a random owner for a lock of his own, once the random owner's had ended.
-async fn a_random_owners_late_release_keeps_the_lock_under_its_text(fixture: Fixture) {
+/// After a lock with a random owner has ended, another caller reuses its token as a chosen owner.
+async fn late_release_by_random_owner_keeps_lock_that_reuses_its_token(fixture: Fixture) {
     let (proxies, builder) = fixture.proxied();
     let first = builder.build().unwrap();
     fixture.preload_scripts().await;
@@ -102,7 +105,7 @@ async fn a_random_owners_late_release_keeps_the_lock_under_its_text(fixture: Fix
     let owner = random.owner_token().clone();
     proxies.iter().for_each(Proxy::hold_requests);
     let late = tokio::spawn(random.release());
-    eventually("it is on its way", async || proxies.iter().all(is_kept)).await;
+    eventually("the proxies are holding the command", async || proxies.iter().all(is_kept)).await;
     fixture.servers().iter().for_each(|server| server.del("k"));
     let manager = fixture.manager();
     let next =
@@ -112,10 +115,10 @@ async fn a_random_owners_late_release_keeps_the_lock_under_its_text(fixture: Fix
     assert!(with_timeout(late).await.unwrap().unwrap_err().is_not_held());
     assert_eq!(with_timeout(first.close()).await, 0);
     assert_eq!(fixture.lock_keys().len(), fixture.servers().len(), "no vote is deleted");
-    with_timeout(next.extend(secs(600))).await.expect("it is held");
+    with_timeout(next.extend(secs(600))).await.expect("the lock is still held");
 }
 
-/// Three servers whose counters differ, and a first process that reaches them through faulty networks.
+/// Three servers with preset fencing counters, and a first process that connects to them through proxies.
 struct Stage {
     fixture: Fixture,
     proxies: Vec<Proxy>,
@@ -135,26 +138,26 @@ impl Stage {
         Self { fixture, proxies, first }
     }
 
-    /// Starts the first process' acquire. It has the votes of all but of those that it cannot reach, and its raise of
-    /// the first server is on its way.
+    /// Starts the first process's acquire. On return, every server that it can reach has granted the lock, and the
+    /// proxy is holding back its raise to the first server.
     async fn first_raises(&self) -> JoinHandle<Result<LockGuard>> {
         self.proxies[2].hold_replies();
         let acquire = tokio::spawn(ours(&self.first).try_acquire());
-        eventually("it has votes", async || {
+        eventually("two servers have granted the lock", async || {
             [0, 2].iter().all(|&node| self.fixture.servers()[node].get("k").is_some())
         })
         .await;
         self.proxies[0].hold_requests();
         self.proxies[2].heal();
-        eventually("the raise is on its way", async || is_kept(&self.proxies[0])).await;
+        eventually("the proxy is holding the raise", async || is_kept(&self.proxies[0])).await;
         acquire
     }
 }
 
-/// The first server is another attempt's by the time that the raise arrives. By the owner alone it would count, and both
-/// would hold the lock under the same token.
+/// Another attempt holds the key on the first server when the raise arrives. If only the owner were compared, the raise
+/// would count, and both attempts would hold the lock with the same fencing token.
 #[tokio::test]
-async fn a_late_raise_makes_no_second_guard_with_the_same_token() {
+async fn late_raise_does_not_create_second_guard_with_same_token() {
     let stage = Stage::new([1, 8, 8]).await;
     stage.proxies[1].drop_requests();
     let first = stage.first_raises().await;
@@ -166,13 +169,13 @@ async fn a_late_raise_makes_no_second_guard_with_the_same_token() {
     stage.proxies[1].disconnect_all();
     let first = with_timeout(first).await.unwrap();
     assert!(first.is_err(), "{first:?} beside {second:?}");
-    with_timeout(second.extend(secs(600))).await.expect("it is held");
+    with_timeout(second.extend(secs(600))).await.expect("the lock is still held");
 }
 
-/// Two servers tell the same counter for an election that will raise it yet. Whoever joined there would share the lock
-/// under another token.
+/// Two servers report the same counter for an attempt that has yet to raise it. Joining at that point would share the
+/// lock with a different fencing token.
 #[tokio::test]
-async fn a_joiner_has_the_token_of_the_lock_that_it_joins() {
+async fn join_during_raise_gets_final_fencing_token() {
     let stage = Stage::new([1, 1, 2]).await;
     stage.proxies[1].hold_replies();
     let first = stage.first_raises().await;
@@ -181,8 +184,8 @@ async fn a_joiner_has_the_token_of_the_lock_that_it_joins() {
     let known = server.script_calls() + 3;
     let joiner = tokio::spawn(ours(&manager).acquire_or_extend());
     let has_looked = || server.script_calls() > known || joiner.is_finished();
-    eventually("it looks, and looks again", async || has_looked()).await;
-    assert!(!joiner.is_finished(), "there is no lock yet");
+    eventually("the joiner has polled several times", async || has_looked()).await;
+    assert!(!joiner.is_finished(), "the first acquire has not completed yet");
     stage.proxies[0].heal();
     stage.proxies[1].heal();
     let first = with_timeout(first).await.unwrap().unwrap();
@@ -191,10 +194,10 @@ async fn a_joiner_has_the_token_of_the_lock_that_it_joins() {
     with_timeout(joiner.extend(secs(600))).await.unwrap();
 }
 
-/// The release has reached one server, and the other guard renews. Were the key put back there, the lock would go on
-/// when the release has been told to have succeeded.
+/// The release has reached one server while the other guard keeps renewing. If the renewal restored the key there, the
+/// lock would survive a release that reported success.
 #[tokio::test]
-async fn a_shared_lock_is_not_extended_after_its_release() {
+async fn shared_lock_is_not_extended_after_release() {
     let stage = Stage::new([1, 1, 1]).await;
     let manager = stage.fixture.manager();
     let request = ours(&manager).auto_renew_every(millis(20));
@@ -203,21 +206,20 @@ async fn a_shared_lock_is_not_extended_after_its_release() {
     let joined = with_timeout(ours(&stage.first).acquire_or_extend()).await.unwrap();
     stage.proxies[1..].iter().for_each(Proxy::hold_requests);
     let release = tokio::spawn(joined.release());
-    eventually("it has reached the others", async || stage.proxies[1..].iter().all(is_kept)).await;
+    eventually("the other proxies are holding the release", async || stage.proxies[1..].iter().all(is_kept)).await;
     let server = &stage.fixture.servers()[0];
     let known = server.script_calls() + 3;
     let is_renewed = || server.script_calls() > known || !renewed.is_valid();
-    eventually("renewals go on, or end", async || is_renewed()).await;
+    eventually("the guard renews again or is lost", async || is_renewed()).await;
     stage.proxies[1].heal();
-    with_timeout(release).await.unwrap().expect("it was held");
+    with_timeout(release).await.unwrap().expect("the release succeeds");
     let extended = with_timeout(renewed.extend(secs(600))).await;
     assert!(extended.unwrap_err().is_not_held());
     assert_eq!(with_timeout(renewed.lost()).await, LossReason::Taken);
     stage.proxies[2].heal();
 }
 
-/// A lock that a guard behind the stage's proxies is releasing: its release has reached the first server, and the others
-/// still have the lock.
+/// A release in progress: it has reached the first server, and the proxies hold it back from the other two.
 struct Ending<'a> {
     stage: &'a Stage,
     release: JoinHandle<Result<()>>,
@@ -229,21 +231,21 @@ impl<'a> Ending<'a> {
         let token = released.fencing_token().get();
         stage.proxies[1..].iter().for_each(Proxy::hold_requests);
         let release = tokio::spawn(released.release());
-        let [first, others @ ..] = stage.fixture.servers() else { unreachable!("there are three") };
-        eventually("it has reached the first", async || first.get("k").is_none()).await;
+        let [first, others @ ..] = stage.fixture.servers() else { unreachable!("there are three servers") };
+        eventually("the release reaches the first server", async || first.get("k").is_none()).await;
         assert!(others.iter().all(|server| server.get("k").is_some()));
         Self { stage, release, token }
     }
 
     async fn ends(self) {
         self.stage.proxies.iter().for_each(Proxy::heal);
-        with_timeout(self.release).await.unwrap().expect("it was held");
+        with_timeout(self.release).await.unwrap().expect("the release succeeds");
     }
 }
 
-/// A majority still has the lock, but one server tells that it has ended.
+/// A majority still has the key, but one server reports that the lock has ended.
 #[tokio::test]
-async fn a_ticket_is_not_redeemed_where_a_release_has_begun() {
+async fn adopt_fails_once_release_has_reached_one_server() {
     let stage = Stage::new([1, 1, 1]).await;
     let (proxies, builder) = stage.fixture.proxied();
     let adopter = builder.build().unwrap();
@@ -253,14 +255,15 @@ async fn a_ticket_is_not_redeemed_where_a_release_has_begun() {
     let ticket = with_timeout(ours(&adopter).acquire_or_extend()).await.unwrap().into_ticket();
     let ending = Ending::begin(&stage, released).await;
     proxies[1..].iter().for_each(Proxy::hold_replies);
-    let error = with_timeout(adopter.adopt(ticket)).await.expect_err("it has ended");
+    let error = with_timeout(adopter.adopt(ticket)).await.expect_err("the lock has ended");
     assert!(error.is_not_held(), "{error}");
     ending.ends().await;
 }
 
-/// It saw a majority with the lock of its owner, and is told by one server that it has ended: then it asks for the next.
+/// The joiner sees its owner's lock on a majority, but one server then reports that the lock has ended. The joiner must
+/// fall back to a new acquire.
 #[tokio::test]
-async fn whoever_meets_the_end_of_a_lock_when_it_joins_acquires_the_next() {
+async fn join_during_release_acquires_new_lock() {
     let stage = Stage::new([1, 1, 1]).await;
     let (proxies, builder) = stage.fixture.proxied();
     let joiner = builder.build().unwrap();
@@ -272,33 +275,33 @@ async fn whoever_meets_the_end_of_a_lock_when_it_joins_acquires_the_next() {
     let known: Vec<_> = servers.iter().map(Server::script_calls).collect();
     proxies[1..].iter().for_each(Proxy::hold_replies);
     let joined = tokio::spawn(ours(&joiner).acquire_or_extend());
-    eventually("all are looked at", async || {
+    eventually("the joiner has inspected every server", async || {
         servers.iter().zip(&known).all(|(server, known)| server.script_calls() > *known)
     })
     .await;
     proxies[1..].iter().for_each(Proxy::hold_requests);
     proxies[1..].iter().for_each(Proxy::resume_replies);
-    // A look, a touch, and what follows.
-    eventually("it goes on", async || servers[0].script_calls() > known[0] + 2).await;
-    assert!(servers[0].get("k").is_some(), "it asks for a lock of its own");
+    // Three scripts: the inspect, the touch, and the start of the next attempt.
+    eventually("the joiner starts another attempt", async || servers[0].script_calls() > known[0] + 2).await;
+    assert!(servers[0].get("k").is_some(), "the joiner attempts a new acquire");
     proxies.iter().for_each(Proxy::heal);
     let token = ending.token;
     ending.ends().await;
     let joined = with_timeout(joined).await.unwrap().unwrap();
     assert!(joined.fencing_token().get() > token);
-    with_timeout(joined.extend(secs(600))).await.expect("it is held");
+    with_timeout(joined.extend(secs(600))).await.expect("the lock is still held");
 }
 
 async fn is_marked_as_held(fixture: &Fixture) {
     let is_marked =
         |server: &Server| server.get("{k}:fence").is_some_and(|fence| fence.ends_with('h'));
-    eventually("it is marked as held", async || fixture.servers().iter().all(is_marked)).await;
+    eventually("the lock is marked as held", async || fixture.servers().iter().all(is_marked)).await;
 }
 
-/// Two start together. The one that loses to its own owner looks again soon for what it may share, and does not sleep
-/// until the look after about two seconds. On a busy machine it may take several starts to see that.
+/// Two requests of one owner start together. The loser must retry the join soon, instead of sleeping until the fallback
+/// poll after about two seconds. A busy machine may need several rounds to show this.
 #[tokio::test]
-async fn whoever_loses_the_start_to_its_own_owner_joins_soon() {
+async fn loser_of_race_with_same_owner_joins_promptly() {
     let stage = Stage::new([1, 1, 1]).await;
     let manager = stage.fixture.manager();
     let mut soonest = MAX_WAIT;
@@ -307,9 +310,9 @@ async fn whoever_loses_the_start_to_its_own_owner_joins_soon() {
         let first = tokio::spawn(ours(&stage.first).try_acquire());
         stage.fixture.wait_until_set("k").await;
         let joiner = tokio::spawn(ours(&manager).acquire_or_extend());
-        eventually("it waits", async || stage.fixture.servers().iter().all(is_listened_to)).await;
+        eventually("the joiner has subscribed", async || stage.fixture.servers().iter().all(is_listened_to)).await;
         tokio::time::sleep(millis(100)).await;
-        assert!(!joiner.is_finished(), "there is no lock yet");
+        assert!(!joiner.is_finished(), "the first acquire has not completed yet");
         stage.proxies.iter().for_each(Proxy::heal);
         let start = Instant::now();
         let first = with_timeout(first).await.unwrap().unwrap();
@@ -323,17 +326,17 @@ async fn whoever_loses_the_start_to_its_own_owner_joins_soon() {
             return;
         }
     }
-    panic!("it took {soonest:?}");
+    panic!("the fastest join took {soonest:?}");
 }
 
 fn is_listened_to(server: &Server) -> bool {
     !server.query::<Vec<String>>(&["PUBSUB", "CHANNELS"]).is_empty()
 }
 
-/// As connections of clusters send a command again. What was granted to the attempt before is granted to it again; but
-/// without the counter nobody knows under which token.
+/// Cluster connections may resend a command. A resent acquire is normally granted again, but without the counter its
+/// fencing token is unknown.
 #[tokio::test]
-async fn a_resent_acquire_is_refused_once_the_counter_has_gone() {
+async fn resent_acquire_is_refused_when_fencing_counter_is_missing() {
     let fixture = Fixture::with_servers(1);
     let (server, manager) = (&fixture.servers()[0], fixture.manager());
     fixture.preload_scripts().await;
@@ -348,9 +351,9 @@ async fn a_resent_acquire_is_refused_once_the_counter_has_gone() {
     assert_eq!(server.get("{k}:fence"), None);
 }
 
-/// Nobody would release it.
+/// A key set by this acquire would never be released.
 #[tokio::test]
-async fn an_acquire_behind_its_own_release_takes_nothing() {
+async fn acquire_arriving_after_its_release_is_refused() {
     let fixture = Fixture::with_servers(1);
     let server = &fixture.servers()[0];
     fixture.preload_scripts().await;
@@ -362,35 +365,35 @@ async fn an_acquire_behind_its_own_release_takes_nothing() {
     assert_eq!(server.get("k"), None);
 }
 
-/// Not even where the undo has found nothing.
+/// The acquire is refused even though the undo found no key to delete.
 #[tokio::test]
-async fn an_acquire_behind_its_own_undo_takes_nothing() {
+async fn acquire_arriving_after_its_undo_is_refused() {
     let fixture = Fixture::with_servers(1);
     let server = &fixture.servers()[0];
     fixture.preload_scripts().await;
     let manager = fixture.manager();
-    // The first release on a connection goes as text.
+    // The first release on a connection is sent with `EVAL`, and `scripts_sent` only captures `EVALSHA`.
     with_timeout(manager.lock("warm").try_acquire()).await.unwrap().release().await.unwrap();
     let monitor = Monitor::start(server);
     let guard = with_timeout(ours(&manager).try_acquire()).await.unwrap();
     let acquire = scripts_sent(&monitor).remove(0);
     with_timeout(guard.release()).await.unwrap();
     let release = scripts_sent(&monitor).pop().unwrap();
-    // As an earlier lock left it.
+    // Reset the fence to the state that an earlier lock would have left.
     server.command(&["SET", "{k}:fence", "7", "EX", "600"]);
     assert_eq!(run::<Vec<i64>>(server, &release), [-1, 7]);
     assert_eq!(run::<Vec<i64>>(server, &acquire), [-2]);
     assert_eq!(server.get("k"), None);
 }
 
-/// The scripts that clients had the server run, as they sent them.
+/// The `EVALSHA` commands that clients have sent, each as a list of arguments.
 fn scripts_sent(monitor: &Monitor<'_>) -> Vec<Vec<String>> {
     let words = |line: &String| line.split('"').skip(1).step_by(2).map(str::to_owned).collect();
     let is_script = |words: &Vec<String>| words[0] == "EVALSHA";
     monitor.commands().iter().map(words).filter(is_script).collect()
 }
 
-/// Sends words once more.
+/// Resends a captured script call, and returns its reply without the echoed request ID.
 fn run<T: FromRedisValue>(server: &Server, words: &[String]) -> T {
     let mut fields: Vec<Value> =
         server.query(&words.iter().map(String::as_str).collect::<Vec<_>>());
@@ -399,5 +402,5 @@ fn run<T: FromRedisValue>(server: &Server, words: &[String]) -> T {
     T::from_redis_value(Value::Array(fields)).unwrap()
 }
 
-/// Above all that clocks propose.
+/// A counter value above any token that a client derives from its clock.
 const AHEAD: u64 = 4_000_000_000_000_000;

@@ -1,4 +1,4 @@
-//! Owner tokens of the caller's choice: what is late, lost or undone keeps what the owner got since.
+//! Chosen owner tokens: a late, lost or undone command must not affect a lock that the same owner acquired afterwards.
 
 use redlatch::{LockManager, OwnerToken, Retry};
 
@@ -7,31 +7,31 @@ use crate::support::{
     poll_times, secs, with_timeout,
 };
 
-everywhere!(dropping_an_expired_guard_keeps_the_owners_new_lock);
+everywhere!(release_of_expired_guard_keeps_new_lock_of_same_owner);
 
 on_servers!(
-    a_late_undo_keeps_what_the_owners_next_attempt_got,
-    a_late_release_keeps_the_owners_next_lock,
-    with_counters_ahead_of_the_clock_an_acquire_is_no_second_grant,
-    with_counters_ahead_of_the_clock_acquire_or_extend_extends,
-    a_cancelled_acquire_or_extend_keeps_the_owners_lock,
+    late_undo_keeps_lock_from_next_attempt,
+    late_release_keeps_next_lock_of_same_owner,
+    second_acquire_by_same_owner_fails_with_counters_ahead_of_clock,
+    acquire_or_extend_extends_with_counters_ahead_of_clock,
+    cancelled_acquire_or_extend_keeps_existing_lock,
 );
 
 fn owner() -> OwnerToken {
     OwnerToken::new("worker-7").unwrap()
 }
 
-async fn dropping_an_expired_guard_keeps_the_owners_new_lock(fixture: Fixture) {
+async fn release_of_expired_guard_keeps_new_lock_of_same_owner(fixture: Fixture) {
     let manager = fixture.manager();
     let old = manager.lock("k").owner(owner()).ttl(millis(200)).await.unwrap();
     let new =
         with_timeout(manager.lock("k").owner(owner()).ttl(secs(600)).acquire()).await.unwrap();
     assert!(!old.is_valid() && new.fencing_token() > old.fencing_token());
     old.release().await.unwrap_err();
-    new.extend(secs(600)).await.expect("it is held on a majority");
+    new.extend(secs(600)).await.expect("the lock is still held on a majority");
 }
 
-async fn a_late_undo_keeps_what_the_owners_next_attempt_got(fixture: Fixture) {
+async fn late_undo_keeps_lock_from_next_attempt(fixture: Fixture) {
     let builder = fixture.builder().node_timeout(millis(100)).outage_patience(secs(600));
     let manager = builder.retry(Retry::jittered(millis(5), millis(0))).build().unwrap();
     manager.lock("warm").await.unwrap().release().await.unwrap();
@@ -43,11 +43,11 @@ async fn a_late_undo_keeps_what_the_owners_next_attempt_got(fixture: Fixture) {
         fixture.servers().iter().for_each(Server::resume);
         let guard = with_timeout(acquire).await.unwrap().unwrap();
         tokio::time::sleep(millis(150)).await;
-        guard.extend(secs(600)).await.expect("it is held on a majority");
+        guard.extend(secs(600)).await.expect("the lock is still held on a majority");
     }
 }
 
-async fn a_late_release_keeps_the_owners_next_lock(fixture: Fixture) {
+async fn late_release_keeps_next_lock_of_same_owner(fixture: Fixture) {
     let builder = fixture.builder().node_timeout(millis(100)).outage_patience(secs(600));
     let manager = builder.retry(Retry::jittered(millis(1), millis(0))).build().unwrap();
     for round in 0..5 {
@@ -60,18 +60,18 @@ async fn a_late_release_keeps_the_owners_next_lock(fixture: Fixture) {
         let next = with_timeout(manager.lock(&key).owner(owner()).ttl(secs(600)).acquire());
         let next = next.await.unwrap();
         tokio::time::sleep(millis(120)).await;
-        next.extend(secs(600)).await.expect("it is held on a majority");
+        next.extend(secs(600)).await.expect("the lock is still held on a majority");
     }
 }
 
-/// Sets the counters to the far future.
+/// Sets the fencing counters far ahead of the clock.
 fn set_ahead(fixture: &Fixture) {
     for server in fixture.servers() {
         server.command(&["SET", "{k}:fence", "4000000000000000", "PX", "86400000"]);
     }
 }
 
-async fn with_counters_ahead_of_the_clock_an_acquire_is_no_second_grant(fixture: Fixture) {
+async fn second_acquire_by_same_owner_fails_with_counters_ahead_of_clock(fixture: Fixture) {
     set_ahead(&fixture);
     let manager = fixture.manager();
     let _guard = manager.lock("k").owner(owner()).try_acquire().await.unwrap();
@@ -79,7 +79,7 @@ async fn with_counters_ahead_of_the_clock_an_acquire_is_no_second_grant(fixture:
     assert!(second.unwrap_err().is_contended());
 }
 
-async fn with_counters_ahead_of_the_clock_acquire_or_extend_extends(fixture: Fixture) {
+async fn acquire_or_extend_extends_with_counters_ahead_of_clock(fixture: Fixture) {
     set_ahead(&fixture);
     let request = || fixture.manager().lock("k").owner(owner());
     let first = request().ttl(secs(20)).await.unwrap();
@@ -88,7 +88,7 @@ async fn with_counters_ahead_of_the_clock_acquire_or_extend_extends(fixture: Fix
     assert_eq!(first.fencing_token(), second.fencing_token());
 }
 
-async fn a_cancelled_acquire_or_extend_keeps_the_owners_lock(fixture: Fixture) {
+async fn cancelled_acquire_or_extend_keeps_existing_lock(fixture: Fixture) {
     set_ahead(&fixture);
     let manager = fixture.manager();
     let guard = manager.lock("k").owner(owner()).ttl(secs(600)).await.unwrap();
@@ -96,16 +96,16 @@ async fn a_cancelled_acquire_or_extend_keeps_the_owners_lock(fixture: Fixture) {
         drop(poll_times(polls, manager.lock("k").owner(owner()).acquire_or_extend()).await);
     }
     manager.lock("other").await.unwrap().release().await.unwrap();
-    // The last one may have got so far that dropping it released the shared lock.
+    // The last call may have returned a guard, in which case dropping it released the shared lock.
     let status = fixture.manager().inspect("k").await.unwrap();
     assert!(status.is_held() || guard.try_extend(secs(600)).await.is_err());
 }
 
 #[tokio::test]
-async fn a_refused_attempt_keeps_the_owners_lock_where_the_answer_came_late() {
+async fn refused_attempt_keeps_lock_of_same_owner_on_slow_node() {
     let fixture = Fixture::with_servers(3);
     let held = fixture.manager().lock("k").owner(owner()).ttl(secs(600)).await.unwrap();
-    eventually("all have it", async || fixture.lock_keys().len() == 3).await;
+    eventually("every server has the key", async || fixture.lock_keys().len() == 3).await;
     let (manager, _slow) = manager_with_slow_node(&fixture, millis(100)).await;
     let request = manager.lock("k").owner(owner()).ttl(secs(600));
     assert!(with_timeout(request.try_acquire()).await.unwrap_err().is_contended());
@@ -114,9 +114,9 @@ async fn a_refused_attempt_keeps_the_owners_lock_where_the_answer_came_late() {
     held.release().await.unwrap();
 }
 
-/// Through another manager, or by another process, the owner may have taken a lock since.
+/// While the undo is being retried, the same owner may acquire the lock through another manager or process.
 #[tokio::test]
-async fn an_undo_that_goes_on_keeps_what_the_owner_got_through_another_manager() {
+async fn retried_undo_keeps_lock_acquired_through_other_manager() {
     let fixture = Fixture::with_servers(1);
     let proxy = Proxy::start(&fixture.servers()[0]);
     let builder = LockManager::single(proxy.url()).node_timeout(millis(200));
@@ -124,23 +124,24 @@ async fn an_undo_that_goes_on_keeps_what_the_owner_got_through_another_manager()
     first.lock("warm").await.unwrap().release().await.unwrap();
     proxy.drop_replies();
     let request = || first.lock("k").owner(owner()).ttl(secs(600));
-    // It is granted, and nobody hears of that; the release that follows is carried out as well.
+    // The server grants the lock and then runs the undo, but both replies are dropped.
     with_timeout(request().try_acquire()).await.unwrap_err();
-    eventually("it is undone", async || fixture.lock_keys().is_empty()).await;
+    eventually("the undo deletes the key", async || fixture.lock_keys().is_empty()).await;
     let other = fixture.manager();
     let guard = other.lock("k").owner(owner()).ttl(secs(600)).await.unwrap();
     proxy.heal();
     proxy.disconnect_all();
     assert_eq!(with_timeout(first.close()).await, 0);
-    guard.extend(secs(600)).await.expect("it is held");
+    guard.extend(secs(600)).await.expect("the lock is still held");
 }
 
 #[tokio::test]
-async fn a_lock_whose_release_goes_on_is_not_taken_over() {
+async fn acquire_or_extend_does_not_join_lock_with_pending_release() {
     let fixture = Fixture::with_servers(1);
     let proxy = Proxy::start(&fixture.servers()[0]);
     let builder = LockManager::single(proxy.url()).node_timeout(millis(200));
-    // So long that it is a while until it is tried again.
+    // With a long release timeout, the retry delay grows enough that the release is still pending during the next
+    // acquire.
     let builder = builder.release_timeout(secs(3)).outage_patience(secs(600));
     let manager = builder.build().unwrap();
     let request = || manager.lock("k").owner(owner()).ttl(secs(600));
@@ -151,6 +152,6 @@ async fn a_lock_whose_release_goes_on_is_not_taken_over() {
     proxy.heal();
     proxy.disconnect_all();
     let second = with_timeout(request().acquire_or_extend()).await.unwrap();
-    assert!(second.fencing_token() > token, "the release would end it");
-    second.extend(secs(600)).await.expect("it is held");
+    assert!(second.fencing_token() > token, "the pending release would end a joined lock");
+    second.extend(secs(600)).await.expect("the lock is still held");
 }

@@ -1,27 +1,27 @@
-//! Holder names: told to whoever asks, with nothing of the secret beside them.
+//! Holder names: visible to other clients, without revealing the secret part of the owner token.
 
 use redlatch::{Error, FencingToken, LockTicket, OwnerToken};
 
 use crate::support::{Fixture, Monitor, everywhere, millis, on_servers, secs, with_timeout};
 
 everywhere!(
-    a_refusal_and_a_look_name_the_holder,
-    an_unfenced_locks_holder_is_named,
-    who_gives_up_learns_whom_they_waited_for,
-    a_lock_without_a_name_has_none,
-    the_requests_name_comes_before_the_managers,
-    a_set_is_held_under_its_name,
-    a_kept_key_names_who_left_it,
-    a_named_lock_is_renewed_handed_over_and_released,
-    a_named_unfenced_lock_is_adopted_by_a_rebuilt_ticket,
-    another_token_is_never_taken_apart,
-    names_out_of_range_are_refused,
-    a_name_beside_a_chosen_owner_is_refused,
+    already_held_error_and_inspect_report_holder_name,
+    unfenced_lock_reports_holder_name,
+    wait_timeout_source_reports_holder_name,
+    unnamed_lock_reports_no_holder,
+    request_holder_name_overrides_manager_default,
+    lock_set_reports_holder_name,
+    kept_key_reports_last_holder_name,
+    named_lock_can_be_extended_adopted_and_released,
+    named_unfenced_lock_can_be_adopted_with_rebuilt_ticket,
+    holder_name_is_not_parsed_from_other_token_formats,
+    invalid_holder_name_is_config_error,
+    holder_name_with_chosen_owner_is_config_error,
 );
 
-on_servers!(a_refusal_says_nothing_of_the_secret, foreign_values_of_our_form_are_harmless);
+on_servers!(refusal_does_not_reveal_owner_token, malformed_holder_names_in_foreign_values_are_harmless);
 
-async fn a_refusal_and_a_look_name_the_holder(fixture: Fixture) {
+async fn already_held_error_and_inspect_report_holder_name(fixture: Fixture) {
     let guard = fixture.manager().lock("k").holder("db1-4711").await.unwrap();
     let error = fixture.manager().lock("k").try_acquire().await.unwrap_err();
     let said = error.to_string();
@@ -33,7 +33,7 @@ async fn a_refusal_and_a_look_name_the_holder(fixture: Fixture) {
     assert_eq!(status.owner_token(), Some(guard.owner_token()));
 }
 
-async fn an_unfenced_locks_holder_is_named(fixture: Fixture) {
+async fn unfenced_lock_reports_holder_name(fixture: Fixture) {
     let _guard = fixture.manager().lock("k").unfenced().holder("db1").await.unwrap();
     for request in [fixture.manager().lock("k").unfenced(), fixture.manager().lock("k")] {
         let error = request.try_acquire().await.unwrap_err();
@@ -41,7 +41,7 @@ async fn an_unfenced_locks_holder_is_named(fixture: Fixture) {
     }
 }
 
-async fn who_gives_up_learns_whom_they_waited_for(fixture: Fixture) {
+async fn wait_timeout_source_reports_holder_name(fixture: Fixture) {
     let _guard = fixture.manager().lock("k").ttl(secs(600)).holder("db1").await.unwrap();
     let request = fixture.manager().lock("k").wait_timeout(secs(1));
     let error = with_timeout(request.acquire()).await.unwrap_err();
@@ -49,7 +49,7 @@ async fn who_gives_up_learns_whom_they_waited_for(fixture: Fixture) {
     assert_eq!(holder_of(*source).as_deref(), Some("db1"));
 }
 
-async fn a_lock_without_a_name_has_none(fixture: Fixture) {
+async fn unnamed_lock_reports_no_holder(fixture: Fixture) {
     let _guard = fixture.manager().lock("k").await.unwrap();
     let error = fixture.manager().lock("k").try_acquire().await.unwrap_err();
     let said = error.to_string();
@@ -58,7 +58,7 @@ async fn a_lock_without_a_name_has_none(fixture: Fixture) {
     assert_eq!(fixture.manager().inspect("k").await.unwrap().holder(), None);
 }
 
-async fn the_requests_name_comes_before_the_managers(fixture: Fixture) {
+async fn request_holder_name_overrides_manager_default(fixture: Fixture) {
     let manager = fixture.builder().holder("web-7").build().unwrap();
     let _guards = (manager.lock("a").await.unwrap(), manager.lock("b").holder("x").await.unwrap());
     for (key, holder) in [("a", "web-7"), ("b", "x")] {
@@ -66,14 +66,14 @@ async fn the_requests_name_comes_before_the_managers(fixture: Fixture) {
     }
 }
 
-async fn a_set_is_held_under_its_name(fixture: Fixture) {
+async fn lock_set_reports_holder_name(fixture: Fixture) {
     let _set = fixture.manager().lock_all(["a", "b"]).holder("db1").await.unwrap();
     let error = fixture.manager().lock_all(["b", "c"]).try_acquire().await.unwrap_err();
     assert_eq!(error.key(), Some("b"));
     assert_eq!(holder_of(error).as_deref(), Some("db1"));
 }
 
-async fn a_kept_key_names_who_left_it(fixture: Fixture) {
+async fn kept_key_reports_last_holder_name(fixture: Fixture) {
     let request = fixture.manager().lock("k").holder("db1").min_hold(secs(600));
     request.await.unwrap().release().await.unwrap();
     let error = fixture.manager().lock("k").try_acquire().await.unwrap_err();
@@ -82,7 +82,7 @@ async fn a_kept_key_names_who_left_it(fixture: Fixture) {
     assert!(status.is_kept() && status.holder() == Some("db1"), "{status:?}");
 }
 
-async fn a_named_lock_is_renewed_handed_over_and_released(fixture: Fixture) {
+async fn named_lock_can_be_extended_adopted_and_released(fixture: Fixture) {
     let request = fixture.manager().lock("k").ttl(secs(600)).holder("Zürich 1");
     let guard = request.auto_renew_every(millis(20)).await.unwrap();
     guard.extend(secs(900)).await.unwrap();
@@ -95,8 +95,9 @@ async fn a_named_lock_is_renewed_handed_over_and_released(fixture: Fixture) {
     fixture.wait_until_empty("k").await;
 }
 
-async fn a_named_unfenced_lock_is_adopted_by_a_rebuilt_ticket(fixture: Fixture) {
-    // A counter beside it, by which no attempt of the owner's could be found.
+async fn named_unfenced_lock_can_be_adopted_with_rebuilt_ticket(fixture: Fixture) {
+    // Leave a fencing counter from an earlier lock. It identifies no attempt of this owner, and must not prevent the
+    // adoption.
     fixture.manager().lock("k").await.unwrap().release().await.unwrap();
     fixture.wait_until_empty("k").await;
     let guard = fixture.manager().lock("k").unfenced().ttl(secs(600)).holder("db1").await.unwrap();
@@ -105,7 +106,7 @@ async fn a_named_unfenced_lock_is_adopted_by_a_rebuilt_ticket(fixture: Fixture) 
     fixture.manager().adopt(ticket).await.unwrap().release().await.unwrap();
 }
 
-async fn another_token_is_never_taken_apart(fixture: Fixture) {
+async fn holder_name_is_not_parsed_from_other_token_formats(fixture: Fixture) {
     let secret = OwnerToken::random();
     let secret = secret.as_str();
     let others = [
@@ -126,7 +127,7 @@ async fn another_token_is_never_taken_apart(fixture: Fixture) {
     }
 }
 
-async fn names_out_of_range_are_refused(fixture: Fixture) {
+async fn invalid_holder_name_is_config_error(fixture: Fixture) {
     for name in ["", "a/b", "a\nb", "a\u{1}", &"x".repeat(65), &"€".repeat(43)] {
         let error = fixture.manager().lock("k").holder(name).await.unwrap_err();
         assert!(error.is_config() && error.to_string().contains("holder"), "{error}");
@@ -135,7 +136,7 @@ async fn names_out_of_range_are_refused(fixture: Fixture) {
     }
 }
 
-async fn a_name_beside_a_chosen_owner_is_refused(fixture: Fixture) {
+async fn holder_name_with_chosen_owner_is_config_error(fixture: Fixture) {
     let (owner, named) =
         (|| OwnerToken::new("us").unwrap(), fixture.builder().holder("db1").build());
     let (manager, named) = (fixture.manager(), named.unwrap());
@@ -150,10 +151,10 @@ async fn a_name_beside_a_chosen_owner_is_refused(fixture: Fixture) {
     }
 }
 
-/// Whichever nodes are heard: where they tell of several holders, name and time are one holder's, and never the last's,
-/// whose end need not be waited for.
+/// When the nodes report different holders, the name and `retry_after` must describe the same one, whichever nodes
+/// reply first. It is never the holder that expires last, because a majority is free before then.
 #[tokio::test]
-async fn the_holder_told_is_the_one_that_retry_after_is_about() {
+async fn reported_holder_matches_retry_after() {
     let fixture = Fixture::with_servers(3);
     for (key, lives) in [("a", [100, 1000, 500]), ("b", [1000, 500, 100]), ("c", [500, 100, 1000])]
     {
@@ -170,7 +171,7 @@ async fn the_holder_told_is_the_one_that_retry_after_is_about() {
     }
 }
 
-async fn a_refusal_says_nothing_of_the_secret(fixture: Fixture) {
+async fn refusal_does_not_reveal_owner_token(fixture: Fixture) {
     let manager = fixture.manager();
     let guard = manager.lock("k").ttl(secs(600)).holder("db1").await.unwrap();
     fixture.wait_until_set("k").await;
@@ -183,19 +184,19 @@ async fn a_refusal_says_nothing_of_the_secret(fixture: Fixture) {
         assert!(code == 0 && left > 0 && name == "db1", "{code} {left} {name}");
         assert!(hash.len() == 8 && !secret.contains(&hash), "{hash}");
     }
-    // One look is all that a refusal costs.
+    // A refusal costs at most one acquire per node.
     let monitors: Vec<_> = fixture.servers().iter().map(Monitor::start).collect();
     let error = manager.lock("k").try_acquire().await.unwrap_err();
     assert!(!format!("{error:?} {error}").contains(&secret[..4]), "{error:?}");
     for monitor in monitors {
-        // A node that was too slow to be waited for is told to undo what it may have granted.
+        // A node that had not replied when the attempt ended also receives an undo.
         let (looks, undos): (Vec<_>, Vec<_>) =
             monitor.commands().into_iter().partition(|command| command.contains("\"600000\""));
         assert!(looks.len() <= 1 && undos.len() <= looks.len(), "{looks:?} {undos:?}");
     }
 }
 
-async fn foreign_values_of_our_form_are_harmless(fixture: Fixture) {
+async fn malformed_holder_names_in_foreign_values_are_harmless(fixture: Fixture) {
     let secret = OwnerToken::random();
     let secret = secret.as_str();
     for server in fixture.servers() {
@@ -207,7 +208,7 @@ async fn foreign_values_of_our_form_are_harmless(fixture: Fixture) {
         let error = fixture.manager().lock(key).try_acquire().await.unwrap_err();
         assert_eq!(holder_of(error), None, "{key}");
     }
-    // A look shows a value whole, with what is no text replaced.
+    // `inspect` reads the whole value and replaces invalid UTF-8.
     let seen = fixture.manager().inspect("b").await.unwrap();
     assert_eq!(seen.holder(), Some("\u{fffd}"));
     for key in ["raw", "long"] {

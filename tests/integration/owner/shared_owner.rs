@@ -9,46 +9,46 @@ use crate::support::{
 };
 
 everywhere!(
-    a_free_lock_is_acquired,
-    a_free_lock_is_acquired_without_an_owner_token_too,
-    the_owners_lock_is_extended,
-    the_owners_lock_is_not_shortened,
-    guards_of_one_owner_share_the_fencing_token,
-    a_lock_taken_anew_gets_a_new_fencing_token,
-    anothers_lock_is_waited_for,
-    anothers_lock_is_kept_when_the_wait_ends,
-    releasing_one_guard_ends_the_lock_for_all,
-    dropping_one_guard_ends_the_lock_for_all,
-    a_lock_that_is_forgotten_at_once_is_shared,
+    acquire_or_extend_acquires_free_lock,
+    acquire_or_extend_acquires_free_lock_with_random_owner,
+    acquire_or_extend_extends_lock_of_same_owner,
+    acquire_or_extend_does_not_shorten_lock,
+    guards_of_same_owner_share_fencing_token,
+    acquire_or_extend_after_release_gets_new_fencing_token,
+    acquire_or_extend_waits_for_other_owner,
+    acquire_or_extend_timeout_keeps_lock_of_other_owner,
+    releasing_one_shared_guard_ends_lock_for_all,
+    dropping_one_shared_guard_ends_lock_for_all,
+    immediately_forgotten_lock_can_be_joined,
 );
 
-on_servers!(the_owners_lock_is_extended_in_redis);
+on_servers!(acquire_or_extend_increases_key_ttl);
 
 fn owner() -> OwnerToken {
     OwnerToken::new("worker-7").unwrap()
 }
 
-async fn a_free_lock_is_acquired(fixture: Fixture) {
+async fn acquire_or_extend_acquires_free_lock(fixture: Fixture) {
     let request = fixture.manager().lock("k").owner(owner());
     let guard = request.acquire_or_extend().await.unwrap();
     assert!(guard.is_valid());
     assert_eq!(fixture.holder("k").await.as_deref(), Some("worker-7"));
 }
 
-async fn a_free_lock_is_acquired_without_an_owner_token_too(fixture: Fixture) {
+async fn acquire_or_extend_acquires_free_lock_with_random_owner(fixture: Fixture) {
     let guard = fixture.manager().lock("k").acquire_or_extend().await.unwrap();
     let holder = fixture.holder("k").await;
     assert_eq!(holder.as_deref(), Some(guard.owner_token().as_str()));
 }
 
-async fn the_owners_lock_is_extended(fixture: Fixture) {
+async fn acquire_or_extend_extends_lock_of_same_owner(fixture: Fixture) {
     let first = fixture.manager().lock("k").owner(owner()).ttl(secs(20)).await.unwrap();
     let request = fixture.manager().lock("k").owner(owner()).ttl(secs(200));
     let second = request.acquire_or_extend().await.unwrap();
     assert!(second.valid_until() > first.valid_until() + secs(60));
 }
 
-async fn the_owners_lock_is_extended_in_redis(fixture: Fixture) {
+async fn acquire_or_extend_increases_key_ttl(fixture: Fixture) {
     let _first = fixture.manager().lock("k").owner(owner()).ttl(secs(20)).await.unwrap();
     let request = fixture.manager().lock("k").owner(owner()).ttl(secs(200));
     let _second = request.acquire_or_extend().await.unwrap();
@@ -56,7 +56,7 @@ async fn the_owners_lock_is_extended_in_redis(fixture: Fixture) {
     assert!(extended.count() > fixture.servers().len() / 2);
 }
 
-async fn the_owners_lock_is_not_shortened(fixture: Fixture) {
+async fn acquire_or_extend_does_not_shorten_lock(fixture: Fixture) {
     let _first = fixture.manager().lock("k").owner(owner()).ttl(secs(600)).await.unwrap();
     let request = fixture.manager().lock("k").owner(owner()).ttl(secs(5));
     let _second = request.acquire_or_extend().await.unwrap();
@@ -64,7 +64,7 @@ async fn the_owners_lock_is_not_shortened(fixture: Fixture) {
     assert!(status.expires_in() > Some(secs(300)), "{status:?}");
 }
 
-async fn guards_of_one_owner_share_the_fencing_token(fixture: Fixture) {
+async fn guards_of_same_owner_share_fencing_token(fixture: Fixture) {
     let manager = fixture.manager();
     let request = || manager.lock("k").owner(owner());
     let first = request().acquire().await.unwrap();
@@ -74,7 +74,7 @@ async fn guards_of_one_owner_share_the_fencing_token(fixture: Fixture) {
     assert_eq!(first.fencing_token(), third.fencing_token());
 }
 
-async fn a_lock_taken_anew_gets_a_new_fencing_token(fixture: Fixture) {
+async fn acquire_or_extend_after_release_gets_new_fencing_token(fixture: Fixture) {
     let request = || fixture.manager().lock("k").owner(owner());
     let first = request().acquire_or_extend().await.unwrap();
     let old = first.fencing_token();
@@ -83,7 +83,7 @@ async fn a_lock_taken_anew_gets_a_new_fencing_token(fixture: Fixture) {
     assert!(second.fencing_token() > old);
 }
 
-async fn anothers_lock_is_waited_for(fixture: Fixture) {
+async fn acquire_or_extend_waits_for_other_owner(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
     let waiter = tokio::spawn(fixture.manager().lock("k").owner(owner()).acquire_or_extend());
     sleep(millis(20)).await;
@@ -92,7 +92,7 @@ async fn anothers_lock_is_waited_for(fixture: Fixture) {
     let _guard = with_timeout(waiter).await.unwrap().unwrap();
 }
 
-async fn anothers_lock_is_kept_when_the_wait_ends(fixture: Fixture) {
+async fn acquire_or_extend_timeout_keeps_lock_of_other_owner(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
     let request = fixture.manager().lock("k").owner(owner()).wait_timeout(secs(1));
     let error = with_timeout(request.acquire_or_extend()).await.unwrap_err();
@@ -101,7 +101,7 @@ async fn anothers_lock_is_kept_when_the_wait_ends(fixture: Fixture) {
     assert_eq!(holder.as_deref(), Some(guard.owner_token().as_str()));
 }
 
-async fn releasing_one_guard_ends_the_lock_for_all(fixture: Fixture) {
+async fn releasing_one_shared_guard_ends_lock_for_all(fixture: Fixture) {
     let request = || fixture.manager().lock("k").owner(owner());
     let first = request().acquire_or_extend().await.unwrap();
     let second = request().acquire_or_extend().await.unwrap();
@@ -111,7 +111,7 @@ async fn releasing_one_guard_ends_the_lock_for_all(fixture: Fixture) {
     assert_eq!(with_timeout(first.lost()).await, LossReason::Taken);
 }
 
-async fn dropping_one_guard_ends_the_lock_for_all(fixture: Fixture) {
+async fn dropping_one_shared_guard_ends_lock_for_all(fixture: Fixture) {
     let request = || fixture.manager().lock("k").owner(owner());
     let first = request().acquire_or_extend().await.unwrap();
     drop(request().acquire_or_extend().await.unwrap());
@@ -120,8 +120,8 @@ async fn dropping_one_guard_ends_the_lock_for_all(fixture: Fixture) {
     assert!(matches!(error, Error::NotHeld { .. }), "{error:?}");
 }
 
-/// It was forgotten before the servers had even said that they do not know the script which marks it as held.
-async fn a_lock_that_is_forgotten_at_once_is_shared(fixture: Fixture) {
+/// The guard is forgotten before the script that marks the lock as held has even received its `NOSCRIPT` reply.
+async fn immediately_forgotten_lock_can_be_joined(fixture: Fixture) {
     let manager = fixture.manager();
     let request = || manager.lock("k").owner(owner()).ttl(secs(600));
     fixture.servers().iter().for_each(|server| drop(server.command(&["SCRIPT", "FLUSH"])));
@@ -132,9 +132,10 @@ async fn a_lock_that_is_forgotten_at_once_is_shared(fixture: Fixture) {
     assert_eq!(second.fencing_token(), token);
 }
 
-/// A connection of redis-rs takes the mark of a held lock later than it is posted, when the guard has gone.
+/// A redis-rs connection sends the command that marks the lock as held some time after it was queued. By then the guard
+/// is gone.
 #[tokio::test]
-async fn a_lock_that_is_forgotten_at_once_is_shared_through_a_pool() {
+async fn immediately_forgotten_lock_can_be_joined_through_pool() {
     let server = Server::start();
     let pool = Config::from_url(server.url()).create_pool(None).unwrap();
     let manager = LockManager::single(pool).node_timeout(secs(10)).build().unwrap();
@@ -146,10 +147,9 @@ async fn a_lock_that_is_forgotten_at_once_is_shared_through_a_pool() {
     assert_eq!(second.fencing_token(), token);
 }
 
-/// There is no use in waiting for the end of a lock that it may share. On the clock of a test, what is no wait takes no
-/// time.
+/// The joiner must not wait for the end of a lock that it can share. The clock is paused, so only waiting takes time.
 #[tokio::test(start_paused = true)]
-async fn whoever_stands_behind_its_own_owner_in_the_queue_joins_at_once() {
+async fn waiter_queued_behind_same_owner_joins_immediately() {
     let fixture = Fixture::in_memory(3);
     let (manager, other) = (fixture.manager(), fixture.manager());
     let request = || manager.lock("k").owner(owner()).ttl(secs(600));
@@ -166,9 +166,10 @@ async fn whoever_stands_behind_its_own_owner_in_the_queue_joins_at_once() {
     assert!(start.elapsed() < secs(1), "{:?}", start.elapsed());
 }
 
-/// The stranger waits for the end of the lock, which may come only after the joiner has done its part.
+/// The other waiter needs the lock to end, which may only happen after the joiner has done its work. The joiner must
+/// therefore not wait for its turn.
 #[tokio::test(start_paused = true)]
-async fn whoever_stands_behind_a_stranger_joins_the_lock_of_its_owner() {
+async fn waiter_queued_behind_other_owner_joins_own_lock() {
     let fixture = Fixture::in_memory(3);
     let (manager, other) = (fixture.manager(), fixture.manager());
     let request = || manager.lock("k").owner(owner()).ttl(secs(600));
@@ -189,20 +190,20 @@ async fn whoever_stands_behind_a_stranger_joins_the_lock_of_its_owner() {
 }
 
 #[tokio::test]
-async fn a_lock_is_released_where_it_was_put_back_beside_a_counter_that_went_on() {
+async fn release_deletes_healed_key_on_node_with_higher_counter() {
     let fixture = Fixture::with_servers(3);
     let manager = fixture.manager();
     let request = manager.lock("k").owner(owner()).ttl(secs(600)).auto_renew_every(millis(20));
     let guard = request.acquire().await.unwrap();
-    eventually("all have it", async || fixture.lock_keys().len() == 3).await;
-    // As an attempt leaves it that got this one vote and gave it back.
+    eventually("every server has the key", async || fixture.lock_keys().len() == 3).await;
+    // Simulate another attempt that was granted the key on this node only, and then undid it.
     let counter = (guard.fencing_token().get() + 100).to_string();
     let node = &fixture.servers()[0];
     node.command(&["SET", "{k}:fence", &counter]);
     node.del("k");
-    eventually("it is put back", async || node.get("k").is_some()).await;
+    eventually("the key is restored", async || node.get("k").is_some()).await;
     let known = node.script_calls() + 2;
-    eventually("its renewals are answered", async || node.script_calls() > known).await;
+    eventually("the node has run further renewals", async || node.script_calls() > known).await;
     guard.release().await.unwrap();
     fixture.wait_until_empty("k").await;
 }
