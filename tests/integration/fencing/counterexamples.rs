@@ -1,7 +1,8 @@
-//! Shortcuts that look right and are not: for each of them the story in which it fails, and in which ours holds.
+//! Counterexamples to plausible shortcuts in fencing and adoption. Each test builds a scenario in which the shortcut
+//! would be unsafe, and checks that the implementation is not.
 //!
-//! Ann asks two servers through proxies, so that the test can act between her acquire and her raise; the
-//! third is down for her. Ben and everybody else ask the servers themselves.
+//! Ann and Ben are two clients. Ann reaches two servers through proxies, so that a test can intervene between her
+//! acquire and her raise. The third server is unreachable for her. All other clients connect directly.
 
 use std::time::Duration;
 
@@ -16,29 +17,29 @@ use crate::support::{
 };
 
 everywhere!(
-    adopting_by_the_owner_alone_would_let_tokens_go_backwards,
-    a_ticket_of_a_lock_since_lost_to_another_is_worthless,
+    adopt_checks_fencing_token_as_well_as_owner,
+    stale_ticket_cannot_adopt_lock_of_next_owner,
 );
 
 on_servers!(
-    trusting_the_tickets_time_would_outlive_the_key,
-    trusting_the_tickets_time_would_revive_a_lock,
-    counting_from_the_answer_would_outlive_the_key,
+    adopted_guard_does_not_outlive_keys,
+    adopt_does_not_revive_expired_lock,
+    adopt_validity_starts_before_send,
 );
 
-/// Ann's raise of the first server finds a higher counter there. Were it counted for her token all the same,
-/// she would get the token that Ben had between her acquire and her raise.
+/// Ann's raise finds a higher counter on the first server. If that reply still counted for her token, she would get the
+/// same token that Ben held between her acquire and her raise.
 #[tokio::test]
-async fn counting_a_raise_beyond_the_token_would_give_two_holders_one_token() {
+async fn raise_reply_above_token_does_not_count_for_token() {
     let stage = Stage::new([4, 8, 8]).await;
     let ann = stage.ann_voted().await;
-    // Her key on the first server goes, and Ben gets the lock there and on the third.
+    // Ann's key disappears from the first server, and Ben acquires the lock on the first and the third.
     let [one, two, three] = stage.servers();
     let owner = one.get("k").unwrap();
     one.del("k");
     let ben = stage.ben().await.unwrap();
-    assert_eq!(ben.fencing_token(), token(9), "as high as the second server's answer to Ann");
-    // His goes too, and a late duplicate of Ann's acquire takes the first server once more.
+    assert_eq!(ben.fencing_token(), token(9), "equal to the second server's reply to Ann");
+    // Ben's keys disappear too, and a late duplicate of Ann's acquire is granted on the first server.
     [one, three].iter().for_each(|server| server.del("k"));
     one.command(&["SET", "k", &owner, "PX", "600000"]);
     one.command(&["INCR", "{k}:fence"]);
@@ -50,7 +51,7 @@ async fn counting_a_raise_beyond_the_token_would_give_two_holders_one_token() {
 }
 
 #[tokio::test]
-async fn a_raise_that_finds_a_higher_counter_raises_the_token() {
+async fn raise_finding_higher_counter_increases_token() {
     let stage = Stage::new([4, 8, 8]).await;
     let ann = stage.ann_voted().await;
     stage.preset(0, 20);
@@ -60,10 +61,10 @@ async fn a_raise_that_finds_a_higher_counter_raises_the_token() {
     assert_eq!([one, two].map(|server| server.counter("{k}:fence")), [Some(token(20).get()); 2]);
 }
 
-/// Ann's raise of the first server is lost. Did she not wait for its answer, she would have the second
-/// server's token, and Ben after her a lower one.
+/// Ann's raise to the first server is dropped. If she did not wait for its reply, she would hold the lock with the
+/// second server's token, and Ben would then get a lower one.
 #[tokio::test]
-async fn not_waiting_for_the_raises_would_let_tokens_go_backwards() {
+async fn acquire_fails_when_raise_is_lost() {
     let stage = Stage::new([1, 8, 1]).await;
     let ann = stage.ann_voted().await;
     stage.proxies[0].drop_requests();
@@ -71,7 +72,7 @@ async fn not_waiting_for_the_raises_would_let_tokens_go_backwards() {
     eventually("the raise is lost", async || stage.proxies[0].dropped_requests() > 0).await;
     stage.proxies[0].disconnect_all();
     let ann = with_timeout(ann).await.unwrap();
-    // Whatever she has, her keys vanish; the second server is out of Ben's reach.
+    // Delete any keys that Ann has, and block the second server so that Ben's majority is the other two.
     let [one, two, three] = stage.servers();
     [one, two, three].iter().for_each(|server| server.del("k"));
     assert!(two.foreign_lock("k", "another", secs(600)));
@@ -84,7 +85,7 @@ async fn not_waiting_for_the_raises_would_let_tokens_go_backwards() {
 }
 
 #[tokio::test]
-async fn a_lock_is_held_once_its_raises_are_answered_and_not_before() {
+async fn acquire_completes_only_after_raise_is_confirmed() {
     let stage = Stage::new([1, 8, 1]).await;
     let ann = stage.ann_voted().await;
     stage.proxies[0].hold_replies();
@@ -92,16 +93,16 @@ async fn a_lock_is_held_once_its_raises_are_answered_and_not_before() {
     let [one, ..] = stage.servers();
     let raised = async || one.counter("{k}:fence") == Some(token(9).get());
     eventually("the first server is raised", raised).await;
-    assert!(!ann.is_finished(), "but Ann has not heard of it");
+    assert!(!ann.is_finished(), "Ann has not received the reply to her raise");
     stage.proxies[0].heal();
     let ann = with_timeout(ann).await.unwrap().unwrap();
     assert_eq!(ann.fencing_token(), token(9));
 }
 
-/// The first server is Ben's by the time of Ann's raise. Were it raised for her all the same, both would hold
-/// the lock.
+/// Ben holds the key on the first server when Ann's raise arrives. If the raise still succeeded, both would hold the
+/// lock.
 #[tokio::test]
-async fn raising_anothers_lock_would_make_two_holders() {
+async fn raise_is_refused_on_key_of_other_owner() {
     let stage = Stage::new([1, 8, 2]).await;
     let ann = stage.ann_voted().await;
     let [one, _, three] = stage.servers();
@@ -114,14 +115,14 @@ async fn raising_anothers_lock_would_make_two_holders() {
     for server in [one, three] {
         assert_eq!(server.get("k").as_deref(), Some(ben.owner_token().as_str()));
     }
-    with_timeout(ben.extend(secs(900))).await.expect("it is Ben's alone");
+    with_timeout(ben.extend(secs(900))).await.expect("Ben still holds the lock");
     with_timeout(ben.release()).await.unwrap();
 }
 
-/// Ann's key on the first server is gone by the time of her raise. Were it raised for her all the same, she
-/// would hold the lock on one server of three.
+/// Ann's key is gone from the first server when her raise arrives. If the raise still succeeded, she would hold the
+/// lock with only one server of three.
 #[tokio::test]
-async fn raising_a_lock_that_is_gone_would_make_a_holder_of_a_minority() {
+async fn raise_is_refused_on_missing_key() {
     let stage = Stage::new([1, 8, 1]).await;
     let ann = stage.ann_voted().await;
     let [one, ..] = stage.servers();
@@ -129,15 +130,15 @@ async fn raising_a_lock_that_is_gone_would_make_a_holder_of_a_minority() {
     let ann = stage.ann_raises(ann).await;
     assert!(ann.is_err(), "{ann:?}");
     assert_eq!(one.counter("{k}:fence"), Some(token(2).get()), "nothing was raised");
-    assert_eq!(one.get("k"), None, "nothing was put back");
+    assert_eq!(one.get("k"), None, "the key was not restored");
     let ben = stage.ben().await.unwrap();
     assert!(ben.is_valid());
 }
 
-/// The third server's answer comes late and is higher than the token of the other two: it does not count, and
-/// the next token is higher than both.
+/// The third server replies late, with a counter above the token that the other two reported. That reply must not
+/// change the token, and the next holder's token must still be higher.
 #[tokio::test]
-async fn a_late_higher_answer_does_no_harm() {
+async fn late_higher_counter_does_not_change_token() {
     let fixture = Fixture::with_servers(3);
     let proxies: Vec<_> = fixture.servers().iter().map(Proxy::start).collect();
     preset(&fixture, [1, 1, 50]);
@@ -151,16 +152,16 @@ async fn a_late_higher_answer_does_no_harm() {
     }
     assert_eq!(guard.fencing_token(), token(2));
     let late = async || fixture.servers()[2].counter("{k}:fence") == Some(token(51).get());
-    eventually("the third server has voted higher", late).await;
+    eventually("the third server has granted a higher counter", late).await;
     with_timeout(guard.release()).await.unwrap();
     fixture.wait_until_deleted("k").await;
     let next = with_timeout(manager.lock("k").acquire()).await.unwrap();
     assert!(next.fencing_token() > token(2), "{next:?}");
 }
 
-/// The worker's lock was lost, and another held it in between. Did the owner token alone prove it, the old
-/// ticket would bring back a token lower than the other's.
-async fn adopting_by_the_owner_alone_would_let_tokens_go_backwards(fixture: Fixture) {
+/// The worker loses its lock, another client holds it, and the worker acquires it again. If `adopt` checked only the
+/// owner token, the old ticket would bring back a fencing token lower than the other client's.
+async fn adopt_checks_fencing_token_as_well_as_owner(fixture: Fixture) {
     let worker = OwnerToken::new("worker-7").unwrap();
     let request = || fixture.manager().lock("k").ttl(secs(600)).owner(worker.clone());
     let old = request().await.unwrap().into_ticket();
@@ -175,21 +176,22 @@ async fn adopting_by_the_owner_alone_would_let_tokens_go_backwards(fixture: Fixt
         Err(error) => assert!(error.is_not_held(), "{error:?}"),
     }
     assert!(anew.fencing_token() > seen);
-    with_timeout(anew.extend(secs(900))).await.expect("the refused ticket did it no harm");
+    with_timeout(anew.extend(secs(900))).await.expect("the failed adopt did not affect the lock");
 }
 
-async fn a_ticket_of_a_lock_since_lost_to_another_is_worthless(fixture: Fixture) {
+async fn stale_ticket_cannot_adopt_lock_of_next_owner(fixture: Fixture) {
     let ticket = fixture.manager().lock("k").ttl(secs(600)).await.unwrap().into_ticket();
     fixture.delete("k", ticket.owner_token()).await;
     let other = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
     let error = with_timeout(fixture.manager().adopt(ticket)).await.unwrap_err();
     assert!(error.is_not_held(), "{error:?}");
-    with_timeout(other.release()).await.expect("the refused ticket did it no harm");
+    with_timeout(other.release()).await.expect("the failed adopt did not affect the lock");
 }
 
-/// The worker has its old lock on one server of three and took the others anew.
+/// The worker still has its old lock on one server, and newer locks on the other two. Checking only the owner on a
+/// majority would mix different locks.
 #[tokio::test]
-async fn adopting_by_the_owner_on_a_majority_would_mix_two_locks() {
+async fn adopt_fails_when_majority_has_same_owner_with_other_tokens() {
     for kept in 0..3 {
         let fixture = Fixture::with_servers(3);
         let worker = OwnerToken::new("worker-7").unwrap();
@@ -203,9 +205,9 @@ async fn adopting_by_the_owner_on_a_majority_would_mix_two_locks() {
     }
 }
 
-/// A majority that says both, the owner and the token, is enough; a counter that moved on a minority is not.
+/// A majority with both the right owner and the right token is enough, even if the counter has moved on a minority.
 #[tokio::test]
-async fn a_counter_that_moved_on_a_minority_does_no_harm() {
+async fn adopt_succeeds_when_counter_moved_on_minority() {
     let fixture = Fixture::with_servers(3);
     let worker = OwnerToken::new("worker-7").unwrap();
     let ticket: LockTicket = held_everywhere(&fixture, &worker).await.into_ticket();
@@ -215,9 +217,9 @@ async fn a_counter_that_moved_on_a_minority_does_no_harm() {
     assert_eq!(guard.fencing_token(), ticket.fencing_token());
 }
 
-/// The ticket says ten minutes, and the keys had ten seconds left: who trusts it is deceived, unless the keys
-/// are given the time first.
-async fn trusting_the_tickets_time_would_outlive_the_key(fixture: Fixture) {
+/// The ticket's TTL is ten minutes, but the keys have ten seconds left. A guard that trusted the ticket would outlive
+/// them, so `adopt` must extend the keys first.
+async fn adopted_guard_does_not_outlive_keys(fixture: Fixture) {
     let ticket = held_everywhere(&fixture, &OwnerToken::random()).await.into_ticket();
     for server in fixture.servers() {
         server.command(&["PEXPIRE", "k", "10000"]);
@@ -226,7 +228,7 @@ async fn trusting_the_tickets_time_would_outlive_the_key(fixture: Fixture) {
     assert_within_the_keys_life(&fixture, &guard);
 }
 
-async fn trusting_the_tickets_time_would_revive_a_lock(fixture: Fixture) {
+async fn adopt_does_not_revive_expired_lock(fixture: Fixture) {
     let ticket = held_everywhere(&fixture, &OwnerToken::random()).await.into_ticket();
     for server in fixture.servers() {
         server.command(&["PEXPIRE", "k", "1"]);
@@ -237,7 +239,8 @@ async fn trusting_the_tickets_time_would_revive_a_lock(fixture: Fixture) {
     assert!(fixture.lock_keys().is_empty());
 }
 
-async fn counting_from_the_answer_would_outlive_the_key(fixture: Fixture) {
+/// Safety rule 5: if validity were counted from the reply, the guard would outlive the key.
+async fn adopt_validity_starts_before_send(fixture: Fixture) {
     let proxies: Vec<_> = fixture.servers().iter().map(Proxy::start).collect();
     let builder = LockManager::quorum(proxies.iter().map(Proxy::url)).node_timeout(secs(20));
     let drift = ClockDrift::new(0.0, Duration::ZERO);
@@ -248,7 +251,7 @@ async fn counting_from_the_answer_would_outlive_the_key(fixture: Fixture) {
     assert!(guard.remaining() + millis(300) <= secs(600), "{guard:?}");
 }
 
-/// A majority of the keys lives as long as the guard relies on them.
+/// Asserts that the key outlives the guard's validity on a majority of servers.
 fn assert_within_the_keys_life(fixture: &Fixture, guard: &LockGuard) {
     let mut ends: Vec<_> = fixture
         .servers()
@@ -261,7 +264,7 @@ fn assert_within_the_keys_life(fixture: &Fixture, guard: &LockGuard) {
     assert!(guard.valid_until() <= end, "valid for {:?}", guard.remaining());
 }
 
-/// The servers, and Ann's way to them.
+/// Three servers, and Ann's manager with her proxies to the first two.
 struct Stage {
     fixture: Fixture,
     proxies: Vec<Proxy>,
@@ -269,7 +272,7 @@ struct Stage {
 }
 
 impl Stage {
-    /// Servers with these counters.
+    /// Starts three servers with these fencing counters, relative to `AHEAD`.
     async fn new(counters: [u64; 3]) -> Self {
         let fixture = Fixture::with_servers(3);
         preset(&fixture, counters);
@@ -288,8 +291,8 @@ impl Stage {
         self.fixture.servers()[server].command(&["SET", "{k}:fence", &counter]);
     }
 
-    /// Starts Ann's acquire. Both servers have voted for her, but she has not heard of the second vote, and so
-    /// raises nobody yet.
+    /// Starts Ann's acquire. On return, both servers have granted it, but the second reply is held back, so she has not
+    /// sent a raise yet.
     async fn ann_voted(&self) -> JoinHandle<Result<LockGuard>> {
         self.proxies[1].hold_replies();
         let ann = tokio::spawn(self.ann.lock("k").ttl(secs(600)).try_acquire());
@@ -300,10 +303,10 @@ impl Stage {
         ann
     }
 
-    /// Lets Ann hear of the second vote.
+    /// Delivers the second reply, so that Ann sends her raise, and waits for her acquire to finish.
     async fn ann_raises(&self, ann: JoinHandle<Result<LockGuard>>) -> Result<LockGuard> {
         self.proxies[1].heal();
-        with_timeout(ann).await.expect("no panic")
+        with_timeout(ann).await.expect("Ann's task does not panic")
     }
 
     async fn ben(&self) -> Result<LockGuard> {
@@ -311,7 +314,7 @@ impl Stage {
     }
 }
 
-/// A manager whose connections stand where they can, and whose servers know its scripts.
+/// A manager that has connected to every reachable server and loaded the scripts there.
 async fn warm(urls: Vec<String>) -> LockManager {
     let manager = LockManager::quorum(urls).node_timeout(secs(20)).build().unwrap();
     with_timeout(manager.ping()).await;
@@ -320,7 +323,7 @@ async fn warm(urls: Vec<String>) -> LockManager {
         with_timeout(guard.extend(secs(60))).await.unwrap();
         with_timeout(guard.release()).await.unwrap();
     }
-    eventually("all answers are in", async || {
+    eventually("every server has released the warm-up lock", async || {
         with_timeout(manager.inspect("warm"))
             .await
             .unwrap()
@@ -332,11 +335,11 @@ async fn warm(urls: Vec<String>) -> LockManager {
     manager
 }
 
-/// A lock that every server has.
+/// Acquires the lock and waits until every server has the key.
 async fn held_everywhere(fixture: &Fixture, owner: &OwnerToken) -> LockGuard {
     let request = fixture.manager().lock("k").ttl(secs(600)).owner(owner.clone());
     let guard = request.await.unwrap();
-    eventually("every server has it", async || {
+    eventually("every server has the key", async || {
         fixture.lock_keys().len() == fixture.servers().len()
     })
     .await;
@@ -353,5 +356,5 @@ fn token(number: u64) -> FencingToken {
     FencingToken::new(AHEAD + number)
 }
 
-/// Microseconds since 1970 far in the future: no clock has a say.
+/// A Unix time in microseconds, so far in the future that tokens depend only on the counters and not on the clock.
 const AHEAD: u64 = 4_000_000_000_000_000;

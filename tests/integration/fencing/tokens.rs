@@ -1,4 +1,4 @@
-//! Fencing tokens: from holder to holder they only grow.
+//! Fencing tokens increase from each holder to the next, and their counters are retained.
 
 use std::pin::pin;
 use std::sync::{Arc, Mutex};
@@ -13,28 +13,28 @@ use crate::support::{
 };
 
 everywhere!(
-    tokens_grow_from_holder_to_holder,
-    tokens_grow_in_the_order_of_contending_holders,
-    extending_keeps_the_token,
-    tokens_grow_across_an_abandoned_lock,
-    a_token_is_not_zero,
-    tokens_grow_over_an_unfenced_lock,
+    tokens_increase_with_each_holder,
+    tokens_increase_in_acquisition_order_under_contention,
+    extend_keeps_fencing_token,
+    tokens_increase_after_abandoned_lock,
+    fencing_token_is_nonzero,
+    tokens_increase_across_unfenced_lock,
 );
 
 on_servers!(
-    a_majority_of_counters_says_exactly_the_token,
-    counters_far_ahead_of_the_clock_are_exceeded,
-    tokens_grow_although_all_counters_are_lost,
-    a_renewed_lock_keeps_its_token,
-    counters_ahead_of_the_clock_are_kept_over_an_unfenced_lock,
-    a_counter_is_kept_for_the_retention_from_each_use_on,
-    a_counter_is_kept_for_a_day_by_default,
-    a_counter_is_kept_for_twice_a_long_ttl,
-    the_mark_of_a_chosen_owners_lock_shortens_no_counters_life,
-    a_counter_of_no_use_is_left_as_it_is,
+    majority_of_counters_equals_token,
+    token_exceeds_counters_far_ahead_of_clock,
+    tokens_increase_after_all_counters_are_lost,
+    renewal_keeps_fencing_token,
+    unfenced_lock_preserves_counters_ahead_of_clock,
+    each_use_resets_counter_ttl_to_retention,
+    counter_retention_defaults_to_one_day,
+    counter_is_retained_for_twice_long_ttl,
+    held_mark_does_not_shorten_counter_ttl,
+    invalid_counter_fails_acquire_and_is_left_unchanged,
 );
 
-async fn tokens_grow_from_holder_to_holder(fixture: Fixture) {
+async fn tokens_increase_with_each_holder(fixture: Fixture) {
     let managers = [fixture.manager(), fixture.manager()];
     let mut last = FencingToken::new(0);
     for n in 0..20 {
@@ -45,7 +45,7 @@ async fn tokens_grow_from_holder_to_holder(fixture: Fixture) {
     }
 }
 
-async fn tokens_grow_in_the_order_of_contending_holders(fixture: Fixture) {
+async fn tokens_increase_in_acquisition_order_under_contention(fixture: Fixture) {
     let tokens = Arc::new(Mutex::new(Vec::new()));
     let mut tasks = JoinSet::new();
     for _ in 0..4 {
@@ -66,7 +66,7 @@ async fn note_tokens(manager: LockManager, tokens: Arc<Mutex<Vec<FencingToken>>>
     }
 }
 
-async fn extending_keeps_the_token(fixture: Fixture) {
+async fn extend_keeps_fencing_token(fixture: Fixture) {
     let guard = fixture.manager().lock("k").await.unwrap();
     let token = guard.fencing_token();
     guard.extend(secs(60)).await.unwrap();
@@ -75,7 +75,7 @@ async fn extending_keeps_the_token(fixture: Fixture) {
     assert_eq!(status.fencing_token(), Some(token));
 }
 
-async fn tokens_grow_across_an_abandoned_lock(fixture: Fixture) {
+async fn tokens_increase_after_abandoned_lock(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(millis(500)).await.unwrap();
     let token = guard.fencing_token();
     guard.forget();
@@ -83,14 +83,14 @@ async fn tokens_grow_across_an_abandoned_lock(fixture: Fixture) {
     assert!(next.fencing_token() > token);
 }
 
-async fn a_token_is_not_zero(fixture: Fixture) {
+async fn fencing_token_is_nonzero(fixture: Fixture) {
     let guard = fixture.manager().lock("k").await.unwrap();
     assert!(guard.fencing_token().get() > 0);
     assert_eq!(u64::from(guard.fencing_token()), guard.fencing_token().get());
     assert_eq!(guard.fencing_token().to_string(), guard.fencing_token().get().to_string());
 }
 
-async fn tokens_grow_over_an_unfenced_lock(fixture: Fixture) {
+async fn tokens_increase_across_unfenced_lock(fixture: Fixture) {
     let (fenced, unfenced) = (fixture.manager(), fixture.builder().unfenced().build().unwrap());
     let mut last = FencingToken::NONE;
     for _ in 0..5 {
@@ -104,7 +104,7 @@ async fn tokens_grow_over_an_unfenced_lock(fixture: Fixture) {
     }
 }
 
-async fn counters_ahead_of_the_clock_are_kept_over_an_unfenced_lock(fixture: Fixture) {
+async fn unfenced_lock_preserves_counters_ahead_of_clock(fixture: Fixture) {
     preset(&fixture, &vec![AHEAD; fixture.servers().len()]);
     let fenced = fixture.manager().lock("k").await.unwrap();
     let token = fenced.fencing_token();
@@ -116,7 +116,7 @@ async fn counters_ahead_of_the_clock_are_kept_over_an_unfenced_lock(fixture: Fix
     assert!(next.fencing_token() > token, "{next:?} after {token:?}");
 }
 
-async fn a_counter_is_kept_for_the_retention_from_each_use_on(fixture: Fixture) {
+async fn each_use_resets_counter_ttl_to_retention(fixture: Fixture) {
     let retention = secs(3_600);
     let manager = fixture.builder().fencing_retention(retention).build().unwrap();
     let guard = manager.lock("k").await.unwrap();
@@ -131,12 +131,12 @@ async fn a_counter_is_kept_for_the_retention_from_each_use_on(fixture: Fixture) 
     are_kept_for(&fixture, retention).await;
 }
 
-async fn a_counter_is_kept_for_a_day_by_default(fixture: Fixture) {
+async fn counter_retention_defaults_to_one_day(fixture: Fixture) {
     let _guard = fixture.manager().lock("k").await.unwrap();
     are_kept_for(&fixture, DAY).await;
 }
 
-async fn a_counter_is_kept_for_twice_a_long_ttl(fixture: Fixture) {
+async fn counter_is_retained_for_twice_long_ttl(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(20 * HOUR).await.unwrap();
     are_kept_for(&fixture, 40 * HOUR).await;
     age(&fixture);
@@ -144,11 +144,11 @@ async fn a_counter_is_kept_for_twice_a_long_ttl(fixture: Fixture) {
     are_kept_for(&fixture, 46 * HOUR).await;
 }
 
-/// The mark is written without a TTL of its own.
-async fn the_mark_of_a_chosen_owners_lock_shortens_no_counters_life(fixture: Fixture) {
+/// The command that marks the lock as held carries no TTL, so it must keep the counter's current one.
+async fn held_mark_does_not_shorten_counter_ttl(fixture: Fixture) {
     let owner = OwnerToken::new("worker-7").unwrap();
     let _guard = fixture.manager().lock("k").owner(owner).ttl(20 * HOUR).await.unwrap();
-    eventually("it is marked as held", async || {
+    eventually("the lock is marked as held", async || {
         let marked = |server: &Server| server.get("{k}:fence").is_some_and(|f| f.ends_with('h'));
         fixture.servers().iter().all(marked)
     })
@@ -156,8 +156,9 @@ async fn the_mark_of_a_chosen_owners_lock_shortens_no_counters_life(fixture: Fix
     are_kept_for(&fixture, 40 * HOUR).await;
 }
 
-/// An acquire takes the lock before it looks at the counter, and gives it back where that is of no use.
-async fn a_counter_of_no_use_is_left_as_it_is(fixture: Fixture) {
+/// The acquire script sets the key before it reads the counter, so it must delete the key again if the counter is
+/// invalid.
+async fn invalid_counter_fails_acquire_and_is_left_unchanged(fixture: Fixture) {
     let command = |args: &[&str]| fixture.servers().iter().for_each(|s| drop(s.command(args)));
     for write in [
         &["SET", "{k}:fence", "garbage"][..],
@@ -183,7 +184,7 @@ async fn a_counter_of_no_use_is_left_as_it_is(fixture: Fixture) {
 }
 
 #[tokio::test]
-async fn a_raise_shortens_no_counters_life() {
+async fn raise_does_not_shorten_counter_ttl() {
     let fixture = Fixture::with_servers(3);
     preset(&fixture, &[AHEAD, AHEAD + 5, AHEAD + 9]);
     let guard = fixture.manager().lock("k").ttl(20 * HOUR).await.unwrap();
@@ -191,9 +192,9 @@ async fn a_raise_shortens_no_counters_life() {
     are_kept_for(&fixture, 40 * HOUR).await;
 }
 
-/// The key lives as long as before, and without its counter nobody could release it.
+/// The key keeps its longer TTL, and a chosen owner's lock cannot be released without its counter.
 #[tokio::test]
-async fn a_shorter_extend_shortens_no_counters_life() {
+async fn shorter_extend_does_not_shorten_counter_ttl() {
     let fixture = Fixture::with_servers(3);
     let owner = OwnerToken::new("us").unwrap();
     let guard = fixture.manager().lock("k").owner(owner).ttl(20 * HOUR).await.unwrap();
@@ -202,7 +203,7 @@ async fn a_shorter_extend_shortens_no_counters_life() {
     are_kept_for(&fixture, 40 * HOUR).await;
 }
 
-/// Every server keeps the counter for so long from now on.
+/// Waits until the counter's remaining TTL is about `retention` on every server.
 async fn are_kept_for(fixture: &Fixture, retention: Duration) {
     let is_kept = |server: &Server| {
         let left = server.pttl("{k}:fence");
@@ -214,43 +215,43 @@ async fn are_kept_for(fixture: &Fixture, retention: Duration) {
     .await;
 }
 
-/// Has the counters end sooner than any retention lets them.
+/// Sets the counters' TTL below any retention period, so that the next reset is visible.
 fn age(fixture: &Fixture) {
     fixture.servers().iter().for_each(|s| drop(s.command(&["PEXPIRE", "{k}:fence", "50000"])));
 }
 
-async fn a_majority_of_counters_says_exactly_the_token(fixture: Fixture) {
+async fn majority_of_counters_equals_token(fixture: Fixture) {
     let guard = fixture.manager().lock("k").await.unwrap();
     assert_exact(&fixture, guard.fencing_token());
 }
 
-async fn counters_far_ahead_of_the_clock_are_exceeded(fixture: Fixture) {
+async fn token_exceeds_counters_far_ahead_of_clock(fixture: Fixture) {
     preset(&fixture, &vec![AHEAD; fixture.servers().len()]);
     let guard = fixture.manager().lock("k").await.unwrap();
     assert!(guard.fencing_token().get() > AHEAD);
     assert_exact(&fixture, guard.fencing_token());
 }
 
-async fn tokens_grow_although_all_counters_are_lost(fixture: Fixture) {
+async fn tokens_increase_after_all_counters_are_lost(fixture: Fixture) {
     let guard = fixture.manager().lock("k").await.unwrap();
     let token = guard.fencing_token();
     guard.release().await.unwrap();
     fixture.servers().iter().for_each(Server::restart);
     let next = with_timeout(fixture.manager().lock("k").acquire()).await.unwrap();
-    assert!(next.fencing_token() > token, "the clock takes over");
+    assert!(next.fencing_token() > token, "the clock provides the lower bound");
 }
 
-async fn a_renewed_lock_keeps_its_token(fixture: Fixture) {
+async fn renewal_keeps_fencing_token(fixture: Fixture) {
     let request = fixture.manager().lock("k").auto_renew_every(millis(10));
     let guard = request.await.unwrap();
     let (token, first) = (guard.fencing_token(), guard.valid_until());
-    eventually("it is renewed", async || guard.valid_until() > first).await;
+    eventually("the lock is renewed", async || guard.valid_until() > first).await;
     assert_eq!(guard.fencing_token(), token);
     assert_exact(&fixture, token);
 }
 
 #[tokio::test]
-async fn counters_that_differ_are_brought_to_one_token() {
+async fn divergent_counters_converge_on_one_token() {
     let fixture = Fixture::with_servers(3);
     let mut rng = Rng::new(1);
     for _ in 0..60 {
@@ -260,7 +261,7 @@ async fn counters_that_differ_are_brought_to_one_token() {
 }
 
 #[tokio::test]
-async fn counters_that_differ_on_five_servers_are_brought_to_one_token() {
+async fn divergent_counters_on_five_servers_converge_on_one_token() {
     let fixture = Fixture::with_servers(5);
     let mut rng = Rng::new(2);
     for _ in 0..60 {
@@ -270,7 +271,7 @@ async fn counters_that_differ_on_five_servers_are_brought_to_one_token() {
     }
 }
 
-/// Any earlier token was reported by a majority, so none exceeds the middle counter.
+/// Every earlier token was reported by a majority, so none can exceed the median counter.
 async fn assert_token_exceeds_the_majority(fixture: &Fixture, counters: &[u64]) {
     preset(fixture, counters);
     let guard = fixture.manager().lock("k").acquire().await.unwrap();
@@ -284,7 +285,7 @@ async fn assert_token_exceeds_the_majority(fixture: &Fixture, counters: &[u64]) 
 }
 
 #[tokio::test]
-async fn tokens_grow_although_a_minority_forgets_its_counter() {
+async fn tokens_increase_when_minority_loses_counter() {
     let fixture = Fixture::with_servers(3);
     preset(&fixture, &[AHEAD; 3]);
     let mut last = FencingToken::new(AHEAD);
@@ -304,7 +305,7 @@ async fn tokens_grow_although_a_minority_forgets_its_counter() {
 }
 
 #[tokio::test]
-async fn tokens_grow_over_alternating_majorities() {
+async fn tokens_increase_across_alternating_majorities() {
     let fixture = Fixture::with_servers(3);
     preset(&fixture, &[AHEAD, AHEAD + 5, AHEAD + 9]);
     let mut last = FencingToken::new(AHEAD + 5);
@@ -322,7 +323,7 @@ async fn tokens_grow_over_alternating_majorities() {
 }
 
 #[tokio::test]
-async fn tokens_grow_over_majorities_that_alternate_in_silence() {
+async fn tokens_increase_when_servers_are_paused_in_turn() {
     let fixture = Fixture::with_servers(3);
     let manager = fixture.builder().node_timeout(millis(300)).build().unwrap();
     preset(&fixture, &[AHEAD; 3]);
@@ -340,7 +341,7 @@ async fn tokens_grow_over_majorities_that_alternate_in_silence() {
 }
 
 #[tokio::test]
-async fn tokens_grow_although_locks_vanish_under_their_holders() {
+async fn tokens_increase_when_keys_are_deleted_under_holders() {
     let fixture = Fixture::with_servers(3);
     let managers = [fixture.manager(), fixture.manager(), fixture.manager()];
     let mut rng = Rng::new(3);
@@ -353,8 +354,8 @@ async fn tokens_grow_although_locks_vanish_under_their_holders() {
         let guard =
             with_timeout(managers[round % 3].lock("k").ttl(secs(600)).acquire()).await.unwrap();
         assert!(guard.fencing_token() > last, "round {round}");
-        // Else the straggler of this round may take what the next one frees.
-        eventually("all have a lock", async || fixture.lock_keys().len() == 3).await;
+        // Otherwise a delayed acquire from this round could take a key that the next round deletes.
+        eventually("every server has a lock key", async || fixture.lock_keys().len() == 3).await;
         last = guard.fencing_token();
         forgotten.push(guard);
     }
@@ -362,7 +363,7 @@ async fn tokens_grow_although_locks_vanish_under_their_holders() {
 }
 
 #[tokio::test]
-async fn tokens_grow_although_renewals_of_old_holders_go_on() {
+async fn tokens_increase_while_old_holders_keep_renewing() {
     let fixture = Fixture::with_servers(3);
     let managers = [fixture.manager(), fixture.manager(), fixture.manager()];
     let mut rng = Rng::new(4);
@@ -379,7 +380,7 @@ async fn tokens_grow_although_renewals_of_old_holders_go_on() {
     }
 }
 
-/// Awaits `future` while the key vanishes from one server after the other.
+/// Awaits `future` while repeatedly deleting the key on a random majority of servers.
 async fn while_keys_vanish<F: Future>(fixture: &Fixture, rng: &mut Rng, future: F) -> F::Output {
     let mut future = pin!(future);
     loop {
@@ -393,7 +394,7 @@ async fn while_keys_vanish<F: Future>(fixture: &Fixture, rng: &mut Rng, future: 
 }
 
 #[tokio::test]
-async fn a_shared_owner_keeps_the_token_only_while_the_lock_is_unbroken() {
+async fn acquire_or_extend_gets_new_token_after_key_is_deleted() {
     let fixture = Fixture::with_servers(3);
     let owner = OwnerToken::new("worker-7").unwrap();
     let request = || fixture.manager().lock("k").owner(owner.clone());
@@ -403,14 +404,14 @@ async fn a_shared_owner_keeps_the_token_only_while_the_lock_is_unbroken() {
     assert!(second.fencing_token() > first.fencing_token());
 }
 
-/// Sets the counter of `k` on each server; zero stands for none.
+/// Sets the fencing counter of `k` on each server.
 fn preset(fixture: &Fixture, counters: &[u64]) {
     for (server, counter) in fixture.servers().iter().zip(counters) {
         server.command(&["SET", "{k}:fence", &counter.to_string(), "PX", "86400000"]);
     }
 }
 
-/// A majority of the counters is exactly the token.
+/// Asserts that the counter equals `token` on a majority of servers.
 fn assert_exact(fixture: &Fixture, token: FencingToken) {
     let counters: Vec<_> = fixture.servers().iter().map(|s| s.counter("{k}:fence")).collect();
     let exact = counters.iter().filter(|counter| **counter == Some(token.get()));
@@ -419,5 +420,5 @@ fn assert_exact(fixture: &Fixture, token: FencingToken) {
 
 const HOUR: Duration = Duration::from_secs(60 * 60);
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
-/// Microseconds since 1970 far in the future, still exact as a double.
+/// A Unix time in microseconds that is far in the future, but still exactly representable as a double.
 const AHEAD: u64 = 4_000_000_000_000_000;

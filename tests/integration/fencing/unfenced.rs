@@ -1,4 +1,4 @@
-//! Unfenced locks: one key in Redis and no token, and every other promise.
+//! Unfenced locks use a single Redis key and have no fencing token, but keep all other guarantees.
 
 use std::collections::BTreeMap;
 
@@ -12,36 +12,36 @@ use crate::support::{
 };
 
 everywhere!(
-    an_unfenced_request_is_a_lock_for_all_its_life,
-    a_request_to_an_unfenced_manager_is_a_lock_for_all_its_life,
+    unfenced_request_supports_full_lifecycle,
+    unfenced_manager_supports_full_lifecycle,
     fenced_and_unfenced_locks_exclude_each_other,
-    an_unfenced_lock_is_renewed,
-    an_unfenced_lock_is_lost_when_it_is_gone,
-    an_unfenced_lock_is_lost_when_it_is_anothers,
-    an_unfenced_lock_is_lost_when_its_validity_ends,
-    an_abandoned_unfenced_lock_goes_to_the_next,
-    an_unfenced_manager_locks_sets,
-    an_unfenced_request_locks_a_set,
-    an_unfenced_lock_is_kept_for_nobody_until_its_min_hold,
-    an_unfenced_manager_runs_work,
-    a_dropped_unfenced_lock_can_be_taken_again_at_once,
-    a_dropped_attempt_at_an_unfenced_lock_leaves_nothing,
-    many_contenders_for_an_unfenced_lock_are_all_served_once,
+    unfenced_lock_is_renewed,
+    unfenced_lock_is_lost_when_key_is_deleted,
+    unfenced_lock_is_lost_when_other_owner_takes_key,
+    unfenced_lock_is_lost_when_validity_ends,
+    abandoned_unfenced_lock_passes_to_next_waiter,
+    unfenced_manager_supports_lock_all,
+    lock_all_supports_unfenced_option,
+    released_unfenced_lock_is_kept_for_min_hold,
+    unfenced_manager_supports_run,
+    dropped_unfenced_lock_can_be_reacquired_immediately,
+    cancelled_unfenced_acquire_leaves_no_keys,
+    contending_unfenced_acquires_are_exclusive_and_all_succeed,
 );
 
-on_servers!(an_unfenced_lock_is_one_key, nothing_is_left_of_an_unfenced_lock);
+on_servers!(unfenced_lock_uses_single_key, released_unfenced_lock_leaves_no_keys);
 
-async fn an_unfenced_request_is_a_lock_for_all_its_life(fixture: Fixture) {
+async fn unfenced_request_supports_full_lifecycle(fixture: Fixture) {
     let manager = fixture.manager();
     assert_whole_life(&fixture, || manager.lock("k").unfenced()).await;
 }
 
-async fn a_request_to_an_unfenced_manager_is_a_lock_for_all_its_life(fixture: Fixture) {
+async fn unfenced_manager_supports_full_lifecycle(fixture: Fixture) {
     let manager = unfenced(&fixture);
     assert_whole_life(&fixture, || manager.lock("k")).await;
 }
 
-/// Takes a lock, is refused it, extends it, looks at it, releases it and takes it again.
+/// Acquires a lock, checks that a second acquire fails, then extends, inspects, releases and reacquires it.
 async fn assert_whole_life(fixture: &Fixture, request: impl Fn() -> LockRequest) {
     let guard = request().ttl(secs(600)).acquire().await.unwrap();
     assert!(guard.is_valid() && guard.fencing_token().is_none());
@@ -55,10 +55,10 @@ async fn assert_whole_life(fixture: &Fixture, request: impl Fn() -> LockRequest)
     assert_eq!(status.fencing_token(), None);
     guard.release().await.unwrap();
     fixture.wait_until_empty("k").await;
-    request().try_acquire().await.expect("it is free").release().await.unwrap();
+    request().try_acquire().await.expect("the key is free").release().await.unwrap();
 }
 
-/// Another has the lock for ten minutes.
+/// Asserts that `request` fails because another owner holds the lock with a TTL of ten minutes.
 async fn assert_refused(request: LockRequest) {
     let error = request.try_acquire().await.unwrap_err();
     let Error::AlreadyHeld { key, retry_after: Some(left), .. } = &error else {
@@ -80,7 +80,7 @@ async fn fenced_and_unfenced_locks_exclude_each_other(fixture: Fixture) {
     assert!(!guard.fencing_token().is_none());
 }
 
-async fn an_unfenced_lock_is_renewed(fixture: Fixture) {
+async fn unfenced_lock_is_renewed(fixture: Fixture) {
     let (manager, events) = (unfenced(&fixture), Events::default());
     let request = manager.lock("k").ttl(secs(600)).on_renewal(events.callback());
     let guard = request.auto_renew_every(millis(20)).await.unwrap();
@@ -91,14 +91,14 @@ async fn an_unfenced_lock_is_renewed(fixture: Fixture) {
     fixture.wait_until_empty("k").await;
 }
 
-async fn an_unfenced_lock_is_lost_when_it_is_gone(fixture: Fixture) {
+async fn unfenced_lock_is_lost_when_key_is_deleted(fixture: Fixture) {
     let guard = renewed(&unfenced(&fixture)).await;
     released_elsewhere(&fixture, &guard).await;
     assert_eq!(with_timeout(guard.lost()).await, LossReason::Taken);
     assert!(guard.release().await.unwrap_err().is_not_held());
 }
 
-async fn an_unfenced_lock_is_lost_when_it_is_anothers(fixture: Fixture) {
+async fn unfenced_lock_is_lost_when_other_owner_takes_key(fixture: Fixture) {
     let manager = unfenced(&fixture);
     let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
     released_elsewhere(&fixture, &guard).await;
@@ -106,23 +106,23 @@ async fn an_unfenced_lock_is_lost_when_it_is_anothers(fixture: Fixture) {
     assert!(guard.try_extend(secs(600)).await.unwrap_err().is_not_held());
     assert_eq!(with_timeout(guard.lost()).await, LossReason::Taken);
     assert!(guard.release().await.unwrap_err().is_not_held());
-    next.release().await.expect("it is the other's still");
+    next.release().await.expect("the next owner still holds the lock");
 }
 
-async fn an_unfenced_lock_is_lost_when_its_validity_ends(fixture: Fixture) {
+async fn unfenced_lock_is_lost_when_validity_ends(fixture: Fixture) {
     let guard = unfenced(&fixture).lock("k").ttl(millis(200)).await.unwrap();
     assert_eq!(with_timeout(guard.lost()).await, LossReason::Expired);
     assert!(guard.try_extend(secs(600)).await.unwrap_err().is_not_held());
 }
 
-async fn an_abandoned_unfenced_lock_goes_to_the_next(fixture: Fixture) {
+async fn abandoned_unfenced_lock_passes_to_next_waiter(fixture: Fixture) {
     let manager = unfenced(&fixture);
     manager.lock("k").ttl(millis(300)).await.unwrap().forget();
     let next = with_timeout(manager.lock("k").acquire()).await.unwrap();
     next.release().await.unwrap();
 }
 
-async fn an_unfenced_manager_locks_sets(fixture: Fixture) {
+async fn unfenced_manager_supports_lock_all(fixture: Fixture) {
     let manager = unfenced(&fixture);
     let set = manager.lock_all(["a", "b"]).acquire().await.unwrap();
     let tokens: Vec<_> = set.fencing_tokens().collect();
@@ -130,14 +130,14 @@ async fn an_unfenced_manager_locks_sets(fixture: Fixture) {
     set.extend(secs(900)).await.unwrap();
     let refused = manager.lock_all(["b", "c"]).try_acquire().await.unwrap_err();
     assert!(refused.is_contended(), "{refused:?}");
-    drop(manager.lock("c").try_acquire().await.expect("the refused set has left nothing"));
+    drop(manager.lock("c").try_acquire().await.expect("the failed set left no keys"));
     set.release().await.unwrap();
     for key in ["a", "b", "c"] {
         fixture.wait_until_empty(key).await;
     }
 }
 
-async fn an_unfenced_request_locks_a_set(fixture: Fixture) {
+async fn lock_all_supports_unfenced_option(fixture: Fixture) {
     let set = fixture.manager().lock_all(["a", "b"]).unfenced().await.unwrap();
     assert!(set.fencing_tokens().all(|(_, token)| token.is_none()));
     let fenced = fixture.manager().lock_all(["b", "c"]);
@@ -145,7 +145,7 @@ async fn an_unfenced_request_locks_a_set(fixture: Fixture) {
     set.release().await.unwrap();
 }
 
-async fn an_unfenced_lock_is_kept_for_nobody_until_its_min_hold(fixture: Fixture) {
+async fn released_unfenced_lock_is_kept_for_min_hold(fixture: Fixture) {
     let manager = unfenced(&fixture);
     let guard = manager.lock("k").ttl(secs(30)).min_hold(secs(600)).await.unwrap();
     let owner = guard.owner_token().clone();
@@ -154,25 +154,25 @@ async fn an_unfenced_lock_is_kept_for_nobody_until_its_min_hold(fixture: Fixture
     assert!(status.is_held() && status.is_kept(), "{status:?}");
     assert_refused(manager.lock("k")).await;
     let ticket = LockTicket::new("k", owner, FencingToken::NONE, secs(600));
-    assert!(manager.adopt(ticket).await.unwrap_err().is_not_held(), "not even its last owner's");
+    assert!(manager.adopt(ticket).await.unwrap_err().is_not_held(), "the last owner cannot adopt a kept key");
 }
 
-async fn an_unfenced_manager_runs_work(fixture: Fixture) {
+async fn unfenced_manager_supports_run(fixture: Fixture) {
     let request = unfenced(&fixture).lock("k").ttl(secs(600));
     let token = request.run(async |guard| guard.fencing_token()).await.unwrap();
     assert!(token.is_none());
     fixture.wait_until_empty("k").await;
 }
 
-async fn a_dropped_unfenced_lock_can_be_taken_again_at_once(fixture: Fixture) {
+async fn dropped_unfenced_lock_can_be_reacquired_immediately(fixture: Fixture) {
     let manager = unfenced(&fixture);
     for _ in 0..20 {
-        let guard = manager.lock("k").try_acquire().await.expect("the drop came first");
+        let guard = manager.lock("k").try_acquire().await.expect("the previous release is sent before this acquire");
         drop(guard);
     }
 }
 
-async fn a_dropped_attempt_at_an_unfenced_lock_leaves_nothing(fixture: Fixture) {
+async fn cancelled_unfenced_acquire_leaves_no_keys(fixture: Fixture) {
     let manager = unfenced(&fixture);
     for polls in 1..6 {
         drop(poll_times(polls, manager.lock("k").acquire()).await);
@@ -182,11 +182,11 @@ async fn a_dropped_attempt_at_an_unfenced_lock_leaves_nothing(fixture: Fixture) 
         drop(poll_times(polls, manager.lock("held").try_acquire()).await);
     }
     assert_eq!(with_timeout(manager.close()).await, 0);
-    held.release().await.expect("it is held");
+    held.release().await.expect("the lock is still held");
     fixture.wait_until_empty("k").await;
 }
 
-async fn many_contenders_for_an_unfenced_lock_are_all_served_once(fixture: Fixture) {
+async fn contending_unfenced_acquires_are_exclusive_and_all_succeed(fixture: Fixture) {
     let managers = [unfenced(&fixture), unfenced(&fixture), fixture.manager()];
     let inside = std::sync::Arc::new(tokio::sync::Semaphore::new(1));
     let mut tasks = tokio::task::JoinSet::new();
@@ -195,7 +195,7 @@ async fn many_contenders_for_an_unfenced_lock_are_all_served_once(fixture: Fixtu
         let inside = inside.clone();
         tasks.spawn(async move {
             let guard = request.acquire().await.unwrap();
-            let alone = inside.try_acquire().expect("nobody else is inside");
+            let alone = inside.try_acquire().expect("no other task holds the lock");
             tokio::task::yield_now().await;
             drop(alone);
             guard.release().await.unwrap();
@@ -204,18 +204,18 @@ async fn many_contenders_for_an_unfenced_lock_are_all_served_once(fixture: Fixtu
     assert_eq!(with_timeout(tasks.join_all()).await.len(), 30);
 }
 
-async fn an_unfenced_lock_is_one_key(fixture: Fixture) {
+async fn unfenced_lock_uses_single_key(fixture: Fixture) {
     let guard = unfenced(&fixture).lock("k").ttl(secs(600)).await.unwrap();
     fixture.wait_until_set("k").await;
     guard.extend(secs(900)).await.unwrap();
-    eventually("every server has extended it", async || fixture.pttl_exceeds("k", secs(600))).await;
+    eventually("every server has extended the key", async || fixture.pttl_exceeds("k", secs(600))).await;
     for server in fixture.servers() {
         assert_eq!(server.query::<Vec<String>>(&["KEYS", "*"]), ["k"]);
         assert_eq!(server.get("k").unwrap(), guard.owner_token().as_str());
     }
 }
 
-async fn nothing_is_left_of_an_unfenced_lock(fixture: Fixture) {
+async fn released_unfenced_lock_leaves_no_keys(fixture: Fixture) {
     let manager = unfenced(&fixture);
     manager.lock("k").await.unwrap().release().await.unwrap();
     drop(manager.lock("k").await.unwrap());
@@ -228,7 +228,7 @@ async fn nothing_is_left_of_an_unfenced_lock(fixture: Fixture) {
 }
 
 #[tokio::test]
-async fn an_unfenced_lock_is_put_back_where_a_minority_has_lost_it() {
+async fn unfenced_lock_is_healed_on_minority() {
     let fixture = Fixture::with_servers(3);
     let guard = renewed(&unfenced(&fixture)).await;
     fixture.wait_until_set("k").await;
@@ -239,7 +239,7 @@ async fn an_unfenced_lock_is_put_back_where_a_minority_has_lost_it() {
 }
 
 #[tokio::test]
-async fn an_unfenced_lock_leaves_the_counter_alone() {
+async fn unfenced_lock_does_not_modify_fencing_counter() {
     let fixture = Fixture::with_servers(1);
     let server = &fixture.servers()[0];
     server.command(&["SET", "{k}:fence", "7", "PX", "100000"]);
@@ -254,7 +254,7 @@ async fn an_unfenced_lock_leaves_the_counter_alone() {
 }
 
 #[tokio::test]
-async fn releases_of_unfenced_locks_survive_restarts_of_a_minority() {
+async fn unfenced_release_survives_minority_restart() {
     let fixture = Fixture::with_servers(3);
     let guard = unfenced(&fixture).lock("k").ttl(secs(600)).await.unwrap();
     fixture.wait_until_set("k").await;
@@ -263,13 +263,13 @@ async fn releases_of_unfenced_locks_survive_restarts_of_a_minority() {
     fixture.wait_until_empty("k").await;
 }
 
-/// A lock that is renewed all the time.
+/// Acquires a lock that is renewed every 20 ms.
 async fn renewed(manager: &LockManager) -> LockGuard {
     let request = manager.lock("k").ttl(secs(600));
     request.auto_renew_every(millis(20)).await.unwrap()
 }
 
-/// Ends a lock behind its holder's back, by what its holder knows.
+/// Releases the guard's lock through another manager, using a rebuilt ticket, without notifying the guard.
 async fn released_elsewhere(fixture: &Fixture, guard: &LockGuard) {
     let owner = guard.owner_token().clone();
     let ticket = LockTicket::new(guard.key(), owner, FencingToken::NONE, secs(600));
