@@ -1,4 +1,4 @@
-//! Auto-renewal: keeps a lock alive, reports, and ends with the lock.
+//! Automatic renewal: keeping a lock alive, reporting events, healing nodes, and stopping when the lock ends.
 
 use std::time::Duration;
 
@@ -11,36 +11,36 @@ use crate::support::{
 };
 
 everywhere!(
-    a_renewed_lock_outlives_its_ttl,
+    renewed_lock_outlives_ttl,
     renewals_are_reported,
-    a_lock_found_gone_is_lost_at_once,
-    a_lock_found_anothers_is_lost_at_once,
-    a_loss_is_reported_once_and_ends_renewal,
-    a_panic_in_the_callback_leaves_other_guards_alone,
-    a_panic_in_the_callback_leaves_its_own_lock_renewed,
-    renewal_never_shortens_an_extended_lock,
-    many_locks_are_renewed_side_by_side,
+    renewal_detects_deleted_key_as_loss,
+    renewal_detects_stolen_key_as_loss,
+    loss_is_reported_once_and_stops_renewal,
+    callback_panic_does_not_affect_other_guards,
+    callback_panic_does_not_stop_renewal,
+    renewal_never_shortens_extended_lock,
+    many_locks_are_renewed_concurrently,
 );
 
 on_servers!(
-    a_transient_failure_is_survived,
-    a_failure_names_the_silent_nodes,
-    validity_that_runs_out_is_a_loss,
-    failures_are_told_now_and_then_and_once_before_the_end,
-    nothing_is_sent_after_release,
-    nothing_is_sent_after_a_loss,
-    a_dropped_lock_is_not_put_back_by_a_renewal,
-    renewal_survives_a_broken_connection,
+    renewal_survives_transient_failure,
+    failed_event_names_unresponsive_nodes,
+    lock_expires_when_renewals_fail_until_deadline,
+    failure_reports_are_rate_limited_with_one_near_deadline,
+    renewal_sends_nothing_after_release,
+    renewal_sends_nothing_after_loss,
+    renewal_does_not_restore_dropped_lock,
+    renewal_survives_broken_connection,
     renewal_survives_flushed_scripts,
-    a_renewal_counts_from_before_it_was_sent,
-    a_loss_is_told_at_the_deadline_while_the_nodes_may_still_answer,
+    renewal_validity_starts_before_send,
+    loss_is_reported_at_deadline_while_renewal_is_in_flight,
 );
 
-async fn a_renewed_lock_outlives_its_ttl(fixture: Fixture) {
+async fn renewed_lock_outlives_ttl(fixture: Fixture) {
     let ttl = secs(2);
     let start = Instant::now();
     let guard = fixture.manager().lock("k").ttl(ttl).auto_renew().await.unwrap();
-    eventually("three TTLs are covered", async || {
+    eventually("the lock is renewed beyond three TTLs", async || {
         assert!(guard.is_valid());
         guard.valid_until() > start + ttl * 3
     })
@@ -66,7 +66,7 @@ async fn renewals_are_reported(fixture: Fixture) {
     assert!(guard.valid_until() >= deadline);
 }
 
-async fn a_lock_found_gone_is_lost_at_once(fixture: Fixture) {
+async fn renewal_detects_deleted_key_as_loss(fixture: Fixture) {
     let request = fixture.manager().lock("k").ttl(secs(600));
     let guard = request.auto_renew_every(millis(200)).await.unwrap();
     fixture.delete("k", guard.owner_token()).await;
@@ -75,7 +75,7 @@ async fn a_lock_found_gone_is_lost_at_once(fixture: Fixture) {
     assert_eq!(fixture.holder("k").await, None);
 }
 
-async fn a_lock_found_anothers_is_lost_at_once(fixture: Fixture) {
+async fn renewal_detects_stolen_key_as_loss(fixture: Fixture) {
     let request = fixture.manager().lock("k").ttl(secs(600));
     let guard = request.auto_renew_every(millis(200)).await.unwrap();
     fixture.steal("k", guard.owner_token()).await;
@@ -83,7 +83,7 @@ async fn a_lock_found_anothers_is_lost_at_once(fixture: Fixture) {
     assert_eq!(fixture.holder("k").await.as_deref(), Some("another-owner"));
 }
 
-async fn a_loss_is_reported_once_and_ends_renewal(fixture: Fixture) {
+async fn loss_is_reported_once_and_stops_renewal(fixture: Fixture) {
     let manager = fixture.manager();
     let (events, (_clock, ticks)) = (Events::default(), ticking(&manager).await);
     let request = manager.lock("k").ttl(secs(600)).on_renewal(events.callback());
@@ -92,11 +92,11 @@ async fn a_loss_is_reported_once_and_ends_renewal(fixture: Fixture) {
     eventually("the loss is reported", async || !events.losses().is_empty()).await;
     let reported = events.all().len();
     ticks.wait_for_renewals(10).await;
-    assert_eq!(events.all().len(), reported, "silence after the loss");
+    assert_eq!(events.all().len(), reported, "no events follow the loss");
     assert_eq!(events.losses(), [LossReason::Taken]);
 }
 
-async fn a_panic_in_the_callback_leaves_other_guards_alone(fixture: Fixture) {
+async fn callback_panic_does_not_affect_other_guards(fixture: Fixture) {
     let manager = fixture.manager();
     let bad = manager.lock("bad").on_renewal(|_| panic!("the callback fails"));
     let _bad = bad.auto_renew_every(millis(20)).await.unwrap();
@@ -106,16 +106,16 @@ async fn a_panic_in_the_callback_leaves_other_guards_alone(fixture: Fixture) {
     manager.lock("other").await.unwrap().release().await.unwrap();
 }
 
-async fn a_panic_in_the_callback_leaves_its_own_lock_renewed(fixture: Fixture) {
+async fn callback_panic_does_not_stop_renewal(fixture: Fixture) {
     let request = fixture.manager().lock("k").on_renewal(|_| panic!("the callback fails"));
     let guard = request.auto_renew_every(millis(20)).await.unwrap();
     let first = guard.valid_until();
-    eventually("it is renewed", async || guard.valid_until() > first).await;
+    eventually("the lock is renewed", async || guard.valid_until() > first).await;
     let second = guard.valid_until();
-    eventually("it is renewed again", async || guard.valid_until() > second).await;
+    eventually("the lock is renewed again", async || guard.valid_until() > second).await;
 }
 
-async fn renewal_never_shortens_an_extended_lock(fixture: Fixture) {
+async fn renewal_never_shortens_extended_lock(fixture: Fixture) {
     let events = Events::default();
     let request = fixture.manager().lock("k").ttl(secs(5)).on_renewal(events.callback());
     let guard = request.auto_renew_every(millis(20)).await.unwrap();
@@ -127,21 +127,21 @@ async fn renewal_never_shortens_an_extended_lock(fixture: Fixture) {
     assert!(status.expires_in() > Some(secs(300)), "{status:?}");
 }
 
-async fn many_locks_are_renewed_side_by_side(fixture: Fixture) {
+async fn many_locks_are_renewed_concurrently(fixture: Fixture) {
     let (manager, start, ttl) = (fixture.manager(), Instant::now(), secs(4));
     let mut guards = Vec::new();
     for n in 0..200 {
         let request = manager.lock(format!("k{n}")).ttl(ttl);
         guards.push(request.auto_renew_every(millis(500)).await.unwrap());
     }
-    eventually("all outlive their first TTL", async || {
+    eventually("every lock outlives its first TTL", async || {
         guards.iter().all(|guard| guard.valid_until() > start + ttl * 3 / 2)
     })
     .await;
     assert!(guards.iter().all(redlatch::LockGuard::is_valid));
 }
 
-async fn a_transient_failure_is_survived(fixture: Fixture) {
+async fn renewal_survives_transient_failure(fixture: Fixture) {
     let events = Events::default();
     let manager = fixture.builder().node_timeout(millis(100)).build().unwrap();
     let request = manager.lock("k").ttl(secs(600)).on_renewal(events.callback());
@@ -153,7 +153,7 @@ async fn a_transient_failure_is_survived(fixture: Fixture) {
     assert!(guard.is_valid() && events.losses().is_empty());
 }
 
-async fn a_failure_names_the_silent_nodes(fixture: Fixture) {
+async fn failed_event_names_unresponsive_nodes(fixture: Fixture) {
     let events = Events::default();
     let manager = fixture.builder().node_timeout(millis(100)).build().unwrap();
     let request = manager.lock("k").ttl(secs(600)).on_renewal(events.callback());
@@ -171,7 +171,7 @@ async fn a_failure_names_the_silent_nodes(fixture: Fixture) {
     assert!(named.count() > fixture.servers().len() / 2, "{nodes:?}");
 }
 
-async fn validity_that_runs_out_is_a_loss(fixture: Fixture) {
+async fn lock_expires_when_renewals_fail_until_deadline(fixture: Fixture) {
     let events = Events::default();
     let manager = fixture.builder().node_timeout(millis(100)).build().unwrap();
     let request = manager.lock("k").ttl(secs(1)).on_renewal(events.callback());
@@ -183,7 +183,7 @@ async fn validity_that_runs_out_is_a_loss(fixture: Fixture) {
     fixture.servers().iter().for_each(Server::resume);
 }
 
-async fn failures_are_told_now_and_then_and_once_before_the_end(fixture: Fixture) {
+async fn failure_reports_are_rate_limited_with_one_near_deadline(fixture: Fixture) {
     let (events, trace, ttl) = (Events::default(), Trace::start(), secs(4));
     let manager = fixture.builder().node_timeout(millis(50)).build().unwrap();
     let request = manager.lock("k").ttl(ttl).on_renewal(events.callback());
@@ -197,15 +197,16 @@ async fn failures_are_told_now_and_then_and_once_before_the_end(fixture: Fixture
         _ => None,
     });
     let left: Vec<_> = left.collect();
-    // At once, after 1 and 2 more seconds, near the end; a node that is asked anew may find other words.
+    // Expect reports immediately, after 1 s, after 2 s more, and near the deadline. A reconnect can produce a different
+    // error, which is also reported.
     assert!((2..=8).contains(&left.len()), "{left:?}");
     let near_the_end = left.iter().filter(|left| **left <= ttl / 10);
     assert_eq!(near_the_end.count(), 1, "{left:?}");
     let said = trace.text().matches("renewal failed").count();
-    assert_eq!(said, left.len(), "the log is told as often");
+    assert_eq!(said, left.len(), "each failure event is logged once");
 }
 
-async fn nothing_is_sent_after_release(fixture: Fixture) {
+async fn renewal_sends_nothing_after_release(fixture: Fixture) {
     let manager = fixture.manager();
     let (_clock, ticks) = ticking(&manager).await;
     for n in 0..10 {
@@ -219,38 +220,38 @@ async fn nothing_is_sent_after_release(fixture: Fixture) {
     assert_silence_about(&fixture, "\"lock", &ticks).await;
 }
 
-async fn nothing_is_sent_after_a_loss(fixture: Fixture) {
+async fn renewal_sends_nothing_after_loss(fixture: Fixture) {
     let manager = fixture.manager();
     let (events, (_clock, ticks)) = (Events::default(), ticking(&manager).await);
     let request = manager.lock("k").ttl(secs(600)).on_renewal(events.callback());
     let guard = request.auto_renew_every(millis(200)).await.unwrap();
-    // A majority is enough to hold it: the last server may be asked yet.
-    eventually("all servers have it", async || {
+    // The acquire returns once a majority has granted it, so the last server may not have the key yet.
+    eventually("every server has the key", async || {
         fixture.servers().iter().all(|server| server.get("k").is_some())
     })
     .await;
     fixture.delete("k", guard.owner_token()).await;
     eventually("the loss is reported", async || !events.losses().is_empty()).await;
     all_has_arrived(&fixture, &manager).await;
-    // A renewal between two of the deletions may have put the key back while a majority had it.
+    // A renewal between two of the deletions may have restored the key while a majority still had it.
     let left: Vec<_> = fixture.servers().iter().map(|server| server.get("k")).collect();
     assert_silence_about(&fixture, "\"k\"", &ticks).await;
     for (server, left) in fixture.servers().iter().zip(left) {
-        assert!(left.is_some() || server.get("k").is_none(), "nothing is put back");
+        assert!(left.is_some() || server.get("k").is_none(), "the key is not restored");
     }
 }
 
-/// Waits until every server has run all that was sent: commands arrive in the order in which they are sent. A
-/// majority is enough for all else that a test could wait for.
+/// Waits until every server has run all commands that `manager` has sent, relying on their in-order delivery. Awaiting
+/// an operation is not enough, because operations return once a majority has replied.
 async fn all_has_arrived(fixture: &Fixture, manager: &LockManager) {
     let _last = manager.lock("last").ttl(secs(600)).await.unwrap();
-    eventually("all servers have it", async || {
+    eventually("every server has the key", async || {
         fixture.servers().iter().all(|server| server.get("last").is_some())
     })
     .await;
 }
 
-/// Watches every server for ten renewals of the ticking guard.
+/// Asserts that no server receives a command containing `pattern` during the next ten renewals in `ticks`.
 async fn assert_silence_about(fixture: &Fixture, word: &str, ticks: &Events) {
     let monitors: Vec<_> = fixture.servers().iter().map(Monitor::start).collect();
     ticks.wait_for_renewals(10).await;
@@ -261,7 +262,7 @@ async fn assert_silence_about(fixture: &Fixture, word: &str, ticks: &Events) {
     }
 }
 
-async fn a_dropped_lock_is_not_put_back_by_a_renewal(fixture: Fixture) {
+async fn renewal_does_not_restore_dropped_lock(fixture: Fixture) {
     let manager = fixture.manager();
     let (clock, ticks) = ticking(&manager).await;
     for n in 0..50 {
@@ -275,7 +276,7 @@ async fn a_dropped_lock_is_not_put_back_by_a_renewal(fixture: Fixture) {
     fixture.wait_until_empty("k0").await;
 }
 
-async fn renewal_survives_a_broken_connection(fixture: Fixture) {
+async fn renewal_survives_broken_connection(fixture: Fixture) {
     let events = Events::default();
     let request = fixture.manager().lock("k").ttl(secs(600)).on_renewal(events.callback());
     let guard = request.auto_renew_every(millis(20)).await.unwrap();
@@ -297,8 +298,8 @@ async fn renewal_survives_flushed_scripts(fixture: Fixture) {
     assert!(guard.is_valid() && events.losses().is_empty());
 }
 
-/// However long its answer takes.
-async fn a_renewal_counts_from_before_it_was_sent(fixture: Fixture) {
+/// Safety rule 5: a slow reply must not lengthen the validity.
+async fn renewal_validity_starts_before_send(fixture: Fixture) {
     let (events, (proxies, builder)) = (Events::default(), fixture.proxied());
     let manager = builder.clock_drift(ClockDrift::new(0.0, Duration::ZERO)).build().unwrap();
     let request = manager.lock("k").ttl(secs(600)).on_renewal(events.callback());
@@ -306,7 +307,7 @@ async fn a_renewal_counts_from_before_it_was_sent(fixture: Fixture) {
     events.wait_for_renewals(1).await;
     proxies.iter().for_each(Proxy::hold_replies);
     let scripts: Vec<_> = fixture.servers().iter().map(Server::script_calls).collect();
-    eventually("every server has renewed it", async || {
+    eventually("every server has run a renewal", async || {
         fixture
             .servers()
             .iter()
@@ -324,14 +325,14 @@ async fn a_renewal_counts_from_before_it_was_sent(fixture: Fixture) {
     assert!(valid_until <= asked + secs(600), "{:?}", valid_until - asked);
 }
 
-/// The deadline does not wait for a node, however long that may take; nor is anything told after the loss.
-async fn a_loss_is_told_at_the_deadline_while_the_nodes_may_still_answer(fixture: Fixture) {
+/// The loss is reported at the deadline even though the node timeout is much longer, and no event follows it.
+async fn loss_is_reported_at_deadline_while_renewal_is_in_flight(fixture: Fixture) {
     let events = Events::default();
     let manager = fixture.builder().node_timeout(MAX_WAIT * 2).build().unwrap();
     let request = manager.lock("k").ttl(secs(1)).on_renewal(events.callback());
     let guard = request.auto_renew_every(millis(100)).await.unwrap();
     fixture.servers().iter().for_each(Server::pause);
-    eventually("the loss is told", async || !events.losses().is_empty()).await;
+    eventually("the loss is reported", async || !events.losses().is_empty()).await;
     assert!(Instant::now() >= guard.valid_until() && !guard.is_valid());
     let told = events.all().len();
     fixture.servers().iter().for_each(Server::resume);
@@ -340,9 +341,9 @@ async fn a_loss_is_told_at_the_deadline_while_the_nodes_may_still_answer(fixture
     assert_eq!(events.losses(), [LossReason::Expired]);
 }
 
-/// Nor do its renewals, unanswered there, use up what may be under way.
+/// Renewals that are still pending on the paused node must not use up the limit on batches in flight.
 #[tokio::test]
-async fn a_node_that_may_still_answer_does_not_hinder_renewal() {
+async fn pending_replies_from_one_node_do_not_block_renewal() {
     let (fixture, events) = (Fixture::with_servers(3), Events::default());
     let manager = fixture.builder().node_timeout(MAX_WAIT * 2).build().unwrap();
     let request = manager.lock("k").ttl(secs(600)).on_renewal(events.callback());
@@ -356,11 +357,11 @@ async fn a_node_that_may_still_answer_does_not_hinder_renewal() {
 }
 
 #[tokio::test]
-async fn a_key_lost_on_a_minority_is_put_back() {
+async fn renewal_restores_key_lost_on_minority() {
     let fixture = Fixture::with_servers(3);
     let request = fixture.manager().lock("k").ttl(secs(600));
     let guard = request.auto_renew_every(millis(20)).await.unwrap();
-    eventually("all have it", async || fixture.lock_keys().len() == 3).await;
+    eventually("every server has the key", async || fixture.lock_keys().len() == 3).await;
     fixture.servers()[0].del("k");
     eventually("the key is back", async || {
         fixture.servers()[0].get("k").as_deref() == Some(guard.owner_token().as_str())
@@ -373,7 +374,7 @@ async fn a_key_lost_on_a_minority_is_put_back() {
 }
 
 #[tokio::test]
-async fn a_restarted_minority_gets_key_and_counter_back_or_is_left_alone() {
+async fn renewal_survives_minority_restart() {
     let fixture = Fixture::with_servers(3);
     let events = Events::default();
     let request = fixture.manager().lock("k").ttl(secs(600)).on_renewal(events.callback());
@@ -388,7 +389,7 @@ async fn a_restarted_minority_gets_key_and_counter_back_or_is_left_alone() {
 }
 
 #[tokio::test]
-async fn anothers_key_on_a_minority_is_left_alone() {
+async fn renewal_does_not_overwrite_foreign_key_on_minority() {
     let fixture = Fixture::with_servers(3);
     let events = Events::default();
     let request = fixture.manager().lock("k").ttl(secs(600)).on_renewal(events.callback());
@@ -400,18 +401,18 @@ async fn anothers_key_on_a_minority_is_left_alone() {
 }
 
 #[tokio::test]
-async fn a_key_lost_on_a_majority_is_a_loss() {
+async fn renewal_reports_loss_when_majority_lost_key() {
     let fixture = Fixture::with_servers(3);
     let request = fixture.manager().lock("k").ttl(secs(600));
     let guard = request.auto_renew_every(millis(200)).await.unwrap();
-    eventually("all have it", async || fixture.lock_keys().len() == 3).await;
+    eventually("every server has the key", async || fixture.lock_keys().len() == 3).await;
     fixture.servers()[..2].iter().for_each(|server| server.del("k"));
     assert_eq!(with_timeout(guard.lost()).await, LossReason::Taken);
     assert!(!guard.is_valid());
 }
 
 #[tokio::test]
-async fn a_silent_minority_does_not_hinder_renewal() {
+async fn renewal_survives_timeouts_on_minority() {
     let fixture = Fixture::with_servers(3);
     let events = Events::default();
     let manager = fixture.builder().node_timeout(millis(100)).build().unwrap();
@@ -425,7 +426,7 @@ async fn a_silent_minority_does_not_hinder_renewal() {
     fixture.wait_until_empty("k").await;
 }
 
-/// A guard whose renewals tell how time passes.
+/// Acquires a lock that is renewed every 20 ms. Tests count its renewals to measure the background task's progress.
 async fn ticking(manager: &LockManager) -> (redlatch::LockGuard, Events) {
     let ticks = Events::default();
     let request = manager.lock("clock").ttl(secs(600)).on_renewal(ticks.callback());
@@ -433,13 +434,13 @@ async fn ticking(manager: &LockManager) -> (redlatch::LockGuard, Events) {
     (guard, ticks)
 }
 
-/// A node that loses the key again and again, or somebody who deletes it there, has the last word.
+/// Healing gives up on a node that keeps losing the key, or on which an operator keeps deleting it.
 #[tokio::test]
-async fn a_lock_is_put_back_on_a_node_a_limited_number_of_times() {
+async fn renewal_restores_key_limited_number_of_times() {
     let (fixture, events) = (Fixture::with_servers(3), Events::default());
     let request = fixture.manager().lock("k").ttl(secs(600)).on_renewal(events.callback());
     let guard = request.auto_renew_every(millis(10)).await.unwrap();
-    eventually("all have it", async || fixture.lock_keys().len() == 3).await;
+    eventually("every server has the key", async || fixture.lock_keys().len() == 3).await;
     let forgetful = &fixture.servers()[0];
     let mut put_back = 0;
     loop {
@@ -453,8 +454,8 @@ async fn a_lock_is_put_back_on_a_node_a_limited_number_of_times() {
             break;
         }
         put_back += 1;
-        assert!(put_back < 100, "it is put back for ever");
+        assert!(put_back < 100, "the key is restored without limit");
     }
-    assert!(put_back >= 1, "a restart does not count against the lock");
-    assert!(guard.is_valid(), "the majority has it");
+    assert!(put_back >= 1, "the key is restored at least once");
+    assert!(guard.is_valid(), "a majority still has the key");
 }

@@ -1,5 +1,5 @@
-//! Thousands of locks that are due to be renewed at once. The clock stands while there is anything to do, so that nothing but
-//! waiting costs them time.
+//! Renewal of thousands of locks that are due at once. The clock is paused, so only waiting uses up their validity and
+//! CPU time does not.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ fn lost(guards: &[LockGuard]) -> usize {
 }
 
 #[tokio::test(start_paused = true)]
-async fn renewed_locks_outlive_a_runtime_that_was_blocked_for_a_third_of_their_ttl() {
+async fn renewed_locks_survive_runtime_blocked_for_40_percent_of_ttl() {
     const TTL: Duration = millis(60);
     let guards = take(&LockManager::in_memory(), TTL).await;
     advance(TTL * 4 / 10).await;
@@ -29,10 +29,10 @@ async fn renewed_locks_outlive_a_runtime_that_was_blocked_for_a_third_of_their_t
     assert_eq!(lost(&guards), 0, "of {}", guards.len());
 }
 
-/// Those that were due meanwhile are renewed as soon as it answers.
+/// Locks that became due during the outage are renewed as soon as the server replies again.
 #[cfg(feature = "test-util")]
 #[tokio::test(start_paused = true)]
-async fn renewed_locks_outlive_a_server_that_was_away_for_a_third_of_their_ttl() {
+async fn renewed_locks_survive_outage_of_one_third_of_ttl() {
     const TTL: Duration = millis(120);
     let (node, faults) = Node::in_memory_with_faults();
     let manager = LockManager::single(node).node_timeout(millis(5)).build().unwrap();

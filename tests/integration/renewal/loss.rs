@@ -1,4 +1,4 @@
-//! Learning that a lock is lost, in time and for good.
+//! Detecting the loss of a lock. A loss is reported by the deadline at the latest, and is final (safety rule 6).
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -14,39 +14,39 @@ use crate::support::{
 };
 
 everywhere!(
-    a_held_lock_is_not_lost,
-    a_lock_is_lost_when_its_validity_ends,
-    a_lock_is_lost_when_an_extend_finds_it_gone,
-    a_lock_is_lost_when_an_extend_finds_anothers,
-    a_lost_lock_stays_lost,
-    many_tasks_hear_of_the_loss,
-    while_held_returns_the_works_output,
-    while_held_drops_the_work_on_loss,
-    while_held_of_a_lost_lock_does_not_start_the_work,
-    while_held_is_lost_if_the_work_blocks_until_another_had_the_lock,
-    extending_moves_the_loss_as_well,
+    held_lock_is_not_lost,
+    lock_is_lost_when_validity_ends,
+    lock_is_lost_when_extend_finds_key_deleted,
+    lock_is_lost_when_extend_finds_other_owner,
+    lost_lock_stays_lost,
+    loss_wakes_all_waiting_tasks,
+    while_held_returns_work_output,
+    while_held_drops_work_on_loss,
+    while_held_on_lost_lock_does_not_start_work,
+    while_held_returns_lost_when_work_blocks_past_expiry,
+    lost_future_follows_extended_deadline,
 );
 
 on_servers!(
-    a_lock_is_lost_by_its_deadline_while_the_servers_are_silent,
-    a_lock_is_lost_by_its_deadline_while_the_servers_are_down,
-    a_lock_is_lost_by_its_deadline_even_if_the_key_lives_on,
-    an_answer_after_the_loss_does_not_revive_the_lock,
+    lock_is_lost_at_deadline_while_servers_are_paused,
+    lock_is_lost_at_deadline_while_servers_are_down,
+    lock_is_lost_at_deadline_even_if_key_still_exists,
+    reply_after_loss_does_not_revive_lock,
 );
 
-async fn a_held_lock_is_not_lost(fixture: Fixture) {
+async fn held_lock_is_not_lost(fixture: Fixture) {
     let guard = fixture.manager().lock("k").await.unwrap();
     assert_eq!(guard.lost().now_or_never(), None);
 }
 
-async fn a_lock_is_lost_when_its_validity_ends(fixture: Fixture) {
+async fn lock_is_lost_when_validity_ends(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(millis(500)).await.unwrap();
     assert_eq!(with_timeout(guard.lost()).await, LossReason::Expired);
     assert!(Instant::now() >= guard.valid_until());
     assert!(!guard.is_valid() && guard.remaining().is_zero());
 }
 
-async fn a_lock_is_lost_when_an_extend_finds_it_gone(fixture: Fixture) {
+async fn lock_is_lost_when_extend_finds_key_deleted(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
     fixture.delete("k", guard.owner_token()).await;
     guard.extend(secs(600)).await.unwrap_err();
@@ -54,14 +54,14 @@ async fn a_lock_is_lost_when_an_extend_finds_it_gone(fixture: Fixture) {
     assert!(!guard.is_valid() && guard.remaining().is_zero());
 }
 
-async fn a_lock_is_lost_when_an_extend_finds_anothers(fixture: Fixture) {
+async fn lock_is_lost_when_extend_finds_other_owner(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
     fixture.steal("k", guard.owner_token()).await;
     guard.try_extend(secs(600)).await.unwrap_err();
     assert_eq!(guard.lost().now_or_never(), Some(LossReason::Taken));
 }
 
-async fn a_lost_lock_stays_lost(fixture: Fixture) {
+async fn lost_lock_stays_lost(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
     let owner = guard.owner_token().clone();
     fixture.delete("k", &owner).await;
@@ -73,7 +73,7 @@ async fn a_lost_lock_stays_lost(fixture: Fixture) {
     assert_eq!(with_timeout(guard.lost()).await, LossReason::Taken);
 }
 
-async fn many_tasks_hear_of_the_loss(fixture: Fixture) {
+async fn loss_wakes_all_waiting_tasks(fixture: Fixture) {
     let guard = Arc::new(fixture.manager().lock("k").ttl(secs(1)).await.unwrap());
     let listen = |guard: Arc<redlatch::LockGuard>| async move { guard.lost().await };
     let listeners: Vec<_> = (0..20).map(|_| tokio::spawn(listen(Arc::clone(&guard)))).collect();
@@ -82,13 +82,13 @@ async fn many_tasks_hear_of_the_loss(fixture: Fixture) {
     }
 }
 
-async fn while_held_returns_the_works_output(fixture: Fixture) {
+async fn while_held_returns_work_output(fixture: Fixture) {
     let guard = fixture.manager().lock("k").await.unwrap();
     let output = guard.while_held(async { "done" }).await.unwrap();
     assert_eq!(output, "done");
 }
 
-async fn while_held_drops_the_work_on_loss(fixture: Fixture) {
+async fn while_held_drops_work_on_loss(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(millis(500)).await.unwrap();
     let held = Arc::new(());
     let dropped = Arc::downgrade(&held);
@@ -98,14 +98,14 @@ async fn while_held_drops_the_work_on_loss(fixture: Fixture) {
     };
     let mut working = pin!(guard.while_held(work));
     let error = with_timeout(&mut working).await.unwrap_err();
-    assert!(dropped.upgrade().is_none(), "the work is gone, though its future is not");
+    assert!(dropped.upgrade().is_none(), "the work is dropped even though the while_held future still exists");
     let Error::Lost { key, reason: LossReason::Expired, .. } = &error else {
         panic!("{error:?}");
     };
     assert!(key == "k" && error.is_lost());
 }
 
-async fn while_held_of_a_lost_lock_does_not_start_the_work(fixture: Fixture) {
+async fn while_held_on_lost_lock_does_not_start_work(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(millis(300)).await.unwrap();
     with_timeout(guard.lost()).await;
     let started = AtomicBool::new(false);
@@ -114,7 +114,7 @@ async fn while_held_of_a_lost_lock_does_not_start_the_work(fixture: Fixture) {
     assert!(error.is_lost() && !started.load(Ordering::SeqCst), "{error:?}");
 }
 
-async fn while_held_is_lost_if_the_work_blocks_until_another_had_the_lock(fixture: Fixture) {
+async fn while_held_returns_lost_when_work_blocks_past_expiry(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(secs(1)).auto_renew().await.unwrap();
     let error =
         guard.while_held(async { fixture.block_until_other_acquires("k") }).await.unwrap_err();
@@ -122,7 +122,7 @@ async fn while_held_is_lost_if_the_work_blocks_until_another_had_the_lock(fixtur
     assert!(expired && error.key() == Some("k"), "{error:?}");
 }
 
-async fn extending_moves_the_loss_as_well(fixture: Fixture) {
+async fn lost_future_follows_extended_deadline(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(secs(1)).await.unwrap();
     let old = guard.valid_until();
     let lost = guard.lost();
@@ -131,7 +131,7 @@ async fn extending_moves_the_loss_as_well(fixture: Fixture) {
     assert!(Instant::now() >= guard.valid_until() && guard.valid_until() > old);
 }
 
-async fn a_lock_is_lost_by_its_deadline_while_the_servers_are_silent(fixture: Fixture) {
+async fn lock_is_lost_at_deadline_while_servers_are_paused(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(secs(1)).await.unwrap();
     fixture.servers().iter().for_each(Server::pause);
     assert_eq!(with_timeout(guard.lost()).await, LossReason::Expired);
@@ -139,14 +139,14 @@ async fn a_lock_is_lost_by_its_deadline_while_the_servers_are_silent(fixture: Fi
     fixture.servers().iter().for_each(Server::resume);
 }
 
-async fn a_lock_is_lost_by_its_deadline_while_the_servers_are_down(fixture: Fixture) {
+async fn lock_is_lost_at_deadline_while_servers_are_down(fixture: Fixture) {
     let request = fixture.manager().lock("k").ttl(secs(1));
     let guard = request.auto_renew_every(millis(50)).await.unwrap();
     fixture.servers().iter().for_each(Server::kill);
     assert_eq!(with_timeout(guard.lost()).await, LossReason::Expired);
 }
 
-async fn a_lock_is_lost_by_its_deadline_even_if_the_key_lives_on(fixture: Fixture) {
+async fn lock_is_lost_at_deadline_even_if_key_still_exists(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(millis(500)).await.unwrap();
     for server in fixture.servers() {
         server.command(&["PEXPIRE", "k", "600000"]);
@@ -155,15 +155,15 @@ async fn a_lock_is_lost_by_its_deadline_even_if_the_key_lives_on(fixture: Fixtur
     assert!(!guard.is_valid());
 }
 
-async fn an_answer_after_the_loss_does_not_revive_the_lock(fixture: Fixture) {
+async fn reply_after_loss_does_not_revive_lock(fixture: Fixture) {
     fixture.preload_scripts().await;
     let (proxies, builder) = fixture.proxied();
     let guard = builder.build().unwrap().lock("k").ttl(secs(2)).await.unwrap();
-    // The slowest connection must stand before its replies are held.
+    // The slowest connection must be established before its replies are held back.
     fixture.wait_until_set("k").await;
     proxies.iter().for_each(Proxy::hold_replies);
     let answer_late = async {
-        eventually("every server has extended it", async || fixture.pttl_exceeds("k", secs(300)))
+        eventually("every server has extended the key", async || fixture.pttl_exceeds("k", secs(300)))
             .await;
         assert_eq!(with_timeout(guard.lost()).await, LossReason::Expired);
         proxies.iter().for_each(Proxy::heal);
@@ -175,10 +175,10 @@ async fn an_answer_after_the_loss_does_not_revive_the_lock(fixture: Fixture) {
 }
 
 #[tokio::test]
-async fn losing_a_minority_of_the_keys_is_no_loss() {
+async fn lock_survives_losing_key_on_minority() {
     let fixture = Fixture::with_servers(3);
     let guard = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
-    eventually("all have it", async || fixture.lock_keys().len() == 3).await;
+    eventually("every server has the key", async || fixture.lock_keys().len() == 3).await;
     fixture.servers()[0].command(&["SET", "k", "foreign", "PX", "600000"]);
     guard.extend(secs(600)).await.unwrap();
     assert!(guard.is_valid());
@@ -186,7 +186,7 @@ async fn losing_a_minority_of_the_keys_is_no_loss() {
 }
 
 #[tokio::test]
-async fn losing_the_last_vote_that_made_a_majority_is_a_loss() {
+async fn lock_is_lost_when_bare_majority_loses_one_key() {
     let fixture = Fixture::with_servers(3);
     fixture.servers()[2].kill();
     let guard = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
@@ -196,7 +196,7 @@ async fn losing_the_last_vote_that_made_a_majority_is_a_loss() {
 }
 
 #[tokio::test]
-async fn a_silent_majority_is_no_loss_before_the_deadline() {
+async fn paused_majority_does_not_cause_loss_before_deadline() {
     let fixture = Fixture::with_servers(3);
     let manager = fixture.builder().node_timeout(millis(100)).build().unwrap();
     let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
@@ -208,7 +208,7 @@ async fn a_silent_majority_is_no_loss_before_the_deadline() {
 }
 
 #[tokio::test]
-async fn a_lock_that_one_of_three_nodes_supports_is_lost() {
+async fn lock_is_lost_when_only_one_of_three_nodes_confirms() {
     let fixture = Fixture::with_servers(3);
     let manager = fixture.builder().node_timeout(millis(200)).build().unwrap();
     drop(manager.ping().await);

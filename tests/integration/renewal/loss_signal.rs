@@ -1,4 +1,4 @@
-//! The loss signal that goes into other tasks, and outlives its guard.
+//! `Loss`: a cloneable signal that can be moved to other tasks and outlives its guard.
 
 use std::time::Duration;
 
@@ -9,19 +9,19 @@ use tokio::time::Instant;
 use crate::support::{Fixture, everywhere, millis, poll_times, secs, with_timeout};
 
 everywhere!(
-    a_guard_that_goes_while_valid_has_released,
-    a_dropped_guard_wakes_all_clones,
-    a_lock_that_is_gone_wakes_all_clones,
-    the_first_reason_stays,
-    a_closed_manager_is_the_reason,
-    who_never_waited_learns_the_reason,
-    an_adopted_lock_has_a_signal_of_its_own,
-    waiting_for_a_loss_takes_no_task,
-    a_set_is_lost_with_the_first_of_its_locks,
-    a_set_that_goes_because_a_lock_was_lost_has_not_released,
+    giving_up_valid_guard_signals_released,
+    dropped_guard_wakes_all_loss_clones,
+    deleted_key_wakes_all_loss_clones,
+    loss_keeps_first_reason,
+    closing_manager_signals_closed,
+    loss_reason_is_available_without_polling,
+    adopted_lock_has_separate_loss_signal,
+    awaiting_loss_spawns_no_task,
+    set_loss_fires_on_first_lost_lock,
+    dropping_set_after_loss_keeps_taken_reason,
 );
 
-async fn a_guard_that_goes_while_valid_has_released(fixture: Fixture) {
+async fn giving_up_valid_guard_signals_released(fixture: Fixture) {
     let manager = fixture.manager();
     let ends: [fn(LockGuard); 3] = [drop, LockGuard::forget, |guard| drop(guard.into_ticket())];
     for (n, end) in ends.into_iter().enumerate() {
@@ -38,14 +38,14 @@ async fn a_guard_that_goes_while_valid_has_released(fixture: Fixture) {
     assert_eq!(with_timeout(loss).await, LossReason::Released);
 }
 
-async fn a_dropped_guard_wakes_all_clones(fixture: Fixture) {
+async fn dropped_guard_wakes_all_loss_clones(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
     let waiting = spawned(&guard.loss()).await;
     drop(guard);
     all_tell(waiting, LossReason::Released).await;
 }
 
-async fn a_lock_that_is_gone_wakes_all_clones(fixture: Fixture) {
+async fn deleted_key_wakes_all_loss_clones(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
     let waiting = spawned(&guard.loss()).await;
     fixture.delete("k", guard.owner_token()).await;
@@ -53,7 +53,7 @@ async fn a_lock_that_is_gone_wakes_all_clones(fixture: Fixture) {
     all_tell(waiting, LossReason::Taken).await;
 }
 
-async fn the_first_reason_stays(fixture: Fixture) {
+async fn loss_keeps_first_reason(fixture: Fixture) {
     let manager = fixture.manager();
     let guard = manager.lock("a").ttl(millis(300)).await.unwrap();
     let loss = guard.loss();
@@ -70,7 +70,7 @@ async fn the_first_reason_stays(fixture: Fixture) {
     assert_eq!(loss.now_or_never(), Some(LossReason::Released));
 }
 
-async fn a_closed_manager_is_the_reason(fixture: Fixture) {
+async fn closing_manager_signals_closed(fixture: Fixture) {
     let manager = fixture.builder().release_timeout(millis(50)).build().unwrap();
     let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
     let waiting = spawned(&guard.loss()).await;
@@ -81,14 +81,14 @@ async fn a_closed_manager_is_the_reason(fixture: Fixture) {
     assert_eq!(loss.reason(), Some(LossReason::Closed));
 }
 
-async fn who_never_waited_learns_the_reason(fixture: Fixture) {
+async fn loss_reason_is_available_without_polling(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(secs(1)).await.unwrap();
     let loss = guard.loss();
     tokio::time::sleep_until(guard.valid_until()).await;
     assert_eq!(loss.reason(), Some(LossReason::Expired));
 }
 
-async fn an_adopted_lock_has_a_signal_of_its_own(fixture: Fixture) {
+async fn adopted_lock_has_separate_loss_signal(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
     let before = guard.loss();
     let adopted = fixture.manager().adopt(guard.into_ticket()).await.unwrap();
@@ -96,7 +96,7 @@ async fn an_adopted_lock_has_a_signal_of_its_own(fixture: Fixture) {
     assert_eq!(adopted.loss().reason(), None);
 }
 
-async fn waiting_for_a_loss_takes_no_task(fixture: Fixture) {
+async fn awaiting_loss_spawns_no_task(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
     let tasks = || tokio::runtime::Handle::current().metrics().num_alive_tasks();
     let before = tasks();
@@ -111,9 +111,9 @@ async fn waiting_for_a_loss_takes_no_task(fixture: Fixture) {
     }
 }
 
-/// Not a moment late, and not early, though nobody answers: on the clock that a test has paused.
+/// On a paused clock, the signal fires neither early nor late, without needing a reply from any node.
 #[tokio::test(start_paused = true)]
-async fn a_loss_is_heard_of_at_the_deadline_to_the_millisecond() {
+async fn loss_fires_within_one_millisecond_of_deadline() {
     let guard = LockManager::in_memory().lock("k").ttl(secs(10)).await.unwrap();
     let (until, loss) = (guard.valid_until(), guard.loss());
     let worker = tokio::spawn(async move { (loss.await, Instant::now()) });
@@ -126,9 +126,9 @@ async fn a_loss_is_heard_of_at_the_deadline_to_the_millisecond() {
     assert!(at >= moved && at <= moved + Duration::from_millis(1), "{at:?}, not {moved:?}");
 }
 
-/// And at once when the guard goes: no time passes on a paused clock, though timers look now and then.
+/// The clock is paused, so time would only pass if the signal waited for its periodic timer instead of being woken.
 #[tokio::test(start_paused = true)]
-async fn a_guard_that_goes_is_heard_of_at_once() {
+async fn giving_up_guard_wakes_loss_immediately() {
     let manager = LockManager::in_memory();
     let ends: [fn(LockGuard); 3] = [drop, LockGuard::forget, |guard| drop(guard.into_ticket())];
     for (n, end) in ends.into_iter().enumerate() {
@@ -140,7 +140,7 @@ async fn a_guard_that_goes_is_heard_of_at_once() {
     }
 }
 
-/// Tasks that wait for clones of a signal, each of which has been polled.
+/// Spawns tasks that each await a clone of `loss`, and yields so that all of them are polled.
 async fn spawned(loss: &Loss) -> Vec<tokio::task::JoinHandle<LossReason>> {
     let tasks = (0..20).map(|_| tokio::spawn(loss.clone())).collect();
     tokio::task::yield_now().await;
@@ -153,7 +153,7 @@ async fn all_tell(tasks: Vec<tokio::task::JoinHandle<LossReason>>, reason: LossR
     }
 }
 
-async fn a_set_that_goes_because_a_lock_was_lost_has_not_released(fixture: Fixture) {
+async fn dropping_set_after_loss_keeps_taken_reason(fixture: Fixture) {
     let set = fixture.manager().lock_all(["a", "b"]).ttl(secs(600)).acquire().await.unwrap();
     let loss = set.loss();
     let b = fixture.manager().inspect("b").await.unwrap();
@@ -163,7 +163,7 @@ async fn a_set_that_goes_because_a_lock_was_lost_has_not_released(fixture: Fixtu
     assert_eq!(loss.reason(), Some(LossReason::Taken));
 }
 
-async fn a_set_is_lost_with_the_first_of_its_locks(fixture: Fixture) {
+async fn set_loss_fires_on_first_lost_lock(fixture: Fixture) {
     let set = fixture.manager().lock_all(["a", "b"]).ttl(secs(600)).acquire().await.unwrap();
     let waiting = spawned(&set.loss()).await;
     let loss = set.loss();
@@ -175,5 +175,5 @@ async fn a_set_is_lost_with_the_first_of_its_locks(fixture: Fixture) {
     all_tell(waiting, LossReason::Taken).await;
     assert_eq!(loss.reason(), Some(LossReason::Taken));
     drop(a);
-    assert_eq!(loss.reason(), Some(LossReason::Taken), "the first reason stays");
+    assert_eq!(loss.reason(), Some(LossReason::Taken), "the first reason is kept");
 }
