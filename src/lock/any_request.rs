@@ -1,4 +1,4 @@
-//! A request for any one of several locks.
+//! [`LockAnyRequest`]: the request for any one of several locks. Semaphores are built on it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,9 +26,9 @@ use crate::{
 };
 
 const MAX_PERMITS: usize = 1024;
-/// How often `try_acquire` looks for a lock that is free, while others are quicker.
+/// Maximum number of attempts in `try_acquire` when other clients keep taking the free locks first.
 const MAX_ATTEMPTS: u32 = 5;
-/// How long it leaves others to make up their minds, at the most and for each attempt that was made.
+/// The maximum delay before a retry in `try_acquire` grows by this much per attempt, so that contenders can finish.
 const RETRY_DELAY_STEP: Duration = Duration::from_millis(2);
 
 /// A request for any one of several locks. Created by [`LockManager::lock_any`](crate::LockManager::lock_any) or
@@ -51,7 +51,7 @@ const RETRY_DELAY_STEP: Duration = Duration::from_millis(2);
 #[must_use = "a request takes no lock before it is awaited"]
 pub struct LockAnyRequest {
     pub(super) engine: Arc<Engine>,
-    /// Those of the keys, or why there can be none.
+    /// The key names, or the message of a configuration error that is returned when the request is used.
     names: Result<BTreeSet<String>, String>,
     pub(super) options: Options,
 }
@@ -132,7 +132,7 @@ impl LockAnyRequest {
             let fanout = Fanout::All;
             let params = AttemptParams { number, fanout, deadline: None, queue_guard: None };
             match Box::pin(any.attempt(&self.engine, &spec, params)).await {
-                // What was free went to others meanwhile, or came to nothing: there may be more.
+                // The free lock went to a contender, or the attempt on it failed. Another lock may still be free.
                 Err(failure) if failure.retry_soon && number < MAX_ATTEMPTS => number += 1,
                 attempt => break attempt.map_err(|failure| failure.error),
             }
@@ -145,7 +145,8 @@ impl LockAnyRequest {
         Ok(into_guard(self.options.min_hold, claim_guard))
     }
 
-    /// Takes one of the locks, renews it while `work` runs, and releases it: see [`LockRequest::run`](crate::LockRequest::run).
+    /// Takes one of the locks, renews it while `work` runs, and releases it: see
+    /// [`LockRequest::run`](crate::LockRequest::run).
     ///
     /// # Cancel safety
     ///
@@ -173,8 +174,8 @@ impl LockAnyRequest {
         run_locked(self.acquire().await?, work).await
     }
 
-    /// Returns those of the locks that are held, by their keys: how many permits of a semaphore are taken, and by whom.
-    /// Takes nothing and changes nothing.
+    /// Returns the status of each of these locks that is held, by key. For a semaphore, this shows how many permits are
+    /// taken, and by whom. This call is read-only.
     ///
     /// # Cancel safety
     ///
@@ -182,8 +183,8 @@ impl LockAnyRequest {
     ///
     /// # Errors
     ///
-    /// [`Error::Unavailable`] if no majority answered within the node timeout, [`Error::Config`] if there is no key, or one
-    /// is out of range.
+    /// [`Error::Unavailable`] if no majority answered within the node timeout, [`Error::Config`] if there is no key, or
+    /// one is out of range.
     ///
     /// # Examples
     ///
@@ -201,7 +202,7 @@ impl LockAnyRequest {
         list::list_keys(&self.engine, &self.keys()?).await
     }
 
-    /// Checks everything before anything is sent.
+    /// Validates the request and builds its [`LockSpec`] and its list of candidate keys. Sends nothing.
     fn spec(&self) -> Result<(LockSpec, AnyOf)> {
         let keys =
             self.keys().inspect_err(|error| metrics::record_refused(self.options.label, error))?;
@@ -236,7 +237,7 @@ impl fmt::Debug for LockAnyRequest {
     }
 }
 
-/// The names of the slots of a semaphore.
+/// Returns the key names of a semaphore's slots, or an error message if `permits` is out of range.
 pub(crate) fn slot_names(name: &str, permits: usize) -> Result<BTreeSet<String>, String> {
     if (1..=MAX_PERMITS).contains(&permits) {
         return Ok((0..permits).map(|slot| format!("{name}#{slot}")).collect());

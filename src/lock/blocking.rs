@@ -1,4 +1,4 @@
-//! Blocking calls: the methods that wait, for threads that run no async task.
+//! Blocking versions of the async methods, for threads that run no async task.
 
 use std::{future::ready, time::Duration};
 
@@ -11,19 +11,20 @@ use crate::{
     },
 };
 
-/// The same three methods for each kind of request. Only the examples differ.
+/// Generates the three blocking methods for each request type. Only the doc examples differ.
 macro_rules! blocking_requests {
     ($($Request:ident -> $Held:ident: $request:literal,)+) => {$(
         impl $Request {
-            /// As [`acquire`](Self::acquire), on a thread that runs no async task: a plain thread, `fn main`, or inside of
-            /// [`spawn_blocking`](tokio::task::spawn_blocking). It needs no runtime.
+            /// As [`acquire`](Self::acquire), on a thread that runs no async task: a plain thread, `fn main`, or inside
+            /// of [`spawn_blocking`](tokio::task::spawn_blocking). It needs no runtime.
             ///
-            /// Renewals and releases then run on a thread of the manager's own, unless the manager was used in a runtime
-            /// before.
+            /// Renewals and releases then run on the manager's dedicated thread, unless the manager was used in a
+            /// runtime before.
             ///
             /// # Errors
             ///
-            /// As [`acquire`](Self::acquire), and [`Error::Config`] inside an async task, which must not block its thread.
+            /// As [`acquire`](Self::acquire), and [`Error::Config`] inside an async task, which must not block its
+            /// thread.
             ///
             /// # Examples
             ///
@@ -63,13 +64,13 @@ macro_rules! blocking_requests {
 
             /// Acquires, renews while `work` runs on this thread, and releases.
             ///
-            /// `Ok` means that it was held until the work ended. The work cannot be stopped from outside: in long work, check
-            /// [`is_valid`](crate::LockGuard::is_valid) between the steps.
+            /// `Ok` means that the lock was held until the work ended. The work cannot be stopped from outside, so long
+            /// work should check [`is_valid`](crate::LockGuard::is_valid) between its steps.
             ///
             /// # Errors
             ///
-            /// As [`blocking_acquire`](Self::blocking_acquire), and [`Error::Lost`] if the lock was lost before the work
-            /// ended. The work's value is then dropped.
+            /// As [`blocking_acquire`](Self::blocking_acquire), and [`Error::Lost`] if the lock was lost before the
+            /// work ended. The work's value is then dropped.
             ///
             /// # Examples
             ///
@@ -102,7 +103,7 @@ blocking_requests! {
     LockSetRequest -> LockSet: "manager.lock_all([\"a\", \"b\"])",
 }
 
-/// The same three methods for what a request gives.
+/// Generates the three blocking methods for each guard type.
 macro_rules! blocking_guards {
     ($($Held:ident: $request:literal, $again:literal;)+) => {$(
         impl $Held {
@@ -129,7 +130,7 @@ macro_rules! blocking_guards {
 
             /// Waits on this thread until the lock is no longer yours, and returns the reason: as [`lost`](Self::lost).
             ///
-            /// Give a thread that watches a reference to what you hold, for example with [`std::thread::scope`].
+            /// To wait on another thread, pass it a reference to the guard, for example with [`std::thread::scope`].
             ///
             /// # Errors
             ///
@@ -153,8 +154,8 @@ macro_rules! blocking_guards {
             ///
             /// # Errors
             ///
-            /// As [`release`](Self::release), and [`Error::Config`] inside an async task. It is then released in the
-            /// background.
+            /// As [`release`](Self::release), and [`Error::Config`] inside an async task. The lock is then released in
+            /// the background.
             ///
             /// # Examples
             ///

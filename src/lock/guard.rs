@@ -42,12 +42,14 @@ use crate::{
 ///
 /// # Pass on its token
 ///
-/// Send the [`fencing_token`](Self::fencing_token) to the resource with every write. A process can be paused and continue
-/// after its deadline: only the resource, which has seen a later holder's higher token, can refuse its write then.
+/// Send the [`fencing_token`](Self::fencing_token) to the resource with every write. A process can be paused and
+/// continue after its deadline. Only the resource, which has seen a later holder's higher token, can then reject its
+/// write.
 ///
 /// # Keep it for long enough
 ///
-/// Ask for [`auto_renew`](crate::LockRequest::auto_renew), or call [`extend`](Self::extend) between the steps of the work.
+/// Enable [`auto_renew`](crate::LockRequest::auto_renew), or call [`extend`](Self::extend) between the steps of the
+/// work.
 ///
 /// # Stop when it is lost
 ///
@@ -59,23 +61,23 @@ use crate::{
 /// | [`warn_before`](Self::warn_before) | work that needs time to clean up before the end |
 /// | [`is_valid`](Self::is_valid), [`remaining`](Self::remaining) | loops, and code that blocks |
 ///
-/// All of them go by the deadline, and need no answer from Redis.
+/// All of them use the local deadline and need no reply from Redis.
 ///
 /// Dropping a lost guard logs a warning, unless the loss was already logged or returned to you.
 ///
-/// # Let go
+/// # Release it
 ///
 /// | use | what happens |
 /// |---|---|
-/// | [`release`](Self::release) | deletes the key, and tells whether the lock was held until then |
-/// | drop | deletes the key, and waits for nothing |
-/// | [`complete`](Self::complete) | leaves the key as done, so that nobody repeats the work |
+/// | [`release`](Self::release) | deletes the key, and reports whether the lock was held until then |
+/// | drop | deletes the key without waiting |
+/// | [`complete`](Self::complete) | marks the key as done, so that the work is not repeated |
 /// | [`into_ticket`](Self::into_ticket) | hands the lock to another process |
 /// | [`forget`](Self::forget) | leaves the key until its TTL is over |
 ///
-/// Dropping never blocks and never panics, on any thread, with a runtime or without. It is in order: while the connection
-/// stands, everything that the manager asks a node afterwards comes after the release. So you can take the lock again at
-/// once. If the manager's runtime has ended, the TTL ends the lock.
+/// Dropping never blocks and never panics, on any thread, with or without a runtime. The release is ordered: as long as
+/// the connection stays up, every later command of the manager reaches the node after it. So you can take the lock
+/// again at once. If the manager's runtime has ended, the TTL ends the lock.
 #[doc(alias("lease", "mutex"))]
 #[must_use = "if unused, the lock is released immediately"]
 pub struct LockGuard {
@@ -96,7 +98,7 @@ impl LockGuard {
         self.claim_guard.engine()
     }
 
-    /// Has the lock renewed from now on.
+    /// Enables auto-renewal for a lock that is already held.
     pub(crate) fn start_renewal(&self, renewal: Arc<RenewalConfig>) {
         self.claim().enable_renewal(renewal);
         self.engine().schedule_renewal(self.claim());
@@ -152,7 +154,7 @@ impl LockGuard {
         deadline.map_or(Duration::ZERO, |deadline| deadline.saturating_duration_since(clock::now()))
     }
 
-    /// Whether you still hold the lock, judged by the local clock.
+    /// Whether you still hold the lock, according to the local clock.
     #[must_use]
     pub fn is_valid(&self) -> bool {
         self.claim().check_valid().inspect_err(|_| self.claim().mark_loss_returned()).is_ok()

@@ -1,7 +1,7 @@
-//! The loss signal that outlives the borrow of its guard: [`Loss`].
+//! Futures that tie work to the validity of a lock.
 //!
-//! Futures that tie work to locks: [`Lost`] waits for the loss, [`WhileHeld`] drops the work on it, and
-//! [`WarnBefore`] warns of the deadline.
+//! [`Lost`] resolves when the lock is lost, and [`Loss`] does so without borrowing the guard. [`WhileHeld`] drops its
+//! work at the loss. [`WarnBefore`] resolves some time before the deadline.
 
 use std::{
     fmt,
@@ -26,22 +26,22 @@ use crate::{
     targets,
 };
 
-/// Resolves once a guard no longer holds its lock: see [`LockGuard::loss`](crate::LockGuard::loss). For a set, it resolves
-/// at the first lost lock: see [`LockSet::loss`](crate::LockSet::loss).
+/// Resolves once a guard no longer holds its lock: see [`LockGuard::loss`](crate::LockGuard::loss). For a set, it
+/// resolves at the first lost lock: see [`LockSet::loss`](crate::LockSet::loss).
 ///
 /// It borrows nothing, so you can move it into other tasks and release or drop the guard meanwhile: the reason is then
 /// [`LossReason::Released`]. All clones resolve at once.
 #[must_use = "futures do nothing unless awaited"]
 pub struct Loss {
     state: Arc<LossState>,
-    /// There once it is awaited.
+    /// Created at the first poll.
     wait: Option<LossFuture>,
 }
 
 struct LossState {
-    /// At least one.
+    /// Never empty.
     claims: Vec<Arc<Claim>>,
-    /// Why the first of them ended, once somebody has asked.
+    /// The first reason that was observed, stored so that all clones report the same one.
     reason: OnceLock<LossReason>,
 }
 
@@ -50,9 +50,9 @@ type LossFuture = Pin<Box<dyn Future<Output = LossReason> + Send + Sync>>;
 impl LockGuard {
     /// Returns the same signal as [`lost`](Self::lost) for other tasks: it is owned and cheap to clone.
     ///
-    /// It also resolves when the guard goes. If the lock was valid then, the reason is
+    /// It also resolves when the guard is gone. If the lock was valid then, the reason is
     /// [`LossReason::Released`](crate::LossReason::Released), whether the guard was released, dropped, forgotten or
-    /// made into a ticket. The first reason stays. Waiting needs no task.
+    /// turned into a ticket. The reason never changes afterwards. Waiting spawns no task.
     ///
     /// # Cancel safety
     ///
@@ -90,7 +90,7 @@ impl Loss {
         Self { state: Arc::new(LossState { claims, reason: OnceLock::new() }), wait: None }
     }
 
-    /// Returns why the guard no longer holds the lock, or `None` while it does. The first reason stays.
+    /// Returns why the guard no longer holds the lock, or `None` while it does. Once set, the reason never changes.
     ///
     /// ```
     /// # use redlatch::{LockManager, LossReason};
@@ -113,7 +113,7 @@ impl Loss {
     fn peek_reason(&self) -> Option<LossReason> {
         let LossState { claims, reason } = &*self.state;
         let reasons = claims.iter().filter_map(|claim| claim.check_owned().err());
-        // The holder of a set that loses one lock lets go of the others, which is no orderly end.
+        // When a set loses one lock, its holder releases the others. Report the loss in preference to `Released`.
         let found = reasons.min_by_key(|candidate| *candidate == LossReason::Released);
         found.map(|found| *reason.get_or_init(|| found))
     }
@@ -176,7 +176,7 @@ impl<'a> Lost<'a> {
         Self { watch: watch(first), others: others.map(watch).map(Box::pin).collect() }
     }
 
-    /// Refuses what was done under a lock that is lost at this moment.
+    /// Fails with [`Error::Lost`] if any of the locks is not valid right now.
     fn check_valid(self: Pin<&Self>) -> Result<()> {
         let this = self.project_ref();
         let others = this.others.iter().map(|watch| watch.claim);
@@ -186,7 +186,7 @@ impl<'a> Lost<'a> {
         })
     }
 
-    /// Which lock is lost, and how.
+    /// Polls for the first lost lock, and returns its claim and the reason.
     fn poll_first_loss(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -194,7 +194,7 @@ impl<'a> Lost<'a> {
         let this = self.project();
         let first = this.watch.poll_loss(cx);
         let others = this.others.iter_mut().map(|watch| watch.as_mut().poll_loss(cx));
-        // All are polled, lest one that has changed wakes nobody.
+        // Poll every watch without short-circuiting, so that each one registers the waker.
         std::iter::once(first).chain(others).fold(Poll::Pending, |found, loss| match found {
             Poll::Pending => loss,
             found @ Poll::Ready(_) => found,
@@ -241,7 +241,7 @@ impl<F: Future> Future for WhileHeld<'_, F> {
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let mut this = self.project();
-        // The loss first: work must not take one step more under a lock that is gone.
+        // Check for a loss first, so that `work` is never polled under a lost lock.
         if let Poll::Ready((claim, reason)) = this.lost.as_mut().poll_first_loss(cx) {
             this.work.set(None);
             return Poll::Ready(Err(lost_error(claim, reason)));
@@ -249,7 +249,7 @@ impl<F: Future> Future for WhileHeld<'_, F> {
         let Some(work) = this.work.as_mut().as_pin_mut() else { return Poll::Pending };
         let value = ready!(work.poll(cx));
         this.work.set(None);
-        // And afterwards: it may have held the thread past the deadline, where nothing could drop it.
+        // Check again: `work` may have blocked the thread past the deadline, and could not be dropped meanwhile.
         Poll::Ready(this.lost.as_ref().check_valid().map(|()| value))
     }
 }
@@ -259,7 +259,8 @@ fn lost_error(claim: &Claim, reason: LossReason) -> Error {
     Error::Lost { key: claim.key().to_owned(), reason }
 }
 
-/// What a release says of the work that was done before: whether the lock was ours to its end.
+/// Interprets the release that follows finished work. `NotHeld` means that the work was not protected to its end, and
+/// becomes [`Error::Lost`]. Other errors are only logged.
 pub(crate) fn check_release(released: Result<()>) -> Result<()> {
     match released {
         Err(Error::NotHeld { key }) => Err(Error::Lost { key, reason: LossReason::Taken }),
@@ -270,7 +271,7 @@ pub(crate) fn check_release(released: Result<()>) -> Result<()> {
     }
 }
 
-/// Tells the log of a release that nobody can do anything about.
+/// Logs a failed release instead of returning the error, because the caller cannot act on it.
 pub(crate) fn warn_if_unconfirmed(released: Result<()>) {
     if let Err(error) = released {
         tracing::warn!(
@@ -306,7 +307,7 @@ impl Future for WarnBefore<'_> {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
         let polls = self.watches.iter_mut().map(|watch| watch.as_mut().poll_due(cx));
-        // All are polled, lest one that has changed wakes nobody.
+        // Poll every watch without short-circuiting, so that each one registers the waker.
         let due = polls.filter(Poll::is_ready).count();
         if due > 0 { Poll::Ready(()) } else { Poll::Pending }
     }
@@ -319,7 +320,7 @@ impl fmt::Debug for WarnBefore<'_> {
     }
 }
 
-/// An eye on the deadline of one lock, or on some time before it.
+/// Waits until `early` before the deadline of one lock, and follows that deadline when the lock is extended.
 #[pin_project]
 pub(super) struct DeadlineWatch<'a> {
     claim: &'a Claim,
@@ -327,7 +328,7 @@ pub(super) struct DeadlineWatch<'a> {
     /// Wakes when the claim has changed.
     #[pin]
     changed: Notified<'a>,
-    /// Wakes when it is time.
+    /// Fires at `early` before the deadline.
     #[pin]
     timer: Option<Sleep>,
 }
@@ -337,20 +338,20 @@ impl<'a> DeadlineWatch<'a> {
         Self { claim, early, changed: claim.changed.notified(), timer: None }
     }
 
-    /// Waits for the loss.
+    /// Polls until the lock is lost. Requires `early` to be zero.
     pub(super) fn poll_loss(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<(&'a Claim, LossReason)> {
         loop {
-            // What is early by nothing is the deadline itself, of which the claim will say that it is over.
+            // With `early` at zero, `Ok` means that the deadline has been reached. The next iteration reports the loss.
             if let Err(reason) = ready!(self.as_mut().poll_due(cx)) {
                 return Poll::Ready((self.claim, reason));
             }
         }
     }
 
-    /// Waits until so little is left, or for the loss.
+    /// Returns `Ok` once at most `early` is left, or `Err` once the lock is lost.
     fn poll_due(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<(), LossReason>> {
         let mut this = self.project();
         loop {

@@ -1,6 +1,7 @@
-//! What a caller holds in hand: requests before a lock is taken, guards while it is held, tickets to hand it over.
+//! The public locking API: requests, guards and loss signals.
 //!
-//! From a request to a guard: what is checked before anything is sent, and what is handed over in the end.
+//! This file holds the steps that all request types share: validating the options before anything is sent, running the
+//! acquire loop, and wrapping the acquired claim in a [`LockGuard`].
 
 pub(crate) mod any_request;
 mod blocking;
@@ -29,12 +30,13 @@ use crate::{
     types::key::Key,
 };
 
-/// Names what a lock is kept under.
+/// Validates `name` and derives the Redis key names from it, according to the prefix and the fencing mode.
 fn build_key(engine: &Engine, options: &Options, name: String) -> Result<Arc<Key>> {
     engine.key(name, engine.settings.fencing(options.unfenced)).map(Arc::new)
 }
 
-/// Says how the lock of a key is to be taken, unless something about that cannot work.
+/// Validates a request, starts the background task if necessary, and builds the [`LockSpec`] for its attempts. A
+/// rejected request is counted in the metrics.
 fn build_spec(
     engine: &Arc<Engine>,
     options: &Options,
@@ -59,15 +61,17 @@ fn build_spec(
     check().inspect_err(|error| metrics::record_refused(options.label, error))
 }
 
-/// Begins at the first poll, and then waits for the lock. An `async` block would keep what it begins with beside what it makes of
-/// that, for each of thousands who wait.
+/// Calls `start` at the first poll, then awaits the future that it returns.
+///
+/// An `async` block would store both the captures of `start` and that future, which wastes memory when there are
+/// thousands of waiters.
 fn lazy_acquire<F: Future<Output = Result<LockGuard>>>(
     start: impl FnOnce() -> Result<F>,
 ) -> impl Future<Output = Result<LockGuard>> {
     lazy(|_| start()).try_flatten()
 }
 
-/// Waits for a lock, or for any of several, since then.
+/// Waits for a lock or, with `any`, for one of several. The wait timeout counts from `started`.
 fn wait_for_lock(
     engine: Arc<Engine>,
     options: Options,
@@ -78,7 +82,8 @@ fn wait_for_lock(
     let Options { wait_timeout, retry, min_hold, .. } = options;
     let limits = policy::Limits { started, wait_timeout, retry };
     acquire::acquire(engine, spec, any, limits).and_then(move |claim_guard| async move {
-        // A caller who gives up while this yields would release a joined lock under those who share it.
+        // Do not yield after joining an existing lock: cancellation at this await would release the lock while other
+        // guards still share it.
         if claim_guard.claim().origin == Origin::Own {
             claim_guard.engine().yield_to_renewal_task(claim_guard.claim().renewal()).await;
         }
@@ -86,14 +91,14 @@ fn wait_for_lock(
     })
 }
 
-/// Hands a lock that was taken to the caller. Only from here on it is kept for its shortest hold: what comes to
-/// nothing before leaves nothing behind.
+/// Wraps an acquired claim in a guard. `min_hold` is only set now, so that an acquire that fails or is cancelled
+/// earlier leaves no key behind.
 fn into_guard(min_hold: Duration, claim_guard: ClaimGuard) -> LockGuard {
     claim_guard.claim().set_min_hold(min_hold);
     LockGuard::new(claim_guard)
 }
 
-/// Runs `work` under a lock that is renewed, and releases it.
+/// Runs `work` while `guard` holds its auto-renewed lock, then releases the lock.
 async fn run_locked<T>(guard: LockGuard, work: impl AsyncFnOnce(&LockGuard) -> T) -> Result<T> {
     let value = guard.while_held(work(&guard)).await?;
     check_release(guard.release().await)?;

@@ -1,4 +1,4 @@
-//! Once: work that runs under a lock, and is remembered as done.
+//! `run_once` and `complete`: run work under a lock, then mark the key as done so that the work is not repeated.
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
@@ -28,7 +28,8 @@ use crate::{
 
 const MIN_DELAY: Duration = Duration::from_millis(1);
 const BACKOFF: Backoff = Backoff::from_millis(4, 250);
-/// How long the votes may stay torn apart, as by somebody who has died in between, before that counts as held.
+/// How long to retry split votes before reporting the lock as held. A split can persist if a contender crashed in the
+/// middle of its attempt.
 const SPLIT_VOTE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The result of work that should run once: see [`LockRequest::run_once`].
@@ -137,8 +138,8 @@ impl LockRequest {
         }
     }
 
-    /// Takes the lock for work that is to run once: what [`run_once`](Self::run_once) begins with. It is for the command
-    /// alone, whose work is no future.
+    /// The acquire step of [`run_once`](Self::run_once). Only for the CLI, whose work is a child process and not a
+    /// future.
     #[doc(hidden)]
     pub async fn acquire_once(mut self, keep: Duration) -> Result<Once<LockGuard, Infallible>> {
         check_keep(keep)?;
@@ -150,7 +151,7 @@ impl LockRequest {
         let acquired = match wait_timeout.filter(|wait| !wait.is_zero()) {
             None => acquire_retrying_splits(&self.engine, &spec).await,
             wait_timeout => {
-                // Contenders that all gave up after a torn vote would leave the work to nobody.
+                // With limited retries, all contenders could give up after a split vote, and the work would not run.
                 let retry = if retry.is_limited() { Retry::default() } else { retry };
                 let limits = policy::Limits { started, wait_timeout, retry };
                 acquire::acquire(self.engine.clone(), spec, None, limits).await
@@ -167,7 +168,7 @@ impl LockRequest {
 }
 
 impl LockGuard {
-    /// Releases the lock and marks its key as *done*: from now on, nobody gets it for `keep`.
+    /// Releases the lock and marks its key as *done*, so that it cannot be acquired for `keep`.
     ///
     /// [`run_once`](LockRequest::run_once) ends with this. On a done key, `try_acquire` returns
     /// [`Error::AlreadyHeld`](crate::Error::AlreadyHeld) with `is_done`, `acquire` waits, and
@@ -210,7 +211,7 @@ impl LockGuard {
         let claim = self.claim().clone();
         claim.set_done_for(keep);
         let released = self.release().await;
-        // What was lost before is released, and not done.
+        // A lock that was already lost is released without being marked as done.
         if released.is_ok() && !claim.is_done() {
             return Err(Error::NotHeld { key: claim.key().to_owned() });
         }
@@ -218,7 +219,7 @@ impl LockGuard {
     }
 }
 
-/// Makes one attempt, and others as long as the contenders tear the votes apart: one of them is to get it.
+/// Makes one attempt, and retries only while the votes are split between contenders, so that one of them wins.
 async fn acquire_retrying_splits(engine: &Arc<Engine>, spec: &LockSpec) -> Result<ClaimGuard> {
     let mut record = AcquireMetrics::start(spec.label);
     let started = Instant::now();
@@ -241,7 +242,7 @@ async fn acquire_retrying_splits(engine: &Arc<Engine>, spec: &LockSpec) -> Resul
     result
 }
 
-/// What it means for work that is to run once that the lock was not to be had.
+/// Maps a contention error to [`Once::Running`] or [`Once::Done`]. Other errors are returned unchanged.
 fn outcome_from_error<T, E>(error: Error) -> Result<Once<T, E>> {
     match error {
         Error::AlreadyHeld { retry_after, is_done: true, .. } => Ok(Once::Done { retry_after }),
@@ -260,7 +261,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_wait_that_ended_in_an_outage_says_so() {
+    fn wait_timeout_is_running_when_contended_and_error_in_outage() {
         let key = || "k".to_owned();
         let after_waiting = |source| {
             let (waited, source) = (Duration::ZERO, Box::new(source));

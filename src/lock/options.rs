@@ -1,4 +1,4 @@
-//! The options of a request, whatever it takes: one lock, or several at once.
+//! Options shared by all request types, and their validation.
 
 use std::{
     sync::{Arc, Once},
@@ -17,7 +17,7 @@ use crate::{
     },
 };
 
-/// What the caller wants of the lock, or of each of several.
+/// The options of a request. If the request has several keys, they apply to each key.
 #[derive(Clone, Debug)]
 pub(crate) struct Options {
     pub(crate) ttl: Duration,
@@ -48,12 +48,13 @@ impl Options {
         }
     }
 
-    /// The options of one lock of a set, which is renewed and kept by the set once that is complete.
+    /// Options for one member of a set. The set enables renewal and `min_hold` itself once it holds all its locks.
     pub(crate) fn for_set_member(&self) -> Self {
         Self { auto_renew: false, min_hold: Duration::ZERO, ..self.clone() }
     }
 
-    /// How the lock is renewed, if it is: so often that a late renewal is still in time.
+    /// Returns the renewal settings if auto-renewal is on. The interval is capped so that a late renewal still
+    /// completes before the lock expires.
     pub(crate) fn renewal(&self, settings: &Settings) -> Option<Arc<RenewalConfig>> {
         let mut renewal = self.renewal.clone();
         renewal.every = renewal.every.map(|every| every.min(self.max_interval(settings)));
@@ -64,7 +65,7 @@ impl Options {
         max_interval(self.ttl, settings.clock_drift.usable(self.ttl))
     }
 
-    /// Refuses what cannot work.
+    /// Rejects invalid options with [`Error::Config`].
     pub(crate) fn check(&self, settings: &Settings) -> Result<()> {
         settings.check_ttl(self.ttl)?;
         settings.check_min_hold(self.min_hold)?;
@@ -85,8 +86,8 @@ impl Options {
     fn check_interval(&self, interval: Duration, settings: &Settings) -> Result<()> {
         let ttl = self.ttl;
         let limit = self.max_interval(settings);
-        // Where clocks may drift by much, the lock is valid for a small part of its TTL: a caller who names an interval beyond
-        // that does not know it.
+        // With a large drift allowance, the lock is valid for only a small part of its TTL. A longer interval suggests
+        // that the caller is unaware of this, so reject it instead of shortening it.
         let is_drift_limited = limit < ttl.saturating_mul(4) / 5;
         if interval.is_zero() || interval >= ttl || is_drift_limited && interval > limit {
             let bound = if is_drift_limited {
@@ -105,7 +106,7 @@ impl Options {
     fn check_owner(&self) -> Result<()> {
         self.holder.as_deref().map_or(Ok(()), token::check_holder_name)?;
         match self.owner {
-            // Beside the counter lies what tells the locks of one owner apart.
+            // Successive locks of one owner are distinguished by the attempt ID, which is stored in the fencing key.
             Some(_) if self.unfenced => {
                 Err(Error::config("an owner token (`owner`) cannot be combined with `unfenced`"))
             }
@@ -117,7 +118,7 @@ impl Options {
     }
 }
 
-/// Says once that locks are renewed more often than somebody wished.
+/// Warns, once per process, that a requested renewal interval was shortened.
 fn warn_if_shortened(every: Duration, longest: Duration) {
     static WARNED: Once = Once::new();
     if every > longest {
@@ -137,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_interval_that_leaves_no_time_for_a_late_renewal_is_shortened() {
+    fn renewal_interval_is_capped_at_four_fifths_of_ttl() {
         let settings = Settings::default();
         let mut options = Options::new(&settings);
         options.auto_renew = true;

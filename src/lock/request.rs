@@ -1,4 +1,4 @@
-//! A request for a lock: its options and the ways to take it.
+//! [`LockRequest`]: the request for a single lock.
 
 use std::{
     fmt,
@@ -51,13 +51,13 @@ impl LockRequest {
         Self { engine, key, options }
     }
 
-    /// Refuses what cannot work.
+    /// Validates the key and the options without sending anything.
     pub(crate) fn check(&self) -> Result<()> {
         build_key(&self.engine, &self.options, self.key.clone())?;
         self.options.check(&self.engine.settings)
     }
 
-    /// Acquires for a caller who waits since then.
+    /// Like [`acquire`](Self::acquire), but the wait timeout counts from `started`.
     pub(crate) fn acquire_since(
         self,
         started: Instant,
@@ -77,7 +77,7 @@ impl LockRequest {
         })
     }
 
-    /// Checks everything before anything is sent. The request has no key afterwards.
+    /// Validates the request and builds its [`LockSpec`]. This moves the key out of `self`, so call it only once.
     pub(super) fn spec(&mut self, join_existing: bool) -> Result<LockSpec> {
         let key = build_key(&self.engine, &self.options, mem::take(&mut self.key));
         build_spec(&self.engine, &self.options, key, join_existing)
@@ -107,7 +107,7 @@ impl LockRequest {
     /// - [`Error::WaitTimeout`] or [`Error::RetriesExhausted`] when the wait ended, with the last cause.
     /// - [`Error::Unavailable`] when no majority of the nodes has answered for
     ///   [`outage_patience`](crate::LockManagerBuilder::outage_patience), or at once if waiting does not help: for a
-    ///   wrong password, missing rights or a key of another type.
+    ///   wrong password, missing ACL permissions or a key of another type.
     /// - [`Error::ValidityExpired`] after three rounds in a row that took longer than the TTL allows.
     /// - [`Error::Config`] for a key, TTL or interval out of range; [`Error::Closed`] once the manager is closed.
     ///

@@ -1,4 +1,4 @@
-//! A set: several held locks that live and end as one.
+//! [`LockSet`]: several held locks that are extended, lost and released together.
 
 use std::{fmt, future::Future, mem, sync::Arc, time::Duration};
 
@@ -35,7 +35,7 @@ use crate::{
 #[doc(alias = "multilock")]
 #[must_use = "if unused, the locks are released immediately"]
 pub struct LockSet {
-    /// At least one, in the order of their keys.
+    /// Sorted by key. Never empty in a set that is returned to the user.
     guards: Vec<LockGuard>,
 }
 
@@ -48,17 +48,17 @@ impl LockSet {
         self.guards.push(guard);
     }
 
-    #[expect(clippy::expect_used, reason = "a set is made of at least one key")]
+    #[expect(clippy::expect_used, reason = "a set has at least one key")]
     pub(super) fn engine(&self) -> &Arc<Engine> {
         self.guards.first().expect("a set is never empty").engine()
     }
 
-    /// How long the lock that was taken last may still be relied on.
+    /// Remaining validity of the most recently acquired lock.
     pub(crate) fn newest_remaining(&self) -> Duration {
         self.guards.last().map(LockGuard::remaining).unwrap_or_default()
     }
 
-    /// Tells which lock is not valid any more, if one is not.
+    /// Fails with [`Error::NotHeld`] for the first lock that is no longer valid.
     pub(crate) fn check_valid(&self) -> Result<()> {
         match self.guards.iter().find(|guard| !guard.is_valid()) {
             Some(lost) => Err(Error::NotHeld { key: lost.key().to_owned() }),
@@ -66,7 +66,8 @@ impl LockSet {
         }
     }
 
-    /// Begins the hold of all the locks at one time, and has them renewed at the same times.
+    /// Gives all locks the same acquisition time, from which `min_hold` and `max_hold` count. With `renewal`, also
+    /// schedules their first renewals for the same instant.
     pub(crate) fn begin_hold(&self, renewal: Option<&RenewalConfig>) {
         let now = clock::now();
         self.guards.iter().for_each(|guard| guard.claim().set_acquired_at(now));
@@ -81,7 +82,6 @@ impl LockSet {
         }
     }
 
-    /// Has an early release leave the keys in place until they were held for so long.
     pub(crate) fn set_min_hold(&self, min_hold: Duration) {
         self.guards.iter().for_each(|guard| guard.claim().set_min_hold(min_hold));
     }
@@ -128,7 +128,7 @@ impl LockSet {
         self.guards.iter().map(LockGuard::remaining).min().unwrap_or_default()
     }
 
-    /// Whether you still hold all the locks, judged by the local clock.
+    /// Whether you still hold all the locks, according to the local clock.
     #[must_use]
     pub fn is_valid(&self) -> bool {
         self.guards.iter().all(LockGuard::is_valid)
@@ -207,7 +207,7 @@ impl LockSet {
     /// ```
     pub fn lost(&self) -> Lost<'_> {
         let mut claims = self.claims();
-        #[expect(clippy::expect_used, reason = "a set is made of at least one key")]
+        #[expect(clippy::expect_used, reason = "a set has at least one key")]
         let first = claims.next().expect("a set is never empty");
         Lost::new(first, claims)
     }
@@ -337,7 +337,7 @@ impl fmt::Debug for LockSet {
     }
 }
 
-/// Waits for all. The error is the first that says that a lock is gone, or else the first.
+/// Awaits all `calls`. Returns the first [`Error::NotHeld`] if there is one, and otherwise the first error.
 async fn join_results(calls: impl Iterator<Item = impl Future<Output = Result<()>>>) -> Result<()> {
     let mut errors: Vec<Error> =
         join_all(calls).await.into_iter().filter_map(Result::err).collect();

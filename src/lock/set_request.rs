@@ -1,4 +1,4 @@
-//! A request for a set: its options, and the way to take several locks without a deadlock.
+//! [`LockSetRequest`]: acquires several locks, all or none, in sorted order to avoid deadlocks.
 
 use std::{
     collections::BTreeSet,
@@ -22,9 +22,9 @@ use crate::{
     types::token::OwnerToken,
 };
 
-/// How often in a row a set is begun anew since one of its locks was lost while it waited for the others.
+/// Maximum number of times that `acquire` starts over because it lost one lock while waiting for the others.
 const MAX_RESTARTS: u32 = 3;
-/// Which part of the TTL the first of the locks may be old by without being extended.
+/// A completed set is extended if its first lock has more than `ttl / STALE_TTL_DIVISOR` less time left than its last.
 const STALE_TTL_DIVISOR: u32 = 20;
 
 /// A request for several locks, all or none. Created by [`LockManager::lock_all`](crate::LockManager::lock_all),
@@ -98,7 +98,7 @@ impl LockSetRequest {
         let mut restarts = 0;
         loop {
             match self.acquire_in_order(&requests, started).await {
-                // What outlives the loss is released: a waiter must hold nothing.
+                // The other locks were dropped, so the restart does not wait while holding later keys.
                 Err(error) if error.is_not_held() && restarts < MAX_RESTARTS => {
                     tracing::debug!(
                         target: targets::LOCK,
@@ -137,7 +137,7 @@ impl LockSetRequest {
     #[doc(alias = "try_lock")]
     pub async fn try_acquire(self) -> Result<LockSet> {
         let requests = self.requests()?.into_iter();
-        // All are heard out: one that was refused cancels none of the others, which are given back.
+        // Await all attempts, so that one refusal does not cancel the others. On failure, dropping releases the locks.
         let guards =
             join_all(requests.map(|request| request.try_acquire().map_ok(into_member))).await;
         self.finish(LockSet::new(guards.into_iter().collect::<Result<_>>()?)).await
@@ -173,8 +173,8 @@ impl LockSetRequest {
         Ok(value)
     }
 
-    /// Takes the locks one after the other, for a caller who waits since then. Fails with [`Error::NotHeld`] if one was
-    /// lost meanwhile.
+    /// Acquires the locks one after the other. The wait timeout counts from `started`. Fails with [`Error::NotHeld`] if
+    /// a lock was lost while waiting for a later one.
     async fn acquire_in_order(
         &self,
         requests: &[LockRequest],
@@ -183,7 +183,7 @@ impl LockSetRequest {
         let mut held = LockSet::new(Vec::with_capacity(requests.len()));
         let mut ticker = interval(self.options.ttl / 3);
         for request in requests {
-            // Boxed, since it is large, and moves.
+            // Boxed because the future is large and is passed by value.
             let acquire = Box::pin(request.clone().acquire_since(started));
             let guard = self.extend_during(&held, &mut ticker, acquire).await?;
             held.push(into_member(guard));
@@ -191,7 +191,7 @@ impl LockSetRequest {
         self.finish(self.extend_if_stale(held).await?).await
     }
 
-    /// The requests for the single keys, in their order. They are not renewed before all have been taken.
+    /// Builds one request per key, in sorted order. Auto-renewal stays off until the set is complete.
     fn requests(&self) -> Result<Vec<LockRequest>> {
         if self.keys.is_empty() {
             return Err(Error::config("`lock_all` needs at least one key"));
@@ -200,12 +200,12 @@ impl LockSetRequest {
             LockRequest::new(self.engine.clone(), key.clone(), self.options.for_set_member())
         };
         let requests: Vec<_> = self.keys.iter().map(request_for).collect();
-        // All of them before anything is sent.
+        // Validate every key before the first command is sent.
         requests.iter().try_for_each(LockRequest::check)?;
         Ok(requests)
     }
 
-    /// Awaits `work`, and extends what was taken each time that it is due.
+    /// Awaits `work`, and extends the locks in `held` at every tick of `ticker`.
     async fn extend_during<T>(
         &self,
         held: &LockSet,
@@ -216,7 +216,7 @@ impl LockSetRequest {
             loop {
                 ticker.tick().await;
                 match held.extend(self.options.ttl).await {
-                    // It was tried for as long as the lock was valid.
+                    // `extend` retried for as long as the lock was valid, so the lock is now lost.
                     Err(Error::Unavailable { key, .. }) => return Error::NotHeld { key },
                     Err(error) => return error,
                     Ok(()) => {}
@@ -230,25 +230,25 @@ impl LockSetRequest {
         }
     }
 
-    /// Extends all the locks, unless the first is about as new as the last.
+    /// Extends all locks, unless the first has about as much time left as the last.
     async fn extend_if_stale(&self, held: LockSet) -> Result<LockSet> {
         let ttl = self.options.ttl;
         if held.newest_remaining().saturating_sub(held.remaining()) > ttl / STALE_TTL_DIVISOR
             && let Err(error) = held.try_extend(ttl).await
         {
-            // Without it the locks are as good as they were.
+            // Not fatal: the locks stay valid until their previous deadlines.
             tracing::debug!(target: targets::LOCK, key = error.key(), %error, "extend failed");
         }
         Ok(held)
     }
 
-    /// Hands the set over, unless one of its locks was lost meanwhile.
+    /// Checks that every lock is still valid, then starts renewal and returns the set.
     async fn finish(&self, set: LockSet) -> Result<LockSet> {
         set.check_valid()?;
         let renewal = self.options.renewal(&self.engine.settings);
         set.begin_hold(renewal.as_deref());
         self.engine.yield_to_renewal_task(renewal.as_deref()).await;
-        // Only what is handed over is kept: a caller who gives up before leaves nothing behind.
+        // Set `min_hold` after the last await, so that a cancelled acquire leaves no keys behind.
         set.set_min_hold(self.options.min_hold);
         set.warn_on_drop();
         Ok(set)

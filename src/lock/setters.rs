@@ -1,7 +1,7 @@
-//! The setters that requests share, whatever they take: written once, and given to each kind of request in one line.
+//! A macro that generates the option setters shared by all request types.
 
-/// The setters of a request with a field `options: Options`: all of them, or those that are named. `owner` is not among
-/// them, since not every request can have one.
+/// Generates setters for a type with an `options: Options` field: all of them, or only the named ones. `owner` is not
+/// included, because not every request type supports it.
 macro_rules! setters {
     () => {
         setters!(
@@ -11,9 +11,10 @@ macro_rules! setters {
     };
     ($($name:ident)+) => { $(setters!(@$name);)+ };
     (@ttl) => {
-        /// Sets how long Redis keeps the lock if nobody extends it. Default: the manager's TTL, which is 30 seconds.
+        /// Sets how long Redis keeps the lock unless it is extended. Default: the manager's TTL, which is 30 seconds.
         ///
-        /// It is how long others wait if the holder crashes. Work that takes longer needs [`auto_renew`](Self::auto_renew).
+        /// It is how long others wait if the holder crashes. Work that takes longer needs
+        /// [`auto_renew`](Self::auto_renew).
         ///
         /// From 1 ms to 24 h; anything else is an [`Error::Config`](crate::Error::Config) when the lock is taken.
         ///
@@ -61,9 +62,10 @@ macro_rules! setters {
         /// Sets the delays between attempts. Default: the manager's, which is up to 300 ms, without a limit on
         /// attempts.
         ///
-        /// With an unlimited policy, a waiter may ask earlier or later than its delays, to spare Redis: if it can, it
-        /// waits for the holder's release or expiry. A policy with [`max_retries`](crate::Retry::max_retries) is
-        /// followed exactly, except that a release wakes the waiter early. A set counts the retries of each key.
+        /// With an unlimited policy, a waiter may retry earlier or later than these delays, to reduce the load on
+        /// Redis: if it can, it waits for the holder's release or expiry. A policy with
+        /// [`max_retries`](crate::Retry::max_retries) is followed exactly, except that a release wakes the waiter
+        /// early. A set counts the retries of each key.
         ///
         /// ```
         /// # use std::time::Duration;
@@ -87,8 +89,8 @@ macro_rules! setters {
         /// none.
         ///
         /// Clients that are refused the lock see the name in [`Error::AlreadyHeld`](crate::Error::AlreadyHeld) and
-        /// [`LockStatus`](crate::LockStatus::holder), so do not put a secret into it. It proves nothing: it stands in
-        /// front of the owner token, which stays random and fresh for every attempt.
+        /// [`LockStatus`](crate::LockStatus::holder), so do not put a secret into it. It does not prove ownership: it
+        /// is only a prefix of the owner token, which stays random and fresh for every attempt.
         ///
         /// A name has 1 to 64 characters, at most 128 bytes, no control characters and no `/`. Any other is an
         /// [`Error::Config`](crate::Error::Config) when you take the lock. So is a name, also the manager's, together
@@ -242,12 +244,12 @@ macro_rules! setters {
         }
     };
     (@min_hold) => {
-        /// Sets how long the key stays in Redis at least, even if you release the lock earlier. Default: off.
+        /// Sets the minimum time that the key stays in Redis, even if you release the lock earlier. Default: off.
         ///
         /// The time counts from when the lock was taken, or all locks of a set. If you release earlier, the key stays
-        /// until then, owned by nobody. Use it for a job that several hosts start at the same minute and that may
-        /// finish faster than their clocks differ: it runs once. Nobody is notified when the key ends; waiters ask by
-        /// themselves.
+        /// until then, without an owner. Use it for a job that several hosts start at the same minute and that may
+        /// finish faster than their clocks differ: it runs once. No notification is sent when the key expires; waiters
+        /// retry on a timer.
         ///
         /// Only a release keeps the key, so the TTL or auto-renewal must still cover the work. The lock ends with its
         /// TTL if it is lost, [forgotten](crate::LockGuard::forget) or [handed over](crate::LockGuard::into_ticket), or
