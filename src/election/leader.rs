@@ -1,4 +1,4 @@
-//! A leader, as others see it.
+//! [`Leader`], and the functions that derive the leader and its term from a [`LockStatus`].
 
 use crate::{
     inspect::{LockStatus, NodeVote},
@@ -23,7 +23,7 @@ pub struct Leader {
 }
 
 impl Leader {
-    /// A leader of whom no more is known than that it has resigned.
+    /// A leader that is known only from its resignation notice, which carries no name.
     pub(super) const fn resigned(term: FencingToken) -> Self {
         Self { name: None, term }
     }
@@ -34,19 +34,19 @@ impl Leader {
         let mut tokens: Vec<_> = terms(status.votes().iter().filter(is_owner_vote)).collect();
         tokens.sort_unstable();
         let agreed = tokens.iter().copied().find(|token| has_quorum(*token, status));
-        // Where some of those who agree are out of reach, another node may be ahead of the term, and none that was renewed is
-        // behind.
+        // If some of the agreeing nodes are unreachable, no counter has a majority. Use the lowest: a node's counter
+        // may be above the term, but never below it once the lock was renewed there.
         let term = agreed.or_else(|| tokens.first().copied())?;
         Some(Self { name: status.holder().map(str::to_owned), term })
     }
 
-    /// Whether a majority was seen beside this very term. Else its votes may still be about to agree on another.
+    /// Whether a majority reported exactly this term. If not, the candidate may still be raising its fencing token.
     pub(super) fn is_confirmed(&self, status: &LockStatus) -> bool {
         has_quorum(self.term, status)
     }
 
-    /// Returns the leader's [name](super::Election::holder), if it campaigned under one. Of a leader that resigned before it
-    /// was looked at, only the term is known.
+    /// Returns the leader's [name](super::Election::holder), if it campaigned under one. Returns `None` for a leader
+    /// that resigned before an observer polled it, because only its term is known.
     #[must_use]
     pub fn name(&self) -> Option<&str> {
         self.name.as_deref()
@@ -59,7 +59,7 @@ impl Leader {
     }
 }
 
-/// Whether nobody leads, whatever the nodes would say that did not answer.
+/// Whether there is certainly no leader, even if all the nodes that did not reply voted for one candidate.
 pub(super) fn is_vacant(status: &LockStatus) -> bool {
     let votes = status.votes();
     let is_active =
@@ -74,10 +74,10 @@ pub(super) fn is_vacant(status: &LockStatus) -> bool {
     })
 }
 
-/// The highest term that may have begun before a look that found nobody.
+/// Returns the highest term that can have begun before this poll.
 ///
-/// A majority has counted each of those. So at least this many of the nodes that answered have, and a leader that is elected
-/// later has a higher term.
+/// Every term that has begun is stored on a majority, and therefore on at least `min_overlap` of the nodes that
+/// replied. A leader that is elected later has a higher term.
 pub(super) fn last_term(status: &LockStatus) -> FencingToken {
     let votes = status.votes();
     let failed = votes.iter().filter(|vote| vote.error().is_some()).count();

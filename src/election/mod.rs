@@ -1,6 +1,6 @@
-//! Elections: one of several processes leads, as long as it holds a lock.
+//! Leader election on top of a lock: the holder is the leader, and its fencing token is the term.
 //!
-//! Leading: campaigning again and again, and working while elected.
+//! This file has [`Election`] and its campaign loop. Observers are in `watch` and `tracker`.
 
 pub(crate) mod leader;
 mod tracker;
@@ -73,7 +73,7 @@ impl Election {
     /// shorter.
     ///
     /// From 1 ms to 24 h. Any other is an [`Error::Config`](crate::Error::Config) when you campaign. A leader renews
-    /// every third of the TTL, and observers look as often, so give the same TTL to all who take part.
+    /// every third of the TTL, and observers poll as often, so use the same TTL for all participants.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -173,7 +173,7 @@ impl Election {
     /// let election = LockManager::in_memory().election("scheduler").holder("db1");
     /// let mut watch = election.observe();
     /// let guard = election.campaign().await?;
-    /// let leader = watch.changed().await?.expect("the first that is told is a leader");
+    /// let leader = watch.changed().await?.expect("the first change is always a leader");
     /// assert_eq!(leader.term(), guard.fencing_token());
     /// guard.release().await?;
     /// assert_eq!(watch.changed().await?, None);
@@ -198,15 +198,17 @@ impl Election {
     /// Campaigns, runs `work` while elected, and campaigns again afterwards. It continues through outages of any
     /// length, until `work` returns [`Break`](ControlFlow::Break).
     ///
-    /// `work` is called anew for each term. When the lock is lost it is dropped at its current await, as by
-    /// [`while_held`](LockGuard::while_held); work that blocks its thread cannot be, and only the term, checked by the
-    /// resource, keeps it from doing harm: what it returns too late is dropped, and it is called for the next term.
-    /// [`Continue`](ControlFlow::Continue) resigns and campaigns again,
-    /// `Break(value)` resigns and returns the value. Between two campaigns it pauses for a moment, with jitter, so that others
-    /// have their turn, and longer while campaigns fail, up to a second.
+    /// `work` is called once per term. When the lock is lost, `work` is dropped at its current await, as by
+    /// [`while_held`](LockGuard::while_held). Work that blocks its thread cannot be dropped, so only the resource's
+    /// check of the term keeps it from doing harm. A value that it returns after the loss is discarded, and `work` is
+    /// called again in the next term.
     ///
-    /// The [retry policy](Self::retry) applies to each campaign. A warning is logged when campaigns begin to
-    /// fail for another reason than a rival leader, such as a wrong password.
+    /// [`Continue`](ControlFlow::Continue) resigns and campaigns again. `Break(value)` resigns and returns the value.
+    /// A short, jittered delay between campaigns gives other candidates a turn. It grows to at most a second while
+    /// campaigns fail.
+    ///
+    /// The [retry policy](Self::retry) applies to each campaign. A warning is logged when campaigns begin to fail for a
+    /// reason other than an existing leader, such as a wrong password.
     ///
     /// # Cancel safety
     ///
@@ -273,8 +275,8 @@ impl Election {
         }
     }
 
-    /// Tells the log of a campaign that failed. Nobody else hears of it, so what others' leading does not explain is a warning,
-    /// once until elected.
+    /// Logs a failed campaign. `lead` does not return these errors, so the first one that is not contention is logged
+    /// as a warning. Later ones are logged at debug level until the next successful campaign.
     fn log_failure(&self, error: &Error, warned: &mut bool) {
         let key = &*self.name;
         if error.is_contended() || std::mem::replace(warned, true) {
@@ -285,7 +287,7 @@ impl Election {
     }
 }
 
-/// The pause before the next campaign, after so many in a row that failed. Half of it is jitter.
+/// Delay before the next campaign, after `failures` consecutive failed ones. Half of it is jitter.
 fn campaign_delay(failures: u32) -> Duration {
     BACKOFF.jittered_delay(failures)
 }
@@ -295,7 +297,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pauses_grow_to_a_second_and_never_vanish() {
+    fn campaign_delay_is_nonzero_and_at_most_one_second() {
         for failures in [0, 1, 5, u32::MAX] {
             let delay = campaign_delay(failures);
             assert!(delay >= BACKOFF.initial / 2 && delay <= BACKOFF.max, "{delay:?}");

@@ -1,7 +1,7 @@
-//! The succession: what an observer makes of the looks and the resignations so far.
+//! Derives an observer's sequence of leader changes from polls and resignation notices. Does no I/O.
 //!
-//! A look is no snapshot, since each node answers at another moment. So the observer believes at once only what a look proves,
-//! and looks again at the rest: see [`PollOutcome`].
+//! A poll is not an atomic snapshot, because each node replies at a different moment. So the tracker reports a change
+//! immediately only if the poll proves it, and otherwise waits for another poll: see [`PollOutcome`].
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -14,34 +14,35 @@ use crate::{
 };
 
 pub(super) struct LeaderTracker {
-    /// What is to be told next.
+    /// Changes that have not been returned to the caller yet. `None` is a vacancy.
     pub(super) changes: VecDeque<Option<Leader>>,
-    /// The term of the last change, unless that was to nobody.
+    /// The term of the latest change, or `None` if that was a vacancy.
     current_term: Option<FencingToken>,
-    /// Whose votes made that leader, if they were seen.
+    /// The owner token of the current leader, if a poll has seen it.
     current_owner: Option<OwnerToken>,
-    /// Up to this term a resignation is no news; `None` before the first look.
+    /// The highest known term. Resignations up to this term reveal no new leader. `None` before the first poll.
     pub(super) highest_term: Option<FencingToken>,
-    /// The highest term of which a resignation was heard: its votes may lie about for a while.
+    /// The highest term for which a resignation was received. That leader's keys may remain on the nodes for a while.
     resigned_term: FencingToken,
-    /// Whose term is in doubt, and until when its votes last at most unless they are renewed.
+    /// The owner whose term is unconfirmed, and the latest time at which its votes expire unless they are renewed.
     unconfirmed: Option<(OwnerToken, Instant)>,
-    /// Nobody led at the last look.
+    /// Whether the previous poll found a vacancy.
     seemed_vacant: bool,
 }
 
-/// What a look comes to.
+/// The classification of one poll.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PollOutcome {
-    /// The present leader still leads.
+    /// The current leader still leads.
     Unchanged,
-    /// Another leads, or the same in a higher term.
+    /// There is another leader, or the same leader with a higher term.
     NewLeader,
-    /// The votes may be about to agree on another term, or be left from one before. They are a leader's if they are renewed.
+    /// The votes may belong to a candidate that is still raising its token, or be left over from an earlier term. They
+    /// count as a leader's once they are renewed.
     Unconfirmed,
-    /// The present leader has gone, and nobody follows yet.
+    /// The current leader is gone and has no successor yet.
     LeaderGone,
-    /// No leader was seen, but that is no news, or not certain yet.
+    /// No leader was seen, but the vacancy is either already reported or not yet certain.
     NoLeader,
 }
 
@@ -58,12 +59,12 @@ impl LeaderTracker {
         }
     }
 
-    /// Takes all terms before the first look as the past.
+    /// At the first poll, records the highest existing term, so that resignations of earlier leaders are not reported.
     pub(super) fn init_baseline(&mut self, status: &LockStatus) {
         self.highest_term.get_or_insert_with(|| last_term(status));
     }
 
-    /// Notes that a leader has resigned. If no look has seen it, it is told of now.
+    /// Records a resignation. If no poll has seen that leader, it is reported now.
     pub(super) fn on_resigned(&mut self, term: FencingToken) {
         self.resigned_term = self.resigned_term.max(term);
         self.unconfirmed = None;
@@ -72,7 +73,7 @@ impl LeaderTracker {
         }
     }
 
-    /// Notes what a look has shown that was begun then, where leaders have this TTL.
+    /// Records the result of a poll that began at `started`. `ttl` is the TTL that leaders use.
     pub(super) fn on_poll(
         &mut self,
         status: &LockStatus,
@@ -82,7 +83,7 @@ impl LeaderTracker {
         let outcome = self.classify(status, started);
         match outcome {
             PollOutcome::Unchanged | PollOutcome::NewLeader => {
-                // What was renewed since a doubt says nothing of what will be seen later.
+                // Forget the unconfirmed deadline, or a renewal before now would wrongly confirm a later, stale term.
                 self.unconfirmed = None;
                 self.seemed_vacant = false;
             }
@@ -109,13 +110,13 @@ impl LeaderTracker {
         };
         let has_resigned = self.current_term == Some(self.resigned_term);
         let Some(leader) = Leader::from_status(status) else {
-            // A vote that went from one node to another during one look may have been seen on neither.
+            // A vote that moved between nodes during the poll may be missed on both, so one poll is not proof.
             let is_certain = is_vacant(status) && (has_resigned || self.seemed_vacant);
             return if is_certain { vacancy } else { PollOutcome::NoLeader };
         };
         let term = Some(leader.term());
         let is_confirmed = leader.is_confirmed(status);
-        // An owner token has one term, which may have been told too low while its votes were about to agree on it.
+        // An owner token has only one term, but it may have been reported too low before the nodes agreed on it.
         let term_increased = is_confirmed && term > self.current_term;
         if self.current_owner.as_ref() == status.owner_token() && !term_increased {
             if has_resigned { vacancy } else { PollOutcome::Unchanged }
@@ -128,7 +129,7 @@ impl LeaderTracker {
         }
     }
 
-    /// Whether these are the votes in doubt, and last longer now.
+    /// Whether the votes belong to the unconfirmed owner and now outlast its recorded deadline, which proves a renewal.
     fn is_renewed(&self, status: &LockStatus, started: Instant) -> bool {
         let expires_at = started + status.expires_in().unwrap_or_default();
         self.unconfirmed_until(status).is_some_and(|deadline| expires_at > deadline)
@@ -136,11 +137,12 @@ impl LeaderTracker {
 
     fn mark_unconfirmed(&mut self, status: &LockStatus, ttl: Duration) {
         if self.unconfirmed_until(status).is_none() {
-            // The next look may reach another majority. It shares a node with this one, so it ends no later than the last vote here.
+            // The next poll may reach a different majority. That one shares a node with this one, so without a renewal
+            // it expires no later than the longest-lived vote seen here.
             let votes =
                 status.votes().iter().filter(|vote| vote.owner_token() == status.owner_token());
             let max_expires_in = votes.filter_map(NodeVote::expires_in).max().unwrap_or_default();
-            // A renewal comes each third of the TTL, and adds as much.
+            // A renewal moves the expiry by about a third of the TTL. Half of that is the margin for timing errors.
             let deadline = Instant::now() + max_expires_in + ttl / 6;
             self.unconfirmed = status.owner_token().map(|owner| (owner.clone(), deadline));
         }

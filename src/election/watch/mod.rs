@@ -1,4 +1,4 @@
-//! Watching who leads.
+//! [`LeaderWatch`]: polls an election's lock and receives its release notices, to report changes of leader.
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -20,30 +20,32 @@ use crate::{
     types::{backoff::Backoff, retry::jitter, token::FencingToken},
 };
 
-/// What is released under a higher number had no term: an attempt that was given up, or an unfenced lock.
+/// Release notices with a higher token carry no term: they come from a cancelled attempt or an unfenced lock.
 const MAX_TERM: u64 = 9_000_000_000_000_000;
-/// Redis counts in whole milliseconds, and those who wait are as quick.
+/// Delay between a leader's expiry and the next poll. Redis rounds TTLs to milliseconds, and waiters need about as
+/// long.
 const EXPIRY_MARGIN: Duration = Duration::from_millis(5);
 const MIN_DELAY: Duration = Duration::from_millis(1);
 const INITIAL_DELAY: Duration = Duration::from_millis(8);
 
-/// Tells of each change of leader: see [`Election::observe`](super::Election::observe).
+/// Reports each change of leader: see [`Election::observe`](super::Election::observe).
 ///
-/// It looks each third of the TTL, or when the leader's time is over, and at once when it hears that a leader has resigned.
-/// Terms only grow, unless the nodes have lost their memory. A vacancy between two leaders may be skipped, a leader whose
-/// resignation is heard is not: of one that resigned before it was looked at, the [name](Leader::name) is unknown.
+/// The watch polls every third of the TTL, when the leader's lock is due to expire, and immediately after it receives
+/// notice of a resignation. Terms only grow, unless the nodes have lost their data. A vacancy between two leaders may
+/// be skipped, but a leader whose resignation notice arrives is never skipped. If that leader resigned before it was
+/// polled, its [name](Leader::name) is unknown.
 pub struct LeaderWatch {
     election: Election,
-    /// There once somebody has asked.
+    /// Created by the first call of `changed`.
     listener: Option<Listener>,
     tracker: LeaderTracker,
     current: Option<Leader>,
-    /// When to look next; `None`: now.
+    /// When to poll next. `None` means immediately.
     next_poll: Option<Instant>,
-    /// It is looking. That goes on where the caller stops to wait for it, so that a caller who never waits for long learns
-    /// of what takes longer.
+    /// The poll in flight. It runs in its own task and survives the cancellation of `changed`, so that a caller whose
+    /// timeout is shorter than a poll still gets results.
     pending_poll: Option<PendingPoll>,
-    /// The looks in a row that found nobody, or no majority.
+    /// Number of consecutive polls that found no confirmed leader or reached no majority. Drives the backoff.
     empty_polls: u32,
 }
 
@@ -54,7 +56,7 @@ struct Listener {
 
 struct PendingPoll {
     started: Instant,
-    /// What was seen, and when.
+    /// The poll's result and the time at which it finished.
     result: oneshot::Receiver<(Result<LockStatus>, Instant)>,
 }
 
@@ -71,14 +73,14 @@ impl LeaderWatch {
         }
     }
 
-    /// Returns who leads, as far as was told last.
+    /// Returns the leader that [`changed`](Self::changed) reported last.
     #[must_use]
     pub fn current(&self) -> Option<Leader> {
         self.current.clone()
     }
 
-    /// Waits for another state than that which was told last: another leader, or none. The first call gives the present leader,
-    /// or waits for one.
+    /// Waits until the state differs from the one returned last: there is another leader, or none. The first call
+    /// returns the current leader, or waits for one.
     ///
     /// It waits through outages of any length.
     ///
@@ -88,7 +90,7 @@ impl LeaderWatch {
     ///
     /// # Errors
     ///
-    /// [`Error::Config`] for a name that cannot be a key or a TTL that no leader can have, [`Error::Closed`] once the manager
+    /// [`Error::Config`] for a name that is not a valid key or a TTL out of range, [`Error::Closed`] once the manager
     /// is closed.
     ///
     /// # Examples
@@ -120,7 +122,7 @@ impl LeaderWatch {
                 self.pending_poll = Some(PendingPoll::spawn(&self.election));
             }
             let Some(PendingPoll { started, result }) = &mut self.pending_poll else { continue };
-            // Its runtime may have ended, or rest.
+            // Limit the wait, because the runtime of the poll task may have shut down or may not be driven.
             let deadline = *started + self.election.engine.settings.node_timeout.saturating_mul(3);
             let started = *started;
             let result = timeout_at(deadline, result).await;
@@ -130,13 +132,13 @@ impl LeaderWatch {
                 continue;
             };
             match status {
-                // Nobody has asked for long.
+                // The result is stale, because `changed` was not called for a long time. Poll again.
                 Ok(_) if finished.elapsed() > self.election.options.ttl / 3 => {}
                 Ok(status) => {
                     self.tracker.init_baseline(&status);
                     let term_before = self.tracker.highest_term;
                     let was_notified = self.drain_releases();
-                    // A leader that came and went meanwhile may have led after the one who is seen.
+                    // Discard the result if a newer leader resigned during the poll: the polled leader may be older.
                     if self.tracker.highest_term == term_before {
                         self.on_poll(&status, started);
                     }
@@ -174,7 +176,7 @@ impl LeaderWatch {
         Ok(())
     }
 
-    /// Waits until it is time to look, or something is heard.
+    /// Waits until the next poll is due or a notice arrives.
     async fn wait_for_next_poll(&self) {
         let (Some(next_poll), Some(listener)) = (self.next_poll, &self.listener) else { return };
         listener.subscriptions.ensure_task();
@@ -185,8 +187,8 @@ impl LeaderWatch {
         }
     }
 
-    /// Takes note of leaders that have resigned, also of those that nobody has looked at meanwhile. Returns whether there is
-    /// a reason to look.
+    /// Passes the received resignations to the tracker, including those of leaders that no poll has seen. Returns
+    /// whether a notice arrived, which calls for a new poll.
     fn drain_releases(&mut self) -> bool {
         let Some(listener) = &self.listener else { return false };
         let mut pending = listener.releases.take();
@@ -197,7 +199,7 @@ impl LeaderWatch {
         pending.notified
     }
 
-    /// Takes note of what a look has shown that was begun then, and plans the next.
+    /// Passes the result of a poll that began at `started` to the tracker, and schedules the next poll.
     fn on_poll(&mut self, status: &LockStatus, started: Instant) {
         let ttl = self.election.options.ttl;
         match self.tracker.on_poll(status, started, ttl) {
@@ -214,7 +216,7 @@ impl LeaderWatch {
         }
     }
 
-    /// Looks again after a pause that grows to a third of the TTL: somebody may be elected at this moment.
+    /// Schedules an early poll, because an election may be in progress. The delay backs off to a third of the TTL.
     fn schedule_retry(&mut self) {
         let backoff = Backoff { initial: INITIAL_DELAY, max: self.election.options.ttl / 3 };
         let delay = backoff.delay(self.empty_polls).max(MIN_DELAY);
@@ -230,7 +232,7 @@ impl PendingPoll {
         let started = Instant::now();
         if let Some(runtime) = election.engine.settings.background.runtime() {
             rt::spawn(&runtime, async move {
-                // Nobody may want to know any more.
+                // The watch may have been dropped, or may have timed out.
                 let _sent = sender.send((election.fetch_status().await, Instant::now()));
             });
         }

@@ -1,4 +1,4 @@
-//! What an observer makes of what it sees and hears.
+//! Tests of how `LeaderWatch` derives leader changes from polls and release notices.
 
 use std::io;
 
@@ -18,14 +18,14 @@ const TTL: Duration = Duration::from_secs(30);
 
 const NO_CHANGES: [u64; 0] = [];
 
-/// What one node says.
+/// One node's reply to a poll.
 #[derive(Clone, Copy)]
 enum Reply {
-    /// Whose the key is there, under which term.
+    /// The key is held by this owner, in this term.
     Held(&'static str, u64),
-    /// That nobody leads. The last term that it has counted.
+    /// The key is free. The value is the node's fencing counter, which is the last term.
     Free(u64),
-    /// That this one has left the key in place.
+    /// This owner has released the lock, but the key is kept for `min_hold`.
     Kept(&'static str, u64),
     NoReply,
 }
@@ -46,7 +46,7 @@ fn vote(reply: Reply, expires_in: Duration) -> NodeVote {
     NodeVote::new("a:1".to_owned(), Ok(state))
 }
 
-/// What three nodes say together.
+/// Combines one reply per node into a status.
 fn status_from<const NODES: usize>(reply: [Reply; NODES]) -> LockStatus {
     LockStatus::from_votes(reply.map(|reply| vote(reply, TTL)).into())
 }
@@ -58,7 +58,7 @@ fn observer() -> LeaderWatch {
 }
 
 impl LeaderWatch {
-    /// Looks at this, and returns the terms of those who are told since, 0 for nobody.
+    /// Processes `status` as a poll result. Returns the terms of the resulting changes, with 0 for a vacancy.
     fn apply_poll(&mut self, status: &LockStatus) -> Vec<u64> {
         self.tracker.init_baseline(status);
         self.on_poll(status, Instant::now());
@@ -82,7 +82,7 @@ impl LeaderWatch {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_is_told_once() {
+async fn leader_is_reported_once_per_term() {
     let mut watch = observer();
     assert_eq!(watch.apply_poll(&status_from([Held("a", 7); 3])), [7]);
     for again in [
@@ -93,18 +93,18 @@ async fn a_leader_is_told_once() {
         assert_eq!(watch.apply_poll(&status_from(again)), NO_CHANGES);
     }
     assert_eq!(watch.apply_poll(&status_from([Held("b", 8); 3])), [8]);
-    // Its votes had not agreed when it was told.
+    // The first term was reported before the nodes had agreed on the final one.
     assert_eq!(watch.apply_poll(&status_from([Held("b", 9); 3])), [9]);
     assert_eq!(watch.apply_poll(&status_from([Held("b", 8); 3])), NO_CHANGES);
 }
 
 #[tokio::test(start_paused = true)]
-async fn nobody_leads_after_two_looks_in_a_row_or_a_resignation_and_one() {
+async fn vacancy_needs_two_polls_or_resignation_and_one_poll() {
     let mut watch = observer();
     let (held, free) = (status_from([Held("a", 7); 3]), status_from([Free(7); 3]));
-    assert_eq!(watch.apply_poll(&free), NO_CHANGES, "nobody was told");
+    assert_eq!(watch.apply_poll(&free), NO_CHANGES, "no leader has been reported yet");
     assert_eq!(watch.apply_poll(&held), [7]);
-    // A vote may have gone from one node to another meanwhile.
+    // One vacant poll is not proof: a vote may have moved between nodes during the poll.
     for _ in 0..2 {
         assert_eq!(watch.apply_poll(&free), NO_CHANGES);
         assert_eq!(watch.apply_poll(&held), NO_CHANGES);
@@ -115,28 +115,28 @@ async fn nobody_leads_after_two_looks_in_a_row_or_a_resignation_and_one() {
     );
 
     assert_eq!(watch.apply_poll(&status_from([Held("b", 8); 3])), [8]);
-    assert_eq!(watch.apply_release(8), NO_CHANGES, "it is seen first");
+    assert_eq!(watch.apply_release(8), NO_CHANGES, "a poll must confirm the vacancy");
     assert_eq!(watch.apply_poll(&free), [0]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_has_resigned_leads_no_more_although_its_votes_lie_about() {
+async fn leftover_votes_of_resigned_leader_are_ignored() {
     let mut watch = observer();
     assert_eq!(watch.apply_poll(&status_from([Held("a", 7); 3])), [7]);
     watch.apply_release(7);
     assert_eq!(watch.apply_poll(&status_from([Held("a", 7); 3])), [0]);
     assert_eq!(watch.apply_poll(&status_from([Held("a", 7); 3])), NO_CHANGES);
-    // Who came and went meanwhile is told all the same.
+    // A leader that was elected and resigned between two polls is still reported.
     assert_eq!(watch.apply_release(8), [8]);
     assert_eq!(watch.apply_release(8), NO_CHANGES);
     assert_eq!(watch.apply_poll(&status_from([Held("b", 8), Held("b", 8), Free(7)])), [0]);
     assert_eq!(watch.apply_poll(&status_from([Held("c", 9); 3])), [9]);
 }
 
-/// Votes that were seen beside several terms may be about to agree, or be left from one before. Those of a leader are
-/// renewed.
+/// Votes with different terms may belong to an election in progress, or be left over from an earlier one. Only a real
+/// leader renews its votes.
 #[tokio::test(start_paused = true)]
-async fn who_is_in_doubt_leads_once_it_has_renewed() {
+async fn unconfirmed_leader_is_reported_after_renewal() {
     let unconfirmed = |expires_in| {
         let votes = [Held("a", 6), Held("a", 7), NoReply].map(|reply| vote(reply, expires_in));
         LockStatus::from_votes(votes.into())
@@ -144,23 +144,23 @@ async fn who_is_in_doubt_leads_once_it_has_renewed() {
     let mut watch = observer();
     assert_eq!(watch.apply_poll(&unconfirmed(TTL)), NO_CHANGES);
     tokio::time::advance(TTL / 3).await;
-    assert_eq!(watch.apply_poll(&unconfirmed(TTL * 2 / 3)), NO_CHANGES, "it is as old as it was");
-    // Another's votes are another doubt.
+    assert_eq!(watch.apply_poll(&unconfirmed(TTL * 2 / 3)), NO_CHANGES, "not renewed yet");
+    // Unconfirmed votes of another owner restart the tracking.
     let other = LockStatus::from_votes(
         [Held("b", 7), Held("b", 8), NoReply].map(|reply| vote(reply, 2 * TTL)).into(),
     );
     assert_eq!(watch.apply_poll(&other), NO_CHANGES);
     assert_eq!(watch.apply_poll(&unconfirmed(TTL)), NO_CHANGES);
     tokio::time::advance(TTL / 3).await;
-    assert_eq!(watch.apply_poll(&unconfirmed(TTL)), [6], "it was renewed");
+    assert_eq!(watch.apply_poll(&unconfirmed(TTL)), [6], "the votes were renewed");
     assert_eq!(watch.apply_poll(&status_from([Held("a", 7); 3])), [7]);
 
-    // A leader from before the last that was told.
+    // A term below the last reported one is not reported.
     assert_eq!(watch.apply_poll(&status_from([Held("c", 5); 3])), NO_CHANGES);
 }
 
 #[tokio::test(start_paused = true)]
-async fn votes_that_last_longer_at_another_majority_are_not_renewed() {
+async fn longer_ttl_on_different_majority_does_not_count_as_renewal() {
     let mut watch = observer();
     assert_eq!(watch.apply_poll(&status_from([Held("a", 4); 3])), [4]);
     for votes in [
@@ -174,7 +174,7 @@ async fn votes_that_last_longer_at_another_majority_are_not_renewed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn it_looks_each_third_of_the_ttl_and_sooner_while_nobody_leads() {
+async fn watch_polls_every_third_of_ttl_and_sooner_during_vacancy() {
     let mut watch = observer();
     let next_delay = |watch: &LeaderWatch| watch.next_poll.unwrap() - Instant::now();
     watch.apply_poll(&status_from([Held("a", 7); 3]));
@@ -185,7 +185,7 @@ async fn it_looks_each_third_of_the_ttl_and_sooner_while_nobody_leads() {
     let mut max_delay = INITIAL_DELAY;
     for poll in 0..20 {
         watch.apply_poll(&status_from([Free(7); 3]));
-        // The second look tells that nobody leads, and begins anew.
+        // The second poll confirms the vacancy, which resets the backoff.
         max_delay = if poll == 1 { INITIAL_DELAY } else { max_delay };
         let next_delay = next_delay(&watch);
         assert!(
@@ -197,7 +197,7 @@ async fn it_looks_each_third_of_the_ttl_and_sooner_while_nobody_leads() {
 }
 
 #[test]
-fn nobody_leads_where_no_majority_can_be_one_owners() {
+fn is_vacant_only_if_no_owner_can_have_majority() {
     for (votes, is_vacant) in [
         ([Free(7), Free(7), Free(7)], true),
         ([Held("a", 7), Free(7), Free(7)], true),
@@ -212,12 +212,12 @@ fn nobody_leads_where_no_majority_can_be_one_owners() {
 }
 
 #[test]
-fn each_term_was_counted_by_a_majority() {
+fn last_term_is_highest_counter_that_majority_may_have_reached() {
     let last = |votes: [u64; 5]| {
         last_term(&status_from(votes.map(|term| if term == 0 { NoReply } else { Free(term) })))
             .get()
     };
     assert_eq!(last([9, 8, 7, 6, 5]), 7);
-    // The silent may have counted as far as anybody.
+    // A node that did not reply may have the highest counter.
     assert_eq!((last([9, 8, 0, 6, 5]), last([9, 0, 0, 6, 5])), (8, 9));
 }
