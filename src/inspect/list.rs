@@ -1,4 +1,4 @@
-//! Looking at many locks: those whose keys are like a pattern, and those of a request.
+//! Inspects many locks at once: those that match a pattern, or the keys of a `lock_any` request.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,10 +15,10 @@ use crate::{
     types::key::Key,
 };
 
-/// So many locks are looked at at a time.
+/// Number of locks that are inspected concurrently.
 const BATCH_SIZE: usize = 64;
 
-/// Finds the locks that are held whose keys are like a pattern, and counts who waits for them.
+/// Returns up to `limit` held locks whose keys match `pattern`, with their subscriber counts.
 pub(crate) async fn list(
     engine: &Engine,
     pattern: &str,
@@ -32,7 +32,7 @@ pub(crate) async fn list(
     check_majority(engine, errors, &pattern.into())?;
     let names: BTreeSet<String> = found.into_iter().flatten().flatten().collect();
     let fencing = engine.settings.fencing(engine.settings.unfenced);
-    // A key that no lock can have here is none.
+    // Skip names that are not valid lock keys for this manager.
     let keys = names.into_iter().filter_map(|name| engine.key(name, fencing).ok()).map(Arc::new);
     let mut held = inspect_held(engine, &keys.collect::<Vec<_>>(), limit).await?;
     let names: Vec<_> = held.keys().cloned().collect();
@@ -43,7 +43,8 @@ pub(crate) async fn list(
     Ok(held)
 }
 
-/// Finds those of some locks that are held. Most of a large semaphore are free, and one look is enough for them.
+/// Returns the held locks among `keys`. Most slots of a large semaphore are free, so one bulk read per node filters
+/// those out before the rest are inspected.
 pub(crate) async fn list_keys(
     engine: &Engine,
     keys: &[Arc<Key>],
@@ -61,7 +62,8 @@ pub(crate) async fn list_keys(
         .await
 }
 
-/// Asks all nodes about each of these locks, since a majority that has it need not be the nodes that have told of it.
+/// Inspects each key on all nodes, and returns up to `limit` held locks. The nodes on which a key was found earlier
+/// need not be the majority that holds it.
 async fn inspect_held(
     engine: &Engine,
     keys: &[Arc<Key>],
@@ -80,7 +82,7 @@ async fn inspect_held(
     Ok(held)
 }
 
-/// How many connections listen for the release of each of these locks, as far as some node knows.
+/// Returns the number of subscribers to each lock's release channel, or `None` if no node reports it.
 async fn subscriber_counts(engine: &Engine, names: Vec<String>) -> Vec<Option<u64>> {
     let count = names.len();
     let fencing = engine.settings.fencing(false);
@@ -89,7 +91,7 @@ async fn subscriber_counts(engine: &Engine, names: Vec<String>) -> Vec<Option<u6
     let nodes = &engine.quorum;
     let counts =
         join_all((0..nodes.len()).map(|node| nodes.client(node).subscriber_counts(&keys))).await;
-    // A waiter listens at every node that it can reach.
+    // A waiter subscribes on every node that it can reach, so take the maximum and not the sum.
     let max_count =
         |index: usize| counts.iter().flatten().filter_map(|counts| counts.get(index)).max();
     (0..count).map(|index| max_count(index).copied()).collect()

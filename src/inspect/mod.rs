@@ -1,6 +1,6 @@
-//! Looking at locks and nodes without changing them.
+//! Queries for the state of locks and the health of nodes.
 //!
-//! Marks that a release has left for nobody, and how they are removed before their time.
+//! Everything here is read-only except [`forget_marks`], which deletes kept and done marks before they expire.
 
 pub(crate) mod list;
 
@@ -29,7 +29,7 @@ use crate::{
     },
 };
 
-/// By how many microseconds the clocks of a holder and of who looks may differ.
+/// How far the holder's clock may be ahead of the local one before its acquisition time is ignored.
 const MAX_CLOCK_SKEW_MICROS: u64 = 60_000_000;
 
 /// Who holds a lock and for how long, according to a majority of nodes: see
@@ -40,13 +40,13 @@ const MAX_CLOCK_SKEW_MICROS: u64 = 60_000_000;
 pub struct LockStatus {
     holder: Option<Holder>,
     votes: Vec<NodeVote>,
-    /// How many connections listen for its release.
+    /// Number of connections that are subscribed to the lock's release channel.
     subscribers: Option<u64>,
 }
 
 #[derive(Clone, Debug)]
 struct Holder {
-    /// What lies under the key.
+    /// The raw value of the key, including any kept or done mark.
     value: OwnerToken,
     owner_token: OwnerToken,
     expires_in: Option<Duration>,
@@ -62,7 +62,7 @@ impl Holder {
     fn taken_at(&self) -> Option<SystemTime> {
         let taken_at = self.stamp?.acquired_at;
         let now = clock::wall_micros();
-        // By a clock that differs so much, nothing can be told.
+        // A time far in the future means that the clocks differ too much for it to be useful.
         let is_plausible = taken_at < now + MAX_CLOCK_SKEW_MICROS;
         is_plausible.then(|| UNIX_EPOCH + Duration::from_micros(taken_at.min(now)))
     }
@@ -137,10 +137,11 @@ impl LockStatus {
         self.holder.as_ref().and_then(|holder| holder.fencing_token)
     }
 
-    /// Returns about when the lock was taken, by its holder's clock. Extending and renewing the lock does not change it.
+    /// Returns about when the lock was taken, by its holder's clock. Extending and renewing the lock does not change
+    /// it.
     ///
-    /// It is `None` where this cannot be told: for unfenced locks, those of other libraries and of a chosen
-    /// [owner](crate::LockRequest::owner), if clocks differ by more than a minute, and for a key that is kept or done.
+    /// It is `None` where the time is unknown: for unfenced locks, locks of other libraries, locks with a chosen
+    /// [owner](crate::LockRequest::owner), keys that are kept or done, and if clocks differ by more than a minute.
     ///
     /// ```
     /// # use std::time::{Duration, SystemTime};
@@ -158,15 +159,15 @@ impl LockStatus {
         holder.taken_at()
     }
 
-    /// The same, also for the lock under which a key was marked as done. It is for the command alone.
+    /// Like [`held_since`](Self::held_since), but also for a key that is kept or done. Only for the CLI.
     #[doc(hidden)]
     #[must_use]
     pub fn taken_at(&self) -> Option<SystemTime> {
         self.holder.as_ref().and_then(Holder::taken_at)
     }
 
-    /// Whether the holder renews the lock, and has done so in time. `None`: it does not renew it in the background, or that
-    /// cannot be told. It is for the command alone.
+    /// Whether the holder's auto-renewal is on schedule. `None` if the lock has no auto-renewal, or if that is unknown.
+    /// Only for the CLI.
     #[doc(hidden)]
     #[must_use]
     pub fn is_renewed(&self) -> Option<bool> {
@@ -175,20 +176,20 @@ impl LockStatus {
         Some(holder.expires_in.is_none_or(|remaining| remaining >= min_remaining))
     }
 
-    /// The ticket by which the lock is taken away from its holder, or from nobody. It is for the command alone: it
-    /// proves what was seen under the key, no matter who wrote that.
+    /// Builds a ticket with which the lock, or its kept or done mark, can be taken over. The ticket matches the
+    /// observed value of the key, whichever client wrote it. Only for the CLI.
     #[doc(hidden)]
     #[must_use]
     pub fn ticket(&self, key: impl Into<String>, ttl: Duration) -> Option<LockTicket> {
         let Holder { value, fencing_token, .. } = self.holder.as_ref()?;
-        // A lock of another library has no token, and is named by the counter it lies beside.
+        // A lock of another library has no token of its own. Use the key's fencing counter, or 0 if there is none.
         let token = fencing_token.unwrap_or(FencingToken::new(0));
         Some(LockTicket::new(key, value.clone(), token, ttl))
     }
 
-    /// Returns how many processes wait for the lock or watch it, where that is known: only
-    /// [`LockManager::list`](crate::LockManager::list) counts them, and neither a cluster, nor a server whose user may not
-    /// use `PUBSUB`, nor a node in memory tells.
+    /// Returns how many processes wait for the lock or watch it, if that is known. Only
+    /// [`LockManager::list`](crate::LockManager::list) counts them. The count is not available from a cluster, from an
+    /// in-memory node, or if the user may not run `PUBSUB`.
     ///
     /// ```
     /// # use redlatch::LockManager;
@@ -218,7 +219,7 @@ impl LockStatus {
 pub struct NodeVote {
     node: String,
     state: Result<KeyState, NodeError>,
-    /// The owner token in the value that was seen.
+    /// The key's value without its kept or done mark.
     owner_token: Option<OwnerToken>,
 }
 
@@ -259,7 +260,7 @@ impl NodeVote {
         self.value().and_then(OwnerToken::mark) == Some(Mark::Done)
     }
 
-    /// What marks the key there as nobody's: the value, and the attempt and the fencing token that it lies beside.
+    /// If the key is kept or done on this node, returns the marked value, the attempt ID and the fencing counter.
     pub(crate) fn mark(&self) -> Option<(OwnerToken, AttemptId, u64)> {
         let KeyState { value, id, token, .. } = self.state.as_ref().ok()?;
         let value = value.clone().filter(|value| value.mark().is_some())?;
@@ -276,7 +277,7 @@ impl NodeVote {
         self.state.as_ref().ok().and_then(|state| state.expires_in)
     }
 
-    /// Returns the highest fencing token that this node knows for the key, if any.
+    /// Returns this node's fencing counter for the key, which is the highest token that it has stored, if any.
     #[must_use]
     pub fn fencing_token(&self) -> Option<FencingToken> {
         let token = self.state.as_ref().ok().map(|state| state.token).filter(|token| *token > 0);
@@ -317,13 +318,13 @@ impl NodeHealth {
     }
 }
 
-/// Asks every node what it knows of a key.
+/// Reads the state of a key from every node, using the manager's fencing mode.
 pub(crate) async fn inspect(engine: &Engine, key: String) -> Result<LockStatus> {
     let key = engine.key(key, engine.settings.fencing(engine.settings.unfenced))?;
     inspect_key(engine, key.into()).await
 }
 
-/// The same, of a key that is fenced or not.
+/// Reads the state of `key` from every node. Fails unless a majority replies.
 pub(crate) async fn inspect_key(engine: &Engine, key: Arc<Key>) -> Result<LockStatus> {
     engine.check_runtime()?;
     let nodes = &engine.quorum;
@@ -340,14 +341,14 @@ pub(crate) async fn inspect_key(engine: &Engine, key: Arc<Key>) -> Result<LockSt
     let errors = votes.iter().filter_map(|vote| vote.error().cloned()).collect();
     check_majority(engine, errors, &identity.key.name)?;
     let mut status = LockStatus::from_votes(votes);
-    // An attempt of this manager that is under way, or is being undone, holds nothing.
+    // An attempt of this manager that is still in flight, or is being undone, does not count as a holder.
     status
         .holder
         .take_if(|holder| engine.registry.is_pending_attempt(&identity.key, &holder.value));
     Ok(status)
 }
 
-/// Refuses the view of fewer nodes than a majority.
+/// Fails unless a majority of the nodes replied. `errors` has one entry per failed node.
 fn check_majority(engine: &Engine, errors: Vec<NodeError>, name: &Arc<str>) -> Result<()> {
     let needed = engine.quorum.needed();
     let reached = engine.quorum.len() - errors.len();
@@ -367,7 +368,7 @@ pub(crate) async fn ping(engine: &Engine) -> Vec<NodeHealth> {
     join_all((0..nodes.len()).map(health)).await
 }
 
-/// Who holds the lock on a majority of nodes.
+/// Returns the holder whose value is stored on at least `quorum` nodes.
 fn holder(votes: &[NodeVote], quorum: usize) -> Option<Holder> {
     let votes_for = |value: &OwnerToken| -> Vec<&NodeVote> {
         votes.iter().filter(|vote| vote.value() == Some(value)).collect()
@@ -391,8 +392,9 @@ fn holder(votes: &[NodeVote], quorum: usize) -> Option<Holder> {
     })
 }
 
-/// Removes the marks under a key from every node, a minority too, and returns from how many. A mark is nobody's vote, so
-/// that no claim can have counted on it; what an owner holds stays.
+/// Deletes a key's kept or done mark from every node that has one, even a minority, and returns the number of nodes.
+///
+/// This is safe because a mark is not a vote, so no claim relies on it. A held lock is left untouched.
 pub(crate) async fn forget_marks(engine: &Engine, key: String) -> Result<usize> {
     let status = inspect(engine, key.clone()).await?;
     let fencing = engine.settings.fencing(engine.settings.unfenced);
@@ -400,7 +402,7 @@ pub(crate) async fn forget_marks(engine: &Engine, key: String) -> Result<usize> 
     let nodes = &engine.quorum;
     let delete_mark = async |(node, vote): (usize, &NodeVote)| {
         let Some((value, id, token)) = vote.mark() else { return false };
-        // What was seen is named, so that nothing else is removed.
+        // Release by the observed value and ID, so that a lock acquired in the meantime is not deleted.
         let identity = Identity { key: key.clone(), owner: value, id };
         let release = Command::Release { release_id: Some(token), keep: None };
         let response = nodes.client(node).execute(&identity, release).await;
@@ -420,7 +422,7 @@ mod tests {
     }
 
     #[test]
-    fn the_token_is_the_one_that_a_majority_knows_or_else_the_highest() {
+    fn holder_token_is_majority_value_or_else_highest() {
         let owner = OwnerToken::random();
         let token = |tokens: [u64; 3]| {
             let votes = tokens.map(|token| vote(owner.clone(), token));
@@ -430,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn a_vote_tells_how_the_key_was_left() {
+    fn node_vote_reports_kept_and_done_marks() {
         let owner = OwnerToken::random();
         let marks = |value| {
             let vote = vote(value, 7);
