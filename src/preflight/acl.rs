@@ -1,4 +1,4 @@
-//! What the rights that a user lacks come to.
+//! Turns missing ACL permissions into findings.
 
 use super::{
     Finding, NodeReport, Setup,
@@ -11,7 +11,7 @@ use crate::{
 
 const PUBSUB_COMMANDS: &[&str] = &["PUBLISH", "SUBSCRIBE", "UNSUBSCRIBE"];
 
-/// What is wrong with the rights of the user at a node.
+/// Returns the findings for the user's ACL permissions on one node.
 pub(crate) fn evaluate(setup: &Setup, node: &str, status: &AclStatus) -> Vec<Finding> {
     let node = Some(node);
     let missing = match status {
@@ -30,7 +30,7 @@ pub(crate) fn evaluate(setup: &Setup, node: &str, status: &AclStatus) -> Vec<Fin
             return vec![NO_COMMAND.finding(node, message.clone())];
         }
     };
-    // Without a prefix nobody knows which keys there will be, and the sample says nothing of them.
+    // Without a prefix, the keys in use are unknown, so the result for the sample key does not apply to them.
     let has_prefix = !setup.key_prefix.is_empty();
     let patterns = Patterns::new(setup);
     let mut findings = Vec::new();
@@ -59,7 +59,7 @@ pub(crate) fn evaluate(setup: &Setup, node: &str, status: &AclStatus) -> Vec<Fin
     findings
 }
 
-/// What could not be checked at all, for a reason that nobody need mend.
+/// Returns a note for each node that is too old for the ACL check. These are not findings, as nothing needs fixing.
 pub(crate) fn notes(setup: &Setup) -> Vec<String> {
     let note_for = |node: &NodeReport| {
         let is_too_old = matches!(&node.info, Some(Ok(info)) if info.lacks_acl_check());
@@ -75,14 +75,14 @@ impl MissingPermissions {
         self.commands.iter().map(String::as_str).filter(|command| predicate(command)).collect()
     }
 
-    /// Whether the keys that there will be are out of bounds. If the sample of a lock is not, its fencing counter
-    /// must not be either, whatever the prefix.
+    /// Whether the user certainly lacks access to keys that the manager will use. A denied sample lock proves that only
+    /// with a prefix. An allowed lock with a denied fencing counter is a problem with or without one.
     const fn lacks_keys(&self, has_prefix: bool) -> bool {
         self.fence && !self.lock || self.lock && has_prefix
     }
 }
 
-/// The patterns of all that a manager with this prefix uses, as `ACL SETUSER` wants them.
+/// The key and channel patterns that the manager needs, in `ACL SETUSER` syntax.
 struct Patterns {
     keys: String,
     channels: String,
@@ -102,7 +102,7 @@ impl Patterns {
     }
 }
 
-/// That the user may not run these commands, nor use the things that locks need.
+/// Formats the problem: the denied `commands`, and the denied `objects` ("keys" or "channels").
 fn describe_missing(commands: &[&str], objects: Option<&str>) -> String {
     let commands = (!commands.is_empty()).then(|| format!("run {}", commands.join(", ")));
     let objects = objects.map(|objects| format!("use the {objects} of locks"));

@@ -1,4 +1,4 @@
-//! The checks of preflight: how bad a failure is, what it can lead to, and what to do.
+//! The table of preflight checks, with the code, severity, consequence and advice of each.
 
 use crate::preflight::{Finding, Severity};
 
@@ -126,7 +126,7 @@ pub(crate) static KEYS_UNCHECKED: Check = Check {
     advice: "set the key prefix, or compare the keys in use with the user's patterns",
 };
 
-/// What is checked.
+/// The static description of one check.
 #[derive(Debug)]
 pub(crate) struct Check {
     pub(crate) code: &'static str,
@@ -136,7 +136,7 @@ pub(crate) struct Check {
 }
 
 impl Check {
-    /// That the check failed, at a node or among them.
+    /// Creates a finding for a failure of this check, optionally attributed to a node.
     pub(crate) fn finding(&'static self, node: Option<&str>, problem: String) -> Finding {
         Finding {
             check: self,

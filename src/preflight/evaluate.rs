@@ -1,6 +1,6 @@
-//! What the facts about the nodes come to.
+//! Turns the information fetched from the nodes into findings. Does no I/O.
 //!
-//! What is wrong among several nodes: servers in common, clocks apart.
+//! Most checks concern one server. Those for duplicate servers and clock skew compare several nodes.
 
 use std::cmp::Reverse;
 
@@ -22,7 +22,7 @@ const MIN_VERSION: (u32, u32) = (6, 2);
 pub(super) const LOCAL_CLOCK: ClockOffset = ClockOffset { min: 0, max: 0 };
 const MAX_CLOCK_SKEW_MICROS: i64 = 1_000_000;
 
-/// Everything that is wrong, the worst first.
+/// Returns all findings, the most severe first. Per-node findings are at most warnings while a majority is usable.
 pub(crate) fn evaluate(setup: &Setup) -> Vec<Finding> {
     let mut per_node: Vec<_> = setup.nodes.iter().map(|node| check_node(setup, node)).collect();
     let is_usable =
@@ -32,7 +32,7 @@ pub(crate) fn evaluate(setup: &Setup) -> Vec<Finding> {
         critical.for_each(|finding| finding.severity = finding.severity.min(Severity::Warning));
     }
     let mut findings: Vec<Finding> = per_node.into_iter().flatten().collect();
-    // Critical even on a minority: what the server forgets, several votes forget.
+    // Duplicates stay critical even in a minority: if that server loses its data, several votes are lost at once.
     findings.extend(same_servers(setup));
     findings.extend(clocks(setup));
     findings.sort_by_key(|finding| Reverse(finding.severity));
@@ -82,13 +82,13 @@ fn not_master(server: &ServerInfo) -> Option<String> {
 }
 
 fn no_writes(server: &ServerInfo) -> Option<String> {
-    // Of a replica that is said already.
+    // A replica is already reported as `not-master`.
     let write_error = server.write_error.as_ref().filter(|_| not_master(server).is_none())?;
     Some(format!("it takes no writes: {write_error}"))
 }
 
 fn old_version(server: &ServerInfo) -> Option<String> {
-    // Valkey began at 7.2, and gives the version of Redis that it stands in for.
+    // Every Valkey is recent enough (it began at 7.2). Its `redis_version` is only there for compatibility.
     let version = server.redis_version.as_deref().filter(|_| server.valkey_version.is_none())?;
     let mut numbers = version.split('.').map_while(|number| number.parse::<u32>().ok());
     let major = numbers.next()?;
@@ -101,7 +101,7 @@ fn cluster_server(node: &NodeReport, server: &ServerInfo) -> Option<String> {
         return None;
     }
     let problem = match server.has_all_slots {
-        // There is nothing that the others refuse.
+        // A server that owns all slots never redirects a key.
         Some(true) => return None,
         Some(false) => "it is one server of a cluster",
         None => {
@@ -111,8 +111,8 @@ fn cluster_server(node: &NodeReport, server: &ServerInfo) -> Option<String> {
     Some(problem.to_owned())
 }
 
-/// All of our keys have expiries, so that `volatile-..` drops them as `allkeys-..` does: `..-lrm` those that were not
-/// written to for long, as a lock that is not renewed. Whatever else a server may name, `noeviction` alone drops nothing.
+/// Reports every policy except `noeviction`, including unknown ones. All our keys have a TTL, so `volatile-*` evicts
+/// them just as `allkeys-*` does. `*-lrm` evicts the least recently modified keys, such as a lock that is not renewed.
 fn eviction(server: &ServerInfo) -> Option<String> {
     let maxmemory = server.maxmemory.filter(|bytes| *bytes > 0)?;
     let policy = server.maxmemory_policy.as_deref()?;
@@ -154,7 +154,7 @@ fn fsync(node: &NodeReport, info: &NodeInfo) -> Option<Finding> {
     }
 }
 
-/// What the node does not tell about itself.
+/// Reports the checks that could not run because the node did not provide the information.
 fn unchecked(setup: &Setup, node: &NodeReport, info: &NodeInfo) -> Vec<Finding> {
     let mut findings = Vec::new();
     let mut missing: Vec<&str> =
@@ -173,7 +173,7 @@ fn unchecked(setup: &Setup, node: &NodeReport, info: &NodeInfo) -> Vec<Finding> 
     findings
 }
 
-/// The checks that lack a fact.
+/// Returns the codes of the checks for which `server` lacks an `INFO` field.
 fn skipped_checks(setup: &Setup, server: &ServerInfo) -> Vec<&'static str> {
     if server.mode.as_deref() == Some("sentinel") {
         return Vec::new();
@@ -190,7 +190,7 @@ fn skipped_checks(setup: &Setup, server: &ServerInfo) -> Vec<&'static str> {
     checks.into_iter().filter_map(|(is_missing, code)| is_missing.then_some(code)).collect()
 }
 
-/// Nodes that have a server in common.
+/// Reports nodes that share a server, identified by its run ID.
 pub(super) fn same_servers(setup: &Setup) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (index, node) in setup.nodes.iter().enumerate() {
@@ -210,7 +210,7 @@ fn common_server<'a>(one: &'a NodeReport, other: &'a NodeReport) -> Option<(&'a 
     run_ids.find(is_shared).map(|id| (&*one.name, id))
 }
 
-/// Clocks that are apart from ours, or where none is, two nodes' from one another.
+/// Reports each server whose clock is skewed from the local one. If there is none, compares the servers to each other.
 pub(super) fn clocks(setup: &Setup) -> Vec<Finding> {
     let known: Vec<(&NodeReport, &ServerInfo, ClockOffset)> = setup
         .nodes
@@ -237,7 +237,7 @@ pub(super) fn clocks(setup: &Setup) -> Vec<Finding> {
     pair.into_iter().collect()
 }
 
-/// How far one clock is from another, if that is certainly too much.
+/// Describes the skew between two clocks if even its lower bound exceeds the limit.
 fn describe_skew(one: ClockOffset, other: ClockOffset) -> Option<String> {
     let ahead = one.min_ahead_of(other);
     let behind = other.min_ahead_of(one);
@@ -254,7 +254,7 @@ mod tests {
         types::key::Fencing,
     };
 
-    /// A server with which nothing is wrong.
+    /// A server that passes every check.
     fn healthy_server(run_id: &str) -> ServerInfo {
         ServerInfo {
             run_id: Some(run_id.to_owned()),
@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_wrong_with_sound_nodes() {
+    fn healthy_nodes_have_no_findings() {
         let nodes = ["1", "2", "3"].map(|id| node(id, vec![healthy_server(id)]));
         assert!(evaluate(&setup(nodes.into())).is_empty());
     }
@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn no_valkey_is_old() {
+    fn valkey_is_never_reported_as_old() {
         let found = evaluate_single(|server| {
             server.redis_version = Some("1.0.0".to_owned());
             server.valkey_version = Some("8.0.1".to_owned());
@@ -338,14 +338,14 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_within_a_second_and_the_round_trip_is_well() {
+    fn clock_skew_within_one_second_plus_round_trip_is_accepted() {
         assert!(with_clocks(&[(-900_000, -890_000)]).is_empty());
         assert!(with_clocks(&[(900_000, 5_000_000)]).is_empty());
         assert!(with_clocks(&[(0, 600_000), (-600_000, 0)]).is_empty());
     }
 
     #[test]
-    fn a_clock_apart_from_ours_is_found() {
+    fn skew_from_local_clock_is_reported() {
         let found = with_clocks(&[(0, 1_000), (2_500_000, 2_600_000), (-3_100_000, -3_000_001)]);
         assert_eq!(checks(&found), ["clock"; 2]);
         assert_eq!(found[0].node(), Some("node1"));
@@ -354,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn clocks_apart_from_one_another_are_found() {
+    fn clock_skew_between_nodes_is_reported() {
         let found = with_clocks(&[(-700_000, -600_000), (0, 1_000), (800_000, 900_000)]);
         assert_eq!(checks(&found), ["clock"]);
         assert_eq!(found[0].node(), Some("node2"));
@@ -362,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_server_hides_is_listed() {
+    fn missing_server_info_is_reported_as_unchecked() {
         let found =
             evaluate_single(|server| (server.maxmemory_policy, server.clock) = (None, None));
         assert_eq!(checks(&found), ["server-unchecked", "clock-unchecked"]);
@@ -370,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn every_policy_but_noeviction_drops_locks() {
+    fn every_maxmemory_policy_except_noeviction_is_reported() {
         for policy in ["volatile-lrm", "allkeys-lrm", "volatile-lru", "eviction", "noeviction"] {
             let is_found = policy != "noeviction";
             let found = evaluate_single(|server| {
@@ -382,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_has_all_slots_of_its_cluster_is_well() {
+    fn cluster_server_is_reported_unless_it_owns_all_slots() {
         for (has_all_slots, is_found) in [(Some(true), false), (Some(false), true), (None, true)] {
             let found = evaluate_single(|server| {
                 server.mode = Some("cluster".to_owned());
@@ -393,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_critical_is_a_warning_while_the_other_nodes_are_a_majority() {
+    fn critical_finding_becomes_warning_while_majority_is_usable() {
         let unreachable =
             || NodeReport { info: Some(Err("silence".to_owned())), ..node("s", vec![]) };
         let worst = |nodes: Vec<NodeReport>| evaluate(&setup(nodes))[0].severity();
@@ -407,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_is_too_old_to_tell_rights_is_noted_and_no_finding() {
+    fn server_too_old_for_acl_check_gets_note_instead_of_finding() {
         let mut old = node("a", vec![healthy_server("1")]);
         if let Some(Ok(info)) = &mut old.info {
             info.acl = AclStatus::TooOld;
@@ -418,7 +418,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_of_a_cluster_goes_by_its_address() {
+    fn cluster_finding_includes_server_address() {
         let server_at = |address: &str| ServerInfo {
             address: Some(address.to_owned()),
             mode: Some("cluster".to_owned()),
@@ -436,7 +436,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_with_a_server_in_common_are_found() {
+    fn nodes_sharing_server_are_reported() {
         let nodes = vec![
             node("cluster", vec![healthy_server("1"), healthy_server("2")]),
             node("other", vec![healthy_server("3")]),
@@ -449,7 +449,7 @@ mod tests {
     }
 
     #[test]
-    fn the_worst_comes_first() {
+    fn findings_are_sorted_by_descending_severity() {
         let mut no_aof = healthy_server("2");
         no_aof.aof = Some(false);
         let acl_status = AclStatus::Unknown("too old".to_owned());

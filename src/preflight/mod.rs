@@ -1,6 +1,7 @@
-//! Preflight: finds server settings that make locks unsafe, before anyone relies on the locks.
+//! Preflight: finds server settings that make locks unsafe, before the application relies on the locks.
 //!
-//! What a survey of the nodes has found, before it is judged.
+//! This file has the public result types and fetches the information from the nodes. `evaluate` and `acl` turn that
+//! information into findings, and `checks` describes each check.
 
 mod acl;
 mod checks;
@@ -26,31 +27,31 @@ use crate::{
 /// |---|---|---|
 /// | `same-server` | critical | two nodes are one server (the same run id) |
 /// | `not-master` | critical* | the node is a replica, or a Sentinel |
-/// | `no-writes` | critical* | the server takes no writes: it cannot save, is full, or has too few replicas |
-/// | `no-command` | critical* | the server does not know a command that locks need, such as `EVAL` |
+/// | `no-writes` | critical* | the server rejects writes: it cannot save, is full, or has too few replicas |
+/// | `no-command` | critical* | the server lacks a command that locks need, such as `EVAL` |
 /// | `old-version` | critical* | the server is older than Redis 6.2 |
 /// | `rights` | critical* | the user may not run a command that locks need, or not on keys of the prefix |
-/// | `no-answer` | critical* | the node does not serve, with its error |
+/// | `no-answer` | critical* | the node is unreachable or returns an error, which the finding includes |
 /// | `cluster-server` | warning | the node is one server of a cluster, and is not known to have all slots |
 /// | `eviction` | warning | `maxmemory` is set, and the policy is not `noeviction`, so the server can evict locks |
 /// | `persistence` | warning; advice on a single node | no append-only file and no `restart_quarantine` |
 /// | `replicas` | warning; advice for a cluster or under Sentinel | a failover to a replica can lose locks |
 /// | `clock` | warning | a clock differs by more than a second from this machine's or another node's |
-/// | `notice-rights` | warning | the user may not announce or hear releases, so waiters wait longer |
+/// | `notice-rights` | warning | the user may not publish or subscribe to releases, so waiters wait longer |
 /// | `fsync` | advice | a quorum node's `appendfsync` is not `always`, and there is no `restart_quarantine` |
 /// | `ping-right` | advice | the user may not `PING` |
 /// | `server-unchecked` | unchecked | `INFO` is refused or lacks something |
 /// | `clock-unchecked` | unchecked | neither `TIME` nor `INFO` reports the server's clock |
 /// | `fsync-unchecked` | unchecked | the append-only file is on, but `CONFIG GET appendfsync` is refused |
-/// | `rights-unchecked` | unchecked | the server does not report rights |
+/// | `rights-unchecked` | unchecked | the server does not report ACL permissions |
 /// | `keys-unchecked` | unchecked | the user may only use some keys or channels, and no key prefix is set |
 ///
 /// \* A warning while a majority of nodes has no critical finding, because locks then work.
 ///
-/// If a server is older than Redis 7, its rights cannot be checked. This is one of the [`notes`](Self::notes), not a
-/// finding.
+/// If a server is older than Redis 7, its ACL permissions cannot be checked. This is one of the [`notes`](Self::notes),
+/// not a finding.
 ///
-/// The rights to keys are checked with the key `redlatch-preflight` after the manager's prefix. In-memory nodes have no
+/// Key permissions are checked with the key `redlatch-preflight` after the manager's prefix. In-memory nodes have no
 /// findings. An empty result does not prove that locks are safe: the resource must still check fencing tokens.
 ///
 /// ```
@@ -76,8 +77,8 @@ impl Preflight {
         &self.findings
     }
 
-    /// Returns what could not be checked for a reason that nobody has to fix: a server older than Redis 7 cannot report
-    /// rights.
+    /// Returns notes on checks that were skipped for a reason that needs no fix: a server older than Redis 7 cannot
+    /// report ACL permissions.
     ///
     /// ```
     /// # use redlatch::LockManager;
@@ -127,7 +128,7 @@ pub struct Finding {
 }
 
 impl Finding {
-    /// Returns how bad it is.
+    /// Returns the severity.
     #[must_use]
     pub const fn severity(&self) -> Severity {
         self.severity
@@ -201,7 +202,7 @@ impl fmt::Display for Severity {
     }
 }
 
-/// Asks all nodes at once, and judges what they tell.
+/// Queries all nodes concurrently and evaluates their replies.
 pub(crate) async fn run(engine: &Engine) -> Preflight {
     let quorum = &engine.quorum;
     let settings = &engine.settings;
@@ -228,31 +229,31 @@ pub(crate) async fn run(engine: &Engine) -> Preflight {
     Preflight { findings: evaluate(&setup), notes: acl::notes(&setup) }
 }
 
-#[expect(clippy::expect_used, reason = "only the length of the name could be wrong")]
+#[expect(clippy::expect_used, reason = "the constant name has a valid length")]
 fn sample_key(settings: &Settings) -> Key {
     let name = "redlatch-preflight".to_owned();
     let fencing = settings.fencing(settings.unfenced);
-    Key::new(&settings.key_prefix, name, fencing).expect("the name is neither empty nor long")
+    Key::new(&settings.key_prefix, name, fencing).expect("the sample key name is valid")
 }
 
-/// The nodes of a manager, and what of its settings matters to them.
+/// The input of the evaluation: a report per node, and the relevant settings of the manager.
 #[derive(Debug)]
 pub(crate) struct Setup {
     pub(crate) nodes: Vec<NodeReport>,
-    /// Whether a node that has restarted does not vote at first.
+    /// Whether `restart_quarantine` is set.
     pub(crate) has_quarantine: bool,
     pub(crate) key_prefix: String,
-    /// Whether locks have counters, to which the user needs rights.
+    /// Whether locks have fencing counters, for which the user needs ACL permissions too.
     pub(crate) fencing: Fencing,
 }
 
-/// A node that was asked about itself.
+/// The information fetched from one node.
 #[derive(Debug)]
 pub(crate) struct NodeReport {
     pub(crate) name: String,
-    /// It is a cluster, or under Sentinel.
+    /// Whether the node is a cluster or is managed by Sentinel.
     pub(crate) fails_over: bool,
-    /// `None` for a node in memory; the words of the failure for one that does not serve.
+    /// `None` for an in-memory node. `Err` holds the error message if the query failed.
     pub(crate) info: Option<Result<NodeInfo, String>>,
 }
 
@@ -263,7 +264,7 @@ impl NodeReport {
     }
 }
 
-/// Names the node, and where it has many servers the server.
+/// Attributes `finding` to `node`. If the node has several servers, prefixes the problem with the server's address.
 fn with_location(finding: Finding, node: &NodeReport, server: &ServerInfo) -> Finding {
     let problem = match &server.address {
         Some(address) => format!("{address}: {}", finding.problem),
