@@ -21,14 +21,14 @@
 
 #![doc = include_str!("../docs/README.md")]
 
-// Compiled for documentation and its tests alone, so that the guide reads as a book and its examples are tested.
+// This module is only compiled for rustdoc and doctests. It renders `docs/` as a guide and tests its examples.
 
-/// Where the chapters' links lead to in the crate's documentation. Of two definitions of a link the first counts:
-/// those at the ends of the files are for readers of the repository.
-macro_rules! clients {
+/// Link definitions for the chapters as rendered by rustdoc. The first definition of a link wins, so these override the
+/// ones at the end of each Markdown file, which are for readers of the repository.
+macro_rules! link_definitions {
     () => {
         concat!(
-            // The pictures themselves: a file beside the Markdown is out of a browser's reach here.
+            // Images are inlined, because rustdoc does not copy the files next to the Markdown.
             include_str!("../docs/images/inline.md"),
             "[architecture]: https://github.com/redlatch/redlatch/blob/main/docs/ARCHITECTURE.md\n",
             "[blocking]: crate::guide::using#programs-that-block\n",
@@ -92,14 +92,14 @@ macro_rules! clients {
 
 macro_rules! chapters {
     ($($name:ident $file:literal)+) => {$(
-        #[doc = clients!()]
+        #[doc = link_definitions!()]
         #[doc = ""]
         #[doc = include_str!(concat!("../docs/", $file))]
         pub mod $name {}
     )+};
 }
 
-// `ARCHITECTURE.md` is for those who change the crate, and no chapter.
+// `ARCHITECTURE.md` is for contributors and is not a chapter.
 chapters! {
     how_it_works "how-it-works.md"
     choosing "choosing.md"
@@ -120,7 +120,7 @@ chapters! {
     faq "faq.md"
 }
 
-// Its example needs the feature. Without that the chapter is read, but not tested.
+// This chapter's example needs `test-util`. Without that feature, the chapter is rendered but not tested.
 #[cfg(any(feature = "test-util", not(doctest)))]
 chapters! {
     testing "testing.md"

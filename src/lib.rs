@@ -52,19 +52,19 @@
 //! 2. [`LockRequest`], from [`lock`](LockManager::lock), sets how long to hold the lock and how long to wait for it. It
 //!    ends with [`acquire`](LockRequest::acquire), [`try_acquire`](LockRequest::try_acquire) or
 //!    [`run`](LockRequest::run). [`LockSetRequest`], from [`lock_all`](LockManager::lock_all), takes several keys.
-//!    [`LockAnyRequest`], from [`lock_any`](LockManager::lock_any) or [`semaphore`](LockManager::semaphore), takes one of
-//!    several. [`Retry`] sets the delays between attempts.
+//!    [`LockAnyRequest`], from [`lock_any`](LockManager::lock_any) or [`semaphore`](LockManager::semaphore), takes one
+//!    of several. [`Retry`] sets the delays between attempts.
 //! 3. [`LockGuard`] is a held lock: [`is_valid`](LockGuard::is_valid), [`extend`](LockGuard::extend),
 //!    [`lost`](LockGuard::lost), [`while_held`](LockGuard::while_held), [`release`](LockGuard::release).
 //!    [`LockSet`] is several held locks. [`FencingToken`] is for the resource that the lock protects.
 //! 4. [`Election`], from [`election`](LockManager::election), keeps one leader among several processes.
 //! 5. [`LockTicket`] hands a lock to another process.
-//! 6. [`Error`] tells "held", "unreachable", "too late", "lost" and "misconfigured" apart.
+//! 6. [`Error`] distinguishes "held", "unreachable", "too late", "lost" and "misconfigured".
 //!
 //! # Features
 //!
-//! `deadpool` is on by default. The others are `cluster`, `sentinel`, `tls-rustls`, `tls-native-tls`, `metrics`, `serde`,
-//! `test-util` and `cli`: see [what each adds](guide::configuration#features).
+//! `deadpool` is on by default. The others are `cluster`, `sentinel`, `tls-rustls`, `tls-native-tls`, `metrics`,
+//! `serde`, `test-util` and `cli`: see [what each adds](guide::configuration#features).
 //!
 //! redlatch needs tokio, and Redis 6.2 or later or Valkey.
 
@@ -137,7 +137,7 @@ pub use crate::internals::config as outside;
 #[doc(hidden)]
 pub use crate::internals::{model, readers};
 
-/// The examples in the README are tested with the crate's own.
+/// Runs the examples in the README as doctests.
 #[cfg(doctest)]
 #[doc = include_str!("../README.md")]
 struct Readme;

@@ -1,4 +1,4 @@
-//! The builder: the settings of a manager, and the checks before it is made.
+//! [`LockManagerBuilder`]: the settings of a manager, and their validation.
 
 use std::{collections::HashSet, sync::Arc, time::Duration};
 
@@ -11,7 +11,7 @@ use crate::{
     types::{retry::Retry, settings::Settings, validity::ClockDrift},
 };
 
-/// How many nodes a quorum may have. Every lock asks all of them: five are many.
+/// Maximum size of a quorum. Every acquire is sent to all nodes, so real deployments rarely have more than five.
 const MAX_NODES: usize = 100;
 
 /// The settings of a new [`LockManager`]. Created by [`single`](LockManager::single) or
@@ -48,7 +48,7 @@ impl LockManagerBuilder {
         self
     }
 
-    /// Sets how long Redis keeps a lock that nobody extends, unless the request says otherwise. Default: 30 seconds.
+    /// Sets how long Redis keeps a lock that is not extended. A request can override it. Default: 30 seconds.
     ///
     /// From 1 ms to 24 h, and more than the clock drift allowance.
     ///
@@ -65,7 +65,7 @@ impl LockManagerBuilder {
         self
     }
 
-    /// Sets the delays between attempts, unless the request says otherwise. Default: up to 300 ms, without a limit on
+    /// Sets the delays between attempts. A request can override them. Default: up to 300 ms, without a limit on
     /// attempts.
     ///
     /// ```
@@ -127,19 +127,19 @@ impl LockManagerBuilder {
     /// Sets how long an acquire keeps trying while no majority of the nodes answers. Default: as long as the request's
     /// [`wait_timeout`](crate::LockRequest::wait_timeout), or 5 seconds for requests without one.
     ///
-    /// The time counts from the start of the first round that no majority answered, or from the call if that came
-    /// later. The outage ends with the first round that a majority answers. When the time is over, all waiting requests
-    /// whose patience is over fail with [`Error::Unavailable`], also those queued behind others. Zero: one round.
+    /// `timeout` counts from the start of the first round that no majority answered, or from the call if that came
+    /// later. The outage ends with the first round that a majority answers. Every waiting request whose timeout has
+    /// elapsed fails with [`Error::Unavailable`], even if it is queued behind others. Zero means one round.
     ///
-    /// These are outages: refused connections, silence, and servers that are loading, read-only, without a master or
-    /// out of memory. Waiting does not fix keys of a wrong type, missing rights and wrong passwords: if these prevent a
-    /// majority, the acquire fails at once.
+    /// Refused connections, timeouts, and servers that are loading, read-only, without a master or out of memory count
+    /// as outages. Waiting does not fix keys of a wrong type, missing ACL permissions or wrong passwords: if these
+    /// prevent a majority, the acquire fails at once.
     ///
     /// ```
     /// # use std::time::Duration;
     /// # use redlatch::LockManager;
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> redlatch::Result<()> {
-    /// // Nobody listens there, and this manager does not wait for somebody to come.
+    /// // No server listens on this port, and this manager does not wait for one to start.
     /// let builder = LockManager::single("redis://127.0.0.1:1");
     /// let manager = builder.outage_patience(Duration::ZERO).build()?;
     /// assert!(manager.lock("report").await.unwrap_err().is_unavailable());
@@ -158,16 +158,16 @@ impl LockManagerBuilder {
 
     /// Ignores the votes of a node that restarted less than `max_ttl` ago. Default: off.
     ///
-    /// A node that restarts without its data has forgotten its locks and would grant them again, so it must not vote
+    /// A node that restarts without its data has lost its locks and would grant them again, so it must not vote
     /// before they have all ended. Pass the longest TTL that anyone uses on these nodes; longer ones are then refused
     /// with [`Error::Config`]. The Redis documentation calls this a delayed restart ("Distributed Locks with Redis",
     /// crash recovery). It does not work for clusters, whose servers restart one by one.
     ///
-    /// Each new connection asks the node for its run ID and its uptime, for which the user needs the right to `INFO`. A
-    /// process that knew the node before the restart counts from its first connection afterwards. One that meets the node
-    /// for the first time goes by the uptime, which is wrong if the server's clock [was
-    /// set](crate::guide::choosing#clocks-that-jump) since its start. It is in whole seconds, so a node may be ignored for
-    /// a second or two longer.
+    /// Each new connection reads the node's run ID and uptime, so the user must be allowed to run `INFO`. A process
+    /// that was connected before the restart counts from its first connection afterwards. A process that connects for
+    /// the first time relies on the uptime, which is wrong if the server's clock
+    /// [was set](crate::guide::choosing#clocks-that-jump) since its start. The uptime is in whole seconds, so a node
+    /// may be ignored for a second or two longer.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -229,7 +229,7 @@ impl LockManagerBuilder {
     /// ```
     /// # use std::time::Duration;
     /// # use redlatch::{LockManager, Node};
-    /// // For jobs that run once a week, on machines whose clocks nobody watches.
+    /// // For weekly jobs on machines whose clocks are not monitored.
     /// let week = Duration::from_secs(7 * 86_400);
     /// let manager = LockManager::single(Node::in_memory()).fencing_retention(week * 2).build()?;
     /// # Ok::<(), redlatch::Error>(())
@@ -242,8 +242,9 @@ impl LockManagerBuilder {
     /// Locks without fencing counters: a lock is a single key in Redis, taken with a plain `SET`. Default: locks are
     /// fenced.
     ///
-    /// **Every [`fencing_token`](crate::LockGuard::fencing_token) is then [`FencingToken::NONE`](crate::FencingToken::NONE)**:
-    /// see [`LockRequest::unfenced`](crate::LockRequest::unfenced), which does the same for one lock.
+    /// **Every [`fencing_token`](crate::LockGuard::fencing_token) is then
+    /// [`FencingToken::NONE`](crate::FencingToken::NONE)**: see
+    /// [`LockRequest::unfenced`](crate::LockRequest::unfenced), which does the same for one lock.
     pub const fn unfenced(mut self) -> Self {
         self.settings.unfenced = true;
         self
@@ -253,7 +254,7 @@ impl LockManagerBuilder {
     /// override it. Default: none.
     ///
     /// Clients that are refused a lock see the name of its holder. [`LockRequest::holder`](crate::LockRequest::holder)
-    /// says which names are valid. With such a manager, a request with its own [`owner`](crate::LockRequest::owner)
+    /// lists the rules for names. With such a manager, a request with its own [`owner`](crate::LockRequest::owner)
     /// token fails with [`Error::Config`].
     ///
     /// ```
@@ -273,7 +274,7 @@ impl LockManagerBuilder {
     ///
     /// [`Error::Config`] if there is no node, the same node twice, an invalid URL, TLS without a crypto provider for
     /// rustls, a drift factor outside `[0, 1)`, a timeout of zero, a TTL or retention out of range, or an invalid
-    /// holder's name.
+    /// holder name.
     ///
     /// If two names lead to one server, that only shows when the nodes are used: the first acquire then fails with
     /// [`Error::Config`].
@@ -296,8 +297,8 @@ impl LockManagerBuilder {
     }
 }
 
-/// Refuses to count one server twice: whatever the database or the credentials, it fails as one. Refuses TLS that
-/// would panic when it connects.
+/// Validates the list of nodes. A server may appear only once, even with another database or other credentials, because
+/// its votes would fail together. Also rejects a TLS setup that would panic when connecting.
 fn check_nodes(nodes: &[Node]) -> Result<()> {
     if nodes.is_empty() {
         return Err(Error::config("a manager needs at least one node"));

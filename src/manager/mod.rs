@@ -1,4 +1,4 @@
-//! The manager: the way to every lock.
+//! [`LockManager`]: the entry point of the public API.
 
 pub(crate) mod builder;
 mod from_env;
@@ -50,9 +50,9 @@ use crate::{
 ///
 /// # One node or several
 ///
-/// - [`single`](Self::single) uses one Redis server, one cluster, or one master that Sentinel watches. While it is down,
-///   there are no locks, and a failover to a replica can forget them.
-/// - [`quorum`](Self::quorum) asks several independent servers, and works as long as more than half of them answer.
+/// - [`single`](Self::single) uses one Redis server, one cluster, or one master that Sentinel watches. While it is
+///   down, there are no locks, and a failover to a replica can forget them.
+/// - [`quorum`](Self::quorum) uses several independent servers, and works as long as more than half of them answer.
 /// - [`in_memory`](Self::in_memory) needs no server. It is for tests.
 ///
 /// The guide helps to [choose](crate::guide::choosing).
@@ -73,9 +73,9 @@ use crate::{
 ///
 /// # Runtimes
 ///
-/// Connections and the background task start at the first use, on the runtime of that use, and start again if that runtime has
-/// ended. A runtime that is alive but not polled stalls them, for example a current-thread runtime outside of `block_on`.
-/// Programs that cannot avoid this give the manager [a runtime of its own](LockManagerBuilder::dedicated_runtime).
+/// Connections and the background task start at the first use, on the runtime of that use, and start again if that
+/// runtime has ended. A runtime that is alive but not polled stalls them, for example a current-thread runtime outside
+/// of `block_on`. If you cannot avoid this, use a [dedicated runtime](LockManagerBuilder::dedicated_runtime).
 #[derive(Clone)]
 #[doc(alias("redlock", "mutex"))]
 pub struct LockManager {
@@ -169,7 +169,7 @@ impl LockManager {
     /// `name#(permits - 1)`.
     ///
     /// There are never more than `permits` valid guards, also on a quorum, because each permit is a lock. All users of
-    /// the semaphore must pass the same number: a larger one adds permits that the others do not know. This limits how
+    /// the semaphore must pass the same number: a larger one adds permits that the others never use. This limits how
     /// many run at a time, not how often: [`min_hold`](LockAnyRequest::min_hold) keeps a permit taken for a while after
     /// a short use.
     ///
@@ -218,8 +218,8 @@ impl LockManager {
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, the lock stays as it is, extended or not, and nobody releases it. You can adopt a
-    /// clone of the ticket.
+    /// If the future is dropped, the lock stays as it is, extended or not, and is not released. You can adopt a clone
+    /// of the ticket.
     ///
     /// # Errors
     ///
@@ -243,7 +243,7 @@ impl LockManager {
         adopt::adopt_ticket(&self.engine, ticket).await.map(LockGuard::new)
     }
 
-    /// Returns who holds a lock and for how long. Takes nothing and changes nothing.
+    /// Returns who holds a lock and for how long. This call is read-only.
     ///
     /// # Cancel safety
     ///
@@ -251,7 +251,8 @@ impl LockManager {
     ///
     /// # Errors
     ///
-    /// [`Error::Unavailable`] if no majority answered within the node timeout, [`Error::Config`] for a key out of range.
+    /// [`Error::Unavailable`] if no majority answered within the node timeout, [`Error::Config`] for a key out of
+    /// range.
     ///
     /// # Examples
     ///
@@ -269,24 +270,24 @@ impl LockManager {
         inspect::inspect(&self.engine, key.into()).await
     }
 
-    /// Removes the marks that a release has left under a key, as [done](LockGuard::complete) or kept, from every node, and
-    /// returns from how many. [`inspect`](Self::inspect) does not report marks on a minority. It is for the command alone. A
-    /// lock that somebody holds stays.
+    /// Deletes a key's [done](LockGuard::complete) or kept mark from every node, and returns the number of nodes that
+    /// had one. This includes marks on a minority, which [`inspect`](Self::inspect) does not report. A held lock is
+    /// left untouched. Only for the CLI.
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future loses nothing: what it has not removed yet may stay.
+    /// The future can be dropped safely. Marks that it has not deleted yet may remain.
     ///
     /// # Errors
     ///
-    /// [`Error::Unavailable`] if no majority answered within the node timeout, [`Error::Config`] for a key out of range. A
-    /// node that fails later only counts as one from which nothing was removed.
+    /// [`Error::Unavailable`] if no majority answered within the node timeout, [`Error::Config`] for a key out of
+    /// range. A node that fails during the deletion causes no error and is not counted.
     #[doc(hidden)]
     pub async fn forget_marks(&self, key: impl Into<String>) -> Result<usize> {
         inspect::forget_marks(&self.engine, key.into()).await
     }
 
-    /// Returns why no majority of the nodes answers those who wait for a lock, while that lasts. It is for the command alone.
+    /// Returns the error of the ongoing outage that affects the waiters for `key`, if there is one. Only for the CLI.
     #[doc(hidden)]
     #[must_use]
     pub fn outage(&self, key: &str) -> Option<Error> {
@@ -294,16 +295,16 @@ impl LockManager {
         Some(outage.summary.into_error(key))
     }
 
-    /// Lists the locks that are held whose keys match a pattern, as a majority of the nodes sees them: at most `most` of them.
+    /// Lists up to `limit` locks whose keys match `pattern` and that are held on a majority of the nodes.
     ///
-    /// `*` is any text, `?` any character, `[ab]` a or b, and `\` takes the next character as it is. The
+    /// `*` matches any text, `?` any character and `[ab]` a or b, and `\` escapes the next character. The
     /// [key prefix](LockManagerBuilder::key_prefix) is not part of the pattern or of the keys.
     ///
-    /// It is for operators and dashboards, not for decisions: each status is a moment old. It walks through all keys of a
-    /// node's database in steps of `SCAN`, which does not block the server, but takes about a second for a million keys. The
-    /// user needs the rights `+scan` and `+getrange`, and `+info` on a cluster; with `+pubsub`, the list has also who
-    /// [waits](LockStatus::waiting). A key counts as a lock if it has a fencing counter or its value looks like a random owner
-    /// token: locks of other libraries may be missing.
+    /// It is for operators and dashboards, not for decisions: each status may already be out of date. It iterates over
+    /// all keys of a node's database with `SCAN`, which does not block the server, but takes about a second for a
+    /// million keys. The user needs the ACL permissions `+scan` and `+getrange`, and `+info` on a cluster. With
+    /// `+pubsub`, each status also has the number of [waiters](LockStatus::waiting). A key counts as a lock if it has a
+    /// fencing counter or its value has the format of a random owner token, so locks of other libraries may be missing.
     ///
     /// # Cancel safety
     ///
@@ -349,11 +350,11 @@ impl LockManager {
         inspect::ping(&self.engine).await
     }
 
-    /// Checks the nodes for anything that would make locks unsafe: two nodes that are one server, nodes that forget,
-    /// evict or fail over, and missing rights. [`Preflight`] lists the checks.
+    /// Checks the nodes for anything that would make locks unsafe: two nodes that are one server, nodes that can lose
+    /// data, evict keys or fail over, and missing ACL permissions. [`Preflight`] lists the checks.
     ///
-    /// It asks all nodes at once, each in one round trip of up to the node timeout. It does not read, write or delete
-    /// any key. If the user lacks the right to `INFO`, `TIME` or `CONFIG GET`, the result lists what was not checked,
+    /// It queries all nodes at once, each in one round trip of up to the node timeout. It does not read, write or
+    /// delete any key. If the user may not run `INFO`, `TIME` or `CONFIG GET`, the result lists what was not checked,
     /// and each refusal leaves an entry in the server's `ACL LOG`.
     ///
     /// # Cancel safety
@@ -402,8 +403,8 @@ impl LockManager {
         self.engine.close().await
     }
 
-    /// As [`close`](Self::close), on a thread that runs no async task. Inside one, it closes the manager but waits for
-    /// nothing.
+    /// As [`close`](Self::close), on a thread that runs no async task. Inside an async task, it closes the manager
+    /// without waiting.
     ///
     /// ```
     /// # use redlatch::LockManager;
