@@ -4,7 +4,7 @@
 //! cargo run --example blocking
 //! ./scripts/with-redis 5 cargo run --example blocking
 //! ```
-#![allow(clippy::print_stdout, reason = "an example talks to its reader")]
+#![allow(clippy::print_stdout, reason = "examples print their progress")]
 
 mod shared;
 
@@ -20,15 +20,15 @@ fn main() -> Result<(), Box<dyn Error>> {
 
     let request = manager.lock(&key).ttl(Duration::from_millis(600)).auto_renew();
     let guard = request.blocking_acquire()?;
-    log.say("holder", "has the lock for 600 ms");
+    log.print("holder", "has the lock for 600 ms");
 
     for step in 1..=3 {
         thread::sleep(Duration::from_millis(600)); // a computation, a blocking driver, a child process
         if !guard.is_valid() {
-            log.say("holder", "stops: the lock is lost");
+            log.print("holder", "stops: the lock is lost");
             return Ok(());
         }
-        log.say(
+        log.print(
             "holder",
             format!("step {step} is done, the lock is valid for {:.0?}", guard.remaining()),
         );
@@ -36,6 +36,6 @@ fn main() -> Result<(), Box<dyn Error>> {
 
     drop(guard); // released in the background
     let unreleased = manager.blocking_close(); // waits for that
-    log.say("holder", format!("is done, locks left unreleased: {unreleased}"));
+    log.print("holder", format!("is done, locks left unreleased: {unreleased}"));
     Ok(())
 }

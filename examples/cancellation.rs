@@ -1,11 +1,11 @@
-//! Turns the loss of a lock into a `CancellationToken`, for code that knows nothing of locks.
+//! Turns the loss of a lock into a `CancellationToken`, for code that is unaware of locks.
 //!
 //! ```text
 //! cargo run --example cancellation
 //! ./scripts/with-redis 5 cargo run --example cancellation
 //! ```
-#![allow(clippy::print_stdout, reason = "an example talks to its reader")]
-#![allow(clippy::disallowed_methods, reason = "an example spawns tasks as its readers do")]
+#![allow(clippy::print_stdout, reason = "examples print their progress")]
+#![allow(clippy::disallowed_methods, reason = "examples spawn tasks as user code does")]
 
 mod shared;
 
@@ -32,7 +32,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         worker.await?;
         stopped += 1;
     }
-    log.say("holder", format!("{stopped} of 3 workers have stopped"));
+    log.print("holder", format!("{stopped} of 3 workers have stopped"));
     drop(guard);
     manager.close().await;
     Ok(())
@@ -44,13 +44,13 @@ fn cancelled_with(log: Log, guard: &LockGuard) -> CancellationToken {
     let cancels = token.clone();
     tokio::spawn(async move {
         let reason = loss.await;
-        log.say("token", format!("is cancelled: {reason}"));
+        log.print("token", format!("is cancelled: {reason}"));
         cancels.cancel();
     });
     token
 }
 
-/// Work that knows nothing of the lock.
+/// Work that depends only on the token, not on the lock.
 async fn work(token: CancellationToken) {
     let endless = async {
         loop {

@@ -4,7 +4,7 @@
 //! cargo run --example critical_section
 //! ./scripts/with-redis 5 cargo run --example critical_section
 //! ```
-#![allow(clippy::print_stdout, reason = "an example talks to its reader")]
+#![allow(clippy::print_stdout, reason = "examples print their progress")]
 
 mod shared;
 
@@ -28,19 +28,19 @@ async fn main() -> Result<()> {
         .lock(&key)
         .ttl(TTL)
         .run(async |guard| {
-            log.say("run", format!("works for 800 ms under a TTL of {:?}", guard.ttl()));
+            log.print("run", format!("works for 800 ms under a TTL of {:?}", guard.ttl()));
             sleep(Duration::from_millis(800)).await;
             42
         })
         .await?;
-    log.say("run", format!("returned {pages}; the lock is released\n"));
+    log.print("run", format!("returned {pages}; the lock is released\n"));
 
-    // Work under a lock that nobody renews is stopped when the lock expires.
+    // Without renewal, the work is stopped when the lock expires.
     let guard = manager.lock(&key).ttl(TTL).acquire().await?;
-    log.say("while_held", format!("works under a lock that ends in {:.0?}", guard.remaining()));
+    log.print("while_held", format!("works under a lock that ends in {:.0?}", guard.remaining()));
     match guard.while_held(print_pages(log)).await {
-        Err(Error::Lost { reason, .. }) => log.say("while_held", format!("stopped: {reason}")),
-        other => log.say("while_held", format!("did not expect this: {other:?}")),
+        Err(Error::Lost { reason, .. }) => log.print("while_held", format!("stopped: {reason}")),
+        other => log.print("while_held", format!("did not expect this: {other:?}")),
     }
     // Dropping the guard deletes the key, which Redis keeps a little longer than the guard is valid.
     drop(guard);
@@ -50,18 +50,18 @@ async fn main() -> Result<()> {
 
 /// Prints a page every 100 ms; too slow for its lock.
 async fn print_pages(log: Log) {
-    let _tidy = Tidy(log);
+    let _log_on_drop = LogOnDrop(log);
     for page in 1..=42 {
-        log.say("work", format!("page {page}"));
+        log.print("work", format!("page {page}"));
         sleep(Duration::from_millis(100)).await;
     }
 }
 
 /// Shows the moment at which the work is dropped. Real work would close a file or roll back here.
-struct Tidy(Log);
+struct LogOnDrop(Log);
 
-impl Drop for Tidy {
+impl Drop for LogOnDrop {
     fn drop(&mut self) {
-        self.0.say("work", "dropped at its last await");
+        self.0.print("work", "dropped at its last await");
     }
 }

@@ -7,7 +7,7 @@
 //! cargo run --example fencing
 //! ./scripts/with-redis 5 cargo run --example fencing
 //! ```
-#![allow(clippy::print_stdout, reason = "an example talks to its reader")]
+#![allow(clippy::print_stdout, reason = "examples print their progress")]
 
 mod shared;
 
@@ -27,32 +27,32 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let mut file = FencedFile { path: dir.path().join("report.txt") };
 
     let first = manager.lock(&key).ttl(Duration::from_millis(500)).acquire().await?;
-    log.say(
+    log.print(
         "holder 1",
         format!("has the lock for 500 ms, fencing token {}", first.fencing_token()),
     );
     file.write(first.fencing_token(), "draft by holder 1")?;
-    log.say(
+    log.print(
         "holder 1",
         "writes its draft, and falls asleep: a long garbage collection, a closed laptop",
     );
 
     let second = manager.lock(&key).acquire().await?;
-    log.say("holder 2", format!("gets the expired lock, fencing token {}", second.fencing_token()));
+    log.print("holder 2", format!("gets the expired lock, fencing token {}", second.fencing_token()));
     file.write(second.fencing_token(), "report by holder 2")?;
-    log.say("holder 2", "writes its report");
+    log.print("holder 2", "writes its report");
 
     sleep(Duration::from_millis(300)).await;
-    log.say("holder 1", "wakes up, believes that it still has the lock, and writes");
+    log.print("holder 1", "wakes up, believes that it still has the lock, and writes");
     match file.write(first.fencing_token(), "report by holder 1") {
-        Err(error) => log.say("file", format!("refuses holder 1: {error}")),
+        Err(error) => log.print("file", format!("refuses holder 1: {error}")),
         Ok(()) => return Err("the file took a stale write".into()),
     }
-    log.say("file", format!("still holds: {:?}", file.read()?.1));
+    log.print("file", format!("still holds: {:?}", file.read()?.1));
 
     let (late, in_time) = (first.release().await, second.release().await);
-    log.say("holder 1", format!("releases: {late:?}"));
-    log.say("holder 2", format!("releases: {in_time:?}"));
+    log.print("holder 1", format!("releases: {late:?}"));
+    log.print("holder 2", format!("releases: {in_time:?}"));
     manager.close().await;
     Ok(())
 }

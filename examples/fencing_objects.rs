@@ -8,7 +8,7 @@
 //! cargo run --example fencing_objects
 //! ./scripts/with-redis 5 cargo run --example fencing_objects
 //! ```
-#![allow(clippy::print_stdout, reason = "an example talks to its reader")]
+#![allow(clippy::print_stdout, reason = "examples print their progress")]
 
 mod shared;
 
@@ -35,25 +35,25 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let old = first.fencing_token();
     let condition = bucket.compare(old)?;
     bucket.put(condition, old, "draft by holder 1")?;
-    log.say("holder 1", "writes its draft");
+    log.print("holder 1", "writes its draft");
     let stale = bucket.compare(old)?;
-    log.say("holder 1", "checks its token for the next write, and falls asleep before it writes");
+    log.print("holder 1", "checks its token for the next write, and falls asleep before it writes");
 
     let second = manager.lock(&key).acquire().await?;
     let condition = bucket.compare(second.fencing_token())?;
     bucket.put(condition, second.fencing_token(), "report by holder 2")?;
-    log.say("holder 2", "gets the expired lock and writes its report");
+    log.print("holder 2", "gets the expired lock and writes its report");
 
     sleep(Duration::from_millis(200)).await;
     match bucket.put(stale, old, "report by holder 1") {
-        Err(error) => log.say("bucket", format!("refuses holder 1: {error}")),
+        Err(error) => log.print("bucket", format!("refuses holder 1: {error}")),
         Ok(()) => return Err("the bucket took a stale write".into()),
     }
     match bucket.compare(old) {
-        Err(error) => log.say("holder 1", format!("checks again: {error}")),
+        Err(error) => log.print("holder 1", format!("checks again: {error}")),
         Ok(_) => return Err("the stale token passed".into()),
     }
-    log.say(
+    log.print(
         "bucket",
         format!("still holds: {:?}", bucket.get("report").map(|(content, _)| content)),
     );

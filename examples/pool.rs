@@ -5,9 +5,9 @@
 //! ./scripts/with-redis 5 cargo run --example pool
 //! ```
 //!
-//! Two managers stand in for two processes. On a server of your own (`REDLATCH_NODES=redis://..`), start it in several
-//! terminals at once: it is three at a time over all of them.
-#![allow(clippy::print_stdout, reason = "an example talks to its reader")]
+//! Two managers stand in for two processes. With your own server (`REDLATCH_NODES=redis://..`), start it in several
+//! terminals at once: the limit of three applies across all of them.
+#![allow(clippy::print_stdout, reason = "examples print their progress")]
 
 mod shared;
 
@@ -34,16 +34,16 @@ async fn main() -> std::result::Result<(), Box<dyn Error>> {
         for report in 1..=4 {
             let request = manager.semaphore("reports", PERMITS);
             workers.spawn(request.run(async move |permit| {
-                log.say(process, format!("makes report {report} under {}", permit.key()));
+                log.print(process, format!("makes report {report} under {}", permit.key()));
                 work().await;
             }));
         }
     }
     let done = workers.join_all().await.into_iter().collect::<Result<Vec<()>>>()?;
 
-    let most = MOST.load(SeqCst);
-    log.say("pool", format!("{} reports are done, at most {most} at a time", done.len()));
-    if most > PERMITS {
+    let peak = PEAK.load(SeqCst);
+    log.print("pool", format!("{} reports are done, at most {peak} at a time", done.len()));
+    if peak > PERMITS {
         return Err("more workers than permits".into());
     }
     for manager in managers {
@@ -52,12 +52,12 @@ async fn main() -> std::result::Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Counts who works at the same time, to show that there are never too many.
+/// Records the peak number of concurrent workers, to show that it never exceeds the permits.
 async fn work() {
-    MOST.fetch_max(BUSY.fetch_add(1, SeqCst) + 1, SeqCst);
+    PEAK.fetch_max(BUSY.fetch_add(1, SeqCst) + 1, SeqCst);
     sleep(Duration::from_millis(100)).await;
     BUSY.fetch_sub(1, SeqCst);
 }
 
 static BUSY: AtomicUsize = AtomicUsize::new(0);
-static MOST: AtomicUsize = AtomicUsize::new(0);
+static PEAK: AtomicUsize = AtomicUsize::new(0);

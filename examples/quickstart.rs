@@ -5,7 +5,7 @@
 //! REDLATCH_NODES=redis://127.0.0.1:6379 cargo run --example quickstart
 //! ./scripts/with-redis 5 cargo run --example quickstart
 //! ```
-#![allow(clippy::print_stdout, reason = "an example talks to its reader")]
+#![allow(clippy::print_stdout, reason = "examples print their progress")]
 
 mod shared;
 
@@ -25,7 +25,7 @@ async fn main() -> Result<()> {
 
     let (first, second) = tokio::try_join!(alice(&manager, &key, log), bob(&manager, &key, log))?;
     assert!(second > first, "fencing tokens grow from holder to holder");
-    log.say("", format!("done: the second token is higher by {}", second.get() - first.get()));
+    log.print("", format!("done: the second token is higher by {}", second.get() - first.get()));
     // Lets releases in the background finish before the runtime ends.
     manager.close().await;
     Ok(())
@@ -38,31 +38,31 @@ async fn alice(manager: &LockManager, key: &str, log: Log) -> Result<FencingToke
         .ttl(Duration::from_secs(1))
         .auto_renew()
         .on_renewal(move |event| match event {
-            RenewalEvent::Renewed { .. } => log.say("watchdog", "renewed Alice's lock"),
-            event => log.say("watchdog", format!("{event:?}")),
+            RenewalEvent::Renewed { .. } => log.print("watchdog", "renewed Alice's lock"),
+            event => log.print("watchdog", format!("{event:?}")),
         })
         .acquire()
         .await?;
     let token = guard.fencing_token();
-    log.say("Alice", format!("has the lock for 1 s, fencing token {token}, and works for 2 s"));
+    log.print("Alice", format!("has the lock for 1 s, fencing token {token}, and works for 2 s"));
     sleep(Duration::from_secs(2)).await;
-    log.say("Alice", format!("is done; the lock is still valid for {:.0?}", guard.remaining()));
+    log.print("Alice", format!("is done; the lock is still valid for {:.0?}", guard.remaining()));
     guard.release().await?;
-    log.say("Alice", "released the lock");
+    log.print("Alice", "released the lock");
     Ok(token)
 }
 
-/// Comes second: asks once, then waits.
+/// Arrives second: tries once, then waits.
 async fn bob(manager: &LockManager, key: &str, log: Log) -> Result<FencingToken> {
     sleep(Duration::from_millis(200)).await;
     match manager.lock(key).try_acquire().await {
-        Err(Error::AlreadyHeld { .. }) => log.say("Bob", "finds the lock held, and waits for it"),
-        other => log.say("Bob", format!("did not expect this: {other:?}")),
+        Err(Error::AlreadyHeld { .. }) => log.print("Bob", "finds the lock held, and waits for it"),
+        other => log.print("Bob", format!("did not expect this: {other:?}")),
     }
     let guard = manager.lock(key).acquire().await?;
     let token = guard.fencing_token();
-    log.say("Bob", format!("has the lock, fencing token {token}"));
+    log.print("Bob", format!("has the lock, fencing token {token}"));
     guard.release().await?;
-    log.say("Bob", "released the lock");
+    log.print("Bob", "released the lock");
     Ok(token)
 }

@@ -4,7 +4,7 @@
 //! cargo run --example quorum
 //! ./scripts/with-redis 5 cargo run --example quorum
 //! ```
-#![allow(clippy::print_stdout, reason = "an example talks to its reader")]
+#![allow(clippy::print_stdout, reason = "examples print their progress")]
 
 mod shared;
 
@@ -19,19 +19,19 @@ async fn main() -> Result<()> {
     let log = Log::start("One lock, a quorum of nodes", &nodes);
     let key = format!("quorum:{}", std::process::id());
 
-    log.say("manager", "with all nodes:");
+    log.print("manager", "with all nodes:");
     lock(manager(nodes.clone())?, &key, log).await?;
 
     // Simulates the loss of a minority: nothing listens at these ports.
     let minority = (nodes.len() - 1) / 2;
     if minority == 0 {
-        log.say("manager", "so few nodes tolerate no loss");
+        log.print("manager", "so few nodes tolerate no loss");
         return Ok(());
     }
     for (node, port) in nodes.iter_mut().zip(1..).take(minority) {
         *node = Node::open(format!("redis://127.0.0.1:{port}"))?;
     }
-    log.say("manager", format!("with {minority} of {} nodes down:", nodes.len()));
+    log.print("manager", format!("with {minority} of {} nodes down:", nodes.len()));
     lock(manager(nodes)?, &key, log).await
 }
 
@@ -39,33 +39,33 @@ async fn main() -> Result<()> {
 async fn lock(manager: LockManager, key: &str, log: Log) -> Result<()> {
     for node in manager.ping().await {
         match node.round_trip() {
-            Ok(time) => log.say("ping", format!("{:<16} answers in {time:.0?}", node.name())),
-            Err(error) => log.say("ping", format!("{:<16} {}", node.name(), why(error))),
+            Ok(time) => log.print("ping", format!("{:<16} answers in {time:.0?}", node.name())),
+            Err(error) => log.print("ping", format!("{:<16} {}", node.name(), cause(error))),
         }
     }
     let guard = manager.lock(key).ttl(Duration::from_secs(10)).acquire().await?;
     let (token, left) = (guard.fencing_token(), guard.remaining());
-    log.say("holder", format!("acquired, fencing token {token}, valid for {left:.2?}"));
+    log.print("holder", format!("acquired, fencing token {token}, valid for {left:.2?}"));
 
     let status = manager.inspect(key).await?;
     for vote in status.votes() {
-        let says = match (vote.owner_token(), vote.expires_in(), vote.error()) {
+        let state = match (vote.owner_token(), vote.expires_in(), vote.error()) {
             (Some(owner), Some(left), _) => format!("held by {owner} for {left:.2?}"),
-            (_, _, Some(error)) => why(error),
+            (_, _, Some(error)) => cause(error),
             _ => "not held".to_owned(),
         };
-        log.say("inspect", format!("{:<16} {says}", vote.node()));
+        log.print("inspect", format!("{:<16} {state}", vote.node()));
     }
-    log.say("inspect", format!("majority: held: {}", status.is_held()));
+    log.print("inspect", format!("majority: held: {}", status.is_held()));
 
     guard.release().await?;
     let is_held = manager.inspect(key).await?.is_held();
-    log.say("holder", format!("released; still held: {is_held}\n"));
+    log.print("holder", format!("released; still held: {is_held}\n"));
     manager.close().await;
     Ok(())
 }
 
 /// The server's or the system's message; the error itself only names the node.
-fn why(error: &NodeError) -> String {
+fn cause(error: &NodeError) -> String {
     error.source().map_or_else(|| error.to_string(), ToString::to_string)
 }

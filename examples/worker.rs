@@ -4,8 +4,8 @@
 //! cargo run --example worker
 //! ./scripts/with-redis 5 cargo run --example worker
 //! ```
-#![allow(clippy::print_stdout, reason = "an example talks to its reader")]
-#![allow(clippy::disallowed_methods, reason = "an example spawns tasks as its readers do")]
+#![allow(clippy::print_stdout, reason = "examples print their progress")]
+#![allow(clippy::disallowed_methods, reason = "examples spawn tasks as user code does")]
 
 mod shared;
 
@@ -23,12 +23,12 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let key = format!("worker:{}", std::process::id());
 
     let guard = manager.lock(key).ttl(Duration::from_secs(2)).auto_renew().acquire().await?;
-    // `guard.lost()` would borrow the guard, and then nobody could release it.
+    // `guard.lost()` would borrow the guard, which could then not be released.
     let worker = tokio::spawn(work(log, guard.loss()));
 
     sleep(Duration::from_millis(250)).await;
     guard.release().await?;
-    log.say("holder", "released the lock");
+    log.print("holder", "released the lock");
     assert_eq!(worker.await?, LossReason::Released);
     manager.close().await;
     Ok(())
@@ -38,11 +38,11 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
 async fn work(log: Log, mut loss: Loss) -> LossReason {
     let mut page = 1;
     loop {
-        log.say("worker", format!("works on page {page}"));
+        log.print("worker", format!("works on page {page}"));
         tokio::select! {
-            biased; // the loss first
+            biased; // check for a loss first
             reason = &mut loss => {
-                log.say("worker", format!("stops: {reason}"));
+                log.print("worker", format!("stops: {reason}"));
                 return reason;
             }
             () = sleep(Duration::from_millis(100)) => page += 1,

@@ -4,7 +4,7 @@
 //! cargo run --example blocking_sql
 //! ./scripts/with-redis 5 cargo run --example blocking_sql
 //! ```
-#![allow(clippy::print_stdout, reason = "an example talks to its reader")]
+#![allow(clippy::print_stdout, reason = "examples print their progress")]
 
 #[path = "../shared/mod.rs"]
 mod shared;
@@ -23,19 +23,19 @@ fn main() -> Result<(), Box<dyn Error>> {
     let mut db = Connection::open_in_memory()?;
     db.execute_batch(TABLES)?;
 
-    // The lock's own error is outside, that of the work inside.
+    // The outer `Result` is the lock's, and the inner one is the work's.
     let request = manager.lock(&key);
     let archived = request.blocking_run(|guard| archive(&mut db, guard.fencing_token()))??;
-    log.say("job", format!("has archived {archived:?} rows"));
+    log.print("job", format!("has archived {archived:?} rows"));
 
     db.execute("INSERT INTO sales VALUES (7)", [])?;
     let archived = archive(&mut db, FencingToken::new(1))?;
-    log.say("late job", format!("wakes up with an old token, and has archived {archived:?}"));
+    log.print("late job", format!("wakes up with an old token, and has archived {archived:?}"));
     manager.blocking_close();
     Ok(())
 }
 
-/// Returns the number of rows, or `None` if a later holder has been here.
+/// Returns the number of archived rows, or `None` if a later holder has already passed the fence.
 fn archive(db: &mut Connection, token: FencingToken) -> rusqlite::Result<Option<usize>> {
     let work = db.transaction()?;
     if work.execute(PASS, params![token.as_i64()])? == 0 {

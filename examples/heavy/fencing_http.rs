@@ -7,7 +7,7 @@
 //! cargo run --example fencing_http
 //! ./scripts/with-redis 5 cargo run --example fencing_http
 //! ```
-#![allow(clippy::print_stdout, reason = "an example talks to its reader")]
+#![allow(clippy::print_stdout, reason = "examples print their progress")]
 
 #[path = "../shared/mod.rs"]
 mod shared;
@@ -39,18 +39,18 @@ async fn main() -> Result<(), Box<dyn Error>> {
         .layer(from_fn_with_state(Fence::default(), fenced));
 
     let first = manager.lock(&key).ttl(Duration::from_millis(500)).acquire().await?;
-    let answer = send(&service, Some(first.fencing_token())).await?;
-    log.say("holder 1", format!("PUT /report: {answer}, and falls asleep"));
+    let status = send(&service, Some(first.fencing_token())).await?;
+    log.print("holder 1", format!("PUT /report: {status}, and falls asleep"));
 
     let second = manager.lock(&key).acquire().await?;
-    let answer = send(&service, Some(second.fencing_token())).await?;
-    log.say("holder 2", format!("gets the expired lock, PUT /report: {answer}"));
+    let status = send(&service, Some(second.fencing_token())).await?;
+    log.print("holder 2", format!("gets the expired lock, PUT /report: {status}"));
 
     sleep(Duration::from_millis(200)).await;
     let late = send(&service, Some(first.fencing_token())).await?;
-    log.say("holder 1", format!("wakes up, PUT /report: {late}"));
+    log.print("holder 1", format!("wakes up, PUT /report: {late}"));
     let bare = send(&service, None).await?;
-    log.say("stranger", format!("without a token, PUT /report: {bare}"));
+    log.print("stranger", format!("without a token, PUT /report: {bare}"));
     if late.is_success() || bare.is_success() {
         return Err("the service took a stale write".into());
     }

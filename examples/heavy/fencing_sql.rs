@@ -6,7 +6,7 @@
 //! cargo run --example fencing_sql
 //! ./scripts/with-redis 5 cargo run --example fencing_sql
 //! ```
-#![allow(clippy::print_stdout, reason = "an example talks to its reader")]
+#![allow(clippy::print_stdout, reason = "examples print their progress")]
 
 #[path = "../shared/mod.rs"]
 mod shared;
@@ -28,19 +28,19 @@ async fn main() -> Result<(), Box<dyn Error>> {
 
     let first = manager.lock(&key).ttl(Duration::from_millis(500)).acquire().await?;
     let rows = reports.save(first.fencing_token(), "draft by holder 1")?;
-    log.say("holder 1", format!("writes its draft: {rows} row, and falls asleep"));
+    log.print("holder 1", format!("writes its draft: {rows} row, and falls asleep"));
 
     let second = manager.lock(&key).acquire().await?;
     let rows = reports.save(second.fencing_token(), "report by holder 2")?;
-    log.say("holder 2", format!("gets the expired lock and writes its report: {rows} row"));
+    log.print("holder 2", format!("gets the expired lock and writes its report: {rows} row"));
 
     sleep(Duration::from_millis(200)).await;
     let rows = reports.save(first.fencing_token(), "report by holder 1")?;
-    log.say("holder 1", format!("wakes up and writes: {rows} rows, so a later holder has written"));
+    log.print("holder 1", format!("wakes up and writes: {rows} rows, so a later holder has written"));
     if rows > 0 {
         return Err("the table took a stale write".into());
     }
-    log.say("table", format!("still holds: {:?}", reports.body()?));
+    log.print("table", format!("still holds: {:?}", reports.body()?));
 
     drop(first);
     second.release().await?;

@@ -1,4 +1,4 @@
-//! A leader whose writes carry its term: what a former leader has sent arrives too late, and the table turns it away.
+//! A leader whose writes carry its term, so that the table rejects a delayed write of a former leader.
 //!
 //! SQLite stands in for the database, so that it runs anywhere; the statement is the same in PostgreSQL.
 //!
@@ -6,7 +6,7 @@
 //! cargo run --example leader
 //! ./scripts/with-redis 5 cargo run --example leader
 //! ```
-#![allow(clippy::print_stdout, reason = "an example talks to its reader")]
+#![allow(clippy::print_stdout, reason = "examples print their progress")]
 
 #[path = "../shared/mod.rs"]
 mod shared;
@@ -21,7 +21,7 @@ use shared::{Log, manager, nodes};
 async fn main() -> Result<(), Box<dyn Error>> {
     let nodes = nodes(1)?;
     let log = Log::start("Two leaders, one table", &nodes);
-    let managers = [manager(nodes.clone())?, manager(nodes)?]; // one a replica
+    let managers = [manager(nodes.clone())?, manager(nodes)?]; // one per replica
     let name = format!("leader:{}", std::process::id());
     let [first, second] = managers.each_ref().map(|manager| manager.election(&name));
     let plan = Plan::open()?;
@@ -31,22 +31,22 @@ async fn main() -> Result<(), Box<dyn Error>> {
         let work = async |guard: &LockGuard| {
             let term = guard.fencing_token();
             let rows = plan.write(term, &format!("by {replica}"));
-            ControlFlow::Break(rows.map(|rows| (term, rows))) // resigns; a real leader works on
+            ControlFlow::Break(rows.map(|rows| (term, rows))) // resigns; a real leader would continue
         };
         let (term, rows) = election.lead(work).await??;
-        log.say(replica, format!("leads in term {term} and writes its plan: {rows} row"));
+        log.print(replica, format!("leads in term {term} and writes its plan: {rows} row"));
         Ok::<_, Box<dyn Error>>(term)
     };
     let old = lead("replica 1", &first).await?;
     lead("replica 2", &second).await?;
 
-    // Sent while replica 1 was leading, and held up on its way.
+    // This write was sent while replica 1 was the leader, and was delayed in transit.
     let rows = plan.write(old, "by replica 1, late")?;
-    log.say("replica 1", format!("has a late write of term {old} arrive: {rows} rows"));
+    log.print("replica 1", format!("has a late write of term {old} arrive: {rows} rows"));
     if rows > 0 {
         return Err("the table took a write of a former leader".into());
     }
-    log.say("table", format!("still holds the plan {:?}", plan.body()?));
+    log.print("table", format!("still holds the plan {:?}", plan.body()?));
     for manager in managers {
         manager.close().await;
     }
@@ -65,7 +65,7 @@ impl Plan {
         Ok(Self(db))
     }
 
-    /// Returns the rows written: none if a later leader was here.
+    /// Returns the number of rows written: none if a later leader has written.
     fn write(&self, term: FencingToken, body: &str) -> Result<usize, Box<dyn Error>> {
         let term = i64::try_from(term.get())?;
         let update = "UPDATE plan SET body = ?2, term = ?1 WHERE term <= ?1";

@@ -4,7 +4,7 @@
 //! cargo run --features metrics --example metrics
 //! ./scripts/with-redis 5 cargo run --features metrics --example metrics
 //! ```
-#![allow(clippy::print_stdout, reason = "an example talks to its reader")]
+#![allow(clippy::print_stdout, reason = "examples print their progress")]
 
 #[path = "../shared/mod.rs"]
 mod shared;
@@ -18,7 +18,7 @@ use tokio::{task::JoinSet, time::sleep};
 
 #[tokio::main]
 async fn main() -> std::result::Result<(), Box<dyn std::error::Error>> {
-    // Once in a program. A service would serve what `render` returns over HTTP.
+    // Install the recorder once per program. A service would serve the output of `render` over HTTP.
     let scrape = PrometheusBuilder::new().install_recorder()?;
     redlatch::describe_metrics();
 
@@ -35,7 +35,7 @@ async fn main() -> std::result::Result<(), Box<dyn std::error::Error>> {
     let guard = manager.lock(&key).ttl(Duration::from_millis(300)).await?;
     guard.lost().await;
     drop(guard);
-    log.say("manager", "eight workers took turns, and one lock was lost:\n");
+    log.print("manager", "eight workers took turns, and one lock was lost:\n");
     manager.close().await;
 
     let text = scrape.render();

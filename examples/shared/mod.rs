@@ -1,11 +1,11 @@
-//! What the examples share: the nodes to lock on, and a log with the time since the start.
+//! Helpers shared by the examples: the nodes to lock on, and a log with the elapsed time.
 
 use std::{env, fmt::Display};
 
 use redlatch::{LockManager, Node, Result};
 use tokio::time::Instant;
 
-/// The servers that `REDLATCH_NODES` names, or else this many nodes in memory.
+/// Returns the servers in `REDLATCH_NODES`, or `in_memory` in-memory nodes if that is not set.
 pub(crate) fn nodes(in_memory: usize) -> Result<Vec<Node>> {
     match env::var("REDLATCH_NODES") {
         Ok(urls) if !urls.is_empty() => Node::list(&urls),
@@ -21,7 +21,7 @@ pub(crate) fn manager(mut nodes: Vec<Node>) -> Result<LockManager> {
     }
 }
 
-/// Says who did what, and how long after the start.
+/// Prints lines with the elapsed time, an actor and a message.
 #[derive(Clone, Copy)]
 pub(crate) struct Log {
     start: Instant,
@@ -34,7 +34,7 @@ impl Log {
         Self { start: Instant::now() }
     }
 
-    pub(crate) fn say(&self, who: &str, what: impl Display) {
-        println!("{:>5} ms  {who:<10} {what}", self.start.elapsed().as_millis());
+    pub(crate) fn print(&self, actor: &str, message: impl Display) {
+        println!("{:>5} ms  {actor:<10} {message}", self.start.elapsed().as_millis());
     }
 }

@@ -31,8 +31,8 @@ async fn main() -> Result<(), BoxDynError> {
         let replica = Replica { name, log, manager: manager.clone(), runs: runs.clone() };
         let schedule = CronScheduler::new(Schedule::from_str("*/2 * * * * *")?);
         let worker = WorkerBuilder::new(name).backend(schedule).data(replica).build(report);
-        // A real service would stop at a signal.
-        worker.run_until(three(runs.clone())).await?;
+        // A real service would stop on a signal.
+        worker.run_until(wait_for_three_runs(runs.clone())).await?;
         manager.close().await;
         Ok::<_, BoxDynError>(())
     };
@@ -45,33 +45,33 @@ struct Replica {
     name: &'static str,
     log: Log,
     manager: LockManager,
-    /// One for each report that was made.
+    /// Gains one permit per finished report.
     runs: Arc<Semaphore>,
 }
 
-/// Makes the report of this tick, unless it is made elsewhere or was made before. Of an error apalis learns, and tries
-/// again if it was told to.
+/// Makes the report for this tick, unless another replica is making it or has made it. Errors are returned to apalis,
+/// which retries if it is configured to.
 async fn report(tick: Tick, replica: Data<Replica>) -> Result<(), BoxDynError> {
-    // The key names what is to be done once: the time at which the job was due is the same on all replicas.
+    // The key identifies the run. The scheduled time works for that, because it is the same on all replicas.
     let due = tick.get_timestamp();
-    // Whoever waits takes over if the other fails. Longer than the work takes.
+    // Wait for longer than the work takes, so that this replica takes over if the other one fails.
     let request =
         replica.manager.lock(format!("report:{due}")).wait_timeout(Duration::from_secs(1));
     match request.run_once(Duration::from_secs(60), async |_| Ok(due)).await? {
         Once::Ran(due) => {
-            replica.log.say(replica.name, format!("has made report {due}"));
+            replica.log.print(replica.name, format!("has made report {due}"));
             replica.runs.add_permits(1);
             Ok(())
         }
         Once::Failed(error) => Err(error),
         _ => {
-            replica.log.say(replica.name, "leaves it to the other");
+            replica.log.print(replica.name, "leaves it to the other");
             Ok(())
         }
     }
 }
 
-async fn three(runs: Arc<Semaphore>) -> Result<(), WorkerError> {
+async fn wait_for_three_runs(runs: Arc<Semaphore>) -> Result<(), WorkerError> {
     let _counted = runs.acquire_many(3).await;
     Ok(())
 }

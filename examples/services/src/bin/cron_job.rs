@@ -28,17 +28,17 @@ const EVERY: Duration = Duration::from_secs(2);
 async fn main() -> Result<(), Box<dyn Error>> {
     let nodes = nodes(1)?;
     let log = Log::start("A scheduled job on two replicas", &nodes);
-    let runs = Arc::new(Semaphore::new(0)); // one for each report that was made
+    let runs = Arc::new(Semaphore::new(0)); // gains one permit per finished report
 
     let mut replicas = Vec::new();
     for name in ["replica 1", "replica 2"] {
         let manager = manager(nodes.clone())?;
-        let (own, runs) = (manager.clone(), runs.clone());
+        let (job_manager, runs) = (manager.clone(), runs.clone());
         let job = Job::new_async("*/2 * * * * *", move |_, _| {
-            let (manager, runs) = (own.clone(), runs.clone());
+            let (manager, runs) = (job_manager.clone(), runs.clone());
             Box::pin(async move {
                 let outcome = report(&manager).await;
-                log.say(name, describe(&outcome));
+                log.print(name, describe(&outcome));
                 if matches!(outcome, Ok(Once::Ran(_))) {
                     runs.add_permits(1);
                 }
@@ -59,11 +59,11 @@ async fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Makes the report of this period, unless it is made elsewhere or was made before.
+/// Makes the report for this period, unless another replica is making it or has made it.
 async fn report(manager: &LockManager) -> Result<Once<u64, String>> {
-    // The key names what is to be done once. A nightly job would name the day.
+    // The key identifies the run. A nightly job would use the date.
     let period = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs() / EVERY.as_secs();
-    // Whoever waits takes over if the other fails. Longer than the work takes, and less than a period.
+    // Wait for longer than the work takes but less than a period, to take over if the other replica fails.
     let request = manager.lock(format!("report:{period}")).wait_timeout(EVERY / 2);
     request.run_once(EVERY * 30, async |_| Ok(period)).await
 }
@@ -71,10 +71,10 @@ async fn report(manager: &LockManager) -> Result<Once<u64, String>> {
 fn describe(outcome: &Result<Once<u64, String>>) -> String {
     match outcome {
         Ok(Once::Ran(period)) => format!("has made report {period}"),
-        // The key is free again, so that the next one may try.
+        // The key is free again, so another replica may try.
         Ok(Once::Failed(error)) => format!("has failed: {error}"),
         Ok(_) => "leaves it to the other".to_owned(),
-        // Perhaps nobody has made it: a real service raises an alarm here.
+        // The report may not have been made at all. A real service would raise an alert here.
         Err(error) => format!("has no lock: {error}"),
     }
 }

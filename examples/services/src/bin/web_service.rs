@@ -6,7 +6,7 @@
 //! ../../scripts/with-redis 3 cargo run --bin web_service
 //! ```
 //!
-//! Ctrl-C or SIGTERM ends it: it takes no more requests, answers those that it has, and closes its manager.
+//! On Ctrl-C or SIGTERM, it stops accepting requests, finishes those in flight, and closes its manager.
 
 #[path = "../../../shared/mod.rs"]
 mod shared;
@@ -45,27 +45,27 @@ async fn main() -> Result<(), Box<dyn Error>> {
         }
     };
     let listener = TcpListener::bind("127.0.0.1:0").await?;
-    log.say("service", format!("listens on {}", listener.local_addr()?));
+    log.print("service", format!("listens on {}", listener.local_addr()?));
     axum::serve(listener, service).with_graceful_shutdown(shutdown).await?;
 
-    // After the last answer, and before the runtime ends: what was dropped is released now.
+    // Close after the last response and before the runtime ends, so that dropped guards finish releasing.
     let unreleased = manager.close().await;
-    log.say("service", format!("is done, locks left unreleased: {unreleased}"));
+    log.print("service", format!("is done, locks left unreleased: {unreleased}"));
     Ok(())
 }
 
-/// If the client hangs up, axum drops this future at its present await, and the lock is released. What must be completed
-/// all the same belongs into a task of its own: `tokio::spawn(request.run(..)).await`.
+/// If the client disconnects, axum drops this future at its current await, and the lock is released. Work that must
+/// complete regardless belongs in its own task: `tokio::spawn(request.run(..)).await`.
 async fn pay(State(manager): State<LockManager>, Path(id): Path<u32>) -> Response {
     let request = manager.lock(format!("order:{id}:payment")).wait_timeout(Duration::from_secs(1));
     match request.run(async |guard| charge(guard.fencing_token()).await).await {
         Ok(receipt) => receipt.into_response(),
-        Err(error) => refusal(&error),
+        Err(error) => error_response(&error),
     }
 }
 
-/// Somebody else has the lock: come back soon. Anything else is not the client's fault.
-fn refusal(error: &redlatch::Error) -> Response {
+/// Maps contention to 409 with `Retry-After`. All other errors are not the client's fault, and map to 5xx.
+fn error_response(error: &redlatch::Error) -> Response {
     if error.is_contended() {
         return (StatusCode::CONFLICT, [(RETRY_AFTER, "1")], "this order is being paid")
             .into_response();
@@ -82,7 +82,7 @@ fn refusal(error: &redlatch::Error) -> Response {
     (status, "the payment may be incomplete: look at the order first").into_response()
 }
 
-/// Stands in for the database and the payment provider: the recipe "A payment" has the statements.
+/// Stands in for the database and the payment provider. The recipe "A payment" has the SQL statements.
 async fn charge(token: FencingToken) -> String {
     println!("charges with fencing token {token}");
     sleep(Duration::from_millis(300)).await;
