@@ -1,4 +1,4 @@
-//! Elections: one of several leads, and others see who.
+//! Campaigning, `lead` and observing within one process.
 
 use std::ops::ControlFlow;
 use std::sync::{
@@ -18,26 +18,26 @@ use crate::support::{
 use crate::support::{Record, Trace};
 
 everywhere!(
-    of_those_who_campaign_one_leads_at_a_time,
-    nobody_leads_before_a_campaign,
-    work_that_breaks_resigns_and_returns,
-    work_that_continues_is_called_for_the_next_term,
-    work_whose_lock_is_taken_is_dropped_and_leads_again,
-    a_lead_that_is_dropped_resigns,
-    a_lead_ends_with_its_manager,
-    a_lead_goes_on_whatever_the_retry_says,
-    what_cannot_work_is_told,
+    campaign_elects_only_one_leader,
+    leader_is_none_before_first_campaign,
+    lead_resigns_and_returns_on_break,
+    lead_calls_work_in_next_term_on_continue,
+    lead_drops_work_on_loss_and_campaigns_again,
+    cancelled_lead_resigns,
+    lead_returns_closed_when_manager_closes,
+    lead_continues_after_retries_are_exhausted,
+    invalid_election_settings_return_config_error,
     observers_see_each_term_once_and_in_order,
-    an_observer_that_asks_now_and_then_misses_no_leader,
-    an_observer_that_gives_up_asking_loses_nothing,
-    observers_end_with_their_manager,
-    an_election_is_fenced_on_an_unfenced_manager,
-    what_is_done_or_kept_under_the_name_leads_nobody,
+    infrequently_polled_observer_misses_no_leader,
+    observer_changed_is_cancel_safe,
+    observer_returns_closed_when_manager_closes,
+    election_is_fenced_on_unfenced_manager,
+    done_or_kept_key_has_no_leader,
 );
 
-on_servers!(a_lead_goes_on_through_an_outage, observers_wait_through_an_outage);
+on_servers!(lead_continues_through_outage, observer_waits_through_outage);
 
-/// An election of which this is a member.
+/// Joins the election "e" as `name`, with a new manager.
 fn member(fixture: &Fixture, name: &str) -> Election {
     fixture.manager().election("e").holder(name).ttl(secs(600))
 }
@@ -46,7 +46,7 @@ async fn next(watch: &mut LeaderWatch) -> Option<Leader> {
     with_timeout(watch.changed()).await.unwrap()
 }
 
-/// Waits until somebody of this name leads, and returns the term.
+/// Waits until `name` is the leader, and returns its term.
 async fn leads(watch: &mut LeaderWatch, name: &str) -> FencingToken {
     loop {
         if let Some(leader) = next(watch).await
@@ -57,7 +57,7 @@ async fn leads(watch: &mut LeaderWatch, name: &str) -> FencingToken {
     }
 }
 
-async fn of_those_who_campaign_one_leads_at_a_time(fixture: Fixture) {
+async fn campaign_elects_only_one_leader(fixture: Fixture) {
     let (one, other) = (member(&fixture, "one"), member(&fixture, "other"));
     let guard = with_timeout(one.campaign()).await.unwrap();
     let leader = other.leader().await.unwrap().unwrap();
@@ -72,15 +72,15 @@ async fn of_those_who_campaign_one_leads_at_a_time(fixture: Fixture) {
     assert_eq!((leader.name(), leader.term()), (Some("other"), next.fencing_token()));
 }
 
-async fn nobody_leads_before_a_campaign(fixture: Fixture) {
+async fn leader_is_none_before_first_campaign(fixture: Fixture) {
     let election = member(&fixture, "one");
     assert_eq!(election.leader().await.unwrap(), None);
     let mut watch = election.observe();
-    assert!(timeout(millis(50), watch.changed()).await.is_err(), "the first that is told leads");
+    assert!(timeout(millis(50), watch.changed()).await.is_err(), "initial vacancy is not reported");
     assert_eq!(watch.current(), None);
 }
 
-async fn work_that_breaks_resigns_and_returns(fixture: Fixture) {
+async fn lead_resigns_and_returns_on_break(fixture: Fixture) {
     let lead = member(&fixture, "one");
     let term = with_timeout(lead.lead(async |guard| {
         assert!(guard.is_valid());
@@ -90,7 +90,7 @@ async fn work_that_breaks_resigns_and_returns(fixture: Fixture) {
     fixture.wait_until_empty("e").await;
 }
 
-async fn work_that_continues_is_called_for_the_next_term(fixture: Fixture) {
+async fn lead_calls_work_in_next_term_on_continue(fixture: Fixture) {
     let mut terms = Vec::new();
     let lead = member(&fixture, "one");
     let lead = lead.lead(async |guard: &LockGuard| {
@@ -101,7 +101,7 @@ async fn work_that_continues_is_called_for_the_next_term(fixture: Fixture) {
     assert!(terms.len() == 3 && terms.is_sorted_by(|one, next| one < next), "{terms:?}");
 }
 
-/// Leads for ever in a task, and tells of each term that begins and of each work that is dropped.
+/// Spawns a task that leads forever. It sends an event when a term begins and when the work is dropped.
 fn lead_for_ever(
     election: Election,
 ) -> (tokio::task::JoinHandle<redlatch::Result<()>>, mpsc::UnboundedReceiver<Told>) {
@@ -145,7 +145,7 @@ async fn ended(told: &mut mpsc::UnboundedReceiver<Told>) {
     assert!(matches!(told, Some(Told::Ended)), "{told:?}");
 }
 
-async fn work_whose_lock_is_taken_is_dropped_and_leads_again(fixture: Fixture) {
+async fn lead_drops_work_on_loss_and_campaigns_again(fixture: Fixture) {
     let (task, mut told) = lead_for_ever(member(&fixture, "one").ttl(secs(2)));
     let (owner, first) = began(&mut told).await;
     fixture.delete("e", &owner).await;
@@ -155,7 +155,7 @@ async fn work_whose_lock_is_taken_is_dropped_and_leads_again(fixture: Fixture) {
     task.abort();
 }
 
-async fn a_lead_that_is_dropped_resigns(fixture: Fixture) {
+async fn cancelled_lead_resigns(fixture: Fixture) {
     let (task, mut told) = lead_for_ever(member(&fixture, "one"));
     began(&mut told).await;
     task.abort();
@@ -163,7 +163,7 @@ async fn a_lead_that_is_dropped_resigns(fixture: Fixture) {
     fixture.wait_until_empty("e").await;
 }
 
-async fn a_lead_ends_with_its_manager(fixture: Fixture) {
+async fn lead_returns_closed_when_manager_closes(fixture: Fixture) {
     let manager = fixture.manager();
     let (task, mut told) = lead_for_ever(manager.election("e").ttl(secs(600)));
     began(&mut told).await;
@@ -172,7 +172,7 @@ async fn a_lead_ends_with_its_manager(fixture: Fixture) {
     assert!(matches!(with_timeout(task).await.unwrap(), Err(Error::Closed)));
 }
 
-async fn a_lead_goes_on_whatever_the_retry_says(fixture: Fixture) {
+async fn lead_continues_after_retries_are_exhausted(fixture: Fixture) {
     let guard = fixture.manager().lock("e").ttl(secs(600)).await.unwrap();
     let looks = Arc::new(AtomicU32::new(0));
     let counted = looks.clone();
@@ -181,13 +181,13 @@ async fn a_lead_goes_on_whatever_the_retry_says(fixture: Fixture) {
         Duration::ZERO
     });
     let (task, mut told) = lead_for_ever(member(&fixture, "one").retry(retry.max_retries(1)));
-    eventually("it has given up and begun anew", async || looks.load(Ordering::SeqCst) > 2).await;
+    eventually("a new campaign has started", async || looks.load(Ordering::SeqCst) > 2).await;
     guard.release().await.unwrap();
     began(&mut told).await;
     task.abort();
 }
 
-async fn what_cannot_work_is_told(fixture: Fixture) {
+async fn invalid_election_settings_return_config_error(fixture: Fixture) {
     let manager = fixture.manager();
     let bad = manager.election("");
     assert!(bad.campaign().await.unwrap_err().is_config());
@@ -208,8 +208,8 @@ async fn observers_see_each_term_once_and_in_order(fixture: Fixture) {
     let mut terms = vec![first.fencing_token()];
     let mut watching = Vec::new();
     for mut watch in watches {
-        // Each has seen the first before it goes: what came before the first look is the past.
-        let mut seen = vec![next(&mut watch).await.expect("the first leads").term()];
+        // Let each observer see the first leader before it resigns: terms before the first poll are not reported.
+        let mut seen = vec![next(&mut watch).await.expect("there is a leader").term()];
         watching.push(tokio::spawn(async move {
             while seen.len() < 9 {
                 seen.extend(next(&mut watch).await.map(|leader| leader.term()));
@@ -230,7 +230,7 @@ async fn observers_see_each_term_once_and_in_order(fixture: Fixture) {
     }
 }
 
-async fn an_observer_that_asks_now_and_then_misses_no_leader(fixture: Fixture) {
+async fn infrequently_polled_observer_misses_no_leader(fixture: Fixture) {
     let election = member(&fixture, "one");
     let mut watch = fixture.manager().election("e").ttl(secs(600)).observe();
     let guard = election.campaign().await.unwrap();
@@ -252,7 +252,7 @@ async fn an_observer_that_asks_now_and_then_misses_no_leader(fixture: Fixture) {
     assert_eq!(watch.current().unwrap().name(), Some("one"));
 }
 
-async fn an_observer_that_gives_up_asking_loses_nothing(fixture: Fixture) {
+async fn observer_changed_is_cancel_safe(fixture: Fixture) {
     let election = member(&fixture, "one");
     let mut watch = election.observe();
     let guard = election.campaign().await.unwrap();
@@ -266,16 +266,16 @@ async fn an_observer_that_gives_up_asking_loses_nothing(fixture: Fixture) {
     assert_eq!(found.await.unwrap().term(), guard.fencing_token());
 }
 
-async fn observers_end_with_their_manager(fixture: Fixture) {
+async fn observer_returns_closed_when_manager_closes(fixture: Fixture) {
     let manager = fixture.manager();
     let mut watch = manager.election("e").observe();
     let watching = tokio::spawn(async move { watch.changed().await });
-    eventually("it watches", async || manager.inspect("e").await.is_ok()).await;
+    eventually("the nodes reply", async || manager.inspect("e").await.is_ok()).await;
     manager.close().await;
     assert!(matches!(with_timeout(watching).await.unwrap(), Err(Error::Closed)));
 }
 
-async fn an_election_is_fenced_on_an_unfenced_manager(fixture: Fixture) {
+async fn election_is_fenced_on_unfenced_manager(fixture: Fixture) {
     let manager = fixture.builder().unfenced().build().unwrap();
     let election = manager.election("e");
     let guard = election.campaign().await.unwrap();
@@ -283,7 +283,7 @@ async fn an_election_is_fenced_on_an_unfenced_manager(fixture: Fixture) {
     assert_eq!(election.leader().await.unwrap().unwrap().term(), guard.fencing_token());
 }
 
-async fn what_is_done_or_kept_under_the_name_leads_nobody(fixture: Fixture) {
+async fn done_or_kept_key_has_no_leader(fixture: Fixture) {
     let manager = fixture.manager();
     manager.lock("e").await.unwrap().complete(secs(600)).await.unwrap();
     assert_eq!(manager.election("e").leader().await.unwrap(), None);
@@ -291,13 +291,13 @@ async fn what_is_done_or_kept_under_the_name_leads_nobody(fixture: Fixture) {
     assert_eq!(manager.election("f").leader().await.unwrap(), None);
 }
 
-async fn a_lead_goes_on_through_an_outage(fixture: Fixture) {
+async fn lead_continues_through_outage(fixture: Fixture) {
     let manager = fixture.builder().outage_patience(millis(50)).build().unwrap();
     let (task, mut told) = lead_for_ever(manager.election("e").ttl(secs(2)));
     let (_, first) = began(&mut told).await;
     fixture.servers().iter().for_each(Server::kill);
     ended(&mut told).await;
-    // Some campaigns end in vain.
+    // Let several campaigns fail.
     sleep(millis(500)).await;
     assert!(!task.is_finished());
     fixture.servers().iter().for_each(Server::restart);
@@ -306,14 +306,14 @@ async fn a_lead_goes_on_through_an_outage(fixture: Fixture) {
     task.abort();
 }
 
-async fn observers_wait_through_an_outage(fixture: Fixture) {
+async fn observer_waits_through_outage(fixture: Fixture) {
     let election = member(&fixture, "one").ttl(secs(2));
     let mut watch = election.observe();
     let guard = election.campaign().await.unwrap();
     let first = leads(&mut watch, "one").await;
     fixture.servers().iter().for_each(Server::kill);
     with_timeout(guard.lost()).await;
-    assert!(timeout(millis(100), watch.changed()).await.is_err(), "nobody can tell");
+    assert!(timeout(millis(100), watch.changed()).await.is_err(), "no change during an outage");
     fixture.servers().iter().for_each(Server::restart);
     drop(guard);
     let next = with_timeout(election.campaign()).await.unwrap();
@@ -321,9 +321,9 @@ async fn observers_wait_through_an_outage(fixture: Fixture) {
     assert!(next.fencing_token() > first);
 }
 
-/// Who leads and dies is replaced within the TTL, and observers see it within a third of it.
+/// A crashed leader is replaced within the TTL, and observers see that within another third of the TTL.
 #[tokio::test(start_paused = true)]
-async fn a_leader_that_dies_is_replaced_within_the_ttl() {
+async fn crashed_leader_is_replaced_within_ttl() {
     let fixture = Fixture::in_memory(3);
     let (ttl, start) = (secs(15), Instant::now());
     let dead = fixture.manager().election("e").campaign().await.unwrap();
@@ -331,7 +331,7 @@ async fn a_leader_that_dies_is_replaced_within_the_ttl() {
     let first = watch.changed().await.unwrap().unwrap();
     let waiting = tokio::spawn(fixture.manager().election("e").holder("next").campaign());
     sleep(secs(1)).await;
-    // As one whose process was killed: no longer renewed, and not released.
+    // Simulate a killed process: the lock is neither renewed nor released.
     dead.forget();
     let seen = loop {
         match watch.changed().await.unwrap() {
@@ -344,10 +344,10 @@ async fn a_leader_that_dies_is_replaced_within_the_ttl() {
     assert!(seen - start <= secs(1) + ttl + ttl / 3, "{:?}", seen - start);
 }
 
-/// Nobody else would hear of a wrong password.
+/// `lead` does not return these errors, so without the warning a wrong password would go unnoticed.
 #[cfg(feature = "test-util")]
 #[tokio::test(start_paused = true)]
-async fn a_lead_whose_campaigns_fail_is_warned_of_once_until_elected() {
+async fn lead_warns_once_about_failed_campaigns_until_elected() {
     let (trace, (node, faults)) = (Trace::start(), redlatch::Node::in_memory_with_faults());
     let manager = redlatch::LockManager::single(node).outage_patience(secs(0)).build().unwrap();
     let work = async |_: &LockGuard| ControlFlow::Break(());
@@ -359,7 +359,7 @@ async fn a_lead_whose_campaigns_fail_is_warned_of_once_until_elected() {
     for times in 1..=2 {
         faults.down();
         let lead = timeout(secs(20), manager.election("e").lead(work)).await;
-        assert!(lead.is_err() && count("DEBUG") > 9 * times, "it goes on");
+        assert!(lead.is_err() && count("DEBUG") > 9 * times, "campaigns continue");
         assert_eq!(count("WARN"), times);
         faults.up();
         manager.election("e").lead(work).await.unwrap();

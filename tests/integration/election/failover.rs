@@ -1,9 +1,9 @@
-//! Takeover: of several processes one leads, and is killed, paused or cut off from the servers.
+//! Failover between processes: the leader is killed, paused or cut off from the servers.
 
 #![allow(
     clippy::print_stdout,
     clippy::print_stderr,
-    reason = "the processes tell the test by their output how they fare"
+    reason = "the child processes report their state to the test through their output"
 )]
 
 use std::{
@@ -23,9 +23,9 @@ use tokio::{
 
 use crate::support::{Fixture, Proxy, eventually, millis, on_servers, secs, with_timeout};
 
-on_servers!(whoever_leads_and_goes_is_replaced);
+on_servers!(partitioned_paused_or_killed_leader_is_replaced);
 
-/// What may become of a leader.
+/// The fault that is injected into the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fate {
     CutOff,
@@ -33,7 +33,7 @@ enum Fate {
     Killed,
 }
 
-async fn whoever_leads_and_goes_is_replaced(fixture: Fixture) {
+async fn partitioned_paused_or_killed_leader_is_replaced(fixture: Fixture) {
     let members: Vec<_> = ["a", "b", "c"].map(|name| Member::start(&fixture, name)).into();
     let mut watch = fixture.manager().election("e").ttl(TTL).observe();
     let mut terms = Vec::new();
@@ -50,17 +50,17 @@ async fn whoever_leads_and_goes_is_replaced(fixture: Fixture) {
             member.signal(Signal::CONT);
         }
         if fate != Fate::Killed {
-            // Also while it is cut off.
+            // A leader that is cut off must stop before the network is restored.
             member.says("ended", old.term()).await;
         }
         member.proxies.iter().for_each(Proxy::heal);
     }
-    assert!(terms.is_sorted_by(|one, next| one < next), "each once, and in order: {terms:?}");
+    assert!(terms.is_sorted_by(|one, next| one < next), "terms must strictly increase: {terms:?}");
     let late = members.iter().find(|member| member.has_said("late"));
     assert!(late.is_none(), "worked after the end of its term");
 }
 
-/// Waits for a leader who is not this one, and notes whom it is told of.
+/// Waits for a named leader other than `old`, and appends every reported term to `terms`.
 async fn next(watch: &mut LeaderWatch, terms: &mut Vec<FencingToken>, old: Option<&str>) -> Leader {
     loop {
         let Some(leader) = with_timeout(watch.changed()).await.unwrap() else { continue };
@@ -71,7 +71,7 @@ async fn next(watch: &mut LeaderWatch, terms: &mut Vec<FencingToken>, old: Optio
     }
 }
 
-/// A process that campaigns, and its own way to the servers.
+/// A candidate process, with its own proxies in front of the servers.
 struct Member {
     name: &'static str,
     process: Child,
@@ -86,7 +86,7 @@ impl Member {
         let mut command = Command::new(env::current_exe().unwrap());
         command.args([
             "--exact",
-            "election::failover::a_member_campaigns",
+            "election::failover::candidate_process",
             "--ignored",
             "--nocapture",
         ]);
@@ -129,10 +129,10 @@ impl Member {
     }
 }
 
-/// One of the processes. It ends with whom it talks to.
+/// The body of a candidate process. It exits when the parent closes its stdout, because `println!` then panics.
 #[tokio::test]
-#[ignore = "the tests above start it"]
-async fn a_member_campaigns() {
+#[ignore = "started as a child process by the failover test"]
+async fn candidate_process() {
     let (Ok(nodes), Ok(name)) = (env::var(NODES), env::var(NAME)) else { return };
     let manager = LockManager::quorum(nodes.split(',')).build().unwrap();
     let election = manager.election("e").ttl(TTL).holder(name);
@@ -142,7 +142,7 @@ async fn a_member_campaigns() {
         println!("\nbegan {term}");
         let mut was_valid = true;
         loop {
-            // The term may end within a step, but no other may follow.
+            // The term may end during one iteration, but no further iteration may start.
             if !was_valid {
                 println!("late {term}");
             }

@@ -1,4 +1,4 @@
-//! Observers of elections, where what they see and hear is less than all.
+//! Election observers with incomplete information: missed polls, late notices and nodes that disagree.
 
 use redlatch::{Election, Faults, LeaderWatch, LockManager, Node};
 use tokio::time::{sleep, timeout};
@@ -6,22 +6,22 @@ use tokio::time::{sleep, timeout};
 use crate::support::{Fixture, everywhere, millis, on_servers, poll_times, secs, with_timeout};
 
 everywhere!(
-    a_leader_is_told_that_came_and_went_after_a_look_that_found_nobody,
-    a_look_that_is_given_up_is_made_anew,
+    short_lived_leader_after_vacant_poll_is_reported,
+    cancelled_changed_does_not_lose_triggered_poll,
 );
 
-on_servers!(who_campaigned_before_the_first_look_is_the_past);
+on_servers!(terms_before_first_poll_are_not_reported);
 
 fn member(fixture: &Fixture) -> Election {
     fixture.manager().election("e").ttl(secs(600))
 }
 
-/// Has it look, and find nobody.
+/// Lets `watch` poll, and asserts that it reports no leader.
 async fn finds_nobody(watch: &mut LeaderWatch) {
-    assert!(timeout(millis(200), watch.changed()).await.is_err(), "nobody leads");
+    assert!(timeout(millis(200), watch.changed()).await.is_err(), "there is no leader");
 }
 
-async fn a_leader_is_told_that_came_and_went_after_a_look_that_found_nobody(fixture: Fixture) {
+async fn short_lived_leader_after_vacant_poll_is_reported(fixture: Fixture) {
     let (election, mut watch) = (member(&fixture), member(&fixture).observe());
     finds_nobody(&mut watch).await;
     fixture.wait_for_subscriber("e").await;
@@ -34,15 +34,15 @@ async fn a_leader_is_told_that_came_and_went_after_a_look_that_found_nobody(fixt
     assert_eq!(with_timeout(watch.changed()).await.unwrap(), None);
 }
 
-async fn a_look_that_is_given_up_is_made_anew(fixture: Fixture) {
+async fn cancelled_changed_does_not_lose_triggered_poll(fixture: Fixture) {
     let (election, mut watch) = (member(&fixture), member(&fixture).observe());
     let first = with_timeout(election.campaign()).await.unwrap();
-    with_timeout(watch.changed()).await.unwrap().expect("the first leads");
-    // Now it looks no more before a third of the TTL.
+    with_timeout(watch.changed()).await.unwrap().expect("there is a leader");
+    // After this, the next scheduled poll is a third of the TTL away.
     assert!(timeout(millis(500), watch.changed()).await.is_err(), "the first still leads");
     drop(first);
     let next = with_timeout(election.campaign()).await.unwrap();
-    // What it has heard is lost with the look, but not that there was a reason for one.
+    // Cancelling `changed` after it has consumed the release notice must not lose the poll that the notice triggered.
     for _ in 0..50 {
         drop(poll_times(1, watch.changed()).await);
         sleep(millis(2)).await;
@@ -52,7 +52,7 @@ async fn a_look_that_is_given_up_is_made_anew(fixture: Fixture) {
     }
 }
 
-async fn who_campaigned_before_the_first_look_is_the_past(fixture: Fixture) {
+async fn terms_before_first_poll_are_not_reported(fixture: Fixture) {
     let election = member(&fixture);
     with_timeout(election.campaign()).await.unwrap().release().await.unwrap();
     let last = with_timeout(election.campaign()).await.unwrap();
@@ -63,21 +63,21 @@ async fn who_campaigned_before_the_first_look_is_the_past(fixture: Fixture) {
     finds_nobody(&mut watch).await;
     fixture.wait_for_subscriber("e").await;
     for server in fixture.servers() {
-        // Of a release that was late.
+        // Simulate a delayed notice of the last release.
         server.command(&["PUBLISH", "{e}:released", &term.to_string()]);
     }
     finds_nobody(&mut watch).await;
 }
 
-/// Three nodes, the switches of their faults, and a manager.
+/// Returns a manager over three in-memory nodes, and their fault handles.
 fn faulty() -> (Vec<Faults>, LockManager) {
     let (nodes, faults): (Vec<_>, Vec<_>) = (0..3).map(|_| Node::in_memory_with_faults()).unzip();
     (faults, LockManager::quorum(nodes).build().unwrap())
 }
 
-/// One node has lost the lock, one is silent: the leader may still have a majority, and has it here.
+/// One node has lost the key and one is down. The leader may still have a majority, and in this test it does.
 #[tokio::test(start_paused = true)]
-async fn whoever_may_still_lead_is_not_told_to_be_gone() {
+async fn vacancy_is_not_reported_while_leader_may_have_majority() {
     let (faults, manager) = faulty();
     let election = manager.election("e").ttl(secs(9));
     let guard = election.campaign().await.unwrap();
@@ -95,9 +95,9 @@ async fn whoever_may_still_lead_is_not_told_to_be_gone() {
     assert_eq!(watch.changed().await.unwrap(), None);
 }
 
-/// Its votes lie about where its release has not arrived.
+/// The leader's keys remain on the nodes that its release has not reached yet.
 #[tokio::test]
-async fn whoever_has_resigned_is_not_told_to_lead() {
+async fn resigned_leader_is_not_reported_despite_leftover_keys() {
     let fixture = Fixture::with_servers(3);
     let election = member(&fixture);
     let guard = with_timeout(election.campaign()).await.unwrap();
@@ -109,7 +109,7 @@ async fn whoever_has_resigned_is_not_told_to_lead() {
     assert!(timeout(millis(200), watch.changed()).await.is_err() && guard.is_valid());
 }
 
-/// Has a majority of votes for somebody beside these counters.
+/// Stores the same owner on all three servers, with these fencing counters.
 fn votes(fixture: &Fixture, counters: [&str; 3]) {
     for (server, counter) in fixture.servers().iter().zip(counters) {
         server.command(&["SET", "e", "somebody", "PX", "60000", "NX"]);
@@ -123,26 +123,26 @@ fn renew_votes(fixture: &Fixture) {
     }
 }
 
-/// Votes that have not agreed on a term yet are nobody's, however many there are.
+/// Votes that disagree on the term do not make a leader, even if all nodes have them.
 #[tokio::test]
-async fn votes_that_do_not_agree_are_told_once_they_are_renewed() {
+async fn votes_with_different_terms_are_reported_after_renewal() {
     let fixture = Fixture::with_servers(3);
     votes(&fixture, ["5", "7", "9"]);
     let mut watch = fixture.manager().election("e").ttl(secs(6)).observe();
-    assert!(timeout(secs(1), watch.changed()).await.is_err(), "it may be an election");
+    assert!(timeout(secs(1), watch.changed()).await.is_err(), "the term is unconfirmed");
     renew_votes(&fixture);
     let leader = with_timeout(watch.changed()).await.unwrap().unwrap();
-    assert_eq!(leader.term().get(), 5, "none that is renewed is behind");
+    assert_eq!(leader.term().get(), 5, "the lowest renewed counter is the term");
 }
 
-/// A node that is behind may be heard while others are not. That the votes were renewed while they were in doubt proves
-/// nothing then.
+/// A poll may reach a node with a lower counter and miss others. A renewal since the time when the votes were still
+/// unconfirmed must not confirm that lower term.
 #[tokio::test]
-async fn a_leader_that_was_told_is_not_told_under_an_earlier_term() {
+async fn reported_leader_is_not_reported_again_with_lower_term() {
     let fixture = Fixture::with_servers(3);
     votes(&fixture, ["5", "7", "9"]);
     let mut watch = fixture.manager().election("e").ttl(secs(3)).observe();
-    assert!(timeout(secs(1), watch.changed()).await.is_err(), "it may be an election");
+    assert!(timeout(secs(1), watch.changed()).await.is_err(), "the term is unconfirmed");
     votes(&fixture, ["5", "9", "9"]);
     let leader = with_timeout(watch.changed()).await.unwrap().unwrap();
     assert_eq!(leader.term().get(), 9);
