@@ -1,4 +1,4 @@
-//! Nodes in memory that fail on demand, on a paused clock: what users test their services with.
+//! In-memory nodes with injected faults (`Faults`), which users test their services with. Mostly on a paused clock.
 
 use futures_util::future::join_all;
 use redlatch::{
@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::support::{Events, RecordedEvent, eventually, millis, secs};
 
-/// So many nodes, a manager over them, and their switches.
+/// Returns a manager over `nodes` in-memory nodes, and their fault handles.
 fn faulty(nodes: usize) -> (LockManager, Vec<Faults>) {
     let (nodes, faults): (Vec<_>, Vec<_>) =
         (0..nodes).map(|_| Node::in_memory_with_faults()).unzip();
@@ -21,7 +21,7 @@ async fn is_free(manager: &LockManager, key: &str) -> bool {
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_a_fault_it_is_a_node_in_memory() {
+async fn node_without_faults_behaves_like_plain_memory_node() {
     let (manager, _faults) = faulty(3);
     let start = Instant::now();
     let guard = manager.lock("k").await.unwrap();
@@ -32,7 +32,7 @@ async fn without_a_fault_it_is_a_node_in_memory() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_is_down_refuses_at_once_until_it_is_up() {
+async fn down_node_fails_immediately_until_up() {
     let (manager, faults) = faulty(1);
     faults[0].down();
     let start = Instant::now();
@@ -47,7 +47,7 @@ async fn a_node_that_is_down_refuses_at_once_until_it_is_up() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_renewed_lock_is_lost_at_its_deadline_in_an_outage() {
+async fn renewed_lock_is_lost_at_deadline_during_outage() {
     for outage in [Faults::down, Faults::hang] {
         let (manager, faults) = faulty(1);
         let guard = manager.lock("k").auto_renew().await.unwrap();
@@ -60,9 +60,9 @@ async fn a_renewed_lock_is_lost_at_its_deadline_in_an_outage() {
     }
 }
 
-/// The next renewal is due a third of the TTL after the last was sent, and not after its answer.
+/// The next renewal is due a third of the TTL after the previous one was sent, not after its reply.
 #[tokio::test(start_paused = true)]
-async fn a_lock_is_renewed_in_time_whatever_part_of_its_ttl_an_answer_took() {
+async fn renewal_is_on_time_despite_slow_replies() {
     let (node, faults) = Node::in_memory_with_faults();
     let manager = LockManager::single(node).node_timeout(secs(9)).ttl(secs(10)).build().unwrap();
     faults.delay(secs(7));
@@ -80,7 +80,7 @@ async fn a_lock_is_renewed_in_time_whatever_part_of_its_ttl_an_answer_took() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lock_outlives_an_outage_shorter_than_its_ttl() {
+async fn lock_survives_outage_shorter_than_ttl() {
     let (manager, faults) = faulty(1);
     let events = Events::default();
     let request = manager.lock("k").on_renewal(events.callback());
@@ -94,7 +94,7 @@ async fn a_lock_outlives_an_outage_shorter_than_its_ttl() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_hangs_takes_the_node_timeout() {
+async fn hung_node_fails_after_node_timeout() {
     let (manager, faults) = faulty(1);
     faults[0].hang();
     let start = Instant::now();
@@ -104,11 +104,11 @@ async fn a_node_that_hangs_takes_the_node_timeout() {
     let waiting = tokio::spawn(manager.lock("k").try_acquire());
     sleep(millis(300)).await;
     faults[0].up();
-    drop(waiting.await.unwrap().expect("it answers in time"));
+    drop(waiting.await.unwrap().expect("the node replies within the timeout"));
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_was_given_up_while_a_node_hung_leaves_nothing() {
+async fn acquire_cancelled_on_hung_node_leaves_no_lock() {
     let (manager, faults) = faulty(1);
     faults[0].hang();
     assert!(timeout(millis(100), manager.lock("k").acquire()).await.is_err());
@@ -118,7 +118,7 @@ async fn what_was_given_up_while_a_node_hung_leaves_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn late_answers_take_their_time() {
+async fn reply_delay_slows_acquire_and_reduces_validity() {
     let (manager, faults) = faulty(3);
     faults.iter().for_each(|faults| faults.delay(millis(200)));
     let start = Instant::now();
@@ -128,7 +128,7 @@ async fn late_answers_take_their_time() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn answers_later_than_the_node_timeout_are_none_but_what_they_took_is_given_back() {
+async fn grant_after_node_timeout_fails_acquire_and_is_released() {
     let (manager, faults) = faulty(1);
     faults[0].delay(secs(2));
     let start = Instant::now();
@@ -140,7 +140,7 @@ async fn answers_later_than_the_node_timeout_are_none_but_what_they_took_is_give
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_key_that_is_forgotten_is_lost_at_the_next_renewal() {
+async fn lost_key_is_detected_at_next_renewal() {
     let (node, faults) = Node::in_memory_with_faults();
     let manager = LockManager::single(node).key_prefix("app:").build().unwrap();
     let guard = manager.lock("k").ttl(secs(9)).auto_renew().await.unwrap();
@@ -156,7 +156,7 @@ async fn a_key_that_is_forgotten_is_lost_at_the_next_renewal() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_key_that_a_minority_forgets_is_put_back() {
+async fn key_lost_on_minority_is_restored_by_renewal() {
     let (manager, faults) = faulty(3);
     let guard = manager.lock("k").auto_renew().await.unwrap();
     faults[0].lose("k");
@@ -167,7 +167,7 @@ async fn a_key_that_a_minority_forgets_is_put_back() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_waits_through_an_outage_is_there_when_it_ends() {
+async fn waiter_acquires_immediately_after_outage() {
     for outage in [Faults::down, Faults::hang] {
         let (manager, faults) = faulty(1);
         outage(&faults[0]);
@@ -182,10 +182,10 @@ async fn who_waits_through_an_outage_is_there_when_it_ends() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn impatience_ends_in_an_outage() {
+async fn acquire_times_out_when_majority_is_unavailable() {
     let (manager, faults) = faulty(3);
     faults[0].down();
-    manager.lock("k").await.expect("two of three are there").release().await.unwrap();
+    manager.lock("k").await.expect("two of three nodes are up").release().await.unwrap();
     faults[1].hang();
     let error = manager.lock("k").wait_timeout(secs(20)).acquire().await.unwrap_err();
     let Error::WaitTimeout { source, .. } = &error else { panic!("{error:?}") };
@@ -196,7 +196,7 @@ async fn impatience_ends_in_an_outage() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lock_that_is_dropped_in_an_outage_is_released_after_it() {
+async fn guard_dropped_during_outage_is_released_afterwards() {
     for outage in [Faults::down, Faults::hang] {
         let (manager, faults) = faulty(1);
         let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
@@ -210,7 +210,7 @@ async fn a_lock_that_is_dropped_in_an_outage_is_released_after_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_switch_shows_its_node_and_its_fault() {
+async fn faults_debug_shows_node_and_fault() {
     let (node, faults) = Node::in_memory_with_faults();
     faults.hang();
     let shown = format!("{faults:?}");
@@ -219,16 +219,16 @@ async fn a_switch_shows_its_node_and_its_fault() {
     goes_anywhere(faults);
 }
 
-/// A service that stops when its lock is lost: as the guide tests one.
+/// Tests a service in the way that the guide recommends.
 #[tokio::test(start_paused = true)]
-async fn a_service_stops_when_its_lock_is_lost() {
+async fn service_stops_when_lock_is_lost() {
     let (manager, faults) = faulty(1);
     let guard: LockGuard = manager.lock("k").auto_renew().await.unwrap();
     let loss = guard.loss();
     let service = tokio::spawn(async move {
         tokio::select! {
             reason = loss => reason,
-            () = sleep(secs(3600)) => panic!("it works on without its lock"),
+            () = sleep(secs(3600)) => panic!("the service kept working without its lock"),
         }
     });
     sleep(secs(60)).await;
@@ -238,9 +238,9 @@ async fn a_service_stops_when_its_lock_is_lost() {
     assert!(!guard.is_valid());
 }
 
-/// Once the counter is gone, nothing but the age of the attempt tells that its token may be below a later one.
+/// Once the counter has expired, only the attempt's age shows that its token may be lower than a later holder's.
 #[tokio::test(start_paused = true)]
-async fn an_attempt_older_than_a_tenth_of_the_retention_is_too_late() {
+async fn attempt_slower_than_tenth_of_fencing_retention_fails() {
     let (node, faults) = Node::in_memory_with_faults();
     let builder = LockManager::single(node).fencing_retention(secs(60)).node_timeout(secs(30));
     let manager = builder.build().unwrap();
@@ -252,10 +252,10 @@ async fn an_attempt_older_than_a_tenth_of_the_retention_is_too_late() {
     request().try_acquire().await.unwrap().forget();
 }
 
-/// With an even number of nodes, half of them rule a majority out and yet are none. All permits are held here, so that
-/// only looks can tell that the outage is over.
+/// With an even number of nodes, half of them can prevent a majority without being one. This manager holds all permits
+/// itself, so only the waiter's scans can detect the end of the outage.
 #[tokio::test(start_paused = true)]
-async fn whoever_waits_for_a_permit_on_four_nodes_notices_that_an_outage_is_over() {
+async fn semaphore_waiter_on_four_nodes_detects_end_of_outage() {
     let (nodes, faults): (Vec<_>, Vec<_>) = (0..4).map(|_| Node::in_memory_with_faults()).unzip();
     let manager = LockManager::quorum(nodes).build().unwrap();
     let permit = manager.semaphore("s", 1).ttl(secs(600)).await.unwrap();
@@ -269,9 +269,9 @@ async fn whoever_waits_for_a_permit_on_four_nodes_notices_that_an_outage_is_over
     assert!(waits.await.unwrap().unwrap().is_valid());
 }
 
-/// The node was away for a moment while another key was asked for, and nobody has asked since.
+/// The node hung briefly during a request for another key, and no later request has shown that it recovered.
 #[tokio::test(start_paused = true)]
-async fn whoever_waits_outlives_an_outage_that_others_have_met() {
+async fn waiter_ignores_outage_seen_only_for_other_key() {
     let (manager, faults) = faulty(1);
     let held = manager.lock("k").ttl(secs(600)).await.unwrap();
     let retry = Retry::jittered(secs(30), secs(1)).max_retries(100);
@@ -288,10 +288,10 @@ async fn whoever_waits_outlives_an_outage_that_others_have_met() {
     assert!(behind.await.unwrap().unwrap().is_valid());
 }
 
-/// A majority is free of the lock. The third server is still asked, although the release began on a runtime that the
-/// manager did not know.
+/// A majority has confirmed the release. It is still retried on the third node, although it began on a runtime that the
+/// manager had not used before.
 #[test]
-fn what_a_minority_owes_is_released_on_a_runtime_that_is_new() {
+fn release_is_retried_on_minority_from_new_runtime() {
     let (nodes, faults): (Vec<_>, Vec<_>) = (0..3).map(|_| Node::in_memory_with_faults()).unzip();
     let third = LockManager::single(nodes[2].clone()).build().unwrap();
     let manager = LockManager::quorum(nodes).build().unwrap();
@@ -301,13 +301,13 @@ fn what_a_minority_owes_is_released_on_a_runtime_that_is_new() {
     runtime().block_on(async {
         guard.release().await.unwrap();
         faults[2].up();
-        eventually("it is released", async || is_free(&third, "k").await).await;
+        eventually("the third node is released", async || is_free(&third, "k").await).await;
     });
 }
 
-/// Each lock takes as long as the node answers, and an extension no longer than that.
+/// Each acquire takes one reply delay, and so does extending all the locks acquired so far.
 #[tokio::test(start_paused = true)]
-async fn a_set_that_takes_longer_than_its_ttl_to_gather_is_valid() {
+async fn lock_all_slower_than_ttl_returns_valid_set() {
     let (manager, faults) = faulty(1);
     faults[0].delay(millis(10));
     let keys = (0..60).map(|n| format!("k{n}"));
@@ -316,7 +316,7 @@ async fn a_set_that_takes_longer_than_its_ttl_to_gather_is_valid() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_extension_counts_although_its_caller_has_gone() {
+async fn cancelled_extend_still_moves_deadline() {
     let (manager, faults) = faulty(1);
     let guard = manager.lock("k").ttl(secs(10)).await.unwrap();
     faults[0].delay(millis(100));
@@ -325,9 +325,9 @@ async fn an_extension_counts_although_its_caller_has_gone() {
     assert!(guard.remaining() > secs(500));
 }
 
-/// Some callers look for as long as others need to answer.
+/// The caller's timeout is shorter than the reply time of the slowest node.
 #[tokio::test(start_paused = true)]
-async fn an_observer_that_never_waits_for_long_sees_who_leads() {
+async fn observer_with_short_timeouts_still_sees_leader() {
     let (manager, faults) = faulty(3);
     let election = manager.election("e").holder("one");
     let guard = election.campaign().await.unwrap();
@@ -341,7 +341,7 @@ async fn an_observer_that_never_waits_for_long_sees_who_leads() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lock_is_renewed_in_time_whatever_the_clocks_may_drift_by() {
+async fn renewal_is_on_time_with_large_clock_drift() {
     let manager = LockManager::single(Node::in_memory());
     let manager = manager.clock_drift(ClockDrift::new(0.7, millis(2))).build().unwrap();
     let request = || manager.lock("k").ttl(secs(10));
@@ -349,14 +349,14 @@ async fn a_lock_is_renewed_in_time_whatever_the_clocks_may_drift_by() {
     sleep(secs(60)).await;
     assert!(guard.is_valid());
     drop(guard);
-    // Four fifths of the TTL are far too late.
+    // With this drift, an interval of four fifths of the TTL is far longer than the validity.
     let error = request().auto_renew_every(secs(8)).await.unwrap_err();
     assert!(error.is_config(), "{error}");
 }
 
-/// As on a server, which takes up what it was sent in the order in which it came.
+/// Like a real server, the node runs queued commands in the order of their arrival.
 #[tokio::test(start_paused = true)]
-async fn what_came_while_a_node_hung_is_done_in_order() {
+async fn commands_sent_to_hung_node_run_in_order() {
     for _ in 0..50 {
         let (manager, faults) = faulty(1);
         let guard = manager.lock("k").await.unwrap();
@@ -369,9 +369,9 @@ async fn what_came_while_a_node_hung_is_done_in_order() {
     }
 }
 
-/// All look at the same time, and there is a permit for each of them.
+/// All callers scan at the same time, and there is one free permit for each.
 #[tokio::test(start_paused = true)]
-async fn as_many_get_a_permit_at_once_as_there_are_free() {
+async fn concurrent_try_acquires_get_all_free_permits() {
     let (node, faults) = Node::in_memory_with_faults();
     let manager = |node: &Node| LockManager::single(node.clone()).ttl(secs(600)).build().unwrap();
     let (others, hosts) = (manager(&node), [(); 4].map(|()| manager(&node)));
@@ -387,9 +387,9 @@ async fn as_many_get_a_permit_at_once_as_there_are_free() {
     }
 }
 
-/// Whoever looked meanwhile saw it as taken.
+/// The second waiter's scan saw the permit as taken, by an acquire that is then cancelled.
 #[tokio::test(start_paused = true)]
-async fn a_permit_that_was_almost_taken_goes_to_the_next() {
+async fn permit_of_cancelled_acquire_goes_to_next_waiter() {
     let (node, faults) = Node::in_memory_with_faults();
     let builder = || LockManager::single(node.clone()).ttl(secs(600)).node_timeout(secs(5));
     let (manager, other) = (builder().build().unwrap(), builder().build().unwrap());
@@ -398,7 +398,7 @@ async fn a_permit_that_was_almost_taken_goes_to_the_next() {
     let first = tokio::spawn(manager.lock_any(names).acquire());
     sleep(millis(100)).await;
     b.release().await.unwrap();
-    // The first takes it, and hears of that late.
+    // The node grants "b" to the first waiter, but the reply is delayed.
     faults.delay(secs(4));
     sleep(millis(1)).await;
     faults.up();
@@ -410,9 +410,9 @@ async fn a_permit_that_was_almost_taken_goes_to_the_next() {
     assert_eq!(permit.key(), "b");
 }
 
-/// The permits that are held here do not hide that nobody answers.
+/// The outage must be reported even though this manager holds all permits itself.
 #[tokio::test(start_paused = true)]
-async fn whoever_waits_for_a_permit_gives_up_in_an_outage() {
+async fn semaphore_waiter_fails_during_outage() {
     let (node, faults) = Node::in_memory_with_faults();
     let manager = LockManager::single(node).ttl(secs(600)).build().unwrap();
     let _held = manager.semaphore("s", 1).await.unwrap();
@@ -424,9 +424,9 @@ async fn whoever_waits_for_a_permit_gives_up_in_an_outage() {
     assert!(error.is_unavailable(), "{error}");
 }
 
-/// Its first round is made before it stands in a queue.
+/// `acquire_or_extend` makes its first attempt before it joins the wait queue.
 #[tokio::test(start_paused = true)]
-async fn whoever_would_join_gives_up_in_an_outage() {
+async fn acquire_or_extend_fails_during_outage() {
     let (manager, faults) = faulty(1);
     faults[0].hang();
     let retry = Retry::jittered(secs(30), secs(1)).max_retries(100);

@@ -1,4 +1,4 @@
-//! Nodes in memory on a paused clock: long lives pass at once, to the millisecond.
+//! In-memory nodes on tokio's paused clock, so that long durations pass instantly and are exact to the millisecond.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -9,20 +9,20 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::support::{Events, Fixture, RecordedEvent, millis, secs};
 
-/// Tests each fact on one node and on three, on a paused clock.
+/// Runs each test function on one node and on three, on a paused clock.
 macro_rules! paused {
-    ($($fact:ident),+ $(,)?) => {$(
-        mod $fact {
+    ($($test:ident),+ $(,)?) => {$(
+        mod $test {
             use crate::support::Fixture;
 
             #[tokio::test(start_paused = true)]
             async fn on_one_node() {
-                super::$fact(Fixture::in_memory(1)).await;
+                super::$test(Fixture::in_memory(1)).await;
             }
 
             #[tokio::test(start_paused = true)]
             async fn on_three_nodes() {
-                super::$fact(Fixture::in_memory(3)).await;
+                super::$test(Fixture::in_memory(3)).await;
             }
         }
     )+};
@@ -30,38 +30,38 @@ macro_rules! paused {
 
 paused!(
     acquiring_takes_no_time,
-    a_lock_expires_after_exactly_its_ttl,
-    an_extended_lock_expires_after_exactly_its_new_ttl,
-    validity_is_the_ttl_less_the_drift,
-    an_extend_counts_from_now,
+    lock_expires_exactly_after_ttl,
+    extended_lock_expires_exactly_after_new_ttl,
+    validity_is_ttl_minus_drift,
+    extend_counts_ttl_from_now,
     remaining_runs_down_to_zero,
-    lost_resolves_at_the_end_of_the_validity,
-    lost_follows_an_extend,
-    a_refused_extend_wakes_those_who_wait_for_the_loss_at_once,
-    work_is_dropped_at_the_end_of_the_validity,
-    work_done_in_time_is_returned,
-    a_watchdog_keeps_a_lock_for_a_day,
-    a_watchdog_renews_every_third_of_the_ttl,
-    a_watchdog_renews_as_often_as_wished,
-    an_interval_too_long_for_a_shorter_ttl_gives_way_to_a_third_of_it,
-    a_renewed_lock_excludes_others_for_a_day,
-    a_waiter_gets_the_lock_when_its_ttl_is_over,
-    a_waiter_gets_the_lock_when_it_is_released,
-    waiters_are_served_in_the_order_of_their_arrival,
-    a_wait_timeout_is_kept,
-    a_wait_timeout_counts_the_time_in_the_queue,
+    lost_resolves_at_deadline,
+    lost_follows_extended_deadline,
+    refused_extend_wakes_loss_futures_immediately,
+    while_held_drops_work_at_deadline,
+    while_held_returns_work_finished_before_deadline,
+    auto_renew_keeps_lock_for_one_day,
+    auto_renew_runs_every_third_of_ttl,
+    auto_renew_every_uses_given_interval,
+    renewal_interval_falls_back_to_third_of_shortened_ttl,
+    renewed_lock_excludes_others_for_one_day,
+    waiter_acquires_when_lock_expires,
+    waiter_acquires_when_lock_is_released,
+    waiters_are_served_in_fifo_order,
+    wait_timeout_fires_on_time,
+    wait_timeout_includes_time_in_queue,
     fencing_tokens_grow_over_months,
-    run_renews_for_an_hour,
-    run_drops_the_work_when_the_lock_is_taken,
-    an_expired_lock_is_not_extended,
-    an_expired_lock_is_not_released,
-    a_ticket_lives_as_long_as_its_key,
+    run_renews_for_one_hour,
+    run_drops_work_when_lock_is_taken,
+    extend_of_expired_lock_returns_not_held,
+    release_of_expired_lock_returns_not_held,
+    ticket_can_be_adopted_until_key_expires,
     contenders_take_turns_for_hours,
-    a_lost_callback_comes_at_the_end_of_the_validity,
-    a_dropped_lock_is_free_at_once,
-    a_set_that_waited_is_as_new_as_its_last_lock,
-    a_set_that_hardly_waited_is_not_extended,
-    a_set_that_loses_a_lock_again_and_again_gives_up,
+    lost_callback_fires_no_later_than_deadline,
+    dropped_guard_frees_lock_immediately,
+    lock_all_extends_earlier_locks_after_long_wait,
+    lock_all_does_not_extend_after_short_wait,
+    lock_all_fails_after_repeated_losses,
 );
 
 async fn acquiring_takes_no_time(fixture: Fixture) {
@@ -73,7 +73,7 @@ async fn acquiring_takes_no_time(fixture: Fixture) {
     assert_eq!(Instant::now(), start);
 }
 
-async fn a_lock_expires_after_exactly_its_ttl(fixture: Fixture) {
+async fn lock_expires_exactly_after_ttl(fixture: Fixture) {
     let start = Instant::now();
     fixture.manager().lock("k").ttl(millis(12_345)).await.unwrap().forget();
     sleep_until(start + millis(12_344)).await;
@@ -85,7 +85,7 @@ async fn a_lock_expires_after_exactly_its_ttl(fixture: Fixture) {
     fixture.manager().lock("k").try_acquire().await.unwrap().forget();
 }
 
-async fn an_extended_lock_expires_after_exactly_its_new_ttl(fixture: Fixture) {
+async fn extended_lock_expires_exactly_after_new_ttl(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(secs(10)).await.unwrap();
     sleep(secs(7)).await;
     let extended = Instant::now();
@@ -97,7 +97,7 @@ async fn an_extended_lock_expires_after_exactly_its_new_ttl(fixture: Fixture) {
     assert!(!fixture.manager().inspect("k").await.unwrap().is_held());
 }
 
-async fn validity_is_the_ttl_less_the_drift(fixture: Fixture) {
+async fn validity_is_ttl_minus_drift(fixture: Fixture) {
     for (ttl, drift, valid) in [
         (secs(10), ClockDrift::default(), millis(9_898)),
         (secs(10), ClockDrift::new(0.0, Duration::ZERO), secs(10)),
@@ -113,7 +113,7 @@ async fn validity_is_the_ttl_less_the_drift(fixture: Fixture) {
     }
 }
 
-async fn an_extend_counts_from_now(fixture: Fixture) {
+async fn extend_counts_ttl_from_now(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(secs(10)).await.unwrap();
     for _ in 0..5 {
         sleep(secs(5)).await;
@@ -134,7 +134,7 @@ async fn remaining_runs_down_to_zero(fixture: Fixture) {
     assert_eq!(guard.remaining(), Duration::ZERO);
 }
 
-async fn lost_resolves_at_the_end_of_the_validity(fixture: Fixture) {
+async fn lost_resolves_at_deadline(fixture: Fixture) {
     for ttl in [millis(10), millis(999), secs(10), secs(3600), secs(86_400)] {
         let guard = fixture.manager().lock("k").ttl(ttl).await.unwrap();
         let until = guard.valid_until();
@@ -146,7 +146,7 @@ async fn lost_resolves_at_the_end_of_the_validity(fixture: Fixture) {
     }
 }
 
-async fn lost_follows_an_extend(fixture: Fixture) {
+async fn lost_follows_extended_deadline(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(secs(10)).await.unwrap();
     let lost = async { (guard.lost().await, Instant::now()) };
     let extend = async {
@@ -159,7 +159,7 @@ async fn lost_follows_an_extend(fixture: Fixture) {
     assert!(at >= until && at - until <= SLACK, "{:?}", at - until);
 }
 
-async fn a_refused_extend_wakes_those_who_wait_for_the_loss_at_once(fixture: Fixture) {
+async fn refused_extend_wakes_loss_futures_immediately(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
     let refuse = async {
         sleep(millis(1)).await;
@@ -179,7 +179,7 @@ async fn a_refused_extend_wakes_those_who_wait_for_the_loss_at_once(fixture: Fix
     assert_eq!((lost, ended, warned), (refused, refused, refused));
 }
 
-async fn work_is_dropped_at_the_end_of_the_validity(fixture: Fixture) {
+async fn while_held_drops_work_at_deadline(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(secs(10)).await.unwrap();
     let steps = AtomicU32::new(0);
     let work = async {
@@ -194,7 +194,7 @@ async fn work_is_dropped_at_the_end_of_the_validity(fixture: Fixture) {
     assert_eq!(steps.load(Ordering::SeqCst), 9);
 }
 
-async fn work_done_in_time_is_returned(fixture: Fixture) {
+async fn while_held_returns_work_finished_before_deadline(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(secs(10)).await.unwrap();
     let work = async {
         sleep(millis(9_890)).await;
@@ -203,16 +203,16 @@ async fn work_done_in_time_is_returned(fixture: Fixture) {
     assert_eq!(guard.while_held(work).await.unwrap(), 42);
 }
 
-async fn a_watchdog_keeps_a_lock_for_a_day(fixture: Fixture) {
+async fn auto_renew_keeps_lock_for_one_day(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(secs(30)).auto_renew().await.unwrap();
     let token = guard.fencing_token();
     let day = sleep(secs(86_400));
     guard.while_held(day).await.unwrap();
     assert!(guard.is_valid() && guard.fencing_token() == token);
-    guard.release().await.expect("it was ours all the time");
+    guard.release().await.expect("the lock was held throughout");
 }
 
-async fn a_watchdog_renews_every_third_of_the_ttl(fixture: Fixture) {
+async fn auto_renew_runs_every_third_of_ttl(fixture: Fixture) {
     let events = Events::default();
     let request = fixture.manager().lock("k").ttl(secs(30)).auto_renew();
     let _guard = request.on_renewal(events.callback()).await.unwrap();
@@ -224,7 +224,7 @@ async fn a_watchdog_renews_every_third_of_the_ttl(fixture: Fixture) {
     assert!(events.losses().is_empty() && events.failures() == 0);
 }
 
-async fn a_watchdog_renews_as_often_as_wished(fixture: Fixture) {
+async fn auto_renew_every_uses_given_interval(fixture: Fixture) {
     let events = Events::default();
     let request = fixture.manager().lock("k").ttl(secs(30)).auto_renew_every(secs(24));
     let _guard = request.on_renewal(events.callback()).await.unwrap();
@@ -233,7 +233,7 @@ async fn a_watchdog_renews_as_often_as_wished(fixture: Fixture) {
     assert!((149..=167).contains(&renewals), "{renewals}");
 }
 
-async fn an_interval_too_long_for_a_shorter_ttl_gives_way_to_a_third_of_it(fixture: Fixture) {
+async fn renewal_interval_falls_back_to_third_of_shortened_ttl(fixture: Fixture) {
     let events = Events::default();
     let request = fixture.manager().lock("k").ttl(secs(30)).auto_renew_every(secs(20));
     let guard = request.on_renewal(events.callback()).await.unwrap();
@@ -245,7 +245,7 @@ async fn an_interval_too_long_for_a_shorter_ttl_gives_way_to_a_third_of_it(fixtu
     assert!(renewals > 500, "{renewals}");
 }
 
-async fn a_renewed_lock_excludes_others_for_a_day(fixture: Fixture) {
+async fn renewed_lock_excludes_others_for_one_day(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(secs(30)).auto_renew().await.unwrap();
     let other = fixture.manager();
     for _ in 0..24 * 6 {
@@ -255,7 +255,7 @@ async fn a_renewed_lock_excludes_others_for_a_day(fixture: Fixture) {
     }
 }
 
-async fn a_waiter_gets_the_lock_when_its_ttl_is_over(fixture: Fixture) {
+async fn waiter_acquires_when_lock_expires(fixture: Fixture) {
     let start = Instant::now();
     fixture.manager().lock("k").ttl(secs(100)).await.unwrap().forget();
     let _guard = fixture.manager().lock("k").acquire().await.unwrap();
@@ -263,7 +263,7 @@ async fn a_waiter_gets_the_lock_when_its_ttl_is_over(fixture: Fixture) {
     assert!(waited >= secs(100) && waited < secs(101), "{waited:?}");
 }
 
-async fn a_waiter_gets_the_lock_when_it_is_released(fixture: Fixture) {
+async fn waiter_acquires_when_lock_is_released(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
     let release = async {
         sleep(secs(100)).await;
@@ -276,11 +276,11 @@ async fn a_waiter_gets_the_lock_when_it_is_released(fixture: Fixture) {
         (guard, Instant::now())
     };
     let (released, (_guard, taken)) = tokio::join!(release, wait);
-    // The nodes in memory of another manager announce nothing: there is the safety look.
+    // The bound allows for the fallback poll, so the test does not depend on a release notice.
     assert!(taken - released <= secs(3), "{:?}", taken - released);
 }
 
-async fn waiters_are_served_in_the_order_of_their_arrival(fixture: Fixture) {
+async fn waiters_are_served_in_fifo_order(fixture: Fixture) {
     let manager = fixture.manager();
     let order = Arc::new(std::sync::Mutex::new(Vec::new()));
     let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
@@ -299,7 +299,7 @@ async fn waiters_are_served_in_the_order_of_their_arrival(fixture: Fixture) {
     assert_eq!(*order.lock().unwrap(), (0..20).collect::<Vec<_>>());
 }
 
-async fn a_wait_timeout_is_kept(fixture: Fixture) {
+async fn wait_timeout_fires_on_time(fixture: Fixture) {
     let _guard = fixture.manager().lock("k").ttl(secs(3600)).await.unwrap();
     for timeout in [millis(1), millis(777), secs(5), secs(600)] {
         let start = Instant::now();
@@ -313,7 +313,7 @@ async fn a_wait_timeout_is_kept(fixture: Fixture) {
     }
 }
 
-async fn a_wait_timeout_counts_the_time_in_the_queue(fixture: Fixture) {
+async fn wait_timeout_includes_time_in_queue(fixture: Fixture) {
     let manager = fixture.manager();
     let _guard = manager.lock("k").ttl(secs(3600)).await.unwrap();
     let first = manager.lock("k").wait_timeout(secs(60)).acquire();
@@ -340,7 +340,7 @@ async fn fencing_tokens_grow_over_months(fixture: Fixture) {
     }
 }
 
-async fn run_renews_for_an_hour(fixture: Fixture) {
+async fn run_renews_for_one_hour(fixture: Fixture) {
     let start = Instant::now();
     let work = async |guard: &redlatch::LockGuard| {
         sleep(secs(3600)).await;
@@ -351,7 +351,7 @@ async fn run_renews_for_an_hour(fixture: Fixture) {
     assert!(!fixture.manager().inspect("k").await.unwrap().is_held());
 }
 
-async fn run_drops_the_work_when_the_lock_is_taken(fixture: Fixture) {
+async fn run_drops_work_when_lock_is_taken(fixture: Fixture) {
     let owner = OwnerToken::random();
     let request = fixture.manager().lock("k").ttl(secs(30)).owner(owner.clone());
     let work = async |_: &redlatch::LockGuard| {
@@ -362,17 +362,17 @@ async fn run_drops_the_work_when_the_lock_is_taken(fixture: Fixture) {
     let start = Instant::now();
     let error = request.run(work).await.unwrap_err();
     assert!(matches!(error, Error::Lost { reason: LossReason::Taken, .. }), "{error:?}");
-    assert!(start.elapsed() < secs(60 + 11), "the next renewal finds it out");
+    assert!(start.elapsed() < secs(60 + 11), "the next renewal detects the loss");
 }
 
-async fn an_expired_lock_is_not_extended(fixture: Fixture) {
+async fn extend_of_expired_lock_returns_not_held(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(secs(10)).await.unwrap();
     sleep(secs(10)).await;
     assert!(guard.extend(secs(10)).await.unwrap_err().is_not_held());
     assert!(!fixture.manager().inspect("k").await.unwrap().is_held());
 }
 
-async fn an_expired_lock_is_not_released(fixture: Fixture) {
+async fn release_of_expired_lock_returns_not_held(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(secs(10)).await.unwrap();
     sleep(secs(10)).await;
     let other = fixture.manager().lock("k").ttl(secs(10)).try_acquire().await.unwrap();
@@ -381,7 +381,7 @@ async fn an_expired_lock_is_not_released(fixture: Fixture) {
     other.release().await.unwrap();
 }
 
-async fn a_ticket_lives_as_long_as_its_key(fixture: Fixture) {
+async fn ticket_can_be_adopted_until_key_expires(fixture: Fixture) {
     let ticket =
         || async { fixture.manager().lock("k").ttl(secs(10)).await.unwrap().into_ticket() };
     let early = ticket().await;
@@ -404,7 +404,7 @@ async fn contenders_take_turns_for_hours(fixture: Fixture) {
     assert!(turns > 150, "{turns} turns of about a minute in three hours");
 }
 
-/// Takes the lock again and again for three hours, each time for `length`, and counts.
+/// Repeatedly holds the lock for `length`, for three hours. Returns the number of turns.
 async fn work_for_hours(manager: LockManager, inside: Arc<AtomicU32>, length: Duration) -> u32 {
     let (end, mut turns) = (Instant::now() + secs(3 * 3600), 0);
     while Instant::now() < end {
@@ -419,7 +419,7 @@ async fn work_for_hours(manager: LockManager, inside: Arc<AtomicU32>, length: Du
     turns
 }
 
-async fn a_lost_callback_comes_at_the_end_of_the_validity(fixture: Fixture) {
+async fn lost_callback_fires_no_later_than_deadline(fixture: Fixture) {
     let heard = Arc::new(std::sync::Mutex::new(None));
     let hearing = Arc::clone(&heard);
     let owner = OwnerToken::random();
@@ -433,12 +433,12 @@ async fn a_lost_callback_comes_at_the_end_of_the_validity(fixture: Fixture) {
     fixture.delete("k", &owner).await;
     let reason = guard.lost().await;
     sleep(secs(10)).await;
-    let (told, at) = heard.lock().unwrap().expect("it was told");
+    let (told, at) = heard.lock().unwrap().expect("the callback reported the loss");
     assert_eq!(told, reason);
-    assert!(at <= guard.valid_until() + SLACK, "never late");
+    assert!(at <= guard.valid_until() + SLACK, "the loss was reported late");
 }
 
-async fn a_dropped_lock_is_free_at_once(fixture: Fixture) {
+async fn dropped_guard_frees_lock_immediately(fixture: Fixture) {
     let manager = fixture.manager();
     let start = Instant::now();
     drop(manager.lock("k").ttl(secs(600)).await.unwrap());
@@ -447,21 +447,21 @@ async fn a_dropped_lock_is_free_at_once(fixture: Fixture) {
     assert_eq!(Instant::now(), start);
 }
 
-async fn a_set_that_waited_is_as_new_as_its_last_lock(fixture: Fixture) {
+async fn lock_all_extends_earlier_locks_after_long_wait(fixture: Fixture) {
     fixture.manager().lock("b").ttl(secs(10)).await.unwrap().forget();
     let set = fixture.manager().lock_all(["a", "b"]).ttl(secs(60)).await.unwrap();
     assert!(set.remaining() > secs(59), "{:?}", set.remaining());
 }
 
-/// The first lock is as good as it was.
-async fn a_set_that_hardly_waited_is_not_extended(fixture: Fixture) {
+/// The first lock has aged by less than a twentieth of the TTL, so it keeps its deadline.
+async fn lock_all_does_not_extend_after_short_wait(fixture: Fixture) {
     fixture.manager().lock("b").ttl(secs(2)).await.unwrap().forget();
     let set = fixture.manager().lock_all(["a", "b"]).ttl(secs(60)).await.unwrap();
     assert!(set.remaining() < secs(58), "{:?}", set.remaining());
 }
 
-/// It begins anew three times.
-async fn a_set_that_loses_a_lock_again_and_again_gives_up(fixture: Fixture) {
+/// The request starts over three times, and fails at the fourth loss.
+async fn lock_all_fails_after_repeated_losses(fixture: Fixture) {
     let owner = OwnerToken::random();
     let _other = fixture.manager().lock("b").ttl(secs(80_000)).await.unwrap();
     let request = fixture.manager().lock_all(["a", "b"]).owner(owner.clone()).ttl(secs(30));
@@ -471,7 +471,7 @@ async fn a_set_that_loses_a_lock_again_and_again_gives_up(fixture: Fixture) {
         if fixture.holder("a").await.is_some() {
             fixture.delete("a", &owner).await;
             losses += 1;
-            assert!(losses < 10, "it goes on for ever");
+            assert!(losses < 10, "the request restarts without limit");
         }
     }
     let error = waiting.await.unwrap().unwrap_err();
@@ -480,7 +480,7 @@ async fn a_set_that_loses_a_lock_again_and_again_gives_up(fixture: Fixture) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn events_tell_the_deadline_to_the_millisecond() {
+async fn renewed_event_reports_exact_deadline() {
     let (fixture, events) = (Fixture::in_memory(3), Events::default());
     let request = fixture.manager().lock("k").ttl(secs(10)).on_renewal(events.callback());
     let guard = request.auto_renew_every(secs(5)).await.unwrap();
@@ -491,11 +491,11 @@ async fn events_tell_the_deadline_to_the_millisecond() {
     assert_eq!(valid_until, guard.valid_until());
 }
 
-/// It is this time now, to tokio's millisecond.
+/// Asserts that the current time is `time`, within the resolution of tokio's timers.
 fn assert_at(time: Instant) {
     let now = Instant::now();
     assert!(now >= time && now - time <= SLACK, "{:?} late", now - time);
 }
 
-/// Tokio's timers are as fine as a millisecond, and round up.
+/// Tokio's timers have a resolution of one millisecond, and round up.
 const SLACK: Duration = millis(2);
