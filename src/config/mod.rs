@@ -1,9 +1,5 @@
-//! Settings from outside the program: what variables, files and the output of commands say. The library and the command
-//! read them here, so that they understand the same.
-//!
-//! The variables that begin with `REDLATCH_`.
-//!
-//! Files with settings.
+//! Reads settings from `REDLATCH_*` environment variables and from files. The crate and the CLI share this code, so
+//! that a service and its cron jobs interpret the same environment in the same way.
 
 pub(crate) mod parse;
 pub(crate) mod redact;
@@ -26,7 +22,7 @@ pub use self::{
 };
 use crate::error::{Error, Result};
 
-/// Those that the command reads.
+/// The names of the variables that configure the CLI.
 pub const SETTINGS: &[&str] = &[
     "REDLATCH_NODES",
     "REDLATCH_KEY_PREFIX",
@@ -40,7 +36,7 @@ pub const SETTINGS: &[&str] = &[
     "REDLATCH_TLS_KEY",
 ];
 
-/// What commands are told that run under a lock, and what tests read.
+/// Known variables that are not settings: those exported to a job, and those that the tests read.
 const OTHER_VARIABLES: &[&str] = &[
     "REDLATCH_KEY",
     "REDLATCH_FENCING_TOKEN",
@@ -53,18 +49,19 @@ const TEST_PREFIX: &str = "REDLATCH_TEST_";
 
 const MAX_FILE_BYTES: u64 = 1_000_000;
 
-/// The value of a variable, or `None` if it is not set or empty.
+/// Reads a variable and normalizes its value with [`read`]. Returns `None` if the variable is unset or empty.
 ///
 /// # Errors
 ///
-/// [`Error::Config`] if it is not UTF-8.
+/// [`Error::Config`] if the value is not UTF-8.
 pub fn variable(name: &str) -> Result<Option<String>> {
     let value = env::var_os(name).map(OsString::into_string).transpose();
     let value = value.map_err(|_| Error::config(format!("{name} is not UTF-8")))?;
     Ok(value.as_deref().and_then(read).map(str::to_owned))
 }
 
-/// What shows that a key prefix was written for another reader of env files, if anything does.
+/// Describes the problem if a key prefix contains leftover env file syntax. Env file parsers disagree about quotes,
+/// comments and line endings, so hosts could end up with different prefixes.
 #[must_use]
 pub fn odd_prefix(prefix: &str) -> Option<&'static str> {
     let quotes = ['"', '\''];
@@ -79,7 +76,7 @@ pub fn odd_prefix(prefix: &str) -> Option<&'static str> {
     }
 }
 
-/// The path in a variable, which need not be UTF-8.
+/// Reads a variable as a path, which need not be UTF-8.
 #[must_use]
 pub fn path_variable(name: &str) -> Option<PathBuf> {
     match env::var_os(name)?.into_string() {
@@ -88,17 +85,17 @@ pub fn path_variable(name: &str) -> Option<PathBuf> {
     }
 }
 
-/// The time in a variable.
+/// Reads a variable as a duration.
 ///
 /// # Errors
 ///
-/// [`Error::Config`] if it is no time.
+/// [`Error::Config`] if the value is not a valid duration.
 pub fn time_variable(name: &str) -> Result<Option<Duration>> {
     let time = variable(name)?.as_deref().map(time::parse).transpose();
     time.map_err(|problem| Error::config(format!("{name}: {problem}")))
 }
 
-/// The same error, and which variable it is about.
+/// Prefixes the message of a configuration error with the name of the variable that caused it.
 pub(crate) fn with_variable_name(name: &str, error: Error) -> Error {
     match error {
         Error::Config { message } => Error::config(format!("{name}: {message}")),
@@ -106,8 +103,8 @@ pub(crate) fn with_variable_name(name: &str, error: Error) -> Error {
     }
 }
 
-/// The variables that begin with `REDLATCH_`, whatever their case, and that nothing reads: a setting with a slip in its name
-/// is none, and a host without the prefix has locks of its own.
+/// Returns the unrecognized variables that start with `REDLATCH_`, in any letter case. A misspelt setting has no
+/// effect, and a host that misses the key prefix does not share locks with the other hosts.
 #[must_use]
 pub fn unknown_variables() -> Vec<String> {
     let names = env::vars_os().map(|(name, _)| name.to_string_lossy().into_owned());
@@ -118,16 +115,16 @@ pub fn unknown_variables() -> Vec<String> {
 }
 
 fn is_unknown(name: &str) -> bool {
-    // A byte order mark at the start of an env file belongs to its first name.
+    // If an env file starts with a byte order mark, the mark ends up in the name of the first variable.
     let normalized = name.trim_matches(|c: char| !c.is_ascii_alphanumeric()).to_ascii_uppercase();
     let Some(rest) = normalized.strip_prefix("REDLATCH_") else { return false };
     let is_known = SETTINGS.contains(&name) || OTHER_VARIABLES.contains(&name);
-    // Kubernetes tells so of a service called redlatch.
+    // Kubernetes injects such variables for a service named `redlatch`.
     let is_service = rest.contains("SERVICE_") || rest.contains("PORT");
     !is_known && !is_service && !name.starts_with(TEST_PREFIX)
 }
 
-/// A file, and the option or variable that names it, as errors do.
+/// A file path, with the name of the option or variable that supplied it, for error messages.
 #[derive(Clone, Debug)]
 pub struct NamedFile {
     pub(crate) setting: &'static str,
@@ -135,32 +132,32 @@ pub struct NamedFile {
 }
 
 impl NamedFile {
-    /// The file at this path, and what names it.
+    /// Pairs `path` with the name of the option or variable that supplied it.
     #[must_use]
     pub const fn new(setting: &'static str, path: PathBuf) -> Self {
         Self { setting, path }
     }
 
-    /// The file that a variable names.
+    /// Takes the path from the variable `name`. Returns `None` if the variable is unset or empty.
     #[must_use]
     pub fn of_variable(name: &'static str) -> Option<Self> {
         path_variable(name).map(|path| Self { setting: name, path })
     }
 
-    /// Reads the file as text. It may have 1 MB.
+    /// Reads the file as text, up to a limit of 1 MB.
     ///
     /// # Errors
     ///
-    /// [`Error::Config`] if it cannot be read.
+    /// [`Error::Config`] if the file cannot be read or decoded, or is too large.
     pub fn read(&self) -> Result<String> {
         decode(self.read_checked()?).map_err(|problem| self.read_error(&problem))
     }
 
-    /// Reads certificates, beside which comments may have any encoding.
+    /// Reads a PEM file. Decoding is lossy, because comments between the PEM blocks may be in any encoding.
     #[cfg(feature = "tls-rustls")]
     pub(crate) fn read_pem(&self) -> Result<String> {
         let bytes = self.read_checked()?;
-        // With zeros it is UTF-16.
+        // NUL bytes indicate UTF-16.
         if bytes.contains(&0) {
             return decode(bytes).map_err(|problem| self.read_error(&problem));
         }
@@ -177,7 +174,7 @@ impl NamedFile {
 
     fn bytes(&self) -> io::Result<Vec<u8>> {
         let mut bytes = Vec::new();
-        // One more byte tells that there are too many. Some files have no length, and no end.
+        // Read one byte past the limit to detect an oversized file. Metadata is no help for pipes and devices.
         File::open(&self.path)?.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)?;
         Ok(bytes)
     }
@@ -196,7 +193,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_slip_in_a_name_is_found() {
+    fn misspelt_variable_is_unknown() {
         for name in [
             "REDLATCH_PREFIX",
             "redlatch_key_prefix",
@@ -209,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn what_redlatch_reads_or_writes_is_known() {
+    fn own_and_unrelated_variables_are_not_unknown() {
         let others = [
             "REDLATCH_TEST_SERVER",
             "REDLATCH_REDIS_SERVICE_HOST",
@@ -222,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_cannot_be_read_is_named() {
+    fn file_read_error_names_setting_and_path() {
         for (path, expected) in [("/dev/zero", "1 MB"), ("/there/is/none", "")] {
             let message = NamedFile::new("--file", path.into()).read().unwrap_err().to_string();
             assert!(

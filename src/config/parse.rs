@@ -1,13 +1,13 @@
-//! Text as it was meant. Editors, shells, systemd and Docker write and read the same line differently: with a byte order
-//! mark, a carriage return, or quotes.
+//! Decodes and normalizes setting values, and splits lists of URLs.
 //!
-//! Lists of URLs.
+//! Depending on the editor, shell, systemd or Docker, the same value can arrive with a byte order mark, a carriage
+//! return or quotes.
 
 use super::redact::is_assignment;
 
 const BYTE_ORDER_MARK: char = '\u{feff}';
 
-/// The text without a byte order mark, white space at its ends and one pair of quotes. `None`: nothing is left.
+/// Strips surrounding white space and byte order marks, then one pair of quotes. Returns `None` if the rest is empty.
 #[must_use]
 pub fn read(text: &str) -> Option<&str> {
     let text = text.trim_matches(|c: char| c.is_whitespace() || c == BYTE_ORDER_MARK);
@@ -20,7 +20,7 @@ pub fn read(text: &str) -> Option<&str> {
 ///
 /// # Errors
 ///
-/// What is wrong with any other encoding, in words that repeat nothing of the text.
+/// Returns a message for any other encoding. The message never quotes the input, which may contain secrets.
 pub fn decode(bytes: Vec<u8>) -> Result<String, String> {
     let mut text = match bytes.get(..2) {
         Some([0xff, 0xfe]) => utf16(&bytes, u16::from_le_bytes)?,
@@ -49,10 +49,10 @@ fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, String> {
     text.ok_or_else(|| "it is damaged UTF-16; save it as UTF-8".into())
 }
 
-/// The URLs in a text, each with the number of the line in which it begins.
+/// Splits a list into URLs, each with the 1-based number of the line on which it starts.
 ///
-/// Commas, semicolons, white space and line ends may stand between them. A part without `://` is one more server of the
-/// URL before it. A `#` at the start of a line or behind white space begins a comment.
+/// URLs are separated by commas, semicolons, white space or line endings. A part without `://` is another host of the
+/// preceding URL. A `#` at the start of a line or after white space starts a comment.
 #[must_use]
 pub fn urls(text: &str) -> Vec<(usize, String)> {
     let text = text.replace("\r\n", "\n").replace('\r', "\n");
@@ -77,8 +77,8 @@ pub fn urls(text: &str) -> Vec<(usize, String)> {
     urls
 }
 
-/// Whether a new line may add servers to a URL. A stray line of an env file must not become part of a node's name, which
-/// messages show.
+/// Whether `line` may add hosts to the URL on the previous line. A stray line of an env file must not become part of a
+/// node's name, because messages show that name.
 fn may_continue(url: &str, line: &str) -> bool {
     !is_assignment(line) && !url.contains(":///")
 }
@@ -93,8 +93,8 @@ fn without_comment(line: &str) -> &str {
     comment.map_or(line, |(start, _)| &line[..start])
 }
 
-/// Takes URLs apart that no comma separates. Only where another begins: a password may hold a semicolon, and one with a
-/// space must be refused, not cut.
+/// Splits at a semicolon or white space, but only where another URL follows. A password may contain a semicolon, and a
+/// password with a space must be rejected later, not truncated here.
 fn split_urls(mut text: &str) -> Vec<&str> {
     let mut parts = Vec::new();
     while let Some((end, _)) = text
@@ -112,7 +112,7 @@ fn is_separator(c: char) -> bool {
     c == ';' || c.is_whitespace()
 }
 
-/// Also one in quotes, which are then named as its fault.
+/// Whether `text` starts with `scheme://`. A quoted URL counts too, so that it gets its own error about the quotes.
 fn begins_url(text: &str) -> bool {
     let scheme = text.trim_start_matches(['"', '\'']).split_once("://").map(|(scheme, _)| scheme);
     scheme.is_some_and(|scheme| {
@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn spellings_of_a_value_are_one_value() {
+    fn read_strips_bom_white_space_and_quotes() {
         for text in [
             "app:",
             "app:\r\n",
@@ -142,14 +142,14 @@ mod tests {
     }
 
     #[test]
-    fn what_is_empty_is_not_set() {
+    fn read_returns_none_for_empty_value() {
         for text in ["", " \r\n", "\"\"", "''\r", "\u{feff}", "\u{feff}\r\n"] {
             assert_eq!(read(text), None, "{text:?}");
         }
     }
 
     #[test]
-    fn of_quotes_one_pair_goes_and_what_is_in_them_stays() {
+    fn read_strips_only_one_matching_pair_of_quotes() {
         for (text, expected) in [
             ("\" app: \"", " app: "),
             ("\"\"app:\"\"", "\"app:\""),
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn an_encoding_is_read_or_named() {
+    fn decode_accepts_utf8_and_utf16_and_explains_other_encodings() {
         let utf16 = |mark: &[u8], to_bytes: fn(u16) -> [u8; 2]| {
             [mark.to_vec(), "grün\r\n".encode_utf16().flat_map(to_bytes).collect()].concat()
         };
@@ -191,9 +191,10 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(2_000))]
 
-        /// However a value is written down, it is read as itself, unless it has white space or quotes at its own ends.
+        /// Quoting, padding and UTF-16 do not change a value, unless the value itself starts or ends with white space
+        /// or a quote.
         #[test]
-        fn a_value_survives_its_way(
+        fn value_round_trips_through_quoting_and_encoding(
             value in "[^\\s\"'\u{feff}]([^\u{feff}]{0,20}[^\\s\"'\u{feff}])?",
             quote in select(vec!["", "\"", "'"]),
             before in "\u{feff}?[ \t\r\n]{0,3}",
@@ -208,7 +209,7 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_are_text_or_are_refused(bytes in vec(any::<u8>(), 0..40)) {
+        fn arbitrary_bytes_are_decoded_or_rejected(bytes in vec(any::<u8>(), 0..40)) {
             if let Ok(text) = decode(bytes) {
                 prop_assert!(read(&text).is_none_or(|expected| text.contains(expected)));
             }
@@ -220,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn a_part_without_a_scheme_belongs_to_the_node_before_it() {
+    fn urls_appends_part_without_scheme_to_previous_url() {
         let list = " redis-cluster://ann:p,w@a:1, b:2 ,,redis://c,redis-sentinel://d,e/locks,";
         let nodes = ["redis-cluster://ann:p,w@a:1,b:2", "redis://c", "redis-sentinel://d,e/locks"];
         assert_eq!(texts(list), nodes);
@@ -229,14 +230,14 @@ mod tests {
     }
 
     #[test]
-    fn a_password_is_never_cut() {
+    fn urls_does_not_split_inside_password() {
         for url in ["redis://:a;b@c", "redis://:a b@c", "redis://:a#b@c", "redis://:a, b@c"] {
             assert_eq!(texts(url), [url.replace(", ", ",")]);
         }
     }
 
     #[test]
-    fn lines_are_counted_from_the_start_of_the_text() {
+    fn urls_line_numbers_include_blank_and_comment_lines() {
         let list = "\u{feff}\r\n# ours\r\nredis://a # rack 1\r\n\r\nredis-cluster://b\r\nc #,d\r\n";
         let found = [(3, "redis://a"), (5, "redis-cluster://b,c")];
         assert_eq!(urls(list), found.map(|(line, url)| (line, url.to_owned())));
@@ -247,7 +248,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(2_000))]
 
         #[test]
-        fn whatever_stands_between_urls_they_are_the_same(
+        fn urls_returns_same_list_for_any_separator(
             known in vec(select(vec![
                 "redis://a", "rediss://ann:p;w@b:7001/3?protocol=resp3", "redis-cluster://:x#y@c,d:7000",
                 "redis-sentinel://e,f/locks", "redis+unix:///run/a.sock?db=3",

@@ -1,22 +1,22 @@
-//! Shortens a setting for a message, so that it shows no credentials that ended up in the wrong place.
+//! Truncates values for use in messages, so that credentials that ended up in the wrong setting are not shown.
 
 /// `-----B` in Base64, as in a Kubernetes secret.
 const BASE64_PEM_START: &str = "LS0tLS1C";
 
-/// The value up to where another setting may begin: a line end, or white space followed by `NAME=`.
+/// Truncates `value` where another setting may begin: at a line ending, or at white space followed by `NAME=`.
 #[must_use]
 pub fn redact_trailing(value: &str) -> String {
     truncate(value, next_setting(value))
 }
 
-/// Like [`redact_trailing`], and also without credentials in a URL, a comment, or the contents of a PEM file.
+/// Like [`redact_trailing`], but also cuts off URL credentials, comments and the contents of a PEM file.
 #[must_use]
 pub fn redact(value: &str) -> String {
     let after = |marker: &str| value.find(marker).map(|index| index + marker.len());
     let login = after(":")
         .filter(|index| value[*index..].contains('@') && !value[*index..].starts_with("//"));
     let assigned = after("=").filter(|_| is_assignment(value));
-    // Elsewhere a backslash separates directories.
+    // On Windows a backslash separates directories.
     let escaped_line_end = value.find("\\n").filter(|_| cfg!(unix));
     let markers = ["://", " #", "-----BEGIN", BASE64_PEM_START].map(after);
     let ends = [next_setting(value), login, assigned, escaped_line_end];

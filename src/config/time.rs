@@ -1,15 +1,15 @@
-//! Times in options and variables.
+//! Parses the durations in options and variables.
 
 use std::time::Duration;
 
-/// How the units begin that are longer than a day. Nobody waits for months, but some type them.
+/// Prefixes of the units longer than a day. `humantime` accepts them, but such a duration is most likely a mistake.
 const UNSUPPORTED_UNITS: &[&str] = &["w", "mon", "y"];
 
-/// Reads `500ms`, `30s`, `1h 30m`. A bare number is seconds, as for `sleep` and `timeout`.
+/// Parses a duration such as `500ms`, `30s` or `1h 30m`. A bare number means seconds, as for `sleep` and `timeout`.
 ///
 /// # Errors
 ///
-/// How to write a time.
+/// Returns a message that shows the expected format.
 pub fn parse(text: &str) -> Result<Duration, String> {
     let is_bare = text.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
     if let (true, Ok(seconds)) = (is_bare, text.parse()) {
@@ -18,7 +18,7 @@ pub fn parse(text: &str) -> Result<Duration, String> {
     let example = "write a number of seconds, or a unit, as in 500ms, 30s, 5m, 2h";
     let lowercase = text.to_lowercase();
     if lowercase != text {
-        // `M` would be months.
+        // `humantime` would parse `5M` as five months.
         let hint =
             parse(&lowercase).map(|_| format!("units have small letters: write {lowercase}"));
         return Err(hint.unwrap_or_else(|_| example.to_owned()));
@@ -35,14 +35,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bare_number_is_seconds() {
+    fn bare_number_is_parsed_as_seconds() {
         let times = ["1", "0", "0.25", "1.5", "250ms", "2m", "1h 30m"].map(parse);
         let millis = [1_000, 0, 250, 1_500, 250, 120_000, 5_400_000].map(Duration::from_millis);
         assert_eq!(times, millis.map(Ok));
     }
 
     #[test]
-    fn what_is_no_time_is_refused_with_an_example() {
+    fn invalid_duration_is_rejected_with_example() {
         for text in ["", ".", "-1", "soon", "1e3", "1 parsec", "1 PARSEC"] {
             assert!(parse(text).unwrap_err().contains("30s"), "{text:?}");
         }
@@ -50,7 +50,7 @@ mod tests {
     }
 
     #[test]
-    fn capital_letters_are_refused_with_what_was_meant() {
+    fn uppercase_unit_is_rejected_with_lowercase_hint() {
         for (text, expected) in
             [("5M", "5m"), ("30S", "30s"), ("12H", "12h"), ("1H 30Min", "1h 30min")]
         {
@@ -59,7 +59,7 @@ mod tests {
     }
 
     #[test]
-    fn units_longer_than_days_are_refused() {
+    fn units_longer_than_days_are_rejected() {
         for text in ["2w", "1week", "3 weeks", "1month", "2months", "1y", "1 year", "1h 2w"] {
             assert!(parse(text).unwrap_err().contains("the longest unit is a day"), "{text:?}");
         }

@@ -1,4 +1,4 @@
-//! Finds references to variables that nothing has expanded, as `docker --env-file` passes them.
+//! Detects unexpanded variable references, which `docker --env-file`, for example, passes through literally.
 
 use super::redact::next_setting;
 

@@ -1,4 +1,4 @@
-//! Managers with the settings that the environment has for all.
+//! Configures a manager from the `REDLATCH_*` environment variables.
 
 use super::{LockManager, builder::LockManagerBuilder};
 #[cfg(feature = "tls-rustls")]
@@ -20,11 +20,12 @@ const TLS_CERT: &str = "REDLATCH_TLS_CERT";
 const TLS_KEY: &str = "REDLATCH_TLS_KEY";
 
 impl LockManager {
-    /// Creates a manager from the environment variables that the command `redlatch` reads, so that a service and its cron
-    /// jobs share their locks.
+    /// Creates a manager from the environment variables that the `redlatch` command reads, so that a service and its
+    /// cron jobs share their locks.
     ///
-    /// `REDLATCH_NODES` must be set. The guide lists [all variables](crate::guide::configuration#environment). Does no I/O
-    /// but to read certificates, and needs no runtime. For more settings, see [`LockManagerBuilder::from_env`].
+    /// `REDLATCH_NODES` must be set. The guide lists [all variables](crate::guide::configuration#environment). Does no
+    /// I/O except reading certificate files, and needs no runtime. For more settings, see
+    /// [`LockManagerBuilder::from_env`].
     ///
     /// ```no_run
     /// use redlatch::LockManager;
@@ -36,17 +37,19 @@ impl LockManager {
     ///
     /// # Errors
     ///
-    /// [`Error::Config`] if `REDLATCH_NODES` is not set, or a variable has an invalid value. The message names the variable.
+    /// [`Error::Config`] if `REDLATCH_NODES` is not set, or a variable has an invalid value. The message names the
+    /// variable.
     pub fn from_env() -> Result<Self> {
-        // What else can be wrong was checked with its variable.
+        // The other variables have been validated already, so any remaining error concerns the nodes.
         LockManagerBuilder::from_env()?.build().map_err(|error| with_variable_name(NODES, error))
     }
 }
 
 impl LockManagerBuilder {
-    /// Starts a manager with the settings of the environment variables that the command `redlatch` reads.
+    /// Creates a builder from the environment variables that the `redlatch` command reads.
     ///
-    /// The guide lists [them](crate::guide::configuration#environment). Setters that follow take precedence.
+    /// The guide lists [the variables](crate::guide::configuration#environment). Setters called afterwards override
+    /// them.
     ///
     /// ```no_run
     /// use std::time::Duration;
@@ -58,7 +61,8 @@ impl LockManagerBuilder {
     ///
     /// # Errors
     ///
-    /// [`Error::Config`] if `REDLATCH_NODES` is not set, or a variable has an invalid value. The message names the variable.
+    /// [`Error::Config`] if `REDLATCH_NODES` is not set, or a variable has an invalid value. The message names the
+    /// variable.
     pub fn from_env() -> Result<Self> {
         for variable in unknown_variables() {
             tracing::warn!(target: targets::MANAGER, variable, "unknown environment variable");
@@ -74,7 +78,7 @@ impl LockManagerBuilder {
         let nodes = Node::list(&nodes).map_err(|error| with_variable_name(NODES, error))?;
         LockManager::quorum(with_certificates(nodes)?)
             .apply_variable("REDLATCH_KEY_PREFIX", prefix_variable, Self::key_prefix)?
-            // No TTL may be longer, the default neither.
+            // No TTL may exceed the quarantine, including the default TTL.
             .apply_variable("REDLATCH_RESTART_QUARANTINE", time_variable, |builder, max_ttl| {
                 builder.restart_quarantine(max_ttl).ttl(max_ttl)
             })?
@@ -82,7 +86,7 @@ impl LockManagerBuilder {
             .apply_variable("REDLATCH_OUTAGE_PATIENCE", time_variable, Self::outage_patience)
     }
 
-    /// Changes a setting if the variable is set, and checks it at once: later nobody knows where it came from.
+    /// Applies a variable if it is set, and validates the settings right away, so that an error can name the variable.
     fn apply_variable<T>(
         self,
         name: &str,
@@ -96,7 +100,7 @@ impl LockManagerBuilder {
     }
 }
 
-/// The key prefix in a variable, as far as the command takes it, too.
+/// Reads the key prefix. Like the CLI, rejects leftover env file syntax and warns about unexpanded variables.
 fn prefix_variable(name: &str) -> Result<Option<String>> {
     let prefix = variable(name)?;
     if let Some(problem) = prefix.as_deref().and_then(odd_prefix) {
@@ -113,7 +117,7 @@ fn prefix_variable(name: &str) -> Result<Option<String>> {
     Ok(prefix)
 }
 
-/// Gives the nodes the certificates that variables name.
+/// Configures every node with the certificate files named by the `REDLATCH_TLS_*` variables.
 #[cfg(feature = "tls-rustls")]
 fn with_certificates(nodes: Vec<Node>) -> Result<Vec<Node>> {
     let [ca, cert, key] = [TLS_CA, TLS_CERT, TLS_KEY].map(NamedFile::of_variable);
