@@ -1,8 +1,4 @@
-//! What can be written on the command line.
-//!
-//! What `run` and `lead` are told.
-//!
-//! How the servers let us in, where a URL cannot say it.
+//! The command line definition. Doc comments on the clap types and their fields are the `--help` texts.
 
 use std::{ffi::OsString, num::NonZeroUsize, path::PathBuf, slice, time::Duration};
 
@@ -30,7 +26,7 @@ Examples:
   redlatch run --once 12h --wait 4h nightly ./report.sh  once a night, by the next host if it fails
   redlatch run --permits 3 api ./import.sh               up to 3 at a time";
 
-/// Of a semaphore no more slots than these are looked at to tell who is in the way.
+/// Maximum number of semaphore slots that are inspected to report a holder while waiting.
 const MAX_INSPECTED_SLOTS: usize = 8;
 
 /// Run commands under distributed locks on Redis.
@@ -115,7 +111,7 @@ impl Options {
 }
 
 impl Task {
-    /// The keys and names of elections that it is about.
+    /// The lock keys or election names in the subcommand's arguments.
     pub(crate) fn keys(&self) -> &[String] {
         match self {
             Self::Run(run) => slice::from_ref(&run.key),
@@ -302,7 +298,7 @@ pub(crate) struct Run {
     pub(crate) work: JobArgs,
 }
 
-/// What `run` and `lead` have in common.
+/// Arguments shared by `run` and `lead`.
 #[derive(Args, Debug)]
 pub(crate) struct JobArgs {
     /// Tell others this name of who holds the lock, not the host's name and the process ID
@@ -325,12 +321,12 @@ pub(crate) struct JobArgs {
 }
 
 impl JobArgs {
-    /// Under which name the lock is held.
+    /// The holder name: `--holder`, or `HOST-PID` by default.
     pub(crate) fn holder(&self) -> String {
         self.holder.clone().unwrap_or_else(holder::name)
     }
 
-    /// The servers as the command is to find them in its environment, if it is.
+    /// The value of `REDLATCH_NODES` for the job, or `None` if the variable is to be removed.
     pub(crate) fn nodes(&self, options: &Options) -> Option<String> {
         // An operator who keeps passwords in a file does not want them in the environment of every job.
         let is_hidden = self.hide_nodes || options.nodes_file.is_some() && !self.pass_nodes;
@@ -339,19 +335,19 @@ impl JobArgs {
 }
 
 impl Run {
-    /// How long the lock lasts without a renewal: no longer than it may be held at all.
+    /// The effective TTL: `--ttl`, capped at `--max-hold`.
     pub(crate) fn ttl(&self) -> Duration {
         self.max_hold.map_or(self.ttl, |max_hold| max_hold.min(self.ttl))
     }
 
-    /// The locks of which one is wanted, as far as it is told who holds them.
+    /// The keys whose holders are reported while waiting: the lock itself, or the first slots of a semaphore.
     pub(crate) fn keys_to_inspect(&self) -> Vec<String> {
         let slots = |permits: usize| 0..permits.min(MAX_INSPECTED_SLOTS);
         let slots = self.permits.map(|permits| slots(permits).map(|n| format!("{}#{n}", self.key)));
         slots.map_or_else(|| vec![self.key.clone()], Iterator::collect)
     }
 
-    /// How long before the lock's end the command is told to end.
+    /// How long before the lock expires the job is sent TERM.
     pub(crate) fn grace(&self) -> Duration {
         self.grace.unwrap_or_else(|| self.ttl() / 3)
     }

@@ -1,8 +1,5 @@
-//! Settings that no option gives, and what can hardly be meant.
-//!
-//! The servers to lock on.
-//!
-//! How the servers let us in, where a URL cannot say it.
+//! Combines the options with the environment, warns about likely mistakes, and builds the lock manager with its nodes,
+//! password command and certificates.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -35,16 +32,16 @@ use crate::{
 const KEY_PREFIX_VAR: &str = "REDLATCH_KEY_PREFIX";
 const KEY_PREFIX_OPTION: &str = "--key-prefix";
 const LONG_TIMEOUT: Duration = Duration::from_secs(60);
-/// A byte order mark, and a space without a width.
+/// The byte order mark and the zero-width space, which are neither white space nor control characters.
 const INVISIBLE: [char; 2] = ['\u{feff}', '\u{200b}'];
 
 const NODES_VAR: &str = "REDLATCH_NODES";
 
-/// How long a release may take at least.
+/// Lower bound of the release timeout for `run --once`.
 const MIN_RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Options {
-    /// Takes from the environment what no option says.
+    /// Fills in missing options from the environment. A variable is not read if its option was given.
     pub(crate) fn apply_env(&mut self, reporter: &Reporter) -> Result<(), Failure> {
         default_from_env(&mut self.node_timeout, "REDLATCH_NODE_TIMEOUT")?;
         default_from_env(&mut self.outage_patience, "REDLATCH_OUTAGE_PATIENCE")?;
@@ -77,7 +74,8 @@ fn default_from_env(time: &mut Option<Duration>, variable: &str) -> Result<(), F
     Ok(())
 }
 
-/// Refuses a name with something at an end that nobody sees: it would be the name of another lock than on other hosts.
+/// Rejects a name that starts or ends with an invisible character. Such a name looks like the one on other hosts, but
+/// refers to a different lock.
 pub(crate) fn check_name(label: &str, name: &str) -> Result<(), Failure> {
     let is_invisible = |c: char| c.is_whitespace() || c.is_control() || INVISIBLE.contains(&c);
     if name.starts_with(is_invisible) || name.ends_with(is_invisible) {
@@ -90,7 +88,7 @@ pub(crate) fn check_name(label: &str, name: &str) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Refuses a prefix that was written for another reader of env files.
+/// Rejects a prefix with an invisible character at either end, or with leftover env file syntax.
 fn check_prefix_var(prefix: &str) -> Result<(), Failure> {
     check_name(KEY_PREFIX_VAR, prefix)?;
     odd_prefix(prefix).map_or(Ok(()), |problem| Err(invalid_name(KEY_PREFIX_VAR, prefix, problem)))
@@ -100,7 +98,7 @@ fn invalid_name(label: &str, name: &str, problem: &str) -> Failure {
     Failure::Usage(format!("{label} {problem}: {:?}", redact(name)))
 }
 
-/// Removes credentials from the arguments that an error of clap quotes.
+/// Removes credentials from the arguments quoted in a clap error.
 pub(crate) fn redact_arguments(error: &mut clap::Error) {
     for kind in [ContextKind::InvalidArg, ContextKind::InvalidValue, ContextKind::InvalidSubcommand]
     {
@@ -108,13 +106,13 @@ pub(crate) fn redact_arguments(error: &mut clap::Error) {
         let redacted = redact(argument);
         if redacted != *argument {
             error.insert(kind, ContextValue::String(redacted));
-            // Tips repeat the argument.
+            // clap's suggestions repeat the argument.
             error.remove(ContextKind::Suggested);
         }
     }
 }
 
-/// Warns of variables that look like settings and are none.
+/// Warns about unknown `REDLATCH_*` variables, and suggests the closest known name.
 pub(crate) fn warn_unknown_env_vars(reporter: &Reporter) {
     for name in unknown_variables() {
         let suggestion = closest_setting(&name);
@@ -124,7 +122,7 @@ pub(crate) fn warn_unknown_env_vars(reporter: &Reporter) {
     }
 }
 
-/// Warns of a node timeout that was hardly meant to be in seconds.
+/// Warns about a node timeout so long that it was probably meant as milliseconds.
 pub(crate) fn warn_long_node_timeout(options: &Options, reporter: &Reporter) {
     let timeout = options.node_timeout();
     if timeout > LONG_TIMEOUT {
@@ -136,7 +134,7 @@ pub(crate) fn warn_long_node_timeout(options: &Options, reporter: &Reporter) {
     }
 }
 
-/// The setting whose name is most like this one.
+/// The known variable whose name is most similar to `name`.
 fn closest_setting(name: &str) -> &'static str {
     let normalize = |name: &str| name.to_uppercase().replace("REDLATCH_", "");
     let typo = normalize(name);
@@ -149,7 +147,7 @@ fn closest_setting(name: &str) -> &'static str {
     closest_setting.copied().unwrap_or_default()
 }
 
-/// A manager over one node, or over a quorum of several. It connects to nothing yet. The options have one URL a node then.
+/// Builds the manager without connecting. Also normalizes `cli.options.nodes` to one URL per node.
 pub(crate) fn build_manager(cli: &mut Cli, login: &Login) -> Result<LockManager, Failure> {
     let options = &mut cli.options;
     let nodes = nodes(options)?.into_iter().map(|node| login.apply_to(node));
@@ -161,27 +159,28 @@ pub(crate) fn build_manager(cli: &mut Cli, login: &Login) -> Result<LockManager,
         None => builder,
     };
     let builder = match &cli.task {
-        // Whether it is done must be remembered, as long as there is a lock for it.
+        // With `--once` the release writes the done marker, so keep trying for as long as the lock can last.
         Task::Run(run) if run.once.is_some() => {
             builder.release_timeout(run.ttl().max(MIN_RELEASE_TIMEOUT))
         }
         _ => builder,
     };
     Ok(match options.restart_quarantine {
-        // The TTL of a manager must not be longer, though every `run` has its own.
+        // The manager's default TTL must not exceed the quarantine, even though `run` always sets its own TTL.
         Some(quarantine) => builder.restart_quarantine(quarantine).ttl(quarantine).build()?,
         None => builder.build()?,
     })
 }
 
-/// Where the URLs are written.
+/// Where the node URLs came from, for error messages.
 enum UrlSource {
     File(String),
     Option,
     Variable,
 }
 
-/// The nodes, from the file if one is named. Errors say which URL they are about.
+/// Parses the nodes from `--nodes-file`, `--nodes` or `REDLATCH_NODES`, in that order of precedence, and stores their
+/// URLs in `options.nodes`. An error identifies the URL by its line or position.
 fn nodes(options: &mut Options) -> Result<Vec<Node>, Failure> {
     let (text, source) = match &options.nodes_file {
         Some(path) => {
@@ -212,7 +211,6 @@ fn nodes(options: &mut Options) -> Result<Vec<Node>, Failure> {
     nodes
 }
 
-/// That no server is named, and what to do.
 fn no_nodes_message(source: &UrlSource) -> String {
     if let UrlSource::File(file) = source {
         return format!(
@@ -228,7 +226,7 @@ fn no_nodes_message(source: &UrlSource) -> String {
     text
 }
 
-/// What a connection begins with, beside what its URL says.
+/// The password command and TLS certificates, which are configured outside the node URLs.
 #[derive(Debug)]
 pub(crate) struct Login {
     password: Option<Password>,
@@ -236,7 +234,7 @@ pub(crate) struct Login {
 }
 
 impl AuthArgs {
-    /// Reads what the options say, or else the variables.
+    /// Resolves the authentication options, falling back to the environment, and reads the certificate files.
     pub(crate) fn login(&self) -> Result<Login, Failure> {
         let command = match &self.password_command {
             Some(command) => Some(command.clone()).filter(|command| !command.trim().is_empty()),
@@ -256,7 +254,7 @@ impl AuthArgs {
     }
 }
 
-/// The command in the variable. `"a b" "c"` are two words in quotes, and not one text.
+/// Reads the password command. Keeps the outer quotes of `"a b" "c"`, which is two shell words, not one quoted value.
 fn password_command() -> redlatch::Result<Option<String>> {
     const NAME: &str = "REDLATCH_PASSWORD_COMMAND";
     let Some(unquoted) = variable(NAME)? else { return Ok(None) };
@@ -276,7 +274,7 @@ fn with_variable_name(
 }
 
 impl Login {
-    /// Has the connections to a node begin so.
+    /// Configures `node` with the password provider and the certificates.
     pub(crate) fn apply_to(&self, node: Node) -> redlatch::Result<Node> {
         let node = match &self.password {
             Some(password) => node.with_credentials(password.provider()),
@@ -285,17 +283,17 @@ impl Login {
         self.certificates.of(node)
     }
 
-    /// Gets the password before anything else is timed. Returns the signal that came meanwhile and asks to end.
+    /// Runs the password command before any node timeout starts. Returns the signal that interrupted it, if any.
     pub(crate) async fn prefetch_password(&self, task: &Task) -> Option<Signal> {
         let password = self.password.as_ref()?;
-        // They would end us at once, and leave the password command behind.
+        // By default these signals would terminate redlatch immediately and orphan the password command.
         let mut signals = Signals::catch(FORWARDED).ok()?;
         select! {
             biased;
             signal = signals.next() => return Some(signal),
             () = password.prefetch() => {}
         }
-        // These go on catching them.
+        // `run`, `lead` and `list --watch` handle signals themselves. The other subcommands need the default actions.
         if !matches!(task, Task::Run(_) | Task::Lead(_) | Task::List { watch: true, .. }) {
             signals.restore_defaults();
         }
@@ -308,7 +306,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_setting_that_was_meant_is_found() {
+    fn closest_setting_suggests_intended_variable() {
         for (typo, expected) in [
             ("REDLATCH_PREFIX", "REDLATCH_KEY_PREFIX"),
             ("redlatch_key_prefix", "REDLATCH_KEY_PREFIX"),

@@ -1,6 +1,4 @@
-//! Exit codes: those of sysexits.h, and those of shells.
-//!
-//! What can go wrong before a command runs, or without one.
+//! Exit codes, which follow `sysexits.h` and shell conventions, and the [`Failure`] type that maps errors to them.
 
 use std::{
     fmt::{self, Display},
@@ -13,7 +11,7 @@ use rustix::process::Signal;
 
 use crate::{output::format, process::signals::TERMINATING};
 
-/// Nobody holds the lock.
+/// The lock is not held.
 pub(crate) const FREE: u8 = 1;
 pub(crate) const USAGE: u8 = 64;
 pub(crate) const UNAVAILABLE: u8 = 69;
@@ -23,10 +21,10 @@ pub(crate) const HELD: u8 = 75;
 pub(crate) const CONFIG: u8 = 78;
 const NOT_EXECUTABLE: u8 = 126;
 const NOT_FOUND: u8 = 127;
-/// What shells add to the number of a signal.
+/// Shells report death by signal n as 128 + n.
 const SIGNAL_BASE: u8 = 128;
 
-/// Each exit code and what it means: the help shows it, and the guide has the same table.
+/// The table of exit codes in `--help`. A test checks that `docs/cli.md` has the same table.
 const DESCRIPTIONS: &[(u8, &str)] = &[
     (0, "success; run and lead exit with the command's own code, which can be any of these"),
     (FREE, "inspect, break: the lock is free; leader: there is none"),
@@ -50,10 +48,10 @@ const DESCRIPTIONS: &[(u8, &str)] = &[
     (SIGNAL_BASE, "run, lead: signal n ended the command, or the wait for the lock"),
 ];
 
-/// What ended the command or the wait last; 0: it ended by itself.
+/// The signal that most recently ended the job or the wait for the lock, or 0 if the job exited normally.
 static LAST_SIGNAL: AtomicI32 = AtomicI32::new(0);
 
-/// The table as the help has it.
+/// Formats the table of exit codes for `--help`.
 pub(crate) fn help() -> String {
     let lines = DESCRIPTIONS
         .iter()
@@ -65,25 +63,25 @@ fn code_label(code: u8) -> String {
     if code == SIGNAL_BASE { "128+n".to_owned() } else { code.to_string() }
 }
 
-/// The exit code for a command that could not be started, as shells have it.
+/// The exit code that a shell uses for a command that could not be started.
 pub(crate) fn from_spawn_error(error: &io::Error) -> u8 {
     if error.kind() == io::ErrorKind::NotFound { NOT_FOUND } else { NOT_EXECUTABLE }
 }
 
-/// The signal that asked for the end which this exit code tells. Commands may exit with such a code by themselves, which is
-/// something else.
+/// Returns TERM or INT if `code` resulted from that signal. The code alone is not enough, because a job can also exit
+/// normally with 130 or 143.
 pub(crate) fn ending_signal(code: u8) -> Option<Signal> {
     let last = LAST_SIGNAL.load(Ordering::Relaxed);
     TERMINATING.iter().copied().find(|signal| signal.as_raw() == last && signal_code(last) == code)
 }
 
-/// The exit code of a command that ended by itself.
+/// Converts the status of a job that exited normally, and clears `LAST_SIGNAL`.
 pub(crate) fn from_status(code: i32) -> Option<u8> {
     LAST_SIGNAL.store(0, Ordering::Relaxed);
     u8::try_from(code).ok()
 }
 
-/// The exit code of what was ended by a signal.
+/// Records that `signal` ended the job or the wait, and returns the corresponding exit code.
 pub(crate) fn from_signal(signal: Signal) -> u8 {
     from_raw_signal(signal.as_raw())
 }
@@ -97,12 +95,12 @@ pub(crate) fn signal_code(signal: i32) -> u8 {
     u8::try_from(signal).map_or(u8::MAX, |signal| signal.saturating_add(SIGNAL_BASE))
 }
 
-/// Why something was not done.
+/// An error that makes a subcommand fail.
 #[derive(Debug)]
 pub(crate) enum Failure {
-    /// What was asked for cannot work.
+    /// Invalid arguments or settings.
     Usage(String),
-    /// The lock or the servers are not as they would have to be.
+    /// An error from the lock manager.
     Lock(Error),
 }
 
@@ -112,14 +110,14 @@ impl Failure {
             Self::Usage(_) | Self::Lock(Error::Config { .. }) => USAGE,
             Self::Lock(Error::NotHeld { .. } | Error::Lost { .. } | Error::Closed) => LOST,
             Self::Lock(error) if error.is_contended() => HELD,
-            // Also servers too slow for the TTL.
+            // Includes servers that replied too slowly for the TTL.
             Self::Lock(_) => UNAVAILABLE,
         }
     }
 }
 
 impl Failure {
-    /// The lock that it is about, if it is about one.
+    /// The key of the lock that the error concerns, if any.
     pub(crate) fn key(&self) -> Option<&str> {
         match self {
             Self::Usage(_) => None,
@@ -148,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_guide_has_the_table_of_the_help() {
+    fn exit_code_table_in_guide_matches_help() {
         let guide = include_str!("../../../docs/cli.md");
         let (_, table) = guide.split_once("| exit code | |\n|---|---|\n").unwrap();
         let rows = table.lines().take_while(|line| line.starts_with('|'));

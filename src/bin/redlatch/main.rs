@@ -1,6 +1,4 @@
-//! `redlatch`: the command line of the crate, built on its public API only.
-//!
-//! What `--version` says.
+//! The `redlatch` command. It locks through the crate's public API, and uses `internals` only to read settings.
 
 mod args;
 mod commands;
@@ -54,10 +52,10 @@ fn main() -> ExitCode {
     finish(code)
 }
 
-/// Ends by the signal that has ended the command or the wait, as the command itself would have. So a script or a loop around
-/// us ends at Ctrl-C, too, and a supervisor sees an orderly end.
+/// If TERM or INT ended the job or the wait, terminates redlatch with the same signal. A calling script or loop then
+/// stops on Ctrl-C too, and a service manager sees a clean shutdown.
 fn finish(code: u8) -> ExitCode {
-    // The first process of a container cannot end so.
+    // PID 1 of a container ignores signals that have no handler.
     if let Some(signal) = exit::ending_signal(code)
         && !getpid().is_init()
     {
@@ -81,13 +79,13 @@ fn dispatch(cli: Cli, reporter: &Reporter) -> u8 {
     }
 }
 
-/// Does what needs servers. One thread does it all: nothing here blocks it.
+/// Runs a subcommand that needs the servers. A single-threaded runtime is enough, because nothing here blocks it.
 fn run_on_runtime(mut cli: Cli, reporter: &Reporter) -> u8 {
     let _installed = rustls::crypto::ring::default_provider().install_default();
     match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => {
             let code = runtime.block_on(async {
-                // Where this signal was ignored from the start, the system would not keep how a child ended.
+                // If SIGCHLD was inherited as ignored, the kernel would discard the exit statuses of our children.
                 let _sigchld = unix::signal(SignalKind::child());
                 let (manager, login) = match load_config(&mut cli, reporter) {
                     Ok(loaded) => loaded,
@@ -98,7 +96,7 @@ fn run_on_runtime(mut cli: Cli, reporter: &Reporter) -> u8 {
                     None => run_task(cli, &manager, reporter).await,
                 }
             });
-            // Not dropped: that would wait for a name server that does not answer.
+            // Dropping the runtime would wait for blocking tasks, such as a DNS lookup that hangs.
             runtime.shutdown_background();
             code
         }
@@ -106,7 +104,7 @@ fn run_on_runtime(mut cli: Cli, reporter: &Reporter) -> u8 {
     }
 }
 
-/// Reads all settings.
+/// Reads and validates all settings, and builds the manager.
 fn load_config(cli: &mut Cli, reporter: &Reporter) -> Result<(LockManager, Login), Failure> {
     config::warn_unknown_env_vars(reporter);
     cli.options.apply_env(reporter)?;
@@ -138,11 +136,11 @@ async fn run_task(cli: Cli, manager: &LockManager, reporter: &Reporter) -> u8 {
         Task::Break { key, yes } => break_lock::break_lock(&key, yes, manager, &options).await,
         Task::Ping => Ok(ping::ping(manager, &options).await),
         Task::Doctor => Ok(doctor::doctor(manager, &options, reporter).await),
-        // They need no servers.
+        // `dispatch` has handled these already.
         Task::Completions { .. } | Task::Man { .. } => Ok(0),
     };
     let code = code.unwrap_or_else(|failure| fail(&failure, reporter));
-    // What was dropped is released now, and slower nodes hear of what was released. No node may take longer.
+    // Releases dropped guards and lets pending releases reach the slower nodes, for at most one node timeout.
     let _closed = tokio::time::timeout(options.node_timeout(), manager.close()).await;
     code
 }
@@ -153,7 +151,7 @@ fn fail(failure: &Failure, reporter: &Reporter) -> u8 {
     code
 }
 
-/// Help goes to the standard output, what is wrong to the standard error.
+/// Prints help and version to stdout and usage errors to stderr. Returns the exit code.
 fn handle_parse_error(mut error: Error) -> u8 {
     config::redact_arguments(&mut error);
     let has_shell_option =
@@ -176,7 +174,7 @@ fn handle_parse_error(mut error: Error) -> u8 {
     exit::OS_ERROR
 }
 
-/// Prints the version, and with `-v` the features of the library that are built in.
+/// Prints the version and, with `-v`, the enabled Cargo features.
 pub(crate) fn print_version(version: &Error) {
     let mut text = version.to_string();
     if std::env::args().skip(1).any(|arg| is_verbose(&arg)) {
@@ -185,7 +183,7 @@ pub(crate) fn print_version(version: &Error) {
     output::print(text.as_bytes());
 }
 
-/// `--verbose` or `-v`, also among other letters, as in `-vV`.
+/// Whether `arg` is `--verbose` or `-v`, including combined short flags such as `-vV`.
 fn is_verbose(arg: &str) -> bool {
     let letters = arg.strip_prefix('-').filter(|rest| !rest.starts_with('-'));
     arg == "--verbose" || letters.is_some_and(|letters| letters.contains('v'))

@@ -1,4 +1,4 @@
-//! The password that a command prints.
+//! Runs `--password-command` and shares its output between the connections to all nodes.
 
 use std::{
     fmt, io,
@@ -24,16 +24,16 @@ use tokio::{
 
 use crate::{output::format::short_duration, process::child::OTHER_CHILDREN};
 
-/// How long the command may take.
+/// Default time limit for one run of the password command.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How many bytes it may print.
+/// Maximum size of the password command's output.
 const MAX_OUTPUT_BYTES: u64 = 64_000;
 
-/// How long an answer waits for a connection that has not had it.
+/// How long a result remains available to nodes that have not used it yet.
 const MAX_CACHE_AGE: Duration = Duration::from_secs(10);
 
-/// Whom to ask for the password: a shell command, which runs once for all nodes that are connected to at a time.
+/// A password from a shell command. Nodes that connect at about the same time share one run of the command.
 #[derive(Clone)]
 pub(crate) struct Password(Arc<Fetcher>);
 
@@ -62,13 +62,14 @@ impl Password {
         Self(Arc::new(Fetcher { command, time_limit, last: Mutex::default() }))
     }
 
-    /// Asks before anything else is timed: a password may take longer than a server. The first connection to each node gets
-    /// the answer, or tells why there is none.
+    /// Runs the command before any node timeout starts, because it may take longer than a server is allowed to. The
+    /// first connection to each node then uses the result, or reports its error.
     pub(crate) async fn prefetch(&self) {
         let _result = self.0.fetch(0).result.await;
     }
 
-    /// Asks for the connections to a node. None of them gets an answer that another had: the password may have changed since.
+    /// Returns the credentials provider for one node. The provider never reuses a result for a later connection,
+    /// because the password may have been rotated since.
     pub(crate) fn provider(
         &self,
     ) -> impl Fn() -> BoxFuture<'static, io::Result<Credentials>> + Send + Sync + 'static {
@@ -96,7 +97,7 @@ impl fmt::Debug for Password {
 }
 
 impl Fetcher {
-    /// The question that is open for those who know the answers up to this number.
+    /// Returns the run in progress, or a recent result with a generation above `last_seen`, or else starts a new run.
     fn fetch(&self, last_seen: u64) -> Fetch {
         let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
         let generation = last.as_ref().map_or(0, |fetch| fetch.generation);
@@ -118,8 +119,8 @@ impl Fetch {
             FetchResult { fetched_at: Instant::now(), password }
         };
         let result = result.boxed().shared();
-        // It goes on when the connection that asked has been given up: the next one wants the answer.
-        #[expect(clippy::disallowed_methods, reason = "the command has one runtime")]
+        // Keep the command running if the connection attempt is cancelled, so that the next attempt can use the result.
+        #[expect(clippy::disallowed_methods, reason = "the CLI has a single runtime")]
         let _task = tokio::spawn(result.clone());
         Self { generation, result }
     }
@@ -132,14 +133,14 @@ impl Fetch {
     }
 }
 
-/// The program, as errors name it. The rest of the command may hold secrets.
+/// The program name for error messages. The rest of the command is omitted, because it may contain secrets.
 fn program_label(command: &str) -> String {
     let program = command.split_whitespace().next().unwrap_or_default();
     let is_plain = program.chars().all(|c| c.is_alphanumeric() || "/._-+".contains(c));
     if is_plain { format!(" `{program}`") } else { String::new() }
 }
 
-/// What the command prints, or what is wrong with it.
+/// Runs the command and returns its trimmed output, or a description of the failure.
 async fn password(command: &str, time_limit: Duration) -> Result<String, String> {
     let _reap_guard = OTHER_CHILDREN.read().await;
     let mut subprocess =
@@ -153,16 +154,16 @@ async fn password(command: &str, time_limit: Duration) -> Result<String, String>
     internals::config::read(&text).map(str::to_owned).ok_or_else(|| "printed nothing".to_owned())
 }
 
-/// A command with all that it has started, which is killed when this is dropped.
+/// A command in its own process group. The whole group is killed on drop, unless the command has exited.
 struct Subprocess {
     child: Child,
-    /// None: it has ended by itself.
+    /// `None` once the command has exited or been killed.
     group: Option<Pid>,
 }
 
 impl Subprocess {
     fn start(command: &str) -> io::Result<Self> {
-        // What it complains of is for the user to see.
+        // stderr is inherited, so that the user sees the command's error messages.
         let mut shell = Command::new("sh");
         shell.args(["-c", command]).stdin(Stdio::null()).stdout(Stdio::piped());
         let child = shell.process_group(0).spawn()?;
@@ -170,7 +171,7 @@ impl Subprocess {
         Ok(Self { child, group })
     }
 
-    /// Waits for its end.
+    /// Reads stdout to the end and waits for the command to exit.
     async fn output(&mut self) -> Result<Vec<u8>, String> {
         let mut printed = Vec::new();
         if let Some(output) = self.child.stdout.take() {
@@ -191,7 +192,7 @@ impl Subprocess {
         }
     }
 
-    /// Returns whether there was something to kill.
+    /// Returns whether a process group was killed.
     fn kill(&mut self) -> bool {
         let group = self.group.take();
         group.is_some_and(|group| kill_process_group(group, Signal::KILL).is_ok())
@@ -209,7 +210,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_a_command_only_the_program_is_named() {
+    fn program_label_omits_arguments_and_assignments() {
         assert_eq!(program_label("/usr/bin/vault read -token=hunter2"), " `/usr/bin/vault`");
         for command in ["TOKEN=hunter2 vault read", "'hunter2'", "<<<hunter2 cat"] {
             assert_eq!(program_label(command), "", "{command}");

@@ -1,4 +1,4 @@
-//! Acquiring the lock that a command is to run under.
+//! Acquires the lock for `redlatch run`.
 
 use std::{
     sync::atomic::{AtomicBool, Ordering},
@@ -16,7 +16,7 @@ use crate::{
     process::signals::Signals,
 };
 
-/// Acquires the lock, and tells who is in the way meanwhile. `None`: a signal came first, and nothing is held.
+/// Acquires the lock, and reports the current holder while waiting. A signal cancels the wait.
 pub(crate) async fn acquire(
     run: &Run,
     manager: &LockManager,
@@ -39,16 +39,16 @@ pub(crate) async fn acquire(
     Ok(guard)
 }
 
-/// Why there is no lock.
+/// Why the lock was not acquired.
 #[derive(Debug)]
 pub(crate) enum NotAcquired {
     Signal(Signal),
     Failure(Failure),
-    /// The command is to run once, and runs elsewhere.
+    /// With `--once`: another process is running the command.
     RunningElsewhere,
-    /// It is marked as done, and this one is not to run once.
+    /// Without `--once`: the key holds a done marker.
     MarkedDone(HolderInfo),
-    /// It has run, and for so long that is remembered.
+    /// With `--once`: the command has already succeeded, and the done marker expires after `retry_after`.
     Done {
         retry_after: Option<Duration>,
     },
@@ -60,13 +60,14 @@ impl<T: Into<Failure>> From<T> for NotAcquired {
     }
 }
 
-/// To wait for a lock that is done is to wait for hours. Where the command is to run once, the acquire itself ends.
+/// Ends the wait of a plain `run` at a done marker, which may last for hours. With `--once`, the acquire itself returns
+/// at a marker.
 fn done_holder(run: &Run, holding: &HolderInfo) -> Option<HolderInfo> {
     let is_plain = run.once.is_none() && run.permits.is_none();
     (is_plain && holding.done).then(|| holding.clone())
 }
 
-/// A lock that is renewed at least twice before its grace time.
+/// Builds the request, with a renewal interval that allows two renewals before the grace period starts.
 fn request(
     run: &Run,
     manager: &LockManager,
@@ -83,7 +84,7 @@ fn request(
     }
     let interval = (run.ttl() / 3).min(run.ttl().saturating_sub(grace) / 2);
     let on_renewal = on_renewal(reporter);
-    // The two kinds of requests have these setters in common, and no trait.
+    // A macro, because the two request types have the same setters but no common trait.
     macro_rules! told {
         ($request:expr) => {{
             let request = $request
@@ -104,7 +105,7 @@ fn request(
     })
 }
 
-/// What is asked for: one lock, or one of so many permits.
+/// A request for a lock or for a semaphore permit.
 enum AcquireRequest {
     Lock(LockRequest),
     Permit(LockAnyRequest),
@@ -128,7 +129,7 @@ async fn wait(
     .map(Ok)
 }
 
-/// Takes the lock unless the command runs elsewhere, which is waited for if that is wished, or is done.
+/// Acquires the lock unless it is marked as done. If the command is running elsewhere, waits only with `--wait`.
 async fn acquire_once(
     run: &Run,
     request: LockRequest,
@@ -145,7 +146,7 @@ async fn acquire_once(
     })
 }
 
-/// Tells when renewals begin to fail, and when they work again.
+/// Returns a callback that reports when renewals start to fail, and when they recover.
 pub(crate) fn on_renewal(reporter: &Reporter) -> impl Fn(&RenewalEvent) + Send + Sync + 'static {
     let reporter = reporter.clone();
     let failing = AtomicBool::new(false);
@@ -156,7 +157,7 @@ pub(crate) fn on_renewal(reporter: &Reporter) -> impl Fn(&RenewalEvent) + Send +
     }
 }
 
-/// What is new in a renewal: that renewals begin to fail, or to work again.
+/// Returns an event only for the first failure after a success, and for the first success after a failure.
 fn renewal_transition(event: &RenewalEvent, failing: &AtomicBool) -> Option<Event> {
     match event {
         RenewalEvent::Renewed { key, .. } => {

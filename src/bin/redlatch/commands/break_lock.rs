@@ -1,6 +1,4 @@
-//! `redlatch break`: taking a lock away from its holder.
-//!
-//! Questions on the terminal.
+//! `redlatch break`: takes a lock away from its holder, after confirmation.
 
 use std::{
     fmt::{self, Display},
@@ -22,13 +20,13 @@ use crate::{
     },
 };
 
-/// What becomes of the holder. Nothing tells for sure which of the two it is.
+/// Covers both cases, because the stored value does not reliably show whether the holder is `redlatch run`.
 const CONSEQUENCE: &str = "If `redlatch run` holds it, its command is ended at the next renewal. Other holders may not notice.";
 
-/// For as long as the lock lives on, if it cannot be released after it was taken over.
+/// TTL of the adopted lock. It limits how long the key remains if the release fails.
 const ADOPT_TTL: Duration = Duration::from_secs(5);
 
-/// Breaks the lock that is seen, and returns the exit code.
+/// Breaks the lock that `inspect` finds, and not a later one. Returns the exit code.
 pub(crate) async fn break_lock(
     key: &str,
     confirmed: bool,
@@ -37,7 +35,7 @@ pub(crate) async fn break_lock(
 ) -> Result<u8, Failure> {
     let status = manager.inspect(key).await?;
     let outcome = match status.ticket(key, ADOPT_TTL) {
-        // Too few nodes to count may still refuse others what is done or was released.
+        // Done or released markers on a minority of the nodes can still block an acquire.
         None if manager.forget_marks(key).await? > 0 => Outcome::Cleared,
         None => Outcome::NotHeld,
         Some(_) if !confirmed && !confirm_break(key, &status)? => Outcome::Declined,
@@ -54,7 +52,7 @@ fn confirm_break(key: &str, status: &LockStatus) -> Result<bool, Failure> {
     confirm(&format!("{lock}\nBreak it? {CONSEQUENCE}"))
 }
 
-/// Takes the lock over and releases it. Nobody can have acquired it in between.
+/// Adopts the lock and releases it. Adoption fails if the lock has changed hands since the ticket was made.
 async fn adopt_and_release(ticket: LockTicket, manager: &LockManager) -> Result<Outcome, Failure> {
     let key = ticket.key().to_owned();
     let owner = ticket.owner_token().clone();
@@ -83,14 +81,14 @@ struct Report {
 #[serde(rename_all = "kebab-case")]
 enum Outcome {
     Broken,
-    /// Somebody said no.
+    /// The user did not confirm.
     Declined,
     NotHeld,
-    /// Nobody held it, but a release had left marks on some of the nodes.
+    /// The lock was not held, but markers left on some nodes by a release were deleted.
     Cleared,
-    /// It ended before it could be broken.
+    /// The lock expired or was released before it could be broken.
     Gone,
-    /// The nodes do not agree on which lock it is.
+    /// The lock is still held, but the nodes disagree about its holder or fencing counter.
     Unbreakable,
 }
 
@@ -127,7 +125,7 @@ impl Display for Report {
     }
 }
 
-/// Asks for a yes. Without a terminal there is nobody to ask.
+/// Prompts for confirmation. Fails if stdin is not a terminal.
 pub(crate) fn confirm(question: &str) -> Result<bool, Failure> {
     if !stdin().is_terminal() {
         let message = "there is no terminal to ask on: confirm with --yes";

@@ -1,6 +1,4 @@
-//! `redlatch doctor`: what makes locks unsafe.
-//!
-//! The settings that all who share locks must have in common.
+//! `redlatch doctor`: reports the preflight findings, and the settings that must match on all hosts.
 
 use std::{
     fmt::{self, Display, Write},
@@ -21,7 +19,7 @@ use crate::{
     },
 };
 
-/// Looks, and returns the exit code.
+/// Runs the preflight checks, and returns the exit code.
 pub(crate) async fn doctor(manager: &LockManager, options: &Options, reporter: &Reporter) -> u8 {
     let preflight = manager.preflight().await;
     let findings = preflight.findings();
@@ -30,12 +28,12 @@ pub(crate) async fn doctor(manager: &LockManager, options: &Options, reporter: &
         let print_finding =
             |finding| output::report(&JsonFinding { finding, settings: &settings }, options);
         findings.iter().map(FindingView::new).for_each(print_finding);
-        // Sound servers have no findings, and so no answer that could say it.
+        // Healthy servers produce no findings, so the settings are also emitted as an event.
         reporter.emit(&Event::Settings(settings.clone()));
     } else {
         output::report(&format_report(findings, preflight.notes(), options), options);
     }
-    // That a node does not answer is critical only where too few others serve.
+    // A `no-answer` finding is critical only if the remaining nodes are not a majority.
     let critical = || findings.iter().filter(|finding| finding.severity() == Severity::Critical);
     match critical().any(|finding| finding.check() == "no-answer") {
         true => exit::UNAVAILABLE,
@@ -44,7 +42,7 @@ pub(crate) async fn doctor(manager: &LockManager, options: &Options, reporter: &
     }
 }
 
-/// A finding as programs read it.
+/// One line of `--json` output.
 #[derive(Debug, Serialize)]
 struct JsonFinding<'a> {
     #[serde(flatten)]
@@ -91,7 +89,7 @@ impl Display for FindingView<'_> {
     }
 }
 
-/// Everything for people: what several servers have in common is explained once.
+/// Formats the text report. Findings with the same advice share one explanation, after the last of them.
 fn format_report(findings: &[Finding], notes: &[String], options: &Options) -> String {
     let mut text =
         format!("{}\n{}", checked_summary(options), SharedSettings::from_options(options));
@@ -109,7 +107,6 @@ fn format_report(findings: &[Finding], notes: &[String], options: &Options) -> S
     text
 }
 
-/// Whether the same is to be said of both.
 fn has_same_advice(a: &Finding, b: &Finding) -> bool {
     let kind = |finding: &Finding| (finding.severity(), finding.check().to_owned());
     kind(a) == kind(b) && a.advice() == b.advice()
@@ -122,18 +119,19 @@ fn checked_summary(options: &Options) -> String {
     format!("checked {} ({checks})", names.join(", "))
 }
 
-/// They are shown so that hosts can be compared. What may differ, such as passwords, is not in them.
+/// The settings that must match on all hosts, shown for comparison. Values that may differ, such as passwords, are left
+/// out.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct SharedSettings {
     nodes: Vec<String>,
     key_prefix: String,
     restart_quarantine_ms: Option<u64>,
-    /// The same for the same settings, whatever the order of the nodes.
+    /// Checksum of the other fields, independent of the order of the nodes.
     checksum: String,
 }
 
 impl SharedSettings {
-    /// Of options that are complete.
+    /// `options` must already include the values from the environment and from `--nodes-file`.
     pub(crate) fn from_options(options: &Options) -> Self {
         let nodes = options.nodes.iter().filter_map(|url| Node::open(url).ok());
         let mut nodes: Vec<_> = nodes.map(|node| node.place().to_lowercase()).collect();
@@ -161,7 +159,7 @@ impl Display for SharedSettings {
     }
 }
 
-/// FNV-1a, which is short and stays the same from version to version.
+/// 32-bit FNV-1a, which is short and, unlike `DefaultHasher`, stable across versions.
 fn checksum(text: &str) -> String {
     let hash = text
         .bytes()
@@ -174,7 +172,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_checksum_is_that_of_every_version() {
+    fn checksum_matches_fnv1a_test_vectors() {
         assert_eq!(checksum(""), "811c9dc5");
         assert_eq!(checksum("foobar"), "bf9cf968");
     }

@@ -1,4 +1,4 @@
-//! `redlatch completions` and `redlatch man`: what is generated from the command line's definition.
+//! `redlatch completions` and `redlatch man`, which are generated from the clap definition.
 
 use clap::CommandFactory;
 use clap_complete::Shell;
@@ -14,10 +14,10 @@ pub(crate) fn completions(shell: Shell) {
     output::print(&text);
 }
 
-/// Prints the manual page of the whole, or of one command.
+/// Prints the manual page of `redlatch`, or of the subcommand `name`.
 pub(crate) fn man(name: Option<&str>) -> Result<(), Failure> {
     let mut root = Cli::command();
-    // Each command gets the options that it shares with the others.
+    // Propagates the global options to the subcommands.
     root.build();
     let page = match name {
         None => root,

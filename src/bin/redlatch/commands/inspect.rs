@@ -1,6 +1,4 @@
-//! `redlatch inspect`: who holds a lock.
-//!
-//! The permits of a semaphore, which are locks of their own: `api#0`, `api#1` and so on.
+//! `redlatch inspect`: shows the holder of a lock, or the holders of a semaphore's permits (`api#0`, `api#1`, ...).
 
 use std::{
     fmt::{self, Display},
@@ -20,10 +18,10 @@ use crate::{
     },
 };
 
-/// A semaphore has no more.
+/// The largest number of permits that a semaphore can have.
 const MAX_PERMITS: usize = 1_024;
 
-/// Looks, and returns the exit code.
+/// Prints the status of the lock, and returns the exit code.
 pub(crate) async fn inspect(
     key: &str,
     manager: &LockManager,
@@ -38,7 +36,7 @@ pub(crate) async fn inspect(
     Ok(if lock.held { 0 } else { exit::FREE })
 }
 
-/// A lock as it can be shown.
+/// The status of a lock, as text or JSON.
 #[derive(Debug, Serialize)]
 pub(crate) struct LockReport {
     key: String,
@@ -47,7 +45,7 @@ pub(crate) struct LockReport {
     holding: HolderInfo,
     fencing_token: Option<u64>,
     votes: Vec<VoteReport>,
-    /// Those that are held, where the key is the name of a semaphore.
+    /// The held permits, if the key is the name of a semaphore.
     permits: Vec<PermitReport>,
 }
 
@@ -60,7 +58,7 @@ struct PermitReport {
     fencing_token: Option<u64>,
 }
 
-/// What one server has of it.
+/// The state of the lock on one node.
 #[derive(Debug, Serialize)]
 struct VoteReport {
     node: String,
@@ -154,9 +152,9 @@ impl Display for VoteReport {
     }
 }
 
-/// The permits of this name that are held, in order. If they cannot be seen, there are none to show.
+/// The held permits of the semaphore `name`, in numeric order. Returns an empty list on error.
 pub(crate) async fn held(name: &str, manager: &LockManager) -> Vec<(String, LockStatus)> {
-    // Nobody tells how many there are, and holders begin anywhere among them.
+    // The number of permits is not stored, and a holder can be in any slot, so inspect all possible slots.
     let held = manager.semaphore(name, MAX_PERMITS).inspect().await.unwrap_or_default();
     let mut held: Vec<_> = held.into_iter().collect();
     // `api#9` comes before `api#10`.

@@ -1,4 +1,4 @@
-//! `redlatch lead`: a command that runs on one host at a time.
+//! `redlatch lead`: runs a command on one host at a time, and campaigns again after losing the lock.
 
 use std::{convert::Infallible, pin::pin, time::Duration};
 
@@ -21,10 +21,10 @@ use crate::{
 };
 
 const DEFAULT_TTL: Duration = Duration::from_secs(15);
-/// Before the next campaign after an outage. The campaign itself outlasts short ones.
+/// Delay before campaigning again after an outage. A campaign survives short outages by itself.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// Leads until the command ends by itself, or somebody asks for the end. Returns the exit code.
+/// Campaigns and leads until the command exits or a signal requests a shutdown. Returns the exit code.
 pub(crate) async fn lead(
     lead: Lead,
     manager: &LockManager,
@@ -49,7 +49,7 @@ pub(crate) async fn lead(
         return Ok(code);
     }
     loop {
-        // Anew for each term, which begins with renewals that work.
+        // A new callback for each term, so that the previous term's failure state is not carried over.
         let election = election.clone().on_renewal(acquire::on_renewal(reporter));
         let guard = match wait_until_elected(&election, &lead.name, manager, &mut signals, reporter)
             .await?
@@ -66,14 +66,14 @@ pub(crate) async fn lead(
         if let Some(code) = run_term(&job, guard, &mut signals, reporter).await {
             return Ok(code);
         }
-        // What came while the command was ended was meant for that, unless it asked for the end of all.
+        // Signals received while the job was being terminated were meant for the job. Only TERM and INT still apply.
         if let Some(signal) = signals.drain() {
             return Ok(exit::from_signal(signal));
         }
     }
 }
 
-/// Runs the command while leading. `None`: the lock was lost, and another campaign is due.
+/// Runs the job for one term. Returns the exit code, or `None` if the lock was lost and `lead` should campaign again.
 async fn run_term(
     job: &Job<'_>,
     guard: LockGuard,
@@ -86,7 +86,7 @@ async fn run_term(
         }
         Ok(Outcome::Exited { code, .. }) => Some(extend_and_forget(guard, code, reporter).await),
         Ok(Outcome::Lost { interrupted_by }) => interrupted_by.map(exit::from_signal),
-        // To campaign again could start a second copy. What runs us may be able to end the first.
+        // Campaigning again could start a second copy of the job. Exit, so that a service manager can kill the first.
         Ok(Outcome::Unstoppable) => {
             guard.forget();
             Some(exit::LOST)
@@ -99,7 +99,7 @@ async fn run_term(
     }
 }
 
-/// Campaigns until elected, through outages of any length, or until a signal comes.
+/// Campaigns until elected or interrupted by a signal, through outages of any length.
 async fn wait_until_elected(
     election: &Election,
     name: &str,
@@ -114,7 +114,7 @@ async fn wait_until_elected(
         select! {
             biased;
             signal = signals.next() => match signal {
-                // Caught since we led. Now nothing speaks against it.
+                // TSTP is still caught from an earlier term. No job is running now, so suspending is safe.
                 Signal::TSTP => suspend(),
                 signal => return Ok(Err(signal)),
             },
@@ -133,7 +133,7 @@ async fn campaign(
     loop {
         match election.campaign().await {
             Err(error) if !matches!(error, Error::Config { .. } | Error::Closed) => {
-                // Once an outage, whose words may change while it lasts.
+                // Report only the first error of an outage, even if later ones differ.
                 if !std::mem::replace(&mut has_reported, true) {
                     let key = name.to_owned();
                     let message = format::error_chain(&error);

@@ -1,4 +1,4 @@
-//! `redlatch leader`: who leads.
+//! `redlatch leader`: shows the leader of an election.
 
 use std::{
     fmt::{self, Display},
@@ -17,7 +17,7 @@ use crate::{
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Tells who leads. Returns the exit code.
+/// Prints the current leader, and returns the exit code.
 pub(crate) async fn leader(
     name: &str,
     manager: &LockManager,
@@ -28,7 +28,7 @@ pub(crate) async fn leader(
     Ok(if current.term.is_some() { 0 } else { exit::FREE })
 }
 
-/// Tells who leads, and each change of that.
+/// Prints the current leader, then each change.
 pub(crate) async fn watch(
     name: &str,
     manager: &LockManager,
@@ -40,19 +40,20 @@ pub(crate) async fn watch(
     let mut changes = election.observe();
     let mut last_reported = current;
     loop {
-        // It tells of no vacancy before it has told of a leader, who may have resigned before it began.
+        // The observer reports a vacancy only after it has reported a leader. The leader printed above may have
+        // resigned before the observer started, so poll while the observer has none.
         let is_vacant = changes.current().is_none();
         let next = select! {
             biased;
             change = changes.changed() => change?,
             () = sleep(POLL_INTERVAL), if is_vacant => match election.leader().await {
                 Ok(leader) => leader,
-                // An outage changes nothing.
+                // During an outage, keep the last known state.
                 Err(_) => continue,
             },
         };
         let next = LeaderReport::new(name, next);
-        // It begins with the leader that is known already.
+        // The observer's first change is usually the leader that was printed above.
         if next != last_reported {
             output::report(&next, options);
             last_reported = next;
@@ -60,7 +61,7 @@ pub(crate) async fn watch(
     }
 }
 
-/// A leader as it can be shown.
+/// The leader of an election, as text or JSON.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 struct LeaderReport {
     election: String,

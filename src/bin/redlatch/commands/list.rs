@@ -1,6 +1,4 @@
-//! `redlatch list`: the locks that are held.
-//!
-//! `redlatch list --watch`: a table of the locks that are held, which renews itself on the terminal.
+//! `redlatch list`: lists the held locks, once or, with `--watch`, in a live table.
 
 use std::{
     collections::HashMap,
@@ -31,15 +29,15 @@ use crate::{
 };
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// What terminals do: change to the second screen, without a cursor and without wrapping long lines; and back.
+/// Switches to the alternate screen, hides the cursor and disables line wrapping.
 const ENTER_ALT_SCREEN: &[u8] = b"\x1b[?1049h\x1b[?25l\x1b[?7l";
 const LEAVE_ALT_SCREEN: &[u8] = b"\x1b[?7h\x1b[?25h\x1b[?1049l";
-/// Go to the first line; erase the rest of a line, and of the screen.
+/// Moves the cursor to the top left corner.
 const CURSOR_HOME: &str = "\x1b[H";
 const END_OF_LINE: &str = "\x1b[K\r\n";
 const CLEAR_REST: &str = "\x1b[J";
 
-/// Lists them, and returns the exit code.
+/// Prints the held locks, and returns the exit code.
 pub(crate) async fn list(
     pattern: &str,
     limit: usize,
@@ -63,7 +61,7 @@ pub(crate) async fn list(
     Ok(0)
 }
 
-/// Finds the locks that are held, in the order of their names.
+/// Returns the held locks, sorted by key.
 pub(crate) async fn held_locks(
     pattern: &str,
     limit: usize,
@@ -86,7 +84,7 @@ pub(crate) struct HeldLock {
     #[serde(flatten)]
     pub(crate) holding: HolderInfo,
     fencing_token: Option<u64>,
-    /// How many processes wait for it or watch it, as far as the servers tell.
+    /// How many processes are waiting for the lock or watching it, if the servers report that.
     pub(crate) waiting: Option<u64>,
 }
 
@@ -121,7 +119,7 @@ impl Display for Line<'_> {
     }
 }
 
-/// Shows the locks until a signal ends it, and returns the exit code.
+/// Shows the live table until a signal arrives, and returns the exit code.
 pub(crate) async fn watch(
     pattern: &str,
     limit: usize,
@@ -148,7 +146,7 @@ pub(crate) async fn watch(
                 Signal::TSTP => screen.leave_during(suspend),
                 signal => {
                     drop(screen);
-                    // What was seen last stays to be read.
+                    // Leave the last table on the normal screen.
                     print(table.render(Size::unlimited()).as_bytes());
                     return Ok(exit::from_signal(signal));
                 }
@@ -160,22 +158,22 @@ pub(crate) async fn watch(
                     Err(error) => table.last_error = Some(error_chain(&error)),
                 }
                 table.draw();
-                // Where there is much to look through, the servers have other things to do, too.
+                // Poll less often if a scan is slow, to limit the load on the servers.
                 next_poll = Instant::now() + POLL_INTERVAL.max(next_poll.elapsed() * 4);
             }
         }
     }
 }
 
-/// What was seen last.
+/// The live table, with the result of the last successful poll.
 #[derive(Debug)]
 struct Table<'a> {
     pattern: &'a str,
     locks: Vec<HeldLock>,
-    /// Of each lock, what it had left when it was last seen to be renewed.
+    /// For each key, the remaining time in milliseconds at the last observed renewal.
     renewed: HashMap<String, u64>,
     updated_at: Option<Timestamp>,
-    /// Why nothing could be seen since.
+    /// The error of the last poll, if it failed.
     last_error: Option<String>,
 }
 
@@ -190,7 +188,7 @@ impl<'a> Table<'a> {
         }
     }
 
-    /// Notes what is held now, and which locks have more time left than before.
+    /// Stores the result of a poll. A lock counts as renewed if the same holder has more time left than before.
     fn update(&mut self, locks: Vec<HeldLock>) {
         let mut renewed = HashMap::new();
         for lock in &locks {
@@ -207,18 +205,18 @@ impl<'a> Table<'a> {
             renewed.extend(renewed_ms.map(|renewed_ms| (lock.key.clone(), renewed_ms)));
         }
         (self.locks, self.renewed, self.last_error) = (locks, renewed, None);
-        #[expect(clippy::disallowed_methods, reason = "people read it beside their own clock")]
+        #[expect(clippy::disallowed_methods, reason = "wall-clock time is only displayed")]
         let now = SystemTime::now();
         self.updated_at = Some(Timestamp(now));
     }
 
     fn draw(&self) {
         let size = match tcgetwinsize(stdout()) {
-            // In the last column, a terminal would erase what stands there with the rest of the line.
+            // Leave the last column empty: the erase-to-end-of-line sequence would delete a character written there.
             Ok(size) if size.ws_col > 1 => {
                 Size { columns: usize::from(size.ws_col) - 1, lines: size.ws_row.into() }
             }
-            // Some do not know.
+            // Some terminals report a size of zero.
             _ => Size::fallback(),
         };
         print(
@@ -254,11 +252,11 @@ impl<'a> Table<'a> {
         ]
     }
 
-    /// Whether it is renewed or runs out.
+    /// The text of the STATE column: whether the lock is being renewed, or when it expires.
     fn state(&self, lock: &HeldLock) -> String {
         let Some(remaining) = lock.holding.remaining() else { return "has no end".to_owned() };
         let renewed_ms = self.renewed.get(&lock.key);
-        // Renewals are due long before half of the time is over.
+        // A live holder renews well before half of the TTL has passed.
         let recently_renewed =
             renewed_ms.is_some_and(|renewed_ms| lock.holding.expires_in_ms >= Some(renewed_ms / 2));
         if lock.holding.is_renewed() || recently_renewed {
@@ -269,7 +267,7 @@ impl<'a> Table<'a> {
     }
 }
 
-/// The terminal's second screen, on which a table disturbs nothing. Left when dropped.
+/// Guard for the terminal's alternate screen, which preserves the user's scrollback. Switches back on drop.
 #[derive(Debug)]
 struct AltScreen;
 

@@ -1,4 +1,4 @@
-//! `redlatch ping`: whether every server responds.
+//! `redlatch ping`: checks that every server responds.
 
 use std::{
     error::Error,
@@ -15,7 +15,7 @@ use crate::{
     output::{self, format::error_chain},
 };
 
-/// Asks, and returns the exit code.
+/// Pings all nodes, and returns the exit code.
 pub(crate) async fn ping(manager: &LockManager, options: &Options) -> u8 {
     let nodes: Vec<Health> = manager.ping().await.iter().map(Health::new).collect();
     for node in &nodes {
@@ -45,7 +45,7 @@ impl Health {
     }
 }
 
-/// Whole microseconds: more is noise.
+/// Truncates to whole microseconds, because finer digits are noise.
 fn micros(time: Duration) -> u32 {
     u32::try_from(time.as_micros()).unwrap_or(u32::MAX)
 }

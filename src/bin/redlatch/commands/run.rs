@@ -1,4 +1,4 @@
-//! `redlatch run`: a command under a lock.
+//! `redlatch run`: runs a command under a lock.
 
 use std::time::Duration;
 
@@ -19,7 +19,8 @@ use crate::{
     },
 };
 
-/// How long to wait for a release that leaves no mark: longer than it takes to tell which server does not answer.
+/// Time limit for a release without a done marker. It is longer than the manager's release timeout, whose error names
+/// the unresponsive server.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// Runs the command, and returns the exit code.
@@ -39,7 +40,7 @@ pub(crate) async fn run(
         max_hold: run.max_hold,
         nodes: run.work.nodes(options),
     };
-    // Before the wait, which may take hours.
+    // Check before waiting for the lock, which may take hours.
     if let Err(error) = program::check(job.command) {
         let code = exit::from_spawn_error(&error);
         reporter.emit(&Event::failed(job.spawn_error_message(&error) + &usage_tip(&run), code));
@@ -50,7 +51,7 @@ pub(crate) async fn run(
         Err(NotAcquired::Failure(failure)) => {
             let code = failure.code();
             let message = failure.to_string();
-            // Of several, that which ends first.
+            // For a semaphore, the error names the slot that expires first.
             let key = failure.key().unwrap_or(&run.key);
             report_not_acquired(&run, key, code, message, manager, reporter).await
         }
@@ -92,15 +93,15 @@ async fn run_under_lock(
                 reporter.emit(&Event::NotDone { key: run.key.clone(), signal: signal.as_raw() });
                 keep = None;
             }
-            // What is done needs no lock.
+            // Completed work no longer needs the lock, even if a leftover process survived.
             if !all_exited && keep.is_none() {
                 return extend_and_forget(guard, code, reporter).await;
             }
             release(guard, keep, code, signals, reporter).await
         }
-        // What is left of the lock is dropped: the next one need not wait for its end.
+        // Dropping the guard releases any remaining keys, so that the next holder need not wait for them to expire.
         Ok(Outcome::Lost { .. }) => exit::LOST,
-        // The next one waits, for what little that is worth.
+        // Leave the keys to expire. That delays the next holder, if only briefly, while a process is still running.
         Ok(Outcome::Unstoppable) => {
             guard.forget();
             exit::LOST
@@ -117,14 +118,14 @@ async fn run_under_lock(
                 Ok(guard) => {
                     release(guard, None, exit::from_spawn_error(&error), signals, reporter).await
                 }
-                // Its TTL ends it.
+                // The lock expires after its TTL.
                 Err(_) => exit::from_spawn_error(&error),
             }
         }
     }
 }
 
-/// For those who know another tool: one where `-n 3` lets three in at a time, or one that has a shell read the command.
+/// A hint for users of other tools, in which `-n 3` allows three holders or a shell interprets the command.
 fn usage_tip(run: &Run) -> String {
     if let (true, Ok(number)) = (run.no_wait, run.key.parse::<usize>()) {
         return format!(
@@ -134,13 +135,13 @@ fn usage_tip(run: &Run) -> String {
     program::shell_tip(&run.work.command)
 }
 
-/// The lock without its shortest hold, which a command that was never started has not earned: a guard that is handed
-/// over loses it.
+/// Removes the minimum hold time, which should not apply to a command that never started. A ticket does not carry that
+/// setting, so adopting our own ticket drops it.
 async fn without_min_hold(guard: LockGuard, manager: &LockManager) -> redlatch::Result<LockGuard> {
     manager.adopt(guard.into_ticket()).await
 }
 
-/// Leaves the lock to what the command has left running and what cannot be ended, until the TTL is over.
+/// Extends the lock by one TTL and leaves it to expire, because a process of the job survived KILL.
 pub(crate) async fn extend_and_forget(guard: LockGuard, exit_code: u8, reporter: &Reporter) -> u8 {
     let key = guard.key().to_owned();
     let extended = guard.try_extend(guard.ttl()).await;
@@ -152,8 +153,8 @@ pub(crate) async fn extend_and_forget(guard: LockGuard, exit_code: u8, reporter:
     exit_code
 }
 
-/// Releases the lock of a command that has ended by itself, and leaves it as done for `keep`. A signal ends the wait for
-/// servers that do not answer.
+/// Releases the lock after the command has exited, and marks it as done for `keep` if that is set. TERM or INT cancels
+/// the wait for unresponsive servers.
 pub(crate) async fn release(
     guard: LockGuard,
     keep: Option<Duration>,
@@ -177,7 +178,7 @@ pub(crate) async fn release(
                 reporter.emit(&Event::Released { key, exit_code });
                 return exit_code;
             }
-            // What ended during the wait had protected the command to its end.
+            // A lock that expired only during the release still protected the whole command.
             Err(error) if was_valid && (!error.is_not_held() || valid_until <= Instant::now()) => {
                 format::error_chain(&error)
             }
@@ -196,7 +197,7 @@ pub(crate) async fn release(
     exit_code
 }
 
-/// Says why there is no lock: who has it, if it is another's.
+/// Reports a failed acquire, with the current holder if the lock is held. Returns the exit code.
 async fn report_not_acquired(
     run: &Run,
     key: &str,
@@ -216,7 +217,7 @@ async fn report_not_acquired(
     run.conflict_exit_code
 }
 
-/// Why a lock is not to be had under which something was to run once, and what to do about it.
+/// Explains that the key holds a done marker, and how to run the command again.
 fn already_done_message(key: &str, holding: &HolderInfo) -> String {
     let name = format::printable(key);
     let success = holding.success_message();

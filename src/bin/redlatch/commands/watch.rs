@@ -1,4 +1,4 @@
-//! `redlatch watch`: what becomes of locks.
+//! `redlatch watch`: prints a line whenever a lock is acquired, renewed, released or lost.
 
 use std::{
     convert::Infallible,
@@ -28,7 +28,7 @@ use crate::{
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Tells of each change of these locks, until the process ends or an error says that it cannot be told.
+/// Prints every change of the locks. Returns only on a permanent error.
 pub(crate) async fn watch(
     keys: &[String],
     manager: &LockManager,
@@ -42,7 +42,7 @@ pub(crate) async fn watch(
     }
 }
 
-/// The locks of these names, and the permits that are taken now where a name is that of a semaphore.
+/// Returns `names`, plus the currently held permits of each name that is a semaphore.
 async fn with_permits(names: &[String], manager: &LockManager) -> Vec<String> {
     let permits = join_all(names.iter().map(|name| inspect::held(name, manager))).await;
     let keys = names.iter().zip(permits).flat_map(|(name, permits)| {
@@ -57,7 +57,8 @@ async fn watch_one(
     options: &Options,
 ) -> Result<Infallible, Failure> {
     let emit = |event: WatchEvent| output::report(&WatchLine { key, news: event }, options);
-    // It is woken by releases. Who holds the lock is looked up, since not every holder is a leader.
+    // The observer is only used to wake up on releases. The holder comes from `inspect`, because not every holder is a
+    // leader.
     let mut releases = manager.election(key).observe();
     let mut previous = None;
     let mut in_outage = false;
@@ -75,7 +76,7 @@ async fn watch_one(
                 if !std::mem::replace(&mut in_outage, true) {
                     emit(WatchEvent::Unknown { message: format::error_chain(&error) });
                 }
-                // Nobody can tell what happens meanwhile.
+                // Changes during an outage cannot be observed, so start again from a new snapshot.
                 previous = None;
             }
         }
@@ -91,7 +92,7 @@ async fn watch_one(
     }
 }
 
-/// Waits until it is time to look, or a release is heard.
+/// Waits until `next_poll`, or until the observer reports a change.
 async fn wait_for_release(next_poll: Instant, releases: &mut LeaderWatch) -> Result<(), Failure> {
     select! {
         change = releases.changed() => change.map(drop).map_err(Failure::from),
@@ -99,7 +100,7 @@ async fn wait_for_release(next_poll: Instant, releases: &mut LeaderWatch) -> Res
     }
 }
 
-/// How a lock stood when it was looked at.
+/// The state of a lock at one poll.
 #[derive(Debug)]
 struct Snapshot {
     holder: Option<Holder>,
@@ -115,7 +116,7 @@ struct Holder {
     expiry: Option<ExpiryRange>,
 }
 
-/// When a lock ends, as far as that can be known: somewhere between the two.
+/// Bounds on a lock's expiry. The server measured the remaining time at some point during the request.
 #[derive(Clone, Copy, Debug)]
 struct ExpiryRange {
     earliest: Instant,
@@ -139,7 +140,7 @@ impl Snapshot {
         Self { holder, observed_at }
     }
 
-    /// What has happened since the lock was looked at before.
+    /// The events that explain the change from `previous` to this snapshot.
     fn events_since(&self, previous: Option<&Self>) -> Vec<WatchEvent> {
         let Some(previous) = previous else {
             return vec![self.holder.as_ref().map_or(WatchEvent::Free, Holder::held_event)];
@@ -154,7 +155,7 @@ impl Snapshot {
                 );
                 was_renewed.then(|| new.renewed_event()).into_iter().collect()
             }
-            // It was released, but its key is kept.
+            // The lock was released, but its key is kept as a marker.
             (Some(old), Some(new)) if old.token == new.token => {
                 vec![old.end_event(previous.observed_at), new.held_event()]
             }
@@ -181,7 +182,7 @@ impl Holder {
         WatchEvent::Renewed { holding: self.holding.clone() }
     }
 
-    /// How it came to an end, of which we know since `at`.
+    /// The event for the end of this hold, which was noticed at `observed_at`.
     fn end_event(&self, observed_at: Instant) -> WatchEvent {
         let held_by = self.holding.held_by.clone().unwrap_or_default();
         let has_expired = self.expiry.is_some_and(|expiry| expiry.earliest <= observed_at);
@@ -200,17 +201,17 @@ struct WatchLine<'a> {
     key: &'a str,
 }
 
-/// What is told of a lock; in JSON its name is in `event`.
+/// A change of a lock. In JSON, the `event` field holds the name of the variant.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 #[serde(tag = "event", rename_all = "kebab-case")]
 enum WatchEvent {
-    /// It is held at the beginning, or kept after a release.
+    /// The lock is held at the first poll, or its key is kept after a release.
     Held {
         #[serde(flatten)]
         holding: HolderInfo,
         fencing_token: Option<u64>,
     },
-    /// It is free at the beginning, or after it was kept.
+    /// The lock is free at the first poll, or its kept key is gone.
     Free,
     Taken {
         #[serde(flatten)]
@@ -221,11 +222,11 @@ enum WatchEvent {
         #[serde(flatten)]
         holding: HolderInfo,
     },
-    /// It ended before its time was over.
+    /// The lock disappeared before its expiry.
     Released { held_by: String },
-    /// It expired.
+    /// The lock expired.
     Lost { held_by: String },
-    /// Too few servers answer.
+    /// Too few servers are reachable.
     Unknown { message: String },
 }
 

@@ -1,4 +1,4 @@
-//! What happens while a command is run, for people and as JSON.
+//! The events that are written to stderr, as text or as JSON.
 
 use std::{
     fmt::{self, Display},
@@ -13,21 +13,21 @@ use super::{
 };
 use crate::commands::doctor::SharedSettings;
 
-/// An event; in JSON its name is in `event`.
+/// An event. In JSON, the `event` field holds the name of the variant.
 #[derive(Debug, Serialize)]
 #[serde(tag = "event", rename_all = "kebab-case")]
 pub(crate) enum Event {
-    /// The lock is somebody else's.
+    /// Another owner holds the lock.
     Waiting {
         key: String,
         #[serde(flatten)]
         holding: HolderInfo,
     },
-    /// Too few servers answer, and it is tried again.
+    /// Too few servers are reachable. The wait continues.
     Unreachable { key: String, message: String },
-    /// They answer again.
+    /// The outage is over.
     Reachable { key: String },
-    /// The lock is ours. `waited`: we have said that we were waiting.
+    /// The lock was acquired. `waited` is set if the wait was reported before.
     Acquired {
         key: String,
         owner: String,
@@ -35,70 +35,70 @@ pub(crate) enum Event {
         #[serde(skip)]
         waited: bool,
     },
-    /// We lead.
+    /// This process became the leader.
     Elected { key: String, leader: String, term: u64 },
-    /// The servers cannot hold an election now. It is tried again.
+    /// The campaign failed because of an outage, and will be retried.
     NotElected { key: String, message: String },
-    /// The lock was not to be had.
+    /// The lock is held or marked as done, and `run` gives up.
     NotAcquired {
         key: String,
         #[serde(flatten)]
         holding: HolderInfo,
         message: String,
     },
-    /// The command has succeeded lately, and is to do so once.
+    /// `--once` skipped the command, because it succeeded recently.
     Done { key: String, forgotten_in_ms: Option<u64> },
-    /// A signal ended the waiting.
+    /// A signal ended the wait for the lock.
     Interrupted { key: String, signal: i32 },
-    /// A renewal failed after one that worked.
+    /// Renewals have started to fail.
     RenewalFailed { key: String, remaining_ms: u64, message: String },
-    /// A renewal worked after one that failed.
+    /// A renewal succeeded after a failure.
     Renewed { key: String },
-    /// The command is told to end, because the lock has ended or is about to.
+    /// The command is sent TERM, because the lock is lost or about to expire.
     Ending { key: String, reason: TerminationReason, remaining_ms: u64 },
-    /// The command and all of its group has ended. `remaining_ms`: what is left of the lock.
+    /// All processes of the command have ended. `remaining_ms` is the lock's remaining validity.
     Ended { key: String, remaining_ms: u64 },
-    /// The lock was renewed after the command had been told to end.
+    /// The lock was renewed after the command had been sent TERM.
     RenewedTooLate { key: String },
-    /// The command has left something running, which is told to end.
+    /// Processes that outlived the command are sent TERM.
     EndingLeftovers { key: String },
-    /// What was sent KILL is there all the same.
+    /// A process survived KILL.
     NotKilled { key: String },
-    /// The command runs as another user, so that a signal could not be passed on.
+    /// A signal could not be forwarded, because the command runs as another user.
     NotSignalled { key: String, signal: i32 },
-    /// The command was stopped because it wants the terminal, which is somebody else's now.
+    /// The command was stopped for accessing the terminal while redlatch is in the background.
     NeedsTerminal { key: String },
-    /// Somebody wanted to suspend the command.
+    /// An attempt to suspend redlatch or the command was ignored.
     NotSuspended { key: String },
-    /// The command has ended by itself, and the lock is released.
+    /// The command exited, and the lock was released.
     Released { key: String, exit_code: u8 },
-    /// The command has ended by itself, but the servers did not confirm the release.
+    /// The command exited, but the servers did not confirm the release.
     NotReleased { key: String, message: String },
-    /// The command has succeeded, but the servers did not confirm that they will remember.
+    /// The command succeeded under `--once`, but the servers did not confirm the done marker.
     NotRemembered { key: String, message: String },
     /// The command exited with 0 after TERM or INT, which `--once` does not count as success.
     NotDone { key: String, signal: i32 },
-    /// The lock had ended before the command did.
+    /// The lock was lost before the command ended.
     Unprotected { key: String },
-    /// A setting is probably not what was meant.
+    /// A setting is probably wrong, or the watchdog could not be started.
     Warning { message: String },
-    /// What hosts that share locks have in common.
+    /// The settings that must match on all hosts that share locks.
     Settings(SharedSettings),
-    /// Something else went wrong.
+    /// Any other error.
     Failed { message: String, exit_code: u8 },
 }
 
-/// Why a command is told to end.
+/// Why the command is terminated.
 #[derive(Clone, Copy, Debug, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum TerminationReason {
-    /// The lock ends soon and could not be renewed.
+    /// The lock could not be renewed and is about to expire.
     NotRenewed,
-    /// The lock has ended unnoticed, as when the machine was suspended.
+    /// The lock has already expired, for example while the machine was suspended.
     Expired,
-    /// Its key is gone or another's.
+    /// The key was deleted or has another owner.
     Taken,
-    /// It has lasted as long as it may (`--max-hold`).
+    /// The lock has reached `--max-hold`.
     MaxHold,
 }
 
@@ -107,7 +107,7 @@ impl Event {
         Self::Failed { message, exit_code }
     }
 
-    /// What `--quiet` spares people.
+    /// Whether `--quiet` suppresses the event.
     pub(crate) const fn is_progress(&self) -> bool {
         matches!(
             self,
@@ -124,7 +124,7 @@ impl Event {
         )
     }
 
-    /// What only programs want to know.
+    /// Whether the event is shown only with `--json` or `--verbose`.
     pub(crate) const fn is_routine(&self) -> bool {
         matches!(self, Self::Acquired { waited: false, .. } | Self::Released { .. })
     }
@@ -180,7 +180,7 @@ impl Display for Event {
 }
 
 impl Event {
-    /// How it ends.
+    /// Formats the events about the end of the command and the release.
     fn fmt_termination(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Ending { key, reason, remaining_ms } => {
@@ -224,7 +224,7 @@ impl Event {
                 write!(f, "{} was lost before the command ended: the last part of it ran without the lock", printable(key))
             }
             Self::Released { key, .. } => write!(f, "released {}", printable(key)),
-            // The others come before the end, and are put above.
+            // `Display::fmt` handles all other events.
             _ => Ok(()),
         }
     }

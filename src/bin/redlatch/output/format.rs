@@ -1,8 +1,4 @@
-//! How things are put for people.
-//!
-//! Points in time: for people by the clock on the wall, for programs in UTC.
-//!
-//! Fitting a table into a terminal.
+//! Formats text, errors, durations, timestamps and tables for display.
 
 use std::{
     error::Error,
@@ -15,15 +11,15 @@ use jiff::ZonedDateTime;
 use serde::{Serialize, Serializer};
 
 const COLUMN_GAP: usize = 2;
-/// Below this a name says nothing.
+/// A name truncated to fewer characters would be unrecognizable.
 const MIN_COLUMN_WIDTH: usize = 6;
 
-/// Text from elsewhere, without what a terminal would obey.
+/// Replaces control characters, so that untrusted text cannot inject terminal escape sequences.
 pub(crate) fn printable(text: &str) -> String {
     text.chars().map(|c| if c.is_control() { char::REPLACEMENT_CHARACTER } else { c }).collect()
 }
 
-/// An error with its causes.
+/// Formats an error and its sources on one line.
 pub(crate) fn error_chain(error: &dyn Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
@@ -35,7 +31,7 @@ pub(crate) fn error_chain(error: &dyn Error) -> String {
     printable(&text)
 }
 
-/// `850 ms`, `12 s`, `2m 5s`.
+/// Formats an approximate duration: `850 ms`, `12 s`, `2m 5s`.
 pub(crate) fn short_duration(duration: Duration) -> String {
     match duration.as_millis() {
         ms @ 0..1_000 => format!("{ms} ms"),
@@ -44,12 +40,12 @@ pub(crate) fn short_duration(duration: Duration) -> String {
     }
 }
 
-/// `1.5s`, as it can be given to an option; whole milliseconds.
+/// Formats a duration to the millisecond, in the syntax that options accept: `1s 500ms`.
 pub(crate) fn exact_duration(duration: Duration) -> String {
     humantime::format_duration(Duration::from_millis(millis(duration))).to_string()
 }
 
-/// A word as a shell reads it back.
+/// Quotes a word for a POSIX shell, if necessary.
 pub(crate) fn shell_quote(word: &str) -> String {
     let is_plain = |c: char| c.is_alphanumeric() || "_-./:@%+=,#".contains(c);
     let word = printable(word);
@@ -63,12 +59,12 @@ pub(crate) fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// When something was.
+/// A point in time. It is displayed in local time, and serialized as RFC 3339 in UTC.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Timestamp(pub(crate) SystemTime);
 
 impl Display for Timestamp {
-    /// `02:00`, or `2026-11-27 02:00` if that was on another day.
+    /// `02:00` for today, otherwise `2026-11-27 02:00`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Ok(time) = ZonedDateTime::try_from(self.0) else { return f.write_str("long ago") };
         let is_today = time.date() == ZonedDateTime::now().date();
@@ -82,7 +78,7 @@ impl Serialize for Timestamp {
     }
 }
 
-/// How much room there is.
+/// The size of a terminal, in characters.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Size {
     pub(crate) columns: usize,
@@ -99,8 +95,8 @@ impl Size {
     }
 }
 
-/// A line and the rows below it, of which the first has the titles. The two first columns are cut where there is no room for
-/// all, and what does not fit below is counted.
+/// Renders `heading` above a table whose first row holds the column titles. The first two columns are truncated if the
+/// table is too wide. Rows that do not fit are replaced by "and N more".
 pub(crate) fn render_table<const N: usize>(
     heading: &str,
     rows: &[[String; N]],
@@ -119,7 +115,7 @@ pub(crate) fn render_table<const N: usize>(
         widths[widest] -= 1;
         excess -= 1;
     }
-    // One line for the head, and one that stays empty below.
+    // Reserve one line for the heading, and the last line for the cursor.
     let max_rows = size.lines.saturating_sub(2).max(1);
     let visible = if rows.len() > max_rows { max_rows - 1 } else { rows.len() };
     let line = |row: &[String; N]| {
@@ -149,19 +145,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn spans_are_short() {
+    fn short_duration_picks_unit_by_magnitude() {
         let spans = [850, 12_345, 125_000].map(|ms| short_duration(Duration::from_millis(ms)));
         assert_eq!(spans, ["850 ms", "12 s", "2m 5s"]);
     }
 
     #[test]
-    fn a_shell_reads_a_quoted_word_back() {
+    fn shell_quote_quotes_only_special_words() {
         let words = ["nightly", "app:1", "api#0", "a b", "it's", "$HOME", "#a"].map(shell_quote);
         assert_eq!(words, ["nightly", "app:1", "api#0", "'a b'", r"'it'\''s'", "'$HOME'", "'#a'"]);
     }
 
     #[test]
-    fn another_day_is_named() {
+    fn timestamp_includes_date_unless_today() {
         let now = Timestamp(ZonedDateTime::now().try_into().unwrap()).to_string();
         assert_eq!(now.len(), "02:00".len(), "{now}");
         let then = Timestamp(UNIX_EPOCH + Duration::from_secs(1_764_208_800));
@@ -179,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn columns_stand_below_each_other() {
+    fn table_columns_are_aligned() {
         let text = render_table("2 held", &rows(), Size::fallback());
         let expected = "2 held\n\
                         LOCK     HOLDER                STATE\n\
@@ -189,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn where_it_is_narrow_names_are_cut_and_the_state_stays() {
+    fn narrow_table_truncates_names_but_not_state() {
         let text = render_table("2 held", &rows(), Size { columns: 32, lines: 24 });
         assert!(text.lines().all(|line| line.chars().count() <= 32), "{text}");
         assert!(
@@ -199,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_no_room_below_is_counted() {
+    fn table_shows_count_of_rows_that_do_not_fit() {
         let text = render_table("2 held", &rows(), Size { columns: 80, lines: 4 });
         assert_eq!(text.lines().count(), 3, "{text}");
         assert!(text.ends_with("and 2 more\n"), "{text}");

@@ -1,6 +1,4 @@
-//! Who has a lock, since when, and whether it is renewed: as it is told everywhere.
-//!
-//! Holder names: what `redlatch` calls itself, and how others are shown.
+//! Describes a lock's holder in the same way for all subcommands, and builds this process's own holder name.
 
 use std::{
     fmt::{self, Display},
@@ -12,39 +10,39 @@ use serde::Serialize;
 
 use super::format::{self, Timestamp, millis, short_duration};
 
-/// What stood behind the owner token in a key that was kept after its release.
+/// Earlier versions appended this to the owner token of a key that was kept after its release.
 const LEGACY_KEPT_SUFFIX: &str = ":released";
 
 const MAX_NAME_CHARS: usize = 64;
 const MAX_NAME_BYTES: usize = 128;
 
-/// Why nobody else can have a lock now. In JSON its fields stand among those of what is told.
+/// The holder of a lock, or the marker that blocks it. In JSON the fields are flattened into the enclosing object.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub(crate) struct HolderInfo {
     pub(crate) held_by: Option<String>,
     pub(crate) expires_in_ms: Option<u64>,
     pub(crate) held_since: Option<Timestamp>,
-    /// Nobody holds it: what was to be done under it is done.
+    /// The key holds a done marker from `--once`, not a live lock.
     pub(crate) done: bool,
     #[serde(skip)]
     details: Details,
 }
 
-/// What is put into words only.
+/// Fields that appear in text output, but not in JSON.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Details {
-    /// What the holder is called, if it has a name.
+    /// The holder name, if one was set.
     name: Option<String>,
-    /// When the work began that is done.
+    /// When the lock was acquired. Shown for a done marker, as the start of the successful run.
     taken_at: Option<Timestamp>,
-    /// Whether it is renewed in time, if that can be told.
+    /// Whether renewals are on schedule, if known.
     is_renewed: Option<bool>,
-    /// It may be renewed, for all that can be told.
+    /// The lock has no acquisition time, so it is unknown whether the holder renews it.
     may_be_renewed: bool,
 }
 
 impl HolderInfo {
-    /// `None`: the lock is free.
+    /// Returns `None` if the lock is free.
     pub(crate) fn from_status(status: &LockStatus) -> Option<Self> {
         let token = status.owner_token()?;
         let state = HoldState::from_status(status);
@@ -64,7 +62,7 @@ impl HolderInfo {
         })
     }
 
-    /// Whether its holder renews it, and is not late.
+    /// Whether the holder renews the lock, and the last renewal was on schedule.
     pub(crate) fn is_renewed(&self) -> bool {
         self.details.is_renewed == Some(true)
     }
@@ -73,7 +71,7 @@ impl HolderInfo {
         self.expires_in_ms.map(Duration::from_millis).map(short_duration)
     }
 
-    /// `has succeeded on db1-4711, begun at 02:00`, as far as that is known.
+    /// Formats `has succeeded on db1-4711, begun at 02:00`, omitting the parts that are unknown.
     pub(crate) fn success_message(&self) -> String {
         let host = self.details.name.iter().map(|name| format!(" on {name}"));
         let started = self.details.taken_at.iter().map(|taken_at| format!(", begun at {taken_at}"));
@@ -107,14 +105,14 @@ impl Display for HolderInfo {
     }
 }
 
-/// What this process is called: `host-pid`.
+/// The default holder name of this process: `HOST-PID`.
 pub(crate) fn name() -> String {
     let host = rustix::system::uname();
     let pid = std::process::id();
     sanitized_name(&host.nodename().to_string_lossy(), &format!("-{pid}"))
 }
 
-/// A host's name with `end` behind it, so changed and cut that it may be a holder's.
+/// Appends `suffix` to `host`, which is sanitized and truncated so that the result is a valid holder name.
 fn sanitized_name(host: &str, suffix: &str) -> String {
     let mut name = String::new();
     let chars = host.chars().map(|c| if c.is_control() || c == '/' { '_' } else { c });
@@ -127,13 +125,13 @@ fn sanitized_name(host: &str, suffix: &str) -> String {
     name + suffix
 }
 
-/// How a lock stands to whom it is known by.
+/// The state of a lock whose key exists.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum HoldState {
     Held,
-    /// Released, and left to nobody for a while.
+    /// Released, but the key is kept until the minimum hold time is over.
     Kept,
-    /// The same, since what was to be done is done.
+    /// Released, and the key is kept as a done marker.
     Done,
 }
 
@@ -155,7 +153,7 @@ impl HoldState {
     }
 }
 
-/// A holder's name, or the first characters of an owner token that has none.
+/// The holder name, or else the first characters of the owner token, followed by the state unless that is `Held`.
 pub(crate) fn label(holder: Option<&str>, token: &OwnerToken, state: HoldState) -> String {
     let label = match holder.or_else(|| legacy_name(token)) {
         Some(name) => format::printable(name),
@@ -170,7 +168,7 @@ pub(crate) fn label(holder: Option<&str>, token: &OwnerToken, state: HoldState) 
     format!("{label}{state}")
 }
 
-/// `db1-4711` of `db1-4711-0f3c..`, as this command wrote it before b898d96.
+/// Extracts `db1-4711` from `db1-4711-0f3c..`, the owner token format of earlier versions of the CLI.
 fn legacy_name(token: &OwnerToken) -> Option<&str> {
     let token = token.as_str();
     let (name, secret) =
@@ -186,13 +184,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_is_called_by_host_and_pid() {
+    fn default_holder_name_ends_with_pid() {
         let name = name();
         assert!(name.ends_with(&format!("-{}", std::process::id())), "{name}");
     }
 
     #[test]
-    fn whatever_a_host_is_called_its_name_is_made_to_fit() {
+    fn host_name_is_sanitized_and_truncated() {
         assert_eq!(sanitized_name("db1", "-4711"), "db1-4711");
         assert_eq!(sanitized_name("a/b\n", "-4711"), "a_b_-4711");
         assert_eq!(sanitized_name("", "-4711"), "-4711");
@@ -207,14 +205,14 @@ mod tests {
     }
 
     #[test]
-    fn of_a_holder_without_a_name_eight_characters_are_shown() {
+    fn label_of_unnamed_holder_shows_eight_token_characters() {
         let token = OwnerToken::random();
         assert_eq!(label(None, &token, HoldState::Held), format!("{}…", &token.as_str()[..8]));
         assert_eq!(label(Some("db1-4711"), &token, HoldState::Kept), "db1-4711 (released)");
     }
 
     #[test]
-    fn a_holder_of_an_earlier_version_is_shown_by_host_and_pid() {
+    fn label_of_legacy_token_shows_host_and_pid() {
         let secret = OwnerToken::random();
         let label = |text: &str| {
             let token = OwnerToken::new(text.replace('*', secret.as_str())).unwrap();
@@ -228,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_cannot_write_to_the_terminal() {
+    fn label_replaces_control_characters_in_token() {
         let token = OwnerToken::new("\u{1b}[2J").unwrap();
         assert_eq!(label(None, &token, HoldState::Held), "\u{fffd}[2J");
     }

@@ -1,4 +1,4 @@
-//! What is said on the standard output.
+//! Writes the results of subcommands to stdout. Events and errors go to stderr through [`Reporter`].
 
 pub(crate) mod event;
 pub(crate) mod format;
@@ -23,12 +23,12 @@ use tokio::{select, time::sleep};
 use self::reporter::Reporter;
 use crate::{args::Options, exit::Failure};
 
-/// The first error that has kept an answer from its reader.
+/// The first error from writing to stdout, other than a broken pipe.
 static WRITE_ERROR: Mutex<Option<io::Error>> = Mutex::new(None);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Writes an answer, for people or as one line of JSON.
+/// Prints a result as text or as one line of JSON. Prints nothing with `--quiet`.
 pub(crate) fn report(report: &(impl Display + Serialize), options: &Options) {
     if options.quiet {
         return;
@@ -40,14 +40,14 @@ pub(crate) fn report(report: &(impl Display + Serialize), options: &Options) {
     print(format!("{text}\n").as_bytes());
 }
 
-/// Writes as it is. A reader that has gone away is no error; any other is told [at the end](judged).
+/// Writes `text` to stdout. A broken pipe is ignored, and [`final_exit_code`] reports any other error.
 pub(crate) fn print(text: &[u8]) {
     let mut stdout = stdout();
     let written = stdout.write_all(text).and_then(|()| stdout.flush());
     record_write(written);
 }
 
-/// Notes how it went to write something to the standard output.
+/// Records the result of a write to stdout.
 pub(crate) fn record_write(written: io::Result<()>) {
     if let Err(error) = written
         && error.kind() != ErrorKind::BrokenPipe
@@ -57,7 +57,7 @@ pub(crate) fn record_write(written: io::Result<()>) {
     }
 }
 
-/// The exit code, unless an answer could not be written: then that is told, and counts.
+/// Returns `code`, unless a write to stdout failed. In that case reports the error and returns its exit code.
 pub(crate) fn final_exit_code(code: u8, reporter: &Reporter) -> u8 {
     match take_write_error() {
         Some(error) => reporter.os_error(&error),
@@ -65,13 +65,13 @@ pub(crate) fn final_exit_code(code: u8, reporter: &Reporter) -> u8 {
     }
 }
 
-/// What has kept an answer from its reader, if anything has.
+/// Takes the recorded write error, if any.
 pub(crate) fn take_write_error() -> Option<io::Error> {
     let error = WRITE_ERROR.lock().ok()?.take()?;
     Some(io::Error::other(format!("cannot write the answer: {error}")))
 }
 
-/// Does something that answers again and again, until it ends or nobody reads the answers any more.
+/// Runs a subcommand that prints continuously, until it finishes or stdout is closed.
 pub(crate) async fn until_stdout_closed(
     task: impl Future<Output = Result<u8, Failure>>,
 ) -> Result<u8, Failure> {
@@ -87,7 +87,7 @@ pub(crate) async fn until_stdout_closed(
     }
 }
 
-/// Whether nothing more can be written, or the standard output is a pipe or a socket whose reader has gone.
+/// Whether a write has failed, or stdout is a pipe or socket whose other end is closed.
 fn is_stdout_closed() -> bool {
     if WRITE_ERROR.lock().is_ok_and(|first_error| first_error.is_some()) {
         return true;

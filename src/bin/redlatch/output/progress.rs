@@ -1,4 +1,4 @@
-//! Telling those who wait what is in the way: who holds the lock, or that the servers do not answer.
+//! Reports why `run` or `lead` is still waiting: the current holder, or an outage.
 
 use std::{
     sync::atomic::{AtomicBool, Ordering},
@@ -11,21 +11,21 @@ use tokio::time::{Instant, sleep};
 
 use super::{event::Event, format, holder::HolderInfo, reporter::Reporter};
 
-/// How long to wait in silence.
+/// Waits shorter than this are not reported.
 const INITIAL_DELAY: Duration = Duration::from_millis(300);
 
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
 
-/// How often a line on the terminal is brought up to date.
+/// How often the live line on a terminal is redrawn.
 const REDRAW_INTERVAL: Duration = Duration::from_millis(500);
 
-/// When to tell of the same holder again.
+/// How often the same holder is reported again when there is no live line.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(60);
 
-/// How long an outage lasts before it is worth a line. Where `run` gives up by itself, it does so by then.
+/// How long an outage must last to be reported. With the default outage timeout, `run` has given up by then.
 const OUTAGE_REPORT_DELAY: Duration = Duration::from_secs(5);
 
-/// Tells what is in the way: on a terminal in a line that is kept up to date, else in a line for each holder.
+/// Reports the holder during a wait: in a live line on a terminal, and otherwise with one line per holder.
 #[derive(Debug)]
 pub(crate) struct Progress<'a> {
     manager: &'a LockManager,
@@ -34,16 +34,16 @@ pub(crate) struct Progress<'a> {
     has_reported: AtomicBool,
 }
 
-/// Who is in the way, as it was seen last.
+/// The holder found by the last poll.
 #[derive(Clone, Debug)]
 struct Blocker {
     key: String,
     holding: HolderInfo,
-    /// `None`: it has no end.
+    /// `None` if the key has no expiry.
     expires_at: Option<Instant>,
 }
 
-/// An outage of the servers, as those who wait are told of it.
+/// Tracks an outage, so that its start and its end are each reported once.
 #[derive(Debug, Default)]
 struct Outage {
     started: Option<Instant>,
@@ -63,7 +63,7 @@ impl<'a> Progress<'a> {
         self.has_reported.load(Ordering::Relaxed)
     }
 
-    /// Looks and tells until it is dropped, or the lock is such that `ends` returns why there is no use in waiting.
+    /// Polls and reports the holder until the future is dropped, or `stop_reason` returns a reason to stop waiting.
     pub(crate) async fn run<T>(&self, stop_reason: impl Fn(&HolderInfo) -> Option<T>) -> T {
         let started = Instant::now();
         let mut last_report: Option<(Option<String>, Instant)> = None;
@@ -101,7 +101,7 @@ impl<'a> Progress<'a> {
         }
     }
 
-    /// The lock that ends first, and its holder. Of servers that do not answer the acquire tells.
+    /// The held key that expires first. Errors are ignored here, because the acquire itself reports them.
     async fn first_to_expire(&self) -> Option<Blocker> {
         let inspect = async |key: &String| {
             let holding = HolderInfo::from_status(&self.manager.inspect(key).await.ok()?)?;
@@ -134,7 +134,7 @@ impl Blocker {
 }
 
 impl Outage {
-    /// Tells of an outage once it has lasted for a while, and of its end.
+    /// Reports an outage once it has lasted for `OUTAGE_REPORT_DELAY`, and then its end.
     fn update(&mut self, progress: &Progress<'_>) {
         let key = &progress.keys[0];
         let Some(error) = progress.manager.outage(key) else {

@@ -1,4 +1,4 @@
-//! What is said on the standard error.
+//! Writes events to stderr.
 
 use std::{
     env,
@@ -12,14 +12,14 @@ use super::event::Event;
 use crate::{args::Options, exit, process::terminal};
 
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
-/// Before it is tried again to write where there is no room.
+/// Delay before retrying a write that failed with `WouldBlock`.
 const WOULD_BLOCK_DELAY: Duration = Duration::from_millis(10);
-/// What terminals do: go to the start of the line and erase it; cut long lines; wrap them again.
+/// Returns the cursor to the start of the line, and erases the line.
 const ERASE_LINE: &str = "\r\x1b[K";
 const DISABLE_WRAP: &str = "\x1b[?7l";
 const ENABLE_WRAP: &str = "\x1b[?7h";
 
-/// Writes events on a thread of its own: a terminal or a pipe that takes nothing must not hold a renewal up.
+/// Writes events from a dedicated thread, so that a blocked terminal or pipe cannot delay a renewal.
 #[derive(Clone, Debug)]
 pub(crate) struct Reporter {
     lines: Sender<Line>,
@@ -31,13 +31,13 @@ pub(crate) struct Reporter {
 
 #[derive(Debug)]
 enum Line {
-    /// It stays.
+    /// An ordinary line of output.
     Permanent(String),
-    /// It stands below the others until the next takes its place.
+    /// A status line at the bottom, which the next line overwrites. `None` only erases it.
     Live(Option<String>),
 }
 
-/// The end of the writing.
+/// Waits for the writer thread, which exits once all reporters are dropped.
 #[derive(Debug)]
 pub(crate) struct FlushHandle(Receiver<()>);
 
@@ -46,7 +46,7 @@ impl Reporter {
         let Options { json, quiet, verbose, .. } = *options;
         let (lines, received) = channel();
         let (done, flushed) = channel();
-        // Without a thread nothing is said; everything else works.
+        // If the thread cannot be spawned, events are lost, but everything else still works.
         let _started = thread::Builder::new().name("stderr".to_owned()).spawn(move || {
             terminal::allow_background_writes();
             write_lines(&received);
@@ -67,22 +67,22 @@ impl Reporter {
             true => serde_json::to_string(event).unwrap_or_else(|error| error.to_string()),
             false => format!("redlatch: {event}"),
         };
-        // The thread ends when the standard error is closed; then nobody listens.
+        // Sending fails if the writer thread has exited because stderr is closed.
         let _sent = self.lines.send(Line::Permanent(line));
     }
 
-    /// Tells what the operating system refused, and returns the exit code.
+    /// Reports an operating system error, and returns its exit code.
     pub(crate) fn os_error(&self, error: &io::Error) -> u8 {
         self.emit(&Event::failed(error.to_string(), exit::OS_ERROR));
         exit::OS_ERROR
     }
 
-    /// Whether there is a terminal on which a line can change.
+    /// Whether stderr is a terminal on which a live line is shown.
     pub(crate) const fn is_live(&self) -> bool {
         self.is_live
     }
 
-    /// Shows a line that changes, where there is a terminal for it, in place of the last. `None`: no more.
+    /// Replaces the live line, or erases it if `line` is `None`. Does nothing unless [`Self::is_live`].
     pub(crate) fn set_live_line(&self, line: Option<String>) {
         if self.is_live {
             let _sent = self.lines.send(Line::Live(line));
@@ -91,7 +91,7 @@ impl Reporter {
 }
 
 impl FlushHandle {
-    /// Waits until all is written, but not for ever.
+    /// Waits until all events are written, for at most `FLUSH_TIMEOUT`.
     pub(crate) fn wait(self) {
         let _ended = self.0.recv_timeout(FLUSH_TIMEOUT);
     }
@@ -110,16 +110,16 @@ fn write_lines(lines: &Receiver<Line>) {
                 live = next;
             }
         }
-        // In one write, since the command may write there too.
+        // Use a single write, so that the line is not interleaved with the job's output.
         match write_all_blocking(text.as_bytes()) {
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => return,
-            // Of a disk that is full, say, there may be room later.
+            // Other errors, such as a full disk, may be temporary.
             _ => {}
         }
     }
 }
 
-/// Writes also where the command has made the standard error, which is its own too, one that does not wait.
+/// Like `write_all`, but retries on `WouldBlock`. The job shares stderr, and may have made it non-blocking.
 fn write_all_blocking(mut text: &[u8]) -> io::Result<()> {
     while !text.is_empty() {
         match stderr().write(text) {

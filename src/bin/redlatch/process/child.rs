@@ -1,4 +1,4 @@
-//! A command in a process group of its own.
+//! Spawns, signals and reaps the job, which runs in its own process group.
 
 use std::{ffi::OsString, io, os::unix::process::CommandExt, process::Command, time::Duration};
 
@@ -18,23 +18,24 @@ use tokio::{
 use super::{descendants::Descendants, tag::Tag, watchdog::Watchdog};
 use crate::{exit, output::reporter::Reporter};
 
-/// Read-locked while a child of ours runs whose end is waited for elsewhere.
+/// Read-locked while other code waits for a child process, such as the password command. `Child::reap` then leaves
+/// children outside the job's group alone, so that it does not consume their exit status.
 pub(crate) static OTHER_CHILDREN: RwLock<()> = RwLock::const_new(());
 
-/// How often to look whether a group is gone.
+/// How often to check whether the job's processes have exited.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// How long what was killed may take to be gone.
+/// How long to wait for processes to disappear after KILL.
 const KILL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// On an overloaded host a single scan of `/proc` can outlast that time, and the job forks meanwhile.
+/// On an overloaded host a single scan of `/proc` can outlast `KILL_TIMEOUT`, and the job forks meanwhile.
 const MIN_KILL_ROUNDS: u32 = 20;
 
-/// A command and all that it has started.
+/// The job's main process and its descendants.
 #[derive(Debug)]
 pub(crate) struct Child {
     group: Pid,
-    /// Tells that some child has stopped or ended.
+    /// Fires when any child process stops or exits.
     sigchld: unix::Signal,
     descendants: Descendants,
     watchdog: Watchdog,
@@ -49,7 +50,7 @@ pub(crate) enum Scope {
     Descendants,
 }
 
-/// What has become of the command.
+/// A state change of the job's main process.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum StateChange {
     Stopped { signal: i32 },
@@ -58,7 +59,8 @@ pub(crate) enum StateChange {
 }
 
 impl Child {
-    /// Starts a command that finds the lock in its environment, and the servers if they are not to be hidden from it.
+    /// Spawns the command with the lock's key and fencing token in its environment. `REDLATCH_NODES` is set to `nodes`,
+    /// or removed if that is `None`.
     pub(crate) fn start(
         command: &[OsString],
         guard: &LockGuard,
@@ -67,7 +69,7 @@ impl Child {
     ) -> io::Result<Self> {
         let [program, arguments @ ..] = command else { return Err(io::ErrorKind::NotFound.into()) };
         adopt_orphans();
-        // Before the command is there.
+        // Subscribe before spawning, so that an early exit is not missed.
         let sigchld = unix::signal(SignalKind::child())?;
         let mut command = Command::new(program);
         match nodes {
@@ -98,7 +100,7 @@ impl Child {
         self.group
     }
 
-    /// Waits until the command stops or ends. Dropping the future loses nothing.
+    /// Waits until the main process stops or exits. Cancel safe.
     pub(crate) async fn change(&mut self) -> StateChange {
         loop {
             if let Some(change) = self.reap() {
@@ -109,10 +111,10 @@ impl Child {
         }
     }
 
-    /// Reaps all that has ended: what is left of the group is then running, and orphans that had left it do not pile up
-    /// as zombies. Returns what has become of the command, if that is new.
+    /// Reaps all exited children, so that the group contains only live processes and adopted orphans do not pile up as
+    /// zombies. Returns the main process's state change, if there is a new one.
     fn reap(&self) -> Option<StateChange> {
-        // By itself first: it may have moved to another group.
+        // Wait for the main process by PID first, because it may have moved to another group.
         let command = waitpid(Some(self.group), WaitOptions::NOHANG | WaitOptions::UNTRACED);
         let mut latest = command.ok().flatten().and_then(|(_, status)| change(status));
         let exclusive = OTHER_CHILDREN.try_write();
@@ -179,8 +181,8 @@ impl Child {
     }
 }
 
-/// Has what the command leaves behind become our child when its parent ends. Then it is reaped at once, and is not
-/// taken for alive, whatever the first process of a container does.
+/// Makes redlatch a subreaper, so that it adopts the job's orphans and reaps them promptly. Otherwise, in a container
+/// whose PID 1 does not reap, their zombies would count as live processes.
 fn adopt_orphans() {
     #[cfg(any(target_os = "linux", target_os = "android"))]
     let _adopted = rustix::process::set_child_subreaper(Some(getpid()));

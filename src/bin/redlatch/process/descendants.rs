@@ -1,7 +1,7 @@
 //! Finds and signals a job's processes, including those that have left its process group.
 //!
-//! A process belongs to the job if it is in our session and is in the job's group, has the job's [`Tag`], or descends from
-//! such a process. Without Linux's `/proc`, only the group is signalled.
+//! A process belongs to the job if it is in our session and is in the job's group, has the job's [`Tag`], or descends
+//! from such a process. Without Linux's `/proc`, only the group is signalled.
 
 use std::{collections::HashSet, fs};
 
@@ -67,7 +67,8 @@ impl Descendants {
         let mut signalled: HashSet<_> = self.group.into_iter().collect();
         for Process { stat, .. } in members {
             let is_shared = others.iter().any(|other| other.stat.pgrp == stat.pgrp);
-            // A signal to a group also reaches processes forked since the scan. To kill(2), group 1 means all processes.
+            // A signal to a group also reaches processes forked since the scan. To kill(2), group 1 means all
+            // processes.
             let group = Pid::from_raw(stat.pgrp).filter(|group| !is_shared && !group.is_init());
             let _sent = match group {
                 Some(group) => signalled.insert(group).then(|| kill_process_group(group, signal)),

@@ -1,4 +1,5 @@
-//! Watching over a command and its lock.
+//! Supervises a job while it runs under a lock: forwards signals, lends it the terminal, and terminates it before the
+//! lock expires.
 
 pub(crate) mod child;
 mod descendants;
@@ -31,64 +32,65 @@ use crate::{
     },
 };
 
-/// How long what the command has left running may take to end: nobody hears our signals meanwhile.
+/// Maximum grace period for processes that outlive the main process. It is short because redlatch does not react to
+/// signals during that time.
 const LEFTOVER_GRACE: Duration = Duration::from_secs(10);
 
-/// How often to look whether there is a terminal to give.
+/// How often to check whether redlatch is in the foreground, while the job is waiting for the terminal.
 const TERMINAL_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// What is to run under a lock.
+/// A command to run under a lock.
 #[derive(Debug)]
 pub(crate) struct Job<'a> {
     pub(crate) command: &'a [OsString],
-    /// How long before the end of a lock that is not renewed the command is told to end.
+    /// If renewal fails, the job is sent TERM this long before the lock expires.
     pub(crate) grace: Duration,
-    /// After how long it is ended, if it is.
+    /// Time limit for the job, from `--max-hold`.
     pub(crate) max_hold: Option<Duration>,
-    /// The servers, if they are handed on to the command.
+    /// The job's `REDLATCH_NODES`, or `None` to remove the variable.
     pub(crate) nodes: Option<String>,
 }
 
-/// A command that runs under a lock.
+/// The state of a running job.
 #[derive(Debug)]
 struct Supervisor<'a> {
     guard: &'a LockGuard,
     child: Child,
     grace: Duration,
-    /// When the lock ends, however well it is renewed.
+    /// When `--max-hold` ends the lock, even if all renewals succeed.
     hold_deadline: Option<Instant>,
     terminal: Terminal,
     reporter: &'a Reporter,
-    /// The command was stopped because it wants the terminal.
+    /// The job was stopped by TTIN or TTOU, and has not been given the terminal yet.
     needs_terminal: bool,
-    /// Somebody has asked us to end.
+    /// The last TERM or INT that redlatch received.
     interrupted_by: Option<Signal>,
     /// Whether any signal was forwarded to the command.
     was_signalled: bool,
 }
 
-/// How it came out.
+/// How a job ended. `interrupted_by` is a TERM or INT that redlatch received before the end.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Outcome {
-    /// The command ended by itself. `is_gone`: nothing of it is left. `interrupted_by`: a TERM or INT that came first.
+    /// The main process exited or was killed by a signal. `all_exited` is `false` if a leftover process survived KILL.
     Exited { code: u8, all_exited: bool, interrupted_by: Option<Signal> },
-    /// It was ended, because the lock was about to be lost. `asked`: it had been asked to end before.
+    /// The job was terminated because the lock was lost or about to expire.
     Lost { interrupted_by: Option<Signal> },
-    /// The same, but something of it is still there.
+    /// The lock was lost or about to expire, and a process of the job survived KILL.
     Unstoppable,
 }
 
 impl Job<'_> {
-    /// Runs the command under a lock, until nothing of it is left.
+    /// Runs the job under `guard` and waits until its processes have ended.
     ///
-    /// An error says that it could not be started.
+    /// Returns an error if the job could not be started.
     pub(crate) async fn run(
         &self,
         guard: &LockGuard,
         signals: &mut Signals,
         reporter: &Reporter,
     ) -> io::Result<Outcome> {
-        // First, lest it comes while the command starts.
+        // Catch TSTP before spawning, so that it cannot suspend redlatch while the job starts.
         signals.also_catch(SUSPENDING)?;
         let child = Child::start(self.command, guard, self.nodes.as_deref(), reporter)?;
         let terminal = Terminal::open();
@@ -112,7 +114,7 @@ impl Job<'_> {
         Ok(outcome)
     }
 
-    /// That the command could not be started, and why.
+    /// Formats a spawn error, with the redacted program name.
     pub(crate) fn spawn_error_message(&self, error: &io::Error) -> String {
         let program = self.command.first().map(|program| redact(&program.to_string_lossy()));
         format!("{}: {error}", format::printable(&program.unwrap_or_default()))
@@ -120,7 +122,7 @@ impl Job<'_> {
 }
 
 impl Supervisor<'_> {
-    /// Watches until nothing of the command is left. Signals are passed on, also of those that handle jobs.
+    /// Runs until the job has ended. Meanwhile forwards signals and handles job control.
     async fn supervise(&mut self, signals: &mut Signals) -> Outcome {
         if Terminal::is_interactive() {
             self.lend_terminal();
@@ -146,7 +148,7 @@ impl Supervisor<'_> {
                 },
                 () = &mut expiring => break self.expiry_reason(),
                 signal = signals.next() => self.on_signal(signal),
-                // Nothing tells that we are in the foreground by now.
+                // Moving to the foreground raises no signal, so poll for it.
                 () = sleep(TERMINAL_POLL_INTERVAL), if self.needs_terminal => self.lend_terminal(),
             }
         };
@@ -158,9 +160,9 @@ impl Supervisor<'_> {
         }
     }
 
-    /// Why the lock ends that is still held: it could not be renewed, or was not to be.
+    /// Why a lock that is still held is about to expire: renewal failed, or `--max-hold` was reached.
     fn expiry_reason(&self) -> TerminationReason {
-        // Its last renewal reaches to the end, less what clocks may differ by.
+        // The final renewal extends to the hold deadline, minus the allowance for clock drift.
         let reaches_max_hold = |hold_deadline: Instant| {
             hold_deadline <= self.guard.valid_until() + self.guard.ttl() / 10
         };
@@ -181,7 +183,7 @@ impl Supervisor<'_> {
         if was_interrupted || !self.guard.is_valid() { Scope::Descendants } else { Scope::Group }
     }
 
-    /// Ends what the command has left running: nothing protects it any longer.
+    /// Terminates the processes that outlived the main process, because the lock is about to be released.
     async fn on_exit(&mut self, code: u8, scope: Scope) -> Outcome {
         self.terminal.take_back();
         let mut all_exited = !self.child.any_alive(scope);
@@ -192,13 +194,13 @@ impl Supervisor<'_> {
         Outcome::Exited { code, all_exited, interrupted_by: self.interrupted_by }
     }
 
-    /// Ends the command for the lock's sake. Returns whether nothing of it is left.
+    /// Terminates the job because the lock is lost or expiring. Returns whether all its processes have ended.
     async fn terminate(&mut self, reason: TerminationReason) -> bool {
         let key = self.key();
         let old_valid_until = self.guard.valid_until();
         let remaining_ms = format::millis(self.guard.remaining());
         self.reporter.emit(&Event::Ending { key: key.clone(), reason, remaining_ms });
-        // What was taken away may be somebody else's by now.
+        // A lost lock may already have a new holder, so the grace period is cut short.
         let term_grace = if self.guard.is_valid() { self.grace } else { kill_margin(self.grace) };
         let all_exited = self.terminate_processes(Scope::Descendants, term_grace).await;
         self.terminal.take_back();
@@ -212,8 +214,8 @@ impl Supervisor<'_> {
         all_exited
     }
 
-    /// Ends the processes, in time for them to be gone before the lock is. What does not end within `farewell` is killed.
-    /// Returns whether nothing is left.
+    /// Sends TERM, then KILL after `term_grace`, or earlier if the processes would otherwise outlive the lock. Returns
+    /// whether all of them have ended.
     async fn terminate_processes(&mut self, scope: Scope, term_grace: Duration) -> bool {
         let latest_kill = self.guard.valid_until().checked_sub(kill_margin(self.grace));
         let now = Instant::now();
@@ -227,7 +229,7 @@ impl Supervisor<'_> {
 
     fn on_signal(&mut self, signal: Signal) {
         match signal {
-            // To stop would be to leave the command without anybody who ends it in time.
+            // A suspended redlatch could not terminate the job before the lock expires.
             Signal::TSTP => self.reporter.emit(&Event::NotSuspended { key: self.key() }),
             signal => {
                 if !self.forward(signal) {
@@ -265,7 +267,7 @@ impl Supervisor<'_> {
         }
     }
 
-    /// Gives the command the terminal, if we have it, and lets it go on if it was stopped for want of it.
+    /// If redlatch is in the foreground, hands the terminal to the job and resumes the job in case it was stopped.
     fn lend_terminal(&mut self) {
         if self.terminal.lend(self.child.group()) {
             self.child.signal(Scope::Group, Signal::CONT);
@@ -278,7 +280,7 @@ impl Supervisor<'_> {
     }
 }
 
-/// How long before the lock's end what has not ended is killed.
+/// How long before the lock expires any remaining processes are sent KILL.
 fn kill_margin(grace: Duration) -> Duration {
     (grace / 4).min(Duration::from_secs(1))
 }

@@ -1,4 +1,4 @@
-//! Whether there is a program to run, before anybody waits for a lock.
+//! Checks that the job's program can be executed, so that a typo fails before the wait for the lock.
 
 use std::{env, ffi::OsString, fs, io, os::unix::fs::PermissionsExt, path::Path};
 
@@ -7,13 +7,13 @@ use rustix::io::Errno;
 
 use crate::output::format;
 
-/// Fails as starting the command would, if its program is not there or cannot be executed.
+/// Returns the error that spawning would return if the program is missing or not executable.
 pub(crate) fn check(command: &[OsString]) -> io::Result<()> {
     let Some(program) = command.first() else { return Err(io::ErrorKind::NotFound.into()) };
     if program.to_string_lossy().contains('/') {
         return check_file(Path::new(program));
     }
-    // Without a PATH the system has one of its own.
+    // Without `PATH`, `execvp` uses a default search path that is not known here.
     let Some(path) = env::var_os("PATH") else { return Ok(()) };
     let mut lookup_error = io::Error::from(Errno::NOENT);
     for directory in env::split_paths(&path) {
@@ -32,7 +32,7 @@ fn check_file(file: &Path) -> io::Result<()> {
     if is_executable { Ok(()) } else { Err(Errno::ACCESS.into()) }
 }
 
-/// For those whose last tool had a shell read the command: `flock -c`, `consul lock`, crontabs.
+/// Suggests `sh -c` if the command is a single shell line, as `flock -c`, `consul lock` and crontabs accept.
 pub(crate) fn shell_tip(command: &[OsString]) -> String {
     let [line] = command else { return String::new() };
     let line = line.to_string_lossy();
@@ -51,7 +51,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_system_would_not_start_is_found_out_before() {
+    fn check_detects_missing_and_non_executable_programs() {
         use io::ErrorKind::{NotFound, PermissionDenied};
         assert_eq!([error_kind("sh"), error_kind("/bin/sh")], [None, None]);
         assert_eq!(
@@ -62,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_of_shell_gets_a_tip() {
+    fn shell_tip_suggests_sh_c_only_for_shell_line() {
         let tip =
             |command: &[&str]| shell_tip(&command.iter().map(OsString::from).collect::<Vec<_>>());
         assert!(tip(&["a && b"]).contains("sh -c 'a && b'"));

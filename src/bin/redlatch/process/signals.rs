@@ -1,4 +1,4 @@
-//! The signals that are passed on.
+//! Catches the signals that redlatch forwards to the job or handles itself.
 
 use std::{
     fs,
@@ -15,17 +15,18 @@ use tokio::signal::unix::{self, SignalKind};
 
 use super::terminal;
 
-/// What asks a command to end, or tells it something.
+/// Signals that are forwarded to the job.
 pub(crate) const FORWARDED: &[Signal] =
     &[Signal::TERM, Signal::INT, Signal::HUP, Signal::QUIT, Signal::USR1, Signal::USR2];
 
-/// Those of them that ask to end, whatever the command makes of them: many reload their settings at HUP.
+/// Forwarded signals that request a shutdown, however the job handles them. HUP is not one of them, because many
+/// programs reload their configuration on it.
 pub(crate) const TERMINATING: &[Signal] = &[Signal::TERM, Signal::INT];
 
-/// What would suspend us.
+/// Signals that would suspend redlatch.
 pub(crate) const SUSPENDING: &[Signal] = &[Signal::TSTP];
 
-/// Signals that are caught, as long as the process lives.
+/// A set of caught signals. tokio keeps the handlers installed for the life of the process.
 #[derive(Debug)]
 pub(crate) struct Signals(Vec<(Signal, unix::Signal)>);
 
@@ -36,7 +37,7 @@ impl Signals {
         Ok(caught)
     }
 
-    /// Catches these too, except those that this process was started to ignore, as by `nohup`.
+    /// Adds `signals` to the set, except those that this process inherited as ignored, for example from `nohup`.
     pub(crate) fn also_catch(&mut self, signals: &[Signal]) -> io::Result<()> {
         let ignored_mask = ignored_mask();
         for signal in signals.iter().filter(|signal| !mask_contains(ignored_mask, **signal)) {
@@ -49,7 +50,8 @@ impl Signals {
         Ok(())
     }
 
-    /// Has them do what they do where nobody catches them: once caught, they would do nothing for as long as we live.
+    /// Emulates the default action of each signal again. Merely dropping the set would leave tokio's handlers
+    /// installed, and the signals would have no effect.
     pub(crate) fn restore_defaults(self) {
         for (signal, _) in self.0 {
             let always = Arc::new(AtomicBool::new(true));
@@ -57,7 +59,7 @@ impl Signals {
         }
     }
 
-    /// Waits for the next one. Dropping the future loses none.
+    /// Waits for the next signal. Cancel safe.
     pub(crate) async fn next(&mut self) -> Signal {
         poll_fn(|cx| {
             for (signal, stream) in &mut self.0 {
@@ -71,7 +73,7 @@ impl Signals {
         .await
     }
 
-    /// Takes those that have come already. Returns one that asks to end, if there is any.
+    /// Consumes all pending signals. Returns a terminating one, if there is any.
     pub(crate) fn drain(&mut self) -> Option<Signal> {
         let mut terminating = None;
         while let Some(signal) = self.next().now_or_never() {
@@ -82,7 +84,7 @@ impl Signals {
         terminating
     }
 
-    /// Waits for one that asks to end. Those that have come already do not count.
+    /// Discards pending signals, then waits for a terminating one.
     pub(crate) async fn next_terminating(&mut self) -> Signal {
         let _earlier = self.drain();
         loop {
@@ -94,7 +96,7 @@ impl Signals {
     }
 }
 
-/// One bit for each signal that this process ignores, as far as the system tells.
+/// Bit mask of the signals that this process ignores, or 0 if `/proc` is not available.
 fn ignored_mask() -> u64 {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
@@ -105,7 +107,7 @@ fn mask_contains(mask: u64, signal: Signal) -> bool {
     mask & (1 << (signal.as_raw() - 1)) != 0
 }
 
-/// Stops this process, as Ctrl-Z would if it was not caught.
+/// Stops this process, as Ctrl-Z would if TSTP were not caught.
 pub(crate) fn suspend() {
     let _stopped = kill_process(getpid(), Signal::STOP);
 }

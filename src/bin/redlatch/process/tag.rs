@@ -1,8 +1,9 @@
 //! A number that identifies the processes of one job on Linux.
 //!
-//! Parent IDs cannot do that: an orphan is reparented, and redlatch has children that are not the job's. The tag is stored
-//! as the soft `RLIMIT_LOCKS`, which Linux has not enforced since 2.4.25. Every descendant inherits it, and `/proc` shows
-//! it without privileges. Unlike a variable or a descriptor, it survives `env -i`, `setproctitle` and `closefrom`.
+//! Parent IDs cannot do that: an orphan is reparented, and redlatch has children that are not the job's. The tag is
+//! stored as the soft `RLIMIT_LOCKS`, which Linux has not enforced since 2.4.25. Every descendant inherits it, and
+//! `/proc` shows it without privileges. Unlike a variable or a descriptor, it survives `env -i`, `setproctitle` and
+//! `closefrom`.
 
 use std::{fs, ops::Range};
 

@@ -1,4 +1,5 @@
-//! The terminal, which one process group at a time can read.
+//! Lends the controlling terminal to the job. Only the foreground process group can read from a terminal, and the job
+//! has its own group.
 
 use std::{
     fs::File,
@@ -14,7 +15,7 @@ use rustix::{
 
 static WAS_LENT: AtomicBool = AtomicBool::new(false);
 
-/// This process' terminal, if it has one. Taken back when dropped.
+/// The controlling terminal, if there is one. Dropping this takes the terminal back from the job.
 #[derive(Debug)]
 pub(crate) struct Terminal {
     tty: Option<File>,
@@ -23,18 +24,19 @@ pub(crate) struct Terminal {
 
 impl Terminal {
     pub(crate) fn open() -> Self {
-        // A process that is not in the foreground is stopped for moving it, unless the signal is blocked.
+        // A background process that calls `tcsetpgrp` is stopped by SIGTTOU, unless the signal is blocked.
         let is_blocked = sigttou_set().thread_block().is_ok();
         let tty = File::options().read(true).write(true).open("/dev/tty");
         Self { tty: tty.ok().filter(|_| is_blocked), lent_to: None }
     }
 
-    /// Whether a command would expect to be alone with the terminal. In a pipeline others may need it more.
+    /// Whether the job should get the terminal from the start. In a pipeline another process, such as a pager, may need
+    /// it.
     pub(crate) fn is_interactive() -> bool {
         stdin().is_terminal() && stdout().is_terminal()
     }
 
-    /// Gives the terminal to a process group, if it is ours to give. Returns whether the group has it now.
+    /// Moves `group` to the foreground if redlatch is in the foreground. Returns whether `group` is there now.
     pub(crate) fn lend(&mut self, group: Pid) -> bool {
         let Some(tty) = &self.tty else { return false };
         match tcgetpgrp(tty) {
@@ -48,7 +50,7 @@ impl Terminal {
         }
     }
 
-    /// Takes the terminal back, unless somebody else has it by now.
+    /// Takes the terminal back, unless a third process group has it by now.
     pub(crate) fn take_back(&mut self) {
         if let (Some(tty), Some(group)) = (&self.tty, self.lent_to.take())
             && tcgetpgrp(tty) == Ok(group)
@@ -61,12 +63,12 @@ impl Terminal {
 impl Drop for Terminal {
     fn drop(&mut self) {
         self.take_back();
-        // The next command would inherit it.
+        // Otherwise the next job would inherit the blocked signal.
         let _unblocked = sigttou_set().thread_unblock();
     }
 }
 
-/// Has the thread write to the terminal also where others in the background are stopped for that.
+/// Lets the calling thread write to the terminal from the background, even with `stty tostop`.
 pub(crate) fn allow_background_writes() {
     let _blocked = sigttou_set().thread_block();
 }
@@ -75,14 +77,16 @@ fn sigttou_set() -> SigSet {
     SigSet::from(signal::Signal::SIGTTOU)
 }
 
-/// Sends Ctrl-C to those with whom we have the terminal in common, if it was lent: they have not heard the key.
+/// Sends INT to our own process group if the terminal was lent. Ctrl-C then reached only the job's group, and not the
+/// calling script or the rest of the pipeline.
 pub(crate) fn propagate_interrupt(signal: Signal) {
     if WAS_LENT.load(Ordering::Relaxed) && signal == Signal::INT {
         let _sent = kill_current_process_group(signal);
     }
 }
 
-/// Notes a signal that has reached us: it was meant for us alone, or has reached the others, too.
+/// Cancels [`propagate_interrupt`] if redlatch itself received INT. That signal was either meant for redlatch alone, or
+/// has already reached the whole group.
 pub(crate) fn on_signal(signal: Signal) {
     if signal == Signal::INT {
         WAS_LENT.store(false, Ordering::Relaxed);

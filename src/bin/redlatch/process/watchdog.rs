@@ -1,8 +1,8 @@
 //! A second process that kills the job if redlatch dies.
 //!
-//! The watchdog is this executable with a private argument. It reads a pipe that only redlatch can write to, so the input
-//! ends when redlatch does, for whatever reason. It has its own process group and blocks all signals, in order to survive
-//! what is sent to redlatch's group or to the job's.
+//! The watchdog is this executable with a private argument. It reads a pipe that only redlatch can write to, so the
+//! input ends when redlatch does, for whatever reason. It has its own process group and blocks all signals, in order to
+//! survive what is sent to redlatch's group or to the job's.
 
 use std::{
     env, fs,
@@ -118,7 +118,8 @@ pub(crate) fn arguments() -> Option<(Pid, Tag)> {
     Some((parse_pid(&arguments.next()?)?, Tag(arguments.next()?.parse().ok()?)))
 }
 
-/// The watchdog's main function. There is no grace time: nothing renews the lock, and its remaining validity is unknown.
+/// The watchdog's main function. There is no grace time: nothing renews the lock, and its remaining validity is
+/// unknown.
 pub(crate) fn run(supervisor: Pid, tag: Tag) {
     let _renamed = fs::write("/proc/self/comm", NAME);
     let input = io::read_to_string(stdin()).unwrap_or_default();
