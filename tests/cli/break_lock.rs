@@ -5,10 +5,10 @@ use crate::support::{Server, secs};
 use crate::workdir::WorkDir;
 
 #[tokio::test]
-async fn a_broken_lock_is_free_and_its_command_ends() {
+async fn break_frees_lock_and_terminates_its_command() {
     let (workdir, servers) = (WorkDir::new(), Server::start_many(3));
     let script = "echo up > up; exec sleep 600";
-    // Renewed, and so found gone, every 1.5 seconds.
+    // The lock is renewed every 1.5 seconds, so the loss is detected quickly.
     let args = ["run", "--ttl", "30s", "--grace", "27s", "k", "--", "sh", "-c", script];
     let running = Running::start(workdir.apply_to(&mut redlatch(&servers, &args)));
     workdir.wait_for_file("up").await;
@@ -20,7 +20,7 @@ async fn a_broken_lock_is_free_and_its_command_ends() {
 }
 
 #[tokio::test]
-async fn without_a_terminal_somebody_has_to_be_sure() {
+async fn break_without_terminal_requires_yes() {
     let servers = [Server::start()];
     assert!(servers[0].foreign_lock("k", "another", secs(60)));
     run_on(&servers, &["break", "k"]).await.assert_code(64).assert_stderr("--yes");
@@ -28,16 +28,16 @@ async fn without_a_terminal_somebody_has_to_be_sure() {
 }
 
 #[tokio::test]
-async fn what_nobody_holds_cannot_be_broken() {
+async fn break_of_free_lock_exits_1() {
     let servers = Server::start_many(3);
-    assert!(servers[0].foreign_lock("k", "another", secs(60)), "on a minority");
+    assert!(servers[0].foreign_lock("k", "another", secs(60)), "lock on a minority");
     run_on(&servers, &["break", "--yes", "k"]).await.assert_code(1).assert_stdout("k is free");
     let broken = run_on(&servers, &["break", "--yes", "k", "--json"]).await;
     assert_eq!(broken.assert_code(1).json()[0]["outcome"], "not-held");
 }
 
 #[tokio::test]
-async fn locks_of_other_libraries_are_broken_too() {
+async fn break_removes_lock_of_other_library() {
     let servers = Server::start_many(3);
     for with_counter in [false, true] {
         servers.iter().for_each(|server| assert!(server.foreign_lock("k", "another", secs(60))));
@@ -46,13 +46,13 @@ async fn locks_of_other_libraries_are_broken_too() {
             .assert_code(0)
             .assert_stdout("broke k, held by another");
         assert!(servers.iter().all(|server| server.get("k").is_none()), "{with_counter}");
-        // Next time beside a counter.
+        // Creates a fencing counter for the second iteration.
         run_on(&servers, &["run", "k", "--", "true"]).await.assert_code(0);
     }
 }
 
 #[tokio::test]
-async fn a_key_without_an_end_is_broken_too() {
+async fn break_removes_key_without_expiry() {
     let servers = [Server::start()];
     servers[0].command(&["SET", "k", "for-ever-and-ever"]);
     run_on(&servers, &["inspect", "k"])
@@ -67,7 +67,7 @@ async fn a_key_without_an_end_is_broken_too() {
 }
 
 #[tokio::test]
-async fn what_is_kept_for_nobody_is_broken_too() {
+async fn break_removes_key_kept_by_min_hold() {
     let servers = Server::start_many(3);
     let args = ["run", "--no-wait", "--min-hold", "60s", "k", "--", "true"];
     run_on(&servers, &args).await.assert_code(0);
@@ -77,7 +77,7 @@ async fn what_is_kept_for_nobody_is_broken_too() {
 }
 
 #[tokio::test]
-async fn what_a_release_has_left_on_a_minority_is_removed() {
+async fn break_removes_done_marker_on_minority() {
     let servers = Server::start_many(3);
     run_on(&servers, &["run", "--once", "1h", "k", "--", "true"]).await.assert_code(0);
     servers[1..].iter().for_each(|server| server.del("k"));
@@ -91,7 +91,7 @@ async fn what_a_release_has_left_on_a_minority_is_removed() {
 }
 
 #[tokio::test]
-async fn a_lock_on_which_the_counters_disagree_is_said_to_be_unbreakable() {
+async fn break_fails_when_fencing_counters_disagree() {
     let servers = Server::start_many(3);
     for (server, counter) in servers.iter().zip(["7", "8", "9"]) {
         assert!(server.foreign_lock("k", "another", secs(60)));

@@ -1,4 +1,4 @@
-//! The lock is another's: to wait for it, or not to.
+//! `redlatch run` on a lock that is already held: waiting, not waiting, minimum hold time and permits.
 
 use serde_json::Value;
 
@@ -7,7 +7,7 @@ use crate::support::{Server, millis, secs, with_timeout};
 use crate::workdir::WorkDir;
 
 #[tokio::test]
-async fn a_held_lock_is_not_acquired_without_waiting() {
+async fn no_wait_on_held_lock_exits_75() {
     let servers = Server::start_many(3);
     servers.iter().for_each(|server| assert!(server.foreign_lock("k", "another", secs(60))));
     let ended = run_on(&servers, &["run", "--no-wait", "k", "--", "echo", "ran"]).await;
@@ -16,7 +16,7 @@ async fn a_held_lock_is_not_acquired_without_waiting() {
 }
 
 #[tokio::test]
-async fn a_held_lock_is_not_acquired_when_the_wait_is_over() {
+async fn wait_timeout_on_held_lock_exits_75() {
     let servers = [Server::start()];
     assert!(servers[0].foreign_lock("k", "another", secs(60)));
     let ended = run_on(&servers, &["run", "--wait", "3s", "k", "--", "echo", "ran"]).await;
@@ -25,7 +25,7 @@ async fn a_held_lock_is_not_acquired_when_the_wait_is_over() {
 }
 
 #[tokio::test]
-async fn quiet_leaves_it_to_the_exit_code() {
+async fn quiet_prints_nothing_when_lock_is_held() {
     let servers = [Server::start()];
     assert!(servers[0].foreign_lock("k", "another", secs(60)));
     run_on(&servers, &["run", "-q", "--wait", "1s", "k", "--", "true"])
@@ -35,7 +35,7 @@ async fn quiet_leaves_it_to_the_exit_code() {
 }
 
 #[tokio::test]
-async fn a_waiter_tells_for_whom_and_gets_the_lock() {
+async fn waiter_reports_holder_and_acquires_after_release() {
     let servers = Server::start_many(3);
     let workdir = WorkDir::new();
     let script = "echo up > up; while ! test -e stop; do sleep 0.02; done";
@@ -57,7 +57,7 @@ async fn a_waiter_tells_for_whom_and_gets_the_lock() {
 }
 
 #[tokio::test]
-async fn waiting_is_told_in_json_too() {
+async fn json_reports_waiting_acquired_and_released_events() {
     let servers = [Server::start()];
     assert!(servers[0].foreign_lock("k", "another", secs(60)));
     let mut command = redlatch(&servers, &["--json", "run", "k", "--", "sh", "-c", "exit 3"]);
@@ -76,10 +76,10 @@ async fn waiting_is_told_in_json_too() {
 }
 
 #[tokio::test]
-async fn two_commands_never_run_at_once() {
+async fn concurrent_commands_never_overlap() {
     let servers = Server::start_many(3);
     let workdir = WorkDir::new();
-    // Fails if the directory is there, that is, while another one runs.
+    // `mkdir` fails if another job is running at the same time.
     let script = "mkdir busy && echo $REDLATCH_FENCING_TOKEN >> tokens && rmdir busy";
     let one = async || {
         let mut command = redlatch(&servers, &["run", "k", "--", "sh", "-c", script]);
@@ -93,7 +93,7 @@ async fn two_commands_never_run_at_once() {
 }
 
 #[tokio::test]
-async fn a_short_command_runs_once_within_its_shortest_hold() {
+async fn min_hold_blocks_second_run_of_short_command() {
     let servers = Server::start_many(3);
     let args = ["run", "--no-wait", "--min-hold", "60s", "k", "--", "echo", "ran"];
     run_on(&servers, &args).await.assert_code(0).assert_stdout("ran\n");
@@ -105,7 +105,7 @@ async fn a_short_command_runs_once_within_its_shortest_hold() {
 }
 
 #[tokio::test]
-async fn a_command_that_cannot_start_keeps_nobody_out() {
+async fn min_hold_does_not_apply_when_command_cannot_start() {
     let servers = Server::start_many(3);
     let args = ["run", "--no-wait", "--min-hold", "60s", "k", "--", "/nowhere/to/be/found"];
     run_on(&servers, &args).await.assert_code(127);
@@ -114,7 +114,7 @@ async fn a_command_that_cannot_start_keeps_nobody_out() {
 }
 
 #[tokio::test]
-async fn the_wait_goes_on_through_an_outage() {
+async fn wait_continues_through_outage() {
     let servers = [Server::start()];
     assert!(servers[0].foreign_lock("k", "another", secs(600)));
     let args = ["run", "--wait", "60s", "k", "--", "echo", "ran"];
@@ -127,7 +127,7 @@ async fn the_wait_goes_on_through_an_outage() {
 }
 
 #[tokio::test]
-async fn the_patience_with_an_outage_can_be_set() {
+async fn outage_patience_is_set_by_option_or_variable() {
     let servers = [Server::start()];
     servers[0].kill();
     let args = ["run", "--wait", "60s", "--outage-patience", "0s", "k", "--", "echo", "ran"];
@@ -138,7 +138,7 @@ async fn the_patience_with_an_outage_can_be_set() {
 }
 
 #[tokio::test]
-async fn as_many_run_at_a_time_as_there_are_permits() {
+async fn permits_limit_concurrent_commands() {
     let servers = Server::start_many(3);
     let scenes = [WorkDir::new(), WorkDir::new()];
     let script = "echo $REDLATCH_KEY > up; while ! test -e stop; do sleep 0.02; done";
@@ -168,7 +168,7 @@ async fn as_many_run_at_a_time_as_there_are_permits() {
 }
 
 #[tokio::test]
-async fn a_semaphore_without_permits_is_refused() {
+async fn zero_permits_is_usage_error() {
     let servers = [Server::start()];
     let ended = run_on(&servers, &["run", "--permits", "0", "k", "--", "echo", "ran"]).await;
     ended.assert_code(64).assert_stderr("a semaphore has 1 to 1024 permits, not 0");

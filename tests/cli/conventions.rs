@@ -1,4 +1,4 @@
-//! What people expect of a tool, and try since others have it.
+//! Command line conventions, and habits that users bring from similar tools.
 
 use std::time::{Duration, Instant};
 
@@ -7,7 +7,7 @@ use crate::support::{Server, eventually, secs, with_timeout};
 use crate::workdir::WorkDir;
 
 #[tokio::test]
-async fn a_command_needs_no_dashes_before_it() {
+async fn double_dash_before_command_is_optional() {
     let servers = [Server::start()];
     for (args, out) in [
         (&["run", "k", "echo", "hi"][..], "hi\n"),
@@ -21,7 +21,7 @@ async fn a_command_needs_no_dashes_before_it() {
 }
 
 #[tokio::test]
-async fn flags_of_other_tools_do_what_they_do_there() {
+async fn flock_style_flags_are_supported() {
     let servers = [Server::start()];
     assert!(servers[0].foreign_lock("k", "another", secs(600)));
     for (args, code) in [
@@ -40,7 +40,7 @@ async fn flags_of_other_tools_do_what_they_do_there() {
     let start = Instant::now();
     run_on(&servers, &["run", "--wait", "1", "k", "true"]).await.assert_code(75);
     assert!(start.elapsed() >= Duration::from_secs(1), "a bare number is seconds");
-    // Elsewhere the number of holders.
+    // In some other tools, `-n 3` sets the number of holders.
     run_on(&servers, &["run", "-n", "3", "command", "--"])
         .await
         .assert_code(127)
@@ -48,7 +48,7 @@ async fn flags_of_other_tools_do_what_they_do_there() {
 }
 
 #[tokio::test]
-async fn acquire_and_release_are_told_on_demand() {
+async fn verbose_reports_acquire_and_release() {
     let servers = [Server::start()];
     let told = run_on(&servers, &["run", "-v", "k", "true"]).await;
     told.assert_code(0).assert_stderr("acquired k, fencing token ").assert_stderr("released k");
@@ -56,7 +56,7 @@ async fn acquire_and_release_are_told_on_demand() {
 }
 
 #[tokio::test]
-async fn the_quiet_print_errors_only() {
+async fn quiet_prints_only_errors() {
     let servers = [Server::start()];
     for (args, code) in
         [(&["inspect", "k"][..], 1), (&["ping"], 0), (&["doctor"], 0), (&["list"], 0)]
@@ -68,7 +68,7 @@ async fn the_quiet_print_errors_only() {
 }
 
 #[tokio::test]
-async fn numbers_are_for_people() {
+async fn durations_in_output_are_rounded_and_readable() {
     let servers = [Server::start()];
     let ping =
         run_on(&servers, &["ping", "--json"]).await.assert_code(0).json()[0]["round_trip_ms"]
@@ -93,7 +93,7 @@ async fn numbers_are_for_people() {
 }
 
 #[tokio::test]
-async fn completions_and_manual_pages_know_every_command() {
+async fn completions_and_man_pages_cover_every_subcommand() {
     let help = run(bare_command(&["--help"])).await.assert_code(0).out.clone();
     let (_, commands) = help.split_once("Commands:\n").unwrap();
     let (commands, _) = commands.split_once("\n\n").unwrap();
@@ -119,7 +119,7 @@ async fn completions_and_manual_pages_know_every_command() {
 }
 
 #[tokio::test]
-async fn the_version_is_one_line_and_the_features_are_told_on_demand() {
+async fn version_lists_features_only_with_verbose() {
     let version = concat!("redlatch ", env!("CARGO_PKG_VERSION"), "\n");
     for args in [&["--version"][..], &["-V"]] {
         assert_eq!(run(bare_command(args)).await.assert_code(0).out, version);
@@ -132,7 +132,7 @@ async fn the_version_is_one_line_and_the_features_are_told_on_demand() {
 }
 
 #[tokio::test]
-async fn times_that_are_hardly_meant_so_are_refused_or_warned_of() {
+async fn suspicious_durations_cause_error_or_warning() {
     let servers = [Server::start()];
     run_on(&servers, &["run", "--wait", "5M", "k", "true"])
         .await
@@ -153,7 +153,7 @@ async fn times_that_are_hardly_meant_so_are_refused_or_warned_of() {
 }
 
 #[tokio::test]
-async fn who_expects_a_shell_is_told_to_write_one() {
+async fn shell_line_as_command_suggests_sh_c() {
     let servers = [Server::start()];
     let line = run_on(&servers, &["run", "k", "date && date"]).await;
     line.assert_code(127).assert_stderr("write sh -c 'date && date'");
@@ -166,7 +166,7 @@ async fn who_expects_a_shell_is_told_to_write_one() {
 }
 
 #[tokio::test]
-async fn a_missing_command_is_found_before_the_wait() {
+async fn missing_program_fails_before_waiting_for_lock() {
     let servers = [Server::start()];
     assert!(servers[0].foreign_lock("k", "another", secs(600)));
     for (program, code) in [("no-such-command", 127), ("/no/such/command", 127), ("/", 126)] {
@@ -179,7 +179,7 @@ async fn a_missing_command_is_found_before_the_wait() {
 }
 
 #[tokio::test]
-async fn a_command_that_hangs_is_ended_on_demand() {
+async fn max_hold_terminates_hanging_command() {
     let (servers, workdir) = (Server::start_many(3), WorkDir::new());
     let args =
         ["--json", "run", "--max-hold", "3s", "k", "sh", "-c", "echo $$ > pid; exec sleep 600"];
@@ -187,7 +187,7 @@ async fn a_command_that_hangs_is_ended_on_demand() {
     assert_eq!(hanging.wait_for_event("ending").await["reason"], "max-hold");
     hanging.finish().await.assert_code(70);
     workdir.wait_for_exit("pid").await;
-    // Longer than the TTL, so that it is renewed in between.
+    // The maximum hold time exceeds the TTL, so the lock is renewed before it ends.
     let args = ["run", "--ttl", "1s", "--max-hold", "4s", "k", "sleep", "600"];
     let start = Instant::now();
     run_on(&servers, &args).await.assert_code(70).assert_stderr("--max-hold");
@@ -199,7 +199,7 @@ async fn a_command_that_hangs_is_ended_on_demand() {
 }
 
 #[tokio::test]
-async fn a_holder_is_called_as_it_wishes() {
+async fn holder_option_sets_holder_name() {
     let (servers, workdir) = ([Server::start()], WorkDir::new());
     let script = "echo up > up; while ! test -e stop; do sleep 0.02; done";
     for task in ["run", "lead"] {
@@ -220,10 +220,10 @@ async fn a_holder_is_called_as_it_wishes() {
         .assert_stderr("holder's name");
 }
 
-/// As on a disk that is full.
+/// `/dev/full` simulates a full disk.
 #[cfg(target_os = "linux")]
 #[tokio::test]
-async fn an_answer_that_cannot_be_written_is_an_error() {
+async fn stdout_write_error_exits_71() {
     let servers = [Server::start()];
     for args in [
         &["list"][..],
@@ -248,7 +248,7 @@ async fn an_answer_that_cannot_be_written_is_an_error() {
 }
 
 #[tokio::test]
-async fn the_guide_lists_every_option_of_run() {
+async fn guide_lists_every_option_of_run() {
     let help = run(bare_command(&["run", "--help"])).await.assert_code(0).out.clone();
     let words = help.split_whitespace().filter(|word| word.starts_with("--") && word.len() > 2);
     let guide = include_str!("../../docs/cli.md");
@@ -260,7 +260,7 @@ async fn the_guide_lists_every_option_of_run() {
 }
 
 #[tokio::test]
-async fn a_password_command_works_while_a_command_runs() {
+async fn password_command_runs_again_on_reconnect_during_job() {
     let (server, workdir) = (Server::start(), WorkDir::new());
     server.create_user("tool", "right", &["~*", "&*", "+@all"]);
     let url = format!("redis://tool:@{}", server.name());
@@ -273,7 +273,7 @@ async fn a_password_command_works_while_a_command_runs() {
     let asked = || workdir.read("asked").lines().count();
     let before = asked();
     server.command(&["CLIENT", "KILL", "USER", "tool"]);
-    eventually("it has asked again", async || asked() > before).await;
+    eventually("the password command runs again", async || asked() > before).await;
     let renewed = async || server.pttl("k").is_some_and(|left| left > secs(5));
     eventually("the lock is renewed", renewed).await;
     std::fs::write(workdir.path("stop"), "").unwrap();

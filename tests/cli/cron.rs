@@ -1,4 +1,4 @@
-//! `docs/cron.md`, copied and run block by block.
+//! Runs the code blocks of `docs/cron.md` as a reader would.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,17 +14,17 @@ use crate::support::{Server, eventually};
 
 const PAGE: &str = include_str!("../../docs/cron.md");
 
-/// The blocks of the page in this language.
+/// The page's code blocks that are tagged with `language`.
 fn blocks(language: &str) -> Vec<&'static str> {
     let begin = format!("```{language}\n");
     PAGE.split(&*begin).skip(1).map(|rest| rest.split("```").next().unwrap()).collect()
 }
 
-/// A machine whose `/etc` and `/usr/local` are a directory of ours.
+/// A simulated host, whose `/etc` and `/usr/local` map to a temporary directory.
 struct Host(TempDir);
 
 impl Host {
-    /// A host on which somebody has done what the page says, with a job of this script.
+    /// Sets up a host by following the page, with `job` as the script that cron runs.
     async fn new(server: &Server, job: &str) -> Self {
         let host = Self(tempfile::tempdir().unwrap());
         host.script("fake/cargo", CARGO);
@@ -53,7 +53,7 @@ impl Host {
         text.replace("/usr/local", here).replace("/etc", here)
     }
 
-    /// Runs a block in a shell that finds programs in this directory first.
+    /// Runs a code block in a shell, with the directory `programs` first in `PATH`.
     async fn shell(&self, block: &str, programs: &str) -> Finished {
         let path = format!("{}:/usr/bin:/bin", self.path(programs).display());
         let mut command = Command::new("/bin/sh");
@@ -62,21 +62,21 @@ impl Host {
         run(command).await
     }
 
-    /// Starts the one line of the crontab as cron does.
+    /// Starts the crontab's only job the way cron would.
     fn cron(&self) -> Running {
         let table = self.here(blocks("crontab")[0]);
         let mut variables = BTreeMap::from([("PATH", "/usr/bin:/bin"), ("SHELL", "/bin/sh")]);
         let mut lines = table.lines();
         let line = loop {
-            let line = lines.next().expect("there is a job");
+            let line = lines.next().expect("the crontab has a job");
             match line.split_once('=') {
                 Some((name, value)) if !name.contains(' ') => variables.insert(name, value),
                 _ => break line,
             };
         };
-        assert_eq!(lines.next(), None, "it is one job");
+        assert_eq!(lines.next(), None, "the crontab has only one job");
         let command = line.splitn(6, ' ').last().unwrap();
-        // What follows a plain `%` is the command's input.
+        // cron cuts the command at an unescaped `%`, and passes the rest as stdin.
         let command = command.replace("\\%", "\0");
         let command = command.split('%').next().unwrap().replace('\0', "%");
         let mut shell = Command::new(variables["SHELL"]);
@@ -85,13 +85,13 @@ impl Host {
     }
 }
 
-/// Checks that what is to be installed is there, and installs what is built already.
+/// A fake `cargo` that records its arguments and installs the binary under test.
 const CARGO: &str = r#"echo "$@" > asked
 while [ $# -gt 1 ]; do shift; [ "$1" = --root ] && root=$2; done
 mkdir -p "$root/bin" && cp "$BUILT" "$root/bin/redlatch""#;
 
 #[tokio::test]
-async fn the_line_to_install_names_this_package() {
+async fn install_command_names_this_package() {
     let host = Host::new(&Server::start(), "true").await;
     let asked = fs::read_to_string(host.path("asked")).unwrap();
     let (repository, name) = (env!("CARGO_PKG_REPOSITORY"), env!("CARGO_PKG_NAME"));
@@ -100,7 +100,7 @@ async fn the_line_to_install_names_this_package() {
 }
 
 #[tokio::test]
-async fn of_three_hosts_with_the_same_crontab_one_runs_the_job_and_nobody_gets_mail() {
+async fn same_crontab_on_three_hosts_runs_job_once_without_output() {
     let (server, log) = (Server::start(), tempfile::tempdir().unwrap());
     let log = log.path().join("log");
     let job = format!("echo \"$1\" >> {}; sleep 1", log.display());
@@ -112,7 +112,7 @@ async fn of_three_hosts_with_the_same_crontab_one_runs_the_job_and_nobody_gets_m
     let today = ran().trim().to_owned();
     assert!(today.len() == "2026-11-27".len() && today.starts_with("20"), "{today}");
 
-    let [_, list, again, _] = blocks("sh")[..] else { panic!("the page has other blocks") };
+    let [_, list, again, _] = blocks("sh")[..] else { panic!("expected four sh blocks") };
     hosts[0]
         .shell(list, "bin")
         .await
@@ -123,15 +123,15 @@ async fn of_three_hosts_with_the_same_crontab_one_runs_the_job_and_nobody_gets_m
 }
 
 #[tokio::test]
-async fn a_job_that_hangs_is_ended_and_another_host_runs_it() {
+async fn breaking_hung_job_lets_another_host_run_it() {
     let (server, shared) = (Server::start(), tempfile::tempdir().unwrap());
     let file = |name: &str| shared.path().join(name).display().to_string();
     let job = format!("mkdir {} && exec sleep 600; echo ran > {}", file("hangs"), file("ran"));
     let hosts = join_all((0..2).map(|_| Host::new(&server, &job))).await;
     let jobs = hosts.iter().map(Host::cron).collect::<Vec<_>>();
-    eventually("it hangs", async || shared.path().join("hangs").exists()).await;
+    eventually("the job hangs", async || shared.path().join("hangs").exists()).await;
     let list = blocks("sh")[1];
-    eventually("it is held", async || {
+    eventually("the lock is held", async || {
         hosts[0].shell(list, "bin").await.out.contains("nightly  held by ")
     })
     .await;

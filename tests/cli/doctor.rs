@@ -4,7 +4,7 @@ use crate::process::run_on;
 use crate::support::Server;
 
 #[tokio::test]
-async fn sound_servers_are_exit_code_0() {
+async fn doctor_exits_0_for_healthy_server() {
     let server = [Server::start_with(&["--appendonly", "yes", "--appendfsync", "always"])];
     run_on(&server, &["doctor"]).await.assert_code(0).assert_stdout("no problems found");
     if server[0].version() < (7, 0) {
@@ -15,7 +15,7 @@ async fn sound_servers_are_exit_code_0() {
 }
 
 #[tokio::test]
-async fn what_is_critical_is_exit_code_78() {
+async fn doctor_exits_78_for_critical_finding() {
     let servers = Server::start_many(3);
     for replica in &servers[1..] {
         replica.command(&["REPLICAOF", "127.0.0.1", &servers[0].port().to_string()]);
@@ -39,7 +39,7 @@ async fn what_is_critical_is_exit_code_78() {
 }
 
 #[tokio::test]
-async fn too_few_servers_are_exit_code_69() {
+async fn doctor_exits_69_without_majority() {
     let servers = Server::start_many(3);
     servers[0].kill();
     run_on(&servers, &["doctor"]).await.assert_code(0).assert_stdout("[no-answer]");
@@ -48,7 +48,7 @@ async fn too_few_servers_are_exit_code_69() {
 }
 
 #[tokio::test]
-async fn missing_rights_are_found() {
+async fn doctor_reports_missing_acl_permissions() {
     let server = Server::start();
     if server.skip_if_unsupported("redis.acl_check_cmd", (7, 0)) {
         return;
@@ -60,7 +60,7 @@ async fn missing_rights_are_found() {
 }
 
 #[tokio::test]
-async fn servers_that_keep_no_locks_are_exit_code_78() {
+async fn doctor_exits_78_when_writes_or_scripts_are_disabled() {
     let renamed = Server::start_with(&["--rename-command", "EVAL", ""]);
     let alone = Server::start_with(&["--min-replicas-to-write", "1"]);
     for (server, check) in [

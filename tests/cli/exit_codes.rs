@@ -11,19 +11,19 @@ use crate::support::{Server, eventually, secs};
 use crate::workdir::WorkDir;
 
 #[tokio::test]
-async fn the_exit_code_of_the_command_is_passed_on() {
+async fn run_exits_with_code_of_command() {
     let servers = [Server::start()];
     for (script, code) in [("exit 0", 0), ("exit 7", 7), ("exit 255", 255), ("kill -9 $$", 137)] {
         run_on(&servers, &["run", "k", "--", "sh", "-c", script])
             .await
             .assert_code(code)
             .assert_silent();
-        assert!(servers[0].lock_keys().is_empty(), "it is released");
+        assert!(servers[0].lock_keys().is_empty(), "the lock is released");
     }
 }
 
 #[tokio::test]
-async fn the_command_has_its_input_output_and_environment() {
+async fn command_gets_arguments_stdio_and_lock_variables() {
     let servers = Server::start_many(3);
     let script = r#"cat in; echo "$1 $REDLATCH_KEY $REDLATCH_FENCING_TOKEN"; echo oops >&2"#;
     let workdir = WorkDir::new();
@@ -32,25 +32,25 @@ async fn the_command_has_its_input_output_and_environment() {
     let mut command = redlatch(&servers, &args);
     workdir.apply_to(&mut command).env("REDLATCH_KEY", "of an outer one");
     let ended = run(command).await;
-    // Nobody waits for the slowest of them.
+    // The acquire does not wait for the slowest node, which may not have a counter.
     let token = servers.iter().find_map(|server| server.counter("{nightly report}:fence")).unwrap();
     assert_eq!(ended.out, format!("given\nan arg nightly report {token}\n"));
     assert_eq!((ended.code, ended.err.as_str()), (0, "oops"));
 }
 
 #[tokio::test]
-async fn a_command_that_cannot_be_started_leaves_no_lock() {
+async fn command_that_cannot_start_leaves_no_lock() {
     let servers = [Server::start()];
     for (program, code) in [("/no/such/command", 127), ("no-such-command", 127), ("/", 126)] {
         let ended = run_on(&servers, &["run", "k", "--", program]).await;
         ended.assert_code(code).assert_stderr(&format!("redlatch: {program}: "));
-        assert!(servers[0].lock_keys().is_empty(), "it is released");
+        assert!(servers[0].lock_keys().is_empty(), "the lock is released");
     }
 }
 
 #[cfg(target_os = "linux")]
 #[tokio::test]
-async fn each_exit_code_of_the_help_comes_of_what_it_says() {
+async fn every_exit_code_in_help_occurs_as_documented() {
     let servers = [Server::start()];
     let (server, url) = (&servers[0], servers[0].url());
     let mut seen = BTreeSet::new();
@@ -64,7 +64,7 @@ async fn each_exit_code_of_the_help_comes_of_what_it_says() {
     is(run_on(&servers, &["run", "", "--", "true"]).await, 64);
     let script = format!("redis-cli -u {url} del k");
     is(run_on(&servers, &["run", "k", "--", "sh", "-c", &script]).await, 70);
-    // It cannot wait for anything without a file to do so.
+    // With too few file descriptors, the tokio runtime cannot be created.
     let mut starved = Command::new("sh");
     starved.args([
         "-c",
@@ -92,10 +92,10 @@ async fn each_exit_code_of_the_help_comes_of_what_it_says() {
 
 #[cfg(target_os = "linux")]
 #[tokio::test]
-async fn what_has_ended_already_is_not_taken_for_left_running() {
+async fn zombie_is_not_reported_as_leftover_process() {
     let servers = [Server::start()];
     let workdir = WorkDir::new();
-    // The child ends when the shell has become `cat`, which does not know of it and never waits for it.
+    // The child exits after the shell has exec'd `cat`. `cat` never reaps it, so it becomes a zombie.
     let script = "mkfifo stop
                   (until grep -q cat /proc/$$/comm; do sleep 0.02; done) & echo $! > pid
                   exec cat stop";
@@ -104,13 +104,13 @@ async fn what_has_ended_already_is_not_taken_for_left_running() {
     workdir.wait_for_file("pid").await;
     let stat = format!("/proc/{}/stat", workdir.read("pid").trim());
     let is_zombie = || std::fs::read_to_string(&stat).is_ok_and(|stat| stat.contains(") Z "));
-    eventually("it has ended", async || is_zombie()).await;
+    eventually("the child is a zombie", async || is_zombie()).await;
     std::fs::write(workdir.path("stop"), "").unwrap();
     running.finish().await.assert_code(0).assert_silent();
 }
 
 #[tokio::test]
-async fn what_cannot_work_is_a_usage_error() {
+async fn invalid_arguments_exit_64_without_running_scripts() {
     let server = [Server::start()];
     for args in [
         &["run", "--ttl", "soon", "k", "--", "true"][..],
@@ -134,7 +134,7 @@ async fn what_cannot_work_is_a_usage_error() {
 }
 
 #[tokio::test]
-async fn help_and_version_are_no_errors() {
+async fn help_and_version_exit_0() {
     let help = run(bare_command(&["run", "--help"])).await;
     help.assert_code(0)
         .assert_stdout("REDLATCH_FENCING_TOKEN")
@@ -144,7 +144,7 @@ async fn help_and_version_are_no_errors() {
 }
 
 #[tokio::test]
-async fn too_few_servers_are_unavailable() {
+async fn unreachable_majority_exits_69() {
     let servers = Server::start_many(3);
     servers[1..].iter().for_each(Server::kill);
     for args in [
@@ -160,7 +160,7 @@ async fn too_few_servers_are_unavailable() {
 }
 
 #[tokio::test]
-async fn errors_are_told_in_json_too() {
+async fn json_reports_error_as_failed_event() {
     let servers = [Server::start()];
     servers[0].kill();
     let mut failed = Running::start(&mut redlatch(&servers, &["inspect", "k", "--json"]));
@@ -171,7 +171,7 @@ async fn errors_are_told_in_json_too() {
 }
 
 #[tokio::test]
-async fn an_unconfirmed_release_keeps_the_exit_code() {
+async fn unconfirmed_release_keeps_exit_code_of_command() {
     let servers = [Server::start()];
     let url = servers[0].create_user("tool", "pw", &["~*", "&*", "+@all"]);
     let workdir = WorkDir::new();

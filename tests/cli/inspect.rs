@@ -1,11 +1,11 @@
-//! What `inspect` shows.
+//! `redlatch inspect`.
 
 use crate::process::{Running, redlatch, run_on};
 use crate::support::{Server, secs};
 use crate::workdir::WorkDir;
 
 #[tokio::test]
-async fn inspect_shows_the_holder_and_every_vote() {
+async fn inspect_shows_holder_and_every_vote() {
     let (workdir, servers) = (WorkDir::new(), Server::start_many(3));
     let script = "echo $REDLATCH_FENCING_TOKEN > up; while ! test -e stop; do sleep 0.02; done";
     let mut command = redlatch(&servers, &["run", "k", "--", "sh", "-c", script]);
@@ -31,7 +31,7 @@ async fn inspect_shows_the_holder_and_every_vote() {
 }
 
 #[tokio::test]
-async fn a_free_lock_is_exit_code_1() {
+async fn inspect_of_free_lock_exits_1() {
     let servers = Server::start_many(3);
     run_on(&servers, &["inspect", "k"]).await.assert_code(1).assert_stdout("k is free\n");
     assert!(servers[1].foreign_lock("k", "another", secs(60)));
@@ -45,7 +45,7 @@ async fn a_free_lock_is_exit_code_1() {
 }
 
 #[tokio::test]
-async fn owner_tokens_are_never_shown_whole() {
+async fn output_never_contains_full_owner_token() {
     let (workdir, servers) = (WorkDir::new(), [Server::start()]);
     let script = "echo up > up; while ! test -e stop; do sleep 0.02; done; env";
     let mut command = redlatch(&servers, &["--json", "run", "k", "--", "sh", "-c", script]);
@@ -69,7 +69,7 @@ async fn owner_tokens_are_never_shown_whole() {
 }
 
 #[tokio::test]
-async fn a_reader_that_goes_away_is_no_error() {
+async fn broken_stdout_pipe_is_ignored() {
     let servers = [Server::start()];
     let inner = redlatch(&servers, &["ping"]);
     let mut command = tokio::process::Command::new("bash");

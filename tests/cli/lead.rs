@@ -10,7 +10,7 @@ use crate::workdir::{WorkDir, heartbeat_script};
 
 const TTL: Duration = Duration::from_secs(3);
 
-/// Campaigns with a command that writes its term to `terms` and goes on until it is ended.
+/// Starts `lead` with a command that appends its term to `terms` and runs until it is terminated.
 fn candidate(servers: &[Server], workdir: &WorkDir) -> Running {
     let script = "echo $REDLATCH_FENCING_TOKEN >> terms; exec sleep 600";
     let args = ["--json", "lead", "--ttl", "3s", "job", "sh", "-c", script];
@@ -18,7 +18,7 @@ fn candidate(servers: &[Server], workdir: &WorkDir) -> Running {
 }
 
 #[tokio::test]
-async fn a_leader_that_is_killed_is_replaced_within_its_ttl_and_terms_grow() {
+async fn killed_leader_is_replaced_after_ttl_with_higher_term() {
     let (servers, scenes) =
         (Server::start_many(3), [WorkDir::new(), WorkDir::new(), WorkDir::new()]);
     let mut candidates: Vec<_> =
@@ -29,18 +29,18 @@ async fn a_leader_that_is_killed_is_replaced_within_its_ttl_and_terms_grow() {
         let leading = with_timeout(next_leader(&scenes, &terms)).await;
         if let Some(since) = vacant_since {
             let vacancy = Instant::now() - since;
-            // The bound is a second beyond the TTL; a busy machine may need some more.
+            // Failover should take at most the TTL plus a second. The rest is slack for a busy machine.
             assert!(vacancy < TTL + Duration::from_secs(4), "{vacancy:?}");
         }
         terms.push(term(&scenes[leading]).unwrap());
-        let leader = candidates[leading].take().expect("nobody leads twice");
+        let leader = candidates[leading].take().expect("no candidate leads twice");
         vacant_since = Some(Instant::now());
         leader.signal(Signal::KILL);
     }
     assert!(terms.is_sorted(), "{terms:?}");
 }
 
-/// Waits until one of them leads in a new term.
+/// Waits until a candidate leads in a term that is not in `terms`, and returns its index.
 async fn next_leader(scenes: &[WorkDir], terms: &[u64]) -> usize {
     loop {
         let is_new = |workdir: &WorkDir| term(workdir).is_some_and(|term| !terms.contains(&term));
@@ -56,7 +56,7 @@ fn term(workdir: &WorkDir) -> Option<u64> {
 }
 
 #[tokio::test]
-async fn a_leader_that_is_told_to_end_resigns() {
+async fn leader_resigns_on_term_or_int() {
     for signal in [Signal::TERM, Signal::INT] {
         let (servers, workdir) = (Server::start_many(3), WorkDir::new());
         let mut leader = candidate(&servers, &workdir);
@@ -76,7 +76,7 @@ async fn a_leader_that_is_told_to_end_resigns() {
 }
 
 #[tokio::test]
-async fn one_who_waits_ends_when_told_to() {
+async fn waiting_candidate_exits_on_term() {
     let (servers, workdir) = ([Server::start()], WorkDir::new());
     let mut leader = candidate(&servers, &workdir);
     leader.wait_for_event("elected").await;
@@ -89,9 +89,9 @@ async fn one_who_waits_ends_when_told_to() {
 }
 
 #[tokio::test]
-async fn who_loses_the_lock_ends_the_whole_group_and_campaigns_again() {
+async fn leader_that_loses_lock_kills_process_group_and_campaigns_again() {
     let (servers, workdir) = (Server::start_many(3), WorkDir::new());
-    // Both ignore TERM. The group is gone before the lock can be another's.
+    // Both processes ignore TERM, but must be gone before the next term starts.
     let hearts = format!("{} & {}", heartbeat_script("child"), heartbeat_script("parent"));
     let script = format!("trap '' TERM; echo $REDLATCH_FENCING_TOKEN >> terms; {hearts}");
     let args = ["--json", "lead", "--ttl", "3s", "job", "sh", "-c", &script];
@@ -108,19 +108,19 @@ async fn who_loses_the_lock_ends_the_whole_group_and_campaigns_again() {
         let pid = rustix::process::Pid::from_raw(pid.trim().parse().unwrap()).unwrap();
         assert!(
             rustix::process::test_kill_process(pid).is_err(),
-            "it had ended before the election"
+            "the process must exit before the next election"
         );
     }
-    eventually("it runs again", async || workdir.read("terms").lines().count() == 2).await;
-    // The command ignores it; the loss ends it, and then nobody campaigns again.
+    eventually("the command restarts", async || workdir.read("terms").lines().count() == 2).await;
+    // The command ignores TERM, so only losing the lock ends it. After TERM, `lead` must not campaign again.
     leader.signal(Signal::TERM);
     servers.iter().for_each(|server| server.del("job"));
     leader.finish().await.assert_code(143);
 }
 
-/// Many reload their settings at this signal.
+/// Many programs reload their configuration on HUP.
 #[tokio::test]
-async fn a_signal_that_the_command_has_handled_ends_no_later_campaign() {
+async fn hup_handled_by_command_does_not_cancel_next_campaign() {
     let (servers, workdir) = ([Server::start()], WorkDir::new());
     let script = "trap 'echo HUP > heard' HUP; echo up > up; while :; do sleep 0.02; done";
     let args = ["--json", "lead", "--ttl", "3s", "job", "sh", "-c", script];
@@ -135,9 +135,9 @@ async fn a_signal_that_the_command_has_handled_ends_no_later_campaign() {
     leader.finish().await.assert_code(143);
 }
 
-/// It was meant for the command, which is gone by then.
+/// The signal was meant for the command, which has exited by the time redlatch handles it.
 #[tokio::test]
-async fn a_signal_that_comes_while_the_command_is_ended_ends_no_later_campaign() {
+async fn hup_during_termination_does_not_cancel_next_campaign() {
     let (servers, workdir) = ([Server::start()], WorkDir::new());
     let script = "trap '' HUP; trap 'kill -HUP $PPID' TERM; grep SigBlk /proc/self/status >> masks; while :; do sleep 0.02; done";
     let args = ["--json", "lead", "--ttl", "3s", "job", "sh", "-c", script];
@@ -146,17 +146,17 @@ async fn a_signal_that_comes_while_the_command_is_ended_ends_no_later_campaign()
     workdir.wait_for_file("masks").await;
     servers[0].del("job");
     leader.wait_for_event("elected").await;
-    eventually("it runs again", async || workdir.read("masks").lines().count() == 2).await;
+    eventually("the command restarts", async || workdir.read("masks").lines().count() == 2).await;
     let masks = workdir.read("masks");
     let masks: Vec<_> = masks.lines().collect();
-    assert_eq!(masks[0], masks[1], "each command starts alike");
+    assert_eq!(masks[0], masks[1], "every term starts with the same signal mask");
     leader.signal(Signal::TERM);
     servers[0].del("job");
     leader.finish().await.assert_code(143);
 }
 
 #[tokio::test]
-async fn an_outage_is_outlasted() {
+async fn lead_keeps_campaigning_through_outage() {
     let (servers, workdir) = ([Server::start()], WorkDir::new());
     servers[0].kill();
     let args = ["--json", "--outage-patience", "0s", "lead", "job", "echo", "ran"];
@@ -167,7 +167,7 @@ async fn an_outage_is_outlasted() {
 }
 
 #[tokio::test]
-async fn when_the_command_ends_its_leader_resigns_with_its_code() {
+async fn lead_resigns_and_exits_with_code_of_command() {
     let servers = Server::start_many(3);
     run_on(&servers, &["lead", "job", "sh", "-c", "exit 3"])
         .await
@@ -185,7 +185,7 @@ async fn when_the_command_ends_its_leader_resigns_with_its_code() {
 }
 
 #[tokio::test]
-async fn the_leader_is_shown() {
+async fn leader_subcommand_shows_current_leader_and_changes() {
     let (servers, workdir) = (Server::start_many(3), WorkDir::new());
     run_on(&servers, &["leader", "job"]).await.assert_code(1).assert_stdout("job has no leader\n");
     let leader = candidate(&servers, &workdir);

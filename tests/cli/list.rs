@@ -10,14 +10,14 @@ use crate::support::{Server, millis, secs, with_timeout};
 use crate::workdir::WorkDir;
 
 #[tokio::test]
-async fn locks_are_listed_with_their_holders() {
+async fn list_shows_held_locks_with_holders() {
     let (servers, workdir) = (Server::start_many(3), WorkDir::new());
     let script = "echo up > up; while ! test -e stop; do sleep 0.02; done";
     let mut command = redlatch(&servers, &["run", "app:1", "sh", "-c", script]);
     let holder = Running::start(workdir.apply_to(&mut command));
     workdir.wait_for_file("up").await;
     run_on(&servers, &["run", "--once", "1h", "job", "true"]).await.assert_code(0);
-    // Other things that lie in Redis, a lock that only a minority has, and one that has ended.
+    // None of these may be listed: unrelated keys, a lock on a minority, and a released lock.
     for server in &servers {
         server.command(&["SET", "cache", "some page"]);
         server.command(&["RPUSH", "app:list", "1"]);
@@ -53,7 +53,7 @@ async fn locks_are_listed_with_their_holders() {
 }
 
 #[tokio::test]
-async fn a_long_list_is_cut_and_a_prefix_is_left_out() {
+async fn list_applies_limit_and_strips_key_prefix() {
     let servers = [Server::start()];
     let args: Vec<_> = (0..1_200).flat_map(|n| [format!("a[b]*:{n}"), "0".repeat(32)]).collect();
     let args: Vec<_> = ["MSET"].into_iter().chain(args.iter().map(String::as_str)).collect();
@@ -69,7 +69,7 @@ async fn a_long_list_is_cut_and_a_prefix_is_left_out() {
 }
 
 #[tokio::test]
-async fn each_change_of_a_lock_is_told() {
+async fn watch_reports_each_state_change() {
     let (servers, workdir) = (Server::start_many(3), WorkDir::new());
     let mut watch = Running::start(&mut redlatch(&servers, &["--json", "watch", "k"]));
     let mut event = async |name: &str| -> Value {
@@ -87,34 +87,34 @@ async fn each_change_of_a_lock_is_told() {
     assert!(event("renewed").await["held_by"].as_str().unwrap().ends_with(&name));
     std::fs::write(workdir.path("stop"), "").unwrap();
     holder.finish().await.assert_code(0);
-    // It may have been renewed once more.
+    // The lock may have been renewed once more before the release.
     let last = watch.next_stdout_line().await;
     let last = if last.contains("renewed") { watch.next_stdout_line().await } else { last };
     assert!(last.contains("released") && last.contains(&name), "{last}");
 
     servers.iter().for_each(|server| assert!(server.foreign_lock("k", "another", millis(2_500))));
     assert!(watch.next_stdout_line().await.contains("taken"));
-    // The servers were locked one after the other, and end so: seen by the last, the lock has gained a little.
+    // The keys were set one after another, so their expiries differ slightly. That can look like a renewal.
     let lost = watch.next_stdout_line().await;
     let lost = if lost.contains("renewed") { watch.next_stdout_line().await } else { lost };
     assert!(lost.contains("lost") && lost.contains("another"), "{lost}");
 }
 
 #[tokio::test]
-async fn nobody_is_told_who_has_stopped_to_read() {
+async fn watch_exits_when_stdout_is_closed() {
     let servers = [Server::start()];
     for args in [&["watch", "k"][..], &["leader", "--watch", "k"]] {
         let mut command = redlatch(&servers, args);
         let mut watch = command.stdout(Stdio::piped()).spawn().unwrap();
         let mut out = BufReader::new(watch.stdout.take().unwrap()).lines();
-        with_timeout(out.next_line()).await.unwrap().expect("it tells how the lock stands");
+        with_timeout(out.next_line()).await.unwrap().expect("the initial state is printed");
         drop(out);
         assert!(with_timeout(watch.wait()).await.unwrap().success());
     }
 }
 
 #[tokio::test]
-async fn several_locks_are_watched_through_an_outage() {
+async fn watch_of_several_locks_continues_through_outage() {
     let servers = [Server::start()];
     assert!(servers[0].foreign_lock("a", "another", secs(600)));
     let mut watch = Running::start(&mut redlatch(&servers, &["watch", "a", "b"]));
@@ -128,6 +128,6 @@ async fn several_locks_are_watched_through_an_outage() {
     servers[0].restart();
     let mut back = [watch.next_stdout_line().await, watch.next_stdout_line().await];
     back.sort();
-    assert_eq!(back, ["a is free", "b is free"], "the server has forgotten");
+    assert_eq!(back, ["a is free", "b is free"], "the restart lost all keys");
     run_on(&servers, &["watch", "{k}:fence"]).await.assert_code(64);
 }

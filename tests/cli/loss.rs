@@ -1,4 +1,4 @@
-//! The lock is lost, or about to be: everything has ended before it does.
+//! The job is terminated when its lock is lost, and before the lock expires if renewal fails.
 
 use std::time::{Duration, SystemTime};
 
@@ -13,12 +13,12 @@ const TTL: Duration = Duration::from_secs(6);
 
 const HEARTS: [&str; 3] = ["parent", "child", "grandchild"];
 
-/// A command under a lock, whose process, child and grandchild all ignore TERM.
+/// Starts a job whose main process, child and grandchild all ignore TERM.
 async fn stubborn(workdir: &WorkDir, servers: &[Server], args: &[&str]) -> Running {
     let [parent, child, grandchild] = HEARTS.map(heartbeat_script);
     let script = format!("trap '' TERM; ({grandchild} & {child}) & {parent}");
     let options = ["--json", "run", "--ttl", "6s", "--grace", "4s", "k"];
-    // A short node timeout: what is left to do without any servers is soon given up.
+    // A short node timeout, so that the final release gives up quickly when the servers are gone.
     let mut command = redlatch_with_timeout("2s", servers, &options);
     let running =
         Running::start(workdir.apply_to(&mut command).args(args).args(["--", "sh", "-c", &script]));
@@ -28,21 +28,21 @@ async fn stubborn(workdir: &WorkDir, servers: &[Server], args: &[&str]) -> Runni
     running
 }
 
-/// All have ended before `end`, the time since 1970 until which the lock can have been held.
+/// Asserts that all three processes died before `end`, the lock's latest possible expiry as a Unix time.
 async fn assert_ended_before(end: Duration, workdir: &WorkDir) {
     for name in HEARTS {
         let beat = workdir.last_heartbeat(name);
-        assert!(beat < end, "{name} was alive at {beat:?}, and the lock was over at {end:?}");
+        assert!(beat < end, "{name} was alive at {beat:?}, but the lock expired at {end:?}");
         workdir.wait_for_exit(&format!("{name}.pid")).await;
     }
 }
 
-/// No renewal has come after this, so that the lock is over a TTL later.
+/// The lock's latest possible expiry as a Unix time, provided that no further renewal succeeds.
 fn end_from_now() -> Duration {
     SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap() + TTL
 }
 
-/// When the server lets the key go, since 1970.
+/// The key's expiry on the server, as a Unix time.
 fn expiry(server: &Server) -> Duration {
     let script = "local t = redis.call('TIME')
                   return t[1] * 1000 + math.floor(t[2] / 1000) + redis.call('PTTL', KEYS[1])";
@@ -57,7 +57,7 @@ fn assert_lost(ended: &Finished, reason: &str) {
 }
 
 #[tokio::test]
-async fn all_has_ended_in_time_when_the_servers_are_killed() {
+async fn job_is_killed_before_expiry_when_servers_crash() {
     let (workdir, servers) = (WorkDir::new(), Server::start_many(3));
     let running = stubborn(&workdir, &servers, &[]).await;
     servers.iter().for_each(Server::kill);
@@ -67,7 +67,7 @@ async fn all_has_ended_in_time_when_the_servers_are_killed() {
 }
 
 #[tokio::test]
-async fn all_has_ended_in_time_when_the_servers_are_silent() {
+async fn job_is_killed_before_expiry_when_servers_hang() {
     let (workdir, servers) = (WorkDir::new(), Server::start_many(3));
     let running = stubborn(&workdir, &servers, &[]).await;
     servers[1..].iter().for_each(Server::pause);
@@ -77,12 +77,12 @@ async fn all_has_ended_in_time_when_the_servers_are_silent() {
 }
 
 #[tokio::test]
-async fn all_has_ended_before_the_key_has() {
+async fn job_is_killed_before_key_expires_when_renewal_is_denied() {
     let (workdir, server) = (WorkDir::new(), Server::start());
     let url = server.create_user("tool", "pw", &["~*", "&*", "+@all"]);
     let mut running = stubborn(&workdir, &[], &["--nodes", &url]).await;
     server.command(&["ACL", "SETUSER", "tool", "-eval", "-evalsha"]);
-    let end = expiry(&server); // nothing moves it any more
+    let end = expiry(&server); // final, because renewals now fail
     let failed = running.wait_for_event("renewal-failed").await;
     assert!(failed["message"].as_str().is_some_and(|text| text.contains("NoPerm")), "{failed}");
     let ended = running.wait_for_event("ended").await;
@@ -92,17 +92,17 @@ async fn all_has_ended_before_the_key_has() {
 }
 
 #[tokio::test]
-async fn all_is_ended_when_the_key_is_gone() {
+async fn job_is_killed_when_key_is_deleted() {
     let (workdir, servers) = (WorkDir::new(), Server::start_many(3));
     let running = stubborn(&workdir, &servers, &[]).await;
     let end = expiry(&servers[0]) + TTL; // renewed at most once more
     servers[..2].iter().for_each(|server| server.del("k"));
     assert_lost(&running.finish().await, "taken");
     assert_ended_before(end, &workdir).await;
-    assert!(servers.iter().all(|server| server.get("k").is_none()), "the rest is released");
+    assert!(servers.iter().all(|server| server.get("k").is_none()), "the last key is released");
 }
 
-/// A command that ends when `stop` is there, also when it is told to end.
+/// Starts a job that records TERM in the file `heard`, and exits only once the file `stop` exists.
 async fn obliging(workdir: &WorkDir, servers: &[Server], args: &[&str]) -> Running {
     let script = "trap 'echo TERM > heard' TERM; echo $$ > up
                   while ! test -e stop; do sleep 0.02; done; exit 4";
@@ -114,7 +114,7 @@ async fn obliging(workdir: &WorkDir, servers: &[Server], args: &[&str]) -> Runni
 }
 
 #[tokio::test]
-async fn a_command_whose_lock_was_taken_may_clean_up() {
+async fn job_gets_term_before_kill_when_lock_is_taken() {
     let (workdir, servers) = (WorkDir::new(), [Server::start()]);
     let args = ["run", "--ttl", "30s", "--grace", "27s"]; // renewed every 1.5 seconds
     let running = obliging(&workdir, &servers, &args).await;
@@ -126,7 +126,7 @@ async fn a_command_whose_lock_was_taken_may_clean_up() {
 }
 
 #[tokio::test]
-async fn a_command_that_was_told_to_end_is_not_spared() {
+async fn late_renewal_does_not_cancel_termination() {
     let (workdir, server) = (WorkDir::new(), Server::start());
     let url = server.create_user("tool", "pw", &["~*", "&*", "+@all"]);
     let args = ["--nodes", &url, "--json", "run", "--ttl", "30s", "--grace", "26s"];
@@ -139,11 +139,11 @@ async fn a_command_that_was_told_to_end_is_not_spared() {
     std::fs::write(workdir.path("stop"), "").unwrap();
     running.wait_for_event("renewed-too-late").await;
     running.finish().await.assert_code(70);
-    assert_eq!(server.lock_keys(), [] as [&str; 0], "it is released, so that others need not wait");
+    assert_eq!(server.lock_keys(), [] as [&str; 0], "the lock is released, not left to expire");
 }
 
 #[tokio::test]
-async fn a_lock_that_was_gone_in_the_end_has_not_protected() {
+async fn loss_detected_at_release_exits_70() {
     let (workdir, servers) = (WorkDir::new(), [Server::start()]);
     let running = obliging(&workdir, &servers, &["run", "--ttl", "1h"]).await;
     servers[0].del("k"); // long before the next renewal
@@ -152,7 +152,7 @@ async fn a_lock_that_was_gone_in_the_end_has_not_protected() {
 }
 
 #[tokio::test]
-async fn a_stopped_command_hears_that_it_is_to_end() {
+async fn stopped_job_is_resumed_to_handle_term() {
     let (workdir, servers) = (WorkDir::new(), [Server::start()]);
     let args = ["run", "--ttl", "30s", "--grace", "27s"]; // renewed every 1.5 seconds
     let running = obliging(&workdir, &servers, &args).await;

@@ -1,18 +1,18 @@
-//! The command `redlatch`, run as people run it, on real servers.
+//! End-to-end tests of the `redlatch` binary against real servers.
 
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
-    reason = "a test fails by panicking, in its helpers too"
+    reason = "tests and their helpers fail by panicking"
 )]
-#![allow(clippy::disallowed_methods, reason = "tests are callers: they read clocks as callers do")]
+#![allow(clippy::disallowed_methods, reason = "tests read the clock directly, like user code")]
 #![allow(
     clippy::future_not_send,
     clippy::large_futures,
-    reason = "tests await on the thread they run on"
+    reason = "test futures stay on the test's thread"
 )]
-#![allow(dead_code, unused_imports, unused_macros, reason = "the support serves other suites too")]
+#![allow(dead_code, unused_imports, unused_macros, reason = "`support` is shared between suites")]
 
 #[path = "../support/certificate.rs"]
 mod certificate;

@@ -1,11 +1,11 @@
-//! Which servers, and that their passwords stay secret.
+//! Selecting and reaching the servers, and keeping their passwords out of the output.
 
 use crate::process::{bare_command, redlatch, run, run_on};
 use crate::support::Server;
 use crate::workdir::WorkDir;
 
 #[tokio::test]
-async fn servers_are_named_by_option_or_environment() {
+async fn nodes_are_set_by_option_or_variable() {
     let servers = Server::start_many(3);
     let urls: Vec<_> = servers.iter().map(Server::url).collect();
     let all = urls.join(",");
@@ -19,11 +19,11 @@ async fn servers_are_named_by_option_or_environment() {
     assert_eq!(run(command).await.assert_code(0).out.lines().count(), 2);
     let mut command = redlatch(&[], &["ping", "--nodes", &urls[0]]);
     command.env("REDLATCH_NODES", &all);
-    assert_eq!(run(command).await.assert_code(0).out.lines().count(), 1, "the option goes before");
+    assert_eq!(run(command).await.assert_code(0).out.lines().count(), 1, "the option wins");
 }
 
 #[tokio::test]
-async fn without_servers_it_says_what_to_set() {
+async fn missing_nodes_error_names_option_and_variable() {
     for nodes in [None, Some(""), Some(" ,")] {
         let mut command = bare_command(&["run", "k", "--", "true"]);
         nodes.map(|nodes| command.env("REDLATCH_NODES", nodes));
@@ -32,7 +32,7 @@ async fn without_servers_it_says_what_to_set() {
 }
 
 #[tokio::test]
-async fn passwords_are_never_shown() {
+async fn output_never_contains_password() {
     let server = Server::start();
     let good = server.create_user("tool", "hunter2", &["~*", "&*", "+@all"]);
     let wrong = good.replace("hunter2", "hunter2x");
@@ -60,7 +60,7 @@ async fn passwords_are_never_shown() {
 }
 
 #[tokio::test]
-async fn the_servers_are_handed_on_to_the_command_unless_they_are_hidden() {
+async fn nodes_are_exported_to_command_unless_hidden() {
     let server = Server::start();
     let url = server.create_user("tool", "hunter2", &["~*", "&*", "+@all"]);
     let script = ["k", "--", "sh", "-c", r#"echo "[$REDLATCH_NODES]""#];
@@ -77,14 +77,14 @@ async fn the_servers_are_handed_on_to_the_command_unless_they_are_hidden() {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, &url).unwrap();
     let by_file = ["--nodes-file", file.path().to_str().unwrap()];
-    assert_eq!(of(&by_file, &[]).await, "[]\n", "what lies in a file is not for every job");
+    assert_eq!(of(&by_file, &[]).await, "[]\n", "URLs from a file are hidden by default");
     assert_eq!(of(&by_file, &["--pass-nodes"]).await, format!("[{url}]\n"));
     let plain = format!("{url}?protocol=resp3");
     assert_eq!(of(&["--nodes", &plain], &["--pass-nodes"]).await, format!("[{plain}]\n"));
 }
 
 #[tokio::test]
-async fn a_command_can_use_redlatch_itself_unless_the_servers_are_hidden() {
+async fn nested_redlatch_works_unless_nodes_are_hidden() {
     let (servers, inner) = ([Server::start()], env!("CARGO_BIN_EXE_redlatch"));
     run_on(&servers, &["run", "k", inner, "ping"]).await.assert_code(0).assert_stdout(" ms");
     run_on(&servers, &["lead", "k", inner, "run", "other", "echo", "ran"])
@@ -96,7 +96,7 @@ async fn a_command_can_use_redlatch_itself_unless_the_servers_are_hidden() {
 }
 
 #[tokio::test]
-async fn a_wrong_password_is_said_to_be_wrong() {
+async fn wrong_password_reports_authentication_failure() {
     let server = Server::start();
     let url = server.create_user("tool", "right", &["~*", "&*", "+@all"]).replace("right", "left");
     let ended = run_on(&[], &["--nodes", &url, "run", "k", "--", "true"]).await;
@@ -104,7 +104,7 @@ async fn a_wrong_password_is_said_to_be_wrong() {
 }
 
 #[tokio::test]
-async fn ping_tells_of_every_server_and_needs_a_majority() {
+async fn ping_reports_every_node_and_requires_majority() {
     let servers = Server::start_many(3);
     servers[2].kill();
     let ended = run_on(&servers, &["ping"]).await;
@@ -122,7 +122,7 @@ async fn ping_tells_of_every_server_and_needs_a_majority() {
 }
 
 #[tokio::test]
-async fn a_cause_is_told_once() {
+async fn node_error_shows_cause_only_once() {
     let servers = Server::start_many(3);
     servers[2].kill();
     for args in [&["ping"][..], &["inspect", "k"]] {
@@ -133,7 +133,7 @@ async fn a_cause_is_told_once() {
 }
 
 #[tokio::test]
-async fn a_url_that_cannot_work_is_said_to_be_which_and_why() {
+async fn invalid_url_error_identifies_node_and_problem() {
     for (nodes, words) in [
         ("localhost:6379", &["write redis://localhost:6379"][..]),
         ("redis://a,redis://b?ssl=true", &["node 2 of 2", "b:6379", "`ssl`", "rediss://"]),
@@ -154,7 +154,7 @@ async fn a_url_that_cannot_work_is_said_to_be_which_and_why() {
 }
 
 #[tokio::test]
-async fn servers_are_read_from_a_file() {
+async fn nodes_are_read_from_nodes_file() {
     let servers = Server::start_many(3);
     let workdir = WorkDir::new();
     let [one, two, three] = [0, 1, 2].map(|at| servers[at].url());
@@ -171,9 +171,9 @@ async fn servers_are_read_from_a_file() {
         .assert_stderr("--nodes-file");
 }
 
-/// The system keeps nothing of a child's end then.
+/// While SIGCHLD is ignored, the kernel discards the exit statuses of children.
 #[tokio::test]
-async fn a_password_command_works_where_the_end_of_children_is_ignored() {
+async fn password_command_works_when_sigchld_is_ignored() {
     let servers = [Server::start()];
     let url = servers[0].create_user("ann", "right", &["~*", "&*", "+@all"]).replace("right", "");
     let inner = bare_command(&["--password-command", "echo right", "--nodes", &url, "ping"]);
@@ -184,7 +184,7 @@ async fn a_password_command_works_where_the_end_of_children_is_ignored() {
 }
 
 #[tokio::test]
-async fn the_password_is_what_a_command_prints() {
+async fn password_command_output_is_used_as_password() {
     let server = Server::start();
     server.create_user("tool", "right", &["~*", "&*", "+@all"]);
     let workdir = WorkDir::new();
@@ -205,7 +205,7 @@ async fn the_password_is_what_a_command_prints() {
 }
 
 #[tokio::test]
-async fn a_prefix_goes_before_every_key() {
+async fn key_prefix_applies_in_redis_but_not_to_exported_key() {
     let servers = [Server::start()];
     let script = "redis-cli -u $URL keys '*'; echo $REDLATCH_KEY";
     let mut command =
@@ -215,7 +215,7 @@ async fn a_prefix_goes_before_every_key() {
 }
 
 #[tokio::test]
-async fn what_processes_must_agree_on_can_be_set_by_variable() {
+async fn shared_settings_have_documented_variables() {
     let help = run(bare_command(&["--help"])).await;
     for variable in ["NODES", "KEY_PREFIX", "RESTART_QUARANTINE", "NODE_TIMEOUT"] {
         help.assert_code(0).assert_stdout(&format!("REDLATCH_{variable}"));
@@ -227,7 +227,7 @@ async fn what_processes_must_agree_on_can_be_set_by_variable() {
 }
 
 #[tokio::test]
-async fn a_server_that_has_just_restarted_can_be_kept_from_voting() {
+async fn restart_quarantine_excludes_recently_started_server() {
     let servers = [Server::start()];
     let args = ["--restart-quarantine", "1h", "run", "k", "--", "echo", "ran"];
     let ended = run_on(&servers, &args).await;
@@ -242,7 +242,7 @@ async fn a_server_that_has_just_restarted_can_be_kept_from_voting() {
 }
 
 #[tokio::test]
-async fn two_names_of_one_server_are_refused_before_the_command_runs() {
+async fn duplicate_server_is_rejected_before_command_runs() {
     let server = Server::start();
     let alias = format!("localhost:{}", server.port());
     let nodes = format!("{},redis://{alias}", server.url());

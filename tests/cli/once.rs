@@ -1,4 +1,4 @@
-//! A command that is to run once over all hosts.
+//! `redlatch run --once`.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::support::{Server, eventually, millis, secs, with_timeout};
 use crate::workdir::WorkDir;
 
 #[tokio::test]
-async fn a_command_that_has_succeeded_does_not_run_again() {
+async fn once_skips_command_after_success() {
     let servers = Server::start_many(3);
     let args = ["run", "--once", "24h", "k", "--", "echo", "ran"];
     run_on(&servers, &args).await.assert_code(0).assert_stdout("ran\n");
@@ -27,7 +27,7 @@ async fn a_command_that_has_succeeded_does_not_run_again() {
 }
 
 #[tokio::test]
-async fn that_it_is_done_is_told_in_json_and_not_to_the_quiet() {
+async fn done_event_is_emitted_in_json_and_hidden_by_quiet() {
     let servers = [Server::start()];
     run_on(&servers, &["run", "--once", "1h", "k", "--", "true"]).await.assert_code(0);
     run_on(&servers, &["run", "-q", "--once", "1h", "k", "--", "true"])
@@ -41,7 +41,7 @@ async fn that_it_is_done_is_told_in_json_and_not_to_the_quiet() {
 }
 
 #[tokio::test]
-async fn a_command_that_fails_may_run_again() {
+async fn once_runs_command_again_after_failure() {
     let servers = Server::start_many(3);
     let args = ["run", "--once", "24h", "k", "--", "sh", "-c", "exit 3"];
     run_on(&servers, &args).await.assert_code(3);
@@ -56,7 +56,7 @@ async fn a_command_that_fails_may_run_again() {
 }
 
 #[tokio::test]
-async fn a_command_that_runs_elsewhere_is_waited_for_on_demand() {
+async fn once_waits_for_running_command_only_with_wait() {
     let (servers, workdir) = (Server::start_many(3), WorkDir::new());
     let script = "echo up > up; while ! test -e stop; do sleep 0.02; done";
     let mut command = redlatch(&servers, &["run", "--once", "24h", "k", "--", "sh", "-c", script]);
@@ -73,11 +73,11 @@ async fn a_command_that_runs_elsewhere_is_waited_for_on_demand() {
     running.finish().await.assert_code(0);
     let waited = waiting.finish().await;
     waited.assert_code(0).assert_stderr("k is already done");
-    assert_eq!(waited.out, "", "it has not run");
+    assert_eq!(waited.out, "", "the waiter must not run the command");
 }
 
 #[tokio::test]
-async fn what_cannot_be_remembered_for_so_long_is_refused() {
+async fn once_rejects_excessive_period_and_min_hold() {
     let servers = [Server::start()];
     run_on(&servers, &["run", "--once", "31days", "k", "--", "true"])
         .await
@@ -87,11 +87,11 @@ async fn what_cannot_be_remembered_for_so_long_is_refused() {
     run_on(&servers, &both).await.assert_code(64);
 }
 
-/// Five processes start the same job at the same moment; two are killed in its middle, and one run of it fails.
+/// Five processes start the same job at once. Two are killed while running it, and one run of the job fails.
 #[tokio::test]
-async fn of_five_processes_two_of_which_die_and_one_fails_one_succeeds() {
+async fn once_succeeds_exactly_once_despite_crashes_and_failure() {
     let servers = Server::start_many(3);
-    // Some at a time, since each waits for two TTLs.
+    // Run several rounds concurrently, because each waits for two TTLs.
     let rounds = stream::iter(0..rounds()).for_each_concurrent(4, async |round| {
         let (workdir, key) = (WorkDir::new(), format!("job{round}"));
         with_timeout(a_round(&servers, &workdir, &key)).await;
@@ -102,7 +102,7 @@ async fn of_five_processes_two_of_which_die_and_one_fails_one_succeeds() {
 }
 
 async fn a_round(servers: &[Server], workdir: &WorkDir, key: &str) {
-    // The first two to run it kill the process that holds the lock, the third fails, the next succeeds.
+    // The first two runs kill their redlatch process, the third fails, and the fourth succeeds.
     let script = "n=$(ls -d turn* 2>/dev/null | wc -l); mkdir turn$n || exit 9
                   case $n in 0|1) kill -KILL $PPID; exit 8;; 2) exit 7;; *) echo $n >> succeeded;; esac";
     let args =
@@ -111,28 +111,28 @@ async fn a_round(servers: &[Server], workdir: &WorkDir, key: &str) {
         .map(|_| {
             let mut command = redlatch(servers, &args);
             let piped = workdir.apply_to(&mut command).stdout(std::process::Stdio::null());
-            piped.stderr(std::process::Stdio::null()).spawn().expect("it starts")
+            piped.stderr(std::process::Stdio::null()).spawn().expect("redlatch starts")
         })
         .collect();
     let (mut killed, mut codes) = (0, Vec::new());
     for process in &mut processes {
-        match process.wait().await.expect("it ends").code() {
+        match process.wait().await.expect("redlatch exits").code() {
             Some(code) => codes.push(code),
             None => killed += 1,
         }
     }
     codes.sort_unstable();
-    assert_eq!((killed, codes), (2, vec![0, 0, 7]), "one ran it, and one found it done");
+    assert_eq!((killed, codes), (2, vec![0, 0, 7]), "one run succeeds, and one is skipped");
 }
 
-/// How many rounds: few, unless `REDLATCH_ONCE_ROUNDS` asks for more.
+/// The number of rounds: `REDLATCH_ONCE_ROUNDS`, or 20 by default.
 fn rounds() -> usize {
     let asked = std::env::var("REDLATCH_ONCE_ROUNDS").ok();
-    asked.map_or(20, |asked| asked.parse().expect("it is a number"))
+    asked.map_or(20, |asked| asked.parse().expect("REDLATCH_ONCE_ROUNDS is a number"))
 }
 
 #[tokio::test]
-async fn a_signal_to_a_command_that_is_to_run_once_is_a_failure() {
+async fn command_killed_by_signal_is_not_marked_as_done() {
     let (servers, workdir) = ([Server::start()], WorkDir::new());
     let args = ["run", "--once", "24h", "k", "--", "sh", "-c", "echo up > up; exec sleep 600"];
     let mut command = redlatch(&servers, &args);
@@ -146,7 +146,7 @@ async fn a_signal_to_a_command_that_is_to_run_once_is_a_failure() {
         .assert_stdout("ran\n");
 }
 
-/// A command that succeeds so long after the beginning of an outage.
+/// Starts a job, simulates an outage by denying scripts, and lets the job succeed `after` the outage began.
 async fn succeeds_in_an_outage(server: &Server, ttl: &str, after: Duration) -> (Running, WorkDir) {
     let url = server.create_user("tool", "pw", &["~*", "&*", "+@all"]);
     let workdir = WorkDir::new();
@@ -161,11 +161,11 @@ async fn succeeds_in_an_outage(server: &Server, ttl: &str, after: Duration) -> (
     (running, workdir)
 }
 
-/// Longer than a release takes at the most.
+/// Longer than the time limit of an ordinary release.
 const LONG: Duration = secs(7);
 
 #[tokio::test]
-async fn a_command_that_succeeds_in_an_outage_is_done_after_it() {
+async fn success_during_outage_is_marked_as_done_after_recovery() {
     let server = Server::start();
     let (running, _scene) = succeeds_in_an_outage(&server, "10m", secs(0)).await;
     tokio::time::sleep(LONG).await;
@@ -175,7 +175,7 @@ async fn a_command_that_succeeds_in_an_outage_is_done_after_it() {
 }
 
 #[tokio::test]
-async fn a_signal_ends_the_wait_until_it_is_remembered() {
+async fn term_cancels_wait_for_done_marker() {
     let server = Server::start();
     let (running, _scene) = succeeds_in_an_outage(&server, "10m", secs(0)).await;
     tokio::time::sleep(LONG).await;
@@ -188,11 +188,11 @@ async fn a_signal_ends_the_wait_until_it_is_remembered() {
 }
 
 #[tokio::test]
-async fn a_command_that_has_succeeded_is_not_told_that_it_lost_its_lock() {
+async fn expiry_after_success_is_not_reported_as_lost_lock() {
     let server = Server::start();
-    // Shortly before it would be renewed. It waits for servers for a TTL from then on.
+    // The job succeeds just before a renewal is due. The release then retries for one TTL, which outlasts the key.
     let (running, _scene) = succeeds_in_an_outage(&server, "9s", millis(2_500)).await;
-    eventually("the key ends before the outage", async || server.get("k").is_none()).await;
+    eventually("the key expires during the outage", async || server.get("k").is_none()).await;
     server.command(&["ACL", "SETUSER", "tool", "+eval", "+evalsha"]);
     running.finish().await.assert_code(0).assert_stderr("the command may run again");
 }

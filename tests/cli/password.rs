@@ -1,4 +1,4 @@
-//! The command that prints the password.
+//! `--password-command`.
 
 use std::time::Instant;
 
@@ -10,7 +10,7 @@ use crate::process::{Running, bare_command, run};
 use crate::support::{Server, secs};
 use crate::workdir::WorkDir;
 
-/// A server whose user has the password `right`, and its URL without it.
+/// Starts a server whose user has the password `right`. The returned URL omits the password.
 fn locked() -> (Server, String) {
     let server = Server::start();
     server.create_user("tool", "right", &["~*", "&*", "+@all"]);
@@ -25,7 +25,7 @@ fn asking(how: &str, url: &str, args: &[&str]) -> Command {
 }
 
 #[tokio::test]
-async fn a_password_may_take_longer_than_a_server() {
+async fn password_command_may_exceed_node_timeout() {
     let (_server, url) = locked();
     let commands = [&["run", "-n", "k", "true"][..], &["ping"], &["list"], &["doctor"]];
     let ended = commands.map(|args| {
@@ -39,7 +39,7 @@ async fn a_password_may_take_longer_than_a_server() {
 }
 
 #[tokio::test]
-async fn a_password_command_runs_once_for_all_servers() {
+async fn password_command_runs_once_for_all_nodes() {
     let servers = Server::start_many(3);
     let urls = servers.iter().map(|server| {
         server.create_user("tool", "right", &["~*", "&*", "+@all"]);
@@ -54,7 +54,7 @@ async fn a_password_command_runs_once_for_all_servers() {
 }
 
 #[tokio::test]
-async fn a_password_is_read_however_it_was_saved() {
+async fn password_is_stripped_of_bom_quotes_and_white_space() {
     let (_server, url) = locked();
     for how in [r"printf '\357\273\277right\r\n'", r#"echo '"right"'"#, "echo; echo ' right '"] {
         run(asking(how, &url, &["--node-timeout", "10s", "ping"])).await.assert_code(0);
@@ -62,7 +62,7 @@ async fn a_password_is_read_however_it_was_saved() {
 }
 
 #[tokio::test]
-async fn a_password_command_that_hangs_is_ended_with_all_that_it_started() {
+async fn password_timeout_kills_command_and_its_children() {
     let ((_server, url), workdir) = (locked(), WorkDir::new());
     let how = "echo hunter2; sleep 600 & echo $! > sleeper; wait";
     let args = ["--password-timeout", "300ms", "--outage-patience", "0s", "run", "k", "true"];
@@ -75,7 +75,7 @@ async fn a_password_command_that_hangs_is_ended_with_all_that_it_started() {
 }
 
 #[tokio::test]
-async fn a_password_command_that_prints_without_end_is_ended() {
+async fn password_command_with_endless_or_empty_output_fails() {
     let (_server, url) = locked();
     let began = Instant::now();
     for (how, words) in
@@ -84,11 +84,11 @@ async fn a_password_command_that_prints_without_end_is_ended() {
         let ended = run(asking(how, &url, &["--node-timeout", "10s", "ping"])).await;
         ended.assert_code(69).assert_stdout(words);
     }
-    assert!(began.elapsed() < secs(20), "neither took as long as it may");
+    assert!(began.elapsed() < secs(20), "both must fail before the password timeout");
 }
 
 #[tokio::test]
-async fn a_signal_ends_the_wait_for_a_password_and_its_command() {
+async fn term_during_password_command_kills_it_and_exits() {
     let ((_server, url), workdir) = (locked(), WorkDir::new());
     for args in [&["ping"][..], &["run", "k", "true"]] {
         let how = "echo $$ > asking; sleep 600";
@@ -102,7 +102,7 @@ async fn a_signal_ends_the_wait_for_a_password_and_its_command() {
 }
 
 #[tokio::test]
-async fn a_signal_ends_a_command_that_has_its_password() {
+async fn int_still_ends_watch_after_password_command() {
     let (_server, url) = locked();
     let args = ["--node-timeout", "10s", "watch", "k"];
     let mut running = Running::start(&mut asking("echo right", &url, &args));

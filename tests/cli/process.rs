@@ -1,4 +1,4 @@
-//! The command under test, and what it says.
+//! Helpers that run the `redlatch` binary and check its output.
 
 use std::ffi::OsStr;
 use std::os::unix::process::ExitStatusExt;
@@ -11,12 +11,12 @@ use tokio::process::{Child, ChildStderr, ChildStdout, Command};
 
 use crate::support::{Server, with_timeout};
 
-/// The command on these servers, as patient as a loaded machine needs it.
+/// Builds a `redlatch` command for `servers`, with a node timeout long enough for a loaded machine.
 pub(crate) fn redlatch(servers: &[Server], args: &[&str]) -> Command {
     redlatch_with_timeout("10s", servers, args)
 }
 
-/// The command on these servers, with the given node timeout.
+/// Builds a `redlatch` command for `servers`, with the given node timeout.
 pub(crate) fn redlatch_with_timeout(timeout: &str, servers: &[Server], args: &[&str]) -> Command {
     let urls: Vec<_> = servers.iter().map(Server::url).collect();
     let mut command = bare_command(&["--node-timeout", timeout]);
@@ -24,7 +24,7 @@ pub(crate) fn redlatch_with_timeout(timeout: &str, servers: &[Server], args: &[&
     command
 }
 
-/// The command without any servers.
+/// Builds a `redlatch` command with no servers and no inherited `REDLATCH_*` variables.
 pub(crate) fn bare_command(args: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_redlatch"));
     for (name, _) in std::env::vars_os().filter(|(name, _)| is_redlatch_var(name)) {
@@ -38,7 +38,7 @@ fn is_redlatch_var(variable: &OsStr) -> bool {
     variable.to_string_lossy().starts_with("REDLATCH_")
 }
 
-/// How a command ended, and all that it said.
+/// The exit code and output of a finished process.
 #[derive(Debug)]
 pub(crate) struct Finished {
     pub(crate) code: i32,
@@ -46,21 +46,21 @@ pub(crate) struct Finished {
     pub(crate) err: String,
 }
 
-/// Runs a command to its end.
+/// Runs a command to completion.
 pub(crate) async fn run(mut command: Command) -> Finished {
     Running::start(&mut command).finish().await
 }
 
-/// Runs the command on these servers to its end.
+/// Runs `redlatch` on `servers` to completion.
 pub(crate) async fn run_on(servers: &[Server], args: &[&str]) -> Finished {
     run(redlatch(servers, args)).await
 }
 
-/// A command that is running.
+/// A running process whose stdout and stderr are captured.
 #[derive(Debug)]
 pub(crate) struct Running {
     child: Child,
-    /// There once somebody has read a line of it.
+    /// Created by the first call of `next_stdout_line`.
     out: Option<Lines<BufReader<ChildStdout>>>,
     err: Lines<BufReader<ChildStderr>>,
     stderr_lines: Vec<String>,
@@ -70,23 +70,23 @@ impl Running {
     pub(crate) fn start(command: &mut Command) -> Self {
         let piped = command.stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = piped.spawn().expect("the command starts");
-        let err = child.stderr.take().expect("its standard error is piped");
+        let err = child.stderr.take().expect("stderr is piped");
         Self { child, out: None, err: BufReader::new(err).lines(), stderr_lines: Vec::new() }
     }
 
     pub(crate) fn pid(&self) -> u32 {
-        self.child.id().expect("it is running")
+        self.child.id().expect("the process is running")
     }
 
     pub(crate) fn signal(&self, signal: Signal) {
-        let pid = Pid::from_raw(self.pid().try_into().expect("it fits")).expect("it is not 0");
-        kill_process(pid, signal).expect("it can be signalled");
+        let pid = Pid::from_raw(self.pid().try_into().expect("PID fits")).expect("PID is not 0");
+        kill_process(pid, signal).expect("the signal is sent");
     }
 
-    /// Waits until it says a line with these words.
+    /// Waits for a line on stderr that contains `text`, and returns it.
     pub(crate) async fn wait_for_stderr(&mut self, text: &str) -> String {
         loop {
-            let line = with_timeout(self.err.next_line()).await.expect("it can be read");
+            let line = with_timeout(self.err.next_line()).await.expect("stderr is readable");
             let line =
                 line.unwrap_or_else(|| panic!("{text:?} is not in {:#?}", self.stderr_lines));
             self.stderr_lines.push(line.clone());
@@ -96,50 +96,50 @@ impl Running {
         }
     }
 
-    /// Waits for the next line on its standard output.
+    /// Waits for the next line on stdout.
     pub(crate) async fn next_stdout_line(&mut self) -> String {
-        let mut stdout = || self.child.stdout.take().expect("its standard output is piped");
+        let mut stdout = || self.child.stdout.take().expect("stdout is piped");
         let lines = self.out.get_or_insert_with(|| BufReader::new(stdout()).lines());
-        with_timeout(lines.next_line()).await.expect("it can be read").expect("it goes on")
+        with_timeout(lines.next_line()).await.expect("stdout is readable").expect("stdout is open")
     }
 
-    /// Waits until it tells of this event, in JSON.
+    /// Waits for the JSON event named `event` on stderr, and returns it.
     pub(crate) async fn wait_for_event(&mut self, event: &str) -> Value {
         let line = self.wait_for_stderr(&format!("{{\"event\":\"{event}\"")).await;
-        serde_json::from_str(&line).unwrap_or_else(|error| panic!("{line:?} is no JSON: {error}"))
+        serde_json::from_str(&line).unwrap_or_else(|error| panic!("{line:?} is not JSON: {error}"))
     }
 
     pub(crate) async fn finish(mut self) -> Finished {
         let mut out = String::new();
         let mut stdout = match self.out.take() {
             Some(lines) => lines.into_inner(),
-            None => BufReader::new(self.child.stdout.take().expect("its standard output is piped")),
+            None => BufReader::new(self.child.stdout.take().expect("stdout is piped")),
         };
-        // Both at once: neither may fill up.
+        // Read both pipes concurrently, so that the process cannot block on a full one.
         let (read, rest) = with_timeout(async {
             tokio::join!(stdout.read_to_string(&mut out), async {
                 let mut rest = Vec::new();
-                while let Some(line) = self.err.next_line().await.expect("it can be read") {
+                while let Some(line) = self.err.next_line().await.expect("stderr is readable") {
                     rest.push(line);
                 }
                 rest
             })
         })
         .await;
-        read.expect("it is UTF-8");
+        read.expect("stdout is UTF-8");
         self.stderr_lines.extend(rest);
-        let status = with_timeout(self.child.wait()).await.expect("it ends");
-        // As shells have it.
+        let status = with_timeout(self.child.wait()).await.expect("the process exits");
+        // Report death by signal n as 128 + n, as shells do.
         let code = status.code().or_else(|| status.signal().map(|signal| 128 + signal));
-        let code = code.expect("it ended by itself or by a signal");
+        let code = code.expect("the status has an exit code or a signal");
         Finished { code, out, err: self.stderr_lines.join("\n") }
     }
 }
 
 impl Finished {
-    /// The standard output as JSON, one value a line.
+    /// Parses stdout as one JSON value per line.
     pub(crate) fn json(&self) -> Vec<Value> {
-        self.out.lines().map(|line| serde_json::from_str(line).expect("it is JSON")).collect()
+        self.out.lines().map(|line| serde_json::from_str(line).expect("stdout is JSON")).collect()
     }
 
     #[track_caller]

@@ -1,4 +1,4 @@
-//! What people are told of a lock that they wait for or look at.
+//! How holders and outages are reported to a user who waits for a lock or inspects it.
 
 use std::time::{Duration, Instant};
 
@@ -10,7 +10,7 @@ use crate::workdir::WorkDir;
 
 const UNTIL_STOPPED: &str = "echo up > up; while ! test -e stop; do sleep 0.02; done";
 
-/// Runs a command under a lock until there is a file `stop`.
+/// Starts a job that holds the lock until the file `stop` exists.
 async fn holder(servers: &[Server], workdir: &WorkDir, options: &[&str], key: &str) -> Running {
     let args = [&["run"], options, &[key, "sh", "-c", UNTIL_STOPPED]].concat();
     let holder = Running::start(workdir.apply_to(&mut redlatch(servers, &args)));
@@ -19,7 +19,7 @@ async fn holder(servers: &[Server], workdir: &WorkDir, options: &[&str], key: &s
 }
 
 #[tokio::test]
-async fn a_plain_run_of_what_is_done_ends_at_once_and_says_how_to_run_it() {
+async fn plain_run_on_done_marker_exits_immediately_with_hint() {
     let servers = Server::start_many(3);
     run_on(&servers, &["run", "--once", "12h", "--holder", "db1", "a job", "true"])
         .await
@@ -45,7 +45,7 @@ async fn a_plain_run_of_what_is_done_ends_at_once_and_says_how_to_run_it() {
 }
 
 #[tokio::test]
-async fn it_is_told_since_when_a_lock_is_held_and_that_it_is_renewed() {
+async fn output_shows_held_since_and_renewal_state() {
     let (servers, workdir) = (Server::start_many(3), WorkDir::new());
     let holder = holder(&servers, &workdir, &["--holder", "db1"], "k").await;
     for args in [&["inspect", "k"][..], &["list"]] {
@@ -85,19 +85,19 @@ async fn it_is_told_since_when_a_lock_is_held_and_that_it_is_renewed() {
 }
 
 #[tokio::test]
-async fn a_lock_whose_holder_has_died_is_said_to_run_out() {
+async fn inspect_reports_overdue_renewal_after_holder_dies() {
     let (servers, workdir) = ([Server::start()], WorkDir::new());
     let holder = holder(&servers, &workdir, &["--ttl", "20s"], "k").await;
     run_on(&servers, &["inspect", "k"]).await.assert_code(0).assert_stdout(", renewed");
     holder.signal(rustix::process::Signal::KILL);
-    eventually("it is late", async || {
+    eventually("the renewal is overdue", async || {
         run_on(&servers, &["inspect", "k"]).await.out.contains(", not renewed in time: it ends in ")
     })
     .await;
 }
 
 #[tokio::test]
-async fn who_waits_for_servers_is_told_once_and_when_they_are_back() {
+async fn waiter_reports_outage_once_and_acquires_after_recovery() {
     let servers = [Server::start()];
     servers[0].kill();
     for task in [&["--wait", "10m"][..], &["--once", "12h", "--wait", "4h"]] {
@@ -114,7 +114,7 @@ async fn who_waits_for_servers_is_told_once_and_when_they_are_back() {
 }
 
 #[tokio::test]
-async fn the_end_of_an_outage_is_told_to_who_goes_on_waiting() {
+async fn waiter_reports_end_of_outage_while_lock_is_still_held() {
     let servers = [Server::start()];
     assert!(servers[0].foreign_lock("k", "another", secs(600)));
     let args = ["--json", "run", "--wait", "10m", "k", "echo", "ran"];
@@ -129,9 +129,10 @@ async fn the_end_of_an_outage_is_told_to_who_goes_on_waiting() {
     waiting.finish().await.assert_code(0).assert_stdout("ran\n");
 }
 
-/// One server has counted further than the others, so that a majority must be raised to its counter after it was won.
+/// One node's fencing counter is ahead, so the acquire needs a second round to raise the others. The progress report
+/// must not mistake our own keys for another holder during that round.
 #[tokio::test]
-async fn who_is_slow_to_acquire_a_lock_does_not_wait_for_itself() {
+async fn slow_acquire_does_not_report_itself_as_holder() {
     let servers = Server::start_many(3);
     servers[0].command(&["SET", "{k}:fence", "8000000000000000"]);
     let proxies: Vec<_> = servers.iter().map(Proxy::start).collect();
@@ -140,13 +141,13 @@ async fn who_is_slow_to_acquire_a_lock_does_not_wait_for_itself() {
     let args = ["--nodes", &urls.join(","), "run", "k", "echo", "ran"];
     let start = Instant::now();
     let ended = run_on(&[], &args).await;
-    assert!(start.elapsed() > secs(1), "it was slow");
+    assert!(start.elapsed() > secs(1), "the proxies must slow the acquire down");
     ended.assert_code(0).assert_stdout("ran\n");
     assert_eq!(ended.err, "");
 }
 
 #[tokio::test]
-async fn the_permits_of_a_semaphore_are_shown_under_its_name() {
+async fn inspect_and_watch_show_permits_of_semaphore() {
     let (servers, scenes) = (Server::start_many(3), [WorkDir::new(), WorkDir::new()]);
     let mut holders = Vec::new();
     for workdir in &scenes {
@@ -177,7 +178,7 @@ async fn the_permits_of_a_semaphore_are_shown_under_its_name() {
 }
 
 #[tokio::test]
-async fn one_permit_among_many_is_found() {
+async fn inspect_finds_permit_in_high_slot() {
     let servers = [Server::start()];
     assert!(servers[0].foreign_lock("api#700", "another", secs(600)));
     let told = run_on(&servers, &["inspect", "api"]).await;
@@ -185,7 +186,7 @@ async fn one_permit_among_many_is_found() {
 }
 
 #[tokio::test]
-async fn the_list_tells_how_many_wait() {
+async fn list_shows_number_of_waiters() {
     let (servers, workdir) = (Server::start_many(3), WorkDir::new());
     let holder = holder(&servers, &workdir, &[], "k").await;
     let waiting = async || run_on(&servers, &["--json", "list"]).await.json()[0]["waiting"].clone();

@@ -1,4 +1,4 @@
-//! Settings as people, systems and editors write them.
+//! Parsing of variables and files, including typos and the quirks of editors and env file parsers.
 
 use std::fs;
 
@@ -9,7 +9,7 @@ use crate::support::Server;
 use crate::workdir::WorkDir;
 
 #[tokio::test]
-async fn what_is_set_to_nothing_is_not_set() {
+async fn empty_variable_counts_as_unset() {
     let server = Server::start();
     let url = server.create_user("tool", "right", &["~*", "&*", "+@all"]);
     for name in [
@@ -32,7 +32,7 @@ async fn what_is_set_to_nothing_is_not_set() {
 }
 
 #[tokio::test]
-async fn hosts_that_read_one_env_file_differently_run_a_job_once() {
+async fn hosts_with_different_env_file_parsers_share_lock() {
     let (server, workdir) = (Server::start(), WorkDir::new());
     let file = [("REDLATCH_NODES", server.url()), ("REDLATCH_KEY_PREFIX", "\"app:\"".to_owned())];
     let systemd = |value: &str| value.trim_matches('"').to_owned();
@@ -53,7 +53,7 @@ async fn hosts_that_read_one_env_file_differently_run_a_job_once() {
 }
 
 #[tokio::test]
-async fn an_error_names_the_variable_and_not_an_option_that_nobody_typed() {
+async fn invalid_variable_error_names_variable_not_option() {
     for (name, value, words) in [
         ("REDLATCH_NODE_TIMEOUT", "soon", "500ms"),
         ("REDLATCH_OUTAGE_PATIENCE", "-1", "500ms"),
@@ -77,7 +77,7 @@ async fn an_error_names_the_variable_and_not_an_option_that_nobody_typed() {
 }
 
 #[tokio::test]
-async fn what_is_typed_goes_before_a_variable_even_a_broken_one() {
+async fn option_overrides_variable_even_if_invalid() {
     let servers = [Server::start()];
     let args = ["--outage-patience", "1s", "--key-prefix", "b:", "run", "k", "--"];
     let script = ["redis-cli", "-u", &servers[0].url(), "keys", "b:*"];
@@ -87,7 +87,7 @@ async fn what_is_typed_goes_before_a_variable_even_a_broken_one() {
 }
 
 #[tokio::test]
-async fn a_name_with_something_unseen_at_an_end_is_refused() {
+async fn name_with_invisible_first_or_last_character_is_rejected() {
     let servers = [Server::start()];
     for key in ["k ", "k\r", "\tk", "k\n", "\u{feff}k", "k\u{a0}"] {
         for args in [
@@ -109,7 +109,7 @@ async fn a_name_with_something_unseen_at_an_end_is_refused() {
 }
 
 #[tokio::test]
-async fn a_file_of_servers_is_read_however_it_was_saved() {
+async fn nodes_file_accepts_common_encodings_and_separators() {
     let servers = Server::start_many(2);
     let [a, b] = [0, 1].map(|at| servers[at].url());
     let utf16 = |text: String| {
@@ -142,7 +142,7 @@ async fn a_file_of_servers_is_read_however_it_was_saved() {
 }
 
 #[tokio::test]
-async fn an_error_names_the_file_and_its_line() {
+async fn nodes_file_error_names_file_and_line() {
     let workdir = WorkDir::new();
     let file = workdir.path("nodes").display().to_string();
     let long = "# and so on\n".repeat(100_000);
@@ -162,7 +162,7 @@ async fn an_error_names_the_file_and_its_line() {
 }
 
 #[tokio::test]
-async fn a_slip_in_the_name_of_a_variable_is_warned_of() {
+async fn misspelt_variable_warns_with_suggestion() {
     let servers = [Server::start()];
     let mut command = redlatch(&servers, &["run", "k", "true"]);
     command.env("REDLATCH_PREFIX", "app:").env("redlatch_key_prefix", "app:");
@@ -170,7 +170,7 @@ async fn a_slip_in_the_name_of_a_variable_is_warned_of() {
     ended.assert_code(0).assert_stderr("REDLATCH_PREFIX: did you mean REDLATCH_KEY_PREFIX?");
     ended.assert_stderr("redlatch_key_prefix: did you mean REDLATCH_KEY_PREFIX?");
     assert_eq!(ended.err.lines().count(), 2, "{ended:?}");
-    // What it tells its own commands is no slip.
+    // The variables that redlatch exports to a job cause no warning in a nested redlatch.
     let inner = env!("CARGO_BIN_EXE_redlatch");
     run_on(&servers, &["run", "--pass-nodes", "k", inner, "inspect", "j"])
         .await
@@ -179,7 +179,7 @@ async fn a_slip_in_the_name_of_a_variable_is_warned_of() {
 }
 
 #[tokio::test]
-async fn doctor_shows_what_all_hosts_must_have_in_common() {
+async fn doctor_shows_shared_settings_and_checksum() {
     let servers = Server::start_many(2);
     let [a, b] =
         [0, 1].map(|at| servers[at].create_user("tool", "hunter2", &["~*", "&*", "+@all"]));
@@ -188,7 +188,7 @@ async fn doctor_shows_what_all_hosts_must_have_in_common() {
         command.env("REDLATCH_NODES", nodes).env("REDLATCH_KEY_PREFIX", prefix);
         let ended = run(command).await;
         assert!(!ended.out.contains("hunter2"), "{ended:?}");
-        let (_, sum) = ended.out.split_once("checksum ").expect("it has one");
+        let (_, sum) = ended.out.split_once("checksum ").expect("the output has a checksum");
         (sum.lines().next().unwrap().to_owned(), ended)
     };
     let (sum, ended) = shown(format!("{a},{b}/3"), "app:").await;
@@ -231,7 +231,7 @@ async fn unexpanded_variable_in_prefix_warns_and_is_used_literally() {
 }
 
 #[tokio::test]
-async fn no_setting_echoes_the_line_after_it() {
+async fn multiline_setting_does_not_leak_following_line() {
     let servers = [Server::start()];
     for value in ["true\nPASSWORD=hunter2", "\"true\rA=hunter2 \"", "unix:///none\nA=hunter2"] {
         // The shell itself reports a password command that it cannot run.

@@ -1,4 +1,4 @@
-//! Signals: to the command and all that it has started, or to one who waits.
+//! Signal handling while a job runs and while waiting for the lock, and the cleanup of leftover processes.
 
 use std::os::unix::process::ExitStatusExt;
 
@@ -18,7 +18,7 @@ const ALL: [(Signal, &str); 6] = [
 ];
 
 #[tokio::test]
-async fn every_signal_reaches_the_command_and_its_children() {
+async fn forwarded_signals_reach_command_and_its_children() {
     let servers = [Server::start()];
     for (signal, name) in ALL {
         let workdir = WorkDir::new();
@@ -35,12 +35,12 @@ async fn every_signal_reaches_the_command_and_its_children() {
         running.signal(signal);
         running.finish().await.assert_code(5);
         assert!(workdir.contains("child.heard") && workdir.contains("parent.heard"), "{name}");
-        assert!(servers[0].lock_keys().is_empty(), "it is released");
+        assert!(servers[0].lock_keys().is_empty(), "the lock is released");
     }
 }
 
 #[tokio::test]
-async fn who_watches_over_a_command_cannot_be_suspended() {
+async fn tstp_does_not_suspend_redlatch_during_job() {
     let servers = [Server::start()];
     let workdir = WorkDir::new();
     let script = "echo up > up; while ! test -e stop; do sleep 0.02; done";
@@ -54,7 +54,7 @@ async fn who_watches_over_a_command_cannot_be_suspended() {
 }
 
 #[tokio::test]
-async fn a_command_killed_by_a_signal_is_128_and_that() {
+async fn command_killed_by_signal_exits_128_plus_signal() {
     let servers = [Server::start()];
     let workdir = WorkDir::new();
     let script = "echo up > up; exec sleep 600";
@@ -63,11 +63,11 @@ async fn a_command_killed_by_a_signal_is_128_and_that() {
     workdir.wait_for_file("up").await;
     running.signal(Signal::TERM);
     running.finish().await.assert_code(143);
-    assert!(servers[0].lock_keys().is_empty(), "it is released");
+    assert!(servers[0].lock_keys().is_empty(), "the lock is released");
 }
 
 #[tokio::test]
-async fn a_signal_ends_the_waiting_and_leaves_nothing() {
+async fn signal_cancels_wait_and_leaves_no_key() {
     let servers = [Server::start()];
     assert!(servers[0].foreign_lock("k", "another", secs(600)));
     for (signal, _) in ALL {
@@ -85,12 +85,12 @@ async fn a_signal_ends_the_waiting_and_leaves_nothing() {
 }
 
 #[tokio::test]
-async fn what_was_ignored_stays_ignored() {
+async fn inherited_ignored_signal_stays_ignored() {
     let servers = [Server::start()];
     let workdir = WorkDir::new();
     let script = "echo up > up; while ! test -e stop; do sleep 0.02; done";
     let inner = redlatch(&servers, &["run", "k", "--", "sh", "-c", script]);
-    // As `nohup` does. The shell replaces itself, so that its process is the command's.
+    // Ignore HUP as `nohup` does. The shell then execs redlatch, so the signal below goes to redlatch.
     let mut command = tokio::process::Command::new("sh");
     command.args(["-c", r#"trap "" HUP; exec "$0" "$@""#]).arg(inner.as_std().get_program());
     command.args(inner.as_std().get_args()).env("REDLATCH_NODES", servers[0].url());
@@ -102,7 +102,7 @@ async fn what_was_ignored_stays_ignored() {
 }
 
 #[tokio::test]
-async fn what_the_command_leaves_running_is_ended_before_the_release() {
+async fn leftover_processes_are_terminated_before_release() {
     let servers = [Server::start()];
     let workdir = WorkDir::new();
     let script = "(trap 'redis-cli -u $URL get k > held; exit' TERM; echo up > up
@@ -120,11 +120,11 @@ async fn what_the_command_leaves_running_is_ended_before_the_release() {
         "the lock was still held: {:?}",
         workdir.read("held")
     );
-    assert!(servers[0].lock_keys().is_empty(), "it is released");
+    assert!(servers[0].lock_keys().is_empty(), "the lock is released");
 }
 
 #[tokio::test]
-async fn what_is_left_running_does_not_end_with_its_ttl_but_soon() {
+async fn leftover_grace_period_is_capped_with_long_ttl() {
     let (servers, workdir) = ([Server::start()], WorkDir::new());
     let script = "(trap '' TERM; echo up > up; exec sleep 600) &
                   until test -s up; do sleep 0.02; done; exit 6";
@@ -133,16 +133,16 @@ async fn what_is_left_running_does_not_end_with_its_ttl_but_soon() {
     Running::start(workdir.apply_to(&mut command)).finish().await.assert_code(6);
 }
 
-/// Their parents have ended, and nobody else waits for their ends.
+/// redlatch adopts these orphans, so no other process would reap them.
 #[tokio::test]
-async fn what_has_left_the_group_is_no_zombie_when_it_ends() {
+async fn orphans_outside_process_group_are_reaped() {
     let (servers, workdir) = ([Server::start()], WorkDir::new());
     let script = "for n in 1 2 3; do setsid -f sh -c 'echo $$ >> pids'; done; exec sleep 600";
     let mut command = redlatch(&servers, &["run", "k", "--", "sh", "-c", script]);
     let running = Running::start(workdir.apply_to(&mut command));
     eventually("all have run", async || workdir.read("pids").lines().count() == 3).await;
     let pids: Vec<i32> = workdir.read("pids").lines().map(|pid| pid.parse().unwrap()).collect();
-    eventually("nothing is left of them", async || {
+    eventually("all orphans are reaped", async || {
         let is_there = |&pid: &i32| test_kill_process(Pid::from_raw(pid).unwrap()).is_ok();
         !pids.iter().any(is_there)
     })
@@ -152,24 +152,24 @@ async fn what_has_left_the_group_is_no_zombie_when_it_ends() {
 }
 
 #[tokio::test]
-async fn what_has_a_session_of_its_own_outlives_the_lock() {
+async fn process_in_own_session_outlives_lock() {
     let servers = [Server::start()];
     let workdir = WorkDir::new();
     let script = "setsid sh -c 'echo $$ > pid; exec sleep 600' > /dev/null 2>&1 &
                   until test -s pid; do sleep 0.02; done";
     let mut command = redlatch(&servers, &["run", "k", "--", "sh", "-c", script]);
     Running::start(workdir.apply_to(&mut command)).finish().await.assert_code(0).assert_silent();
-    assert!(servers[0].lock_keys().is_empty(), "it is released");
+    assert!(servers[0].lock_keys().is_empty(), "the lock is released");
     let pid = workdir.read("pid").trim().parse().unwrap();
     let pid = Pid::from_raw(pid).unwrap();
-    kill_process(pid, Signal::KILL).expect("it is there");
+    kill_process(pid, Signal::KILL).expect("the process is still running");
 }
 
-/// A process that runs as another user goes on, and the lock with it.
+/// redlatch cannot kill a process of another user, so it must not release the lock.
 #[tokio::test]
-async fn what_cannot_be_ended_keeps_the_lock() {
+async fn unkillable_process_prevents_release() {
     if !getuid().is_root() {
-        eprintln!("skipped: only root can have a command run as another user");
+        eprintln!("skipped: running a command as another user requires root");
         return;
     }
     let servers = [Server::start()];
@@ -177,7 +177,7 @@ async fn what_cannot_be_ended_keeps_the_lock() {
         until grep -q 'Uid:.65534.65534' /proc/$!/status; do sleep 0.02; done";
     let args = ["run", "--ttl", "600s", "--grace", "1s", "k", "--", "sh", "-c", script];
     let inner = redlatch(&servers, &args);
-    // It may signal its own processes only, as whoever is not root.
+    // Without CAP_KILL, redlatch can signal only its own user's processes, like a non-root user.
     let mut command = tokio::process::Command::new("setpriv");
     command.arg("--bounding-set=-kill").arg(inner.as_std().get_program());
     command.args(inner.as_std().get_args()).env("REDLATCH_NODES", servers[0].url());
@@ -188,9 +188,9 @@ async fn what_cannot_be_ended_keeps_the_lock() {
     assert_eq!(servers[0].lock_keys(), ["k"]);
 }
 
-/// A shell does so whose last command was ended by Ctrl-C.
+/// A shell exits normally with 130 if Ctrl-C killed its last command.
 #[tokio::test]
-async fn a_code_like_that_of_a_signal_is_a_code() {
+async fn exit_130_is_distinguished_from_death_by_int() {
     let servers = [Server::start()];
     let mut command = redlatch(&servers, &["run", "k", "--", "sh", "-c", "exit 130"]);
     assert_eq!(with_timeout(command.status()).await.unwrap().code(), Some(130));

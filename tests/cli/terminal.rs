@@ -1,4 +1,4 @@
-//! On a terminal, as `script` makes one.
+//! Behaviour on a pseudo-terminal, which `script` provides.
 
 use std::collections::BTreeSet;
 use std::process::Stdio;
@@ -10,7 +10,7 @@ use crate::descendants::{STEP, alive};
 use crate::support::{Server, eventually, secs, with_timeout};
 use crate::workdir::WorkDir;
 
-/// A shell on a terminal of its own.
+/// A shell on its own pseudo-terminal.
 struct Session {
     child: Child,
     keyboard: ChildStdin,
@@ -28,7 +28,7 @@ impl Session {
             .env("SHELL", "/bin/bash")
             .stdin(Stdio::piped())
             .stdout(Stdio::piped());
-        let mut child = command.kill_on_drop(true).spawn().expect("`script` is there");
+        let mut child = command.kill_on_drop(true).spawn().expect("`script` is installed");
         let keyboard = child.stdin.take().unwrap();
         let screen = child.stdout.take().unwrap();
         Self { child, keyboard, screen, seen: String::new() }
@@ -45,8 +45,8 @@ impl Session {
 
     async fn reads_on(&mut self) {
         let mut piece = [0; 1024];
-        let length = with_timeout(self.screen.read(&mut piece)).await.expect("it can be read");
-        assert!(length > 0, "there is no more than {:?}", self.seen);
+        let length = with_timeout(self.screen.read(&mut piece)).await.expect("output is readable");
+        assert!(length > 0, "unexpected end of output after {:?}", self.seen);
         self.seen.push_str(&String::from_utf8_lossy(&piece[..length]));
     }
 
@@ -55,22 +55,22 @@ impl Session {
         self.keyboard.flush().await.unwrap();
     }
 
-    /// All that was shown, once the line has ended.
+    /// Waits for the shell to exit, and returns all its output.
     async fn rest(mut self) -> String {
         let mut rest = Vec::new();
-        with_timeout(self.screen.read_to_end(&mut rest)).await.expect("it can be read");
+        with_timeout(self.screen.read_to_end(&mut rest)).await.expect("output is readable");
         with_timeout(self.child.wait()).await.unwrap();
         self.seen + &String::from_utf8_lossy(&rest)
     }
 
-    /// The exit code of the line.
+    /// Waits for the shell to exit, and returns its exit code.
     async fn end(mut self) -> Option<i32> {
         with_timeout(self.child.wait()).await.unwrap().code()
     }
 }
 
 #[tokio::test]
-async fn a_command_reads_from_the_terminal_and_gives_it_back() {
+async fn terminal_is_lent_to_command_and_returned() {
     let server = Server::start();
     let line = r#"redlatch run k -- sh -c 'printf "a? "; read a; echo "got $a"'; printf "b? "; read b; echo "then $b""#;
     let mut session = Session::start(&server, line);
@@ -84,7 +84,7 @@ async fn a_command_reads_from_the_terminal_and_gives_it_back() {
 }
 
 #[tokio::test]
-async fn in_a_pipeline_the_terminal_is_lent_on_demand() {
+async fn terminal_is_lent_on_demand_in_pipeline() {
     let server = Server::start();
     let line = r#"redlatch run k -- sh -c 'printf "a? " > /dev/tty; read a < /dev/tty; echo "got $a"' | cat"#;
     let mut session = Session::start(&server, line);
@@ -96,9 +96,9 @@ async fn in_a_pipeline_the_terminal_is_lent_on_demand() {
 }
 
 #[tokio::test]
-async fn ctrl_c_ends_the_command_and_ctrl_z_does_not_suspend_it() {
+async fn ctrl_c_ends_command_and_ctrl_z_does_not_suspend_it() {
     let server = Server::start();
-    // Whoever writes from the background is stopped by some terminals, but we are not.
+    // With `tostop`, a background process that writes to the terminal is stopped. redlatch must not be.
     for terminal in ["", "stty tostop; "] {
         let line = "redlatch run k -- sh -c 'echo up; exec sleep 600'; exit $?";
         let mut session = Session::start(&server, &format!("{terminal}{line}"));
@@ -107,13 +107,13 @@ async fn ctrl_c_ends_the_command_and_ctrl_z_does_not_suspend_it() {
         session.shows("cannot be suspended").await;
         session.types("\x03").await;
         assert_eq!(session.end().await, Some(130));
-        assert!(server.lock_keys().is_empty(), "it is released");
+        assert!(server.lock_keys().is_empty(), "the lock is released");
     }
 }
 
-/// The terminal is the command's, so that nobody else hears the key.
+/// The job has the terminal, so Ctrl-C reaches the calling script only if redlatch propagates it.
 #[tokio::test]
-async fn ctrl_c_ends_a_script_with_its_command() {
+async fn ctrl_c_also_ends_calling_script() {
     let server = Server::start();
     let command = "redlatch run k -- sh -c 'echo up; exec sleep 600'";
     for how in [command, &format!("{command} | cat"), &format!("{command} > /dev/tty")] {
@@ -126,7 +126,7 @@ async fn ctrl_c_ends_a_script_with_its_command() {
 }
 
 #[tokio::test]
-async fn the_line_of_who_waits_is_kept_up_to_date() {
+async fn waiting_line_is_updated_in_place() {
     let server = Server::start();
     assert!(server.foreign_lock("k", "another", secs(600)));
     let mut session = Session::start(&server, "redlatch run k -- echo ran");
@@ -138,7 +138,7 @@ async fn the_line_of_who_waits_is_kept_up_to_date() {
     while times(&session.seen).len() < 3 {
         session.reads_on().await;
     }
-    assert!(!session.seen.contains('\n'), "it is one line: {:?}", session.seen);
+    assert!(!session.seen.contains('\n'), "expected a single line: {:?}", session.seen);
     server.command(&["SET", "k", "somebody", "PX", "600000"]);
     session.shows("held by somebody").await;
     server.del("k");
@@ -148,7 +148,7 @@ async fn the_line_of_who_waits_is_kept_up_to_date() {
 }
 
 #[tokio::test]
-async fn a_table_of_the_locks_renews_itself_until_ctrl_c() {
+async fn list_watch_refreshes_table_until_ctrl_c() {
     let server = Server::start();
     assert!(server.foreign_lock("app:1", &"0".repeat(32), secs(600)));
     let mut session = Session::start(&server, "redlatch list --watch 'app:*'; echo went on");
@@ -162,11 +162,11 @@ async fn a_table_of_the_locks_renews_itself_until_ctrl_c() {
     let seen = session.rest().await;
     let (_, left) = seen.rsplit_once("\x1b[?1049l").unwrap();
     assert!(left.contains("app:1") && left.contains("app:2"), "the last table stays: {left:?}");
-    assert!(!left.contains("went on"), "the line ends with it: {left:?}");
+    assert!(!left.contains("went on"), "Ctrl-C must also end the shell: {left:?}");
 }
 
 #[tokio::test]
-async fn break_asks_first() {
+async fn break_prompts_for_confirmation() {
     let server = Server::start();
     assert!(server.foreign_lock("k", "another", secs(600)));
     let mut session = Session::start(&server, "redlatch break k; exit $?");
@@ -187,7 +187,7 @@ async fn break_asks_first() {
 }
 
 #[tokio::test]
-async fn ctrl_c_and_kill_on_a_terminal_stop_descendants_in_other_groups() {
+async fn ctrl_c_and_kill_on_terminal_stop_descendants_in_other_groups() {
     for keys in ["\x03", "\n"] {
         let (server, workdir) = (Server::start(), WorkDir::new());
         std::fs::write(workdir.path("step"), STEP).unwrap();

@@ -1,4 +1,4 @@
-//! `rediss://`, with a certificate of the test's own.
+//! `rediss://` connections, with certificates that the tests generate.
 
 use crate::certificate::{Certificate, tls_address};
 use crate::process::{bare_command, run};
@@ -6,7 +6,7 @@ use crate::support::Server;
 use crate::workdir::WorkDir;
 
 #[tokio::test]
-async fn a_command_runs_under_a_lock_over_tls() {
+async fn run_works_over_tls() {
     let Some(fixture) = Site::start("no") else { return };
     let args = ["--node-timeout", "10s", "--nodes", &fixture.url, "run", "k", "--", "echo", "ran"];
     let mut trusting = bare_command(&args);
@@ -18,16 +18,16 @@ async fn a_command_runs_under_a_lock_over_tls() {
     run(bare_command(&args)).await.assert_code(69).assert_stderr("speaks TLS on this port");
 }
 
-/// However patient somebody is.
+/// TLS errors are permanent, so even a long `--outage-patience` does not delay the failure.
 #[tokio::test]
-async fn what_is_wrong_with_tls_is_not_waited_for() {
+async fn tls_errors_fail_without_waiting() {
     let Some(fixture) = Site::start("yes") else { return };
     let Certificate { cert, .. } = &fixture.certificate;
     let plain = fixture.url.replace("rediss", "redis");
     for (url, options, words) in [
         (&plain, &[][..], "speaks TLS on this port"),
         (&fixture.url, &[], "certificate"),
-        // The server wants to see one.
+        // The server requires a client certificate.
         (&fixture.url, &["--tls-ca", cert], ""),
     ] {
         let args = ["--node-timeout", "10s", "--outage-patience", "1h", "--nodes", url];
@@ -50,7 +50,7 @@ async fn certificates_are_read_from_files() {
     let Certificate { cert, key, .. } = &fixture.certificate;
     let ours = ["--tls-ca", cert, "--tls-cert", cert, "--tls-key", key];
     on(&fixture.url, &ours, 0).await.assert_stdout("ran\n");
-    // The server wants to see one.
+    // The server requires a client certificate.
     on(&fixture.url, &ours[..2], 69).await;
     on(&fixture.url, &ours[..4], 64).await.assert_stderr("--tls-key");
     on(&fixture.url, &["--tls-ca", "/there/is/none"], 64).await.assert_stderr("--tls-ca");
@@ -58,7 +58,7 @@ async fn certificates_are_read_from_files() {
 }
 
 #[tokio::test]
-async fn a_certificate_that_cannot_be_trusted_is_explained_at_once() {
+async fn invalid_server_certificate_fails_immediately_with_reason() {
     if Certificate::for_servers().is_none() {
         return;
     }
@@ -84,7 +84,7 @@ async fn a_certificate_that_cannot_be_trusted_is_explained_at_once() {
 }
 
 #[tokio::test]
-async fn a_store_of_the_system_that_cannot_be_read_is_told() {
+async fn unreadable_system_trust_store_is_reported() {
     let Some(fixture) = Site::start("no") else { return };
     let broken = fixture.certificate.corrupted_file();
     let args = ["--node-timeout", "10s", "--nodes", &fixture.url];
@@ -95,12 +95,12 @@ async fn a_store_of_the_system_that_cannot_be_read_is_told() {
     };
     let told = run_in(&args).await;
     told.assert_code(69).assert_stderr("the certificates that this system trusts cannot be read");
-    // Whoever names a certificate does not need them.
+    // With `--tls-ca`, the system's trust store is not needed.
     run_in(&[&args[..], &["--tls-ca", &fixture.certificate.cert]].concat()).await.assert_code(0);
 }
 
 #[tokio::test]
-async fn certificates_are_read_however_they_were_saved() {
+async fn certificate_files_with_bom_and_crlf_are_accepted() {
     let Some(fixture) = Site::start("yes") else { return };
     let workdir = WorkDir::new();
     let saved = |name: &str, file: &str| {
@@ -122,7 +122,7 @@ async fn certificates_are_read_however_they_were_saved() {
     run(command).await.assert_code(0);
 }
 
-/// A server with TLS, and its certificate, which is the clients' too.
+/// A TLS server and its certificate, which also serves as the client certificate.
 struct Site {
     url: String,
     certificate: Certificate,
@@ -130,7 +130,7 @@ struct Site {
 }
 
 impl Site {
-    /// None: the server was built without TLS.
+    /// Returns `None` if the server was built without TLS.
     fn start(auth_clients: &str) -> Option<Self> {
         let certificate = Certificate::for_servers()?;
         let args = [&certificate.args()[..], &["--tls-auth-clients", auth_clients]].concat();
@@ -144,7 +144,7 @@ impl Site {
 }
 
 #[tokio::test]
-async fn a_server_without_tls_is_told_as_such() {
+async fn rediss_url_for_plaintext_server_reports_missing_tls() {
     let server = Server::start();
     let url = format!("rediss://{}", server.name());
     let args = ["--node-timeout", "5s", "--nodes", &url, "run", "k", "--", "echo", "ran"];

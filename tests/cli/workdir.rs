@@ -1,4 +1,4 @@
-//! What commands under test leave behind for the tests to look at.
+//! A temporary working directory, through whose files the tests synchronize with their jobs.
 
 use std::fs;
 use std::path::PathBuf;
@@ -11,13 +11,12 @@ use tokio::process::Command;
 
 use crate::support::eventually;
 
-/// A directory of facts, the working directory of a command.
 #[derive(Debug)]
 pub(crate) struct WorkDir(TempDir);
 
 impl WorkDir {
     pub(crate) fn new() -> Self {
-        Self(tempfile::tempdir().expect("a temporary directory can be made"))
+        Self(tempfile::tempdir().expect("the temporary directory is created"))
     }
 
     pub(crate) fn apply_to<'a>(&self, command: &'a mut Command) -> &'a mut Command {
@@ -37,22 +36,22 @@ impl WorkDir {
     }
 
     pub(crate) async fn wait_for_file(&self, file: &str) {
-        eventually(&format!("there is a {file}"), async || !self.read(file).is_empty()).await;
+        eventually(&format!("{file} is written"), async || !self.read(file).is_empty()).await;
     }
 
-    /// The time of the last beat that `HEART` wrote to `file`, since 1970.
+    /// The last Unix time that a [`heartbeat_script`] wrote to `file`.
     pub(crate) fn last_heartbeat(&self, file: &str) -> Duration {
         let text = self.read(file);
         let timestamp = text.lines().rfind(|line| line.len() == "1234567890123".len());
         Duration::from_millis(
-            timestamp.expect("it has beaten").parse().expect("a beat is a number"),
+            timestamp.expect("a heartbeat was written").parse().expect("a heartbeat is a number"),
         )
     }
 
-    /// Waits until the process that wrote its id to `file` is gone.
+    /// Waits until the process whose PID is in `file` no longer exists.
     pub(crate) async fn wait_for_exit(&self, file: &str) {
-        let pid = self.read(file).trim().parse().expect("it is a process id");
-        let pid = Pid::from_raw(pid).expect("it is not 0");
+        let pid = self.read(file).trim().parse().expect("the file contains a PID");
+        let pid = Pid::from_raw(pid).expect("PID is not 0");
         eventually("the process is gone", async || test_kill_process(pid) == Err(Errno::SRCH))
             .await;
     }
@@ -73,7 +72,7 @@ impl Drop for WorkDir {
     }
 }
 
-/// Shell code: ignores TERM, writes its process id to `NAME.pid`, and its time to `NAME` until it is killed.
+/// Shell code that ignores TERM, writes its PID to `NAME.pid`, and appends the time to `NAME` until it is killed.
 pub(crate) fn heartbeat_script(name: &str) -> String {
     format!(
         "(trap '' TERM; exec sh -c 'echo $$ > {name}.pid; while :; do date +%s%3N >> {name}; sleep 0.02; done')"
