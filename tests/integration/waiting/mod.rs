@@ -1,4 +1,4 @@
-//! Waiting for a lock, also through outages.
+//! Waiting for a lock, including during outages.
 
 mod outage;
 mod queue;

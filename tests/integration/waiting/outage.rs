@@ -1,4 +1,5 @@
-//! Servers that fall silent, die, come back or turn unfit: bounded, named, and survived.
+//! Outages: servers that hang, crash, restart or reject writes. Calls must end in bounded time, errors must name the
+//! failed nodes, and the manager must recover.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -12,31 +13,31 @@ use crate::support::{
 };
 
 on_servers!(
-    what_was_never_sent_needs_no_release,
-    acquire_says_unavailable_while_the_servers_are_silent,
-    acquire_says_unavailable_while_the_servers_are_down,
-    a_manager_works_again_once_its_servers_speak_again,
-    a_manager_works_again_once_its_servers_are_back,
-    a_manager_built_before_its_servers_works_once_they_are_there,
-    acquire_waits_for_servers_that_come_back_in_time,
+    unsent_acquire_needs_no_release,
+    acquire_returns_unavailable_while_servers_are_paused,
+    acquire_returns_unavailable_while_servers_are_down,
+    manager_recovers_when_paused_servers_resume,
+    manager_recovers_when_killed_servers_restart,
+    manager_built_while_servers_are_down_works_once_they_start,
+    acquire_succeeds_when_servers_return_within_outage_patience,
     acquire_survives_broken_connections,
-    a_wait_timeout_in_an_outage_tells_of_the_outage,
-    retries_used_up_in_an_outage_are_told_as_such,
-    one_attempt_in_an_outage_is_told_as_such,
-    the_answer_of_a_majority_ends_an_outage,
-    without_patience_one_round_is_made,
-    what_waiting_does_not_mend_is_told_at_once,
-    an_outage_is_over_for_all_who_wait_at_one_time,
-    a_lock_survives_its_servers_turning_read_only,
-    a_lock_survives_its_servers_running_out_of_memory,
-    a_lock_survives_its_user_losing_the_right_to_extend,
-    a_release_tells_why_its_servers_refuse,
+    wait_timeout_during_outage_reports_unavailable,
+    retries_exhausted_during_outage_reports_unavailable,
+    single_attempt_during_outage_reports_unavailable,
+    reply_from_majority_resets_outage_timer,
+    zero_outage_patience_makes_one_attempt,
+    permanent_errors_fail_acquire_immediately,
+    outage_deadline_is_shared_by_all_waiters,
+    lock_survives_servers_turning_read_only,
+    lock_survives_servers_running_out_of_memory,
+    lock_survives_temporary_loss_of_script_permission,
+    release_on_read_only_servers_reports_cause,
 );
 
-/// Longer than [`within`] waits: whoever waits for a silent server fails the test.
+/// Longer than [`with_timeout`] allows, so that waiting for a paused server fails the test.
 const ENDLESS: Duration = secs(3600);
 
-/// A quorum of five of which so many are silent, and a manager that must not wait for them.
+/// Starts five servers and pauses `paused` of them. The manager's timeouts are so long that it must not wait for those.
 fn partly_silent(silent: usize) -> (Fixture, LockManager) {
     let fixture = Fixture::with_servers(5);
     fixture.servers()[..silent].iter().for_each(Server::pause);
@@ -45,19 +46,19 @@ fn partly_silent(silent: usize) -> (Fixture, LockManager) {
 }
 
 #[tokio::test]
-async fn one_silent_server_of_five_is_not_waited_for() {
+async fn quorum_of_five_does_not_wait_for_one_paused_server() {
     let (_site, manager) = partly_silent(1);
     assert_whole_life(&manager).await;
 }
 
 #[tokio::test]
-async fn two_silent_servers_of_five_are_not_waited_for() {
+async fn quorum_of_five_does_not_wait_for_two_paused_servers() {
     let (_site, manager) = partly_silent(2);
     assert_whole_life(&manager).await;
 }
 
 #[tokio::test]
-async fn one_silent_server_of_three_is_not_waited_for() {
+async fn quorum_of_three_does_not_wait_for_one_paused_server() {
     let fixture = Fixture::with_servers(3);
     fixture.servers()[2].pause();
     let builder = fixture.builder().node_timeout(ENDLESS).release_timeout(ENDLESS);
@@ -65,7 +66,7 @@ async fn one_silent_server_of_three_is_not_waited_for() {
 }
 
 #[tokio::test]
-async fn servers_that_fall_silent_under_a_lock_are_not_waited_for() {
+async fn held_lock_does_not_wait_for_minority_paused_after_acquire() {
     for silent in 1..=2 {
         let (fixture, manager) = partly_silent(0);
         let guard = with_timeout(manager.lock("k").ttl(secs(60)).acquire()).await.unwrap();
@@ -77,7 +78,7 @@ async fn servers_that_fall_silent_under_a_lock_are_not_waited_for() {
 }
 
 #[tokio::test]
-async fn two_dead_servers_of_five_do_no_harm() {
+async fn quorum_of_five_tolerates_two_killed_servers() {
     let (fixture, manager) = partly_silent(0);
     assert_whole_life(&manager).await;
     fixture.servers()[3..].iter().for_each(Server::kill);
@@ -85,7 +86,7 @@ async fn two_dead_servers_of_five_do_no_harm() {
 }
 
 #[tokio::test]
-async fn three_silent_servers_of_five_are_an_outage() {
+async fn three_paused_servers_of_five_return_unavailable() {
     let fixture = Fixture::with_servers(5);
     let manager = warm(&fixture, secs(1)).await;
     fixture.servers()[..3].iter().for_each(Server::pause);
@@ -102,12 +103,12 @@ async fn three_silent_servers_of_five_are_an_outage() {
 }
 
 #[tokio::test]
-async fn three_silent_servers_of_five_leave_nothing_behind() {
+async fn failed_acquire_with_three_of_five_paused_leaves_no_keys() {
     let fixture = Fixture::with_servers(5);
     let manager = warm(&fixture, millis(500)).await;
     fixture.servers()[..3].iter().for_each(Server::pause);
     with_timeout(manager.lock("k").ttl(secs(600)).try_acquire()).await.unwrap_err();
-    eventually("what the others gave is given back", async || {
+    eventually("the running servers delete the key", async || {
         fixture.servers()[3..].iter().all(|server| server.lock_keys().is_empty())
     })
     .await;
@@ -116,7 +117,7 @@ async fn three_silent_servers_of_five_leave_nothing_behind() {
 }
 
 #[tokio::test]
-async fn three_silent_servers_of_five_work_again_once_they_speak() {
+async fn quorum_of_five_recovers_when_three_paused_servers_resume() {
     let fixture = Fixture::with_servers(5);
     let manager = warm(&fixture, millis(500)).await;
     fixture.servers()[..3].iter().for_each(Server::pause);
@@ -128,7 +129,7 @@ async fn three_silent_servers_of_five_work_again_once_they_speak() {
 }
 
 #[tokio::test]
-async fn silent_servers_are_told_by_their_silence() {
+async fn paused_server_error_reports_node_timeout() {
     let fixture = Fixture::with_servers(1);
     let manager = warm(&fixture, millis(200)).await;
     fixture.servers()[0].pause();
@@ -137,21 +138,21 @@ async fn silent_servers_are_told_by_their_silence() {
     assert!(causes.contains("no answer within 200ms"), "{causes}");
 }
 
-async fn acquire_says_unavailable_while_the_servers_are_silent(fixture: Fixture) {
+async fn acquire_returns_unavailable_while_servers_are_paused(fixture: Fixture) {
     let manager = warm(&fixture, millis(200)).await;
     fixture.servers().iter().for_each(Server::pause);
     let error = with_timeout(manager.lock("k").acquire()).await.unwrap_err();
     assert_all_blamed(&fixture, &error);
 }
 
-async fn acquire_says_unavailable_while_the_servers_are_down(fixture: Fixture) {
+async fn acquire_returns_unavailable_while_servers_are_down(fixture: Fixture) {
     let manager = warm(&fixture, secs(10)).await;
     fixture.servers().iter().for_each(Server::kill);
     let error = with_timeout(manager.lock("k").acquire()).await.unwrap_err();
     assert_all_blamed(&fixture, &error);
 }
 
-async fn a_manager_works_again_once_its_servers_speak_again(fixture: Fixture) {
+async fn manager_recovers_when_paused_servers_resume(fixture: Fixture) {
     let manager = warm(&fixture, millis(200)).await;
     fixture.servers().iter().for_each(Server::pause);
     with_timeout(manager.lock("k").acquire()).await.unwrap_err();
@@ -160,7 +161,7 @@ async fn a_manager_works_again_once_its_servers_speak_again(fixture: Fixture) {
     fixture.wait_until_empty("k").await;
 }
 
-async fn a_manager_works_again_once_its_servers_are_back(fixture: Fixture) {
+async fn manager_recovers_when_killed_servers_restart(fixture: Fixture) {
     let manager = warm(&fixture, secs(10)).await;
     fixture.servers().iter().for_each(Server::kill);
     with_timeout(manager.lock("k").acquire()).await.unwrap_err();
@@ -169,7 +170,7 @@ async fn a_manager_works_again_once_its_servers_are_back(fixture: Fixture) {
     fixture.wait_until_empty("k").await;
 }
 
-async fn a_manager_built_before_its_servers_works_once_they_are_there(fixture: Fixture) {
+async fn manager_built_while_servers_are_down_works_once_they_start(fixture: Fixture) {
     fixture.servers().iter().for_each(Server::kill);
     let manager = fixture.manager();
     with_timeout(manager.lock("k").try_acquire()).await.unwrap_err();
@@ -177,12 +178,12 @@ async fn a_manager_built_before_its_servers_works_once_they_are_there(fixture: F
     drop(taken_at_last(&manager).await);
 }
 
-async fn acquire_waits_for_servers_that_come_back_in_time(fixture: Fixture) {
+async fn acquire_succeeds_when_servers_return_within_outage_patience(fixture: Fixture) {
     let manager = fixture.builder().outage_patience(secs(600)).build().unwrap();
     fixture.servers().iter().for_each(Server::kill);
     let (rounds, retry) = counted(millis(10));
     let waiting = tokio::spawn(manager.lock("k").retry(retry).acquire());
-    eventually("it fails some rounds", async || rounds.load(Ordering::SeqCst) > 4).await;
+    eventually("several attempts fail", async || rounds.load(Ordering::SeqCst) > 4).await;
     fixture.servers().iter().for_each(Server::restart);
     drop(with_timeout(waiting).await.unwrap().expect("the servers are back"));
 }
@@ -197,7 +198,7 @@ async fn acquire_survives_broken_connections(fixture: Fixture) {
     }
 }
 
-async fn a_wait_timeout_in_an_outage_tells_of_the_outage(fixture: Fixture) {
+async fn wait_timeout_during_outage_reports_unavailable(fixture: Fixture) {
     let manager = fixture.manager();
     fixture.servers().iter().for_each(Server::kill);
     let request = manager.lock("k").wait_timeout(millis(50));
@@ -207,22 +208,22 @@ async fn a_wait_timeout_in_an_outage_tells_of_the_outage(fixture: Fixture) {
     assert_all_named(&fixture, &error);
 }
 
-async fn retries_used_up_in_an_outage_are_told_as_such(fixture: Fixture) {
+async fn retries_exhausted_during_outage_reports_unavailable(fixture: Fixture) {
     let manager = fixture.builder().outage_patience(secs(600)).build().unwrap();
     assert_exhausted(&fixture, &manager, 5).await;
 }
 
-async fn one_attempt_in_an_outage_is_told_as_such(fixture: Fixture) {
+async fn single_attempt_during_outage_reports_unavailable(fixture: Fixture) {
     let manager = fixture.builder().outage_patience(Duration::ZERO).build().unwrap();
     assert_exhausted(&fixture, &manager, 1).await;
 }
 
-async fn the_answer_of_a_majority_ends_an_outage(fixture: Fixture) {
+async fn reply_from_majority_resets_outage_timer(fixture: Fixture) {
     let manager = fixture.builder().outage_patience(secs(2)).build().unwrap();
     let fixture = Arc::new(fixture);
     command(&fixture, &["SET", "k", "another"]);
     let toggled = Arc::clone(&fixture);
-    // It fails for most of twice the patience, but never for long.
+    // Two of every three attempts fail, for about twice `outage_patience` in total, but no single outage lasts long.
     let retry = Retry::from_fn(move |n| {
         let memory = if n % 3 == 2 { "0" } else { "1" };
         command(&toggled, &["CONFIG", "SET", "maxmemory", memory]);
@@ -233,7 +234,7 @@ async fn the_answer_of_a_majority_ends_an_outage(fixture: Fixture) {
     assert!(matches!(error, Error::RetriesExhausted { attempts: 201, .. }), "{error:?}");
 }
 
-async fn without_patience_one_round_is_made(fixture: Fixture) {
+async fn zero_outage_patience_makes_one_attempt(fixture: Fixture) {
     let manager = fixture.builder().outage_patience(Duration::ZERO).build().unwrap();
     with_timeout(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
     fixture.servers().iter().for_each(Server::kill);
@@ -241,8 +242,8 @@ async fn without_patience_one_round_is_made(fixture: Fixture) {
     assert_all_blamed(&fixture, &error);
 }
 
-async fn what_waiting_does_not_mend_is_told_at_once(fixture: Fixture) {
-    // Longer than a test may take.
+async fn permanent_errors_fail_acquire_immediately(fixture: Fixture) {
+    // `outage_patience` exceeds the test timeout, so retrying these errors fails the test.
     let patient = |builder: LockManagerBuilder| builder.outage_patience(ENDLESS).build().unwrap();
     command(&fixture, &["RPUSH", "k", "a list"]);
     let error = with_timeout(patient(fixture.builder()).lock("k").acquire()).await.unwrap_err();
@@ -262,8 +263,9 @@ async fn what_waiting_does_not_mend_is_told_at_once(fixture: Fixture) {
     assert_all_blamed(&fixture, &error);
 }
 
-/// Also those who stand behind others, on whatever key: else the last of them would wait for the patience of all.
-async fn an_outage_is_over_for_all_who_wait_at_one_time(fixture: Fixture) {
+/// All waiters share the outage deadline, whatever their key or queue position. If each started its own timer on
+/// reaching the head, the last one would wait for the sum of all their `outage_patience` periods.
+async fn outage_deadline_is_shared_by_all_waiters(fixture: Fixture) {
     let manager = fixture.builder().outage_patience(secs(1)).build().unwrap();
     for key in 0..4 {
         command(&fixture, &["SET", &format!("k{key}"), "another"]);
@@ -277,10 +279,10 @@ async fn an_outage_is_over_for_all_who_wait_at_one_time(fixture: Fixture) {
         let error = with_timeout(waiter).await.unwrap().unwrap_err();
         assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
     }
-    assert!(began.elapsed() < secs(15), "one after the other: {:?}", began.elapsed());
+    assert!(began.elapsed() < secs(15), "the waiters gave up one after another: {:?}", began.elapsed());
 }
 
-async fn a_lock_survives_its_servers_turning_read_only(fixture: Fixture) {
+async fn lock_survives_servers_turning_read_only(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
     let until = guard.valid_until();
     command(&fixture, &["REPLICAOF", "127.0.0.1", "1"]);
@@ -293,7 +295,7 @@ async fn a_lock_survives_its_servers_turning_read_only(fixture: Fixture) {
     fixture.wait_until_empty("k").await;
 }
 
-async fn a_lock_survives_its_servers_running_out_of_memory(fixture: Fixture) {
+async fn lock_survives_servers_running_out_of_memory(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
     command(&fixture, &["CONFIG", "SET", "maxmemory", "1"]);
     assert!(with_timeout(fixture.manager().lock("other").try_acquire()).await.is_err());
@@ -303,7 +305,7 @@ async fn a_lock_survives_its_servers_running_out_of_memory(fixture: Fixture) {
     fixture.wait_until_empty("k").await;
 }
 
-async fn a_lock_survives_its_user_losing_the_right_to_extend(fixture: Fixture) {
+async fn lock_survives_temporary_loss_of_script_permission(fixture: Fixture) {
     let urls =
         fixture.servers().iter().map(|server| server.create_user("u", "p", &["~*", "&*", "+@all"]));
     let manager = LockManager::quorum(urls).node_timeout(secs(10)).build().unwrap();
@@ -316,10 +318,10 @@ async fn a_lock_survives_its_user_losing_the_right_to_extend(fixture: Fixture) {
     with_timeout(guard.release()).await.unwrap();
 }
 
-async fn a_release_tells_why_its_servers_refuse(fixture: Fixture) {
+async fn release_on_read_only_servers_reports_cause(fixture: Fixture) {
     let manager = fixture.builder().release_timeout(millis(500)).build().unwrap();
     let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
-    eventually("every server has it", async || {
+    eventually("every server has the key", async || {
         fixture.lock_keys().len() == fixture.servers().len()
     })
     .await;
@@ -334,25 +336,25 @@ async fn a_release_tells_why_its_servers_refuse(fixture: Fixture) {
     fixture.wait_until_empty("k").await;
 }
 
-/// A manager whose connections stand.
+/// Returns a manager that is already connected to every server.
 async fn warm(fixture: &Fixture, node_timeout: Duration) -> LockManager {
     let builder = fixture.builder().node_timeout(node_timeout);
     let manager = builder.outage_patience(millis(300)).build().unwrap();
-    eventually("all connections stand", async || {
+    eventually("every node is connected", async || {
         manager.ping().await.iter().all(|node| node.round_trip().is_ok())
     })
     .await;
     manager
 }
 
-/// Takes, extends, and releases a lock, none of which may wait for silent servers.
+/// Acquires, extends and releases a lock. No step may wait for a paused server.
 async fn assert_whole_life(manager: &LockManager) {
     let guard = with_timeout(manager.lock("k").ttl(secs(60)).acquire()).await.unwrap();
     with_timeout(guard.extend(secs(600))).await.unwrap();
     with_timeout(guard.release()).await.unwrap();
 }
 
-/// Tries until the lock is taken.
+/// Repeats `try_acquire` until it succeeds.
 async fn taken_at_last(manager: &LockManager) -> LockGuard {
     let mut taken = None;
     eventually("the lock can be taken again", async || {
@@ -360,7 +362,7 @@ async fn taken_at_last(manager: &LockManager) -> LockGuard {
         taken.is_some()
     })
     .await;
-    taken.expect("it was just taken")
+    taken.expect("the last attempt succeeded")
 }
 
 /// Kills the servers and lets the retries run out.
@@ -377,13 +379,13 @@ async fn assert_exhausted(fixture: &Fixture, manager: &LockManager, attempts: u3
     assert_all_named(fixture, &error);
 }
 
-/// `Unavailable`, because of these servers.
+/// Asserts that `error` is `Unavailable`, with no node reached, and that it names the fixture's servers.
 fn assert_all_blamed(fixture: &Fixture, error: &Error) {
     assert!(matches!(error, Error::Unavailable { reached: 0, .. }), "{error:?}");
     assert_all_named(fixture, error);
 }
 
-/// So many of these servers are named that no majority can be left, and no others.
+/// Asserts that `error` names enough of the fixture's servers to rule out a majority, and no other node.
 fn assert_all_named(fixture: &Fixture, error: &Error) {
     let nodes = error.node_errors();
     assert!(nodes.len() > fixture.servers().len() / 2, "{nodes:?}");
@@ -392,7 +394,7 @@ fn assert_all_named(fixture: &Fixture, error: &Error) {
     }
 }
 
-/// A policy that pauses so long, and the number of its pauses.
+/// Returns a counter of retries, and a policy that increments it and always waits for `delay`.
 fn counted(pause: Duration) -> (Arc<AtomicU32>, Retry) {
     let pauses = Arc::new(AtomicU32::new(0));
     let counting = Arc::clone(&pauses);
@@ -411,19 +413,19 @@ fn command(fixture: &Fixture, args: &[&str]) {
     fixture.servers().iter().for_each(|server| drop(server.command(args)));
 }
 
-/// It was taken back from a connection that had ended before, and no other could be made.
-async fn what_was_never_sent_needs_no_release(fixture: Fixture) {
+/// The old connections were already closed and no new one could be opened, so the acquire was never written.
+async fn unsent_acquire_needs_no_release(fixture: Fixture) {
     let manager = fixture.builder().release_timeout(millis(300)).build().unwrap();
     assert!(manager.ping().await.iter().all(|node| node.round_trip().is_ok()));
     fixture.servers().iter().for_each(Server::kill);
-    // The connections learn of their ends as soon as the runtime looks.
+    // Lets the connection tasks run, so that they detect the closed sockets.
     tokio::time::sleep(millis(20)).await;
     assert!(with_timeout(manager.lock("k").try_acquire()).await.unwrap_err().is_unavailable());
     assert_eq!(with_timeout(manager.close()).await, 0);
 }
 
 #[tokio::test]
-async fn an_outage_is_told_although_the_one_node_left_refuses() {
+async fn acquire_reports_outage_when_only_reachable_node_is_held() {
     let node = Node::in_memory();
     let other = LockManager::single(node.clone()).build().unwrap();
     let _held = other.lock("k").ttl(secs(600)).await.unwrap();

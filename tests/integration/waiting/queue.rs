@@ -1,4 +1,4 @@
-//! Waiting: in order, at no cost, and never for ever.
+//! The wait queue: waiters are served in order, send few commands, and never miss a release.
 
 use std::sync::{Arc, Mutex};
 
@@ -12,52 +12,53 @@ use crate::support::{
 };
 
 everywhere!(
-    waiters_of_one_manager_are_served_in_the_order_of_arrival,
-    a_head_that_gives_up_hands_its_place_on,
-    a_waiter_dropped_while_head_hands_its_place_on,
-    a_waiter_dropped_in_the_middle_hinders_nobody,
-    waiters_outlive_a_forgotten_guard,
-    a_waiting_owner_does_not_stand_behind_those_who_wait_for_it,
-    a_request_that_never_retries_does_not_queue,
-    standing_in_the_queue_is_no_attempt,
-    many_waiters_are_all_served_once,
-    each_of_many_releases_of_unfenced_locks_wakes_a_waiter,
+    waiters_of_one_manager_are_served_in_fifo_order,
+    timed_out_head_wakes_next_waiter,
+    cancelled_head_wakes_next_waiter,
+    cancelled_waiter_in_middle_does_not_block_queue,
+    waiters_acquire_after_forgotten_lock_expires,
+    acquire_or_extend_by_holder_bypasses_queue,
+    request_without_retries_does_not_queue,
+    time_in_queue_does_not_consume_retries,
+    many_waiters_are_each_served_once,
+    every_unfenced_release_wakes_next_waiter,
 );
 
 on_servers!(
-    a_release_elsewhere_wakes_a_waiter_whose_retry_delay_is_long,
-    an_owner_hears_of_a_release_during_its_first_attempt,
-    a_waiter_costs_next_to_nothing,
-    a_lost_notice_does_not_leave_a_waiter_asleep,
-    a_foreign_release_is_found_out,
-    a_user_without_push_rights_is_served,
-    a_user_without_channel_rights_is_served,
-    a_pool_without_notices_is_served,
-    a_pool_with_notices_hears_them,
+    release_by_other_manager_wakes_waiter_before_retry_delay,
+    acquire_or_extend_notices_release_during_first_attempt,
+    hundred_idle_waiters_send_few_commands,
+    waiter_wakes_when_release_notice_is_lost,
+    waiter_detects_foreign_release_without_notice,
+    waiter_without_subscribe_permission_acquires,
+    waiter_without_channel_permission_acquires,
+    waiter_on_pool_without_notices_acquires,
+    waiter_on_pool_with_notices_subscribes_and_acquires,
     waiters_use_one_extra_connection_per_node,
-    a_channel_is_let_go_although_others_are_always_waited_for,
-    waiting_survives_a_restart_of_the_servers,
-    a_look_that_hangs_ends_with_the_wait_timeout,
+    unused_channel_is_unsubscribed_while_other_keys_have_waiters,
+    waiter_survives_server_restart,
+    wait_timeout_ends_hung_retry,
 );
 
-/// A retry delay that no test waits for: only a notice can be faster.
+/// Returns a request whose retry delay outlasts any test, so that a release notice or the fallback poll has to wake it.
 fn sleepy(manager: &LockManager) -> redlatch::LockRequest {
     manager.lock("k").ttl(secs(600)).retry(Retry::jittered(secs(500), millis(0)))
 }
 
-async fn an_owner_hears_of_a_release_during_its_first_attempt(fixture: Fixture) {
+async fn acquire_or_extend_notices_release_during_first_attempt(fixture: Fixture) {
     fixture.preload_scripts().await;
     let manager = fixture.manager();
     let guard = fixture.manager().lock("k").await.unwrap();
     fixture.wait_until_set("k").await;
-    // An observer keeps the channel subscribed, so that no new subscription is a reason to look.
+    // An observer keeps the channel subscribed. Otherwise the new subscription would itself wake the waiter.
     let mut watch = manager.election("k").observe();
     with_timeout(watch.changed()).await.unwrap();
     fixture.wait_for_subscriber("k").await;
     let request = manager.lock("k").owner(OwnerToken::new("me").unwrap());
     let retry = Retry::jittered(secs(500), millis(0)).max_retries(5);
     let mut joins = Box::pin(request.retry(retry).acquire_or_extend());
-    // It looks for its owner's lock, and then asks for one. A ping comes back behind each answer.
+    // The first poll checks for an existing lock of this owner, and the second sends the acquire. Replies arrive in
+    // order, so once the ping returns, the reply to that step has been received.
     for _ in 0..2 {
         assert!(poll_times(1, &mut joins).await.is_none());
         drop(manager.ping().await);
@@ -68,7 +69,7 @@ async fn an_owner_hears_of_a_release_during_its_first_attempt(fixture: Fixture) 
     drop(with_timeout(joins).await.unwrap());
 }
 
-/// Starts waiters one after the other, each in its place before the next comes.
+/// Spawns `n` waiters, letting each join the queue before the next starts.
 async fn queue(manager: &LockManager, n: usize, served: &Served) -> Vec<JoinHandle<()>> {
     let mut tasks = Vec::new();
     for position in 0..n {
@@ -85,7 +86,7 @@ async fn queue(manager: &LockManager, n: usize, served: &Served) -> Vec<JoinHand
 
 type Served = Arc<Mutex<Vec<usize>>>;
 
-async fn waiters_of_one_manager_are_served_in_the_order_of_arrival(fixture: Fixture) {
+async fn waiters_of_one_manager_are_served_in_fifo_order(fixture: Fixture) {
     let (manager, served) = (fixture.manager(), Served::default());
     let guard = sleepy(&manager).await.unwrap();
     let tasks = queue(&manager, 30, &served).await;
@@ -96,7 +97,7 @@ async fn waiters_of_one_manager_are_served_in_the_order_of_arrival(fixture: Fixt
     assert_eq!(*served.lock().unwrap(), (0..30).collect::<Vec<_>>());
 }
 
-async fn a_head_that_gives_up_hands_its_place_on(fixture: Fixture) {
+async fn timed_out_head_wakes_next_waiter(fixture: Fixture) {
     let (holder, manager) = (fixture.manager(), fixture.manager());
     let guard = sleepy(&holder).await.unwrap();
     let head = tokio::spawn(sleepy(&manager).wait_timeout(millis(100)).acquire());
@@ -107,7 +108,7 @@ async fn a_head_that_gives_up_hands_its_place_on(fixture: Fixture) {
     with_timeout(next).await.unwrap().unwrap().release().await.unwrap();
 }
 
-async fn a_waiter_dropped_while_head_hands_its_place_on(fixture: Fixture) {
+async fn cancelled_head_wakes_next_waiter(fixture: Fixture) {
     let (holder, manager) = (fixture.manager(), fixture.manager());
     let guard = sleepy(&holder).await.unwrap();
     let head = tokio::spawn(sleepy(&manager).acquire());
@@ -119,7 +120,7 @@ async fn a_waiter_dropped_while_head_hands_its_place_on(fixture: Fixture) {
     with_timeout(next).await.unwrap().unwrap().release().await.unwrap();
 }
 
-async fn a_waiter_dropped_in_the_middle_hinders_nobody(fixture: Fixture) {
+async fn cancelled_waiter_in_middle_does_not_block_queue(fixture: Fixture) {
     let (manager, served) = (fixture.manager(), Served::default());
     let guard = sleepy(&manager).await.unwrap();
     let tasks = queue(&manager, 9, &served).await;
@@ -132,9 +133,9 @@ async fn a_waiter_dropped_in_the_middle_hinders_nobody(fixture: Fixture) {
     assert_eq!(*served.lock().unwrap(), [0, 2, 4, 6, 8]);
 }
 
-async fn waiters_outlive_a_forgotten_guard(fixture: Fixture) {
+async fn waiters_acquire_after_forgotten_lock_expires(fixture: Fixture) {
     let (manager, served) = (fixture.manager(), Served::default());
-    // Not a sleepy one: on a busy machine it may be granted too late, and is tried again after its delay.
+    // Uses a short retry delay: on a loaded machine the grant may arrive after this TTL, and the acquire is retried.
     let request = manager.lock("k").ttl(millis(300)).retry(Retry::jittered(millis(1), millis(1)));
     with_timeout(request.acquire()).await.unwrap().forget();
     for task in queue(&manager, 5, &served).await {
@@ -143,7 +144,7 @@ async fn waiters_outlive_a_forgotten_guard(fixture: Fixture) {
     assert_eq!(*served.lock().unwrap(), [0, 1, 2, 3, 4]);
 }
 
-async fn a_waiting_owner_does_not_stand_behind_those_who_wait_for_it(fixture: Fixture) {
+async fn acquire_or_extend_by_holder_bypasses_queue(fixture: Fixture) {
     let manager = fixture.manager();
     let owner = OwnerToken::new("worker-7").unwrap();
     let guard = sleepy(&manager).owner(owner.clone()).await.unwrap();
@@ -154,7 +155,7 @@ async fn a_waiting_owner_does_not_stand_behind_those_who_wait_for_it(fixture: Fi
     waiter.abort();
 }
 
-async fn a_request_that_never_retries_does_not_queue(fixture: Fixture) {
+async fn request_without_retries_does_not_queue(fixture: Fixture) {
     let manager = fixture.manager();
     let _guard = sleepy(&manager).await.unwrap();
     let waiter = tokio::spawn(sleepy(&manager).acquire());
@@ -164,7 +165,7 @@ async fn a_request_that_never_retries_does_not_queue(fixture: Fixture) {
     waiter.abort();
 }
 
-async fn standing_in_the_queue_is_no_attempt(fixture: Fixture) {
+async fn time_in_queue_does_not_consume_retries(fixture: Fixture) {
     let (holder, manager) = (fixture.manager(), fixture.manager());
     let guard = sleepy(&holder).await.unwrap();
     let head = tokio::spawn(sleepy(&manager).acquire());
@@ -172,13 +173,13 @@ async fn standing_in_the_queue_is_no_attempt(fixture: Fixture) {
     let once = Retry::jittered(millis(1), millis(0)).max_retries(1);
     let queued = tokio::spawn(sleepy(&manager).retry(once).acquire());
     tokio::time::sleep(millis(50)).await;
-    assert!(!queued.is_finished(), "it stands in the queue");
+    assert!(!queued.is_finished(), "the second waiter is still queued");
     guard.release().await.unwrap();
     with_timeout(head).await.unwrap().unwrap().release().await.unwrap();
     let _guard = with_timeout(queued).await.unwrap().unwrap();
 }
 
-async fn many_waiters_are_all_served_once(fixture: Fixture) {
+async fn many_waiters_are_each_served_once(fixture: Fixture) {
     let (manager, served) = (fixture.manager(), Served::default());
     let guard = sleepy(&manager).await.unwrap();
     let tasks = queue(&manager, 300, &served).await;
@@ -189,9 +190,9 @@ async fn many_waiters_are_all_served_once(fixture: Fixture) {
     assert_eq!(served.lock().unwrap().len(), 300);
 }
 
-/// Each is released by another manager than that of those who wait, so that a notice has to wake them. Twenty looks by
-/// themselves would take too long.
-async fn each_of_many_releases_of_unfenced_locks_wakes_a_waiter(fixture: Fixture) {
+/// Every lock is released by a manager other than the waiters', so a notice has to wake them. Twenty fallback polls
+/// would exceed the test timeout.
+async fn every_unfenced_release_wakes_next_waiter(fixture: Fixture) {
     let (holder, manager) = (fixture.manager(), fixture.manager());
     let guard = sleepy(&holder).unfenced().await.unwrap();
     let (served, mut tickets) = tokio::sync::mpsc::unbounded_channel();
@@ -215,7 +216,7 @@ async fn each_of_many_releases_of_unfenced_locks_wakes_a_waiter(fixture: Fixture
     assert_eq!(with_timeout(hand_on).await, 20);
 }
 
-async fn a_release_elsewhere_wakes_a_waiter_whose_retry_delay_is_long(fixture: Fixture) {
+async fn release_by_other_manager_wakes_waiter_before_retry_delay(fixture: Fixture) {
     let (holder, manager) = (fixture.manager(), fixture.manager());
     for _ in 0..20 {
         let guard = sleepy(&holder).await.unwrap();
@@ -226,7 +227,7 @@ async fn a_release_elsewhere_wakes_a_waiter_whose_retry_delay_is_long(fixture: F
     }
 }
 
-async fn a_waiter_costs_next_to_nothing(fixture: Fixture) {
+async fn hundred_idle_waiters_send_few_commands(fixture: Fixture) {
     let (holder, manager) = (fixture.manager(), fixture.manager());
     let guard = sleepy(&holder).await.unwrap();
     fixture.wait_until_set("k").await;
@@ -234,28 +235,28 @@ async fn a_waiter_costs_next_to_nothing(fixture: Fixture) {
     for _ in 0..100 {
         waiters.spawn(manager.lock("k").acquire());
     }
-    eventually("the waiters listen", async || subscribers(&fixture) >= fixture.servers().len())
+    eventually("the waiters subscribe", async || subscribers(&fixture) >= fixture.servers().len())
         .await;
     fixture.servers().iter().for_each(Server::reset_calls);
     tokio::time::sleep(secs(2)).await;
     let looks: u64 = fixture.servers().iter().map(Server::script_calls).sum();
-    assert!(looks <= 4 * fixture.servers().len() as u64, "{looks} looks in two seconds");
+    assert!(looks <= 4 * fixture.servers().len() as u64, "{looks} script calls in two seconds");
     waiters.shutdown().await;
     guard.release().await.unwrap();
 }
 
-/// The channels that somebody listens to, over all servers.
+/// Counts the channels that have a subscriber, summed over all servers.
 fn subscribers(fixture: &Fixture) -> usize {
     let channels = |server: &Server| server.query::<Vec<String>>(&["PUBSUB", "CHANNELS"]).len();
     fixture.servers().iter().map(channels).sum()
 }
 
-async fn a_lost_notice_does_not_leave_a_waiter_asleep(fixture: Fixture) {
+async fn waiter_wakes_when_release_notice_is_lost(fixture: Fixture) {
     let (holder, manager) = (fixture.manager(), fixture.manager());
     for _ in 0..3 {
         let guard = sleepy(&holder).await.unwrap();
         let waiter = tokio::spawn(sleepy(&manager).acquire());
-        eventually("it listens", async || subscribers(&fixture) == fixture.servers().len()).await;
+        eventually("the waiter subscribes", async || subscribers(&fixture) == fixture.servers().len()).await;
         for server in fixture.servers() {
             server.command(&["CLIENT", "KILL", "TYPE", "pubsub"]);
         }
@@ -265,7 +266,7 @@ async fn a_lost_notice_does_not_leave_a_waiter_asleep(fixture: Fixture) {
 }
 
 #[tokio::test]
-async fn channels_are_let_go_while_waiters_for_new_keys_come_faster_than_the_server_answers() {
+async fn unused_channel_is_unsubscribed_while_new_subscriptions_outpace_replies() {
     let server = Server::start();
     let hold_all = "for n = 0, 9999 do redis.call('SET', 'k' .. n, 'foreign', 'EX', 600) end";
     server.command(&["EVAL", hold_all, "0"]);
@@ -280,30 +281,30 @@ async fn channels_are_let_go_while_waiters_for_new_keys_come_faster_than_the_ser
         }
     });
     let listeners = || server.query::<(String, u64)>(&["PUBSUB", "NUMSUB", "{k0}:released"]).1;
-    eventually("the first listens", async || listeners() == 1).await;
+    eventually("the first waiter subscribes", async || listeners() == 1).await;
     first.abort();
-    eventually("its channel is let go", async || listeners() == 0).await;
+    eventually("the first waiter's channel is unsubscribed", async || listeners() == 0).await;
 }
 
-async fn a_foreign_release_is_found_out(fixture: Fixture) {
+async fn waiter_detects_foreign_release_without_notice(fixture: Fixture) {
     for server in fixture.servers() {
         assert!(server.foreign_lock("k", "foreign", secs(600)));
     }
     let waiter = tokio::spawn(sleepy(&fixture.manager()).acquire());
-    eventually("it listens", async || subscribers(&fixture) == fixture.servers().len()).await;
+    eventually("the waiter subscribes", async || subscribers(&fixture) == fixture.servers().len()).await;
     fixture.servers().iter().for_each(|server| server.del("k"));
     let _guard = with_timeout(waiter).await.unwrap().unwrap();
 }
 
-async fn a_user_without_push_rights_is_served(fixture: Fixture) {
+async fn waiter_without_subscribe_permission_acquires(fixture: Fixture) {
     served_as_user(&fixture, &["~*", "+@all", "-hello", "-subscribe"]).await;
 }
 
-async fn a_user_without_channel_rights_is_served(fixture: Fixture) {
+async fn waiter_without_channel_permission_acquires(fixture: Fixture) {
     served_as_user(&fixture, &["~*", "+@all", "resetchannels"]).await;
 }
 
-/// Holder and waiter are users of these rules.
+/// Checks that a waiter acquires a released lock when both it and the holder authenticate with these ACL rules.
 async fn served_as_user(fixture: &Fixture, rules: &[&str]) {
     let urls: Vec<_> =
         fixture.servers().iter().map(|server| server.create_user("u", "pw", rules)).collect();
@@ -315,7 +316,7 @@ async fn served_as_user(fixture: &Fixture, rules: &[&str]) {
     with_timeout(waiter).await.unwrap().unwrap().release().await.unwrap();
 }
 
-async fn a_pool_without_notices_is_served(fixture: Fixture) {
+async fn waiter_on_pool_without_notices_acquires(fixture: Fixture) {
     let manager = || LockManager::quorum(fixture.servers().iter().map(pooled)).build().unwrap();
     let guard = manager().lock("k").ttl(secs(600)).await.unwrap();
     let waiter = tokio::spawn(manager().lock("k").acquire());
@@ -325,26 +326,26 @@ async fn a_pool_without_notices_is_served(fixture: Fixture) {
     assert_eq!(subscribers(&fixture), 0);
 }
 
-async fn a_pool_with_notices_hears_them(fixture: Fixture) {
+async fn waiter_on_pool_with_notices_subscribes_and_acquires(fixture: Fixture) {
     let hearing = |server: &Server| pooled(server).with_notices(server.url()).unwrap();
     let manager = || LockManager::quorum(fixture.servers().iter().map(hearing)).build().unwrap();
     let guard = sleepy(&manager()).await.unwrap();
     let waiter = tokio::spawn(sleepy(&manager()).acquire());
-    eventually("it listens", async || subscribers(&fixture) == fixture.servers().len()).await;
+    eventually("the waiter subscribes", async || subscribers(&fixture) == fixture.servers().len()).await;
     guard.release().await.unwrap();
     let _guard = with_timeout(waiter).await.unwrap().unwrap();
 }
 
 #[tokio::test]
-async fn a_release_in_another_database_is_none() {
+async fn waiter_ignores_release_in_other_database() {
     let server = Server::start();
     let there = |database: u8| Node::open(format!("{}/{database}", server.url())).unwrap();
     assert_keep_to_themselves(&server, &there(0), &there(1)).await;
 }
 
-/// Where notices are heard says nothing of where the locks are.
+/// Notices are matched against the pool's database, not against the database in the `with_notices` URL.
 #[tokio::test]
-async fn a_release_in_another_database_is_none_to_pools_either() {
+async fn waiter_on_pool_ignores_release_in_other_database() {
     let server = Server::start();
     let there = |database: u8| {
         let pool = pooled_at(&format!("{}/{database}", server.url()));
@@ -353,13 +354,14 @@ async fn a_release_in_another_database_is_none_to_pools_either() {
     assert_keep_to_themselves(&server, &there(0), &there(1)).await;
 }
 
-/// Releases there use up no retry of who waits here, and one here wakes it.
+/// Checks that releases on `other_db` consume none of the retries of a waiter on `own_db`, and that a release on
+/// `own_db` wakes it.
 async fn assert_keep_to_themselves(server: &Server, there: &Node, here: &Node) {
     let manager = |node: &Node| LockManager::single(node.clone()).build().unwrap();
     let guard = sleepy(&manager(here)).await.unwrap();
     let few = Retry::jittered(secs(500), millis(0)).max_retries(2);
     let waiter = tokio::spawn(sleepy(&manager(here)).retry(few).acquire());
-    eventually("it listens", async || {
+    eventually("the waiter subscribes", async || {
         !server.query::<Vec<String>>(&["PUBSUB", "CHANNELS"]).is_empty()
     })
     .await;
@@ -388,15 +390,16 @@ async fn waiters_use_one_extra_connection_per_node(fixture: Fixture) {
     let all = || fixture.servers().iter().map(clients).sum::<usize>();
     let before = all();
     let waiter = tokio::spawn(sleepy(&manager).acquire());
-    eventually("it listens", async || subscribers(&fixture) == fixture.servers().len()).await;
-    eventually("one more per node", async || all() <= before + fixture.servers().len()).await;
+    eventually("the waiter subscribes", async || subscribers(&fixture) == fixture.servers().len()).await;
+    eventually("each node has at most one more connection", async || all() <= before + fixture.servers().len()).await;
     guard.release().await.unwrap();
     let guard = with_timeout(waiter).await.unwrap().unwrap();
-    eventually("the channel is let go", async || subscribers(&fixture) == 0).await;
+    eventually("the channel is unsubscribed", async || subscribers(&fixture) == 0).await;
     guard.release().await.unwrap();
 }
 
-/// A listener asks again and again, and must not cut off the locks' commands each time.
+/// The subscriber reconnects repeatedly through a proxy that disconnects on `command`. That must not make any lock
+/// command fail.
 async fn assert_goes_on_behind_a_proxy_that_hangs_up_at(command: &'static str) {
     let server = Server::start();
     let proxy = Proxy::start(&server);
@@ -416,23 +419,23 @@ async fn assert_goes_on_behind_a_proxy_that_hangs_up_at(command: &'static str) {
 }
 
 #[tokio::test]
-async fn a_proxy_that_hangs_up_at_hello_fails_no_lock_command() {
+async fn proxy_disconnect_on_hello_fails_no_lock_command() {
     assert_goes_on_behind_a_proxy_that_hangs_up_at("HELLO").await;
 }
 
 #[tokio::test]
-async fn a_proxy_that_hangs_up_at_subscribe_fails_no_lock_command() {
+async fn proxy_disconnect_on_subscribe_fails_no_lock_command() {
     assert_goes_on_behind_a_proxy_that_hangs_up_at("SUBSCRIBE").await;
 }
 
-async fn a_channel_is_let_go_although_others_are_always_waited_for(fixture: Fixture) {
+async fn unused_channel_is_unsubscribed_while_other_keys_have_waiters(fixture: Fixture) {
     let (holder, manager) = (fixture.manager(), fixture.manager());
     let _held = holder.lock("first").ttl(secs(600)).await.unwrap();
     let first = tokio::spawn(manager.lock("first").acquire());
     let is_heard = |server: &Server| {
         !server.query::<Vec<String>>(&["PUBSUB", "CHANNELS", "{first}:released"]).is_empty()
     };
-    eventually("it listens", async || fixture.servers().iter().all(is_heard)).await;
+    eventually("the waiter subscribes", async || fixture.servers().iter().all(is_heard)).await;
     first.abort();
     let mut busy = JoinSet::new();
     busy.spawn(async move {
@@ -443,20 +446,20 @@ async fn a_channel_is_let_go_although_others_are_always_waited_for(fixture: Fixt
             drop(guard);
         }
     });
-    eventually("it is let go", async || !fixture.servers().iter().any(is_heard)).await;
-    assert!(busy.try_join_next().is_none(), "others are still waited for");
+    eventually("the channel is unsubscribed", async || !fixture.servers().iter().any(is_heard)).await;
+    assert!(busy.try_join_next().is_none(), "other keys still have waiters");
 }
 
-async fn waiting_survives_a_restart_of_the_servers(fixture: Fixture) {
+async fn waiter_survives_server_restart(fixture: Fixture) {
     let (holder, manager) = (fixture.manager(), fixture.manager());
     let _guard = sleepy(&holder).await.unwrap();
     let waiter = tokio::spawn(manager.lock("k").ttl(secs(600)).acquire());
-    eventually("it listens", async || subscribers(&fixture) == fixture.servers().len()).await;
+    eventually("the waiter subscribes", async || subscribers(&fixture) == fixture.servers().len()).await;
     fixture.servers().iter().for_each(Server::restart);
     let _guard = with_timeout(waiter).await.unwrap().unwrap();
 }
 
-async fn a_look_that_hangs_ends_with_the_wait_timeout(fixture: Fixture) {
+async fn wait_timeout_ends_hung_retry(fixture: Fixture) {
     let _held = fixture.manager().lock("k").await.unwrap();
     let (proxies, builder) = fixture.proxied();
     let manager = builder.node_timeout(MAX_WAIT * 2).build().unwrap();
@@ -464,7 +467,7 @@ async fn a_look_that_hangs_ends_with_the_wait_timeout(fixture: Fixture) {
     fixture.servers().iter().for_each(Server::reset_calls);
     let request = manager.lock("k").retry(often).wait_timeout(secs(3));
     let hang = async {
-        eventually("it has looked again", async || {
+        eventually("the waiter has retried", async || {
             fixture.servers().iter().map(Server::script_calls).sum::<u64>()
                 > 2 * fixture.servers().len() as u64
         })
@@ -476,7 +479,7 @@ async fn a_look_that_hangs_ends_with_the_wait_timeout(fixture: Fixture) {
 }
 
 #[tokio::test]
-async fn a_thousand_waiters_with_a_hung_node_are_all_served_once() {
+async fn thousand_waiters_with_hung_node_are_each_served_once() {
     let (fixture, served) = (Fixture::with_servers(5), Served::default());
     let manager = fixture.builder().node_timeout(secs(1)).build().unwrap();
     let guard = sleepy(&manager).await.unwrap();
@@ -501,8 +504,8 @@ async fn processes_take_turns() {
             tasks.spawn(take_turns(manager.clone(), Arc::clone(count)));
         }
     }
-    // Four hundred turns are much for a busy machine.
-    tokio::time::timeout(4 * MAX_WAIT, tasks.join_all()).await.expect("all have their turns");
+    // 400 acquires can take long on a loaded machine.
+    tokio::time::timeout(4 * MAX_WAIT, tasks.join_all()).await.expect("every task finishes");
     for count in &counts {
         assert_eq!(*count.lock().unwrap(), 5 * 20);
     }

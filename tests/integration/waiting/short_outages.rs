@@ -1,4 +1,4 @@
-//! Short outages: whoever waits outlasts them, wherever it stands.
+//! Short outages: waiters survive them at any position in the queue.
 
 use std::io::Write;
 use std::net::TcpStream;
@@ -15,38 +15,39 @@ use crate::support::{
 };
 
 on_servers!(
-    waiters_outlast_50_ms,
-    waiters_outlast_200_ms,
-    waiters_outlast_2_s,
-    waiters_outlast_4_s,
-    a_waiter_outlasts_silence,
-    a_waiter_outlasts_a_missing_master,
-    a_waiter_outlasts_a_lack_of_memory,
-    a_waiter_outlasts_the_loading_of_data,
-    a_waiter_outlasts_a_cluster_that_is_down,
-    a_set_that_loses_one_of_its_locks_in_an_outage_begins_anew,
-    waiters_cost_the_nodes_no_more_in_an_outage,
-    a_wait_timeout_bounds_the_first_attempt,
-    a_wait_timeout_of_zero_is_one_attempt,
+    waiters_survive_50_ms_outage,
+    waiters_survive_200_ms_outage,
+    waiters_survive_2_s_outage,
+    waiters_survive_4_s_outage,
+    waiter_survives_paused_servers,
+    waiter_survives_masterdown_error,
+    waiter_survives_oom_error,
+    waiter_survives_loading_error,
+    waiter_survives_clusterdown_error,
+    lock_set_starts_over_when_outage_loses_one_lock,
+    hundred_waiters_send_few_commands_during_outage,
+    wait_timeout_bounds_first_attempt,
+    zero_wait_timeout_allows_one_full_attempt,
 );
 
-async fn waiters_outlast_50_ms(fixture: Fixture) {
+async fn waiters_survive_50_ms_outage(fixture: Fixture) {
     assert_waiters_outlast(fixture, millis(50)).await;
 }
 
-async fn waiters_outlast_200_ms(fixture: Fixture) {
+async fn waiters_survive_200_ms_outage(fixture: Fixture) {
     assert_waiters_outlast(fixture, millis(200)).await;
 }
 
-async fn waiters_outlast_2_s(fixture: Fixture) {
+async fn waiters_survive_2_s_outage(fixture: Fixture) {
     assert_waiters_outlast(fixture, secs(2)).await;
 }
 
-async fn waiters_outlast_4_s(fixture: Fixture) {
+async fn waiters_survive_4_s_outage(fixture: Fixture) {
     assert_waiters_outlast(fixture, secs(4)).await;
 }
 
-/// Heads of queues and those behind them, sets, owners who extend, and users of a pool.
+/// Kills the servers for `length`, and checks that every kind of waiter is still served: queue heads, the waiters
+/// behind them, lock sets, `acquire_or_extend`, and waiters on a pool. Each queue must keep its order.
 async fn assert_waiters_outlast(fixture: Fixture, length: Duration) {
     let (manager, served) = (fixture.manager(), Served::default());
     let pools = fixture.servers().iter().map(pooled);
@@ -75,7 +76,7 @@ async fn assert_waiters_outlast(fixture: Fixture, length: Duration) {
 }
 
 #[tokio::test]
-async fn waiters_outlast_two_of_three_servers() {
+async fn waiters_survive_outage_of_two_of_three_servers() {
     let (fixture, served) = (Fixture::with_servers(3), Served::default());
     let manager = fixture.manager();
     hold(&fixture, &["k"]);
@@ -90,7 +91,7 @@ async fn waiters_outlast_two_of_three_servers() {
     assert!(served.lock().unwrap().is_sorted());
 }
 
-async fn a_waiter_outlasts_silence(fixture: Fixture) {
+async fn waiter_survives_paused_servers(fixture: Fixture) {
     let manager = fixture.builder().node_timeout(millis(100)).build().unwrap();
     hold(&fixture, &["k"]);
     let waiter = tokio::spawn(waiting(&manager, "k").acquire());
@@ -102,7 +103,7 @@ async fn a_waiter_outlasts_silence(fixture: Fixture) {
     with_timeout(waiter).await.unwrap().unwrap().release().await.unwrap();
 }
 
-async fn a_waiter_outlasts_a_missing_master(fixture: Fixture) {
+async fn waiter_survives_masterdown_error(fixture: Fixture) {
     command(&fixture, &["CONFIG", "SET", "replica-serve-stale-data", "no"]);
     command(&fixture, &["REPLICAOF", "127.0.0.1", "1"]);
     let manager = fixture.manager();
@@ -113,7 +114,7 @@ async fn a_waiter_outlasts_a_missing_master(fixture: Fixture) {
     with_timeout(waiter).await.unwrap().unwrap().release().await.unwrap();
 }
 
-async fn a_waiter_outlasts_a_lack_of_memory(fixture: Fixture) {
+async fn waiter_survives_oom_error(fixture: Fixture) {
     command(&fixture, &["CONFIG", "SET", "maxmemory", "1"]);
     let manager = fixture.manager();
     assert!(manager.lock("k").try_acquire().await.unwrap_err().is_unavailable());
@@ -123,11 +124,11 @@ async fn a_waiter_outlasts_a_lack_of_memory(fixture: Fixture) {
     with_timeout(waiter).await.unwrap().unwrap().release().await.unwrap();
 }
 
-async fn a_waiter_outlasts_the_loading_of_data(fixture: Fixture) {
+async fn waiter_survives_loading_error(fixture: Fixture) {
     assert_outlasts_refusals(&fixture, "LOADING Redis is loading the dataset in memory").await;
 }
 
-async fn a_waiter_outlasts_a_cluster_that_is_down(fixture: Fixture) {
+async fn waiter_survives_clusterdown_error(fixture: Fixture) {
     assert_outlasts_refusals(&fixture, "CLUSTERDOWN The cluster is down").await;
 }
 
@@ -142,7 +143,7 @@ async fn assert_outlasts_refusals(fixture: &Fixture, error: &'static str) {
 }
 
 #[tokio::test]
-async fn a_waiter_outlasts_a_failure_to_save() {
+async fn waiter_survives_failed_rdb_save() {
     let server = Server::start_with_failed_save();
     let manager = LockManager::single(server.url()).node_timeout(secs(10)).build().unwrap();
     let waiter = waits_for_nodes(&manager).await;
@@ -151,13 +152,13 @@ async fn a_waiter_outlasts_a_failure_to_save() {
 }
 
 #[tokio::test]
-async fn a_waiter_outlasts_a_script_that_does_not_end() {
+async fn waiter_survives_busy_script() {
     let server = Server::start_with(&["--lua-time-limit", "1"]);
     let manager = LockManager::single(server.url()).node_timeout(secs(10)).build().unwrap();
     drop(manager.ping().await);
     let mut other = TcpStream::connect(("127.0.0.1", server.port())).unwrap();
     other.write_all(b"EVAL \"while true do end\" 0\r\n").unwrap();
-    eventually("it is busy", async || {
+    eventually("the server replies BUSY", async || {
         server.try_query::<()>(&["EXISTS", "k"]).is_err_and(|error| error.code() == Some("BUSY"))
     })
     .await;
@@ -166,32 +167,32 @@ async fn a_waiter_outlasts_a_script_that_does_not_end() {
     with_timeout(waiter).await.unwrap().unwrap().release().await.unwrap();
 }
 
-/// A waiter that has met an outage several times.
+/// Spawns a waiter, and returns it once the outage has failed three of its attempts.
 async fn waits_for_nodes(manager: &LockManager) -> JoinHandle<Result<LockGuard>> {
     let trace = Trace::start();
     let waiter = tokio::spawn(waiting(manager, "k").acquire());
     let has_failed = |event: &Record| event.fields["message"] == "attempt failed";
-    eventually("it has tried several times", async || {
+    eventually("three attempts fail", async || {
         let events = trace.events().into_iter();
         let failed = events.filter(|event| event.name.starts_with("redlatch") && has_failed(event));
         waiter.is_finished() || failed.count() >= 3
     })
     .await;
-    assert!(!waiter.is_finished(), "it waits for the nodes to come back");
+    assert!(!waiter.is_finished(), "the waiter is still waiting for the nodes");
     waiter
 }
 
-async fn a_set_that_loses_one_of_its_locks_in_an_outage_begins_anew(fixture: Fixture) {
+async fn lock_set_starts_over_when_outage_loses_one_lock(fixture: Fixture) {
     let manager = fixture.manager();
     hold(&fixture, &["held"]);
     let set = manager.lock_all(["free", "held"]).ttl(secs(10)).wait_timeout(LONG).acquire();
     let set = tokio::spawn(set);
-    eventually("it has the first", async || {
+    eventually("the set holds its first key", async || {
         fixture.servers().iter().all(|server| server.get("free").is_some())
     })
     .await;
     fixture.servers().iter().for_each(Server::kill);
-    // So that the first is worth an extend once the second is taken.
+    // Lets enough time pass that the set extends its first lock after acquiring the second, and so detects the loss.
     tokio::time::sleep(secs(1)).await;
     fixture.servers().iter().for_each(Server::restart);
     let set = with_timeout(set).await.unwrap().unwrap();
@@ -201,7 +202,7 @@ async fn a_set_that_loses_one_of_its_locks_in_an_outage_begins_anew(fixture: Fix
     set.release().await.unwrap();
 }
 
-async fn waiters_cost_the_nodes_no_more_in_an_outage(fixture: Fixture) {
+async fn hundred_waiters_send_few_commands_during_outage(fixture: Fixture) {
     let manager = fixture.manager();
     hold(&fixture, &["k"]);
     let waiters: Vec<_> =
@@ -213,19 +214,19 @@ async fn waiters_cost_the_nodes_no_more_in_an_outage(fixture: Fixture) {
     tokio::time::sleep(secs(2)).await;
     for server in fixture.servers() {
         let looks = server.script_calls();
-        assert!(looks < 40, "{looks} looks of 100 waiters in two seconds");
+        assert!(looks < 40, "{looks} script calls for 100 waiters in two seconds");
     }
     waiters.iter().for_each(JoinHandle::abort);
 }
 
-async fn a_wait_timeout_bounds_the_first_attempt(fixture: Fixture) {
+async fn wait_timeout_bounds_first_attempt(fixture: Fixture) {
     let manager = fixture.manager();
     manager.ping().await;
     fixture.servers().iter().for_each(Server::pause);
     let request = || manager.lock("k").ttl(secs(600)).wait_timeout(millis(150));
     let set = manager.lock_all(["k", "l"]).ttl(secs(600)).wait_timeout(millis(150));
     let owner = OwnerToken::new("worker").unwrap();
-    // The second stands behind the first. None may take as long as a node may, which is ten seconds.
+    // The second request queues behind the first. All must end well before the node timeout of ten seconds.
     let ended = tokio::time::timeout(secs(5), async {
         tokio::join!(
             request().acquire(),
@@ -234,7 +235,7 @@ async fn a_wait_timeout_bounds_the_first_attempt(fixture: Fixture) {
             set.acquire(),
         )
     });
-    let (first, second, joined, set) = ended.await.expect("they end in time");
+    let (first, second, joined, set) = ended.await.expect("every request ends before the node timeout");
     for ended in [first.map(drop), second.map(drop), joined.map(drop), set.map(drop)] {
         let error = ended.unwrap_err();
         let Error::WaitTimeout { attempts: 1, source, .. } = &error else { panic!("{error:?}") };
@@ -246,19 +247,19 @@ async fn a_wait_timeout_bounds_the_first_attempt(fixture: Fixture) {
     fixture.wait_until_empty("l").await;
 }
 
-async fn a_wait_timeout_of_zero_is_one_attempt(fixture: Fixture) {
+async fn zero_wait_timeout_allows_one_full_attempt(fixture: Fixture) {
     let manager = fixture.manager();
     manager.ping().await;
     fixture.servers().iter().for_each(Server::pause);
     let waiter = tokio::spawn(manager.lock("k").wait_timeout(Duration::ZERO).acquire());
     tokio::time::sleep(millis(300)).await;
-    assert!(!waiter.is_finished(), "it may take as long as a node may");
+    assert!(!waiter.is_finished(), "the attempt may take up to the node timeout");
     fixture.servers().iter().for_each(Server::resume);
     drop(with_timeout(waiter).await.unwrap().unwrap());
 }
 
 #[tokio::test]
-async fn a_node_that_is_well_is_not_counted_out() {
+async fn unavailable_error_counts_healthy_node_as_reached() {
     let fixture = Fixture::with_servers(3);
     let manager = fixture.manager();
     manager.ping().await;
@@ -271,7 +272,7 @@ async fn a_node_that_is_well_is_not_counted_out() {
 }
 
 #[tokio::test]
-async fn one_of_two_nodes_that_has_it_held_does_not_hide_the_others_silence() {
+async fn held_key_on_one_of_two_nodes_does_not_hide_outage_of_other() {
     let fixture = Fixture::with_servers(2);
     let builder = fixture.builder().node_timeout(secs(1)).outage_patience(millis(200));
     let manager = builder.build().unwrap();
@@ -289,7 +290,7 @@ fn waiting(manager: &LockManager, key: &str) -> LockRequest {
 
 type Served = Arc<Mutex<Vec<usize>>>;
 
-/// Starts waiters one after the other, which note their numbers when they are served.
+/// Spawns waiters in order. Each pushes its number to `served` when it acquires the lock.
 async fn queue(
     manager: &LockManager,
     key: &str,
@@ -309,7 +310,7 @@ async fn queue(
     waiters
 }
 
-/// Has another hold the keys until the servers forget them.
+/// Sets foreign locks on `keys`, which last until a restart or the test removes them.
 fn hold(fixture: &Fixture, keys: &[&str]) {
     for key in keys {
         fixture
@@ -328,5 +329,5 @@ fn command(fixture: &Fixture, args: &[&str]) {
     fixture.servers().iter().for_each(|server| drop(server.command(args)));
 }
 
-/// Longer than any of these outages.
+/// A wait timeout that is longer than any outage in this file.
 const LONG: Duration = secs(25);
