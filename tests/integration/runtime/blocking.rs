@@ -1,4 +1,4 @@
-//! Blocking calls: on plain threads, beside runtimes, and inside of them.
+//! The blocking API: on plain threads, next to a runtime, and inside one.
 
 use std::thread::{scope, sleep, spawn};
 use std::time::Instant;
@@ -10,20 +10,20 @@ use super::runtimes::{runtime, threaded};
 use crate::support::{Events, Fixture, Server, everywhere_outside, millis, secs, with_timeout};
 
 everywhere_outside!(
-    a_lock_is_taken_extended_and_released,
-    one_holder_at_a_time_and_tokens_grow,
-    a_drop_is_in_order,
-    a_lock_is_renewed_while_its_thread_works,
-    a_run_holds_the_lock_to_the_end_of_the_work,
-    a_panic_in_the_work_releases_the_lock,
-    sets_permits_and_elections_block_too,
-    what_was_dropped_is_released_at_the_close,
-    a_thread_that_holds_locks_hears_of_the_close,
-    a_manager_serves_threads_and_tasks,
-    an_async_task_is_told_what_to_await,
+    blocking_acquire_extend_and_release_work,
+    blocking_acquire_is_exclusive_and_tokens_increase,
+    blocking_try_acquire_succeeds_immediately_after_drop,
+    lock_is_renewed_while_holder_thread_is_busy,
+    blocking_run_holds_lock_during_work_and_reports_loss,
+    blocking_run_releases_lock_on_panic,
+    sets_semaphores_and_elections_support_blocking_calls,
+    blocking_close_releases_dropped_guards,
+    blocking_lost_returns_closed_when_manager_closes,
+    manager_serves_both_threads_and_tasks,
+    blocking_call_in_async_task_returns_config_error,
 );
 
-fn a_lock_is_taken_extended_and_released(fixture: Fixture) {
+fn blocking_acquire_extend_and_release_work(fixture: Fixture) {
     let manager = fixture.manager();
     let guard = manager.lock("k").ttl(secs(600)).blocking_acquire().unwrap();
     let error = manager.lock("k").blocking_try_acquire().unwrap_err();
@@ -36,7 +36,7 @@ fn a_lock_is_taken_extended_and_released(fixture: Fixture) {
     manager.lock("k").blocking_try_acquire().unwrap().blocking_release().unwrap();
 }
 
-fn one_holder_at_a_time_and_tokens_grow(fixture: Fixture) {
+fn blocking_acquire_is_exclusive_and_tokens_increase(fixture: Fixture) {
     let managers = [fixture.manager(), fixture.manager()];
     let tokens = std::sync::Mutex::new(Vec::new());
     scope(|threads| {
@@ -45,7 +45,7 @@ fn one_holder_at_a_time_and_tokens_grow(fixture: Fixture) {
             threads.spawn(move || {
                 for _ in 0..5 {
                     let guard = manager.lock("k").ttl(secs(600)).blocking_acquire().unwrap();
-                    let mut tokens = tokens.try_lock().expect("nobody else holds the lock");
+                    let mut tokens = tokens.try_lock().expect("no other thread holds the lock");
                     tokens.push(guard.fencing_token());
                     drop(tokens);
                     guard.blocking_release().unwrap();
@@ -57,26 +57,26 @@ fn one_holder_at_a_time_and_tokens_grow(fixture: Fixture) {
     assert!(tokens.len() == 40 && tokens.is_sorted_by(|one, next| one < next), "{tokens:?}");
 }
 
-fn a_drop_is_in_order(fixture: Fixture) {
+fn blocking_try_acquire_succeeds_immediately_after_drop(fixture: Fixture) {
     let manager = fixture.manager();
     for _ in 0..50 {
         drop(manager.lock("k").ttl(secs(600)).blocking_try_acquire().unwrap());
     }
 }
 
-fn a_lock_is_renewed_while_its_thread_works(fixture: Fixture) {
+fn lock_is_renewed_while_holder_thread_is_busy(fixture: Fixture) {
     let manager = fixture.manager();
     let guard = manager.lock("k").ttl(secs(20)).auto_renew_every(millis(50)).blocking_acquire();
     let guard = guard.unwrap();
     let (first, began) = (guard.valid_until(), Instant::now());
     while guard.valid_until() < first + millis(150) {
-        assert!(began.elapsed() < secs(30), "it is not renewed");
+        assert!(began.elapsed() < secs(30), "the lock was not renewed");
         sleep(millis(5));
     }
     guard.blocking_release().unwrap();
 }
 
-fn a_run_holds_the_lock_to_the_end_of_the_work(fixture: Fixture) {
+fn blocking_run_holds_lock_during_work_and_reports_loss(fixture: Fixture) {
     let manager = fixture.manager();
     let value = manager.lock("k").blocking_run(|guard| {
         assert!(guard.is_valid());
@@ -85,7 +85,7 @@ fn a_run_holds_the_lock_to_the_end_of_the_work(fixture: Fixture) {
     });
     assert_eq!(value.unwrap(), 42);
     let gone = manager.lock("k").blocking_run(|guard| {
-        // As if somebody had deleted it.
+        // Deletes the lock through a second guard, without the first guard's knowledge.
         let ticket = guard.owner_token().clone();
         let other = redlatch::LockTicket::new("k", ticket, guard.fencing_token(), secs(600));
         let adopted = runtime().block_on(manager.adopt(other)).unwrap();
@@ -94,7 +94,7 @@ fn a_run_holds_the_lock_to_the_end_of_the_work(fixture: Fixture) {
     assert!(gone.unwrap_err().is_lost());
 }
 
-fn a_panic_in_the_work_releases_the_lock(fixture: Fixture) {
+fn blocking_run_releases_lock_on_panic(fixture: Fixture) {
     let manager = fixture.manager();
     let request = manager.lock("k").ttl(secs(600));
     let panicked = spawn(move || request.blocking_run(|_| panic!("the work fails"))).join();
@@ -102,7 +102,7 @@ fn a_panic_in_the_work_releases_the_lock(fixture: Fixture) {
     drop(manager.lock("k").wait_timeout(secs(30)).blocking_acquire().unwrap());
 }
 
-fn sets_permits_and_elections_block_too(fixture: Fixture) {
+fn sets_semaphores_and_elections_support_blocking_calls(fixture: Fixture) {
     let manager = fixture.manager();
     let set = manager.lock_all(["a", "b"]).ttl(secs(600)).blocking_acquire().unwrap();
     assert!(manager.lock_all(["b", "c"]).blocking_try_acquire().unwrap_err().is_contended());
@@ -120,7 +120,7 @@ fn sets_permits_and_elections_block_too(fixture: Fixture) {
     leader.blocking_release().unwrap();
 }
 
-fn what_was_dropped_is_released_at_the_close(fixture: Fixture) {
+fn blocking_close_releases_dropped_guards(fixture: Fixture) {
     let manager = fixture.manager();
     drop(manager.lock("k").ttl(secs(600)).blocking_acquire().unwrap());
     assert_eq!(manager.blocking_close(), 0);
@@ -128,7 +128,7 @@ fn what_was_dropped_is_released_at_the_close(fixture: Fixture) {
     runtime().block_on(fixture.wait_until_empty("k"));
 }
 
-fn a_thread_that_holds_locks_hears_of_the_close(fixture: Fixture) {
+fn blocking_lost_returns_closed_when_manager_closes(fixture: Fixture) {
     let manager = fixture.manager();
     let guard = manager.lock("k").ttl(secs(600)).blocking_acquire().unwrap();
     let set = manager.lock_all(["a", "b"]).ttl(secs(600)).blocking_acquire().unwrap();
@@ -141,7 +141,7 @@ fn a_thread_that_holds_locks_hears_of_the_close(fixture: Fixture) {
     });
 }
 
-fn a_manager_serves_threads_and_tasks(fixture: Fixture) {
+fn manager_serves_both_threads_and_tasks(fixture: Fixture) {
     let (manager, runtime) = (fixture.manager(), threaded());
     runtime.block_on(async {
         let guard = with_timeout(manager.lock("k").ttl(secs(600)).acquire()).await.unwrap();
@@ -149,7 +149,7 @@ fn a_manager_serves_threads_and_tasks(fixture: Fixture) {
         let waits = spawn_blocking(move || waits.blocking_acquire());
         guard.release().await.unwrap();
         drop(with_timeout(waits).await.unwrap().unwrap());
-        // The drop was posted on the runtime of the background, so that nothing overtakes it.
+        // The drop has already queued its release, so the next acquire cannot overtake it.
         let request = manager.lock("k").ttl(secs(600));
         let held = tokio::spawn(async { block_in_place(|| request.blocking_acquire()) });
         with_timeout(held).await.unwrap().unwrap().release().await.unwrap();
@@ -158,8 +158,8 @@ fn a_manager_serves_threads_and_tasks(fixture: Fixture) {
     manager.lock("k").blocking_acquire().unwrap().blocking_release().unwrap();
 }
 
-/// Whatever kind of runtime it is, and whether the task was spawned or is the main one.
-fn an_async_task_is_told_what_to_await(fixture: Fixture) {
+/// Covers both runtime flavors, and both spawned tasks and the future passed to `block_on`.
+fn blocking_call_in_async_task_returns_config_error(fixture: Fixture) {
     let manager = fixture.manager();
     let refused = |manager: &LockManager| {
         let error = manager.lock("k").blocking_acquire().unwrap_err();
@@ -175,16 +175,16 @@ fn an_async_task_is_told_what_to_await(fixture: Fixture) {
     runtime.block_on(async {
         assert!(guard.blocking_extend(secs(900)).unwrap_err().is_config());
         assert!(guard.blocking_release().unwrap_err().is_config());
-        // It is released all the same.
+        // `blocking_release` failed, but it dropped the guard, which releases the lock.
         fixture.wait_until_empty("k").await;
         let held = with_timeout(manager.lock("k").ttl(secs(600)).acquire()).await.unwrap();
-        assert_eq!(manager.blocking_close(), 1, "it waits for nothing");
+        assert_eq!(manager.blocking_close(), 1, "`blocking_close` must not wait in an async task");
         drop(held);
     });
 }
 
 #[test]
-fn a_loss_ends_the_wait_for_it() {
+fn blocking_lost_returns_when_lock_expires() {
     let fixture = Fixture::with_servers(1);
     let (manager, events) = (fixture.manager(), Events::default());
     let request = manager.lock("k").ttl(secs(1)).auto_renew().on_renewal(events.callback());
@@ -195,16 +195,16 @@ fn a_loss_ends_the_wait_for_it() {
     fixture.servers().iter().for_each(Server::resume);
 }
 
-/// A program whose one runtime is blocked by a thread that it waits for.
+/// The program's only runtime is blocked, because it joins the thread that acquires the lock.
 #[test]
-fn a_thread_gets_a_lock_although_the_managers_runtime_is_blocked() {
+fn blocking_acquire_succeeds_while_manager_runtime_is_blocked() {
     let fixture = Fixture::with_servers(1);
     let manager = fixture.builder().node_timeout(millis(200)).build().unwrap();
     runtime().block_on(async {
         drop(with_timeout(manager.lock("first").acquire()).await.unwrap());
         let other = manager.clone();
         let lock_twice = move || {
-            // What the blocked runtime has under way is given up, and must not be in the way.
+            // Requests in flight on the blocked runtime's connection are abandoned, and must not block these acquires.
             let request = other.lock("k").ttl(secs(600)).wait_timeout(secs(30));
             drop(request.clone().blocking_acquire()?);
             request.blocking_acquire()
@@ -215,7 +215,7 @@ fn a_thread_gets_a_lock_although_the_managers_runtime_is_blocked() {
 }
 
 #[test]
-fn a_drop_on_a_plain_thread_is_in_order_beside_a_runtime() {
+fn blocking_try_acquire_succeeds_after_drop_with_running_runtime() {
     let (fixture, runtime) = (Fixture::with_servers(1), threaded());
     let manager = fixture.manager();
     drop(runtime.block_on(manager.lock("first").acquire()).unwrap());

@@ -1,4 +1,4 @@
-//! Dropped futures leave no lock behind: at every await, after any delay, on every node.
+//! Cancel safety: a future dropped at any await point or after any delay leaves no lock on any node.
 
 use std::time::Duration;
 
@@ -16,24 +16,25 @@ everywhere!(
     run_dropped_at_every_await_leaves_nothing,
     extend_dropped_at_every_await_leaves_nothing,
     release_dropped_at_every_await_leaves_nothing,
-    a_waiting_acquire_dropped_at_every_await_leaves_nothing,
-    a_dropped_waiter_leaves_the_holder_alone,
-    a_dropped_waiter_lets_the_next_one_in,
+    waiting_acquire_dropped_at_every_await_leaves_nothing,
+    dropped_waiter_does_not_affect_holder,
+    dropped_waiter_lets_next_waiter_acquire,
     acquire_dropped_after_any_delay_leaves_nothing,
-    acquire_timed_out_from_outside_leaves_nothing,
+    acquire_cancelled_by_tokio_timeout_leaves_nothing,
 );
 
 on_servers!(
-    acquire_dropped_while_the_servers_are_silent_leaves_nothing,
-    release_dropped_while_the_servers_are_silent_leaves_nothing,
-    run_dropped_while_the_servers_are_silent_leaves_nothing,
-    acquire_dropped_before_a_late_answer_leaves_nothing,
-    acquire_that_lost_its_reply_leaves_nothing,
-    acquire_cut_off_leaves_nothing,
-    acquire_timed_out_by_its_nodes_leaves_nothing,
+    acquire_dropped_while_server_is_paused_leaves_nothing,
+    release_dropped_while_server_is_paused_leaves_nothing,
+    run_dropped_while_server_is_paused_leaves_nothing,
+    acquire_dropped_before_delayed_reply_leaves_nothing,
+    acquire_with_lost_reply_leaves_nothing,
+    acquire_interrupted_by_disconnect_leaves_nothing,
+    acquire_failed_by_node_timeout_leaves_nothing,
 );
 
-/// Drops a future after 0, 1, 2.. polls, until it has twice come to its end; several times over.
+/// Calls `start(key, polls)` with `polls` = 0, 1, 2, ... until the future has completed twice, and repeats that
+/// [`ROUNDS`] times. `start` drops its future after `polls` polls, and gets a new key for every call.
 async fn at_every_await<T>(mut start: impl AsyncFnMut(u32, usize) -> Option<T>) {
     let mut key = 0;
     for _ in 0..ROUNDS {
@@ -43,7 +44,7 @@ async fn at_every_await<T>(mut start: impl AsyncFnMut(u32, usize) -> Option<T>) 
             let output = start(key, polls).await;
             finished += u32::from(output.is_some());
             polls += 1;
-            assert!(polls < 1000, "it never ends");
+            assert!(polls < 1000, "the future never completes");
         }
     }
 }
@@ -112,7 +113,7 @@ async fn release_dropped_at_every_await_leaves_nothing(fixture: Fixture) {
     nothing_is_left(&fixture).await;
 }
 
-async fn a_waiting_acquire_dropped_at_every_await_leaves_nothing(fixture: Fixture) {
+async fn waiting_acquire_dropped_at_every_await_leaves_nothing(fixture: Fixture) {
     let (holder, waiter) = (fixture.manager(), fixture.manager());
     for polls in 0..40 {
         let guard = request(&holder, 1).acquire().await.unwrap();
@@ -126,7 +127,7 @@ async fn a_waiting_acquire_dropped_at_every_await_leaves_nothing(fixture: Fixtur
     nothing_is_left(&fixture).await;
 }
 
-async fn a_dropped_waiter_leaves_the_holder_alone(fixture: Fixture) {
+async fn dropped_waiter_does_not_affect_holder(fixture: Fixture) {
     let guard = request(&fixture.manager(), 1).acquire().await.unwrap();
     let waiter = fixture.manager();
     for polls in 0..30 {
@@ -135,12 +136,12 @@ async fn a_dropped_waiter_leaves_the_holder_alone(fixture: Fixture) {
         assert!(got.is_none(), "the lock is held");
     }
     waiter.close().await;
-    guard.extend(secs(600)).await.expect("it is held on a majority");
+    guard.extend(secs(600)).await.expect("the lock is still held on a majority");
     let holder = fixture.holder("1").await;
     assert_eq!(holder.as_deref(), Some(guard.owner_token().as_str()));
 }
 
-async fn a_dropped_waiter_lets_the_next_one_in(fixture: Fixture) {
+async fn dropped_waiter_lets_next_waiter_acquire(fixture: Fixture) {
     let (holder, waiters) = (fixture.manager(), fixture.manager());
     for polls in 0..10 {
         let guard = request(&holder, 1).acquire().await.unwrap();
@@ -168,7 +169,7 @@ async fn acquire_dropped_after_any_delay_leaves_nothing(fixture: Fixture) {
     nothing_is_left(&fixture).await;
 }
 
-async fn acquire_timed_out_from_outside_leaves_nothing(fixture: Fixture) {
+async fn acquire_cancelled_by_tokio_timeout_leaves_nothing(fixture: Fixture) {
     let (manager, mut rng) = (fixture.manager(), Rng::new(6));
     for key in 1..50 {
         let patience = rng.duration(millis(3));
@@ -178,7 +179,7 @@ async fn acquire_timed_out_from_outside_leaves_nothing(fixture: Fixture) {
     nothing_is_left(&fixture).await;
 }
 
-async fn acquire_dropped_while_the_servers_are_silent_leaves_nothing(fixture: Fixture) {
+async fn acquire_dropped_while_server_is_paused_leaves_nothing(fixture: Fixture) {
     let manager = fixture.builder().node_timeout(millis(200)).build().unwrap();
     request(&manager, 0).acquire().await.unwrap().release().await.unwrap();
     fixture.servers()[0].pause();
@@ -190,7 +191,7 @@ async fn acquire_dropped_while_the_servers_are_silent_leaves_nothing(fixture: Fi
     nothing_is_left(&fixture).await;
 }
 
-async fn release_dropped_while_the_servers_are_silent_leaves_nothing(fixture: Fixture) {
+async fn release_dropped_while_server_is_paused_leaves_nothing(fixture: Fixture) {
     let manager = fixture.builder().node_timeout(millis(200)).build().unwrap();
     let mut guards = Vec::new();
     for key in 0..30 {
@@ -204,7 +205,7 @@ async fn release_dropped_while_the_servers_are_silent_leaves_nothing(fixture: Fi
     nothing_is_left(&fixture).await;
 }
 
-async fn run_dropped_while_the_servers_are_silent_leaves_nothing(fixture: Fixture) {
+async fn run_dropped_while_server_is_paused_leaves_nothing(fixture: Fixture) {
     let manager = fixture.builder().node_timeout(millis(200)).build().unwrap();
     for key in 0..5 {
         let run = request(&manager, key).run(async |_| {
@@ -217,7 +218,7 @@ async fn run_dropped_while_the_servers_are_silent_leaves_nothing(fixture: Fixtur
     nothing_is_left(&fixture).await;
 }
 
-async fn acquire_dropped_before_a_late_answer_leaves_nothing(fixture: Fixture) {
+async fn acquire_dropped_before_delayed_reply_leaves_nothing(fixture: Fixture) {
     let (proxies, manager) = proxied(&fixture, secs(10));
     proxies.iter().for_each(|proxy| proxy.delay_replies(millis(3)));
     let mut rng = Rng::new(7);
@@ -229,7 +230,7 @@ async fn acquire_dropped_before_a_late_answer_leaves_nothing(fixture: Fixture) {
     nothing_is_left(&fixture).await;
 }
 
-async fn acquire_that_lost_its_reply_leaves_nothing(fixture: Fixture) {
+async fn acquire_with_lost_reply_leaves_nothing(fixture: Fixture) {
     let (proxies, manager) = proxied(&fixture, millis(100));
     request(&manager, 0).acquire().await.unwrap().release().await.unwrap();
     proxies.iter().for_each(Proxy::drop_replies);
@@ -239,7 +240,7 @@ async fn acquire_that_lost_its_reply_leaves_nothing(fixture: Fixture) {
     nothing_is_left(&fixture).await;
 }
 
-async fn acquire_cut_off_leaves_nothing(fixture: Fixture) {
+async fn acquire_interrupted_by_disconnect_leaves_nothing(fixture: Fixture) {
     let (proxies, manager) = proxied(&fixture, secs(1));
     proxies.iter().for_each(|proxy| proxy.delay_replies(millis(1)));
     let mut rng = Rng::new(8);
@@ -258,7 +259,7 @@ async fn acquire_cut_off_leaves_nothing(fixture: Fixture) {
     nothing_is_left(&fixture).await;
 }
 
-async fn acquire_timed_out_by_its_nodes_leaves_nothing(fixture: Fixture) {
+async fn acquire_failed_by_node_timeout_leaves_nothing(fixture: Fixture) {
     let manager = fixture.builder().node_timeout(millis(100)).build().unwrap();
     request(&manager, 0).acquire().await.unwrap().release().await.unwrap();
     fixture.servers().iter().for_each(Server::pause);
@@ -297,14 +298,14 @@ async fn futures_dropped_on_another_thread_leave_nothing_on_one_server() {
     nothing_is_left(&fixture).await;
 }
 
-/// Acquire, extend and release in one future.
+/// Acquires, extends and releases a lock in one future.
 async fn whole_life(manager: LockManager, key: u32) -> Result<()> {
     let guard = request(&manager, key).auto_renew_every(millis(1)).await?;
     guard.extend(secs(700)).await?;
     guard.release().await
 }
 
-/// So long a TTL that only a release can free the key within the test.
+/// Returns a request with a TTL so long that only a release can free the key during the test.
 fn request(manager: &LockManager, key: u32) -> redlatch::LockRequest {
     manager.lock(key.to_string()).ttl(secs(600))
 }
@@ -317,7 +318,7 @@ async fn drop_after<F: Future>(delay: Duration, future: F) {
     }
 }
 
-/// A manager that talks to the servers through faulty networks.
+/// Returns a manager that connects to each server through a fault-injecting proxy.
 fn proxied(fixture: &Fixture, node_timeout: Duration) -> (Vec<Proxy>, LockManager) {
     let proxies: Vec<_> = fixture.servers().iter().map(Proxy::start).collect();
     let manager = LockManager::quorum(proxies.iter().map(Proxy::url));
@@ -335,5 +336,5 @@ async fn nothing_is_left(fixture: &Fixture) {
     }
 }
 
-/// How often every await is tried.
+/// How many times [`at_every_await`] repeats its sweep.
 const ROUNDS: u32 = 10;

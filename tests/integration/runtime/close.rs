@@ -1,4 +1,4 @@
-//! Closing a manager: nothing new, everything pending finished, live locks left alone.
+//! `LockManager::close`: new work is rejected, pending releases complete, and the keys of live guards stay in Redis.
 
 use futures_util::FutureExt;
 use futures_util::future::join;
@@ -10,58 +10,58 @@ use crate::support::{
 };
 
 everywhere!(
-    closing_an_idle_manager_leaves_nothing_unreleased,
-    closing_an_unused_manager_is_fine,
-    closing_twice_is_fine,
-    a_closed_manager_takes_no_locks,
-    a_closed_manager_adopts_nothing,
-    a_clone_is_closed_too,
-    close_finishes_the_releases_of_dropped_guards,
-    close_keeps_a_live_guards_key,
+    close_of_idle_manager_leaves_nothing_unreleased,
+    close_of_unused_manager_succeeds,
+    close_is_idempotent,
+    closed_manager_rejects_acquire,
+    closed_manager_rejects_adopt,
+    close_applies_to_clones,
+    close_completes_releases_of_dropped_guards,
+    close_keeps_key_of_live_guard,
     close_counts_live_guards,
-    close_waits_for_live_guards_to_go,
-    a_live_guard_can_be_released_after_close,
-    a_live_guard_dropped_after_close_is_released,
-    a_live_guard_cannot_be_extended_after_close,
-    a_live_guard_is_lost_by_close,
-    close_ends_renewal,
-    close_ends_the_waiting,
-    another_manager_is_not_closed,
+    close_waits_until_live_guards_are_dropped,
+    live_guard_can_be_released_after_close,
+    live_guard_dropped_after_close_is_released,
+    live_guard_cannot_be_extended_after_close,
+    close_marks_live_guard_as_lost,
+    close_stops_renewal,
+    close_fails_waiters_with_closed,
+    close_does_not_affect_other_manager,
 );
 
 on_servers!(
-    close_reports_what_stayed_unreleased,
-    close_closes_the_connections_for_notices,
-    notices_end_with_the_last_of_their_manager,
-    an_acquire_that_is_answered_after_close_gets_nothing,
-    an_adoption_that_is_answered_after_close_gets_nothing,
-    an_acquire_or_extend_that_is_answered_after_close_gets_nothing,
+    close_returns_number_of_unreleased_locks,
+    close_disconnects_subscriber_connections,
+    subscriber_connections_close_when_last_manager_handle_drops,
+    acquire_with_reply_after_close_returns_closed,
+    adopt_with_reply_after_close_returns_closed,
+    acquire_or_extend_with_reply_after_close_returns_closed,
 );
 
-/// A manager that waits only briefly in `close`.
+/// Returns a manager with a short `release_timeout`, which limits how long `close` waits.
 fn hasty(fixture: &Fixture) -> LockManager {
     let builder = fixture.builder().release_timeout(millis(200));
     builder.build().unwrap()
 }
 
-async fn closing_an_idle_manager_leaves_nothing_unreleased(fixture: Fixture) {
+async fn close_of_idle_manager_leaves_nothing_unreleased(fixture: Fixture) {
     let manager = fixture.manager();
     manager.lock("k").await.unwrap().release().await.unwrap();
     assert_eq!(with_timeout(manager.close()).await, 0);
 }
 
-async fn closing_an_unused_manager_is_fine(fixture: Fixture) {
+async fn close_of_unused_manager_succeeds(fixture: Fixture) {
     assert_eq!(with_timeout(fixture.manager().close()).await, 0);
 }
 
-async fn closing_twice_is_fine(fixture: Fixture) {
+async fn close_is_idempotent(fixture: Fixture) {
     let manager = fixture.manager();
     manager.lock("k").await.unwrap().release().await.unwrap();
     assert_eq!(with_timeout(manager.close()).await, 0);
     assert_eq!(with_timeout(manager.close()).await, 0);
 }
 
-async fn a_closed_manager_takes_no_locks(fixture: Fixture) {
+async fn closed_manager_rejects_acquire(fixture: Fixture) {
     let manager = fixture.manager();
     manager.close().await;
     let errors = [
@@ -76,16 +76,16 @@ async fn a_closed_manager_takes_no_locks(fixture: Fixture) {
     assert_eq!(fixture.holder("k").await, None);
 }
 
-async fn a_closed_manager_adopts_nothing(fixture: Fixture) {
+async fn closed_manager_rejects_adopt(fixture: Fixture) {
     let ticket = fixture.manager().lock("k").await.unwrap().into_ticket();
     let manager = fixture.manager();
     manager.close().await;
     let error = manager.adopt(ticket.clone()).await.unwrap_err();
     assert!(matches!(error, Error::Closed), "{error:?}");
-    let _guard = fixture.manager().adopt(ticket).await.expect("the ticket is still good");
+    let _guard = fixture.manager().adopt(ticket).await.expect("the ticket is still valid");
 }
 
-async fn a_clone_is_closed_too(fixture: Fixture) {
+async fn close_applies_to_clones(fixture: Fixture) {
     let manager = fixture.manager();
     let clone = manager.clone();
     manager.close().await;
@@ -93,7 +93,7 @@ async fn a_clone_is_closed_too(fixture: Fixture) {
     assert!(matches!(error, Error::Closed), "{error:?}");
 }
 
-async fn close_finishes_the_releases_of_dropped_guards(fixture: Fixture) {
+async fn close_completes_releases_of_dropped_guards(fixture: Fixture) {
     let manager = fixture.manager();
     for n in 0..100 {
         drop(manager.lock(format!("k{n}")).ttl(secs(600)).await.unwrap());
@@ -105,7 +105,7 @@ async fn close_finishes_the_releases_of_dropped_guards(fixture: Fixture) {
     fixture.wait_until_empty("k0").await;
 }
 
-async fn close_keeps_a_live_guards_key(fixture: Fixture) {
+async fn close_keeps_key_of_live_guard(fixture: Fixture) {
     let manager = hasty(&fixture);
     let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
     with_timeout(manager.close()).await;
@@ -120,7 +120,7 @@ async fn close_counts_live_guards(fixture: Fixture) {
     assert_eq!(with_timeout(manager.close()).await, 2);
 }
 
-async fn close_waits_for_live_guards_to_go(fixture: Fixture) {
+async fn close_waits_until_live_guards_are_dropped(fixture: Fixture) {
     let manager = fixture.builder().release_timeout(secs(25)).build().unwrap();
     let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
     let closing = tokio::spawn({
@@ -135,7 +135,7 @@ async fn close_waits_for_live_guards_to_go(fixture: Fixture) {
     assert_eq!(fixture.holder("k").await, None);
 }
 
-async fn a_live_guard_can_be_released_after_close(fixture: Fixture) {
+async fn live_guard_can_be_released_after_close(fixture: Fixture) {
     let manager = hasty(&fixture);
     let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
     with_timeout(manager.close()).await;
@@ -143,7 +143,7 @@ async fn a_live_guard_can_be_released_after_close(fixture: Fixture) {
     fixture.wait_until_empty("k").await;
 }
 
-async fn a_live_guard_dropped_after_close_is_released(fixture: Fixture) {
+async fn live_guard_dropped_after_close_is_released(fixture: Fixture) {
     let manager = hasty(&fixture);
     let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
     with_timeout(manager.close()).await;
@@ -151,7 +151,7 @@ async fn a_live_guard_dropped_after_close_is_released(fixture: Fixture) {
     fixture.wait_until_empty("k").await;
 }
 
-async fn a_live_guard_cannot_be_extended_after_close(fixture: Fixture) {
+async fn live_guard_cannot_be_extended_after_close(fixture: Fixture) {
     let manager = hasty(&fixture);
     let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
     with_timeout(manager.close()).await;
@@ -162,7 +162,7 @@ async fn a_live_guard_cannot_be_extended_after_close(fixture: Fixture) {
     }
 }
 
-async fn a_live_guard_is_lost_by_close(fixture: Fixture) {
+async fn close_marks_live_guard_as_lost(fixture: Fixture) {
     let manager = hasty(&fixture);
     let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
     let (work, _) =
@@ -172,7 +172,7 @@ async fn a_live_guard_is_lost_by_close(fixture: Fixture) {
     assert_eq!(guard.lost().now_or_never(), Some(LossReason::Closed));
 }
 
-async fn close_ends_renewal(fixture: Fixture) {
+async fn close_stops_renewal(fixture: Fixture) {
     let (events, ticks) = (Events::default(), Events::default());
     let (manager, other) = (hasty(&fixture), fixture.manager());
     let request = manager.lock("k").ttl(secs(600)).on_renewal(events.callback());
@@ -186,7 +186,7 @@ async fn close_ends_renewal(fixture: Fixture) {
     assert_eq!(events.renewals(), renewals);
 }
 
-async fn close_ends_the_waiting(fixture: Fixture) {
+async fn close_fails_waiters_with_closed(fixture: Fixture) {
     let _guard = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
     let manager = fixture.manager();
     let waiter = tokio::spawn(manager.lock("k").acquire());
@@ -196,7 +196,7 @@ async fn close_ends_the_waiting(fixture: Fixture) {
     assert!(matches!(error, Error::Closed), "{error:?}");
 }
 
-async fn another_manager_is_not_closed(fixture: Fixture) {
+async fn close_does_not_affect_other_manager(fixture: Fixture) {
     let (one, other) = (fixture.manager(), fixture.manager());
     let owner = OwnerToken::random();
     let guard = other.lock("k").owner(owner).ttl(secs(600)).await.unwrap();
@@ -205,7 +205,7 @@ async fn another_manager_is_not_closed(fixture: Fixture) {
     guard.release().await.unwrap();
 }
 
-async fn close_reports_what_stayed_unreleased(fixture: Fixture) {
+async fn close_returns_number_of_unreleased_locks(fixture: Fixture) {
     let builder = fixture.builder().node_timeout(millis(100));
     let manager = builder.release_timeout(millis(300)).build().unwrap();
     let a = manager.lock("a").ttl(secs(600)).await.unwrap();
@@ -217,49 +217,49 @@ async fn close_reports_what_stayed_unreleased(fixture: Fixture) {
     assert_eq!(unreleased, 2);
 }
 
-async fn close_closes_the_connections_for_notices(fixture: Fixture) {
+async fn close_disconnects_subscriber_connections(fixture: Fixture) {
     let (holder, manager) = (fixture.manager(), fixture.manager());
     let _guard = holder.lock("k").ttl(secs(600)).await.unwrap();
     let waiter = tokio::spawn(manager.lock("k").acquire());
-    eventually("it listens", async || listeners(&fixture) == fixture.servers().len()).await;
+    eventually("the waiter subscribes", async || listeners(&fixture) == fixture.servers().len()).await;
     assert_eq!(with_timeout(manager.close()).await, 0);
     assert!(matches!(with_timeout(waiter).await.unwrap(), Err(Error::Closed)));
     at_once("the connections are closed", || listeners(&fixture) == 0).await;
 }
 
-async fn notices_end_with_the_last_of_their_manager(fixture: Fixture) {
+async fn subscriber_connections_close_when_last_manager_handle_drops(fixture: Fixture) {
     let (holder, manager) = (fixture.manager(), fixture.manager());
     let _guard = holder.lock("k").ttl(secs(600)).await.unwrap();
     let other = manager.lock("other").ttl(secs(600)).await.unwrap();
     let waiter = tokio::spawn(manager.lock("k").acquire());
-    eventually("it listens", async || listeners(&fixture) == fixture.servers().len()).await;
+    eventually("the waiter subscribes", async || listeners(&fixture) == fixture.servers().len()).await;
     drop(manager);
     other.release().await.unwrap();
-    assert_eq!(listeners(&fixture), fixture.servers().len(), "it still waits");
+    assert_eq!(listeners(&fixture), fixture.servers().len(), "the waiter is still subscribed");
     waiter.abort();
     assert!(with_timeout(waiter).await.unwrap_err().is_cancelled());
     at_once("the connections are closed", || listeners(&fixture) == 0).await;
 }
 
-/// The connections on which somebody listens.
+/// Counts the pub/sub connections on all servers.
 fn listeners(fixture: &Fixture) -> usize {
     let list = |server: &Server| server.query::<String>(&["CLIENT", "LIST", "TYPE", "pubsub"]);
     fixture.servers().iter().map(|server| list(server).lines().count()).sum()
 }
 
-/// Waits until `condition` is true while tokio's clock stands still, so that no timer brings it about.
+/// Waits for `condition` with tokio's clock paused, which proves that no timer is needed to satisfy it.
 async fn at_once(what: &str, mut condition: impl FnMut() -> bool) {
     tokio::time::pause();
     let start = std::time::Instant::now();
-    // The clock moves on by itself only where there is nothing to do.
+    // A paused clock auto-advances only when the runtime is idle, and this loop keeps the runtime busy.
     while !condition() {
-        assert!(start.elapsed() < MAX_WAIT, "not without a timer: {what}");
+        assert!(start.elapsed() < MAX_WAIT, "did not happen without a timer: {what}");
         tokio::task::yield_now().await;
     }
     tokio::time::resume();
 }
 
-async fn an_acquire_that_is_answered_after_close_gets_nothing(fixture: Fixture) {
+async fn acquire_with_reply_after_close_returns_closed(fixture: Fixture) {
     let (proxies, manager) = warm(&fixture).await;
     let acquire = manager.lock("k").acquire();
     let is_taken = async || fixture.lock_keys().len() == fixture.servers().len();
@@ -267,8 +267,8 @@ async fn an_acquire_that_is_answered_after_close_gets_nothing(fixture: Fixture) 
     fixture.wait_until_empty("k").await;
 }
 
-/// Its ticket is as good as before.
-async fn an_adoption_that_is_answered_after_close_gets_nothing(fixture: Fixture) {
+/// The ticket remains valid.
+async fn adopt_with_reply_after_close_returns_closed(fixture: Fixture) {
     let (proxies, manager) = warm(&fixture).await;
     let guard = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
     fixture.wait_until_set("k").await;
@@ -279,11 +279,11 @@ async fn an_adoption_that_is_answered_after_close_gets_nothing(fixture: Fixture)
     let is_extended = async || fixture.pttl_exceeds("k", secs(60));
     let adopt = manager.adopt(ticket.clone());
     assert_closed(&close_before_the_answer(&proxies, &manager, adopt, is_extended).await);
-    let _guard = fixture.manager().adopt(ticket).await.expect("it is still held");
+    let _guard = fixture.manager().adopt(ticket).await.expect("the lock is still held");
 }
 
-/// The lock is the other guard's, as before.
-async fn an_acquire_or_extend_that_is_answered_after_close_gets_nothing(fixture: Fixture) {
+/// The existing guard keeps the lock.
+async fn acquire_or_extend_with_reply_after_close_returns_closed(fixture: Fixture) {
     let owner = OwnerToken::new("us").unwrap();
     let (proxies, manager) = warm(&fixture).await;
     let guard = held_for_a_minute(&fixture, &owner).await;
@@ -291,10 +291,10 @@ async fn an_acquire_or_extend_that_is_answered_after_close_gets_nothing(fixture:
     fixture.servers().iter().for_each(Server::reset_calls);
     let join = request.acquire_or_extend();
     assert_closed(&close_before_the_answer(&proxies, &manager, join, is_asked).await);
-    guard.extend(secs(700)).await.expect("it is still held");
+    guard.extend(secs(700)).await.expect("the lock is still held");
 }
 
-/// A manager whose connections stand.
+/// Returns a manager that is already connected to every server, each through a proxy.
 async fn warm(fixture: &Fixture) -> (Vec<Proxy>, LockManager) {
     fixture.preload_scripts().await;
     let (proxies, builder) = fixture.proxied();
@@ -314,8 +314,8 @@ fn all_are_asked(fixture: &Fixture) -> bool {
     fixture.servers().iter().all(|server| server.script_calls() > 0)
 }
 
-/// Closes the manager while the answers that `work` waits for are on their way; `is_asked`: once the nodes have
-/// done what it asks.
+/// Closes the manager while the proxies hold back the replies that `work` is waiting for. `has_executed` must return
+/// true once the servers have run the commands of `work`.
 async fn close_before_the_answer(
     proxies: &[Proxy],
     manager: &LockManager,
@@ -324,8 +324,8 @@ async fn close_before_the_answer(
 ) -> Result<LockGuard> {
     proxies.iter().for_each(Proxy::hold_replies);
     let close = async {
-        eventually("the nodes are asked", is_asked).await;
-        // It is closed before they are healed, since it is polled first.
+        eventually("the servers run the command", is_asked).await;
+        // `join` polls `close` first, so the manager is closed before the proxies forward the replies.
         let heal = async { proxies.iter().for_each(Proxy::heal) };
         join(manager.close(), heal).await.0
     };
@@ -339,7 +339,7 @@ fn assert_closed(result: &Result<LockGuard>) {
 }
 
 #[tokio::test]
-async fn close_does_not_wait_for_a_key_that_is_no_lock() {
+async fn close_does_not_wait_for_key_of_wrong_type() {
     let fixture = Fixture::with_servers(3);
     for server in fixture.servers() {
         server.command(&["RPUSH", "k", "a list"]);

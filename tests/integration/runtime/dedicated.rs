@@ -1,4 +1,4 @@
-//! Programs that block their runtime, or only block on it, and what a manager with a runtime of its own does for them.
+//! `dedicated_runtime`: locks keep working in programs that block their runtime, or only run it inside `block_on`.
 
 use std::{sync::Barrier, thread, time::Duration};
 
@@ -12,36 +12,36 @@ use crate::support::{
 };
 
 everywhere_outside!(
-    a_lock_is_renewed_while_no_runtime_runs,
-    a_guard_dropped_outside_of_a_runtime_is_released,
-    a_lock_is_renewed_while_every_worker_is_blocked,
-    without_a_runtime_of_its_own_one_free_worker_is_enough,
-    run_keeps_the_lock_of_work_that_blocks,
-    a_set_is_renewed_while_no_runtime_runs,
-    a_manager_works_on_runtime_after_runtime,
-    a_waiter_hears_of_a_release,
-    a_guard_outlives_its_manager,
-    what_is_dropped_last_is_released,
-    acquiring_outside_of_a_runtime_is_refused,
-    close_waits_for_what_was_dropped,
+    lock_is_renewed_while_caller_runtime_is_idle,
+    guard_dropped_outside_runtime_is_released,
+    lock_is_renewed_while_every_worker_is_blocked,
+    renewal_without_dedicated_runtime_needs_only_one_free_worker,
+    run_keeps_lock_while_work_blocks,
+    lock_set_is_renewed_while_caller_runtime_is_idle,
+    manager_works_on_successive_runtimes,
+    waiter_acquires_after_release,
+    guard_outlives_manager,
+    guard_dropped_after_manager_and_runtime_is_released,
+    acquire_outside_runtime_returns_config_error,
+    close_waits_for_dropped_guards,
 );
 
-fn a_lock_is_renewed_while_no_runtime_runs(fixture: Fixture) {
+fn lock_is_renewed_while_caller_runtime_is_idle(fixture: Fixture) {
     let (manager, runtime) = (dedicated(&fixture), runtime());
     let guard = runtime.block_on(renewed(&manager, "k").acquire()).unwrap();
     blocks_until_renewed(|| guard.valid_until());
     assert!(guard.is_valid());
-    runtime.block_on(guard.release()).expect("it is ours");
+    runtime.block_on(guard.release()).expect("the lock is still held");
 }
 
-fn a_guard_dropped_outside_of_a_runtime_is_released(fixture: Fixture) {
+fn guard_dropped_outside_runtime_is_released(fixture: Fixture) {
     let manager = dedicated(&fixture);
     let guard = runtime().block_on(locked(&manager));
     drop(guard);
     runtime().block_on(fixture.wait_until_empty("k"));
 }
 
-fn a_lock_is_renewed_while_every_worker_is_blocked(fixture: Fixture) {
+fn lock_is_renewed_while_every_worker_is_blocked(fixture: Fixture) {
     let (manager, runtime) = (dedicated(&fixture), threaded());
     let blocked = std::sync::Arc::new(Barrier::new(2));
     let held = (0..2).map(|n| {
@@ -59,8 +59,8 @@ fn a_lock_is_renewed_while_every_worker_is_blocked(fixture: Fixture) {
     }
 }
 
-/// Whatever was taken, its renewal does not wait for the worker that took it.
-fn without_a_runtime_of_its_own_one_free_worker_is_enough(fixture: Fixture) {
+/// For every kind of lock, renewal does not depend on the worker thread that acquired it.
+fn renewal_without_dedicated_runtime_needs_only_one_free_worker(fixture: Fixture) {
     let (manager, runtime) = (fixture.manager(), threaded());
     let blocked = runtime.spawn(with_timeout(async move {
         let guard = renewed(&manager, "a").acquire().await.unwrap();
@@ -72,8 +72,9 @@ fn without_a_runtime_of_its_own_one_free_worker_is_enough(fixture: Fixture) {
         let set = set.acquire().await.unwrap();
         blocks_until_renewed(|| set.valid_until());
     }));
-    // Tokio lets an idle worker sleep even if the blocked one was the last to poll sockets and timers. No crate can help that,
-    // and `auto_renew` warns of it. Any other task of the program wakes the idle worker, which then polls them.
+    // Tokio leaves an idle worker parked even if the blocked worker was the last to poll sockets and timers. A library
+    // cannot prevent that, and the `auto_renew` docs warn about it. Any other task wakes the idle worker, which then
+    // takes over the polling.
     while !blocked.is_finished() {
         drop(runtime.spawn(async {}));
         thread::sleep(INTERVAL);
@@ -81,7 +82,7 @@ fn without_a_runtime_of_its_own_one_free_worker_is_enough(fixture: Fixture) {
     runtime.block_on(blocked).unwrap();
 }
 
-fn run_keeps_the_lock_of_work_that_blocks(fixture: Fixture) {
+fn run_keeps_lock_while_work_blocks(fixture: Fixture) {
     let run = renewed(&dedicated(&fixture), "k").run(async |guard| {
         blocks_until_renewed(|| guard.valid_until());
         42
@@ -89,7 +90,7 @@ fn run_keeps_the_lock_of_work_that_blocks(fixture: Fixture) {
     assert_eq!(runtime().block_on(run).unwrap(), 42);
 }
 
-fn a_set_is_renewed_while_no_runtime_runs(fixture: Fixture) {
+fn lock_set_is_renewed_while_caller_runtime_is_idle(fixture: Fixture) {
     let (manager, runtime) = (dedicated(&fixture), runtime());
     let set = manager.lock_all(["a", "b"]).ttl(TTL).auto_renew_every(INTERVAL).acquire();
     let set = runtime.block_on(set).unwrap();
@@ -101,7 +102,7 @@ fn a_set_is_renewed_while_no_runtime_runs(fixture: Fixture) {
     });
 }
 
-fn a_manager_works_on_runtime_after_runtime(fixture: Fixture) {
+fn manager_works_on_successive_runtimes(fixture: Fixture) {
     let manager = dedicated(&fixture);
     let guard = runtime().block_on(locked(&manager));
     for _ in 0..3 {
@@ -112,30 +113,30 @@ fn a_manager_works_on_runtime_after_runtime(fixture: Fixture) {
             with_timeout(other.release()).await.unwrap();
         });
     }
-    runtime().block_on(guard.release()).expect("it is ours");
+    runtime().block_on(guard.release()).expect("the lock is still held");
 }
 
-fn a_waiter_hears_of_a_release(fixture: Fixture) {
+fn waiter_acquires_after_release(fixture: Fixture) {
     let (manager, holder) = (dedicated(&fixture), dedicated(&fixture));
     let guard = runtime().block_on(locked(&holder));
     let waiter = thread::spawn(move || runtime().block_on(locked(&manager)));
     thread::sleep(millis(20));
     drop(guard);
-    drop(waiter.join().expect("it gets the lock"));
+    drop(waiter.join().expect("the waiter acquires the lock"));
 }
 
-fn a_guard_outlives_its_manager(fixture: Fixture) {
+fn guard_outlives_manager(fixture: Fixture) {
     let runtime = runtime();
     let (events, manager) = (Events::default(), dedicated(&fixture));
     let request = manager.lock("k").ttl(secs(600)).on_renewal(events.callback());
     let guard = runtime.block_on(request.auto_renew_every(millis(5)).acquire()).unwrap();
     drop(manager);
     let renewals = events.renewals();
-    blocks_until("it is renewed", || events.renewals() > renewals + 3);
-    runtime.block_on(guard.release()).expect("it is ours");
+    blocks_until("the lock is renewed", || events.renewals() > renewals + 3);
+    runtime.block_on(guard.release()).expect("the lock is still held");
 }
 
-fn what_is_dropped_last_is_released(fixture: Fixture) {
+fn guard_dropped_after_manager_and_runtime_is_released(fixture: Fixture) {
     for _ in 0..10 {
         let guard = runtime().block_on(async {
             let manager = dedicated(&fixture);
@@ -146,13 +147,13 @@ fn what_is_dropped_last_is_released(fixture: Fixture) {
     }
 }
 
-fn acquiring_outside_of_a_runtime_is_refused(fixture: Fixture) {
+fn acquire_outside_runtime_returns_config_error(fixture: Fixture) {
     let manager = dedicated(&fixture);
     let error = block_on_without_runtime(manager.lock("k").acquire()).unwrap_err();
     assert!(error.is_config() && error.to_string().contains("runtime"), "{error:?}");
 }
 
-fn close_waits_for_what_was_dropped(fixture: Fixture) {
+fn close_waits_for_dropped_guards(fixture: Fixture) {
     let manager = dedicated(&fixture);
     let runtime = runtime();
     drop(runtime.block_on(locked(&manager)));
@@ -160,9 +161,9 @@ fn close_waits_for_what_was_dropped(fixture: Fixture) {
     assert!(fixture.servers().len() == 3 || fixture.lock_keys().is_empty());
 }
 
-/// What its caller left under way keeps no time that ends with the caller's runtime.
+/// An unfinished release must not depend on timers of the caller's runtime, which stop when that runtime shuts down.
 #[test]
-fn a_release_goes_on_after_the_callers_runtime_has_ended() {
+fn release_continues_after_caller_runtime_shuts_down() {
     let fixture = Fixture::with_servers(1);
     let builder = fixture.builder().node_timeout(millis(200)).release_timeout(millis(100));
     let manager = builder.dedicated_runtime().build().unwrap();
@@ -179,44 +180,44 @@ fn a_release_goes_on_after_the_callers_runtime_has_ended() {
 }
 
 #[test]
-fn a_loss_is_noticed_while_the_servers_are_silent() {
+fn loss_is_reported_while_server_is_paused() {
     let fixture = Fixture::with_servers(1);
     let (manager, events) = (dedicated(&fixture), Events::default());
     let request = manager.lock("k").ttl(secs(1)).auto_renew().on_renewal(events.callback());
     let guard = runtime().block_on(request.acquire()).unwrap();
     fixture.servers()[0].pause();
-    blocks_until("it is lost", || events.losses() == [LossReason::Expired]);
+    blocks_until("the loss is reported", || events.losses() == [LossReason::Expired]);
     assert!(!guard.is_valid());
     fixture.servers()[0].resume();
 }
 
-/// In a process of its own, since other tests have such threads too.
+/// Runs in a child process, because other tests in this process start dedicated threads too.
 #[cfg(target_os = "linux")]
 #[test]
-fn one_thread_a_manager_comes_and_goes() {
+fn each_manager_starts_one_thread_and_stops_it() {
     let mut alone = std::process::Command::new(std::env::current_exe().unwrap());
-    alone.args(["--exact", "runtime::dedicated::threads_are_counted", "--ignored"]);
+    alone.args(["--exact", "runtime::dedicated::count_threads_in_child_process", "--ignored"]);
     assert!(alone.status().unwrap().success());
 }
 
-/// The thread ends with all that may need it, however often it is made.
+/// Each new manager starts one thread, which exits once the manager and all its guards are dropped.
 #[cfg(target_os = "linux")]
 #[test]
-#[ignore = "the test above runs it"]
-fn threads_are_counted() {
+#[ignore = "run in a child process by each_manager_starts_one_thread_and_stops_it"]
+fn count_threads_in_child_process() {
     let fixture = Fixture::with_servers(1);
     assert_eq!(threads(), 0);
     for _ in 0..5 {
         let builder = fixture.builder().dedicated_runtime();
         let manager = builder.build().unwrap();
-        assert_eq!(threads(), 0, "none before the first use");
+        assert_eq!(threads(), 0, "no thread starts before the first use");
         let guards: Vec<_> = (0..3).map(|_| runtime().block_on(take_any(&manager))).collect();
         assert_eq!(threads(), 1);
         drop(manager);
-        assert_eq!(threads(), 1, "guards need it");
+        assert_eq!(threads(), 1, "live guards keep the thread running");
         drop(guards);
         blocks_until("the thread ends", || threads() == 0);
-        assert!(fixture.lock_keys().is_empty(), "but not before all is released");
+        assert!(fixture.lock_keys().is_empty(), "the thread releases every lock before it exits");
     }
 }
 
@@ -226,7 +227,7 @@ async fn take_any(manager: &LockManager) -> LockGuard {
     with_timeout(manager.lock(key.as_str()).ttl(secs(600)).auto_renew().acquire()).await.unwrap()
 }
 
-/// The threads of this process that managers have started.
+/// Counts the threads that managers have started in this process.
 #[cfg(target_os = "linux")]
 fn threads() -> usize {
     let tasks = std::fs::read_dir("/proc/self/task").expect("this is Linux");
@@ -238,15 +239,15 @@ fn dedicated(fixture: &Fixture) -> LockManager {
     fixture.builder().dedicated_runtime().build().expect("the settings are valid")
 }
 
-/// A lock that is renewed often, and that no busy machine loses between two renewals.
+/// Returns a request with frequent renewal, and a TTL long enough that a loaded machine does not lose the lock.
 fn renewed(manager: &LockManager, key: &str) -> LockRequest {
     manager.lock(key).ttl(TTL).auto_renew_every(INTERVAL)
 }
 
-/// Blocks the thread until the deadline has moved a few times.
+/// Blocks the thread until renewals have advanced the deadline by more than three intervals.
 fn blocks_until_renewed(valid_until: impl Fn() -> Instant) {
     let first = valid_until();
-    blocks_until("it is renewed", || valid_until() > first + 3 * INTERVAL);
+    blocks_until("the lock is renewed", || valid_until() > first + 3 * INTERVAL);
 }
 
 const TTL: Duration = secs(20);
@@ -256,11 +257,11 @@ async fn locked(manager: &LockManager) -> LockGuard {
     with_timeout(manager.lock("k").ttl(secs(600)).acquire()).await.unwrap()
 }
 
-/// Holds this thread until `condition` is true.
+/// Blocks the thread until `condition` is true.
 fn blocks_until(what: &str, condition: impl Fn() -> bool) {
     let start = std::time::Instant::now();
     while !condition() {
-        assert!(start.elapsed() < MAX_WAIT, "never came true: {what}");
+        assert!(start.elapsed() < MAX_WAIT, "timed out waiting until {what}");
         thread::sleep(millis(5));
     }
 }

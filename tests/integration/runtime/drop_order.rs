@@ -1,4 +1,5 @@
-//! A drop is in order: what its manager asks after it comes behind the release, without a wait.
+//! Dropping a guard queues its release ahead of the manager's later commands, so the key can be acquired again without
+//! waiting.
 
 use futures_util::future::join_all;
 use redlatch::{LockGuard, LockManager};
@@ -8,43 +9,43 @@ use crate::support::{
 };
 
 everywhere!(
-    a_dropped_lock_can_be_taken_at_once,
-    a_lock_dropped_on_a_blocking_thread_can_be_taken_at_once,
-    a_lock_dropped_in_another_task_can_be_taken_at_once,
-    a_hundred_locks_dropped_at_once_can_be_taken_at_once,
-    a_dropped_set_can_be_taken_at_once,
-    a_lock_dropped_while_it_is_renewed_can_be_taken_at_once,
-    an_acquire_given_up_is_in_nobodys_way,
+    try_acquire_succeeds_after_drop,
+    try_acquire_succeeds_after_drop_on_blocking_thread,
+    try_acquire_succeeds_after_drop_in_other_task,
+    try_acquire_succeeds_after_dropping_hundred_guards,
+    try_acquire_succeeds_after_dropping_lock_set,
+    try_acquire_succeeds_after_drop_during_renewal,
+    cancelled_acquire_does_not_block_next_acquire,
 );
 
 on_servers!(
-    the_first_lock_dropped_on_a_fresh_server_can_be_taken_at_once,
-    a_dropped_lock_costs_what_a_released_one_costs,
-    a_lock_dropped_beside_a_dedicated_runtime_can_be_taken_at_once,
+    try_acquire_succeeds_after_first_drop_with_empty_script_cache,
+    drop_sends_as_many_scripts_as_release,
+    try_acquire_succeeds_after_drop_with_dedicated_runtime,
 );
 
-/// The same where the background and the caller run side by side.
+/// Repeats some of the tests on a multi-threaded runtime, where the background task runs in parallel with the caller.
 mod on_many_threads {
     use super::Fixture;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-    async fn a_dropped_lock_can_be_taken_at_once() {
-        super::a_dropped_lock_can_be_taken_at_once(Fixture::with_servers(1)).await;
+    async fn try_acquire_succeeds_after_drop() {
+        super::try_acquire_succeeds_after_drop(Fixture::with_servers(1)).await;
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-    async fn a_dropped_lock_of_a_quorum_can_be_taken_at_once() {
-        super::a_dropped_lock_can_be_taken_at_once(Fixture::with_servers(3)).await;
+    async fn try_acquire_on_quorum_succeeds_after_drop() {
+        super::try_acquire_succeeds_after_drop(Fixture::with_servers(3)).await;
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-    async fn a_hundred_locks_dropped_at_once_can_be_taken_at_once() {
-        super::a_hundred_locks_dropped_at_once_can_be_taken_at_once(Fixture::with_servers(3)).await;
+    async fn try_acquire_succeeds_after_dropping_hundred_guards() {
+        super::try_acquire_succeeds_after_dropping_hundred_guards(Fixture::with_servers(3)).await;
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-    async fn a_lock_dropped_while_it_is_renewed_can_be_taken_at_once() {
-        super::a_lock_dropped_while_it_is_renewed_can_be_taken_at_once(Fixture::with_servers(3))
+    async fn try_acquire_succeeds_after_drop_during_renewal() {
+        super::try_acquire_succeeds_after_drop_during_renewal(Fixture::with_servers(3))
             .await;
     }
 }
@@ -53,14 +54,14 @@ async fn taken_at_once(manager: &LockManager, key: &str) -> LockGuard {
     manager.lock(key).ttl(secs(600)).try_acquire().await.unwrap()
 }
 
-async fn a_dropped_lock_can_be_taken_at_once(fixture: Fixture) {
+async fn try_acquire_succeeds_after_drop(fixture: Fixture) {
     let manager = fixture.manager();
     for _ in 0..10_000 {
         drop(taken_at_once(&manager, "k").await);
     }
 }
 
-async fn a_lock_dropped_on_a_blocking_thread_can_be_taken_at_once(fixture: Fixture) {
+async fn try_acquire_succeeds_after_drop_on_blocking_thread(fixture: Fixture) {
     let manager = fixture.manager();
     for _ in 0..1_000 {
         let guard = taken_at_once(&manager, "k").await;
@@ -68,7 +69,7 @@ async fn a_lock_dropped_on_a_blocking_thread_can_be_taken_at_once(fixture: Fixtu
     }
 }
 
-async fn a_lock_dropped_in_another_task_can_be_taken_at_once(fixture: Fixture) {
+async fn try_acquire_succeeds_after_drop_in_other_task(fixture: Fixture) {
     let manager = fixture.manager();
     for _ in 0..1_000 {
         let guard = taken_at_once(&manager, "k").await;
@@ -76,7 +77,7 @@ async fn a_lock_dropped_in_another_task_can_be_taken_at_once(fixture: Fixture) {
     }
 }
 
-async fn a_hundred_locks_dropped_at_once_can_be_taken_at_once(fixture: Fixture) {
+async fn try_acquire_succeeds_after_dropping_hundred_guards(fixture: Fixture) {
     let manager = fixture.manager();
     let keys: Vec<_> = (0..100).map(|number| format!("k{number}")).collect();
     for _ in 0..10 {
@@ -84,7 +85,7 @@ async fn a_hundred_locks_dropped_at_once_can_be_taken_at_once(fixture: Fixture) 
     }
 }
 
-async fn a_dropped_set_can_be_taken_at_once(fixture: Fixture) {
+async fn try_acquire_succeeds_after_dropping_lock_set(fixture: Fixture) {
     let manager = fixture.manager();
     for _ in 0..100 {
         let set = manager.lock_all(["a", "b", "c"]).ttl(secs(600)).try_acquire().await.unwrap();
@@ -93,7 +94,7 @@ async fn a_dropped_set_can_be_taken_at_once(fixture: Fixture) {
     }
 }
 
-async fn a_lock_dropped_while_it_is_renewed_can_be_taken_at_once(fixture: Fixture) {
+async fn try_acquire_succeeds_after_drop_during_renewal(fixture: Fixture) {
     let manager = fixture.manager();
     for hold in 0..100 {
         let lock = manager.lock("k").ttl(millis(60_000)).auto_renew_every(millis(2));
@@ -103,8 +104,8 @@ async fn a_lock_dropped_while_it_is_renewed_can_be_taken_at_once(fixture: Fixtur
     }
 }
 
-/// What an attempt has taken on a minority is given back before the next asks.
-async fn an_acquire_given_up_is_in_nobodys_way(fixture: Fixture) {
+/// Keys that the cancelled attempt set on a minority of nodes are released before the next acquire runs there.
+async fn cancelled_acquire_does_not_block_next_acquire(fixture: Fixture) {
     let manager = fixture.manager();
     for polls in 1..20 {
         let acquire = manager.lock("k").ttl(secs(600)).try_acquire();
@@ -113,7 +114,7 @@ async fn an_acquire_given_up_is_in_nobodys_way(fixture: Fixture) {
     }
 }
 
-async fn the_first_lock_dropped_on_a_fresh_server_can_be_taken_at_once(fixture: Fixture) {
+async fn try_acquire_succeeds_after_first_drop_with_empty_script_cache(fixture: Fixture) {
     for _ in 0..20 {
         let manager = fixture.manager();
         let guard = taken_at_once(&manager, "k").await;
@@ -125,10 +126,10 @@ async fn the_first_lock_dropped_on_a_fresh_server_can_be_taken_at_once(fixture: 
     }
 }
 
-async fn a_dropped_lock_costs_what_a_released_one_costs(fixture: Fixture) {
+async fn drop_sends_as_many_scripts_as_release(fixture: Fixture) {
     let manager = fixture.manager();
     let first = taken_at_once(&manager, "k").await;
-    // A slow server has none at first either.
+    // A slow server may not have set the key yet, and would pass `wait_until_deleted` too early.
     fixture.wait_until_set("k").await;
     drop(first);
     fixture.wait_until_deleted("k").await;
@@ -136,7 +137,7 @@ async fn a_dropped_lock_costs_what_a_released_one_costs(fixture: Fixture) {
     for _ in 0..100 {
         drop(taken_at_once(&manager, "k").await);
     }
-    eventually("every server has run all", async || {
+    eventually("every server has run all scripts", async || {
         fixture.servers().iter().all(|server| server.script_calls() >= 200)
     })
     .await;
@@ -146,7 +147,7 @@ async fn a_dropped_lock_costs_what_a_released_one_costs(fixture: Fixture) {
     }
 }
 
-async fn a_lock_dropped_beside_a_dedicated_runtime_can_be_taken_at_once(fixture: Fixture) {
+async fn try_acquire_succeeds_after_drop_with_dedicated_runtime(fixture: Fixture) {
     let manager = fixture.builder().dedicated_runtime().build().unwrap();
     for _ in 0..1_000 {
         let guard = taken_at_once(&manager, "k").await;

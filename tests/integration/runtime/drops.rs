@@ -6,40 +6,40 @@ use tokio::time::sleep_until;
 use crate::support::{Fixture, Proxy, Server, eventually, everywhere, millis, on_servers, secs};
 
 everywhere!(
-    a_guard_dropped_in_a_task_is_released,
-    a_guard_dropped_on_a_plain_thread_is_released,
-    a_guard_dropped_by_a_panic_is_released,
-    a_guard_dropped_by_an_aborted_task_is_released,
-    a_guard_dropped_on_a_blocking_thread_is_released,
-    a_guard_dropped_after_its_manager_is_released,
+    guard_dropped_in_task_is_released,
+    guard_dropped_on_plain_thread_is_released,
+    guard_dropped_by_panic_is_released,
+    guard_dropped_by_task_abort_is_released,
+    guard_dropped_on_blocking_thread_is_released,
+    guard_dropped_after_manager_is_released,
     many_guards_dropped_at_once_are_released,
-    a_renewed_guard_dropped_is_released,
-    a_guard_dropped_keeps_anothers_lock,
+    dropped_auto_renewed_guard_is_released,
+    dropped_guard_does_not_delete_lock_of_other_owner,
 );
 
 on_servers!(
-    a_guard_dropped_while_the_servers_are_silent_is_released_later,
-    a_guard_dropped_while_the_connection_is_broken_is_released,
-    many_guards_dropped_during_an_outage_are_released_later,
-    an_extended_guard_dropped_in_an_outage_is_released_however_long_that_lasts,
+    guard_dropped_while_servers_are_paused_is_released_later,
+    guard_dropped_while_disconnected_is_released,
+    many_guards_dropped_during_outage_are_released_later,
+    extended_guard_dropped_during_outage_is_released_after_original_ttl,
 );
 
 async fn locked(fixture: &Fixture) -> LockGuard {
     fixture.manager().lock("k").ttl(secs(600)).await.unwrap()
 }
 
-async fn a_guard_dropped_in_a_task_is_released(fixture: Fixture) {
+async fn guard_dropped_in_task_is_released(fixture: Fixture) {
     drop(locked(&fixture).await);
     fixture.wait_until_empty("k").await;
 }
 
-async fn a_guard_dropped_on_a_plain_thread_is_released(fixture: Fixture) {
+async fn guard_dropped_on_plain_thread_is_released(fixture: Fixture) {
     let guard = locked(&fixture).await;
     std::thread::spawn(move || drop(guard)).join().unwrap();
     fixture.wait_until_empty("k").await;
 }
 
-async fn a_guard_dropped_by_a_panic_is_released(fixture: Fixture) {
+async fn guard_dropped_by_panic_is_released(fixture: Fixture) {
     let guard = locked(&fixture).await;
     let failing = tokio::spawn(async move {
         let _guard = guard;
@@ -49,7 +49,7 @@ async fn a_guard_dropped_by_a_panic_is_released(fixture: Fixture) {
     fixture.wait_until_empty("k").await;
 }
 
-async fn a_guard_dropped_by_an_aborted_task_is_released(fixture: Fixture) {
+async fn guard_dropped_by_task_abort_is_released(fixture: Fixture) {
     let guard = locked(&fixture).await;
     let task = tokio::spawn(async move {
         let _guard = guard;
@@ -61,13 +61,13 @@ async fn a_guard_dropped_by_an_aborted_task_is_released(fixture: Fixture) {
     fixture.wait_until_empty("k").await;
 }
 
-async fn a_guard_dropped_on_a_blocking_thread_is_released(fixture: Fixture) {
+async fn guard_dropped_on_blocking_thread_is_released(fixture: Fixture) {
     let guard = locked(&fixture).await;
     tokio::task::spawn_blocking(move || drop(guard)).await.unwrap();
     fixture.wait_until_empty("k").await;
 }
 
-async fn a_guard_dropped_after_its_manager_is_released(fixture: Fixture) {
+async fn guard_dropped_after_manager_is_released(fixture: Fixture) {
     let manager = fixture.manager();
     let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
     drop(manager);
@@ -87,13 +87,13 @@ async fn many_guards_dropped_at_once_are_released(fixture: Fixture) {
     fixture.wait_until_empty("k299").await;
 }
 
-async fn a_renewed_guard_dropped_is_released(fixture: Fixture) {
+async fn dropped_auto_renewed_guard_is_released(fixture: Fixture) {
     let request = fixture.manager().lock("k").ttl(secs(600));
     drop(request.auto_renew_every(millis(1)).await.unwrap());
     fixture.wait_until_empty("k").await;
 }
 
-async fn a_guard_dropped_keeps_anothers_lock(fixture: Fixture) {
+async fn dropped_guard_does_not_delete_lock_of_other_owner(fixture: Fixture) {
     let manager = fixture.manager();
     let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
     fixture.steal("k", guard.owner_token()).await;
@@ -102,7 +102,7 @@ async fn a_guard_dropped_keeps_anothers_lock(fixture: Fixture) {
     assert_eq!(fixture.holder("k").await.as_deref(), Some("another-owner"));
 }
 
-async fn a_guard_dropped_while_the_servers_are_silent_is_released_later(fixture: Fixture) {
+async fn guard_dropped_while_servers_are_paused_is_released_later(fixture: Fixture) {
     let builder = fixture.builder().node_timeout(millis(100));
     let manager = builder.release_timeout(millis(100)).build().unwrap();
     let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
@@ -113,7 +113,7 @@ async fn a_guard_dropped_while_the_servers_are_silent_is_released_later(fixture:
     fixture.wait_until_empty("k").await;
 }
 
-async fn a_guard_dropped_while_the_connection_is_broken_is_released(fixture: Fixture) {
+async fn guard_dropped_while_disconnected_is_released(fixture: Fixture) {
     let guard = locked(&fixture).await;
     for server in fixture.servers() {
         server.command(&["CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes"]);
@@ -122,7 +122,7 @@ async fn a_guard_dropped_while_the_connection_is_broken_is_released(fixture: Fix
     fixture.wait_until_empty("k").await;
 }
 
-async fn many_guards_dropped_during_an_outage_are_released_later(fixture: Fixture) {
+async fn many_guards_dropped_during_outage_are_released_later(fixture: Fixture) {
     let manager = fixture.builder().node_timeout(millis(100)).build().unwrap();
     let mut guards = Vec::new();
     for n in 0..100 {
@@ -135,8 +135,8 @@ async fn many_guards_dropped_during_an_outage_are_released_later(fixture: Fixtur
     fixture.wait_until_empty("k99").await;
 }
 
-/// It is tried until the end that the extend has set.
-async fn an_extended_guard_dropped_in_an_outage_is_released_however_long_that_lasts(
+/// The release is retried until the expiry set by the extend, not just until the original one.
+async fn extended_guard_dropped_during_outage_is_released_after_original_ttl(
     fixture: Fixture,
 ) {
     let (proxies, builder) = fixture.proxied();
@@ -144,14 +144,14 @@ async fn an_extended_guard_dropped_in_an_outage_is_released_however_long_that_la
     let guard = manager.lock("k").ttl(secs(2)).await.unwrap();
     let first_end = guard.valid_until() + secs(1);
     guard.extend(secs(600)).await.unwrap();
-    // A server that was not asked yet has nothing to release.
+    // A server that has not been sent the acquire yet would get no release.
     fixture.wait_until_set("k").await;
     proxies.iter().for_each(Proxy::drop_requests);
     drop(guard);
     sleep_until(first_end).await;
     for proxy in &proxies {
         let tries = proxy.dropped_requests();
-        eventually("it is tried again", async || proxy.dropped_requests() > tries + 1).await;
+        eventually("the release is retried", async || proxy.dropped_requests() > tries + 1).await;
         proxy.heal();
         proxy.disconnect_all();
     }
@@ -159,7 +159,7 @@ async fn an_extended_guard_dropped_in_an_outage_is_released_however_long_that_la
 }
 
 #[test]
-fn a_guard_dropped_after_its_runtime_does_no_harm() {
+fn guard_dropped_after_runtime_shutdown_does_not_panic() {
     let fixture = Fixture::with_servers(1);
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let guard = runtime.block_on(locked(&fixture));
@@ -168,7 +168,7 @@ fn a_guard_dropped_after_its_runtime_does_no_harm() {
 }
 
 #[test]
-fn close_before_the_runtime_ends_releases_what_was_dropped() {
+fn close_before_runtime_shutdown_releases_dropped_guards() {
     let fixture = Fixture::with_servers(1);
     let manager = fixture.manager();
     let runtime = tokio::runtime::Runtime::new().unwrap();

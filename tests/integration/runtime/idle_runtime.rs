@@ -1,5 +1,5 @@
-//! Runtimes that rest: a connection lives on one that nobody runs at this time, as between two calls of `block_on`. Whoever
-//! asks elsewhere must not wait for it.
+//! Connections whose runtime is idle, as a current-thread runtime is between two `block_on` calls. Callers on other
+//! threads must not wait for that runtime.
 
 use std::thread;
 
@@ -12,7 +12,7 @@ fn runtime() -> Runtime {
     Builder::new_current_thread().enable_all().build().unwrap()
 }
 
-/// A manager, and the runtime that its connection lives on.
+/// Returns a manager, and the idle runtime that owns its connection.
 fn at_rest(fixture: &Fixture) -> (LockManager, Runtime) {
     let manager = fixture.builder().node_timeout(millis(200)).build().unwrap();
     let rests = runtime();
@@ -21,7 +21,7 @@ fn at_rest(fixture: &Fixture) -> (LockManager, Runtime) {
 }
 
 #[test]
-fn calls_that_begin_one_after_the_other_all_end() {
+fn staggered_calls_from_other_runtimes_all_complete() {
     let fixture = Fixture::with_servers(1);
     let (manager, _rests) = at_rest(&fixture);
     let call = |n: u64| {
@@ -29,7 +29,7 @@ fn calls_that_begin_one_after_the_other_all_end() {
         thread::spawn(move || {
             thread::sleep(millis(300 * n));
             runtime().block_on(with_timeout(async {
-                // The first of them finds out that nobody reads the answers.
+                // The first call detects that no task is reading the replies, and may fail.
                 let _status = manager.inspect("k").await;
                 manager.lock(format!("k{n}")).await.unwrap().release().await.unwrap();
             }));
@@ -40,7 +40,7 @@ fn calls_that_begin_one_after_the_other_all_end() {
 }
 
 #[test]
-fn a_lock_taken_on_a_runtime_that_rests_is_released_on_a_plain_thread() {
+fn lock_acquired_on_idle_runtime_is_released_on_plain_thread() {
     let fixture = Fixture::with_servers(1);
     let (manager, rests) = at_rest(&fixture);
     let guard = rests.block_on(manager.lock("k").acquire()).unwrap();
@@ -48,9 +48,10 @@ fn a_lock_taken_on_a_runtime_that_rests_is_released_on_a_plain_thread() {
     assert!(fixture.lock_keys().is_empty());
 }
 
-/// Nothing was heard for so long that the connection has to prove that it is alive, and there is no runtime to ask on.
+/// After 5 s without traffic the connection needs a PING before its next command, but the dropping thread has no
+/// runtime to run that check on.
 #[test]
-fn a_lock_dropped_on_a_plain_thread_after_an_idle_time_is_in_nobodys_way() {
+fn drop_on_plain_thread_with_idle_connection_does_not_block_next_acquire() {
     let fixture = Fixture::with_servers(1);
     let (manager, runtime) = (fixture.manager(), runtime());
     let guard = runtime.block_on(manager.lock("k").ttl(secs(600)).acquire()).unwrap();

@@ -1,4 +1,4 @@
-//! One manager and many runtimes: one after the other, at once, or none at all.
+//! One manager used on several runtimes, in sequence or concurrently, and outside any runtime.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::mpsc::channel;
@@ -16,46 +16,46 @@ use crate::support::{
 };
 
 everywhere_outside!(
-    a_manager_works_on_runtime_after_runtime,
-    a_manager_works_on_runtimes_of_both_kinds,
-    a_manager_works_on_two_runtimes_at_once,
-    a_manager_outlives_the_runtime_it_was_first_used_on,
-    a_guard_is_used_on_a_runtime_after_its_own,
-    a_guard_dropped_on_a_later_runtime_is_released,
-    a_guard_dropped_between_runtimes_is_released_on_the_next,
-    a_renewed_lock_is_renewed_again_on_the_next_runtime,
-    a_closed_manager_stays_closed_on_the_next_runtime,
-    a_ticket_is_adopted_on_the_next_runtime,
-    acquiring_outside_of_a_runtime_is_refused,
-    extending_outside_of_a_runtime_is_refused,
-    releasing_outside_of_a_runtime_is_refused_and_done_in_the_background,
-    adopting_outside_of_a_runtime_is_refused,
-    inspecting_outside_of_a_runtime_is_refused,
-    pinging_outside_of_a_runtime_is_no_panic,
-    closing_outside_of_a_runtime_counts_what_is_left,
-    a_refusal_outside_of_a_runtime_spoils_nothing,
-    a_guard_tells_of_itself_outside_of_a_runtime,
-    futures_never_awaited_do_nothing,
-    locks_dropped_as_the_runtime_ends_are_counted_in_one_warning,
-    locks_dropped_after_the_runtime_has_ended_are_warned_of_once,
-    a_manager_that_was_closed_leaves_nothing_to_warn_of,
-    a_lock_that_is_not_renewed_ends_in_silence_on_the_next_runtime,
+    manager_works_on_successive_runtimes,
+    manager_works_on_both_runtime_flavors,
+    manager_works_on_two_runtimes_concurrently,
+    manager_outlives_runtime_of_first_use,
+    guard_works_on_later_runtimes,
+    guard_dropped_on_later_runtime_is_released,
+    guard_dropped_between_runtimes_is_released_on_next,
+    renewal_resumes_on_next_runtime,
+    closed_manager_stays_closed_on_next_runtime,
+    ticket_can_be_adopted_on_next_runtime,
+    acquire_outside_runtime_returns_config_error,
+    extend_outside_runtime_returns_config_error,
+    release_outside_runtime_fails_but_completes_in_background,
+    adopt_outside_runtime_returns_config_error,
+    inspect_outside_runtime_returns_config_error,
+    ping_outside_runtime_does_not_panic,
+    close_outside_runtime_counts_unreleased_locks,
+    failed_call_outside_runtime_leaves_manager_usable,
+    guard_accessors_and_drop_work_outside_runtime,
+    unpolled_futures_have_no_effect,
+    guards_dropped_at_runtime_shutdown_log_one_warning_per_manager,
+    guards_dropped_after_runtime_shutdown_log_one_warning,
+    closed_manager_logs_no_warning_at_runtime_shutdown,
+    unrenewed_lock_expires_without_warning_on_next_runtime,
 );
 
-everywhere!(renewal_goes_on_when_the_runtime_of_the_first_use_ends);
+everywhere!(renewal_continues_after_runtime_of_first_use_shuts_down);
 
 static IN_MEMORY: LazyLock<LockManager> = LazyLock::new(LockManager::in_memory);
 static ON_A_SERVER: OnceLock<LockManager> = OnceLock::new();
 
 #[test]
-fn a_manager_in_a_static_works_on_runtime_after_runtime() {
+fn static_manager_works_on_successive_runtimes() {
     for round in 0..5 {
         runtime().block_on(assert_lives(&IN_MEMORY, &format!("static{round}")));
     }
 }
 
 #[test]
-fn a_manager_of_a_server_in_a_static_works_on_runtime_after_runtime() {
+fn static_redis_manager_works_on_successive_runtimes() {
     let fixture = Fixture::with_servers(1);
     for _ in 0..5 {
         let manager = ON_A_SERVER.get_or_init(|| fixture.manager());
@@ -64,7 +64,7 @@ fn a_manager_of_a_server_in_a_static_works_on_runtime_after_runtime() {
     assert!(fixture.lock_keys().is_empty());
 }
 
-fn a_manager_works_on_runtime_after_runtime(fixture: Fixture) {
+fn manager_works_on_successive_runtimes(fixture: Fixture) {
     let manager = fixture.manager();
     for _ in 0..5 {
         runtime().block_on(assert_whole_life(&fixture, &manager));
@@ -72,7 +72,7 @@ fn a_manager_works_on_runtime_after_runtime(fixture: Fixture) {
     runtime().block_on(fixture.wait_until_empty("k"));
 }
 
-fn a_manager_works_on_runtimes_of_both_kinds(fixture: Fixture) {
+fn manager_works_on_both_runtime_flavors(fixture: Fixture) {
     let manager = fixture.manager();
     for n in 0..4 {
         let runtime = if n % 2 == 0 { threaded() } else { runtime() };
@@ -80,7 +80,7 @@ fn a_manager_works_on_runtimes_of_both_kinds(fixture: Fixture) {
     }
 }
 
-fn a_manager_works_on_two_runtimes_at_once(fixture: Fixture) {
+fn manager_works_on_two_runtimes_concurrently(fixture: Fixture) {
     let (manager, inside) = (fixture.manager(), AtomicBool::new(false));
     let (entries, start) = (AtomicU32::new(0), Barrier::new(2));
     scope(|scope| {
@@ -96,20 +96,21 @@ fn a_manager_works_on_two_runtimes_at_once(fixture: Fixture) {
 
 async fn enter_often(manager: &LockManager, inside: &AtomicBool, entries: &AtomicU32) {
     for _ in 0..20 {
-        // The runtime that the connection lived on may end at any moment.
+        // Retries quickly, because the runtime that owns the connection may shut down at any moment.
         let retry = Retry::jittered(millis(0), millis(10));
         let request = manager.lock("k").ttl(secs(600)).retry(retry);
         let guard = with_timeout(request.acquire()).await.unwrap();
         assert!(!inside.swap(true, Ordering::SeqCst), "two holders at once");
         entries.fetch_add(1, Ordering::SeqCst);
         assert!(inside.swap(false, Ordering::SeqCst), "two holders at once");
-        // The other runtime may take the answer with it, but not the release.
+        // If the other runtime shuts down, the reply may be lost although the release ran. Its retry then gets
+        // `NotHeld`.
         let released = with_timeout(guard.release()).await;
         assert!(released.is_ok() || released.is_err_and(|error| error.is_not_held()));
     }
 }
 
-fn a_manager_outlives_the_runtime_it_was_first_used_on(fixture: Fixture) {
+fn manager_outlives_runtime_of_first_use(fixture: Fixture) {
     let manager = fixture.manager();
     let (first, second) = (threaded(), runtime());
     let guard = first.block_on(locked(&manager));
@@ -122,7 +123,7 @@ fn a_manager_outlives_the_runtime_it_was_first_used_on(fixture: Fixture) {
     });
 }
 
-fn a_guard_is_used_on_a_runtime_after_its_own(fixture: Fixture) {
+fn guard_works_on_later_runtimes(fixture: Fixture) {
     let manager = fixture.manager();
     let guard = runtime().block_on(locked(&manager));
     runtime().block_on(async {
@@ -135,7 +136,7 @@ fn a_guard_is_used_on_a_runtime_after_its_own(fixture: Fixture) {
     });
 }
 
-fn a_guard_dropped_on_a_later_runtime_is_released(fixture: Fixture) {
+fn guard_dropped_on_later_runtime_is_released(fixture: Fixture) {
     let manager = fixture.manager();
     let guard = runtime().block_on(locked(&manager));
     runtime().block_on(async {
@@ -144,7 +145,7 @@ fn a_guard_dropped_on_a_later_runtime_is_released(fixture: Fixture) {
     });
 }
 
-fn a_guard_dropped_between_runtimes_is_released_on_the_next(fixture: Fixture) {
+fn guard_dropped_between_runtimes_is_released_on_next(fixture: Fixture) {
     let manager = fixture.manager();
     drop(runtime().block_on(locked(&manager)));
     runtime().block_on(async {
@@ -153,7 +154,7 @@ fn a_guard_dropped_between_runtimes_is_released_on_the_next(fixture: Fixture) {
     });
 }
 
-fn a_renewed_lock_is_renewed_again_on_the_next_runtime(fixture: Fixture) {
+fn renewal_resumes_on_next_runtime(fixture: Fixture) {
     let (manager, events) = (fixture.manager(), Events::default());
     let request = manager.lock("k").ttl(secs(600)).on_renewal(events.callback());
     let guard = runtime().block_on(async {
@@ -169,7 +170,7 @@ fn a_renewed_lock_is_renewed_again_on_the_next_runtime(fixture: Fixture) {
     });
 }
 
-fn a_closed_manager_stays_closed_on_the_next_runtime(fixture: Fixture) {
+fn closed_manager_stays_closed_on_next_runtime(fixture: Fixture) {
     let manager = fixture.manager();
     runtime().block_on(async {
         drop(locked(&manager).await);
@@ -179,7 +180,7 @@ fn a_closed_manager_stays_closed_on_the_next_runtime(fixture: Fixture) {
     assert!(matches!(error, Error::Closed), "{error:?}");
 }
 
-fn a_ticket_is_adopted_on_the_next_runtime(fixture: Fixture) {
+fn ticket_can_be_adopted_on_next_runtime(fixture: Fixture) {
     let manager = fixture.manager();
     let ticket = runtime().block_on(locked(&manager)).into_ticket();
     runtime().block_on(async {
@@ -188,7 +189,7 @@ fn a_ticket_is_adopted_on_the_next_runtime(fixture: Fixture) {
     });
 }
 
-fn acquiring_outside_of_a_runtime_is_refused(fixture: Fixture) {
+fn acquire_outside_runtime_returns_config_error(fixture: Fixture) {
     let manager = fixture.manager();
     let request = || manager.lock("k").wait_timeout(secs(1));
     assert_no_runtime(block_on_without_runtime(request().acquire()).unwrap_err());
@@ -199,16 +200,16 @@ fn acquiring_outside_of_a_runtime_is_refused(fixture: Fixture) {
     assert!(fixture.lock_keys().is_empty());
 }
 
-fn extending_outside_of_a_runtime_is_refused(fixture: Fixture) {
+fn extend_outside_runtime_returns_config_error(fixture: Fixture) {
     let (manager, runtime) = (fixture.manager(), runtime());
     let guard = runtime.block_on(locked(&manager));
     assert_no_runtime(block_on_without_runtime(guard.extend(secs(900))).unwrap_err());
     assert_no_runtime(block_on_without_runtime(guard.try_extend(secs(900))).unwrap_err());
     assert!(guard.is_valid());
-    runtime.block_on(guard.release()).expect("it is still ours");
+    runtime.block_on(guard.release()).expect("the lock is still held");
 }
 
-fn releasing_outside_of_a_runtime_is_refused_and_done_in_the_background(fixture: Fixture) {
+fn release_outside_runtime_fails_but_completes_in_background(fixture: Fixture) {
     let manager = fixture.manager();
     let runtime = threaded();
     let guard = runtime.block_on(locked(&manager));
@@ -216,21 +217,21 @@ fn releasing_outside_of_a_runtime_is_refused_and_done_in_the_background(fixture:
     runtime.block_on(fixture.wait_until_empty("k"));
 }
 
-fn adopting_outside_of_a_runtime_is_refused(fixture: Fixture) {
+fn adopt_outside_runtime_returns_config_error(fixture: Fixture) {
     let (manager, runtime) = (fixture.manager(), runtime());
     let ticket: LockTicket = runtime.block_on(locked(&manager)).into_ticket();
     assert_no_runtime(block_on_without_runtime(manager.adopt(ticket.clone())).unwrap_err());
-    drop(runtime.block_on(manager.adopt(ticket)).expect("the ticket is still good"));
+    drop(runtime.block_on(manager.adopt(ticket)).expect("the ticket is still valid"));
 }
 
-fn inspecting_outside_of_a_runtime_is_refused(fixture: Fixture) {
+fn inspect_outside_runtime_returns_config_error(fixture: Fixture) {
     let manager = fixture.manager();
     assert_no_runtime(block_on_without_runtime(manager.inspect("k")).unwrap_err());
     let _guard = runtime().block_on(locked(&manager));
     assert_no_runtime(block_on_without_runtime(manager.inspect("k")).unwrap_err());
 }
 
-fn pinging_outside_of_a_runtime_is_no_panic(fixture: Fixture) {
+fn ping_outside_runtime_does_not_panic(fixture: Fixture) {
     let manager = fixture.manager();
     let health = block_on_without_runtime(manager.ping());
     assert!(fixture.is_memory() || health.iter().all(|node| node.round_trip().is_err()));
@@ -240,17 +241,17 @@ fn pinging_outside_of_a_runtime_is_no_panic(fixture: Fixture) {
     assert_eq!(again.len(), health.len());
 }
 
-fn closing_outside_of_a_runtime_counts_what_is_left(fixture: Fixture) {
+fn close_outside_runtime_counts_unreleased_locks(fixture: Fixture) {
     let manager = fixture.manager();
     assert_eq!(block_on_without_runtime(fixture.manager().close()), 0);
     let runtime = runtime();
     let guard = runtime.block_on(locked(&manager));
     assert_eq!(block_on_without_runtime(manager.close()), 1);
     assert!(!guard.is_valid());
-    runtime.block_on(guard.release()).expect("it may still be released");
+    runtime.block_on(guard.release()).expect("release still works after close");
 }
 
-fn a_refusal_outside_of_a_runtime_spoils_nothing(fixture: Fixture) {
+fn failed_call_outside_runtime_leaves_manager_usable(fixture: Fixture) {
     let manager = fixture.manager();
     for _ in 0..3 {
         block_on_without_runtime(manager.lock("k").acquire()).unwrap_err();
@@ -259,7 +260,7 @@ fn a_refusal_outside_of_a_runtime_spoils_nothing(fixture: Fixture) {
     assert_eq!(runtime().block_on(manager.close()), 0);
 }
 
-fn a_guard_tells_of_itself_outside_of_a_runtime(fixture: Fixture) {
+fn guard_accessors_and_drop_work_outside_runtime(fixture: Fixture) {
     let (manager, runtime) = (fixture.manager(), runtime());
     let guard = runtime.block_on(locked(&manager));
     assert!(guard.is_valid() && guard.remaining() > secs(300));
@@ -268,7 +269,7 @@ fn a_guard_tells_of_itself_outside_of_a_runtime(fixture: Fixture) {
     spawn(move || drop(guard)).join().expect("a drop does not panic");
 }
 
-fn futures_never_awaited_do_nothing(fixture: Fixture) {
+fn unpolled_futures_have_no_effect(fixture: Fixture) {
     let manager = fixture.manager();
     drop(manager.lock("k").acquire());
     drop(manager.lock("k").run(async |_| ()));
@@ -276,9 +277,9 @@ fn futures_never_awaited_do_nothing(fixture: Fixture) {
     runtime().block_on(assert_whole_life(&fixture, &manager));
 }
 
-/// What is left of a release there has the timers of the runtime that ends.
+/// The unfinished release uses timers of the runtime that shuts down, which must not stop the renewal of other locks.
 #[test]
-fn a_lock_is_renewed_after_the_runtime_of_an_unfinished_release_has_ended() {
+fn renewal_continues_after_runtime_of_unfinished_release_shuts_down() {
     let fixture = Fixture::with_servers(3);
     let (first, second, manager) = (threaded(), threaded(), fixture.manager());
     let dropped = first.block_on(manager.lock("dropped").ttl(secs(600)).acquire()).unwrap();
@@ -290,11 +291,11 @@ fn a_lock_is_renewed_after_the_runtime_of_an_unfinished_release_has_ended() {
     drop(first);
     let end = renewed.valid_until();
     second
-        .block_on(eventually("it is renewed", async || renewed.valid_until() > end + millis(300)));
+        .block_on(eventually("the lock is renewed", async || renewed.valid_until() > end + millis(300)));
     second.block_on(async { drop(renewed) });
 }
 
-fn locks_dropped_as_the_runtime_ends_are_counted_in_one_warning(fixture: Fixture) {
+fn guards_dropped_at_runtime_shutdown_log_one_warning_per_manager(fixture: Fixture) {
     let (trace, runtime) = (Trace::start(), runtime());
     runtime.block_on(async {
         let manager = fixture.manager();
@@ -304,7 +305,7 @@ fn locks_dropped_as_the_runtime_ends_are_counted_in_one_warning(fixture: Fixture
     drop(runtime);
     let warnings = warnings(&trace);
     if fixture.is_memory() {
-        // Nodes in memory have released them by the time that the drop is over.
+        // In-memory nodes release the locks before `drop` returns.
         return assert!(warnings.is_empty(), "{warnings:?}");
     }
     let many = warnings.iter().filter(|warning| warning.fields["message"].contains("7 locks"));
@@ -315,18 +316,18 @@ fn locks_dropped_as_the_runtime_ends_are_counted_in_one_warning(fixture: Fixture
     assert_eq!(warnings.len(), 2, "one for each manager: {warnings:?}");
 }
 
-fn locks_dropped_after_the_runtime_has_ended_are_warned_of_once(fixture: Fixture) {
+fn guards_dropped_after_runtime_shutdown_log_one_warning(fixture: Fixture) {
     let (trace, manager) = (Trace::start(), fixture.manager());
     for round in 1..3 {
         let guards = runtime().block_on(many_locked(&manager, 7));
         drop(guards);
         let warnings = warnings(&trace);
-        // Nodes in memory need no runtime to release them.
+        // In-memory nodes need no runtime to release a lock.
         let expected = if fixture.servers().is_empty() { 0 } else { round };
         assert_eq!(warnings.len(), expected, "{warnings:?}");
         let tells = |warning: &Record| warning.fields["message"].contains("close()");
         assert!(warnings.iter().all(tells), "{warnings:?}");
-        // The next runtime releases them.
+        // The next runtime completes the releases.
         runtime().block_on(async {
             manager.lock("other").await.unwrap().release().await.unwrap();
             fixture.wait_until_empty("k6").await;
@@ -334,7 +335,7 @@ fn locks_dropped_after_the_runtime_has_ended_are_warned_of_once(fixture: Fixture
     }
 }
 
-fn a_manager_that_was_closed_leaves_nothing_to_warn_of(fixture: Fixture) {
+fn closed_manager_logs_no_warning_at_runtime_shutdown(fixture: Fixture) {
     let trace = Trace::start();
     runtime().block_on(async {
         let manager = fixture.manager();
@@ -344,7 +345,7 @@ fn a_manager_that_was_closed_leaves_nothing_to_warn_of(fixture: Fixture) {
     assert!(warnings(&trace).is_empty(), "{}", trace.text());
 }
 
-fn a_lock_that_is_not_renewed_ends_in_silence_on_the_next_runtime(fixture: Fixture) {
+fn unrenewed_lock_expires_without_warning_on_next_runtime(fixture: Fixture) {
     let (trace, manager) = (Trace::start(), fixture.manager());
     let guard = runtime().block_on(locked(&manager));
     runtime().block_on(async {
@@ -356,9 +357,9 @@ fn a_lock_that_is_not_renewed_ends_in_silence_on_the_next_runtime(fixture: Fixtu
     assert!(warnings(&trace).is_empty(), "{}", trace.text());
 }
 
-/// What was never held is in nobody's way.
+/// The warning counts only locks that were held, not attempts.
 #[test]
-fn an_acquire_given_up_after_its_runtime_has_ended_is_not_warned_of() {
+fn acquire_cancelled_after_runtime_shutdown_logs_no_warning() {
     let (trace, fixture) = (Trace::start(), Fixture::with_servers(1));
     let (manager, runtime) = (fixture.manager(), runtime());
     runtime.block_on(manager.ping());
@@ -372,7 +373,7 @@ fn an_acquire_given_up_after_its_runtime_has_ended_is_not_warned_of() {
 }
 
 #[test]
-fn a_release_that_its_runtime_leaves_undone_is_done_on_another() {
+fn release_interrupted_by_runtime_shutdown_completes_on_other_runtime() {
     let fixture = Fixture::with_servers(1);
     let proxy = Proxy::start(&fixture.servers()[0]);
     let builder = LockManager::single(proxy.url()).node_timeout(millis(200));
@@ -388,9 +389,9 @@ fn a_release_that_its_runtime_leaves_undone_is_done_on_another() {
     assert_eq!(first.block_on(manager.close()), 0);
 }
 
-/// Also one that was awaited there, and of which its caller has heard the last.
+/// Here the release was awaited, and had already returned `Unavailable` before its runtime shut down.
 #[test]
-fn a_release_whose_caller_has_gone_with_its_runtime_is_done_on_another() {
+fn timed_out_release_completes_on_other_runtime_after_shutdown() {
     let fixture = Fixture::with_servers(1);
     let proxy = Proxy::start(&fixture.servers()[0]);
     let builder = LockManager::single(proxy.url()).node_timeout(millis(200));
@@ -408,7 +409,7 @@ fn a_release_whose_caller_has_gone_with_its_runtime_is_done_on_another() {
 }
 
 #[test]
-fn whoever_listens_goes_on_when_the_runtime_has_ended_on_which_that_was_done() {
+fn observer_resubscribes_after_subscriber_runtime_shuts_down() {
     let fixture = Fixture::with_servers(1);
     let (manager, other) = (fixture.manager(), fixture.manager());
     let (first, second) = (threaded(), threaded());
@@ -416,14 +417,14 @@ fn whoever_listens_goes_on_when_the_runtime_has_ended_on_which_that_was_done() {
     first.spawn(manager.lock("k").acquire());
     let channels = || fixture.servers()[0].query::<Vec<String>>(&["PUBSUB", "CHANNELS"]).len();
     second.block_on(async {
-        eventually("it listens", async || channels() == 1).await;
+        eventually("the waiter subscribes", async || channels() == 1).await;
         let leader = with_timeout(other.election("e").ttl(secs(600)).campaign()).await.unwrap();
         let mut watch = manager.election("e").ttl(secs(600)).observe();
         assert!(with_timeout(watch.changed()).await.unwrap().is_some());
         first.shutdown_background();
         eventually("the connection is closed", async || channels() == 0).await;
         let resigns = async {
-            eventually("it listens again", async || channels() == 1).await;
+            eventually("the observer resubscribes", async || channels() == 1).await;
             leader.release().await.unwrap();
         };
         let (told, ()) = with_timeout(join(watch.changed(), resigns)).await;
@@ -431,10 +432,10 @@ fn whoever_listens_goes_on_when_the_runtime_has_ended_on_which_that_was_done() {
     });
 }
 
-/// What a runtime leaves open stays open as long as somebody has a handle of it.
+/// A runtime's file descriptors stay open as long as any `Handle` to it exists, so the manager must drop its handles.
 #[cfg(target_os = "linux")]
 #[test]
-fn runtimes_that_have_ended_leave_nothing_open() {
+fn finished_runtimes_leak_no_file_descriptors() {
     let manager = LockManager::in_memory();
     let first = threaded();
     first.block_on(assert_lives(&manager, "k"));
@@ -443,13 +444,13 @@ fn runtimes_that_have_ended_leave_nothing_open() {
     for _ in 0..50 {
         runtime().block_on(assert_lives(&manager, "k"));
     }
-    // Beside those that the reading itself needs.
-    assert!(open() <= before + 5, "{before} were open, and {} are", open());
+    // The margin allows for the descriptors that reading the directory needs.
+    assert!(open() <= before + 5, "{before} descriptors were open before, and {} are now", open());
     first.block_on(assert_lives(&manager, "k"));
 }
 
 #[test]
-fn what_goes_on_elsewhere_is_not_warned_of() {
+fn release_taken_over_by_other_runtime_logs_no_warning() {
     let (trace, fixture) = (Trace::start(), Fixture::with_servers(1));
     let proxy = Proxy::start(&fixture.servers()[0]);
     let builder = LockManager::single(proxy.url()).node_timeout(millis(200));
@@ -470,9 +471,9 @@ fn what_goes_on_elsewhere_is_not_warned_of() {
     assert!(warnings(&trace).is_empty(), "{}", trace.text());
 }
 
-/// On a pool each waits for the connection of the one before it.
+/// On a pool, each release waits for the connection of the previous one. Dropping that chain must not recurse.
 #[test]
-fn thousands_dropped_before_the_runtime_ends_overflow_no_stack() {
+fn thousands_of_pending_releases_at_runtime_shutdown_do_not_overflow_stack() {
     let fixture = Fixture::with_servers(1);
     let pool =
         deadpool_redis::Config::from_url(fixture.servers()[0].url()).create_pool(None).unwrap();
@@ -502,7 +503,7 @@ fn warnings(trace: &Trace) -> Vec<Record> {
 }
 
 #[test]
-fn a_runtime_that_ends_while_connecting_leaves_the_manager_usable() {
+fn runtime_shutdown_while_connecting_leaves_manager_usable() {
     let fixture = Fixture::with_servers(1);
     let manager = fixture.manager();
     for _ in 0..3 {
@@ -517,7 +518,7 @@ fn a_runtime_that_ends_while_connecting_leaves_the_manager_usable() {
 }
 
 #[test]
-fn a_runtime_that_ends_during_an_acquire_leaves_the_manager_usable() {
+fn runtime_shutdown_during_acquire_leaves_manager_usable() {
     let fixture = Fixture::with_servers(1);
     let proxy = Proxy::start(&fixture.servers()[0]);
     let manager = LockManager::single(proxy.url()).node_timeout(secs(10)).build().unwrap();
@@ -534,7 +535,7 @@ fn a_runtime_that_ends_during_an_acquire_leaves_the_manager_usable() {
 }
 
 #[test]
-fn a_waiter_outlives_the_runtime_of_the_one_before_it() {
+fn waiter_survives_runtime_shutdown_of_previous_waiter() {
     let fixture = Fixture::with_servers(1);
     let manager = Arc::new(fixture.manager());
     let (first, second) = (runtime(), runtime());
@@ -551,7 +552,7 @@ fn a_waiter_outlives_the_runtime_of_the_one_before_it() {
 }
 
 #[test]
-fn locks_on_many_runtimes_are_all_released_by_the_last() {
+fn locks_dropped_across_many_runtimes_are_released_on_last() {
     let fixture = Fixture::with_servers(1);
     let manager = fixture.manager();
     for n in 0..10 {
@@ -560,27 +561,28 @@ fn locks_on_many_runtimes_are_all_released_by_the_last() {
     }
     runtime().block_on(async {
         manager.lock("last").await.unwrap().release().await.unwrap();
-        eventually("all are gone", async || fixture.lock_keys().is_empty()).await;
+        eventually("every lock is released", async || fixture.lock_keys().is_empty()).await;
         assert_eq!(manager.close().await, 0);
     });
 }
 
-/// A runtime of one thread, this one, which nobody drives but in `block_on`.
+/// Returns a current-thread runtime, which makes progress only inside `block_on`.
 pub(crate) fn runtime() -> Runtime {
-    Builder::new_current_thread().enable_all().build().expect("a runtime can be made")
+    Builder::new_current_thread().enable_all().build().expect("the runtime builds")
 }
 
-/// A runtime that goes on while this thread does something else.
+/// Returns a multi-threaded runtime, which keeps running while the test thread does something else.
 pub(crate) fn threaded() -> Runtime {
     let builder = &mut Builder::new_multi_thread();
-    builder.worker_threads(2).enable_all().build().expect("a runtime can be made")
+    builder.worker_threads(2).enable_all().build().expect("the runtime builds")
 }
 
 async fn locked(manager: &LockManager) -> LockGuard {
     with_timeout(manager.lock("k").ttl(secs(600)).acquire()).await.unwrap()
 }
 
-/// Takes, extends and releases a lock, until every server has heard of it: nothing goes on once a runtime has ended.
+/// Acquires, extends and releases a lock, then waits until every server has deleted it, because releases make no
+/// progress after the runtime shuts down.
 async fn assert_whole_life(fixture: &Fixture, manager: &LockManager) {
     assert_lives(manager, "k").await;
     fixture.wait_until_deleted("k").await;
@@ -597,8 +599,8 @@ fn assert_no_runtime(error: Error) {
     assert!(error.is_config() && error.to_string().contains("runtime"), "{error:?}");
 }
 
-/// Runs on threads of its own: the test's runtime is the third.
-async fn renewal_goes_on_when_the_runtime_of_the_first_use_ends(fixture: Fixture) {
+/// Starts two multi-threaded runtimes in addition to the one that runs the test.
+async fn renewal_continues_after_runtime_of_first_use_shuts_down(fixture: Fixture) {
     let manager = fixture.manager();
     let (first, second) = (threaded(), threaded());
     let once = manager.clone();
@@ -612,17 +614,17 @@ async fn renewal_goes_on_when_the_runtime_of_the_first_use_ends(fixture: Fixture
     }));
     tokio::time::sleep(millis(100)).await;
     first.shutdown_background();
-    with_timeout(run).await.unwrap().expect("it was renewed throughout");
+    with_timeout(run).await.unwrap().expect("the lock is renewed throughout");
     second.shutdown_background();
 }
 
 #[test]
-fn a_release_reaches_every_server_although_its_runtime_has_ended() {
+fn release_reaches_slow_server_after_runtime_shutdown() {
     let fixture = Fixture::with_servers(3);
     let manager = fixture.manager();
     let guard = threaded().block_on(async {
         let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
-        eventually("every server has it", async || fixture.lock_keys().len() == 3).await;
+        eventually("every server has the key", async || fixture.lock_keys().len() == 3).await;
         guard
     });
     fixture.servers()[2].pause();
@@ -635,7 +637,7 @@ fn a_release_reaches_every_server_although_its_runtime_has_ended() {
 }
 
 #[test]
-fn a_runtime_that_ends_while_lanes_connect_ends() {
+fn runtime_shutdown_while_connecting_does_not_hang() {
     let (ended, rounds) = channel();
     spawn(move || {
         for round in 0..100 {
@@ -650,7 +652,7 @@ fn a_runtime_that_ends_while_lanes_connect_ends() {
         }
     });
     for _ in 0..100 {
-        rounds.recv_timeout(MAX_WAIT).expect("the runtime ends");
+        rounds.recv_timeout(MAX_WAIT).expect("the runtime shuts down");
     }
 }
 
