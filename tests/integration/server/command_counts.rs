@@ -1,4 +1,4 @@
-//! What a lock costs its servers: commands are counted.
+//! Counts the commands that each operation sends to the servers.
 
 use redlatch::{Error, LockGuard, LockManager, OwnerToken};
 use tokio::time::{Instant, sleep};
@@ -9,27 +9,27 @@ use crate::support::{
 };
 
 on_servers!(
-    a_life_costs_two_scripts_a_node,
-    a_refused_attempt_costs_no_more_than_a_script_and_its_undo,
-    an_extend_costs_one_script_a_node,
-    a_try_extend_costs_one_script_a_node,
-    a_renewal_costs_one_script_a_node,
-    a_takeover_costs_one_script_a_node,
-    flushed_scripts_cost_one_more_command_once,
-    a_release_is_announced_once_a_node,
-    a_dropped_lock_is_announced_once_a_node,
-    a_release_of_nothing_is_not_announced,
-    a_forgotten_lock_is_not_announced,
-    a_refused_attempt_is_not_announced,
-    an_idle_manager_sends_nothing,
-    a_held_lock_sends_nothing,
-    an_unfenced_lock_costs_one_set_a_node,
-    a_release_of_an_unfenced_lock_costs_one_script_a_node,
-    a_refused_attempt_at_an_unfenced_lock_costs_one_set_and_one_script,
+    acquire_and_release_send_two_scripts_per_node,
+    refused_attempt_sends_at_most_acquire_and_release,
+    extend_sends_one_script_per_node,
+    try_extend_sends_one_script_per_node,
+    renewal_sends_one_script_per_node,
+    adopt_sends_one_script_per_node,
+    script_flush_costs_one_extra_eval,
+    release_publishes_once_per_node,
+    drop_publishes_once_per_node,
+    release_of_missing_key_does_not_publish,
+    forget_does_not_publish,
+    refused_attempt_does_not_publish,
+    idle_manager_sends_nothing,
+    held_lock_without_renewal_sends_nothing,
+    unfenced_acquire_sends_one_set_per_node,
+    unfenced_release_sends_one_script_per_node,
+    refused_unfenced_attempt_sends_one_set_and_one_script,
 );
 
 #[tokio::test]
-async fn on_a_quorum_of_five_a_life_costs_five_acquires_and_five_releases() {
+async fn acquire_and_release_send_two_scripts_to_each_of_five_nodes() {
     assert_five_and_five(async |manager| {
         manager.lock("k").await.unwrap().release().await.unwrap();
     })
@@ -37,12 +37,12 @@ async fn on_a_quorum_of_five_a_life_costs_five_acquires_and_five_releases() {
 }
 
 #[tokio::test]
-async fn on_a_quorum_of_five_a_dropped_life_costs_five_acquires_and_five_releases() {
+async fn acquire_and_drop_send_two_scripts_to_each_of_five_nodes() {
     assert_five_and_five(async |manager| drop(manager.lock("k").await.unwrap())).await;
 }
 
 #[tokio::test]
-async fn on_a_quorum_of_five_a_tried_life_costs_five_acquires_and_five_releases() {
+async fn try_acquire_and_release_send_two_scripts_to_each_of_five_nodes() {
     assert_five_and_five(async |manager| {
         manager.lock("k").try_acquire().await.unwrap().release().await.unwrap();
     })
@@ -50,14 +50,15 @@ async fn on_a_quorum_of_five_a_tried_life_costs_five_acquires_and_five_releases(
 }
 
 #[tokio::test]
-async fn on_a_quorum_of_five_a_run_costs_five_acquires_and_five_releases() {
+async fn run_sends_two_scripts_to_each_of_five_nodes() {
     assert_five_and_five(async |manager| manager.lock("k").run(async |_| ()).await.unwrap()).await;
 }
 
-/// However long all nodes were not asked: those whom one release wakes would take the votes from one another. Each third
-/// look goes to all nodes, and so may this one: then another release is heard of.
+/// After a release notice, a waiter probes one node first, however long ago its last round to all nodes was. Otherwise
+/// the waiters woken by one release would split the votes. Every third attempt still goes to all nodes, so the test
+/// publishes notices until it observes a probe.
 #[tokio::test]
-async fn after_a_release_one_node_is_asked_first() {
+async fn waiter_probes_one_node_first_after_release_notice() {
     let fixture = Fixture::with_servers(3);
     let (holder, waiter) = (warm(&fixture).await, warm(&fixture).await);
     let guard = holder.lock("k").await.unwrap();
@@ -68,7 +69,8 @@ async fn after_a_release_one_node_is_asked_first() {
     let mut token = guard.fencing_token().get();
     let mut is_shown = false;
     for _ in 0..12 {
-        // What one node says is taken for all for a second after all were asked.
+        // Waits until the waiter has been idle for much longer than `FULL_ROUND_MAX_AGE`, within which it would probe
+        // one node even without a notice.
         let (mut asked, mut since) = (scripts(), Instant::now());
         while since.elapsed() < millis(1_200) {
             sleep(millis(20)).await;
@@ -88,8 +90,8 @@ async fn after_a_release_one_node_is_asked_first() {
             let looked = commands.into_iter().filter(|line| line.contains("EVALSHA"));
             looks.extend(looked.map(|line| (line, node)));
         }
-        // Each line begins with the time. Of looks at all nodes, the first asks none twice, and where two meet, only two
-        // lines may be of one node.
+        // MONITOR lines start with a timestamp, so this sorts them by time. Rounds to all nodes never begin with the
+        // same node twice, and hit a node at most twice in a row, where two rounds meet. Anything else is a probe.
         looks.sort();
         let nodes: Vec<usize> = looks.into_iter().map(|(_, node)| node).collect();
         is_shown = matches!(nodes[..], [one, other, ..] if one == other)
@@ -98,12 +100,13 @@ async fn after_a_release_one_node_is_asked_first() {
             break;
         }
     }
-    assert!(is_shown, "each look was one at all nodes");
+    assert!(is_shown, "every attempt went to all nodes");
     guard.release().await.unwrap();
     with_timeout(waits).await.unwrap().unwrap().release().await.unwrap();
 }
 
-/// Every one of five servers is sent one acquire and then one release, both by hash, and nothing else.
+/// Asserts that `lifecycle` sends each of five servers one acquire and then one release, both with `EVALSHA`, and
+/// nothing else.
 async fn assert_five_and_five(life: impl AsyncFn(&LockManager)) {
     let fixture = Fixture::with_servers(5);
     let manager = warm(&fixture).await;
@@ -121,7 +124,7 @@ async fn assert_five_and_five(life: impl AsyncFn(&LockManager)) {
     }
 }
 
-/// What each server was sent until the manager had nothing more to do.
+/// Closes the manager, and returns the commands that each server received.
 async fn settled(
     fixture: &Fixture,
     manager: &LockManager,
@@ -129,7 +132,7 @@ async fn settled(
 ) -> Vec<Vec<String>> {
     assert_eq!(manager.close().await, 0);
     let mut commands = vec![Vec::new(); monitors.len()];
-    eventually("every server has heard of the release", async || {
+    eventually("every server has received the release", async || {
         for (lines, monitor) in commands.iter_mut().zip(monitors) {
             lines.extend(monitor.commands());
         }
@@ -153,38 +156,38 @@ fn hash(line: &str) -> &str {
     words.nth(1).expect("a hash")
 }
 
-async fn a_life_costs_two_scripts_a_node(fixture: Fixture) {
+async fn acquire_and_release_send_two_scripts_per_node(fixture: Fixture) {
     let manager = warm(&fixture).await;
     manager.lock("k").await.unwrap().release().await.unwrap();
     assert_scripts(&fixture, 2).await;
 }
 
-async fn a_refused_attempt_costs_no_more_than_a_script_and_its_undo(fixture: Fixture) {
+async fn refused_attempt_sends_at_most_acquire_and_release(fixture: Fixture) {
     let manager = warm(&fixture).await;
     hold(&fixture);
     manager.lock("k").try_acquire().await.unwrap_err();
     assert_eq!(manager.close().await, 0);
-    // A server that answers after the others have decided may be asked to undo what it refused.
+    // A server that replies after the outcome is decided may be sent a release although it refused the lock.
     let scripts: Vec<_> = fixture.servers().iter().map(Server::script_calls).collect();
     assert!(scripts.iter().all(|scripts| *scripts <= 2), "{scripts:?}");
     assert!(scripts.iter().filter(|scripts| **scripts == 1).count() > fixture.servers().len() / 2);
 }
 
-async fn an_extend_costs_one_script_a_node(fixture: Fixture) {
+async fn extend_sends_one_script_per_node(fixture: Fixture) {
     let manager = warm(&fixture).await;
     let guard = held_everywhere(&fixture, &manager, "k").await;
     guard.extend(secs(900)).await.unwrap();
     assert_scripts(&fixture, 1).await;
 }
 
-async fn a_try_extend_costs_one_script_a_node(fixture: Fixture) {
+async fn try_extend_sends_one_script_per_node(fixture: Fixture) {
     let manager = warm(&fixture).await;
     let guard = held_everywhere(&fixture, &manager, "k").await;
     guard.try_extend(secs(900)).await.unwrap();
     assert_scripts(&fixture, 1).await;
 }
 
-async fn a_renewal_costs_one_script_a_node(fixture: Fixture) {
+async fn renewal_sends_one_script_per_node(fixture: Fixture) {
     let (manager, events) = (warm(&fixture).await, Events::default());
     let request = manager.lock("k").ttl(secs(600)).on_renewal(events.callback());
     let guard = request.auto_renew_every(millis(20)).await.unwrap();
@@ -192,14 +195,14 @@ async fn a_renewal_costs_one_script_a_node(fixture: Fixture) {
     guard.release().await.unwrap();
     fixture.wait_until_deleted("k").await;
     let renewals = u64::try_from(events.renewals()).unwrap();
-    // One acquire, one release, and one renewal may have been cut short by the release.
+    // Allows for the acquire, the release, and possibly one renewal that the release interrupted.
     for server in fixture.servers() {
         let scripts = server.script_calls();
         assert!((renewals + 2..=renewals + 3).contains(&scripts), "{scripts} for {renewals}");
     }
 }
 
-async fn a_takeover_costs_one_script_a_node(fixture: Fixture) {
+async fn adopt_sends_one_script_per_node(fixture: Fixture) {
     let manager = warm(&fixture).await;
     let guard = held_everywhere(&fixture, &manager, "k").await;
     let guard = manager.adopt(guard.into_ticket()).await.unwrap();
@@ -207,7 +210,7 @@ async fn a_takeover_costs_one_script_a_node(fixture: Fixture) {
     drop(guard);
 }
 
-async fn flushed_scripts_cost_one_more_command_once(fixture: Fixture) {
+async fn script_flush_costs_one_extra_eval(fixture: Fixture) {
     let manager = warm(&fixture).await;
     let guard = held_everywhere(&fixture, &manager, "k").await;
     for server in fixture.servers() {
@@ -215,7 +218,7 @@ async fn flushed_scripts_cost_one_more_command_once(fixture: Fixture) {
     }
     fixture.servers().iter().for_each(Server::reset_calls);
     guard.extend(secs(900)).await.unwrap();
-    eventually("every server has it", async || {
+    eventually("every server has received the script text", async || {
         fixture
             .servers()
             .iter()
@@ -223,7 +226,7 @@ async fn flushed_scripts_cost_one_more_command_once(fixture: Fixture) {
     })
     .await;
     guard.extend(secs(900)).await.unwrap();
-    eventually("every server knows it again", async || {
+    eventually("every server runs the cached script", async || {
         fixture
             .servers()
             .iter()
@@ -232,20 +235,20 @@ async fn flushed_scripts_cost_one_more_command_once(fixture: Fixture) {
     .await;
 }
 
-async fn a_release_is_announced_once_a_node(fixture: Fixture) {
+async fn release_publishes_once_per_node(fixture: Fixture) {
     let manager = warm(&fixture).await;
     let guard = held_everywhere(&fixture, &manager, "k").await;
     guard.release().await.unwrap();
     assert_announced(&fixture, 1).await;
 }
 
-async fn a_dropped_lock_is_announced_once_a_node(fixture: Fixture) {
+async fn drop_publishes_once_per_node(fixture: Fixture) {
     let manager = warm(&fixture).await;
     drop(held_everywhere(&fixture, &manager, "k").await);
     assert_announced(&fixture, 1).await;
 }
 
-async fn a_release_of_nothing_is_not_announced(fixture: Fixture) {
+async fn release_of_missing_key_does_not_publish(fixture: Fixture) {
     let manager = warm(&fixture).await;
     let guard = held_everywhere(&fixture, &manager, "k").await;
     fixture.servers().iter().for_each(|server| server.del("k"));
@@ -254,14 +257,14 @@ async fn a_release_of_nothing_is_not_announced(fixture: Fixture) {
     assert_announced(&fixture, 0).await;
 }
 
-async fn a_forgotten_lock_is_not_announced(fixture: Fixture) {
+async fn forget_does_not_publish(fixture: Fixture) {
     let manager = warm(&fixture).await;
     held_everywhere(&fixture, &manager, "k").await.forget();
     manager.close().await;
     assert_announced(&fixture, 0).await;
 }
 
-async fn a_refused_attempt_is_not_announced(fixture: Fixture) {
+async fn refused_attempt_does_not_publish(fixture: Fixture) {
     let manager = warm(&fixture).await;
     hold(&fixture);
     manager.lock("k").try_acquire().await.unwrap_err();
@@ -270,7 +273,7 @@ async fn a_refused_attempt_is_not_announced(fixture: Fixture) {
     assert_announced(&fixture, 0).await;
 }
 
-async fn an_idle_manager_sends_nothing(fixture: Fixture) {
+async fn idle_manager_sends_nothing(fixture: Fixture) {
     let (idle, busy) = (warm(&fixture).await, warm(&fixture).await);
     fixture.servers().iter().for_each(Server::reset_calls);
     let guard = held_everywhere(&fixture, &busy, "k").await;
@@ -285,7 +288,7 @@ async fn an_idle_manager_sends_nothing(fixture: Fixture) {
     drop(idle);
 }
 
-async fn a_held_lock_sends_nothing(fixture: Fixture) {
+async fn held_lock_without_renewal_sends_nothing(fixture: Fixture) {
     let manager = warm(&fixture).await;
     let guard = held_everywhere(&fixture, &manager, "k").await;
     let monitors: Vec<_> = fixture.servers().iter().map(Monitor::start).collect();
@@ -300,7 +303,7 @@ async fn a_held_lock_sends_nothing(fixture: Fixture) {
     drop(guard);
 }
 
-async fn an_unfenced_lock_costs_one_set_a_node(fixture: Fixture) {
+async fn unfenced_acquire_sends_one_set_per_node(fixture: Fixture) {
     let manager = warm_unfenced(&fixture).await;
     let _guard = manager.lock("k").await.unwrap();
     fixture.wait_until_set("k").await;
@@ -309,7 +312,7 @@ async fn an_unfenced_lock_costs_one_set_a_node(fixture: Fixture) {
     }
 }
 
-async fn a_release_of_an_unfenced_lock_costs_one_script_a_node(fixture: Fixture) {
+async fn unfenced_release_sends_one_script_per_node(fixture: Fixture) {
     let manager = warm_unfenced(&fixture).await;
     let guard = held_everywhere(&fixture, &manager, "k").await;
     guard.release().await.unwrap();
@@ -318,8 +321,8 @@ async fn a_release_of_an_unfenced_lock_costs_one_script_a_node(fixture: Fixture)
     assert!(fixture.servers().iter().all(|server| server.calls("set") == 0));
 }
 
-/// The `SET` does not tell for how long the lock is another's. The script does.
-async fn a_refused_attempt_at_an_unfenced_lock_costs_one_set_and_one_script(fixture: Fixture) {
+/// A refused `SET NX` does not return the remaining TTL of the existing lock, so a script follows to read it.
+async fn refused_unfenced_attempt_sends_one_set_and_one_script(fixture: Fixture) {
     let manager = warm_unfenced(&fixture).await;
     hold(&fixture);
     let monitors: Vec<_> = fixture.servers().iter().map(Monitor::start).collect();
@@ -333,13 +336,13 @@ async fn a_refused_attempt_at_an_unfenced_lock_costs_one_set_and_one_script(fixt
         let commands = monitor.commands();
         commands.iter().map(|line| command(line).to_uppercase()).collect::<Vec<_>>()
     });
-    // A server that answers after the others have decided may be asked to undo what it refused.
+    // A server that replies after the outcome is decided may be sent a release although it refused the lock.
     let exact = sent.filter(|sent| *sent == ["SET", "EVALSHA"]).count();
     assert!(exact > fixture.servers().len() / 2, "on {exact} servers");
 }
 
 #[tokio::test]
-async fn on_one_server_a_refused_attempt_costs_one_script() {
+async fn refused_attempt_on_single_server_sends_one_script() {
     let fixture = Fixture::with_servers(1);
     let manager = warm(&fixture).await;
     hold(&fixture);
@@ -349,7 +352,7 @@ async fn on_one_server_a_refused_attempt_costs_one_script() {
 }
 
 #[tokio::test]
-async fn the_clean_up_of_a_split_vote_is_not_announced() {
+async fn cleanup_of_split_vote_does_not_publish() {
     let fixture = Fixture::with_servers(3);
     let manager = warm(&fixture).await;
     for server in &fixture.servers()[..2] {
@@ -364,14 +367,14 @@ async fn the_clean_up_of_a_split_vote_is_not_announced() {
     assert_eq!(announced(&fixture), [0; 3]);
 }
 
-/// It may have passed for a lock, whose end somebody waits for.
+/// Other clients may have mistaken the attempt for a held lock, and be waiting for its release.
 #[tokio::test]
-async fn the_clean_up_of_a_dropped_attempt_that_nobody_refused_is_announced() {
+async fn cleanup_of_cancelled_unrefused_attempt_publishes() {
     let fixture = Fixture::with_servers(3);
     let manager = warm(&fixture).await;
     for n in 0..20 {
         let request = manager.lock(format!("k{n}")).ttl(secs(600));
-        assert!(poll_times(1, request.try_acquire()).await.is_none(), "no server is so fast");
+        assert!(poll_times(1, request.try_acquire()).await.is_none(), "one poll is too few");
     }
     assert_eq!(with_timeout(manager.close()).await, 0);
     eventually("nothing is left", async || fixture.lock_keys().is_empty()).await;
@@ -379,7 +382,7 @@ async fn the_clean_up_of_a_dropped_attempt_that_nobody_refused_is_announced() {
 }
 
 #[tokio::test]
-async fn a_lock_shared_by_its_owner_is_announced_once() {
+async fn release_of_shared_owner_lock_publishes_once() {
     let fixture = Fixture::with_servers(1);
     let manager = warm(&fixture).await;
     let owner = OwnerToken::new("worker-7").unwrap();
@@ -391,12 +394,12 @@ async fn a_lock_shared_by_its_owner_is_announced_once() {
     assert_eq!(announced(&fixture), [1]);
 }
 
-/// A manager whose connections stand, and whose servers know all scripts; nothing is counted yet.
+/// Returns a connected manager, with every script cached on the servers and their command statistics reset.
 async fn warm(fixture: &Fixture) -> LockManager {
     warmed(fixture, fixture.manager()).await
 }
 
-/// The same, whose locks are unfenced.
+/// Like [`warm`], but the manager's locks are unfenced.
 async fn warm_unfenced(fixture: &Fixture) -> LockManager {
     fixture.preload_scripts().await;
     warmed(fixture, fixture.builder().unfenced().build().unwrap()).await
@@ -404,12 +407,12 @@ async fn warm_unfenced(fixture: &Fixture) -> LockManager {
 
 async fn warmed(fixture: &Fixture, manager: LockManager) -> LockManager {
     let guard = manager.lock("warm").ttl(secs(60)).await.unwrap();
-    eventually("every server has it", async || {
+    eventually("every server has the key", async || {
         fixture.lock_keys().len() == fixture.servers().len()
     })
     .await;
     guard.extend(secs(600)).await.unwrap();
-    eventually("every server has extended it", async || {
+    eventually("every server has extended the lock", async || {
         fixture.servers().iter().all(|server| server.pttl("warm") > Some(secs(300)))
     })
     .await;
@@ -420,10 +423,10 @@ async fn warmed(fixture: &Fixture, manager: LockManager) -> LockManager {
     manager
 }
 
-/// A lock that every server has; nothing is counted yet.
+/// Acquires `key`, waits until every server has it, and resets the command statistics.
 async fn held_everywhere(fixture: &Fixture, manager: &LockManager, key: &str) -> LockGuard {
     let guard = manager.lock(key).ttl(secs(600)).await.unwrap();
-    eventually("every server has it", async || {
+    eventually("every server has the key", async || {
         fixture.servers().iter().all(|server| server.get(key).is_some())
     })
     .await;
@@ -431,7 +434,7 @@ async fn held_everywhere(fixture: &Fixture, manager: &LockManager, key: &str) ->
     guard
 }
 
-/// Makes the key another owner's; nothing is counted yet.
+/// Sets a foreign lock on `k`, and resets the command statistics.
 fn hold(fixture: &Fixture) {
     for server in fixture.servers() {
         assert!(server.foreign_lock("k", "foreign", secs(600)));
@@ -439,7 +442,7 @@ fn hold(fixture: &Fixture) {
     }
 }
 
-/// Waits until every server has run so many scripts, by their hashes, and checks that it stays at that.
+/// Waits until every server has received `scripts` `EVALSHA` calls, then asserts that it got no more, and no `EVAL`.
 async fn assert_scripts(fixture: &Fixture, scripts: u64) {
     let all =
         || -> Vec<_> { fixture.servers().iter().map(|server| server.calls("evalsha")).collect() };
@@ -448,9 +451,9 @@ async fn assert_scripts(fixture: &Fixture, scripts: u64) {
     assert!(fixture.servers().iter().all(|server| server.calls("eval") == 0));
 }
 
-/// Waits until every server has published so often.
+/// Waits until every server has run `PUBLISH` `times` times, then asserts that it ran no more.
 async fn assert_announced(fixture: &Fixture, times: u64) {
-    eventually("it is announced", async || announced(fixture).iter().all(|n| *n >= times)).await;
+    eventually("the release is published", async || announced(fixture).iter().all(|n| *n >= times)).await;
     assert_eq!(announced(fixture), vec![times; fixture.servers().len()]);
 }
 

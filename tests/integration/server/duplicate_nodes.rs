@@ -1,4 +1,4 @@
-//! One server under two names: it must not vote twice.
+//! Two node addresses that resolve to the same server, which must not vote twice.
 
 use std::time::Duration;
 
@@ -6,13 +6,14 @@ use redlatch::{LockManager, LockManagerBuilder};
 
 use crate::support::{Events, Fixture, Proxy, Server, eventually, millis, secs, with_timeout};
 
-/// Patient with the machine, and without any end with an outage: whoever takes a wrong setting for one fails the test.
+/// Returns a builder with a generous node timeout and unlimited `outage_patience`, so that mistaking a configuration
+/// error for an outage fails the test by timing out.
 fn patient(urls: Vec<String>) -> LockManagerBuilder {
     LockManager::quorum(urls).node_timeout(secs(10)).outage_patience(Duration::MAX)
 }
 
 #[tokio::test]
-async fn two_names_of_one_server_are_refused_before_anything_is_locked() {
+async fn two_addresses_of_one_server_are_rejected_before_locking() {
     let server = Server::start();
     let alias = format!("localhost:{}", server.port());
     let manager = patient(vec![server.url(), format!("redis://{alias}")]).build().unwrap();
@@ -23,22 +24,22 @@ async fn two_names_of_one_server_are_refused_before_anything_is_locked() {
         assert!(text.contains(&server.name()) && text.contains(&alias), "{text}");
     }
     assert!(with_timeout(manager.lock("k").try_acquire()).await.unwrap_err().is_config());
-    assert_eq!(server.query::<u64>(&["DBSIZE"]), 0, "not even a counter was made");
+    assert_eq!(server.query::<u64>(&["DBSIZE"]), 0, "not even a fencing counter was written");
 }
 
 #[tokio::test]
-async fn a_name_that_is_mended_is_used() {
+async fn duplicate_address_is_accepted_once_it_points_to_other_server() {
     let servers = Server::start_many(2);
     let proxy = Proxy::start(&servers[0]);
     let manager = patient(vec![servers[0].url(), proxy.url()]).build().unwrap();
     assert!(with_timeout(manager.lock("k").acquire()).await.unwrap_err().is_config());
     proxy.set_upstream(&servers[1]);
-    eventually("it is taken", async || manager.lock("k").try_acquire().await.is_ok()).await;
+    eventually("the lock is acquired", async || manager.lock("k").try_acquire().await.is_ok()).await;
 }
 
-/// With two nodes both must agree, so that the vote of one server for two would be seen.
+/// With two nodes both must agree, so the test would notice if one server voted for both.
 #[tokio::test]
-async fn a_name_that_comes_to_lead_to_anothers_server_is_an_outage_and_no_loss() {
+async fn node_becoming_duplicate_is_outage_not_loss() {
     let fixture = Fixture::with_servers(2);
     let (proxies, builder) = fixture.proxied();
     let builder = builder.outage_patience(millis(100)).release_timeout(millis(500));
@@ -46,22 +47,22 @@ async fn a_name_that_comes_to_lead_to_anothers_server_is_an_outage_and_no_loss()
     let guard = with_timeout(manager.lock("k").ttl(secs(600)).acquire()).await.unwrap();
     proxies[1].set_upstream(&fixture.servers()[0]);
     proxies[1].disconnect_all();
-    eventually("it is told", async || {
-        let error = manager.lock("other").acquire().await.expect_err("one server is no majority");
+    eventually("the duplicate is reported", async || {
+        let error = manager.lock("other").acquire().await.expect_err("one server is not a majority");
         assert!(error.is_unavailable(), "{error:?}");
         error.to_string().contains("are the same server")
     })
     .await;
     assert!(guard.is_valid());
     let error = with_timeout(guard.release()).await.unwrap_err();
-    assert!(error.is_unavailable(), "it is not known to be lost: {error:?}");
+    assert!(error.is_unavailable(), "the lock is not known to be lost: {error:?}");
     proxies[1].set_upstream(&fixture.servers()[1]);
     fixture.wait_until_empty("k").await;
-    eventually("it is taken", async || manager.lock("k").try_acquire().await.is_ok()).await;
+    eventually("the lock is acquired", async || manager.lock("k").try_acquire().await.is_ok()).await;
 }
 
 #[tokio::test]
-async fn a_lock_is_renewed_while_a_minority_leads_elsewhere() {
+async fn lock_is_renewed_while_minority_node_is_duplicate() {
     let (fixture, events) = (Fixture::with_servers(3), Events::default());
     let (proxies, builder) = fixture.proxied();
     let request = builder.build().unwrap().lock("k").on_renewal(events.callback());
@@ -73,10 +74,10 @@ async fn a_lock_is_renewed_while_a_minority_leads_elsewhere() {
 }
 
 #[tokio::test]
-async fn servers_that_do_not_tell_who_they_are_are_used() {
+async fn servers_without_usable_run_id_are_accepted() {
     let fixture = Fixture::with_servers(3);
     let (proxies, builder) = fixture.proxied();
-    // One has hidden it, one gives no number of its own, and one hangs up at the question.
+    // The first reports an empty run ID, the second a placeholder of zeros, and the third disconnects on `INFO`.
     proxies[0].fake_info("", 1);
     proxies[1].fake_info("0000000000000000000000000000000000000000", 1);
     proxies[2].disconnect_all_on("\r\nINFO\r\n");

@@ -1,4 +1,5 @@
-//! Nodes that answer wrongly or not at all: each is named with its own words, and nothing is changed on it.
+//! Nodes that return errors or cannot be reached. The error must name each failed node and its cause, and the node's
+//! data must stay unchanged.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -9,105 +10,106 @@ use redlatch::{Error, LockManager, LockManagerBuilder};
 
 use crate::support::{LONG_TTL, Proxy, Server, error_messages, millis, secs, with_timeout};
 
-/// Tests what each fault comes to.
+/// Generates the same set of tests for each fault, with the fault on some or all of the nodes.
 macro_rules! each_fault {
     ($($fault:ident),+ $(,)?) => {$(
         mod $fault {
             #[tokio::test]
-            async fn on_one_node_ends_acquire_after_the_outage_rounds() {
+            async fn on_one_node_fails_acquire_after_outage_patience() {
                 super::assert_acquire_gives_up(super::$fault(1)).await;
             }
 
             #[tokio::test]
-            async fn on_three_nodes_ends_acquire_after_the_outage_rounds() {
+            async fn on_three_nodes_fails_acquire_after_outage_patience() {
                 super::assert_acquire_gives_up(super::$fault(3)).await;
             }
 
             #[tokio::test]
-            async fn on_one_node_is_told_by_try_acquire_at_once() {
-                super::assert_told_at_once(super::$fault(1)).await;
+            async fn on_one_node_fails_try_acquire_immediately() {
+                super::assert_try_acquire_fails(super::$fault(1)).await;
             }
 
             #[tokio::test]
-            async fn on_three_nodes_is_told_by_try_acquire_at_once() {
-                super::assert_told_at_once(super::$fault(3)).await;
+            async fn on_three_nodes_fails_try_acquire_immediately() {
+                super::assert_try_acquire_fails(super::$fault(3)).await;
             }
 
             #[tokio::test]
-            async fn on_one_node_of_three_does_no_harm() {
-                super::assert_a_majority_works(super::$fault(1)).await;
+            async fn on_one_node_of_three_is_tolerated() {
+                super::assert_majority_works(super::$fault(1)).await;
             }
 
             #[tokio::test]
-            async fn on_two_nodes_of_three_is_an_outage() {
-                super::assert_a_minority_is_too_few(super::$fault(2)).await;
+            async fn on_two_nodes_of_three_is_outage() {
+                super::assert_minority_is_outage(super::$fault(2)).await;
             }
         }
     )+};
 }
 
-/// Tests that whoever waits is told in the first round, whatever the patience: waiting does not mend the fault.
-macro_rules! each_lasting_fault {
-    ($($(#[$needs:meta])? $fault:ident),+ $(,)?) => {
-        mod waiting_does_not_mend {$(
-            $(#[$needs])?
+/// Generates a test for each permanent fault: `acquire` must fail on its first attempt whatever `outage_patience` is,
+/// because retrying cannot help.
+macro_rules! each_permanent_fault {
+    ($($(#[$attribute:meta])? $fault:ident),+ $(,)?) => {
+        mod permanent_error_is_not_retried {$(
+            $(#[$attribute])?
             #[tokio::test]
             async fn $fault() {
-                super::assert_not_waited_for(super::$fault(1)).await;
-                super::assert_not_waited_for(super::$fault(3)).await;
+                super::assert_not_retried(super::$fault(1)).await;
+                super::assert_not_retried(super::$fault(3)).await;
             }
         )+}
     };
 }
 
 each_fault!(
-    a_refused_connection,
-    an_unknown_host,
-    a_wrong_password,
-    a_wrong_password_over_resp3,
-    a_missing_password,
-    a_password_where_none_is_set,
-    a_user_who_may_run_no_scripts,
-    a_user_who_may_not_touch_the_key,
-    a_user_who_may_only_read,
-    a_read_only_replica,
-    a_server_out_of_memory,
-    a_server_that_cannot_save,
-    a_server_that_loads_its_data,
-    a_server_busy_with_a_script,
-    a_cluster_that_is_down,
-    a_server_with_too_many_clients,
-    a_server_with_too_many_clients_for_who_sends_a_password_first,
-    a_database_out_of_range,
-    a_key_of_another_type,
-    a_counter_of_another_type,
-    a_counter_that_is_no_number,
-    a_counter_out_of_range,
-    a_port_that_hangs_up,
-    a_port_that_speaks_another_protocol,
+    connection_refused,
+    unknown_host,
+    wrong_password,
+    wrong_password_over_resp3,
+    missing_password,
+    password_where_none_is_set,
+    user_without_script_permission,
+    user_without_key_permission,
+    read_only_user,
+    read_only_replica,
+    server_out_of_memory,
+    failed_rdb_save,
+    server_loading_dataset,
+    server_busy_with_script,
+    cluster_down,
+    max_clients_reached,
+    max_clients_reached_during_auth,
+    database_out_of_range,
+    key_of_wrong_type,
+    counter_of_wrong_type,
+    non_numeric_counter,
+    counter_out_of_range,
+    port_closes_connection,
+    http_server_on_port,
 );
 
-each_lasting_fault!(
-    a_wrong_password,
-    a_wrong_password_over_resp3,
-    a_missing_password,
-    a_missing_password_of_a_database,
-    a_password_where_none_is_set,
-    a_user_who_may_run_no_scripts,
-    a_user_who_may_not_touch_the_key,
-    a_user_who_may_only_read,
-    a_database_out_of_range,
-    a_database_of_a_cluster,
-    a_server_without_scripts,
-    a_server_in_protected_mode,
+each_permanent_fault!(
+    wrong_password,
+    wrong_password_over_resp3,
+    missing_password,
+    missing_password_with_database,
+    password_where_none_is_set,
+    user_without_script_permission,
+    user_without_key_permission,
+    read_only_user,
+    database_out_of_range,
+    nonzero_database_on_cluster,
+    scripting_disabled,
+    protected_mode,
     #[cfg(any(feature = "tls-rustls", feature = "tls-native-tls"))]
-    a_port_without_tls,
-    a_port_with_tls,
-    a_key_of_another_type,
-    a_counter_of_another_type,
+    tls_to_plaintext_port,
+    plaintext_to_tls_port,
+    key_of_wrong_type,
+    counter_of_wrong_type,
 );
 
-async fn assert_not_waited_for(faulty: Faulty) {
+async fn assert_not_retried(faulty: Faulty) {
     let manager = faulty.builder(&[]).outage_patience(secs(3600)).build().unwrap();
     let error = with_timeout(manager.lock("k").acquire()).await.unwrap_err();
     faulty.assert_told(&error, 0);
@@ -121,7 +123,7 @@ async fn assert_acquire_gives_up(faulty: Faulty) {
     assert_eq!(faulty.contents(), before);
 }
 
-async fn assert_told_at_once(faulty: Faulty) {
+async fn assert_try_acquire_fails(faulty: Faulty) {
     let before = faulty.contents();
     let manager = faulty.builder(&[]).build().unwrap();
     let error = with_timeout(manager.lock("k").try_acquire()).await.unwrap_err();
@@ -129,7 +131,7 @@ async fn assert_told_at_once(faulty: Faulty) {
     assert_eq!(faulty.contents(), before);
 }
 
-async fn assert_a_majority_works(faulty: Faulty) {
+async fn assert_majority_works(faulty: Faulty) {
     let (before, healthy) = (faulty.contents(), Server::start_many(2));
     let manager = || faulty.builder(&healthy).build().unwrap();
     let guard = with_timeout(manager().lock("k").ttl(secs(60)).acquire()).await.unwrap();
@@ -143,43 +145,43 @@ async fn assert_a_majority_works(faulty: Faulty) {
     assert_eq!(faulty.contents(), before);
 }
 
-async fn assert_a_minority_is_too_few(faulty: Faulty) {
+async fn assert_minority_is_outage(faulty: Faulty) {
     let (before, healthy) = (faulty.contents(), Server::start_many(1));
     let manager = faulty.builder(&healthy).build().unwrap();
     let error = with_timeout(manager.lock("k").try_acquire()).await.unwrap_err();
     faulty.assert_told(&error, 1);
     assert_eq!(with_timeout(manager.close()).await, 0);
-    assert!(healthy[0].lock_keys().is_empty(), "what the healthy node gave is given back");
+    assert!(healthy[0].lock_keys().is_empty(), "the healthy node's key is released");
     assert_eq!(faulty.contents(), before);
 }
 
-/// Nodes that all fail in one way.
+/// A group of nodes that all fail in the same way.
 struct Faulty {
     servers: Vec<Server>,
-    /// What answers in the servers' place.
-    #[expect(dead_code, reason = "they answer as long as they are there")]
+    /// Proxies that reply in place of the servers.
+    #[expect(dead_code, reason = "kept alive so that they keep replying")]
     proxies: Vec<Proxy>,
     urls: Vec<String>,
-    /// What the causes of the error must say.
+    /// Text that the causes of each node error must contain, ignoring case.
     words: &'static str,
 }
 
 impl Faulty {
-    /// Servers that `spoil` makes faulty; it returns the URL to use.
+    /// Starts `n` servers and calls `inject_fault` on each, which returns the URL to connect to.
     fn servers(n: usize, words: &'static str, spoil: impl Fn(&Server) -> String) -> Self {
         let servers = Server::start_many(n);
         let urls = servers.iter().map(spoil).collect();
         Self { servers, proxies: Vec::new(), urls, words }
     }
 
-    /// Servers that are started with these arguments.
+    /// Starts `n` servers with `args`, and appends `path` to their URLs.
     fn started(n: usize, words: &'static str, args: &[&str], path: &str) -> Self {
         let servers: Vec<_> = (0..n).map(|_| Server::start_with(args)).collect();
         let urls = servers.iter().map(|server| server.url() + path).collect();
         Self { servers, proxies: Vec::new(), urls, words }
     }
 
-    /// Servers that `command` makes faulty.
+    /// Starts `n` servers and runs `command` on each to cause the fault.
     fn commanded(n: usize, words: &'static str, command: &[&str]) -> Self {
         Self::servers(n, words, |server| {
             server.command(command);
@@ -187,7 +189,7 @@ impl Faulty {
         })
     }
 
-    /// Servers that answer every script with this error.
+    /// Starts `n` servers behind proxies that reply to every script with `error`.
     fn refusing(n: usize, words: &'static str, error: &'static str) -> Self {
         let servers = Server::start_many(n);
         let proxies: Vec<_> = servers.iter().map(Proxy::start).collect();
@@ -196,18 +198,18 @@ impl Faulty {
         Self { servers, proxies, urls, words }
     }
 
-    /// Servers with a user of these rights only.
+    /// Starts `n` servers and connects as a user with only these ACL rules.
     fn limited(n: usize, words: &'static str, rules: &[&str]) -> Self {
         Self::servers(n, words, |server| server.create_user("limited", "secret", rules))
     }
 
-    /// Addresses that are no servers.
+    /// Uses `n` addresses at which no Redis server is listening.
     fn addresses(n: u16, words: &'static str, address: impl Fn(u16) -> String) -> Self {
         let urls = (1..=n).map(|place| format!("redis://{}", address(place))).collect();
         Self { servers: Vec::new(), proxies: Vec::new(), urls, words }
     }
 
-    /// A builder over the faulty nodes and some healthy ones.
+    /// Returns a builder over the faulty nodes and the `healthy` ones.
     fn builder(&self, healthy: &[Server]) -> LockManagerBuilder {
         let urls = self.urls.iter().cloned().chain(healthy.iter().map(Server::url));
         LockManager::quorum(urls).node_timeout(secs(10)).release_timeout(secs(10)).ttl(LONG_TTL)
@@ -217,7 +219,8 @@ impl Faulty {
         self.servers.iter().map(Server::dump_all).collect()
     }
 
-    /// The error says that these nodes are to blame, and what for; at most so many others have answered.
+    /// Asserts that `error` is `Unavailable` and names these nodes with the expected cause. `others` is the number of
+    /// healthy nodes, and so the most that can have been reached.
     fn assert_told(&self, error: &Error, others: usize) {
         let Error::Unavailable { key, needed, reached, nodes, .. } = error else {
             panic!("{error:?}");
@@ -228,14 +231,14 @@ impl Faulty {
         assert!(error.is_unavailable() && error.key() == Some("k"));
         let wrong = [error.is_contended(), error.is_not_held(), error.is_lost()];
         assert!(!wrong.contains(&true) && !error.is_timeout() && !error.is_config());
-        assert!(nodes.len() > self.urls.len() - all.div_ceil(2), "enough of them: {nodes:?}");
+        assert!(nodes.len() > self.urls.len() - all.div_ceil(2), "too few nodes are named: {nodes:?}");
         for node in nodes {
             let host = node.node().trim_end_matches(":6379");
             assert!(self.urls.iter().any(|url| url.contains(host)), "{node:?}");
             assert!(node.to_string().contains(host), "{node}");
             let causes = error_messages(node).split_off(1);
             let mut pairs = causes.windows(2);
-            assert!(pairs.all(|pair| !pair[0].contains(&*pair[1])), "said twice: {causes:?}");
+            assert!(pairs.all(|pair| !pair[0].contains(&*pair[1])), "repeated cause: {causes:?}");
             let causes = causes.join(": ");
             let said = causes.to_lowercase().contains(&self.words.to_lowercase());
             assert!(!causes.is_empty() && said, "{causes}");
@@ -244,94 +247,94 @@ impl Faulty {
     }
 }
 
-fn a_refused_connection(n: u16) -> Faulty {
+fn connection_refused(n: u16) -> Faulty {
     Faulty::addresses(n, "refused", |place| format!("127.0.0.1:{place}"))
 }
 
-fn an_unknown_host(n: u16) -> Faulty {
-    // What a resolver says differs from one to the next.
+fn unknown_host(n: u16) -> Faulty {
+    // The error message depends on the resolver.
     Faulty::addresses(n, "", |place| format!("nowhere-{place}.invalid"))
 }
 
-fn a_wrong_password(n: usize) -> Faulty {
-    // The client has its own words where RESP2 is spoken.
+fn wrong_password(n: usize) -> Faulty {
+    // Over RESP2, the client replaces the server's error with a message of its own.
     Faulty::servers(n, "authentication failed", |server| {
         server.create_user("ann", "right", &["~*", "+@all"]).replace("right", "wrong")
     })
 }
 
-fn a_wrong_password_over_resp3(n: usize) -> Faulty {
+fn wrong_password_over_resp3(n: usize) -> Faulty {
     Faulty::servers(n, "WRONGPASS", |server| {
         let url = server.create_user("ann", "right", &["~*", "+@all"]);
         format!("{}?protocol=resp3", url.replace("right", "wrong"))
     })
 }
 
-fn a_missing_password(n: usize) -> Faulty {
+fn missing_password(n: usize) -> Faulty {
     Faulty::commanded(n, "NOAUTH", &["CONFIG", "SET", "requirepass", "secret"])
 }
 
-fn a_missing_password_of_a_database(n: usize) -> Faulty {
+fn missing_password_with_database(n: usize) -> Faulty {
     Faulty::servers(n, "Authentication required", |server| {
         server.command(&["CONFIG", "SET", "requirepass", "secret"]);
         server.url() + "/3"
     })
 }
 
-fn a_password_where_none_is_set(n: usize) -> Faulty {
+fn password_where_none_is_set(n: usize) -> Faulty {
     Faulty::servers(n, "the default user of this server has none", |server| {
         server.url().replace("redis://", "redis://:hunter2@")
     })
 }
 
-fn a_user_who_may_run_no_scripts(n: usize) -> Faulty {
+fn user_without_script_permission(n: usize) -> Faulty {
     Faulty::limited(n, "no permissions", &["~*", "&*", "+ping", "+get", "+set"])
 }
 
-fn a_user_who_may_not_touch_the_key(n: usize) -> Faulty {
+fn user_without_key_permission(n: usize) -> Faulty {
     Faulty::limited(n, "no permissions", &["~other:*", "+@all"])
 }
 
-fn a_user_who_may_only_read(n: usize) -> Faulty {
+fn read_only_user(n: usize) -> Faulty {
     let rules = ["~*", "&*", "+@read", "+eval", "+evalsha", "+ping"];
-    // It "can't run this command", or from Redis 7.2 on "has no permissions to run the 'set' command".
+    // The message is "can't run this command", or since Redis 7.2 "has no permissions to run the 'set' command".
     Faulty::limited(n, "run th", &rules)
 }
 
-fn a_read_only_replica(n: usize) -> Faulty {
+fn read_only_replica(n: usize) -> Faulty {
     Faulty::commanded(n, "write against a read only", &["REPLICAOF", "127.0.0.1", "1"])
 }
 
-fn a_server_out_of_memory(n: usize) -> Faulty {
+fn server_out_of_memory(n: usize) -> Faulty {
     Faulty::commanded(n, "OOM", &["CONFIG", "SET", "maxmemory", "1"])
 }
 
-fn a_server_that_cannot_save(n: usize) -> Faulty {
+fn failed_rdb_save(n: usize) -> Faulty {
     let servers: Vec<_> = (0..n).map(|_| Server::start_with_failed_save()).collect();
     let urls = servers.iter().map(Server::url).collect();
     Faulty { servers, proxies: Vec::new(), urls, words: "configured to save RDB snapshots" }
 }
 
-fn a_server_that_loads_its_data(n: usize) -> Faulty {
+fn server_loading_dataset(n: usize) -> Faulty {
     let error = "LOADING Redis is loading the dataset in memory";
     Faulty::refusing(n, "loading the dataset", error)
 }
 
-fn a_server_busy_with_a_script(n: usize) -> Faulty {
+fn server_busy_with_script(n: usize) -> Faulty {
     let error =
         "BUSY Redis is busy running a script. You can only call SCRIPT KILL or SHUTDOWN NOSAVE.";
     Faulty::refusing(n, "busy running a script", error)
 }
 
-fn a_cluster_that_is_down(n: usize) -> Faulty {
+fn cluster_down(n: usize) -> Faulty {
     Faulty::refusing(n, "cluster is down", "CLUSTERDOWN The cluster is down")
 }
 
-fn a_server_with_too_many_clients(n: usize) -> Faulty {
+fn max_clients_reached(n: usize) -> Faulty {
     Faulty::commanded(n, "max number of clients reached", &["CONFIG", "SET", "maxclients", "1"])
 }
 
-fn a_server_with_too_many_clients_for_who_sends_a_password_first(n: usize) -> Faulty {
+fn max_clients_reached_during_auth(n: usize) -> Faulty {
     Faulty::servers(n, "max number of clients reached", |server| {
         let url = server.create_user("ann", "right", &["~*", "&*", "+@all"]);
         server.command(&["CONFIG", "SET", "maxclients", "1"]);
@@ -339,21 +342,21 @@ fn a_server_with_too_many_clients_for_who_sends_a_password_first(n: usize) -> Fa
     })
 }
 
-fn a_database_out_of_range(n: usize) -> Faulty {
+fn database_out_of_range(n: usize) -> Faulty {
     Faulty::servers(n, "out of range", |server| format!("{}/99", server.url()))
 }
 
-fn a_database_of_a_cluster(n: usize) -> Faulty {
-    // Since Valkey 9 a cluster may have more than one, but has not by default.
+fn nonzero_database_on_cluster(n: usize) -> Faulty {
+    // Since Valkey 9 a cluster can have several databases, but the default is still one.
     Faulty::started(n, "refused to switch database", &["--cluster-enabled", "yes"], "/3")
 }
 
-fn a_server_without_scripts(n: usize) -> Faulty {
+fn scripting_disabled(n: usize) -> Faulty {
     let renamed = ["--rename-command", "EVAL", "", "--rename-command", "EVALSHA", ""];
     Faulty::started(n, "unknown command", &renamed, "")
 }
 
-fn a_server_in_protected_mode(n: u16) -> Faulty {
+fn protected_mode(n: u16) -> Faulty {
     Faulty::addresses(n, "in protected mode", |_| {
         listener(
             b"-DENIED Redis is running in protected mode because protected mode is enabled and no \
@@ -363,46 +366,47 @@ fn a_server_in_protected_mode(n: u16) -> Faulty {
 }
 
 #[cfg(any(feature = "tls-rustls", feature = "tls-native-tls"))]
-fn a_port_without_tls(n: usize) -> Faulty {
+fn tls_to_plaintext_port(n: usize) -> Faulty {
     Faulty::servers(n, "does not speak TLS", |server| server.url().replace("redis:", "rediss:"))
 }
 
-/// It turns down what is no greeting of its own protocol.
-fn a_port_with_tls(n: u16) -> Faulty {
+/// Simulates a TLS server, which replies with an alert to anything but a TLS handshake.
+fn plaintext_to_tls_port(n: u16) -> Faulty {
     Faulty::addresses(n, "speaks TLS on this port", |_| listener(&[0x15, 3, 3, 0, 2, 2, 70]))
 }
 
-fn a_key_of_another_type(n: usize) -> Faulty {
+fn key_of_wrong_type(n: usize) -> Faulty {
     Faulty::commanded(n, "WRONGTYPE", &["RPUSH", "k", "a list"])
 }
 
-fn a_counter_of_another_type(n: usize) -> Faulty {
+fn counter_of_wrong_type(n: usize) -> Faulty {
     Faulty::commanded(n, "WRONGTYPE", &["RPUSH", "{k}:fence", "a list"])
 }
 
-fn a_counter_that_is_no_number(n: usize) -> Faulty {
+fn non_numeric_counter(n: usize) -> Faulty {
     Faulty::commanded(n, "fencing counter", &["SET", "{k}:fence", "many"])
 }
 
-fn a_counter_out_of_range(n: usize) -> Faulty {
+fn counter_out_of_range(n: usize) -> Faulty {
     Faulty::commanded(n, "fencing counter", &["SET", "{k}:fence", "9999999999999999999"])
 }
 
-fn a_port_that_hangs_up(n: u16) -> Faulty {
+fn port_closes_connection(n: u16) -> Faulty {
     Faulty::addresses(n, "", |_| listener(b""))
 }
 
-fn a_port_that_speaks_another_protocol(n: u16) -> Faulty {
+fn http_server_on_port(n: u16) -> Faulty {
     let words = "not a Redis server: it answered \"HTTP/1.1 400 Bad Request\"";
     Faulty::addresses(n, words, |_| {
         listener(b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\n\r\n")
     })
 }
 
-/// An address whose listener greets with these bytes and hangs up, as long as the test runs.
+/// Starts a listener that sends `greeting` to every client and disconnects, and returns its address. It runs until the
+/// process exits.
 fn listener(greeting: &'static [u8]) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a free port is found");
-    let address = listener.local_addr().expect("it is bound").to_string();
+    let address = listener.local_addr().expect("the listener is bound").to_string();
     spawn(move || {
         for mut client in listener.incoming().map_while(Result::ok) {
             drop(client.write_all(greeting));

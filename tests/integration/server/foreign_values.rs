@@ -1,67 +1,67 @@
-//! What others may have left in Redis: never a panic, never taken for ours.
+//! Unexpected values that other clients left in Redis. They must never cause a panic or be mistaken for our own lock.
 
 use redlatch::{Error, OwnerToken};
 
 use crate::support::{Fixture, Server, eventually, millis, on_servers, secs, with_timeout};
 
 on_servers!(
-    a_value_that_is_no_text_is_anothers_lock,
-    a_value_that_is_no_text_can_be_inspected,
-    an_empty_value_is_anothers_lock,
-    a_huge_value_is_anothers_lock,
-    a_value_beyond_all_bounds_is_anothers_lock_that_cannot_be_inspected,
-    a_value_that_begins_like_ours_is_anothers_lock,
-    a_value_that_is_a_number_is_anothers_lock,
-    a_key_of_another_type_cannot_be_inspected,
-    a_key_turned_into_another_type_is_not_extended,
-    a_key_turned_into_another_type_is_not_deleted,
-    a_key_without_expiry_of_ours_is_released,
-    a_key_without_expiry_of_ours_gets_one_by_extending,
-    a_counter_written_oddly_is_no_panic,
-    a_counter_behind_the_clock_is_caught_up,
-    a_counter_without_expiry_is_used,
+    binary_value_counts_as_held,
+    binary_value_can_be_inspected,
+    empty_value_counts_as_held,
+    huge_value_counts_as_held,
+    value_over_reply_limit_counts_as_held_but_cannot_be_inspected,
+    value_starting_with_our_owner_token_counts_as_held,
+    numeric_value_counts_as_held,
+    key_of_wrong_type_cannot_be_inspected,
+    key_replaced_by_wrong_type_is_not_extended,
+    key_replaced_by_wrong_type_is_not_deleted,
+    own_key_without_expiry_is_released,
+    extend_restores_expiry_of_own_persisted_key,
+    malformed_counter_does_not_panic,
+    counter_behind_clock_is_raised_to_clock,
+    counter_without_expiry_is_used_and_gets_expiry,
 );
 
-async fn a_value_that_is_no_text_is_anothers_lock(fixture: Fixture) {
+async fn binary_value_counts_as_held(fixture: Fixture) {
     binary_lock(&fixture);
     assert_held(&fixture).await;
 }
 
-async fn a_value_that_is_no_text_can_be_inspected(fixture: Fixture) {
+async fn binary_value_can_be_inspected(fixture: Fixture) {
     binary_lock(&fixture);
     let status = fixture.manager().inspect("k").await.unwrap();
     assert!(status.is_held() && status.owner_token().is_some());
     assert!(status.expires_in() > Some(secs(300)), "{status:?}");
 }
 
-async fn an_empty_value_is_anothers_lock(fixture: Fixture) {
+async fn empty_value_counts_as_held(fixture: Fixture) {
     command(&fixture, &["SET", "k", "", "PX", "600000"]);
     assert_held(&fixture).await;
     let status = fixture.manager().inspect("k").await.unwrap();
     assert!(status.is_held());
 }
 
-async fn a_huge_value_is_anothers_lock(fixture: Fixture) {
+async fn huge_value_counts_as_held(fixture: Fixture) {
     let huge = "x".repeat(1 << 20);
     command(&fixture, &["SET", "k", &huge, "PX", "600000"]);
     assert_held(&fixture).await;
     let status = fixture.manager().inspect("k").await.unwrap();
     assert_eq!(status.owner_token().unwrap().as_str(), huge);
-    assert!(format!("{status:?}").len() < 10_000, "it is not shown in full");
+    assert!(format!("{status:?}").len() < 10_000, "`Debug` truncates the value");
 }
 
-async fn a_value_beyond_all_bounds_is_anothers_lock_that_cannot_be_inspected(fixture: Fixture) {
+async fn value_over_reply_limit_counts_as_held_but_cannot_be_inspected(fixture: Fixture) {
     let endless = "x".repeat((16 << 20) + 1);
     command(&fixture, &["SET", "k", &endless, "PX", "600000"]);
     assert_held(&fixture).await;
     let error = fixture.manager().inspect("k").await.unwrap_err();
     let said = format!("{error} {:?}", error.node_errors());
     assert!(said.contains("larger than 16 MiB"), "{said}");
-    // The connection has ended, and the next one works.
+    // The oversized reply closed the connection, and the next connection works.
     assert_held(&fixture).await;
 }
 
-async fn a_value_that_begins_like_ours_is_anothers_lock(fixture: Fixture) {
+async fn value_starting_with_our_owner_token_counts_as_held(fixture: Fixture) {
     let (owner, longer) = ("worker-7", "worker-70");
     command(&fixture, &["SET", "k", longer, "PX", "600000"]);
     let request = fixture.manager().lock("k").owner(OwnerToken::new(owner).unwrap());
@@ -70,7 +70,7 @@ async fn a_value_that_begins_like_ours_is_anothers_lock(fixture: Fixture) {
     assert_eq!(fixture.holder("k").await.as_deref(), Some(longer));
 }
 
-async fn a_value_that_is_a_number_is_anothers_lock(fixture: Fixture) {
+async fn numeric_value_counts_as_held(fixture: Fixture) {
     command(&fixture, &["INCR", "k"]);
     assert_held(&fixture).await;
     let request = fixture.manager().lock("k").owner(OwnerToken::new("1.0").unwrap());
@@ -78,13 +78,13 @@ async fn a_value_that_is_a_number_is_anothers_lock(fixture: Fixture) {
     assert_eq!(fixture.holder("k").await.as_deref(), Some("1"));
 }
 
-async fn a_key_of_another_type_cannot_be_inspected(fixture: Fixture) {
+async fn key_of_wrong_type_cannot_be_inspected(fixture: Fixture) {
     command(&fixture, &["RPUSH", "k", "a list"]);
     let error = with_timeout(fixture.manager().inspect("k")).await.unwrap_err();
     assert!(matches!(error, Error::Unavailable { reached: 0, .. }), "{error:?}");
 }
 
-async fn a_key_turned_into_another_type_is_not_extended(fixture: Fixture) {
+async fn key_replaced_by_wrong_type_is_not_extended(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
     turn_into_a_list(&fixture).await;
     let error = with_timeout(guard.try_extend(secs(900))).await.unwrap_err();
@@ -92,7 +92,7 @@ async fn a_key_turned_into_another_type_is_not_extended(fixture: Fixture) {
     assert_still_a_list(&fixture);
 }
 
-async fn a_key_turned_into_another_type_is_not_deleted(fixture: Fixture) {
+async fn key_replaced_by_wrong_type_is_not_deleted(fixture: Fixture) {
     let builder = fixture.builder().release_timeout(millis(300));
     let manager = builder.build().unwrap();
     let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
@@ -102,14 +102,14 @@ async fn a_key_turned_into_another_type_is_not_deleted(fixture: Fixture) {
     assert_still_a_list(&fixture);
 }
 
-async fn a_key_without_expiry_of_ours_is_released(fixture: Fixture) {
+async fn own_key_without_expiry_is_released(fixture: Fixture) {
     let guard = fixture.manager().lock("k").await.unwrap();
     command(&fixture, &["PERSIST", "k"]);
     guard.release().await.unwrap();
     fixture.wait_until_empty("k").await;
 }
 
-async fn a_key_without_expiry_of_ours_gets_one_by_extending(fixture: Fixture) {
+async fn extend_restores_expiry_of_own_persisted_key(fixture: Fixture) {
     let guard = fixture.manager().lock("k").await.unwrap();
     command(&fixture, &["PERSIST", "k"]);
     guard.extend(secs(600)).await.unwrap();
@@ -117,7 +117,7 @@ async fn a_key_without_expiry_of_ours_gets_one_by_extending(fixture: Fixture) {
     assert!(extended.count() > fixture.servers().len() / 2);
 }
 
-async fn a_counter_written_oddly_is_no_panic(fixture: Fixture) {
+async fn malformed_counter_does_not_panic(fixture: Fixture) {
     for counter in ODD_COUNTERS {
         command(&fixture, &["SET", "{k}:fence", counter]);
         let manager = fixture.manager();
@@ -134,25 +134,25 @@ async fn a_counter_written_oddly_is_no_panic(fixture: Fixture) {
     }
 }
 
-async fn a_counter_behind_the_clock_is_caught_up(fixture: Fixture) {
+async fn counter_behind_clock_is_raised_to_clock(fixture: Fixture) {
     command(&fixture, &["SET", "{k}:fence", "7"]);
     let guard = fixture.manager().lock("k").await.unwrap();
     assert!(guard.fencing_token().get() > 1_600_000_000_000_000, "microseconds since 1970");
 }
 
-async fn a_counter_without_expiry_is_used(fixture: Fixture) {
+async fn counter_without_expiry_is_used_and_gets_expiry(fixture: Fixture) {
     command(&fixture, &["SET", "{k}:fence", "4000000000000000"]);
     let guard = fixture.manager().lock("k").await.unwrap();
     assert_eq!(guard.fencing_token().get(), 4_000_000_000_000_001);
     let expiring = fixture.servers().iter().filter(|server| server.pttl("{k}:fence").is_some());
-    assert!(expiring.count() > fixture.servers().len() / 2, "it expires from now on");
+    assert!(expiring.count() > fixture.servers().len() / 2, "the counter now has an expiry");
 }
 
 #[tokio::test]
-async fn a_key_of_another_type_on_a_minority_shows_in_the_votes() {
+async fn wrong_type_on_minority_is_reported_in_votes() {
     let fixture = Fixture::with_servers(3);
     let guard = fixture.manager().lock("k").await.unwrap();
-    eventually("all have it", async || fixture.lock_keys().len() == 3).await;
+    eventually("every server has the key", async || fixture.lock_keys().len() == 3).await;
     fixture.servers()[1].del("k");
     fixture.servers()[1].command(&["RPUSH", "k", "a list"]);
     let status = fixture.manager().inspect("k").await.unwrap();
@@ -171,14 +171,14 @@ async fn assert_held(fixture: &Fixture) {
     assert_eq!(fixture.servers().iter().map(Server::dump_all).collect::<Vec<_>>(), before);
 }
 
-/// Another owner's lock whose value is not UTF-8.
+/// Sets a foreign lock whose value is not UTF-8.
 fn binary_lock(fixture: &Fixture) {
     let set = r"return redis.call('SET', 'k', '\255\254\0\128', 'PX', 600000)";
     command(fixture, &["EVAL", set, "1", "k"]);
 }
 
 async fn turn_into_a_list(fixture: &Fixture) {
-    eventually("all have it", async || fixture.lock_keys().len() == fixture.servers().len()).await;
+    eventually("every server has the key", async || fixture.lock_keys().len() == fixture.servers().len()).await;
     command(fixture, &["DEL", "k"]);
     command(fixture, &["RPUSH", "k", "a list"]);
 }

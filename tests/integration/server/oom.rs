@@ -1,39 +1,39 @@
-//! Servers that are full and evict nothing: who holds a lock keeps it, and gives it back.
+//! Servers at `maxmemory` with the `noeviction` policy. A holder must still be able to keep and release its lock.
 
 use redlatch::{Error, OwnerToken};
 
 use crate::support::{Events, Fixture, Server, eventually, millis, on_servers, secs, with_timeout};
 
 on_servers!(
-    a_held_lock_is_extended,
-    a_lock_is_extended_to_less_than_is_left,
-    a_lock_is_renewed,
-    a_lock_is_renewed_where_its_counter_is_behind,
-    a_lock_is_shared_and_handed_over,
-    a_lock_is_released,
-    a_dropped_lock_is_released,
-    a_lock_is_kept_for_its_min_hold,
-    a_held_lock_is_known_to_be_held,
-    a_held_lock_is_waited_for,
-    an_unfenced_lock_is_extended_known_and_released,
+    extend_succeeds_when_out_of_memory,
+    shorter_extend_keeps_expiry_when_out_of_memory,
+    renewal_succeeds_when_out_of_memory,
+    extend_restores_missing_counter_when_out_of_memory,
+    acquire_or_extend_and_adopt_succeed_when_out_of_memory,
+    release_succeeds_when_out_of_memory,
+    drop_releases_lock_when_out_of_memory,
+    min_hold_keeps_key_when_out_of_memory,
+    held_lock_returns_already_held_when_out_of_memory,
+    acquire_waits_for_held_lock_when_out_of_memory,
+    unfenced_lock_stays_usable_when_out_of_memory,
 );
 
-async fn a_held_lock_is_extended(fixture: Fixture) {
+async fn extend_succeeds_when_out_of_memory(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(secs(60)).await.unwrap();
     fill(&fixture).await;
     with_timeout(guard.try_extend(secs(600))).await.unwrap();
     assert!(guard.remaining() > secs(300));
 }
 
-async fn a_lock_is_extended_to_less_than_is_left(fixture: Fixture) {
+async fn shorter_extend_keeps_expiry_when_out_of_memory(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
     fill(&fixture).await;
     with_timeout(guard.try_extend(secs(60))).await.unwrap();
     let kept = fixture.servers().iter().filter(|server| server.pttl("k") > Some(secs(300)));
-    assert_eq!(kept.count(), fixture.servers().len(), "nothing is shortened");
+    assert_eq!(kept.count(), fixture.servers().len(), "the expiry is never shortened");
 }
 
-async fn a_lock_is_renewed(fixture: Fixture) {
+async fn renewal_succeeds_when_out_of_memory(fixture: Fixture) {
     let events = Events::default();
     let request = fixture.manager().lock("k").ttl(secs(600)).on_renewal(events.callback());
     let guard = request.auto_renew_every(millis(20)).await.unwrap();
@@ -44,20 +44,20 @@ async fn a_lock_is_renewed(fixture: Fixture) {
     fixture.wait_until_empty("k").await;
 }
 
-async fn a_lock_is_renewed_where_its_counter_is_behind(fixture: Fixture) {
+async fn extend_restores_missing_counter_when_out_of_memory(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
     fill(&fixture).await;
     fixture.servers().iter().for_each(|server| server.del("{k}:fence"));
     with_timeout(guard.try_extend(secs(60))).await.unwrap();
-    // Reading what no majority has confirmed would be too early on the last of them.
-    eventually("the counters are put back", async || {
+    // `try_extend` returns once a majority has confirmed, so the last server may not have run it yet.
+    eventually("the counters are restored", async || {
         let token = guard.fencing_token().get();
         fixture.servers().iter().all(|server| server.counter("{k}:fence") == Some(token))
     })
     .await;
 }
 
-async fn a_lock_is_shared_and_handed_over(fixture: Fixture) {
+async fn acquire_or_extend_and_adopt_succeed_when_out_of_memory(fixture: Fixture) {
     let (manager, us) = (fixture.manager(), OwnerToken::new("us").unwrap());
     let request = || manager.lock("k").owner(us.clone());
     let guard = request().ttl(secs(600)).acquire_or_extend().await.unwrap();
@@ -71,7 +71,7 @@ async fn a_lock_is_shared_and_handed_over(fixture: Fixture) {
     fixture.wait_until_empty("k").await;
 }
 
-async fn a_lock_is_released(fixture: Fixture) {
+async fn release_succeeds_when_out_of_memory(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
     fill(&fixture).await;
     with_timeout(guard.release()).await.unwrap();
@@ -79,7 +79,7 @@ async fn a_lock_is_released(fixture: Fixture) {
     fixture.wait_until_empty("k").await;
 }
 
-async fn a_dropped_lock_is_released(fixture: Fixture) {
+async fn drop_releases_lock_when_out_of_memory(fixture: Fixture) {
     let manager = fixture.manager();
     let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
     fill(&fixture).await;
@@ -89,7 +89,7 @@ async fn a_dropped_lock_is_released(fixture: Fixture) {
     fixture.wait_until_empty("k").await;
 }
 
-async fn a_lock_is_kept_for_its_min_hold(fixture: Fixture) {
+async fn min_hold_keeps_key_when_out_of_memory(fixture: Fixture) {
     let request = fixture.manager().lock("k").ttl(secs(600)).min_hold(secs(60));
     let guard = request.await.unwrap();
     fill(&fixture).await;
@@ -100,7 +100,7 @@ async fn a_lock_is_kept_for_its_min_hold(fixture: Fixture) {
     assert!(ended.count() > fixture.servers().len() / 2);
 }
 
-async fn a_held_lock_is_known_to_be_held(fixture: Fixture) {
+async fn held_lock_returns_already_held_when_out_of_memory(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
     fill(&fixture).await;
     let error = with_timeout(fixture.manager().lock("k").try_acquire()).await.unwrap_err();
@@ -110,18 +110,18 @@ async fn a_held_lock_is_known_to_be_held(fixture: Fixture) {
     with_timeout(guard.release()).await.unwrap();
 }
 
-async fn a_held_lock_is_waited_for(fixture: Fixture) {
+async fn acquire_waits_for_held_lock_when_out_of_memory(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
     fill(&fixture).await;
     let waiter = tokio::spawn(fixture.manager().lock("k").ttl(secs(600)).acquire());
-    eventually("it waits", async || fixture.servers().iter().all(has_received_subscribe)).await;
+    eventually("the waiter sends SUBSCRIBE", async || fixture.servers().iter().all(has_received_subscribe)).await;
     assert!(!waiter.is_finished());
     empty(&fixture);
     with_timeout(guard.release()).await.unwrap();
     with_timeout(waiter).await.unwrap().unwrap().release().await.unwrap();
 }
 
-async fn an_unfenced_lock_is_extended_known_and_released(fixture: Fixture) {
+async fn unfenced_lock_stays_usable_when_out_of_memory(fixture: Fixture) {
     let manager = fixture.builder().unfenced().build().unwrap();
     let guard = manager.lock("k").ttl(secs(60)).await.unwrap();
     fill(&fixture).await;
@@ -138,14 +138,15 @@ async fn an_unfenced_lock_is_extended_known_and_released(fixture: Fixture) {
     fixture.wait_until_empty("k").await;
 }
 
-/// Redis 8.8 refuses `SUBSCRIBE` when it is full, and the waiter then polls. The statistics list refused commands too.
+/// Redis 8.8 rejects `SUBSCRIBE` when it is out of memory, and the waiter then polls. `commandstats` also lists
+/// rejected commands.
 fn has_received_subscribe(server: &Server) -> bool {
     server.query::<String>(&["INFO", "commandstats"]).contains("cmdstat_subscribe:")
 }
 
-/// Leaves no room for anything new, once every server has the lock.
+/// Waits until every server has the lock, then lowers `maxmemory` so that new writes fail.
 async fn fill(fixture: &Fixture) {
-    eventually("all have it", async || fixture.lock_keys().len() == fixture.servers().len()).await;
+    eventually("every server has the key", async || fixture.lock_keys().len() == fixture.servers().len()).await;
     for server in fixture.servers() {
         server.command(&["CONFIG", "SET", "maxmemory-policy", "noeviction"]);
         server.command(&["CONFIG", "SET", "maxmemory", "1"]);

@@ -1,4 +1,4 @@
-//! A node that has restarted does not vote before all it had granted has ended.
+//! `restart_quarantine`: a restarted node does not vote until every lock that it may have granted has expired.
 
 use std::time::Duration;
 
@@ -9,13 +9,13 @@ use crate::support::{
 };
 
 on_servers!(
-    fresh_servers_do_not_vote,
-    they_vote_when_the_quarantine_is_over,
-    a_lock_of_before_can_be_inspected_extended_and_released,
-    a_longer_ttl_is_refused,
+    newly_started_servers_do_not_vote,
+    servers_vote_after_quarantine_ends,
+    existing_lock_can_be_inspected_extended_and_released_during_quarantine,
+    ttl_longer_than_quarantine_is_rejected,
 );
 
-async fn fresh_servers_do_not_vote(fixture: Fixture) {
+async fn newly_started_servers_do_not_vote(fixture: Fixture) {
     let manager = fixture.builder().restart_quarantine(secs(86_400)).build().unwrap();
     let error = manager.lock("k").try_acquire().await.unwrap_err();
     assert!(error.is_unavailable(), "{error:?}");
@@ -23,7 +23,7 @@ async fn fresh_servers_do_not_vote(fixture: Fixture) {
     assert!(fixture.lock_keys().is_empty());
 }
 
-async fn they_vote_when_the_quarantine_is_over(fixture: Fixture) {
+async fn servers_vote_after_quarantine_ends(fixture: Fixture) {
     let builder = fixture.builder().ttl(secs(2)).restart_quarantine(secs(2));
     let manager = builder.outage_patience(Duration::MAX).build().unwrap();
     let retry = Retry::jittered(millis(20), millis(20));
@@ -39,7 +39,7 @@ async fn they_vote_when_the_quarantine_is_over(fixture: Fixture) {
     );
 }
 
-async fn a_lock_of_before_can_be_inspected_extended_and_released(fixture: Fixture) {
+async fn existing_lock_can_be_inspected_extended_and_released_during_quarantine(fixture: Fixture) {
     let ticket = fixture.manager().lock("k").ttl(secs(600)).await.unwrap().into_ticket();
     let manager = fixture.builder().restart_quarantine(secs(86_400)).build().unwrap();
     let guard = manager.adopt(ticket).await.unwrap();
@@ -49,7 +49,7 @@ async fn a_lock_of_before_can_be_inspected_extended_and_released(fixture: Fixtur
     fixture.wait_until_empty("k").await;
 }
 
-async fn a_longer_ttl_is_refused(fixture: Fixture) {
+async fn ttl_longer_than_quarantine_is_rejected(fixture: Fixture) {
     let builder = || fixture.builder().ttl(secs(60)).restart_quarantine(secs(60));
     assert!(builder().ttl(secs(61)).build().unwrap_err().is_config());
     let request = builder().build().unwrap().lock("k").ttl(secs(61));
@@ -57,14 +57,14 @@ async fn a_longer_ttl_is_refused(fixture: Fixture) {
 }
 
 #[tokio::test]
-async fn a_restarted_minority_is_not_healed_before_its_time() {
+async fn restarted_node_is_not_healed_during_quarantine() {
     let (fixture, events) = (Fixture::with_servers(3), Events::default());
     let owner = OwnerToken::new("us").unwrap();
     let request = fixture.manager().lock("k").owner(owner.clone()).ttl(secs(600));
     let held = request.await.unwrap();
-    // What is forgotten before it is marked as held nobody joins.
+    // `acquire_or_extend` joins only a lock that is marked as held (`h`), so wait for the mark before forgetting it.
     let is_marked = |server: &Server| server.get("{k}:fence").is_some_and(|it| it.ends_with('h'));
-    eventually("all have it", async || fixture.servers().iter().all(is_marked)).await;
+    eventually("every server has marked the lock as held", async || fixture.servers().iter().all(is_marked)).await;
     held.forget();
     let quarantined = fixture.builder().restart_quarantine(secs(86_400)).build().unwrap();
     let request = quarantined.lock("k").owner(owner).ttl(secs(600)).on_renewal(events.callback());
@@ -75,25 +75,25 @@ async fn a_restarted_minority_is_not_healed_before_its_time() {
     assert!(guard.is_valid());
 }
 
-/// Tries that a node in quarantine turns away are not counted among those that one lock has.
+/// Heals that the quarantine blocks do not count towards the limit of heals per lock and node (`MAX_HEALS`).
 #[tokio::test]
-async fn a_restarted_minority_is_healed_when_its_time_is_over() {
+async fn restarted_node_is_healed_after_quarantine_ends() {
     let (fixture, events) = (Fixture::with_servers(3), Events::default());
     let builder = fixture.builder().ttl(secs(3)).restart_quarantine(secs(3));
     let manager = builder.outage_patience(Duration::MAX).build().unwrap();
     let retry = Retry::jittered(millis(20), millis(20));
     let request = manager.lock("k").retry(retry).on_renewal(events.callback());
     let _guard = with_timeout(request.auto_renew_every(millis(20)).acquire()).await.unwrap();
-    eventually("all have it", async || fixture.lock_keys().len() == 3).await;
+    eventually("every server has the key", async || fixture.lock_keys().len() == 3).await;
     fixture.servers()[0].restart();
-    // More than one lock has of them.
+    // More renewals than `MAX_HEALS`.
     events.wait_for_renewals(20).await;
-    eventually("it is put back", async || fixture.servers()[0].get("k").is_some()).await;
+    eventually("the key is restored", async || fixture.servers()[0].get("k").is_some()).await;
 }
 
-/// A server's uptime is a difference of wall clocks, and so whatever they were set to meanwhile.
+/// Redis computes its uptime from the wall clock, so a clock change can make it report any value.
 #[tokio::test]
-async fn a_restarted_server_does_not_vote_however_old_it_claims_to_be() {
+async fn restarted_server_does_not_vote_despite_large_reported_uptime() {
     let server = Server::start();
     let proxy = Proxy::start(&server);
     let build = || {
@@ -103,13 +103,13 @@ async fn a_restarted_server_does_not_vote_however_old_it_claims_to_be() {
     proxy.fake_info("before", 1_000_000);
     let manager = build();
     let guard = with_timeout(manager.lock("k").try_acquire()).await;
-    let guard = guard.expect("a server that was up for long votes for those who have just come");
+    let guard = guard.expect("a server with a long uptime votes on first contact");
     server.restart();
     proxy.fake_info("after", 1_000_000);
     proxy.disconnect_all();
-    // What one manager has seen, the whole process knows.
+    // Run IDs are tracked per process, so a new manager detects the restart too.
     for manager in [manager, build()] {
-        eventually("it is refused for that", async || {
+        eventually("the quarantine is reported", async || {
             let error = manager.lock("k").try_acquire().await.expect_err("a second holder");
             error.to_string().contains("restarted too recently to vote")
         })
@@ -119,7 +119,7 @@ async fn a_restarted_server_does_not_vote_however_old_it_claims_to_be() {
 }
 
 #[tokio::test]
-async fn a_server_whose_clock_was_set_back_votes_after_the_quarantine() {
+async fn server_with_negative_uptime_votes_after_quarantine() {
     let server = Server::start();
     let proxy = Proxy::start(&server);
     proxy.fake_info("set-back", -3_600);

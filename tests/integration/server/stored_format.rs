@@ -1,36 +1,36 @@
-//! What lies in Redis, and how other libraries' locks and ours meet.
+//! The keys and values stored in Redis, and mutual exclusion with the locks of other libraries.
 
 use redlatch::{Error, OwnerToken};
 
 use crate::support::{Fixture, eventually, everywhere, millis, on_servers, secs, with_timeout};
 
 on_servers!(
-    the_key_holds_the_owner_token_as_a_plain_string,
-    the_key_expires_after_the_ttl,
-    the_counter_lies_beside_the_key,
-    a_valid_hash_tag_is_kept,
-    an_empty_hash_tag_is_not_one,
-    every_key_has_an_expiry,
-    the_counter_outlives_any_lock,
-    the_prefix_precedes_the_key,
-    a_foreign_lock_keeps_us_out,
-    our_lock_keeps_a_foreign_one_out,
-    an_expired_foreign_lock_lets_us_in,
-    an_odd_key_is_the_redis_key,
-    a_foreign_key_without_expiry_is_held,
+    key_stores_owner_token_as_plain_string,
+    key_expires_after_ttl,
+    counter_key_uses_lock_key_as_hash_tag,
+    counter_key_keeps_existing_hash_tag,
+    unclosed_brace_is_not_treated_as_hash_tag,
+    every_key_has_expiry,
+    counter_outlives_lock_with_max_ttl,
+    key_prefix_applies_to_key_and_counter,
+    foreign_lock_blocks_acquire,
+    held_lock_blocks_foreign_client,
+    acquire_succeeds_after_foreign_lock_expires,
+    key_with_special_characters_is_stored_verbatim,
+    foreign_key_without_expiry_counts_as_held,
 );
 
 everywhere!(
-    an_odd_key_can_be_locked,
-    a_key_of_512_bytes_can_be_locked,
-    an_empty_key_is_refused,
-    a_key_of_513_bytes_is_refused,
-    a_prefix_keeps_managers_apart,
-    an_owner_token_of_256_bytes_is_fine,
-    odd_owner_tokens_are_fine,
+    key_with_special_characters_can_be_locked,
+    key_of_512_bytes_can_be_locked,
+    empty_key_is_rejected,
+    key_of_513_bytes_is_rejected,
+    different_key_prefixes_do_not_conflict,
+    owner_token_of_256_bytes_is_accepted,
+    unusual_owner_tokens_are_accepted,
 );
 
-async fn the_key_holds_the_owner_token_as_a_plain_string(fixture: Fixture) {
+async fn key_stores_owner_token_as_plain_string(fixture: Fixture) {
     let guard = fixture.manager().lock("k").await.unwrap();
     everywhere_set(&fixture, "k").await;
     for server in fixture.servers() {
@@ -39,31 +39,31 @@ async fn the_key_holds_the_owner_token_as_a_plain_string(fixture: Fixture) {
     }
 }
 
-async fn the_key_expires_after_the_ttl(fixture: Fixture) {
+async fn key_expires_after_ttl(fixture: Fixture) {
     let _guard = fixture.manager().lock("k").ttl(secs(50)).await.unwrap();
     everywhere_set(&fixture, "k").await;
     for server in fixture.servers() {
-        let left = server.pttl("k").expect("it expires");
+        let left = server.pttl("k").expect("the key has an expiry");
         assert!(left <= secs(50), "{left:?}");
     }
 }
 
-async fn the_counter_lies_beside_the_key(fixture: Fixture) {
+async fn counter_key_uses_lock_key_as_hash_tag(fixture: Fixture) {
     let _guard = fixture.manager().lock("k").await.unwrap();
     everywhere_set(&fixture, "{k}:fence").await;
 }
 
-async fn a_valid_hash_tag_is_kept(fixture: Fixture) {
+async fn counter_key_keeps_existing_hash_tag(fixture: Fixture) {
     let _guard = fixture.manager().lock("orders:{42}:x").await.unwrap();
     everywhere_set(&fixture, "orders:{42}:x:fence").await;
 }
 
-async fn an_empty_hash_tag_is_not_one(fixture: Fixture) {
+async fn unclosed_brace_is_not_treated_as_hash_tag(fixture: Fixture) {
     let _guard = fixture.manager().lock("a{b").await.unwrap();
     everywhere_set(&fixture, "{a{b}:fence").await;
 }
 
-async fn every_key_has_an_expiry(fixture: Fixture) {
+async fn every_key_has_expiry(fixture: Fixture) {
     let manager = fixture.manager();
     let _guards = [
         manager.lock("k").auto_renew_every(millis(20)).await.unwrap(),
@@ -79,7 +79,7 @@ async fn every_key_has_an_expiry(fixture: Fixture) {
     }
 }
 
-async fn the_counter_outlives_any_lock(fixture: Fixture) {
+async fn counter_outlives_lock_with_max_ttl(fixture: Fixture) {
     let _guard = fixture.manager().lock("k").ttl(secs(86_400)).await.unwrap();
     everywhere_set(&fixture, "{k}:fence").await;
     for server in fixture.servers() {
@@ -87,7 +87,7 @@ async fn the_counter_outlives_any_lock(fixture: Fixture) {
     }
 }
 
-async fn the_prefix_precedes_the_key(fixture: Fixture) {
+async fn key_prefix_applies_to_key_and_counter(fixture: Fixture) {
     let manager = fixture.builder().key_prefix("app:").build().unwrap();
     let guard = manager.lock("k").await.unwrap();
     assert_eq!(guard.key(), "k");
@@ -95,7 +95,7 @@ async fn the_prefix_precedes_the_key(fixture: Fixture) {
     everywhere_set(&fixture, "{app:k}:fence").await;
 }
 
-async fn a_foreign_lock_keeps_us_out(fixture: Fixture) {
+async fn foreign_lock_blocks_acquire(fixture: Fixture) {
     for server in fixture.servers() {
         assert!(server.foreign_lock("k", "foreign", secs(600)));
     }
@@ -109,7 +109,7 @@ async fn a_foreign_lock_keeps_us_out(fixture: Fixture) {
     }
 }
 
-async fn a_foreign_key_without_expiry_is_held(fixture: Fixture) {
+async fn foreign_key_without_expiry_counts_as_held(fixture: Fixture) {
     for server in fixture.servers() {
         server.command(&["SET", "k", "foreign"]);
     }
@@ -119,7 +119,7 @@ async fn a_foreign_key_without_expiry_is_held(fixture: Fixture) {
     assert!(with_timeout(request.acquire()).await.unwrap_err().is_contended());
 }
 
-async fn our_lock_keeps_a_foreign_one_out(fixture: Fixture) {
+async fn held_lock_blocks_foreign_client(fixture: Fixture) {
     let guard = fixture.manager().lock("k").await.unwrap();
     everywhere_set(&fixture, "k").await;
     for server in fixture.servers() {
@@ -129,14 +129,14 @@ async fn our_lock_keeps_a_foreign_one_out(fixture: Fixture) {
     fixture.wait_until_empty("k").await;
 }
 
-async fn an_expired_foreign_lock_lets_us_in(fixture: Fixture) {
+async fn acquire_succeeds_after_foreign_lock_expires(fixture: Fixture) {
     for server in fixture.servers() {
         assert!(server.foreign_lock("k", "foreign", millis(300)));
     }
     let _guard = with_timeout(fixture.manager().lock("k").acquire()).await.unwrap();
 }
 
-async fn an_odd_key_is_the_redis_key(fixture: Fixture) {
+async fn key_with_special_characters_is_stored_verbatim(fixture: Fixture) {
     let manager = fixture.manager();
     for key in ODD_KEYS {
         let guard = manager.lock(*key).await.unwrap();
@@ -146,7 +146,7 @@ async fn an_odd_key_is_the_redis_key(fixture: Fixture) {
     fixture.wait_until_empty("k").await;
 }
 
-async fn an_odd_key_can_be_locked(fixture: Fixture) {
+async fn key_with_special_characters_can_be_locked(fixture: Fixture) {
     let (one, other) = (fixture.manager(), fixture.manager());
     for key in ODD_KEYS {
         let guard = one.lock(*key).try_acquire().await.unwrap();
@@ -158,26 +158,26 @@ async fn an_odd_key_can_be_locked(fixture: Fixture) {
     }
 }
 
-async fn a_key_of_512_bytes_can_be_locked(fixture: Fixture) {
+async fn key_of_512_bytes_can_be_locked(fixture: Fixture) {
     for key in ["x".repeat(512), "é".repeat(256)] {
         let guard = fixture.manager().lock(&key).await.unwrap();
         guard.release().await.unwrap();
     }
 }
 
-async fn an_empty_key_is_refused(fixture: Fixture) {
+async fn empty_key_is_rejected(fixture: Fixture) {
     let error = fixture.manager().lock("").acquire().await.unwrap_err();
     assert!(matches!(error, Error::Config { .. }) && error.is_config(), "{error:?}");
 }
 
-async fn a_key_of_513_bytes_is_refused(fixture: Fixture) {
+async fn key_of_513_bytes_is_rejected(fixture: Fixture) {
     for key in ["x".repeat(513), "é".repeat(257)] {
         let error = fixture.manager().lock(key).try_acquire().await.unwrap_err();
         assert!(matches!(error, Error::Config { .. }), "{error:?}");
     }
 }
 
-async fn a_prefix_keeps_managers_apart(fixture: Fixture) {
+async fn different_key_prefixes_do_not_conflict(fixture: Fixture) {
     let a = fixture.builder().key_prefix("a:").build().unwrap();
     let b = fixture.builder().key_prefix("b:").build().unwrap();
     let _a = a.lock("k").try_acquire().await.unwrap();
@@ -186,14 +186,14 @@ async fn a_prefix_keeps_managers_apart(fixture: Fixture) {
     assert!(matches!(same, Error::AlreadyHeld { .. }), "{same:?}");
 }
 
-async fn an_owner_token_of_256_bytes_is_fine(fixture: Fixture) {
+async fn owner_token_of_256_bytes_is_accepted(fixture: Fixture) {
     let owner = OwnerToken::new("o".repeat(256)).unwrap();
     let guard = fixture.manager().lock("k").owner(owner).await.unwrap();
     guard.extend(secs(60)).await.unwrap();
     guard.release().await.unwrap();
 }
 
-async fn odd_owner_tokens_are_fine(fixture: Fixture) {
+async fn unusual_owner_tokens_are_accepted(fixture: Fixture) {
     for owner in ["1", "0", "-1", "nil", " ", "ключ", "a\r\nb", "\0"] {
         let owner = OwnerToken::new(owner).unwrap();
         let guard = fixture.manager().lock("k").owner(owner).await.unwrap();
@@ -203,7 +203,7 @@ async fn odd_owner_tokens_are_fine(fixture: Fixture) {
     }
 }
 
-/// Waits until the key is on every server; a quorum may be won before the last vote is in.
+/// Waits until `key` exists on every server. An acquire returns once a majority has replied, possibly before the rest.
 async fn everywhere_set(fixture: &Fixture, key: &str) {
     eventually("the key is on every server", async || {
         fixture.servers().iter().all(|server| server.query(&["EXISTS", key]))
