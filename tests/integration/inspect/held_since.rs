@@ -1,4 +1,4 @@
-//! Since when a lock is held, as others see it.
+//! `LockStatus::held_since`: when a lock was acquired, as seen by other clients.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -9,26 +9,26 @@ use crate::support::{
 };
 
 everywhere!(
-    a_lock_tells_since_when_it_is_held,
-    an_extended_lock_is_held_since_the_same_time,
-    an_unfenced_lock_does_not_tell_the_time_of_the_one_before,
-    what_is_kept_or_done_is_not_held_since_any_time,
-    of_a_chosen_owner_it_cannot_be_told,
+    held_since_is_time_of_acquire,
+    extend_does_not_change_held_since,
+    held_since_is_none_for_unfenced_lock_after_fenced_lock,
+    held_since_is_none_for_kept_and_done_keys,
+    held_since_is_none_for_chosen_owner,
 );
 
 on_servers!(
-    a_lock_of_another_library_does_not_tell_the_time_of_the_one_before,
-    a_counter_far_ahead_of_the_clock_tells_no_time,
-    a_counter_a_little_ahead_of_the_clock_tells_the_time,
+    held_since_is_none_for_foreign_lock_after_fenced_lock,
+    held_since_is_none_when_counter_is_far_ahead_of_clock,
+    held_since_is_known_when_counter_is_slightly_ahead_of_clock,
 );
 
-/// The status as another process sees it, once every node has the key.
+/// Waits until every server has the key, then returns `held_since` as a separate manager sees it.
 async fn since(fixture: &Fixture) -> Option<SystemTime> {
     fixture.wait_until_set("k").await;
     fixture.manager().inspect("k").await.unwrap().held_since()
 }
 
-async fn a_lock_tells_since_when_it_is_held(fixture: Fixture) {
+async fn held_since_is_time_of_acquire(fixture: Fixture) {
     for holder in [None, Some("db1")] {
         let (manager, before) = (fixture.manager(), SystemTime::now() - millis(1));
         let request = manager.lock("k");
@@ -42,7 +42,7 @@ async fn a_lock_tells_since_when_it_is_held(fixture: Fixture) {
     }
 }
 
-async fn an_extended_lock_is_held_since_the_same_time(fixture: Fixture) {
+async fn extend_does_not_change_held_since(fixture: Fixture) {
     let guard = fixture.manager().lock("k").await.unwrap();
     let before = since(&fixture).await;
     guard.extend(secs(600)).await.unwrap();
@@ -50,7 +50,7 @@ async fn an_extended_lock_is_held_since_the_same_time(fixture: Fixture) {
     assert_eq!(since(&fixture).await, before);
 }
 
-async fn an_unfenced_lock_does_not_tell_the_time_of_the_one_before(fixture: Fixture) {
+async fn held_since_is_none_for_unfenced_lock_after_fenced_lock(fixture: Fixture) {
     let manager = fixture.manager();
     manager.lock("k").await.unwrap().release().await.unwrap();
     fixture.wait_until_empty("k").await;
@@ -58,7 +58,7 @@ async fn an_unfenced_lock_does_not_tell_the_time_of_the_one_before(fixture: Fixt
     assert_eq!(since(&fixture).await, None);
 }
 
-async fn what_is_kept_or_done_is_not_held_since_any_time(fixture: Fixture) {
+async fn held_since_is_none_for_kept_and_done_keys(fixture: Fixture) {
     let manager = fixture.manager();
     manager.lock("kept").min_hold(secs(600)).await.unwrap().release().await.unwrap();
     manager.lock("done").await.unwrap().complete(secs(600)).await.unwrap();
@@ -69,13 +69,13 @@ async fn what_is_kept_or_done_is_not_held_since_any_time(fixture: Fixture) {
     }
 }
 
-async fn of_a_chosen_owner_it_cannot_be_told(fixture: Fixture) {
+async fn held_since_is_none_for_chosen_owner(fixture: Fixture) {
     let owner = OwnerToken::new("worker-7").unwrap();
     let _guard = fixture.manager().lock("k").owner(owner).await.unwrap();
     assert_eq!(since(&fixture).await, None);
 }
 
-async fn a_lock_of_another_library_does_not_tell_the_time_of_the_one_before(fixture: Fixture) {
+async fn held_since_is_none_for_foreign_lock_after_fenced_lock(fixture: Fixture) {
     fixture.manager().lock("k").await.unwrap().release().await.unwrap();
     fixture.wait_until_empty("k").await;
     for server in fixture.servers() {
@@ -84,7 +84,7 @@ async fn a_lock_of_another_library_does_not_tell_the_time_of_the_one_before(fixt
     assert_eq!(since(&fixture).await, None);
 }
 
-/// Sets the counter of each server so far ahead, as a process with a wrong clock does.
+/// Sets each server's fencing counter ahead of the current time, as a client with a fast clock would.
 fn count_ahead(fixture: &Fixture, by: Duration) {
     let ahead = (SystemTime::now() + by).duration_since(UNIX_EPOCH).unwrap().as_micros();
     for server in fixture.servers() {
@@ -92,13 +92,13 @@ fn count_ahead(fixture: &Fixture, by: Duration) {
     }
 }
 
-async fn a_counter_far_ahead_of_the_clock_tells_no_time(fixture: Fixture) {
+async fn held_since_is_none_when_counter_is_far_ahead_of_clock(fixture: Fixture) {
     count_ahead(&fixture, secs(3_600));
     let _guard = fixture.manager().lock("k").await.unwrap();
     assert_eq!(since(&fixture).await, None);
 }
 
-async fn a_counter_a_little_ahead_of_the_clock_tells_the_time(fixture: Fixture) {
+async fn held_since_is_known_when_counter_is_slightly_ahead_of_clock(fixture: Fixture) {
     count_ahead(&fixture, secs(20));
     let before = SystemTime::now() - secs(2);
     let _guard = fixture.manager().lock("k").await.unwrap();
@@ -106,9 +106,9 @@ async fn a_counter_a_little_ahead_of_the_clock_tells_the_time(fixture: Fixture) 
     assert!(since >= before && since <= SystemTime::now(), "{before:?} {since:?}");
 }
 
-/// The servers have counted differently, so that a majority must first be raised to the highest counter.
+/// The servers' counters differ, so the attempt must raise a majority to the highest one before it holds the lock.
 #[tokio::test]
-async fn an_attempt_under_way_is_no_holder_to_its_own_manager() {
+async fn inspect_does_not_report_own_unfinished_attempt_as_holder() {
     let fixture = Fixture::with_servers(3);
     fixture.preload_scripts().await;
     let (proxies, builder) = fixture.proxied();
@@ -124,15 +124,15 @@ async fn an_attempt_under_way_is_no_holder_to_its_own_manager() {
     fixture.wait_until_set("k").await;
     let observer = manager.clone();
     let look = tokio::spawn(async move { observer.inspect("k").await });
-    eventually("every server has run both", async || {
+    eventually("every server has run the acquire and the inspect", async || {
         fixture.servers().iter().all(|server| server.script_calls() >= 2)
     })
     .await;
-    // What follows from the answers stays on its way.
+    // Delivers the replies, but holds back the raise commands that they trigger.
     proxies.iter().for_each(Proxy::hold_requests);
     proxies.iter().for_each(Proxy::resume_replies);
     let status = with_timeout(look).await.unwrap().unwrap();
-    assert!(!acquire.is_finished(), "it is still being raised");
+    assert!(!acquire.is_finished(), "the acquire is still raising the counters");
     assert!(status.votes().iter().all(|vote| vote.owner_token().is_some()), "{status:?}");
     assert!(!status.is_held(), "{status:?}");
     proxies.iter().for_each(Proxy::heal);

@@ -5,20 +5,20 @@ use redlatch::{LockManager, OwnerToken};
 use crate::support::{Fixture, Server, eventually, everywhere, on_servers, secs, with_timeout};
 
 everywhere!(
-    locks_that_are_held_are_listed_with_their_holders,
-    a_list_is_as_long_as_it_may_be,
-    a_pattern_is_about_what_stands_behind_the_prefix,
-    who_has_which_permit_is_told,
+    list_returns_held_locks_with_holders,
+    list_respects_limit,
+    list_pattern_applies_after_key_prefix,
+    semaphore_and_lock_any_inspect_return_held_keys,
 );
 
 on_servers!(
-    what_a_minority_has_is_not_listed,
-    a_list_sends_nothing_that_writes_or_blocks,
-    who_waits_is_counted,
-    free_permits_are_seen_in_one_look,
+    list_omits_minority_locks_and_other_keys,
+    list_sends_no_writing_or_blocking_commands,
+    list_counts_waiting_managers,
+    semaphore_inspect_reads_free_permits_with_one_mget,
 );
 
-async fn locks_that_are_held_are_listed_with_their_holders(fixture: Fixture) {
+async fn list_returns_held_locks_with_holders(fixture: Fixture) {
     let manager = fixture.manager();
     assert!(manager.list("*", 10).await.unwrap().is_empty());
     let ours = manager.lock("a").holder("db1").await.unwrap();
@@ -35,14 +35,14 @@ async fn locks_that_are_held_are_listed_with_their_holders(fixture: Fixture) {
     assert!(held["c"].is_done());
 }
 
-async fn a_list_is_as_long_as_it_may_be(fixture: Fixture) {
+async fn list_respects_limit(fixture: Fixture) {
     let _all = fixture.manager().lock_all((0..9).map(|n| n.to_string())).await.unwrap();
     for (most, length) in [(0, 0), (4, 4), (9, 9), (10, 9)] {
         assert_eq!(fixture.manager().list("*", most).await.unwrap().len(), length);
     }
 }
 
-async fn a_pattern_is_about_what_stands_behind_the_prefix(fixture: Fixture) {
+async fn list_pattern_applies_after_key_prefix(fixture: Fixture) {
     let manager = fixture.builder().key_prefix("a*[b]?:").build().unwrap();
     let (_one, _two) = (manager.lock("one").await.unwrap(), manager.lock("two").await.unwrap());
     let _other = fixture.manager().lock("axxb?:one").await.unwrap();
@@ -54,7 +54,7 @@ async fn a_pattern_is_about_what_stands_behind_the_prefix(fixture: Fixture) {
     assert_eq!(keys("o").await, [""; 0]);
 }
 
-async fn who_has_which_permit_is_told(fixture: Fixture) {
+async fn semaphore_and_lock_any_inspect_return_held_keys(fixture: Fixture) {
     let manager = fixture.builder().key_prefix("app:").build().unwrap();
     let permits = manager.semaphore("s", 12);
     assert!(permits.inspect().await.unwrap().is_empty());
@@ -79,7 +79,7 @@ async fn who_has_which_permit_is_told(fixture: Fixture) {
     assert_eq!(taken.into_keys().collect::<Vec<_>>(), ["gpu:1"]);
 }
 
-async fn what_a_minority_has_is_not_listed(fixture: Fixture) {
+async fn list_omits_minority_locks_and_other_keys(fixture: Fixture) {
     let manager = fixture.manager();
     let _held = manager.lock("held").await.unwrap();
     let majority = fixture.servers().len() / 2;
@@ -94,7 +94,7 @@ async fn what_a_minority_has_is_not_listed(fixture: Fixture) {
     assert_eq!(manager.list("*", 10).await.unwrap().into_keys().collect::<Vec<_>>(), ["held"]);
 }
 
-async fn a_list_sends_nothing_that_writes_or_blocks(fixture: Fixture) {
+async fn list_sends_no_writing_or_blocking_commands(fixture: Fixture) {
     let manager = fixture.manager();
     let _held = manager.lock("k").await.unwrap();
     manager.inspect("k").await.unwrap();
@@ -102,20 +102,21 @@ async fn a_list_sends_nothing_that_writes_or_blocks(fixture: Fixture) {
     assert_eq!(manager.list("*", 10).await.unwrap().len(), 1);
     for server in fixture.servers() {
         let calls: Vec<_> = server.all_calls().into_keys().collect();
-        // The first is the test's own; Redis 6 does not tell which of its kind.
+        // `config` comes from the test's own `reset_calls`. Subcommands are ignored, because Redis 6 does not report
+        // them.
         let known = ["config", "evalsha", "get", "getrange", "info", "pttl", "pubsub", "scan"];
         let name = |call: &str| call.split('|').next().unwrap_or_default().to_owned();
         assert!(calls.iter().all(|call| known.contains(&&*name(call))), "{calls:?}");
     }
 }
 
-async fn who_waits_is_counted(fixture: Fixture) {
+async fn list_counts_waiting_managers(fixture: Fixture) {
     let _held = fixture.manager().lock("k").await.unwrap();
     let _free_to_others = fixture.manager().lock("other").await.unwrap();
     let waits = [fixture.manager(), fixture.manager()]
         .map(|manager| tokio::spawn(async move { manager.lock("k").await.map(drop) }));
     let watcher = fixture.manager();
-    eventually("both are counted", async || {
+    eventually("both waiters are counted", async || {
         let held = watcher.list("*", 10).await.unwrap();
         assert_eq!(held["other"].waiting(), Some(0));
         held["k"].waiting() == Some(2)
@@ -125,7 +126,7 @@ async fn who_waits_is_counted(fixture: Fixture) {
     waits.iter().for_each(tokio::task::JoinHandle::abort);
 }
 
-async fn free_permits_are_seen_in_one_look(fixture: Fixture) {
+async fn semaphore_inspect_reads_free_permits_with_one_mget(fixture: Fixture) {
     let manager = fixture.manager();
     let permits = manager.semaphore("s", 1_024);
     let held = permits.clone().await.unwrap();
@@ -139,7 +140,7 @@ async fn free_permits_are_seen_in_one_look(fixture: Fixture) {
 }
 
 #[tokio::test]
-async fn a_user_sees_the_locks_of_its_keys() {
+async fn list_returns_only_keys_allowed_by_acl() {
     let server = Server::start();
     let rights =
         ["~app:*", "~{app:*}:fence", "&*", "+eval", "+evalsha", "+get", "+pttl", "+getrange"];
@@ -161,7 +162,7 @@ async fn a_user_sees_the_locks_of_its_keys() {
 }
 
 #[tokio::test]
-async fn dead_servers_cannot_be_listed() {
+async fn list_returns_unavailable_when_majority_is_down() {
     let servers = Server::start_many(3);
     let manager = LockManager::quorum(servers.iter().map(Server::url))
         .node_timeout(secs(10))

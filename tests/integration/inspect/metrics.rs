@@ -1,4 +1,4 @@
-//! What is recorded through the metrics facade.
+//! Metrics recorded through the `metrics` facade.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,7 +15,7 @@ use redlatch::{LockManager, Retry};
 
 use crate::support::{Fixture, Server, eventually, millis, secs, with_timeout};
 
-/// What was recorded, by the names that Prometheus shows.
+/// A recorder that stores each value under the name of its Prometheus series.
 #[derive(Clone, Debug, Default)]
 struct Scrape(Arc<Mutex<BTreeMap<String, f64>>>);
 
@@ -58,7 +58,7 @@ impl Recorder for Scrape {
     }
 }
 
-/// One name with one set of labels.
+/// A metric name with one set of labels.
 struct Series {
     name: String,
     labels: String,
@@ -104,7 +104,7 @@ impl HistogramFn for Series {
     }
 }
 
-/// Runs a test with a recorder of its own: everything happens on this thread.
+/// Runs `test` with its own thread-local recorder, on a current-thread runtime so that every task uses that recorder.
 fn recorded<F: Future<Output = ()>>(test: impl FnOnce(Scrape) -> F) {
     let scrape = Scrape::default();
     metrics::with_local_recorder(&scrape, || {
@@ -114,7 +114,7 @@ fn recorded<F: Future<Output = ()>>(test: impl FnOnce(Scrape) -> F) {
 }
 
 #[test]
-fn acquires_count_by_their_outcome_with_their_attempts() {
+fn acquires_are_counted_by_outcome_with_attempts() {
     recorded(async |scrape| {
         let fixture = Fixture::in_memory(3);
         let manager = fixture.manager();
@@ -139,13 +139,13 @@ fn acquires_count_by_their_outcome_with_their_attempts() {
 }
 
 #[test]
-fn guards_and_waiters_are_counted_while_they_are_there() {
+fn guards_and_waiters_gauges_track_live_counts() {
     recorded(async |scrape| {
         let manager = LockManager::in_memory();
         let guard = manager.lock("k").await.unwrap();
         let others = [manager.lock("a").await.unwrap(), manager.lock("b").await.unwrap()];
         let waiting = tokio::spawn(manager.lock("k").acquire());
-        eventually("it waits", async || scrape.value("waiters") > 0.5).await;
+        eventually("the waiter is counted", async || scrape.value("waiters") > 0.5).await;
         scrape.is("guards", 3);
         scrape.is("waiters", 1);
         let [released, forgotten] = others;
@@ -160,7 +160,7 @@ fn guards_and_waiters_are_counted_while_they_are_there() {
 }
 
 #[test]
-fn a_loss_counts_once_with_its_reason() {
+fn loss_is_counted_once_by_reason() {
     recorded(async |scrape| {
         let manager = Fixture::in_memory(1).builder().release_timeout(millis(20)).build().unwrap();
         let guard = manager.lock("k").ttl(millis(20)).await.unwrap();
@@ -178,12 +178,12 @@ fn a_loss_counts_once_with_its_reason() {
 }
 
 #[test]
-fn renewals_leave_their_margin_and_nodes_their_round_trips() {
+fn renewal_margin_and_node_latency_are_recorded() {
     recorded(async |scrape| {
         let fixture = Fixture::with_servers(3);
         let request = fixture.manager().lock("k").ttl(secs(600));
         let guard = request.auto_renew_every(millis(20)).await.unwrap();
-        eventually("it is renewed", async || scrape.value("renewal_margin_seconds_count") > 1.5)
+        eventually("the lock is renewed", async || scrape.value("renewal_margin_seconds_count") > 1.5)
             .await;
         assert!(scrape.value("renewal_margin_seconds_sum") > 600.0);
         guard.release().await.unwrap();
@@ -196,7 +196,7 @@ fn renewals_leave_their_margin_and_nodes_their_round_trips() {
 }
 
 #[test]
-fn failures_are_counted() {
+fn renewal_release_and_node_failures_are_counted() {
     recorded(async |scrape| {
         let fixture = Fixture::with_servers(1);
         let builder = fixture.builder().node_timeout(millis(100)).release_timeout(millis(150));
@@ -218,7 +218,7 @@ fn failures_are_counted() {
 }
 
 #[test]
-fn a_label_is_on_every_series_that_is_about_locks() {
+fn label_is_set_on_every_lock_series() {
     recorded(async |scrape| {
         let fixture = Fixture::with_servers(1);
         let builder = fixture.builder().node_timeout(millis(100)).release_timeout(millis(150));
@@ -229,7 +229,7 @@ fn a_label_is_on_every_series_that_is_about_locks() {
         request("k").try_acquire().await.unwrap_err();
         request("").await.unwrap_err();
         let labelled = |name: &str| scrape.value(&format!("{name}{{label=\"nightly\"}}"));
-        eventually("it is renewed", async || labelled("renewal_margin_seconds_count") > 0.5).await;
+        eventually("the lock is renewed", async || labelled("renewal_margin_seconds_count") > 0.5).await;
         fixture.servers().iter().for_each(Server::pause);
         eventually("a renewal fails", async || labelled("renewal_failures_total") > 0.5).await;
         assert!(guard.release().await.unwrap_err().is_unavailable());
@@ -249,13 +249,13 @@ fn a_label_is_on_every_series_that_is_about_locks() {
     });
 }
 
-/// The dashboard shows every series that is recorded, and neither it nor an alert asks for another.
+/// The dashboard shows every recorded metric, and neither it nor the alerts query a metric that does not exist.
 #[test]
-fn operators_are_shown_what_is_recorded() {
+fn dashboard_and_alerts_match_recorded_metrics() {
     let source = include_str!("../../../src/metrics.rs");
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("examples/observability");
     let [dashboard, alerts] = ["dashboard.json", "alerts.yml"]
-        .map(|name| std::fs::read_to_string(folder.join(name)).expect("it is there"));
+        .map(|name| std::fs::read_to_string(folder.join(name)).expect("the file is readable"));
     serde_json::from_str::<serde_json::Value>(&dashboard).expect("the dashboard is JSON");
 
     let recorded: BTreeSet<_> = names(source).collect();
@@ -268,13 +268,13 @@ fn operators_are_shown_what_is_recorded() {
     }
 }
 
-/// The name without what an exporter adds to that of a histogram.
+/// Strips the `_sum` or `_count` suffix that an exporter appends to a histogram's name.
 fn of_histogram(name: &str) -> &str {
     let stem = name.strip_suffix("_sum").or_else(|| name.strip_suffix("_count"));
     stem.unwrap_or(name)
 }
 
-/// Each `label="value"` and `label!="value"` of a query, whose quotes are escaped in JSON.
+/// Extracts the `label="value"` and `label!="value"` matchers from PromQL queries. In JSON their quotes are escaped.
 fn matchers(text: &str) -> impl Iterator<Item = (&str, &str)> {
     ["outcome", "reason", "quantile"].into_iter().flat_map(move |label| {
         let after = text.split(label).skip(1);
@@ -284,9 +284,9 @@ fn matchers(text: &str) -> impl Iterator<Item = (&str, &str)> {
     })
 }
 
-/// The guide's table lists every name that is recorded, and no other.
+/// The table in `docs/operations.md` lists exactly the metrics that are recorded.
 #[test]
-fn the_guide_lists_the_names() {
+fn guide_lists_every_recorded_metric() {
     let sources =
         [include_str!("../../../src/metrics.rs"), include_str!("../../../docs/operations.md")];
     let [recorded, documented] = sources.map(|text| names(text).collect::<BTreeSet<_>>());
@@ -301,7 +301,7 @@ fn names(text: &str) -> impl Iterator<Item = &str> {
 
 #[cfg(feature = "test-util")]
 #[test]
-fn a_lock_that_was_released_in_time_is_no_loss_whatever_comes_late() {
+fn late_reply_after_release_is_not_counted_as_loss() {
     recorded(async |scrape| {
         tokio::time::pause();
         let (nodes, faults): (Vec<_>, Vec<_>) =

@@ -1,4 +1,4 @@
-//! What preflight finds on real servers, and what it does not.
+//! `LockManager::preflight` against real servers: which setups produce findings, and which do not.
 
 use redlatch::{Finding, LockManager, LockManagerBuilder, Node, Preflight, Severity};
 
@@ -6,11 +6,11 @@ use crate::support::{
     Monitor, Server, block_on_without_runtime, eventually, millis, secs, with_timeout,
 };
 
-/// What a server must be started with to have nothing found.
+/// Server arguments that produce no findings.
 const SOUND: &[&str] = &["--appendonly", "yes", "--appendfsync", "always"];
 
 #[tokio::test]
-async fn nothing_is_found_on_sound_servers() {
+async fn healthy_servers_have_no_findings() {
     let servers = sound_group(3);
     let preflight = asked(quorum(&servers)).await;
     assert!(preflight.findings().is_empty(), "{preflight}");
@@ -23,14 +23,14 @@ async fn nothing_is_found_on_sound_servers() {
 }
 
 #[tokio::test]
-async fn nothing_is_found_in_memory() {
+async fn no_findings_in_memory() {
     assert!(LockManager::in_memory().preflight().await.findings().is_empty());
     let nodes = (0..3).map(|_| Node::in_memory());
     assert!(asked(LockManager::quorum(nodes)).await.findings().is_empty());
 }
 
 #[tokio::test]
-async fn nothing_is_found_on_a_connection_of_resp3() {
+async fn resp3_connection_has_no_findings() {
     let servers = sound_group(1);
     let url = format!("{}?protocol=resp3", servers[0].url());
     let preflight = asked(LockManager::single(url)).await;
@@ -38,7 +38,7 @@ async fn nothing_is_found_on_a_connection_of_resp3() {
 }
 
 #[tokio::test]
-async fn keys_are_left_alone() {
+async fn preflight_does_not_modify_keys() {
     let server = Server::start();
     server.command(&["SET", "redlatch-preflight", "mine"]);
     server.command(&["SET", "redlatch-preflight:none", "mine"]);
@@ -51,7 +51,7 @@ async fn keys_are_left_alone() {
 }
 
 #[tokio::test]
-async fn each_node_is_asked_in_one_piece() {
+async fn preflight_sends_three_commands_per_node() {
     let server = Server::start();
     let manager = LockManager::single(server.url()).node_timeout(secs(10)).build().unwrap();
     with_timeout(manager.ping()).await;
@@ -61,9 +61,9 @@ async fn each_node_is_asked_in_one_piece() {
     assert_eq!(commands.len(), 3, "{commands:?}");
 }
 
-/// Some services refuse a script that names none.
+/// Some hosted services reject a script that declares no keys.
 #[tokio::test]
-async fn keys_are_named_as_those_of_a_lock_are() {
+async fn preflight_script_declares_same_keys_as_lock() {
     let server = Server::start();
     let asks = async |builder: LockManagerBuilder| {
         let manager = builder.node_timeout(secs(10)).build().unwrap();
@@ -81,7 +81,7 @@ async fn keys_are_named_as_those_of_a_lock_are() {
 }
 
 #[tokio::test]
-async fn two_names_of_one_server_are_found() {
+async fn two_addresses_of_one_server_are_reported() {
     let servers = sound_group(2);
     let alias = format!("redis://localhost:{}", servers[0].port());
     let urls = [servers[0].url(), servers[1].url(), alias];
@@ -94,7 +94,7 @@ async fn two_names_of_one_server_are_found() {
 }
 
 #[tokio::test]
-async fn a_replica_and_its_master_are_found() {
+async fn replica_and_its_master_are_reported() {
     let servers = sound_group(2);
     let port = servers[0].port().to_string();
     servers[1].command(&["REPLICAOF", "127.0.0.1", &port]);
@@ -115,7 +115,7 @@ async fn a_replica_and_its_master_are_found() {
 }
 
 #[tokio::test]
-async fn what_is_critical_at_a_minority_is_a_warning() {
+async fn critical_finding_on_minority_is_warning() {
     let servers = sound_group(3);
     let urls = || {
         let limited =
@@ -133,7 +133,7 @@ async fn what_is_critical_at_a_minority_is_a_warning() {
 }
 
 #[tokio::test]
-async fn a_policy_that_evicts_locks_is_found_once_memory_is_bounded() {
+async fn eviction_policy_is_reported_only_with_maxmemory() {
     let servers = sound_group(1);
     for (policy, is_found) in [
         ("allkeys-lru", true),
@@ -153,7 +153,7 @@ async fn a_policy_that_evicts_locks_is_found_once_memory_is_bounded() {
 }
 
 #[tokio::test]
-async fn nodes_that_forget_are_found_unless_they_are_quarantined() {
+async fn missing_persistence_is_reported_unless_quarantined() {
     let servers = Server::start_many(3);
     let preflight = asked(quorum(&servers)).await;
     assert_eq!(checks(&preflight), ["persistence"; 3], "{preflight}");
@@ -166,7 +166,7 @@ async fn nodes_that_forget_are_found_unless_they_are_quarantined() {
 }
 
 #[tokio::test]
-async fn a_server_whose_snapshot_failed_is_found_while_it_takes_no_writes() {
+async fn failed_snapshot_is_reported_while_it_blocks_writes() {
     let server = Server::start_with_failed_save();
     let asked =
         async || asked(LockManager::single(server.url()).restart_quarantine(secs(60))).await;
@@ -174,21 +174,21 @@ async fn a_server_whose_snapshot_failed_is_found_while_it_takes_no_writes() {
     let found = the_only(&preflight, "no-writes");
     assert_eq!((found.severity(), found.node()), (Severity::Critical, Some(&*server.name())));
     assert!(found.problem().contains("MISCONF") && found.advice().contains("save"), "{found}");
-    // As it is advised.
+    // Follows the finding's advice.
     server.command(&["CONFIG", "SET", "save", ""]);
     let preflight = asked().await;
     assert!(preflight.findings().is_empty(), "{preflight}");
 }
 
 #[tokio::test]
-async fn a_server_that_wants_more_replicas_is_found() {
+async fn unmet_min_replicas_to_write_is_reported() {
     let server = Server::start_with(&[SOUND, &["--min-replicas-to-write", "1"]].concat());
     let preflight = asked(LockManager::single(server.url())).await;
     assert_eq!(the_only(&preflight, "no-writes").severity(), Severity::Critical);
 }
 
 #[tokio::test]
-async fn a_server_that_is_full_is_found() {
+async fn server_out_of_memory_is_reported() {
     let servers = sound_group(1);
     servers[0].command(&["CONFIG", "SET", "maxmemory", "1"]);
     let preflight = asked(LockManager::single(servers[0].url())).await;
@@ -196,7 +196,7 @@ async fn a_server_that_is_full_is_found() {
 }
 
 #[tokio::test]
-async fn a_command_that_the_server_does_not_know_is_found() {
+async fn disabled_command_is_reported() {
     for command in ["EVAL", "EVALSHA", "PEXPIRE"] {
         let server = Server::start_with(&[SOUND, &["--rename-command", command, ""]].concat());
         let preflight = asked(LockManager::single(server.url())).await;
@@ -207,10 +207,10 @@ async fn a_command_that_the_server_does_not_know_is_found() {
 }
 
 #[tokio::test]
-async fn a_missing_right_to_a_database_is_told_in_the_servers_words() {
+async fn missing_database_permission_is_reported_with_server_message() {
     let servers = sound_group(1);
     if servers[0].try_query::<()>(&["ACL", "SETUSER", "limited", "resetdbs"]).is_err() {
-        return Server::skip("the server knows no rights to databases");
+        return Server::skip("the server does not support database permissions");
     }
     let url =
         servers[0].create_user("limited", "secret", &["~*", "&*", "+@all", "resetdbs", "db=1"]);
@@ -221,7 +221,7 @@ async fn a_missing_right_to_a_database_is_told_in_the_servers_words() {
 }
 
 #[tokio::test]
-async fn a_file_that_is_written_late_is_pointed_out_on_a_quorum() {
+async fn appendfsync_everysec_is_reported_on_quorum() {
     let servers = sound_group(3);
     servers[1].command(&["CONFIG", "SET", "appendfsync", "everysec"]);
     let preflight = asked(quorum(&servers)).await;
@@ -233,7 +233,7 @@ async fn a_file_that_is_written_late_is_pointed_out_on_a_quorum() {
 }
 
 #[tokio::test]
-async fn a_node_that_is_gone_is_a_warning_while_the_others_are_a_majority() {
+async fn unreachable_node_is_warning_while_majority_remains() {
     let servers = sound_group(3);
     servers[0].kill();
     let preflight = asked(quorum(&servers)).await;
@@ -247,7 +247,7 @@ async fn a_node_that_is_gone_is_a_warning_while_the_others_are_a_majority() {
 }
 
 #[tokio::test]
-async fn a_silent_node_is_found_after_the_node_timeout() {
+async fn paused_node_is_reported_after_node_timeout() {
     let servers = sound_group(1);
     servers[0].pause();
     let builder = LockManager::single(servers[0].url()).node_timeout(millis(50));
@@ -258,7 +258,7 @@ async fn a_silent_node_is_found_after_the_node_timeout() {
 }
 
 #[tokio::test]
-async fn a_wrong_password_is_found_and_not_repeated() {
+async fn wrong_password_is_reported_without_leaking_it() {
     let servers = sound_group(1);
     let url = format!("redis://nobody:topsecret@{}", servers[0].name());
     let preflight = asked(LockManager::single(url)).await;
@@ -271,7 +271,7 @@ async fn a_wrong_password_is_found_and_not_repeated() {
 }
 
 #[tokio::test]
-async fn a_server_of_a_cluster_is_found() {
+async fn cluster_member_used_as_standalone_is_reported() {
     let args = [SOUND, &["--cluster-enabled", "yes"]].concat();
     let server = Server::start_with(&args);
     let preflight = asked(LockManager::single(server.url())).await;
@@ -279,7 +279,7 @@ async fn a_server_of_a_cluster_is_found() {
 }
 
 #[tokio::test]
-async fn the_one_server_that_has_all_slots_of_a_cluster_is_well() {
+async fn cluster_member_owning_all_slots_has_no_findings() {
     let args = [SOUND, &["--cluster-enabled", "yes"]].concat();
     let server = Server::start_with(&args);
     let slots: Vec<String> = (0..16_384).map(|slot: u32| slot.to_string()).collect();
@@ -298,7 +298,7 @@ async fn the_one_server_that_has_all_slots_of_a_cluster_is_well() {
 }
 
 #[tokio::test]
-async fn a_sentinel_is_found() {
+async fn sentinel_used_as_node_is_reported() {
     let sentinel = Server::start_sentinel("");
     let preflight = asked(LockManager::single(sentinel.url())).await;
     let found = &preflight.findings()[0];
@@ -307,7 +307,7 @@ async fn a_sentinel_is_found() {
 }
 
 #[tokio::test]
-async fn the_user_of_the_readme_lacks_nothing_but_what_preflight_asks_beyond() {
+async fn documented_acl_user_lacks_only_preflight_permissions() {
     let servers = sound_group(3);
     let urls = servers.iter().map(|server| server.create_user("locks", "secret", &guide_rules()));
     let preflight = asked(LockManager::quorum(urls).key_prefix("app:")).await;
@@ -335,7 +335,7 @@ async fn the_user_of_the_readme_lacks_nothing_but_what_preflight_asks_beyond() {
 }
 
 #[tokio::test]
-async fn each_missing_command_is_found() {
+async fn each_missing_command_permission_is_reported() {
     let servers = sound_group(1);
     if servers[0].skip_if_unsupported("redis.acl_check_cmd", (7, 0)) {
         return;
@@ -364,7 +364,7 @@ async fn each_missing_command_is_found() {
 }
 
 #[tokio::test]
-async fn keys_and_channels_out_of_bounds_are_found() {
+async fn missing_key_and_channel_permissions_are_reported() {
     let servers = sound_group(1);
     if servers[0].skip_if_unsupported("redis.acl_check_cmd", (7, 0)) {
         return;
@@ -391,9 +391,9 @@ async fn keys_and_channels_out_of_bounds_are_found() {
     }
 }
 
-/// On every version: the server refuses them where they are named.
+/// Works on every Redis version, because the server checks a script's declared keys before running it.
 #[tokio::test]
-async fn keys_out_of_bounds_are_found() {
+async fn missing_key_permission_is_reported_on_every_version() {
     let servers = sound_group(1);
     for bounds in ["~app:*", "~other:*", "~{app:*}:fence"] {
         let url = servers[0].create_user("limited", "secret", &[bounds, "&*", "+@all"]);
@@ -404,7 +404,7 @@ async fn keys_out_of_bounds_are_found() {
 }
 
 #[tokio::test]
-async fn an_unfenced_manager_needs_no_rights_to_counters() {
+async fn unfenced_manager_needs_no_counter_key_permission() {
     let servers = sound_group(1);
     if servers[0].skip_if_unsupported("redis.acl_check_cmd", (7, 0)) {
         return;
@@ -423,7 +423,7 @@ async fn an_unfenced_manager_needs_no_rights_to_counters() {
 }
 
 #[tokio::test]
-async fn without_a_prefix_bounds_cannot_be_judged() {
+async fn key_permissions_are_unchecked_without_key_prefix() {
     let servers = sound_group(1);
     let url = servers[0].create_user("limited", "secret", &[guide_rules(), vec!["+info"]].concat());
     let preflight = asked(LockManager::single(url)).await;
@@ -438,7 +438,7 @@ async fn without_a_prefix_bounds_cannot_be_judged() {
 }
 
 #[tokio::test]
-async fn a_refused_quarantine_is_found() {
+async fn quarantine_without_info_permission_is_reported() {
     let servers = sound_group(1);
     let url = servers[0].create_user("locks", "secret", &guide_rules());
     let builder = LockManager::single(url).key_prefix("app:").restart_quarantine(secs(60));
@@ -448,7 +448,7 @@ async fn a_refused_quarantine_is_found() {
 }
 
 #[tokio::test]
-async fn a_closed_manager_can_be_looked_at() {
+async fn preflight_works_on_closed_manager() {
     let servers = sound_group(1);
     let manager = LockManager::single(servers[0].url()).node_timeout(secs(10)).build().unwrap();
     with_timeout(manager.close()).await;
@@ -456,14 +456,14 @@ async fn a_closed_manager_can_be_looked_at() {
 }
 
 #[test]
-fn preflight_outside_of_a_runtime_says_so() {
+fn preflight_outside_runtime_reports_missing_runtime() {
     let manager = LockManager::single("redis://127.0.0.1:1").build().unwrap();
     let preflight = block_on_without_runtime(manager.preflight());
     assert!(the_only(&preflight, "no-answer").problem().contains("runtime"), "{preflight}");
 }
 
 #[tokio::test]
-async fn a_report_says_what_can_happen_and_what_to_do() {
+async fn report_includes_problem_consequence_and_advice() {
     let server = Server::start();
     let preflight = asked(LockManager::single(server.url())).await;
     let [found] = preflight.findings() else { panic!("{preflight}") };
@@ -476,7 +476,7 @@ async fn a_report_says_what_can_happen_and_what_to_do() {
     assert!(report.starts_with("advice: "), "{report}");
 }
 
-/// What is found by a manager that is patient enough for a loaded machine.
+/// Runs preflight with a node timeout long enough for a loaded machine.
 async fn asked(builder: LockManagerBuilder) -> Preflight {
     with_timeout(builder.node_timeout(secs(10)).build().unwrap().preflight()).await
 }
@@ -503,7 +503,7 @@ fn the_only<'a>(preflight: &'a Preflight, check: &str) -> &'a Finding {
     &preflight.findings()[0]
 }
 
-/// The rights that the guide gives, for the prefix `app:`.
+/// Returns the ACL rules that `docs/operations.md` recommends for the prefix `app:`.
 fn guide_rules() -> Vec<&'static str> {
     let guide = include_str!("../../../docs/operations.md");
     let (_, rules) = guide.split_once("ACL SETUSER locks on >password ").unwrap();

@@ -1,4 +1,4 @@
-//! Looking without touching: who holds a lock, and how the nodes are.
+//! The read-only queries: `inspect` for the state of a lock, and `ping` for the health of the nodes.
 
 use redlatch::{Error, LockManager, LockStatus, Node, OwnerToken};
 
@@ -7,51 +7,51 @@ use crate::support::{
 };
 
 everywhere!(
-    a_free_lock_is_nobodys,
-    a_held_lock_is_its_owners,
-    a_held_locks_remaining_life_is_told,
-    a_held_locks_fencing_token_is_told,
-    a_released_lock_leaves_its_counter,
-    an_expired_lock_is_nobodys,
-    an_extended_lock_lives_longer,
-    every_node_votes_in_order,
-    a_prefix_belongs_to_the_managers_keys,
-    keys_out_of_range_cannot_be_inspected,
-    a_look_leaves_the_lock_to_its_holder,
-    a_look_at_a_free_lock_takes_nothing,
-    a_look_shows_no_owner_token_in_full,
-    every_node_is_pinged_in_order,
-    a_look_by_a_stranger_is_the_same,
+    inspect_of_free_lock_has_no_owner,
+    inspect_of_held_lock_returns_owner,
+    inspect_returns_remaining_ttl,
+    inspect_returns_fencing_token,
+    inspect_of_released_lock_shows_counter_in_votes,
+    inspect_of_expired_lock_has_no_owner,
+    inspect_reflects_extended_ttl,
+    inspect_returns_votes_in_node_order,
+    inspect_applies_key_prefix,
+    inspect_rejects_empty_or_overlong_key,
+    inspect_does_not_affect_holder,
+    inspect_of_free_lock_does_not_acquire_it,
+    status_debug_output_truncates_owner_token,
+    ping_returns_nodes_in_order,
+    inspect_returns_same_status_on_other_manager,
 );
 
 on_servers!(
-    a_foreign_lock_is_seen,
-    a_foreign_lock_without_expiry_has_no_end,
-    a_look_sends_nothing_that_writes,
-    a_look_costs_one_script_a_node,
-    a_ping_costs_one_ping_a_node,
-    a_look_survives_flushed_scripts,
-    dead_servers_cannot_be_inspected,
-    silent_servers_cannot_be_inspected_in_bounded_time,
-    dead_servers_fail_their_ping,
-    silent_servers_fail_their_ping_in_bounded_time,
-    servers_that_are_back_are_pinged_again,
+    inspect_reports_foreign_lock,
+    inspect_of_foreign_lock_without_expiry_has_no_ttl,
+    inspect_sends_no_writes,
+    inspect_sends_one_script_per_node,
+    ping_sends_one_command_per_node,
+    inspect_survives_script_flush,
+    inspect_returns_unavailable_when_servers_are_down,
+    inspect_times_out_when_servers_are_paused,
+    ping_fails_when_servers_are_down,
+    ping_times_out_when_servers_are_paused,
+    ping_succeeds_after_servers_restart,
 );
 
-async fn a_free_lock_is_nobodys(fixture: Fixture) {
+async fn inspect_of_free_lock_has_no_owner(fixture: Fixture) {
     let status = fixture.manager().inspect("k").await.unwrap();
     assert_free(&status);
     assert!(status.votes().iter().all(|vote| vote.fencing_token().is_none()));
 }
 
-async fn a_held_lock_is_its_owners(fixture: Fixture) {
+async fn inspect_of_held_lock_returns_owner(fixture: Fixture) {
     let guard = fixture.manager().lock("k").await.unwrap();
     let status = fixture.manager().inspect("k").await.unwrap();
     assert!(status.is_held());
     assert_eq!(status.owner_token(), Some(guard.owner_token()));
 }
 
-async fn a_held_locks_remaining_life_is_told(fixture: Fixture) {
+async fn inspect_returns_remaining_ttl(fixture: Fixture) {
     let _guard = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
     let status = fixture.manager().inspect("k").await.unwrap();
     let left = status.expires_in().unwrap();
@@ -61,13 +61,13 @@ async fn a_held_locks_remaining_life_is_told(fixture: Fixture) {
     assert!(votes.into_iter().all(|vote| vote.expires_in() > Some(secs(300))));
 }
 
-async fn a_held_locks_fencing_token_is_told(fixture: Fixture) {
+async fn inspect_returns_fencing_token(fixture: Fixture) {
     let guard = fixture.manager().lock("k").await.unwrap();
     let status = fixture.manager().inspect("k").await.unwrap();
     assert_eq!(status.fencing_token(), Some(guard.fencing_token()));
 }
 
-async fn a_released_lock_leaves_its_counter(fixture: Fixture) {
+async fn inspect_of_released_lock_shows_counter_in_votes(fixture: Fixture) {
     let manager = fixture.manager();
     let guard = manager.lock("k").await.unwrap();
     let token = guard.fencing_token();
@@ -79,30 +79,30 @@ async fn a_released_lock_leaves_its_counter(fixture: Fixture) {
     assert!(known.count() > status.votes().len() / 2);
 }
 
-async fn an_expired_lock_is_nobodys(fixture: Fixture) {
+async fn inspect_of_expired_lock_has_no_owner(fixture: Fixture) {
     let manager = fixture.manager();
     manager.lock("k").ttl(millis(300)).await.unwrap().forget();
-    eventually("it expires", async || !manager.inspect("k").await.unwrap().is_held()).await;
-    eventually("it expires on every node", async || {
+    eventually("the lock expires", async || !manager.inspect("k").await.unwrap().is_held()).await;
+    eventually("the key expires on every node", async || {
         let status = manager.inspect("k").await.unwrap();
         status.votes().iter().all(|vote| vote.owner_token().is_none())
     })
     .await;
 }
 
-async fn an_extended_lock_lives_longer(fixture: Fixture) {
+async fn inspect_reflects_extended_ttl(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(secs(60)).await.unwrap();
     guard.extend(secs(600)).await.unwrap();
     let status = fixture.manager().inspect("k").await.unwrap();
     assert!(status.expires_in() > Some(secs(300)), "{status:?}");
 }
 
-async fn every_node_votes_in_order(fixture: Fixture) {
+async fn inspect_returns_votes_in_node_order(fixture: Fixture) {
     let guard = fixture.manager().lock("k").await.unwrap();
     let manager = fixture.manager();
     let names = names(&manager).await;
     let mut status = manager.inspect("k").await.unwrap();
-    eventually("every node has it", async || {
+    eventually("every node has the key", async || {
         status = manager.inspect("k").await.unwrap();
         status.votes().iter().all(|vote| vote.owner_token().is_some())
     })
@@ -115,7 +115,7 @@ async fn every_node_votes_in_order(fixture: Fixture) {
     }
 }
 
-async fn a_prefix_belongs_to_the_managers_keys(fixture: Fixture) {
+async fn inspect_applies_key_prefix(fixture: Fixture) {
     let prefixed = fixture.builder().key_prefix("app:").build().unwrap();
     let guard = prefixed.lock("k").await.unwrap();
     let seen = |status: &LockStatus| status.owner_token() == Some(guard.owner_token());
@@ -124,14 +124,14 @@ async fn a_prefix_belongs_to_the_managers_keys(fixture: Fixture) {
     assert_free(&fixture.manager().inspect("k").await.unwrap());
 }
 
-async fn keys_out_of_range_cannot_be_inspected(fixture: Fixture) {
+async fn inspect_rejects_empty_or_overlong_key(fixture: Fixture) {
     for key in [String::new(), "x".repeat(513)] {
         let error = fixture.manager().inspect(key).await.unwrap_err();
         assert!(matches!(error, Error::Config { .. }), "{error:?}");
     }
 }
 
-async fn a_look_leaves_the_lock_to_its_holder(fixture: Fixture) {
+async fn inspect_does_not_affect_holder(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
     let until = guard.valid_until();
     for _ in 0..10 {
@@ -142,7 +142,7 @@ async fn a_look_leaves_the_lock_to_its_holder(fixture: Fixture) {
     fixture.wait_until_empty("k").await;
 }
 
-async fn a_look_at_a_free_lock_takes_nothing(fixture: Fixture) {
+async fn inspect_of_free_lock_does_not_acquire_it(fixture: Fixture) {
     let looker = fixture.manager();
     for _ in 0..10 {
         looker.inspect("k").await.unwrap();
@@ -151,7 +151,7 @@ async fn a_look_at_a_free_lock_takes_nothing(fixture: Fixture) {
     assert_eq!(looker.close().await, 0);
 }
 
-async fn a_look_shows_no_owner_token_in_full(fixture: Fixture) {
+async fn status_debug_output_truncates_owner_token(fixture: Fixture) {
     let owner = OwnerToken::new("a-chosen-owner-token").unwrap();
     let _guard = fixture.manager().lock("k").owner(owner.clone()).await.unwrap();
     let status = fixture.manager().inspect("k").await.unwrap();
@@ -160,7 +160,7 @@ async fn a_look_shows_no_owner_token_in_full(fixture: Fixture) {
     assert_eq!(status.owner_token(), Some(&owner));
 }
 
-async fn every_node_is_pinged_in_order(fixture: Fixture) {
+async fn ping_returns_nodes_in_order(fixture: Fixture) {
     let manager = fixture.manager();
     let health = manager.ping().await;
     assert!(health.iter().all(|node| node.round_trip().is_ok()), "{health:?}");
@@ -170,7 +170,7 @@ async fn every_node_is_pinged_in_order(fixture: Fixture) {
     assert_eq!(health.len(), manager.inspect("k").await.unwrap().votes().len());
 }
 
-async fn a_look_by_a_stranger_is_the_same(fixture: Fixture) {
+async fn inspect_returns_same_status_on_other_manager(fixture: Fixture) {
     let manager = fixture.manager();
     let _guard = manager.lock("k").await.unwrap();
     let (own, strange) =
@@ -179,17 +179,17 @@ async fn a_look_by_a_stranger_is_the_same(fixture: Fixture) {
     assert_eq!(own.fencing_token(), strange.fencing_token());
 }
 
-async fn a_foreign_lock_is_seen(fixture: Fixture) {
+async fn inspect_reports_foreign_lock(fixture: Fixture) {
     for server in fixture.servers() {
         assert!(server.foreign_lock("k", "foreign", secs(600)));
     }
     let status = fixture.manager().inspect("k").await.unwrap();
     assert_eq!(status.owner_token().unwrap().as_str(), "foreign");
     assert!(status.expires_in() > Some(secs(300)));
-    assert_eq!(status.fencing_token(), None, "it counts no tokens");
+    assert_eq!(status.fencing_token(), None, "a foreign lock has no fencing token");
 }
 
-async fn a_foreign_lock_without_expiry_has_no_end(fixture: Fixture) {
+async fn inspect_of_foreign_lock_without_expiry_has_no_ttl(fixture: Fixture) {
     for server in fixture.servers() {
         server.command(&["SET", "k", "foreign"]);
     }
@@ -198,9 +198,9 @@ async fn a_foreign_lock_without_expiry_has_no_end(fixture: Fixture) {
     assert_eq!(status.expires_in(), None);
 }
 
-async fn a_look_sends_nothing_that_writes(fixture: Fixture) {
+async fn inspect_sends_no_writes(fixture: Fixture) {
     let _guard = fixture.manager().lock("k").await.unwrap();
-    eventually("all have it", async || fixture.lock_keys().len() == fixture.servers().len()).await;
+    eventually("every server has the key", async || fixture.lock_keys().len() == fixture.servers().len()).await;
     let before: Vec<_> = fixture.servers().iter().map(Server::dump_all).collect();
     fixture.servers().iter().for_each(Server::reset_calls);
     for key in ["k", "free"] {
@@ -213,7 +213,7 @@ async fn a_look_sends_nothing_that_writes(fixture: Fixture) {
     assert_eq!(fixture.servers().iter().map(Server::dump_all).collect::<Vec<_>>(), before);
 }
 
-async fn a_look_costs_one_script_a_node(fixture: Fixture) {
+async fn inspect_sends_one_script_per_node(fixture: Fixture) {
     let manager = fixture.manager();
     manager.inspect("k").await.unwrap();
     fixture.servers().iter().for_each(Server::reset_calls);
@@ -221,7 +221,7 @@ async fn a_look_costs_one_script_a_node(fixture: Fixture) {
     assert!(fixture.servers().iter().all(|server| server.script_calls() == 1));
 }
 
-async fn a_ping_costs_one_ping_a_node(fixture: Fixture) {
+async fn ping_sends_one_command_per_node(fixture: Fixture) {
     let manager = fixture.manager();
     manager.ping().await;
     fixture.servers().iter().for_each(Server::reset_calls);
@@ -234,7 +234,7 @@ async fn a_ping_costs_one_ping_a_node(fixture: Fixture) {
     );
 }
 
-async fn a_look_survives_flushed_scripts(fixture: Fixture) {
+async fn inspect_survives_script_flush(fixture: Fixture) {
     let manager = fixture.manager();
     manager.inspect("k").await.unwrap();
     for server in fixture.servers() {
@@ -243,7 +243,7 @@ async fn a_look_survives_flushed_scripts(fixture: Fixture) {
     assert_free(&manager.inspect("k").await.unwrap());
 }
 
-async fn dead_servers_cannot_be_inspected(fixture: Fixture) {
+async fn inspect_returns_unavailable_when_servers_are_down(fixture: Fixture) {
     let manager = fixture.manager();
     manager.inspect("k").await.unwrap();
     fixture.servers().iter().for_each(Server::kill);
@@ -257,14 +257,14 @@ async fn dead_servers_cannot_be_inspected(fixture: Fixture) {
     }
 }
 
-async fn silent_servers_cannot_be_inspected_in_bounded_time(fixture: Fixture) {
+async fn inspect_times_out_when_servers_are_paused(fixture: Fixture) {
     let manager = fixture.builder().node_timeout(millis(200)).build().unwrap();
     fixture.servers().iter().for_each(Server::pause);
     let error = with_timeout(manager.inspect("k")).await.unwrap_err();
     assert!(error.is_unavailable(), "{error:?}");
 }
 
-async fn dead_servers_fail_their_ping(fixture: Fixture) {
+async fn ping_fails_when_servers_are_down(fixture: Fixture) {
     let manager = fixture.manager();
     manager.ping().await;
     fixture.servers().iter().for_each(Server::kill);
@@ -272,11 +272,11 @@ async fn dead_servers_fail_their_ping(fixture: Fixture) {
     for (node, server) in health.iter().zip(fixture.servers()) {
         let error = node.round_trip().unwrap_err();
         assert_eq!((node.name(), error.node()), (&*server.name(), &*server.name()));
-        assert!(error_messages(error).len() > 1, "it has a cause: {error:?}");
+        assert!(error_messages(error).len() > 1, "the error has a cause: {error:?}");
     }
 }
 
-async fn silent_servers_fail_their_ping_in_bounded_time(fixture: Fixture) {
+async fn ping_times_out_when_servers_are_paused(fixture: Fixture) {
     let manager = fixture.builder().node_timeout(millis(200)).build().unwrap();
     fixture.servers().iter().for_each(Server::pause);
     let health = with_timeout(manager.ping()).await;
@@ -284,19 +284,19 @@ async fn silent_servers_fail_their_ping_in_bounded_time(fixture: Fixture) {
     assert_eq!(health.len(), fixture.servers().len());
 }
 
-async fn servers_that_are_back_are_pinged_again(fixture: Fixture) {
+async fn ping_succeeds_after_servers_restart(fixture: Fixture) {
     let manager = fixture.manager();
     fixture.servers().iter().for_each(Server::kill);
     with_timeout(manager.ping()).await;
     fixture.servers().iter().for_each(Server::restart);
-    eventually("all answer", async || {
+    eventually("every node replies", async || {
         manager.ping().await.iter().all(|node| node.round_trip().is_ok())
     })
     .await;
 }
 
 #[tokio::test]
-async fn split_owners_hold_nothing() {
+async fn inspect_reports_split_vote_as_free() {
     let fixture = Fixture::with_servers(3);
     for (server, owner) in fixture.servers().iter().zip(["a", "b", "c"]) {
         assert!(server.foreign_lock("k", owner, secs(600)));
@@ -308,7 +308,7 @@ async fn split_owners_hold_nothing() {
 }
 
 #[tokio::test]
-async fn an_owner_on_a_minority_holds_nothing() {
+async fn inspect_reports_minority_owner_as_free() {
     let fixture = Fixture::with_servers(3);
     assert!(fixture.servers()[1].foreign_lock("k", "foreign", secs(600)));
     let status = fixture.manager().inspect("k").await.unwrap();
@@ -317,18 +317,18 @@ async fn an_owner_on_a_minority_holds_nothing() {
 }
 
 #[tokio::test]
-async fn an_owner_on_a_majority_holds_the_lock() {
+async fn inspect_reports_majority_owner_as_holder() {
     let fixture = Fixture::with_servers(3);
     for (server, life) in fixture.servers()[..2].iter().zip([100, 600]) {
         assert!(server.foreign_lock("k", "foreign", secs(life)));
     }
     let status = fixture.manager().inspect("k").await.unwrap();
     assert_eq!(status.owner_token().unwrap().as_str(), "foreign");
-    assert!(status.expires_in() <= Some(secs(100)), "the majority ends with the first key");
+    assert!(status.expires_in() <= Some(secs(100)), "the first expiry ends the majority");
 }
 
 #[tokio::test]
-async fn a_majority_ends_when_too_few_keys_are_left() {
+async fn expires_in_is_time_until_majority_is_lost() {
     let fixture = Fixture::with_servers(3);
     for (server, life) in fixture.servers().iter().zip([100, 600, 300]) {
         assert!(server.foreign_lock("k", "foreign", secs(life)));
@@ -339,23 +339,23 @@ async fn a_majority_ends_when_too_few_keys_are_left() {
 }
 
 #[tokio::test]
-async fn a_majority_shows_beside_a_dead_node() {
+async fn inspect_reports_holder_despite_one_dead_node() {
     for dead in 0..3 {
         let fixture = Fixture::with_servers(3);
         let guard = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
-        eventually("all have it", async || fixture.lock_keys().len() == 3).await;
+        eventually("every server has the key", async || fixture.lock_keys().len() == 3).await;
         fixture.servers()[dead].kill();
         let status = with_timeout(fixture.manager().inspect("k")).await.unwrap();
         assert_eq!(status.owner_token(), Some(guard.owner_token()));
         assert_eq!(status.fencing_token(), Some(guard.fencing_token()));
-        let error = status.votes()[dead].error().expect("it is dead");
+        let error = status.votes()[dead].error().expect("the node is down");
         assert_eq!(error.node(), fixture.servers()[dead].name());
         assert_eq!(status.votes()[dead].owner_token(), None);
     }
 }
 
 #[tokio::test]
-async fn a_dead_majority_cannot_be_inspected() {
+async fn inspect_returns_unavailable_when_majority_is_down() {
     let fixture = Fixture::with_servers(3);
     fixture.servers()[..2].iter().for_each(Server::kill);
     let error = with_timeout(fixture.manager().inspect("k")).await.unwrap_err();
@@ -364,7 +364,7 @@ async fn a_dead_majority_cannot_be_inspected() {
 }
 
 #[tokio::test]
-async fn a_dead_node_fails_its_ping_beside_the_others() {
+async fn ping_fails_only_for_dead_node() {
     let fixture = Fixture::with_servers(3);
     fixture.servers()[1].kill();
     let health = with_timeout(fixture.manager().ping()).await;
@@ -373,7 +373,7 @@ async fn a_dead_node_fails_its_ping_beside_the_others() {
 }
 
 #[tokio::test]
-async fn nodes_in_memory_are_pinged_by_name() {
+async fn ping_reports_names_of_in_memory_nodes() {
     let nodes = [Node::in_memory(), Node::in_memory()];
     let health = LockManager::quorum(nodes.to_vec()).build().unwrap().ping().await;
     for (health, node) in health.iter().zip(&nodes) {

@@ -1,4 +1,4 @@
-//! What a subscriber is told, and what it is never told.
+//! The spans and events that the crate emits, and the secrets that they must never contain.
 
 use std::time::Duration;
 
@@ -12,57 +12,57 @@ use crate::support::{
 };
 
 everywhere!(
-    acquiring_is_a_span_with_key_and_attempt,
-    trying_once_is_a_span_with_key_and_attempt,
-    holding_is_a_span_with_key_and_fencing_token,
-    releasing_is_a_span_with_key_and_fencing_token,
-    renewing_is_a_span_with_the_key,
-    retries_are_spans_that_count_the_attempts,
-    a_label_is_on_every_span_of_its_locks,
-    the_prefix_is_no_part_of_the_key_shown,
-    an_owner_token_is_never_shown_in_full,
-    a_lost_lock_is_warned_of,
-    a_lock_that_ran_out_is_warned_of,
-    a_life_without_trouble_warns_of_nothing,
-    an_error_that_is_returned_is_not_logged_as_well,
-    a_closed_manager_is_no_loss_to_warn_of,
-    a_panic_in_the_callback_is_an_error,
+    acquire_span_has_key_and_attempt,
+    try_acquire_span_has_key_and_attempt,
+    hold_span_has_key_and_fencing_token,
+    release_span_has_key_and_fencing_token,
+    renew_span_has_key,
+    acquire_spans_number_each_retry,
+    label_is_set_on_every_lock_span,
+    span_key_excludes_key_prefix,
+    owner_token_is_never_logged_in_full,
+    deleted_lock_logs_loss_warning,
+    expired_lock_logs_loss_warning_with_cause,
+    normal_lock_lifecycle_logs_no_warnings,
+    returned_errors_are_not_also_logged,
+    close_logs_no_loss_warning,
+    panic_in_renewal_callback_is_logged_as_error,
 );
 
 on_servers!(
-    passwords_are_never_shown,
-    passwords_of_failed_logins_are_never_shown,
-    a_drop_that_cannot_release_is_warned_of,
-    a_run_that_cannot_release_is_warned_of,
-    a_server_that_goes_and_comes_back_is_told_of_once,
-    a_server_that_was_never_there_is_told_of_once,
-    a_silent_server_is_told_of_once,
-    a_read_only_server_is_told_of_once,
-    broken_connections_alone_are_not_told_of,
-    a_loss_is_warned_of_with_the_error_of_the_last_renewal,
-    every_event_names_what_it_is_about,
+    passwords_are_never_logged,
+    rejected_passwords_are_never_logged,
+    failed_release_on_drop_logs_warning,
+    failed_release_after_run_logs_warning,
+    server_crash_and_recovery_are_each_logged_once,
+    server_down_from_start_is_logged_once,
+    paused_server_is_logged_once,
+    read_only_server_is_logged_once,
+    successful_reconnect_logs_no_warning,
+    loss_warning_includes_last_renewal_error,
+    every_event_has_key_or_node_field,
 );
 
-async fn acquiring_is_a_span_with_key_and_attempt(fixture: Fixture) {
+async fn acquire_span_has_key_and_attempt(fixture: Fixture) {
     let trace = Trace::start();
     let _guard = fixture.manager().lock("orders:42").await.unwrap();
     assert_fields(&trace, "acquire", &[("key", "orders:42"), ("attempt", "1")]);
 }
 
-async fn trying_once_is_a_span_with_key_and_attempt(fixture: Fixture) {
+async fn try_acquire_span_has_key_and_attempt(fixture: Fixture) {
     let trace = Trace::start();
     let _guard = fixture.manager().lock("orders:42").try_acquire().await.unwrap();
     assert_fields(&trace, "acquire", &[("key", "orders:42"), ("attempt", "1")]);
 }
 
-async fn holding_is_a_span_with_key_and_fencing_token(fixture: Fixture) {
+async fn hold_span_has_key_and_fencing_token(fixture: Fixture) {
     let trace = Trace::start();
     let guard = fixture.manager().lock("orders:42").await.unwrap();
     let token = guard.fencing_token().to_string();
     assert_fields(&trace, "hold", &[("key", "orders:42"), ("fencing_token", &token)]);
 }
 
-async fn releasing_is_a_span_with_key_and_fencing_token(fixture: Fixture) {
+async fn release_span_has_key_and_fencing_token(fixture: Fixture) {
     let trace = Trace::start();
     let guard = fixture.manager().lock("orders:42").await.unwrap();
     let token = guard.fencing_token().to_string();
@@ -71,7 +71,7 @@ async fn releasing_is_a_span_with_key_and_fencing_token(fixture: Fixture) {
     assert_fields(&trace, "release", &[("key", "orders:42"), ("fencing_token", &token)]);
 }
 
-async fn renewing_is_a_span_with_the_key(fixture: Fixture) {
+async fn renew_span_has_key(fixture: Fixture) {
     let (trace, events) = (Trace::start(), Events::default());
     let request = fixture.manager().lock("orders:42").on_renewal(events.callback());
     let _guard = request.auto_renew_every(millis(5)).await.unwrap();
@@ -79,7 +79,7 @@ async fn renewing_is_a_span_with_the_key(fixture: Fixture) {
     assert_fields(&trace, "renew", &[("key", "orders:42")]);
 }
 
-async fn retries_are_spans_that_count_the_attempts(fixture: Fixture) {
+async fn acquire_spans_number_each_retry(fixture: Fixture) {
     let _guard = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
     let trace = Trace::start();
     let retry = Retry::jittered(millis(1), millis(1)).max_retries(3);
@@ -89,7 +89,7 @@ async fn retries_are_spans_that_count_the_attempts(fixture: Fixture) {
     assert_eq!(attempts, ["1", "2", "3", "4"]);
 }
 
-async fn a_label_is_on_every_span_of_its_locks(fixture: Fixture) {
+async fn label_is_set_on_every_lock_span(fixture: Fixture) {
     for label in [Some("nightly"), None] {
         let (trace, events) = (Trace::start(), Events::default());
         let request = fixture.manager().lock("k").on_renewal(events.callback());
@@ -106,7 +106,7 @@ async fn a_label_is_on_every_span_of_its_locks(fixture: Fixture) {
     }
 }
 
-async fn the_prefix_is_no_part_of_the_key_shown(fixture: Fixture) {
+async fn span_key_excludes_key_prefix(fixture: Fixture) {
     let trace = Trace::start();
     let manager = fixture.builder().key_prefix("app:").build().unwrap();
     manager.lock("k").await.unwrap().release().await.unwrap();
@@ -115,7 +115,7 @@ async fn the_prefix_is_no_part_of_the_key_shown(fixture: Fixture) {
     }
 }
 
-async fn an_owner_token_is_never_shown_in_full(fixture: Fixture) {
+async fn owner_token_is_never_logged_in_full(fixture: Fixture) {
     let trace = Trace::start();
     let mut tokens = Vec::new();
     for owner in [OwnerToken::random(), OwnerToken::new("a-chosen-owner-token").unwrap()] {
@@ -123,13 +123,13 @@ async fn an_owner_token_is_never_shown_in_full(fixture: Fixture) {
         tokens.extend(whole_life(&fixture, owner).await);
     }
     let text = trace.text();
-    assert!(text.len() > 1000, "there is something to look at: {text}");
+    assert!(text.len() > 1000, "too little was traced: {text}");
     for token in tokens {
         assert!(!text.contains(&token[..9]), "{token} in {text}");
     }
 }
 
-/// Everything that may happen to a lock. Returns the owner tokens of those who met it.
+/// Runs every kind of operation on a lock of `owner`. Returns the other owner tokens that were generated in the process.
 async fn whole_life(fixture: &Fixture, owner: OwnerToken) -> Vec<String> {
     let (manager, other, events) = (fixture.manager(), fixture.manager(), Events::default());
     let request = || manager.lock("k").ttl(secs(600)).owner(owner.clone());
@@ -144,7 +144,7 @@ async fn whole_life(fixture: &Fixture, owner: OwnerToken) -> Vec<String> {
     let renewed = renewed.await.unwrap();
     events.wait_for_renewals(1).await;
     fixture.steal("k", &owner).await;
-    eventually("it is lost", async || !events.losses().is_empty()).await;
+    eventually("the loss is reported", async || !events.losses().is_empty()).await;
     drop(renewed);
     manager.inspect("k").await.unwrap();
     fixture.delete("k", &OwnerToken::new("another-owner").unwrap()).await;
@@ -156,39 +156,39 @@ async fn whole_life(fixture: &Fixture, owner: OwnerToken) -> Vec<String> {
     vec![token]
 }
 
-async fn a_lost_lock_is_warned_of(fixture: Fixture) {
+async fn deleted_lock_logs_loss_warning(fixture: Fixture) {
     let (trace, events) = (Trace::start(), Events::default());
     let guard = watched(&fixture, &events, millis(200)).await;
     fixture.delete("k", guard.owner_token()).await;
-    eventually("it is lost", async || !events.losses().is_empty()).await;
+    eventually("the loss is reported", async || !events.losses().is_empty()).await;
     assert_loss_is_warned_of(&trace, &guard);
 }
 
-async fn a_lock_that_ran_out_is_warned_of(fixture: Fixture) {
+async fn expired_lock_logs_loss_warning_with_cause(fixture: Fixture) {
     let (trace, events) = (Trace::start(), Events::default());
     let request = renewed(fixture.manager().lock("k"), &events, millis(800));
     let guard = request.ttl(secs(1)).await.unwrap();
-    // A blocked thread renews nothing.
+    // Blocking the runtime's only thread prevents renewal.
     std::thread::sleep(secs(1));
-    eventually("it is lost", async || !events.losses().is_empty()).await;
+    eventually("the loss is reported", async || !events.losses().is_empty()).await;
     assert_loss_is_warned_of(&trace, &guard);
     let cause = &losses(&trace)[0].fields["cause"];
     assert!(cause.contains("its runtime may be blocked"), "{cause}");
 }
 
-/// Nothing went wrong.
+/// Reaching `max_hold` is not a failure, so the warning has no `cause` field.
 #[tokio::test(start_paused = true)]
-async fn a_lock_that_was_held_as_long_as_it_may_be_is_lost_without_a_cause_in_memory() {
+async fn loss_at_max_hold_logs_no_cause_in_memory() {
     let (trace, events) = (Trace::start(), Events::default());
     let request = renewed(Fixture::in_memory(3).manager().lock("k"), &events, secs(20));
     let guard = request.ttl(secs(60)).max_hold(secs(60)).await.unwrap();
     guard.lost().await;
-    eventually("its loss is told", async || !events.losses().is_empty()).await;
+    eventually("the loss is reported", async || !events.losses().is_empty()).await;
     assert_loss_is_warned_of(&trace, &guard);
     assert_eq!(losses(&trace)[0].fields.get("cause"), None);
 }
 
-/// The only warning is that of a guard of `key`, dropped after an unreported loss.
+/// Returns the only warning, and asserts that it is about a guard of `key` that was dropped after an unreported loss.
 #[track_caller]
 fn drop_warning(trace: &Trace, key: &str) -> Record {
     let warnings = warnings(trace);
@@ -258,13 +258,13 @@ async fn dropping_expired_renewed_guard_on_blocked_runtime_warns_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn dropping_does_not_warn_of_a_loss_that_was_returned() {
+async fn dropping_does_not_warn_about_loss_already_returned() {
     macro_rules! check {
         ($request:expr) => {
-            for way in 0..9 {
+            for method in 0..9 {
                 let (trace, held) = (Trace::start(), $request.await.unwrap());
                 sleep(secs(15)).await;
-                assert!(match way {
+                assert!(match method {
                     0 => !held.is_valid(),
                     1 => held.remaining().is_zero(),
                     2 => held.extend(secs(10)).await.is_err(),
@@ -275,12 +275,12 @@ async fn dropping_does_not_warn_of_a_loss_that_was_returned() {
                     7 => held.while_held(async {}).await.is_err(),
                     _ => true,
                 });
-                if way == 8 {
+                if method == 8 {
                     held.release().await.unwrap_err();
                 } else {
                     drop(held);
                 }
-                assert_eq!(loud(&trace), Vec::<String>::new(), "{way}");
+                assert_eq!(warnings_and_errors(&trace), Vec::<String>::new(), "{method}");
             }
         };
     }
@@ -289,7 +289,7 @@ async fn dropping_does_not_warn_of_a_loss_that_was_returned() {
 }
 
 #[tokio::test]
-async fn dropping_does_not_warn_of_a_loss_that_run_once_returned() {
+async fn dropping_does_not_warn_about_loss_returned_by_run_once() {
     let trace = Trace::start();
     let work = async |guard: &LockGuard| {
         std::thread::sleep(guard.ttl());
@@ -297,30 +297,30 @@ async fn dropping_does_not_warn_of_a_loss_that_run_once_returned() {
     };
     let result = short_lived().lock("k").ttl(secs(1)).run_once(secs(60), work).await;
     assert!(result.unwrap_err().is_lost());
-    assert_eq!(loud(&trace), Vec::<String>::new());
+    assert_eq!(warnings_and_errors(&trace), Vec::<String>::new());
 }
 
 #[tokio::test(start_paused = true)]
-async fn dropping_does_not_warn_of_a_loss_that_was_logged() {
+async fn dropping_does_not_warn_about_loss_already_logged() {
     let trace = Trace::start();
     let guard = short_lived().lock("k").auto_renew().max_hold(secs(10)).await.unwrap();
     eventually("the loss is logged", async || !losses(&trace).is_empty()).await;
     drop(guard);
-    assert_eq!(loud(&trace).len(), 1, "{:?}", loud(&trace));
+    assert_eq!(warnings_and_errors(&trace).len(), 1, "{:?}", warnings_and_errors(&trace));
 }
 
 #[tokio::test(start_paused = true)]
-async fn dropping_does_not_warn_of_a_set_that_was_never_returned() {
+async fn dropping_does_not_warn_about_partly_acquired_set() {
     let (trace, manager) = (Trace::start(), short_lived());
     let _held = manager.lock("b").ttl(secs(600)).await.unwrap();
     let mut acquire = Box::pin(manager.lock_all(["a", "b"]).acquire());
     tokio::time::timeout(secs(1), &mut acquire).await.unwrap_err();
     sleep(secs(15)).await;
     drop(acquire);
-    assert_eq!(loud(&trace), Vec::<String>::new());
+    assert_eq!(warnings_and_errors(&trace), Vec::<String>::new());
 }
 
-async fn a_life_without_trouble_warns_of_nothing(fixture: Fixture) {
+async fn normal_lock_lifecycle_logs_no_warnings(fixture: Fixture) {
     let (trace, events) = (Trace::start(), Events::default());
     let guard = watched(&fixture, &events, millis(5)).await;
     events.wait_for_renewals(2).await;
@@ -329,10 +329,10 @@ async fn a_life_without_trouble_warns_of_nothing(fixture: Fixture) {
     let manager = fixture.manager();
     drop(manager.lock("k").await.unwrap());
     assert_eq!(manager.close().await, 0);
-    assert_eq!(loud(&trace), Vec::<String>::new());
+    assert_eq!(warnings_and_errors(&trace), Vec::<String>::new());
 }
 
-async fn an_error_that_is_returned_is_not_logged_as_well(fixture: Fixture) {
+async fn returned_errors_are_not_also_logged(fixture: Fixture) {
     let guard = fixture.manager().lock("k").await.unwrap();
     let trace = Trace::start();
     fixture.manager().lock("k").try_acquire().await.unwrap_err();
@@ -341,35 +341,35 @@ async fn an_error_that_is_returned_is_not_logged_as_well(fixture: Fixture) {
     fixture.delete("k", guard.owner_token()).await;
     guard.extend(secs(60)).await.unwrap_err();
     guard.release().await.unwrap_err();
-    assert_eq!(loud(&trace), Vec::<String>::new());
+    assert_eq!(warnings_and_errors(&trace), Vec::<String>::new());
 }
 
-async fn a_closed_manager_is_no_loss_to_warn_of(fixture: Fixture) {
+async fn close_logs_no_loss_warning(fixture: Fixture) {
     let (trace, events) = (Trace::start(), Events::default());
     let manager = fixture.builder().release_timeout(millis(50)).build().unwrap();
     let guard = renewed(manager.lock("k"), &events, secs(1)).await.unwrap();
     manager.close().await;
-    eventually("it is told", async || !events.losses().is_empty()).await;
-    assert_eq!(loud(&trace), Vec::<String>::new());
+    eventually("the loss is reported", async || !events.losses().is_empty()).await;
+    assert_eq!(warnings_and_errors(&trace), Vec::<String>::new());
     drop(guard);
 }
 
-async fn a_panic_in_the_callback_is_an_error(fixture: Fixture) {
+async fn panic_in_renewal_callback_is_logged_as_error(fixture: Fixture) {
     let trace = Trace::start();
     let request = fixture.manager().lock("k").on_renewal(|_| panic!("the callback fails"));
     let _guard = request.auto_renew_every(millis(5)).await.unwrap();
-    eventually("it is logged", async || {
+    eventually("the panic is logged", async || {
         trace.events().iter().any(|event| event.level == "ERROR" && about(event, "k"))
     })
     .await;
 }
 
-async fn passwords_are_never_shown(fixture: Fixture) {
+async fn passwords_are_never_logged(fixture: Fixture) {
     let trace = Trace::start();
     let urls: Vec<_> =
         fixture.servers().iter().map(|server| secret_url(server, "hunter2")).collect();
     let pools = urls.iter().map(|url| {
-        Config::from_url(url).create_pool(Some(Runtime::Tokio1)).expect("the URL is good")
+        Config::from_url(url).create_pool(Some(Runtime::Tokio1)).expect("the URL is valid")
     });
     for manager in [LockManager::quorum(&urls), LockManager::quorum(pools)] {
         let manager = manager.node_timeout(secs(10)).build().unwrap();
@@ -383,7 +383,7 @@ async fn passwords_are_never_shown(fixture: Fixture) {
     assert!(!trace.text().contains("hunter2"), "{}", trace.text());
 }
 
-async fn passwords_of_failed_logins_are_never_shown(fixture: Fixture) {
+async fn rejected_passwords_are_never_logged(fixture: Fixture) {
     let trace = Trace::start();
     let wrong = |server| secret_url(server, "right").replace("right", "hunter2");
     let manager = LockManager::quorum(fixture.servers().iter().map(wrong)).build().unwrap();
@@ -393,30 +393,30 @@ async fn passwords_of_failed_logins_are_never_shown(fixture: Fixture) {
     assert!(!trace.text().contains("hunter2"), "{}", trace.text());
 }
 
-async fn a_drop_that_cannot_release_is_warned_of(fixture: Fixture) {
+async fn failed_release_on_drop_logs_warning(fixture: Fixture) {
     let trace = Trace::start();
     let manager = hasty(&fixture);
     let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
     fixture.servers().iter().for_each(Server::pause);
     drop(guard);
-    eventually("it is warned of", async || warnings(&trace).iter().any(|w| about(w, "k"))).await;
+    eventually("the warning is logged", async || warnings(&trace).iter().any(|w| about(w, "k"))).await;
     fixture.servers().iter().for_each(Server::resume);
     fixture.wait_until_empty("k").await;
 }
 
 #[tokio::test]
-async fn a_drop_that_a_majority_confirms_is_not_warned_of() {
+async fn drop_confirmed_by_majority_logs_no_warning() {
     let (trace, fixture) = (Trace::start(), Fixture::with_servers(3));
     let guard = hasty(&fixture).lock("k").ttl(secs(600)).await.unwrap();
     fixture.servers()[2].pause();
     drop(guard);
-    // Several attempts at the third, each longer than the release may take.
+    // Leaves time for several release attempts on the paused server, each of which outlasts `release_timeout`.
     sleep(millis(1_500)).await;
     assert!(!warnings(&trace).iter().any(|warning| about(warning, "k")), "{}", trace.text());
     fixture.servers()[2].resume();
 }
 
-async fn a_run_that_cannot_release_is_warned_of(fixture: Fixture) {
+async fn failed_release_after_run_logs_warning(fixture: Fixture) {
     let trace = Trace::start();
     let request = hasty(&fixture).lock("k").ttl(secs(600));
     let work = async |_: &_| fixture.servers().iter().for_each(Server::pause);
@@ -425,7 +425,7 @@ async fn a_run_that_cannot_release_is_warned_of(fixture: Fixture) {
     fixture.servers().iter().for_each(Server::resume);
 }
 
-async fn a_server_that_goes_and_comes_back_is_told_of_once(fixture: Fixture) {
+async fn server_crash_and_recovery_are_each_logged_once(fixture: Fixture) {
     let (trace, manager) = (Trace::start(), fixture.manager());
     fixture.servers().iter().for_each(Server::kill);
     all_fail(&manager).await;
@@ -433,25 +433,25 @@ async fn a_server_that_goes_and_comes_back_is_told_of_once(fixture: Fixture) {
     fixture.servers().iter().for_each(Server::restart);
     all_answer(&manager).await;
     assert_told_once(&fixture, &trace, "INFO", "node reachable again", "away");
-    assert_eq!(loud(&trace).len(), fixture.servers().len());
+    assert_eq!(warnings_and_errors(&trace).len(), fixture.servers().len());
 }
 
-async fn a_server_that_was_never_there_is_told_of_once(fixture: Fixture) {
+async fn server_down_from_start_is_logged_once(fixture: Fixture) {
     let trace = Trace::start();
     fixture.servers().iter().for_each(Server::kill);
     let manager = fixture.manager();
     all_fail(&manager).await;
     manager.close().await;
     assert_told_once(&fixture, &trace, "WARN", "node unreachable", "cause");
-    assert_eq!(loud(&trace).len(), fixture.servers().len());
+    assert_eq!(warnings_and_errors(&trace).len(), fixture.servers().len());
 }
 
-async fn a_silent_server_is_told_of_once(fixture: Fixture) {
+async fn paused_server_is_logged_once(fixture: Fixture) {
     let manager = hasty(&fixture);
     all_answer(&manager).await;
     let trace = Trace::start();
     fixture.servers().iter().for_each(Server::pause);
-    eventually("all are told of", async || {
+    eventually("every node is logged as unreachable", async || {
         manager.ping().await;
         told(&trace, "WARN", "node unreachable").len() == fixture.servers().len()
     })
@@ -463,7 +463,7 @@ async fn a_silent_server_is_told_of_once(fixture: Fixture) {
     assert_told_once(&fixture, &trace, "INFO", "node reachable again", "away");
 }
 
-async fn a_read_only_server_is_told_of_once(fixture: Fixture) {
+async fn read_only_server_is_logged_once(fixture: Fixture) {
     let (trace, manager) = (Trace::start(), fixture.manager());
     fixture
         .servers()
@@ -471,18 +471,18 @@ async fn a_read_only_server_is_told_of_once(fixture: Fixture) {
         .for_each(|server| drop(server.command(&["REPLICAOF", "127.0.0.1", "1"])));
     for _ in 0..3 {
         with_timeout(manager.lock("k").try_acquire()).await.unwrap_err();
-        // It answers, and yet does no work.
+        // The server replies to PING but still rejects writes, which must not count as a recovery.
         all_answer(&manager).await;
     }
-    // A round is over once its vote is certain.
-    eventually("all are told of", async || {
+    // An attempt returns as soon as its outcome is certain, so it may not have reached every node.
+    eventually("every node is logged as unreachable", async || {
         manager.lock("k").try_acquire().await.unwrap_err();
         told(&trace, "WARN", "node unreachable").len() == fixture.servers().len()
     })
     .await;
     assert!(told(&trace, "INFO", "node reachable again").is_empty());
     fixture.servers().iter().for_each(|server| drop(server.command(&["REPLICAOF", "NO", "ONE"])));
-    eventually("all work again", async || {
+    eventually("every node is logged as reachable again", async || {
         let _taken = manager.lock("k").try_acquire().await;
         told(&trace, "INFO", "node reachable again").len() == fixture.servers().len()
     })
@@ -491,9 +491,9 @@ async fn a_read_only_server_is_told_of_once(fixture: Fixture) {
     assert_told_once(&fixture, &trace, "INFO", "node reachable again", "away");
 }
 
-/// Whatever keeps it from its work.
+/// Covers each transient error in [`TRANSIENT_ERRORS`].
 #[tokio::test]
-async fn a_server_that_cannot_work_is_told_of_until_it_works() {
+async fn server_with_transient_error_is_logged_as_unreachable_until_it_recovers() {
     let server = Server::start();
     for error in UNFIT {
         let (trace, proxy) = (Trace::start(), Proxy::start(&server));
@@ -502,7 +502,7 @@ async fn a_server_that_cannot_work_is_told_of_until_it_works() {
         proxy.reject_scripts(error);
         for _ in 0..2 {
             with_timeout(manager.lock("k").try_acquire()).await.unwrap_err();
-            // It answers, and yet does no work.
+            // The server replies to PING but still rejects scripts, which must not count as a recovery.
             all_answer(&manager).await;
         }
         let gone = told(&trace, "WARN", "node unreachable");
@@ -516,7 +516,7 @@ async fn a_server_that_cannot_work_is_told_of_until_it_works() {
     }
 }
 
-/// What servers say that cannot work at this time.
+/// Error replies of a server that is temporarily unable to run scripts.
 const UNFIT: [&str; 5] = [
     "LOADING Redis is loading the dataset in memory",
     "BUSY Redis is busy running a script",
@@ -525,19 +525,19 @@ const UNFIT: [&str; 5] = [
     "OOM command not allowed when used memory > 'maxmemory'",
 ];
 
-async fn broken_connections_alone_are_not_told_of(fixture: Fixture) {
+async fn successful_reconnect_logs_no_warning(fixture: Fixture) {
     let (trace, manager) = (Trace::start(), fixture.manager());
     for _ in 0..3 {
         with_timeout(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
-        // One that breaks while it is being made is an outage.
+        // Waits for every connection to open, because one that breaks while connecting counts as an outage.
         all_answer(&manager).await;
         break_connections(&fixture);
     }
     manager.close().await;
-    assert_eq!(loud(&trace), Vec::<String>::new());
+    assert_eq!(warnings_and_errors(&trace), Vec::<String>::new());
 }
 
-/// Asks all nodes some times, each of which fails.
+/// Sends several requests to all nodes, and asserts that each fails.
 async fn all_fail(manager: &LockManager) {
     for _ in 0..3 {
         assert!(manager.ping().await.iter().all(|node| node.round_trip().is_err()));
@@ -546,20 +546,20 @@ async fn all_fail(manager: &LockManager) {
 }
 
 async fn all_answer(manager: &LockManager) {
-    eventually("all nodes answer", async || {
+    eventually("every node replies", async || {
         manager.ping().await.iter().all(|node| node.round_trip().is_ok())
     })
     .await;
 }
 
-/// The events of this level and message.
+/// Returns the events with this level and message.
 fn told(trace: &Trace, level: &str, message: &str) -> Vec<Record> {
     let events = trace.events().into_iter();
     let says = |event: &Record| event.fields.get("message").is_some_and(|said| said == message);
     events.filter(|event| event.level == level && says(event)).collect()
 }
 
-/// One such event was told of each node, and it has this field.
+/// Asserts that exactly one event with this level and message was logged per node, and that it has `field`.
 fn assert_told_once(fixture: &Fixture, trace: &Trace, level: &str, message: &str, field: &str) {
     let told = told(trace, level, message);
     for server in fixture.servers() {
@@ -570,14 +570,14 @@ fn assert_told_once(fixture: &Fixture, trace: &Trace, level: &str, message: &str
     }
 }
 
-async fn a_loss_is_warned_of_with_the_error_of_the_last_renewal(fixture: Fixture) {
+async fn loss_warning_includes_last_renewal_error(fixture: Fixture) {
     let (trace, events) = (Trace::start(), Events::default());
     let manager = fixture.builder().node_timeout(millis(100)).build().unwrap();
     let request = renewed(manager.lock("k"), &events, millis(100));
     let guard = request.ttl(secs(2)).await.unwrap();
     fixture.servers().iter().for_each(Server::pause);
     with_timeout(guard.lost()).await;
-    eventually("it is told", async || !events.losses().is_empty()).await;
+    eventually("the loss is reported", async || !events.losses().is_empty()).await;
     fixture.servers().iter().for_each(Server::resume);
     let warnings = losses(&trace);
     let [warning] = warnings.as_slice() else { panic!("one warning: {warnings:?}") };
@@ -586,7 +586,7 @@ async fn a_loss_is_warned_of_with_the_error_of_the_last_renewal(fixture: Fixture
     assert!(cause.contains("no answer within 100ms"), "{cause}");
 }
 
-async fn every_event_names_what_it_is_about(fixture: Fixture) {
+async fn every_event_has_key_or_node_field(fixture: Fixture) {
     let (trace, events) = (Trace::start(), Events::default());
     let guard = watched(&fixture, &events, millis(5)).await;
     events.wait_for_renewals(1).await;
@@ -603,7 +603,7 @@ async fn every_event_names_what_it_is_about(fixture: Fixture) {
     }
 }
 
-/// A span of this name was opened, and all of them have these fields.
+/// Asserts that at least one span is called `name`, and that every such span has these fields.
 fn assert_fields(trace: &Trace, name: &str, fields: &[(&str, &str)]) {
     let spans: Vec<_> = trace.spans().into_iter().filter(|span| span.name == name).collect();
     assert!(!spans.is_empty(), "no span {name}: {}", trace.text());
@@ -618,7 +618,7 @@ fn attempt(span: &Record) -> String {
     span.fields["attempt"].clone()
 }
 
-/// A lock kept by a watchdog that reports to `events`.
+/// Acquires an auto-renewed lock that reports its renewals to `events`.
 async fn watched(fixture: &Fixture, events: &Events, every: Duration) -> LockGuard {
     renewed(fixture.manager().lock("k"), events, every).await.unwrap()
 }
@@ -642,24 +642,24 @@ fn warnings(trace: &Trace) -> Vec<Record> {
     trace.events().into_iter().filter(|event| event.level == "WARN").collect()
 }
 
-/// The warnings of lost locks.
+/// Returns the warnings about lost locks.
 fn losses(trace: &Trace) -> Vec<Record> {
     let is_loss = |warning: &Record| warning.fields["message"].contains("lost");
     warnings(trace).into_iter().filter(is_loss).collect()
 }
 
-/// All warnings and errors.
-fn loud(trace: &Trace) -> Vec<String> {
+/// Returns all `WARN` and `ERROR` events, formatted.
+fn warnings_and_errors(trace: &Trace) -> Vec<String> {
     let events = trace.events().into_iter();
-    let loud = events.filter(|event| event.level == "WARN" || event.level == "ERROR");
-    loud.map(|event| format!("{event:?}")).collect()
+    let severe = events.filter(|event| event.level == "WARN" || event.level == "ERROR");
+    severe.map(|event| format!("{event:?}")).collect()
 }
 
 fn about(event: &Record, key: &str) -> bool {
     event.fields.get("key").is_some_and(|shown| shown.trim_matches('"') == key)
 }
 
-/// A manager that soon gives up on silent servers.
+/// Returns a manager with short node and release timeouts.
 fn hasty(fixture: &Fixture) -> LockManager {
     let builder = fixture.builder().node_timeout(millis(500)).release_timeout(millis(500));
     builder.build().unwrap()
