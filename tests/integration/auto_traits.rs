@@ -1,4 +1,4 @@
-//! What the compiler can promise: every public type goes to any thread, and every future too.
+//! Compile-time guarantees: the public types and futures are `Send`, and implement the expected standard traits.
 
 use std::fmt::Debug;
 use std::future::{Future, IntoFuture};
@@ -13,13 +13,13 @@ use crate::support::{Fixture, everywhere, secs};
 
 everywhere!(
     every_future_can_be_spawned,
-    a_run_can_be_spawned,
-    a_request_can_be_awaited_in_a_spawned_task,
-    a_guard_can_be_shared_between_tasks,
+    run_can_be_spawned,
+    request_can_be_awaited_in_spawned_task,
+    guard_can_be_shared_between_tasks,
 );
 
 #[test]
-fn every_public_type_goes_anywhere() {
+fn public_types_are_send_sync_and_debug() {
     fn check<T: Send + Sync + Debug + 'static>() {}
     check::<Node>();
     check::<LockManager>();
@@ -47,13 +47,13 @@ fn every_public_type_goes_anywhere() {
 }
 
 #[test]
-fn a_loss_is_a_future_that_can_be_moved() {
+fn loss_is_unpin_future() {
     fn check<T: Future<Output = LossReason> + Unpin>() {}
     check::<Loss>();
 }
 
 #[test]
-fn small_types_have_what_values_have() {
+fn value_types_implement_standard_traits() {
     fn copy<T: Copy + PartialEq>() {}
     fn clone<T: Clone>() {}
     fn key<T: Clone + Eq + std::hash::Hash>() {}
@@ -70,7 +70,7 @@ fn small_types_have_what_values_have() {
 }
 
 #[test]
-fn errors_are_errors() {
+fn error_types_implement_std_error() {
     fn check<T: std::error::Error + Send + Sync + 'static>() {}
     check::<Error>();
     check::<NodeError>();
@@ -97,7 +97,7 @@ async fn every_future_can_be_spawned(fixture: Fixture) {
     sendable(manager.close()).await;
 }
 
-async fn a_run_can_be_spawned(fixture: Fixture) {
+async fn run_can_be_spawned(fixture: Fixture) {
     let request = fixture.manager().lock("k");
     let work = async |guard: &LockGuard| {
         tokio::task::yield_now().await;
@@ -110,13 +110,13 @@ async fn a_run_can_be_spawned(fixture: Fixture) {
     assert_eq!(spawned(run).await.unwrap(), 5);
 }
 
-async fn a_request_can_be_awaited_in_a_spawned_task(fixture: Fixture) {
+async fn request_can_be_awaited_in_spawned_task(fixture: Fixture) {
     let request = fixture.manager().lock("k");
     let guard = spawned(async move { request.await }).await.unwrap();
     assert!(guard.is_valid());
 }
 
-async fn a_guard_can_be_shared_between_tasks(fixture: Fixture) {
+async fn guard_can_be_shared_between_tasks(fixture: Fixture) {
     let guard = std::sync::Arc::new(fixture.manager().lock("k").ttl(secs(60)).await.unwrap());
     let mut tasks = tokio::task::JoinSet::new();
     for _ in 0..4 {

@@ -1,4 +1,4 @@
-//! Settings that cannot work are refused, by name, before anything is sent.
+//! Invalid settings are rejected before anything is sent, with an error that names the setting.
 
 use std::time::Duration;
 
@@ -11,26 +11,26 @@ use redlatch::{
 use crate::support::{Fixture, Server, all_error_text, everywhere, millis, secs};
 
 everywhere!(
-    a_request_with_a_ttl_out_of_range_is_refused,
-    a_request_with_a_ttl_that_drift_eats_up_is_refused,
-    a_request_with_a_renewal_interval_out_of_range_is_refused,
-    a_request_renewed_shortly_before_its_end_is_accepted,
-    a_request_refused_can_be_made_again_rightly,
-    an_owner_of_an_unfenced_lock_is_refused,
-    the_name_of_a_counter_is_refused_wherever_a_key_is_named,
-    an_extend_by_a_ttl_that_drift_eats_up_is_refused,
-    a_refused_extend_leaves_the_lock_alone,
-    a_lock_of_the_longest_ttl_can_be_taken,
+    request_ttl_out_of_range_is_rejected,
+    request_ttl_not_exceeding_drift_is_rejected,
+    renewal_interval_out_of_range_is_rejected,
+    renewal_interval_just_inside_range_is_accepted,
+    valid_request_succeeds_after_rejected_request,
+    chosen_owner_on_unfenced_lock_is_rejected,
+    fencing_counter_name_is_rejected_as_key_by_every_api,
+    extend_ttl_not_exceeding_drift_is_rejected,
+    rejected_extend_leaves_lock_unchanged,
+    lock_with_max_ttl_can_be_acquired,
 );
 
 #[test]
-fn no_node_is_refused() {
+fn empty_quorum_is_rejected() {
     let message = refusal(LockManager::quorum(Vec::<Node>::new()));
     assert!(message.contains("node"), "{message}");
 }
 
 #[test]
-fn a_quorum_has_at_most_100_nodes() {
+fn quorum_is_limited_to_100_nodes() {
     let of = |n| LockManager::quorum((0..n).map(|_| Node::in_memory()));
     of(100).build().unwrap();
     let message = refusal(of(101));
@@ -38,7 +38,7 @@ fn a_quorum_has_at_most_100_nodes() {
 }
 
 #[test]
-fn a_key_prefix_has_at_most_512_bytes() {
+fn key_prefix_is_limited_to_512_bytes() {
     let of = |length| LockManager::single(Node::in_memory()).key_prefix("p".repeat(length));
     of(512).build().unwrap();
     let message = refusal(of(513));
@@ -46,59 +46,59 @@ fn a_key_prefix_has_at_most_512_bytes() {
 }
 
 #[test]
-fn a_node_named_twice_is_refused() {
+fn duplicate_node_is_rejected() {
     let message = refusal(quorum(&["redis://a:7001", "redis://b:7001", "redis://a:7001"]));
     assert!(message.contains("a:7001"), "{message}");
     assert!(!message.contains("b:7001"), "{message}");
 }
 
 #[test]
-fn the_default_port_is_the_same_node_as_6379() {
+fn default_port_and_6379_are_same_node() {
     let message = refusal(quorum(&["redis://a:6379", "redis://a"]));
     assert!(message.contains("a:6379"), "{message}");
 }
 
 #[test]
-fn another_database_of_one_server_is_the_same_node() {
+fn different_databases_of_one_server_are_same_node() {
     refusal(quorum(&["redis://a:7001/0", "redis://a:7001/1"]));
     refusal(quorum(&["redis://a:7001", "redis://a:7001/9"]));
 }
 
 #[test]
-fn other_credentials_to_one_server_are_the_same_node() {
+fn different_credentials_for_one_server_are_same_node() {
     refusal(quorum(&["redis://a:7001", "redis://ann:secret@a:7001"]));
     refusal(quorum(&["redis://ann:one@a:7001", "redis://ben:two@a:7001"]));
     refusal(quorum(&["redis://:one@a:7001", "redis://:two@a:7001"]));
 }
 
 #[test]
-fn a_host_in_another_case_is_the_same_node() {
+fn hosts_differing_in_case_or_trailing_dot_are_same_node() {
     refusal(quorum(&["redis://Example.org:7001", "redis://example.ORG:7001"]));
     refusal(quorum(&["redis://example.org:7001", "redis://example.org.:7001"]));
 }
 
 #[test]
-fn another_scheme_or_protocol_is_the_same_node() {
+fn different_scheme_or_protocol_is_same_node() {
     refusal(quorum(&["redis://a:7001", "valkey://a:7001"]));
     refusal(quorum(&["redis://a:7001", "redis://a:7001?protocol=resp3"]));
 }
 
 #[test]
-fn an_ipv6_address_is_the_same_node_with_its_default_port() {
+fn equivalent_ipv6_addresses_are_same_node() {
     refusal(quorum(&["redis://[::1]", "redis://[::1]:6379"]));
     refusal(quorum(&["redis://[::1]", "redis://[0:0::0:1]"]));
     refusal(quorum(&["redis://[::ffff:127.0.0.1]", "redis://127.0.0.1"]));
 }
 
 #[test]
-fn one_socket_is_the_same_node() {
+fn same_unix_socket_is_same_node() {
     refusal(quorum(&["redis+unix:///run/a.sock", "redis+unix:///run/a.sock"]));
     refusal(quorum(&["redis+unix:///run/a.sock", "unix:///run/a.sock"]));
     refusal(quorum(&["redis+unix:///run/a.sock?db=1", "redis+unix:///run/a.sock?pass=secret"]));
 }
 
 #[test]
-fn a_pool_is_the_same_node_as_its_servers_url() {
+fn pool_and_url_of_one_server_are_same_node() {
     for url in ["redis://a:7001", "redis://ann:secret@a:7001/3", "redis://A:7001"] {
         let pooled = Node::from(pool(url));
         let message = refusal(LockManager::quorum([pooled, Node::open("redis://a:7001").unwrap()]));
@@ -107,28 +107,28 @@ fn a_pool_is_the_same_node_as_its_servers_url() {
 }
 
 #[test]
-fn two_pools_of_one_server_are_the_same_node() {
+fn two_pools_of_one_server_are_same_node() {
     refusal(LockManager::quorum([pool("redis://a"), pool("redis://a:6379/2")]));
     let one = pool("redis://a:7001");
     refusal(LockManager::quorum([one.clone(), one]));
 }
 
 #[test]
-fn a_pool_over_a_socket_is_the_same_node_as_its_url() {
+fn pool_and_url_of_one_unix_socket_are_same_node() {
     let pooled = Node::from(pool("redis+unix:///run/a.sock"));
     let opened = Node::open("redis+unix:///run/a.sock").unwrap();
     refusal(LockManager::quorum([pooled, opened]));
 }
 
 #[test]
-fn clones_of_a_node_are_the_same_node() {
+fn clones_of_node_are_same_node() {
     for node in [Node::in_memory(), Node::open("redis://a:7001").unwrap()] {
         refusal(LockManager::quorum([node.clone(), Node::in_memory(), node]));
     }
 }
 
 #[test]
-fn a_node_with_notices_is_the_same_node() {
+fn node_with_notices_is_same_node() {
     let node = Node::open("redis://a:7001").unwrap();
     let hearing = node.clone().with_notices("redis://b:7001").unwrap();
     refusal(LockManager::quorum([node, hearing]));
@@ -150,7 +150,7 @@ fn different_servers_are_different_nodes() {
 }
 
 #[test]
-fn a_drift_factor_out_of_range_is_refused() {
+fn drift_factor_out_of_range_is_rejected() {
     for factor in [-0.01, -1.0, 1.0, 1.5, 1e300, f64::NAN, f64::INFINITY, f64::NEG_INFINITY] {
         let drift = ClockDrift::new(factor, Duration::ZERO);
         let message = refusal(single().clock_drift(drift));
@@ -159,14 +159,14 @@ fn a_drift_factor_out_of_range_is_refused() {
 }
 
 #[test]
-fn a_drift_factor_in_range_is_accepted() {
+fn drift_factor_in_range_is_accepted() {
     for factor in [0.0, -0.0, 0.01, 0.5, 0.99, f64::MIN_POSITIVE] {
         single().clock_drift(ClockDrift::new(factor, Duration::ZERO)).build().unwrap();
     }
 }
 
 #[test]
-fn a_drift_floor_of_any_length_is_no_panic() {
+fn huge_drift_floor_is_rejected_without_panic() {
     for floor in [secs(30), secs(31), Duration::MAX] {
         let message = refusal(single().clock_drift(ClockDrift::new(0.0, floor)));
         assert!(message.contains("drift"), "{floor:?}: {message}");
@@ -174,26 +174,26 @@ fn a_drift_floor_of_any_length_is_no_panic() {
 }
 
 #[test]
-fn a_zero_node_timeout_is_refused() {
+fn zero_node_timeout_is_rejected() {
     let message = refusal(single().node_timeout(Duration::ZERO));
     assert!(message.contains("node timeout"), "{message}");
 }
 
 #[test]
-fn a_zero_release_timeout_is_refused() {
+fn zero_release_timeout_is_rejected() {
     let message = refusal(single().release_timeout(Duration::ZERO));
     assert!(message.contains("release timeout"), "{message}");
 }
 
 #[test]
-fn timeouts_of_any_other_length_are_accepted() {
+fn nonzero_timeouts_are_accepted() {
     for timeout in [Duration::from_nanos(1), secs(1), Duration::MAX] {
         single().node_timeout(timeout).release_timeout(timeout).build().unwrap();
     }
 }
 
 #[test]
-fn a_retention_out_of_range_is_refused() {
+fn fencing_retention_out_of_range_is_rejected() {
     let day = secs(24 * 60 * 60);
     for retention in
         [Duration::ZERO, secs(59), 30 * day + Duration::from_nanos(1), 31 * day, Duration::MAX]
@@ -204,7 +204,7 @@ fn a_retention_out_of_range_is_refused() {
 }
 
 #[test]
-fn a_retention_in_range_is_accepted() {
+fn fencing_retention_in_range_is_accepted() {
     let day = secs(24 * 60 * 60);
     for retention in [secs(60), day, 30 * day] {
         single().fencing_retention(retention).build().unwrap();
@@ -212,7 +212,7 @@ fn a_retention_in_range_is_accepted() {
 }
 
 #[test]
-fn a_default_ttl_out_of_range_is_refused() {
+fn default_ttl_out_of_range_is_rejected() {
     for ttl in out_of_range() {
         let message = refusal(single().ttl(ttl).clock_drift(no_drift()));
         assert!(message.contains("TTL"), "{ttl:?}: {message}");
@@ -220,7 +220,7 @@ fn a_default_ttl_out_of_range_is_refused() {
 }
 
 #[test]
-fn a_default_ttl_that_drift_eats_up_is_refused() {
+fn default_ttl_not_exceeding_drift_is_rejected() {
     for (ttl, drift) in eaten_up() {
         let message = refusal(single().ttl(ttl).clock_drift(drift));
         assert!(message.contains("TTL") && message.contains("drift"), "{ttl:?}: {message}");
@@ -228,7 +228,7 @@ fn a_default_ttl_that_drift_eats_up_is_refused() {
 }
 
 #[test]
-fn a_default_ttl_in_range_is_accepted() {
+fn default_ttl_in_range_is_accepted() {
     for ttl in [millis(1), Duration::from_micros(1_001), secs(86_400)] {
         single().ttl(ttl).clock_drift(no_drift()).build().unwrap();
     }
@@ -236,13 +236,13 @@ fn a_default_ttl_in_range_is_accepted() {
 }
 
 #[test]
-fn the_order_of_the_setters_does_not_matter() {
+fn setter_order_does_not_affect_validation() {
     single().ttl(millis(1)).clock_drift(no_drift()).build().unwrap();
     single().clock_drift(no_drift()).ttl(millis(1)).build().unwrap();
 }
 
 #[test]
-fn a_bad_url_is_refused() {
+fn invalid_url_is_rejected() {
     for url in BAD_URLS {
         let error = Node::open(url).unwrap_err();
         assert!(error.is_config() && error.to_string().contains("URL"), "{url}: {error}");
@@ -254,7 +254,7 @@ fn a_bad_url_is_refused() {
 }
 
 #[test]
-fn a_bad_url_of_several_is_said_to_be_which() {
+fn invalid_url_error_gives_position_in_quorum() {
     let of = |url| refusal(quorum(&["redis://a:7001", url, "redis://c:7001"]));
     assert!(of("redis://b:7001?ssl=true").starts_with("node 2 of 3: the URL of node b:7001 "));
     let hint = of("localhost:6379");
@@ -263,7 +263,7 @@ fn a_bad_url_of_several_is_said_to_be_which() {
 }
 
 #[test]
-fn a_node_is_named_by_its_address_alone() {
+fn node_name_contains_only_address() {
     for (url, name) in [
         ("redis://ann:hunter2@a:7001/3?protocol=resp3", "a:7001"),
         ("redis://:hunter2@a?db=3", "a:6379"),
@@ -276,7 +276,7 @@ fn a_node_is_named_by_its_address_alone() {
 }
 
 #[test]
-fn a_bad_url_is_not_repeated() {
+fn invalid_url_error_does_not_leak_password() {
     for url in BAD_URLS {
         let said = all_error_text(&Node::open(url).unwrap_err());
         assert!(!said.contains("hunter2"), "{url}: {said}");
@@ -287,7 +287,7 @@ fn a_bad_url_is_not_repeated() {
 
 #[cfg(not(any(feature = "tls-rustls", feature = "tls-native-tls")))]
 #[test]
-fn a_tls_url_without_a_tls_feature_is_refused() {
+fn tls_url_without_tls_feature_is_rejected() {
     for url in ["rediss://a", "rediss://ann:hunter2@a:7001/1", "valkeys://ann:hunter2@a"] {
         let message = refusal(LockManager::single(url));
         assert!(message.contains("TLS") && !message.contains("hunter2"), "{message}");
@@ -295,7 +295,7 @@ fn a_tls_url_without_a_tls_feature_is_refused() {
 }
 
 #[test]
-fn a_url_of_every_documented_kind_is_accepted() {
+fn every_documented_url_form_is_accepted() {
     for url in GOOD_URLS {
         Node::open(url).unwrap();
         LockManager::single(*url).build().unwrap();
@@ -303,7 +303,7 @@ fn a_url_of_every_documented_kind_is_accepted() {
 }
 
 #[test]
-fn credentials_do_not_show_in_what_is_built() {
+fn debug_output_of_nodes_and_managers_hides_credentials() {
     for url in SECRET_URLS {
         let node = Node::open(url).unwrap();
         assert_secret(&node);
@@ -318,14 +318,14 @@ fn credentials_do_not_show_in_what_is_built() {
 }
 
 #[test]
-fn credentials_do_not_show_in_a_refusal() {
+fn config_error_hides_credentials() {
     let twice = quorum(&["redis://ann:hunter2@a:7001", "redis://ann:hunter2@a:7001"]);
     let said = all_error_text(&twice.build().unwrap_err());
     assert!(said.contains("a:7001") && !said.contains("hunter2") && !said.contains("ann"));
 }
 
 #[tokio::test]
-async fn credentials_do_not_show_in_what_comes_of_a_login() {
+async fn output_after_successful_auth_hides_credentials() {
     let server = Server::start();
     let url = server.create_user("ann", "hunter2", &["~*", "&*", "+@all"]);
     let manager = LockManager::single(url).node_timeout(secs(10)).build().unwrap();
@@ -341,7 +341,7 @@ async fn credentials_do_not_show_in_what_comes_of_a_login() {
 }
 
 #[tokio::test]
-async fn the_database_of_a_url_is_the_one_that_is_locked_in() {
+async fn lock_is_stored_in_database_from_url() {
     let server = Server::start();
     for (url, database) in [("redis://{}/3", "3"), ("redis://{}?db=4", "4"), ("redis://{}", "0")] {
         let url = url.replace("{}", &server.name());
@@ -354,7 +354,7 @@ async fn the_database_of_a_url_is_the_one_that_is_locked_in() {
 }
 
 #[tokio::test]
-async fn credentials_do_not_show_in_what_comes_of_a_refused_login() {
+async fn output_after_failed_connect_or_auth_hides_credentials() {
     let server = Server::start();
     server.create_user("ann", "another", &["~*", "+@all"]);
     for url in [
@@ -374,21 +374,21 @@ async fn credentials_do_not_show_in_what_comes_of_a_refused_login() {
     }
 }
 
-async fn a_request_with_a_ttl_out_of_range_is_refused(fixture: Fixture) {
+async fn request_ttl_out_of_range_is_rejected(fixture: Fixture) {
     let manager = fixture.builder().clock_drift(no_drift()).build().unwrap();
     for ttl in out_of_range() {
         assert_refused_unsent(&fixture, "TTL", || manager.lock("k").ttl(ttl)).await;
     }
 }
 
-async fn a_request_with_a_ttl_that_drift_eats_up_is_refused(fixture: Fixture) {
+async fn request_ttl_not_exceeding_drift_is_rejected(fixture: Fixture) {
     for (ttl, drift) in eaten_up() {
         let manager = fixture.builder().ttl(secs(3600)).clock_drift(drift).build().unwrap();
         assert_refused_unsent(&fixture, "drift", || manager.lock("k").ttl(ttl)).await;
     }
 }
 
-async fn a_request_with_a_renewal_interval_out_of_range_is_refused(fixture: Fixture) {
+async fn renewal_interval_out_of_range_is_rejected(fixture: Fixture) {
     let manager = fixture.manager();
     for interval in [Duration::ZERO, secs(10), Duration::MAX] {
         let request = || manager.lock("k").ttl(secs(10)).auto_renew_every(interval);
@@ -401,7 +401,7 @@ async fn a_request_with_a_renewal_interval_out_of_range_is_refused(fixture: Fixt
     assert!(fixture.servers().iter().all(|server| server.script_calls() == 0), "nothing was sent");
 }
 
-async fn a_request_renewed_shortly_before_its_end_is_accepted(fixture: Fixture) {
+async fn renewal_interval_just_inside_range_is_accepted(fixture: Fixture) {
     let manager = fixture.manager();
     for interval in [Duration::from_nanos(1), millis(9_999)] {
         let request = manager.lock("k").ttl(secs(10)).auto_renew_every(interval);
@@ -409,14 +409,15 @@ async fn a_request_renewed_shortly_before_its_end_is_accepted(fixture: Fixture) 
     }
 }
 
-async fn a_request_refused_can_be_made_again_rightly(fixture: Fixture) {
+async fn valid_request_succeeds_after_rejected_request(fixture: Fixture) {
     let manager = fixture.manager();
     manager.lock("k").ttl(Duration::ZERO).acquire().await.unwrap_err();
     manager.lock("k").acquire().await.unwrap().release().await.unwrap();
 }
 
-/// What would tell the locks of one owner apart lies beside the counter.
-async fn an_owner_of_an_unfenced_lock_is_refused(fixture: Fixture) {
+/// The attempt ID, which distinguishes the successive locks of a chosen owner, is stored with the fencing counter. An
+/// unfenced lock has no counter.
+async fn chosen_owner_on_unfenced_lock_is_rejected(fixture: Fixture) {
     let (fenced, unfenced) = (fixture.manager(), fixture.builder().unfenced().build().unwrap());
     let owner = OwnerToken::new("worker-7").unwrap();
     for request in [
@@ -436,7 +437,7 @@ async fn an_owner_of_an_unfenced_lock_is_refused(fixture: Fixture) {
     assert_unsent(&fixture);
 }
 
-async fn the_name_of_a_counter_is_refused_wherever_a_key_is_named(fixture: Fixture) {
+async fn fencing_counter_name_is_rejected_as_key_by_every_api(fixture: Fixture) {
     let manager = fixture.builder().key_prefix("app:").build().unwrap();
     let (owner, ttl) = (OwnerToken::random(), secs(60));
     for key in ["{k}:fence", "a{b}c:fence"] {
@@ -458,7 +459,7 @@ async fn the_name_of_a_counter_is_refused_wherever_a_key_is_named(fixture: Fixtu
     drop(manager.lock("k:fence").await.unwrap());
 }
 
-async fn an_extend_by_a_ttl_that_drift_eats_up_is_refused(fixture: Fixture) {
+async fn extend_ttl_not_exceeding_drift_is_rejected(fixture: Fixture) {
     let manager = fixture.builder().clock_drift(ClockDrift::new(0.0, secs(10))).build().unwrap();
     let guard = manager.lock("k").ttl(secs(60)).await.unwrap();
     for refused in [guard.extend(secs(10)).await, guard.try_extend(secs(10)).await] {
@@ -467,22 +468,22 @@ async fn an_extend_by_a_ttl_that_drift_eats_up_is_refused(fixture: Fixture) {
     }
 }
 
-async fn a_refused_extend_leaves_the_lock_alone(fixture: Fixture) {
+async fn rejected_extend_leaves_lock_unchanged(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(secs(60)).await.unwrap();
     let (ttl, until) = (guard.ttl(), guard.valid_until());
     guard.extend(Duration::ZERO).await.unwrap_err();
     guard.try_extend(Duration::MAX).await.unwrap_err();
     assert_eq!((guard.ttl(), guard.valid_until()), (ttl, until));
-    guard.release().await.expect("it is still ours");
+    guard.release().await.expect("the lock is still held");
 }
 
-async fn a_lock_of_the_longest_ttl_can_be_taken(fixture: Fixture) {
+async fn lock_with_max_ttl_can_be_acquired(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(secs(86_400)).await.unwrap();
     guard.extend(secs(86_400)).await.unwrap();
     assert!(guard.remaining() > secs(80_000));
 }
 
-/// Every end of the request is refused, with this word, and no server hears of it.
+/// Asserts that every way to run the request fails with a config error that contains `word`, and that nothing is sent.
 async fn assert_refused_unsent(fixture: &Fixture, word: &str, request: impl Fn() -> LockRequest) {
     fixture.servers().iter().for_each(Server::reset_calls);
     let ends = [
@@ -499,14 +500,14 @@ async fn assert_refused_unsent(fixture: &Fixture, word: &str, request: impl Fn()
     assert_unsent(fixture);
 }
 
-/// No server has heard of a lock.
+/// Asserts that no server has received a lock command.
 fn assert_unsent(fixture: &Fixture) {
     for server in fixture.servers() {
         assert_eq!((server.script_calls(), server.calls("set")), (0, 0));
     }
 }
 
-/// The message with which a builder is refused; outside of any runtime.
+/// Builds the manager, which needs no runtime, and returns the message of the expected `Error::Config`.
 fn refusal(builder: LockManagerBuilder) -> String {
     match builder.build() {
         Err(Error::Config { message, .. }) => message,
@@ -523,7 +524,7 @@ fn quorum(urls: &[&str]) -> LockManagerBuilder {
 }
 
 fn pool(url: &str) -> Pool {
-    Config::from_url(url).create_pool(Some(Runtime::Tokio1)).expect("the URL is good")
+    Config::from_url(url).create_pool(Some(Runtime::Tokio1)).expect("the URL is valid")
 }
 
 fn no_drift() -> ClockDrift {
@@ -535,7 +536,7 @@ fn out_of_range() -> [Duration; 6] {
     [Duration::ZERO, more, less, secs(86_400) + more, secs(86_401), Duration::MAX]
 }
 
-/// TTLs of which nothing is left, each under its drift.
+/// Pairs of a TTL and a drift that leaves no validity.
 fn eaten_up() -> [(Duration, ClockDrift); 5] {
     [
         (millis(1), ClockDrift::default()),
@@ -611,7 +612,7 @@ const GOOD_URLS: &[&str] = &[
     "valkey://a:7001",
     "redis+unix:///run/a.sock",
     "redis+unix:///run/a.sock?db=3&user=ann&pass=hunter2",
-    // What has no effect.
+    // Parts that are accepted but have no effect.
     "redis://ann@a?timeout=5",
     "redis://ann:hunter2@a#insecure",
 ];
@@ -621,6 +622,6 @@ const SECRET_URLS: &[&str] = &[
     "redis://:hunter2@a",
     "redis://ann:hunter2@[::1]:7001",
     "redis+unix:///run/a.sock?user=ann&pass=hunter2",
-    // A password in the place of the user.
+    // A password in the username position.
     "redis://hunter2@a",
 ];

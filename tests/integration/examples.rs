@@ -1,4 +1,4 @@
-//! The examples do what they show, in memory and on real servers.
+//! Runs the programs in `examples/`, in memory and on real servers, and checks their output.
 
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -7,25 +7,25 @@ use tokio::process::Command;
 
 use crate::support::{Fixture, Server, with_timeout};
 
-/// Runs each example in memory, on one server and on three, and looks for what it must say.
+/// Generates tests that run each example in memory, on one server and on three, and check for the expected output.
 macro_rules! examples {
-    ($($name:ident: $words:expr;)+) => {$(
+    ($($name:ident: $expected:expr;)+) => {$(
         mod $name {
             use crate::support::Fixture;
 
             #[tokio::test]
             async fn runs_in_memory() {
-                super::assert_says(stringify!($name), None, $words).await;
+                super::assert_prints(stringify!($name), None, $expected).await;
             }
 
             #[tokio::test]
             async fn runs_on_one_server() {
-                super::assert_says(stringify!($name), Some(Fixture::with_servers(1)), $words).await;
+                super::assert_prints(stringify!($name), Some(Fixture::with_servers(1)), $expected).await;
             }
 
             #[tokio::test]
             async fn runs_on_three_servers() {
-                super::assert_says(stringify!($name), Some(Fixture::with_servers(3)), $words).await;
+                super::assert_prints(stringify!($name), Some(Fixture::with_servers(3)), $expected).await;
             }
         }
     )+};
@@ -53,22 +53,22 @@ examples! {
     metrics: &["redlatch_acquire_seconds_count{outcome=\"acquired\"} 9", "redlatch_losses_total"];
 }
 
-/// The example succeeds, says all these words, uses the servers, and leaves none of its locks held.
-async fn assert_says(name: &str, fixture: Option<Fixture>, words: &[&str]) {
+/// Asserts that the example succeeds, prints every string in `expected`, uses the servers, and leaves no lock held.
+async fn assert_prints(name: &str, fixture: Option<Fixture>, expected: &[&str]) {
     let servers = fixture.as_ref().map_or(&[][..], Fixture::servers);
     let output = with_timeout(run(name, servers)).await;
-    for word in words {
-        assert!(output.contains(word), "{word:?} is not in {output}");
+    for text in expected {
+        assert!(output.contains(text), "{text:?} is not in {output}");
     }
     for server in servers {
-        assert!(output.contains(&server.name()), "it was not used: {output}");
+        assert!(output.contains(&server.name()), "a server was not used: {output}");
     }
-    // A majority has released them; the process may end before the last server hears of it.
+    // A majority has released the locks, but the process may exit before the release reaches the last server.
     let left: Vec<_> = servers.iter().filter(|server| !server.lock_keys().is_empty()).collect();
     assert!(left.len() <= servers.len() / 2, "{left:?}");
 }
 
-/// What the example prints.
+/// Runs the example and returns its stdout.
 async fn run(name: &str, servers: &[Server]) -> String {
     let mut command = Command::new(binary(name));
     command.env_remove("REDLATCH_NODES").stdin(Stdio::null()).kill_on_drop(true);
@@ -83,10 +83,10 @@ async fn run(name: &str, servers: &[Server]) -> String {
     out.into_owned()
 }
 
-/// Where cargo has put the example: `target/debug/examples/NAME`, beside the `deps` of this test.
+/// Returns `target/PROFILE/examples/NAME`, where cargo puts the example, next to this test's `deps` directory.
 fn binary(name: &str) -> PathBuf {
     let test = std::env::current_exe().expect("the test's own path is known");
-    let target = test.ancestors().nth(2).expect("the test lies in target/PROFILE/deps");
+    let target = test.ancestors().nth(2).expect("the test binary is in target/PROFILE/deps");
     let file = format!("{name}{}", std::env::consts::EXE_SUFFIX);
     let path = target.join("examples").join(file);
     assert!(path.is_file(), "the example is not built: run `cargo build --examples` first");

@@ -1,6 +1,6 @@
-//! Settings from the environment. Each test starts a process that has it.
+//! `LockManager::from_env`. Each test sets its environment variables in a child process, called the service.
 
-#![allow(clippy::print_stdout, reason = "the process tells the test by its output how it fares")]
+#![allow(clippy::print_stdout, reason = "the child process reports its result on stdout")]
 
 use std::env;
 
@@ -9,7 +9,7 @@ use tokio::process::Command;
 
 use crate::support::{Server, Trace, with_timeout};
 
-/// What a service with these variables says of its lock on `k`, which it leaves behind.
+/// Runs the service with `variables`, and returns the result line of its acquire of `k`. The lock is left in Redis.
 async fn service(variables: &[(&str, &str)]) -> String {
     let output = service_output(variables).await;
     let (_, said) = output.split_once("said: ").unwrap_or_else(|| panic!("{output}"));
@@ -19,7 +19,7 @@ async fn service(variables: &[(&str, &str)]) -> String {
 /// The service's whole output, including its warnings.
 async fn service_output(variables: &[(&str, &str)]) -> String {
     let mut command = Command::new(env::current_exe().unwrap());
-    command.args(["--exact", "from_env::a_service_locks", "--ignored", "--nocapture"]);
+    command.args(["--exact", "from_env::service_child_process", "--ignored", "--nocapture"]);
     for (name, _) in env::vars().filter(|(name, _)| name.starts_with("REDLATCH_")) {
         command.env_remove(name);
     }
@@ -29,8 +29,8 @@ async fn service_output(variables: &[(&str, &str)]) -> String {
 }
 
 #[tokio::test]
-#[ignore = "the tests below start it"]
-async fn a_service_locks() {
+#[ignore = "run in a child process by the other tests in this file"]
+async fn service_child_process() {
     if env::var_os(SERVICE).is_none() {
         return;
     }
@@ -54,7 +54,7 @@ async fn a_service_locks() {
 const SERVICE: &str = "REDLATCH_TEST_SERVICE";
 
 #[tokio::test]
-async fn a_service_shares_the_locks_of_the_command() {
+async fn key_prefix_ignores_quotes_bom_and_line_endings() {
     for prefix in ["app:", "\"app:\"", "'app:'\r", "\u{feff}app:\r\n"] {
         let server = Server::start();
         let (url, timeout) = (format!("\"{}\"\r", server.url()), ("REDLATCH_NODE_TIMEOUT", "10\r"));
@@ -77,7 +77,7 @@ async fn unexpanded_variable_in_prefix_warns_and_is_used_literally() {
 }
 
 #[tokio::test]
-async fn white_space_in_quotes_stays() {
+async fn whitespace_inside_quotes_is_kept() {
     let server = Server::start();
     let nodes = ("REDLATCH_NODES", &*server.url());
     service(&[nodes, ("REDLATCH_KEY_PREFIX", "\"app \""), ("REDLATCH_NODE_TIMEOUT", "10s")]).await;
@@ -85,7 +85,7 @@ async fn white_space_in_quotes_stays() {
 }
 
 #[tokio::test]
-async fn what_is_empty_is_not_set() {
+async fn empty_variable_is_treated_as_unset() {
     let server = Server::start();
     let url = server.url();
     let empty =
@@ -96,9 +96,9 @@ async fn what_is_empty_is_not_set() {
     assert_eq!(service(&variables).await, "locked for 30s");
 }
 
-/// Else it would exceed the quarantine.
+/// Otherwise the default TTL of 30 s would exceed the quarantine, and be rejected.
 #[tokio::test]
-async fn a_quarantine_is_the_default_ttl_too() {
+async fn short_quarantine_lowers_default_ttl() {
     let server = Server::start();
     let (nodes, timeout) = (("REDLATCH_NODES", &*server.url()), ("REDLATCH_NODE_TIMEOUT", "10s"));
     let quarantine = ("REDLATCH_RESTART_QUARANTINE", "1s");
@@ -109,7 +109,7 @@ async fn a_quarantine_is_the_default_ttl_too() {
 }
 
 #[tokio::test]
-async fn what_is_wrong_is_told_with_its_variable() {
+async fn invalid_value_error_names_variable_and_hides_secrets() {
     for (name, value, words) in [
         ("REDLATCH_NODES", "", "is not set"),
         ("REDLATCH_NODES", "redis://a,redis://b?ssl=hunter2", "node 2 of 2"),
@@ -140,7 +140,7 @@ async fn what_is_wrong_is_told_with_its_variable() {
 
 #[cfg(feature = "tls-rustls")]
 #[tokio::test]
-async fn certificates_come_from_files() {
+async fn tls_certificates_are_read_from_files() {
     use crate::certificate::{Certificate, tls_address};
 
     let Some(certificate) = Certificate::for_servers() else { return };
@@ -159,7 +159,7 @@ async fn certificates_come_from_files() {
 const TLS: bool = cfg!(feature = "tls-rustls");
 
 #[test]
-fn a_text_has_several_nodes() {
+fn node_list_parses_several_urls() {
     let names = |text| {
         let nodes = Node::list(text).unwrap();
         nodes.iter().map(|node| node.name().to_owned()).collect::<Vec<_>>()

@@ -1,4 +1,4 @@
-//! No chapter of the guide is left out of the crate's documentation, and no message out of the guide.
+//! Keeps the guide in sync with the code: every chapter is part of the rustdoc, and every message is in the guide.
 //! `scripts/check-links` checks the links.
 
 use std::{
@@ -8,7 +8,7 @@ use std::{
 };
 
 #[test]
-fn every_chapter_is_documentation_and_in_the_contents() {
+fn every_chapter_is_in_rustdoc_and_table_of_contents() {
     let (code, contents) =
         (read(&root().join("src/guide.rs")), read(&root().join("docs/README.md")));
     for page in pages().iter().filter(|page| page.parent() == Some(&root().join("docs"))) {
@@ -18,9 +18,9 @@ fn every_chapter_is_documentation_and_in_the_contents() {
     }
 }
 
-/// There is no `page.md` beside the crate's documentation: `guide.rs` says where the same link leads to there.
+/// A link to `page.md` does not resolve in rustdoc, so `src/guide.rs` must redefine each link with its rustdoc target.
 #[test]
-fn every_link_between_chapters_works_in_the_documentation() {
+fn every_link_between_chapters_works_in_rustdoc() {
     let code = read(&root().join("src/guide.rs"));
     let mut count = 0;
     for page in pages().iter().filter(|page| page.parent() == Some(&root().join("docs"))) {
@@ -47,7 +47,7 @@ fn every_link_between_chapters_works_in_the_documentation() {
 }
 
 #[test]
-fn every_message_has_an_entry_in_troubleshooting() {
+fn every_message_has_troubleshooting_entry() {
     let entries = read(&root().join("docs/troubleshooting.md"));
     let mut count = 0;
     for file in sources(&root().join("src")) {
@@ -60,7 +60,7 @@ fn every_message_has_an_entry_in_troubleshooting() {
 }
 
 #[test]
-fn every_span_and_event_has_a_documented_target() {
+fn every_span_and_event_has_documented_target() {
     let mut used = BTreeSet::new();
     for file in sources(&root().join("src")) {
         for call in read(&file).split("tracing::").skip(1) {
@@ -81,9 +81,9 @@ fn every_span_and_event_has_a_documented_target() {
     }
 }
 
-/// The crate's documentation has the pictures in its text, as links that are written from their files.
+/// The rustdoc embeds the images as data URLs, in link definitions that are generated from the SVG files.
 #[test]
-fn every_picture_is_in_the_documentation() {
+fn every_image_is_inlined_in_rustdoc() {
     let images = root().join("docs/images");
     let files = fs::read_dir(&images).unwrap().map(|entry| entry.unwrap().path());
     let mut pictures: Vec<_> = files.filter(|file| file.extension().unwrap() == "svg").collect();
@@ -97,7 +97,7 @@ fn every_picture_is_in_the_documentation() {
     assert!(pictures.len() > 2);
 }
 
-/// `[name]: data:..`, percent-encoded but for what a link may have.
+/// Returns the link definition `[name]: data:..`, with every byte percent-encoded that is not safe in a link.
 fn inline(picture: &Path) -> String {
     let name = picture.file_stem().unwrap().to_str().unwrap();
     let text: String = read(picture).lines().map(str::trim).collect();
@@ -109,14 +109,15 @@ fn inline(picture: &Path) -> String {
     format!("[{name}]: data:image/svg+xml,{}\n", encoded.collect::<String>())
 }
 
-/// How the texts of errors and log lines begin, where they do not begin with a value.
+/// Extracts a search phrase from each error and log message in `code`: the first three words of its longest part
+/// between placeholders.
 fn messages(code: &str) -> Vec<String> {
     let marks = ["#[error(", "tracing::", "Error::config(", "Fault::new("];
     let code = code.split("mod tests").next().unwrap_or_default();
     let calls = marks.iter().flat_map(|mark| code.split(mark).skip(1));
     let texts = calls.filter_map(|call| {
         let (before, text) = call.split_once('"')?;
-        // A text that stands elsewhere.
+        // The call has no string literal of its own, and this one belongs to later code.
         if before.contains([';', '}']) { None } else { text.split('"').next() }
     });
     let longest = texts.filter_map(|text| {
@@ -130,7 +131,7 @@ fn messages(code: &str) -> Vec<String> {
     first_words.filter(|words| words.len() > 5).collect()
 }
 
-/// The library's files, without those of the command and of tests.
+/// Returns the crate's source files, except those in `bin` and those named `tests.rs`.
 fn sources(folder: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
     let entries = entries.filter(|path| !path.ends_with("bin") && !path.ends_with("tests.rs"));

@@ -1,17 +1,17 @@
-//! The harness does what the other tests rely on.
+//! Tests of the test harness in `tests/support`.
 
 use std::time::Duration;
 
 use crate::support::{Monitor, Proxy, Server, eventually, poll_times};
 
 #[test]
-fn a_started_server_answers_and_is_empty() {
+fn started_server_replies_and_is_empty() {
     let server = Server::start();
     assert!(server.lock_keys().is_empty());
 }
 
 #[test]
-fn a_dropped_server_is_gone() {
+fn dropped_server_stops_listening() {
     let server = Server::start();
     let address = ("127.0.0.1", server.port());
     drop(server);
@@ -19,7 +19,7 @@ fn a_dropped_server_is_gone() {
 }
 
 #[test]
-fn servers_of_a_group_are_different_ones() {
+fn start_many_uses_distinct_ports() {
     let mut ports: Vec<_> = Server::start_many(5).iter().map(Server::port).collect();
     ports.sort_unstable();
     ports.dedup();
@@ -27,7 +27,7 @@ fn servers_of_a_group_are_different_ones() {
 }
 
 #[test]
-fn a_restarted_server_keeps_its_port_and_forgets_its_keys() {
+fn restarted_server_keeps_port_and_loses_keys() {
     let server = Server::start();
     server.command(&["SET", "k", "v"]);
     server.restart();
@@ -35,7 +35,7 @@ fn a_restarted_server_keeps_its_port_and_forgets_its_keys() {
 }
 
 #[test]
-fn a_paused_server_answers_again_after_resume() {
+fn paused_server_replies_after_resume() {
     let server = Server::start();
     server.command(&["SET", "k", "v"]);
     server.pause();
@@ -53,7 +53,7 @@ fn calls_are_counted_by_command() {
 }
 
 #[test]
-fn a_monitor_sees_commands_but_not_those_of_scripts() {
+fn monitor_omits_commands_called_by_scripts() {
     let server = Server::start();
     let monitor = Monitor::start(&server);
     server.command(&["EVAL", "return redis.call('GET', 'k')", "0"]);
@@ -62,7 +62,7 @@ fn a_monitor_sees_commands_but_not_those_of_scripts() {
 }
 
 #[test]
-fn a_proxy_loses_replies_but_not_requests() {
+fn proxy_drop_replies_still_forwards_requests() {
     use redlatch::deadpool_redis::redis::{Client, cmd};
     let server = Server::start();
     let proxy = Proxy::start(&server);
@@ -75,9 +75,9 @@ fn a_proxy_loses_replies_but_not_requests() {
 }
 
 #[tokio::test]
-async fn eventually_waits_for_its_condition() {
+async fn eventually_waits_for_condition() {
     let mut looks = 0;
-    eventually("three looks", async || {
+    eventually("the third poll", async || {
         looks += 1;
         looks == 3
     })
@@ -86,7 +86,7 @@ async fn eventually_waits_for_its_condition() {
 }
 
 #[tokio::test]
-async fn a_future_polled_no_times_does_nothing() {
+async fn poll_times_zero_does_not_poll() {
     let mut touched = false;
     poll_times(0, async { touched = true }).await;
     assert!(!touched);

@@ -1,27 +1,27 @@
-//! The crate's promises, tested through its public API against real servers and in-memory nodes.
+//! Integration tests of the public API, against real servers and in-memory nodes.
 
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
-    reason = "a test fails by panicking, in its helpers too"
+    reason = "tests and their helpers fail by panicking"
 )]
 #![allow(
     clippy::disallowed_methods,
-    reason = "tests are callers: they spawn tasks and read clocks as callers do"
+    reason = "tests spawn tasks and read clocks directly, as user code does"
 )]
 #![allow(
     clippy::future_not_send,
     clippy::large_futures,
-    reason = "tests await on the thread they run on"
+    reason = "test futures are awaited on the thread that creates them"
 )]
 
-#[allow(dead_code, reason = "shared with the tests on other kinds of Redis")]
+#[allow(dead_code, reason = "shared with the topology tests")]
 #[path = "../support/mod.rs"]
 mod support;
 
 #[cfg(feature = "tls-rustls")]
-#[allow(dead_code, reason = "shared with the tests of TLS")]
+#[allow(dead_code, reason = "shared with the TLS tests")]
 #[path = "../support/certificate.rs"]
 mod certificate;
 

@@ -1,4 +1,4 @@
-//! What holds for every input: keys, TTLs, settings, retry policies and URLs that nobody thought of.
+//! Property tests over arbitrary keys, TTLs, settings, retry policies and URLs.
 
 use std::time::Duration;
 
@@ -9,12 +9,12 @@ use crate::support::{all_error_text, millis, secs};
 
 proptest! {
     #[test]
-    fn a_key_of_1_to_512_bytes_excludes_itself_and_others_are_refused(
+    fn key_of_1_to_512_bytes_is_exclusive_and_other_lengths_are_rejected(
         key in prop_oneof![text(0..20), text(120..520), "[a{}:]{0,8}", "[ -~]{505,520}"],
         prefix in prop_oneof![Just(String::new()), text(0..20)],
     ) {
         let manager = LockManager::single(Node::in_memory()).key_prefix(prefix).build().unwrap();
-        on_a_paused_clock(async {
+        with_paused_clock(async {
             let taken = manager.lock(&key).try_acquire().await;
             if !(1..=512).contains(&key.len()) {
                 prop_assert!(taken.unwrap_err().is_config());
@@ -34,10 +34,10 @@ proptest! {
     }
 
     #[test]
-    fn two_keys_do_not_exclude_each_other(one in text(1..20), other in text(1..20)) {
+    fn different_keys_do_not_conflict(one in text(1..20), other in text(1..20)) {
         prop_assume!(one != other);
         let manager = LockManager::in_memory();
-        on_a_paused_clock(async {
+        with_paused_clock(async {
             let guards = [manager.lock(one).try_acquire().await, manager.lock(other).try_acquire().await];
             prop_assert!(guards.iter().all(Result::is_ok), "{guards:?}");
             Ok(())
@@ -45,18 +45,18 @@ proptest! {
     }
 
     #[test]
-    fn a_lock_is_valid_for_some_time_up_to_its_ttl_whatever_that_is(
+    fn validity_is_positive_and_at_most_ttl(
         ttl in duration(), next in duration(), factor in factor(), floor in duration(),
     ) {
         let drift = ClockDrift::new(factor, floor);
         let built = LockManager::single(Node::in_memory()).ttl(ttl).clock_drift(drift).build();
-        let Some(manager) = done_or_refused(built)? else { return Ok(()) };
-        on_a_paused_clock(async {
+        let Some(manager) = ok_or_config_error(built)? else { return Ok(()) };
+        with_paused_clock(async {
             let guard = manager.lock("k").acquire().await.unwrap();
             prop_assert!(!guard.remaining().is_zero() && guard.remaining() <= ttl);
             prop_assert_eq!(guard.ttl(), ttl);
             let (before, extended) = (guard.remaining(), guard.extend(next).await);
-            if done_or_refused(extended)?.is_some() {
+            if ok_or_config_error(extended)?.is_some() {
                 prop_assert!(guard.remaining() >= before && guard.remaining() <= next.max(ttl));
             }
             guard.release().await.unwrap();
@@ -65,19 +65,19 @@ proptest! {
     }
 
     #[test]
-    fn every_end_of_a_request_takes_any_ttl_and_interval_or_refuses_it(
+    fn acquire_methods_agree_on_valid_ttl_and_interval(
         ttl in duration(), every in duration(),
     ) {
         let manager = LockManager::in_memory();
-        on_a_paused_clock(async {
+        with_paused_clock(async {
             let request = || manager.lock("k").ttl(ttl).auto_renew_every(every);
-            let is_fit = done_or_refused(request().try_acquire().await)?.is_some();
+            let is_accepted = ok_or_config_error(request().try_acquire().await)?.is_some();
             let acquired = request().acquire().await.map(drop);
-            prop_assert_eq!(done_or_refused(acquired)?.is_some(), is_fit);
+            prop_assert_eq!(ok_or_config_error(acquired)?.is_some(), is_accepted);
             let joined = request().acquire_or_extend().await.map(drop);
-            prop_assert_eq!(done_or_refused(joined)?.is_some(), is_fit);
+            prop_assert_eq!(ok_or_config_error(joined)?.is_some(), is_accepted);
             let ran = request().run(async |guard| guard.is_valid()).await;
-            prop_assert_eq!(done_or_refused(ran)?, is_fit.then_some(true));
+            prop_assert_eq!(ok_or_config_error(ran)?, is_accepted.then_some(true));
             let ticket = LockTicket::new("k", OwnerToken::random(), FencingToken::new(1), ttl);
             let error = manager.adopt(ticket).await.unwrap_err();
             prop_assert!(error.is_config() || error.is_not_held(), "{error:?}");
@@ -86,19 +86,19 @@ proptest! {
     }
 
     #[test]
-    fn any_timeouts_are_refused_or_do_no_harm(
-        node_timeout in duration(), release_timeout in duration(), patience in duration(),
+    fn any_timeouts_are_rejected_or_work(
+        node_timeout in duration(), release_timeout in duration(), outage_patience in duration(),
     ) {
         let built = LockManager::single(Node::in_memory())
             .node_timeout(node_timeout)
             .release_timeout(release_timeout)
-            .outage_patience(patience)
+            .outage_patience(outage_patience)
             .build();
-        let Some(manager) = done_or_refused(built)? else {
+        let Some(manager) = ok_or_config_error(built)? else {
             prop_assert!(node_timeout.is_zero() || release_timeout.is_zero());
             return Ok(());
         };
-        on_a_paused_clock(async {
+        with_paused_clock(async {
             let guard = manager.lock("k").acquire().await.unwrap();
             guard.extend(secs(60)).await.unwrap();
             guard.release().await.unwrap();
@@ -111,15 +111,15 @@ proptest! {
     }
 
     #[test]
-    fn a_waiter_with_any_policy_gets_the_lock_or_says_why_not(
-        retry in retry(), patience in proptest::option::of(duration()),
+    fn waiter_with_any_retry_policy_acquires_or_reports_contention(
+        retry in retry(), wait_timeout in proptest::option::of(duration()),
     ) {
         let manager = LockManager::in_memory();
-        on_a_paused_clock(async {
+        with_paused_clock(async {
             manager.lock("k").ttl(millis(300)).acquire().await.unwrap().forget();
             let request = manager.lock("k").retry(retry);
-            let request = match patience {
-                Some(patience) => request.wait_timeout(patience),
+            let request = match wait_timeout {
+                Some(wait_timeout) => request.wait_timeout(wait_timeout),
                 None => request,
             };
             match request.acquire().await {
@@ -131,20 +131,20 @@ proptest! {
     }
 
     #[test]
-    fn any_text_is_a_url_or_refused(url in url()) {
+    fn any_url_is_accepted_or_returns_config_error(url in url()) {
         let opened = Node::open(&url);
-        let heard = Node::in_memory().with_notices(&url);
-        prop_assert_eq!(opened.is_ok(), heard.is_ok());
-        if let Some(node) = done_or_refused(opened)? {
+        let with_notices = Node::in_memory().with_notices(&url);
+        prop_assert_eq!(opened.is_ok(), with_notices.is_ok());
+        if let Some(node) = ok_or_config_error(opened)? {
             LockManager::single(node).build().unwrap();
         }
     }
 
     #[test]
-    fn a_password_is_never_repeated(
+    fn password_never_appears_in_output(
         scheme in scheme(), user in text(0..12), before in "[a-z0-9%:]{0,4}", rest in text(0..24),
     ) {
-        // The path to a socket has no place for a password: whatever stands there is its name.
+        // A socket URL has no password field before its path, so any text there would be part of the node's name.
         let user = if scheme.contains("unix") { user.replace('/', "") } else { user };
         let urls = [
             format!("{scheme}{user}:{before}{PASSWORD}@{rest}"),
@@ -153,36 +153,37 @@ proptest! {
             format!("{scheme}localhost/{rest}?pass={PASSWORD}"),
         ];
         for url in urls {
-            let said = match Node::open(&url) {
+            let output = match Node::open(&url) {
                 Ok(node) => format!("{node:?} {} {:?}", node.name(), LockManager::single(node.clone())),
                 Err(error) => all_error_text(&error),
             };
-            prop_assert!(!said.to_lowercase().contains(PASSWORD), "{url:?} said {said}");
+            prop_assert!(!output.to_lowercase().contains(PASSWORD), "{url:?} produced {output}");
         }
     }
 
     #[test]
-    fn an_owner_token_of_1_to_256_bytes_is_good(token in prop_oneof![text(0..20), text(60..260), "[ -~]{250,260}"]) {
-        let owner = done_or_refused(OwnerToken::new(&token))?;
+    fn owner_token_of_1_to_256_bytes_is_accepted(token in prop_oneof![text(0..20), text(60..260), "[ -~]{250,260}"]) {
+        let owner = ok_or_config_error(OwnerToken::new(&token))?;
         prop_assert_eq!(owner.is_some(), (1..=256).contains(&token.len()));
         if let Some(owner) = owner {
             prop_assert_eq!(owner.as_str(), &token);
-            let said = format!("{owner} {owner:?}");
-            prop_assert!(token.chars().count() <= 8 || !said.contains(&token), "{said}");
+            let output = format!("{owner} {owner:?}");
+            prop_assert!(token.chars().count() <= 8 || !output.contains(&token), "{output}");
         }
     }
 }
 
-/// Runs it on a clock that stands still while anything is to be done, so that no machine is too slow.
-fn on_a_paused_clock(
-    fact: impl Future<Output = Result<(), TestCaseError>>,
+/// Runs `test` on tokio's paused clock, which advances only when the runtime is idle, so that a slow machine cannot
+/// make it fail.
+fn with_paused_clock(
+    test: impl Future<Output = Result<(), TestCaseError>>,
 ) -> Result<(), TestCaseError> {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
-    runtime.enable_all().start_paused(true).build().unwrap().block_on(fact)
+    runtime.enable_all().start_paused(true).build().unwrap().block_on(test)
 }
 
-/// What was made, or nothing if it was refused with `Error::Config`.
-fn done_or_refused<T>(result: redlatch::Result<T>) -> Result<Option<T>, TestCaseError> {
+/// Returns the value, or `None` for `Error::Config`. Any other error fails the test.
+fn ok_or_config_error<T>(result: redlatch::Result<T>) -> Result<Option<T>, TestCaseError> {
     match result {
         Ok(done) => Ok(Some(done)),
         Err(error) => {
@@ -196,7 +197,7 @@ fn text(length: std::ops::Range<usize>) -> impl Strategy<Value = String> {
     proptest::collection::vec(any::<char>(), length).prop_map(String::from_iter)
 }
 
-/// Any length of time, more often one near the limits.
+/// Generates any duration, with a bias towards the limits.
 fn duration() -> impl Strategy<Value = Duration> {
     prop_oneof![
         any::<Duration>(),
@@ -215,7 +216,7 @@ fn retry() -> impl Strategy<Value = Retry> {
     let delays = prop_oneof![
         (duration(), duration()).prop_map(|(min, jitter)| Retry::jittered(min, jitter)),
         (duration(), any::<f64>(), duration())
-            .prop_map(|(base, factor, most)| Retry::exponential(base, factor, most)),
+            .prop_map(|(base, factor, max)| Retry::exponential(base, factor, max)),
         duration().prop_map(|delay| Retry::from_fn(move |_| delay)),
     ];
     let jitter = proptest::option::of(duration());
