@@ -1,6 +1,5 @@
-//! What the scripts reply, read as answers.
-//!
-//! Request IDs, which tie a script's reply to its request (safety rule 11).
+//! Decodes script replies into a [`Response`], and defines the request ID that ties a reply to its request (safety
+//! rule 11).
 
 use std::time::Duration;
 
@@ -28,7 +27,7 @@ const UNANNOUNCED: i64 = 5;
 const SAME_OWNER: i64 = 6;
 const DONE: i64 = 7;
 
-/// What `PTTL` says of a key that does not exist.
+/// The result of `PTTL` for a missing key.
 const NO_SUCH_KEY: i64 = -2;
 
 /// Decodes the reply to `command`. The connection has already checked its request ID.
@@ -71,13 +70,13 @@ pub(crate) fn decode(command: Command, reply: &Value) -> Result<Response, RedisE
     response.ok_or_else(|| (ErrorKind::UnexpectedReturnType, "unexpected reply of a script").into())
 }
 
-/// Whether the reply says that the user may not announce releases.
+/// Whether a release succeeded but could not publish its notice, because the user lacks the ACL permission.
 pub(crate) fn is_unannounced(reply: &Value) -> bool {
     matches!(reply, Value::Array(fields) if matches!(**fields, [_, Value::Int(UNANNOUNCED)]))
 }
 
 fn decode_ours(token: &Value, pttl: &Value) -> Option<Response> {
-    // A key without expiry (somebody's PERSIST) or about to go counts as having nothing left.
+    // A key without expiry (after an external PERSIST), or one about to expire, counts as having no time left.
     let Value::Int(pttl) = pttl else { return None };
     let expires_in = Duration::from_millis(u64::try_from(*pttl).unwrap_or(0));
     Some(Response::Ours { token: number(token)?, expires_in })
@@ -86,7 +85,7 @@ fn decode_ours(token: &Value, pttl: &Value) -> Option<Response> {
 fn decode_refused(code: i64, pttl: i64, holder: &Value, name: Option<&Value>) -> Option<Response> {
     let expires_in = u64::try_from(pttl).ok().map(Duration::from_millis);
     let holder = String::from_utf8_lossy(bytes(holder)?).into_owned();
-    // Other programs may write values of this form with names that are none.
+    // Other programs may write values in our format, so the holder name is validated.
     let name = name.and_then(bytes).and_then(|name| str::from_utf8(name).ok());
     let name = name.filter(|name| is_holder_name(name)).map(str::to_owned);
     let conflict = match code {
@@ -130,7 +129,8 @@ pub(super) fn bytes(value: &Value) -> Option<&[u8]> {
 
 /// The last argument of a script call. The script echoes it, alone or as the first element of an array.
 ///
-/// It is random, not a counter or a timestamp, because a proxy may carry the requests of many processes on one connection.
+/// It is random, not a counter or a timestamp, because a proxy may carry the requests of many processes on one
+/// connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RequestId(u64);
 
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn replies_of_a_wrong_shape_are_errors_not_panics() {
+    fn malformed_replies_are_errors() {
         let wrong = [
             Value::Nil,
             int(-1),
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_holder_without_expiry_is_refused_without_a_time() {
+    fn refusal_for_key_without_ttl_has_no_expiry() {
         let reply = Value::Array(vec![int(0), int(-1), Value::BulkString(b"ab".to_vec())]);
         let (holder, name) = ("ab".into(), None);
         let conflict = Conflict::OtherOwner;
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_tells_what_may_be_a_holders_name_and_nothing_else() {
+    fn refusal_drops_invalid_holder_name() {
         let decoded_name = |name: &[u8]| {
             let text = |bytes: &[u8]| Value::BulkString(bytes.to_vec());
             let reply = Value::Array(vec![int(0), int(5), text(b"ab"), text(name)]);
@@ -212,7 +212,7 @@ mod tests {
         }
     }
 
-    /// A reply of any shape, more often one that looks like a script's.
+    /// Generates arbitrary replies, weighted towards the shapes that our scripts return.
     fn reply() -> impl Strategy<Value = Value> {
         let number = prop_oneof![-5..8i64, any::<i64>()];
         let scalar = prop_oneof![
@@ -239,13 +239,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_reply_of_any_shape_is_an_answer_or_an_error(reply in reply()) {
+        fn arbitrary_reply_decodes_or_fails_without_panic(reply in reply()) {
             let starts_with = match &reply {
                 Value::Array(fields) => fields.first(),
                 _ => None,
             };
             match decode(&reply) {
-                // What took the lock.
+                // A plain `OK` or a bare request ID is a grant.
                 Ok(Response::Granted { .. }) if matches!(reply, Value::Okay | Value::BulkString(_)) => {}
                 Ok(_) => prop_assert!(matches!(starts_with, Some(Value::Int(-3..=7)))),
                 Err(error) => prop_assert_eq!(error.kind(), ErrorKind::UnexpectedReturnType),
@@ -253,25 +253,25 @@ mod tests {
         }
 
         #[test]
-        fn what_a_node_says_of_a_lock_is_read_whatever_the_numbers(
+        fn decode_handles_any_pttl_and_token(
             pttl: i64, token: i64, holder: Vec<u8>,
         ) {
             let bulk = Value::BulkString(holder.clone());
             let expires_in = u64::try_from(pttl).ok().map(Duration::from_millis);
-            let decode_refused = Value::Array(vec![int(0), int(pttl), bulk.clone()]);
+            let refused = Value::Array(vec![int(0), int(pttl), bulk.clone()]);
             let holder = String::from_utf8_lossy(&holder).into_owned();
             let (name, conflict) = (None, Conflict::OtherOwner);
             prop_assert_eq!(
-                decode(&decode_refused).unwrap(),
+                decode(&refused).unwrap(),
                 Response::Refused { expires_in, holder, name, conflict }
             );
             let granted = decode(&Value::Array(vec![int(1), int(token)])).ok();
             prop_assert_eq!(granted, u64::try_from(token).ok().map(|token| Response::Granted { token }));
-            let decode_ours = decode(&Value::Array(vec![int(2), int(token), int(pttl)]));
-            prop_assert_eq!(decode_ours.is_ok(), token >= 0);
+            let ours = decode(&Value::Array(vec![int(2), int(token), int(pttl)]));
+            prop_assert_eq!(ours.is_ok(), token >= 0);
             let [id, state] = [&b"a1"[..], b"h"].map(|text| Value::BulkString(text.to_vec()));
-            let decode_key_state = decode(&Value::Array(vec![int(4), bulk, int(pttl), int(token), id, state]));
-            prop_assert_eq!(decode_key_state.is_ok(), token >= 0);
+            let key_state = decode(&Value::Array(vec![int(4), bulk, int(pttl), int(token), id, state]));
+            prop_assert_eq!(key_state.is_ok(), token >= 0);
         }
     }
 }

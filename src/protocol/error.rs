@@ -1,7 +1,7 @@
-//! Why a node did not answer.
+//! [`Failure`], the reason a request to a node failed, and the classification of server errors: whether a retry can
+//! help, and whether the command may have been applied.
 //!
-//! The words of servers: what their errors say of a command, and of waiting. They are those of Redis 6.2, 7.0, 7.2 and 8, and
-//! of Valkey 8 and 9.
+//! The codes and messages are those of Redis 6.2, 7.0, 7.2 and 8, and of Valkey 8 and 9.
 
 use std::{borrow::Cow, sync::Arc, time::Duration};
 
@@ -11,11 +11,11 @@ use super::tls_error::describe_tls_error;
 
 const ECHOED_ARGS_MARKER: &str = ", with args beginning with";
 
-/// What a server says before it runs anything, and says again until somebody does something about it. (Of `WRONGTYPE`, our
-/// scripts make sure.)
+/// Errors that a server returns before it executes anything, and that persist until an operator intervenes. (For
+/// `WRONGTYPE`, our scripts ensure that nothing is left written.)
 const PERMANENT_CODES: [&str; 7] =
     ["CROSSSLOT", "DENIED", "NOAUTH", "NOPERM", "NOPROTO", "WRONGPASS", "WRONGTYPE"];
-/// What a server says before it runs anything, and may not say the next time.
+/// Errors that a server returns before it executes anything, and that may clear up by the next attempt.
 const TRANSIENT_CODES: [&str; 12] = [
     "ASK",
     "BUSY",
@@ -30,8 +30,8 @@ const TRANSIENT_CODES: [&str; 12] = [
     "READONLY",
     "TRYAGAIN",
 ];
-/// The same as [`LASTING`], where there is no code: the library takes it from a refusal of `SELECT`, and has only words for why
-/// it reached none of a cluster's servers; and what is said of a missing right within a script begins with `ERR`.
+/// Permanent errors that have no code from [`PERMANENT_CODES`]. redis-rs strips the code from a rejected `SELECT` and
+/// reports an unreachable cluster only as text, and an ACL error inside a script has the generic code `ERR`.
 const PERMANENT_MESSAGES: [&str; 11] = [
     "authentication required",
     "authenticationfailed",
@@ -41,15 +41,16 @@ const PERMANENT_MESSAGES: [&str; 11] = [
     "acl failure in script",
     "db index is out of range",
     "select is not allowed in cluster mode",
-    // Of a certificate that one side does not accept. The alert `unknown_ca` is the only one that does not name it.
+    // Either side rejected a certificate. `unknown_ca` is the only such TLS alert without the word "certificate".
     "certificate",
     "unknownca",
     "unknown ca",
 ];
 const PROVIDER_FAILED: &str = "the credentials provider failed";
-/// By the server, and within a script by Redis and by Valkey.
+/// The server's usual wording, which Valkey also uses inside scripts, and the wording of Redis inside scripts.
 const UNKNOWN_COMMAND: [&str; 2] = ["unknown command", "unknown redis command"];
-/// What tells that a script has failed: servers name the place, unless it returns the error that a command gave it.
+/// Messages that identify a failed script. Servers include the script location, unless the script itself returns the
+/// error of a command.
 const SCRIPT_ERROR_MESSAGES: [&str; 4] = [
     "@user_script",
     "user executing the script can't",
@@ -57,16 +58,16 @@ const SCRIPT_ERROR_MESSAGES: [&str; 4] = [
     "the fencing counter holds no usable number",
 ];
 
-/// Why a node did not answer.
+/// Why a request to a node failed.
 #[cfg_attr(
     not(all(feature = "cluster", feature = "sentinel")),
-    allow(dead_code, reason = "some failures are those of clusters and Sentinels")
+    allow(dead_code, reason = "some variants occur only with Cluster or Sentinel")
 )]
 #[derive(Clone, Debug, thiserror::Error)]
 pub(crate) enum Failure {
     #[error("no answer within {0:?}")]
     TimedOut(Duration),
-    /// It has no source: that would be what it wraps, and says, once more.
+    /// Not marked `#[source]`, because an error chain would then print the same message twice.
     #[error("{0}")]
     Redis(RedisError),
     #[error("not sent: the lock was released first")]
@@ -85,22 +86,23 @@ pub(crate) enum Failure {
     TlsRequired,
     #[error("a password was given, but the default user of this server has none")]
     UnexpectedPassword,
-    /// Of a deployment of several servers, which one it is about.
+    /// A failure of one server in a Cluster or Sentinel deployment, prefixed with that server's name.
     #[error("{0}: {1}")]
     Context(Box<str>, Box<Self>),
     #[error("it knows no master with the name {0:?}")]
     UnknownMaster(Box<str>),
-    /// It may have just started, and not be told yet which master to watch.
+    /// The Sentinel may have just started, and not have received its `SENTINEL MONITOR` yet.
     #[error("it watches no master yet")]
     NoMonitoredMasters,
     #[error("not a master, although Sentinel names it as one")]
     NotMaster,
-    /// Why a connection with TLS cannot be trusted.
+    /// A certificate problem, described for the operator.
     #[error("{0}")]
     Tls(Cow<'static, str>),
     #[error("restarted too recently to vote; eligible in {0:.0?}")]
     Quarantined(Duration),
-    /// `lasts`: the setting is wrong. Otherwise one of the names has come to lead elsewhere.
+    /// `permanent` means that the nodes are misconfigured. Otherwise they were distinct at first, and one address has
+    /// since come to point at the other's server.
     #[error("{} and {} are the same server", nodes[0], nodes[1])]
     SameServer { nodes: [Arc<str>; 2], permanent: bool },
     #[error("called outside a tokio runtime")]
@@ -108,7 +110,8 @@ pub(crate) enum Failure {
 }
 
 impl From<RedisError> for Failure {
-    /// A server repeats the arguments of a command that it does not know, and those may be a password.
+    /// Describes certificate errors, and strips the arguments that a server echoes for an unknown command: they may
+    /// include a password.
     fn from(error: RedisError) -> Self {
         if let Some(reason) = describe_tls_error(&error) {
             return Self::Tls(reason);
@@ -120,13 +123,13 @@ impl From<RedisError> for Failure {
 }
 
 impl Failure {
-    /// The same, said of one of several servers.
+    /// Prefixes the failure with the name of the server that caused it.
     #[cfg(any(feature = "cluster", feature = "sentinel"))]
     pub(crate) fn context(self, server: String) -> Self {
         Self::Context(server.into(), self.into())
     }
 
-    /// Whether waiting does not mend it: somebody has to. Only what is certain lasts.
+    /// Whether the failure persists until an operator intervenes. If in doubt, a failure is transient.
     pub(crate) fn is_permanent(&self) -> bool {
         match self {
             Self::UnexpectedPassword | Self::TlsUnsupported | Self::TlsRequired => true,
@@ -138,7 +141,7 @@ impl Failure {
         }
     }
 
-    /// The first word of the server's own error.
+    /// The error code, such as `NOAUTH`, if the server returned an error.
     pub(crate) fn code(&self) -> Option<&str> {
         match self {
             Self::Redis(error) => error_code(error),
@@ -152,23 +155,23 @@ impl Failure {
         matches!(self, Self::SameServer { permanent: true, .. })
     }
 
-    /// Whether the command has certainly left nothing behind.
+    /// Whether the command certainly had no effect.
     pub(crate) fn was_not_applied(&self) -> bool {
         matches!(self, Self::Redis(error) if was_not_applied(error))
     }
 
-    /// Whether the connection is of no use any more.
+    /// Whether the connection has become unusable.
     pub(crate) fn breaks_connection(&self) -> bool {
         matches!(self, Self::MismatchedReply)
             || matches!(self, Self::Redis(error) if error.is_unrecoverable_error())
     }
 
-    /// Whether none of a cluster's servers was found.
+    /// Whether redis-rs could not reach any server of the cluster.
     pub(crate) fn is_cluster_unreachable(&self) -> bool {
         matches!(self, Self::Redis(error) if error.kind() == ErrorKind::ClusterConnectionNotFound)
     }
 
-    /// Whether it was not for the node to answer: nothing was sent.
+    /// Whether the request failed in this process, without being sent.
     pub(crate) const fn is_local(&self) -> bool {
         matches!(
             self,
@@ -177,17 +180,18 @@ impl Failure {
     }
 }
 
-/// Whether waiting does not mend it, as a password, a right or the type of a key.
+/// Whether retrying cannot help, as with a wrong password, a missing ACL permission or a key of the wrong type.
 pub(crate) fn is_permanent(error: &RedisError) -> bool {
-    // What a provider of credentials says is no server's, whatever its words.
+    // A credentials provider's error is always transient, even if its text resembles a permanent server error.
     !message_contains(error, &[PROVIDER_FAILED])
         && (has_code(error, &PERMANENT_CODES)
             || message_contains(error, &PERMANENT_MESSAGES)
             || is_unknown_command(error))
 }
 
-/// Whether the command has certainly left nothing behind: the server has refused to run it, or it was a script of ours, which
-/// fails before it writes. A proxy says `ERR` too, of a command that the server may have run.
+/// Whether the command certainly had no effect: the server refused to execute it, or one of our scripts failed, and
+/// those leave nothing written. A generic `ERR` does not count, because a proxy also returns it for a command that the
+/// server may have executed.
 pub(crate) fn was_not_applied(error: &RedisError) -> bool {
     has_code(error, &PERMANENT_CODES)
         || has_code(error, &TRANSIENT_CODES)
@@ -195,13 +199,13 @@ pub(crate) fn was_not_applied(error: &RedisError) -> bool {
         || message_contains(error, &SCRIPT_ERROR_MESSAGES)
 }
 
-/// Whether the server does not know a command, as after `rename-command`.
+/// Whether the server rejected the command as unknown, as it does after `rename-command`.
 pub(crate) fn is_unknown_command(error: &RedisError) -> bool {
     message_contains(error, &UNKNOWN_COMMAND)
 }
 
-/// The first word of a server's error, which tells its kind. Where a command of a script fails, Redis 6 puts before it
-/// which script that was, and where: `ERR Error running script (call to f_..): @user_script:36: WRONGTYPE Operation ..`.
+/// The code of a server error, which is normally its first word. If a command fails inside a script, Redis 6 puts the
+/// script and line first: `ERR Error running script (call to f_..): @user_script:36: WRONGTYPE Operation ..`.
 pub(crate) fn error_code(error: &RedisError) -> Option<&str> {
     let in_script = error.detail().and_then(|detail| {
         let (_, rest) = detail.rsplit_once("@user_script:")?;
@@ -216,7 +220,7 @@ fn has_code(error: &RedisError, codes: &[&str]) -> bool {
     error_code(error).is_some_and(|code| codes.contains(&code))
 }
 
-/// Whether an error has one of these texts, whose case differs from server to server.
+/// Whether the message contains one of the lowercase strings. Case is ignored, because it differs between servers.
 fn message_contains(error: &RedisError, expected: &[&str]) -> bool {
     let message = error.to_string().to_ascii_lowercase();
     expected.iter().any(|expected| message.contains(expected))
@@ -229,7 +233,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_wrong_setting_is_not_mended_by_waiting_but_silence_is() {
+    fn misconfiguration_is_permanent_and_timeout_is_not() {
         for failure in [Failure::UnexpectedPassword, Failure::TlsUnsupported, Failure::TlsRequired]
         {
             assert!(failure.is_permanent(), "{failure}");
@@ -238,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_server_repeats_is_not_told() {
+    fn echoed_arguments_are_redacted() {
         let kind = ErrorKind::Server(ServerErrorKind::ResponseError);
         let message =
             "unknown command 'HELLO', with args beginning with: '3' 'AUTH' 'ann' 'secret'";
@@ -247,15 +251,15 @@ mod tests {
         assert_eq!(failure.code(), Some("ERR"));
     }
 
-    /// What a server has said.
+    /// Parses `message` as an error reply.
     fn server_error(message: &str) -> RedisError {
         match parse_redis_value(format!("-{message}\r\n").as_bytes()) {
             Ok(Value::ServerError(error)) => error.into(),
-            other => panic!("an error: {other:?}"),
+            other => panic!("expected a server error: {other:?}"),
         }
     }
 
-    /// What the library makes of a refusal of `SELECT`.
+    /// The error that redis-rs returns when `SELECT` fails with `message`.
     fn select_error(message: &str) -> RedisError {
         let (_code, detail) = message.split_once(' ').unwrap();
         let kind = ErrorKind::Server(ServerErrorKind::ResponseError);
@@ -263,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn what_somebody_has_to_mend_is_not_waited_for() {
+    fn auth_acl_and_config_errors_are_permanent() {
         for message in [
             "NOAUTH Authentication required.",
             "WRONGPASS invalid username-password pair or user is disabled.",
@@ -298,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn what_may_pass_is_waited_for() {
+    fn transient_and_unknown_errors_are_not_permanent() {
         for message in TRANSIENT_CODES.map(|code| format!("{code} ..")) {
             assert!(
                 !is_permanent(&server_error(&message)) && was_not_applied(&server_error(&message)),
@@ -314,12 +318,12 @@ mod tests {
     }
 
     #[test]
-    fn only_what_a_server_refuses_and_what_a_script_fails_with_has_left_nothing() {
+    fn was_not_applied_accepts_script_errors_but_not_proxy_errors() {
         for (message, expected) in [
             ("ERR the fencing counter holds no usable number", true),
             ("ERR Error running script (call to f_ab): @user_script:36: WRONGTYPE Operation", true),
             ("@user_script: 36: -OOM command not allowed when used memory > 'maxmemory'.", true),
-            // Proxies say these when a server does not answer them in time.
+            // Proxies return these when their upstream server times out.
             ("ERR Connection timed out", false),
             ("ERR server connection close", false),
             ("upstream failure", false),
@@ -330,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn the_code_of_an_error_is_found_behind_the_place_in_the_script() {
+    fn error_code_skips_script_location_prefix() {
         for (message, code) in [
             ("@user_script:36: WRONGTYPE Operation against a key", "WRONGTYPE"),
             ("@user_script:1: @user_script: 1: -READONLY You can't write", "READONLY"),

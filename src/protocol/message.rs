@@ -1,10 +1,10 @@
-//! The message that tells of a release, and the database that it is about.
+//! The pub/sub message that announces a release, and the check that it concerns our database.
 
 use std::sync::OnceLock;
 
 use smallvec::SmallVec;
 
-/// What is published when a lock is released. Channels know no databases, so that it has to name its own.
+/// Published when a lock is released. It includes the database number, because all databases share their channels.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ReleaseMessage {
     pub(crate) token: u64,
@@ -12,7 +12,7 @@ pub(crate) struct ReleaseMessage {
 }
 
 impl ReleaseMessage {
-    /// What is published: the token, and the database behind a space.
+    /// Encodes the message as `<token> <database>`, or as `<token>` if the database is unknown.
     pub(crate) fn payload(self) -> SmallVec<[u8; 32]> {
         let mut digits = itoa::Buffer::new();
         let mut payload = SmallVec::from_slice(digits.format(self.token).as_bytes());
@@ -23,7 +23,7 @@ impl ReleaseMessage {
         payload
     }
 
-    /// Reads what was heard. Anybody may publish: what is no message of ours is `None`.
+    /// Parses a payload. Any client may publish on the channel, so other formats are expected and return `None`.
     pub(crate) fn parse(payload: &[u8]) -> Option<Self> {
         let payload = str::from_utf8(payload).ok()?;
         let (token, database) = match payload.split_once(' ') {
@@ -34,13 +34,13 @@ impl ReleaseMessage {
     }
 }
 
-/// The database in which a node's locks are. Of a pool it is known once it has given a connection.
+/// The database that holds a node's locks. For a pool, it is unknown until the first connection is open.
 #[derive(Debug, Default)]
 pub(crate) struct Database(OnceLock<i64>);
 
 impl Database {
     pub(crate) fn record(&self, database: i64) {
-        // The connections of a node all lead to the same.
+        // All connections of a node use the same database.
         self.0.get_or_init(|| database);
     }
 
@@ -48,7 +48,7 @@ impl Database {
         self.0.get().copied()
     }
 
-    /// Whether a message is certainly about a lock of another one.
+    /// Whether the message is certainly about a lock in another database.
     pub(crate) fn is_foreign(&self, message: ReleaseMessage) -> bool {
         self.get().zip(message.database).is_some_and(|(own, other)| own != other)
     }
@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_no_message_of_ours_is_not_read() {
+    fn parse_rejects_malformed_payloads() {
         for payload in
             ["", " ", "-1", "7 ", " 7", "7 of 9", "7 1 2", "seven", "18446744073709551616"]
         {
@@ -71,10 +71,10 @@ mod tests {
     }
 
     #[test]
-    fn a_message_is_foreign_if_both_databases_are_known_and_differ() {
+    fn message_is_foreign_if_both_databases_are_known_and_differ() {
         let (database, message) =
             (Database::default(), |database| ReleaseMessage { token: 7, database });
-        assert!(!database.is_foreign(message(Some(3))), "a pool may not have told yet");
+        assert!(!database.is_foreign(message(Some(3))), "a pool's database may still be unknown");
         database.record(0);
         assert!(database.is_foreign(message(Some(3))));
         assert!(!database.is_foreign(message(Some(0))) && !database.is_foreign(message(None)));
@@ -82,7 +82,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_message_is_read_as_it_was_written(token: u64, database: Option<i64>) {
+        fn release_message_round_trips(token: u64, database: Option<i64>) {
             let message = ReleaseMessage { token, database };
             prop_assert_eq!(ReleaseMessage::parse(&message.payload()), Some(message));
         }

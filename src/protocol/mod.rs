@@ -1,4 +1,5 @@
-//! The commands as Lua scripts.
+//! The wire protocol, without I/O. This module encodes commands as calls of Lua scripts; its submodules parse replies
+//! and classify errors.
 
 pub(crate) mod decode;
 pub(crate) mod error;
@@ -20,22 +21,22 @@ use crate::{
     types::validity::millis,
 };
 
-/// How a command is put to the server.
+/// How a command is sent to the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Encoding {
-    /// By its hash: short, but the server may not know it (`NOSCRIPT`).
+    /// `EVALSHA`. It is short, but fails with `NOSCRIPT` if the server has not cached the script.
     Hash,
-    /// By its text.
+    /// `EVAL`, with the script's source.
     Text,
-    /// Not at all: a plain `SET`, which takes an unfenced lock if that is free, but does not tell whose it is if not.
+    /// `SET NX` instead of a script. It acquires a free unfenced lock, but a refusal does not identify the holder.
     PlainSet,
 }
 
 impl Encoding {
-    /// How the command is put again, if the reply asks for it.
+    /// The encoding in which to resend the command, if the reply (a value or an error code) requires that.
     pub(crate) fn fallback(self, reply: Result<&Value, Option<&str>>) -> Option<Self> {
         match (self, reply) {
-            // Another's: the script tells whose, also where memory is too short for a lock.
+            // The script reports the holder, even if the server has too little memory to create a lock.
             (Self::PlainSet, Ok(Value::Nil) | Err(Some("OOM"))) => Some(Self::Hash),
             (Self::Hash, Err(Some("NOSCRIPT"))) => Some(Self::Text),
             _ => None,
@@ -47,21 +48,21 @@ impl Encoding {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Delivery {
     AtMostOnce,
-    /// The connection sends it again by itself if the reply is lost.
+    /// The connection resends the command automatically if the reply is lost.
     AtLeastOnce,
 }
 
-/// What a command must know of the connection that it goes down.
+/// The properties of a connection that affect how a command is encoded.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Route {
     pub(crate) delivery: Delivery,
-    /// The database that it leads to, as far as that is known.
+    /// The connection's database, if known.
     pub(crate) database: Option<i64>,
-    /// The user may announce releases, as far as that is known.
+    /// `false` once the user is known to lack the ACL permission to publish release notices.
     pub(crate) can_publish: bool,
 }
 
-/// A command about somebody's key, owner and attempt, as it is put to a server.
+/// A command with everything needed to encode it: key, owner, attempt ID, route and request ID.
 pub(crate) struct EncodedCommand<'a> {
     pub(crate) command: Command,
     pub(crate) identity: &'a Identity,
@@ -71,12 +72,12 @@ pub(crate) struct EncodedCommand<'a> {
 }
 
 impl EncodedCommand<'_> {
-    /// Writes the command behind others.
+    /// Appends the command to `out` in RESP.
     pub(crate) fn write(&self, out: &mut Vec<u8>) {
         pack(out, |args| self.write_args(args));
     }
 
-    /// The command for a connection of the library's.
+    /// Builds the command for a redis-rs connection.
     pub(crate) fn cmd(&self) -> Cmd {
         let mut cmd = Cmd::new();
         self.write_args(&mut cmd);
@@ -115,7 +116,7 @@ impl EncodedCommand<'_> {
         args.number(self.request_id.get());
     }
 
-    /// Names the script and its keys.
+    /// Writes `EVAL` or `EVALSHA`, the script and its keys.
     fn write_script_args(&self, args: &mut impl Arguments) {
         let key = &self.identity.key;
         let script = script_for(self.command);
@@ -170,7 +171,7 @@ const fn touch_mode_arg(mode: TouchMode) -> &'static str {
     }
 }
 
-/// What a release announces. For what is kept, nobody is woken.
+/// The notice to publish with a release, if any. A kept key still blocks waiters, so they are not woken for it.
 fn release_message(token: u64, keep: Option<Keep>, route: Route) -> Option<ReleaseMessage> {
     let publishes = route.can_publish && keep.is_none_or(Keep::is_announced);
     publishes.then_some(ReleaseMessage { token, database: route.database })
@@ -197,14 +198,14 @@ mod tests {
     const NONDETERMINISTIC: [&str; 3] = ["'PTTL'", "'TTL'", "'TIME'"];
     const WRITE_COMMANDS: [&str; 5] = ["'SET'", "'DEL'", "'PEXPIRE'", "'INCR", "'PUBLISH'"];
 
-    /// Redis 6 with `lua-replicate-commands no` refuses to write after what differs from server to server, unless
-    /// the script says first that its writes be replicated.
+    /// With `lua-replicate-commands no`, Redis 6 rejects writes after a nondeterministic command, unless the script has
+    /// called `redis.replicate_commands()` first.
     #[test]
-    fn no_script_writes_after_what_differs_from_server_to_server_without_saying_so_first() {
+    fn scripts_enable_effect_replication_before_nondeterministic_writes() {
         for (text, _) in scripts() {
             let code = text.lines().filter(|line| !line.trim_start().starts_with("--"));
             let code: Vec<_> = code.collect();
-            // What a script returns at once it does not write after.
+            // No write can follow a call that is part of a `return` statement.
             let is_nondeterministic =
                 |line: &&str| !line.contains("return ") && contains_any(line, &NONDETERMINISTIC);
             let Some(index) = code.iter().position(is_nondeterministic) else { continue };
@@ -221,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn a_release_names_its_database_and_its_channel_if_it_may() {
+    fn release_includes_channel_and_database_if_publish_is_allowed() {
         let key = Arc::new(Key::new("", "k".into(), Fencing::default()).unwrap());
         let identity = Identity { key, owner: OwnerToken::random(), id: AttemptId::EMPTY };
         let release = |can_publish, database| {

@@ -1,27 +1,29 @@
-//! Reading replies: RESP2, and the RESP3 types that our commands can return.
+//! RESP encoding and parsing.
 //!
-//! The arguments of a command: written straight behind other commands, or given to redis-rs.
+//! The parser handles RESP2 and the RESP3 types that our commands can return. [`Arguments`] lets the same code write a
+//! command directly into an output buffer or into a redis-rs `Cmd`.
 
 use redis::{Cmd, PushKind, RedisError, Value, VerbatimFormat, parse_redis_value};
 
 const CRLF: &[u8] = b"\r\n";
-/// How many bytes a reply may have. The largest are lists of locks and foreign values, and have a thousandth of it.
+/// Maximum size of a reply in bytes. The largest real replies, lists of locks and values of other programs, are about
+/// a thousandth of this.
 pub(crate) const MAX_REPLY_SIZE: usize = 16 << 20;
-/// How deep lists may lie in lists: deeper than any server's.
+/// Maximum nesting of aggregates. No real reply comes close.
 const MAX_DEPTH: usize = 16;
 
-/// Why there is no reply.
+/// Why no reply could be parsed.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum ParseError {
-    /// The rest of it is still to come.
+    /// More input is needed.
     Incomplete,
-    /// It is no reply at all: what comes behind it cannot be told apart either.
+    /// The input is not RESP. The start of the next reply cannot be found either.
     Invalid,
-    /// It is larger than any that we ask for.
+    /// The reply exceeds [`MAX_REPLY_SIZE`].
     TooLarge,
 }
 
-/// Takes the first reply off what was received.
+/// Parses the first reply and advances `received` past it. The inner `Err` is an error reply from the server.
 pub(crate) fn parse_reply(received: &mut &[u8]) -> Result<Result<Value, RedisError>, ParseError> {
     let mut rest = *received;
     let value = value(&mut rest, MAX_DEPTH).map_err(|error| match error {
@@ -62,7 +64,7 @@ fn value(rest: &mut &[u8], max_depth: usize) -> Result<Value, ParseError> {
             let text = String::from_utf8_lossy(text).into_owned();
             Ok(Value::VerbatimString { format: VerbatimFormat::Text, text })
         }
-        // Only the library can make one of its errors.
+        // Only redis-rs can construct its server error type.
         b'-' => {
             parse_redis_value(&input[..line.len() + CRLF.len()]).map_err(|_| ParseError::Invalid)
         }
@@ -75,7 +77,7 @@ fn values(rest: &mut &[u8], count: usize, max_depth: usize) -> Result<Vec<Value>
     (0..count).map(|_| value(rest, max_depth)).collect()
 }
 
-/// A RESP3 push. The command connection subscribes to nothing, so the kinds need not be told apart.
+/// Builds a RESP3 push. The command connection has no subscriptions, so every kind maps to `Other`.
 fn push(mut data: Vec<Value>) -> Result<Value, ParseError> {
     if data.is_empty() {
         return Err(ParseError::Invalid);
@@ -92,7 +94,7 @@ fn line<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], ParseError> {
     bytes(rest, end)
 }
 
-/// So many bytes, and the end of the line behind them.
+/// Consumes `length` bytes and the CRLF after them.
 fn bytes<'a>(rest: &mut &'a [u8], length: usize) -> Result<&'a [u8], ParseError> {
     let (bytes, tail) = rest.split_at_checked(length).ok_or(ParseError::Incomplete)?;
     let (end, tail) = tail.split_at_checked(CRLF.len()).ok_or(ParseError::Incomplete)?;
@@ -100,7 +102,7 @@ fn bytes<'a>(rest: &mut &'a [u8], length: usize) -> Result<&'a [u8], ParseError>
     if end == CRLF { Ok(bytes) } else { Err(ParseError::Invalid) }
 }
 
-/// A length; `None`: there is nothing.
+/// Parses a length. A negative one means nil, and returns `None`.
 fn length(text: &[u8]) -> Result<Option<usize>, ParseError> {
     Ok(usize::try_from(number(text)?).ok())
 }
@@ -109,7 +111,7 @@ fn number(text: &[u8]) -> Result<i64, ParseError> {
     str::from_utf8(text).ok().and_then(|text| text.parse().ok()).ok_or(ParseError::Invalid)
 }
 
-/// Takes the words of a command, in their order.
+/// A sink for a command's name and arguments.
 pub(super) trait Arguments {
     fn bytes(&mut self, arg: &[u8]) -> &mut Self;
 
@@ -128,15 +130,15 @@ impl Arguments for Cmd {
     }
 }
 
-/// A command as a server reads it.
+/// A command that is being encoded as RESP.
 pub(super) struct PackedCommand<'a> {
     out: &'a mut Vec<u8>,
     arg_count: u8,
 }
 
-/// Writes a command of fewer than a hundred words behind others.
+/// Appends a command to `out`. It must have fewer than 100 arguments, including its name.
 pub(super) fn pack(out: &mut Vec<u8>, write: impl FnOnce(&mut PackedCommand<'_>)) {
-    // The number of the words comes first, and is known last.
+    // The argument count comes first but is only known at the end, so it is patched in.
     let count_index = out.len() + 1;
     out.extend_from_slice(b"*0\r\n");
     let mut packed = PackedCommand { out, arg_count: 0 };
@@ -151,7 +153,7 @@ pub(super) fn pack(out: &mut Vec<u8>, write: impl FnOnce(&mut PackedCommand<'_>)
 impl Arguments for PackedCommand<'_> {
     fn bytes(&mut self, arg: &[u8]) -> &mut Self {
         self.arg_count += 1;
-        // Nearly all words are short, and a head of a known size takes no call to be copied.
+        // Nearly all arguments are short, and copying a fixed-size header avoids a call to `memcpy`.
         match u8::try_from(arg.len()) {
             Ok(len @ 0..10) => self.out.extend([b'$', b'0' + len]),
             Ok(len @ 10..100) => self.out.extend([b'$', b'0' + len / 10, b'0' + len % 10]),
@@ -174,7 +176,7 @@ mod tests {
         parse_reply(&mut received).map(|reply| (reply, received))
     }
 
-    /// A reply as a server writes it.
+    /// Generates the bytes of a valid reply.
     fn reply() -> impl Strategy<Value = Vec<u8>> {
         let text = "[^\r\n]{0,9}";
         let scalar = prop_oneof![
@@ -214,7 +216,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_reply_is_read_as_the_library_reads_it(reply in reply(), tail: Vec<u8>) {
+        fn parse_reply_matches_redis_rs(reply in reply(), tail: Vec<u8>) {
             let expected = parse_redis_value(&reply).unwrap().extract_error();
             let received = [&reply[..], &tail].concat();
             let (parsed, rest) = parse(&received).unwrap();
@@ -223,19 +225,19 @@ mod tests {
         }
 
         #[test]
-        fn a_part_of_a_reply_waits_for_the_rest(reply in reply(), end: Index) {
+        fn truncated_reply_is_incomplete(reply in reply(), end: Index) {
             let part = &reply[..end.index(reply.len())];
             prop_assert_eq!(parse(part).unwrap_err(), ParseError::Incomplete);
         }
 
         #[test]
-        fn noise_is_no_reason_to_panic(received: Vec<u8>) {
+        fn arbitrary_input_does_not_panic(received: Vec<u8>) {
             let _parsed = parse(&received);
         }
     }
 
     #[test]
-    fn a_reply_has_a_largest_size_which_is_told_by_its_first_line() {
+    fn reply_above_max_size_is_too_large() {
         let head = |length: usize| format!("${length}\r\n").into_bytes();
         assert_eq!(parse(&head(MAX_REPLY_SIZE)).unwrap_err(), ParseError::Incomplete);
         assert_eq!(parse(&head(MAX_REPLY_SIZE + 1)).unwrap_err(), ParseError::TooLarge);
@@ -245,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_reply_ends_the_connection() {
+    fn malformed_or_deeply_nested_input_is_invalid() {
         let deep = b"*1\r\n".repeat(100);
         for received in [&b"HTTP/1.1 400\r\n"[..], b":x\r\n", b"$2\r\nabc\r\n", b"\r\n", &deep] {
             assert_eq!(parse(received).unwrap_err(), ParseError::Invalid);
@@ -254,12 +256,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_command_is_written_as_the_library_writes_it(arg_count in vec(vec(any::<u8>(), 0..300), 0..25), number: u64) {
+        fn pack_matches_redis_rs(args in vec(vec(any::<u8>(), 0..300), 0..25), number: u64) {
             let mut cmd = Cmd::new();
-            arg_count.iter().fold(cmd.arg(number), |cmd, arg| cmd.bytes(arg));
+            args.iter().fold(cmd.arg(number), |cmd, arg| cmd.bytes(arg));
             let mut written = b"before".to_vec();
             pack(&mut written, |packed| {
-                arg_count.iter().fold(packed.number(number), |packed, arg| packed.bytes(arg));
+                args.iter().fold(packed.number(number), |packed, arg| packed.bytes(arg));
             });
             prop_assert_eq!(written, [&b"before"[..], &cmd.get_packed_command()].concat());
         }

@@ -42,7 +42,7 @@ mod tests {
     }
 
     #[test]
-    fn no_script_is_sent_with_a_comment() {
+    fn sent_scripts_contain_no_comments() {
         for script in [&ACQUIRE, &TOUCH, &RELEASE, &INSPECT, &CHECK_ACL] {
             assert!(!script.text.contains("--"), "{}", script.text);
         }

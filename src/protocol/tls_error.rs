@@ -1,20 +1,20 @@
-//! Why a connection with TLS is not trusted, in words. The libraries tell it to programmers.
+//! Turns certificate errors into messages for operators. The messages of rustls and redis-rs are aimed at programmers.
 
 use std::borrow::Cow;
 
 use redis::RedisError;
 
 #[cfg(feature = "tls-rustls")]
-pub(crate) use self::of_rustls::describe_tls_error;
+pub(crate) use self::with_rustls::describe_tls_error;
 
-/// Why a connection is not trusted. `None`: it failed for another reason.
+/// Only rustls errors can be described, so without rustls this always returns `None`.
 #[cfg(not(feature = "tls-rustls"))]
 pub(crate) const fn describe_tls_error(_: &RedisError) -> Option<Cow<'static, str>> {
     None
 }
 
 #[cfg(feature = "tls-rustls")]
-mod of_rustls {
+mod with_rustls {
     use std::{error::Error as StdError, io, sync::Arc};
 
     use redis::ErrorKind;
@@ -22,7 +22,7 @@ mod of_rustls {
 
     use super::{Cow, RedisError};
 
-    /// Why a connection is not trusted. `None`: it failed for another reason.
+    /// Describes a certificate problem. Returns `None` for any other error.
     pub(crate) fn describe_tls_error(error: &RedisError) -> Option<Cow<'static, str>> {
         let cause = error.source()?.downcast_ref::<Arc<dyn StdError + Send + Sync>>()?;
         if let Some(io_error) = cause.downcast_ref::<io::Error>() {
@@ -32,7 +32,7 @@ mod of_rustls {
                 _ => None,
             };
         }
-        // Before the connection began, the library reads what the system trusts, whether or not that is needed.
+        // redis-rs loads the system trust store before it connects, even if the store is not needed.
         let is_trust_store_error = cause.is::<Error>()
             || error.kind() == ErrorKind::Io && !cause.is::<InvalidDnsNameError>();
         is_trust_store_error.then(|| {
@@ -43,7 +43,7 @@ mod of_rustls {
         })
     }
 
-    /// What is wrong with a server's certificate.
+    /// Describes why we rejected the server's certificate.
     fn describe_cert_error(cert_error: &CertificateError) -> Cow<'static, str> {
         use CertificateError as Fault;
         Cow::Borrowed(match cert_error {
@@ -77,7 +77,7 @@ mod of_rustls {
         })
     }
 
-    /// What a server finds wrong with our certificate.
+    /// Describes an alert with which the server rejects our client certificate, or the lack of one.
     const fn describe_alert(alert: AlertDescription) -> Option<&'static str> {
         use AlertDescription as Alert;
         match alert {
@@ -95,7 +95,8 @@ mod of_rustls {
         }
     }
 
-    /// A name as people write it: `DnsName("a.example")` comes from the library, and the rest from the server.
+    /// Unwraps a name that rustls has formatted as `DnsName("a.example")`. The name comes from the server, so it is
+    /// truncated and stripped of control characters.
     fn display_name(name: &str) -> String {
         let inner = name.split_once('(').and_then(|(_, rest)| rest.strip_suffix(')'));
         let inner = inner.unwrap_or(name).trim_matches('"');
@@ -114,14 +115,14 @@ mod tests {
 
     use super::describe_tls_error;
 
-    /// As a handshake fails.
+    /// Describes `error`, wrapped in an I/O error as it is after a failed handshake.
     fn describe(error: Error) -> Option<String> {
         let error = io::Error::new(io::ErrorKind::InvalidData, error);
         describe_tls_error(&RedisError::from(error)).map(Into::into)
     }
 
     #[test]
-    fn what_a_certificate_lacks_is_told_in_words() {
+    fn certificate_errors_have_readable_messages() {
         let wrong_name = |presented: &[&str]| CertificateError::NotValidForNameContext {
             expected: ServerName::try_from("10.0.0.5").unwrap(),
             presented: presented.iter().map(|name| (*name).to_owned()).collect(),
@@ -150,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fault_before_the_connection_is_the_systems() {
+    fn error_before_handshake_is_attributed_to_trust_store() {
         let error = Error::InvalidCertificate(CertificateError::BadEncoding);
         let message = describe_tls_error(&RedisError::from(error)).unwrap();
         assert!(
@@ -160,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn other_failures_are_no_distrust() {
+    fn non_certificate_errors_are_not_described() {
         assert_eq!(describe(Error::AlertReceived(AlertDescription::CloseNotify)), None);
         for error in [
             RedisError::from(io::Error::from(io::ErrorKind::ConnectionRefused)),
