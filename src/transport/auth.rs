@@ -1,6 +1,5 @@
-//! What lets connections in, beside the user and password that a URL can say.
-//!
-//! Credentials that are asked for with every connection.
+//! Authentication beyond the user and password in a URL: TLS certificates, and providers that supply credentials for
+//! each new connection and refresh them before they expire.
 
 use std::{
     error::Error as StdError,
@@ -55,7 +54,7 @@ const CORRUPT_ROOT_CERT: (ErrorKind, &str) =
 const DEFAULT_USER: &str = "default";
 const MIN_LIFETIME: Duration = Duration::from_secs(1);
 
-/// Who is asked for credentials, and the certificates for TLS.
+/// A node's credentials provider and TLS certificates.
 #[derive(Clone, Default)]
 pub(crate) struct AuthConfig {
     pub(crate) provider: Option<CredentialsProvider>,
@@ -64,7 +63,7 @@ pub(crate) struct AuthConfig {
 }
 
 impl AuthConfig {
-    /// The same, changed, for those that log in so.
+    /// Applies `change`, then makes the user in `settings` the provider's default user.
     pub(super) fn modified(
         mut self,
         change: impl FnOnce(&mut Self),
@@ -77,7 +76,7 @@ impl AuthConfig {
         self
     }
 
-    /// Asks for the credentials of one connection.
+    /// Fetches the credentials for one connection, if there is a provider.
     pub(super) async fn fetch_credentials(
         &self,
     ) -> RedisResult<(Option<Credentials>, Option<StreamingAdapter>)> {
@@ -90,7 +89,8 @@ impl AuthConfig {
         })
     }
 
-    /// Opens a stream with TLS to a server. `None`: there is none, or only the library can open it, or tell why not.
+    /// Opens a TLS stream with rustls. On `None` the caller falls back to redis-rs, which either supports the
+    /// configuration or reports why connecting fails.
     #[cfg(all(feature = "tls-rustls", not(feature = "tls-native-tls")))]
     pub(super) async fn connect_tls(&self, info: &ConnectionInfo) -> Option<TlsStream<TcpStream>> {
         let ConnectionAddr::TcpTls { host, port, insecure: false, tls_params } = info.addr() else {
@@ -98,7 +98,7 @@ impl AuthConfig {
         };
         let certificates = self.certificates.as_ref();
         if tls_params.is_some() && certificates.is_none() {
-            // The caller's own client has them, and keeps them to itself.
+            // The certificates are in the caller's own `Client`, which does not expose them.
             return None;
         }
         let stream = connect_tcp(host, *port, info.tcp_settings()).await.ok()?;
@@ -106,26 +106,26 @@ impl AuthConfig {
     }
 
     #[cfg(not(all(feature = "tls-rustls", not(feature = "tls-native-tls"))))]
-    #[expect(clippy::unused_async, reason = "as with the feature")]
+    #[expect(clippy::unused_async, reason = "matches the signature of the rustls version")]
     pub(super) async fn connect_tls(&self, _: &redis::ConnectionInfo) -> Option<DuplexStream> {
         None
     }
 
-    /// The certificates so far.
+    /// The configured certificates, created empty on first use.
     #[cfg(feature = "tls-rustls")]
     pub(crate) fn certificates(&mut self) -> &mut TlsCertificates {
         let empty = TlsCertificates { client_tls: None, root_cert: None };
         self.certificates.get_or_insert(empty)
     }
 
-    /// The same server, reached with the certificates.
+    /// Validates the certificates, if any, and attaches them to `info`.
     #[cfg(feature = "tls-rustls")]
     pub(super) fn apply_certificates(&self, info: ConnectionInfo) -> RedisResult<ConnectionInfo> {
         let Some(certificates) = &self.certificates else { return Ok(info) };
         let client = Client::build_with_tls(info, certificates.clone());
         let client = client
             .map_err(|error| if error.is_io_error() { pem_error(certificates) } else { error })?;
-        // The library takes a text without any for no certificate at all, with which nobody can be trusted.
+        // redis-rs accepts text without a PEM block as an empty list of certificates, and every handshake then fails.
         let client_tls = certificates.client_tls.iter().map(|client_tls| &client_tls.client_cert);
         if !certificates.root_cert.iter().chain(client_tls).all(|pem| has_certificate(pem)) {
             return Err(INVALID_PEM.into());
@@ -134,7 +134,7 @@ impl AuthConfig {
     }
 
     #[cfg(not(feature = "tls-rustls"))]
-    #[expect(clippy::unnecessary_wraps, reason = "as with the feature")]
+    #[expect(clippy::unnecessary_wraps, reason = "matches the signature of the rustls version")]
     pub(super) fn apply_certificates(
         &self,
         info: redis::ConnectionInfo,
@@ -148,8 +148,8 @@ fn has_certificate(pem: &[u8]) -> bool {
     CertificateDer::pem_slice_iter(pem).next().is_some_and(|parsed| parsed.is_ok())
 }
 
-/// Why a text is of no use. The library's own words repeat the line that it stumbles over, and a key that has lost its
-/// line breaks is one line.
+/// Explains why the PEM data is unusable. The redis-rs error must not be shown: it quotes the offending line, and a
+/// private key that has lost its line breaks is a single line.
 #[cfg(feature = "tls-rustls")]
 fn pem_error(certificates: &TlsCertificates) -> RedisError {
     let is_valid_pem =
@@ -191,15 +191,15 @@ impl Credentials {
         Self { user: user.into(), password: password.into(), lifetime: None }
     }
 
-    /// Sets how long the credentials are valid, from now on. Default: for ever. An open connection asks the provider
-    /// again after three quarters of this time.
+    /// Sets how long the credentials are valid, starting now. By default they never expire. An open connection calls
+    /// the provider again after three quarters of this time.
     #[must_use]
     pub fn valid_for(mut self, lifetime: Duration) -> Self {
         self.lifetime = Some(lifetime);
         self
     }
 
-    /// Says them at the beginning of a connection.
+    /// Sets the user and password in the handshake settings.
     #[cfg(feature = "sentinel")]
     pub(super) fn apply(&self, settings: RedisConnectionInfo) -> RedisConnectionInfo {
         settings.set_username(&self.user).set_password(&self.password)
@@ -219,22 +219,22 @@ impl fmt::Debug for Credentials {
 
 type FetchFuture = Pin<Box<dyn Future<Output = RedisResult<Credentials>> + Send>>;
 
-/// Whom to ask for credentials.
+/// Wraps the caller's function that supplies credentials.
 #[derive(Clone)]
 pub(crate) struct CredentialsProvider {
     fetch: Arc<dyn Fn() -> FetchFuture + Send + Sync>,
-    /// Who logs in if no other is named.
+    /// The user to authenticate as if the credentials have an empty one.
     user: Arc<str>,
-    /// What was asked last.
+    /// The most recent fetch.
     in_flight: Arc<Mutex<Option<SharedFetch>>>,
 }
 
-/// A question that several connections may have asked. One that has no time to wait for the answer leaves it to the next:
-/// otherwise nobody would get one where that takes longer than a connection may.
+/// A fetch that several connections can await. If one connection times out, the next one resumes the same fetch.
+/// Otherwise a provider that is slower than the connect timeout could never succeed.
 struct SharedFetch {
     started: Instant,
     result: Shared<FetchFuture>,
-    /// The answer goes for all connections that are opened together.
+    /// Whether the result is reused after the fetch has completed, which is the case while a `CacheGuard` exists.
     is_cached: bool,
 }
 
@@ -244,7 +244,7 @@ impl SharedFetch {
     }
 }
 
-/// Connections that are opened together have the same credentials, until this is dropped.
+/// Keeps fetched credentials cached until it is dropped, so that connections that are opened together share them.
 #[cfg(feature = "cluster")]
 pub(super) struct CacheGuard<'a>(&'a CredentialsProvider);
 
@@ -271,7 +271,7 @@ impl CredentialsProvider {
         Self { fetch, user: DEFAULT_USER.into(), in_flight: Arc::default() }
     }
 
-    /// Logs in the user of the URL, if no other is named.
+    /// Makes the URL's user the default for credentials with an empty user.
     pub(super) fn set_user(&mut self, settings: &RedisConnectionInfo) {
         self.user = settings.username().unwrap_or(DEFAULT_USER).into();
     }
@@ -294,14 +294,14 @@ impl CredentialsProvider {
         Ok(credentials)
     }
 
-    /// Asks for the credentials of one connection.
+    /// Fetches the credentials for one connection, and returns them with the adapter that refreshes them.
     pub(super) async fn fetch(&self) -> RedisResult<(Credentials, StreamingAdapter)> {
         let first = self.credentials().await?;
         Ok((first.clone(), StreamingAdapter::new(self.clone(), Some(first))))
     }
 
-    /// Asks for the credentials of all connections that are opened until the answer is dropped. The time that it takes to
-    /// ask is not theirs then, and a server that is silent can be given up early.
+    /// Fetches credentials for all connections that are opened until the guard is dropped. The provider's latency then
+    /// does not count against their timeouts, which can stay short enough to skip an unresponsive server.
     #[cfg(feature = "cluster")]
     pub(super) async fn fetch_and_cache(&self) -> RedisResult<CacheGuard<'_>> {
         let _credentials = self.credentials().await?;
@@ -311,21 +311,21 @@ impl CredentialsProvider {
         Ok(CacheGuard(self))
     }
 
-    /// For any number of connections. Nobody tells which of them is asking, so that each asks twice, unless they are opened
-    /// together.
+    /// Creates an adapter for any number of connections. It cannot identify the subscribing connection, so each one
+    /// fetches twice, unless a [`CacheGuard`] exists.
     #[cfg(feature = "cluster")]
     pub(super) fn shared_adapter(&self) -> StreamingAdapter {
         StreamingAdapter::new(self.clone(), None)
     }
 }
 
-/// A provider in the form that redis-rs wants.
+/// Adapts a provider to the streaming interface of redis-rs.
 ///
-/// Each of its connections subscribes twice. It logs in with the first item of the first stream, and drops that. Then it logs in
-/// again with every item of the second.
+/// Each redis-rs connection subscribes twice. It authenticates with the first item of the first stream and drops that
+/// stream. It then re-authenticates with every item of the second stream.
 pub(super) struct StreamingAdapter {
     provider: CredentialsProvider,
-    /// What the provider has given for the login, if this is for one connection.
+    /// The credentials that were already fetched for the initial `AUTH`, if the adapter serves a single connection.
     first: Option<Credentials>,
     subscriptions: AtomicUsize,
 }
@@ -348,13 +348,13 @@ impl StreamingCredentialsProvider for StreamingAdapter {
     }
 }
 
-/// Asks the provider whenever credentials are due.
+/// Calls the provider whenever a refresh is due.
 struct Refresher {
     provider: CredentialsProvider,
     due: Refresh,
 }
 
-/// When credentials are wanted again.
+/// When to fetch credentials next. `At` also holds the lifetime of the current credentials.
 enum Refresh {
     Now,
     At(Instant, Duration),
@@ -385,7 +385,7 @@ impl Refresher {
                 self.due = Refresh::before_expiry(&credentials);
                 Some((Ok(credentials.to_basic_auth()), self))
             }
-            // Asked again before the end, if it comes to that.
+            // Retry after a small fraction of the lifetime, so that several attempts fit in before the expiry.
             Err(error) => {
                 tracing::debug!(target: targets::NODE, %error, "credentials provider failed");
                 self.due = Refresh::At(Instant::now() + retry_delay, retry_delay * 20);
@@ -395,7 +395,7 @@ impl Refresher {
     }
 }
 
-/// An outage, as long as it lasts: what is to be said of it is the provider's to choose.
+/// Wraps a provider's error with its message unchanged. It always counts as a transient outage.
 fn provider_error(error: &(dyn StdError + Send + Sync)) -> RedisError {
     (ErrorKind::Io, "the credentials provider failed", error.to_string()).into()
 }

@@ -1,8 +1,7 @@
-//! A Redis Cluster, known by some of its servers.
+//! Connects to a Redis Cluster through redis-rs, starting from a list of seed nodes.
 //!
-//! Where a cluster's client connects to: it has every address resolved here, and tells nobody which it could not reach.
-//!
-//! The pace at which the client of a cluster connects.
+//! The redis-rs client does not report which servers it failed to reach, and it reconnects without any delay. It does
+//! resolve every address through a hook, so [`GatedResolver`] uses that hook to record and rate-limit its connects.
 
 use std::{
     collections::HashMap,
@@ -41,22 +40,22 @@ use crate::{
     rt::{lock, random},
 };
 
-/// How many addresses are told.
+/// Maximum number of addresses in an error message.
 const MAX_LISTED_ADDRESSES: usize = 5;
-/// How often a command is sent again, along redirections and where its slot is on the way or without a master, with
-/// pauses from 10 to 200 ms in between: for less than the node timeout by default, so that its error is told.
+/// Maximum retries of a command after a redirection, or while its slot is migrating or has no master. With delays of 10
+/// to 200 ms, they end before the default node timeout, so the caller gets the server's error instead of a timeout.
 const RETRIES: u32 = 6;
 
 const REJECT_DELAY: Duration = Duration::from_millis(10);
 
-/// The time for two connections to one server: the second is for a client that has two reasons at once.
+/// Each server may get two connects in this window. The client can have two reasons to connect at the same time.
 const RATE_LIMIT_WINDOW: Duration = Duration::from_millis(500);
 
 /// A Redis Cluster.
 #[derive(Clone)]
 pub(crate) struct Cluster {
     client: ClusterClient,
-    /// Those that the caller has named, of which any leads to the others.
+    /// The seed nodes that the caller configured. Any one of them is enough to discover the others.
     servers: Vec<ConnectionInfo>,
     auth: AuthConfig,
 }
@@ -82,7 +81,7 @@ impl Cluster {
         Ok(Self { client: builder.build()?, servers, auth })
     }
 
-    /// The same cluster, let in in another way.
+    /// Rebuilds the client with modified credentials or certificates.
     pub(super) fn with_auth(
         self,
         change: impl FnOnce(&mut AuthConfig),
@@ -96,7 +95,7 @@ impl Cluster {
         &self.servers
     }
 
-    /// The same cluster, to whose servers other things are said at first.
+    /// Rebuilds the client with modified handshake settings for every server.
     pub(super) fn with_settings(
         self,
         change: impl Fn(RedisConnectionInfo) -> RedisConnectionInfo,
@@ -140,7 +139,7 @@ impl Cluster {
         Ok(RawConnection::cluster(connection))
     }
 
-    /// Why none of the servers lets us in. The library says it of one of them, but not of which, and in its own words.
+    /// Explains why no seed node accepted the connection. The redis-rs error is vague and does not name the server.
     async fn explain(&self, failure: Failure, time_limit: Duration) -> Failure {
         if failure.is_permanent() {
             return failure;
@@ -148,8 +147,8 @@ impl Cluster {
         self.probe_server(self.servers[0].clone(), time_limit).await.unwrap_or(failure)
     }
 
-    /// Why nothing can be reached although a server has told where the others are: often it calls them by names or
-    /// addresses that only they know.
+    /// Explains why no server is reachable although a seed node returned the topology. Often the cluster announces
+    /// names or addresses that are only valid inside its own network.
     async fn explain_unreachable(&self, resolved: Vec<Address>, time_limit: Duration) -> Failure {
         let display = |(host, port): &Address| url::host_and_port(host, *port);
         let seeds: Vec<_> = self.servers.iter().map(|server| url::name(server.addr())).collect();
@@ -168,7 +167,7 @@ impl Cluster {
         failure.context(format!("the cluster sends its clients to {}{ellipsis}", names.join(", ")))
     }
 
-    /// What happens to a client that connects to this server alone.
+    /// Connects to one server directly, and returns the failure, if any.
     async fn probe_server(&self, server: ConnectionInfo, time_limit: Duration) -> Option<Failure> {
         let name = url::name(server.addr());
         let client = Client::open(server).ok()?;
@@ -181,7 +180,7 @@ impl Cluster {
             .map(|failure| failure.context(name))
     }
 
-    /// How to connect to another server of the cluster.
+    /// Builds the `ConnectionInfo` of an announced server from the settings of the first seed node.
     fn connection_info(&self, address: Address) -> Result<ConnectionInfo, RedisError> {
         let seed = &self.servers[0];
         let server =
@@ -189,7 +188,7 @@ impl Cluster {
         self.auth.apply_certificates(server)
     }
 
-    /// Opens a connection to any of the servers: each passes on what is published at another.
+    /// Opens a pub/sub connection to any seed node. A cluster forwards published messages to all of its servers.
     pub(super) async fn connect_for_pushes(
         &self,
         on_push: impl AsyncPushSender + Clone,
@@ -197,7 +196,7 @@ impl Cluster {
     ) -> Result<MultiplexedConnection, Failure> {
         let mut servers = self.servers.clone();
         let mut failure = Failure::NotConnected;
-        // Not always the same, if that one is silent; and not all processes at one.
+        // A random start avoids always waiting for the same unresponsive server, and spreads processes over servers.
         servers.rotate_left(random::index(self.servers.len()));
         for server in servers {
             let (_, credentials) = self.auth.fetch_credentials().await?;
@@ -212,8 +211,8 @@ impl Cluster {
     }
 }
 
-/// Whether a connection has reached any server. The library is content with one that has not, and begins anew with each
-/// command.
+/// Whether the connection has reached any server. redis-rs also returns a connection that has reached none, and then
+/// repeats the discovery for every command.
 async fn reaches_any_server(connection: &mut ClusterConnection, resolver: &GatedResolver) -> bool {
     let any_server = RoutingInfo::SingleNode(SingleNodeRoutingInfo::Random);
     tokio::select! {
@@ -225,7 +224,7 @@ async fn reaches_any_server(connection: &mut ClusterConnection, resolver: &Gated
     }
 }
 
-/// The addresses that one connection to a cluster begins with.
+/// A DNS hook that records, blocks or rate-limits the connects of one cluster connection.
 #[derive(Clone, Default)]
 pub(super) struct GatedResolver(Arc<ResolverInner>);
 
@@ -248,7 +247,7 @@ impl Default for GateState {
 }
 
 impl GatedResolver {
-    /// The addresses so far. From now on the client must not visit any, until it is [free](Self::free) to.
+    /// Returns the addresses resolved so far, and rejects all connects until [`open`](Self::open) is called.
     pub(super) fn close(&self) -> Vec<Address> {
         match mem::replace(&mut *lock(&self.0.state), GateState::Closed) {
             GateState::Recording(resolved) => resolved,
@@ -256,12 +255,12 @@ impl GatedResolver {
         }
     }
 
-    /// Lets the client visit what it wants, though not again and again.
+    /// Allows connects again, subject to the rate limit.
     pub(super) fn open(&self) {
         *lock(&self.0.state) = GateState::RateLimited(ConnectRateLimiter::default());
     }
 
-    /// Resolves when the client wants to visit something although it must not.
+    /// Completes when a connect is rejected.
     pub(super) async fn rejected(&self) {
         self.0.rejected.notified().await;
     }
@@ -290,7 +289,7 @@ impl AsyncDNSResolver for GatedResolver {
         async move {
             if !self.admit(host, port) {
                 self.0.rejected.notify_one();
-                // It comes back at once.
+                // The client retries immediately, so without a delay it would spin.
                 sleep(REJECT_DELAY).await;
                 return Err(io::Error::from(io::ErrorKind::NotConnected).into());
             }
@@ -301,15 +300,15 @@ impl AsyncDNSResolver for GatedResolver {
     }
 }
 
-/// When each server was connected to last, and before that.
+/// The times of the last two connects to each server.
 ///
-/// Where the client loses its servers, it asks those that it knows anew, with a new connection each time and without a pause.
-/// It cannot be told to rest, but it can be turned down.
+/// When the redis-rs client loses its servers, it queries the known ones in a loop, with a new connection each time and
+/// no delay. It has no back-off setting for this, but its connects can be rejected.
 #[derive(Debug, Default)]
 pub(super) struct ConnectRateLimiter(HashMap<Address, [Option<Instant>; 2]>);
 
 impl ConnectRateLimiter {
-    /// Whether a server may be connected to now; notes that it is.
+    /// Whether a connect to this server is allowed now. If so, the connect is recorded.
     pub(super) fn try_acquire(&mut self, host: &str, port: u16) -> bool {
         let now = Instant::now();
         let attempts = self.0.entry((host.to_owned(), port)).or_default();
@@ -330,7 +329,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_server_is_connected_to_twice_at_once_and_then_four_times_a_second() {
+    async fn rate_limiter_allows_two_connects_per_server_and_window() {
         let (mut limiter, mut attempts) = (ConnectRateLimiter::default(), Vec::new());
         for millis in 0..2_000 {
             let allowed = (0..10).filter(|_| limiter.try_acquire("127.0.0.1", 1)).count();
@@ -338,6 +337,6 @@ mod tests {
             advance(Duration::from_millis(1)).await;
         }
         assert_eq!(attempts, [0, 0, 500, 500, 1_000, 1_000, 1_500, 1_500]);
-        assert!(limiter.try_acquire("127.0.0.1", 2), "another is another's affair");
+        assert!(limiter.try_acquire("127.0.0.1", 2), "each server has its own limit");
     }
 }

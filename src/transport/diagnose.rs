@@ -1,5 +1,7 @@
-//! What a server says to a stranger. The library does not read what was said before the server hung up, nor what
-//! is no Redis at all: where connecting fails so, one connection in plain text and without a name asks again.
+//! Explains a failed connect by probing the server.
+//!
+//! redis-rs discards what a server sends before it closes the connection, and any response that is not RESP. After such
+//! a failure, one unauthenticated plaintext connection sends a `PING` and classifies the raw response.
 
 use std::{io, sync::Mutex, time::Duration};
 
@@ -15,19 +17,19 @@ use tokio::{
 
 use crate::{protocol::error::Failure, rt::lock};
 
-/// For any Redis, and at its end for what waits for the end of a header.
+/// An inline `PING`. The blank line ends an HTTP header, so that an HTTP server responds too.
 const PING: &[u8] = b"PING\r\n\r\n";
-/// The shortest that a TLS server takes for a greeting, and turns down in its own protocol.
+/// The shortest input that a TLS server recognizes as a `ClientHello` and rejects with a TLS alert.
 const TLS_HELLO: &[u8] = &[TLS_HANDSHAKE, 3, 1, 0, 4, 1, 0, 0, 0];
 const DEFAULT_USER: &str = "default";
 const TLS_ALERT: u8 = 0x15;
 const TLS_HANDSHAKE: u8 = 0x16;
-/// How long an answer stands for the next failures of its kind.
+/// How long a diagnosis is reused for further errors of the same kind.
 const CACHE_TTL: Duration = Duration::from_secs(10);
 const MAX_RESPONSE_BYTES: usize = 256;
 const MAX_DISPLAY_CHARS: usize = 60;
 
-/// What a node last said to a stranger.
+/// Diagnoses a node's failed connects, and caches the latest result.
 #[derive(Debug, Default)]
 pub(crate) struct ConnectDiagnoser {
     cached: Mutex<Option<Diagnosis>>,
@@ -36,13 +38,13 @@ pub(crate) struct ConnectDiagnoser {
 #[derive(Debug)]
 struct Diagnosis {
     recorded_at: Instant,
-    /// The kind of error that it was to explain.
+    /// The kind of error that was diagnosed.
     kind: ErrorKind,
     failure: Option<Failure>,
 }
 
 impl ConnectDiagnoser {
-    /// Tells why connecting failed, if the server tells a stranger; else it is as the library says.
+    /// Returns a more specific failure if a probe finds one within `time_limit`, and otherwise `error` itself.
     pub(crate) async fn explain(
         &self,
         info: &ConnectionInfo,
@@ -52,7 +54,7 @@ impl ConnectDiagnoser {
         let kind = error.kind();
         let is_refused = error.is_connection_refusal();
         let failure = Failure::from(error);
-        // It tells why itself, or nobody is there to ask.
+        // The error is already specific, or nothing is listening on the port.
         if failure.code().is_some() || is_refused || matches!(failure, Failure::Tls(_)) {
             return failure;
         }
@@ -60,8 +62,8 @@ impl ConnectDiagnoser {
         explained.ok().flatten().unwrap_or(failure)
     }
 
-    /// Resolves if a connection that should be encrypted is not, after a while: there each side waits for the
-    /// other.
+    /// Waits for `time_limit`, then probes whether a TLS address is really a plaintext port. Never completes if the
+    /// probe finds nothing. A TLS handshake with a plaintext server hangs, because each side waits for the other.
     pub(crate) async fn detect_plaintext(
         &self,
         info: &ConnectionInfo,
@@ -76,19 +78,19 @@ impl ConnectDiagnoser {
         std::future::pending().await
     }
 
-    /// Forgets what was found out: connecting has succeeded.
+    /// Clears the cached diagnosis after a successful connect.
     pub(crate) fn reset(&self) {
         *lock(&self.cached) = None;
     }
 
-    /// Asks, unless it was asked a short while ago: a server in need must not be stormed.
+    /// Probes the server, unless a recent result is cached: a struggling server must not be flooded with connections.
     async fn diagnose(&self, info: &ConnectionInfo, kind: ErrorKind) -> Option<Failure> {
         let is_fresh =
             |cached: &&Diagnosis| cached.kind == kind && cached.recorded_at.elapsed() < CACHE_TTL;
         if let Some(cached) = lock(&self.cached).as_ref().filter(is_fresh) {
             return cached.failure.clone();
         }
-        // Noted first, in case that nobody waits for the answer.
+        // Recorded before the probe, so that the rate limit also holds if this future is cancelled.
         self.record(kind, None);
         let failure = match kind {
             ErrorKind::AuthenticationFailed => explain_auth_failure(info).await,
@@ -107,7 +109,8 @@ fn is_tls(info: &ConnectionInfo) -> bool {
     matches!(info.addr(), ConnectionAddr::TcpTls { .. })
 }
 
-/// Why a password is refused. All that the library tells is that it was, also where the server has none or takes nobody.
+/// Finds out why `AUTH` failed. redis-rs returns the same error for a wrong password, for a server that has no
+/// password, and for a server that rejects all clients.
 async fn explain_auth_failure(info: &ConnectionInfo) -> Option<Failure> {
     let user = info.redis_settings().username();
     let is_default = user.is_none_or(|user| user == DEFAULT_USER);
@@ -132,7 +135,7 @@ async fn probe_without_auth(info: &ConnectionInfo) -> Option<Failure> {
 async fn probe(info: &ConnectionInfo) -> Option<Failure> {
     let response = raw_exchange(info, PING).await?;
     if response.is_empty() && !is_tls(info) {
-        // A server that wants TLS hangs up on anything else.
+        // A TLS server closes the connection on plaintext input, so check whether it responds to TLS.
         let response = raw_exchange(info, TLS_HELLO).await?;
         return classify_response(&response, false);
     }
@@ -154,9 +157,9 @@ async fn raw_exchange(info: &ConnectionInfo, request: &[u8]) -> Option<Vec<u8>> 
     }
 }
 
-/// Asks a question and hears the first line of the answer, or of what was said before.
+/// Sends `request` and reads at least the first line from the server, which may have been sent before the request.
 async fn exchange(mut stream: impl AsyncRead + AsyncWrite + Unpin, request: &[u8]) -> Vec<u8> {
-    // A server that hangs up at once may have said why.
+    // A write error is ignored: a server that closes the connection at once may have sent the reason first.
     let _written: io::Result<()> = stream.write_all(request).await;
     let mut response = Vec::with_capacity(MAX_RESPONSE_BYTES);
     while response.len() < MAX_RESPONSE_BYTES && !response.contains(&b'\n') {
@@ -168,7 +171,7 @@ async fn exchange(mut stream: impl AsyncRead + AsyncWrite + Unpin, request: &[u8
     response
 }
 
-/// What is wrong with a server that answers a stranger so; `None`: nothing, or nobody knows.
+/// Derives a failure from the response to a probe. Returns `None` if the response is normal or inconclusive.
 fn classify_response(response: &[u8], is_tls: bool) -> Option<Failure> {
     match response {
         [] => None,
@@ -184,7 +187,7 @@ fn classify_response(response: &[u8], is_tls: bool) -> Option<Failure> {
     }
 }
 
-/// The first line, without what a terminal or a log would make something of.
+/// The first line, truncated and with control characters replaced, so that it is safe in a terminal or a log.
 fn printable(response: &[u8]) -> String {
     let line = response.split(|byte| matches!(byte, b'\r' | b'\n')).next().unwrap_or_default();
     let line = String::from_utf8_lossy(line);
@@ -200,34 +203,34 @@ mod tests {
     }
 
     #[test]
-    fn a_redis_that_answers_explains_nothing() {
+    fn normal_or_empty_response_yields_no_diagnosis() {
         assert!(describe(b"", false).is_none());
         assert!(describe(b"+PONG\r\n", false).is_none());
         assert!(describe(b"-NOAUTH Authentication required.\r\n", false).is_none());
     }
 
     #[test]
-    fn a_refusal_is_told_in_the_servers_words() {
+    fn server_error_message_is_preserved() {
         let message = describe(b"-ERR max number of clients reached\r\n", false).unwrap();
         assert!(message.contains("max number of clients reached"), "{message}");
     }
 
     #[test]
-    fn plain_text_on_an_encrypted_connection_is_told() {
+    fn plaintext_server_behind_tls_url_is_detected() {
         for response in [&b"+PONG\r\n"[..], b"-NOAUTH Authentication required.\r\n"] {
             assert!(describe(response, true).unwrap().contains("does not speak TLS"));
         }
     }
 
     #[test]
-    fn tls_on_a_plain_connection_is_told() {
+    fn tls_server_behind_plaintext_url_is_detected() {
         let alert = [0x15, 3, 3, 0, 2, 2, 70];
         assert!(describe(&alert, false).unwrap().contains("speaks TLS"));
         assert!(describe(&alert, true).is_none());
     }
 
     #[test]
-    fn what_is_no_redis_is_told_in_print_and_in_short() {
+    fn non_redis_response_is_sanitized_and_truncated() {
         let http = describe(b"HTTP/1.1 400 Bad Request\r\nServer: x\r\n", false).unwrap();
         assert_eq!(http, "not a Redis server: it answered \"HTTP/1.1 400 Bad Request\"");
         let noise: Vec<u8> = [0, 27, 255, b'x'].into_iter().cycle().take(300).collect();

@@ -1,4 +1,4 @@
-//! A stream to one server, before there is a queue: one command after the other.
+//! The handshake on a native connection, and the request-by-request I/O that is used before pipelining starts.
 
 use std::io;
 
@@ -9,10 +9,10 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use crate::protocol::resp::{self, ParseError};
 
-/// The bytes that are read at a time.
+/// The initial capacity of the read buffer.
 const READ_BUFFER_SIZE: usize = 1 << 13;
 
-/// A connection of our own on which everything is said that comes before commands.
+/// A stream to one server that does not go through redis-rs.
 pub(crate) struct NativeStream {
     pub(crate) reader: Box<dyn AsyncRead + Send + Unpin>,
     pub(crate) writer: Box<dyn AsyncWrite + Send + Unpin>,
@@ -30,14 +30,14 @@ impl NativeStream {
         Self { reader: Box::new(reader), writer: Box::new(writer), received, database }
     }
 
-    /// Logs in, chooses the database and says who we are, all in one write.
+    /// Authenticates, selects the database and sends `CLIENT SETINFO`, all in one write.
     pub(crate) async fn handshake(
         &mut self,
         settings: &RedisConnectionInfo,
     ) -> Result<(), RedisError> {
         let user = settings.username();
         let result = self.send_handshake(Handshake::new(settings, user)).await;
-        // Some proxies know a password alone.
+        // Some proxies accept only `AUTH <password>`.
         if user.is_some() && result.as_ref().is_err_and(is_username_unsupported) {
             return self.send_handshake(Handshake::new(settings, None)).await;
         }
@@ -59,7 +59,7 @@ impl NativeStream {
             outcome = outcome.and(selected);
         }
         for _ in set_info {
-            // A server that does not know this, or does not allow it, goes on all the same.
+            // The connection is still usable if the server does not support or allow `CLIENT SETINFO`.
             let reply = match self.read_reply().await {
                 Err(error) if error.code().is_none() => Err(error),
                 _ => Ok(()),
@@ -79,7 +79,6 @@ impl NativeStream {
         self.writer.flush().await
     }
 
-    /// The next reply.
     async fn read_reply(&mut self) -> Result<Value, RedisError> {
         loop {
             let mut rest = &self.received[..];
@@ -98,7 +97,7 @@ impl NativeStream {
     }
 }
 
-/// What a connection begins with.
+/// The first commands on a connection.
 struct Handshake {
     auth: Option<Cmd>,
     select: Option<Cmd>,
@@ -138,7 +137,7 @@ fn is_username_unsupported(error: &RedisError) -> bool {
     error.detail().is_some_and(|detail| detail.contains("wrong number of arguments for 'auth'"))
 }
 
-/// A password that was refused is told as the library tells it, so that a stranger may find out more.
+/// Maps a rejected password to `AuthenticationFailed`, as redis-rs does. `ConnectDiagnoser` matches on that kind.
 fn map_auth_error(error: RedisError) -> RedisError {
     if !error.to_string().contains("password") {
         return error;
@@ -166,7 +165,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_server_that_knows_no_users_gets_the_password_alone() {
+    async fn handshake_retries_without_username_if_unsupported() {
         let replies =
             b"-ERR wrong number of arguments for 'auth' command\r\n-NOAUTH\r\n+OK\r\n+OK\r\n";
         let (client, mut server) = duplex(READ_BUFFER_SIZE);

@@ -1,6 +1,5 @@
-//! Where the connections to a Redis node come from: addresses or a caller's pool.
-//!
-//! What sources are made of.
+//! Turns a URL or a caller's pool into an authenticated connection to a standalone server, a Redis Cluster or a
+//! Sentinel master. [`Connector`] is the entry point.
 
 pub(crate) mod auth;
 #[cfg(feature = "cluster")]
@@ -67,7 +66,7 @@ pub(crate) enum Connector {
     Simulated(Arc<Server>),
 }
 
-/// A new connection for a lane.
+/// A newly opened command connection.
 pub(crate) struct Connected {
     pub(crate) opened: RawConnection,
     /// `None` unless the server is a master under Sentinel.
@@ -78,16 +77,16 @@ pub(crate) struct Connected {
 pub(crate) type Failover = BoxFuture<'static, ()>;
 
 /// How the servers of a deployment work together.
-#[allow(dead_code, reason = "which there are depends on the features")]
+#[allow(dead_code, reason = "which variants are used depends on the features")]
 enum Topology {
     Standalone,
     Cluster,
     Sentinel,
 }
 
-#[allow(unreachable_patterns, reason = "which others there are depends on the features")]
+#[allow(unreachable_patterns, reason = "which variants exist depends on the features")]
 impl Connector {
-    /// Has connections begin in another way. `None`: a pool opens them in its own.
+    /// Modifies the handshake settings. Returns `None` for a pool, which has its own.
     pub(crate) fn with_settings(
         self,
         change: impl Fn(RedisConnectionInfo) -> RedisConnectionInfo,
@@ -109,7 +108,7 @@ impl Connector {
         }
     }
 
-    /// Has connections let in in another way. `None`: a pool's are in its own.
+    /// Modifies the credentials provider or the certificates. Returns `None` for a pool, which authenticates itself.
     pub(crate) fn with_auth(
         self,
         change: impl FnOnce(&mut AuthConfig),
@@ -136,7 +135,7 @@ impl Connector {
         }
     }
 
-    /// Has connections begin without `CLIENT SETINFO`. A pool opens them in its own way.
+    /// Omits `CLIENT SETINFO` from the handshake. Has no effect on a pool.
     pub(crate) fn without_client_info(self) -> Self {
         let changed = self.clone().with_settings(RedisConnectionInfo::set_skip_set_lib_name);
         changed.unwrap_or(self)
@@ -168,12 +167,12 @@ impl Connector {
         }
     }
 
-    /// Whether a connection can be had on which notices are heard.
+    /// Whether a pub/sub connection for release notices can be opened.
     pub(crate) const fn supports_pubsub(&self) -> bool {
         !self.is_pool()
     }
 
-    /// Whether it connects with TLS, as far as it tells.
+    /// Whether connections are known to use TLS. Cluster and Sentinel pools do not expose this.
     pub(crate) fn is_tls(&self) -> bool {
         match self {
             Self::Standalone(client, _) => is_tls(client.get_connection_info()),
@@ -187,8 +186,8 @@ impl Connector {
         }
     }
 
-    /// How many commands may be under way, if the connection's queue is short: a pool's and those of a cluster have room
-    /// for 50, and a caller that finds one full loses its place in the order.
+    /// The limit on commands in flight. The redis-rs queue of a pool or cluster connection holds only 50, and a command
+    /// that finds it full can be overtaken by later ones.
     pub(crate) const fn max_in_flight(&self) -> usize {
         if self.is_pool() || self.is_cluster() { 32 } else { Semaphore::MAX_PERMITS }
     }
@@ -198,12 +197,12 @@ impl Connector {
         matches!(self.topology(), Topology::Cluster)
     }
 
-    /// Whether it replaces its masters by their replicas.
+    /// Whether the deployment replaces a failed master with a replica.
     pub(crate) const fn has_failover(&self) -> bool {
         !matches!(self.topology(), Topology::Standalone)
     }
 
-    /// What tells a pool from others that keep their addresses to themselves.
+    /// Identifies a Cluster or Sentinel pool by the pointer to its manager, because it does not expose its servers.
     pub(crate) fn pool(&self) -> Option<Cow<'static, str>> {
         match self {
             #[cfg(all(feature = "cluster", feature = "deadpool"))]
@@ -214,13 +213,13 @@ impl Connector {
         }
     }
 
-    /// Whether the source cannot tell where it connects to: these pools keep their addresses to themselves.
+    /// Whether the server addresses are unknown, as they are for Cluster and Sentinel pools.
     pub(crate) const fn is_anonymous(&self) -> bool {
         self.is_pool() && self.has_failover()
     }
 
-    /// How long connecting may go on, though each caller waits for no longer than the node timeout: where servers are
-    /// asked the way, each answer takes its time, and a provider of credentials may have to ask far away.
+    /// The timeout for connecting. It exceeds the node timeout if discovery needs several round trips, or if a
+    /// credentials provider may call a remote service. Each request still waits for at most the node timeout.
     pub(crate) fn connect_timeout(&self, node_timeout: Duration) -> Duration {
         let needs_lookup = match self {
             Self::Standalone(_, auth) => auth.provider.is_some(),
@@ -233,7 +232,7 @@ impl Connector {
         }
     }
 
-    /// The number of the database, as far as it is known here.
+    /// The configured database. Returns 0 for a pool, whose database is unknown until it connects.
     pub(crate) fn database(&self) -> i64 {
         match self {
             Self::Standalone(client, _) => client.get_connection_info().redis_settings().db(),
@@ -268,8 +267,8 @@ impl Connector {
         }
     }
 
-    /// Opens a connection on which pushes are heard. From a pool alone nobody can open one. The end of
-    /// [`patience`](Self::patience) is the caller's to see to.
+    /// Opens a RESP3 connection that passes push messages to `on_push`. Fails for a pool. The caller must enforce
+    /// [`connect_timeout`](Self::connect_timeout).
     pub(crate) async fn connect_for_pushes(
         &self,
         on_push: impl AsyncPushSender + Clone,
@@ -295,16 +294,17 @@ impl Connector {
         }
     }
 
-    /// Opens a connection of our own. Of a pool it is the manager that is asked for one: a connection out of
-    /// the pool may have been moved to another database by its last borrower or lead to a master that was, and
-    /// a pool in full use has none. The end of [`patience`](Self::patience) is the caller's to see to.
+    /// Opens a dedicated command connection. The caller must enforce [`connect_timeout`](Self::connect_timeout).
+    ///
+    /// For a pool, its manager creates a new connection. A pooled one may have been switched to another database by its
+    /// last borrower or may lead to a former master, and an exhausted pool has none to lend.
     pub(crate) async fn connect(
         &self,
         diagnoser: &ConnectDiagnoser,
         node_timeout: Duration,
     ) -> Result<Connected, Failure> {
         let opened = match self {
-            // Boxed, since it is rare and large.
+            // Boxed, because the future is large and rarely needed.
             Self::Standalone(client, auth) => {
                 Box::pin(standalone::connect(client, auth, diagnoser, node_timeout)).await
             }
@@ -343,7 +343,7 @@ fn is_tls(info: &ConnectionInfo) -> bool {
 }
 
 impl Connector {
-    /// Reads a URL. It may hold a password, so that no error repeats it.
+    /// Creates a connector from a URL. Errors never include the URL, which may contain a password.
     pub(crate) fn url(url: &str) -> Result<Self> {
         match url::parse(url)? {
             Target::Standalone(info) => Self::server(with_tcp_settings(info)),
@@ -354,7 +354,7 @@ impl Connector {
         }
     }
 
-    /// A client that the caller has set up.
+    /// Creates a connector from a client that the caller has configured.
     #[cfg(feature = "deadpool")]
     pub(crate) fn client(client: Client) -> Self {
         let info = standalone::with_tcp_defaults(client.get_connection_info().clone());
@@ -366,11 +366,11 @@ impl Connector {
         Ok(Self::Standalone(Box::new(client), AuthConfig::default()))
     }
 
-    /// A cluster, known by some of its servers.
+    /// Creates a connector for the cluster with these seed nodes.
     #[cfg(feature = "cluster")]
     pub(crate) fn cluster(servers: Vec<ConnectionInfo>) -> Result<Self> {
         let name = url::names(&servers);
-        // The library takes the settings of one server for all.
+        // redis-rs applies one server's settings to all of them.
         let differ = |one: &RedisConnectionInfo, other: &RedisConnectionInfo| {
             one.username() != other.username()
                 || one.password() != other.password()
@@ -395,7 +395,7 @@ impl Connector {
         Err(Error::config(format!("the cluster {name} needs the feature `cluster` of redlatch")))
     }
 
-    /// The master that Sentinels know by this name.
+    /// Creates a connector for the master that the Sentinels monitor as `master_name`.
     #[cfg(feature = "sentinel")]
     pub(crate) fn sentinel(
         sentinels: Vec<ConnectionInfo>,
@@ -419,12 +419,11 @@ impl Connector {
     }
 }
 
-/// The same server, reached with our TCP settings.
 fn with_tcp_settings(info: ConnectionInfo) -> ConnectionInfo {
     info.set_tcp_settings(standalone::tcp_settings())
 }
 
-/// That something cannot be connected to; the library's words hold no credentials.
+/// Builds a configuration error. It is safe to include the redis-rs message, which contains no credentials.
 fn config_error(subject: &str, error: &RedisError) -> Error {
     Error::config(format!("{subject} is not usable: {error}"))
 }
@@ -434,7 +433,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bad_url_is_refused_without_repeating_it() {
+    fn invalid_url_error_omits_secrets() {
         for url in
             ["", "http://secret@x", "redis://:secret@", "redis://h:99999999/secret", "secret"]
         {
@@ -445,15 +444,15 @@ mod tests {
 
     #[cfg(not(all(feature = "cluster", feature = "sentinel")))]
     #[test]
-    fn what_the_crate_was_built_without_is_named() {
+    fn url_error_names_missing_feature() {
         for (feature, url) in [
             ("cluster", "redis-cluster://:secret@a,b"),
             ("sentinel", "redis-sentinel://:secret@a,b/locks"),
         ] {
             let Err(error) = Connector::url(url) else { continue };
-            let said = error.to_string();
-            assert!(said.contains(&format!("the feature `{feature}`")), "{said}");
-            assert!(said.contains("a:") && !said.contains("secret"), "{said}");
+            let message = error.to_string();
+            assert!(message.contains(&format!("the feature `{feature}`")), "{message}");
+            assert!(message.contains("a:") && !message.contains("secret"), "{message}");
         }
         assert!(Source::url("redis-cluster://a").is_ok() == cfg!(feature = "cluster"));
         assert!(Source::url("redis-sentinel://a/locks").is_ok() == cfg!(feature = "sentinel"));

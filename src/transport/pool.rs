@@ -1,4 +1,4 @@
-//! A caller's pool: it is its manager that makes the lane's connection.
+//! Opens connections through the manager of a caller's deadpool pool. No connection is borrowed from the pool itself.
 
 use std::time::Duration;
 
@@ -12,8 +12,8 @@ use crate::protocol::error::Failure;
 /// Long enough for our own timeout to come first.
 const NO_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
-/// Connects a lane to one server. It is left to the node timeout how long to wait: a pool's connection has the library's
-/// own 500 ms otherwise.
+/// Opens a connection to one server. Disables the 500 ms default response timeout of redis-rs, so that only the node
+/// timeout applies.
 pub(super) async fn create<M>(manager: &M) -> Result<MultiplexedConnection, Failure>
 where
     M: Manager<Type = MultiplexedConnection, Error = RedisError>,
@@ -23,8 +23,8 @@ where
     Ok(connection)
 }
 
-/// The address that a pool connects to. Its manager keeps the client private and only `Debug` tells, which is
-/// read here and nowhere else kept: it holds the credentials too.
+/// The address that a pool connects to. The manager keeps its client private, so this parses its `Debug` output. That
+/// output also contains the credentials, and must not leave this function.
 pub(super) fn address_of(pool: &Pool) -> Option<String> {
     let debug = format!("{:?}", pool.manager());
     let (_, address) = debug.split_once("addr: ")?;
@@ -40,7 +40,7 @@ pub(super) fn address_of(pool: &Pool) -> Option<String> {
     Some(path.to_owned())
 }
 
-/// Whether it connects with TLS, as far as it tells.
+/// Whether the pool uses TLS, according to its manager's `Debug` output.
 pub(super) fn is_tls(pool: &Pool) -> bool {
     format!("{:?}", pool.manager()).contains("addr: TcpTls {")
 }
@@ -54,7 +54,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pools_address_is_found() {
+    fn address_of_extracts_tcp_and_unix_addresses() {
         assert_eq!(
             address_of(&pool("redis://user:secret@localhost:7001/2")).unwrap(),
             "localhost:7001"

@@ -1,4 +1,4 @@
-//! The transport: how a server or a cluster of them is reached.
+//! [`RawConnection`], which is either native or backed by redis-rs, and the sending of commands through redis-rs.
 
 use std::time::Duration;
 
@@ -21,15 +21,15 @@ use crate::types::SmallList;
 #[cfg(not(test))]
 const IDLE_CHECK_AFTER: Duration = Duration::from_secs(5);
 
-/// A way to a node that was just opened.
+/// An open connection that has no driver yet.
 pub(crate) enum RawConnection {
-    /// It leads to one server, in plain text or through rustls.
+    /// A direct stream to one server, in plaintext or through rustls.
     Native(NativeStream),
-    /// It needs what only the library knows.
+    /// Used for clusters, pools, credentials providers and the system's TLS library.
     RedisRs(RedisRsConnection),
 }
 
-/// A connection of the library's.
+/// A redis-rs connection.
 #[derive(Clone)]
 pub(crate) enum RedisRsConnection {
     Server(MultiplexedConnection),
@@ -39,7 +39,7 @@ pub(crate) enum RedisRsConnection {
     Simulated(crate::simulation::SimConnection),
 }
 
-/// The reply to each command, or why the connection gave none.
+/// The reply to each command, or the connection error that prevented all replies.
 type BatchReplies = Result<SmallList<Result<Value, RedisError>>, RedisError>;
 
 impl RawConnection {
@@ -57,7 +57,7 @@ impl RawConnection {
         Self::RedisRs(RedisRsConnection::Simulated(server))
     }
 
-    /// Asks for something before the connection is in use.
+    /// Sends one command and awaits its reply. Only for use before the driver starts.
     pub(crate) async fn query(&mut self, cmd: &Cmd) -> Result<Value, RedisError> {
         match self {
             Self::Native(stream) => stream.query(cmd).await,
@@ -65,7 +65,7 @@ impl RawConnection {
         }
     }
 
-    /// The number of the database that the connection is about.
+    /// The selected database.
     pub(crate) fn database(&self) -> i64 {
         match self {
             Self::Native(stream) => stream.database,
@@ -85,14 +85,15 @@ impl RawConnection {
         }
     }
 
-    /// How long it may be silent and still be thought alive. A cluster's connection is many, of which no one proof would tell.
+    /// The idle time after which a `PING` must confirm that the connection is alive. `None` for a cluster connection:
+    /// it consists of many sockets, and a `PING` would check only one.
     pub(crate) const fn idle_check_after(&self) -> Option<Duration> {
         if self.is_cluster() { None } else { Some(IDLE_CHECK_AFTER) }
     }
 }
 
 impl RedisRsConnection {
-    /// Sends commands, in one write where they all go to one server. They take their places in the order at the first poll.
+    /// Sends commands, in one write if they all go to one server. Their position in the queue is set at the first poll.
     pub(crate) async fn send(&mut self, cmds: SmallList<Cmd>) -> BatchReplies {
         if let [cmd] = &*cmds {
             return match self.send_one(cmd).await {
@@ -110,7 +111,7 @@ impl RedisRsConnection {
         }
     }
 
-    /// Sends one command, in the same way.
+    /// Sends one command. Its position in the queue is set at the first poll.
     async fn send_one(&mut self, cmd: &Cmd) -> Result<Value, RedisError> {
         let reply = match self {
             Self::Server(server) => server.send_packed_command(cmd).await,
@@ -122,7 +123,7 @@ impl RedisRsConnection {
         reply.and_then(Value::extract_error)
     }
 
-    /// Sends a command to the server of a cluster that has this address, whatever keys it names.
+    /// Sends a single command to the cluster server at `address`, regardless of its keys. Otherwise acts like `send`.
     pub(crate) async fn send_to(&mut self, address: &str, cmds: SmallList<Cmd>) -> BatchReplies {
         #[cfg(feature = "cluster")]
         if let (Self::Cluster(cluster), Some((host, port)), [cmd]) =
@@ -150,7 +151,7 @@ async fn send_pipeline(server: &mut MultiplexedConnection, cmds: SmallList<Cmd>)
     Ok(replies.into_iter().map(Value::extract_error).collect())
 }
 
-/// Sends commands whose keys lie on different servers: a cluster's pipeline must keep to one slot.
+/// Sends each command separately, because a cluster pipeline is limited to one hash slot.
 #[cfg(feature = "cluster")]
 async fn send_concurrently(cluster: &ClusterConnection, cmds: &[Cmd]) -> BatchReplies {
     let send = async |cmd| {
@@ -160,7 +161,7 @@ async fn send_concurrently(cluster: &ClusterConnection, cmds: &[Cmd]) -> BatchRe
     merge_replies(futures_util::future::join_all(cmds.iter().map(send)).await)
 }
 
-/// Each command fares for itself; the connection has failed if none of them got a reply.
+/// Keeps a separate result for each command. The connection has only failed if none of them got a reply.
 #[cfg(feature = "cluster")]
 pub(crate) fn merge_replies(replies: Vec<Result<Value, RedisError>>) -> BatchReplies {
     let is_connection_error =

@@ -1,7 +1,7 @@
 //! Detects a failover behind a caller's Sentinel pool.
 //!
-//! The pool does not expose its Sentinels, so the only way to look up the master is to have it open a connection. That
-//! is expensive, so it is only done often when a failover is likely: a promoted replica disconnects from its master.
+//! The pool does not expose its Sentinels, so the master can only be found by opening a connection through it. That is
+//! expensive, so it is only done often when a failover is likely: a promoted replica disconnects from its master.
 
 use std::time::Duration;
 
@@ -31,7 +31,7 @@ async fn wait_for_failover(pool: Pool, mut master: MultiplexedConnection) {
     let mut last_lookup = Instant::now();
     loop {
         sleep(POLL_INTERVAL).await;
-        // A master that does not reply is left to the lane's timeouts.
+        // An unresponsive master is handled by the request timeouts of the connection.
         let Some(info) = replication_info(&mut master).await else {
             sleep(SLOW_INTERVAL).await;
             continue;

@@ -1,8 +1,5 @@
-//! One server, and the connections to it.
-//!
-//! Opening a direct connection: the stream, and what is said on it before any command.
-//!
-//! The TCP settings of every connection that is opened here.
+//! Opens connections to a single server, natively where possible and otherwise through redis-rs. Also defines the TCP
+//! settings for all topologies.
 
 use std::{io, time::Duration};
 
@@ -31,17 +28,17 @@ use super::{
 };
 use crate::protocol::error::Failure;
 
-/// Commands that may wait for the connection's driver: more than there will ever be, since a caller that finds the
-/// queue full loses its place in the order. It takes memory only as it fills.
+/// Capacity of a redis-rs connection's command queue. It must never fill up, because a command that finds it full can
+/// be overtaken by later ones. Memory is only allocated as the queue grows.
 pub(super) const QUEUE_SIZE: usize = 1 << 20;
 
-/// How long a connection is idle before its peer is asked for a sign, and a third of it where that does not come.
+/// Idle time before the first TCP keepalive probe. Further probes follow at a third of this interval.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(30);
-/// How long what was sent may go without a sign that it has arrived.
+/// How long sent data may remain unacknowledged before the kernel closes the connection.
 #[cfg(any(target_os = "android", target_os = "fuchsia", target_os = "linux"))]
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Connects a lane, and finds out why if that comes to nothing.
+/// Opens a command connection, and diagnoses the cause if that fails.
 pub(super) async fn connect(
     client: &Client,
     auth: &AuthConfig,
@@ -64,7 +61,7 @@ pub(super) async fn connect(
     }
 }
 
-/// Opens a connection of our own where that will do. Logging in again later is the library's.
+/// Opens a native connection if possible. A credentials provider needs redis-rs, which handles re-authentication.
 async fn open(
     client: &Client,
     auth: &AuthConfig,
@@ -80,7 +77,7 @@ async fn open(
     client.get_multiplexed_async_connection_with_config(&config).await.map(RawConnection::server)
 }
 
-/// Opens a connection on which pushes are heard.
+/// Opens a RESP3 connection that passes push messages to `on_push`.
 pub(super) async fn connect_for_pushes(
     info: &ConnectionInfo,
     credentials: Option<StreamingAdapter>,
@@ -92,11 +89,11 @@ pub(super) async fn connect_for_pushes(
     Ok(client.get_multiplexed_async_connection_with_config(&config).await?)
 }
 
-/// Where a server is, as another tells it.
+/// A host and port, as announced by a cluster or a Sentinel.
 #[cfg(any(feature = "cluster", feature = "sentinel"))]
 pub(super) type Address = (String, u16);
 
-/// How to connect to a server that another of its deployment has named.
+/// Builds the `ConnectionInfo` of a server that a cluster or a Sentinel has announced.
 #[cfg(any(feature = "cluster", feature = "sentinel"))]
 pub(super) fn connection_info(
     (host, port): Address,
@@ -114,7 +111,7 @@ pub(super) fn connection_info(
     Ok(info.set_tcp_settings(tcp_settings()).set_redis_settings(settings))
 }
 
-/// The same server, to which other things are said at first.
+/// Applies `change` to the handshake settings in `info`.
 pub(super) fn with_settings(
     info: ConnectionInfo,
     change: impl FnOnce(RedisConnectionInfo) -> RedisConnectionInfo,
@@ -123,7 +120,7 @@ pub(super) fn with_settings(
     info.set_redis_settings(settings)
 }
 
-/// The node timeout is ours to see to.
+/// Configures a redis-rs connection. Its timeouts are disabled, because we enforce the node timeout ourselves.
 pub(super) fn config(credentials: Option<StreamingAdapter>) -> AsyncConnectionConfig {
     let config =
         AsyncConnectionConfig::new().set_connection_timeout(None).set_response_timeout(None);
@@ -133,7 +130,7 @@ pub(super) fn config(credentials: Option<StreamingAdapter>) -> AsyncConnectionCo
     }
 }
 
-/// Connects to a server over TCP, with TLS or without, or a Unix socket. `None`: it is reached in another way.
+/// Opens a native connection over TCP, TLS or a Unix socket. On `None` the caller must fall back to redis-rs.
 pub(super) async fn connect_native(
     info: &ConnectionInfo,
     auth: &AuthConfig,
@@ -159,7 +156,7 @@ pub(super) async fn connect_native(
     Some(connected)
 }
 
-/// Connects to whichever of the host's addresses is there first.
+/// Connects to all addresses of the host concurrently, and keeps the first connection that succeeds.
 pub(super) async fn connect_tcp(
     host: &str,
     port: u16,
@@ -181,7 +178,7 @@ pub(super) async fn connect_tcp(
     Ok(stream)
 }
 
-/// Begins to speak with a server.
+/// Splits the stream and performs the Redis handshake on it.
 pub(super) async fn handshake<S, R, W>(
     settings: &RedisConnectionInfo,
     stream: S,
@@ -197,11 +194,11 @@ where
     Ok(stream)
 }
 
-/// `TCP_NODELAY` is on: a lock's commands are small and their latency is all. A peer that is gone without a word is
-/// found within a minute, also by a connection on which nothing is sent.
+/// Enables `TCP_NODELAY`, because lock commands are small and latency-sensitive, and keepalive, which detects a dead
+/// peer within a minute even on an idle connection.
 pub(crate) fn tcp_settings() -> TcpSettings {
     let keepalive = TcpKeepalive::new().with_time(KEEPALIVE_IDLE);
-    // Other systems cannot be told, and probe in their own time.
+    // Other platforms do not support these options, and use their system defaults.
     #[cfg(any(
         target_os = "android",
         target_os = "dragonfly",
@@ -220,7 +217,7 @@ pub(crate) fn tcp_settings() -> TcpSettings {
     settings
 }
 
-/// Adds what a caller's own settings leave out.
+/// Keeps the caller's TCP settings if they configure keepalive, and otherwise uses ours. Always sets `TCP_NODELAY`.
 #[cfg(feature = "deadpool")]
 pub(super) fn with_tcp_defaults(info: ConnectionInfo) -> ConnectionInfo {
     let settings = info.tcp_settings().clone();

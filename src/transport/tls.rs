@@ -1,4 +1,4 @@
-//! TLS on connections of our own.
+//! TLS for native connections, with rustls.
 
 use std::sync::{Arc, LazyLock};
 
@@ -10,13 +10,14 @@ use rustls::{
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
-/// Trusts those whom the system trusts.
+/// The configuration that uses the system trust store and no client certificate.
 static SYSTEM_CONFIG: LazyLock<Option<Arc<ClientConfig>>> = LazyLock::new(|| {
     let empty = TlsCertificates { client_tls: None, root_cert: None };
     config(&empty).map(Arc::new)
 });
 
-/// Has the server prove that it is this host. `None`: it has not, or nobody can tell: the library finds out why.
+/// Performs the TLS handshake and verifies the server's certificate for `host`. Returns `None` on any failure; the
+/// caller then retries through redis-rs, which reports the cause.
 pub(super) async fn tls_handshake(
     stream: TcpStream,
     host: &str,

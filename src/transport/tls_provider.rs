@@ -1,34 +1,33 @@
-//! Whether TLS can begin: rustls panics at the first connection if nobody has chosen its cryptography.
+//! Checks in advance that rustls has a crypto provider. Without one, rustls panics at the first connection.
 
-/// What to do about it.
+/// The error message for a missing provider.
 pub(crate) const NO_PROVIDER: &str = "TLS with rustls needs a crypto provider: enable exactly one of rustls' features \
     `ring` and `aws_lc_rs`, or call `rustls::crypto::ring::default_provider().install_default()` before you build the \
     manager";
 
-/// Whether rustls knows which cryptography to use. The application chooses it, or rustls' features do if they leave
-/// no choice.
+/// Whether the application has installed a provider, or the features of rustls enable exactly one.
 #[cfg(feature = "tls-rustls")]
 pub(crate) fn has_provider() -> bool {
     rustls::crypto::CryptoProvider::get_default().is_some() || features::has_single_provider()
 }
 
-/// The system's library needs no choice.
+/// Only rustls needs a provider.
 #[cfg(not(feature = "tls-rustls"))]
 pub(crate) const fn has_provider() -> bool {
     true
 }
 
-/// Which of rustls' features are on, whichever crate of the program has asked for them. Nothing else tells: rustls itself
-/// answers with a panic. The names of its modules hide those below, where it has them.
+/// Detects which provider features of rustls are enabled by any crate in the program. rustls has no API for this, other
+/// than panicking. A glob import shadows the fallback modules below with those of rustls, where they exist.
 #[cfg(feature = "tls-rustls")]
 mod features {
     use rustls::crypto::CryptoProvider;
 
-    /// Whether there is just one provider, so that rustls takes it unasked.
+    /// Whether exactly one provider is enabled, in which case rustls selects it automatically.
     pub(super) fn has_single_provider() -> bool {
         #[allow(
             unused_imports,
-            reason = "without these features it brings nothing that is used here"
+            reason = "unused unless rustls has a provider feature enabled"
         )]
         use rustls::crypto::*;
         is_enabled(ring::default_provider) != is_enabled(aws_lc_rs::default_provider)
@@ -52,14 +51,14 @@ mod features {
         const IS_ENABLED: bool = false;
     }
 
-    #[allow(dead_code, reason = "hidden by rustls' own if that is there")]
+    #[allow(dead_code, reason = "shadowed by the rustls module, if it exists")]
     mod ring {
         pub(super) const fn default_provider() -> super::Missing {
             super::Missing
         }
     }
 
-    #[allow(dead_code, reason = "hidden by rustls' own if that is there")]
+    #[allow(dead_code, reason = "shadowed by the rustls module, if it exists")]
     mod aws_lc_rs {
         pub(super) const fn default_provider() -> super::Missing {
             super::Missing

@@ -1,7 +1,7 @@
 //! Connects to the master of a Sentinel deployment, and detects when it is replaced.
 //!
-//! After a planned failover the old master accepts writes for about ten more seconds, so its connections show no error.
-//! The Sentinels are therefore polled for as long as a connection is open.
+//! After a planned failover the old master accepts writes for about ten more seconds, so its connections show no
+//! error. The Sentinels are therefore polled for as long as a connection is open.
 
 mod poller;
 mod reports;
@@ -44,7 +44,7 @@ const MAX_REPORT_GRACE: Duration = Duration::from_millis(250);
 pub(crate) struct Sentinel {
     sentinels: Vec<ConnectionInfo>,
     master_name: String,
-    /// What is said to the master at first.
+    /// The handshake settings for the master.
     settings: RedisConnectionInfo,
     auth: AuthConfig,
     /// The master that was last chosen, so that a stale Sentinel cannot lead a new connection back to an earlier one.
@@ -66,7 +66,7 @@ impl Sentinel {
         }
     }
 
-    /// The same deployment, whose master lets in in another way. Certificates are for the Sentinels too.
+    /// Modifies the credentials provider or the certificates. Certificates also apply to the Sentinels.
     pub(super) fn with_auth(
         mut self,
         change: impl FnOnce(&mut AuthConfig),
@@ -89,7 +89,7 @@ impl Sentinel {
         self.settings.db()
     }
 
-    /// The same deployment, to whose master other things are said at first.
+    /// Modifies the handshake settings for the master.
     pub(super) fn with_settings(
         self,
         change: impl FnOnce(RedisConnectionInfo) -> RedisConnectionInfo,
@@ -97,12 +97,12 @@ impl Sentinel {
         Self { settings: change(self.settings), ..self }
     }
 
-    /// The Sentinels and their master speak TLS, or none of them does.
+    /// Either the Sentinels and their master all use TLS, or none of them does.
     pub(super) fn is_tls(&self) -> bool {
         self.sentinels.iter().any(is_tls)
     }
 
-    /// Connects a lane to the current master.
+    /// Opens a command connection to the current master.
     pub(super) async fn connect(
         &self,
         diagnoser: &ConnectDiagnoser,
@@ -168,7 +168,7 @@ impl Sentinel {
         Ok(connection)
     }
 
-    /// How to connect to a server that a Sentinel has named.
+    /// Builds the `ConnectionInfo` of a server that a Sentinel has reported.
     fn server(&self, address: &Address) -> Result<ConnectionInfo, RedisError> {
         let server =
             standalone::connection_info(address.clone(), self.is_tls(), self.settings.clone())?;
@@ -252,7 +252,7 @@ impl Sentinel {
                         return self.remember(&best);
                     }
                 } else if is_newer || has_majority {
-                    // The epoch may also fall, when the Sentinels are configured anew.
+                    // The epoch may also decrease, when the Sentinels are reconfigured.
                     self.remember(&best);
                     current = best;
                 }
@@ -268,12 +268,12 @@ impl Sentinel {
     }
 }
 
-/// Asks a server whether it is a master: Sentinels hear of a change before all servers do, or after them.
+/// Checks that the server is a master. During a failover, a Sentinel's view can be ahead of or behind the servers.
 async fn verify_master(server: &mut RawConnection) -> Result<(), Failure> {
     let is_master = match server.query(&cmd("ROLE")).await {
         Ok(Value::Array(role)) => role.first().is_some_and(|role| is_text(role, "master")),
         Ok(_) => false,
-        // It may be forbidden, or unknown.
+        // `ROLE` may be forbidden by an ACL, or not be supported.
         Err(error) if error.code().is_some() => {
             let info = server.query(cmd("INFO").arg("replication")).await?;
             let info: String = from_redis_value(info).map_err(RedisError::from)?;

@@ -1,8 +1,8 @@
 //! Chooses the master from the Sentinels' reports. No I/O.
 //!
-//! Sentinels disagree during a failover or a partition, and the old master may still accept writes. Every failover raises
-//! the configuration epoch, so the highest epoch wins, as it does among the Sentinels themselves. Reports are only counted
-//! where epochs do not help: an ACL may hide them, and they restart at 0 when a Sentinel is configured anew.
+//! Sentinels disagree during a failover or a partition, and the old master may still accept writes. Every failover
+//! raises the configuration epoch, so the highest epoch wins, as it does among the Sentinels themselves. Reports are
+//! only counted where epochs do not help: an ACL may hide them, and they restart at 0 when a Sentinel is reconfigured.
 
 use std::cmp::Reverse;
 
@@ -48,7 +48,7 @@ impl Reports {
     }
 
     /// Whether `other` replaces `current` by the number of its reports. A lower epoch needs all Sentinels: then the one
-    /// that reported the higher epoch is among them, so it was configured anew and is not merely stale.
+    /// that reported the higher epoch is among them, so it was reconfigured and is not merely stale.
     pub(super) fn outvotes(&self, other: &Master, current: &Master) -> bool {
         if other.epoch < current.epoch {
             self.count(&other.address) == self.0.len()
@@ -60,7 +60,7 @@ impl Reports {
     /// The masters that a new connection may use, best first, possibly with duplicates.
     ///
     /// `known` is the last master that was chosen. It outranks older reports. These remain a fallback if they have a
-    /// majority, or else a deployment that was set up anew could never be reached.
+    /// majority, or else a deployment that was rebuilt from scratch could never be reached.
     pub(super) fn candidates(&self, known: Option<&Master>) -> Vec<Master> {
         let Some(best) = self.best() else { return Vec::new() };
         let newest = self.masters().filter(|master| master.epoch == best.epoch);

@@ -1,11 +1,10 @@
-//! What a node's URL says: where to connect, as whom, and to which database.
+//! Parses a node's URL into addresses, credentials and a database. A Cluster or Sentinel URL lists several servers of
+//! one deployment.
 //!
-//! It is read here, and not by the client's library, which passes over what it does not know and takes the start of
-//! a password that is not encoded for the host. What cannot be read in one way only is refused, and so is what asks
-//! for TLS, a login or a database in a way that nobody here understands. Anything else is passed over, with a warning.
-//! Neither errors nor warnings repeat anything that may be a part of a password.
-//!
-//! What the URL of a cluster or of Sentinels says: some servers of one deployment, in one URL.
+//! The parser of redis-rs is not used, because it silently ignores unknown parts, and takes the start of an unencoded
+//! password for the host. This one rejects ambiguous URLs, and URLs that request TLS, credentials or a database in an
+//! unsupported way. It ignores other unknown parts with a warning. Errors and warnings never include text that may be
+//! part of a password.
 
 mod parts;
 mod query;
@@ -24,7 +23,7 @@ use crate::{
     targets,
 };
 
-/// How URLs begin that were meant otherwise.
+/// Wrong schemes that are common enough to trust the URL's structure, so that the error can name the host.
 const FOREIGN_SCHEMES: &[&str] = &["http://", "https://", "tcp://"];
 
 const BAD_SCHEME: &str = "it must begin with redis://, as in redis://localhost:6379, or with rediss:// (TLS), \
@@ -61,13 +60,13 @@ const BAD_PERCENT_ENCODING: UrlError =
 const BAD_MASTER_NAME: &str = "the name of the master (letters, digits and . - _) must follow the Sentinels, \
                                       as in redis-sentinel://host1:26379,host2:26379/mymaster";
 
-/// What a URL leads to.
+/// The deployment that a URL describes.
 #[derive(Debug)]
 pub(crate) enum Target {
     Standalone(ConnectionInfo),
-    /// Some of a cluster's servers.
+    /// The seed nodes of a cluster.
     Cluster(Vec<ConnectionInfo>),
-    /// Who knows the master of this name, and what is said to it at first.
+    /// The Sentinels to query for `master_name`. `settings` apply to the master.
     Sentinel {
         sentinels: Vec<ConnectionInfo>,
         master_name: String,
@@ -75,7 +74,7 @@ pub(crate) enum Target {
     },
 }
 
-/// Reads a URL.
+/// Parses a URL, and logs a warning for each part that has no effect.
 pub(crate) fn parse(url: &str) -> Result<Target> {
     let url = url.trim();
     let (target, ignored) = parse_target(url).map_err(|error| {
@@ -94,7 +93,7 @@ pub(crate) fn parse(url: &str) -> Result<Target> {
     Ok(target)
 }
 
-/// The parts of a URL that have no effect, in words that hold nothing secret.
+/// Descriptions of the parts of a URL that have no effect. They contain no secrets.
 type Ignored = Vec<Cow<'static, str>>;
 
 impl Target {
@@ -109,7 +108,7 @@ impl Target {
     }
 }
 
-/// Reads the URLs of some of a deployment's servers.
+/// Parses the URLs of a deployment's servers. Each must name a single TCP server.
 pub(crate) fn parse_servers<U: AsRef<str>>(
     urls: impl IntoIterator<Item = U>,
 ) -> Result<Vec<ConnectionInfo>> {
@@ -120,7 +119,7 @@ pub(crate) fn parse_servers<U: AsRef<str>>(
     urls.into_iter().map(parse_one).collect()
 }
 
-/// Reads the URLs of Sentinels.
+/// Parses the URLs of Sentinels. There must be at least one, and none may select a database.
 pub(crate) fn parse_sentinels<U: AsRef<str>>(
     urls: impl IntoIterator<Item = U>,
 ) -> Result<Vec<ConnectionInfo>> {
@@ -138,12 +137,11 @@ pub(crate) fn parse_sentinels<U: AsRef<str>>(
     }
 }
 
-/// Checks the name of a master.
 pub(crate) fn check_master_name(name: &str) -> Result<()> {
     if is_master_name(name) { Ok(()) } else { Err(Error::config(BAD_MASTER_NAME)) }
 }
 
-/// The names of several addresses.
+/// The names of the servers, separated by commas.
 pub(crate) fn names(servers: &[ConnectionInfo]) -> String {
     let names: Vec<_> = servers.iter().map(|server| name(server.addr())).collect();
     names.join(",")
@@ -163,8 +161,8 @@ pub(crate) fn host_and_port(host: &str, port: u16) -> String {
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
-/// The addresses in a name, each in the one spelling that all of its names have. That of Sentinels names the master too:
-/// they know several.
+/// The addresses in a node's name, normalized for comparison. Sentinel addresses include the master name, because one
+/// Sentinel can monitor several masters.
 pub(crate) fn canonical_addresses(name: &str) -> Vec<Cow<'_, str>> {
     if name.starts_with('/') {
         return vec![name.into()];
@@ -177,7 +175,7 @@ pub(crate) fn canonical_addresses(name: &str) -> Vec<Cow<'_, str>> {
     }
 }
 
-/// Host names know no case and may end with a dot; an IPv6 address may hold an IPv4 one.
+/// Lowercases a host name and strips its trailing dot, and converts an IPv4-mapped IPv6 address to IPv4.
 fn canonical(name: &str) -> Cow<'_, str> {
     let Some((host, port)) = name.rsplit_once(':') else { return name.into() };
     let address = host.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>();
@@ -188,7 +186,7 @@ fn canonical(name: &str) -> Cow<'_, str> {
     format!("{host}:{port}").into()
 }
 
-/// What is wrong with a URL, and what would do. It never holds a part of the URL that may be secret.
+/// What is wrong with a URL and how to fix it. Never contains a part of the URL that may be secret.
 #[derive(Debug)]
 struct UrlError(Cow<'static, str>);
 
@@ -197,7 +195,7 @@ impl UrlError {
         Self(Cow::Borrowed(reason))
     }
 
-    /// The error that tells of it.
+    /// Builds the configuration error, which names the node if that is safe.
     fn into_error(self, url: &str) -> Error {
         let Self(reason) = self;
         Error::config(match safe_location(url) {
@@ -229,7 +227,7 @@ fn parse_target(url: &str) -> Result<(Target, Ignored), UrlError> {
     }
 }
 
-/// How to connect to an address, if that can be done here.
+/// Builds a `ConnectionInfo`. Fails if this build or platform does not support the kind of address.
 fn info(
     address: ConnectionAddr,
     settings: RedisConnectionInfo,
@@ -245,8 +243,7 @@ fn info(
     Ok(info.set_redis_settings(settings))
 }
 
-/// That nothing says how to connect. What looks like a server's address, and like nothing else, is shown as it
-/// ought to be.
+/// The error for a URL without a scheme. The input is echoed in a suggested fix only if it is clearly `host:port`.
 fn missing_scheme_error(url: &str) -> UrlError {
     match url.rsplit_once(':') {
         Some((host, digits)) if is_host(host) && port(digits).is_some() => {
@@ -256,13 +253,13 @@ fn missing_scheme_error(url: &str) -> UrlError {
     }
 }
 
-/// Where a URL leads to, as far as that is beyond doubt. What stands before a `#` or a `?` may be the start of a
-/// password, unless credentials stand in their place before it.
+/// The addresses of an invalid URL, if they can be shown without leaking a password. The text before a `#` or `?` may
+/// be the start of a password, unless well-formed credentials precede it.
 fn safe_location(url: &str) -> Option<String> {
     let (scheme, rest) = url.split_once("://")?;
     let parts = Parts::split(rest);
     let scheme = Scheme::parse(scheme);
-    // Any other may be anything.
+    // With an unknown scheme, any part of the text may be a secret.
     if scheme.is_none() && !FOREIGN_SCHEMES.iter().any(|prefix| url.starts_with(prefix)) {
         return None;
     }
@@ -285,11 +282,11 @@ fn safe_location(url: &str) -> Option<String> {
     display.map(|display| display.join(","))
 }
 
-/// An address as it may be shown.
+/// Formats an address for an error message. Returns `None` if it is not clearly an address.
 fn safe_address(address: &str, default_port: u16) -> Option<String> {
     match Authority::parse(address, default_port) {
         Ok(Authority { host, port }) => Some(host_and_port(&host, port)),
-        // A port out of range.
+        // If only the port is out of range, show the host.
         Err(_) => {
             let (host, digits) = address.rsplit_once(':')?;
             let is_number = digits.bytes().all(|byte| byte.is_ascii_digit());
@@ -298,12 +295,12 @@ fn safe_address(address: &str, default_port: u16) -> Option<String> {
     }
 }
 
-/// The text before a mark, and what is behind it, if it is there.
+/// Splits at the first `separator`. The second part is `None` if there is no separator.
 fn split_optional(text: &str, separator: char) -> (&str, Option<&str>) {
     text.split_once(separator).map_or((text, None), |(before, after)| (before, Some(after)))
 }
 
-/// `user:password@host:port/database?parameters`.
+/// Parses `user:password@host:port/database?parameters`.
 fn parse_standalone(rest: &str, security: Security) -> Result<(Target, Ignored), UrlError> {
     let parts = Parts::split(rest);
     let (credentials, address) = parts.credentials()?;
@@ -316,7 +313,7 @@ fn parse_standalone(rest: &str, security: Security) -> Result<(Target, Ignored),
     Ok((Target::Standalone(info(address.into_addr(security), settings)?), ignored))
 }
 
-/// Reads the number of a database in a path.
+/// Parses the database number in `path`, if there is one.
 fn parse_database(builder: &mut SettingsBuilder, path: &str) -> Result<(), UrlError> {
     if !is_database(path) {
         return Err(UrlError::new(
@@ -329,7 +326,7 @@ fn parse_database(builder: &mut SettingsBuilder, path: &str) -> Result<(), UrlEr
     }
 }
 
-/// `/path/of/socket?parameters`.
+/// Parses `/path/of/socket?parameters`.
 fn parse_socket(rest: &str) -> Result<(Target, Ignored), UrlError> {
     let parts = Parts::split(rest);
     if !parts.authority.is_empty() || parts.path.is_empty() {
@@ -350,7 +347,7 @@ fn is_database(path: &str) -> bool {
     path.trim_matches('/').bytes().all(|byte| byte.is_ascii_digit())
 }
 
-/// `user:password@host:port,host:port/database?parameters`.
+/// Parses `user:password@host:port,host:port/database?parameters`.
 fn parse_cluster(rest: &str, security: Security) -> Result<(Target, Ignored), UrlError> {
     let parts = Parts::split(rest);
     let (addresses, mut builder) = server_list(&parts, Scheme::Cluster(security))?;
@@ -365,7 +362,7 @@ fn parse_cluster(rest: &str, security: Security) -> Result<(Target, Ignored), Ur
     Ok((Target::Cluster(connection_infos(addresses, security, &settings)?), ignored))
 }
 
-/// `user:password@host:port,host:port/master-name/database?parameters`, where user and password are the master's.
+/// Parses `user:password@host:port,host:port/master-name/database?parameters`. The credentials are the master's.
 fn parse_sentinel(rest: &str, security: Security) -> Result<(Target, Ignored), UrlError> {
     let parts = Parts::split(rest);
     let (addresses, mut builder) = server_list(&parts, Scheme::Sentinel(security))?;
@@ -381,7 +378,7 @@ fn parse_sentinel(rest: &str, security: Security) -> Result<(Target, Ignored), U
     Ok((Target::Sentinel { sentinels, master_name, settings }, ignored))
 }
 
-/// Where the servers are, and as whom to log in.
+/// Parses the comma-separated addresses, and the credentials before them.
 fn server_list(
     parts: &Parts<'_>,
     scheme: Scheme,

@@ -1,8 +1,4 @@
-//! What stands behind the `://` of a URL, cut apart.
-//!
-//! Where a server is.
-//!
-//! How a URL says that a node is reached.
+//! The syntax of a URL: its scheme, its components, and the validation of hosts, ports and names.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -15,13 +11,13 @@ use super::{
 
 const MAX_PARAM_NAME_LEN: usize = 32;
 
-/// How many characters a host name may have: no DNS answers longer ones.
+/// The maximum length of a DNS name.
 const MAX_HOST_LEN: usize = 253;
 
 pub(super) const DEFAULT_PORT: u16 = 6379;
 pub(super) const SENTINEL_PORT: u16 = 26379;
 
-/// What stands behind `://`, cut apart.
+/// The components after `://`.
 #[derive(Debug)]
 pub(super) struct Parts<'a> {
     pub(super) authority: &'a str,
@@ -38,8 +34,8 @@ impl<'a> Parts<'a> {
         Self { authority, path, query, fragment }
     }
 
-    /// User and password, if there are any, and the address. An `@` elsewhere tells that a part of them was not
-    /// encoded, and nobody knows which.
+    /// Splits the authority into the credentials, if any, and the address. An `@` anywhere else is an error: part of
+    /// the credentials was not percent-encoded, and it is unclear where they end.
     pub(super) fn credentials(&self) -> Result<(Option<&'a str>, &'a str), UrlError> {
         let tail = [Some(self.path), self.query, self.fragment];
         if tail.into_iter().flatten().any(|part| part.contains('@')) {
@@ -53,7 +49,7 @@ impl<'a> Parts<'a> {
         }
     }
 
-    /// Whether what stands behind a `#` or a `?` may be the rest of a password, so that the text before it is no host.
+    /// Whether the query or fragment may be the rest of a password, in which case the authority is not a host.
     fn may_truncate_password(&self) -> bool {
         let is_suspicious = |text: &str| !text.is_empty() && !is_param_name(text);
         let is_number = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit());
@@ -65,19 +61,19 @@ impl<'a> Parts<'a> {
             || self.fragment.is_some_and(|text| is_suspicious(text) && !is_number(text))
     }
 
-    /// The parameters, and what they are set to.
+    /// The names and values of the query parameters.
     pub(super) fn parameters(&self) -> impl Iterator<Item = (&'a str, Option<&'a str>)> {
         let parts = self.query.unwrap_or_default().split('&').filter(|part| !part.is_empty());
         parts.map(|part| split_optional(part, '='))
     }
 
-    /// Whether what stands behind the `?` looks like parameters.
+    /// Whether the query consists only of well-formed `name=value` pairs.
     pub(super) fn has_valid_query(&self) -> bool {
         self.parameters().all(|(name, value)| value.is_some() && is_param_name(name))
     }
 }
 
-/// Whether this may stand in a message as the name of a parameter.
+/// Whether `name` is a plausible parameter name, and therefore safe to include in a message.
 pub(super) fn is_param_name(name: &str) -> bool {
     let is_allowed = |c: char| c.is_ascii_alphabetic() || matches!(c, '_' | '-');
     !name.is_empty() && name.len() <= MAX_PARAM_NAME_LEN && name.chars().all(is_allowed)
@@ -144,7 +140,7 @@ impl Authority {
     }
 }
 
-/// Whether this may be the name of a host, or its IPv4 address.
+/// Whether `text` is a plausible host name or IPv4 address.
 pub(super) fn is_host(text: &str) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_');
     (1..=MAX_HOST_LEN).contains(&text.len())
@@ -198,13 +194,13 @@ impl Scheme {
         if matches!(self, Self::Sentinel(_)) { SENTINEL_PORT } else { DEFAULT_PORT }
     }
 
-    /// The addresses of the servers that it is about.
+    /// Splits the address list of a Cluster or Sentinel URL. Other schemes have a single address.
     pub(super) fn addresses(self, text: &str) -> impl Iterator<Item = &str> {
         let is_list = matches!(self, Self::Cluster(_) | Self::Sentinel(_));
         text.split(move |c: char| is_list && c == ',')
     }
 
-    /// Whether a path is what may follow the servers, and nothing else.
+    /// Whether `path` is valid for this scheme: an optional database, preceded by the master name for Sentinel.
     pub(super) fn is_valid_path(self, path: &str) -> bool {
         match (self, path.strip_prefix('/').map(|path| split_optional(path, '/'))) {
             (Self::Sentinel(_), Some((name, database))) => {
@@ -215,7 +211,7 @@ impl Scheme {
     }
 }
 
-/// Whether Sentinels may know a master by this name.
+/// Whether `name` is a valid Sentinel master name.
 pub(super) fn is_master_name(name: &str) -> bool {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
     !name.is_empty() && name.chars().all(is_allowed)

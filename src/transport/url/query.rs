@@ -1,6 +1,5 @@
-//! What a URL says beside the address: user, password, and what follows its `?`.
-//!
-//! What unknown parameters ask for, as other clients name them.
+//! Parses the connection settings in a URL: credentials, database and query parameters. Also recognizes parameters of
+//! other Redis clients that would be unsafe to ignore.
 
 use std::borrow::Cow;
 
@@ -12,7 +11,7 @@ use super::{
     split_optional,
 };
 
-/// All that may.
+/// The supported query parameters.
 const PARAMETERS: &[Parameter] = &[
     Parameter { name: "db", scope: Scope::All, apply: SettingsBuilder::database },
     Parameter { name: "protocol", scope: Scope::All, apply: SettingsBuilder::protocol },
@@ -39,19 +38,19 @@ const PARAMETERS: &[Parameter] = &[
     },
 ];
 
-/// That a password ends early, at a mark that was meant to be a part of it.
+/// The error for a password that seems to be cut short by an unencoded `&` or `#`.
 const TRUNCATED_PASSWORD: UrlError = UrlError::new(
     "something unknown follows a password; in the password, write & as %26 and # as %23",
 );
 
-/// Values with which TLS is not asked for.
+/// Values of a parameter such as `ssl` that disable TLS.
 const FALSE_VALUES: &[&str] = &["", "0", "disable", "disabled", "false", "no", "none", "off"];
 
-/// What a connection begins with, as far as it was read.
+/// Collects the connection settings while a URL is parsed.
 pub(super) struct SettingsBuilder {
     scheme: Scheme,
     login: Login,
-    /// Whom Sentinels let in, if not the same.
+    /// Credentials for the Sentinels, if they differ from the master's.
     sentinel_login: Login,
     database: Option<i64>,
     protocol: Option<ProtocolVersion>,
@@ -65,29 +64,29 @@ struct Login {
     password: Option<String>,
 }
 
-/// All that a URL says beside the addresses.
+/// Everything in a URL except the addresses.
 pub(super) struct UrlSettings {
     pub(super) settings: RedisConnectionInfo,
-    /// What is said to Sentinels at first.
+    /// The settings for connections to the Sentinels.
     pub(super) sentinel_settings: RedisConnectionInfo,
-    /// The parts that have no effect, in words that hold nothing secret.
+    /// Descriptions of the parts that have no effect. They contain no secrets.
     pub(super) ignored: Vec<Cow<'static, str>>,
 }
 
-/// What may follow the `?` of a URL.
+/// A supported query parameter.
 struct Parameter {
     name: &'static str,
     scope: Scope,
     apply: fn(&mut SettingsBuilder, &str) -> Result<(), &'static str>,
 }
 
-/// The URLs that have a parameter.
+/// The kinds of URL that accept a parameter.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Scope {
     All,
-    /// Others have their credentials before the host.
+    /// Credentials for Unix sockets. Other URLs have theirs before the host.
     Sockets,
-    /// What stands before their hosts is the master's.
+    /// Credentials for the Sentinels. Those before the hosts are for the master.
     Sentinels,
 }
 
@@ -118,7 +117,7 @@ impl SettingsBuilder {
         }
     }
 
-    /// Reads `user:password`.
+    /// Parses `user:password`.
     pub(super) fn parse_userinfo(&mut self, credentials: &str) -> Result<(), UrlError> {
         match split_optional(credentials, ':') {
             ("", None | Some("")) => {}
@@ -130,7 +129,7 @@ impl SettingsBuilder {
         Ok(())
     }
 
-    /// Reads what follows the path: the parameters, each once at most.
+    /// Parses the query and the fragment. A supported parameter may appear only once.
     pub(super) fn parse_query(&mut self, parts: &Parts<'_>) -> Result<(), UrlError> {
         let mut seen = Vec::new();
         let mut follows_secret = false;
@@ -159,7 +158,8 @@ impl SettingsBuilder {
         }
     }
 
-    /// Passes over what follows a `#`, where some clients are told not to check certificates.
+    /// Ignores the fragment, which some clients use to disable certificate checks (`#insecure`). A number is rejected,
+    /// because it was probably meant as the database.
     fn ignore_fragment(&mut self, fragment: &str) -> Result<(), UrlError> {
         let is_number = fragment.bytes().all(|byte| byte.is_ascii_digit());
         if is_number && !fragment.is_empty() {
@@ -171,7 +171,7 @@ impl SettingsBuilder {
         Ok(())
     }
 
-    /// Passes over a parameter that is unknown, unless a connection without what it asks for would be another one.
+    /// Ignores an unknown parameter, unless it requests TLS, credentials or a database.
     fn ignore_parameter(&mut self, name: &str, value: Option<&str>) -> Result<(), UrlError> {
         let Some(value) = value.filter(|_| is_param_name(name)) else {
             self.ignored.push("what follows its ? and is no parameter".into());
@@ -205,7 +205,7 @@ impl SettingsBuilder {
         Ok(())
     }
 
-    /// Whether the server is told the client's name.
+    /// Sets whether connections send `CLIENT SETINFO`.
     fn client_info(&mut self, value: &str) -> Result<(), &'static str> {
         self.skips_client_info = match value {
             "yes" => false,
@@ -251,12 +251,12 @@ impl Login {
         Ok(())
     }
 
-    /// Whether a user is named and no password: then nobody is logged in.
+    /// Whether there is a user but no password, in which case no `AUTH` is sent.
     const fn lacks_password(&self) -> bool {
         self.user.is_some() && self.password.is_none()
     }
 
-    /// The user counts even without a password: one that is asked for later may be theirs.
+    /// The user is kept even without a password, because a credentials provider may supply the password later.
     fn apply(self, mut settings: RedisConnectionInfo) -> RedisConnectionInfo {
         if let Some(user) = self.user {
             settings = settings.set_username(user);
@@ -268,7 +268,6 @@ impl Login {
     }
 }
 
-/// Text without percent-encoding.
 pub(super) fn percent_decode(text: &str) -> Result<String, UrlError> {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.bytes();
@@ -281,13 +280,13 @@ pub(super) fn percent_decode(text: &str) -> Result<String, UrlError> {
     String::from_utf8(bytes).map_err(|_| UrlError::new("it is not UTF-8 when percent-decoded"))
 }
 
-/// The byte of two hexadecimal digits.
+/// Decodes two hexadecimal digits.
 fn hex_byte(high: Option<u8>, low: Option<u8>) -> Option<u8> {
     let [high, low] = [high?, low?].map(|digit| char::from(digit).to_digit(16));
     u8::try_from(high? * 16 + low?).ok()
 }
 
-/// Something without which a connection would be another one than was asked for.
+/// An unknown parameter that cannot be ignored, because the connection would differ from what the user intended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum UnsupportedParam {
     Tls,
@@ -296,7 +295,7 @@ pub(super) enum UnsupportedParam {
 }
 
 impl UnsupportedParam {
-    /// What a parameter asks for, if that is one of these.
+    /// Classifies a parameter by the keywords in its name. Returns `None` if it is safe to ignore.
     pub(super) fn classify(name: &str, value: &str) -> Option<Self> {
         let name = name.to_ascii_lowercase();
         let contains_any =
@@ -312,7 +311,7 @@ impl UnsupportedParam {
         contains_any(&["db", "database", "dbname"]).then_some(Self::Database)
     }
 
-    /// How a URL of this scheme asks for it. `None`: it has it anyway.
+    /// The supported syntax for this scheme. Returns `None` if the scheme already satisfies the request.
     pub(super) fn hint(self, scheme: Scheme) -> Option<&'static str> {
         match (self, scheme) {
             (Self::Tls, scheme) if scheme.is_tls() => None,

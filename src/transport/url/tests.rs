@@ -1,4 +1,4 @@
-//! What URLs may say, and what their refusals must not.
+//! Tests of URL parsing, and that its errors never leak credentials.
 
 use proptest::{collection::vec, prelude::*, sample::select};
 use redis::{ProtocolVersion, RedisConnectionInfo};
@@ -9,7 +9,7 @@ use crate::Node;
 fn server(url: &str) -> ConnectionInfo {
     match parse(url).unwrap() {
         Target::Standalone(info) => info,
-        target => panic!("{url} is no server: {target:?}"),
+        target => panic!("{url} is not a standalone server: {target:?}"),
     }
 }
 
@@ -21,13 +21,13 @@ fn error_message(url: &str) -> String {
     parse(url).unwrap_err().to_string()
 }
 
-/// What of a URL has no effect.
+/// Describes the parts of the URL that have no effect.
 fn ignored(url: &str) -> String {
     parse_target(url).unwrap().1.join("; ")
 }
 
 #[test]
-fn everything_that_a_url_says_is_taken() {
+fn parses_credentials_database_and_protocol() {
     let parsed = settings("redis://ann:p%40s%3As@a:7001/3?protocol=resp3");
     assert_eq!((parsed.username(), parsed.password()), (Some("ann"), Some("p@s:s")));
     assert_eq!((parsed.db(), parsed.protocol()), (3, ProtocolVersion::RESP3));
@@ -37,7 +37,7 @@ fn everything_that_a_url_says_is_taken() {
 }
 
 #[test]
-fn the_database_is_a_path_or_a_parameter() {
+fn database_comes_from_path_or_parameter() {
     for url in
         ["redis://a/3", "redis://a/3/", "redis://a?db=3", "redis://a/?db=3", "redis://a/3?db=3"]
     {
@@ -49,7 +49,7 @@ fn the_database_is_a_path_or_a_parameter() {
 }
 
 #[test]
-fn a_password_may_stand_alone_or_be_empty() {
+fn password_may_be_empty_or_have_no_user() {
     let credentials = |url| {
         let parsed = settings(url);
         (parsed.username().map(str::to_owned), parsed.password().map(str::to_owned))
@@ -63,10 +63,10 @@ fn a_password_may_stand_alone_or_be_empty() {
 }
 
 #[test]
-fn a_cluster_has_its_servers_and_one_user() {
+fn cluster_url_applies_settings_to_all_servers() {
     let Target::Cluster(servers) = parse("redis-cluster://ann:p%2Cw@a,[::1]:7001/2").unwrap()
     else {
-        panic!("it is a cluster")
+        panic!("expected a cluster")
     };
     assert_eq!(names(&servers), "a:6379,[::1]:7001");
     for server in &servers {
@@ -77,10 +77,10 @@ fn a_cluster_has_its_servers_and_one_user() {
 }
 
 #[test]
-fn the_user_in_a_sentinel_url_is_the_masters() {
+fn sentinel_url_credentials_apply_to_master_only() {
     let url = "redis-sentinel://ann:pw@a:7001,b/my.master-1/4?protocol=resp3";
     let Target::Sentinel { sentinels, master_name, settings } = parse(url).unwrap() else {
-        panic!("they are Sentinels")
+        panic!("expected Sentinels")
     };
     assert_eq!((names(&sentinels), &*master_name), ("a:7001,b:26379".to_owned(), "my.master-1"));
     assert_eq!((settings.username(), settings.password()), (Some("ann"), Some("pw")));
@@ -92,10 +92,10 @@ fn the_user_in_a_sentinel_url_is_the_masters() {
 }
 
 #[test]
-fn sentinels_may_have_a_user_of_their_own() {
+fn sentinel_parameters_set_separate_credentials() {
     let url = "redis-sentinel://ann:pw@a/m?sentinel_user=watch&sentinel_pass=p%26w&client_info=no";
     let Target::Sentinel { sentinels, settings, .. } = parse(url).unwrap() else {
-        panic!("they are Sentinels")
+        panic!("expected Sentinels")
     };
     assert_eq!((settings.username(), settings.password()), (Some("ann"), Some("pw")));
     let parsed = sentinels[0].redis_settings();
@@ -105,7 +105,7 @@ fn sentinels_may_have_a_user_of_their_own() {
 }
 
 #[test]
-fn one_url_of_several_wants_a_server() {
+fn server_list_accepts_only_single_server_urls() {
     assert_eq!(names(&parse_servers(["redis://a:1", "redis://b"]).unwrap()), "a:1,b:6379");
     for url in ["redis-cluster://a:1,b:1", "redis-sentinel://a/m", "redis+unix:///run/a"] {
         let message = parse_servers([url]).unwrap_err().to_string();
@@ -117,12 +117,12 @@ fn one_url_of_several_wants_a_server() {
 }
 
 #[test]
-fn blanks_around_a_url_are_no_part_of_it() {
+fn surrounding_whitespace_is_trimmed() {
     assert_eq!(name(server(" redis://:pw@a:7001\n").addr()), "a:7001");
 }
 
 #[test]
-fn an_ipv6_address_has_brackets() {
+fn ipv6_address_requires_brackets() {
     assert_eq!(name(server("redis://[0:0::1]").addr()), "[::1]:6379");
     assert_eq!(server("redis://[::1]:7001").addr(), &ConnectionAddr::Tcp("::1".into(), 7001));
     assert!(error_message("redis://::1").contains("redis://[::1]:6379"));
@@ -133,7 +133,7 @@ fn is_same_address(one: &str, other: &str) -> bool {
 }
 
 #[test]
-fn spellings_of_one_address_are_one_place() {
+fn equivalent_addresses_have_same_canonical_form() {
     for (one, other) in [
         ("A.example:1", "a.Example:1"),
         ("a.example.:1", "a.example:1"),
@@ -159,7 +159,7 @@ fn spellings_of_one_address_are_one_place() {
 }
 
 #[test]
-fn an_unknown_parameter_is_named_and_not_its_value() {
+fn parameter_error_includes_name_but_not_value() {
     for (url, names) in [
         ("redis://b:7001?ssl=hunter", ["`ssl`", "rediss://"]),
         ("redis://b:7001/0?tls=hunter", ["`tls`", "rediss://"]),
@@ -178,7 +178,7 @@ fn an_unknown_parameter_is_named_and_not_its_value() {
 }
 
 #[test]
-fn what_changes_nothing_about_the_connection_is_passed_over_with_a_warning() {
+fn harmless_unknown_parts_are_ignored_with_warning() {
     for (url, part) in [
         ("redis://ann@b", "its user"),
         ("redis+unix:///run/a.sock?user=ann", "its user"),
@@ -202,7 +202,7 @@ fn what_changes_nothing_about_the_connection_is_passed_over_with_a_warning() {
 }
 
 #[test]
-fn a_host_name_has_a_longest() {
+fn overlong_host_name_is_rejected() {
     let name = |length| "h".repeat(length);
     assert_eq!(names(&parse_servers([format!("redis://{}:1", name(253))]).unwrap()).len(), 255);
     assert!(error_message(&format!("redis://{}", name(254))).contains("at most 253"));
@@ -210,7 +210,7 @@ fn a_host_name_has_a_longest() {
 }
 
 #[test]
-fn a_refusal_says_what_would_do() {
+fn invalid_url_error_suggests_fix() {
     for (url, hint) in [
         ("localhost:6379", "write redis://localhost:6379"),
         ("localhost", "redis://localhost:6379"),
@@ -253,7 +253,7 @@ fn a_refusal_says_what_would_do() {
     }
 }
 
-/// All that can be seen of a URL: the node's name and text, or the error.
+/// Everything that a user can see of a URL: the node's name and `Debug` output, or the error.
 fn displayed(url: &str) -> String {
     match Node::open(url) {
         Ok(node) => format!("{} {node:?}", node.name()),
@@ -261,7 +261,7 @@ fn displayed(url: &str) -> String {
     }
 }
 
-/// A password of which nothing may be shown but digits that look like a port.
+/// Generates passwords with special characters. Only digits that resemble a port may appear in a message.
 fn passwords() -> impl Strategy<Value = String> {
     let pieces = [
         "57", "Wc903z", "Qx7", "#", "?", "/", "@", ":", "[", "]", "%", "%2", "&", "=", "+", ",",
@@ -274,7 +274,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(1_000))]
 
     #[test]
-    fn no_part_of_a_password_is_shown(password in passwords()) {
+    fn password_never_appears_in_name_debug_or_error(password in passwords()) {
         let mut urls = vec![
             format!("redis://default:{password}@127.0.0.1:6379/0"),
             format!("redis://:{password}@[::1]"),
@@ -310,7 +310,7 @@ proptest! {
     }
 
     #[test]
-    fn any_password_can_be_encoded(user in "\\PC{1,9}", password in any::<String>()) {
+    fn percent_encoded_credentials_round_trip(user in "\\PC{1,9}", password in any::<String>()) {
         let encoded = |text: &str| text.bytes().map(|byte| format!("%{byte:02x}")).collect::<String>();
         let (in_url, in_query) = (
             format!("redis://{}:{}@a", encoded(&user), encoded(&password)),
@@ -323,9 +323,9 @@ proptest! {
         }
     }
 
-    /// Whatever follows, a URL leads where it says, or nowhere.
+    /// With any suffix, a URL either keeps its address, credentials and TLS setting, or is rejected.
     #[test]
-    fn nothing_behind_the_host_leads_elsewhere(
+    fn url_suffix_cannot_change_address_credentials_or_tls(
         is_tls: bool,
         suffix in vec(select(vec!["?", "#", "&", "=", "db", "ssl", "x", "3", "%41", "/"]), 0..9),
     ) {
@@ -336,7 +336,7 @@ proptest! {
             prop_assert_eq!(name(info.addr()), "a:7001");
             prop_assert_eq!((parsed.username(), parsed.password()), (Some("ann"), Some("pw")));
             prop_assert_eq!(matches!(info.addr(), ConnectionAddr::TcpTls { .. }), is_tls);
-            // A database that is named is the one that is used.
+            // A database in the URL is never dropped silently.
             let names_database = suffix.contains(&"3") && ignored.is_empty();
             prop_assert!(!names_database || parsed.db() != 0, "{} {:?}", url, parsed);
         }
