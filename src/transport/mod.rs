@@ -454,7 +454,7 @@ mod tests {
             assert!(message.contains(&format!("the feature `{feature}`")), "{message}");
             assert!(message.contains("a:") && !message.contains("secret"), "{message}");
         }
-        assert!(Source::url("redis-cluster://a").is_ok() == cfg!(feature = "cluster"));
-        assert!(Source::url("redis-sentinel://a/locks").is_ok() == cfg!(feature = "sentinel"));
+        assert!(Connector::url("redis-cluster://a").is_ok() == cfg!(feature = "cluster"));
+        assert!(Connector::url("redis-sentinel://a/locks").is_ok() == cfg!(feature = "sentinel"));
     }
 }
