@@ -1,4 +1,4 @@
-//! Passwords that change, of clusters and of a master that Sentinels know.
+//! Credentials providers and password rotation with Cluster and Sentinel.
 
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -12,7 +12,7 @@ use crate::sentinel_fixture::Sentinels;
 use crate::support::{MAX_WAIT, Server, eventually, millis, secs, with_timeout};
 
 #[tokio::test]
-async fn a_clusters_password_may_change() {
+async fn cluster_survives_password_rotation() {
     let cluster = Cluster::with_masters(3);
     let password = Password::of("one", &cluster.servers);
     let manager = LockManager::single(password.asked_by(cluster.node()));
@@ -26,7 +26,7 @@ async fn a_clusters_password_may_change() {
 }
 
 #[tokio::test]
-async fn the_password_of_a_master_may_change_before_it_dies() {
+async fn sentinel_failover_uses_rotated_password() {
     let fixture = Sentinels::start();
     let password = Password::of("one", &fixture.servers);
     let manager = LockManager::single(password.asked_by(fixture.node()));
@@ -37,17 +37,17 @@ async fn the_password_of_a_master_may_change_before_it_dies() {
     password.becomes("three", &fixture.servers);
     fixture.servers[0].kill();
     let guard = with_timeout(manager.lock("k").acquire()).await.unwrap();
-    // A Sentinel cuts all connections to a server whose role it changes.
+    // Sentinel closes all client connections of a server whose role it changes.
     let held = || fixture.servers[1].try_query::<Option<String>>(&["GET", "k"]).ok().flatten();
-    wait_until("it is held on the new master", || {
+    wait_until("the lock is stored on the new master", || {
         held().as_deref() == Some(guard.owner_token().as_str())
     });
     with_timeout(guard.release()).await.unwrap();
 }
 
-/// Whoever is asked for credentials may take long, but no server may.
+/// A credentials provider extends the overall connect timeout, but must not extend the timeout for each server.
 #[tokio::test]
-async fn a_silent_server_keeps_nobody_from_the_others_whoever_is_asked_for_credentials() {
+async fn unresponsive_master_does_not_block_connect_with_credentials_provider() {
     let cluster = Cluster::with_masters(3);
     let password = Password::of("one", &cluster.servers);
     let silent = &cluster.servers[2];
@@ -59,9 +59,9 @@ async fn a_silent_server_keeps_nobody_from_the_others_whoever_is_asked_for_crede
     with_timeout(manager.lock(key).acquire()).await.unwrap().release().await.unwrap();
 }
 
-/// A connection has less time than it takes to ask, but the next one need not ask again.
+/// The provider is slower than the connect timeout, but the next connect resumes the same fetch.
 #[tokio::test]
-async fn a_server_that_is_back_is_reached_however_long_it_takes_to_ask_for_credentials() {
+async fn reconnect_succeeds_with_slow_credentials_provider() {
     let cluster = Cluster::with_masters(3);
     Password::of("one", &cluster.servers);
     let slow = async || {
@@ -75,14 +75,14 @@ async fn a_server_that_is_back_is_reached_however_long_it_takes_to_ask_for_crede
         let is_there = |key: &&String| cluster.master_for(key).port() == cluster.servers[at].port();
         keys.iter().find(is_there).unwrap()
     });
-    eventually("it works", async || manager.lock(key).try_acquire().await.is_ok()).await;
+    eventually("acquire succeeds", async || manager.lock(key).try_acquire().await.is_ok()).await;
     cluster.servers[0].command(&["CLIENT", "KILL", "USER", "ann"]);
-    // The others answer all the time.
+    // The other servers stay reachable throughout.
     let again = async || {
         drop(manager.lock(other).try_acquire().await);
         manager.lock(key).try_acquire().await.is_ok()
     };
-    eventually("it works again", again).await;
+    eventually("acquire succeeds again", again).await;
 }
 
 /// The password of the user `ann`.
@@ -95,7 +95,7 @@ impl Password {
         password
     }
 
-    /// Changes it everywhere, and ends the connections of those who logged in before.
+    /// Changes the password on all servers, and closes the user's existing connections.
     fn becomes(&self, word: &'static str, servers: &[Server]) {
         *self.0.lock().unwrap() = word;
         for server in servers {

@@ -12,7 +12,7 @@ use crate::support::{
 };
 
 #[tokio::test]
-async fn keys_in_many_slots_live_a_whole_life() {
+async fn lock_lifecycle_works_across_slots() {
     let cluster = Cluster::with_masters(3);
     let manager = cluster.manager();
     let odd = ["{a}b", "a{b", "{", "}{a}", "{{a}}", "{a}{b}", "a{b{c}", "é{ü}", "{x}}", " "];
@@ -33,11 +33,11 @@ async fn keys_in_many_slots_live_a_whole_life() {
         drop(next);
     }
     assert_eq!(ports.len(), 3);
-    eventually("all are released", async || cluster.lock_keys().is_empty()).await;
+    eventually("all locks are released", async || cluster.lock_keys().is_empty()).await;
 }
 
 #[tokio::test]
-async fn locks_on_all_servers_are_listed() {
+async fn list_covers_all_masters() {
     let cluster = Cluster::with_masters(3);
     let manager = cluster.manager();
     let mut held = Vec::new();
@@ -51,7 +51,7 @@ async fn locks_on_all_servers_are_listed() {
 }
 
 #[tokio::test]
-async fn fencing_tokens_grow_from_holder_to_holder() {
+async fn fencing_tokens_increase_across_holders() {
     let cluster = Cluster::with_masters(3);
     let mut last = None;
     for _ in 0..20 {
@@ -63,7 +63,7 @@ async fn fencing_tokens_grow_from_holder_to_holder() {
 }
 
 #[tokio::test]
-async fn locks_on_different_servers_are_renewed_together() {
+async fn auto_renew_works_across_masters() {
     let cluster = Cluster::with_masters(3);
     let manager = cluster.manager();
     let mut held = Vec::new();
@@ -74,15 +74,15 @@ async fn locks_on_different_servers_are_renewed_together() {
         held.push((guard, events));
     }
     for (guard, events) in &held {
-        eventually("it is renewed twice", async || events.renewals() >= 2).await;
+        eventually("the lock is renewed twice", async || events.renewals() >= 2).await;
         assert!(guard.is_valid() && events.failures() == 0, "{:?}", events.all());
     }
     drop(held);
-    eventually("all are released", async || cluster.lock_keys().is_empty()).await;
+    eventually("all locks are released", async || cluster.lock_keys().is_empty()).await;
 }
 
 #[tokio::test]
-async fn a_key_that_cannot_keep_to_one_slot_is_refused_before_anything_is_sent() {
+async fn cross_slot_key_is_rejected_before_sending() {
     let cluster = Cluster::with_masters(3);
     let manager = cluster.manager();
     with_timeout(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
@@ -101,7 +101,7 @@ async fn a_key_that_cannot_keep_to_one_slot_is_refused_before_anything_is_sent()
 }
 
 #[tokio::test]
-async fn a_prefix_decides_whether_a_key_keeps_to_one_slot() {
+async fn slot_check_includes_key_prefix() {
     let cluster = Cluster::with_masters(1);
     let manager = cluster.builder().key_prefix("{app}:").build().unwrap();
     with_timeout(manager.lock("a}b").acquire()).await.unwrap().release().await.unwrap();
@@ -110,7 +110,7 @@ async fn a_prefix_decides_whether_a_key_keeps_to_one_slot() {
 }
 
 #[tokio::test]
-async fn a_quorum_with_a_cluster_in_it_refuses_such_keys_too() {
+async fn quorum_containing_cluster_rejects_cross_slot_key() {
     let cluster = Cluster::with_masters(1);
     let nodes = [cluster.pool().into(), Node::in_memory(), Node::in_memory()];
     let manager = LockManager::quorum(nodes).build().unwrap();
@@ -118,9 +118,9 @@ async fn a_quorum_with_a_cluster_in_it_refuses_such_keys_too() {
     with_timeout(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
 }
 
-/// Each master is one of its servers, whichever of them a URL names.
+/// Both nodes discover the same masters, whichever seed node their URLs name.
 #[tokio::test]
-async fn a_cluster_named_by_two_of_its_servers_is_refused() {
+async fn two_seeds_of_same_cluster_are_rejected_as_duplicate_nodes() {
     let cluster = Cluster::with_masters(3);
     let names = cluster.servers[..2].iter().map(Server::name);
     let nodes = names.clone().map(|name| Node::open(format!("redis-cluster://{name}")).unwrap());
@@ -132,13 +132,13 @@ async fn a_cluster_named_by_two_of_its_servers_is_refused() {
 }
 
 #[test]
-fn what_the_crate_takes_for_one_slot_is_one_slot_to_the_server() {
+fn slot_check_agrees_with_cluster_keyslot() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let cluster = Cluster::with_masters(1);
     let (manager, server) = (cluster.manager(), &cluster.servers[0]);
     let config = Config { failure_persistence: None, ..Config::default() };
     let property = TestRunner::new(config).run(&"[{}ab:]{1,8}", |key| {
-        // The server refuses a script whose keys lie in different slots.
+        // The server rejects a script whose keys are in different slots.
         match runtime.block_on(async { with_timeout(manager.inspect(&key)).await }) {
             Ok(_) => assert_eq!(slot(server, &key), slot(server, &fence(&key)), "{key:?}"),
             Err(error) => assert!(error.is_config() && !has_tag(&key), "{key:?}: {error:?}"),
@@ -149,7 +149,7 @@ fn what_the_crate_takes_for_one_slot_is_one_slot_to_the_server() {
 }
 
 #[tokio::test]
-async fn a_lock_is_extended_and_released_after_its_slot_has_moved() {
+async fn extend_and_release_work_after_slot_migration() {
     let cluster = Cluster::with_masters(3);
     let manager = cluster.manager();
     let guard = with_timeout(manager.lock("k").ttl(secs(60)).acquire()).await.unwrap();
@@ -163,7 +163,7 @@ async fn a_lock_is_extended_and_released_after_its_slot_has_moved() {
 }
 
 #[tokio::test]
-async fn a_lock_is_extended_and_released_while_its_slot_is_moving() {
+async fn extend_and_release_work_during_slot_migration() {
     let cluster = Cluster::with_masters(3);
     let manager = cluster.manager();
     let guard = with_timeout(manager.lock("k").ttl(secs(60)).acquire()).await.unwrap();
@@ -178,7 +178,7 @@ async fn a_lock_is_extended_and_released_while_its_slot_is_moving() {
 }
 
 #[tokio::test]
-async fn a_lock_dropped_after_its_slot_has_moved_is_released() {
+async fn drop_releases_lock_after_slot_migration() {
     let cluster = Cluster::with_masters(3);
     let manager = cluster.manager();
     let guard = with_timeout(manager.lock("k").ttl(secs(600)).acquire()).await.unwrap();
@@ -186,11 +186,11 @@ async fn a_lock_dropped_after_its_slot_has_moved_is_released() {
     moving.migrate_all_keys();
     moving.finish();
     drop(guard);
-    eventually("it is released", async || cluster.lock_keys().is_empty()).await;
+    eventually("the lock is released", async || cluster.lock_keys().is_empty()).await;
 }
 
 #[tokio::test]
-async fn a_dead_server_is_an_outage_of_its_own_keys_only() {
+async fn dead_master_affects_only_its_own_slots() {
     let cluster = Cluster::with_masters(3);
     let manager = cluster.builder().node_timeout(secs(1)).build().unwrap();
     let keys = cluster.keys();
@@ -204,14 +204,14 @@ async fn a_dead_server_is_an_outage_of_its_own_keys_only() {
         let error = with_timeout(manager.lock(&keys[0]).try_acquire()).await.unwrap_err();
         assert!(error.is_unavailable(), "{error:?}");
         assert_eq!(error.node_errors()[0].node(), cluster.addresses());
-        assert!(error_messages(&error.node_errors()[0]).len() > 1, "it says why");
+        assert!(error_messages(&error.node_errors()[0]).len() > 1, "the error has a source");
         let guard = with_timeout(manager.lock(alive).acquire()).await.unwrap();
         with_timeout(guard.release()).await.unwrap();
     }
 }
 
 #[tokio::test]
-async fn a_manager_works_again_once_the_dead_server_is_back() {
+async fn manager_recovers_after_master_restart() {
     let cluster = Cluster::with_masters(3);
     let manager = cluster.builder().node_timeout(millis(500)).build().unwrap();
     with_timeout(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
@@ -219,14 +219,14 @@ async fn a_manager_works_again_once_the_dead_server_is_back() {
     server.kill();
     assert!(with_timeout(manager.lock("k").try_acquire()).await.unwrap_err().is_unavailable());
     server.restart();
-    eventually("it works again", async || {
+    eventually("acquire succeeds again", async || {
         with_timeout(manager.lock("k").try_acquire()).await.is_ok()
     })
     .await;
 }
 
 #[tokio::test]
-async fn a_silent_server_is_an_outage_of_its_own_keys_only() {
+async fn unresponsive_master_affects_only_its_own_slots() {
     let cluster = Cluster::with_masters(3);
     for silent in [0, 2] {
         let manager = cluster.builder().node_timeout(millis(500)).build().unwrap();
@@ -242,14 +242,14 @@ async fn a_silent_server_is_an_outage_of_its_own_keys_only() {
         for _ in 0..2 {
             let error = with_timeout(manager.lock(sick).ttl(secs(3)).acquire()).await.unwrap_err();
             assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
-            // What the client sends late, behind its release, the TTL ends.
-            eventually("the others are found again", async || {
+            // redis-rs may resend an acquire after its release. The short TTL then frees the key.
+            eventually("the other servers are reachable again", async || {
                 with_timeout(manager.lock(healthy).ttl(secs(3)).try_acquire()).await.is_ok()
             })
             .await;
         }
         silent.resume();
-        eventually("it works again", async || {
+        eventually("acquire succeeds again", async || {
             with_timeout(manager.lock(sick).ttl(secs(3)).try_acquire()).await.is_ok()
         })
         .await;
@@ -257,7 +257,7 @@ async fn a_silent_server_is_an_outage_of_its_own_keys_only() {
 }
 
 #[tokio::test]
-async fn broken_connections_are_survived() {
+async fn extend_survives_killed_connections() {
     let cluster = Cluster::with_masters(3);
     let manager = cluster.manager();
     let guard = with_timeout(manager.lock("k").ttl(secs(60)).acquire()).await.unwrap();
@@ -271,9 +271,9 @@ async fn broken_connections_are_survived() {
     assert_eq!(cluster.get("k"), None);
 }
 
-/// A cluster of one server, which everybody reaches through a proxy.
+/// Starts a one-server cluster that all clients reach through a proxy.
 fn behind_a_proxy() -> (Cluster, Proxy, LockManager) {
-    // Said when the server starts: Redis 6 does not take it later, and everybody would connect past the proxy.
+    // The port must be announced at startup. Redis 6 does not apply it later, and clients would bypass the proxy.
     let listener = Proxy::bind();
     let cluster = Cluster::with_announced_port(listener.local_addr().unwrap().port());
     let proxy = Proxy::with_listener(listener, &cluster.servers[0]);
@@ -283,12 +283,12 @@ fn behind_a_proxy() -> (Cluster, Proxy, LockManager) {
     (cluster, proxy, manager)
 }
 
-/// Runs `work` while its first reply is lost together with the connection, and the next goes through.
+/// Runs `work`, dropping its first reply and closing the connection. Later replies get through.
 async fn with_a_lost_reply<T>(server: &Server, proxy: &Proxy, work: impl Future<Output = T>) -> T {
     let scripts = server.script_calls();
     proxy.drop_replies();
     let accident = async {
-        eventually("the server has run it", async || server.script_calls() > scripts).await;
+        eventually("the server has run the script", async || server.script_calls() > scripts).await;
         proxy.heal();
         proxy.disconnect_all();
     };
@@ -296,22 +296,22 @@ async fn with_a_lost_reply<T>(server: &Server, proxy: &Proxy, work: impl Future<
 }
 
 #[tokio::test]
-async fn a_release_that_is_sent_twice_is_a_release() {
+async fn resent_release_succeeds() {
     let (cluster, proxy, manager) = behind_a_proxy();
     let server = &cluster.servers[0];
-    // The server knows the script.
+    // Loads the scripts into the server's cache.
     with_timeout(manager.lock("other").acquire()).await.unwrap().release().await.unwrap();
     let guard = with_timeout(manager.lock("k").acquire()).await.unwrap();
     let token = guard.fencing_token();
     let before = server.script_calls();
     with_a_lost_reply(server, &proxy, guard.release()).await.unwrap();
-    assert!(server.script_calls() >= before + 2, "it was sent twice");
+    assert!(server.script_calls() >= before + 2, "the release was sent twice");
     let next = with_timeout(manager.lock("k").acquire()).await.unwrap();
     assert!(next.fencing_token() > token);
 }
 
 #[tokio::test]
-async fn an_acquire_that_is_sent_twice_is_one_grant() {
+async fn resent_acquire_grants_once() {
     let (cluster, proxy, manager) = behind_a_proxy();
     let server = &cluster.servers[0];
     with_timeout(manager.lock("other").acquire()).await.unwrap().release().await.unwrap();
@@ -324,7 +324,7 @@ async fn an_acquire_that_is_sent_twice_is_one_grant() {
 }
 
 #[tokio::test]
-async fn a_chosen_owners_acquire_that_is_sent_twice_is_one_grant() {
+async fn resent_acquire_with_chosen_owner_grants_once() {
     let (cluster, proxy, manager) = behind_a_proxy();
     let server = &cluster.servers[0];
     with_timeout(manager.lock("other").acquire()).await.unwrap().release().await.unwrap();
@@ -337,7 +337,7 @@ async fn a_chosen_owners_acquire_that_is_sent_twice_is_one_grant() {
 }
 
 #[tokio::test]
-async fn a_lock_that_was_deleted_is_not_held_even_if_its_release_is_sent_twice() {
+async fn resent_release_of_deleted_lock_reports_not_held() {
     let (cluster, proxy, manager) = behind_a_proxy();
     let server = &cluster.servers[0];
     with_timeout(manager.lock("other").acquire()).await.unwrap().release().await.unwrap();
@@ -348,7 +348,7 @@ async fn a_lock_that_was_deleted_is_not_held_even_if_its_release_is_sent_twice()
 }
 
 #[tokio::test]
-async fn a_release_is_heard_on_any_server_of_the_cluster() {
+async fn release_notice_reaches_subscriber_on_any_server() {
     let cluster = Cluster::with_masters(3);
     for server in &cluster.servers {
         let node = Node::from(cluster.pool()).with_notices(server.url()).unwrap();
@@ -356,10 +356,10 @@ async fn a_release_is_heard_on_any_server_of_the_cluster() {
         let manager = LockManager::single(node).node_timeout(patience).build().unwrap();
         let guard =
             with_timeout(cluster.manager().lock("k").ttl(secs(600)).acquire()).await.unwrap();
-        // Only a notice can wake it: each look counts, and the delay is longer than anything lasts.
+        // Only a notice can wake the waiter: limited retries disable polling, and the delay outlasts the test.
         let retry = Retry::jittered(secs(500), millis(0)).max_retries(5);
         let waiter = tokio::spawn(manager.lock("k").retry(retry).acquire());
-        eventually("the waiter listens", async || {
+        eventually("the waiter subscribes", async || {
             let heard: Vec<Value> = server.query(&["PUBSUB", "CHANNELS", "{k}:released"]);
             !heard.is_empty()
         })
@@ -370,7 +370,7 @@ async fn a_release_is_heard_on_any_server_of_the_cluster() {
 }
 
 #[tokio::test]
-async fn a_waiter_without_notices_all_served() {
+async fn waiter_acquires_after_release_without_explicit_notices() {
     let cluster = Cluster::with_masters(3);
     let guard = with_timeout(cluster.manager().lock("k").acquire()).await.unwrap();
     let waiter = tokio::spawn(cluster.manager().lock("k").acquire());
@@ -380,7 +380,7 @@ async fn a_waiter_without_notices_all_served() {
 }
 
 #[tokio::test]
-async fn a_user_with_few_rights_can_lock() {
+async fn minimal_acl_permissions_suffice() {
     let cluster = Cluster::with_masters(3);
     let rules = "resetkeys ~app:* ~{app:*}:fence resetchannels &app:*:released &{app:*}:released \
                  -@all +eval +evalsha +ping +get +set +pttl +pexpire +del +publish +cluster|slots";
@@ -398,7 +398,7 @@ async fn a_user_with_few_rights_can_lock() {
 }
 
 #[test]
-fn two_clusters_are_two_nodes_and_one_is_one() {
+fn quorum_accepts_distinct_cluster_pools_and_rejects_clones() {
     let pool = |port: u16| pool(vec![format!("redis://127.0.0.1:{port}")]);
     assert!(LockManager::quorum([pool(1), pool(2), pool(3)]).build().is_ok());
     let one = pool(1);
@@ -407,7 +407,7 @@ fn two_clusters_are_two_nodes_and_one_is_one() {
 }
 
 #[test]
-fn a_cluster_goes_by_the_address_of_its_notices_without_credentials() {
+fn cluster_pool_name_has_notice_address_without_credentials() {
     let node = Node::from(pool(vec!["redis://ann:secret@h:7000".to_owned()]));
     assert_eq!(node.name(), "cluster");
     let node = node.with_notices("redis://ann:secret@h:7000").unwrap();
@@ -415,7 +415,7 @@ fn a_cluster_goes_by_the_address_of_its_notices_without_credentials() {
     assert!(!format!("{node:?}").contains("secret"));
 }
 
-/// The key of the fencing counter, as the guide has it.
+/// The key of the fencing counter, as documented in the guide.
 fn fence(key: &str) -> String {
     if has_tag(key) { format!("{key}:fence") } else { format!("{{{key}}}:fence") }
 }
@@ -429,9 +429,9 @@ fn slot(server: &Server, key: &str) -> u64 {
     server.query(&["CLUSTER", "KEYSLOT", key])
 }
 
-/// The library would take those of one server for all of them.
+/// redis-rs would silently apply one server's settings to all of them.
 #[test]
-fn the_urls_of_a_cluster_say_the_same() {
+fn seed_urls_with_different_settings_are_rejected() {
     let cluster =
         |urls: [&str; 2]| Node::cluster(urls).map(drop).map_err(|error| error.to_string());
     cluster(["redis://:secret@a:7000", "redis://:secret@b:7000"]).unwrap();
@@ -447,9 +447,9 @@ fn the_urls_of_a_cluster_say_the_same() {
     }
 }
 
-/// By default a cluster serves no key at all while some have no master.
+/// By default, a cluster serves no keys at all while any slot has no master.
 #[tokio::test]
-async fn a_cluster_that_is_down_is_not_taken_for_one_without_locks() {
+async fn list_and_preflight_report_cluster_down() {
     let cluster = Cluster::with_masters(3);
     let guard = with_timeout(cluster.manager().lock("k").acquire()).await.unwrap();
     for server in &cluster.servers {

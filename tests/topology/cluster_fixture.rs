@@ -1,4 +1,4 @@
-//! A real Redis Cluster, made by the test that owns it.
+//! A real Redis Cluster, started and owned by a single test.
 
 use std::time::{Duration, Instant};
 
@@ -30,21 +30,21 @@ impl Cluster {
         let is_connected =
             |replica: &Server| replication_info(replica, "master_link_status") == "up";
         wait_until("the replicas are up", || replicas.iter().all(is_connected));
-        // A master that dies before its replica is known to all has none.
+        // A replica can only be promoted once all servers have discovered it.
         let sees_all_replicas = |server: &Server| {
             let nodes: String = server.query(&["CLUSTER", "NODES"]);
             nodes.lines().filter(|node| node.contains("slave")).count() == n
         };
-        wait_until("all know the replicas", || cluster.servers.iter().all(sees_all_replicas));
+        wait_until("all servers list the replicas", || cluster.servers.iter().all(sees_all_replicas));
         cluster
     }
 
-    /// Starts one server that sends its clients to this port.
+    /// Starts one server that announces `port` to its clients.
     pub(crate) fn with_announced_port(port: u16) -> Self {
         Self::start(1, 0, &["--cluster-announce-port", &port.to_string()])
     }
 
-    /// Starts `n` servers that speak TLS with one another, and with clients on ports of their own.
+    /// Starts `n` servers that use TLS on the cluster bus, and have a separate TLS port for clients.
     pub(crate) fn with_tls(n: usize, certificate: &Certificate) -> Self {
         Self::start(n, 0, &[&certificate.args()[..], &["--tls-cluster", "yes"]].concat())
     }
@@ -75,11 +75,11 @@ impl Cluster {
             servers[0].command(&["CLUSTER", "MEET", host, port]);
         }
         let cluster = Self { servers };
-        wait_until("all servers know the whole cluster", || cluster.is_converged());
+        wait_until("the cluster has converged", || cluster.is_converged());
         cluster
     }
 
-    /// The addresses of all servers, as a URL has them.
+    /// The addresses of all servers, separated by commas as in a URL.
     pub(crate) fn addresses(&self) -> String {
         let names: Vec<String> = self.servers.iter().map(Server::name).collect();
         names.join(",")
@@ -98,7 +98,7 @@ impl Cluster {
         pool(urls)
     }
 
-    /// A builder over the cluster, patient enough for a loaded machine.
+    /// A builder for the cluster, with timeouts that are long enough for a loaded machine.
     pub(crate) fn builder(&self) -> LockManagerBuilder {
         let timeout = Duration::from_secs(10);
         LockManager::single(self.node())
@@ -111,19 +111,19 @@ impl Cluster {
         self.builder().build().expect("the settings are valid")
     }
 
-    /// The server that answers for a key.
+    /// The master that serves the key's slot.
     pub(crate) fn master_for(&self, key: &str) -> &Server {
         let serves = |server: &&Server| server.try_query::<Value>(&["GET", key]).is_ok();
         self.servers.iter().find(serves).expect("some server has the slot")
     }
 
-    /// The replica of a master, with which it was started.
+    /// The replica that was assigned to `master` at startup.
     pub(crate) fn replica_of(&self, master: &Server) -> &Server {
         let index = self.servers.iter().position(|server| server.port() == master.port());
-        &self.servers[index.expect("it is of this cluster") + self.servers.len() / 2]
+        &self.servers[index.expect("the master is in this cluster") + self.servers.len() / 2]
     }
 
-    /// What is stored under a key, wherever it lies.
+    /// Reads a key from the master that serves it.
     pub(crate) fn get(&self, key: &str) -> Option<String> {
         self.master_for(key).get(key)
     }
@@ -132,12 +132,12 @@ impl Cluster {
         self.servers.iter().flat_map(Server::lock_keys).collect()
     }
 
-    /// Keys enough that each server has some.
+    /// Enough keys that every master serves some of them.
     pub(crate) fn keys(&self) -> Vec<String> {
         (0..40).map(|n| format!("job:{n}")).collect()
     }
 
-    /// Begins to move a key's slot to another server; returns the slot, its old and its new server.
+    /// Starts migrating the key's slot to another master.
     pub(crate) fn start_migration(&self, key: &str) -> SlotMigration<'_> {
         let from = self.master_for(key);
         let is_other = |server: &&Server| {
@@ -158,7 +158,7 @@ impl Cluster {
             let known = format!("cluster_known_nodes:{}\r\n", self.servers.len());
             let lines = ["cluster_state:ok", "cluster_slots_assigned:16384", known.as_str()];
             let nodes: String = server.query(&["CLUSTER", "NODES"]);
-            // What is published goes only to those with whom the handshake is over and the link stands.
+            // Published messages only reach servers that have completed the handshake and are connected.
             let is_connected =
                 |node: &str| node.contains(" connected") && !node.contains("handshake");
             lines.iter().all(|line| info.contains(line)) && nodes.lines().all(is_connected)
@@ -166,7 +166,7 @@ impl Cluster {
     }
 }
 
-/// A slot on its way from one server to another.
+/// A slot migration in progress.
 #[derive(Debug)]
 pub(crate) struct SlotMigration<'a> {
     cluster: &'a Cluster,
@@ -176,10 +176,10 @@ pub(crate) struct SlotMigration<'a> {
 }
 
 impl SlotMigration<'_> {
-    /// Moves the keys; the slot still belongs to the old server, which points to the new one.
+    /// Moves the keys. The slot still belongs to the source server, which redirects clients to the target.
     pub(crate) fn migrate_all_keys(&self) {
         let keys: Vec<String> = self.from.query(&["CLUSTER", "GETKEYSINSLOT", &self.slot, "1000"]);
-        assert!(!keys.is_empty(), "there is something to move");
+        assert!(!keys.is_empty(), "the slot has keys to migrate");
         self.migrate(&keys.iter().map(String::as_str).collect::<Vec<_>>());
     }
 
@@ -195,14 +195,14 @@ impl SlotMigration<'_> {
         self.from.command(&migrate);
     }
 
-    /// Gives the slot to the new server.
+    /// Assigns the slot to the target server, and waits until all servers agree.
     pub(crate) fn finish(&self) {
         let target_id = node_id(self.to);
         for server in [self.to, self.from] {
             server.command(&["CLUSTER", "SETSLOT", &self.slot, "NODE", &target_id]);
         }
         let slot = self.slot.clone();
-        wait_until("everybody knows of the move", || {
+        wait_until("all servers list the slot's new owner", || {
             let moved = |server: &Server| {
                 let nodes: String = server.query(&["CLUSTER", "NODES"]);
                 nodes.lines().any(|line| line.starts_with(&target_id) && has_slot(line, &slot))
@@ -216,23 +216,23 @@ impl SlotMigration<'_> {
     }
 }
 
-/// A pool over the cluster that these URLs lead to.
+/// Creates a cluster pool with these seed URLs.
 pub(crate) fn pool(urls: Vec<String>) -> cluster::Pool {
     cluster::Config::from_urls(urls).create_pool(None).expect("the URLs are valid")
 }
 
-/// Waits until `condition` is true; fails the test when it is not within [`BOUND`].
+/// Waits until `condition` is true. Panics after [`MAX_WAIT`].
 pub(crate) fn wait_until(description: &str, condition: impl Fn() -> bool) {
     let start = Instant::now();
     while !condition() {
-        assert!(start.elapsed() < MAX_WAIT, "never came true: {description}");
+        assert!(start.elapsed() < MAX_WAIT, "timed out waiting until: {description}");
         std::thread::sleep(Duration::from_millis(10));
     }
 }
 
-/// What a server tells of its replication; nothing, while it does not answer.
+/// A field of `INFO replication`, or an empty string if the query fails.
 pub(crate) fn replication_info(server: &Server, field: &str) -> String {
-    // A Sentinel cuts all connections to a server whose role it changes.
+    // Sentinel closes all client connections of a server whose role it changes.
     let info: String = server.try_query(&["INFO", "replication"]).unwrap_or_default();
     let value = info.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'));
     value.unwrap_or_default().trim().to_owned()

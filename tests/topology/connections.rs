@@ -1,5 +1,4 @@
-//! The connections to clusters and behind Sentinel: how they are set up, that they end, and what is said where none can be
-//! made.
+//! Cluster and Sentinel connections: TCP settings, shutdown, connect errors and the rate of reconnects.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -11,13 +10,13 @@ use crate::notices::is_listened_to;
 use crate::sentinel_fixture::{MASTER_NAME, Sentinels};
 use crate::support::{Proxy, Server, eventually, millis, secs, with_timeout};
 
-/// Our settings are put on a connection all at once, `TCP_NODELAY` with them; of the keepalive alone Linux tells.
+/// Linux exposes only the keepalive timer. It implies `TCP_NODELAY` too, because all settings are applied together.
 #[cfg(target_os = "linux")]
 #[tokio::test]
-async fn every_connection_is_kept_alive_and_ends_with_its_manager() {
+async fn connections_use_keepalive_and_close_with_manager() {
     let cluster = Cluster::with_masters(3);
     let urls = cluster.servers.iter().map(as_ann);
-    // Who waits for a cluster has a connection of its own for notices.
+    // One connection for each master, and a separate one for the waiter's release notices.
     let node = Node::cluster(urls).unwrap();
     lives_and_ends(&cluster.servers, node, cluster.keys(), 4).await;
     let fixture = Sentinels::start();
@@ -35,8 +34,8 @@ async fn lives_and_ends(servers: &[Server], node: Node, keys: Vec<String>, conne
     let guard = with_timeout(manager.lock("k").ttl(secs(600)).acquire()).await.unwrap();
     let retry = Retry::jittered(secs(500), secs(0)).max_retries(5);
     let waiter = tokio::spawn(manager.lock("k").retry(retry).acquire());
-    eventually("the waiter listens", async || servers.iter().any(is_listened_to)).await;
-    eventually("each is probed within 30 s", async || {
+    eventually("the waiter subscribes", async || servers.iter().any(is_listened_to)).await;
+    eventually("every connection has a keepalive probe due within 30 s", async || {
         let probed = probed_connections();
         let ours: Vec<u16> = servers.iter().flat_map(ports_of_ann).collect();
         let is_soon = |port| probed.get(port).is_some_and(|due| *due <= 30.0);
@@ -47,16 +46,16 @@ async fn lives_and_ends(servers: &[Server], node: Node, keys: Vec<String>, conne
     drop(waiter.await);
     with_timeout(guard.release()).await.unwrap();
     drop(manager);
-    eventually("none is left", async || servers.iter().all(|s| ports_of_ann(s).is_empty())).await;
+    eventually("all connections are closed", async || servers.iter().all(|s| ports_of_ann(s).is_empty())).await;
 }
 
-/// The local ports of connections whose next keepalive probe is due, and in how many seconds.
+/// Maps the local port of each connection with a keepalive timer to the seconds until its next probe.
 fn probed_connections() -> BTreeMap<u16, f64> {
     let table = std::fs::read_to_string("/proc/self/net/tcp").unwrap();
     let read = |line: &str| {
         let fields: Vec<&str> = line.split_whitespace().collect();
         let port = u16::from_str_radix(fields[1].split_once(':')?.1, 16).ok()?;
-        // The second kind of timer, and its hundredths of a second.
+        // Timer type 02 is keepalive. Its value is in hundredths of a second.
         let due = u32::from_str_radix(fields[5].strip_prefix("02:")?, 16).ok()?;
         Some((port, f64::from(due) / 100.0))
     };
@@ -78,7 +77,7 @@ fn as_ann(server: &Server) -> String {
 }
 
 #[tokio::test]
-async fn a_wrong_password_is_no_outage() {
+async fn wrong_password_fails_immediately() {
     let cluster = Cluster::with_masters(1);
     cluster.servers[0].create_user("ann", "right", &["~*", "&*", "+@all"]);
     let fixture = Sentinels::start();
@@ -96,10 +95,10 @@ async fn a_wrong_password_is_no_outage() {
     }
 }
 
-/// Many containers and NATs do so.
+/// This is common with containers and NAT.
 #[tokio::test]
-async fn a_cluster_that_announces_what_cannot_be_reached_is_told_as_such() {
-    // Nobody listens there any more.
+async fn error_names_unreachable_announced_address() {
+    // The listener is dropped, so the port is closed.
     let port = Proxy::bind().local_addr().unwrap().port();
     let cluster = Cluster::with_announced_port(port);
     let manager = LockManager::single(cluster.node()).node_timeout(secs(2)).build().unwrap();
@@ -108,9 +107,9 @@ async fn a_cluster_that_announces_what_cannot_be_reached_is_told_as_such() {
     assert!(error.contains(&told) && error.contains("refused"), "{error}");
 }
 
-/// The client's library gives up a connection after a second.
+/// By default, redis-rs times out a connect after 1 s.
 #[tokio::test]
-async fn a_cluster_may_be_far_away() {
+async fn acquire_tolerates_high_latency_to_cluster() {
     let listener = Proxy::bind();
     let cluster = Cluster::with_announced_port(listener.local_addr().unwrap().port());
     let proxy = Proxy::with_listener(listener, &cluster.servers[0]);
@@ -121,7 +120,7 @@ async fn a_cluster_may_be_far_away() {
 }
 
 #[tokio::test]
-async fn a_cluster_without_tls_is_told_as_such() {
+async fn tls_url_for_plaintext_cluster_is_diagnosed() {
     let cluster = Cluster::with_masters(1);
     let node = Node::open(cluster.url().replace("redis-", "rediss-"));
     let Ok(node) = node else { return }; // The crate was built without TLS.
@@ -130,23 +129,23 @@ async fn a_cluster_without_tls_is_told_as_such() {
     assert!(error.to_string().contains("does not speak TLS on this port"), "{error}");
 }
 
-/// The connections that one waiter may open to a server in a second.
+/// Maximum connections per second that one waiter may open to a server.
 const MOST: f64 = 5.0;
 
-/// Has somebody wait for a key for a while, and asserts how many connections that has opened to a server.
+/// Runs a waiter for a few seconds, and asserts that the rate of its connects to `server` is within the limit.
 async fn assert_rests(manager: &LockManager, key: &str, server: &Server) {
     let (waiter, before) = (tokio::spawn(manager.lock(key).acquire()), server.accepted());
     let began = Instant::now();
     tokio::time::sleep(secs(4)).await;
-    // Beside that which asks.
+    // Excludes the connection that reads the count.
     let (came, took) = (server.accepted() - before - 1, began.elapsed());
     assert!(came as f64 <= MOST * took.as_secs_f64(), "{came} connections in {took:?}");
-    assert!(!waiter.is_finished(), "it waits");
+    assert!(!waiter.is_finished(), "the waiter is still waiting");
     waiter.abort();
 }
 
 #[tokio::test]
-async fn a_cluster_whose_addresses_nobody_reaches_is_left_in_peace() {
+async fn reconnects_are_rate_limited_if_announced_address_is_unreachable() {
     let closed = Proxy::bind().local_addr().unwrap().port();
     let cluster = Cluster::with_announced_port(closed);
     let manager = LockManager::single(cluster.node()).outage_patience(secs(600)).build().unwrap();
@@ -154,7 +153,7 @@ async fn a_cluster_whose_addresses_nobody_reaches_is_left_in_peace() {
 }
 
 #[tokio::test]
-async fn a_cluster_without_one_of_its_servers_is_left_in_peace() {
+async fn reconnects_are_rate_limited_if_one_master_is_down() {
     let cluster = Cluster::with_masters(2);
     let manager = LockManager::single(cluster.node()).outage_patience(secs(600)).build().unwrap();
     let dead = cluster.master_for("k");
@@ -164,9 +163,9 @@ async fn a_cluster_without_one_of_its_servers_is_left_in_peace() {
     assert_rests(&manager, "k", alive).await;
 }
 
-/// A proxy that hangs up at the first command of each connection.
+/// The proxy closes the connections whenever a script is called.
 #[tokio::test]
-async fn a_cluster_that_hangs_up_is_left_in_peace() {
+async fn reconnects_are_rate_limited_if_cluster_closes_connections() {
     let listener = Proxy::bind();
     let cluster = Cluster::with_announced_port(listener.local_addr().unwrap().port());
     let proxy = Proxy::with_listener(listener, &cluster.servers[0]);

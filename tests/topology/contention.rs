@@ -1,4 +1,4 @@
-//! A hundred waiters on one key, in four processes' worth of managers.
+//! A fixture with 100 waiters on one key, spread over four managers as if in four processes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -8,14 +8,14 @@ use tokio::task::JoinSet;
 
 use crate::support::LONG_TTL;
 
-/// Those who wait, and what became of them.
+/// The waiter tasks, and the number of them that currently hold the lock.
 pub(crate) struct Contenders {
     waiters: JoinSet<redlatch::Result<()>>,
     holders: Arc<AtomicUsize>,
 }
 
 impl Contenders {
-    /// Has them wait for the key.
+    /// Spawns the waiters. Each acquires and releases `key` once.
     pub(crate) fn spawn(key: &str, manager: impl Fn() -> LockManager) -> Self {
         let (mut waiters, holders) = (JoinSet::new(), Arc::<AtomicUsize>::default());
         for _ in 0..4 {
@@ -28,7 +28,7 @@ impl Contenders {
         Self { waiters, holders }
     }
 
-    /// Waits until each of them has held the lock.
+    /// Waits until every waiter has held the lock.
     pub(crate) async fn join_all(mut self) {
         let mut acquired = 0;
         while let Some(waiter) = self.waiters.join_next().await {
@@ -44,7 +44,7 @@ async fn hold_once(
     holders: Arc<AtomicUsize>,
 ) -> redlatch::Result<()> {
     let guard = request.acquire().await?;
-    assert_eq!(holders.fetch_add(1, Ordering::SeqCst), 0, "two hold the lock at once");
+    assert_eq!(holders.fetch_add(1, Ordering::SeqCst), 0, "two waiters hold the lock at once");
     tokio::task::yield_now().await;
     holders.fetch_sub(1, Ordering::SeqCst);
     guard.release().await

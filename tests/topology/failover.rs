@@ -11,7 +11,7 @@ use crate::sentinel_fixture::{MASTER_NAME, Sentinels, fixed_sentinel, role};
 use crate::support::{Events, MAX_WAIT, Proxy, Server, eventually, millis, secs, with_timeout};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_hundred_waiters_outlive_the_master_of_a_cluster() {
+async fn lock_and_waiters_survive_cluster_failover() {
     let cluster = Cluster::with_replicas(3);
     let master = cluster.master_for("k");
     let replica = cluster.replica_of(master);
@@ -23,39 +23,39 @@ async fn a_hundred_waiters_outlive_the_master_of_a_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_hundred_waiters_outlive_the_master_of_sentinels() {
+async fn lock_and_waiters_survive_sentinel_failover() {
     let fixture = Sentinels::start();
     let [master, replica] = &fixture.servers;
     outlives(master, replica, || fixture.builder()).await;
     eventually("no key is left", async || replica.lock_keys().is_empty()).await;
 }
 
-/// Kills the master under a lock that is held and renewed, and for which a hundred wait.
+/// Kills the master while an auto-renewed lock has 100 waiters. Asserts that it survives and all waiters acquire it.
 async fn outlives(
     master: &Server,
     replica: &Server,
     builder: impl Fn() -> redlatch::LockManagerBuilder,
 ) {
     let manager = || {
-        builder().node_timeout(NODE_TIMEOUT).outage_patience(MAX_WAIT).build().expect("it is valid")
+        builder().node_timeout(NODE_TIMEOUT).outage_patience(MAX_WAIT).build().expect("the settings are valid")
     };
     let events = Events::default();
     let request = manager().lock("k").ttl(secs(600)).auto_renew_every(millis(100));
     let guard = with_timeout(request.on_renewal(events.callback()).acquire()).await.unwrap();
     let crowd = Contenders::spawn("k", manager);
     events.wait_for_renewals(2).await;
-    // What the master has not passed on dies with it.
+    // Unreplicated writes would be lost with the master.
     wait_until("the lock is replicated", || has(replica, "k") && has(replica, "{k}:fence"));
     master.kill();
     wait_until("the replica takes over", || replication_info(replica, "role") == "master");
     events.wait_for_renewals(2).await;
     assert!(guard.is_valid() && events.losses().is_empty(), "{:?}", events.all());
     with_timeout(guard.release()).await.unwrap();
-    tokio::time::timeout(4 * MAX_WAIT, crowd.join_all()).await.expect("all are served");
+    tokio::time::timeout(4 * MAX_WAIT, crowd.join_all()).await.expect("all waiters finish");
 }
 
 #[tokio::test]
-async fn a_lock_that_a_clusters_new_master_has_not_got_is_lost() {
+async fn unreplicated_lock_is_lost_after_cluster_failover() {
     let cluster = Cluster::with_replicas(3);
     let manager = cluster.builder().node_timeout(NODE_TIMEOUT).build().unwrap();
     let events = Events::default();
@@ -66,7 +66,7 @@ async fn a_lock_that_a_clusters_new_master_has_not_got_is_lost() {
     wait_until("the lock is replicated", || has(replica, "k"));
     master.kill();
     wait_until("the replica takes over", || replication_info(replica, "role") == "master");
-    // As if the master had died before it could pass it on.
+    // Simulates a master that died before it replicated the key.
     replica.del("k");
     assert_eq!(with_timeout(guard.lost()).await, LossReason::Taken);
     assert!(with_timeout(guard.release()).await.unwrap_err().is_not_held());
@@ -75,7 +75,7 @@ async fn a_lock_that_a_clusters_new_master_has_not_got_is_lost() {
 }
 
 #[tokio::test]
-async fn a_silent_master_of_a_cluster_is_left_for_its_replica() {
+async fn acquire_moves_to_replica_of_unresponsive_cluster_master() {
     let cluster = Cluster::with_replicas(3);
     let manager = cluster.builder().node_timeout(NODE_TIMEOUT).outage_patience(MAX_WAIT).build();
     let manager: LockManager = manager.unwrap();
@@ -303,7 +303,7 @@ fn has_client(server: &Server, field: &str) -> bool {
 }
 
 fn has(replica: &Server, key: &str) -> bool {
-    // A cluster's replica answers for its master's keys if it is asked to.
+    // After `READONLY`, a cluster replica serves reads of its master's keys.
     replica.try_query::<String>(&["READONLY"]).ok();
     replica.try_query::<Option<String>>(&["GET", key]).is_ok_and(|value| value.is_some())
 }

@@ -1,21 +1,21 @@
-//! All kinds of Redis: a cluster, a master behind Sentinel, sockets, and servers that know less.
+//! Tests against each Redis topology: Cluster, Sentinel, Unix sockets, and servers without RESP3.
 
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
-    reason = "a test fails by panicking, in its helpers too"
+    reason = "tests and their helpers fail by panicking"
 )]
 #![allow(
     clippy::disallowed_methods,
-    reason = "tests are callers: they spawn tasks and read clocks as callers do"
+    reason = "tests spawn tasks and read clocks as applications do"
 )]
 #![allow(
     clippy::future_not_send,
     clippy::large_futures,
-    reason = "tests await on the thread they run on"
+    reason = "test futures stay on the test's thread"
 )]
-#![allow(dead_code, unused_imports, unused_macros, reason = "the support serves other suites too")]
+#![allow(dead_code, unused_imports, unused_macros, reason = "other suites share `support`")]
 
 #[path = "../support/certificate.rs"]
 mod certificate;

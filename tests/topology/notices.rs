@@ -1,4 +1,4 @@
-//! Releases that are heard on a cluster and behind Sentinel.
+//! Release notices with Cluster and Sentinel.
 
 use redlatch::{LockManager, LockManagerBuilder, Retry};
 use std::time::{Duration, Instant};
@@ -8,7 +8,7 @@ use crate::sentinel_fixture::{Sentinels, role};
 use crate::support::{Server, eventually, millis, secs, with_timeout};
 
 #[tokio::test]
-async fn a_waiter_on_a_cluster_is_woken_by_a_release() {
+async fn release_wakes_waiter_on_cluster() {
     let cluster = Cluster::with_replicas(3);
     let (mine, theirs) = (cluster.manager(), cluster.manager());
     let mut times = Vec::new();
@@ -20,13 +20,13 @@ async fn a_waiter_on_a_cluster_is_woken_by_a_release() {
 }
 
 #[tokio::test]
-async fn a_listener_on_a_cluster_survives_the_server_it_listens_at() {
+async fn cluster_subscriber_reconnects_after_its_server_dies() {
     let cluster = Cluster::with_replicas(3);
     let (mine, theirs) = (cluster.manager(), cluster.manager());
     handed_on(&mine, &theirs, &cluster.servers).await;
     let heard_at = cluster.servers.iter().find(|server| is_listened_to(server)).unwrap();
     heard_at.kill();
-    eventually("the cluster goes on", async || {
+    eventually("the cluster recovers", async || {
         with_timeout(mine.lock("k").try_acquire()).await.is_ok()
     })
     .await;
@@ -34,7 +34,7 @@ async fn a_listener_on_a_cluster_survives_the_server_it_listens_at() {
 }
 
 #[tokio::test]
-async fn a_waiter_behind_sentinel_is_woken_before_and_after_a_failover() {
+async fn release_wakes_waiter_before_and_after_sentinel_failover() {
     let fixture = Sentinels::start();
     let manager = |builder: LockManagerBuilder| builder.outage_patience(secs(30)).build().unwrap();
     let (mine, theirs) = (manager(fixture.builder()), manager(fixture.builder()));
@@ -45,8 +45,8 @@ async fn a_waiter_behind_sentinel_is_woken_before_and_after_a_failover() {
     assert_eq!(role(&fixture.servers[1]), "master");
 }
 
-/// The time from the release by one manager to the acquire by another. Only a notice can wake the waiter: each look
-/// counts, and the delay is longer than anything lasts.
+/// Measures the time from a release by one manager to the acquire by another. Only a notice can wake the waiter:
+/// limited retries disable polling, and the retry delay outlasts the test.
 pub(crate) async fn handed_on(
     mine: &LockManager,
     theirs: &LockManager,
@@ -56,7 +56,7 @@ pub(crate) async fn handed_on(
     let retry = Retry::jittered(secs(500), millis(0)).max_retries(50);
     let looks = looks(servers);
     let waiter = tokio::spawn(theirs.lock("k").retry(retry).acquire());
-    eventually("the waiter has looked, and listens", async || {
+    eventually("the waiter has made an attempt and subscribed", async || {
         self::looks(servers) > looks && servers.iter().any(is_listened_to)
     })
     .await;
@@ -73,7 +73,7 @@ pub(crate) fn is_listened_to(server: &Server) -> bool {
     channels.is_ok_and(|channels| !channels.is_empty())
 }
 
-/// The scripts that were run on these servers, as far as they answer.
+/// The number of script calls on those servers that are reachable.
 fn looks(servers: &[Server]) -> usize {
     let calls = |server: &Server| {
         let stats = server.try_query::<String>(&["INFO", "commandstats"]).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Nodes that callers make of pools over a cluster and Sentinels.
+//! Nodes that are created from a caller's Cluster or Sentinel pool.
 
 use redlatch::{LockManager, Node, deadpool_redis::Config};
 
@@ -7,7 +7,7 @@ use crate::sentinel_fixture::Sentinels;
 use crate::support::{eventually, secs, with_timeout};
 
 #[tokio::test]
-async fn a_pool_over_a_cluster_is_a_node() {
+async fn cluster_pool_acquires_and_releases() {
     let cluster = Cluster::with_masters(3);
     let manager = LockManager::single(cluster.pool()).node_timeout(secs(10)).build().unwrap();
     for key in cluster.keys() {
@@ -19,19 +19,19 @@ async fn a_pool_over_a_cluster_is_a_node() {
 }
 
 #[tokio::test]
-async fn a_pool_behind_sentinel_finds_the_new_master() {
+async fn sentinel_pool_finds_new_master() {
     let fixture = Sentinels::start();
     let manager = LockManager::single(fixture.pool()).node_timeout(secs(2)).build().unwrap();
     with_timeout(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
     fixture.servers[0].kill();
-    eventually("the manager follows", async || {
+    eventually("the manager finds the new master", async || {
         with_timeout(manager.lock("k").try_acquire()).await.is_ok()
     })
     .await;
 }
 
 #[test]
-fn a_pool_and_a_url_of_one_server_are_one_node() {
+fn pool_and_url_with_same_address_are_duplicate_nodes() {
     let pool = Config::from_url("redis://h:7000").create_pool(None);
     let nodes = [Node::from(pool.unwrap()), Node::open("redis-cluster://g:7000,h:7000").unwrap()];
     assert!(LockManager::quorum(nodes).build().unwrap_err().is_config());

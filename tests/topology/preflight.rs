@@ -1,4 +1,4 @@
-//! What preflight finds on a cluster and under Sentinel.
+//! Preflight checks with Cluster and Sentinel.
 
 use redlatch::{Finding, LockManager, LockManagerBuilder, Node, Preflight, Severity};
 
@@ -7,7 +7,7 @@ use crate::sentinel_fixture::Sentinels;
 use crate::support::{Server, secs, with_timeout};
 
 #[tokio::test]
-async fn each_master_of_a_cluster_is_looked_at() {
+async fn preflight_checks_every_cluster_master() {
     let cluster = Cluster::with_masters(3);
     let preflight = asked(cluster.builder()).await;
     assert_eq!(checks(&preflight), ["persistence"; 3], "{preflight}");
@@ -27,7 +27,7 @@ async fn each_master_of_a_cluster_is_looked_at() {
 }
 
 #[tokio::test]
-async fn a_master_of_a_cluster_that_takes_no_writes_is_found() {
+async fn preflight_reports_cluster_master_that_rejects_writes() {
     let cluster = Cluster::with_masters(3);
     let found = async || {
         let preflight = asked(cluster.builder()).await;
@@ -41,13 +41,13 @@ async fn a_master_of_a_cluster_that_takes_no_writes_is_found() {
     alone.command(&["CONFIG", "SET", "min-replicas-to-write", "0"]);
     unable.force_save_failure();
     assert!(found().await[0].starts_with(&unable.name()));
-    // None are to be taken: that the last one failed does no harm.
+    // With snapshots disabled, the failed one no longer blocks writes.
     unable.command(&["CONFIG", "SET", "save", ""]);
     assert_eq!(found().await, Vec::<String>::new());
 }
 
 #[tokio::test]
-async fn a_cluster_and_one_of_its_servers_are_one_server() {
+async fn preflight_reports_cluster_and_its_member_as_same_server() {
     let cluster = Cluster::with_masters(3);
     let nodes = [Node::from(cluster.pool()), Node::open(cluster.servers[2].url()).unwrap()];
     let preflight = asked(LockManager::quorum(nodes)).await;
@@ -55,7 +55,7 @@ async fn a_cluster_and_one_of_its_servers_are_one_server() {
 }
 
 #[tokio::test]
-async fn a_user_of_a_cluster_hears_what_is_missing() {
+async fn preflight_reports_missing_acl_permission_on_cluster() {
     let cluster = Cluster::with_masters(3);
     if cluster.servers[0].skip_if_unsupported("redis.acl_check_cmd", (7, 0)) {
         return;
@@ -72,7 +72,7 @@ async fn a_user_of_a_cluster_hears_what_is_missing() {
 }
 
 #[tokio::test]
-async fn replicas_under_sentinel_are_pointed_out() {
+async fn preflight_reports_replicas_and_same_server_under_sentinel() {
     let fixture = Sentinels::start();
     let preflight = asked(fixture.builder().ttl(secs(60)).restart_quarantine(secs(60))).await;
     assert_eq!(checks(&preflight), ["replicas"], "{preflight}");

@@ -1,23 +1,23 @@
-//! A slot that moves while only a part of a lock has moved with it.
+//! Slot migrations during which a lock's key and its fencing counter are on different servers.
 
 use crate::cluster_fixture::Cluster;
 use crate::support::{MAX_WAIT, Server, eventually, secs, with_timeout};
 
 #[tokio::test]
-async fn a_lock_whose_parts_are_apart_is_extended_once_they_are_together() {
+async fn extend_succeeds_once_key_and_counter_have_both_migrated() {
     let cluster = Cluster::with_masters(3);
     let manager = cluster.manager();
     let guard = with_timeout(manager.lock("k").ttl(secs(60)).acquire()).await.unwrap();
     let moving = cluster.start_migration("k");
     let from = cluster.master_for("k");
-    // Neither server has both, so that each sends away who asks for both.
+    // Neither server has both keys now, so a script that uses both gets `TRYAGAIN`.
     moving.migrate_key("{k}:fence");
     let refusals = refusals(&cluster.servers);
     let extending = async {
         guard.extend(secs(600)).await.unwrap();
     };
     let joining = async {
-        eventually("it is sent away", async || self::refusals(&cluster.servers) > refusals).await;
+        eventually("a server returns TRYAGAIN", async || self::refusals(&cluster.servers) > refusals).await;
         moving.migrate_all_keys();
     };
     with_timeout(async { tokio::join!(extending, joining) }).await;
@@ -28,9 +28,10 @@ async fn a_lock_whose_parts_are_apart_is_extended_once_they_are_together() {
     assert_eq!(moving.to().get("k"), None);
 }
 
-/// Its counter lies at one server, and the lock would be made at the other: until the slot has moved neither will.
+/// The counter is on the source server, and a new lock key would be created on the target. Neither server runs the
+/// script until the slot has moved.
 #[tokio::test]
-async fn a_lock_that_is_free_is_taken_once_its_slot_has_moved() {
+async fn acquire_succeeds_once_slot_migration_finishes() {
     let cluster = Cluster::with_masters(3);
     let manager = cluster.builder().outage_patience(MAX_WAIT).build().unwrap();
     let before = with_timeout(manager.lock("k").acquire()).await.unwrap();
@@ -39,7 +40,7 @@ async fn a_lock_that_is_free_is_taken_once_its_slot_has_moved() {
     let moving = cluster.start_migration("k");
     let refusals = refusals(&cluster.servers);
     let moves = async {
-        eventually("it is sent away", async || self::refusals(&cluster.servers) > refusals).await;
+        eventually("a server returns TRYAGAIN", async || self::refusals(&cluster.servers) > refusals).await;
         moving.migrate_all_keys();
         moving.finish();
     };
@@ -51,7 +52,7 @@ async fn a_lock_that_is_free_is_taken_once_its_slot_has_moved() {
     with_timeout(guard.release()).await.unwrap();
 }
 
-/// How often these servers have said `TRYAGAIN`.
+/// The number of `TRYAGAIN` errors that these servers have returned.
 fn refusals(servers: &[Server]) -> u64 {
     let said = |server: &Server| {
         let stats: String = server.query(&["INFO", "errorstats"]);

@@ -1,4 +1,4 @@
-//! Locks on a master that Sentinels watch, through its failovers.
+//! Locks on a master that is monitored by Sentinel, including failovers.
 
 use redlatch::{
     Credentials, Error, LockGuard, LockManager, LossReason, Node, Retry, deadpool_redis::sentinel,
@@ -9,7 +9,7 @@ use crate::sentinel_fixture::{MASTER_NAME, Sentinels, role};
 use crate::support::{Events, Proxy, Server, eventually, millis, secs, with_timeout};
 
 #[tokio::test]
-async fn a_lock_lives_on_the_master() {
+async fn lock_is_stored_on_master() {
     let fixture = Sentinels::start();
     let manager = fixture.manager();
     let guard = with_timeout(manager.lock("k").ttl(secs(60)).acquire()).await.unwrap();
@@ -18,17 +18,17 @@ async fn a_lock_lives_on_the_master() {
     with_timeout(guard.release()).await.unwrap();
     assert_eq!(fixture.servers[0].get("k"), None);
     drop(with_timeout(manager.lock("dropped").acquire()).await.unwrap());
-    eventually("it is released", async || fixture.servers[0].lock_keys().is_empty()).await;
+    eventually("the lock is released", async || fixture.servers[0].lock_keys().is_empty()).await;
 }
 
 #[tokio::test]
-async fn after_a_dead_master_locks_are_taken_on_the_new_one() {
+async fn acquire_uses_new_master_after_crash() {
     let fixture = Sentinels::start();
     let manager = fixture.manager();
     with_timeout(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
     fixture.servers[0].kill();
     let mut taken = None;
-    eventually("the manager follows", async || {
+    eventually("the manager finds the new master", async || {
         taken = with_timeout(manager.lock("k").try_acquire()).await.ok();
         taken.is_some()
     })
@@ -40,14 +40,14 @@ async fn after_a_dead_master_locks_are_taken_on_the_new_one() {
 }
 
 #[tokio::test]
-async fn sentinels_and_their_master_have_passwords_of_their_own() {
+async fn sentinels_and_master_can_have_different_passwords() {
     let fixture = Sentinels::start();
     fixture.servers[0].create_user("ann", "right", &["~*", "&*", "+@all"]);
     let one_url = Node::open(format!("redis-sentinel://ann:right@{}", fixture.name())).unwrap();
     locks_as_ann(&fixture, one_url).await;
     let urls = fixture.sentinels.iter().enumerate().map(|(at, sentinel)| {
         sentinel.command(&["ACL", "SETUSER", "watch", "on", &format!(">of-{at}"), "+@all"]);
-        // Who names no user, or another's password, learns nothing.
+        // From now on, this Sentinel only serves clients that have its own password.
         sentinel.command(&["ACL", "SETUSER", "default", "off"]);
         format!("redis://watch:of-{at}@{}", sentinel.name())
     });
@@ -60,7 +60,7 @@ async fn sentinels_and_their_master_have_passwords_of_their_own() {
 }
 
 #[tokio::test]
-async fn sentinels_that_want_a_password_get_the_masters_or_their_own() {
+async fn sentinel_auth_uses_own_or_master_credentials() {
     let fixture = Sentinels::start();
     fixture.servers[0].create_user("ann", "right", &["~*", "&*", "+@all"]);
     for sentinel in &fixture.sentinels {
@@ -79,7 +79,7 @@ async fn sentinels_that_want_a_password_get_the_masters_or_their_own() {
     let own = "?sentinel_user=watch&sentinel_pass=of%20them";
     locks_as_ann(&fixture, open(format!("redis-sentinel://ann:right@{}{own}", fixture.name())))
         .await;
-    // Who is not let in learns by whom.
+    // An authentication error names the server that returned it.
     let refused = refusal(open(fixture.node_url())).await;
     assert!(refused.contains("Sentinel 127.0.0.1:") && refused.contains("NOAUTH"), "{refused}");
     let refused =
@@ -89,16 +89,16 @@ async fn sentinels_that_want_a_password_get_the_masters_or_their_own() {
 }
 
 #[tokio::test]
-async fn a_master_that_no_sentinel_knows_is_not_waited_for() {
+async fn unknown_master_name_fails_immediately() {
     let fixture = Sentinels::start();
     let refused =
         refusal(Node::open(fixture.node_url().replace(MASTER_NAME, "other")).unwrap()).await;
     assert!(refused.contains("knows no master with the name \"other\""), "{refused}");
 }
 
-/// As after a restart, if something else tells it which master to watch.
+/// This happens after a restart, if the Sentinel is configured at runtime with `SENTINEL MONITOR`.
 #[tokio::test]
-async fn a_sentinel_that_watches_nothing_yet_is_waited_for() {
+async fn sentinel_without_monitored_masters_is_retried() {
     let (master, sentinel) = (Server::start(), Server::start_sentinel(""));
     let url = format!("redis-sentinel://{}/{MASTER_NAME}", sentinel.name());
     let manager = LockManager::single(url).node_timeout(secs(5)).outage_patience(secs(3600));
@@ -111,7 +111,7 @@ async fn a_sentinel_that_watches_nothing_yet_is_waited_for() {
     with_timeout(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
 }
 
-/// What an acquire that may wait for an hour says at once.
+/// The error of an acquire that must fail immediately, although it would wait an hour for a transient outage.
 async fn refusal(node: Node) -> String {
     let manager = LockManager::single(node).node_timeout(secs(5)).outage_patience(secs(3600));
     let error = with_timeout(manager.build().unwrap().lock("k").acquire()).await.unwrap_err();
@@ -119,9 +119,9 @@ async fn refusal(node: Node) -> String {
     error.to_string()
 }
 
-/// The client's library gives up a connection after a second, and a reply after half of one.
+/// By default, redis-rs times out after 1 s for a connect and after 500 ms for a reply.
 #[tokio::test]
-async fn sentinels_and_masters_may_be_far_away() {
+async fn acquire_tolerates_high_latency_to_sentinel_and_master() {
     let master = Server::start();
     let distant = Proxy::start(&master);
     let port = distant.url().rsplit_once(':').unwrap().1.to_owned();
@@ -145,7 +145,7 @@ async fn locks_as_ann(fixture: &Sentinels, node: Node) {
 }
 
 #[test]
-fn sentinels_with_an_address_in_common_are_one_node_unless_their_masters_differ() {
+fn nodes_sharing_sentinel_are_duplicates_unless_masters_differ() {
     let node = |url: &str| Node::open(url).unwrap();
     let nodes = [node("redis-sentinel://a,b/locks"), node("redis-sentinel://b,c/locks")];
     assert!(LockManager::quorum(nodes).build().unwrap_err().is_config());
@@ -154,11 +154,11 @@ fn sentinels_with_an_address_in_common_are_one_node_unless_their_masters_differ(
 }
 
 #[tokio::test]
-async fn silent_sentinels_are_passed_over() {
+async fn unresponsive_sentinels_are_skipped() {
     let fixture = Sentinels::start();
     fixture.sentinels[..2].iter().for_each(Server::pause);
     let manager = fixture.builder().node_timeout(millis(500)).build().unwrap();
-    eventually("the last one is asked", async || {
+    eventually("the last Sentinel is used", async || {
         with_timeout(manager.lock("k").try_acquire()).await.is_ok()
     })
     .await;
@@ -166,7 +166,7 @@ async fn silent_sentinels_are_passed_over() {
 }
 
 #[tokio::test]
-async fn while_there_is_no_master_acquire_says_unavailable() {
+async fn acquire_without_master_returns_unavailable() {
     let fixture = Sentinels::start();
     let manager = fixture.manager();
     with_timeout(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
@@ -177,20 +177,20 @@ async fn while_there_is_no_master_acquire_says_unavailable() {
 }
 
 #[tokio::test]
-async fn after_a_planned_failover_locks_are_taken_on_the_new_master() {
+async fn acquire_uses_new_master_after_planned_failover() {
     let fixture = Sentinels::start();
     let manager = fixture.manager();
     with_timeout(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
     fixture.fail_over();
     fixture.wait_for_master(&fixture.servers[1]);
-    // Until the old master hears of it, it goes on giving locks: that is what a failover can break.
+    // The old master keeps granting locks until it is demoted. This is how a failover can break mutual exclusion.
     wait_until("the old master is demoted", || role(&fixture.servers[0]) == "slave");
     let guard = taken_on_the_new_master(&fixture, &manager).await;
     with_timeout(guard.release()).await.unwrap();
 }
 
 #[tokio::test]
-async fn a_lock_that_was_replicated_outlives_its_master() {
+async fn replicated_lock_survives_failover() {
     let fixture = Sentinels::start();
     let manager = fixture.manager();
     let guard = with_timeout(manager.lock("k").ttl(secs(600)).acquire()).await.unwrap();
@@ -209,7 +209,7 @@ async fn a_lock_that_was_replicated_outlives_its_master() {
 }
 
 #[tokio::test]
-async fn a_lock_that_was_not_replicated_is_reported_as_lost() {
+async fn unreplicated_lock_is_lost_after_failover() {
     let fixture = Sentinels::start();
     let manager = fixture.manager();
     let events = Events::default();
@@ -219,7 +219,7 @@ async fn a_lock_that_was_not_replicated_is_reported_as_lost() {
     fixture.wait_for_replication("j");
     fixture.servers[0].kill();
     fixture.wait_for_master(&fixture.servers[1]);
-    // As if the master had died before it could pass them on.
+    // Simulates a master that died before it replicated the keys.
     ["k", "j"].iter().for_each(|key| fixture.servers[1].del(key));
     assert_eq!(with_timeout(guard.lost()).await, LossReason::Taken);
     assert!(!guard.is_valid());
@@ -231,7 +231,7 @@ async fn a_lock_that_was_not_replicated_is_reported_as_lost() {
 }
 
 #[tokio::test]
-async fn a_master_without_enough_replicas_is_left_for_a_new_one() {
+async fn noreplicas_error_triggers_master_rediscovery() {
     let fixture = Sentinels::start();
     let manager = fixture.manager();
     with_timeout(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
@@ -240,14 +240,14 @@ async fn a_master_without_enough_replicas_is_left_for_a_new_one() {
     assert!(error.is_unavailable(), "{error:?}");
     fixture.fail_over();
     fixture.wait_for_master(&fixture.servers[1]);
-    // The old master is left although it is alive and nobody has demoted it yet.
+    // The manager leaves the old master, although it is running and has not been demoted yet.
     let _guard = taken_on_the_new_master(&fixture, &manager).await;
 }
 
 #[tokio::test]
-async fn releases_are_heard_across_a_failover() {
+async fn release_notices_arrive_before_and_after_failover() {
     let fixture = Sentinels::start();
-    // A replica passes on what its master publishes.
+    // Messages that are published on the master are replicated.
     let node = Node::from(fixture.pool()).with_notices(fixture.servers[1].url()).unwrap();
     let manager = LockManager::single(node).node_timeout(secs(2)).build().unwrap();
     for _ in 0..2 {
@@ -255,7 +255,7 @@ async fn releases_are_heard_across_a_failover() {
             with_timeout(fixture.manager().lock("k").ttl(secs(600)).acquire()).await.unwrap();
         let retry = Retry::jittered(secs(500), millis(0)).max_retries(5);
         let waiter = tokio::spawn(manager.lock("k").retry(retry).acquire());
-        eventually("the waiter listens", async || {
+        eventually("the waiter subscribes", async || {
             let heard: Vec<String> =
                 fixture.servers[1].query(&["PUBSUB", "CHANNELS", "{k}:released"]);
             !heard.is_empty()
@@ -266,7 +266,7 @@ async fn releases_are_heard_across_a_failover() {
         if role(&fixture.servers[0]) == "master" {
             fixture.servers[0].kill();
             fixture.wait_for_master(&fixture.servers[1]);
-            eventually("the manager follows", async || {
+            eventually("the manager finds the new master", async || {
                 with_timeout(manager.lock("other").try_acquire()).await.is_ok()
             })
             .await;
@@ -275,7 +275,7 @@ async fn releases_are_heard_across_a_failover() {
 }
 
 #[test]
-fn a_sentinel_pool_is_a_node_of_its_own() {
+fn sentinel_pools_are_distinct_nodes_unless_cloned() {
     let pool = || {
         let urls = vec!["redis://ann:secret@h:26379".to_owned()];
         let server_type = sentinel::SentinelServerType::Master;
@@ -290,10 +290,10 @@ fn a_sentinel_pool_is_a_node_of_its_own() {
     assert_eq!(node.with_notices("redis://ann:secret@h").unwrap().name(), "sentinel h:6379");
 }
 
-/// Tries until the manager has found the new master, and sees that the lock lies there.
+/// Retries until the manager acquires the lock, and asserts that it is stored on the new master.
 async fn taken_on_the_new_master(fixture: &Sentinels, manager: &LockManager) -> LockGuard {
     let mut taken = None;
-    eventually("the manager follows", async || {
+    eventually("the manager finds the new master", async || {
         taken = with_timeout(manager.lock("k").try_acquire()).await.ok();
         taken.is_some()
     })

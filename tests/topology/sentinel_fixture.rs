@@ -1,4 +1,4 @@
-//! A master, its replica and three Sentinels that watch them, made by the test that owns them.
+//! A master, its replica and three Sentinels, started and owned by a single test.
 
 use std::time::Duration;
 
@@ -10,13 +10,13 @@ use crate::support::{LONG_TTL, Server};
 
 #[derive(Debug)]
 pub(crate) struct Sentinels {
-    /// The master at first, and its replica.
+    /// The initial master and its replica.
     pub(crate) servers: [Server; 2],
     pub(crate) sentinels: Vec<Server>,
 }
 
 impl Sentinels {
-    /// Starts them all, and waits until every Sentinel knows the replica and the other Sentinels.
+    /// Starts all servers, and waits until every Sentinel has discovered the replica and the other Sentinels.
     pub(crate) fn start() -> Self {
         let master = Server::start();
         let port = master.port().to_string();
@@ -28,7 +28,7 @@ impl Sentinels {
         );
         let sentinels = (0..3).map(|_| Server::start_sentinel(&config)).collect();
         let fixture = Self { servers: [master, replica], sentinels };
-        wait_until("the Sentinels know one another", || fixture.is_converged());
+        wait_until("the Sentinels have converged", || fixture.is_converged());
         fixture
     }
 
@@ -66,14 +66,14 @@ impl Sentinels {
         self.builder().build().expect("the settings are valid")
     }
 
-    /// Has the Sentinels promote the replica while the master is well.
+    /// Starts a planned failover, which promotes the replica while the master is healthy.
     pub(crate) fn fail_over(&self) {
         self.sentinels[0].command(&["SENTINEL", "FAILOVER", MASTER_NAME]);
     }
 
-    /// Waits until all Sentinels name this server as the master, and it is.
+    /// Waits until all Sentinels report `server` as the master, and it has that role.
     pub(crate) fn wait_for_master(&self, server: &Server) {
-        wait_until("the failover", || {
+        wait_until("the failover is complete", || {
             let reports_server = |sentinel: &Server| {
                 let [_, port]: [String; 2] =
                     sentinel.query(&["SENTINEL", "GET-MASTER-ADDR-BY-NAME", MASTER_NAME]);
@@ -85,7 +85,7 @@ impl Sentinels {
 
     /// Waits until the replica has a key.
     pub(crate) fn wait_for_replication(&self, key: &str) {
-        // See `replication`: a busy machine may have its Sentinels change the roles at any time.
+        // The query may fail: on a busy machine, Sentinel can change roles and close connections at any time.
         let value = || self.servers[1].try_query::<Option<String>>(&["GET", key]);
         wait_until("the key is replicated", || value().is_ok_and(|value| value.is_some()));
     }

@@ -1,10 +1,10 @@
-//! Single servers of other kinds: behind a socket, or without RESP3.
+//! Standalone servers that use a Unix socket or lack RESP3.
 
 use redlatch::{LockManager, deadpool_redis};
 
 use crate::support::{Server, eventually, secs, with_timeout};
 
-/// A whole life of a lock, and a waiter that gets it.
+/// Acquires, extends and releases a lock, and asserts that a waiter on `other` then gets it.
 async fn assert_locks(builder: redlatch::LockManagerBuilder, other: LockManager, server: &Server) {
     let manager = builder.node_timeout(secs(10)).build().unwrap();
     let guard = with_timeout(manager.lock("k").ttl(secs(60)).acquire()).await.unwrap();
@@ -14,11 +14,11 @@ async fn assert_locks(builder: redlatch::LockManagerBuilder, other: LockManager,
     with_timeout(other.inspect("k")).await.unwrap();
     with_timeout(guard.release()).await.unwrap();
     drop(with_timeout(waiter).await.unwrap().unwrap());
-    eventually("it is released", async || server.lock_keys().is_empty()).await;
+    eventually("the lock is released", async || server.lock_keys().is_empty()).await;
 }
 
 #[tokio::test]
-async fn a_unix_socket_is_as_good_as_a_port() {
+async fn locks_work_over_unix_socket() {
     let server = Server::start_with(&["--unixsocket", "{dir}/s"]);
     let url = format!("redis+unix://{}", server.path("s"));
     let by_port = LockManager::single(server.url()).build().unwrap();
@@ -30,7 +30,7 @@ async fn a_unix_socket_is_as_good_as_a_port() {
 }
 
 #[tokio::test]
-async fn a_server_without_resp3_all_served() {
+async fn locks_work_without_resp3() {
     let server = Server::start_with(&["--rename-command", "HELLO", ""]);
     let other = LockManager::single(server.url()).build().unwrap();
     assert_locks(LockManager::single(server.url()), other, &server).await;

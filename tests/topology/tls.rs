@@ -1,4 +1,4 @@
-//! TLS with clusters and behind Sentinel, with certificates on both sides.
+//! Mutual TLS with Cluster and Sentinel.
 
 use redlatch::{LockManager, Node};
 
@@ -9,7 +9,7 @@ use crate::sentinel_fixture::MASTER_NAME;
 use crate::support::{Server, secs, with_timeout};
 
 #[tokio::test]
-async fn locks_on_a_cluster_live_over_tls() {
+async fn cluster_locks_work_over_tls() {
     let Some(certificate) = Certificate::for_servers() else { return };
     let cluster = Cluster::with_tls(3, &certificate);
     let names: Vec<String> = cluster.servers.iter().map(tls_address).collect();
@@ -20,14 +20,14 @@ async fn locks_on_a_cluster_live_over_tls() {
         with_timeout(guard.release()).await.unwrap();
     }
     handed_on(&manager(&node), &manager(&node), &cluster.servers).await;
-    // Nobody is trusted who does not show what was asked for, and nobody is let in.
+    // Without the CA and a client certificate, neither side trusts the other.
     let stranger = Node::open(format!("rediss-cluster://{}", names[0])).unwrap();
     let error = with_timeout(manager(&stranger).lock("k").try_acquire()).await.unwrap_err();
     assert!(error.is_unavailable(), "{error:?}");
 }
 
 #[tokio::test]
-async fn locks_behind_sentinel_live_over_tls() {
+async fn sentinel_locks_work_over_tls() {
     let Some(certificate) = Certificate::for_servers() else { return };
     let master = Server::start_with(&certificate.args());
     let sentinel = tls_sentinel(&master, &certificate);
@@ -37,10 +37,10 @@ async fn locks_behind_sentinel_live_over_tls() {
 }
 
 #[test]
-fn certificates_that_cannot_be_read_are_refused_and_not_repeated() {
+fn invalid_pem_is_rejected_without_leaking_key() {
     let certificate = Certificate::new();
     let [cert, key] = certificate.read_pems();
-    // As a variable of the environment may hold it.
+    // A key from an environment variable may have lost its line breaks.
     let on_one_line = key.replace('\n', " ");
     let secret = on_one_line.split(' ').nth(5).unwrap();
     let in_numbers = format!("{:?}", secret.as_bytes());
@@ -62,20 +62,20 @@ fn certificates_that_cannot_be_read_are_refused_and_not_repeated() {
 }
 
 #[test]
-fn an_encrypted_key_is_called_so() {
+fn encrypted_key_has_specific_error() {
     let certificate = Certificate::new();
     let [cert, _] = certificate.read_pems();
     let key = std::process::Command::new("openssl")
         .args(["pkey", "-aes128", "-passout", "pass:x", "-in", &certificate.key])
         .output()
-        .expect("`openssl` is there");
+        .expect("`openssl` is installed");
     let node = Node::open("rediss://h").unwrap().with_client_certificate(cert, key.stdout);
     let error = LockManager::single(node).build().unwrap_err();
     assert!(error.to_string().contains("the key is encrypted"), "{error}");
 }
 
 #[test]
-fn sentinels_with_a_certificate_of_their_own_may_have_several_users() {
+fn sentinels_with_custom_ca_can_have_different_credentials() {
     let certificate = Certificate::new();
     let urls = ["rediss://watch:one@a", "rediss://watch:two@b"];
     let node =
@@ -83,9 +83,9 @@ fn sentinels_with_a_certificate_of_their_own_may_have_several_users() {
     LockManager::single(node).build().unwrap();
 }
 
-/// Clusters and Sentinels tell the addresses of servers, unless they are told to tell names.
+/// Cluster and Sentinel announce IP addresses, unless they are configured to announce host names.
 #[tokio::test]
-async fn an_address_that_a_certificate_lacks_is_told() {
+async fn error_names_announced_address_missing_from_certificate() {
     if Certificate::for_servers().is_none() {
         return;
     }
@@ -96,7 +96,7 @@ async fn an_address_that_a_certificate_lacks_is_told() {
     let why = "the server's certificate is for localhost and not for 127.0.0.1";
     let by_name = |server: &Server| tls_address(server).replace("127.0.0.1", "localhost");
 
-    // A server alone does not know its own address.
+    // Two servers are needed, because a lone server does not learn its own IP address.
     let cluster = Cluster::with_tls(2, &of_name);
     let url = format!("rediss-cluster://{}", by_name(&cluster.servers[0]));
     let error = refusal(&url, &of_name).await;
@@ -112,7 +112,7 @@ async fn an_address_that_a_certificate_lacks_is_told() {
     assert!(error.contains(&told), "{error}");
 }
 
-/// What an acquire that may wait for an hour says at once.
+/// The error of an acquire that must fail immediately, although it would wait an hour for a transient outage.
 async fn refusal(url: &str, certificate: &Certificate) -> String {
     let manager = LockManager::single(open(url, certificate)).node_timeout(secs(10));
     let manager = manager.outage_patience(secs(3600)).build().unwrap();
