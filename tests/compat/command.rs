@@ -1,4 +1,4 @@
-//! Lines of scripts that were written for the command of b898d96. Together they have all of its options and variables.
+//! Shell command lines that were written for the CLI of b898d96. Together they cover all its options and variables.
 
 use std::env;
 use std::path::Path;
@@ -10,11 +10,11 @@ use tokio::process::Command;
 use crate::process::{Running, redlatch};
 use crate::support::{Server, with_timeout};
 
-/// A line, its exit code, and a part of what it prints.
+/// A command line, its expected exit code, and a substring of its expected stdout.
 type Line = (&'static str, i32, &'static str);
 
 #[tokio::test]
-async fn run_and_lead_do_as_they_are_told() {
+async fn run_and_lead_options_are_compatible() {
     do_as_before(&[
         ("redlatch run k ./say ran", 0, "ran\n"),
         ("redlatch run k -- ./say --json -q", 0, "--json -q\n"),
@@ -60,7 +60,7 @@ async fn run_and_lead_do_as_they_are_told() {
 }
 
 #[tokio::test]
-async fn locks_are_shown_and_broken() {
+async fn inspection_break_and_help_commands_are_compatible() {
     do_as_before(&[
         ("redlatch inspect held", 0, "held is held by "),
         ("redlatch inspect free", 1, "free is free"),
@@ -92,7 +92,7 @@ async fn locks_are_shown_and_broken() {
 }
 
 #[tokio::test]
-async fn servers_are_reached_as_before() {
+async fn connection_options_are_compatible() {
     do_as_before(&[
         ("redlatch ping", 0, "127.0.0.1:"),
         ("redlatch ping --json", 0, "{\"node\":\"127.0.0.1:"),
@@ -126,7 +126,7 @@ async fn servers_are_reached_as_before() {
         ("REDLATCH_RESTART_QUARANTINE=1ms redlatch run --ttl 1s k true", 64, ""),
         ("redlatch --password-command './say hunter2' --nodes $LOGIN ping", 0, "127.0.0.1:"),
         ("REDLATCH_PASSWORD_COMMAND='./say hunter2' redlatch --nodes $LOGIN ping", 0, "127.0.0.1:"),
-        // What certificates do is for tests on servers with TLS.
+        // Only checks that the options exist. The TLS tests cover their effect.
         ("redlatch --tls-ca none.pem ping 2>&1", 64, "--tls-ca"),
         ("REDLATCH_TLS_CA=none.pem redlatch ping 2>&1", 64, "cannot read"),
         ("redlatch --tls-cert none.pem --tls-key none.key ping 2>&1", 64, "--tls-cert"),
@@ -135,7 +135,7 @@ async fn servers_are_reached_as_before() {
     .await;
 }
 
-/// Runs each line in a shell, while somebody holds the lock `held`.
+/// Runs each line in a shell and checks its result, while another process holds the lock `held`.
 async fn do_as_before(lines: &[Line]) {
     let (servers, home) = ([Server::start(), Server::start()], tempfile::tempdir().unwrap());
     servers[1].kill();
@@ -154,7 +154,7 @@ async fn do_as_before(lines: &[Line]) {
             wrong.push(format!("{line}\n  not {code} with {part:?}: {output:?}"));
         }
     }
-    // So that it ends its command.
+    // SIGTERM lets the holder terminate its child process.
     holder.signal(Signal::TERM);
     holder.finish().await;
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
@@ -168,7 +168,7 @@ fn shell(line: &str, [server, down]: &[Server; 2], home: &Path) -> Command {
     shell.env("PATH", path).env("REDLATCH_NODES", server.url()).env("SERVER", server.url());
     shell.env("LOGIN", format!("redis://tool:@{}", server.name()));
     shell.env("DOWN", down.url());
-    // For a machine that is busy with other things.
+    // Long enough for a loaded machine.
     shell.env("REDLATCH_NODE_TIMEOUT", "20s");
     shell
 }

@@ -1,19 +1,19 @@
-//! What earlier versions rely on: programs and settings that were written for them, and data that they have stored. Programs
-//! are in `programs.md`.
+//! Backward compatibility with the programs, settings and stored data of earlier versions. The programs are in
+//! `programs.md`.
 
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
-    reason = "a test fails by panicking, in its helpers too"
+    reason = "tests and their helpers fail by panicking"
 )]
-#![allow(clippy::disallowed_methods, reason = "tests are callers: they read clocks as callers do")]
+#![allow(clippy::disallowed_methods, reason = "tests read clocks as applications do")]
 #![allow(
     clippy::future_not_send,
     clippy::large_futures,
-    reason = "tests await on the thread they run on"
+    reason = "test futures stay on the test's thread"
 )]
-#![allow(dead_code, unused_imports, unused_macros, reason = "the support serves other suites too")]
+#![allow(dead_code, unused_imports, unused_macros, reason = "other suites share `support`")]
 
 #[path = "../cli/process.rs"]
 mod process;

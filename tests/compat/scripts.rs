@@ -1,4 +1,4 @@
-//! Processes of earlier versions understand what today's store: their own scripts, as they sent them, run beside it.
+//! Runs the unmodified Lua scripts of earlier versions against data that the current version has stored.
 
 use redlatch::deadpool_redis::redis::Value;
 use redlatch::{LockGuard, LockManager, Node, OwnerToken};
@@ -25,12 +25,12 @@ macro_rules! version {
 }
 
 const B898D96: Version = version!("b898d96");
-/// It knows nothing of ids, so that chosen owners are not for it.
+/// This version predates attempt IDs, so it cannot share a key with chosen owners.
 const EARLIEST: Version = version!("958c975");
 const V31F0091: Version = version!("31f0091");
 const VERSIONS: [Version; 3] = [V31F0091, B898D96, EARLIEST];
 
-/// An owner of an earlier version, and the token that it would propose: that of a clock which is behind.
+/// The owner token of an old client, and the fencing token that it proposes, as if its clock were behind.
 const OWNER: &str = "0f3c9a1e5b7d42688c1f2e3d4a5b6c7d";
 const PROPOSAL: &str = "7";
 
@@ -41,7 +41,7 @@ fn run(server: &Server, script: &str, args: &[&str]) -> Vec<i64> {
         Value::Array(fields) => fields,
         // 31f0091 confirms a release with -5, where the others return `{3}`.
         Value::Int(-5) => vec![Value::Int(3)],
-        // How b898d96 and 31f0091 grant.
+        // b898d96 and 31f0091 grant a lock by returning only the token.
         token => vec![Value::Int(1), token],
     };
     let number = |field| if let Value::Int(number) = field { Some(number) } else { None };
@@ -49,7 +49,7 @@ fn run(server: &Server, script: &str, args: &[&str]) -> Vec<i64> {
 }
 
 impl Version {
-    /// What it is told when it asks for the lock: `[1, token]` if it gets it.
+    /// Runs this version's acquire script. The reply is `[1, token]` if the lock is granted.
     fn acquires(&self, server: &Server) -> Vec<i64> {
         run(server, self.acquire, &[OWNER, "600000", PROPOSAL, "86400000", ""])
     }
@@ -81,7 +81,7 @@ fn token(guard: &LockGuard) -> i64 {
 }
 
 #[tokio::test]
-async fn a_held_lock_is_refused_and_its_successor_has_a_higher_token() {
+async fn old_acquire_is_refused_while_held_then_gets_higher_token() {
     let server = Server::start();
     for version in VERSIONS {
         for holder in [None, Some("db1")] {
@@ -100,7 +100,7 @@ async fn a_held_lock_is_refused_and_its_successor_has_a_higher_token() {
 }
 
 #[tokio::test]
-async fn a_lock_is_taken_over_extended_and_released() {
+async fn old_scripts_adopt_extend_and_release_current_lock() {
     let server = Server::start();
     for version in VERSIONS {
         let ticket =
@@ -114,7 +114,7 @@ async fn a_lock_is_taken_over_extended_and_released() {
 }
 
 #[tokio::test]
-async fn what_is_kept_done_or_unfenced_is_refused() {
+async fn old_acquire_is_refused_by_kept_done_and_unfenced_keys() {
     let server = Server::start();
     let manager = manager(&server);
     for version in VERSIONS {
@@ -134,14 +134,14 @@ async fn what_is_kept_done_or_unfenced_is_refused() {
 }
 
 #[tokio::test]
-async fn a_chosen_owners_lock_is_shared_with_b898d96() {
+async fn chosen_owner_lock_is_shared_with_b898d96() {
     let server = Server::start();
     let owner = OwnerToken::new("worker-7").unwrap();
     let guard = with_timeout(manager(&server).lock("k").owner(owner).acquire()).await.unwrap();
     let token = token(&guard).to_string();
-    // Its value, time and counter, then the id and the letter of a lock that may be joined.
+    // After the reply code come the value, PTTL, counter, attempt ID and state. State `h` allows joining.
     let look = || server.query::<(i64, String, i64, i64, String, String)>(&look_at(&B898D96));
-    eventually("it may be joined", async || look().5 == "h").await;
+    eventually("the lock is marked as held", async || look().5 == "h").await;
     let (_, value, _, counter, id, _) = look();
     assert_eq!((&*value, counter.to_string()), ("worker-7", token.clone()));
     let joins = ["worker-7", "900000", &token, "86400000", &id, "extend"];
@@ -157,9 +157,9 @@ fn look_at(version: &Version) -> [&'static str; 5] {
     ["EVAL", version.inspect, "2", "k", "{k}:fence"]
 }
 
-/// A cluster's client may send a release twice, so that it leaves a mark.
+/// A cluster client may send a release twice, so the release leaves a marker (a trailing space) in the counter.
 #[tokio::test]
-async fn a_lock_that_was_released_on_a_cluster_is_free() {
+async fn old_acquire_succeeds_after_release_on_cluster() {
     let server = cluster().await;
     let manager = LockManager::single(Node::cluster([server.url()]).unwrap());
     let manager = manager.node_timeout(secs(10)).build().unwrap();
@@ -173,7 +173,7 @@ async fn a_lock_that_was_released_on_a_cluster_is_free() {
     }
 }
 
-/// One server that is a whole cluster.
+/// Starts a cluster that consists of one server.
 async fn cluster() -> Server {
     let server =
         Server::start_with(&["--cluster-enabled", "yes", "--cluster-announce-ip", "127.0.0.1"]);

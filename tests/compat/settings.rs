@@ -1,4 +1,4 @@
-//! Settings of the library that worked in earlier versions.
+//! Settings that earlier versions of the crate accepted, and that must keep working.
 
 use redlatch::{LockManager, Node};
 use tokio::time::{Instant, sleep};
@@ -6,12 +6,12 @@ use tokio::time::{Instant, sleep};
 use crate::support::{Trace, millis, secs};
 
 #[tokio::test(start_paused = true)]
-async fn outages_may_be_counted_in_rounds() {
+async fn deprecated_outage_retries_still_limits_outage_wait() {
     let (node, faults) = Node::in_memory_with_faults();
     faults.down();
     let mut took = Vec::new();
     for rounds in [0, 1, 10] {
-        #[expect(deprecated, reason = "programs of 958c975 call it")]
+        #[expect(deprecated, reason = "programs written for 958c975 call it")]
         let manager = LockManager::single(node.clone()).outage_retries(rounds).build().unwrap();
         let began = Instant::now();
         assert!(manager.lock("k").await.unwrap_err().is_unavailable());
@@ -22,7 +22,7 @@ async fn outages_may_be_counted_in_rounds() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lock_may_be_renewed_shortly_before_its_end() {
+async fn renewal_interval_near_ttl_is_capped_with_one_warning() {
     let (manager, trace) = (LockManager::in_memory(), Trace::start());
     for key in ["a", "b"] {
         let guard = manager.lock(key).auto_renew_every(secs(29)).await.unwrap();
@@ -31,7 +31,7 @@ async fn a_lock_may_be_renewed_shortly_before_its_end() {
             sleep(secs(1)).await;
             least = least.min(guard.remaining());
         }
-        // Four fifths of 30 s are over, and a renewal that comes late is still in time.
+        // The lock is renewed after four fifths of its 30 s TTL, which leaves a margin for a late renewal.
         assert!(least > secs(4) && least < secs(10), "{least:?}");
     }
     let warnings = trace.events();

@@ -1,11 +1,11 @@
-// What the examples of b898d96 share: the nodes to lock on, and a log with the time since the start.
+// Helpers for the examples of b898d96: the nodes to lock on, and a log with elapsed times.
 
 use std::{env, fmt::Display};
 
 use redlatch::{LockManager, Node, Result};
 use tokio::time::Instant;
 
-/// The servers that `REDLATCH_NODES` names, separated by commas, or else this many nodes in memory.
+/// The servers in the comma-separated `REDLATCH_NODES`, or else `in_memory` in-memory nodes.
 pub(crate) fn nodes(in_memory: usize) -> Result<Vec<Node>> {
     match env::var("REDLATCH_NODES") {
         Ok(urls) if !urls.is_empty() => urls.split(',').map(|url| Node::open(url.trim())).collect(),
@@ -21,7 +21,7 @@ pub(crate) fn manager(mut nodes: Vec<Node>) -> Result<LockManager> {
     }
 }
 
-/// Says who did what, and how long after the start.
+/// Prints events with their actor and the time since the start.
 #[derive(Clone, Copy)]
 pub(crate) struct Log {
     start: Instant,

@@ -1,4 +1,4 @@
-//! What earlier versions have left in Redis is understood: it is taken, joined, refused, shown, listed and broken.
+//! The current version can acquire, join, inspect, list and break locks in every format of earlier versions.
 
 use redlatch::{Error, LockStatus, Once, OwnerToken, Retry};
 
@@ -6,17 +6,17 @@ use crate::process::run_on;
 use crate::support::{Fixture, Server, eventually, on_servers, secs, with_timeout};
 
 on_servers!(
-    what_is_held_is_refused_shown_listed_and_broken,
-    what_is_held_belongs_to_its_owner_only,
-    what_is_done_is_not_run_again,
-    a_counter_that_was_left_goes_on,
-    a_chosen_owners_lock_is_joined,
-    a_chosen_owners_lock_is_not_joined_before_it_is_held,
-    permits_that_are_held_count,
-    a_leader_is_recognised,
+    old_lock_blocks_acquire_and_supports_inspect_list_and_break,
+    old_lock_cannot_be_joined_by_other_owners,
+    run_once_respects_old_done_and_held_keys,
+    fencing_tokens_continue_from_old_counter,
+    old_chosen_owner_lock_can_be_joined,
+    old_chosen_owner_lock_cannot_be_joined_until_held,
+    semaphore_counts_old_permits,
+    election_recognizes_old_leader,
 );
 
-/// A lock as it lies on a server.
+/// A lock as it is stored on a server.
 struct Stored {
     value: &'static str,
     fence: Option<&'static str>,
@@ -35,7 +35,7 @@ const fn held(value: &'static str, fence: Option<&'static str>) -> Stored {
     Stored { value, fence, holder: None, kind: Kind::Held }
 }
 
-/// Beyond any clock, so that a higher token comes from the counter.
+/// Larger than any clock-based proposal, so a higher token can only come from the stored counter.
 const TOKEN: u64 = 4_000_000_000_000_000;
 
 const STORED: [Stored; 9] = [
@@ -53,17 +53,17 @@ const STORED: [Stored; 9] = [
         holder: Some("db1-4711"),
         ..held("\u{1}\u{1}db1-4711/\u{1}0f3c9a1e5b7d42688c1f2e3d4a5b6c7d", Some("4000000000000000"))
     },
-    // A chosen owner's: being elected, and held.
+    // A chosen owner's lock: while it is being acquired, and once it is held.
     held("worker-7", Some("4000000000000000 9c1f2e3d4a5b6c7d")),
     held("worker-7", Some("4000000000000000 9c1f2e3d4a5b6c7dh")),
-    // Unfenced, and of other libraries.
+    // An unfenced lock, which is also the format of other Redlock clients.
     held("0f3c9a1e5b7d42688c1f2e3d4a5b6c7d", None),
-    // Of 958c975: held by its command, and kept.
+    // Written by 958c975: a lock of its CLI, and a kept key.
     held("db1-4711-0f3c9a1e5b7d42688c1f2e3d4a5b6c7d", Some("4000000000000000")),
     held("0f3c9a1e5b7d42688c1f2e3d4a5b6c7d:released", Some("4000000000000000")),
 ];
 
-/// Puts a key on every server, and its counter.
+/// Stores a key and its fencing counter on every server.
 fn put(fixture: &Fixture, key: &str, value: &str, fence: Option<&str>) {
     for server in fixture.servers() {
         server.command(&["SET", key, value, "PX", "600000"]);
@@ -83,7 +83,7 @@ async fn look(fixture: &Fixture) -> LockStatus {
     fixture.manager().inspect("k").await.unwrap()
 }
 
-async fn what_is_held_is_refused_shown_listed_and_broken(fixture: Fixture) {
+async fn old_lock_blocks_acquire_and_supports_inspect_list_and_break(fixture: Fixture) {
     let manager = fixture.manager();
     for Stored { value, fence, holder, kind } in STORED {
         put(&fixture, "k", value, fence);
@@ -113,12 +113,12 @@ async fn what_is_held_is_refused_shown_listed_and_broken(fixture: Fixture) {
     }
 }
 
-async fn what_is_held_belongs_to_its_owner_only(fixture: Fixture) {
+async fn old_lock_cannot_be_joined_by_other_owners(fixture: Fixture) {
     for Stored { value, fence, kind, .. } in STORED {
         put(&fixture, "k", value, fence);
         let others = ["another", "0f3c9a1e5b7d42688c1f2e3d4a5b6c7e", "9c1f2e3d4a5b6c7d"];
         let owner = value.trim_start_matches('\u{1}');
-        // What is left for nobody is not its former owner's either.
+        // A kept or done key has no owner, so even its former owner is refused.
         let former = (kind != Kind::Held).then_some(owner);
         for other in others.into_iter().chain(former) {
             let owner = OwnerToken::new(other).unwrap();
@@ -130,7 +130,7 @@ async fn what_is_held_belongs_to_its_owner_only(fixture: Fixture) {
     }
 }
 
-async fn what_is_done_is_not_run_again(fixture: Fixture) {
+async fn run_once_respects_old_done_and_held_keys(fixture: Fixture) {
     let run = async || {
         let work = async |_: &_| Ok::<_, Error>(());
         with_timeout(fixture.manager().lock("k").run_once(secs(60), work)).await.unwrap()
@@ -145,7 +145,7 @@ async fn what_is_done_is_not_run_again(fixture: Fixture) {
     }
 }
 
-/// What is left of a key that nobody holds.
+/// Values that the fencing counter can have after its lock has ended.
 const LEFT: [&str; 8] = [
     "4000000000000000",
     // On a cluster, by b898d96 and by 958c975.
@@ -159,7 +159,7 @@ const LEFT: [&str; 8] = [
     "4000000000000000 1x",
 ];
 
-async fn a_counter_that_was_left_goes_on(fixture: Fixture) {
+async fn fencing_tokens_continue_from_old_counter(fixture: Fixture) {
     for left in LEFT {
         for owner in [None, Some("worker-7")] {
             fixture.servers().iter().for_each(|server| put_fence(server, "k", Some(left)));
@@ -177,18 +177,18 @@ async fn a_counter_that_was_left_goes_on(fixture: Fixture) {
     }
 }
 
-async fn a_chosen_owners_lock_is_joined(fixture: Fixture) {
+async fn old_chosen_owner_lock_can_be_joined(fixture: Fixture) {
     put(&fixture, "k", "worker-7", Some("4000000000000000 9c1f2e3d4a5b6c7dh"));
     let owner = OwnerToken::new("worker-7").unwrap();
     let request = fixture.manager().lock("k").owner(owner).ttl(secs(1_200));
     let guard = with_timeout(request.acquire_or_extend()).await.unwrap();
     assert_eq!(guard.fencing_token().get(), TOKEN);
-    eventually("it is extended everywhere", async || fixture.pttl_exceeds("k", secs(900))).await;
+    eventually("the lock is extended on all nodes", async || fixture.pttl_exceeds("k", secs(900))).await;
     guard.release().await.unwrap();
     fixture.wait_until_empty("k").await;
 }
 
-async fn a_chosen_owners_lock_is_not_joined_before_it_is_held(fixture: Fixture) {
+async fn old_chosen_owner_lock_cannot_be_joined_until_held(fixture: Fixture) {
     put(&fixture, "k", "worker-7", Some("4000000000000000 9c1f2e3d4a5b6c7d"));
     let owner = OwnerToken::new("worker-7").unwrap();
     let request = fixture.manager().lock("k").owner(owner).retry(Retry::never());
@@ -196,7 +196,7 @@ async fn a_chosen_owners_lock_is_not_joined_before_it_is_held(fixture: Fixture) 
     assert!(fixture.servers().iter().all(|server| server.get("k").as_deref() == Some("worker-7")));
 }
 
-async fn permits_that_are_held_count(fixture: Fixture) {
+async fn semaphore_counts_old_permits(fixture: Fixture) {
     for slot in ["reports#0", "reports#2"] {
         put(&fixture, slot, "0f3c9a1e5b7d42688c1f2e3d4a5b6c7d", Some("4000000000000000"));
     }
@@ -206,7 +206,7 @@ async fn permits_that_are_held_count(fixture: Fixture) {
     assert!(permits().await.unwrap_err().is_contended());
 }
 
-async fn a_leader_is_recognised(fixture: Fixture) {
+async fn election_recognizes_old_leader(fixture: Fixture) {
     let value = "db1-4711/\u{1}0f3c9a1e5b7d42688c1f2e3d4a5b6c7d";
     put(&fixture, "k", value, Some("4000000000000000"));
     let election = fixture.manager().election("k");

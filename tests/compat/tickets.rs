@@ -1,21 +1,21 @@
-//! Tickets that earlier versions have written are adopted, in a format with field names and in one without.
+//! Ticket compatibility with earlier versions, in JSON (named fields) and postcard (positional fields).
 
 use redlatch::{LockTicket, OwnerToken};
 
 use crate::support::{Fixture, on_servers, secs, with_timeout};
 
-on_servers!(a_ticket_is_adopted_whatever_its_format, a_ticket_for_a_lock_that_is_gone_is_refused,);
+on_servers!(adopt_accepts_all_old_ticket_formats, adopt_rejects_old_ticket_of_missing_lock,);
 
-/// A lock as it lies on a server, and tickets for it.
+/// A lock as it is stored on a server, and serialized tickets for it.
 struct Given {
     owner: &'static str,
     fence: &'static str,
     json: [&'static str; 2],
-    /// In hexadecimal digits.
+    /// Hex-encoded.
     postcard: [&'static str; 2],
 }
 
-/// By a random owner and by a chosen one. Of each pair 958c975 has written the first, and b898d96 the second.
+/// A random owner and a chosen owner. In each pair of tickets, 958c975 wrote the first and b898d96 the second.
 const GIVEN: [Given; 2] = [
     Given {
         owner: "0f3c9a1e5b7d42688c1f2e3d4a5b6c7d",
@@ -56,7 +56,7 @@ fn bytes(hex: &str) -> Vec<u8> {
     (0..hex.len()).step_by(2).map(byte).collect()
 }
 
-async fn a_ticket_is_adopted_whatever_its_format(fixture: Fixture) {
+async fn adopt_accepts_all_old_ticket_formats(fixture: Fixture) {
     for given in GIVEN {
         for ticket in given.tickets() {
             for server in fixture.servers() {
@@ -73,7 +73,7 @@ async fn a_ticket_is_adopted_whatever_its_format(fixture: Fixture) {
     }
 }
 
-async fn a_ticket_for_a_lock_that_is_gone_is_refused(fixture: Fixture) {
+async fn adopt_rejects_old_ticket_of_missing_lock(fixture: Fixture) {
     for given in GIVEN {
         for ticket in given.tickets() {
             assert!(with_timeout(fixture.manager().adopt(ticket)).await.unwrap_err().is_not_held());
@@ -81,9 +81,9 @@ async fn a_ticket_for_a_lock_that_is_gone_is_refused(fixture: Fixture) {
     }
 }
 
-/// Processes that are older than this one read what it writes: the fields that they know come first, in their order.
+/// Older processes must be able to read a current ticket, so their fields come first and in the same order.
 #[tokio::test]
-async fn a_ticket_is_written_as_earlier_versions_read_it() {
+async fn ticket_format_is_readable_by_earlier_versions() {
     let owner = OwnerToken::new("worker-7").unwrap();
     let guard = Fixture::in_memory(1).manager().lock("k").owner(owner).ttl(secs(50)).await.unwrap();
     let token = guard.fencing_token().get();
