@@ -129,7 +129,7 @@ async fn owner_token_is_never_logged_in_full(fixture: Fixture) {
     }
 }
 
-/// Runs every kind of operation on a lock of `owner`. Returns the other owner tokens that were generated in the process.
+/// Runs every kind of operation on a lock of `owner`, and returns any other owner tokens that were generated.
 async fn whole_life(fixture: &Fixture, owner: OwnerToken) -> Vec<String> {
     let (manager, other, events) = (fixture.manager(), fixture.manager(), Events::default());
     let request = || manager.lock("k").ttl(secs(600)).owner(owner.clone());
