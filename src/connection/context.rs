@@ -1,6 +1,5 @@
-//! The site: what a lane and its connections know of the node that they lead to.
-//!
-//! Whether a node is there, as the log tells it: once when it goes, with the cause, and once when it is back.
+//! Per-node data shared by all connections to a node, work that is deferred until no mutex is held, and logging of the
+//! node's reachability.
 
 use std::{
     fmt::Display,
@@ -28,15 +27,15 @@ use crate::{
     targets,
 };
 
-/// No timeout is longer, whatever was asked for: instants have an end.
+/// Upper limit for the node timeout, so that adding it to an `Instant` cannot overflow.
 const MAX_TIMEOUT: Duration = Duration::from_secs(86_400 * 365);
 
-/// Is told what an outcome has decided of a claim's release. It is called under no mutex and must not block.
+/// Callback for the progress of a claim's release. It is called with no mutex held and must not block.
 pub(crate) type OnRelease = Arc<dyn Fn(&Arc<Claim>, ReleaseProgress) + Send + Sync>;
 
 pub(crate) struct NodeContext {
     pub(crate) name: Arc<str>,
-    /// The node's place in the manager.
+    /// The node's index in the manager.
     pub(crate) index: usize,
     pub(crate) node_timeout: Duration,
     pub(crate) database: Arc<Database>,
@@ -44,26 +43,26 @@ pub(crate) struct NodeContext {
     pub(crate) on_release: OnRelease,
 }
 
-/// What was learnt, and is to be told when nobody holds a mutex.
+/// Wake-ups, log events and metrics that are collected under a mutex, for [`NodeContext::run_deferred`].
 #[derive(Default)]
 pub(crate) struct Deferred {
     pub(crate) claims: Vec<(Arc<Claim>, Wakeups)>,
     queries: Vec<(oneshot::Sender<Replies>, Replies)>,
-    /// Why the node is away, if that is new.
+    /// Set if the node is to be marked as down.
     pub(crate) node_down: Option<(DownReason, Failure)>,
-    /// How many calls got no answer in time.
+    /// Number of requests that timed out.
     pub(crate) timeouts: usize,
 }
 
 impl Deferred {
-    /// Has the caller of a query told, unless that was done before.
+    /// Queues `replies` for the query's caller, unless the query has already been completed.
     pub(crate) fn complete_query(&mut self, query: &mut Query, replies: Replies) {
         self.queries.extend(query.reply_tx.take().map(|caller| (caller, replies)));
     }
 }
 
 impl NodeContext {
-    /// How long an answer may take.
+    /// Returns the node timeout, capped at [`MAX_TIMEOUT`].
     pub(crate) fn request_timeout(&self) -> Duration {
         self.node_timeout.min(MAX_TIMEOUT)
     }
@@ -79,7 +78,7 @@ impl NodeContext {
         }
     }
 
-    /// Tells those who wait, and the ledger, which sees to releases.
+    /// Logs, records metrics, wakes callers and reports release progress. The caller must hold no mutex.
     pub(crate) fn run_deferred(&self, deferred: &mut Deferred) {
         if let Some((reason, cause)) = deferred.node_down.take() {
             self.reachability.mark_down(reason, &cause);
@@ -87,7 +86,7 @@ impl NodeContext {
         (0..mem::take(&mut deferred.timeouts))
             .for_each(|_| metrics::record_node_failure(&self.name));
         for (caller, replies) in deferred.queries.drain(..) {
-            // A caller that has gone misses nothing.
+            // This fails only if the caller was cancelled.
             let _sent = caller.send(replies);
         }
         for (claim, wakeups) in deferred.claims.drain(..) {
@@ -95,7 +94,7 @@ impl NodeContext {
         }
     }
 
-    /// Tells the caller that nothing was sent.
+    /// Fails a request that was never sent.
     pub(crate) fn reject(&self, entry: Entry, failure: Failure) {
         self.record_metrics(entry.sent(), Some(&failure));
         let mut deferred = Deferred::default();
@@ -118,7 +117,7 @@ impl NodeContext {
         self.run_deferred(&mut deferred);
     }
 
-    /// Counts an answer, or that there was none.
+    /// Records the latency of a reply, or counts a failure. Local failures are not counted against the node.
     pub(crate) fn record_metrics(&self, sent: Instant, failure: Option<&Failure>) {
         if !cfg!(feature = "metrics") {
             return;
@@ -134,12 +133,12 @@ impl NodeContext {
     }
 }
 
-/// What was last told of a node.
+/// Logs once when a node goes down, with the cause, and once when it recovers.
 #[derive(Debug)]
 pub(crate) struct ReachabilityLog {
     node: Arc<str>,
     down: Mutex<Option<Down>>,
-    /// The same in short, for each reply asks.
+    /// Mirrors `down.is_some()`, so that the check on every reply needs no mutex.
     is_down: AtomicBool,
 }
 
@@ -149,12 +148,12 @@ struct Down {
     reason: DownReason,
 }
 
-/// How a node is away.
+/// Why a node is down, which decides what counts as recovery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum DownReason {
-    /// It does not answer: any answer shows that it is back.
+    /// The node does not reply. Any reply counts as recovery.
     Unreachable,
-    /// It answers that it cannot do its work: only work that was done shows that it is back.
+    /// The node replies with errors such as `READONLY`. Only a successful lock command counts as recovery.
     Unhealthy,
 }
 
@@ -163,7 +162,7 @@ impl ReachabilityLog {
         Self { node, down: Mutex::default(), is_down: AtomicBool::new(false) }
     }
 
-    /// Notes that the node has gone.
+    /// Logs that the node is down, unless it is already marked as down.
     pub(crate) fn mark_down(&self, reason: DownReason, cause: &dyn Display) {
         let mut down = lock(&self.down);
         if down.is_none() {
@@ -173,7 +172,7 @@ impl ReachabilityLog {
         }
     }
 
-    /// Notes an answer; `has_worked`: to a command that takes or keeps a lock.
+    /// Records a reply. `lock_succeeded` returns whether it was a success for a command that takes or keeps a lock.
     pub(crate) fn mark_up(&self, lock_succeeded: impl FnOnce() -> bool) {
         if !self.is_down.load(Ordering::Relaxed) {
             return;
@@ -198,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn a_silent_node_is_back_with_any_answer() {
+    fn unreachable_node_recovers_on_any_reply() {
         let reachability = ReachabilityLog::new("a:1".into());
         reachability.mark_down(DownReason::Unreachable, &"no answer");
         assert!(is_down(&reachability));
@@ -207,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unfit_node_is_back_when_it_works() {
+    fn unhealthy_node_recovers_only_on_successful_lock_command() {
         let reachability = ReachabilityLog::new("a:1".into());
         reachability.mark_down(DownReason::Unhealthy, &"read only");
         reachability.mark_up(|| false);

@@ -1,6 +1,5 @@
-//! What replies tell: of the connection, of the node, and of what was asked.
-//!
-//! The clock of a connection, which finds out which answers do not come.
+//! Handles replies, errors and timeouts for both drivers: records each outcome on its claim or returns it to the
+//! caller, and updates the state of the connection and the node.
 
 use std::{future::Future, mem, pin::Pin, task::Context, time::Duration};
 
@@ -22,17 +21,17 @@ use crate::{
     targets,
 };
 
-/// What a server says that is the primary no more, or not yet sure of it: the next connection may find another.
+/// Errors from a server that is no longer the master, or may not be. A new connection may reach the new master.
 const DEMOTED_CODES: [&str; 3] = ["READONLY", "NOREPLICAS", "MASTERDOWN"];
-/// What a server says that cannot do its work at this time, whatever the lock.
+/// Errors from a server that currently cannot serve any lock.
 const UNHEALTHY_CODES: [&str; 8] =
     ["READONLY", "NOREPLICAS", "MASTERDOWN", "LOADING", "BUSY", "CLUSTERDOWN", "MISCONF", "OOM"];
 
-/// How often a clock that rings late in a row is an excuse.
+/// Maximum consecutive extensions of a timeout because our own timer fired late.
 const MAX_LATE_TICKS: u32 = 3;
 
 impl Connection {
-    /// Learns from replies how the connection is.
+    /// Updates the connection's health and capabilities from the replies to `entry`.
     pub(crate) fn update_state(
         &self,
         pipeline: &mut Pipeline,
@@ -42,7 +41,7 @@ impl Connection {
     ) {
         pipeline.on_received(now);
         let is_single_server = self.connection_id.is_single_server;
-        // A cluster's connection finds the new primary itself.
+        // The redis-rs cluster client finds the new master by itself.
         let demoted = replies.iter().find_map(|reply| match reply {
             Err(failure) if is_single_server && has_code(failure, &DEMOTED_CODES) => Some(failure),
             _ => None,
@@ -52,13 +51,13 @@ impl Connection {
             None => pipeline.failures = 0,
         }
         if entry.release().is_some() && matches!(replies[..], [Ok(_)]) {
-            // Each server of a cluster has a memory of its own.
+            // Each server of a cluster has its own script cache.
             pipeline.release_script_loaded |= is_single_server;
             pipeline.can_publish &= !replies.iter().flatten().any(is_unannounced);
         }
     }
 
-    /// Gives the replies to the caller, and notes what they say of a claim.
+    /// Passes the replies to the query's caller, or records them on the command's claim.
     pub(crate) fn deliver(&self, entry: Entry, replies: &mut [Reply], deferred: &mut Deferred) {
         self.update_reachability(&entry, replies, deferred);
         match entry {
@@ -74,14 +73,14 @@ impl Connection {
         }
     }
 
-    /// Notes what came of a command, unless it has to be put in another way.
+    /// Records a command's outcome on its claim, unless the reply requires resending it with another encoding.
     fn record_reply(&self, mut claim_cmd: ClaimCommand, reply: &Reply, deferred: &mut Deferred) {
         let retry_encoding = claim_cmd.encoding.fallback(reply.as_ref().map_err(Failure::code));
         let mut outcome = None;
         if let Some(encoding) = retry_encoding {
             match self.resend(claim_cmd, encoding) {
                 Ok(()) => return,
-                // It has left nothing behind, and must not go again.
+                // The first try had no effect, and the withdrawn claim forbids a second.
                 Err(withdrawn) => claim_cmd = withdrawn,
             }
             outcome = Some(Outcome::NotApplied(self.context.error(Failure::Withdrawn)));
@@ -114,7 +113,7 @@ impl Connection {
     fn outcome(&self, command: Command, reply: &Reply) -> Outcome {
         match reply.as_ref().map_err(Failure::clone).and_then(|value| Ok(decode(command, value)?)) {
             Ok(response) => Outcome::Replied(response),
-            // The last reply is not all: a cluster's connection may have sent the command before.
+            // Only for a single server: the cluster client retries by itself, and an earlier try may have been applied.
             Err(failure) if self.connection_id.is_single_server && failure.was_not_applied() => {
                 Outcome::NotApplied(self.context.error(failure))
             }
@@ -122,8 +121,8 @@ impl Connection {
         }
     }
 
-    /// Learns from the replies whether the node is there and does its work. Of a cluster they tell nothing: each is one
-    /// server's.
+    /// Updates the reachability log from the replies. One server's error does not show that a whole cluster is
+    /// unhealthy, so there any reply counts as success.
     fn update_reachability(&self, entry: &Entry, replies: &[Reply], deferred: &mut Deferred) {
         let reachability = &self.context.reachability;
         if !self.connection_id.is_single_server {
@@ -141,9 +140,9 @@ impl Connection {
         reachability.mark_up(|| lock_succeeded);
     }
 
-    /// Notes that nothing is heard any more: what was carried out of all that was asked, nobody knows.
+    /// Marks the connection as broken and fails all requests in flight. The server may have executed any of them.
     ///
-    /// Rule 3: each node that may have the lock is asked to release it.
+    /// Rule 3: their outcome is indeterminate, so a release is sent to every node that may hold the lock.
     pub(crate) fn fail_all(&self, cause: &Failure, deferred: &mut Deferred) {
         let mut pipeline = lock(&self.pipeline);
         pipeline.retire(FailureScope::Connection, cause);
@@ -162,7 +161,7 @@ impl Connection {
         }
     }
 
-    /// Notes that there was no reply.
+    /// Records that `entry` failed without a reply.
     pub(crate) fn fail(&self, entry: Entry, failure: Failure, deferred: &mut Deferred) {
         self.context.record_metrics(entry.sent(), Some(&failure));
         match entry {
@@ -190,7 +189,7 @@ impl Connection {
         }
     }
 
-    /// Takes back what the connection has refused at once, since it had ended before.
+    /// Takes back a request that redis-rs rejected without sending it, because the connection had already closed.
     pub(crate) fn reclaim_unsent(&self, seq: u64, failure: &Failure) -> Option<Entry> {
         let mut pipeline = lock(&self.pipeline);
         pipeline.retire(FailureScope::Connection, failure);
@@ -199,12 +198,12 @@ impl Connection {
         if let Entry::Command(claim_cmd) = &entry {
             claim_cmd.claim.cancel_send(self.context.index, claim_cmd.command());
         }
-        // What was to be undone here has ended with the connection.
+        // An undo is only useful on its own connection, so it is not sent on another.
         let is_undo = matches!(&entry, Entry::Command(claim_cmd) if claim_cmd.is_undo);
         Some(entry).filter(|_| !is_undo)
     }
 
-    /// Takes replies of the library's connection.
+    /// Handles the result of a redis-rs call.
     pub(crate) fn on_replies(
         &self,
         seq: u64,
@@ -227,7 +226,7 @@ impl Connection {
             }
             Err(failure) => {
                 if failure.breaks_connection() {
-                    // Also a cluster is to blame as a whole if no server of it is found.
+                    // If no server of a cluster is reachable, the whole cluster is at fault and not just one shard.
                     let is_shard =
                         !self.connection_id.is_single_server && !failure.is_cluster_unreachable();
                     let scope =
@@ -242,7 +241,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Retires the connection after a [`Mismatch`]. Dropping the driver then fails all requests in flight as indeterminate.
+    /// Retires the connection after a [`Mismatch`]. Dropping the driver then fails all requests in flight as
+    /// indeterminate.
     pub(crate) fn on_mismatch(&self) {
         lock(&self.pipeline).retire(FailureScope::Connection, &Failure::MismatchedReply);
         tracing::warn!(
@@ -257,11 +257,12 @@ fn has_code(failure: &Failure, codes: &[&str]) -> bool {
     failure.code().is_some_and(|code| codes.contains(&code))
 }
 
+/// The driver's single timer for all request timeouts of a connection.
 pub(crate) struct RequestTimer {
     sleep: Pin<Box<Sleep>>,
-    /// When it is set to ring.
+    /// The deadline that `sleep` is set to.
     armed_for: Option<Instant>,
-    /// How often in a row it rang late, and nobody was blamed for that.
+    /// How many times in a row the timer fired late, and the timeout was extended for that reason.
     late_ticks: u32,
 }
 
@@ -270,11 +271,13 @@ impl RequestTimer {
         Self { sleep: Box::pin(sleep(Duration::ZERO)), armed_for: None, late_ticks: 0 }
     }
 
-    /// Gives up what has waited for too long, and the connection after several in a row.
+    /// Times out overdue requests, and retires the connection after several consecutive timeouts.
     ///
-    /// It is looked at under the mutex under which the driver leaves its waker: a command that is posted in between would believe
-    /// that the clock runs. The caller has read all that has come. Where the clock itself rings late, a thread was
-    /// blocked or the machine is busy: then the node has another quarter of its time, a few times.
+    /// The driver must first read all available replies. It must also keep the pipeline locked from this call until it
+    /// has stored its waker. Otherwise a sender could set `timer_deadline` in between without waking the driver.
+    ///
+    /// If the timer itself fires late, the thread was blocked or the machine is overloaded, which is not the node's
+    /// fault. The node then gets another quarter of the timeout, up to [`MAX_LATE_TICKS`] times.
     pub(crate) fn check(
         &mut self,
         connection: &Connection,
@@ -305,7 +308,7 @@ impl RequestTimer {
 }
 
 impl Connection {
-    /// Gives up what has waited for too long. Returns when to look again.
+    /// Times out overdue requests. Returns when to check again, or `None` if nothing is in flight.
     pub(crate) fn expire_requests(
         &self,
         pipeline: &mut Pipeline,
@@ -338,7 +341,7 @@ impl Connection {
             }
         };
         if pipeline.is_unresponsive() && pipeline.disconnect.is_none() {
-            // One silent server of a cluster is no reason to keep away from the others.
+            // One unresponsive server of a cluster is no reason to back off from the others.
             let scope = if is_cluster { FailureScope::Shard } else { FailureScope::Node };
             pipeline.retire(scope, &failure);
             if !is_cluster {

@@ -1,16 +1,16 @@
-//! Which servers the nodes of a manager lead to: no server may vote twice.
+//! Detects nodes of a manager that are the same server, so that no server votes twice.
 //!
-//! The names do not tell. `localhost`, an alias and a load balancer may all lead to a server that another node names too.
-//! Its second vote would be worth nothing, and after the release by one name it would say by the other that the lock is
-//! gone. So each new connection of a quorum asks for the ID of the server's run.
+//! Comparing names is not enough: `localhost`, an alias and a load balancer may all lead to another node's server. Its
+//! second vote would add no safety, and after a release through one name it would report the lock as gone through the
+//! other. So each new connection of a quorum fetches the server's run ID.
 //!
-//! - **At first** no node is used before the others have had time to tell, too. If two of them are one server, the
-//!   setting is wrong: none is asked for a lock, and the caller learns both names.
-//! - **Once a majority is known to be as many servers**, the setting is right. A name that leads to another node's server
-//!   from then on is out, as if it were silent, until it leads elsewhere.
-//! - A server that does not tell counts as one of its own: proxies, and users who may not ask.
+//! - **At startup** no node is used until the others have had time to report their IDs. If two nodes are the same
+//!   server, the configuration is wrong: no lock command is sent, and the error names both nodes.
+//! - **Once a majority of the nodes are known to be distinct servers**, the configuration is accepted. A node that
+//!   later leads to another node's server is excluded, as if it were unreachable, until it leads elsewhere.
+//! - A server that reports no ID counts as distinct. This covers proxies, and users who may not run `INFO`.
 //!
-//! A cluster is one node, and all its masters are its servers.
+//! A cluster is one node, and has the run IDs of all its masters.
 
 use std::{
     pin::pin,
@@ -25,10 +25,11 @@ use tokio::{
 
 use crate::{protocol::error::Failure, rt::lock, types::validity::quorum};
 
-/// How long the last nodes may take to tell once a majority could: there can be a lock without them, and its time runs.
+/// How long to wait for the remaining nodes once a majority has reported. It is short because a lock can be acquired
+/// without them, and the wait uses up its validity.
 const STRAGGLER_GRACE: Duration = Duration::from_millis(100);
 
-/// The servers of a manager's nodes.
+/// Compares the run IDs of a manager's nodes.
 #[derive(Debug)]
 pub(crate) struct DuplicateDetector {
     names: Box<[Arc<str>]>,
@@ -39,17 +40,17 @@ pub(crate) struct DuplicateDetector {
 #[derive(Debug)]
 struct DetectorState {
     nodes: Box<[RunIds]>,
-    /// A majority of the nodes is known to be as many servers.
+    /// A majority of the nodes are known to be distinct servers.
     majority_distinct: bool,
 }
 
-/// What a node has told.
+/// What a node has reported.
 #[derive(Clone, Debug)]
 enum RunIds {
-    /// It was not asked, or has not answered yet.
+    /// The node has not been queried, or has not replied yet.
     Pending,
     Unreachable,
-    /// The IDs of its servers' runs, as far as it tells them.
+    /// The run IDs of the node's servers. Empty if the node does not report any.
     Reported(Vec<String>),
 }
 
@@ -70,17 +71,17 @@ impl DuplicateDetector {
         self.names.len() > 1
     }
 
-    /// Begins to ask a node. Dropping the roll call says that it is not to be waited for.
+    /// Starts the check of a node. Dropping the result unfinished stops the other nodes from waiting for this one.
     pub(crate) fn start_check(&self, node: usize) -> PendingCheck<'_> {
         let mut state = lock(&self.state);
-        // Later, what it was is another's only if it leads elsewhere now.
+        // After startup a node keeps its old IDs while it reconnects, so that no other node can take over its server.
         if !state.majority_distinct {
             state.nodes[node] = RunIds::Pending;
         }
         PendingCheck { detector: self, node }
     }
 
-    /// Waits until the nodes have told who they are, or what the others would tell can wait.
+    /// Waits until all nodes have reported or failed, for at most `timeout`, or less once a majority has reported.
     async fn wait_for_reports(&self, timeout: Duration) {
         let started = Instant::now();
         loop {
@@ -97,7 +98,7 @@ impl DuplicateDetector {
         }
     }
 
-    /// Why the node must not vote, if it must not.
+    /// Returns why the node must not vote, or `None` if it may.
     fn find_duplicate(&self, node: usize) -> Option<Failure> {
         let mut state = lock(&self.state);
         let node_count = state.nodes.len();
@@ -124,10 +125,10 @@ impl DuplicateDetector {
     }
 }
 
-/// Who has not told yet.
+/// Which reports are still worth waiting for.
 enum Outstanding {
     None,
-    /// A majority has told.
+    /// A majority has reported, but some nodes have not.
     Minority,
     NoQuorum,
 }
@@ -159,15 +160,15 @@ impl DetectorState {
     }
 }
 
-/// A node that is being asked who it is.
+/// A node whose run IDs are being fetched.
 pub(crate) struct PendingCheck<'a> {
     detector: &'a DuplicateDetector,
     node: usize,
 }
 
 impl PendingCheck<'_> {
-    /// Notes the answer. Returns why the node must not vote, if it must not, once the others have told too or `patience`
-    /// is over.
+    /// Records the node's run IDs, and waits up to `timeout` for the other nodes. Returns why the node must not vote,
+    /// or `None` if it may.
     pub(crate) async fn finish(self, run_ids: Vec<String>, timeout: Duration) -> Option<Failure> {
         if !self.detector.has_multiple_nodes() {
             return None;
@@ -203,7 +204,7 @@ mod tests {
         DuplicateDetector::new(names.iter().map(|name| (name.as_str(), false)))
     }
 
-    /// What comes of asking a node whose servers have these runs.
+    /// Checks a node that reports `run_ids`, and returns the error message, if any.
     async fn check_node(
         detector: &DuplicateDetector,
         node: usize,
@@ -222,39 +223,39 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn none_is_used_while_two_are_one() {
+    async fn duplicate_at_startup_excludes_all_nodes() {
         let detector = detector(3);
         let result = check_all(&detector, &[&["a"], &["b"], &["a"]]).await;
         let problem = "n0:6379 and n2:6379 are the same server, for good";
         assert_eq!(result, vec![Some(problem.to_owned()); 3]);
-        assert_eq!(check_node(&detector, 1, &["b"]).await.unwrap(), problem, "it stays so");
-        assert_eq!(check_node(&detector, 2, &["c"]).await, None, "it is mended");
+        assert_eq!(check_node(&detector, 1, &["b"]).await.unwrap(), problem, "the error persists");
+        assert_eq!(check_node(&detector, 2, &["c"]).await, None, "the duplicate is gone");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_name_that_comes_to_lead_to_anothers_server_is_out() {
+    async fn duplicate_after_startup_excludes_only_changed_node() {
         let detector = detector(3);
         assert_eq!(check_all(&detector, &[&["a"], &["b"], &["c"]]).await, vec![None; 3]);
         let problem = "n0:6379 and n1:6379 are the same server";
         assert_eq!(check_node(&detector, 1, &["a"]).await.unwrap(), problem);
-        assert_eq!(check_node(&detector, 0, &["a"]).await, None, "the server is its own");
-        assert_eq!(check_node(&detector, 2, &["b"]).await, None, "nobody has that now");
+        assert_eq!(check_node(&detector, 0, &["a"]).await, None, "node 0 keeps its server");
+        assert_eq!(check_node(&detector, 2, &["b"]).await, None, "no other node has b now");
         assert_eq!(check_node(&detector, 1, &["c"]).await, None);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_cluster_has_a_server_in_common_with_one_of_its_servers() {
+    async fn cluster_and_its_member_are_duplicates() {
         let result = check_all(&detector(2), &[&["a", "b", "c"], &["b"]]).await;
         assert!(result.iter().all(Option::is_some), "{result:?}");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_does_not_tell_is_one_of_its_own() {
+    async fn node_without_run_id_counts_as_distinct() {
         assert_eq!(check_all(&detector(3), &[&[], &[], &["a"]]).await, vec![None; 3]);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn nobody_waits_long_for_the_silent() {
+    async fn check_waits_only_grace_period_for_pending_minority() {
         let (detector, started) = (detector(3), Instant::now());
         let _pending = detector.start_check(2);
         assert_eq!(check_all(&detector, &[&["a"], &["b"]]).await, vec![None; 2]);
@@ -262,7 +263,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn nobody_waits_for_who_is_out_of_reach() {
+    async fn check_does_not_wait_for_unreachable_node() {
         let (detector, started) = (detector(2), Instant::now());
         let (result, ()) =
             tokio::join!(check_node(&detector, 0, &["a"]), async { drop(detector.start_check(1)) });

@@ -1,18 +1,18 @@
-//! A connection to a node, and the queue of what was asked on it.
+//! An open connection to a node, and the requests that are sent on it.
 //!
-//! **Order.** A command is *posted*: a plain function notes it on its claim and puts it behind all others, under the queue's
-//! mutex. So the order of commands is the order of calls, on whatever thread: a release that is posted after its acquire
-//! arrives after it.
+//! **Order.** Sending is synchronous: under the pipeline's mutex, it records the command on its claim and appends it to
+//! the queue. Commands therefore reach the server in the order of the calls, on any thread, and a release that is sent
+//! after its acquire arrives after it.
 //!
-//! **Who writes.** On a connection of ours the poster writes while few commands are under way, so that nobody has to be woken.
-//! In a crowd it writes only when a portion has gathered, and the driver writes the rest.
+//! **Writing.** On a native connection the sender writes to the socket itself while few requests are in flight, which
+//! saves waking the driver. Under load the sender writes only when enough bytes are buffered, and the driver writes
+//! the rest.
 //!
-//! **Who reads.** The driver, the connection's one task. It notes each answer on its claim, which wakes the caller when that
-//! answers its question, and it has the one clock that finds out which answers do not come.
+//! **Reading.** Only the driver reads. It records each reply on its claim, which wakes the callers whose condition is
+//! now met. It also owns the one timer that detects timeouts.
 //!
-//! **Mutexes.** Lane, then queue, then claim. Callers are woken, and the log and metrics written, when none is held.
-//!
-//! An entry: what is asked of a node, and who is to know the answer.
+//! **Lock order.** Connection state, then pipeline, then claim. Waking callers, logging and metrics wait until all are
+//! unlocked.
 
 use std::{
     collections::VecDeque,
@@ -45,38 +45,37 @@ use crate::{
 pub(crate) struct Connection {
     pub(crate) context: Arc<NodeContext>,
     pub(crate) connection_id: ConnectionId,
-    /// How long it may be silent and still be thought alive.
+    /// After this long without a reply, the connection must pass a health check before it is used.
     idle_check_after: Option<Duration>,
     pub(crate) pipeline: Mutex<Pipeline>,
 }
 
-/// What the connection to a server tells of it.
+/// Whether the server behind a connection may vote. Determined while connecting.
 pub(crate) struct VoteEligibility {
-    /// Until then the server, which has restarted, must not vote.
+    /// The server has restarted recently, and must not grant locks until this time.
     pub(crate) quarantined_until: Option<Instant>,
-    /// Why nothing that is said here of a lock counts.
+    /// Why the server must not vote at all: two nodes were found to be the same server.
     pub(crate) excluded: Option<Failure>,
 }
 
-/// Why something was not posted.
+/// Why a request was not enqueued. The request is handed back.
 pub(crate) enum SendError {
-    /// The connection is out of use.
     Retired(Entry),
-    /// Nothing was heard for so long that it may have died without a word.
+    /// The connection has been idle for so long that it may have been dropped silently.
     Idle(Entry),
     Failed(Entry, Box<Failure>),
 }
 
-/// When a command is to be written.
+/// When a command is written to the socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum WriteMode {
     Now,
-    /// With others that follow: see [`Connection::flush`].
+    /// Buffer the command until [`Connection::flush`], to write several at once.
     Later,
 }
 
 impl Connection {
-    /// A connection of the lane's. So many in a row have come to nothing before this.
+    /// `failures` is the number of consecutive failed connections before this one.
     pub(crate) fn new(
         context: Arc<NodeContext>,
         failures: u32,
@@ -93,14 +92,14 @@ impl Connection {
         Arc::new(Self { context, connection_id, idle_check_after, pipeline })
     }
 
-    /// Puts something behind all that was asked before. Works on any thread, and waits for nothing.
+    /// Enqueues `entry` behind all earlier requests. Works on any thread, and never waits for I/O.
     pub(crate) fn send(&self, entry: Entry, write: WriteMode) -> Result<(), SendError> {
         let mut pipeline = lock(&self.pipeline);
         if pipeline.disconnect.is_some() {
             return Err(SendError::Retired(entry));
         }
         let idle_for = entry.sent().saturating_duration_since(pipeline.last_received);
-        // Whatever lies between forgets connections that are idle.
+        // NATs and proxies drop idle connections silently, so check this one with a PING first.
         if self.idle_check_after.is_some_and(|max_idle| idle_for > max_idle) {
             return Err(SendError::Idle(entry));
         }
@@ -111,7 +110,7 @@ impl Connection {
         Ok(())
     }
 
-    /// The same for all that has waited for the connection, however silent that was. Returns what cannot be posted.
+    /// Enqueues the requests that waited for this connection, skipping the idle check. Returns the rejected ones.
     pub(crate) fn send_all(&self, entries: VecDeque<Entry>) -> Vec<(Entry, Failure)> {
         let mut pipeline = lock(&self.pipeline);
         let retired_cause = pipeline.disconnect.as_ref().map(|disconnect| disconnect.cause.clone());
@@ -131,13 +130,13 @@ impl Connection {
         rejected
     }
 
-    /// Writes what was put here to be written later.
+    /// Writes the commands that were sent with [`WriteMode::Later`].
     pub(crate) fn flush(&self) {
         let waker = lock(&self.pipeline).write_or_wake();
         waker.into_iter().for_each(Waker::wake);
     }
 
-    /// Undoes what was sent here on behalf of a claim, if something of it may yet be carried out.
+    /// Sends a copy of `release` on this retired connection, if the server may still execute a command of its claim.
     pub(crate) fn undo(&self, release: &ClaimCommand) {
         let mut pipeline = lock(&self.pipeline);
         if pipeline.is_broken || !pipeline.take_needs_undo(release.claim.id) {
@@ -149,7 +148,7 @@ impl Connection {
         waker.into_iter().for_each(Waker::wake);
     }
 
-    /// Asks what is about no lock, whether the connection is in use or not.
+    /// Sends `cmd` on this particular connection, skipping the idle check. Fails if the connection is retired.
     pub(crate) async fn send_query(&self, cmd: Cmd) -> Replies {
         let (query, replies) = Query::new(SmallVec::from_elem(cmd, 1), None);
         let mut rejected = self.send_all(VecDeque::from([Entry::Query(query.into())]));
@@ -159,10 +158,10 @@ impl Connection {
         replies.await.unwrap_or(Err(Failure::NotConnected))
     }
 
-    /// Notes an entry on its claim, and puts it into the queue.
+    /// Records a command on its claim and appends it to the queue. A query is only appended.
     ///
-    /// Rules 2, 3 and 7: both happen under the queue's mutex. A withdrawal before that forbids the command; a release after it
-    /// stands behind it.
+    /// Rules 2, 3 and 7: both steps happen under the pipeline's mutex. If the claim was withdrawn earlier, the command
+    /// is rejected. If it is withdrawn later, its release is queued behind the command.
     fn enqueue(&self, pipeline: &mut Pipeline, entry: Entry) -> Result<(), SendError> {
         if let Some(cause) = pipeline.eligibility.excluded.clone().filter(|_| entry.is_vote()) {
             // The next connection may lead to another server.
@@ -185,7 +184,8 @@ impl Connection {
             Command::Acquire { .. } if claim_cmd.claim.identity.key.fence.is_none() => {
                 Encoding::PlainSet
             }
-            // By its text until the server has run one: if it had to be repeated, what was asked after it would go before it.
+            // Send the script's text until the server has run it. A retry after NOSCRIPT would let later commands
+            // overtake the release.
             Command::Release { .. } if !pipeline.release_script_loaded => Encoding::Text,
             _ => Encoding::Hash,
         };
@@ -193,7 +193,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Puts a command again that the server could not run as it was put. Gives it back if its claim is withdrawn.
+    /// Enqueues a command again with a fallback encoding. Hands it back if its claim has been withdrawn.
     pub(crate) fn resend(
         &self,
         mut claim_cmd: ClaimCommand,
@@ -204,7 +204,7 @@ impl Connection {
             return Err(claim_cmd);
         }
         claim_cmd.encoding = encoding;
-        // The driver calls this, and writes before it rests.
+        // No wake-up is needed: only the driver calls this, and it writes before it goes to sleep.
         self.push(&mut pipeline, Entry::Command(claim_cmd));
         Ok(())
     }
@@ -226,7 +226,7 @@ impl Connection {
         pipeline.push(entry);
     }
 
-    /// A claim's command, as it goes down this connection.
+    /// Prepares a claim's command for this connection.
     pub(crate) fn encode<'a>(
         &self,
         claim_cmd: &'a ClaimCommand,
@@ -248,8 +248,8 @@ impl Connection {
         }
     }
 
-    /// Gives up what is not answered in time in place of a driver that should have done so: its thread is blocked, or its
-    /// runtime rests.
+    /// Times out overdue requests and retires the connection if the driver has missed its timer, because its thread is
+    /// blocked or its runtime is not being driven.
     pub(crate) fn expire_if_driver_stalled(&self) {
         let mut deferred = Deferred::default();
         let now = clock::now();
@@ -257,10 +257,10 @@ impl Connection {
         let mut pipeline = lock(&self.pipeline);
         let timer_overdue =
             pipeline.timer_deadline.is_some_and(|deadline| now > deadline + timeout / 2);
-        // A driver that has just read something is busy at the most.
+        // A driver that has received a reply recently is merely busy.
         if timer_overdue && now > pipeline.last_received + timeout {
             self.expire_requests(&mut pipeline, now, &mut deferred);
-            // The caller that opens the next has its driver run.
+            // The next caller opens a new connection, whose driver is spawned on a runtime that is running.
             pipeline
                 .retire(FailureScope::Connection, &Failure::TimedOut(self.context.node_timeout));
         }
@@ -268,7 +268,7 @@ impl Connection {
         self.context.run_deferred(&mut deferred);
     }
 
-    /// Takes the connection out of use, since there is another.
+    /// Retires the connection because another one replaces it.
     pub(crate) fn mark_replaced(&self) {
         let mut pipeline = lock(&self.pipeline);
         pipeline.retire(FailureScope::Connection, &Failure::NotConnected);
@@ -277,7 +277,7 @@ impl Connection {
         waker.into_iter().for_each(Waker::wake);
     }
 
-    /// Why it is out of use, if it is.
+    /// Returns why the connection was retired, or `None` if it is still in use.
     pub(crate) fn disconnect_reason(&self) -> Option<Disconnect> {
         lock(&self.pipeline).disconnect.clone()
     }
@@ -286,17 +286,17 @@ impl Connection {
         lock(&self.pipeline).eligibility.excluded.is_some()
     }
 
-    /// Whether nothing is heard on it any more.
+    /// Whether no more replies can arrive.
     pub(crate) fn is_broken(&self) -> bool {
         lock(&self.pipeline).is_broken
     }
 
-    /// How many connections in a row have come to nothing, as far as this one tells.
+    /// Returns the number of consecutive failed connections, including this one until it delivers a reply.
     pub(crate) fn failures(&self) -> u32 {
         lock(&self.pipeline).failures
     }
 
-    /// Has the connection end once nothing is to be heard any more.
+    /// Lets the driver exit once no outstanding reply matters.
     pub(crate) fn close(&self) {
         let mut pipeline = lock(&self.pipeline);
         pipeline.is_closing = true;
@@ -320,42 +320,43 @@ impl Query {
     }
 }
 
-/// What is asked of a node.
+/// A request to a node.
 pub(crate) enum Entry {
-    /// A command of a claim, where its answer is noted.
+    /// A command whose outcome is recorded on its claim.
     Command(ClaimCommand),
-    /// Something else, for a caller who waits. Boxed, since it is large and rare.
+    /// Any other request, whose replies go to a waiting caller. Boxed because it is large and rare.
     Query(Box<Query>),
 }
 
-/// A command of a claim.
+/// A lock command that is sent for a claim.
 pub(crate) struct ClaimCommand {
     pub(crate) claim: Arc<Claim>,
     pub(crate) request: Request,
     pub(crate) encoding: Encoding,
     pub(crate) request_id: RequestId,
-    /// It undoes on a connection out of use what was sent there. The release itself goes another way, and its answer counts.
+    /// This is the copy of a release for a retired connection. The release itself goes to the current connection, and
+    /// only its reply counts as a vote.
     pub(crate) is_undo: bool,
 }
 
-/// Commands that go together, and the caller who waits for the replies.
+/// A batch of commands, and the channel for their replies.
 pub(crate) struct Query {
     pub(crate) cmds: SmallList<Cmd>,
-    /// The one server of a cluster that is asked.
+    /// Address of the cluster server to send to, if it must be a particular one.
     pub(crate) server: Option<String>,
     pub(crate) sent: Instant,
     /// What the reply must echo, if this is a call of a lock script.
     pub(crate) request_id: Option<RequestId>,
-    /// The answer counts as a vote.
+    /// The reply counts as a vote, so an excluded server must not receive the query.
     pub(crate) is_vote: bool,
-    /// `None`: nobody waits any more.
+    /// `None` once the caller has been sent a result, such as a timeout.
     pub(crate) reply_tx: Option<oneshot::Sender<Replies>>,
 }
 
-/// What a server says to one command.
+/// The server's reply to one command.
 pub(crate) type Reply = Result<Value, Failure>;
 
-/// The reply to each command, or why there is none to any.
+/// One reply per command, or the failure of the whole batch.
 pub(crate) type Replies = Result<SmallList<Reply>, Failure>;
 
 impl ClaimCommand {
@@ -373,12 +374,12 @@ impl ClaimCommand {
         self.request.command
     }
 
-    /// Whether it may still go, although its claim may be withdrawn by now.
+    /// Whether the command may still be sent. Its claim may have been withdrawn since it was enqueued.
     pub(crate) fn may_send(&self) -> bool {
         self.claim.may_send(self.command())
     }
 
-    /// The same release, for a connection out of use. It goes as text: nobody would hear of an unknown hash.
+    /// Copies this release for a retired connection. The script is sent as text, since NOSCRIPT may never be received.
     pub(crate) fn to_undo(&self) -> Self {
         Self {
             encoding: Encoding::Text,
@@ -410,7 +411,7 @@ impl Entry {
         })
     }
 
-    /// How many replies it has.
+    /// Returns how many replies the request expects.
     pub(crate) fn replies(&self) -> usize {
         match self {
             Self::Command(_) => 1,
@@ -418,7 +419,7 @@ impl Entry {
         }
     }
 
-    /// Whether the answer says something of a lock that counts.
+    /// Whether the reply counts towards a quorum.
     pub(crate) const fn is_vote(&self) -> bool {
         match self {
             Self::Command(_) => true,
@@ -426,12 +427,12 @@ impl Entry {
         }
     }
 
-    /// Whether it may yet leave a key behind that would have to be undone.
+    /// Whether the request may still create a key that would need an undo.
     pub(crate) fn may_grant(&self, now: Instant) -> bool {
         matches!(self, Self::Command(claim_cmd) if claim_cmd.command().may_grant() && !claim_cmd.claim.is_finished(now))
     }
 
-    /// The release that it is, if it is one.
+    /// Returns the command if it is a release.
     pub(crate) const fn release(&self) -> Option<&ClaimCommand> {
         match self {
             Self::Command(claim_cmd) if claim_cmd.command().is_release() => Some(claim_cmd),

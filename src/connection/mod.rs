@@ -1,7 +1,26 @@
-//! The lane: the one ordered way to a node, from the first connect to the replacement of a dead connection.
+//! The connection layer: one ordered, self-reconnecting connection from a manager to each Redis node.
 //!
-//! Everything a manager says to a node goes down its lane in the order of the calls, so that a release can never overtake the
-//! acquire it undoes.
+//! [`ManagedConnection`] sends commands in the order of the calls, so a release cannot overtake the acquire that it
+//! undoes (rule 2). Sending is synchronous and works on any thread. Each connection has one task, its *driver*, which
+//! reads replies, records them on their claims and detects timeouts.
+//!
+//! A connection that breaks, stops replying or leads to a demoted master is *retired*, and the next request opens
+//! another. The server may still execute what was sent on a retired connection. So that connection stays open, and
+//! a copy of each matching release (an *undo*) is sent on it.
+//!
+//! | file | contents |
+//! |---|---|
+//! | `reconnect` | which connection is current; connecting, back-off and health checks |
+//! | `established` | one open connection, the request types, and how requests are enqueued |
+//! | `pipeline` | the queue of unanswered requests and the write buffer |
+//! | `dispatch` | what replies, errors and timeouts mean for the claim, the connection and the node |
+//! | `native_driver` | the driver for sockets that this crate reads and writes itself |
+//! | `redis_rs_driver` | the driver for redis-rs connections, such as those of pools and clusters |
+//! | `context` | per-node constants, work deferred until after unlocking, and the reachability log |
+//! | `quarantine` | keeps a restarted server from voting |
+//! | `duplicates` | keeps one server from voting as two nodes |
+//!
+//! Lock order: connection state, then pipeline, then claim. Callers are woken only after all three are unlocked.
 
 pub(crate) mod context;
 mod dispatch;
@@ -54,10 +73,10 @@ use crate::{
     types::{SmallList, settings::Settings},
 };
 
-/// Is called when there is a connection again. It is called under no mutex and must not block.
+/// Callback for a node that is reachable again. It is called with no mutex held and must not block.
 pub(crate) type OnReconnect = Arc<dyn Fn() + Send + Sync>;
 
-/// The lane to one Redis node.
+/// An ordered connection to one Redis node, which reconnects on demand.
 pub(crate) struct ManagedConnection {
     shared: Arc<Shared>,
 }
@@ -65,14 +84,14 @@ pub(crate) struct ManagedConnection {
 struct Shared {
     context: Arc<NodeContext>,
     connector: Connector,
-    /// How long after its restart the node does not vote.
+    /// How long the node is barred from voting after a restart.
     quarantine: Option<Duration>,
     restarts: Arc<RestartTracker>,
-    /// Which servers the manager's nodes lead to.
+    /// Shared by all nodes of the manager.
     duplicates: Arc<DuplicateDetector>,
     background: Background,
     state: Mutex<ConnectionState>,
-    /// Notified when a connection was opened, or could not be.
+    /// Notified when a connect or health check finishes, whether or not it succeeded.
     changed: Notify,
     diagnoser: ConnectDiagnoser,
     on_reconnect: OnReconnect,
@@ -105,12 +124,12 @@ impl ManagedConnection {
         Self { shared: Arc::new(shared) }
     }
 
-    /// Asks something on behalf of a claim, where the answer is noted.
+    /// Sends a command for `claim`. The outcome is recorded on the claim.
     pub(crate) fn send(&self, claim: Arc<Claim>, request: Request, write: WriteMode) {
         self.shared.send(Entry::Command(ClaimCommand::new(claim, request)), write);
     }
 
-    /// Writes what was posted to be written later.
+    /// Writes the commands that were sent with [`WriteMode::Later`].
     pub(crate) fn flush(&self) {
         let state = lock(&self.shared.state);
         if let Phase::Up(connection) = &state.phase {
@@ -118,12 +137,12 @@ impl ManagedConnection {
         }
     }
 
-    /// Gives up what is not answered in time, where the connections' own tasks do not run.
+    /// Times out overdue requests. Waiting callers use this in case a driver is not being polled.
     pub(crate) fn expire_requests(&self) {
         self.shared.expire_requests();
     }
 
-    /// Whether a connection is the one in use.
+    /// Whether `connection_id` is the current connection and has not been retired.
     pub(crate) fn is_current(&self, connection_id: ConnectionId) -> bool {
         lock(&self.shared.state).is_current(connection_id)
     }
@@ -136,7 +155,8 @@ impl ManagedConnection {
         }
     }
 
-    /// Opens a connection whenever there is none and the back-off is over, for those who wait for the node to come back.
+    /// Reconnects whenever the node is down and the back-off has elapsed. Callers poll this while they wait for the
+    /// node to recover.
     pub(crate) async fn keep_reconnecting(&self) -> Infallible {
         let shared = &self.shared;
         loop {
@@ -160,14 +180,14 @@ impl ManagedConnection {
         }
     }
 
-    /// The time that a `PING` takes, connecting included.
+    /// Measures the round trip of a `PING`, including any time spent connecting.
     pub(crate) async fn ping(&self) -> Result<Duration, NodeError> {
         let started = Instant::now();
         let pong = self.query_at(None, redis::cmd("PING")).await;
         pong.map(|_| started.elapsed()).map_err(|failure| self.error(failure))
     }
 
-    /// Asks about a lock on behalf of no claim.
+    /// Runs a lock command that belongs to no claim, and returns the response.
     pub(crate) async fn execute(
         &self,
         identity: &Identity,
@@ -192,7 +212,7 @@ impl ManagedConnection {
         reply.and_then(|reply| Ok(decode(command, &reply)?)).map_err(|failure| self.error(failure))
     }
 
-    /// Asks what is about no lock, in one write and within the node timeout, connecting included.
+    /// Sends `cmds` as one batch and returns their replies. The node timeout includes any time spent connecting.
     pub(crate) async fn query(
         &self,
         cmds: &[Cmd],
@@ -201,7 +221,7 @@ impl ManagedConnection {
         self.send_query(query, replies).await
     }
 
-    /// Asks the server of a cluster that has this address, or the one server that there is.
+    /// Sends `cmd` to the cluster server with the address `server`. With `None`, routes it like any other query.
     pub(crate) async fn query_at(&self, server: Option<&str>, cmd: Cmd) -> Result<Value, Failure> {
         let (query, replies) = Query::new(SmallVec::from_elem(cmd, 1), server.map(str::to_owned));
         self.send_query(query, replies).await.and_then(single_reply)
@@ -228,14 +248,15 @@ impl ManagedConnection {
 }
 
 impl Shared {
-    /// Puts something behind all that was asked before, on the connection or in front of one that is to come.
+    /// Enqueues `entry` behind all earlier requests: on the current connection, or in the queue for the next one.
     fn send(self: &Arc<Self>, mut entry: Entry, write: WriteMode) {
         loop {
             let routing = lock(&self.state).route(entry);
             let (connection, routed) = match routing {
                 Routing::Ready(connection, entry) => (connection, entry),
                 Routing::Queued => return,
-                // Unlocked first: a runtime that is ending drops the task, and so its result, at once.
+                // The mutex must be unlocked here: a runtime that is shutting down drops the new task at once, and
+                // dropping its `ConnectGuard` locks the state.
                 Routing::Connect(job) => return self.connect(job),
                 Routing::Rejected(entry, failure) => return self.context.reject(entry, failure),
             };
@@ -259,15 +280,14 @@ impl Shared {
         }
     }
 
-    /// Gives up what is not answered in time, where the connections' own tasks do not run, and what has waited for a connection
-    /// for too long.
+    /// Times out overdue requests on connections whose driver has stalled, and those still waiting for a connection.
     fn expire_requests(&self) {
         let connections: Vec<_> = lock(&self.state).connections().cloned().collect();
         connections.iter().for_each(|connection| connection.expire_if_driver_stalled());
         self.expire_waiting();
     }
 
-    /// Tells those who have waited for a connection for too long.
+    /// Fails the requests that have waited longer than the node timeout for a connection.
     fn expire_waiting(&self) {
         let failure = Failure::TimedOut(self.context.node_timeout);
         let now = host_clock::now();
@@ -289,7 +309,7 @@ fn single_reply(mut replies: SmallList<Result<Value, Failure>>) -> Result<Value,
     replies.pop().unwrap_or(Err(Failure::UnexpectedReply))
 }
 
-/// How many bytes the first reply has, if it is whole.
+/// Returns the length in bytes of the first reply in `received`, if that reply is complete.
 #[cfg(feature = "model")]
 pub(crate) fn reply_length(received: &[u8]) -> Option<usize> {
     let mut rest = received;
@@ -304,7 +324,7 @@ impl Drop for ManagedConnection {
 
 impl fmt::Debug for ManagedConnection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Lane").field(&self.shared.context.name).finish()
+        f.debug_tuple("ManagedConnection").field(&self.shared.context.name).finish()
     }
 }
 

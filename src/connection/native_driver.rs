@@ -1,4 +1,4 @@
-//! The driver of a connection of ours: the task that reads the replies, and writes what callers have not written.
+//! The driver of a native connection: the task that reads replies, and writes the bytes that senders left buffered.
 
 use std::{
     future::poll_fn,
@@ -26,18 +26,18 @@ pub(crate) struct NativeDriver<R> {
     connection: Arc<Connection>,
     reader: R,
     received: Vec<u8>,
-    /// The replies so far to the first that was asked.
+    /// The replies received so far for the oldest request.
     replies: Vec<Reply>,
     timer: RequestTimer,
-    /// The tasks that were ready before it have had their turns.
+    /// The driver has already yielded once to let other tasks add to the next write.
     has_yielded: bool,
     deferred: Deferred,
-    /// Why the connection ends.
+    /// The error reported to requests that are still in flight when the driver exits.
     cause: Failure,
 }
 
 impl<R: AsyncRead + Unpin> NativeDriver<R> {
-    /// `received`: what has come already.
+    /// `received` holds any bytes that the handshake read but did not consume.
     pub(crate) fn new(connection: Arc<Connection>, reader: R, received: Vec<u8>) -> Self {
         let timer = RequestTimer::new();
         let deferred = Deferred::default();
@@ -54,19 +54,19 @@ impl<R: AsyncRead + Unpin> NativeDriver<R> {
         }
     }
 
-    /// Goes on until the connection ends, or nobody needs it any more.
+    /// Runs until the connection fails or is no longer needed.
     pub(crate) async fn run(mut self) {
         poll_fn(|cx| self.poll(cx)).await;
     }
 
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        // Reads first, and whatever the writing does: each side may wait for the other to read.
+        // Always read first, even if writing is blocked. Otherwise both sides could wait for the other to read.
         let polled = if self.read(cx) { self.write(cx) } else { Poll::Ready(()) };
         self.connection.context.run_deferred(&mut self.deferred);
         polled
     }
 
-    /// Reads all that has come. `false`: there will be no more.
+    /// Reads and dispatches all available replies. Returns `false` if the connection has ended.
     fn read(&mut self, cx: &mut Context<'_>) -> bool {
         while let Poll::Ready(read) = pin!(self.reader.read_buf(&mut self.received)).poll(cx) {
             match read {
@@ -87,7 +87,7 @@ impl<R: AsyncRead + Unpin> NativeDriver<R> {
         self.timer.check(&self.connection, &mut pipeline, cx, &mut self.deferred);
         let should_batch = pipeline.should_batch() && pipeline.has_unwritten();
         if should_batch && !mem::replace(&mut self.has_yielded, true) {
-            // Those who were just answered are about to ask again: their commands go out in the same write.
+            // Tasks that just received a reply are likely to send again. Yield once so that they share one write.
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
@@ -103,7 +103,7 @@ impl<R: AsyncRead + Unpin> NativeDriver<R> {
         Poll::Pending
     }
 
-    /// Gives the replies that were received to those who wait for them. `false`: they make no sense.
+    /// Parses and dispatches the complete replies in `received`. Returns `false` if the connection must be closed.
     fn deliver(&mut self) -> bool {
         let received = mem::take(&mut self.received);
         let now = clock::now();
@@ -148,7 +148,7 @@ impl<R: AsyncRead + Unpin> NativeDriver<R> {
 }
 
 impl<R> Drop for NativeDriver<R> {
-    /// The connection has ended, or its runtime: tells those who wait, and those who come.
+    /// Fails the requests in flight and retires the connection. This also runs if the runtime shuts down.
     fn drop(&mut self) {
         self.connection.fail_all(&self.cause, &mut self.deferred);
         self.connection.context.run_deferred(&mut self.deferred);

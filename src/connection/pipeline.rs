@@ -1,6 +1,11 @@
-//! The queue of a connection: what was asked and is not answered, and what is known of the server.
+//! The state of one connection: its unanswered requests, its write buffer, and what it has learned about the server.
 //!
-//! The bytes that are to be written on a connection of ours.
+//! Requests have consecutive sequence numbers. A request is *in flight* from when it is enqueued until its reply
+//! arrives or the connection ends, even if it has not been written yet. A request that times out stays in flight,
+//! because the server may still execute it and reply.
+//!
+//! A native connection has a [`WriteBuffer`], and its replies arrive in order. A redis-rs connection has none: its
+//! driver takes requests with [`Pipeline::start_next`], and they may complete in any order.
 
 use std::{
     collections::{HashSet, VecDeque},
@@ -15,85 +20,86 @@ use tokio::{io::AsyncWrite, time::Instant};
 use super::established::{Entry, Reply, VoteEligibility};
 use crate::{protocol::error::Failure, rt::clock};
 
-/// With so many calls under way, one write for many of them is worth a short wait.
+/// From about this many requests in flight, writes are batched: saving system calls is then worth a short delay.
 pub(crate) const BATCH_THRESHOLD: usize = 8;
-/// So many bytes of a crowd go out without waiting for the rest. The server works on them meanwhile, where otherwise each side
-/// would wait for the other in turn.
+/// While batching, write as soon as this many bytes are buffered. The server can then work on them while the rest is
+/// encoded, instead of each side waiting for the other in turn.
 pub(crate) const FLUSH_BYTES: usize = 1 << 12;
-/// So many calls are written and unanswered at the most: few enough for a busy server to answer within any sensible node
-/// timeout, and enough for a distant one.
+/// Maximum number of written but unanswered requests. It is small enough for a busy server to answer them within any
+/// sensible node timeout, and large enough to keep a high-latency link busy.
 pub(crate) const MAX_IN_FLIGHT: usize = 1 << 10;
 const MAX_CONSECUTIVE_TIMEOUTS: u32 = 3;
 
-/// The bytes that are kept for what is to be written next.
+/// The write buffer shrinks to this capacity after a burst.
 const MAX_RETAINED_BYTES: usize = 1 << 16;
 
 pub(crate) struct Pipeline {
-    /// What is to be written, where that is ours to do.
+    /// `None` if redis-rs does the writing, or once the driver has stopped.
     pub(crate) buffer: Option<WriteBuffer>,
-    /// What was asked and has no answer, in the order of the commands. `None`: it was answered before those in front.
+    /// Unanswered requests, oldest first. `None` marks a request that completed before an older one.
     in_flight: VecDeque<Option<Pending>>,
-    /// The number of the first of them.
+    /// Sequence number of the front of `in_flight`.
     first_seq: u64,
-    /// The number of the first that the library's connection has not begun.
+    /// Sequence number of the first request not yet handed to redis-rs. Unused on native connections.
     pub(crate) next_seq: u64,
-    /// How many of them, from the first on, are not waited for any longer.
+    /// How many slots at the front of `in_flight` have timed out, so that no caller waits for them.
     timed_out: usize,
-    /// When something was last heard.
+    /// When the last reply arrived, or else when the connection was opened.
     pub(crate) last_received: Instant,
-    /// The connections in a row that came to nothing, and this is one of them until it has proved useful: that it was opened
-    /// says little, since there are servers that let in and hang up.
+    /// Number of consecutive failed connections. This one counts as failed until it delivers a reply, because some
+    /// servers and proxies accept a connection and then close it.
     pub(crate) failures: u32,
-    /// Calls in a row that got no answer in time, and when the last of them was sent.
+    /// Number of consecutive timeouts. Requests with the same send time count once; `last_timeout` is the send time
+    /// of the last one counted.
     timeouts: u32,
     last_timeout: Option<Instant>,
     pub(crate) eligibility: VoteEligibility,
-    /// The user may announce releases, as far as that is known.
+    /// Whether the ACL user may publish release notices. Assumed until a release reports otherwise.
     pub(crate) can_publish: bool,
-    /// The server has run a release that came this way, so that it knows the script.
+    /// A release has succeeded on this connection, so the server has cached the script.
     pub(crate) release_script_loaded: bool,
-    /// There once it is out of use: only undos of what was sent here still go out.
+    /// Set once the connection is retired. From then on, claims can add only undos and resends.
     pub(crate) disconnect: Option<Disconnect>,
-    /// The claims, by their numbers, of which something is to be undone here. There once somebody has asked.
+    /// IDs of the claims that still need an undo on this connection. Built by the first `take_needs_undo`.
     needs_undo: Option<HashSet<u64>>,
-    /// Nothing is heard any more.
+    /// No more replies can arrive.
     pub(crate) is_broken: bool,
-    /// Nobody will ask anything any more.
+    /// The [`ManagedConnection`](super::ManagedConnection) was dropped, so no new requests will come.
     pub(crate) is_closing: bool,
-    /// How long an answer may take.
+    /// Timeout for each request.
     timeout: Duration,
-    /// When the driver looks for answers that do not come. `None`: nothing was asked for a while.
+    /// When the driver next checks for timeouts. `None` while the connection is idle.
     pub(crate) timer_deadline: Option<Instant>,
-    /// Wakes the driver, unless that was done already.
+    /// `None` if the driver has already been woken, or has not been polled yet.
     pub(crate) driver_waker: Option<Waker>,
 }
 
-/// Why a connection is out of use.
+/// When and why a connection was retired, or a connect failed.
 #[derive(Clone, Debug)]
 pub(crate) struct Disconnect {
     pub(crate) since: Instant,
     pub(crate) cause: Failure,
-    /// How many connections in a row have come to nothing.
+    /// Number of consecutive failed connections, which determines the back-off.
     pub(crate) failures: u32,
 }
 
-/// Whose fault it is that a connection is given up.
+/// What is at fault when a connection is retired. It decides whether reconnecting is delayed.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FailureScope {
-    /// The next waits for a back-off if this one came to nothing.
+    /// Only this connection. Back off if it never delivered a reply.
     Connection,
-    /// The next waits for a back-off.
+    /// The node. Always back off.
     Node,
-    /// One server of a cluster, which is no reason to keep away from the others: the next is opened at once.
+    /// One server of a cluster. The others may be healthy, so this does not count towards the back-off.
     Shard,
 }
 
-/// Something that was asked.
+/// A request in flight.
 pub(crate) struct Pending {
     pub(crate) entry: Entry,
-    /// When its time began.
+    /// When the request was sent or, once it has been handed to redis-rs, when that happened. Starts its timeout.
     since: Instant,
-    /// Where its commands end in all that is ever written.
+    /// Stream offset just past the request's last byte. Zero without a write buffer.
     end_offset: usize,
 }
 
@@ -127,14 +133,15 @@ impl Pipeline {
         }
     }
 
+    /// Appends a request. If there is a write buffer, the caller must have just appended the request's bytes to it.
     pub(crate) fn push(&mut self, entry: Entry) {
         let since = entry.sent();
         let end_offset = self.buffer.as_ref().map_or(0, WriteBuffer::end_offset);
         self.in_flight.push_back(Some(Pending { entry, since, end_offset }));
     }
 
-    /// Writes what was put here if few commands are under way, or if it makes a portion.
-    /// Returns the driver if it has something to do.
+    /// Writes immediately if few requests are in flight or [`FLUSH_BYTES`] are buffered. Otherwise leaves the write to
+    /// the driver. Returns the driver's waker if the driver has work to do.
     pub(crate) fn maybe_flush(&mut self) -> Option<Waker> {
         let unwritten =
             self.buffer.as_ref().map_or(0, |buffer| buffer.unwritten(self.write_limit()));
@@ -145,13 +152,14 @@ impl Pipeline {
         }
     }
 
+    /// Writes without blocking. Returns the driver's waker if the driver has work to do.
     pub(crate) fn write_or_wake(&mut self) -> Option<Waker> {
-        // What cannot be written yet, or at all, is the driver's to see to.
+        // If the write would block or fails, the bytes stay buffered, and the driver retries and handles the error.
         let _written = self.write(&mut Context::from_waker(Waker::noop()));
         self.waker_if_needed()
     }
 
-    /// Writes all that may be under way.
+    /// Writes buffered requests up to the in-flight limit.
     pub(crate) fn write(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let write_limit = self.write_limit();
         match &mut self.buffer {
@@ -160,7 +168,7 @@ impl Pipeline {
         }
     }
 
-    /// The driver, if it has something to do, or its clock stands still.
+    /// Arms the timer if necessary. Returns the driver's waker if it must start the timer or has requests to send.
     fn waker_if_needed(&mut self) -> Option<Waker> {
         let has_unwritten = self.has_unwritten();
         let timer_armed = self.timer_deadline.is_some();
@@ -170,7 +178,7 @@ impl Pipeline {
         self.driver_waker.take_if(|_| has_unwritten || !timer_armed)
     }
 
-    /// Whether something can go out that has not yet.
+    /// Whether any request is ready to be written, flushed or handed to redis-rs.
     pub(crate) fn has_unwritten(&self) -> bool {
         match &self.buffer {
             Some(buffer) => !buffer.is_flushed_to(self.write_limit()),
@@ -178,8 +186,8 @@ impl Pipeline {
         }
     }
 
-    /// Up to where it may be written. What waits here is no burden to the server. Once the connection is out of use, all is
-    /// written, so that undos arrive.
+    /// Returns the index in the buffer up to which writing is allowed. Requests beyond [`MAX_IN_FLIGHT`] are held back
+    /// so that they do not load the server. A retired connection writes everything, so that its undos arrive.
     fn write_limit(&self) -> usize {
         let Some(buffer) = &self.buffer else { return 0 };
         match self.in_flight.get(MAX_IN_FLIGHT - 1) {
@@ -192,8 +200,10 @@ impl Pipeline {
         self.in_flight.len() >= BATCH_THRESHOLD
     }
 
-    /// Whether something of a claim is unanswered here, and not undone yet. From here on it counts as undone. Nothing is asked on
-    /// behalf of claims any more, so that they are looked through once.
+    /// Returns whether the claim needs an undo on this retired connection, because it has an unanswered command here
+    /// that may set its key. Returns `true` at most once per claim.
+    ///
+    /// A retired connection accepts no new commands from claims, so the queue is scanned only once.
     pub(crate) fn take_needs_undo(&mut self, claim_id: u64) -> bool {
         let in_flight = self.in_flight.iter().flatten();
         let needs_undo = self.needs_undo.get_or_insert_with(|| {
@@ -208,7 +218,7 @@ impl Pipeline {
         needs_undo.remove(&claim_id)
     }
 
-    /// Takes the connection out of use. The next call opens another.
+    /// Retires the connection, so that the next request opens another. If it is already retired, the first cause stays.
     pub(crate) fn retire(&mut self, scope: FailureScope, cause: &Failure) {
         let failures = match scope {
             FailureScope::Connection => self.failures,
@@ -220,23 +230,23 @@ impl Pipeline {
         self.disconnect.get_or_insert(Disconnect { since, cause, failures });
     }
 
-    /// How many calls are under way for which nobody waits any more.
+    /// Returns how many slots of the queue have timed out.
     pub(crate) const fn timed_out(&self) -> usize {
         self.timed_out
     }
 
-    /// How long the server must not vote yet.
+    /// Returns how much longer the server is barred from voting.
     pub(crate) fn quarantine_remaining(&self) -> Option<Duration> {
         let remaining = self.eligibility.quarantined_until?.checked_duration_since(Instant::now());
         remaining.filter(|remaining| !remaining.is_zero())
     }
 
-    /// The number of the next entry.
+    /// Returns the sequence number that the next request will get.
     fn end_seq(&self) -> u64 {
         self.first_seq + self.in_flight.len() as u64
     }
 
-    /// The next that the library's connection is to begin, and its number. Its time begins now.
+    /// Returns the next request to hand to redis-rs, with its sequence number, and restarts its timeout.
     pub(crate) fn start_next(&mut self) -> Option<(u64, &Entry)> {
         let mut index = self.index_of(self.next_seq)?;
         while self.in_flight.get(index)?.is_none() {
@@ -253,7 +263,7 @@ impl Pipeline {
         usize::try_from(seq.checked_sub(self.first_seq)?).ok()
     }
 
-    /// Takes what was asked under this number.
+    /// Removes the request with this sequence number, if it is still in flight.
     pub(crate) fn take(&mut self, seq: u64) -> Option<Entry> {
         let index = self.index_of(seq)?;
         let pending = self.in_flight.get_mut(index)?.take();
@@ -280,16 +290,17 @@ impl Pipeline {
         if oldest.matches(replies) { Ok(self.take(self.first_seq)) } else { Err(Mismatch) }
     }
 
-    /// Takes all that will not be answered.
+    /// Marks the connection as broken and removes all requests, since their replies will never arrive.
     pub(crate) fn take_all(&mut self) -> VecDeque<Option<Pending>> {
-        // Dropped, so that the other side hears of it.
         self.is_broken = true;
+        // Drop the writer, so that the socket closes and the server sees the disconnect.
         self.buffer = None;
         self.timed_out = 0;
         mem::take(&mut self.in_flight)
     }
 
-    /// Whether the driver has nothing more to do: nobody asks here any more, and nothing that is under way matters.
+    /// Whether the driver can exit: the connection is closing or retired, no caller waits for a reply, and no request
+    /// in flight can still create a key that would need an undo.
     pub(crate) fn is_done(&self) -> bool {
         if !self.is_closing && self.disconnect.is_none() {
             return false;
@@ -299,10 +310,11 @@ impl Pipeline {
         !has_waiters && !self.in_flight.iter().flatten().any(|pending| pending.entry.may_grant(now))
     }
 
-    /// Takes the next whose time is over, or says when that of the next is.
+    /// Marks the next overdue request as timed out and returns it. If none is overdue, returns when to check again.
     ///
-    /// What waits behind others has its own time as long as those are answered. Of a cluster's servers, each answers for
-    /// itself: there only what has not begun waits behind others.
+    /// A request is not charged for time spent behind requests that are being answered, so its timeout restarts with
+    /// each reply. The servers of a cluster reply independently, so there this applies only to requests that have not
+    /// been handed to redis-rs yet.
     pub(crate) fn next_timeout(&mut self, now: Instant, is_cluster: bool) -> NextTimeout<'_> {
         let timeout = self.timeout;
         loop {
@@ -333,12 +345,12 @@ impl Pipeline {
         }
     }
 
-    /// Whether so many calls in a row got no answer that another connection is worth a try.
+    /// Whether enough consecutive requests have timed out to justify a new connection.
     pub(crate) const fn is_unresponsive(&self) -> bool {
         self.timeouts >= MAX_CONSECUTIVE_TIMEOUTS
     }
 
-    /// Notes that something was heard.
+    /// Records a reply, which ends any run of timeouts.
     pub(crate) fn on_received(&mut self, now: Instant) {
         self.last_received = now;
         self.timeouts = 0;
@@ -350,22 +362,23 @@ impl Pipeline {
 #[derive(Debug)]
 pub(crate) struct Mismatch;
 
-/// What has waited for too long.
+/// Result of [`Pipeline::next_timeout`].
 pub(crate) enum NextTimeout<'a> {
     Expired(&'a mut Pending),
-    /// The next will have then.
+    /// Nothing is overdue. Check again at this time.
     At(Instant),
     Idle,
 }
 
+/// Encoded requests of a native connection, and the write half of its socket.
 pub(crate) struct WriteBuffer {
     writer: Box<dyn AsyncWrite + Send + Unpin>,
     pub(crate) outgoing: Vec<u8>,
-    /// How many of them are written.
+    /// How many bytes at the front of `outgoing` have been written.
     written: usize,
-    /// The bytes that went before those. It may start anew from zero, as [`end`](Self::end) does.
+    /// Stream offset of `outgoing[0]`. Stream offsets count all bytes of the connection, and may wrap around.
     base_offset: usize,
-    /// All that is written has left: TLS may keep some of it.
+    /// Whether the writer was flushed after the last write. TLS may buffer bytes that it has accepted.
     is_flushed: bool,
 }
 
@@ -374,27 +387,27 @@ impl WriteBuffer {
         Self { writer, outgoing: Vec::new(), written: 0, base_offset: 0, is_flushed: true }
     }
 
-    /// Where they end in all that is ever written.
+    /// Returns the stream offset just past the last buffered byte.
     pub(crate) const fn end_offset(&self) -> usize {
         self.base_offset.wrapping_add(self.outgoing.len())
     }
 
-    /// Where that is in what is to be written now.
+    /// Converts a stream offset to an index into `outgoing`.
     pub(crate) const fn index_of(&self, end_offset: usize) -> usize {
         end_offset.wrapping_sub(self.base_offset)
     }
 
-    /// How many wait to be written, up to there.
+    /// Returns how many bytes before the index `limit` have not been written.
     pub(crate) const fn unwritten(&self, limit: usize) -> usize {
         limit.saturating_sub(self.written)
     }
 
-    /// Whether nothing has to leave, if they may be written up to there.
+    /// Whether all bytes before the index `limit` have been written and flushed.
     pub(crate) const fn is_flushed_to(&self, limit: usize) -> bool {
         self.written >= limit && self.is_flushed
     }
 
-    /// Writes them up to there.
+    /// Writes and flushes the bytes before the index `limit`.
     pub(crate) fn write(&mut self, limit: usize, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while self.written < limit {
             let rest = &self.outgoing[self.written..limit];
@@ -408,7 +421,7 @@ impl WriteBuffer {
             ready!(Pin::new(&mut self.writer).poll_flush(cx))?;
             self.is_flushed = true;
         }
-        // Not each time, since the rest has to be moved.
+        // Compacting moves the unwritten bytes, so do it only when they are the smaller part.
         if self.written > self.outgoing.len() / 2 {
             self.base_offset = self.base_offset.wrapping_add(self.written);
             self.outgoing.drain(..mem::take(&mut self.written));

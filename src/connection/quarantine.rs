@@ -1,18 +1,18 @@
-//! The runs of servers: since when each has been up, so that one which has restarted does not vote before all that it
-//! may have forgotten has ended.
+//! Tracks server restarts, so that a restarted server does not vote until every lock that it may have lost has expired.
 //!
-//! A server says how long it has been up, but that is its wall clock of now minus that of its start. If the machine came
-//! up with a clock that was slow and was set right later, the server claims hours in its first second; if the clock was
-//! set back, less than nothing. `INFO` has nothing better: its other times are readings of the same clock, the CPU time
-//! grows only with work, and `CONFIG RESETSTAT` clears what is counted. Two things are certain all the same:
+//! A *run* is the life of one server process. `INFO` reports its uptime, but computes it as the difference of two wall
+//! clock readings. If the machine booted with a slow clock that was corrected later, the server reports hours of uptime
+//! in its first second. If the clock was set back, the uptime is negative. `INFO` offers nothing better: its other
+//! times come from the same clock, CPU time grows only under load, and `CONFIG RESETSTAT` clears the counters. Two
+//! things are reliable nevertheless:
 //!
-//! - Each run has a random ID. Where this process has met another run before, the server has restarted since. Then the
-//!   time counts by our own clock from the first connection to the new run, whatever the server claims.
-//! - What was found out about a run stays, whatever its clock does later.
+//! - Each run has a random ID. If this process has seen a different ID for the node, the server has restarted since.
+//!   The quarantine then runs on our own clock from the first connection to the new run, whatever uptime is reported.
+//! - The start time determined for a run is kept, so later changes of the server's clock have no effect.
 //!
-//! A process that meets a server for the first time has nothing but its claim, and believes it. If it counted by its own
-//! clock instead, a command that runs for a second would never get a lock, on any server. So such a process can be
-//! deceived by a clock that was set forward after the server had started: a limit that the promises name.
+//! A process that connects to a server for the first time has only the reported uptime, and trusts it. If it used its
+//! own clock instead, a short-lived process would never get a lock on any server. Such a process can therefore be
+//! misled by a clock that was set forward after the server started. `docs/promises.md` lists this limitation.
 
 use std::{
     collections::BTreeMap,
@@ -24,26 +24,26 @@ use tokio::time::Instant;
 
 use crate::rt::lock;
 
-/// How many runs are remembered of a node: more than there are servers behind a load balancer, of which each connection
-/// may meet another.
+/// Maximum number of runs remembered per node. It should exceed the number of servers behind a load balancer, where
+/// each connection may reach a different one.
 const MAX_KNOWN_RUNS: usize = 32;
 
-/// What a server says of its present run.
+/// The run ID and uptime that a server reports.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Run {
-    /// A random number made at the start. `None`: it does not tell.
+    /// Random ID generated at startup. `None` if the server does not report one.
     pub(crate) id: Option<String>,
     uptime: Option<Duration>,
 }
 
 impl Run {
-    /// Reads what `INFO` says.
+    /// Parses the output of `INFO`.
     ///
-    /// The uptime is the difference of two readings in whole seconds, which is almost a second too much if the server came
-    /// up late in one. It is negative where the clock was set back: then nobody knows more than that the server is up.
+    /// The uptime is the difference of two readings in whole seconds, so it can be almost a second too high, and one
+    /// second is subtracted. It is negative if the clock was set back, and then counts as zero.
     pub(crate) fn parse(info: &str) -> Self {
         let field = |name: &str| info.lines().find_map(|line| line.strip_prefix(name));
-        // Some services that are no single server put zeros there.
+        // Some services that are not a single server report an ID of all zeros.
         let id = field("run_id:").map(str::trim).filter(|id| id.bytes().any(|byte| byte != b'0'));
         let seconds =
             field("uptime_in_seconds:").and_then(|value| value.trim().parse::<i64>().ok());
@@ -56,29 +56,29 @@ impl Run {
     }
 }
 
-/// The runs that were met, by the names of their nodes.
+/// The runs seen so far, by node name.
 #[derive(Debug, Default)]
 pub(crate) struct RestartTracker(Mutex<BTreeMap<Arc<str>, Vec<KnownRun>>>);
 
 #[derive(Debug)]
 struct KnownRun {
     id: String,
-    /// When it was met, and how long it had been up by then: its start may lie before our clock's.
+    /// Stored with the uptime at that moment, because the run's start may be too early for an `Instant`.
     first_seen: Instant,
     uptime: Duration,
 }
 
-/// What a name leads to.
+/// What a node's name refers to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Topology {
-    /// A server: another run means that it has restarted, or that another has taken its place.
+    /// One server. A new run ID means that it has restarted or was replaced.
     SingleServer,
-    /// Servers that take one another's places, and that may have been up for long before.
+    /// Servers that fail over to one another. A new run ID may belong to a server that has been up for a long time.
     Failover,
 }
 
 impl RestartTracker {
-    /// What all managers of this process have met.
+    /// Returns the tracker shared by all managers of this process.
     #[cfg(not(test))]
     pub(crate) fn global() -> Arc<Self> {
         static GLOBAL: std::sync::LazyLock<Arc<RestartTracker>> =
@@ -86,13 +86,13 @@ impl RestartTracker {
         GLOBAL.clone()
     }
 
-    /// In the simulation, each manager is taken for a process of its own.
+    /// Returns a new tracker, because the simulation treats each manager as a separate process.
     #[cfg(test)]
     pub(crate) fn global() -> Arc<Self> {
         Arc::default()
     }
 
-    /// How long the run must not vote yet, if none may before it is so old. `Err`: it does not tell its age.
+    /// Returns when `run` will have been up for `duration`, or `None` if it was already older when first seen.
     pub(crate) fn quarantined_until(
         &self,
         node: &Arc<str>,
@@ -121,7 +121,7 @@ impl RestartTracker {
     }
 }
 
-/// That a server does not tell how long it has been up.
+/// The server does not report its uptime.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct UptimeUnknown;
 
@@ -135,19 +135,19 @@ mod tests {
         Run::parse(&format!("# Server\r\nrun_id:{id}\r\nuptime_in_seconds:{uptime}\r\n"))
     }
 
-    /// The seconds for which the run must not vote yet.
+    /// Returns the remaining quarantine of `run` in seconds.
     fn remaining(tracker: &RestartTracker, topology: Topology, run: &Run) -> u64 {
         let until = tracker.quarantined_until(&"a:1".into(), topology, run, QUARANTINE).unwrap();
         until.map_or(0, |until| until.saturating_duration_since(Instant::now()).as_secs())
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_run_that_follows_another_counts_from_the_first_connection() {
+    async fn new_run_id_is_quarantined_from_first_connection() {
         let (tracker, old, new) = (RestartTracker::default(), run("aa", "9999"), run("bb", "9999"));
         assert_eq!(
             remaining(&tracker, Topology::SingleServer, &old),
             0,
-            "it is met for the first time"
+            "the first run's uptime is trusted"
         );
         assert_eq!(remaining(&tracker, Topology::SingleServer, &new), 60);
         tokio::time::advance(Duration::from_secs(20)).await;
@@ -159,12 +159,12 @@ mod tests {
         assert_eq!(
             remaining(&tracker, Topology::SingleServer, &old),
             0,
-            "behind a load balancer both are there"
+            "both runs may be behind a load balancer"
         );
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_clock_that_is_set_later_changes_nothing() {
+    async fn server_clock_change_does_not_affect_known_run() {
         let tracker = RestartTracker::default();
         assert_eq!(remaining(&tracker, Topology::SingleServer, &run("aa", "11")), 50);
         assert_eq!(remaining(&tracker, Topology::SingleServer, &run("aa", "9999")), 50);
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_negative_uptime_is_none() {
+    async fn negative_uptime_counts_as_zero() {
         assert_eq!(
             remaining(&RestartTracker::default(), Topology::SingleServer, &run("aa", "-3600")),
             60
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_takes_a_masters_place_may_have_been_up_for_long() {
+    async fn failover_trusts_uptime_of_new_master() {
         let tracker = RestartTracker::default();
         assert_eq!(remaining(&tracker, Topology::Failover, &run("aa", "9999")), 0);
         assert_eq!(remaining(&tracker, Topology::Failover, &run("bb", "9999")), 0);
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn without_an_id_the_uptime_decides_each_time() {
+    async fn run_without_id_uses_reported_uptime_each_time() {
         for id in ["", "0000000000000000000000000000000000000000"] {
             let tracker = RestartTracker::default();
             assert_eq!(remaining(&tracker, Topology::SingleServer, &run(id, "11")), 50);
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_without_an_uptime_has_no_age() {
+    fn missing_uptime_is_error() {
         let (tracker, run) = (RestartTracker::default(), Run::parse("run_id:aa\r\n"));
         let result =
             tracker.quarantined_until(&"a:1".into(), Topology::SingleServer, &run, QUARANTINE);

@@ -1,6 +1,5 @@
-//! How a lane stands: with a connection, without one, or opening one.
-//!
-//! Opening a connection, or proving that the one there is still lives.
+//! The state machine of a managed connection: connecting, backing off after failures, checking an idle connection, and
+//! keeping retired connections for their undos.
 
 use std::{collections::VecDeque, convert::Infallible, mem, pin::pin, sync::Arc, time::Duration};
 
@@ -30,47 +29,46 @@ use crate::{
 
 const BACKOFF: Backoff = Backoff::from_millis(50, 1_000);
 
-/// How long a connection that is doubted may take to prove alive before another is opened beside it; with a shorter node
-/// timeout a quarter of that, which leaves time to connect and to ask.
+/// How long a health check may take before a second connection is opened in parallel. A quarter of the node timeout is
+/// used if that is shorter, which leaves time to connect and send the request.
 const MAX_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) struct ConnectionState {
     pub(crate) phase: Phase,
-    /// What waits for a connection, in the order in which it came.
+    /// Requests waiting for a connect or health check to finish, oldest first.
     pub(crate) waiting: VecDeque<Entry>,
-    /// The connections out of use on which something may yet be carried out.
+    /// Retired connections on which the server may still execute commands.
     retired: Vec<Arc<Connection>>,
-    /// Nobody will ask anything any more.
+    /// The [`ManagedConnection`](super::ManagedConnection) was dropped, so no new requests will come.
     pub(crate) is_closing: bool,
 }
 
-/// Whether there is a connection.
 pub(crate) enum Phase {
     Up(Arc<Connection>),
-    /// There is none, and none is being opened.
+    /// There is no connection, and none is being opened.
     Down(Disconnect),
-    /// One is being opened, after so many that came to nothing; after a failure nobody waits for it but the call that began
-    /// it.
+    /// A connection is being opened after `failures` consecutive failures. If there were any, only the request that
+    /// started the connect waits for it, and the others fail with `cause`.
     Connecting {
         failures: u32,
         cause: Failure,
     },
-    /// There is one that has been silent for long. It is being proved or replaced, and everybody waits for that.
+    /// The connection was idle for too long. All requests wait until it passes a health check or is replaced.
     Checking(Arc<Connection>),
 }
 
-/// Where something that is asked goes.
+/// What to do with a request.
 pub(crate) enum Routing {
-    /// To this connection.
+    /// Send it on this connection.
     Ready(Arc<Connection>, Entry),
-    /// It waits for one that is being opened.
+    /// It was queued for a connect or health check that is already running.
     Queued,
-    /// It waits for one that is to be opened now.
+    /// It was queued, and the caller must start this connect.
     Connect(ConnectJob),
     Rejected(Entry, Failure),
 }
 
-/// A connection is to be opened, after so many that came to nothing, unless this one proves alive.
+/// A connect to start after `failures` consecutive failures. It is skipped if `suspect` passes a health check.
 pub(crate) struct ConnectJob {
     pub(crate) failures: u32,
     pub(crate) suspect: Option<Arc<Connection>>,
@@ -88,10 +86,10 @@ impl ConnectionState {
         }
     }
 
-    /// Finds the way for something that is asked.
+    /// Decides where a request goes.
     ///
-    /// A caller that finds the lane down has a new connection opened and waits for it. The others wait too, unless the node has
-    /// failed us before: then they fail fast, so that a dead node costs one caller per back-off.
+    /// The first request that finds the node down starts a connect and waits for it. Later requests wait too, unless
+    /// the last connection failed. Then they fail fast, so that a dead node delays only one caller per back-off.
     pub(crate) fn route(&mut self, entry: Entry) -> Routing {
         self.undo(&entry);
         match &self.phase {
@@ -112,7 +110,7 @@ impl ConnectionState {
         }
     }
 
-    /// Has a connection prove that it is alive. `Err`: it is not the one in use any more.
+    /// Starts a health check of `suspect` and queues `entry`. Hands `entry` back if the phase has changed meanwhile.
     pub(crate) fn start_health_check(
         &mut self,
         suspect: Arc<Connection>,
@@ -127,23 +125,23 @@ impl ConnectionState {
         Ok(ConnectJob { failures: suspect.failures(), suspect: Some(suspect) })
     }
 
-    /// Whether a connection is the one in use. One that is being proved still is: it may bring the answers to what was asked
-    /// just before.
+    /// Whether `connection_id` is the current connection and has not been retired. A connection stays current during
+    /// its health check, because replies to requests sent just before may still arrive.
     pub(crate) fn is_current(&self, connection_id: ConnectionId) -> bool {
         self.current().is_some_and(|current| {
             current.connection_id == connection_id && current.disconnect_reason().is_none()
         })
     }
 
-    /// Undoes on the connections out of use what a release is about: on its own connection, and only there, an undo cannot
-    /// overtake what it undoes.
+    /// If `entry` is a release, also sends it on the retired connections that need it. Only on the same connection is a
+    /// release certain not to overtake the acquire that it undoes (rule 2).
     pub(crate) fn undo(&self, entry: &Entry) {
         if let Some(release) = entry.release() {
             self.retired.iter().for_each(|connection| connection.undo(release));
         }
     }
 
-    /// Notes that the connection is out of use, if it is by now.
+    /// Moves to `Down` if the current connection has been retired.
     pub(crate) fn retire_if_disconnected(&mut self) {
         let Phase::Up(connection) = &self.phase else { return };
         if let Some(disconnect) = connection.disconnect_reason() {
@@ -153,15 +151,15 @@ impl ConnectionState {
         }
     }
 
-    /// Keeps a connection out of use as long as something may be carried out there.
+    /// Keeps a retired connection for as long as the server may execute commands from it.
     pub(crate) fn retire(&mut self, connection: Arc<Connection>) {
-        // Its driver may have nothing more to do.
+        // Wake the driver if necessary: it may have nothing left to do and be able to exit.
         connection.flush();
         self.retired.retain(|connection| !connection.is_broken());
         self.retired.push(connection);
     }
 
-    /// Begins to open a connection, if there is none and the back-off is over. `Err`: why there is none.
+    /// Moves from `Down` to `Connecting` if the back-off has elapsed. Otherwise returns why there is no connection.
     pub(crate) fn start_reconnect(&mut self) -> Result<ConnectJob, Failure> {
         let Phase::Down(Disconnect { failures, since, cause }) = &self.phase else {
             return Err(Failure::NotConnected);
@@ -175,7 +173,7 @@ impl ConnectionState {
         Ok(ConnectJob { failures, suspect: None })
     }
 
-    /// When a new connection is to be opened, if there is none: a little late, so that not all processes come at once.
+    /// Returns when to reconnect, if the node is down. The jitter keeps many processes from reconnecting at once.
     pub(crate) fn reconnect_at(&self) -> Option<Instant> {
         let Phase::Down(Disconnect { failures, since, .. }) = &self.phase else { return None };
         let delay = backoff(*failures);
@@ -184,13 +182,13 @@ impl ConnectionState {
 
     pub(crate) fn close(&mut self) {
         self.is_closing = true;
-        // What waits for a proof still needs the connection. The end of the proof closes the lane once more.
+        // Requests waiting for a health check still need the connection. `ConnectGuard` calls `close` again afterwards.
         if !matches!(self.phase, Phase::Checking(_)) {
             self.connections().for_each(|connection| connection.close());
         }
     }
 
-    /// The one in use, and those out of use.
+    /// Returns the current connection and the retired ones.
     pub(crate) fn connections(&self) -> impl Iterator<Item = &Arc<Connection>> {
         self.current().into_iter().chain(&self.retired)
     }
@@ -203,7 +201,7 @@ impl ConnectionState {
     }
 }
 
-/// The pause after so many failures in a row: none at first, then doubling from 50 ms to 1 s.
+/// Returns the delay after `failures` consecutive failures: none at first, then doubling from 50 ms to 1 s.
 fn backoff(failures: u32) -> Duration {
     match failures {
         0 => Duration::ZERO,
@@ -212,11 +210,11 @@ fn backoff(failures: u32) -> Duration {
 }
 
 impl Shared {
-    /// Opens a connection, unless the doubted one proves alive, on the background's runtime, which may be that of the
-    /// caller. If that runtime ends, so does the connection, and the next call opens another on its own.
+    /// Spawns a task that runs `job` on the background runtime, which may be the caller's. If that runtime shuts down,
+    /// the connection ends with it, and the next caller opens another on its own runtime.
     pub(crate) fn connect(self: &Arc<Self>, job: ConnectJob) {
         let mut guard = ConnectGuard { shared: self.clone(), job, opened: None };
-        // Where there is no runtime, the lane goes on with what it has.
+        // Without a runtime, dropping the guard keeps the suspect connection or fails the waiting requests.
         let Some(runtime) = self.background.runtime() else { return };
         rt::spawn(&runtime, async move {
             let shared = guard.shared.clone();
@@ -233,7 +231,7 @@ impl Shared {
         });
     }
 
-    /// Connecting may take longer than any caller waits.
+    /// Times out waiting requests during a connect, which may take longer than the node timeout.
     async fn keep_expiring_waiting(&self) -> Infallible {
         loop {
             sleep(self.context.request_timeout() / 4).await;
@@ -241,9 +239,11 @@ impl Shared {
         }
     }
 
-    /// Has the doubted connection prove that it is alive. If it does not soon, another is opened beside it, and the first to
-    /// answer is used: a server that is merely slow keeps its connection, and a dead one costs a part of the node timeout.
-    /// Nothing of a lock's goes out before: what must not be overtaken cannot be.
+    /// Runs a health check on `suspect`, or opens a connection if there is no suspect.
+    ///
+    /// If the check is slow, a new connection is opened in parallel, and whichever is ready first is used. A server
+    /// that is merely slow thus keeps its connection, and a dead connection costs only part of the node timeout. No
+    /// lock command is sent until the choice is made, so commands cannot be reordered across the two connections.
     async fn check_or_open(
         self: &Arc<Self>,
         suspect: Option<Arc<Connection>>,
@@ -269,14 +269,14 @@ impl Shared {
             self.connector.connect(&self.diagnoser, self.context.node_timeout).await?;
         self.context.database.record(connected.opened.database());
         let runs = self.fetch_run_ids(&mut connected).await?;
-        // From the answer on: when the server read its uptime nobody knows.
+        // Count from the reply: the server may have read its uptime at any time before that.
         let quarantined_until = self.quarantined_until(&runs)?;
         let ids = runs.into_iter().filter_map(|run| run.id).collect();
         let excluded = pending_check.finish(ids, self.check_timeout()).await;
         Ok(self.establish(connected, failures, VoteEligibility { quarantined_until, excluded }))
     }
 
-    /// Begins to use a connection.
+    /// Creates the [`Connection`] and spawns its driver.
     fn establish(
         self: &Arc<Self>,
         Connected { opened, failover }: Connected,
@@ -323,7 +323,8 @@ impl Shared {
         }
     }
 
-    /// Asks who is there, if that matters. Where only the other nodes want to know, nobody has to tell.
+    /// Fetches run IDs and uptimes if they are needed. The restart quarantine requires them, but duplicate detection
+    /// tolerates a server that does not report them.
     async fn fetch_run_ids(&self, connected: &mut Connected) -> Result<Vec<Run>, Failure> {
         let opened = &mut connected.opened;
         if self.quarantine.is_some() {
@@ -333,13 +334,13 @@ impl Shared {
             return Ok(Vec::new());
         }
         if opened.is_cluster() {
-            // One of its servers may be silent, which must not hold up the others.
+            // One unresponsive server must not delay the rest of the cluster.
             let result = timeout(self.check_timeout(), fetch_runs(opened)).await;
             return Ok(result.map(Result::unwrap_or_default).unwrap_or_default());
         }
         match fetch_runs(opened).await {
             Err(error) if error.is_unrecoverable_error() => {
-                // Proxies hang up at what they do not know.
+                // Some proxies close the connection on a command that they do not support.
                 *connected =
                     self.connector.connect(&self.diagnoser, self.context.node_timeout).await?;
                 Ok(Vec::new())
@@ -359,7 +360,7 @@ impl Shared {
         })
     }
 
-    /// How long to wait for what can do without.
+    /// Returns the timeout for steps that connecting can proceed without.
     fn check_timeout(&self) -> Duration {
         MAX_CHECK_TIMEOUT.min(self.context.node_timeout / 4)
     }
@@ -388,14 +389,14 @@ fn spawn_driver(
 }
 
 impl Connection {
-    /// Whether it is alive: asks the server for a sign, and waits for it or the end of the connection.
+    /// Sends a `PING`, and waits for a reply, a timeout or the end of the connection.
     async fn is_alive(&self) -> bool {
-        // An error of the server's is a sign too.
+        // An error reply also shows that the connection works.
         self.send_query(cmd("PING")).await.is_ok() && self.disconnect_reason().is_none()
     }
 }
 
-/// A connect under way. Its end tells the lane, also if the runtime ends first.
+/// A running connect or health check. Dropping it updates the connection state, even if the runtime shuts down first.
 struct ConnectGuard {
     shared: Arc<Shared>,
     job: ConnectJob,
@@ -403,7 +404,7 @@ struct ConnectGuard {
 }
 
 impl ConnectGuard {
-    /// What it has come to, and how many connections in a row have come to nothing by now.
+    /// Returns the connection to use, and the updated number of consecutive failures.
     fn outcome(&mut self) -> (Result<Arc<Connection>, Failure>, u32) {
         let ConnectJob { failures, suspect } = &self.job;
         match (self.opened.take(), suspect) {
@@ -414,7 +415,7 @@ impl ConnectGuard {
                 self.shared.context.reachability.mark_down(DownReason::Unreachable, &cause);
                 (Err(cause), failures.saturating_add(1))
             }
-            // Nothing is known of it: the next call asks on its own runtime.
+            // The health check did not finish. The next caller repeats it on its own runtime.
             (None, Some(suspect)) => (Ok(suspect.clone()), 0),
             (None, None) => (Err(Failure::NoRuntime), *failures),
         }
@@ -440,7 +441,7 @@ impl Drop for ConnectGuard {
         if let Some(dead) = dead {
             dead.mark_replaced();
             state.retire(dead);
-            // What is unanswered there is undone there.
+            // Commands that are unanswered on the dead connection must be undone on that connection.
             waiting.iter().for_each(|entry| state.undo(entry));
         }
         let (rejected, is_up) = match opened {
@@ -462,15 +463,15 @@ impl Drop for ConnectGuard {
         drop(state);
         rejected.into_iter().for_each(|(entry, failure)| shared.context.reject(entry, failure));
         shared.changed.notify_waiters();
-        // One that only takes the place of another is no news: those who wait would find what they have found before, and
-        // have the next opened.
+        // Report only a recovery from failures. After a mere replacement, woken waiters would get the same result as
+        // before, and cause yet another reconnect.
         if is_up && failures > 0 {
             (shared.on_reconnect)();
         }
     }
 }
 
-/// What the server says of its run, or each master of a cluster of its own.
+/// Fetches the run ID and uptime of the server, or of each master of a cluster.
 async fn fetch_runs(opened: &mut RawConnection) -> Result<Vec<Run>, RedisError> {
     let infos: Vec<String> = match opened.query(cmd("INFO").arg("server")).await? {
         Value::Map(infos) => {

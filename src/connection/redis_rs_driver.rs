@@ -1,6 +1,6 @@
-//! The driver of a connection of the library's: the system's TLS, pools, clusters, and logging in again later are its own.
+//! The driver of a redis-rs connection, which is used for the system's TLS, pools, clusters and re-authentication.
 //!
-//! It begins what was posted in that order, and as much of it as the library's own queue has room for.
+//! It hands requests to redis-rs in the order of the queue, and only as many as redis-rs can accept without waiting.
 
 use std::{
     future::{Future, poll_fn},
@@ -28,27 +28,28 @@ use crate::{
     types::SmallList,
 };
 
-/// So many calls are polled at each turn of the driver.
+/// Maximum number of calls that are polled directly each time the driver runs.
 const MAX_DIRECT_CALLS: usize = 4;
 
 pub(crate) struct RedisRsDriver {
     shared: Weak<Shared>,
     connection: Arc<Connection>,
     transport: RedisRsConnection,
-    /// So many may be under way.
+    /// Maximum number of calls in redis-rs at a time, not counting those that have timed out.
     max_in_flight: usize,
     calls: Calls,
     timer: RequestTimer,
     deferred: Deferred,
 }
 
-/// Something under way, by its number.
+/// A redis-rs call, which yields the request's sequence number and its replies.
 type Call = Pin<Box<dyn Future<Output = (u64, Replies)> + Send>>;
 
-/// The calls under way.
+/// The calls in flight.
 #[derive(Default)]
 struct Calls {
-    /// The oldest few wake the driver themselves. The set would wake it once more for each new one, and with it another thread.
+    /// The oldest few calls, polled with the driver's own waker. `FuturesUnordered` would wake the driver once more for
+    /// each new call, which may also wake another thread.
     direct: Vec<Call>,
     overflow: FuturesUnordered<Call>,
 }
@@ -66,7 +67,8 @@ impl Calls {
         }
     }
 
-    /// Answers that arrive meanwhile may be taken out of order, as those of a cluster are. Ballots sort them by their rounds.
+    /// Returns a completed call, if any. Replies that arrive during the scan may be returned out of order, as those of
+    /// a cluster are. That is safe because a claim orders replies by their round.
     fn next_completed(&mut self, cx: &mut Context<'_>) -> Option<(u64, Replies)> {
         for (index, call) in self.direct.iter_mut().enumerate() {
             if let Poll::Ready(completed) = call.as_mut().poll(cx) {
@@ -94,7 +96,7 @@ impl RedisRsDriver {
         Self { shared, connection, transport, max_in_flight, calls, timer, deferred }
     }
 
-    /// Goes on until nobody needs the connection any more.
+    /// Runs until the connection is no longer needed, or a reply does not match its request.
     pub(crate) async fn run(mut self) {
         poll_fn(|cx| self.poll(cx)).await;
     }
@@ -134,7 +136,7 @@ impl RedisRsDriver {
             for mut call in started {
                 match call.as_mut().poll(cx) {
                     Poll::Pending => self.calls.push(call),
-                    // The connection had ended while nothing was under way: another may be tried.
+                    // The connection had closed while idle, so the request was not sent and can use the next one.
                     Poll::Ready((seq, Err(failure))) if failure.breaks_connection() => {
                         unsent.extend(connection.reclaim_unsent(seq, &failure));
                     }
@@ -146,7 +148,7 @@ impl RedisRsDriver {
         }
     }
 
-    /// Takes what there is room for. Calls that were given up take none.
+    /// Creates calls for queued requests, up to `max_in_flight`. Calls that have timed out do not count.
     fn start_calls(&self, pipeline: &mut Pipeline) -> Vec<Call> {
         let can_publish = pipeline.can_publish;
         let max_in_flight = self.max_in_flight.saturating_add(pipeline.timed_out());
@@ -166,7 +168,8 @@ impl RedisRsDriver {
                 Entry::Query(query) => (query.cmds.clone(), query.server.clone()),
             };
             let mut transport = self.transport.clone();
-            // Unconstrained: a driver that has used up its budget would be turned away, and the place in the order be lost.
+            // Without `unconstrained`, a driver that has exhausted its tokio budget would get `Pending` before the
+            // command is enqueued, and a later command could overtake it.
             started.push(Box::pin(unconstrained(async move {
                 let replies = match server {
                     Some(server) => transport.send_to(&server, cmds).await,
@@ -207,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn a_call_does_not_wake_the_driver_before_its_answer() {
+    fn pending_call_does_not_wake_driver() {
         let mut calls = Calls::default();
         calls.push(Box::pin(pending()));
         let driver = Waker::from(Arc::new(PanicOnWake));
@@ -215,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_that_have_come_are_taken_in_the_order_of_their_calls() {
+    fn completed_calls_are_returned_in_call_order() {
         let mut calls = Calls::default();
         let call = |seq| Box::pin(ready((seq, Err(Failure::UnexpectedReply))));
         (0..10).for_each(|seq| calls.push(call(seq)));

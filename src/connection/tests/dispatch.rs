@@ -1,4 +1,4 @@
-//! What a connection learns from replies, and what it still owes to claims.
+//! How replies change a connection's state, and when a retired connection stays open.
 
 use std::io;
 
@@ -9,12 +9,12 @@ use super::*;
 const RELEASED: &str = "<id>\r\n";
 const UNANNOUNCED: &str = "*2\r\n<id>\r\n:5\r\n";
 
-/// Has a command answered so. Returns in which form it went.
+/// Sends `request` and delivers `reply` to it. Returns the encoding that the request used.
 fn exchange(connection: &Connection, request: Entry, reply: &str) -> Encoding {
     send(connection, request);
     let mut pipeline = lock(&connection.pipeline);
     let Some((seq, Entry::Command(claim_cmd))) = pipeline.start_next() else {
-        panic!("it was posted")
+        panic!("the command was not enqueued")
     };
     let encoding = claim_cmd.encoding;
     let id = claim_cmd.request_id.get().to_string();
@@ -27,7 +27,7 @@ fn exchange(connection: &Connection, request: Entry, reply: &str) -> Encoding {
 }
 
 #[test]
-fn a_release_goes_as_text_until_this_very_server_has_run_one() {
+fn release_is_sent_as_text_until_server_has_run_script() {
     for (is_single_server, later) in [(SINGLE_SERVER, Encoding::Hash), (CLUSTER, Encoding::Text)] {
         let connection = driverless(is_single_server);
         let round_trip = |request, reply| exchange(&connection, command(&claim(), request), reply);
@@ -39,7 +39,7 @@ fn a_release_goes_as_text_until_this_very_server_has_run_one() {
 }
 
 #[test]
-fn a_user_that_may_not_announce_releases_does_not_try_again() {
+fn denied_publish_disables_publishing_on_connection() {
     let connection = driverless(SINGLE_SERVER);
     for (reply, can_publish) in [(RELEASED, true), (UNANNOUNCED, false), (RELEASED, false)] {
         exchange(&connection, command(&claim(), RELEASE), reply);
@@ -48,7 +48,7 @@ fn a_user_that_may_not_announce_releases_does_not_try_again() {
 }
 
 #[test]
-fn a_server_that_was_demoted_is_left_unless_a_cluster_finds_the_next() {
+fn readonly_reply_retires_connection_except_on_cluster() {
     for is_single_server in [SINGLE_SERVER, CLUSTER] {
         let connection = driverless(is_single_server);
         exchange(&connection, command(&claim(), ACQUIRE), "-READONLY replica\r\n");
@@ -58,7 +58,7 @@ fn a_server_that_was_demoted_is_left_unless_a_cluster_finds_the_next() {
 }
 
 #[test]
-fn one_broken_server_of_a_cluster_is_no_reason_to_back_off() {
+fn broken_cluster_shard_causes_no_backoff() {
     let broken = || RedisError::from(io::Error::from(io::ErrorKind::BrokenPipe));
     let none_found = RedisError::from((ErrorKind::ClusterConnectionNotFound, "none"));
     for (is_single_server, error, failures) in
@@ -75,7 +75,7 @@ fn one_broken_server_of_a_cluster_is_no_reason_to_back_off() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_connection_out_of_use_stays_only_for_an_acquire_that_may_need_its_undo() {
+async fn retired_connection_stays_open_only_while_acquire_may_need_undo() {
     for (request, stays_open) in [(ACQUIRE, true), (RELEASE, false)] {
         let connection = driverless(SINGLE_SERVER);
         let claim = claim();
@@ -93,7 +93,7 @@ async fn a_connection_out_of_use_stays_only_for_an_acquire_that_may_need_its_und
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_reply_that_is_too_large_is_named_as_the_cause() {
+async fn oversized_reply_is_reported_as_cause() {
     let (connection, mut server) = connection(32);
     let call = get(&connection, &[1]);
     server.write_all(b"$99000000\r\n").await.unwrap();
@@ -101,7 +101,7 @@ async fn a_reply_that_is_too_large_is_named_as_the_cause() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn push_is_not_taken_for_a_reply() {
+async fn push_message_is_not_treated_as_reply() {
     let (connection, mut server) = connection(1 << 10);
     let call = get(&connection, &[1]);
     server.write_all(b">2\r\n$4\r\nnews\r\n:1\r\n*3\r\n$1\r\na\r\n_\r\n_\r\n").await.unwrap();
@@ -110,7 +110,7 @@ async fn push_is_not_taken_for_a_reply() {
 
 #[cfg(feature = "metrics")]
 #[test]
-fn what_was_never_sent_is_not_counted_against_the_node() {
+fn withdrawn_request_is_not_counted_as_node_failure() {
     use std::sync::atomic::{AtomicU64, Ordering};
 
     use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, SharedString, Unit};

@@ -1,4 +1,4 @@
-//! Connections of ours: what is written when, who is told what, and when they end.
+//! Shared helpers, and tests of native connections: ordering, batching, replies, timeouts and shutdown.
 
 mod dispatch;
 mod mismatch;
@@ -56,12 +56,12 @@ fn node_context() -> Arc<NodeContext> {
     })
 }
 
-/// A connection of the library's, for which the test does what a driver would.
+/// Creates a connection without a write buffer or a driver. The test acts as the redis-rs driver.
 fn driverless(is_single_server: bool) -> Arc<Connection> {
     Connection::new(node_context(), 0, ELIGIBLE, is_single_server, None, None)
 }
 
-/// An attempt at an unfenced lock.
+/// Creates a claim for an unfenced lock.
 fn claim() -> Arc<Claim> {
     let key = Arc::new(Key::new("", "k".to_owned(), Fencing { retention: None }).unwrap());
     let identity = Identity { key, owner: OwnerToken::random(), id: AttemptId::EMPTY };
@@ -81,7 +81,7 @@ fn command(claim: &Arc<Claim>, command: Command) -> Entry {
     Entry::Command(ClaimCommand::new(claim.clone(), request))
 }
 
-/// A query for whose reply nobody waits.
+/// Creates a query whose reply is discarded.
 fn entry() -> Entry {
     Entry::Query(Query::new([query(1)].into(), None).0.into())
 }
@@ -90,7 +90,7 @@ fn send(connection: &Connection, entry: Entry) {
     assert!(connection.send(entry, WriteMode::Now).is_ok());
 }
 
-/// A connection on which so much is on its way at the most, and the server's end of it.
+/// Creates a native connection over a pipe that buffers `capacity` bytes, and returns the server's end too.
 fn connection(capacity: usize) -> (Arc<Connection>, DuplexStream) {
     let (client, server) = duplex(capacity);
     let (reader, writer) = split(client);
@@ -102,7 +102,7 @@ fn connection(capacity: usize) -> (Arc<Connection>, DuplexStream) {
     (connection, server)
 }
 
-/// Asks for the values of these keys, in one piece.
+/// Sends one query with a `GET` for each key.
 fn get(connection: &Connection, keys: &[usize]) -> Pin<Box<dyn Future<Output = Replies> + Send>> {
     let cmds = keys.iter().map(|key| query(*key)).collect();
     let (query, replies) = Query::new(cmds, None);
@@ -134,16 +134,16 @@ fn numbers(replies: Replies) -> Vec<i64> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn commands_go_in_the_order_of_the_calls_whoever_stays() {
+async fn commands_are_written_in_call_order_even_if_callers_cancel() {
     let (connection, mut server) = connection(32);
     let mut calls: Vec<_> = (0..50).map(|key| get(&connection, &[key])).collect();
     calls.truncate(25);
     assert_receives(&mut server, 0..50).await;
 }
 
-/// Nothing here awaits, so that the driver does not run.
+/// The test never awaits, so the driver does not run.
 #[tokio::test(start_paused = true)]
-async fn a_crowd_is_written_in_portions_before_the_driver_has_its_turn() {
+async fn sender_writes_full_batches_without_driver() {
     let (connection, mut server) = connection(FLUSH_BYTES * 2);
     let size = query(0).get_packed_command().len();
     let mut written_after = |calls| {
@@ -159,7 +159,7 @@ async fn a_crowd_is_written_in_portions_before_the_driver_has_its_turn() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn each_caller_gets_its_own_replies() {
+async fn each_caller_receives_its_own_replies() {
     let (connection, mut server) = connection(32);
     let calls = (get(&connection, &[1]), get(&connection, &[2, 3]), get(&connection, &[4]));
     let serve = async {
@@ -175,7 +175,7 @@ async fn each_caller_gets_its_own_replies() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_waits_when_the_connection_ends_is_told_and_who_comes_later_at_once() {
+async fn disconnect_completes_pending_requests_and_rejects_later_ones() {
     for final_bytes in [&b""[..], b"HTTP/1.1 400\r\n", b":1\r\n:2\r\n"] {
         let (connection, mut server) = connection(32);
         let call = get(&connection, &[1]);
@@ -186,14 +186,14 @@ async fn who_waits_when_the_connection_ends_is_told_and_who_comes_later_at_once(
         }
         let result = call.await;
         assert!(result.is_ok() || result.unwrap_err().breaks_connection());
-        // What the driver has done once it has told.
+        // Let the driver exit after it has delivered the result.
         yield_now().await;
         assert!(get(&connection, &[1]).await.is_err() && connection.disconnect_reason().is_some());
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_connection_that_is_closed_ends_when_nobody_waits_any_more() {
+async fn closed_connection_ends_after_last_awaited_reply() {
     let (connection, mut server) = connection(32);
     let call = get(&connection, &[1]);
     assert_receives(&mut server, 1..2).await;
@@ -205,7 +205,7 @@ async fn a_connection_that_is_closed_ends_when_nobody_waits_any_more() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_so_many_are_under_way_until_the_connection_is_out_of_use() {
+async fn in_flight_limit_applies_until_connection_is_retired() {
     let (connection, mut server) = connection(1 << 20);
     let _calls: Vec<_> = (0..2 * MAX_IN_FLIGHT).map(|key| get(&connection, &[key])).collect();
     assert_receives(&mut server, 0..MAX_IN_FLIGHT).await;
@@ -217,9 +217,9 @@ async fn only_so_many_are_under_way_until_the_connection_is_out_of_use() {
     assert_receives(&mut server, MAX_IN_FLIGHT + 1..2 * MAX_IN_FLIGHT).await;
 }
 
-/// The time behind others is not the server's, as long as those are answered.
+/// Time spent behind requests that are being answered does not count towards the timeout.
 #[tokio::test(start_paused = true)]
-async fn an_answer_has_its_time_from_the_one_before() {
+async fn request_timeout_restarts_with_each_reply() {
     let (connection, mut server) = connection(1 << 10);
     let mut calls: Vec<_> = (0..4).map(|key| get(&connection, &[key])).collect();
     for call in calls.drain(..3) {
@@ -231,11 +231,11 @@ async fn an_answer_has_its_time_from_the_one_before() {
     assert!(matches!(last.await, Err(Failure::TimedOut(_))));
     let waited = clock::now() - last_received;
     assert!(waited >= NODE_TIMEOUT && waited < NODE_TIMEOUT * 3 / 2, "{waited:?}");
-    assert!(connection.disconnect_reason().is_none(), "one is no reason to replace it");
+    assert!(connection.disconnect_reason().is_none(), "one timeout must not retire it");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_connection_on_which_nothing_is_answered_is_given_up() {
+async fn three_consecutive_timeouts_retire_connection() {
     let (connection, _server) = connection(1 << 10);
     for call in 1..=3 {
         assert!(connection.disconnect_reason().is_none());
@@ -245,9 +245,9 @@ async fn a_connection_on_which_nothing_is_answered_is_given_up() {
     assert!(disconnect.failures > 0 && matches!(disconnect.cause, Failure::TimedOut(_)));
 }
 
-/// A caller on another runtime must not wait for ever where that of the connection rests.
+/// A caller on another runtime must not wait forever if the connection's runtime is not being driven.
 #[test]
-fn who_waits_finds_out_what_is_not_answered_where_the_driver_does_not_run() {
+fn caller_times_out_request_when_driver_is_stalled() {
     let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let (idle_runtime, active_runtime) = (runtime(), runtime());
     let (connection, _server) = idle_runtime.block_on(async { connection(1 << 10) });
@@ -261,9 +261,9 @@ fn who_waits_finds_out_what_is_not_answered_where_the_driver_does_not_run() {
     assert!(connection.disconnect_reason().is_some());
 }
 
-/// The silence may become too long between an acquire and its answer.
+/// A health check can start between an acquire and its reply.
 #[tokio::test(start_paused = true)]
-async fn a_vote_counts_while_its_connection_is_being_proved() {
+async fn connection_stays_current_during_health_check() {
     let (connection, _server) = connection(32);
     let mut state = ConnectionState::new();
     assert!(!state.is_current(connection.connection_id));
@@ -272,7 +272,7 @@ async fn a_vote_counts_while_its_connection_is_being_proved() {
     assert!(
         state.is_current(connection.connection_id) && !state.is_current(ConnectionId::default())
     );
-    assert_eq!(state.connections().count(), 1, "callers must find out if its driver does not run");
+    assert_eq!(state.connections().count(), 1, "callers must be able to detect a stalled driver");
     connection.mark_replaced();
     assert!(!state.is_current(connection.connection_id));
 }

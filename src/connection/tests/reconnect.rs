@@ -1,4 +1,4 @@
-//! A lane from one connection to the next: proofs, back-offs, and who is told of them.
+//! Replacing connections: health checks, back-off, and the reconnect callback.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -10,7 +10,7 @@ use crate::{
     connection::{pipeline::Disconnect, reconnect::ConnectJob},
 };
 
-/// The lane to the first of two nodes, whose server says nothing unless a test does.
+/// A managed connection to the first of two nodes. Its server replies only if the test does so.
 struct Fixture {
     managed: ManagedConnection,
     listener: TcpListener,
@@ -43,7 +43,7 @@ async fn fixture(node_timeout: Duration) -> Fixture {
 }
 
 #[tokio::test]
-async fn a_server_that_does_not_tell_who_it_is_keeps_its_connection() {
+async fn connection_is_kept_when_info_is_denied() {
     let Fixture { managed, listener, .. } = fixture(Duration::from_secs(30)).await;
     assert!(!managed.is_up());
     let serve = async {
@@ -67,7 +67,7 @@ async fn a_server_that_does_not_tell_who_it_is_keeps_its_connection() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn waiters_are_told_only_of_a_node_that_was_away_and_may_vote() {
+async fn on_reconnect_fires_only_for_recovered_node_that_may_vote() {
     for (failures, excluded, expected) in
         [(0, None, 0), (1, None, 1), (1, Some(Failure::UnexpectedReply), 0)]
     {
@@ -77,14 +77,14 @@ async fn waiters_are_told_only_of_a_node_that_was_away_and_may_vote() {
         managed.shared.connect(ConnectJob { failures, suspect: Some(connection.clone()) });
         sleep(NODE_TIMEOUT / 5).await;
         server.write_all(b"+PONG\r\n").await.unwrap();
-        assert!(timeout(TICK, listener.accept()).await.is_err(), "the proof came in time");
+        assert!(timeout(TICK, listener.accept()).await.is_err(), "the health check passed in time");
         assert!(managed.is_current(connection.connection_id));
         assert_eq!(reconnects.load(Ordering::Relaxed), expected);
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_connection_that_does_not_answer_its_proof_is_not_used_again() {
+async fn connection_that_fails_health_check_is_replaced() {
     let fixture = fixture(10 * NODE_TIMEOUT).await;
     let (connection, _server) = connection(32);
     fixture.managed.shared.connect(ConnectJob { failures: 0, suspect: Some(connection.clone()) });
@@ -93,7 +93,7 @@ async fn a_connection_that_does_not_answer_its_proof_is_not_used_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_call_waits_for_a_connection_no_longer_than_for_an_answer() {
+async fn request_waiting_for_connect_fails_after_node_timeout() {
     let fixture = fixture(NODE_TIMEOUT).await;
     let (query, replies) = Query::new([query(1)].into(), None);
     sleep(NODE_TIMEOUT / 2).await;
@@ -103,7 +103,7 @@ async fn a_call_waits_for_a_connection_no_longer_than_for_an_answer() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_server_without_a_vote_breaks_no_lock_and_a_query_opens_the_next_connection() {
+async fn excluded_server_receives_no_release_and_next_query_reconnects() {
     let fixture = fixture(NODE_TIMEOUT).await;
     let (connection, mut server) = connection(32);
     lock(&connection.pipeline).eligibility.excluded = Some(Failure::UnexpectedReply);
@@ -116,7 +116,7 @@ async fn a_server_without_a_vote_breaks_no_lock_and_a_query_opens_the_next_conne
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_back_off_doubles_up_to_a_second_and_is_up_to_a_quarter_longer() {
+async fn backoff_doubles_up_to_one_second_with_quarter_jitter() {
     let mut state = ConnectionState::new();
     let since = Instant::now();
     for (failures, millis) in [(0, 0), (1, 50), (2, 100), (9, 1_000)] {
@@ -129,7 +129,7 @@ async fn the_back_off_doubles_up_to_a_second_and_is_up_to_a_quarter_longer() {
 }
 
 #[test]
-fn a_lane_keeps_and_closes_all_connections_that_are_not_broken() {
+fn close_reaches_current_and_unbroken_retired_connections() {
     let all @ [broken, old, older, current] = &[(); 4].map(|()| driverless(SINGLE_SERVER));
     let mut state = ConnectionState::new();
     broken.fail_all(&Failure::NotConnected, &mut Deferred::default());

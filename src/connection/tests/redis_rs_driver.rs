@@ -1,4 +1,4 @@
-//! Connections of redis-rs: what is passed on to them, and what becomes of it when they end.
+//! The redis-rs driver: which requests it starts, and what happens to them when the connection ends.
 
 use std::sync::Weak;
 
@@ -12,7 +12,7 @@ use crate::{
     transport::redis_rs::{self, RedisRsConnection},
 };
 
-/// A connection with room for two calls, the server's end of it, and what ends its driver.
+/// Returns a connection limited to two calls in flight, the server's end of it, and a handle to abort its driver.
 pub(super) async fn redis_rs_connection() -> (Arc<Connection>, DuplexStream, AbortHandle) {
     let (client, server) = duplex(1 << 10);
     let info = RedisConnectionInfo::default().set_skip_set_lib_name();
@@ -33,7 +33,7 @@ pub(super) async fn redis_rs_connection() -> (Arc<Connection>, DuplexStream, Abo
 }
 
 #[tokio::test(start_paused = true)]
-async fn calls_wait_for_room_and_those_that_were_given_up_take_none() {
+async fn timed_out_calls_do_not_count_towards_in_flight_limit() {
     let (connection, mut server, _) = redis_rs_connection().await;
     let [first, ..] = [0, 1, 2].map(|key| get(&connection, &[key]));
     assert_receives(&mut server, 0..2).await;
@@ -45,7 +45,7 @@ async fn calls_wait_for_room_and_those_that_were_given_up_take_none() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_acquire_that_is_withdrawn_before_the_drivers_turn_is_not_sent() {
+async fn acquire_withdrawn_before_driver_runs_is_not_sent() {
     let (connection, mut server, _) = redis_rs_connection().await;
     let claim = claim();
     send(&connection, command(&claim, ACQUIRE));
@@ -55,7 +55,7 @@ async fn an_acquire_that_is_withdrawn_before_the_drivers_turn_is_not_sent() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_acquire_that_finds_the_connection_ended_needs_no_undo() {
+async fn acquire_on_closed_connection_needs_no_undo() {
     let (connection, server, _) = redis_rs_connection().await;
     drop(server);
     sleep(TICK).await;
@@ -67,7 +67,7 @@ async fn an_acquire_that_finds_the_connection_ended_needs_no_undo() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn callers_are_told_when_the_driver_ends_with_its_runtime() {
+async fn dropped_driver_fails_pending_requests() {
     let (connection, _server, abort_handle) = redis_rs_connection().await;
     let call = get(&connection, &[1]);
     abort_handle.abort();
@@ -76,7 +76,7 @@ async fn callers_are_told_when_the_driver_ends_with_its_runtime() {
 
 #[cfg(feature = "cluster")]
 #[test]
-fn a_cluster_has_failed_only_if_none_of_its_servers_replies() {
+fn cluster_query_fails_only_if_no_server_replies() {
     let io_error = || Err(std::io::Error::other("no route").into());
     let replies = redis_rs::merge_replies(vec![io_error(), Ok(Value::Nil)]).unwrap();
     assert!(matches!(replies[..], [Err(_), Ok(Value::Nil)]));
@@ -84,7 +84,7 @@ fn a_cluster_has_failed_only_if_none_of_its_servers_replies() {
 }
 
 #[test]
-fn what_was_taken_out_of_the_queue_is_not_begun() {
+fn start_next_skips_removed_requests() {
     let connection = driverless(SINGLE_SERVER);
     (0..3).for_each(|_| send(&connection, entry()));
     let mut pipeline = lock(&connection.pipeline);

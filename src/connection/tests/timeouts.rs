@@ -1,11 +1,11 @@
-//! When an answer has had its time, and who finds that out.
+//! When requests time out, and whether the driver or a caller detects it.
 
 use std::task::{Context, Waker};
 
 use super::*;
 use crate::connection::{dispatch::RequestTimer, pipeline::NextTimeout};
 
-/// Has the clock looked at, and returns how many calls it gives up.
+/// Checks the timer, and returns how many requests timed out.
 fn check(timer: &mut RequestTimer, connection: &Connection) -> usize {
     let mut deferred = Deferred::default();
     let mut cx = Context::from_waker(Waker::noop());
@@ -14,7 +14,7 @@ fn check(timer: &mut RequestTimer, connection: &Connection) -> usize {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_clock_that_rings_late_excuses_the_node_three_times() {
+async fn late_timer_extends_timeout_three_times() {
     let quarter = NODE_TIMEOUT / 4;
     for (late_by, extensions) in [(quarter, 0), (quarter + TICK, 3)] {
         let connection = driverless(SINGLE_SERVER);
@@ -32,7 +32,7 @@ async fn a_clock_that_rings_late_excuses_the_node_three_times() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn callers_stand_in_only_for_a_driver_that_is_late_and_reads_nothing() {
+async fn driver_counts_as_stalled_only_if_late_and_not_receiving() {
     for (received_after, grace) in
         [(Duration::ZERO, NODE_TIMEOUT * 3 / 2), (NODE_TIMEOUT, NODE_TIMEOUT)]
     {
@@ -49,7 +49,7 @@ async fn callers_stand_in_only_for_a_driver_that_is_late_and_reads_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn in_a_cluster_the_answers_of_others_excuse_only_what_has_not_begun() {
+async fn cluster_reply_restarts_timeout_only_for_unstarted_requests() {
     let connection = driverless(CLUSTER);
     let after = |halves| clock::now() + NODE_TIMEOUT / 2 * halves;
     (0..2).for_each(|_| send(&connection, entry()));
@@ -70,7 +70,7 @@ async fn in_a_cluster_the_answers_of_others_excuse_only_what_has_not_begun() {
     }
 }
 
-/// Waits for as long as an answer may take, and returns what is to be told then.
+/// Waits for the node timeout, expires overdue requests, and returns the deferred work.
 async fn time_out(connection: &Connection) -> Deferred {
     sleep(NODE_TIMEOUT).await;
     let mut deferred = Deferred::default();
@@ -79,7 +79,7 @@ async fn time_out(connection: &Connection) -> Deferred {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_silent_server_is_away_but_not_the_cluster_that_it_belongs_to() {
+async fn timeouts_mark_single_server_down_but_not_cluster() {
     for is_single_server in [SINGLE_SERVER, CLUSTER] {
         let connection = driverless(is_single_server);
         for is_down in [false, false, is_single_server] {
@@ -90,7 +90,7 @@ async fn a_silent_server_is_away_but_not_the_cluster_that_it_belongs_to() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_undo_that_is_not_answered_is_no_failure_of_the_release() {
+async fn undo_timeout_does_not_fail_release() {
     let connection = driverless(SINGLE_SERVER);
     send(&connection, Entry::Command(command(&claim(), RELEASE).release().unwrap().to_undo()));
     let deferred = time_out(&connection).await;
@@ -98,7 +98,7 @@ async fn an_undo_that_is_not_answered_is_no_failure_of_the_release() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nothing_is_posted_after_the_longest_silence() {
+async fn send_is_rejected_after_idle_limit() {
     let connection = Connection::new(node_context(), 0, ELIGIBLE, true, Some(NODE_TIMEOUT), None);
     sleep(NODE_TIMEOUT).await;
     send(&connection, entry());
@@ -107,7 +107,7 @@ async fn nothing_is_posted_after_the_longest_silence() {
 }
 
 #[test]
-fn a_node_timeout_of_months_is_taken_as_it_is() {
+fn node_timeout_of_months_is_not_capped() {
     let node_timeout = Duration::from_secs(10_000_000);
     assert_eq!(
         NodeContext { node_timeout, ..Arc::into_inner(node_context()).unwrap() }.request_timeout(),

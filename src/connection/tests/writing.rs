@@ -1,4 +1,4 @@
-//! Who writes when, and when the driver is needed for it.
+//! The write buffer, and when the sender or the driver writes.
 
 use std::task::{Context, Waker};
 
@@ -6,9 +6,9 @@ use tokio::io::{BufWriter, sink};
 
 use super::*;
 
-/// TLS keeps what the socket has no room for, as this buffer does.
+/// `BufWriter` stands in for TLS, which buffers bytes that the socket cannot take yet.
 #[tokio::test(start_paused = true)]
-async fn bytes_are_out_only_when_the_writer_keeps_none() {
+async fn buffer_is_not_flushed_while_writer_holds_bytes() {
     let (client, mut server) = duplex(4);
     let mut buffer = WriteBuffer::new(Box::new(BufWriter::new(client)));
     let mut cx = Context::from_waker(Waker::noop());
@@ -20,7 +20,7 @@ async fn bytes_are_out_only_when_the_writer_keeps_none() {
 }
 
 #[test]
-fn what_is_written_is_forgotten_once_it_is_the_larger_part() {
+fn buffer_is_compacted_once_more_than_half_is_written() {
     let mut buffer = WriteBuffer::new(Box::new(sink()));
     buffer.outgoing.extend([0; 100]);
     for (limit, retained) in [(30, 100), (50, 100), (51, 49)] {
@@ -31,7 +31,7 @@ fn what_is_written_is_forgotten_once_it_is_the_larger_part() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_poster_that_has_written_wakes_the_driver_only_to_start_its_clock() {
+async fn inline_write_wakes_driver_only_to_start_timer() {
     let connection = Connection::new(
         node_context(),
         0,
@@ -50,7 +50,7 @@ async fn a_poster_that_has_written_wakes_the_driver_only_to_start_its_clock() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_to_be_written_later_leaves_with_the_flush() {
+async fn write_mode_later_buffers_until_flush() {
     let (connection, _server) = connection(1 << 10);
     assert!(connection.send(entry(), WriteMode::Later).is_ok());
     assert!(lock(&connection.pipeline).has_unwritten());
@@ -59,7 +59,7 @@ async fn what_is_to_be_written_later_leaves_with_the_flush() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn in_a_crowd_the_driver_lets_others_post_before_it_writes() {
+async fn driver_yields_once_before_writing_batch() {
     for (calls, polls) in [(BATCH_THRESHOLD - 1, 1), (BATCH_THRESHOLD, 2)] {
         let (reader, _server) = duplex(1);
         let buffer = WriteBuffer::new(Box::new(sink()));
