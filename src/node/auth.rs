@@ -1,4 +1,4 @@
-//! How a node is logged in to, where its URL does not say it all.
+//! Credentials and TLS certificates that are set on a [`Node`] instead of in its URL.
 
 use std::error::Error as StdError;
 
@@ -36,13 +36,14 @@ impl Node {
         })
     }
 
-    /// Asks `provider` for the user and password of each new connection, and again before they expire if they [are
+    /// Calls `provider` to get the user and password for each new connection, and again before they expire if they [are
     /// valid for a limited time](Credentials::valid_for). Use it for the tokens of managed services, and for passwords
     /// that change. With Sentinels, they are the master's. Those in the URL are ignored.
     ///
-    /// An open connection logs in again while it is in use. The provider may take up to 5 seconds. Meanwhile calls fail
-    /// for lack of a connection, and `acquire` keeps trying. If it returns an error, the node cannot be reached for
-    /// now, and errors say why. For a cluster, it is asked twice for each server.
+    /// An open connection re-authenticates while it is in use. The provider may take up to 5 seconds. Meanwhile calls
+    /// fail for lack of a connection, and `acquire` keeps trying. If the provider returns an error, the node counts as
+    /// temporarily unreachable, and the node's error includes the cause. For a cluster, the provider is called twice
+    /// for each server.
     ///
     /// Pools and in-memory nodes do not support this: building a manager on them then fails with
     /// [`Error::Config`](crate::Error::Config).
@@ -92,10 +93,10 @@ impl Node {
         self.update_auth("certificates", |access| access.certificates().root_cert = pem)
     }
 
-    /// Sends this certificate to every server of the node, including Sentinels, and proves it with the key. Both are
-    /// PEM texts.
+    /// Authenticates with this client certificate and its private key to every server of the node, including
+    /// Sentinels. Both are PEM texts.
     ///
-    /// It is refused in the same cases as [`with_ca`](Self::with_ca).
+    /// Building a manager fails in the same cases as for [`with_ca`](Self::with_ca).
     ///
     /// ```no_run
     /// use redlatch::Node;
@@ -117,7 +118,7 @@ impl Node {
         self.update_auth("certificates", |access| access.certificates().client_tls = client_tls)
     }
 
-    /// Changes what connections begin with.
+    /// Changes the settings for the connection handshake.
     fn update_settings(
         self,
         setting: &str,
@@ -126,12 +127,12 @@ impl Node {
         self.update_connector(setting, |connector| connector.with_settings(change).map(Ok))
     }
 
-    /// Changes what lets connections in.
+    /// Changes the credentials provider or the certificates.
     fn update_auth(self, setting: &str, change: impl FnOnce(&mut AuthConfig)) -> Self {
         self.update_connector(setting, |connector| connector.with_auth(change))
     }
 
-    /// Changes the source, or notes why that cannot be: the manager's builder tells it.
+    /// Changes the connector. If that fails or is unsupported, stores the error for the manager's builder to return.
     fn update_connector(
         mut self,
         setting: &str,

@@ -1,4 +1,4 @@
-//! Certificates in files.
+//! Loads TLS certificates from files.
 
 use std::fmt;
 
@@ -8,15 +8,15 @@ use crate::{
     error::{Error, Result},
 };
 
-/// The certificates that options or variables name, for all nodes.
+/// The certificates given by command-line options or environment variables. They apply to all nodes.
 #[derive(Debug)]
 pub struct Certificates {
     ca: Option<Pem>,
-    /// Our own, and its key.
+    /// The client certificate and its private key.
     client_cert: Option<(Pem, Pem)>,
 }
 
-/// A text, and the option or variable that names its file.
+/// A PEM text, and the option or variable that names its file.
 struct Pem {
     named_by: &'static str,
     text: String,
@@ -46,7 +46,7 @@ impl Certificates {
         Ok(Self { ca: ca.as_ref().map(Pem::read).transpose()?, client_cert })
     }
 
-    /// The node with these certificates.
+    /// Returns `node` configured with these certificates.
     ///
     /// # Errors
     ///
@@ -76,7 +76,7 @@ impl Pem {
     }
 }
 
-/// A key is a secret.
+/// Omits the text, which may be a private key.
 impl fmt::Debug for Pem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Pem").field(&self.named_by).finish()

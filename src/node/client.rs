@@ -1,4 +1,4 @@
-//! A manager's way to a node, whether that is a Redis or this process' memory.
+//! [`NodeClient`]: one interface for a manager's requests to a Redis node or an in-memory node.
 
 use std::{collections::BTreeSet, convert::Infallible, fmt, sync::Arc, time::Duration};
 
@@ -23,7 +23,7 @@ use crate::{
     types::{key::Key, settings::Settings},
 };
 
-/// A manager's way to one node.
+/// A manager's client for one node.
 pub(crate) struct NodeClient {
     index: usize,
     backend: Backend,
@@ -35,13 +35,13 @@ enum Backend {
     Memory(MemoryClient),
 }
 
-/// Somebody listens for the releases of a key at one node.
+/// A subscription to the release notices of one key on one node.
 pub(crate) enum NodeSubscription {
     Redis(subscriber::Subscription),
     Memory(memory::MemorySubscription),
 }
 
-/// Who is told of what happens at a node. All are called under no mutex and must not block.
+/// Callbacks for a node's events. All are called with no mutex held and must not block.
 #[derive(Clone)]
 pub(crate) struct Callbacks {
     pub(crate) on_notice: OnNotice,
@@ -50,7 +50,7 @@ pub(crate) struct Callbacks {
 }
 
 impl Node {
-    /// Opens a manager's way to the node.
+    /// Creates a manager's client for this node. Does not connect.
     pub(crate) fn new_client(
         &self,
         index: usize,
@@ -101,7 +101,7 @@ impl Node {
 }
 
 impl NodeClient {
-    /// Asks something on behalf of a claim, where the answer is noted. The command takes its place in the order here and now.
+    /// Sends a command for `claim`, and records the outcome there. This call fixes the command's position in the order.
     pub(crate) fn send(&self, claim: &Arc<Claim>, request: Request, write: WriteMode) {
         match &self.backend {
             Backend::Redis(managed, _) => managed.send(claim.clone(), request, write),
@@ -109,7 +109,7 @@ impl NodeClient {
         }
     }
 
-    /// Writes what was posted to be written later.
+    /// Writes the commands that were sent with [`WriteMode::Later`].
     pub(crate) fn flush(&self) {
         match &self.backend {
             Backend::Redis(managed, _) => managed.flush(),
@@ -117,7 +117,7 @@ impl NodeClient {
         }
     }
 
-    /// Gives up what is not answered in time, where the connections' own tasks do not run.
+    /// Times out overdue requests. Waiting callers use this in case a driver is not being polled.
     pub(crate) fn expire_requests(&self) {
         match &self.backend {
             Backend::Redis(managed, _) => managed.expire_requests(),
@@ -125,7 +125,7 @@ impl NodeClient {
         }
     }
 
-    /// Whether the connection still stands on which something was learnt.
+    /// Whether the connection that carried a reply is still in use.
     pub(crate) fn is_current(&self, connection_id: ConnectionId) -> bool {
         match &self.backend {
             Backend::Redis(managed, _) => managed.is_current(connection_id),
@@ -133,7 +133,7 @@ impl NodeClient {
         }
     }
 
-    /// Asks about a lock on behalf of no claim.
+    /// Runs a lock command that belongs to no claim, and returns the response.
     pub(crate) async fn execute(
         &self,
         identity: &Identity,
@@ -152,7 +152,7 @@ impl NodeClient {
         }
     }
 
-    /// Asks the node about itself and the user's rights. A node in memory has nothing to tell.
+    /// Fetches the node's configuration and the user's ACL permissions. Returns `None` for an in-memory node.
     pub(crate) async fn fetch_info(
         &self,
         request: &InfoRequest<'_>,
@@ -163,7 +163,7 @@ impl NodeClient {
         }
     }
 
-    /// Finds the keys of locks, perhaps of some that have just ended.
+    /// Finds the keys of locks. The result may include locks that have just ended.
     pub(crate) async fn search(&self, search: &Search<'_>) -> Result<BTreeSet<String>, NodeError> {
         match &self.backend {
             Backend::Redis(managed, _) => search.scan_redis(managed).await,
@@ -171,7 +171,7 @@ impl NodeClient {
         }
     }
 
-    /// What lies under each of many keys.
+    /// Reads the value of each key.
     pub(crate) async fn values(&self, keys: &[Arc<Key>]) -> Result<Vec<Peek>, NodeError> {
         match &self.backend {
             Backend::Redis(managed, _) => {
@@ -181,7 +181,7 @@ impl NodeClient {
         }
     }
 
-    /// How long each of many keys still lives, as far as it ends.
+    /// Reads the remaining TTL of each key. `None` means no expiry, or unknown.
     pub(crate) async fn ttls(&self, keys: &[Arc<Key>]) -> Result<Vec<Option<Duration>>, NodeError> {
         match &self.backend {
             Backend::Redis(managed, _) => {
@@ -191,7 +191,7 @@ impl NodeClient {
         }
     }
 
-    /// How many connections listen for the release of each lock, if the node can tell.
+    /// Returns the number of subscribers to each lock's release channel, if the node can report it.
     pub(crate) async fn subscriber_counts(&self, keys: &[Key]) -> Option<Vec<u64>> {
         match &self.backend {
             Backend::Redis(managed, _) => read::subscriber_counts(managed, keys).await,
@@ -199,7 +199,7 @@ impl NodeClient {
         }
     }
 
-    /// Listens for the releases of a key, if this node lets anybody hear of them.
+    /// Subscribes to the release notices of a key, if the node supports them.
     pub(crate) fn subscribe(&self, key: &Arc<Key>) -> Option<NodeSubscription> {
         match &self.backend {
             Backend::Redis(_, subscriber) => subscriber
@@ -209,7 +209,7 @@ impl NodeClient {
         }
     }
 
-    /// Hears of no more releases.
+    /// Stops receiving release notices permanently.
     pub(crate) fn close_subscriber(&self) {
         match &self.backend {
             Backend::Redis(_, subscriber) => subscriber.iter().for_each(Subscriber::close),
@@ -217,7 +217,7 @@ impl NodeClient {
         }
     }
 
-    /// Opens a connection whenever there is none and it is time for the next, as long as this is awaited.
+    /// Reconnects whenever the node is down and the back-off has elapsed, for as long as this future is polled.
     pub(crate) async fn keep_reconnecting(&self) -> Infallible {
         match &self.backend {
             Backend::Redis(managed, _) => managed.keep_reconnecting().await,
@@ -225,7 +225,7 @@ impl NodeClient {
         }
     }
 
-    /// Whether the node can be asked without connecting first.
+    /// Whether a request can be sent without connecting first.
     pub(crate) fn is_up(&self) -> bool {
         match &self.backend {
             Backend::Redis(managed, _) => managed.is_up(),
@@ -235,7 +235,7 @@ impl NodeClient {
 }
 
 impl NodeSubscription {
-    /// Goes on listening if the runtime has ended on which that was done.
+    /// Restarts the subscriber task if its runtime has shut down.
     pub(crate) fn ensure_task(&self) {
         match self {
             Self::Redis(subscription) => subscription.ensure_task(),
@@ -243,7 +243,7 @@ impl NodeSubscription {
         }
     }
 
-    /// Whether a release is sure to be heard, as far as the connection stands.
+    /// Whether the subscription is confirmed, so that releases are received unless the connection fails.
     pub(crate) fn is_active(&self) -> bool {
         match self {
             Self::Redis(subscription) => subscription.is_active(),

@@ -1,6 +1,4 @@
-//! Asking a node about itself and about what its user may do. Nothing is written there.
-//!
-//! What a node tells about itself and the user's rights.
+//! Fetches a node's configuration, clock and ACL permissions for the preflight checks. Nothing is written to the node.
 
 use std::collections::HashMap;
 
@@ -17,23 +15,23 @@ use crate::{
     types::key::Key,
 };
 
-/// How servers begin that take no writes from anybody.
+/// Error codes of a server that rejects writes from all users.
 const WRITE_ERROR_CODES: [&str; 4] = ["MISCONF", "NOREPLICAS", "OOM", "READONLY"];
 const CLUSTER_ROUTING_CODES: [&str; 4] = ["MOVED", "ASK", "TRYAGAIN", "CROSSSLOT"];
 
-/// What is asked of a node.
+/// What to fetch from a node.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct InfoRequest<'a> {
-    /// A key as a lock's would be.
+    /// A key like that of a real lock, for checking ACL permissions.
     pub(crate) sample_key: &'a Key,
-    /// Whether notices are heard as the same user.
+    /// Whether the subscriber logs in as the same user, who then needs pub/sub permissions.
     pub(crate) subscribes: bool,
-    /// Whether it matters how safely the node keeps what it stored.
+    /// Whether to fetch the `appendfsync` setting.
     pub(crate) include_fsync: bool,
 }
 
 impl InfoRequest<'_> {
-    /// Asks them all at once, within the node timeout, and then what only some nodes must be asked.
+    /// Sends the common queries as one batch within the node timeout, then any follow-ups that this node needs.
     pub(crate) async fn fetch(&self, managed: &ManagedConnection) -> Result<NodeInfo, NodeError> {
         self.node_info(managed).await.map_err(|failure| managed.error(failure))
     }
@@ -68,14 +66,14 @@ impl InfoRequest<'_> {
         Ok(node_info)
     }
 
-    /// Keys that may not be named in a command may be in what the script is told.
+    /// Repeats the ACL check without declaring keys. The script still receives their names as arguments.
     async fn check_acl_without_keys(
         &self,
         managed: &ManagedConnection,
         keys_denied: bool,
     ) -> Result<Value, Failure> {
         match query_one(managed, self.acl_check(&[])).await {
-            // It cannot tell more, or takes no script without keys.
+            // The server has no `acl_check_cmd` to give details, or rejects scripts without keys.
             Ok(Value::BulkString(_)) | Err(_) if keys_denied => {
                 let denied =
                     ["", "lock", "fence"].map(|denied| Value::SimpleString(denied.to_owned()));
@@ -85,7 +83,8 @@ impl InfoRequest<'_> {
         }
     }
 
-    /// Whether a server of a cluster takes no writes because its last snapshot failed: not if it is to take none.
+    /// Returns why a cluster server whose last snapshot failed rejects writes. It still accepts them if snapshots or
+    /// `stop-writes-on-bgsave-error` are turned off.
     async fn fetch_write_error(
         &self,
         managed: &ManagedConnection,
@@ -102,11 +101,11 @@ impl InfoRequest<'_> {
         server.write_error.clone().or_else(|| (!accepts_writes).then(failed))
     }
 
-    /// A cluster is asked only what its client can ask of all its masters, or of any.
+    /// For a cluster, uses only commands that redis-rs can send to all masters, or that any master can answer.
     fn commands(&self, is_cluster: bool) -> Vec<Cmd> {
         let fence = self.sample_key.fence_name();
         let keys = [self.sample_key.lock_name(), fence];
-        // Named, as those of locks are: some services refuse a script without keys.
+        // Declare the keys as the lock scripts do, because some services reject a script without keys.
         let keys = if fence.is_empty() { &keys[..1] } else { &keys };
         let mut commands = vec![self.acl_check(keys), cmd("INFO")];
         if !is_cluster {
@@ -147,7 +146,7 @@ impl InfoRequest<'_> {
             server.clock = Some(ClockOffset::measure(time, start, end));
         }
         if let [server] = &mut servers[..] {
-            // What it has said just now is more than what it says of before.
+            // The error from the script's test write is more current than the status in `INFO`.
             server.write_error = write_error.or_else(|| server.write_error.take());
         }
         let appendfsync = self.include_fsync.then(|| {
@@ -162,7 +161,7 @@ impl InfoRequest<'_> {
     }
 }
 
-/// A cluster answers with what each of its masters says.
+/// Parses the reply to `INFO`. For a cluster, that is a map with one entry per master.
 fn parse_servers(info: Value, start: u64, end: u64) -> Result<Vec<ServerInfo>, Failure> {
     let server = |info: Value| {
         let info: String = decode(info)?;
@@ -178,8 +177,8 @@ fn parse_servers(info: Value, start: u64, end: u64) -> Result<Vec<ServerInfo>, F
     servers.collect()
 }
 
-/// Reads what the script says of the user's rights, and why the server takes no writes. A node that cannot run scripts now is
-/// of no use.
+/// Parses the ACL script's reply into the user's permissions and the reason why the server rejects writes, if it does.
+/// Fails if the node cannot run scripts at the moment, since it is then unusable.
 fn parse_acl_reply(reply: Result<Value, Failure>) -> Result<(AclStatus, Option<String>), Failure> {
     match reply {
         Ok(Value::Array(found)) => {
@@ -196,7 +195,7 @@ fn parse_acl_reply(reply: Result<Value, Failure>) -> Result<(AclStatus, Option<S
     }
 }
 
-/// What it means for the user's rights that the script was refused.
+/// Derives the ACL status from the error with which the server rejected the script.
 fn classify_script_error(error: RedisError) -> Result<AclStatus, Failure> {
     let message = || error.detail().unwrap_or_default().to_owned();
     match error.code() {
@@ -210,7 +209,8 @@ fn classify_script_error(error: RedisError) -> Result<AclStatus, Failure> {
     }
 }
 
-/// Why a server takes no writes that says this to one that is no good. Redis 6 puts the place in the script before it.
+/// Returns the error message if the reply to the script's deliberately invalid write shows that the server rejects all
+/// writes. Redis 6 prefixes the message with the position in the script.
 fn parse_write_error(write_reply: &str) -> Option<String> {
     let message =
         write_reply.strip_prefix("@user_script: ").and_then(|rest| rest.split_once(": -"));
@@ -227,29 +227,29 @@ async fn query_one(managed: &ManagedConnection, command: Cmd) -> Result<Value, F
     managed.query(&[command]).await?.pop().unwrap_or(Err(Failure::UnexpectedReply))
 }
 
-/// Whether the command was refused for its keys: the user may not use them, or another server of a cluster has them.
+/// Whether the command failed because of its keys: the ACL denies them, or they belong to another cluster server.
 pub(crate) fn is_key_error(failure: &Failure) -> bool {
     let Failure::Redis(error) = failure else { return false };
     match error.code() {
         Some("NOPERM") => {
             let message = error.detail().unwrap_or_default();
-            // A user may be called `key`.
+            // A denied command can also contain "key", as the name of the user.
             message.contains("key") && !message.contains("run the")
         }
-        // No server has the key now. If the whole cluster is down, that is about more than this key.
+        // No server serves the key's slot. If the whole cluster is down instead, the key is not the cause.
         Some("CLUSTERDOWN") => error.detail().unwrap_or_default().contains("slot"),
         code => code.is_some_and(|code| CLUSTER_ROUTING_CODES.contains(&code)),
     }
 }
 
-/// What a node tells, as far as it lets the user know.
+/// What a node reports about itself, as far as the user's permissions allow.
 #[derive(Clone, Debug)]
 pub(crate) struct NodeInfo {
     /// The server, or the masters of a cluster.
     pub(crate) servers: Vec<ServerInfo>,
-    /// Why the node did not tell about its servers: the server's words.
+    /// The error message if `INFO` failed.
     pub(crate) info_error: Option<String>,
-    /// How often the append-only file is written to disk, or why that is not known; `None` if nobody asked.
+    /// The `appendfsync` setting, or why it could not be read. `None` if it was not requested.
     pub(crate) appendfsync: Option<Result<String, String>>,
     pub(crate) acl: AclStatus,
 }
@@ -260,12 +260,12 @@ impl NodeInfo {
     }
 }
 
-/// What one server tells about itself; `None` is what it does not tell.
+/// What one server reports about itself. A field is `None` if the server does not report it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ServerInfo {
-    /// Where the server is, if the node has several.
+    /// The server's address, if the node has several servers.
     pub(crate) address: Option<String>,
-    /// A random number made at the server's start.
+    /// Random ID generated at startup.
     pub(crate) run_id: Option<String>,
     pub(crate) redis_version: Option<String>,
     pub(crate) valkey_version: Option<String>,
@@ -273,60 +273,60 @@ pub(crate) struct ServerInfo {
     pub(crate) mode: Option<String>,
     /// `master` or `slave`.
     pub(crate) role: Option<String>,
-    /// Whom the server replicates.
+    /// The address of this replica's master.
     pub(crate) master: Option<String>,
     /// How many replicas are attached.
     pub(crate) replicas: Option<u64>,
-    /// The memory that it may use, in bytes; zero: all there is.
+    /// Memory limit in bytes. Zero means no limit.
     pub(crate) maxmemory: Option<u64>,
     pub(crate) maxmemory_policy: Option<String>,
-    /// Whether it writes an append-only file.
+    /// Whether the append-only file is enabled.
     pub(crate) aof: Option<bool>,
-    /// Why it takes no writes: in its own words, or what of `INFO` says so.
+    /// Why the server rejects writes: its error message, or the `INFO` field that shows it.
     pub(crate) write_error: Option<String>,
-    /// Whether its last snapshot failed: by default it takes no writes then.
+    /// Whether the last snapshot failed. By default the server then rejects writes.
     pub(crate) last_save_failed: bool,
-    /// Of a server of a cluster that was asked alone: whether every slot is its own.
+    /// Whether the server owns every slot. Set only for a cluster server that is configured as a standalone node.
     pub(crate) has_all_slots: Option<bool>,
     pub(crate) clock: Option<ClockOffset>,
 }
 
-/// By how many microseconds a server's clock is ahead of ours: something between the two.
+/// Bounds on how many microseconds a server's clock is ahead of the local clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ClockOffset {
     pub(crate) min: i64,
     pub(crate) max: i64,
 }
 
-/// The rights that the user lacks.
+/// Result of checking the user's ACL permissions.
 #[derive(Clone, Debug)]
 pub(crate) enum AclStatus {
-    /// The server is of a version that cannot tell.
+    /// The server is too old to check permissions from a script.
     TooOld,
-    /// The server does not tell, for this reason.
+    /// The check failed with this error.
     Unknown(String),
-    /// The server runs none of our scripts for the user, and says why.
+    /// The user may not run the scripts. Contains the server's message.
     Denied(String),
-    /// The server does not know a command that locks need, and says which.
+    /// The server does not support a command that locks need. Contains the server's message.
     UnknownCommand(String),
     Missing(MissingPermissions),
 }
 
-/// What the user may not do.
+/// The ACL permissions that the user lacks.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct MissingPermissions {
     /// Commands that the user may not run.
     pub(crate) commands: Vec<String>,
-    /// The sample of a lock's key is out of bounds.
+    /// Access to the sample lock key is denied.
     pub(crate) lock: bool,
-    /// The fencing counter beside it is.
+    /// Access to its fencing counter is denied.
     pub(crate) fence: bool,
-    /// The channel of its release notices is.
+    /// Access to its release channel is denied.
     pub(crate) channel: bool,
 }
 
 impl ServerInfo {
-    /// Reads what `INFO` says.
+    /// Parses the output of `INFO`.
     pub(crate) fn parse(info: &str) -> Self {
         let field = |name: &str| {
             let value = |line: &str| Some(line.strip_prefix(name)?.strip_prefix(':')?.to_owned());
@@ -337,7 +337,7 @@ impl ServerInfo {
         let aof = number("aof_enabled").map(|enabled: u64| enabled != 0);
         let write_errors = [
             ("aof_last_write_status", "err", aof == Some(true)),
-            // There only if some are demanded.
+            // This field is present only if `min-replicas-to-write` is set.
             ("min_slaves_good_slaves", "0", true),
         ];
         let is_reported = |(name, value, applies): &(&str, &str, bool)| {
@@ -364,7 +364,7 @@ impl ServerInfo {
     }
 }
 
-/// Whether the server that says this, to `CLUSTER NODES`, has every slot, and gives none away.
+/// Whether the server that returned this `CLUSTER NODES` output owns every slot and is not migrating any.
 pub(crate) fn has_all_slots(nodes: &str) -> bool {
     let fields = |line: &'_ str| line.split_whitespace().map(str::to_owned).collect::<Vec<_>>();
     let is_myself = |line: &Vec<String>| {
@@ -375,7 +375,7 @@ pub(crate) fn has_all_slots(nodes: &str) -> bool {
 }
 
 impl ClockOffset {
-    /// What the server's clock showed at some moment between two readings of ours.
+    /// Computes the bounds from a server time that was read between the local times `before` and `after`.
     pub(crate) fn measure(server: u64, before: u64, after: u64) -> Self {
         let offset_from = |local: u64| {
             server.saturating_sub(local).cast_signed() - local.saturating_sub(server).cast_signed()
@@ -383,14 +383,14 @@ impl ClockOffset {
         Self { min: offset_from(after), max: offset_from(before.min(after)) }
     }
 
-    /// By how much this clock is ahead of another at the least; negative if it may be behind.
+    /// Returns the minimum by which this clock is ahead of `other`. Negative if it may be behind.
     pub(crate) const fn min_ahead_of(self, other: Self) -> i64 {
         self.min.saturating_sub(other.max)
     }
 }
 
 impl MissingPermissions {
-    /// Reads what the script found: names of commands, or what is out of bounds.
+    /// Parses the script's list of denied items: command names, or `lock`, `fence` and `channel`.
     pub(crate) fn parse(found: Vec<String>) -> Self {
         let mut missing = Self::default();
         for item in found {
@@ -411,7 +411,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_info_says_is_read() {
+    fn server_info_parses_fields() {
         let info = "# Server\r\nredis_version:7.2.4\r\nvalkey_version:8.0.1\r\nserver_mode:standalone\r\n\
             run_id:ab\r\n# Replication\r\nrole:slave\r\nmaster_host:10.0.0.1\r\nmaster_port:6379\r\n\
             connected_slaves:0\r\nmaxmemory:1000\r\nmaxmemory_human:1000B\r\n\
@@ -428,14 +428,14 @@ mod tests {
     }
 
     #[test]
-    fn what_keeps_a_server_from_writing_is_read() {
+    fn server_info_detects_write_errors() {
         for (info, write_error) in [
             (
                 "aof_enabled:1\r\naof_last_write_status:err\r\n",
                 Some("aof_last_write_status is err"),
             ),
             ("min_slaves_good_slaves:0\r\n", Some("min_slaves_good_slaves is 0")),
-            // The file is written no longer.
+            // The append-only file has been disabled since the error.
             ("aof_enabled:0\r\naof_last_write_status:err\r\n", None),
             ("aof_enabled:1\r\naof_last_write_status:ok\r\nmin_slaves_good_slaves:1\r\n", None),
         ] {
@@ -445,13 +445,13 @@ mod tests {
     }
 
     #[test]
-    fn what_info_does_not_say_is_unknown() {
+    fn server_info_leaves_missing_or_malformed_fields_unknown() {
         let server = ServerInfo::parse("garbage\r\nrole\r\nmaxmemory:much\r\n");
         assert!(server.role.is_none() && server.maxmemory.is_none() && server.aof.is_none());
     }
 
     #[test]
-    fn a_server_has_all_slots_where_its_own_line_says_so() {
+    fn has_all_slots_requires_full_range_on_own_line() {
         let nodes = |own: &str, other: &str| {
             format!(
                 "aa 10.0.0.1:6379@16379 master - 0 0 1 connected{other}\n\
@@ -468,7 +468,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_is_known_to_within_the_round_trip() {
+    fn clock_offset_is_bounded_by_round_trip() {
         let clock = ClockOffset::measure(5_000, 1_000, 1_600);
         assert_eq!(clock, ClockOffset { min: 3_400, max: 4_000 });
         let behind = ClockOffset::measure(1_000, 5_000, 5_600);
@@ -477,7 +477,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_command_is_named_once() {
+    fn missing_permissions_lists_each_command_once() {
         let found = ["SET", "fence", "SET", "DEL"].map(str::to_owned);
         let missing = MissingPermissions::parse(found.into());
         assert_eq!(missing.commands, ["SET", "DEL"]);

@@ -1,4 +1,4 @@
-//! What a manager can use as a node: URLs, pools and clients.
+//! Conversions from URLs, pools and clients to a [`Node`].
 
 #[cfg(feature = "deadpool")]
 use deadpool_redis::Pool;
@@ -41,8 +41,8 @@ impl From<deadpool_redis::cluster::Pool> for Node {
     /// The pool's manager opens one extra connection at the lock manager's first use. The whole cluster is one node.
     ///
     /// A key that has a `}` but no hash tag is refused with [`Error::Config`](crate::Error::Config), because its
-    /// fencing counter could not share its slot. A failover [can lose
-    /// locks](crate::guide::promises#what-a-failover-can-break). The node only hears releases after
+    /// locks](crate::guide::promises#what-a-failover-can-break). The node receives release notices only with
+    /// [`with_notices`](Node::with_notices); one from [`Node::cluster`] always does.
     /// [`with_notices`](Node::with_notices); one from [`Node::cluster`] always does.
     ///
     /// ```
@@ -63,8 +63,8 @@ impl From<deadpool_redis::sentinel::Pool> for Node {
     /// The pool's manager opens one extra connection at the lock manager's first use, and another after each failover.
     /// It also opens short-lived connections to detect a planned failover. The master and its replicas are one node.
     ///
-    /// A failover [can lose locks](crate::guide::promises#what-a-failover-can-break). The node only hears releases
-    /// after [`with_notices`](Node::with_notices); one from [`Node::sentinel`] always does.
+    /// A failover [can lose locks](crate::guide::promises#what-a-failover-can-break). The node receives release notices
+    /// only with [`with_notices`](Node::with_notices); one from [`Node::sentinel`] always does.
     ///
     /// ```
     /// use redlatch::{LockManager, deadpool_redis::sentinel::{Config, SentinelServerType}};
@@ -81,7 +81,7 @@ impl From<deadpool_redis::sentinel::Pool> for Node {
 
 /// Everything that a manager accepts as a node: a [`Node`], a URL, a client or a pool.
 pub trait IntoNode: sealed::Sealed {
-    /// Makes a node from it.
+    /// Converts the value into a node.
     ///
     /// # Errors
     ///
@@ -89,7 +89,7 @@ pub trait IntoNode: sealed::Sealed {
     fn into_node(self) -> Result<Node>;
 }
 
-#[expect(unnameable_types, reason = "that is what seals `IntoNode`")]
+#[expect(unnameable_types, reason = "the unnameable supertrait seals `IntoNode`")]
 mod sealed {
     pub trait Sealed {}
 }

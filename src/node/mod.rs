@@ -1,6 +1,6 @@
-//! A node: one independent deployment that votes, whether a Redis or this process' memory.
+//! Nodes: the independent Redis deployments, or in-memory stores, that vote on locks.
 //!
-//! Several nodes in one text.
+//! [`Node`] only describes where to connect. Each manager creates its own [`client::NodeClient`] from it.
 
 mod auth;
 #[cfg(feature = "tls-rustls")]
@@ -42,7 +42,7 @@ pub struct Node {
     name: Arc<str>,
     kind: Kind,
     notices: Option<Connector>,
-    /// What was asked of it in vain.
+    /// The error of an invalid `with_*` call, returned when a manager is built.
     config_error: Option<Arc<str>>,
 }
 
@@ -53,7 +53,7 @@ enum Kind {
 }
 
 impl Node {
-    /// Reads the URL of a server, a cluster, or a master that Sentinels watch. Does not connect.
+    /// Parses the URL of a server, a cluster, or a master that Sentinels watch. Does not connect.
     ///
     /// | URL | connects to |
     /// |---|---|
@@ -68,20 +68,20 @@ impl Node {
     ///
     /// For Sentinels with a user and password of their own, add `?sentinel_user=..&sentinel_pass=..`.
     ///
-    /// What asks for TLS, a login or a database in another way is refused. Other unknown parameters, a user without a
-    /// password and anything after a `#` have no effect but a warning in the log. So there is no `#insecure`, and
-    /// certificates are always checked.
+    /// Other parameters that try to set TLS, credentials or a database are rejected. Any other unknown parameter, a
+    /// user without a password and anything after a `#` are ignored with a warning in the log. So there is no
+    /// `#insecure`, and certificates are always checked.
     ///
     /// # Errors
     ///
     /// [`Error::Config`](crate::Error::Config) if the URL is invalid, or needs a feature that is not enabled. The
-    /// message says how to fix it, and never repeats credentials.
+    /// message explains how to fix it, and never contains credentials.
     pub fn open(url: impl AsRef<str>) -> Result<Self> {
         Ok(Self::from_connector(Connector::url(url.as_ref())?))
     }
 
-    /// Creates a node from the `redis://` or `rediss://` URLs of some servers of a Redis Cluster. Name several: the
-    /// others are found through any one of them that runs. The whole cluster is one node.
+    /// Creates a node from the `redis://` or `rediss://` URLs of some servers of a Redis Cluster. Name several: any one
+    /// that is running is enough to discover the rest. The whole cluster is one node.
     ///
     /// All URLs must have the same user, password and database. A key that has a `}` but no hash tag is refused with
     /// [`Error::Config`](crate::Error::Config), because its fencing counter could not share its slot. After a failover,
@@ -115,9 +115,9 @@ impl Node {
     /// name of the master that they watch. Set the master's own with [`with_password`](Self::with_password). With
     /// `rediss://`, the connection to the master uses TLS too.
     ///
-    /// Each connection asks the Sentinels for the present master, so a new one is found as soon as they have agreed on
-    /// it. After a failover, [locks can be lost](crate::guide::promises#what-a-failover-can-break). A restricted user
-    /// needs the right to `role` or `info`.
+    /// Each connection queries the Sentinels for the current master, so a new one is found as soon as they have agreed
+    /// on it. After a failover, [locks can be lost](crate::guide::promises#what-a-failover-can-break). A restricted
+    /// user needs the ACL permission for `role` or `info`.
     ///
     /// ```
     /// use redlatch::{LockManager, Node};
@@ -163,8 +163,8 @@ impl Node {
 
     /// Sets the URL of this node for release notices.
     ///
-    /// A node from a URL hears releases anyway. A pool cannot open the extra connection that this needs, so without a
-    /// URL, waiters on such a node ask after the holder's TTL and their retry delays.
+    /// A node created from a URL receives release notices without this. A pool cannot open the extra connection that
+    /// they need, so without a URL, waiters on such a node poll, based on the holder's TTL and their retry delays.
     ///
     /// # Errors
     ///
@@ -180,9 +180,9 @@ impl Node {
         Ok(self)
     }
 
-    /// Skips the `CLIENT SETINFO` that begins each connection, for proxies that hang up on it, such as twemproxy.
-    /// `?client_info=no` in the URL does the same. Default: the server learns the client's name for `CLIENT LIST`, and
-    /// a refusal is ignored.
+    /// Skips the `CLIENT SETINFO` at the start of each connection, for proxies that disconnect on it, such as
+    /// twemproxy. `?client_info=no` in the URL does the same. By default the client's name is sent for `CLIENT LIST`,
+    /// and an error reply is ignored.
     ///
     /// This applies to connections made from a URL, including that of [`with_notices`](Self::with_notices). For a pool,
     /// use `redis::RedisConnectionInfo::set_skip_set_lib_name`. Connections to a cluster always send it.
@@ -213,8 +213,8 @@ impl Node {
         &self.name
     }
 
-    /// Where its locks are: its [`name`](Self::name), and the number of its database if that is not 0. For the command
-    /// `redlatch`.
+    /// Returns the node's [`name`](Self::name), followed by the database number unless that is 0. Used by the
+    /// `redlatch` command.
     #[doc(hidden)]
     #[must_use]
     pub fn place(&self) -> String {
@@ -240,8 +240,8 @@ impl Node {
         }
     }
 
-    /// What it has in common with whatever fails together with it: they are one server, whatever the credentials or the
-    /// database.
+    /// Returns the addresses that identify the node's servers. Nodes that share one are the same server and fail
+    /// together, whatever their credentials or databases.
     pub(crate) fn canonical_addresses(&self) -> Vec<Cow<'_, str>> {
         match &self.kind {
             Kind::Redis(connector) if connector.is_anonymous() => {
@@ -251,12 +251,12 @@ impl Node {
         }
     }
 
-    /// Refuses what was asked of it in vain.
+    /// Returns the error of an invalid `with_*` call, if there was one.
     pub(crate) fn check_config(&self) -> Result<()> {
         self.config_error.as_deref().map_or(Ok(()), |config_error| Err(Error::config(config_error)))
     }
 
-    /// Refuses what was asked of it in vain, and TLS that cannot begin.
+    /// Fails if a `with_*` call was invalid, or if the node uses TLS and no crypto provider is available.
     pub(crate) fn check(&self) -> Result<()> {
         self.check_config()?;
         let connector = match &self.kind {
@@ -270,19 +270,19 @@ impl Node {
         Err(Error::config(format!("node {}: {}", self.name, tls_provider::NO_PROVIDER)))
     }
 
-    /// That the node answered something else than was asked.
+    /// Creates the error for a reply that does not fit the request.
     pub(crate) fn unexpected_reply_error(&self) -> NodeError {
         NodeError::new(&self.name, Failure::UnexpectedReply)
     }
 
-    /// That the node gave no answer in the time that a caller had.
+    /// Creates the error for a node that did not reply within the caller's `timeout`.
     pub(crate) fn timeout_error(&self, timeout: Duration) -> NodeError {
         let truncated =
             Duration::from_millis(u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX));
         NodeError::new(&self.name, Failure::TimedOut(truncated))
     }
 
-    /// Whether the node is a cluster, which wants the keys of a command in one slot.
+    /// Whether the node is a cluster, which requires all keys of a command to be in one slot.
     pub(crate) const fn is_cluster(&self) -> bool {
         matches!(&self.kind, Kind::Redis(connector) if connector.is_cluster())
     }
@@ -291,19 +291,19 @@ impl Node {
         matches!(self.kind, Kind::Memory(_))
     }
 
-    /// Whether the node replaces its masters by their replicas: it is a cluster or a deployment under Sentinel.
+    /// Whether replicas can be promoted to master, as in a cluster or under Sentinel.
     pub(crate) const fn fails_over(&self) -> bool {
         matches!(&self.kind, Kind::Redis(connector) if connector.has_failover())
     }
 
-    /// Whether release notices are heard with the same credentials that the lane has.
+    /// Whether the subscriber uses the same credentials as the command connection.
     pub(crate) const fn subscribes_as_same_user(&self) -> bool {
         self.notices.is_none()
             && matches!(&self.kind, Kind::Redis(connector) if connector.supports_pubsub())
     }
 }
 
-/// What a message tells of a release.
+/// Parses a release notice into its fencing token and database.
 #[cfg(feature = "model")]
 pub(crate) fn parse_release(payload: &[u8]) -> Option<(u64, Option<i64>)> {
     message::ReleaseMessage::parse(payload).map(|message| (message.token, message.database))
@@ -316,13 +316,13 @@ impl fmt::Debug for Node {
 }
 
 impl Node {
-    /// Reads a list of URLs, as it is written in an environment variable or a file: with commas, spaces or line ends
-    /// between them. Does not connect.
+    /// Parses a list of URLs separated by commas, spaces or line breaks, such as the contents of an environment
+    /// variable or a file. Does not connect.
     ///
-    /// It reads what the command `redlatch` reads in `REDLATCH_NODES`. A part without `://` is one more server of the
-    /// URL before it, as in `redis-cluster://a:7000,b:7000`. A byte order mark, white space at the ends and one pair of
-    /// quotes around the whole list are dropped. An empty text has no nodes, which
-    /// [`build`](crate::LockManagerBuilder::build) refuses.
+    /// The format is that of `REDLATCH_NODES` for the `redlatch` command. A part without `://` is another server of the
+    /// preceding URL, as in `redis-cluster://a:7000,b:7000`. A byte order mark, surrounding white space and one pair of
+    /// quotes around the whole list are ignored. An empty text yields no nodes, which
+    /// [`build`](crate::LockManagerBuilder::build) rejects.
     ///
     /// ```
     /// use redlatch::{LockManager, Node};
@@ -335,8 +335,8 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// [`Error::Config`](crate::Error::Config) if a URL is invalid, or needs a feature that is not enabled. Of several,
-    /// the message says which.
+    /// [`Error::Config`](crate::Error::Config) if a URL is invalid, or needs a feature that is not enabled. If there
+    /// are several URLs, the message identifies which.
     pub fn list(text: &str) -> Result<Vec<Self>> {
         let mut nodes: Vec<_> = urls(text).into_iter().map(|(_, url)| Self::open(url)).collect();
         number_errors(&mut nodes);
@@ -344,7 +344,7 @@ impl Node {
     }
 }
 
-/// Has each error say which of several nodes it is about.
+/// Prefixes each error with the node's position, if there are several nodes.
 pub(crate) fn number_errors(nodes: &mut [Result<Node>]) {
     let total = nodes.len();
     for (index, node) in nodes.iter_mut().enumerate().filter(|_| total > 1) {

@@ -1,8 +1,5 @@
-//! Finding the locks of a node, in steps that block nobody.
-//!
-//! Peeking: what lies under many keys, and for how long. The scripts look at one key each.
-//!
-//! How many connections listen for the release of a lock: those of waiters, and of others who watch it.
+//! Read-only queries that cover many keys, whereas the lock scripts handle one key each: searching for locks with
+//! `SCAN`, reading values and TTLs in batches, and counting the subscribers of release channels.
 
 use std::{
     collections::BTreeSet,
@@ -27,24 +24,24 @@ use crate::{
     },
 };
 
-/// How many keys a server walks past before others have their turn.
+/// `COUNT` argument of `SCAN`. It limits how long each step blocks the server's other clients.
 const SCAN_COUNT: usize = 500;
-/// Enough of a value to tell an owner token: a name, the random part, and marks.
+/// How many bytes of a value are needed to recognise an owner token: holder name, random part and marks.
 const MAX_OWNER_LEN: usize = 256;
 
-/// Which locks are looked for.
+/// Parameters of a search for locks.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Search<'a> {
-    /// What stands before every key.
+    /// The manager's key prefix, matched literally.
     pub(crate) prefix: &'a str,
-    /// The rest of the name, as Redis' `SCAN` has patterns.
+    /// A `SCAN` pattern for the rest of the key.
     pub(crate) pattern: &'a str,
-    /// With how many it is enough.
+    /// The search stops once it has found at least this many locks.
     pub(crate) limit: usize,
 }
 
 impl Search<'_> {
-    /// The keys that a server seems to have locks of, without the prefix.
+    /// Returns the keys, without the prefix, that appear to be locks on this node.
     pub(crate) async fn scan_redis(
         &self,
         managed: &ManagedConnection,
@@ -72,7 +69,7 @@ impl Search<'_> {
         Ok(found)
     }
 
-    /// Those of the names that are locks, by the beginnings of their values and of the fencing counters beside them.
+    /// Returns those of `names` that are locks: keys that have a fencing counter, or whose value is an owner token.
     async fn locks(
         &self,
         managed: &ManagedConnection,
@@ -110,7 +107,7 @@ impl Search<'_> {
         Ok(locks)
     }
 
-    /// The lock that would have this name, unless it is that of a fencing counter or of nothing of ours.
+    /// Converts a Redis key name to a lock key. Returns `None` for fencing counters and names that cannot be locks.
     fn key(&self, name: Vec<u8>) -> Option<Key> {
         let name = String::from_utf8(name).ok()?;
         Key::new(self.prefix, name.strip_prefix(self.prefix)?.to_owned(), Fencing::default()).ok()
@@ -130,7 +127,7 @@ impl Search<'_> {
     }
 }
 
-/// The masters of a cluster, or the one server that there is.
+/// Returns the addresses of a cluster's masters, or a single `None` for any other node.
 async fn servers(managed: &ManagedConnection) -> Result<Vec<Option<String>>, Failure> {
     if !managed.is_cluster() {
         return Ok(vec![None]);
@@ -144,13 +141,13 @@ async fn servers(managed: &ManagedConnection) -> Result<Vec<Option<String>>, Fai
     }
 }
 
-/// Whether the key is out of the user's bounds, or has become something else since it was found.
+/// Whether the key is inaccessible to the user, or has moved or changed its type since the scan.
 fn is_foreign_key(failure: &Failure) -> bool {
     let is_wrong_type = |error: &RedisError| error.code() == Some("WRONGTYPE");
     is_key_error(failure) || matches!(failure, Failure::Redis(error) if is_wrong_type(error))
 }
 
-/// Whether somebody's token lies there, or what one has left behind.
+/// Whether `value` is a random owner token, with or without a mark.
 fn is_owner_token(value: &[u8]) -> bool {
     let value = OwnerToken::from_stored(value);
     value.unmarked().unwrap_or(value).looks_random()
@@ -160,24 +157,24 @@ fn decode_reply<T: FromRedisValue>(reply: Value) -> Result<T, Failure> {
     from_redis_value(reply).map_err(|error| Failure::Redis(error.into()))
 }
 
-/// What lies under a key at one node.
+/// The value of a key on one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Peek {
     Missing,
     Value(OwnerToken),
-    /// The node could not tell.
+    /// The node returned an error or an unexpected reply for this key.
     Unknown,
 }
 
-/// How a node is asked about many keys.
+/// Reads many keys from a node, and remembers whether `MGET` works there.
 #[derive(Debug, Default)]
 pub(crate) struct BatchReader {
-    /// One command must not name many keys: the user may not use `MGET`, or the server is one of a cluster.
+    /// `MGET` was rejected, because the user may not run it or the server belongs to a cluster.
     avoid_mget: AtomicBool,
 }
 
 impl BatchReader {
-    /// What lies under each of the keys: one command where that will do.
+    /// Reads the value of each key, with one `MGET` if possible.
     pub(crate) async fn values(
         &self,
         managed: &ManagedConnection,
@@ -198,13 +195,13 @@ impl BatchReader {
     }
 }
 
-/// How long each of the keys still lives. `None`: for ever, or the node could not tell.
+/// Reads the remaining TTL of each key. `None` means no expiry, or that the node returned an error.
 pub(crate) async fn ttls(
     managed: &ManagedConnection,
     keys: &[Arc<Key>],
 ) -> Result<Vec<Option<Duration>>, Failure> {
     let decode_ttl = |reply| match reply {
-        // The key has gone.
+        // The key does not exist.
         Ok(Value::Int(-2)) => Some(Duration::ZERO),
         Ok(Value::Int(pttl)) => u64::try_from(pttl).ok().map(Duration::from_millis),
         _ => None,
@@ -221,7 +218,7 @@ async fn query_each(
     query_all(managed, &cmds).await
 }
 
-/// Fails if nothing was answered.
+/// Sends `cmds` as one batch. Fails if none of them received a reply.
 async fn query_all(
     managed: &ManagedConnection,
     cmds: &[Cmd],
@@ -260,7 +257,8 @@ fn is_mget_rejected(failure: &Failure) -> bool {
     matches!(failure.code(), Some("NOPERM" | "CROSSSLOT" | "ERR"))
 }
 
-/// Asks a server, in one step for all these locks. `None`: it cannot tell, as no server of a cluster can alone.
+/// Returns the number of subscribers (waiters and observers) of each lock's release channel, using one command.
+/// Returns `None` on an error, and for a cluster, where each server counts only its own clients.
 pub(crate) async fn subscriber_counts(
     managed: &ManagedConnection,
     keys: &[Key],

@@ -1,9 +1,9 @@
-//! The subscriber: hears the release notices of a node from the first waiter on, until nobody has listened for a while.
+//! Receives a node's release notices over pub/sub. Its task starts with the first subscription, and exits when there
+//! has been none for a while.
 //!
-//! It has a connection of its own. On the command connection, a garbled push would shift the replies (Valkey 9.0.3 and 9.1.0
-//! garble a message that a connection publishes to itself), and a proxy that rejects `HELLO 3` would fail unrelated commands.
-//!
-//! Somebody's interest in the releases of a key.
+//! The subscriber has its own connection. On the command connection, a garbled push would shift the replies (Valkey
+//! 9.0.3 and 9.1.0 garble a message that a connection publishes to itself), and a proxy that rejects `HELLO 3` would
+//! fail unrelated commands.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -31,34 +31,34 @@ use crate::{
     types::{SmallList, backoff::Backoff, key::Key, settings::Settings},
 };
 
-/// How long a connection serves at least that was no failure.
+/// A connection that lasts at least this long resets the back-off.
 const MIN_STABLE_UPTIME: Duration = Duration::from_secs(1);
 
 const BACKOFF: Backoff = Backoff::from_millis(50, 30_000);
 /// How many channels are subscribed in one round trip.
 const SUBSCRIBE_BATCH_SIZE: usize = 64;
-/// How long a channel without listeners stays subscribed at the most.
+/// Interval for pruning, and thus the longest that a channel without listeners stays subscribed.
 const LINGER: Duration = Duration::from_secs(5);
-/// How many times that the connection stays open without listeners.
+/// Number of [`LINGER`] intervals without listeners after which the connection is closed.
 const MAX_IDLE_TICKS: u32 = 2;
 
-/// What a node lets those who listen know.
+/// An event for the listeners of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Notice {
     /// The lock with this fencing token was released.
     Released { token: u64 },
-    /// Something may have been missed: look once.
+    /// A release may have been missed, so the listener should poll the lock once.
     Missed,
 }
 
-/// Is told of every notice, with the node that gave it. It is called under no lock and must not block.
+/// Callback for notices, which also receives the node's index. It is called with no mutex held and must not block.
 pub(crate) type OnNotice = Arc<dyn Fn(usize, &Key, Notice) + Send + Sync>;
 
-/// The subscriber at one Redis node.
+/// The subscriber for one Redis node.
 #[derive(Debug)]
 pub(crate) struct Subscriber {
     shared: Arc<SharedSubscriber>,
-    /// Not for the task to keep, which lives on it.
+    /// Not part of `shared`, because the task must not keep its own runtime alive.
     background: Background,
 }
 
@@ -66,25 +66,25 @@ struct SharedSubscriber {
     name: Arc<str>,
     index: usize,
     connector: Connector,
-    /// Where the locks are: messages may be heard at another.
+    /// The database of the locks. Pub/sub ignores databases, so notices from other databases must be filtered out.
     database: Arc<Database>,
     node_timeout: Duration,
     on_notice: OnNotice,
     state: Mutex<SubscriberState>,
     changed: Notify,
-    /// Told once, when there is to be no connection any more.
+    /// Notified once, when the subscriber is closed.
     closed: Notify,
 }
 
 #[derive(Default)]
 struct SubscriberState {
-    /// What is listened for, by channel.
+    /// Subscriptions by channel name.
     channels: BTreeMap<String, Channel>,
-    /// The channels that are to be subscribed: one more listener must not cost a walk through all.
+    /// Channels that still need a `SUBSCRIBE`. Kept separately so that adding a listener does not scan all channels.
     missing: BTreeSet<String>,
-    /// A task tends the connection.
+    /// Whether a task is maintaining the connection.
     task_running: bool,
-    /// There is to be none any more.
+    /// Once set, no task is started again.
     is_closed: bool,
 }
 
@@ -113,7 +113,7 @@ struct Channel {
 enum SubscriptionState {
     Missing,
     Confirmed,
-    /// The server does not let us listen here.
+    /// The server rejected the `SUBSCRIBE`.
     Denied,
 }
 
@@ -143,7 +143,7 @@ impl Subscriber {
         Self { shared, background: settings.background.clone() }
     }
 
-    /// Listens for the releases of a key, as long as the returned value lives.
+    /// Subscribes to the releases of a key until the returned value is dropped.
     pub(crate) fn subscribe(&self, key: &Arc<Key>) -> Subscription {
         let shared = &self.shared;
         let mut state = lock(&self.shared.state);
@@ -165,10 +165,10 @@ impl Subscriber {
         subscription
     }
 
-    /// Hears nothing more, at once and for good.
+    /// Stops receiving notices, immediately and permanently.
     pub(crate) fn close(&self) {
         lock(&self.shared.state).is_closed = true;
-        // A task that has begun but does not wait yet finds it all the same.
+        // `notify_one` stores a permit, so this also reaches a task that is not waiting yet.
         self.shared.closed.notify_one();
     }
 }
@@ -179,14 +179,14 @@ impl Drop for Subscriber {
     }
 }
 
-/// The task's presence. When it ends, also with its runtime, the next who listens starts another.
+/// Clears `task_running` when the task ends, even by runtime shutdown, so that the next listener starts a new task.
 struct TaskGuard {
     shared: Arc<SharedSubscriber>,
     finished: bool,
 }
 
 impl TaskGuard {
-    /// Ends the task's presence if nobody listens, so that the next listener knows.
+    /// If there are no listeners, marks the task as finished and returns `true`. The next listener starts a new task.
     fn finish_if_idle(&mut self) -> bool {
         let mut state = lock(&self.shared.state);
         self.finished = state.channels.values().all(|entry| entry.listeners == 0);
@@ -214,7 +214,7 @@ impl SubscriberState {
         self.missing = self.channels.keys().cloned().collect();
     }
 
-    /// Takes the keys of these channels, as far as they are to be subscribed and somebody still listens.
+    /// Removes `channels` from `missing`, and returns the keys of those that are unsubscribed and still have listeners.
     fn take_missing(&mut self, channels: &[String]) -> Vec<Arc<Key>> {
         let mut keys = Vec::new();
         for channel in channels {
@@ -228,7 +228,7 @@ impl SubscriberState {
     }
 }
 
-/// Tends the push connection until the subscriber ends: then it is closed, wherever that stands.
+/// Runs the subscriber task. Closing the subscriber cancels it at any await point, which closes its connection.
 async fn run_until_closed(mut guard: TaskGuard) {
     let shared = guard.shared.clone();
     tokio::select! {
@@ -238,7 +238,7 @@ async fn run_until_closed(mut guard: TaskGuard) {
     }
 }
 
-/// Tends the push connection as long as somebody listens.
+/// Maintains the pub/sub connection for as long as there are listeners.
 async fn run(guard: &mut TaskGuard) {
     let shared = guard.shared.clone();
     let mut failures: u32 = 0;
@@ -248,7 +248,7 @@ async fn run(guard: &mut TaskGuard) {
             Ok(connection) => {
                 let opened_at = Instant::now();
                 let result = shared.serve(connection, &disconnected).await;
-                // That it was opened is not enough: there are servers that let in and hang up.
+                // Connecting alone does not reset the back-off: some servers accept a connection and then close it.
                 failures = if opened_at.elapsed() < MIN_STABLE_UPTIME { failures } else { 0 };
                 result
             }
@@ -291,7 +291,7 @@ impl SharedSubscriber {
         result.unwrap_or(Err(Failure::TimedOut(timeout)))
     }
 
-    /// Passes a message on to those who wait for it.
+    /// Passes a pub/sub message to the `on_notice` callback.
     fn on_notice(&self, message: &[Value]) {
         let [Value::BulkString(channel), Value::BulkString(payload)] = message else { return };
         let Ok(channel) = str::from_utf8(channel) else { return };
@@ -300,19 +300,19 @@ impl SharedSubscriber {
         let notice = match ReleaseMessage::parse(payload) {
             Some(message) if self.database.is_foreign(message) => return,
             Some(ReleaseMessage { token, .. }) => Notice::Released { token },
-            // It is still a reason to look.
+            // A message that cannot be parsed may still mean that the lock is free.
             None => Notice::Missed,
         };
         (self.on_notice)(self.index, &key, notice);
     }
 
-    /// Keeps the subscriptions as they are wanted, until nobody has listened for a while.
+    /// Keeps the subscriptions in sync with the listeners, until there have been no listeners for a while.
     async fn serve(
         &self,
         connection: MultiplexedConnection,
         disconnected: &Notify,
     ) -> Result<(), Failure> {
-        // Not anew at each change: somebody always comes.
+        // `prune_at` is not reset on changes, because a steady stream of listeners would postpone pruning forever.
         let mut idle_ticks = 0;
         let mut prune_at = Instant::now() + LINGER;
         while idle_ticks < MAX_IDLE_TICKS {
@@ -331,11 +331,11 @@ impl SharedSubscriber {
         Ok(())
     }
 
-    /// Subscribes to what is wanted and not subscribed yet. A waiter must look once more: the
-    /// release may have come in between.
+    /// Subscribes to the missing channels. Their listeners then receive [`Notice::Missed`], because a release may have
+    /// happened before the subscription took effect.
     async fn subscribe_missing(&self, connection: &MultiplexedConnection) -> Result<(), Failure> {
         let mut subscribed = Vec::new();
-        // Listeners may come faster than the server answers. Those that come meanwhile have the next turn.
+        // Use a snapshot, because listeners may arrive faster than the server replies. The next call handles those.
         let missing: Vec<_> = lock(&self.state).missing.iter().cloned().collect();
         for channels in missing.chunks(SUBSCRIBE_BATCH_SIZE) {
             let keys = lock(&self.state).take_missing(channels);
@@ -362,7 +362,7 @@ impl SharedSubscriber {
             }
             subscribed.extend(keys);
         }
-        // All at once: a waiter for any of many keys would look as often as there are keys.
+        // Notify after the last batch. Otherwise a waiter for any of many keys would poll once per key.
         subscribed.iter().for_each(|key| (self.on_notice)(self.index, key, Notice::Missed));
         Ok(())
     }
@@ -377,7 +377,7 @@ impl SharedSubscriber {
         self.with_timeout(send_all(connection, cmds)).await
     }
 
-    /// Lets go of what nobody listens for, and makes sure that the connection lives.
+    /// Unsubscribes from channels without listeners, and checks the connection with a `PING`.
     async fn prune_and_ping(&self, connection: &MultiplexedConnection) -> Result<(), Failure> {
         let idle_keys: Vec<_> =
             self.idle_keys().into_iter().filter(|key| self.unsubscribe_if_idle(key)).collect();
@@ -387,14 +387,14 @@ impl SharedSubscriber {
         lock(&self.state).channels.retain(|_, entry| {
             entry.listeners > 0 || entry.subscription == SubscriptionState::Confirmed
         });
-        // A refusal is a sign of life, too.
+        // An error reply also shows that the connection works.
         self.with_timeout(send_all(connection, SmallList::from_elem(cmd("PING"), 1)))
             .await
             .map(drop)
     }
 
-    /// Notes that a channel is not subscribed any more, unless somebody has come who listens. A later listener has it
-    /// subscribed again.
+    /// Marks the channel as unsubscribed and returns `true`, unless it has gained a listener. A listener that arrives
+    /// later causes a new `SUBSCRIBE`.
     fn unsubscribe_if_idle(&self, key: &Key) -> bool {
         let mut state = lock(&self.state);
         let entry = state.channels.get_mut(key.channel()).filter(|entry| entry.listeners == 0);
@@ -409,7 +409,7 @@ impl SharedSubscriber {
         result.unwrap_or(Err(Failure::TimedOut(self.node_timeout)))
     }
 
-    /// The keys whose channels are subscribed, though nobody listens.
+    /// Returns the keys whose channels are subscribed but have no listeners.
     fn idle_keys(&self) -> Vec<Arc<Key>> {
         let state = lock(&self.state);
         state
@@ -426,14 +426,14 @@ impl SharedSubscriber {
         lock(&self.state).channels.values().all(|entry| entry.listeners == 0)
     }
 
-    /// Tells those who listen that nothing is subscribed any more: waiters who relied on notices must not sleep on. To fail
-    /// to open anew is no news to anybody.
+    /// Sends [`Notice::Missed`] for each confirmed subscription that was lost, so that waiters stop relying on notices.
+    /// A failed reconnect sends none, since no subscription was confirmed.
     fn notify_unsubscribed(&self, task_running: bool) {
         let keys = self.reset_subscriptions(task_running);
         keys.iter().for_each(|key| (self.on_notice)(self.index, key, Notice::Missed));
     }
 
-    /// Notes that nothing is subscribed any more. Returns the keys whose releases somebody would have heard.
+    /// Marks all channels as unsubscribed. Returns the keys that had listeners and a confirmed subscription.
     fn reset_subscriptions(&self, task_running: bool) -> Vec<Arc<Key>> {
         let mut state = lock(&self.state);
         state.task_running = task_running;
@@ -454,12 +454,12 @@ impl fmt::Debug for SharedSubscriber {
     }
 }
 
-/// The pause after so many failures in a row: from 50 ms, doubling, to 30 s. Nobody waits for the subscriber.
+/// Returns the reconnect delay, which doubles from 50 ms to 30 s. It can be long because no caller waits for it.
 fn backoff(failures: u32) -> Duration {
     BACKOFF.delay(failures)
 }
 
-/// Somebody listens for the releases of a key.
+/// One listener's subscription to the releases of a key.
 pub(crate) struct Subscription {
     shared: Arc<SharedSubscriber>,
     background: Background,
@@ -467,14 +467,14 @@ pub(crate) struct Subscription {
 }
 
 impl Subscription {
-    /// Has the connection tended, unless a task does. It ends with its runtime, which may be another's than that of those
-    /// who listen.
+    /// Starts the subscriber task unless it is running. The task ends with its runtime, which may shut down while
+    /// listeners on other runtimes remain.
     pub(crate) fn ensure_task(&self) {
         let mut state = lock(&self.shared.state);
         let needs_task = !state.task_running && !state.is_closed;
         let runtime = self.background.runtime().filter(|_| needs_task);
         state.task_running |= runtime.is_some();
-        // Unlocked first: a runtime that is ending drops the task, and so its presence, at once.
+        // Unlock first: a runtime that is shutting down drops the task at once, and `TaskGuard::drop` locks the state.
         drop(state);
         if let Some(runtime) = runtime {
             let guard = TaskGuard { shared: self.shared.clone(), finished: false };
@@ -482,7 +482,7 @@ impl Subscription {
         }
     }
 
-    /// Whether a release is sure to be heard, as far as the connection stands.
+    /// Whether the subscription is confirmed, so that releases are received unless the connection fails.
     pub(crate) fn is_active(&self) -> bool {
         let state = lock(&self.shared.state);
         let entry = state.channels.get(self.key.channel());
@@ -492,7 +492,7 @@ impl Subscription {
 
 impl Drop for Subscription {
     fn drop(&mut self) {
-        // The channel stays subscribed for a while: the next waiter may be about to listen.
+        // The channel stays subscribed for a while, because another waiter is likely to need it soon.
         if let Some(entry) = lock(&self.shared.state).channels.get_mut(self.key.channel()) {
             entry.listeners -= 1;
         }

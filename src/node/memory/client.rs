@@ -1,4 +1,4 @@
-//! A manager's way to a node in memory.
+//! A manager's client for an in-memory node.
 
 use std::{collections::BTreeSet, convert::Infallible, sync::Arc, time::Duration};
 
@@ -32,13 +32,13 @@ pub(crate) struct MemoryClient {
     pub(crate) node_timeout: Duration,
     pub(crate) background: Background,
     pub(crate) on_notice: OnNotice,
-    /// Called when the node has gone and is back.
+    /// Called when the node recovers from being down or hung.
     pub(crate) on_reconnect: OnReconnect,
     pub(crate) on_release: OnRelease,
 }
 
 impl MemoryClient {
-    /// Carries a command of a claim out at once, unless the node has a fault: then somebody has to wait for it.
+    /// Executes a claim's command immediately, or in a spawned task if a fault delays it.
     pub(crate) fn send(&self, claim: &Arc<Claim>, request: Request) {
         let client = self.clone();
         let claim = claim.clone();
@@ -47,7 +47,8 @@ impl MemoryClient {
             call.run_now();
         } else if let Some(runtime) = self.background.runtime() {
             let _entered = runtime.enter();
-            // Unconstrained: a caller that has used up its budget would be turned away, and the place in the order be lost.
+            // Poll once here to join the queue in call order. Without `unconstrained`, a caller that has exhausted its
+            // tokio budget would get `Pending` before joining, and a later command could overtake this one.
             let mut call = Box::pin(unconstrained(call.run_delayed()));
             if call.as_mut().now_or_never().is_none() {
                 rt::spawn(&runtime, call);
@@ -63,7 +64,7 @@ impl MemoryClient {
         let withdrawn = || self.error(Failure::Withdrawn);
         let operation = || self.store.execute(identity, command, || true).ok_or_else(withdrawn);
         let response = self.run_with_faults(operation).await;
-        // It hardly ever waits, but its callers must not keep others from running.
+        // This call almost never waits, so a caller that loops on it could otherwise starve other tasks.
         consume_budget().await;
         response
     }
@@ -112,18 +113,18 @@ impl MemoryClient {
     }
 }
 
-/// A command of a claim on its way. Whatever becomes of it is noted, also where its runtime ends.
+/// A claim's command in flight. Dropping it records the outcome on the claim, even if its runtime shuts down.
 struct MemoryCall {
     client: MemoryClient,
     claim: Arc<Claim>,
     request: Request,
-    /// It was carried out, though the answer may not have come.
+    /// The command has been executed, although its reply may still be delayed.
     executed: bool,
     outcome: Option<Outcome>,
 }
 
 impl MemoryCall {
-    /// Waits until the node carries it out and answers.
+    /// Executes the command subject to the node's fault, and waits for the reply.
     async fn run_delayed(mut self) {
         let client = self.client.clone();
         let outcome = client.run_with_faults(|| Ok(self.run())).await;

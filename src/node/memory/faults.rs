@@ -1,4 +1,4 @@
-//! Faults of an in-memory node, for tests of programs that lock.
+//! Public fault injection for in-memory nodes, for testing programs that use locks.
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -33,7 +33,7 @@ impl Node {
     /// Creates an in-memory node and the switch for its faults. Use it to test what a service does when it loses its
     /// lock or when the nodes are down.
     ///
-    /// The feature `test-util` adds it.
+    /// Requires the feature `test-util`.
     #[must_use]
     pub fn in_memory_with_faults() -> (Self, Faults) {
         let store = Arc::new(Store::new());
@@ -44,18 +44,18 @@ impl Node {
 }
 
 impl Faults {
-    /// Makes the node refuse every command at once, like a server that is down. Nothing is carried out.
+    /// Makes the node refuse every command at once, like a server that is down. No command is executed.
     pub fn down(&self) {
         self.store.switch.set(Fault::Down);
     }
 
-    /// Makes the node answer nothing, like a server that hangs or is cut off. Calls wait for the node timeout, or until
-    /// the fault ends. A command that was given up before is never carried out.
+    /// Makes the node stop replying, like a server that hangs or is cut off. Calls wait for the node timeout, or until
+    /// the fault ends. A command that has timed out by then is never executed.
     pub fn hang(&self) {
         self.store.switch.set(Fault::Hung);
     }
 
-    /// Delays each answer by this time. The node carries out commands at once, also if their answers come after the
+    /// Delays each reply by `delay`. The node executes commands immediately, even if their replies would come after the
     /// node timeout.
     ///
     /// ```
@@ -73,13 +73,13 @@ impl Faults {
         self.store.switch.set(Fault::Delayed(delay));
     }
 
-    /// Makes the node forget a key, once. Pass its name in Redis: `{prefix}{key}`. The holder learns of it at the next
-    /// extend or renewal.
+    /// Deletes a key from the node, once. Pass its name in Redis: `{prefix}{key}`. The holder detects the loss at the
+    /// next extend or renewal.
     pub fn lose(&self, key: &str) {
         self.store.remove_key(key);
     }
 
-    /// Ends the fault. Everyone who waits for the node tries again at once, as after a reconnect.
+    /// Ends the fault. Callers that are waiting for the node retry immediately, as after a reconnect.
     pub fn up(&self) {
         self.store.switch.set(Fault::None);
         self.store.notify_missed();

@@ -1,6 +1,4 @@
-//! The in-process node: the scripts' semantics without a server.
-//!
-//! Finding the locks of a node in memory, by patterns as Redis has them.
+//! The in-memory node: the behaviour of the lock scripts, release notices and `SCAN` patterns without a server.
 
 pub(super) mod client;
 #[cfg(feature = "test-util")]
@@ -32,7 +30,7 @@ use crate::{
     types::{key::Key, token::OwnerToken},
 };
 
-/// What an in-memory node keeps. Expiry follows tokio's clock, so that a test can pause it.
+/// The data of an in-memory node. Expiry follows tokio's clock, so that a test can pause it.
 pub(crate) struct Store {
     pub(crate) name: Arc<str>,
     pub(crate) switch: FaultSwitch,
@@ -42,12 +40,12 @@ pub(crate) struct Store {
 #[derive(Default)]
 struct Contents {
     keyspace: Keyspace,
-    /// By channel, and by a number of their own.
+    /// Keyed by channel and listener ID.
     listeners: BTreeMap<(String, u64), Listener>,
     last_listener_id: u64,
 }
 
-/// Who is told of a key's releases.
+/// A subscriber to the releases of a key.
 #[derive(Clone)]
 struct Listener {
     node: usize,
@@ -62,8 +60,8 @@ impl Store {
         Self { name: name.into(), switch: FaultSwitch::new(), contents: Mutex::default() }
     }
 
-    /// Tells `hear` of a key's releases, as long as the returned value lives. A waiter must look
-    /// once more: one may have come before.
+    /// Calls `on_notice` for each release of `key` until the returned value is dropped. It first receives
+    /// [`Notice::Missed`], because a release may have happened just before.
     pub(crate) fn subscribe(
         self: &Arc<Self>,
         node: usize,
@@ -80,7 +78,7 @@ impl Store {
         MemorySubscription { store: self.clone(), id }
     }
 
-    /// Tells these listeners, under no mutex.
+    /// Sends `notice` to the listeners in `range`, with no mutex held.
     fn notify(&self, range: impl RangeBounds<(String, u64)>, notice: Notice) {
         let listeners: Vec<_> = lock(&self.contents)
             .listeners
@@ -92,15 +90,15 @@ impl Store {
         }
     }
 
-    /// Carries a command out, if it may follow when its turn has come.
+    /// Executes a command, unless `may_send` returns `false` once the store is locked.
     fn execute(
         &self,
         identity: &Identity,
         command: Command,
         may_send: impl FnOnce() -> bool,
     ) -> Option<Response> {
-        // Rule 7: this lock is the node's lane. A release takes it too, so that a claiming command is carried out before it or
-        // not at all.
+        // Rule 7: this mutex orders commands as a connection does. A release locks it too, so a command that may set
+        // the key is executed before the release or not at all.
         let mut contents = lock(&self.contents);
         if !may_send() {
             return None;
@@ -121,12 +119,12 @@ impl Store {
 
 #[cfg(feature = "test-util")]
 impl Store {
-    /// Forgets a key of this name.
+    /// Deletes the lock or counter with this name.
     pub(crate) fn remove_key(&self, name: &str) {
         lock(&self.contents).keyspace.remove_key(name);
     }
 
-    /// Tells all who wait for releases that they may have missed some.
+    /// Sends [`Notice::Missed`] to all listeners.
     pub(crate) fn notify_missed(&self) {
         self.notify(.., Notice::Missed);
     }
@@ -138,14 +136,14 @@ impl fmt::Debug for Store {
     }
 }
 
-/// Somebody is told of a key's releases.
+/// A subscription to the releases of a key. Dropping it unsubscribes.
 pub(crate) struct MemorySubscription {
     store: Arc<Store>,
     id: (String, u64),
 }
 
 impl MemorySubscription {
-    /// Whether a release is sure to be heard.
+    /// Whether the subscriber can rely on receiving releases.
     pub(crate) fn is_active(&self) -> bool {
         self.store.switch.publishes_notices()
     }
@@ -158,14 +156,14 @@ impl Drop for MemorySubscription {
 }
 
 impl Store {
-    /// What lies under each of the keys, and how long it still does.
+    /// Returns the value and remaining TTL of each key.
     fn get_all(&self, keys: &[Arc<Key>]) -> Vec<Option<(OwnerToken, Duration)>> {
         let keyspace = &lock(&self.contents).keyspace;
         let now = Instant::now();
         keys.iter().map(|key| keyspace.get(key.lock_name(), now)).collect()
     }
 
-    /// The names of all locks that are like a pattern.
+    /// Returns the names of all locks that match `pattern`.
     pub(crate) fn matching_keys(&self, pattern: &str) -> Vec<String> {
         let keyspace = &lock(&self.contents).keyspace;
         let now = Instant::now();
@@ -176,8 +174,8 @@ impl Store {
     }
 }
 
-/// Whether the whole text is as the pattern says: `*` any text, `?` any byte, `[a-c]` and `[^a-c]` one of these or none of
-/// them, `\` the next byte itself.
+/// Whether all of `text` matches a Redis glob pattern: `*` matches any bytes, `?` one byte, `[a-c]` one byte in the
+/// set and `[^a-c]` one outside it. `\` escapes the next byte.
 fn glob_match(pattern: &[u8], text: &[u8]) -> bool {
     match (pattern, text) {
         ([], _) => text.is_empty(),
@@ -198,7 +196,7 @@ fn glob_match(pattern: &[u8], text: &[u8]) -> bool {
     }
 }
 
-/// Whether the byte is in the set, and what comes behind the set's end.
+/// Returns whether `byte` is in the character class, and the rest of the pattern after the class.
 fn match_class(mut set: &[u8], byte: u8) -> (bool, &[u8]) {
     let mut matched = false;
     loop {
@@ -226,7 +224,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn patterns_are_those_of_redis() {
+    fn glob_match_follows_redis_patterns() {
         for (pattern, matching, non_matching) in [
             ("*", &["", "a", "a:b"][..], &[][..]),
             ("app:*", &["app:", "app:k"], &["app", "xapp:k"]),

@@ -1,4 +1,4 @@
-//! The switch for the faults of a node in memory: whether and when it answers.
+//! Fault injection for an in-memory node: controls whether and when it replies.
 
 use std::{
     io,
@@ -17,17 +17,17 @@ use tokio::{
 
 use crate::{error::NodeError, protocol::error::Failure};
 
-/// How a node in memory fares.
+/// The current fault of an in-memory node, and the commands that it holds up.
 #[derive(Debug)]
 pub(crate) struct FaultSwitch {
     fault: watch::Sender<Fault>,
-    /// What came while the node hung is carried out in the order in which it came.
+    /// A fair mutex, so that commands that arrive while the node hangs are executed in order.
     queue: Mutex<()>,
     /// How many commands are in the queue.
     queued: AtomicUsize,
 }
 
-/// A command in the queue.
+/// Counts a command in `queued` until it is dropped.
 struct QueuedGuard<'a>(&'a AtomicUsize);
 
 impl<'a> QueuedGuard<'a> {
@@ -44,7 +44,7 @@ impl Drop for QueuedGuard<'_> {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[cfg_attr(not(feature = "test-util"), expect(dead_code, reason = "tests alone ask for faults"))]
+#[cfg_attr(not(feature = "test-util"), expect(dead_code, reason = "only tests inject faults"))]
 pub(crate) enum Fault {
     None,
     Down,
@@ -70,22 +70,22 @@ impl FaultSwitch {
         *self.fault.borrow()
     }
 
-    /// Whether the node can be asked without connecting first.
+    /// Whether the node accepts connections. A hung node does.
     pub(crate) fn is_up(&self) -> bool {
         self.get() != Fault::Down
     }
 
-    /// Whether a command is carried out at once.
+    /// Whether a command can be executed immediately: there is no fault, and no earlier command is queued.
     pub(super) fn is_clear(&self) -> bool {
         self.get() == Fault::None && self.queued.load(Ordering::SeqCst) == 0
     }
 
-    /// Whether the node says when a key is released.
+    /// Whether the node counts as delivering release notices.
     pub(super) fn publishes_notices(&self) -> bool {
         !self.get().is_unavailable()
     }
 
-    /// Carries something out, if the node is there, and answers when it does.
+    /// Runs `operation`, subject to the current fault.
     pub(super) async fn run<T>(
         &self,
         node: &Arc<str>,
@@ -95,7 +95,7 @@ impl FaultSwitch {
         if self.is_clear() {
             return operation();
         }
-        // Boxed, so that calls to other nodes need no room for it.
+        // Boxed so that this rare path does not enlarge the future of every call, including those to Redis nodes.
         Box::pin(self.run_with_fault(node, node_timeout, operation)).await
     }
 
@@ -111,7 +111,8 @@ impl FaultSwitch {
             self.wait_until(|fault| fault != Fault::Hung).await;
             turn
         };
-        // Unconstrained: a task that has used up its budget would be turned away, and lose its place.
+        // Without `unconstrained`, a task that has exhausted its tokio budget would get `Pending` before it joins the
+        // queue, and a later command could overtake it.
         let turn =
             unconstrained(timeout(node_timeout, turn)).await.map_err(|_elapsed| timed_out())?;
         match self.get() {
@@ -129,14 +130,14 @@ impl FaultSwitch {
         }
     }
 
-    /// Waits until the node has gone and is back.
+    /// Waits until the node has become unavailable and then recovered.
     pub(super) async fn wait_for_recovery(&self) {
         self.wait_until(Fault::is_unavailable).await;
         self.wait_until(|fault| !fault.is_unavailable()).await;
     }
 
     async fn wait_until(&self, condition: fn(Fault) -> bool) {
-        // It cannot fail: the sender is in our hands.
+        // `wait_for` cannot fail, because `self` owns the sender.
         let mut fault = self.fault.subscribe();
         let _seen = fault.wait_for(|fault| condition(*fault)).await;
     }

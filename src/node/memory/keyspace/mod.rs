@@ -1,4 +1,4 @@
-//! The locks and fencing counters of a node in memory, and what the commands do to them.
+//! The locks and fencing counters of an in-memory node. The commands mirror the Lua scripts.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -15,11 +15,11 @@ use crate::{
     },
 };
 
-/// What a command is about.
+/// The keys and the attempt that a command applies to.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LockTarget<'a> {
     pub(crate) lock: &'a str,
-    /// None: the lock is unfenced.
+    /// `None` if the lock is unfenced.
     pub(crate) fence: Option<&'a str>,
     /// How long the counter is kept from now on, if the command writes it.
     pub(crate) retention: Duration,
@@ -43,11 +43,11 @@ impl<'a> LockTarget<'a> {
 pub(crate) struct Keyspace {
     pub(super) locks: BTreeMap<String, (OwnerToken, Instant)>,
     fences: BTreeMap<String, (StoredFence, Instant)>,
-    /// The number of locks and fences at which those that have expired are dropped next.
+    /// Expired entries are swept when the total number of locks and counters reaches this value.
     next_sweep: usize,
 }
 
-/// A fencing counter, and the attempt whose lock lies beside it.
+/// A fencing counter, and the attempt that last used the lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct StoredFence {
     counter: u64,
@@ -55,7 +55,7 @@ struct StoredFence {
     state: AttemptState,
 }
 
-/// How an attempt stands; of a random owner's nothing is noted.
+/// Progress of an attempt. It is ignored for random owner tokens, whose attempt ID is empty.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum AttemptState {
     Started,
@@ -64,7 +64,7 @@ enum AttemptState {
 }
 
 impl Keyspace {
-    /// Carries a command out, at the time that it is `now` on the node's clock.
+    /// Executes a command. `now` is the time on the node's clock.
     pub(crate) fn execute(
         &mut self,
         target: LockTarget<'_>,
@@ -80,26 +80,26 @@ impl Keyspace {
         }
     }
 
-    /// Forgets a key of this name.
+    /// Deletes the lock or counter with this name.
     #[cfg(any(feature = "test-util", feature = "model"))]
     pub(crate) fn remove_key(&mut self, name: &str) {
         self.locks.remove(name);
         self.fences.remove(name);
     }
 
-    /// What lies under a lock's key at that time, and how long it still does.
+    /// Returns the value and remaining TTL of a lock key at `now`.
     pub(crate) fn get(&self, lock: &str, now: Instant) -> Option<(OwnerToken, Duration)> {
         let (value, expiry) = self.locks.get(lock).filter(|(_, expiry)| *expiry > now)?;
         Some((value.clone(), *expiry - now))
     }
 
-    /// Whether there is a lock at that time.
+    /// Whether the lock key exists at `now`.
     #[cfg(test)]
     pub(crate) fn is_held(&self, lock: &str, now: Instant) -> bool {
         self.locks.get(lock).is_some_and(|(_, expiry)| *expiry > now)
     }
 
-    /// The locks at that time, and their owners.
+    /// Returns the locks that exist at `now`, with their owners.
     #[cfg(test)]
     pub(crate) fn locks(&self, now: Instant) -> Vec<(String, OwnerToken)> {
         let alive = self.locks.iter().filter(|(_, (_, expiry))| *expiry > now);
@@ -159,7 +159,7 @@ impl Keyspace {
         if fence.counter == held_token && matches!(mode, TouchMode::Extend | TouchMode::Heal) {
             fence.state = AttemptState::Held;
         }
-        // As the lock's own expiry, the counter's is never shortened.
+        // Like the lock's expiry, the counter's is never shortened.
         let fence_expiry =
             target.fence.and_then(|fence| self.fences.get(fence)).map(|(_, expiry)| *expiry);
         let fence_until = (now + target.retention).max(fence_expiry.unwrap_or(now));
@@ -231,26 +231,26 @@ impl Keyspace {
         }
     }
 
-    /// Whether there is a lock, and it is this very attempt's.
+    /// Whether the lock exists and belongs to the attempt of `target`.
     fn is_same_attempt(&self, target: LockTarget<'_>) -> bool {
         let found = self.locks.get(target.lock);
         found.is_some_and(|(value, _)| value == target.owner) && self.fence(target).id == target.id
     }
 
-    /// Whether the key is done, by this very attempt.
+    /// Whether the attempt of `target` has marked the key as done.
     fn is_marked_done(&self, target: LockTarget<'_>) -> bool {
         let done = target.owner.marked(Mark::Done);
         let found = self.locks.get(target.lock);
         found.is_some_and(|(value, _)| *value == done) && self.fence(target).id == target.id
     }
 
-    /// Whether this very attempt was released here last.
+    /// Whether the attempt of `target` is the last one recorded for this key, and has been released.
     fn has_ended(&self, target: LockTarget<'_>) -> bool {
         let fence = self.fence(target);
         fence.id == target.id && !fence.id.is_empty() && fence.state == AttemptState::Ended
     }
 
-    /// Whose the lock is instead.
+    /// Builds the refusal that describes the current holder.
     fn conflict(&self, target: LockTarget<'_>, now: Instant) -> Response {
         let id = self.fence(target).id.to_hex();
         self.locks.get(target.lock).map_or(Response::Gone, |(value, expiry)| Response::Refused {

@@ -1,4 +1,4 @@
-//! What a node in memory does with fencing counters.
+//! Fencing counters of an in-memory node: retention and clock skew.
 
 use tokio::time::Instant;
 
@@ -8,10 +8,10 @@ const RETENTION: Duration = Duration::from_secs(60 * 60);
 const MICROSECOND: Duration = Duration::from_micros(1);
 /// A microsecond less than the retention.
 const JUST_BEFORE: Duration = Duration::from_micros(60 * 60 * 1_000_000 - 1);
-/// A client's clock.
+/// A client's wall clock time.
 const TODAY: Duration = Duration::from_secs(1_795_000_000);
 
-/// A lock that is taken and released with a proposal, and the token that came of it.
+/// Acquires and releases a lock with the proposed token, and returns the token that was granted.
 fn token(keyspace: &mut Keyspace, proposal: Duration, now: Instant) -> u64 {
     let owner = OwnerToken::random();
     let id = AttemptId::EMPTY;
@@ -29,7 +29,7 @@ fn token(keyspace: &mut Keyspace, proposal: Duration, now: Instant) -> u64 {
     token
 }
 
-/// Two locks of one key, `apart` on the node's clock. The clock of whoever takes the second is `behind`.
+/// Whether the second of two locks, `interval` apart, gets a larger token if its client's clock lags by `clock_lag`.
 fn token_increases(interval: Duration, clock_lag: Duration) -> bool {
     let (mut keyspace, now) = (Keyspace::default(), Instant::now());
     let first = token(&mut keyspace, TODAY, now);
@@ -38,27 +38,27 @@ fn token_increases(interval: Duration, clock_lag: Duration) -> bool {
 }
 
 #[test]
-fn tokens_grow_whatever_the_clocks_say_as_long_as_the_counter_is_kept() {
+fn tokens_increase_despite_clock_lag_while_counter_is_retained() {
     for clock_lag in [Duration::ZERO, RETENTION, 5 * RETENTION] {
         assert!(token_increases(JUST_BEFORE, clock_lag), "{clock_lag:?}");
     }
 }
 
-/// The limit of what tokens promise: see `fencing_retention`.
+/// This is the limit of the guarantee for tokens; see `fencing_retention`.
 #[test]
-fn tokens_grow_over_a_counter_that_has_gone_unless_clocks_differ_by_the_retention() {
+fn tokens_increase_after_counter_expiry_unless_clock_lags_by_retention() {
     assert!(token_increases(RETENTION, Duration::ZERO));
     assert!(token_increases(RETENTION, JUST_BEFORE));
     assert!(!token_increases(RETENTION, RETENTION), "the same token twice");
     assert!(!token_increases(RETENTION, RETENTION + MICROSECOND));
     assert!(
         token_increases(2 * RETENTION, RETENTION + MICROSECOND),
-        "what counts is the time between"
+        "the lag only has to be less than the interval"
     );
 }
 
 #[test]
-fn each_use_keeps_the_counter_anew() {
+fn each_acquire_renews_counter_retention() {
     let (mut keyspace, now) = (Keyspace::default(), Instant::now());
     let mut last = 0;
     for uses in 0..4 {
