@@ -1,4 +1,4 @@
-//! The rights that a user needs, and no more.
+//! The minimal ACL permissions that a user needs, and what happens without them.
 
 use std::collections::HashMap;
 
@@ -11,42 +11,42 @@ use crate::support::{
 };
 
 on_servers!(
-    the_least_rights_suffice_for_a_whole_life,
-    the_least_rights_suffice_for_waiting,
-    the_least_rights_suffice_for_waiting_in_another_process,
-    the_least_rights_suffice_for_a_dropped_attempt,
-    the_least_rights_suffice_after_flushed_scripts,
-    the_least_rights_suffice_after_a_broken_connection,
-    rights_to_the_prefix_suffice,
-    rights_to_a_hash_tagged_prefix_suffice,
-    keys_beyond_the_rights_are_unavailable,
-    without_the_right_to_publish_a_lock_is_released,
-    without_a_right_to_the_channel_a_lock_is_released,
-    a_refusal_to_announce_is_logged_once_for_each_connection,
-    a_new_connection_announces_again,
-    with_the_right_to_publish_a_release_is_announced,
-    with_the_right_to_publish_a_drop_is_announced,
-    a_database_needs_the_right_to_select,
-    a_database_may_need_a_right_of_its_own,
-    resp3_needs_no_more_rights,
-    an_unfenced_manager_needs_no_rights_to_counters,
-    a_counter_that_may_only_be_read_leaves_no_lock,
-    a_counter_that_may_not_be_set_leaves_no_lock,
+    minimal_acl_allows_lock_lifecycle,
+    minimal_acl_allows_waiting,
+    minimal_acl_allows_waiting_in_another_manager,
+    minimal_acl_allows_undoing_cancelled_acquire,
+    minimal_acl_works_after_script_flush,
+    minimal_acl_works_after_reconnect,
+    acl_limited_to_key_prefix_suffices,
+    acl_limited_to_hash_tagged_prefix_suffices,
+    key_outside_acl_is_unavailable,
+    release_succeeds_without_publish_permission,
+    release_succeeds_without_channel_permission,
+    denied_publish_appears_in_acl_log_once_per_connection,
+    new_connection_retries_denied_publish,
+    release_publishes_notice_with_publish_permission,
+    drop_publishes_notice_with_publish_permission,
+    non_default_database_requires_select_permission,
+    per_database_acl_allows_only_permitted_database,
+    resp3_needs_no_extra_permissions,
+    unfenced_manager_needs_no_counter_permissions,
+    acquire_with_read_only_counter_leaves_no_lock,
+    acquire_with_denied_counter_set_leaves_no_lock,
 );
 
-/// What every user needs to take, extend, release and look.
+/// The permissions that every user needs to acquire, extend, release and inspect locks.
 const LEAST: &[&str] = &["+eval", "+evalsha", "+get", "+set", "+pttl", "+pexpire", "+del"];
 
-async fn the_least_rights_suffice_for_a_whole_life(fixture: Fixture) {
+async fn minimal_acl_allows_lock_lifecycle(fixture: Fixture) {
     let manager = built(limited(&fixture, &with_ping(&["~*"])));
     assert_whole_life(&manager, "k").await;
     assert!(manager.ping().await.iter().all(|node| node.round_trip().is_ok()));
     fixture.wait_until_empty("k").await;
 }
 
-/// Each refusal leaves an entry there, which is to tell of nothing but trouble.
+/// Every denied command is recorded in the ACL log, which should show only real problems.
 #[tokio::test]
-async fn the_recommended_rights_leave_the_acl_log_empty() {
+async fn recommended_acl_leaves_acl_log_empty() {
     let server = Server::start();
     let guide = include_str!("../../../docs/operations.md");
     let (_, rules) = guide.split_once("ACL SETUSER locks on >password ").unwrap();
@@ -57,7 +57,7 @@ async fn the_recommended_rights_leave_the_acl_log_empty() {
     }
     let mut url = server.create_user("locks", "secret", &rules);
     if server.version() < (7, 0) {
-        url += "?client_info=no"; // as the guide says
+        url += "?client_info=no"; // as the guide recommends
     }
     let manager = LockManager::single(url).key_prefix("app:").build().unwrap();
     assert_whole_life(&manager, "k").await;
@@ -65,7 +65,7 @@ async fn the_recommended_rights_leave_the_acl_log_empty() {
     assert!(log.is_empty(), "{log:?}");
 }
 
-async fn the_least_rights_suffice_for_waiting(fixture: Fixture) {
+async fn minimal_acl_allows_waiting(fixture: Fixture) {
     let manager = built(limited(&fixture, &with_ping(&["~*"])));
     let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
     let waiter = tokio::spawn(manager.lock("k").acquire());
@@ -74,7 +74,7 @@ async fn the_least_rights_suffice_for_waiting(fixture: Fixture) {
     drop(with_timeout(waiter).await.unwrap().unwrap());
 }
 
-async fn the_least_rights_suffice_for_waiting_in_another_process(fixture: Fixture) {
+async fn minimal_acl_allows_waiting_in_another_manager(fixture: Fixture) {
     let urls = limited(&fixture, &with_ping(&["~*"]));
     let (holder, waiter) = (built(urls.clone()), built(urls));
     let guard = holder.lock("k").ttl(secs(600)).await.unwrap();
@@ -84,7 +84,7 @@ async fn the_least_rights_suffice_for_waiting_in_another_process(fixture: Fixtur
     drop(with_timeout(waiting).await.unwrap().unwrap());
 }
 
-async fn the_least_rights_suffice_for_a_dropped_attempt(fixture: Fixture) {
+async fn minimal_acl_allows_undoing_cancelled_acquire(fixture: Fixture) {
     let manager = built(limited(&fixture, &with_ping(&["~*"])));
     for polls in 1..5 {
         poll_times(polls, manager.lock("k").ttl(secs(600)).acquire()).await;
@@ -93,7 +93,7 @@ async fn the_least_rights_suffice_for_a_dropped_attempt(fixture: Fixture) {
     fixture.wait_until_empty("k").await;
 }
 
-async fn the_least_rights_suffice_after_flushed_scripts(fixture: Fixture) {
+async fn minimal_acl_works_after_script_flush(fixture: Fixture) {
     let manager = built(limited(&fixture, &with_ping(&["~*"])));
     for _ in 0..3 {
         assert_whole_life(&manager, "k").await;
@@ -101,7 +101,7 @@ async fn the_least_rights_suffice_after_flushed_scripts(fixture: Fixture) {
     }
 }
 
-async fn the_least_rights_suffice_after_a_broken_connection(fixture: Fixture) {
+async fn minimal_acl_works_after_reconnect(fixture: Fixture) {
     let manager = built(limited(&fixture, &with_ping(&["~*"])));
     for _ in 0..3 {
         assert_whole_life(&manager, "k").await;
@@ -110,7 +110,7 @@ async fn the_least_rights_suffice_after_a_broken_connection(fixture: Fixture) {
     }
 }
 
-async fn rights_to_the_prefix_suffice(fixture: Fixture) {
+async fn acl_limited_to_key_prefix_suffices(fixture: Fixture) {
     let rights = with_ping(&["~app:*", "~{app:*}:fence"]);
     let builder = patient(limited(&fixture, &rights)).key_prefix("app:");
     let manager = builder.build().unwrap();
@@ -119,12 +119,12 @@ async fn rights_to_the_prefix_suffice(fixture: Fixture) {
     }
 }
 
-async fn rights_to_a_hash_tagged_prefix_suffice(fixture: Fixture) {
+async fn acl_limited_to_hash_tagged_prefix_suffices(fixture: Fixture) {
     let builder = patient(limited(&fixture, &with_ping(&["~{app}:*"]))).key_prefix("{app}:");
     assert_whole_life(&builder.build().unwrap(), "k").await;
 }
 
-async fn keys_beyond_the_rights_are_unavailable(fixture: Fixture) {
+async fn key_outside_acl_is_unavailable(fixture: Fixture) {
     let manager = built(limited(&fixture, &with_ping(&["~app:*", "~{app:*}:fence"])));
     assert_whole_life(&manager, "app:k").await;
     let error = with_timeout(manager.lock("k").acquire()).await.unwrap_err();
@@ -132,17 +132,17 @@ async fn keys_beyond_the_rights_are_unavailable(fixture: Fixture) {
     assert!(with_timeout(manager.inspect("k")).await.unwrap_err().is_unavailable());
 }
 
-async fn without_the_right_to_publish_a_lock_is_released(fixture: Fixture) {
+async fn release_succeeds_without_publish_permission(fixture: Fixture) {
     let manager = built(limited(&fixture, &with_ping(&["~*", "allchannels"])));
     assert_released_silently(&fixture, &manager).await;
 }
 
-async fn without_a_right_to_the_channel_a_lock_is_released(fixture: Fixture) {
+async fn release_succeeds_without_channel_permission(fixture: Fixture) {
     let manager = built(limited(&fixture, &with_ping(&["~*", "resetchannels", "+publish"])));
     assert_released_silently(&fixture, &manager).await;
 }
 
-async fn a_refusal_to_announce_is_logged_once_for_each_connection(fixture: Fixture) {
+async fn denied_publish_appears_in_acl_log_once_per_connection(fixture: Fixture) {
     for rights in [&["~*", "allchannels"][..], &["~*", "resetchannels", "+publish"]] {
         fixture.servers().iter().for_each(|server| drop(server.command(&["ACL", "LOG", "RESET"])));
         let manager = built(limited(&fixture, &with_ping(rights)));
@@ -157,7 +157,7 @@ async fn a_refusal_to_announce_is_logged_once_for_each_connection(fixture: Fixtu
                 assert_eq!(refusals(server), connections, "{rights:?}");
                 server.command(&["CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes"]);
             }
-            // What a broken connection is first used for may fail with it.
+            // The first request on a killed connection may fail.
             eventually("the manager is connected again", async || {
                 manager.ping().await.iter().all(|node| node.round_trip().is_ok())
             })
@@ -166,7 +166,7 @@ async fn a_refusal_to_announce_is_logged_once_for_each_connection(fixture: Fixtu
     }
 }
 
-async fn a_new_connection_announces_again(fixture: Fixture) {
+async fn new_connection_retries_denied_publish(fixture: Fixture) {
     let manager = built(limited(&fixture, &with_ping(&["~*", "allchannels"])));
     assert_released_silently(&fixture, &manager).await;
     for server in fixture.servers() {
@@ -176,7 +176,7 @@ async fn a_new_connection_announces_again(fixture: Fixture) {
     let mut ears: Vec<_> = fixture.servers().iter().map(ear).collect();
     let mut ears: Vec<_> = ears.iter_mut().map(|ear| subscribed(ear, "{k}:released")).collect();
     let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
-    eventually("every server has it", async || {
+    eventually("every server has the lock", async || {
         fixture.lock_keys().len() == fixture.servers().len()
     })
     .await;
@@ -187,36 +187,36 @@ async fn a_new_connection_announces_again(fixture: Fixture) {
     }
 }
 
-async fn with_the_right_to_publish_a_release_is_announced(fixture: Fixture) {
+async fn release_publishes_notice_with_publish_permission(fixture: Fixture) {
     assert_announced(&fixture, async |guard| guard.release().await.unwrap()).await;
 }
 
-async fn with_the_right_to_publish_a_drop_is_announced(fixture: Fixture) {
+async fn drop_publishes_notice_with_publish_permission(fixture: Fixture) {
     assert_announced(&fixture, async |guard| drop(guard)).await;
 }
 
-/// What ends a lock is heard from every server that had it.
+/// Asserts that every server publishes a release notice when `end` ends the lock.
 async fn assert_announced(fixture: &Fixture, end: impl AsyncFnOnce(LockGuard)) {
     let manager = built(limited(fixture, &announcing()));
     let mut ears: Vec<_> = fixture.servers().iter().map(ear).collect();
     let mut ears: Vec<_> = ears.iter_mut().map(|ear| subscribed(ear, "{k}:released")).collect();
     let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
-    eventually("every server has it", async || {
+    eventually("every server has the lock", async || {
         fixture.lock_keys().len() == fixture.servers().len()
     })
     .await;
     end(guard).await;
-    // Blocking here earlier would keep what is left of the round from being sent.
+    // `get_message` blocks the thread, so the remaining releases must be sent first.
     fixture.wait_until_empty("k").await;
     for ear in &mut ears {
         assert_eq!(ear.get_message().unwrap().get_channel_name(), "{k}:released");
     }
 }
 
-async fn a_database_needs_the_right_to_select(fixture: Fixture) {
+async fn non_default_database_requires_select_permission(fixture: Fixture) {
     let urls = limited(&fixture, &with_ping(&["~*"]));
     let there = |urls: &[String]| urls.iter().map(|url| format!("{url}/3")).collect();
-    // That is not mended by waiting.
+    // The error is permanent, so the acquire fails without waiting.
     let request = built(there(&urls)).lock("k").wait_timeout(secs(600));
     let error = with_timeout(request.acquire()).await.unwrap_err();
     assert!(error.is_unavailable(), "{error:?}");
@@ -224,10 +224,10 @@ async fn a_database_needs_the_right_to_select(fixture: Fixture) {
     assert_whole_life(&built(there(&urls)), "k").await;
 }
 
-async fn a_database_may_need_a_right_of_its_own(fixture: Fixture) {
+async fn per_database_acl_allows_only_permitted_database(fixture: Fixture) {
     let server = &fixture.servers()[0];
     if server.try_query::<()>(&["ACL", "SETUSER", "limited", "resetdbs"]).is_err() {
-        return Server::skip("the server knows no rights to databases");
+        return Server::skip("the server has no per-database ACL permissions");
     }
     let urls = limited(&fixture, &with_ping(&["~*", "+select", "resetdbs", "db=1"]));
     let there = |path: &str| built(urls.iter().map(|url| format!("{url}{path}")).collect());
@@ -239,13 +239,13 @@ async fn a_database_may_need_a_right_of_its_own(fixture: Fixture) {
     assert_whole_life(&there("/1"), "k").await;
 }
 
-async fn resp3_needs_no_more_rights(fixture: Fixture) {
+async fn resp3_needs_no_extra_permissions(fixture: Fixture) {
     let urls = limited(&fixture, &with_ping(&["~*"])).into_iter();
     let manager = built(urls.map(|url| format!("{url}?protocol=resp3")).collect());
     assert_whole_life(&manager, "k").await;
 }
 
-async fn an_unfenced_manager_needs_no_rights_to_counters(fixture: Fixture) {
+async fn unfenced_manager_needs_no_counter_permissions(fixture: Fixture) {
     let builder = patient(limited(&fixture, &with_ping(&["~app:*"]))).key_prefix("app:");
     let manager = builder.unfenced().build().unwrap();
     for key in ["k", "with space", "{tag}x"] {
@@ -253,16 +253,16 @@ async fn an_unfenced_manager_needs_no_rights_to_counters(fixture: Fixture) {
     }
 }
 
-async fn a_counter_that_may_only_be_read_leaves_no_lock(fixture: Fixture) {
-    if fixture.servers()[0].skip_if_unsupported("rights to read a key and no more", (7, 0)) {
+async fn acquire_with_read_only_counter_leaves_no_lock(fixture: Fixture) {
+    if fixture.servers()[0].skip_if_unsupported("read-only key permissions", (7, 0)) {
         return;
     }
     let manager = built(limited(&fixture, &with_ping(&["~k", "%R~{k}:fence"])));
     assert_leaves_no_lock(&fixture, &manager).await;
 }
 
-/// Here the script runs, and is refused half-way.
-async fn a_counter_that_may_not_be_set_leaves_no_lock(fixture: Fixture) {
+/// Here the script starts, and is denied partway through.
+async fn acquire_with_denied_counter_set_leaves_no_lock(fixture: Fixture) {
     if fixture.servers()[0].skip_if_unsupported("ACL selectors", (7, 0)) {
         return;
     }
@@ -276,18 +276,18 @@ async fn a_counter_that_may_not_be_set_leaves_no_lock(fixture: Fixture) {
 }
 
 async fn assert_leaves_no_lock(fixture: &Fixture, manager: &LockManager) {
-    // A script that fails is not undone, so that nobody else takes the lock back.
+    // Redis does not roll back a failed script, so the script itself must not leave the lock behind.
     let error = with_timeout(manager.lock("k").try_acquire()).await.unwrap_err();
     assert!(error.is_unavailable(), "{error:?}");
     for server in fixture.servers() {
-        eventually("it was refused", async || refusals_of(server, "{k}:fence") > 0).await;
+        eventually("the counter is denied", async || refusals_of(server, "{k}:fence") > 0).await;
         assert_eq!(server.lock_keys(), Vec::<String>::new());
     }
 }
 
-/// A lock cannot be put back without its counter.
+/// Healing must not restore a lock without its counter.
 #[tokio::test]
-async fn a_counter_that_may_not_be_set_leaves_no_healed_lock() {
+async fn heal_with_denied_counter_set_leaves_no_lock() {
     let fixture = Fixture::with_servers(3);
     if fixture.servers()[0].skip_if_unsupported("ACL selectors", (7, 0)) {
         return;
@@ -300,14 +300,14 @@ async fn a_counter_that_may_not_be_set_leaves_no_healed_lock() {
     let server = &fixture.servers()[1];
     server.create_user("limited", "secret", &no_set_of_counters());
     server.command(&["DEL", "k", "{k}:fence"]);
-    eventually("it could not be put back", async || refusals_of(server, "{k}:fence") > 0).await;
+    eventually("healing is denied", async || refusals_of(server, "{k}:fence") > 0).await;
     events.wait_for_renewals(3).await;
     assert!(guard.is_valid());
     assert_eq!(server.get("k"), None);
 }
 
 #[tokio::test]
-async fn each_of_the_least_rights_is_needed() {
+async fn each_minimal_acl_permission_is_required() {
     for missing in LEAST {
         let fixture = Fixture::with_servers(1);
         let rights = ["~*"].iter().chain(LEAST.iter().filter(|right| *right != missing));
@@ -318,7 +318,7 @@ async fn each_of_the_least_rights_is_needed() {
 }
 
 #[tokio::test]
-async fn a_ping_needs_its_right() {
+async fn ping_requires_ping_permission() {
     let fixture = Fixture::with_servers(1);
     let rights: Vec<_> = ["~*"].iter().chain(LEAST).copied().collect();
     let manager = built(limited(&fixture, &rights));
@@ -331,7 +331,7 @@ async fn assert_whole_life(manager: &LockManager, key: &str) {
     with_timeout(whole_life(manager, key)).await.unwrap();
 }
 
-/// Takes, extends, renews, hands over, looks at and releases a lock.
+/// Acquires, extends, hands over, inspects, renews and releases a lock.
 async fn whole_life(manager: &LockManager, key: &str) -> redlatch::Result<()> {
     let guard = manager.lock(key).ttl(secs(60)).acquire().await?;
     guard.try_extend(secs(600)).await?;
@@ -355,11 +355,11 @@ async fn assert_released_silently(fixture: &Fixture, manager: &LockManager) {
     for (server, ear) in fixture.servers().iter().zip(&mut ears) {
         server.command(&["PUBLISH", "{k}:released", "the end"]);
         let heard: String = ear.get_message().unwrap().get_payload().unwrap();
-        assert_eq!(heard, "the end", "nothing was heard before it");
+        assert_eq!(heard, "the end", "no release notice was published");
     }
 }
 
-/// How often the server has refused the user something about a key, by its log.
+/// Counts the entries for `key` in the server's ACL log.
 fn refusals_of(server: &Server, key: &str) -> usize {
     let log: Vec<HashMap<String, Value>> = server.query(&["ACL", "LOG"]);
     let is_about = |entry: &&HashMap<String, Value>| {
@@ -368,21 +368,21 @@ fn refusals_of(server: &Server, key: &str) -> usize {
     log.iter().filter(is_about).count()
 }
 
-/// How often the server has refused to announce a release, by its log. The client library leaves lines of its own there.
+/// Counts the denied release notices in the server's ACL log. Other entries, such as those of redis-rs, are ignored.
 fn refusals(server: &Server) -> u64 {
     let log: Vec<HashMap<String, Value>> = server.query(&["ACL", "LOG"]);
-    let text = |value: &Value| from_redis_value::<String>(value.clone()).expect("it is text");
+    let text = |value: &Value| from_redis_value::<String>(value.clone()).expect("the field is a string");
     let refused = |entry: &&HashMap<String, Value>| {
         let object = text(&entry["object"]);
         object == "publish" || object.ends_with(":released")
     };
     let count = |entry: &HashMap<String, Value>| {
-        from_redis_value::<u64>(entry["count"].clone()).expect("it is a number")
+        from_redis_value::<u64>(entry["count"].clone()).expect("the count is a number")
     };
     log.iter().filter(refused).map(count).sum()
 }
 
-/// The URLs of a user who has these rights only.
+/// Creates a user with only these permissions on each server, and returns the URLs.
 fn limited(fixture: &Fixture, rights: &[&str]) -> Vec<String> {
     fixture.servers().iter().map(|server| server.create_user("limited", "secret", rights)).collect()
 }
@@ -393,12 +393,12 @@ fn with_ping<'a>(more: &[&'a str]) -> Vec<&'a str> {
     rights.chain(more.iter().copied()).collect()
 }
 
-/// The rights of a user who may do all but set a counter.
+/// Returns the permissions of a user who may do everything except set a counter.
 fn no_set_of_counters() -> Vec<&'static str> {
     with_ping(&["~*", "-set", "(+set ~k)"])
 }
 
-/// The rights of a user who may also announce releases.
+/// Returns the permissions of a user who may also publish release notices.
 fn announcing() -> Vec<&'static str> {
     with_ping(&["~*", "&*:released", "+publish"])
 }
@@ -412,13 +412,13 @@ fn patient(urls: Vec<String>) -> LockManagerBuilder {
 }
 
 fn ear(server: &Server) -> Connection {
-    let client = Client::open(server.url()).expect("the URL is good");
-    client.get_connection().expect("the server answers")
+    let client = Client::open(server.url()).expect("the URL is valid");
+    client.get_connection().expect("the server is reachable")
 }
 
 fn subscribed<'a>(ear: &'a mut Connection, channel: &str) -> PubSub<'a> {
     let mut ear = ear.as_pubsub();
     ear.set_read_timeout(Some(MAX_WAIT)).expect("the socket is open");
-    ear.subscribe(channel).expect("everybody may subscribe");
+    ear.subscribe(channel).expect("the default user may subscribe");
     ear
 }

@@ -1,4 +1,4 @@
-//! Who a node logs in as, where its URL does not say it.
+//! Credentials that are not in the URL: `with_password`, `with_credentials` and preconfigured clients.
 
 use std::io;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -12,20 +12,20 @@ use crate::support::{
     Fixture, MAX_WAIT, Server, Trace, all_error_text, eventually, on_servers, secs, with_timeout,
 };
 
-on_servers!(a_password_beside_the_url_is_used, a_client_that_is_set_up_is_used);
+on_servers!(with_password_overrides_url_credentials, node_from_client_uses_client_credentials);
 
-async fn a_password_beside_the_url_is_used(fixture: Fixture) {
+async fn with_password_overrides_url_credentials(fixture: Fixture) {
     let nodes = fixture.servers().iter().map(|server| {
         let url = server.create_user("ann", "p@ss/word", &["~*", "&*", "+@all"]);
         assert!(url.contains("ann"));
-        // What it says is taken back.
+        // `with_password` must override these credentials.
         let url = format!("redis://bob:wrong@{}", server.name());
         Node::open(url).unwrap().with_password("ann", "p@ss/word")
     });
     locks_as("ann", &fixture, nodes).await;
 }
 
-async fn a_client_that_is_set_up_is_used(fixture: Fixture) {
+async fn node_from_client_uses_client_credentials(fixture: Fixture) {
     let nodes = fixture.servers().iter().map(|server| {
         let url = server.create_user("ann", "right", &["~*", "&*", "+@all"]);
         let client = redis::Client::open(url).unwrap();
@@ -37,7 +37,7 @@ async fn a_client_that_is_set_up_is_used(fixture: Fixture) {
 }
 
 #[tokio::test]
-async fn without_a_user_the_password_is_the_default_users() {
+async fn with_password_and_empty_user_authenticates_default_user() {
     let server = Server::start();
     server.command(&["CONFIG", "SET", "requirepass", "right"]);
     let node = Node::open(server.url()).unwrap().with_password("", "right");
@@ -46,7 +46,7 @@ async fn without_a_user_the_password_is_the_default_users() {
 }
 
 #[tokio::test]
-async fn the_default_user_may_name_a_password_before_the_server_has_one() {
+async fn default_user_password_is_accepted_by_server_without_password() {
     let server = Server::start();
     let url = format!("redis://default:soon@{}", server.name());
     let manager = LockManager::single(url).node_timeout(secs(10)).build().unwrap();
@@ -54,7 +54,7 @@ async fn the_default_user_may_name_a_password_before_the_server_has_one() {
 }
 
 #[test]
-fn a_password_for_who_logs_nobody_in_is_refused() {
+fn credentials_on_pool_or_memory_node_are_config_error() {
     let pool = Config::from_url("redis://h").create_pool(None).unwrap();
     let with_password = |node: Node| node.with_password("ann", "hunter");
     let asking = |node: Node| node.with_credentials(ask("hunter"));
@@ -67,7 +67,7 @@ fn a_password_for_who_logs_nobody_in_is_refused() {
 }
 
 #[tokio::test]
-async fn a_provider_is_asked_for_each_connection() {
+async fn credentials_provider_is_called_once_per_connection() {
     let server = Server::start();
     server.command(&["CONFIG", "SET", "requirepass", "one"]);
     let (password, asked) = (Arc::new(Mutex::new("one")), Arc::new(AtomicUsize::new(0)));
@@ -81,10 +81,10 @@ async fn a_provider_is_asked_for_each_connection() {
     });
     let manager = LockManager::single(node).node_timeout(secs(10)).build().unwrap();
     with_timeout(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
-    assert_eq!(asked.load(Ordering::SeqCst), 1, "once, though the library asks twice");
+    assert_eq!(asked.load(Ordering::SeqCst), 1, "one call, although redis-rs fetches twice");
     server.command(&["CONFIG", "SET", "requirepass", "two"]);
     *password.lock().unwrap() = "two";
-    // Who is logged in stays so.
+    // An authenticated connection survives the password change.
     with_timeout(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
     server.command(&["CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes"]);
     with_timeout(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
@@ -92,7 +92,7 @@ async fn a_provider_is_asked_for_each_connection() {
 }
 
 #[tokio::test]
-async fn a_connection_logs_in_anew_before_its_credentials_end() {
+async fn connection_reauthenticates_before_credentials_expire() {
     let server = Server::start();
     server.create_user("ann", "right", &["~*", "&*", "+@all"]);
     let node = Node::open(server.url()).unwrap().with_credentials(|| async {
@@ -101,12 +101,12 @@ async fn a_connection_logs_in_anew_before_its_credentials_end() {
     let manager = LockManager::single(node).node_timeout(secs(10)).build().unwrap();
     let guard = with_timeout(manager.lock("k").ttl(secs(600)).acquire()).await.unwrap();
     let at_first = server.calls("auth");
-    eventually("it logs in anew", async || server.calls("auth") >= at_first + 2).await;
+    eventually("the client re-authenticates", async || server.calls("auth") >= at_first + 2).await;
     with_timeout(guard.release()).await.unwrap();
 }
 
 #[tokio::test]
-async fn credentials_may_be_valid_for_ever() {
+async fn credentials_accept_maximum_validity() {
     let server = Server::start();
     server.create_user("ann", "right", &["~*", "&*", "+@all"]);
     let node = Node::open(server.url()).unwrap().with_credentials(|| async {
@@ -116,9 +116,9 @@ async fn credentials_may_be_valid_for_ever() {
     with_timeout(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
 }
 
-/// A server repeats the arguments of a command that it does not know, and one command may log in.
+/// The error for an unknown command echoes its arguments, and those of `HELLO` include the password.
 #[tokio::test]
-async fn no_password_is_told_that_a_server_repeats() {
+async fn password_echoed_by_server_is_absent_from_errors_and_logs() {
     let trace = Trace::start();
     let server = Server::start_with(&["--rename-command", "HELLO", ""]);
     let url = server.create_user("ann", "hunter2", &["~*", "&*", "+@all"]);
@@ -127,7 +127,7 @@ async fn no_password_is_told_that_a_server_repeats() {
     let error = with_timeout(manager.lock("k").try_acquire()).await.unwrap_err();
     let said = all_error_text(&error) + &all_error_text(&error.node_errors()[0]);
     assert!(said.contains("HELLO") && !said.contains("hunter2"), "{said}");
-    // Whoever waits listens by the same protocol.
+    // The waiter's subscriber also sends `HELLO`.
     let manager = LockManager::single(url).node_timeout(secs(10)).build().unwrap();
     let _guard = with_timeout(manager.lock("k").ttl(secs(600)).acquire()).await.unwrap();
     let waiter = manager.lock("k").wait_timeout(secs(1));
@@ -137,7 +137,7 @@ async fn no_password_is_told_that_a_server_repeats() {
 }
 
 #[tokio::test]
-async fn a_provider_that_fails_is_an_outage_that_says_why() {
+async fn failing_provider_is_unavailable_error_with_cause() {
     let server = Server::start();
     let down = || async { Err::<Credentials, _>(io::Error::other("the vault is sealed")) };
     let node = Node::open(server.url()).unwrap().with_credentials(down);
@@ -147,9 +147,9 @@ async fn a_provider_that_fails_is_an_outage_that_says_why() {
     assert!(all_error_text(&error.node_errors()[0]).contains("the vault is sealed"), "{error:?}");
 }
 
-/// Its words are its own, and not a server's.
+/// A provider's error must not be classified as a permanent server error, even if its message resembles one.
 #[tokio::test]
-async fn a_provider_that_fails_is_waited_for_whatever_it_says() {
+async fn failing_provider_is_retried_regardless_of_message() {
     let (server, asked) = (Server::start(), Arc::new(AtomicUsize::new(0)));
     let node = Node::open(server.url()).unwrap().with_credentials({
         let asked = asked.clone();
@@ -171,7 +171,7 @@ async fn a_provider_that_fails_is_waited_for_whatever_it_says() {
     assert!(asked.load(Ordering::SeqCst) > 2);
 }
 
-/// A provider that always gives this password.
+/// Returns a provider that always yields `password`.
 fn ask(password: &'static str) -> impl Fn() -> std::future::Ready<io::Result<Credentials>> {
     move || std::future::ready(Ok(Credentials::new("", password)))
 }

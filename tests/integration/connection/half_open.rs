@@ -1,5 +1,5 @@
-//! Connections that die without a word, as those do that a proxy or NAT has forgotten: what comes after an idle
-//! time works in the same call, and in the same order as ever.
+//! Half-open connections, which a proxy or NAT has dropped silently. The first call after an idle period must succeed,
+//! and commands must stay in order.
 
 use std::{future::Future, time::Duration};
 
@@ -9,10 +9,10 @@ use crate::support::{
     Events, Proxy, Server, advance_clock, eventually, millis, poll_times, secs, with_timeout,
 };
 
-/// Longer than a line is trusted without a sign.
+/// Longer than the idle time after which a connection needs a health check.
 const IDLE: Duration = secs(300);
 
-/// Servers behind proxies that can forget.
+/// Servers behind proxies that can drop connections silently.
 struct Site {
     servers: Vec<Server>,
     proxies: Vec<Proxy>,
@@ -29,20 +29,20 @@ impl Site {
         LockManager::quorum(self.proxies.iter().map(Proxy::url))
     }
 
-    /// A manager whose connections stand, patient enough for a loaded machine.
+    /// Returns a connected manager, with a node timeout long enough for a loaded machine.
     async fn manager(&self) -> LockManager {
         let manager = self.builder().node_timeout(secs(10)).build().unwrap();
         self.connect(&manager).await;
         manager
     }
 
-    /// Waits until all connections stand and all servers know the scripts, also the one that is never waited for.
+    /// Waits until all nodes are connected and have cached the scripts, including the slowest, which no call waits for.
     async fn connect(&self, manager: &LockManager) {
-        eventually("all connections stand", async || {
+        eventually("all nodes are connected", async || {
             manager.ping().await.iter().all(|node| node.round_trip().is_ok())
         })
         .await;
-        eventually("all servers know the scripts", async || {
+        eventually("all servers have cached the scripts", async || {
             let released = match manager.lock("k").try_acquire().await {
                 Ok(guard) => guard.release().await,
                 Err(error) => Err(error),
@@ -53,7 +53,7 @@ impl Site {
         .await;
     }
 
-    /// An idle time goes by, in which all connections are forgotten.
+    /// Simulates an idle period during which all connections are dropped silently.
     async fn is_forgotten(&self, manager: &LockManager) {
         comes_to_rest(manager).await;
         self.proxies.iter().for_each(Proxy::blackhole);
@@ -64,9 +64,9 @@ impl Site {
         self.proxies.iter().map(Proxy::accepted).sum()
     }
 
-    /// Waits until all have the lock: a round is over once its vote is certain.
+    /// Waits until all servers have the lock. An acquire returns as soon as a majority has it.
     async fn all_have_it(&self) {
-        eventually("all have the lock", async || {
+        eventually("all servers have the lock", async || {
             self.servers.iter().all(|server| !server.lock_keys().is_empty())
         })
         .await;
@@ -80,13 +80,13 @@ impl Site {
     }
 }
 
-/// Waits until the slowest server has answered too, or will not: what it says after the idle time would make its
-/// line look alive, and a proof of life that the idle time cuts short fails.
+/// Waits until even the slowest server has replied or timed out. A reply after the clock jump would make its connection
+/// appear active, and a health check that spans the jump would fail.
 async fn comes_to_rest(manager: &LockManager) {
     let _answers = manager.ping().await;
 }
 
-/// Tests each fact on one server and on three.
+/// Runs each test on one server and on three.
 macro_rules! behind_proxies {
     ($($fact:ident),+ $(,)?) => {$(
         mod $fact {
@@ -104,21 +104,21 @@ macro_rules! behind_proxies {
 }
 
 behind_proxies!(
-    a_lock_tried_for_now_and_then_is_taken_each_time,
-    acquire_needs_one_attempt_after_an_idle_time,
-    an_extend_works_after_an_idle_time,
-    a_release_works_after_an_idle_time,
-    a_drop_works_after_an_idle_time,
-    a_lock_dropped_after_an_idle_time_can_be_taken_at_once,
-    a_release_that_nobody_polls_holds_nobody_up_for_long,
-    renewals_go_on_over_forgotten_connections,
-    what_was_under_way_on_a_forgotten_connection_is_undone,
-    a_connection_that_answers_is_kept,
-    many_calls_at_once_replace_a_forgotten_connection_once,
-    a_silent_server_is_unavailable_after_an_idle_time,
+    try_acquire_succeeds_after_each_idle_period,
+    acquire_needs_one_attempt_after_idle_period,
+    extend_succeeds_after_idle_period,
+    release_succeeds_after_idle_period,
+    drop_releases_after_idle_period,
+    lock_dropped_after_idle_period_can_be_reacquired_immediately,
+    unpolled_release_does_not_block_other_commands,
+    renewal_survives_half_open_connections,
+    acquire_in_flight_on_half_open_connection_is_undone,
+    idle_connection_that_passes_health_check_is_kept,
+    concurrent_calls_replace_half_open_connection_once,
+    unresponsive_server_is_unavailable_after_idle_period,
 );
 
-async fn a_lock_tried_for_now_and_then_is_taken_each_time(fixture: Site) {
+async fn try_acquire_succeeds_after_each_idle_period(fixture: Site) {
     let manager = fixture.manager().await;
     for _ in 0..3 {
         fixture.is_forgotten(&manager).await;
@@ -128,20 +128,20 @@ async fn a_lock_tried_for_now_and_then_is_taken_each_time(fixture: Site) {
     }
 }
 
-async fn acquire_needs_one_attempt_after_an_idle_time(fixture: Site) {
+async fn acquire_needs_one_attempt_after_idle_period(fixture: Site) {
     let manager = fixture.manager().await;
     fixture.is_forgotten(&manager).await;
     let retry = redlatch::Retry::never();
     with_timeout(manager.lock("k").retry(retry).acquire()).await.unwrap().release().await.unwrap();
 }
 
-async fn an_extend_works_after_an_idle_time(fixture: Site) {
+async fn extend_succeeds_after_idle_period(fixture: Site) {
     let manager = fixture.manager().await;
     let guard = manager.lock("k").ttl(secs(3600)).await.unwrap();
     fixture.all_have_it().await;
     fixture.is_forgotten(&manager).await;
     with_timeout(guard.try_extend(secs(7200))).await.unwrap();
-    eventually("all have it extended", async || {
+    eventually("the lock is extended on all servers", async || {
         fixture.servers.iter().all(|server| server.pttl("k") > Some(secs(7000)))
     })
     .await;
@@ -149,7 +149,7 @@ async fn an_extend_works_after_an_idle_time(fixture: Site) {
     fixture.empties().await;
 }
 
-async fn a_release_works_after_an_idle_time(fixture: Site) {
+async fn release_succeeds_after_idle_period(fixture: Site) {
     let manager =
         fixture.builder().node_timeout(secs(10)).release_timeout(secs(20)).build().unwrap();
     fixture.connect(&manager).await;
@@ -159,7 +159,7 @@ async fn a_release_works_after_an_idle_time(fixture: Site) {
     fixture.empties().await;
 }
 
-async fn a_drop_works_after_an_idle_time(fixture: Site) {
+async fn drop_releases_after_idle_period(fixture: Site) {
     let manager = fixture.manager().await;
     let guard = manager.lock("k").ttl(secs(3600)).await.unwrap();
     fixture.is_forgotten(&manager).await;
@@ -167,8 +167,8 @@ async fn a_drop_works_after_an_idle_time(fixture: Site) {
     fixture.empties().await;
 }
 
-/// Its release waits for the proof that the connection is alive, and what is asked meanwhile does not overtake it.
-async fn a_lock_dropped_after_an_idle_time_can_be_taken_at_once(fixture: Site) {
+/// The release waits for the health check, and an acquire that is sent meanwhile must not overtake it.
+async fn lock_dropped_after_idle_period_can_be_reacquired_immediately(fixture: Site) {
     let manager = fixture.manager().await;
     for _ in 0..20 {
         let guard = with_timeout(manager.lock("k").ttl(secs(3600)).try_acquire()).await.unwrap();
@@ -179,8 +179,8 @@ async fn a_lock_dropped_after_an_idle_time_can_be_taken_at_once(fixture: Site) {
     }
 }
 
-/// It takes its place before others that come after it, but it may be left unpolled.
-async fn a_release_that_nobody_polls_holds_nobody_up_for_long(fixture: Site) {
+/// A release is ordered before later commands, but its future may never be polled again.
+async fn unpolled_release_does_not_block_other_commands(fixture: Site) {
     let manager = fixture.builder().node_timeout(secs(4)).build().unwrap();
     fixture.connect(&manager).await;
     let guard = with_timeout(manager.lock("k").ttl(secs(3600)).try_acquire()).await.unwrap();
@@ -194,26 +194,25 @@ async fn a_release_that_nobody_polls_holds_nobody_up_for_long(fixture: Site) {
     with_timeout(release).await.unwrap();
 }
 
-async fn renewals_go_on_over_forgotten_connections(fixture: Site) {
+async fn renewal_survives_half_open_connections(fixture: Site) {
     let (manager, events) = (fixture.manager().await, Events::default());
     let request = manager.lock("k").ttl(secs(600)).auto_renew_every(secs(20));
     let guard = request.on_renewal(events.callback()).await.unwrap();
     for _ in 0..3 {
-        // What is under way at the slowest server would be cut short by the time that passes.
+        // The clock jump would time out requests still in flight to the slowest server.
         comes_to_rest(&manager).await;
         let renewals = events.renewals();
         fixture.proxies.iter().for_each(Proxy::blackhole);
         advance_clock(secs(20)).await;
-        eventually("it is renewed", async || events.renewals() > renewals).await;
+        eventually("the lock is renewed", async || events.renewals() > renewals).await;
     }
     assert_eq!(events.failures(), 0);
     with_timeout(guard.release()).await.unwrap();
     fixture.empties().await;
 }
 
-/// An acquire whose answer was forgotten on the way is given up; the locks that it took are released by way of
-/// new connections.
-async fn what_was_under_way_on_a_forgotten_connection_is_undone(fixture: Site) {
+/// An acquire is cancelled, and its replies are lost. The keys that it set are released over new connections.
+async fn acquire_in_flight_on_half_open_connection_is_undone(fixture: Site) {
     let manager = fixture.manager().await;
     fixture.proxies.iter().for_each(Proxy::hold_replies);
     let acquire = manager.lock("k").ttl(secs(3600)).acquire();
@@ -221,7 +220,7 @@ async fn what_was_under_way_on_a_forgotten_connection_is_undone(fixture: Site) {
         tokio::pin!(acquire);
         tokio::select! {
             biased;
-            _ = &mut acquire => unreachable!("no answer came"),
+            _ = &mut acquire => unreachable!("replies are held back"),
             () = fixture.all_have_it() => {}
         }
     })
@@ -233,10 +232,10 @@ async fn what_was_under_way_on_a_forgotten_connection_is_undone(fixture: Site) {
     with_timeout(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
 }
 
-/// The release has a majority long before the slow server can be asked on a new connection; what waits on the old one is
-/// undone all the same.
+/// The release reaches a majority long before the slow server accepts a new connection. The acquire that is stalled on
+/// the old connection must still be undone.
 #[tokio::test]
-async fn what_a_minority_has_under_way_is_undone_after_the_release_is_settled() {
+async fn acquire_in_flight_on_minority_is_undone_after_release_completes() {
     let fixture = Site::of(3);
     let manager = fixture.builder().node_timeout(secs(2)).build().unwrap();
     fixture.connect(&manager).await;
@@ -249,14 +248,14 @@ async fn what_a_minority_has_under_way_is_undone_after_the_release_is_settled() 
     eventually("the release is settled", async || manager.close().await == 0).await;
     let scripts = server.script_calls();
     slow.heal();
-    eventually("a new connection has told it to release", async || server.script_calls() > scripts)
+    eventually("a new connection has sent the release", async || server.script_calls() > scripts)
         .await;
     slow.unstall();
     eventually("the acquire has arrived", async || server.counter("{late}:fence").is_some()).await;
     fixture.empties().await;
 }
 
-async fn a_connection_that_answers_is_kept(fixture: Site) {
+async fn idle_connection_that_passes_health_check_is_kept(fixture: Site) {
     let manager = fixture.manager().await;
     let connections = fixture.connections();
     for _ in 0..3 {
@@ -267,7 +266,7 @@ async fn a_connection_that_answers_is_kept(fixture: Site) {
     assert_eq!(fixture.connections(), connections);
 }
 
-async fn many_calls_at_once_replace_a_forgotten_connection_once(fixture: Site) {
+async fn concurrent_calls_replace_half_open_connection_once(fixture: Site) {
     let manager = fixture.manager().await;
     let connections = fixture.connections();
     fixture.is_forgotten(&manager).await;
@@ -279,11 +278,11 @@ async fn many_calls_at_once_replace_a_forgotten_connection_once(fixture: Site) {
     }
     fixture.empties().await;
     let replaced = connections + fixture.proxies.len();
-    // Nobody waits for the slowest of three servers.
-    eventually("each is replaced, and once", async || fixture.connections() == replaced).await;
+    // Calls do not wait for the slowest of three servers.
+    eventually("each connection is replaced once", async || fixture.connections() == replaced).await;
 }
 
-async fn a_silent_server_is_unavailable_after_an_idle_time(fixture: Site) {
+async fn unresponsive_server_is_unavailable_after_idle_period(fixture: Site) {
     let manager = fixture.builder().node_timeout(millis(200)).build().unwrap();
     fixture.connect(&manager).await;
     comes_to_rest(&manager).await;
@@ -293,23 +292,24 @@ async fn a_silent_server_is_unavailable_after_an_idle_time(fixture: Site) {
     let error = with_timeout(manager.lock("k").try_acquire()).await.unwrap_err();
     fixture.servers.iter().for_each(Server::resume);
     assert!(error.is_unavailable(), "{error}");
-    assert!(fixture.connections() <= connections + fixture.proxies.len(), "one each is tried");
-    eventually("it works again", async || manager.lock("k").try_acquire().await.is_ok()).await;
+    assert!(fixture.connections() <= connections + fixture.proxies.len(), "one connect per node");
+    eventually("acquiring succeeds", async || manager.lock("k").try_acquire().await.is_ok()).await;
 }
 
 #[tokio::test]
-async fn a_short_node_timeout_is_time_enough() {
+async fn half_open_connection_is_replaced_within_short_node_timeout() {
     assert_replaced_within(millis(50), millis(0)).await;
 }
 
 #[tokio::test]
-async fn a_distant_server_is_reached_within_the_node_timeout() {
+async fn half_open_connection_to_distant_server_is_replaced_within_node_timeout() {
     assert_replaced_within(millis(500), millis(100)).await;
 }
 
-/// A forgotten connection is replaced within the node timeout, from a server so far away. On a busy machine no
-/// timeout is time enough each time, so that it is tried until it has succeeded three times in a row: now and then a
-/// connection is replaced because calls have timed out.
+/// Asserts that a half-open connection is replaced within `node_timeout`, with replies delayed by `distance`.
+///
+/// On a busy machine any timeout is missed occasionally, so this retries until three consecutive tries succeed. One
+/// success would prove little, because timeouts also cause a connection to be replaced now and then.
 async fn assert_replaced_within(node_timeout: Duration, distance: Duration) {
     let fixture = Site::of(1);
     let manager = fixture.builder().node_timeout(node_timeout).build().unwrap();
@@ -326,12 +326,12 @@ async fn assert_replaced_within(node_timeout: Duration, distance: Duration) {
             return;
         }
     }
-    panic!("never three in a row in time");
+    panic!("no three consecutive acquires succeeded within the node timeout");
 }
 
-/// A server that takes longer over its answers than a line is given to prove alive keeps its line.
+/// The server's replies take longer than the health check's timeout, but arrive before a new connection is ready.
 #[tokio::test]
-async fn a_slow_server_keeps_its_connection() {
+async fn slow_health_check_keeps_connection() {
     let fixture = Site::of(1);
     let manager = fixture.builder().node_timeout(secs(20)).build().unwrap();
     fixture.connect(&manager).await;
@@ -345,9 +345,9 @@ async fn a_slow_server_keeps_its_connection() {
     drop(guard);
 }
 
-/// A lock may be held for years.
+/// A lock may be held for years, so retired connections must not accumulate.
 #[tokio::test]
-async fn a_lock_that_is_held_through_many_stalls_keeps_no_connection_for_each() {
+async fn lock_held_through_many_stalls_does_not_leak_connections() {
     let (fixture, events) = (Site::of(1), Events::default());
     let manager = fixture.builder().node_timeout(millis(100)).build().unwrap();
     fixture.connect(&manager).await;
@@ -356,20 +356,20 @@ async fn a_lock_that_is_held_through_many_stalls_keeps_no_connection_for_each() 
     for _ in 0..3 {
         let before = fixture.connections();
         fixture.proxies[0].stall();
-        eventually("another is opened", async || fixture.connections() > before).await;
+        eventually("a new connection is opened", async || fixture.connections() > before).await;
         fixture.proxies[0].unstall();
         events.wait_for_renewals(2).await;
     }
-    eventually("one is left", async || {
+    eventually("one connection is left", async || {
         let clients: String = fixture.servers[0].query(&["CLIENT", "LIST", "TYPE", "normal"]);
-        // Beside that which asks.
+        // The test's own connection is listed too.
         clients.lines().count() <= 2
     })
     .await;
     assert!(guard.is_valid());
 }
 
-/// The connections whose last command was this.
+/// Returns the IDs of the clients whose last command was `command`.
 fn who_sent_last(server: &Server, command: &str) -> Vec<String> {
     let clients: String = server.query(&["CLIENT", "LIST", "TYPE", "normal"]);
     let sent = format!(" cmd={command} ");

@@ -1,4 +1,4 @@
-//! Nodes: what they are made from, what they are called, and how they reach their servers.
+//! Creating nodes from URLs, pools and memory, their names, and how they connect.
 
 use redlatch::deadpool_redis::redis::cmd;
 use redlatch::deadpool_redis::{Config, Connection, Pool, PoolConfig, Runtime};
@@ -9,31 +9,31 @@ use crate::support::{
 };
 
 on_servers!(
-    a_pool_of_one_connection_serves_a_manager,
-    a_pool_stays_usable_beside_a_manager,
-    a_manager_does_not_notice_its_pools_other_users,
-    a_drained_pool_does_no_harm,
-    a_closed_pool_does_no_harm,
-    a_manager_takes_nothing_out_of_its_pool,
-    managers_over_one_pool_exclude_each_other,
+    pool_of_one_connection_supports_manager,
+    pool_stays_usable_alongside_manager,
+    manager_is_unaffected_by_other_pool_users,
+    manager_works_with_drained_pool,
+    manager_works_with_closed_pool,
+    manager_borrows_no_pool_connection,
+    managers_sharing_pool_exclude_each_other,
     pools_and_urls_exclude_each_other,
-    a_pool_reconnects,
-    a_pools_login_is_used,
-    a_pools_database_is_used,
-    a_pool_with_a_wrong_login_is_told,
-    resp3_is_spoken,
-    resp3_is_spoken_by_a_pool,
-    the_valkey_scheme_is_understood,
-    the_database_of_the_url_is_used,
-    databases_are_apart,
-    the_login_of_the_url_is_used,
-    a_password_without_a_user_is_used,
-    odd_characters_of_a_login_are_decoded,
-    a_pools_borrower_cannot_move_the_lane_to_another_database,
-    a_pool_in_full_use_still_locks,
+    pool_node_reconnects,
+    pool_credentials_are_used,
+    pool_database_is_used,
+    pool_with_wrong_password_reports_authentication_failure,
+    url_node_supports_resp3,
+    pool_node_supports_resp3,
+    valkey_url_scheme_is_supported,
+    url_database_is_used,
+    locks_in_different_databases_are_independent,
+    url_credentials_are_used,
+    url_password_without_user_is_used,
+    url_password_is_percent_decoded,
+    select_on_pooled_connection_does_not_change_lock_database,
+    try_acquire_succeeds_with_exhausted_pool,
 );
 
-async fn a_pool_of_one_connection_serves_a_manager(fixture: Fixture) {
+async fn pool_of_one_connection_supports_manager(fixture: Fixture) {
     let manager = pooled(&fixture).build().unwrap();
     assert_works(&manager).await;
     let (one, other) = (manager.lock("one"), manager.lock("other"));
@@ -42,7 +42,7 @@ async fn a_pool_of_one_connection_serves_a_manager(fixture: Fixture) {
     fixture.wait_until_empty("one").await;
 }
 
-async fn a_pool_stays_usable_beside_a_manager(fixture: Fixture) {
+async fn pool_stays_usable_alongside_manager(fixture: Fixture) {
     let pools: Vec<_> = fixture.servers().iter().map(pool).collect();
     let manager = patient(LockManager::quorum(pools.clone())).build().unwrap();
     for _ in 0..3 {
@@ -53,7 +53,7 @@ async fn a_pool_stays_usable_beside_a_manager(fixture: Fixture) {
     }
 }
 
-async fn a_manager_does_not_notice_its_pools_other_users(fixture: Fixture) {
+async fn manager_is_unaffected_by_other_pool_users(fixture: Fixture) {
     let pools: Vec<_> = fixture.servers().iter().map(pool).collect();
     let manager = patient(LockManager::quorum(pools.clone())).build().unwrap();
     let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
@@ -67,11 +67,11 @@ async fn a_manager_does_not_notice_its_pools_other_users(fixture: Fixture) {
     }
     guard.extend(secs(900)).await.unwrap();
     let extended = fixture.servers().iter().filter(|server| server.pttl("k") > Some(secs(700)));
-    assert!(extended.count() > fixture.servers().len() / 2, "the lock is where it was");
+    assert!(extended.count() > fixture.servers().len() / 2, "the lock is still in database 0");
     guard.release().await.unwrap();
 }
 
-async fn a_drained_pool_does_no_harm(fixture: Fixture) {
+async fn manager_works_with_drained_pool(fixture: Fixture) {
     let pools: Vec<_> = fixture.servers().iter().map(pool).collect();
     let manager = patient(LockManager::quorum(pools.clone())).build().unwrap();
     let mut borrowed = Vec::new();
@@ -82,7 +82,7 @@ async fn a_drained_pool_does_no_harm(fixture: Fixture) {
     drop(borrowed);
 }
 
-async fn a_manager_takes_nothing_out_of_its_pool(fixture: Fixture) {
+async fn manager_borrows_no_pool_connection(fixture: Fixture) {
     let pools: Vec<_> = fixture.servers().iter().map(pool).collect();
     let manager = patient(LockManager::quorum(pools.clone())).build().unwrap();
     assert_works(&manager).await;
@@ -92,14 +92,14 @@ async fn a_manager_takes_nothing_out_of_its_pool(fixture: Fixture) {
     }
 }
 
-async fn a_closed_pool_does_no_harm(fixture: Fixture) {
+async fn manager_works_with_closed_pool(fixture: Fixture) {
     let pools: Vec<_> = fixture.servers().iter().map(pool).collect();
     let manager = patient(LockManager::quorum(pools.clone())).build().unwrap();
     pools.iter().for_each(Pool::close);
     assert_works(&manager).await;
 }
 
-async fn managers_over_one_pool_exclude_each_other(fixture: Fixture) {
+async fn managers_sharing_pool_exclude_each_other(fixture: Fixture) {
     let pools: Vec<_> = fixture.servers().iter().map(pool).collect();
     let manager = || patient(LockManager::quorum(pools.clone())).build().unwrap();
     let (one, other) = (manager(), manager());
@@ -119,7 +119,7 @@ async fn pools_and_urls_exclude_each_other(fixture: Fixture) {
     assert!(pooled.lock("k").try_acquire().await.unwrap_err().is_contended());
 }
 
-async fn a_pool_reconnects(fixture: Fixture) {
+async fn pool_node_reconnects(fixture: Fixture) {
     let manager = pooled(&fixture).build().unwrap();
     let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
     for server in fixture.servers() {
@@ -130,18 +130,18 @@ async fn a_pool_reconnects(fixture: Fixture) {
     fixture.wait_until_empty("k").await;
 }
 
-async fn a_pools_login_is_used(fixture: Fixture) {
+async fn pool_credentials_are_used(fixture: Fixture) {
     let pools = fixture.servers().iter().map(|server| pool_of(&login(server, "right")));
     assert_works(&patient(LockManager::quorum(pools)).build().unwrap()).await;
 }
 
-async fn a_pools_database_is_used(fixture: Fixture) {
+async fn pool_database_is_used(fixture: Fixture) {
     let pools = fixture.servers().iter().map(|server| pool_of(&format!("{}/3", server.url())));
     let manager = patient(LockManager::quorum(pools)).build().unwrap();
     assert_in_database_3(&fixture, &manager).await;
 }
 
-async fn a_pool_with_a_wrong_login_is_told(fixture: Fixture) {
+async fn pool_with_wrong_password_reports_authentication_failure(fixture: Fixture) {
     let pools = fixture
         .servers()
         .iter()
@@ -153,39 +153,39 @@ async fn a_pool_with_a_wrong_login_is_told(fixture: Fixture) {
     assert!(causes.contains("authentication failed"), "{causes}");
 }
 
-async fn resp3_is_spoken(fixture: Fixture) {
+async fn url_node_supports_resp3(fixture: Fixture) {
     let urls = fixture.servers().iter().map(|server| format!("{}?protocol=resp3", server.url()));
     let manager = patient(LockManager::quorum(urls)).build().unwrap();
     assert_works(&manager).await;
     assert_resp3(&fixture);
 }
 
-async fn resp3_is_spoken_by_a_pool(fixture: Fixture) {
+async fn pool_node_supports_resp3(fixture: Fixture) {
     let pools =
         fixture.servers().iter().map(|server| pool_of(&format!("{}?protocol=resp3", server.url())));
     assert_works(&patient(LockManager::quorum(pools)).build().unwrap()).await;
     assert_resp3(&fixture);
 }
 
-async fn the_valkey_scheme_is_understood(fixture: Fixture) {
+async fn valkey_url_scheme_is_supported(fixture: Fixture) {
     let urls = fixture.servers().iter().map(|server| server.url().replace("redis:", "valkey:"));
     assert_works(&patient(LockManager::quorum(urls)).build().unwrap()).await;
 }
 
-async fn the_database_of_the_url_is_used(fixture: Fixture) {
+async fn url_database_is_used(fixture: Fixture) {
     let urls = fixture.servers().iter().map(|server| format!("{}/3", server.url()));
     let manager = patient(LockManager::quorum(urls)).build().unwrap();
     assert_in_database_3(&fixture, &manager).await;
 }
 
-async fn databases_are_apart(fixture: Fixture) {
+async fn locks_in_different_databases_are_independent(fixture: Fixture) {
     let urls = fixture.servers().iter().map(|server| format!("{}/3", server.url()));
     let manager = patient(LockManager::quorum(urls)).build().unwrap();
     let _there = manager.lock("k").try_acquire().await.unwrap();
     let _here = fixture.manager().lock("k").try_acquire().await.unwrap();
 }
 
-async fn the_login_of_the_url_is_used(fixture: Fixture) {
+async fn url_credentials_are_used(fixture: Fixture) {
     let urls: Vec<_> = fixture.servers().iter().map(|server| login(server, "right")).collect();
     let manager = patient(LockManager::quorum(&urls)).build().unwrap();
     assert_works(&manager).await;
@@ -195,7 +195,7 @@ async fn the_login_of_the_url_is_used(fixture: Fixture) {
     }
 }
 
-async fn a_password_without_a_user_is_used(fixture: Fixture) {
+async fn url_password_without_user_is_used(fixture: Fixture) {
     for server in fixture.servers() {
         server.command(&["CONFIG", "SET", "requirepass", "right"]);
     }
@@ -203,7 +203,7 @@ async fn a_password_without_a_user_is_used(fixture: Fixture) {
     assert_works(&patient(LockManager::quorum(urls)).build().unwrap()).await;
 }
 
-async fn odd_characters_of_a_login_are_decoded(fixture: Fixture) {
+async fn url_password_is_percent_decoded(fixture: Fixture) {
     let urls = fixture.servers().iter().map(|server| {
         login(server, "p@ss:/#%?ü").replace("p@ss:/#%?ü", "p%40ss%3A%2F%23%25%3F%C3%BC")
     });
@@ -211,7 +211,7 @@ async fn odd_characters_of_a_login_are_decoded(fixture: Fixture) {
 }
 
 #[tokio::test]
-async fn a_quorum_may_be_mixed_of_pools_urls_and_memory() {
+async fn quorum_can_mix_pool_url_and_memory_nodes() {
     let servers = Server::start_many(3);
     let nodes = || {
         [
@@ -226,7 +226,7 @@ async fn a_quorum_may_be_mixed_of_pools_urls_and_memory() {
 }
 
 #[tokio::test]
-async fn a_socket_reaches_its_server() {
+async fn unix_socket_url_connects() {
     let server = with_socket();
     let url = format!("redis+unix://{}", server.path("s"));
     for url in [url.clone(), url.replace("redis+unix", "unix"), format!("{url}?db=3")] {
@@ -234,11 +234,11 @@ async fn a_socket_reaches_its_server() {
     }
     assert_works(&patient(LockManager::single(pool_of(&url))).build().unwrap()).await;
     let clients: String = server.query(&["CLIENT", "LIST"]);
-    assert!(clients.contains(&server.path("s")), "they came by the socket: {clients}");
+    assert!(clients.contains(&server.path("s")), "no client uses the socket: {clients}");
 }
 
 #[tokio::test]
-async fn a_socket_is_named_by_its_path() {
+async fn unix_socket_node_is_named_by_path() {
     let server = with_socket();
     let path = server.path("s");
     let url = format!("redis+unix://{path}?user=ann&pass=hunter2");
@@ -246,11 +246,11 @@ async fn a_socket_is_named_by_its_path() {
     assert_eq!(Node::from(pool_of(&url)).name(), path);
     let manager = patient(LockManager::single(&url)).build().unwrap();
     let error = with_timeout(manager.lock("k").acquire()).await.unwrap_err();
-    assert_eq!(error.node_errors()[0].node(), path, "the login is wrong there");
+    assert_eq!(error.node_errors()[0].node(), path, "the authentication error names the socket");
 }
 
 #[tokio::test]
-async fn a_socket_that_is_not_there_is_told() {
+async fn missing_unix_socket_error_names_path() {
     let server = with_socket();
     let path = server.path("nothing");
     let manager = LockManager::single(format!("redis+unix://{path}")).build().unwrap();
@@ -259,7 +259,7 @@ async fn a_socket_that_is_not_there_is_told() {
 }
 
 #[test]
-fn a_node_is_named_by_host_and_port() {
+fn node_is_named_by_host_and_port() {
     for (url, name) in [
         ("redis://example.org:7001", "example.org:7001"),
         ("redis://example.org", "example.org:6379"),
@@ -274,20 +274,20 @@ fn a_node_is_named_by_host_and_port() {
 }
 
 #[test]
-fn notices_do_not_change_the_name() {
+fn with_notices_does_not_change_node_name() {
     let node = Node::open("redis://a:7001").unwrap();
     assert_eq!(node.with_notices("redis://b:7002").unwrap().name(), "a:7001");
 }
 
 #[test]
-fn nodes_in_memory_have_names_of_their_own() {
+fn in_memory_nodes_have_unique_names() {
     let (one, other) = (Node::in_memory(), Node::in_memory());
     assert_ne!(one.name(), other.name());
     assert_eq!(one.clone().name(), one.name());
 }
 
 #[tokio::test]
-async fn anything_that_makes_a_node_makes_a_manager() {
+async fn builder_accepts_urls_nodes_and_pools() {
     let server = Server::start();
     let url = server.url();
     for builder in [
@@ -307,7 +307,7 @@ async fn anything_that_makes_a_node_makes_a_manager() {
 }
 
 #[tokio::test]
-async fn clones_of_a_node_in_memory_share_one_store() {
+async fn in_memory_node_clones_share_store() {
     let node = Node::in_memory();
     let (one, other) = (manager_of(node.clone()), manager_of(node));
     let guard = one.lock("k").await.unwrap();
@@ -317,14 +317,14 @@ async fn clones_of_a_node_in_memory_share_one_store() {
 }
 
 #[tokio::test]
-async fn separate_nodes_in_memory_share_nothing() {
+async fn separate_in_memory_nodes_are_independent() {
     let _one = manager_of(Node::in_memory()).lock("k").await.unwrap();
     let _other = manager_of(Node::in_memory()).lock("k").try_acquire().await.unwrap();
     let _third = LockManager::in_memory().lock("k").try_acquire().await.unwrap();
 }
 
 #[tokio::test]
-async fn a_store_in_memory_outlives_its_managers() {
+async fn in_memory_store_outlives_managers() {
     let node = Node::in_memory();
     let manager = manager_of(node.clone());
     manager.lock("k").ttl(secs(600)).await.unwrap().forget();
@@ -333,7 +333,7 @@ async fn a_store_in_memory_outlives_its_managers() {
 }
 
 #[tokio::test]
-async fn a_quorum_of_clones_in_memory_decides_by_its_majority() {
+async fn in_memory_quorum_decides_by_majority() {
     let nodes = [Node::in_memory(), Node::in_memory(), Node::in_memory()];
     let all = LockManager::quorum(nodes.to_vec()).build().unwrap();
     let _minority = manager_of(nodes[0].clone()).lock("k").await.unwrap();
@@ -343,7 +343,7 @@ async fn a_quorum_of_clones_in_memory_decides_by_its_majority() {
     assert!(all.lock("k").try_acquire().await.unwrap_err().is_contended());
 }
 
-/// Takes, looks at, extends and releases a lock.
+/// Acquires, inspects, extends and releases a lock.
 async fn assert_works(manager: &LockManager) {
     let guard = with_timeout(manager.lock("k").ttl(secs(60)).acquire()).await.unwrap();
     let status = with_timeout(manager.inspect("k")).await.unwrap();
@@ -359,24 +359,24 @@ async fn assert_works(manager: &LockManager) {
 async fn assert_in_database_3(fixture: &Fixture, manager: &LockManager) {
     let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
     for server in fixture.servers() {
-        assert_eq!(server.get("k"), None, "nothing lies in database 0");
+        assert_eq!(server.get("k"), None, "the lock must not be in database 0");
         server.command(&["SELECT", "3"]);
     }
-    eventually("every server has it in database 3", async || {
+    eventually("every server has the lock in database 3", async || {
         fixture.servers().iter().all(|server| server.get("k").is_some())
     })
     .await;
     guard.release().await.unwrap();
 }
 
-/// Every server was greeted as RESP3 demands.
+/// Asserts that every server received `HELLO`, as RESP3 requires.
 fn assert_resp3(fixture: &Fixture) {
     for server in fixture.servers() {
         assert!(server.calls("hello") >= 1);
     }
 }
 
-/// Only these servers are blamed.
+/// Asserts that the error names a majority of the fixture's servers, and no others.
 fn assert_named(fixture: &Fixture, error: &Error) {
     assert!(matches!(error, Error::Unavailable { reached: 0, .. }), "{error:?}");
     assert!(error.node_errors().len() > fixture.servers().len() / 2);
@@ -393,9 +393,8 @@ fn patient(builder: LockManagerBuilder) -> LockManagerBuilder {
     builder.node_timeout(secs(10)).release_timeout(secs(10)).ttl(LONG_TTL)
 }
 
-/// A builder over pools of one connection each.
 #[tokio::test]
-async fn a_proxy_that_hangs_up_at_client_is_used_without_client_info() {
+async fn without_client_info_supports_proxy_that_disconnects_on_client_command() {
     let server = Server::start();
     let proxy = Proxy::start(&server);
     proxy.disconnect_all_on("CLIENT");
@@ -407,21 +406,21 @@ async fn a_proxy_that_hangs_up_at_client_is_used_without_client_info() {
     let node = Node::open(proxy.url()).unwrap().without_client_info();
     let manager = LockManager::single(node).node_timeout(secs(10)).build().unwrap();
     let guard = with_timeout(manager.lock("k").ttl(secs(600)).try_acquire()).await.unwrap();
-    // A waiter hears by a connection of its own.
+    // The subscriber has its own connection, which must skip `CLIENT SETINFO` too.
     let waiter = tokio::spawn(manager.lock("k").acquire());
-    eventually("it listens", async || server.calls("subscribe") > 0).await;
+    eventually("the waiter subscribes", async || server.calls("subscribe") > 0).await;
     guard.release().await.unwrap();
     with_timeout(waiter).await.unwrap().unwrap().release().await.unwrap();
 }
 
-/// Where the system tells of its connections, those of a manager are seen to wait for a sign of their peers.
+/// Linux lists each socket's keepalive timer in `/proc`.
 #[cfg(target_os = "linux")]
 #[tokio::test]
-async fn connections_find_out_when_their_peer_is_gone() {
+async fn connections_enable_tcp_keepalive() {
     let server = Server::start();
     let manager = LockManager::single(server.url()).build().unwrap();
     let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
-    eventually("it is probed", async || probed_within_a_minute(server.port()) >= 1).await;
+    eventually("a keepalive is due", async || probed_within_a_minute(server.port()) >= 1).await;
     drop(guard);
 }
 
@@ -441,6 +440,7 @@ fn probed_within_a_minute(port: u16) -> usize {
     timers.filter_map(due).count()
 }
 
+/// Returns a builder over pools of one connection each.
 fn pooled(fixture: &Fixture) -> LockManagerBuilder {
     patient(LockManager::quorum(fixture.servers().iter().map(pool)))
 }
@@ -453,7 +453,7 @@ fn pool(server: &Server) -> Pool {
 fn pool_of(url: &str) -> Pool {
     let mut config = Config::from_url(url);
     config.pool = Some(PoolConfig::new(1));
-    config.create_pool(Some(Runtime::Tokio1)).expect("the URL is good")
+    config.create_pool(Some(Runtime::Tokio1)).expect("the URL is valid")
 }
 
 fn login(server: &Server, password: &str) -> String {
@@ -477,7 +477,7 @@ async fn query(connection: &mut Connection, args: &[&str]) -> String {
     with_timeout(command.query_async(connection)).await.unwrap()
 }
 
-async fn a_pools_borrower_cannot_move_the_lane_to_another_database(fixture: Fixture) {
+async fn select_on_pooled_connection_does_not_change_lock_database(fixture: Fixture) {
     let mut pools = Vec::new();
     for server in fixture.servers() {
         let pool = pool(server);
@@ -491,7 +491,7 @@ async fn a_pools_borrower_cannot_move_the_lane_to_another_database(fixture: Fixt
     assert!(fixture.manager().lock("k").try_acquire().await.unwrap_err().is_contended());
 }
 
-async fn a_pool_in_full_use_still_locks(fixture: Fixture) {
+async fn try_acquire_succeeds_with_exhausted_pool(fixture: Fixture) {
     let pools: Vec<_> = fixture.servers().iter().map(pool).collect();
     let mut in_use = Vec::new();
     for pool in &pools {

@@ -1,4 +1,4 @@
-//! More calls at one moment than a connection takes at once: what waits in the client is no fault of the server.
+//! Bursts above a connection's in-flight limit. Time spent queued in the client must not count against the server.
 
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
@@ -11,10 +11,10 @@ use tokio::task::JoinHandle;
 
 use crate::support::{Proxy, Server, eventually, millis, secs, with_timeout};
 
-/// More than are under way at a time.
+/// More requests than a connection writes before it waits for replies.
 const CROWD: usize = 3_000;
 
-/// A manager whose connection stands, to a server that knows the scripts.
+/// Returns a connected manager whose server has cached the scripts.
 async fn warm(node: impl IntoNode, node_timeout: Duration) -> LockManager {
     let builder = LockManager::single(node).node_timeout(node_timeout);
     let manager = builder.release_timeout(secs(20)).ttl(secs(600)).build().unwrap();
@@ -28,7 +28,7 @@ async fn warm(node: impl IntoNode, node_timeout: Duration) -> LockManager {
     manager
 }
 
-/// Takes and releases so many locks, each in a task and all at the same time.
+/// Acquires and releases `count` locks concurrently, each in its own task.
 fn whole_lives(manager: &LockManager, count: usize) -> Vec<JoinHandle<Result<()>>> {
     let life = |n| {
         let request = manager.lock(format!("k{n}"));
@@ -43,22 +43,21 @@ async fn assert_all_succeed(lives: Vec<JoinHandle<Result<()>>>) {
     assert!(failed.is_empty(), "{} failed, the first: {}", failed.len(), failed[0]);
 }
 
-/// The thread is blocked between the moment when they ask and that when they are written.
+/// The thread blocks after the requests are enqueued and before they are written.
 #[tokio::test]
-async fn a_blocked_thread_is_no_fault_of_the_server() {
+async fn blocked_thread_does_not_time_out_requests() {
     let server = Server::start();
     let manager = warm(server.url(), secs(1)).await;
     let lives = whole_lives(&manager, CROWD);
-    // It runs once all have asked, and before what they ask is written.
+    // This task runs after all the others have enqueued their requests, and before the driver writes them.
     let blocking = tokio::spawn(async { std::thread::sleep(millis(2_500)) });
     assert_all_succeed(lives).await;
     blocking.await.unwrap();
 }
 
-/// Answers come in pieces, each a good while after the one before: long before the node timeout is over, but all of them
-/// together take far longer.
+/// Replies arrive in chunks. Each gap is well below the node timeout, but all replies together take much longer.
 #[tokio::test]
-async fn those_who_wait_behind_others_have_their_own_time() {
+async fn queued_requests_do_not_time_out_while_replies_arrive() {
     let server = Server::start();
     let proxy = Proxy::start(&server);
     let manager = warm(proxy.url(), secs(1)).await;
@@ -66,9 +65,9 @@ async fn those_who_wait_behind_others_have_their_own_time() {
     assert_all_succeed(whole_lives(&manager, CROWD)).await;
 }
 
-/// On the connection of a pool only a few are under way.
+/// A pool's connection has a low in-flight limit.
 #[tokio::test]
-async fn those_who_wait_for_room_have_their_own_time() {
+async fn requests_beyond_pool_in_flight_limit_do_not_time_out() {
     let server = Server::start();
     let proxy = Proxy::start(&server);
     let pool = deadpool_redis::Config::from_url(proxy.url()).create_pool(None).unwrap();
@@ -78,7 +77,7 @@ async fn those_who_wait_for_room_have_their_own_time() {
 }
 
 #[tokio::test]
-async fn whoever_waits_behind_a_silent_server_fails_too() {
+async fn queued_requests_fail_when_server_is_unresponsive() {
     let server = Server::start();
     let manager = warm(server.url(), millis(500)).await;
     server.pause();
@@ -87,10 +86,10 @@ async fn whoever_waits_behind_a_silent_server_fails_too() {
         assert!(error.is_unavailable(), "{error}");
     }
     server.resume();
-    eventually("nothing is left", async || server.lock_keys().is_empty()).await;
+    eventually("no lock is left", async || server.lock_keys().is_empty()).await;
 }
 
-/// Calls that have asked: each was polled once.
+/// Polls each call once, so that it enqueues its request.
 async fn asked<T: Future>(calls: impl Iterator<Item = T>) -> Vec<Pin<Box<T>>> {
     let mut calls: Vec<_> = calls.map(Box::pin).collect();
     poll_fn(|cx| {
@@ -102,7 +101,7 @@ async fn asked<T: Future>(calls: impl Iterator<Item = T>) -> Vec<Pin<Box<T>>> {
 }
 
 #[tokio::test]
-async fn what_was_given_up_in_a_crowd_is_undone_in_its_order() {
+async fn cancelled_burst_is_undone_in_order() {
     let server = Server::start();
     let proxy = Proxy::start(&server);
     let manager = warm(proxy.url(), secs(20)).await;
@@ -111,25 +110,25 @@ async fn what_was_given_up_in_a_crowd_is_undone_in_its_order() {
     drop(asked(requests).await);
     let last = manager.lock(format!("k{}", CROWD - 1)).try_acquire();
     proxy.heal();
-    drop(with_timeout(last).await.expect("it was given back before"));
-    eventually("nothing is left", async || server.lock_keys().is_empty()).await;
+    drop(with_timeout(last).await.expect("the cancelled acquire was undone first"));
+    eventually("no lock is left", async || server.lock_keys().is_empty()).await;
 }
 
-/// The connection is given up while more wait on it than may be under way. What arrives late is undone.
+/// The connection is retired with more requests queued than the in-flight limit. Acquires that arrive late are undone.
 #[tokio::test]
-async fn what_a_crowd_has_under_way_on_a_silent_connection_is_undone() {
+async fn burst_in_flight_on_stalled_connection_is_undone() {
     let server = Server::start();
     let proxy = Proxy::start(&server);
     let manager = warm(proxy.url(), millis(500)).await;
     proxy.stall();
     let lives = with_timeout(join_all(whole_lives(&manager, CROWD))).await;
-    assert!(lives.into_iter().any(|life| life.unwrap().is_err()), "it was silent");
+    assert!(lives.into_iter().any(|life| life.unwrap().is_err()), "the stall caused no failure");
     proxy.unstall();
-    eventually("the silent connection has ended", async || {
+    eventually("the stalled connection is closed", async || {
         let clients: String = server.query(&["CLIENT", "LIST", "TYPE", "normal"]);
-        // Beside the next, and that which asks.
+        // The new connection and the test's own remain.
         clients.lines().count() <= 2
     })
     .await;
-    eventually("nothing is left", async || server.lock_keys().is_empty()).await;
+    eventually("no lock is left", async || server.lock_keys().is_empty()).await;
 }

@@ -1,14 +1,14 @@
-//! What an outage costs in connections: pauses follow the work that was done, and not that somebody was let in.
+//! Reconnect rate during an outage. A connection resets the back-off only by working, not by being accepted.
 
 use redlatch::LockManager;
 use tokio::time::{Instant, sleep};
 
 use crate::support::{Proxy, Server, Stub, StubReply, eventually, millis, secs, with_timeout};
 
-/// The connections that one waiter may open in a second.
+/// Maximum number of connections per second that one waiter may cause.
 const MOST: f64 = 5.0;
 
-/// Has somebody wait for a server for a while, and asserts how many connections that has opened.
+/// Runs a waiter against `url` for a while, and asserts that it opens few connections.
 async fn assert_rests(url: String, accepted: impl Fn() -> usize) {
     let manager = LockManager::single(url).outage_patience(secs(600)).build().unwrap();
     let waiter = tokio::spawn(manager.lock("k").acquire());
@@ -17,7 +17,7 @@ async fn assert_rests(url: String, accepted: impl Fn() -> usize) {
 }
 
 async fn assert_few_come(accepted: impl Fn() -> usize) {
-    eventually("it connects", async || accepted() > 0).await;
+    eventually("the client connects", async || accepted() > 0).await;
     let (before, began) = (accepted() - 1, Instant::now());
     sleep(secs(4)).await;
     let (came, took) = (accepted() - before, began.elapsed());
@@ -29,17 +29,17 @@ async fn assert_rests_at(answer: fn(usize, &str) -> StubReply) {
     assert_rests(stub.url(), || stub.accepted()).await;
 }
 
-/// Whoever logs in says twice who it is.
+/// Number of commands in the handshake: two `CLIENT SETINFO`.
 const LOGIN: usize = 2;
 const OK: &str = "+OK\r\n";
 
 #[tokio::test]
-async fn a_server_that_is_silent_is_left_in_peace() {
+async fn reconnect_backs_off_when_server_never_replies() {
     assert_rests_at(|_, _| StubReply::Ignore).await;
 }
 
 #[tokio::test]
-async fn a_server_that_is_silent_after_the_login_is_left_in_peace() {
+async fn reconnect_backs_off_when_server_stops_replying_after_handshake() {
     assert_rests_at(
         |number, _| if number <= LOGIN { StubReply::Send(OK) } else { StubReply::Ignore },
     )
@@ -47,12 +47,12 @@ async fn a_server_that_is_silent_after_the_login_is_left_in_peace() {
 }
 
 #[tokio::test]
-async fn a_server_that_hangs_up_at_once_is_left_in_peace() {
+async fn reconnect_backs_off_when_server_disconnects_immediately() {
     assert_rests_at(|_, _| StubReply::SendAndClose("")).await;
 }
 
 #[tokio::test]
-async fn a_server_that_hangs_up_after_the_login_is_left_in_peace() {
+async fn reconnect_backs_off_when_server_disconnects_after_handshake() {
     assert_rests_at(
         |number, _| if number < LOGIN { StubReply::Send(OK) } else { StubReply::SendAndClose(OK) },
     )
@@ -60,7 +60,7 @@ async fn a_server_that_hangs_up_after_the_login_is_left_in_peace() {
 }
 
 #[tokio::test]
-async fn a_server_that_hangs_up_at_the_first_command_is_left_in_peace() {
+async fn reconnect_backs_off_when_server_disconnects_on_first_command() {
     assert_rests_at(|number, _| {
         if number <= LOGIN { StubReply::Send(OK) } else { StubReply::SendAndClose("") }
     })
@@ -68,20 +68,20 @@ async fn a_server_that_hangs_up_at_the_first_command_is_left_in_peace() {
 }
 
 #[tokio::test]
-async fn a_server_that_is_loading_is_left_in_peace() {
+async fn reconnect_backs_off_when_server_is_loading() {
     const LOADING: &str = "-LOADING Redis is loading the dataset in memory\r\n";
     assert_rests_at(|_, command| StubReply::Send(if command == "CLIENT" { OK } else { LOADING }))
         .await;
 }
 
 #[tokio::test]
-async fn a_server_without_the_database_is_left_in_peace() {
+async fn reconnect_backs_off_when_database_does_not_exist() {
     let server = Server::start();
     let proxy = Proxy::start(&server);
     let manager = LockManager::single(format!("{}/99", proxy.url()));
     let manager = manager.outage_patience(secs(600)).build().unwrap();
     let waiter = tokio::spawn(async move {
-        // It is told that waiting is of no use, and tries all the same.
+        // The error is permanent, so `acquire` fails at once. Keep retrying anyway.
         loop {
             drop(manager.lock("k").acquire().await);
             sleep(millis(1)).await;
@@ -91,15 +91,15 @@ async fn a_server_without_the_database_is_left_in_peace() {
     waiter.abort();
 }
 
-/// Beside the connection for locks there is one on which releases are heard.
+/// The count includes the subscriber's connection as well as the command connection.
 #[tokio::test]
-async fn a_server_that_dies_under_a_waiter_is_left_in_peace_and_found_again() {
+async fn waiter_backs_off_when_server_dies_and_acquires_after_restart() {
     let server = Server::start();
     let proxy = Proxy::start(&server);
     let manager = LockManager::single(proxy.url()).outage_patience(secs(600)).build().unwrap();
     assert!(server.foreign_lock("k", "another", secs(600)));
     let waiter = tokio::spawn(manager.lock("k").acquire());
-    eventually("it listens", async || server.calls("subscribe") > 0).await;
+    eventually("the waiter subscribes", async || server.calls("subscribe") > 0).await;
     server.kill();
     let before = proxy.accepted();
     assert_few_come(|| proxy.accepted() - before).await;

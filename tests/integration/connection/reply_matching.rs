@@ -334,8 +334,8 @@ async fn command_connection_is_not_used_for_pub_sub(driver: Driver) {
     }
 }
 
-/// With 7 or more I/O threads, Valkey 9.0.3 and 9.1.0 garble a message that a connection publishes to itself on a channel
-/// with a long name (valkey-io/valkey#4231). The replies behind it then shift by one.
+/// With 7 or more I/O threads, Valkey 9.0.3 and 9.1.0 garble a message that a connection publishes to itself on a
+/// channel with a long name (valkey-io/valkey#4231). The replies behind it then shift by one.
 #[tokio::test]
 async fn hand_overs_do_not_shift_replies_on_a_server_with_io_threads() {
     let trace = Trace::start();

@@ -1,8 +1,8 @@
-//! However long an outage lasts, it costs no more: pending undos end with their TTL, and nobody storms a dead node.
+//! Resource use stays bounded however long an outage lasts: pending undos end with their TTL, and reconnects back off.
 //!
-//! What an outage can leave pending ends with its TTL, so that its length counts in TTLs: ten minutes are twenty of the
-//! usual 30 s. With shorter ones twenty pass in seconds, and more would show no more. The pause between two connects
-//! grows to its longest, a second, within the first two.
+//! Pending work ends with its TTL, so an outage is best measured in TTLs. Ten minutes are twenty TTLs of the usual
+//! 30 s. With a shorter TTL, twenty pass in seconds, and a longer outage would show nothing new. The reconnect delay
+//! reaches its maximum of one second within the first two seconds.
 
 use std::net::TcpListener;
 use std::sync::Arc;
@@ -17,24 +17,24 @@ use tokio::time::timeout;
 
 use crate::support::{Fixture, Proxy, Server, eventually, millis, on_servers, secs, with_timeout};
 
-on_servers!(an_outage_of_silence_piles_nothing_up, an_outage_of_absence_piles_nothing_up);
+on_servers!(tasks_stay_bounded_while_servers_hang, tasks_stay_bounded_while_servers_are_down);
 
-/// Twenty of them pass in each outage here.
+/// Each outage here lasts twenty TTLs.
 const TTL: Duration = millis(200);
 const OUTAGE: Duration = secs(4);
-/// How many call at a time.
+/// Number of concurrent callers.
 const CALLERS: usize = 100;
 
-async fn an_outage_of_silence_piles_nothing_up(fixture: Fixture) {
+async fn tasks_stay_bounded_while_servers_hang(fixture: Fixture) {
     assert_nothing_piles_up(&fixture, Server::pause).await;
 }
 
-async fn an_outage_of_absence_piles_nothing_up(fixture: Fixture) {
+async fn tasks_stay_bounded_while_servers_are_down(fixture: Fixture) {
     assert_nothing_piles_up(&fixture, Server::kill).await;
 }
 
-/// What is pending stays below a bound that has nothing to do with the number of calls or the length of the outage,
-/// and is over soon after the last of the TTLs, although no server has come back.
+/// Asserts that the number of tasks stays below a bound that depends on neither the number of calls nor the length of
+/// the outage. The tasks must also end soon after the last TTL, although no server has recovered.
 async fn assert_nothing_piles_up(fixture: &Fixture, take_away: impl Fn(&Server)) {
     let before = tasks();
     let manager = fixture.builder().node_timeout(millis(50)).build().unwrap();
@@ -48,15 +48,15 @@ async fn assert_nothing_piles_up(fixture: &Fixture, take_away: impl Fn(&Server))
         drop(join_all(held.iter().map(|guard| guard.try_extend(secs(1)))).await);
         (most, calls) = (most.max(tasks()), calls + 2 * CALLERS);
     }
-    // The background task; and for each node a line, those before it that are undone on, and its notices.
+    // The background task, and for each node the current connection, retired connections and the subscriber.
     let bound = before + 1 + 6 * fixture.servers().len();
     assert!(most <= bound, "{most} tasks after {calls} calls, {before} before");
     drop(held);
     drop(manager);
-    eventually("nothing is pending any more", async || tasks() <= before).await;
+    eventually("all tasks have ended", async || tasks() <= before).await;
 }
 
-/// What a caller may do in an outage.
+/// Makes one of the calls that are typical during an outage: a single try, limited retries, or a cancelled acquire.
 async fn call(manager: &LockManager, place: usize) {
     let request = manager.lock(format!("k-{place}")).ttl(TTL);
     match place % 3 {
@@ -74,11 +74,11 @@ fn tasks() -> usize {
 }
 
 #[tokio::test]
-async fn undos_owed_to_a_silent_minority_end_with_their_ttl() {
+async fn undos_for_unresponsive_minority_end_with_ttl() {
     let fixture = Fixture::with_servers(3);
     let before = tasks();
     let manager = fixture.builder().node_timeout(millis(50)).build().unwrap();
-    eventually("all connections stand", async || {
+    eventually("all nodes are connected", async || {
         manager.ping().await.iter().all(|node| node.round_trip().is_ok())
     })
     .await;
@@ -90,12 +90,12 @@ async fn undos_owed_to_a_silent_minority_end_with_their_ttl() {
         drop(taken);
     }
     drop(manager);
-    // The third server has not answered any of the releases, and is silent yet.
-    eventually("nobody tries to tell it any more", async || tasks() <= before).await;
+    // The third server has not replied to any release, and is still paused.
+    eventually("the release retries have ended", async || tasks() <= before).await;
 }
 
 #[tokio::test]
-async fn a_dead_node_is_not_stormed() {
+async fn connects_to_dead_node_are_rate_limited() {
     let (url, connections) = a_port_that_hangs_up();
     let manager = LockManager::single(url).build().unwrap();
     let (began, mut calls) = (Instant::now(), 0);
@@ -107,10 +107,10 @@ async fn a_dead_node_is_not_stormed() {
     assert!(made <= most_connections(began), "{made} connections for {calls} calls");
 }
 
-/// An address that accepts and hangs up, and how often it has.
+/// Starts a listener that accepts connections and closes them. Returns its URL and the number accepted.
 fn a_port_that_hangs_up() -> (String, Arc<AtomicUsize>) {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a free port is found");
-    let url = format!("redis://{}", listener.local_addr().expect("it is bound"));
+    let url = format!("redis://{}", listener.local_addr().expect("the listener is bound"));
     let count = Arc::new(AtomicUsize::new(0));
     let counting = Arc::clone(&count);
     spawn(move || {
@@ -122,15 +122,15 @@ fn a_port_that_hangs_up() -> (String, Arc<AtomicUsize>) {
     (url, count)
 }
 
-/// How many connections a manager may make to a node that is no use: after a pause that doubles up to a second.
+/// Returns how many connections a manager may have opened to a dead node, with a back-off that doubles up to 1 s.
 fn most_connections(began: Instant) -> usize {
-    let seconds = usize::try_from(began.elapsed().as_secs()).expect("it is short");
-    // One at once, five in the first second and a half, and then one in each.
+    let seconds = usize::try_from(began.elapsed().as_secs()).expect("the seconds fit in usize");
+    // One immediately, five in the first 1.5 s, and then one per second.
     seconds + 8
 }
 
 #[tokio::test]
-async fn a_node_whose_handshake_takes_too_long_is_an_outage_until_it_does_not() {
+async fn handshake_timeout_is_outage_until_node_recovers() {
     let server = Server::start();
     let proxy = Proxy::start(&server);
     proxy.delay_handshakes(secs(3600));
@@ -147,7 +147,7 @@ async fn a_node_whose_handshake_takes_too_long_is_an_outage_until_it_does_not() 
     let made = proxy.accepted();
     assert!(made <= most_connections(began), "{made} connections in {:?}", began.elapsed());
     proxy.heal();
-    eventually("it is taken at last", async || {
+    eventually("the lock is acquired", async || {
         manager.lock("k").ttl(secs(600)).try_acquire().await.is_ok()
     })
     .await;
@@ -155,11 +155,11 @@ async fn a_node_whose_handshake_takes_too_long_is_an_outage_until_it_does_not() 
         let clients: String = server.query(&["CLIENT", "LIST", "TYPE", "normal"]);
         clients.lines().count() - 1
     };
-    eventually("one connection is left, beside the test's own", async || ours() == 1).await;
+    eventually("one connection is left besides the test's own", async || ours() == 1).await;
 }
 
 #[tokio::test]
-async fn a_slow_handshake_within_the_node_timeout_is_waited_for() {
+async fn slow_handshake_within_node_timeout_succeeds() {
     let server = Server::start();
     let proxy = Proxy::start(&server);
     proxy.delay_handshakes(secs(1));
@@ -167,5 +167,5 @@ async fn a_slow_handshake_within_the_node_timeout_is_waited_for() {
     let names = (0..CALLERS).map(|place| format!("k-{place}"));
     let taken = join_all(names.map(|name| manager.lock(name).try_acquire())).await;
     assert!(taken.iter().all(Result::is_ok), "{taken:?}");
-    assert_eq!(proxy.accepted(), 1, "all wait for one connection");
+    assert_eq!(proxy.accepted(), 1, "all callers share one connect");
 }
