@@ -1,7 +1,8 @@
-//! A claim guard: it owns a claim from before the first command, makes a lock of it, and releases it.
+//! [`ClaimGuard`] owns a claim from before its first command until its release.
 //!
-//! The future of an attempt holds the guard, and later the lock's guard does. Wherever either is dropped, every node that was
-//! asked and has not refused is asked to release, behind what it was asked before. That is why nothing is left behind.
+//! The attempt's future holds the guard first, and the `LockGuard` takes it over on success. Dropping either sends a
+//! release to every node that was sent a command and has not refused. The release is queued behind the earlier
+//! commands, so a cancelled acquire leaves no key behind.
 
 use std::{sync::Arc, time::Duration};
 
@@ -17,23 +18,23 @@ use crate::{
     types::{attempt_id::AttemptId, key::Key, token::OwnerToken},
 };
 
-/// A claim that is released when dropped, unless one of its methods has ended it.
+/// Releases its claim on drop, unless `release` or `disarm` has consumed it.
 #[derive(Debug)]
 pub(crate) struct ClaimGuard {
     claim: Option<Arc<Claim>>,
     engine: Arc<Engine>,
 }
 
-/// What a lock is held on.
+/// The terms on which a majority granted a lock.
 pub(crate) struct Grant {
     pub(crate) token: u64,
     pub(crate) ttl: Duration,
-    /// When its votes began to be asked for.
+    /// When the attempt started.
     pub(crate) started: Instant,
 }
 
 impl Engine {
-    /// Enters a claim into the ledger. From here on it is settled whatever becomes of its caller.
+    /// Creates a claim and registers it. From here on, the claim is cleaned up even if the caller is cancelled.
     pub(crate) fn arm(
         self: &Arc<Self>,
         key: Arc<Key>,
@@ -48,15 +49,15 @@ impl Engine {
         let claim = Arc::new(claim);
         self.registry.insert(claim.clone());
         let claim_guard = ClaimGuard { claim: Some(claim), engine: self.clone() };
-        // Asked after the entry: either `close` sees the claim, or this sees that the manager is closed.
+        // Checked after the insert: either `close` sees the claim, or this check sees that the manager is closed.
         self.check_open()?;
         Ok(claim_guard)
     }
 
-    /// Has a claim released that nobody needs any more, or undone, whatever has become of it.
+    /// Withdraws a claim and sends its release, whether or not the lock was ever held.
     ///
-    /// Rules 1, 7 and 8: from the withdrawal on no claiming command can follow, and whatever the manager asks a node after this
-    /// comes behind the release.
+    /// Safety rules 1, 7 and 8: after the withdrawal no command that could set the key is sent for this claim, and any
+    /// later command of this manager is queued behind the release.
     fn release(self: &Arc<Self>, claim: &Arc<Claim>) {
         claim.withdraw();
         self.registry.release(claim);
@@ -69,10 +70,11 @@ impl Engine {
         }
     }
 
-    /// Waits for what follows from releases, as long as one may take.
+    /// Awaits a future that depends on pending releases, for at most `release_timeout`.
     pub(super) async fn with_release_timeout<F: Future>(&self, future: F) -> Option<F::Output> {
         let deadline = Instant::now().checked_add(self.settings.release_timeout);
-        // The background task asks again for the releases that are due. If it lives on another runtime, that may rest.
+        // The background task retries releases. If it is on another runtime, that runtime may be idle, so the retries
+        // are also driven from here.
         if Handle::try_current().is_ok_and(|runtime| self.task_runtime() == Some(runtime.id())) {
             return self.quorum.wait_checking_timeouts(future, deadline).await;
         }
@@ -94,7 +96,7 @@ impl ClaimGuard {
         &self.engine
     }
 
-    /// Makes a held lock of the claim, for which a majority has voted, and has it watched.
+    /// Turns a claim that a majority has granted into a held lock, and schedules its renewal.
     pub(crate) fn hold(&self, Grant { token, ttl, started }: Grant, caller: &Span) -> Result<()> {
         let claim = self.claim();
         let key = claim.key();
@@ -112,13 +114,13 @@ impl ClaimGuard {
             let elapsed = clock::now() - started;
             return Err(Error::ValidityExpired { key, ttl, elapsed });
         }
-        // Asked once the lock is held: either `close` sees it, or this sees that the manager is closed.
+        // Checked after `try_hold`: either `close` sees the held lock, or this check sees that the manager is closed.
         self.engine.check_open()?;
         self.engine.schedule_renewal(claim);
         Ok(())
     }
 
-    /// Gives the claim up without releasing it: from here on, the TTL or somebody else ends it.
+    /// Gives up the claim without releasing it. The key stays until it expires or another guard releases it.
     pub(crate) fn disarm(mut self) {
         if let Some(claim) = self.claim.take() {
             claim.forget();
@@ -126,13 +128,13 @@ impl ClaimGuard {
         }
     }
 
-    /// Releases the lock, and waits for the nodes' verdict as long as the release timeout allows. Whether anybody waits or
-    /// not, the keeper sees the release through.
+    /// Releases the lock and waits up to `release_timeout` for the result. The engine completes the release even if the
+    /// wait times out or is cancelled.
     pub(crate) async fn release(mut self) -> Result<()> {
         let Some(claim) = self.claim.take() else { return Ok(()) };
         let engine = &self.engine;
         engine.release(&claim);
-        // Whether they have told is looked at next.
+        // After a timeout, `release_result` returns `None`.
         let _in_time = engine.with_release_timeout(claim.wait(Condition::Released)).await;
         claim.release_result().unwrap_or_else(|| Err(claim.release_error()))
     }

@@ -1,4 +1,4 @@
-//! What the log and `on_renewal` are told of a lock's life.
+//! Reports renewals and lost locks to the log and to the `on_renewal` callback.
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
@@ -15,7 +15,7 @@ use crate::{
     types::event::RenewalEvent,
 };
 
-/// Tells the log and the owner that a renewal failed.
+/// Logs a failed renewal and emits [`RenewalEvent::Failed`].
 pub(super) fn emit_failed(claim: &Claim, summary: RoundSummary, remaining: Duration) {
     let key = claim.key().to_owned();
     let error = summary.into_error(claim.key());
@@ -23,7 +23,7 @@ pub(super) fn emit_failed(claim: &Claim, summary: RoundSummary, remaining: Durat
     emit(claim, || RenewalEvent::Failed { key, error, remaining });
 }
 
-/// Tells the owner that a lock is not renewed any more, and ends at this time.
+/// Stops renewal and emits [`RenewalEvent::Stopped`], at most once per lock. The lock expires at `deadline`.
 pub(super) fn emit_stopped(claim: &Claim, deadline: Instant) {
     if !claim.stop_renewal() {
         return;
@@ -33,8 +33,9 @@ pub(super) fn emit_stopped(claim: &Claim, deadline: Instant) {
     emit(claim, || RenewalEvent::Stopped { key: claim.key().to_owned(), valid_until });
 }
 
-/// Tells the log and the owner that a lock is lost, once. If it has expired because its last renewal failed, that is the
-/// cause, or else what the caller knows.
+/// Logs a loss and emits [`RenewalEvent::Lost`], at most once per lock.
+///
+/// For an expired lock, the logged cause is the last renewal failure, or `cause` if there was none.
 pub(crate) fn emit_lost(claim: &Claim, cause: Option<&str>) {
     let Some(reason) = claim.take_loss_event() else { return };
     let _span = claim.span().entered();
@@ -85,7 +86,7 @@ pub(super) fn warn_unreported_loss(claim: &Claim) {
     );
 }
 
-/// Calls the owner's callback, if there is one. A panic in it is the owner's own affair.
+/// Calls the `on_renewal` callback, if any. A panic in the callback is caught and logged.
 pub(super) fn emit(claim: &Claim, event: impl FnOnce() -> RenewalEvent) {
     let renewal = claim.renewal();
     let Some(on_event) = renewal.and_then(|renewal| renewal.on_event.as_ref()) else { return };

@@ -1,4 +1,4 @@
-//! Extending: one round that gives a held lock more time, and its repetition while the lock is valid.
+//! Explicit extension of a held lock, with or without retries.
 
 use std::{sync::Arc, time::Duration};
 
@@ -15,7 +15,7 @@ use crate::{
 
 const BACKOFF: Backoff = Backoff::from_millis(10, 250);
 
-/// Extends, and tries again after transient failures, as long as the lock is valid.
+/// Extends the lock, retrying transient failures for as long as it is valid.
 pub(crate) async fn extend(engine: &Arc<Engine>, claim: &Arc<Claim>, ttl: Duration) -> Result<()> {
     let mut retries = 0_u32;
     let mut outage_error = None;
@@ -30,7 +30,7 @@ pub(crate) async fn extend(engine: &Arc<Engine>, claim: &Arc<Claim>, ttl: Durati
                 sleep((delay + jitter(delay)).min(remaining)).await;
                 retries = retries.saturating_add(1);
             }
-            // The validity ran out in the outage, before the next round or in it: the outage is what to tell.
+            // The lock expired during an outage, between rounds or in the last one. Report the outage as the cause.
             Err(error) if error.is_not_held() && !claim.is_taken() => {
                 return Err(outage_error.unwrap_or(error));
             }
@@ -39,7 +39,7 @@ pub(crate) async fn extend(engine: &Arc<Engine>, claim: &Arc<Claim>, ttl: Durati
     }
 }
 
-/// Extends in one round.
+/// Extends the lock in a single round, without retries.
 pub(crate) async fn extend_once(
     engine: &Arc<Engine>,
     claim: &Arc<Claim>,
@@ -51,20 +51,21 @@ pub(crate) async fn extend_once(
     engine.ensure_task();
     check_held(claim)?;
     let nodes = &engine.quorum;
-    // Rule 5: the claim's end is moved and the clock is read before anything is sent. An extend creates no key, and only a
-    // majority of yeses is a success: a minority's cannot move the deadline.
+    // Safety rule 5: raise the claim's maximum expiry and read the clock before sending. An extend never creates a key,
+    // and succeeds only with a majority: confirmations from a minority cannot move the deadline.
     let command = claim.touch_command(ttl, TouchMode::Extend);
     let sent = clock::now();
     let round = nodes.send_round(claim, 0..nodes.len(), command, sent);
     nodes.wait_for(claim, Condition::Confirmed { round }, None).await;
     let valid_until = engine.settings.clock_drift.deadline(sent, ttl);
-    // All from one look. A node may have confirmed another round since, which gives the lock less time.
+    // Read everything from one snapshot. The deadline is checked too, because a node may since have confirmed another
+    // round that gives the lock less time.
     let (is_confirmed, summary) = claim.read(|state| {
         let is_confirmed = state.confirmed(round) >= nodes.needed();
         (is_confirmed && state.has_quorum_until(valid_until), state.summary(round))
     });
     match check_held(claim) {
-        // Too late. Whether the nodes were slow or out of reach, the rest of the round has told.
+        // The lock expired before a majority replied. Fall through to report which nodes were slow or unreachable.
         Err(Error::NotHeld { .. }) if summary.reached < nodes.needed() && !claim.is_taken() => {}
         held => held?,
     }

@@ -1,4 +1,4 @@
-//! The keeper: what all clones of a manager share, and what goes on behind their callers' backs.
+//! The state that all clones of a manager share: the nodes, the open claims, the wait queues and the background task.
 
 pub(crate) mod claim_guard;
 mod events;
@@ -29,13 +29,13 @@ use crate::{
     },
 };
 
-/// What all clones of a manager, its requests and its guards share.
+/// The state shared by all clones of a manager, its requests and its guards.
 #[derive(Debug)]
 pub(crate) struct Engine {
     pub(crate) settings: Settings,
     pub(crate) quorum: Arc<Quorum>,
     pub(crate) registry: Arc<Registry>,
-    /// Who waits for what in this process.
+    /// This manager's waiters, queued by key.
     pub(crate) queues: Arc<Queues>,
     runtimes: Mutex<Runtimes>,
 }
@@ -57,7 +57,7 @@ impl Engine {
         Self { settings, quorum, registry, queues, runtimes: Mutex::default() }
     }
 
-    /// Names what a lock is kept under, unless some node cannot keep it.
+    /// Builds the Redis key names of a lock. With a cluster node, the lock and its counter must hash to the same slot.
     pub(crate) fn key(&self, name: String, fencing: Fencing) -> Result<Key> {
         let key = Key::new(&self.settings.key_prefix, name, fencing)?;
         if self.quorum.has_cluster() && !key.is_single_slot() {
@@ -69,12 +69,12 @@ impl Engine {
         Ok(key)
     }
 
-    /// Refuses work that begins after `close`.
+    /// Fails with [`Error::Closed`] once `close` has been called.
     pub(crate) fn check_open(&self) -> Result<()> {
         if self.registry.is_closed() { Err(Error::Closed) } else { Ok(()) }
     }
 
-    /// Refuses to wait for a node where tokio cannot wake anybody.
+    /// Fails unless a tokio runtime is available to drive timers and I/O.
     pub(crate) fn check_runtime(&self) -> Result<()> {
         match Handle::try_current() {
             Ok(_) => self.settings.background.check(),
@@ -82,37 +82,38 @@ impl Engine {
         }
     }
 
-    /// Has a lock renewed and its loss told.
+    /// Hands a lock to the background task, which renews it and reports its loss. Does nothing without auto-renewal.
     pub(crate) fn schedule_renewal(self: &Arc<Self>, claim: &Arc<Claim>) {
         if claim.renewal().is_none() {
             return;
         }
         if !self.send_to_task(claim) {
-            // It finds the lock in the ledger.
+            // A new task picks the claim up from the registry.
             self.ensure_task();
         }
     }
 
-    /// Lets the background see a lock that it is to renew.
+    /// Yields so that the background task receives a newly acquired lock before the caller can block the thread.
     pub(crate) async fn yield_to_renewal_task(&self, renewal: Option<&RenewalConfig>) {
         if renewal.is_some() {
             self.settings.background.yield_to_tasks().await;
         }
     }
 
-    /// Refuses new work, ends every live guard, and waits for the releases. Returns how many claims are left.
+    /// Rejects new work, invalidates every live guard and waits for pending releases. Returns the number of claims that
+    /// are still unreleased.
     pub(crate) async fn close(self: &Arc<Self>) -> usize {
         self.invalidate_all();
         let registry = &self.registry;
         if Handle::try_current().is_ok() && !registry.is_empty() {
             self.ensure_task();
-            // Whether they all made it is counted next.
+            // A timeout shows up in the count below.
             let _drained = self.with_release_timeout(registry.drained()).await;
         }
         registry.unreleased_count()
     }
 
-    /// Refuses new work, and ends every live guard.
+    /// Rejects new work and marks every held lock as lost with [`LossReason::Closed`].
     fn invalidate_all(&self) {
         self.registry.close();
         for claim in self.registry.open_claims().iter().filter(|claim| !claim.is_withdrawn()) {
@@ -121,17 +122,17 @@ impl Engine {
         }
     }
 
-    /// Closes the manager, and waits on this thread for the releases, unless it runs an async task.
+    /// Blocking version of [`close`](Self::close). Inside an async task it closes the manager without waiting.
     pub(crate) fn close_blocking(self: &Arc<Self>) -> usize {
         self.invalidate_all();
         if !self.registry.is_empty() && !is_in_task() {
-            // Without a thread for its timers it cannot wait. What is left is counted next.
+            // This fails if the dedicated thread cannot be started. The count below then includes the pending releases.
             let _waited = self.settings.background.block_on(self.close());
         }
         self.registry.unreleased_count()
     }
 
-    /// Waits on this thread for what `method` does, where that blocks no async task.
+    /// Blocks this thread on `future`. Inside an async task it fails instead, and suggests awaiting `method`.
     pub(crate) fn block_on<T>(
         &self,
         method: &str,
@@ -142,7 +143,7 @@ impl Engine {
                 "a blocking call would hold up its async task: await `{method}` instead"
             )));
         }
-        // A background task that has begun elsewhere goes on there.
+        // A background task that is already running stays on its runtime.
         if !self.is_task_running() {
             self.settings.background.use_dedicated_thread();
         }

@@ -1,4 +1,4 @@
-//! Outages: rounds that no majority of the nodes answers.
+//! Outage detection: classifies a round by whether a majority of the nodes replied.
 
 use std::time::Duration;
 
@@ -8,30 +8,30 @@ use crate::{claim::tally::RoundSummary, error::Error, types::backoff::Backoff};
 
 const BACKOFF: Backoff = Backoff::from_millis(20, 500);
 
-/// What a round says of the nodes.
+/// Whether a majority of the nodes is reachable, based on one round.
 #[derive(Debug)]
 pub(crate) enum QuorumHealth {
-    /// A majority answered.
+    /// A majority replied.
     Available,
-    /// No majority can answer: so many failed.
+    /// So many nodes failed that a majority cannot reply. A retry may succeed.
     Outage(Box<RoundSummary>),
-    /// The same, but asking again would not help: what is wrong is not mended by waiting.
+    /// Permanent errors alone, such as a wrong password, rule out a majority. Retrying will not help.
     PermanentFailure,
-    /// Too few were heard to tell.
+    /// Too few nodes have replied or failed to decide.
     Unknown,
 }
 
-/// An outage that lasts.
+/// An ongoing outage.
 #[derive(Clone, Debug)]
 pub(crate) struct Outage {
-    /// The start of the first round that no majority answered.
+    /// The start of the first round that did not reach a majority.
     pub(crate) started: Instant,
-    /// What the last round came to.
+    /// The result of the latest round.
     pub(crate) summary: RoundSummary,
 }
 
 impl QuorumHealth {
-    /// Judges a round by whom it has reached so far.
+    /// Classifies a round by the replies and errors received so far.
     pub(crate) fn from_summary(summary: RoundSummary) -> Self {
         let RoundSummary { needed, reached, errors, unheard } = &summary;
         let nodes = reached + errors.len() + unheard;
@@ -66,14 +66,14 @@ impl From<&Error> for QuorumHealth {
                 let unheard = *unheard;
                 Self::from_summary(RoundSummary { needed, reached, errors: nodes.clone(), unheard })
             }
-            // A majority granted it.
+            // A majority granted the lock, although too late.
             Error::ValidityExpired { .. } => Self::Available,
             _ => Self::Unknown,
         }
     }
 }
 
-/// The pause after so many rounds in a row that no majority answered: growing, with half of it jitter.
+/// The delay after `rounds` consecutive rounds without a majority. It grows exponentially, and half of it is jitter.
 pub(crate) fn outage_delay(rounds: u32) -> Duration {
     BACKOFF.jittered_delay(rounds.saturating_sub(1))
 }
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn the_pause_grows_with_the_rounds_and_is_half_jitter() {
+    fn outage_delay_grows_with_rounds_and_is_half_jitter() {
         for (rounds, max_delay) in [(1, 20), (2, 40), (5, 320), (6, 500), (u32::MAX, 500)] {
             let max_delay = Duration::from_millis(max_delay);
             let delays: Vec<_> = (0..1_000).map(|_| outage_delay(rounds)).collect();
@@ -113,13 +113,13 @@ mod tests {
     }
 
     #[test]
-    fn a_majority_of_answers_is_no_outage() {
+    fn majority_of_replies_is_available() {
         assert!(matches!(health(3, 2, &errors(1, 0)), QuorumHealth::Available));
         assert!(matches!(health(1, 1, &[]), QuorumHealth::Available));
     }
 
     #[test]
-    fn one_answer_does_not_hide_that_the_others_fail() {
+    fn failed_majority_is_outage_despite_one_reply() {
         let QuorumHealth::Outage(summary) = health(3, 1, &errors(2, 0)) else {
             panic!("an outage")
         };
@@ -128,18 +128,18 @@ mod tests {
     }
 
     #[test]
-    fn one_answer_alone_tells_nothing() {
+    fn one_reply_and_one_error_of_three_is_unknown() {
         assert!(!health(3, 1, &errors(1, 0)).is_known());
     }
 
     #[test]
-    fn what_is_not_mended_by_waiting_is_no_outage_where_it_rules_a_majority_out() {
+    fn permanent_errors_that_prevent_majority_are_not_outage() {
         assert!(matches!(health(3, 0, &errors(1, 2)), QuorumHealth::PermanentFailure));
         assert!(health(3, 0, &errors(2, 1)).is_outage());
     }
 
     #[test]
-    fn only_an_outage_is_out_and_only_too_few_tell_nothing() {
+    fn is_outage_and_is_known_match_variants() {
         let all =
             [(2, 0, 0), (0, 2, 0), (0, 0, 2), (1, 1, 0)].map(|(reached, transient, permanent)| {
                 health(3, reached, &errors(transient, permanent))
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_says_of_the_nodes_what_its_round_did() {
+    fn health_from_error_reflects_failed_round() {
         let unavailable = |reached, failed, unheard| {
             let (key, nodes) = ("k".to_owned(), errors(failed, 0));
             QuorumHealth::from(&Error::Unavailable { key, needed: 2, reached, nodes, unheard })

@@ -1,4 +1,4 @@
-//! The quorum: the nodes that vote, and the ways to them.
+//! The nodes of a manager and their clients: sends rounds, waits for their results and subscribes to release notices.
 
 use std::{
     convert::Infallible,
@@ -36,7 +36,7 @@ pub(crate) struct Quorum {
 }
 
 impl Quorum {
-    /// `on_release`: is told what becomes of releases.
+    /// The connections call `on_release` as the replies to a release arrive.
     pub(crate) fn new(
         nodes: Vec<Node>,
         settings: &Settings,
@@ -62,7 +62,7 @@ impl Quorum {
         self.nodes.len()
     }
 
-    /// How many nodes are a majority.
+    /// The number of nodes that form a majority.
     pub(crate) const fn needed(&self) -> usize {
         quorum(self.nodes.len())
     }
@@ -79,13 +79,14 @@ impl Quorum {
         self.nodes.iter().any(Node::is_cluster)
     }
 
-    /// Hears of no more releases.
+    /// Closes the pub/sub connections, which stops release notices.
     pub(crate) fn close_subscribers(&self) {
         self.clients.iter().for_each(NodeClient::close_subscriber);
     }
 
-    /// Asks nodes something about a claim, which counts from `sent` on. Returns the number of the round. Nobody has to wait for
-    /// the answers: they are noted on the claim.
+    /// Sends `command` for `claim` to `nodes` and returns the round number. Validity is measured from `sent`.
+    ///
+    /// Replies are recorded on the claim whether or not the caller waits for them.
     pub(crate) fn send_round(
         &self,
         claim: &Arc<Claim>,
@@ -96,7 +97,8 @@ impl Quorum {
         self.send_round_with(claim, nodes, command, sent, WriteMode::Now)
     }
 
-    /// The same, written at once or with others that follow: see [`flush`](Self::flush).
+    /// Like [`send_round`](Self::send_round), but [`WriteMode::Later`] buffers the commands until
+    /// [`flush`](Self::flush).
     pub(crate) fn send_round_with(
         &self,
         claim: &Arc<Claim>,
@@ -113,12 +115,12 @@ impl Quorum {
         round
     }
 
-    /// Writes what was to be written later.
+    /// Writes the commands buffered by [`WriteMode::Later`].
     pub(crate) fn flush(&self) {
         self.clients.iter().for_each(NodeClient::flush);
     }
 
-    /// Waits until the nodes' answers tell something of a claim, until then at the most. Returns whether they do.
+    /// Waits until `claim` meets `condition`. Returns `false` if `deadline` passes first.
     pub(crate) fn wait_for(
         &self,
         claim: &Claim,
@@ -128,8 +130,10 @@ impl Quorum {
         self.wait_checking_timeouts(claim.wait(condition), deadline).map(|output| output.is_some())
     }
 
-    /// Waits for something that follows from the nodes' answers, until then at the most. Where the connections' own tasks do not
-    /// run, since their thread is blocked or their runtime rests, it is found out here which answers do not come.
+    /// Awaits a future that depends on node replies. Returns `None` if `deadline` passes first.
+    ///
+    /// Also times out overdue requests. The connection drivers normally do that, but their thread may be blocked or
+    /// their runtime idle.
     pub(crate) fn wait_checking_timeouts<F: Future>(
         &self,
         future: F,
@@ -141,8 +145,8 @@ impl Quorum {
         })
     }
 
-    /// The nodes in an order that is the key's own: the same in every process, another for most other keys.
-    /// Those that cannot be reached at this moment come last.
+    /// The order in which to probe the nodes for `key`. Every process gets the same order for a key, and different keys
+    /// are spread across the nodes. Nodes that are currently down come last.
     pub(crate) fn probe_order(&self, key: &Key) -> Vec<usize> {
         let mut order: Vec<usize> = (0..self.nodes.len()).collect();
         order.sort_by_cached_key(|&node| {
@@ -151,19 +155,19 @@ impl Quorum {
         order
     }
 
-    /// Whether a majority of nodes can be asked without connecting first.
+    /// Whether a majority of the nodes is connected.
     pub(crate) fn is_majority_up(&self) -> bool {
         self.clients.iter().filter(|client| client.is_up()).count() >= self.needed()
     }
 
-    /// Opens connections to the nodes that have none as soon as it is time for the next, as long as this is awaited.
+    /// Reconnects each disconnected node as soon as its backoff allows, for as long as this future is polled.
     pub(crate) async fn keep_reconnecting(&self) -> Infallible {
-        // Every waiter has room for this future, and few need it.
+        // Boxed because this future is part of every waiter's future, and few waiters poll it.
         Box::pin(join_all(self.clients.iter().map(NodeClient::keep_reconnecting))).await;
         pending().await
     }
 
-    /// Listens for the releases of these keys at every node, as long as the returned value lives.
+    /// Subscribes to the release notices of `keys` on every node, until the returned value is dropped.
     pub(crate) fn subscribe(&self, keys: &[Arc<Key>]) -> Subscriptions {
         Subscriptions {
             by_key: keys
@@ -175,20 +179,21 @@ impl Quorum {
     }
 }
 
-/// Somebody listens for the releases of one key or several.
+/// Subscriptions to the release notices of one or more keys.
 pub(crate) struct Subscriptions {
-    /// At each node, for each key.
+    /// For each key, its subscriptions on the nodes.
     by_key: Vec<Vec<NodeSubscription>>,
     needed: usize,
 }
 
 impl Subscriptions {
-    /// Goes on listening if the runtime has ended on which that was done.
+    /// Restarts any subscriber task whose runtime has shut down.
     pub(crate) fn ensure_task(&self) {
         self.by_key.iter().flatten().for_each(NodeSubscription::ensure_task);
     }
 
-    /// Whether a release of any of the keys is sure to be heard: it reaches a majority, and a majority is listened to.
+    /// Whether every key has an active subscription on a majority of the nodes. A release also reaches a majority, so
+    /// at least one subscribed node then announces it.
     pub(crate) fn covers_majority(&self) -> bool {
         self.by_key
             .iter()
@@ -196,7 +201,7 @@ impl Subscriptions {
     }
 }
 
-/// Passes the nodes' notices on to those who wait.
+/// Returns the callback that forwards release notices to the wait queues.
 fn notice_handler(quorum: Weak<Quorum>, queues: Arc<Queues>) -> OnNotice {
     Arc::new(move |node, key, notice| match notice {
         Notice::Missed => queues.resync(&key.name),

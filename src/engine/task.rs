@@ -1,9 +1,8 @@
-//! The background task of a manager: it renews, and repeats releases.
+//! The manager's background task, which renews locks and retries releases, and the runtimes it can run on.
 //!
-//! The runtimes that a manager is used on, and on which of them its background task lives.
-//!
-//! The task begins on the runtime of the first use. When that ends, the task moves to another. If there is none, what is to
-//! do stays in the ledger until the next use.
+//! The task starts on the runtime where the manager is first used. When that runtime shuts down, the task moves to
+//! another runtime that the manager has been used on. If there is none, pending work stays in the registry until the
+//! next use.
 
 use std::{
     convert::Infallible,
@@ -29,14 +28,14 @@ use crate::{
     targets,
 };
 
-/// What the background task owns. If its runtime ends before the manager, the task moves on.
+/// The state of the background task. Dropping it, as a runtime shutdown does, restarts the task on another runtime.
 pub(super) struct Task {
-    /// The locks to watch over.
+    /// Newly acquired locks to renew.
     pub(super) inbox: mpsc::UnboundedReceiver<Arc<Claim>>,
     pub(super) engine: Weak<Engine>,
     pub(super) registry: Arc<Registry>,
     pub(super) runtime: runtime::Id,
-    /// It lasts as long as the task.
+    /// Keeps the dedicated runtime, if any, alive for as long as the task.
     pub(super) _background: Background,
 }
 
@@ -51,10 +50,10 @@ impl Drop for Task {
     }
 }
 
-/// The background task. It ends when the manager and all its guards are gone and everything is released.
+/// Runs the background task until the manager and all its guards are dropped and every release has finished.
 pub(super) async fn run(mut task: Task) {
     let registry = task.registry.clone();
-    // A panic in one, as of a callback, is no end of the others.
+    // Each batch is wrapped in `catch_unwind`, so that a panic in one does not abort the others.
     let mut batches = FuturesUnordered::new();
     let mut scheduler = Scheduler::new(registry.quorum().clone(), registry.clone());
     let mut is_open = true;
@@ -66,7 +65,7 @@ pub(super) async fn run(mut task: Task) {
         let retry_at = registry.next_retry();
         tokio::select! {
             biased;
-            // First, since it is never busy for long: a flood of releases must not hold renewals up.
+            // Polled first so that a flood of releases cannot delay renewals. Its work per poll is bounded.
             batch = scheduler.next() => batches.push(AssertUnwindSafe(batch).catch_unwind()),
             received = task.inbox.recv(), if is_open => match received {
                 Some(claim) => scheduler.add(&claim),
@@ -85,17 +84,17 @@ pub(super) async fn run(mut task: Task) {
 #[derive(Debug, Default)]
 pub(super) struct Runtimes {
     inbox: Option<Inbox>,
-    /// Those that the manager was used on and that have not ended.
+    /// The runtimes that the manager has been used on and that have not shut down.
     known: Vec<KnownRuntime>,
-    /// The log knows that locks are dropped after the runtime has ended.
+    /// Whether the warning about locks dropped after runtime shutdown has been logged.
     warned_no_runtime: bool,
 }
 
-/// The way to the background task.
+/// The sending side of the background task's channel.
 #[derive(Debug)]
 struct Inbox {
     sender: mpsc::UnboundedSender<Arc<Claim>>,
-    /// Where the task runs.
+    /// The runtime that the task runs on.
     runtime: runtime::Id,
 }
 
@@ -103,18 +102,18 @@ struct Inbox {
 #[derive(Debug)]
 struct KnownRuntime {
     runtime: Handle,
-    /// The manager's stay there ends when this is dropped.
+    /// Dropping this ends the task that holds the [`RuntimeExitGuard`] for this runtime.
     _drop_tx: oneshot::Sender<Infallible>,
 }
 
-/// The manager's stay on a runtime, which ends with that.
+/// Held by an idle task to detect that its runtime has shut down. On drop, it removes the runtime from the known ones.
 struct RuntimeExitGuard {
     engine: Weak<Engine>,
     runtime: runtime::Id,
 }
 
 impl Engine {
-    /// Makes sure that the background task runs, if there is a runtime for it.
+    /// Starts the background task if it is not running and a runtime is available.
     pub(crate) fn ensure_task(self: &Arc<Self>) {
         let Some(runtime) = self.settings.background.runtime() else { return };
         if self.task_runtime() == Some(runtime.id()) {
@@ -122,7 +121,7 @@ impl Engine {
         }
         let drop_rx = lock(&self.runtimes).register(&runtime);
         self.ensure_task_on(&runtime);
-        // Where the background task runs, its own end tells of the runtime's.
+        // The background task's own runtime needs no exit guard, because dropping the task detects the shutdown.
         if let Some(drop_rx) = drop_rx
             && self.task_runtime() != Some(runtime.id())
         {
@@ -140,17 +139,17 @@ impl Engine {
             return;
         }
         let (sender, receiver) = mpsc::unbounded_channel();
-        // The claims own callbacks of the user's, and so are dropped after the mutex.
+        // The claims own user callbacks, so `claims` must be dropped after the mutex is unlocked.
         let claims = self.registry.open_claims();
         for claim in &claims {
             if claim.renewal().is_some() && claim.was_held() && !claim.is_withdrawn() {
-                // The receiver is still here.
+                // Cannot fail: `receiver` is still in scope.
                 let _sent = sender.send(claim.clone());
             }
         }
         runtimes.inbox = Some(Inbox { sender, runtime: runtime.id() });
         runtimes.warned_no_runtime = false;
-        // A runtime that is ending drops the task at once, and the end of the task takes this mutex.
+        // Unlock before spawning: a runtime that is shutting down drops the task at once, and `Task::drop` locks again.
         drop(runtimes);
         let task = Task {
             inbox: receiver,
@@ -162,8 +161,8 @@ impl Engine {
         rt::spawn(runtime, run(task));
     }
 
-    /// Goes on elsewhere, if the manager was used on another runtime than the one that has ended. Returns whether it
-    /// does.
+    /// Restarts the background task on another known runtime after `ended` has shut down. Returns whether the task is
+    /// running.
     pub(super) fn migrate_from(self: &Arc<Self>, ended: runtime::Id) -> bool {
         self.remove_runtime(ended);
         let others: Vec<_> =
@@ -176,7 +175,7 @@ impl Engine {
         lock(&self.runtimes).known.retain(|known| known.runtime.id() != ended);
     }
 
-    /// Where the background task runs, if it does.
+    /// The runtime of the background task, if it is running.
     pub(super) fn task_runtime(&self) -> Option<runtime::Id> {
         lock(&self.runtimes).inbox().map(|inbox| inbox.runtime)
     }
@@ -185,12 +184,12 @@ impl Engine {
         self.task_runtime().is_some()
     }
 
-    /// Gives a lock to the background task. `false`: there is none.
+    /// Sends a lock to the background task. Returns `false` if the task is not running.
     pub(super) fn send_to_task(&self, claim: &Arc<Claim>) -> bool {
         lock(&self.runtimes).inbox().is_some_and(|inbox| inbox.sender.send(claim.clone()).is_ok())
     }
 
-    /// Tells the log of the first lock that is dropped where there is no runtime any more.
+    /// Warns about the first lock that is dropped when no runtime is left to release it.
     pub(super) fn warn_no_runtime(&self, claim: &Claim) {
         if claim.mark_orphaned() && !mem::replace(&mut lock(&self.runtimes).warned_no_runtime, true)
         {
@@ -209,8 +208,10 @@ impl Runtimes {
         self.inbox.as_ref().filter(|inbox| !inbox.sender.is_closed())
     }
 
-    /// Remembers a runtime until it ends: a handle keeps descriptors of it open. Returns what tells that the manager has
-    /// gone, if the runtime is new.
+    /// Records a runtime. The entry must be removed at shutdown, because a `Handle` keeps the runtime's file
+    /// descriptors open.
+    ///
+    /// For a new runtime, returns a receiver that completes when the manager is dropped.
     fn register(&mut self, runtime: &Handle) -> Option<oneshot::Receiver<Infallible>> {
         if self.known.iter().any(|known| known.runtime.id() == runtime.id()) {
             return None;

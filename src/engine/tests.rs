@@ -1,4 +1,4 @@
-//! The keeper among nodes that fail: extends, releases that are owed, and who is let in.
+//! Tests of the engine with failing nodes: extends, release retries and waking the next waiter.
 
 use std::{slice::from_ref, time::Duration};
 
@@ -21,7 +21,7 @@ use crate::{
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// A manager over nodes in memory, the switches of their faults, and the key `k`. Its timeouts are a second.
+/// A manager with in-memory nodes, their fault handles and the key `k`. The node and release timeouts are one second.
 pub(crate) struct Fixture {
     pub(crate) manager: LockManager,
     pub(crate) engine: Arc<Engine>,
@@ -40,7 +40,7 @@ impl Fixture {
         Self { manager, engine, faults, key }
     }
 
-    /// The manager of another process, which knows only these nodes.
+    /// A second manager on a subset of the nodes, standing in for another process.
     pub(crate) fn other_manager(&self, nodes: &[usize]) -> LockManager {
         let nodes = nodes.iter().map(|node| self.engine.quorum.node(*node).clone());
         LockManager::quorum(nodes).build().unwrap()
@@ -64,7 +64,7 @@ fn was_notified(queue_guard: &QueueGuard) -> bool {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_extend_that_nobody_answers_fails_although_the_lock_lasts_so_long() {
+async fn try_extend_fails_during_outage_even_if_lock_outlasts_new_ttl() {
     let fixture = Fixture::new(1);
     let guard = fixture.lock(100 * SECOND).await;
     fixture.faults[0].down();
@@ -72,7 +72,7 @@ async fn an_extend_that_nobody_answers_fails_although_the_lock_lasts_so_long() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lock_that_ends_during_its_extend_tells_of_an_outage_only_if_that_is_why() {
+async fn lock_lost_during_extend_is_unavailable_only_if_outage_caused_loss() {
     let error = async |nodes, fail: fn(&[Faults])| {
         let fixture = Fixture::new(nodes);
         let guard = fixture.lock(SECOND / 4).await;
@@ -89,7 +89,7 @@ async fn a_lock_that_ends_during_its_extend_tells_of_an_outage_only_if_that_is_w
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_release_that_a_majority_confirms_lets_the_next_in_and_is_never_warned_of() {
+async fn release_confirmed_by_majority_wakes_next_waiter_without_warning() {
     let fixture = Fixture::new(3);
     let queue_guard = fixture.enqueue();
     let guard = fixture.lock(5 * SECOND).await;
@@ -100,11 +100,11 @@ async fn a_release_that_a_majority_confirms_lets_the_next_in_and_is_never_warned
     assert!(fixture.engine.registry.next_retry().unwrap() >= clock::now() + SECOND / 50);
     sleep(10 * SECOND).await;
     assert!(fixture.engine.registry.is_settled() && !claim.has_warned());
-    assert!((5..15).contains(&claim.release_tries().0), "the pauses grow");
+    assert!((5..15).contains(&claim.release_tries().0), "retries should back off");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_release_that_nobody_answers_is_warned_of_and_ends_with_the_ttl() {
+async fn unanswered_release_warns_and_stops_retrying_after_ttl() {
     let fixture = Fixture::new(1);
     let queue_guard = fixture.enqueue();
     let guard = fixture.lock(SECOND / 4).await;
@@ -119,7 +119,7 @@ async fn a_release_that_nobody_answers_is_warned_of_and_ends_with_the_ttl() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_release_that_is_owed_outlives_the_manager() {
+async fn pending_release_is_retried_after_manager_is_dropped() {
     let fixture = Fixture::new(1);
     let other_manager = fixture.other_manager(&[0]);
     let faults = fixture.faults[0].clone();
@@ -133,7 +133,7 @@ async fn a_release_that_is_owed_outlives_the_manager() {
 }
 
 #[test]
-fn a_release_that_ends_with_its_runtime_is_told_once() {
+fn release_orphaned_by_runtime_shutdown_is_reported_once() {
     let fixture = Fixture::new(1);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let guard = runtime.block_on(fixture.lock(1_000 * SECOND));
@@ -144,7 +144,7 @@ fn a_release_that_ends_with_its_runtime_is_told_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_ledger_tells_attempts_from_locks_and_locks_from_those_that_are_lost() {
+async fn registry_distinguishes_pending_held_and_lost_claims() {
     let fixture = Fixture::new(1);
     let registry = &fixture.engine.registry;
     for (id, is_pending) in [(AttemptId::EMPTY, true), (AttemptId::random(), false)] {
@@ -164,7 +164,7 @@ async fn the_ledger_tells_attempts_from_locks_and_locks_from_those_that_are_lost
 }
 
 #[tokio::test]
-async fn the_background_task_is_started_only_where_there_is_work_for_it() {
+async fn background_task_starts_only_when_needed() {
     let fixture = Fixture::new(1);
     let renewed = || {
         fixture.arm(
@@ -179,7 +179,7 @@ async fn the_background_task_is_started_only_where_there_is_work_for_it() {
 }
 
 #[test]
-fn a_first_use_that_blocks_keeps_the_background_off_the_callers_runtimes() {
+fn blocking_first_use_selects_dedicated_runtime() {
     let fixture = Fixture::new(1);
     fixture.engine.block_on("acquire", async { Ok(()) }).unwrap();
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
@@ -188,12 +188,12 @@ fn a_first_use_that_blocks_keeps_the_background_off_the_callers_runtimes() {
 }
 
 #[test]
-fn only_a_cluster_minds_the_braces_of_a_key() {
+fn key_with_brace_is_accepted_without_cluster() {
     Fixture::new(1).engine.key("a}b".to_owned(), Fencing::default()).unwrap();
 }
 
 #[tokio::test]
-async fn nodes_that_are_down_are_asked_last_and_announce_nothing() {
+async fn down_nodes_are_probed_last_and_do_not_count_as_subscribed() {
     let fixture = Fixture::new(3);
     let quorum = &fixture.engine.quorum;
     let subscriptions = quorum.subscribe(from_ref(&fixture.key));
@@ -206,7 +206,7 @@ async fn nodes_that_are_down_are_asked_last_and_announce_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_release_is_news_when_it_is_first_told_and_when_the_first_node_tells_it() {
+async fn release_signals_on_first_notice_and_on_probe_node_notice() {
     let fixture = Fixture::new(3);
     let quorum = &fixture.engine.quorum;
     let guard = fixture.lock(SECOND).await;
@@ -223,7 +223,7 @@ async fn a_release_is_news_when_it_is_first_told_and_when_the_first_node_tells_i
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_key_that_is_done_is_announced_and_one_that_is_kept_is_not() {
+async fn done_key_is_announced_but_kept_key_is_not() {
     let fixture = Fixture::new(1);
     let queue_guard = fixture.enqueue();
     let _subscriptions = fixture.engine.quorum.subscribe(from_ref(&fixture.key));

@@ -1,8 +1,7 @@
-//! Queues: this process' waiters for a key stand in a queue, and only its head asks the nodes.
+//! Wait queues. A manager's waiters for a key form a FIFO queue, and only its head sends attempts to the nodes.
 //!
-//! A place in a queue.
-//!
-//! Signals: the reasons to look at a key again, and how often each was heard.
+//! A [`QueueGuard`] is one waiter's entry. A [`Signal`] wakes the head to try again. Signals are counted rather than
+//! delivered, so the head also detects those that arrive during an attempt.
 
 pub(crate) mod observers;
 pub(crate) mod slots;
@@ -24,7 +23,7 @@ use crate::{
     types::key::{Key, MAX_KEY_LEN},
 };
 
-/// The queues of a manager, one for each key that somebody waits for, and for each group of keys of which any will do.
+/// A manager's wait queues: one for each key that has waiters, and one for each `lock_any` or semaphore group.
 #[derive(Debug, Default)]
 pub(crate) struct Queues {
     state: Mutex<QueueTable>,
@@ -33,42 +32,41 @@ pub(crate) struct Queues {
 #[derive(Debug, Default)]
 struct QueueTable {
     queues: HashMap<Arc<str>, WaitQueue>,
-    /// The names of the groups' queues, by each key of the group.
+    /// For each key, the queue names of the groups that contain it.
     groups: HashMap<Arc<str>, Vec<Arc<str>>>,
     observers: Observers,
     closed: bool,
-    /// There since the last round, for whatever key, that a majority answered.
+    /// The manager-wide outage. A round that reaches a majority clears it, whatever its key.
     outage: Option<Box<Outage>>,
 }
 
 #[derive(Debug, Default)]
 struct WaitQueue {
-    /// Who waits, in the order of arrival.
+    /// The waiters, in order of arrival.
     waiters: VecDeque<Waiter>,
     next_waiter_id: u64,
     signal_counts: SignalCounts,
-    /// The fencing token of the lock that was released last.
+    /// The fencing token of the last released lock, to detect duplicate notices.
     last_released: Option<u64>,
-    /// The locks of a group.
+    /// The cached state of a group's locks. `None` in the queue for a single key.
     slots: Option<Arc<Slots>>,
-    /// Somebody of this queue holds the lock.
+    /// The last waiter that left this queue holding the lock.
     holder: Option<LocalHolder>,
-    /// The same as the manager's, but only rounds for this key end it: a cluster may be without some of its keys.
+    /// This queue's outage. Only a round for one of its keys clears it, because a cluster may be partly down.
     outage: Option<Box<Outage>>,
 }
 
-/// A waiter's number, and what wakes it.
 #[derive(Debug)]
 struct Waiter {
     id: u64,
-    /// There once it has had to wait, until it is woken.
+    /// Set while the waiter is asleep.
     waker: Option<Waker>,
-    /// It tries to take one of several locks, while the next tries another.
+    /// The waiter is trying one lock of a group, and has yielded its turn so that the next waiter can try another.
     is_yielded: bool,
 }
 
 impl Queues {
-    /// Takes a place at the end of the queue of those who want the one key, or any of the several: see [`queue_name`].
+    /// Appends a waiter to the queue for `keys`. `name` is their [`queue_name`].
     pub(crate) fn enqueue(self: &Arc<Self>, name: &Arc<str>, keys: &[Arc<Key>]) -> QueueGuard {
         let mut state = lock(&self.state);
         let queue = state.get_or_create(name, keys);
@@ -88,8 +86,10 @@ impl Queues {
         }
     }
 
-    /// Notes that the lock with this fencing token was released, and wakes the head of the queue: for the first
-    /// who tells it, and once more `at_first`, for the node that the head will ask first.
+    /// Records the release of the lock with this fencing token and wakes the head of the queue.
+    ///
+    /// Every node announces the same release. The head is woken by the first notice, and again by the notice from the
+    /// node that it probes first, which may still have held the key at the first wake-up.
     pub(crate) fn on_released(&self, key: &str, token: u64, is_from_probe_node: impl Fn() -> bool) {
         let mut state = lock(&self.state);
         state.observers.notify(key, Some(token));
@@ -108,21 +108,21 @@ impl Queues {
         });
     }
 
-    /// Has the head of the queue look once more: something may have been missed.
+    /// Wakes the head of the queue and the observers of `key`, because a notice may have been missed.
     pub(crate) fn resync(&self, key: &str) {
         let mut state = lock(&self.state);
         state.observers.notify(key, None);
         state.for_each_queue(key, |queue| queue.signal(Signal::Resync));
     }
 
-    /// Has the heads of all queues look that wait for a node to come back.
+    /// Signals to the head of every queue that a node has reconnected.
     pub(crate) fn on_reconnected(&self) {
         for queue in lock(&self.state).sorted_queues() {
             queue.signal(Signal::Reconnected);
         }
     }
 
-    /// Notes what a round for `key` that began then says of the nodes.
+    /// Updates the outage state with the result of a round for `key` that began at `started`.
     pub(crate) fn record_health(&self, key: &Key, started: Instant, health: &QuorumHealth) {
         match health {
             QuorumHealth::Available => lock(&self.state).clear_outage(&key.name),
@@ -134,7 +134,7 @@ impl Queues {
         }
     }
 
-    /// The outage that lasts, if somebody in this queue has met it.
+    /// The ongoing outage, if a waiter in this queue has observed it.
     pub(crate) fn outage(&self, queue: &str) -> Option<Outage> {
         lock(&self.state).outage_for(queue).cloned()
     }
@@ -144,7 +144,7 @@ impl Queues {
         lock(&self.state).queues.is_empty()
     }
 
-    /// Sends everybody away: nothing is to be had here any more.
+    /// Wakes all waiters and observers because the manager is closing. Later waits return immediately.
     pub(crate) fn close(&self) {
         let mut state = lock(&self.state);
         state.closed = true;
@@ -154,14 +154,14 @@ impl Queues {
 }
 
 impl QueueTable {
-    /// In the order of the keys, so that what follows can be repeated.
+    /// The queues sorted by name, so that the order of wake-ups is deterministic.
     fn sorted_queues(&mut self) -> Vec<&mut WaitQueue> {
         let mut queues: Vec<_> = self.queues.iter_mut().collect();
         queues.sort_unstable_by_key(|(key, _)| *key);
         queues.into_iter().map(|(_, queue)| queue).collect()
     }
 
-    /// The queue of this name, and that of its group if it is a new one.
+    /// Returns the queue with this name. A new queue for several keys is also registered in `groups`.
     fn get_or_create(&mut self, name: &Arc<str>, keys: &[Arc<Key>]) -> &mut WaitQueue {
         let Self { queues, groups, .. } = self;
         queues.entry(name.clone()).or_insert_with(|| {
@@ -174,7 +174,7 @@ impl QueueTable {
         })
     }
 
-    /// Forgets the keys of a group in whose queue nobody stands.
+    /// Unregisters the keys of a group whose queue has been removed.
     fn remove_group(&mut self, name: &Arc<str>, slots: &Slots) {
         for key in slots.names() {
             if let Entry::Occupied(mut groups) = self.groups.entry(key.clone()) {
@@ -186,7 +186,7 @@ impl QueueTable {
         }
     }
 
-    /// Goes through the queues of those who want this key, alone or as one of a group.
+    /// Visits the queue for `key` and the queues of all groups that contain it.
     fn for_each_queue(&mut self, key: &str, mut visit: impl FnMut(&mut WaitQueue)) {
         let Self { queues, groups, .. } = self;
         queues.get_mut(key).into_iter().for_each(&mut visit);
@@ -200,7 +200,7 @@ impl QueueTable {
         self.for_each_queue(key, |queue| queue.outage = None);
     }
 
-    /// Notes a round that no majority answered. Those who wait for the key learn of the first.
+    /// Records a round that did not reach a majority. The first such round wakes all waiters for `key`.
     fn record_outage(&mut self, key: &str, outage: Outage) {
         let is_first = update_outage(&mut self.outage, outage.clone());
         let mut is_first_for_key = false;
@@ -211,15 +211,16 @@ impl QueueTable {
             }
         });
         if is_first && is_first_for_key {
-            // The others look whether it is theirs too. If this key alone is out, they do so once.
+            // Wake the other queues' heads to check whether their keys are affected too. If only this key is
+            // unavailable, that costs each of them one extra attempt.
             for queue in self.sorted_queues() {
                 queue.signal(Signal::Resync);
             }
         }
     }
 
-    /// The outage that somebody of this queue has met. It may have begun before, with rounds for other keys; but those alone
-    /// are no reason to give up: the nodes may have been back at once, with nobody to notice.
+    /// The outage that a waiter in this queue has observed. Its start may be that of an earlier round for another key.
+    /// Rounds for other keys alone do not count: the nodes may have recovered right afterwards without being queried.
     fn outage_for(&self, queue: &str) -> Option<&Outage> {
         // Without a queue, only the manager's outage is known.
         let Some(queue) = self.queues.get(queue) else { return self.outage.as_deref() };
@@ -238,7 +239,8 @@ impl QueueTable {
     }
 }
 
-/// The name of the queue for the one key, or for any of the several. That of a group is longer than any key.
+/// The name of the queue for `keys`. A group's name is padded beyond the maximum key length, so that it cannot collide
+/// with a key.
 pub(crate) fn queue_name(keys: &[Arc<Key>]) -> Arc<str> {
     if let [key] = keys {
         return key.name.clone();
@@ -248,7 +250,7 @@ pub(crate) fn queue_name(keys: &[Arc<Key>]) -> Arc<str> {
     format!("any of {:x} {:>width$}", hasher.finish(), keys.len(), width = MAX_KEY_LEN).into()
 }
 
-/// Notes that an outage lasts. Returns whether it is new; else it goes on as it began.
+/// Starts an outage, or updates the summary of the current one and keeps its start time. Returns whether it is new.
 fn update_outage(current: &mut Option<Box<Outage>>, latest: Outage) -> bool {
     match current {
         Some(current) => {
@@ -271,7 +273,7 @@ impl Waiter {
 }
 
 impl WaitQueue {
-    /// Gives the head a reason to look.
+    /// Counts a signal and wakes the head.
     fn signal(&mut self, signal: Signal) {
         self.signal_counts.record(signal);
         self.wake_head();
@@ -287,7 +289,7 @@ impl WaitQueue {
         }
     }
 
-    /// The first of those who wait for their turn.
+    /// The first waiter that has not yielded its turn.
     fn head(&self) -> Option<&Waiter> {
         self.waiters.iter().find(|waiter| !waiter.is_yielded)
     }
@@ -301,25 +303,26 @@ impl WaitQueue {
     }
 }
 
-/// A place in a queue. Dropping it leaves the queue, and the next moves up.
+/// A waiter's entry in a queue. Dropping it removes the waiter, and wakes the next one if it was the head.
 #[derive(Debug)]
 pub(crate) struct QueueGuard {
     queues: Arc<Queues>,
-    /// Its name.
+    /// The name of the queue.
     queue: Arc<str>,
     waiter_id: u64,
     has_left: bool,
-    /// Whether nobody was waiting for a turn before.
+    /// Whether this waiter became the head as soon as it was enqueued.
     pub(crate) is_first: bool,
-    /// What had been heard when the place was taken.
+    /// The signal counts at the time this waiter was enqueued.
     pub(crate) initial_counts: SignalCounts,
 }
 
 impl QueueGuard {
-    /// Waits for something to happen, or for an outage to begin or end since that time. Nothing more happens once
-    /// the manager is closed.
+    /// Waits until `event` occurs, the manager is closed, or an outage starts or ends. `outage` is the value of
+    /// [`outage_since`](Self::outage_since) that the caller last saw.
     ///
-    /// No wake-up is lost: the waiter looks and leaves its waker under the mutex under which things happen.
+    /// No wake-up is lost, because the check and the registration of the waker happen under the mutex that guards all
+    /// state changes.
     pub(crate) fn wait(&self, event: Event, outage: Option<Instant>) -> impl Future<Output = ()> {
         poll_fn(move |cx| {
             let mut state = lock(&self.queues.state);
@@ -336,27 +339,27 @@ impl QueueGuard {
         })
     }
 
-    /// Whether that has happened, or the manager is closed.
+    /// Whether `event` has occurred or the manager is closed.
     pub(crate) fn is_ready(&self, event: Event) -> bool {
         lock(&self.queues.state).is_ready(event, self)
     }
 
-    /// When the outage began that lasts, if there is one.
+    /// The start of the ongoing outage, if any.
     pub(crate) fn outage_since(&self) -> Option<Instant> {
         lock(&self.queues.state).outage_for(&self.queue).map(|outage| outage.started)
     }
 
-    /// What was heard so far. A waiter that asks before an attempt misses nothing after it.
+    /// The current signal counts. Copy them before an attempt to detect the signals that arrive during or after it.
     pub(crate) fn signal_counts(&self) -> SignalCounts {
         self.read(|queue| queue.signal_counts).unwrap_or_default()
     }
 
-    /// Tells the next in the queue that the lock was taken, so that it need not ask at once.
+    /// Leaves the queue after acquiring the lock. The next waiter then skips an attempt that would be refused.
     pub(crate) fn leave_as_holder(mut self, holder: LocalHolder) {
         self.leave(Some(holder));
     }
 
-    /// What the one before in this queue left behind, if it took the lock and nothing was heard since.
+    /// The earlier waiter that acquired the lock, unless a release has been signalled since.
     pub(crate) fn holder(&self) -> Option<LocalHolder> {
         self.read(|queue| {
             queue
@@ -365,12 +368,12 @@ impl QueueGuard {
         })?
     }
 
-    /// What is known of the locks of the group, if it waits for one.
+    /// The cached state of the group's locks, or `None` in the queue for a single key.
     pub(crate) fn slots(&self) -> Option<Arc<Slots>> {
         self.read(|queue| queue.slots.clone()).flatten()
     }
 
-    /// Steps aside, so that the next has its turn, or back to where it stood.
+    /// Yields the turn to the next waiter, or takes it back. The position in the queue does not change.
     pub(crate) fn set_yielded(&self, yielded: bool) {
         if let Some(queue) = lock(&self.queues.state).queues.get_mut(&*self.queue)
             && let Some(position) = queue.position(self.waiter_id)
@@ -398,11 +401,11 @@ impl QueueGuard {
             return;
         }
         let was_head = queue.is_head(self.waiter_id);
-        // A lock that was taken out of turn may be long over when the next moves up.
+        // Only record the head. A lock acquired out of turn may be long gone by the time the next waiter is the head.
         queue.holder = holder.filter(|_| was_head).or(queue.holder);
         let removed =
             queue.position(self.waiter_id).and_then(|position| queue.waiters.remove(position));
-        // A waiter that is dropped while it stands aside gives back what the next may have seen as taken.
+        // A waiter that is dropped after yielding frees its slot, which the next waiter may have seen as taken.
         if removed.is_some_and(|removed| removed.is_yielded) {
             queue.signal(Signal::MaybeFree);
         } else if was_head {
@@ -419,20 +422,20 @@ impl Drop for QueueGuard {
     }
 }
 
-/// A reason for a waiter to look again.
+/// A reason for a waiter to try again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Signal {
-    /// A lock was released. Each release counts once, however many nodes tell of it.
+    /// A lock was released. Each release counts once, however many nodes announce it.
     Release,
-    /// The key may be free now: a release is new, or has reached the node that is asked first.
+    /// The key may be free: a new release was announced, or a known one has reached the node that is probed first.
     MaybeFree,
     /// A notice may have been missed.
     Resync,
-    /// A node that had failed has a connection again. It stands last, and so tells [`SignalCounts`] how many there are.
+    /// A failed node has reconnected. This must be the last variant, because it sets the size of [`SignalCounts`].
     Reconnected,
 }
 
-/// How often each reason was heard. A waiter copies this before it asks the nodes, and so can tell what it has missed.
+/// A counter for each [`Signal`]. A waiter copies the counts before an attempt and compares them before it sleeps.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct SignalCounts([u64; Signal::Reconnected as usize + 1]);
 
@@ -441,12 +444,12 @@ impl SignalCounts {
         self.0[signal as usize] += 1;
     }
 
-    /// Whether one of these reasons was heard since `seen` was copied.
+    /// Whether any of `signals` has arrived since `seen` was copied.
     pub(crate) fn has_new(self, signals: &[Signal], seen: Self) -> bool {
         signals.iter().any(|&signal| self.0[signal as usize] > seen.0[signal as usize])
     }
 
-    /// Takes one reason as seen, as far as `later` has heard it.
+    /// Copies the count of `signal` from `current`, so that its occurrences up to then are no longer new.
     pub(crate) const fn mark_seen(mut self, signal: Signal, current: Self) -> Self {
         self.0[signal as usize] = current.0[signal as usize];
         self
@@ -456,18 +459,18 @@ impl SignalCounts {
 /// What a waiter waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Event {
-    /// To be the head of the queue.
+    /// The waiter becomes the head of the queue.
     Turn,
-    /// One of these reasons, beyond what it has seen.
+    /// One of the signals in `wake_on` arrives after `seen` was copied.
     Signal { seen: SignalCounts, wake_on: &'static [Signal] },
 }
 
-/// What is known of the lock's holder.
+/// A waiter of this manager that has acquired the lock and left the queue.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LocalHolder {
-    /// When its lock ends at the latest, if nobody extends it.
+    /// The latest time at which the lock expires, unless it is extended.
     pub(crate) max_expiry: Instant,
-    /// What had been heard when it took the lock.
+    /// The signal counts at the time it acquired the lock.
     pub(crate) seen: SignalCounts,
 }
 

@@ -1,4 +1,4 @@
-//! Observers: who hears of a key's releases without standing in its queue.
+//! Observers receive the release notices of a key without joining its wait queue.
 
 use std::{
     collections::BTreeMap,
@@ -13,14 +13,14 @@ use crate::rt::lock;
 
 const MAX_PENDING_RELEASES: usize = 256;
 
-/// The observers of a manager, by key and by number.
+/// The observers of a manager, by key and ID.
 #[derive(Debug, Default)]
 pub(super) struct Observers {
     by_key: BTreeMap<Arc<str>, BTreeMap<u64, PendingReleases>>,
     last_id: u64,
 }
 
-/// One observer. Dropping it ends the observation.
+/// An observer's handle. Dropping it unregisters the observer.
 #[derive(Debug)]
 pub(crate) struct ReleaseReceiver {
     queues: Arc<Queues>,
@@ -28,18 +28,18 @@ pub(crate) struct ReleaseReceiver {
     id: u64,
 }
 
-/// What an observer has heard and not taken note of yet.
+/// The notices that an observer has not consumed yet.
 #[derive(Debug, Default)]
 pub(crate) struct PendingReleases {
-    /// Whether there is a reason to look.
+    /// Whether the lock may have changed, so that the observer should inspect it.
     pub(crate) notified: bool,
-    /// The fencing tokens of the locks that were released, as far as they are remembered.
+    /// The fencing tokens of the released locks, oldest first. At most [`MAX_PENDING_RELEASES`] are kept.
     pub(crate) released: Vec<u64>,
     waker: Option<Waker>,
 }
 
 impl Queues {
-    /// Hears of a key's releases, as long as the returned value lives.
+    /// Registers an observer for `key` until the returned value is dropped.
     pub(crate) fn observe(self: &Arc<Self>, key: Arc<str>) -> ReleaseReceiver {
         let Observers { by_key, last_id } = &mut lock(&self.state).observers;
         *last_id += 1;
@@ -49,7 +49,7 @@ impl Queues {
 }
 
 impl ReleaseReceiver {
-    /// Waits for news. Dropping the future loses none.
+    /// Waits until a notice is pending. This is cancel safe.
     pub(crate) fn wait(&self) -> impl Future<Output = ()> {
         poll_fn(|cx| {
             self.with_pending(|pending| {
@@ -84,14 +84,14 @@ impl Drop for ReleaseReceiver {
 }
 
 impl Observers {
-    /// Tells those who observe a key of the release of a lock, or of a reason to look.
+    /// Wakes the observers of `key`. `released` is the token of a released lock, or `None` for a resync.
     pub(super) fn notify(&mut self, key: &str, released: Option<u64>) {
         if let Some(observers) = self.by_key.get_mut(key) {
             observers.values_mut().for_each(|pending| pending.record(released));
         }
     }
 
-    /// Has all observers look.
+    /// Wakes the observers of all keys.
     pub(super) fn notify_all(&mut self) {
         self.by_key.values_mut().flatten().for_each(|(_, pending)| pending.record(None));
     }
@@ -101,7 +101,7 @@ impl PendingReleases {
     fn record(&mut self, released: Option<u64>) {
         self.notified = true;
         if let Some(token) = released.filter(|token| !self.released.contains(token)) {
-            // An observer that does not ask for so long has missed them in any case.
+            // Drop the oldest token. An observer that is this far behind has missed those locks anyway.
             if self.released.len() == MAX_PENDING_RELEASES {
                 self.released.remove(0);
             }
@@ -123,7 +123,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn who_observes_is_woken_by_news_and_not_before() {
+    async fn observer_wakes_only_when_notified() {
         let queues = Arc::<Queues>::default();
         let receiver = queues.observe("a".into());
         assert!(receiver.wait().now_or_never().is_none());
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn all_are_told_to_look_whatever_they_observe() {
+    fn release_notifies_observers_of_key_and_close_notifies_all() {
         let queues = Arc::<Queues>::default();
         let [one, other] = ["a", "b"].map(|key| queues.observe(key.into()));
         queues.on_released("a", 7, || false);
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn observers_that_have_gone_are_forgotten() {
+    fn dropped_observer_is_unregistered() {
         let queues = Arc::<Queues>::default();
         let [kept, dropped] = ["k"; 2].map(|key| queues.observe(key.into()));
         drop(dropped);

@@ -1,4 +1,4 @@
-//! Slots: what those who wait for any of the same locks know of them together.
+//! The cached state of a group of locks, shared by the `lock_any` or semaphore waiters in one queue.
 
 use std::sync::{Arc, Mutex};
 
@@ -9,10 +9,10 @@ use crate::{
     types::{key::Key, token::OwnerToken},
 };
 
-/// The locks of a group, in its order.
+/// The last known state of each lock in a group, in key order.
 ///
-/// What is known of them is hearsay, since other processes take locks without telling. So it says which to try first, and
-/// never that there is none.
+/// The cache can be stale, because acquires by other processes are not announced. It only decides which lock to try
+/// first, and a request is never refused on the cache alone.
 #[derive(Debug)]
 pub(crate) struct Slots {
     names: Box<[Arc<str>]>,
@@ -22,19 +22,19 @@ pub(crate) struct Slots {
 #[derive(Debug)]
 struct SlotTable {
     slots: Vec<Slot>,
-    /// The fencing token under which each was released last.
+    /// The fencing token of the last release of each lock, to detect duplicate notices.
     last_released: Vec<Option<u64>>,
     scan_count: u64,
 }
 
-/// How one of the locks stands.
+/// The last known state of one lock.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Slot {
     #[default]
     Unknown,
-    /// It was released, or nobody had it at the last look.
+    /// The lock was released, or was free at the last scan.
     Free,
-    /// Somebody has it, with this value under the key, and until then, as far as either is known.
+    /// The lock is held. The value of its key and its expiry are set if known.
     Taken { value: Option<OwnerToken>, expires_at: Option<Instant> },
 }
 
@@ -50,7 +50,7 @@ impl Slots {
         &self.names
     }
 
-    /// Notes that the lock with this fencing token was released. Returns whether that is new.
+    /// Records the release of the lock with this fencing token. Returns `false` for a duplicate notice.
     pub(super) fn record_release(&self, name: &str, token: u64) -> bool {
         let index = self.index(name);
         index.is_some_and(|index| {
@@ -58,7 +58,6 @@ impl Slots {
         })
     }
 
-    /// Notes that a lock may be had.
     pub(super) fn mark_free(&self, name: &str) {
         self.index(name).into_iter().for_each(|index| self.set(index, Slot::Free));
     }
@@ -71,14 +70,15 @@ impl Slots {
         lock(&self.state).slots[index] = slot;
     }
 
-    /// The places of those that stand so.
+    /// The indices of the slots that match `predicate`.
     pub(crate) fn find(&self, predicate: impl Fn(&Slot) -> bool) -> Vec<usize> {
         let state = lock(&self.state);
         let found = state.slots.iter().enumerate().filter(|(_, slot)| predicate(slot));
         found.map(|(index, _)| index).collect()
     }
 
-    /// Notes what lies under a key. Returns whether it is known to lie there until after that time.
+    /// Records the value that a scan found. Returns `true` if the same value is already cached with an expiry later
+    /// than `after`, so that the TTL need not be fetched again.
     pub(crate) fn record_value(&self, index: usize, found: OwnerToken, after: Instant) -> bool {
         let slot = &mut lock(&self.state).slots[index];
         if let Slot::Taken { value: Some(value), expires_at: Some(expires_at) } = slot
@@ -91,14 +91,14 @@ impl Slots {
         false
     }
 
-    /// Notes when a lock that is taken ends. `None`: nobody knows.
+    /// Records when a taken lock expires, or `None` if that is unknown.
     pub(crate) fn record_expiry(&self, index: usize, expiry: Option<Instant>) {
         if let Slot::Taken { expires_at, .. } = &mut lock(&self.state).slots[index] {
             *expires_at = expiry;
         }
     }
 
-    /// The taken lock that ends first: its place, what lies under its key, and when it ends.
+    /// The index, value and expiry of the taken lock that expires first. Unknown expiries sort last.
     pub(crate) fn earliest_expiry(&self) -> Option<(usize, Option<OwnerToken>, Option<Instant>)> {
         let state = lock(&self.state);
         let taken = state.slots.iter().enumerate().filter_map(|(index, slot)| match slot {
@@ -110,12 +110,12 @@ impl Slots {
         earliest_expiry.map(|(index, value, expires_at)| (index, value.clone(), expires_at))
     }
 
-    /// How many looks there were so far.
+    /// The number of scans started so far.
     pub(crate) fn scan_count(&self) -> u64 {
         lock(&self.state).scan_count
     }
 
-    /// Begins another look. What was free at the last may have been taken since.
+    /// Starts a scan. Free slots become unknown, because they may have been taken since.
     pub(crate) fn begin_scan(&self) {
         let mut state = lock(&self.state);
         state.scan_count += 1;

@@ -1,4 +1,4 @@
-//! Who is woken, by what, and who holds the lock of a queue.
+//! Tests of queue order, signals, slot groups and outage tracking.
 
 use std::{io, slice::from_ref, time::Duration};
 
@@ -35,7 +35,7 @@ fn outage_health(needed: usize) -> QuorumHealth {
     QuorumHealth::Outage(Box::new(RoundSummary { needed, reached: 0, errors, unheard: 0 }))
 }
 
-/// The reasons that were heard since.
+/// The signals that have arrived since `seen` was copied.
 fn new_signals(queue_guard: &QueueGuard, seen: SignalCounts) -> Vec<Signal> {
     let signals = [Release, MaybeFree, Resync, Reconnected].chunks(1);
     signals
@@ -46,7 +46,7 @@ fn new_signals(queue_guard: &QueueGuard, seen: SignalCounts) -> Vec<Signal> {
 }
 
 #[test]
-fn only_the_first_finds_the_queue_empty_and_has_the_turn() {
+fn only_first_waiter_for_key_is_head() {
     let (queues, key) = (queues(), key("k"));
     let queue_guards = [(); 3].map(|()| enqueue(&queues, &key));
     assert_eq!(
@@ -60,7 +60,7 @@ fn only_the_first_finds_the_queue_empty_and_has_the_turn() {
 }
 
 #[test]
-fn the_turn_passes_in_the_order_of_arrival_whoever_leaves() {
+fn turn_passes_in_arrival_order_when_waiters_leave() {
     let (queues, key) = (queues(), key("k"));
     let [first, second, third, fourth] = [(); 4].map(|()| enqueue(&queues, &key));
     drop(second);
@@ -72,7 +72,7 @@ fn the_turn_passes_in_the_order_of_arrival_whoever_leaves() {
 }
 
 #[test]
-fn a_queue_goes_with_its_last() {
+fn queue_is_removed_with_last_waiter() {
     let (queues, key) = (queues(), key("k"));
     let queue_guards = [enqueue(&queues, &key), enqueue(&queues, &key)];
     assert!(!queues.is_empty());
@@ -81,7 +81,7 @@ fn a_queue_goes_with_its_last() {
 }
 
 #[test]
-fn the_next_is_woken_when_the_head_leaves() {
+fn next_waiter_wakes_when_head_leaves() {
     let (queues, key) = (queues(), key("k"));
     let (first, second) = (enqueue(&queues, &key), enqueue(&queues, &key));
     let mut turn = Box::pin(unconstrained(second.wait(Event::Turn, None)));
@@ -91,7 +91,7 @@ fn the_next_is_woken_when_the_head_leaves() {
 }
 
 #[test]
-fn a_release_is_news_once_and_once_more_at_the_first_node() {
+fn duplicate_release_notice_signals_only_from_probe_node() {
     let (queues, key) = (queues(), key("k"));
     let queue_guard = enqueue(&queues, &key);
     let seen = queue_guard.signal_counts();
@@ -114,7 +114,7 @@ fn a_release_is_news_once_and_once_more_at_the_first_node() {
 }
 
 #[test]
-fn whoever_waits_for_any_of_several_hears_of_each_also_when_others_have_left() {
+fn group_waiter_is_signalled_for_each_key_after_overlapping_group_leaves() {
     let queues = queues();
     let [a, b, c] = ["a", "b", "c"].map(|name| key(name)[0].clone());
     let dropped = enqueue(&queues, &[a, b.clone()]);
@@ -128,7 +128,7 @@ fn whoever_waits_for_any_of_several_hears_of_each_also_when_others_have_left() {
 }
 
 #[test]
-fn who_stands_aside_lets_the_next_have_its_turn_and_tells_it_what_it_gives_back() {
+fn yielded_waiter_passes_turn_and_signals_next_on_drop() {
     let (queues, key) = (queues(), key("k"));
     let (first, second) = (enqueue(&queues, &key), enqueue(&queues, &key));
     let have_turn = || [&first, &second].map(|queue_guard| queue_guard.is_ready(Event::Turn));
@@ -143,7 +143,7 @@ fn who_stands_aside_lets_the_next_have_its_turn_and_tells_it_what_it_gives_back(
 }
 
 #[test]
-fn what_is_known_of_the_locks_is_shared_by_those_who_wait_for_any_of_them() {
+fn waiters_for_same_group_share_slots() {
     let queues = queues();
     let [a, b] = ["a", "b"].map(|name| key(name)[0].clone());
     assert!(enqueue(&queues, from_ref(&a)).slots().is_none());
@@ -155,24 +155,24 @@ fn what_is_known_of_the_locks_is_shared_by_those_who_wait_for_any_of_them() {
     assert!(
         free_slots().is_empty() && slots.record_release("b", 7) && !slots.record_release("b", 7)
     );
-    assert!(!slots.record_release("c", 7), "it is none of them");
+    assert!(!slots.record_release("c", 7), "the key is not in the group");
     slots.mark_free("b");
     assert_eq!(free_slots(), [1]);
 }
 
 #[test]
-fn what_is_known_to_lie_under_a_key_for_long_is_not_asked_for_again() {
+fn cached_expiry_is_reused_only_for_same_value_and_distant_expiry() {
     let (a, now) = (key("a"), Instant::now());
     let (slots, [one, other]) = (Slots::new(&a), [(); 2].map(|()| OwnerToken::random()));
-    assert!(!slots.record_value(0, one.clone(), now), "nobody knows when it ends");
+    assert!(!slots.record_value(0, one.clone(), now), "the expiry is unknown");
     slots.record_expiry(0, Some(now + SECOND));
     assert!(slots.record_value(0, one.clone(), now) && !slots.record_value(0, one, now + SECOND));
     slots.record_expiry(0, Some(now + SECOND));
-    assert!(!slots.record_value(0, other, now), "it is another's");
+    assert!(!slots.record_value(0, other, now), "the owner has changed");
 }
 
 #[test]
-fn an_outage_that_a_queue_meets_began_with_the_first_round_for_any_key() {
+fn queue_outage_starts_at_first_failed_round_for_any_key() {
     let (queues, start) = (queues(), Instant::now());
     queues.record_health(&key("other")[0], start, &outage_health(2));
     let queue_guard = enqueue(&queues, &key("k"));
@@ -182,7 +182,7 @@ fn an_outage_that_a_queue_meets_began_with_the_first_round_for_any_key() {
 }
 
 #[test]
-fn a_group_hears_which_of_its_keys_is_free_and_is_forgotten_with_its_last_waiter() {
+fn group_marks_released_slot_free_and_is_removed_with_last_waiter() {
     let queues = queues();
     let queue_guard = enqueue(&queues, &[key("a"), key("b"), key("c")].concat());
     queues.on_released("c", 7, || false);
@@ -192,7 +192,7 @@ fn a_group_hears_which_of_its_keys_is_free_and_is_forgotten_with_its_last_waiter
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_outage_wakes_also_those_behind_the_head() {
+async fn outage_wakes_waiters_behind_head() {
     let queues = queues();
     let started = Instant::now();
     let [_head, next] = [(); 2].map(|()| enqueue(&queues, &key("k")));
@@ -202,7 +202,7 @@ async fn an_outage_wakes_also_those_behind_the_head() {
 }
 
 #[test]
-fn a_doubt_is_no_notice() {
+fn resync_does_not_signal_maybe_free() {
     let (queues, key) = (queues(), key("k"));
     let queue_guard = enqueue(&queues, &key);
     let seen = queue_guard.signal_counts();
@@ -213,7 +213,7 @@ fn a_doubt_is_no_notice() {
 }
 
 #[test]
-fn a_node_that_is_back_is_news_for_those_who_wait_for_one() {
+fn reconnect_signals_every_queue() {
     let (queues, key) = (queues(), key("k"));
     let (queue_guard, other_queue) =
         (enqueue(&queues, &key), enqueue(&queues, &self::key("other")));
@@ -226,7 +226,7 @@ fn a_node_that_is_back_is_news_for_those_who_wait_for_one() {
 }
 
 #[test]
-fn news_wakes_the_head() {
+fn release_resync_and_reconnect_wake_head() {
     let (queues, key) = (queues(), key("k"));
     let notify: [fn(&Queues); 3] = [
         |queues| queues.on_released("k", 7, || false),
@@ -244,7 +244,7 @@ fn news_wakes_the_head() {
 }
 
 #[test]
-fn an_outage_begins_with_its_first_round_and_tells_the_last() {
+fn outage_keeps_first_start_time_and_latest_summary() {
     let (queues, key, start) = (queues(), key("k"), Instant::now());
     let queue_guard = enqueue(&queues, &key);
     assert!(queues.outage("k").is_none() && queue_guard.outage_since().is_none());
@@ -259,12 +259,12 @@ fn an_outage_begins_with_its_first_round_and_tells_the_last() {
 }
 
 #[test]
-fn an_outage_counts_from_its_first_round_and_ends_only_for_keys_that_are_answered() {
+fn outage_ends_only_for_keys_that_reach_majority() {
     let (queues, failing, healthy) = (queues(), key("out"), key("answered"));
     let (failing_guard, healthy_guard, start) =
         (enqueue(&queues, &failing), enqueue(&queues, &healthy), Instant::now());
     queues.record_health(&failing[0], start, &outage_health(2));
-    // Nobody there has met it yet.
+    // No waiter in this queue has observed the outage yet.
     assert_eq!(healthy_guard.outage_since(), None);
     queues.record_health(&healthy[0], start + SECOND, &outage_health(2));
     assert_eq!(healthy_guard.outage_since(), Some(start));
@@ -273,7 +273,7 @@ fn an_outage_counts_from_its_first_round_and_ends_only_for_keys_that_are_answere
 }
 
 #[test]
-fn whoever_waits_learns_of_an_outage_once() {
+fn outage_wakes_waiters_only_once() {
     let (queues, key, start) = (queues(), key("k"), Instant::now());
     let (_head, second) = (enqueue(&queues, &key), enqueue(&queues, &key));
     let other_queue = enqueue(&queues, &self::key("other"));
@@ -284,7 +284,7 @@ fn whoever_waits_learns_of_an_outage_once() {
     assert!((&mut turn).now_or_never().is_none() && (&mut other).now_or_never().is_none());
     queues.record_health(&key[0], start, &outage_health(2));
     assert!((&mut turn).now_or_never().is_some() && (&mut other).now_or_never().is_some());
-    // They look whether it is theirs too, for which there is one reason.
+    // Other queues get one resync, to check whether the outage affects them.
     assert_eq!(new_signals(&other_queue, seen), [Resync]);
     let seen = other_queue.signal_counts();
     queues.record_health(&key[0], start + SECOND, &outage_health(2));
@@ -292,7 +292,7 @@ fn whoever_waits_learns_of_an_outage_once() {
 }
 
 #[test]
-fn an_outage_of_a_key_that_nobody_waits_for_is_no_reason_to_look() {
+fn outage_of_key_without_waiters_does_not_signal_other_queues() {
     let (queues, start) = (queues(), Instant::now());
     let queue_guard = enqueue(&queues, &key("k"));
     let seen = queue_guard.signal_counts();
@@ -301,7 +301,7 @@ fn an_outage_of_a_key_that_nobody_waits_for_is_no_reason_to_look() {
 }
 
 #[test]
-fn whoever_takes_the_lock_tells_the_next_until_it_is_released() {
+fn next_waiter_sees_local_holder_until_release() {
     let (queues, key) = (queues(), key("k"));
     let (first, second) = (enqueue(&queues, &key), enqueue(&queues, &key));
     let holder = LocalHolder { max_expiry: Instant::now(), seen: first.signal_counts() };
@@ -315,7 +315,7 @@ fn whoever_takes_the_lock_tells_the_next_until_it_is_released() {
 }
 
 #[test]
-fn nobody_is_left_to_be_told_who_took_the_lock() {
+fn last_waiter_leaving_as_holder_removes_queue() {
     let (queues, key) = (queues(), key("k"));
     let only = enqueue(&queues, &key);
     let holder = LocalHolder { max_expiry: Instant::now(), seen: only.signal_counts() };
@@ -324,7 +324,7 @@ fn nobody_is_left_to_be_told_who_took_the_lock() {
 }
 
 #[test]
-fn everything_has_happened_once_it_is_closed() {
+fn close_completes_every_wait() {
     let (queues, key) = (queues(), key("k"));
     let (head, second) = (enqueue(&queues, &key), enqueue(&queues, &key));
     let event = Event::Signal { seen: head.signal_counts(), wake_on: &[MaybeFree] };

@@ -1,6 +1,7 @@
-//! The ledger: every claim that is not settled yet. How one is settled, [`release`] tells.
+//! The registry of a manager's open claims, indexed by ID and by key.
 //!
-//! The claims of a ledger, found by number and by key.
+//! A claim is inserted before its first command is sent. It is *settled*, and removed, when it is forgotten or its
+//! release has finished; see [`release`].
 
 mod release;
 
@@ -24,10 +25,10 @@ use crate::{
     types::{SmallList, attempt_id::AttemptId, key::Key, settings::Settings, token::OwnerToken},
 };
 
-/// How many keys a line names.
+/// Maximum number of keys listed in one log message.
 const MAX_LOGGED_KEYS: usize = 5;
 
-/// The claims of a manager that are not settled yet.
+/// The open claims of a manager, and its pending release retries.
 #[derive(Debug)]
 pub(crate) struct Registry {
     quorum: Arc<Quorum>,
@@ -36,16 +37,15 @@ pub(crate) struct Registry {
     state: Mutex<RegistryState>,
     next_id: AtomicU64,
     is_closed: AtomicBool,
-    /// Notified when a claim is settled while somebody waits for that, or is to be released again.
+    /// Notified when a release retry is scheduled and, if `notify_on_settle` is set, when a claim is settled.
     changed: Notify,
 }
 
 #[derive(Debug, Default)]
 struct RegistryState {
     claims: ClaimIndex,
-    /// The releases that are to be asked for again.
     retries: RetryQueue,
-    /// Somebody waits until all is settled.
+    /// Set once `close` or the background task waits for all claims to be settled.
     notify_on_settle: bool,
 }
 
@@ -66,7 +66,7 @@ impl Registry {
         &self.quorum
     }
 
-    /// The number of the next claim to be entered.
+    /// Allocates the ID for a new claim.
     pub(crate) fn next_id(&self) -> u64 {
         self.next_id.fetch_add(1, Ordering::Relaxed)
     }
@@ -78,7 +78,7 @@ impl Registry {
     pub(crate) fn close(&self) {
         self.is_closed.store(true, Ordering::SeqCst);
         self.queues.close();
-        // Nobody waits any more.
+        // No waiter is left that needs release notices.
         self.quorum.close_subscribers();
     }
 
@@ -86,12 +86,11 @@ impl Registry {
         self.is_closed.load(Ordering::SeqCst)
     }
 
-    /// The claims that are not settled.
     pub(crate) fn open_claims(&self) -> Vec<Arc<Claim>> {
         lock(&self.state).claims.all().cloned().collect()
     }
 
-    /// How many claims no majority of nodes has released yet.
+    /// The number of open claims whose release has not been confirmed by a majority.
     pub(crate) fn unreleased_count(&self) -> usize {
         lock(&self.state).claims.all().filter(|claim| !claim.is_released()).count()
     }
@@ -100,12 +99,12 @@ impl Registry {
         lock(&self.state).claims.is_empty()
     }
 
-    /// The claim of this id, unless it is settled.
+    /// The claim with this ID, unless it is settled.
     pub(crate) fn get(&self, id: u64) -> Option<Arc<Claim>> {
         lock(&self.state).claims.get(id).cloned()
     }
 
-    /// Ends a claim about which nothing more is asked.
+    /// Settles a claim for which no more commands will be sent.
     pub(crate) fn finish(&self, claim: &Claim) {
         claim.finish();
         let mut state = lock(&self.state);
@@ -118,23 +117,23 @@ impl Registry {
         }
     }
 
-    /// Resolves when a claim is settled or is to be released again, from this call on.
+    /// Resolves at the next change after this call: a release retry is scheduled or, if enabled, a claim is settled.
     pub(crate) fn changed(&self) -> Notified<'_> {
         self.changed.notified()
     }
 
-    /// Has [`changed`](Self::changed) resolve for what is settled, too.
+    /// Makes [`changed`](Self::changed) also resolve when a claim is settled.
     pub(crate) fn enable_settle_notifications(&self) {
         lock(&self.state).notify_on_settle = true;
     }
 
-    /// Whether nothing is left to do.
+    /// Whether there are no open claims and no pending release retries.
     pub(crate) fn is_settled(&self) -> bool {
         let state = lock(&self.state);
         state.claims.is_empty() && state.retries.is_empty()
     }
 
-    /// Whether a lock is held here, or about to be. One that is lost is not, though its guard may live on.
+    /// Whether this manager holds `key` or is acquiring it. A lost lock does not count, even if its guard still exists.
     pub(crate) fn is_held_locally(&self, key: &Key) -> bool {
         lock(&self.state)
             .claims
@@ -142,7 +141,7 @@ impl Registry {
             .any(|claim| !claim.is_withdrawn() && !claim.is_lost())
     }
 
-    /// Whether this is the owner token of an attempt that has not won its lock, or never will.
+    /// Whether `owner` is the random token of a local attempt that is still in progress or has failed.
     pub(crate) fn is_pending_attempt(&self, key: &Key, owner: &OwnerToken) -> bool {
         lock(&self.state).claims.for_key(&key.name).any(|claim| {
             let is_own = claim.origin == Origin::Own && claim.identity.id.is_empty();
@@ -150,7 +149,7 @@ impl Registry {
         })
     }
 
-    /// Whether a lock is being released here, so that nobody must share it: it is about to end for all.
+    /// Whether this manager is releasing the lock. Such a lock must not be joined: the release ends it for all guards.
     pub(crate) fn is_being_released(&self, key: &Key, owner: &OwnerToken, id: AttemptId) -> bool {
         lock(&self.state).claims.for_key(&key.name).any(|claim| {
             let identity = &claim.identity;
@@ -170,8 +169,8 @@ impl Registry {
         }
     }
 
-    /// Tells the log, in one line, of the locks that were dropped and that nobody goes on to release. Each is told of
-    /// once.
+    /// Logs one warning for all dropped locks whose release cannot finish because no runtime is left. Each lock is
+    /// reported only once.
     pub(crate) fn warn_orphaned(&self) {
         let orphaned: Vec<_> =
             self.open_claims().into_iter().filter(|claim| claim.mark_orphaned()).collect();
@@ -192,7 +191,7 @@ impl Registry {
 #[derive(Debug, Default)]
 struct ClaimIndex {
     by_id: BTreeMap<u64, Arc<Claim>>,
-    /// The numbers of those that are about the same key, sorted: hardly ever more than one.
+    /// The sorted IDs of the claims on each key. There is rarely more than one.
     by_key: HashMap<Arc<str>, SmallList<u64>>,
 }
 
@@ -220,12 +219,11 @@ impl ClaimIndex {
         self.by_id.get(&id)
     }
 
-    /// In the order in which they were made.
+    /// All claims, in order of creation.
     fn all(&self) -> impl Iterator<Item = &Arc<Claim>> {
         self.by_id.values()
     }
 
-    /// Those that are about this key.
     fn for_key(&self, key: &str) -> impl Iterator<Item = &Arc<Claim>> {
         let ids = self.by_key.get(key).into_iter().flatten();
         ids.filter_map(|id| self.by_id.get(id))
@@ -252,9 +250,9 @@ mod tests {
         },
     };
 
-    /// Two threads may number their claims in one order, and enter them in another.
+    /// Two threads may allocate IDs in one order and insert their claims in another.
     #[test]
-    fn claims_are_found_in_whatever_order_they_came() {
+    fn claim_index_handles_out_of_order_inserts() {
         let key = Arc::new(Key::new("", "k".into(), Fencing::default()).unwrap());
         let claim = |id| {
             let identity =

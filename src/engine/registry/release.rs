@@ -1,7 +1,8 @@
-//! The release of a withdrawn claim, from the first command until the claim leaves the ledger.
+//! Drives the release of a withdrawn claim, from the first command until the claim leaves the registry.
 //!
-//! It is posted at once, on the thread that lets go of the claim. The connections report what the answers decide, so nobody has
-//! to wait for them. Nodes that do not answer are asked again, until no TTL that they may have granted is left.
+//! The release is sent immediately, on the thread that drops the claim. The connections report progress through a
+//! callback, so no task has to wait for the replies. The release is retried on nodes that do not reply, until every TTL
+//! that they may have granted has expired.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,11 +22,11 @@ use crate::{
 };
 
 const BACKOFF: Backoff = Backoff::from_millis(20, 1_000);
-/// How many releases are asked for before others have their turn.
+/// Maximum number of releases to retry before yielding to other work.
 const MAX_RETRIES_PER_PASS: usize = 256;
 
 impl Registry {
-    /// Asks every node that may hold a withdrawn claim's key to release it.
+    /// Sends a release to every node that may hold the key of a withdrawn claim.
     pub(crate) fn release(&self, claim: &Arc<Claim>) {
         let (round, nodes) = claim.begin_release_round();
         if nodes.is_empty() {
@@ -37,8 +38,8 @@ impl Registry {
         }
     }
 
-    /// Goes on with a release as the nodes' answers say: once a majority of those that were asked has answered, the next waiter
-    /// is let in. The others are asked again and again, until they have answered or the TTL is over.
+    /// Handles replies to a release. Wakes the next local waiter once a majority has confirmed the release. When the
+    /// round is over, schedules a retry for the nodes that did not reply, unless the key has expired by now.
     pub(crate) fn on_release_progress(&self, claim: &Arc<Claim>, progress: ReleaseProgress) {
         if progress.is_confirmed {
             self.wake_next_waiter(claim);
@@ -49,7 +50,7 @@ impl Registry {
         let is_released = claim.is_released();
         if claim.nodes_to_release().is_empty() || clock::now() >= claim.max_expiry() {
             if !is_released {
-                // Nobody has it any more.
+                // The release was never confirmed, but no node can still hold the key.
                 self.wake_next_waiter(claim);
             }
             if !is_released && claim.was_held() {
@@ -66,14 +67,14 @@ impl Registry {
         let mut state = lock(&self.state);
         state.retries.schedule(now + delay + jitter(delay), claim.clone(), attempts);
         if is_released {
-            // Every node was asked. What a minority still owes is no reason for `close` to wait.
+            // A majority has confirmed, so `close` need not wait for the retries to the remaining nodes.
             state.claims.remove(claim);
         }
         drop(state);
         self.changed.notify_waiters();
     }
 
-    /// Lets the next of those in who wait for a lock here.
+    /// Wakes the next local waiter for the key, unless the lock was never held or `min_hold` keeps the key in place.
     fn wake_next_waiter(&self, claim: &Claim) {
         if !claim.is_kept()
             && let Some(token) = claim.release_id()
@@ -82,12 +83,12 @@ impl Registry {
         }
     }
 
-    /// When the next release is to be asked for again.
+    /// When the next release retry is due.
     pub(crate) fn next_retry(&self) -> Option<Instant> {
         lock(&self.state).retries.next_due()
     }
 
-    /// Asks again for the releases that are due.
+    /// Resends the releases that are due.
     pub(crate) fn retry_due(&self) {
         let now = clock::now();
         for _ in 0..MAX_RETRIES_PER_PASS {
@@ -98,8 +99,8 @@ impl Registry {
         }
     }
 
-    /// Asks again for the releases that are due while something is waited for. The background task does so too, but its runtime
-    /// may rest.
+    /// Awaits `future` while resending the releases that are due. The background task does the same, but its runtime
+    /// may be idle.
     pub(crate) async fn with_retries<F: Future>(&self, future: F) -> F::Output {
         let mut future = pin!(future);
         loop {
@@ -115,13 +116,13 @@ impl Registry {
     }
 }
 
-/// The releases that are to be asked for again, and when.
+/// Scheduled release retries.
 #[derive(Debug, Default)]
 pub(super) struct RetryQueue {
-    /// With how often each was asked for when it was entered: somebody else may have asked again since.
+    /// Each claim with its number of attempts at the time of scheduling. If that has changed, the entry is stale.
     by_time: BTreeMap<(Instant, u64), (Arc<Claim>, u32)>,
-    /// The numbers of those that were asked for again, until it is known what that came to: one may have to be asked for once
-    /// more.
+    /// IDs of the claims whose retry has been sent but has no result yet. They count as pending work, because the retry
+    /// may fail too.
     in_flight: BTreeSet<u64>,
 }
 
@@ -135,9 +136,10 @@ impl RetryQueue {
         self.by_time.first_key_value().map(|((due, _), _)| *due)
     }
 
-    /// Takes the first that is due by now. `false`: somebody has asked for it again since it was entered.
+    /// Removes the earliest retry if it is due. The flag is `false` if the release has been resent since the retry was
+    /// scheduled.
     ///
-    /// Such a claim is handed out too, since it owns the user's callback and must not be dropped under a mutex.
+    /// Such a stale claim is returned too, because it owns a user callback and must not be dropped under the mutex.
     fn pop_due(&mut self, now: Instant) -> Option<(Arc<Claim>, bool)> {
         self.next_due().filter(|due| *due <= now)?;
         let (_, (claim, attempts)) = self.by_time.pop_first()?;
@@ -148,7 +150,7 @@ impl RetryQueue {
         Some((claim, is_current))
     }
 
-    /// Forgets a claim about which nothing more is asked.
+    /// Clears the in-flight mark of a settled claim.
     pub(super) fn finish(&mut self, claim: &Claim) {
         self.in_flight.remove(&claim.id);
     }
@@ -158,7 +160,7 @@ impl RetryQueue {
     }
 }
 
-/// The pause after so many tries in vain: doubling from 20 ms to 1 s.
+/// The delay after `attempts` failed attempts. It doubles from 20 ms up to 1 s.
 fn retry_delay(attempts: u32) -> Duration {
     BACKOFF.delay(attempts.saturating_sub(1))
 }

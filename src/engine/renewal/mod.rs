@@ -1,6 +1,4 @@
-//! Renewing: which lock is due when, and the batches in which they are extended.
-//!
-//! An agenda: what is to be done about which lock, in the order of the times.
+//! Automatic renewal: tracks when each lock is due, extends due locks in batches and reports expired ones.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -37,70 +35,70 @@ use crate::{
     types::event::RenewalEvent,
 };
 
-/// Why a lock has expired that was to be renewed, if no renewal has failed.
+/// Logged causes for an auto-renewed lock that expired without a recorded renewal failure.
 const CAUSE_TASK_STALLED: &str =
     "its renewal was due, but the background task did not run: its runtime may be blocked";
 const CAUSE_TIMED_OUT: &str = "its renewal was not answered in time";
-/// For how long one lock may keep it from being told how others fared.
+/// Maximum time that one undecided lock can delay reporting the results of the rest of its batch.
 const RESULT_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// What is due within this time goes along.
+/// Locks that are due within this window are renewed early, to fill a batch.
 const BATCH_WINDOW: Duration = Duration::from_millis(20);
 const MAX_BATCH_SIZE: usize = 256;
-/// Batches under way at one time, so that renewals leave room for acquires.
+/// Maximum number of batches in flight, so that renewals do not crowd out acquires.
 const MAX_BATCHES: usize = 8;
-/// The same while no majority answers: one may hang on a connection that is dead.
+/// The limit on batches in flight during an outage. It is two because one batch may be stuck on a dead connection.
 const MIN_BATCHES: usize = 2;
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(1);
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(5);
-/// How many locks are gone through before others have their turn.
+/// Maximum number of locks to process before yielding to other work.
 const MAX_LOCKS_PER_PASS: usize = 1024;
-/// For how long a lock that no majority has answered for keeps others from asking.
+/// After a batch fails to reach a majority, the next one is delayed by this much for each lock in the failed batch.
 const BACKOFF_PER_LOCK: Duration = Duration::from_micros(80);
 
+/// Number of timers that one call to [`TimerQueue::sweep`] examines.
 const SWEEP_STEP: usize = 2;
 
-/// The watched locks: for each there is the time of its next renewal and that of its deadline, and one more while its
-/// renewals fail.
+/// Schedules the renewals of all auto-renewed locks. Each lock has one timer for its next renewal, one for its
+/// deadline and, while its renewals fail, one for the final warning.
 ///
-/// Thousands may be due at once, when their runtime was blocked or their server away. So nothing here takes longer for
-/// them: it goes through so many at a time, and those that find no batch stay where they are until one has ended.
+/// Thousands of locks can be due at once after a blocked runtime or an outage. Every pass therefore processes a bounded
+/// number of them, and locks that do not fit into a batch stay in `ready`, untouched, until a batch finishes.
 pub(crate) struct Scheduler {
     quorum: Arc<Quorum>,
     registry: Arc<Registry>,
     renewal_timers: TimerQueue,
-    /// Deadlines and alarms. Renewals that wait for a batch are not in their way.
+    /// Deadlines and final warnings. They have their own queue so that a backlog of renewals is not in front of them.
     expiry_timers: TimerQueue,
-    /// The locks whose renewal is due, by their deadlines: what ends first is renewed first.
+    /// The locks that are due for renewal, ordered by deadline so that the first to expire is renewed first.
     ready: BTreeMap<(Instant, u64), Arc<Claim>>,
-    /// What comes back from the batches.
+    /// The channel on which running batches report back.
     batch_events: (mpsc::UnboundedSender<BatchEvent>, mpsc::UnboundedReceiver<BatchEvent>),
-    /// Batches under way.
     batches_in_flight: usize,
-    /// So many may be. Few find out whether nodes that did not answer are back.
+    /// The current limit on `batches_in_flight`. During an outage, a few batches suffice to detect recovery.
     batch_limit: usize,
-    /// The next may begin then.
+    /// No batch starts before this time.
     backoff_until: Instant,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum TimerKind {
     Renew,
-    /// Tell, shortly before the end, that renewal fails.
+    /// Report a failing renewal once more, shortly before the lock expires.
     FinalWarning,
     Deadline,
 }
 
-/// When, for which claim, what.
+/// The due time, the claim ID and the action.
 type Timer = (Instant, u64, TimerKind);
 
-/// Locks that are renewed together.
+/// A future that renews several locks together.
 pub(crate) type Batch = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// What a batch tells the schedule.
+/// A message from a batch to the [`Scheduler`].
 enum BatchEvent {
-    /// These locks are due again.
+    /// New timers for the locks whose result is known.
     Reschedule(Vec<Timer>),
-    /// Every one of so many locks has been told of, and a majority of the nodes has answered or not.
+    /// The results of all `locks` have been reported. `reached_majority` is set if a majority replied for any of them.
     Finished { locks: usize, reached_majority: bool },
 }
 
@@ -139,9 +137,9 @@ impl Scheduler {
         }
     }
 
-    /// Waits for the next batch of renewals, and judges the deadlines that pass meanwhile.
+    /// Waits for the next batch of renewals, and reports the locks that expire in the meantime.
     ///
-    /// Dropping the future loses nothing.
+    /// This is cancel safe.
     pub(crate) async fn next(&mut self) -> Batch {
         loop {
             let now = clock::now();
@@ -159,14 +157,14 @@ impl Scheduler {
             tokio::select! {
                 biased;
                 Some(event) = self.batch_events.1.recv() => self.on_batch_event(event),
-                // Others have their turn.
+                // More work is already due, but other tasks must get to run first.
                 () = yield_now(), if is_behind => {}
                 () = sleep_until(next.map_or_else(Instant::now, clock::wake_at)), if next.is_some() && !is_behind => {}
             }
         }
     }
 
-    /// When there is something to do, if no batch ends before.
+    /// When the scheduler next has work to do, unless a batch finishes earlier.
     fn next_due(&self) -> Option<Instant> {
         let may_start = !self.ready.is_empty() && self.batches_in_flight < self.batch_limit;
         let batch = may_start.then_some(self.backoff_until);
@@ -184,8 +182,8 @@ impl Scheduler {
                 self.batches_in_flight -= 1;
                 self.batch_limit = MAX_BATCHES.min(self.batch_limit * 2);
             }
-            // While nodes are away, thousands of locks that ask again and again would leave no time for anything else, and
-            // a server that hangs would have to work off all that it was sent meanwhile.
+            // Throttle during an outage. Retrying thousands of locks at full rate would starve other work, and a hung
+            // server would have to process the whole backlog when it recovers.
             BatchEvent::Finished { locks, reached_majority: false } => {
                 self.batches_in_flight -= 1;
                 self.batch_limit = MIN_BATCHES;
@@ -195,10 +193,10 @@ impl Scheduler {
         }
     }
 
-    /// Takes the locks that are to be renewed now, if there are any and a batch may begin.
+    /// Takes the locks for the next batch, if any are due and a batch may start.
     fn take_due(&mut self, now: Instant) -> Option<Vec<PendingRenewal>> {
         self.collect_due(now);
-        // What is lost because its renewal never ran is told so.
+        // Drain overdue renewal timers first, so that a lock whose renewal never ran is reported with that cause.
         if self.renewal_timers.next_due().is_none_or(|next| next > now) {
             self.check_expiries(now);
         }
@@ -230,7 +228,7 @@ impl Scheduler {
         (!batch.is_empty()).then_some(batch)
     }
 
-    /// Judges deadlines that have come, and sounds alarms.
+    /// Handles the deadline and final-warning timers that are due.
     fn check_expiries(&mut self, now: Instant) {
         for _ in 0..MAX_LOCKS_PER_PASS {
             let Some((_, id, kind)) = self.expiry_timers.pop_due(now) else { break };
@@ -250,8 +248,10 @@ impl Scheduler {
         }
     }
 
-    /// Finds out which locks are to be renewed by now, or so soon that they may go along. These are no more than one batch
-    /// takes: else what was just renewed, and soon ends, would go along again and again with those that wait.
+    /// Moves the locks that are due to `ready`, and tops up a partial batch with those due within [`BATCH_WINDOW`].
+    ///
+    /// Topping up stops at one batch. Otherwise locks with a short TTL would be added again right after each renewal,
+    /// and would keep overtaking the backlog.
     fn collect_due(&mut self, now: Instant) {
         for _ in 0..MAX_LOCKS_PER_PASS {
             let has_capacity = (1..MAX_BATCH_SIZE).contains(&self.ready.len());
@@ -267,7 +267,7 @@ impl Scheduler {
     }
 }
 
-/// Extends locks that were `due`, in one write for each node, and puts back the keys that a minority has lost.
+/// Renews a batch that was assembled at `due`, with one write per node. Then restores keys that a minority has lost.
 async fn renew(
     nodes: Arc<Quorum>,
     mut items: Vec<PendingRenewal>,
@@ -301,10 +301,10 @@ async fn renew(
     .await;
 }
 
-/// Tells of each lock how it went, soon after that is certain.
+/// Reports the result for each lock soon after it is decided.
 ///
-/// Answers come in the order of the questions: when it is certain of one, it mostly is of all. Of several servers one may be
-/// silent, so that the others are looked at now and then.
+/// Replies arrive in request order, so once the first lock is decided, most others are too. But one of several servers
+/// may stop replying and leave the first lock undecided, so the rest are also polled every [`RESULT_POLL_INTERVAL`].
 async fn report_results(
     quorum: usize,
     items: &[PendingRenewal],
@@ -313,7 +313,7 @@ async fn report_results(
     let mut reached_majority = false;
     let mut pending: Vec<&PendingRenewal> = items.iter().collect();
     while let Some(first) = pending.first() {
-        // Whether it is certain by then is looked at next.
+        // All pending locks are checked below, whether or not this times out.
         let _in_time = timeout(RESULT_POLL_INTERVAL, first.claim.wait(first.condition())).await;
         let mut timers = Vec::new();
         pending.retain(|item| {
@@ -327,7 +327,7 @@ async fn report_results(
             }
             !is_decided
         });
-        // The schedule is gone only if the whole task is.
+        // This fails only if the whole background task has been dropped.
         let _sent = events.send(BatchEvent::Reschedule(timers));
     }
     let _sent = events.send(BatchEvent::Finished { locks: items.len(), reached_majority });
@@ -336,7 +336,7 @@ async fn report_results(
 struct PendingRenewal {
     claim: Arc<Claim>,
     extension: Extension,
-    /// The deadline before this renewal: what is put back must be sent before it.
+    /// The lock's deadline before this renewal. A heal must be sent before this time.
     old_deadline: Instant,
     round: u32,
 }
@@ -354,15 +354,15 @@ impl PendingRenewal {
         self.claim.read(|state| state.confirmed(self.round)) >= quorum
     }
 
-    /// Puts the key back on the minority of nodes that have lost it, while a majority holds.
+    /// Restores the key on the nodes that have lost it, provided that a majority still holds it.
     async fn heal(&self, nodes: &Quorum) {
         let claim = &self.claim;
         if claim.read(|state| state.is_unanimous(self.round)) {
             return;
         }
         nodes.wait_for(claim, Condition::RoundComplete { round: self.round }, None).await;
-        // Rule 5: the deadline of before the round. After it, a contender that found the lock ended may have taken it elsewhere,
-        // and a key put back would be in its way.
+        // Safety rule 5: compare with the deadline from before the round. After it, a contender may have found the lock
+        // expired and acquired it on other nodes, and a restored key would block that contender.
         let is_in_time = clock::now() < self.old_deadline;
         if !self.is_confirmed(nodes.needed()) || !is_in_time || claim.check_valid().is_err() {
             return;
@@ -381,10 +381,10 @@ impl PendingRenewal {
         }
     }
 
-    /// Tells how the renewal went, and adds what is due for the lock from now on.
+    /// Reports the result of the renewal and adds the lock's next timers to `timers`.
     fn finish(&self, quorum: usize, timers: &mut Vec<Timer>) {
         let claim = &self.claim;
-        // This is read before the deadline, which a late yes may move.
+        // Read this before the deadline, which a late confirmation may still move.
         let is_confirmed = self.is_confirmed(quorum);
         let now = clock::now();
         let Some(validity) = claim.check_active(now) else { return };
@@ -408,7 +408,7 @@ impl PendingRenewal {
         }
     }
 
-    /// Tells the owner that the lock is renewed. Returns when the next renewal is due, if there is to be one.
+    /// Reports a successful renewal. Returns when the next one is due, or `None` if renewal stops.
     fn on_success(&self, valid_until: Instant, now: Instant) -> Option<Instant> {
         let claim = &self.claim;
         claim.clear_renewal_failures();
@@ -424,7 +424,7 @@ impl PendingRenewal {
         next_renewal(claim, now)
     }
 
-    /// Tells the owner that the renewal has failed. Returns when to try again.
+    /// Records a failed renewal and reports it, subject to a rate limit. Returns when to retry.
     fn on_failure(&self, valid_until: Instant, now: Instant) -> Instant {
         let claim = &self.claim;
         metrics::record_renewal_failure(claim.label);
@@ -433,13 +433,13 @@ impl PendingRenewal {
         if claim.record_renewal_failure(summary.clone()) {
             emit_failed(claim, summary, remaining);
         }
-        // The last of the TTL must not see hundreds of attempts.
+        // The lower bound of `ttl / 50` prevents hundreds of retries just before the lock expires.
         now + (remaining / 10).max(claim.ttl() / 50).clamp(MIN_RETRY_DELAY, MAX_RETRY_DELAY)
     }
 }
 
-/// Tells that the renewals fail, if they still do, shortly before the lock ends. Returns when to look again, if it was
-/// extended meanwhile.
+/// Reports shortly before expiry that renewal is still failing. Returns a new timer if the lock has been extended in
+/// the meantime and the warning is not due yet.
 fn final_warning(claim: &Claim, now: Instant, valid_until: Instant) -> Option<Timer> {
     let final_warning = claim.final_warning_at()?;
     if final_warning > now {
@@ -460,7 +460,7 @@ fn next_renewal(claim: &Claim, now: Instant) -> Option<Instant> {
 #[derive(Debug, Default)]
 struct TimerQueue {
     entries: BTreeSet<Timer>,
-    /// Up to here it was swept.
+    /// The last timer that `sweep` examined.
     sweep_cursor: Option<Timer>,
 }
 
@@ -469,19 +469,18 @@ impl TimerQueue {
         self.entries.insert(timer);
     }
 
-    /// When the first is due.
     fn next_due(&self) -> Option<Instant> {
         self.entries.first().map(|(at, ..)| *at)
     }
 
-    /// Takes the first, if it is due by then.
+    /// Removes the earliest timer if it is due by `deadline`.
     fn pop_due(&mut self, deadline: Instant) -> Option<Timer> {
         self.next_due().filter(|at| *at <= deadline)?;
         self.entries.pop_first()
     }
 
-    /// Drops what is about locks that are gone, and may have hours to go. Each call goes through a few entries: as long as
-    /// there is one call for each new entry, no more than half of them are such.
+    /// Removes timers of released locks, which could otherwise stay queued for hours. Each call examines
+    /// [`SWEEP_STEP`] timers. With one call per inserted timer, at most half of the timers are stale.
     fn sweep(&mut self, is_gone: impl Fn(u64) -> bool) {
         for _ in 0..SWEEP_STEP {
             let start = self.sweep_cursor.map_or(Unbounded, Excluded);

@@ -1,4 +1,4 @@
-//! How renewals are scheduled, sent, judged and told.
+//! Tests of renewal scheduling, batching, healing and failure reporting.
 
 use futures_util::future::join_all;
 #[cfg(feature = "test-util")]
@@ -21,12 +21,12 @@ const INTERVAL: Duration = Duration::from_millis(1);
 const LONG: Duration = Duration::from_secs(10);
 const TTL: Duration = Duration::from_secs(3600);
 
-/// A schedule of its own for the locks of a manager, which renews none of them itself.
+/// A manager and a separate scheduler that the test drives. The manager's background task renews none of the locks.
 struct Fixture {
     nodes: Vec<Node>,
     manager: LockManager,
     scheduler: Scheduler,
-    /// How often its locks are renewed.
+    /// The renewal interval of the locks.
     interval: Duration,
 }
 
@@ -42,14 +42,14 @@ impl Fixture {
         Self { nodes, manager, scheduler, interval: INTERVAL }
     }
 
-    /// Takes a lock that is due to be renewed at once.
+    /// Acquires a lock and adds it to the scheduler. With the default interval it is due almost immediately.
     async fn lock_and_schedule(&mut self, key: &str) -> LockGuard {
         let guard = self.lock(key, TTL, |_, _| {}).await;
         self.scheduler.add(guard.claim());
         guard
     }
 
-    /// Takes a lock; `listen` is called at its events.
+    /// Acquires a lock whose renewal events go to `on_event`, without scheduling it.
     async fn lock(
         &self,
         key: &str,
@@ -65,7 +65,7 @@ impl Fixture {
         guard
     }
 
-    /// Deletes a key at the first node behind its holder's back.
+    /// Deletes the guard's key on the first node through another manager, so that the guard is not notified.
     async fn delete_on_first_node(&self, guard: &LockGuard) {
         let manager = self.first_node_manager();
         let request = manager.lock(guard.key()).owner(guard.owner_token().clone());
@@ -77,7 +77,7 @@ impl Fixture {
         self.first_node_manager().inspect(guard.key()).await.unwrap().is_held()
     }
 
-    /// The next batch, unless there is none for long.
+    /// The next batch, or `None` if none starts within ten seconds.
     async fn next_batch(&mut self) -> Option<Batch> {
         timeout(LONG, self.scheduler.next()).await.ok()
     }
@@ -87,7 +87,7 @@ impl Fixture {
     }
 }
 
-/// The renewal of a lock on three nodes, of which so many have confirmed it, and the others not answered.
+/// A renewal on three nodes in which `confirmed` nodes confirmed and the rest timed out.
 fn item(guard: &LockGuard, confirmed: usize) -> PendingRenewal {
     let claim = guard.claim();
     let extension = claim.next_extension(clock::now()).unwrap();
@@ -115,14 +115,14 @@ fn round_summary(item: &PendingRenewal) -> RoundSummary {
     item.claim.read(|state| state.summary(item.round))
 }
 
-/// What is due after a renewal, and in what time.
+/// Finishes a renewal and returns the timers that it sets, with the time until each is due.
 fn timers_after(item: &PendingRenewal) -> Vec<(TimerKind, Duration)> {
     let mut due = Vec::new();
     item.finish(2, &mut due);
     due.into_iter().map(|(at, _, kind)| (kind, at - clock::now())).collect()
 }
 
-/// How many of the locks have moved their deadlines since.
+/// The number of guards whose deadline has moved past its entry in `old_deadlines`.
 fn count_renewed(guards: &[LockGuard], old_deadlines: &[Instant]) -> usize {
     guards
         .iter()
@@ -136,25 +136,25 @@ fn deadlines(guards: &[LockGuard]) -> Vec<Instant> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn no_more_batches_are_under_way_than_leave_room_for_acquires() {
+async fn batches_in_flight_are_limited_to_max_batches() {
     for nodes in [1, 3] {
         let (mut fixture, mut guards) = (Fixture::new(nodes), Vec::new());
         let mut in_flight = Vec::new();
         for n in 0..MAX_BATCHES {
             guards.push(fixture.lock_and_schedule(&n.to_string()).await);
-            in_flight.push(fixture.next_batch().await.expect("room"));
+            in_flight.push(fixture.next_batch().await.expect("below the batch limit"));
         }
         let last = fixture.lock_and_schedule("one more").await;
         let valid_until = last.valid_until();
-        assert!(fixture.next_batch().await.is_none(), "no room");
+        assert!(fixture.next_batch().await.is_none(), "the batch limit is reached");
         in_flight.pop().unwrap().await;
-        fixture.next_batch().await.expect("room for one").await;
-        assert!(last.valid_until() > valid_until, "it is the one that had no room");
+        fixture.next_batch().await.expect("one batch has finished").await;
+        assert!(last.valid_until() > valid_until, "the waiting lock should be renewed");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_due_soon_goes_along_and_what_is_due_later_does_not() {
+async fn batch_includes_only_locks_due_within_batch_window() {
     let (mut fixture, mut guards, start) = (Fixture::new(3), Vec::new(), clock::now());
     for (key, gap) in [("first", 0), ("soon", 15), ("later", 10)] {
         advance(Duration::from_millis(gap)).await;
@@ -166,7 +166,7 @@ async fn what_is_due_soon_goes_along_and_what_is_due_later_does_not() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_batch_is_of_so_many_locks_and_the_next_has_the_rest() {
+async fn locks_beyond_max_batch_size_go_to_next_batch() {
     let (mut fixture, mut guards) = (Fixture::new(3), Vec::new());
     for n in 0..=MAX_BATCH_SIZE {
         guards.push(fixture.lock_and_schedule(&n.to_string()).await);
@@ -181,9 +181,9 @@ async fn a_batch_is_of_so_many_locks_and_the_next_has_the_rest() {
     assert_eq!(count_renewed(&guards, &old_deadlines), MAX_BATCH_SIZE + 1);
 }
 
-/// It costs no more to watch one more lock where there are many, and yet those that are gone do not pile up.
+/// Adding a lock does a constant amount of sweeping, and yet the timers of released locks do not pile up.
 #[tokio::test(start_paused = true)]
-async fn locks_that_are_gone_are_swept_out_little_by_little() {
+async fn timers_of_released_locks_are_swept_incrementally() {
     let (mut fixture, mut guards) = (Fixture::new(3), Vec::new());
     for n in 0..500 {
         guards.push(fixture.lock_and_schedule(&n.to_string()).await);
@@ -191,7 +191,7 @@ async fn locks_that_are_gone_are_swept_out_little_by_little() {
     for n in 500..5_000 {
         let before = fixture.scheduler.expiry_timers.len();
         drop(fixture.lock_and_schedule(&n.to_string()).await);
-        assert!(before - fixture.scheduler.expiry_timers.len().min(before) <= 2, "a few at a time");
+        assert!(before - fixture.scheduler.expiry_timers.len().min(before) <= 2, "swept too many");
     }
     for remaining in [fixture.scheduler.renewal_timers.len(), fixture.scheduler.expiry_timers.len()]
     {
@@ -199,9 +199,9 @@ async fn locks_that_are_gone_are_swept_out_little_by_little() {
     }
 }
 
-/// Those that were due for longest need not be those that end first.
+/// The locks that have been due the longest are not necessarily the first to expire.
 #[tokio::test(start_paused = true)]
-async fn of_thousands_that_are_due_those_that_end_first_are_renewed_first() {
+async fn backlog_is_renewed_in_order_of_expiry() {
     let (mut fixture, mut guards) = (Fixture::new(1), Vec::new());
     for n in 0..MAX_LOCKS_PER_PASS - 10 {
         guards.push(fixture.lock_and_schedule(&n.to_string()).await);
@@ -217,9 +217,9 @@ async fn of_thousands_that_are_due_those_that_end_first_are_renewed_first() {
     assert_eq!((short, first.len()), (10, MAX_BATCH_SIZE));
 }
 
-/// A pass that went through all of them again and again would leave no time for anything else.
+/// Reprocessing the whole backlog on every pass would starve other work.
 #[tokio::test(start_paused = true)]
-async fn due_locks_stay_where_they_are_while_there_is_no_room_for_a_batch() {
+async fn due_locks_stay_queued_while_batch_limit_is_reached() {
     let (mut fixture, mut guards) = (Fixture::new(1), Vec::new());
     let total = (MAX_BATCHES + 2) * MAX_BATCH_SIZE;
     for n in 0..total {
@@ -229,26 +229,26 @@ async fn due_locks_stay_where_they_are_while_there_is_no_room_for_a_batch() {
     advance(SECOND).await;
     let mut in_flight = Vec::new();
     for _ in 0..MAX_BATCHES {
-        in_flight.push(fixture.next_batch().await.expect("room"));
+        in_flight.push(fixture.next_batch().await.expect("below the batch limit"));
     }
-    assert!(fixture.next_batch().await.is_none(), "no room");
+    assert!(fixture.next_batch().await.is_none(), "the batch limit is reached");
     let waiting = fixture.scheduler.ready.clone();
     assert_eq!(waiting.len(), 2 * MAX_BATCH_SIZE);
     assert!(
         fixture.scheduler.take_due(clock::now()).is_none()
             && fixture.scheduler.ready.keys().eq(waiting.keys())
     );
-    // Each that ends makes room for another at once.
+    // Each finished batch lets another start immediately.
     let now = clock::now();
     for _ in 0..2 {
         in_flight.remove(0).await;
-        in_flight.push(fixture.next_batch().await.expect("room for one"));
+        in_flight.push(fixture.next_batch().await.expect("one batch has finished"));
     }
     join_all(in_flight).await;
     assert_eq!((count_renewed(&guards, &old_deadlines), clock::now()), (total, now));
 }
 
-/// How many locks are asked for within so long, if nothing comes of it.
+/// Drives the scheduler for `duration` and counts the renewals in finished batches, assuming full batches.
 #[cfg(feature = "test-util")]
 async fn count_renewals_sent(fixture: &mut Fixture, duration: Duration) -> usize {
     let (mut batches, mut sent, deadline) = (FuturesUnordered::new(), 0, Instant::now() + duration);
@@ -262,10 +262,10 @@ async fn count_renewals_sent(fixture: &mut Fixture, duration: Duration) -> usize
     }
 }
 
-/// It would have to work off all of them when it is back, before the renewals that count.
+/// On recovery, the server would have to process the whole backlog before the renewals that still matter.
 #[cfg(feature = "test-util")]
 #[tokio::test(start_paused = true)]
-async fn a_server_that_hangs_is_not_asked_for_thousands_of_locks_again_and_again() {
+async fn renewals_are_throttled_while_server_hangs() {
     let (node, faults) = Node::in_memory_with_faults();
     let mut fixture = Fixture { interval: TTL / 10, ..Fixture::with_nodes(vec![node]) };
     let mut guards = Vec::new();
@@ -277,7 +277,7 @@ async fn a_server_that_hangs_is_not_asked_for_thousands_of_locks_again_and_again
     faults.hang();
     let seconds = 25;
     let sent = count_renewals_sent(&mut fixture, seconds * SECOND).await;
-    // A few batches for each node timeout, once those have failed that were under way at first.
+    // The batches in flight at the start, plus `MIN_BATCHES` for each node timeout.
     let max = (MAX_BATCHES + MIN_BATCHES * 2 * seconds as usize) * MAX_BATCH_SIZE;
     assert!((MAX_BATCH_SIZE..=max).contains(&sent), "{sent} of at most {max}");
     faults.up();
@@ -286,7 +286,7 @@ async fn a_server_that_hangs_is_not_asked_for_thousands_of_locks_again_and_again
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_key_that_a_minority_has_lost_is_put_back() {
+async fn renewal_heals_key_lost_on_minority() {
     let mut fixture = Fixture::new(3);
     let guard = fixture.lock_and_schedule("k").await;
     fixture.delete_on_first_node(&guard).await;
@@ -295,7 +295,7 @@ async fn a_key_that_a_minority_has_lost_is_put_back() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_key_is_not_put_back_once_the_deadline_of_before_is_over() {
+async fn renewal_does_not_heal_after_previous_deadline() {
     let mut fixture = Fixture::new(3);
     let guard = fixture.lock_and_schedule("k").await;
     let (batch, deadline) = (fixture.next_batch().await.unwrap(), guard.valid_until());
@@ -307,7 +307,7 @@ async fn a_key_is_not_put_back_once_the_deadline_of_before_is_over() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_key_is_put_back_only_if_a_majority_has_confirmed_the_renewal() {
+async fn renewal_heals_only_if_majority_confirmed() {
     for (confirmed, is_restored) in [(1, false), (2, true)] {
         let fixture = Fixture::new(3);
         let guard = fixture.lock("k", TTL, |_, _| {}).await;
@@ -320,7 +320,7 @@ async fn a_key_is_put_back_only_if_a_majority_has_confirmed_the_renewal() {
         };
         let mut item = item(&guard, 0);
         let nodes = &fixture.scheduler.quorum;
-        // The first has lost it, and of the others so many have confirmed.
+        // Node 0 has lost the key, and `confirmed` other nodes confirm the renewal.
         item.round = nodes.send_round(claim, 0..=confirmed, request.command, request.sent_at);
         item.heal(nodes).await;
         assert_eq!(fixture.is_on_first_node(&guard).await, is_restored);
@@ -328,7 +328,7 @@ async fn a_key_is_put_back_only_if_a_majority_has_confirmed_the_renewal() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_key_of_a_lock_that_is_lost_in_its_renewal_is_not_put_back() {
+async fn lock_lost_during_renewal_is_not_healed() {
     let mut fixture = Fixture::new(3);
     let lose = |claim: &Claim, event: &RenewalEvent| {
         if matches!(event, RenewalEvent::Renewed { .. }) {
@@ -343,7 +343,7 @@ async fn a_key_of_a_lock_that_is_lost_in_its_renewal_is_not_put_back() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_deadline_is_judged_anew_only_if_it_has_moved_back() {
+async fn deadline_timer_is_added_only_if_deadline_moved_earlier() {
     let guard = Fixture::new(3).lock("k", 100 * SECOND, |_, _| {}).await;
     let valid_until = guard.claim().valid_until().unwrap();
     for (deadline, is_rescheduled) in
@@ -357,10 +357,10 @@ async fn a_deadline_is_judged_anew_only_if_it_has_moved_back() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_renewal_that_fails_is_repeated_soon_and_the_first_sets_the_alarm() {
+async fn failed_renewal_is_retried_and_first_failure_schedules_final_warning() {
     let guard = Fixture::new(3).lock("k", 5 * SECOND, |_, _| {}).await;
     assert_eq!(timers_after(&item(&guard, 2)).len(), 1, "the next renewal");
-    // The TTL less the drift.
+    // The TTL minus the drift allowance.
     let remaining = Duration::from_millis(4_948);
     let final_warning = (TimerKind::FinalWarning, remaining.saturating_sub(SECOND / 2));
     assert_eq!(timers_after(&item(&guard, 1)), [(TimerKind::Renew, remaining / 10), final_warning]);
@@ -369,14 +369,14 @@ async fn a_renewal_that_fails_is_repeated_soon_and_the_first_sets_the_alarm() {
     assert_eq!(
         timers_after(&item(&guard, 1)),
         [(TimerKind::Renew, SECOND / 10)],
-        "no tenth of so little"
+        "the delay is at least a fiftieth of the TTL"
     );
     assert_eq!(timers_after(&item(&guard, 2)).len(), 1);
-    assert_eq!(timers_after(&item(&guard, 1)).len(), 2, "it is the first again");
+    assert_eq!(timers_after(&item(&guard, 1)).len(), 2, "a success resets the failure state");
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_nodes_that_have_answered_are_told_with_a_failure() {
+async fn failed_event_reports_needed_and_reached_nodes() {
     let reported = Arc::new(std::sync::Mutex::new(Vec::new()));
     let sink = reported.clone();
     let on_event = move |_: &Claim, event: &RenewalEvent| {
@@ -393,13 +393,13 @@ async fn the_nodes_that_have_answered_are_told_with_a_failure() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_alarm_comes_shortly_before_the_end_while_the_renewals_fail() {
+async fn final_warning_fires_shortly_before_expiry_if_renewals_fail() {
     let guard = Fixture::new(3).lock("k", 100 * SECOND, |_, _| {}).await;
     let (claim, start) = (guard.claim(), clock::now());
     let valid_until = claim.valid_until().unwrap();
     let due = claim.final_warning_at().unwrap();
     assert_eq!(due + 10 * SECOND, valid_until);
-    assert_eq!(final_warning(claim, start, valid_until), None, "they do not fail");
+    assert_eq!(final_warning(claim, start, valid_until), None, "no renewal has failed");
     claim.record_renewal_failure(round_summary(&item(&guard, 1)));
     assert_eq!(
         final_warning(claim, start, valid_until),
@@ -408,11 +408,11 @@ async fn the_alarm_comes_shortly_before_the_end_while_the_renewals_fail() {
     assert!(claim.take_final_warning().is_some());
     claim.record_renewal_failure(round_summary(&item(&guard, 1)));
     assert_eq!(final_warning(claim, due, valid_until), None);
-    assert!(claim.take_final_warning().is_none(), "it was told");
+    assert!(claim.take_final_warning().is_none(), "the warning was already emitted");
 }
 
 #[tokio::test(start_paused = true)]
-async fn after_an_unanswered_batch_the_next_rests_and_each_answer_doubles_the_room() {
+async fn failed_batch_backs_off_and_each_success_doubles_batch_limit() {
     let mut fixture = Fixture::new(1);
     let _guard = fixture.lock_and_schedule("k").await;
     let scheduler = &mut fixture.scheduler;
