@@ -1,4 +1,4 @@
-//! Taking over a lock that its owner token holds already: by a ticket, or by `acquire_or_extend`.
+//! Takes over a lock that an owner token already holds, from a ticket or through `acquire_or_extend`.
 
 use std::sync::Arc;
 
@@ -23,12 +23,12 @@ use crate::{
     types::{SmallList, attempt_id::AttemptId, key::Key, ticket::LockTicket, token::OwnerToken},
 };
 
-/// An owner's lock, as a majority has it.
+/// An owner's lock as one node, or a majority of the nodes, reports it.
 #[derive(Clone, Copy, Debug)]
 struct ExistingLock {
     token: u64,
     id: AttemptId,
-    /// Whether some guard holds it, and has this very token.
+    /// Whether the lock is marked as held, which means that a guard has exactly this fencing token.
     is_held: bool,
 }
 
@@ -38,11 +38,11 @@ impl ExistingLock {
     }
 }
 
-/// Looks which lock an owner has, until it is clear whether a majority tells one and the same. Fails if too few have
-/// answered by `until`.
+/// Inspects all nodes to find the lock that `owner` holds on a majority. Fails if too few nodes have replied by
+/// `deadline` to decide.
 ///
-/// The owner on a majority proves nothing: different attempts of the owner may have the nodes, and may even have been
-/// granted the same counter there. Only one attempt can have a majority beside one id.
+/// Finding the owner token on a majority is not enough: different attempts of the same owner may hold different nodes,
+/// even with the same counter. The attempt ID must match too, and only one ID can have a majority.
 async fn find_existing(
     engine: &Engine,
     key: &Arc<Key>,
@@ -82,7 +82,7 @@ async fn find_existing(
     }
     let waited = clock::now() - started;
     for node in pending {
-        // None that is silent is waited for any longer.
+        // The deadline has passed, so record a timeout for each node that has not replied.
         let _timed_out = summary.record::<()>(Err(nodes.node(node).timeout_error(waited)));
     }
     Err(summary.into_error(&key.name))
@@ -98,7 +98,7 @@ fn largest_matching_group(locks: &[ExistingLock]) -> Vec<ExistingLock> {
         .unwrap_or_default()
 }
 
-/// Which attempt of the owner's has this fencing token, for a ticket that does not say.
+/// Finds the ID of the owner's attempt that has this fencing token, for a ticket that lacks the ID.
 async fn find_attempt_id(
     engine: &Engine,
     key: &Arc<Key>,
@@ -110,19 +110,19 @@ async fn find_attempt_id(
     existing.map(|existing| existing.id).ok_or_else(|| Error::NotHeld { key: key.name.to_string() })
 }
 
-/// Whether an owner's lock can be shared.
+/// Whether another guard may join an owner's existing lock. It may not in these cases:
 ///
-/// - A counter that is gone took the id along: nobody knows whose lock it is, and its token would be none.
-/// - An attempt without the mark of a held lock may still fail: its voting may raise the token, or be undone under
-///   those who had joined it. The mark is written only beside the token of a guard, so that one node is enough to tell.
-///   A random owner's attempt has no id and no mark: a caller who uses its text knows what that means.
-/// - A lock that is being released here is about to end for everybody who shares it.
+/// - The fencing counter is gone. The attempt ID was stored with it, so neither the attempt nor its token is known.
+/// - The lock is not marked as held. The attempt may still raise its token, or fail and be undone after other guards
+///   have joined. The mark is only written next to a guard's final token, so seeing it on one node is enough. Attempts
+///   with a random owner token have no ID and no mark; a caller that reuses such a token takes on this risk.
+/// - This manager is releasing the lock, which ends it for every guard that shares it.
 fn can_join(engine: &Engine, key: &Key, owner: &OwnerToken, existing: &ExistingLock) -> bool {
     let ExistingLock { token, id, is_held } = *existing;
     token > 0 && (is_held || id.is_empty()) && !engine.registry.is_being_released(key, owner, id)
 }
 
-/// Extends the lock that an owner holds already. `None`: it holds none that can be shared.
+/// Joins and extends the lock that `owner` already holds. Returns `None` if there is no lock that can be joined.
 pub(crate) async fn join(
     engine: &Arc<Engine>,
     spec: &LockSpec,
@@ -134,7 +134,7 @@ pub(crate) async fn join(
         Err(error) if deadline.is_some_and(|deadline| deadline <= Instant::now()) => {
             return Err(error.into());
         }
-        // The attempt that follows tells what is wrong with the nodes.
+        // The normal attempt that follows will report the node errors.
         Err(_) => None,
     };
     let Some(ExistingLock { token, id, .. }) = existing else { return Ok(None) };
@@ -148,7 +148,7 @@ pub(crate) async fn join(
     }
 }
 
-/// Takes a ticket's lock over.
+/// Takes over the lock that a ticket describes.
 pub(crate) async fn adopt_ticket(engine: &Arc<Engine>, ticket: LockTicket) -> Result<ClaimGuard> {
     let LockTicket { key, owner_token, fencing_token, ttl, attempt } = ticket;
     let fencing = engine.settings.fencing(fencing_token.is_none());
@@ -160,7 +160,7 @@ pub(crate) async fn adopt_ticket(engine: &Arc<Engine>, ticket: LockTicket) -> Re
     let token = fencing_token.get();
     let attempt = match attempt {
         Some(attempt) => attempt,
-        // What would tell lies beside a counter, and a random owner has one lock only.
+        // An unfenced lock has no counter to store an ID with, and a random owner token belongs to only one attempt.
         None if fencing_token.is_none() && owner_token.looks_random() => AttemptId::EMPTY,
         None => {
             let fenced = engine.key(key.name.to_string(), engine.settings.fencing(false))?;
@@ -173,10 +173,10 @@ pub(crate) async fn adopt_ticket(engine: &Arc<Engine>, ticket: LockTicket) -> Re
     adopt(claim_guard, grant, &Span::current(), None).await
 }
 
-/// Proves that a majority has the claim's owner and attempt under this very fencing token, extends the lock there, and
-/// holds it. Owner and attempt alone prove nothing: another may have held the lock since.
+/// Verifies that a majority has the claim's owner token, attempt ID and exact fencing token, extends the lock on those
+/// nodes and holds it. Owner and ID alone are not enough, because another client may have held the lock in between.
 ///
-/// Whatever happens before, nothing is undone: the lock may be another guard's.
+/// If this fails or is cancelled before the lock is held, nothing is released: the lock may belong to another guard.
 async fn adopt(
     claim_guard: ClaimGuard,
     grant: Grant,
@@ -215,9 +215,9 @@ mod tests {
     use super::*;
     use crate::{FencingToken, LockManager};
 
-    /// Attempts of one owner may be granted the same counter by different nodes, or be seen beside two of them.
+    /// Nodes may report the same counter for different attempts of one owner, or different counters for one attempt.
     #[test]
-    fn only_one_attempt_under_one_token_makes_a_majority() {
+    fn matching_group_requires_same_token_and_attempt_id() {
         let [one, other] = [(); 2].map(|()| AttemptId::random());
         let existing = |token, id| ExistingLock { token, id, is_held: false };
         assert_eq!(
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_what_is_sure_to_be_a_lock_is_shared() {
+    async fn can_join_requires_held_lock_that_is_not_being_released() {
         let manager = LockManager::in_memory();
         let guard = manager.lock("k").await.unwrap();
         let Identity { key, owner, .. } = &guard.claim().identity;
@@ -242,7 +242,7 @@ mod tests {
         assert!(can_join(1, id, true) && can_join(1, AttemptId::EMPTY, false));
         assert!(!can_join(0, id, true) && !can_join(0, AttemptId::EMPTY, false));
         assert!(!can_join(1, id, false));
-        // Nobody must share what is about to end.
+        // A lock that is being released must not be joined.
         let id = guard.claim().identity.id;
         assert!(can_join(1, id, true));
         guard.claim().withdraw();
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_majority_beside_another_token_proves_nothing() {
+    async fn adopt_with_wrong_fencing_token_fails_with_not_held() {
         let manager = LockManager::in_memory();
         let ticket = manager.lock("k").acquire().await.unwrap().into_ticket();
         let token = ticket.fencing_token.get();

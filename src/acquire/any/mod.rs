@@ -1,4 +1,4 @@
-//! Any of several: an attempt at whichever lock of a group is free.
+//! Acquires whichever lock of a group is free, for `lock_any` and semaphores.
 
 mod scan;
 mod search;
@@ -20,18 +20,18 @@ use crate::{
     types::key::Key,
 };
 
-/// The keys of a group, sorted. Each is a lock of its own, and any of them will do.
+/// The sorted keys of a group. Each is an independent lock, and acquiring any one of them satisfies the request.
 #[derive(Clone, Debug)]
 pub(crate) struct AnyOf(Arc<[Arc<Key>]>);
 
-/// How to make an attempt.
+/// The parameters of one attempt.
 #[derive(Debug)]
 pub(crate) struct AttemptParams<'a> {
     /// The attempt's number, for its span.
     pub(crate) number: u32,
     pub(crate) fanout: Fanout,
     pub(crate) deadline: Option<Instant>,
-    /// Where it stands in the queue, if it does.
+    /// The caller's entry in the wait queue, if it is queued.
     pub(crate) queue_guard: Option<&'a QueueGuard>,
 }
 
@@ -44,12 +44,12 @@ impl AnyOf {
         &self.0
     }
 
-    /// The key that an error is about.
+    /// The key of this group that `error` refers to.
     pub(crate) fn key_for_error(&self, error: &Error) -> Option<&Arc<Key>> {
         self.0.iter().find(|key| error.key() == Some(&*key.name))
     }
 
-    /// Takes one of the locks that are free. If there is none, the refusal is that of the lock that ends first.
+    /// Acquires one of the free locks. If there is none, returns the error for the lock that expires first.
     pub(crate) async fn attempt(
         &self,
         engine: &Arc<Engine>,
@@ -62,17 +62,17 @@ impl AnyOf {
     }
 }
 
-/// Why none of the locks was to be had: the refusal of the one that ends first.
+/// Merges the failures on individual locks into one error, that of the lock that expires first.
 #[derive(Default)]
 struct Failures {
     earliest: Option<AttemptError>,
     retry_soon: bool,
-    /// What it says of the nodes that a majority answered for one of the locks, or that none did.
+    /// `Available` if any refused attempt reached a majority, otherwise the first outage that one observed.
     health: Option<QuorumHealth>,
 }
 
 impl Failures {
-    /// Forgets which was held: it is looked at once more.
+    /// Discards a contention error before a new scan, because that lock may have been released.
     fn clear_contended(&mut self) {
         self.earliest = self.earliest.take().filter(|failure| !failure.error.is_contended());
     }
@@ -82,7 +82,7 @@ impl Failures {
         if failure.error.is_contended() {
             match std::mem::replace(&mut failure.health, QuorumHealth::Unknown) {
                 QuorumHealth::Available => self.health = Some(QuorumHealth::Available),
-                // One node's word that a lock is held does not hide that the others are silent.
+                // A refusal from one node must not hide that the other nodes are unreachable.
                 QuorumHealth::Outage(summary) if self.health.is_none() => {
                     self.health = Some(QuorumHealth::Outage(summary));
                 }
@@ -107,7 +107,7 @@ impl Failures {
     }
 }
 
-/// What cannot be had for another reason than its holder counts last.
+/// The sort key of a failure: held locks by remaining TTL, followed by all other errors.
 fn expiry_order(failure: &AttemptError) -> (bool, Duration) {
     match failure.error {
         Error::AlreadyHeld { retry_after, .. } => (false, retry_after.unwrap_or(Duration::MAX)),

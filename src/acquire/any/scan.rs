@@ -1,4 +1,4 @@
-//! Looking at many locks at once, without taking any.
+//! Reads the state of many locks at once, without acquiring any.
 
 use std::sync::Arc;
 
@@ -14,23 +14,23 @@ use crate::{
     types::{key::Key, token::OwnerToken},
 };
 
-/// What the nodes say of a lock that nobody has tried to take.
+/// The state of one lock according to a scan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum SlotStatus {
     Free,
-    /// Held, by the owner in this value, as this node says.
+    /// The lock is held. The fields are the value of its key and the node that reported it.
     Held(OwnerToken, usize),
     Unknown,
 }
 
-/// What some nodes have said of one lock.
+/// The replies received so far for one lock.
 #[derive(Clone, Default)]
 struct SlotReplies {
     free: usize,
     held: Vec<(usize, OwnerToken)>,
 }
 
-/// Looks whether each of the locks is held, in one round: at its first node, or at all where a majority is needed to tell.
+/// Reads the state of all `keys` in one round, from each key's first node with `ProbeFirst` and otherwise from all.
 pub(super) async fn scan(
     engine: &Arc<Engine>,
     keys: &[Arc<Key>],
@@ -39,7 +39,7 @@ pub(super) async fn scan(
     let quorum = &engine.quorum;
     let nodes = engine.quorum.len();
     let nodes_per_key = if params.fanout == Fanout::ProbeFirst { 1 } else { nodes };
-    // So many must say that a key is there.
+    // A lock counts as held if its key exists on this many nodes.
     let needed = if nodes_per_key == 1 { 1 } else { nodes - quorum.needed() + 1 };
     let mut indices_by_node = vec![Vec::new(); nodes];
     for (index, key) in keys.iter().enumerate() {
@@ -66,7 +66,7 @@ pub(super) async fn scan(
             slot_replies[index].record(node, value);
             statuses[index] = slot_replies[index].status(nodes_per_key, needed);
         }
-        // Half of an even number rules a majority out, but does not tell whether one answers.
+        // With an even number of nodes, half of them can show that a lock is held but not that a majority is reachable.
         let is_known = nodes_per_key == 1 || QuorumHealth::from_summary(summary.clone()).is_known();
         if is_known && !statuses.contains(&SlotStatus::Unknown) {
             break;
@@ -79,7 +79,8 @@ pub(super) async fn scan(
     (statuses, health)
 }
 
-/// Finds out until when locks are held, each at the node that has told of it. `None`: nobody knows, or for ever.
+/// Fetches the expiry of each held lock from the node that reported it. An entry is `None` if the query failed or the
+/// key has no TTL.
 pub(super) async fn fetch_expiries(
     engine: &Arc<Engine>,
     held: &[(Arc<Key>, usize)],
@@ -117,7 +118,7 @@ impl SlotReplies {
         }
     }
 
-    /// Judges the lock, if `asked` nodes are asked and so many must say that it is held.
+    /// The lock's status, given that `queried` nodes were queried and `needed` of them must report it as held.
     fn status(&self, queried: usize, needed: usize) -> SlotStatus {
         match self.held.first() {
             Some((node, value)) if self.held.len() >= needed => {

@@ -1,4 +1,4 @@
-//! Which of several locks is tried, what a look says of one, and which refusal stands for all.
+//! Tests of candidate selection, scans and the merging of failures.
 
 use std::{collections::BTreeSet, io, slice::from_ref};
 
@@ -23,7 +23,7 @@ pub(super) const fn params(fanout: Fanout) -> AttemptParams<'static> {
 }
 
 #[tokio::test]
-async fn what_looks_free_is_tried_first_or_any_if_nobody_has_looked_but_none_that_is_held_here() {
+async fn cached_candidate_prefers_free_slots_and_skips_locally_held_ones() {
     let manager = LockManager::in_memory();
     let (engine, keys) = (manager.engine(), keys(manager.engine(), &["a", "b", "c", "d"]));
     let mut held = vec![manager.lock("a").await.unwrap(), manager.lock("c").await.unwrap()];
@@ -38,7 +38,7 @@ async fn what_looks_free_is_tried_first_or_any_if_nobody_has_looked_but_none_tha
             .collect::<BTreeSet<_>>()
     };
     assert_eq!(candidates(), BTreeSet::from([Some((1, true)), Some((3, true))]));
-    // What is held here was not released after all.
+    // Slot 0 is held by this manager, so it is skipped even though it is cached as free.
     for index in [0, 1] {
         slots.set(index, Slot::Free);
     }
@@ -47,7 +47,7 @@ async fn what_looks_free_is_tried_first_or_any_if_nobody_has_looked_but_none_tha
     assert_eq!(
         candidates(),
         BTreeSet::from([None]),
-        "whoever has looked knows better than to guess"
+        "unknown slots are not candidates after a scan"
     );
     slots.set(3, Slot::Free);
     assert_eq!(candidates(), BTreeSet::from([Some((3, false))]));
@@ -55,7 +55,7 @@ async fn what_looks_free_is_tried_first_or_any_if_nobody_has_looked_but_none_tha
     assert_eq!(candidates(), BTreeSet::from([None]));
 }
 
-/// Takes a lock at each of these nodes alone, for more seconds at each.
+/// Locks `k` on each node separately, with TTLs of 100 s, 101 s and so on.
 async fn hold(nodes: &[Node]) -> Vec<LockGuard> {
     let mut guards = Vec::new();
     for (node, secs) in nodes.iter().zip(100..) {
@@ -66,7 +66,7 @@ async fn hold(nodes: &[Node]) -> Vec<LockGuard> {
 }
 
 #[tokio::test]
-async fn a_lock_is_held_where_no_majority_of_the_nodes_can_grant_it() {
+async fn scan_reports_held_if_no_majority_is_free() {
     for (count, held_at) in (3..6).flat_map(|count| {
         let until = move |from| (from..=count).map(move |until| (count, from..until));
         (0..count).flat_map(until)
@@ -95,7 +95,7 @@ async fn a_lock_is_held_where_no_majority_of_the_nodes_can_grant_it() {
             }
             _ => panic!("{count} {held_at:?}"),
         }
-        // One node alone speaks for itself.
+        // With `ProbeFirst`, the first node alone determines the status.
         let first = engine.quorum.probe_order(&keys[0])[0];
         let (statuses, health) = scan(engine, &keys, &params(Fanout::ProbeFirst)).await;
         assert!(matches!(health, QuorumHealth::Unknown));
@@ -125,7 +125,7 @@ fn merge(failures: impl IntoIterator<Item = AttemptError>) -> AttemptError {
 }
 
 #[test]
-fn of_all_refusals_that_counts_which_ends_first() {
+fn merged_failure_is_lock_that_expires_first() {
     let unavailable = || AttemptError::from(outage_summary().into_error("d"));
     for order in [[0, 1, 2, 3], [3, 2, 1, 0]] {
         let failures = order.map(|index| match index {
@@ -134,14 +134,14 @@ fn of_all_refusals_that_counts_which_ends_first() {
         });
         assert_eq!(merge(failures).error.key(), Some("b"));
     }
-    // Of two that end at the same time the first.
+    // On a tie, the first failure wins.
     let same = ["a", "b"].map(|key| held(key, 1, QuorumHealth::Available));
     assert_eq!(merge(same).error.key(), Some("a"));
     assert!(merge(from_ref(&()).iter().map(|()| unavailable())).error.is_unavailable());
 }
 
 #[test]
-fn one_brief_refusal_makes_all_worth_another_look() {
+fn merged_failure_retries_soon_if_any_failure_does() {
     for retry_index in 0..3 {
         let failures = (0..3).map(|index| AttemptError {
             retry_soon: index == retry_index,
@@ -155,9 +155,9 @@ fn one_brief_refusal_makes_all_worth_another_look() {
     assert!(merge(all).retry_soon);
 }
 
-/// What is wrong with one of the keys stays so; who holds another may have gone.
+/// An error on a key still applies after a rescan, but the holder of a key may have released it.
 #[test]
-fn a_second_look_forgets_who_held_the_locks_and_nothing_else() {
+fn clear_contended_keeps_other_errors() {
     for (first, reported) in [
         (held("a", 1, QuorumHealth::Available), "b"),
         (outage_summary().into_error("a").into(), "a"),
@@ -173,7 +173,7 @@ fn a_second_look_forgets_who_held_the_locks_and_nothing_else() {
 }
 
 #[test]
-fn whoever_reached_a_majority_for_one_lock_has_seen_no_outage() {
+fn merged_health_is_available_if_any_lock_reached_majority() {
     let merge_healths =
         |healths: Vec<QuorumHealth>| merge(healths.into_iter().map(|health| held("a", 1, health)));
     let outage =
@@ -183,7 +183,7 @@ fn whoever_reached_a_majority_for_one_lock_has_seen_no_outage() {
     {
         assert!(matches!(merge_healths(healths).health, QuorumHealth::Available));
     }
-    // The first outage is told.
+    // The first outage is reported.
     let QuorumHealth::Outage(reported) =
         merge_healths(vec![QuorumHealth::Unknown, outage(1), outage(2)]).health
     else {

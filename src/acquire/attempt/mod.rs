@@ -1,8 +1,7 @@
-//! One attempt: joins the lock that the owner holds, if that will do, or has the nodes vote on it.
+//! A single attempt to acquire a lock.
 //!
-//! The voting on one attempt: it asks the nodes for the lock, has them agree on a fencing token, and holds what a majority gave.
-//!
-//! What an attempt is told, and why it failed.
+//! For `acquire_or_extend`, the attempt first tries to join a lock that the owner already holds. Otherwise [`Voting`]
+//! sends the acquire to the nodes, brings a majority to the same fencing token and turns their votes into a held lock.
 
 use std::{sync::Arc, time::Duration};
 
@@ -30,12 +29,12 @@ use crate::{
     types::{attempt_id::AttemptId, key::Key, token::OwnerToken},
 };
 
-/// How long the first node alone may take over its vote.
+/// How long to wait for the probed node before sending the acquire to the other nodes too.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(20);
-/// How long the others are heard out once a round is lost.
+/// How long to wait for the remaining replies after the attempt has lost.
 const STRAGGLER_GRACE: Duration = Duration::from_millis(20);
 
-/// Makes one attempt, and waits for its answers until then at the most. Dropping the future at any moment leaves no
+/// Makes one attempt, waiting for replies until `deadline` at the latest. Dropping the future at any point leaves no
 /// lock behind.
 pub(crate) async fn attempt(
     engine: &Arc<Engine>,
@@ -49,7 +48,7 @@ pub(crate) async fn attempt(
         && health.is_outage()
         && deadline.is_some_and(|deadline| deadline <= Instant::now())
     {
-        // An attempt that does not wait for the nodes learns nothing of them.
+        // The caller's deadline cut the attempt short, so the missing replies are no evidence of an outage.
         *health = QuorumHealth::Unknown;
     }
     let available = &QuorumHealth::Available;
@@ -79,7 +78,7 @@ async fn join_or_vote(
             let owner = OwnerToken::for_attempt(spec.holder.as_deref(), fenced, min_remaining);
             (owner, AttemptId::EMPTY)
         }
-        // Fresh for each attempt: a late undo of the one before must not fit this one.
+        // Each attempt gets a fresh ID, so that a delayed undo of an earlier attempt cannot delete this one's key.
         Some(owner) => (owner.clone(), AttemptId::random()),
     };
     let options = ClaimOptions::new(Origin::Own, spec.renewal.clone(), spec.label);
@@ -88,14 +87,14 @@ async fn join_or_vote(
     Ok(claim_guard)
 }
 
-/// The votes of one attempt.
+/// Collects the votes of the nodes for one attempt.
 pub(super) struct Voting<'a> {
     spec: &'a LockSpec,
     claim_guard: &'a ClaimGuard,
     claim: &'a Arc<Claim>,
     nodes: &'a Quorum,
     proposal: Proposal,
-    /// Until then the answers are waited for.
+    /// When to stop waiting for replies.
     deadline: Option<Instant>,
 }
 
@@ -108,7 +107,7 @@ pub(super) struct Proposal {
 
 impl Proposal {
     pub(super) fn now() -> Self {
-        // In this order: the age of the token is counted from then.
+        // Read the clock before taking the token, so that the token's age is never underestimated.
         let started = clock::now();
         Self { token: clock::proposal(), started }
     }
@@ -132,10 +131,10 @@ impl<'a> Voting<'a> {
         }
     }
 
-    /// Makes a held lock of the claim. If this fails, the caller drops the claim's guard, which gives the votes back.
+    /// Turns the claim into a held lock. On failure the caller drops the claim guard, which releases any votes.
     pub(super) async fn run(&self, fanout: Fanout) -> Result<(), AttemptError> {
         let outcome = self.collect_votes(fanout).await;
-        // An attempt whose time is over might still have won.
+        // An attempt that timed out might still have won, so it is not marked as failed and its undo is announced.
         if outcome.is_err() && !self.is_past_deadline() {
             self.claim.mark_attempt_failed();
         }
@@ -151,12 +150,12 @@ impl<'a> Voting<'a> {
         Ok(self.hold(token)?)
     }
 
-    /// Asks one node, and the others unless it refuses.
+    /// Sends the acquire to one node first, and to the others unless that node refuses. Skips nodes that fail.
     async fn probe_first_node(&self) -> Result<(), AttemptError> {
         let mut remaining = self.nodes.probe_order(&self.spec.key).into_iter();
         for node in remaining.by_ref() {
             let round = self.send_acquire([node]);
-            // A node that is slow may vote with the others.
+            // If this node is slow, go on to the others. Its vote still counts when it arrives.
             let probe_deadline = Instant::now() + PROBE_TIMEOUT;
             if !self.wait_for(Condition::NodeOutcome { node, round }, Some(probe_deadline)).await {
                 break;
@@ -181,7 +180,7 @@ impl<'a> Voting<'a> {
     }
 
     fn send_acquire(&self, nodes: impl IntoIterator<Item = usize, IntoIter: Clone>) -> u32 {
-        // Rule 5: the clock is read before there is a command, and a node starts the TTL later, so that the guard ends first.
+        // Safety rule 5: read the clock before sending. The node starts the TTL later, so the guard expires first.
         let ttl = self.spec.ttl;
         let sent = clock::now();
         self.claim.raise_max_expiry(sent, ttl);
@@ -189,7 +188,7 @@ impl<'a> Voting<'a> {
         self.nodes.send_round(self.claim, nodes, acquire, sent)
     }
 
-    /// Waits for an answer until then, or until the attempt ends. Returns whether there is one.
+    /// Waits for `condition`. Returns `false` if `deadline` or the attempt's own deadline passes first.
     fn wait_for(
         &self,
         condition: Condition,
@@ -198,13 +197,13 @@ impl<'a> Voting<'a> {
         self.nodes.wait_for(self.claim, condition, deadline.into_iter().chain(self.deadline).min())
     }
 
-    /// Waits until a majority has reported one and the same fencing token: rule F.
+    /// Waits until a majority has reported the same fencing token, raising lower counters if necessary (rule F).
     async fn agree_on_token(&self, fanout: Fanout) -> Result<u64, AttemptError> {
         let with_health = fanout == Fanout::AllWithHealth;
         while self.wait_for(Condition::Voted { check_health: with_health }, None).await {
             match self.claim.read(|state| state.choose_token()) {
                 Choice::Agreed(token) => {
-                    // Rule 4: the votes of nodes whose connection does not stand any more are void.
+                    // Safety rule 4: discard votes from broken connections, because the node may have restarted.
                     if !self.claim.discard_disconnected_votes(|node, connection_id| {
                         self.nodes.client(node).is_current(connection_id)
                     }) {
@@ -216,7 +215,7 @@ impl<'a> Voting<'a> {
                     self.nodes.send_round(self.claim, nodes, raise, clock::now());
                 }
                 Choice::Impossible | Choice::Wait => {
-                    // An answer may have come since the ballots could tell.
+                    // Check again, because another reply may have arrived since the condition was met.
                     if self.claim.read(|state| state.is_defeated(with_health)) {
                         return Err(self.finish_failed(false).await);
                     }
@@ -226,8 +225,8 @@ impl<'a> Voting<'a> {
         Err(self.finish_failed(true).await)
     }
 
-    /// Why there is no majority. Nodes that are about to answer are heard out, so that it can be told of them, unless the time is
-    /// over.
+    /// Builds the error for an attempt without a majority. Unless `timed_out`, first waits up to [`STRAGGLER_GRACE`]
+    /// for outstanding replies, so that the error can include them.
     async fn finish_failed(&self, timed_out: bool) -> AttemptError {
         let deadline = Instant::now() + STRAGGLER_GRACE;
         let condition = Condition::Refused { check_done: self.spec.once };
@@ -238,12 +237,11 @@ impl<'a> Voting<'a> {
         self.no_majority_error()
     }
 
-    /// Whether the time of the attempt is over.
     fn is_past_deadline(&self) -> bool {
         self.deadline.is_some_and(|deadline| deadline <= Instant::now())
     }
 
-    /// Turns the votes into a held lock, if there is something left of them.
+    /// Turns the votes into a held lock, unless the attempt took too long for its TTL or its fencing token.
     fn hold(&self, token: u64) -> Result<()> {
         let key = &self.spec.key;
         let ttl = self.spec.ttl;
@@ -254,8 +252,8 @@ impl<'a> Voting<'a> {
         let grant = Grant { token, ttl, started: self.proposal.started };
         self.claim_guard.hold(grant, &self.spec.caller)?;
         if !self.claim.identity.id.is_empty() {
-            // A lock that may be shared is marked as held, so that others of its owner may join it. Nobody waits for the
-            // answers: a request that comes before them looks again.
+            // Mark the lock as held, so that other requests with the same owner can join it. The replies are not
+            // awaited: a request that arrives before the mark retries.
             let mark = Command::Touch { ttl: None, token, mode: TouchMode::Extend };
             self.nodes.send_round(self.claim, 0..self.nodes.len(), mark, clock::now());
         }
@@ -266,7 +264,7 @@ impl<'a> Voting<'a> {
         QuorumHealth::from_summary(self.claim.read(|state| state.summary(0)))
     }
 
-    /// Why there is no majority: held, if the refusals alone rule it out, else unavailable.
+    /// Returns `AlreadyHeld` if the refusals alone rule out a majority, and `Unavailable` otherwise.
     fn no_majority_error(&self) -> AttemptError {
         let (is_decisive, is_split, summary) = self.claim.read(|state| {
             let refusals = state.refusals();
@@ -289,7 +287,7 @@ impl<'a> Voting<'a> {
     fn contended_error(&self) -> AttemptError {
         self.claim.read(|state| {
             let refusals = state.refusals();
-            // A node that has not refused may grant it next time, unless it is out of reach.
+            // Assume that every reachable node that has not refused will grant the next attempt.
             let summary = state.summary(0);
             let unavailable = refusals.len() + summary.errors.len();
             let blocker = refusals.last_blocker(self.nodes.len().saturating_sub(unavailable));
@@ -312,50 +310,50 @@ impl<'a> Voting<'a> {
     }
 }
 
-/// What is to be locked, and how.
+/// The key to lock and the options of the request.
 #[derive(Clone)]
 pub(crate) struct LockSpec {
     pub(crate) key: Arc<Key>,
     pub(crate) ttl: Duration,
     /// The owner token that the caller chose.
     pub(crate) owner: Option<OwnerToken>,
-    /// What people call who holds it, beside a random owner token.
+    /// The holder name shown to other clients. It is only stored with a random owner token.
     pub(crate) holder: Option<Arc<str>>,
-    /// Whether a lock that the owner holds already will do.
+    /// Whether to join a lock that the owner already holds (`acquire_or_extend`).
     pub(crate) join_existing: bool,
-    /// Whether a key that is done ends the waiting.
+    /// Whether to stop waiting if the key is marked as done (`run_once`).
     pub(crate) once: bool,
     pub(crate) renewal: Option<Arc<RenewalConfig>>,
     pub(crate) label: Label,
-    /// The span that the lock's life belongs to.
+    /// The parent of the lock's `hold` span.
     pub(crate) caller: Span,
 }
 
-/// How an attempt begins.
+/// Which nodes an attempt is sent to first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fanout {
-    /// All nodes are asked at once: one round trip if nobody else is at it.
+    /// All nodes at once. Without contention this takes one round trip.
     All,
-    /// The same, and it is found out whether a majority answers: with an even number of nodes, fewer refusals rule
-    /// a majority out.
+    /// Like `All`, but a failed attempt also waits until it is known whether a majority is reachable. With an even
+    /// number of nodes, refusals from half of them defeat the attempt without showing that.
     AllWithHealth,
-    /// The key's first node is asked, and the others only after its yes: a contender that is refused there has torn
-    /// nobody's votes apart and has nothing to clean up.
+    /// The key's first node, and the others unless it refuses. A contender that is refused there splits no votes and
+    /// has nothing to undo.
     ProbeFirst,
 }
 
-/// Why an attempt failed, and what it says of the next.
+/// The error of a failed attempt, with hints for scheduling the next one.
 #[derive(Debug)]
 pub(crate) struct AttemptError {
     pub(crate) error: Error,
-    /// It is worth another look soon: the contenders took the votes from one another, and will all give them back, or
-    /// another attempt of the owner got what this one will share.
+    /// A retry is likely to succeed soon. Either contenders split the votes and will all release them, or another
+    /// attempt of the same owner is acquiring a lock that this request can join.
     pub(crate) retry_soon: bool,
-    /// A majority answered, and nobody is known to have one.
+    /// A majority replied, and no owner is known to hold a majority.
     pub(crate) is_split: bool,
-    /// What tells the lock in the way from others, if one is.
+    /// An opaque identifier of the blocking lock, if any, to detect that the same lock blocks consecutive attempts.
     pub(crate) blocker: Option<String>,
-    /// What it says of the nodes.
+    /// Whether a majority of the nodes was reachable.
     pub(crate) health: QuorumHealth,
 }
 

@@ -1,4 +1,4 @@
-//! What a lost attempt is refused with.
+//! Tests of the errors that failed attempts return.
 
 use std::io;
 
@@ -16,16 +16,16 @@ use crate::{
     types::{attempt_id::AttemptId, key::Fencing, token::OwnerToken},
 };
 
-/// What a node has said.
+/// A node's reply to an acquire.
 #[derive(Clone, Copy)]
 enum Reply {
     Yes,
-    /// It is this one's, for a second longer than at the node before.
+    /// Refused because this owner holds the key. Node `i` reports a remaining TTL of `i + 1` seconds.
     No(&'static str),
     Failed,
 }
 
-/// What an attempt is refused with once each node has said that.
+/// The error of an attempt that received these replies, one per node.
 fn attempt_error(replies: &[Reply]) -> AttemptError {
     let manager = LockManager::quorum(replies.iter().map(|_| Node::in_memory())).build().unwrap();
     let engine = manager.engine();
@@ -57,34 +57,34 @@ fn attempt_error(replies: &[Reply]) -> AttemptError {
 }
 
 #[tokio::test]
-async fn only_those_who_took_votes_from_one_another_look_again_soon() {
+async fn retry_soon_is_set_only_if_contenders_split_votes() {
     let retry_soon = |replies: &[Reply]| attempt_error(replies).retry_soon;
     assert!(retry_soon(&[No("a"), No("b")]) && retry_soon(&[No("a"), No("a"), Yes]));
     assert!(!retry_soon(&[No("a"), No("a"), No("a")]) && !retry_soon(&[No("a"), No("a"), Failed]));
 }
 
 #[tokio::test]
-async fn votes_are_split_only_where_a_majority_answers() {
+async fn is_split_requires_replies_from_majority() {
     assert!(attempt_error(&[No("a"), Yes, Failed]).is_split);
     assert!(!attempt_error(&[No("a"), Failed, Failed]).is_split);
 }
 
 #[tokio::test]
-async fn a_lock_is_free_when_enough_of_its_keys_have_expired() {
+async fn retry_after_is_time_until_majority_can_be_free() {
     let expires_in = |replies: &[Reply]| match attempt_error(replies).error {
         Error::AlreadyHeld { retry_after: Some(retry_after), .. } => retry_after.as_secs(),
         error => panic!("{error}"),
     };
-    // A node that is out of reach can grant nothing.
+    // An unreachable node cannot grant the lock, so one more key has to expire for each.
     assert_eq!(expires_in(&[No("a"), No("a"), No("a"), Yes, Yes]), 1);
     assert_eq!(expires_in(&[No("a"), No("a"), No("a"), Yes, Failed]), 2);
     assert_eq!(expires_in(&[No("a"), No("a"), No("a"), Failed, Failed]), 3);
 }
 
-/// Another waiter may have been refused by the votes that were not waited for.
+/// The votes of a timed-out attempt may have blocked another waiter, which has to be woken when they are released.
 #[cfg(feature = "test-util")]
 #[tokio::test(start_paused = true)]
-async fn an_attempt_that_is_cut_short_is_announced_and_one_that_has_lost_is_not() {
+async fn undo_is_announced_for_timed_out_attempt_but_not_for_failed_one() {
     let (node, faults) = Node::in_memory_with_faults();
     let manager = LockManager::single(node).node_timeout(Duration::from_secs(9)).build().unwrap();
     let engine = manager.engine();

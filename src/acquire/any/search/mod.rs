@@ -1,4 +1,4 @@
-//! The search for a lock that is free among several.
+//! Searches a group of locks for a free one and acquires it.
 
 use std::{
     convert::Infallible,
@@ -34,21 +34,21 @@ use crate::{
     },
 };
 
-/// How many locks are tried before others are given the time to make up their minds.
+/// Maximum number of locks that one search tries before it backs off to let competing attempts finish.
 const MAX_ATTEMPTS: usize = 8;
-/// How many of those are tried of which the nodes could not tell.
+/// Maximum number of locks to try among those whose state the scan could not determine.
 const MAX_UNKNOWN_ATTEMPTS: usize = 3;
-/// Of how many locks a look asks at first.
+/// Number of keys in the first round of a scan. The rest are read only if none of these is free.
 const FIRST_SCAN_SIZE: usize = 128;
-/// What ends sooner is asked for again with each look: its holder may have extended it, and a waiter would wake up for
-/// each of many.
+/// A cached expiry within this window is fetched again on every scan. The holder may have extended the lock, and a
+/// waiter would otherwise wake up needlessly at the stale expiry of each of many locks.
 const EXPIRY_REFRESH_WINDOW: Duration = Duration::from_secs(2);
 
-/// An attempt at any of several locks.
+/// One attempt to acquire any lock of a group.
 ///
-/// It tries one that was released or seen to be free, or whichever if nobody has looked. If that is another's, it looks at
-/// many at once, and tries one that is free. What it learns, others who wait for the same locks know too: so few are asked
-/// about twice.
+/// The search first tries a lock that is cached as free, or a random one if there has been no scan yet. If that lock is
+/// taken, it scans many keys at once and tries a free one. All waiters for the group share the results through
+/// [`Slots`], so few keys are read twice.
 pub(super) struct SlotSearch<'a> {
     keys: &'a [Arc<Key>],
     engine: &'a Arc<Engine>,
@@ -56,9 +56,9 @@ pub(super) struct SlotSearch<'a> {
     params: AttemptParams<'a>,
     slots: Arc<Slots>,
     failures: Failures,
-    /// Those that cannot be had for another reason than that they are held.
+    /// The indices of the locks that failed for a reason other than being held.
     unusable: Vec<usize>,
-    /// How many looks there had been when it last tried one in vain.
+    /// The scan count at this search's last failed attempt.
     last_miss_scan: Option<u64>,
 }
 
@@ -66,16 +66,16 @@ pub(super) struct SlotSearch<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Candidate {
     pub(super) index: usize,
-    /// Another looks as good.
+    /// Whether there is at least one other equally good candidate.
     pub(super) has_more: bool,
 }
 
-/// What a look at all the locks has shown, if none is free.
+/// The result of a complete scan that found no free lock.
 #[derive(Default)]
 struct ScanSummary {
-    /// Those of which the nodes could not tell.
+    /// The indices of the locks whose state could not be determined.
     unknown: Vec<usize>,
-    /// Those that are held nobody knows how long, and the nodes that have told of them.
+    /// The held locks whose TTL must be fetched, as pairs of the lock's index and the node that reported it.
     unknown_ttl: Vec<(usize, usize)>,
     health: Option<QuorumHealth>,
 }
@@ -93,7 +93,7 @@ impl<'a> SlotSearch<'a> {
         Self { keys, engine, spec, params, slots, failures, unusable, last_miss_scan: None }
     }
 
-    /// While it tries one of several that may be free, the next in the queue tries another.
+    /// Runs the search. If there are several candidates, it yields its turn so that the next waiter can try another.
     pub(super) async fn run(mut self) -> Result<ClaimGuard, AttemptError> {
         for _ in 0..MAX_ATTEMPTS {
             let candidate = match self.cached_candidate() {
@@ -115,12 +115,12 @@ impl<'a> SlotSearch<'a> {
                 wait_for_turn(queue_guard, deadline).await;
             }
         }
-        // Others were faster each time. They may come to nothing.
+        // Other clients won every race. Their attempts may still fail, so retry soon.
         self.failures.retry_soon = true;
         Err(self.failures.into_error())
     }
 
-    /// The lock to try next by what is known already, unless that has just been wrong.
+    /// Picks a candidate from the cache. Returns `None` if an attempt has failed since the last scan.
     pub(super) fn cached_candidate(&self) -> Option<Candidate> {
         let scan_count = self.slots.scan_count();
         if self.last_miss_scan == Some(scan_count) {
@@ -132,8 +132,8 @@ impl<'a> SlotSearch<'a> {
         }
     }
 
-    /// One of those that stand so and that nobody holds here: at random, so that those who choose at the same time do not
-    /// all choose the same.
+    /// Picks a slot that matches `predicate` and that this manager does not hold. The choice is random, so that
+    /// concurrent searches spread across the slots.
     fn choose(&self, predicate: impl Fn(&Slot) -> bool) -> Option<Candidate> {
         let mut indices = self.slots.find(predicate);
         let mut next = || loop {
@@ -150,12 +150,12 @@ impl<'a> SlotSearch<'a> {
         next().map(|index| Candidate { index, has_more: next().is_some() })
     }
 
-    /// Tries to take one of the locks. `None`: it was not to be had, for a reason that is not that of all the others.
+    /// Tries to acquire one lock. Returns `Ok(None)` if only this lock is affected by the failure, so others may work.
     async fn try_slot(&mut self, index: usize) -> Result<Option<ClaimGuard>, AttemptError> {
         let spec = LockSpec { key: self.keys[index].clone(), ..self.spec.clone() };
         let span = attempt_span(&spec, self.params.number);
-        let AttemptParams { fanout, deadline: until, .. } = self.params;
-        let attempt = attempt(self.engine, &spec, fanout, until).instrument(span);
+        let AttemptParams { fanout, deadline, .. } = self.params;
+        let attempt = attempt(self.engine, &spec, fanout, deadline).instrument(span);
         let failure = match attempt.await {
             Ok(claim_guard) => {
                 self.slots.set(index, Slot::Taken { value: None, expires_at: None });
@@ -164,12 +164,12 @@ impl<'a> SlotSearch<'a> {
             Err(failure) => failure,
         };
         if let Error::AlreadyHeld { retry_after, .. } = &failure.error {
-            let until = retry_after.and_then(|ttl| Instant::now().checked_add(ttl));
-            self.slots.set(index, Slot::Taken { value: None, expires_at: until });
+            let expires_at = retry_after.and_then(|ttl| Instant::now().checked_add(ttl));
+            self.slots.set(index, Slot::Taken { value: None, expires_at });
         } else if matches!(failure.health, QuorumHealth::PermanentFailure)
             || failure.health.is_outage() && self.engine.quorum.has_cluster()
         {
-            // Its key alone may be of no use, or out of reach where a cluster has lost some of them.
+            // The failure may be specific to this key: a permanent error on it, or a cluster shard that is down.
             self.unusable.push(index);
         } else {
             return Err(failure);
@@ -178,7 +178,7 @@ impl<'a> SlotSearch<'a> {
         Ok(None)
     }
 
-    /// Looks at the locks: at some of many, and at the others if none of these is free. Returns one that is.
+    /// Returns a free lock. Scans [`FIRST_SCAN_SIZE`] keys from a random offset first, and the rest if none is free.
     async fn scan(&mut self) -> Result<Candidate, ScanSummary> {
         self.failures.clear_contended();
         self.slots.begin_scan();
@@ -194,7 +194,7 @@ impl<'a> SlotSearch<'a> {
                 match status {
                     SlotStatus::Free => self.slots.set(index, Slot::Free),
                     SlotStatus::Unknown => {
-                        // What was known of it may be long over.
+                        // The cached state may be long out of date.
                         self.slots.set(index, Slot::Unknown);
                         summary.unknown.push(index);
                     }
@@ -216,7 +216,7 @@ impl<'a> SlotSearch<'a> {
         Err(summary)
     }
 
-    /// Tries those of which the nodes could not tell, and finds out which of the others ends first.
+    /// Ends a search whose scan found nothing free: tries a few unknown locks, then reports the one that expires first.
     async fn finish(mut self, summary: ScanSummary) -> Result<ClaimGuard, AttemptError> {
         for &index in summary.unknown.iter().take(MAX_UNKNOWN_ATTEMPTS) {
             if let Some(claim_guard) = self.try_slot(index).await? {
@@ -238,13 +238,13 @@ impl<'a> SlotSearch<'a> {
             let health = summary.health.unwrap_or(QuorumHealth::Unknown);
             self.failures.add(self.held_error(index, remaining, value.as_ref(), health));
         }
-        // Somebody here has just been quicker, and may come to nothing. Why the nodes could not tell of others, the attempts
-        // at some of those have told.
+        // A remaining free or unknown slot is being tried by another local waiter, which may still fail, so retry soon.
+        // Slots that the scan could not determine are excluded: the attempts above have already recorded why.
         let candidates = self.slots.find(|slot| matches!(slot, Slot::Free | Slot::Unknown));
         let busy = candidates
             .into_iter()
             .find(|index| !self.unusable.contains(index) && !summary.unknown.contains(index));
-        // Another thread may have changed the slots between the two looks at them.
+        // Another thread may have changed the slots since `earliest_expiry`, leaving no failure to report. Use slot 0.
         if let Some(index) = busy.or_else(|| self.failures.earliest.is_none().then_some(0)) {
             self.failures.add(self.held_error(index, None, None, QuorumHealth::Unknown));
             self.failures.retry_soon = true;
@@ -268,7 +268,7 @@ impl<'a> SlotSearch<'a> {
     }
 }
 
-/// Lets the next in the queue have its turn meanwhile.
+/// Awaits `future` while the next waiter in the queue takes its turn.
 async fn yield_turn_during<T>(
     queue_guard: Option<&QueueGuard>,
     future: impl Future<Output = T>,
@@ -279,7 +279,7 @@ async fn yield_turn_during<T>(
         pending::<Infallible>().await
     };
     let outcome = tokio::select! {
-        // In this order: the next is to see which one is about to be taken.
+        // Poll `future` first, so that its claim is registered before the next waiter picks a slot.
         biased;
         outcome = future => outcome,
         never = yield_turn => match never {},
@@ -288,11 +288,11 @@ async fn yield_turn_during<T>(
     outcome
 }
 
-/// Waits until nobody stands in front any more.
+/// Waits until this waiter is the head of the queue again, or an outage starts or ends.
 async fn wait_for_turn(queue_guard: &QueueGuard, deadline: Option<Instant>) {
     let turn = queue_guard.wait(Event::Turn, queue_guard.outage_since());
     match deadline {
-        // Whose time is over looks at once.
+        // If the deadline passes first, try out of turn.
         Some(deadline) => drop(timeout_at(deadline, turn).await),
         None => turn.await,
     }

@@ -1,4 +1,4 @@
-//! What a search asks again, whom it waits for, and when it is worth repeating soon.
+//! Tests of the slot search: timeouts, refreshing expiries and when to retry soon.
 
 use super::*;
 use crate::{
@@ -19,7 +19,7 @@ async fn failed_search(fixture: &Fixture, keys: &[Arc<Key>], slots: Arc<Slots>) 
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_look_waits_for_no_minority_and_an_outage_is_met_once_for_all_keys() {
+async fn scan_ignores_hung_minority_and_outage_costs_one_timeout_for_all_keys() {
     let fixture = Fixture::new(3);
     let keys = keys(&fixture.engine, &["a", "b"]);
     let started = Instant::now();
@@ -34,7 +34,7 @@ async fn a_look_waits_for_no_minority_and_an_outage_is_met_once_for_all_keys() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lock_that_was_to_end_soon_is_asked_for_its_end_again() {
+async fn search_refetches_ttl_of_lock_about_to_expire() {
     let fixture = Fixture::new(1);
     let keys = [fixture.key.clone()];
     let slots = Slots::new(&keys);
@@ -49,7 +49,7 @@ async fn a_lock_that_was_to_end_soon_is_asked_for_its_end_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_search_is_repeated_soon_if_it_has_left_a_lock_untried() {
+async fn search_retries_soon_if_slot_was_left_untried() {
     let fixture = Fixture::new(1);
     let names = ["a", "b", "c", "d"];
     let _held = fixture.other_manager(&[0]).lock_all(names).acquire().await.unwrap();
@@ -73,7 +73,7 @@ async fn a_search_is_repeated_soon_if_it_has_left_a_lock_untried() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_waiter_that_stood_aside_waits_for_its_turn_as_long_as_it_has_time() {
+async fn wait_for_turn_returns_at_deadline() {
     let fixture = Fixture::new(1);
     let [_head, next] = [fixture.enqueue(), fixture.enqueue()];
     let deadline = Instant::now() + EXPIRY_REFRESH_WINDOW;
