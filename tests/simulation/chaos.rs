@@ -1,4 +1,4 @@
-//! Chaos: breaks one thing after another, and mends it.
+//! Fault injection: applies a random sequence of network, server and process faults.
 
 use std::{sync::Arc, time::Duration};
 
@@ -12,13 +12,12 @@ use super::{
     world::{Sim, World},
 };
 
-/// In milliseconds.
 pub(super) const ONE_HOUR_MS: u64 = 3_600_000;
 
 pub(super) struct Chaos {
     world: Arc<World>,
     has_killed: bool,
-    /// How many have come for a lock since the machines slept.
+    /// The number of workers started after suspends, used to number them.
     extra_workers: usize,
 }
 
@@ -27,7 +26,7 @@ impl Chaos {
         Self { world, has_killed: false, extra_workers: 0 }
     }
 
-    /// Breaks things for a while. In the end all that can be mended is.
+    /// Injects faults for a while, then restarts or resumes all servers and all processes that were not killed.
     pub(super) async fn run(mut self) {
         let sim = self.world.sim.clone();
         let steps = sim.rng.range(2..16);
@@ -67,7 +66,7 @@ impl Chaos {
         }
     }
 
-    /// A server's wall clock is set forth or back, by up to an hour.
+    /// Makes a server's wall clock jump to within an hour of its initial offset, in either direction.
     fn set_clock(&self, sim: &Sim) {
         let server = sim.rng.pick(&self.world.servers);
         let offset = sim.rng.millis(0..2 * ONE_HOUR_MS);
@@ -84,22 +83,22 @@ impl Chaos {
     fn disconnect(&self, sim: &Sim) {
         let Some((server, conn)) = self.conn(sim) else { return };
         let delivered = sim.rng.index(conn.in_flight() + 1);
-        sim.trace.log(server, format!("{conn} is cut, {delivered} commands had arrived"));
+        sim.trace.log(server, format!("{conn} breaks after delivering {delivered} commands"));
         conn.disconnect(delivered);
     }
 
     fn blackhole(&self, sim: &Sim) {
         let Some((server, conn)) = self.conn(sim) else { return };
         let (requests, replies) = *sim.rng.pick(&[(true, true), (true, false), (false, true)]);
-        let message = format!("{conn} swallows requests: {requests}, replies: {replies}");
+        let message = format!("{conn} drops requests: {requests}, replies: {replies}");
         sim.trace.log(server, message);
         conn.blackhole(requests, replies);
     }
 
-    /// What lies before a server forgets the connections there are, without a word.
+    /// Silently drops all traffic on a server's existing connections, like a firewall that has lost its state.
     fn blackhole_all(&self, sim: &Sim) {
         let server = sim.rng.pick(&self.world.servers);
-        sim.trace.log(&server.name, "all connections are forgotten");
+        sim.trace.log(&server.name, "all connections drop their traffic");
         server.conns().iter().for_each(|conn| conn.blackhole(true, true));
     }
 
@@ -118,7 +117,7 @@ impl Chaos {
         let trace = sim.trace.clone();
         tokio::spawn(async move {
             sleep(duration).await;
-            trace.log(&server.name, "goes on");
+            trace.log(&server.name, "resumes");
             server.set_hung(false);
         });
     }
@@ -127,7 +126,7 @@ impl Chaos {
         Self::crash_one(sim, sim.rng.pick(&self.world.servers));
     }
 
-    /// All nodes crash at once, soon after a lock was taken.
+    /// Crashes all nodes at once, right after the next acquire or after 600 ms.
     async fn crash_all_after_acquire(&self, sim: &Sim) {
         let acquisitions = || sim.plan.keys.iter().map(|key| sim.oracle.acquisitions(key));
         let before: usize = acquisitions().sum();
@@ -145,7 +144,7 @@ impl Chaos {
         let max_downtime = *sim.rng.pick(&[50, 1_500]);
         let duration = sim.rng.millis(0..max_downtime);
         let amnesia = !sim.plan.kind.is_durable() && sim.rng.chance(70);
-        let how = if amnesia { "and forgets everything" } else { "and keeps its memory" };
+        let how = if amnesia { "and loses its data" } else { "and keeps its data" };
         sim.trace.log(&server.name, format!("crashes for {duration:?} {how}"));
         server.crash(amnesia);
         let trace = sim.trace.clone();
@@ -164,18 +163,18 @@ impl Chaos {
         let trace = sim.trace.clone();
         tokio::spawn(async move {
             sleep(duration).await;
-            trace.log(&process.name, "goes on");
+            trace.log(&process.name, "resumes");
             process.resume();
         });
     }
 
-    /// A manager is dropped or closed, and another takes its place; or the wall clock is set.
+    /// Replaces a client's manager and drops or closes the old one. Sometimes steps the client's wall clock instead.
     fn replace_manager(&self, sim: &Sim) {
         let client = sim.rng.pick(&self.world.clients).clone();
         let process = client.process.clone();
         if sim.rng.chance(30) {
             let skew = sim.rng.range(0..sim.plan.skew + 1);
-            sim.trace.log(&process.name, format!("sets its wall clock by {skew} us"));
+            sim.trace.log(&process.name, format!("sets its wall clock skew to {skew} us"));
             return process.step_wall_clock(skew);
         }
         let manager = client.replace_manager();
@@ -187,23 +186,23 @@ impl Chaos {
         let trace = sim.trace.clone();
         tokio::spawn(process.clone().run(async move {
             let open_claims = manager.close().await;
-            trace.log(&process.name, format!("has closed its manager, {open_claims} left"));
+            trace.log(&process.name, format!("closed its manager, {open_claims} claims left"));
         }));
     }
 
     fn flush_scripts(&self, sim: &Sim) {
         let server = sim.rng.pick(&self.world.servers);
-        sim.trace.log(&server.name, "forgets its scripts");
+        sim.trace.log(&server.name, "flushes its script cache");
         server.flush_scripts();
     }
 
-    /// All clients' machines sleep; when they wake up, others come for the locks.
+    /// Suspends all client machines. On wake-up, a new worker in each process immediately competes for the locks.
     fn suspend(&mut self, sim: &Sim) {
         if !sim.plan.suspends {
             return;
         }
         let duration = sim.rng.millis(100..3_000);
-        sim.trace.log("machines", format!("sleep for {duration:?}"));
+        sim.trace.log("machines", format!("suspend for {duration:?}"));
         process::suspend(Some(duration));
         for (client, index) in self.world.clients.iter().zip(0..) {
             client.process.on_suspend();
@@ -213,7 +212,7 @@ impl Chaos {
         }
     }
 
-    /// A process dies. Its connections break; what it had sent may have arrived.
+    /// Kills a process, at most once per schedule. Its connections break after delivering the commands in transit.
     fn kill(&mut self, sim: &Sim) {
         if std::mem::replace(&mut self.has_killed, true) {
             return;

@@ -1,4 +1,4 @@
-//! The clients: workers that take locks in every way the crate offers, and end them in every way.
+//! Simulated clients, and the workers that acquire locks through every API that the crate offers.
 
 use std::{
     future::Future,
@@ -39,7 +39,7 @@ impl Client {
         lock(&self.manager).clone()
     }
 
-    /// Drops the manager, while its guards and calls may go on, and builds another.
+    /// Installs a new manager and returns the old one. Guards and calls of the old manager keep running.
     pub(super) fn replace_manager(&self) -> LockManager {
         std::mem::replace(&mut lock(&self.manager), build_manager(&self.servers))
     }
@@ -51,25 +51,25 @@ fn build_manager(servers: &[Arc<Server>]) -> LockManager {
     let builder = LockManager::quorum(nodes).fencing_retention(plan.retention);
     let builder = if plan.unfenced { builder.unfenced() } else { builder };
     let builder = match plan.kind.quarantine() {
-        // The waiters stay until the nodes vote again.
+        // Waiters must outlast the outage that the quarantine causes.
         Some(max_ttl) => {
             builder.ttl(max_ttl).restart_quarantine(max_ttl).outage_patience(Duration::MAX)
         }
         None => builder,
     };
-    builder.build().expect("the settings are right")
+    builder.build().expect("valid settings")
 }
 
-/// One task of a client that takes locks one after the other.
+/// A task of a client that acquires locks one after another.
 pub(super) struct Worker {
     pub(super) sim: Arc<Sim>,
     pub(super) clients: Vec<Arc<Client>>,
-    /// Which of the clients it belongs to.
+    /// The index of this worker's client in `clients`.
     pub(super) client_index: usize,
     pub(super) number: usize,
 }
 
-/// How a worker asks for a lock.
+/// The API that a worker uses to acquire a lock.
 #[derive(Clone, Copy, Debug)]
 enum Method {
     Acquire,
@@ -93,7 +93,7 @@ impl Worker {
         }
     }
 
-    /// Comes for one lock, at once.
+    /// Runs one round without an initial delay.
     pub(super) async fn run_single_round(self) {
         Box::pin(self.run_round()).await;
     }
@@ -107,7 +107,7 @@ impl Worker {
         self.sim.trace.log(format_args!("{name}.{}", self.number), message);
     }
 
-    /// Takes a lock once.
+    /// Acquires, holds and ends one lock, using a randomly chosen API.
     async fn run_round(&self) {
         let (sim, rng) = (&self.sim, &self.sim.rng);
         if sim.plan.kind == Kind::Elections {
@@ -139,7 +139,7 @@ impl Worker {
             let outcome =
                 self.wait_or_cancel(from_ref(&key), cancel_after, request.run(work)).await;
             if let Some(held) = lock(&held).take() {
-                // Also where it was cancelled, or lost.
+                // The guard is also gone if the call was cancelled or the lock was lost.
                 sim.oracle.on_guard_gone(held);
             }
             return self.record_outcome(outcome.map(|outcome| outcome.map(drop)));
@@ -175,7 +175,7 @@ impl Worker {
         }
     }
 
-    /// A request for a key, and whether its owner token is chosen.
+    /// Builds a request with random options. Also returns whether it has an explicit owner token.
     fn request(&self, key: &str, method: Method) -> (LockRequest, bool) {
         let (sim, rng) = (&self.sim, &self.sim.rng);
         let ttl = sim.plan.ttl(rng);
@@ -183,7 +183,7 @@ impl Worker {
         if rng.chance(30) {
             request = request.auto_renew();
         }
-        // Nobody is told when a key ends that was left in place.
+        // Only with faults, where waiters may wake late: the expiry of a key kept by `min_hold` is not announced.
         if rng.chance(10) && sim.plan.kind.has_faults() {
             request = request.min_hold(rng.millis(0..600));
         }
@@ -195,12 +195,12 @@ impl Worker {
         }
         self.log(format_args!(
             "{method:?} {key} ttl {ttl:?}{}",
-            if has_explicit_owner { ", own token" } else { "" }
+            if has_explicit_owner { ", explicit owner" } else { "" }
         ));
         (request, has_explicit_owner)
     }
 
-    /// Takes a slot of the semaphore, whichever is free.
+    /// Acquires any free slot of the semaphore.
     async fn semaphore_round(&self) {
         let (sim, rng) = (&self.sim, &self.sim.rng);
         let ttl = sim.plan.ttl(rng);
@@ -209,12 +209,12 @@ impl Worker {
         if rng.chance(30) {
             request = request.auto_renew();
         }
-        // Nobody is told when a key ends that was left in place.
+        // Only with faults, where waiters may wake late: the expiry of a key kept by `min_hold` is not announced.
         if rng.chance(10) && sim.plan.kind.has_faults() {
             request = request.min_hold(rng.millis(0..600));
         }
         let (choice, started) = (rng.range(0..10), now());
-        self.log(format_args!("a slot, ttl {ttl:?}, {choice}"));
+        self.log(format_args!("semaphore, ttl {ttl:?}, method {choice}"));
         let future: Pin<Box<dyn Future<Output = Result<LockGuard>> + Send>> = match choice {
             0 | 1 => Box::pin(request.try_acquire()),
             2 => Box::pin(request.wait_timeout(rng.millis(0..2_000)).acquire()),
@@ -231,15 +231,16 @@ impl Worker {
         }
     }
 
-    /// Takes the locks of all the keys, and holds each by itself.
+    /// Acquires all keys with `lock_all`, then holds each guard independently.
     async fn lock_all_round(&self) {
         let (sim, rng) = (&self.sim, &self.sim.rng);
         let ttl = sim.plan.ttl(rng);
         let request = self.client().manager().lock_all(sim.plan.keys.iter().cloned()).ttl(ttl);
-        self.log(format_args!("all keys, ttl {ttl:?}"));
+        self.log(format_args!("lock_all, ttl {ttl:?}"));
         let started = now();
         let cancel_after = if rng.chance(25) { rng.millis(0..120) } else { FOREVER };
-        // Its looks are counted, so its time must be. Which key it waits for is its own affair: it may sleep beside a free one.
+        // Its refusals count against the refusal budget, so its waiting time must count too. It is registered under a
+        // placeholder key, because it may rightly wait for one key while another is free.
         let outcome = self
             .wait_or_cancel(&["all keys".to_owned()], cancel_after, Box::pin(request.acquire()))
             .await;
@@ -260,18 +261,18 @@ impl Worker {
             Some(Ok(())) => self.log("done"),
             Some(Err(error)) => {
                 if !self.sim.plan.kind.has_faults() {
-                    // Whoever waits for less than a round trip has no answer.
+                    // A wait timeout shorter than a round trip expires without any reply, even without faults.
                     let is_timeout = error.is_timeout();
                     let is_unexpected = error.is_unavailable() && !is_timeout || error.is_config();
-                    self.sim.oracle.check(!is_unexpected, || format!("without any fault: {error}"));
+                    self.sim.oracle.check(!is_unexpected, || format!("fault-free run: {error}"));
                 }
-                self.log(format_args!("got nothing: {error}"));
+                self.log(format_args!("failed: {error}"));
             }
             None => self.log("cancelled"),
         }
     }
 
-    /// Waits for one of the locks, unless cancelled or all is over.
+    /// Awaits `future` as a registered waiter for `keys`. Returns `None` after `cancel_after` or an abort.
     pub(super) async fn wait_or_cancel<T>(
         &self,
         keys: &[String],
@@ -288,21 +289,21 @@ impl Worker {
         }
     }
 
-    /// The owner token that this worker chooses when it chooses.
+    /// This worker's explicit owner token.
     fn owner(&self) -> OwnerToken {
         if self.sim.plan.kind.shares_owner() {
-            return OwnerToken::new("chosen-by-all").expect("it is short");
+            return OwnerToken::new("chosen-by-all").expect("valid owner token");
         }
-        // Two workers of a process share one.
+        // Each pair of workers in a process shares a token.
         let name = format!("chosen-{}.{}", self.client().process.name, self.number / 2);
-        OwnerToken::new(name).expect("it is short")
+        OwnerToken::new(name).expect("valid owner token")
     }
 }
 
-/// A policy with a limit.
+/// A random retry policy with a limited number of retries.
 fn random_retry(rng: &super::dice::SimRng) -> Retry {
     let random_retry = Retry::jittered(rng.millis(0..30), rng.millis(0..60));
-    random_retry.max_retries(u32::try_from(rng.range(0..8)).expect("it is small"))
+    random_retry.max_retries(u32::try_from(rng.range(0..8)).expect("fits in u32"))
 }
 
 fn acquire_with(

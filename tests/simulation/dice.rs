@@ -1,4 +1,4 @@
-//! The draws of a simulation, from one [`Rng`] that its tasks share: the same seed gives the same schedule.
+//! The random source of a schedule. All tasks share one [`Rng`], so the same seed gives the same schedule.
 
 use std::{ops::Range, sync::Mutex, time::Duration};
 
@@ -29,12 +29,12 @@ impl SimRng {
         &items[self.index(items.len())]
     }
 
-    /// Whether something comes true that does so `percent` times in a hundred.
+    /// Returns `true` with a probability of `percent` %.
     pub(super) fn chance(&self, percent: u64) -> bool {
         self.range(0..100) < percent
     }
 
-    /// A time in whole milliseconds, as tokio's timers count.
+    /// A duration in whole milliseconds, which is the resolution of tokio's timers.
     pub(super) fn millis(&self, range: Range<u64>) -> Duration {
         Duration::from_millis(self.range(range))
     }

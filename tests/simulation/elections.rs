@@ -1,4 +1,4 @@
-//! Elections: members that campaign and lead, observers that look on, and what the oracle makes of it.
+//! The election workload, with candidates and observers, and its oracle checks.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,17 +25,18 @@ use super::{
 };
 use crate::{Election, Error, Leader, LockGuard, claim::command::Response, rt::lock};
 
-/// How long it may take to be elected where others may have died.
+/// How long a campaign may take, allowing for the locks of killed processes to expire.
 const CAMPAIGN_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long an observer's look may take, if connections have to be given up first.
+/// How long an observer's poll may take, allowing for dead connections to time out first.
 const POLL_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// What is known of the terms of the election.
+/// The oracle's record of election terms.
 #[derive(Default)]
 pub(super) struct Terms {
-    /// Those that a server has given. A look takes time, so that votes may seem to be a majority which never were one.
+    /// The terms that any server has granted. An observer may report any of them: a poll is not atomic, so votes that
+    /// never formed a majority at the same time can appear as one.
     granted: BTreeSet<u64>,
-    /// Who was told of which, the last one last.
+    /// The active observers by ID, each with the terms that it has seen, in order.
     observers: BTreeMap<u64, Observer>,
 }
 
@@ -51,7 +52,7 @@ impl Client {
 }
 
 impl Worker {
-    /// Takes part in the election until it has led, or gives up.
+    /// Takes part in the election through `campaign` or `lead`, until it has been the leader or is cancelled.
     pub(super) async fn election_round(&self) {
         let (sim, rng, key) = (&self.sim, &self.sim.rng, ELECTION.to_owned());
         let (election, started) = (self.client().election(sim), now());
@@ -69,7 +70,7 @@ impl Worker {
                 outcome => self.record_outcome(outcome.map(|outcome| outcome.map(drop))),
             };
         }
-        self.log("leads");
+        self.log("calls lead");
         let (work_sim, process) = (sim.clone(), self.client().process.clone());
         let lead = async move {
             let work = async move |guard: &LockGuard| {
@@ -92,7 +93,7 @@ impl Worker {
     }
 }
 
-/// Work that does something each few milliseconds.
+/// Work that is polled every few milliseconds for `duration`.
 async fn busy_work(duration: Duration) {
     let end = now() + duration;
     while now() < end {
@@ -100,7 +101,7 @@ async fn busy_work(duration: Duration) {
     }
 }
 
-/// The work of a leader. The oracle sees each step of it, and its end.
+/// Wraps a leader's work. Checks at every poll that the lock is valid, and reports a loss to the oracle on drop.
 struct CheckedWork<'a> {
     process: &'a Arc<Process>,
     guard: &'a LockGuard,
@@ -113,7 +114,7 @@ impl Future for CheckedWork<'_> {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
         let term = self.guard.fencing_token();
-        self.oracle.check(self.guard.is_valid(), || format!("works after the end of term {term}"));
+        self.oracle.check(self.guard.is_valid(), || format!("work polled after term {term} ended"));
         self.inner.as_mut().poll(cx)
     }
 }
@@ -127,7 +128,7 @@ impl Drop for CheckedWork<'_> {
 }
 
 impl World {
-    /// Has somebody in each process look on.
+    /// Starts one observer in each process, if this schedule has an election.
     pub(super) fn start_observers(&self) -> JoinSet<()> {
         let mut observers = JoinSet::new();
         let is_election = self.sim.plan.kind == Kind::Elections;
@@ -138,7 +139,7 @@ impl World {
         observers
     }
 
-    /// Has others lead once nothing breaks any more: whoever observes is told of each of them.
+    /// Elects three more leaders after fault injection has stopped, and checks that every observer sees each of them.
     pub(super) async fn elect_without_faults(&self) {
         let (sim, oracle) = (&self.sim, &self.sim.oracle);
         let alive: Vec<_> =
@@ -147,19 +148,19 @@ impl World {
             let (client, started) = (*sim.rng.pick(&alive), now());
             let campaign = client.process.run(client.election(sim).campaign());
             let Ok(Ok(guard)) = timeout(CAMPAIGN_TIMEOUT, campaign).await else {
-                return oracle.fail("nobody is elected in peace");
+                return oracle.fail("no leader was elected after the faults stopped");
             };
             oracle.acquired(&client.process, &guard, started, false);
             let term = guard.fencing_token().get();
             let all_observed = async {
                 while let Some(name) = oracle.lagging_observer(term) {
-                    sim.trace.log(name, "does not know who leads");
+                    sim.trace.log(name, "has not observed the leader yet");
                     sleep(Duration::from_millis(50)).await;
                 }
             };
             let limit = sim.plan.election_ttl / 3 + POLL_TIMEOUT;
             let is_observed = timeout(limit, all_observed).await.is_ok();
-            oracle.check(is_observed, || format!("term {term} is not seen"));
+            oracle.check(is_observed, || format!("term {term} was not observed in time"));
             oracle.on_release_start(&guard);
             let released = client.process.run(guard.release()).await;
             sim.trace.log(&client.process.name, format_args!("resigns: {released:?}"));
@@ -167,7 +168,7 @@ impl World {
     }
 }
 
-/// Observes the election, through one manager after the other.
+/// Observes the election, switching to the client's new manager whenever the current one is closed.
 async fn observe(sim: Arc<Sim>, client: Arc<Client>) {
     loop {
         let (mut watch, id) = (client.election(&sim).observe(), sim.rng.next());
@@ -177,18 +178,18 @@ async fn observe(sim: Arc<Sim>, client: Arc<Client>) {
             match timeout(cancel_after, watch.changed()).await {
                 Ok(Ok(leader)) => sim.oracle.on_observed(id, leader.as_ref()),
                 Ok(Err(Error::Closed)) => break,
-                Ok(Err(error)) => return sim.oracle.fail(format!("observers end: {error}")),
+                Ok(Err(error)) => return sim.oracle.fail(format!("observer failed: {error}")),
                 Err(_) => {}
             }
         }
         sim.oracle.remove_observer(id);
-        // The manager that takes the place of a closed one is there already.
+        // A manager is replaced before it is closed, so the next iteration gets the new one.
         sleep(Duration::from_millis(1)).await;
     }
 }
 
 impl Oracle {
-    /// A server has answered somebody who campaigns.
+    /// Records the fencing token in a server's response as a granted term.
     pub(super) fn record_term(&self, response: &Response) {
         if let Response::Granted { token } | Response::Ours { token, .. } = response {
             lock(&self.state).terms.granted.insert(*token);
@@ -204,25 +205,25 @@ impl Oracle {
         lock(&self.state).terms.observers.remove(&id);
     }
 
-    /// An observer was told who leads.
+    /// Checks a change that an observer reported: the first must have a leader, and terms must be granted and increase.
     fn on_observed(&self, id: u64, leader: Option<&Leader>) {
         let mut state = lock(&self.state);
         let Terms { granted, observers } = &mut state.terms;
         let Some(Observer { process, terms }) = observers.get_mut(&id) else { return };
         let (name, last) = (process.name.clone(), terms.last().copied());
-        self.trace.log(&name, format_args!("is told of {leader:?}"));
+        self.trace.log(&name, format_args!("observes {leader:?}"));
         let Some(term) = leader.map(|leader| leader.term().get()) else {
             drop(state);
-            return self.check(last.is_some(), || format!("{name}: told of nobody at first"));
+            return self.check(last.is_some(), || format!("{name}: first change has no leader"));
         };
         terms.push(term);
         let was_granted = granted.contains(&term);
         drop(state);
-        self.check(was_granted, || format!("{name}: told of term {term}, which nobody had"));
-        self.check(last < Some(term), || format!("{name}: told of term {term} after {last:?}"));
+        self.check(was_granted, || format!("{name}: observed term {term}, which no node granted"));
+        self.check(last < Some(term), || format!("{name}: observed term {term} after {last:?}"));
     }
 
-    /// Somebody who observes and was not told of this term.
+    /// The name of a live process whose observer has not seen `term` yet, if any.
     fn lagging_observer(&self, term: u64) -> Option<String> {
         let state = lock(&self.state);
         let mut observer = state.terms.observers.values();

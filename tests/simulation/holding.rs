@@ -1,4 +1,4 @@
-//! What clients do with the locks that they hold, and how they end them.
+//! The actions of a worker that holds a lock: sleeping, extending, releasing, forgetting and handing it over.
 
 use std::pin::{Pin, pin};
 
@@ -12,7 +12,7 @@ use super::{
 use crate::{LockGuard, Lost, claim::ClaimState};
 
 impl Worker {
-    /// Holds a lock for a while, and ends it.
+    /// Performs a few random actions with the lock, then forgets, hands over, drops or releases it.
     pub(super) async fn hold(&self, guard: LockGuard) {
         let rng = &self.sim.rng;
         {
@@ -45,7 +45,7 @@ impl Worker {
                 if matches!(result, Ok(Ok(()))) {
                     self.sim.oracle.on_released(lock);
                 }
-                // A release whose reply was lost cannot tell whether it deleted the key.
+                // Only checked without faults: if a reply is lost, the client cannot know whether it deleted the key.
                 if let (Ok(Err(error)), false) = (result, self.sim.plan.kind.has_faults()) {
                     self.sim.oracle.check_not_held_error(&owner, deadline, error.is_not_held());
                 }
@@ -53,7 +53,7 @@ impl Worker {
         }
     }
 
-    /// Does something with a guard. Returns whether the lock was lost.
+    /// Sleeps, waits for the lock to expire, or extends it. Returns whether the lock was lost in the meantime.
     async fn random_action(&self, guard: &LockGuard, mut lost: Pin<&mut Lost<'_>>) -> bool {
         let (rng, sim) = (&self.sim.rng, &self.sim);
         let delay = rng.millis(0..400);
@@ -102,7 +102,7 @@ impl Worker {
         }
     }
 
-    /// Gives the lock to another process.
+    /// Hands the lock to a random process as a ticket.
     fn hand_over(&self, guard: LockGuard) {
         let (sim, rng) = (&self.sim, &self.sim.rng);
         let owner = guard.owner_token().clone();
@@ -115,7 +115,7 @@ impl Worker {
         let started = now();
         let cancel_after = if rng.chance(20) { rng.millis(0..60) } else { FOREVER };
         let (sim, receiver) = (sim.clone(), other.process.clone());
-        // It belongs to the other process, whatever becomes of this one.
+        // The adoption runs in the receiving process, so it continues if this one is paused or killed.
         let adoption = async move {
             let adopted = timeout(cancel_after, other.manager().adopt(ticket)).await;
             let (trace, name) = (&sim.trace, &receiver.name);

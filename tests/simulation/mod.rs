@@ -1,8 +1,9 @@
 //! A deterministic simulation of managers, networks and nodes under faults, on a paused clock.
 //!
-//! It simulates at the level of the wire: servers that speak RESP, connections that delay, stall, swallow and
-//! break, processes that pause and die, clocks that drift. What is tested is the crate's own code down to its
-//! lanes. Chance is seeded: the same seed gives the same schedule, event by event. An oracle judges every step.
+//! The simulation works at the wire level: servers speak RESP, connections delay, stall, drop data and break, processes
+//! pause and die, and clocks drift. The crate's real code runs on top, including its connection layer. One run is
+//! called a schedule. All randomness is seeded, so a seed reproduces its schedule event by event. An oracle checks the
+//! safety properties after every step.
 //!
 //! `scripts/test --simulation` runs [`SEEDS`] and [`REGRESSION_SEEDS`] for each kind of schedule, in an optimised build.
 //! `REDLATCH_SEEDS=100000` or `REDLATCH_SEEDS=40000..60000` selects other seeds. `REDLATCH_SEED=n` runs one seed and
@@ -13,9 +14,9 @@
     clippy::expect_used,
     clippy::panic,
     clippy::print_stderr,
-    reason = "a test fails by panicking, in its helpers too"
+    reason = "tests and their helpers fail by panicking"
 )]
-#![allow(clippy::disallowed_methods, reason = "servers and clients spawn as callers do")]
+#![allow(clippy::disallowed_methods, reason = "simulated servers and clients use `tokio::spawn`")]
 
 mod chaos;
 mod client;
@@ -48,62 +49,62 @@ const SEEDS: Range<u64> = 0..400;
 const REGRESSION_SEEDS: [u64; 4] = [2081, 4548, 5625, 89067];
 
 #[test]
-fn nothing_goes_wrong_on_a_calm_day() {
+fn invariants_hold_without_faults() {
     simulate(Kind::Calm);
 }
 
 #[test]
-fn short_leases_exclude_each_other_whatever_breaks() {
+fn short_ttl_locks_are_exclusive_under_faults() {
     simulate(Kind::Leases);
 }
 
 #[test]
-fn long_leases_leave_nothing_behind_whatever_breaks() {
+fn long_ttl_locks_leave_no_keys_under_faults() {
     simulate(Kind::Leftovers);
 }
 
 #[test]
-fn nodes_that_forget_do_no_other_harm() {
+fn remaining_invariants_hold_when_nodes_lose_data() {
     simulate(Kind::Amnesia);
 }
 
 #[test]
-fn nodes_that_forget_and_do_not_vote_for_a_while_do_no_harm() {
+fn restart_quarantine_preserves_exclusion_when_nodes_lose_data() {
     simulate(Kind::Restarts);
 }
 
 #[test]
-fn fencing_holds_whatever_the_nodes_clocks_do() {
+fn fencing_holds_when_node_clocks_drift() {
     simulate(Kind::Drift);
 }
 
 #[test]
-fn fencing_holds_whenever_the_nodes_clocks_jump() {
+fn fencing_holds_when_node_clocks_jump() {
     simulate(Kind::Jumps);
 }
 
 #[test]
-fn owners_that_share_locks_harm_none_of_each_other_whatever_breaks() {
+fn attempts_of_shared_owner_do_not_interfere_under_faults() {
     simulate(Kind::Sharing);
 }
 
 #[test]
-fn no_more_guards_than_permits_are_valid_whatever_breaks() {
+fn semaphore_never_exceeds_permits_under_faults() {
     simulate(Kind::Slots);
 }
 
 #[test]
-fn what_is_done_is_nobodys_whatever_breaks() {
+fn done_key_is_never_acquired_under_faults() {
     simulate(Kind::Once);
 }
 
 #[test]
-fn one_leads_at_a_time_and_observers_see_each_in_order_whatever_breaks() {
+fn election_has_one_leader_and_observers_see_terms_in_order_under_faults() {
     simulate(Kind::Elections);
 }
 
 #[test]
-fn the_same_seed_gives_the_same_trace() {
+fn same_seed_gives_same_trace() {
     use Kind::{
         Amnesia, Calm, Drift, Elections, Jumps, Leases, Leftovers, Once, Restarts, Sharing, Slots,
     };
@@ -136,7 +137,7 @@ fn simulate(kind: Kind) {
     for seed in seeds {
         let outcome = run(kind, seed, Tracing::Off);
         if let Some(failure) = &outcome.failure {
-            // The seed gives the same schedule once more.
+            // Replay the seed with tracing enabled.
             let trace = run_traced(kind, seed).join("\n");
             panic!("{kind:?}, seed {seed}: {failure}\n{trace}\nREDLATCH_SEED={seed} replays it");
         }
@@ -151,14 +152,14 @@ fn simulate(kind: Kind) {
         eprintln!("{}", run_traced(kind, seed).join("\n"));
     }
     let elapsed = started.elapsed();
-    eprintln!("{kind:?}: {count} schedules in {elapsed:.1?}, {checks} judgements");
+    eprintln!("{kind:?}: {count} schedules in {elapsed:.1?}, {checks} checks");
 }
 
 fn env_var(name: &str) -> Option<String> {
     std::env::var(name).ok()
 }
 
-/// So many from the first on, or those from one seed up to another.
+/// Parses `FIRST..END`, or `N` as `0..N`.
 fn parse_range(text: &str) -> Range<u64> {
     match text.split_once("..") {
         Some((first, end)) => parse_number(first)..parse_number(end),
@@ -166,13 +167,13 @@ fn parse_range(text: &str) -> Range<u64> {
     }
 }
 
-/// A number that is none would let a test pass that has run nothing.
+/// Panics on invalid input, so that a typo cannot make a test pass without running anything.
 fn parse_number(text: &str) -> u64 {
     text.parse()
-        .unwrap_or_else(|_| panic!("REDLATCH_SEED or REDLATCH_SEEDS: `{text}` is no number"))
+        .unwrap_or_else(|_| panic!("REDLATCH_SEED or REDLATCH_SEEDS: `{text}` is not a number"))
 }
 
-/// The trace of the schedule that a seed gives.
+/// Runs one schedule and returns its trace.
 fn run_traced(kind: Kind, seed: u64) -> Vec<String> {
     run(kind, seed, Tracing::On).trace
 }

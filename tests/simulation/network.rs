@@ -1,4 +1,4 @@
-//! The network between processes and servers: ordered connections that delay, stall, swallow and break.
+//! The network between processes and servers: ordered connections that can delay, stall, drop data and break.
 
 use std::{
     collections::VecDeque,
@@ -26,7 +26,7 @@ use super::{
 };
 use crate::rt::lock;
 
-/// How long a connection is silent before it is doubted: less than in life, so that it happens often.
+/// The idle time after which a connection is checked with a PING. Shorter than in production, so that it happens often.
 pub(crate) const IDLE_CHECK_AFTER: Duration = Duration::from_millis(400);
 
 const BUFFER_SIZE: usize = 1 << 20;
@@ -61,7 +61,7 @@ impl DerefMut for SimConnection {
 }
 
 impl Server {
-    /// In which of the two ways of the crate a connection is made.
+    /// Randomly decides whether a new connection uses the native driver or redis-rs.
     pub(crate) fn roll_native_driver(&self) -> bool {
         self.sim.rng.chance(75)
     }
@@ -93,7 +93,7 @@ impl Server {
         Ok((connection, tokio::spawn(in_this_process(driver))))
     }
 
-    /// Opens a stream to it.
+    /// Opens a byte stream to this server.
     pub(crate) async fn open_stream(self: &Arc<Self>) -> RedisResult<DuplexStream> {
         let sim = &self.sim;
         sleep(sim.connect_delay()).await;
@@ -122,16 +122,16 @@ pub(super) struct Conn {
 
 #[derive(Default)]
 struct State {
-    /// Commands on their way, and when they arrive.
+    /// Commands in transit, with their arrival times.
     inbound: VecDeque<(Instant, Vec<Vec<u8>>)>,
-    /// Replies on their way.
+    /// Replies in transit, with their arrival times.
     outbound: VecDeque<(Instant, Vec<u8>)>,
     last_in: Option<Instant>,
     last_out: Option<Instant>,
     is_closed: bool,
     drops_requests: bool,
     drops_replies: bool,
-    /// Nothing passes before this.
+    /// Nothing is delivered before this time.
     stalled_until: Option<Instant>,
 }
 
@@ -154,7 +154,7 @@ impl Conn {
         self.wake.notify_one();
     }
 
-    /// Breaks it. The first `arrived` commands on their way have arrived before.
+    /// Breaks the connection. The server still runs the first `delivered` commands in transit; the rest are lost.
     pub(super) fn disconnect(self: &Arc<Self>, delivered: usize) {
         for _ in 0..delivered {
             let Some((_, args)) = lock(&self.state).inbound.pop_front() else { break };
@@ -168,8 +168,9 @@ impl Conn {
         self.wake();
     }
 
-    /// Notes a command that is lost. A lock that has arrived while the release behind it is lost is left to its TTL where
-    /// the client has asked on another connection too, before, and was told that there is nothing.
+    /// Exempts an owner from the leftover check if its release is lost here after the server ran a release for it on
+    /// another connection. That release may have overtaken the acquire and found no key, in which case the client
+    /// considers the node clean and the key stays until it expires.
     fn on_command_lost(&self, args: &[Vec<u8>]) {
         let (server, oracle) = (&self.server.name, &self.server.sim.oracle);
         let released = released_by(args);
@@ -184,7 +185,7 @@ impl Conn {
         lock(&self.state).inbound.len()
     }
 
-    /// Lets requests or replies vanish from now on: a half-open connection.
+    /// Silently drops requests, replies or both from now on, like a half-open connection.
     pub(super) fn blackhole(&self, requests: bool, replies: bool) {
         let mut state = lock(&self.state);
         state.drops_requests |= requests;
@@ -194,7 +195,7 @@ impl Conn {
         }
     }
 
-    /// Holds all up for a while.
+    /// Holds back all traffic for `duration`.
     pub(super) fn stall(&self, duration: Duration) {
         let deadline = Instant::now() + duration;
         let mut state = lock(&self.state);
@@ -203,7 +204,7 @@ impl Conn {
         self.wake();
     }
 
-    /// Sends a reply or a push on its way.
+    /// Queues a reply or a push message for delivery to the client.
     pub(super) fn reply(&self, value: &Value) {
         let mut bytes = Vec::new();
         value.write(&mut bytes);
@@ -216,7 +217,7 @@ impl Conn {
         self.wake();
     }
 
-    /// Takes what was received on its way to the server.
+    /// Parses the complete commands in `buffer` and queues them for delivery to the server.
     fn receive(&self, buffer: &mut Vec<u8>) {
         while let Some(args) = take_command(buffer) {
             if let (Some(owner), Some(process)) = (claimed_by(&args), &self.process) {
@@ -234,7 +235,7 @@ impl Conn {
         }
     }
 
-    /// The next thing that is due, or when.
+    /// Takes the next reply or command that is due, or else returns what to wait for.
     fn next(&self) -> Next {
         let is_hung = lock(&self.server.state).is_hung;
         let (mut state, now) = (lock(&self.state), Instant::now());
@@ -246,11 +247,11 @@ impl Conn {
         let inbound = due(state.inbound.front().map(|(at, _)| at)).filter(|_| !is_hung);
         let outbound = due(state.outbound.front().map(|(at, _)| at));
         if outbound.is_some_and(|at| at <= now) {
-            let (_, bytes) = state.outbound.pop_front().expect("it was there");
+            let (_, bytes) = state.outbound.pop_front().expect("a reply is due");
             return if state.drops_replies { Next::At(now) } else { Next::Reply(bytes) };
         }
         if inbound.is_some_and(|at| at <= now) {
-            return Next::Command(state.inbound.pop_front().expect("it was there").1);
+            return Next::Command(state.inbound.pop_front().expect("a command is due").1);
         }
         match [inbound, outbound].into_iter().flatten().min() {
             Some(at) => Next::At(at),
@@ -272,12 +273,12 @@ enum Next {
     Command(Vec<Vec<u8>>),
     Reply(Vec<u8>),
     At(Instant),
-    /// Commands wait for the server to go on.
+    /// Commands are queued, but the server is hung.
     Blocked,
     Idle,
 }
 
-/// A connection's place at its server. It ends with the schedule too: the two hold each other.
+/// Removes a connection from its server on drop. This also breaks their `Arc` cycle when the schedule ends.
 struct ConnGuard {
     server: Arc<Server>,
     conn: Arc<Conn>,
@@ -289,7 +290,7 @@ impl Drop for ConnGuard {
     }
 }
 
-/// Tends a server's end of a connection until it breaks or the client has gone and been served.
+/// Serves a connection until it breaks, or until the client has closed it and all its commands have run.
 async fn serve(guard: ConnGuard, mut stream: DuplexStream) {
     let ConnGuard { server, conn } = &guard;
     let mut buffer = Vec::new();
@@ -304,7 +305,7 @@ async fn serve(guard: ConnGuard, mut stream: DuplexStream) {
                 continue;
             }
             Next::Reply(bytes) => {
-                // A client that has gone misses nothing.
+                // The write fails only if the client has closed the connection.
                 let _written = stream.write_all(&bytes).await;
                 continue;
             }

@@ -1,4 +1,4 @@
-//! Once: workers whose work is to run once, and what the oracle makes of it.
+//! The `run_once` workload and its oracle checks.
 
 use std::{collections::BTreeSet, sync::Mutex, time::Duration};
 
@@ -12,26 +12,26 @@ use super::{
 };
 use crate::{LockGuard, LockRequest, Once, OwnerToken, rt::lock};
 
-/// What is known of work that was to run once.
+/// The oracle's record of `run_once` calls.
 #[derive(Default)]
 pub(super) struct Completions {
-    /// Keys of which it was confirmed that they are done.
+    /// The keys whose done mark was confirmed.
     done: Vec<Done>,
-    /// On which key it has succeeded, and by whose lock.
+    /// The key and owner token of each successful run.
     succeeded: BTreeSet<(String, String)>,
 }
 
-/// A key that is nobody's.
+/// A key that is marked as done, so that no client may acquire it.
 struct Done {
     key: String,
-    /// From when everybody must know.
+    /// When the mark was confirmed. Requests that start later must see it.
     confirmed: Instant,
-    /// From when some node may have forgotten it.
+    /// The earliest time at which the mark may expire on some node.
     expires: Instant,
 }
 
 impl Worker {
-    /// Does work that is to run once, and may fail.
+    /// Calls `run_once` with work that sometimes fails.
     pub(super) async fn run_once(
         &self,
         key: &String,
@@ -49,7 +49,7 @@ impl Worker {
             sleep(rng.millis(0..200)).await;
             sim.oracle.on_release_start(guard);
             if fails {
-                return Err("as planned");
+                return Err("injected failure");
             }
             *lock(&held) = Some((Lock::from_guard(guard), guard.claim().clone(), now()));
             sim.oracle.succeeded(guard);
@@ -73,45 +73,45 @@ impl Worker {
         if let Some(Ok(Once::Done { .. })) = outcome {
             sim.oracle.check_done_reported(key);
         }
-        self.log(format_args!("once {key} for {done_ttl:?}: {outcome:?}"));
+        self.log(format_args!("run_once {key}, keep {done_ttl:?}: {outcome:?}"));
         self.record_outcome(outcome.map(|outcome| outcome.map(drop)));
     }
 }
 
 impl Oracle {
-    /// Work that is to run once has succeeded, and is about to be marked as done.
+    /// Records that the work has succeeded and its key is about to be marked as done.
     pub(super) fn succeeded(&self, guard: &LockGuard) {
         let entry = (guard.key().to_owned(), guard.owner_token().as_str().to_owned());
         lock(&self.state).completions.succeeded.insert(entry);
     }
 
-    /// It was confirmed that a key is done for so long from then on.
+    /// Records a confirmed done mark that lasts for `done_ttl` from `since`.
     pub(super) fn done(&self, key: &str, since: Instant, done_ttl: Duration) {
-        // The nodes' clocks run fast by a hundredth at most.
+        // Leave a margin, because the nodes' clocks run up to 1 % fast.
         let (key, expires) = (key.to_owned(), since + done_ttl.mul_f64(0.98));
         lock(&self.state).completions.done.push(Done { key, confirmed: now(), expires });
     }
 
-    /// Somebody was told that a key is done.
+    /// Checks that a key reported as done had a successful run.
     pub(super) fn check_done_reported(&self, key: &str) {
         let has_succeeded =
             lock(&self.state).completions.succeeded.iter().any(|(done_key, _)| done_key == key);
-        self.check(has_succeeded, || format!("{key}: done by nobody"));
+        self.check(has_succeeded, || format!("{key}: reported as done, but no run succeeded"));
     }
 
-    /// Nobody gets a key that was known to be done when he asked.
+    /// Checks that an acquired key had no unexpired done mark that was confirmed before the request `started`.
     pub(super) fn check_not_done(&self, key: &str, started: Instant) {
         let blocks =
             |done: &Done| done.key == key && done.confirmed < started && now() < done.expires;
         let is_done = lock(&self.state).completions.done.iter().any(blocks);
-        self.check(!is_done, || format!("{key}: got although it is done"));
+        self.check(!is_done, || format!("{key}: acquired although it is marked as done"));
     }
 
-    /// A mark is left behind only by work that has succeeded.
+    /// Checks that a done mark on a server was written by a successful run.
     pub(super) fn check_done_mark(&self, server: &str, key: &str, mark: &OwnerToken) {
         let entry = mark.unmarked().map(|entry| (key.to_owned(), entry.as_str().to_owned()));
         let is_known =
             entry.is_some_and(|entry| lock(&self.state).completions.succeeded.contains(&entry));
-        self.check(is_known, || format!("{server}: {key} done by nobody"));
+        self.check(is_known, || format!("{server}: {key} has a done mark from no successful run"));
     }
 }

@@ -1,4 +1,4 @@
-//! The oracle: sees everything, and says what must not be.
+//! The oracle records the events on all clients and servers, and checks the safety properties against them.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -28,11 +28,11 @@ use crate::{
     types::{attempt_id::AttemptId, token::Mark},
 };
 
-/// How often a node is asked in peace for a lock that another has for long: by each who comes, and in each second that one
-/// waits.
+/// The budget for refusals of long-lived locks in a schedule without faults. Each node may send this many per request,
+/// plus [`MAX_REFUSALS_PER_SECOND`] for each second of waiting. More would mean that waiters poll too often.
 const MAX_REFUSALS_PER_WAIT: usize = 8;
 const MAX_REFUSALS_PER_SECOND: usize = 2;
-/// Tokio's timers count in milliseconds.
+/// The resolution of tokio's timers.
 const TIMER_TICK: Duration = Duration::from_millis(1);
 
 pub(super) struct Oracle {
@@ -51,28 +51,27 @@ pub(super) struct State {
     released: BTreeSet<(String, u64, String)>,
     /// When the release of an owner's lock began.
     release_started: BTreeMap<String, Instant>,
-    /// Locks of chosen owners whose release one of their guards has begun: that ends them for all.
+    /// Locks that one of their guards has started to release, which ends them for all guards that share them.
     releasing: Vec<Lock>,
-    /// Those that were released for certain.
+    /// Locks whose `release` has returned `Ok`.
     confirmed_releases: Vec<Lock>,
-    /// Whose vote each server has cast last, by server and key.
+    /// The attempt that each server last granted a key to, by server and key.
     votes: BTreeMap<(String, String), Attempt>,
-    /// Owners whose locks are left to their TTL.
+    /// Owners whose keys may legitimately stay until they expire.
     exempt: BTreeSet<String>,
     processes: BTreeMap<String, Arc<Process>>,
-    /// Work that was to run once.
     pub(super) completions: Completions,
     pub(super) terms: Terms,
     failure: Option<String>,
     checks: u64,
-    /// How often somebody was told that a lock will last for long.
+    /// The number of refusals that reported a long remaining TTL.
     refusals: usize,
 }
 
-/// An owner, and which of its attempts.
+/// An owner token and an attempt ID.
 type Attempt = (String, AttemptId);
 
-/// What guards may share.
+/// Identifies a lock. Several guards may share one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Lock {
     key: String,
@@ -87,14 +86,14 @@ impl Lock {
     }
 }
 
-/// A guard, as far as it still exists.
+/// A guard that was handed out. The entry is removed once its claim has been dropped.
 struct TrackedGuard {
     process: Arc<Process>,
     lock: Lock,
     claim: Weak<Claim>,
-    /// Its deadline when it was last seen valid.
+    /// The guard's deadline when it was last seen valid.
     deadline: Instant,
-    /// For how long it was valid when it was handed out.
+    /// The guard's remaining validity when it was handed out.
     initial_validity: Duration,
 }
 
@@ -102,7 +101,7 @@ struct Acquisition {
     attempt: Attempt,
     token: u64,
     at: Instant,
-    /// Its lock may have been another guard's.
+    /// Whether the guard may have joined or adopted another guard's lock.
     is_shared: bool,
 }
 
@@ -115,24 +114,24 @@ impl Oracle {
         lock(&self.state).failure.clone()
     }
 
-    /// How many judgements were made.
+    /// The number of checks performed.
     pub(super) fn checks(&self) -> u64 {
         lock(&self.state).checks
     }
 
-    /// A server has refused a lock that another has for long.
+    /// Counts a refusal that reported a long remaining TTL.
     pub(super) fn record_refusal(&self) {
         lock(&self.state).refusals += 1;
     }
 
-    /// All has ended in peace. So many have come for locks, and all together have waited for so long.
+    /// Checks at the end of a fault-free schedule that `waits` requests, which `waited` in total, did not over-poll.
     pub(super) fn check_refusal_budget(&self, waits: usize, waited: Duration) {
         let refusals = lock(&self.state).refusals;
-        let seconds = usize::try_from(waited.as_secs()).expect("it is short");
+        let seconds = usize::try_from(waited.as_secs()).expect("fits in usize");
         let budget =
             self.plan.nodes * (MAX_REFUSALS_PER_WAIT * waits + MAX_REFUSALS_PER_SECOND * seconds);
         self.check(refusals <= budget, || {
-            format!("{refusals} looks at held locks for {waits} turns and {waited:?} of waiting")
+            format!("too many refusals: {refusals} for {waits} requests and {waited:?} of waiting")
         });
     }
 
@@ -149,17 +148,18 @@ impl Oracle {
         }
     }
 
-    /// A client sends a command that may leave a lock behind.
+    /// Called when a client sends a command that may set a key. Checks that the release has not begun (safety rule 7).
     pub(super) fn on_send(&self, owner: &OwnerToken, process: &Arc<Process>) {
         let mut state = lock(&self.state);
         state.processes.insert(owner.as_str().to_owned(), process.clone());
         let release_started = state.release_started.get(owner.as_str()).copied();
         drop(state);
         let is_late = release_started.is_some_and(|at| now() > at && process.has_run_since(at));
-        self.check(!is_late, || format!("{owner}: sent after its release began"));
+        self.check(!is_late, || format!("{owner}: command sent after its release began"));
     }
 
-    /// A server ran a command.
+    /// Called after a server has run a command. Checks mutual exclusion, and that no command that may set a key follows
+    /// the owner's release on the same connection.
     pub(super) fn on_command(
         &self,
         server: &str,
@@ -183,7 +183,7 @@ impl Oracle {
         self.check_exclusion();
     }
 
-    /// A server ran a command of an attempt: whatever it does to a vote, it does to that of this attempt.
+    /// Checks that a command only extends or deletes a key that was granted to its own attempt.
     pub(super) fn check_vote(
         &self,
         server: &str,
@@ -197,7 +197,7 @@ impl Oracle {
         let voter = state.votes.get(&entry).cloned();
         match response {
             Response::Granted { .. } => drop(state.votes.insert(entry, attempt.clone())),
-            // What is kept is nobody's vote any more.
+            // Even if the release leaves a mark in the key, the key no longer belongs to any attempt.
             Response::Released(ReleaseReply::Deleted) => drop(state.votes.remove(&entry)),
             _ => {}
         }
@@ -210,7 +210,8 @@ impl Oracle {
         });
     }
 
-    /// A guard was got. `began`: when its caller asked. `is_shared`: its lock may have been another guard's.
+    /// Records a new guard and checks its fencing token. `started` is the start of the request. `is_shared` is set if
+    /// the guard may have joined or adopted another guard's lock.
     pub(super) fn acquired(
         &self,
         process: &Arc<Process>,
@@ -221,10 +222,10 @@ impl Oracle {
         let (now, new_lock) = (now(), Lock::from_guard(guard));
         let Lock { key, attempt, token } = new_lock.clone();
         let is_unfenced = guard.fencing_token().is_none();
-        self.check(is_unfenced == self.plan.unfenced, || format!("{key}: a token of {token}"));
+        self.check(is_unfenced == self.plan.unfenced, || format!("{key}: wrong token {token}"));
         self.trace.log(
             &process.name,
-            format_args!("got {key} {} T {}", guard.owner_token(), short_token(token)),
+            format_args!("acquired {key} {} T {}", guard.owner_token(), short_token(token)),
         );
         let claim = Arc::downgrade(guard.claim());
         let initial_validity =
@@ -246,16 +247,16 @@ impl Oracle {
         }
         let is_same = |other: &&Acquisition| other.attempt == attempt && other.token == token;
         let is_known = acquired.iter().any(|other| is_same(&other));
-        // Who shares it may be told so before the one who got it.
+        // A guard that joined the lock may be recorded before the guard that originally acquired it.
         let already_issued = acquired.iter().any(|other| is_same(&other) && !other.is_shared);
         let others = acquired.iter().filter(|other| !is_same(other));
-        // Whoever had it before must have a lower token.
+        // Every earlier holder must have a lower token. Some kinds of fault limit which holders count as earlier.
         let before: Vec<u64> = others
             .clone()
             .filter(|other| match self.plan.kind {
                 Kind::Drift | Kind::Jumps => other.at < started,
-                // Some node remembers, or has been in quarantine since; unless the process slept meanwhile, it
-                // has read its clock hardly before the last grant.
+                // Either some node still has the counter, or a quarantine has passed since the last grant. Unless the
+                // process was paused in between, it read its clock at most shortly before that grant.
                 Kind::Restarts => {
                     other.at < started
                         && (process.has_run_since(started)
@@ -277,27 +278,27 @@ impl Oracle {
         acquired.push(Acquisition { attempt, token, at: now, is_shared });
         drop(state);
         self.check(!already_issued || is_shared, || {
-            format!("{key}: token {} given twice", short_token(token))
+            format!("{key}: token {} issued twice", short_token(token))
         });
         self.check(!is_duplicate, || {
-            format!("{key}: token {} given to two attempts", short_token(token))
+            format!("{key}: token {} issued to two attempts", short_token(token))
         });
-        self.check(!token_differs, || format!("{key}: joined under another token"));
+        self.check(!token_differs, || format!("{key}: one attempt has two different tokens"));
         self.check(is_known || highest.is_none_or(|highest| highest < token), || {
             format!(
-                "{key}: token {} after {}",
+                "{key}: token {} issued after token {}",
                 short_token(token),
                 short_token(highest.unwrap_or(0))
             )
         });
     }
 
-    /// How many guards of a key there have been.
+    /// The number of guards handed out for `key` so far.
     pub(super) fn acquisitions(&self, key: &str) -> usize {
         lock(&self.state).acquired.get(key).map_or(0, Vec::len)
     }
 
-    /// No two guards are valid at once.
+    /// Checks that no two locks on a key are valid at once, and that a semaphore does not exceed its permits.
     pub(super) fn check_exclusion(&self) {
         let mut locked = lock(&self.state);
         let state = &mut *locked;
@@ -313,13 +314,13 @@ impl Oracle {
             }
         }
         let conflict = valid.iter().enumerate().find_map(|(index, current)| {
-            // Guards of one owner may share one lock, but no more than that.
+            // Several guards may be valid for a key only if they share the same lock.
             let mut others = valid[..index].iter().filter(|other| other.key == current.key);
             let other = others.find(|other| *other != current)?;
             let (key, tokens) = (&current.key, [current.token, other.token].map(short_token));
-            Some(format!("{key}: {} and {} are valid at once", tokens[0], tokens[1]))
+            Some(format!("{key}: tokens {} and {} are valid at once", tokens[0], tokens[1]))
         });
-        // Those that share a lock have one permit.
+        // Guards that share a lock count as one permit.
         let is_first = |(index, lock): &(usize, &&Lock)| !valid[..*index].contains(*lock);
         let taken = valid.iter().enumerate().filter(is_first).count();
         let permits = self.plan.keys.len();
@@ -332,7 +333,7 @@ impl Oracle {
         }
     }
 
-    /// A guard's release begins.
+    /// Called just before a guard is released or dropped.
     pub(super) fn on_release_start(&self, guard: &LockGuard) {
         let owner = guard.owner_token().as_str().to_owned();
         let mut state = lock(&self.state);
@@ -343,27 +344,27 @@ impl Oracle {
         }
     }
 
-    /// A guard that may share this lock is gone: it ends for all.
+    /// Records that a guard was dropped, which ends its lock for all guards that share it.
     pub(super) fn on_guard_gone(&self, held: Lock) {
         lock(&self.state).releasing.push(held);
     }
 
-    /// A release has told that the lock is released.
+    /// Records that `release` returned `Ok`.
     pub(super) fn on_released(&self, released: Lock) {
         lock(&self.state).confirmed_releases.push(released);
     }
 
-    /// Whether a lock was released for certain by now.
+    /// Whether a release of this lock has returned `Ok`.
     pub(super) fn is_release_confirmed(&self, held: &Lock) -> bool {
         lock(&self.state).confirmed_releases.contains(held)
     }
 
-    /// A lost lock was told of.
+    /// Called when a guard reports its loss. Checks that the report is on time and that the loss has a valid cause.
     pub(super) fn on_lost(&self, process: &Arc<Process>, guard: &LockGuard, reason: LossReason) {
         let (now, owner) = (now(), guard.owner_token());
         self.trace.log(&process.name, format_args!("lost {} {owner}: {reason}", guard.key()));
         self.check(!guard.is_valid(), || format!("{owner}: valid after its loss"));
-        // A node's no may move the deadline back to where it was before: what counts is what was known.
+        // A refusal from a node can move the deadline back, so use the latest deadline that the guard was seen with.
         let tracked = |held: &&TrackedGuard| held.claim.as_ptr() == Arc::as_ptr(guard.claim());
         let (tracked, initial_validity) = lock(&self.state)
             .guards
@@ -375,9 +376,9 @@ impl Oracle {
             guard.claim().valid_until().max(tracked).unwrap_or(now).max(process.last_change());
         let slack = if self.plan.suspends { Duration::from_secs(1) } else { Duration::ZERO };
         let is_late = now > deadline + slack + TIMER_TICK;
-        self.check(!is_late, || format!("{owner}: loss told {:?} late", now - deadline));
-        // In peace a renewal comes in time if there is time for it. It takes four messages where a server does not know the
-        // script. The first has what the acquire has left of the TTL, and the others two thirds of it.
+        self.check(!is_late, || format!("{owner}: loss reported {:?} late", now - deadline));
+        // Without faults, a renewal must succeed if it has enough time. It takes up to four messages, because of
+        // NOSCRIPT. The first renewal has the validity left after the acquire, and later ones two thirds of the TTL.
         let renewal = Duration::from_millis(4 * self.plan.max_latency_ms);
         let has_time = initial_validity.is_none_or(|initial_validity| initial_validity >= renewal)
             && guard.ttl() >= 2 * renewal;
@@ -386,12 +387,12 @@ impl Oracle {
             && !self.plan.kind.has_faults()
             && !is_explicit_owner(owner.as_str())
             && !self.is_exempt(owner);
-        self.check(!is_avoidable, || format!("{owner}: renewed, and lost in peace"));
+        self.check(!is_avoidable, || format!("{owner}: auto-renewed lock lost without any fault"));
         let is_spurious = reason == LossReason::Taken && self.is_exclusive(owner);
-        self.check(!is_spurious, || format!("{owner}: taken by nobody"));
+        self.check(!is_spurious, || format!("{owner}: reported as taken, but could only expire"));
     }
 
-    /// What a release or an extend of a guard came to.
+    /// Checks that a release or extend does not return `NotHeld` for a lock that must still be held.
     pub(super) fn check_not_held_error(
         &self,
         owner: &OwnerToken,
@@ -400,10 +401,10 @@ impl Oracle {
     ) {
         let is_valid = deadline.is_some_and(|deadline| now() < deadline);
         let is_wrong = is_not_held && is_valid && self.is_exclusive(owner);
-        self.check(!is_wrong, || format!("{owner}: told not held before its deadline"));
+        self.check(!is_wrong, || format!("{owner}: NotHeld returned before its deadline"));
     }
 
-    /// Whether a server was told on another connection that an owner's lock is released.
+    /// Whether `server` has run a release for `owner` on a connection other than `conn`.
     pub(super) fn is_released_on_other_conn(
         &self,
         server: &str,
@@ -415,7 +416,7 @@ impl Oracle {
         })
     }
 
-    /// Whether an owner's lock can be lost by time alone.
+    /// Whether expiry is the only way in which this owner can lose its lock.
     fn is_exclusive(&self, owner: &OwnerToken) -> bool {
         let kind = self.plan.kind;
         kind.guarantees_exclusion()
@@ -424,16 +425,16 @@ impl Oracle {
             && !self.is_exempt(owner)
     }
 
-    /// The lock of this owner is left to its TTL.
+    /// Allows this owner's keys to stay until they expire.
     pub(super) fn exempt(&self, owner: &OwnerToken) {
         lock(&self.state).exempt.insert(owner.as_str().to_owned());
     }
 
-    /// Another process has taken the lock over: now it has to be released.
+    /// Records that `process` has adopted the lock, and is now responsible for releasing it.
     pub(super) fn on_adopted(&self, owner: &OwnerToken, process: &Arc<Process>) {
         let mut state = lock(&self.state);
         if !is_explicit_owner(owner.as_str()) {
-            // A chosen owner may have left others of its locks.
+            // An explicit owner stays exempt, because it may have abandoned other locks.
             state.exempt.remove(owner.as_str());
         }
         state.processes.insert(owner.as_str().to_owned(), process.clone());
@@ -445,16 +446,16 @@ impl Oracle {
         state.exempt.contains(owner.as_str()) || process.is_some_and(|process| process.is_dead())
     }
 
-    /// All is quiet: nobody may have left anything behind.
+    /// Checks at the end of a schedule that a server has no unexpected keys left.
     pub(super) fn check_leftovers(&self, server: &str, locks: Vec<(String, OwnerToken)>) {
         for (key, owner) in locks {
             if owner.mark() == Some(Mark::Done) {
                 self.check_done_mark(server, &key, &owner);
                 continue;
             }
-            // What a stray acquire of a chosen owner was granted above its proposal is left to its TTL.
+            // With faults, a stray acquire of an explicit owner can run after its undo. Its key stays until it expires.
             let is_stray = is_explicit_owner(owner.as_str()) && self.plan.kind.has_faults();
-            // And what a clock that was set back does not end.
+            // Keys can also outlive the schedule if a server's clock was set back.
             let is_allowed =
                 self.is_exempt(&owner) || is_stray || !self.plan.kind.has_steady_clocks();
             self.check(is_allowed, || format!("{server}: {key} left behind by {owner}"));

@@ -1,42 +1,42 @@
-//! What a schedule is made of: its kind, and what follows from kind and seed.
+//! The parameters of a schedule, derived from its kind and its seed.
 
 use std::{ops::Range, time::Duration};
 
 use super::dice::SimRng;
 
-/// What the semaphore is called whose slots are the keys.
+/// The name of the semaphore in [`Kind::Slots`].
 pub(super) const SEMAPHORE: &str = "s";
-/// What the election is called.
+/// The name of the election in [`Kind::Elections`].
 pub(super) const ELECTION: &str = "e";
-/// In milliseconds.
+/// A range that contains only one day, in milliseconds.
 const ONE_DAY_MS: Range<u64> = 86_400_000..86_400_001;
-/// The longest TTL of those that time may end.
+/// The maximum TTL of locks that can expire during a schedule.
 const MAX_SHORT_TTL: Duration = Duration::from_millis(1_500);
 
-/// What may happen in a schedule, and so what must hold.
+/// Selects the faults and the workload of a schedule, and therefore the properties that must hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
-    /// Contention and slow nodes, but nothing breaks.
+    /// Contention and latency, but no faults.
     Calm,
-    /// Everything breaks but the nodes' memory; TTLs are short.
+    /// Short TTLs, with network, process and server faults. Nodes keep their data.
     Leases,
-    /// The same with long TTLs: only releases free a key.
+    /// Like `Leases`, but with TTLs so long that only a release frees a key.
     Leftovers,
-    /// Nodes restart without memory.
+    /// Nodes may lose their data when they restart.
     Amnesia,
-    /// The same, and nodes that have restarted do not vote before all that they had granted has ended.
+    /// Like `Amnesia`, but with a restart quarantine: a restarted node does not vote until its grants have expired.
     Restarts,
-    /// The nodes' clocks drift farther than allowed for.
+    /// The nodes' clocks drift by more than the drift allowance.
     Drift,
-    /// As with short leases, and the nodes' wall clocks, by which keys end, are set forth and back.
+    /// Like `Leases`, and the nodes' wall clocks, which control key expiry, jump forwards and backwards.
     Jumps,
-    /// As with short leases, and most locks are those of one owner, whom all the processes share.
+    /// Like `Leases`, and most locks use one owner token that all processes share.
     Sharing,
-    /// As with short leases, and the keys are the slots of a semaphore: most who come take any of them.
+    /// Like `Leases`, and the keys are the slots of a semaphore. Most requests accept any slot.
     Slots,
-    /// As with short leases, and most work is to run once.
+    /// Like `Leases`, and most requests use `run_once`.
     Once,
-    /// As with short leases, and the key is that of an election, which others observe.
+    /// Like `Leases`, and the key belongs to an election that every process also observes.
     Elections,
 }
 
@@ -50,10 +50,10 @@ pub(super) struct Plan {
     pub(super) keys: Vec<String>,
     /// How far the processes' wall clocks may differ, in microseconds.
     pub(super) skew: u64,
-    /// How slow the network is at most, in general.
+    /// The upper bound of the one-way network latency, apart from injected delays.
     pub(super) max_latency_ms: u64,
     pub(super) suspends: bool,
-    /// Whether callers choose owner tokens, and use them again.
+    /// Whether callers choose their owner tokens and reuse them.
     pub(super) explicit_owners: bool,
     /// Whether locks have no fencing counters.
     pub(super) unfenced: bool,
@@ -61,7 +61,7 @@ pub(super) struct Plan {
     pub(super) retention: Duration,
     /// Whether the fencing counters are ahead of all wall clocks, and differ from node to node.
     pub(super) counters_ahead: bool,
-    /// The TTL of those who campaign.
+    /// The TTL of the election's lock.
     pub(super) election_ttl: Duration,
 }
 
@@ -70,7 +70,7 @@ impl Kind {
         !matches!(self, Self::Calm)
     }
 
-    /// Whether no two guards may be valid at once.
+    /// Whether mutual exclusion must hold. Data loss without a quarantine and faulty clocks can break it.
     pub(super) const fn guarantees_exclusion(self) -> bool {
         !matches!(self, Self::Amnesia | Self::Drift | Self::Jumps)
     }
@@ -80,12 +80,12 @@ impl Kind {
         !matches!(self, Self::Amnesia | Self::Restarts)
     }
 
-    /// Whether keys end when their TTL is over.
+    /// Whether the nodes' clocks never jump.
     pub(super) const fn has_steady_clocks(self) -> bool {
         !matches!(self, Self::Jumps)
     }
 
-    /// Whether most work is to run once.
+    /// Whether most requests use `run_once`.
     pub(super) const fn uses_run_once(self) -> bool {
         matches!(self, Self::Once)
     }
@@ -95,7 +95,7 @@ impl Kind {
         matches!(self, Self::Sharing)
     }
 
-    /// How long a node that has restarted must not vote.
+    /// How long a restarted node must not vote.
     pub(super) fn quarantine(self) -> Option<Duration> {
         (self == Self::Restarts).then_some(MAX_SHORT_TTL)
     }
@@ -123,9 +123,9 @@ impl Plan {
                 _ => (0..*rng.pick(&[1, 1, 2])).map(|key| format!("k{key}")).collect(),
             },
             skew: match kind {
-                // What a quarantine can make up for: less than its length.
+                // A quarantine only compensates for a skew that is shorter than the quarantine.
                 Kind::Restarts => *rng.pick(&[0, 5_000, 300_000]),
-                // What the retention makes up for: less than its length.
+                // Likewise, the skew must be shorter than the retention of the counters.
                 _ if short_retention => *rng.pick(&[0, 5_000, 400_000]),
                 _ => *rng.pick(&[0, 5_000, 10_000_000]),
             },
@@ -152,16 +152,16 @@ impl Plan {
         }
     }
 
-    /// For how long it is remembered that something is done: past the end of the schedule, or not.
+    /// How long a done mark is kept. Half of the marks outlast the schedule.
     pub(super) fn done_ttl(rng: &SimRng) -> Duration {
         if rng.chance(50) { rng.millis(600..3_000) } else { Duration::from_secs(3_600) }
     }
 
     /// The rate of a node's clock.
     pub(super) fn clock_rate(&self, rng: &SimRng) -> f64 {
-        // Clocks may run so fast that a key ends after its TTL less 1 %; in steps of a ten-thousandth.
-        let small_drift = u32::try_from(rng.range(0..101)).expect("small");
-        let large_drift = u32::try_from(rng.range(5_000..20_000)).expect("small");
+        // The small drift stays within the default allowance of 1 %. Both are in units of 0.01 %.
+        let small_drift = u32::try_from(rng.range(0..101)).expect("fits in u32");
+        let large_drift = u32::try_from(rng.range(5_000..20_000)).expect("fits in u32");
         match self.kind {
             Kind::Drift => f64::from(large_drift) / 10_000.0,
             _ if rng.chance(50) => 1.0 + f64::from(small_drift) / 10_000.0,

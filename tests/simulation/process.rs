@@ -1,4 +1,4 @@
-//! A simulated process: its tasks run only while it does, and it has a wall clock of its own.
+//! A simulated client process. It has its own wall clock, and its tasks are only polled while it is running.
 
 use std::{
     cell::{Cell, RefCell},
@@ -17,19 +17,19 @@ use tokio::time::Instant;
 
 use crate::rt::{clock, lock};
 
-/// What every wall clock shows at the start of a schedule that is not ahead.
+/// The time of a wall clock without skew at the start of a schedule, in microseconds since the Unix epoch.
 pub(super) const WALL_MICROS: u64 = 1_700_000_000_000_000;
 
 #[derive(Debug)]
 pub(crate) struct Process {
     pub(super) name: String,
-    /// The wall clock at the start of the schedule, in microseconds; and its last reading.
+    /// The process's wall clock at the start of the schedule, in microseconds.
     wall_start: AtomicU64,
     last_proposal: AtomicU64,
     start: Instant,
     is_paused: AtomicBool,
     is_dead: AtomicBool,
-    /// When it was paused or resumed last.
+    /// When the process was last paused, resumed or suspended.
     last_change: Mutex<Instant>,
     wakers: Mutex<Vec<Waker>>,
 }
@@ -66,12 +66,12 @@ impl Process {
         lock(&self.wakers).drain(..).for_each(Waker::wake);
     }
 
-    /// Ends it without a word: none of its tasks runs again.
+    /// Kills the process without any cleanup: none of its tasks is polled again.
     pub(super) fn kill(&self) {
         self.is_dead.store(true, Ordering::Relaxed);
     }
 
-    /// Notes that its timers have stood still until now.
+    /// Records that the machine has just woken from a suspend, during which its timers did not run.
     pub(super) fn on_suspend(&self) {
         *lock(&self.last_change) = now();
     }
@@ -80,12 +80,12 @@ impl Process {
         self.is_dead.load(Ordering::Relaxed)
     }
 
-    /// Whether it runs and has done so since `then`.
+    /// Whether the process has been running without interruption since `cutoff`.
     pub(super) fn has_run_since(&self, cutoff: Instant) -> bool {
         self.is_running() && *lock(&self.last_change) <= cutoff
     }
 
-    /// When it was paused or resumed last.
+    /// When the process was last paused, resumed or suspended.
     pub(super) fn last_change(&self) -> Instant {
         *lock(&self.last_change)
     }
@@ -94,17 +94,17 @@ impl Process {
         !self.is_paused.load(Ordering::Relaxed) && !self.is_dead()
     }
 
-    /// Sets the wall clock back or forth.
+    /// Steps the wall clock forwards or backwards to a new skew.
     pub(super) fn step_wall_clock(&self, skew_micros: u64) {
         self.wall_start.store(WALL_MICROS + skew_micros, Ordering::Relaxed);
     }
 
-    /// Runs a future as a part of the process.
+    /// Wraps a future so that it runs as part of this process.
     pub(super) fn run<F: Future>(self: &Arc<Self>, future: F) -> InProcess<F> {
         InProcess { process: Some(self.clone()), future: Box::pin(future) }
     }
 
-    /// Does something as a part of the process.
+    /// Calls `action` with this process as the current one.
     pub(super) fn enter<T>(self: &Arc<Self>, action: impl FnOnce() -> T) -> T {
         let previous = CURRENT.replace(Some(self.clone()));
         let result = action();
@@ -146,12 +146,12 @@ impl<F: Future> Future for InProcess<F> {
     }
 }
 
-/// Makes a future a part of the process that makes it.
+/// Wraps a future so that it runs as part of the current process, if any.
 pub(crate) fn in_this_process<F: Future>(future: F) -> InProcess<F> {
     InProcess { process: Process::current(), future: Box::pin(future) }
 }
 
-/// The fencing proposal by the wall clock of the process that asks.
+/// The next fencing token proposal, from the wall clock of the current process.
 pub(crate) fn proposal() -> Option<u64> {
     CURRENT.with_borrow(|current| current.as_ref().map(|process| process.proposal()))
 }
@@ -161,18 +161,19 @@ pub(crate) fn suspended() -> Option<Duration> {
     SUSPENDED.get()
 }
 
-/// Sends all clients' machines to sleep for a while in which their timers stand still.
+/// Suspends all client machines for `duration`: the time passes, but their timers do not advance. `None` resets the
+/// total at the end of a schedule.
 pub(super) fn suspend(duration: Option<Duration>) {
     SUSPENDED.set(duration.map(|duration| SUSPENDED.get().unwrap_or_default() + duration));
 }
 
-/// Whether a task has panicked since this was asked last.
+/// Whether a task has panicked since the last call.
 pub(super) fn take_panic() -> bool {
     PANICKED.replace(false)
 }
 
-/// The present in the world: the clients' timers stand still while their machines sleep, all else goes on. It is not
-/// the crate's clock that tells, so that this can be found wrong.
+/// The true simulated time, including suspends, during which only the clients' timers stop. It is computed
+/// independently of the crate's clock, so that the oracle can detect bugs in that clock.
 pub(super) fn now() -> Instant {
     Instant::now() + SUSPENDED.get().unwrap_or_default()
 }

@@ -1,8 +1,8 @@
-//! The wire format, as a server reads and writes it.
+//! The server side of RESP: parses commands and encodes replies.
 
 use crate::claim::command::{Command, Conflict, ReleaseReply, Response};
 
-/// Takes the first whole command from what was received.
+/// Removes the first complete command from `buffer` and returns its arguments.
 pub(super) fn take_command(buffer: &mut Vec<u8>) -> Option<Vec<Vec<u8>>> {
     let mut offset = 0;
     let count = parse_length(buffer, &mut offset, b'*')?;
@@ -24,7 +24,7 @@ fn parse_length(bytes: &[u8], offset: &mut usize, prefix: u8) -> Option<usize> {
     str::from_utf8(&rest[1..end]).ok()?.parse().ok()
 }
 
-/// What a server says.
+/// A RESP reply or push message.
 #[derive(Clone, Debug)]
 pub(super) enum Value {
     Ok,
@@ -59,7 +59,7 @@ fn write_aggregate(prefix: u8, count: usize, items: &[Value], out: &mut Vec<u8>)
 }
 
 impl Value {
-    /// The reply that the script of `command` gives for `answer`.
+    /// Encodes `response` as the Lua script for `command` would.
     pub(super) fn script_reply(request_id: String, command: Command, response: &Response) -> Self {
         let echo = Self::Bulk(request_id);
         let pttl = |time: Option<std::time::Duration>, none| {
@@ -112,5 +112,5 @@ impl Value {
 }
 
 fn int(number: impl TryInto<i64>) -> i64 {
-    number.try_into().ok().expect("numbers here are small")
+    number.try_into().ok().expect("fits in i64")
 }

@@ -28,7 +28,7 @@ impl Rng {
 
     /// An index in `0..len`.
     pub(crate) fn index(&mut self, len: usize) -> usize {
-        usize::try_from(self.below(len as u64)).expect("it is below a usize")
+        usize::try_from(self.below(len as u64)).expect("the index is less than `len`")
     }
 
     /// A duration in `0..end`, to the microsecond.

@@ -1,4 +1,4 @@
-//! A simulated server: what Redis does with the crate's commands, and how it fails.
+//! A simulated Redis server that runs the crate's commands and can hang, crash and lose its data.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -33,20 +33,20 @@ use crate::{
 };
 
 const ONE_HOUR_AHEAD: u64 = WALL_MICROS + 3_600_000_000;
-/// Whoever is told of so much has no reason to ask again soon.
+/// A waiter that is refused with more than this TTL has no reason to retry soon, so the oracle counts such refusals.
 const LONG_TTL: Duration = Duration::from_secs(10);
-/// In seconds.
+/// The uptime reported by a server that has never restarted.
 const INITIAL_UPTIME_SECS: u64 = 1_000_000;
 
 pub(crate) struct Server {
     pub(crate) name: String,
     pub(super) sim: Arc<Sim>,
-    /// How fast its clock runs.
+    /// The speed of the server's clock relative to simulated time.
     clock_rate: f64,
     start: Instant,
-    /// How far it is ahead, in milliseconds.
+    /// How far the server's clock is ahead, in milliseconds.
     clock_offset: AtomicU64,
-    /// How far into a second its wall clock was at the start.
+    /// The sub-second part of the server's wall clock at the start.
     phase: Duration,
     pub(super) state: Mutex<State>,
 }
@@ -55,21 +55,21 @@ pub(crate) struct Server {
 pub(super) struct State {
     pub(super) is_down: bool,
     pub(super) is_hung: bool,
-    /// When it was started again, by its own clock, and how often.
+    /// The time of the last restart, by the server's own clock.
     restarted: Option<Instant>,
     restarts: u32,
     keyspace: Keyspace,
-    /// The hashes of the scripts that it was told.
+    /// The hashes of the cached scripts.
     script_cache: BTreeSet<String>,
     pub(super) conns: BTreeMap<u64, Arc<Conn>>,
     pub(super) next_conn: u64,
-    /// By channel, and by connection.
+    /// Pairs of channel and connection ID.
     subscribers: BTreeSet<(String, u64)>,
 }
 
-/// What was asked about a lock.
+/// A parsed lock command.
 struct Call {
-    /// The hash of the script; none of a plain `SET`.
+    /// The hash of the script, or `None` for a plain `SET`.
     script: Option<&'static str>,
     lock: String,
     fence: Option<String>,
@@ -84,7 +84,7 @@ struct Call {
 impl Server {
     pub(super) fn new(name: String, sim: Arc<Sim>, clock_rate: f64) -> Arc<Self> {
         let phase = sim.rng.millis(0..1_000);
-        // So that it can be set back.
+        // Start an hour ahead, so that the clock can jump backwards with an unsigned offset.
         let clock_offset = if sim.plan.kind.has_steady_clocks() { 0 } else { ONE_HOUR_MS };
         let (clock_offset, state) = (clock_offset.into(), Mutex::default());
         Arc::new(Self { name, sim, clock_rate, start: now(), clock_offset, phase, state })
@@ -100,12 +100,12 @@ impl Server {
     }
 
     pub(super) fn set_clock(&self, clock_offset: Duration) {
-        let clock_offset = u64::try_from(clock_offset.as_millis()).expect("it is short");
+        let clock_offset = u64::try_from(clock_offset.as_millis()).expect("fits in u64");
         self.clock_offset.store(clock_offset, Ordering::Relaxed);
     }
 
-    /// Its uptime as Redis tells it: the difference of two readings in whole seconds, which is almost a second
-    /// too much if it came up late in one.
+    /// The uptime as Redis reports it: the difference of two timestamps truncated to seconds. This is almost a second
+    /// too high if the server started late in a second.
     fn uptime_in_seconds(&self) -> u64 {
         let reading = |at: Instant| (at - self.start + self.phase).as_secs();
         let restarted = lock(&self.state).restarted;
@@ -114,11 +114,11 @@ impl Server {
         })
     }
 
-    /// Leaves fencing counters that are ahead of all wall clocks, as a clock that was wrong once does.
+    /// Sets the fencing counters ahead of all wall clocks, as a client with a wrong clock would have left them.
     pub(super) fn seed_counters_ahead(&self) {
         let owner = OwnerToken::random();
         for key in &self.sim.plan.keys {
-            let key = Key::new("", key.clone(), Fencing::default()).expect("it is valid");
+            let key = Key::new("", key.clone(), Fencing::default()).expect("valid key");
             let fence = key.fence.as_ref().map(|_| key.fence_name());
             let (lock_name, retention) = (key.lock_name(), Duration::from_secs(86_400));
             let names = LockTarget {
@@ -136,7 +136,7 @@ impl Server {
         }
     }
 
-    /// Runs one command of a connection.
+    /// Runs one command received on `conn` and returns the reply.
     pub(super) fn run(&self, conn: &Arc<Conn>, args: &[Vec<u8>]) -> Value {
         let text = |index: usize| String::from_utf8_lossy(&args[index]).into_owned();
         match &*text(0).to_uppercase() {
@@ -176,11 +176,11 @@ impl Server {
 
     fn pttl(&self, name: &str) -> i64 {
         let found = lock(&self.state).keyspace.get(name, self.now());
-        found.map_or(-2, |(_, ttl)| ttl.as_millis().try_into().expect("lives are short"))
+        found.map_or(-2, |(_, ttl)| ttl.as_millis().try_into().expect("TTL fits in i64"))
     }
 
     fn call(&self, conn: &Arc<Conn>, args: &[Vec<u8>]) -> Value {
-        let Some(call) = parse_call(args) else { unreachable!("no command of ours: {args:?}") };
+        let Some(call) = parse_call(args) else { unreachable!("unexpected command: {args:?}") };
         let mut state = lock(&self.state);
         if args[0].eq_ignore_ascii_case(b"EVAL") {
             state.script_cache.extend(call.script.map(str::to_owned));
@@ -240,7 +240,7 @@ impl Server {
         lock(&self.state).keyspace.locks(self.now())
     }
 
-    /// Whether it would answer about a key now, and has none.
+    /// Whether the server is responsive and `key` is not held on it.
     pub(super) fn is_free(&self, key: &str) -> bool {
         let state = lock(&self.state);
         let is_reachable = !state.is_down && !state.is_hung;
@@ -252,7 +252,7 @@ impl Server {
         self.wake_all();
     }
 
-    /// Crashes: every connection breaks, and with `amnesia` all that was kept is lost.
+    /// Crashes the server, which breaks every connection. With `amnesia`, all keys are lost too.
     pub(super) fn crash(&self, amnesia: bool) {
         let conns: Vec<_> = lock(&self.state).conns.values().cloned().collect();
         conns.iter().for_each(|conn| conn.disconnect(0));
@@ -293,19 +293,19 @@ impl Server {
     }
 }
 
-/// Whether a command may leave a lock behind, and whose.
+/// The owner token of a command that may set a lock key.
 pub(super) fn claimed_by(args: &[Vec<u8>]) -> Option<OwnerToken> {
     let call = parse_call(args)?;
     call.command.may_set_key().then_some(call.owner)
 }
 
-/// Whose lock a command releases.
+/// The owner token of a release command.
 pub(super) fn released_by(args: &[Vec<u8>]) -> Option<OwnerToken> {
     let call = parse_call(args)?;
     matches!(call.command, Command::Release { .. }).then_some(call.owner)
 }
 
-/// Reads a command of the crate's about a lock.
+/// Parses one of the crate's lock commands. Returns `None` for any other command.
 fn parse_call(args: &[Vec<u8>]) -> Option<Call> {
     match &*args[0].to_ascii_uppercase() {
         b"SET" => parse_set(args),
@@ -333,7 +333,7 @@ fn parse_script(args: &[Vec<u8>]) -> Option<Call> {
     let (_request_id, args) = args.split_last()?;
     let (name, keys) = (text(args, 1)?, text(args, 2)?.parse::<usize>().ok()?);
     let script = scripts().into_iter().position(|(text, hash)| name == text || name == hash)?;
-    // The arguments come behind the keys.
+    // ARGV follows the keys.
     let argv = |index: usize| text(args, 3 + keys + index);
     let number = |index: usize| argv(index)?.parse::<u64>().ok();
     let time = |index: usize| number(index).map(Duration::from_millis);
@@ -395,7 +395,7 @@ impl fmt::Display for Call {
     }
 }
 
-/// An answer as the trace shows it.
+/// Formats a response for the trace.
 struct DisplayResponse<'a>(&'a Response);
 
 impl fmt::Display for DisplayResponse<'_> {
@@ -413,7 +413,7 @@ impl fmt::Display for DisplayResponse<'_> {
     }
 }
 
-/// A fencing token without the digits that are the same all day.
+/// Shortens a fencing token for the trace by dropping its leading digits, which rarely change.
 pub(super) fn short_token(token: u64) -> u64 {
     token % 10_000_000_000
 }

@@ -1,11 +1,11 @@
-//! What happened in a schedule: when, who, what.
+//! The event log of a schedule. Each line has a time, a source and a message.
 
 use std::{fmt::Display, sync::Mutex, time::Duration};
 
 use super::process::now;
 use crate::rt::lock;
 
-/// Whether a schedule's trace is written down: that takes longer than all the rest.
+/// Whether to record the trace. Formatting it takes longer than the rest of the simulation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Tracing {
     On,

@@ -1,4 +1,4 @@
-//! The world: servers, clients and workers, and the course of a schedule.
+//! Sets up the servers, clients and workers of a schedule, runs it and performs the final checks.
 
 use std::{
     collections::BTreeMap,
@@ -32,49 +32,49 @@ use crate::{
 
 /// How long a waiter may sleep while its key is free.
 ///
-/// A leftover on the key's first node refuses two looks, each about two seconds after the other.
+/// A leftover key on the first probed node can refuse two attempts, which are about two seconds apart.
 const MAX_WAKE_DELAY: Duration = Duration::from_secs(8);
-/// The same where nothing has ever broken: the release is heard of, and only contenders may be in the way. It is less than the
-/// time after which a waiter looks for what it may have missed.
+/// [`MAX_WAKE_DELAY`] for schedules without faults, where every notice arrives and only contenders cause delays. It is
+/// shorter than the fallback poll interval, so polling cannot hide a lost wake-up.
 const MAX_CALM_WAKE_DELAY: Duration = Duration::from_millis(1_500);
-/// How long the workers may take to end their turns once nothing breaks any more.
+/// How long the workers may take to finish once fault injection has stopped.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
 /// Longer than any schedule.
 const SCHEDULE_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// What everybody in a schedule shares.
+/// The state shared by all tasks of a schedule.
 pub(crate) struct Sim {
     pub(super) plan: Plan,
     pub(super) rng: SimRng,
     pub(super) trace: Arc<Trace>,
     pub(super) oracle: Oracle,
-    /// Whether things may break at this time.
+    /// Whether faults are currently being injected.
     faults_enabled: AtomicBool,
-    /// No new turns begin.
+    /// Set when workers must not start new rounds.
     is_stopping: AtomicBool,
     aborted: AtomicBool,
     abort_notify: Notify,
     tasks: Mutex<JoinSet<()>>,
     waiters: Mutex<BTreeMap<u64, Waiter>>,
-    /// How many have come for a lock, and for how long they have waited.
+    /// The number of finished waits for a lock, and their total duration.
     wait_stats: Mutex<(usize, Duration)>,
 }
 
-/// Somebody waits for a lock.
+/// A worker that is waiting for a lock.
 struct Waiter {
     key: String,
     process: Arc<Process>,
     since: Instant,
 }
 
-/// What came of a schedule.
+/// The result of a schedule.
 pub(super) struct Outcome {
     pub(super) failure: Option<String>,
     pub(super) trace: Vec<String>,
     pub(super) checks: u64,
 }
 
-/// Runs the schedule of a kind that a seed gives.
+/// Runs the schedule for `kind` and `seed`.
 pub(super) fn run(kind: Kind, seed: u64, tracing: Tracing) -> Outcome {
     random::seeded::seed(Some(seed));
     process::suspend(Some(Duration::ZERO));
@@ -86,13 +86,13 @@ pub(super) fn run(kind: Kind, seed: u64, tracing: Tracing) -> Outcome {
             biased;
             () = sim.oracle.failed.notified() => {}
             finished = timeout(SCHEDULE_TIMEOUT, World::new(sim.clone()).run()) => {
-                sim.oracle.check(finished.is_ok(), || "the schedule does not end".into());
+                sim.oracle.check(finished.is_ok(), || "the schedule timed out".into());
             }
         }
         sim
     });
     let failure = sim.oracle.failure();
-    // What ends with the runtime is not judged any more.
+    // The failure was read first, so oracle checks that run during the runtime's shutdown are ignored.
     drop(runtime);
     let has_panicked = process::take_panic();
     process::suspend(None);
@@ -129,7 +129,7 @@ impl Sim {
         self.faults_enabled.load(Ordering::Relaxed) && self.rng.chance(percent)
     }
 
-    /// How long a message takes.
+    /// Draws the latency of one message.
     pub(super) fn delay(&self) -> Duration {
         if self.roll_fault(1) {
             return self.rng.millis(50..900);
@@ -152,17 +152,17 @@ impl Sim {
         self.roll_fault(20)
     }
 
-    /// Whether workers shall begin nothing new.
+    /// Whether workers must not start new rounds.
     pub(super) fn is_stopping(&self) -> bool {
         self.is_stopping.load(Ordering::Relaxed)
     }
 
-    /// Whether time will end a lock before the schedule ends.
+    /// Whether TTLs are always short enough for a lock to expire before the schedule ends.
     pub(super) fn can_wait_for_loss(&self) -> bool {
         !matches!(self.plan.kind, Kind::Leftovers | Kind::Calm)
     }
 
-    /// Resolves when nobody shall wait for a lock any longer.
+    /// Resolves when all workers must stop waiting.
     pub(super) async fn aborted(&self) {
         let abort_notify = self.abort_notify.notified();
         if !self.aborted.load(Ordering::Relaxed) {
@@ -170,12 +170,12 @@ impl Sim {
         }
     }
 
-    /// Starts what is no worker's own, such as the adoption of a lock.
+    /// Spawns a task that belongs to no worker, such as the adoption of a lock.
     pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         drop(lock(&self.tasks).spawn(task));
     }
 
-    /// Waits until all errands have ended, and those that they began.
+    /// Waits for all tasks started with [`spawn`](Self::spawn), including those that they spawn.
     async fn join_tasks(&self) {
         loop {
             let mut tasks = std::mem::take(&mut *lock(&self.tasks));
@@ -186,7 +186,7 @@ impl Sim {
         }
     }
 
-    /// Enters a waiter in the oracle's list, until the returned value is dropped.
+    /// Registers a waiter for the monitor's liveness check, until the returned guard is dropped.
     pub(super) fn register_waiter(
         self: &Arc<Self>,
         key: &str,
@@ -199,7 +199,7 @@ impl Sim {
         WaiterGuard { sim: self.clone(), id }
     }
 
-    /// The processes whose waiters have waited for a key since before `then`.
+    /// The processes that have been running and waiting for `key` since `cutoff` or earlier.
     fn waiting_since(&self, key: &str, cutoff: Instant) -> Vec<String> {
         let waiters = lock(&self.waiters);
         let mut waiting = waiters.values().filter(|waiter| {
@@ -209,7 +209,7 @@ impl Sim {
     }
 }
 
-/// A waiter's entry.
+/// Unregisters a waiter on drop and records how long it waited.
 pub(super) struct WaiterGuard {
     sim: Arc<Sim>,
     id: u64,
@@ -240,7 +240,7 @@ impl World {
         }
         let client = |number: usize| {
             let skew = rng.range(0..plan.skew + 1);
-            let name = char::from(b'A' + u8::try_from(number).expect("few processes"));
+            let name = char::from(b'A' + u8::try_from(number).expect("fits in u8"));
             Client::new(Process::new(name.to_string(), skew), servers.clone())
         };
         let clients = (0..plan.processes).map(client).collect();
@@ -256,21 +256,21 @@ impl World {
             Chaos::new(world.clone()).run().await;
             world.sim.faults_enabled.store(false, Ordering::Relaxed);
             world.sim.is_stopping.store(true, Ordering::Relaxed);
-            world.sim.trace.log("chaos", "is over");
+            world.sim.trace.log("chaos", "fault injection stops");
         }
         let all_done = async {
             while workers.join_next().await.is_some() {}
             world.sim.join_tasks().await;
         };
         let mut all_done = std::pin::pin!(all_done);
-        // Those who died never end, and what they hold nobody gets: give up in the end.
+        // Workers of a killed process never finish and never release their locks, so abort the waits after a timeout.
         if timeout(DRAIN_TIMEOUT, all_done.as_mut()).await.is_err() {
             world.sim.aborted.store(true, Ordering::Relaxed);
             world.sim.abort_notify.notify_waiters();
             world.sim.is_stopping.store(true, Ordering::Relaxed);
             let all_alive = world.clients.iter().all(|client| !client.process.is_dead());
             let ended = timeout(DRAIN_TIMEOUT, all_done).await;
-            world.sim.oracle.check(ended.is_ok() || !all_alive, || "workers do not end".into());
+            world.sim.oracle.check(ended.is_ok() || !all_alive, || "workers did not finish".into());
         }
         if world.sim.plan.kind == Kind::Elections {
             world.elect_without_faults().await;
@@ -296,7 +296,7 @@ impl World {
         Worker { sim, clients, client_index: client, number }
     }
 
-    /// Looks for waiters that sleep while their key is free.
+    /// Periodically checks mutual exclusion, and that no waiter keeps sleeping while its key is free.
     async fn monitor(self: Arc<Self>) {
         let mut free_since: BTreeMap<&str, (usize, Instant)> = BTreeMap::new();
         loop {
@@ -323,7 +323,7 @@ impl World {
                 if now - since > max_delay {
                     let asleep = self.sim.waiting_since(key, now - max_delay);
                     self.sim.oracle.check(asleep.is_empty(), || {
-                        format!("{key} is free, and {asleep:?} sleep")
+                        format!("{key} is free, but waiters in {asleep:?} are still asleep")
                     });
                 }
             }
@@ -331,7 +331,7 @@ impl World {
         }
     }
 
-    /// Closes all that lives, and looks what is left.
+    /// Closes the managers of all live processes and checks that no claims, queues or keys are left.
     async fn close_managers(&self) {
         let oracle = &self.sim.oracle;
         sleep(Duration::from_secs(10)).await;
@@ -355,7 +355,7 @@ impl World {
         }
     }
 
-    /// Drops the managers: their background tasks must end.
+    /// Drops the managers and checks that their background tasks exit.
     async fn drop_managers(&self) {
         for client in self.clients.iter().filter(|client| !client.process.is_dead()) {
             let registry = Arc::downgrade(&client.replace_manager().engine().registry);
@@ -364,7 +364,7 @@ impl World {
             let has_ended = registry.strong_count() == 0;
             self.sim
                 .oracle
-                .check(has_ended, || format!("{name}: the background task does not end"));
+                .check(has_ended, || format!("{name}: the background task did not exit"));
         }
     }
 }
