@@ -5,6 +5,7 @@ pub(crate) mod parse;
 pub(crate) mod redact;
 pub mod time;
 pub(crate) mod unexpanded;
+pub mod vars;
 
 use std::{
     env,
@@ -24,16 +25,16 @@ use crate::error::{Error, Result};
 
 /// The names of the variables that configure the CLI.
 pub const SETTINGS: &[&str] = &[
-    "REDLATCH_NODES",
-    "REDLATCH_KEY_PREFIX",
-    "REDLATCH_RESTART_QUARANTINE",
-    "REDLATCH_NODE_TIMEOUT",
-    "REDLATCH_OUTAGE_PATIENCE",
-    "REDLATCH_PASSWORD_COMMAND",
-    "REDLATCH_PASSWORD_TIMEOUT",
-    "REDLATCH_TLS_CA",
-    "REDLATCH_TLS_CERT",
-    "REDLATCH_TLS_KEY",
+    vars::NODES.name,
+    vars::KEY_PREFIX.name,
+    vars::RESTART_QUARANTINE.name,
+    vars::NODE_TIMEOUT.name,
+    vars::OUTAGE_PATIENCE.name,
+    vars::PASSWORD_COMMAND.name,
+    vars::PASSWORD_TIMEOUT.name,
+    vars::TLS_CA.name,
+    vars::TLS_CERT.name,
+    vars::TLS_KEY.name,
 ];
 
 /// Known variables that are not settings: those exported to a job, and those that the tests read.

@@ -2,22 +2,20 @@
 
 use super::{LockManager, builder::LockManagerBuilder};
 #[cfg(feature = "tls-rustls")]
-use crate::{config::NamedFile, node::certificates::Certificates};
+use crate::node::certificates::Certificates;
 use crate::{
     config::{
-        odd_prefix, time_variable, unexpanded::unexpanded_variable, unknown_variables, variable,
+        odd_prefix, unexpanded_variable, unknown_variables,
+        vars::{
+            KEY_PREFIX, NODE_TIMEOUT, NODES, OUTAGE_PATIENCE, PASSWORD_COMMAND, RESTART_QUARANTINE,
+            TLS_CA, TLS_CERT, TLS_KEY,
+        },
         with_variable_name,
     },
     error::{Error, Result},
     node::Node,
     targets,
 };
-
-const NODES: &str = "REDLATCH_NODES";
-const PASSWORD_COMMAND: &str = "REDLATCH_PASSWORD_COMMAND";
-const TLS_CA: &str = "REDLATCH_TLS_CA";
-const TLS_CERT: &str = "REDLATCH_TLS_CERT";
-const TLS_KEY: &str = "REDLATCH_TLS_KEY";
 
 impl LockManager {
     /// Creates a manager from the environment variables that the `redlatch` command reads, so that a service and its
@@ -41,7 +39,8 @@ impl LockManager {
     /// variable.
     pub fn from_env() -> Result<Self> {
         // The other variables have been validated already, so any remaining error concerns the nodes.
-        LockManagerBuilder::from_env()?.build().map_err(|error| with_variable_name(NODES, error))
+        let builder = LockManagerBuilder::from_env()?;
+        builder.build().map_err(|error| with_variable_name(NODES.name, error))
     }
 }
 
@@ -67,68 +66,70 @@ impl LockManagerBuilder {
         for variable in unknown_variables() {
             tracing::warn!(target: targets::MANAGER, variable, "unknown environment variable");
         }
-        if variable(PASSWORD_COMMAND)?.is_some() {
+        if PASSWORD_COMMAND.read()?.is_some() {
             return Err(Error::config(format!(
-                "{PASSWORD_COMMAND} only works for the command; use `Node::with_credentials`"
+                "{} only works for the command; use `Node::with_credentials`",
+                PASSWORD_COMMAND.name
             )));
         }
-        let nodes = variable(NODES)?.ok_or_else(|| {
-            Error::config(format!("{NODES} is not set; write redis://127.0.0.1:6379, for example"))
+        let nodes = NODES.read()?.ok_or_else(|| {
+            let name = NODES.name;
+            Error::config(format!("{name} is not set; write redis://127.0.0.1:6379, for example"))
         })?;
-        let nodes = Node::list(&nodes).map_err(|error| with_variable_name(NODES, error))?;
-        LockManager::quorum(with_certificates(nodes)?)
-            .apply_variable("REDLATCH_KEY_PREFIX", prefix_variable, Self::key_prefix)?
+        let nodes = Node::list(&nodes).map_err(|error| with_variable_name(NODES.name, error))?;
+        let mut builder = LockManager::quorum(with_certificates(nodes)?);
+        if let Some(prefix) = KEY_PREFIX.read()? {
+            check_prefix(&prefix)?;
+            builder = builder.key_prefix(prefix).checked(KEY_PREFIX.name)?;
+        }
+        if let Some(max_ttl) = RESTART_QUARANTINE.read()? {
             // No TTL may exceed the quarantine, including the default TTL.
-            .apply_variable("REDLATCH_RESTART_QUARANTINE", time_variable, |builder, max_ttl| {
-                builder.restart_quarantine(max_ttl).ttl(max_ttl)
-            })?
-            .apply_variable("REDLATCH_NODE_TIMEOUT", time_variable, Self::node_timeout)?
-            .apply_variable("REDLATCH_OUTAGE_PATIENCE", time_variable, Self::outage_patience)
+            builder =
+                builder.restart_quarantine(max_ttl).ttl(max_ttl).checked(RESTART_QUARANTINE.name)?;
+        }
+        if let Some(timeout) = NODE_TIMEOUT.read()? {
+            builder = builder.node_timeout(timeout).checked(NODE_TIMEOUT.name)?;
+        }
+        if let Some(timeout) = OUTAGE_PATIENCE.read()? {
+            builder = builder.outage_patience(timeout).checked(OUTAGE_PATIENCE.name)?;
+        }
+        Ok(builder)
     }
 
-    /// Applies a variable if it is set, and validates the settings right away, so that an error can name the variable.
-    fn apply_variable<T>(
-        self,
-        name: &str,
-        read: impl FnOnce(&str) -> Result<Option<T>>,
-        set: impl FnOnce(Self, T) -> Self,
-    ) -> Result<Self> {
-        let Some(value) = read(name)? else { return Ok(self) };
-        let builder = set(self, value);
-        builder.settings.check().map_err(|error| with_variable_name(name, error))?;
-        Ok(builder)
+    /// Validates the settings right after `variable` was applied, so that an error can name it.
+    fn checked(self, variable: &str) -> Result<Self> {
+        self.settings.check().map_err(|error| with_variable_name(variable, error))?;
+        Ok(self)
     }
 }
 
-/// Reads the key prefix. Like the CLI, rejects leftover env file syntax and warns about unexpanded variables.
-fn prefix_variable(name: &str) -> Result<Option<String>> {
-    let prefix = variable(name)?;
-    if let Some(problem) = prefix.as_deref().and_then(odd_prefix) {
-        return Err(Error::config(format!("{name} {problem}")));
+/// Like the CLI, rejects a key prefix with leftover env file syntax, and warns about an unexpanded variable in it.
+fn check_prefix(prefix: &str) -> Result<()> {
+    if let Some(problem) = odd_prefix(prefix) {
+        return Err(Error::config(format!("{} {problem}", KEY_PREFIX.name)));
     }
-    if let Some(unexpanded) = prefix.as_deref().and_then(unexpanded_variable) {
+    if let Some(unexpanded) = unexpanded_variable(prefix) {
         tracing::warn!(
             target: targets::MANAGER,
-            variable = name,
+            variable = KEY_PREFIX.name,
             unexpanded,
             "unexpanded variable in the key prefix"
         );
     }
-    Ok(prefix)
+    Ok(())
 }
 
 /// Configures every node with the certificate files named by the `REDLATCH_TLS_*` variables.
 #[cfg(feature = "tls-rustls")]
 fn with_certificates(nodes: Vec<Node>) -> Result<Vec<Node>> {
-    let [ca, cert, key] = [TLS_CA, TLS_CERT, TLS_KEY].map(NamedFile::of_variable);
-    let certificates = Certificates::read(ca, cert, key)?;
+    let certificates = Certificates::read(TLS_CA.read()?, TLS_CERT.read()?, TLS_KEY.read()?)?;
     nodes.into_iter().map(|node| certificates.of(node)).collect()
 }
 
 #[cfg(not(feature = "tls-rustls"))]
 fn with_certificates(nodes: Vec<Node>) -> Result<Vec<Node>> {
-    for name in [TLS_CA, TLS_CERT, TLS_KEY] {
-        if variable(name)?.is_some() {
+    for name in [TLS_CA.name, TLS_CERT.name, TLS_KEY.name] {
+        if crate::config::variable(name)?.is_some() {
             return Err(Error::config(format!(
                 "{name} needs the feature `tls-rustls` of redlatch"
             )));

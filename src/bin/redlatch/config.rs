@@ -9,8 +9,8 @@ use redlatch::{
     internals::{
         Certificates,
         config::{
-            NamedFile, SETTINGS, odd_prefix, redact, time_variable, unexpanded_variable,
-            unknown_variables, urls, variable,
+            NamedFile, SETTINGS, odd_prefix, redact, unexpanded_variable, unknown_variables, urls,
+            vars,
         },
     },
 };
@@ -29,13 +29,10 @@ use crate::{
     process::signals::{FORWARDED, Signals},
 };
 
-const KEY_PREFIX_VAR: &str = "REDLATCH_KEY_PREFIX";
 const KEY_PREFIX_OPTION: &str = "--key-prefix";
 const LONG_TIMEOUT: Duration = Duration::from_secs(60);
 /// The byte order mark and the zero-width space, which are neither white space nor control characters.
 const INVISIBLE: [char; 2] = ['\u{feff}', '\u{200b}'];
-
-const NODES_VAR: &str = "REDLATCH_NODES";
 
 /// Lower bound of the release timeout for `run --once`.
 const MIN_RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -43,18 +40,19 @@ const MIN_RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 impl Options {
     /// Fills in missing options from the environment. A variable is not read if its option was given.
     pub(crate) fn apply_env(&mut self, reporter: &Reporter) -> Result<(), Failure> {
-        default_from_env(&mut self.node_timeout, "REDLATCH_NODE_TIMEOUT")?;
-        default_from_env(&mut self.outage_patience, "REDLATCH_OUTAGE_PATIENCE")?;
-        default_from_env(&mut self.restart_quarantine, "REDLATCH_RESTART_QUARANTINE")?;
+        self.node_timeout = vars::NODE_TIMEOUT.overridden_by(self.node_timeout)?;
+        self.outage_patience = vars::OUTAGE_PATIENCE.overridden_by(self.outage_patience)?;
+        self.restart_quarantine =
+            vars::RESTART_QUARANTINE.overridden_by(self.restart_quarantine)?;
         let setting = match &self.key_prefix {
             Some(prefix) => {
                 check_name(KEY_PREFIX_OPTION, prefix)?;
                 KEY_PREFIX_OPTION
             }
             None => {
-                self.key_prefix = variable(KEY_PREFIX_VAR)?;
+                self.key_prefix = vars::KEY_PREFIX.read()?;
                 self.key_prefix.as_deref().map_or(Ok(()), check_prefix_var)?;
-                KEY_PREFIX_VAR
+                vars::KEY_PREFIX.name
             }
         };
         if let Some(name) = self.key_prefix.as_deref().and_then(unexpanded_variable) {
@@ -65,13 +63,6 @@ impl Options {
         }
         Ok(())
     }
-}
-
-fn default_from_env(time: &mut Option<Duration>, variable: &str) -> Result<(), Failure> {
-    if time.is_none() {
-        *time = time_variable(variable)?;
-    }
-    Ok(())
 }
 
 /// Rejects a name that starts or ends with an invisible character. Such a name looks like the one on other hosts, but
@@ -90,8 +81,9 @@ pub(crate) fn check_name(label: &str, name: &str) -> Result<(), Failure> {
 
 /// Rejects a prefix with an invisible character at either end, or with leftover env file syntax.
 fn check_prefix_var(prefix: &str) -> Result<(), Failure> {
-    check_name(KEY_PREFIX_VAR, prefix)?;
-    odd_prefix(prefix).map_or(Ok(()), |problem| Err(invalid_name(KEY_PREFIX_VAR, prefix, problem)))
+    let label = vars::KEY_PREFIX.name;
+    check_name(label, prefix)?;
+    odd_prefix(prefix).map_or(Ok(()), |problem| Err(invalid_name(label, prefix, problem)))
 }
 
 fn invalid_name(label: &str, name: &str, problem: &str) -> Failure {
@@ -188,7 +180,7 @@ fn nodes(options: &mut Options) -> Result<Vec<Node>, Failure> {
             (text, UrlSource::File(path.display().to_string()))
         }
         None if !options.nodes.is_empty() => (options.nodes.join(","), UrlSource::Option),
-        None => (variable(NODES_VAR)?.unwrap_or_default(), UrlSource::Variable),
+        None => (vars::NODES.read()?.unwrap_or_default(), UrlSource::Variable),
     };
     let urls = urls(&text);
     if urls.is_empty() {
@@ -202,7 +194,9 @@ fn nodes(options: &mut Options) -> Result<Vec<Node>, Failure> {
             _ => String::new(),
         };
         Node::open(url).map_err(|error| match source {
-            UrlSource::Variable => Failure::Usage(format!("{NODES_VAR}: {location}{error}")),
+            UrlSource::Variable => {
+                Failure::Usage(format!("{}: {location}{error}", vars::NODES.name))
+            }
             _ => Failure::Usage(format!("{location}{error}")),
         })
     };
@@ -238,39 +232,18 @@ impl AuthArgs {
     pub(crate) fn login(&self) -> Result<Login, Failure> {
         let command = match &self.password_command {
             Some(command) => Some(command.clone()).filter(|command| !command.trim().is_empty()),
-            None => password_command()?,
+            None => vars::PASSWORD_COMMAND.read()?,
         };
-        let timeout = match self.password_timeout {
-            Some(timeout) => Some(timeout),
-            None => time_variable("REDLATCH_PASSWORD_TIMEOUT")?,
-        };
+        let timeout = vars::PASSWORD_TIMEOUT.overridden_by(self.password_timeout)?;
+        let file = |option, path: &Option<PathBuf>| Some(NamedFile::new(option, path.clone()?));
         let certificates = Certificates::read(
-            with_variable_name("--tls-ca", &self.tls_ca, "REDLATCH_TLS_CA"),
-            with_variable_name("--tls-cert", &self.tls_cert, "REDLATCH_TLS_CERT"),
-            with_variable_name("--tls-key", &self.tls_key, "REDLATCH_TLS_KEY"),
+            vars::TLS_CA.overridden_by(file("--tls-ca", &self.tls_ca))?,
+            vars::TLS_CERT.overridden_by(file("--tls-cert", &self.tls_cert))?,
+            vars::TLS_KEY.overridden_by(file("--tls-key", &self.tls_key))?,
         )?;
         let password = command.map(|command| Password::new(command, timeout));
         Ok(Login { password, certificates })
     }
-}
-
-/// Reads the password command. Keeps the outer quotes of `"a b" "c"`, which is two shell words, not one quoted value.
-fn password_command() -> redlatch::Result<Option<String>> {
-    const NAME: &str = "REDLATCH_PASSWORD_COMMAND";
-    let Some(unquoted) = variable(NAME)? else { return Ok(None) };
-    let raw = std::env::var(NAME).unwrap_or_default();
-    let raw = raw.trim();
-    let has_inner_quotes = raw.starts_with(['"', '\'']) && unquoted.contains(&raw[..1]);
-    Ok(Some(if has_inner_quotes { raw.to_owned() } else { unquoted }))
-}
-
-fn with_variable_name(
-    option: &'static str,
-    path: &Option<PathBuf>,
-    variable: &'static str,
-) -> Option<NamedFile> {
-    let from_option = path.clone().map(|path| NamedFile::new(option, path));
-    from_option.or_else(|| NamedFile::of_variable(variable))
 }
 
 impl Login {

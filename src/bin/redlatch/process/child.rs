@@ -2,7 +2,7 @@
 
 use std::{ffi::OsString, io, os::unix::process::CommandExt, process::Command, time::Duration};
 
-use redlatch::LockGuard;
+use redlatch::{LockGuard, internals::config::vars};
 use rustix::{
     io::Errno,
     process::{
@@ -73,8 +73,8 @@ impl Child {
         let sigchld = unix::signal(SignalKind::child())?;
         let mut command = Command::new(program);
         match nodes {
-            Some(nodes) => command.env("REDLATCH_NODES", nodes),
-            None => command.env_remove("REDLATCH_NODES"),
+            Some(nodes) => command.env(vars::NODES.name, nodes),
+            None => command.env_remove(vars::NODES.name),
         };
         command
             .args(arguments)

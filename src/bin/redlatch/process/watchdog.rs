@@ -15,6 +15,7 @@ use std::{
 };
 
 use nix::sys::signal::{SigSet, SigmaskHow};
+use redlatch::internals::config::vars;
 use rustix::process::{Pid, Signal, getpid};
 
 use super::{descendants::Descendants, tag::Tag};
@@ -99,7 +100,7 @@ fn spawn(tag: Tag) -> io::Result<Child> {
     command
         .arg0(NAME)
         .args([ARGUMENT, &getpid().as_raw_pid().to_string(), &tag.0.to_string()])
-        .env_remove("REDLATCH_NODES")
+        .env_remove(vars::NODES.name)
         .stdin(Stdio::piped())
         .stdout(Stdio::null())
         .stderr(Stdio::null())
