@@ -114,9 +114,7 @@ impl Failure {
             Self::Lock(_) => UNAVAILABLE,
         }
     }
-}
 
-impl Failure {
     /// The key of the lock that the error concerns, if any.
     pub(crate) fn key(&self) -> Option<&str> {
         match self {

@@ -85,7 +85,7 @@ fn request(
     let interval = (run.ttl() / 3).min(run.ttl().saturating_sub(grace) / 2);
     let on_renewal = on_renewal(reporter);
     // A macro, because the two request types have the same setters but no common trait.
-    macro_rules! told {
+    macro_rules! configured {
         ($request:expr) => {{
             let request = $request
                 .ttl(run.ttl())
@@ -100,8 +100,8 @@ fn request(
         }};
     }
     Ok(match run.permits {
-        None => AcquireRequest::Lock(told!(manager.lock(&run.key))),
-        Some(permits) => AcquireRequest::Permit(told!(manager.semaphore(&run.key, permits))),
+        None => AcquireRequest::Lock(configured!(manager.lock(&run.key))),
+        Some(permits) => AcquireRequest::Permit(configured!(manager.semaphore(&run.key, permits))),
     })
 }
 

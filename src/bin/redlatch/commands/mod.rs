@@ -1,11 +1,110 @@
+//! The subcommands, and the code that sets up the runtime and the manager for them.
+
 mod acquire;
-pub(crate) mod break_lock;
+mod break_lock;
 pub(crate) mod doctor;
-pub(crate) mod generate;
-pub(crate) mod inspect;
-pub(crate) mod lead;
-pub(crate) mod leader;
-pub(crate) mod list;
-pub(crate) mod ping;
-pub(crate) mod run;
-pub(crate) mod watch;
+mod generate;
+mod inspect;
+mod lead;
+mod leader;
+mod list;
+mod ping;
+mod run;
+mod watch;
+
+use redlatch::LockManager;
+use tokio::signal::unix::{self, SignalKind};
+
+use crate::{
+    args::{Cli, Task},
+    config::{self, Login},
+    exit::{self, Failure},
+    output::{self, event::Event, reporter::Reporter},
+};
+
+/// Runs the subcommand, and returns the exit code.
+pub(crate) fn dispatch(cli: Cli, reporter: &Reporter) -> u8 {
+    match &cli.task {
+        Task::Completions { shell } => {
+            generate::completions(*shell);
+            0
+        }
+        Task::Man { command } => match generate::man(command.as_deref()) {
+            Ok(()) => 0,
+            Err(failure) => fail(&failure, reporter),
+        },
+        _ => run_on_runtime(cli, reporter),
+    }
+}
+
+/// Runs a subcommand that needs the servers. A single-threaded runtime is enough, because nothing here blocks it.
+fn run_on_runtime(mut cli: Cli, reporter: &Reporter) -> u8 {
+    let _installed = rustls::crypto::ring::default_provider().install_default();
+    match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+        Ok(runtime) => {
+            let code = runtime.block_on(async {
+                // If SIGCHLD was inherited as ignored, the kernel would discard the exit statuses of our children.
+                let _sigchld = unix::signal(SignalKind::child());
+                let (manager, login) = match load_config(&mut cli, reporter) {
+                    Ok(loaded) => loaded,
+                    Err(failure) => return fail(&failure, reporter),
+                };
+                match login.prefetch_password(&cli.task).await {
+                    Some(signal) => exit::from_signal(signal),
+                    None => run_task(cli, &manager, reporter).await,
+                }
+            });
+            // Dropping the runtime would wait for blocking tasks, such as a DNS lookup that hangs.
+            runtime.shutdown_background();
+            code
+        }
+        Err(error) => reporter.os_error(&error),
+    }
+}
+
+/// Reads and validates all settings, and builds the manager.
+fn load_config(cli: &mut Cli, reporter: &Reporter) -> Result<(LockManager, Login), Failure> {
+    config::warn_unknown_env_vars(reporter);
+    cli.options.apply_env(reporter)?;
+    config::warn_long_node_timeout(&cli.options, reporter);
+    cli.task.keys().iter().try_for_each(|key| config::check_name("the name", key))?;
+    let login = cli.options.access.login()?;
+    Ok((config::build_manager(cli, &login)?, login))
+}
+
+async fn run_task(cli: Cli, manager: &LockManager, reporter: &Reporter) -> u8 {
+    let options = cli.options;
+    let code = match cli.task {
+        Task::Run(run) => Ok(run::run(run, manager, &options, reporter).await),
+        Task::Lead(lead) => lead::lead(lead, manager, &options, reporter).await,
+        Task::Leader { name, watch: false } => leader::leader(&name, manager, &options).await,
+        Task::Leader { name, watch: true } => {
+            output::until_stdout_closed(leader::watch(&name, manager, &options)).await
+        }
+        Task::List { pattern, limit, watch: false } => {
+            list::list(&pattern, limit.get(), manager, &options).await
+        }
+        Task::List { pattern, limit, watch: true } => {
+            list::watch(&pattern, limit.get(), manager, &options, reporter).await
+        }
+        Task::Watch { keys } => {
+            output::until_stdout_closed(watch::watch(&keys, manager, &options)).await
+        }
+        Task::Inspect { key } => inspect::inspect(&key, manager, &options).await,
+        Task::Break { key, yes } => break_lock::break_lock(&key, yes, manager, &options).await,
+        Task::Ping => Ok(ping::ping(manager, &options).await),
+        Task::Doctor => Ok(doctor::doctor(manager, &options, reporter).await),
+        // `dispatch` has handled these already.
+        Task::Completions { .. } | Task::Man { .. } => Ok(0),
+    };
+    let code = code.unwrap_or_else(|failure| fail(&failure, reporter));
+    // Releases dropped guards and lets pending releases reach the slower nodes, for at most one node timeout.
+    let _closed = tokio::time::timeout(options.node_timeout(), manager.close()).await;
+    code
+}
+
+fn fail(failure: &Failure, reporter: &Reporter) -> u8 {
+    let code = failure.code();
+    reporter.emit(&Event::failed(failure.to_string(), code));
+    code
+}
