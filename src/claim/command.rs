@@ -1,4 +1,4 @@
-//! What is asked of a node about a lock, and what may come of it.
+//! The commands that a claim sends to a node, and their possible outcomes.
 
 use std::{sync::Arc, time::Duration};
 
@@ -13,7 +13,7 @@ use crate::{
     },
 };
 
-/// Whose lock a command is about: every command names all three.
+/// Identifies the lock that a command applies to. Every command carries all three fields.
 #[derive(Clone, Debug)]
 pub(crate) struct Identity {
     pub(crate) key: Arc<Key>,
@@ -21,32 +21,31 @@ pub(crate) struct Identity {
     pub(crate) id: AttemptId,
 }
 
-/// A command of a claim on its way to a node.
+/// A command, with the round and time at which it was sent.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Request {
     pub(crate) command: Command,
-    /// Which of the claim's rounds it belongs to.
     pub(crate) round: u32,
-    /// Before the first byte: the node's time starts later, so that the claim's ends first.
+    /// Read before the first byte is sent. The node starts the TTL later, so our deadline precedes the key's expiry.
     pub(crate) sent_at: Instant,
 }
 
-/// What came of a command at a node.
+/// The result of sending a command to a node.
 #[derive(Debug)]
 pub(crate) enum Outcome {
     Replied(Response),
-    /// It was not sent.
+    /// The command was never sent.
     NotSent(NodeError),
-    /// The node refused to run it, so that it left nothing behind.
+    /// The command was rejected before it ran, so it changed nothing.
     NotApplied(NodeError),
-    /// It failed, but may have been carried out on the way there.
+    /// The command failed, but the node may have executed it.
     Indeterminate(NodeError),
-    /// There was no answer in time. It may still come, and is noted then.
+    /// No reply arrived in time. The command stays in flight, and a late reply is still recorded.
     TimedOut(NodeError),
 }
 
 impl Outcome {
-    /// The answer, or why there is none.
+    /// Returns the response, or the reason why there is none.
     pub(crate) fn into_result(self) -> Result<Response, NodeError> {
         match self {
             Self::Replied(response) => Ok(response),
@@ -58,36 +57,36 @@ impl Outcome {
     }
 }
 
-/// The connection on which an outcome was learnt.
+/// Identifies the connection that delivered an outcome.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ConnectionId {
-    /// No two connections have the same; 0: the node is in this process.
+    /// Unique per connection. 0 stands for an in-memory node.
     pub(crate) serial: u64,
-    /// It leads to one server, which has not restarted as long as the connection stands.
+    /// The connection goes to a single server, which cannot have restarted while the connection is open.
     pub(crate) is_single_server: bool,
 }
 
-/// One thing asked of a node about a lock.
+/// An operation on one lock at one node.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Command {
     /// Take the lock if it is free, proposing a fencing token.
     Acquire { ttl: Duration, proposal: u64 },
-    /// Raise the fencing counter to `token`, and give the lock at least `ttl` to live if one is named.
+    /// Raise the fencing counter to `token` and, if `ttl` is set, extend the key's TTL to at least that.
     Touch { ttl: Option<Duration>, token: u64, mode: TouchMode },
-    /// Delete the lock if it is the attempt's, and note that the attempt has ended. `announced`: tell those who wait, under
-    /// this number. `keep`: keep it for nobody instead.
+    /// Delete the key if it belongs to this attempt, and mark the attempt as ended. `release_id`, if set, is published
+    /// to waiters. With `keep`, the key stays under a mark instead of being deleted.
     Release { release_id: Option<u64>, keep: Option<Keep> },
-    /// Look who holds the lock.
+    /// Read the key's value, TTL and fencing counter.
     Inspect,
 }
 
 impl Command {
-    /// Whether the command may leave a key behind, so that it must not follow its claim's release.
+    /// Whether the command may create or extend the key, and so must not follow the claim's release.
     pub(crate) const fn may_set_key(self) -> bool {
         matches!(self, Self::Acquire { .. } | Self::Touch { .. })
     }
 
-    /// How long the lock is to live from now on, if the command says so.
+    /// The TTL that the command sets, if any.
     pub(crate) const fn ttl(self) -> Option<Duration> {
         match self {
             Self::Acquire { ttl, .. } => Some(ttl),
@@ -96,23 +95,22 @@ impl Command {
         }
     }
 
-    /// Whether the command is a vote for a lock that the node does not have.
+    /// Whether the command can create the key on a node that does not have it.
     pub(crate) const fn may_grant(self) -> bool {
         matches!(self, Self::Acquire { .. } | Self::Touch { mode: TouchMode::Heal, .. })
     }
 
-    /// Whether the command releases the lock.
     pub(crate) const fn is_release(self) -> bool {
         matches!(self, Self::Release { .. })
     }
 
-    /// Whether the command does no more than mark a lock as held, so that it may follow when its guard has forgotten it.
+    /// Whether the command only marks the lock as held. Such a command may still be sent after `forget`.
     pub(crate) const fn is_mark_held(self) -> bool {
         matches!(self, Self::Touch { ttl: None, mode: TouchMode::Extend, .. })
     }
 }
 
-/// For how long a release leaves the key, for nobody, and as what.
+/// Makes a release leave the key in place for `duration`, under a mark that no owner token matches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Keep {
     pub(crate) duration: Duration,
@@ -120,7 +118,7 @@ pub(crate) struct Keep {
 }
 
 impl Keep {
-    /// Whether those who wait are told: some of them wait for just this.
+    /// Whether the release is published. `run_once` waiters need to learn that the key is done.
     pub(crate) fn is_announced(self) -> bool {
         self.mark == Mark::Done
     }
@@ -128,36 +126,36 @@ impl Keep {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TouchMode {
-    /// For an attempt that has votes: it may come to nothing yet.
+    /// Raises the counter for an attempt that has votes but may still fail.
     Raise,
-    /// For a lock that is held. Never create a key.
+    /// Extends a held lock. Never creates the key.
     Extend,
-    /// The same, and put the key back where it is gone.
+    /// Like `Extend`, but recreates a missing key.
     Heal,
-    /// For a lock that another guard holds or held. Change nothing unless the counter is at the very token.
+    /// Extends a lock that another guard holds or held. Changes nothing unless the counter equals the token.
     Adopt,
 }
 
-/// A node's answer: the first five to what claims, the others to a release and to a look.
+/// A node's decoded reply. The first five variants are replies to `Acquire` and `Touch`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Response {
-    /// The lock was free and is the attempt's now, under this fencing token.
+    /// The key was free and now belongs to this attempt. `token` is the node's fencing counter.
     Granted {
         token: u64,
     },
-    /// The lock was the attempt's before, and this is the fencing counter.
+    /// The key already belonged to this attempt. `token` is the node's fencing counter.
     Ours {
         token: u64,
         expires_in: Duration,
     },
-    /// The lock is another's; `holder` tells locks apart, `name` is what its holder is called, if it has told.
+    /// Another lock has the key. `holder` distinguishes that lock from others; `name` is its holder name, if any.
     Refused {
         expires_in: Option<Duration>,
         holder: String,
         name: Option<String>,
         conflict: Conflict,
     },
-    /// There is no lock.
+    /// The key does not exist.
     Gone,
     /// The attempt's lock was released, by another guard that shared it.
     Ended,
@@ -165,37 +163,37 @@ pub(crate) enum Response {
     Inspected(KeyState),
 }
 
-/// Whose a lock is that is in the way.
+/// What blocks the key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Conflict {
-    /// Another owner's.
+    /// A lock of another owner.
     OtherOwner,
-    /// That of another attempt of the same owner.
+    /// Another attempt of the same owner.
     SameOwner,
-    /// Nobody's: the key is done.
+    /// A done mark.
     Done,
 }
 
 /// What a release found at a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ReleaseReply {
-    /// The lock, which is deleted now, or kept for nobody.
+    /// Our key, which is now deleted or marked.
     Deleted,
-    /// No lock, beside this fencing counter.
+    /// No key. `counter` is the node's fencing counter.
     Gone { counter: u64 },
-    /// Another lock, beside this fencing counter.
+    /// Another lock's key. `counter` is the node's fencing counter.
     NotOurs { counter: u64 },
 }
 
-/// Who held a lock at one node.
+/// The stored state of a lock on one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct KeyState {
-    /// What lies under the key: an owner token, or one that left it for nobody.
+    /// The key's value: an owner token, possibly prefixed with a mark.
     pub(crate) value: Option<OwnerToken>,
     pub(crate) expires_in: Option<Duration>,
     pub(crate) token: u64,
-    /// The attempt beside the counter.
+    /// The attempt ID stored with the counter.
     pub(crate) id: AttemptId,
-    /// Whether it has become a lock that is held, under this very token.
+    /// Whether that attempt is marked as held with exactly this token.
     pub(crate) is_held: bool,
 }

@@ -1,31 +1,33 @@
 //! Rule F: choosing the fencing token from the votes.
 //!
-//! A lock is acquired with fencing token T when a majority of nodes have each reported exactly T to it, in
-//! answer to its acquire or raise, while the lock there was its own. Reports other than T do not count.
-//! Each node's counter only grows, and grows with every grant; any two majorities share a node. So tokens are
-//! unique and grow in the order of acquisition, whatever clocks and networks do, while nodes keep their counters.
+//! A lock is acquired with fencing token T when a majority of nodes have each reported exactly T in reply to its
+//! acquire or raise, while the key on that node belonged to this attempt. Reports other than T do not count.
+//!
+//! A node's counter never decreases and increases with every grant, and any two majorities share a node. So tokens are
+//! unique and increase in the order of acquisition, regardless of clocks and networks, provided that nodes keep their
+//! counters.
 
 /// What one node has reported so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Report {
-    /// No answer yet.
+    /// No reply yet.
     Pending,
-    /// The counter's value while the lock there was ours.
+    /// The counter's value while the key on the node was ours.
     Reported(u64),
-    /// The same, and a raise is under way.
+    /// The node reported this value earlier, and a raise is now in flight.
     Raising(u64),
     /// The lock there is not ours, or the node failed.
     Excluded,
 }
 
-/// What to do about the reports.
+/// The attempt's next step, given the reports.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Choice {
     /// A majority reported exactly this.
     Agreed(u64),
     /// These nodes reported less than the highest: raise them to it.
     Raise { to: u64, nodes: Vec<usize> },
-    /// More answers are needed.
+    /// More replies are needed.
     Wait,
     /// There cannot be a majority any more.
     Impossible,
@@ -39,12 +41,12 @@ pub(crate) fn choose(reports: impl Iterator<Item = Report> + Clone, quorum: usiz
         let may_win = votes + count(Report::Pending) >= quorum;
         return if may_win { Choice::Wait } else { Choice::Impossible };
     }
-    // A node that is being raised will soon not stand by what it told.
+    // `Raising` does not count: the raise in flight is about to change that node's counter.
     if let Some(token) = reported.clone().find(|token| count(Report::Reported(*token)) >= quorum) {
         return Choice::Agreed(token);
     }
     let to = reported.max().unwrap_or_default();
-    // A node gets one raise at a time: it is looked at again when it has answered.
+    // A node gets one raise at a time, and is reconsidered once it has replied.
     let lower = reports
         .enumerate()
         .filter(|(_, report)| matches!(report, Report::Reported(reported) if *reported < to));
@@ -70,25 +72,25 @@ mod tests {
     }
 
     #[test]
-    fn equal_reports_of_a_majority_agree() {
+    fn majority_with_equal_reports_agrees() {
         assert_eq!(choose(&[Reported(7), Pending, Reported(7)], 2), Agreed(7));
         assert_eq!(choose(&[Reported(9), Reported(7), Reported(7)], 2), Agreed(7));
     }
 
     #[test]
-    fn unequal_reports_raise_the_lower_ones() {
+    fn unequal_reports_raise_lower_nodes() {
         let raise = Raise { to: 9, nodes: vec![0, 2] };
         assert_eq!(choose(&[Reported(7), Reported(9), Reported(8)], 2), raise);
     }
 
     #[test]
-    fn a_raise_under_way_does_not_count_before_its_answer() {
+    fn in_flight_raise_does_not_count_before_reply() {
         assert_eq!(choose(&[Raising(7), Reported(9), Excluded], 2), Wait);
         assert_eq!(choose(&[Reported(9), Reported(9), Excluded], 2), Agreed(9));
     }
 
     #[test]
-    fn a_raise_under_way_takes_back_what_was_told() {
+    fn in_flight_raise_invalidates_earlier_report() {
         assert_eq!(
             choose(&[Raising(5), Reported(7), Reported(5)], 2),
             Raise { to: 7, nodes: vec![2] }
@@ -96,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn a_higher_report_never_counts_for_a_lower_token() {
+    fn higher_report_does_not_count_for_lower_token() {
         assert_eq!(
             choose(&[Reported(12), Reported(9), Excluded], 2),
             Raise { to: 12, nodes: vec![1] }
@@ -104,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn a_late_higher_report_raises_again() {
+    fn late_higher_report_triggers_another_raise() {
         let reports = [Raising(7), Reported(9), Reported(12), Pending, Pending];
         assert_eq!(choose(&reports, 3), Raise { to: 12, nodes: vec![1] });
         let reports = [Reported(9), Raising(9), Reported(12), Pending, Pending];
@@ -112,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn too_few_that_may_still_vote_are_no_majority() {
+    fn too_few_remaining_nodes_make_majority_impossible() {
         assert_eq!(choose(&[Excluded, Excluded, Reported(1)], 2), Impossible);
         assert_eq!(choose(&[Excluded, Pending, Reported(1)], 2), Wait);
     }

@@ -1,4 +1,4 @@
-//! The hold: what a claim is once a majority has granted it.
+//! The lease: the deadline, loss and hold limits of a claim that a majority has granted.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use crate::{
     },
 };
 
-/// Which part of the TTL is left at the alarm.
+/// The final warning about failing renewals is due when a tenth of the TTL is left.
 const FINAL_WARNING_DIVISOR: u32 = 10;
 
 /// A held lock.
@@ -26,17 +26,16 @@ pub(super) struct Lease {
     pub(super) token: u64,
     pub(super) ttl: Duration,
     pub(super) acquired_at: Instant,
-    /// For how long the key stays at least, though the lock may be released before.
+    /// Minimum time for which the key stays, counted from `acquired_at`, even if the lock is released earlier.
     pub(super) min_hold: Duration,
-    /// For how long the release leaves the key as done.
+    /// If set, the release marks the key as done for this long.
     pub(super) done_for: Option<Duration>,
-    /// It is not renewed any more.
     pub(super) is_renewal_stopped: bool,
     pub(super) valid_until: Instant,
     pub(super) lost: Option<LossReason>,
-    /// Its guard has gone while it was valid.
+    /// The claim was withdrawn while the lock was still valid.
     pub(super) is_relinquished: bool,
-    /// Whether the loss was told to `on_renewal` and the log.
+    /// Whether the loss was reported to `on_renewal` and the log.
     loss_emitted: bool,
     /// The caller has the guard, and no call has returned the loss to it.
     warns_on_drop: bool,
@@ -49,16 +48,16 @@ pub(crate) struct UnreportedLoss {
     pub(crate) held_for: Duration,
 }
 
-/// What the next renewal is to do.
+/// Parameters of the next renewal.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Extension {
     pub(crate) ttl: Duration,
-    /// The lock may be held no longer than that.
+    /// This extension reaches `max_hold`, so no other follows.
     pub(crate) is_last: bool,
 }
 
 impl Extension {
-    /// Begins so much later than it was due: the last must not carry the lock beyond its longest hold.
+    /// Shortens the last extension if it is sent `delay` late, so that the lock does not outlive `max_hold`.
     pub(crate) fn adjust_for_delay(&mut self, delay: Duration) {
         if self.is_last {
             self.ttl = self.ttl.saturating_sub(delay);
@@ -67,11 +66,11 @@ impl Extension {
 }
 
 impl Claim {
-    /// Turns the claim into a held lock, if a majority supports it yet. Returns whether it does.
+    /// Starts the lease if a majority of votes is still valid. Returns whether it did.
     pub(crate) fn try_hold(&self, token: u64, ttl: Duration, span: Span) -> bool {
         let mut state = lock(&self.state);
-        // Rule 5: time has run since before the first byte, so that a majority must still last now. A vote for a chosen
-        // owner counts only beside the token: another guard may have released the lock there.
+        // Rule 5: votes age from before their command was sent, so they may have expired by now. With a chosen owner, a
+        // vote also needs the exact token, because another guard may have released the lock on that node.
         let acquired_at = clock::now();
         if !self.identity.id.is_empty() {
             state
@@ -99,23 +98,23 @@ impl Claim {
         self.with_lease(|lease| lease.ttl).unwrap_or_default()
     }
 
-    /// The deadline, on the [clock]'s line.
+    /// The deadline, on the time line of [`clock::now`].
     pub(crate) fn valid_until(&self) -> Option<Instant> {
         self.with_lease(|lease| lease.valid_until)
     }
 
-    /// The deadline, or why there is none any more.
+    /// Returns the deadline, or why the lock is not valid.
     pub(crate) fn check_valid(&self) -> Result<Instant, LossReason> {
         lock(&self.state).deadline(clock::now())
     }
 
-    /// The same by a reading of the clock that serves for many claims. `None`: it is withdrawn.
+    /// Like `check_valid`, but lets many claims share one clock reading. Returns `None` if the claim is withdrawn.
     pub(crate) fn check_active(&self, now: Instant) -> Option<Result<Instant, LossReason>> {
         let mut state = lock(&self.state);
         if state.release.is_some() { None } else { Some(state.deadline(now)) }
     }
 
-    /// The deadline, or why the lock is not its guard's any more: also that the guard has let go of it, which is no loss.
+    /// Like `check_valid`, but returns [`LossReason::Released`] if the guard gave the lock up while it was valid.
     pub(crate) fn check_owned(&self) -> Result<Instant, LossReason> {
         let mut state = lock(&self.state);
         if state.lease.as_ref().is_some_and(|lease| lease.is_relinquished) {
@@ -129,12 +128,12 @@ impl Claim {
         lock(&self.state).check_lost(clock::now()).is_some()
     }
 
-    /// Whether the lock was lost because the key is gone or another's.
+    /// Whether the lock was lost because its key is gone or has another owner.
     pub(crate) fn is_taken(&self) -> bool {
         self.with_lease(|lease| lease.lost) == Some(Some(LossReason::Taken))
     }
 
-    /// Marks the lock as lost, unless it was before.
+    /// Marks the lock as lost. An earlier loss keeps its reason.
     pub(crate) fn mark_lost(&self, reason: LossReason) {
         let mut state = lock(&self.state);
         let earlier_loss = state.check_lost(clock::now());
@@ -150,7 +149,7 @@ impl Claim {
         wakeups.wake(self);
     }
 
-    /// The loss, if there is one that nobody was told yet.
+    /// Returns the loss once, to be reported to `on_renewal` and the log.
     pub(crate) fn take_loss_event(&self) -> Option<LossReason> {
         let mut state = lock(&self.state);
         state.lease.as_mut()?.take_loss_event(clock::now())
@@ -182,28 +181,28 @@ impl Claim {
         lock(&self.state).lease.as_mut()?.take_unreported_loss()
     }
 
-    /// Notes the TTL of an extend that a majority confirmed.
+    /// Records the TTL of an extend that a majority confirmed.
     pub(crate) fn set_ttl(&self, ttl: Duration) {
         if let Some(lease) = &mut lock(&self.state).lease {
             lease.ttl = ttl;
         }
     }
 
-    /// Counts the hold from now on.
+    /// Restarts the time from which `min_hold` and `max_hold` are counted.
     pub(crate) fn set_acquired_at(&self, now: Instant) {
         if let Some(lease) = &mut lock(&self.state).lease {
             lease.acquired_at = now;
         }
     }
 
-    /// Has an early release leave the key in place until it was held for so long.
+    /// Makes an early release leave the key in place until `min_hold` after the acquisition.
     pub(crate) fn set_min_hold(&self, min_hold: Duration) {
         if let Some(lease) = &mut lock(&self.state).lease {
             lease.min_hold = min_hold;
         }
     }
 
-    /// The span of the lock's life.
+    /// The span that covers the time for which the lock is held.
     pub(crate) fn span(&self) -> Span {
         lock(&self.state).span.clone()
     }
@@ -234,7 +233,7 @@ impl Lease {
         }
     }
 
-    /// Whether the lock is lost by `now`; a loss is for ever.
+    /// Returns why the lock is lost at `now`, if it is. A loss is permanent.
     pub(super) fn check_lost(&mut self, now: Instant) -> Option<LossReason> {
         if self.lost.is_none() && now >= self.valid_until {
             self.mark_lost(LossReason::Expired);
@@ -244,14 +243,14 @@ impl Lease {
 
     pub(super) fn mark_lost(&mut self, reason: LossReason) {
         self.lost = Some(reason);
-        // What its guard has let go of ends, too, but that is no loss.
+        // The lease of a released lock also runs out, but that does not count as a loss.
         if !self.is_relinquished {
             metrics::record_lost(self.label, reason);
         }
     }
 
-    /// Until when its release leaves the key in place, and as what. A lock that is lost marks nothing as done: its work is not
-    /// known to have been its own.
+    /// Until when the release leaves the key in place, and under which mark. A lost lock is never marked as done,
+    /// because its work may not have been exclusive.
     pub(super) fn keep_until(&self, is_valid: bool, now: Instant) -> Option<(Instant, Mark)> {
         let done_for = self.done_for.filter(|_| is_valid && now < self.valid_until);
         let done =
@@ -260,13 +259,13 @@ impl Lease {
         done.or_else(|| is_kept.then(|| (self.acquired_at + self.min_hold, Mark::Kept)))
     }
 
-    /// Shortly before the deadline, when there is a last chance to do something about it.
+    /// Shortly before the deadline, while the holder can still react to failing renewals.
     pub(super) fn final_warning_at(&self) -> Instant {
         let margin = self.ttl / FINAL_WARNING_DIVISOR;
         self.valid_until.checked_sub(margin).unwrap_or(self.valid_until)
     }
 
-    /// The loss, if there is one that nobody was told yet.
+    /// Returns the loss once, to be reported to `on_renewal` and the log.
     pub(super) fn take_loss_event(&mut self, now: Instant) -> Option<LossReason> {
         let reason = self.check_lost(now)?;
         if self.loss_emitted {
@@ -285,8 +284,8 @@ impl Lease {
         Some(UnreportedLoss { reason, held_for: now.saturating_duration_since(self.acquired_at) })
     }
 
-    /// How a lock that may be held for so long is extended at this time. The last extension is made only if it gains
-    /// anything.
+    /// The extension to send at `now`, capped so that the lock ends by `max_hold`. Returns `None` if renewal has
+    /// stopped, or if this is the last extension and it would not move the deadline.
     pub(super) fn capped_extension(
         &self,
         now: Instant,
@@ -311,22 +310,22 @@ mod tests {
         ClockDrift::new(0.0, SECOND)
     }
 
-    /// A lock of ten seconds, and since when it is held.
+    /// A lease with a TTL of ten seconds, and its acquisition time.
     fn lease() -> (Lease, Instant) {
         let now = Instant::now();
         (Lease::new(None, 7, 10 * SECOND, now, drift().deadline(now, 10 * SECOND)), now)
     }
 
     #[test]
-    fn an_extension_that_gains_nothing_is_not_made() {
+    fn last_extension_is_skipped_if_deadline_would_not_move() {
         let (lease, acquired_at) = lease();
         assert!(lease.capped_extension(acquired_at, 10 * SECOND, drift()).is_none());
         assert!(lease.capped_extension(acquired_at + SECOND, 11 * SECOND, drift()).is_some());
     }
 
-    /// An `extend` by less than is left makes the TTL shorter, and the next renewal comes long before the end.
+    /// An `extend` with less than the remaining time shortens the TTL, so the next renewal is due long before expiry.
     #[test]
-    fn only_the_last_extension_has_to_gain_something() {
+    fn only_last_extension_must_move_deadline() {
         let (mut lease, acquired_at) = lease();
         lease.ttl = SECOND;
         assert!(lease.capped_extension(acquired_at, 60 * SECOND, drift()).is_some());
@@ -334,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lock_that_is_not_renewed_any_more_is_not_extended() {
+    fn no_extension_after_renewal_stopped() {
         let (mut lease, acquired_at) = lease();
         assert!(lease.capped_extension(acquired_at + SECOND, 60 * SECOND, drift()).is_some());
         lease.is_renewal_stopped = true;
@@ -342,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn an_extension_to_the_very_end_of_the_longest_hold_is_the_last() {
+    fn extension_reaching_max_hold_is_last() {
         let (lease, acquired_at) = lease();
         let last =
             |now| lease.capped_extension(now, 20 * SECOND, drift()).map(|it| (it.ttl, it.is_last));
@@ -352,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_extension_is_shorter_by_what_it_comes_too_late() {
+    fn delay_shortens_only_last_extension() {
         for (is_last, ttl) in [(true, 8 * SECOND), (false, 10 * SECOND)] {
             let mut extension = Extension { ttl: 10 * SECOND, is_last };
             extension.adjust_for_delay(2 * SECOND);
@@ -361,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_valid_lock_is_left_as_done() {
+    fn only_valid_lease_is_marked_done() {
         let (mut lease, acquired_at) = lease();
         lease.done_for = Some(60 * SECOND);
         assert_eq!(
@@ -373,13 +372,13 @@ mod tests {
     }
 
     #[test]
-    fn the_alarm_is_a_tenth_of_the_ttl_before_the_deadline() {
+    fn final_warning_is_tenth_of_ttl_before_deadline() {
         let (lease, acquired_at) = lease();
         assert_eq!(lease.final_warning_at(), acquired_at + 8 * SECOND);
     }
 
     #[test]
-    fn a_lock_is_lost_at_its_deadline_and_for_ever() {
+    fn lease_is_lost_permanently_at_deadline() {
         let (mut lease, acquired_at) = lease();
         assert_eq!(lease.check_lost(acquired_at + 9 * SECOND - Duration::from_nanos(1)), None);
         assert_eq!(lease.check_lost(acquired_at + 9 * SECOND), Some(LossReason::Expired));
@@ -387,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn a_loss_is_told_once_and_a_lock_that_is_held_is_none() {
+    fn loss_event_is_returned_once_and_only_after_loss() {
         let (mut lease, acquired_at) = lease();
         assert_eq!(lease.take_loss_event(acquired_at), None);
         lease.mark_lost(LossReason::Taken);

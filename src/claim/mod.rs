@@ -1,8 +1,41 @@
-//! A claim: one attempt at a lock, and the lock that it became.
+//! The state of a claim: one attempt to acquire a lock, and the lock that it becomes.
 //!
-//! All that is known of it stands here, in a [`NodeState`] for each node, under one mutex. The sender of a command notes it
-//! before the first byte leaves. The node's connection notes the answer, whether anybody waits for it or not. Every decision
-//! is a pure function of the ballots: see [`judges`].
+//! This module does no I/O. It keeps a [`NodeState`] for each node, all under one mutex. The sender records a command
+//! before its first byte is written ([`Claim::begin_send`]). The connection records the outcome
+//! ([`Claim::record_outcome`]), even if no task waits for it any more. Every decision is derived from these records
+//! (see [`tally`] and [`release`]), so cancelling a future loses no information.
+//!
+//! ```text
+//! attempt ──try_hold──▶ held ──deadline passed, majority gone, or manager closed──▶ lost
+//!    └───────────────────┴───────────────────────┬───────────────────────────────────┘
+//!                                            withdraw ──▶ releasing ──finish──▶ finished
+//! ```
+//!
+//! # Why this is correct
+//!
+//! The numbers are those of the safety rules in `docs/ARCHITECTURE.md`. `debug_assert!`s check the invariants where the
+//! state changes.
+//!
+//! **Mutual exclusion (rules 4 and 5).** A node's grant is a *vote*, valid until `sent_at + TTL - drift`. `sent_at` is
+//! read before the command is sent and the node starts the TTL later, so the vote expires before the key does. A lease
+//! is valid only while a majority of the configured nodes has a valid vote. Any two majorities share a node, and a node
+//! stores one owner per key, so two different locks on a key are never valid at once. This assumes that clock rates
+//! differ by no more than the drift allowance, and that nodes do not lose keys early.
+//!
+//! **Loss is prompt and final (rule 6).** Every validity check compares the deadline with the clock, so detecting
+//! expiry needs no reply. A refusal removes the node's vote at once; a timeout or error leaves it to expire. A claim
+//! gets at most one lease, and replies that arrive after its loss are ignored.
+//!
+//! **Fencing tokens are unique and increase (rule F).** This does not depend on clocks; see [`fencing`].
+//!
+//! **No key is left behind (rules 3 and 7).** [`Claim::begin_send`] and [`Claim::withdraw`] take the same mutex. So a
+//! command that may set the key is either refused because the claim is withdrawn, or seen by the withdrawal, which then
+//! schedules a release on that node. The connection keeps the two in order (rule 2). The release is retried until the
+//! node replies or every TTL has passed. Two kinds of claim deliberately release nothing: a forgotten one, and an
+//! adoption that failed, because the lock may belong to another guard.
+//!
+//! **A late command cannot affect a later lock.** Every command carries the claim's [`Identity`], and the scripts
+//! modify an existing key only if both the owner token and the attempt ID match.
 
 pub(crate) mod command;
 pub(crate) mod fencing;
@@ -44,19 +77,19 @@ use crate::{
     },
 };
 
-/// Everything known about one attempt to lock, and about the lock it became.
+/// One attempt to acquire a lock, and the lock that it becomes.
 pub(crate) struct Claim {
-    /// The claim's place in the keeper's ledger.
+    /// Identifies the claim in the engine's registry.
     pub(crate) id: u64,
     pub(crate) identity: Identity,
     pub(crate) origin: Origin,
-    /// What operators call locks of its kind.
+    /// Label for metrics and logs.
     pub(crate) label: Label,
-    /// There once the lock is to be renewed.
+    /// Set once automatic renewal is enabled.
     renewal: OnceLock<Arc<RenewalConfig>>,
     drift: ClockDrift,
     state: Mutex<ClaimState>,
-    /// Notified when the lock is lost or let go, or its deadline moves.
+    /// Notified when the lock is lost or withdrawn, or its deadline moves.
     pub(crate) changed: Notify,
 }
 
@@ -64,41 +97,40 @@ pub(crate) struct Claim {
 pub(crate) struct ClaimState {
     node_states: SmallList<NodeState>,
     quorum: usize,
-    /// How often the nodes were asked something.
+    /// The number of the latest round. A round sends one command to one or more nodes; the first is round 1.
     rounds: u32,
     lease: Option<Lease>,
-    /// There while its renewals fail. Boxed, since those of most locks do not.
+    /// Set while renewals are failing. Boxed because that is rare.
     renewal_failures: Option<Box<RenewalFailures>>,
-    /// No node keeps the key longer than this.
+    /// Upper bound on when the key expires on any node.
     max_expiry: Instant,
-    /// There once only releases may follow. It is boxed, since thousands of locks may be held for long.
+    /// Set once the claim is withdrawn. Boxed to keep long-held claims small, since there may be thousands.
     release: Option<Box<Release>>,
-    /// The attempt has come to nothing by itself, and was not given up by its caller.
+    /// The attempt failed, as opposed to being cancelled by its caller.
     attempt_failed: bool,
-    /// The lock stays, and nobody is about to release it.
+    /// The claim was given up without a release, so the key stays on the nodes.
     is_forgotten: bool,
     /// Another guard that shares the lock has released it.
     released_by_peer: bool,
-    /// Nothing more is asked about it.
+    /// No further release will be sent.
     is_finished: bool,
-    /// The span of the lock's life; closed with it.
+    /// Covers the time for which the lock is held. Closed on withdrawal.
     span: Span,
     waiters: ClaimWaiters,
 }
 
-/// What follows from an outcome that was noted. It is told when nobody holds a mutex that others will want.
+/// Notifications that result from recording an outcome. The caller delivers them after unlocking its own mutexes.
 #[derive(Debug, Default)]
-#[must_use = "somebody may wait for it"]
+#[must_use = "a task may be waiting for these wake-ups"]
 pub(crate) struct Wakeups {
     waiters: SmallList<Waker>,
     /// The deadline has moved, or the lock is lost.
     deadline_changed: bool,
-    /// What it has decided of the release.
     pub(crate) progress: ReleaseProgress,
 }
 
 impl Wakeups {
-    /// Wakes those who wait for the claim.
+    /// Wakes the tasks that wait on the claim.
     pub(crate) fn wake(self, claim: &Claim) {
         if self.deadline_changed {
             claim.changed.notify_waiters();
@@ -106,7 +138,7 @@ impl Wakeups {
         self.waiters.into_iter().for_each(Waker::wake);
     }
 
-    /// The same, and tells the ledger what it has decided of the claim's release.
+    /// Wakes the tasks that wait on the claim, and passes any progress of the release to `on_release`.
     pub(crate) fn wake_and_report(
         self,
         claim: &Arc<Claim>,
@@ -160,34 +192,35 @@ impl Claim {
         &self.identity.key.name
     }
 
-    /// Reads what the nodes have said.
+    /// Calls `read` with the state locked.
     pub(crate) fn read<T>(&self, read: impl FnOnce(&ClaimState) -> T) -> T {
         read(&lock(&self.state))
     }
 
-    /// Notes that a command which may give the key `ttl` to live is sent `now`.
+    /// Records that a command sent at `now` may set the key's TTL to `ttl`.
     pub(crate) fn raise_max_expiry(&self, now: Instant, ttl: Duration) {
-        // What Redis keeps for the TTL by its own clock, which may run slow, is gone by then.
+        // The server's clock may run slow, so add the drift allowance.
         let slack = ttl.saturating_sub(self.drift.usable(ttl));
         let mut state = lock(&self.state);
         state.max_expiry = state.max_expiry.max(now + ttl + slack);
     }
 
-    /// Begins a round: each of these nodes is about to be asked something.
+    /// Starts a round for a command that is about to be sent to `nodes`, and returns the round's number.
     pub(crate) fn begin_round(&self, nodes: impl Iterator<Item = usize>) -> u32 {
         let mut state = lock(&self.state);
         state.rounds += 1;
         let round = state.rounds;
-        // Nothing is sent on behalf of a claim that is withdrawn, and its release has rounds of its own.
+        // A withdrawn claim will not send the command, so no node owes a reply. Releases use `begin_release_round`.
         if state.release.is_none() || state.is_forgotten {
             nodes.for_each(|node| state.node_states[node].open_round(round));
         }
         round
     }
 
-    /// Notes that a command is about to be sent to a node. `false`: it must not be.
+    /// Records that `command` is about to be sent to `node`. Returns `false` if it must not be sent.
     ///
-    /// Rules 3 and 7: a withdrawal comes before this, and forbids the command, or after it, and sees the command.
+    /// Rules 3 and 7: a withdrawal either comes before this call and forbids the command, or comes after it and sees
+    /// the command in flight.
     pub(crate) fn begin_send(&self, node: usize, command: Command) -> bool {
         if !command.may_set_key() {
             return true;
@@ -200,19 +233,19 @@ impl Claim {
         may_send
     }
 
-    /// Whether a command that is under way may still be sent: late, or again in another form.
+    /// Whether a command that passed `begin_send` may still be written, after a delay or in another encoding.
     pub(crate) fn may_send(&self, command: Command) -> bool {
         !command.may_set_key() || lock(&self.state).may_send(command)
     }
 
-    /// Notes that a command has not been sent after all, and is about to go another way.
+    /// Undoes `begin_send` for a command that was never written and will be retried on another connection.
     pub(crate) fn cancel_send(&self, node: usize, command: Command) {
         if command.may_set_key() {
             lock(&self.state).node_states[node].cancel_send();
         }
     }
 
-    /// Notes what came of a command at a node.
+    /// Records the outcome of `request` on `node`. [`Outcome::TimedOut`] is not final: another outcome may follow.
     pub(crate) fn record_outcome(
         &self,
         node: usize,
@@ -227,7 +260,7 @@ impl Claim {
             && state.release.is_some()
             && request.command.may_set_key()
         {
-            // The release has come first, which is no failure of the node's. A renewal may still wait for this round.
+            // The withdrawal came first, which is not a node failure. A renewal may still be waiting for this round.
             state.node_states[node].skip_round(request.round);
             wakeups.waiters = state.take_ready();
             return wakeups;
@@ -249,8 +282,8 @@ impl Claim {
         wakeups
     }
 
-    /// Notes what a node has answered of the lock. Late answers are as good as early ones, but nothing revives a lock once
-    /// lost.
+    /// Updates the node's vote from its response to an acquire or touch. A response counts even after its timeout,
+    /// unless the lock is already lost or the node has replied to a later round.
     fn record_response(
         &self,
         state: &mut ClaimState,
@@ -272,11 +305,11 @@ impl Claim {
             (request.command, ours)
             && token != expected
         {
-            // Ours, but not beside this token: it is no proof, but it is to be released with the rest.
+            // The key is ours, but the counter differs. It is not a vote, but the node still needs a release.
             return LastReply::Refused;
         }
         if response == Response::Ended {
-            // Another guard that shares the lock has released it: it ends for all, wherever its key still is.
+            // A guard that shares the lock has released it. That ends it for all guards, even where the key remains.
             state.released_by_peer = true;
             state.node_states.iter_mut().for_each(|node_state| node_state.vote.valid_until = None);
         }
@@ -305,19 +338,19 @@ impl Claim {
         reply
     }
 
-    /// Whether a node that has our lock beside this fencing counter counts for its validity.
+    /// Whether a node that has our key and this fencing counter counts towards the lock's validity.
     ///
-    /// Guards that share a lock do not know of each other: one may release it, and a late acquire or heal of its attempt
-    /// take a node again after another lock came and went. That other lock has moved the counters of a majority beyond
-    /// our token, so that a majority beside the very token proves that it never was. A lock that is not shared is
-    /// never released behind its guard's back, and a counter that moved then says nothing.
+    /// Guards that share a lock do not coordinate. One of them may release it, another client may acquire and release
+    /// the key, and a delayed acquire or heal of our attempt may then recreate our key. The lock in between would have
+    /// raised the counters of a majority above our token, so a majority at exactly our token proves that there was
+    /// none. An unshared lock can only be released by its own guard, so its counter does not matter.
     fn accepts_counter(&self, state: &ClaimState, counter: u64) -> bool {
         let token = state.lease.as_ref().map(|lease| lease.token);
         self.identity.id.is_empty() || token.is_none_or(|token| token == counter)
     }
 
-    /// Takes back the votes of nodes whose connection does not stand any more: they may have restarted without memory.
-    /// Returns whether there were any.
+    /// Discards the votes that arrived on a connection that has since been replaced, because the node may have
+    /// restarted and lost its data (rule 4). Returns whether there were any.
     pub(crate) fn discard_disconnected_votes(
         &self,
         is_current: impl Fn(usize, ConnectionId) -> bool,
@@ -327,7 +360,7 @@ impl Claim {
             let votes = node_states.filter(|(_, node_state)| node_state.vote.valid_until.is_some());
             votes.map(|(node, node_state)| (node, node_state.connection_id())).collect()
         };
-        // Asked under no mutex: that of a connection comes before the claim's.
+        // Call `is_current` with the claim unlocked: a connection's mutex comes before the claim's in the lock order.
         let mut disconnected: PerNode<(usize, ConnectionId)> = self.read(votes);
         disconnected.retain(|(node, connection_id)| !is_current(*node, *connection_id));
         let mut state = lock(&self.state);
@@ -340,7 +373,7 @@ impl Claim {
         !disconnected.is_empty()
     }
 
-    /// Notes that the nodes which have said nothing of an attempt did not do so in time.
+    /// Records a timeout for every node that has not replied to the attempt.
     pub(crate) fn time_out_pending(&self, timeout_error: impl Fn(usize) -> NodeError) {
         let mut state = lock(&self.state);
         let round = state.rounds;
@@ -352,7 +385,7 @@ impl Claim {
         }
     }
 
-    /// No node keeps the key longer than this.
+    /// Upper bound on when the key expires on any node.
     pub(crate) fn max_expiry(&self) -> Instant {
         lock(&self.state).max_expiry
     }
@@ -363,34 +396,34 @@ impl Claim {
 }
 
 impl ClaimState {
-    /// Whether a command may still be sent. Of a lock that was forgotten, only the mark may follow by which its owner can join
-    /// it.
+    /// Whether a command that may set the key can still be sent (rule 7). The one exception after withdrawal is marking
+    /// a forgotten lock as held, which lets its owner join it later.
     const fn may_send(&self, command: Command) -> bool {
         self.release.is_none() || self.is_forgotten && command.is_mark_held()
     }
 
-    /// Whether the lock is lost by `now`; a loss is for ever.
+    /// Returns why the lock is lost at `now`, if it is. A loss is permanent.
     fn check_lost(&mut self, now: Instant) -> Option<LossReason> {
         self.lease.as_mut()?.check_lost(now)
     }
 
-    /// The deadline, or why there is none by `now`.
+    /// Returns the deadline, or why the lock is not valid at `now`.
     fn deadline(&mut self, now: Instant) -> Result<Instant, LossReason> {
         let lease = self.lease.as_mut().ok_or(LossReason::Expired)?;
         lease.check_lost(now).map_or(Ok(lease.valid_until), Err)
     }
 
-    /// Counts the votes anew. Returns whether that changes anything for those who watch.
+    /// Recomputes the deadline from the votes. Returns whether it moved or the lock was lost.
     ///
-    /// Rules 4 and 6: the deadline is the last at which a majority of the configured nodes holds. Fewer votes than that
-    /// are the loss, at once and for ever. Silence takes no vote away; only a no does.
+    /// Rules 4 and 6: the deadline is the last instant at which a majority of the configured nodes has a valid vote.
+    /// With fewer votes than that, the lock is lost at once and permanently. A refusal removes a vote; a timeout does
+    /// not.
     fn update_deadline(&mut self) -> bool {
         let quorum_deadline = self.quorum_deadline();
         let Some(lease) = self.lease.as_mut().filter(|lease| lease.lost.is_none()) else {
             return false;
         };
-        // Without a majority of grants that are known, there is nothing to rely on: a node that has not
-        // answered yet may never have granted.
+        // Only confirmed grants count: a node that has not replied yet may never have granted the lock.
         let deadline = quorum_deadline.unwrap_or(lease.valid_until);
         if quorum_deadline.is_none() {
             lease.mark_lost(LossReason::Taken);

@@ -1,6 +1,5 @@
-//! A ballot: all that is known of one node about one claim.
-//!
-//! A vote: what one node has said of a claim, and until when that may be relied on.
+//! What a claim has recorded about one node: commands in flight, the last reply, the node's vote and the progress of
+//! the release.
 
 use tokio::time::Instant;
 
@@ -11,103 +10,104 @@ use super::{
 };
 use crate::error::NodeError;
 
-/// How often one lock is put back on one node: enough for restarts.
+/// Maximum number of times that one lock's key is restored on one node. Enough to survive restarts.
 const MAX_HEALS: u32 = 16;
 
 #[derive(Debug, Default)]
 pub(crate) struct NodeState {
-    /// The last round in which the node was asked something.
+    /// The last round that included this node.
     sent_round: u32,
-    /// The last round of which something was heard, be it a failure.
+    /// The last round with an outcome, whether a reply or a failure.
     closed_round: u32,
-    /// The last round that the node has answered, and the last in which the lock was the claim's there.
+    /// The last round to which the node replied.
     replied_round: u32,
+    /// The last round in which the node confirmed that the key is ours.
     confirmed_round: u32,
     pub(super) last_reply: LastReply,
-    /// The commands that may take or keep the lock and have no answer. As long as there are any, the node may have it.
+    /// Acquires and touches without a final outcome. While there are any, the node may have the key.
     in_flight: u32,
-    /// A command was carried out, or may have been.
+    /// The node executed an acquire or touch, or may have.
     may_hold: bool,
-    /// A command was sent while another was under way. Then the answers do not tell which of them ran last: one whose
-    /// script was unknown is sent again, behind the other.
+    /// A command was sent while another was in flight. The replies then do not show which ran last, because a command
+    /// that fails with `NOSCRIPT` is resent behind the other.
     is_overlapped: bool,
-    /// The connection on which the node has answered last.
+    /// The connection that delivered the last reply.
     connection_id: ConnectionId,
     pub(super) vote: Vote,
-    /// Whose lock is in the way there. Boxed, since most nodes have none.
+    /// The lock that blocks the key on this node. Boxed because most nodes have none.
     refusal: Option<Box<NodeRefusal>>,
     pub(super) release: ReleaseState,
-    /// In this round something may have come through behind the release: it is asked once more, whatever it has said.
+    /// A command may have run after the release during this round, so the node must confirm a release of a later round.
     pub(super) release_retry_round: Option<u32>,
 }
 
-/// What a node has said last, or why it has said nothing.
+/// The node's latest reply, or the error that replaced it.
 #[derive(Clone, Debug, Default)]
 pub(super) enum LastReply {
     #[default]
     Nothing,
-    /// The lock is the claim's.
+    /// The key belongs to this claim, or the node replied to the release.
     Confirmed,
     Refused,
     Failed(Box<NodeError>),
 }
 
-/// How the release stands at a node.
+/// The progress of the release on one node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum ReleaseState {
-    /// It cannot have the lock.
+    /// The node cannot have the key, or the claim is not withdrawn yet.
     #[default]
     NotNeeded,
     Pending,
-    /// Asked in vain: the lock may be deleted there, now or later, and the node may have lost its memory.
+    /// The release failed or timed out. It may have run or may still run, and the node may have lost its data.
     Unconfirmed,
     Deleted,
     NotOurs,
 }
 
 impl NodeState {
-    /// Notes that the node is asked in this round.
+    /// Records that the node takes part in `round`.
     pub(super) const fn open_round(&mut self, round: u32) {
         self.sent_round = round;
     }
 
-    /// Whether the node owes something to this round.
+    /// Whether the node's outcome for `round` is outstanding.
     pub(super) const fn is_open(&self, round: u32) -> bool {
         self.sent_round >= round && self.closed_round < round
     }
 
-    /// Whether the node has been asked something of which nothing was heard yet.
+    /// Whether the node's outcome for its latest round is outstanding.
     pub(super) const fn is_pending(&self) -> bool {
         self.closed_round < self.sent_round
     }
 
-    /// Whether something was heard of the node since this round began.
+    /// Whether the node has replied or failed in `round` or later. Round 0 stands for any round.
     pub(super) fn has_outcome(&self, round: u32) -> bool {
         self.closed_round >= round.max(1)
     }
 
-    /// Whether the lock was the claim's there in this round, or in a later one. A failure since does not change that.
+    /// Whether the node confirmed our key in `round` or later. A later failure does not change that.
     pub(super) fn has_confirmed(&self, round: u32) -> bool {
         self.confirmed_round >= round.max(1)
     }
 
-    /// Whether the node's last word since this round began is that the lock there is not the claim's.
+    /// Whether the node's latest outcome is a refusal, in `round` or later.
     pub(super) fn has_refused(&self, round: u32) -> bool {
         self.has_outcome(round) && matches!(self.last_reply, LastReply::Refused)
     }
 
-    /// Notes that a command that may take or keep the lock is sent.
+    /// Records that an acquire or touch is in flight.
     pub(super) const fn begin_send(&mut self) {
         self.is_overlapped |= self.in_flight > 0;
         self.in_flight += 1;
     }
 
-    /// Notes that such a command was not sent after all.
+    /// Undoes `begin_send` for a command that was never written.
     pub(super) const fn cancel_send(&mut self) {
         self.in_flight = self.in_flight.saturating_sub(1);
     }
 
-    /// Notes how a command ended that may take or keep the lock.
+    /// Records an outcome of an acquire or touch. An unsent command was never counted; a timed-out one stays in flight.
     pub(super) fn end_send(&mut self, outcome: &Outcome, connection_id: ConnectionId) {
         match outcome {
             Outcome::Replied(_) => self.connection_id = connection_id,
@@ -118,7 +118,7 @@ impl NodeState {
         self.may_hold |= !matches!(outcome, Outcome::NotApplied(_));
     }
 
-    /// Notes what was heard of a round. What an earlier round brings on another connection is old news.
+    /// Closes `round` with `reply`. A stale reply, from an earlier round on another connection, is not the last reply.
     pub(super) fn record_reply(&mut self, round: u32, reply: LastReply) {
         if matches!(reply, LastReply::Confirmed) {
             self.confirmed_round = self.confirmed_round.max(round);
@@ -129,16 +129,16 @@ impl NodeState {
         }
     }
 
-    /// Notes that the node owes nothing to a round, since it was not asked after all.
+    /// Closes `round` without a reply, because its command was not sent.
     ///
-    /// A round that began after the withdrawal was never open, and must not close that of the release.
+    /// A round that began after the withdrawal was never open, and must not close the release's round.
     pub(super) const fn skip_round(&mut self, round: u32) {
         if self.is_open(round) {
             self.closed_round = round;
         }
     }
 
-    /// Notes an answer of this round. `false`: the node has answered a later one since.
+    /// Records a reply in `round`. Returns `false` if it is stale: the node has already replied to a later round.
     pub(super) const fn advance_replied_round(&mut self, round: u32) -> bool {
         let is_latest = round >= self.replied_round;
         if is_latest {
@@ -147,13 +147,13 @@ impl NodeState {
         is_latest
     }
 
-    /// Notes that the node has the lock of another, or none.
+    /// Records that the key on this node is missing or belongs to another lock.
     pub(super) fn record_refusal(&mut self, response: Response) {
         self.vote.record_refusal(&response);
         self.refusal = Some(Box::new(response.into()));
     }
 
-    /// Notes that the node has the claim's lock until then at least, under this token.
+    /// Records that the node has our key until at least `valid_until`, with `token` as its fencing counter.
     pub(super) fn record_grant(&mut self, token: u64, valid_until: Instant) {
         self.vote.record_grant(token, valid_until);
         self.refusal = None;
@@ -163,7 +163,7 @@ impl NodeState {
         self.refusal.as_deref()
     }
 
-    /// Why the node has not answered, if that is the last that was heard of it.
+    /// The node's error, if its latest outcome was a failure.
     pub(super) fn error(&self) -> Option<&NodeError> {
         match &self.last_reply {
             LastReply::Failed(error) => Some(error),
@@ -171,7 +171,7 @@ impl NodeState {
         }
     }
 
-    /// What the node has reported to an attempt.
+    /// The node's input to rule F.
     pub(super) const fn report(&self) -> Report {
         match (&self.last_reply, self.vote.token()) {
             (_, Some(token)) if self.is_pending() => Report::Raising(token),
@@ -181,7 +181,7 @@ impl NodeState {
         }
     }
 
-    /// Takes a vote back.
+    /// Discards the node's vote. The node may still have the key, so it is still released.
     pub(super) fn discard_vote(&mut self) {
         self.vote.valid_until = None;
         self.last_reply = LastReply::Nothing;
@@ -192,17 +192,17 @@ impl NodeState {
         self.connection_id
     }
 
-    /// Whether the node may have the lock: something was carried out there or is under way.
+    /// Whether the node may have the key: an acquire or touch may have run there, or is in flight.
     pub(super) const fn may_hold(&self) -> bool {
         self.may_hold || self.in_flight > 0
     }
 
-    /// Whether the node's last word was that the lock there is not the claim's, and nothing can have changed that.
+    /// Whether the node's last reply was a refusal, and no other command can have run after it.
     pub(super) const fn has_final_refusal(&self) -> bool {
         self.vote.is_refusal() && self.in_flight == 0 && !self.is_overlapped
     }
 
-    /// Whether the node has yet to answer the release.
+    /// Whether a release must still be sent to, or confirmed by, this node.
     pub(super) const fn needs_release(&self) -> bool {
         matches!(self.release, ReleaseState::Pending | ReleaseState::Unconfirmed)
             || self.release_retry_round.is_some()
@@ -219,31 +219,31 @@ impl NodeState {
 pub(crate) struct Vote {
     /// Until when the node's grant may be relied on.
     pub(crate) valid_until: Option<Instant>,
-    /// The fencing counter there, as reported while the lock was ours.
+    /// The node's fencing counter, as reported while the key was ours.
     token: Option<u64>,
-    /// The node said last that the lock there is not ours.
+    /// Set if the node's last reply was that the key is not ours.
     refused: Option<RefusalKind>,
-    /// How often the key was put back there.
+    /// How many times the key was restored on this node.
     heals: u32,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RefusalKind {
-    /// There is no key at all.
+    /// The key does not exist.
     Gone,
-    /// It is another's.
+    /// The key belongs to another lock, or our attempt has ended.
     Taken,
 }
 
 impl Vote {
-    /// Notes that the lock is ours there until then, under this token. An earlier grant stays.
+    /// Records that the key is ours until `valid_until`, with counter `token`. Never shortens an existing vote.
     pub(crate) fn record_grant(&mut self, token: u64, valid_until: Instant) {
         self.token = Some(token);
         self.refused = None;
         self.valid_until = self.valid_until.max(Some(valid_until));
     }
 
-    /// Notes that the lock is not ours there.
+    /// Records that the key is not ours.
     pub(crate) fn record_refusal(&mut self, response: &Response) {
         let is_gone = *response == Response::Gone;
         self.refused = Some(if is_gone { RefusalKind::Gone } else { RefusalKind::Taken });
@@ -251,7 +251,7 @@ impl Vote {
         self.valid_until = None;
     }
 
-    /// Notes that the lock is ours there, but is not to be relied on.
+    /// Records that the key is ours, but does not count as a vote.
     pub(crate) const fn invalidate(&mut self) {
         self.refused = None;
         self.valid_until = None;
@@ -261,20 +261,20 @@ impl Vote {
         self.token
     }
 
-    /// Relies on the node only if its counter is at this very token.
+    /// Drops the vote unless the node's counter equals `token`.
     pub(crate) fn require_token(&mut self, token: u64) {
         if self.token != Some(token) {
             self.valid_until = None;
         }
     }
 
-    /// Whether the node said last that the lock there is not ours.
+    /// Whether the node's last reply was that the key is not ours.
     pub(crate) const fn is_refusal(&self) -> bool {
         self.refused.is_some()
     }
 
-    /// Whether the key is to be put back there; from here on it may be. A node that drops it again and again, or
-    /// somebody who deletes it there, has the last word.
+    /// Returns whether to restore the key on this node. If so, clears the refusal, because the node may have the key
+    /// again. Gives up after `MAX_HEALS`, in case the node keeps evicting the key or an operator keeps deleting it.
     pub(crate) fn begin_heal(&mut self) -> bool {
         let may_heal = self.refused == Some(RefusalKind::Gone) && self.heals < MAX_HEALS;
         if may_heal {
@@ -283,7 +283,7 @@ impl Vote {
         may_heal
     }
 
-    /// Notes that the key was put back there.
+    /// Records that the key was restored.
     pub(crate) const fn record_heal(&mut self) {
         self.heals += 1;
     }
@@ -302,18 +302,18 @@ mod tests {
     }
 
     #[test]
-    fn a_key_that_is_gone_is_put_back_and_one_of_anothers_is_not() {
+    fn heal_restores_missing_key_but_not_taken_key() {
         let mut vote = Vote::default();
         assert!(!vote.begin_heal(), "nothing was refused");
         vote.record_refusal(&taken());
-        assert!(!vote.begin_heal(), "it is another's");
+        assert!(!vote.begin_heal(), "another owner has the key");
         vote.record_refusal(&Response::Gone);
         assert!(vote.begin_heal());
-        assert!(!vote.begin_heal(), "it is on its way");
+        assert!(!vote.begin_heal(), "a heal is already in flight");
     }
 
     #[test]
-    fn a_key_that_goes_again_and_again_is_given_up() {
+    fn heal_stops_after_max_heals() {
         let mut vote = Vote::default();
         let mut heals = 0;
         vote.record_refusal(&Response::Gone);
@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_takes_the_grant_back_until_there_is_another() {
+    fn refusal_clears_vote_until_next_grant() {
         let (mut vote, now) = (Vote::default(), Instant::now());
         vote.record_grant(7, now);
         vote.record_refusal(&Response::Gone);
@@ -337,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn an_earlier_grant_does_not_shorten_a_later_one() {
+    fn grant_with_earlier_deadline_does_not_shorten_vote() {
         let (mut vote, now) = (Vote::default(), Instant::now());
         let later = now + Duration::from_secs(1);
         vote.record_grant(7, later);

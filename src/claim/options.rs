@@ -1,4 +1,4 @@
-//! What a claim is made with, beside key and owner: whose lock it is about, and how it is renewed once it is held.
+//! The options of a claim besides its key and owner: its origin, its label and its renewal schedule.
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -6,7 +6,6 @@ use tokio::time::Instant;
 
 use crate::{metrics::Label, rt::random, types::event::RenewalEvent};
 
-/// What a claim is made with.
 #[derive(Debug)]
 pub(crate) struct ClaimOptions {
     pub(crate) origin: Origin,
@@ -24,30 +23,30 @@ impl ClaimOptions {
     }
 }
 
-/// Whose lock a claim is about until it is held: that says what must be undone if it never is.
+/// Where a claim's lock comes from. This decides what must be undone if the claim is never held.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Origin {
-    /// The claim's own: whatever it may have taken is given back.
+    /// The claim acquires a new lock. Any key that it may have set is released.
     Own,
-    /// Another guard's: nothing is given back before it is adopted.
+    /// The claim takes over another guard's lock. Nothing is released unless the adoption succeeds.
     Adopted,
 }
 
-/// The wish to be renewed.
+/// Settings for automatic renewal.
 #[derive(Clone)]
 pub(crate) struct RenewalConfig {
-    /// How often; `None`: each third of the TTL.
+    /// The renewal interval. Defaults to a third of the TTL.
     pub(crate) every: Option<Duration>,
-    /// How long the lock may be held by being renewed.
+    /// Renewals keep the lock for at most this long.
     pub(crate) max_hold: Option<Duration>,
     pub(crate) on_event: Option<RenewalCallback>,
-    /// When the first is due at the latest: others of the same set are renewed then.
+    /// Upper bound for the first renewal, so that the locks of a set are renewed together.
     pub(crate) first_due: Option<Instant>,
-    /// By how much of its last tenth an interval is shortened, so that locks taken together spread out.
+    /// In `[0, 1)`. Shortens the interval by up to a tenth, to spread out renewals of locks acquired together.
     jitter: f64,
 }
 
-/// What is called at each event of a renewed lock.
+/// The user's `on_renewal` callback.
 pub(crate) type RenewalCallback = Arc<dyn Fn(&RenewalEvent) + Send + Sync>;
 
 impl RenewalConfig {
@@ -61,7 +60,7 @@ impl RenewalConfig {
         }
     }
 
-    /// When a lock is to be renewed that was extended last at that time, and is valid for that part of its TTL.
+    /// When the next renewal is due, for a lock last extended at `extended_at`. `validity` is `ttl` minus drift.
     pub(crate) fn next_due(
         &self,
         extended_at: Instant,
@@ -74,22 +73,22 @@ impl RenewalConfig {
             .map_or(next_due, |first_due| next_due.min(first_due))
     }
 
-    /// What a lock of this TTL always has left if it is renewed in time, less a quarter for answers that take a while.
+    /// The minimum remaining TTL of a lock that is renewed on time, less a quarter to allow for slow replies.
     pub(crate) fn min_remaining(&self, ttl: Duration) -> Duration {
         let every = self.every.unwrap_or(ttl / 3).min(max_interval(ttl, ttl));
         ttl.saturating_sub(every) * 3 / 4
     }
 
     fn interval(&self, ttl: Duration, validity: Duration) -> Duration {
-        // The TTL may be another than the one that the interval was made for.
+        // `extend` may have changed the TTL since `every` was validated.
         let every = self.every.filter(|every| *every <= max_interval(ttl, validity));
         let interval = every.unwrap_or_else(|| (ttl / 3).min(validity / 2));
         interval.mul_f64(1.0 - self.jitter / 10.0)
     }
 }
 
-/// The longest interval at which a lock of this TTL may be renewed: a renewal that comes late, or has to be
-/// repeated, needs the rest. Where clocks may drift by much, the lock is valid for a small part of its TTL.
+/// The longest allowed renewal interval, which leaves time for a late or retried renewal. The `validity` bound matters
+/// when the drift allowance is a large part of the TTL.
 pub(crate) fn max_interval(ttl: Duration, validity: Duration) -> Duration {
     (ttl.saturating_mul(4) / 5).min(validity.saturating_mul(9) / 10)
 }
@@ -109,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn intervals_differ_by_a_tenth_at_the_most() {
+    fn jitter_shortens_interval_by_at_most_one_tenth() {
         let ttl = Duration::from_secs(30);
         let interval = |jitter| RenewalConfig { jitter, ..RenewalConfig::new() }.interval(ttl, ttl);
         let intervals = [0.0, 0.5, 1.0].map(|jitter| interval(jitter).as_secs_f64());
@@ -117,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lock_that_is_valid_for_a_small_part_of_its_ttl_is_renewed_within_that() {
+    fn interval_fits_validity_when_drift_is_large() {
         let (ttl, validity) = (Duration::from_secs(10), Duration::from_secs(3));
         let interval = |every| {
             RenewalConfig { jitter: 0.0, every, ..RenewalConfig::new() }.interval(ttl, validity)
@@ -129,19 +128,19 @@ mod tests {
     }
 
     #[test]
-    fn a_lock_that_is_renewed_in_time_has_most_of_its_ttl_left() {
+    fn min_remaining_is_three_quarters_of_ttl_minus_interval() {
         let (secs, ttl) = (Duration::from_secs, Duration::from_secs(30));
         let remaining = |every| RenewalConfig { every, ..RenewalConfig::new() }.min_remaining(ttl);
         assert_eq!(
             [remaining(None), remaining(Some(secs(10))), remaining(Some(secs(2)))],
             [15, 15, 21].map(secs)
         );
-        assert_eq!(remaining(Some(secs(29))), secs(6) * 3 / 4, "it is renewed before that");
+        assert_eq!(remaining(Some(secs(29))), secs(6) * 3 / 4, "the interval is capped");
         assert_eq!(max_interval(ttl, ttl), secs(24));
     }
 
     #[test]
-    fn the_first_renewal_is_due_when_that_of_others_is() {
+    fn first_due_caps_only_first_renewal() {
         let (started, secs) = (Instant::now(), Duration::from_secs);
         let renewal = RenewalConfig {
             jitter: 0.0,

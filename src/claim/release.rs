@@ -1,4 +1,4 @@
-//! The end of a claim: what its release deletes, where, how it is told from other locks, and what it comes to.
+//! Withdrawing and releasing a claim: which nodes need the release, what is sent to them, and what the result is.
 
 use std::{
     hash::{DefaultHasher, Hash, Hasher},
@@ -24,51 +24,51 @@ use crate::{
     types::{PerNode, token::Mark},
 };
 
-/// A release under way.
+/// A release in progress.
 #[derive(Debug)]
 pub(super) struct Release {
     started: Instant,
-    /// How often the nodes were asked.
+    /// The number of release rounds so far.
     tries: u32,
-    /// The round in which they were asked last.
+    /// The latest release round.
     round: u32,
     /// Whether the lock was valid when its release began.
     was_valid: bool,
-    /// Its fencing token, if it was ever held.
+    /// The lock's fencing token, if it was ever held.
     token: Option<u64>,
-    /// It leaves the key in place until then, and as this.
+    /// If set, the release leaves the key in place until this time, under this mark.
     kept_until: Option<(Instant, Mark)>,
-    /// A majority of the nodes that are asked has answered.
+    /// A quorum has replied, or all nodes that need the release if those are fewer.
     is_confirmed: bool,
     pub(super) has_warned: bool,
     is_orphaned: bool,
 }
 
 impl Release {
-    /// Whether it leaves the key as done. Then a node counts only if it has said that it does: nothing is concluded.
+    /// Whether the release marks the key as done. A node then counts only if it confirms the mark; nothing is inferred.
     const fn is_done(&self) -> bool {
         matches!(self.kept_until, Some((_, Mark::Done)))
     }
 }
 
-/// What an outcome has decided of a release. Each of these happens once.
+/// The milestones of a release that an outcome has just reached.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ReleaseProgress {
-    /// A majority of the nodes that are asked has answered.
+    /// A quorum has replied, or all nodes that need the release if those are fewer. Reported once.
     pub(crate) is_confirmed: bool,
-    /// Every node has answered this round, or failed.
+    /// Every node has replied or failed in the latest round, or a node needs the release again.
     pub(crate) is_round_over: bool,
 }
 
 impl Claim {
-    /// Ends everything but the release: from here on nothing else is sent.
+    /// Withdraws the claim and selects the nodes that need a release. Only releases may be sent afterwards. Idempotent.
     pub(crate) fn withdraw(&self) {
         let mut state = lock(&self.state);
         if state.release.is_none() {
             let now = clock::now();
             let was_held = state.lease.is_some();
             let lost = state.check_lost(now);
-            // A closed manager does not shorten what its nodes have granted.
+            // Closing the manager does not shorten the time that the nodes have granted.
             let was_valid = state.lease.as_ref().is_some_and(|lease| match lost {
                 Some(LossReason::Closed) => now < lease.valid_until,
                 lost => lost.is_none(),
@@ -107,23 +107,22 @@ impl Claim {
         self.changed.notify_waiters();
     }
 
-    /// Ends everything, the release too: the lock stays. That it is held may still be marked.
+    /// Withdraws the claim without a release, so the key stays. The lock may still be marked as held.
     pub(crate) fn forget(&self) {
         lock(&self.state).is_forgotten = true;
         self.withdraw();
     }
 
-    /// Notes that the attempt has lost. Its undo is not announced, or waiters would wake one another for ever.
+    /// Records that the attempt failed. Its release is not published, or waiters would keep waking each other.
     pub(crate) fn mark_attempt_failed(&self) {
         lock(&self.state).attempt_failed = true;
     }
 
-    /// Whether only releases may follow.
     pub(crate) fn is_withdrawn(&self) -> bool {
         lock(&self.state).release.is_some()
     }
 
-    /// Notes that nothing more is asked about the claim.
+    /// Records that no further release will be sent, and wakes the tasks that wait for one.
     pub(crate) fn finish(&self) {
         let mut state = lock(&self.state);
         state.is_finished = true;
@@ -132,7 +131,7 @@ impl Claim {
         waiters.into_iter().for_each(Waker::wake);
     }
 
-    /// Whether nothing is to be undone any more, wherever a command of it may yet be carried out.
+    /// Whether nothing needs undoing any more, even if a command of this claim is still in flight.
     pub(crate) fn is_finished(&self, now: Instant) -> bool {
         let state = lock(&self.state);
         state.is_finished || now >= state.max_expiry
@@ -140,15 +139,15 @@ impl Claim {
 
     /// Whether a node may hold a key that this claim must delete.
     ///
-    /// Rule 3: a node is left out only if it said no, and nothing that was sent there is unanswered or was overlapped.
-    /// Silence may mean a key.
+    /// Rule 3: a node that may have run a command is skipped only if it refused, and no command to it is in flight or
+    /// overlapped another. A node that has not replied may have set the key.
     fn must_release(&self, node_state: &NodeState) -> bool {
-        // A lock that was taken over may also lie where this claim never got through.
+        // An adopted lock may also exist on nodes that this claim never reached.
         let may_hold = node_state.may_hold() || self.origin == Origin::Adopted;
         may_hold && !node_state.has_final_refusal()
     }
 
-    /// The nodes that may still hold the key, once the claim is withdrawn. From here on they are asked to release it.
+    /// Starts a release round of a withdrawn claim. Returns the round and the nodes to send the release to.
     pub(crate) fn begin_release_round(&self) -> (u32, PerNode<usize>) {
         let mut state = lock(&self.state);
         state.rounds += 1;
@@ -178,9 +177,9 @@ impl Claim {
         pending.map(|(node, _)| node).collect()
     }
 
-    /// The command that releases the lock or undoes the attempt at a node.
+    /// The command that releases the lock, or undoes the attempt, on a node.
     ///
-    /// It may arrive at any later time, when the owner has other locks: owner and attempt say which one is meant.
+    /// It may be delayed until the owner has another lock on the key. The attempt ID keeps it from deleting that one.
     pub(crate) fn release_command(&self) -> Command {
         let state = lock(&self.state);
         let release_id = self.announced_id(&state);
@@ -191,18 +190,18 @@ impl Claim {
         Command::Release { release_id, keep: keep.filter(|keep| !keep.duration.is_zero()) }
     }
 
-    /// The number under which its release is told to those who wait, if it is.
+    /// The ID under which the release is published, or `None` if it is not published.
     fn announced_id(&self, state: &ClaimState) -> Option<u64> {
         match &state.lease {
             Some(lease) => Some(self.make_release_id(lease.token)),
             None if state.attempt_failed => None,
-            // An attempt that was given up may have passed for a lock, so that somebody waits for its end.
+            // A waiter may have been refused by this cancelled attempt, and now waits for its release.
             None => Some(self.make_release_id(0)),
         }
     }
 
-    /// What tells the release of this lock from others of its key: the fencing token, or a hash of owner and attempt where
-    /// there is none. The hash lies above all tokens, so that no observer of an election takes it for a term.
+    /// Distinguishes this release from others of the same key: the fencing token or, without one, a hash of owner token
+    /// and attempt ID. The hash has its top bit set, so that election observers cannot mistake it for a term.
     fn make_release_id(&self, token: u64) -> u64 {
         if token > 0 {
             return token;
@@ -213,35 +212,35 @@ impl Claim {
         hasher.finish() | 1 << 63
     }
 
-    /// The same, of a lock that was held.
+    /// The ID of the release, if the lock was ever held.
     pub(crate) fn release_id(&self) -> Option<u64> {
         self.with_lease(|lease| lease.token).map(|token| self.make_release_id(token))
     }
 
-    /// Whether its release leaves the key in place for now, and nobody is told.
+    /// Whether the release leaves the key in place for `min_hold`. Such a release is not published.
     pub(crate) fn is_kept(&self) -> bool {
         let kept_until = lock(&self.state).kept_until();
         kept_until.is_some_and(|(until, mark)| mark == Mark::Kept && clock::now() < until)
     }
 
-    /// Has the release leave the key as done, unless the lock is lost by then.
+    /// Makes the release mark the key as done for `keep`, unless the lock is lost by then.
     pub(crate) fn set_done_for(&self, keep: Duration) {
         if let Some(lease) = &mut lock(&self.state).lease {
             lease.done_for = Some(keep);
         }
     }
 
-    /// Whether its release leaves the key as done.
+    /// Whether the release marks the key as done.
     pub(crate) fn is_done(&self) -> bool {
         matches!(lock(&self.state).kept_until(), Some((_, Mark::Done)))
     }
 
-    /// Notes that an undo at a node has ended with its connection, as what it was to undo may have.
+    /// Requires another release on `node` after an undo failed there, because the command it was to undo may have run.
     pub(crate) fn require_release_retry(&self, node: usize) -> Wakeups {
         Wakeups { progress: lock(&self.state).require_release_retry(node), ..Wakeups::default() }
     }
 
-    /// What the release came to, as soon as the answers tell.
+    /// The result of the release, or `None` if the replies so far do not decide it.
     pub(crate) fn release_result(&self) -> Option<Result<()>> {
         let release_result = lock(&self.state).release_result()?;
         Some(if release_result {
@@ -251,17 +250,17 @@ impl Claim {
         })
     }
 
-    /// That no majority has answered the release, and why.
+    /// The error for a release that no majority confirmed.
     pub(crate) fn release_error(&self) -> Error {
         lock(&self.state).release_summary().into_error(self.key())
     }
 
-    /// Whether a majority of the nodes that were asked has answered the release.
+    /// Whether a quorum has replied to the release, or all nodes that need it if those are fewer.
     pub(crate) fn is_released(&self) -> bool {
         lock(&self.state).release.as_ref().is_some_and(|release| release.is_confirmed)
     }
 
-    /// How often the nodes were asked to release the lock, and since when.
+    /// The number of release rounds so far, and the time of the withdrawal.
     pub(crate) fn release_tries(&self) -> (u32, Instant) {
         let state = lock(&self.state);
         state
@@ -270,7 +269,8 @@ impl Claim {
             .map_or((0, state.max_expiry), |release| (release.tries, release.started))
     }
 
-    /// Notes that nothing goes on with its release. Returns whether that is new, and leaves a lock behind.
+    /// Records that no runtime is left to retry the release. Returns `true` the first time, if the lock was held and
+    /// its release is unconfirmed.
     pub(crate) fn mark_orphaned(&self) -> bool {
         let mut state = lock(&self.state);
         let was_held = state.lease.is_some();
@@ -282,7 +282,7 @@ impl Claim {
         }
     }
 
-    /// Tells the log, once, that nobody could be reached to release it.
+    /// Logs, once, that the release is not confirmed.
     pub(crate) fn warn_unreleased(&self) {
         let mut state = lock(&self.state);
         let errors = state.release_summary().errors;
@@ -290,7 +290,7 @@ impl Claim {
         if mem::replace(&mut release.has_warned, true) {
             return;
         }
-        // What never was a lock is in nobody's way.
+        // The metric counts only locks that were held, not failed attempts.
         let was_held = release.token.is_some();
         drop(state);
         if was_held {
@@ -312,7 +312,7 @@ impl ClaimState {
         self.release.as_ref()?.kept_until
     }
 
-    /// Notes what came of the release at a node.
+    /// Records the outcome of a release on `node`.
     pub(super) fn record_release(
         &mut self,
         node: usize,
@@ -341,13 +341,13 @@ impl ClaimState {
         self.release_progress(round)
     }
 
-    /// A deletion is one, whatever a repeated release is told later.
+    /// Updates the node's release state. `Deleted` is final, whatever a repeated release finds later.
     fn set_release_state(&mut self, node: usize, round: u32, release_state: ReleaseState) {
         let node_state = &mut self.node_states[node];
         node_state.release_retry_round.take_if(|retry_round| {
             release_state != ReleaseState::Unconfirmed && round > *retry_round
         });
-        // A late failure says nothing of a release that was answered since.
+        // A late failure of an earlier round must not overwrite a reply.
         match (node_state.release, release_state) {
             (ReleaseState::Deleted | ReleaseState::NotNeeded, _)
             | (ReleaseState::NotOurs, ReleaseState::Unconfirmed) => {}
@@ -355,11 +355,11 @@ impl ClaimState {
         }
     }
 
-    /// Whether the lock was deleted by this release, or by one before it that went unanswered.
+    /// Whether the key was deleted by this release, or by an earlier try whose reply was lost.
     ///
-    /// Nothing else ends a valid lock, unless the node has lost its memory, and then it has lost its counter as well. Where
-    /// there is none, a connection that stands tells that the node has not restarted. If another has the key, the release
-    /// before let it in.
+    /// If a retry finds the key of a valid lock missing, either the earlier try deleted it or the node lost its data. A
+    /// node that lost its data has also lost its counter. An unfenced lock has no counter, so an unbroken connection
+    /// proves instead that the node did not restart. If another owner has the key, the earlier try freed it.
     fn was_deleted(
         &self,
         node: usize,
@@ -386,8 +386,8 @@ impl ClaimState {
         release.was_valid && is_retry && has_kept_data && !release.is_done()
     }
 
-    /// Something that was under way at a node has ended with its connection: it may have come through behind the release,
-    /// which went another way. One more finds the lock there.
+    /// Requires another release on `node`. A command failed with an unknown result, so it may have run after a release
+    /// that used another connection.
     pub(super) fn require_release_retry(&mut self, node: usize) -> ReleaseProgress {
         let round = self.rounds;
         let node_state = &mut self.node_states[node];
@@ -398,7 +398,7 @@ impl ClaimState {
         ReleaseProgress { is_confirmed: false, is_round_over: true }
     }
 
-    /// What has changed with the last answer to this round.
+    /// The milestones that the latest outcome in `round` has reached.
     fn release_progress(&mut self, round: u32) -> ReleaseProgress {
         let expected = self.count(|node_state| node_state.release != ReleaseState::NotNeeded);
         let replied = expected - self.count(NodeState::needs_release);
@@ -409,7 +409,7 @@ impl ClaimState {
         ReleaseProgress { is_confirmed, is_round_over: is_round_over && round == release.round }
     }
 
-    /// Whether the lock was the claim's until its release, as soon as the answers tell.
+    /// Whether the lock was still ours when it was released, or `None` if the replies so far do not decide it.
     pub(super) fn release_result(&self) -> Option<bool> {
         let release = self.release.as_ref()?;
         let count_in = |release_state| self.count(|node_state| node_state.release == release_state);
@@ -421,7 +421,7 @@ impl ClaimState {
         if not_ours + count_in(ReleaseState::NotNeeded) > self.node_states.len() - self.quorum {
             return Some(false);
         }
-        // Some node will not tell. If a majority has answered, the deadline decides.
+        // The replies are split and the other nodes failed. If a majority replied, the deadline decides.
         let is_decided = count_in(ReleaseState::Pending) == 0
             && deleted + not_ours >= self.quorum
             && !release.is_done();
@@ -437,7 +437,7 @@ impl ClaimState {
         let count_in = |release_state| self.count(|node_state| node_state.release == release_state);
         super::tally::RoundSummary {
             needed: self.quorum,
-            // Of those that must have marked it, the others are none.
+            // When marking the key as done, only nodes that set the mark count.
             reached: count_in(ReleaseState::Deleted)
                 + if is_done { 0 } else { count_in(ReleaseState::NotOurs) },
             errors: errors.filter_map(NodeState::error).cloned().collect(),

@@ -1,6 +1,4 @@
-//! What a claim knows of its renewals: when the next is due, what it sends, and how the last has fared.
-//!
-//! Failing: why the renewals of a lock fail, and when that is told again.
+//! The renewal state of a claim: when the next renewal is due, what it sends, and how often failures are reported.
 
 use std::{collections::BTreeSet, error::Error as _, sync::Arc, time::Duration};
 
@@ -21,30 +19,30 @@ use crate::{
 
 /// Limits how often a known cause of failure is reported. No lock outlasts the maximum without a renewal.
 const REPORT_BACKOFF: Backoff = Backoff::from_millis(1_000, 24 * 60 * 60 * 1_000);
-/// What says something else each time is not told each time.
+/// Limits the distinct causes that are reported at once, in case an error message differs every time.
 const MAX_CAUSES: usize = 16;
 
 impl Claim {
-    /// How the lock is renewed, if it is.
+    /// The renewal settings, if automatic renewal is enabled.
     pub(crate) fn renewal(&self) -> Option<&RenewalConfig> {
         self.renewal.get().map(|renewal| &**renewal)
     }
 
-    /// Wishes the lock to be renewed, unless it is already.
+    /// Enables automatic renewal. Has no effect if it is already enabled.
     pub(crate) fn enable_renewal(&self, renewal: Arc<RenewalConfig>) {
         self.renewal.get_or_init(|| renewal);
     }
 
-    /// When the lock is due to be renewed, if `renewal` is how.
+    /// When the next renewal is due under `renewal`.
     pub(crate) fn renewal_due_at(&self, renewal: &RenewalConfig, now: Instant) -> Option<Instant> {
         let (ttl, valid_until) = self.with_lease(|lease| (lease.ttl, lease.valid_until))?;
         let validity = self.drift.usable(ttl);
-        // The time counts from when the TTL was asked for. The answer may have come much later.
+        // Count from when the last extension was sent. Its reply may have arrived much later.
         let extended_at = valid_until.checked_sub(validity)?.min(now);
         Some(renewal.next_due(extended_at, ttl, validity))
     }
 
-    /// For how long a renewal extends the lock from `now` on. `None`: it may be held no longer than it is.
+    /// The extension for a renewal at `now`, or `None` if `max_hold` allows no further one.
     pub(crate) fn next_extension(&self, now: Instant) -> Option<Extension> {
         let Some(max_hold) = self.renewal().and_then(|renewal| renewal.max_hold) else {
             return Some(Extension { ttl: self.ttl(), is_last: false });
@@ -52,13 +50,13 @@ impl Claim {
         self.with_lease(|lease| lease.capped_extension(now, max_hold, self.drift))?
     }
 
-    /// The command that extends the lock.
+    /// Builds the command that extends the lock, and raises `max_expiry` accordingly.
     pub(crate) fn touch_command(&self, ttl: Duration, mode: TouchMode) -> Command {
         self.raise_max_expiry(clock::now(), ttl);
         Command::Touch { ttl: Some(ttl), token: self.fencing_token().get(), mode }
     }
 
-    /// The nodes from which the key is gone and where it may be put back. From here on they may hold it again.
+    /// Returns the nodes on which to restore the missing key. From now on they count as possibly holding it.
     pub(crate) fn take_nodes_to_heal(&self) -> Vec<usize> {
         let mut state = lock(&self.state);
         let node_states = state.node_states.iter_mut().enumerate();
@@ -67,12 +65,12 @@ impl Claim {
             .collect()
     }
 
-    /// Notes that a renewal succeeded.
+    /// Records that a renewal succeeded.
     pub(crate) fn clear_renewal_failures(&self) {
         lock(&self.state).renewal_failures = None;
     }
 
-    /// Notes that a renewal failed. Returns whether that is to be told.
+    /// Records that a renewal failed. Returns whether to report the failure.
     pub(crate) fn record_renewal_failure(&self, failure: RoundSummary) -> bool {
         let mut state = lock(&self.state);
         let now = clock::now();
@@ -84,7 +82,7 @@ impl Claim {
         failures.record(failure, now, is_near_expiry)
     }
 
-    /// The failure of the last renewal, if that is to be told again before the lock ends.
+    /// Returns the last renewal failure, unless the final warning has already been given.
     pub(crate) fn take_final_warning(&self) -> Option<RoundSummary> {
         let mut state = lock(&self.state);
         let failures = state.renewal_failures.as_mut()?;
@@ -96,17 +94,16 @@ impl Claim {
         lock(&self.state).renewal_failures.as_ref().map(|failures| failures.last())
     }
 
-    /// When it is told for the last time that the renewals fail.
+    /// When the final warning about failing renewals is due.
     pub(crate) fn final_warning_at(&self) -> Option<Instant> {
         self.with_lease(Lease::final_warning_at)
     }
 
-    /// Whether the lock is not renewed any more.
     pub(crate) fn is_renewal_stopped(&self) -> bool {
         self.with_lease(|lease| lease.is_renewal_stopped) == Some(true)
     }
 
-    /// Notes that the lock is not renewed any more. Returns whether that is new.
+    /// Stops automatic renewal. Returns `true` the first time.
     pub(crate) fn stop_renewal(&self) -> bool {
         let mut state = lock(&self.state);
         state
@@ -116,13 +113,13 @@ impl Claim {
     }
 }
 
-/// The renewals that have failed since one succeeded.
+/// The failures since the last successful renewal, and the rate limit for reporting them.
 #[derive(Debug)]
 pub(super) struct RenewalFailures {
     last: RoundSummary,
-    /// What went wrong so far, node by node, in words.
+    /// The distinct causes so far, as `node: message`.
     causes: BTreeSet<String>,
-    /// When it is told again, if nothing new happens.
+    /// When a known cause is reported again.
     next_report_at: Instant,
     reports: u32,
     final_warning_sent: bool,
@@ -138,7 +135,7 @@ impl RenewalFailures {
         self.last.clone()
     }
 
-    /// Notes one more failure. Returns whether it is to be told: what is new at once, what is known now and then.
+    /// Records a failure. Returns whether to report it: a new cause at once, a known one with back-off.
     pub(super) fn record(
         &mut self,
         failure: RoundSummary,
@@ -159,7 +156,7 @@ impl RenewalFailures {
         is_new || is_due
     }
 
-    /// Whether it is time to tell what is known: at doubling intervals, and once near the end.
+    /// Whether to report a known cause again: at doubling intervals, and once shortly before expiry.
     pub(super) fn is_due(&mut self, now: Instant, is_near_expiry: bool) -> bool {
         let was_sent = std::mem::replace(&mut self.final_warning_sent, is_near_expiry);
         if is_near_expiry { !was_sent } else { now >= self.next_report_at }
@@ -180,7 +177,7 @@ mod tests {
         RoundSummary { needed: 1, reached: 0, errors: vec![node], unheard: 0 }
     }
 
-    /// The tenths of a second after the first failure at which something is told, of failures each tenth of a second.
+    /// Records a failure every tenth of a second, and returns the tenths at which one is reported.
     fn report_times(tenths: u32, message: impl Fn(u32) -> &'static str, end: u32) -> Vec<u32> {
         let start = Instant::now();
         let mut failures = RenewalFailures::new(failure(message(0)), start);
@@ -192,12 +189,12 @@ mod tests {
     }
 
     #[test]
-    fn what_is_known_is_told_at_doubling_intervals() {
+    fn known_cause_is_reported_at_doubling_intervals() {
         assert_eq!(report_times(400, |_| "no route", 999), [0, 10, 30, 70, 150, 310]);
     }
 
     #[test]
-    fn a_new_cause_is_told_at_once_and_an_old_one_is_not_new() {
+    fn only_new_cause_is_reported_immediately() {
         let message = |tenth| if tenth % 2 == 1 { "loading" } else { "no route" };
         assert_eq!(report_times(12, message, 999), [0, 1]);
         assert_eq!(
@@ -207,12 +204,12 @@ mod tests {
     }
 
     #[test]
-    fn the_end_is_told_once() {
+    fn failure_near_expiry_is_reported_once() {
         assert_eq!(report_times(100, |_| "no route", 20), [0, 10, 20]);
     }
 
     #[test]
-    fn causes_without_end_are_not_told_each_time() {
+    fn changing_causes_are_reported_at_most_max_causes_times() {
         let message = |tenth: u32| -> &'static str { format!("for another {tenth}").leak() };
         let report_times = report_times(400, message, 999);
         assert_eq!(report_times.len(), MAX_CAUSES, "{report_times:?}");

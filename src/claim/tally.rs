@@ -1,8 +1,5 @@
-//! The judges: what the ballots of a claim come to. They change nothing.
-//!
-//! The refusals of an attempt: whether they rule a majority out, and whose lock is in the way until when.
-//!
-//! That no majority of the nodes could be reached, and why.
+//! Read-only queries over a claim's node states: whether an attempt or round is decided, which locks block the key and
+//! for how long, and which nodes could not be reached.
 
 use std::time::Duration;
 
@@ -20,11 +17,11 @@ use crate::{
     types::{SmallList, validity::quorum},
 };
 
-/// Nodes tell how long a key lives in whole milliseconds.
+/// Tolerance for nodes reporting TTLs in whole milliseconds.
 const ROUNDING: Duration = Duration::from_millis(2);
 
 impl ClaimState {
-    /// Whether the ballots answer a question.
+    /// Whether a task that waits for `condition` can proceed.
     pub(crate) fn is_met(&self, condition: Condition) -> bool {
         match condition {
             Condition::Voted { check_health } => match self.choose_token() {
@@ -43,18 +40,18 @@ impl ClaimState {
         }
     }
 
-    /// Which fencing token an attempt has, or what it lacks to have one.
+    /// The attempt's fencing token, or the next step towards one.
     pub(crate) fn choose_token(&self) -> Choice {
         choose(self.node_states.iter().map(NodeState::report), self.quorum)
     }
 
-    /// Whether an attempt has lost, and enough is known of why.
+    /// Whether the attempt has failed, and the replies suffice to classify the failure.
     pub(crate) fn is_defeated(&self, check_health: bool) -> bool {
         let choice = self.choose_token();
         matches!(choice, Choice::Impossible | Choice::Wait) && self.is_final(&choice, check_health)
     }
 
-    /// Whether no answer is worth waiting for, where an attempt has no majority.
+    /// Whether an attempt without a majority can stop waiting for replies.
     fn is_final(&self, choice: &Choice, check_health: bool) -> bool {
         *choice == Choice::Impossible && self.is_classified(check_health) || !self.has_pending()
     }
@@ -71,7 +68,7 @@ impl ClaimState {
         self.node_states.iter().any(|node_state| node_state.report().token().is_some())
     }
 
-    /// Whether the answers that are still awaited cannot turn contention into an outage or back.
+    /// Whether the outstanding replies can no longer change the failure from contention to an outage, or the reverse.
     pub(crate) fn is_classified(&self, check_health: bool) -> bool {
         let pending = self.count(|node_state| node_state.report() == Report::Pending);
         let refusals = self.refusals();
@@ -81,35 +78,35 @@ impl ClaimState {
         refusals.cannot_become_decisive(pending) && self.is_health_known()
     }
 
-    /// Whether it is certain that a majority of the nodes answers, or that none does.
+    /// Whether it is certain that a majority of the nodes is reachable, or that it is not.
     fn is_health_known(&self) -> bool {
         let failed = self.count(|node_state| node_state.error().is_some());
         self.reached(0) >= self.quorum || failed > self.node_states.len() - self.quorum
     }
 
-    /// Whether a majority answers and nobody is seen to have one, so that the votes may be given back soon.
+    /// Whether a majority replied but no competitor is seen to have one, so the votes may be released soon.
     pub(crate) fn is_split(&self) -> bool {
         self.reached(0) >= self.quorum && self.refusals().is_split()
     }
 
-    /// Whether a majority has the lock until then, but for what the nodes round off.
+    /// Whether a majority has the lock until `deadline`, allowing for rounding by the nodes.
     pub(crate) fn has_quorum_until(&self, deadline: Instant) -> bool {
         self.quorum_deadline().is_some_and(|quorum_deadline| quorum_deadline + ROUNDING >= deadline)
     }
 
-    /// Whether every node has confirmed a round, and none has refused since.
+    /// Whether every node has confirmed `round`, and none has refused since.
     pub(crate) fn is_unanimous(&self, round: u32) -> bool {
         self.node_states
             .iter()
             .all(|node_state| node_state.has_confirmed(round) && !node_state.vote.is_refusal())
     }
 
-    /// How many nodes have confirmed a round.
+    /// How many nodes have confirmed `round`.
     pub(crate) fn confirmed(&self, round: u32) -> usize {
         self.count(|node_state| node_state.has_confirmed(round))
     }
 
-    /// How many nodes have said that the lock is not the claim's.
+    /// How many nodes have refused in `round` or later. A release by a guard that shares the lock counts for all nodes.
     pub(crate) fn refused(&self, round: u32) -> usize {
         if self.released_by_peer {
             return self.node_states.len();
@@ -121,7 +118,7 @@ impl ClaimState {
         self.count(|node_state| node_state.has_confirmed(round) || node_state.has_refused(round))
     }
 
-    /// Whom the round has reached, and why not the others.
+    /// How many nodes replied in `round`, and the errors of the others.
     pub(crate) fn summary(&self, round: u32) -> RoundSummary {
         let errors: Vec<NodeError> = self
             .node_states
@@ -135,10 +132,10 @@ impl ClaimState {
         RoundSummary { needed: self.quorum, reached, errors, unheard }
     }
 
-    /// Whether it is certain that a majority has confirmed a round, or that none will.
+    /// Whether it is certain that a majority has confirmed `round`, or that none will.
     fn is_round_decided(&self, round: u32) -> bool {
         let lost = self.lease.as_ref().and_then(|lease| lease.lost);
-        // A lock that ran out of time may have done so in an outage: whether it has, the rest of the round tells.
+        // The lock may have expired because of an outage. Wait for enough of the round to find out.
         let is_lost = match lost {
             Some(LossReason::Expired) => self.reached(round) >= self.quorum,
             lost => lost.is_some(),
@@ -149,7 +146,7 @@ impl ClaimState {
             || !self.is_open(round)
     }
 
-    /// Whether some node owes something to a round.
+    /// Whether any node's outcome for `round` is outstanding.
     pub(super) fn is_open(&self, round: u32) -> bool {
         self.node_states.iter().any(|node_state| node_state.is_open(round))
     }
@@ -158,7 +155,7 @@ impl ClaimState {
         self.node_states.iter().any(NodeState::is_pending)
     }
 
-    /// Whether everything that was asked is answered, each thing by itself.
+    /// Whether no command is in flight, and none overlapped another.
     #[cfg(test)]
     pub(crate) fn all_replied(&self) -> bool {
         self.node_states.iter().all(NodeState::all_replied)
@@ -169,7 +166,7 @@ impl ClaimState {
     }
 }
 
-/// What the nodes that refused have said.
+/// The refusals that an attempt has received.
 pub(crate) struct Refusals<'a> {
     all: SmallList<&'a NodeRefusal>,
     /// How many refusals rule a majority out.
@@ -181,9 +178,9 @@ pub(crate) struct Refusals<'a> {
 #[derive(Debug)]
 pub(crate) struct NodeRefusal {
     pub(crate) expires_in: Option<Duration>,
-    /// Tells locks apart.
+    /// Distinguishes the blocking lock from other locks.
     pub(crate) holder: String,
-    /// What people call the holder.
+    /// The holder name of the blocking lock.
     pub(crate) name: Option<String>,
     conflict: Conflict,
 }
@@ -194,7 +191,7 @@ impl From<Response> for NodeRefusal {
             Response::Refused { expires_in, holder, name, conflict } => {
                 Self { expires_in, holder, name, conflict }
             }
-            // The lock is gone, or about to go.
+            // The key is missing, or about to be deleted.
             _ => Self {
                 expires_in: Some(Duration::ZERO),
                 holder: String::new(),
@@ -206,7 +203,6 @@ impl From<Response> for NodeRefusal {
 }
 
 impl<'a> Refusals<'a> {
-    /// Those of so many nodes.
     pub(crate) fn new(all: impl Iterator<Item = &'a NodeRefusal>, node_count: usize) -> Self {
         let quorum = quorum(node_count);
         Self { all: all.collect(), decisive_count: node_count - quorum + 1, quorum }
@@ -220,22 +216,22 @@ impl<'a> Refusals<'a> {
         self.all.is_empty()
     }
 
-    /// Whether they rule a majority out, whatever the other nodes say.
+    /// Whether the refusals rule out a majority, whatever the other nodes reply.
     pub(crate) fn is_decisive(&self) -> bool {
         self.all.len() >= self.decisive_count
     }
 
-    /// Whether they cannot become decisive by so many more.
+    /// Whether a majority would remain possible even after `more` further refusals.
     pub(crate) fn cannot_become_decisive(&self, more: usize) -> bool {
         self.all.len() + more < self.decisive_count
     }
 
-    /// Whether the marks of keys that are done rule a majority out alone, no matter who has left them.
+    /// Whether done marks alone rule out a majority, regardless of which owners left them.
     pub(crate) fn is_done(&self) -> bool {
         self.done_marks() >= self.decisive_count
     }
 
-    /// Whether the key may turn out to be done, or not.
+    /// Whether some nodes have a done mark, but too few to be decisive.
     pub(crate) fn may_be_done(&self) -> bool {
         self.done_marks() > 0 && !self.is_done()
     }
@@ -244,24 +240,24 @@ impl<'a> Refusals<'a> {
         self.count(|refused| refused.conflict == Conflict::Done)
     }
 
-    /// Whether nobody is seen to have a majority.
+    /// Whether no single competitor is seen to have a majority.
     pub(crate) fn is_split(&self) -> bool {
         let votes = |one: &NodeRefusal| self.count(|other| other.holder == one.holder);
         !self.is_done() && self.all.iter().all(|one| votes(one) < self.quorum)
     }
 
-    /// Whether the nodes have named different holders.
+    /// Whether the nodes reported different holders.
     pub(crate) fn has_multiple_holders(&self) -> bool {
         self.all.iter().any(|refused| refused.holder != self.all[0].holder)
     }
 
-    /// Whether another attempt of the same owner is in the way.
+    /// Whether another attempt of the same owner blocks the key.
     pub(crate) fn has_same_owner(&self) -> bool {
         self.count(|refused| refused.conflict == Conflict::SameOwner) > 0
     }
 
-    /// The last of the keys in the way that must have expired before there can be a majority, if the holders do nothing
-    /// about it and so many other nodes grant the lock.
+    /// The last blocking key that must expire before a majority is possible, assuming that no holder renews or releases
+    /// and that `other_grants` other nodes grant the lock.
     pub(crate) fn last_blocker(&self, other_grants: usize) -> Option<&'a NodeRefusal> {
         let missing = self.quorum.saturating_sub(other_grants).max(1);
         let mut by_expiry = self.all.clone();
@@ -274,8 +270,8 @@ impl<'a> Refusals<'a> {
     }
 }
 
-/// How many nodes have answered, and why the others have not. A node is *reached* if its answer is of use, whether that is a
-/// yes or a no.
+/// How many nodes replied, and why the others did not. A node is *reached* if it gave a usable reply, whether a grant
+/// or a refusal. It is *unheard* if it has neither replied nor failed yet.
 #[derive(Clone, Debug)]
 pub(crate) struct RoundSummary {
     pub(crate) needed: usize,
@@ -285,12 +281,12 @@ pub(crate) struct RoundSummary {
 }
 
 impl RoundSummary {
-    /// Nobody was heard yet.
+    /// A summary in which no node has an outcome yet.
     pub(crate) const fn new(node_count: usize) -> Self {
         Self { needed: quorum(node_count), reached: 0, errors: Vec::new(), unheard: node_count }
     }
 
-    /// Counts what a node says, and passes it on if it is an answer.
+    /// Counts one node's result, and returns its value if it succeeded.
     pub(crate) fn record<T>(&mut self, result: Result<T, NodeError>) -> Option<T> {
         self.unheard -= 1;
         match result {
@@ -305,10 +301,10 @@ impl RoundSummary {
         }
     }
 
-    /// The error of a request for this lock.
+    /// The error to return for a request on `key`.
     pub(crate) fn into_error(self, key: &str) -> Error {
         let Self { needed, reached, errors, unheard } = self;
-        // That two nodes are one server is a wrong setting, as where `build` sees it.
+        // Two nodes that are the same server are a configuration error, as they are when `build` detects them.
         if let Some(cause) = errors.iter().find_map(NodeError::config_message) {
             return Error::config(cause);
         }
@@ -327,7 +323,7 @@ mod tests {
         NodeRefusal { expires_in, holder: holder.into(), name: None, conflict }
     }
 
-    /// Of five nodes, these have refused: for whom, whose lock it was, and for how many seconds more.
+    /// Builds refusals from `(holder, conflict, remaining seconds)`.
     fn refusals(all: &[(&str, Conflict, u64)]) -> Vec<NodeRefusal> {
         all.iter().map(|&(holder, conflict, secs)| refused(holder, conflict, secs)).collect()
     }
@@ -341,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn as_many_as_a_majority_lacks_are_decisive() {
+    fn refusals_are_decisive_when_majority_is_impossible() {
         for (count, is_decisive) in [(0, false), (1, false), (2, false), (3, true)] {
             let all = held_by(&["a", "a", "b"][..count]);
             let refusals = five_nodes(&all);
@@ -353,14 +349,14 @@ mod tests {
             five_nodes(&one).cannot_become_decisive(1)
                 && !five_nodes(&one).cannot_become_decisive(2)
         );
-        // Of four nodes, two are no majority.
+        // Two refusals out of four nodes leave no majority.
         let two = held_by(&["a", "a"]);
         assert!(!Refusals::new(two[..1].iter(), 4).is_decisive());
         assert!(Refusals::new(two.iter(), 4).is_decisive());
     }
 
     #[test]
-    fn a_split_leaves_nobody_a_majority() {
+    fn refusals_are_split_when_no_holder_has_majority() {
         for (holders, is_split) in [
             (&[][..], true),
             (&["a", "b", "a", "b"], true),
@@ -374,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_done_where_its_marks_are_decisive() {
+    fn key_is_done_when_done_marks_are_decisive() {
         for (done_marks, is_done, may_be_done) in
             [(0, false, false), (2, false, true), (3, true, false)]
         {
@@ -387,15 +383,15 @@ mod tests {
     }
 
     #[test]
-    fn only_another_attempt_of_the_owner_is_the_owners() {
+    fn has_same_owner_requires_same_owner_conflict() {
         assert!(!five_nodes(&held_by(&["a"])).has_same_owner());
         let all = refusals(&[("a", Conflict::OtherOwner, 1), ("us", Conflict::SameOwner, 1)]);
         assert!(five_nodes(&all).has_same_owner());
     }
 
-    /// A waiter need not look before.
+    /// A waiter need not retry before that time.
     #[test]
-    fn the_way_is_free_once_a_majority_can_be_had() {
+    fn last_blocker_expires_when_majority_becomes_possible() {
         let all = refusals(&[
             ("a", Conflict::OtherOwner, 30),
             ("b", Conflict::OtherOwner, 10),
@@ -407,11 +403,11 @@ mod tests {
             assert_eq!(expires_in, Some(Duration::from_secs(secs)), "{other_grants}");
         }
         let two = held_by(&["a", "a"]);
-        assert!(five_nodes(&two).last_blocker(0).is_none(), "the others are out of reach");
+        assert!(five_nodes(&two).last_blocker(0).is_none(), "the other nodes are unreachable");
     }
 
     #[test]
-    fn each_node_is_counted_once() {
+    fn round_summary_counts_each_node_once() {
         let mut summary = RoundSummary::new(3);
         let error = NodeError::new(&"a:1".into(), io::Error::other("no"));
         assert_eq!(summary.record(Ok(7)), Some(7));

@@ -1,7 +1,7 @@
-//! Waiting for a claim: who does, and for what.
+//! Waiting until the state of a claim meets a [`Condition`].
 //!
-//! A caller that wants to know something of a claim waits until its ballots can tell. Who has noted the last of them does not
-//! matter, and a caller that goes away changes nothing.
+//! Whichever task records an outcome wakes the waiters whose condition is now met. Waiting has no side effects, so a
+//! waiter can be cancelled at any time.
 
 use std::{
     future::Future,
@@ -14,24 +14,25 @@ use tokio::task::coop::cooperative;
 use super::{Claim, ClaimState};
 use crate::{rt::lock, types::SmallList};
 
-/// What somebody waits to know of a claim.
+/// A state of a claim that a task can wait for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Condition {
-    /// Whether an attempt has won, or what is to be done about its votes. `is_census`: also whether a majority answers.
+    /// The attempt has won, needs a raise, or has failed. With `check_health`, a failure also needs enough replies to
+    /// show whether a majority is reachable.
     Voted { check_health: bool },
-    /// Why an attempt has lost. `is_once`: also whether its key is done.
+    /// The reason for the attempt's failure is known. With `check_done`, that includes whether the key is done.
     Refused { check_done: bool },
-    /// What this node says.
+    /// `node` has replied or failed in `round`.
     NodeOutcome { node: usize, round: u32 },
-    /// Whether a majority confirms a round.
+    /// A majority has confirmed `round`, or it is certain that none will.
     Confirmed { round: u32 },
-    /// What every node says to a round.
+    /// Every node has replied or failed in `round`.
     RoundComplete { round: u32 },
-    /// What the release has come to.
+    /// The result of the release is known, or the claim is finished.
     Released,
 }
 
-/// Those who wait for a claim: hardly ever more than one.
+/// The tasks that wait on a claim. There is rarely more than one.
 #[derive(Debug, Default)]
 pub(super) struct ClaimWaiters {
     all: SmallList<ClaimWaiter>,
@@ -52,7 +53,7 @@ impl ClaimWaiters {
 }
 
 impl ClaimState {
-    /// Takes those whose question is answered.
+    /// Removes the waiters whose condition is met, and returns their wakers.
     pub(super) fn take_ready(&mut self) -> SmallList<Waker> {
         let mut ready = SmallList::new();
         for index in (0..self.waiters.all.len()).rev() {
@@ -70,19 +71,19 @@ impl ClaimState {
 }
 
 impl Claim {
-    /// Waits until the ballots tell.
+    /// Waits until `condition` is met.
     pub(crate) fn wait(&self, condition: Condition) -> impl Future<Output = ()> + Send + use<'_> {
-        // They may tell at once, again and again: the caller must not keep others from running.
+        // A caller's loop may find the condition met every time. tokio's budget stops it from starving other tasks.
         cooperative(Wait { claim: self, condition, id: None })
     }
 }
 
-/// Somebody waits for a claim.
+/// The future behind [`Claim::wait`].
 #[derive(Debug)]
 struct Wait<'a> {
     claim: &'a Claim,
     condition: Condition,
-    /// Its number among those who wait.
+    /// The ID in [`ClaimWaiters`], once registered.
     id: Option<u32>,
 }
 

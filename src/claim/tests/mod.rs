@@ -1,4 +1,4 @@
-//! What the answers of the nodes come to.
+//! Tests of how replies affect a claim's lease and renewal, and helpers for the submodules.
 
 mod release;
 mod tally;
@@ -15,7 +15,7 @@ use crate::types::{
     token::{FencingToken, OwnerToken},
 };
 
-/// The id of an owner token that is used once.
+/// The attempt ID of a random owner token.
 const NO_ID: AttemptId = AttemptId::EMPTY;
 const SECOND: Duration = Duration::from_secs(1);
 const TTL: Duration = Duration::from_secs(10);
@@ -25,13 +25,13 @@ const EXTEND: Command = Command::Touch { ttl: Some(TTL), token: 7, mode: TouchMo
 
 #[cfg(feature = "test-util")]
 impl Claim {
-    /// Whether the log was told that its release is not confirmed.
+    /// Whether the warning about an unconfirmed release was logged.
     pub(crate) fn has_warned(&self) -> bool {
         self.read(|state| state.release.as_ref().is_some_and(|release| release.has_warned))
     }
 }
 
-/// What may be locked on so many nodes, with a drift of a second.
+/// A claim on `node_count` nodes, with a drift allowance of one second.
 fn claim_on(node_count: usize, id: AttemptId, origin: Origin) -> Claim {
     let key = Arc::new(Key::new("", "k".to_owned(), Fencing::default()).unwrap());
     let identity = Identity { key, owner: OwnerToken::random(), id };
@@ -43,14 +43,14 @@ fn claim(id: AttemptId) -> Claim {
     claim_on(3, id, Origin::Own)
 }
 
-/// A claim that the first two nodes have granted under the fencing token 7.
+/// A claim that the first two of three nodes have granted with fencing token 7.
 fn granted(id: AttemptId) -> Claim {
     let claim = claim(id);
     assert!(grants(&claim, 0) && grants(&claim, 1));
     claim
 }
 
-/// The same, held.
+/// Like `granted`, with the lease started.
 fn held(id: AttemptId) -> Claim {
     let claim = granted(id);
     assert!(claim.try_hold(7, TTL, Span::none()));
@@ -60,17 +60,17 @@ fn held(id: AttemptId) -> Claim {
 /// Sends a command to a node.
 fn send(claim: &Claim, node: usize, command: Command) -> Request {
     let round = claim.begin_round([node].into_iter());
-    assert!(claim.begin_send(node, command), "it must not follow");
+    assert!(claim.begin_send(node, command), "the claim forbids the command");
     Request { command, round, sent_at: clock::now() }
 }
 
-/// Notes what has come of a command. Returns whether the node counts for the claim.
+/// Records an outcome. Returns whether the request's round is confirmed.
 fn record(claim: &Claim, node: usize, request: Request, outcome: Outcome) -> bool {
     claim.record_outcome(node, request, ConnectionId::default(), outcome).wake(claim);
     claim.read(|state| state.confirmed(request.round)) > 0
 }
 
-/// Has a node answer a command.
+/// Sends `command` to `node` and records `response`. Returns whether that confirms the claim.
 fn responds(claim: &Claim, node: usize, command: Command, response: Response) -> bool {
     let request = send(claim, node, command);
     record(claim, node, request, Outcome::Replied(response))
@@ -98,7 +98,7 @@ fn failure(message: &'static str) -> RoundSummary {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lock_is_valid_for_as_long_as_a_majority_supports_it() {
+async fn lease_is_valid_until_quorum_deadline() {
     let (claim, start) = (claim(NO_ID), clock::now());
     for node in 0..3 {
         assert!(grants(&claim, node));
@@ -110,7 +110,7 @@ async fn a_lock_is_valid_for_as_long_as_a_majority_supports_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_vote_of_three_is_no_lock() {
+async fn try_hold_fails_with_one_of_three_votes() {
     let claim = claim(NO_ID);
     assert!(grants(&claim, 0));
     assert!(!claim.try_hold(7, TTL, Span::none()) && !claim.was_held());
@@ -119,14 +119,14 @@ async fn one_vote_of_three_is_no_lock() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn votes_whose_time_is_over_are_no_lock() {
+async fn try_hold_fails_with_expired_votes() {
     let claim = granted(NO_ID);
     advance(VALIDITY).await;
     assert!(!claim.try_hold(7, TTL, Span::none()));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_vote_that_is_lost_moves_the_deadline_back() {
+async fn lost_vote_moves_deadline_back() {
     let (claim, start) = (held(NO_ID), clock::now());
     for node in [1, 2] {
         advance(SECOND).await;
@@ -138,7 +138,7 @@ async fn a_vote_that_is_lost_moves_the_deadline_back() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_a_majority_a_lock_is_taken_for_ever() {
+async fn lease_without_majority_is_permanently_taken() {
     let claim = held(NO_ID);
     refuses(&claim, 1);
     assert!(claim.is_taken());
@@ -148,7 +148,7 @@ async fn without_a_majority_a_lock_is_taken_for_ever() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_answer_that_comes_after_the_end_revives_nothing() {
+async fn reply_after_expiry_does_not_revive_lease() {
     let claim = held(NO_ID);
     advance(VALIDITY).await;
     assert!(!responds_ours(&claim, 0, 7) && !responds_ours(&claim, 1, 7));
@@ -157,7 +157,7 @@ async fn an_answer_that_comes_after_the_end_revives_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn whoever_watches_is_woken_when_the_deadline_moves_or_the_lock_is_lost() {
+async fn changed_is_notified_on_deadline_change_or_loss() {
     let claim = held(NO_ID);
     let is_woken_by = |act: &dyn Fn()| {
         let mut changed = std::pin::pin!(claim.changed.notified());
@@ -165,16 +165,16 @@ async fn whoever_watches_is_woken_when_the_deadline_moves_or_the_lock_is_lost() 
         act();
         changed.now_or_never().is_some()
     };
-    assert!(!is_woken_by(&|| assert!(responds_ours(&claim, 0, 7))), "the other supports no more");
+    assert!(!is_woken_by(&|| assert!(responds_ours(&claim, 0, 7))), "node 1 limits the deadline");
     advance(SECOND).await;
-    assert!(!is_woken_by(&|| assert!(responds_ours(&claim, 0, 7))), "the other supports no more");
+    assert!(!is_woken_by(&|| assert!(responds_ours(&claim, 0, 7))), "node 1 limits the deadline");
     assert!(is_woken_by(&|| assert!(responds_ours(&claim, 1, 7))));
     assert!(is_woken_by(&|| refuses(&claim, 0)));
-    assert!(!is_woken_by(&|| assert!(!responds_ours(&claim, 0, 7))), "it is lost already");
+    assert!(!is_woken_by(&|| assert!(!responds_ours(&claim, 0, 7))), "the lock is already lost");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lock_is_lost_for_the_first_reason() {
+async fn mark_lost_keeps_first_reason() {
     let claim = held(NO_ID);
     let mut changed = std::pin::pin!(claim.changed.notified());
     assert!(changed.as_mut().now_or_never().is_none());
@@ -187,25 +187,25 @@ async fn a_lock_is_lost_for_the_first_reason() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lock_that_is_not_shared_counts_beside_any_counter() {
+async fn unshared_lock_accepts_any_counter() {
     assert!(responds_ours(&claim(NO_ID), 0, 8));
     assert!(responds_ours(&held(NO_ID), 2, 8));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_shared_lock_counts_beside_its_very_token_alone() {
+async fn shared_lock_accepts_only_exact_token() {
     let id = AttemptId::random();
     assert!(responds_ours(&claim(id), 0, 8), "no token is agreed on yet");
     let held = held(id);
     assert!(responds_ours(&held, 2, 7));
-    assert!(!responds_ours(&held, 2, 8), "another lock was there since");
+    assert!(!responds_ours(&held, 2, 8), "another lock has raised the counter");
     assert!(held.check_valid().is_ok());
     assert!(!responds_ours(&held, 0, 8));
     assert!(held.is_taken(), "one node of three is left");
 }
 
 #[tokio::test(start_paused = true)]
-async fn votes_beside_another_counter_are_none_once_a_shared_lock_is_held() {
+async fn try_hold_of_shared_lock_ignores_votes_with_other_counter() {
     let claim = claim(AttemptId::random());
     assert!(grants(&claim, 0) && responds_ours(&claim, 1, 8));
     assert!(!claim.try_hold(7, TTL, Span::none()));
@@ -214,7 +214,7 @@ async fn votes_beside_another_counter_are_none_once_a_shared_lock_is_held() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_shared_lock_that_one_node_knows_as_released_is_lost() {
+async fn shared_lock_is_lost_when_one_node_reports_ended() {
     let claim = held(AttemptId::random());
     assert!(responds_ours(&claim, 2, 7));
     assert!(!responds(&claim, 0, EXTEND, Response::Ended));
@@ -222,7 +222,7 @@ async fn a_shared_lock_that_one_node_knows_as_released_is_lost() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn no_node_keeps_a_key_longer_than_the_last_ttl_by_a_slow_clock() {
+async fn max_expiry_includes_drift_and_never_decreases() {
     let (claim, start) = (claim(NO_ID), clock::now());
     assert_eq!(claim.max_expiry(), start);
     advance(SECOND).await;
@@ -233,7 +233,7 @@ async fn no_node_keeps_a_key_longer_than_the_last_ttl_by_a_slow_clock() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lock_is_extended_by_its_ttl_and_no_further_than_its_longest_hold() {
+async fn next_extension_is_ttl_capped_by_max_hold() {
     let claim = held(NO_ID);
     let next = |now| claim.next_extension(now).map(|it| (it.ttl, it.is_last));
     claim.set_ttl(2 * TTL);
@@ -250,7 +250,7 @@ async fn a_lock_is_extended_by_its_ttl_and_no_further_than_its_longest_hold() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_end_of_renewal_is_new_once() {
+async fn stop_renewal_returns_true_once() {
     let claim = held(NO_ID);
     assert!(!claim.is_renewal_stopped());
     assert!(claim.stop_renewal() && claim.is_renewal_stopped());
@@ -258,20 +258,20 @@ async fn the_end_of_renewal_is_new_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_fails_is_known_until_a_renewal_succeeds() {
+async fn renewal_failures_are_kept_until_success() {
     let claim = held(NO_ID);
     assert!(claim.last_renewal_failure().is_none() && claim.take_final_warning().is_none());
     assert!(
         claim.record_renewal_failure(failure("no route")) && claim.last_renewal_failure().is_some()
     );
-    assert!(!claim.record_renewal_failure(failure("no route")), "it is known");
+    assert!(!claim.record_renewal_failure(failure("no route")), "the cause is not new");
     claim.clear_renewal_failures();
     assert!(claim.last_renewal_failure().is_none() && claim.take_final_warning().is_none());
     assert!(claim.record_renewal_failure(failure("no route")));
 }
 
 #[tokio::test(start_paused = true)]
-async fn that_renewals_fail_is_told_once_more_at_the_alarm() {
+async fn final_warning_reports_renewal_failure_once() {
     let (claim, start) = (held(NO_ID), clock::now());
     assert_eq!(claim.final_warning_at(), Some(start + 8 * SECOND));
     assert!(claim.record_renewal_failure(failure("no route")));
@@ -282,28 +282,28 @@ async fn that_renewals_fail_is_told_once_more_at_the_alarm() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_renewal_that_fails_at_the_alarm_is_told() {
+async fn renewal_failure_near_expiry_counts_as_final_warning() {
     let claim = held(NO_ID);
     assert!(claim.record_renewal_failure(failure("no route")));
     advance(SECOND / 2).await;
     assert!(!claim.record_renewal_failure(failure("no route")));
     advance(15 * SECOND / 2).await;
     assert!(claim.record_renewal_failure(failure("no route")));
-    assert!(claim.take_final_warning().is_none(), "it was told");
+    assert!(claim.take_final_warning().is_none(), "the final warning was already given");
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_extension_carries_the_fencing_token_and_lengthens_the_life_of_the_key() {
+async fn touch_command_carries_token_and_raises_max_expiry() {
     let (claim, start) = (held(NO_ID), clock::now());
     let Command::Touch { ttl, token, mode } = claim.touch_command(TTL, TouchMode::Heal) else {
-        panic!("a touch");
+        panic!("expected a touch command");
     };
     assert_eq!((ttl, token, mode), (Some(TTL), 7, TouchMode::Heal));
     assert_eq!(claim.max_expiry(), start + TTL + SECOND);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_key_is_put_back_where_it_is_gone_from_until_that_is_in_vain() {
+async fn missing_key_is_healed_limited_number_of_times() {
     let claim = held(NO_ID);
     assert!(grants(&claim, 2) && claim.take_nodes_to_heal().is_empty());
     let mut heals = 0;
@@ -315,25 +315,25 @@ async fn a_key_is_put_back_where_it_is_gone_from_until_that_is_in_vain() {
         let heal = Command::Touch { ttl: Some(TTL), token: 7, mode: TouchMode::Heal };
         assert!(responds(&claim, 2, heal, Response::Granted { token: 7 }));
         heals += 1;
-        assert!(heals < 100, "without end");
+        assert!(heals < 100, "healing never stops");
     }
     assert!(heals > 1);
 }
 
-/// A node that answers an older command later, on another connection, has changed its mind since.
+/// A reply to an older command can arrive late on another connection, after the node's state has changed.
 #[tokio::test(start_paused = true)]
-async fn an_answer_to_an_older_command_is_old_news() {
+async fn stale_reply_to_older_round_is_ignored() {
     let claim = held(NO_ID);
     let older = send(&claim, 2, EXTEND);
     assert!(responds_ours(&claim, 2, 7));
     record(&claim, 2, older, Outcome::Replied(Response::Gone));
     assert!(claim.take_nodes_to_heal().is_empty());
     refuses(&claim, 0);
-    assert!(claim.check_valid().is_ok(), "the third supports it");
+    assert!(claim.check_valid().is_ok(), "node 2 still has its vote");
 }
 
 #[tokio::test(start_paused = true)]
-async fn votes_on_connections_that_do_not_stand_any_more_are_void() {
+async fn votes_from_closed_connections_are_discarded() {
     let claim = granted(NO_ID);
     assert!(!claim.discard_disconnected_votes(|_, _| true));
     assert_eq!(claim.read(ClaimState::choose_token), Choice::Agreed(7));

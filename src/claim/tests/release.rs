@@ -1,4 +1,4 @@
-//! What the release of a claim deletes, where, and what the nodes' answers make of it.
+//! Tests of which nodes get a claim's release, and of the result that their replies produce.
 
 use super::*;
 use crate::{Error, claim::wait::Condition};
@@ -7,13 +7,13 @@ const GONE: Option<ReleaseReply> = Some(ReleaseReply::Gone { counter: 7 });
 const GONE_NO_COUNTER: Option<ReleaseReply> = Some(ReleaseReply::Gone { counter: 0 });
 const DELETED: Option<ReleaseReply> = Some(ReleaseReply::Deleted);
 
-/// Withdraws a claim and asks the nodes to release it. Returns the round.
+/// Withdraws the claim and starts a release round. Returns the round.
 fn release(claim: &Claim) -> u32 {
     claim.withdraw();
     claim.begin_release_round().0
 }
 
-/// Notes what a node has said to a release, if it has said anything.
+/// Records a node's reply to a release, or a timeout for `None`.
 fn record_release(
     claim: &Claim,
     round: u32,
@@ -29,7 +29,7 @@ fn record_release(
     claim.record_outcome(node, request, connection_id, outcome).progress
 }
 
-/// The same, asked anew: each node is heard in a round of its own.
+/// Like `record_release`, but in a new release round.
 fn release_on(claim: &Claim, node: usize, released: Option<ReleaseReply>) -> ReleaseProgress {
     let (round, _nodes) = claim.begin_release_round();
     record_release(claim, round, node, released)
@@ -42,38 +42,38 @@ fn held_by_all() -> Claim {
     claim
 }
 
-/// Whether the lock was the claim's until its release. `None`: that is not known yet.
+/// Whether the lock was still ours when it was released, or `None` if that is undecided.
 fn was_held(claim: &Claim) -> Option<bool> {
     claim.release_result().map(|result| result.is_ok())
 }
 
-/// With which fencing token a node is told that the lock was held, and for how long it is kept.
+/// The release command's published ID, and how long it keeps the key.
 fn command(claim: &Claim) -> (Option<u64>, Option<Duration>) {
     let Command::Release { release_id: announced, keep } = claim.release_command() else {
-        panic!("a release")
+        panic!("expected a release command")
     };
     (announced, keep.map(|keep| keep.duration))
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_claim_is_released_where_it_was_asked_for_and_not_refused() {
+async fn release_skips_refusing_and_uncontacted_nodes() {
     let claim = claim(NO_ID);
     assert!(grants(&claim, 0));
     refuses(&claim, 1);
-    assert!(claim.nodes_to_release().is_empty(), "not before it is withdrawn");
+    assert!(claim.nodes_to_release().is_empty(), "the claim is not withdrawn yet");
     claim.mark_attempt_failed();
     claim.withdraw();
     assert_eq!(
         claim.nodes_to_release()[..],
         [0],
-        "the second has refused, the third was not asked"
+        "node 1 refused, and nothing was sent to node 2"
     );
     assert_eq!(command(&claim), (None, None));
 }
 
-/// A waiter that was refused by an attempt waits for its end as for that of a lock.
+/// A waiter that was refused by an attempt waits for its release, as it would for a lock's.
 #[tokio::test(start_paused = true)]
-async fn an_attempt_is_announced_only_if_it_was_given_up_while_it_could_win() {
+async fn release_is_published_for_cancelled_but_not_failed_attempt() {
     let announced = |claim: &Claim| {
         claim.withdraw();
         command(claim).0.is_some()
@@ -88,20 +88,20 @@ async fn an_attempt_is_announced_only_if_it_was_given_up_while_it_could_win() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lock_is_announced_under_its_fencing_token() {
+async fn release_id_of_lock_is_fencing_token() {
     assert_eq!(command(&held(NO_ID)).0, Some(7));
 }
 
 #[test]
-fn attempts_of_one_owner_are_announced_under_different_numbers() {
+fn release_ids_differ_between_attempts_of_one_owner() {
     let [one, mut other] = [(); 2].map(|()| claim(AttemptId::random()));
     other.identity.owner = one.identity.owner.clone();
     assert_ne!(command(&one).0, command(&other).0);
 }
 
-/// Observers of an election take what may be a fencing token for a term, and one hash in 2,000 is so low.
+/// Election observers treat any plausible fencing token as a term, and one hash in 2,000 would be that low.
 #[tokio::test]
-async fn an_attempt_is_announced_under_a_number_above_all_fencing_tokens() {
+async fn release_id_of_attempt_exceeds_all_fencing_tokens() {
     for _ in 0..50 {
         let claim = granted(NO_ID);
         claim.withdraw();
@@ -109,9 +109,9 @@ async fn an_attempt_is_announced_under_a_number_above_all_fencing_tokens() {
     }
 }
 
-/// Rule 3: silence may mean a key, and so may a refusal that another command may have overtaken.
+/// Rule 3: a node may have the key if it has not replied, or if its refusal overlapped another command.
 #[tokio::test(start_paused = true)]
-async fn a_claim_is_released_where_something_is_unanswered() {
+async fn release_covers_in_flight_and_overlapped_commands() {
     let claim = claim(NO_ID);
     let _unanswered = send(&claim, 0, ACQUIRE);
     let timed_out = send(&claim, 1, ACQUIRE);
@@ -123,9 +123,9 @@ async fn a_claim_is_released_where_something_is_unanswered() {
     assert_eq!(claim.nodes_to_release()[..], [0, 1, 2]);
 }
 
-/// Each command sees whether another is under way: the first two of three are no reason to trust the last.
+/// Once commands have overlapped, the last refusal is not trusted even if all of them were refused.
 #[tokio::test(start_paused = true)]
-async fn a_claim_is_released_where_three_commands_have_overlapped() {
+async fn release_covers_node_with_three_overlapped_refusals() {
     let claim = claim(NO_ID);
     let all = [ACQUIRE, EXTEND, EXTEND].map(|command| send(&claim, 0, command));
     for request in all {
@@ -136,7 +136,7 @@ async fn a_claim_is_released_where_three_commands_have_overlapped() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_was_never_carried_out_needs_no_release() {
+async fn release_skips_commands_that_never_ran() {
     let claim = claim(NO_ID);
     send(&claim, 2, ACQUIRE);
     claim.cancel_send(2, ACQUIRE);
@@ -149,7 +149,7 @@ async fn what_was_never_carried_out_needs_no_release() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nothing_but_the_mark_of_a_lock_follows_when_it_is_forgotten() {
+async fn forgotten_claim_may_send_only_held_mark() {
     const MARK: Command = Command::Touch { ttl: None, token: 7, mode: TouchMode::Extend };
     let (claim, released) = (held(NO_ID), held(NO_ID));
     claim.forget();
@@ -162,7 +162,7 @@ async fn nothing_but_the_mark_of_a_lock_follows_when_it_is_forgotten() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lock_that_is_another_guards_is_released_everywhere_once_it_is_held() {
+async fn adopted_claim_is_released_on_all_nodes_only_if_held() {
     let adopting = claim_on(3, NO_ID, Origin::Adopted);
     assert!(grants(&adopting, 0) && grants(&adopting, 1));
     let adopted = claim_on(3, NO_ID, Origin::Adopted);
@@ -174,7 +174,7 @@ async fn a_lock_that_is_another_guards_is_released_everywhere_once_it_is_held() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_majority_of_deletions_is_a_release() {
+async fn release_succeeds_when_majority_deletes() {
     let claim = held_by_all();
     let round = release(&claim);
     assert_eq!(record_release(&claim, round, 0, DELETED), ReleaseProgress::default());
@@ -183,13 +183,13 @@ async fn a_majority_of_deletions_is_a_release() {
     assert_eq!(record_release(&claim, round, 2, DELETED), confirmed);
     assert_eq!((was_held(&claim), claim.nodes_to_release()[..].to_vec()), (Some(true), vec![1]));
     let over = ReleaseProgress { is_confirmed: false, is_round_over: true };
-    assert_eq!(record_release(&claim, round, 1, DELETED), over, "it is confirmed once");
+    assert_eq!(record_release(&claim, round, 1, DELETED), over, "confirmed only once");
     claim.withdraw();
-    assert!(claim.nodes_to_release().is_empty(), "it is withdrawn once");
+    assert!(claim.nodes_to_release().is_empty(), "a second withdrawal has no effect");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_majority_without_the_key_is_not_held() {
+async fn release_is_not_held_when_majority_lacks_key() {
     let claim = held_by_all();
     let round = release(&claim);
     record_release(&claim, round, 0, GONE_NO_COUNTER);
@@ -198,7 +198,7 @@ async fn a_majority_without_the_key_is_not_held() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_deletion_stays_one_when_a_repeated_release_finds_nothing() {
+async fn deletion_still_counts_when_retry_finds_no_key() {
     let claim = held_by_all();
     claim.withdraw();
     for reply in [DELETED, GONE_NO_COUNTER, None] {
@@ -209,7 +209,7 @@ async fn a_deletion_stays_one_when_a_repeated_release_finds_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_split_majority_goes_by_the_deadline() {
+async fn deadline_decides_release_with_split_replies() {
     for was_valid in [true, false] {
         let claim = held_by_all();
         if !was_valid {
@@ -225,7 +225,7 @@ async fn a_split_majority_goes_by_the_deadline() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_key_is_done_only_where_a_majority_has_said_so() {
+async fn done_release_requires_majority_to_confirm_mark() {
     let claim = held_by_all();
     claim.set_done_for(60 * SECOND);
     claim.withdraw();
@@ -234,14 +234,14 @@ async fn a_key_is_done_only_where_a_majority_has_said_so() {
     release_on(&claim, 1, None);
     release_on(&claim, 1, GONE);
     release_on(&claim, 2, None);
-    assert_eq!(was_held(&claim), None, "the third may have marked it or not");
+    assert_eq!(was_held(&claim), None, "node 2 may or may not have set the mark");
     release_on(&claim, 2, Some(ReleaseReply::NotOurs { counter: 8 }));
     assert_eq!(was_held(&claim), Some(false));
 }
 
-/// The locks of a closed manager last for their time, and no longer.
+/// The locks of a closed manager stay valid until their deadline, and no longer.
 #[tokio::test(start_paused = true)]
-async fn a_key_that_is_gone_after_a_silent_release_was_deleted_by_it() {
+async fn missing_key_after_timed_out_release_counts_as_deleted() {
     for (reply, late, was_ours) in [
         (GONE, Duration::ZERO, true),
         (GONE, VALIDITY, false),
@@ -260,7 +260,7 @@ async fn a_key_that_is_gone_after_a_silent_release_was_deleted_by_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_next_owner_shows_what_a_silent_release_did_only_while_the_lock_is_valid() {
+async fn new_owner_after_timed_out_release_counts_as_deleted_only_while_valid() {
     for (counter, late, was_ours) in
         [(8, Duration::ZERO, true), (8, VALIDITY, false), (6, Duration::ZERO, false)]
     {
@@ -280,11 +280,11 @@ async fn the_next_owner_shows_what_a_silent_release_did_only_while_the_lock_is_v
     for node in 0..2 {
         record_release(&claim, round, node, Some(ReleaseReply::NotOurs { counter: 8 }));
     }
-    assert_eq!(was_held(&claim), Some(false), "nothing was unanswered");
+    assert_eq!(was_held(&claim), Some(false), "no earlier release timed out");
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_a_majority_a_release_is_unavailable() {
+async fn release_without_majority_is_unavailable() {
     let claim = held_by_all();
     let round = release(&claim);
     record_release(&claim, round, 0, DELETED);
@@ -298,12 +298,12 @@ async fn without_a_majority_a_release_is_unavailable() {
     let Error::Unavailable { needed: 2, reached: 1, nodes, .. } = &error else {
         panic!("{error:?}")
     };
-    assert_eq!(nodes.len(), 2, "each node is blamed once");
+    assert_eq!(nodes.len(), 2, "one error per failed node");
 }
 
-/// What was under way on a connection that has ended may have come through behind the release.
+/// A command that was in flight on a broken connection may have run after the release.
 #[tokio::test(start_paused = true)]
-async fn a_release_is_asked_once_more_where_a_connection_has_ended_since() {
+async fn release_is_retried_after_indeterminate_command() {
     let claim = held_by_all();
     let late = send(&claim, 1, EXTEND);
     let round = release(&claim);
@@ -320,15 +320,15 @@ async fn a_release_is_asked_once_more_where_a_connection_has_ended_since() {
     assert!(wakeups.progress.is_round_over);
     assert_eq!(claim.nodes_to_release()[..], [1]);
     record_release(&claim, round, 1, DELETED);
-    assert_eq!(claim.nodes_to_release()[..], [1], "an answer from before says nothing");
+    assert_eq!(claim.nodes_to_release()[..], [1], "a reply to the earlier round does not count");
     release_on(&claim, 1, GONE_NO_COUNTER);
     assert!(claim.nodes_to_release().is_empty());
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lock_that_nobody_releases_is_told_of_once() {
+async fn orphaned_release_is_reported_once() {
     let claim = held_by_all();
-    assert!(!claim.mark_orphaned(), "it is not withdrawn");
+    assert!(!claim.mark_orphaned(), "the claim is not withdrawn yet");
     let round = release(&claim);
     assert_eq!([claim.mark_orphaned(), claim.mark_orphaned()], [true, false]);
     let released = held_by_all();
@@ -340,7 +340,7 @@ async fn a_lock_that_nobody_releases_is_told_of_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_key_is_kept_until_it_was_held_for_so_long() {
+async fn release_keeps_key_until_min_hold() {
     for (loss, is_kept) in
         [(None, true), (Some(LossReason::Closed), true), (Some(LossReason::Taken), false)]
     {
@@ -350,7 +350,7 @@ async fn a_key_is_kept_until_it_was_held_for_so_long() {
         claim.set_acquired_at(clock::now());
         advance(SECOND).await;
         loss.into_iter().for_each(|reason| claim.mark_lost(reason));
-        assert!(!claim.is_kept(), "it is not released yet");
+        assert!(!claim.is_kept(), "the lock is not released yet");
         claim.withdraw();
         assert_eq!(claim.is_kept(), is_kept, "{loss:?}");
         assert_eq!(command(&claim).1, is_kept.then_some(4 * SECOND), "{loss:?}");
@@ -360,17 +360,17 @@ async fn a_key_is_kept_until_it_was_held_for_so_long() {
     }
 }
 
-/// Waiters must not take the one for the other.
+/// Waiters must not mistake one release for another.
 #[tokio::test]
-async fn releases_of_unfenced_locks_differ() {
+async fn release_ids_of_unfenced_locks_differ() {
     let manager = crate::LockManager::in_memory();
     let release = async || manager.lock("k").unfenced().await.unwrap().claim().release_id();
     assert_ne!(release().await, release().await);
 }
 
-/// Where there is no counter, only a connection that stands tells that the node has not restarted.
+/// Without a counter, only an unbroken connection proves that the node has not restarted.
 #[tokio::test(start_paused = true)]
-async fn an_unfenced_lock_that_is_gone_was_deleted_if_the_connection_stands() {
+async fn missing_unfenced_key_counts_as_deleted_only_on_same_connection() {
     for (serial, was_ours) in [(1, true), (2, false)] {
         let claim = claim(NO_ID);
         for node in 0..2 {
@@ -390,7 +390,7 @@ async fn an_unfenced_lock_that_is_gone_was_deleted_if_the_connection_stands() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_minority_of_five_says_nothing_of_a_release() {
+async fn two_of_five_replies_do_not_decide_release() {
     let claim = claim_on(5, NO_ID, Origin::Own);
     assert!((0..5).all(|node| grants(&claim, node)) && claim.try_hold(7, TTL, Span::none()));
     let round = release(&claim);
@@ -405,7 +405,7 @@ async fn a_minority_of_five_says_nothing_of_a_release() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nothing_is_undone_once_a_claim_is_over_or_its_keys_have_ended() {
+async fn claim_is_finished_after_finish_or_max_expiry() {
     let (claim, ended) = (held(NO_ID), held(NO_ID));
     claim.raise_max_expiry(clock::now(), TTL);
     assert!(!claim.is_finished(clock::now()) && claim.is_finished(claim.max_expiry()));
@@ -417,9 +417,9 @@ async fn nothing_is_undone_once_a_claim_is_over_or_its_keys_have_ended() {
     assert!(ended.wait(Condition::Released).now_or_never().is_some());
 }
 
-/// What was to be undone on a connection that has ended may have come through.
+/// The command that the undo was meant to cancel may have run.
 #[tokio::test(start_paused = true)]
-async fn an_undo_that_ends_with_its_connection_is_asked_once_more() {
+async fn failed_undo_requires_release_retry() {
     let (claim, forgotten) = (held_by_all(), held_by_all());
     let round = release(&claim);
     for node in 0..3 {

@@ -1,21 +1,21 @@
-//! What the votes come to so far: whether a voting is over, and how it was lost.
+//! Tests of when an attempt or round is decided, and of how a failure is classified.
 
 use Reply::{Failed, No, Nothing, Yes};
 
 use super::*;
 use crate::claim::{command::Conflict, wait::Condition};
 
-/// What a node has said, if anything.
+/// A node's reply to an acquire.
 #[derive(Clone, Copy)]
 enum Reply {
     Yes,
-    /// It is this one's.
+    /// Refused in favour of this holder.
     No(&'static str),
     Failed,
     Nothing,
 }
 
-/// An attempt for which all nodes were asked, once they have said that.
+/// An attempt that was sent to all nodes and has received `votes`.
 fn attempt_with(votes: &[Reply]) -> Claim {
     let claim = claim_on(votes.len(), NO_ID, Origin::Own);
     let round = claim.begin_round(0..votes.len());
@@ -43,7 +43,7 @@ fn is_met(votes: &[Reply], condition: Condition) -> bool {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_renewal_that_comes_behind_the_release_leaves_that_unanswered() {
+async fn unsent_renewal_after_withdrawal_does_not_close_release_round() {
     let claim = held(NO_ID);
     claim.withdraw();
     let (release, _) = claim.begin_release_round();
@@ -55,7 +55,7 @@ async fn a_renewal_that_comes_behind_the_release_leaves_that_unanswered() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_round_ends_although_the_release_has_kept_a_command_from_being_sent() {
+async fn round_completes_when_withdrawal_blocks_its_command() {
     let claim = held(NO_ID);
     let round = claim.begin_round(2..3);
     let mut wait = Box::pin(claim.wait(Condition::RoundComplete { round }));
@@ -67,32 +67,32 @@ async fn a_round_ends_although_the_release_has_kept_a_command_from_being_sent() 
         Request { command: EXTEND, round, sent_at: clock::now() },
         Outcome::NotSent(timeout_error()),
     );
-    assert_eq!(claim.read(ClaimState::waiter_count), 0, "it is woken");
+    assert_eq!(claim.read(ClaimState::waiter_count), 0, "the waiter was woken");
     assert!(wait.now_or_never().is_some());
 }
 
 #[tokio::test]
-async fn a_lost_voting_is_over_when_no_answer_can_change_what_it_is() {
+async fn failed_attempt_ends_once_failure_is_classified() {
     for check_health in [false, true] {
         let is_over = |votes: &[Reply]| is_met(votes, Condition::Voted { check_health });
-        // It is held, whatever the others say.
+        // Contention, whatever the other nodes reply.
         assert!(is_over(&[No("a"), No("a"), No("a"), Nothing, Nothing]));
-        // It is an outage, whatever the last one says.
+        // An outage, whatever the last node replies.
         assert!(is_over(&[No("a"), Failed, Failed, Failed, Nothing]));
-        // The last one can make it either.
+        // The last node decides between contention and an outage.
         assert!(!is_over(&[No("a"), No("a"), Failed, Failed, Nothing]));
-        // Whether a majority answers is open.
+        // A majority may or may not be reachable.
         assert!(!is_over(&[Yes, No("a"), Failed, Failed, Nothing]));
-        assert!(is_over(&[Yes, No("a"), Failed, Failed, Failed]), "nobody is left to answer");
+        assert!(is_over(&[Yes, No("a"), Failed, Failed, Failed]), "no reply is outstanding");
     }
-    // Two of four rule a majority out, but do not tell whether one answers.
+    // Two refusals of four rule out a majority, but do not show whether one is reachable.
     let half = [No("a"), No("a"), Nothing, Nothing];
     assert!(is_met(&half, Condition::Voted { check_health: false }));
     assert!(!is_met(&half, Condition::Voted { check_health: true }));
 }
 
 #[tokio::test]
-async fn a_voting_is_won_by_a_majority_under_one_token() {
+async fn attempt_wins_with_majority_on_one_token() {
     let is_over = |votes: &[Reply]| is_met(votes, Condition::Voted { check_health: false });
     assert!(is_over(&[Yes, Yes, Nothing]) && !is_over(&[Yes, Nothing, Nothing]));
     assert_eq!(
@@ -103,18 +103,18 @@ async fn a_voting_is_won_by_a_majority_under_one_token() {
 }
 
 #[tokio::test]
-async fn why_a_voting_is_lost_is_known_when_enough_have_refused_or_all_have_spoken() {
+async fn refused_condition_needs_decisive_refusals_or_all_outcomes() {
     for check_done in [false, true] {
         let is_known = |votes: &[Reply]| is_met(votes, Condition::Refused { check_done });
         assert!(is_known(&[No("a"), No("a"), Nothing]) && !is_known(&[No("a"), Nothing, Nothing]));
         assert!(is_known(&[No("a"), Yes, Failed]) && !is_known(&[No("a"), Yes, Nothing]));
-        // Whether the key is done, which nobody knows yet, matters only to who runs its work once.
+        // It is still open whether the key is done, which matters only to `run_once`.
         assert_eq!(is_known(&[No("a"), No("b"), Nothing]), !check_done);
     }
 }
 
 #[tokio::test]
-async fn a_node_is_heard_once_it_has_said_something_of_the_round() {
+async fn node_outcome_condition_is_met_by_reply() {
     let claim = claim(NO_ID);
     let request = send(&claim, 0, ACQUIRE);
     let has_outcome =
@@ -124,9 +124,9 @@ async fn a_node_is_heard_once_it_has_said_something_of_the_round() {
     assert!(has_outcome());
 }
 
-/// A vote that is being raised is one still: only its token is open.
+/// A vote that is being raised still counts as a vote; only its token is undecided.
 #[tokio::test]
-async fn a_vote_stays_one_while_it_is_raised() {
+async fn vote_is_kept_during_raise() {
     let claim = claim(NO_ID);
     assert!(grants(&claim, 0));
     let _raise = send(&claim, 0, Command::Touch { ttl: None, token: 9, mode: TouchMode::Raise });
@@ -135,7 +135,7 @@ async fn a_vote_stays_one_while_it_is_raised() {
 }
 
 #[tokio::test]
-async fn each_node_counts_once_whatever_it_has_said_since() {
+async fn summary_counts_each_node_once_across_rounds() {
     let claim = attempt_with(&[Yes, Failed, Nothing]);
     let count = |claim: &Claim| {
         let RoundSummary { reached, errors, unheard, .. } = claim.read(|state| state.summary(0));
@@ -144,30 +144,30 @@ async fn each_node_counts_once_whatever_it_has_said_since() {
     assert_eq!(count(&claim), (1, 1, 1));
     let later = send(&claim, 0, EXTEND);
     record(&claim, 0, later, Outcome::TimedOut(timeout_error()));
-    assert_eq!(count(&claim), (1, 1, 1), "that it has granted the lock is known");
+    assert_eq!(count(&claim), (1, 1, 1), "the earlier grant still counts");
     claim.time_out_pending(|_node| timeout_error());
     assert_eq!(count(&claim), (1, 2, 0));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lock_is_supported_for_as_long_as_a_majority_has_it() {
+async fn has_quorum_until_ends_at_quorum_deadline() {
     let (claim, deadline) = (held(NO_ID), clock::now() + VALIDITY);
     let has_quorum = |deadline| claim.read(|state| state.has_quorum_until(deadline));
     assert!(has_quorum(deadline) && !has_quorum(deadline + SECOND));
 }
 
 #[tokio::test]
-async fn votes_are_split_where_a_majority_answers_and_nobody_has_one() {
+async fn votes_are_split_when_majority_replies_without_winner() {
     let is_split = |votes: &[Reply]| attempt_with(votes).read(ClaimState::is_split);
     assert!(is_split(&[No("a"), No("b"), No("a"), No("b"), Yes]));
     assert!(is_split(&[No("a"), No("b"), Yes, Failed, Failed]));
     assert!(!is_split(&[No("a"), No("b"), No("a"), No("a"), Yes]));
-    // Who has the silent ones may have a majority.
+    // A competitor may have a majority on the unreachable nodes.
     assert!(!is_split(&[No("a"), No("b"), Failed, Failed, Failed]));
 }
 
 #[tokio::test]
-async fn a_node_that_is_silent_may_still_answer() {
+async fn late_grant_after_timeout_counts() {
     let claim = attempt_with(&[Yes, Failed, Failed]);
     assert_eq!(claim.read(ClaimState::choose_token), Choice::Impossible);
     let request = Request { command: ACQUIRE, round: 1, sent_at: clock::now() };
@@ -177,7 +177,7 @@ async fn a_node_that_is_silent_may_still_answer() {
 }
 
 #[tokio::test]
-async fn a_round_is_decided_by_a_majority_or_when_there_cannot_be_one() {
+async fn round_is_decided_when_majority_confirms_or_is_impossible() {
     let is_decided = |replies: &[Option<bool>]| {
         let claim = held(NO_ID);
         assert!(grants(&claim, 2));
@@ -196,9 +196,9 @@ async fn a_round_is_decided_by_a_majority_or_when_there_cannot_be_one() {
     assert!(!is_decided(&[Some(true)]) && !is_decided(&[Some(true), Some(false)]));
 }
 
-/// As when a lock is taken over: nobody holds it yet.
+/// As during an adoption, the claim has no lease yet.
 #[tokio::test]
-async fn a_proof_has_failed_when_the_others_are_no_majority() {
+async fn adoption_round_is_decided_when_refusals_rule_out_majority() {
     let is_decided = |nodes: usize, refusals: usize| {
         let claim = claim_on(nodes, NO_ID, Origin::Adopted);
         let round = claim.begin_round(0..nodes);
@@ -213,7 +213,7 @@ async fn a_proof_has_failed_when_the_others_are_no_majority() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn whether_a_lock_ran_out_of_time_in_an_outage_the_rest_of_the_round_tells() {
+async fn round_of_expired_lease_waits_for_majority_of_replies() {
     let claim = held(NO_ID);
     let round = claim.begin_round(0..3);
     let is_decided = || claim.read(|state| state.is_met(Condition::Confirmed { round }));
@@ -232,9 +232,9 @@ async fn whether_a_lock_ran_out_of_time_in_an_outage_the_rest_of_the_round_tells
     assert!(is_decided());
 }
 
-/// A caller that goes away while it waits leaves nothing behind, and who waits is woken by the answer that counts.
+/// A cancelled waiter is unregistered, and a live one is woken by the deciding reply.
 #[tokio::test]
-async fn who_waits_is_woken_when_the_ballots_tell() {
+async fn waiter_is_woken_when_condition_is_met() {
     let claim = claim(NO_ID);
     let round = claim.begin_round(0..3);
     let condition = Condition::Voted { check_health: false };
@@ -242,7 +242,7 @@ async fn who_waits_is_woken_when_the_ballots_tell() {
     assert_eq!(claim.read(ClaimState::waiter_count), 0);
     let mut wait = std::pin::pin!(claim.wait(condition));
     assert!((&mut wait).now_or_never().is_none() && wait.as_mut().now_or_never().is_none());
-    assert_eq!(claim.read(ClaimState::waiter_count), 1, "it is the same one");
+    assert_eq!(claim.read(ClaimState::waiter_count), 1, "polling twice registers once");
     let replies = async {
         for node in 0..2 {
             tokio::task::yield_now().await;
@@ -257,14 +257,14 @@ async fn who_waits_is_woken_when_the_ballots_tell() {
 }
 
 #[test]
-fn an_attempt_is_defeated_only_when_no_answer_can_save_it() {
+fn attempt_is_defeated_only_when_majority_is_impossible() {
     let is_defeated = |votes: &[Reply]| attempt_with(votes).read(|state| state.is_defeated(false));
     assert!(is_defeated(&[No("a"), No("a"), Nothing]));
     assert!(!is_defeated(&[No("a"), Yes, Nothing]) && !is_defeated(&[No("a"), Yes, Yes]));
 }
 
 #[test]
-fn a_round_is_unanimous_only_when_the_last_node_has_said_yes() {
+fn round_is_unanimous_only_when_all_nodes_confirm() {
     for (last, is_unanimous) in [(Yes, true), (Nothing, false), (No("a"), false)] {
         assert_eq!(
             attempt_with(&[Yes, Yes, last]).read(|state| state.is_unanimous(1)),
