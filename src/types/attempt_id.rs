@@ -1,16 +1,17 @@
-//! Attempt ids: what tells the locks of one chosen owner apart.
+//! Attempt IDs, which distinguish the locks of one chosen owner token.
 
 use std::fmt;
 
 use crate::rt::random;
 
-/// Tells one attempt of an owner, and the lock that it became, from all others of the same owner.
+/// Distinguishes one attempt, and the lock that it becomes, from all others of the same owner.
 ///
-/// A chosen owner token may be used for many locks, one after the other and by several processes at once, so that the
-/// value of a key does not say whose it is: an undo that comes late would delete another attempt's vote. Therefore each
-/// attempt writes a fresh id beside the fencing counter where it is granted, and what is sent for it later touches only
-/// keys beside that id. A random owner token is used for one attempt, and has the empty id, which equals no other: if
-/// somebody chooses its text, neither can touch the other's lock.
+/// A chosen owner token may be used for many locks, in sequence and by several processes at once. The key's value alone
+/// then does not identify the attempt, and a delayed release could delete another attempt's key. So each grant stores a
+/// fresh ID with the fencing counter, and the attempt's later commands only touch the key if that ID matches.
+///
+/// A random owner token is used for a single attempt and has the empty ID, which matches no other ID. So even if a
+/// caller chooses the same text as its owner token, neither attempt can touch the other's lock.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 #[cfg_attr(
     feature = "serde",
@@ -20,11 +21,11 @@ use crate::rt::random;
 pub(crate) struct AttemptId(u64);
 
 impl AttemptId {
-    /// That of an owner token which is used once.
+    /// The ID of a random owner token.
     pub(crate) const EMPTY: Self = Self(0);
 
     pub(crate) fn random() -> Self {
-        // The second half is never zero: it begins with the UUID's variant.
+        // The second half is never zero, because it starts with the UUID's variant bits.
         Self(random::uuid().as_u64_pair().1)
     }
 
@@ -32,19 +33,19 @@ impl AttemptId {
         self.0 == 0
     }
 
-    /// Reads what a node tells.
+    /// Parses an ID as returned by a node.
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let id = if text.is_empty() { Some(0) } else { u64::from_str_radix(text, 16).ok() };
         id.map(Self)
     }
 
-    /// As it stands beside the counter.
+    /// The form in which the ID is stored with the counter.
     pub(crate) fn to_hex(self) -> String {
         if self.is_empty() { String::new() } else { format!("{:x}", self.0) }
     }
 }
 
-/// It proves ownership together with the owner token, and is kept out of logs like that.
+/// Hides the value: together with the owner token, it proves ownership.
 impl fmt::Debug for AttemptId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(if self.is_empty() { "AttemptId(empty)" } else { "AttemptId(..)" })
@@ -72,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_id_is_16_hex_digits_and_is_read_back() {
+    fn id_round_trips_as_16_hex_digits() {
         let id = AttemptId::random();
         assert_eq!(id.to_hex().len(), 16);
         assert_eq!(AttemptId::parse(&id.to_hex()), Some(id));

@@ -33,7 +33,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn delay_doubles_up_to_the_maximum_without_overflow() {
+    fn delay_doubles_up_to_max_without_overflow() {
         let backoff = Backoff::from_millis(20, 100);
         let delays = [0, 1, 2, 3, u32::MAX].map(|retry| backoff.delay(retry).as_millis());
         assert_eq!(delays, [20, 40, 80, 100, 100]);

@@ -1,4 +1,4 @@
-//! What an auto-renewed lock tells its owner.
+//! The events that an auto-renewed lock reports to its owner.
 
 use std::time::Duration;
 
@@ -28,7 +28,7 @@ pub enum RenewalEvent {
         key: String,
         /// What went wrong.
         error: Error,
-        /// The rest of the validity.
+        /// The remaining validity.
         remaining: Duration,
     },
     /// The lock is no longer renewed, because it has reached its [`max_hold`](crate::LockRequest::max_hold). Unless you

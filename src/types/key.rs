@@ -1,61 +1,59 @@
-//! A lock's key and the names that follow from it: its fencing counter and its release channel.
-//!
-//! Whether locks have fencing counters, and for how long those are kept.
+//! A lock's key, the names of its fencing counter and release channel, and the counter's retention.
 
 use std::{sync::Arc, time::Duration};
 
 use crate::error::{Error, Result};
 
-/// How many bytes a key may have, and as many the prefix before it.
+/// Maximum length in bytes of a key, and separately of the key prefix.
 pub(crate) const MAX_KEY_LEN: usize = 512;
 
 const FENCE_SUFFIX: &str = ":fence";
 const CHANNEL_SUFFIX: &str = ":released";
-/// What the names of channel and counter have beside that of the lock.
+/// The bytes that the channel and counter names add to the two copies of the lock's name.
 const NAMES_OVERHEAD: usize = 2 * "{}".len() + CHANNEL_SUFFIX.len() + FENCE_SUFFIX.len();
 
-/// How long a counter outlives the last use of its key, unless the caller says otherwise.
+/// How long a counter outlives the last use of its key by default.
 pub(crate) const DEFAULT_RETENTION: Duration = Duration::from_secs(24 * 60 * 60);
-/// In a simulation a day takes seconds.
+/// Lower in tests, so that the simulation can let counters expire.
 const MIN_RETENTION: Duration =
     if cfg!(test) { Duration::from_millis(500) } else { Duration::from_secs(60) };
 const MAX_RETENTION: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
-/// A key as the caller gave it, and the three names under which Redis knows it.
+/// A key as the caller gave it, and its three names in Redis: lock, fencing counter and release channel.
 #[derive(Debug)]
 pub(crate) struct Key {
-    /// As the caller gave it.
+    /// The key without the prefix.
     pub(crate) name: Arc<str>,
     /// The fencing counter, if there is one.
     pub(crate) fence: Option<Fence>,
-    /// The name of the channel, of which that of the lock is a part, and then that of the counter.
+    /// The channel name followed by the counter name, in one allocation. The lock's name is a substring of the first.
     names: Box<str>,
     channel_len: usize,
-    /// Braces make a hash tag of the lock's name, which has none.
+    /// The lock's name has no hash tag, so the other names wrap it in braces to stay in its cluster slot.
     is_braced: bool,
 }
 
 /// A lock's fencing counter.
 #[derive(Debug)]
 pub(crate) struct Fence {
-    /// How long it outlives its last use.
+    /// How long the counter outlives its last use.
     retention: Duration,
 }
 
 impl Fence {
-    /// How long it is kept from a use on that gives the lock this TTL: never less than twice that.
+    /// The counter's expiry after a command that sets the lock's TTL to `ttl`: at least twice that TTL.
     pub(crate) fn retention_for(&self, ttl: Duration) -> Duration {
         self.retention.max(2 * ttl)
     }
 
-    /// How old an attempt may be when it is granted. Once a counter has gone, nothing but the clock keeps a token above
-    /// those of before: a proposal that was paused on its way for longer than the counter lived would be below them.
+    /// The maximum age of an attempt when it is granted. Once a counter has expired, only the clock keeps new tokens
+    /// above old ones, and a proposal that was delayed for longer than the retention could be below them.
     pub(crate) fn max_attempt_age(&self) -> Duration {
         self.retention / 10
     }
 }
 
-/// Refuses a prefix that is too long.
+/// Rejects a prefix that is too long.
 pub(crate) fn check_prefix(prefix: &str) -> Result<()> {
     if prefix.len() <= MAX_KEY_LEN {
         return Ok(());
@@ -113,8 +111,8 @@ impl Key {
         if self.fence.is_some() { &self.names[self.channel_len..] } else { "" }
     }
 
-    /// A number by which the nodes are ordered for this key: FNV-1a, since every process must come to the same. Of its
-    /// last bytes, in which keys differ most, the upper half hardly knows: hence the mixing.
+    /// The sort key of `node` for this key. Uses FNV-1a, because all processes must compute the same order. Keys differ
+    /// mostly in their last bytes, which barely affect FNV's upper bits; hence the final mixing step.
     pub(crate) fn rank(&self, node: &str) -> u64 {
         let bytes = node.bytes().chain(self.lock_name().bytes());
         let hash = bytes.fold(0xcbf2_9ce4_8422_2325, |hash: u64, byte| {
@@ -123,14 +121,14 @@ impl Key {
         (hash ^ (hash >> 32)).wrapping_mul(0x9e37_79b9_7f4a_7c15)
     }
 
-    /// Whether the fencing counter shares the key's cluster slot, as it does for all but a few odd keys.
+    /// Whether the fencing counter is in the key's cluster slot. Only a `}` outside a valid hash tag prevents that.
     pub(crate) fn is_single_slot(&self) -> bool {
         self.fence.is_none() || hashed_part(self.lock_name()) == hashed_part(self.fence_name())
     }
 }
 
-/// The lock whose fencing counter has this name, if that is what it looks like: the two would get into each other's
-/// way. Whether there ever is such a lock nobody knows.
+/// If `name` has the form of a fencing counter's name, returns the lock that it would belong to. Locking `name` would
+/// collide with that counter, and there is no way to rule out that such a lock is ever used.
 fn lock_of_fence_name(name: &str) -> Option<&str> {
     let fenced_lock = name.strip_suffix(FENCE_SUFFIX)?;
     let inner =
@@ -139,7 +137,7 @@ fn lock_of_fence_name(name: &str) -> Option<&str> {
     untagged.or_else(|| hash_tag(fenced_lock).map(|_| fenced_lock))
 }
 
-/// The part between the first `{` and the first `}` behind it, if there is one and it is not empty.
+/// The part between the first `{` and the next `}`, if there is one and it is not empty.
 /// See "Hash tags" in the Redis cluster specification.
 fn hash_tag(key: &str) -> Option<&str> {
     let (_, rest) = key.split_once('{')?;
@@ -151,10 +149,10 @@ fn hashed_part(key: &str) -> &str {
     hash_tag(key).unwrap_or(key)
 }
 
-/// What is counted for a lock.
+/// Whether a lock has a fencing counter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Fencing {
-    /// How long a counter outlives the last use of its key; `None`: there is none.
+    /// How long the counter outlives the last use of its key. `None` for an unfenced lock.
     pub(crate) retention: Option<Duration>,
 }
 
@@ -164,7 +162,7 @@ impl Default for Fencing {
     }
 }
 
-/// Refuses a retention out of range.
+/// Rejects a retention that is out of range.
 pub(crate) fn check_retention(retention: Duration) -> Result<()> {
     if (MIN_RETENTION..=MAX_RETENTION).contains(&retention) {
         return Ok(());
@@ -189,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn names_follow_from_prefix_and_key() {
+    fn redis_names_derive_from_prefix_and_key() {
         let key = Key::new("app:", "job".to_owned(), Fencing::default()).unwrap();
         assert_eq!(
             [&*key.name, key.lock_name(), key.fence_name(), key.channel()],
@@ -198,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_begin_at_different_nodes() {
+    fn rank_spreads_keys_evenly_over_nodes() {
         let nodes = ["a:6379", "b:6379", "c:6379"];
         let first = |n: &u32| {
             let key = key(&format!("job:{n}"));
@@ -209,13 +207,13 @@ mod tests {
     }
 
     #[test]
-    fn a_valid_hash_tag_is_kept() {
+    fn valid_hash_tag_is_kept() {
         assert_eq!(key("a{b}c").fence_name(), "a{b}c:fence");
         assert_eq!(key("}{a}").fence_name(), "}{a}:fence");
     }
 
     #[test]
-    fn helper_keys_keep_to_the_slot_wherever_that_is_possible() {
+    fn fence_shares_slot_unless_key_has_stray_brace() {
         for name in ["a", "a{b}c", "a{b", "{", "{a}{b}", "}{a}", "{{a}}", "user:42", "é"] {
             assert!(key(name).is_single_slot(), "{name}");
         }
@@ -227,7 +225,7 @@ mod tests {
     #[cfg(feature = "cluster")]
     proptest::proptest! {
         #[test]
-        fn what_keeps_to_one_slot_does_so_by_the_clients_own_count(
+        fn is_single_slot_agrees_with_redis_rs(
             prefix in "[{}ab]{0,4}", name in "[{}ab]{1,8}|.{1,20}",
         ) {
             use redis::cluster_routing::Slot;
@@ -240,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn the_name_of_a_fencing_counter_is_refused() {
+    fn fence_name_is_rejected_as_key() {
         for (prefix, name) in [
             ("", "{k}:fence"),
             ("app:", "{k}:fence"),
@@ -258,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn what_only_resembles_a_fencing_counter_is_a_key() {
+    fn key_resembling_fence_name_is_accepted() {
         for name in
             ["k:fence", ":fence", "{k}:fences", "{k}:fence:", "{}:fence", "{:fence", "{}{a}}:fence"]
         {
@@ -267,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_names_the_lock_that_is_in_the_way() {
+    fn fence_name_error_names_conflicting_lock() {
         for (name, fenced_lock) in [("{k}:fence", "`k`"), ("a{b}c:fence", "`a{b}c`")] {
             let error = Key::new("", name.to_owned(), Fencing::default()).unwrap_err().to_string();
             assert!(error.ends_with(fenced_lock), "{error}");
@@ -278,10 +276,10 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(2_000))]
 
         #[test]
-        fn no_lock_is_anothers_counter(one in names(), other in names()) {
+        fn lock_names_never_collide_with_fence_names(one in names(), other in names()) {
             if let (Ok(one), Ok(other)) = (named(one), named(other)) {
                 prop_assert!(one.lock_name() != other.fence_name() && other.lock_name() != one.fence_name());
-                // By the rule, `k` and `{k}` have one counter between them: their tokens grow all the same.
+                // `k` and `{k}` share a counter. That is harmless: the tokens of each still increase.
                 let differ_by_braces = one.lock_name() == format!("{{{}}}", other.lock_name())
                     || other.lock_name() == format!("{{{}}}", one.lock_name());
                 prop_assert!(one.lock_name() == other.lock_name() || one.fence_name() != other.fence_name() || differ_by_braces);
@@ -289,12 +287,12 @@ mod tests {
         }
 
         #[test]
-        fn only_names_of_counters_are_refused(name in names()) {
+        fn only_fence_names_are_rejected(name in names()) {
             let is_counter_of = |lock: &str| {
                 let (open, close) = if hash_tag(lock).is_some() { ("", "") } else { ("{", "}") };
                 !lock.is_empty() && name == format!("{open}{lock}{close}:fence")
             };
-            // The name of its lock is a part of it.
+            // A counter's name contains its lock's name, so try every substring.
             let ends: Vec<_> = (0..=name.len()).filter(|&index| name.is_char_boundary(index)).collect();
             let mut parts = ends.iter().flat_map(|&from| {
                 ends.iter().filter(move |&&to| to >= from).map(move |&to| (from, to))
@@ -304,7 +302,7 @@ mod tests {
         }
     }
 
-    /// Names that are likely to get into each other's way.
+    /// Names that are likely to collide.
     fn names() -> impl Strategy<Value = String> {
         let ends = prop_oneof![Just(""), Just(":fence"), Just("}:fence"), Just(":fence}:fence")];
         ("[{}a]{0,5}", ends)

@@ -1,6 +1,4 @@
-//! Values: what callers give and get, with their limits. They do nothing and send nothing.
-//!
-//! Short lists that take no memory of their own in most cases.
+//! Value types and their validation. Nothing here does I/O.
 
 pub(crate) mod attempt_id;
 pub(crate) mod backoff;
@@ -15,8 +13,8 @@ pub(crate) mod validity;
 
 use smallvec::SmallVec;
 
-/// As many as there are nodes, or commands that go together. One of them takes no memory of its own.
+/// A list that usually has one element, which it stores without allocating.
 pub(crate) type SmallList<T> = SmallVec<[T; 1]>;
 
-/// One for each node, for a moment: most quorums have five at most.
+/// A short-lived list with an element per node. Most quorums have at most five nodes, which need no allocation.
 pub(crate) type PerNode<T> = SmallVec<[T; 5]>;

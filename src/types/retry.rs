@@ -1,4 +1,4 @@
-//! When to try again: the delays between attempts, and how many there may be.
+//! The user's retry policy: the delays between attempts, and their maximum number.
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -8,8 +8,8 @@ const MIN_DELAY: Duration = Duration::from_millis(1);
 
 /// The delays between the attempts of an [`acquire`](crate::LockRequest::acquire), and their number.
 ///
-/// Without [`max_retries`](Self::max_retries), the number of attempts has no limit. A delay of zero still pauses for 1
-/// ms. Retry number `n` is the `n`-th attempt after the first.
+/// Without [`max_retries`](Self::max_retries), the number of attempts has no limit. A delay of zero still waits for
+/// 1 ms. Retry number `n` is the `n`-th attempt after the first.
 ///
 /// ```
 /// use std::time::Duration;
@@ -91,8 +91,8 @@ impl Retry {
         self
     }
 
-    /// Limits the attempts to one plus `n` retries. Default: no limit. See [`LockRequest::retry`](crate::LockRequest::retry) for
-    /// an example.
+    /// Limits the attempts to one plus `n` retries. Default: no limit. See
+    /// [`LockRequest::retry`](crate::LockRequest::retry) for an example.
     #[must_use]
     pub const fn max_retries(mut self, n: u32) -> Self {
         self.max_retries = Some(n);
@@ -108,12 +108,12 @@ impl Retry {
         self.max_retries.is_none_or(|max| attempts <= max)
     }
 
-    /// Whether the caller bounded the retries, and so wants each of them at its time.
+    /// Whether the number of retries is limited. Each retry then follows the policy's own delay.
     pub(crate) const fn is_limited(&self) -> bool {
         self.max_retries.is_some()
     }
 
-    /// The pause before retry number `n`.
+    /// The delay before retry number `n`.
     pub(crate) fn delay(&self, n: u32) -> Duration {
         let delay = match &self.delays {
             Delays::Constant(delay) => *delay,
@@ -153,7 +153,7 @@ pub(crate) fn jitter(max: Duration) -> Duration {
 }
 
 fn exponential_delay(base: Duration, factor: f64, n: u32) -> Duration {
-    // Zero times infinity is no number.
+    // Avoid zero times infinity, which is NaN.
     if base.is_zero() {
         return base;
     }
@@ -173,13 +173,13 @@ mod tests {
     }
 
     #[test]
-    fn a_delay_that_begins_at_zero_stays_there() {
+    fn exponential_delay_with_zero_base_stays_at_minimum() {
         let retry = Retry::exponential(ms(0), 2.0, ms(1_000));
         assert_eq!([1, 2_000].map(|n| retry.delay(n)), [MIN_DELAY; 2]);
     }
 
     #[test]
-    fn jittered_delays_stay_in_their_range() {
+    fn jittered_delays_stay_in_range() {
         let retry = Retry::jittered(ms(10), ms(5));
         for n in 1..1_000 {
             assert!((ms(10)..ms(15)).contains(&retry.delay(n)));
@@ -187,14 +187,14 @@ mod tests {
     }
 
     #[test]
-    fn exponential_delays_grow_to_their_cap() {
+    fn exponential_delays_grow_to_max_delay() {
         let retry = Retry::exponential(ms(10), 2.0, ms(65));
         assert_eq!([1, 2, 3, 4, 5].map(|n| retry.delay(n)), [10, 20, 40, 65, 65].map(ms));
         assert_eq!(retry.delay(u32::MAX), ms(65));
     }
 
     #[test]
-    fn odd_factors_do_no_harm() {
+    fn invalid_factors_give_bounded_delays() {
         for factor in [f64::NAN, f64::INFINITY, -1.0, 0.0] {
             let delay = Retry::exponential(ms(10), factor, ms(65)).delay(3);
             assert!((ms(1)..=ms(65)).contains(&delay), "{factor}: {delay:?}");
@@ -202,13 +202,13 @@ mod tests {
     }
 
     #[test]
-    fn chosen_delays_start_with_the_first_retry() {
+    fn from_fn_receives_retry_number_from_one() {
         let retry = Retry::from_fn(|n| ms(7) * n);
         assert_eq!([1, 2, 3].map(|n| retry.delay(n)), [7, 14, 21].map(ms));
     }
 
     #[test]
-    fn a_zero_delay_still_pauses() {
+    fn zero_delay_is_raised_to_minimum() {
         assert_eq!(Retry::from_fn(|_| Duration::ZERO).delay(1), ms(1));
     }
 
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn retries_are_counted_after_the_first_attempt() {
+    fn max_retries_excludes_first_attempt() {
         assert!(!Retry::never().allows_retry(1));
         let two = Retry::default().max_retries(2);
         assert!(two.allows_retry(2) && !two.allows_retry(3));
@@ -236,7 +236,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn jittered_delays_are_bounded_whatever_is_asked(
+        fn jittered_delays_are_bounded_for_any_input(
             min in duration(), jitter in duration(), n in number(),
         ) {
             let delay = Retry::jittered(min, jitter).delay(n);
@@ -245,7 +245,7 @@ mod tests {
         }
 
         #[test]
-        fn exponential_delays_are_bounded_whatever_is_asked(
+        fn exponential_delays_are_bounded_for_any_input(
             base in duration(), factor: f64, max_delay in duration(), jitter in duration(), n in number(),
         ) {
             let retry = Retry::exponential(base, factor, max_delay);
@@ -264,7 +264,7 @@ mod tests {
         }
 
         #[test]
-        fn chosen_delays_are_bounded_whatever_is_chosen(
+        fn custom_delays_are_bounded_for_any_input(
             custom in duration(), jitter in duration(), n: u32,
         ) {
             let delay = Retry::from_fn(move |_| custom).with_jitter(jitter).delay(n);

@@ -1,4 +1,4 @@
-//! What a manager was built with.
+//! A manager's settings, and their validation.
 
 use std::{sync::Arc, time::Duration};
 
@@ -27,21 +27,21 @@ pub(crate) struct Settings {
     pub(crate) clock_drift: ClockDrift,
     pub(crate) node_timeout: Duration,
     pub(crate) release_timeout: Duration,
-    /// `None`: as long as the caller of an acquire waits, if that has a bound.
+    /// How long an acquire tolerates an outage. If `None`, its wait timeout applies, if it has one.
     pub(crate) outage_patience: Option<Duration>,
-    /// The longest TTL of any lock, for which a restarted node does not vote.
+    /// The maximum TTL of any lock. A restarted node does not vote for this long.
     pub(crate) restart_quarantine: Option<Duration>,
     /// How long a fencing counter outlives the last use of its key.
     pub(crate) fencing_retention: Duration,
     /// Whether locks have no fencing counters, unless the request needs one.
     pub(crate) unfenced: bool,
-    /// What people call who holds the locks, unless the request says otherwise.
+    /// The default holder name, which a request can override.
     pub(crate) holder: Option<Arc<str>>,
     pub(crate) background: Background,
 }
 
 impl Settings {
-    /// Refuses what cannot work.
+    /// Rejects invalid settings.
     pub(crate) fn check(&self) -> Result<()> {
         check_prefix(&self.key_prefix)?;
         self.clock_drift.check()?;
@@ -60,12 +60,11 @@ impl Settings {
         Ok(())
     }
 
-    /// What is counted for a lock.
     pub(crate) fn fencing(&self, is_unfenced: bool) -> Fencing {
         Fencing { retention: (!is_unfenced).then_some(self.fencing_retention) }
     }
 
-    /// Refuses a TTL out of range, or longer than a restarted node would wait.
+    /// Rejects a TTL that is out of range or exceeds the restart quarantine.
     pub(crate) fn check_ttl(&self, ttl: Duration) -> Result<()> {
         check_ttl(ttl, self.clock_drift)?;
         match self.restart_quarantine {
@@ -76,7 +75,7 @@ impl Settings {
         }
     }
 
-    /// Refuses to keep a key for longer than any lock may live.
+    /// Rejects a `min_hold` above the maximum TTL.
     pub(crate) fn check_min_hold(&self, min_hold: Duration) -> Result<()> {
         let max = self.restart_quarantine.unwrap_or(MAX_TTL);
         if min_hold <= max {
@@ -86,7 +85,7 @@ impl Settings {
     }
 }
 
-/// Refuses to remember for so long that something is done.
+/// Rejects an out-of-range duration for a done mark.
 pub(crate) fn check_keep(keep: Duration) -> Result<()> {
     if (MIN_KEEP..=MAX_KEEP).contains(&keep) {
         return Ok(());

@@ -1,31 +1,31 @@
-//! Stamps: what a random owner token tells those who only look at its lock.
+//! The stamp in a random owner token, from which `inspect` derives when a lock was acquired and how it is renewed.
 //!
-//! Of the 32 digits, 24 are random. Two say how the lock is renewed. The last six are a check of these 26 and of the second in
-//! which the lock was asked for. The fencing counter beside a lock is made from the same time, so a counter and a token that fit
-//! each other tell since when the lock is held. They do not fit where the counter is that of an earlier lock, as beside an
-//! unfenced lock or one of another library, or where it was far ahead of the holder's clock.
+//! Of the token's 32 hex digits, 24 are random and two encode the renewal schedule. The last six are a checksum of
+//! those 26 and of the second in which the lock was requested. The fencing counter is derived from the same time, so a
+//! counter that matches the checksum gives the acquisition time. It does not match if it belongs to an earlier lock (as
+//! with an unfenced lock or another library's), or if it was far ahead of the holder's clock.
 
 use std::time::Duration;
 
 pub(crate) const DIGITS: usize = 32;
 const RANDOM_DIGITS: usize = 24;
 const CHECKED_DIGITS: usize = RANDOM_DIGITS + 2;
-/// So many bits of a proposal are less than a second, or nearly so.
+/// Shifting microseconds right by this many bits gives approximate seconds (1.05 s each).
 const SECOND_BITS: u32 = 20;
-/// So many seconds the counter may have been ahead of the clock.
+/// How far the counter may have been ahead of the holder's clock for the stamp to be readable.
 const MAX_AHEAD_SECS: u64 = 60;
 const MAX_REMAINING_MS: u64 = 86_400_000;
 
-/// What is read from an owner token and the counter beside it.
+/// The information decoded from an owner token and its fencing counter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Stamp {
-    /// When the lock was asked for, by its holder's clock, in microseconds since 1970.
+    /// When the lock was requested, by its holder's clock, in microseconds since 1970.
     pub(crate) acquired_at: u64,
-    /// What the lock always has left if it is renewed in time. `None`: nothing renews it in the background.
+    /// The minimum remaining TTL if the lock is renewed on time. `None` if it is not renewed automatically.
     pub(crate) min_remaining: Option<Duration>,
 }
 
-/// Puts the stamp of a lock that is asked for with this proposal in place of the last of these random digits.
+/// Overwrites the last eight of the random `digits` with the stamp for `proposal` and `min_remaining`.
 pub(crate) fn stamp(digits: &mut [u8; DIGITS], proposal: u64, min_remaining: Option<Duration>) {
     write_hex(&mut digits[RANDOM_DIGITS..CHECKED_DIGITS], min_remaining.map_or(0, encode).into());
     let checksum = checksum(&digits[..CHECKED_DIGITS], proposal >> SECOND_BITS);
@@ -38,13 +38,13 @@ fn write_hex(digits: &mut [u8], number: u32) {
     }
 }
 
-/// Reads the stamp of an owner token's 32 digits beside this counter.
+/// Decodes the stamp in an owner token's 32 digits. Returns `None` if it does not match `counter`.
 pub(crate) fn parse(digits: &str, counter: u64) -> Option<Stamp> {
     let (digits, expected) = digits.split_at_checked(CHECKED_DIGITS)?;
     let expected = u32::from_str_radix(expected, 16).ok()?;
     let renewal_code = u8::from_str_radix(digits.get(RANDOM_DIGITS..)?, 16).ok()?;
     let latest = counter >> SECOND_BITS;
-    // A counter that was a little ahead of the holder's clock was counted up by one instead.
+    // A counter that was ahead of the proposal was incremented instead, so search backwards for the proposal's second.
     let mut seconds = (latest.saturating_sub(MAX_AHEAD_SECS)..=latest).rev();
     let proposal_second =
         seconds.find(|second| checksum(digits.as_bytes(), *second) == expected)?;
@@ -52,7 +52,7 @@ pub(crate) fn parse(digits: &str, counter: u64) -> Option<Stamp> {
     Some(Stamp { acquired_at, min_remaining: decode(renewal_code) })
 }
 
-/// FNV-1a, folded to 24 bits. It guards against chance, not against forgers, who could only mislead onlookers.
+/// FNV-1a, folded to 24 bits. Not cryptographic: a forged stamp could only mislead `inspect`, not affect a lock.
 fn checksum(digits: &[u8], second: u64) -> u32 {
     let bytes = second.to_le_bytes().into_iter().chain(digits.iter().copied());
     let hash = bytes.fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
@@ -61,7 +61,7 @@ fn checksum(digits: &[u8], second: u64) -> u32 {
     u32::try_from((hash ^ (hash >> 24) ^ (hash >> 48)) & 0xff_ffff).unwrap_or_default()
 }
 
-/// One byte for a time from 8 ms to a day, rounded down by an eighth at the most: an exponent and the three bits behind the first.
+/// Encodes 8 ms to one day in a byte, as an exponent and a three-bit mantissa. Rounds down by at most an eighth.
 fn encode(min_remaining: Duration) -> u8 {
     let ms =
         u64::try_from(min_remaining.as_millis()).unwrap_or(u64::MAX).clamp(8, MAX_REMAINING_MS);
@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stamp_is_read_beside_the_counter_that_was_proposed_with_it() {
+    fn stamp_parses_with_proposed_counter() {
         for min_remaining in [None, Some(Duration::from_secs(15))] {
             let token = stamped(&digits(), NOW, min_remaining);
             assert_eq!(token.len(), 32);
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn a_counter_that_was_a_little_ahead_tells_the_time_all_the_same() {
+    fn stamp_parses_with_counter_slightly_ahead() {
         let token = stamped(&digits(), NOW, None);
         let acquired_at = parse(&token, NOW + 30_000_000).unwrap().acquired_at;
         assert!(acquired_at.abs_diff(NOW) < 1 << SECOND_BITS, "{acquired_at}");
@@ -114,18 +114,18 @@ mod tests {
     }
 
     #[test]
-    fn other_counters_and_other_tokens_do_not_fit() {
+    fn parse_rejects_unrelated_counters_and_tokens() {
         let token = stamped(&digits(), NOW, None);
-        assert_eq!(parse(&token, NOW - 3_600_000_000), None, "that of an earlier lock");
+        assert_eq!(parse(&token, NOW - 3_600_000_000), None, "counter of an earlier lock");
         let matching = (0..1_000).filter(|_| parse(&digits(), NOW).is_some()).count();
-        assert!(matching <= 1, "{matching} of 1000 that were never stamped");
+        assert!(matching <= 1, "{matching} of 1000 unstamped tokens matched");
         for invalid in ["", "worker-7", "ääääääääääääääää", &"x".repeat(32)] {
             assert_eq!(parse(invalid, NOW), None, "{invalid}");
         }
     }
 
     #[test]
-    fn times_are_kept_to_an_eighth_and_never_rounded_up() {
+    fn encode_rounds_down_by_at_most_one_eighth() {
         assert_eq!(decode(0), None);
         for ms in [8, 9, 15, 16, 17, 999, 15_000, 20_000, 86_400_000] {
             let decoded = decode(encode(Duration::from_millis(ms))).unwrap().as_millis();

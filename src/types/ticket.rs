@@ -1,4 +1,4 @@
-//! Tickets: a lock on its way from one process to another.
+//! Tickets, which hand a lock over from one process to another.
 
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ pub struct LockTicket {
     pub(crate) owner_token: OwnerToken,
     pub(crate) fencing_token: FencingToken,
     pub(crate) ttl: Duration,
-    /// Which of the owner's locks it is. A ticket that was rebuilt does not say, nor does one of a version before b898d96.
+    /// Identifies which of the owner's locks this is. Absent from rebuilt tickets and from versions before b898d96.
     #[cfg_attr(feature = "serde", serde(default, deserialize_with = "attempt_if_any"))]
     pub(crate) attempt: Option<AttemptId>,
 }
@@ -49,7 +49,7 @@ impl LockTicket {
         Self { key: key.into(), owner_token, fencing_token, ttl, attempt: None }
     }
 
-    /// The same ticket, for the lock that this attempt became.
+    /// Sets the ID of the attempt that acquired the lock.
     pub(crate) fn with_attempt(self, attempt: AttemptId) -> Self {
         Self { attempt: Some(attempt), ..self }
     }
@@ -79,14 +79,14 @@ impl LockTicket {
     }
 }
 
-/// Formats without field names cannot tell that a field is missing: they find the end, or what is no attempt.
+/// Deserializes `attempt`. In formats without field names, a missing field shows up as end of input or invalid data.
 #[cfg(feature = "serde")]
 fn attempt_if_any<'de, D: serde::Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<AttemptId>, D::Error> {
     let has_field_names = deserializer.is_human_readable();
     match serde::Deserialize::deserialize(deserializer) {
-        // Nothing is lost: a manager that adopts a ticket without it asks the nodes.
+        // Safe to ignore: adopting a ticket without an attempt ID reads the ID from the nodes.
         Err(_) if !has_field_names => Ok(None),
         attempt => attempt,
     }

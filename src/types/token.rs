@@ -1,6 +1,7 @@
-//! Owner tokens prove ownership to Redis; fencing tokens prove to a resource who came later.
+//! Owner tokens, fencing tokens and holder names.
 //!
-//! Holder names: what people call who holds a lock. A name proves nothing, and is no secret.
+//! An owner token proves ownership to Redis. A fencing token lets the protected resource order holders. A holder name
+//! is for humans: it proves nothing and is not secret.
 
 use std::{fmt, time::Duration};
 
@@ -10,15 +11,15 @@ use crate::{
     types::stamp::{self, Stamp},
 };
 
-/// What marks are made of.
+/// The character from which marks are built. No owner token starts with it.
 const MARK: char = '\u{1}';
-/// What stands between a holder's name and the secret. The scripts know it, too.
+/// Separates the holder name from the secret. Must match the Lua scripts.
 const NAME_SEPARATOR: &str = "/\u{1}";
 
 const MAX_NAME_CHARS: usize = 64;
 const MAX_NAME_BYTES: usize = 128;
 
-/// A number per key that grows strictly from holder to holder.
+/// A number per key that strictly increases from one holder to the next.
 ///
 /// Pass it to the resource that the lock protects, and let the resource refuse a number lower than the highest that it
 /// has seen. Then even a holder that does not know that it lost the lock can do no harm (Kleppmann, "How to do
@@ -67,8 +68,8 @@ impl FencingToken {
         self.0
     }
 
-    /// Returns the number for databases, whose integers are signed (`BIGINT`). Every token of a lock fits; larger numbers,
-    /// which only [`new`](Self::new) can make, become [`i64::MAX`].
+    /// Returns the number for databases, whose integers are signed (`BIGINT`). Every token of a lock fits; larger
+    /// numbers, which only [`new`](Self::new) can make, become [`i64::MAX`].
     ///
     /// ```
     /// use redlatch::FencingToken;
@@ -126,11 +127,10 @@ impl OwnerToken {
         Self((&*random::uuid().simple().encode_lower(&mut hex)).into())
     }
 
-    /// A random token for one attempt, under the name of who holds if there is one: `{name}/`, U+0001, and the random digits.
-    /// By the U+0001 in the middle it is told from every token that somebody has chosen.
+    /// Creates a random token for one attempt. With a holder name, the form is `{name}/`, U+0001, random digits; the
+    /// U+0001 distinguishes it from tokens that callers choose.
     ///
-    /// With the fencing token that is proposed, and what the lock will always have left if it is renewed in time, it gets a
-    /// [stamp].
+    /// If there is a `proposal` for the fencing token, the digits include a [stamp] of it and of `min_remaining`.
     pub(crate) fn for_attempt(
         holder: Option<&str>,
         proposal: Option<u64>,
@@ -148,18 +148,18 @@ impl OwnerToken {
         }
     }
 
-    /// What the token says of its lock, if this counter was made with it.
+    /// Decodes the token's stamp, if it matches `counter`.
     pub(crate) fn stamp(&self, counter: FencingToken) -> Option<Stamp> {
         let secret = self.name_and_secret().map_or(&*self.0, |(_, secret)| secret);
         stamp::parse(secret, counter.get())
     }
 
-    /// Whether it has the form of those that are made here, so that hardly anybody has chosen it.
+    /// Whether the token has the form of a generated one, and so is unlikely to have been chosen by a caller.
     pub(crate) fn looks_random(&self) -> bool {
         is_random(&self.0) || self.name_and_secret().is_some()
     }
 
-    /// The name of who holds the lock, or has left it for nobody, if it was taken under one. Nothing else is taken apart.
+    /// The holder name in a generated token, even if it is marked. Other tokens are never split, as they may be secret.
     pub(crate) fn holder(&self) -> Option<&str> {
         self.name_and_secret().map(|(name, _)| name)
     }
@@ -176,8 +176,8 @@ impl OwnerToken {
     ///
     /// # Errors
     ///
-    /// [`Error::Config`] if the token is empty, longer than 256 bytes, or begins with U+0001, which marks keys that
-    /// belong to nobody.
+    /// [`Error::Config`] if the token is empty, longer than 256 bytes, or begins with U+0001, which is reserved for
+    /// marking keys that are kept or done.
     pub fn new(token: impl Into<String>) -> Result<Self> {
         let token = token.into();
         if !(1..=256).contains(&token.len()) {
@@ -198,25 +198,25 @@ impl OwnerToken {
         &self.0
     }
 
-    /// A value found under a key, no matter who wrote it: any length, bytes that are no UTF-8 replaced.
+    /// Wraps a value read from Redis, which any client may have written. Accepts any length and replaces invalid UTF-8.
     pub(crate) fn from_stored(value: &[u8]) -> Self {
         Self(String::from_utf8_lossy(value).into())
     }
 
-    /// The value of a key that this owner has released, but that is left in place under this mark, for nobody.
+    /// The value of a key that this owner has released, but that stays in place under `mark`.
     ///
-    /// No owner token begins with the mark. So the value differs from every owner's, and each command that compares the
-    /// two refuses the key by itself: nobody can extend, adopt, take over or release it.
+    /// No owner token begins with a mark, so the value matches no owner. The scripts' ordinary ownership check
+    /// therefore refuses to extend, adopt, join or release the key.
     pub(crate) fn marked(&self, mark: Mark) -> Self {
         Self([mark.prefix(), &*self.0].concat().into())
     }
 
-    /// The mark in front of a value that was found, if there is one.
+    /// The mark at the start of a stored value, if any.
     pub(crate) fn mark(&self) -> Option<Mark> {
         [Mark::Done, Mark::Kept].into_iter().find(|mark| self.0.starts_with(mark.prefix()))
     }
 
-    /// Who left a key with this value for nobody, if it was.
+    /// The owner token behind the mark, or `None` if the value is not marked.
     pub(crate) fn unmarked(&self) -> Option<Self> {
         self.0.starts_with(MARK).then(|| Self(self.0.trim_start_matches(MARK).into()))
     }
@@ -227,17 +227,17 @@ fn is_random(text: &str) -> bool {
     text.len() == uuid::fmt::Simple::LENGTH && text.bytes().all(is_hex)
 }
 
-/// As what a key is left in place for nobody.
+/// Why a released key stays in place without an owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Mark {
-    /// Until the shortest hold is over.
+    /// The lock's `min_hold` has not passed yet.
     Kept,
-    /// What was to be done under the lock is done.
+    /// The work that the lock protected is complete.
     Done,
 }
 
 impl Mark {
-    /// What stands in front of the owner token. The scripts know it, too.
+    /// The prefix in front of the owner token. Must match the Lua scripts.
     pub(crate) const fn prefix(self) -> &'static str {
         match self {
             Self::Kept => "\u{1}",
@@ -281,12 +281,12 @@ impl From<OwnerToken> for String {
     }
 }
 
-/// Refuses a name that cannot stand in an owner token, or not on a line of a log.
+/// Rejects a name that cannot be embedded in an owner token or a log line.
 pub(crate) fn check_holder_name(name: &str) -> Result<()> {
     if is_holder_name(name) {
         return Ok(());
     }
-    // Not repeated: it may be long, or write to a terminal.
+    // Do not echo the name: it may be long, or contain terminal escape sequences.
     Err(Error::config(format!(
         "a holder's name must have 1 to {MAX_NAME_CHARS} characters, at most {MAX_NAME_BYTES} bytes, and neither a control \
          character nor a slash"
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_first_eight_characters_are_shown() {
+    fn display_and_debug_show_only_first_eight_characters() {
         let token = OwnerToken::new("äöüäöüäöüäöü").unwrap();
         assert_eq!(token.to_string(), "äöüäöüäö…");
         assert_eq!(format!("{token:?}"), "OwnerToken(äöüäöüäö…)");
@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn a_named_token_shows_its_holder_and_eight_characters_of_the_secret() {
+    fn named_token_shows_holder_and_eight_characters_of_secret() {
         let token = OwnerToken::for_attempt(Some("db1-4711"), Some(7), None);
         let (name, secret) = token.as_str().split_once("/\u{1}").unwrap();
         assert_eq!((name, token.holder()), ("db1-4711", Some("db1-4711")));
@@ -330,12 +330,12 @@ mod tests {
         assert_eq!(token.to_string(), format!("db1-4711/{}…", &secret[..8]));
         assert!(!format!("{token:?}").contains(&secret[..9]));
         assert_eq!(token.marked(Mark::Kept).holder(), Some("db1-4711"));
-        assert_eq!(OwnerToken::new(token.as_str()).unwrap(), token, "it is a token like others");
+        assert_eq!(OwnerToken::new(token.as_str()).unwrap(), token, "a named token is valid input");
         assert!(OwnerToken::for_attempt(Some(&"ü".repeat(64)), None, None).as_str().len() <= 256);
     }
 
     #[test]
-    fn other_tokens_have_no_holder() {
+    fn tokens_not_in_generated_form_have_no_holder() {
         let secret = OwnerToken::random();
         let secret = secret.as_str();
         let others = [
@@ -362,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn no_token_begins_with_the_mark_of_kept_keys() {
+    fn marked_value_is_rejected_as_owner_token() {
         for mark in [Mark::Kept, Mark::Done] {
             let marked = OwnerToken::new("us").unwrap().marked(mark);
             assert!(OwnerToken::new(marked.as_str()).unwrap_err().is_config());
@@ -375,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn names_have_1_to_64_characters_and_128_bytes() {
+    fn holder_names_have_1_to_64_characters_and_at_most_128_bytes() {
         for good in ["a", "pod 7", "db1.example-4711", "Zürich", &"x".repeat(64), &"ü".repeat(64)]
         {
             assert!(check_holder_name(good).is_ok(), "{good}");

@@ -1,4 +1,4 @@
-//! How long a holder may rely on a lock: TTL, drift, and the deadline that a majority of votes supports.
+//! How long a holder may rely on a lock: TTL limits, the drift allowance, and the deadline of a majority of votes.
 
 use std::time::Duration;
 
@@ -54,12 +54,12 @@ impl ClockDrift {
         ttl.mul_f64(self.factor).saturating_add(self.floor)
     }
 
-    /// What is left of `ttl` after the allowance for a lock of that TTL.
+    /// `ttl` minus the drift allowance.
     pub(crate) fn usable(self, ttl: Duration) -> Duration {
         ttl.saturating_sub(self.allowance(ttl))
     }
 
-    /// The instant until which a vote `sent` then, with `ttl` to live at that time, may be relied on.
+    /// Until when a vote is valid, given the time at which its command was sent and the key's TTL on the node.
     pub(crate) fn deadline(self, sent_at: Instant, ttl: Duration) -> Instant {
         sent_at + self.usable(ttl)
     }
@@ -71,7 +71,7 @@ impl Default for ClockDrift {
     }
 }
 
-/// Refuses a TTL below 1 ms, above 24 h, or of which the drift allowance leaves nothing.
+/// Rejects a TTL below 1 ms, above 24 h, or no longer than the drift allowance.
 pub(crate) fn check_ttl(ttl: Duration, drift: ClockDrift) -> Result<()> {
     if ttl < MIN_TTL || ttl > MAX_TTL {
         return Err(Error::config(format!("the TTL must be from 1 ms to 24 h, not {ttl:?}")));
@@ -85,14 +85,14 @@ pub(crate) fn check_ttl(ttl: Duration, drift: ClockDrift) -> Result<()> {
     Ok(())
 }
 
-/// The TTL in whole milliseconds as Redis keeps it: rounded up, so that no key ends before its holder thinks.
+/// The TTL in whole milliseconds for Redis. Rounded up, so that the key never expires before the holder's deadline.
 pub(crate) fn millis(ttl: Duration) -> u64 {
     u64::try_from(ttl.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
 }
 
-/// The `quorum`-th largest of the votes' deadlines: until then a majority of them holds.
+/// The `quorum`-th largest of the votes' deadlines: the last instant at which a majority of votes is valid.
 ///
-/// Rules 4 and 5: a later one would rely on fewer nodes than any other majority must meet.
+/// Rules 4 and 5: any later deadline would rest on a minority, which need not overlap another client's majority.
 pub(crate) fn quorum_deadline(
     quorum: usize,
     deadlines: impl Iterator<Item = Instant>,
@@ -116,20 +116,20 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_allowance_is_taken_from_the_ttl() {
+    async fn deadline_subtracts_drift_allowance() {
         let sent_at = Instant::now();
         let deadline = ClockDrift::default().deadline(sent_at, ms(10_000));
         assert_eq!(deadline - sent_at, ms(10_000 - 100 - 2));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_vote_with_too_little_to_live_supports_nothing() {
+    async fn ttl_below_drift_allowance_gives_no_validity() {
         let sent_at = Instant::now();
         assert_eq!(ClockDrift::default().deadline(sent_at, ms(1)), sent_at);
     }
 
     #[test]
-    fn ttls_out_of_range_are_refused() {
+    fn out_of_range_ttl_is_rejected() {
         let drift = ClockDrift::new(0.0, Duration::ZERO);
         for refused in [Duration::ZERO, Duration::from_micros(999), ms(86_400_001), Duration::MAX] {
             assert!(check_ttl(refused, drift).is_err(), "{refused:?}");
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ttl_that_drift_eats_up_is_refused() {
+    fn ttl_within_drift_allowance_is_rejected() {
         assert!(check_ttl(ms(2), ClockDrift::default()).is_err());
         assert!(check_ttl(ms(3), ClockDrift::default()).is_ok());
         let all = ClockDrift::new(0.0, ms(3));
@@ -148,20 +148,20 @@ mod tests {
     }
 
     #[test]
-    fn drift_factors_out_of_range_are_refused() {
+    fn out_of_range_drift_factor_is_rejected() {
         for factor in [-0.1, 1.0, 2.0, f64::NAN, f64::INFINITY, f64::NEG_INFINITY] {
             assert!(ClockDrift::new(factor, ms(0)).check().is_err(), "{factor}");
         }
     }
 
     #[test]
-    fn redis_keeps_at_least_the_ttl() {
+    fn millis_rounds_ttl_up() {
         assert_eq!(millis(ms(7)), 7);
         assert_eq!(millis(Duration::from_micros(7_001)), 8);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_majority_supports_the_quorumth_largest_deadline() {
+    async fn quorum_deadline_is_qth_largest() {
         let start = Instant::now();
         let deadlines = || [5, 1, 9, 7].map(|n| start + ms(n)).into_iter();
         assert_eq!(quorum_deadline(3, deadlines()), Some(start + ms(5)));
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn a_quorum_is_more_than_half() {
+    fn quorum_is_more_than_half() {
         assert_eq!([1, 2, 3, 4, 5, 6].map(quorum), [1, 2, 2, 3, 3, 4]);
     }
 }
