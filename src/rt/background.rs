@@ -1,4 +1,4 @@
-//! The background: the runtime that a manager's own tasks live on.
+//! Selects the runtime for a manager's background tasks, and runs blocking calls.
 
 use std::{
     convert::Infallible,
@@ -23,15 +23,15 @@ use tokio::{
 use super::lock;
 use crate::error::{Error, Result};
 
-/// Where the tasks of a manager live: on the runtime of the first caller, or on a thread of their own, which ends
-/// with the last clone.
+/// Where a manager's tasks run: on the first caller's runtime, or on a dedicated thread that exits when the last clone
+/// is dropped.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Background(Arc<DedicatedRuntime>);
 
-/// A runtime of one thread, once it is needed.
+/// A single-threaded runtime that is started on first use.
 #[derive(Debug, Default)]
 struct DedicatedRuntime {
-    /// All tasks live there, and not only the timers of blocking calls.
+    /// All tasks run on this runtime, not only the timers of blocking calls.
     runs_all_tasks: AtomicBool,
     running: Mutex<Option<Running>>,
 }
@@ -50,7 +50,7 @@ impl Background {
         background
     }
 
-    /// Has the tasks that begin from now on live on a thread of their own.
+    /// Runs all tasks spawned from now on on the dedicated thread.
     pub(crate) fn use_dedicated_thread(&self) {
         self.0.runs_all_tasks.store(true, Ordering::Relaxed);
     }
@@ -59,7 +59,7 @@ impl Background {
         self.0.runs_all_tasks.load(Ordering::Relaxed)
     }
 
-    /// Refuses to begin what could not go on.
+    /// Fails if the dedicated runtime is required but cannot be started.
     pub(crate) fn check(&self) -> Result<()> {
         if self.is_dedicated() { self.dedicated_runtime().map(drop) } else { Ok(()) }
     }
@@ -70,7 +70,7 @@ impl Background {
         })
     }
 
-    /// The runtime for a task that begins now, if there is one.
+    /// The runtime on which to spawn a task now, if there is one.
     pub(crate) fn runtime(&self) -> Option<Handle> {
         if self.is_dedicated() {
             return self.0.runtime().ok();
@@ -78,22 +78,21 @@ impl Background {
         Handle::try_current().ok().or_else(|| self.running_runtime())
     }
 
-    /// The runtime on the thread of our own, if that runs.
+    /// The dedicated runtime, if it has been started.
     fn running_runtime(&self) -> Option<Handle> {
         lock(&self.0.running).as_ref().map(|running| running.runtime.clone())
     }
 
-    /// Lets a task of the background's begin that was woken just now, before the caller goes on and may block its thread:
-    /// on a runtime of the caller's, what a task wakes waits in a slot of its own worker, where no other worker looks for
-    /// something to do.
+    /// Lets a background task that was just woken start before the caller continues and possibly blocks its thread.
+    /// tokio puts a task woken by another task in the worker's LIFO slot, from which other workers cannot steal.
     pub(crate) async fn yield_to_tasks(&self) {
         if !self.is_dedicated() {
             yield_now().await;
         }
     }
 
-    /// Waits on this thread for a call that has its timers and connections on the thread of our own. So it ends although no
-    /// other runtime runs, or that of the caller is blocked.
+    /// Blocks this thread on `future`, whose timers and connections use the dedicated runtime. It therefore completes
+    /// even if there is no other runtime, or the caller's is blocked.
     pub(crate) fn block_on<F: Future>(&self, future: F) -> Result<F::Output> {
         let runtime = self.dedicated_runtime()?;
         let _entered = runtime.enter();
@@ -108,10 +107,10 @@ impl Background {
     }
 }
 
-/// Whether this thread runs an async task of tokio's, which must not be blocked. Every task has a budget that is used up at
-/// some time. Threads of `spawn_blocking` and `block_in_place` have none, and may be blocked.
+/// Whether this thread is running a tokio task, and so must not block. Detected by exhausting the task's cooperative
+/// budget: `spawn_blocking` and `block_in_place` threads have no budget, and may block.
 pub(crate) fn is_in_task() -> bool {
-    // Where there is no runtime there are no tasks, and using up a budget takes microseconds.
+    // Fast path: without a runtime there is no task, and exhausting the budget takes microseconds.
     if Handle::try_current().is_err() {
         return false;
     }
@@ -119,7 +118,7 @@ pub(crate) fn is_in_task() -> bool {
     (0..=u8::MAX).any(|_| pin!(consume_budget()).poll(&mut cx).is_pending())
 }
 
-/// Wakes a thread that waits for a call.
+/// Wakes the thread that is parked in `block_on`.
 struct Unpark(Thread);
 
 impl Wake for Unpark {
@@ -129,7 +128,7 @@ impl Wake for Unpark {
 }
 
 impl DedicatedRuntime {
-    /// The runtime, whose thread starts at the first use.
+    /// Returns the runtime, starting its thread on first use.
     fn runtime(&self) -> io::Result<Handle> {
         let mut running = lock(&self.running);
         let running = match &mut *running {
@@ -144,13 +143,14 @@ impl Running {
     fn start() -> io::Result<Self> {
         let (shutdown_tx, shutdown_rx) = oneshot::channel();
         let (start_tx, start) = mpsc::sync_channel(1);
-        // Made on its own thread: where it is dropped, if that cannot be started, must not be inside of another.
+        // Build the runtime on the new thread. If it were built here and the spawn failed, it might be dropped inside
+        // another runtime, which panics.
         let run = move || {
             let runtime = match Builder::new_current_thread().enable_all().build() {
                 Ok(runtime) => runtime,
                 Err(error) => return drop(start_tx.send(Err(error))),
             };
-            // The caller waits for it.
+            // Cannot fail: the caller is blocked on the receiver.
             let _sent = start_tx.send(Ok(runtime.handle().clone()));
             let _closed: Result<Infallible, _> = runtime.block_on(shutdown_rx);
             runtime.shutdown_background();

@@ -1,4 +1,4 @@
-//! The one place where time is read: monotonic time that goes on while the machine sleeps, and the wall clock for fencing and preflight.
+//! The crate's clocks: monotonic time that includes system suspend, and the wall clock for fencing and preflight.
 
 use std::{
     sync::{
@@ -16,48 +16,48 @@ static BASELINE: LazyLock<Baseline> = LazyLock::new(|| {
     loop {
         let now = Instant::now();
         let since_boot = system::since_boot();
-        // Else the thread was held up between the two.
+        // Retry if the thread was preempted between the two readings.
         if now.elapsed() < MAX_READ_GAP {
             return Baseline { now, since_boot, suspended: system::suspended(Duration::MAX) };
         }
     }
 });
 
-/// What a machine cannot sleep less than.
+/// The shortest suspend that is detected. Smaller differences are treated as noise.
 const MIN_SUSPEND: Duration = Duration::from_millis(10);
-/// What lies between two readings, unless the thread was held up.
+/// The longest gap between two consecutive clock readings, unless the thread was preempted.
 const MAX_READ_GAP: Duration = Duration::from_millis(1);
 
-/// Beyond this, in the year 2223, a clock is wrong, and the nodes' counters would soon run out of exact numbers.
+/// Caps the wall clock in the year 2223. Later values approach 2^53, beyond which Lua's numbers are not exact.
 const MAX_WALL_MICROS: u64 = 8_000_000_000_000_000;
 
-/// The present, on a time line that does not stand still while the machine is suspended.
+/// The current time, on a time line that keeps advancing while the machine is suspended.
 ///
-/// It is tokio's clock (so tests can pause it) plus the time spent asleep since boot. Every deadline of
-/// the crate lies on this line; [`to_tokio`] brings it back to the clock that timers and callers use.
+/// This is tokio's clock (so tests can pause it) plus the time spent suspended. Every lock deadline is on this time
+/// line; [`to_tokio`] converts it to the clock that timers and callers use.
 pub(crate) fn now() -> Instant {
     let now = Instant::now();
     now + suspended_at(now)
 }
 
-/// The instant on tokio's clock at which [`now`] will reach `instant`, unless the machine sleeps until then.
+/// The instant on tokio's clock at which [`now`] will reach `instant`, unless the machine is suspended before then.
 pub(crate) fn to_tokio(instant: Instant) -> Instant {
     instant.checked_sub(suspended()).unwrap_or(instant)
 }
 
-/// When to look whether `instant` has come: then, but no later than in a second, since timers stand still
-/// while the machine sleeps.
+/// When to wake up to check whether `instant` has passed. At most a second from now, because timers stop while the
+/// machine is suspended.
 pub(crate) fn wake_at(instant: Instant) -> Instant {
     to_tokio(instant).min(Instant::now() + MAX_TIMER_SLEEP)
 }
 
-/// How long this machine has been suspended since this process first asked.
+/// How long the machine has been suspended since this process first read the clock.
 fn suspended() -> Duration {
     suspended_at(Instant::now())
 }
 
-/// The same, for a caller that has just read tokio's clock. One more reading is enough as long as the machine has not slept: the
-/// clock that goes on while it does is as far ahead as before.
+/// Like [`suspended`], for a caller that has just read tokio's clock. Usually costs one more clock reading: without a
+/// new suspend, the boot clock is as far ahead of `now` as before.
 fn suspended_at(now: Instant) -> Duration {
     #[cfg(test)]
     if let Some(suspended) = crate::simulation::suspended() {
@@ -70,10 +70,10 @@ fn suspended_at(now: Instant) -> Duration {
     if system::since_boot().abs_diff(expected) < MIN_SUSPEND / 2 {
         return recorded;
     }
-    // Or the thread was held up between the readings, or a test has its own time.
+    // The machine was suspended, the thread was preempted between the readings, or a test has paused the clock.
     let slept = system::suspended(baseline.suspended + recorded).saturating_sub(baseline.suspended);
-    // The reading is a difference of two clocks and wavers a little. Once noted it stands, lest a deadline
-    // set with one reading be judged with a smaller one.
+    // `slept` is the difference of two clocks and jitters slightly. The recorded value never decreases, so that a
+    // deadline set with one reading is never compared with a smaller one.
     if slept < recorded + MIN_SUSPEND {
         return recorded;
     }
@@ -81,7 +81,7 @@ fn suspended_at(now: Instant) -> Duration {
     Duration::from_millis(RECORDED_MS.fetch_max(slept_ms, Ordering::Relaxed).max(slept_ms))
 }
 
-/// What the clocks said when this process first asked.
+/// The clock readings at first use.
 struct Baseline {
     now: Instant,
     since_boot: Duration,
@@ -96,8 +96,8 @@ mod system {
 
     use super::{MAX_READ_GAP, MIN_SUSPEND};
 
-    /// How long the machine has been suspended since it booted. What differs from `expected` is read again
-    /// until the thread was not held up between its readings.
+    /// How long the machine has been suspended since boot. A value that differs from `expected` is accepted only if the
+    /// thread was not preempted between the readings.
     pub(super) fn suspended(expected: Duration) -> Duration {
         loop {
             let before = read(ClockId::Monotonic);
@@ -110,7 +110,7 @@ mod system {
         }
     }
 
-    /// How long ago the machine booted, its sleep included.
+    /// The time since boot, including suspend.
     pub(super) fn since_boot() -> Duration {
         read(ClockId::Boottime)
     }
@@ -123,8 +123,7 @@ mod system {
     }
 }
 
-/// Other systems' monotonic clocks offer no such reading here; what a suspended machine misses there is
-/// documented as a limit of the crate.
+/// Suspend is not detected on other systems. This is a documented limitation.
 #[cfg(not(any(target_os = "linux", target_os = "android")))]
 mod system {
     use std::time::Duration;
@@ -138,7 +137,7 @@ mod system {
     }
 }
 
-/// A fencing proposal: the wall clock in microseconds since 1970, strictly growing within this process.
+/// A proposed fencing token: the wall clock in microseconds since 1970, strictly increasing within this process.
 pub(crate) fn proposal() -> u64 {
     static LAST: AtomicU64 = AtomicU64::new(0);
     #[cfg(test)]
@@ -148,7 +147,7 @@ pub(crate) fn proposal() -> u64 {
     next_proposal(&LAST, wall_micros())
 }
 
-/// The wall clock's reading, or one above the `last` proposal if that is more.
+/// Returns `wall` or `last + 1`, whichever is larger, and stores it in `last`.
 pub(crate) fn next_proposal(last: &AtomicU64, wall: u64) -> u64 {
     let last = last
         .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |last| Some(wall.max(last + 1)))
@@ -171,13 +170,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn proposals_grow_strictly() {
+    fn proposals_strictly_increase() {
         let proposals: Vec<u64> = (0..10_000).map(|_| proposal()).collect();
         assert!(proposals.windows(2).all(|pair| pair[0] < pair[1]));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn time_follows_the_paused_clock() {
+    async fn now_follows_paused_tokio_clock() {
         let before = now();
         tokio::time::advance(Duration::from_secs(3600)).await;
         assert_eq!(now() - before, Duration::from_secs(3600));

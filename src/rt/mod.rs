@@ -1,8 +1,4 @@
-//! The host: clock, randomness, tasks and mutexes, the seams at which the simulation takes over.
-//!
-//! Locking a mutex whose data no panic can leave half changed.
-//!
-//! Where tasks begin. A simulation has each of them live and die with the process that it simulates.
+//! Access to the clock, randomness, task spawning and mutexes. The simulation hooks in here to control the first three.
 
 pub(crate) mod background;
 pub(crate) mod clock;
@@ -16,14 +12,15 @@ use std::{
 
 use tokio::runtime::Handle;
 
-/// Locks, also after a panic elsewhere: critical sections here are short and finish what they begin.
+/// Locks `mutex`, ignoring poisoning: critical sections are short, and no panic can leave their data half updated.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
+/// Spawns a detached task. In the simulation, the task ends with the simulated process that spawned it.
 pub(crate) fn spawn(runtime: &Handle, task: impl Future<Output = ()> + Send + 'static) {
     #[cfg(test)]
     let task = crate::simulation::in_this_process(task);
-    // Nobody waits for a task: what it does is told to those who do by other ways.
+    // Tasks are never joined: they report their results through shared state.
     drop(runtime.spawn(task));
 }

@@ -1,4 +1,4 @@
-//! The one place where randomness comes from, so that a simulation can repeat it.
+//! The crate's only source of randomness, so that the simulation can seed it.
 
 use rand::RngExt;
 use uuid::Uuid;
@@ -12,12 +12,12 @@ pub(crate) fn unit() -> f64 {
     rand::rng().random()
 }
 
-/// A random number below `len`; 0 where there is none.
+/// A random number below `len`, or 0 if `len` is 0.
 #[expect(
     clippy::cast_possible_truncation,
     clippy::cast_sign_loss,
     clippy::cast_precision_loss,
-    reason = "lengths are small, and the product is below one of them"
+    reason = "`len` is small, and the product is in `[0, len)`"
 )]
 pub(crate) fn index(len: usize) -> usize {
     (unit() * len as f64) as usize
@@ -41,7 +41,7 @@ pub(crate) fn uuid() -> Uuid {
     Uuid::new_v4()
 }
 
-/// A generator of this thread's own that gives the same numbers for the same seed.
+/// A thread-local generator that is deterministic for a given seed.
 #[cfg(test)]
 pub(crate) mod seeded {
     use std::cell::RefCell;
@@ -52,7 +52,7 @@ pub(crate) mod seeded {
         static GENERATOR: RefCell<Option<StdRng>> = const { RefCell::new(None) };
     }
 
-    /// Takes this thread's randomness from `seed` from now on; `None`: from the system again.
+    /// Seeds this thread's randomness. `None` restores the system's generator.
     pub(crate) fn seed(seed: Option<u64>) {
         GENERATOR.set(seed.map(StdRng::seed_from_u64));
     }
@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_same_seed_gives_the_same_randomness() {
+    fn same_seed_gives_same_values() {
         let draw = || {
             seeded::seed(Some(7));
             (unit().to_bits(), uuid())

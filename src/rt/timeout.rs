@@ -1,7 +1,7 @@
-//! Silence: when a node that does not answer has had its time.
+//! Timeouts that tolerate a stalled runtime.
 //!
-//! The time is counted in parts, one after the other. Where the runtime is held up, because a thread is blocked or the machine
-//! is busy, that costs one part, however long it takes: what has arrived meanwhile is read before the next is over.
+//! A timeout is counted in consecutive slices. A stall (a blocked thread or an overloaded machine) uses up only one
+//! slice, however long it lasts, so replies that arrived during the stall are read before the next slice ends.
 
 use std::{
     future::Future,
@@ -14,10 +14,10 @@ use pin_project::pin_project;
 use tokio::time::{Instant, Sleep, sleep_until};
 
 const SLICES: u32 = 4;
-/// Instants have an end, but a wait may have none.
+/// Caps effectively infinite timeouts, which would overflow an `Instant`.
 const MAX_TIMEOUT: Duration = Duration::from_secs(86_400 * 365);
 
-/// Waits for `work`, unless it takes so long.
+/// Waits for `future`, or returns `None` after `timeout`.
 pub(crate) fn stall_tolerant_timeout<F: Future>(
     timeout: Duration,
     future: F,
@@ -25,7 +25,8 @@ pub(crate) fn stall_tolerant_timeout<F: Future>(
     timeout_with_tick(future, timeout, None, || false)
 }
 
-/// Waits for `work`, until then at the most. Whenever it has taken `longest` again, `goes_on` says whether to wait on.
+/// Waits for `future`, at most until `deadline`. Each time another `timeout` has elapsed, `keep_waiting` decides
+/// whether to continue.
 pub(crate) fn timeout_with_tick<F: Future, G: FnMut() -> bool>(
     future: F,
     timeout: Duration,
@@ -37,8 +38,7 @@ pub(crate) fn timeout_with_tick<F: Future, G: FnMut() -> bool>(
     TickTimeout { future, timer, slice, elapsed_slices: 0, deadline, keep_waiting }
 }
 
-/// Something that is waited for with one timer and without an `async` block, which would take twice the room: thousands may
-/// wait.
+/// The future behind [`timeout_with_tick`]. An `async` block would be twice as large, and thousands may be pending.
 #[pin_project]
 pub(crate) struct TickTimeout<F, G> {
     #[pin]
@@ -46,7 +46,6 @@ pub(crate) struct TickTimeout<F, G> {
     #[pin]
     timer: Sleep,
     slice: Duration,
-    /// How many are over.
     elapsed_slices: u32,
     deadline: Option<Instant>,
     keep_waiting: G,
@@ -91,14 +90,14 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     #[tokio::test(start_paused = true)]
-    async fn who_does_not_answer_has_its_time() {
+    async fn pending_future_times_out_after_timeout() {
         let started = Instant::now();
         assert_eq!(stall_tolerant_timeout(SECOND, pin!(pending::<()>())).await, None);
         assert!(started.elapsed() >= SECOND && started.elapsed() < SECOND + SECOND / 10);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_arrives_while_the_thread_is_blocked_is_in_time() {
+    async fn result_arriving_during_stall_does_not_time_out() {
         let (sender, mut receiver) = oneshot::channel();
         let blocked = async {
             advance(100 * SECOND).await;
