@@ -1,6 +1,4 @@
-//! What can go wrong: one error for the crate.
-//!
-//! What went wrong at one node.
+//! The crate's error type, the error of a single node, and the reasons for losing a lock.
 
 use std::{
     error::Error as StdError,
@@ -14,8 +12,8 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// Why a lock could not be acquired, extended, released or relied on.
 ///
-/// "Held", "unreachable", "too late", "lost" and "misconfigured" are different errors. Match on them, or decide with
-/// the `is_..` methods. Some of these also look at the last cause of [`RetriesExhausted`](Self::RetriesExhausted) and
+/// "Held", "unreachable", "too late", "lost" and "misconfigured" are different errors. Match on them, or use the
+/// `is_*` methods. Some of these also check the last cause of [`RetriesExhausted`](Self::RetriesExhausted) and
 /// [`WaitTimeout`](Self::WaitTimeout).
 ///
 /// ```
@@ -31,12 +29,12 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 /// # Ok(()) }
 /// ```
 ///
-/// # What it says
+/// # Messages
 ///
-/// The message names the key, and for an outage what went wrong at each node; [`key`](Self::key) and
-/// [`node_errors`](Self::node_errors) give the same to programs. A cause is in [`source`](std::error::Error::source), and
-/// the message has only the gist of it, so log the whole chain: with `anyhow` that is `{error:#}`. No error contains a password
-/// or an owner token.
+/// The message names the key and, for an outage, what went wrong at each node. [`key`](Self::key) and
+/// [`node_errors`](Self::node_errors) return the same information. The message only summarizes its cause, which is in
+/// [`source`](std::error::Error::source), so log the whole chain: with `anyhow` that is `{error:#}`. No error contains
+/// a password or an owner token.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
@@ -49,13 +47,13 @@ pub enum Error {
     AlreadyHeld {
         /// The lock's key.
         key: String,
-        /// The rest of the holder's TTL, if it has one: the longest that a crashed holder can block others.
+        /// The holder's remaining TTL, if it has one: the longest that a crashed holder can block others.
         retry_after: Option<Duration>,
         /// The [name](crate::LockRequest::holder) of that holder, if it has one. If several nodes report different
         /// holders, it belongs to the one in `retry_after`.
         holder: Option<String>,
-        /// Whether the key is marked as [done](crate::LockGuard::complete) rather than held. `retry_after` then says
-        /// how long this is remembered.
+        /// Whether the key is marked as [done](crate::LockGuard::complete) rather than held. `retry_after` is then the
+        /// time until the mark expires.
         is_done: bool,
     },
     /// The lock is no longer yours: it has expired, or another owner has it.
@@ -99,7 +97,7 @@ pub enum Error {
     ValidityExpired {
         /// The lock's key.
         key: String,
-        /// The TTL asked for.
+        /// The requested TTL.
         ttl: Duration,
         /// The time that the round took.
         elapsed: Duration,
@@ -179,17 +177,17 @@ impl Error {
         matches!(self.last_cause(), Self::AlreadyHeld { .. })
     }
 
-    /// Whether it is of no use to try again.
+    /// Whether retrying cannot help.
     pub(crate) const fn is_fatal(&self) -> bool {
         matches!(self, Self::Closed | Self::Config { .. })
     }
 
-    /// Whether the key is done, also as the last cause of giving up.
+    /// Whether the key is marked as done, also as the last cause.
     pub(crate) fn is_done(&self) -> bool {
         matches!(self.last_cause(), Self::AlreadyHeld { is_done: true, .. })
     }
 
-    /// Whether a majority agreed too late, also as the last cause of giving up.
+    /// Whether a majority granted the lock too late, also as the last cause.
     pub(crate) fn is_late(&self) -> bool {
         matches!(self.last_cause(), Self::ValidityExpired { .. })
     }
@@ -218,13 +216,13 @@ impl Error {
         matches!(self, Self::WaitTimeout { .. })
     }
 
-    /// Whether a setting was refused.
+    /// Whether a setting was invalid.
     #[must_use]
     pub const fn is_config(&self) -> bool {
         matches!(self, Self::Config { .. })
     }
 
-    /// The error itself, or what made an acquire give up in the end.
+    /// The error of the last attempt if an acquire gave up, or else this error.
     fn last_cause(&self) -> &Self {
         match self {
             Self::RetriesExhausted { source, .. } | Self::WaitTimeout { source, .. } => {
@@ -235,7 +233,7 @@ impl Error {
     }
 }
 
-/// Why a lock is not to be had, and who holds it, as far as that is known.
+/// Displays why a lock is not available, and its holder if known.
 struct HeldStatus<'a> {
     is_done: bool,
     holder: Option<&'a str>,
@@ -253,7 +251,7 @@ impl Display for HeldStatus<'_> {
     }
 }
 
-/// Why an acquire gave up, in a few words.
+/// Displays a short form of why an acquire gave up.
 struct ShortCause<'a>(&'a Error);
 
 impl Display for ShortCause<'_> {
@@ -277,7 +275,7 @@ impl Display for ShortCause<'_> {
     }
 }
 
-/// So many of something: one is not called many.
+/// Displays a number with a singular or plural noun.
 struct Count<N>(N, &'static str);
 
 impl<N: Display + PartialEq + From<u8>> Display for Count<N> {
@@ -288,7 +286,7 @@ impl<N: Display + PartialEq + From<u8>> Display for Count<N> {
     }
 }
 
-/// What the nodes said. One that was not waited for may be well, so that nobody is said to have failed to answer then.
+/// Displays how many nodes replied. Nodes that were not waited for may be healthy, so they do not count as failed.
 struct ReplyCounts<'a> {
     reached: usize,
     unheard: usize,
@@ -312,7 +310,7 @@ impl Display for ReplyCounts<'_> {
     }
 }
 
-/// Lists the nodes' errors: they are many, so that `source` cannot.
+/// Displays all node errors, because `source` can return only one.
 struct Causes<'a>(&'a [NodeError]);
 
 impl Display for Causes<'_> {
@@ -351,8 +349,8 @@ impl Display for LossReason {
     }
 }
 
-/// What went wrong at one node; [`source`](StdError::source) has the server's or the pool's words, and says each
-/// cause once.
+/// What went wrong at one node. [`source`](StdError::source) has the error from the server or the pool, and no cause
+/// appears twice in the chain.
 #[derive(Clone)]
 pub struct NodeError {
     pub(crate) node: Arc<str>,
@@ -360,14 +358,14 @@ pub struct NodeError {
     class: ErrorClass,
 }
 
-/// What helps against an error.
+/// Whether retrying can fix a node error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ErrorClass {
-    /// Time, as far as anybody knows.
+    /// The error may go away by itself.
     Transient,
-    /// Somebody has to do something.
+    /// The error persists until an operator fixes it.
     Permanent,
-    /// The manager was built with a wrong setting.
+    /// The manager was built with an invalid setting.
     Config,
 }
 
@@ -376,19 +374,19 @@ impl NodeError {
         Self { node: node.clone(), cause: Arc::new(cause), class: ErrorClass::Transient }
     }
 
-    /// The same, as one that is not mended by waiting.
+    /// Marks the error as one that retrying cannot fix.
     pub(crate) const fn permanent(mut self) -> Self {
         self.class = ErrorClass::Permanent;
         self
     }
 
-    /// The same, as one that comes from a wrong setting.
+    /// Marks the error as caused by an invalid setting.
     pub(crate) const fn misconfigured(mut self) -> Self {
         self.class = ErrorClass::Config;
         self
     }
 
-    /// Whether waiting does not mend it: somebody has to.
+    /// Whether retrying cannot fix the error.
     pub(crate) const fn is_permanent(&self) -> bool {
         !matches!(self.class, ErrorClass::Transient)
     }
@@ -444,7 +442,7 @@ mod tests {
     }
 
     #[test]
-    fn predicates_look_through_to_the_last_cause() {
+    fn predicates_check_last_cause() {
         let error = given_up(unavailable());
         assert!(error.is_unavailable() && error.is_timeout() && !error.is_contended());
         assert_eq!(error.node_errors()[0].node(), "a:1");
@@ -454,7 +452,7 @@ mod tests {
     }
 
     #[test]
-    fn each_error_is_what_it_is_and_nothing_else() {
+    fn each_error_matches_only_its_own_predicates() {
         let key = || "k".to_owned();
         let held =
             |is_done| Error::AlreadyHeld { key: key(), retry_after: None, holder: None, is_done };
@@ -488,7 +486,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_names_the_holder_if_it_has_a_name() {
+    fn already_held_message_includes_holder_name() {
         let held = |holder: Option<&str>, retry_after| {
             let holder = holder.map(str::to_owned);
             Error::AlreadyHeld { key: "k".into(), retry_after, holder, is_done: false }.to_string()
@@ -501,7 +499,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_name_the_key_and_the_nodes() {
+    fn unavailable_message_includes_key_and_nodes() {
         let message = unavailable().to_string();
         assert_eq!(
             message,
@@ -511,7 +509,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_count_in_english() {
+    fn messages_pluralize_counts() {
         let one = unavailable_with(1, 0, 0).to_string();
         assert!(one.contains("1 node must agree, 0 gave a usable answer (a:1: no route)"), "{one}");
         let source = Box::new(unavailable());
@@ -522,7 +520,7 @@ mod tests {
     }
 
     #[test]
-    fn who_gives_up_says_why_in_a_few_words() {
+    fn wait_timeout_message_summarizes_last_cause() {
         let held = |holder: Option<&str>, is_done| {
             let (holder, retry_after) = (holder.map(str::to_owned), Some(Duration::from_secs(9)));
             Error::AlreadyHeld { key: "k".into(), retry_after, holder, is_done }
@@ -551,7 +549,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_do_not_count_out_nodes_that_were_not_waited_for() {
+    fn unavailable_message_does_not_count_pending_nodes_as_failed() {
         let none = unavailable_with(2, 0, 2).to_string();
         assert!(none.ends_with("1 failed (a:1: no route), 2 were not waited for"), "{none}");
         let some = unavailable_with(2, 1, 1).to_string();

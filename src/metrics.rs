@@ -1,4 +1,4 @@
-//! Metrics, through the `metrics` facade. Without the feature nothing of this is left but calls of empty functions.
+//! Metrics through the `metrics` facade. Without the `metrics` feature, recording is a no-op.
 
 use std::time::Duration;
 
@@ -18,13 +18,13 @@ const WAITERS: &str = "redlatch_waiters";
 const NODE: &str = "redlatch_node_seconds";
 const NODE_FAILURES: &str = "redlatch_node_failures_total";
 
-/// What operators call locks of one kind: on every series that is about locks.
+/// The user's label for a kind of lock. Attached to every series about locks.
 pub(crate) type Label = Option<&'static str>;
 
-/// How an acquire fares. It is recorded when dropped, so that one that is given up counts too.
+/// The duration, attempts and outcome of an acquire. Recorded on drop, so that cancelled acquires count too.
 pub(crate) struct AcquireMetrics {
     pub(crate) started: Instant,
-    /// Those that were made and failed.
+    /// The number of failed attempts.
     pub(crate) attempts: u32,
     outcome: &'static str,
     label: Label,
@@ -35,7 +35,7 @@ impl AcquireMetrics {
         Self { started: Instant::now(), attempts: 0, outcome: "cancelled", label }
     }
 
-    /// Notes how it ended.
+    /// Sets the outcome to record.
     pub(crate) fn finish(&mut self, error: Option<&Error>) {
         self.outcome = match error {
             None => "acquired",
@@ -57,7 +57,7 @@ impl Drop for AcquireMetrics {
     }
 }
 
-/// Somebody waits in the local queue as long as this lives.
+/// Counts one waiter in the local queue until dropped.
 pub(crate) struct WaiterGauge {
     label: Label,
 }
@@ -75,23 +75,23 @@ impl Drop for WaiterGauge {
     }
 }
 
-/// An acquire was refused before its first attempt.
+/// Records an acquire that was rejected before its first attempt.
 pub(crate) fn record_refused(label: Label, error: &Error) {
     AcquireMetrics::start(label).finish(Some(error));
 }
 
-/// A lock is held from now on.
+/// Records that a lock was acquired.
 pub(crate) fn record_held(label: Label) {
     recorder::shift(GUARDS, [lock_label(label)], 1.0);
 }
 
-/// A guard has gone that held a lock for so long.
+/// Records that a guard was released or dropped after `held_for`.
 pub(crate) fn record_hold_ended(label: Label, held_for: Duration) {
     recorder::shift(GUARDS, [lock_label(label)], -1.0);
     recorder::sample(HOLD, [lock_label(label)], || held_for.as_secs_f64());
 }
 
-/// A lock was lost under its guard.
+/// Records that a lock was lost while its guard existed.
 pub(crate) fn record_lost(label: Label, reason: LossReason) {
     let reason = match reason {
         LossReason::Expired => "expired",
@@ -102,27 +102,27 @@ pub(crate) fn record_lost(label: Label, reason: LossReason) {
     recorder::count(LOSSES, [Some(("reason", reason)), lock_label(label)]);
 }
 
-/// A renewal was confirmed when so much of the validity was left.
+/// Records a confirmed renewal. `margin` is the validity that was left before it.
 pub(crate) fn record_renewed(label: Label, margin: Duration) {
     recorder::sample(MARGIN, [lock_label(label)], || margin.as_secs_f64());
 }
 
-/// A renewal was not confirmed.
+/// Records a renewal that no majority confirmed.
 pub(crate) fn record_renewal_failure(label: Label) {
     recorder::count(RENEWAL_FAILURES, [lock_label(label)]);
 }
 
-/// A release was not confirmed within the release timeout.
+/// Records a release that was not confirmed within the release timeout.
 pub(crate) fn record_release_failure(label: Label) {
     recorder::count(RELEASE_FAILURES, [lock_label(label)]);
 }
 
-/// A node took so long to answer.
+/// Records how long a node took to reply.
 pub(crate) fn record_node_latency(node: &str, elapsed: Duration) {
     recorder::sample(NODE, [Some(("node", node))], || elapsed.as_secs_f64());
 }
 
-/// A node has failed to answer.
+/// Records a command that failed at a node.
 pub(crate) fn record_node_failure(node: &str) {
     recorder::count(NODE_FAILURES, [Some(("node", node))]);
 }
@@ -150,7 +150,7 @@ pub fn describe_metrics() {
     describe_counter!(NODE_FAILURES, Unit::Count, "commands that failed at a node");
 }
 
-/// A name and a value that tell apart what is recorded under one name, if there is one.
+/// An optional metric label, as name and value.
 type Pair<'a> = Option<(&'static str, &'a str)>;
 
 fn lock_label(label: Label) -> Pair<'static> {

@@ -1,13 +1,13 @@
-//! The rules of locks, one step at a time, for the model in `model/` that checks them in every order of messages.
+//! A step-by-step interface to the locking logic, for the model checker in `model/`. Not part of the stable API.
 //!
-//! Nothing here is covered by the promise of compatibility. Nothing here decides anything either: an [`Attempt`] is the
-//! crate's own claim with its ballots and judges, and a [`Node`] is what the in-memory node keeps. Only the commands and
-//! answers have plain forms, which a search can compare. Times are left out: the model pauses tokio's clock.
+//! This module adds no logic: an [`Attempt`] wraps the crate's own claim, and a [`Node`] wraps the keyspace of the
+//! in-memory node. Commands and replies are converted to small values that a search can hash and compare. Times are
+//! omitted, because the model pauses tokio's clock.
 
 #![allow(
     clippy::exhaustive_enums,
     clippy::exhaustive_structs,
-    reason = "the model must know all of them"
+    reason = "the model must match on every variant and field"
 )]
 
 use std::{sync::Arc, time::Duration};
@@ -38,34 +38,34 @@ const LOCK: &str = "lock";
 const FENCE: &str = "fence";
 const TTL: Duration = Duration::from_secs(60);
 
-/// Whose a lock is: an owner, and the id of one of its attempts. An owner that is used once has no id: 0.
+/// Identifies a lock by owner and attempt ID. A random owner has the ID 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Name {
     /// The owner's letter.
     pub owner: char,
-    /// The attempt.
+    /// The attempt ID.
     pub id: u8,
 }
 
-/// A fencing counter or token. Small, since a search keeps millions of them.
+/// A fencing counter or token. Small, because a search stores millions of them.
 pub type Count = u16;
 
-/// What is asked of a node.
+/// A command to a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Ask {
     /// Take the lock, and propose this fencing token.
     Acquire(Count),
-    /// Raise the counter to what another node has told the attempt.
+    /// Raise the counter to the value that another node reported to the attempt.
     Raise(Count),
-    /// Note that the lock is held, under this token.
+    /// Mark the lock as held with this token.
     Mark(Count),
-    /// Extend the lock that is held under this token.
+    /// Extend the lock that is held with this token.
     Extend(Count),
-    /// The same, and put it back where it is gone.
+    /// Like `Extend`, but recreate a missing key.
     Heal(Count),
-    /// Confirm that the lock is there under this very token, and extend it.
+    /// Extend the lock only if its counter equals this token.
     Adopt(Count),
-    /// End the attempt, or the lock that it became.
+    /// Undo the attempt, or release the lock that it became.
     Release(Leave),
 }
 
@@ -74,58 +74,58 @@ pub enum Ask {
 pub enum Leave {
     /// The key is deleted.
     Nothing,
-    /// It stays for nobody until the lock was held for long enough.
+    /// The key stays under a mark until `min_hold` has passed.
     Kept,
-    /// It stays for nobody, since its work is done.
+    /// The key stays under a mark that records the work as done.
     Done,
 }
 
-/// What a node answers.
+/// A node's reply. Each `Count` is the node's fencing counter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Reply {
-    /// The lock was free and is the attempt's now, beside this counter.
+    /// The key was free and now belongs to this attempt.
     Granted(Count),
-    /// It was the attempt's before, beside this counter.
+    /// The key already belonged to this attempt.
     Ours(Count),
-    /// It is another's.
+    /// The key belongs to another lock.
     Refused,
-    /// There is none.
+    /// The key does not exist.
     Gone,
-    /// The attempt was released there.
+    /// The attempt was already released on this node.
     Ended,
-    /// It was released just now.
+    /// The release deleted or marked the key.
     Deleted,
-    /// There was none to release, beside this counter.
+    /// The release found no key.
     NothingLeft(Count),
-    /// There was another's, beside this counter.
+    /// The release found another lock's key.
     NotOurs(Count),
 }
 
-/// What lies at a node.
+/// The stored state of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Seen {
-    /// The counter.
+    /// The fencing counter.
     pub counter: Count,
-    /// The attempt beside the counter.
+    /// The attempt ID stored with the counter.
     pub id: u8,
-    /// Whether a guard has this very token.
+    /// Whether that attempt is marked as held with exactly this token.
     pub is_held: bool,
-    /// Who has the key.
+    /// The key's owner.
     pub owner: Option<char>,
-    /// Whether the key is there for nobody.
+    /// Whether the key is marked as kept or done.
     pub is_left: bool,
 }
 
-/// What an attempt is to do next.
+/// An attempt's next step.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Next {
-    /// Wait for more answers.
+    /// Wait for more replies.
     Wait,
-    /// Hold the lock under this token.
+    /// Hold the lock with this token.
     Hold(Count),
     /// Raise these nodes to this token.
     Raise(Count, Vec<usize>),
-    /// Give back what it has.
+    /// Release the votes received so far.
     GiveUp,
 }
 
@@ -134,7 +134,7 @@ pub enum Next {
 pub struct Node(Keyspace);
 
 impl Node {
-    /// Carries a command out.
+    /// Executes a command.
     pub fn run(&mut self, name: Name, ask: Ask) -> Reply {
         match self.0.execute(names(&owner(name), id(name)), ask.into(), clock::now()) {
             Response::Granted { token } => Reply::Granted(to_count(token)),
@@ -152,7 +152,7 @@ impl Node {
         }
     }
 
-    /// Looks what is there.
+    /// Returns the node's state.
     #[must_use]
     pub fn look(&self) -> Seen {
         let mut keyspace = self.0.clone();
@@ -170,12 +170,12 @@ impl Node {
         Seen { counter: to_count(token), id, is_held, owner, is_left }
     }
 
-    /// Loses the lock, as if its time had run out early.
+    /// Deletes the lock's key, as if it had expired early.
     pub fn lose_lock(&mut self) {
         self.0.remove_key(LOCK);
     }
 
-    /// Loses the counter, as a server does that evicts keys.
+    /// Deletes the counter, as if the server had evicted it.
     pub fn lose_counter(&mut self) {
         self.0.remove_key(FENCE);
     }
@@ -186,11 +186,11 @@ impl Node {
 pub struct Attempt(Claim);
 
 impl Attempt {
-    /// An attempt at so many nodes, for a lock of its own or (`is_adopted`) for one that another guard holds.
+    /// Creates an attempt on `nodes` nodes, for a new lock or, if `is_adopted`, for one that another guard holds.
     #[must_use]
     pub fn new(name: Name, nodes: usize, is_adopted: bool) -> Self {
-        #[expect(clippy::expect_used, reason = "the name is a good one")]
-        let key = Key::new("", LOCK.to_owned(), Fencing::default()).expect("a key");
+        #[expect(clippy::expect_used, reason = "the name is a valid constant")]
+        let key = Key::new("", LOCK.to_owned(), Fencing::default()).expect("the key is valid");
         let identity = Identity { key: Arc::new(key), owner: owner(name), id: id(name) };
         let origin = if is_adopted { Origin::Adopted } else { Origin::Own };
         let options = ClaimOptions::new(origin, None, None);
@@ -199,21 +199,21 @@ impl Attempt {
         Self(claim)
     }
 
-    /// Notes that these nodes are asked. Returns the number of the round, and which of them may be.
+    /// Starts a round that sends `ask` to `nodes`. Returns the round and the nodes to which it may be sent.
     pub fn ask(&self, nodes: &[usize], ask: Ask) -> (u32, Vec<usize>) {
         let round = self.0.begin_round(nodes.iter().copied());
         let may_send = |node: &usize| self.0.begin_send(*node, ask.into());
         (round, nodes.iter().copied().filter(may_send).collect())
     }
 
-    /// Notes what a node has answered.
+    /// Records a node's reply. Call it at most once for each command sent.
     pub fn hear(&self, node: usize, round: u32, ask: Ask, reply: Reply) {
         let request = Request { command: ask.into(), round, sent_at: clock::now() };
         let outcome = Outcome::Replied(reply.into());
         self.0.record_outcome(node, request, ConnectionId::default(), outcome).wake(&self.0);
     }
 
-    /// What a voting is to do about its votes.
+    /// Returns the attempt's next step, given its votes.
     #[must_use]
     pub fn next(&self) -> Next {
         match self.0.read(|state| state.choose_token()) {
@@ -230,25 +230,25 @@ impl Attempt {
         self.0.read(|state| state.confirmed(round))
     }
 
-    /// Holds the lock, if a majority still supports it.
+    /// Starts the lease if a majority of votes is still valid. Returns whether it did.
     #[must_use]
     pub fn hold(&self, token: Count) -> bool {
         self.0.try_hold(token.into(), TTL, Span::none())
     }
 
-    /// Whether the lock is held and, as far as its guard knows, valid.
+    /// Whether the lock is held and no loss has been detected.
     #[must_use]
     pub fn is_valid(&self) -> bool {
         self.0.check_valid().is_ok()
     }
 
-    /// The nodes to which the lock is to be put back.
+    /// Returns the nodes on which to restore the missing key.
     #[must_use]
     pub fn to_heal(&self) -> Vec<usize> {
         self.0.take_nodes_to_heal()
     }
 
-    /// Ends the attempt or the lock, and wishes to leave this. Returns the round, who is asked in it, and for what.
+    /// Withdraws the claim, requesting `leave`. Returns the release's round, nodes and command.
     #[must_use]
     pub fn release(&self, leave: Leave) -> (u32, Vec<usize>, Ask) {
         match leave {
@@ -266,13 +266,13 @@ impl Attempt {
         (round, nodes.into_iter().collect(), Ask::Release(leave))
     }
 
-    /// What its release has come to: whether the lock was its own until then.
+    /// Whether the lock was still ours when it was released, or `None` if that is undecided.
     #[must_use]
     pub fn verdict(&self) -> Option<bool> {
         self.0.release_result().map(|verdict| verdict.is_ok())
     }
 
-    /// All that is known of it. Two attempts of which the same is known behave alike.
+    /// The complete state as text. Two attempts with equal text behave identically.
     #[must_use]
     pub fn known(&self) -> String {
         self.0.read(|state| format!("{state:?}"))

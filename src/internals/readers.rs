@@ -1,14 +1,14 @@
-//! The readers of what comes from the network, for `fuzz/`. Nothing here is covered by the promise of compatibility.
+//! Entry points to the parsers of network input, for `fuzz/`. Not part of the stable API.
 
 use crate::{connection, node};
 
-/// How many bytes the first reply has that a server has sent, if it is whole.
+/// Returns the length in bytes of the first reply in `received`, if it is complete.
 #[must_use]
 pub fn reply_length(received: &[u8]) -> Option<usize> {
     connection::reply_length(received)
 }
 
-/// The fencing token and the database of a lock whose release was published, if that is what a message tells.
+/// Parses a published release notice into its fencing token and database.
 #[must_use]
 pub fn release(payload: &[u8]) -> Option<(u64, Option<i64>)> {
     node::parse_release(payload)
