@@ -1,15 +1,15 @@
-//! Whoever wants the lock: an attempt, and what drives it as `acquire` and the renewals do.
+//! A client in the model: the crate's claim, driven the way `acquire` and the renewal task drive it.
 
 use redlatch::internals::model::{Ask, Attempt, Count, Leave, Name, Next, Reply};
 
 use crate::shortcut::OmittedRule;
 
-/// What happens to a guard. Its whole life follows from these.
+/// An input to a guard. The sequence of events determines its state completely.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Event {
-    /// It begins, and asks for the lock with this proposal.
+    /// Starts acquiring the lock with this proposal.
     Acquire(Name, Count),
-    /// It begins, and wants to share the lock that has this token.
+    /// Starts adopting or joining the lock that has this token.
     Adopt(Name, Count),
     Receive {
         node: u8,
@@ -17,37 +17,37 @@ pub enum Event {
         request: Ask,
         reply: Reply,
     },
-    /// It does what its votes allow by now.
+    /// Acts on the votes received so far.
     Decide,
     /// A renewal is due.
     Extend,
-    /// The renewal has succeeded, and what is gone is put back.
+    /// Restores missing keys after a successful renewal.
     Heal,
-    /// It goes, and wishes to leave this.
+    /// Releases the lock, or cancels the attempt.
     Release(Leave),
 }
 
-/// How a guard stands.
+/// The part of a guard's state that the search can observe.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Stage {
     #[default]
     Idle,
     Acquiring {
-        /// Its votes allow something.
+        /// The votes allow holding the lock or raising counters.
         is_ready: bool,
     },
     Held {
         token: Count,
-        /// It has not heard that the lock is lost.
+        /// The guard has not detected a loss.
         is_valid: bool,
         /// A majority has confirmed the last renewal.
         is_renewed: bool,
     },
-    /// It has gone. It had this token, if ever it had the lock, and knows by now whether that was its own to the end.
+    /// `token` is set if the guard ever held the lock, and `release_ok` once the result of the release is known.
     Released { token: Option<Count>, release_ok: Option<bool> },
 }
 
-/// A command that is sent.
+/// A command that a guard sends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Outgoing {
     pub node: u8,
@@ -61,9 +61,9 @@ pub struct Guard {
     name: Name,
     nodes: usize,
     omitted: Option<OmittedRule>,
-    /// The token of the lock that it wants to share.
+    /// The token of the lock to adopt or join.
     adopt_token: Option<Count>,
-    /// The round of its last renewal, or that in which it asked to share the lock.
+    /// The round of the last renewal, or of the adoption.
     round: u32,
     token: Option<Count>,
     is_released: bool,
@@ -71,7 +71,7 @@ pub struct Guard {
 }
 
 impl Guard {
-    /// Lives through these events. Returns also what is sent at the last.
+    /// Rebuilds a guard from `events`. Also returns the commands that the last event sends.
     pub fn replay(
         events: &[Event],
         nodes: usize,
@@ -146,7 +146,7 @@ impl Guard {
         }
     }
 
-    /// Whether a majority has confirmed what it asked for last.
+    /// Whether a majority has confirmed the last renewal or the adoption.
     fn is_confirmed(&self) -> bool {
         self.round > 0 && self.attempt.confirmed(self.round) > self.nodes / 2
     }
@@ -175,7 +175,7 @@ impl Guard {
     pub fn stage(&self) -> Stage {
         match (self.is_released, self.token) {
             (true, token) => Stage::Released { token, release_ok: self.attempt.verdict() },
-            // It may give up at any time, so that this needs no reason.
+            // The search can cancel an attempt at any time, so `Next::GiveUp` needs no step of its own.
             (false, None) => Stage::Acquiring {
                 is_ready: matches!(self.next(), Next::Hold(_) | Next::Raise(..)),
             },
@@ -187,7 +187,7 @@ impl Guard {
         }
     }
 
-    /// All that is known to it: two guards that know the same live on alike.
+    /// The complete state as text. Two guards with equal fingerprints behave identically.
     pub fn fingerprint(&self) -> String {
         let Self { attempt, name, adopt_token, round, token, is_released, .. } = self;
         format!("{name:?} {adopt_token:?} {round} {token:?} {is_released} {}", attempt.known())

@@ -1,4 +1,4 @@
-//! Checks the rules of redlatch in every order of messages: `cargo run -p model`.
+//! Model checker for redlatch's safety properties under every message order: `cargo run -p model`.
 
 mod guard;
 mod memo;
@@ -30,7 +30,7 @@ fn main() -> ExitCode {
         ["--without", rule] => match OmittedRule::from_name(rule) {
             Some(shortcut) => refute(shortcut),
             None => {
-                eprintln!("there is no rule '{rule}'; these can be left out:");
+                eprintln!("unknown rule '{rule}'; the rules that can be omitted are:");
                 print_rules();
                 ExitCode::from(2)
             }
@@ -44,28 +44,28 @@ fn main() -> ExitCode {
     }
 }
 
-/// Searches these, and tells whether all rules hold.
+/// Searches `scenarios` and prints whether all properties hold.
 fn check(scenarios: Vec<world::Scenario>) -> ExitCode {
     println!("{EXPLANATION}");
     for rule in rules::ALL {
         println!("  - {rule}");
     }
-    println!("\n{:>12} {:>6} {:>8}   searched", "states", "depth", "seconds");
+    println!("\n{:>12} {:>6} {:>8}   scenario", "states", "depth", "seconds");
     let threads = available_parallelism().map_or(1, usize::from);
     let mut exit = ExitCode::SUCCESS;
     for scenario in scenarios {
         let (title, fresh) = (scenario.title, scenario.with_empty_memo());
         let report = search(scenario, threads);
         let seconds = report.elapsed.as_secs_f64();
-        let suffix = if report.is_complete { "" } else { " (not all of it)" };
+        let suffix = if report.is_complete { "" } else { " (incomplete)" };
         println!("{:>12} {:>6} {seconds:>8.1}   {title}{suffix}", report.states, report.depth);
         for rule in &report.violated {
-            println!("\nBROKEN: {rule}");
+            println!("\nVIOLATED: {rule}");
             print_steps(&shortest_counterexample(rule, &fresh).unwrap_or_default());
             exit = ExitCode::FAILURE;
         }
         if report.violated.is_empty() && report.is_complete && !report.all_acquired {
-            println!("\nThis shows nothing: not every guard can get the lock.");
+            println!("\nThe scenario is vacuous: not every guard can acquire the lock.");
             exit = ExitCode::FAILURE;
         }
     }
@@ -76,16 +76,16 @@ fn check(scenarios: Vec<world::Scenario>) -> ExitCode {
     exit
 }
 
-/// Prints what goes wrong without a rule.
+/// Prints the shortest counterexample that results from omitting a rule.
 fn refute(omitted: OmittedRule) -> ExitCode {
     let (scenario, property) = counterexample_scenario(omitted);
-    println!("Left out: {}.\n\n{}\n", omitted.rule(), scenario.describe_roles().join("\n"));
+    println!("Omitted rule: {}.\n\n{}\n", omitted.rule(), scenario.describe_roles().join("\n"));
     let Some(steps) = shortest_counterexample(property, &scenario) else {
-        println!("Nothing goes wrong: the rule may not be needed any more.");
+        println!("No counterexample found: the rule may no longer be needed.");
         return ExitCode::FAILURE;
     };
     print_steps(&steps);
-    println!("\nSo this does not hold any more: {property}.");
+    println!("\nViolated property: {property}.");
     ExitCode::SUCCESS
 }
 
@@ -102,15 +102,15 @@ fn print_rules() {
 }
 
 const EXPLANATION: &str = "\
-A few guards want one lock on three or four nodes. Each of their commands may arrive at any later time, also after its
-guard has gone, or never. Where it says so, answers are late or lost, too, commands run twice, and keys go before their
-time. The search visits every state to which that can lead.
+Several guards compete for one lock on three or four nodes. Each command may arrive arbitrarily late, even after its
+guard has been dropped, or never. Some scenarios also delay or lose replies, run commands twice, or expire keys early.
+The search visits every reachable state.
 
-What decides is redlatch's own code: its claims with their ballots and judges, and its in-memory node. There is no time
-here: the simulation (cargo test --lib simulation) has clocks, connections and the rest.
+The model runs redlatch's own claim logic and in-memory node. It does not model time: the simulation
+(cargo test --lib simulation) covers clocks and connections.
 
-In every state:";
+Properties checked in every state:";
 
 const EPILOGUE: &str = "\
-All of that holds. The code needs each of these rules for it: `cargo run -p model -- --without RULE` leaves one out, and
-prints the shortest way to the harm. `-- --deep` searches more, and wants `--release` and some gigabytes of memory.";
+All properties hold. They depend on each of the rules below: `cargo run -p model -- --without RULE` omits one and prints
+the shortest counterexample. `-- --deep` searches larger scenarios, and needs `--release` and several GB of memory.";

@@ -1,4 +1,4 @@
-//! Runs the crate's code once for each step that the search meets, and remembers where it led.
+//! Interns node and guard states and caches their transitions, so that the crate's code runs once per distinct step.
 
 use std::{
     collections::HashMap,
@@ -14,7 +14,7 @@ use crate::{
     shortcut::{self, OmittedRule},
 };
 
-/// The number of a guard or node in a certain condition.
+/// The index of an interned guard or node state.
 pub type StateId = u32;
 
 pub struct Memo {
@@ -22,7 +22,7 @@ pub struct Memo {
     omitted: Option<OmittedRule>,
     node_table: RwLock<NodeTable>,
     guard_table: RwLock<GuardTable>,
-    /// Its clock stands still: what the rules do must not depend on how long the search takes.
+    /// Has a paused clock, so that results do not depend on how long the search takes.
     runtime: Runtime,
 }
 
@@ -35,14 +35,14 @@ struct NodeTable {
 
 #[derive(Default)]
 struct GuardTable {
-    /// The shortest life that leads there.
+    /// For each state, the first sequence of events found that leads to it.
     histories: Vec<Vec<Event>>,
-    /// By a hash of all that is known to them.
+    /// State IDs by the hash of the guard's fingerprint.
     ids: HashMap<u64, StateId>,
     transitions: HashMap<(StateId, Event), Transition>,
 }
 
-/// Where an event leads a guard.
+/// The result of applying an event to a guard.
 #[derive(Clone, Debug)]
 pub struct Transition {
     pub guard: StateId,
@@ -56,8 +56,8 @@ impl Memo {
             .enable_time()
             .start_paused(true)
             .build()
-            .expect("a runtime without I/O needs nothing of the system");
-        // The first guard is none yet.
+            .expect("a runtime without I/O can always be built");
+        // State 0 is a guard that has not started.
         let guard_table = GuardTable { histories: vec![Vec::new()], ..GuardTable::default() };
         Self {
             nodes,
@@ -68,7 +68,7 @@ impl Memo {
         }
     }
 
-    /// A node whose counter stands at `counter`.
+    /// A node with no key and the fencing counter at `counter`.
     pub fn node(&self, counter: u16) -> StateId {
         let _enter = self.runtime.enter();
         let mut node = Node::default();
@@ -76,7 +76,7 @@ impl Memo {
         self.intern(node)
     }
 
-    /// Changes a node.
+    /// Returns the state that results from applying `change` to `node`.
     pub fn change(&self, node: StateId, change: impl FnOnce(&mut Node)) -> StateId {
         let _enter = self.runtime.enter();
         let mut changed = read(&self.node_table).states[node as usize].0.clone();
@@ -84,7 +84,7 @@ impl Memo {
         self.intern(changed)
     }
 
-    /// Carries a command out at a node.
+    /// Executes a command on a node.
     pub fn run(&self, node: StateId, name: Name, request: Ask) -> (StateId, Reply) {
         if let Some(step) = read(&self.node_table).transitions.get(&(node, name, request)) {
             return *step;
@@ -111,7 +111,7 @@ impl Memo {
         id
     }
 
-    /// What an event does to a guard.
+    /// Applies `event` to a guard.
     pub fn apply(&self, guard: StateId, event: Event) -> Transition {
         if let Some(step) = read(&self.guard_table).transitions.get(&(guard, event)) {
             return step.clone();
@@ -126,7 +126,7 @@ impl Memo {
     fn replay(&self, history: Vec<Event>) -> Transition {
         let _enter = self.runtime.enter();
         let (guard, sent) = Guard::replay(&history, self.nodes, self.omitted)
-            .expect("a guard begins when it acquires or adopts");
+            .expect("a guard's first event is an acquire or adopt");
         let (mut hasher, stage) = (DefaultHasher::new(), guard.stage());
         guard.fingerprint().hash(&mut hasher);
         let mut guards = write(&self.guard_table);

@@ -1,19 +1,19 @@
-//! A search may begin in the middle of a story: what has happened before.
+//! Scripted prefixes, which let a search start from a state that is several steps in.
 
 use stateright::Model;
 
 use crate::world::{Action, Actor, MAX_ACTORS, MAX_NODES, NodeSlot, Scenario, World};
 
-/// One step of the past. Of several commands under way, the first that was sent is meant.
+/// One step of a prefix. If several commands in flight match, the one sent first is used.
 #[derive(Clone, Copy, Debug)]
 pub enum ScriptedStep {
     Acquire(usize),
     Adopt(usize, usize),
-    /// A node carries out what this guard has sent to it.
+    /// `(guard, node)`: the node executes the guard's command.
     Run(usize, usize),
     Decide(usize),
     Renew(usize),
-    /// What is under way to this node is sent once more.
+    /// `(guard, node)`: the guard's command in flight to the node is duplicated.
     Repeat(usize, usize),
     Release(usize),
 }
@@ -38,7 +38,7 @@ impl ScriptedStep {
 }
 
 impl Scenario {
-    /// The worlds before the search, each with what happened next, and the one where it begins.
+    /// Returns each world of the prefix with the action taken in it, followed by the search's initial world.
     pub fn replay_prefix(&self) -> Vec<(World, Option<Action>)> {
         let mut nodes = [NodeSlot::default(); MAX_NODES];
         for (slot, counter) in nodes.iter_mut().zip(&self.counters) {
@@ -53,7 +53,7 @@ impl Scenario {
             let mut actions = Vec::new();
             self.actions(&world, &mut actions);
             let action = actions.into_iter().find(|action| step.matches(action));
-            let action = action.unwrap_or_else(|| panic!("{step:?} is not possible then"));
+            let action = action.unwrap_or_else(|| panic!("{step:?} is not enabled at this point"));
             let next = self.next_state(&world, action).unwrap_or_else(|| world.clone());
             prefix.push((std::mem::replace(&mut world, next), Some(action)));
         }

@@ -1,4 +1,4 @@
-//! What must hold in every world that can be reached.
+//! The properties that must hold in every reachable state.
 
 use stateright::Property;
 
@@ -8,15 +8,15 @@ use crate::{
 };
 
 pub const UNIQUE_TOKENS: &str = "no two locks have the same fencing token";
-pub const MONOTONIC_TOKENS: &str = "a lock that is asked for later has a higher token";
-pub const MUTUAL_EXCLUSION: &str = "one lock is held at a time";
-pub const NO_FOREIGN_WRITES: &str = "no command changes another's lock";
-pub const MARKS_NOT_REUSED: &str = "what is left for nobody is nobody's";
-pub const MAJORITY_GRANT: &str = "whoever holds a lock was given it by a majority";
+pub const MONOTONIC_TOKENS: &str = "a lock requested after another was acquired has a higher token";
+pub const MUTUAL_EXCLUSION: &str = "at most one lock is held at a time";
+pub const NO_FOREIGN_WRITES: &str = "no command modifies another attempt's lock";
+pub const MARKS_NOT_REUSED: &str = "no command takes over or deletes a kept or done key";
+pub const MAJORITY_GRANT: &str = "every held lock was granted by a majority";
 pub const SHARED_LOCK_CONSISTENT: &str =
-    "guards that share a lock have one token, and only a guard ends it";
-pub const NO_RENEWAL_AFTER_END: &str = "nobody renews a lock that has ended";
-pub const NO_LOCK_AFTER_DONE: &str = "after work was reported as done, nobody gets the lock";
+    "guards that share a lock have the same token, and only a holder can release it";
+pub const NO_RENEWAL_AFTER_END: &str = "a lock that has ended is never renewed";
+pub const NO_LOCK_AFTER_DONE: &str = "no other lock is held after the work was reported as done";
 
 pub const ALL: [&str; 9] = [
     MUTUAL_EXCLUSION,
@@ -30,8 +30,8 @@ pub const ALL: [&str; 9] = [
     NO_LOCK_AFTER_DONE,
 ];
 
-/// A search that never gets there shows nothing.
-pub const ALL_ACQUIRE: &str = "everybody gets the lock";
+/// Guards against vacuous scenarios: some reachable state must satisfy this.
+pub const ALL_ACQUIRE: &str = "every guard acquires the lock";
 
 pub fn properties(scenario: &Scenario) -> Vec<Property<Scenario>> {
     let has_counters = scenario.faults.evictions == 0;
@@ -80,7 +80,7 @@ pub fn properties(scenario: &Scenario) -> Vec<Property<Scenario>> {
     all
 }
 
-/// Whether it holds of every two that have or had the lock, in both orders.
+/// Whether `holds` is true for every ordered pair of actors that hold or held a lock.
 fn all_pairs(world: &World, holds: impl Fn(&Actor, &Actor) -> bool) -> bool {
     let mut holders = world.actors.iter().filter(|actor| actor.token().is_some());
     holders.all(|a| {
@@ -100,7 +100,7 @@ const fn is_valid(actor: &Actor) -> bool {
     matches!(actor.stage, Stage::Held { is_valid: true, .. })
 }
 
-/// Whether some guard of the lock has gone. The others hear of it when they renew it.
+/// Whether any guard of `lock` has released it. The other guards only detect that when they renew.
 fn is_released(world: &World, lock: u8) -> bool {
     let mut guards = world.actors.iter().filter(|actor| actor.lock == lock);
     guards.any(|actor| matches!(actor.stage, Stage::Released { token: Some(_), .. }))

@@ -1,4 +1,4 @@
-//! The worlds that are searched, and where each shortcut is refuted.
+//! The scenarios to search, and for each omitted rule a scenario that yields a counterexample.
 
 use redlatch::internals::model::{Count, Leave, Name};
 
@@ -15,12 +15,12 @@ const fn random_owner(owner: char, proposal: Count) -> Role {
     Role::Acquirer { name: Name { owner, id: 0 }, proposal, after: None }
 }
 
-/// An attempt of an owner that somebody has chosen.
+/// An attempt with a chosen owner token.
 const fn explicit_owner(id: u8, proposal: Count) -> Role {
     Role::Acquirer { name: Name { owner: 'a', id }, proposal, after: None }
 }
 
-/// The next attempt of the request whose first attempt is the first guard.
+/// A retry by the same request, after the attempt of guard 0.
 const fn next_attempt(id: u8) -> Role {
     Role::Acquirer { name: Name { owner: 'a', id }, proposal: 1, after: Some(0) }
 }
@@ -37,16 +37,16 @@ const HANDOVER: [Role; 2] = [explicit_owner(1, 1), ADOPTER];
 const NO_FAULTS: Faults = Faults { expiry: false, evictions: 0, repeats: 0, delays: 0 };
 const EXPIRY: Faults = Faults { expiry: true, ..NO_FAULTS };
 
-/// What the tests search.
+/// The scenarios that the tests search.
 pub fn small() -> Vec<Scenario> {
     vec![
         scenario("two owners", &OWNERS, &[0, 0, 1], NO_FAULTS),
         scenario("two attempts of one owner", &ATTEMPTS, &[0, 0, 1], NO_FAULTS),
-        scenario("a lock that is shared", &SHARED, &[0, 0, 1], NO_FAULTS),
+        scenario("shared lock", &SHARED, &[0, 0, 1], NO_FAULTS),
         Scenario {
             leaves: vec![Leave::Nothing, Leave::Kept],
             ..scenario(
-                "a lock that is handed over, or kept for a while",
+                "lock handed over by ticket, or kept for min_hold",
                 &HANDOVER,
                 &[0; 3],
                 NO_FAULTS,
@@ -55,28 +55,28 @@ pub fn small() -> Vec<Scenario> {
     ]
 }
 
-/// What is searched by default: all of it together takes less than a minute.
+/// The default scenarios, which take less than a minute in total.
 pub fn quick() -> Vec<Scenario> {
     let late = Faults { delays: 1, ..NO_FAULTS };
     let mut all = small();
     all.extend([
-        scenario("two owners; an answer is late", &OWNERS, &[0, 0, 1], late),
-        scenario("two owners; keys go early", &OWNERS, &[0; 3], EXPIRY),
+        scenario("two owners; one late reply", &OWNERS, &[0, 0, 1], late),
+        scenario("two owners; keys expire early", &OWNERS, &[0; 3], EXPIRY),
         scenario("two attempts of one request", &REQUEST, &[0, 0, 1], NO_FAULTS),
-        scenario("a lock that is shared; keys go early", &SHARED, &[0; 3], EXPIRY),
+        scenario("shared lock; keys expire early", &SHARED, &[0; 3], EXPIRY),
         Scenario {
             renewals: 1,
             prefix: SHARED_BY_TWO,
-            ..scenario("a lock that is renewed, once two share it", &SHARED, &[0; 3], NO_FAULTS)
+            ..scenario("shared lock, renewed after both guards hold it", &SHARED, &[0; 3], NO_FAULTS)
         },
         Scenario {
             leaves: vec![Leave::Nothing, Leave::Done],
-            ..scenario("work that is done once", &OWNERS, &[0; 3], NO_FAULTS)
+            ..scenario("two owners; work is marked as done", &OWNERS, &[0; 3], NO_FAULTS)
         },
         Scenario {
             prefix: HELD_ON_THREE,
             ..scenario(
-                "two owners on four nodes, once the first has the lock",
+                "two owners on four nodes, after the first has acquired",
                 &OWNERS,
                 &[0; 4],
                 NO_FAULTS,
@@ -86,28 +86,28 @@ pub fn quick() -> Vec<Scenario> {
     all
 }
 
-/// What takes longer. Not all of it is searched to the end.
+/// Larger scenarios. Some of them reach the state limit before the search completes.
 pub fn deep() -> Vec<Scenario> {
     let all_faults = Faults { repeats: 1, delays: 1, ..EXPIRY };
     let evictions = Faults { evictions: 1, ..EXPIRY };
     let joined = [explicit_owner(1, 1), explicit_owner(2, 1), JOINER];
     vec![
         scenario(
-            "two owners; an answer is late, a command runs twice, keys go early",
+            "two owners; one late reply, one duplicated command, keys expire early",
             &OWNERS,
             &[0, 0, 1],
             all_faults,
         ),
-        scenario("two attempts of one owner; keys go early", &ATTEMPTS, &[0, 0, 1], EXPIRY),
+        scenario("two attempts of one owner; keys expire early", &ATTEMPTS, &[0, 0, 1], EXPIRY),
         scenario(
-            "two attempts of one owner; keys go early, and a counter",
+            "two attempts of one owner; keys expire early, one counter is evicted",
             &ATTEMPTS,
             &[0; 3],
             evictions,
         ),
         Scenario {
             renewals: 2,
-            ..scenario("a lock that is shared and renewed", &SHARED, &[0; 3], NO_FAULTS)
+            ..scenario("shared lock with two renewals", &SHARED, &[0; 3], NO_FAULTS)
         },
         scenario(
             "two attempts of one owner, and a guard that joins one",
@@ -119,7 +119,7 @@ pub fn deep() -> Vec<Scenario> {
     ]
 }
 
-/// The lock is held on the first three nodes. The fourth has not heard of it.
+/// The lock is held on the first three nodes. The acquire has not reached the fourth.
 #[rustfmt::skip]
 const HELD_ON_THREE: &[ScriptedStep] = {
     use ScriptedStep::*;
@@ -128,7 +128,7 @@ const HELD_ON_THREE: &[ScriptedStep] = {
     ]
 };
 
-/// Two nodes have voted with different counters, so that the first is being raised. What was sent to it has a late copy.
+/// Two nodes voted with different counters, so the first is being raised. A duplicate of its acquire is in flight.
 #[rustfmt::skip]
 const RAISED_LATE: &[ScriptedStep] = {
     use ScriptedStep::*;
@@ -156,7 +156,7 @@ const SHARED_BY_TWO: &[ScriptedStep] = {
     ]
 };
 
-/// A shared lock is released, on the third node first. The other guard renews it before it hears of that.
+/// A shared lock is released, on the third node first. The other guard renews it before it detects the release.
 #[rustfmt::skip]
 const RENEWED_AFTER_RELEASE: &[ScriptedStep] = {
     use ScriptedStep::*;
@@ -167,8 +167,8 @@ const RENEWED_AFTER_RELEASE: &[ScriptedStep] = {
     ]
 };
 
-/// A lock on the first two nodes is shared. The other guard releases it on the first node alone, and somebody else gets the
-/// lock there and on the third.
+/// A lock on the first two nodes is shared. The second guard's release reaches only the first node, and another owner
+/// then acquires the lock on the first and third.
 #[rustfmt::skip]
 const REACQUIRED_BY_OTHER: &[ScriptedStep] = {
     use ScriptedStep::*;
@@ -178,7 +178,7 @@ const REACQUIRED_BY_OTHER: &[ScriptedStep] = {
     ]
 };
 
-/// Where a shortcut goes wrong, and what does not hold there any more. As little else as possible can happen.
+/// Returns a minimal scenario in which omitting the rule violates a property, and that property.
 pub fn counterexample_scenario(omitted: OmittedRule) -> (Scenario, &'static str) {
     use OmittedRule::*;
     let (roles, counters, faults, property): (&[Role], _, _, _) = match omitted {

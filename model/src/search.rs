@@ -1,4 +1,4 @@
-//! Searches a scenario, and tells what was found.
+//! Runs the breadth-first search of a scenario.
 
 use std::time::Duration;
 
@@ -7,21 +7,21 @@ use tokio::time::Instant;
 
 use crate::{rules, world::Scenario};
 
-/// What a search has come to.
+/// The result of a search.
 pub struct SearchReport {
     pub states: usize,
-    /// The most steps to a state.
+    /// The maximum number of steps to any state.
     pub depth: usize,
     pub elapsed: Duration,
-    /// The rules that do not hold.
+    /// The properties that do not hold.
     pub violated: Vec<&'static str>,
-    /// Whether that is all there are.
+    /// Whether the search finished below the state limit.
     pub is_complete: bool,
-    /// Whether it got to where every guard has had the lock. If not, it shows nothing.
+    /// Whether some state was reached in which every guard has held the lock. If not, the scenario is vacuous.
     pub all_acquired: bool,
 }
 
-/// Visits every state, unless a rule is broken.
+/// Visits every reachable state, stopping at the first violation.
 pub fn search(scenario: Scenario, threads: usize) -> SearchReport {
     let started = Instant::now();
     let checker = scenario.checker().threads(threads).finish_when(HasDiscoveries::AnyFailures);
@@ -35,10 +35,10 @@ pub fn search(scenario: Scenario, threads: usize) -> SearchReport {
     SearchReport { states, depth, elapsed: started.elapsed(), violated, is_complete, all_acquired }
 }
 
-/// After so many steps a search ends, which need some gigabytes of memory.
+/// A search stops after generating this many states, which take several GB of memory.
 const MAX_STATES: usize = 100_000_000;
 
-/// The shortest way to where a rule is broken, if there is one.
+/// The shortest trace that violates `property`, if there is one.
 pub fn shortest_counterexample(property: &'static str, scenario: &Scenario) -> Option<Vec<String>> {
     let (mut shortest, mut max_depth) = (None, None);
     loop {
@@ -47,7 +47,7 @@ pub fn shortest_counterexample(property: &'static str, scenario: &Scenario) -> O
         if let Some(max_depth) = max_depth {
             checker = checker.target_max_depth(max_depth);
         }
-        // One thread goes from the near to the far, but tells what it has found last.
+        // The search is breadth-first but reports its last discovery, so repeat it with a lower depth limit.
         let checked = checker.threads(1).spawn_bfs().join();
         let Some(path) = checked.discovery(property) else { return shortest };
         let path = path.into_vec();

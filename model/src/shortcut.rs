@@ -1,8 +1,8 @@
-//! The rules that one might leave out, each with what the others do then. All of them are known to go wrong.
+//! The rules that `--without` can omit, and how nodes and guards behave without them. Each omission is unsafe.
 
 use redlatch::internals::model::{Ask, Count, Leave, Name, Node, Reply};
 
-/// A rule that is left out.
+/// A rule that the model can omit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OmittedRule {
     ExactRaise,
@@ -26,44 +26,44 @@ impl OmittedRule {
         (
             Self::ExactRaise,
             "exact-raise",
-            "a raise to T that finds more than T does not count for T",
+            "a raise to T that finds a counter above T does not count for T",
         ),
         (
             Self::AwaitedRaise,
             "awaited-raise",
-            "a raise counts once it is answered, not once it is sent",
+            "a raise counts when its reply arrives, not when it is sent",
         ),
-        (Self::RaiseOwn, "raise-own", "a raise leaves a node alone whose key is another owner's"),
-        (Self::RaisePresent, "raise-present", "a raise does not count where the key is gone"),
+        (Self::RaiseOwn, "raise-own", "a raise is refused if another owner has the key"),
+        (Self::RaisePresent, "raise-present", "a raise does not count if the key is missing"),
         (
             Self::RaiseAttempt,
             "raise-attempt",
-            "a raise leaves a key alone that another attempt of its owner has",
+            "a raise is refused if another attempt of the same owner has the key",
         ),
-        (Self::AttemptId, "attempt-id", "each attempt of an owner has an id of its own"),
-        (Self::RequestId, "request-id", "each attempt of one request has an id of its own, too"),
-        (Self::EmptyId, "empty-id", "an empty id matches only an empty one"),
+        (Self::AttemptId, "attempt-id", "each attempt of an owner has a unique ID"),
+        (Self::RequestId, "request-id", "each retry within one request gets a new attempt ID"),
+        (Self::EmptyId, "empty-id", "an empty attempt ID matches only an empty ID"),
         (
             Self::KeptMark,
             "kept-mark",
-            "what is kept for nobody has a mark in its value, not just no id",
+            "a kept key is marked in its value, not just by clearing its attempt ID",
         ),
-        (Self::HeldMark, "held-mark", "only a lock that is marked as held is joined"),
+        (Self::HeldMark, "held-mark", "only a lock that is marked as held can be joined"),
         (Self::EndedMark, "ended-mark", "a release marks its attempt as ended"),
         (
             Self::ExactToken,
             "exact-token",
-            "a node counts for a shared lock only beside the lock's own token",
+            "a node counts for a shared lock only if its counter equals the lock's token",
         ),
         (
             Self::AdoptToken,
             "adopt-token",
-            "who takes a lock over checks its token, not just its owner",
+            "adoption checks the fencing token, not just the owner",
         ),
         (
             Self::AdoptAttempt,
             "adopt-attempt",
-            "who takes a lock over checks its attempt, not just owner and token",
+            "adoption checks the attempt ID, not just the owner and token",
         ),
     ];
 
@@ -71,16 +71,16 @@ impl OmittedRule {
         Self::ALL.iter().find(|(_, rule_name, _)| *rule_name == name).map(|(omitted, ..)| *omitted)
     }
 
-    /// The rule that is left out.
+    /// The description of the rule.
     pub fn rule(self) -> &'static str {
         Self::ALL.iter().find(|(omitted, ..)| *omitted == self).map_or("", |(_, _, rule)| rule)
     }
 }
 
-/// What a node does with a command.
+/// Executes `request` on `node`, as it would behave without the `omitted` rule.
 pub fn run(omitted: Option<OmittedRule>, node: &mut Node, name: Name, request: Ask) -> Reply {
     let seen = node.look();
-    // Whoever has the key, as the node would take it for the sender's.
+    // Running a command under the current holder's name bypasses the node's ownership check.
     let holder = seen.owner.map(|owner| Name { owner, id: seen.id });
     let own = holder.filter(|holder| holder.owner == name.owner);
     match (omitted, request) {
@@ -117,7 +117,7 @@ pub fn run(omitted: Option<OmittedRule>, node: &mut Node, name: Name, request: A
     }
 }
 
-/// What a guard takes an answer for.
+/// The reply as a guard would interpret it without the `omitted` rule.
 pub fn map_reply(omitted: Option<OmittedRule>, request: Ask, reply: Reply) -> Reply {
     match (omitted, request, reply) {
         (Some(OmittedRule::ExactRaise), Ask::Raise(token), Reply::Ours(_)) => Reply::Ours(token),
@@ -128,7 +128,7 @@ pub fn map_reply(omitted: Option<OmittedRule>, request: Ask, reply: Reply) -> Re
     }
 }
 
-/// Has a node without a key count up to this, beside no attempt: somebody had a lock there.
+/// Raises the counter of a node without a key and clears its attempt ID, by acquiring and releasing as another owner.
 pub fn set_counter(node: &mut Node, counter: Count) {
     let other = Name { owner: 'z', id: 0 };
     if counter > 0 {

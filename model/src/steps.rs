@@ -1,4 +1,4 @@
-//! What can happen next in a world, and where it leads.
+//! The model's transition relation: the actions enabled in a state, and their effects.
 
 use redlatch::internals::model::{Ask, Leave, Name, Reply};
 use stateright::{Model, Property};
@@ -104,7 +104,7 @@ impl Model for Scenario {
 }
 
 impl Scenario {
-    /// The same, with nothing remembered.
+    /// A copy of the scenario with an empty cache.
     pub fn with_empty_memo(&self) -> Self {
         Self {
             roles: self.roles.clone(),
@@ -119,7 +119,7 @@ impl Scenario {
         self.counters.len() / 2 + 1
     }
 
-    /// Whether somebody may share a lock.
+    /// Whether any actor may join or adopt a lock.
     fn is_shared(&self) -> bool {
         self.roles.iter().any(|role| !matches!(role, Role::Acquirer { .. }))
     }
@@ -176,8 +176,8 @@ impl Scenario {
         Some(())
     }
 
-    /// Whether somebody who looks at this node finds the lock that it wants to share. The crate asks a majority for it: here
-    /// one node is enough, which allows more.
+    /// Whether inspecting `node` finds the lock that actor `index` is to share. The crate requires a majority; the
+    /// model accepts a single node, which allows more behaviours.
     fn can_adopt(&self, world: &World, index: usize, node: usize) -> bool {
         let (seen, owner) = (self.memo.inspect(world.nodes[node].node), self.owner(index));
         let is_target = match self.roles[index] {
@@ -214,7 +214,7 @@ impl Scenario {
         self.apply(world, index, Event::Adopt(name, token));
     }
 
-    /// Has a guard live through an event, and sends what it sends.
+    /// Applies `event` to a guard, and adds the commands that it sends to the network.
     fn apply(&self, world: &mut World, index: usize, event: Event) {
         let actor = &mut world.actors[index];
         let (was_held, step) = (actor.token().is_some(), self.memo.apply(actor.guard, event));
@@ -229,10 +229,10 @@ impl Scenario {
         if is_released {
             actor.grants = 0;
             if !actor.marked_done {
-                // What it knows is of no use any more.
+                // The guard's state no longer matters, so reset it to merge equivalent states.
                 actor.guard = StateId::default();
             }
-            // Nobody listens to these any more.
+            // Drop the replies that can no longer affect the guard.
             world.messages.retain(|message| {
                 usize::from(message.actor) != index
                     || message.reply.is_none()
@@ -243,7 +243,7 @@ impl Scenario {
             let Outgoing { node, round, request } = *sent;
             Message { actor: index as u8, node, round, request, reply: None, is_duplicate: false }
         });
-        // The mark of a held lock is for those who want to share it.
+        // The held mark only matters to guards that join or adopt.
         let is_shared = self.is_shared();
         world
             .messages
@@ -258,21 +258,21 @@ impl Scenario {
         }
     }
 
-    /// Whether somebody listens to the answer.
+    /// Whether the reply to `message` is delivered to its guard.
     fn is_awaited(&self, world: &World, message: &Message) -> bool {
         let actor = &world.actors[usize::from(message.actor)];
         let is_released = matches!(actor.stage, Stage::Released { .. });
         match message.request {
             _ if message.is_duplicate => false,
-            // What a release comes to is of interest only for work that is done.
+            // The result of a release matters only if it marks the work as done.
             Ask::Release(_) => actor.marked_done,
-            // Renewals bring the same answers.
+            // Renewals produce the same replies.
             Ask::Mark(_) => false,
             _ => !is_released,
         }
     }
 
-    /// Has a node carry out a command. Returns the answer, if anybody listens.
+    /// Executes a command on its node. Returns the reply if it is awaited.
     fn run(&self, world: &mut World, message: Message) -> Option<Message> {
         let (index, node) = (usize::from(message.actor), usize::from(message.node));
         let (actor, slot) = (world.actors[index], world.nodes[node]);
@@ -299,7 +299,7 @@ impl Scenario {
             let grants = &mut world.actors[index].grants;
             *grants = *grants & !(1 << node) | u8::from(is_granted) << node;
         }
-        // A release may be carried out again at any time, so that it stays, unless somebody wants to know what it comes to.
+        // A release can be retried at any time, so it stays in the network unless its reply is awaited.
         let is_awaited = self.is_awaited(world, &message);
         if is_awaited || !is_release(message.request) {
             world.messages.retain(|other| *other != message);
@@ -307,7 +307,7 @@ impl Scenario {
         is_awaited.then_some(Message { reply: Some(reply), ..message })
     }
 
-    /// Whether a command has done what it must not.
+    /// The violation that executing `message` has caused, if any.
     fn find_violation(
         &self,
         world: &World,
@@ -332,7 +332,7 @@ impl Scenario {
         let mut others = world.actors.iter().enumerate().filter(|(other, _)| *other != index);
         let is_shared = others.any(|(_, other)| other.lock == slot.lock && is_wanted(other));
         if slot.lock != actor.lock {
-            // Who wants to take a lock over only proves something by this.
+            // An adopt on the wrong lock only produces a vote. `MAJORITY_GRANT` catches it if that vote is used.
             let is_adopt = matches!(message.request, Ask::Adopt(_));
             return (is_shared && !is_adopt).then_some(Violation::ForeignWrite);
         }
@@ -341,8 +341,8 @@ impl Scenario {
         (has_deleted && actor.token().is_none() && is_held).then_some(Violation::SharedLockDeleted)
     }
 
-    /// Whether a guard's lock has ended: another guard has released it on a majority, or somebody has had the next one. Where
-    /// keys go early, the next one proves nothing.
+    /// Whether the lock of `guard` has ended: a guard has released it on a majority, or a later lock was acquired. If
+    /// keys can expire early, a later lock does not prove that.
     fn has_ended(&self, world: &World, guard: &Actor) -> bool {
         world.actors.iter().filter(|other| other.token().is_some()).any(|other| {
             let is_released = other.deleted.count_ones() as usize >= self.quorum();

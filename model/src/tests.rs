@@ -5,7 +5,7 @@ use crate::{
 };
 
 #[test]
-fn the_rules_hold_in_small_worlds() {
+fn properties_hold_in_small_scenarios() {
     for scenario in scenarios::small() {
         let title = scenario.title;
         let report = search(scenario, 2);
@@ -15,13 +15,13 @@ fn the_rules_hold_in_small_worlds() {
 }
 
 #[test]
-fn no_rule_can_be_spared() {
+fn omitting_any_rule_yields_counterexample() {
     for (omitted, name, _) in OmittedRule::ALL {
         let (scenario, property) = counterexample_scenario(omitted);
         let trace = shortest_counterexample(property, &scenario);
         assert!(
             trace.is_some_and(|steps| !steps.is_empty()),
-            "without {name}, this holds: {property}"
+            "no counterexample without {name} for: {property}"
         );
     }
 }

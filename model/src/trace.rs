@@ -1,4 +1,4 @@
-//! Tells what happened, step by step.
+//! Formats a counterexample as readable steps.
 
 use redlatch::internals::model::{Ask, Leave, Name, Reply};
 
@@ -7,11 +7,11 @@ use crate::{
     world::{Action, Message, Role, Scenario, World},
 };
 
-/// Who takes part, in the order of the steps' letters.
+/// The actors' names, by index.
 const LETTERS: [char; 3] = ['A', 'B', 'C'];
 
 impl Scenario {
-    /// The steps to a world in which a rule is broken.
+    /// Describes the scenario's prefix followed by `path`, one line per step.
     pub fn format_trace(&self, path: &[(World, Option<Action>)]) -> Vec<String> {
         let mut all = self.replay_prefix();
         all.pop();
@@ -23,23 +23,23 @@ impl Scenario {
         steps.collect()
     }
 
-    /// Who takes part.
+    /// Describes each actor's role.
     pub fn describe_roles(&self) -> Vec<String> {
         let roles = LETTERS.into_iter().zip(&self.roles);
         let lines = roles.map(|(letter, role)| match *role {
             Role::Acquirer { name, after: Some(first), .. } => {
                 format!(
-                    "{letter} is the next attempt of {}'s request, of owner {}",
+                    "{letter} is the next attempt of {}'s request, with owner {}",
                     LETTERS[first], name.owner
                 )
             }
             Role::Acquirer { name: Name { owner, id: 0 }, .. } => {
-                format!("{letter} is the only attempt of owner {owner}, a random one")
+                format!("{letter} is the only attempt of random owner {owner}")
             }
             Role::Acquirer { name, .. } => {
                 format!("{letter} is an attempt of owner {}", name.owner)
             }
-            Role::Joiner { owner } => format!("{letter} shares whatever lock owner {owner} has"),
+            Role::Joiner { owner } => format!("{letter} joins any lock that owner {owner} holds"),
             Role::Adopter { source: of } => {
                 format!("{letter} has a ticket for {}'s lock", LETTERS[of])
             }
@@ -51,43 +51,43 @@ impl Scenario {
         let letter = |index: usize| LETTERS[index];
         let (index, line) = match action {
             Action::Acquire(index) => {
-                (index, format!("{} asks every node for the lock", letter(index)))
+                (index, format!("{} sends an acquire to every node", letter(index)))
             }
             Action::Adopt(index, node) => {
-                let suffix = "and asks every node to share the lock that is there";
-                (index, format!("{} looks at node {}, {suffix}", letter(index), node + 1))
+                let suffix = "and sends every node an adopt for the lock found there";
+                (index, format!("{} inspects node {}, {suffix}", letter(index), node + 1))
             }
             Action::Run(message) => (message.actor.into(), self.describe_run(before, message)),
             Action::RunLate(message) => {
-                return self.describe_run(before, message) + " (a late answer)";
+                return self.describe_run(before, message) + " (the reply is delayed)";
             }
             Action::Decide(index) => (index, format!("{} counts its votes", letter(index))),
             Action::Repeat(message) => {
                 let Message { actor, node, request, .. } = message;
                 let (letter, node) = (letter(actor.into()), node + 1);
                 return format!(
-                    "{letter}'s connection sends {} to node {node} once more",
+                    "{letter}'s connection resends {} to node {node}",
                     describe_request(request)
                 );
             }
             Action::Receive(Message { actor, node, request, reply, .. }) => {
                 let (letter, node) = (letter(actor.into()), node + 1);
                 let prefix =
-                    format!("{letter} hears node {node}'s answer to {}", describe_request(request));
+                    format!("{letter} receives node {node}'s reply to {}", describe_request(request));
                 let reply = reply.map(describe_reply).unwrap_or_default();
                 (actor.into(), format!("{prefix}: {reply}"))
             }
             Action::Renew(index) => {
-                (index, format!("{} asks every node to extend the lock", letter(index)))
+                (index, format!("{} sends a renewal to every node", letter(index)))
             }
             Action::Heal(index) => {
-                (index, format!("{} asks to put the lock back where it is gone", letter(index)))
+                (index, format!("{} sends a heal to the nodes without the key", letter(index)))
             }
             Action::Release(index, leave) => {
                 (index, format!("{} {}", letter(index), describe_release(before, index, leave)))
             }
-            Action::Expire(node) => return format!("the key at node {} goes, too early", node + 1),
-            Action::Evict(node) => return format!("node {} loses its counter", node + 1),
+            Action::Expire(node) => return format!("the key on node {} expires early", node + 1),
+            Action::Evict(node) => return format!("node {} evicts its counter", node + 1),
         };
         let (old, new) = (before.actors[index].stage, after.actors[index].stage);
         line + &describe_transition(old, new)
@@ -101,14 +101,14 @@ impl Scenario {
         });
         let (node, reply) = (node + 1, reply.unwrap_or_default());
         format!(
-            "node {node} carries out {}'s {}: {reply}",
+            "node {node} executes {}'s {}: {reply}",
             LETTERS[actor],
             describe_request(message.request)
         )
     }
 }
 
-/// What has become of a guard, if that is new.
+/// Describes a change in a guard's stage, or returns an empty string.
 fn describe_transition(old: Stage, new: Stage) -> String {
     let valid = |stage| matches!(stage, Stage::Held { is_valid: true, .. });
     match new {
@@ -117,7 +117,7 @@ fn describe_transition(old: Stage, new: Stage) -> String {
         }
         Stage::Held { .. } if valid(old) && !valid(new) => "; it has lost the lock".to_owned(),
         Stage::Released { token: None, .. } if matches!(old, Stage::Acquiring { .. }) => {
-            "; it gives back what it has".to_owned()
+            "; it releases its votes".to_owned()
         }
         _ => String::new(),
     }
@@ -125,10 +125,10 @@ fn describe_transition(old: Stage, new: Stage) -> String {
 
 fn describe_release(before: &World, index: usize, leave: Leave) -> &'static str {
     match (before.actors[index].stage, leave) {
-        (Stage::Acquiring { .. }, _) => "goes away while it asks",
+        (Stage::Acquiring { .. }, _) => "cancels its attempt",
         (_, Leave::Nothing) => "releases the lock",
-        (_, Leave::Kept) => "releases the lock, and leaves the key for nobody",
-        (_, Leave::Done) => "has done its work, and marks the key",
+        (_, Leave::Kept) => "releases the lock and marks the key as kept",
+        (_, Leave::Done) => "releases the lock and marks the key as done",
     }
 }
 
@@ -136,10 +136,10 @@ fn describe_request(request: Ask) -> String {
     match request {
         Ask::Acquire(proposal) => format!("acquire (proposing {proposal})"),
         Ask::Raise(token) => format!("raise to {token}"),
-        Ask::Mark(token) => format!("mark that {token} is held"),
-        Ask::Extend(token) => format!("renewal of {token}"),
-        Ask::Heal(token) => format!("restoring of {token}"),
-        Ask::Adopt(token) => format!("request to share {token}"),
+        Ask::Mark(token) => format!("held mark for token {token}"),
+        Ask::Extend(token) => format!("renewal of token {token}"),
+        Ask::Heal(token) => format!("heal of token {token}"),
+        Ask::Adopt(token) => format!("adopt of token {token}"),
         Ask::Release(_) => "release".to_owned(),
     }
 }
@@ -147,12 +147,12 @@ fn describe_request(request: Ask) -> String {
 fn describe_reply(reply: Reply) -> String {
     match reply {
         Reply::Granted(counter) => format!("granted, counter {counter}"),
-        Reply::Ours(counter) => format!("yours, counter {counter}"),
-        Reply::Refused => "it is another's".to_owned(),
-        Reply::Gone => "there is no lock".to_owned(),
-        Reply::Ended => "it was released".to_owned(),
+        Reply::Ours(counter) => format!("confirmed, counter {counter}"),
+        Reply::Refused => "refused, another lock has the key".to_owned(),
+        Reply::Gone => "no key".to_owned(),
+        Reply::Ended => "already released".to_owned(),
         Reply::Deleted => "deleted".to_owned(),
-        Reply::NothingLeft(_) => "there is nothing to delete".to_owned(),
-        Reply::NotOurs(_) => "not deleted, it is another's".to_owned(),
+        Reply::NothingLeft(_) => "no key to delete".to_owned(),
+        Reply::NotOurs(_) => "not deleted, another lock has the key".to_owned(),
     }
 }

@@ -1,4 +1,4 @@
-//! The world that is searched: nodes, guards, and what is on its way between them in any order.
+//! The model's state: nodes, guards, and the unordered messages in flight between them.
 
 use redlatch::internals::model::{Ask, Count, Leave, Name, Reply};
 
@@ -9,44 +9,44 @@ use crate::{
     shortcut::OmittedRule,
 };
 
-/// What is searched.
+/// The parameters of one search.
 pub struct Scenario {
     pub title: &'static str,
     pub roles: Vec<Role>,
-    /// Where the nodes' counters stand at first, one for each node.
+    /// The initial fencing counter of each node.
     pub counters: Vec<Count>,
     pub faults: Faults,
-    /// How often a guard renews its lock, all together.
+    /// The maximum number of renewals, across all guards.
     pub renewals: u8,
-    /// What a guard may leave when it goes. None goes if there is nothing.
+    /// The kinds of release that a guard may perform. If empty, guards never release or cancel.
     pub leaves: Vec<Leave>,
     pub omitted: Option<OmittedRule>,
-    /// What has happened before the search begins.
+    /// The steps taken before the search begins.
     pub prefix: &'static [ScriptedStep],
     pub memo: Memo,
 }
 
-/// What breaks, besides messages: each of these may be late, or lost.
+/// The faults to inject. Commands can always be delayed or lost.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Faults {
-    /// Keys may go at any time, as if their TTL was over early.
+    /// Keys may expire at any time.
     pub expiry: bool,
-    /// How many counters may go.
+    /// How many counters may be evicted.
     pub evictions: u8,
-    /// How many commands may be carried out twice.
+    /// How many commands may be executed twice.
     pub repeats: u8,
-    /// How many answers may be late or lost. All others are heard at once; what is done about them takes its time.
+    /// How many replies may be delayed or lost. All others are recorded at once, but may be acted on later.
     pub delays: u8,
 }
 
-/// Who takes part.
+/// What an actor does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// Takes the lock, once the guard `after` has gone.
+    /// Acquires the lock. If `after` is set, waits until that guard has released.
     Acquirer { name: Name, proposal: Count, after: Option<usize> },
-    /// Shares whatever lock its owner has.
+    /// Joins any lock that `owner` holds.
     Joiner { owner: char },
-    /// Takes the lock of this guard over, by a ticket that tells its owner and token.
+    /// Adopts the lock of guard `source`, using a ticket with its owner and token.
     Adopter { source: usize },
 }
 
@@ -54,7 +54,7 @@ pub enum Role {
 pub struct World {
     pub nodes: [NodeSlot; MAX_NODES],
     pub actors: [Actor; MAX_ACTORS],
-    /// What is under way, sorted.
+    /// The messages in flight, sorted so that equal states compare equal.
     pub messages: Vec<Message>,
     pub faults_left: Faults,
     pub renewals: u8,
@@ -67,9 +67,9 @@ pub const MAX_ACTORS: usize = 3;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct NodeSlot {
     pub node: StateId,
-    /// Whose key really lies there: the number of a lock, or 0.
+    /// Ground truth: the number of the lock whose key is on the node, or 0.
     pub lock: u8,
-    /// It lies there for nobody.
+    /// The key is marked as kept or done.
     pub is_ownerless: bool,
 }
 
@@ -78,20 +78,20 @@ pub struct Actor {
     pub guard: StateId,
     pub stage: Stage,
     pub name: Option<Name>,
-    /// Which lock it is about. A lock has the number of its taker, from 1.
+    /// The lock that the actor acquires or shares: the index of its acquirer, plus one.
     pub lock: u8,
-    /// Who had got a lock before it asked for its own.
+    /// Bit set of the actors that had acquired a lock before this one started.
     pub predecessors: u8,
-    /// The nodes where its release has found the lock, if somebody may share it.
+    /// Bit set of the nodes on which the actor's release deleted the key. Only tracked if locks can be shared.
     pub deleted: u8,
-    /// The nodes whose last answer to it was a yes while they had this very lock, until it is held.
+    /// Bit set of the nodes whose last reply was a grant while they had this lock's key. Cleared once the lock is held.
     pub grants: u8,
-    /// Its last renewal began when the lock had ended already.
+    /// The actor's last renewal began after the lock had ended.
     pub renews_ended: bool,
     pub marked_done: bool,
 }
 
-/// A command under way, or the answer to it.
+/// A command in flight, or the reply to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Message {
     pub actor: u8,
@@ -99,31 +99,31 @@ pub struct Message {
     pub round: u8,
     pub request: Ask,
     pub reply: Option<Reply>,
-    /// Nobody waits for the answer: it was sent once more.
+    /// A resent copy, whose reply is discarded.
     pub is_duplicate: bool,
 }
 
-/// What no command may do.
+/// A safety violation caused by one step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Violation {
-    /// It has changed another lock.
+    /// A command modified another lock.
     ForeignWrite,
-    /// It has taken what lies there for nobody.
+    /// A command took over or deleted a kept or done key.
     MarkReused,
-    /// It has ended a lock that others were told they share.
+    /// An attempt that never held the lock deleted it while another guard held it.
     SharedLockDeleted,
-    /// It has made a holder of somebody to whom no majority has given the lock.
+    /// A guard holds the lock although no majority granted it.
     NoMajority,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
     Acquire(usize),
-    /// Looks at this node whose lock is to be shared.
+    /// `(actor, node)`: the actor starts adopting the lock that it finds on the node.
     Adopt(usize, usize),
-    /// A node carries a command out, and the answer is heard at once.
+    /// A node executes a command, and the reply is delivered at once.
     Run(Message),
-    /// The same, but the answer takes its time.
+    /// A node executes a command, and the reply stays in flight.
     RunLate(Message),
     Repeat(Message),
     Receive(Message),
@@ -136,7 +136,7 @@ pub enum Action {
 }
 
 impl Actor {
-    /// The fencing token that it has or had.
+    /// The actor's fencing token, if it holds or held the lock.
     pub const fn token(&self) -> Option<Count> {
         match self.stage {
             Stage::Held { token, .. } => Some(token),
