@@ -163,6 +163,7 @@ impl Connection {
     /// Rules 2, 3 and 7: both steps happen under the pipeline's mutex. If the claim was withdrawn earlier, the command
     /// is rejected. If it is withdrawn later, its release is queued behind the command.
     fn enqueue(&self, pipeline: &mut Pipeline, entry: Entry) -> Result<(), SendError> {
+        debug_assert!(!pipeline.is_broken, "a broken connection would never complete the request");
         if let Some(cause) = pipeline.eligibility.excluded.clone().filter(|_| entry.is_vote()) {
             // The next connection may lead to another server.
             pipeline.retire(FailureScope::Node, &cause);
@@ -172,6 +173,7 @@ impl Connection {
             self.push(pipeline, entry);
             return Ok(());
         };
+        debug_assert!(pipeline.disconnect.is_none(), "a retired connection takes no new commands");
         let command = claim_cmd.command();
         if let Some(remaining) = pipeline.quarantine_remaining().filter(|_| command.may_grant()) {
             let quarantined = Failure::Quarantined(remaining).into();

@@ -133,11 +133,36 @@ impl Pipeline {
         }
     }
 
+    /// Asserts the invariants that hold between any two operations. Every check is O(1).
+    fn debug_assert_invariants(&self) {
+        debug_assert!(
+            !matches!(self.in_flight.front(), Some(None)),
+            "completed slots at the front must be removed"
+        );
+        debug_assert!(self.timed_out <= self.in_flight.len(), "more timeouts than requests");
+        debug_assert!(
+            self.is_broken || self.next_seq <= self.end_seq(),
+            "more requests started than enqueued"
+        );
+        debug_assert!(
+            !self.is_broken || self.disconnect.is_some(),
+            "a broken connection must be retired"
+        );
+        if let (Some(buffer), Some(Some(newest))) = (&self.buffer, self.in_flight.back()) {
+            debug_assert_eq!(
+                newest.end_offset,
+                buffer.end_offset(),
+                "the buffer must end with the newest request"
+            );
+        }
+    }
+
     /// Appends a request. If there is a write buffer, the caller must have just appended the request's bytes to it.
     pub(crate) fn push(&mut self, entry: Entry) {
         let since = entry.sent();
         let end_offset = self.buffer.as_ref().map_or(0, WriteBuffer::end_offset);
         self.in_flight.push_back(Some(Pending { entry, since, end_offset }));
+        self.debug_assert_invariants();
     }
 
     /// Writes immediately if few requests are in flight or [`FLUSH_BYTES`] are buffered. Otherwise leaves the write to
@@ -161,6 +186,7 @@ impl Pipeline {
 
     /// Writes buffered requests up to the in-flight limit.
     pub(crate) fn write(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.debug_assert_invariants();
         let write_limit = self.write_limit();
         match &mut self.buffer {
             Some(buffer) => buffer.write(write_limit, cx),
@@ -205,6 +231,7 @@ impl Pipeline {
     ///
     /// A retired connection accepts no new commands from claims, so the queue is scanned only once.
     pub(crate) fn take_needs_undo(&mut self, claim_id: u64) -> bool {
+        debug_assert!(self.disconnect.is_some(), "only a retired connection takes undos");
         let in_flight = self.in_flight.iter().flatten();
         let needs_undo = self.needs_undo.get_or_insert_with(|| {
             let claiming = in_flight.filter_map(|pending| match &pending.entry {
@@ -248,12 +275,14 @@ impl Pipeline {
 
     /// Returns the next request to hand to redis-rs, with its sequence number, and restarts its timeout.
     pub(crate) fn start_next(&mut self) -> Option<(u64, &Entry)> {
+        debug_assert!(self.buffer.is_none(), "a native connection does not use redis-rs");
         let mut index = self.index_of(self.next_seq)?;
         while self.in_flight.get(index)?.is_none() {
             index += 1;
         }
         let seq = self.first_seq + index as u64;
         self.next_seq = seq + 1;
+        self.debug_assert_invariants();
         let pending = self.in_flight.get_mut(index)?.as_mut()?;
         pending.since = clock::now();
         Some((seq, &pending.entry))
@@ -265,6 +294,10 @@ impl Pipeline {
 
     /// Removes the request with this sequence number, if it is still in flight.
     pub(crate) fn take(&mut self, seq: u64) -> Option<Entry> {
+        debug_assert!(
+            self.buffer.is_none() || seq == self.first_seq,
+            "a native connection completes requests in order"
+        );
         let index = self.index_of(seq)?;
         let pending = self.in_flight.get_mut(index)?.take();
         while let Some(None) = self.in_flight.front() {
@@ -272,6 +305,7 @@ impl Pipeline {
             self.first_seq += 1;
             self.timed_out = self.timed_out.saturating_sub(1);
         }
+        self.debug_assert_invariants();
         pending.map(|pending| pending.entry)
     }
 
@@ -296,7 +330,9 @@ impl Pipeline {
         // Drop the writer, so that the socket closes and the server sees the disconnect.
         self.buffer = None;
         self.timed_out = 0;
-        mem::take(&mut self.in_flight)
+        let in_flight = mem::take(&mut self.in_flight);
+        self.debug_assert_invariants();
+        in_flight
     }
 
     /// Whether the driver can exit: the connection is closing or retired, no caller waits for a reply, and no request
@@ -338,6 +374,7 @@ impl Pipeline {
                 self.timeouts += 1;
             }
             self.timed_out += 1;
+            self.debug_assert_invariants();
             return match &mut self.in_flight[self.timed_out - 1] {
                 Some(pending) => NextTimeout::Expired(pending),
                 None => NextTimeout::Idle,
@@ -409,6 +446,8 @@ impl WriteBuffer {
 
     /// Writes and flushes the bytes before the index `limit`.
     pub(crate) fn write(&mut self, limit: usize, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        debug_assert!(self.written <= limit, "the write limit must not move backwards");
+        debug_assert!(limit <= self.outgoing.len(), "the write limit must be inside the buffer");
         while self.written < limit {
             let rest = &self.outgoing[self.written..limit];
             match ready!(Pin::new(&mut self.writer).poll_write(cx, rest))? {

@@ -91,6 +91,11 @@ impl ConnectionState {
     /// The first request that finds the node down starts a connect and waits for it. Later requests wait too, unless
     /// the last connection failed. Then they fail fast, so that a dead node delays only one caller per back-off.
     pub(crate) fn route(&mut self, entry: Entry) -> Routing {
+        debug_assert!(
+            self.waiting.is_empty()
+                || matches!(self.phase, Phase::Connecting { .. } | Phase::Checking(_)),
+            "requests wait only during a connect or health check, or they could be overtaken"
+        );
         self.undo(&entry);
         match &self.phase {
             Phase::Up(connection) => return Routing::Ready(connection.clone(), entry),
