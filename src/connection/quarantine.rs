@@ -12,7 +12,7 @@
 //!
 //! A process that connects to a server for the first time has only the reported uptime, and trusts it. If it used its
 //! own clock instead, a short-lived process would never get a lock on any server. Such a process can therefore be
-//! misled by a clock that was set forward after the server started. `docs/promises.md` lists this limitation.
+//! misled by a clock that was set forward after the server started. `docs/choosing.md` lists this limitation.
 
 use std::{
     collections::BTreeMap,
