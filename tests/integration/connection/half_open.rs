@@ -13,13 +13,13 @@ use crate::support::{
 const IDLE: Duration = secs(300);
 
 /// Servers behind proxies that can drop connections silently.
-struct Site {
+struct ProxiedServers {
     servers: Vec<Server>,
     proxies: Vec<Proxy>,
 }
 
-impl Site {
-    fn of(nodes: usize) -> Self {
+impl ProxiedServers {
+    fn start(nodes: usize) -> Self {
         let servers = Server::start_many(nodes);
         let proxies = servers.iter().map(Proxy::start).collect();
         Self { servers, proxies }
@@ -92,12 +92,12 @@ macro_rules! behind_proxies {
         mod $fact {
             #[tokio::test]
             async fn on_one_server() {
-                super::$fact(super::Site::of(1)).await;
+                super::$fact(super::ProxiedServers::start(1)).await;
             }
 
             #[tokio::test]
             async fn on_three_servers() {
-                super::$fact(super::Site::of(3)).await;
+                super::$fact(super::ProxiedServers::start(3)).await;
             }
         }
     )+};
@@ -118,7 +118,7 @@ behind_proxies!(
     unresponsive_server_is_unavailable_after_idle_period,
 );
 
-async fn try_acquire_succeeds_after_each_idle_period(fixture: Site) {
+async fn try_acquire_succeeds_after_each_idle_period(fixture: ProxiedServers) {
     let manager = fixture.manager().await;
     for _ in 0..3 {
         fixture.is_forgotten(&manager).await;
@@ -128,14 +128,14 @@ async fn try_acquire_succeeds_after_each_idle_period(fixture: Site) {
     }
 }
 
-async fn acquire_needs_one_attempt_after_idle_period(fixture: Site) {
+async fn acquire_needs_one_attempt_after_idle_period(fixture: ProxiedServers) {
     let manager = fixture.manager().await;
     fixture.is_forgotten(&manager).await;
     let retry = redlatch::Retry::never();
     with_timeout(manager.lock("k").retry(retry).acquire()).await.unwrap().release().await.unwrap();
 }
 
-async fn extend_succeeds_after_idle_period(fixture: Site) {
+async fn extend_succeeds_after_idle_period(fixture: ProxiedServers) {
     let manager = fixture.manager().await;
     let guard = manager.lock("k").ttl(secs(3600)).await.unwrap();
     fixture.all_have_it().await;
@@ -149,7 +149,7 @@ async fn extend_succeeds_after_idle_period(fixture: Site) {
     fixture.empties().await;
 }
 
-async fn release_succeeds_after_idle_period(fixture: Site) {
+async fn release_succeeds_after_idle_period(fixture: ProxiedServers) {
     let manager =
         fixture.builder().node_timeout(secs(10)).release_timeout(secs(20)).build().unwrap();
     fixture.connect(&manager).await;
@@ -159,7 +159,7 @@ async fn release_succeeds_after_idle_period(fixture: Site) {
     fixture.empties().await;
 }
 
-async fn drop_releases_after_idle_period(fixture: Site) {
+async fn drop_releases_after_idle_period(fixture: ProxiedServers) {
     let manager = fixture.manager().await;
     let guard = manager.lock("k").ttl(secs(3600)).await.unwrap();
     fixture.is_forgotten(&manager).await;
@@ -168,7 +168,7 @@ async fn drop_releases_after_idle_period(fixture: Site) {
 }
 
 /// The release waits for the health check, and an acquire that is sent meanwhile must not overtake it.
-async fn lock_dropped_after_idle_period_can_be_reacquired_immediately(fixture: Site) {
+async fn lock_dropped_after_idle_period_can_be_reacquired_immediately(fixture: ProxiedServers) {
     let manager = fixture.manager().await;
     for _ in 0..20 {
         let guard = with_timeout(manager.lock("k").ttl(secs(3600)).try_acquire()).await.unwrap();
@@ -180,7 +180,7 @@ async fn lock_dropped_after_idle_period_can_be_reacquired_immediately(fixture: S
 }
 
 /// A release is ordered before later commands, but its future may never be polled again.
-async fn unpolled_release_does_not_block_other_commands(fixture: Site) {
+async fn unpolled_release_does_not_block_other_commands(fixture: ProxiedServers) {
     let manager = fixture.builder().node_timeout(secs(4)).build().unwrap();
     fixture.connect(&manager).await;
     let guard = with_timeout(manager.lock("k").ttl(secs(3600)).try_acquire()).await.unwrap();
@@ -194,7 +194,7 @@ async fn unpolled_release_does_not_block_other_commands(fixture: Site) {
     with_timeout(release).await.unwrap();
 }
 
-async fn renewal_survives_half_open_connections(fixture: Site) {
+async fn renewal_survives_half_open_connections(fixture: ProxiedServers) {
     let (manager, events) = (fixture.manager().await, Events::default());
     let request = manager.lock("k").ttl(secs(600)).auto_renew_every(secs(20));
     let guard = request.on_renewal(events.callback()).await.unwrap();
@@ -212,7 +212,7 @@ async fn renewal_survives_half_open_connections(fixture: Site) {
 }
 
 /// An acquire is cancelled, and its replies are lost. The keys that it set are released over new connections.
-async fn acquire_in_flight_on_half_open_connection_is_undone(fixture: Site) {
+async fn acquire_in_flight_on_half_open_connection_is_undone(fixture: ProxiedServers) {
     let manager = fixture.manager().await;
     fixture.proxies.iter().for_each(Proxy::hold_replies);
     let acquire = manager.lock("k").ttl(secs(3600)).acquire();
@@ -236,7 +236,7 @@ async fn acquire_in_flight_on_half_open_connection_is_undone(fixture: Site) {
 /// the old connection must still be undone.
 #[tokio::test]
 async fn acquire_in_flight_on_minority_is_undone_after_release_completes() {
-    let fixture = Site::of(3);
+    let fixture = ProxiedServers::start(3);
     let manager = fixture.builder().node_timeout(secs(2)).build().unwrap();
     fixture.connect(&manager).await;
     let (slow, server) = (&fixture.proxies[2], &fixture.servers[2]);
@@ -255,7 +255,7 @@ async fn acquire_in_flight_on_minority_is_undone_after_release_completes() {
     fixture.empties().await;
 }
 
-async fn idle_connection_that_passes_health_check_is_kept(fixture: Site) {
+async fn idle_connection_that_passes_health_check_is_kept(fixture: ProxiedServers) {
     let manager = fixture.manager().await;
     let connections = fixture.connections();
     for _ in 0..3 {
@@ -266,7 +266,7 @@ async fn idle_connection_that_passes_health_check_is_kept(fixture: Site) {
     assert_eq!(fixture.connections(), connections);
 }
 
-async fn concurrent_calls_replace_half_open_connection_once(fixture: Site) {
+async fn concurrent_calls_replace_half_open_connection_once(fixture: ProxiedServers) {
     let manager = fixture.manager().await;
     let connections = fixture.connections();
     fixture.is_forgotten(&manager).await;
@@ -282,7 +282,7 @@ async fn concurrent_calls_replace_half_open_connection_once(fixture: Site) {
     eventually("each connection is replaced once", async || fixture.connections() == replaced).await;
 }
 
-async fn unresponsive_server_is_unavailable_after_idle_period(fixture: Site) {
+async fn unresponsive_server_is_unavailable_after_idle_period(fixture: ProxiedServers) {
     let manager = fixture.builder().node_timeout(millis(200)).build().unwrap();
     fixture.connect(&manager).await;
     comes_to_rest(&manager).await;
@@ -311,7 +311,7 @@ async fn half_open_connection_to_distant_server_is_replaced_within_node_timeout(
 /// On a busy machine any timeout is missed occasionally, so this retries until three consecutive tries succeed. One
 /// success would prove little, because timeouts also cause a connection to be replaced now and then.
 async fn assert_replaced_within(node_timeout: Duration, distance: Duration) {
-    let fixture = Site::of(1);
+    let fixture = ProxiedServers::start(1);
     let manager = fixture.builder().node_timeout(node_timeout).build().unwrap();
     fixture.connect(&manager).await;
     fixture.proxies[0].delay_replies(distance);
@@ -332,7 +332,7 @@ async fn assert_replaced_within(node_timeout: Duration, distance: Duration) {
 /// The server's replies take longer than the health check's timeout, but arrive before a new connection is ready.
 #[tokio::test]
 async fn slow_health_check_keeps_connection() {
-    let fixture = Site::of(1);
+    let fixture = ProxiedServers::start(1);
     let manager = fixture.builder().node_timeout(secs(20)).build().unwrap();
     fixture.connect(&manager).await;
     comes_to_rest(&manager).await;
@@ -348,7 +348,7 @@ async fn slow_health_check_keeps_connection() {
 /// A lock may be held for years, so retired connections must not accumulate.
 #[tokio::test]
 async fn lock_held_through_many_stalls_does_not_leak_connections() {
-    let (fixture, events) = (Site::of(1), Events::default());
+    let (fixture, events) = (ProxiedServers::start(1), Events::default());
     let manager = fixture.builder().node_timeout(millis(100)).build().unwrap();
     fixture.connect(&manager).await;
     let request = manager.lock("k").ttl(secs(3600)).auto_renew_every(millis(50));
