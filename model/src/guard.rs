@@ -100,6 +100,9 @@ impl Guard {
         match event {
             Event::Acquire(_, proposal) => drop(self.request_all(Ask::Acquire(proposal))),
             Event::Adopt(_, token) => self.round = self.request_all(Ask::Adopt(token)),
+            // Without this rule, `decide` has already counted the raise as confirmed.
+            Event::Receive { request: Ask::Raise(_), .. }
+                if self.omitted == Some(OmittedRule::AwaitedRaise) => {}
             Event::Receive { node, round, request, reply } => {
                 self.attempt.hear(node.into(), round.into(), request, reply);
             }

@@ -69,6 +69,8 @@ impl Claim {
     /// Starts the lease if a majority of votes is still valid. Returns whether it did.
     pub(crate) fn try_hold(&self, token: u64, ttl: Duration, span: Span) -> bool {
         let mut state = lock(&self.state);
+        debug_assert!(state.lease.is_none(), "a claim has at most one lease");
+        debug_assert!(state.release.is_none(), "a withdrawn claim never becomes a lock");
         // Rule 5: votes age from before their command was sent, so they may have expired by now. With a chosen owner, a
         // vote also needs the exact token, because another guard may have released the lock on that node.
         let acquired_at = clock::now();
@@ -80,6 +82,7 @@ impl Claim {
         }
         let quorum_deadline = state.quorum_deadline().filter(|deadline| *deadline > acquired_at);
         let Some(valid_until) = quorum_deadline else { return false };
+        debug_assert!(state.has_majority_until(valid_until), "a lease starts only with a majority");
         state.lease = Some(Lease::new(self.label, token, ttl, acquired_at, valid_until));
         state.span = span;
         true
@@ -242,6 +245,7 @@ impl Lease {
     }
 
     pub(super) fn mark_lost(&mut self, reason: LossReason) {
+        debug_assert!(self.lost.is_none(), "a lease is lost only once");
         self.lost = Some(reason);
         // The lease of a released lock also runs out, but that does not count as a loss.
         if !self.is_relinquished {

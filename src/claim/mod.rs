@@ -266,6 +266,7 @@ impl Claim {
             return wakeups;
         }
         if request.command.may_set_key() {
+            debug_assert!(!self.release_skips(state, node), "a command has escaped the release");
             state.node_states[node].end_send(&outcome, connection_id);
             if matches!(outcome, Outcome::Indeterminate(_)) {
                 wakeups.progress = state.require_release_retry(node);
@@ -420,6 +421,10 @@ impl ClaimState {
     /// not.
     fn update_deadline(&mut self) -> bool {
         let quorum_deadline = self.quorum_deadline();
+        debug_assert!(
+            quorum_deadline.is_none_or(|deadline| self.has_majority_until(deadline)),
+            "a lease's deadline always rests on a majority"
+        );
         let Some(lease) = self.lease.as_mut().filter(|lease| lease.lost.is_none()) else {
             return false;
         };

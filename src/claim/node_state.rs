@@ -104,6 +104,7 @@ impl NodeState {
 
     /// Undoes `begin_send` for a command that was never written.
     pub(super) const fn cancel_send(&mut self) {
+        debug_assert!(self.in_flight > 0, "only a command in flight can be cancelled");
         self.in_flight = self.in_flight.saturating_sub(1);
     }
 
@@ -114,6 +115,7 @@ impl NodeState {
             Outcome::Indeterminate(_) | Outcome::NotApplied(_) => {}
             Outcome::NotSent(_) | Outcome::TimedOut(_) => return,
         }
+        debug_assert!(self.in_flight > 0, "each sent command has at most one final outcome");
         self.in_flight = self.in_flight.saturating_sub(1);
         self.may_hold |= !matches!(outcome, Outcome::NotApplied(_));
     }

@@ -147,9 +147,20 @@ impl Claim {
         may_hold && !node_state.has_final_refusal()
     }
 
+    /// Whether the claim is withdrawn and must clean up its keys, but sends no release to `node`.
+    ///
+    /// Rules 3 and 7 make this false for any node with an acquire or touch in flight: the withdrawal saw every earlier
+    /// command, and `begin_send` refuses later ones.
+    pub(super) fn release_skips(&self, state: &ClaimState, node: usize) -> bool {
+        let is_ours = state.lease.is_some() || self.origin == Origin::Own;
+        let must_clean_up = state.release.is_some() && is_ours && !state.is_forgotten;
+        must_clean_up && state.node_states[node].release == ReleaseState::NotNeeded
+    }
+
     /// Starts a release round of a withdrawn claim. Returns the round and the nodes to send the release to.
     pub(crate) fn begin_release_round(&self) -> (u32, PerNode<usize>) {
         let mut state = lock(&self.state);
+        debug_assert!(state.release.is_some(), "a claim is withdrawn before it is released");
         state.rounds += 1;
         let round = state.rounds;
         if let Some(release) = &mut state.release {

@@ -94,6 +94,13 @@ impl ClaimState {
         self.quorum_deadline().is_some_and(|quorum_deadline| quorum_deadline + ROUNDING >= deadline)
     }
 
+    /// Whether more than half of all nodes have a vote that lasts until `deadline`. Counts independently of
+    /// `quorum_deadline`, so that assertions can check its result.
+    pub(super) fn has_majority_until(&self, deadline: Instant) -> bool {
+        let votes = self.count(|node_state| node_state.vote.valid_until >= Some(deadline));
+        2 * votes > self.node_states.len()
+    }
+
     /// Whether every node has confirmed `round`, and none has refused since.
     pub(crate) fn is_unanimous(&self, round: u32) -> bool {
         self.node_states
