@@ -38,7 +38,10 @@ async fn main() -> Result<(), Box<dyn Error>> {
     );
 
     let second = manager.lock(&key).acquire().await?;
-    log.print("holder 2", format!("gets the expired lock, fencing token {}", second.fencing_token()));
+    log.print(
+        "holder 2",
+        format!("gets the expired lock, fencing token {}", second.fencing_token()),
+    );
     file.write(second.fencing_token(), "report by holder 2")?;
     log.print("holder 2", "writes its report");
 

@@ -41,7 +41,10 @@ async fn main() -> Result<()> {
     log.print("holder", "released the lock");
     sleep(Duration::from_millis(600)).await;
     let status = manager.inspect(&key).await?;
-    log.print("holder", format!("600 ms later: no more renewals, still held: {}", status.is_held()));
+    log.print(
+        "holder",
+        format!("600 ms later: no more renewals, still held: {}", status.is_held()),
+    );
     manager.close().await;
     Ok(())
 }

@@ -36,7 +36,10 @@ async fn main() -> Result<(), Box<dyn Error>> {
 
     sleep(Duration::from_millis(200)).await;
     let rows = reports.save(first.fencing_token(), "report by holder 1")?;
-    log.print("holder 1", format!("wakes up and writes: {rows} rows, so a later holder has written"));
+    log.print(
+        "holder 1",
+        format!("wakes up and writes: {rows} rows, so a later holder has written"),
+    );
     if rows > 0 {
         return Err("the table took a stale write".into());
     }

@@ -67,7 +67,12 @@ pub fn quick() -> Vec<Scenario> {
         Scenario {
             renewals: 1,
             prefix: SHARED_BY_TWO,
-            ..scenario("shared lock, renewed after both guards hold it", &SHARED, &[0; 3], NO_FAULTS)
+            ..scenario(
+                "shared lock, renewed after both guards hold it",
+                &SHARED,
+                &[0; 3],
+                NO_FAULTS,
+            )
         },
         Scenario {
             leaves: vec![Leave::Nothing, Leave::Done],

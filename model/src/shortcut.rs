@@ -55,11 +55,7 @@ impl OmittedRule {
             "exact-token",
             "a node counts for a shared lock only if its counter equals the lock's token",
         ),
-        (
-            Self::AdoptToken,
-            "adopt-token",
-            "adoption checks the fencing token, not just the owner",
-        ),
+        (Self::AdoptToken, "adopt-token", "adoption checks the fencing token, not just the owner"),
         (
             Self::AdoptAttempt,
             "adopt-attempt",

@@ -72,8 +72,10 @@ impl Scenario {
             }
             Action::Receive(Message { actor, node, request, reply, .. }) => {
                 let (letter, node) = (letter(actor.into()), node + 1);
-                let prefix =
-                    format!("{letter} receives node {node}'s reply to {}", describe_request(request));
+                let prefix = format!(
+                    "{letter} receives node {node}'s reply to {}",
+                    describe_request(request)
+                );
                 let reply = reply.map(describe_reply).unwrap_or_default();
                 (actor.into(), format!("{prefix}: {reply}"))
             }

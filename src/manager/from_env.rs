@@ -84,8 +84,10 @@ impl LockManagerBuilder {
         }
         if let Some(max_ttl) = RESTART_QUARANTINE.read()? {
             // No TTL may exceed the quarantine, including the default TTL.
-            builder =
-                builder.restart_quarantine(max_ttl).ttl(max_ttl).checked(RESTART_QUARANTINE.name)?;
+            builder = builder
+                .restart_quarantine(max_ttl)
+                .ttl(max_ttl)
+                .checked(RESTART_QUARANTINE.name)?;
         }
         if let Some(timeout) = NODE_TIMEOUT.read()? {
             builder = builder.node_timeout(timeout).checked(NODE_TIMEOUT.name)?;

@@ -138,7 +138,8 @@ async fn killed_watchdog_is_replaced() {
     let (running, workdir) = start(&servers, "", RUN, ESCAPES[0]).await;
     let first = watchdog(&running).unwrap();
     kill_process(first, Signal::KILL).unwrap();
-    eventually("a new watchdog runs", async || watchdog(&running).is_some_and(|pid| pid != first)).await;
+    eventually("a new watchdog runs", async || watchdog(&running).is_some_and(|pid| pid != first))
+        .await;
     kill_process(watchdog(&running).unwrap(), Signal::TERM).unwrap();
     running.signal(Signal::KILL);
     eventually("the job is killed", async || alive(&workdir, "job") == 0).await;

@@ -183,7 +183,8 @@ async fn old_chosen_owner_lock_can_be_joined(fixture: Fixture) {
     let request = fixture.manager().lock("k").owner(owner).ttl(secs(1_200));
     let guard = with_timeout(request.acquire_or_extend()).await.unwrap();
     assert_eq!(guard.fencing_token().get(), TOKEN);
-    eventually("the lock is extended on all nodes", async || fixture.pttl_exceeds("k", secs(900))).await;
+    eventually("the lock is extended on all nodes", async || fixture.pttl_exceeds("k", secs(900)))
+        .await;
     guard.release().await.unwrap();
     fixture.wait_until_empty("k").await;
 }

@@ -16,8 +16,10 @@ impl Certificate {
     /// Generates a certificate. If the server was built without TLS, reports the test as skipped and returns `None`.
     pub(crate) fn for_servers() -> Option<Self> {
         // A server with TLS support exits because `tls-cert-file` is missing. One without it fails with another error.
-        let output =
-            Server::binary().args(["--port", "0", "--tls-port", "1"]).output().expect("the server binary runs");
+        let output = Server::binary()
+            .args(["--port", "0", "--tls-port", "1"])
+            .output()
+            .expect("the server binary runs");
         if !String::from_utf8_lossy(&output.stdout).contains("tls-cert-file") {
             Server::skip("the server was built without TLS");
             return None;
@@ -41,7 +43,8 @@ impl Certificate {
 
     /// Returns the certificate and the key as PEM text.
     pub(crate) fn read_pems(&self) -> [String; 2] {
-        [&self.cert, &self.key].map(|file| std::fs::read_to_string(file).expect("the PEM file is readable"))
+        [&self.cert, &self.key]
+            .map(|file| std::fs::read_to_string(file).expect("the PEM file is readable"))
     }
 
     /// Writes a corrupted copy of the certificate and returns its path.

@@ -77,7 +77,8 @@ impl Fixture {
             Self::Memory(_) => {
                 let other_manager = self.manager();
                 let request = other_manager.lock(key).owner(owner.clone());
-                let held = request.acquire_or_extend().await.expect("the owner can join its own lock");
+                let held =
+                    request.acquire_or_extend().await.expect("the owner can join its own lock");
                 held.release().await.expect("the owner can release its own lock");
             }
         }
@@ -102,7 +103,9 @@ impl Fixture {
         let runtime = || Builder::new_current_thread().enable_all().build();
         let other = || runtime().expect("a runtime can be created").block_on(acquire_and_release);
         let released = std::thread::scope(|scope| scope.spawn(other).join());
-        released.expect("the other thread does not panic").expect("the other owner releases its lock");
+        released
+            .expect("the other thread does not panic")
+            .expect("the other owner releases its lock");
     }
 
     /// The lock keys on all servers; empty for in-memory nodes.
@@ -117,7 +120,8 @@ impl Fixture {
         let guard = manager.lock(key).await.expect("the key is free");
         self.wait_until_set(key).await;
         guard.extend(2 * LONG_TTL).await.expect("the lock is still held");
-        eventually("every server has extended the key", async || self.pttl_exceeds(key, LONG_TTL)).await;
+        eventually("every server has extended the key", async || self.pttl_exceeds(key, LONG_TTL))
+            .await;
         manager.inspect(key).await.expect("the nodes reply");
         guard.release().await.expect("the lock is still held");
         self.wait_until_deleted(key).await;

@@ -24,7 +24,9 @@ fn over_tls() -> [LockManagerBuilder; 4] {
 #[test]
 fn build_rejects_tls_without_crypto_provider() {
     for builder in over_tls() {
-        let Err(Error::Config { message, .. }) = builder.build() else { panic!("expected a configuration error") };
+        let Err(Error::Config { message, .. }) = builder.build() else {
+            panic!("expected a configuration error")
+        };
         assert!(message.starts_with("node a:7001: "), "{message}");
         assert!(message.contains("install_default") && !message.contains("hunter2"), "{message}");
     }

@@ -35,7 +35,9 @@ impl Cluster {
             let nodes: String = server.query(&["CLUSTER", "NODES"]);
             nodes.lines().filter(|node| node.contains("slave")).count() == n
         };
-        wait_until("all servers list the replicas", || cluster.servers.iter().all(sees_all_replicas));
+        wait_until("all servers list the replicas", || {
+            cluster.servers.iter().all(sees_all_replicas)
+        });
         cluster
     }
 

@@ -46,7 +46,10 @@ async fn lives_and_ends(servers: &[Server], node: Node, keys: Vec<String>, conne
     drop(waiter.await);
     with_timeout(guard.release()).await.unwrap();
     drop(manager);
-    eventually("all connections are closed", async || servers.iter().all(|s| ports_of_ann(s).is_empty())).await;
+    eventually("all connections are closed", async || {
+        servers.iter().all(|s| ports_of_ann(s).is_empty())
+    })
+    .await;
 }
 
 /// Maps the local port of each connection with a keepalive timer to the seconds until its next probe.

@@ -37,7 +37,11 @@ async fn outlives(
     builder: impl Fn() -> redlatch::LockManagerBuilder,
 ) {
     let manager = || {
-        builder().node_timeout(NODE_TIMEOUT).outage_patience(MAX_WAIT).build().expect("the settings are valid")
+        builder()
+            .node_timeout(NODE_TIMEOUT)
+            .outage_patience(MAX_WAIT)
+            .build()
+            .expect("the settings are valid")
     };
     let events = Events::default();
     let request = manager().lock("k").ttl(secs(600)).auto_renew_every(millis(100));

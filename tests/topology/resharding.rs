@@ -17,7 +17,10 @@ async fn extend_succeeds_once_key_and_counter_have_both_migrated() {
         guard.extend(secs(600)).await.unwrap();
     };
     let joining = async {
-        eventually("a server returns TRYAGAIN", async || self::refusals(&cluster.servers) > refusals).await;
+        eventually("a server returns TRYAGAIN", async || {
+            self::refusals(&cluster.servers) > refusals
+        })
+        .await;
         moving.migrate_all_keys();
     };
     with_timeout(async { tokio::join!(extending, joining) }).await;
@@ -40,7 +43,10 @@ async fn acquire_succeeds_once_slot_migration_finishes() {
     let moving = cluster.start_migration("k");
     let refusals = refusals(&cluster.servers);
     let moves = async {
-        eventually("a server returns TRYAGAIN", async || self::refusals(&cluster.servers) > refusals).await;
+        eventually("a server returns TRYAGAIN", async || {
+            self::refusals(&cluster.servers) > refusals
+        })
+        .await;
         moving.migrate_all_keys();
         moving.finish();
     };

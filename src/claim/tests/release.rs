@@ -63,11 +63,7 @@ async fn release_skips_refusing_and_uncontacted_nodes() {
     assert!(claim.nodes_to_release().is_empty(), "the claim is not withdrawn yet");
     claim.mark_attempt_failed();
     claim.withdraw();
-    assert_eq!(
-        claim.nodes_to_release()[..],
-        [0],
-        "node 1 refused, and nothing was sent to node 2"
-    );
+    assert_eq!(claim.nodes_to_release()[..], [0], "node 1 refused, and nothing was sent to node 2");
     assert_eq!(command(&claim), (None, None));
 }
 

@@ -371,7 +371,8 @@ fn refusals_of(server: &Server, key: &str) -> usize {
 /// Counts the denied release notices in the server's ACL log. Other entries, such as those of redis-rs, are ignored.
 fn refusals(server: &Server) -> u64 {
     let log: Vec<HashMap<String, Value>> = server.query(&["ACL", "LOG"]);
-    let text = |value: &Value| from_redis_value::<String>(value.clone()).expect("the field is a string");
+    let text =
+        |value: &Value| from_redis_value::<String>(value.clone()).expect("the field is a string");
     let refused = |entry: &&HashMap<String, Value>| {
         let object = text(&entry["object"]);
         object == "publish" || object.ends_with(":released")

@@ -279,7 +279,8 @@ async fn concurrent_calls_replace_half_open_connection_once(fixture: ProxiedServ
     fixture.empties().await;
     let replaced = connections + fixture.proxies.len();
     // Calls do not wait for the slowest of three servers.
-    eventually("each connection is replaced once", async || fixture.connections() == replaced).await;
+    eventually("each connection is replaced once", async || fixture.connections() == replaced)
+        .await;
 }
 
 async fn unresponsive_server_is_unavailable_after_idle_period(fixture: ProxiedServers) {

@@ -154,7 +154,10 @@ async fn released_unfenced_lock_is_kept_for_min_hold(fixture: Fixture) {
     assert!(status.is_held() && status.is_kept(), "{status:?}");
     assert_refused(manager.lock("k")).await;
     let ticket = LockTicket::new("k", owner, FencingToken::NONE, secs(600));
-    assert!(manager.adopt(ticket).await.unwrap_err().is_not_held(), "the last owner cannot adopt a kept key");
+    assert!(
+        manager.adopt(ticket).await.unwrap_err().is_not_held(),
+        "the last owner cannot adopt a kept key"
+    );
 }
 
 async fn unfenced_manager_supports_run(fixture: Fixture) {
@@ -167,7 +170,11 @@ async fn unfenced_manager_supports_run(fixture: Fixture) {
 async fn dropped_unfenced_lock_can_be_reacquired_immediately(fixture: Fixture) {
     let manager = unfenced(&fixture);
     for _ in 0..20 {
-        let guard = manager.lock("k").try_acquire().await.expect("the previous release is sent before this acquire");
+        let guard = manager
+            .lock("k")
+            .try_acquire()
+            .await
+            .expect("the previous release is sent before this acquire");
         drop(guard);
     }
 }
@@ -208,7 +215,8 @@ async fn unfenced_lock_uses_single_key(fixture: Fixture) {
     let guard = unfenced(&fixture).lock("k").ttl(secs(600)).await.unwrap();
     fixture.wait_until_set("k").await;
     guard.extend(secs(900)).await.unwrap();
-    eventually("every server has extended the key", async || fixture.pttl_exceeds("k", secs(600))).await;
+    eventually("every server has extended the key", async || fixture.pttl_exceeds("k", secs(600)))
+        .await;
     for server in fixture.servers() {
         assert_eq!(server.query::<Vec<String>>(&["KEYS", "*"]), ["k"]);
         assert_eq!(server.get("k").unwrap(), guard.owner_token().as_str());

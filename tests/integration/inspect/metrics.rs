@@ -183,8 +183,10 @@ fn renewal_margin_and_node_latency_are_recorded() {
         let fixture = Fixture::with_servers(3);
         let request = fixture.manager().lock("k").ttl(secs(600));
         let guard = request.auto_renew_every(millis(20)).await.unwrap();
-        eventually("the lock is renewed", async || scrape.value("renewal_margin_seconds_count") > 1.5)
-            .await;
+        eventually("the lock is renewed", async || {
+            scrape.value("renewal_margin_seconds_count") > 1.5
+        })
+        .await;
         assert!(scrape.value("renewal_margin_seconds_sum") > 600.0);
         guard.release().await.unwrap();
         for server in fixture.servers() {
@@ -229,7 +231,8 @@ fn label_is_set_on_every_lock_series() {
         request("k").try_acquire().await.unwrap_err();
         request("").await.unwrap_err();
         let labelled = |name: &str| scrape.value(&format!("{name}{{label=\"nightly\"}}"));
-        eventually("the lock is renewed", async || labelled("renewal_margin_seconds_count") > 0.5).await;
+        eventually("the lock is renewed", async || labelled("renewal_margin_seconds_count") > 0.5)
+            .await;
         fixture.servers().iter().for_each(Server::pause);
         eventually("a renewal fails", async || labelled("renewal_failures_total") > 0.5).await;
         assert!(guard.release().await.unwrap_err().is_unavailable());

@@ -200,7 +200,10 @@ async fn inspect_of_foreign_lock_without_expiry_has_no_ttl(fixture: Fixture) {
 
 async fn inspect_sends_no_writes(fixture: Fixture) {
     let _guard = fixture.manager().lock("k").await.unwrap();
-    eventually("every server has the key", async || fixture.lock_keys().len() == fixture.servers().len()).await;
+    eventually("every server has the key", async || {
+        fixture.lock_keys().len() == fixture.servers().len()
+    })
+    .await;
     let before: Vec<_> = fixture.servers().iter().map(Server::dump_all).collect();
     fixture.servers().iter().for_each(Server::reset_calls);
     for key in ["k", "free"] {

@@ -399,7 +399,8 @@ async fn failed_release_on_drop_logs_warning(fixture: Fixture) {
     let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
     fixture.servers().iter().for_each(Server::pause);
     drop(guard);
-    eventually("the warning is logged", async || warnings(&trace).iter().any(|w| about(w, "k"))).await;
+    eventually("the warning is logged", async || warnings(&trace).iter().any(|w| about(w, "k")))
+        .await;
     fixture.servers().iter().for_each(Server::resume);
     fixture.wait_until_empty("k").await;
 }

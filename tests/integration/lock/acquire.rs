@@ -189,7 +189,11 @@ async fn retry_from_fn_is_called_for_each_delay(fixture: Fixture) {
     let asked = Arc::new(AtomicU32::new(0));
     let seen = Arc::clone(&asked);
     let retry = Retry::from_fn(move |n| {
-        assert_eq!(seen.fetch_add(1, Ordering::SeqCst) + 1, n, "retries are numbered consecutively from 1");
+        assert_eq!(
+            seen.fetch_add(1, Ordering::SeqCst) + 1,
+            n,
+            "retries are numbered consecutively from 1"
+        );
         millis(1)
     });
     let request = fixture.manager().lock("k").retry(retry.max_retries(4));
@@ -231,7 +235,8 @@ async fn vote_from_server_restarted_before_quorum_is_discarded() {
     proxies[1].drop_requests();
     proxies[2].hold_replies();
     let restart = async {
-        eventually("two servers have granted the lock", async || fixture.lock_keys().len() == 2).await;
+        eventually("two servers have granted the lock", async || fixture.lock_keys().len() == 2)
+            .await;
         let connections = proxies[0].accepted();
         fixture.servers()[0].restart();
         eventually("the manager reconnects to the restarted server", async || {

@@ -116,7 +116,8 @@ async fn acquire_keeps_waiting_while_majority_replies() {
     let manager = fixture.builder().outage_patience(Duration::ZERO).build().unwrap();
     let (rounds, retry) = counted();
     let waiting = tokio::spawn(manager.lock("k").retry(retry).acquire());
-    eventually("the acquire has retried several times", async || rounds.load(Ordering::SeqCst) > 3).await;
+    eventually("the acquire has retried several times", async || rounds.load(Ordering::SeqCst) > 3)
+        .await;
     fixture.servers()[1].del("k");
     drop(with_timeout(waiting).await.unwrap().expect("the holder is gone"));
 }

@@ -142,7 +142,8 @@ async fn shorter_extend_does_not_shorten_key_ttl(fixture: Fixture) {
         guard.extend(secs(1)).await.unwrap();
     }
     // The slowest server may not have the key yet. Waiting is safe, because a shortened TTL would stay short.
-    eventually("every server keeps the longer TTL", async || fixture.pttl_exceeds("k", secs(150))).await;
+    eventually("every server keeps the longer TTL", async || fixture.pttl_exceeds("k", secs(150)))
+        .await;
 }
 
 async fn extend_never_creates_key(fixture: Fixture) {
@@ -280,7 +281,10 @@ async fn lost_lock_cannot_be_extended(fixture: Fixture) {
 
 async fn extend_after_server_restart_returns_not_held(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
-    eventually("every server has the key", async || fixture.lock_keys().len() == fixture.servers().len()).await;
+    eventually("every server has the key", async || {
+        fixture.lock_keys().len() == fixture.servers().len()
+    })
+    .await;
     fixture.servers().iter().for_each(Server::restart);
     let error = with_timeout(guard.extend(secs(600))).await.unwrap_err();
     assert!(matches!(error, Error::NotHeld { .. }), "{error:?}");
@@ -310,8 +314,10 @@ async fn extend_validity_starts_before_send(fixture: Fixture) {
     fixture.wait_until_set("k").await;
     proxies.iter().for_each(Proxy::hold_replies);
     let answer_late = async {
-        eventually("every server has extended the key", async || fixture.pttl_exceeds("k", secs(650)))
-            .await;
+        eventually("every server has extended the key", async || {
+            fixture.pttl_exceeds("k", secs(650))
+        })
+        .await;
         let asked = Instant::now();
         tokio::time::sleep(millis(300)).await;
         proxies.iter().for_each(Proxy::heal);

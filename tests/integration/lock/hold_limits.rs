@@ -247,7 +247,8 @@ async fn release_with_min_hold_does_not_consume_waiter_retries(fixture: Fixture)
         let retry = retry.clone().max_retries(1);
         tokio::spawn(manager.lock("k").retry(retry).acquire())
     });
-    eventually("both waiters have made an attempt", async || looks.load(Ordering::SeqCst) >= 2).await;
+    eventually("both waiters have made an attempt", async || looks.load(Ordering::SeqCst) >= 2)
+        .await;
     guard.release().await.unwrap();
     let [one, other] = waiting;
     let (one, other) = (with_timeout(one).await.unwrap(), with_timeout(other).await.unwrap());

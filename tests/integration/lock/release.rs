@@ -205,9 +205,7 @@ async fn assert_confirmed_when_asked_again(
 
 /// After a reconnect, a missing key could also mean that the server restarted. An unfenced lock has no counter to rule
 /// that out.
-async fn unfenced_release_returns_not_held_when_reply_is_lost_in_disconnect(
-    fixture: Fixture,
-) {
+async fn unfenced_release_returns_not_held_when_reply_is_lost_in_disconnect(fixture: Fixture) {
     let unfenced = LockRequest::unfenced;
     let (proxies, release) = deleted_unheard(&fixture, unfenced, Proxy::drop_replies).await;
     proxies.iter().for_each(Proxy::disconnect_all);

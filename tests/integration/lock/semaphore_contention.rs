@@ -96,7 +96,8 @@ async fn slot_subscriptions_are_pipelined() {
     .await;
     proxy.hold_replies();
     waiters.spawn(manager.semaphore("s", 8).acquire());
-    eventually("the manager has subscribed to every slot", async || server.calls("subscribe") >= 9).await;
+    eventually("the manager has subscribed to every slot", async || server.calls("subscribe") >= 9)
+        .await;
     proxy.heal();
 }
 

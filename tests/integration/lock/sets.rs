@@ -92,7 +92,8 @@ async fn lock_all_waits_for_last_key(fixture: Fixture) {
     let other = fixture.manager().lock("c").await.unwrap();
     let request = fixture.manager().lock_all(KEYS);
     let waiting = tokio::spawn(request.acquire());
-    eventually("the set has acquired the free keys", async || fixture.holder("a").await.is_some()).await;
+    eventually("the set has acquired the free keys", async || fixture.holder("a").await.is_some())
+        .await;
     let token = other.fencing_token();
     other.release().await.unwrap();
     let set = with_timeout(waiting).await.unwrap().unwrap();
@@ -103,7 +104,8 @@ async fn waiting_set_extends_acquired_keys(fixture: Fixture) {
     let other = fixture.manager().lock("c").ttl(secs(600)).await.unwrap();
     let ttl = secs(1);
     let waiting = tokio::spawn(fixture.manager().lock_all(KEYS).ttl(ttl).acquire());
-    eventually("the set has acquired the free keys", async || fixture.holder("b").await.is_some()).await;
+    eventually("the set has acquired the free keys", async || fixture.holder("b").await.is_some())
+        .await;
     let (first, start) = (fixture.holder("a").await, tokio::time::Instant::now());
     assert!(first.is_some());
     eventually("three TTLs pass", async || {
@@ -133,7 +135,10 @@ async fn waiting_set_restarts_after_late_extend(fixture: Fixture) {
     proxies.iter().for_each(Proxy::hold_replies);
     fixture.wait_until_deleted("a").await;
     proxies.iter().for_each(Proxy::heal);
-    eventually("the set has reacquired the first key", async || fixture.holder("a").await.is_some()).await;
+    eventually("the set has reacquired the first key", async || {
+        fixture.holder("a").await.is_some()
+    })
+    .await;
     other.release().await.unwrap();
     let set = with_timeout(waiting).await.unwrap().unwrap();
     assert!(set.keys().eq(["a", "c"]));
@@ -199,7 +204,10 @@ async fn set_run_renews_and_returns_output(fixture: Fixture) {
     let request = fixture.manager().lock_all(KEYS).ttl(secs(1));
     let held = async |set: &redlatch::LockSet| {
         let start = tokio::time::Instant::now();
-        eventually("the set is renewed beyond two TTLs", async || set.valid_until() > start + secs(2)).await;
+        eventually("the set is renewed beyond two TTLs", async || {
+            set.valid_until() > start + secs(2)
+        })
+        .await;
         set.keys().count()
     };
     assert_eq!(with_timeout(request.run(held)).await.unwrap(), 3);
@@ -318,7 +326,10 @@ async fn set_max_hold_ends_all_locks_together(fixture: Fixture) {
     with_timeout(set.lost()).await;
     for guard in set.into_guards() {
         assert!(guard.valid_until() <= latest);
-        assert!(guard.valid_until() + millis(1_000) > latest, "every lock is renewed until max_hold");
+        assert!(
+            guard.valid_until() + millis(1_000) > latest,
+            "every lock is renewed until max_hold"
+        );
     }
 }
 

@@ -60,7 +60,8 @@ async fn release_of_earlier_lock_returns_not_held_when_later_lock_is_kept(fixtur
     let later = with_timeout(ours(&other).min_hold(secs(600)).try_acquire()).await.unwrap();
     fixture.wait_until_set("k").await;
     with_timeout(later.release()).await.unwrap();
-    let error = with_timeout(earlier.release()).await.expect_err("the earlier lock has already ended");
+    let error =
+        with_timeout(earlier.release()).await.expect_err("the earlier lock has already ended");
     assert!(error.is_not_held(), "{error}");
 }
 
@@ -76,7 +77,9 @@ async fn cancelled_join_keeps_lock(fixture: Fixture) {
             break;
         }
     }
-    with_timeout(guard.extend(secs(600))).await.expect("the cancelled joins did not release the lock");
+    with_timeout(guard.extend(secs(600)))
+        .await
+        .expect("the cancelled joins did not release the lock");
 }
 
 /// The attempt ID is lost with the counter, and a fencing token from a new counter would be lower than all earlier
@@ -206,7 +209,10 @@ async fn shared_lock_is_not_extended_after_release() {
     let joined = with_timeout(ours(&stage.first).acquire_or_extend()).await.unwrap();
     stage.proxies[1..].iter().for_each(Proxy::hold_requests);
     let release = tokio::spawn(joined.release());
-    eventually("the other proxies are holding the release", async || stage.proxies[1..].iter().all(is_kept)).await;
+    eventually("the other proxies are holding the release", async || {
+        stage.proxies[1..].iter().all(is_kept)
+    })
+    .await;
     let server = &stage.fixture.servers()[0];
     let known = server.script_calls() + 3;
     let is_renewed = || server.script_calls() > known || !renewed.is_valid();
@@ -231,7 +237,9 @@ impl<'a> Ending<'a> {
         let token = released.fencing_token().get();
         stage.proxies[1..].iter().for_each(Proxy::hold_requests);
         let release = tokio::spawn(released.release());
-        let [first, others @ ..] = stage.fixture.servers() else { unreachable!("there are three servers") };
+        let [first, others @ ..] = stage.fixture.servers() else {
+            unreachable!("there are three servers")
+        };
         eventually("the release reaches the first server", async || first.get("k").is_none()).await;
         assert!(others.iter().all(|server| server.get("k").is_some()));
         Self { stage, release, token }
@@ -282,7 +290,10 @@ async fn join_during_release_acquires_new_lock() {
     proxies[1..].iter().for_each(Proxy::hold_requests);
     proxies[1..].iter().for_each(Proxy::resume_replies);
     // Three scripts: the inspect, the touch, and the start of the next attempt.
-    eventually("the joiner starts another attempt", async || servers[0].script_calls() > known[0] + 2).await;
+    eventually("the joiner starts another attempt", async || {
+        servers[0].script_calls() > known[0] + 2
+    })
+    .await;
     assert!(servers[0].get("k").is_some(), "the joiner attempts a new acquire");
     proxies.iter().for_each(Proxy::heal);
     let token = ending.token;
@@ -295,7 +306,8 @@ async fn join_during_release_acquires_new_lock() {
 async fn is_marked_as_held(fixture: &Fixture) {
     let is_marked =
         |server: &Server| server.get("{k}:fence").is_some_and(|fence| fence.ends_with('h'));
-    eventually("the lock is marked as held", async || fixture.servers().iter().all(is_marked)).await;
+    eventually("the lock is marked as held", async || fixture.servers().iter().all(is_marked))
+        .await;
 }
 
 /// Two requests of one owner start together. The loser must retry the join soon, instead of sleeping until the fallback
@@ -310,7 +322,10 @@ async fn loser_of_race_with_same_owner_joins_promptly() {
         let first = tokio::spawn(ours(&stage.first).try_acquire());
         stage.fixture.wait_until_set("k").await;
         let joiner = tokio::spawn(ours(&manager).acquire_or_extend());
-        eventually("the joiner has subscribed", async || stage.fixture.servers().iter().all(is_listened_to)).await;
+        eventually("the joiner has subscribed", async || {
+            stage.fixture.servers().iter().all(is_listened_to)
+        })
+        .await;
         tokio::time::sleep(millis(100)).await;
         assert!(!joiner.is_finished(), "the first acquire has not completed yet");
         stage.proxies.iter().for_each(Proxy::heal);

@@ -19,7 +19,10 @@ everywhere!(
     holder_name_with_chosen_owner_is_config_error,
 );
 
-on_servers!(refusal_does_not_reveal_owner_token, malformed_holder_names_in_foreign_values_are_harmless);
+on_servers!(
+    refusal_does_not_reveal_owner_token,
+    malformed_holder_names_in_foreign_values_are_harmless
+);
 
 async fn already_held_error_and_inspect_report_holder_name(fixture: Fixture) {
     let guard = fixture.manager().lock("k").holder("db1-4711").await.unwrap();

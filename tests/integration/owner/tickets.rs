@@ -224,7 +224,10 @@ async fn old_ticket_cannot_adopt_new_lock_of_same_owner(fixture: Fixture) {
 
 async fn adopt_resets_key_ttl(fixture: Fixture) {
     let given = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
-    eventually("every server has the key", async || fixture.lock_keys().len() == fixture.servers().len()).await;
+    eventually("every server has the key", async || {
+        fixture.lock_keys().len() == fixture.servers().len()
+    })
+    .await;
     let ticket = given.into_ticket();
     for server in fixture.servers() {
         server.command(&["PEXPIRE", "k", "30000"]);

@@ -98,7 +98,10 @@ async fn while_held_drops_work_on_loss(fixture: Fixture) {
     };
     let mut working = pin!(guard.while_held(work));
     let error = with_timeout(&mut working).await.unwrap_err();
-    assert!(dropped.upgrade().is_none(), "the work is dropped even though the while_held future still exists");
+    assert!(
+        dropped.upgrade().is_none(),
+        "the work is dropped even though the while_held future still exists"
+    );
     let Error::Lost { key, reason: LossReason::Expired, .. } = &error else {
         panic!("{error:?}");
     };
@@ -163,8 +166,10 @@ async fn reply_after_loss_does_not_revive_lock(fixture: Fixture) {
     fixture.wait_until_set("k").await;
     proxies.iter().for_each(Proxy::hold_replies);
     let answer_late = async {
-        eventually("every server has extended the key", async || fixture.pttl_exceeds("k", secs(300)))
-            .await;
+        eventually("every server has extended the key", async || {
+            fixture.pttl_exceeds("k", secs(300))
+        })
+        .await;
         assert_eq!(with_timeout(guard.lost()).await, LossReason::Expired);
         proxies.iter().for_each(Proxy::heal);
     };

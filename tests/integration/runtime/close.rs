@@ -221,7 +221,8 @@ async fn close_disconnects_subscriber_connections(fixture: Fixture) {
     let (holder, manager) = (fixture.manager(), fixture.manager());
     let _guard = holder.lock("k").ttl(secs(600)).await.unwrap();
     let waiter = tokio::spawn(manager.lock("k").acquire());
-    eventually("the waiter subscribes", async || listeners(&fixture) == fixture.servers().len()).await;
+    eventually("the waiter subscribes", async || listeners(&fixture) == fixture.servers().len())
+        .await;
     assert_eq!(with_timeout(manager.close()).await, 0);
     assert!(matches!(with_timeout(waiter).await.unwrap(), Err(Error::Closed)));
     at_once("the connections are closed", || listeners(&fixture) == 0).await;
@@ -232,7 +233,8 @@ async fn subscriber_connections_close_when_last_manager_handle_drops(fixture: Fi
     let _guard = holder.lock("k").ttl(secs(600)).await.unwrap();
     let other = manager.lock("other").ttl(secs(600)).await.unwrap();
     let waiter = tokio::spawn(manager.lock("k").acquire());
-    eventually("the waiter subscribes", async || listeners(&fixture) == fixture.servers().len()).await;
+    eventually("the waiter subscribes", async || listeners(&fixture) == fixture.servers().len())
+        .await;
     drop(manager);
     other.release().await.unwrap();
     assert_eq!(listeners(&fixture), fixture.servers().len(), "the waiter is still subscribed");

@@ -45,8 +45,7 @@ mod on_many_threads {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
     async fn try_acquire_succeeds_after_drop_during_renewal() {
-        super::try_acquire_succeeds_after_drop_during_renewal(Fixture::with_servers(3))
-            .await;
+        super::try_acquire_succeeds_after_drop_during_renewal(Fixture::with_servers(3)).await;
     }
 }
 

@@ -136,9 +136,7 @@ async fn many_guards_dropped_during_outage_are_released_later(fixture: Fixture) 
 }
 
 /// The release is retried until the expiry set by the extend, not just until the original one.
-async fn extended_guard_dropped_during_outage_is_released_after_original_ttl(
-    fixture: Fixture,
-) {
+async fn extended_guard_dropped_during_outage_is_released_after_original_ttl(fixture: Fixture) {
     let (proxies, builder) = fixture.proxied();
     let manager = builder.node_timeout(millis(100)).build().unwrap();
     let guard = manager.lock("k").ttl(secs(2)).await.unwrap();

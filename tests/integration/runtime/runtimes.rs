@@ -290,8 +290,9 @@ fn renewal_continues_after_runtime_of_unfinished_release_shuts_down() {
     first.block_on(async { drop(dropped) });
     drop(first);
     let end = renewed.valid_until();
-    second
-        .block_on(eventually("the lock is renewed", async || renewed.valid_until() > end + millis(300)));
+    second.block_on(eventually("the lock is renewed", async || {
+        renewed.valid_until() > end + millis(300)
+    }));
     second.block_on(async { drop(renewed) });
 }
 

@@ -453,7 +453,8 @@ async fn assert_scripts(fixture: &Fixture, scripts: u64) {
 
 /// Waits until every server has run `PUBLISH` `times` times, then asserts that it ran no more.
 async fn assert_announced(fixture: &Fixture, times: u64) {
-    eventually("the release is published", async || announced(fixture).iter().all(|n| *n >= times)).await;
+    eventually("the release is published", async || announced(fixture).iter().all(|n| *n >= times))
+        .await;
     assert_eq!(announced(fixture), vec![times; fixture.servers().len()]);
 }
 

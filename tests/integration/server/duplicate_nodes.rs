@@ -34,7 +34,8 @@ async fn duplicate_address_is_accepted_once_it_points_to_other_server() {
     let manager = patient(vec![servers[0].url(), proxy.url()]).build().unwrap();
     assert!(with_timeout(manager.lock("k").acquire()).await.unwrap_err().is_config());
     proxy.set_upstream(&servers[1]);
-    eventually("the lock is acquired", async || manager.lock("k").try_acquire().await.is_ok()).await;
+    eventually("the lock is acquired", async || manager.lock("k").try_acquire().await.is_ok())
+        .await;
 }
 
 /// With two nodes both must agree, so the test would notice if one server voted for both.
@@ -48,7 +49,8 @@ async fn node_becoming_duplicate_is_outage_not_loss() {
     proxies[1].set_upstream(&fixture.servers()[0]);
     proxies[1].disconnect_all();
     eventually("the duplicate is reported", async || {
-        let error = manager.lock("other").acquire().await.expect_err("one server is not a majority");
+        let error =
+            manager.lock("other").acquire().await.expect_err("one server is not a majority");
         assert!(error.is_unavailable(), "{error:?}");
         error.to_string().contains("are the same server")
     })
@@ -58,7 +60,8 @@ async fn node_becoming_duplicate_is_outage_not_loss() {
     assert!(error.is_unavailable(), "the lock is not known to be lost: {error:?}");
     proxies[1].set_upstream(&fixture.servers()[1]);
     fixture.wait_until_empty("k").await;
-    eventually("the lock is acquired", async || manager.lock("k").try_acquire().await.is_ok()).await;
+    eventually("the lock is acquired", async || manager.lock("k").try_acquire().await.is_ok())
+        .await;
 }
 
 #[tokio::test]

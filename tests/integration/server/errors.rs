@@ -231,7 +231,10 @@ impl Faulty {
         assert!(error.is_unavailable() && error.key() == Some("k"));
         let wrong = [error.is_contended(), error.is_not_held(), error.is_lost()];
         assert!(!wrong.contains(&true) && !error.is_timeout() && !error.is_config());
-        assert!(nodes.len() > self.urls.len() - all.div_ceil(2), "too few nodes are named: {nodes:?}");
+        assert!(
+            nodes.len() > self.urls.len() - all.div_ceil(2),
+            "too few nodes are named: {nodes:?}"
+        );
         for node in nodes {
             let host = node.node().trim_end_matches(":6379");
             assert!(self.urls.iter().any(|url| url.contains(host)), "{node:?}");

@@ -178,7 +178,10 @@ fn binary_lock(fixture: &Fixture) {
 }
 
 async fn turn_into_a_list(fixture: &Fixture) {
-    eventually("every server has the key", async || fixture.lock_keys().len() == fixture.servers().len()).await;
+    eventually("every server has the key", async || {
+        fixture.lock_keys().len() == fixture.servers().len()
+    })
+    .await;
     command(fixture, &["DEL", "k"]);
     command(fixture, &["RPUSH", "k", "a list"]);
 }

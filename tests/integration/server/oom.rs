@@ -114,7 +114,10 @@ async fn acquire_waits_for_held_lock_when_out_of_memory(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
     fill(&fixture).await;
     let waiter = tokio::spawn(fixture.manager().lock("k").ttl(secs(600)).acquire());
-    eventually("the waiter sends SUBSCRIBE", async || fixture.servers().iter().all(has_received_subscribe)).await;
+    eventually("the waiter sends SUBSCRIBE", async || {
+        fixture.servers().iter().all(has_received_subscribe)
+    })
+    .await;
     assert!(!waiter.is_finished());
     empty(&fixture);
     with_timeout(guard.release()).await.unwrap();
@@ -146,7 +149,10 @@ fn has_received_subscribe(server: &Server) -> bool {
 
 /// Waits until every server has the lock, then lowers `maxmemory` so that new writes fail.
 async fn fill(fixture: &Fixture) {
-    eventually("every server has the key", async || fixture.lock_keys().len() == fixture.servers().len()).await;
+    eventually("every server has the key", async || {
+        fixture.lock_keys().len() == fixture.servers().len()
+    })
+    .await;
     for server in fixture.servers() {
         server.command(&["CONFIG", "SET", "maxmemory-policy", "noeviction"]);
         server.command(&["CONFIG", "SET", "maxmemory", "1"]);

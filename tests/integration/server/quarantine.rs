@@ -64,7 +64,10 @@ async fn restarted_node_is_not_healed_during_quarantine() {
     let held = request.await.unwrap();
     // `acquire_or_extend` joins only a lock that is marked as held (`h`), so wait for the mark before forgetting it.
     let is_marked = |server: &Server| server.get("{k}:fence").is_some_and(|it| it.ends_with('h'));
-    eventually("every server has marked the lock as held", async || fixture.servers().iter().all(is_marked)).await;
+    eventually("every server has marked the lock as held", async || {
+        fixture.servers().iter().all(is_marked)
+    })
+    .await;
     held.forget();
     let quarantined = fixture.builder().restart_quarantine(secs(86_400)).build().unwrap();
     let request = quarantined.lock("k").owner(owner).ttl(secs(600)).on_renewal(events.callback());

@@ -279,7 +279,11 @@ async fn outage_deadline_is_shared_by_all_waiters(fixture: Fixture) {
         let error = with_timeout(waiter).await.unwrap().unwrap_err();
         assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
     }
-    assert!(began.elapsed() < secs(15), "the waiters gave up one after another: {:?}", began.elapsed());
+    assert!(
+        began.elapsed() < secs(15),
+        "the waiters gave up one after another: {:?}",
+        began.elapsed()
+    );
 }
 
 async fn lock_survives_servers_turning_read_only(fixture: Fixture) {

@@ -256,7 +256,10 @@ async fn waiter_wakes_when_release_notice_is_lost(fixture: Fixture) {
     for _ in 0..3 {
         let guard = sleepy(&holder).await.unwrap();
         let waiter = tokio::spawn(sleepy(&manager).acquire());
-        eventually("the waiter subscribes", async || subscribers(&fixture) == fixture.servers().len()).await;
+        eventually("the waiter subscribes", async || {
+            subscribers(&fixture) == fixture.servers().len()
+        })
+        .await;
         for server in fixture.servers() {
             server.command(&["CLIENT", "KILL", "TYPE", "pubsub"]);
         }
@@ -291,7 +294,8 @@ async fn waiter_detects_foreign_release_without_notice(fixture: Fixture) {
         assert!(server.foreign_lock("k", "foreign", secs(600)));
     }
     let waiter = tokio::spawn(sleepy(&fixture.manager()).acquire());
-    eventually("the waiter subscribes", async || subscribers(&fixture) == fixture.servers().len()).await;
+    eventually("the waiter subscribes", async || subscribers(&fixture) == fixture.servers().len())
+        .await;
     fixture.servers().iter().for_each(|server| server.del("k"));
     let _guard = with_timeout(waiter).await.unwrap().unwrap();
 }
@@ -331,7 +335,8 @@ async fn waiter_on_pool_with_notices_subscribes_and_acquires(fixture: Fixture) {
     let manager = || LockManager::quorum(fixture.servers().iter().map(hearing)).build().unwrap();
     let guard = sleepy(&manager()).await.unwrap();
     let waiter = tokio::spawn(sleepy(&manager()).acquire());
-    eventually("the waiter subscribes", async || subscribers(&fixture) == fixture.servers().len()).await;
+    eventually("the waiter subscribes", async || subscribers(&fixture) == fixture.servers().len())
+        .await;
     guard.release().await.unwrap();
     let _guard = with_timeout(waiter).await.unwrap().unwrap();
 }
@@ -390,8 +395,12 @@ async fn waiters_use_one_extra_connection_per_node(fixture: Fixture) {
     let all = || fixture.servers().iter().map(clients).sum::<usize>();
     let before = all();
     let waiter = tokio::spawn(sleepy(&manager).acquire());
-    eventually("the waiter subscribes", async || subscribers(&fixture) == fixture.servers().len()).await;
-    eventually("each node has at most one more connection", async || all() <= before + fixture.servers().len()).await;
+    eventually("the waiter subscribes", async || subscribers(&fixture) == fixture.servers().len())
+        .await;
+    eventually("each node has at most one more connection", async || {
+        all() <= before + fixture.servers().len()
+    })
+    .await;
     guard.release().await.unwrap();
     let guard = with_timeout(waiter).await.unwrap().unwrap();
     eventually("the channel is unsubscribed", async || subscribers(&fixture) == 0).await;
@@ -446,7 +455,8 @@ async fn unused_channel_is_unsubscribed_while_other_keys_have_waiters(fixture: F
             drop(guard);
         }
     });
-    eventually("the channel is unsubscribed", async || !fixture.servers().iter().any(is_heard)).await;
+    eventually("the channel is unsubscribed", async || !fixture.servers().iter().any(is_heard))
+        .await;
     assert!(busy.try_join_next().is_none(), "other keys still have waiters");
 }
 
@@ -454,7 +464,8 @@ async fn waiter_survives_server_restart(fixture: Fixture) {
     let (holder, manager) = (fixture.manager(), fixture.manager());
     let _guard = sleepy(&holder).await.unwrap();
     let waiter = tokio::spawn(manager.lock("k").ttl(secs(600)).acquire());
-    eventually("the waiter subscribes", async || subscribers(&fixture) == fixture.servers().len()).await;
+    eventually("the waiter subscribes", async || subscribers(&fixture) == fixture.servers().len())
+        .await;
     fixture.servers().iter().for_each(Server::restart);
     let _guard = with_timeout(waiter).await.unwrap().unwrap();
 }

@@ -235,7 +235,8 @@ async fn wait_timeout_bounds_first_attempt(fixture: Fixture) {
             set.acquire(),
         )
     });
-    let (first, second, joined, set) = ended.await.expect("every request ends before the node timeout");
+    let (first, second, joined, set) =
+        ended.await.expect("every request ends before the node timeout");
     for ended in [first.map(drop), second.map(drop), joined.map(drop), set.map(drop)] {
         let error = ended.unwrap_err();
         let Error::WaitTimeout { attempts: 1, source, .. } = &error else { panic!("{error:?}") };
