@@ -1,9 +1,8 @@
-//! Acquiring: attempt after attempt, with the right pause between them, until it succeeds or must give up.
+//! The acquire loop: queue locally, attempt, sleep, and repeat. [`policy`] makes the decisions; this module does the I/O.
 //!
-//! How a request waits: for its turn in the queue, and as the head for a reason to look again.
-//!
-//! No waiter sleeps for ever. Every sleep of the head has a timer, and the head wakes the next when its place is dropped. No
-//! release is missed either: `Acquire::run` copies the signals *before* it asks, and any more than those end the sleep.
+//! Only the head of a key's queue makes attempts. No waiter sleeps forever: every sleep of the head has a timer, and dropping
+//! its `QueueGuard` wakes the next waiter. No release is missed either: the head copies the signal counts *before* each
+//! attempt, and any later signal ends the sleep that follows.
 
 pub(crate) mod adopt;
 pub(crate) mod any;
@@ -16,33 +15,30 @@ use tokio::time::{Instant, sleep_until};
 use tracing::{Instrument, Span};
 
 use self::{
-    attempt::{AttemptError, Fanout, LockSpec},
-    policy::{Limits, Sleep, WaitPolicy},
+    any::{AnyOf, AttemptParams},
+    attempt::{AttemptError, Fanout, LockSpec, attempt},
+    policy::{
+        Cause, Env, FALLBACK_POLL_INTERVAL, Failed, GiveUp, Health, Limits, Plan, Sleep, WaitPolicy,
+    },
 };
 use crate::{
-    acquire::{
-        any::{AnyOf, AttemptParams},
-        attempt::attempt,
-    },
     engine::{
         Engine,
         claim_guard::ClaimGuard,
+        outage::{Outage, QuorumHealth},
         queue::{Event, LocalHolder, QueueGuard, Signal, SignalCounts, queue_name},
         quorum::Subscriptions,
     },
     error::{Error, Result},
     metrics::{AcquireMetrics, WaiterGauge},
-    rt::clock,
+    rt::{clock, random},
     targets,
     types::key::Key,
 };
 
-/// How long to trust that nothing has happened unheard.
-const FALLBACK_POLL_INTERVAL: Duration = Duration::from_millis(1_800);
-
-/// Takes the lock, waiting for it in the local queue. Dropping the future leaves no lock behind.
+/// Takes the lock, waiting in the local queue if necessary. Dropping the future leaves no lock behind.
 ///
-/// With `any` it takes any of these keys, of which that of the `spec` is one.
+/// With `any`, takes one of those keys, which include the key of `spec`.
 pub(crate) fn acquire(
     engine: Arc<Engine>,
     spec: LockSpec,
@@ -50,7 +46,7 @@ pub(crate) fn acquire(
     limits: Limits,
 ) -> impl Future<Output = Result<ClaimGuard>> + Send {
     let mut acquire = Acquire::new(engine, spec, any, limits);
-    // No `async fn`: that would keep the arguments beside what is made of them, for each of thousands who wait.
+    // An `async fn` would store the arguments a second time, in each of thousands of waiters.
     async move {
         let result = acquire.run().await;
         acquire.metrics.finish(result.as_ref().err());
@@ -58,7 +54,6 @@ pub(crate) fn acquire(
     }
 }
 
-/// The span of one attempt.
 pub(crate) fn attempt_span(spec: &LockSpec, attempt: u32) -> Span {
     tracing::debug_span!(
         target: targets::ACQUIRE,
@@ -71,57 +66,49 @@ pub(crate) fn attempt_span(spec: &LockSpec, attempt: u32) -> Span {
 
 struct Acquire {
     engine: Arc<Engine>,
-    /// Of several keys that would do, it has the one that the last refusal has named.
+    /// With `any`, its key is the one that the last error named.
     spec: LockSpec,
     any: Option<AnyOf>,
-    /// The name of the queue in which it stands or may come to stand.
+    /// The name of the local wait queue.
     queue: Arc<str>,
-    limits: Limits,
-    metrics: AcquireMetrics,
-    deadline: Option<Instant>,
-    history: AttemptHistory,
     policy: WaitPolicy,
-    /// There once it has to wait.
+    metrics: AcquireMetrics,
+    /// The source of a later `WaitTimeout`.
+    last_error: Option<Box<Error>>,
+    /// Created when the request first has to wait for a holder.
     subscriptions: Option<Subscriptions>,
 }
 
-/// What came of the attempts so far.
-#[derive(Default)]
-struct AttemptHistory {
-    /// Rounds in a row that no majority answered.
-    outage_streak: u32,
-    /// Rounds in a row that took too long.
-    late_streak: u32,
-    last_error: Option<Box<Error>>,
-    /// It stood behind others, so that an attempt of theirs may have told what this one's first would.
-    was_queued: bool,
+/// The result of an attempt that did not end the request with an error.
+enum Step {
+    Acquired(ClaimGuard),
+    Retry(Sleep),
 }
 
 impl Acquire {
     fn new(engine: Arc<Engine>, spec: LockSpec, any: Option<AnyOf>, limits: Limits) -> Self {
         Self {
-            deadline: limits.wait_timeout.and_then(|wait| limits.started.checked_add(wait)),
+            policy: WaitPolicy::new(limits, engine.settings.outage_patience, engine.quorum.len()),
             metrics: AcquireMetrics::start(spec.label),
             queue: queue_name(any.as_ref().map_or_else(|| from_ref(&spec.key), AnyOf::keys)),
             engine,
             spec,
             any,
-            limits,
-            history: AttemptHistory::default(),
-            policy: WaitPolicy::default(),
+            last_error: None,
             subscriptions: None,
         }
     }
 
-    /// Each step is boxed, so that a request has only the room that its present step needs.
+    /// The steps are boxed, so that a waiter only takes the memory of its current step.
     async fn run(&mut self) -> Result<ClaimGuard> {
-        if self.is_last_attempt() {
-            // A request that does not wait does not queue.
-            return self.attempt(None).await?.map_err(|failure| self.give_up(failure));
+        // A request without retries does not queue. If its attempt fails, `?` returns the error.
+        if self.policy.is_last_attempt()
+            && let Step::Acquired(claim_guard) = self.attempt(None).await?
+        {
+            return Ok(claim_guard);
         }
         let _waiting = WaiterGauge::start(self.spec.label);
         let queue_guard = self.engine.queues.enqueue(&self.queue, self.keys());
-        // It is read before each attempt, so that no release after that is missed.
         let mut seen = queue_guard.initial_counts;
         if !queue_guard.is_first {
             if !self.spec.join_existing {
@@ -135,11 +122,13 @@ impl Acquire {
         }
         loop {
             let sleep = match self.attempt(Some(&queue_guard)).await? {
-                Ok(claim_guard) => return Ok(self.leave(queue_guard, seen, claim_guard)),
-                Err(failure) => self.next_sleep(failure)?,
+                Step::Acquired(claim_guard) => {
+                    return Ok(self.leave(queue_guard, seen, claim_guard));
+                }
+                Step::Retry(sleep) => sleep,
             };
             Box::pin(self.sleep(&queue_guard, seen, sleep)).await?;
-            // A waiter that stood aside may have come back in front of this one.
+            // A waiter that had yielded its turn may be ahead of this one again.
             if !queue_guard.is_ready(Event::Turn) {
                 Box::pin(self.wait_for_turn(&queue_guard)).await?;
             }
@@ -147,128 +136,151 @@ impl Acquire {
         }
     }
 
-    /// Leaves the queue with the lock, and tells the next that there is no use in asking for it.
+    /// Leaves the queue as the lock's holder, so that the next waiter skips its first attempt.
     fn leave(
         &self,
         queue_guard: QueueGuard,
         seen: SignalCounts,
         claim_guard: ClaimGuard,
     ) -> ClaimGuard {
-        // Others of several keys may be free.
+        // With several keys, another one may still be free.
         if self.keys().len() == 1 {
-            queue_guard.leave_as_holder(LocalHolder {
-                max_expiry: claim_guard.claim().max_expiry(),
-                seen,
-            });
+            let max_expiry = claim_guard.claim().max_expiry();
+            queue_guard.leave_as_holder(LocalHolder { max_expiry, seen });
         }
         claim_guard
     }
 
-    fn keys(&self) -> &[Arc<Key>] {
-        self.any.as_ref().map_or_else(|| from_ref(&self.spec.key), AnyOf::keys)
-    }
-
-    fn subscribe(&mut self) {
-        match &self.subscriptions {
-            Some(subscriptions) => subscriptions.ensure_task(),
-            None => self.subscriptions = Some(self.engine.quorum.subscribe(self.keys())),
-        }
-    }
-
-    /// Makes an attempt that ends in time.
-    async fn attempt(
-        &mut self,
-        queue_guard: Option<&QueueGuard>,
-    ) -> Result<Result<ClaimGuard, AttemptError>> {
+    async fn attempt(&mut self, queue_guard: Option<&QueueGuard>) -> Result<Step> {
         self.engine.check_open()?;
-        let number = self.metrics.attempts + 1;
-        let fanout = self.fanout();
+        let number = self.policy.attempts.saturating_add(1);
         let started = Instant::now();
-        let deadline = self.attempt_deadline();
-        let mut outcome = if let Some(any) = &self.any {
+        let Plan { fanout, deadline } = self.plan();
+        let outcome = if let Some(any) = &self.any {
             let params = AttemptParams { number, fanout, deadline, queue_guard };
             Box::pin(any.attempt(&self.engine, &self.spec, params)).await
         } else {
             let span = attempt_span(&self.spec, number);
             Box::pin(attempt(&self.engine, &self.spec, fanout, deadline).instrument(span)).await
         };
-        if let Err(failure) = &mut outcome {
-            if let Some(key) = self.any.as_ref().and_then(|any| any.key_for_error(&failure.error)) {
-                self.spec.key = key.clone();
+        match outcome {
+            Ok(claim_guard) => Ok(Step::Acquired(claim_guard)),
+            Err(failure) => self.on_failure(failure, fanout, started).map(Step::Retry),
+        }
+    }
+
+    /// Returns the sleep before the next attempt, or the error that ends the request.
+    fn on_failure(
+        &mut self,
+        failure: AttemptError,
+        fanout: Fanout,
+        started: Instant,
+    ) -> Result<Sleep> {
+        let AttemptError { error, retry_soon, blocker, health, .. } = failure;
+        if let Some(key) = self.any.as_ref().and_then(|any| any.key_for_error(&error)) {
+            self.spec.key = key.clone();
+        }
+        self.metrics.attempts = self.policy.attempts.saturating_add(1);
+        let (key, attempt) = (&*self.spec.key.name, self.metrics.attempts);
+        tracing::debug!(target: targets::ACQUIRE, key, attempt, %error, "attempt failed");
+
+        let cause = cause_of(&error);
+        let (health, error) = match health {
+            // One node's refusal must not hide that the others are unreachable.
+            QuorumHealth::Outage(summary) => (Health::Outage, summary.into_error(key)),
+            QuorumHealth::Available => (Health::Available, error),
+            QuorumHealth::PermanentFailure => (Health::PermanentFailure, error),
+            QuorumHealth::Unknown => (Health::Unknown, error),
+        };
+        let fatal = error.is_fatal() || self.spec.once && error.is_done();
+        let failed = Failed { cause, health, fatal, retry_soon, fanout, started };
+        // With several keys, each attempt may name a different blocker although all are held, so they count as one.
+        let blocker = blocker.filter(|_| self.any.is_none());
+        let outage = self.outage();
+        let mut env = self.env(outage.as_ref());
+        if let Err(reason) = self.policy.on_failure(&failed, blocker, &env) {
+            return Err(self.give_up(reason, error, outage));
+        }
+        if error.is_contended() {
+            self.subscribe();
+            env.subscribed = self.is_subscribed();
+        }
+        self.last_error = Some(error.into());
+        Ok(self.policy.next_sleep(&failed, &env, &mut random::unit))
+    }
+
+    fn give_up(&mut self, reason: GiveUp, error: Error, outage: Option<Outage>) -> Error {
+        let key = &self.spec.key.name;
+        match reason {
+            GiveUp::LastError => error,
+            GiveUp::RetriesExhausted => Error::RetriesExhausted {
+                key: key.to_string(),
+                attempts: self.policy.attempts,
+                source: Box::new(error),
+            },
+            GiveUp::Outage => outage.map_or(error, |outage| outage.summary.into_error(key)),
+            GiveUp::WaitTimeout => {
+                // The previous error is the better source, because the deadline may have cut this attempt short.
+                self.last_error.get_or_insert_with(|| error.into());
+                self.timed_out()
             }
-            // Of several keys, each attempt may name another, while the same one is blocked every time.
-            let blocker = failure.blocker.take().filter(|_| self.any.is_none());
-            self.policy.record_blocker(blocker, fanout, started);
         }
-        Ok(outcome)
     }
 
-    fn fanout(&self) -> Fanout {
-        // No request gives up on the word of one node.
-        if !self.policy.can_probe_first() || self.is_last_attempt() {
-            return Fanout::AllWithHealth;
+    #[expect(clippy::expect_used, reason = "the first attempt is made even after the deadline")]
+    fn timed_out(&mut self) -> Error {
+        let source = self.last_error.take().expect("an attempt has failed");
+        Error::WaitTimeout {
+            // With several keys, an interrupted attempt may have moved `spec` to another key since.
+            key: source.key().unwrap_or(&self.spec.key.name).to_owned(),
+            attempts: self.policy.attempts,
+            waited: self.policy.limits.started.elapsed(),
+            source,
         }
-        let Engine { quorum, queues, .. } = &*self.engine;
-        // If too few are known to answer, all must tell whether that is an outage.
-        let may_be_outage = !quorum.is_majority_up() || queues.outage(&self.queue).is_some();
-        if may_be_outage { Fanout::AllWithHealth } else { Fanout::ProbeFirst }
     }
-}
 
-impl Acquire {
-    /// Waits behind others, until it is worth asking. If the time is over before the first attempt, that is made all the same.
+    /// Waits until this request is the head of the queue, and then for a local holder to release.
+    ///
+    /// If the deadline passes before the first attempt, this succeeds, so that one attempt is always made.
     async fn wait_for_turn(&mut self, queue_guard: &QueueGuard) -> Result<()> {
-        self.history.was_queued = true;
+        self.policy.on_queued();
         while !queue_guard.is_ready(Event::Turn) {
             if !self.wait_for_event(queue_guard, Event::Turn, None).await {
-                return if self.history.last_error.is_some() {
-                    Err(self.timed_out())
-                } else {
-                    Ok(())
-                };
+                return if self.last_error.is_some() { Err(self.timed_out()) } else { Ok(()) };
             }
             self.check_outage_deadline()?;
         }
         if let Some(holder) = queue_guard.holder() {
-            // The waiter before this one has taken the lock, which tells as much as asking all nodes would.
-            self.policy.last_full_round = Some(Instant::now());
             self.subscribe();
-            let wake_at =
-                clock::to_tokio(holder.max_expiry).min(Instant::now() + FALLBACK_POLL_INTERVAL);
-            let sleep = Sleep { until: wake_at, wake_on: &[Signal::Release, Signal::Resync] };
+            let sleep =
+                self.policy.on_local_holder(clock::to_tokio(holder.max_expiry), Instant::now());
             let _in_time = self.wait_for_signal(queue_guard, holder.seen, sleep).await;
         }
         self.check_outage_deadline()
     }
 
-    /// Waits behind others for a request whose owner may hold the lock. Returns the lock if it gets it meanwhile.
+    /// Waits in the queue for `acquire_or_extend`. Returns the lock if it can be taken or joined meanwhile.
     ///
-    /// Those in front may wait for the end of that very lock, so the first attempt is made out of turn. One of them may also take
-    /// the lock for the same owner, so the request looks for it now and then.
+    /// The waiters ahead may be waiting for this owner's own lock, so the first attempt is made out of turn. One of them may
+    /// also take the lock for the same owner, so this tries to join at every fallback poll.
     async fn wait_for_turn_or_join(
         &mut self,
         queue_guard: &QueueGuard,
     ) -> Result<Option<ClaimGuard>> {
         let sleep = match self.attempt(Some(queue_guard)).await? {
-            Ok(claim_guard) => return Ok(Some(claim_guard)),
-            Err(failure) => self.next_sleep(failure)?,
+            Step::Acquired(claim_guard) => return Ok(Some(claim_guard)),
+            Step::Retry(sleep) => sleep,
         };
         let mut has_turn = queue_guard.is_ready(Event::Turn);
         while !has_turn {
-            if !self
-                .wait_for_event(
-                    queue_guard,
-                    Event::Turn,
-                    Some(Instant::now() + FALLBACK_POLL_INTERVAL),
-                )
-                .await
-            {
+            let next_poll = Instant::now() + FALLBACK_POLL_INTERVAL;
+            if !self.wait_for_event(queue_guard, Event::Turn, Some(next_poll)).await {
                 return Err(self.timed_out());
             }
             self.check_outage_deadline()?;
             self.engine.check_open()?;
             has_turn = queue_guard.is_ready(Event::Turn);
-            // Only a request that counts its attempts loses something by asking as soon as it has its turn.
+            // With unlimited retries, an immediate attempt costs nothing. Otherwise the policy's delay is kept.
             if has_turn && !sleep.is_limited_delay() {
                 return Ok(None);
             }
@@ -279,21 +291,21 @@ impl Acquire {
         self.sleep(queue_guard, queue_guard.initial_counts, sleep).await.map(|()| None)
     }
 
-    /// Joins the lock that its owner has, if there is one. What is wrong with the nodes, the head of the queue finds out.
+    /// Joins the owner's existing lock, if there is one. Errors are ignored: the head of the queue detects outages.
     async fn join(&self) -> Option<ClaimGuard> {
         let owner = self.spec.owner.as_ref()?;
-        let joined = adopt::join(&self.engine, &self.spec, owner, self.attempt_deadline());
+        let joined = adopt::join(&self.engine, &self.spec, owner, self.plan().deadline);
         Box::pin(joined).await.ok().flatten()
     }
 
-    /// Sleeps after an attempt, before which it had `seen` these signals. Fails if a limit comes first.
+    /// Sleeps after a failed attempt. `seen` are the signal counts from before that attempt.
     async fn sleep(
         &mut self,
         queue_guard: &QueueGuard,
         seen: SignalCounts,
         sleep: Sleep,
     ) -> Result<()> {
-        // A node that came back before the attempt was over has been tried.
+        // A node that reconnected during the attempt has already been tried.
         let seen = seen.mark_seen(Signal::Reconnected, queue_guard.signal_counts());
         if self.wait_for_signal(queue_guard, seen, sleep).await {
             self.check_outage_deadline()
@@ -302,7 +314,7 @@ impl Acquire {
         }
     }
 
-    /// Waits for the end of a pause. `false`: the deadline came first.
+    /// Waits for the end of `sleep` or one of its signals. Returns `false` if the wait deadline comes first.
     async fn wait_for_signal(
         &mut self,
         queue_guard: &QueueGuard,
@@ -317,34 +329,88 @@ impl Acquire {
         is_in_time
     }
 
-    /// Waits for something to happen, until then at the most, or until it is time to despair of an outage. `false`: the deadline
-    /// came first.
+    /// Waits for `event`, `wake_at` or the outage deadline. Returns `false` if the wait deadline comes first.
     async fn wait_for_event(
         &self,
         queue_guard: &QueueGuard,
         event: Event,
         wake_at: Option<Instant>,
     ) -> bool {
-        // What has happened already must not win against a deadline that is over.
-        while self.deadline.is_none_or(|deadline| deadline > Instant::now()) {
+        // The deadline is checked first, so that a pending event cannot extend the wait.
+        while self.policy.wait_deadline().is_none_or(|deadline| deadline > Instant::now()) {
             if queue_guard.is_ready(event) {
                 return true;
             }
             let outage_since = queue_guard.outage_since();
-            let outage_deadline = outage_since.and_then(|started| self.outage_deadline(started));
-            let sleep_end = wake_at.into_iter().chain(outage_deadline).min();
-            let end = sleep_end.into_iter().chain(self.deadline).min();
-            let wants_reconnect = matches!(event, Event::Signal { wake_on, .. } if wake_on.contains(&Signal::Reconnected));
+            let sleep_end =
+                wake_at.into_iter().chain(self.policy.outage_deadline(outage_since)).min();
+            let end = sleep_end.into_iter().chain(self.policy.wait_deadline()).min();
+            let wants_reconnect = match event {
+                Event::Signal { wake_on, .. } => wake_on.contains(&Signal::Reconnected),
+                Event::Turn => false,
+            };
             tokio::select! {
                 biased;
                 () = queue_guard.wait(event, outage_since) => {}
-                () = sleep_until(end.unwrap_or(self.limits.started)), if end.is_some() => {
+                () = sleep_until(end.unwrap_or(self.policy.limits.started)), if end.is_some() => {
                     return sleep_end.is_some_and(|sleep_end| sleep_end <= Instant::now());
                 }
                 never = self.engine.quorum.keep_reconnecting(), if wants_reconnect => match never {},
             }
         }
         false
+    }
+
+    /// Fails with the errors of the last round if the outage has lasted too long.
+    fn check_outage_deadline(&self) -> Result<()> {
+        if let Some(outage) = self.outage()
+            && let Some(deadline) = self.policy.outage_deadline(Some(outage.started))
+            && deadline <= Instant::now()
+        {
+            return Err(outage.summary.into_error(&self.spec.key.name));
+        }
+        Ok(())
+    }
+
+    fn plan(&self) -> Plan {
+        self.policy.plan(&self.env(self.outage().as_ref()))
+    }
+
+    fn env(&self, outage: Option<&Outage>) -> Env {
+        Env {
+            now: Instant::now(),
+            outage_since: outage.map(|outage| outage.started),
+            majority_connected: self.engine.quorum.is_majority_up(),
+            subscribed: self.is_subscribed(),
+        }
+    }
+
+    fn outage(&self) -> Option<Outage> {
+        self.engine.queues.outage(&self.queue)
+    }
+
+    fn keys(&self) -> &[Arc<Key>] {
+        self.any.as_ref().map_or_else(|| from_ref(&self.spec.key), AnyOf::keys)
+    }
+
+    fn subscribe(&mut self) {
+        match &self.subscriptions {
+            Some(subscriptions) => subscriptions.ensure_task(),
+            None => self.subscriptions = Some(self.engine.quorum.subscribe(self.keys())),
+        }
+    }
+
+    fn is_subscribed(&self) -> bool {
+        self.subscriptions.as_ref().is_some_and(Subscriptions::covers_majority)
+    }
+}
+
+fn cause_of(error: &Error) -> Cause {
+    match error {
+        Error::AlreadyHeld { retry_after, .. } => Cause::Held { expires_in: *retry_after },
+        Error::ValidityExpired { .. } => Cause::Late,
+        _ if error.is_contended() => Cause::Held { expires_in: None },
+        _ => Cause::Other,
     }
 }
 

@@ -19,6 +19,7 @@ use crate::{
         guard::LockGuard, loss::warn_if_unconfirmed, options::Options, request::LockRequest,
         setters::setters,
     },
+    rt::random,
     targets,
     types::backoff::Backoff,
 };
@@ -289,7 +290,7 @@ impl Election {
 
 /// Delay before the next campaign, after `failures` consecutive failed ones. Half of it is jitter.
 fn campaign_delay(failures: u32) -> Duration {
-    BACKOFF.jittered_delay(failures)
+    BACKOFF.jittered_delay(failures, random::unit())
 }
 
 #[cfg(test)]

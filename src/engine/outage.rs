@@ -1,12 +1,8 @@
 //! Outage detection: classifies a round by whether a majority of the nodes replied.
 
-use std::time::Duration;
-
 use tokio::time::Instant;
 
-use crate::{claim::tally::RoundSummary, error::Error, types::backoff::Backoff};
-
-const BACKOFF: Backoff = Backoff::from_millis(20, 500);
+use crate::{claim::tally::RoundSummary, error::Error};
 
 /// Whether a majority of the nodes is reachable, based on one round.
 #[derive(Debug)]
@@ -73,14 +69,9 @@ impl From<&Error> for QuorumHealth {
     }
 }
 
-/// The delay after `rounds` consecutive rounds without a majority. It grows exponentially, and half of it is jitter.
-pub(crate) fn outage_delay(rounds: u32) -> Duration {
-    BACKOFF.jittered_delay(rounds.saturating_sub(1))
-}
-
 #[cfg(test)]
 mod tests {
-    use std::io;
+    use std::{io, time::Duration};
 
     use super::*;
     use crate::{error::NodeError, types::validity::quorum};
@@ -99,17 +90,6 @@ mod tests {
             errors: errors.to_vec(),
             unheard,
         })
-    }
-
-    #[test]
-    fn outage_delay_grows_with_rounds_and_is_half_jitter() {
-        for (rounds, max_delay) in [(1, 20), (2, 40), (5, 320), (6, 500), (u32::MAX, 500)] {
-            let max_delay = Duration::from_millis(max_delay);
-            let delays: Vec<_> = (0..1_000).map(|_| outage_delay(rounds)).collect();
-            let [min, max] = [delays.iter().min(), delays.iter().max()].map(Option::unwrap);
-            assert!(*min >= max_delay / 2 && *min < max_delay * 3 / 5, "{rounds}: {min:?}");
-            assert!(*max <= max_delay && *max > max_delay * 9 / 10, "{rounds}: {max:?}");
-        }
     }
 
     #[test]

@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use super::retry::jitter;
-
 /// A delay that starts at `initial` and doubles up to `max`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Backoff {
@@ -21,10 +19,10 @@ impl Backoff {
         self.initial.saturating_mul(2_u32.saturating_pow(retry)).min(self.max)
     }
 
-    /// A random time between half of [`delay`](Self::delay) and all of it.
-    pub(crate) fn jittered_delay(self, retry: u32) -> Duration {
+    /// A time between half of [`delay`](Self::delay) and all of it. `random` is in `[0, 1)`.
+    pub(crate) fn jittered_delay(self, retry: u32, random: f64) -> Duration {
         let half = self.delay(retry) / 2;
-        half + jitter(half)
+        half + half.mul_f64(random)
     }
 }
 

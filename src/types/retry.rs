@@ -113,8 +113,8 @@ impl Retry {
         self.max_retries.is_some()
     }
 
-    /// The delay before retry number `n`.
-    pub(crate) fn delay(&self, n: u32) -> Duration {
+    /// The delay before retry number `n`. `random` is in `[0, 1)` and determines the jitter.
+    pub(crate) fn delay_with(&self, n: u32, random: f64) -> Duration {
         let delay = match &self.delays {
             Delays::Constant(delay) => *delay,
             Delays::Exponential { base, factor, max_delay } => {
@@ -122,7 +122,7 @@ impl Retry {
             }
             Delays::Custom(delay) => delay(n),
         };
-        delay.saturating_add(jitter(self.jitter)).max(MIN_DELAY)
+        delay.saturating_add(self.jitter.mul_f64(random)).max(MIN_DELAY)
     }
 }
 
@@ -167,6 +167,12 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    impl Retry {
+        fn delay(&self, n: u32) -> Duration {
+            self.delay_with(n, random::unit())
+        }
+    }
 
     fn ms(millis: u64) -> Duration {
         Duration::from_millis(millis)

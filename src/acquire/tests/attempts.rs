@@ -1,4 +1,4 @@
-//! One attempt among nodes that are slow or away: whom it waits for, and whom it blames.
+//! One attempt on slow or unreachable nodes: which replies it waits for, and which nodes its error names.
 
 use super::*;
 use crate::{
@@ -11,20 +11,20 @@ use crate::{
 
 const MILLI: Duration = Duration::from_millis(1);
 
-/// What a future comes to, and after how many milliseconds.
+/// The output of a future, and how many milliseconds it took.
 async fn timed<T>(future: impl Future<Output = T>) -> (T, u128) {
     let started = Instant::now();
     (future.await, started.elapsed().as_millis())
 }
 
-/// The nodes that an error blames, and how many were not waited for.
+/// The nodes that an error names, and how many replies it did not wait for.
 fn failed_nodes(failure: &AttemptError) -> (Vec<&str>, usize) {
     let Error::Unavailable { nodes, unheard, .. } = &failure.error else { panic!("{failure:?}") };
     (nodes.iter().map(NodeError::node).collect(), *unheard)
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_first_node_speaks_for_all_unless_it_is_slow() {
+async fn probe_refusal_ends_attempt_unless_first_node_is_slow() {
     for once in [false, true] {
         let fixture = Fixture::new(3);
         let spec = LockSpec { once, ..spec(&fixture.key) };
@@ -40,7 +40,7 @@ async fn the_first_node_speaks_for_all_unless_it_is_slow() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_a_census_waits_for_a_majority_once_half_of_the_nodes_have_refused() {
+async fn only_health_fanout_waits_for_majority_after_half_refused() {
     let fixture = Fixture::new(4);
     let _held = fixture.other_manager(&[0, 1, 2, 3]).lock("k").await.unwrap();
     fixture.faults[2..].iter().for_each(|node| node.delay(100 * MILLI));
@@ -48,12 +48,12 @@ async fn only_a_census_waits_for_a_majority_once_half_of_the_nodes_have_refused(
     for (fanout, millis) in [(Fanout::All, 0), (Fanout::AllWithHealth, 100)] {
         let (outcome, elapsed) = timed(attempt(&fixture.engine, &spec, fanout, None)).await;
         assert_eq!(elapsed, millis);
-        assert!(!outcome.unwrap_err().retry_soon, "a stranger's lock cannot be joined soon");
+        assert!(!outcome.unwrap_err().retry_soon, "another owner's lock cannot be joined");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lost_attempt_hears_the_others_out_and_blames_them_only_when_its_time_is_over() {
+async fn lost_attempt_waits_for_stragglers_and_names_them_only_after_deadline() {
     for (delay, timeout_ms, failed, unheard) in [(10, 99, 2, 0), (30, 99, 2, 1), (30, 10, 3, 0)] {
         let fixture = Fixture::new(3);
         fixture.faults[..2].iter().for_each(Faults::down);
@@ -68,9 +68,9 @@ async fn a_lost_attempt_hears_the_others_out_and_blames_them_only_when_its_time_
     }
 }
 
-/// Its proposal would be like that of a slow clock.
+/// A slower attempt's proposed token would be as stale as that of a slow clock.
 #[tokio::test(start_paused = true)]
-async fn an_attempt_may_take_a_tenth_of_the_time_that_counters_are_kept() {
+async fn attempt_may_take_tenth_of_fencing_retention() {
     for (delay, wins) in [(100, true), (101, false)] {
         let fixture = Fixture::new(1);
         let key = fixture.engine.key("k".to_owned(), Fencing { retention: Some(SECOND) }).unwrap();
@@ -82,7 +82,7 @@ async fn an_attempt_may_take_a_tenth_of_the_time_that_counters_are_kept() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lock_is_joined_that_a_bare_majority_has_and_one_node_has_marked() {
+async fn join_needs_majority_and_one_held_mark() {
     let fixture = Fixture::new(3);
     let owner = OwnerToken::new("me").unwrap();
     let identity =
@@ -97,7 +97,7 @@ async fn a_lock_is_joined_that_a_bare_majority_has_and_one_node_has_marked() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_join_whose_time_is_over_names_the_silent_nodes() {
+async fn timed_out_join_names_unresponsive_nodes() {
     let fixture = Fixture::new(3);
     let guard = fixture.manager.lock("k").await.unwrap();
     let spec = spec(&fixture.key);
@@ -107,16 +107,16 @@ async fn a_join_whose_time_is_over_names_the_silent_nodes() {
     };
     fixture.faults[1..].iter().for_each(|node| node.delay(100 * MILLI));
     let slow = [1, 2].map(|node| fixture.engine.quorum.node(node).name());
-    // The time ends during the look, and then during the proof.
+    // The deadline passes first during the inspect round, then during the adopt round.
     for millis in [50, 150] {
         assert_eq!(failed_nodes(&join(millis).await.unwrap_err()), (slow.to_vec(), 0));
     }
     fixture.faults.iter().for_each(Faults::down);
-    assert!(join(50).await.unwrap().is_none(), "the attempt that follows tells of the outage");
+    assert!(join(50).await.unwrap().is_none(), "the next attempt reports the outage");
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_node_of_three_cannot_say_that_a_ticket_is_void() {
+async fn one_refusal_of_three_does_not_invalidate_ticket() {
     let fixture = Fixture::new(3);
     let ticket = fixture.manager.lock("k").await.unwrap().into_ticket();
     fixture.faults[0].lose("k");

@@ -1,4 +1,4 @@
-//! What an acquire makes of what has happened: whom it asks next, for how long, and how it rests before.
+//! The acquire loop together with its policy, on in-memory nodes.
 
 #[cfg(feature = "test-util")]
 mod attempts;
@@ -10,16 +10,12 @@ use std::io;
 use tokio::time::advance;
 
 use super::{
-    policy::{
-        Contention, DEFAULT_OUTAGE_TIMEOUT, FINAL_ATTEMPT_GRACE, FULL_ROUND_MAX_AGE,
-        INITIAL_WINDOW, Sleep,
-    },
+    policy::{Contention, DEFAULT_OUTAGE_TIMEOUT, FULL_ROUND_MAX_AGE, RACING},
     *,
 };
 use crate::{
     LockManager, Node,
     claim::tally::RoundSummary,
-    engine::{outage::QuorumHealth, queue::Signal},
     error::NodeError,
     types::{key::Fencing, retry::Retry},
 };
@@ -30,7 +26,7 @@ fn limits(wait_timeout: Option<Duration>) -> Limits {
     Limits { started: Instant::now(), wait_timeout, retry: Retry::default() }
 }
 
-/// A lock of a second without anything special.
+/// A plain lock with a TTL of one second.
 pub(super) fn spec(key: &Arc<Key>) -> LockSpec {
     LockSpec {
         key: key.clone(),
@@ -51,17 +47,17 @@ fn acquire(manager: &LockManager, limits: Limits) -> Acquire {
     Acquire::new(engine.clone(), spec(&key), None, limits)
 }
 
-/// Has the lock held by another, and returns what an attempt at it is refused with.
-async fn failed_attempt(acquire: &mut Acquire) -> AttemptError {
-    acquire.attempt(None).await.unwrap().unwrap_err()
+/// Makes an attempt that must fail without ending the request.
+async fn failed_attempt(acquire: &mut Acquire) {
+    assert!(matches!(acquire.attempt(None).await, Ok(Step::Retry(_))));
 }
 
-/// The contention after so many looks in vain.
-fn backoff(polls: u32) -> Contention {
-    Contention::Backoff(Duration::from_millis(2 << polls))
+/// Reports a failed round to all nodes, without sending anything.
+fn fail(acquire: &mut Acquire, failure: AttemptError) -> Result<Sleep> {
+    acquire.on_failure(failure, Fanout::AllWithHealth, Instant::now())
 }
 
-/// Notes that no majority answers since then.
+/// Records an outage that began at `started`.
 fn record_outage(acquire: &Acquire, started: Instant) {
     let errors = vec![NodeError::new(&"a:1".into(), io::Error::other("no route"))];
     let outage =
@@ -70,39 +66,24 @@ fn record_outage(acquire: &Acquire, started: Instant) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn all_are_asked_unless_it_is_known_how_they_are() {
+async fn attempt_goes_to_all_nodes_unless_last_full_round_is_recent() {
     let manager = LockManager::in_memory();
     let _held = manager.lock("k").await.unwrap();
     let mut acquire = acquire(&manager, limits(None));
-    assert_eq!(acquire.fanout(), Fanout::AllWithHealth);
+    assert_eq!(acquire.plan().fanout, Fanout::AllWithHealth);
     failed_attempt(&mut acquire).await;
-    assert_eq!(acquire.fanout(), Fanout::ProbeFirst);
+    assert_eq!(acquire.plan().fanout, Fanout::ProbeFirst);
     advance(FULL_ROUND_MAX_AGE / 2).await;
-    // What one node says is no news of the others.
+    // A probe of one node does not count as a full round.
     failed_attempt(&mut acquire).await;
     advance(FULL_ROUND_MAX_AGE / 2).await;
-    assert_eq!(acquire.fanout(), Fanout::AllWithHealth);
+    assert_eq!(acquire.plan().fanout, Fanout::AllWithHealth);
 }
 
 #[tokio::test(start_paused = true)]
-async fn among_contenders_all_are_asked_now_and_then() {
-    let manager = LockManager::in_memory();
-    let mut acquire = acquire(&manager, limits(None));
-    acquire.policy.contention = INITIAL_WINDOW;
-    assert_eq!(acquire.fanout(), Fanout::ProbeFirst, "a lock was just released");
-    acquire.policy.contention = backoff(1);
-    assert_eq!(acquire.fanout(), Fanout::AllWithHealth);
-    acquire.policy.last_full_round = Some(Instant::now());
-    assert_eq!(acquire.fanout(), Fanout::ProbeFirst);
-    advance(FULL_ROUND_MAX_AGE).await;
-    assert_eq!(acquire.fanout(), Fanout::AllWithHealth);
-}
-
-#[tokio::test(start_paused = true)]
-async fn split_votes_are_looked_at_again_sooner_than_a_race_that_is_lost() {
+async fn split_votes_are_retried_sooner_than_lost_race() {
     for (nodes, retry_soon, millis) in [(3, true, 2..3), (3, false, 5..9), (1, false, 65..129)] {
         let manager = LockManager::quorum((0..nodes).map(|_| Node::in_memory())).build().unwrap();
-        let _held = manager.lock("k").await.unwrap();
         let mut max = Duration::ZERO;
         for _ in 0..100 {
             let mut acquire = acquire(&manager, limits(None));
@@ -110,8 +91,11 @@ async fn split_votes_are_looked_at_again_sooner_than_a_race_that_is_lost() {
             acquire.engine.queues.on_released("k", 7, || false);
             let sleep = Sleep { until: Instant::now() + SECOND, wake_on: &[Signal::MaybeFree] };
             acquire.sleep(&queue_guard, queue_guard.initial_counts, sleep).await.unwrap();
-            let failure = AttemptError { retry_soon, ..failed_attempt(&mut acquire).await };
-            max = max.max(acquire.next_sleep(failure).unwrap().until - Instant::now());
+            let failure = AttemptError {
+                retry_soon,
+                ..attempt_error(held(30 * SECOND), QuorumHealth::Available)
+            };
+            max = max.max(fail(&mut acquire, failure).unwrap().until - Instant::now());
         }
         let millis = Duration::from_millis(millis.start)..=Duration::from_millis(millis.end);
         assert!(millis.contains(&max), "{max:?}");
@@ -119,41 +103,32 @@ async fn split_votes_are_looked_at_again_sooner_than_a_race_that_is_lost() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leftover_on_the_first_node_blocks_few_attempts_however_fast_releases_come() {
-    for (contention, blocked) in [(Contention::Idle, 2), (INITIAL_WINDOW, 3)] {
+async fn leftover_on_first_node_blocks_only_few_attempts() {
+    for (contention, blocked) in [(Contention::Idle, 2), (RACING, 3)] {
         let nodes = [(); 3].map(|()| Node::in_memory());
         let manager = LockManager::quorum(nodes.clone()).build().unwrap();
         let mut acquire = acquire(&manager, limits(None));
         let first = acquire.engine.quorum.probe_order(&acquire.spec.key)[0];
         let other_manager = LockManager::single(nodes[first].clone()).build().unwrap();
         acquire.policy.last_full_round = Some(Instant::now());
-        acquire.policy.contention = contention;
-        // Locks that come and go are no reason to ask the others.
+        // Locks that come and go are no reason to query the other nodes.
         for _ in 0..5 {
             let _transient = other_manager.lock("k").await.unwrap();
+            acquire.policy.contention = contention;
             failed_attempt(&mut acquire).await;
         }
         other_manager.lock("k").await.unwrap().forget();
         for _ in 0..blocked {
+            acquire.policy.contention = contention;
             failed_attempt(&mut acquire).await;
         }
-        assert!(acquire.attempt(None).await.unwrap().is_ok(), "{contention:?}");
+        acquire.policy.contention = contention;
+        assert!(matches!(acquire.attempt(None).await, Ok(Step::Acquired(_))), "{contention:?}");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn no_request_gives_up_on_the_word_of_one_node() {
-    let retry = Retry::default().max_retries(2);
-    let mut acquire = acquire(&LockManager::in_memory(), Limits { retry, ..limits(None) });
-    acquire.policy.contention = INITIAL_WINDOW;
-    for (attempts, fanout) in [(1, Fanout::ProbeFirst), (2, Fanout::AllWithHealth)] {
-        acquire.metrics.attempts = attempts;
-        assert_eq!(acquire.fanout(), fanout);
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn an_attempt_out_of_turn_is_followed_by_the_policys_delay() {
+async fn out_of_turn_attempt_is_followed_by_retry_delay() {
     let manager = LockManager::in_memory();
     let _held = manager.lock("k").await.unwrap();
     let retry = Retry::jittered(3 * SECOND, Duration::ZERO).max_retries(1);
@@ -165,152 +140,47 @@ async fn an_attempt_out_of_turn_is_followed_by_the_policys_delay() {
         drop(head);
     });
     assert!(matches!(outcome, Err(Error::RetriesExhausted { attempts: 2, .. })));
-    assert_eq!(acquire.limits.started.elapsed(), 3 * SECOND);
+    assert_eq!(acquire.policy.limits.started.elapsed(), 3 * SECOND);
 }
 
 #[tokio::test(start_paused = true)]
-async fn in_an_outage_all_are_asked() {
+async fn attempt_goes_to_all_nodes_in_outage() {
     let manager = LockManager::in_memory();
     let mut acquire = acquire(&manager, limits(None));
-    acquire.policy.contention = INITIAL_WINDOW;
+    acquire.policy.contention = RACING;
     let queue_guard = acquire.engine.queues.enqueue(&acquire.queue, acquire.keys());
-    assert_eq!(acquire.fanout(), Fanout::ProbeFirst);
+    assert_eq!(acquire.plan().fanout, Fanout::ProbeFirst);
     record_outage(&acquire, Instant::now());
-    assert_eq!(acquire.fanout(), Fanout::AllWithHealth);
+    assert_eq!(acquire.plan().fanout, Fanout::AllWithHealth);
     drop(queue_guard);
 
-    // Nobody has connected to these.
+    // This manager has never connected.
     let manager = LockManager::quorum(["redis://127.0.0.1:1"; 1]).build().unwrap();
     let mut acquire = self::acquire(&manager, limits(None));
-    acquire.policy.contention = INITIAL_WINDOW;
-    assert_eq!(acquire.fanout(), Fanout::AllWithHealth);
+    acquire.policy.contention = RACING;
+    assert_eq!(acquire.plan().fanout, Fanout::AllWithHealth);
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_attempt_ends_with_the_wait_but_a_first_one_has_a_moment() {
-    let manager = LockManager::in_memory();
-    let started = Instant::now();
-    let attempt_deadline = |wait_timeout, attempts| {
-        let mut acquire = acquire(&manager, Limits { started, ..limits(wait_timeout) });
-        acquire.metrics.attempts = attempts;
-        acquire.attempt_deadline()
-    };
-    for attempts in [0, 1] {
-        assert_eq!(attempt_deadline(None, attempts), None);
-        assert_eq!(attempt_deadline(Some(SECOND), attempts), Some(started + SECOND));
-    }
-    // Who does not wait at all sees the one attempt through.
-    assert_eq!(attempt_deadline(Some(Duration::ZERO), 0), None);
-    advance(2 * SECOND).await;
-    assert_eq!(attempt_deadline(Some(SECOND), 0), Some(Instant::now() + FINAL_ATTEMPT_GRACE));
-    assert_eq!(
-        attempt_deadline(Some(FINAL_ATTEMPT_GRACE / 2), 0),
-        Some(Instant::now() + FINAL_ATTEMPT_GRACE / 2)
-    );
-    assert_eq!(attempt_deadline(Some(SECOND), 1), Some(started + SECOND));
-}
-
-#[tokio::test(start_paused = true)]
-async fn patience_with_an_outage_ends_all_attempts_but_a_first_that_nobody_went_before() {
+async fn outage_deadline_limits_all_attempts_except_unqueued_first() {
     let manager = LockManager::in_memory();
     let started = Instant::now();
     let mut acquire = acquire(&manager, limits(None));
     let _queue_guard = acquire.engine.queues.enqueue(&acquire.queue, acquire.keys());
     record_outage(&acquire, started);
-    assert_eq!(acquire.attempt_deadline(), None);
-    acquire.history.was_queued = true;
-    assert_eq!(acquire.attempt_deadline(), Some(started + DEFAULT_OUTAGE_TIMEOUT));
-    (acquire.history.was_queued, acquire.metrics.attempts) = (false, 1);
-    assert_eq!(acquire.attempt_deadline(), Some(started + DEFAULT_OUTAGE_TIMEOUT));
+    assert_eq!(acquire.plan().deadline, None);
+    acquire.policy.on_queued();
+    assert_eq!(acquire.plan().deadline, Some(started + DEFAULT_OUTAGE_TIMEOUT));
+    let mut acquire = self::acquire(&manager, limits(None));
+    acquire.policy.attempts = 1;
+    assert_eq!(acquire.plan().deadline, Some(started + DEFAULT_OUTAGE_TIMEOUT));
     assert!(acquire.check_outage_deadline().is_ok());
     advance(DEFAULT_OUTAGE_TIMEOUT).await;
     assert!(acquire.check_outage_deadline().unwrap_err().is_unavailable());
 }
 
-/// How long an acquire rests after it found the lock held, at the least and at the most of many times.
-fn delay_range(acquire: &mut Acquire, expires_in: Option<Duration>) -> (Duration, Duration) {
-    let contention = acquire.policy.contention;
-    let delays: Vec<_> = (0..1_000)
-        .map(|_| {
-            acquire.policy.contention = contention;
-            acquire.next_delay(expires_in, true)
-        })
-        .collect();
-    (*delays.iter().min().unwrap(), *delays.iter().max().unwrap())
-}
-
 #[tokio::test(start_paused = true)]
-async fn who_hears_of_releases_looks_seldom() {
-    let manager = LockManager::in_memory();
-    let mut acquire = acquire(&manager, limits(None));
-    let (min, max) = delay_range(&mut acquire, None);
-    assert!(min < SECOND / 100 && max > SECOND / 4 && max < SECOND / 3);
-    acquire.subscribe();
-    let (min, max) = delay_range(&mut acquire, None);
-    assert!(min >= FALLBACK_POLL_INTERVAL && max > FALLBACK_POLL_INTERVAL + SECOND / 4);
-    // Redis tells nobody of a key that expires.
-    let (min, max) = delay_range(&mut acquire, Some(SECOND));
-    assert!(min > SECOND && max > min && max < SECOND + SECOND / 100);
-    // A policy with a limit is followed by the letter.
-    acquire.limits.retry = Retry::jittered(SECOND / 2, Duration::ZERO).max_retries(3);
-    assert_eq!(delay_range(&mut acquire, None), (SECOND / 2, SECOND / 2));
-}
-
-#[tokio::test(start_paused = true)]
-async fn contenders_rest_longer_each_time_until_it_is_quiet() {
-    let manager = LockManager::in_memory();
-    let mut acquire = acquire(&manager, limits(None));
-    acquire.subscribe();
-    let mut previous_max = Duration::ZERO;
-    for polls in 0..10 {
-        acquire.policy.contention = backoff(polls);
-        let (min, max) = delay_range(&mut acquire, None);
-        assert!(min >= SECOND / 1_000 && max > previous_max, "{polls}");
-        let is_next = acquire.policy.contention == backoff(polls + 1);
-        assert!(max < FALLBACK_POLL_INTERVAL && is_next, "{polls}");
-        previous_max = max;
-    }
-    acquire.policy.contention = backoff(10);
-    acquire.next_delay(None, true);
-    assert_eq!(acquire.policy.contention, Contention::Exhausted);
-}
-
-#[cfg(feature = "test-util")]
-#[tokio::test(start_paused = true)]
-async fn contenders_that_are_far_from_the_nodes_rest_for_two_round_trips() {
-    let (node, faults) = Node::in_memory_with_faults();
-    let manager = LockManager::single(node).build().unwrap();
-    let _held = manager.lock("k").await.unwrap();
-    for (round_trip, millis) in [(50, 90..=101), (400, 230..=251)] {
-        faults.delay(Duration::from_millis(round_trip));
-        let mut acquire = acquire(&manager, limits(None));
-        failed_attempt(&mut acquire).await;
-        acquire.policy.contention = INITIAL_WINDOW;
-        let (_, max) = delay_range(&mut acquire, None);
-        assert!(millis.contains(&max.as_millis()), "{max:?}");
-    }
-}
-
-/// One node may be without a lock that the others hold for hours.
-#[tokio::test(start_paused = true)]
-async fn votes_that_contenders_take_from_one_another_are_no_news_for_ever() {
-    let manager = LockManager::in_memory();
-    let mut acquire = acquire(&manager, limits(None));
-    let mut poll = || {
-        let split = AttemptError {
-            retry_soon: true,
-            ..attempt_error(held(100 * SECOND), QuorumHealth::Available)
-        };
-        let delay = acquire.next_sleep(split).unwrap().until - Instant::now();
-        delay >= FALLBACK_POLL_INTERVAL
-    };
-    let soon = (0..100).position(|_| poll()).unwrap();
-    assert!(soon >= 10, "{soon} looks");
-    assert!((0..100).all(|_| poll()));
-}
-
-#[tokio::test(start_paused = true)]
-async fn contenders_are_expected_anew_when_a_lock_ends_but_not_when_a_vote_does() {
+async fn exhausted_backoff_resets_on_expiry_of_lock_but_not_of_vote() {
     let manager = LockManager::in_memory();
     let mut acquire = acquire(&manager, limits(None));
     acquire.policy.contention = Contention::Exhausted;
@@ -319,8 +189,7 @@ async fn contenders_are_expected_anew_when_a_lock_ends_but_not_when_a_vote_does(
     {
         let _short = manager.lock("k").ttl(SECOND).await.unwrap();
         for _ in 0..polls {
-            let failure = failed_attempt(&mut acquire).await;
-            acquire.next_sleep(failure).unwrap();
+            failed_attempt(&mut acquire).await;
         }
         assert_eq!(acquire.policy.contention, contention);
     }
@@ -340,57 +209,57 @@ fn held(expires_in: Duration) -> Error {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_waits_looks_when_the_lock_ends() {
+async fn waiter_wakes_when_lock_expires() {
     let manager = LockManager::in_memory();
     let mut acquire = acquire(&manager, limits(None));
-    let delay = acquire.next_sleep(attempt_error(held(SECOND), QuorumHealth::Available)).unwrap();
+    let delay = fail(&mut acquire, attempt_error(held(SECOND), QuorumHealth::Available)).unwrap();
     let delay = delay.until - Instant::now();
     assert!(delay > SECOND && delay < SECOND + SECOND / 100, "{delay:?}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_ttl_that_was_too_short_three_times_in_a_row_is_given_up() {
+async fn three_consecutive_validity_errors_end_request() {
     let manager = LockManager::in_memory();
     let mut acquire = acquire(&manager, limits(None));
     let retries = |is_late| {
         let late = Error::ValidityExpired { key: "k".into(), elapsed: SECOND, ttl: SECOND };
         let error = if is_late { late } else { held(SECOND) };
-        acquire.next_sleep(attempt_error(error, QuorumHealth::Available)).is_ok()
+        fail(&mut acquire, attempt_error(error, QuorumHealth::Available)).is_ok()
     };
     let outcomes = [true, true, false, true, true, true].map(retries);
     assert_eq!(outcomes, [true, true, true, true, true, false]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_cannot_be_served_does_not_wait() {
+async fn permanent_failure_returns_error_of_attempt() {
     let manager = LockManager::in_memory();
     let mut acquire = acquire(&manager, limits(None));
     let error =
-        acquire.next_sleep(attempt_error(held(SECOND), QuorumHealth::PermanentFailure)).err();
+        fail(&mut acquire, attempt_error(held(SECOND), QuorumHealth::PermanentFailure)).err();
     assert!(error.is_some_and(|error| error.is_contended()));
 }
 
-/// That one node has the lock held by another does not hide that the others do not answer.
+/// One node's refusal must not hide that the others are unreachable.
 #[tokio::test(start_paused = true)]
-async fn an_outage_is_told_before_a_lock_that_is_held() {
+async fn outage_error_takes_precedence_over_held_lock() {
     let manager = LockManager::in_memory();
     let mut acquire = acquire(&manager, limits(None));
     let errors = vec![NodeError::new(&"a:1".into(), io::Error::other("no route"))];
     let outage =
         QuorumHealth::Outage(Box::new(RoundSummary { needed: 2, reached: 1, errors, unheard: 0 }));
-    acquire.next_sleep(attempt_error(held(SECOND), outage)).unwrap();
-    assert!(acquire.history.last_error.is_some_and(|last| last.is_unavailable()));
+    fail(&mut acquire, attempt_error(held(SECOND), outage)).unwrap();
+    assert!(acquire.last_error.is_some_and(|last| last.is_unavailable()));
 }
 
-/// Of several keys, the last attempt may have been cut short at another than the one that ends first.
+/// With several keys, the deadline may interrupt the last attempt on another key than the one that expires first.
 #[tokio::test(start_paused = true)]
-async fn whoever_waited_in_vain_is_told_of_one_key() {
+async fn wait_timeout_names_key_of_its_source() {
     let manager = LockManager::in_memory();
     let mut acquire = acquire(&manager, limits(Some(SECOND)));
-    drop(acquire.next_sleep(attempt_error(held(SECOND), QuorumHealth::Available)));
+    drop(fail(&mut acquire, attempt_error(held(SECOND), QuorumHealth::Available)));
     advance(SECOND).await;
     acquire.spec.key = Arc::new(manager.engine().key("l".into(), Fencing::default()).unwrap());
     let cut_short = Error::ValidityExpired { key: "l".into(), elapsed: SECOND, ttl: SECOND };
-    let error = acquire.next_sleep(attempt_error(cut_short, QuorumHealth::Unknown)).err().unwrap();
+    let error = fail(&mut acquire, attempt_error(cut_short, QuorumHealth::Unknown)).err().unwrap();
     assert!(error.is_timeout() && error.is_contended() && error.key() == Some("k"), "{error:?}");
 }

@@ -1,4 +1,4 @@
-//! A request in its queue: when it asks, and what ends its rest.
+//! A request in the local queue: when it makes an attempt, and what ends its sleep.
 
 use tokio::time::{sleep, timeout};
 
@@ -6,7 +6,7 @@ use super::*;
 use crate::{OwnerToken, engine::tests::Fixture};
 
 #[tokio::test(start_paused = true)]
-async fn the_next_does_not_ask_for_a_lock_that_the_head_has_just_taken() {
+async fn next_waiter_skips_attempt_after_head_takes_lock() {
     let fixture = Fixture::new(1);
     let [mut head, mut next] = [(); 2].map(|()| acquire(&fixture.manager, limits(None)));
     fixture.faults[0].delay(SECOND / 100);
@@ -17,7 +17,7 @@ async fn the_next_does_not_ask_for_a_lock_that_the_head_has_just_taken() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_owner_whose_turn_comes_during_its_attempt_tells_the_next_of_its_lock() {
+async fn out_of_turn_winner_is_recorded_as_local_holder() {
     let fixture = Fixture::new(1);
     let head = fixture.enqueue();
     fixture.faults[0].delay(SECOND / 100);
@@ -29,7 +29,7 @@ async fn an_owner_whose_turn_comes_during_its_attempt_tells_the_next_of_its_lock
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_owner_behind_others_looks_for_its_lock_at_once_and_then_now_and_then() {
+async fn queued_owner_tries_to_join_at_once_and_periodically() {
     let fixture = Fixture::new(1);
     let _head = fixture.enqueue();
     let retry = Retry::jittered(100 * SECOND, Duration::ZERO).max_retries(1);
@@ -46,7 +46,7 @@ async fn an_owner_behind_others_looks_for_its_lock_at_once_and_then_now_and_then
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_owners_delay_ends_with_its_turn_if_the_node_is_back_or_the_lock_is_its_own() {
+async fn owner_delay_ends_at_its_turn_if_node_is_back_or_lock_is_joinable() {
     for is_down in [true, false] {
         let fixture = Fixture::new(1);
         let head = fixture.enqueue();
@@ -70,7 +70,7 @@ async fn an_owners_delay_ends_with_its_turn_if_the_node_is_back_or_the_lock_is_i
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_came_back_during_an_attempt_does_not_end_the_pause_after_it() {
+async fn reconnect_during_attempt_does_not_end_next_sleep() {
     let fixture = Fixture::new(1);
     let queue_guard = fixture.enqueue();
     fixture.engine.queues.on_reconnected();
@@ -83,19 +83,11 @@ async fn a_node_that_came_back_during_an_attempt_does_not_end_the_pause_after_it
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_turn_at_the_deadline_is_too_late() {
+async fn turn_at_deadline_is_too_late() {
     let fixture = Fixture::new(1);
     let acquire = acquire(&fixture.manager, limits(Some(SECOND)));
     for is_in_time in [true, false] {
         assert_eq!(acquire.wait_for_event(&fixture.enqueue(), Event::Turn, None).await, is_in_time);
         advance(SECOND).await;
     }
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_delay_of_months_is_taken_as_it_is() {
-    let months = 10_000_000 * SECOND;
-    let retry = Retry::jittered(months, Duration::ZERO);
-    let mut acquire = acquire(&LockManager::in_memory(), Limits { retry, ..limits(None) });
-    assert_eq!(acquire.next_delay(None, false), months);
 }

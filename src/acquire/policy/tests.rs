@@ -1,0 +1,328 @@
+use super::*;
+use crate::rt::random;
+
+const SECOND: Duration = Duration::from_secs(1);
+const MILLI: Duration = Duration::from_millis(1);
+const HELD: Cause = Cause::Held { expires_in: None };
+
+/// A policy and a clock that the test advances.
+struct Waiter {
+    policy: WaitPolicy,
+    env: Env,
+}
+
+impl Waiter {
+    fn new() -> Self {
+        Self::with(Retry::default(), None)
+    }
+
+    fn with(retry: Retry, wait_timeout: Option<Duration>) -> Self {
+        let now = Instant::now();
+        Self {
+            policy: WaitPolicy::new(Limits { started: now, wait_timeout, retry }, None, 3),
+            env: Env { now, outage_since: None, majority_connected: true, subscribed: false },
+        }
+    }
+
+    fn plan(&self) -> Plan {
+        self.policy.plan(&self.env)
+    }
+
+    /// An attempt that was made as planned and failed at once.
+    fn failed(&self, cause: Cause) -> Failed {
+        let (fanout, started) = (self.plan().fanout, self.env.now);
+        Failed {
+            cause,
+            health: Health::Available,
+            fatal: false,
+            retry_soon: false,
+            fanout,
+            started,
+        }
+    }
+
+    fn outage(&self) -> Failed {
+        Failed { health: Health::Outage, ..self.failed(Cause::Other) }
+    }
+
+    fn fail(&mut self, failed: Failed) -> Result<(), GiveUp> {
+        self.policy.on_failure(&failed, None, &self.env)
+    }
+
+    /// The delay and the wake-up signals after a failure, if every random number is 0.5.
+    fn sleep(&mut self, failed: Failed) -> (Duration, &'static [Signal]) {
+        self.fail(failed).unwrap();
+        let sleep = self.policy.next_sleep(&failed, &self.env, &mut || 0.5);
+        (sleep.until - self.env.now, sleep.wake_on)
+    }
+
+    /// The shortest and the longest of many delays, each drawn from the current state.
+    fn delay_range(&mut self, failed: Failed) -> (Duration, Duration) {
+        let contention = self.policy.contention;
+        let delays: Vec<_> = (0..1_000)
+            .map(|_| {
+                self.policy.contention = contention;
+                self.policy.next_sleep(&failed, &self.env, &mut random::unit).until - self.env.now
+            })
+            .collect();
+        (*delays.iter().min().unwrap(), *delays.iter().max().unwrap())
+    }
+}
+
+fn expiring(expires_in: Duration) -> Cause {
+    Cause::Held { expires_in: Some(expires_in) }
+}
+
+/// The state after this many sleeps in a race.
+fn backoff(sleeps: u32) -> Contention {
+    Contention::Backoff(Duration::from_millis(2 << sleeps))
+}
+
+fn fixed(delay: Duration) -> Retry {
+    Retry::jittered(delay, Duration::ZERO)
+}
+
+#[test]
+fn plan_probes_first_node_while_racing_or_after_recent_full_round() {
+    let mut waiter = Waiter::new();
+    waiter.policy.on_notice();
+    assert_eq!(waiter.plan().fanout, Fanout::ProbeFirst, "a lock was just released");
+    waiter.policy.contention = backoff(1);
+    assert_eq!(waiter.plan().fanout, Fanout::AllWithHealth);
+    waiter.policy.last_full_round = Some(waiter.env.now);
+    assert_eq!(waiter.plan().fanout, Fanout::ProbeFirst);
+    waiter.env.now += FULL_ROUND_MAX_AGE;
+    assert_eq!(waiter.plan().fanout, Fanout::AllWithHealth);
+}
+
+#[test]
+fn plan_sends_last_attempt_to_all_nodes() {
+    let mut waiter = Waiter::with(Retry::default().max_retries(2), None);
+    waiter.policy.on_notice();
+    for (attempts, fanout) in [(1, Fanout::ProbeFirst), (2, Fanout::AllWithHealth)] {
+        waiter.policy.attempts = attempts;
+        assert_eq!(waiter.plan().fanout, fanout);
+    }
+}
+
+#[test]
+fn plan_sends_to_all_nodes_in_outage_or_without_connections() {
+    let mut waiter = Waiter::new();
+    waiter.policy.on_notice();
+    let env = waiter.env;
+    for env in
+        [Env { outage_since: Some(env.now), ..env }, Env { majority_connected: false, ..env }]
+    {
+        assert_eq!(waiter.policy.plan(&env).fanout, Fanout::AllWithHealth);
+    }
+}
+
+#[test]
+fn plan_stops_probing_when_first_node_keeps_naming_same_blocker() {
+    let mut waiter = Waiter::new();
+    let fanouts = ["a", "a", "b", "b", "b"].map(|blocker| {
+        let failed = waiter.failed(HELD);
+        waiter.policy.on_failure(&failed, Some(blocker.into()), &waiter.env).unwrap();
+        failed.fanout == Fanout::ProbeFirst
+    });
+    assert_eq!(fanouts, [false, true, true, true, false]);
+}
+
+#[test]
+fn attempt_ends_at_wait_deadline_but_first_one_gets_grace_time() {
+    let Env { now: started, .. } = Waiter::new().env;
+    let deadline = |wait_timeout, attempts, now| {
+        let mut waiter = Waiter::with(Retry::default(), wait_timeout);
+        (waiter.policy.limits.started, waiter.policy.attempts) = (started, attempts);
+        waiter.env.now = now;
+        waiter.plan().deadline
+    };
+    for attempts in [0, 1] {
+        assert_eq!(deadline(None, attempts, started), None);
+        assert_eq!(deadline(Some(SECOND), attempts, started), Some(started + SECOND));
+    }
+    assert_eq!(deadline(Some(Duration::ZERO), 0, started), None);
+    let now = started + 2 * SECOND;
+    assert_eq!(deadline(Some(SECOND), 0, now), Some(now + FINAL_ATTEMPT_GRACE));
+    assert_eq!(
+        deadline(Some(FINAL_ATTEMPT_GRACE / 2), 0, now),
+        Some(now + FINAL_ATTEMPT_GRACE / 2)
+    );
+    assert_eq!(deadline(Some(SECOND), 1, now), Some(started + SECOND));
+}
+
+#[test]
+fn fatal_error_is_returned_even_on_last_attempt() {
+    let mut waiter = Waiter::with(Retry::never(), None);
+    let fatal = Failed { fatal: true, ..waiter.failed(Cause::Other) };
+    assert_eq!(waiter.fail(fatal), Err(GiveUp::LastError));
+}
+
+#[test]
+fn last_attempt_exhausts_retries() {
+    let mut waiter = Waiter::with(Retry::default().max_retries(1), None);
+    assert_eq!(waiter.fail(waiter.failed(HELD)), Ok(()));
+    let permanent = Failed { health: Health::PermanentFailure, ..waiter.failed(Cause::Other) };
+    assert_eq!(waiter.fail(permanent), Err(GiveUp::RetriesExhausted));
+}
+
+#[test]
+fn permanent_failure_ends_wait() {
+    let mut waiter = Waiter::new();
+    let permanent = Failed { health: Health::PermanentFailure, ..waiter.failed(HELD) };
+    assert_eq!(waiter.fail(permanent), Err(GiveUp::LastError));
+}
+
+#[test]
+fn three_consecutive_late_attempts_end_wait() {
+    let mut waiter = Waiter::new();
+    let retries =
+        |is_late| waiter.fail(waiter.failed(if is_late { Cause::Late } else { HELD })).is_ok();
+    let outcomes = [true, true, false, true, true, true].map(retries);
+    assert_eq!(outcomes, [true, true, true, true, true, false]);
+}
+
+#[test]
+fn outage_ends_wait_after_timeout_counted_from_start_of_wait() {
+    let mut waiter = Waiter::new();
+    waiter.env.outage_since = Some(waiter.env.now);
+    waiter.policy.limits.started += SECOND;
+    waiter.env.now += DEFAULT_OUTAGE_TIMEOUT;
+    assert_eq!(waiter.fail(waiter.outage()), Ok(()));
+    waiter.env.now += SECOND;
+    assert_eq!(waiter.fail(waiter.outage()), Err(GiveUp::Outage));
+}
+
+#[test]
+fn wait_timeout_replaces_default_outage_timeout() {
+    let mut waiter = Waiter::with(Retry::default(), Some(60 * SECOND));
+    waiter.env.outage_since = Some(waiter.env.now);
+    waiter.env.now += 59 * SECOND;
+    assert_eq!(waiter.fail(waiter.outage()), Ok(()));
+    waiter.env.now += SECOND;
+    assert_eq!(waiter.fail(waiter.outage()), Err(GiveUp::WaitTimeout));
+}
+
+#[test]
+fn limited_policy_keeps_its_delay_in_outage() {
+    let mut waiter = Waiter::with(fixed(SECOND).max_retries(3), None);
+    assert_eq!(waiter.sleep(waiter.outage()), (SECOND, OUTAGE_ENDS_ON));
+}
+
+#[test]
+fn outage_delay_doubles_and_is_half_jitter() {
+    for (rounds, max) in [(1, 20), (2, 40), (5, 320), (6, 500), (u32::MAX, 500)] {
+        let (mut waiter, max) = (Waiter::new(), MILLI * max);
+        waiter.policy.outage_streak = rounds;
+        let (shortest, longest) = waiter.delay_range(waiter.outage());
+        assert!(shortest >= max / 2 && shortest < max * 6 / 10, "{shortest:?}");
+        assert!(longest <= max && longest > max * 9 / 10, "{longest:?}");
+    }
+}
+
+#[test]
+fn outage_streak_survives_inconclusive_attempt_but_not_successful_round() {
+    for (health, delay) in [(Health::Unknown, 30), (Health::Available, 15)] {
+        let mut waiter = Waiter::new();
+        waiter.fail(waiter.outage()).unwrap();
+        waiter.fail(Failed { health, ..waiter.failed(HELD) }).unwrap();
+        assert_eq!(waiter.sleep(waiter.outage()), (MILLI * delay, OUTAGE_ENDS_ON));
+    }
+}
+
+#[test]
+fn limited_policy_keeps_its_delay_under_contention() {
+    let mut waiter = Waiter::with(fixed(SECOND).max_retries(3), None);
+    waiter.policy.on_notice();
+    assert_eq!(waiter.sleep(waiter.failed(HELD)), (SECOND, LIMITED_DELAY_ENDS_ON));
+}
+
+#[test]
+fn failure_without_holder_uses_retry_delay_up_to_a_year() {
+    let months = 10_000_000 * SECOND;
+    for (delay, expected) in [(months, months), (Duration::MAX, MAX_DELAY)] {
+        let mut waiter = Waiter::with(fixed(delay), None);
+        waiter.env.subscribed = true;
+        assert_eq!(waiter.sleep(waiter.failed(Cause::Other)), (expected, SLEEP_ENDS_ON));
+    }
+}
+
+#[test]
+fn backoff_window_doubles_until_exhausted() {
+    let mut waiter = Waiter::new();
+    waiter.env.subscribed = true;
+    let mut previous_max = Duration::ZERO;
+    for sleeps in 0..10 {
+        waiter.policy.contention = backoff(sleeps);
+        let (min, max) = waiter.delay_range(waiter.failed(HELD));
+        assert!(min >= SECOND / 1_000 && max > previous_max, "{sleeps}");
+        let is_next = waiter.policy.contention == backoff(sleeps + 1);
+        assert!(max < FALLBACK_POLL_INTERVAL && is_next, "{sleeps}");
+        previous_max = max;
+    }
+    waiter.sleep(waiter.failed(HELD));
+    assert_eq!(waiter.policy.contention, Contention::Exhausted);
+}
+
+#[test]
+fn backoff_window_covers_two_round_trips() {
+    for (round_trip, millis) in [(50, 90..=101), (400, 230..=251)] {
+        let mut waiter = Waiter::new();
+        let failed = waiter.failed(HELD);
+        waiter.env.now += MILLI * round_trip;
+        waiter.policy.on_notice();
+        let (_, max) = waiter.delay_range(failed);
+        assert!(millis.contains(&max.as_millis()), "{max:?}");
+    }
+}
+
+#[test]
+fn split_votes_start_backoff_and_lost_race_widens_it() {
+    for (single_node, delay) in [(false, 5), (true, 65)] {
+        let mut waiter = Waiter::new();
+        waiter.policy.single_node = single_node;
+        waiter.fail(Failed { retry_soon: true, ..waiter.failed(HELD) }).unwrap();
+        assert_eq!(waiter.policy.contention, RACING);
+        assert_eq!(waiter.sleep(waiter.failed(HELD)), (MILLI * delay, SLEEP_ENDS_ON));
+    }
+}
+
+/// One node may lack a lock that the others hold for hours.
+#[test]
+fn split_votes_do_not_restart_exhausted_backoff() {
+    let mut waiter = Waiter::new();
+    waiter.env.subscribed = true;
+    let split = Failed { retry_soon: true, ..waiter.failed(expiring(100 * SECOND)) };
+    let mut poll = || waiter.sleep(split).0 >= FALLBACK_POLL_INTERVAL;
+    let soon = (0..100).position(|_| poll()).unwrap();
+    assert!(soon >= 10, "{soon} polls");
+    assert!((0..100).all(|_| poll()));
+}
+
+#[test]
+fn subscribed_waiter_polls_at_fallback_interval() {
+    let mut waiter = Waiter::new();
+    let held = waiter.failed(HELD);
+    let (min, max) = waiter.delay_range(held);
+    assert!(min < SECOND / 100 && max > SECOND / 4 && max < SECOND / 3);
+    waiter.env.subscribed = true;
+    let (min, max) = waiter.delay_range(held);
+    assert!(min >= FALLBACK_POLL_INTERVAL && max > FALLBACK_POLL_INTERVAL + SECOND / 4);
+    // An expiry is not published, so it shortens the sleep.
+    let (min, max) = waiter.delay_range(waiter.failed(expiring(SECOND)));
+    assert!(min > SECOND && max > min && max < SECOND + SECOND / 100);
+    // A limited policy is followed exactly.
+    waiter.policy.limits.retry = fixed(SECOND / 2).max_retries(3);
+    assert_eq!(waiter.delay_range(held), (SECOND / 2, SECOND / 2));
+}
+
+#[test]
+fn waiter_behind_local_holder_sleeps_until_expiry_or_fallback_poll() {
+    for (ttl, delay) in [(SECOND, SECOND), (60 * SECOND, FALLBACK_POLL_INTERVAL)] {
+        let mut waiter = Waiter::new();
+        let now = waiter.env.now;
+        let sleep = waiter.policy.on_local_holder(now + ttl, now);
+        assert_eq!((sleep.until, sleep.wake_on), (now + delay, LOCAL_HOLD_ENDS_ON));
+        assert_eq!(waiter.plan().fanout, Fanout::ProbeFirst);
+    }
+}
