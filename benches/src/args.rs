@@ -1,14 +1,14 @@
-//! The command line.
+//! Command-line parsing.
 
 use std::path::PathBuf;
 
 use crate::scenario::{HERD, Herd, SCENARIOS};
 
-/// What the process is there for.
+/// The mode that the process runs in.
 pub enum Task {
     Help,
     Bench(Args),
-    /// Be one of several processes that want the same lock.
+    /// Run as a child process of the `herd-processes` scenario.
     Herd(Herd),
 }
 
@@ -16,7 +16,7 @@ pub struct Args {
     pub quick: bool,
     /// The scenarios to run; all of them if empty.
     only: Vec<String>,
-    /// Where to draw a chart of the table.
+    /// File to write the SVG chart to.
     pub chart: Option<PathBuf>,
 }
 
@@ -25,7 +25,7 @@ impl Args {
         self.only.is_empty() || self.only.iter().any(|name| name == scenario)
     }
 
-    /// The command line that this came from.
+    /// The command line that reproduces this run.
     pub fn command(&self) -> String {
         let quick = if self.quick { " --quick" } else { "" };
         let only: String = self.only.iter().map(|name| format!(" --only {name}")).collect();
@@ -44,7 +44,9 @@ pub fn parse(args: impl Iterator<Item = String>) -> Result<Task, String> {
                 parsed.chart = Some(args.next().ok_or("--chart needs the name of a file")?.into());
             }
             HERD => {
-                return Herd::parse(args).map(Task::Herd).ok_or_else(|| "bad herd".to_owned());
+                return Herd::parse(args)
+                    .map(Task::Herd)
+                    .ok_or_else(|| "invalid herd arguments".to_owned());
             }
             other => return Err(format!("unknown argument {other}")),
         }

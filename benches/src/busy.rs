@@ -1,38 +1,39 @@
-//! Whether other work runs on the machine, which makes figures unreliable.
+//! Detects load from other processes, which makes measurements unreliable.
 
 use std::{fs::read_to_string, time::Duration};
 
 use tokio::time::sleep;
 
-/// Looks at the machine while this process has nothing to do. Returns a warning if others keep it busy.
+/// Samples CPU usage while this process is idle. Returns a warning if it exceeds `MAX_BUSY_PERCENT`.
 pub async fn warning(before: &str) -> Option<String> {
     let begin = Ticks::read()?;
-    sleep(LOOK).await;
+    sleep(SAMPLE_PERIOD).await;
     let percent = Ticks::read()?.busy_since(&begin)?;
-    (percent > LIMIT)
+    (percent > MAX_BUSY_PERCENT)
         .then(|| format!("{percent:.0} % busy before {before} (load average {})", load_average()))
 }
 
-/// The time that all processors together have spent.
+/// CPU time summed over all processors, in clock ticks.
 struct Ticks {
     idle: u64,
     all: u64,
 }
 
 impl Ticks {
-    /// Nothing where the system does not tell.
+    /// Returns `None` on systems without `/proc/stat`.
     fn read() -> Option<Self> {
         Self::parse(&read_to_string("/proc/stat").ok()?)
     }
 
-    /// `cpu user nice system idle iowait irq softirq steal ..`; what follows is in `user` and `nice` already.
+    /// Parses `cpu user nice system idle iowait irq softirq steal ..`. The remaining fields are already included in
+    /// `user` and `nice`.
     fn parse(stat: &str) -> Option<Self> {
         let ticks = stat.lines().next()?.strip_prefix("cpu ")?.split_whitespace().take(8);
         let ticks: Vec<u64> = ticks.map(str::parse).collect::<Result<_, _>>().ok()?;
         Some(Self { idle: ticks.get(3)? + ticks.get(4)?, all: ticks.iter().sum() })
     }
 
-    /// In percent, if any time has passed.
+    /// Busy percentage since `earlier`, or `None` if no tick has elapsed.
     fn busy_since(&self, earlier: &Self) -> Option<f64> {
         let all = self.all.checked_sub(earlier.all).filter(|&all| all > 0)?;
         let idle = self.idle.saturating_sub(earlier.idle).min(all);
@@ -40,15 +41,15 @@ impl Ticks {
     }
 }
 
-/// Of the last minute.
+/// The one-minute load average.
 fn load_average() -> String {
     let loads = read_to_string("/proc/loadavg").unwrap_or_default();
     loads.split_whitespace().next().unwrap_or("unknown").to_owned()
 }
 
-const LOOK: Duration = Duration::from_millis(300);
-/// So many percent of a machine are busy without other work.
-const LIMIT: f64 = 10.0;
+const SAMPLE_PERIOD: Duration = Duration::from_millis(300);
+/// CPU usage up to this percentage is normal for an idle machine.
+const MAX_BUSY_PERCENT: f64 = 10.0;
 
 #[cfg(test)]
 mod tests {
@@ -59,14 +60,14 @@ mod tests {
     }
 
     #[test]
-    fn what_is_neither_idle_nor_waiting_for_a_disk_is_busy() {
+    fn busy_percent_excludes_idle_and_iowait() {
         let (before, after) =
             ("cpu  10 0 5 100 3 0 0 0 9 0\ncpu0 1", "cpu  25 0 10 160 13 0 0 10 9 0\ncpu0 2");
         assert_eq!(busy(before, after), Some(30.0));
     }
 
     #[test]
-    fn no_time_is_no_answer() {
+    fn busy_percent_is_none_without_elapsed_ticks_or_valid_input() {
         assert_eq!(busy("cpu  1 2 3 4 5", "cpu  1 2 3 4 5"), None);
         assert_eq!(busy("nonsense", "nonsense"), None);
     }

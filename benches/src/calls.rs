@@ -1,18 +1,18 @@
-//! The commands that servers have executed.
+//! Counts of the commands that the servers executed.
 
 use std::{collections::BTreeMap, fmt::Write as _};
 
 use crate::contender::Kind;
 
-/// How often which command was executed, those that scripts call included.
+/// Number of calls per command, including calls made inside scripts.
 #[derive(Clone, Debug, Default)]
 pub struct Calls(BTreeMap<String, u64>);
 
 impl Calls {
-    /// Reads what `INFO commandstats` answers, leaving out what only this benchmark asks.
+    /// Parses `INFO commandstats`, ignoring the benchmark's own `ADMIN_COMMANDS`.
     pub fn parse(info: &str) -> Self {
         let calls = info.lines().filter_map(parse_line);
-        Self(calls.filter(|(name, _)| !OURS.contains(&name.as_str())).collect())
+        Self(calls.filter(|(name, _)| !ADMIN_COMMANDS.contains(&name.as_str())).collect())
     }
 
     pub fn add(&mut self, other: &Self) {
@@ -21,7 +21,7 @@ impl Calls {
         }
     }
 
-    /// What has come since `earlier`.
+    /// The calls made since the snapshot `earlier`.
     pub fn since(&self, earlier: &Self) -> Self {
         let before = |name: &String| earlier.0.get(name).copied().unwrap_or_default();
         let more =
@@ -29,17 +29,17 @@ impl Calls {
         Self(self.0.iter().map(more).collect())
     }
 
-    /// How many commands clients sent, the ones that scripts called not counted.
+    /// Number of commands sent by clients, excluding calls made inside scripts.
     pub fn sent(&self, kind: Kind) -> u64 {
         self.0.iter().filter(|(name, _)| is_sent(kind, name)).map(|(_, calls)| calls).sum()
     }
 
-    /// How many commands there were, those included that scripts called.
+    /// Number of commands, including calls made inside scripts.
     pub fn all(&self) -> u64 {
         self.0.values().sum()
     }
 
-    /// The commands per operation: those that clients sent, and in brackets those that scripts called.
+    /// Formats the calls per operation: first commands sent by clients, then, in brackets, calls made inside scripts.
     pub fn per(&self, operations: u64, kind: Kind) -> String {
         let each = |calls: u64| calls as f64 / operations.max(1) as f64;
         let list = |sent: bool| {
@@ -58,22 +58,22 @@ impl Calls {
     }
 }
 
-/// Whether clients send the command themselves. One that this does not know counts as sent.
+/// Whether the client sends the command directly rather than from a script. Unknown commands count as sent.
 fn is_sent(kind: Kind, name: &str) -> bool {
     kind.sends(name) || !IN_SCRIPTS.contains(&name)
 }
 
-/// `cmdstat_evalsha:calls=5,usec=..` is five calls of `evalsha`.
+/// Parses `cmdstat_evalsha:calls=5,usec=..` into `("evalsha", 5)`.
 fn parse_line(line: &str) -> Option<(String, u64)> {
     let (name, rest) = line.strip_prefix("cmdstat_")?.split_once(":calls=")?;
     let (calls, _) = rest.split_once(',')?;
     Some((name.to_owned(), calls.parse().ok()?))
 }
 
-/// What only the benchmark's own connections send.
-const OURS: [&str; 4] = ["info", "flushall", "dbsize", "scan"];
+/// Commands that only the benchmark's admin connections send.
+const ADMIN_COMMANDS: [&str; 4] = ["info", "flushall", "dbsize", "scan"];
 
-/// What lock libraries do inside of scripts, unless the contender is known to send it.
+/// Commands assumed to run inside scripts, unless [`Kind::sends`] returns true for them.
 const IN_SCRIPTS: [&str; 13] = [
     "set", "get", "del", "exists", "incr", "incrby", "expire", "pexpire", "pttl", "publish",
     "setex", "psetex", "unlink",

@@ -1,10 +1,10 @@
-//! The certificate that the servers with TLS show, and that their clients trust.
+//! The certificate that the TLS servers present and their clients trust.
 
 use std::{fs, sync::OnceLock};
 
 use crate::{Outcome, self_signed};
 
-/// A self-signed certificate for loopback and its key, in one PEM text. A process makes it once.
+/// A self-signed loopback certificate and its private key, as one PEM. Generated once per process.
 pub fn pem() -> Outcome<&'static [u8]> {
     static PEM: OnceLock<Vec<u8>> = OnceLock::new();
     if let Some(pem) = PEM.get() {

@@ -1,12 +1,12 @@
-//! The chart of the table: a picture for the guide, drawn from what was just measured.
+//! Draws the results as an SVG bar chart for the guide.
 
 use std::fmt::Write;
 
 use crate::table::Row;
 
-/// What a row shows in the chart.
+/// A table row's bar in the chart.
 pub struct Bar {
-    /// What is compared, and which way is better. Bars of one title stand together.
+    /// Names the metric and which direction is better. Consecutive bars with the same title form a group.
     title: &'static str,
     length: f64,
     label: String,
@@ -18,12 +18,12 @@ impl Bar {
     }
 }
 
-/// Draws the rows that have a bar, as an SVG that fits light and dark pages.
+/// Draws the rows that have a bar. The SVG supports light and dark colour schemes.
 pub fn draw(rows: &[Row]) -> String {
     let bars: Vec<_> = rows.iter().filter_map(|row| Some((row, row.bar.as_ref()?))).collect();
     let (mut body, mut y) = (String::new(), 0);
     for group in bars.chunk_by(|(_, one), (_, other)| one.title == other.title) {
-        y += TITLE;
+        y += TITLE_HEIGHT;
         writeln!(
             body,
             "<text x=\"{MARGIN}\" y=\"{y}\" class=\"title\">{}</text>",
@@ -32,17 +32,17 @@ pub fn draw(rows: &[Row]) -> String {
         .expect(NEVER_FAILS);
         let longest = group.iter().map(|(_, bar)| bar.length).fold(f64::MIN_POSITIVE, f64::max);
         for (row, bar) in group {
-            y += LINE;
+            y += LINE_HEIGHT;
             let class = if row.contender.starts_with("redlatch") { "ours" } else { "other" };
-            let width = (bar.length / longest * f64::from(LONGEST)).max(1.0);
+            let width = (bar.length / longest * f64::from(MAX_BAR_WIDTH)).max(1.0);
             writeln!(
                 body,
-                "<text x=\"{NAMES}\" y=\"{y}\" text-anchor=\"end\">{}</text>\n\
-                 <rect class=\"{class}\" x=\"{START}\" y=\"{}\" width=\"{width:.0}\" height=\"12\" rx=\"2\"/>\n\
+                "<text x=\"{NAMES_X}\" y=\"{y}\" text-anchor=\"end\">{}</text>\n\
+                 <rect class=\"{class}\" x=\"{BARS_X}\" y=\"{}\" width=\"{width:.0}\" height=\"12\" rx=\"2\"/>\n\
                  <text x=\"{:.0}\" y=\"{y}\" class=\"small\">{}</text>",
                 row.contender,
                 y - 11,
-                f64::from(START) + width + 6.0,
+                f64::from(BARS_X) + width + 6.0,
                 bar.label,
             )
             .expect(NEVER_FAILS);
@@ -59,13 +59,13 @@ pub fn draw(rows: &[Row]) -> String {
 
 const NEVER_FAILS: &str = "writing to a string does not fail";
 const MARGIN: u32 = 20;
-const NAMES: u32 = 190;
-const START: u32 = 200;
-const LONGEST: u32 = 480;
-const TITLE: u32 = 30;
-const LINE: u32 = 20;
+const NAMES_X: u32 = 190;
+const BARS_X: u32 = 200;
+const MAX_BAR_WIDTH: u32 = 480;
+const TITLE_HEIGHT: u32 = 30;
+const LINE_HEIGHT: u32 = 20;
 const GAP: u32 = 12;
-/// The colours of the guide's other pictures.
+/// Uses the same colours as the guide's other diagrams.
 const STYLE: &str = "\
 <style>
   text { font: 13px system-ui, \"Segoe UI\", Helvetica, Arial, sans-serif; fill: #1f2328 }

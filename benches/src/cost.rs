@@ -1,4 +1,4 @@
-//! What a cycle of taking a lock and giving it back costs beside time.
+//! CPU time and allocations per acquire-and-release cycle.
 
 use std::time::Duration;
 
@@ -6,28 +6,28 @@ use crate::{
     Outcome,
     alloc::Allocations,
     measure::{cpu_time, median},
-    stage::Group,
+    testbed::Group,
 };
 
-/// The costs of a cycle of one contender.
+/// Per-cycle costs of one contender.
 #[derive(Clone, Debug, Default)]
 pub struct Cost {
-    /// Microseconds of CPU time in this process, round by round.
+    /// CPU time of this process in microseconds, one entry per round.
     client: Vec<f64>,
-    /// Those of all servers together.
+    /// CPU time of all servers together in microseconds, one entry per round.
     servers: Vec<f64>,
     allocations: f64,
     allocated: f64,
 }
 
 impl Cost {
-    /// Sets what was counted in a round of its own, which is not timed.
-    pub fn weigh(&mut self, allocations: &Allocations, cycles: u64) {
-        self.allocations = allocations.number() as f64 / cycles as f64;
+    /// Records the allocations counted in a separate, untimed round.
+    pub fn record_allocations(&mut self, allocations: &Allocations, cycles: u64) {
+        self.allocations = allocations.count() as f64 / cycles as f64;
         self.allocated = allocations.bytes() as f64 / cycles as f64;
     }
 
-    /// For the table: CPU time of the client and of the servers, allocations, bytes allocated.
+    /// Table cells: client CPU time, server CPU time, allocations, bytes allocated.
     pub fn cells(&self) -> [String; 4] {
         let micros = |rounds: &[f64]| format!("{:.1} us", median(rounds.iter().copied()));
         let (allocations, allocated) =

@@ -1,4 +1,4 @@
-//! What the benchmark, the soak and the tests with other libraries share.
+//! Code shared by the benchmark, the soak test and the interoperability tests.
 
 pub mod certificate;
 #[path = "../../tests/support/self_signed.rs"]
@@ -7,5 +7,5 @@ mod self_signed;
 mod server_process;
 pub mod servers;
 
-/// What may go wrong in a run; the messages are for people.
+/// A result whose error is only printed, never matched on.
 pub type Outcome<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>;

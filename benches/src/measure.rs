@@ -1,4 +1,4 @@
-//! Times, and what is made of them.
+//! Clocks, statistics, and helpers that choose the thread on which measured code runs.
 
 use std::{
     cmp::Ordering,
@@ -14,7 +14,7 @@ use tokio::{sync::oneshot, task::JoinSet};
 
 use crate::Outcome;
 
-/// Durations of the same thing.
+/// Repeated timings of one operation.
 #[derive(Clone, Debug, Default)]
 pub struct Samples(Vec<Duration>);
 
@@ -39,7 +39,7 @@ impl Samples {
         self.percentile(99)
     }
 
-    /// How many samples exceed this.
+    /// Number of samples above `limit`.
     pub fn above(&self, limit: Duration) -> usize {
         self.0.iter().filter(|sample| **sample > limit).count()
     }
@@ -53,7 +53,7 @@ impl Samples {
     }
 }
 
-/// The median, and the mean of the middle two of an even number.
+/// The median. For an even count this is the mean of the two middle values, and for no values it is NaN.
 pub fn median(values: impl IntoIterator<Item = f64>) -> f64 {
     let mut sorted: Vec<f64> = values.into_iter().collect();
     sorted.sort_unstable_by(f64::total_cmp);
@@ -64,7 +64,7 @@ pub fn median(values: impl IntoIterator<Item = f64>) -> f64 {
     }
 }
 
-/// The smallest value that so many percent do not exceed.
+/// Nearest-rank percentile: the smallest value that at least `percent` percent of the values do not exceed.
 pub fn percentile<T: Copy>(
     values: &[T],
     percent: usize,
@@ -76,17 +76,17 @@ pub fn percentile<T: Copy>(
     sorted.get(rank - 1).copied()
 }
 
-/// Runs a future on a worker thread of the runtime, where the tasks of a server would run. It ends with the caller.
+/// Runs a future on a runtime worker thread, like a server's request handler. Cancelling the caller aborts the task.
 pub async fn on_worker<T: Send + 'static>(
     work: impl Future<Output = Outcome<T>> + Send + 'static,
 ) -> Outcome<T> {
     let mut tasks = JoinSet::new();
     tasks.spawn(work);
-    tasks.join_next().await.ok_or("a task is gone")??
+    tasks.join_next().await.ok_or("task is missing from its JoinSet")??
 }
 
-/// Runs a future on a thread without a runtime. It is always the same one, since a new thread is slow at first. The future
-/// must block where others wait.
+/// Runs a future on a thread without a runtime. The thread is reused, because a new thread starts out slow. The future
+/// is polled only once, so it must block rather than return `Pending`.
 pub async fn on_thread<T: Send + 'static>(
     work: impl Future<Output = Outcome<T>> + Send + 'static,
 ) -> Outcome<T> {
@@ -99,10 +99,10 @@ pub async fn on_thread<T: Send + 'static>(
     let (sender, result) = oneshot::channel();
     let job = Box::new(move || drop(sender.send(work.now_or_never())));
     THREAD.send(job).map_err(|_gone| "the thread has ended")?;
-    result.await?.ok_or("it waits instead of blocking")?
+    result.await?.ok_or("future returned Pending instead of blocking")?
 }
 
-/// Runs futures as tasks and collects what they return. They end with the caller.
+/// Spawns the futures and collects their results in completion order. Cancelling the caller aborts the tasks.
 pub async fn all<T: Send + 'static>(
     work: impl IntoIterator<Item = impl Future<Output = Outcome<T>> + Send + 'static>,
 ) -> Outcome<Vec<T>> {
@@ -119,7 +119,7 @@ pub fn cpu_time() -> Duration {
     read(ClockId::ProcessCPUTime)
 }
 
-/// A clock that all processes share.
+/// Reads `CLOCK_MONOTONIC`, whose values are comparable across processes.
 pub fn machine_time() -> Duration {
     read(ClockId::Monotonic)
 }
@@ -128,7 +128,7 @@ fn read(clock: ClockId) -> Duration {
     clock_gettime(clock).try_into().unwrap_or_default()
 }
 
-/// A duration for people.
+/// Formats a duration in us, ms or s.
 pub fn show(duration: Duration) -> String {
     match duration.as_secs_f64() {
         seconds if seconds < 0.001 => format!("{:.1} us", seconds * 1e6),

@@ -1,8 +1,8 @@
-//! How something compares with something else that was measured beside it.
+//! Compares a measurement with a reference measured in the same rounds.
 
 use crate::measure::{median, percentile};
 
-/// The ratios of what was measured in the same round, since what disturbs a round disturbs both.
+/// One ratio per round. Noise in a round affects both sides, so it largely cancels out.
 pub struct Ratio(Vec<f64>);
 
 impl Ratio {
@@ -13,7 +13,7 @@ impl Ratio {
     pub fn median(&self) -> f64 {
         median(self.0.iter().copied())
     }
-    /// The median, and in brackets from the 10th to the 90th percentile, as a multiple of what `to` names.
+    /// Formats the median as a multiple of the reference named `to`, with the 10th and 90th percentiles in brackets.
     pub fn describe(&self, to: &str) -> String {
         let end = |percent| percentile(&self.0, percent, f64::total_cmp).unwrap_or(f64::NAN);
         format!("{:.2} x {to} ({:.2}..{:.2})", self.median(), end(10), end(90))

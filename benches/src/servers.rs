@@ -1,4 +1,4 @@
-//! `redis-server` processes of the benchmark's own.
+//! `redis-server` child processes for the benchmark, the soak test and the interoperability tests.
 
 use std::{
     process::Command,
@@ -17,7 +17,7 @@ pub struct Server {
 }
 
 impl Server {
-    /// Starts a server. The server ends with the thread that started it, which is to be the main thread.
+    /// Starts a server. Call this on the main thread: the kernel kills the server when the spawning thread exits.
     pub fn start() -> Outcome<Self> {
         Ok(Self { process: ServerProcess::start(program, &[])?, stopped: AtomicBool::new(false) })
     }
@@ -48,30 +48,31 @@ impl Server {
         self.stopped.load(Ordering::Relaxed)
     }
 
-    /// Stops the process in its tracks, until the returned value is dropped.
+    /// Suspends the process with SIGSTOP until the returned guard is dropped.
     pub fn stop(&self) -> Outcome<Stopped<'_>> {
         self.process.pause()?;
         self.stopped.store(true, Ordering::Relaxed);
         Ok(Stopped(self))
     }
 
-    /// Kills the process, and with it all that it remembers.
+    /// Kills the process, which loses all its data.
     pub fn kill(&mut self) {
         self.process.kill();
     }
 
-    /// Starts a killed server again, empty, on its old port. To be called on the main thread, as [`start`](Self::start).
-    pub fn revive(&mut self) -> Outcome<()> {
+    /// Restarts a killed server on the same port, with no data. Call this on the main thread, like
+    /// [`start`](Self::start).
+    pub fn restart(&mut self) -> Outcome<()> {
         Ok(self.process.restart()?)
     }
 }
 
-/// A server that hangs.
+/// Resumes a suspended server when dropped.
 pub struct Stopped<'a>(&'a Server);
 
 impl Drop for Stopped<'_> {
     fn drop(&mut self) {
-        // It fails only if the server has ended.
+        // Resuming fails only if the server has exited.
         drop(self.0.process.resume());
         self.0.stopped.store(false, Ordering::Relaxed);
     }
@@ -79,26 +80,26 @@ impl Drop for Stopped<'_> {
 
 fn program() -> Command {
     let mut command = Command::new("redis-server");
-    end_with_this_process(&mut command);
+    kill_on_parent_exit(&mut command);
     command
 }
 
-/// Has the kernel kill the server, should this process be killed itself.
+/// Makes the kernel kill the server if this process dies without running its destructors.
 #[cfg(target_os = "linux")]
-fn end_with_this_process(command: &mut Command) {
+fn kill_on_parent_exit(command: &mut Command) {
     use std::os::unix::process::CommandExt;
 
     use rustix::process::{Signal, getppid, set_parent_process_death_signal};
 
     let parent = rustix::process::getpid();
-    let tie = move || {
+    let set_death_signal = move || {
         set_parent_process_death_signal(Some(Signal::KILL))?;
-        // It may have ended before.
+        // The parent may have exited before the signal was registered.
         if getppid() == Some(parent) { Ok(()) } else { Err(std::io::ErrorKind::NotFound.into()) }
     };
-    // SAFETY: between fork and exec it makes system calls only, and allocates nothing.
-    unsafe { command.pre_exec(tie) };
+    // SAFETY: the closure runs between fork and exec, where it only makes system calls and does not allocate.
+    unsafe { command.pre_exec(set_death_signal) };
 }
 
 #[cfg(not(target_os = "linux"))]
-fn end_with_this_process(_: &mut Command) {}
+fn kill_on_parent_exit(_: &mut Command) {}

@@ -1,4 +1,4 @@
-//! The table that comes out.
+//! The results, formatted as Markdown tables.
 
 use std::fmt;
 
@@ -7,17 +7,17 @@ use crate::{calls::Calls, chart::Bar, contender::Kind, cost::Cost, ratio::Ratio}
 #[derive(Default)]
 pub struct Table {
     pub rows: Vec<Row>,
-    /// When the machine had other work to do.
+    /// One entry for each scenario before which other processes were loading the machine.
     pub warnings: Vec<String>,
 }
 
 impl Table {
-    /// Whether every scenario has come to its end.
-    pub fn is_whole(&self) -> bool {
+    /// Whether every scenario finished without an error or timeout.
+    pub fn all_succeeded(&self) -> bool {
         !self.rows.iter().any(|row| row.has_failed)
     }
 
-    /// A second table, if there is anything to show in it.
+    /// Writes the table of per-cycle costs, if any row has them.
     fn write_costs(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut costs =
             self.rows.iter().filter_map(|row| Some((row, row.cost.as_ref()?))).peekable();
@@ -61,7 +61,7 @@ impl fmt::Display for Table {
     }
 }
 
-/// What one contender did in one scenario.
+/// The result of one contender in one scenario.
 #[derive(Default)]
 pub struct Row {
     scenario: String,
@@ -71,7 +71,7 @@ pub struct Row {
     calls: String,
     cost: Option<Cost>,
     bounds: Vec<Bound>,
-    /// What the chart shows of it.
+    /// The row's bar in the chart, if it has one.
     pub bar: Option<Bar>,
     has_failed: bool,
 }
@@ -82,12 +82,12 @@ impl Row {
         Self { scenario, contender, figure, ..Self::default() }
     }
 
-    pub fn failed(scenario: &str, why: &str) -> Self {
-        let figure = format!("**failed**: {why}");
+    pub fn failed(scenario: &str, reason: &str) -> Self {
+        let figure = format!("**failed**: {reason}");
         Self { scenario: scenario.to_owned(), figure, has_failed: true, ..Self::default() }
     }
 
-    /// A figure relative to what `to` names.
+    /// Adds a ratio to the reference named `to`.
     pub fn ratio(mut self, ratio: &Ratio, to: &str) -> Self {
         let more = ratio.describe(to);
         self.ratio = if self.ratio.is_empty() { more } else { format!("{}, {more}", self.ratio) };
@@ -122,11 +122,11 @@ impl Row {
     }
 }
 
-/// What a figure is to reach, and what it is.
+/// A performance target and the measured value.
 pub struct Bound {
     figure: f64,
     limit: Limit,
-    what: &'static str,
+    unit: &'static str,
 }
 
 enum Limit {
@@ -135,46 +135,47 @@ enum Limit {
 }
 
 impl Bound {
-    /// `what` follows the limit: "x bare".
-    pub fn at_most(limit: f64, what: &'static str, figure: f64) -> Self {
-        Self { figure, limit: Limit::AtMost(limit), what }
+    /// `unit` is printed after the limit, for example "x bare".
+    pub fn at_most(limit: f64, unit: &'static str, figure: f64) -> Self {
+        Self { figure, limit: Limit::AtMost(limit), unit }
     }
 
-    pub fn at_least(limit: f64, what: &'static str, figure: f64) -> Self {
-        Self { figure, limit: Limit::AtLeast(limit), what }
+    pub fn at_least(limit: f64, unit: &'static str, figure: f64) -> Self {
+        Self { figure, limit: Limit::AtLeast(limit), unit }
     }
 }
 
 impl fmt::Display for Bound {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { figure, what, .. } = self;
+        let Self { figure, unit, .. } = self;
         let (sign, limit, is_reached) = match self.limit {
             Limit::AtMost(limit) => ('≤', limit, *figure <= limit),
             Limit::AtLeast(limit) => ('≥', limit, *figure >= limit),
         };
         let verdict = if is_reached { "yes" } else { "**no**" };
-        write!(f, "{verdict} ({sign} {limit} {what}")?;
+        write!(f, "{verdict} ({sign} {limit} {unit}")?;
         if is_reached { write!(f, ")") } else { write!(f, ", is {figure:.2})") }
     }
 }
 
 const NOTES: &str = "\
-- Contenders take turns, round after round, and each is first in its turn. Figures are medians over the rounds; a
-  ratio is the median of the ratios within a round, so that it need not be the quotient of the figures. In brackets:
-  from the 10th to the 90th percentile, which is from the least to the greatest of fewer than ten rounds.
-- One task takes and gives back the same key again and again, as does each of many. Its p50 is what the caller waits
-  for from acquire to the end of release or drop; `cycle` is the time of a whole lap over the cycles in it, until
-  nothing is locked any more, so that work in the background counts. So does a throughput.
-- CPU time, allocations and bytes are those of this whole process, background work included, and for the servers those
-  of all of them together. Allocations are counted in a lap that is not timed.
-- `bare`: `SET key token NX PX` and `EVALSHA` of a compare-and-delete on one shared multiplexed connection; on a quorum
-  to all at once, going on at a majority. Where it waits, it asks without a pause. All contenders have `TCP_NODELAY`.
-- `bare (again)`: another client that does the same. How far its ratios are from 1 is the noise of all the others.
-- spawned: the caller is a task of a runtime with several threads; `tokio::main`: it is the main function there; one thread:
-  it is the main function of a runtime with one.
+- Contenders run in rounds, in an order that rotates. Figures are medians over the rounds. A ratio is the median of the
+  per-round ratios, so it may differ from the quotient of the figures. Brackets give the 10th to the 90th percentile,
+  which for fewer than ten rounds is the minimum to the maximum.
+- Each task acquires and releases its own key repeatedly. The p50 is the caller's time from the start of the acquire to
+  the end of the release or drop. `cycle` is the time of a whole lap, until no key is locked, divided by its cycles, so
+  it includes background work. Throughput includes background work too.
+- Client CPU time, allocations and bytes cover this whole process, including background work. Server CPU time is summed
+  over all servers. Allocations are counted in a separate, untimed lap.
+- `bare`: `SET key token NX PX` and `EVALSHA` of a compare-and-delete on one shared multiplexed connection. On a quorum
+  it sends to all nodes at once and continues at a majority. It waits by retrying without a delay. All contenders use
+  `TCP_NODELAY`.
+- `bare (again)`: a second, identical client. The distance of its ratios from 1 shows the measurement noise.
+- spawned: the caller is a task on a multi-threaded runtime; `tokio::main`: it is the main function of that runtime;
+  one thread: it is the main function of a current-thread runtime.
 - `redlatch (drop)`: the guard is dropped instead of released.
 - `redlatch (blocking)`: a plain thread that calls `blocking_acquire` and `blocking_release`.
-- Commands are what the servers executed according to `INFO commandstats`, divided by the operations: first what
-  clients sent, then in brackets what scripts called, summed over all nodes that do not hang. Where commands are
-  counted per hand-over, per guard or in all, only what clients sent is counted.
-- A herd's ideal is the sum of the times that the lock was really held, since a timer of 1 ms takes longer than that.";
+- Commands are the counts of `INFO commandstats`, summed over all nodes that are not hung and divided by the operations:
+  first those sent by clients, then in brackets those called by scripts. Counts per hand-over, per guard or in all
+  include only commands sent by clients.
+- A herd's ideal is the sum of the measured hold times, because a 1 ms timer takes longer than 1 ms.";

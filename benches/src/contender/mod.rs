@@ -1,7 +1,7 @@
-//! Who is measured: bare commands and lock libraries behind the same few calls.
+//! The implementations under test, bare commands and lock libraries, behind one interface.
 
 mod bare;
-mod home;
+mod executor;
 
 use std::{future::Future, time::Duration};
 
@@ -9,17 +9,17 @@ use redis::{IntoConnectionInfo, TlsCertificates};
 use redlatch_bench::certificate;
 
 use self::bare::Bare;
-pub use self::home::Home;
+pub use self::executor::Executor;
 use crate::{Outcome, measure::on_thread};
 
-/// The names of the contenders.
+/// Identifies a contender.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     Bare,
-    /// The same once more: how far the two differ is the noise of the others' figures.
+    /// A second `Bare` client. The difference between the two shows the measurement noise.
     BareAgain,
     Redlatch,
-    /// By its blocking calls, on a thread without a runtime.
+    /// Uses the blocking API on a thread without a runtime.
     RedlatchBlocking,
     RedlatchDrop,
     RedlatchUnfenced,
@@ -28,7 +28,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// All that wait in tasks.
+    /// The async contenders.
     pub const ALL: &[Self] = &[
         Self::Bare,
         Self::Redlatch,
@@ -37,7 +37,7 @@ impl Kind {
         Self::Rslock,
         Self::AsyncRedisLock,
     ];
-    /// Those that can lock several servers at once.
+    /// The contenders that support a quorum of servers.
     pub const QUORUM: &[Self] =
         &[Self::Bare, Self::Redlatch, Self::RedlatchDrop, Self::RedlatchUnfenced, Self::Rslock];
 
@@ -54,7 +54,7 @@ impl Kind {
         }
     }
 
-    /// Whether it sends this command itself, and not by a script.
+    /// Whether this contender sends `command` directly rather than from a script.
     pub fn sends(self, command: &str) -> bool {
         match self {
             Self::Bare | Self::BareAgain | Self::Rslock | Self::RedlatchUnfenced => {
@@ -66,7 +66,7 @@ impl Kind {
         }
     }
 
-    /// Whether this is what the bounds are about.
+    /// Whether this is redlatch in its default configuration, to which most targets apply.
     pub fn is_redlatch(self) -> bool {
         self == Self::Redlatch
     }
@@ -76,7 +76,7 @@ impl Kind {
 #[derive(Clone)]
 pub struct Contender {
     pub kind: Kind,
-    home: Home,
+    executor: Executor,
     ttl: Duration,
     locks: Locks,
 }
@@ -108,36 +108,40 @@ impl Locks {
 }
 
 impl Contender {
-    /// Connects to all servers, and takes a lock once so that all there is to set up is set up.
+    /// Connects to all servers, and acquires one lock so that lazy initialisation is not measured.
     pub async fn connect(kind: Kind, urls: &[String]) -> Outcome<Self> {
-        Self::connect_at(Home::default(), kind, urls).await
+        Self::connect_on(Executor::default(), kind, urls).await
     }
 
-    async fn connect_at(home: Home, kind: Kind, urls: &[String]) -> Outcome<Self> {
+    async fn connect_on(executor: Executor, kind: Kind, urls: &[String]) -> Outcome<Self> {
         let urls = urls.to_vec();
-        let locks = home.run(async move { Locks::connect(kind, &urls).await }).await?;
-        let contender = Self { kind, home, ttl: TTL, locks };
+        let locks = executor.run(async move { Locks::connect(kind, &urls).await }).await?;
+        let contender = Self { kind, executor, ttl: TTL, locks };
         let key = format!("warm-up:{}:{}", kind.name(), std::process::id());
         let first = contender.clone();
         contender.run(async move { first.acquire(&key).await?.release().await }).await?;
         Ok(contender)
     }
-    /// Runs what takes locks where such a program would: on a thread if the calls block.
+    /// Runs `work` on the contender's executor, or on a plain thread if the contender uses blocking calls.
     pub async fn run<T: Send + 'static>(
         &self,
         work: impl Future<Output = Outcome<T>> + Send + 'static,
     ) -> Outcome<T> {
         match self.kind {
             Kind::RedlatchBlocking => on_thread(work).await,
-            _ => self.home.run(work).await,
+            _ => self.executor.run(work).await,
         }
     }
 
-    /// One contender of each kind.
-    pub async fn connect_all(home: Home, kinds: &[Kind], urls: &[String]) -> Outcome<Vec<Self>> {
+    /// Connects one contender per entry of `kinds`.
+    pub async fn connect_all(
+        executor: Executor,
+        kinds: &[Kind],
+        urls: &[String],
+    ) -> Outcome<Vec<Self>> {
         let mut contenders = Vec::new();
         for &kind in kinds {
-            contenders.push(Self::connect_at(home, kind, urls).await?);
+            contenders.push(Self::connect_on(executor, kind, urls).await?);
         }
         Ok(contenders)
     }
@@ -155,7 +159,7 @@ impl Contender {
         }
     }
 
-    /// Takes the lock, waiting as long as it takes.
+    /// Acquires the lock, with no wait timeout.
     pub async fn acquire(&self, key: &str) -> Outcome<Held> {
         Ok(match &self.locks {
             Locks::Bare(bare) => Held::Bare(bare.acquire(key, self.ttl).await?),
@@ -179,7 +183,7 @@ impl Contender {
         })
     }
 
-    /// As [`acquire`](Self::acquire), and the library keeps renewing the lock. Not all of them do.
+    /// Like [`acquire`](Self::acquire), with automatic renewal. Fails for contenders that do not support it.
     pub async fn acquire_renewed(&self, key: &str) -> Outcome<Held> {
         match &self.locks {
             Locks::Redlatch(manager) => {
@@ -187,12 +191,12 @@ impl Contender {
                 Ok(Held::Redlatch(request.acquire().await?))
             }
             Locks::AsyncRedisLock(_) => self.acquire(key).await,
-            Locks::Bare(_) | Locks::Rslock(_) => Err("it renews nothing".into()),
+            Locks::Bare(_) | Locks::Rslock(_) => Err("contender does not support renewal".into()),
         }
     }
 }
 
-/// A held lock. Whoever drops it instead of releasing it leaves it to the library what becomes of the key.
+/// A held lock. If it is dropped instead of released, what happens to the key depends on the contender.
 pub enum Held {
     Bare(bare::Held),
     Redlatch(redlatch::LockGuard),
@@ -203,7 +207,7 @@ pub enum Held {
 }
 
 impl Held {
-    /// Gives the lock back; it is an error if it was lost before, as far as the library tells.
+    /// Releases the lock. Fails if the contender reports that the lock was already lost.
     pub async fn release(self) -> Outcome<()> {
         match self {
             Self::Bare(held) => held.release().await?,
@@ -216,7 +220,7 @@ impl Held {
         Ok(())
     }
 
-    /// The bytes of the library's own guard, which this only wraps.
+    /// Size in bytes of the wrapped guard.
     pub fn guard_size(&self) -> usize {
         match self {
             Self::Bare(held) => size_of_val(held),
@@ -224,11 +228,11 @@ impl Held {
                 size_of_val(guard)
             }
             Self::Rslock(guard) => size_of_val(guard),
-            Self::AsyncRedisLock(_) => 0, // it is in a box, which counts as live anyway
+            Self::AsyncRedisLock(_) => 0, // boxed, so the allocator already counts it
         }
     }
 
-    /// Whether the library knows that the lock is lost.
+    /// Whether the contender has detected that the lock is lost.
     pub fn is_lost(&self) -> bool {
         match self {
             Self::Redlatch(guard) | Self::RedlatchBlocking(guard) | Self::RedlatchDrop(guard) => {
@@ -249,7 +253,7 @@ fn redlatch(urls: &[String]) -> Outcome<redlatch::LockManagerBuilder> {
     Ok(redlatch::LockManager::quorum(nodes))
 }
 
-/// Clients with `TCP_NODELAY`, so that the libraries differ and not the sockets.
+/// Creates clients with `TCP_NODELAY`, so that socket options do not skew the comparison.
 fn clients(urls: &[String]) -> Outcome<Vec<redis::Client>> {
     urls.iter().map(|url| client(url)).collect()
 }
@@ -270,5 +274,5 @@ fn is_tls(url: &str) -> bool {
     url.starts_with("rediss://")
 }
 
-/// Longer than any hold here, and short enough that a lock left behind is missed.
+/// The default TTL: longer than any hold that uses it, but short enough that a leaked lock expires during the run.
 const TTL: Duration = Duration::from_secs(10);

@@ -1,10 +1,10 @@
-//! Two clients with connections of their own: how long until the one has what the other releases.
+//! Hand-off latency between two clients with separate connections: the time from one's release to the other's acquire.
 
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
 
-use super::turns::turns;
+use super::rotation::rotation;
 use crate::{
     Outcome,
     calls::Calls,
@@ -12,31 +12,31 @@ use crate::{
     contender::{Contender, Held, Kind},
     measure::{Samples, median, on_worker, show},
     ratio::Ratio,
-    stage::{Group, Stage},
     table::{Bound, Row},
+    testbed::{Group, Testbed},
 };
 
-pub async fn run(stage: &Stage) -> Outcome<Vec<Row>> {
+pub async fn run(testbed: &Testbed) -> Outcome<Vec<Row>> {
     let mut pairs = Vec::new();
     for kind in KINDS {
-        pairs.push(Pair::connect(kind, &stage.one).await?);
+        pairs.push(Pair::connect(kind, &testbed.one).await?);
     }
     for round in 0..ROUNDS {
-        for place in turns(round, pairs.len()) {
-            let pair = &mut pairs[place];
+        for index in rotation(round, pairs.len()) {
+            let pair = &mut pairs[index];
             let is_quick = matches!(pair.kind(), Kind::Bare | Kind::Redlatch);
-            let count = if is_quick { stage.pick(100, 50) } else { stage.pick(20, 2) };
-            pair.measure(&stage.one, count, settled).await?;
+            let count = if is_quick { testbed.pick(100, 50) } else { testbed.pick(20, 2) };
+            pair.measure(&testbed.one, count, settled_delay).await?;
         }
     }
     let mut rows = rows(&pairs);
-    let mut pair = Pair::connect(Kind::Redlatch, &stage.one).await?;
-    pair.measure(&stage.one, stage.pick(2_000, 1_000), at_any_moment).await?;
-    rows.push(row_of_sleepers(&pair));
+    let mut pair = Pair::connect(Kind::Redlatch, &testbed.one).await?;
+    pair.measure(&testbed.one, testbed.pick(2_000, 1_000), racing_delay).await?;
+    rows.push(missed_wakeups_row(&pair));
     Ok(rows)
 }
 
-/// One that holds and one that waits.
+/// A holder and a waiter of the same kind, with their measurements.
 struct Pair {
     holder: Contender,
     waiter: Contender,
@@ -62,14 +62,14 @@ impl Pair {
         &mut self,
         group: &Group,
         count: usize,
-        pause: fn(usize) -> Duration,
+        delay: fn(usize) -> Duration,
     ) -> Outcome<()> {
         let before = group.calls().await?;
         let (holder, waiter) = (self.holder.clone(), self.waiter.clone());
         let samples = on_worker(async move {
             let mut samples = Samples::default();
             for number in 0..count {
-                samples.push(hand_off(&holder, &waiter, pause(number)).await?);
+                samples.push(hand_off(&holder, &waiter, delay(number)).await?);
             }
             Ok(samples)
         });
@@ -82,21 +82,22 @@ impl Pair {
 }
 
 /// The time from the beginning of the release until the waiter holds the lock.
-async fn hand_off(holder: &Contender, waiter: &Contender, pause: Duration) -> Outcome<Duration> {
+async fn hand_off(holder: &Contender, waiter: &Contender, delay: Duration) -> Outcome<Duration> {
     let key = format!("hand-off:{}", holder.kind.name());
     let held = holder.acquire(&key).await?;
     let waits = on_worker(wait(waiter.clone(), key));
     let releases = async {
-        sleep(pause).await;
+        sleep(delay).await;
         let begin = Instant::now();
         held.release().await?;
         Ok(begin)
     };
     let handed_over = async { tokio::try_join!(waits, releases) };
-    let ((theirs, end), begin) = timeout(GIVE_UP, handed_over)
-        .await
-        .map_err(|_elapsed| format!("{}: a waiter slept over {GIVE_UP:?}", holder.kind.name()))??;
-    theirs.release().await?;
+    let ((waiter_lock, end), begin) =
+        timeout(HAND_OFF_TIMEOUT, handed_over).await.map_err(|_elapsed| {
+            format!("{}: hand-off timed out after {HAND_OFF_TIMEOUT:?}", holder.kind.name())
+        })??;
+    waiter_lock.release().await?;
     Ok(end.saturating_duration_since(begin))
 }
 
@@ -105,19 +106,19 @@ async fn wait(waiter: Contender, key: String) -> Outcome<(Held, Instant)> {
     Ok((held, Instant::now()))
 }
 
-/// Long enough for the waiter to be waiting.
-fn settled(number: usize) -> Duration {
-    Duration::from_micros(2_500) + scattered(number, 1_000)
+/// A release delay long enough that the waiter is already waiting.
+fn settled_delay(number: usize) -> Duration {
+    Duration::from_micros(2_500) + jitter(number, 1_000)
 }
 
-/// Also while the waiter is about to begin to wait.
-fn at_any_moment(number: usize) -> Duration {
-    if number.is_multiple_of(2) { Duration::ZERO } else { scattered(number, 2_000) }
+/// A release delay that may be short enough to race with the start of the wait.
+fn racing_delay(number: usize) -> Duration {
+    if number.is_multiple_of(2) { Duration::ZERO } else { jitter(number, 2_000) }
 }
 
-/// Some time below so many microseconds.
-fn scattered(number: usize, below: u64) -> Duration {
-    Duration::from_micros(number as u64 * 7_919 % below)
+/// A deterministic pseudo-random delay of less than `max_micros` microseconds.
+fn jitter(number: usize, max_micros: u64) -> Duration {
+    Duration::from_micros(number as u64 * 7_919 % max_micros)
 }
 
 fn rows(pairs: &[Pair]) -> Vec<Row> {
@@ -146,10 +147,10 @@ fn rows(pairs: &[Pair]) -> Vec<Row> {
     pairs.iter().map(row).collect()
 }
 
-fn row_of_sleepers(pair: &Pair) -> Row {
-    let (asleep, late) = (pair.samples.above(ASLEEP), pair.samples.above(LATE));
+fn missed_wakeups_row(pair: &Pair) -> Row {
+    let (asleep, late) = (pair.samples.above(ASLEEP_THRESHOLD), pair.samples.above(LATE_THRESHOLD));
     let (count, worst) = (pair.samples.len(), show(pair.samples.worst()));
-    let figure = format!("{asleep} asleep, {late} over {LATE:?}, worst {worst}");
+    let figure = format!("{asleep} asleep, {late} over {LATE_THRESHOLD:?}, worst {worst}");
     Row::new(&format!("hand-off at any moment, {count} rounds"), pair.kind(), figure)
         .calls(&pair.calls, count as u64, pair.kind())
         .bound(Bound::at_most(0.0, "asleep", asleep as f64))
@@ -157,8 +158,8 @@ fn row_of_sleepers(pair: &Pair) -> Row {
 
 const KINDS: [Kind; 4] = [Kind::Bare, Kind::Redlatch, Kind::Rslock, Kind::AsyncRedisLock];
 const ROUNDS: usize = 5;
-/// Whoever waits longer than this was left asleep.
-const ASLEEP: Duration = Duration::from_secs(5);
-/// Whoever waits longer than this has missed a notice, and looked again by itself.
-const LATE: Duration = Duration::from_millis(500);
-const GIVE_UP: Duration = Duration::from_secs(20);
+/// A hand-off slower than this means that the waiter was not woken.
+const ASLEEP_THRESHOLD: Duration = Duration::from_secs(5);
+/// A hand-off slower than this means that the waiter missed the notification and fell back to polling.
+const LATE_THRESHOLD: Duration = Duration::from_millis(500);
+const HAND_OFF_TIMEOUT: Duration = Duration::from_secs(20);

@@ -1,4 +1,4 @@
-//! Two hundred tasks of one process that want the same lock at once.
+//! Thundering herd: 200 tasks in one process contend for the same lock.
 
 use std::{
     sync::{
@@ -14,28 +14,28 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use super::turns::turns;
+use super::rotation::rotation;
 use crate::{
     Outcome,
     calls::Calls,
     chart::Bar,
-    contender::{Contender, Home, Kind},
+    contender::{Contender, Executor, Kind},
     measure::{median, on_worker},
-    stage::Stage,
     table::{Bound, Row},
+    testbed::Testbed,
 };
 
-pub async fn run(stage: &Stage) -> Outcome<Vec<Row>> {
-    let kinds = stage.pick(Kind::ALL, Kind::QUORUM); // the last of all takes too long for a quick run
-    let contenders = Contender::connect_all(Home::Task, kinds, &stage.one.urls()).await?;
+pub async fn run(testbed: &Testbed) -> Outcome<Vec<Row>> {
+    let kinds = testbed.pick(Kind::ALL, Kind::QUORUM); // async-redis-lock is too slow for a quick run
+    let contenders = Contender::connect_all(Executor::Task, kinds, &testbed.one.urls()).await?;
     let mut herds: Vec<_> = contenders.into_iter().map(Herd::new).collect();
-    for round in 0..stage.pick(5, 2) {
+    for round in 0..testbed.pick(5, 2) {
         let is_slow = |kind| matches!(kind, Kind::Rslock | Kind::AsyncRedisLock);
-        let with_slow = round < stage.pick(2, 1);
-        for place in turns(round, herds.len()) {
-            let herd = &mut herds[place];
+        let with_slow = round < testbed.pick(2, 1);
+        for index in rotation(round, herds.len()) {
+            let herd = &mut herds[index];
             if with_slow || !is_slow(herd.contender.kind) {
-                herd.measure(stage, round).await?;
+                herd.measure(testbed, round).await?;
             }
         }
     }
@@ -44,11 +44,11 @@ pub async fn run(stage: &Stage) -> Outcome<Vec<Row>> {
 
 struct Herd {
     contender: Contender,
-    /// Wall time over the sum of the holds, round by round.
+    /// Wall time divided by the sum of the hold times, one entry per round.
     rounds: Vec<f64>,
     /// The mean hold of each round, in seconds.
     holds: Vec<f64>,
-    /// Pairs that were served in another order than they came.
+    /// Number of pairs of tasks that acquired the lock out of arrival order.
     inversions: usize,
     handed_over: usize,
     calls: Calls,
@@ -61,29 +61,29 @@ impl Herd {
         Self { contender, rounds, holds, inversions: 0, handed_over: 0, calls, unfinished: None }
     }
 
-    async fn measure(&mut self, stage: &Stage, round: usize) -> Outcome<()> {
-        let patience = stage.pick(Duration::from_secs(20), Duration::from_secs(2));
+    async fn measure(&mut self, testbed: &Testbed, round: usize) -> Outcome<()> {
+        let time_limit = testbed.pick(Duration::from_secs(20), Duration::from_secs(2));
         let key = format!("herd:{}:{round}", self.contender.kind.name());
         let served = Arc::new(AtomicUsize::new(0));
-        let before = stage.one.calls().await?;
+        let before = testbed.one.calls().await?;
         let begin = Instant::now();
-        let herd = on_worker(stampede(self.contender.clone(), key, served.clone()));
-        if let Ok(turns) = timeout(patience, herd).await {
+        let herd = on_worker(run_tasks(self.contender.clone(), key, served.clone()));
+        if let Ok(turns) = timeout(time_limit, herd).await {
             self.add(turns?, begin.elapsed())?;
         } else {
             let served = served.load(Ordering::SeqCst);
-            self.unfinished = Some(format!("{served} of {TASKS} served in {patience:?}"));
+            self.unfinished = Some(format!("{served} of {TASKS} served in {time_limit:?}"));
         }
         self.handed_over += served.load(Ordering::SeqCst);
-        self.calls.add(&stage.one.calls().await?.since(&before));
+        self.calls.add(&testbed.one.calls().await?.since(&before));
         Ok(())
     }
 
-    /// Adds up a round; it is an error if two held the lock at the same time.
+    /// Records a round. Fails if two holds overlapped.
     fn add(&mut self, mut turns: Vec<Turn>, wall: Duration) -> Outcome<()> {
         turns.sort_unstable_by_key(|turn| turn.begin);
         if turns.windows(2).any(|pair| pair[0].begin + pair[0].held > pair[1].begin) {
-            return Err("two held the lock at once".into());
+            return Err("two tasks held the lock at once".into());
         }
         let ideal: Duration = turns.iter().map(|turn| turn.held).sum();
         self.rounds.push(wall.as_secs_f64() / ideal.as_secs_f64());
@@ -120,17 +120,17 @@ impl Herd {
     }
 }
 
-/// How it went for one of the herd.
+/// One task's turn at holding the lock.
 struct Turn {
-    /// Its place by the order of arrival.
+    /// Index in order of arrival.
     arrival: usize,
-    /// Its place by the order of service.
+    /// Index in order of acquisition.
     service: usize,
     begin: Instant,
     held: Duration,
 }
 
-async fn stampede(
+async fn run_tasks(
     contender: Contender,
     key: String,
     served: Arc<AtomicUsize>,
@@ -139,7 +139,7 @@ async fn stampede(
     for arrival in 0..TASKS {
         let (contender, key, served) = (contender.clone(), key.clone(), served.clone());
         let mut acquire = Box::pin(async move { contender.acquire(&key).await });
-        // It arrives when it is polled first: here, so that the order is certain.
+        // A request arrives when it is first polled. Poll it here so that the arrival order is deterministic.
         let early = poll_immediate(&mut acquire).await;
         tasks.spawn(async move {
             let lock = match early {
@@ -162,11 +162,11 @@ async fn stampede(
 }
 
 fn inversions(turns: &[Turn]) -> usize {
-    let behind = |first: &Turn| {
+    let overtaken_by = |first: &Turn| {
         let later = turns.iter().filter(|turn| turn.arrival > first.arrival);
         later.filter(|turn| turn.service < first.service).count()
     };
-    turns.iter().map(behind).sum()
+    turns.iter().map(overtaken_by).sum()
 }
 
 const TASKS: usize = 200;

@@ -1,5 +1,5 @@
-//! One of the processes of a herd: it sets itself up, says so, waits for the word, tells how it went, and
-//! waits for its end.
+//! A child process of the `herd-processes` scenario. It connects, prints `READY`, waits for a line from the parent,
+//! runs its tasks, prints their timings, and then waits to be killed.
 
 use std::{
     io::{BufRead, Read},
@@ -15,10 +15,10 @@ use crate::{
     measure::{all, machine_time},
 };
 
-/// The subcommand of a herd's processes.
+/// The hidden subcommand that starts a child process.
 pub const HERD: &str = "herd-child";
 
-/// What a process of a herd is told.
+/// The arguments of a child process.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Herd {
     pub kind: Kind,
@@ -28,7 +28,7 @@ pub struct Herd {
 }
 
 impl Herd {
-    /// The arguments that [`parse`] reads this from.
+    /// The inverse of [`parse`](Self::parse), preceded by the subcommand.
     pub fn to_args(&self) -> Vec<String> {
         let (name, tasks) = (self.kind.name().to_owned(), self.tasks.to_string());
         let mut args = vec![HERD.to_owned(), name, self.key.clone(), tasks];
@@ -43,26 +43,26 @@ impl Herd {
     }
 }
 
-/// How it went for one task, on the clock that all processes share.
+/// Timestamps of one task's turn at holding the lock, from [`machine_time`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Turn {
-    pub asked: Duration,
-    pub got: Duration,
-    pub gave_up: Duration,
+    pub requested: Duration,
+    pub acquired: Duration,
+    pub release_started: Duration,
     pub end: Duration,
 }
 
 impl Turn {
     pub fn waited(&self) -> Duration {
-        self.got - self.asked
+        self.acquired - self.requested
     }
 
     pub fn held(&self) -> Duration {
-        self.gave_up - self.got
+        self.release_started - self.acquired
     }
 
     fn to_line(self) -> String {
-        let times = [self.asked, self.got, self.gave_up, self.end];
+        let times = [self.requested, self.acquired, self.release_started, self.end];
         times.map(|time| time.as_nanos().to_string()).join(" ")
     }
 
@@ -70,8 +70,8 @@ impl Turn {
         let nanos = line.split_whitespace().map(|word| word.parse().ok());
         let times: Vec<_> = nanos.map(|nanos| nanos.map(Duration::from_nanos)).collect();
         match times[..] {
-            [Some(asked), Some(got), Some(gave_up), Some(end)] => {
-                Some(Self { asked, got, gave_up, end })
+            [Some(requested), Some(acquired), Some(release_started), Some(end)] => {
+                Some(Self { requested, acquired, release_started, end })
             }
             _ => None,
         }
@@ -81,7 +81,7 @@ impl Turn {
 pub fn herd_child(herd: &Herd) -> Outcome<ExitCode> {
     tokio::runtime::Runtime::new()?.block_on(async {
         let contender = Contender::connect(herd.kind, &herd.urls).await?;
-        let go = word_from_parent();
+        let go = start_signal();
         println!("{READY}");
         go.await?;
         let tasks: Vec<_> =
@@ -89,28 +89,28 @@ pub fn herd_child(herd: &Herd) -> Outcome<ExitCode> {
         for turn in all(tasks).await? {
             println!("{}", turn.to_line());
         }
-        // The parent ends this process when all have told: what it still does must not be cut off before.
+        // Stay alive so that background releases can finish. The parent kills the children once all have reported.
         std::future::pending().await
     })
 }
 
 async fn take_turn(contender: Contender, key: String) -> Outcome<Turn> {
-    let asked = machine_time();
+    let requested = machine_time();
     let lock = contender.acquire(&key).await?;
-    let got = machine_time();
+    let acquired = machine_time();
     sleep(HOLD).await;
-    let gave_up = machine_time();
+    let release_started = machine_time();
     lock.release().await?;
-    Ok(Turn { asked, got, gave_up, end: machine_time() })
+    Ok(Turn { requested, acquired, release_started, end: machine_time() })
 }
 
-/// Resolves at the first line from the parent. When the parent closes the pipe, or is gone, this process ends.
-fn word_from_parent() -> oneshot::Receiver<()> {
+/// Resolves on the first line from the parent. Exits this process when the parent closes the pipe or dies.
+fn start_signal() -> oneshot::Receiver<()> {
     let (sender, receiver) = oneshot::channel();
     std::thread::spawn(move || {
         let (mut stdin, mut line) = (std::io::stdin().lock(), String::new());
         if stdin.read_line(&mut line).is_ok_and(|length| length > 0) {
-            // Nobody listens if setting up failed.
+            // The receiver is gone if setup failed.
             let _ = sender.send(());
         }
         let _ = stdin.read_to_end(&mut Vec::new());
@@ -119,6 +119,6 @@ fn word_from_parent() -> oneshot::Receiver<()> {
     receiver
 }
 
-/// What a process says once it is set up.
+/// The line that a child prints once it has connected.
 pub const READY: &str = "ready";
 const HOLD: Duration = Duration::from_millis(1);

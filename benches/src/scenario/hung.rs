@@ -1,4 +1,4 @@
-//! A quorum of five of which one or two servers hang: they are stopped, so that they take commands and do not answer.
+//! A quorum of five with one or two hung servers. They are suspended, so they accept commands but never reply.
 
 use std::time::Duration;
 
@@ -6,70 +6,71 @@ use tokio::time::sleep;
 
 use super::{
     laps::{Lap, Runner},
-    turns::turns,
+    rotation::rotation,
 };
 use crate::{
     Outcome,
     chart::Bar,
-    contender::{Contender, Home, Kind},
+    contender::{Contender, Executor, Kind},
     measure::show,
-    stage::Stage,
     table::{Bound, Row},
+    testbed::Testbed,
 };
 
-pub async fn run(stage: &Stage) -> Outcome<Vec<Row>> {
-    let group = &stage.five;
-    // By the number of servers that hang.
-    let contenders = Contender::connect_all(Home::Task, Kind::QUORUM, &group.urls()).await?;
+pub async fn run(testbed: &Testbed) -> Outcome<Vec<Row>> {
+    let group = &testbed.five;
+    let contenders = Contender::connect_all(Executor::Task, Kind::QUORUM, &group.urls()).await?;
     let runner = |contender: Contender| Runner::new(contender.with_ttl(TTL));
+    // Indexed by the number of hung servers.
     let mut phases = vec![contenders.into_iter().map(runner).collect::<Vec<_>>()];
     for _ in 0..2 {
-        phases.push(phases[0].iter().map(Runner::again).collect());
+        phases.push(phases[0].iter().map(Runner::fresh).collect());
     }
-    for round in 0..stage.pick(5, 2) {
+    for round in 0..testbed.pick(5, 2) {
         let mut stopped = Vec::new();
         for (hung, runners) in phases.iter_mut().enumerate() {
             if hung > 0 {
                 stopped.push(group.servers[hung].stop()?);
             }
-            lap_of_all(stage, runners, round, hung > 0).await?;
+            run_laps(testbed, runners, round, hung > 0).await?;
         }
         drop(stopped);
-        recover(&mut phases, stage).await?;
+        recover(&mut phases, testbed).await?;
     }
     Ok(rows(&phases))
 }
 
-async fn lap_of_all(
-    stage: &Stage,
+async fn run_laps(
+    testbed: &Testbed,
     runners: &mut [Runner],
     round: usize,
     is_hung: bool,
 ) -> Outcome<()> {
-    let lap = Lap { operations: stage.pick(500, 200), time: Duration::from_secs(stage.pick(2, 1)) };
-    let lap_before =
-        Lap { operations: usize::MAX, time: Duration::from_millis(stage.pick(800, 200)) };
-    for place in turns(round, runners.len()) {
-        let runner = &mut runners[place];
-        // A library that waits for each time-out takes seconds for a few locks.
+    let lap =
+        Lap { operations: testbed.pick(500, 200), time: Duration::from_secs(testbed.pick(2, 1)) };
+    let warm_up_lap =
+        Lap { operations: usize::MAX, time: Duration::from_millis(testbed.pick(800, 200)) };
+    for index in rotation(round, runners.len()) {
+        let runner = &mut runners[index];
+        // rslock waits for every timeout, so a few locks take seconds.
         let is_slow = runner.kind() == Kind::Rslock;
-        if is_slow && round >= stage.pick(2, 1) {
+        if is_slow && round >= testbed.pick(2, 1) {
             continue;
         }
         if !(is_hung && is_slow) {
-            runner.warm_up(&stage.five, lap_before).await?;
+            runner.warm_up(&testbed.five, warm_up_lap).await?;
         }
-        runner.measure(&stage.five, lap).await?;
+        runner.measure(&testbed.five, lap).await?;
     }
     Ok(())
 }
 
-/// Lets the servers that were stopped catch up, and sees what stays locked there.
-async fn recover(phases: &mut [Vec<Runner>], stage: &Stage) -> Outcome<()> {
-    // A release that could not be confirmed is tried again later, and must not count in the next round.
+/// Lets the resumed servers catch up, and counts the keys that remain locked.
+async fn recover(phases: &mut [Vec<Runner>], testbed: &Testbed) -> Outcome<()> {
+    // Unconfirmed releases are retried later, and those retries must not count towards the next round.
     sleep(RECOVERY).await;
     for runner in phases.last_mut().into_iter().flatten() {
-        runner.left_behind += stage.five.settle(runner.kind().name()).await?;
+        runner.left_behind += testbed.five.settle(runner.kind().name()).await?;
     }
     Ok(())
 }
@@ -97,6 +98,6 @@ fn row(hung: usize, runner: &Runner, healthy: &Runner) -> Row {
     row.bound(Bound::at_most(limit, "x healthy p50", runner.p50_to(healthy).median()))
 }
 
-/// Longer than the scenario, so that what is not released stays to be seen.
+/// Longer than the scenario, so that unreleased keys are detected before they expire.
 const TTL: Duration = Duration::from_secs(120);
 const RECOVERY: Duration = Duration::from_millis(2_200);

@@ -1,4 +1,4 @@
-//! A thousand waiters for a lock that stays held: what they cost the server.
+//! Server load caused by 1,000 waiters on a lock that stays held.
 
 use std::time::Duration;
 
@@ -9,32 +9,32 @@ use crate::{
     calls::Calls,
     contender::{Contender, Held, Kind},
     measure::on_worker,
-    stage::Stage,
     table::{Bound, Row},
+    testbed::Testbed,
 };
 
-pub async fn run(stage: &Stage) -> Outcome<Vec<Row>> {
+pub async fn run(testbed: &Testbed) -> Outcome<Vec<Row>> {
     let mut rows = Vec::new();
     for kind in [Kind::Redlatch, Kind::Rslock, Kind::AsyncRedisLock] {
-        let (long, short) = (stage.pick(10, 3), stage.pick(3, 1));
+        let (long, short) = (testbed.pick(10, 3), testbed.pick(3, 1));
         let seconds = if kind.is_redlatch() { long } else { short };
-        rows.push(row(kind, seconds, &watch(stage, kind, seconds).await?));
+        rows.push(row(kind, seconds, &count_commands(testbed, kind, seconds).await?));
     }
     Ok(rows)
 }
 
-/// What the server executed within so many seconds.
-async fn watch(stage: &Stage, kind: Kind, seconds: u64) -> Outcome<Calls> {
-    let urls = stage.one.urls();
+/// Returns the commands that the server executes in `seconds` while the waiters wait.
+async fn count_commands(testbed: &Testbed, kind: Kind, seconds: u64) -> Outcome<Calls> {
+    let urls = testbed.one.urls();
     let holder = Contender::connect(kind, &urls).await?.with_ttl(HOLD);
     let waiter = Contender::connect(kind, &urls).await?;
     let key = format!("idle:{}", kind.name());
     let held = acquire(holder, key.clone()).await?;
     let mut waiters: JoinSet<_> = (0..WAITERS).map(|_| wait(waiter.clone(), key.clone())).collect();
-    sleep(stage.pick(SETTLE, SETTLE / 2)).await;
-    let before = stage.one.calls().await?;
+    sleep(testbed.pick(SETTLE, SETTLE / 2)).await;
+    let before = testbed.one.calls().await?;
     sleep(Duration::from_secs(seconds)).await;
-    let calls = stage.one.calls().await?.since(&before);
+    let calls = testbed.one.calls().await?.since(&before);
     if let Some(early) = waiters.try_join_next() {
         early??;
         return Err("a waiter got a lock that was held".into());
@@ -56,7 +56,7 @@ fn row(kind: Kind, seconds: u64, calls: &Calls) -> Row {
     let per_second = calls.sent(kind) as f64 / seconds as f64;
     let title = format!("1,000 waiters on one key held for {seconds} s");
     let figure = format!("{per_second:.1} commands/s");
-    // An operation is a second here.
+    // Report commands per second rather than per operation.
     let row = Row::new(&title, kind, figure).calls(calls, seconds, kind);
     if !kind.is_redlatch() {
         return row;
@@ -66,5 +66,5 @@ fn row(kind: Kind, seconds: u64, calls: &Calls) -> Row {
 
 const WAITERS: usize = 1_000;
 const SETTLE: Duration = Duration::from_secs(1);
-/// The lock's TTL: it outlives the scenario without a renewal.
+/// Long enough that the lock outlives the scenario without renewal.
 const HOLD: Duration = Duration::from_secs(60);

@@ -1,4 +1,4 @@
-//! One task, or one thread, that takes and releases the same lock, again and again.
+//! Measures laps. In a lap, one task or thread acquires and releases the same lock repeatedly.
 
 use std::time::Duration;
 
@@ -8,20 +8,20 @@ use crate::{
     Outcome,
     alloc::Allocations,
     calls::Calls,
-    contender::{Contender, Home, Kind},
+    contender::{Contender, Executor, Kind},
     cost::{Cost, Meter},
     measure::{Samples, median, show},
     ratio::Ratio,
-    stage::Group,
     table::Row,
+    testbed::Group,
 };
 
-/// A contender and what was measured of it.
+/// A contender and its measurements.
 pub struct Runner {
     contender: Contender,
     /// The p50 of each round, in seconds.
     p50s: Vec<f64>,
-    /// The mean time of a cycle in each round, in seconds, until all is settled that a cycle leaves to the background.
+    /// The mean cycle time of each round, in seconds, including the wait for background releases.
     cycles: Vec<f64>,
     samples: Samples,
     calls: Calls,
@@ -30,7 +30,7 @@ pub struct Runner {
     pub left_behind: usize,
 }
 
-/// When a lap ends: after so many operations or so much time, but not before the first operation.
+/// A lap ends at whichever limit is reached first, but runs at least one operation.
 #[derive(Clone, Copy)]
 pub struct Lap {
     pub operations: usize,
@@ -43,8 +43,12 @@ impl Runner {
         Self { contender, p50s, cycles, samples, calls, cost, left_behind: 0 }
     }
 
-    pub async fn connect_all(home: Home, kinds: &[Kind], group: &Group) -> Outcome<Vec<Self>> {
-        let contenders = Contender::connect_all(home, kinds, &group.urls()).await?;
+    pub async fn connect_all(
+        executor: Executor,
+        kinds: &[Kind],
+        group: &Group,
+    ) -> Outcome<Vec<Self>> {
+        let contenders = Contender::connect_all(executor, kinds, &group.urls()).await?;
         Ok(contenders.into_iter().map(Self::new).collect())
     }
 
@@ -52,12 +56,12 @@ impl Runner {
         self.contender.kind
     }
 
-    /// The same contender with nothing measured yet.
-    pub fn again(&self) -> Self {
+    /// Returns a runner for the same contender, with no measurements.
+    pub fn fresh(&self) -> Self {
         Self::new(self.contender.clone())
     }
 
-    /// Runs a lap and adds it up.
+    /// Runs a lap and records its measurements.
     pub async fn measure(&mut self, group: &Group, lap: Lap) -> Outcome<()> {
         let before = group.calls().await?;
         let (meter, begin) = (Meter::begin(group).await?, Instant::now());
@@ -72,35 +76,35 @@ impl Runner {
         Ok(())
     }
 
-    /// Runs a lap that does not count.
+    /// Runs a lap without recording anything.
     pub async fn warm_up(&self, group: &Group, lap: Lap) -> Outcome<()> {
         self.run(lap).await?;
         group.settle(self.kind().name()).await?;
         Ok(())
     }
 
-    /// Runs a lap of which only the allocations count.
-    pub async fn weigh(&mut self, group: &Group, lap: Lap) -> Outcome<()> {
+    /// Runs a lap and records only its allocations.
+    pub async fn count_allocations(&mut self, group: &Group, lap: Lap) -> Outcome<()> {
         let allocations = Allocations::begin();
         let samples = self.run(lap).await?;
         group.settle(self.kind().name()).await?;
-        self.cost.weigh(&allocations, samples.len() as u64);
+        self.cost.record_allocations(&allocations, samples.len() as u64);
         Ok(())
     }
 
-    /// How the p50 compares with another's.
+    /// This runner's p50 relative to that of `other`.
     pub fn p50_to(&self, other: &Self) -> Ratio {
         Ratio::new(&self.p50s, &other.p50s)
     }
 
-    /// How the time of a cycle compares with another's.
+    /// This runner's cycle time relative to that of `other`.
     pub fn cycle_to(&self, other: &Self) -> Ratio {
         Ratio::new(&self.cycles, &other.cycles)
     }
 
-    /// The times, next to another's, and what it forgot.
+    /// A row with the timings, their ratios to `other` (labelled `name`), and the number of keys left locked.
     pub fn row(&self, scenario: &str, other: &Self, name: &str) -> Row {
-        let (p50, cycle) = (show(self.p50()), show(of_all(&self.cycles)));
+        let (p50, cycle) = (show(self.p50()), show(median_duration(&self.cycles)));
         let mut figure = format!("p50 {p50}, cycle {cycle}, p99 {}", show(self.samples.p99()));
         if self.left_behind > 0 {
             figure = format!("{figure}, {} keys stayed locked", self.left_behind);
@@ -113,7 +117,7 @@ impl Runner {
 
     /// The median over all rounds.
     pub fn p50(&self) -> Duration {
-        of_all(&self.p50s)
+        median_duration(&self.p50s)
     }
 
     async fn run(&self, lap: Lap) -> Outcome<Samples> {
@@ -135,6 +139,6 @@ impl Runner {
     }
 }
 
-fn of_all(rounds: &[f64]) -> Duration {
+fn median_duration(rounds: &[f64]) -> Duration {
     Duration::from_secs_f64(median(rounds.iter().copied()))
 }

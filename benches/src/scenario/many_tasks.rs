@@ -1,52 +1,52 @@
-//! Many tasks at once, each with a key of its own that it takes again and again: how many locks a second.
+//! Throughput of many concurrent tasks, each of which acquires and releases its own key repeatedly.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::turns::turns;
+use super::rotation::rotation;
 use crate::{
     Outcome,
     alloc::Allocations,
     calls::Calls,
     chart::Bar,
-    contender::{Contender, Home, Kind},
+    contender::{Contender, Executor, Kind},
     cost::{Cost, Meter},
     measure::{all, median, on_worker},
     ratio::Ratio,
-    stage::{Group, Stage},
     table::{Bound, Row},
+    testbed::{Group, Testbed},
 };
 
-pub async fn run(stage: &Stage) -> Outcome<Vec<Row>> {
-    let (group, cycles) = (&stage.one, stage.pick(30, 20));
+pub async fn run(testbed: &Testbed) -> Outcome<Vec<Row>> {
+    let (group, cycles) = (&testbed.one, testbed.pick(30, 20));
     let kinds = [Kind::ALL, &[Kind::BareAgain]].concat();
-    let contenders = Contender::connect_all(Home::Task, &kinds, &group.urls()).await?;
-    let mut crowds: Vec<_> = contenders.into_iter().map(Crowd::new).collect();
-    for crowd in &crowds {
-        crowd.work(group, cycles / 2).await?;
+    let contenders = Contender::connect_all(Executor::Task, &kinds, &group.urls()).await?;
+    let mut workloads: Vec<_> = contenders.into_iter().map(Workload::new).collect();
+    for workload in &workloads {
+        workload.work(group, cycles / 2).await?;
     }
-    for round in 0..stage.pick(21, 5) {
-        for place in turns(round, crowds.len()) {
-            crowds[place].measure(group, cycles).await?;
+    for round in 0..testbed.pick(21, 5) {
+        for index in rotation(round, workloads.len()) {
+            workloads[index].measure(group, cycles).await?;
         }
     }
-    for crowd in &mut crowds {
-        crowd.weigh(group, cycles).await?;
+    for workload in &mut workloads {
+        workload.count_allocations(group, cycles).await?;
     }
-    Ok(rows(&crowds))
+    Ok(rows(&workloads))
 }
 
-struct Crowd {
+struct Workload {
     contender: Contender,
-    /// Operations per second, round by round.
+    /// Operations per second, one entry per round.
     rounds: Vec<f64>,
     operations: u64,
     calls: Calls,
     cost: Cost,
 }
 
-impl Crowd {
+impl Workload {
     fn new(contender: Contender) -> Self {
         let (rounds, calls, cost) = Default::default();
         Self { contender, rounds, operations: 0, calls, cost }
@@ -64,15 +64,15 @@ impl Crowd {
         Ok(())
     }
 
-    /// Works without being timed, but with its allocations counted.
-    async fn weigh(&mut self, group: &Group, cycles: usize) -> Outcome<()> {
+    /// Runs an untimed round and records its allocations.
+    async fn count_allocations(&mut self, group: &Group, cycles: usize) -> Outcome<()> {
         let allocations = Allocations::begin();
         self.work(group, cycles).await?;
-        self.cost.weigh(&allocations, (TASKS * cycles) as u64);
+        self.cost.record_allocations(&allocations, (TASKS * cycles) as u64);
         Ok(())
     }
 
-    /// Returns how long it takes until all locks were taken and are released.
+    /// Runs one round. Returns its duration, including the wait for background releases.
     async fn work(&self, group: &Group, cycles: usize) -> Outcome<Duration> {
         let begin = Instant::now();
         let tasks = (0..TASKS).map(|task| cycle(self.contender.clone(), task, cycles));
@@ -117,13 +117,13 @@ async fn cycle(contender: Contender, task: usize, cycles: usize) -> Outcome<()> 
     Ok(())
 }
 
-fn rows(crowds: &[Crowd]) -> Vec<Row> {
+fn rows(workloads: &[Workload]) -> Vec<Row> {
     let rounds_of = |kind| {
-        let crowd = crowds.iter().find(|crowd| crowd.contender.kind == kind);
-        crowd.map_or(&[][..], |crowd| &crowd.rounds)
+        let workload = workloads.iter().find(|workload| workload.contender.kind == kind);
+        workload.map_or(&[][..], |workload| &workload.rounds)
     };
     let (bare, rslock) = (rounds_of(Kind::Bare), rounds_of(Kind::Rslock));
-    crowds.iter().map(|crowd| crowd.row(bare, rslock)).collect()
+    workloads.iter().map(|workload| workload.row(bare, rslock)).collect()
 }
 
 const TASKS: usize = 256;

@@ -1,4 +1,4 @@
-//! What the contenders go through. One file a scenario, or a few that belong together.
+//! The benchmark scenarios. Each file has one scenario, a few related ones, or shared helpers.
 
 mod hand_off;
 mod herd;
@@ -11,39 +11,39 @@ mod many_tasks;
 mod one_task;
 mod permits;
 mod renewed;
-mod turns;
+mod rotation;
 mod waiting;
 
 use std::{future::Future, pin::Pin, time::Duration};
 
 pub use self::herd_child::{HERD, Herd, herd_child};
-use crate::{Outcome, stage::Stage, table::Row};
+use crate::{Outcome, table::Row, testbed::Testbed};
 
 pub struct Scenario {
-    /// What `--only` calls it.
+    /// The name that `--only` accepts.
     pub name: &'static str,
-    /// The longest that a full run may take.
+    /// The timeout in a full run. A quick run gets a quarter of it.
     pub limit: Duration,
     pub run: Run,
 }
 
-type Run = for<'a> fn(&'a Stage) -> Pin<Box<dyn Future<Output = Outcome<Vec<Row>>> + 'a>>;
+type Run = for<'a> fn(&'a Testbed) -> Pin<Box<dyn Future<Output = Outcome<Vec<Row>>> + 'a>>;
 
-/// All of them, in the order of the table.
+/// All scenarios, in table order.
 pub const SCENARIOS: [Scenario; 13] = [
-    scenario("one-task", 120, |stage| Box::pin(one_task::one_node(stage))),
-    scenario("blocking", 60, |stage| Box::pin(one_task::blocking(stage))),
-    scenario("many-tasks", 120, |stage| Box::pin(many_tasks::run(stage))),
-    scenario("quorum", 180, |stage| Box::pin(one_task::quorum(stage))),
-    scenario("tls", 180, |stage| Box::pin(one_task::tls(stage))),
-    scenario("hung", 120, |stage| Box::pin(hung::run(stage))),
-    scenario("hand-off", 120, |stage| Box::pin(hand_off::run(stage))),
-    scenario("idle", 80, |stage| Box::pin(idle::run(stage))),
-    scenario("herd", 120, |stage| Box::pin(herd::run(stage))),
-    scenario("herd-processes", 180, |stage| Box::pin(herd_processes::run(stage))),
-    scenario("renewed", 100, |stage| Box::pin(renewed::run(stage))),
-    scenario("waiting", 60, |stage| Box::pin(waiting::run(stage))),
-    scenario("permits", 60, |stage| Box::pin(permits::run(stage))),
+    scenario("one-task", 120, |testbed| Box::pin(one_task::one_node(testbed))),
+    scenario("blocking", 60, |testbed| Box::pin(one_task::blocking(testbed))),
+    scenario("many-tasks", 120, |testbed| Box::pin(many_tasks::run(testbed))),
+    scenario("quorum", 180, |testbed| Box::pin(one_task::quorum(testbed))),
+    scenario("tls", 180, |testbed| Box::pin(one_task::tls(testbed))),
+    scenario("hung", 120, |testbed| Box::pin(hung::run(testbed))),
+    scenario("hand-off", 120, |testbed| Box::pin(hand_off::run(testbed))),
+    scenario("idle", 80, |testbed| Box::pin(idle::run(testbed))),
+    scenario("herd", 120, |testbed| Box::pin(herd::run(testbed))),
+    scenario("herd-processes", 180, |testbed| Box::pin(herd_processes::run(testbed))),
+    scenario("renewed", 100, |testbed| Box::pin(renewed::run(testbed))),
+    scenario("waiting", 60, |testbed| Box::pin(waiting::run(testbed))),
+    scenario("permits", 60, |testbed| Box::pin(permits::run(testbed))),
 ];
 
 const fn scenario(name: &'static str, seconds: u64, run: Run) -> Scenario {

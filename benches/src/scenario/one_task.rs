@@ -1,19 +1,19 @@
-//! One task, on one node and on a quorum, and one thread: how long a lock takes that nobody else wants.
+//! Latency of an uncontended lock, from one task or one blocking thread, on one node and on a quorum.
 
 use std::time::Duration;
 
 use super::{
     laps::{Lap, Runner},
-    turns::turns,
+    rotation::rotation,
 };
 use crate::{
     Outcome,
-    contender::{Home, Kind},
-    stage::{Group, Stage},
+    contender::{Executor, Kind},
     table::{Bound, Row},
+    testbed::{Group, Testbed},
 };
 
-/// What is locked, and how it is reached.
+/// The number of nodes and their transport.
 #[derive(Clone, Copy)]
 enum Nodes {
     One,
@@ -33,51 +33,58 @@ impl Nodes {
     }
 }
 
-pub async fn one_node(stage: &Stage) -> Outcome<Vec<Row>> {
+pub async fn one_node(testbed: &Testbed) -> Outcome<Vec<Row>> {
     let mut rows = Vec::new();
-    for home in Home::ALL {
-        rows.extend(race_all(&stage.one, Nodes::One, home, Kind::ALL, Race::new(stage)).await?);
+    for executor in Executor::ALL {
+        rows.extend(
+            compare_with_bare(&testbed.one, Nodes::One, executor, Kind::ALL, Plan::new(testbed))
+                .await?,
+        );
     }
     Ok(rows)
 }
 
-pub async fn quorum(stage: &Stage) -> Outcome<Vec<Row>> {
+pub async fn quorum(testbed: &Testbed) -> Outcome<Vec<Row>> {
     let mut rows = Vec::new();
-    for home in [Home::Task, Home::Main] {
-        let race = Race::new(stage);
-        rows.extend(race_all(&stage.five, Nodes::Five, home, Kind::QUORUM, race).await?);
+    for executor in [Executor::Task, Executor::Main] {
+        let plan = Plan::new(testbed);
+        rows.extend(
+            compare_with_bare(&testbed.five, Nodes::Five, executor, Kind::QUORUM, plan).await?,
+        );
     }
     Ok(rows)
 }
 
-pub async fn tls(stage: &Stage) -> Outcome<Vec<Row>> {
-    let race = Race { rounds: stage.pick(40, 10), operations: stage.pick(200, 60) };
+pub async fn tls(testbed: &Testbed) -> Outcome<Vec<Row>> {
+    let plan = Plan { rounds: testbed.pick(40, 10), operations: testbed.pick(200, 60) };
     let one = Group::with_tls(1).await?;
     let five = Group::with_tls(5).await?;
     let mut rows = Vec::new();
-    for home in [Home::Task, Home::Main] {
-        rows.extend(race_all(&one, Nodes::OneOverTls, home, Kind::ALL, race).await?);
+    for executor in [Executor::Task, Executor::Main] {
+        rows.extend(compare_with_bare(&one, Nodes::OneOverTls, executor, Kind::ALL, plan).await?);
     }
-    rows.extend(race_all(&five, Nodes::FiveOverTls, Home::Task, Kind::QUORUM, race).await?);
+    rows.extend(
+        compare_with_bare(&five, Nodes::FiveOverTls, Executor::Task, Kind::QUORUM, plan).await?,
+    );
     Ok(rows)
 }
 
-/// Sets these beside the bare commands, and those beside themselves.
-async fn race_all(
+/// Compares `kinds` with the bare commands, and adds a second bare client to show the noise.
+async fn compare_with_bare(
     group: &Group,
     nodes: Nodes,
-    home: Home,
+    executor: Executor,
     kinds: &[Kind],
-    race: Race,
+    plan: Plan,
 ) -> Outcome<Vec<Row>> {
-    let runners = self::race(group, home, &[kinds, &[Kind::BareAgain]].concat(), race).await?;
-    let scenario = format!("one task ({}), {}", home.name(), nodes.name());
+    let runners = run_rounds(group, executor, &[kinds, &[Kind::BareAgain]].concat(), plan).await?;
+    let scenario = format!("one task ({}), {}", executor.name(), nodes.name());
     let row = |runner: &Runner| {
         let row = runner.row(&scenario, &runners[0], "bare").cost(&runner.cost);
-        match most(nodes, home, runner.kind()) {
-            Some(most) => {
+        match max_ratio(nodes, executor, runner.kind()) {
+            Some(max_ratio) => {
                 let p50 = runner.p50_to(&runners[0]).median();
-                row.bound(Bound::at_most(most, "x bare p50", p50))
+                row.bound(Bound::at_most(max_ratio, "x bare p50", p50))
             }
             None => row,
         }
@@ -85,30 +92,31 @@ async fn race_all(
     Ok(runners.iter().map(row).collect())
 }
 
-/// How long a lock may take, compared with the bare commands.
-fn most(nodes: Nodes, home: Home, kind: Kind) -> Option<f64> {
-    match (nodes, home, kind) {
-        (Nodes::One, Home::Task, Kind::Redlatch) => Some(1.1),
-        (Nodes::One, Home::Task, Kind::RedlatchUnfenced) => Some(0.95),
-        (Nodes::One, Home::Task, Kind::RedlatchDrop) => Some(0.85),
-        (Nodes::One, Home::Main, Kind::Redlatch) => Some(0.85),
-        (Nodes::One, Home::Main, Kind::RedlatchUnfenced) => Some(0.75),
-        (Nodes::One, Home::Main, Kind::RedlatchDrop) => Some(0.6),
+/// The target for the p50, as a multiple of the bare commands' p50.
+fn max_ratio(nodes: Nodes, executor: Executor, kind: Kind) -> Option<f64> {
+    match (nodes, executor, kind) {
+        (Nodes::One, Executor::Task, Kind::Redlatch) => Some(1.1),
+        (Nodes::One, Executor::Task, Kind::RedlatchUnfenced) => Some(0.95),
+        (Nodes::One, Executor::Task, Kind::RedlatchDrop) => Some(0.85),
+        (Nodes::One, Executor::Main, Kind::Redlatch) => Some(0.85),
+        (Nodes::One, Executor::Main, Kind::RedlatchUnfenced) => Some(0.75),
+        (Nodes::One, Executor::Main, Kind::RedlatchDrop) => Some(0.6),
         (Nodes::Five, _, Kind::Redlatch) => Some(1.0),
         (Nodes::Five, _, Kind::RedlatchUnfenced) => Some(0.88),
         (Nodes::Five, _, Kind::RedlatchDrop) => Some(0.82),
-        (Nodes::OneOverTls, Home::Task, Kind::Redlatch) => Some(1.15),
-        (Nodes::OneOverTls, Home::Main, Kind::Redlatch) => Some(0.9),
+        (Nodes::OneOverTls, Executor::Task, Kind::Redlatch) => Some(1.15),
+        (Nodes::OneOverTls, Executor::Main, Kind::Redlatch) => Some(0.9),
         (Nodes::FiveOverTls, _, Kind::Redlatch) => Some(0.95),
         _ => None,
     }
 }
 
-/// The blocking calls beside the async ones. The two are close, so the laps are short: what disturbs one, disturbs both.
-pub async fn blocking(stage: &Stage) -> Outcome<Vec<Row>> {
+/// Compares the blocking API with the async one. The difference is small, so the laps are short enough for noise to
+/// affect both alike.
+pub async fn blocking(testbed: &Testbed) -> Outcome<Vec<Row>> {
     let kinds = [Kind::Redlatch, Kind::RedlatchBlocking];
-    let race_of_two = Race { rounds: stage.pick(400, 100), operations: 50 };
-    let runners = race(&stage.one, Home::Task, &kinds, race_of_two).await?;
+    let plan = Plan { rounds: testbed.pick(400, 100), operations: 50 };
+    let runners = run_rounds(&testbed.one, Executor::Task, &kinds, plan).await?;
     let row = |runner: &Runner| {
         let row = runner.row("one caller, one node", &runners[0], "async").cost(&runner.cost);
         if runner.kind() != Kind::RedlatchBlocking {
@@ -120,35 +128,40 @@ pub async fn blocking(stage: &Stage) -> Outcome<Vec<Row>> {
 }
 
 #[derive(Clone, Copy)]
-struct Race {
+struct Plan {
     rounds: usize,
-    /// How many there are in a lap.
+    /// Operations per lap.
     operations: usize,
 }
 
-impl Race {
-    fn new(stage: &Stage) -> Self {
-        Self { rounds: stage.pick(40, 20), operations: stage.pick(500, 120) }
+impl Plan {
+    fn new(testbed: &Testbed) -> Self {
+        Self { rounds: testbed.pick(40, 20), operations: testbed.pick(500, 120) }
     }
 }
 
-async fn race(group: &Group, home: Home, kinds: &[Kind], race: Race) -> Outcome<Vec<Runner>> {
+async fn run_rounds(
+    group: &Group,
+    executor: Executor,
+    kinds: &[Kind],
+    plan: Plan,
+) -> Outcome<Vec<Runner>> {
     let lap = |operations| Lap { operations, time: Duration::from_secs(2) };
-    let Race { rounds, operations } = race;
-    let mut runners = Runner::connect_all(home, kinds, group).await?;
+    let Plan { rounds, operations } = plan;
+    let mut runners = Runner::connect_all(executor, kinds, group).await?;
     for runner in &runners {
         runner.warm_up(group, lap(operations)).await?;
     }
     for round in 0..rounds {
-        for place in turns(round, runners.len()) {
-            runners[place].measure(group, lap(operations)).await?;
+        for index in rotation(round, runners.len()) {
+            runners[index].measure(group, lap(operations)).await?;
         }
     }
     for runner in &mut runners {
-        runner.weigh(group, lap(WEIGHED)).await?;
+        runner.count_allocations(group, lap(ALLOCATION_CYCLES)).await?;
     }
     Ok(runners)
 }
 
-/// So many that what surrounds a lap does not count among the allocations of a cycle.
-const WEIGHED: usize = 1_000;
+/// Large enough that a lap's fixed overhead is negligible in the allocations per cycle.
+const ALLOCATION_CYCLES: usize = 1_000;

@@ -1,4 +1,4 @@
-//! Ten thousand locks that are held and renewed: whether they stay, and what that costs.
+//! Holds 10,000 auto-renewed locks, and measures losses, CPU time and memory.
 
 use std::time::Duration;
 
@@ -7,32 +7,32 @@ use tokio::time::sleep;
 
 use crate::{
     Outcome,
-    alloc::Count,
+    alloc::LiveBytes,
     calls::Calls,
     contender::{Contender, Held, Kind},
     measure::{cpu_time, median, on_worker},
-    stage::{Group, Stage},
     table::{Bound, Row},
+    testbed::{Group, Testbed},
 };
 
-pub async fn run(stage: &Stage) -> Outcome<Vec<Row>> {
-    let kinds = stage.pick(&[Kind::Redlatch, Kind::AsyncRedisLock][..], &[Kind::Redlatch][..]);
+pub async fn run(testbed: &Testbed) -> Outcome<Vec<Row>> {
+    let kinds = testbed.pick(&[Kind::Redlatch, Kind::AsyncRedisLock][..], &[Kind::Redlatch][..]);
     let mut rows = Vec::new();
     for &kind in kinds {
-        rows.push(hold(&stage.one, kind, stage.pick(20, 5)).await?);
+        rows.push(hold(&testbed.one, kind, testbed.pick(20, 5)).await?);
     }
     Ok(rows)
 }
 
 async fn hold(group: &Group, kind: Kind, seconds: u64) -> Outcome<Row> {
     let contender = Contender::connect(kind, &group.urls()).await?.with_ttl(TTL);
-    // The first lock that is renewed sets up what all of them need.
+    // The first renewed lock allocates shared state, which must not count towards the memory per guard.
     let first = acquire_all(contender.clone(), FIRST).await?;
-    let count = Count::begin();
+    let count = LiveBytes::begin();
     let guards = acquire_all(contender.clone(), FIRST.end..FIRST.end + GUARDS).await?;
     sleep(SETTLE).await;
     let (before, cpu) = (group.calls().await?, cpu_time());
-    let bytes = watch(&count, seconds).await;
+    let bytes = median_live_bytes(&count, seconds).await;
     let (cpu, calls) = (cpu_time() - cpu, group.calls().await?.since(&before));
     let wrapper = size_of::<Held>() - guards.first().map_or(0, Held::guard_size);
     let lost = guards.iter().chain(&first).filter(|guard| guard.is_lost()).count();
@@ -47,14 +47,14 @@ async fn hold(group: &Group, kind: Kind, seconds: u64) -> Outcome<Row> {
     Ok(row(kind, seconds, figure, &calls, [lost as f64, cpu, each / 1024.0]))
 }
 
-fn row(kind: Kind, seconds: u64, figure: String, calls: &Calls, reached: [f64; 3]) -> Row {
+fn row(kind: Kind, seconds: u64, figure: String, calls: &Calls, measured: [f64; 3]) -> Row {
     let title = format!("10,000 renewed guards, TTL 3 s, {seconds} s");
-    // An operation is a guard held for a second here.
+    // One operation is one guard held for one second.
     let row = Row::new(&title, kind, figure).calls(calls, GUARDS as u64 * seconds, kind);
     if !kind.is_redlatch() {
         return row;
     }
-    let [lost, cpu, kib] = reached;
+    let [lost, cpu, kib] = measured;
     row.bound(Bound::at_most(0.0, "lost", lost))
         .bound(Bound::at_most(0.35, "CPU s per 10 s", cpu))
         .bound(Bound::at_most(0.8, "KiB a guard", kib))
@@ -67,7 +67,7 @@ async fn acquire_all(contender: Contender, numbers: std::ops::Range<usize>) -> O
             async move { contender.acquire_renewed(&format!("renewed:{number:05}")).await }
         };
         let mut guards = Vec::with_capacity(numbers.len());
-        let mut acquires = stream::iter(numbers).map(acquire).buffer_unordered(AT_ONCE);
+        let mut acquires = stream::iter(numbers).map(acquire).buffer_unordered(CONCURRENCY);
         while let Some(guard) = acquires.try_next().await? {
             guards.push(guard);
         }
@@ -76,8 +76,8 @@ async fn acquire_all(contender: Contender, numbers: std::ops::Range<usize>) -> O
     .await
 }
 
-/// Waits so many seconds. Returns the median of the bytes that were live meanwhile.
-async fn watch(count: &Count, seconds: u64) -> f64 {
+/// Samples the live bytes for `seconds`, and returns the median.
+async fn median_live_bytes(count: &LiveBytes, seconds: u64) -> f64 {
     let mut live = Vec::new();
     for _ in 0..seconds * 10 {
         sleep(Duration::from_millis(100)).await;
@@ -86,10 +86,10 @@ async fn watch(count: &Count, seconds: u64) -> f64 {
     median(live)
 }
 
-/// Releases all. Returns how many could not be.
+/// Releases all guards. Returns the number of releases that failed.
 async fn release_all(guards: Vec<Held>) -> Outcome<usize> {
     on_worker(async move {
-        let releases = stream::iter(guards).map(Held::release).buffer_unordered(AT_ONCE);
+        let releases = stream::iter(guards).map(Held::release).buffer_unordered(CONCURRENCY);
         Ok(releases.filter(|released| std::future::ready(released.is_err())).count().await)
     })
     .await
@@ -97,6 +97,6 @@ async fn release_all(guards: Vec<Held>) -> Outcome<usize> {
 
 const GUARDS: usize = 10_000;
 const FIRST: std::ops::Range<usize> = 0..1;
-const AT_ONCE: usize = 64;
+const CONCURRENCY: usize = 64;
 const TTL: Duration = Duration::from_secs(3);
 const SETTLE: Duration = Duration::from_secs(1);

@@ -1,11 +1,11 @@
-//! What is left on the servers at the end.
+//! Checks for leaked keys at the end of the soak test.
 
 use redis::Commands;
 use redlatch_bench::Outcome;
 
 use crate::PREFIX;
 
-/// How many keys the servers have that should have gone: locks, and whatever has no expiry.
+/// Prints and counts the keys that should be gone: lock keys, and any key without an expiry.
 pub fn count(urls: &[String]) -> Outcome<usize> {
     let mut left = 0;
     for url in urls {
@@ -22,5 +22,5 @@ pub fn count(urls: &[String]) -> Outcome<usize> {
     Ok(left)
 }
 
-/// What `PTTL` says of a key that stays for ever.
+/// The reply of `PTTL` for a key without an expiry.
 const NO_EXPIRY: i64 = -1;

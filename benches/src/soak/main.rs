@@ -1,14 +1,14 @@
-//! The soak: managers lock a few dozen keys on a quorum of five servers, while those are stopped, killed, cut off and
-//! robbed of their scripts. It prints one table, and fails if two guards of one key were valid at once, if a fencing
-//! token did not grow, or if a lock's key is left at the end. `scripts/soak` builds and runs it.
+//! The soak test. Managers lock a few dozen keys on a quorum of five servers while those servers are suspended, killed
+//! and disconnected, and have their scripts flushed. It prints one table, and fails if two guards of one key were valid
+//! at once, a fencing token did not increase, or a lock key remains at the end. `scripts/soak` builds and runs it.
 
 mod chaos;
-mod dice;
+mod checker;
 mod leftovers;
+mod random;
 #[path = "../../../tests/simulation/rng.rs"]
 mod rng;
 mod tally;
-mod witness;
 mod worker;
 
 use std::{
@@ -25,7 +25,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use crate::{chaos::Chaos, tally::Tally, witness::Witness, worker::Worker};
+use crate::{chaos::Chaos, checker::Checker, tally::Tally, worker::Worker};
 
 fn main() -> ExitCode {
     let seconds = match std::env::args().nth(1).map(|seconds| seconds.parse()) {
@@ -42,7 +42,7 @@ fn main() -> ExitCode {
     })
 }
 
-/// Runs the soak. The servers belong to this thread: they end with it, however it ends.
+/// Runs the soak test. The servers are started on this thread, so they are killed however it exits.
 fn soak(length: Duration) -> Outcome<ExitCode> {
     let runtime = tokio::runtime::Runtime::new()?;
     let servers = (0..NODES).map(|_| Server::start()).collect::<Outcome<Vec<_>>>()?;
@@ -50,29 +50,29 @@ fn soak(length: Duration) -> Outcome<ExitCode> {
         let mut interrupted = signal(SignalKind::interrupt())?;
         let mut terminated = signal(SignalKind::terminate())?;
         tokio::select! {
-            code = play(length, servers) => code,
+            code = run(length, servers) => code,
             _ = interrupted.recv() => Ok(ExitCode::from(130)),
             _ = terminated.recv() => Ok(ExitCode::from(143)),
         }
     })
 }
 
-async fn play(length: Duration, servers: Vec<Server>) -> Outcome<ExitCode> {
+async fn run(length: Duration, servers: Vec<Server>) -> Outcome<ExitCode> {
     let urls: Vec<_> = servers.iter().map(Server::url).collect();
     let managers = (0..MANAGERS).map(|_| manager(&urls)).collect::<redlatch::Result<Vec<_>>>()?;
     for manager in &managers {
-        manager.ping().await; // connects, so that the memory at the start is that of a process at work
+        manager.ping().await; // connects, so that the initial memory figure includes the connections
     }
-    let (witness, tally) = (Arc::new(Witness::default()), Arc::new(Tally::default()));
-    let (began, memory) = (Instant::now(), resident());
-    let workers = set_to_work(&managers, began + length, &witness, &tally);
+    let (checker, tally) = (Arc::new(Checker::default()), Arc::new(Tally::default()));
+    let (started, memory) = (Instant::now(), resident());
+    let workers = spawn_workers(&managers, started + length, &checker, &tally);
     let mut chaos = Chaos::new(servers);
-    chaos.rage(length).await?;
-    settle(workers, &witness).await;
+    chaos.run(length).await?;
+    join_workers(workers, &checker).await;
     let unreleased = close(&managers).await;
-    sleep(worker::LONGEST_FORGOTTEN * 2).await;
+    sleep(worker::MAX_FORGOTTEN_TTL * 2).await;
     let left = leftovers::count(&urls)?;
-    let violations = witness.violations();
+    let violations = checker.violations();
     let rows = [
         ("seconds", length.as_secs().to_string()),
         ("acquisitions", tally.acquisitions.to_string()),
@@ -99,31 +99,31 @@ fn manager(urls: &[String]) -> redlatch::Result<LockManager> {
     LockManager::quorum(urls).key_prefix(PREFIX).node_timeout(NODE_TIMEOUT).build()
 }
 
-fn set_to_work(
+fn spawn_workers(
     managers: &[LockManager],
-    until: Instant,
-    witness: &Arc<Witness>,
+    deadline: Instant,
+    checker: &Arc<Checker>,
     tally: &Arc<Tally>,
 ) -> JoinSet<()> {
     let mut workers = JoinSet::new();
     for number in 0..MANAGERS * TASKS {
-        let worker = Worker::new(number, managers.to_vec(), witness.clone(), tally.clone());
-        workers.spawn(worker.work(until));
+        let worker = Worker::new(number, managers.to_vec(), checker.clone(), tally.clone());
+        workers.spawn(worker.work(deadline));
     }
     workers
 }
 
-/// Waits for the workers to end. One that hangs or panics is a violation too: no wait of theirs is without limit.
-async fn settle(mut workers: JoinSet<()>, witness: &Witness) {
+/// Waits for the workers to finish. A panic is a violation, and so is a hang, because all their waits have timeouts.
+async fn join_workers(mut workers: JoinSet<()>, checker: &Checker) {
     let all = async {
         while let Some(end) = workers.join_next().await {
             if let Err(error) = end {
-                witness.object(&format!("a worker panicked: {error}"));
+                checker.report_violation(&format!("a worker panicked: {error}"));
             }
         }
     };
     if timeout(Duration::from_secs(60), all).await.is_err() {
-        witness.object(&format!("{} workers hang", workers.len()));
+        checker.report_violation(&format!("{} workers hang", workers.len()));
         workers.abort_all();
     }
 }
@@ -137,7 +137,7 @@ async fn close(managers: &[LockManager]) -> usize {
     unreleased
 }
 
-/// What this process has in memory.
+/// The resident set size of this process.
 fn resident() -> String {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let size = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));

@@ -1,4 +1,4 @@
-//! What the workers met with.
+//! Counts the outcomes of the workers' operations.
 
 use std::{
     fmt,
@@ -12,14 +12,14 @@ pub struct Tally {
     pub acquisitions: Count,
     pub contended: Count,
     pub unavailable: Count,
-    /// A majority agreed, but too late.
+    /// A majority granted the lock, but its validity had already run out.
     pub expired: Count,
     pub cancelled: Count,
     pub losses: Count,
 }
 
 impl Tally {
-    /// Counts an error under its last cause; false if there is no reason to meet with it.
+    /// Counts an error by its root cause. Returns false if the injected faults cannot explain the error.
     pub fn count(&self, error: &Error) -> bool {
         match error {
             Error::AlreadyHeld { .. } => self.contended.add(),

@@ -1,4 +1,4 @@
-//! A worker: takes locks in all ways, one after the other.
+//! A task that repeatedly locks a random key, each time through a randomly chosen API.
 
 use std::{
     sync::Arc,
@@ -9,18 +9,18 @@ use redlatch::{Error, LockGuard, LockManager, LockRequest, OwnerToken, Result};
 use tokio::time::{sleep, timeout};
 
 use crate::{
-    dice::Dice,
+    checker::{Checker, HoldId},
+    random::Random,
     tally::Tally,
-    witness::{Stay, Witness},
 };
 
 pub struct Worker {
-    dice: Dice,
-    /// All managers: its own, and those that it hands locks over to.
+    random: Random,
+    /// All managers, including this worker's. Any of them may adopt its tickets.
     managers: Vec<LockManager>,
     manager: LockManager,
     owner: OwnerToken,
-    witness: Arc<Witness>,
+    checker: Arc<Checker>,
     tally: Arc<Tally>,
 }
 
@@ -28,30 +28,31 @@ impl Worker {
     pub fn new(
         number: usize,
         managers: Vec<LockManager>,
-        witness: Arc<Witness>,
+        checker: Arc<Checker>,
         tally: Arc<Tally>,
     ) -> Self {
         let manager = managers[number % managers.len()].clone();
-        let owner = OwnerToken::new(format!("worker-{number}")).expect("it is short");
-        Self { dice: Dice::new(number), managers, manager, owner, witness, tally }
+        let owner =
+            OwnerToken::new(format!("worker-{number}")).expect("token is within the length limit");
+        Self { random: Random::new(number), managers, manager, owner, checker, tally }
     }
 
-    pub async fn work(mut self, until: Instant) {
-        while Instant::now() < until {
+    pub async fn work(mut self, deadline: Instant) {
+        while Instant::now() < deadline {
             if let Err(error) = self.lock_once().await
                 && !self.tally.count(&error)
             {
-                self.witness.object(&format!("an error without reason: {error:?}"));
+                self.checker.report_violation(&format!("unexpected error: {error:?}"));
             }
-            sleep(self.dice.millis(0, 60)).await;
+            sleep(self.random.millis(0, 60)).await;
         }
     }
 
     async fn lock_once(&mut self) -> Result<()> {
-        match self.dice.below(100) {
+        match self.random.below(100) {
             0..20 => self.acquire_and_release().await,
             20..30 => self.hand_over().await,
-            30..35 => self.take_twice().await,
+            30..35 => self.acquire_twice().await,
             35..45 => self.try_and_drop().await,
             45..60 => self.renew_and_release().await,
             60..70 => self.extend_and_release().await,
@@ -62,116 +63,116 @@ impl Worker {
     }
 
     async fn acquire_and_release(&mut self) -> Result<()> {
-        let guard = self.request(ORDINARY).acquire().await?;
-        let (guard, stay) = self.enter(guard);
-        self.hold(&guard, stay, 40).await;
-        self.release(guard, stay).await
+        let guard = self.request(LONG_TTL).acquire().await?;
+        let (guard, hold_id) = self.record_acquire(guard);
+        self.hold(&guard, hold_id, 40).await;
+        self.release(guard, hold_id).await
     }
 
     async fn try_and_drop(&mut self) -> Result<()> {
-        let guard = self.request(ORDINARY).try_acquire().await?;
-        let (guard, stay) = self.enter(guard);
-        self.hold(&guard, stay, 40).await;
+        let guard = self.request(LONG_TTL).try_acquire().await?;
+        let (guard, hold_id) = self.record_acquire(guard);
+        self.hold(&guard, hold_id, 40).await;
         self.count_loss(&guard);
-        drop(self.witness.leave(guard, stay));
+        drop(self.checker.on_release(guard, hold_id));
         Ok(())
     }
 
-    /// Holds the lock for longer than its TTL.
+    /// Holds an auto-renewed lock, often for longer than its TTL.
     async fn renew_and_release(&mut self) -> Result<()> {
-        let guard = self.request(SHORT).auto_renew().acquire().await?;
-        let (guard, stay) = self.enter(guard);
-        self.hold(&guard, stay, 1_500).await;
-        self.release(guard, stay).await
+        let guard = self.request(SHORT_TTL).auto_renew().acquire().await?;
+        let (guard, hold_id) = self.record_acquire(guard);
+        self.hold(&guard, hold_id, 1_500).await;
+        self.release(guard, hold_id).await
     }
 
     async fn extend_and_release(&mut self) -> Result<()> {
-        let guard = self.request(SHORT).acquire().await?;
-        let (guard, stay) = self.enter(guard);
-        for ttl in [SHORT, ORDINARY] {
-            self.hold(&guard, stay, 100).await;
+        let guard = self.request(SHORT_TTL).acquire().await?;
+        let (guard, hold_id) = self.record_acquire(guard);
+        for ttl in [SHORT_TTL, LONG_TTL] {
+            self.hold(&guard, hold_id, 100).await;
             if let Err(error) = guard.extend(ttl).await {
-                drop(self.witness.leave(guard, stay));
+                drop(self.checker.on_release(guard, hold_id));
                 return Err(error);
             }
         }
-        self.release(guard, stay).await
+        self.release(guard, hold_id).await
     }
 
     async fn run(&mut self) -> Result<()> {
-        let request = self.request(SHORT);
-        let length = self.dice.millis(0, 400);
-        let (witness, tally) = (&self.witness, &self.tally);
+        let request = self.request(SHORT_TTL);
+        let length = self.random.millis(0, 400);
+        let (checker, tally) = (&self.checker, &self.tally);
         let work = async |guard: &LockGuard| {
             tally.acquisitions.add();
-            let (began, stay) = (Instant::now(), witness.enter_unseen(guard));
-            while began.elapsed() < length {
+            let (started, hold_id) = (Instant::now(), checker.on_acquire_borrowed(guard));
+            while started.elapsed() < length {
                 sleep(TICK).await;
-                witness.look(guard, stay);
+                checker.check(guard, hold_id);
             }
-            witness.leave_unseen(guard, stay);
+            checker.on_release_borrowed(guard, hold_id);
         };
         request.run(work).await
     }
 
     async fn forget(&mut self) -> Result<()> {
-        let guard = self.brief_request().acquire().await?;
-        let (guard, stay) = self.enter(guard);
-        self.witness.leave_behind(guard, stay).forget();
+        let guard = self.short_ttl_request().acquire().await?;
+        let (guard, hold_id) = self.record_acquire(guard);
+        self.checker.on_forget(guard, hold_id).forget();
         Ok(())
     }
 
-    /// Gives the lock to another manager, which may come too late.
+    /// Passes the lock by ticket to a random manager. The lock may expire before it is adopted.
     async fn hand_over(&mut self) -> Result<()> {
-        let request = self.brief_request();
-        let (guard, stay) = self.enter(request.acquire().await?);
-        let ticket = self.witness.leave_behind(guard, stay).into_ticket();
-        sleep(self.dice.millis(0, 30)).await;
-        let other = &self.managers[self.dice.below(self.managers.len())];
+        let request = self.short_ttl_request();
+        let (guard, hold_id) = self.record_acquire(request.acquire().await?);
+        let ticket = self.checker.on_forget(guard, hold_id).into_ticket();
+        sleep(self.random.millis(0, 30)).await;
+        let other = &self.managers[self.random.below(self.managers.len())];
         let guard = Arc::new(other.adopt(ticket).await?);
-        self.witness.take_over(&guard, stay);
-        self.hold(&guard, stay, 100).await;
-        self.release(guard, stay).await
+        self.checker.replace_guard(&guard, hold_id);
+        self.hold(&guard, hold_id, 100).await;
+        self.release(guard, hold_id).await
     }
 
-    /// Takes the lock with an owner token of its own, and once more while it may still have it.
-    async fn take_twice(&mut self) -> Result<()> {
-        let request = self.brief_request().owner(self.owner.clone());
-        let (first, mut stay) = self.enter(request.acquire_or_extend().await?);
-        self.hold(&first, stay, 200).await;
-        let again = self.manager.lock(first.key()).ttl(LONGEST_FORGOTTEN).owner(self.owner.clone());
-        let again = again.wait_timeout(self.dice.millis(0, 1_000)).acquire_or_extend().await;
+    /// Acquires with the worker's owner token, then acquires again while the first guard may still be valid.
+    async fn acquire_twice(&mut self) -> Result<()> {
+        let request = self.short_ttl_request().owner(self.owner.clone());
+        let (first, mut hold_id) = self.record_acquire(request.acquire_or_extend().await?);
+        self.hold(&first, hold_id, 200).await;
+        let again = self.manager.lock(first.key()).ttl(MAX_FORGOTTEN_TTL).owner(self.owner.clone());
+        let again = again.wait_timeout(self.random.millis(0, 1_000)).acquire_or_extend().await;
         let second = match again {
             Ok(second) => Arc::new(second),
             Err(error) => {
-                drop(self.witness.leave(first, stay));
+                drop(self.checker.on_release(first, hold_id));
                 return Err(error);
             }
         };
-        // Guards of one lock: whichever is released first ends it for both.
+        // Equal fencing tokens mean that both guards refer to one lock, so releasing either ends it for both.
         let first = if second.fencing_token() == first.fencing_token() {
-            self.witness.take_over(&second, stay);
+            self.checker.replace_guard(&second, hold_id);
             Some(first)
         } else {
-            drop(self.witness.leave(first, stay));
+            drop(self.checker.on_release(first, hold_id));
             self.tally.acquisitions.add();
-            stay = self.witness.enter(&second);
+            hold_id = self.checker.on_acquire(&second);
             None
         };
-        self.hold(&second, stay, 100).await;
-        let released = self.release(second, stay).await;
+        self.hold(&second, hold_id, 100).await;
+        let released = self.release(second, hold_id).await;
         drop(first);
         released
     }
 
-    /// Gives up at any moment, often in the middle of a round.
+    /// Cancels an acquire at a random time, often in the middle of a round.
     async fn cancel(&mut self) -> Result<()> {
-        let patience = self.dice.millis(0, 8);
-        let request = self.request(ORDINARY);
-        match timeout(patience, request.acquire()).await {
+        let wait = self.random.millis(0, 8);
+        let request = self.request(LONG_TTL);
+        match timeout(wait, request.acquire()).await {
             Ok(guard) => {
-                let (guard, stay) = self.enter(guard?);
-                self.release(guard, stay).await
+                let (guard, hold_id) = self.record_acquire(guard?);
+                self.release(guard, hold_id).await
             }
             Err(_elapsed) => {
                 self.tally.cancelled.add();
@@ -181,37 +182,37 @@ impl Worker {
     }
 
     fn request(&mut self, ttl: Duration) -> LockRequest {
-        let key = format!("key-{}", self.dice.below(KEYS));
-        let patience = self.dice.millis(0, 3_000);
-        self.manager.lock(key).ttl(ttl).wait_timeout(patience)
+        let key = format!("key-{}", self.random.below(KEYS));
+        let wait = self.random.millis(0, 3_000);
+        self.manager.lock(key).ttl(ttl).wait_timeout(wait)
     }
 
-    /// For a lock that may be left to its TTL.
-    fn brief_request(&mut self) -> LockRequest {
-        let ttl = self.dice.millis(100, 400).min(LONGEST_FORGOTTEN);
+    /// A request with a short TTL, for a lock that may be left to expire.
+    fn short_ttl_request(&mut self) -> LockRequest {
+        let ttl = self.random.millis(100, 400).min(MAX_FORGOTTEN_TTL);
         self.request(ttl)
     }
 
-    fn enter(&self, guard: LockGuard) -> (Arc<LockGuard>, Stay) {
+    fn record_acquire(&self, guard: LockGuard) -> (Arc<LockGuard>, HoldId) {
         self.tally.acquisitions.add();
         let guard = Arc::new(guard);
-        let stay = self.witness.enter(&guard);
-        (guard, stay)
+        let hold_id = self.checker.on_acquire(&guard);
+        (guard, hold_id)
     }
 
-    /// Keeps the lock for up to `most` ms, or until it is lost.
-    async fn hold(&mut self, guard: &LockGuard, stay: Stay, most: u64) {
-        let (began, length) = (Instant::now(), self.dice.millis(0, most));
-        while began.elapsed() < length && guard.is_valid() {
+    /// Holds the lock for a random time of up to `max_millis`, or until it is lost.
+    async fn hold(&mut self, guard: &LockGuard, hold_id: HoldId, max_millis: u64) {
+        let (started, length) = (Instant::now(), self.random.millis(0, max_millis));
+        while started.elapsed() < length && guard.is_valid() {
             sleep(TICK.min(length)).await;
-            self.witness.look(guard, stay);
+            self.checker.check(guard, hold_id);
         }
     }
 
-    async fn release(&self, guard: Arc<LockGuard>, stay: Stay) -> Result<()> {
+    async fn release(&self, guard: Arc<LockGuard>, hold_id: HoldId) -> Result<()> {
         let was_valid = guard.is_valid();
-        match self.witness.leave(guard, stay).release().await {
-            // That it was lost is one loss, whether the nodes still had it or not.
+        match self.checker.on_release(guard, hold_id).release().await {
+            // Count an invalid guard as exactly one loss, whether or not the nodes still had the key.
             Ok(()) | Err(Error::Unavailable { .. }) if !was_valid => self.tally.losses.add(),
             released => return released,
         }
@@ -227,10 +228,10 @@ impl Worker {
 
 const KEYS: usize = 32;
 const TICK: Duration = Duration::from_millis(5);
-/// Long enough that a key left behind is still there when the soak looks for it.
-const ORDINARY: Duration = LONGEST_TTL;
-const SHORT: Duration = Duration::from_millis(700);
-/// No lock lives longer without an extend: so long a server that lost its memory has to stay away.
-pub const LONGEST_TTL: Duration = Duration::from_secs(10);
-/// The longest TTL of a lock that is left to it.
-pub const LONGEST_FORGOTTEN: Duration = Duration::from_millis(400);
+/// Long enough that a leaked key still exists at the final check.
+const LONG_TTL: Duration = MAX_TTL;
+const SHORT_TTL: Duration = Duration::from_millis(700);
+/// The longest TTL in use, and so the minimum downtime of a server that has lost its data.
+pub const MAX_TTL: Duration = Duration::from_secs(10);
+/// The longest TTL of a lock that may be left to expire.
+pub const MAX_FORGOTTEN_TTL: Duration = Duration::from_millis(400);

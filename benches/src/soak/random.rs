@@ -1,13 +1,13 @@
-//! The draws of the soak, from an [`Rng`] seeded by the process id.
+//! Random choices for the soak test, from an [`Rng`] seeded with the process ID.
 
 use std::time::Duration;
 
 use crate::rng::Rng;
 
-pub struct Dice(Rng);
+pub struct Random(Rng);
 
-impl Dice {
-    /// Dice of their own for each number; different ones in each process.
+impl Random {
+    /// Creates a generator whose sequence depends on both `number` and the process ID.
     pub fn new(number: usize) -> Self {
         Self(Rng::new((u64::from(std::process::id()) << 32) ^ number as u64))
     }
@@ -17,7 +17,7 @@ impl Dice {
         self.0.index(end)
     }
 
-    /// A time between the two, in milliseconds and to the microsecond.
+    /// A duration between `from` and `to` milliseconds, with microsecond resolution.
     pub fn millis(&mut self, from: u64, to: u64) -> Duration {
         Duration::from_millis(from) + self.0.duration(Duration::from_millis(to - from))
     }

@@ -1,4 +1,4 @@
-//! What the scenarios play on: one server, five servers, and a view of what they do.
+//! The servers that scenarios run against, one standalone and a quorum of five, and queries for their statistics.
 
 use std::time::Duration;
 
@@ -7,13 +7,13 @@ use tokio::time::{Instant, sleep};
 
 use crate::{Outcome, calls::Calls, servers::Server};
 
-pub struct Stage {
+pub struct Testbed {
     quick: bool,
     pub one: Group,
     pub five: Group,
 }
 
-impl Stage {
+impl Testbed {
     pub fn new(quick: bool) -> Outcome<Self> {
         Ok(Self { quick, one: Group::start(1)?, five: Group::start(5)? })
     }
@@ -29,26 +29,26 @@ impl Stage {
         self.five.clear().await
     }
 
-    /// One value for a full run, another for a quick one.
+    /// Returns `quick` under `--quick`, and `full` otherwise.
     pub fn pick<T>(&self, full: T, quick: T) -> T {
         if self.quick { quick } else { full }
     }
 }
 
-/// Servers that make up one lock: one of them, or a quorum.
+/// The servers that a lock is taken on: a single server or a quorum.
 pub struct Group {
     pub servers: Vec<Server>,
-    /// Where the contenders connect to.
+    /// The URLs that contenders connect to.
     urls: Vec<String>,
-    /// The benchmark's own connections.
-    desks: Vec<MultiplexedConnection>,
+    /// One connection per server, for statistics and cleanup.
+    admin_connections: Vec<MultiplexedConnection>,
 }
 
 impl Group {
     fn start(count: usize) -> Outcome<Self> {
         let servers: Vec<_> = (0..count).map(|_| Server::start()).collect::<Outcome<_>>()?;
         let urls = servers.iter().map(Server::url).collect();
-        Ok(Self { servers, urls, desks: Vec::new() })
+        Ok(Self { servers, urls, admin_connections: Vec::new() })
     }
 
     /// Starts servers that the contenders reach over TLS.
@@ -62,7 +62,7 @@ impl Group {
     async fn connect(&mut self) -> Outcome<()> {
         for server in &self.servers {
             let client = redis::Client::open(server.url())?;
-            self.desks.push(client.get_multiplexed_async_connection().await?);
+            self.admin_connections.push(client.get_multiplexed_async_connection().await?);
         }
         Ok(())
     }
@@ -71,63 +71,65 @@ impl Group {
         self.urls.clone()
     }
 
-    /// What the servers have executed so far, those that hang left out.
+    /// The commands executed so far, summed over the servers that are not suspended.
     pub async fn calls(&self) -> Outcome<Calls> {
         let mut calls = Calls::default();
-        for mut desk in self.awake() {
+        for mut connection in self.live_connections() {
             let info: String =
-                redis::cmd("INFO").arg("commandstats").query_async(&mut desk).await?;
+                redis::cmd("INFO").arg("commandstats").query_async(&mut connection).await?;
             calls.add(&Calls::parse(&info));
         }
         Ok(calls)
     }
 
-    /// The CPU time that the servers have taken so far, those that hang left out.
+    /// The CPU time used so far, summed over the servers that are not suspended.
     pub async fn cpu_time(&self) -> Outcome<Duration> {
-        let mut taken = Duration::ZERO;
-        for mut desk in self.awake() {
-            let info: String = redis::cmd("INFO").arg("cpu").query_async(&mut desk).await?;
-            taken += parse_cpu_time(&info).ok_or("a server does not tell its CPU time")?;
+        let mut total = Duration::ZERO;
+        for mut connection in self.live_connections() {
+            let info: String = redis::cmd("INFO").arg("cpu").query_async(&mut connection).await?;
+            total += parse_cpu_time(&info).ok_or("INFO cpu does not report the CPU time")?;
         }
-        Ok(taken)
+        Ok(total)
     }
 
-    /// Waits until one owner's keys are all released. Returns how many stay locked.
+    /// Waits up to `SETTLE_TIMEOUT` for all keys of `owner` to be released. Returns how many are still locked.
     pub async fn settle(&self, owner: &str) -> Outcome<usize> {
         let begin = Instant::now();
         loop {
             let locked = self.locked(owner).await?;
-            if locked == 0 || begin.elapsed() >= PATIENCE {
+            if locked == 0 || begin.elapsed() >= SETTLE_TIMEOUT {
                 return Ok(locked);
             }
-            // What a lap leaves to the background counts as its time: a pause would make it longer than it is.
-            if begin.elapsed() >= WITHOUT_PAUSE {
+            // Background releases count towards the lap's time, so sleeping at once would inflate it.
+            if begin.elapsed() >= BUSY_POLL_PERIOD {
                 sleep(Duration::from_millis(2)).await;
             }
         }
     }
 
-    /// How many keys of an owner there are that are no fencing counters. The owner is what stands before the first
-    /// colon, mostly a contender's name.
+    /// Counts the keys of `owner`, excluding fencing counters. The owner is the part of the key before the first
+    /// colon, usually a contender's name.
     pub async fn locked(&self, owner: &str) -> Outcome<usize> {
-        let is_owners = |key: &&String| key.split(':').next() == Some(owner);
+        let has_owner = |key: &&String| key.split(':').next() == Some(owner);
         let mut locked = 0;
-        for mut desk in self.awake() {
-            locked += locked_keys(&mut desk).await?.iter().filter(is_owners).count();
+        for mut connection in self.live_connections() {
+            locked += locked_keys(&mut connection).await?.iter().filter(has_owner).count();
         }
         Ok(locked)
     }
 
     async fn clear(&self) -> Outcome<()> {
-        for mut desk in self.awake() {
-            redis::cmd("FLUSHALL").exec_async(&mut desk).await?;
+        for mut connection in self.live_connections() {
+            redis::cmd("FLUSHALL").exec_async(&mut connection).await?;
         }
         Ok(())
     }
 
-    fn awake(&self) -> impl Iterator<Item = MultiplexedConnection> {
-        let desks = self.servers.iter().zip(&self.desks);
-        desks.filter(|(server, _)| !server.is_stopped()).map(|(_, desk)| desk.clone())
+    fn live_connections(&self) -> impl Iterator<Item = MultiplexedConnection> {
+        let admin_connections = self.servers.iter().zip(&self.admin_connections);
+        admin_connections
+            .filter(|(server, _)| !server.is_stopped())
+            .map(|(_, connection)| connection.clone())
     }
 }
 
@@ -139,11 +141,11 @@ fn parse_cpu_time(info: &str) -> Option<Duration> {
     Some(seconds("used_cpu_sys:")? + seconds("used_cpu_user:")?)
 }
 
-async fn locked_keys(desk: &mut MultiplexedConnection) -> Outcome<Vec<String>> {
+async fn locked_keys(connection: &mut MultiplexedConnection) -> Outcome<Vec<String>> {
     let (mut cursor, mut locked) = (0_u64, Vec::new());
     loop {
         let scan = redis::cmd("SCAN").arg(cursor).arg("COUNT").arg(1_000).to_owned();
-        let (next, keys): (u64, Vec<String>) = scan.query_async(desk).await?;
+        let (next, keys): (u64, Vec<String>) = scan.query_async(connection).await?;
         locked.extend(keys.into_iter().filter(|key| !key.ends_with(":fence")));
         if next == 0 {
             return Ok(locked);
@@ -152,7 +154,7 @@ async fn locked_keys(desk: &mut MultiplexedConnection) -> Outcome<Vec<String>> {
     }
 }
 
-/// How long releases in the background may take.
-const PATIENCE: Duration = Duration::from_secs(4);
-/// How long they mostly take at the most.
-const WITHOUT_PAUSE: Duration = Duration::from_millis(20);
+/// Maximum wait for background releases.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(4);
+/// How long `settle` polls without sleeping. Background releases normally finish within this time.
+const BUSY_POLL_PERIOD: Duration = Duration::from_millis(20);

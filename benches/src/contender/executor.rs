@@ -1,4 +1,4 @@
-//! Where a contender lives: it matters to a caller whether an answer has to wake another thread.
+//! Where a contender's calls run. Latency depends on whether a reply has to wake another thread.
 
 use std::{future::Future, pin::Pin, sync::LazyLock, thread};
 
@@ -9,22 +9,22 @@ use tokio::{
 
 use crate::{Outcome, measure::on_worker};
 
-/// What runs the code that takes locks.
+/// The context that runs the locking code.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Home {
-    /// A task that was spawned, as the handlers of servers are.
+pub enum Executor {
+    /// A spawned task, like a server's request handler.
     #[default]
     Task,
     /// The main function of a program under `tokio::main`.
     Main,
-    /// The same, in a runtime that has one thread.
+    /// The main function of a program with a current-thread runtime.
     OneThread,
 }
 
-impl Home {
+impl Executor {
     pub const ALL: [Self; 3] = [Self::Task, Self::Main, Self::OneThread];
 
-    /// For the table.
+    /// The label in the table.
     pub fn name(self) -> &'static str {
         match self {
             Self::Task => "spawned",
@@ -39,14 +39,15 @@ impl Home {
     ) -> Outcome<T> {
         match self {
             Self::Task => on_worker(work).await,
-            // The benchmark itself runs there.
+            // The benchmark's own future already runs in `block_on` on the main thread.
             Self::Main => work.await,
             Self::OneThread => on_one_thread(work).await,
         }
     }
 }
 
-/// Runs a future in the main task of a runtime that has one thread. It is always the same one, so that connections go on.
+/// Runs a future in the main task of a current-thread runtime. The runtime is reused, so that connections survive
+/// between calls.
 async fn on_one_thread<T: Send + 'static>(
     work: impl Future<Output = Outcome<T>> + Send + 'static,
 ) -> Outcome<T> {
@@ -66,6 +67,6 @@ async fn on_one_thread<T: Send + 'static>(
     });
     let (sender, result) = oneshot::channel();
     let job = async move { drop(sender.send(work.await)) };
-    THREAD.send(Box::pin(job)).map_err(|_gone| "there is no such runtime")?;
+    THREAD.send(Box::pin(job)).map_err(|_gone| "the current-thread runtime is not running")?;
     result.await?
 }
