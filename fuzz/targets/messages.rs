@@ -1,4 +1,4 @@
-//! What is published on a channel of ours, by whomever.
+//! Fuzzes the parser of release notifications, which any client can publish on redlatch's channels.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

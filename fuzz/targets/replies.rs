@@ -1,4 +1,4 @@
-//! What a server, or whatever listens at its address, replies.
+//! Fuzzes the RESP parser with arbitrary bytes, because the peer may not be a Redis server.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
@@ -6,6 +6,6 @@ use redlatch::internals::readers::reply_length;
 
 fuzz_target!(|received: &[u8]| {
     let Some(length) = reply_length(received) else { return };
-    assert_eq!(reply_length(&received[..length]), Some(length), "what follows does not matter");
-    assert_eq!(reply_length(&received[..length - 1]), None, "a part waits for the rest");
+    assert_eq!(reply_length(&received[..length]), Some(length), "trailing bytes are ignored");
+    assert_eq!(reply_length(&received[..length - 1]), None, "a truncated reply is incomplete");
 });

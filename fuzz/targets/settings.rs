@@ -1,4 +1,4 @@
-//! What files and variables contain.
+//! Fuzzes the parsers of configuration files and environment variables.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
@@ -12,5 +12,5 @@ fuzz_target!(|bytes: &[u8]| {
     for (line, url) in urls(&text) {
         assert!(line > 0 && !url.contains(['\r', '\n']), "{url:?} in line {line}");
     }
-    let _told = time::parse(&text);
+    let _duration = time::parse(&text);
 });

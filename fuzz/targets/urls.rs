@@ -1,4 +1,4 @@
-//! URLs of nodes. Nothing that is told of them repeats a password.
+//! Fuzzes the parser of node URLs, and checks that no name, `Debug` output or error leaks the password.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
@@ -9,21 +9,21 @@ const PASSWORD: &str = "correct-horse-battery";
 fuzz_target!(|text: &str| {
     let _listed = Node::list(text);
     if text.contains(PASSWORD) {
-        // It may stand where a host does.
+        // The input could use it as a host name, which is printed.
         return;
     }
     for url in [format!("redis://ann:{PASSWORD}@{text}"), format!("{text}{PASSWORD}@host")] {
-        let told = match Node::open(&url) {
+        let output = match Node::open(&url) {
             Ok(node) => format!("{node:?} {}", node.name()),
             Err(error) => format!("{error:?} {error}"),
         };
-        assert!(!told.contains(PASSWORD) || is_no_password(&url), "{told}");
+        assert!(!output.contains(PASSWORD) || is_outside_userinfo(&url), "{output}");
     }
 });
 
-/// Whether it stands where URLs have other things: behind the host, or where there is no URL at all.
-fn is_no_password(url: &str) -> bool {
-    let (_, behind) = url.split_once("://").unwrap_or_default();
-    let authority = behind.split(['/', '?', '#']).next().unwrap_or_default();
-    !authority.rsplit_once('@').is_some_and(|(login, _)| login.contains(PASSWORD))
+/// Whether `PASSWORD` is outside the URL's userinfo, for example after the host or in text that is not a URL.
+fn is_outside_userinfo(url: &str) -> bool {
+    let (_, rest) = url.split_once("://").unwrap_or_default();
+    let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
+    !authority.rsplit_once('@').is_some_and(|(userinfo, _)| userinfo.contains(PASSWORD))
 }
