@@ -1,4 +1,4 @@
-# Redis servers to try redlatch on: one for the single-node manager, five for the quorum manager. All run the
+# Redis servers for trying out redlatch: one for the single-node manager, five for the quorum manager. All run the
 # redis:7-alpine image, persist nothing and are published on the loopback interface only.
 #
 #     docker compose up --wait single

@@ -79,7 +79,7 @@ jobs:
       - uses: actions/checkout@v4
       - uses: dtolnay/rust-toolchain@1.88
       - uses: Swatinem/rust-cache@v2
-      - run: cargo +1.88 check --locked --lib --bins --features "$FEATURES" # rust-toolchain.toml says stable
+      - run: cargo +1.88 check --locked --lib --bins --features "$FEATURES" # +1.88 overrides rust-toolchain.toml
 
   macos:
     name: macOS

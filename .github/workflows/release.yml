@@ -19,7 +19,7 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          # Static, so that they run on every distribution and in every image.
+          # Statically linked, so that the binaries run on any distribution or container image.
           - { target: x86_64-unknown-linux-musl, os: ubuntu-latest }
           - { target: aarch64-unknown-linux-musl, os: ubuntu-24.04-arm }
           - { target: x86_64-apple-darwin, os: macos-15-intel }
