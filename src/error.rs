@@ -434,7 +434,7 @@ mod tests {
         Error::Unavailable { key: "k".into(), needed, reached, nodes: vec![down], unheard }
     }
 
-    fn given_up(source: Error) -> Error {
+    fn wait_timeout_error(source: Error) -> Error {
         let source = Box::new(source);
         let exhausted = Error::RetriesExhausted { key: "k".into(), attempts: 3, source };
         let (waited, source) = (Duration::from_secs(1), Box::new(exhausted));
@@ -443,12 +443,12 @@ mod tests {
 
     #[test]
     fn predicates_check_last_cause() {
-        let error = given_up(unavailable());
+        let error = wait_timeout_error(unavailable());
         assert!(error.is_unavailable() && error.is_timeout() && !error.is_contended());
         assert_eq!(error.node_errors()[0].node(), "a:1");
         let held =
             Error::AlreadyHeld { key: "k".into(), retry_after: None, holder: None, is_done: false };
-        assert!(given_up(held).is_contended());
+        assert!(wait_timeout_error(held).is_contended());
     }
 
     #[test]
@@ -466,7 +466,7 @@ mod tests {
             (Error::NotHeld { key: key() }, "not held"),
             (Error::Lost { key: key(), reason: LossReason::Taken }, "lost"),
             (unavailable(), "unavailable"),
-            (given_up(held(true)), "contended done timeout"),
+            (wait_timeout_error(held(true)), "contended done timeout"),
         ];
         for (error, expected) in errors {
             let kinds = [
@@ -505,7 +505,7 @@ mod tests {
             message,
             "lock \"k\" is unavailable: 2 nodes must agree, 1 gave a usable answer (a:1: no route)"
         );
-        assert_eq!(given_up(unavailable()).key(), Some("k"));
+        assert_eq!(wait_timeout_error(unavailable()).key(), Some("k"));
     }
 
     #[test]
@@ -515,7 +515,7 @@ mod tests {
         let source = Box::new(unavailable());
         let once = Error::RetriesExhausted { key: "k".into(), attempts: 1, source };
         assert!(once.to_string().starts_with("gave up on lock \"k\" after 1 attempt ("), "{once}");
-        let twice = given_up(unavailable()).to_string();
+        let twice = wait_timeout_error(unavailable()).to_string();
         assert!(twice.contains("after 1.0s and 3 attempts ("), "{twice}");
     }
 
@@ -543,7 +543,7 @@ mod tests {
             (Error::ValidityExpired { key: "k".into(), ttl, elapsed }, "granted too late"),
             (Error::Closed, "the lock manager is closed"),
         ] {
-            let message = given_up(cause).to_string();
+            let message = wait_timeout_error(cause).to_string();
             assert!(message.ends_with(&format!("3 attempts ({short_cause})")), "{message}");
         }
     }

@@ -17,6 +17,8 @@
 //! [when not]: when_not
 //! [FAQ]: faq
 //! [architecture]: https://github.com/redlatch/redlatch/blob/main/docs/ARCHITECTURE.md
+//! [proofs]: https://github.com/redlatch/redlatch/blob/main/docs/proofs.md
+//! [stored format]: https://github.com/redlatch/redlatch/blob/main/docs/stored-format.md
 //!
 
 #![doc = include_str!("../docs/README.md")]
@@ -70,6 +72,7 @@ macro_rules! link_definitions {
             "[persistence]: crate::guide::choosing#persistence\n",
             "[pool]: crate::guide::recipes#a-pool-of-workers-over-several-hosts\n",
             "[promises]: crate::guide::promises\n",
+            "[proofs]: https://github.com/redlatch/redlatch/blob/main/docs/proofs.md\n",
             "[quarantine]: crate::guide::choosing#restart-quarantine\n",
             "[recipes]: crate::guide::recipes\n",
             "[renewal]: crate::guide::using#renewal\n",
@@ -99,7 +102,7 @@ macro_rules! chapters {
     )+};
 }
 
-// `ARCHITECTURE.md` is for contributors and is not a chapter.
+// `ARCHITECTURE.md`, `proofs.md` and `stored-format.md` are for contributors and are not chapters.
 chapters! {
     how_it_works "how-it-works.md"
     choosing "choosing.md"

@@ -28,7 +28,7 @@ fn main() -> ExitCode {
         [] => check(scenarios::quick()),
         ["--deep"] => check(scenarios::deep()),
         ["--without", rule] => match OmittedRule::from_name(rule) {
-            Some(shortcut) => refute(shortcut),
+            Some(omitted) => print_counterexample(omitted),
             None => {
                 eprintln!("unknown rule '{rule}'; the rules that can be omitted are:");
                 print_rules();
@@ -77,7 +77,7 @@ fn check(scenarios: Vec<world::Scenario>) -> ExitCode {
 }
 
 /// Prints the shortest counterexample that results from omitting a rule.
-fn refute(omitted: OmittedRule) -> ExitCode {
+fn print_counterexample(omitted: OmittedRule) -> ExitCode {
     let (scenario, property) = counterexample_scenario(omitted);
     println!("Omitted rule: {}.\n\n{}\n", omitted.rule(), scenario.describe_roles().join("\n"));
     let Some(steps) = shortest_counterexample(property, &scenario) else {

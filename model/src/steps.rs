@@ -324,13 +324,13 @@ impl Scenario {
         if slot.is_ownerless {
             return Some(Violation::MarkReused);
         }
-        let is_wanted = |other: &Actor| match other.stage {
+        let is_active = |other: &Actor| match other.stage {
             Stage::Acquiring { .. } => true,
             Stage::Held { is_valid, .. } => is_valid,
             Stage::Idle | Stage::Released { .. } => false,
         };
         let mut others = world.actors.iter().enumerate().filter(|(other, _)| *other != index);
-        let is_shared = others.any(|(_, other)| other.lock == slot.lock && is_wanted(other));
+        let is_shared = others.any(|(_, other)| other.lock == slot.lock && is_active(other));
         if slot.lock != actor.lock {
             // An adopt on the wrong lock only produces a vote. `MAJORITY_GRANT` catches it if that vote is used.
             let is_adopt = matches!(message.request, Ask::Adopt(_));

@@ -40,8 +40,8 @@ impl Scenario {
                 format!("{letter} is an attempt of owner {}", name.owner)
             }
             Role::Joiner { owner } => format!("{letter} joins any lock that owner {owner} holds"),
-            Role::Adopter { source: of } => {
-                format!("{letter} has a ticket for {}'s lock", LETTERS[of])
+            Role::Adopter { source } => {
+                format!("{letter} has a ticket for {}'s lock", LETTERS[source])
             }
         });
         lines.collect()

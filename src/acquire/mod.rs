@@ -9,7 +9,7 @@ pub(crate) mod any;
 pub(crate) mod attempt;
 pub(crate) mod policy;
 
-use std::{future::Future, slice::from_ref, sync::Arc, time::Duration};
+use std::{future::Future, slice::from_ref, sync::Arc};
 
 use tokio::time::{Instant, sleep_until};
 use tracing::{Instrument, Span};

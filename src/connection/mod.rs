@@ -66,7 +66,6 @@ use crate::{
         decode::{RequestId, decode},
         error::Failure,
         message::Database,
-        resp,
     },
     rt::{background::Background, clock as host_clock, lock, timeout::timeout_with_tick},
     transport::{Connector, diagnose::ConnectDiagnoser},
@@ -307,13 +306,6 @@ impl Shared {
 
 fn single_reply(mut replies: SmallList<Result<Value, Failure>>) -> Result<Value, Failure> {
     replies.pop().unwrap_or(Err(Failure::UnexpectedReply))
-}
-
-/// Returns the length in bytes of the first reply in `received`, if that reply is complete.
-#[cfg(feature = "model")]
-pub(crate) fn reply_length(received: &[u8]) -> Option<usize> {
-    let mut rest = received;
-    resp::parse_reply(&mut rest).is_ok().then(|| received.len() - rest.len())
 }
 
 impl Drop for ManagedConnection {

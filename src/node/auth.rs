@@ -71,7 +71,7 @@ impl Node {
         E: Into<Box<dyn StdError + Send + Sync>>,
     {
         let provider = CredentialsProvider::new(provider);
-        self.update_auth("credentials", |access| access.provider = Some(provider))
+        self.update_auth("credentials", |auth| auth.provider = Some(provider))
     }
 
     /// Trusts only the certificates in this PEM text, in place of the system's, for every server of the node including
@@ -90,7 +90,7 @@ impl Node {
     #[must_use]
     pub fn with_ca(self, pem: impl Into<Vec<u8>>) -> Self {
         let pem = Some(pem.into());
-        self.update_auth("certificates", |access| access.certificates().root_cert = pem)
+        self.update_auth("certificates", |auth| auth.certificates().root_cert = pem)
     }
 
     /// Authenticates with this client certificate and its private key to every server of the node, including
@@ -115,7 +115,7 @@ impl Node {
         let client_cert = certificate.into();
         let client_key = key.into();
         let client_tls = Some(ClientTlsConfig { client_cert, client_key });
-        self.update_auth("certificates", |access| access.certificates().client_tls = client_tls)
+        self.update_auth("certificates", |auth| auth.certificates().client_tls = client_tls)
     }
 
     /// Changes the settings for the connection handshake.

@@ -20,7 +20,7 @@ use self::memory::Store;
 use crate::{
     config::parse::urls,
     error::{Error, NodeError, Result},
-    protocol::{error::Failure, message},
+    protocol::error::Failure,
     transport::{Connector, tls_provider, url},
 };
 
@@ -245,7 +245,7 @@ impl Node {
     pub(crate) fn canonical_addresses(&self) -> Vec<Cow<'_, str>> {
         match &self.kind {
             Kind::Redis(connector) if connector.is_anonymous() => {
-                connector.pool().into_iter().collect()
+                connector.pool_id().into_iter().collect()
             }
             _ => url::canonical_addresses(&self.name),
         }
@@ -301,12 +301,6 @@ impl Node {
         self.notices.is_none()
             && matches!(&self.kind, Kind::Redis(connector) if connector.supports_pubsub())
     }
-}
-
-/// Parses a release notice into its fencing token and database.
-#[cfg(feature = "model")]
-pub(crate) fn parse_release(payload: &[u8]) -> Option<(u64, Option<i64>)> {
-    message::ReleaseMessage::parse(payload).map(|message| (message.token, message.database))
 }
 
 impl fmt::Debug for Node {

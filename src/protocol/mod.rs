@@ -209,10 +209,10 @@ mod tests {
             let is_nondeterministic =
                 |line: &&str| !line.contains("return ") && contains_any(line, &NONDETERMINISTIC);
             let Some(index) = code.iter().position(is_nondeterministic) else { continue };
-            let (before, fallback) = code.split_at(index);
+            let (before, after) = code.split_at(index);
             let replicates_effects =
                 before.iter().any(|line| line.contains("redis.replicate_commands()"));
-            let writes = fallback.iter().any(|line| contains_any(line, &WRITE_COMMANDS));
+            let writes = after.iter().any(|line| contains_any(line, &WRITE_COMMANDS));
             assert!(replicates_effects || !writes, "{text}");
         }
     }

@@ -203,7 +203,7 @@ impl Connector {
     }
 
     /// Identifies a Cluster or Sentinel pool by the pointer to its manager, because it does not expose its servers.
-    pub(crate) fn pool(&self) -> Option<Cow<'static, str>> {
+    pub(crate) fn pool_id(&self) -> Option<Cow<'static, str>> {
         match self {
             #[cfg(all(feature = "cluster", feature = "deadpool"))]
             Self::ClusterPool(pool) => Some(format!("{:p}", pool.manager()).into()),

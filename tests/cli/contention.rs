@@ -64,7 +64,10 @@ async fn json_reports_waiting_acquired_and_released_events() {
     let mut waiter = Running::start(&mut command);
     let waiting = waiter.wait_for_event("waiting").await;
     assert_eq!((&waiting["key"], &waiting["held_by"]), (&"k".into(), &"another".into()));
-    assert!(waiting["expires_in_ms"].as_u64().is_some_and(|left| left <= 60_000), "{waiting}");
+    assert!(
+        waiting["expires_in_ms"].as_u64().is_some_and(|remaining| remaining <= 60_000),
+        "{waiting}"
+    );
     servers[0].del("k");
     let acquired = waiter.wait_for_event("acquired").await;
     let owner = acquired["owner"].as_str().unwrap();
@@ -81,12 +84,12 @@ async fn concurrent_commands_never_overlap() {
     let workdir = WorkDir::new();
     // `mkdir` fails if another job is running at the same time.
     let script = "mkdir busy && echo $REDLATCH_FENCING_TOKEN >> tokens && rmdir busy";
-    let one = async || {
+    let run_job = async || {
         let mut command = redlatch(&servers, &["run", "k", "--", "sh", "-c", script]);
         workdir.apply_to(&mut command);
         run(command).await.assert_code(0);
     };
-    with_timeout(async { tokio::join!(one(), one(), one(), one()) }).await;
+    with_timeout(async { tokio::join!(run_job(), run_job(), run_job(), run_job()) }).await;
     let tokens: Vec<u64> =
         workdir.read("tokens").lines().map(|token| token.parse().unwrap()).collect();
     assert!(tokens.len() == 4 && tokens.is_sorted(), "{tokens:?}");
@@ -140,17 +143,17 @@ async fn outage_patience_is_set_by_option_or_variable() {
 #[tokio::test]
 async fn permits_limit_concurrent_commands() {
     let servers = Server::start_many(3);
-    let scenes = [WorkDir::new(), WorkDir::new()];
+    let workdirs = [WorkDir::new(), WorkDir::new()];
     let script = "echo $REDLATCH_KEY > up; while ! test -e stop; do sleep 0.02; done";
     let args = ["run", "k", "--permits", "2", "--", "sh", "-c", script];
     let mut holders = Vec::new();
-    for workdir in &scenes {
+    for workdir in &workdirs {
         holders.push(Running::start(workdir.apply_to(&mut redlatch(&servers, &args))));
     }
-    for workdir in &scenes {
+    for workdir in &workdirs {
         workdir.wait_for_file("up").await;
     }
-    let mut slots = scenes.each_ref().map(|workdir| workdir.read("up").trim().to_owned());
+    let mut slots = workdirs.each_ref().map(|workdir| workdir.read("up").trim().to_owned());
     slots.sort();
     assert_eq!(slots, ["k#0", "k#1"]);
     let third = ["run", "--no-wait", "--permits", "2", "k", "--", "true"];
@@ -159,9 +162,9 @@ async fn permits_limit_concurrent_commands() {
     let third = ["run", "--permits", "2", "k", "--", "echo", "ran"];
     let mut waiter = Running::start(&mut redlatch(&servers, &third));
     assert!(waiter.wait_for_stderr("waiting for k#").await.contains(", held by "));
-    std::fs::write(scenes[1].path("stop"), "").unwrap();
+    std::fs::write(workdirs[1].path("stop"), "").unwrap();
     waiter.finish().await.assert_code(0).assert_stdout("ran\n");
-    std::fs::write(scenes[0].path("stop"), "").unwrap();
+    std::fs::write(workdirs[0].path("stop"), "").unwrap();
     for holder in holders {
         holder.finish().await.assert_code(0);
     }

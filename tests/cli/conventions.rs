@@ -50,8 +50,8 @@ async fn flock_style_flags_are_supported() {
 #[tokio::test]
 async fn verbose_reports_acquire_and_release() {
     let servers = [Server::start()];
-    let told = run_on(&servers, &["run", "-v", "k", "true"]).await;
-    told.assert_code(0).assert_stderr("acquired k, fencing token ").assert_stderr("released k");
+    let verbose = run_on(&servers, &["run", "-v", "k", "true"]).await;
+    verbose.assert_code(0).assert_stderr("acquired k, fencing token ").assert_stderr("released k");
     run_on(&servers, &["run", "k", "true"]).await.assert_code(0).assert_silent();
 }
 
@@ -125,9 +125,9 @@ async fn version_lists_features_only_with_verbose() {
         assert_eq!(run(bare_command(args)).await.assert_code(0).out, version);
     }
     for args in [&["-v", "--version"][..], &["--version", "--verbose"], &["-vV"]] {
-        let said = run(bare_command(args)).await.assert_code(0).out.clone();
-        let features = said.strip_prefix(version).unwrap();
-        assert!(features.starts_with("features: cluster, sentinel, tls-rustls"), "{said}");
+        let output_text = run(bare_command(args)).await.assert_code(0).out.clone();
+        let features = output_text.strip_prefix(version).unwrap();
+        assert!(features.starts_with("features: cluster, sentinel, tls-rustls"), "{output_text}");
     }
 }
 
@@ -241,9 +241,9 @@ async fn stdout_write_error_exits_71() {
         let mut command = redlatch(&servers, args);
         let child = command.stdout(full).stderr(std::process::Stdio::piped()).spawn().unwrap();
         let output = with_timeout(child.wait_with_output()).await.unwrap();
-        let said = String::from_utf8(output.stderr).unwrap();
-        assert_eq!(output.status.code(), Some(71), "{args:?}: {said}");
-        assert!(said.contains("No space left on device"), "{args:?}: {said}");
+        let output_text = String::from_utf8(output.stderr).unwrap();
+        assert_eq!(output.status.code(), Some(71), "{args:?}: {output_text}");
+        assert!(output_text.contains("No space left on device"), "{args:?}: {output_text}");
     }
 }
 
@@ -270,11 +270,11 @@ async fn password_command_runs_again_on_reconnect_during_job() {
     command.env("REDLATCH_PASSWORD_COMMAND", "echo asked >> asked; echo right");
     let running = Running::start(workdir.apply_to(&mut command));
     workdir.wait_for_file("up").await;
-    let asked = || workdir.read("asked").lines().count();
-    let before = asked();
+    let password_runs = || workdir.read("asked").lines().count();
+    let before = password_runs();
     server.command(&["CLIENT", "KILL", "USER", "tool"]);
-    eventually("the password command runs again", async || asked() > before).await;
-    let renewed = async || server.pttl("k").is_some_and(|left| left > secs(5));
+    eventually("the password command runs again", async || password_runs() > before).await;
+    let renewed = async || server.pttl("k").is_some_and(|remaining| remaining > secs(5));
     eventually("the lock is renewed", renewed).await;
     std::fs::write(workdir.path("stop"), "").unwrap();
     running.finish().await.assert_code(0).assert_silent();

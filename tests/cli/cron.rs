@@ -16,8 +16,8 @@ const PAGE: &str = include_str!("../../docs/cron.md");
 
 /// The page's code blocks that are tagged with `language`.
 fn blocks(language: &str) -> Vec<&'static str> {
-    let begin = format!("```{language}\n");
-    PAGE.split(&*begin).skip(1).map(|rest| rest.split("```").next().unwrap()).collect()
+    let fence = format!("```{language}\n");
+    PAGE.split(&*fence).skip(1).map(|rest| rest.split("```").next().unwrap()).collect()
 }
 
 /// A simulated host, whose `/etc` and `/usr/local` map to a temporary directory.
@@ -93,10 +93,10 @@ mkdir -p "$root/bin" && cp "$BUILT" "$root/bin/redlatch""#;
 #[tokio::test]
 async fn install_command_names_this_package() {
     let host = Host::new(&Server::start(), "true").await;
-    let asked = fs::read_to_string(host.path("asked")).unwrap();
+    let cargo_args = fs::read_to_string(host.path("asked")).unwrap();
     let (repository, name) = (env!("CARGO_PKG_REPOSITORY"), env!("CARGO_PKG_NAME"));
     let install = format!("install --locked --git {repository} {name} --features cli --root ");
-    assert!(asked.starts_with(&install), "{asked}");
+    assert!(cargo_args.starts_with(&install), "{cargo_args}");
 }
 
 #[tokio::test]

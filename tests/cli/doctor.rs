@@ -21,10 +21,10 @@ async fn doctor_exits_78_for_critical_finding() {
         replica.command(&["REPLICAOF", "127.0.0.1", &servers[0].port().to_string()]);
     }
     let ended = run_on(&servers, &["doctor"]).await;
-    let words = format!("critical: {}: ", servers[1].name());
+    let expected = format!("critical: {}: ", servers[1].name());
     ended
         .assert_code(78)
-        .assert_stdout(&words)
+        .assert_stdout(&expected)
         .assert_stdout("[not-master]")
         .assert_stdout("what to do: ");
     let found = run_on(&servers, &["doctor", "--json"]).await.json();
@@ -62,10 +62,10 @@ async fn doctor_reports_missing_acl_permissions() {
 #[tokio::test]
 async fn doctor_exits_78_when_writes_or_scripts_are_disabled() {
     let renamed = Server::start_with(&["--rename-command", "EVAL", ""]);
-    let alone = Server::start_with(&["--min-replicas-to-write", "1"]);
+    let without_replicas = Server::start_with(&["--min-replicas-to-write", "1"]);
     for (server, check) in [
         (Server::start_with_failed_save(), "[no-writes]"),
-        (alone, "[no-writes]"),
+        (without_replicas, "[no-writes]"),
         (renamed, "[no-command]"),
     ] {
         run_on(&[server], &["doctor"])

@@ -54,16 +54,16 @@ async fn every_exit_code_in_help_occurs_as_documented() {
     let servers = [Server::start()];
     let (server, url) = (&servers[0], servers[0].url());
     let mut seen = BTreeSet::new();
-    let mut is = |ended: Finished, code: i32| {
+    let mut expect_code = |ended: Finished, code: i32| {
         ended.assert_code(code);
         seen.insert(if code > 128 { "128+n".to_owned() } else { code.to_string() });
     };
-    is(run_on(&servers, &["run", "k", "--", "true"]).await, 0);
-    is(run_on(&servers, &["inspect", "k"]).await, 1);
-    is(run_on(&servers, &["break", "--yes", "k"]).await, 1);
-    is(run_on(&servers, &["run", "", "--", "true"]).await, 64);
+    expect_code(run_on(&servers, &["run", "k", "--", "true"]).await, 0);
+    expect_code(run_on(&servers, &["inspect", "k"]).await, 1);
+    expect_code(run_on(&servers, &["break", "--yes", "k"]).await, 1);
+    expect_code(run_on(&servers, &["run", "", "--", "true"]).await, 64);
     let script = format!("redis-cli -u {url} del k");
-    is(run_on(&servers, &["run", "k", "--", "sh", "-c", &script]).await, 70);
+    expect_code(run_on(&servers, &["run", "k", "--", "sh", "-c", &script]).await, 70);
     // With too few file descriptors, the tokio runtime cannot be created.
     let mut starved = Command::new("sh");
     starved.args([
@@ -71,23 +71,23 @@ async fn every_exit_code_in_help_occurs_as_documented() {
         r#"exec 3>&- 4>&- 5>&- 6>&- 7>&- 8>&- 9>&-; ulimit -n 4; exec "$0" ping"#,
         env!("CARGO_BIN_EXE_redlatch"),
     ]);
-    is(run(starved).await, 71);
+    expect_code(run(starved).await, 71);
     assert!(server.foreign_lock("held", "another", secs(600)));
-    is(run_on(&servers, &["run", "--no-wait", "held", "--", "true"]).await, 75);
-    is(run_on(&servers, &["break", "held"]).await, 64);
-    is(run_on(&servers, &["run", "k", "--", "/"]).await, 126);
-    is(run_on(&servers, &["run", "k", "--", "/no/such/command"]).await, 127);
-    is(run_on(&servers, &["run", "k", "--", "sh", "-c", "kill -9 $$"]).await, 137);
+    expect_code(run_on(&servers, &["run", "--no-wait", "held", "--", "true"]).await, 75);
+    expect_code(run_on(&servers, &["break", "held"]).await, 64);
+    expect_code(run_on(&servers, &["run", "k", "--", "/"]).await, 126);
+    expect_code(run_on(&servers, &["run", "k", "--", "/no/such/command"]).await, 127);
+    expect_code(run_on(&servers, &["run", "k", "--", "sh", "-c", "kill -9 $$"]).await, 137);
     server.command(&["REPLICAOF", "127.0.0.1", "1"]);
-    is(run_on(&servers, &["doctor"]).await, 78);
+    expect_code(run_on(&servers, &["doctor"]).await, 78);
     server.kill();
-    is(run_on(&servers, &["inspect", "k"]).await, 69);
+    expect_code(run_on(&servers, &["inspect", "k"]).await, 69);
 
     let help = run(bare_command(&["--help"])).await.out;
     let (_, table) = help.split_once("Exit codes:\n").unwrap();
-    let told: BTreeSet<_> =
+    let documented: BTreeSet<_> =
         table.lines().filter_map(|line| Some(line.split_whitespace().next()?.to_owned())).collect();
-    assert_eq!(told, seen, "{help}");
+    assert_eq!(documented, seen, "{help}");
 }
 
 #[cfg(target_os = "linux")]

@@ -21,7 +21,7 @@ async fn inspect_shows_holder_and_every_vote() {
     let lock = run_on(&servers, &["inspect", "--json", "k"]).await.assert_code(0).json().remove(0);
     assert_eq!((&lock["key"], &lock["held"]), (&"k".into(), &true.into()));
     assert_eq!(lock["fencing_token"].to_string(), token);
-    assert!(lock["expires_in_ms"].as_u64().is_some_and(|left| left <= 30_000), "{lock}");
+    assert!(lock["expires_in_ms"].as_u64().is_some_and(|remaining| remaining <= 30_000), "{lock}");
     let votes = lock["votes"].as_array().unwrap();
     assert_eq!((votes.len(), &votes[1]["node"]), (3, &servers[1].name().into()));
     assert_eq!(votes[1]["held_by"], lock["held_by"]);

@@ -19,20 +19,20 @@ fn candidate(servers: &[Server], workdir: &WorkDir) -> Running {
 
 #[tokio::test]
 async fn killed_leader_is_replaced_after_ttl_with_higher_term() {
-    let (servers, scenes) =
+    let (servers, workdirs) =
         (Server::start_many(3), [WorkDir::new(), WorkDir::new(), WorkDir::new()]);
     let mut candidates: Vec<_> =
-        scenes.iter().map(|workdir| Some(candidate(&servers, workdir))).collect();
+        workdirs.iter().map(|workdir| Some(candidate(&servers, workdir))).collect();
     let mut terms = Vec::new();
     let mut vacant_since = None;
     for _ in 0..3 {
-        let leading = with_timeout(next_leader(&scenes, &terms)).await;
+        let leading = with_timeout(next_leader(&workdirs, &terms)).await;
         if let Some(since) = vacant_since {
             let vacancy = Instant::now() - since;
             // Failover should take at most the TTL plus a second. The rest is slack for a busy machine.
             assert!(vacancy < TTL + Duration::from_secs(4), "{vacancy:?}");
         }
-        terms.push(term(&scenes[leading]).unwrap());
+        terms.push(term(&workdirs[leading]).unwrap());
         let leader = candidates[leading].take().expect("no candidate leads twice");
         vacant_since = Some(Instant::now());
         leader.signal(Signal::KILL);
@@ -41,10 +41,10 @@ async fn killed_leader_is_replaced_after_ttl_with_higher_term() {
 }
 
 /// Waits until a candidate leads in a term that is not in `terms`, and returns its index.
-async fn next_leader(scenes: &[WorkDir], terms: &[u64]) -> usize {
+async fn next_leader(workdirs: &[WorkDir], terms: &[u64]) -> usize {
     loop {
         let is_new = |workdir: &WorkDir| term(workdir).is_some_and(|term| !terms.contains(&term));
-        if let Some(leader) = scenes.iter().position(is_new) {
+        if let Some(leader) = workdirs.iter().position(is_new) {
             return leader;
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
@@ -92,8 +92,8 @@ async fn waiting_candidate_exits_on_term() {
 async fn leader_that_loses_lock_kills_process_group_and_campaigns_again() {
     let (servers, workdir) = (Server::start_many(3), WorkDir::new());
     // Both processes ignore TERM, but must be gone before the next term starts.
-    let hearts = format!("{} & {}", heartbeat_script("child"), heartbeat_script("parent"));
-    let script = format!("trap '' TERM; echo $REDLATCH_FENCING_TOKEN >> terms; {hearts}");
+    let heartbeats = format!("{} & {}", heartbeat_script("child"), heartbeat_script("parent"));
+    let script = format!("trap '' TERM; echo $REDLATCH_FENCING_TOKEN >> terms; {heartbeats}");
     let args = ["--json", "lead", "--ttl", "3s", "job", "sh", "-c", &script];
     let mut leader = Running::start(workdir.apply_to(&mut redlatch(&servers, &args)));
     workdir.wait_for_file("child").await;

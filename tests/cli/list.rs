@@ -34,7 +34,10 @@ async fn list_shows_held_locks_with_holders() {
     let some = run_on(&servers, &["list", "--json", "app:*"]).await.assert_code(0).json();
     assert_eq!((some.len(), &some[0]["key"]), (1, &"app:1".into()));
     assert!(some[0]["held_by"].as_str().unwrap().ends_with(&name), "{some:?}");
-    assert!(some[0]["expires_in_ms"].as_u64().is_some_and(|left| left <= 30_000), "{some:?}");
+    assert!(
+        some[0]["expires_in_ms"].as_u64().is_some_and(|remaining| remaining <= 30_000),
+        "{some:?}"
+    );
     run_on(&servers, &["list", "none*"])
         .await
         .assert_code(0)
@@ -59,13 +62,13 @@ async fn list_applies_limit_and_strips_key_prefix() {
     let args: Vec<_> = ["MSET"].into_iter().chain(args.iter().map(String::as_str)).collect();
     servers[0].command(&args);
     servers[0].command(&["SET", "ab:1", &"0".repeat(32)]);
-    let of = async |args: &[&str]| {
+    let list_json = async |args: &[&str]| {
         let args = [&["--json", "--key-prefix", "a[b]*:", "list"], args].concat();
         run_on(&servers, &args).await.assert_code(0).json()
     };
-    assert_eq!(of(&[]).await.len(), 1_000);
-    assert_eq!(of(&["--limit", "5000"]).await.len(), 1_200);
-    assert_eq!(of(&["7"]).await[0]["key"], "7");
+    assert_eq!(list_json(&[]).await.len(), 1_000);
+    assert_eq!(list_json(&["--limit", "5000"]).await.len(), 1_200);
+    assert_eq!(list_json(&["7"]).await[0]["key"], "7");
 }
 
 #[tokio::test]

@@ -11,18 +11,18 @@ use crate::workdir::{WorkDir, heartbeat_script};
 
 const TTL: Duration = Duration::from_secs(6);
 
-const HEARTS: [&str; 3] = ["parent", "child", "grandchild"];
+const PROCESSES: [&str; 3] = ["parent", "child", "grandchild"];
 
 /// Starts a job whose main process, child and grandchild all ignore TERM.
-async fn stubborn(workdir: &WorkDir, servers: &[Server], args: &[&str]) -> Running {
-    let [parent, child, grandchild] = HEARTS.map(heartbeat_script);
+async fn start_job_ignoring_term(workdir: &WorkDir, servers: &[Server], args: &[&str]) -> Running {
+    let [parent, child, grandchild] = PROCESSES.map(heartbeat_script);
     let script = format!("trap '' TERM; ({grandchild} & {child}) & {parent}");
     let options = ["--json", "run", "--ttl", "6s", "--grace", "4s", "k"];
     // A short node timeout, so that the final release gives up quickly when the servers are gone.
     let mut command = redlatch_with_timeout("2s", servers, &options);
     let running =
         Running::start(workdir.apply_to(&mut command).args(args).args(["--", "sh", "-c", &script]));
-    for name in HEARTS {
+    for name in PROCESSES {
         workdir.wait_for_file(name).await;
     }
     running
@@ -30,7 +30,7 @@ async fn stubborn(workdir: &WorkDir, servers: &[Server], args: &[&str]) -> Runni
 
 /// Asserts that all three processes died before `end`, the lock's latest possible expiry as a Unix time.
 async fn assert_ended_before(end: Duration, workdir: &WorkDir) {
-    for name in HEARTS {
+    for name in PROCESSES {
         let beat = workdir.last_heartbeat(name);
         assert!(beat < end, "{name} was alive at {beat:?}, but the lock expired at {end:?}");
         workdir.wait_for_exit(&format!("{name}.pid")).await;
@@ -38,7 +38,7 @@ async fn assert_ended_before(end: Duration, workdir: &WorkDir) {
 }
 
 /// The lock's latest possible expiry as a Unix time, provided that no further renewal succeeds.
-fn end_from_now() -> Duration {
+fn latest_expiry() -> Duration {
     SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap() + TTL
 }
 
@@ -59,9 +59,9 @@ fn assert_lost(ended: &Finished, reason: &str) {
 #[tokio::test]
 async fn job_is_killed_before_expiry_when_servers_crash() {
     let (workdir, servers) = (WorkDir::new(), Server::start_many(3));
-    let running = stubborn(&workdir, &servers, &[]).await;
+    let running = start_job_ignoring_term(&workdir, &servers, &[]).await;
     servers.iter().for_each(Server::kill);
-    let end = end_from_now();
+    let end = latest_expiry();
     assert_lost(&running.finish().await, "not-renewed");
     assert_ended_before(end, &workdir).await;
 }
@@ -69,9 +69,9 @@ async fn job_is_killed_before_expiry_when_servers_crash() {
 #[tokio::test]
 async fn job_is_killed_before_expiry_when_servers_hang() {
     let (workdir, servers) = (WorkDir::new(), Server::start_many(3));
-    let running = stubborn(&workdir, &servers, &[]).await;
+    let running = start_job_ignoring_term(&workdir, &servers, &[]).await;
     servers[1..].iter().for_each(Server::pause);
-    let end = end_from_now();
+    let end = latest_expiry();
     assert_lost(&running.finish().await, "not-renewed");
     assert_ended_before(end, &workdir).await;
 }
@@ -80,13 +80,13 @@ async fn job_is_killed_before_expiry_when_servers_hang() {
 async fn job_is_killed_before_key_expires_when_renewal_is_denied() {
     let (workdir, server) = (WorkDir::new(), Server::start());
     let url = server.create_user("tool", "pw", &["~*", "&*", "+@all"]);
-    let mut running = stubborn(&workdir, &[], &["--nodes", &url]).await;
+    let mut running = start_job_ignoring_term(&workdir, &[], &["--nodes", &url]).await;
     server.command(&["ACL", "SETUSER", "tool", "-eval", "-evalsha"]);
     let end = expiry(&server); // final, because renewals now fail
     let failed = running.wait_for_event("renewal-failed").await;
     assert!(failed["message"].as_str().is_some_and(|text| text.contains("NoPerm")), "{failed}");
     let ended = running.wait_for_event("ended").await;
-    assert!(ended["remaining_ms"].as_u64().is_some_and(|left| left > 0), "{ended}");
+    assert!(ended["remaining_ms"].as_u64().is_some_and(|remaining| remaining > 0), "{ended}");
     assert_lost(&running.finish().await, "not-renewed");
     assert_ended_before(end, &workdir).await;
 }
@@ -94,7 +94,7 @@ async fn job_is_killed_before_key_expires_when_renewal_is_denied() {
 #[tokio::test]
 async fn job_is_killed_when_key_is_deleted() {
     let (workdir, servers) = (WorkDir::new(), Server::start_many(3));
-    let running = stubborn(&workdir, &servers, &[]).await;
+    let running = start_job_ignoring_term(&workdir, &servers, &[]).await;
     let end = expiry(&servers[0]) + TTL; // renewed at most once more
     servers[..2].iter().for_each(|server| server.del("k"));
     assert_lost(&running.finish().await, "taken");
@@ -103,7 +103,7 @@ async fn job_is_killed_when_key_is_deleted() {
 }
 
 /// Starts a job that records TERM in the file `heard`, and exits only once the file `stop` exists.
-async fn obliging(workdir: &WorkDir, servers: &[Server], args: &[&str]) -> Running {
+async fn start_job_recording_term(workdir: &WorkDir, servers: &[Server], args: &[&str]) -> Running {
     let script = "trap 'echo TERM > heard' TERM; echo $$ > up
                   while ! test -e stop; do sleep 0.02; done; exit 4";
     let mut command = redlatch(servers, args);
@@ -117,7 +117,7 @@ async fn obliging(workdir: &WorkDir, servers: &[Server], args: &[&str]) -> Runni
 async fn job_gets_term_before_kill_when_lock_is_taken() {
     let (workdir, servers) = (WorkDir::new(), [Server::start()]);
     let args = ["run", "--ttl", "30s", "--grace", "27s"]; // renewed every 1.5 seconds
-    let running = obliging(&workdir, &servers, &args).await;
+    let running = start_job_recording_term(&workdir, &servers, &args).await;
     servers[0].command(&["SET", "k", "another", "PX", "600000"]);
     workdir.wait_for_file("heard").await;
     std::fs::write(workdir.path("stop"), "").unwrap();
@@ -130,7 +130,7 @@ async fn late_renewal_does_not_cancel_termination() {
     let (workdir, server) = (WorkDir::new(), Server::start());
     let url = server.create_user("tool", "pw", &["~*", "&*", "+@all"]);
     let args = ["--nodes", &url, "--json", "run", "--ttl", "30s", "--grace", "26s"];
-    let mut running = obliging(&workdir, &[], &args).await;
+    let mut running = start_job_recording_term(&workdir, &[], &args).await;
     server.command(&["ACL", "SETUSER", "tool", "-eval", "-evalsha"]);
     running.wait_for_event("ending").await;
     server.command(&["ACL", "SETUSER", "tool", "+eval", "+evalsha"]);
@@ -145,7 +145,7 @@ async fn late_renewal_does_not_cancel_termination() {
 #[tokio::test]
 async fn loss_detected_at_release_exits_70() {
     let (workdir, servers) = (WorkDir::new(), [Server::start()]);
-    let running = obliging(&workdir, &servers, &["run", "--ttl", "1h"]).await;
+    let running = start_job_recording_term(&workdir, &servers, &["run", "--ttl", "1h"]).await;
     servers[0].del("k"); // long before the next renewal
     std::fs::write(workdir.path("stop"), "").unwrap();
     running.finish().await.assert_code(70).assert_stderr("k was lost before the command ended");
@@ -155,7 +155,7 @@ async fn loss_detected_at_release_exits_70() {
 async fn stopped_job_is_resumed_to_handle_term() {
     let (workdir, servers) = (WorkDir::new(), [Server::start()]);
     let args = ["run", "--ttl", "30s", "--grace", "27s"]; // renewed every 1.5 seconds
-    let running = obliging(&workdir, &servers, &args).await;
+    let running = start_job_recording_term(&workdir, &servers, &args).await;
     let pid = workdir.read("up").trim().parse().unwrap();
     kill_process(Pid::from_raw(pid).unwrap(), Signal::STOP).unwrap();
     servers[0].del("k");

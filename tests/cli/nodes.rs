@@ -12,8 +12,8 @@ async fn nodes_are_set_by_option_or_variable() {
     for args in [&["ping", "--nodes", &all][..], &["--nodes", &all, "ping"]] {
         assert_eq!(run_on(&[], args).await.assert_code(0).out.lines().count(), 3);
     }
-    let apart = ["ping", "--nodes", &urls[0], "--nodes", &urls[1]];
-    assert_eq!(run_on(&[], &apart).await.assert_code(0).out.lines().count(), 2);
+    let repeated = ["ping", "--nodes", &urls[0], "--nodes", &urls[1]];
+    assert_eq!(run_on(&[], &repeated).await.assert_code(0).out.lines().count(), 2);
     let mut command = redlatch(&[], &["ping"]);
     command.env("REDLATCH_NODES", format!(" {}, {},", urls[0], urls[1]));
     assert_eq!(run(command).await.assert_code(0).out.lines().count(), 2);
@@ -64,23 +64,30 @@ async fn nodes_are_exported_to_command_unless_hidden() {
     let server = Server::start();
     let url = server.create_user("tool", "hunter2", &["~*", "&*", "+@all"]);
     let script = ["k", "--", "sh", "-c", r#"echo "[$REDLATCH_NODES]""#];
-    let of = async |nodes_by: &[&str], options: &[&str]| {
-        let mut command = redlatch(&[], &[nodes_by, &["run"], options, &script].concat());
+    let exported_nodes = async |node_args: &[&str], options: &[&str]| {
+        let mut command = redlatch(&[], &[node_args, &["run"], options, &script].concat());
         command.env("REDLATCH_NODES", &url);
         run(command).await.assert_code(0).out.clone()
     };
-    for nodes_by in [&[][..], &["--nodes", &url]] {
-        assert_eq!(of(nodes_by, &[]).await, format!("[{url}]\n"));
-        assert_eq!(of(nodes_by, &["--pass-nodes"]).await, format!("[{url}]\n"));
-        assert_eq!(of(nodes_by, &["--hide-nodes"]).await, "[]\n");
+    for node_args in [&[][..], &["--nodes", &url]] {
+        assert_eq!(exported_nodes(node_args, &[]).await, format!("[{url}]\n"));
+        assert_eq!(exported_nodes(node_args, &["--pass-nodes"]).await, format!("[{url}]\n"));
+        assert_eq!(exported_nodes(node_args, &["--hide-nodes"]).await, "[]\n");
     }
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, &url).unwrap();
     let by_file = ["--nodes-file", file.path().to_str().unwrap()];
-    assert_eq!(of(&by_file, &[]).await, "[]\n", "URLs from a file are hidden by default");
-    assert_eq!(of(&by_file, &["--pass-nodes"]).await, format!("[{url}]\n"));
+    assert_eq!(
+        exported_nodes(&by_file, &[]).await,
+        "[]\n",
+        "URLs from a file are hidden by default"
+    );
+    assert_eq!(exported_nodes(&by_file, &["--pass-nodes"]).await, format!("[{url}]\n"));
     let plain = format!("{url}?protocol=resp3");
-    assert_eq!(of(&["--nodes", &plain], &["--pass-nodes"]).await, format!("[{plain}]\n"));
+    assert_eq!(
+        exported_nodes(&["--nodes", &plain], &["--pass-nodes"]).await,
+        format!("[{plain}]\n")
+    );
 }
 
 #[tokio::test]
@@ -134,7 +141,7 @@ async fn node_error_shows_cause_only_once() {
 
 #[tokio::test]
 async fn invalid_url_error_identifies_node_and_problem() {
-    for (nodes, words) in [
+    for (nodes, expected) in [
         ("localhost:6379", &["write redis://localhost:6379"][..]),
         ("redis://a,redis://b?ssl=true", &["node 2 of 2", "b:6379", "`ssl`", "rediss://"]),
         ("redis://ann:57#hunter2@a", &["%23"]),
@@ -146,8 +153,8 @@ async fn invalid_url_error_identifies_node_and_problem() {
         let mut command = bare_command(&["ping"]);
         command.env("REDLATCH_NODES", nodes);
         let ended = run(command).await;
-        for words in words {
-            ended.assert_code(64).assert_stderr(words);
+        for expected in expected {
+            ended.assert_code(64).assert_stderr(expected);
         }
         assert!(!ended.err.contains("hunter2") && !ended.err.contains("57"), "{ended:?}");
     }
@@ -157,7 +164,7 @@ async fn invalid_url_error_identifies_node_and_problem() {
 async fn nodes_are_read_from_nodes_file() {
     let servers = Server::start_many(3);
     let workdir = WorkDir::new();
-    let [one, two, three] = [0, 1, 2].map(|at| servers[at].url());
+    let [one, two, three] = [0, 1, 2].map(|index| servers[index].url());
     std::fs::write(workdir.path("nodes"), format!("# ours\n{one}, {two}\n\n  {three}\n")).unwrap();
     let file = workdir.path("nodes").display().to_string();
     let command = redlatch(&servers[..1], &["--nodes-file", &file, "ping"]);
@@ -190,18 +197,20 @@ async fn password_command_output_is_used_as_password() {
     let workdir = WorkDir::new();
     std::fs::write(workdir.path("password"), "right\n").unwrap();
     let url = format!("redis://tool:@{}", server.name());
-    let with = async |how: &str, code: i32| {
+    let run_with = async |password_command: &str, code: i32| {
         let args = ["--node-timeout", "10s", "--nodes", &url, "run", "k", "--", "echo", "ran"];
         let mut command = bare_command(&args);
-        command.env("REDLATCH_PASSWORD_COMMAND", how).env("REDLATCH_OUTAGE_PATIENCE", "0s");
+        command
+            .env("REDLATCH_PASSWORD_COMMAND", password_command)
+            .env("REDLATCH_OUTAGE_PATIENCE", "0s");
         workdir.apply_to(&mut command);
         let ended = run(command).await;
         ended.assert_code(code);
         ended
     };
-    with("cat password", 0).await.assert_stdout("ran\n");
-    with("echo left", 69).await.assert_stderr("Password authentication failed");
-    with("echo oh >&2; exit 3", 69).await.assert_stderr("exit status: 3").assert_stderr("oh");
+    run_with("cat password", 0).await.assert_stdout("ran\n");
+    run_with("echo left", 69).await.assert_stderr("Password authentication failed");
+    run_with("echo oh >&2; exit 3", 69).await.assert_stderr("exit status: 3").assert_stderr("oh");
 }
 
 #[tokio::test]

@@ -35,9 +35,12 @@ async fn done_event_is_emitted_in_json_and_hidden_by_quiet() {
         .assert_code(0)
         .assert_silent();
     let args = ["--json", "run", "--once", "1h", "k", "--", "true"];
-    let mut told = Running::start(&mut redlatch(&servers, &args));
-    let done = told.wait_for_event("done").await;
-    assert!(done["forgotten_in_ms"].as_u64().is_some_and(|left| left > 3_000_000), "{done}");
+    let mut second_run = Running::start(&mut redlatch(&servers, &args));
+    let done = second_run.wait_for_event("done").await;
+    assert!(
+        done["forgotten_in_ms"].as_u64().is_some_and(|remaining| remaining > 3_000_000),
+        "{done}"
+    );
 }
 
 #[tokio::test]
@@ -94,14 +97,14 @@ async fn once_succeeds_exactly_once_despite_crashes_and_failure() {
     // Run several rounds concurrently, because each waits for two TTLs.
     let rounds = stream::iter(0..rounds()).for_each_concurrent(4, async |round| {
         let (workdir, key) = (WorkDir::new(), format!("job{round}"));
-        with_timeout(a_round(&servers, &workdir, &key)).await;
+        with_timeout(run_round(&servers, &workdir, &key)).await;
         let successes = workdir.read("succeeded").lines().count();
         assert_eq!(successes, 1, "round {round}");
     });
     rounds.await;
 }
 
-async fn a_round(servers: &[Server], workdir: &WorkDir, key: &str) {
+async fn run_round(servers: &[Server], workdir: &WorkDir, key: &str) {
     // The first two runs kill their redlatch process, the third fails, and the fourth succeeds.
     let script = "n=$(ls -d turn* 2>/dev/null | wc -l); mkdir turn$n || exit 9
                   case $n in 0|1) kill -KILL $PPID; exit 8;; 2) exit 7;; *) echo $n >> succeeded;; esac";
@@ -127,8 +130,8 @@ async fn a_round(servers: &[Server], workdir: &WorkDir, key: &str) {
 
 /// The number of rounds: `REDLATCH_ONCE_ROUNDS`, or 20 by default.
 fn rounds() -> usize {
-    let asked = std::env::var("REDLATCH_ONCE_ROUNDS").ok();
-    asked.map_or(20, |asked| asked.parse().expect("REDLATCH_ONCE_ROUNDS is a number"))
+    let value = std::env::var("REDLATCH_ONCE_ROUNDS").ok();
+    value.map_or(20, |value| value.parse().expect("REDLATCH_ONCE_ROUNDS is a number"))
 }
 
 #[tokio::test]
@@ -147,7 +150,7 @@ async fn command_killed_by_signal_is_not_marked_as_done() {
 }
 
 /// Starts a job, simulates an outage by denying scripts, and lets the job succeed `after` the outage began.
-async fn succeeds_in_an_outage(server: &Server, ttl: &str, after: Duration) -> (Running, WorkDir) {
+async fn succeed_during_outage(server: &Server, ttl: &str, after: Duration) -> (Running, WorkDir) {
     let url = server.create_user("tool", "pw", &["~*", "&*", "+@all"]);
     let workdir = WorkDir::new();
     let script = "echo up > up; while ! test -e stop; do sleep 0.02; done";
@@ -162,13 +165,13 @@ async fn succeeds_in_an_outage(server: &Server, ttl: &str, after: Duration) -> (
 }
 
 /// Longer than the time limit of an ordinary release.
-const LONG: Duration = secs(7);
+const LONG_OUTAGE: Duration = secs(7);
 
 #[tokio::test]
 async fn success_during_outage_is_marked_as_done_after_recovery() {
     let server = Server::start();
-    let (running, _scene) = succeeds_in_an_outage(&server, "10m", secs(0)).await;
-    tokio::time::sleep(LONG).await;
+    let (running, _workdir) = succeed_during_outage(&server, "10m", secs(0)).await;
+    tokio::time::sleep(LONG_OUTAGE).await;
     server.command(&["ACL", "SETUSER", "tool", "+eval", "+evalsha"]);
     running.finish().await.assert_code(0).assert_silent();
     run_on(&[server], &["inspect", "k"]).await.assert_code(0).assert_stdout("(done)");
@@ -177,8 +180,8 @@ async fn success_during_outage_is_marked_as_done_after_recovery() {
 #[tokio::test]
 async fn term_cancels_wait_for_done_marker() {
     let server = Server::start();
-    let (running, _scene) = succeeds_in_an_outage(&server, "10m", secs(0)).await;
-    tokio::time::sleep(LONG).await;
+    let (running, _workdir) = succeed_during_outage(&server, "10m", secs(0)).await;
+    tokio::time::sleep(LONG_OUTAGE).await;
     running.signal(Signal::TERM);
     running
         .finish()
@@ -191,7 +194,7 @@ async fn term_cancels_wait_for_done_marker() {
 async fn expiry_after_success_is_not_reported_as_lost_lock() {
     let server = Server::start();
     // The job succeeds just before a renewal is due. The release then retries for one TTL, which outlasts the key.
-    let (running, _scene) = succeeds_in_an_outage(&server, "9s", millis(2_500)).await;
+    let (running, _workdir) = succeed_during_outage(&server, "9s", millis(2_500)).await;
     eventually("the key expires during the outage", async || server.get("k").is_none()).await;
     server.command(&["ACL", "SETUSER", "tool", "+eval", "+evalsha"]);
     running.finish().await.assert_code(0).assert_stderr("the command may run again");

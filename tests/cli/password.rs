@@ -11,26 +11,26 @@ use crate::support::{Server, secs};
 use crate::workdir::WorkDir;
 
 /// Starts a server whose user has the password `right`. The returned URL omits the password.
-fn locked() -> (Server, String) {
+fn server_with_password() -> (Server, String) {
     let server = Server::start();
     server.create_user("tool", "right", &["~*", "&*", "+@all"]);
     let url = format!("redis://tool:@{}", server.name());
     (server, url)
 }
 
-fn asking(how: &str, url: &str, args: &[&str]) -> Command {
+fn with_password_command(password_command: &str, url: &str, args: &[&str]) -> Command {
     let mut command = bare_command(&[&["--nodes", url], args].concat());
-    command.env("REDLATCH_PASSWORD_COMMAND", how);
+    command.env("REDLATCH_PASSWORD_COMMAND", password_command);
     command
 }
 
 #[tokio::test]
 async fn password_command_may_exceed_node_timeout() {
-    let (_server, url) = locked();
+    let (_server, url) = server_with_password();
     let commands = [&["run", "-n", "k", "true"][..], &["ping"], &["list"], &["doctor"]];
     let ended = commands.map(|args| {
         let args = [&["--node-timeout", "2s"], args].concat();
-        run(asking("sleep 3; echo right", &url, &args))
+        run(with_password_command("sleep 3; echo right", &url, &args))
     });
     for ended in join_all(ended).await {
         assert!(!format!("{ended:?}").contains("no answer"), "{ended:?}");
@@ -47,7 +47,7 @@ async fn password_command_runs_once_for_all_nodes() {
     });
     let (urls, workdir) = (urls.collect::<Vec<_>>().join(","), WorkDir::new());
     let args = ["--node-timeout", "10s", "ping"];
-    let mut command = asking("echo asked >> asked; echo right", &urls, &args);
+    let mut command = with_password_command("echo asked >> asked; echo right", &urls, &args);
     workdir.apply_to(&mut command);
     assert_eq!(run(command).await.assert_code(0).out.lines().count(), 3);
     assert_eq!(workdir.read("asked"), "asked\n");
@@ -55,18 +55,22 @@ async fn password_command_runs_once_for_all_nodes() {
 
 #[tokio::test]
 async fn password_is_stripped_of_bom_quotes_and_white_space() {
-    let (_server, url) = locked();
-    for how in [r"printf '\357\273\277right\r\n'", r#"echo '"right"'"#, "echo; echo ' right '"] {
-        run(asking(how, &url, &["--node-timeout", "10s", "ping"])).await.assert_code(0);
+    let (_server, url) = server_with_password();
+    for password_command in
+        [r"printf '\357\273\277right\r\n'", r#"echo '"right"'"#, "echo; echo ' right '"]
+    {
+        run(with_password_command(password_command, &url, &["--node-timeout", "10s", "ping"]))
+            .await
+            .assert_code(0);
     }
 }
 
 #[tokio::test]
 async fn password_timeout_kills_command_and_its_children() {
-    let ((_server, url), workdir) = (locked(), WorkDir::new());
-    let how = "echo hunter2; sleep 600 & echo $! > sleeper; wait";
+    let ((_server, url), workdir) = (server_with_password(), WorkDir::new());
+    let password_command = "echo hunter2; sleep 600 & echo $! > sleeper; wait";
     let args = ["--password-timeout", "300ms", "--outage-patience", "0s", "run", "k", "true"];
-    let mut command = asking(how, &url, &args);
+    let mut command = with_password_command(password_command, &url, &args);
     workdir.apply_to(&mut command);
     let ended = run(command).await;
     ended.assert_code(69).assert_stderr("password command `echo` took longer than 300 ms");
@@ -76,23 +80,29 @@ async fn password_timeout_kills_command_and_its_children() {
 
 #[tokio::test]
 async fn password_command_with_endless_or_empty_output_fails() {
-    let (_server, url) = locked();
-    let began = Instant::now();
-    for (how, words) in
+    let (_server, url) = server_with_password();
+    let started = Instant::now();
+    for (password_command, expected) in
         [("yes", "`yes` printed more than 64 kB"), ("true", "`true` printed nothing")]
     {
-        let ended = run(asking(how, &url, &["--node-timeout", "10s", "ping"])).await;
-        ended.assert_code(69).assert_stdout(words);
+        let ended =
+            run(with_password_command(password_command, &url, &["--node-timeout", "10s", "ping"]))
+                .await;
+        ended.assert_code(69).assert_stdout(expected);
     }
-    assert!(began.elapsed() < secs(20), "both must fail before the password timeout");
+    assert!(started.elapsed() < secs(20), "both must fail before the password timeout");
 }
 
 #[tokio::test]
 async fn term_during_password_command_kills_it_and_exits() {
-    let ((_server, url), workdir) = (locked(), WorkDir::new());
+    let ((_server, url), workdir) = (server_with_password(), WorkDir::new());
     for args in [&["ping"][..], &["run", "k", "true"]] {
-        let how = "echo $$ > asking; sleep 600";
-        let running = Running::start(workdir.apply_to(&mut asking(how, &url, args)));
+        let password_command = "echo $$ > asking; sleep 600";
+        let running = Running::start(workdir.apply_to(&mut with_password_command(
+            password_command,
+            &url,
+            args,
+        )));
         workdir.wait_for_file("asking").await;
         running.signal(Signal::TERM);
         running.finish().await.assert_code(143);
@@ -103,9 +113,9 @@ async fn term_during_password_command_kills_it_and_exits() {
 
 #[tokio::test]
 async fn int_still_ends_watch_after_password_command() {
-    let (_server, url) = locked();
+    let (_server, url) = server_with_password();
     let args = ["--node-timeout", "10s", "watch", "k"];
-    let mut running = Running::start(&mut asking("echo right", &url, &args));
+    let mut running = Running::start(&mut with_password_command("echo right", &url, &args));
     assert!(running.next_stdout_line().await.contains("free"));
     running.signal(Signal::INT);
     running.finish().await.assert_code(130);

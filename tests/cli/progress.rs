@@ -35,8 +35,8 @@ async fn plain_run_on_done_marker_exits_immediately_with_hint() {
         assert_eq!(ended.out, "");
     }
     with_timeout(run_on(&servers, &["run", "-E", "3", "a job", "true"])).await.assert_code(3);
-    let mut told = Running::start(&mut redlatch(&servers, &["--json", "run", "a job", "true"]));
-    let event = told.wait_for_event("not-acquired").await;
+    let mut output = Running::start(&mut redlatch(&servers, &["--json", "run", "a job", "true"]));
+    let event = output.wait_for_event("not-acquired").await;
     assert_eq!(event["done"], true);
     assert!(event["message"].as_str().unwrap().starts_with(again), "{event}");
     run_on(&servers, &["run", "--once", "12h", "a job", "echo", "ran"]).await.assert_code(0);
@@ -49,11 +49,11 @@ async fn output_shows_held_since_and_renewal_state() {
     let (servers, workdir) = (Server::start_many(3), WorkDir::new());
     let holder = holder(&servers, &workdir, &["--holder", "db1"], "k").await;
     for args in [&["inspect", "k"][..], &["list"]] {
-        let told = run_on(&servers, args).await.assert_code(0).out.clone();
-        let (_, since) = told.split_once("held by db1 since ").unwrap();
+        let output = run_on(&servers, args).await.assert_code(0).out.clone();
+        let (_, since) = output.split_once("held by db1 since ").unwrap();
         let (time, rest) = since.split_once(", ").unwrap();
-        assert!(time.len() == 5 && time.as_bytes()[2] == b':', "{told}");
-        assert!(rest.starts_with("renewed"), "{told}");
+        assert!(time.len() == 5 && time.as_bytes()[2] == b':', "{output}");
+        assert!(rest.starts_with("renewed"), "{output}");
     }
     run_on(&servers, &["run", "-n", "k", "true"])
         .await
@@ -68,16 +68,19 @@ async fn output_shows_held_since_and_renewal_state() {
     let json = |text: &str| -> Value { serde_json::from_str(text).unwrap() };
     let mut waiter = Running::start(&mut redlatch(&servers, &["--json", "run", "k", "true"]));
     let mut watch = Running::start(&mut redlatch(&servers, &["--json", "watch", "k"]));
-    let told = [
+    let output = [
         waiter.wait_for_event("waiting").await,
         json(&watch.next_stdout_line().await),
         run_on(&servers, &["--json", "inspect", "k"]).await.json().remove(0),
         run_on(&servers, &["--json", "list"]).await.json().remove(0),
     ];
-    for one in &told {
-        let since = one["held_since"].as_str().unwrap();
-        assert!(since.starts_with("20") && since.ends_with('Z'), "{one}");
-        assert_eq!((&one["held_since"], &one["done"]), (&told[0]["held_since"], &false.into()));
+    for report in &output {
+        let since = report["held_since"].as_str().unwrap();
+        assert!(since.starts_with("20") && since.ends_with('Z'), "{report}");
+        assert_eq!(
+            (&report["held_since"], &report["done"]),
+            (&output[0]["held_since"], &false.into())
+        );
     }
     std::fs::write(workdir.path("stop"), "").unwrap();
     holder.finish().await.assert_code(0);
@@ -148,15 +151,16 @@ async fn slow_acquire_does_not_report_itself_as_holder() {
 
 #[tokio::test]
 async fn inspect_and_watch_show_permits_of_semaphore() {
-    let (servers, scenes) = (Server::start_many(3), [WorkDir::new(), WorkDir::new()]);
+    let (servers, workdirs) = (Server::start_many(3), [WorkDir::new(), WorkDir::new()]);
     let mut holders = Vec::new();
-    for workdir in &scenes {
+    for workdir in &workdirs {
         holders
             .push(holder(&servers, workdir, &["--permits", "2", "--holder", "db1"], "api").await);
     }
-    let told = run_on(&servers, &["inspect", "api"]).await;
-    told.assert_code(1).assert_stdout("api is a semaphore, of which 2 permits are taken");
-    told.assert_stdout("\n  api#0  held by db1 since ")
+    let output = run_on(&servers, &["inspect", "api"]).await;
+    output.assert_code(1).assert_stdout("api is a semaphore, of which 2 permits are taken");
+    output
+        .assert_stdout("\n  api#0  held by db1 since ")
         .assert_stdout("\n  api#1  held by db1 since ");
     let lock =
         run_on(&servers, &["--json", "inspect", "api"]).await.assert_code(1).json().remove(0);
@@ -170,7 +174,7 @@ async fn inspect_and_watch_show_permits_of_semaphore() {
     first.sort();
     assert!(first[0].starts_with("api is free"), "{first:?}");
     assert!(first[1].starts_with("api#0 is held by db1 since "), "{first:?}");
-    scenes.iter().for_each(|workdir| std::fs::write(workdir.path("stop"), "").unwrap());
+    workdirs.iter().for_each(|workdir| std::fs::write(workdir.path("stop"), "").unwrap());
     assert!(watch.next_stdout_line().await.contains("was released by db1"));
     for holder in holders {
         holder.finish().await.assert_code(0);
@@ -181,8 +185,8 @@ async fn inspect_and_watch_show_permits_of_semaphore() {
 async fn inspect_finds_permit_in_high_slot() {
     let servers = [Server::start()];
     assert!(servers[0].foreign_lock("api#700", "another", secs(600)));
-    let told = run_on(&servers, &["inspect", "api"]).await;
-    told.assert_code(1).assert_stdout("of which 1 permit is taken\n  api#700  held by another ");
+    let output = run_on(&servers, &["inspect", "api"]).await;
+    output.assert_code(1).assert_stdout("of which 1 permit is taken\n  api#700  held by another ");
 }
 
 #[tokio::test]

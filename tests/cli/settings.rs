@@ -38,8 +38,8 @@ async fn hosts_with_different_env_file_parsers_share_lock() {
     let systemd = |value: &str| value.trim_matches('"').to_owned();
     let docker = str::to_owned;
     let saved_on_windows = |value: &str| format!("{value}\r");
-    let readings: [fn(&str) -> String; 3] = [systemd, docker, saved_on_windows];
-    let hosts = readings.map(|read| {
+    let parsers: [fn(&str) -> String; 3] = [systemd, docker, saved_on_windows];
+    let hosts = parsers.map(|read| {
         let job = ["--once", "1h", "--wait", "1m", "nightly", "sh", "-c", "echo ran >> ran"];
         let mut command = bare_command(&[&["--node-timeout", "10s", "run"], &job[..]].concat());
         command.envs(file.iter().map(|(name, value)| (name, read(value))));
@@ -54,7 +54,7 @@ async fn hosts_with_different_env_file_parsers_share_lock() {
 
 #[tokio::test]
 async fn invalid_variable_error_names_variable_not_option() {
-    for (name, value, words) in [
+    for (name, value, expected) in [
         ("REDLATCH_NODE_TIMEOUT", "soon", "500ms"),
         ("REDLATCH_OUTAGE_PATIENCE", "-1", "500ms"),
         ("REDLATCH_RESTART_QUARANTINE", "1 parsec", "500ms"),
@@ -71,7 +71,7 @@ async fn invalid_variable_error_names_variable_not_option() {
         let mut command = bare_command(&["ping"]);
         command.env("REDLATCH_NODES", "redis://127.0.0.1:1").env(name, value);
         let ended = run(command).await;
-        ended.assert_code(64).assert_stderr(name).assert_stderr(words);
+        ended.assert_code(64).assert_stderr(name).assert_stderr(expected);
         assert!(!ended.err.contains("--node-timeout"), "{ended:?}");
     }
 }
@@ -111,7 +111,7 @@ async fn name_with_invisible_first_or_last_character_is_rejected() {
 #[tokio::test]
 async fn nodes_file_accepts_common_encodings_and_separators() {
     let servers = Server::start_many(2);
-    let [a, b] = [0, 1].map(|at| servers[at].url());
+    let [a, b] = [0, 1].map(|index| servers[index].url());
     let utf16 = |text: String| {
         let units = text.encode_utf16().flat_map(u16::to_le_bytes);
         [0xff, 0xfe].into_iter().chain(units).collect::<Vec<_>>()
@@ -146,7 +146,7 @@ async fn nodes_file_error_names_file_and_line() {
     let workdir = WorkDir::new();
     let file = workdir.path("nodes").display().to_string();
     let long = "# and so on\n".repeat(100_000);
-    for (text, words) in [
+    for (text, expected) in [
         (&b"# ours\n\nredis://ann:hunter2@a\nredis://ann:hunter2@b/x\n"[..], "line 4"),
         (b"redis://a\n\"redis://:hunter2@b\"\n", "quotes"),
         (b"# gr\xfcn\nredis://a\n", "line 1 is not UTF-8"),
@@ -156,7 +156,7 @@ async fn nodes_file_error_names_file_and_line() {
     ] {
         fs::write(&file, text).unwrap();
         let ended = run(bare_command(&["--nodes-file", &file, "ping"])).await;
-        ended.assert_code(64).assert_stderr(&file).assert_stderr(words);
+        ended.assert_code(64).assert_stderr(&file).assert_stderr(expected);
         assert!(!ended.err.contains("hunter2"), "{ended:?}");
     }
 }
@@ -182,7 +182,7 @@ async fn misspelt_variable_warns_with_suggestion() {
 async fn doctor_shows_shared_settings_and_checksum() {
     let servers = Server::start_many(2);
     let [a, b] =
-        [0, 1].map(|at| servers[at].create_user("tool", "hunter2", &["~*", "&*", "+@all"]));
+        [0, 1].map(|index| servers[index].create_user("tool", "hunter2", &["~*", "&*", "+@all"]));
     let shown = async |nodes: String, prefix: &str| {
         let mut command = bare_command(&["--node-timeout", "10s", "doctor"]);
         command.env("REDLATCH_NODES", nodes).env("REDLATCH_KEY_PREFIX", prefix);

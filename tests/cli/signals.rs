@@ -143,8 +143,8 @@ async fn orphans_outside_process_group_are_reaped() {
     eventually("all have run", async || workdir.read("pids").lines().count() == 3).await;
     let pids: Vec<i32> = workdir.read("pids").lines().map(|pid| pid.parse().unwrap()).collect();
     eventually("all orphans are reaped", async || {
-        let is_there = |&pid: &i32| test_kill_process(Pid::from_raw(pid).unwrap()).is_ok();
-        !pids.iter().any(is_there)
+        let exists = |&pid: &i32| test_kill_process(Pid::from_raw(pid).unwrap()).is_ok();
+        !pids.iter().any(exists)
     })
     .await;
     running.signal(Signal::TERM);
@@ -182,8 +182,8 @@ async fn unkillable_process_prevents_release() {
     command.arg("--bounding-set=-kill").arg(inner.as_std().get_program());
     command.args(inner.as_std().get_args()).env("REDLATCH_NODES", servers[0].url());
     let ended = Running::start(command.kill_on_drop(true)).finish().await;
-    let left = Pid::from_raw(ended.out.trim().parse().unwrap()).unwrap();
-    kill_process(left, Signal::KILL).unwrap();
+    let survivor = Pid::from_raw(ended.out.trim().parse().unwrap()).unwrap();
+    kill_process(survivor, Signal::KILL).unwrap();
     ended.assert_code(0).assert_stderr("a process of the command is still there after KILL");
     assert_eq!(servers[0].lock_keys(), ["k"]);
 }

@@ -34,23 +34,23 @@ impl Session {
         Self { child, keyboard, screen, seen: String::new() }
     }
 
-    async fn shows(&mut self, words: &str) {
-        let comes = async {
-            while !self.seen.contains(words) {
-                self.reads_on().await;
+    async fn wait_for_output(&mut self, text: &str) {
+        let read_until_found = async {
+            while !self.seen.contains(text) {
+                self.read_more().await;
             }
         };
-        with_timeout(comes).await;
+        with_timeout(read_until_found).await;
     }
 
-    async fn reads_on(&mut self) {
-        let mut piece = [0; 1024];
-        let length = with_timeout(self.screen.read(&mut piece)).await.expect("output is readable");
+    async fn read_more(&mut self) {
+        let mut buffer = [0; 1024];
+        let length = with_timeout(self.screen.read(&mut buffer)).await.expect("output is readable");
         assert!(length > 0, "unexpected end of output after {:?}", self.seen);
-        self.seen.push_str(&String::from_utf8_lossy(&piece[..length]));
+        self.seen.push_str(&String::from_utf8_lossy(&buffer[..length]));
     }
 
-    async fn types(&mut self, keys: &str) {
+    async fn type_keys(&mut self, keys: &str) {
         self.keyboard.write_all(keys.as_bytes()).await.unwrap();
         self.keyboard.flush().await.unwrap();
     }
@@ -74,12 +74,12 @@ async fn terminal_is_lent_to_command_and_returned() {
     let server = Server::start();
     let line = r#"redlatch run k -- sh -c 'printf "a? "; read a; echo "got $a"'; printf "b? "; read b; echo "then $b""#;
     let mut session = Session::start(&server, line);
-    session.shows("a? ").await;
-    session.types("one\n").await;
-    session.shows("got one").await;
-    session.shows("b? ").await;
-    session.types("two\n").await;
-    session.shows("then two").await;
+    session.wait_for_output("a? ").await;
+    session.type_keys("one\n").await;
+    session.wait_for_output("got one").await;
+    session.wait_for_output("b? ").await;
+    session.type_keys("two\n").await;
+    session.wait_for_output("then two").await;
     assert_eq!(session.end().await, Some(0));
 }
 
@@ -88,9 +88,9 @@ async fn terminal_is_lent_on_demand_in_pipeline() {
     let server = Server::start();
     let line = r#"redlatch run k -- sh -c 'printf "a? " > /dev/tty; read a < /dev/tty; echo "got $a"' | cat"#;
     let mut session = Session::start(&server, line);
-    session.shows("a? ").await;
-    session.types("one\n").await;
-    session.shows("got one").await;
+    session.wait_for_output("a? ").await;
+    session.type_keys("one\n").await;
+    session.wait_for_output("got one").await;
     assert!(!session.seen.contains("waiting for the terminal"), "{}", session.seen);
     assert_eq!(session.end().await, Some(0));
 }
@@ -102,10 +102,10 @@ async fn ctrl_c_ends_command_and_ctrl_z_does_not_suspend_it() {
     for terminal in ["", "stty tostop; "] {
         let line = "redlatch run k -- sh -c 'echo up; exec sleep 600'; exit $?";
         let mut session = Session::start(&server, &format!("{terminal}{line}"));
-        session.shows("up").await;
-        session.types("\x1a").await;
-        session.shows("cannot be suspended").await;
-        session.types("\x03").await;
+        session.wait_for_output("up").await;
+        session.type_keys("\x1a").await;
+        session.wait_for_output("cannot be suspended").await;
+        session.type_keys("\x03").await;
         assert_eq!(session.end().await, Some(130));
         assert!(server.lock_keys().is_empty(), "the lock is released");
     }
@@ -116,12 +116,12 @@ async fn ctrl_c_ends_command_and_ctrl_z_does_not_suspend_it() {
 async fn ctrl_c_also_ends_calling_script() {
     let server = Server::start();
     let command = "redlatch run k -- sh -c 'echo up; exec sleep 600'";
-    for how in [command, &format!("{command} | cat"), &format!("{command} > /dev/tty")] {
-        let mut session = Session::start(&server, &format!("{how}; echo went on; sleep 600"));
-        session.shows("up").await;
-        session.types("\x03").await;
+    for line in [command, &format!("{command} | cat"), &format!("{command} > /dev/tty")] {
+        let mut session = Session::start(&server, &format!("{line}; echo went on; sleep 600"));
+        session.wait_for_output("up").await;
+        session.type_keys("\x03").await;
         let seen = session.rest().await;
-        assert!(!seen.contains("went on"), "{how}: {seen}");
+        assert!(!seen.contains("went on"), "{line}: {seen}");
     }
 }
 
@@ -130,20 +130,20 @@ async fn waiting_line_is_updated_in_place() {
     let server = Server::start();
     assert!(server.foreign_lock("k", "another", secs(600)));
     let mut session = Session::start(&server, "redlatch run k -- echo ran");
-    session.shows("waiting for k, held by another for another ").await;
+    session.wait_for_output("waiting for k, held by another for another ").await;
     let times = |seen: &str| -> BTreeSet<String> {
         let times = seen.split("(waited ").skip(1).filter_map(|rest| rest.split_once(')'));
         times.map(|(time, _)| time.to_owned()).collect()
     };
     while times(&session.seen).len() < 3 {
-        session.reads_on().await;
+        session.read_more().await;
     }
     assert!(!session.seen.contains('\n'), "expected a single line: {:?}", session.seen);
     server.command(&["SET", "k", "somebody", "PX", "600000"]);
-    session.shows("held by somebody").await;
+    session.wait_for_output("held by somebody").await;
     server.del("k");
-    session.shows("\r\x1b[Kredlatch: acquired k").await;
-    session.shows("ran").await;
+    session.wait_for_output("\r\x1b[Kredlatch: acquired k").await;
+    session.wait_for_output("ran").await;
     assert_eq!(session.end().await, Some(0));
 }
 
@@ -152,17 +152,20 @@ async fn list_watch_refreshes_table_until_ctrl_c() {
     let server = Server::start();
     assert!(server.foreign_lock("app:1", &"0".repeat(32), secs(600)));
     let mut session = Session::start(&server, "redlatch list --watch 'app:*'; echo went on");
-    session.shows("LOCK   HOLDER     SINCE  STATE ").await;
-    session.shows("app:1  00000000…  -      ends in ").await;
+    session.wait_for_output("LOCK   HOLDER     SINCE  STATE ").await;
+    session.wait_for_output("app:1  00000000…  -      ends in ").await;
     server.command(&["PEXPIRE", "app:1", "900000"]);
-    session.shows("app:1  00000000…  -      renewed").await;
+    session.wait_for_output("app:1  00000000…  -      renewed").await;
     assert!(server.foreign_lock("app:2", &"1".repeat(32), secs(600)));
-    session.shows("app:2  11111111…").await;
-    session.types("\x03").await;
+    session.wait_for_output("app:2  11111111…").await;
+    session.type_keys("\x03").await;
     let seen = session.rest().await;
-    let (_, left) = seen.rsplit_once("\x1b[?1049l").unwrap();
-    assert!(left.contains("app:1") && left.contains("app:2"), "the last table stays: {left:?}");
-    assert!(!left.contains("went on"), "Ctrl-C must also end the shell: {left:?}");
+    let (_, after_exit) = seen.rsplit_once("\x1b[?1049l").unwrap();
+    assert!(
+        after_exit.contains("app:1") && after_exit.contains("app:2"),
+        "the last table stays: {after_exit:?}"
+    );
+    assert!(!after_exit.contains("went on"), "Ctrl-C must also end the shell: {after_exit:?}");
 }
 
 #[tokio::test]
@@ -170,18 +173,18 @@ async fn break_prompts_for_confirmation() {
     let server = Server::start();
     assert!(server.foreign_lock("k", "another", secs(600)));
     let mut session = Session::start(&server, "redlatch break k; exit $?");
-    session.shows("k is held by another").await;
-    session.shows("If `redlatch run` holds it, its command is ended").await;
-    session.shows("[y/N] ").await;
-    session.types("n\n").await;
-    session.shows("left k as it was").await;
+    session.wait_for_output("k is held by another").await;
+    session.wait_for_output("If `redlatch run` holds it, its command is ended").await;
+    session.wait_for_output("[y/N] ").await;
+    session.type_keys("n\n").await;
+    session.wait_for_output("left k as it was").await;
     assert_eq!(session.end().await, Some(75));
     assert_eq!(server.get("k").as_deref(), Some("another"));
 
     let mut session = Session::start(&server, "redlatch break k; exit $?");
-    session.shows("[y/N] ").await;
-    session.types("y\n").await;
-    session.shows("broke k").await;
+    session.wait_for_output("[y/N] ").await;
+    session.type_keys("y\n").await;
+    session.wait_for_output("broke k").await;
     assert_eq!(session.end().await, Some(0));
     assert_eq!(server.get("k"), None);
 }
@@ -196,7 +199,7 @@ async fn ctrl_c_and_kill_on_terminal_stop_descendants_in_other_groups() {
         let line = format!("cd {directory}; redlatch run --grace 200ms k sh -c '{job}'; exit");
         let mut session = Session::start(&server, &line);
         workdir.wait_for_file("job").await;
-        session.types(keys).await;
+        session.type_keys(keys).await;
         eventually("the step is stopped", async || alive(&workdir, "job") == 0).await;
         session.end().await;
     }

@@ -7,7 +7,7 @@ use crate::workdir::WorkDir;
 
 #[tokio::test]
 async fn run_works_over_tls() {
-    let Some(fixture) = Site::start("no") else { return };
+    let Some(fixture) = TlsFixture::start("no") else { return };
     let args = ["--node-timeout", "10s", "--nodes", &fixture.url, "run", "k", "--", "echo", "ran"];
     let mut trusting = bare_command(&args);
     trusting.env("SSL_CERT_FILE", &fixture.certificate.cert);
@@ -21,10 +21,10 @@ async fn run_works_over_tls() {
 /// TLS errors are permanent, so even a long `--outage-patience` does not delay the failure.
 #[tokio::test]
 async fn tls_errors_fail_without_waiting() {
-    let Some(fixture) = Site::start("yes") else { return };
+    let Some(fixture) = TlsFixture::start("yes") else { return };
     let Certificate { cert, .. } = &fixture.certificate;
     let plain = fixture.url.replace("rediss", "redis");
-    for (url, options, words) in [
+    for (url, options, expected) in [
         (&plain, &[][..], "speaks TLS on this port"),
         (&fixture.url, &[], "certificate"),
         // The server requires a client certificate.
@@ -33,14 +33,14 @@ async fn tls_errors_fail_without_waiting() {
         let args = ["--node-timeout", "10s", "--outage-patience", "1h", "--nodes", url];
         let ended =
             run(bare_command(&[&args, options, &["run", "k", "--", "echo", "ran"]].concat())).await;
-        ended.assert_code(69).assert_stderr(words);
+        ended.assert_code(69).assert_stderr(expected);
     }
 }
 
 #[tokio::test]
 async fn certificates_are_read_from_files() {
-    let Some(fixture) = Site::start("yes") else { return };
-    let on = async |nodes: &str, options: &[&str], code: i32| {
+    let Some(fixture) = TlsFixture::start("yes") else { return };
+    let run_with = async |nodes: &str, options: &[&str], code: i32| {
         let args = ["--node-timeout", "10s", "--outage-patience", "0s", "--nodes", nodes];
         let ended =
             run(bare_command(&[&args, options, &["run", "k", "--", "echo", "ran"]].concat())).await;
@@ -48,13 +48,15 @@ async fn certificates_are_read_from_files() {
         ended
     };
     let Certificate { cert, key, .. } = &fixture.certificate;
-    let ours = ["--tls-ca", cert, "--tls-cert", cert, "--tls-key", key];
-    on(&fixture.url, &ours, 0).await.assert_stdout("ran\n");
+    let tls_args = ["--tls-ca", cert, "--tls-cert", cert, "--tls-key", key];
+    run_with(&fixture.url, &tls_args, 0).await.assert_stdout("ran\n");
     // The server requires a client certificate.
-    on(&fixture.url, &ours[..2], 69).await;
-    on(&fixture.url, &ours[..4], 64).await.assert_stderr("--tls-key");
-    on(&fixture.url, &["--tls-ca", "/there/is/none"], 64).await.assert_stderr("--tls-ca");
-    on(&fixture.url.replace("rediss", "redis"), &ours, 64).await.assert_stderr("rediss://");
+    run_with(&fixture.url, &tls_args[..2], 69).await;
+    run_with(&fixture.url, &tls_args[..4], 64).await.assert_stderr("--tls-key");
+    run_with(&fixture.url, &["--tls-ca", "/there/is/none"], 64).await.assert_stderr("--tls-ca");
+    run_with(&fixture.url.replace("rediss", "redis"), &tls_args, 64)
+        .await
+        .assert_stderr("rediss://");
 }
 
 #[tokio::test]
@@ -63,7 +65,7 @@ async fn invalid_server_certificate_fails_immediately_with_reason() {
         return;
     }
     let name = "subjectAltName=IP:127.0.0.1";
-    for (extensions, why) in [
+    for (extensions, expected) in [
         (
             &["basicConstraints=CA:FALSE"][..],
             "names no host; it needs the subjectAltName 127.0.0.1",
@@ -79,13 +81,13 @@ async fn invalid_server_certificate_fails_immediately_with_reason() {
         let url = format!("rediss://{}", tls_address(&server));
         let args = ["--node-timeout", "10s", "--nodes", &url, "--tls-ca", &certificate.cert];
         let args = [&args[..], &["run", "--wait", "1h", "k", "true"]].concat();
-        run(bare_command(&args)).await.assert_code(69).assert_stderr(why);
+        run(bare_command(&args)).await.assert_code(69).assert_stderr(expected);
     }
 }
 
 #[tokio::test]
 async fn unreadable_system_trust_store_is_reported() {
-    let Some(fixture) = Site::start("no") else { return };
+    let Some(fixture) = TlsFixture::start("no") else { return };
     let broken = fixture.certificate.corrupted_file();
     let args = ["--node-timeout", "10s", "--nodes", &fixture.url];
     let run_in = async |args: &[&str]| {
@@ -93,15 +95,15 @@ async fn unreadable_system_trust_store_is_reported() {
         command.env("SSL_CERT_FILE", &broken);
         run(command).await
     };
-    let told = run_in(&args).await;
-    told.assert_code(69).assert_stderr("the certificates that this system trusts cannot be read");
+    let ended = run_in(&args).await;
+    ended.assert_code(69).assert_stderr("the certificates that this system trusts cannot be read");
     // With `--tls-ca`, the system's trust store is not needed.
     run_in(&[&args[..], &["--tls-ca", &fixture.certificate.cert]].concat()).await.assert_code(0);
 }
 
 #[tokio::test]
 async fn certificate_files_with_bom_and_crlf_are_accepted() {
-    let Some(fixture) = Site::start("yes") else { return };
+    let Some(fixture) = TlsFixture::start("yes") else { return };
     let workdir = WorkDir::new();
     let saved = |name: &str, file: &str| {
         let text = std::fs::read_to_string(file).unwrap().replace('\n', "\r\n");
@@ -123,13 +125,13 @@ async fn certificate_files_with_bom_and_crlf_are_accepted() {
 }
 
 /// A TLS server and its certificate, which also serves as the client certificate.
-struct Site {
+struct TlsFixture {
     url: String,
     certificate: Certificate,
     _server: Server,
 }
 
-impl Site {
+impl TlsFixture {
     /// Returns `None` if the server was built without TLS.
     fn start(auth_clients: &str) -> Option<Self> {
         let certificate = Certificate::for_servers()?;

@@ -15,7 +15,7 @@ type Line = (&'static str, i32, &'static str);
 
 #[tokio::test]
 async fn run_and_lead_options_are_compatible() {
-    do_as_before(&[
+    assert_compatible(&[
         ("redlatch run k ./say ran", 0, "ran\n"),
         ("redlatch run k -- ./say --json -q", 0, "--json -q\n"),
         ("redlatch run k sh -c 'exit 7'", 7, ""),
@@ -61,7 +61,7 @@ async fn run_and_lead_options_are_compatible() {
 
 #[tokio::test]
 async fn inspection_break_and_help_commands_are_compatible() {
-    do_as_before(&[
+    assert_compatible(&[
         ("redlatch inspect held", 0, "held is held by "),
         ("redlatch inspect free", 1, "free is free"),
         ("redlatch inspect --json held", 0, "{\"key\":\"held\",\"held\":true,\"held_by\":"),
@@ -93,7 +93,7 @@ async fn inspection_break_and_help_commands_are_compatible() {
 
 #[tokio::test]
 async fn connection_options_are_compatible() {
-    do_as_before(&[
+    assert_compatible(&[
         ("redlatch ping", 0, "127.0.0.1:"),
         ("redlatch ping --json", 0, "{\"node\":\"127.0.0.1:"),
         ("redlatch ping --quiet", 0, ""),
@@ -136,7 +136,7 @@ async fn connection_options_are_compatible() {
 }
 
 /// Runs each line in a shell and checks its result, while another process holds the lock `held`.
-async fn do_as_before(lines: &[Line]) {
+async fn assert_compatible(lines: &[Line]) {
     let (servers, home) = ([Server::start(), Server::start()], tempfile::tempdir().unwrap());
     servers[1].kill();
     std::os::unix::fs::symlink("/bin/echo", home.path().join("say")).unwrap();
@@ -146,18 +146,18 @@ async fn do_as_before(lines: &[Line]) {
     while servers[0].get("held").is_none() {
         tokio::time::sleep(std::time::Duration::from_millis(5)).await;
     }
-    let mut wrong = Vec::new();
+    let mut mismatches = Vec::new();
     for (line, code, part) in lines {
         let output = with_timeout(shell(line, &servers, home.path()).output()).await.unwrap();
         let out = String::from_utf8_lossy(&output.stdout);
         if output.status.code() != Some(*code) || !out.contains(part) {
-            wrong.push(format!("{line}\n  not {code} with {part:?}: {output:?}"));
+            mismatches.push(format!("{line}\n  not {code} with {part:?}: {output:?}"));
         }
     }
     // SIGTERM lets the holder terminate its child process.
     holder.signal(Signal::TERM);
     holder.finish().await;
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert!(mismatches.is_empty(), "{}", mismatches.join("\n"));
 }
 
 fn shell(line: &str, [server, down]: &[Server; 2], home: &Path) -> Command {

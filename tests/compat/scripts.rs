@@ -35,8 +35,8 @@ const OWNER: &str = "0f3c9a1e5b7d42688c1f2e3d4a5b6c7d";
 const PROPOSAL: &str = "7";
 
 fn run(server: &Server, script: &str, args: &[&str]) -> Vec<i64> {
-    let words = [&["EVAL", script, "2", "k", "{k}:fence"], args].concat();
-    let reply: Value = server.query(&words);
+    let command = [&["EVAL", script, "2", "k", "{k}:fence"], args].concat();
+    let reply: Value = server.query(&command);
     let fields = match reply {
         Value::Array(fields) => fields,
         // 31f0091 confirms a release with -5, where the others return `{3}`.
@@ -50,11 +50,11 @@ fn run(server: &Server, script: &str, args: &[&str]) -> Vec<i64> {
 
 impl Version {
     /// Runs this version's acquire script. The reply is `[1, token]` if the lock is granted.
-    fn acquires(&self, server: &Server) -> Vec<i64> {
+    fn run_acquire(&self, server: &Server) -> Vec<i64> {
         run(server, self.acquire, &[OWNER, "600000", PROPOSAL, "86400000", ""])
     }
 
-    fn releases(&self, server: &Server, owner: &str, token: i64) -> Vec<i64> {
+    fn run_release(&self, server: &Server, owner: &str, token: i64) -> Vec<i64> {
         let token = token.to_string();
         if self.release == V31F0091.release {
             return run(server, self.release, &[owner, "", ""]);
@@ -65,7 +65,7 @@ impl Version {
         }
     }
 
-    fn extends(&self, server: &Server, owner: &str, token: i64) -> Vec<i64> {
+    fn run_extend(&self, server: &Server, owner: &str, token: i64) -> Vec<i64> {
         let token = token.to_string();
         let mode: &[&str] = if self.touch != EARLIEST.touch { &["", "adopt"] } else { &["adopt"] };
         run(server, self.touch, &[&[owner, "900000", &token, "86400000"], mode].concat())
@@ -88,13 +88,13 @@ async fn old_acquire_is_refused_while_held_then_gets_higher_token() {
             let request = manager(&server).lock("k");
             let request = if let Some(name) = holder { request.holder(name) } else { request };
             let guard = with_timeout(request.acquire()).await.unwrap();
-            let refused = version.acquires(&server);
+            let refused = version.run_acquire(&server);
             assert_eq!((refused[0], refused[1] > 500_000), (0, true), "{refused:?}");
             let token = token(&guard);
             with_timeout(guard.release()).await.unwrap();
-            let granted = version.acquires(&server);
+            let granted = version.run_acquire(&server);
             assert_eq!(granted, [1, token + 1]);
-            assert_eq!(version.releases(&server, OWNER, token + 1), [3]);
+            assert_eq!(version.run_release(&server, OWNER, token + 1), [3]);
         }
     }
 }
@@ -107,8 +107,8 @@ async fn old_scripts_adopt_extend_and_release_current_lock() {
             with_timeout(manager(&server).lock("k").acquire()).await.unwrap().into_ticket();
         let (owner, token) = (ticket.owner_token().as_str(), ticket.fencing_token().get());
         let token = token.try_into().unwrap();
-        assert_eq!(version.extends(&server, owner, token), [2, token, 900_000]);
-        assert_eq!(version.releases(&server, owner, token), [3]);
+        assert_eq!(version.run_extend(&server, owner, token), [2, token, 900_000]);
+        assert_eq!(version.run_release(&server, owner, token), [3]);
         assert_eq!(server.get("k"), None);
     }
 }
@@ -120,15 +120,15 @@ async fn old_acquire_is_refused_by_kept_done_and_unfenced_keys() {
     for version in VERSIONS {
         let kept = manager.lock("k").min_hold(secs(900));
         with_timeout(with_timeout(kept.acquire()).await.unwrap().release()).await.unwrap();
-        assert_eq!(version.acquires(&server)[0], 0);
+        assert_eq!(version.run_acquire(&server)[0], 0);
         server.del("k");
         let done = with_timeout(manager.lock("k").acquire()).await.unwrap();
         with_timeout(done.complete(secs(900))).await.unwrap();
-        let refused = version.acquires(&server)[0];
+        let refused = version.run_acquire(&server)[0];
         assert_eq!(refused, if version.acquire != EARLIEST.acquire { 7 } else { 0 });
         server.del("k");
         let _unfenced = with_timeout(manager.lock("k").unfenced().acquire()).await.unwrap();
-        assert_eq!(version.acquires(&server)[0], 0);
+        assert_eq!(version.run_acquire(&server)[0], 0);
         server.del("k");
     }
 }
@@ -140,20 +140,21 @@ async fn chosen_owner_lock_is_shared_with_b898d96() {
     let guard = with_timeout(manager(&server).lock("k").owner(owner).acquire()).await.unwrap();
     let token = token(&guard).to_string();
     // After the reply code come the value, PTTL, counter, attempt ID and state. State `h` allows joining.
-    let look = || server.query::<(i64, String, i64, i64, String, String)>(&look_at(&B898D96));
-    eventually("the lock is marked as held", async || look().5 == "h").await;
-    let (_, value, _, counter, id, _) = look();
+    let inspect =
+        || server.query::<(i64, String, i64, i64, String, String)>(&inspect_command(&B898D96));
+    eventually("the lock is marked as held", async || inspect().5 == "h").await;
+    let (_, value, _, counter, id, _) = inspect();
     assert_eq!((&*value, counter.to_string()), ("worker-7", token.clone()));
-    let joins = ["worker-7", "900000", &token, "86400000", &id, "extend"];
-    assert_eq!(run(&server, B898D96.touch, &joins), [2, counter, 900_000]);
+    let join_args = ["worker-7", "900000", &token, "86400000", &id, "extend"];
+    assert_eq!(run(&server, B898D96.touch, &join_args), [2, counter, 900_000]);
     with_timeout(guard.extend(secs(1_200))).await.unwrap();
-    let releases = ["worker-7", &id, "", &token, "0", "", "", ""];
-    assert_eq!(run(&server, B898D96.release, &releases), [3]);
+    let release_args = ["worker-7", &id, "", &token, "0", "", "", ""];
+    assert_eq!(run(&server, B898D96.release, &release_args), [3]);
     assert!(with_timeout(guard.release()).await.unwrap_err().is_not_held());
-    assert_eq!(B898D96.acquires(&server), [1, counter + 1]);
+    assert_eq!(B898D96.run_acquire(&server), [1, counter + 1]);
 }
 
-fn look_at(version: &Version) -> [&'static str; 5] {
+fn inspect_command(version: &Version) -> [&'static str; 5] {
     ["EVAL", version.inspect, "2", "k", "{k}:fence"]
 }
 
@@ -168,8 +169,8 @@ async fn old_acquire_succeeds_after_release_on_cluster() {
         let token = token(&guard);
         with_timeout(guard.release()).await.unwrap();
         assert_eq!(server.get("{k}:fence"), Some(format!("{token} ")));
-        assert_eq!(version.acquires(&server), [1, token + 1]);
-        assert_eq!(version.releases(&server, OWNER, token + 1), [3]);
+        assert_eq!(version.run_acquire(&server), [1, token + 1]);
+        assert_eq!(version.run_release(&server, OWNER, token + 1), [3]);
     }
 }
 

@@ -9,16 +9,16 @@ use crate::support::{Trace, millis, secs};
 async fn deprecated_outage_retries_still_limits_outage_wait() {
     let (node, faults) = Node::in_memory_with_faults();
     faults.down();
-    let mut took = Vec::new();
+    let mut elapsed = Vec::new();
     for rounds in [0, 1, 10] {
         #[expect(deprecated, reason = "programs written for 958c975 call it")]
         let manager = LockManager::single(node.clone()).outage_retries(rounds).build().unwrap();
-        let began = Instant::now();
+        let started = Instant::now();
         assert!(manager.lock("k").await.unwrap_err().is_unavailable());
-        took.push(began.elapsed());
+        elapsed.push(started.elapsed());
     }
-    assert!(took[0] < millis(300) && took[1] >= millis(300), "{took:?}");
-    assert!(took[2] >= secs(3) && took[2] < secs(5), "{took:?}");
+    assert!(elapsed[0] < millis(300) && elapsed[1] >= millis(300), "{elapsed:?}");
+    assert!(elapsed[2] >= secs(3) && elapsed[2] < secs(5), "{elapsed:?}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -26,13 +26,13 @@ async fn renewal_interval_near_ttl_is_capped_with_one_warning() {
     let (manager, trace) = (LockManager::in_memory(), Trace::start());
     for key in ["a", "b"] {
         let guard = manager.lock(key).auto_renew_every(secs(29)).await.unwrap();
-        let mut least = guard.remaining();
+        let mut min_remaining = guard.remaining();
         for _ in 0..600 {
             sleep(secs(1)).await;
-            least = least.min(guard.remaining());
+            min_remaining = min_remaining.min(guard.remaining());
         }
         // The lock is renewed after four fifths of its 30 s TTL, which leaves a margin for a late renewal.
-        assert!(least > secs(4) && least < secs(10), "{least:?}");
+        assert!(min_remaining > secs(4) && min_remaining < secs(10), "{min_remaining:?}");
     }
     let warnings = trace.events();
     let warnings = warnings.iter().filter(|event| event.level == "WARN");

@@ -79,7 +79,7 @@ fn put_fence(server: &Server, key: &str, fence: Option<&str>) {
     };
 }
 
-async fn look(fixture: &Fixture) -> LockStatus {
+async fn inspect_key(fixture: &Fixture) -> LockStatus {
     fixture.manager().inspect("k").await.unwrap()
 }
 
@@ -88,14 +88,16 @@ async fn old_lock_blocks_acquire_and_supports_inspect_list_and_break(fixture: Fi
     for Stored { value, fence, holder, kind } in STORED {
         put(&fixture, "k", value, fence);
         let error = manager.lock("k").try_acquire().await.unwrap_err();
-        let Error::AlreadyHeld { retry_after: Some(left), holder: named, is_done, .. } = &error
+        let Error::AlreadyHeld {
+            retry_after: Some(remaining), holder: holder_name, is_done, ..
+        } = &error
         else {
             panic!("{value:?}: {error:?}")
         };
-        assert!(*left > secs(500) && *left <= secs(600), "{value:?}: {left:?}");
-        assert_eq!((named.as_deref(), *is_done), (holder, kind == Kind::Done), "{value:?}");
+        assert!(*remaining > secs(500) && *remaining <= secs(600), "{value:?}: {remaining:?}");
+        assert_eq!((holder_name.as_deref(), *is_done), (holder, kind == Kind::Done), "{value:?}");
 
-        let status = look(&fixture).await;
+        let status = inspect_key(&fixture).await;
         let seen = (status.is_held(), status.is_kept(), status.is_done(), status.holder());
         assert_eq!(seen, (true, kind == Kind::Kept, kind == Kind::Done, holder), "{value:?}");
         let owner = status.owner_token().map(OwnerToken::as_str);
@@ -146,7 +148,7 @@ async fn run_once_respects_old_done_and_held_keys(fixture: Fixture) {
 }
 
 /// Values that the fencing counter can have after its lock has ended.
-const LEFT: [&str; 8] = [
+const LEFTOVER_COUNTERS: [&str; 8] = [
     "4000000000000000",
     // On a cluster, by b898d96 and by 958c975.
     "4000000000000000 x",
@@ -160,16 +162,16 @@ const LEFT: [&str; 8] = [
 ];
 
 async fn fencing_tokens_continue_from_old_counter(fixture: Fixture) {
-    for left in LEFT {
+    for counter in LEFTOVER_COUNTERS {
         for owner in [None, Some("worker-7")] {
-            fixture.servers().iter().for_each(|server| put_fence(server, "k", Some(left)));
+            fixture.servers().iter().for_each(|server| put_fence(server, "k", Some(counter)));
             let request = fixture.manager().lock("k");
             let request = match owner {
                 Some(owner) => request.owner(OwnerToken::new(owner).unwrap()),
                 None => request,
             };
             let guard = with_timeout(request.acquire()).await.unwrap();
-            assert!(guard.fencing_token().get() > TOKEN, "{left:?} for {owner:?}");
+            assert!(guard.fencing_token().get() > TOKEN, "{counter:?} for {owner:?}");
             guard.extend(secs(900)).await.unwrap();
             guard.release().await.unwrap();
             fixture.wait_until_empty("k").await;

@@ -7,7 +7,7 @@ use crate::support::{Fixture, on_servers, secs, with_timeout};
 on_servers!(adopt_accepts_all_old_ticket_formats, adopt_rejects_old_ticket_of_missing_lock,);
 
 /// A lock as it is stored on a server, and serialized tickets for it.
-struct Given {
+struct TicketCase {
     owner: &'static str,
     fence: &'static str,
     json: [&'static str; 2],
@@ -16,8 +16,8 @@ struct Given {
 }
 
 /// A random owner and a chosen owner. In each pair of tickets, 958c975 wrote the first and b898d96 the second.
-const GIVEN: [Given; 2] = [
-    Given {
+const CASES: [TicketCase; 2] = [
+    TicketCase {
         owner: "0f3c9a1e5b7d42688c1f2e3d4a5b6c7d",
         fence: "4000000000000000",
         json: [
@@ -29,7 +29,7 @@ const GIVEN: [Given; 2] = [
             "016b2030663363396131653562376434323638386331663265336434613562366337648080e898a9bf8d0732000100",
         ],
     },
-    Given {
+    TicketCase {
         owner: "worker-7",
         fence: "4000000000000000 9c1f2e3d4a5b6c7dh",
         json: [
@@ -43,25 +43,25 @@ const GIVEN: [Given; 2] = [
     },
 ];
 
-impl Given {
+impl TicketCase {
     fn tickets(&self) -> Vec<LockTicket> {
         let named = self.json.iter().map(|text| serde_json::from_str(text).unwrap());
-        let bare = self.postcard.iter().map(|hex| postcard::from_bytes(&bytes(hex)).unwrap());
-        named.chain(bare).collect()
+        let positional = self.postcard.iter().map(|hex| postcard::from_bytes(&bytes(hex)).unwrap());
+        named.chain(positional).collect()
     }
 }
 
 fn bytes(hex: &str) -> Vec<u8> {
-    let byte = |at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap();
+    let byte = |offset| u8::from_str_radix(&hex[offset..offset + 2], 16).unwrap();
     (0..hex.len()).step_by(2).map(byte).collect()
 }
 
 async fn adopt_accepts_all_old_ticket_formats(fixture: Fixture) {
-    for given in GIVEN {
-        for ticket in given.tickets() {
+    for case in CASES {
+        for ticket in case.tickets() {
             for server in fixture.servers() {
-                server.command(&["SET", "k", given.owner, "PX", "20000"]);
-                server.command(&["SET", "{k}:fence", given.fence, "PX", "86400000"]);
+                server.command(&["SET", "k", case.owner, "PX", "20000"]);
+                server.command(&["SET", "{k}:fence", case.fence, "PX", "86400000"]);
             }
             let guard = with_timeout(fixture.manager().adopt(ticket)).await.unwrap();
             assert_eq!((guard.key(), guard.ttl()), ("k", secs(50)));
@@ -74,8 +74,8 @@ async fn adopt_accepts_all_old_ticket_formats(fixture: Fixture) {
 }
 
 async fn adopt_rejects_old_ticket_of_missing_lock(fixture: Fixture) {
-    for given in GIVEN {
-        for ticket in given.tickets() {
+    for case in CASES {
+        for ticket in case.tickets() {
             assert!(with_timeout(fixture.manager().adopt(ticket)).await.unwrap_err().is_not_held());
         }
     }

@@ -25,113 +25,117 @@ everywhere!(
 
 #[test]
 fn empty_quorum_is_rejected() {
-    let message = refusal(LockManager::quorum(Vec::<Node>::new()));
+    let message = config_error(LockManager::quorum(Vec::<Node>::new()));
     assert!(message.contains("node"), "{message}");
 }
 
 #[test]
 fn quorum_is_limited_to_100_nodes() {
-    let of = |n| LockManager::quorum((0..n).map(|_| Node::in_memory()));
-    of(100).build().unwrap();
-    let message = refusal(of(101));
+    let build_with = |n| LockManager::quorum((0..n).map(|_| Node::in_memory()));
+    build_with(100).build().unwrap();
+    let message = config_error(build_with(101));
     assert!(message.contains("at most 100 nodes; this one has 101"), "{message}");
 }
 
 #[test]
 fn key_prefix_is_limited_to_512_bytes() {
-    let of = |length| LockManager::single(Node::in_memory()).key_prefix("p".repeat(length));
-    of(512).build().unwrap();
-    let message = refusal(of(513));
+    let build_with = |length| LockManager::single(Node::in_memory()).key_prefix("p".repeat(length));
+    build_with(512).build().unwrap();
+    let message = config_error(build_with(513));
     assert!(message.contains("prefix may have up to 512 bytes; this one has 513"), "{message}");
 }
 
 #[test]
 fn duplicate_node_is_rejected() {
-    let message = refusal(quorum(&["redis://a:7001", "redis://b:7001", "redis://a:7001"]));
+    let message = config_error(quorum(&["redis://a:7001", "redis://b:7001", "redis://a:7001"]));
     assert!(message.contains("a:7001"), "{message}");
     assert!(!message.contains("b:7001"), "{message}");
 }
 
 #[test]
 fn default_port_and_6379_are_same_node() {
-    let message = refusal(quorum(&["redis://a:6379", "redis://a"]));
+    let message = config_error(quorum(&["redis://a:6379", "redis://a"]));
     assert!(message.contains("a:6379"), "{message}");
 }
 
 #[test]
 fn different_databases_of_one_server_are_same_node() {
-    refusal(quorum(&["redis://a:7001/0", "redis://a:7001/1"]));
-    refusal(quorum(&["redis://a:7001", "redis://a:7001/9"]));
+    config_error(quorum(&["redis://a:7001/0", "redis://a:7001/1"]));
+    config_error(quorum(&["redis://a:7001", "redis://a:7001/9"]));
 }
 
 #[test]
 fn different_credentials_for_one_server_are_same_node() {
-    refusal(quorum(&["redis://a:7001", "redis://ann:secret@a:7001"]));
-    refusal(quorum(&["redis://ann:one@a:7001", "redis://ben:two@a:7001"]));
-    refusal(quorum(&["redis://:one@a:7001", "redis://:two@a:7001"]));
+    config_error(quorum(&["redis://a:7001", "redis://ann:secret@a:7001"]));
+    config_error(quorum(&["redis://ann:one@a:7001", "redis://ben:two@a:7001"]));
+    config_error(quorum(&["redis://:one@a:7001", "redis://:two@a:7001"]));
 }
 
 #[test]
 fn hosts_differing_in_case_or_trailing_dot_are_same_node() {
-    refusal(quorum(&["redis://Example.org:7001", "redis://example.ORG:7001"]));
-    refusal(quorum(&["redis://example.org:7001", "redis://example.org.:7001"]));
+    config_error(quorum(&["redis://Example.org:7001", "redis://example.ORG:7001"]));
+    config_error(quorum(&["redis://example.org:7001", "redis://example.org.:7001"]));
 }
 
 #[test]
 fn different_scheme_or_protocol_is_same_node() {
-    refusal(quorum(&["redis://a:7001", "valkey://a:7001"]));
-    refusal(quorum(&["redis://a:7001", "redis://a:7001?protocol=resp3"]));
+    config_error(quorum(&["redis://a:7001", "valkey://a:7001"]));
+    config_error(quorum(&["redis://a:7001", "redis://a:7001?protocol=resp3"]));
 }
 
 #[test]
 fn equivalent_ipv6_addresses_are_same_node() {
-    refusal(quorum(&["redis://[::1]", "redis://[::1]:6379"]));
-    refusal(quorum(&["redis://[::1]", "redis://[0:0::0:1]"]));
-    refusal(quorum(&["redis://[::ffff:127.0.0.1]", "redis://127.0.0.1"]));
+    config_error(quorum(&["redis://[::1]", "redis://[::1]:6379"]));
+    config_error(quorum(&["redis://[::1]", "redis://[0:0::0:1]"]));
+    config_error(quorum(&["redis://[::ffff:127.0.0.1]", "redis://127.0.0.1"]));
 }
 
 #[test]
 fn same_unix_socket_is_same_node() {
-    refusal(quorum(&["redis+unix:///run/a.sock", "redis+unix:///run/a.sock"]));
-    refusal(quorum(&["redis+unix:///run/a.sock", "unix:///run/a.sock"]));
-    refusal(quorum(&["redis+unix:///run/a.sock?db=1", "redis+unix:///run/a.sock?pass=secret"]));
+    config_error(quorum(&["redis+unix:///run/a.sock", "redis+unix:///run/a.sock"]));
+    config_error(quorum(&["redis+unix:///run/a.sock", "unix:///run/a.sock"]));
+    config_error(quorum(&[
+        "redis+unix:///run/a.sock?db=1",
+        "redis+unix:///run/a.sock?pass=secret",
+    ]));
 }
 
 #[test]
 fn pool_and_url_of_one_server_are_same_node() {
     for url in ["redis://a:7001", "redis://ann:secret@a:7001/3", "redis://A:7001"] {
         let pooled = Node::from(pool(url));
-        let message = refusal(LockManager::quorum([pooled, Node::open("redis://a:7001").unwrap()]));
+        let message =
+            config_error(LockManager::quorum([pooled, Node::open("redis://a:7001").unwrap()]));
         assert!(message.contains("7001"), "{message}");
     }
 }
 
 #[test]
 fn two_pools_of_one_server_are_same_node() {
-    refusal(LockManager::quorum([pool("redis://a"), pool("redis://a:6379/2")]));
+    config_error(LockManager::quorum([pool("redis://a"), pool("redis://a:6379/2")]));
     let one = pool("redis://a:7001");
-    refusal(LockManager::quorum([one.clone(), one]));
+    config_error(LockManager::quorum([one.clone(), one]));
 }
 
 #[test]
 fn pool_and_url_of_one_unix_socket_are_same_node() {
     let pooled = Node::from(pool("redis+unix:///run/a.sock"));
     let opened = Node::open("redis+unix:///run/a.sock").unwrap();
-    refusal(LockManager::quorum([pooled, opened]));
+    config_error(LockManager::quorum([pooled, opened]));
 }
 
 #[test]
 fn clones_of_node_are_same_node() {
     for node in [Node::in_memory(), Node::open("redis://a:7001").unwrap()] {
-        refusal(LockManager::quorum([node.clone(), Node::in_memory(), node]));
+        config_error(LockManager::quorum([node.clone(), Node::in_memory(), node]));
     }
 }
 
 #[test]
 fn node_with_notices_is_same_node() {
     let node = Node::open("redis://a:7001").unwrap();
-    let hearing = node.clone().with_notices("redis://b:7001").unwrap();
-    refusal(LockManager::quorum([node, hearing]));
+    let with_notices = node.clone().with_notices("redis://b:7001").unwrap();
+    config_error(LockManager::quorum([node, with_notices]));
 }
 
 #[test]
@@ -153,7 +157,7 @@ fn different_servers_are_different_nodes() {
 fn drift_factor_out_of_range_is_rejected() {
     for factor in [-0.01, -1.0, 1.0, 1.5, 1e300, f64::NAN, f64::INFINITY, f64::NEG_INFINITY] {
         let drift = ClockDrift::new(factor, Duration::ZERO);
-        let message = refusal(single().clock_drift(drift));
+        let message = config_error(single().clock_drift(drift));
         assert!(message.contains("drift"), "{factor}: {message}");
     }
 }
@@ -168,20 +172,20 @@ fn drift_factor_in_range_is_accepted() {
 #[test]
 fn huge_drift_floor_is_rejected_without_panic() {
     for floor in [secs(30), secs(31), Duration::MAX] {
-        let message = refusal(single().clock_drift(ClockDrift::new(0.0, floor)));
+        let message = config_error(single().clock_drift(ClockDrift::new(0.0, floor)));
         assert!(message.contains("drift"), "{floor:?}: {message}");
     }
 }
 
 #[test]
 fn zero_node_timeout_is_rejected() {
-    let message = refusal(single().node_timeout(Duration::ZERO));
+    let message = config_error(single().node_timeout(Duration::ZERO));
     assert!(message.contains("node timeout"), "{message}");
 }
 
 #[test]
 fn zero_release_timeout_is_rejected() {
-    let message = refusal(single().release_timeout(Duration::ZERO));
+    let message = config_error(single().release_timeout(Duration::ZERO));
     assert!(message.contains("release timeout"), "{message}");
 }
 
@@ -198,7 +202,7 @@ fn fencing_retention_out_of_range_is_rejected() {
     for retention in
         [Duration::ZERO, secs(59), 30 * day + Duration::from_nanos(1), 31 * day, Duration::MAX]
     {
-        let message = refusal(single().fencing_retention(retention));
+        let message = config_error(single().fencing_retention(retention));
         assert!(message.contains("`fencing_retention`"), "{message}");
     }
 }
@@ -214,15 +218,15 @@ fn fencing_retention_in_range_is_accepted() {
 #[test]
 fn default_ttl_out_of_range_is_rejected() {
     for ttl in out_of_range() {
-        let message = refusal(single().ttl(ttl).clock_drift(no_drift()));
+        let message = config_error(single().ttl(ttl).clock_drift(no_drift()));
         assert!(message.contains("TTL"), "{ttl:?}: {message}");
     }
 }
 
 #[test]
 fn default_ttl_not_exceeding_drift_is_rejected() {
-    for (ttl, drift) in eaten_up() {
-        let message = refusal(single().ttl(ttl).clock_drift(drift));
+    for (ttl, drift) in ttls_within_drift() {
+        let message = config_error(single().ttl(ttl).clock_drift(drift));
         assert!(message.contains("TTL") && message.contains("drift"), "{ttl:?}: {message}");
     }
 }
@@ -246,18 +250,20 @@ fn invalid_url_is_rejected() {
     for url in BAD_URLS {
         let error = Node::open(url).unwrap_err();
         assert!(error.is_config() && error.to_string().contains("URL"), "{url}: {error}");
-        refusal(LockManager::single(*url));
-        refusal(quorum(&["redis://a:7001", url, "redis://c:7001"]));
-        let hearing = Node::in_memory().with_notices(url);
-        assert!(hearing.unwrap_err().is_config(), "{url}");
+        config_error(LockManager::single(*url));
+        config_error(quorum(&["redis://a:7001", url, "redis://c:7001"]));
+        let with_notices = Node::in_memory().with_notices(url);
+        assert!(with_notices.unwrap_err().is_config(), "{url}");
     }
 }
 
 #[test]
 fn invalid_url_error_gives_position_in_quorum() {
-    let of = |url| refusal(quorum(&["redis://a:7001", url, "redis://c:7001"]));
-    assert!(of("redis://b:7001?ssl=true").starts_with("node 2 of 3: the URL of node b:7001 "));
-    let hint = of("localhost:6379");
+    let build_with = |url| config_error(quorum(&["redis://a:7001", url, "redis://c:7001"]));
+    assert!(
+        build_with("redis://b:7001?ssl=true").starts_with("node 2 of 3: the URL of node b:7001 ")
+    );
+    let hint = build_with("localhost:6379");
     assert!(hint.starts_with("node 2 of 3: "), "{hint}");
     assert!(hint.contains("write redis://localhost:6379"), "{hint}");
 }
@@ -278,10 +284,10 @@ fn node_name_contains_only_address() {
 #[test]
 fn invalid_url_error_does_not_leak_password() {
     for url in BAD_URLS {
-        let said = all_error_text(&Node::open(url).unwrap_err());
-        assert!(!said.contains("hunter2"), "{url}: {said}");
-        let said = format!("{:?}", LockManager::single(*url));
-        assert!(!said.contains("hunter2"), "{url}: {said}");
+        let text = all_error_text(&Node::open(url).unwrap_err());
+        assert!(!text.contains("hunter2"), "{url}: {text}");
+        let text = format!("{:?}", LockManager::single(*url));
+        assert!(!text.contains("hunter2"), "{url}: {text}");
     }
 }
 
@@ -289,7 +295,7 @@ fn invalid_url_error_does_not_leak_password() {
 #[test]
 fn tls_url_without_tls_feature_is_rejected() {
     for url in ["rediss://a", "rediss://ann:hunter2@a:7001/1", "valkeys://ann:hunter2@a"] {
-        let message = refusal(LockManager::single(url));
+        let message = config_error(LockManager::single(url));
         assert!(message.contains("TLS") && !message.contains("hunter2"), "{message}");
     }
 }
@@ -306,13 +312,13 @@ fn every_documented_url_form_is_accepted() {
 fn debug_output_of_nodes_and_managers_hides_credentials() {
     for url in SECRET_URLS {
         let node = Node::open(url).unwrap();
-        assert_secret(&node);
-        assert_secret(&node.clone().with_notices(url).unwrap());
-        assert_secret(&Node::from(pool(url)));
+        assert_no_credentials(&node);
+        assert_no_credentials(&node.clone().with_notices(url).unwrap());
+        assert_no_credentials(&Node::from(pool(url)));
         let builder = LockManager::single(*url);
-        assert_secret(&builder);
-        assert_secret(&builder.build().unwrap());
-        assert_secret(&LockManager::quorum([pool(url)]));
+        assert_no_credentials(&builder);
+        assert_no_credentials(&builder.build().unwrap());
+        assert_no_credentials(&LockManager::quorum([pool(url)]));
         assert!(!node.name().contains("hunter2") && !node.name().contains("ann"));
     }
 }
@@ -320,8 +326,8 @@ fn debug_output_of_nodes_and_managers_hides_credentials() {
 #[test]
 fn config_error_hides_credentials() {
     let twice = quorum(&["redis://ann:hunter2@a:7001", "redis://ann:hunter2@a:7001"]);
-    let said = all_error_text(&twice.build().unwrap_err());
-    assert!(said.contains("a:7001") && !said.contains("hunter2") && !said.contains("ann"));
+    let text = all_error_text(&twice.build().unwrap_err());
+    assert!(text.contains("a:7001") && !text.contains("hunter2") && !text.contains("ann"));
 }
 
 #[tokio::test]
@@ -329,13 +335,13 @@ async fn output_after_successful_auth_hides_credentials() {
     let server = Server::start();
     let url = server.create_user("ann", "hunter2", &["~*", "&*", "+@all"]);
     let manager = LockManager::single(url).node_timeout(secs(10)).build().unwrap();
-    assert_secret(&manager.lock("k"));
+    assert_no_credentials(&manager.lock("k"));
     let guard = manager.lock("k").acquire().await.unwrap();
-    assert_secret(&guard);
-    assert_secret(&guard.lost());
-    assert_secret(&manager.inspect("k").await.unwrap());
-    assert_secret(&manager.ping().await);
-    assert_secret(&manager);
+    assert_no_credentials(&guard);
+    assert_no_credentials(&guard.lost());
+    assert_no_credentials(&manager.inspect("k").await.unwrap());
+    assert_no_credentials(&manager.ping().await);
+    assert_no_credentials(&manager);
     let held = manager.lock("k").try_acquire().await.unwrap_err();
     assert!(!all_error_text(&held).contains("hunter2"));
 }
@@ -347,8 +353,8 @@ async fn lock_is_stored_in_database_from_url() {
         let url = url.replace("{}", &server.name());
         let manager = LockManager::single(url).node_timeout(secs(10)).build().unwrap();
         let guard = manager.lock("k").try_acquire().await.unwrap();
-        let look = "redis.call('SELECT', ARGV[1]) return redis.call('EXISTS', 'k')";
-        assert_eq!(server.command(&["EVAL", look, "0", database]), Value::Int(1), "{database}");
+        let script = "redis.call('SELECT', ARGV[1]) return redis.call('EXISTS', 'k')";
+        assert_eq!(server.command(&["EVAL", script, "0", database]), Value::Int(1), "{database}");
         guard.release().await.unwrap();
     }
 }
@@ -368,8 +374,8 @@ async fn output_after_failed_connect_or_auth_hides_credentials() {
             let error = manager.lock("k").try_acquire().await.unwrap_err();
             assert!(error.is_unavailable(), "{error:?}");
             assert!(!all_error_text(&error).contains("hunter2"), "{error:?}");
-            assert_secret(&manager.ping().await);
-            assert_secret(&manager);
+            assert_no_credentials(&manager.ping().await);
+            assert_no_credentials(&manager);
         }
     }
 }
@@ -377,14 +383,14 @@ async fn output_after_failed_connect_or_auth_hides_credentials() {
 async fn request_ttl_out_of_range_is_rejected(fixture: Fixture) {
     let manager = fixture.builder().clock_drift(no_drift()).build().unwrap();
     for ttl in out_of_range() {
-        assert_refused_unsent(&fixture, "TTL", || manager.lock("k").ttl(ttl)).await;
+        assert_rejected_unsent(&fixture, "TTL", || manager.lock("k").ttl(ttl)).await;
     }
 }
 
 async fn request_ttl_not_exceeding_drift_is_rejected(fixture: Fixture) {
-    for (ttl, drift) in eaten_up() {
+    for (ttl, drift) in ttls_within_drift() {
         let manager = fixture.builder().ttl(secs(3600)).clock_drift(drift).build().unwrap();
-        assert_refused_unsent(&fixture, "drift", || manager.lock("k").ttl(ttl)).await;
+        assert_rejected_unsent(&fixture, "drift", || manager.lock("k").ttl(ttl)).await;
     }
 }
 
@@ -392,7 +398,7 @@ async fn renewal_interval_out_of_range_is_rejected(fixture: Fixture) {
     let manager = fixture.manager();
     for interval in [Duration::ZERO, secs(10), Duration::MAX] {
         let request = || manager.lock("k").ttl(secs(10)).auto_renew_every(interval);
-        assert_refused_unsent(&fixture, "interval", request).await;
+        assert_rejected_unsent(&fixture, "interval", request).await;
         let set = || manager.lock_all(["k", "l"]).ttl(secs(10)).auto_renew_every(interval);
         for refused in [set().acquire().await, set().try_acquire().await] {
             assert!(refused.unwrap_err().to_string().contains("interval"), "{interval:?}");
@@ -426,7 +432,7 @@ async fn chosen_owner_on_unfenced_lock_is_rejected(fixture: Fixture) {
         unfenced.lock("k").owner(owner.clone()),
     ] {
         for word in ["unfenced", "owner token"] {
-            assert_refused_unsent(&fixture, word, || request.clone()).await;
+            assert_rejected_unsent(&fixture, word, || request.clone()).await;
         }
     }
     let set = || unfenced.lock_all(["k", "l"]).owner(owner.clone());
@@ -484,16 +490,16 @@ async fn lock_with_max_ttl_can_be_acquired(fixture: Fixture) {
 }
 
 /// Asserts that every way to run the request fails with a config error that contains `word`, and that nothing is sent.
-async fn assert_refused_unsent(fixture: &Fixture, word: &str, request: impl Fn() -> LockRequest) {
+async fn assert_rejected_unsent(fixture: &Fixture, word: &str, request: impl Fn() -> LockRequest) {
     fixture.servers().iter().for_each(Server::reset_calls);
-    let ends = [
+    let errors = [
         request().acquire().await.unwrap_err(),
         request().await.unwrap_err(),
         request().try_acquire().await.unwrap_err(),
         request().acquire_or_extend().await.unwrap_err(),
         request().run(async |_| ()).await.unwrap_err(),
     ];
-    for error in ends {
+    for error in errors {
         assert!(matches!(error, Error::Config { .. }) && error.is_config(), "{error:?}");
         assert!(error.to_string().contains(word), "{error}");
     }
@@ -508,7 +514,7 @@ fn assert_unsent(fixture: &Fixture) {
 }
 
 /// Builds the manager, which needs no runtime, and returns the message of the expected `Error::Config`.
-fn refusal(builder: LockManagerBuilder) -> String {
+fn config_error(builder: LockManagerBuilder) -> String {
     match builder.build() {
         Err(Error::Config { message, .. }) => message,
         other => panic!("{other:?}"),
@@ -537,7 +543,7 @@ fn out_of_range() -> [Duration; 6] {
 }
 
 /// Pairs of a TTL and a drift that leaves no validity.
-fn eaten_up() -> [(Duration, ClockDrift); 5] {
+fn ttls_within_drift() -> [(Duration, ClockDrift); 5] {
     [
         (millis(1), ClockDrift::default()),
         (millis(2), ClockDrift::default()),
@@ -547,9 +553,9 @@ fn eaten_up() -> [(Duration, ClockDrift); 5] {
     ]
 }
 
-fn assert_secret(shown: &impl std::fmt::Debug) {
-    let said = format!("{shown:?}{shown:#?}");
-    assert!(!said.contains("hunter2") && !said.contains("ann"), "{said}");
+fn assert_no_credentials(shown: &impl std::fmt::Debug) {
+    let text = format!("{shown:?}{shown:#?}");
+    assert!(!text.contains("hunter2") && !text.contains("ann"), "{text}");
 }
 
 const BAD_URLS: &[&str] = &[

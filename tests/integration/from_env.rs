@@ -12,8 +12,8 @@ use crate::support::{Server, Trace, with_timeout};
 /// Runs the service with `variables`, and returns the result line of its acquire of `k`. The lock is left in Redis.
 async fn service(variables: &[(&str, &str)]) -> String {
     let output = service_output(variables).await;
-    let (_, said) = output.split_once("said: ").unwrap_or_else(|| panic!("{output}"));
-    said.lines().next().unwrap().to_owned()
+    let (_, result) = output.split_once("said: ").unwrap_or_else(|| panic!("{output}"));
+    result.lines().next().unwrap().to_owned()
 }
 
 /// The service's whole output, including its warnings.
@@ -110,7 +110,7 @@ async fn short_quarantine_lowers_default_ttl() {
 
 #[tokio::test]
 async fn invalid_value_error_names_variable_and_hides_secrets() {
-    for (name, value, words) in [
+    for (name, value, expected) in [
         ("REDLATCH_NODES", "", "is not set"),
         ("REDLATCH_NODES", "redis://a,redis://b?ssl=hunter2", "node 2 of 2"),
         ("REDLATCH_NODES", "\"redis://a\",\"redis://:hunter2@b\"", "quotes"),
@@ -132,9 +132,9 @@ async fn invalid_value_error_names_variable_and_hides_secrets() {
             if TLS { "REDLATCH_TLS_CERT" } else { "tls-rustls" },
         ),
     ] {
-        let said = service(&[("REDLATCH_NODES", "redis://127.0.0.1:1"), (name, value)]).await;
-        assert!(said.contains(name) && said.contains(words), "{name}={value}: {said}");
-        assert!(!said.contains("hunter2"), "{said}");
+        let result = service(&[("REDLATCH_NODES", "redis://127.0.0.1:1"), (name, value)]).await;
+        assert!(result.contains(name) && result.contains(expected), "{name}={value}: {result}");
+        assert!(!result.contains("hunter2"), "{result}");
     }
 }
 
@@ -152,8 +152,8 @@ async fn tls_certificates_are_read_from_files() {
     let key = ("REDLATCH_TLS_KEY", &*certificate.key);
     assert_eq!(service(&[nodes, timeout, ca, cert, key]).await, "locked for 30s");
     let plain = ("REDLATCH_NODES", "redis://127.0.0.1:1");
-    let said = service(&[plain, ca]).await;
-    assert!(said.contains("REDLATCH_TLS_CA") && said.contains("rediss://"), "{said}");
+    let result = service(&[plain, ca]).await;
+    assert!(result.contains("REDLATCH_TLS_CA") && result.contains("rediss://"), "{result}");
 }
 
 const TLS: bool = cfg!(feature = "tls-rustls");
@@ -173,8 +173,8 @@ fn node_list_parses_several_urls() {
     if cfg!(feature = "cluster") {
         assert_eq!(names("redis-cluster://a,b"), ["a:6379,b:6379"]);
     }
-    let said = Node::list("redis://a 'redis://b'").unwrap_err().to_string();
-    assert!(said.contains("node 2 of 2") && said.contains("quotes"), "{said}");
+    let result = Node::list("redis://a 'redis://b'").unwrap_err().to_string();
+    assert!(result.contains("node 2 of 2") && result.contains("quotes"), "{result}");
     assert!(LockManager::quorum(Node::list("redis://a").unwrap()).build().is_ok());
 }
 

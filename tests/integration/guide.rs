@@ -31,14 +31,14 @@ fn every_link_between_chapters_works_in_rustdoc() {
         assert!(!text.contains(".md)"), "{}: define links at the end", page.display());
         let definitions = text.lines().filter_map(|line| line.strip_prefix('[')?.split_once("]: "));
         for (label, target) in definitions.filter(|(_, target)| !target.starts_with("images/")) {
-            let there = match target.split_once(".md") {
+            let rustdoc_target = match target.split_once(".md") {
                 _ if target.starts_with("https:") => continue,
                 Some((chapter, anchor)) if !chapter.contains(['/', 'A']) => {
                     format!("crate::guide::{}{anchor}\\n", chapter.replace('-', "_"))
                 }
                 _ => "https:".to_owned(),
             };
-            let link = format!("[{label}]: {there}");
+            let link = format!("[{label}]: {rustdoc_target}");
             assert!(code.contains(&link), "{}: guide.rs lacks {link}", page.display());
             count += 1;
         }
@@ -86,15 +86,15 @@ fn every_span_and_event_has_documented_target() {
 fn every_image_is_inlined_in_rustdoc() {
     let images = root().join("docs/images");
     let files = fs::read_dir(&images).unwrap().map(|entry| entry.unwrap().path());
-    let mut pictures: Vec<_> = files.filter(|file| file.extension().unwrap() == "svg").collect();
-    pictures.sort();
-    let inline: String = pictures.iter().map(|picture| inline(picture)).collect();
+    let mut svgs: Vec<_> = files.filter(|file| file.extension().unwrap() == "svg").collect();
+    svgs.sort();
+    let inline: String = svgs.iter().map(|picture| inline(picture)).collect();
     let file = images.join("inline.md");
     if env::var_os("REDLATCH_UPDATE").is_some() {
         fs::write(&file, &inline).unwrap();
     }
     assert!(read(&file) == inline, "run it with REDLATCH_UPDATE=1 to write {}", file.display());
-    assert!(pictures.len() > 2);
+    assert!(svgs.len() > 2);
 }
 
 /// Returns the link definition `[name]: data:..`, with every byte percent-encoded that is not safe in a link.
@@ -112,9 +112,9 @@ fn inline(picture: &Path) -> String {
 /// Extracts a search phrase from each error and log message in `code`: the first three words of its longest part
 /// between placeholders.
 fn messages(code: &str) -> Vec<String> {
-    let marks = ["#[error(", "tracing::", "Error::config(", "Fault::new("];
+    let markers = ["#[error(", "tracing::", "Error::config(", "Fault::new("];
     let code = code.split("mod tests").next().unwrap_or_default();
-    let calls = marks.iter().flat_map(|mark| code.split(mark).skip(1));
+    let calls = markers.iter().flat_map(|mark| code.split(mark).skip(1));
     let texts = calls.filter_map(|call| {
         let (before, text) = call.split_once('"')?;
         // The call has no string literal of its own, and this one belongs to later code.

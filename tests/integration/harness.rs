@@ -76,13 +76,13 @@ fn proxy_drop_replies_still_forwards_requests() {
 
 #[tokio::test]
 async fn eventually_waits_for_condition() {
-    let mut looks = 0;
+    let mut polls = 0;
     eventually("the third poll", async || {
-        looks += 1;
-        looks == 3
+        polls += 1;
+        polls == 3
     })
     .await;
-    assert_eq!(looks, 3);
+    assert_eq!(polls, 3);
 }
 
 #[tokio::test]

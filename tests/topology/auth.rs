@@ -14,11 +14,11 @@ use crate::support::{MAX_WAIT, Server, eventually, millis, secs, with_timeout};
 #[tokio::test]
 async fn cluster_survives_password_rotation() {
     let cluster = Cluster::with_masters(3);
-    let password = Password::of("one", &cluster.servers);
-    let manager = LockManager::single(password.asked_by(cluster.node()));
+    let password = Password::new("one", &cluster.servers);
+    let manager = LockManager::single(password.attach_to(cluster.node()));
     let manager = manager.node_timeout(secs(10)).build().unwrap();
-    for word in ["one", "two", "three"] {
-        password.becomes(word, &cluster.servers);
+    for secret in ["one", "two", "three"] {
+        password.rotate(secret, &cluster.servers);
         for key in cluster.keys() {
             with_timeout(manager.lock(key).acquire()).await.unwrap().release().await.unwrap();
         }
@@ -28,13 +28,13 @@ async fn cluster_survives_password_rotation() {
 #[tokio::test]
 async fn sentinel_failover_uses_rotated_password() {
     let fixture = Sentinels::start();
-    let password = Password::of("one", &fixture.servers);
-    let manager = LockManager::single(password.asked_by(fixture.node()));
+    let password = Password::new("one", &fixture.servers);
+    let manager = LockManager::single(password.attach_to(fixture.node()));
     let manager = manager.node_timeout(secs(2)).outage_patience(MAX_WAIT).build().unwrap();
     with_timeout(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
-    password.becomes("two", &fixture.servers);
+    password.rotate("two", &fixture.servers);
     with_timeout(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
-    password.becomes("three", &fixture.servers);
+    password.rotate("three", &fixture.servers);
     fixture.servers[0].kill();
     let guard = with_timeout(manager.lock("k").acquire()).await.unwrap();
     // Sentinel closes all client connections of a server whose role it changes.
@@ -49,12 +49,12 @@ async fn sentinel_failover_uses_rotated_password() {
 #[tokio::test]
 async fn unresponsive_master_does_not_block_connect_with_credentials_provider() {
     let cluster = Cluster::with_masters(3);
-    let password = Password::of("one", &cluster.servers);
-    let silent = &cluster.servers[2];
+    let password = Password::new("one", &cluster.servers);
+    let paused = &cluster.servers[2];
     let keys = cluster.keys();
-    let key = keys.iter().find(|key| cluster.master_for(key).port() != silent.port()).unwrap();
-    silent.pause();
-    let manager = LockManager::single(password.asked_by(cluster.node())).node_timeout(millis(500));
+    let key = keys.iter().find(|key| cluster.master_for(key).port() != paused.port()).unwrap();
+    paused.pause();
+    let manager = LockManager::single(password.attach_to(cluster.node())).node_timeout(millis(500));
     let manager = manager.outage_patience(MAX_WAIT).build().unwrap();
     with_timeout(manager.lock(key).acquire()).await.unwrap().release().await.unwrap();
 }
@@ -63,7 +63,7 @@ async fn unresponsive_master_does_not_block_connect_with_credentials_provider() 
 #[tokio::test]
 async fn reconnect_succeeds_with_slow_credentials_provider() {
     let cluster = Cluster::with_masters(3);
-    Password::of("one", &cluster.servers);
+    Password::new("one", &cluster.servers);
     let slow = async || {
         sleep(millis(1_500)).await;
         Ok::<_, io::Error>(Credentials::new("ann", "one"))
@@ -71,44 +71,45 @@ async fn reconnect_succeeds_with_slow_credentials_provider() {
     let manager = LockManager::single(cluster.node().with_credentials(slow));
     let manager = manager.node_timeout(millis(500)).build().unwrap();
     let keys = cluster.keys();
-    let [key, other] = [0, 1].map(|at| {
-        let is_there = |key: &&String| cluster.master_for(key).port() == cluster.servers[at].port();
-        keys.iter().find(is_there).unwrap()
+    let [key, other] = [0, 1].map(|index| {
+        let is_on_server =
+            |key: &&String| cluster.master_for(key).port() == cluster.servers[index].port();
+        keys.iter().find(is_on_server).unwrap()
     });
     eventually("acquire succeeds", async || manager.lock(key).try_acquire().await.is_ok()).await;
     cluster.servers[0].command(&["CLIENT", "KILL", "USER", "ann"]);
     // The other servers stay reachable throughout.
-    let again = async || {
+    let acquires_again = async || {
         drop(manager.lock(other).try_acquire().await);
         manager.lock(key).try_acquire().await.is_ok()
     };
-    eventually("acquire succeeds again", again).await;
+    eventually("acquire succeeds again", acquires_again).await;
 }
 
 /// The password of the user `ann`.
 struct Password(Arc<Mutex<&'static str>>);
 
 impl Password {
-    fn of(word: &'static str, servers: &[Server]) -> Self {
-        let password = Self(Arc::new(Mutex::new(word)));
-        password.becomes(word, servers);
+    fn new(secret: &'static str, servers: &[Server]) -> Self {
+        let password = Self(Arc::new(Mutex::new(secret)));
+        password.rotate(secret, servers);
         password
     }
 
     /// Changes the password on all servers, and closes the user's existing connections.
-    fn becomes(&self, word: &'static str, servers: &[Server]) {
-        *self.0.lock().unwrap() = word;
+    fn rotate(&self, secret: &'static str, servers: &[Server]) {
+        *self.0.lock().unwrap() = secret;
         for server in servers {
-            server.create_user("ann", word, &["~*", "&*", "+@all"]);
+            server.create_user("ann", secret, &["~*", "&*", "+@all"]);
             server.command(&["CLIENT", "KILL", "USER", "ann"]);
         }
     }
 
-    fn asked_by(&self, node: Node) -> Node {
+    fn attach_to(&self, node: Node) -> Node {
         let password = self.0.clone();
         node.with_credentials(move || {
-            let word = *password.lock().unwrap();
-            async move { Ok::<_, io::Error>(Credentials::new("ann", word)) }
+            let secret = *password.lock().unwrap();
+            async move { Ok::<_, io::Error>(Credentials::new("ann", secret)) }
         })
     }
 }

@@ -15,8 +15,9 @@ use crate::support::{
 async fn lock_lifecycle_works_across_slots() {
     let cluster = Cluster::with_masters(3);
     let manager = cluster.manager();
-    let odd = ["{a}b", "a{b", "{", "}{a}", "{{a}}", "{a}{b}", "a{b{c}", "é{ü}", "{x}}", " "];
-    let keys = cluster.keys().into_iter().chain(odd.map(str::to_owned));
+    let unusual_keys =
+        ["{a}b", "a{b", "{", "}{a}", "{{a}}", "{a}{b}", "a{b{c}", "é{ü}", "{x}}", " "];
+    let keys = cluster.keys().into_iter().chain(unusual_keys.map(str::to_owned));
     let mut ports = BTreeSet::new();
     for key in keys {
         let guard = with_timeout(manager.lock(&key).ttl(secs(60)).acquire()).await.unwrap();
@@ -94,9 +95,9 @@ async fn cross_slot_key_is_rejected_before_sending() {
         assert!(with_timeout(manager.inspect(key)).await.unwrap_err().is_config());
     }
     for monitor in monitors {
-        let said = monitor.commands();
-        let is_ours = |line: &&String| line.to_ascii_lowercase().contains("eval");
-        assert_eq!(said.iter().find(is_ours), None);
+        let commands = monitor.commands();
+        let is_script_call = |line: &&String| line.to_ascii_lowercase().contains("eval");
+        assert_eq!(commands.iter().find(is_script_call), None);
     }
 }
 
@@ -153,13 +154,13 @@ async fn extend_and_release_work_after_slot_migration() {
     let cluster = Cluster::with_masters(3);
     let manager = cluster.manager();
     let guard = with_timeout(manager.lock("k").ttl(secs(60)).acquire()).await.unwrap();
-    let moving = cluster.start_migration("k");
-    moving.migrate_all_keys();
-    moving.finish();
+    let migration = cluster.start_migration("k");
+    migration.migrate_all_keys();
+    migration.finish();
     with_timeout(guard.extend(secs(600))).await.unwrap();
-    assert!(moving.to().pttl("k").unwrap() > secs(60));
+    assert!(migration.to().pttl("k").unwrap() > secs(60));
     with_timeout(guard.release()).await.unwrap();
-    assert_eq!(moving.to().get("k"), None);
+    assert_eq!(migration.to().get("k"), None);
 }
 
 #[tokio::test]
@@ -167,13 +168,13 @@ async fn extend_and_release_work_during_slot_migration() {
     let cluster = Cluster::with_masters(3);
     let manager = cluster.manager();
     let guard = with_timeout(manager.lock("k").ttl(secs(60)).acquire()).await.unwrap();
-    let moving = cluster.start_migration("k");
+    let migration = cluster.start_migration("k");
     with_timeout(guard.extend(secs(300))).await.unwrap();
-    moving.migrate_all_keys();
+    migration.migrate_all_keys();
     with_timeout(guard.extend(secs(600))).await.unwrap();
     with_timeout(guard.release()).await.unwrap();
-    moving.finish();
-    assert_eq!(moving.to().get("k"), None);
+    migration.finish();
+    assert_eq!(migration.to().get("k"), None);
     with_timeout(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
 }
 
@@ -182,9 +183,9 @@ async fn drop_releases_lock_after_slot_migration() {
     let cluster = Cluster::with_masters(3);
     let manager = cluster.manager();
     let guard = with_timeout(manager.lock("k").ttl(secs(600)).acquire()).await.unwrap();
-    let moving = cluster.start_migration("k");
-    moving.migrate_all_keys();
-    moving.finish();
+    let migration = cluster.start_migration("k");
+    migration.migrate_all_keys();
+    migration.finish();
     drop(guard);
     eventually("the lock is released", async || cluster.lock_keys().is_empty()).await;
 }
@@ -228,19 +229,20 @@ async fn manager_recovers_after_master_restart() {
 #[tokio::test]
 async fn unresponsive_master_affects_only_its_own_slots() {
     let cluster = Cluster::with_masters(3);
-    for silent in [0, 2] {
+    for paused in [0, 2] {
         let manager = cluster.builder().node_timeout(millis(500)).build().unwrap();
-        let silent = &cluster.servers[silent];
+        let paused = &cluster.servers[paused];
         let keys = cluster.keys();
-        let is_silent = |key: &&String| cluster.master_for(key).port() == silent.port();
-        let sick = keys.iter().find(is_silent).unwrap();
-        let healthy = keys.iter().find(|key| !is_silent(key)).unwrap();
-        for key in [sick, healthy] {
+        let is_on_paused = |key: &&String| cluster.master_for(key).port() == paused.port();
+        let affected = keys.iter().find(is_on_paused).unwrap();
+        let healthy = keys.iter().find(|key| !is_on_paused(key)).unwrap();
+        for key in [affected, healthy] {
             with_timeout(manager.lock(key).acquire()).await.unwrap().release().await.unwrap();
         }
-        silent.pause();
+        paused.pause();
         for _ in 0..2 {
-            let error = with_timeout(manager.lock(sick).ttl(secs(3)).acquire()).await.unwrap_err();
+            let error =
+                with_timeout(manager.lock(affected).ttl(secs(3)).acquire()).await.unwrap_err();
             assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
             // redis-rs may resend an acquire after its release. The short TTL then frees the key.
             eventually("the other servers are reachable again", async || {
@@ -248,9 +250,9 @@ async fn unresponsive_master_affects_only_its_own_slots() {
             })
             .await;
         }
-        silent.resume();
+        paused.resume();
         eventually("acquire succeeds again", async || {
-            with_timeout(manager.lock(sick).ttl(secs(3)).try_acquire()).await.is_ok()
+            with_timeout(manager.lock(affected).ttl(secs(3)).try_acquire()).await.is_ok()
         })
         .await;
     }
@@ -272,39 +274,39 @@ async fn extend_survives_killed_connections() {
 }
 
 /// Starts a one-server cluster that all clients reach through a proxy.
-fn behind_a_proxy() -> (Cluster, Proxy, LockManager) {
+fn cluster_behind_proxy() -> (Cluster, Proxy, LockManager) {
     // The port must be announced at startup. Redis 6 does not apply it later, and clients would bypass the proxy.
     let listener = Proxy::bind();
     let cluster = Cluster::with_announced_port(listener.local_addr().unwrap().port());
     let proxy = Proxy::with_listener(listener, &cluster.servers[0]);
     let builder = LockManager::single(pool(vec![proxy.url()]));
-    let patience = secs(10);
-    let manager = builder.node_timeout(patience).release_timeout(patience).build().unwrap();
+    let timeout = secs(10);
+    let manager = builder.node_timeout(timeout).release_timeout(timeout).build().unwrap();
     (cluster, proxy, manager)
 }
 
 /// Runs `work`, dropping its first reply and closing the connection. Later replies get through.
-async fn with_a_lost_reply<T>(server: &Server, proxy: &Proxy, work: impl Future<Output = T>) -> T {
+async fn with_lost_reply<T>(server: &Server, proxy: &Proxy, work: impl Future<Output = T>) -> T {
     let scripts = server.script_calls();
     proxy.drop_replies();
-    let accident = async {
+    let fault = async {
         eventually("the server has run the script", async || server.script_calls() > scripts).await;
         proxy.heal();
         proxy.disconnect_all();
     };
-    with_timeout(async { tokio::join!(work, accident).0 }).await
+    with_timeout(async { tokio::join!(work, fault).0 }).await
 }
 
 #[tokio::test]
 async fn resent_release_succeeds() {
-    let (cluster, proxy, manager) = behind_a_proxy();
+    let (cluster, proxy, manager) = cluster_behind_proxy();
     let server = &cluster.servers[0];
     // Loads the scripts into the server's cache.
     with_timeout(manager.lock("other").acquire()).await.unwrap().release().await.unwrap();
     let guard = with_timeout(manager.lock("k").acquire()).await.unwrap();
     let token = guard.fencing_token();
     let before = server.script_calls();
-    with_a_lost_reply(server, &proxy, guard.release()).await.unwrap();
+    with_lost_reply(server, &proxy, guard.release()).await.unwrap();
     assert!(server.script_calls() >= before + 2, "the release was sent twice");
     let next = with_timeout(manager.lock("k").acquire()).await.unwrap();
     assert!(next.fencing_token() > token);
@@ -312,11 +314,11 @@ async fn resent_release_succeeds() {
 
 #[tokio::test]
 async fn resent_acquire_grants_once() {
-    let (cluster, proxy, manager) = behind_a_proxy();
+    let (cluster, proxy, manager) = cluster_behind_proxy();
     let server = &cluster.servers[0];
     with_timeout(manager.lock("other").acquire()).await.unwrap().release().await.unwrap();
     let request = manager.lock("k").ttl(secs(600)).acquire();
-    let guard = with_a_lost_reply(server, &proxy, request).await.unwrap();
+    let guard = with_lost_reply(server, &proxy, request).await.unwrap();
     assert_eq!(cluster.get("k").as_deref(), Some(guard.owner_token().as_str()));
     assert_eq!(server.counter("{k}:fence"), Some(guard.fencing_token().get()));
     with_timeout(guard.release()).await.unwrap();
@@ -325,25 +327,25 @@ async fn resent_acquire_grants_once() {
 
 #[tokio::test]
 async fn resent_acquire_with_chosen_owner_grants_once() {
-    let (cluster, proxy, manager) = behind_a_proxy();
+    let (cluster, proxy, manager) = cluster_behind_proxy();
     let server = &cluster.servers[0];
     with_timeout(manager.lock("other").acquire()).await.unwrap().release().await.unwrap();
     let owner = OwnerToken::new("ann").unwrap();
     let request = manager.lock("k").owner(owner.clone()).ttl(secs(600)).acquire();
-    let guard = with_a_lost_reply(server, &proxy, request).await.unwrap();
+    let guard = with_lost_reply(server, &proxy, request).await.unwrap();
     assert_eq!(server.counter("{k}:fence"), Some(guard.fencing_token().get()));
-    with_a_lost_reply(server, &proxy, guard.release()).await.unwrap();
+    with_lost_reply(server, &proxy, guard.release()).await.unwrap();
     assert_eq!(cluster.get("k"), None);
 }
 
 #[tokio::test]
 async fn resent_release_of_deleted_lock_reports_not_held() {
-    let (cluster, proxy, manager) = behind_a_proxy();
+    let (cluster, proxy, manager) = cluster_behind_proxy();
     let server = &cluster.servers[0];
     with_timeout(manager.lock("other").acquire()).await.unwrap().release().await.unwrap();
     let guard = with_timeout(manager.lock("k").acquire()).await.unwrap();
     server.del("k");
-    let error = with_a_lost_reply(server, &proxy, guard.release()).await.unwrap_err();
+    let error = with_lost_reply(server, &proxy, guard.release()).await.unwrap_err();
     assert!(error.is_not_held(), "{error:?}");
 }
 
@@ -352,16 +354,16 @@ async fn release_notice_reaches_subscriber_on_any_server() {
     let cluster = Cluster::with_masters(3);
     for server in &cluster.servers {
         let node = Node::from(cluster.pool()).with_notices(server.url()).unwrap();
-        let patience = secs(10);
-        let manager = LockManager::single(node).node_timeout(patience).build().unwrap();
+        let timeout = secs(10);
+        let manager = LockManager::single(node).node_timeout(timeout).build().unwrap();
         let guard =
             with_timeout(cluster.manager().lock("k").ttl(secs(600)).acquire()).await.unwrap();
         // Only a notice can wake the waiter: limited retries disable polling, and the delay outlasts the test.
         let retry = Retry::jittered(secs(500), millis(0)).max_retries(5);
         let waiter = tokio::spawn(manager.lock("k").retry(retry).acquire());
         eventually("the waiter subscribes", async || {
-            let heard: Vec<Value> = server.query(&["PUBSUB", "CHANNELS", "{k}:released"]);
-            !heard.is_empty()
+            let channels: Vec<Value> = server.query(&["PUBSUB", "CHANNELS", "{k}:released"]);
+            !channels.is_empty()
         })
         .await;
         with_timeout(guard.release()).await.unwrap();
@@ -421,7 +423,7 @@ fn fence(key: &str) -> String {
 }
 
 fn has_tag(key: &str) -> bool {
-    let tag = key.split_once('{').and_then(|(_, behind)| behind.split_once('}'));
+    let tag = key.split_once('{').and_then(|(_, rest)| rest.split_once('}'));
     tag.is_some_and(|(tag, _)| !tag.is_empty())
 }
 
@@ -456,8 +458,8 @@ async fn list_and_preflight_report_cluster_down() {
         server.command(&["CONFIG", "SET", "cluster-require-full-coverage", "yes"]);
         server.command(&["CONFIG", "SET", "cluster-node-timeout", "500"]);
     }
-    let holds = cluster.master_for("k").port();
-    cluster.servers.iter().find(|server| server.port() != holds).unwrap().kill();
+    let owner_port = cluster.master_for("k").port();
+    cluster.servers.iter().find(|server| server.port() != owner_port).unwrap().kill();
     eventually("the cluster is down", async || {
         let info =
             cluster.servers.iter().filter_map(|server| server.try_query(&["CLUSTER", "INFO"]).ok());
@@ -468,7 +470,7 @@ async fn list_and_preflight_report_cluster_down() {
     let error = with_timeout(manager.list("*", 100)).await.unwrap_err();
     assert!(error.is_unavailable(), "{error}");
     let preflight = with_timeout(manager.preflight()).await;
-    let found: Vec<&str> = preflight.findings().iter().map(redlatch::Finding::check).collect();
-    assert!(found.contains(&"no-answer"), "{preflight}");
+    let checks: Vec<&str> = preflight.findings().iter().map(redlatch::Finding::check).collect();
+    assert!(checks.contains(&"no-answer"), "{preflight}");
     guard.forget();
 }

@@ -6,7 +6,7 @@ use std::time::Instant;
 use redlatch::{LockManager, Node, Retry};
 
 use crate::cluster_fixture::Cluster;
-use crate::notices::is_listened_to;
+use crate::notices::has_subscriber;
 use crate::sentinel_fixture::{MASTER_NAME, Sentinels};
 use crate::support::{Proxy, Server, eventually, millis, secs, with_timeout};
 
@@ -15,18 +15,23 @@ use crate::support::{Proxy, Server, eventually, millis, secs, with_timeout};
 #[tokio::test]
 async fn connections_use_keepalive_and_close_with_manager() {
     let cluster = Cluster::with_masters(3);
-    let urls = cluster.servers.iter().map(as_ann);
+    let urls = cluster.servers.iter().map(create_ann);
     // One connection for each master, and a separate one for the waiter's release notices.
     let node = Node::cluster(urls).unwrap();
-    lives_and_ends(&cluster.servers, node, cluster.keys(), 4).await;
+    assert_keepalive_and_close(&cluster.servers, node, cluster.keys(), 4).await;
     let fixture = Sentinels::start();
     let urls = fixture.sentinels.iter().map(Server::url);
-    as_ann(&fixture.servers[0]);
+    create_ann(&fixture.servers[0]);
     let node = Node::sentinel(urls, MASTER_NAME).unwrap().with_password("ann", "right");
-    lives_and_ends(&fixture.servers[..1], node, vec!["k".to_owned()], 1).await;
+    assert_keepalive_and_close(&fixture.servers[..1], node, vec!["k".to_owned()], 1).await;
 }
 
-async fn lives_and_ends(servers: &[Server], node: Node, keys: Vec<String>, connections: usize) {
+async fn assert_keepalive_and_close(
+    servers: &[Server],
+    node: Node,
+    keys: Vec<String>,
+    connections: usize,
+) {
     let manager = LockManager::single(node).node_timeout(secs(10)).build().unwrap();
     for key in keys {
         with_timeout(manager.lock(key).acquire()).await.unwrap().release().await.unwrap();
@@ -34,11 +39,11 @@ async fn lives_and_ends(servers: &[Server], node: Node, keys: Vec<String>, conne
     let guard = with_timeout(manager.lock("k").ttl(secs(600)).acquire()).await.unwrap();
     let retry = Retry::jittered(secs(500), secs(0)).max_retries(5);
     let waiter = tokio::spawn(manager.lock("k").retry(retry).acquire());
-    eventually("the waiter subscribes", async || servers.iter().any(is_listened_to)).await;
+    eventually("the waiter subscribes", async || servers.iter().any(has_subscriber)).await;
     eventually("every connection has a keepalive probe due within 30 s", async || {
-        let probed = probed_connections();
+        let timers = keepalive_timers();
         let ours: Vec<u16> = servers.iter().flat_map(ports_of_ann).collect();
-        let is_soon = |port| probed.get(port).is_some_and(|due| *due <= 30.0);
+        let is_soon = |port| timers.get(port).is_some_and(|due| *due <= 30.0);
         ours.len() >= connections && ours.iter().all(is_soon)
     })
     .await;
@@ -53,16 +58,16 @@ async fn lives_and_ends(servers: &[Server], node: Node, keys: Vec<String>, conne
 }
 
 /// Maps the local port of each connection with a keepalive timer to the seconds until its next probe.
-fn probed_connections() -> BTreeMap<u16, f64> {
+fn keepalive_timers() -> BTreeMap<u16, f64> {
     let table = std::fs::read_to_string("/proc/self/net/tcp").unwrap();
-    let read = |line: &str| {
+    let parse_line = |line: &str| {
         let fields: Vec<&str> = line.split_whitespace().collect();
         let port = u16::from_str_radix(fields[1].split_once(':')?.1, 16).ok()?;
         // Timer type 02 is keepalive. Its value is in hundredths of a second.
         let due = u32::from_str_radix(fields[5].strip_prefix("02:")?, 16).ok()?;
         Some((port, f64::from(due) / 100.0))
     };
-    table.lines().skip(1).filter_map(read).collect()
+    table.lines().skip(1).filter_map(parse_line).collect()
 }
 
 /// The ports from which the user `ann` is connected.
@@ -75,7 +80,7 @@ fn ports_of_ann(server: &Server) -> Vec<u16> {
     clients.lines().filter(|client| client.contains("user=ann")).filter_map(port).collect()
 }
 
-fn as_ann(server: &Server) -> String {
+fn create_ann(server: &Server) -> String {
     server.create_user("ann", "right", &["~*", "&*", "+@all"])
 }
 
@@ -106,8 +111,8 @@ async fn error_names_unreachable_announced_address() {
     let cluster = Cluster::with_announced_port(port);
     let manager = LockManager::single(cluster.node()).node_timeout(secs(2)).build().unwrap();
     let error = with_timeout(manager.lock("k").try_acquire()).await.unwrap_err().to_string();
-    let told = format!("the cluster sends its clients to 127.0.0.1:{port}: ");
-    assert!(error.contains(&told) && error.contains("refused"), "{error}");
+    let expected = format!("the cluster sends its clients to 127.0.0.1:{port}: ");
+    assert!(error.contains(&expected) && error.contains("refused"), "{error}");
 }
 
 /// By default, redis-rs times out a connect after 1 s.
@@ -133,16 +138,19 @@ async fn tls_url_for_plaintext_cluster_is_diagnosed() {
 }
 
 /// Maximum connections per second that one waiter may open to a server.
-const MOST: f64 = 5.0;
+const MAX_CONNECTS_PER_SECOND: f64 = 5.0;
 
 /// Runs a waiter for a few seconds, and asserts that the rate of its connects to `server` is within the limit.
-async fn assert_rests(manager: &LockManager, key: &str, server: &Server) {
+async fn assert_connects_rate_limited(manager: &LockManager, key: &str, server: &Server) {
     let (waiter, before) = (tokio::spawn(manager.lock(key).acquire()), server.accepted());
-    let began = Instant::now();
+    let started = Instant::now();
     tokio::time::sleep(secs(4)).await;
     // Excludes the connection that reads the count.
-    let (came, took) = (server.accepted() - before - 1, began.elapsed());
-    assert!(came as f64 <= MOST * took.as_secs_f64(), "{came} connections in {took:?}");
+    let (connects, elapsed) = (server.accepted() - before - 1, started.elapsed());
+    assert!(
+        connects as f64 <= MAX_CONNECTS_PER_SECOND * elapsed.as_secs_f64(),
+        "{connects} connections in {elapsed:?}"
+    );
     assert!(!waiter.is_finished(), "the waiter is still waiting");
     waiter.abort();
 }
@@ -152,7 +160,7 @@ async fn reconnects_are_rate_limited_if_announced_address_is_unreachable() {
     let closed = Proxy::bind().local_addr().unwrap().port();
     let cluster = Cluster::with_announced_port(closed);
     let manager = LockManager::single(cluster.node()).outage_patience(secs(600)).build().unwrap();
-    assert_rests(&manager, "k", &cluster.servers[0]).await;
+    assert_connects_rate_limited(&manager, "k", &cluster.servers[0]).await;
 }
 
 #[tokio::test]
@@ -163,7 +171,7 @@ async fn reconnects_are_rate_limited_if_one_master_is_down() {
     let alive = cluster.servers.iter().find(|server| server.port() != dead.port()).unwrap();
     with_timeout(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
     dead.kill();
-    assert_rests(&manager, "k", alive).await;
+    assert_connects_rate_limited(&manager, "k", alive).await;
 }
 
 /// The proxy closes the connections whenever a script is called.
@@ -175,5 +183,5 @@ async fn reconnects_are_rate_limited_if_cluster_closes_connections() {
     let node = Node::open(proxy.url().replace("redis:", "redis-cluster:")).unwrap();
     let manager = LockManager::single(node).outage_patience(secs(600)).build().unwrap();
     proxy.disconnect_all_on("EVAL");
-    assert_rests(&manager, "k", &cluster.servers[0]).await;
+    assert_connects_rate_limited(&manager, "k", &cluster.servers[0]).await;
 }

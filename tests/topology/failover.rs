@@ -6,7 +6,7 @@ use redlatch::{LockGuard, LockManager, LossReason, Node};
 
 use crate::cluster_fixture::{Cluster, replication_info, wait_until};
 use crate::contention::Contenders;
-use crate::notices::is_listened_to;
+use crate::notices::has_subscriber;
 use crate::sentinel_fixture::{MASTER_NAME, Sentinels, fixed_sentinel, role};
 use crate::support::{Events, MAX_WAIT, Proxy, Server, eventually, millis, secs, with_timeout};
 
@@ -15,7 +15,7 @@ async fn lock_and_waiters_survive_cluster_failover() {
     let cluster = Cluster::with_replicas(3);
     let master = cluster.master_for("k");
     let replica = cluster.replica_of(master);
-    outlives(master, replica, || cluster.builder()).await;
+    assert_survives_failover(master, replica, || cluster.builder()).await;
     let alive = cluster.servers.iter().filter(|server| server.port() != master.port());
     for server in alive {
         eventually("no key is left", async || server.lock_keys().is_empty()).await;
@@ -26,12 +26,12 @@ async fn lock_and_waiters_survive_cluster_failover() {
 async fn lock_and_waiters_survive_sentinel_failover() {
     let fixture = Sentinels::start();
     let [master, replica] = &fixture.servers;
-    outlives(master, replica, || fixture.builder()).await;
+    assert_survives_failover(master, replica, || fixture.builder()).await;
     eventually("no key is left", async || replica.lock_keys().is_empty()).await;
 }
 
 /// Kills the master while an auto-renewed lock has 100 waiters. Asserts that it survives and all waiters acquire it.
-async fn outlives(
+async fn assert_survives_failover(
     master: &Server,
     replica: &Server,
     builder: impl Fn() -> redlatch::LockManagerBuilder,
@@ -46,16 +46,18 @@ async fn outlives(
     let events = Events::default();
     let request = manager().lock("k").ttl(secs(600)).auto_renew_every(millis(100));
     let guard = with_timeout(request.on_renewal(events.callback()).acquire()).await.unwrap();
-    let crowd = Contenders::spawn("k", manager);
+    let contenders = Contenders::spawn("k", manager);
     events.wait_for_renewals(2).await;
     // Unreplicated writes would be lost with the master.
-    wait_until("the lock is replicated", || has(replica, "k") && has(replica, "{k}:fence"));
+    wait_until("the lock is replicated", || {
+        replica_has_key(replica, "k") && replica_has_key(replica, "{k}:fence")
+    });
     master.kill();
     wait_until("the replica takes over", || replication_info(replica, "role") == "master");
     events.wait_for_renewals(2).await;
     assert!(guard.is_valid() && events.losses().is_empty(), "{:?}", events.all());
     with_timeout(guard.release()).await.unwrap();
-    tokio::time::timeout(4 * MAX_WAIT, crowd.join_all()).await.expect("all waiters finish");
+    tokio::time::timeout(4 * MAX_WAIT, contenders.join_all()).await.expect("all waiters finish");
 }
 
 #[tokio::test]
@@ -67,7 +69,7 @@ async fn unreplicated_lock_is_lost_after_cluster_failover() {
     let master = cluster.master_for("k");
     let replica = cluster.replica_of(master);
     let guard = with_timeout(request.on_renewal(events.callback()).acquire()).await.unwrap();
-    wait_until("the lock is replicated", || has(replica, "k"));
+    wait_until("the lock is replicated", || replica_has_key(replica, "k"));
     master.kill();
     wait_until("the replica takes over", || replication_info(replica, "role") == "master");
     // Simulates a master that died before it replicated the key.
@@ -131,7 +133,7 @@ async fn idle_manager_follows_higher_epoch_and_ignores_stale_sentinels() {
 
     // Only stale Sentinels are left, first for the open connection and then for a new one.
     fixture.current.kill();
-    more_polls(&fixture.stale).await;
+    wait_for_more_polls(&fixture.stale).await;
     assert_locks_on(&manager, &fixture.new).await;
     fixture.new.command(&["CLIENT", "KILL", "TYPE", "normal"]);
     assert_locks_on(&manager, &fixture.new).await;
@@ -193,7 +195,7 @@ async fn sentinels_that_hide_epochs_are_followed_by_majority() {
     let manager = fixture.manager();
     assert_locks_on(&manager, &fixture.old).await;
     fixture.report_new_master(1);
-    more_polls(&fixture.current).await;
+    wait_for_more_polls(&fixture.current).await;
     assert_locks_on(&manager, &fixture.old).await;
     fixture.report_new_master(2);
     eventually("the old master is left", async || !has_lock_client(&fixture.old)).await;
@@ -209,9 +211,9 @@ async fn subscriber_follows_sentinels_and_polling_ends_with_manager() {
     let node = Node::open(fixture.url()).unwrap().with_notices(fixture.url()).unwrap();
     let manager = LockManager::single(node).node_timeout(secs(2)).build().unwrap();
     let waiter = tokio::spawn(manager.lock("k").acquire());
-    eventually("the waiter subscribes", async || is_listened_to(&fixture.old)).await;
+    eventually("the waiter subscribes", async || has_subscriber(&fixture.old)).await;
     fixture.report_new_master(0);
-    eventually("the subscription moves", async || is_listened_to(&fixture.new)).await;
+    eventually("the subscription moves", async || has_subscriber(&fixture.new)).await;
     assert!(has_client(&fixture.current, "cmd=sentinel"));
     waiter.abort();
     drop(manager);
@@ -285,7 +287,7 @@ async fn assert_locks_on(manager: &LockManager, master: &Server) {
 }
 
 /// Waits until a Sentinel has processed several more commands than the `INFO`s that count them.
-async fn more_polls(sentinel: &Server) {
+async fn wait_for_more_polls(sentinel: &Server) {
     let processed = || {
         let info: redis::InfoDict = sentinel.query(&["INFO", "stats"]);
         info.get::<u64>("total_commands_processed").unwrap()
@@ -306,7 +308,7 @@ fn has_client(server: &Server, field: &str) -> bool {
     server.query::<String>(&["CLIENT", "LIST"]).contains(field)
 }
 
-fn has(replica: &Server, key: &str) -> bool {
+fn replica_has_key(replica: &Server, key: &str) -> bool {
     // After `READONLY`, a cluster replica serves reads of its master's keys.
     replica.try_query::<String>(&["READONLY"]).ok();
     replica.try_query::<Option<String>>(&["GET", key]).is_ok_and(|value| value.is_some())

@@ -9,19 +9,19 @@ use crate::support::{Server, secs, with_timeout};
 #[tokio::test]
 async fn preflight_checks_every_cluster_master() {
     let cluster = Cluster::with_masters(3);
-    let preflight = asked(cluster.builder()).await;
+    let preflight = run_preflight(cluster.builder()).await;
     assert_eq!(checks(&preflight), ["persistence"; 3], "{preflight}");
     for server in &cluster.servers {
         server.command(&["CONFIG", "SET", "appendonly", "yes"]);
         let address = server.name();
-        let named = |finding: &Finding| finding.problem().starts_with(&address);
-        assert!(preflight.findings().iter().any(named), "{address} in {preflight}");
+        let names_server = |finding: &Finding| finding.problem().starts_with(&address);
+        assert!(preflight.findings().iter().any(names_server), "{address} in {preflight}");
     }
-    let preflight = asked(cluster.builder()).await;
+    let preflight = run_preflight(cluster.builder()).await;
     assert!(preflight.findings().is_empty(), "{preflight}");
     cluster.servers[1].command(&["CONFIG", "SET", "maxmemory", "100mb"]);
     cluster.servers[1].command(&["CONFIG", "SET", "maxmemory-policy", "allkeys-lru"]);
-    let preflight = asked(cluster.builder()).await;
+    let preflight = run_preflight(cluster.builder()).await;
     assert_eq!(checks(&preflight), ["eviction"], "{preflight}");
     assert_eq!(preflight.findings()[0].node(), Some(&*cluster.addresses()));
 }
@@ -30,19 +30,21 @@ async fn preflight_checks_every_cluster_master() {
 async fn preflight_reports_cluster_master_that_rejects_writes() {
     let cluster = Cluster::with_masters(3);
     let found = async || {
-        let preflight = asked(cluster.builder()).await;
+        let preflight = run_preflight(cluster.builder()).await;
         let found = preflight.findings().iter().filter(|finding| finding.check() == "no-writes");
         found.map(|finding| finding.problem().to_owned()).collect::<Vec<_>>()
     };
-    let [alone, unable, _] = &cluster.servers[..] else { panic!("three servers") };
-    alone.command(&["CONFIG", "SET", "min-replicas-to-write", "1"]);
+    let [without_replicas, failing_saves, _] = &cluster.servers[..] else {
+        panic!("three servers")
+    };
+    without_replicas.command(&["CONFIG", "SET", "min-replicas-to-write", "1"]);
     assert_eq!(found().await.len(), 1);
-    assert!(found().await[0].starts_with(&alone.name()));
-    alone.command(&["CONFIG", "SET", "min-replicas-to-write", "0"]);
-    unable.force_save_failure();
-    assert!(found().await[0].starts_with(&unable.name()));
+    assert!(found().await[0].starts_with(&without_replicas.name()));
+    without_replicas.command(&["CONFIG", "SET", "min-replicas-to-write", "0"]);
+    failing_saves.force_save_failure();
+    assert!(found().await[0].starts_with(&failing_saves.name()));
     // With snapshots disabled, the failed one no longer blocks writes.
-    unable.command(&["CONFIG", "SET", "save", ""]);
+    failing_saves.command(&["CONFIG", "SET", "save", ""]);
     assert_eq!(found().await, Vec::<String>::new());
 }
 
@@ -50,7 +52,7 @@ async fn preflight_reports_cluster_master_that_rejects_writes() {
 async fn preflight_reports_cluster_and_its_member_as_same_server() {
     let cluster = Cluster::with_masters(3);
     let nodes = [Node::from(cluster.pool()), Node::open(cluster.servers[2].url()).unwrap()];
-    let preflight = asked(LockManager::quorum(nodes)).await;
+    let preflight = run_preflight(LockManager::quorum(nodes)).await;
     assert_eq!(checks(&preflight)[0], "same-server", "{preflight}");
 }
 
@@ -65,7 +67,7 @@ async fn preflight_reports_missing_acl_permission_on_cluster() {
     let rules: Vec<&str> = rules.split_whitespace().collect();
     let urls = cluster.servers.iter().map(|server| server.create_user("locks", "secret", &rules));
     let builder = LockManager::single(pool(urls.collect())).key_prefix("app:");
-    let preflight = asked(builder).await;
+    let preflight = run_preflight(builder).await;
     let expected = ["rights", "server-unchecked", "clock-unchecked"];
     assert_eq!(checks(&preflight), expected, "{preflight}");
     assert!(preflight.findings()[0].problem().ends_with("run DEL"), "{preflight}");
@@ -74,16 +76,17 @@ async fn preflight_reports_missing_acl_permission_on_cluster() {
 #[tokio::test]
 async fn preflight_reports_replicas_and_same_server_under_sentinel() {
     let fixture = Sentinels::start();
-    let preflight = asked(fixture.builder().ttl(secs(60)).restart_quarantine(secs(60))).await;
+    let preflight =
+        run_preflight(fixture.builder().ttl(secs(60)).restart_quarantine(secs(60))).await;
     assert_eq!(checks(&preflight), ["replicas"], "{preflight}");
     assert_eq!(preflight.worst(), Some(Severity::Advice));
     let master: &Server = &fixture.servers[0];
     let nodes = [Node::from(fixture.pool()), Node::open(master.url()).unwrap()];
-    let preflight = asked(LockManager::quorum(nodes)).await;
+    let preflight = run_preflight(LockManager::quorum(nodes)).await;
     assert_eq!(checks(&preflight)[0], "same-server", "{preflight}");
 }
 
-async fn asked(builder: LockManagerBuilder) -> Preflight {
+async fn run_preflight(builder: LockManagerBuilder) -> Preflight {
     with_timeout(builder.node_timeout(secs(10)).build().unwrap().preflight()).await
 }
 

@@ -8,27 +8,27 @@ async fn extend_succeeds_once_key_and_counter_have_both_migrated() {
     let cluster = Cluster::with_masters(3);
     let manager = cluster.manager();
     let guard = with_timeout(manager.lock("k").ttl(secs(60)).acquire()).await.unwrap();
-    let moving = cluster.start_migration("k");
+    let migration = cluster.start_migration("k");
     let from = cluster.master_for("k");
     // Neither server has both keys now, so a script that uses both gets `TRYAGAIN`.
-    moving.migrate_key("{k}:fence");
-    let refusals = refusals(&cluster.servers);
+    migration.migrate_key("{k}:fence");
+    let tryagain_count = tryagain_count(&cluster.servers);
     let extending = async {
         guard.extend(secs(600)).await.unwrap();
     };
-    let joining = async {
+    let migrating = async {
         eventually("a server returns TRYAGAIN", async || {
-            self::refusals(&cluster.servers) > refusals
+            self::tryagain_count(&cluster.servers) > tryagain_count
         })
         .await;
-        moving.migrate_all_keys();
+        migration.migrate_all_keys();
     };
-    with_timeout(async { tokio::join!(extending, joining) }).await;
-    moving.finish();
-    assert_ne!(from.port(), moving.to().port());
-    assert!(moving.to().pttl("k").unwrap() > secs(60));
+    with_timeout(async { tokio::join!(extending, migrating) }).await;
+    migration.finish();
+    assert_ne!(from.port(), migration.to().port());
+    assert!(migration.to().pttl("k").unwrap() > secs(60));
     with_timeout(guard.release()).await.unwrap();
-    assert_eq!(moving.to().get("k"), None);
+    assert_eq!(migration.to().get("k"), None);
 }
 
 /// The counter is on the source server, and a new lock key would be created on the target. Neither server runs the
@@ -40,30 +40,30 @@ async fn acquire_succeeds_once_slot_migration_finishes() {
     let before = with_timeout(manager.lock("k").acquire()).await.unwrap();
     let token = before.fencing_token();
     with_timeout(before.release()).await.unwrap();
-    let moving = cluster.start_migration("k");
-    let refusals = refusals(&cluster.servers);
-    let moves = async {
+    let migration = cluster.start_migration("k");
+    let tryagain_count = tryagain_count(&cluster.servers);
+    let migrating = async {
         eventually("a server returns TRYAGAIN", async || {
-            self::refusals(&cluster.servers) > refusals
+            self::tryagain_count(&cluster.servers) > tryagain_count
         })
         .await;
-        moving.migrate_all_keys();
-        moving.finish();
+        migration.migrate_all_keys();
+        migration.finish();
     };
     let (guard, ()) =
-        with_timeout(async { tokio::join!(manager.lock("k").acquire(), moves) }).await;
+        with_timeout(async { tokio::join!(manager.lock("k").acquire(), migrating) }).await;
     let guard = guard.unwrap();
-    assert_eq!(moving.to().get("k").as_deref(), Some(guard.owner_token().as_str()));
+    assert_eq!(migration.to().get("k").as_deref(), Some(guard.owner_token().as_str()));
     assert!(guard.fencing_token() > token);
     with_timeout(guard.release()).await.unwrap();
 }
 
 /// The number of `TRYAGAIN` errors that these servers have returned.
-fn refusals(servers: &[Server]) -> u64 {
-    let said = |server: &Server| {
+fn tryagain_count(servers: &[Server]) -> u64 {
+    let count_on = |server: &Server| {
         let stats: String = server.query(&["INFO", "errorstats"]);
         let count = stats.lines().find_map(|line| line.strip_prefix("errorstat_TRYAGAIN:count="));
         count.map_or(0, |count| count.trim().parse::<u64>().expect("a count is a number"))
     };
-    servers.iter().map(said).sum()
+    servers.iter().map(count_on).sum()
 }

@@ -27,13 +27,13 @@ async fn acquire_uses_new_master_after_crash() {
     let manager = fixture.manager();
     with_timeout(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
     fixture.servers[0].kill();
-    let mut taken = None;
+    let mut acquired = None;
     eventually("the manager finds the new master", async || {
-        taken = with_timeout(manager.lock("k").try_acquire()).await.ok();
-        taken.is_some()
+        acquired = with_timeout(manager.lock("k").try_acquire()).await.ok();
+        acquired.is_some()
     })
     .await;
-    let guard = taken.unwrap();
+    let guard = acquired.unwrap();
     fixture.wait_for_master(&fixture.servers[1]);
     assert_eq!(fixture.servers[1].get("k").as_deref(), Some(guard.owner_token().as_str()));
     with_timeout(guard.release()).await.unwrap();
@@ -44,18 +44,18 @@ async fn sentinels_and_master_can_have_different_passwords() {
     let fixture = Sentinels::start();
     fixture.servers[0].create_user("ann", "right", &["~*", "&*", "+@all"]);
     let one_url = Node::open(format!("redis-sentinel://ann:right@{}", fixture.name())).unwrap();
-    locks_as_ann(&fixture, one_url).await;
-    let urls = fixture.sentinels.iter().enumerate().map(|(at, sentinel)| {
-        sentinel.command(&["ACL", "SETUSER", "watch", "on", &format!(">of-{at}"), "+@all"]);
+    assert_locks_as_ann(&fixture, one_url).await;
+    let urls = fixture.sentinels.iter().enumerate().map(|(index, sentinel)| {
+        sentinel.command(&["ACL", "SETUSER", "watch", "on", &format!(">of-{index}"), "+@all"]);
         // From now on, this Sentinel only serves clients that have its own password.
         sentinel.command(&["ACL", "SETUSER", "default", "off"]);
-        format!("redis://watch:of-{at}@{}", sentinel.name())
+        format!("redis://watch:of-{index}@{}", sentinel.name())
     });
     let urls: Vec<String> = urls.collect();
     assert_eq!(Node::sentinel(&urls, MASTER_NAME).unwrap().name(), fixture.name());
     for url in urls {
         let node = Node::sentinel([url], MASTER_NAME).unwrap();
-        locks_as_ann(&fixture, node.with_password("ann", "right")).await;
+        assert_locks_as_ann(&fixture, node.with_password("ann", "right")).await;
     }
 }
 
@@ -69,31 +69,39 @@ async fn sentinel_auth_uses_own_or_master_credentials() {
         sentinel.command(&["ACL", "SETUSER", "default", "off"]);
     }
     let open = |url: String| Node::open(url).unwrap();
-    locks_as_ann(&fixture, open(format!("redis-sentinel://ann:right@{}", fixture.name()))).await;
-    locks_as_ann(&fixture, open(fixture.node_url()).with_password("ann", "right")).await;
-    let given = async || Ok::<_, std::io::Error>(Credentials::new("ann", "right"));
-    locks_as_ann(&fixture, open(fixture.node_url()).with_credentials(given)).await;
+    assert_locks_as_ann(&fixture, open(format!("redis-sentinel://ann:right@{}", fixture.name())))
+        .await;
+    assert_locks_as_ann(&fixture, open(fixture.node_url()).with_password("ann", "right")).await;
+    let provider = async || Ok::<_, std::io::Error>(Credentials::new("ann", "right"));
+    assert_locks_as_ann(&fixture, open(fixture.node_url()).with_credentials(provider)).await;
     for sentinel in &fixture.sentinels {
         sentinel.command(&["ACL", "DELUSER", "ann"]);
     }
-    let own = "?sentinel_user=watch&sentinel_pass=of%20them";
-    locks_as_ann(&fixture, open(format!("redis-sentinel://ann:right@{}{own}", fixture.name())))
-        .await;
+    let sentinel_query = "?sentinel_user=watch&sentinel_pass=of%20them";
+    assert_locks_as_ann(
+        &fixture,
+        open(format!("redis-sentinel://ann:right@{}{sentinel_query}", fixture.name())),
+    )
+    .await;
     // An authentication error names the server that returned it.
-    let refused = refusal(open(fixture.node_url())).await;
-    assert!(refused.contains("Sentinel 127.0.0.1:") && refused.contains("NOAUTH"), "{refused}");
-    let refused =
-        refusal(open(format!("redis-sentinel://ann:hunter@{}{own}", fixture.name()))).await;
+    let message = immediate_error(open(fixture.node_url())).await;
+    assert!(message.contains("Sentinel 127.0.0.1:") && message.contains("NOAUTH"), "{message}");
+    let message = immediate_error(open(format!(
+        "redis-sentinel://ann:hunter@{}{sentinel_query}",
+        fixture.name()
+    )))
+    .await;
     let master = format!("master {}: Password authentication failed", fixture.servers[0].name());
-    assert!(refused.contains(&master) && !refused.contains("hunter"), "{refused}");
+    assert!(message.contains(&master) && !message.contains("hunter"), "{message}");
 }
 
 #[tokio::test]
 async fn unknown_master_name_fails_immediately() {
     let fixture = Sentinels::start();
-    let refused =
-        refusal(Node::open(fixture.node_url().replace(MASTER_NAME, "other")).unwrap()).await;
-    assert!(refused.contains("knows no master with the name \"other\""), "{refused}");
+    let message =
+        immediate_error(Node::open(fixture.node_url().replace(MASTER_NAME, "other")).unwrap())
+            .await;
+    assert!(message.contains("knows no master with the name \"other\""), "{message}");
 }
 
 /// This happens after a restart, if the Sentinel is configured at runtime with `SENTINEL MONITOR`.
@@ -103,8 +111,8 @@ async fn sentinel_without_monitored_masters_is_retried() {
     let url = format!("redis-sentinel://{}/{MASTER_NAME}", sentinel.name());
     let manager = LockManager::single(url).node_timeout(secs(5)).outage_patience(secs(3600));
     let manager = manager.build().unwrap();
-    let thrice = Retry::jittered(millis(1), millis(1)).max_retries(2);
-    let error = with_timeout(manager.lock("k").retry(thrice).acquire()).await.unwrap_err();
+    let three_attempts = Retry::jittered(millis(1), millis(1)).max_retries(2);
+    let error = with_timeout(manager.lock("k").retry(three_attempts).acquire()).await.unwrap_err();
     assert!(matches!(error, Error::RetriesExhausted { attempts: 3, .. }), "{error:?}");
     let port = master.port().to_string();
     sentinel.command(&["SENTINEL", "MONITOR", MASTER_NAME, "127.0.0.1", &port, "1"]);
@@ -112,7 +120,7 @@ async fn sentinel_without_monitored_masters_is_retried() {
 }
 
 /// The error of an acquire that must fail immediately, although it would wait an hour for a transient outage.
-async fn refusal(node: Node) -> String {
+async fn immediate_error(node: Node) -> String {
     let manager = LockManager::single(node).node_timeout(secs(5)).outage_patience(secs(3600));
     let error = with_timeout(manager.build().unwrap().lock("k").acquire()).await.unwrap_err();
     assert!(error.is_unavailable(), "{error:?}");
@@ -123,20 +131,21 @@ async fn refusal(node: Node) -> String {
 #[tokio::test]
 async fn acquire_tolerates_high_latency_to_sentinel_and_master() {
     let master = Server::start();
-    let distant = Proxy::start(&master);
-    let port = distant.url().rsplit_once(':').unwrap().1.to_owned();
+    let master_proxy = Proxy::start(&master);
+    let port = master_proxy.url().rsplit_once(':').unwrap().1.to_owned();
     let config = format!("sentinel monitor {MASTER_NAME} 127.0.0.1 {port} 1\n");
     let sentinel = Server::start_sentinel(&config);
-    let way = Proxy::start(&sentinel);
-    for proxy in [&distant, &way] {
+    let sentinel_proxy = Proxy::start(&sentinel);
+    for proxy in [&master_proxy, &sentinel_proxy] {
         proxy.delay_replies(millis(700));
     }
-    let url = format!("{}/{MASTER_NAME}", way.url().replace("redis:", "redis-sentinel:"));
+    let url =
+        format!("{}/{MASTER_NAME}", sentinel_proxy.url().replace("redis:", "redis-sentinel:"));
     let manager = LockManager::single(url).node_timeout(secs(10)).build().unwrap();
     with_timeout(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
 }
 
-async fn locks_as_ann(fixture: &Sentinels, node: Node) {
+async fn assert_locks_as_ann(fixture: &Sentinels, node: Node) {
     let manager = LockManager::single(node).node_timeout(secs(2)).build().unwrap();
     let guard = with_timeout(manager.lock("k").acquire()).await.unwrap();
     let clients: String = fixture.servers[0].query(&["CLIENT", "LIST"]);
@@ -185,7 +194,7 @@ async fn acquire_uses_new_master_after_planned_failover() {
     fixture.wait_for_master(&fixture.servers[1]);
     // The old master keeps granting locks until it is demoted. This is how a failover can break mutual exclusion.
     wait_until("the old master is demoted", || role(&fixture.servers[0]) == "slave");
-    let guard = taken_on_the_new_master(&fixture, &manager).await;
+    let guard = acquire_on_new_master(&fixture, &manager).await;
     with_timeout(guard.release()).await.unwrap();
 }
 
@@ -215,7 +224,7 @@ async fn unreplicated_lock_is_lost_after_failover() {
     let events = Events::default();
     let request = manager.lock("k").ttl(secs(600)).auto_renew_every(millis(200));
     let guard = with_timeout(request.on_renewal(events.callback()).acquire()).await.unwrap();
-    let unlucky = with_timeout(manager.lock("j").ttl(secs(600)).acquire()).await.unwrap();
+    let unrenewed = with_timeout(manager.lock("j").ttl(secs(600)).acquire()).await.unwrap();
     fixture.wait_for_replication("j");
     fixture.servers[0].kill();
     fixture.wait_for_master(&fixture.servers[1]);
@@ -223,7 +232,7 @@ async fn unreplicated_lock_is_lost_after_failover() {
     ["k", "j"].iter().for_each(|key| fixture.servers[1].del(key));
     assert_eq!(with_timeout(guard.lost()).await, LossReason::Taken);
     assert!(!guard.is_valid());
-    let error = with_timeout(unlucky.extend(secs(600))).await.unwrap_err();
+    let error = with_timeout(unrenewed.extend(secs(600))).await.unwrap_err();
     assert!(error.is_not_held() || error.is_lost(), "{error:?}");
     assert!(with_timeout(guard.release()).await.unwrap_err().is_not_held());
     let next = with_timeout(fixture.manager().lock("k").acquire()).await.unwrap();
@@ -241,7 +250,7 @@ async fn noreplicas_error_triggers_master_rediscovery() {
     fixture.fail_over();
     fixture.wait_for_master(&fixture.servers[1]);
     // The manager leaves the old master, although it is running and has not been demoted yet.
-    let _guard = taken_on_the_new_master(&fixture, &manager).await;
+    let _guard = acquire_on_new_master(&fixture, &manager).await;
 }
 
 #[tokio::test]
@@ -256,9 +265,9 @@ async fn release_notices_arrive_before_and_after_failover() {
         let retry = Retry::jittered(secs(500), millis(0)).max_retries(5);
         let waiter = tokio::spawn(manager.lock("k").retry(retry).acquire());
         eventually("the waiter subscribes", async || {
-            let heard: Vec<String> =
+            let channels: Vec<String> =
                 fixture.servers[1].query(&["PUBSUB", "CHANNELS", "{k}:released"]);
-            !heard.is_empty()
+            !channels.is_empty()
         })
         .await;
         with_timeout(guard.release()).await.unwrap();
@@ -291,14 +300,14 @@ fn sentinel_pools_are_distinct_nodes_unless_cloned() {
 }
 
 /// Retries until the manager acquires the lock, and asserts that it is stored on the new master.
-async fn taken_on_the_new_master(fixture: &Sentinels, manager: &LockManager) -> LockGuard {
-    let mut taken = None;
+async fn acquire_on_new_master(fixture: &Sentinels, manager: &LockManager) -> LockGuard {
+    let mut acquired = None;
     eventually("the manager finds the new master", async || {
-        taken = with_timeout(manager.lock("k").try_acquire()).await.ok();
-        taken.is_some()
+        acquired = with_timeout(manager.lock("k").try_acquire()).await.ok();
+        acquired.is_some()
     })
     .await;
-    let guard = taken.unwrap();
+    let guard = acquired.unwrap();
     assert_eq!(fixture.servers[1].get("k").as_deref(), Some(guard.owner_token().as_str()));
     guard
 }

@@ -4,7 +4,7 @@ use redlatch::{LockManager, Node};
 
 use crate::certificate::{Certificate, tls_address};
 use crate::cluster_fixture::Cluster;
-use crate::notices::handed_on;
+use crate::notices::measure_handover;
 use crate::sentinel_fixture::MASTER_NAME;
 use crate::support::{Server, secs, with_timeout};
 
@@ -19,10 +19,10 @@ async fn cluster_locks_work_over_tls() {
         assert_eq!(cluster.get(&key).as_deref(), Some(guard.owner_token().as_str()));
         with_timeout(guard.release()).await.unwrap();
     }
-    handed_on(&manager(&node), &manager(&node), &cluster.servers).await;
+    measure_handover(&manager(&node), &manager(&node), &cluster.servers).await;
     // Without the CA and a client certificate, neither side trusts the other.
-    let stranger = Node::open(format!("rediss-cluster://{}", names[0])).unwrap();
-    let error = with_timeout(manager(&stranger).lock("k").try_acquire()).await.unwrap_err();
+    let untrusted = Node::open(format!("rediss-cluster://{}", names[0])).unwrap();
+    let error = with_timeout(manager(&untrusted).lock("k").try_acquire()).await.unwrap_err();
     assert!(error.is_unavailable(), "{error:?}");
 }
 
@@ -33,7 +33,7 @@ async fn sentinel_locks_work_over_tls() {
     let sentinel = tls_sentinel(&master, &certificate);
     let url = format!("rediss-sentinel://{}/{MASTER_NAME}", tls_address(&sentinel));
     let node = open(&url, &certificate);
-    handed_on(&manager(&node), &manager(&node), &[master]).await;
+    measure_handover(&manager(&node), &manager(&node), &[master]).await;
 }
 
 #[test]
@@ -43,8 +43,8 @@ fn invalid_pem_is_rejected_without_leaking_key() {
     // A key from an environment variable may have lost its line breaks.
     let on_one_line = key.replace('\n', " ");
     let secret = on_one_line.split(' ').nth(5).unwrap();
-    let in_numbers = format!("{:?}", secret.as_bytes());
-    let in_numbers = in_numbers.trim_matches(['[', ']']);
+    let as_bytes = format!("{:?}", secret.as_bytes());
+    let as_bytes = as_bytes.trim_matches(['[', ']']);
     for url in ["rediss://h", "rediss-cluster://h", "rediss-sentinel://h/locks"] {
         let node = Node::open(url).unwrap();
         for node in [
@@ -55,8 +55,8 @@ fn invalid_pem_is_rejected_without_leaking_key() {
         ] {
             let error = LockManager::single(node).build().unwrap_err();
             assert!(error.is_config() && error.to_string().contains("PEM"), "{error}");
-            let said = format!("{error} {error:?}");
-            assert!(!said.contains(secret) && !said.contains(in_numbers), "{said}");
+            let message = format!("{error} {error:?}");
+            assert!(!message.contains(secret) && !message.contains(as_bytes), "{message}");
         }
     }
 }
@@ -89,31 +89,31 @@ async fn error_names_announced_address_missing_from_certificate() {
     if Certificate::for_servers().is_none() {
         return;
     }
-    let of_name = Certificate::with_extensions(&[
+    let localhost_cert = Certificate::with_extensions(&[
         "subjectAltName=DNS:localhost",
         "basicConstraints=CA:FALSE",
     ]);
-    let why = "the server's certificate is for localhost and not for 127.0.0.1";
+    let reason = "the server's certificate is for localhost and not for 127.0.0.1";
     let by_name = |server: &Server| tls_address(server).replace("127.0.0.1", "localhost");
 
     // Two servers are needed, because a lone server does not learn its own IP address.
-    let cluster = Cluster::with_tls(2, &of_name);
+    let cluster = Cluster::with_tls(2, &localhost_cert);
     let url = format!("rediss-cluster://{}", by_name(&cluster.servers[0]));
-    let error = refusal(&url, &of_name).await;
-    let is_told = |server| error.contains(&tls_address(server));
+    let error = immediate_error(&url, &localhost_cert).await;
+    let is_listed = |server| error.contains(&tls_address(server));
     assert!(error.contains("the cluster sends its clients to 127.0.0.1:"), "{error}");
-    assert!(cluster.servers.iter().all(is_told) && error.contains(why), "{error}");
+    assert!(cluster.servers.iter().all(is_listed) && error.contains(reason), "{error}");
 
-    let master = Server::start_with(&of_name.args());
-    let sentinel = tls_sentinel(&master, &of_name);
+    let master = Server::start_with(&localhost_cert.args());
+    let sentinel = tls_sentinel(&master, &localhost_cert);
     let url = format!("rediss-sentinel://{}/{MASTER_NAME}", by_name(&sentinel));
-    let error = refusal(&url, &of_name).await;
-    let told = format!("master {}: {why}", tls_address(&master));
-    assert!(error.contains(&told), "{error}");
+    let error = immediate_error(&url, &localhost_cert).await;
+    let expected = format!("master {}: {reason}", tls_address(&master));
+    assert!(error.contains(&expected), "{error}");
 }
 
 /// The error of an acquire that must fail immediately, although it would wait an hour for a transient outage.
-async fn refusal(url: &str, certificate: &Certificate) -> String {
+async fn immediate_error(url: &str, certificate: &Certificate) -> String {
     let manager = LockManager::single(open(url, certificate)).node_timeout(secs(10));
     let manager = manager.outage_patience(secs(3600)).build().unwrap();
     with_timeout(manager.lock("k").acquire()).await.unwrap_err().to_string()

@@ -5,7 +5,7 @@ mod attempts;
 #[cfg(feature = "test-util")]
 mod turns;
 
-use std::io;
+use std::{io, time::Duration};
 
 use tokio::time::advance;
 

@@ -49,10 +49,10 @@ fn was_held(claim: &Claim) -> Option<bool> {
 
 /// The release command's published ID, and how long it keeps the key.
 fn command(claim: &Claim) -> (Option<u64>, Option<Duration>) {
-    let Command::Release { release_id: announced, keep } = claim.release_command() else {
+    let Command::Release { release_id, keep } = claim.release_command() else {
         panic!("expected a release command")
     };
-    (announced, keep.map(|keep| keep.duration))
+    (release_id, keep.map(|keep| keep.duration))
 }
 
 #[tokio::test(start_paused = true)]
@@ -70,17 +70,17 @@ async fn release_skips_refusing_and_uncontacted_nodes() {
 /// A waiter that was refused by an attempt waits for its release, as it would for a lock's.
 #[tokio::test(start_paused = true)]
 async fn release_is_published_for_cancelled_but_not_failed_attempt() {
-    let announced = |claim: &Claim| {
+    let is_published = |claim: &Claim| {
         claim.withdraw();
         command(claim).0.is_some()
     };
-    assert!(announced(&granted(NO_ID)));
+    assert!(is_published(&granted(NO_ID)));
     let refused_by_one = granted(NO_ID);
     refuses(&refused_by_one, 2);
-    assert!(announced(&refused_by_one));
-    let lost = granted(NO_ID);
-    lost.mark_attempt_failed();
-    assert!(!announced(&lost));
+    assert!(is_published(&refused_by_one));
+    let failed = granted(NO_ID);
+    failed.mark_attempt_failed();
+    assert!(!is_published(&failed));
 }
 
 #[tokio::test(start_paused = true)]

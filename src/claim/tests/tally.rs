@@ -74,16 +74,16 @@ async fn round_completes_when_withdrawal_blocks_its_command() {
 #[tokio::test]
 async fn failed_attempt_ends_once_failure_is_classified() {
     for check_health in [false, true] {
-        let is_over = |votes: &[Reply]| is_met(votes, Condition::Voted { check_health });
+        let is_decided = |votes: &[Reply]| is_met(votes, Condition::Voted { check_health });
         // Contention, whatever the other nodes reply.
-        assert!(is_over(&[No("a"), No("a"), No("a"), Nothing, Nothing]));
+        assert!(is_decided(&[No("a"), No("a"), No("a"), Nothing, Nothing]));
         // An outage, whatever the last node replies.
-        assert!(is_over(&[No("a"), Failed, Failed, Failed, Nothing]));
+        assert!(is_decided(&[No("a"), Failed, Failed, Failed, Nothing]));
         // The last node decides between contention and an outage.
-        assert!(!is_over(&[No("a"), No("a"), Failed, Failed, Nothing]));
+        assert!(!is_decided(&[No("a"), No("a"), Failed, Failed, Nothing]));
         // A majority may or may not be reachable.
-        assert!(!is_over(&[Yes, No("a"), Failed, Failed, Nothing]));
-        assert!(is_over(&[Yes, No("a"), Failed, Failed, Failed]), "no reply is outstanding");
+        assert!(!is_decided(&[Yes, No("a"), Failed, Failed, Nothing]));
+        assert!(is_decided(&[Yes, No("a"), Failed, Failed, Failed]), "no reply is outstanding");
     }
     // Two refusals of four rule out a majority, but do not show whether one is reachable.
     let half = [No("a"), No("a"), Nothing, Nothing];
@@ -93,8 +93,8 @@ async fn failed_attempt_ends_once_failure_is_classified() {
 
 #[tokio::test]
 async fn attempt_wins_with_majority_on_one_token() {
-    let is_over = |votes: &[Reply]| is_met(votes, Condition::Voted { check_health: false });
-    assert!(is_over(&[Yes, Yes, Nothing]) && !is_over(&[Yes, Nothing, Nothing]));
+    let is_decided = |votes: &[Reply]| is_met(votes, Condition::Voted { check_health: false });
+    assert!(is_decided(&[Yes, Yes, Nothing]) && !is_decided(&[Yes, Nothing, Nothing]));
     assert_eq!(
         attempt_with(&[Yes, Nothing, Yes]).read(ClaimState::choose_token),
         Choice::Agreed(7)

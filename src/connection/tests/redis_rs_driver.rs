@@ -7,9 +7,7 @@ use redis::{AsyncConnectionConfig, RedisConnectionInfo, aio::MultiplexedConnecti
 
 use super::*;
 use crate::{
-    connection::redis_rs_driver::RedisRsDriver,
-    rt,
-    transport::redis_rs::{self, RedisRsConnection},
+    connection::redis_rs_driver::RedisRsDriver, rt, transport::redis_rs::RedisRsConnection,
 };
 
 /// Returns a connection limited to two calls in flight, the server's end of it, and a handle to abort its driver.
@@ -78,9 +76,10 @@ async fn dropped_driver_fails_pending_requests() {
 #[test]
 fn cluster_query_fails_only_if_no_server_replies() {
     let io_error = || Err(std::io::Error::other("no route").into());
-    let replies = redis_rs::merge_replies(vec![io_error(), Ok(Value::Nil)]).unwrap();
+    let replies =
+        crate::transport::redis_rs::merge_replies(vec![io_error(), Ok(Value::Nil)]).unwrap();
     assert!(matches!(replies[..], [Err(_), Ok(Value::Nil)]));
-    assert!(redis_rs::merge_replies(vec![io_error(), io_error()]).is_err());
+    assert!(crate::transport::redis_rs::merge_replies(vec![io_error(), io_error()]).is_err());
 }
 
 #[test]

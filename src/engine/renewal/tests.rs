@@ -18,7 +18,7 @@ use crate::{
 
 const SECOND: Duration = Duration::from_secs(1);
 const INTERVAL: Duration = Duration::from_millis(1);
-const LONG: Duration = Duration::from_secs(10);
+const BATCH_TIMEOUT: Duration = Duration::from_secs(10);
 const TTL: Duration = Duration::from_secs(3600);
 
 /// A manager and a separate scheduler that the test drives. The manager's background task renews none of the locks.
@@ -79,7 +79,7 @@ impl Fixture {
 
     /// The next batch, or `None` if none starts within ten seconds.
     async fn next_batch(&mut self) -> Option<Batch> {
-        timeout(LONG, self.scheduler.next()).await.ok()
+        timeout(BATCH_TIMEOUT, self.scheduler.next()).await.ok()
     }
 
     fn first_node_manager(&self) -> LockManager {
@@ -117,9 +117,9 @@ fn round_summary(item: &PendingRenewal) -> RoundSummary {
 
 /// Finishes a renewal and returns the timers that it sets, with the time until each is due.
 fn timers_after(item: &PendingRenewal) -> Vec<(TimerKind, Duration)> {
-    let mut due = Vec::new();
-    item.finish(2, &mut due);
-    due.into_iter().map(|(at, _, kind)| (kind, at - clock::now())).collect()
+    let mut timers = Vec::new();
+    item.finish(2, &mut timers);
+    timers.into_iter().map(|(at, _, kind)| (kind, at - clock::now())).collect()
 }
 
 /// The number of guards whose deadline has moved past its entry in `old_deadlines`.

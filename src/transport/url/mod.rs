@@ -383,9 +383,9 @@ fn server_list(
     parts: &Parts<'_>,
     scheme: Scheme,
 ) -> Result<(Vec<Authority>, SettingsBuilder), UrlError> {
-    let (credentials, server_list) = parts.credentials()?;
+    let (credentials, hosts) = parts.credentials()?;
     let addresses =
-        server_list.split(',').map(|address| Authority::parse(address, scheme.default_port()));
+        hosts.split(',').map(|address| Authority::parse(address, scheme.default_port()));
     let addresses = addresses.collect::<Result<_, _>>()?;
     let mut builder = SettingsBuilder::new(scheme);
     builder.parse_userinfo(credentials.unwrap_or_default())?;

@@ -35,11 +35,12 @@ on_servers!(
 );
 
 /// The permissions that every user needs to acquire, extend, release and inspect locks.
-const LEAST: &[&str] = &["+eval", "+evalsha", "+get", "+set", "+pttl", "+pexpire", "+del"];
+const MINIMAL_PERMISSIONS: &[&str] =
+    &["+eval", "+evalsha", "+get", "+set", "+pttl", "+pexpire", "+del"];
 
 async fn minimal_acl_allows_lock_lifecycle(fixture: Fixture) {
-    let manager = built(limited(&fixture, &with_ping(&["~*"])));
-    assert_whole_life(&manager, "k").await;
+    let manager = build_manager(restricted_urls(&fixture, &with_ping(&["~*"])));
+    assert_lifecycle(&manager, "k").await;
     assert!(manager.ping().await.iter().all(|node| node.round_trip().is_ok()));
     fixture.wait_until_empty("k").await;
 }
@@ -60,13 +61,13 @@ async fn recommended_acl_leaves_acl_log_empty() {
         url += "?client_info=no"; // as the guide recommends
     }
     let manager = LockManager::single(url).key_prefix("app:").build().unwrap();
-    assert_whole_life(&manager, "k").await;
+    assert_lifecycle(&manager, "k").await;
     let log: Vec<Value> = server.query(&["ACL", "LOG"]);
     assert!(log.is_empty(), "{log:?}");
 }
 
 async fn minimal_acl_allows_waiting(fixture: Fixture) {
-    let manager = built(limited(&fixture, &with_ping(&["~*"])));
+    let manager = build_manager(restricted_urls(&fixture, &with_ping(&["~*"])));
     let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
     let waiter = tokio::spawn(manager.lock("k").acquire());
     tokio::time::sleep(millis(20)).await;
@@ -75,8 +76,8 @@ async fn minimal_acl_allows_waiting(fixture: Fixture) {
 }
 
 async fn minimal_acl_allows_waiting_in_another_manager(fixture: Fixture) {
-    let urls = limited(&fixture, &with_ping(&["~*"]));
-    let (holder, waiter) = (built(urls.clone()), built(urls));
+    let urls = restricted_urls(&fixture, &with_ping(&["~*"]));
+    let (holder, waiter) = (build_manager(urls.clone()), build_manager(urls));
     let guard = holder.lock("k").ttl(secs(600)).await.unwrap();
     let waiting = tokio::spawn(waiter.lock("k").acquire());
     tokio::time::sleep(millis(20)).await;
@@ -85,7 +86,7 @@ async fn minimal_acl_allows_waiting_in_another_manager(fixture: Fixture) {
 }
 
 async fn minimal_acl_allows_undoing_cancelled_acquire(fixture: Fixture) {
-    let manager = built(limited(&fixture, &with_ping(&["~*"])));
+    let manager = build_manager(restricted_urls(&fixture, &with_ping(&["~*"])));
     for polls in 1..5 {
         poll_times(polls, manager.lock("k").ttl(secs(600)).acquire()).await;
     }
@@ -94,58 +95,62 @@ async fn minimal_acl_allows_undoing_cancelled_acquire(fixture: Fixture) {
 }
 
 async fn minimal_acl_works_after_script_flush(fixture: Fixture) {
-    let manager = built(limited(&fixture, &with_ping(&["~*"])));
+    let manager = build_manager(restricted_urls(&fixture, &with_ping(&["~*"])));
     for _ in 0..3 {
-        assert_whole_life(&manager, "k").await;
+        assert_lifecycle(&manager, "k").await;
         fixture.servers().iter().for_each(|server| drop(server.command(&["SCRIPT", "FLUSH"])));
     }
 }
 
 async fn minimal_acl_works_after_reconnect(fixture: Fixture) {
-    let manager = built(limited(&fixture, &with_ping(&["~*"])));
+    let manager = build_manager(restricted_urls(&fixture, &with_ping(&["~*"])));
     for _ in 0..3 {
-        assert_whole_life(&manager, "k").await;
+        assert_lifecycle(&manager, "k").await;
         let kill = ["CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes"];
         fixture.servers().iter().for_each(|server| drop(server.command(&kill)));
     }
 }
 
 async fn acl_limited_to_key_prefix_suffices(fixture: Fixture) {
-    let rights = with_ping(&["~app:*", "~{app:*}:fence"]);
-    let builder = patient(limited(&fixture, &rights)).key_prefix("app:");
+    let permissions = with_ping(&["~app:*", "~{app:*}:fence"]);
+    let builder =
+        builder_with_long_timeouts(restricted_urls(&fixture, &permissions)).key_prefix("app:");
     let manager = builder.build().unwrap();
     for key in ["k", "with space", "käse", "a{b", "{tag}x"] {
-        assert_whole_life(&manager, key).await;
+        assert_lifecycle(&manager, key).await;
     }
 }
 
 async fn acl_limited_to_hash_tagged_prefix_suffices(fixture: Fixture) {
-    let builder = patient(limited(&fixture, &with_ping(&["~{app}:*"]))).key_prefix("{app}:");
-    assert_whole_life(&builder.build().unwrap(), "k").await;
+    let builder = builder_with_long_timeouts(restricted_urls(&fixture, &with_ping(&["~{app}:*"])))
+        .key_prefix("{app}:");
+    assert_lifecycle(&builder.build().unwrap(), "k").await;
 }
 
 async fn key_outside_acl_is_unavailable(fixture: Fixture) {
-    let manager = built(limited(&fixture, &with_ping(&["~app:*", "~{app:*}:fence"])));
-    assert_whole_life(&manager, "app:k").await;
+    let manager =
+        build_manager(restricted_urls(&fixture, &with_ping(&["~app:*", "~{app:*}:fence"])));
+    assert_lifecycle(&manager, "app:k").await;
     let error = with_timeout(manager.lock("k").acquire()).await.unwrap_err();
     assert!(error.is_unavailable(), "{error:?}");
     assert!(with_timeout(manager.inspect("k")).await.unwrap_err().is_unavailable());
 }
 
 async fn release_succeeds_without_publish_permission(fixture: Fixture) {
-    let manager = built(limited(&fixture, &with_ping(&["~*", "allchannels"])));
+    let manager = build_manager(restricted_urls(&fixture, &with_ping(&["~*", "allchannels"])));
     assert_released_silently(&fixture, &manager).await;
 }
 
 async fn release_succeeds_without_channel_permission(fixture: Fixture) {
-    let manager = built(limited(&fixture, &with_ping(&["~*", "resetchannels", "+publish"])));
+    let manager =
+        build_manager(restricted_urls(&fixture, &with_ping(&["~*", "resetchannels", "+publish"])));
     assert_released_silently(&fixture, &manager).await;
 }
 
 async fn denied_publish_appears_in_acl_log_once_per_connection(fixture: Fixture) {
-    for rights in [&["~*", "allchannels"][..], &["~*", "resetchannels", "+publish"]] {
+    for permissions in [&["~*", "allchannels"][..], &["~*", "resetchannels", "+publish"]] {
         fixture.servers().iter().for_each(|server| drop(server.command(&["ACL", "LOG", "RESET"])));
-        let manager = built(limited(&fixture, &with_ping(rights)));
+        let manager = build_manager(restricted_urls(&fixture, &with_ping(permissions)));
         for connections in 1..=2 {
             for key in ["one", "two", "three"] {
                 manager.lock(key).ttl(secs(600)).await.unwrap().release().await.unwrap();
@@ -154,7 +159,7 @@ async fn denied_publish_appears_in_acl_log_once_per_connection(fixture: Fixture)
                 fixture.wait_until_empty(key).await;
             }
             for server in fixture.servers() {
-                assert_eq!(refusals(server), connections, "{rights:?}");
+                assert_eq!(denied_publishes(server), connections, "{permissions:?}");
                 server.command(&["CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes"]);
             }
             // The first request on a killed connection may fail.
@@ -167,14 +172,15 @@ async fn denied_publish_appears_in_acl_log_once_per_connection(fixture: Fixture)
 }
 
 async fn new_connection_retries_denied_publish(fixture: Fixture) {
-    let manager = built(limited(&fixture, &with_ping(&["~*", "allchannels"])));
+    let manager = build_manager(restricted_urls(&fixture, &with_ping(&["~*", "allchannels"])));
     assert_released_silently(&fixture, &manager).await;
     for server in fixture.servers() {
         server.command(&["ACL", "SETUSER", "limited", "+publish"]);
         server.command(&["CLIENT", "KILL", "USER", "limited"]);
     }
-    let mut ears: Vec<_> = fixture.servers().iter().map(ear).collect();
-    let mut ears: Vec<_> = ears.iter_mut().map(|ear| subscribed(ear, "{k}:released")).collect();
+    let mut subscribers: Vec<_> = fixture.servers().iter().map(connect).collect();
+    let mut subscribers: Vec<_> =
+        subscribers.iter_mut().map(|subscriber| subscribed(subscriber, "{k}:released")).collect();
     let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
     eventually("every server has the lock", async || {
         fixture.lock_keys().len() == fixture.servers().len()
@@ -182,24 +188,25 @@ async fn new_connection_retries_denied_publish(fixture: Fixture) {
     .await;
     guard.release().await.unwrap();
     fixture.wait_until_deleted("k").await;
-    for ear in &mut ears {
-        assert_eq!(ear.get_message().unwrap().get_channel_name(), "{k}:released");
+    for subscriber in &mut subscribers {
+        assert_eq!(subscriber.get_message().unwrap().get_channel_name(), "{k}:released");
     }
 }
 
 async fn release_publishes_notice_with_publish_permission(fixture: Fixture) {
-    assert_announced(&fixture, async |guard| guard.release().await.unwrap()).await;
+    assert_release_published(&fixture, async |guard| guard.release().await.unwrap()).await;
 }
 
 async fn drop_publishes_notice_with_publish_permission(fixture: Fixture) {
-    assert_announced(&fixture, async |guard| drop(guard)).await;
+    assert_release_published(&fixture, async |guard| drop(guard)).await;
 }
 
 /// Asserts that every server publishes a release notice when `end` ends the lock.
-async fn assert_announced(fixture: &Fixture, end: impl AsyncFnOnce(LockGuard)) {
-    let manager = built(limited(fixture, &announcing()));
-    let mut ears: Vec<_> = fixture.servers().iter().map(ear).collect();
-    let mut ears: Vec<_> = ears.iter_mut().map(|ear| subscribed(ear, "{k}:released")).collect();
+async fn assert_release_published(fixture: &Fixture, end: impl AsyncFnOnce(LockGuard)) {
+    let manager = build_manager(restricted_urls(fixture, &publish_permissions()));
+    let mut subscribers: Vec<_> = fixture.servers().iter().map(connect).collect();
+    let mut subscribers: Vec<_> =
+        subscribers.iter_mut().map(|subscriber| subscribed(subscriber, "{k}:released")).collect();
     let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
     eventually("every server has the lock", async || {
         fixture.lock_keys().len() == fixture.servers().len()
@@ -208,20 +215,20 @@ async fn assert_announced(fixture: &Fixture, end: impl AsyncFnOnce(LockGuard)) {
     end(guard).await;
     // `get_message` blocks the thread, so the remaining releases must be sent first.
     fixture.wait_until_empty("k").await;
-    for ear in &mut ears {
-        assert_eq!(ear.get_message().unwrap().get_channel_name(), "{k}:released");
+    for subscriber in &mut subscribers {
+        assert_eq!(subscriber.get_message().unwrap().get_channel_name(), "{k}:released");
     }
 }
 
 async fn non_default_database_requires_select_permission(fixture: Fixture) {
-    let urls = limited(&fixture, &with_ping(&["~*"]));
-    let there = |urls: &[String]| urls.iter().map(|url| format!("{url}/3")).collect();
+    let urls = restricted_urls(&fixture, &with_ping(&["~*"]));
+    let in_database = |urls: &[String]| urls.iter().map(|url| format!("{url}/3")).collect();
     // The error is permanent, so the acquire fails without waiting.
-    let request = built(there(&urls)).lock("k").wait_timeout(secs(600));
+    let request = build_manager(in_database(&urls)).lock("k").wait_timeout(secs(600));
     let error = with_timeout(request.acquire()).await.unwrap_err();
     assert!(error.is_unavailable(), "{error:?}");
-    let urls = limited(&fixture, &with_ping(&["~*", "+select"]));
-    assert_whole_life(&built(there(&urls)), "k").await;
+    let urls = restricted_urls(&fixture, &with_ping(&["~*", "+select"]));
+    assert_lifecycle(&build_manager(in_database(&urls)), "k").await;
 }
 
 async fn per_database_acl_allows_only_permitted_database(fixture: Fixture) {
@@ -229,27 +236,29 @@ async fn per_database_acl_allows_only_permitted_database(fixture: Fixture) {
     if server.try_query::<()>(&["ACL", "SETUSER", "limited", "resetdbs"]).is_err() {
         return Server::skip("the server has no per-database ACL permissions");
     }
-    let urls = limited(&fixture, &with_ping(&["~*", "+select", "resetdbs", "db=1"]));
-    let there = |path: &str| built(urls.iter().map(|url| format!("{url}{path}")).collect());
+    let urls = restricted_urls(&fixture, &with_ping(&["~*", "+select", "resetdbs", "db=1"]));
+    let in_database =
+        |path: &str| build_manager(urls.iter().map(|url| format!("{url}{path}")).collect());
     for path in ["", "/3"] {
-        let request = there(path).lock("k").wait_timeout(secs(600));
+        let request = in_database(path).lock("k").wait_timeout(secs(600));
         let error = with_timeout(request.acquire()).await.unwrap_err();
         assert!(error.is_unavailable(), "{error:?}");
     }
-    assert_whole_life(&there("/1"), "k").await;
+    assert_lifecycle(&in_database("/1"), "k").await;
 }
 
 async fn resp3_needs_no_extra_permissions(fixture: Fixture) {
-    let urls = limited(&fixture, &with_ping(&["~*"])).into_iter();
-    let manager = built(urls.map(|url| format!("{url}?protocol=resp3")).collect());
-    assert_whole_life(&manager, "k").await;
+    let urls = restricted_urls(&fixture, &with_ping(&["~*"])).into_iter();
+    let manager = build_manager(urls.map(|url| format!("{url}?protocol=resp3")).collect());
+    assert_lifecycle(&manager, "k").await;
 }
 
 async fn unfenced_manager_needs_no_counter_permissions(fixture: Fixture) {
-    let builder = patient(limited(&fixture, &with_ping(&["~app:*"]))).key_prefix("app:");
+    let builder = builder_with_long_timeouts(restricted_urls(&fixture, &with_ping(&["~app:*"])))
+        .key_prefix("app:");
     let manager = builder.unfenced().build().unwrap();
     for key in ["k", "with space", "{tag}x"] {
-        assert_whole_life(&manager, key).await;
+        assert_lifecycle(&manager, key).await;
     }
 }
 
@@ -257,7 +266,7 @@ async fn acquire_with_read_only_counter_leaves_no_lock(fixture: Fixture) {
     if fixture.servers()[0].skip_if_unsupported("read-only key permissions", (7, 0)) {
         return;
     }
-    let manager = built(limited(&fixture, &with_ping(&["~k", "%R~{k}:fence"])));
+    let manager = build_manager(restricted_urls(&fixture, &with_ping(&["~k", "%R~{k}:fence"])));
     assert_leaves_no_lock(&fixture, &manager).await;
 }
 
@@ -266,7 +275,7 @@ async fn acquire_with_denied_counter_set_leaves_no_lock(fixture: Fixture) {
     if fixture.servers()[0].skip_if_unsupported("ACL selectors", (7, 0)) {
         return;
     }
-    let manager = built(limited(&fixture, &no_set_of_counters()));
+    let manager = build_manager(restricted_urls(&fixture, &permissions_without_counter_set()));
     assert_leaves_no_lock(&fixture, &manager).await;
     for server in fixture.servers() {
         server.command(&["SET", "{k}:fence", "7", "PX", "600000"]);
@@ -280,7 +289,8 @@ async fn assert_leaves_no_lock(fixture: &Fixture, manager: &LockManager) {
     let error = with_timeout(manager.lock("k").try_acquire()).await.unwrap_err();
     assert!(error.is_unavailable(), "{error:?}");
     for server in fixture.servers() {
-        eventually("the counter is denied", async || refusals_of(server, "{k}:fence") > 0).await;
+        eventually("the counter is denied", async || acl_denials_for_key(server, "{k}:fence") > 0)
+            .await;
         assert_eq!(server.lock_keys(), Vec::<String>::new());
     }
 }
@@ -292,15 +302,15 @@ async fn heal_with_denied_counter_set_leaves_no_lock() {
     if fixture.servers()[0].skip_if_unsupported("ACL selectors", (7, 0)) {
         return;
     }
-    let manager = built(limited(&fixture, &with_ping(&["~*"])));
+    let manager = build_manager(restricted_urls(&fixture, &with_ping(&["~*"])));
     let (events, request) = (Events::default(), manager.lock("k").ttl(secs(600)));
     let request = request.on_renewal(events.callback());
     let guard = request.auto_renew_every(millis(10)).await.unwrap();
     fixture.wait_until_set("k").await;
     let server = &fixture.servers()[1];
-    server.create_user("limited", "secret", &no_set_of_counters());
+    server.create_user("limited", "secret", &permissions_without_counter_set());
     server.command(&["DEL", "k", "{k}:fence"]);
-    eventually("healing is denied", async || refusals_of(server, "{k}:fence") > 0).await;
+    eventually("healing is denied", async || acl_denials_for_key(server, "{k}:fence") > 0).await;
     events.wait_for_renewals(3).await;
     assert!(guard.is_valid());
     assert_eq!(server.get("k"), None);
@@ -308,31 +318,38 @@ async fn heal_with_denied_counter_set_leaves_no_lock() {
 
 #[tokio::test]
 async fn each_minimal_acl_permission_is_required() {
-    for missing in LEAST {
+    for missing in MINIMAL_PERMISSIONS {
         let fixture = Fixture::with_servers(1);
-        let rights = ["~*"].iter().chain(LEAST.iter().filter(|right| *right != missing));
-        let builder = patient(limited(&fixture, &rights.copied().collect::<Vec<_>>()));
+        let permissions =
+            ["~*"].iter().chain(MINIMAL_PERMISSIONS.iter().filter(|right| *right != missing));
+        let builder = builder_with_long_timeouts(restricted_urls(
+            &fixture,
+            &permissions.copied().collect::<Vec<_>>(),
+        ));
         let manager = builder.release_timeout(millis(100)).build().unwrap();
-        assert!(with_timeout(whole_life(&manager, "k")).await.is_err(), "{missing} is not needed");
+        assert!(
+            with_timeout(run_lifecycle(&manager, "k")).await.is_err(),
+            "{missing} is not needed"
+        );
     }
 }
 
 #[tokio::test]
 async fn ping_requires_ping_permission() {
     let fixture = Fixture::with_servers(1);
-    let rights: Vec<_> = ["~*"].iter().chain(LEAST).copied().collect();
-    let manager = built(limited(&fixture, &rights));
-    assert_whole_life(&manager, "k").await;
+    let permissions: Vec<_> = ["~*"].iter().chain(MINIMAL_PERMISSIONS).copied().collect();
+    let manager = build_manager(restricted_urls(&fixture, &permissions));
+    assert_lifecycle(&manager, "k").await;
     let health = with_timeout(manager.ping()).await;
     assert!(health[0].round_trip().is_err());
 }
 
-async fn assert_whole_life(manager: &LockManager, key: &str) {
-    with_timeout(whole_life(manager, key)).await.unwrap();
+async fn assert_lifecycle(manager: &LockManager, key: &str) {
+    with_timeout(run_lifecycle(manager, key)).await.unwrap();
 }
 
 /// Acquires, extends, hands over, inspects, renews and releases a lock.
-async fn whole_life(manager: &LockManager, key: &str) -> redlatch::Result<()> {
+async fn run_lifecycle(manager: &LockManager, key: &str) -> redlatch::Result<()> {
     let guard = manager.lock(key).ttl(secs(60)).acquire().await?;
     guard.try_extend(secs(600)).await?;
     assert!(manager.lock(key).try_acquire().await.is_err_and(|error| error.is_contended()));
@@ -347,20 +364,21 @@ async fn whole_life(manager: &LockManager, key: &str) -> redlatch::Result<()> {
 }
 
 async fn assert_released_silently(fixture: &Fixture, manager: &LockManager) {
-    let mut ears: Vec<_> = fixture.servers().iter().map(ear).collect();
-    let mut ears: Vec<_> = ears.iter_mut().map(|ear| subscribed(ear, "{k}:released")).collect();
+    let mut subscribers: Vec<_> = fixture.servers().iter().map(connect).collect();
+    let mut subscribers: Vec<_> =
+        subscribers.iter_mut().map(|subscriber| subscribed(subscriber, "{k}:released")).collect();
     manager.lock("k").ttl(secs(600)).await.unwrap().release().await.unwrap();
     drop(manager.lock("k").ttl(secs(600)).await.unwrap());
     fixture.wait_until_empty("k").await;
-    for (server, ear) in fixture.servers().iter().zip(&mut ears) {
+    for (server, subscriber) in fixture.servers().iter().zip(&mut subscribers) {
         server.command(&["PUBLISH", "{k}:released", "the end"]);
-        let heard: String = ear.get_message().unwrap().get_payload().unwrap();
-        assert_eq!(heard, "the end", "no release notice was published");
+        let payload: String = subscriber.get_message().unwrap().get_payload().unwrap();
+        assert_eq!(payload, "the end", "no release notice was published");
     }
 }
 
 /// Counts the entries for `key` in the server's ACL log.
-fn refusals_of(server: &Server, key: &str) -> usize {
+fn acl_denials_for_key(server: &Server, key: &str) -> usize {
     let log: Vec<HashMap<String, Value>> = server.query(&["ACL", "LOG"]);
     let is_about = |entry: &&HashMap<String, Value>| {
         from_redis_value::<String>(entry["object"].clone()).is_ok_and(|object| object == key)
@@ -369,57 +387,62 @@ fn refusals_of(server: &Server, key: &str) -> usize {
 }
 
 /// Counts the denied release notices in the server's ACL log. Other entries, such as those of redis-rs, are ignored.
-fn refusals(server: &Server) -> u64 {
+fn denied_publishes(server: &Server) -> u64 {
     let log: Vec<HashMap<String, Value>> = server.query(&["ACL", "LOG"]);
     let text =
         |value: &Value| from_redis_value::<String>(value.clone()).expect("the field is a string");
-    let refused = |entry: &&HashMap<String, Value>| {
+    let is_denied_publish = |entry: &&HashMap<String, Value>| {
         let object = text(&entry["object"]);
         object == "publish" || object.ends_with(":released")
     };
     let count = |entry: &HashMap<String, Value>| {
         from_redis_value::<u64>(entry["count"].clone()).expect("the count is a number")
     };
-    log.iter().filter(refused).map(count).sum()
+    log.iter().filter(is_denied_publish).map(count).sum()
 }
 
 /// Creates a user with only these permissions on each server, and returns the URLs.
-fn limited(fixture: &Fixture, rights: &[&str]) -> Vec<String> {
-    fixture.servers().iter().map(|server| server.create_user("limited", "secret", rights)).collect()
+fn restricted_urls(fixture: &Fixture, permissions: &[&str]) -> Vec<String> {
+    fixture
+        .servers()
+        .iter()
+        .map(|server| server.create_user("limited", "secret", permissions))
+        .collect()
 }
 
 fn with_ping<'a>(more: &[&'a str]) -> Vec<&'a str> {
     let channels = if more.contains(&"allchannels") { None } else { Some("resetchannels") };
-    let rights = channels.into_iter().chain(LEAST.iter().copied()).chain(["+ping"]);
-    rights.chain(more.iter().copied()).collect()
+    let permissions =
+        channels.into_iter().chain(MINIMAL_PERMISSIONS.iter().copied()).chain(["+ping"]);
+    permissions.chain(more.iter().copied()).collect()
 }
 
 /// Returns the permissions of a user who may do everything except set a counter.
-fn no_set_of_counters() -> Vec<&'static str> {
+fn permissions_without_counter_set() -> Vec<&'static str> {
     with_ping(&["~*", "-set", "(+set ~k)"])
 }
 
 /// Returns the permissions of a user who may also publish release notices.
-fn announcing() -> Vec<&'static str> {
+fn publish_permissions() -> Vec<&'static str> {
     with_ping(&["~*", "&*:released", "+publish"])
 }
 
-fn built(urls: Vec<String>) -> LockManager {
-    patient(urls).build().unwrap()
+fn build_manager(urls: Vec<String>) -> LockManager {
+    builder_with_long_timeouts(urls).build().unwrap()
 }
 
-fn patient(urls: Vec<String>) -> LockManagerBuilder {
+fn builder_with_long_timeouts(urls: Vec<String>) -> LockManagerBuilder {
     LockManager::quorum(urls).node_timeout(secs(10)).release_timeout(secs(10)).ttl(LONG_TTL)
 }
 
-fn ear(server: &Server) -> Connection {
+fn connect(server: &Server) -> Connection {
     let client = Client::open(server.url()).expect("the URL is valid");
     client.get_connection().expect("the server is reachable")
 }
 
-fn subscribed<'a>(ear: &'a mut Connection, channel: &str) -> PubSub<'a> {
-    let mut ear = ear.as_pubsub();
-    ear.set_read_timeout(Some(MAX_WAIT)).expect("the socket is open");
-    ear.subscribe(channel).expect("the default user may subscribe");
-    ear
+fn subscribed<'a>(connection: &'a mut Connection, channel: &str) -> PubSub<'a> {
+    let mut connection = connection.as_pubsub();
+    connection.set_read_timeout(Some(MAX_WAIT)).expect("the socket is open");
+    connection.subscribe(channel).expect("the default user may subscribe");
+    connection
 }

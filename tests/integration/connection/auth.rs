@@ -22,7 +22,7 @@ async fn with_password_overrides_url_credentials(fixture: Fixture) {
         let url = format!("redis://bob:wrong@{}", server.name());
         Node::open(url).unwrap().with_password("ann", "p@ss/word")
     });
-    locks_as("ann", &fixture, nodes).await;
+    assert_locks_as("ann", &fixture, nodes).await;
 }
 
 async fn node_from_client_uses_client_credentials(fixture: Fixture) {
@@ -33,7 +33,7 @@ async fn node_from_client_uses_client_credentials(fixture: Fixture) {
         assert_eq!(node.name(), server.name());
         node
     });
-    locks_as("ann", &fixture, nodes).await;
+    assert_locks_as("ann", &fixture, nodes).await;
 }
 
 #[tokio::test]
@@ -57,9 +57,11 @@ async fn default_user_password_is_accepted_by_server_without_password() {
 fn credentials_on_pool_or_memory_node_are_config_error() {
     let pool = Config::from_url("redis://h").create_pool(None).unwrap();
     let with_password = |node: Node| node.with_password("ann", "hunter");
-    let asking = |node: Node| node.with_credentials(ask("hunter"));
+    let with_provider = |node: Node| node.with_credentials(fixed_provider("hunter"));
     let nodes = [Node::in_memory(), Node::from(pool)];
-    for node in nodes.iter().cloned().flat_map(|node| [with_password(node.clone()), asking(node)]) {
+    for node in
+        nodes.iter().cloned().flat_map(|node| [with_password(node.clone()), with_provider(node)])
+    {
         let error = LockManager::single(node.clone()).build().unwrap_err();
         assert!(error.is_config() && error.to_string().contains(node.name()), "{error}");
         assert!(!format!("{error:?} {node:?}").contains("hunter"));
@@ -70,25 +72,25 @@ fn credentials_on_pool_or_memory_node_are_config_error() {
 async fn credentials_provider_is_called_once_per_connection() {
     let server = Server::start();
     server.command(&["CONFIG", "SET", "requirepass", "one"]);
-    let (password, asked) = (Arc::new(Mutex::new("one")), Arc::new(AtomicUsize::new(0)));
+    let (password, calls) = (Arc::new(Mutex::new("one")), Arc::new(AtomicUsize::new(0)));
     let node = Node::open(server.url()).unwrap().with_credentials({
-        let (password, asked) = (password.clone(), asked.clone());
+        let (password, calls) = (password.clone(), calls.clone());
         move || {
-            asked.fetch_add(1, Ordering::SeqCst);
+            calls.fetch_add(1, Ordering::SeqCst);
             let password = *password.lock().unwrap();
             async move { Ok::<_, io::Error>(Credentials::new("", password)) }
         }
     });
     let manager = LockManager::single(node).node_timeout(secs(10)).build().unwrap();
     with_timeout(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
-    assert_eq!(asked.load(Ordering::SeqCst), 1, "one call, although redis-rs fetches twice");
+    assert_eq!(calls.load(Ordering::SeqCst), 1, "one call, although redis-rs fetches twice");
     server.command(&["CONFIG", "SET", "requirepass", "two"]);
     *password.lock().unwrap() = "two";
     // An authenticated connection survives the password change.
     with_timeout(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
     server.command(&["CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes"]);
     with_timeout(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
-    assert_eq!(asked.load(Ordering::SeqCst), 2);
+    assert_eq!(calls.load(Ordering::SeqCst), 2);
 }
 
 #[tokio::test]
@@ -100,8 +102,9 @@ async fn connection_reauthenticates_before_credentials_expire() {
     });
     let manager = LockManager::single(node).node_timeout(secs(10)).build().unwrap();
     let guard = with_timeout(manager.lock("k").ttl(secs(600)).acquire()).await.unwrap();
-    let at_first = server.calls("auth");
-    eventually("the client re-authenticates", async || server.calls("auth") >= at_first + 2).await;
+    let initial_calls = server.calls("auth");
+    eventually("the client re-authenticates", async || server.calls("auth") >= initial_calls + 2)
+        .await;
     with_timeout(guard.release()).await.unwrap();
 }
 
@@ -125,15 +128,15 @@ async fn password_echoed_by_server_is_absent_from_errors_and_logs() {
     let resp3 = LockManager::single(format!("{url}?protocol=resp3"));
     let manager = resp3.node_timeout(secs(10)).build().unwrap();
     let error = with_timeout(manager.lock("k").try_acquire()).await.unwrap_err();
-    let said = all_error_text(&error) + &all_error_text(&error.node_errors()[0]);
-    assert!(said.contains("HELLO") && !said.contains("hunter2"), "{said}");
+    let text = all_error_text(&error) + &all_error_text(&error.node_errors()[0]);
+    assert!(text.contains("HELLO") && !text.contains("hunter2"), "{text}");
     // The waiter's subscriber also sends `HELLO`.
     let manager = LockManager::single(url).node_timeout(secs(10)).build().unwrap();
     let _guard = with_timeout(manager.lock("k").ttl(secs(600)).acquire()).await.unwrap();
     let waiter = manager.lock("k").wait_timeout(secs(1));
     assert!(with_timeout(waiter.acquire()).await.unwrap_err().is_timeout());
-    let said = trace.text();
-    assert!(said.contains("no release notices") && !said.contains("hunter2"), "{said}");
+    let text = trace.text();
+    assert!(text.contains("no release notices") && !text.contains("hunter2"), "{text}");
 }
 
 #[tokio::test]
@@ -150,14 +153,14 @@ async fn failing_provider_is_unavailable_error_with_cause() {
 /// A provider's error must not be classified as a permanent server error, even if its message resembles one.
 #[tokio::test]
 async fn failing_provider_is_retried_regardless_of_message() {
-    let (server, asked) = (Server::start(), Arc::new(AtomicUsize::new(0)));
+    let (server, calls) = (Server::start(), Arc::new(AtomicUsize::new(0)));
     let node = Node::open(server.url()).unwrap().with_credentials({
-        let asked = asked.clone();
+        let calls = calls.clone();
         move || {
-            let is_up = asked.fetch_add(1, Ordering::SeqCst) >= 2;
-            let words = "Authentication required: no permissions to read the certificate";
+            let is_up = calls.fetch_add(1, Ordering::SeqCst) >= 2;
+            let message = "Authentication required: no permissions to read the certificate";
             let credentials = || Credentials::new("ann", "right");
-            std::future::ready(is_up.then(credentials).ok_or_else(|| io::Error::other(words)))
+            std::future::ready(is_up.then(credentials).ok_or_else(|| io::Error::other(message)))
         }
     });
     server.create_user("ann", "right", &["~*", "&*", "+@all"]);
@@ -168,15 +171,17 @@ async fn failing_provider_is_retried_regardless_of_message() {
         .release()
         .await
         .unwrap();
-    assert!(asked.load(Ordering::SeqCst) > 2);
+    assert!(calls.load(Ordering::SeqCst) > 2);
 }
 
 /// Returns a provider that always yields `password`.
-fn ask(password: &'static str) -> impl Fn() -> std::future::Ready<io::Result<Credentials>> {
+fn fixed_provider(
+    password: &'static str,
+) -> impl Fn() -> std::future::Ready<io::Result<Credentials>> {
     move || std::future::ready(Ok(Credentials::new("", password)))
 }
 
-async fn locks_as(user: &str, fixture: &Fixture, nodes: impl Iterator<Item = Node>) {
+async fn assert_locks_as(user: &str, fixture: &Fixture, nodes: impl Iterator<Item = Node>) {
     let manager = LockManager::quorum(nodes).node_timeout(secs(10)).build().unwrap();
     let guard = with_timeout(manager.lock("k").ttl(secs(60)).acquire()).await.unwrap();
     let waiter = tokio::spawn(manager.lock("k").acquire());

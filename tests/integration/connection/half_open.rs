@@ -47,15 +47,15 @@ impl ProxiedServers {
                 Ok(guard) => guard.release().await,
                 Err(error) => Err(error),
             };
-            let has_lent = |server: &Server| server.counter("{k}:fence").is_some();
-            released.is_ok() && self.servers.iter().all(has_lent)
+            let has_counter = |server: &Server| server.counter("{k}:fence").is_some();
+            released.is_ok() && self.servers.iter().all(has_counter)
         })
         .await;
     }
 
     /// Simulates an idle period during which all connections are dropped silently.
-    async fn is_forgotten(&self, manager: &LockManager) {
-        comes_to_rest(manager).await;
+    async fn idle_and_drop_connections(&self, manager: &LockManager) {
+        wait_for_replies(manager).await;
         self.proxies.iter().for_each(Proxy::blackhole);
         advance_clock(IDLE).await;
     }
@@ -65,14 +65,14 @@ impl ProxiedServers {
     }
 
     /// Waits until all servers have the lock. An acquire returns as soon as a majority has it.
-    async fn all_have_it(&self) {
+    async fn wait_until_all_locked(&self) {
         eventually("all servers have the lock", async || {
             self.servers.iter().all(|server| !server.lock_keys().is_empty())
         })
         .await;
     }
 
-    async fn empties(&self) {
+    async fn wait_until_empty(&self) {
         eventually("no lock is left", async || {
             self.servers.iter().all(|server| server.lock_keys().is_empty())
         })
@@ -82,7 +82,7 @@ impl ProxiedServers {
 
 /// Waits until even the slowest server has replied or timed out. A reply after the clock jump would make its connection
 /// appear active, and a health check that spans the jump would fail.
-async fn comes_to_rest(manager: &LockManager) {
+async fn wait_for_replies(manager: &LockManager) {
     let _answers = manager.ping().await;
 }
 
@@ -121,16 +121,16 @@ behind_proxies!(
 async fn try_acquire_succeeds_after_each_idle_period(fixture: ProxiedServers) {
     let manager = fixture.manager().await;
     for _ in 0..3 {
-        fixture.is_forgotten(&manager).await;
+        fixture.idle_and_drop_connections(&manager).await;
         let guard = with_timeout(manager.lock("k").ttl(secs(3600)).try_acquire()).await.unwrap();
         with_timeout(guard.release()).await.unwrap();
-        fixture.empties().await;
+        fixture.wait_until_empty().await;
     }
 }
 
 async fn acquire_needs_one_attempt_after_idle_period(fixture: ProxiedServers) {
     let manager = fixture.manager().await;
-    fixture.is_forgotten(&manager).await;
+    fixture.idle_and_drop_connections(&manager).await;
     let retry = redlatch::Retry::never();
     with_timeout(manager.lock("k").retry(retry).acquire()).await.unwrap().release().await.unwrap();
 }
@@ -138,15 +138,15 @@ async fn acquire_needs_one_attempt_after_idle_period(fixture: ProxiedServers) {
 async fn extend_succeeds_after_idle_period(fixture: ProxiedServers) {
     let manager = fixture.manager().await;
     let guard = manager.lock("k").ttl(secs(3600)).await.unwrap();
-    fixture.all_have_it().await;
-    fixture.is_forgotten(&manager).await;
+    fixture.wait_until_all_locked().await;
+    fixture.idle_and_drop_connections(&manager).await;
     with_timeout(guard.try_extend(secs(7200))).await.unwrap();
     eventually("the lock is extended on all servers", async || {
         fixture.servers.iter().all(|server| server.pttl("k") > Some(secs(7000)))
     })
     .await;
     guard.release().await.unwrap();
-    fixture.empties().await;
+    fixture.wait_until_empty().await;
 }
 
 async fn release_succeeds_after_idle_period(fixture: ProxiedServers) {
@@ -154,17 +154,17 @@ async fn release_succeeds_after_idle_period(fixture: ProxiedServers) {
         fixture.builder().node_timeout(secs(10)).release_timeout(secs(20)).build().unwrap();
     fixture.connect(&manager).await;
     let guard = manager.lock("k").ttl(secs(3600)).await.unwrap();
-    fixture.is_forgotten(&manager).await;
+    fixture.idle_and_drop_connections(&manager).await;
     with_timeout(guard.release()).await.unwrap();
-    fixture.empties().await;
+    fixture.wait_until_empty().await;
 }
 
 async fn drop_releases_after_idle_period(fixture: ProxiedServers) {
     let manager = fixture.manager().await;
     let guard = manager.lock("k").ttl(secs(3600)).await.unwrap();
-    fixture.is_forgotten(&manager).await;
+    fixture.idle_and_drop_connections(&manager).await;
     drop(guard);
-    fixture.empties().await;
+    fixture.wait_until_empty().await;
 }
 
 /// The release waits for the health check, and an acquire that is sent meanwhile must not overtake it.
@@ -172,7 +172,7 @@ async fn lock_dropped_after_idle_period_can_be_reacquired_immediately(fixture: P
     let manager = fixture.manager().await;
     for _ in 0..20 {
         let guard = with_timeout(manager.lock("k").ttl(secs(3600)).try_acquire()).await.unwrap();
-        comes_to_rest(&manager).await;
+        wait_for_replies(&manager).await;
         advance_clock(IDLE).await;
         drop(guard);
         drop(with_timeout(manager.lock("k").ttl(secs(3600)).try_acquire()).await.unwrap());
@@ -184,7 +184,7 @@ async fn unpolled_release_does_not_block_other_commands(fixture: ProxiedServers)
     let manager = fixture.builder().node_timeout(secs(4)).build().unwrap();
     fixture.connect(&manager).await;
     let guard = with_timeout(manager.lock("k").ttl(secs(3600)).try_acquire()).await.unwrap();
-    comes_to_rest(&manager).await;
+    wait_for_replies(&manager).await;
     advance_clock(IDLE).await;
     let mut release = std::pin::pin!(guard.release());
     let once = std::future::poll_fn(|cx| std::task::Poll::Ready(release.as_mut().poll(cx))).await;
@@ -200,7 +200,7 @@ async fn renewal_survives_half_open_connections(fixture: ProxiedServers) {
     let guard = request.on_renewal(events.callback()).await.unwrap();
     for _ in 0..3 {
         // The clock jump would time out requests still in flight to the slowest server.
-        comes_to_rest(&manager).await;
+        wait_for_replies(&manager).await;
         let renewals = events.renewals();
         fixture.proxies.iter().for_each(Proxy::blackhole);
         advance_clock(secs(20)).await;
@@ -208,7 +208,7 @@ async fn renewal_survives_half_open_connections(fixture: ProxiedServers) {
     }
     assert_eq!(events.failures(), 0);
     with_timeout(guard.release()).await.unwrap();
-    fixture.empties().await;
+    fixture.wait_until_empty().await;
 }
 
 /// An acquire is cancelled, and its replies are lost. The keys that it set are released over new connections.
@@ -221,14 +221,14 @@ async fn acquire_in_flight_on_half_open_connection_is_undone(fixture: ProxiedSer
         tokio::select! {
             biased;
             _ = &mut acquire => unreachable!("replies are held back"),
-            () = fixture.all_have_it() => {}
+            () = fixture.wait_until_all_locked() => {}
         }
     })
     .await;
     fixture.proxies.iter().for_each(Proxy::blackhole);
     advance_clock(IDLE).await;
     fixture.proxies.iter().for_each(Proxy::heal);
-    fixture.empties().await;
+    fixture.wait_until_empty().await;
     with_timeout(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
 }
 
@@ -252,14 +252,14 @@ async fn acquire_in_flight_on_minority_is_undone_after_release_completes() {
         .await;
     slow.unstall();
     eventually("the acquire has arrived", async || server.counter("{late}:fence").is_some()).await;
-    fixture.empties().await;
+    fixture.wait_until_empty().await;
 }
 
 async fn idle_connection_that_passes_health_check_is_kept(fixture: ProxiedServers) {
     let manager = fixture.manager().await;
     let connections = fixture.connections();
     for _ in 0..3 {
-        comes_to_rest(&manager).await;
+        wait_for_replies(&manager).await;
         advance_clock(IDLE).await;
         with_timeout(manager.lock("k").try_acquire()).await.unwrap().release().await.unwrap();
     }
@@ -269,14 +269,14 @@ async fn idle_connection_that_passes_health_check_is_kept(fixture: ProxiedServer
 async fn concurrent_calls_replace_half_open_connection_once(fixture: ProxiedServers) {
     let manager = fixture.manager().await;
     let connections = fixture.connections();
-    fixture.is_forgotten(&manager).await;
-    let tries: Vec<_> = (0..50)
+    fixture.idle_and_drop_connections(&manager).await;
+    let attempts: Vec<_> = (0..50)
         .map(|n| tokio::spawn(manager.lock(format!("k{n}")).ttl(secs(600)).try_acquire()))
         .collect();
-    for tried in tries {
-        with_timeout(tried).await.unwrap().unwrap().release().await.unwrap();
+    for result in attempts {
+        with_timeout(result).await.unwrap().unwrap().release().await.unwrap();
     }
-    fixture.empties().await;
+    fixture.wait_until_empty().await;
     let replaced = connections + fixture.proxies.len();
     // Calls do not wait for the slowest of three servers.
     eventually("each connection is replaced once", async || fixture.connections() == replaced)
@@ -286,7 +286,7 @@ async fn concurrent_calls_replace_half_open_connection_once(fixture: ProxiedServ
 async fn unresponsive_server_is_unavailable_after_idle_period(fixture: ProxiedServers) {
     let manager = fixture.builder().node_timeout(millis(200)).build().unwrap();
     fixture.connect(&manager).await;
-    comes_to_rest(&manager).await;
+    wait_for_replies(&manager).await;
     advance_clock(IDLE).await;
     let connections = fixture.connections();
     fixture.servers.iter().for_each(Server::pause);
@@ -316,14 +316,14 @@ async fn assert_replaced_within(node_timeout: Duration, distance: Duration) {
     let manager = fixture.builder().node_timeout(node_timeout).build().unwrap();
     fixture.connect(&manager).await;
     fixture.proxies[0].delay_replies(distance);
-    let mut in_a_row = 0;
+    let mut consecutive = 0;
     for _ in 0..200 {
-        fixture.is_forgotten(&manager).await;
-        let tried = with_timeout(manager.lock("k").ttl(secs(3600)).try_acquire()).await;
-        in_a_row = if tried.is_ok() { in_a_row + 1 } else { 0 };
-        drop(tried);
-        fixture.empties().await;
-        if in_a_row == 3 {
+        fixture.idle_and_drop_connections(&manager).await;
+        let result = with_timeout(manager.lock("k").ttl(secs(3600)).try_acquire()).await;
+        consecutive = if result.is_ok() { consecutive + 1 } else { 0 };
+        drop(result);
+        fixture.wait_until_empty().await;
+        if consecutive == 3 {
             return;
         }
     }
@@ -336,13 +336,13 @@ async fn slow_health_check_keeps_connection() {
     let fixture = ProxiedServers::start(1);
     let manager = fixture.builder().node_timeout(secs(20)).build().unwrap();
     fixture.connect(&manager).await;
-    comes_to_rest(&manager).await;
-    let line = who_sent_last(&fixture.servers[0], "ping");
-    assert_eq!(line.len(), 1, "{line:?}");
+    wait_for_replies(&manager).await;
+    let client_ids = clients_with_last_command(&fixture.servers[0], "ping");
+    assert_eq!(client_ids.len(), 1, "{client_ids:?}");
     fixture.proxies[0].delay_replies(millis(1500));
     advance_clock(IDLE).await;
     let guard = with_timeout(manager.lock("k").ttl(secs(3600)).try_acquire()).await.unwrap();
-    assert_eq!(who_sent_last(&fixture.servers[0], "evalsha"), line);
+    assert_eq!(clients_with_last_command(&fixture.servers[0], "evalsha"), client_ids);
     drop(guard);
 }
 
@@ -371,7 +371,7 @@ async fn lock_held_through_many_stalls_does_not_leak_connections() {
 }
 
 /// Returns the IDs of the clients whose last command was `command`.
-fn who_sent_last(server: &Server, command: &str) -> Vec<String> {
+fn clients_with_last_command(server: &Server, command: &str) -> Vec<String> {
     let clients: String = server.query(&["CLIENT", "LIST", "TYPE", "normal"]);
     let sent = format!(" cmd={command} ");
     let ids = clients.lines().filter(|client| client.contains(&sent));

@@ -44,7 +44,7 @@ async fn pool_of_one_connection_supports_manager(fixture: Fixture) {
 
 async fn pool_stays_usable_alongside_manager(fixture: Fixture) {
     let pools: Vec<_> = fixture.servers().iter().map(pool).collect();
-    let manager = patient(LockManager::quorum(pools.clone())).build().unwrap();
+    let manager = with_long_timeouts(LockManager::quorum(pools.clone())).build().unwrap();
     for _ in 0..3 {
         assert_works(&manager).await;
         for pool in &pools {
@@ -55,7 +55,7 @@ async fn pool_stays_usable_alongside_manager(fixture: Fixture) {
 
 async fn manager_is_unaffected_by_other_pool_users(fixture: Fixture) {
     let pools: Vec<_> = fixture.servers().iter().map(pool).collect();
-    let manager = patient(LockManager::quorum(pools.clone())).build().unwrap();
+    let manager = with_long_timeouts(LockManager::quorum(pools.clone())).build().unwrap();
     let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
     for pool in &pools {
         let mut connection = with_timeout(pool.get()).await.unwrap();
@@ -73,7 +73,7 @@ async fn manager_is_unaffected_by_other_pool_users(fixture: Fixture) {
 
 async fn manager_works_with_drained_pool(fixture: Fixture) {
     let pools: Vec<_> = fixture.servers().iter().map(pool).collect();
-    let manager = patient(LockManager::quorum(pools.clone())).build().unwrap();
+    let manager = with_long_timeouts(LockManager::quorum(pools.clone())).build().unwrap();
     let mut borrowed = Vec::new();
     for pool in &pools {
         borrowed.push(with_timeout(pool.get()).await.unwrap());
@@ -84,7 +84,7 @@ async fn manager_works_with_drained_pool(fixture: Fixture) {
 
 async fn manager_borrows_no_pool_connection(fixture: Fixture) {
     let pools: Vec<_> = fixture.servers().iter().map(pool).collect();
-    let manager = patient(LockManager::quorum(pools.clone())).build().unwrap();
+    let manager = with_long_timeouts(LockManager::quorum(pools.clone())).build().unwrap();
     assert_works(&manager).await;
     for pool in &pools {
         let status = pool.status();
@@ -94,14 +94,14 @@ async fn manager_borrows_no_pool_connection(fixture: Fixture) {
 
 async fn manager_works_with_closed_pool(fixture: Fixture) {
     let pools: Vec<_> = fixture.servers().iter().map(pool).collect();
-    let manager = patient(LockManager::quorum(pools.clone())).build().unwrap();
+    let manager = with_long_timeouts(LockManager::quorum(pools.clone())).build().unwrap();
     pools.iter().for_each(Pool::close);
     assert_works(&manager).await;
 }
 
 async fn managers_sharing_pool_exclude_each_other(fixture: Fixture) {
     let pools: Vec<_> = fixture.servers().iter().map(pool).collect();
-    let manager = || patient(LockManager::quorum(pools.clone())).build().unwrap();
+    let manager = || with_long_timeouts(LockManager::quorum(pools.clone())).build().unwrap();
     let (one, other) = (manager(), manager());
     let guard = one.lock("k").await.unwrap();
     let error = other.lock("k").try_acquire().await.unwrap_err();
@@ -131,13 +131,13 @@ async fn pool_node_reconnects(fixture: Fixture) {
 }
 
 async fn pool_credentials_are_used(fixture: Fixture) {
-    let pools = fixture.servers().iter().map(|server| pool_of(&login(server, "right")));
-    assert_works(&patient(LockManager::quorum(pools)).build().unwrap()).await;
+    let pools = fixture.servers().iter().map(|server| pool_of(&create_user_url(server, "right")));
+    assert_works(&with_long_timeouts(LockManager::quorum(pools)).build().unwrap()).await;
 }
 
 async fn pool_database_is_used(fixture: Fixture) {
     let pools = fixture.servers().iter().map(|server| pool_of(&format!("{}/3", server.url())));
-    let manager = patient(LockManager::quorum(pools)).build().unwrap();
+    let manager = with_long_timeouts(LockManager::quorum(pools)).build().unwrap();
     assert_in_database_3(&fixture, &manager).await;
 }
 
@@ -145,17 +145,17 @@ async fn pool_with_wrong_password_reports_authentication_failure(fixture: Fixtur
     let pools = fixture
         .servers()
         .iter()
-        .map(|server| pool_of(&login(server, "right").replace("right", "wrong")));
-    let manager = patient(LockManager::quorum(pools)).build().unwrap();
+        .map(|server| pool_of(&create_user_url(server, "right").replace("right", "wrong")));
+    let manager = with_long_timeouts(LockManager::quorum(pools)).build().unwrap();
     let error = with_timeout(manager.lock("k").acquire()).await.unwrap_err();
-    assert_named(&fixture, &error);
+    assert_names_servers(&fixture, &error);
     let causes = error_messages(&error.node_errors()[0]).join(": ");
     assert!(causes.contains("authentication failed"), "{causes}");
 }
 
 async fn url_node_supports_resp3(fixture: Fixture) {
     let urls = fixture.servers().iter().map(|server| format!("{}?protocol=resp3", server.url()));
-    let manager = patient(LockManager::quorum(urls)).build().unwrap();
+    let manager = with_long_timeouts(LockManager::quorum(urls)).build().unwrap();
     assert_works(&manager).await;
     assert_resp3(&fixture);
 }
@@ -163,31 +163,32 @@ async fn url_node_supports_resp3(fixture: Fixture) {
 async fn pool_node_supports_resp3(fixture: Fixture) {
     let pools =
         fixture.servers().iter().map(|server| pool_of(&format!("{}?protocol=resp3", server.url())));
-    assert_works(&patient(LockManager::quorum(pools)).build().unwrap()).await;
+    assert_works(&with_long_timeouts(LockManager::quorum(pools)).build().unwrap()).await;
     assert_resp3(&fixture);
 }
 
 async fn valkey_url_scheme_is_supported(fixture: Fixture) {
     let urls = fixture.servers().iter().map(|server| server.url().replace("redis:", "valkey:"));
-    assert_works(&patient(LockManager::quorum(urls)).build().unwrap()).await;
+    assert_works(&with_long_timeouts(LockManager::quorum(urls)).build().unwrap()).await;
 }
 
 async fn url_database_is_used(fixture: Fixture) {
     let urls = fixture.servers().iter().map(|server| format!("{}/3", server.url()));
-    let manager = patient(LockManager::quorum(urls)).build().unwrap();
+    let manager = with_long_timeouts(LockManager::quorum(urls)).build().unwrap();
     assert_in_database_3(&fixture, &manager).await;
 }
 
 async fn locks_in_different_databases_are_independent(fixture: Fixture) {
     let urls = fixture.servers().iter().map(|server| format!("{}/3", server.url()));
-    let manager = patient(LockManager::quorum(urls)).build().unwrap();
+    let manager = with_long_timeouts(LockManager::quorum(urls)).build().unwrap();
     let _there = manager.lock("k").try_acquire().await.unwrap();
     let _here = fixture.manager().lock("k").try_acquire().await.unwrap();
 }
 
 async fn url_credentials_are_used(fixture: Fixture) {
-    let urls: Vec<_> = fixture.servers().iter().map(|server| login(server, "right")).collect();
-    let manager = patient(LockManager::quorum(&urls)).build().unwrap();
+    let urls: Vec<_> =
+        fixture.servers().iter().map(|server| create_user_url(server, "right")).collect();
+    let manager = with_long_timeouts(LockManager::quorum(&urls)).build().unwrap();
     assert_works(&manager).await;
     for server in fixture.servers() {
         let clients: String = server.query(&["CLIENT", "LIST"]);
@@ -200,14 +201,14 @@ async fn url_password_without_user_is_used(fixture: Fixture) {
         server.command(&["CONFIG", "SET", "requirepass", "right"]);
     }
     let urls = fixture.servers().iter().map(|server| format!("redis://:right@{}", server.name()));
-    assert_works(&patient(LockManager::quorum(urls)).build().unwrap()).await;
+    assert_works(&with_long_timeouts(LockManager::quorum(urls)).build().unwrap()).await;
 }
 
 async fn url_password_is_percent_decoded(fixture: Fixture) {
     let urls = fixture.servers().iter().map(|server| {
-        login(server, "p@ss:/#%?ü").replace("p@ss:/#%?ü", "p%40ss%3A%2F%23%25%3F%C3%BC")
+        create_user_url(server, "p@ss:/#%?ü").replace("p@ss:/#%?ü", "p%40ss%3A%2F%23%25%3F%C3%BC")
     });
-    assert_works(&patient(LockManager::quorum(urls)).build().unwrap()).await;
+    assert_works(&with_long_timeouts(LockManager::quorum(urls)).build().unwrap()).await;
 }
 
 #[tokio::test]
@@ -221,8 +222,8 @@ async fn quorum_can_mix_pool_url_and_memory_nodes() {
         ]
     };
     let with_memory = nodes().into_iter().chain([Node::in_memory(), Node::in_memory()]);
-    assert_works(&patient(LockManager::quorum(nodes())).build().unwrap()).await;
-    assert_works(&patient(LockManager::quorum(with_memory)).build().unwrap()).await;
+    assert_works(&with_long_timeouts(LockManager::quorum(nodes())).build().unwrap()).await;
+    assert_works(&with_long_timeouts(LockManager::quorum(with_memory)).build().unwrap()).await;
 }
 
 #[tokio::test]
@@ -230,9 +231,9 @@ async fn unix_socket_url_connects() {
     let server = with_socket();
     let url = format!("redis+unix://{}", server.path("s"));
     for url in [url.clone(), url.replace("redis+unix", "unix"), format!("{url}?db=3")] {
-        assert_works(&patient(LockManager::single(&url)).build().unwrap()).await;
+        assert_works(&with_long_timeouts(LockManager::single(&url)).build().unwrap()).await;
     }
-    assert_works(&patient(LockManager::single(pool_of(&url))).build().unwrap()).await;
+    assert_works(&with_long_timeouts(LockManager::single(pool_of(&url))).build().unwrap()).await;
     let clients: String = server.query(&["CLIENT", "LIST"]);
     assert!(clients.contains(&server.path("s")), "no client uses the socket: {clients}");
 }
@@ -244,7 +245,7 @@ async fn unix_socket_node_is_named_by_path() {
     let url = format!("redis+unix://{path}?user=ann&pass=hunter2");
     assert_eq!(Node::open(&url).unwrap().name(), path);
     assert_eq!(Node::from(pool_of(&url)).name(), path);
-    let manager = patient(LockManager::single(&url)).build().unwrap();
+    let manager = with_long_timeouts(LockManager::single(&url)).build().unwrap();
     let error = with_timeout(manager.lock("k").acquire()).await.unwrap_err();
     assert_eq!(error.node_errors()[0].node(), path, "the authentication error names the socket");
 }
@@ -302,7 +303,7 @@ async fn builder_accepts_urls_nodes_and_pools() {
         LockManager::quorum(vec![url.clone()]),
         LockManager::quorum(Some(pool(&server))),
     ] {
-        assert_works(&patient(builder).build().unwrap()).await;
+        assert_works(&with_long_timeouts(builder).build().unwrap()).await;
     }
 }
 
@@ -377,7 +378,7 @@ fn assert_resp3(fixture: &Fixture) {
 }
 
 /// Asserts that the error names a majority of the fixture's servers, and no others.
-fn assert_named(fixture: &Fixture, error: &Error) {
+fn assert_names_servers(fixture: &Fixture, error: &Error) {
     assert!(matches!(error, Error::Unavailable { reached: 0, .. }), "{error:?}");
     assert!(error.node_errors().len() > fixture.servers().len() / 2);
     for node in error.node_errors() {
@@ -389,7 +390,7 @@ fn manager_of(node: Node) -> LockManager {
     LockManager::single(node).build().unwrap()
 }
 
-fn patient(builder: LockManagerBuilder) -> LockManagerBuilder {
+fn with_long_timeouts(builder: LockManagerBuilder) -> LockManagerBuilder {
     builder.node_timeout(secs(10)).release_timeout(secs(10)).ttl(LONG_TTL)
 }
 
@@ -398,8 +399,10 @@ async fn without_client_info_supports_proxy_that_disconnects_on_client_command()
     let server = Server::start();
     let proxy = Proxy::start(&server);
     proxy.disconnect_all_on("CLIENT");
-    let as_usual = LockManager::single(proxy.url()).node_timeout(secs(10)).build().unwrap();
-    assert!(with_timeout(as_usual.lock("k").try_acquire()).await.unwrap_err().is_unavailable());
+    let default_manager = LockManager::single(proxy.url()).node_timeout(secs(10)).build().unwrap();
+    assert!(
+        with_timeout(default_manager.lock("k").try_acquire()).await.unwrap_err().is_unavailable()
+    );
     let by_url = LockManager::single(format!("{}?client_info=no", proxy.url()));
     let by_url = by_url.node_timeout(secs(10)).build().unwrap();
     with_timeout(by_url.lock("k").try_acquire()).await.unwrap().release().await.unwrap();
@@ -442,7 +445,7 @@ fn probed_within_a_minute(port: u16) -> usize {
 
 /// Returns a builder over pools of one connection each.
 fn pooled(fixture: &Fixture) -> LockManagerBuilder {
-    patient(LockManager::quorum(fixture.servers().iter().map(pool)))
+    with_long_timeouts(LockManager::quorum(fixture.servers().iter().map(pool)))
 }
 
 fn pool(server: &Server) -> Pool {
@@ -456,7 +459,7 @@ fn pool_of(url: &str) -> Pool {
     config.create_pool(Some(Runtime::Tokio1)).expect("the URL is valid")
 }
 
-fn login(server: &Server, password: &str) -> String {
+fn create_user_url(server: &Server, password: &str) -> String {
     server.create_user("ann", password, &["~*", "&*", "+@all"])
 }
 

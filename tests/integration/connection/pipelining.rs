@@ -12,10 +12,10 @@ use tokio::task::JoinHandle;
 use crate::support::{Proxy, Server, eventually, millis, secs, with_timeout};
 
 /// More requests than a connection writes before it waits for replies.
-const CROWD: usize = 3_000;
+const BURST: usize = 3_000;
 
 /// Returns a connected manager whose server has cached the scripts.
-async fn warm(node: impl IntoNode, node_timeout: Duration) -> LockManager {
+async fn warm_manager(node: impl IntoNode, node_timeout: Duration) -> LockManager {
     let builder = LockManager::single(node).node_timeout(node_timeout);
     let manager = builder.release_timeout(secs(20)).ttl(secs(600)).build().unwrap();
     eventually("a lock is taken and released", async || {
@@ -29,17 +29,17 @@ async fn warm(node: impl IntoNode, node_timeout: Duration) -> LockManager {
 }
 
 /// Acquires and releases `count` locks concurrently, each in its own task.
-fn whole_lives(manager: &LockManager, count: usize) -> Vec<JoinHandle<Result<()>>> {
-    let life = |n| {
+fn spawn_lock_cycles(manager: &LockManager, count: usize) -> Vec<JoinHandle<Result<()>>> {
+    let cycle = |n| {
         let request = manager.lock(format!("k{n}"));
         tokio::spawn(async move { request.try_acquire().await?.release().await })
     };
-    (0..count).map(life).collect()
+    (0..count).map(cycle).collect()
 }
 
-async fn assert_all_succeed(lives: Vec<JoinHandle<Result<()>>>) {
-    let ended = with_timeout(join_all(lives)).await;
-    let failed: Vec<_> = ended.into_iter().filter_map(|life| life.unwrap().err()).collect();
+async fn assert_all_succeed(cycles: Vec<JoinHandle<Result<()>>>) {
+    let results = with_timeout(join_all(cycles)).await;
+    let failed: Vec<_> = results.into_iter().filter_map(|cycle| cycle.unwrap().err()).collect();
     assert!(failed.is_empty(), "{} failed, the first: {}", failed.len(), failed[0]);
 }
 
@@ -47,11 +47,11 @@ async fn assert_all_succeed(lives: Vec<JoinHandle<Result<()>>>) {
 #[tokio::test]
 async fn blocked_thread_does_not_time_out_requests() {
     let server = Server::start();
-    let manager = warm(server.url(), secs(1)).await;
-    let lives = whole_lives(&manager, CROWD);
+    let manager = warm_manager(server.url(), secs(1)).await;
+    let cycles = spawn_lock_cycles(&manager, BURST);
     // This task runs after all the others have enqueued their requests, and before the driver writes them.
     let blocking = tokio::spawn(async { std::thread::sleep(millis(2_500)) });
-    assert_all_succeed(lives).await;
+    assert_all_succeed(cycles).await;
     blocking.await.unwrap();
 }
 
@@ -60,9 +60,9 @@ async fn blocked_thread_does_not_time_out_requests() {
 async fn queued_requests_do_not_time_out_while_replies_arrive() {
     let server = Server::start();
     let proxy = Proxy::start(&server);
-    let manager = warm(proxy.url(), secs(1)).await;
+    let manager = warm_manager(proxy.url(), secs(1)).await;
     proxy.delay_replies(millis(100));
-    assert_all_succeed(whole_lives(&manager, CROWD)).await;
+    assert_all_succeed(spawn_lock_cycles(&manager, BURST)).await;
 }
 
 /// A pool's connection has a low in-flight limit.
@@ -71,18 +71,18 @@ async fn requests_beyond_pool_in_flight_limit_do_not_time_out() {
     let server = Server::start();
     let proxy = Proxy::start(&server);
     let pool = deadpool_redis::Config::from_url(proxy.url()).create_pool(None).unwrap();
-    let manager = warm(pool, secs(1)).await;
+    let manager = warm_manager(pool, secs(1)).await;
     proxy.delay_replies(millis(200));
-    assert_all_succeed(whole_lives(&manager, 320)).await;
+    assert_all_succeed(spawn_lock_cycles(&manager, 320)).await;
 }
 
 #[tokio::test]
 async fn queued_requests_fail_when_server_is_unresponsive() {
     let server = Server::start();
-    let manager = warm(server.url(), millis(500)).await;
+    let manager = warm_manager(server.url(), millis(500)).await;
     server.pause();
-    for life in with_timeout(join_all(whole_lives(&manager, CROWD))).await {
-        let error = life.unwrap().unwrap_err();
+    for cycle in with_timeout(join_all(spawn_lock_cycles(&manager, BURST))).await {
+        let error = cycle.unwrap().unwrap_err();
         assert!(error.is_unavailable(), "{error}");
     }
     server.resume();
@@ -90,7 +90,7 @@ async fn queued_requests_fail_when_server_is_unresponsive() {
 }
 
 /// Polls each call once, so that it enqueues its request.
-async fn asked<T: Future>(calls: impl Iterator<Item = T>) -> Vec<Pin<Box<T>>> {
+async fn poll_each_once<T: Future>(calls: impl Iterator<Item = T>) -> Vec<Pin<Box<T>>> {
     let mut calls: Vec<_> = calls.map(Box::pin).collect();
     poll_fn(|cx| {
         assert!(calls.iter_mut().all(|call| call.as_mut().poll(cx).is_pending()));
@@ -104,11 +104,11 @@ async fn asked<T: Future>(calls: impl Iterator<Item = T>) -> Vec<Pin<Box<T>>> {
 async fn cancelled_burst_is_undone_in_order() {
     let server = Server::start();
     let proxy = Proxy::start(&server);
-    let manager = warm(proxy.url(), secs(20)).await;
+    let manager = warm_manager(proxy.url(), secs(20)).await;
     proxy.hold_requests();
-    let requests = (0..CROWD).map(|n| manager.lock(format!("k{n}")).try_acquire());
-    drop(asked(requests).await);
-    let last = manager.lock(format!("k{}", CROWD - 1)).try_acquire();
+    let requests = (0..BURST).map(|n| manager.lock(format!("k{n}")).try_acquire());
+    drop(poll_each_once(requests).await);
+    let last = manager.lock(format!("k{}", BURST - 1)).try_acquire();
     proxy.heal();
     drop(with_timeout(last).await.expect("the cancelled acquire was undone first"));
     eventually("no lock is left", async || server.lock_keys().is_empty()).await;
@@ -119,10 +119,10 @@ async fn cancelled_burst_is_undone_in_order() {
 async fn burst_in_flight_on_stalled_connection_is_undone() {
     let server = Server::start();
     let proxy = Proxy::start(&server);
-    let manager = warm(proxy.url(), millis(500)).await;
+    let manager = warm_manager(proxy.url(), millis(500)).await;
     proxy.stall();
-    let lives = with_timeout(join_all(whole_lives(&manager, CROWD))).await;
-    assert!(lives.into_iter().any(|life| life.unwrap().is_err()), "the stall caused no failure");
+    let cycles = with_timeout(join_all(spawn_lock_cycles(&manager, BURST))).await;
+    assert!(cycles.into_iter().any(|cycle| cycle.unwrap().is_err()), "the stall caused no failure");
     proxy.unstall();
     eventually("the stalled connection is closed", async || {
         let clients: String = server.query(&["CLIENT", "LIST", "TYPE", "normal"]);

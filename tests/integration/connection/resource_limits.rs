@@ -26,40 +26,40 @@ const OUTAGE: Duration = secs(4);
 const CALLERS: usize = 100;
 
 async fn tasks_stay_bounded_while_servers_hang(fixture: Fixture) {
-    assert_nothing_piles_up(&fixture, Server::pause).await;
+    assert_tasks_stay_bounded(&fixture, Server::pause).await;
 }
 
 async fn tasks_stay_bounded_while_servers_are_down(fixture: Fixture) {
-    assert_nothing_piles_up(&fixture, Server::kill).await;
+    assert_tasks_stay_bounded(&fixture, Server::kill).await;
 }
 
 /// Asserts that the number of tasks stays below a bound that depends on neither the number of calls nor the length of
 /// the outage. The tasks must also end soon after the last TTL, although no server has recovered.
-async fn assert_nothing_piles_up(fixture: &Fixture, take_away: impl Fn(&Server)) {
+async fn assert_tasks_stay_bounded(fixture: &Fixture, start_outage: impl Fn(&Server)) {
     let before = tasks();
     let manager = fixture.builder().node_timeout(millis(50)).build().unwrap();
-    let names = (0..CALLERS).map(|place| format!("held-{place}"));
+    let names = (0..CALLERS).map(|index| format!("held-{index}"));
     let held = join_all(names.map(|name| manager.lock(name).ttl(secs(1)).acquire())).await;
     let held: Vec<_> = held.into_iter().flatten().collect();
-    fixture.servers().iter().for_each(take_away);
-    let (began, mut most, mut calls) = (Instant::now(), 0, 0);
-    while began.elapsed() < OUTAGE {
-        with_timeout(join_all((0..CALLERS).map(|place| call(&manager, place)))).await;
+    fixture.servers().iter().for_each(start_outage);
+    let (started, mut max_tasks, mut calls) = (Instant::now(), 0, 0);
+    while started.elapsed() < OUTAGE {
+        with_timeout(join_all((0..CALLERS).map(|index| call(&manager, index)))).await;
         drop(join_all(held.iter().map(|guard| guard.try_extend(secs(1)))).await);
-        (most, calls) = (most.max(tasks()), calls + 2 * CALLERS);
+        (max_tasks, calls) = (max_tasks.max(tasks()), calls + 2 * CALLERS);
     }
     // The background task, and for each node the current connection, retired connections and the subscriber.
     let bound = before + 1 + 6 * fixture.servers().len();
-    assert!(most <= bound, "{most} tasks after {calls} calls, {before} before");
+    assert!(max_tasks <= bound, "{max_tasks} tasks after {calls} calls, {before} before");
     drop(held);
     drop(manager);
     eventually("all tasks have ended", async || tasks() <= before).await;
 }
 
 /// Makes one of the calls that are typical during an outage: a single try, limited retries, or a cancelled acquire.
-async fn call(manager: &LockManager, place: usize) {
-    let request = manager.lock(format!("k-{place}")).ttl(TTL);
-    match place % 3 {
+async fn call(manager: &LockManager, index: usize) {
+    let request = manager.lock(format!("k-{index}")).ttl(TTL);
+    match index % 3 {
         0 => drop(request.try_acquire().await),
         1 => {
             let retry = Retry::jittered(millis(1), millis(5)).max_retries(2);
@@ -84,7 +84,7 @@ async fn undos_for_unresponsive_minority_end_with_ttl() {
     .await;
     fixture.servers()[2].pause();
     for _ in 0..10 {
-        let names = (0..CALLERS).map(|place| format!("k-{place}"));
+        let names = (0..CALLERS).map(|index| format!("k-{index}"));
         let taken =
             with_timeout(join_all(names.map(|name| manager.lock(name).ttl(TTL).acquire()))).await;
         drop(taken);
@@ -96,26 +96,26 @@ async fn undos_for_unresponsive_minority_end_with_ttl() {
 
 #[tokio::test]
 async fn connects_to_dead_node_are_rate_limited() {
-    let (url, connections) = a_port_that_hangs_up();
+    let (url, connections) = start_closing_listener();
     let manager = LockManager::single(url).build().unwrap();
-    let (began, mut calls) = (Instant::now(), 0);
-    while began.elapsed() < OUTAGE {
-        with_timeout(join_all((0..CALLERS).map(|place| call(&manager, place)))).await;
+    let (started, mut calls) = (Instant::now(), 0);
+    while started.elapsed() < OUTAGE {
+        with_timeout(join_all((0..CALLERS).map(|index| call(&manager, index)))).await;
         calls += CALLERS;
     }
-    let made = connections.load(Ordering::SeqCst);
-    assert!(made <= most_connections(began), "{made} connections for {calls} calls");
+    let connects = connections.load(Ordering::SeqCst);
+    assert!(connects <= max_connections(started), "{connects} connections for {calls} calls");
 }
 
 /// Starts a listener that accepts connections and closes them. Returns its URL and the number accepted.
-fn a_port_that_hangs_up() -> (String, Arc<AtomicUsize>) {
+fn start_closing_listener() -> (String, Arc<AtomicUsize>) {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a free port is found");
     let url = format!("redis://{}", listener.local_addr().expect("the listener is bound"));
     let count = Arc::new(AtomicUsize::new(0));
-    let counting = Arc::clone(&count);
+    let counter = Arc::clone(&count);
     spawn(move || {
         for client in listener.incoming().map_while(Result::ok) {
-            counting.fetch_add(1, Ordering::SeqCst);
+            counter.fetch_add(1, Ordering::SeqCst);
             drop(client);
         }
     });
@@ -123,8 +123,8 @@ fn a_port_that_hangs_up() -> (String, Arc<AtomicUsize>) {
 }
 
 /// Returns how many connections a manager may have opened to a dead node, with a back-off that doubles up to 1 s.
-fn most_connections(began: Instant) -> usize {
-    let seconds = usize::try_from(began.elapsed().as_secs()).expect("the seconds fit in usize");
+fn max_connections(started: Instant) -> usize {
+    let seconds = usize::try_from(started.elapsed().as_secs()).expect("the seconds fit in usize");
     // One immediately, five in the first 1.5 s, and then one per second.
     seconds + 8
 }
@@ -136,26 +136,33 @@ async fn handshake_timeout_is_outage_until_node_recovers() {
     proxy.delay_handshakes(secs(3600));
     let builder = LockManager::single(proxy.url()).node_timeout(millis(100));
     let manager = builder.outage_patience(millis(100)).build().unwrap();
-    let began = Instant::now();
+    let started = Instant::now();
     for _ in 0..10 {
         let error = with_timeout(manager.lock("k").acquire()).await.unwrap_err();
         assert!(matches!(error, Error::Unavailable { reached: 0, .. }), "{error:?}");
     }
-    while began.elapsed() < OUTAGE {
-        with_timeout(join_all((0..CALLERS).map(|place| call(&manager, place)))).await;
+    while started.elapsed() < OUTAGE {
+        with_timeout(join_all((0..CALLERS).map(|index| call(&manager, index)))).await;
     }
-    let made = proxy.accepted();
-    assert!(made <= most_connections(began), "{made} connections in {:?}", began.elapsed());
+    let connects = proxy.accepted();
+    assert!(
+        connects <= max_connections(started),
+        "{connects} connections in {:?}",
+        started.elapsed()
+    );
     proxy.heal();
     eventually("the lock is acquired", async || {
         manager.lock("k").ttl(secs(600)).try_acquire().await.is_ok()
     })
     .await;
-    let ours = || {
+    let manager_connections = || {
         let clients: String = server.query(&["CLIENT", "LIST", "TYPE", "normal"]);
         clients.lines().count() - 1
     };
-    eventually("one connection is left besides the test's own", async || ours() == 1).await;
+    eventually("one connection is left besides the test's own", async || {
+        manager_connections() == 1
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -164,7 +171,7 @@ async fn slow_handshake_within_node_timeout_succeeds() {
     let proxy = Proxy::start(&server);
     proxy.delay_handshakes(secs(1));
     let manager = LockManager::single(proxy.url()).node_timeout(secs(20)).build().unwrap();
-    let names = (0..CALLERS).map(|place| format!("k-{place}"));
+    let names = (0..CALLERS).map(|index| format!("k-{index}"));
     let taken = join_all(names.map(|name| manager.lock(name).try_acquire())).await;
     assert!(taken.iter().all(Result::is_ok), "{taken:?}");
     assert_eq!(proxy.accepted(), 1, "all callers share one connect");

@@ -47,7 +47,7 @@ async fn next(watch: &mut LeaderWatch) -> Option<Leader> {
 }
 
 /// Waits until `name` is the leader, and returns its term.
-async fn leads(watch: &mut LeaderWatch, name: &str) -> FencingToken {
+async fn wait_for_leader(watch: &mut LeaderWatch, name: &str) -> FencingToken {
     loop {
         if let Some(leader) = next(watch).await
             && leader.name() == Some(name)
@@ -102,88 +102,90 @@ async fn lead_calls_work_in_next_term_on_continue(fixture: Fixture) {
 }
 
 /// Spawns a task that leads forever. It sends an event when a term begins and when the work is dropped.
-fn lead_for_ever(
+fn spawn_leader(
     election: Election,
-) -> (tokio::task::JoinHandle<redlatch::Result<()>>, mpsc::UnboundedReceiver<Told>) {
-    let (tell, told) = mpsc::unbounded_channel();
+) -> (tokio::task::JoinHandle<redlatch::Result<()>>, mpsc::UnboundedReceiver<TermEvent>) {
+    let (sender, events) = mpsc::unbounded_channel();
     let task = tokio::spawn(async move {
         election
             .lead(async move |guard: &LockGuard| {
                 let (owner, term) = (guard.owner_token().clone(), guard.fencing_token());
-                tell.send(Told::Began { owner, term }).unwrap();
-                let _at_the_end = Farewell(tell.clone());
+                sender.send(TermEvent::Began { owner, term }).unwrap();
+                let _on_drop = SendOnDrop(sender.clone());
                 std::future::pending::<ControlFlow<()>>().await
             })
             .await
     });
-    (task, told)
+    (task, events)
 }
 
 #[derive(Debug)]
-enum Told {
+enum TermEvent {
     Began { owner: redlatch::OwnerToken, term: FencingToken },
     Ended,
 }
 
-struct Farewell(mpsc::UnboundedSender<Told>);
+struct SendOnDrop(mpsc::UnboundedSender<TermEvent>);
 
-impl Drop for Farewell {
+impl Drop for SendOnDrop {
     fn drop(&mut self) {
-        let _told = self.0.send(Told::Ended);
+        let _sent = self.0.send(TermEvent::Ended);
     }
 }
 
-async fn began(told: &mut mpsc::UnboundedReceiver<Told>) -> (redlatch::OwnerToken, FencingToken) {
-    match with_timeout(told.recv()).await {
-        Some(Told::Began { owner, term }) => (owner, term),
+async fn began(
+    events: &mut mpsc::UnboundedReceiver<TermEvent>,
+) -> (redlatch::OwnerToken, FencingToken) {
+    match with_timeout(events.recv()).await {
+        Some(TermEvent::Began { owner, term }) => (owner, term),
         other => panic!("{other:?}"),
     }
 }
 
-async fn ended(told: &mut mpsc::UnboundedReceiver<Told>) {
-    let told = with_timeout(told.recv()).await;
-    assert!(matches!(told, Some(Told::Ended)), "{told:?}");
+async fn ended(events: &mut mpsc::UnboundedReceiver<TermEvent>) {
+    let events = with_timeout(events.recv()).await;
+    assert!(matches!(events, Some(TermEvent::Ended)), "{events:?}");
 }
 
 async fn lead_drops_work_on_loss_and_campaigns_again(fixture: Fixture) {
-    let (task, mut told) = lead_for_ever(member(&fixture, "one").ttl(secs(2)));
-    let (owner, first) = began(&mut told).await;
+    let (task, mut events) = spawn_leader(member(&fixture, "one").ttl(secs(2)));
+    let (owner, first) = began(&mut events).await;
     fixture.delete("e", &owner).await;
-    ended(&mut told).await;
-    let (_, second) = began(&mut told).await;
+    ended(&mut events).await;
+    let (_, second) = began(&mut events).await;
     assert!(second > first);
     task.abort();
 }
 
 async fn cancelled_lead_resigns(fixture: Fixture) {
-    let (task, mut told) = lead_for_ever(member(&fixture, "one"));
-    began(&mut told).await;
+    let (task, mut events) = spawn_leader(member(&fixture, "one"));
+    began(&mut events).await;
     task.abort();
-    ended(&mut told).await;
+    ended(&mut events).await;
     fixture.wait_until_empty("e").await;
 }
 
 async fn lead_returns_closed_when_manager_closes(fixture: Fixture) {
     let manager = fixture.manager();
-    let (task, mut told) = lead_for_ever(manager.election("e").ttl(secs(600)));
-    began(&mut told).await;
+    let (task, mut events) = spawn_leader(manager.election("e").ttl(secs(600)));
+    began(&mut events).await;
     assert_eq!(manager.close().await, 0);
-    ended(&mut told).await;
+    ended(&mut events).await;
     assert!(matches!(with_timeout(task).await.unwrap(), Err(Error::Closed)));
 }
 
 async fn lead_continues_after_retries_are_exhausted(fixture: Fixture) {
     let guard = fixture.manager().lock("e").ttl(secs(600)).await.unwrap();
-    let looks = Arc::new(AtomicU32::new(0));
-    let counted = looks.clone();
+    let retries = Arc::new(AtomicU32::new(0));
+    let counted = retries.clone();
     let retry = Retry::from_fn(move |_| {
         counted.fetch_add(1, Ordering::SeqCst);
         Duration::ZERO
     });
-    let (task, mut told) = lead_for_ever(member(&fixture, "one").retry(retry.max_retries(1)));
-    eventually("a new campaign has started", async || looks.load(Ordering::SeqCst) > 2).await;
+    let (task, mut events) = spawn_leader(member(&fixture, "one").retry(retry.max_retries(1)));
+    eventually("a new campaign has started", async || retries.load(Ordering::SeqCst) > 2).await;
     guard.release().await.unwrap();
-    began(&mut told).await;
+    began(&mut events).await;
     task.abort();
 }
 
@@ -195,9 +197,9 @@ async fn invalid_election_settings_return_config_error(fixture: Fixture) {
     assert!(bad.observe().changed().await.unwrap_err().is_config());
     let work = async |_: &LockGuard| ControlFlow::Break(());
     assert!(bad.lead(work).await.unwrap_err().is_config());
-    let timeless = manager.election("e").ttl(secs(0));
-    assert!(timeless.lead(work).await.unwrap_err().is_config());
-    assert!(timeless.observe().changed().await.unwrap_err().is_config());
+    let zero_ttl = manager.election("e").ttl(secs(0));
+    assert!(zero_ttl.lead(work).await.unwrap_err().is_config());
+    assert!(zero_ttl.observe().changed().await.unwrap_err().is_config());
     assert!(manager.election("e").holder("a/b").lead(work).await.unwrap_err().is_config());
 }
 
@@ -234,7 +236,7 @@ async fn infrequently_polled_observer_misses_no_leader(fixture: Fixture) {
     let election = member(&fixture, "one");
     let mut watch = fixture.manager().election("e").ttl(secs(600)).observe();
     let guard = election.campaign().await.unwrap();
-    let mut terms = vec![leads(&mut watch, "one").await];
+    let mut terms = vec![wait_for_leader(&mut watch, "one").await];
     fixture.wait_for_subscriber("e").await;
     guard.release().await.unwrap();
     for _ in 0..3 {
@@ -293,15 +295,15 @@ async fn done_or_kept_key_has_no_leader(fixture: Fixture) {
 
 async fn lead_continues_through_outage(fixture: Fixture) {
     let manager = fixture.builder().outage_patience(millis(50)).build().unwrap();
-    let (task, mut told) = lead_for_ever(manager.election("e").ttl(secs(2)));
-    let (_, first) = began(&mut told).await;
+    let (task, mut events) = spawn_leader(manager.election("e").ttl(secs(2)));
+    let (_, first) = began(&mut events).await;
     fixture.servers().iter().for_each(Server::kill);
-    ended(&mut told).await;
+    ended(&mut events).await;
     // Let several campaigns fail.
     sleep(millis(500)).await;
     assert!(!task.is_finished());
     fixture.servers().iter().for_each(Server::restart);
-    let (_, second) = began(&mut told).await;
+    let (_, second) = began(&mut events).await;
     assert!(second > first);
     task.abort();
 }
@@ -310,14 +312,14 @@ async fn observer_waits_through_outage(fixture: Fixture) {
     let election = member(&fixture, "one").ttl(secs(2));
     let mut watch = election.observe();
     let guard = election.campaign().await.unwrap();
-    let first = leads(&mut watch, "one").await;
+    let first = wait_for_leader(&mut watch, "one").await;
     fixture.servers().iter().for_each(Server::kill);
     with_timeout(guard.lost()).await;
     assert!(timeout(millis(100), watch.changed()).await.is_err(), "no change during an outage");
     fixture.servers().iter().for_each(Server::restart);
     drop(guard);
     let next = with_timeout(election.campaign()).await.unwrap();
-    assert_eq!(leads(&mut watch, "one").await, next.fencing_token());
+    assert_eq!(wait_for_leader(&mut watch, "one").await, next.fencing_token());
     assert!(next.fencing_token() > first);
 }
 
@@ -352,9 +354,9 @@ async fn lead_warns_once_about_failed_campaigns_until_elected() {
     let manager = redlatch::LockManager::single(node).outage_patience(secs(0)).build().unwrap();
     let work = async |_: &LockGuard| ControlFlow::Break(());
     let count = |level: &str| {
-        let is_told = |record: &Record| record.fields["message"].starts_with("not elected");
+        let is_not_elected = |record: &Record| record.fields["message"].starts_with("not elected");
         let events = trace.events().into_iter().filter(|record| record.level == level);
-        events.filter(is_told).count()
+        events.filter(is_not_elected).count()
     };
     for times in 1..=2 {
         faults.down();

@@ -27,7 +27,7 @@ on_servers!(partitioned_paused_or_killed_leader_is_replaced);
 
 /// The fault that is injected into the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Fate {
+enum Fault {
     CutOff,
     Paused,
     Killed,
@@ -38,25 +38,25 @@ async fn partitioned_paused_or_killed_leader_is_replaced(fixture: Fixture) {
     let mut watch = fixture.manager().election("e").ttl(TTL).observe();
     let mut terms = Vec::new();
     let mut leader = next(&mut watch, &mut terms, None).await;
-    for fate in [Fate::CutOff, Fate::Paused, Fate::Killed] {
+    for fault in [Fault::CutOff, Fault::Paused, Fault::Killed] {
         let old = leader;
         let member = members.iter().find(|member| Some(member.name) == old.name()).unwrap();
-        member.says("began", old.term()).await;
+        member.wait_for_line("began", old.term()).await;
         let began = Instant::now();
-        member.meets(fate);
+        member.inject(fault);
         leader = next(&mut watch, &mut terms, old.name()).await;
-        eprintln!("{fate:?}: another leads after {:?} at a TTL of {TTL:?}", began.elapsed());
-        if fate == Fate::Paused {
+        eprintln!("{fault:?}: another leads after {:?} at a TTL of {TTL:?}", began.elapsed());
+        if fault == Fault::Paused {
             member.signal(Signal::CONT);
         }
-        if fate != Fate::Killed {
+        if fault != Fault::Killed {
             // A leader that is cut off must stop before the network is restored.
-            member.says("ended", old.term()).await;
+            member.wait_for_line("ended", old.term()).await;
         }
         member.proxies.iter().for_each(Proxy::heal);
     }
     assert!(terms.is_sorted_by(|one, next| one < next), "terms must strictly increase: {terms:?}");
-    let late = members.iter().find(|member| member.has_said("late"));
+    let late = members.iter().find(|member| member.has_printed("late"));
     assert!(late.is_none(), "worked after the end of its term");
 }
 
@@ -76,7 +76,7 @@ struct Member {
     name: &'static str,
     process: Child,
     proxies: Vec<Proxy>,
-    said: Arc<Mutex<String>>,
+    output: Arc<Mutex<String>>,
 }
 
 impl Member {
@@ -93,24 +93,24 @@ impl Member {
         command.env(NODES, nodes.join(",")).env(NAME, name);
         let mut process = command.stdout(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
         let mut lines = BufReader::new(process.stdout.take().unwrap()).lines();
-        let said = Arc::<Mutex<String>>::default();
-        let hears = Arc::clone(&said);
+        let output = Arc::<Mutex<String>>::default();
+        let sink = Arc::clone(&output);
         tokio::spawn(async move {
             while let Ok(Some(line)) = lines.next_line().await {
-                hears.lock().unwrap().extend([&*line, "\n"]);
+                sink.lock().unwrap().extend([&*line, "\n"]);
             }
         });
-        Self { name, process, proxies, said }
+        Self { name, process, proxies, output }
     }
 
-    fn meets(&self, fate: Fate) {
-        match fate {
-            Fate::CutOff => self.proxies.iter().for_each(|proxy| {
+    fn inject(&self, fault: Fault) {
+        match fault {
+            Fault::CutOff => self.proxies.iter().for_each(|proxy| {
                 proxy.drop_requests();
                 proxy.drop_replies();
             }),
-            Fate::Paused => self.signal(Signal::STOP),
-            Fate::Killed => self.signal(Signal::KILL),
+            Fault::Paused => self.signal(Signal::STOP),
+            Fault::Killed => self.signal(Signal::KILL),
         }
     }
 
@@ -119,13 +119,13 @@ impl Member {
         kill_process(Pid::from_raw(id).unwrap(), signal).unwrap();
     }
 
-    fn has_said(&self, what: &str) -> bool {
-        self.said.lock().unwrap().contains(what)
+    fn has_printed(&self, text: &str) -> bool {
+        self.output.lock().unwrap().contains(text)
     }
 
-    async fn says(&self, what: &str, term: FencingToken) {
-        let what = format!("{what} {term}\n");
-        eventually(&what, async || self.has_said(&what)).await;
+    async fn wait_for_line(&self, text: &str, term: FencingToken) {
+        let text = format!("{text} {term}\n");
+        eventually(&text, async || self.has_printed(&text)).await;
     }
 }
 
@@ -138,7 +138,7 @@ async fn candidate_process() {
     let election = manager.election("e").ttl(TTL).holder(name);
     let lead = election.lead(async |guard: &LockGuard| -> ControlFlow<()> {
         let term = guard.fencing_token();
-        let _end = Farewell(term);
+        let _end = PrintOnDrop(term);
         println!("\nbegan {term}");
         let mut was_valid = true;
         loop {
@@ -154,9 +154,9 @@ async fn candidate_process() {
     lead.await.unwrap();
 }
 
-struct Farewell(FencingToken);
+struct PrintOnDrop(FencingToken);
 
-impl Drop for Farewell {
+impl Drop for PrintOnDrop {
     fn drop(&mut self) {
         println!("ended {}", self.0);
     }

@@ -17,20 +17,20 @@ fn member(fixture: &Fixture) -> Election {
 }
 
 /// Lets `watch` poll, and asserts that it reports no leader.
-async fn finds_nobody(watch: &mut LeaderWatch) {
+async fn assert_no_leader(watch: &mut LeaderWatch) {
     assert!(timeout(millis(200), watch.changed()).await.is_err(), "there is no leader");
 }
 
 async fn short_lived_leader_after_vacant_poll_is_reported(fixture: Fixture) {
     let (election, mut watch) = (member(&fixture), member(&fixture).observe());
-    finds_nobody(&mut watch).await;
+    assert_no_leader(&mut watch).await;
     fixture.wait_for_subscriber("e").await;
-    finds_nobody(&mut watch).await;
+    assert_no_leader(&mut watch).await;
     let guard = with_timeout(election.campaign()).await.unwrap();
     let term = guard.fencing_token();
     guard.release().await.unwrap();
-    let told = with_timeout(watch.changed()).await.unwrap();
-    assert_eq!(told.map(|leader| leader.term()), Some(term));
+    let change = with_timeout(watch.changed()).await.unwrap();
+    assert_eq!(change.map(|leader| leader.term()), Some(term));
     assert_eq!(with_timeout(watch.changed()).await.unwrap(), None);
 }
 
@@ -60,13 +60,13 @@ async fn terms_before_first_poll_are_not_reported(fixture: Fixture) {
     last.release().await.unwrap();
     fixture.wait_until_empty("e").await;
     let mut watch = election.observe();
-    finds_nobody(&mut watch).await;
+    assert_no_leader(&mut watch).await;
     fixture.wait_for_subscriber("e").await;
     for server in fixture.servers() {
         // Simulate a delayed notice of the last release.
         server.command(&["PUBLISH", "{e}:released", &term.to_string()]);
     }
-    finds_nobody(&mut watch).await;
+    assert_no_leader(&mut watch).await;
 }
 
 /// Returns a manager over three in-memory nodes, and their fault handles.
@@ -110,7 +110,7 @@ async fn resigned_leader_is_not_reported_despite_leftover_keys() {
 }
 
 /// Stores the same owner on all three servers, with these fencing counters.
-fn votes(fixture: &Fixture, counters: [&str; 3]) {
+fn store_votes(fixture: &Fixture, counters: [&str; 3]) {
     for (server, counter) in fixture.servers().iter().zip(counters) {
         server.command(&["SET", "e", "somebody", "PX", "60000", "NX"]);
         server.command(&["SET", "{e}:fence", counter]);
@@ -127,7 +127,7 @@ fn renew_votes(fixture: &Fixture) {
 #[tokio::test]
 async fn votes_with_different_terms_are_reported_after_renewal() {
     let fixture = Fixture::with_servers(3);
-    votes(&fixture, ["5", "7", "9"]);
+    store_votes(&fixture, ["5", "7", "9"]);
     let mut watch = fixture.manager().election("e").ttl(secs(6)).observe();
     assert!(timeout(secs(1), watch.changed()).await.is_err(), "the term is unconfirmed");
     renew_votes(&fixture);
@@ -140,14 +140,14 @@ async fn votes_with_different_terms_are_reported_after_renewal() {
 #[tokio::test]
 async fn reported_leader_is_not_reported_again_with_lower_term() {
     let fixture = Fixture::with_servers(3);
-    votes(&fixture, ["5", "7", "9"]);
+    store_votes(&fixture, ["5", "7", "9"]);
     let mut watch = fixture.manager().election("e").ttl(secs(3)).observe();
     assert!(timeout(secs(1), watch.changed()).await.is_err(), "the term is unconfirmed");
-    votes(&fixture, ["5", "9", "9"]);
+    store_votes(&fixture, ["5", "9", "9"]);
     let leader = with_timeout(watch.changed()).await.unwrap().unwrap();
     assert_eq!(leader.term().get(), 9);
     renew_votes(&fixture);
-    votes(&fixture, ["5", "7", "9"]);
-    let told = timeout(secs(3), watch.changed()).await;
-    assert!(told.is_err(), "{told:?}");
+    store_votes(&fixture, ["5", "7", "9"]);
+    let change = timeout(secs(3), watch.changed()).await;
+    assert!(change.is_err(), "{change:?}");
 }

@@ -31,19 +31,19 @@ on_servers!(
 /// same token that Ben held between her acquire and her raise.
 #[tokio::test]
 async fn raise_reply_above_token_does_not_count_for_token() {
-    let stage = Stage::new([4, 8, 8]).await;
-    let ann = stage.ann_voted().await;
+    let scenario = Scenario::new([4, 8, 8]).await;
+    let ann = scenario.start_ann_acquire().await;
     // Ann's key disappears from the first server, and Ben acquires the lock on the first and the third.
-    let [one, two, three] = stage.servers();
+    let [one, two, three] = scenario.servers();
     let owner = one.get("k").unwrap();
     one.del("k");
-    let ben = stage.ben().await.unwrap();
+    let ben = scenario.ben().await.unwrap();
     assert_eq!(ben.fencing_token(), token(9), "equal to the second server's reply to Ann");
     // Ben's keys disappear too, and a late duplicate of Ann's acquire is granted on the first server.
     [one, three].iter().for_each(|server| server.del("k"));
     one.command(&["SET", "k", &owner, "PX", "600000"]);
     one.command(&["INCR", "{k}:fence"]);
-    let ann = stage.ann_raises(ann).await.unwrap();
+    let ann = scenario.finish_ann_acquire(ann).await.unwrap();
     assert!(ann.fencing_token() > ben.fencing_token(), "{ann:?} after {ben:?}");
     assert_eq!(ann.fencing_token(), token(10));
     let exact = [one, two].map(|server| server.counter("{k}:fence"));
@@ -52,12 +52,12 @@ async fn raise_reply_above_token_does_not_count_for_token() {
 
 #[tokio::test]
 async fn raise_finding_higher_counter_increases_token() {
-    let stage = Stage::new([4, 8, 8]).await;
-    let ann = stage.ann_voted().await;
-    stage.preset(0, 20);
-    let ann = stage.ann_raises(ann).await.unwrap();
+    let scenario = Scenario::new([4, 8, 8]).await;
+    let ann = scenario.start_ann_acquire().await;
+    scenario.preset(0, 20);
+    let ann = scenario.finish_ann_acquire(ann).await.unwrap();
     assert_eq!(ann.fencing_token(), token(20));
-    let [one, two, _] = stage.servers();
+    let [one, two, _] = scenario.servers();
     assert_eq!([one, two].map(|server| server.counter("{k}:fence")), [Some(token(20).get()); 2]);
 }
 
@@ -65,18 +65,18 @@ async fn raise_finding_higher_counter_increases_token() {
 /// second server's token, and Ben would then get a lower one.
 #[tokio::test]
 async fn acquire_fails_when_raise_is_lost() {
-    let stage = Stage::new([1, 8, 1]).await;
-    let ann = stage.ann_voted().await;
-    stage.proxies[0].drop_requests();
-    stage.proxies[1].heal();
-    eventually("the raise is lost", async || stage.proxies[0].dropped_requests() > 0).await;
-    stage.proxies[0].disconnect_all();
+    let scenario = Scenario::new([1, 8, 1]).await;
+    let ann = scenario.start_ann_acquire().await;
+    scenario.proxies[0].drop_requests();
+    scenario.proxies[1].heal();
+    eventually("the raise is lost", async || scenario.proxies[0].dropped_requests() > 0).await;
+    scenario.proxies[0].disconnect_all();
     let ann = with_timeout(ann).await.unwrap();
     // Delete any keys that Ann has, and block the second server so that Ben's majority is the other two.
-    let [one, two, three] = stage.servers();
+    let [one, two, three] = scenario.servers();
     [one, two, three].iter().for_each(|server| server.del("k"));
     assert!(two.foreign_lock("k", "another", secs(600)));
-    let ben = stage.ben().await.unwrap();
+    let ben = scenario.ben().await.unwrap();
     let ann = ann.map(|guard| guard.fencing_token());
     assert!(ann.as_ref().is_ok_and(|ann| ben.fencing_token() > *ann) || ann.is_err());
     assert_eq!(ben.fencing_token(), token(3));
@@ -86,15 +86,15 @@ async fn acquire_fails_when_raise_is_lost() {
 
 #[tokio::test]
 async fn acquire_completes_only_after_raise_is_confirmed() {
-    let stage = Stage::new([1, 8, 1]).await;
-    let ann = stage.ann_voted().await;
-    stage.proxies[0].hold_replies();
-    stage.proxies[1].heal();
-    let [one, ..] = stage.servers();
+    let scenario = Scenario::new([1, 8, 1]).await;
+    let ann = scenario.start_ann_acquire().await;
+    scenario.proxies[0].hold_replies();
+    scenario.proxies[1].heal();
+    let [one, ..] = scenario.servers();
     let raised = async || one.counter("{k}:fence") == Some(token(9).get());
     eventually("the first server is raised", raised).await;
     assert!(!ann.is_finished(), "Ann has not received the reply to her raise");
-    stage.proxies[0].heal();
+    scenario.proxies[0].heal();
     let ann = with_timeout(ann).await.unwrap().unwrap();
     assert_eq!(ann.fencing_token(), token(9));
 }
@@ -103,13 +103,13 @@ async fn acquire_completes_only_after_raise_is_confirmed() {
 /// lock.
 #[tokio::test]
 async fn raise_is_refused_on_key_of_other_owner() {
-    let stage = Stage::new([1, 8, 2]).await;
-    let ann = stage.ann_voted().await;
-    let [one, _, three] = stage.servers();
+    let scenario = Scenario::new([1, 8, 2]).await;
+    let ann = scenario.start_ann_acquire().await;
+    let [one, _, three] = scenario.servers();
     one.del("k");
-    let ben = stage.ben().await.unwrap();
+    let ben = scenario.ben().await.unwrap();
     assert_eq!(ben.fencing_token(), token(3));
-    let ann = stage.ann_raises(ann).await;
+    let ann = scenario.finish_ann_acquire(ann).await;
     assert!(ann.is_err(), "{ann:?} beside {ben:?}");
     assert_eq!(one.counter("{k}:fence"), Some(token(3).get()), "nothing was raised");
     for server in [one, three] {
@@ -123,15 +123,15 @@ async fn raise_is_refused_on_key_of_other_owner() {
 /// lock with only one server of three.
 #[tokio::test]
 async fn raise_is_refused_on_missing_key() {
-    let stage = Stage::new([1, 8, 1]).await;
-    let ann = stage.ann_voted().await;
-    let [one, ..] = stage.servers();
+    let scenario = Scenario::new([1, 8, 1]).await;
+    let ann = scenario.start_ann_acquire().await;
+    let [one, ..] = scenario.servers();
     one.del("k");
-    let ann = stage.ann_raises(ann).await;
+    let ann = scenario.finish_ann_acquire(ann).await;
     assert!(ann.is_err(), "{ann:?}");
     assert_eq!(one.counter("{k}:fence"), Some(token(2).get()), "nothing was raised");
     assert_eq!(one.get("k"), None, "the key was not restored");
-    let ben = stage.ben().await.unwrap();
+    let ben = scenario.ben().await.unwrap();
     assert!(ben.is_valid());
 }
 
@@ -142,7 +142,7 @@ async fn late_higher_counter_does_not_change_token() {
     let fixture = Fixture::with_servers(3);
     let proxies: Vec<_> = fixture.servers().iter().map(Proxy::start).collect();
     preset(&fixture, [1, 1, 50]);
-    let manager = warm(proxies.iter().map(Proxy::url).collect()).await;
+    let manager = warmed_up_manager(proxies.iter().map(Proxy::url).collect()).await;
     proxies[2].hold_replies();
     let guard = with_timeout(manager.lock("k").ttl(secs(600)).acquire()).await.unwrap();
     assert_eq!(guard.fencing_token(), token(2));
@@ -169,14 +169,16 @@ async fn adopt_checks_fencing_token_as_well_as_owner(fixture: Fixture) {
     let between = fixture.manager().lock("k").await.unwrap();
     let seen = between.fencing_token();
     with_timeout(between.release()).await.unwrap();
-    let anew = request().await.unwrap();
-    assert_eq!(anew.owner_token(), old.owner_token());
+    let reacquired = request().await.unwrap();
+    assert_eq!(reacquired.owner_token(), old.owner_token());
     match with_timeout(fixture.manager().adopt(old)).await {
         Ok(guard) => panic!("{:?} after {seen:?}", guard.fencing_token()),
         Err(error) => assert!(error.is_not_held(), "{error:?}"),
     }
-    assert!(anew.fencing_token() > seen);
-    with_timeout(anew.extend(secs(900))).await.expect("the failed adopt did not affect the lock");
+    assert!(reacquired.fencing_token() > seen);
+    with_timeout(reacquired.extend(secs(900)))
+        .await
+        .expect("the failed adopt did not affect the lock");
 }
 
 async fn stale_ticket_cannot_adopt_lock_of_next_owner(fixture: Fixture) {
@@ -225,7 +227,7 @@ async fn adopted_guard_does_not_outlive_keys(fixture: Fixture) {
         server.command(&["PEXPIRE", "k", "10000"]);
     }
     let guard = with_timeout(fixture.manager().adopt(ticket)).await.unwrap();
-    assert_within_the_keys_life(&fixture, &guard);
+    assert_guard_expires_before_keys(&fixture, &guard);
 }
 
 async fn adopt_does_not_revive_expired_lock(fixture: Fixture) {
@@ -252,34 +254,34 @@ async fn adopt_validity_starts_before_send(fixture: Fixture) {
 }
 
 /// Asserts that the key outlives the guard's validity on a majority of servers.
-fn assert_within_the_keys_life(fixture: &Fixture, guard: &LockGuard) {
-    let mut ends: Vec<_> = fixture
+fn assert_guard_expires_before_keys(fixture: &Fixture, guard: &LockGuard) {
+    let mut expiries: Vec<_> = fixture
         .servers()
         .iter()
         .map(|server| Instant::now() + server.pttl("k").unwrap_or_default())
         .collect();
-    ends.sort_unstable();
-    ends.reverse();
-    let end = ends[fixture.servers().len() / 2];
-    assert!(guard.valid_until() <= end, "valid for {:?}", guard.remaining());
+    expiries.sort_unstable();
+    expiries.reverse();
+    let quorum_expiry = expiries[fixture.servers().len() / 2];
+    assert!(guard.valid_until() <= quorum_expiry, "valid for {:?}", guard.remaining());
 }
 
 /// Three servers, and Ann's manager with her proxies to the first two.
-struct Stage {
+struct Scenario {
     fixture: Fixture,
     proxies: Vec<Proxy>,
     ann: LockManager,
 }
 
-impl Stage {
+impl Scenario {
     /// Starts three servers with these fencing counters, relative to `AHEAD`.
     async fn new(counters: [u64; 3]) -> Self {
         let fixture = Fixture::with_servers(3);
         preset(&fixture, counters);
         let proxies: Vec<_> = fixture.servers()[..2].iter().map(Proxy::start).collect();
-        let nowhere = "redis://127.0.0.1:1".to_owned();
-        let urls = proxies.iter().map(Proxy::url).chain([nowhere]).collect();
-        Self { fixture, proxies, ann: warm(urls).await }
+        let unreachable_url = "redis://127.0.0.1:1".to_owned();
+        let urls = proxies.iter().map(Proxy::url).chain([unreachable_url]).collect();
+        Self { fixture, proxies, ann: warmed_up_manager(urls).await }
     }
 
     fn servers(&self) -> [&Server; 3] {
@@ -293,7 +295,7 @@ impl Stage {
 
     /// Starts Ann's acquire. On return, both servers have granted it, but the second reply is held back, so she has not
     /// sent a raise yet.
-    async fn ann_voted(&self) -> JoinHandle<Result<LockGuard>> {
+    async fn start_ann_acquire(&self) -> JoinHandle<Result<LockGuard>> {
         self.proxies[1].hold_replies();
         let ann = tokio::spawn(self.ann.lock("k").ttl(secs(600)).try_acquire());
         eventually("both have voted", async || {
@@ -304,7 +306,7 @@ impl Stage {
     }
 
     /// Delivers the second reply, so that Ann sends her raise, and waits for her acquire to finish.
-    async fn ann_raises(&self, ann: JoinHandle<Result<LockGuard>>) -> Result<LockGuard> {
+    async fn finish_ann_acquire(&self, ann: JoinHandle<Result<LockGuard>>) -> Result<LockGuard> {
         self.proxies[1].heal();
         with_timeout(ann).await.expect("Ann's task does not panic")
     }
@@ -315,7 +317,7 @@ impl Stage {
 }
 
 /// A manager that has connected to every reachable server and loaded the scripts there.
-async fn warm(urls: Vec<String>) -> LockManager {
+async fn warmed_up_manager(urls: Vec<String>) -> LockManager {
     let manager = LockManager::quorum(urls).node_timeout(secs(20)).build().unwrap();
     with_timeout(manager.ping()).await;
     for _ in 0..3 {

@@ -49,7 +49,7 @@ async fn tokens_increase_in_acquisition_order_under_contention(fixture: Fixture)
     let tokens = Arc::new(Mutex::new(Vec::new()));
     let mut tasks = JoinSet::new();
     for _ in 0..4 {
-        tasks.spawn(note_tokens(fixture.manager(), Arc::clone(&tokens)));
+        tasks.spawn(record_tokens(fixture.manager(), Arc::clone(&tokens)));
     }
     with_timeout(tasks.join_all()).await;
     let tokens = tokens.lock().unwrap();
@@ -57,7 +57,7 @@ async fn tokens_increase_in_acquisition_order_under_contention(fixture: Fixture)
     assert!(tokens.is_sorted_by(|a, b| a < b), "{tokens:?}");
 }
 
-async fn note_tokens(manager: LockManager, tokens: Arc<Mutex<Vec<FencingToken>>>) {
+async fn record_tokens(manager: LockManager, tokens: Arc<Mutex<Vec<FencingToken>>>) {
     for _ in 0..15 {
         let request = manager.lock("k").retry(Retry::jittered(millis(0), millis(10)));
         let guard = request.acquire().await.unwrap();
@@ -105,7 +105,7 @@ async fn tokens_increase_across_unfenced_lock(fixture: Fixture) {
 }
 
 async fn unfenced_lock_preserves_counters_ahead_of_clock(fixture: Fixture) {
-    preset(&fixture, &vec![AHEAD; fixture.servers().len()]);
+    set_counters(&fixture, &vec![AHEAD; fixture.servers().len()]);
     let fenced = fixture.manager().lock("k").await.unwrap();
     let token = fenced.fencing_token();
     fenced.release().await.unwrap();
@@ -120,28 +120,28 @@ async fn each_use_resets_counter_ttl_to_retention(fixture: Fixture) {
     let retention = secs(3_600);
     let manager = fixture.builder().fencing_retention(retention).build().unwrap();
     let guard = manager.lock("k").await.unwrap();
-    are_kept_for(&fixture, retention).await;
-    age(&fixture);
+    wait_for_counter_ttl(&fixture, retention).await;
+    shorten_counter_ttl(&fixture);
     guard.extend(secs(600)).await.unwrap();
-    are_kept_for(&fixture, retention).await;
+    wait_for_counter_ttl(&fixture, retention).await;
     guard.release().await.unwrap();
     let _renewed = manager.lock("k").auto_renew_every(millis(20)).await.unwrap();
     fixture.wait_until_set("k").await;
-    age(&fixture);
-    are_kept_for(&fixture, retention).await;
+    shorten_counter_ttl(&fixture);
+    wait_for_counter_ttl(&fixture, retention).await;
 }
 
 async fn counter_retention_defaults_to_one_day(fixture: Fixture) {
     let _guard = fixture.manager().lock("k").await.unwrap();
-    are_kept_for(&fixture, DAY).await;
+    wait_for_counter_ttl(&fixture, DAY).await;
 }
 
 async fn counter_is_retained_for_twice_long_ttl(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(20 * HOUR).await.unwrap();
-    are_kept_for(&fixture, 40 * HOUR).await;
-    age(&fixture);
+    wait_for_counter_ttl(&fixture, 40 * HOUR).await;
+    shorten_counter_ttl(&fixture);
     guard.extend(23 * HOUR).await.unwrap();
-    are_kept_for(&fixture, 46 * HOUR).await;
+    wait_for_counter_ttl(&fixture, 46 * HOUR).await;
 }
 
 /// The command that marks the lock as held carries no TTL, so it must keep the counter's current one.
@@ -153,7 +153,7 @@ async fn held_mark_does_not_shorten_counter_ttl(fixture: Fixture) {
         fixture.servers().iter().all(marked)
     })
     .await;
-    are_kept_for(&fixture, 40 * HOUR).await;
+    wait_for_counter_ttl(&fixture, 40 * HOUR).await;
 }
 
 /// The acquire script sets the key before it reads the counter, so it must delete the key again if the counter is
@@ -186,10 +186,10 @@ async fn invalid_counter_fails_acquire_and_is_left_unchanged(fixture: Fixture) {
 #[tokio::test]
 async fn raise_does_not_shorten_counter_ttl() {
     let fixture = Fixture::with_servers(3);
-    preset(&fixture, &[AHEAD, AHEAD + 5, AHEAD + 9]);
+    set_counters(&fixture, &[AHEAD, AHEAD + 5, AHEAD + 9]);
     let guard = fixture.manager().lock("k").ttl(20 * HOUR).await.unwrap();
-    assert_exact(&fixture, guard.fencing_token());
-    are_kept_for(&fixture, 40 * HOUR).await;
+    assert_majority_counter_is(&fixture, guard.fencing_token());
+    wait_for_counter_ttl(&fixture, 40 * HOUR).await;
 }
 
 /// The key keeps its longer TTL, and a chosen owner's lock cannot be released without its counter.
@@ -198,13 +198,13 @@ async fn shorter_extend_does_not_shorten_counter_ttl() {
     let fixture = Fixture::with_servers(3);
     let owner = OwnerToken::new("us").unwrap();
     let guard = fixture.manager().lock("k").owner(owner).ttl(20 * HOUR).await.unwrap();
-    are_kept_for(&fixture, 40 * HOUR).await;
+    wait_for_counter_ttl(&fixture, 40 * HOUR).await;
     guard.extend(secs(10)).await.unwrap();
-    are_kept_for(&fixture, 40 * HOUR).await;
+    wait_for_counter_ttl(&fixture, 40 * HOUR).await;
 }
 
 /// Waits until the counter's remaining TTL is about `retention` on every server.
-async fn are_kept_for(fixture: &Fixture, retention: Duration) {
+async fn wait_for_counter_ttl(fixture: &Fixture, retention: Duration) {
     let is_kept = |server: &Server| {
         let left = server.pttl("{k}:fence");
         left.is_some_and(|left| left <= retention && retention < left + secs(10))
@@ -216,20 +216,20 @@ async fn are_kept_for(fixture: &Fixture, retention: Duration) {
 }
 
 /// Sets the counters' TTL below any retention period, so that the next reset is visible.
-fn age(fixture: &Fixture) {
+fn shorten_counter_ttl(fixture: &Fixture) {
     fixture.servers().iter().for_each(|s| drop(s.command(&["PEXPIRE", "{k}:fence", "50000"])));
 }
 
 async fn majority_of_counters_equals_token(fixture: Fixture) {
     let guard = fixture.manager().lock("k").await.unwrap();
-    assert_exact(&fixture, guard.fencing_token());
+    assert_majority_counter_is(&fixture, guard.fencing_token());
 }
 
 async fn token_exceeds_counters_far_ahead_of_clock(fixture: Fixture) {
-    preset(&fixture, &vec![AHEAD; fixture.servers().len()]);
+    set_counters(&fixture, &vec![AHEAD; fixture.servers().len()]);
     let guard = fixture.manager().lock("k").await.unwrap();
     assert!(guard.fencing_token().get() > AHEAD);
-    assert_exact(&fixture, guard.fencing_token());
+    assert_majority_counter_is(&fixture, guard.fencing_token());
 }
 
 async fn tokens_increase_after_all_counters_are_lost(fixture: Fixture) {
@@ -247,7 +247,7 @@ async fn renewal_keeps_fencing_token(fixture: Fixture) {
     let (token, first) = (guard.fencing_token(), guard.valid_until());
     eventually("the lock is renewed", async || guard.valid_until() > first).await;
     assert_eq!(guard.fencing_token(), token);
-    assert_exact(&fixture, token);
+    assert_majority_counter_is(&fixture, token);
 }
 
 #[tokio::test]
@@ -256,7 +256,7 @@ async fn divergent_counters_converge_on_one_token() {
     let mut rng = Rng::new(1);
     for _ in 0..60 {
         let counters: Vec<u64> = (0..3).map(|_| AHEAD + rng.below(10)).collect();
-        assert_token_exceeds_the_majority(&fixture, &counters).await;
+        assert_token_exceeds_median(&fixture, &counters).await;
     }
 }
 
@@ -267,19 +267,19 @@ async fn divergent_counters_on_five_servers_converge_on_one_token() {
     for _ in 0..60 {
         let base = AHEAD + rng.below(1 << 40);
         let counters: Vec<u64> = (0..5).map(|_| base + rng.below(4)).collect();
-        assert_token_exceeds_the_majority(&fixture, &counters).await;
+        assert_token_exceeds_median(&fixture, &counters).await;
     }
 }
 
 /// Every earlier token was reported by a majority, so none can exceed the median counter.
-async fn assert_token_exceeds_the_majority(fixture: &Fixture, counters: &[u64]) {
-    preset(fixture, counters);
+async fn assert_token_exceeds_median(fixture: &Fixture, counters: &[u64]) {
+    set_counters(fixture, counters);
     let guard = fixture.manager().lock("k").acquire().await.unwrap();
     let mut sorted = counters.to_vec();
     sorted.sort_unstable();
-    let middle = sorted[counters.len() / 2];
-    assert!(guard.fencing_token().get() > middle, "{counters:?}: {guard:?}");
-    assert_exact(fixture, guard.fencing_token());
+    let median = sorted[counters.len() / 2];
+    assert!(guard.fencing_token().get() > median, "{counters:?}: {guard:?}");
+    assert_majority_counter_is(fixture, guard.fencing_token());
     guard.release().await.unwrap();
     fixture.wait_until_empty("k").await;
 }
@@ -287,7 +287,7 @@ async fn assert_token_exceeds_the_majority(fixture: &Fixture, counters: &[u64]) 
 #[tokio::test]
 async fn tokens_increase_when_minority_loses_counter() {
     let fixture = Fixture::with_servers(3);
-    preset(&fixture, &[AHEAD; 3]);
+    set_counters(&fixture, &[AHEAD; 3]);
     let mut last = FencingToken::new(AHEAD);
     for n in 0..30 {
         let guard = fixture.manager().lock("k").acquire().await.unwrap();
@@ -295,7 +295,7 @@ async fn tokens_increase_when_minority_loses_counter() {
         last = guard.fencing_token();
         guard.release().await.unwrap();
         fixture.wait_until_empty("k").await;
-        assert_exact(&fixture, last);
+        assert_majority_counter_is(&fixture, last);
         let agreeing =
             fixture.servers().iter().filter(|s| s.counter("{k}:fence") == Some(last.get()));
         if agreeing.count() == 3 {
@@ -307,17 +307,17 @@ async fn tokens_increase_when_minority_loses_counter() {
 #[tokio::test]
 async fn tokens_increase_across_alternating_majorities() {
     let fixture = Fixture::with_servers(3);
-    preset(&fixture, &[AHEAD, AHEAD + 5, AHEAD + 9]);
+    set_counters(&fixture, &[AHEAD, AHEAD + 5, AHEAD + 9]);
     let mut last = FencingToken::new(AHEAD + 5);
     for n in 0..30 {
-        let away = &fixture.servers()[n % 3];
-        assert!(away.foreign_lock("k", "foreign", secs(600)));
+        let excluded = &fixture.servers()[n % 3];
+        assert!(excluded.foreign_lock("k", "foreign", secs(600)));
         let guard = with_timeout(fixture.manager().lock("k").acquire()).await.unwrap();
         assert!(guard.fencing_token() > last, "round {n}");
         last = guard.fencing_token();
-        assert_exact(&fixture, last);
+        assert_majority_counter_is(&fixture, last);
         guard.release().await.unwrap();
-        away.del("k");
+        excluded.del("k");
         fixture.wait_until_empty("k").await;
     }
 }
@@ -326,16 +326,16 @@ async fn tokens_increase_across_alternating_majorities() {
 async fn tokens_increase_when_servers_are_paused_in_turn() {
     let fixture = Fixture::with_servers(3);
     let manager = fixture.builder().node_timeout(millis(300)).build().unwrap();
-    preset(&fixture, &[AHEAD; 3]);
+    set_counters(&fixture, &[AHEAD; 3]);
     let mut last = FencingToken::new(AHEAD);
     for n in 0..9 {
-        let away = &fixture.servers()[n % 3];
-        away.pause();
+        let excluded = &fixture.servers()[n % 3];
+        excluded.pause();
         let guard = with_timeout(manager.lock("k").ttl(secs(600)).acquire()).await.unwrap();
         assert!(guard.fencing_token() > last, "round {n}");
         last = guard.fencing_token();
         guard.release().await.unwrap();
-        away.resume();
+        excluded.resume();
         fixture.wait_until_empty("k").await;
     }
 }
@@ -345,7 +345,7 @@ async fn tokens_increase_when_keys_are_deleted_under_holders() {
     let fixture = Fixture::with_servers(3);
     let managers = [fixture.manager(), fixture.manager(), fixture.manager()];
     let mut rng = Rng::new(3);
-    preset(&fixture, &[AHEAD, AHEAD + 1, AHEAD + 2]);
+    set_counters(&fixture, &[AHEAD, AHEAD + 1, AHEAD + 2]);
     let (mut last, mut forgotten) = (FencingToken::new(AHEAD + 1), Vec::new());
     for round in 0..150 {
         let spared = usize::try_from(rng.below(4)).unwrap();
@@ -367,13 +367,13 @@ async fn tokens_increase_while_old_holders_keep_renewing() {
     let fixture = Fixture::with_servers(3);
     let managers = [fixture.manager(), fixture.manager(), fixture.manager()];
     let mut rng = Rng::new(4);
-    preset(&fixture, &[AHEAD, AHEAD + 3, AHEAD + 3]);
+    set_counters(&fixture, &[AHEAD, AHEAD + 3, AHEAD + 3]);
     let (mut last, mut old) = (FencingToken::new(AHEAD + 3), Vec::new());
     for round in 0..40 {
         let retry = Retry::jittered(millis(1), millis(5)).max_retries(u32::MAX);
         let request = managers[round % 3].lock("k").ttl(secs(600)).retry(retry);
         let acquire = request.auto_renew_every(millis(2)).acquire();
-        let guard = with_timeout(while_keys_vanish(&fixture, &mut rng, acquire)).await.unwrap();
+        let guard = with_timeout(while_deleting_keys(&fixture, &mut rng, acquire)).await.unwrap();
         assert!(guard.fencing_token() > last, "round {round}");
         last = guard.fencing_token();
         old.push(guard);
@@ -381,7 +381,7 @@ async fn tokens_increase_while_old_holders_keep_renewing() {
 }
 
 /// Awaits `future` while repeatedly deleting the key on a random majority of servers.
-async fn while_keys_vanish<F: Future>(fixture: &Fixture, rng: &mut Rng, future: F) -> F::Output {
+async fn while_deleting_keys<F: Future>(fixture: &Fixture, rng: &mut Rng, future: F) -> F::Output {
     let mut future = pin!(future);
     loop {
         if let Ok(output) = timeout(millis(3), &mut future).await {
@@ -405,14 +405,14 @@ async fn acquire_or_extend_gets_new_token_after_key_is_deleted() {
 }
 
 /// Sets the fencing counter of `k` on each server.
-fn preset(fixture: &Fixture, counters: &[u64]) {
+fn set_counters(fixture: &Fixture, counters: &[u64]) {
     for (server, counter) in fixture.servers().iter().zip(counters) {
         server.command(&["SET", "{k}:fence", &counter.to_string(), "PX", "86400000"]);
     }
 }
 
 /// Asserts that the counter equals `token` on a majority of servers.
-fn assert_exact(fixture: &Fixture, token: FencingToken) {
+fn assert_majority_counter_is(fixture: &Fixture, token: FencingToken) {
     let counters: Vec<_> = fixture.servers().iter().map(|s| s.counter("{k}:fence")).collect();
     let exact = counters.iter().filter(|counter| **counter == Some(token.get()));
     assert!(exact.count() > fixture.servers().len() / 2, "{counters:?}, token {token:?}");

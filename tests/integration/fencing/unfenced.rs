@@ -33,16 +33,16 @@ on_servers!(unfenced_lock_uses_single_key, released_unfenced_lock_leaves_no_keys
 
 async fn unfenced_request_supports_full_lifecycle(fixture: Fixture) {
     let manager = fixture.manager();
-    assert_whole_life(&fixture, || manager.lock("k").unfenced()).await;
+    assert_full_lifecycle(&fixture, || manager.lock("k").unfenced()).await;
 }
 
 async fn unfenced_manager_supports_full_lifecycle(fixture: Fixture) {
     let manager = unfenced(&fixture);
-    assert_whole_life(&fixture, || manager.lock("k")).await;
+    assert_full_lifecycle(&fixture, || manager.lock("k")).await;
 }
 
 /// Acquires a lock, checks that a second acquire fails, then extends, inspects, releases and reacquires it.
-async fn assert_whole_life(fixture: &Fixture, request: impl Fn() -> LockRequest) {
+async fn assert_full_lifecycle(fixture: &Fixture, request: impl Fn() -> LockRequest) {
     let guard = request().ttl(secs(600)).acquire().await.unwrap();
     assert!(guard.is_valid() && guard.fencing_token().is_none());
     assert_eq!(guard.fencing_token(), FencingToken::NONE);
@@ -92,8 +92,8 @@ async fn unfenced_lock_is_renewed(fixture: Fixture) {
 }
 
 async fn unfenced_lock_is_lost_when_key_is_deleted(fixture: Fixture) {
-    let guard = renewed(&unfenced(&fixture)).await;
-    released_elsewhere(&fixture, &guard).await;
+    let guard = acquire_auto_renewed(&unfenced(&fixture)).await;
+    release_elsewhere(&fixture, &guard).await;
     assert_eq!(with_timeout(guard.lost()).await, LossReason::Taken);
     assert!(guard.release().await.unwrap_err().is_not_held());
 }
@@ -101,7 +101,7 @@ async fn unfenced_lock_is_lost_when_key_is_deleted(fixture: Fixture) {
 async fn unfenced_lock_is_lost_when_other_owner_takes_key(fixture: Fixture) {
     let manager = unfenced(&fixture);
     let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
-    released_elsewhere(&fixture, &guard).await;
+    release_elsewhere(&fixture, &guard).await;
     let next = manager.lock("k").ttl(secs(600)).try_acquire().await.unwrap();
     assert!(guard.try_extend(secs(600)).await.unwrap_err().is_not_held());
     assert_eq!(with_timeout(guard.lost()).await, LossReason::Taken);
@@ -202,9 +202,9 @@ async fn contending_unfenced_acquires_are_exclusive_and_all_succeed(fixture: Fix
         let inside = inside.clone();
         tasks.spawn(async move {
             let guard = request.acquire().await.unwrap();
-            let alone = inside.try_acquire().expect("no other task holds the lock");
+            let permit = inside.try_acquire().expect("no other task holds the lock");
             tokio::task::yield_now().await;
-            drop(alone);
+            drop(permit);
             guard.release().await.unwrap();
         });
     }
@@ -238,7 +238,7 @@ async fn released_unfenced_lock_leaves_no_keys(fixture: Fixture) {
 #[tokio::test]
 async fn unfenced_lock_is_healed_on_minority() {
     let fixture = Fixture::with_servers(3);
-    let guard = renewed(&unfenced(&fixture)).await;
+    let guard = acquire_auto_renewed(&unfenced(&fixture)).await;
     fixture.wait_until_set("k").await;
     fixture.servers()[1].del("k");
     fixture.wait_until_set("k").await;
@@ -251,7 +251,7 @@ async fn unfenced_lock_does_not_modify_fencing_counter() {
     let fixture = Fixture::with_servers(1);
     let server = &fixture.servers()[0];
     server.command(&["SET", "{k}:fence", "7", "PX", "100000"]);
-    let guard = renewed(&unfenced(&fixture)).await;
+    let guard = acquire_auto_renewed(&unfenced(&fixture)).await;
     guard.extend(secs(900)).await.unwrap();
     let guard = fixture.manager().adopt(guard.into_ticket()).await.unwrap();
     guard.release().await.unwrap();
@@ -272,13 +272,13 @@ async fn unfenced_release_survives_minority_restart() {
 }
 
 /// Acquires a lock that is renewed every 20 ms.
-async fn renewed(manager: &LockManager) -> LockGuard {
+async fn acquire_auto_renewed(manager: &LockManager) -> LockGuard {
     let request = manager.lock("k").ttl(secs(600));
     request.auto_renew_every(millis(20)).await.unwrap()
 }
 
 /// Releases the guard's lock through another manager, using a rebuilt ticket, without notifying the guard.
-async fn released_elsewhere(fixture: &Fixture, guard: &LockGuard) {
+async fn release_elsewhere(fixture: &Fixture, guard: &LockGuard) {
     let owner = guard.owner_token().clone();
     let ticket = LockTicket::new(guard.key(), owner, FencingToken::NONE, secs(600));
     let adopted = fixture.manager().adopt(ticket).await.unwrap();

@@ -85,7 +85,7 @@ async fn held_since_is_none_for_foreign_lock_after_fenced_lock(fixture: Fixture)
 }
 
 /// Sets each server's fencing counter ahead of the current time, as a client with a fast clock would.
-fn count_ahead(fixture: &Fixture, by: Duration) {
+fn set_counters_ahead(fixture: &Fixture, by: Duration) {
     let ahead = (SystemTime::now() + by).duration_since(UNIX_EPOCH).unwrap().as_micros();
     for server in fixture.servers() {
         server.command(&["SET", "{k}:fence", &ahead.to_string()]);
@@ -93,13 +93,13 @@ fn count_ahead(fixture: &Fixture, by: Duration) {
 }
 
 async fn held_since_is_none_when_counter_is_far_ahead_of_clock(fixture: Fixture) {
-    count_ahead(&fixture, secs(3_600));
+    set_counters_ahead(&fixture, secs(3_600));
     let _guard = fixture.manager().lock("k").await.unwrap();
     assert_eq!(since(&fixture).await, None);
 }
 
 async fn held_since_is_known_when_counter_is_slightly_ahead_of_clock(fixture: Fixture) {
-    count_ahead(&fixture, secs(20));
+    set_counters_ahead(&fixture, secs(20));
     let before = SystemTime::now() - secs(2);
     let _guard = fixture.manager().lock("k").await.unwrap();
     let since = since(&fixture).await.unwrap();
@@ -123,7 +123,7 @@ async fn inspect_does_not_report_own_unfinished_attempt_as_holder() {
     let mut acquire = tokio::spawn(manager.lock("k").acquire());
     fixture.wait_until_set("k").await;
     let observer = manager.clone();
-    let look = tokio::spawn(async move { observer.inspect("k").await });
+    let inspection = tokio::spawn(async move { observer.inspect("k").await });
     eventually("every server has run the acquire and the inspect", async || {
         fixture.servers().iter().all(|server| server.script_calls() >= 2)
     })
@@ -131,7 +131,7 @@ async fn inspect_does_not_report_own_unfinished_attempt_as_holder() {
     // Delivers the replies, but holds back the raise commands that they trigger.
     proxies.iter().for_each(Proxy::hold_requests);
     proxies.iter().for_each(Proxy::resume_replies);
-    let status = with_timeout(look).await.unwrap().unwrap();
+    let status = with_timeout(inspection).await.unwrap().unwrap();
     assert!(!acquire.is_finished(), "the acquire is still raising the counters");
     assert!(status.votes().iter().all(|vote| vote.owner_token().is_some()), "{status:?}");
     assert!(!status.is_held(), "{status:?}");

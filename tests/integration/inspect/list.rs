@@ -37,8 +37,8 @@ async fn list_returns_held_locks_with_holders(fixture: Fixture) {
 
 async fn list_respects_limit(fixture: Fixture) {
     let _all = fixture.manager().lock_all((0..9).map(|n| n.to_string())).await.unwrap();
-    for (most, length) in [(0, 0), (4, 4), (9, 9), (10, 9)] {
-        assert_eq!(fixture.manager().list("*", most).await.unwrap().len(), length);
+    for (limit, length) in [(0, 0), (4, 4), (9, 9), (10, 9)] {
+        assert_eq!(fixture.manager().list("*", limit).await.unwrap().len(), length);
     }
 }
 
@@ -82,9 +82,9 @@ async fn semaphore_and_lock_any_inspect_return_held_keys(fixture: Fixture) {
 async fn list_omits_minority_locks_and_other_keys(fixture: Fixture) {
     let manager = fixture.manager();
     let _held = manager.lock("held").await.unwrap();
-    let majority = fixture.servers().len() / 2;
+    let minority = fixture.servers().len() / 2;
     let orphan = "0123456789abcdef0123456789abcdef";
-    for server in &fixture.servers()[..majority] {
+    for server in &fixture.servers()[..minority] {
         assert!(server.foreign_lock("orphan", orphan, secs(600)));
     }
     for server in fixture.servers() {
@@ -112,18 +112,18 @@ async fn list_sends_no_writing_or_blocking_commands(fixture: Fixture) {
 
 async fn list_counts_waiting_managers(fixture: Fixture) {
     let _held = fixture.manager().lock("k").await.unwrap();
-    let _free_to_others = fixture.manager().lock("other").await.unwrap();
-    let waits = [fixture.manager(), fixture.manager()]
+    let _uncontended = fixture.manager().lock("other").await.unwrap();
+    let waiters = [fixture.manager(), fixture.manager()]
         .map(|manager| tokio::spawn(async move { manager.lock("k").await.map(drop) }));
-    let watcher = fixture.manager();
+    let inspector = fixture.manager();
     eventually("both waiters are counted", async || {
-        let held = watcher.list("*", 10).await.unwrap();
+        let held = inspector.list("*", 10).await.unwrap();
         assert_eq!(held["other"].waiting(), Some(0));
         held["k"].waiting() == Some(2)
     })
     .await;
-    assert_eq!(watcher.inspect("k").await.unwrap().waiting(), None);
-    waits.iter().for_each(tokio::task::JoinHandle::abort);
+    assert_eq!(inspector.inspect("k").await.unwrap().waiting(), None);
+    waiters.iter().for_each(tokio::task::JoinHandle::abort);
 }
 
 async fn semaphore_inspect_reads_free_permits_with_one_mget(fixture: Fixture) {
@@ -142,10 +142,10 @@ async fn semaphore_inspect_reads_free_permits_with_one_mget(fixture: Fixture) {
 #[tokio::test]
 async fn list_returns_only_keys_allowed_by_acl() {
     let server = Server::start();
-    let rights =
+    let rules =
         ["~app:*", "~{app:*}:fence", "&*", "+eval", "+evalsha", "+get", "+pttl", "+getrange"];
-    let of = |rights: &[&str]| {
-        LockManager::single(&*server.create_user("locks", "pw", rights))
+    let manager_with = |rules: &[&str]| {
+        LockManager::single(&*server.create_user("locks", "pw", rules))
             .node_timeout(secs(10))
             .build()
             .unwrap()
@@ -153,10 +153,11 @@ async fn list_returns_only_keys_allowed_by_acl() {
     for key in ["app:k", "other"] {
         assert!(server.foreign_lock(key, &"0".repeat(32), secs(600)));
     }
-    let error = with_timeout(of(&rights).list("*", 10)).await.unwrap_err();
+    let error = with_timeout(manager_with(&rules).list("*", 10)).await.unwrap_err();
     assert!(error.to_string().contains("scan"), "{error}");
     for (more, waiting) in [(&["+scan"][..], None), (&["+scan", "+pubsub"], Some(0))] {
-        let held = with_timeout(of(&[&rights[..], more].concat()).list("*", 10)).await.unwrap();
+        let held =
+            with_timeout(manager_with(&[&rules[..], more].concat()).list("*", 10)).await.unwrap();
         assert_eq!((held.len(), held["app:k"].waiting()), (1, waiting));
     }
 }

@@ -26,7 +26,7 @@ impl Scrape {
         values.get(&format!("redlatch_{series}")).copied().unwrap_or_default()
     }
 
-    fn is(&self, series: &str, count: u32) {
+    fn assert_value(&self, series: &str, count: u32) {
         let value = self.value(series);
         assert!((value - f64::from(count)).abs() < 1e-9, "{series}: {self:?}");
     }
@@ -130,10 +130,10 @@ fn acquires_are_counted_by_outcome_with_attempts() {
         let outcomes =
             [("acquired", 1), ("contended", 2), ("cancelled", 1), ("closed", 1), ("refused", 1)];
         for (outcome, count) in outcomes {
-            scrape.is(&format!("acquire_seconds_count{{outcome=\"{outcome}\"}}"), count);
+            scrape.assert_value(&format!("acquire_seconds_count{{outcome=\"{outcome}\"}}"), count);
         }
-        scrape.is("acquire_attempts_sum{outcome=\"acquired\"}", 1);
-        scrape.is("acquire_attempts_sum{outcome=\"contended\"}", 4);
+        scrape.assert_value("acquire_attempts_sum{outcome=\"acquired\"}", 1);
+        scrape.assert_value("acquire_attempts_sum{outcome=\"contended\"}", 4);
         assert!(scrape.value("acquire_seconds_sum{outcome=\"cancelled\"}") >= 0.02);
     });
 }
@@ -146,16 +146,16 @@ fn guards_and_waiters_gauges_track_live_counts() {
         let others = [manager.lock("a").await.unwrap(), manager.lock("b").await.unwrap()];
         let waiting = tokio::spawn(manager.lock("k").acquire());
         eventually("the waiter is counted", async || scrape.value("waiters") > 0.5).await;
-        scrape.is("guards", 3);
-        scrape.is("waiters", 1);
+        scrape.assert_value("guards", 3);
+        scrape.assert_value("waiters", 1);
         let [released, forgotten] = others;
         released.release().await.unwrap();
         forgotten.forget();
         drop(guard);
         drop(with_timeout(waiting).await.unwrap().unwrap());
-        scrape.is("guards", 0);
-        scrape.is("waiters", 0);
-        scrape.is("hold_seconds_count", 4);
+        scrape.assert_value("guards", 0);
+        scrape.assert_value("waiters", 0);
+        scrape.assert_value("hold_seconds_count", 4);
     });
 }
 
@@ -171,9 +171,9 @@ fn loss_is_counted_once_by_reason() {
         drop(manager.lock("dropped").ttl(secs(60)).await.unwrap());
         manager.close().await;
         assert!(!kept.is_valid());
-        scrape.is("losses_total{reason=\"expired\"}", 1);
-        scrape.is("losses_total{reason=\"closed\"}", 1);
-        scrape.is("losses_total{reason=\"taken\"}", 0);
+        scrape.assert_value("losses_total{reason=\"expired\"}", 1);
+        scrape.assert_value("losses_total{reason=\"closed\"}", 1);
+        scrape.assert_value("losses_total{reason=\"taken\"}", 0);
     });
 }
 
@@ -193,7 +193,7 @@ fn renewal_margin_and_node_latency_are_recorded() {
             let series = format!("node_seconds_count{{node=\"{}\"}}", server.name());
             assert!(scrape.value(&series) > 1.5, "{series}");
         }
-        scrape.is("renewal_failures_total", 0);
+        scrape.assert_value("renewal_failures_total", 0);
     });
 }
 
@@ -214,7 +214,7 @@ fn renewal_release_and_node_failures_are_counted() {
         assert!(scrape.value(&format!("node_failures_total{{node=\"{name}\"}}")) > 0.5);
         let outage = manager.lock("k").try_acquire().await.unwrap_err();
         assert!(outage.is_unavailable());
-        scrape.is("acquire_seconds_count{outcome=\"unavailable\"}", 1);
+        scrape.assert_value("acquire_seconds_count{outcome=\"unavailable\"}", 1);
         fixture.servers().iter().for_each(Server::resume);
     });
 }
@@ -262,8 +262,8 @@ fn dashboard_and_alerts_match_recorded_metrics() {
     serde_json::from_str::<serde_json::Value>(&dashboard).expect("the dashboard is JSON");
 
     let recorded: BTreeSet<_> = names(source).collect();
-    assert_eq!(recorded, names(&dashboard).map(of_histogram).collect());
-    let alerted: BTreeSet<_> = names(&alerts).map(of_histogram).collect();
+    assert_eq!(recorded, names(&dashboard).map(strip_histogram_suffix).collect());
+    let alerted: BTreeSet<_> = names(&alerts).map(strip_histogram_suffix).collect();
     assert!(alerted.len() > 3 && alerted.is_subset(&recorded), "{alerted:?}");
     for (label, value) in matchers(&dashboard).chain(matchers(&alerts)) {
         let is_known = label == "quantile" || source.contains(&format!("\"{value}\""));
@@ -272,7 +272,7 @@ fn dashboard_and_alerts_match_recorded_metrics() {
 }
 
 /// Strips the `_sum` or `_count` suffix that an exporter appends to a histogram's name.
-fn of_histogram(name: &str) -> &str {
+fn strip_histogram_suffix(name: &str) -> &str {
     let stem = name.strip_suffix("_sum").or_else(|| name.strip_suffix("_count"));
     stem.unwrap_or(name)
 }
@@ -313,7 +313,7 @@ fn late_reply_after_release_is_not_counted_as_loss() {
         faults[0].delay(millis(300));
         manager.lock("k").ttl(millis(200)).await.unwrap().release().await.unwrap();
         tokio::time::sleep(secs(1)).await;
-        scrape.is("losses_total{reason=\"expired\"}", 0);
-        scrape.is("guards", 0);
+        scrape.assert_value("losses_total{reason=\"expired\"}", 0);
+        scrape.assert_value("guards", 0);
     });
 }

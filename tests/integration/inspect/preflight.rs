@@ -7,18 +7,18 @@ use crate::support::{
 };
 
 /// Server arguments that produce no findings.
-const SOUND: &[&str] = &["--appendonly", "yes", "--appendfsync", "always"];
+const HEALTHY_ARGS: &[&str] = &["--appendonly", "yes", "--appendfsync", "always"];
 
 #[tokio::test]
 async fn healthy_servers_have_no_findings() {
-    let servers = sound_group(3);
-    let preflight = asked(quorum(&servers)).await;
+    let servers = healthy_servers(3);
+    let preflight = run_preflight(quorum(&servers)).await;
     assert!(preflight.findings().is_empty(), "{preflight}");
     assert!(preflight.is_ok() && preflight.worst().is_none());
     assert!(preflight.to_string().starts_with("nothing found"), "{preflight}");
     let notes = if servers[0].version() < (7, 0) { 3 } else { 0 };
     assert_eq!(preflight.notes().len(), notes, "{preflight}");
-    let preflight = asked(LockManager::single(servers[0].url())).await;
+    let preflight = run_preflight(LockManager::single(servers[0].url())).await;
     assert!(preflight.findings().is_empty(), "{preflight}");
 }
 
@@ -26,14 +26,14 @@ async fn healthy_servers_have_no_findings() {
 async fn no_findings_in_memory() {
     assert!(LockManager::in_memory().preflight().await.findings().is_empty());
     let nodes = (0..3).map(|_| Node::in_memory());
-    assert!(asked(LockManager::quorum(nodes)).await.findings().is_empty());
+    assert!(run_preflight(LockManager::quorum(nodes)).await.findings().is_empty());
 }
 
 #[tokio::test]
 async fn resp3_connection_has_no_findings() {
-    let servers = sound_group(1);
+    let servers = healthy_servers(1);
     let url = format!("{}?protocol=resp3", servers[0].url());
-    let preflight = asked(LockManager::single(url)).await;
+    let preflight = run_preflight(LockManager::single(url)).await;
     assert!(preflight.findings().is_empty(), "{preflight}");
 }
 
@@ -44,9 +44,9 @@ async fn preflight_does_not_modify_keys() {
     server.command(&["SET", "redlatch-preflight:none", "mine"]);
     server.command(&["SET", "{redlatch-preflight}:fence", "7"]);
     let before = server.dump_all();
-    asked(LockManager::single(server.url())).await;
+    run_preflight(LockManager::single(server.url())).await;
     let rules = ["~*", "+eval"];
-    asked(LockManager::single(server.create_user("limited", "secret", &rules))).await;
+    run_preflight(LockManager::single(server.create_user("limited", "secret", &rules))).await;
     assert_eq!(server.dump_all(), before);
 }
 
@@ -65,7 +65,7 @@ async fn preflight_sends_three_commands_per_node() {
 #[tokio::test]
 async fn preflight_script_declares_same_keys_as_lock() {
     let server = Server::start();
-    let asks = async |builder: LockManagerBuilder| {
+    let eval_command = async |builder: LockManagerBuilder| {
         let manager = builder.node_timeout(secs(10)).build().unwrap();
         with_timeout(manager.ping()).await;
         let monitor = Monitor::start(&server);
@@ -73,20 +73,20 @@ async fn preflight_script_declares_same_keys_as_lock() {
         let mut commands = monitor.commands().into_iter();
         commands.find(|line| line.contains("\"EVAL\"")).unwrap()
     };
-    let fenced = asks(LockManager::single(server.url())).await;
+    let fenced = eval_command(LockManager::single(server.url())).await;
     let keys = "\"2\" \"redlatch-preflight\" \"{redlatch-preflight}:fence\" ";
     assert!(fenced.contains(keys), "{fenced}");
-    let unfenced = asks(LockManager::single(server.url()).unfenced()).await;
+    let unfenced = eval_command(LockManager::single(server.url()).unfenced()).await;
     assert!(unfenced.contains("\"1\" \"redlatch-preflight\" "), "{unfenced}");
 }
 
 #[tokio::test]
 async fn two_addresses_of_one_server_are_reported() {
-    let servers = sound_group(2);
+    let servers = healthy_servers(2);
     let alias = format!("redis://localhost:{}", servers[0].port());
     let urls = [servers[0].url(), servers[1].url(), alias];
-    let preflight = asked(LockManager::quorum(urls)).await;
-    let found = the_only(&preflight, "same-server");
+    let preflight = run_preflight(LockManager::quorum(urls)).await;
+    let found = only_finding(&preflight, "same-server");
     assert_eq!(found.severity(), Severity::Critical);
     assert_eq!(found.node(), Some(&*format!("localhost:{}", servers[0].port())));
     assert!(found.problem().contains(&servers[0].name()), "{found}");
@@ -95,7 +95,7 @@ async fn two_addresses_of_one_server_are_reported() {
 
 #[tokio::test]
 async fn replica_and_its_master_are_reported() {
-    let servers = sound_group(2);
+    let servers = healthy_servers(2);
     let port = servers[0].port().to_string();
     servers[1].command(&["REPLICAOF", "127.0.0.1", &port]);
     eventually("the replica is attached", async || {
@@ -103,30 +103,30 @@ async fn replica_and_its_master_are_reported() {
         info.contains("connected_slaves:1")
     })
     .await;
-    let preflight = asked(quorum(&servers)).await;
+    let preflight = run_preflight(quorum(&servers)).await;
     let [replica, master] = preflight.findings() else { panic!("{preflight}") };
     assert_eq!((replica.check(), replica.severity()), ("not-master", Severity::Critical));
     assert_eq!(replica.node(), Some(&*servers[1].name()));
     assert!(replica.problem().contains(&servers[0].name()), "{replica}");
     assert_eq!((master.check(), master.severity()), ("replicas", Severity::Warning));
     assert_eq!(master.node(), Some(&*servers[0].name()));
-    let lone = asked(LockManager::single(servers[0].url())).await;
-    assert_eq!(the_only(&lone, "replicas").severity(), Severity::Warning);
+    let lone = run_preflight(LockManager::single(servers[0].url())).await;
+    assert_eq!(only_finding(&lone, "replicas").severity(), Severity::Warning);
 }
 
 #[tokio::test]
 async fn critical_finding_on_minority_is_warning() {
-    let servers = sound_group(3);
+    let servers = healthy_servers(3);
     let urls = || {
         let limited =
             servers[0].create_user("limited", "secret", &["~*", "&*", "+info", "+time", "+ping"]);
         let others = servers[1..].iter().map(Server::url);
         LockManager::quorum([limited].into_iter().chain(others)).restart_quarantine(secs(60))
     };
-    let preflight = asked(urls()).await;
-    assert_eq!(the_only(&preflight, "rights").severity(), Severity::Warning);
+    let preflight = run_preflight(urls()).await;
+    assert_eq!(only_finding(&preflight, "rights").severity(), Severity::Warning);
     servers[1].command(&["REPLICAOF", "127.0.0.1", "1"]);
-    let preflight = asked(urls()).await;
+    let preflight = run_preflight(urls()).await;
     assert_eq!(checks(&preflight), ["rights", "not-master"], "{preflight}");
     let critical = |finding: &Finding| finding.severity() == Severity::Critical;
     assert!(preflight.findings().iter().all(critical), "{preflight}");
@@ -134,7 +134,7 @@ async fn critical_finding_on_minority_is_warning() {
 
 #[tokio::test]
 async fn eviction_policy_is_reported_only_with_maxmemory() {
-    let servers = sound_group(1);
+    let servers = healthy_servers(1);
     for (policy, is_found) in [
         ("allkeys-lru", true),
         ("volatile-ttl", true),
@@ -143,10 +143,10 @@ async fn eviction_policy_is_reported_only_with_maxmemory() {
     ] {
         servers[0].command(&["CONFIG", "SET", "maxmemory-policy", policy]);
         servers[0].command(&["CONFIG", "SET", "maxmemory", "0"]);
-        let unbounded = asked(LockManager::single(servers[0].url())).await;
+        let unbounded = run_preflight(LockManager::single(servers[0].url())).await;
         assert!(unbounded.findings().is_empty(), "{policy}: {unbounded}");
         servers[0].command(&["CONFIG", "SET", "maxmemory", "100mb"]);
-        let bounded = asked(LockManager::single(servers[0].url())).await;
+        let bounded = run_preflight(LockManager::single(servers[0].url())).await;
         assert_eq!(checks(&bounded) == ["eviction"], is_found, "{policy}: {bounded}");
         assert_eq!(bounded.is_ok(), !is_found);
     }
@@ -155,52 +155,54 @@ async fn eviction_policy_is_reported_only_with_maxmemory() {
 #[tokio::test]
 async fn missing_persistence_is_reported_unless_quarantined() {
     let servers = Server::start_many(3);
-    let preflight = asked(quorum(&servers)).await;
+    let preflight = run_preflight(quorum(&servers)).await;
     assert_eq!(checks(&preflight), ["persistence"; 3], "{preflight}");
     assert_eq!(preflight.worst(), Some(Severity::Warning));
-    let quarantined = asked(quorum(&servers).restart_quarantine(secs(60))).await;
+    let quarantined = run_preflight(quorum(&servers).restart_quarantine(secs(60))).await;
     assert!(quarantined.findings().is_empty(), "{quarantined}");
-    let single = asked(LockManager::single(servers[0].url())).await;
-    assert_eq!(the_only(&single, "persistence").severity(), Severity::Advice);
+    let single = run_preflight(LockManager::single(servers[0].url())).await;
+    assert_eq!(only_finding(&single, "persistence").severity(), Severity::Advice);
     assert!(single.is_ok(), "{single}");
 }
 
 #[tokio::test]
 async fn failed_snapshot_is_reported_while_it_blocks_writes() {
     let server = Server::start_with_failed_save();
-    let asked =
-        async || asked(LockManager::single(server.url()).restart_quarantine(secs(60))).await;
-    let preflight = asked().await;
-    let found = the_only(&preflight, "no-writes");
+    let run_preflight = async || {
+        run_preflight(LockManager::single(server.url()).restart_quarantine(secs(60))).await
+    };
+    let preflight = run_preflight().await;
+    let found = only_finding(&preflight, "no-writes");
     assert_eq!((found.severity(), found.node()), (Severity::Critical, Some(&*server.name())));
     assert!(found.problem().contains("MISCONF") && found.advice().contains("save"), "{found}");
     // Follows the finding's advice.
     server.command(&["CONFIG", "SET", "save", ""]);
-    let preflight = asked().await;
+    let preflight = run_preflight().await;
     assert!(preflight.findings().is_empty(), "{preflight}");
 }
 
 #[tokio::test]
 async fn unmet_min_replicas_to_write_is_reported() {
-    let server = Server::start_with(&[SOUND, &["--min-replicas-to-write", "1"]].concat());
-    let preflight = asked(LockManager::single(server.url())).await;
-    assert_eq!(the_only(&preflight, "no-writes").severity(), Severity::Critical);
+    let server = Server::start_with(&[HEALTHY_ARGS, &["--min-replicas-to-write", "1"]].concat());
+    let preflight = run_preflight(LockManager::single(server.url())).await;
+    assert_eq!(only_finding(&preflight, "no-writes").severity(), Severity::Critical);
 }
 
 #[tokio::test]
 async fn server_out_of_memory_is_reported() {
-    let servers = sound_group(1);
+    let servers = healthy_servers(1);
     servers[0].command(&["CONFIG", "SET", "maxmemory", "1"]);
-    let preflight = asked(LockManager::single(servers[0].url())).await;
-    assert!(the_only(&preflight, "no-writes").problem().contains("OOM"), "{preflight}");
+    let preflight = run_preflight(LockManager::single(servers[0].url())).await;
+    assert!(only_finding(&preflight, "no-writes").problem().contains("OOM"), "{preflight}");
 }
 
 #[tokio::test]
 async fn disabled_command_is_reported() {
     for command in ["EVAL", "EVALSHA", "PEXPIRE"] {
-        let server = Server::start_with(&[SOUND, &["--rename-command", command, ""]].concat());
-        let preflight = asked(LockManager::single(server.url())).await;
-        let found = the_only(&preflight, "no-command");
+        let server =
+            Server::start_with(&[HEALTHY_ARGS, &["--rename-command", command, ""]].concat());
+        let preflight = run_preflight(LockManager::single(server.url())).await;
+        let found = only_finding(&preflight, "no-command");
         assert_eq!(found.severity(), Severity::Critical);
         assert!(found.problem().contains(command), "{found}");
     }
@@ -208,79 +210,79 @@ async fn disabled_command_is_reported() {
 
 #[tokio::test]
 async fn missing_database_permission_is_reported_with_server_message() {
-    let servers = sound_group(1);
+    let servers = healthy_servers(1);
     if servers[0].try_query::<()>(&["ACL", "SETUSER", "limited", "resetdbs"]).is_err() {
         return Server::skip("the server does not support database permissions");
     }
     let url =
         servers[0].create_user("limited", "secret", &["~*", "&*", "+@all", "resetdbs", "db=1"]);
-    let preflight = asked(LockManager::single(url)).await;
-    let found = the_only(&preflight, "rights");
+    let preflight = run_preflight(LockManager::single(url)).await;
+    let found = only_finding(&preflight, "rights");
     assert!(found.problem().contains("No permissions to access database"), "{found}");
     assert!(!found.advice().contains("+eval"), "{found}");
 }
 
 #[tokio::test]
 async fn appendfsync_everysec_is_reported_on_quorum() {
-    let servers = sound_group(3);
+    let servers = healthy_servers(3);
     servers[1].command(&["CONFIG", "SET", "appendfsync", "everysec"]);
-    let preflight = asked(quorum(&servers)).await;
-    let found = the_only(&preflight, "fsync");
+    let preflight = run_preflight(quorum(&servers)).await;
+    let found = only_finding(&preflight, "fsync");
     assert_eq!((found.severity(), found.node()), (Severity::Advice, Some(&*servers[1].name())));
     assert!(found.problem().contains("everysec") && preflight.is_ok(), "{preflight}");
-    let quarantined = asked(quorum(&servers).restart_quarantine(secs(60))).await;
+    let quarantined = run_preflight(quorum(&servers).restart_quarantine(secs(60))).await;
     assert!(quarantined.findings().is_empty(), "{quarantined}");
 }
 
 #[tokio::test]
 async fn unreachable_node_is_warning_while_majority_remains() {
-    let servers = sound_group(3);
+    let servers = healthy_servers(3);
     servers[0].kill();
-    let preflight = asked(quorum(&servers)).await;
-    let found = the_only(&preflight, "no-answer");
+    let preflight = run_preflight(quorum(&servers)).await;
+    let found = only_finding(&preflight, "no-answer");
     assert_eq!((found.severity(), found.node()), (Severity::Warning, Some(&*servers[0].name())));
     assert!(found.problem().contains("refused"), "{found}");
     servers[1].kill();
-    let preflight = asked(quorum(&servers)).await;
+    let preflight = run_preflight(quorum(&servers)).await;
     assert_eq!(checks(&preflight), ["no-answer"; 2], "{preflight}");
     assert_eq!(preflight.worst(), Some(Severity::Critical));
 }
 
 #[tokio::test]
 async fn paused_node_is_reported_after_node_timeout() {
-    let servers = sound_group(1);
+    let servers = healthy_servers(1);
     servers[0].pause();
     let builder = LockManager::single(servers[0].url()).node_timeout(millis(50));
     let preflight = with_timeout(builder.build().unwrap().preflight()).await;
-    let found = the_only(&preflight, "no-answer");
+    let found = only_finding(&preflight, "no-answer");
     assert_eq!(found.severity(), Severity::Critical);
     assert!(found.problem().contains("no answer within 50ms"), "{found}");
 }
 
 #[tokio::test]
 async fn wrong_password_is_reported_without_leaking_it() {
-    let servers = sound_group(1);
+    let servers = healthy_servers(1);
     let url = format!("redis://nobody:topsecret@{}", servers[0].name());
-    let preflight = asked(LockManager::single(url)).await;
-    the_only(&preflight, "no-answer");
+    let preflight = run_preflight(LockManager::single(url)).await;
+    only_finding(&preflight, "no-answer");
     assert!(!preflight.to_string().contains("topsecret"), "{preflight}");
     servers[0].command(&["CONFIG", "SET", "requirepass", "secret"]);
-    let preflight = asked(LockManager::single(servers[0].url())).await;
-    let found = the_only(&preflight, "no-answer");
+    let preflight = run_preflight(LockManager::single(servers[0].url())).await;
+    let found = only_finding(&preflight, "no-answer");
     assert!(found.problem().to_lowercase().contains("auth"), "{found}");
 }
 
 #[tokio::test]
 async fn cluster_member_used_as_standalone_is_reported() {
-    let args = [SOUND, &["--cluster-enabled", "yes"]].concat();
+    let args = [HEALTHY_ARGS, &["--cluster-enabled", "yes"]].concat();
     let server = Server::start_with(&args);
-    let preflight = asked(LockManager::single(server.url())).await;
-    assert_eq!(the_only(&preflight, "cluster-server").severity(), Severity::Warning);
+    let preflight = run_preflight(LockManager::single(server.url())).await;
+    assert_eq!(only_finding(&preflight, "cluster-server").severity(), Severity::Warning);
 }
 
 #[tokio::test]
 async fn cluster_member_owning_all_slots_has_no_findings() {
-    let args = [SOUND, &["--cluster-enabled", "yes"]].concat();
+    let args = [HEALTHY_ARGS, &["--cluster-enabled", "yes"]].concat();
     let server = Server::start_with(&args);
     let slots: Vec<String> = (0..16_384).map(|slot: u32| slot.to_string()).collect();
     let add = ["CLUSTER", "ADDSLOTS"].into_iter().chain(slots.iter().map(String::as_str));
@@ -289,18 +291,18 @@ async fn cluster_member_owning_all_slots_has_no_findings() {
         server.query::<String>(&["CLUSTER", "INFO"]).contains("cluster_state:ok")
     })
     .await;
-    let preflight = asked(LockManager::single(server.url())).await;
+    let preflight = run_preflight(LockManager::single(server.url())).await;
     assert!(preflight.findings().is_empty(), "{preflight}");
     let url = server.create_user("limited", "secret", &["~*", "&*", "+@all", "-cluster"]);
-    let preflight = asked(LockManager::single(url)).await;
-    let found = the_only(&preflight, "cluster-server");
+    let preflight = run_preflight(LockManager::single(url)).await;
+    let found = only_finding(&preflight, "cluster-server");
     assert!(found.problem().contains("CLUSTER NODES"), "{found}");
 }
 
 #[tokio::test]
 async fn sentinel_used_as_node_is_reported() {
     let sentinel = Server::start_sentinel("");
-    let preflight = asked(LockManager::single(sentinel.url())).await;
+    let preflight = run_preflight(LockManager::single(sentinel.url())).await;
     let found = &preflight.findings()[0];
     assert_eq!((found.check(), found.severity()), ("not-master", Severity::Critical));
     assert!(found.problem().contains("Sentinel"), "{found}");
@@ -308,9 +310,9 @@ async fn sentinel_used_as_node_is_reported() {
 
 #[tokio::test]
 async fn documented_acl_user_lacks_only_preflight_permissions() {
-    let servers = sound_group(3);
+    let servers = healthy_servers(3);
     let urls = servers.iter().map(|server| server.create_user("locks", "secret", &guide_rules()));
-    let preflight = asked(LockManager::quorum(urls).key_prefix("app:")).await;
+    let preflight = run_preflight(LockManager::quorum(urls).key_prefix("app:")).await;
     assert_eq!(preflight.worst(), Some(Severity::Unchecked), "{preflight}");
     let mut found = checks(&preflight);
     found.dedup();
@@ -325,18 +327,18 @@ async fn documented_acl_user_lacks_only_preflight_permissions() {
     let urls = servers.iter().map(|server| {
         server.create_user("curious", "secret", &[guide_rules(), more.to_vec()].concat())
     });
-    let preflight = asked(LockManager::quorum(urls).key_prefix("app:")).await;
+    let preflight = run_preflight(LockManager::quorum(urls).key_prefix("app:")).await;
     assert!(preflight.findings().is_empty(), "{preflight}");
     let urls = servers.iter().map(|server| {
         server.create_user("curious", "secret", &[guide_rules(), vec!["+info"]].concat())
     });
-    let preflight = asked(LockManager::quorum(urls).key_prefix("app:")).await;
+    let preflight = run_preflight(LockManager::quorum(urls).key_prefix("app:")).await;
     assert_eq!(checks(&preflight), ["fsync-unchecked"; 3], "{preflight}");
 }
 
 #[tokio::test]
 async fn each_missing_command_permission_is_reported() {
-    let servers = sound_group(1);
+    let servers = healthy_servers(1);
     if servers[0].skip_if_unsupported("redis.acl_check_cmd", (7, 0)) {
         return;
     }
@@ -356,8 +358,8 @@ async fn each_missing_command_permission_is_reported() {
         let without = format!("-{command}");
         let rules = [guide_rules(), vec!["+info", &without]].concat();
         let url = servers[0].create_user("limited", "secret", &rules);
-        let preflight = asked(LockManager::single(url).key_prefix("app:")).await;
-        let found = the_only(&preflight, check);
+        let preflight = run_preflight(LockManager::single(url).key_prefix("app:")).await;
+        let found = only_finding(&preflight, check);
         assert!(found.problem().contains(&command.to_uppercase()), "{preflight}");
         assert!(found.advice().contains(&format!("+{command}")), "{preflight}");
     }
@@ -365,13 +367,13 @@ async fn each_missing_command_permission_is_reported() {
 
 #[tokio::test]
 async fn missing_key_and_channel_permissions_are_reported() {
-    let servers = sound_group(1);
+    let servers = healthy_servers(1);
     if servers[0].skip_if_unsupported("redis.acl_check_cmd", (7, 0)) {
         return;
     }
     let commands =
         "+info +eval +evalsha +ping +get +set +pttl +pexpire +del +publish +subscribe +unsubscribe";
-    for (bounds, expected) in [
+    for (patterns, expected) in [
         ("~app:* ~{app:*}:fence &app:*:released &{app:*}:released", None),
         ("~app:* &{app:*}:released", Some(("rights", "~app:* ~{app:*}:fence"))),
         ("~other:* &{app:*}:released", Some(("rights", "~app:* ~{app:*}:fence"))),
@@ -379,13 +381,14 @@ async fn missing_key_and_channel_permissions_are_reported() {
         ("~*", Some(("notice-rights", "&app:*:released &{app:*}:released"))),
     ] {
         let rules = ["resetkeys", "resetchannels"].into_iter();
-        let rules: Vec<&str> = rules.chain(bounds.split(' ')).chain(commands.split(' ')).collect();
+        let rules: Vec<&str> =
+            rules.chain(patterns.split(' ')).chain(commands.split(' ')).collect();
         let url = servers[0].create_user("limited", "secret", &rules);
-        let preflight = asked(LockManager::single(url).key_prefix("app:")).await;
+        let preflight = run_preflight(LockManager::single(url).key_prefix("app:")).await;
         match expected {
-            None => assert!(preflight.findings().is_empty(), "{bounds}: {preflight}"),
+            None => assert!(preflight.findings().is_empty(), "{patterns}: {preflight}"),
             Some((check, advice)) => {
-                assert!(the_only(&preflight, check).advice().contains(advice), "{preflight}");
+                assert!(only_finding(&preflight, check).advice().contains(advice), "{preflight}");
             }
         }
     }
@@ -394,62 +397,62 @@ async fn missing_key_and_channel_permissions_are_reported() {
 /// Works on every Redis version, because the server checks a script's declared keys before running it.
 #[tokio::test]
 async fn missing_key_permission_is_reported_on_every_version() {
-    let servers = sound_group(1);
-    for bounds in ["~app:*", "~other:*", "~{app:*}:fence"] {
-        let url = servers[0].create_user("limited", "secret", &[bounds, "&*", "+@all"]);
-        let preflight = asked(LockManager::single(url).key_prefix("app:")).await;
-        let found = the_only(&preflight, "rights");
+    let servers = healthy_servers(1);
+    for patterns in ["~app:*", "~other:*", "~{app:*}:fence"] {
+        let url = servers[0].create_user("limited", "secret", &[patterns, "&*", "+@all"]);
+        let preflight = run_preflight(LockManager::single(url).key_prefix("app:")).await;
+        let found = only_finding(&preflight, "rights");
         assert!(found.advice().ends_with(": ~app:* ~{app:*}:fence"), "{found}");
     }
 }
 
 #[tokio::test]
 async fn unfenced_manager_needs_no_counter_key_permission() {
-    let servers = sound_group(1);
+    let servers = healthy_servers(1);
     if servers[0].skip_if_unsupported("redis.acl_check_cmd", (7, 0)) {
         return;
     }
     let commands = ["+info", "+eval", "+evalsha", "+ping", "+get", "+set", "+pttl", "+pexpire"];
     let more = ["+del", "+publish", "+subscribe", "+unsubscribe"];
-    let unfenced = async |bounds: &[&str]| {
-        let rules = [&["resetchannels"], bounds, &commands, &more].concat();
+    let unfenced = async |patterns: &[&str]| {
+        let rules = [&["resetchannels"], patterns, &commands, &more].concat();
         let url = servers[0].create_user("limited", "secret", &rules);
-        asked(LockManager::single(url).key_prefix("app:").unfenced()).await
+        run_preflight(LockManager::single(url).key_prefix("app:").unfenced()).await
     };
     let preflight = unfenced(&["~app:*", "&{app:*}:released"]).await;
     assert!(preflight.findings().is_empty(), "{preflight}");
     let preflight = unfenced(&["~{app:*}:fence", "&{app:*}:released"]).await;
-    assert!(the_only(&preflight, "rights").advice().ends_with(": ~app:*"), "{preflight}");
+    assert!(only_finding(&preflight, "rights").advice().ends_with(": ~app:*"), "{preflight}");
 }
 
 #[tokio::test]
 async fn key_permissions_are_unchecked_without_key_prefix() {
-    let servers = sound_group(1);
+    let servers = healthy_servers(1);
     let url = servers[0].create_user("limited", "secret", &[guide_rules(), vec!["+info"]].concat());
-    let preflight = asked(LockManager::single(url)).await;
-    assert_eq!(the_only(&preflight, "keys-unchecked").severity(), Severity::Unchecked);
+    let preflight = run_preflight(LockManager::single(url)).await;
+    assert_eq!(only_finding(&preflight, "keys-unchecked").severity(), Severity::Unchecked);
     if servers[0].skip_if_unsupported("redis.acl_check_cmd", (7, 0)) {
         return;
     }
     let rules = [guide_rules(), vec!["+info", "-del", "-publish"]].concat();
     let url = servers[0].create_user("limited", "secret", &rules);
-    let preflight = asked(LockManager::single(url)).await;
+    let preflight = run_preflight(LockManager::single(url)).await;
     assert!(by_check(&preflight, "rights").problem().contains("DEL"), "{preflight}");
 }
 
 #[tokio::test]
 async fn quarantine_without_info_permission_is_reported() {
-    let servers = sound_group(1);
+    let servers = healthy_servers(1);
     let url = servers[0].create_user("locks", "secret", &guide_rules());
     let builder = LockManager::single(url).key_prefix("app:").restart_quarantine(secs(60));
-    let preflight = asked(builder).await;
-    let found = the_only(&preflight, "no-answer");
+    let preflight = run_preflight(builder).await;
+    let found = only_finding(&preflight, "no-answer");
     assert!(found.problem().contains("info"), "{found}");
 }
 
 #[tokio::test]
 async fn preflight_works_on_closed_manager() {
-    let servers = sound_group(1);
+    let servers = healthy_servers(1);
     let manager = LockManager::single(servers[0].url()).node_timeout(secs(10)).build().unwrap();
     with_timeout(manager.close()).await;
     assert!(with_timeout(manager.preflight()).await.findings().is_empty());
@@ -459,13 +462,13 @@ async fn preflight_works_on_closed_manager() {
 fn preflight_outside_runtime_reports_missing_runtime() {
     let manager = LockManager::single("redis://127.0.0.1:1").build().unwrap();
     let preflight = block_on_without_runtime(manager.preflight());
-    assert!(the_only(&preflight, "no-answer").problem().contains("runtime"), "{preflight}");
+    assert!(only_finding(&preflight, "no-answer").problem().contains("runtime"), "{preflight}");
 }
 
 #[tokio::test]
 async fn report_includes_problem_consequence_and_advice() {
     let server = Server::start();
-    let preflight = asked(LockManager::single(server.url())).await;
+    let preflight = run_preflight(LockManager::single(server.url())).await;
     let [found] = preflight.findings() else { panic!("{preflight}") };
     let report = preflight.to_string();
     for part in
@@ -477,7 +480,7 @@ async fn report_includes_problem_consequence_and_advice() {
 }
 
 /// Runs preflight with a node timeout long enough for a loaded machine.
-async fn asked(builder: LockManagerBuilder) -> Preflight {
+async fn run_preflight(builder: LockManagerBuilder) -> Preflight {
     with_timeout(builder.node_timeout(secs(10)).build().unwrap().preflight()).await
 }
 
@@ -485,8 +488,8 @@ fn quorum(servers: &[Server]) -> LockManagerBuilder {
     LockManager::quorum(servers.iter().map(Server::url))
 }
 
-fn sound_group(n: usize) -> Vec<Server> {
-    (0..n).map(|_| Server::start_with(SOUND)).collect()
+fn healthy_servers(n: usize) -> Vec<Server> {
+    (0..n).map(|_| Server::start_with(HEALTHY_ARGS)).collect()
 }
 
 fn checks(preflight: &Preflight) -> Vec<&str> {
@@ -498,7 +501,7 @@ fn by_check<'a>(preflight: &'a Preflight, check: &str) -> &'a Finding {
     found.next().unwrap_or_else(|| panic!("no {check}: {preflight}"))
 }
 
-fn the_only<'a>(preflight: &'a Preflight, check: &str) -> &'a Finding {
+fn only_finding<'a>(preflight: &'a Preflight, check: &str) -> &'a Finding {
     assert_eq!(checks(preflight), [check], "{preflight}");
     &preflight.findings()[0]
 }

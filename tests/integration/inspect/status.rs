@@ -143,12 +143,12 @@ async fn inspect_does_not_affect_holder(fixture: Fixture) {
 }
 
 async fn inspect_of_free_lock_does_not_acquire_it(fixture: Fixture) {
-    let looker = fixture.manager();
+    let inspector = fixture.manager();
     for _ in 0..10 {
-        looker.inspect("k").await.unwrap();
+        inspector.inspect("k").await.unwrap();
     }
     let _guard = fixture.manager().lock("k").try_acquire().await.unwrap();
-    assert_eq!(looker.close().await, 0);
+    assert_eq!(inspector.close().await, 0);
 }
 
 async fn status_debug_output_truncates_owner_token(fixture: Fixture) {
@@ -173,10 +173,10 @@ async fn ping_returns_nodes_in_order(fixture: Fixture) {
 async fn inspect_returns_same_status_on_other_manager(fixture: Fixture) {
     let manager = fixture.manager();
     let _guard = manager.lock("k").await.unwrap();
-    let (own, strange) =
+    let (own, other) =
         (manager.inspect("k").await.unwrap(), fixture.manager().inspect("k").await.unwrap());
-    assert_eq!(own.owner_token(), strange.owner_token());
-    assert_eq!(own.fencing_token(), strange.fencing_token());
+    assert_eq!(own.owner_token(), other.owner_token());
+    assert_eq!(own.fencing_token(), other.fencing_token());
 }
 
 async fn inspect_reports_foreign_lock(fixture: Fixture) {
@@ -322,8 +322,8 @@ async fn inspect_reports_minority_owner_as_free() {
 #[tokio::test]
 async fn inspect_reports_majority_owner_as_holder() {
     let fixture = Fixture::with_servers(3);
-    for (server, life) in fixture.servers()[..2].iter().zip([100, 600]) {
-        assert!(server.foreign_lock("k", "foreign", secs(life)));
+    for (server, ttl) in fixture.servers()[..2].iter().zip([100, 600]) {
+        assert!(server.foreign_lock("k", "foreign", secs(ttl)));
     }
     let status = fixture.manager().inspect("k").await.unwrap();
     assert_eq!(status.owner_token().unwrap().as_str(), "foreign");
@@ -333,8 +333,8 @@ async fn inspect_reports_majority_owner_as_holder() {
 #[tokio::test]
 async fn expires_in_is_time_until_majority_is_lost() {
     let fixture = Fixture::with_servers(3);
-    for (server, life) in fixture.servers().iter().zip([100, 600, 300]) {
-        assert!(server.foreign_lock("k", "foreign", secs(life)));
+    for (server, ttl) in fixture.servers().iter().zip([100, 600, 300]) {
+        assert!(server.foreign_lock("k", "foreign", secs(ttl)));
     }
     let status = fixture.manager().inspect("k").await.unwrap();
     let left = status.expires_in().unwrap();

@@ -120,7 +120,7 @@ async fn owner_token_is_never_logged_in_full(fixture: Fixture) {
     let mut tokens = Vec::new();
     for owner in [OwnerToken::random(), OwnerToken::new("a-chosen-owner-token").unwrap()] {
         tokens.push(owner.as_str().to_owned());
-        tokens.extend(whole_life(&fixture, owner).await);
+        tokens.extend(run_all_operations(&fixture, owner).await);
     }
     let text = trace.text();
     assert!(text.len() > 1000, "too little was traced: {text}");
@@ -130,7 +130,7 @@ async fn owner_token_is_never_logged_in_full(fixture: Fixture) {
 }
 
 /// Runs every kind of operation on a lock of `owner`, and returns any other owner tokens that were generated.
-async fn whole_life(fixture: &Fixture, owner: OwnerToken) -> Vec<String> {
+async fn run_all_operations(fixture: &Fixture, owner: OwnerToken) -> Vec<String> {
     let (manager, other, events) = (fixture.manager(), fixture.manager(), Events::default());
     let request = || manager.lock("k").ttl(secs(600)).owner(owner.clone());
     let guard = request().await.unwrap();
@@ -158,10 +158,10 @@ async fn whole_life(fixture: &Fixture, owner: OwnerToken) -> Vec<String> {
 
 async fn deleted_lock_logs_loss_warning(fixture: Fixture) {
     let (trace, events) = (Trace::start(), Events::default());
-    let guard = watched(&fixture, &events, millis(200)).await;
+    let guard = acquire_renewed(&fixture, &events, millis(200)).await;
     fixture.delete("k", guard.owner_token()).await;
     eventually("the loss is reported", async || !events.losses().is_empty()).await;
-    assert_loss_is_warned_of(&trace, &guard);
+    assert_loss_warning(&trace, &guard);
 }
 
 async fn expired_lock_logs_loss_warning_with_cause(fixture: Fixture) {
@@ -171,7 +171,7 @@ async fn expired_lock_logs_loss_warning_with_cause(fixture: Fixture) {
     // Blocking the runtime's only thread prevents renewal.
     std::thread::sleep(secs(1));
     eventually("the loss is reported", async || !events.losses().is_empty()).await;
-    assert_loss_is_warned_of(&trace, &guard);
+    assert_loss_warning(&trace, &guard);
     let cause = &losses(&trace)[0].fields["cause"];
     assert!(cause.contains("its runtime may be blocked"), "{cause}");
 }
@@ -184,7 +184,7 @@ async fn loss_at_max_hold_logs_no_cause_in_memory() {
     let guard = request.ttl(secs(60)).max_hold(secs(60)).await.unwrap();
     guard.lost().await;
     eventually("the loss is reported", async || !events.losses().is_empty()).await;
-    assert_loss_is_warned_of(&trace, &guard);
+    assert_loss_warning(&trace, &guard);
     assert_eq!(losses(&trace)[0].fields.get("cause"), None);
 }
 
@@ -193,7 +193,7 @@ async fn loss_at_max_hold_logs_no_cause_in_memory() {
 fn drop_warning(trace: &Trace, key: &str) -> Record {
     let warnings = warnings(trace);
     let [warning] = warnings.as_slice() else { panic!("one warning: {warnings:?}") };
-    assert!(about(warning, key), "{warning:?}");
+    assert!(has_key(warning, key), "{warning:?}");
     assert!(warning.fields["message"].starts_with("lock lost before its guard was dropped"));
     warning.clone()
 }
@@ -322,7 +322,7 @@ async fn dropping_does_not_warn_about_partly_acquired_set() {
 
 async fn normal_lock_lifecycle_logs_no_warnings(fixture: Fixture) {
     let (trace, events) = (Trace::start(), Events::default());
-    let guard = watched(&fixture, &events, millis(5)).await;
+    let guard = acquire_renewed(&fixture, &events, millis(5)).await;
     events.wait_for_renewals(2).await;
     guard.extend(secs(900)).await.unwrap();
     guard.release().await.unwrap();
@@ -359,7 +359,7 @@ async fn panic_in_renewal_callback_is_logged_as_error(fixture: Fixture) {
     let request = fixture.manager().lock("k").on_renewal(|_| panic!("the callback fails"));
     let _guard = request.auto_renew_every(millis(5)).await.unwrap();
     eventually("the panic is logged", async || {
-        trace.events().iter().any(|event| event.level == "ERROR" && about(event, "k"))
+        trace.events().iter().any(|event| event.level == "ERROR" && has_key(event, "k"))
     })
     .await;
 }
@@ -395,11 +395,11 @@ async fn rejected_passwords_are_never_logged(fixture: Fixture) {
 
 async fn failed_release_on_drop_logs_warning(fixture: Fixture) {
     let trace = Trace::start();
-    let manager = hasty(&fixture);
+    let manager = short_timeout_manager(&fixture);
     let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
     fixture.servers().iter().for_each(Server::pause);
     drop(guard);
-    eventually("the warning is logged", async || warnings(&trace).iter().any(|w| about(w, "k")))
+    eventually("the warning is logged", async || warnings(&trace).iter().any(|w| has_key(w, "k")))
         .await;
     fixture.servers().iter().for_each(Server::resume);
     fixture.wait_until_empty("k").await;
@@ -408,32 +408,32 @@ async fn failed_release_on_drop_logs_warning(fixture: Fixture) {
 #[tokio::test]
 async fn drop_confirmed_by_majority_logs_no_warning() {
     let (trace, fixture) = (Trace::start(), Fixture::with_servers(3));
-    let guard = hasty(&fixture).lock("k").ttl(secs(600)).await.unwrap();
+    let guard = short_timeout_manager(&fixture).lock("k").ttl(secs(600)).await.unwrap();
     fixture.servers()[2].pause();
     drop(guard);
     // Leaves time for several release attempts on the paused server, each of which outlasts `release_timeout`.
     sleep(millis(1_500)).await;
-    assert!(!warnings(&trace).iter().any(|warning| about(warning, "k")), "{}", trace.text());
+    assert!(!warnings(&trace).iter().any(|warning| has_key(warning, "k")), "{}", trace.text());
     fixture.servers()[2].resume();
 }
 
 async fn failed_release_after_run_logs_warning(fixture: Fixture) {
     let trace = Trace::start();
-    let request = hasty(&fixture).lock("k").ttl(secs(600));
+    let request = short_timeout_manager(&fixture).lock("k").ttl(secs(600));
     let work = async |_: &_| fixture.servers().iter().for_each(Server::pause);
     with_timeout(request.run(work)).await.unwrap();
-    assert!(warnings(&trace).iter().any(|warning| about(warning, "k")));
+    assert!(warnings(&trace).iter().any(|warning| has_key(warning, "k")));
     fixture.servers().iter().for_each(Server::resume);
 }
 
 async fn server_crash_and_recovery_are_each_logged_once(fixture: Fixture) {
     let (trace, manager) = (Trace::start(), fixture.manager());
     fixture.servers().iter().for_each(Server::kill);
-    all_fail(&manager).await;
-    assert_told_once(&fixture, &trace, "WARN", "node unreachable", "cause");
+    assert_all_fail(&manager).await;
+    assert_logged_once(&fixture, &trace, "WARN", "node unreachable", "cause");
     fixture.servers().iter().for_each(Server::restart);
-    all_answer(&manager).await;
-    assert_told_once(&fixture, &trace, "INFO", "node reachable again", "away");
+    wait_until_all_reply(&manager).await;
+    assert_logged_once(&fixture, &trace, "INFO", "node reachable again", "away");
     assert_eq!(warnings_and_errors(&trace).len(), fixture.servers().len());
 }
 
@@ -441,27 +441,27 @@ async fn server_down_from_start_is_logged_once(fixture: Fixture) {
     let trace = Trace::start();
     fixture.servers().iter().for_each(Server::kill);
     let manager = fixture.manager();
-    all_fail(&manager).await;
+    assert_all_fail(&manager).await;
     manager.close().await;
-    assert_told_once(&fixture, &trace, "WARN", "node unreachable", "cause");
+    assert_logged_once(&fixture, &trace, "WARN", "node unreachable", "cause");
     assert_eq!(warnings_and_errors(&trace).len(), fixture.servers().len());
 }
 
 async fn paused_server_is_logged_once(fixture: Fixture) {
-    let manager = hasty(&fixture);
-    all_answer(&manager).await;
+    let manager = short_timeout_manager(&fixture);
+    wait_until_all_reply(&manager).await;
     let trace = Trace::start();
     fixture.servers().iter().for_each(Server::pause);
     eventually("every node is logged as unreachable", async || {
         manager.ping().await;
-        told(&trace, "WARN", "node unreachable").len() == fixture.servers().len()
+        events_matching(&trace, "WARN", "node unreachable").len() == fixture.servers().len()
     })
     .await;
-    all_fail(&manager).await;
-    assert_told_once(&fixture, &trace, "WARN", "node unreachable", "cause");
+    assert_all_fail(&manager).await;
+    assert_logged_once(&fixture, &trace, "WARN", "node unreachable", "cause");
     fixture.servers().iter().for_each(Server::resume);
-    all_answer(&manager).await;
-    assert_told_once(&fixture, &trace, "INFO", "node reachable again", "away");
+    wait_until_all_reply(&manager).await;
+    assert_logged_once(&fixture, &trace, "INFO", "node reachable again", "away");
 }
 
 async fn read_only_server_is_logged_once(fixture: Fixture) {
@@ -473,52 +473,52 @@ async fn read_only_server_is_logged_once(fixture: Fixture) {
     for _ in 0..3 {
         with_timeout(manager.lock("k").try_acquire()).await.unwrap_err();
         // The server replies to PING but still rejects writes, which must not count as a recovery.
-        all_answer(&manager).await;
+        wait_until_all_reply(&manager).await;
     }
     // An attempt returns as soon as its outcome is certain, so it may not have reached every node.
     eventually("every node is logged as unreachable", async || {
         manager.lock("k").try_acquire().await.unwrap_err();
-        told(&trace, "WARN", "node unreachable").len() == fixture.servers().len()
+        events_matching(&trace, "WARN", "node unreachable").len() == fixture.servers().len()
     })
     .await;
-    assert!(told(&trace, "INFO", "node reachable again").is_empty());
+    assert!(events_matching(&trace, "INFO", "node reachable again").is_empty());
     fixture.servers().iter().for_each(|server| drop(server.command(&["REPLICAOF", "NO", "ONE"])));
     eventually("every node is logged as reachable again", async || {
         let _taken = manager.lock("k").try_acquire().await;
-        told(&trace, "INFO", "node reachable again").len() == fixture.servers().len()
+        events_matching(&trace, "INFO", "node reachable again").len() == fixture.servers().len()
     })
     .await;
-    assert_told_once(&fixture, &trace, "WARN", "node unreachable", "cause");
-    assert_told_once(&fixture, &trace, "INFO", "node reachable again", "away");
+    assert_logged_once(&fixture, &trace, "WARN", "node unreachable", "cause");
+    assert_logged_once(&fixture, &trace, "INFO", "node reachable again", "away");
 }
 
 /// Covers each transient error in [`TRANSIENT_ERRORS`].
 #[tokio::test]
 async fn server_with_transient_error_is_logged_as_unreachable_until_it_recovers() {
     let server = Server::start();
-    for error in UNFIT {
+    for error in TRANSIENT_ERRORS {
         let (trace, proxy) = (Trace::start(), Proxy::start(&server));
         let manager = LockManager::single(proxy.url()).node_timeout(secs(10)).build().unwrap();
-        all_answer(&manager).await;
+        wait_until_all_reply(&manager).await;
         proxy.reject_scripts(error);
         for _ in 0..2 {
             with_timeout(manager.lock("k").try_acquire()).await.unwrap_err();
             // The server replies to PING but still rejects scripts, which must not count as a recovery.
-            all_answer(&manager).await;
+            wait_until_all_reply(&manager).await;
         }
-        let gone = told(&trace, "WARN", "node unreachable");
+        let gone = events_matching(&trace, "WARN", "node unreachable");
         let [gone] = gone.as_slice() else { panic!("{error}: {gone:?}") };
-        let (_, words) = error.split_once(' ').unwrap();
-        assert!(gone.fields["cause"].contains(words), "{gone:?}");
-        assert!(told(&trace, "INFO", "node reachable again").is_empty(), "{error}");
+        let (_, description) = error.split_once(' ').unwrap();
+        assert!(gone.fields["cause"].contains(description), "{gone:?}");
+        assert!(events_matching(&trace, "INFO", "node reachable again").is_empty(), "{error}");
         proxy.heal();
         with_timeout(manager.lock("k").try_acquire()).await.unwrap().release().await.unwrap();
-        assert_eq!(told(&trace, "INFO", "node reachable again").len(), 1, "{error}");
+        assert_eq!(events_matching(&trace, "INFO", "node reachable again").len(), 1, "{error}");
     }
 }
 
 /// Error replies of a server that is temporarily unable to run scripts.
-const UNFIT: [&str; 5] = [
+const TRANSIENT_ERRORS: [&str; 5] = [
     "LOADING Redis is loading the dataset in memory",
     "BUSY Redis is busy running a script",
     "CLUSTERDOWN The cluster is down",
@@ -531,7 +531,7 @@ async fn successful_reconnect_logs_no_warning(fixture: Fixture) {
     for _ in 0..3 {
         with_timeout(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
         // Waits for every connection to open, because one that breaks while connecting counts as an outage.
-        all_answer(&manager).await;
+        wait_until_all_reply(&manager).await;
         break_connections(&fixture);
     }
     manager.close().await;
@@ -539,14 +539,14 @@ async fn successful_reconnect_logs_no_warning(fixture: Fixture) {
 }
 
 /// Sends several requests to all nodes, and asserts that each fails.
-async fn all_fail(manager: &LockManager) {
+async fn assert_all_fail(manager: &LockManager) {
     for _ in 0..3 {
         assert!(manager.ping().await.iter().all(|node| node.round_trip().is_err()));
         with_timeout(manager.lock("k").try_acquire()).await.unwrap_err();
     }
 }
 
-async fn all_answer(manager: &LockManager) {
+async fn wait_until_all_reply(manager: &LockManager) {
     eventually("every node replies", async || {
         manager.ping().await.iter().all(|node| node.round_trip().is_ok())
     })
@@ -554,20 +554,21 @@ async fn all_answer(manager: &LockManager) {
 }
 
 /// Returns the events with this level and message.
-fn told(trace: &Trace, level: &str, message: &str) -> Vec<Record> {
+fn events_matching(trace: &Trace, level: &str, message: &str) -> Vec<Record> {
     let events = trace.events().into_iter();
-    let says = |event: &Record| event.fields.get("message").is_some_and(|said| said == message);
-    events.filter(|event| event.level == level && says(event)).collect()
+    let has_message =
+        |event: &Record| event.fields.get("message").is_some_and(|text| text == message);
+    events.filter(|event| event.level == level && has_message(event)).collect()
 }
 
 /// Asserts that exactly one event with this level and message was logged per node, and that it has `field`.
-fn assert_told_once(fixture: &Fixture, trace: &Trace, level: &str, message: &str, field: &str) {
-    let told = told(trace, level, message);
+fn assert_logged_once(fixture: &Fixture, trace: &Trace, level: &str, message: &str, field: &str) {
+    let logged = events_matching(trace, level, message);
     for server in fixture.servers() {
-        let of_it: Vec<_> =
-            told.iter().filter(|event| event.fields["node"] == server.name()).collect();
-        assert_eq!(of_it.len(), 1, "{told:?}");
-        assert!(of_it[0].fields.contains_key(field), "{of_it:?}");
+        let for_node: Vec<_> =
+            logged.iter().filter(|event| event.fields["node"] == server.name()).collect();
+        assert_eq!(for_node.len(), 1, "{logged:?}");
+        assert!(for_node[0].fields.contains_key(field), "{for_node:?}");
     }
 }
 
@@ -589,7 +590,7 @@ async fn loss_warning_includes_last_renewal_error(fixture: Fixture) {
 
 async fn every_event_has_key_or_node_field(fixture: Fixture) {
     let (trace, events) = (Trace::start(), Events::default());
-    let guard = watched(&fixture, &events, millis(5)).await;
+    let guard = acquire_renewed(&fixture, &events, millis(5)).await;
     events.wait_for_renewals(1).await;
     break_connections(&fixture);
     fixture.manager().lock("k").wait_timeout(millis(20)).acquire().await.unwrap_err();
@@ -620,7 +621,7 @@ fn attempt(span: &Record) -> String {
 }
 
 /// Acquires an auto-renewed lock that reports its renewals to `events`.
-async fn watched(fixture: &Fixture, events: &Events, every: Duration) -> LockGuard {
+async fn acquire_renewed(fixture: &Fixture, events: &Events, every: Duration) -> LockGuard {
     renewed(fixture.manager().lock("k"), events, every).await.unwrap()
 }
 
@@ -628,12 +629,12 @@ fn renewed(request: LockRequest, events: &Events, every: Duration) -> LockReques
     request.ttl(secs(600)).auto_renew_every(every).on_renewal(events.callback())
 }
 
-fn assert_loss_is_warned_of(trace: &Trace, guard: &LockGuard) {
+fn assert_loss_warning(trace: &Trace, guard: &LockGuard) {
     let warnings = warnings(trace);
     let [warning] = warnings.as_slice() else {
         panic!("one warning: {warnings:?}");
     };
-    assert!(about(warning, "k"), "{warning:?}");
+    assert!(has_key(warning, "k"), "{warning:?}");
     let token = guard.fencing_token().to_string();
     assert_eq!(warning.fields.get("fencing_token"), Some(&token), "{warning:?}");
     assert!(warning.fields["message"].contains("lost"), "{warning:?}");
@@ -656,12 +657,12 @@ fn warnings_and_errors(trace: &Trace) -> Vec<String> {
     severe.map(|event| format!("{event:?}")).collect()
 }
 
-fn about(event: &Record, key: &str) -> bool {
+fn has_key(event: &Record, key: &str) -> bool {
     event.fields.get("key").is_some_and(|shown| shown.trim_matches('"') == key)
 }
 
 /// Returns a manager with short node and release timeouts.
-fn hasty(fixture: &Fixture) -> LockManager {
+fn short_timeout_manager(fixture: &Fixture) -> LockManager {
     let builder = fixture.builder().node_timeout(millis(500)).release_timeout(millis(500));
     builder.build().unwrap()
 }

@@ -123,14 +123,18 @@ async fn contending_acquires_are_mutually_exclusive(fixture: Fixture) {
     for _ in 0..3 {
         let manager = fixture.manager();
         for _ in 0..3 {
-            tasks.spawn(enter_often(manager.clone(), Arc::clone(&inside), Arc::clone(&entries)));
+            tasks.spawn(enter_repeatedly(
+                manager.clone(),
+                Arc::clone(&inside),
+                Arc::clone(&entries),
+            ));
         }
     }
     with_timeout(tasks.join_all()).await;
     assert_eq!(entries.load(Ordering::SeqCst), 9 * ENTRIES);
 }
 
-async fn enter_often(manager: LockManager, inside: Arc<AtomicBool>, entries: Arc<AtomicU32>) {
+async fn enter_repeatedly(manager: LockManager, inside: Arc<AtomicBool>, entries: Arc<AtomicU32>) {
     for _ in 0..ENTRIES {
         let request = manager.lock("k").retry(Retry::jittered(millis(0), millis(10)));
         let guard = request.ttl(secs(600)).acquire().await.unwrap();
@@ -186,11 +190,11 @@ async fn retry_never_makes_one_attempt(fixture: Fixture) {
 
 async fn retry_from_fn_is_called_for_each_delay(fixture: Fixture) {
     let _guard = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
-    let asked = Arc::new(AtomicU32::new(0));
-    let seen = Arc::clone(&asked);
+    let calls = Arc::new(AtomicU32::new(0));
+    let counter = Arc::clone(&calls);
     let retry = Retry::from_fn(move |n| {
         assert_eq!(
-            seen.fetch_add(1, Ordering::SeqCst) + 1,
+            counter.fetch_add(1, Ordering::SeqCst) + 1,
             n,
             "retries are numbered consecutively from 1"
         );
@@ -198,7 +202,7 @@ async fn retry_from_fn_is_called_for_each_delay(fixture: Fixture) {
     });
     let request = fixture.manager().lock("k").retry(retry.max_retries(4));
     with_timeout(request.acquire()).await.unwrap_err();
-    assert_eq!(asked.load(Ordering::SeqCst), 4);
+    assert_eq!(calls.load(Ordering::SeqCst), 4);
 }
 
 async fn refused_attempt_leaves_no_keys(fixture: Fixture) {

@@ -92,19 +92,19 @@ async fn semaphore_permit_excludes_lock_on_same_slot(fixture: Fixture) {
 
 async fn semaphore_holders_never_exceed_permits(fixture: Fixture) {
     const PERMITS: usize = 3;
-    let (now, most) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
+    let (active, peak) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
     let mut tasks = JoinSet::new();
     for manager in [fixture.manager(), fixture.manager()] {
         for _ in 0..20 {
-            let (manager, now, most) = (manager.clone(), now.clone(), most.clone());
+            let (manager, active, peak) = (manager.clone(), active.clone(), peak.clone());
             tasks.spawn(async move {
                 let permit = with_timeout(manager.semaphore("s", PERMITS).acquire()).await.unwrap();
-                let holders = now.fetch_add(1, Ordering::SeqCst) + 1;
-                most.fetch_max(holders, Ordering::SeqCst);
+                let holders = active.fetch_add(1, Ordering::SeqCst) + 1;
+                peak.fetch_max(holders, Ordering::SeqCst);
                 for _ in 0..20 {
                     yield_now().await;
                 }
-                now.fetch_sub(1, Ordering::SeqCst);
+                active.fetch_sub(1, Ordering::SeqCst);
                 permit.release().await.unwrap();
             });
         }
@@ -112,12 +112,12 @@ async fn semaphore_holders_never_exceed_permits(fixture: Fixture) {
     while let Some(task) = tasks.join_next().await {
         task.unwrap();
     }
-    assert!(most.load(Ordering::SeqCst) <= PERMITS);
+    assert!(peak.load(Ordering::SeqCst) <= PERMITS);
 }
 
 /// A request that only a release notice can wake in time: its retry delay is very long, and limiting the retries
 /// disables fallback polling.
-fn sleepy(manager: &LockManager) -> redlatch::LockAnyRequest {
+fn notice_only_request(manager: &LockManager) -> redlatch::LockAnyRequest {
     let retry = Retry::jittered(secs(500), millis(0)).max_retries(1_000);
     manager.semaphore("s", 3).ttl(LONG_TTL).retry(retry)
 }
@@ -126,19 +126,19 @@ async fn release_of_any_slot_wakes_waiter(fixture: Fixture) {
     let holder = fixture.manager();
     let mut held = Vec::new();
     for _ in 0..3 {
-        held.push(sleepy(&holder).await.unwrap());
+        held.push(notice_only_request(&holder).await.unwrap());
     }
     let waiter = fixture.manager();
     for index in [1, 2, 0] {
-        let waits = tokio::spawn(sleepy(&waiter).acquire());
-        assert!(sleepy(&waiter).try_acquire().await.unwrap_err().is_contended());
+        let acquire = tokio::spawn(notice_only_request(&waiter).acquire());
+        assert!(notice_only_request(&waiter).try_acquire().await.unwrap_err().is_contended());
         for slot in ["s#0", "s#1", "s#2"] {
             fixture.wait_for_subscriber(slot).await;
         }
         let released = held.remove(index.min(held.len() - 1));
         let slot = released.key().to_owned();
         released.release().await.unwrap();
-        let guard = with_timeout(waits).await.unwrap().unwrap();
+        let guard = with_timeout(acquire).await.unwrap().unwrap();
         assert_eq!(guard.key(), slot);
         held.push(guard);
     }
@@ -148,14 +148,14 @@ async fn semaphore_waiters_are_served_in_fifo_order(fixture: Fixture) {
     let manager = fixture.manager();
     let mut held = Vec::new();
     for _ in 0..3 {
-        held.push(sleepy(&manager).await.unwrap());
+        held.push(notice_only_request(&manager).await.unwrap());
     }
-    let (told, mut served) = tokio::sync::mpsc::unbounded_channel();
+    let (sender, mut served) = tokio::sync::mpsc::unbounded_channel();
     for position in 0..6 {
-        let (request, told) = (sleepy(&manager), told.clone());
+        let (request, sender) = (notice_only_request(&manager), sender.clone());
         tokio::spawn(async move {
             let guard = request.acquire().await.unwrap();
-            told.send((position, guard)).unwrap();
+            sender.send((position, guard)).unwrap();
         });
         yield_now().await;
     }
@@ -176,9 +176,9 @@ async fn cancelled_semaphore_acquire_leaves_no_keys(fixture: Fixture) {
     }
     assert_eq!(with_timeout(manager.close()).await, 0);
     for slot in ["s#1", "s#2"] {
-        let watcher = fixture.manager();
+        let inspector = fixture.manager();
         eventually("the slot is free", async || {
-            !watcher.inspect(slot).await.expect("the nodes reply").is_held()
+            !inspector.inspect(slot).await.expect("the nodes reply").is_held()
         })
         .await;
     }
@@ -251,11 +251,11 @@ async fn slot_fencing_tokens_increase(fixture: Fixture) {
 async fn closed_manager_grants_no_permits(fixture: Fixture) {
     let manager = fixture.manager();
     let held = [manager.semaphore("s", 2).await.unwrap(), manager.semaphore("s", 2).await.unwrap()];
-    let waits = tokio::spawn(manager.semaphore("s", 2).acquire());
+    let acquire = tokio::spawn(manager.semaphore("s", 2).acquire());
     yield_now().await;
     drop(held);
     assert_eq!(with_timeout(manager.close()).await, 0);
-    match with_timeout(waits).await.unwrap() {
+    match with_timeout(acquire).await.unwrap() {
         // The waiter acquired a permit just before the manager closed.
         Ok(guard) => assert!(!guard.is_valid()),
         Err(error) => assert!(matches!(error, Error::Closed), "{error:?}"),
@@ -304,16 +304,16 @@ async fn semaphore_waiters_send_few_commands(fixture: Fixture) {
     let manager = fixture.manager();
     drop(manager.ping().await);
     let scripts = || fixture.servers().iter().map(Server::script_calls).sum::<u64>();
-    let (before, began) = (scripts(), tokio::time::Instant::now());
-    let waits: Vec<_> =
+    let (before, started) = (scripts(), tokio::time::Instant::now());
+    let waiters: Vec<_> =
         (0..50).map(|_| tokio::spawn(manager.semaphore("s", 3).ttl(LONG_TTL).acquire())).collect();
     tokio::time::sleep(secs(4)).await;
     // The head of the queue polls at the start, again once it has subscribed, and then about every two seconds.
-    let looks = began.elapsed().as_secs() + 4;
-    let most = looks * 4 * fixture.servers().len() as u64;
+    let polls = started.elapsed().as_secs() + 4;
+    let limit = polls * 4 * fixture.servers().len() as u64;
     let cost = scripts() - before;
-    assert!(cost > 0 && cost <= most, "{cost} of at most {most}");
-    waits.iter().for_each(|wait| wait.abort());
+    assert!(cost > 0 && cost <= limit, "{cost} of at most {limit}");
+    waiters.iter().for_each(|waiter| waiter.abort());
 }
 
 async fn semaphore_skips_slot_of_wrong_type(fixture: Fixture) {
@@ -324,28 +324,28 @@ async fn semaphore_skips_slot_of_wrong_type(fixture: Fixture) {
     let held = [manager.semaphore("s", 3).await.unwrap(), manager.semaphore("s", 3).await.unwrap()];
     assert!(held.iter().all(|guard| guard.key() != "s#1"));
     assert!(manager.semaphore("s", 3).try_acquire().await.unwrap_err().is_contended());
-    waits_in_vain(&manager, 3).await;
+    assert_waiters_time_out(&manager, 3).await;
 }
 
 async fn semaphore_waits_for_slots_without_expiry(fixture: Fixture) {
     for server in fixture.servers() {
         server.command(&["MSET", "s#0", "foreign", "s#1", "foreign"]);
     }
-    waits_in_vain(&fixture.manager(), 2).await;
+    assert_waiters_time_out(&fixture.manager(), 2).await;
 }
 
 /// Asserts that two concurrent waiters both time out with a contention error. Retries if a busy machine causes a
 /// spurious outage.
-async fn waits_in_vain(manager: &LockManager, permits: usize) {
+async fn assert_waiters_time_out(manager: &LockManager, permits: usize) {
     let wait = || with_timeout(manager.semaphore("s", permits).wait_timeout(millis(100)).acquire());
-    let are_told = async || {
+    let both_contended = async || {
         let (first, second) = tokio::join!(wait(), wait());
         let errors = [first.unwrap_err(), second.unwrap_err()];
         let is_outage = errors.iter().any(Error::is_unavailable);
         assert!(is_outage || errors.iter().all(Error::is_contended), "{errors:?}");
         !is_outage
     };
-    eventually("both waiters fail with contention", are_told).await;
+    eventually("both waiters fail with contention", both_contended).await;
 }
 
 #[tokio::test]

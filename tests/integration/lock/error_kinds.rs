@@ -21,7 +21,7 @@ on_servers!(
 #[tokio::test]
 async fn majority_held_with_dead_node_is_already_held() {
     for dead in 0..3 {
-        let fixture = site_of(&places(3, dead, &[Dead], Held));
+        let fixture = fixture_with_states(&states_at(3, dead, &[Dead], Held));
         let error = with_timeout(fixture.manager().lock("k").try_acquire()).await.unwrap_err();
         assert_held(&error);
         let request = fixture.manager().lock("k").wait_timeout(secs(1));
@@ -32,8 +32,8 @@ async fn majority_held_with_dead_node_is_already_held() {
 
 #[tokio::test]
 async fn majority_held_with_paused_node_is_already_held() {
-    for silent in 0..3 {
-        let fixture = site_of(&places(3, silent, &[Silent], Held));
+    for paused in 0..3 {
+        let fixture = fixture_with_states(&states_at(3, paused, &[Paused], Held));
         let builder = fixture.builder().node_timeout(secs(3600));
         let manager = builder.build().unwrap();
         let error = with_timeout(manager.lock("k").try_acquire()).await.unwrap_err();
@@ -43,12 +43,12 @@ async fn majority_held_with_paused_node_is_already_held() {
 
 #[tokio::test]
 async fn minority_held_with_dead_node_is_unavailable() {
-    for turn in 0..3 {
-        let fixture = site_of(&places(3, turn, &[Dead, Held], Free));
+    for offset in 0..3 {
+        let fixture = fixture_with_states(&states_at(3, offset, &[Dead, Held], Free));
         let error = with_timeout(fixture.manager().lock("k").try_acquire()).await.unwrap_err();
-        assert_unavailable(&fixture, &error, turn, (2, 2));
+        assert_unavailable(&fixture, &error, offset, (2, 2));
         eventually("the free node is free again", async || {
-            fixture.servers()[(turn + 2) % 3].lock_keys().is_empty()
+            fixture.servers()[(offset + 2) % 3].lock_keys().is_empty()
         })
         .await;
     }
@@ -56,7 +56,7 @@ async fn minority_held_with_dead_node_is_unavailable() {
 
 #[tokio::test]
 async fn minority_held_with_paused_node_is_unavailable() {
-    let fixture = site_of(&[Silent, Held, Free]);
+    let fixture = fixture_with_states(&[Paused, Held, Free]);
     let manager = fixture.builder().node_timeout(millis(500)).build().unwrap();
     let error = with_timeout(manager.lock("k").try_acquire()).await.unwrap_err();
     assert_unavailable(&fixture, &error, 0, (2, 2));
@@ -64,7 +64,7 @@ async fn minority_held_with_paused_node_is_unavailable() {
 
 #[tokio::test]
 async fn one_held_two_dead_of_three_is_unavailable() {
-    let fixture = site_of(&[Dead, Dead, Held]);
+    let fixture = fixture_with_states(&[Dead, Dead, Held]);
     let error = with_timeout(fixture.manager().lock("k").try_acquire()).await.unwrap_err();
     assert!(matches!(error, Error::Unavailable { needed: 2, reached: 0..=1, .. }), "{error:?}");
     assert_eq!(error.node_errors().len(), 2);
@@ -72,13 +72,13 @@ async fn one_held_two_dead_of_three_is_unavailable() {
 
 #[tokio::test]
 async fn three_held_two_dead_of_five_is_already_held() {
-    let fixture = site_of(&[Dead, Held, Held, Dead, Held]);
+    let fixture = fixture_with_states(&[Dead, Held, Held, Dead, Held]);
     assert_held(&with_timeout(fixture.manager().lock("k").try_acquire()).await.unwrap_err());
 }
 
 #[tokio::test]
 async fn two_held_two_dead_of_five_is_unavailable() {
-    let fixture = site_of(&[Held, Dead, Free, Held, Dead]);
+    let fixture = fixture_with_states(&[Held, Dead, Free, Held, Dead]);
     let error = with_timeout(fixture.manager().lock("k").try_acquire()).await.unwrap_err();
     assert!(matches!(error, Error::Unavailable { needed: 3, reached: 2..=3, .. }), "{error:?}");
     assert_eq!(error.node_errors().len(), 2);
@@ -86,35 +86,35 @@ async fn two_held_two_dead_of_five_is_unavailable() {
 
 #[tokio::test]
 async fn two_held_three_dead_of_five_is_unavailable() {
-    let fixture = site_of(&[Dead, Held, Held, Dead, Dead]);
+    let fixture = fixture_with_states(&[Dead, Held, Held, Dead, Dead]);
     let error = with_timeout(fixture.manager().lock("k").try_acquire()).await.unwrap_err();
     assert!(matches!(error, Error::Unavailable { needed: 3, reached: 0..=2, .. }), "{error:?}");
 }
 
 #[tokio::test]
 async fn acquire_succeeds_with_three_free_of_five() {
-    let fixture = site_of(&[Held, Held, Free, Free, Free]);
+    let fixture = fixture_with_states(&[Held, Held, Free, Free, Free]);
     drop(with_timeout(fixture.manager().lock("k").try_acquire()).await.unwrap());
-    let fixture = site_of(&[Held, Dead, Free, Free, Free]);
+    let fixture = fixture_with_states(&[Held, Dead, Free, Free, Free]);
     drop(with_timeout(fixture.manager().lock("k").try_acquire()).await.unwrap());
 }
 
 #[tokio::test]
 async fn two_of_four_nodes_are_not_quorum() {
-    let fixture = site_of(&[Held, Held, Free, Free]);
+    let fixture = fixture_with_states(&[Held, Held, Free, Free]);
     assert_held(&with_timeout(fixture.manager().lock("k").try_acquire()).await.unwrap_err());
-    let fixture = site_of(&[Dead, Dead, Free, Free]);
+    let fixture = fixture_with_states(&[Dead, Dead, Free, Free]);
     let error = with_timeout(fixture.manager().lock("k").try_acquire()).await.unwrap_err();
     assert!(matches!(error, Error::Unavailable { needed: 3, .. }), "{error:?}");
-    let fixture = site_of(&[Dead, Free, Free, Free]);
+    let fixture = fixture_with_states(&[Dead, Free, Free, Free]);
     drop(with_timeout(fixture.manager().lock("k").try_acquire()).await.unwrap());
 }
 
 #[tokio::test]
 async fn acquire_keeps_waiting_while_majority_replies() {
-    let fixture = site_of(&[Dead, Held, Free]);
+    let fixture = fixture_with_states(&[Dead, Held, Free]);
     let manager = fixture.builder().outage_patience(Duration::ZERO).build().unwrap();
-    let (rounds, retry) = counted();
+    let (rounds, retry) = counting_retry();
     let waiting = tokio::spawn(manager.lock("k").retry(retry).acquire());
     eventually("the acquire has retried several times", async || rounds.load(Ordering::SeqCst) > 3)
         .await;
@@ -125,14 +125,14 @@ async fn acquire_keeps_waiting_while_majority_replies() {
 #[tokio::test]
 async fn retry_after_is_at_most_time_until_majority_is_free() {
     for (nodes, at_most) in [
-        (&[Until(100)][..], 100),
-        (&[Until(1000), Until(100), Free][..], 100),
-        (&[Until(100), Until(1000), Until(500)][..], 500),
-        (&[Until(1000), Until(100), Dead][..], 1000),
-        (&[Until(100), Until(200), Until(300), Free, Free][..], 100),
-        (&[Until(500), Until(400), Until(300), Until(200), Until(100)][..], 300),
+        (&[HeldFor(100)][..], 100),
+        (&[HeldFor(1000), HeldFor(100), Free][..], 100),
+        (&[HeldFor(100), HeldFor(1000), HeldFor(500)][..], 500),
+        (&[HeldFor(1000), HeldFor(100), Dead][..], 1000),
+        (&[HeldFor(100), HeldFor(200), HeldFor(300), Free, Free][..], 100),
+        (&[HeldFor(500), HeldFor(400), HeldFor(300), HeldFor(200), HeldFor(100)][..], 300),
     ] {
-        let fixture = site_of(nodes);
+        let fixture = fixture_with_states(nodes);
         let error = with_timeout(fixture.manager().lock("k").try_acquire()).await.unwrap_err();
         let Error::AlreadyHeld { retry_after: Some(left), .. } = error else {
             panic!("{nodes:?}: {error:?}");
@@ -168,11 +168,11 @@ async fn late_grant_leaves_no_keys(fixture: Fixture) {
 async fn acquire_gives_up_after_three_consecutive_late_rounds(fixture: Fixture) {
     let (_proxies, builder) = slow_builder(&fixture, 60);
     let manager = builder.build().unwrap();
-    let (pauses, retry) = counted();
+    let (retries, retry) = counting_retry();
     let request = manager.lock("k").ttl(millis(40)).retry(retry);
     let error = with_timeout(request.acquire()).await.unwrap_err();
     assert!(matches!(error, Error::ValidityExpired { .. }), "{error:?}");
-    assert_eq!(pauses.load(Ordering::SeqCst), 2, "three rounds need two retry delays");
+    assert_eq!(retries.load(Ordering::SeqCst), 2, "three rounds need two retry delays");
 }
 
 async fn retries_exhausted_by_late_rounds_has_validity_expired_source(fixture: Fixture) {
@@ -225,7 +225,7 @@ async fn slow_minority_does_not_block_acquire_or_release() {
 
 #[tokio::test]
 async fn error_changes_from_already_held_to_unavailable_when_server_dies() {
-    let fixture = site_of(&[Held]);
+    let fixture = fixture_with_states(&[Held]);
     assert_held(&fixture.manager().lock("k").try_acquire().await.unwrap_err());
     fixture.servers()[0].kill();
     let error = with_timeout(fixture.manager().lock("k").try_acquire()).await.unwrap_err();
@@ -241,30 +241,30 @@ enum State {
     /// Another owner holds the key.
     Held,
     /// Another owner holds the key for this many seconds.
-    Until(u64),
+    HeldFor(u64),
     Dead,
-    Silent,
+    Paused,
 }
 
-use State::{Dead, Free, Held, Silent, Until};
+use State::{Dead, Free, Held, HeldFor, Paused};
 
 /// Starts one server for each state.
-fn site_of(states: &[State]) -> Fixture {
+fn fixture_with_states(states: &[State]) -> Fixture {
     let fixture = Fixture::with_servers(states.len());
     for (server, state) in fixture.servers().iter().zip(states) {
         match state {
             Free => {}
             Held => assert!(server.foreign_lock("k", "another", secs(600))),
-            Until(end) => assert!(server.foreign_lock("k", "another", secs(*end))),
+            HeldFor(end) => assert!(server.foreign_lock("k", "another", secs(*end))),
             Dead => server.kill(),
-            Silent => server.pause(),
+            Paused => server.pause(),
         }
     }
     fixture
 }
 
 /// The states of `n` nodes: `some` from index `first` onwards, wrapping around, and `rest` everywhere else.
-fn places(n: usize, first: usize, some: &[State], rest: State) -> Vec<State> {
+fn states_at(n: usize, first: usize, some: &[State], rest: State) -> Vec<State> {
     let mut all = vec![rest; n];
     for (step, state) in some.iter().enumerate() {
         all[(first + step) % n] = *state;
@@ -279,13 +279,18 @@ fn assert_held(error: &Error) {
 
 /// Asserts that `error` is `Unavailable` with these `(needed, reached)` counts, and names only the server at
 /// `failed_index`.
-fn assert_unavailable(fixture: &Fixture, error: &Error, lacking: usize, figures: (usize, usize)) {
+fn assert_unavailable(
+    fixture: &Fixture,
+    error: &Error,
+    failed_index: usize,
+    counts: (usize, usize),
+) {
     let Error::Unavailable { needed, reached, nodes, .. } = error else {
         panic!("{error:?}");
     };
-    assert_eq!((*needed, *reached), figures, "{error:?}");
-    let blamed: Vec<_> = nodes.iter().map(redlatch::NodeError::node).collect();
-    assert_eq!(blamed, [fixture.servers()[lacking].name()]);
+    assert_eq!((*needed, *reached), counts, "{error:?}");
+    let failed_nodes: Vec<_> = nodes.iter().map(redlatch::NodeError::node).collect();
+    assert_eq!(failed_nodes, [fixture.servers()[failed_index].name()]);
     assert!(error.is_unavailable() && !error.is_contended());
 }
 
@@ -303,14 +308,14 @@ fn slow_builder(fixture: &Fixture, delay: u64) -> (Vec<Proxy>, LockManagerBuilde
 }
 
 /// A retry policy with 1 ms delays, and a counter of the retries.
-fn counted() -> (Arc<AtomicU32>, Retry) {
-    let pauses = Arc::new(AtomicU32::new(0));
-    let counting = Arc::clone(&pauses);
+fn counting_retry() -> (Arc<AtomicU32>, Retry) {
+    let retries = Arc::new(AtomicU32::new(0));
+    let counter = Arc::clone(&retries);
     let retry = Retry::from_fn(move |_| {
-        counting.fetch_add(1, Ordering::SeqCst);
+        counter.fetch_add(1, Ordering::SeqCst);
         millis(1)
     });
-    (pauses, retry.max_retries(u32::MAX))
+    (retries, retry.max_retries(u32::MAX))
 }
 
 const NO_DRIFT: ClockDrift = ClockDrift::new(0.0, Duration::ZERO);

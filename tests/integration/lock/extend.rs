@@ -258,11 +258,11 @@ async fn extend_with_reply_after_deadline_returns_not_held(fixture: Fixture) {
     let manager = builder.node_timeout(secs(10)).build().unwrap();
     let guard = manager.lock("k").ttl(secs(1)).await.unwrap();
     proxies.iter().for_each(Proxy::hold_replies);
-    let answer = async {
+    let reply_after_loss = async {
         guard.lost().await;
         proxies.iter().for_each(Proxy::heal);
     };
-    let (extended, ()) = with_timeout(join(guard.extend(secs(600)), answer)).await;
+    let (extended, ()) = with_timeout(join(guard.extend(secs(600)), reply_after_loss)).await;
     let error = extended.unwrap_err();
     assert!(error.is_not_held(), "every node replied, so this is not an outage: {error:?}");
 }
@@ -313,19 +313,19 @@ async fn extend_validity_starts_before_send(fixture: Fixture) {
     let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
     fixture.wait_until_set("k").await;
     proxies.iter().for_each(Proxy::hold_replies);
-    let answer_late = async {
+    let reply_late = async {
         eventually("every server has extended the key", async || {
             fixture.pttl_exceeds("k", secs(650))
         })
         .await;
-        let asked = Instant::now();
+        let sent_by = Instant::now();
         tokio::time::sleep(millis(300)).await;
         proxies.iter().for_each(Proxy::heal);
-        asked
+        sent_by
     };
-    let (extended, asked) = with_timeout(join(guard.extend(secs(700)), answer_late)).await;
+    let (extended, sent_by) = with_timeout(join(guard.extend(secs(700)), reply_late)).await;
     extended.unwrap();
-    assert!(guard.valid_until() <= asked + secs(700), "{:?}", guard.valid_until() - asked);
+    assert!(guard.valid_until() <= sent_by + secs(700), "{:?}", guard.valid_until() - sent_by);
 }
 
 #[tokio::test]
@@ -392,7 +392,7 @@ async fn deadline_moves_back_when_supporting_vote_is_lost() {
 async fn extend_during_outage_returns_unavailable(fixture: Fixture) {
     let manager = fixture.builder().node_timeout(millis(30)).build().unwrap();
     for round in 0..4 {
-        let guard = held_in_an_outage(&fixture, &manager, &format!("k{round}")).await;
+        let guard = acquire_then_pause_servers(&fixture, &manager, &format!("k{round}")).await;
         let error = with_timeout(guard.extend(secs(5))).await.unwrap_err();
         fixture.servers().iter().for_each(Server::resume);
         assert!(error.is_unavailable(), "{error:?}");
@@ -405,7 +405,11 @@ async fn extend_during_outage_returns_unavailable(fixture: Fixture) {
 
 /// Acquires a lock with a short TTL and pauses the servers. Retries if too little validity is left, which can happen on
 /// a busy machine.
-async fn held_in_an_outage(fixture: &Fixture, manager: &LockManager, key: &str) -> LockGuard {
+async fn acquire_then_pause_servers(
+    fixture: &Fixture,
+    manager: &LockManager,
+    key: &str,
+) -> LockGuard {
     for _ in 0..100 {
         let Ok(guard) = with_timeout(manager.lock(key).ttl(millis(400)).acquire()).await else {
             continue;

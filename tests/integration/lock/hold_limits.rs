@@ -187,7 +187,7 @@ async fn kept_key_cannot_be_reacquired_by_last_owner(fixture: Fixture) {
     let joined = request().retry(Retry::never()).acquire_or_extend().await;
     assert!(joined.unwrap_err().is_contended());
     assert!(request().try_acquire().await.unwrap_err().is_contended());
-    assert_is_kept_by_us(&fixture).await;
+    assert_kept_with_our_token(&fixture).await;
 }
 
 /// An owner token that resembles the stored value of a kept key must not match it.
@@ -206,7 +206,7 @@ async fn kept_key_cannot_be_taken_with_lookalike_owner_token(fixture: Fixture) {
         let ticket = LockTicket::new("k", owner, fencing, ttl);
         assert!(fixture.manager().adopt(ticket).await.unwrap_err().is_not_held(), "{text}");
     }
-    assert_is_kept_by_us(&fixture).await;
+    assert_kept_with_our_token(&fixture).await;
 }
 
 async fn release_with_min_hold_ends_lock_for_all_shared_guards(fixture: Fixture) {
@@ -221,10 +221,10 @@ async fn release_with_min_hold_ends_lock_for_all_shared_guards(fixture: Fixture)
     assert!(second.extend(secs(600)).await.unwrap_err().is_not_held());
     drop(second);
     assert_eq!(manager.close().await, 0);
-    assert_is_kept_by_us(&fixture).await;
+    assert_kept_with_our_token(&fixture).await;
 }
 
-async fn assert_is_kept_by_us(fixture: &Fixture) {
+async fn assert_kept_with_our_token(fixture: &Fixture) {
     let status = fixture.manager().inspect("k").await.unwrap();
     assert!(status.is_held() && status.is_kept(), "{status:?}");
     assert_eq!(status.owner_token().map(OwnerToken::as_str), Some("us"));
@@ -237,17 +237,17 @@ async fn assert_is_kept_by_us(fixture: &Fixture) {
 async fn release_with_min_hold_does_not_consume_waiter_retries(fixture: Fixture) {
     let manager = fixture.manager();
     let guard = manager.lock("k").ttl(secs(600)).min_hold(secs(2)).await.unwrap();
-    let looks = Arc::new(AtomicU32::new(0));
-    let counted = looks.clone();
+    let retries = Arc::new(AtomicU32::new(0));
+    let counter = retries.clone();
     let retry = Retry::from_fn(move |_| {
-        counted.fetch_add(1, Ordering::SeqCst);
+        counter.fetch_add(1, Ordering::SeqCst);
         millis(3_000)
     });
     let waiting = [manager.clone(), fixture.manager()].map(|manager| {
         let retry = retry.clone().max_retries(1);
         tokio::spawn(manager.lock("k").retry(retry).acquire())
     });
-    eventually("both waiters have made an attempt", async || looks.load(Ordering::SeqCst) >= 2)
+    eventually("both waiters have made an attempt", async || retries.load(Ordering::SeqCst) >= 2)
         .await;
     guard.release().await.unwrap();
     let [one, other] = waiting;

@@ -44,7 +44,7 @@ const KEEP: std::time::Duration = std::time::Duration::from_secs(86_400);
 
 type Outcome = redlatch::Result<Once<u32, io::Error>>;
 
-async fn succeed(request: LockRequest) -> Outcome {
+async fn run_succeeding(request: LockRequest) -> Outcome {
     with_timeout(request.run_once(KEEP, async |_| Ok(42))).await
 }
 
@@ -60,9 +60,9 @@ fn assert_done(outcome: &Outcome) {
 }
 
 async fn run_once_does_not_repeat_successful_work(fixture: Fixture) {
-    assert_ran(&succeed(fixture.manager().lock("k").holder("db1")).await);
-    assert_done(&succeed(fixture.manager().lock("k")).await);
-    assert_done(&succeed(fixture.manager().lock("k").wait_timeout(secs(600))).await);
+    assert_ran(&run_succeeding(fixture.manager().lock("k").holder("db1")).await);
+    assert_done(&run_succeeding(fixture.manager().lock("k")).await);
+    assert_done(&run_succeeding(fixture.manager().lock("k").wait_timeout(secs(600))).await);
     let status = fixture.manager().inspect("k").await.unwrap();
     assert!(status.is_done() && status.is_held() && !status.is_kept(), "{status:?}");
     assert_eq!(status.holder(), Some("db1"));
@@ -75,19 +75,19 @@ async fn run_once_does_not_repeat_successful_work(fixture: Fixture) {
 
 async fn run_once_repeats_failed_work(fixture: Fixture) {
     let manager = fixture.manager();
-    let fails = async |_: &LockGuard| Err::<u32, _>(io::Error::other("no"));
+    let failing_work = async |_: &LockGuard| Err::<u32, _>(io::Error::other("no"));
     // Failed work frees the key immediately, even with `min_hold`.
     let request = manager.lock("k").ttl(secs(600)).min_hold(secs(600));
-    let outcome = with_timeout(request.run_once(KEEP, fails)).await;
+    let outcome = with_timeout(request.run_once(KEEP, failing_work)).await;
     assert!(matches!(outcome, Ok(Once::Failed(_))), "{outcome:?}");
-    assert_ran(&succeed(fixture.manager().lock("k")).await);
+    assert_ran(&run_succeeding(fixture.manager().lock("k")).await);
 }
 
 async fn run_once_returns_running_without_waiting_by_default(fixture: Fixture) {
     let request = fixture.manager().lock("k").ttl(secs(600)).holder("db1");
     let outcome = request.run_once(KEEP, async |_| {
         let Once::Running { retry_after: Some(left), holder, .. } =
-            succeed(fixture.manager().lock("k")).await.unwrap()
+            run_succeeding(fixture.manager().lock("k")).await.unwrap()
         else {
             panic!("the work is running")
         };
@@ -98,25 +98,32 @@ async fn run_once_returns_running_without_waiting_by_default(fixture: Fixture) {
 }
 
 /// Work that signals `started` when it begins, and returns the result that it receives on `end`.
-fn told(
-    begun: oneshot::Sender<()>,
+fn controlled_work(
+    started: oneshot::Sender<()>,
     end: oneshot::Receiver<io::Result<u32>>,
 ) -> impl AsyncFnOnce(&LockGuard) -> io::Result<u32> {
     async move |_| {
-        begun.send(()).unwrap();
+        started.send(()).unwrap();
         end.await.unwrap()
     }
 }
 
 /// Runs work that returns `result` while two other callers wait for it. Returns the outcomes of all three.
-async fn two_wait(fixture: &Fixture, result: io::Result<u32>) -> (Outcome, [Outcome; 2]) {
-    let ((begun, has_begun), (end, ends)) = (oneshot::channel(), oneshot::channel());
-    let runs = fixture.manager().lock("k").ttl(secs(600)).run_once(KEEP, told(begun, ends));
-    let waits = async {
-        has_begun.await.unwrap();
+async fn run_with_two_waiters(
+    fixture: &Fixture,
+    result: io::Result<u32>,
+) -> (Outcome, [Outcome; 2]) {
+    let ((started, has_started), (end, end_receiver)) = (oneshot::channel(), oneshot::channel());
+    let runner = fixture
+        .manager()
+        .lock("k")
+        .ttl(secs(600))
+        .run_once(KEEP, controlled_work(started, end_receiver));
+    let waiters = async {
+        has_started.await.unwrap();
         let (one, two) = (fixture.manager(), fixture.manager());
         let wait = |manager: &redlatch::LockManager| {
-            succeed(manager.lock("k").ttl(secs(600)).wait_timeout(secs(600)))
+            run_succeeding(manager.lock("k").ttl(secs(600)).wait_timeout(secs(600)))
         };
         let ending = async {
             // Both waiters have usually been refused once by now. If not, their outcome is the same.
@@ -126,18 +133,18 @@ async fn two_wait(fixture: &Fixture, result: io::Result<u32>) -> (Outcome, [Outc
         let (one, two, ()) = tokio::join!(wait(&one), wait(&two), ending);
         [one, two]
     };
-    with_timeout(async { tokio::join!(runs, waits) }).await
+    with_timeout(async { tokio::join!(runner, waiters) }).await
 }
 
 async fn run_once_waiters_get_done_after_success(fixture: Fixture) {
-    let (ran, [one, two]) = two_wait(&fixture, Ok(42)).await;
+    let (ran, [one, two]) = run_with_two_waiters(&fixture, Ok(42)).await;
     assert_ran(&ran);
     assert_done(&one);
     assert_done(&two);
 }
 
 async fn one_run_once_waiter_runs_work_after_failure(fixture: Fixture) {
-    let (failed, outcomes) = two_wait(&fixture, Err(io::Error::other("no"))).await;
+    let (failed, outcomes) = run_with_two_waiters(&fixture, Err(io::Error::other("no"))).await;
     assert!(matches!(failed, Ok(Once::Failed(_))), "{failed:?}");
     let ran = outcomes.iter().filter(|outcome| matches!(outcome, Ok(Once::Ran(42)))).count();
     let done = outcomes.iter().filter(|outcome| matches!(outcome, Ok(Once::Done { .. }))).count();
@@ -148,10 +155,10 @@ async fn run_once_returns_running_after_wait_timeout(fixture: Fixture) {
     let _guard = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
     for retry in [Retry::default(), Retry::never()] {
         let request = fixture.manager().lock("k").wait_timeout(secs(2)).retry(retry);
-        let (began, outcome) = (Instant::now(), succeed(request).await);
+        let (started, outcome) = (Instant::now(), run_succeeding(request).await);
         assert!(matches!(outcome, Ok(Once::Running { .. })), "{outcome:?}");
         // The first refusal may be a split vote. If every caller gave up after it, the work would never run.
-        assert!(began.elapsed() >= secs(2), "{:?}", began.elapsed());
+        assert!(started.elapsed() >= secs(2), "{:?}", started.elapsed());
     }
 }
 
@@ -171,7 +178,7 @@ async fn concurrent_run_once_runs_work_exactly_once(fixture: Fixture) {
         let outcomes = with_timeout(outcomes).await;
         assert_eq!(count.load(Ordering::SeqCst), 1, "{outcomes:?}");
         assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
-        assert_done(&succeed(managers[0].lock(&key)).await);
+        assert_done(&run_succeeding(managers[0].lock(&key)).await);
     }
 }
 
@@ -187,7 +194,7 @@ async fn done_key_cannot_be_acquired_joined_or_adopted(fixture: Fixture) {
     assert!(request().try_acquire().await.unwrap_err().is_contended());
     assert!(fixture.manager().adopt(ticket).await.unwrap_err().is_not_held());
     assert!(OwnerToken::new("\u{1}\u{1}us").unwrap_err().is_config());
-    assert_done(&succeed(fixture.manager().lock("k")).await);
+    assert_done(&run_succeeding(fixture.manager().lock("k")).await);
 }
 
 async fn complete_ends_lock_for_all_shared_guards(fixture: Fixture) {
@@ -201,7 +208,7 @@ async fn complete_ends_lock_for_all_shared_guards(fixture: Fixture) {
     assert!(second.extend(secs(600)).await.unwrap_err().is_not_held());
     drop(second);
     assert_eq!(manager.close().await, 0);
-    assert_done(&succeed(fixture.manager().lock("k")).await);
+    assert_done(&run_succeeding(fixture.manager().lock("k")).await);
 }
 
 async fn done_mark_expires_after_keep(fixture: Fixture) {
@@ -213,16 +220,16 @@ async fn done_mark_expires_after_keep(fixture: Fixture) {
 }
 
 async fn unfenced_run_once_does_not_repeat_work(fixture: Fixture) {
-    assert_ran(&succeed(fixture.manager().lock("k").unfenced()).await);
-    assert_done(&succeed(fixture.manager().lock("k").unfenced()).await);
-    assert_done(&succeed(fixture.manager().lock("k")).await);
+    assert_ran(&run_succeeding(fixture.manager().lock("k").unfenced()).await);
+    assert_done(&run_succeeding(fixture.manager().lock("k").unfenced()).await);
+    assert_done(&run_succeeding(fixture.manager().lock("k")).await);
 }
 
 async fn complete_on_lost_lock_does_not_mark_done(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(secs(1)).await.unwrap();
     with_timeout(guard.lost()).await;
     assert!(guard.complete(KEEP).await.unwrap_err().is_not_held());
-    assert_ran(&succeed(fixture.manager().lock("k").wait_timeout(secs(600))).await);
+    assert_ran(&run_succeeding(fixture.manager().lock("k").wait_timeout(secs(600))).await);
 }
 
 async fn run_once_on_stolen_lock_returns_lost_and_does_not_mark_done(fixture: Fixture) {
@@ -238,7 +245,7 @@ async fn run_once_on_stolen_lock_returns_lost_and_does_not_mark_done(fixture: Fi
     assert!(taken, "{outcome:?}");
     let status = fixture.manager().inspect("k").await.unwrap();
     assert_eq!(status.owner_token().map(OwnerToken::as_str), Some("another-owner"), "{status:?}");
-    let outcome = succeed(fixture.manager().lock("k")).await;
+    let outcome = run_succeeding(fixture.manager().lock("k")).await;
     assert!(matches!(outcome, Ok(Once::Running { .. })), "{outcome:?}");
 }
 
@@ -262,7 +269,7 @@ async fn cancelled_complete_still_marks_done(fixture: Fixture) {
     crate::support::poll_times(1, &mut completing).await;
     drop(completing);
     assert_eq!(manager.close().await, 0);
-    assert_done(&succeed(fixture.manager().lock("k")).await);
+    assert_done(&run_succeeding(fixture.manager().lock("k")).await);
 }
 
 async fn cancelled_run_once_does_not_mark_done(fixture: Fixture) {
@@ -276,7 +283,7 @@ async fn cancelled_run_once_does_not_mark_done(fixture: Fixture) {
         }) => {}
     }
     drop(running);
-    assert_ran(&succeed(manager.lock("k").wait_timeout(secs(600))).await);
+    assert_ran(&run_succeeding(manager.lock("k").wait_timeout(secs(600))).await);
 }
 
 /// Healing must not restore the key on a node where another owner's done mark has replaced it.
@@ -312,8 +319,8 @@ async fn key_is_done_only_when_majority_is_marked(fixture: Fixture) {
     let outcome = with_timeout(fixture.manager().lock("k").run_once(KEEP, work)).await;
     assert!(matches!(outcome, Ok(Once::Failed(_))), "{outcome:?}");
     mark(&servers[minority]);
-    assert_done(&succeed(fixture.manager().lock("k")).await);
-    assert_done(&succeed(fixture.manager().lock("k").wait_timeout(secs(600))).await);
+    assert_done(&run_succeeding(fixture.manager().lock("k")).await);
+    assert_done(&run_succeeding(fixture.manager().lock("k").wait_timeout(secs(600))).await);
     assert_eq!(count.load(Ordering::SeqCst), 1);
 }
 

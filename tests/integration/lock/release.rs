@@ -183,18 +183,18 @@ async fn release_returns_not_held_when_majority_lost_key() {
 }
 
 async fn release_succeeds_after_reply_timeout(fixture: Fixture) {
-    assert_confirmed_when_asked_again(&fixture, |request| request).await;
+    assert_confirmed_on_retry(&fixture, |request| request).await;
 }
 
 async fn unfenced_release_succeeds_after_reply_timeout(fixture: Fixture) {
-    assert_confirmed_when_asked_again(&fixture, LockRequest::unfenced).await;
+    assert_confirmed_on_retry(&fixture, LockRequest::unfenced).await;
 }
 
-async fn assert_confirmed_when_asked_again(
+async fn assert_confirmed_on_retry(
     fixture: &Fixture,
     request: impl Fn(LockRequest) -> LockRequest,
 ) {
-    let (proxies, release) = deleted_unheard(fixture, request, Proxy::hold_replies).await;
+    let (proxies, release) = release_without_replies(fixture, request, Proxy::hold_replies).await;
     eventually("the release is retried", async || {
         fixture.servers().iter().all(|s| s.script_calls() >= 2)
     })
@@ -207,7 +207,7 @@ async fn assert_confirmed_when_asked_again(
 /// that out.
 async fn unfenced_release_returns_not_held_when_reply_is_lost_in_disconnect(fixture: Fixture) {
     let unfenced = LockRequest::unfenced;
-    let (proxies, release) = deleted_unheard(&fixture, unfenced, Proxy::drop_replies).await;
+    let (proxies, release) = release_without_replies(&fixture, unfenced, Proxy::drop_replies).await;
     proxies.iter().for_each(Proxy::disconnect_all);
     proxies.iter().for_each(Proxy::heal);
     assert!(with_timeout(release).await.unwrap().unwrap_err().is_not_held());
@@ -215,10 +215,10 @@ async fn unfenced_release_returns_not_held_when_reply_is_lost_in_disconnect(fixt
 
 /// Starts a release and waits until every server has deleted the key. `fault` is applied to each proxy first, so that
 /// the replies do not reach the client.
-async fn deleted_unheard(
+async fn release_without_replies(
     fixture: &Fixture,
     request: impl Fn(LockRequest) -> LockRequest,
-    dark: impl Fn(&Proxy),
+    fault: impl Fn(&Proxy),
 ) -> (Vec<Proxy>, JoinHandle<Result<()>>) {
     let (proxies, builder) = fixture.proxied();
     // A connection is retired after three timeouts, so the caller has that long to heal the proxies.
@@ -226,7 +226,7 @@ async fn deleted_unheard(
     let guard = request(manager.lock("k").ttl(secs(600))).await.unwrap();
     fixture.wait_until_set("k").await;
     fixture.servers().iter().for_each(Server::reset_calls);
-    proxies.iter().for_each(dark);
+    proxies.iter().for_each(fault);
     let release = tokio::spawn(guard.release());
     eventually("the key is deleted", async || fixture.lock_keys().is_empty()).await;
     (proxies, release)
@@ -242,31 +242,32 @@ async fn release_is_sent_after_overlapping_refusals(fixture: Fixture) {
     fixture.delete("k", guard.owner_token()).await;
     proxies.iter().for_each(Proxy::hold_replies);
     fixture.servers().iter().for_each(Server::reset_calls);
-    let are_asked = |times| fixture.servers().iter().all(|server| server.script_calls() >= times);
-    let answer_both = async {
-        eventually("both extends have reached the servers", async || are_asked(2)).await;
+    let all_ran_scripts =
+        |times| fixture.servers().iter().all(|server| server.script_calls() >= times);
+    let resume_replies = async {
+        eventually("both extends have reached the servers", async || all_ran_scripts(2)).await;
         proxies.iter().for_each(Proxy::heal);
     };
     let extend = || guard.try_extend(secs(700));
-    let (one, other, ()) = with_timeout(join3(extend(), extend(), answer_both)).await;
+    let (one, other, ()) = with_timeout(join3(extend(), extend(), resume_replies)).await;
     assert!(one.unwrap_err().is_not_held() && other.unwrap_err().is_not_held());
     fixture.servers().iter().for_each(Server::reset_calls);
     assert!(guard.release().await.unwrap_err().is_not_held());
-    eventually("the release reaches the servers", async || are_asked(1)).await;
+    eventually("the release reaches the servers", async || all_ran_scripts(1)).await;
 }
 
 async fn release_succeeds_when_reply_is_lost_in_disconnect(fixture: Fixture) {
     let proxies: Vec<_> = fixture.servers().iter().map(Proxy::start).collect();
     let builder = LockManager::quorum(proxies.iter().map(Proxy::url));
     let manager = builder.node_timeout(secs(10)).release_timeout(secs(10)).build().unwrap();
-    let all_have_it = async || fixture.lock_keys().len() == fixture.servers().len();
+    let all_have_key = async || fixture.lock_keys().len() == fixture.servers().len();
     // Load the scripts on every server.
     let warm = manager.lock("warm").await.unwrap();
-    eventually("every server has the key", all_have_it).await;
+    eventually("every server has the key", all_have_key).await;
     warm.release().await.unwrap();
     fixture.wait_until_empty("warm").await;
     let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
-    eventually("every server has the key", all_have_it).await;
+    eventually("every server has the key", all_have_key).await;
     proxies.iter().for_each(Proxy::drop_replies);
     let release = tokio::spawn(guard.release());
     eventually("the key is deleted", async || fixture.lock_keys().is_empty()).await;
@@ -278,8 +279,8 @@ async fn release_succeeds_when_reply_is_lost_in_disconnect(fixture: Fixture) {
 #[tokio::test]
 async fn release_confirmed_by_minority_returns_unavailable() {
     let servers = Server::start_many(2);
-    let nobody = "redis://127.0.0.1:1".to_owned();
-    let builder = LockManager::quorum([servers[0].url(), servers[1].url(), nobody]);
+    let unreachable_url = "redis://127.0.0.1:1".to_owned();
+    let builder = LockManager::quorum([servers[0].url(), servers[1].url(), unreachable_url]);
     let builder = builder.node_timeout(millis(200)).release_timeout(secs(1));
     let guard = builder.build().unwrap().lock("k").await.unwrap();
     servers[1].pause();

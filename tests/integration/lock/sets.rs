@@ -48,12 +48,12 @@ async fn lock_all_acquires_and_releases_every_key(fixture: Fixture) {
     }
     assert!(set.is_valid() && set.remaining() > secs(300));
     set.release().await.unwrap();
-    are_empty(&fixture).await;
+    wait_until_all_free(&fixture).await;
 }
 
 async fn dropped_set_releases_every_key(fixture: Fixture) {
     drop(fixture.manager().lock_all(KEYS).try_acquire().await.unwrap());
-    are_empty(&fixture).await;
+    wait_until_all_free(&fixture).await;
 }
 
 async fn set_has_increasing_fencing_token_per_key(fixture: Fixture) {
@@ -85,7 +85,7 @@ async fn lock_all_fails_and_releases_others_when_one_key_is_held(fixture: Fixtur
     let error = request.acquire().await.unwrap_err();
     assert!(error.is_contended() && error.key() == Some("b"), "{error:?}");
     other.release().await.unwrap();
-    are_empty(&fixture).await;
+    wait_until_all_free(&fixture).await;
 }
 
 async fn lock_all_waits_for_last_key(fixture: Fixture) {
@@ -165,7 +165,7 @@ async fn sets_in_opposite_order_do_not_deadlock(fixture: Fixture) {
     for transfer in [transfer(["a", "b"]), transfer(["b", "a"])] {
         with_timeout(transfer).await.unwrap();
     }
-    are_empty(&fixture).await;
+    wait_until_all_free(&fixture).await;
 }
 
 async fn cancelled_lock_all_leaves_no_keys(fixture: Fixture) {
@@ -176,7 +176,7 @@ async fn cancelled_lock_all_leaves_no_keys(fixture: Fixture) {
         // `poll_times` stalls if the future is not woken again, so cancel it after a timeout.
         let _ended = tokio::time::timeout(millis(100), done).await;
         other.release().await.unwrap();
-        are_empty(&fixture).await;
+        wait_until_all_free(&fixture).await;
     }
 }
 
@@ -216,7 +216,7 @@ async fn set_run_renews_and_returns_output(fixture: Fixture) {
 async fn set_run_releases_every_key(fixture: Fixture) {
     let run = fixture.manager().lock_all(KEYS).run(async |set| set.keys().count());
     assert_eq!(with_timeout(run).await.unwrap(), 3);
-    are_empty(&fixture).await;
+    wait_until_all_free(&fixture).await;
 }
 
 async fn set_is_lost_when_work_blocks_past_expiry(fixture: Fixture) {
@@ -228,7 +228,7 @@ async fn set_is_lost_when_work_blocks_past_expiry(fixture: Fixture) {
     let request = fixture.manager().lock_all(KEYS).ttl(secs(1));
     let error = request.run(async |_| fixture.block_until_other_acquires("c")).await.unwrap_err();
     assert!(error.is_lost(), "{error:?}");
-    are_empty(&fixture).await;
+    wait_until_all_free(&fixture).await;
 }
 
 async fn set_run_returns_lost_when_key_deleted_before_release(fixture: Fixture) {
@@ -236,7 +236,7 @@ async fn set_run_returns_lost_when_key_deleted_before_release(fixture: Fixture) 
     let request = fixture.manager().lock_all(KEYS).ttl(secs(600)).owner(owner.clone());
     let error = request.run(async |_| fixture.delete("b", &owner).await).await.unwrap_err();
     assert!(error.is_lost() && error.key() == Some("b"), "{error:?}");
-    are_empty(&fixture).await;
+    wait_until_all_free(&fixture).await;
 }
 
 async fn set_release_reports_lost_key(fixture: Fixture) {
@@ -245,7 +245,7 @@ async fn set_release_reports_lost_key(fixture: Fixture) {
     fixture.delete("b", &owner).await;
     let error = set.release().await.unwrap_err();
     assert!(error.is_not_held() && error.key() == Some("b"), "{error:?}");
-    are_empty(&fixture).await;
+    wait_until_all_free(&fixture).await;
 }
 
 async fn empty_set_is_config_error(fixture: Fixture) {
@@ -283,16 +283,16 @@ async fn set_locks_are_renewed_in_one_batch(fixture: Fixture) {
     };
     let (set, ()) = join!(request.auto_renew_every(millis(500)).acquire(), release);
     let set = set.unwrap();
-    let are_together = async || {
+    let renewed_together = async || {
         events.wait_for_renewals(3).await;
         let renewed = events.all().into_iter().rev().filter_map(|event| match event {
             RecordedEvent::Renewed { key, valid_until } => Some((key, valid_until)),
             _ => None,
         });
-        let (keys, ends): (BTreeSet<_>, BTreeSet<_>) = renewed.take(3).unzip();
-        keys.len() == 3 && ends.len() == 1
+        let (keys, deadlines): (BTreeSet<_>, BTreeSet<_>) = renewed.take(3).unzip();
+        keys.len() == 3 && deadlines.len() == 1
     };
-    eventually("all locks are renewed in one batch", are_together).await;
+    eventually("all locks are renewed in one batch", renewed_together).await;
     assert!(set.is_valid());
 }
 
@@ -304,7 +304,7 @@ async fn failed_lock_all_ignores_min_hold(fixture: Fixture) {
     let waited = with_timeout(request().wait_timeout(millis(50)).acquire()).await;
     assert!(waited.unwrap_err().is_timeout());
     other.release().await.unwrap();
-    are_empty(&fixture).await;
+    wait_until_all_free(&fixture).await;
 }
 
 async fn released_set_keeps_every_key_for_min_hold(fixture: Fixture) {
@@ -348,8 +348,8 @@ async fn set_can_be_awaited_and_split_into_guards(fixture: Fixture) {
 async fn waiting_set_extends_keys_across_several_short_waits() {
     let fixture = Fixture::in_memory(3);
     let manager = fixture.manager();
-    for (place, key) in ["b", "c", "d", "e"].into_iter().enumerate() {
-        let ttl = secs(9) * (u32::try_from(place).unwrap() + 1);
+    for (index, key) in ["b", "c", "d", "e"].into_iter().enumerate() {
+        let ttl = secs(9) * (u32::try_from(index).unwrap() + 1);
         manager.lock(key).ttl(ttl).await.unwrap().forget();
     }
     let keys = ["a", "b", "c", "d", "e"];
@@ -357,7 +357,7 @@ async fn waiting_set_extends_keys_across_several_short_waits() {
     assert!(set.is_valid() && set.remaining() > secs(28));
 }
 
-async fn are_empty(fixture: &Fixture) {
+async fn wait_until_all_free(fixture: &Fixture) {
     for key in KEYS {
         fixture.wait_until_empty(key).await;
     }

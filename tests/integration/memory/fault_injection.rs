@@ -54,9 +54,9 @@ async fn renewed_lock_is_lost_at_deadline_during_outage() {
         sleep(secs(60)).await;
         assert!(guard.is_valid());
         outage(&faults[0]);
-        let until = guard.valid_until();
+        let deadline = guard.valid_until();
         assert_eq!(guard.lost().await, LossReason::Expired);
-        assert!(Instant::now() >= until && Instant::now() <= until + millis(1));
+        assert!(Instant::now() >= deadline && Instant::now() <= deadline + millis(1));
     }
 }
 
@@ -66,11 +66,11 @@ async fn renewal_is_on_time_despite_slow_replies() {
     let (node, faults) = Node::in_memory_with_faults();
     let manager = LockManager::single(node).node_timeout(secs(9)).ttl(secs(10)).build().unwrap();
     faults.delay(secs(7));
-    let sooner = async {
+    let reduce_delay = async {
         sleep(secs(1)).await;
         faults.delay(secs(2));
     };
-    let (guard, ()) = tokio::join!(manager.lock("k").auto_renew().acquire(), sooner);
+    let (guard, ()) = tokio::join!(manager.lock("k").auto_renew().acquire(), reduce_delay);
     let guard = guard.unwrap();
     for delay in [2, 4] {
         faults.delay(secs(delay));
@@ -215,8 +215,8 @@ async fn faults_debug_shows_node_and_fault() {
     faults.hang();
     let shown = format!("{faults:?}");
     assert!(shown.contains(node.name()) && shown.contains("Hung"), "{shown}");
-    fn goes_anywhere<T: Send + Sync + Clone + 'static>(_: T) {}
-    goes_anywhere(faults);
+    fn assert_send_sync_clone<T: Send + Sync + Clone + 'static>(_: T) {}
+    assert_send_sync_clone(faults);
 }
 
 /// Tests a service in the way that the guide recommends.
@@ -259,14 +259,14 @@ async fn semaphore_waiter_on_four_nodes_detects_end_of_outage() {
     let (nodes, faults): (Vec<_>, Vec<_>) = (0..4).map(|_| Node::in_memory_with_faults()).unzip();
     let manager = LockManager::quorum(nodes).build().unwrap();
     let permit = manager.semaphore("s", 1).ttl(secs(600)).await.unwrap();
-    let waits = tokio::spawn(manager.semaphore("s", 1).acquire());
+    let waiter = tokio::spawn(manager.semaphore("s", 1).acquire());
     sleep(secs(3)).await;
     faults[1..].iter().for_each(Faults::down);
     sleep(secs(3)).await;
     faults.iter().for_each(Faults::up);
     sleep(secs(60)).await;
     permit.release().await.unwrap();
-    assert!(waits.await.unwrap().unwrap().is_valid());
+    assert!(waiter.await.unwrap().unwrap().is_valid());
 }
 
 /// The node hung briefly during a request for another key, and no later request has shown that it recovered.
@@ -275,16 +275,16 @@ async fn waiter_ignores_outage_seen_only_for_other_key() {
     let (manager, faults) = faulty(1);
     let held = manager.lock("k").ttl(secs(600)).await.unwrap();
     let retry = Retry::jittered(secs(30), secs(1)).max_retries(100);
-    let waits = tokio::spawn(manager.lock("k").retry(retry).acquire());
+    let waiter = tokio::spawn(manager.lock("k").retry(retry).acquire());
     let behind = tokio::spawn(manager.lock("k").acquire());
     sleep(secs(1)).await;
     faults[0].hang();
     manager.lock("other").try_acquire().await.unwrap_err();
     faults[0].up();
     sleep(secs(20)).await;
-    assert!(!waits.is_finished() && !behind.is_finished());
+    assert!(!waiter.is_finished() && !behind.is_finished());
     held.release().await.unwrap();
-    drop(waits.await.unwrap().unwrap());
+    drop(waiter.await.unwrap().unwrap());
     assert!(behind.await.unwrap().unwrap().is_valid());
 }
 
@@ -333,11 +333,11 @@ async fn observer_with_short_timeouts_still_sees_leader() {
     let guard = election.campaign().await.unwrap();
     faults[2].delay(millis(300));
     let mut watch = election.observe();
-    let mut told = None;
+    let mut change = None;
     for _ in 0..5 {
-        told = timeout(millis(100), watch.changed()).await.ok().or(told);
+        change = timeout(millis(100), watch.changed()).await.ok().or(change);
     }
-    assert_eq!(told.unwrap().unwrap().unwrap().term(), guard.fencing_token());
+    assert_eq!(change.unwrap().unwrap().unwrap().term(), guard.fencing_token());
 }
 
 #[tokio::test(start_paused = true)]
@@ -416,11 +416,11 @@ async fn semaphore_waiter_fails_during_outage() {
     let (node, faults) = Node::in_memory_with_faults();
     let manager = LockManager::single(node).ttl(secs(600)).build().unwrap();
     let _held = manager.semaphore("s", 1).await.unwrap();
-    let waits = tokio::spawn(manager.semaphore("s", 1).acquire());
+    let waiter = tokio::spawn(manager.semaphore("s", 1).acquire());
     sleep(secs(1)).await;
     faults.hang();
     assert!(manager.semaphore("s", 1).try_acquire().await.unwrap_err().is_unavailable());
-    let error = timeout(secs(15), waits).await.unwrap().unwrap().unwrap_err();
+    let error = timeout(secs(15), waiter).await.unwrap().unwrap().unwrap_err();
     assert!(error.is_unavailable(), "{error}");
 }
 

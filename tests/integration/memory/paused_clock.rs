@@ -137,9 +137,9 @@ async fn remaining_runs_down_to_zero(fixture: Fixture) {
 async fn lost_resolves_at_deadline(fixture: Fixture) {
     for ttl in [millis(10), millis(999), secs(10), secs(3600), secs(86_400)] {
         let guard = fixture.manager().lock("k").ttl(ttl).await.unwrap();
-        let until = guard.valid_until();
+        let deadline = guard.valid_until();
         assert_eq!(guard.lost().await, LossReason::Expired);
-        assert_at(until);
+        assert_at(deadline);
         assert!(!guard.is_valid());
         drop(guard);
         sleep(secs(1)).await;
@@ -154,9 +154,9 @@ async fn lost_follows_extended_deadline(fixture: Fixture) {
         guard.extend(secs(100)).await.unwrap();
         guard.valid_until()
     };
-    let ((reason, at), until) = tokio::join!(lost, extend);
+    let ((reason, at), deadline) = tokio::join!(lost, extend);
     assert_eq!(reason, LossReason::Expired);
-    assert!(at >= until && at - until <= SLACK, "{:?}", at - until);
+    assert!(at >= deadline && at - deadline <= SLACK, "{:?}", at - deadline);
 }
 
 async fn refused_extend_wakes_loss_futures_immediately(fixture: Fixture) {
@@ -420,21 +420,21 @@ async fn work_for_hours(manager: LockManager, inside: Arc<AtomicU32>, length: Du
 }
 
 async fn lost_callback_fires_no_later_than_deadline(fixture: Fixture) {
-    let heard = Arc::new(std::sync::Mutex::new(None));
-    let hearing = Arc::clone(&heard);
+    let reported = Arc::new(std::sync::Mutex::new(None));
+    let sink = Arc::clone(&reported);
     let owner = OwnerToken::random();
     let request = fixture.manager().lock("k").ttl(secs(10)).owner(owner.clone());
     let request = request.auto_renew_every(secs(8)).on_renewal(move |event| {
         if let redlatch::RenewalEvent::Lost { reason, .. } = event {
-            *hearing.lock().unwrap() = Some((*reason, Instant::now()));
+            *sink.lock().unwrap() = Some((*reason, Instant::now()));
         }
     });
     let guard = request.await.unwrap();
     fixture.delete("k", &owner).await;
     let reason = guard.lost().await;
     sleep(secs(10)).await;
-    let (told, at) = heard.lock().unwrap().expect("the callback reported the loss");
-    assert_eq!(told, reason);
+    let (reported_reason, at) = reported.lock().unwrap().expect("the callback reported the loss");
+    assert_eq!(reported_reason, reason);
     assert!(at <= guard.valid_until() + SLACK, "the loss was reported late");
 }
 

@@ -21,12 +21,12 @@ on_servers!(
     join_fails_when_fencing_counter_is_missing,
 );
 
-fn us() -> OwnerToken {
+fn owner_token() -> OwnerToken {
     OwnerToken::new("us").unwrap()
 }
 
-fn ours(manager: &LockManager) -> LockRequest {
-    manager.lock("k").owner(us()).ttl(secs(600))
+fn request_as_owner(manager: &LockManager) -> LockRequest {
+    manager.lock("k").owner(owner_token()).ttl(secs(600))
 }
 
 /// The first process's acquire is still in flight when the second process gets the lock, and its undo follows. If only
@@ -37,9 +37,12 @@ async fn late_acquire_and_undo_keep_lock_of_other_process(fixture: Fixture) {
     fixture.preload_scripts().await;
     drop(first.ping().await);
     proxies.iter().for_each(Proxy::hold_requests);
-    let late = tokio::spawn(ours(&first).try_acquire());
-    eventually("the proxies are holding the command", async || proxies.iter().all(is_kept)).await;
-    let second = with_timeout(ours(&fixture.manager()).try_acquire()).await.unwrap();
+    let late = tokio::spawn(request_as_owner(&first).try_acquire());
+    eventually("the proxies are holding the command", async || {
+        proxies.iter().all(is_holding_request)
+    })
+    .await;
+    let second = with_timeout(request_as_owner(&fixture.manager()).try_acquire()).await.unwrap();
     fixture.wait_until_set("k").await;
     proxies.iter().for_each(Proxy::heal);
     let refused = with_timeout(late).await.unwrap().expect_err("the second process holds the lock");
@@ -54,10 +57,11 @@ async fn late_acquire_and_undo_keep_lock_of_other_process(fixture: Fixture) {
 /// earlier lock.
 async fn release_of_earlier_lock_returns_not_held_when_later_lock_is_kept(fixture: Fixture) {
     let (manager, other) = (fixture.manager(), fixture.manager());
-    let earlier = with_timeout(ours(&manager).try_acquire()).await.unwrap();
+    let earlier = with_timeout(request_as_owner(&manager).try_acquire()).await.unwrap();
     fixture.wait_until_set("k").await;
-    fixture.delete("k", &us()).await;
-    let later = with_timeout(ours(&other).min_hold(secs(600)).try_acquire()).await.unwrap();
+    fixture.delete("k", &owner_token()).await;
+    let later =
+        with_timeout(request_as_owner(&other).min_hold(secs(600)).try_acquire()).await.unwrap();
     fixture.wait_until_set("k").await;
     with_timeout(later.release()).await.unwrap();
     let error =
@@ -68,10 +72,10 @@ async fn release_of_earlier_lock_returns_not_held_when_later_lock_is_kept(fixtur
 /// Cancels the join at every await point. A joined lock must not be released before its guard has been returned.
 async fn cancelled_join_keeps_lock(fixture: Fixture) {
     let manager = fixture.manager();
-    let guard = with_timeout(ours(&manager).try_acquire()).await.unwrap();
+    let guard = with_timeout(request_as_owner(&manager).try_acquire()).await.unwrap();
     fixture.wait_until_set("k").await;
     for polls in 0..100 {
-        let join = ours(&manager).auto_renew().acquire_or_extend();
+        let join = request_as_owner(&manager).auto_renew().acquire_or_extend();
         if let Some(joined) = poll_times(polls, join).await {
             joined.unwrap().forget();
             break;
@@ -85,16 +89,16 @@ async fn cancelled_join_keeps_lock(fixture: Fixture) {
 /// The attempt ID is lost with the counter, and a fencing token from a new counter would be lower than all earlier
 /// ones.
 async fn join_fails_when_fencing_counter_is_missing(fixture: Fixture) {
-    let guard = with_timeout(ours(&fixture.manager()).try_acquire()).await.unwrap();
+    let guard = with_timeout(request_as_owner(&fixture.manager()).try_acquire()).await.unwrap();
     fixture.wait_until_set("k").await;
     fixture.servers().iter().for_each(|server| server.del("{k}:fence"));
-    let join = ours(&fixture.manager()).retry(Retry::never()).acquire_or_extend();
+    let join = request_as_owner(&fixture.manager()).retry(Retry::never()).acquire_or_extend();
     with_timeout(join).await.expect_err("the lock's attempt ID is unknown");
     assert!(fixture.servers().iter().all(|server| server.get("{k}:fence").is_none()));
     drop(guard);
 }
 
-fn is_kept(proxy: &Proxy) -> bool {
+fn is_holding_request(proxy: &Proxy) -> bool {
     proxy.held_requests() > 0
 }
 
@@ -108,7 +112,10 @@ async fn late_release_by_random_owner_keeps_lock_that_reuses_its_token(fixture: 
     let owner = random.owner_token().clone();
     proxies.iter().for_each(Proxy::hold_requests);
     let late = tokio::spawn(random.release());
-    eventually("the proxies are holding the command", async || proxies.iter().all(is_kept)).await;
+    eventually("the proxies are holding the command", async || {
+        proxies.iter().all(is_holding_request)
+    })
+    .await;
     fixture.servers().iter().for_each(|server| server.del("k"));
     let manager = fixture.manager();
     let next =
@@ -122,13 +129,13 @@ async fn late_release_by_random_owner_keeps_lock_that_reuses_its_token(fixture: 
 }
 
 /// Three servers with preset fencing counters, and a first process that connects to them through proxies.
-struct Stage {
+struct Scenario {
     fixture: Fixture,
     proxies: Vec<Proxy>,
     first: LockManager,
 }
 
-impl Stage {
+impl Scenario {
     async fn new(counters: [u64; 3]) -> Self {
         let fixture = Fixture::with_servers(3);
         let (proxies, builder) = fixture.proxied();
@@ -143,16 +150,17 @@ impl Stage {
 
     /// Starts the first process's acquire. On return, every server that it can reach has granted the lock, and the
     /// proxy is holding back its raise to the first server.
-    async fn first_raises(&self) -> JoinHandle<Result<LockGuard>> {
+    async fn acquire_until_raise(&self) -> JoinHandle<Result<LockGuard>> {
         self.proxies[2].hold_replies();
-        let acquire = tokio::spawn(ours(&self.first).try_acquire());
+        let acquire = tokio::spawn(request_as_owner(&self.first).try_acquire());
         eventually("two servers have granted the lock", async || {
             [0, 2].iter().all(|&node| self.fixture.servers()[node].get("k").is_some())
         })
         .await;
         self.proxies[0].hold_requests();
         self.proxies[2].heal();
-        eventually("the proxy is holding the raise", async || is_kept(&self.proxies[0])).await;
+        eventually("the proxy is holding the raise", async || is_holding_request(&self.proxies[0]))
+            .await;
         acquire
     }
 }
@@ -161,15 +169,16 @@ impl Stage {
 /// would count, and both attempts would hold the lock with the same fencing token.
 #[tokio::test]
 async fn late_raise_does_not_create_second_guard_with_same_token() {
-    let stage = Stage::new([1, 8, 8]).await;
-    stage.proxies[1].drop_requests();
-    let first = stage.first_raises().await;
-    stage.fixture.servers()[0].del("k");
-    let second = with_timeout(ours(&stage.fixture.manager()).try_acquire()).await.unwrap();
+    let scenario = Scenario::new([1, 8, 8]).await;
+    scenario.proxies[1].drop_requests();
+    let first = scenario.acquire_until_raise().await;
+    scenario.fixture.servers()[0].del("k");
+    let second =
+        with_timeout(request_as_owner(&scenario.fixture.manager()).try_acquire()).await.unwrap();
     assert_eq!(second.fencing_token().get(), AHEAD + 9);
-    stage.proxies[0].heal();
-    stage.proxies[1].heal();
-    stage.proxies[1].disconnect_all();
+    scenario.proxies[0].heal();
+    scenario.proxies[1].heal();
+    scenario.proxies[1].disconnect_all();
     let first = with_timeout(first).await.unwrap();
     assert!(first.is_err(), "{first:?} beside {second:?}");
     with_timeout(second.extend(secs(600))).await.expect("the lock is still held");
@@ -179,18 +188,18 @@ async fn late_raise_does_not_create_second_guard_with_same_token() {
 /// lock with a different fencing token.
 #[tokio::test]
 async fn join_during_raise_gets_final_fencing_token() {
-    let stage = Stage::new([1, 1, 2]).await;
-    stage.proxies[1].hold_replies();
-    let first = stage.first_raises().await;
-    let manager = stage.fixture.manager();
-    let server = &stage.fixture.servers()[1];
-    let known = server.script_calls() + 3;
-    let joiner = tokio::spawn(ours(&manager).acquire_or_extend());
-    let has_looked = || server.script_calls() > known || joiner.is_finished();
-    eventually("the joiner has polled several times", async || has_looked()).await;
+    let scenario = Scenario::new([1, 1, 2]).await;
+    scenario.proxies[1].hold_replies();
+    let first = scenario.acquire_until_raise().await;
+    let manager = scenario.fixture.manager();
+    let server = &scenario.fixture.servers()[1];
+    let baseline = server.script_calls() + 3;
+    let joiner = tokio::spawn(request_as_owner(&manager).acquire_or_extend());
+    let has_polled = || server.script_calls() > baseline || joiner.is_finished();
+    eventually("the joiner has polled several times", async || has_polled()).await;
     assert!(!joiner.is_finished(), "the first acquire has not completed yet");
-    stage.proxies[0].heal();
-    stage.proxies[1].heal();
+    scenario.proxies[0].heal();
+    scenario.proxies[1].heal();
     let first = with_timeout(first).await.unwrap().unwrap();
     let joiner = with_timeout(joiner).await.unwrap().unwrap();
     assert_eq!(joiner.fencing_token(), first.fencing_token());
@@ -201,52 +210,52 @@ async fn join_during_raise_gets_final_fencing_token() {
 /// lock would survive a release that reported success.
 #[tokio::test]
 async fn shared_lock_is_not_extended_after_release() {
-    let stage = Stage::new([1, 1, 1]).await;
-    let manager = stage.fixture.manager();
-    let request = ours(&manager).auto_renew_every(millis(20));
+    let scenario = Scenario::new([1, 1, 1]).await;
+    let manager = scenario.fixture.manager();
+    let request = request_as_owner(&manager).auto_renew_every(millis(20));
     let renewed = with_timeout(request.acquire()).await.unwrap();
-    stage.fixture.wait_until_set("k").await;
-    let joined = with_timeout(ours(&stage.first).acquire_or_extend()).await.unwrap();
-    stage.proxies[1..].iter().for_each(Proxy::hold_requests);
+    scenario.fixture.wait_until_set("k").await;
+    let joined = with_timeout(request_as_owner(&scenario.first).acquire_or_extend()).await.unwrap();
+    scenario.proxies[1..].iter().for_each(Proxy::hold_requests);
     let release = tokio::spawn(joined.release());
     eventually("the other proxies are holding the release", async || {
-        stage.proxies[1..].iter().all(is_kept)
+        scenario.proxies[1..].iter().all(is_holding_request)
     })
     .await;
-    let server = &stage.fixture.servers()[0];
-    let known = server.script_calls() + 3;
-    let is_renewed = || server.script_calls() > known || !renewed.is_valid();
+    let server = &scenario.fixture.servers()[0];
+    let baseline = server.script_calls() + 3;
+    let is_renewed = || server.script_calls() > baseline || !renewed.is_valid();
     eventually("the guard renews again or is lost", async || is_renewed()).await;
-    stage.proxies[1].heal();
+    scenario.proxies[1].heal();
     with_timeout(release).await.unwrap().expect("the release succeeds");
     let extended = with_timeout(renewed.extend(secs(600))).await;
     assert!(extended.unwrap_err().is_not_held());
     assert_eq!(with_timeout(renewed.lost()).await, LossReason::Taken);
-    stage.proxies[2].heal();
+    scenario.proxies[2].heal();
 }
 
 /// A release in progress: it has reached the first server, and the proxies hold it back from the other two.
-struct Ending<'a> {
-    stage: &'a Stage,
+struct PartialRelease<'a> {
+    scenario: &'a Scenario,
     release: JoinHandle<Result<()>>,
     token: u64,
 }
 
-impl<'a> Ending<'a> {
-    async fn begin(stage: &'a Stage, released: LockGuard) -> Self {
+impl<'a> PartialRelease<'a> {
+    async fn begin(scenario: &'a Scenario, released: LockGuard) -> Self {
         let token = released.fencing_token().get();
-        stage.proxies[1..].iter().for_each(Proxy::hold_requests);
+        scenario.proxies[1..].iter().for_each(Proxy::hold_requests);
         let release = tokio::spawn(released.release());
-        let [first, others @ ..] = stage.fixture.servers() else {
+        let [first, others @ ..] = scenario.fixture.servers() else {
             unreachable!("there are three servers")
         };
         eventually("the release reaches the first server", async || first.get("k").is_none()).await;
         assert!(others.iter().all(|server| server.get("k").is_some()));
-        Self { stage, release, token }
+        Self { scenario, release, token }
     }
 
-    async fn ends(self) {
-        self.stage.proxies.iter().for_each(Proxy::heal);
+    async fn finish(self) {
+        self.scenario.proxies.iter().for_each(Proxy::heal);
         with_timeout(self.release).await.unwrap().expect("the release succeeds");
     }
 }
@@ -254,56 +263,57 @@ impl<'a> Ending<'a> {
 /// A majority still has the key, but one server reports that the lock has ended.
 #[tokio::test]
 async fn adopt_fails_once_release_has_reached_one_server() {
-    let stage = Stage::new([1, 1, 1]).await;
-    let (proxies, builder) = stage.fixture.proxied();
+    let scenario = Scenario::new([1, 1, 1]).await;
+    let (proxies, builder) = scenario.fixture.proxied();
     let adopter = builder.build().unwrap();
     drop(adopter.ping().await);
-    let released = with_timeout(ours(&stage.first).try_acquire()).await.unwrap();
-    stage.fixture.wait_until_set("k").await;
-    let ticket = with_timeout(ours(&adopter).acquire_or_extend()).await.unwrap().into_ticket();
-    let ending = Ending::begin(&stage, released).await;
+    let released = with_timeout(request_as_owner(&scenario.first).try_acquire()).await.unwrap();
+    scenario.fixture.wait_until_set("k").await;
+    let ticket =
+        with_timeout(request_as_owner(&adopter).acquire_or_extend()).await.unwrap().into_ticket();
+    let partial_release = PartialRelease::begin(&scenario, released).await;
     proxies[1..].iter().for_each(Proxy::hold_replies);
     let error = with_timeout(adopter.adopt(ticket)).await.expect_err("the lock has ended");
     assert!(error.is_not_held(), "{error}");
-    ending.ends().await;
+    partial_release.finish().await;
 }
 
 /// The joiner sees its owner's lock on a majority, but one server then reports that the lock has ended. The joiner must
 /// fall back to a new acquire.
 #[tokio::test]
 async fn join_during_release_acquires_new_lock() {
-    let stage = Stage::new([1, 1, 1]).await;
-    let (proxies, builder) = stage.fixture.proxied();
+    let scenario = Scenario::new([1, 1, 1]).await;
+    let (proxies, builder) = scenario.fixture.proxied();
     let joiner = builder.build().unwrap();
     drop(joiner.ping().await);
-    let released = with_timeout(ours(&stage.first).try_acquire()).await.unwrap();
-    is_marked_as_held(&stage.fixture).await;
-    let ending = Ending::begin(&stage, released).await;
-    let servers = stage.fixture.servers();
-    let known: Vec<_> = servers.iter().map(Server::script_calls).collect();
+    let released = with_timeout(request_as_owner(&scenario.first).try_acquire()).await.unwrap();
+    wait_until_marked_held(&scenario.fixture).await;
+    let partial_release = PartialRelease::begin(&scenario, released).await;
+    let servers = scenario.fixture.servers();
+    let baseline: Vec<_> = servers.iter().map(Server::script_calls).collect();
     proxies[1..].iter().for_each(Proxy::hold_replies);
-    let joined = tokio::spawn(ours(&joiner).acquire_or_extend());
+    let joined = tokio::spawn(request_as_owner(&joiner).acquire_or_extend());
     eventually("the joiner has inspected every server", async || {
-        servers.iter().zip(&known).all(|(server, known)| server.script_calls() > *known)
+        servers.iter().zip(&baseline).all(|(server, baseline)| server.script_calls() > *baseline)
     })
     .await;
     proxies[1..].iter().for_each(Proxy::hold_requests);
     proxies[1..].iter().for_each(Proxy::resume_replies);
     // Three scripts: the inspect, the touch, and the start of the next attempt.
     eventually("the joiner starts another attempt", async || {
-        servers[0].script_calls() > known[0] + 2
+        servers[0].script_calls() > baseline[0] + 2
     })
     .await;
     assert!(servers[0].get("k").is_some(), "the joiner attempts a new acquire");
     proxies.iter().for_each(Proxy::heal);
-    let token = ending.token;
-    ending.ends().await;
+    let token = partial_release.token;
+    partial_release.finish().await;
     let joined = with_timeout(joined).await.unwrap().unwrap();
     assert!(joined.fencing_token().get() > token);
     with_timeout(joined.extend(secs(600))).await.expect("the lock is still held");
 }
 
-async fn is_marked_as_held(fixture: &Fixture) {
+async fn wait_until_marked_held(fixture: &Fixture) {
     let is_marked =
         |server: &Server| server.get("{k}:fence").is_some_and(|fence| fence.ends_with('h'));
     eventually("the lock is marked as held", async || fixture.servers().iter().all(is_marked))
@@ -314,37 +324,37 @@ async fn is_marked_as_held(fixture: &Fixture) {
 /// poll after about two seconds. A busy machine may need several rounds to show this.
 #[tokio::test]
 async fn loser_of_race_with_same_owner_joins_promptly() {
-    let stage = Stage::new([1, 1, 1]).await;
-    let manager = stage.fixture.manager();
-    let mut soonest = MAX_WAIT;
+    let scenario = Scenario::new([1, 1, 1]).await;
+    let manager = scenario.fixture.manager();
+    let mut fastest = MAX_WAIT;
     for _ in 0..5 {
-        stage.proxies.iter().for_each(Proxy::hold_replies);
-        let first = tokio::spawn(ours(&stage.first).try_acquire());
-        stage.fixture.wait_until_set("k").await;
-        let joiner = tokio::spawn(ours(&manager).acquire_or_extend());
+        scenario.proxies.iter().for_each(Proxy::hold_replies);
+        let first = tokio::spawn(request_as_owner(&scenario.first).try_acquire());
+        scenario.fixture.wait_until_set("k").await;
+        let joiner = tokio::spawn(request_as_owner(&manager).acquire_or_extend());
         eventually("the joiner has subscribed", async || {
-            stage.fixture.servers().iter().all(is_listened_to)
+            scenario.fixture.servers().iter().all(has_subscriber)
         })
         .await;
         tokio::time::sleep(millis(100)).await;
         assert!(!joiner.is_finished(), "the first acquire has not completed yet");
-        stage.proxies.iter().for_each(Proxy::heal);
+        scenario.proxies.iter().for_each(Proxy::heal);
         let start = Instant::now();
         let first = with_timeout(first).await.unwrap().unwrap();
         let joiner = with_timeout(joiner).await.unwrap().unwrap();
-        soonest = soonest.min(start.elapsed());
+        fastest = fastest.min(start.elapsed());
         assert_eq!(joiner.fencing_token(), first.fencing_token());
         joiner.release().await.unwrap();
         drop(first);
-        stage.fixture.wait_until_deleted("k").await;
-        if soonest < secs(1) {
+        scenario.fixture.wait_until_deleted("k").await;
+        if fastest < secs(1) {
             return;
         }
     }
-    panic!("the fastest join took {soonest:?}");
+    panic!("the fastest join took {fastest:?}");
 }
 
-fn is_listened_to(server: &Server) -> bool {
+fn has_subscriber(server: &Server) -> bool {
     !server.query::<Vec<String>>(&["PUBSUB", "CHANNELS"]).is_empty()
 }
 
@@ -358,10 +368,10 @@ async fn resent_acquire_is_refused_when_fencing_counter_is_missing() {
     let monitor = Monitor::start(server);
     let guard = with_timeout(manager.lock("k").ttl(secs(600)).try_acquire()).await.unwrap();
     let acquire = scripts_sent(&monitor).remove(0);
-    let again: Vec<u64> = run(server, &acquire);
+    let again: Vec<u64> = resend(server, &acquire);
     assert_eq!(again, [1, guard.fencing_token().get()]);
     server.del("{k}:fence");
-    let refused: Vec<Value> = run(server, &acquire);
+    let refused: Vec<Value> = resend(server, &acquire);
     assert!(refused[0] != Value::Int(1), "{refused:?}");
     assert_eq!(server.get("{k}:fence"), None);
 }
@@ -373,10 +383,10 @@ async fn acquire_arriving_after_its_release_is_refused() {
     let server = &fixture.servers()[0];
     fixture.preload_scripts().await;
     let monitor = Monitor::start(server);
-    let guard = with_timeout(ours(&fixture.manager()).try_acquire()).await.unwrap();
+    let guard = with_timeout(request_as_owner(&fixture.manager()).try_acquire()).await.unwrap();
     let acquire = scripts_sent(&monitor).remove(0);
     with_timeout(guard.release()).await.unwrap();
-    assert_eq!(run::<Vec<i64>>(server, &acquire), [-2]);
+    assert_eq!(resend::<Vec<i64>>(server, &acquire), [-2]);
     assert_eq!(server.get("k"), None);
 }
 
@@ -390,29 +400,28 @@ async fn acquire_arriving_after_its_undo_is_refused() {
     // The first release on a connection is sent with `EVAL`, and `scripts_sent` only captures `EVALSHA`.
     with_timeout(manager.lock("warm").try_acquire()).await.unwrap().release().await.unwrap();
     let monitor = Monitor::start(server);
-    let guard = with_timeout(ours(&manager).try_acquire()).await.unwrap();
+    let guard = with_timeout(request_as_owner(&manager).try_acquire()).await.unwrap();
     let acquire = scripts_sent(&monitor).remove(0);
     with_timeout(guard.release()).await.unwrap();
     let release = scripts_sent(&monitor).pop().unwrap();
     // Reset the fence to the state that an earlier lock would have left.
     server.command(&["SET", "{k}:fence", "7", "EX", "600"]);
-    assert_eq!(run::<Vec<i64>>(server, &release), [-1, 7]);
-    assert_eq!(run::<Vec<i64>>(server, &acquire), [-2]);
+    assert_eq!(resend::<Vec<i64>>(server, &release), [-1, 7]);
+    assert_eq!(resend::<Vec<i64>>(server, &acquire), [-2]);
     assert_eq!(server.get("k"), None);
 }
 
 /// The `EVALSHA` commands that clients have sent, each as a list of arguments.
 fn scripts_sent(monitor: &Monitor<'_>) -> Vec<Vec<String>> {
-    let words = |line: &String| line.split('"').skip(1).step_by(2).map(str::to_owned).collect();
-    let is_script = |words: &Vec<String>| words[0] == "EVALSHA";
-    monitor.commands().iter().map(words).filter(is_script).collect()
+    let args = |line: &String| line.split('"').skip(1).step_by(2).map(str::to_owned).collect();
+    let is_script = |args: &Vec<String>| args[0] == "EVALSHA";
+    monitor.commands().iter().map(args).filter(is_script).collect()
 }
 
 /// Resends a captured script call, and returns its reply without the echoed request ID.
-fn run<T: FromRedisValue>(server: &Server, words: &[String]) -> T {
-    let mut fields: Vec<Value> =
-        server.query(&words.iter().map(String::as_str).collect::<Vec<_>>());
-    let request_id = words.last().unwrap().clone();
+fn resend<T: FromRedisValue>(server: &Server, args: &[String]) -> T {
+    let mut fields: Vec<Value> = server.query(&args.iter().map(String::as_str).collect::<Vec<_>>());
+    let request_id = args.last().unwrap().clone();
     assert_eq!(fields.remove(0), Value::BulkString(request_id.into()));
     T::from_redis_value(Value::Array(fields)).unwrap()
 }

@@ -65,14 +65,14 @@ async fn late_release_keeps_next_lock_of_same_owner(fixture: Fixture) {
 }
 
 /// Sets the fencing counters far ahead of the clock.
-fn set_ahead(fixture: &Fixture) {
+fn set_counters_ahead(fixture: &Fixture) {
     for server in fixture.servers() {
         server.command(&["SET", "{k}:fence", "4000000000000000", "PX", "86400000"]);
     }
 }
 
 async fn second_acquire_by_same_owner_fails_with_counters_ahead_of_clock(fixture: Fixture) {
-    set_ahead(&fixture);
+    set_counters_ahead(&fixture);
     let manager = fixture.manager();
     let _guard = manager.lock("k").owner(owner()).try_acquire().await.unwrap();
     let second = manager.lock("k").owner(owner()).try_acquire().await;
@@ -80,7 +80,7 @@ async fn second_acquire_by_same_owner_fails_with_counters_ahead_of_clock(fixture
 }
 
 async fn acquire_or_extend_extends_with_counters_ahead_of_clock(fixture: Fixture) {
-    set_ahead(&fixture);
+    set_counters_ahead(&fixture);
     let request = || fixture.manager().lock("k").owner(owner());
     let first = request().ttl(secs(20)).await.unwrap();
     let second = request().ttl(secs(200)).acquire_or_extend().await.unwrap();
@@ -89,7 +89,7 @@ async fn acquire_or_extend_extends_with_counters_ahead_of_clock(fixture: Fixture
 }
 
 async fn cancelled_acquire_or_extend_keeps_existing_lock(fixture: Fixture) {
-    set_ahead(&fixture);
+    set_counters_ahead(&fixture);
     let manager = fixture.manager();
     let guard = manager.lock("k").owner(owner()).ttl(secs(600)).await.unwrap();
     for polls in 0..8 {

@@ -27,8 +27,11 @@ on_servers!(
 async fn already_held_error_and_inspect_report_holder_name(fixture: Fixture) {
     let guard = fixture.manager().lock("k").holder("db1-4711").await.unwrap();
     let error = fixture.manager().lock("k").try_acquire().await.unwrap_err();
-    let said = error.to_string();
-    assert!(said.starts_with("lock \"k\" is held by \"db1-4711\" (its TTL ends in "), "{said}");
+    let message = error.to_string();
+    assert!(
+        message.starts_with("lock \"k\" is held by \"db1-4711\" (its TTL ends in "),
+        "{message}"
+    );
     assert_eq!(holder_of(error).as_deref(), Some("db1-4711"));
     let status = fixture.manager().inspect("k").await.unwrap();
     assert_eq!(status.holder(), Some("db1-4711"));
@@ -55,8 +58,11 @@ async fn wait_timeout_source_reports_holder_name(fixture: Fixture) {
 async fn unnamed_lock_reports_no_holder(fixture: Fixture) {
     let _guard = fixture.manager().lock("k").await.unwrap();
     let error = fixture.manager().lock("k").try_acquire().await.unwrap_err();
-    let said = error.to_string();
-    assert!(said.starts_with("lock \"k\" is held by another owner (its TTL ends in "), "{said}");
+    let message = error.to_string();
+    assert!(
+        message.starts_with("lock \"k\" is held by another owner (its TTL ends in "),
+        "{message}"
+    );
     assert_eq!(holder_of(error), None);
     assert_eq!(fixture.manager().inspect("k").await.unwrap().holder(), None);
 }
@@ -159,18 +165,20 @@ async fn holder_name_with_chosen_owner_is_config_error(fixture: Fixture) {
 #[tokio::test]
 async fn reported_holder_matches_retry_after() {
     let fixture = Fixture::with_servers(3);
-    for (key, lives) in [("a", [100, 1000, 500]), ("b", [1000, 500, 100]), ("c", [500, 100, 1000])]
-    {
-        for (server, life) in fixture.servers().iter().zip(lives) {
-            let value = format!("{life}/\u{1}{}", OwnerToken::random().as_str());
-            server.command(&["SET", key, &value, "EX", &life.to_string()]);
+    for (key, ttls) in [("a", [100, 1000, 500]), ("b", [1000, 500, 100]), ("c", [500, 100, 1000])] {
+        for (server, ttl_secs) in fixture.servers().iter().zip(ttls) {
+            let value = format!("{ttl_secs}/\u{1}{}", OwnerToken::random().as_str());
+            server.command(&["SET", key, &value, "EX", &ttl_secs.to_string()]);
         }
         let error = with_timeout(fixture.manager().lock(key).try_acquire()).await.unwrap_err();
         let Error::AlreadyHeld { retry_after: Some(left), holder: Some(name), .. } = error else {
             panic!("{error:?}");
         };
-        let life: u64 = name.parse().unwrap();
-        assert!(life < 1000 && left > secs(life / 2) && left <= secs(life), "{name}: {left:?}");
+        let ttl_secs: u64 = name.parse().unwrap();
+        assert!(
+            ttl_secs < 1000 && left > secs(ttl_secs / 2) && left <= secs(ttl_secs),
+            "{name}: {left:?}"
+        );
     }
 }
 
@@ -193,9 +201,9 @@ async fn refusal_does_not_reveal_owner_token(fixture: Fixture) {
     assert!(!format!("{error:?} {error}").contains(&secret[..4]), "{error:?}");
     for monitor in monitors {
         // A node that had not replied when the attempt ended also receives an undo.
-        let (looks, undos): (Vec<_>, Vec<_>) =
+        let (acquires, undos): (Vec<_>, Vec<_>) =
             monitor.commands().into_iter().partition(|command| command.contains("\"600000\""));
-        assert!(looks.len() <= 1 && undos.len() <= looks.len(), "{looks:?} {undos:?}");
+        assert!(acquires.len() <= 1 && undos.len() <= acquires.len(), "{acquires:?} {undos:?}");
     }
 }
 
@@ -212,8 +220,8 @@ async fn malformed_holder_names_in_foreign_values_are_harmless(fixture: Fixture)
         assert_eq!(holder_of(error), None, "{key}");
     }
     // `inspect` reads the whole value and replaces invalid UTF-8.
-    let seen = fixture.manager().inspect("b").await.unwrap();
-    assert_eq!(seen.holder(), Some("\u{fffd}"));
+    let status = fixture.manager().inspect("b").await.unwrap();
+    assert_eq!(status.holder(), Some("\u{fffd}"));
     for key in ["raw", "long"] {
         assert_eq!(fixture.manager().inspect(key).await.unwrap().holder(), None, "{key}");
     }

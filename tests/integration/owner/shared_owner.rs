@@ -176,7 +176,7 @@ async fn waiter_queued_behind_other_owner_joins_own_lock() {
     let held = other.lock("k").ttl(secs(600)).await.unwrap();
     let first = tokio::spawn(request().acquire());
     sleep(millis(10)).await;
-    let stranger = tokio::spawn(manager.lock("k").acquire());
+    let other_waiter = tokio::spawn(manager.lock("k").acquire());
     sleep(millis(10)).await;
     let joiner = tokio::spawn(request().acquire_or_extend());
     sleep(millis(10)).await;
@@ -184,9 +184,9 @@ async fn waiter_queued_behind_other_owner_joins_own_lock() {
     let first = first.await.unwrap().unwrap();
     let joined = timeout(secs(5), joiner).await.unwrap().unwrap().unwrap();
     assert_eq!(joined.fencing_token(), first.fencing_token());
-    assert!(!stranger.is_finished());
+    assert!(!other_waiter.is_finished());
     drop((first, joined));
-    drop(stranger.await.unwrap().unwrap());
+    drop(other_waiter.await.unwrap().unwrap());
 }
 
 #[tokio::test]
@@ -202,8 +202,8 @@ async fn release_deletes_healed_key_on_node_with_higher_counter() {
     node.command(&["SET", "{k}:fence", &counter]);
     node.del("k");
     eventually("the key is restored", async || node.get("k").is_some()).await;
-    let known = node.script_calls() + 2;
-    eventually("the node has run further renewals", async || node.script_calls() > known).await;
+    let baseline = node.script_calls() + 2;
+    eventually("the node has run further renewals", async || node.script_calls() > baseline).await;
     guard.release().await.unwrap();
     fixture.wait_until_empty("k").await;
 }

@@ -101,8 +101,8 @@ async fn adopt_of_stolen_lock_returns_not_held(fixture: Fixture) {
 
 async fn adopt_with_wrong_owner_returns_not_held(fixture: Fixture) {
     let guard = fixture.manager().lock("k").await.unwrap();
-    let stranger = OwnerToken::random();
-    let ticket = LockTicket::new("k", stranger, guard.fencing_token(), guard.ttl());
+    let other_owner = OwnerToken::random();
+    let ticket = LockTicket::new("k", other_owner, guard.fencing_token(), guard.ttl());
     let error = fixture.manager().adopt(ticket).await.unwrap_err();
     assert!(matches!(error, Error::NotHeld { .. }), "{error:?}");
     guard.extend(secs(30)).await.expect("the real owner still holds the lock");
@@ -116,16 +116,16 @@ async fn adopt_with_higher_fencing_token_returns_not_held(fixture: Fixture) {
     assert_wrong_token_is_refused(&fixture, 1).await;
 }
 
-async fn assert_wrong_token_is_refused(fixture: &Fixture, by: i64) {
+async fn assert_wrong_token_is_refused(fixture: &Fixture, offset: i64) {
     let guard = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
-    let ticket = misnumbered(&guard.into_ticket(), by);
+    let ticket = with_token_offset(&guard.into_ticket(), offset);
     let error = fixture.manager().adopt(ticket).await.unwrap_err();
     assert!(matches!(error, Error::NotHeld { .. }), "{error:?}");
 }
 
 /// A copy of `ticket` with `offset` added to its fencing token.
-fn misnumbered(ticket: &LockTicket, by: i64) -> LockTicket {
-    let wrong = ticket.fencing_token().get().checked_add_signed(by).unwrap();
+fn with_token_offset(ticket: &LockTicket, offset: i64) -> LockTicket {
+    let wrong = ticket.fencing_token().get().checked_add_signed(offset).unwrap();
     let owner = ticket.owner_token().clone();
     LockTicket::new(ticket.key(), owner, FencingToken::new(wrong), ticket.ttl())
 }
@@ -133,7 +133,7 @@ fn misnumbered(ticket: &LockTicket, by: i64) -> LockTicket {
 async fn failed_adopt_does_not_affect_lock(fixture: Fixture) {
     let ticket = fixture.manager().lock("k").ttl(secs(600)).await.unwrap().into_ticket();
     let manager = fixture.manager();
-    for wrong in [misnumbered(&ticket, -1), misnumbered(&ticket, 1)] {
+    for wrong in [with_token_offset(&ticket, -1), with_token_offset(&ticket, 1)] {
         manager.adopt(wrong).await.unwrap_err();
     }
     manager.close().await;
@@ -154,7 +154,7 @@ async fn adopt_with_invalid_ttl_or_key_is_config_error(fixture: Fixture) {
 }
 
 async fn fenced_manager_adopts_unfenced_lock(fixture: Fixture) {
-    let ticket = unfenced(&fixture).await;
+    let ticket = unfenced_ticket(&fixture).await;
     assert!(ticket.fencing_token().is_none());
     let guard = fixture.manager().adopt(ticket.clone()).await.unwrap();
     assert_eq!(guard.owner_token(), ticket.owner_token());
@@ -179,7 +179,7 @@ async fn unfenced_manager_adopts_fenced_lock(fixture: Fixture) {
 }
 
 async fn rebuilt_unfenced_ticket_can_be_adopted(fixture: Fixture) {
-    let ticket = unfenced(&fixture).await;
+    let ticket = unfenced_ticket(&fixture).await;
     let owner = OwnerToken::new(ticket.owner_token().as_str()).unwrap();
     let fencing = FencingToken::new(ticket.fencing_token().get());
     let rebuilt = LockTicket::new(ticket.key(), owner, fencing, ticket.ttl());
@@ -188,7 +188,7 @@ async fn rebuilt_unfenced_ticket_can_be_adopted(fixture: Fixture) {
 }
 
 async fn unfenced_adopt_of_released_or_retaken_lock_returns_not_held(fixture: Fixture) {
-    let ticket = unfenced(&fixture).await;
+    let ticket = unfenced_ticket(&fixture).await;
     let manager = fixture.manager();
     manager.adopt(ticket.clone()).await.unwrap().release().await.unwrap();
     assert!(manager.adopt(ticket.clone()).await.unwrap_err().is_not_held());
@@ -198,15 +198,15 @@ async fn unfenced_adopt_of_released_or_retaken_lock_returns_not_held(fixture: Fi
 }
 
 async fn fenced_ticket_cannot_adopt_unfenced_lock(fixture: Fixture) {
-    let ticket = unfenced(&fixture).await;
-    let wrong = misnumbered(&ticket, 7);
+    let ticket = unfenced_ticket(&fixture).await;
+    let wrong = with_token_offset(&ticket, 7);
     assert!(fixture.manager().adopt(wrong).await.unwrap_err().is_not_held());
     let guard = fixture.manager().adopt(ticket).await.expect("the correct ticket is still valid");
     guard.release().await.unwrap();
 }
 
 /// Acquires an unfenced lock and returns its ticket.
-async fn unfenced(fixture: &Fixture) -> LockTicket {
+async fn unfenced_ticket(fixture: &Fixture) -> LockTicket {
     let request = fixture.manager().lock("k").unfenced().ttl(secs(600));
     request.await.unwrap().into_ticket()
 }
@@ -216,19 +216,19 @@ async fn old_ticket_cannot_adopt_new_lock_of_same_owner(fixture: Fixture) {
     let request = || fixture.manager().lock("k").owner(owner.clone());
     let ticket = request().acquire().await.unwrap().into_ticket();
     fixture.delete("k", &owner).await;
-    let _anew = request().try_acquire().await.unwrap();
+    let _new_guard = request().try_acquire().await.unwrap();
     let error = fixture.manager().adopt(ticket).await.unwrap_err();
     assert!(matches!(error, Error::NotHeld { .. }), "{error:?}");
     assert_eq!(fixture.holder("k").await.as_deref(), Some("worker-7"));
 }
 
 async fn adopt_resets_key_ttl(fixture: Fixture) {
-    let given = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
+    let original = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
     eventually("every server has the key", async || {
         fixture.lock_keys().len() == fixture.servers().len()
     })
     .await;
-    let ticket = given.into_ticket();
+    let ticket = original.into_ticket();
     for server in fixture.servers() {
         server.command(&["PEXPIRE", "k", "30000"]);
     }
@@ -269,7 +269,7 @@ async fn ticket_survives_serde_round_trip() {
 #[tokio::test]
 async fn unfenced_ticket_survives_serde_round_trip() {
     let fixture = Fixture::in_memory(1);
-    let ticket = unfenced(&fixture).await;
+    let ticket = unfenced_ticket(&fixture).await;
     let text = serde_json::to_string(&ticket).unwrap();
     let read: LockTicket = serde_json::from_str(&text).unwrap();
     assert_eq!(read.fencing_token(), FencingToken::NONE);

@@ -85,7 +85,7 @@ async fn renewal_detects_stolen_key_as_loss(fixture: Fixture) {
 
 async fn loss_is_reported_once_and_stops_renewal(fixture: Fixture) {
     let manager = fixture.manager();
-    let (events, (_clock, ticks)) = (Events::default(), ticking(&manager).await);
+    let (events, (_clock, ticks)) = (Events::default(), start_ticker(&manager).await);
     let request = manager.lock("k").ttl(secs(600)).on_renewal(events.callback());
     let guard = request.auto_renew_every(millis(200)).await.unwrap();
     fixture.delete("k", guard.owner_token()).await;
@@ -100,7 +100,7 @@ async fn callback_panic_does_not_affect_other_guards(fixture: Fixture) {
     let manager = fixture.manager();
     let bad = manager.lock("bad").on_renewal(|_| panic!("the callback fails"));
     let _bad = bad.auto_renew_every(millis(20)).await.unwrap();
-    let (guard, ticks) = ticking(&manager).await;
+    let (guard, ticks) = start_ticker(&manager).await;
     ticks.wait_for_renewals(10).await;
     guard.release().await.unwrap();
     manager.lock("other").await.unwrap().release().await.unwrap();
@@ -200,15 +200,15 @@ async fn failure_reports_are_rate_limited_with_one_near_deadline(fixture: Fixtur
     // Expect reports immediately, after 1 s, after 2 s more, and near the deadline. A reconnect can produce a different
     // error, which is also reported.
     assert!((2..=8).contains(&left.len()), "{left:?}");
-    let near_the_end = left.iter().filter(|left| **left <= ttl / 10);
-    assert_eq!(near_the_end.count(), 1, "{left:?}");
-    let said = trace.text().matches("renewal failed").count();
-    assert_eq!(said, left.len(), "each failure event is logged once");
+    let near_deadline = left.iter().filter(|left| **left <= ttl / 10);
+    assert_eq!(near_deadline.count(), 1, "{left:?}");
+    let logged = trace.text().matches("renewal failed").count();
+    assert_eq!(logged, left.len(), "each failure event is logged once");
 }
 
 async fn renewal_sends_nothing_after_release(fixture: Fixture) {
     let manager = fixture.manager();
-    let (_clock, ticks) = ticking(&manager).await;
+    let (_clock, ticks) = start_ticker(&manager).await;
     for n in 0..10 {
         let request = manager.lock(format!("lock{n}"));
         let guard = request.auto_renew_every(millis(2)).await.unwrap();
@@ -216,13 +216,13 @@ async fn renewal_sends_nothing_after_release(fixture: Fixture) {
         guard.release().await.unwrap();
         fixture.wait_until_deleted(&format!("lock{n}")).await;
     }
-    all_has_arrived(&fixture, &manager).await;
-    assert_silence_about(&fixture, "\"lock", &ticks).await;
+    wait_until_commands_ran(&fixture, &manager).await;
+    assert_no_commands_containing(&fixture, "\"lock", &ticks).await;
 }
 
 async fn renewal_sends_nothing_after_loss(fixture: Fixture) {
     let manager = fixture.manager();
-    let (events, (_clock, ticks)) = (Events::default(), ticking(&manager).await);
+    let (events, (_clock, ticks)) = (Events::default(), start_ticker(&manager).await);
     let request = manager.lock("k").ttl(secs(600)).on_renewal(events.callback());
     let guard = request.auto_renew_every(millis(200)).await.unwrap();
     // The acquire returns once a majority has granted it, so the last server may not have the key yet.
@@ -232,10 +232,10 @@ async fn renewal_sends_nothing_after_loss(fixture: Fixture) {
     .await;
     fixture.delete("k", guard.owner_token()).await;
     eventually("the loss is reported", async || !events.losses().is_empty()).await;
-    all_has_arrived(&fixture, &manager).await;
+    wait_until_commands_ran(&fixture, &manager).await;
     // A renewal between two of the deletions may have restored the key while a majority still had it.
     let left: Vec<_> = fixture.servers().iter().map(|server| server.get("k")).collect();
-    assert_silence_about(&fixture, "\"k\"", &ticks).await;
+    assert_no_commands_containing(&fixture, "\"k\"", &ticks).await;
     for (server, left) in fixture.servers().iter().zip(left) {
         assert!(left.is_some() || server.get("k").is_none(), "the key is not restored");
     }
@@ -243,7 +243,7 @@ async fn renewal_sends_nothing_after_loss(fixture: Fixture) {
 
 /// Waits until every server has run all commands that `manager` has sent, relying on their in-order delivery. Awaiting
 /// an operation is not enough, because operations return once a majority has replied.
-async fn all_has_arrived(fixture: &Fixture, manager: &LockManager) {
+async fn wait_until_commands_ran(fixture: &Fixture, manager: &LockManager) {
     let _last = manager.lock("last").ttl(secs(600)).await.unwrap();
     eventually("every server has the key", async || {
         fixture.servers().iter().all(|server| server.get("last").is_some())
@@ -252,19 +252,19 @@ async fn all_has_arrived(fixture: &Fixture, manager: &LockManager) {
 }
 
 /// Asserts that no server receives a command containing `pattern` during the next ten renewals in `ticks`.
-async fn assert_silence_about(fixture: &Fixture, word: &str, ticks: &Events) {
+async fn assert_no_commands_containing(fixture: &Fixture, pattern: &str, ticks: &Events) {
     let monitors: Vec<_> = fixture.servers().iter().map(Monitor::start).collect();
     ticks.wait_for_renewals(10).await;
     for monitor in monitors {
         let commands = monitor.commands();
-        let about = commands.iter().filter(|line| line.contains(word));
-        assert_eq!(about.collect::<Vec<_>>(), Vec::<&String>::new());
+        let matching = commands.iter().filter(|line| line.contains(pattern));
+        assert_eq!(matching.collect::<Vec<_>>(), Vec::<&String>::new());
     }
 }
 
 async fn renewal_does_not_restore_dropped_lock(fixture: Fixture) {
     let manager = fixture.manager();
-    let (clock, ticks) = ticking(&manager).await;
+    let (clock, ticks) = start_ticker(&manager).await;
     for n in 0..50 {
         let request = manager.lock(format!("k{n}")).ttl(secs(600));
         let guard = request.auto_renew_every(millis(1)).await.unwrap();
@@ -315,14 +315,14 @@ async fn renewal_validity_starts_before_send(fixture: Fixture) {
             .all(|(server, before)| server.script_calls() > *before)
     })
     .await;
-    let (asked, told) = (Instant::now(), events.renewals());
+    let (sent_by, reported) = (Instant::now(), events.renewals());
     tokio::time::sleep(millis(300)).await;
     proxies.iter().for_each(Proxy::heal);
     events.wait_for_renewals(1).await;
-    let RecordedEvent::Renewed { valid_until, .. } = events.all()[told] else {
+    let RecordedEvent::Renewed { valid_until, .. } = events.all()[reported] else {
         panic!("{events:?}")
     };
-    assert!(valid_until <= asked + secs(600), "{:?}", valid_until - asked);
+    assert!(valid_until <= sent_by + secs(600), "{:?}", valid_until - sent_by);
 }
 
 /// The loss is reported at the deadline even though the node timeout is much longer, and no event follows it.
@@ -334,10 +334,10 @@ async fn loss_is_reported_at_deadline_while_renewal_is_in_flight(fixture: Fixtur
     fixture.servers().iter().for_each(Server::pause);
     eventually("the loss is reported", async || !events.losses().is_empty()).await;
     assert!(Instant::now() >= guard.valid_until() && !guard.is_valid());
-    let told = events.all().len();
+    let reported = events.all().len();
     fixture.servers().iter().for_each(Server::resume);
-    ticking(&manager).await.1.wait_for_renewals(3).await;
-    assert_eq!(events.all().len(), told, "{events:?}");
+    start_ticker(&manager).await.1.wait_for_renewals(3).await;
+    assert_eq!(events.all().len(), reported, "{events:?}");
     assert_eq!(events.losses(), [LossReason::Expired]);
 }
 
@@ -382,8 +382,8 @@ async fn renewal_survives_minority_restart() {
     fixture.servers()[0].restart();
     events.wait_for_renewals(10).await;
     assert!(guard.is_valid() && events.losses().is_empty());
-    let put_back = fixture.servers()[0].get("k");
-    assert!(put_back.is_none_or(|owner| owner == guard.owner_token().as_str()));
+    let restored = fixture.servers()[0].get("k");
+    assert!(restored.is_none_or(|owner| owner == guard.owner_token().as_str()));
     guard.release().await.unwrap();
     fixture.wait_until_empty("k").await;
 }
@@ -427,7 +427,7 @@ async fn renewal_survives_timeouts_on_minority() {
 }
 
 /// Acquires a lock that is renewed every 20 ms. Tests count its renewals to measure the background task's progress.
-async fn ticking(manager: &LockManager) -> (redlatch::LockGuard, Events) {
+async fn start_ticker(manager: &LockManager) -> (redlatch::LockGuard, Events) {
     let ticks = Events::default();
     let request = manager.lock("clock").ttl(secs(600)).on_renewal(ticks.callback());
     let guard = request.auto_renew_every(millis(20)).await.unwrap();
@@ -441,21 +441,21 @@ async fn renewal_restores_key_limited_number_of_times() {
     let request = fixture.manager().lock("k").ttl(secs(600)).on_renewal(events.callback());
     let guard = request.auto_renew_every(millis(10)).await.unwrap();
     eventually("every server has the key", async || fixture.lock_keys().len() == 3).await;
-    let forgetful = &fixture.servers()[0];
-    let mut put_back = 0;
+    let flaky_server = &fixture.servers()[0];
+    let mut restores = 0;
     loop {
-        forgetful.command(&["DEL", "k"]);
-        let mut is_back = false;
+        flaky_server.command(&["DEL", "k"]);
+        let mut is_restored = false;
         for _ in 0..20 {
             events.wait_for_renewals(1).await;
-            is_back |= forgetful.get("k").is_some();
+            is_restored |= flaky_server.get("k").is_some();
         }
-        if !is_back {
+        if !is_restored {
             break;
         }
-        put_back += 1;
-        assert!(put_back < 100, "the key is restored without limit");
+        restores += 1;
+        assert!(restores < 100, "the key is restored without limit");
     }
-    assert!(put_back >= 1, "the key is restored at least once");
+    assert!(restores >= 1, "the key is restored at least once");
     assert!(guard.is_valid(), "a majority still has the key");
 }

@@ -75,10 +75,11 @@ async fn lost_lock_stays_lost(fixture: Fixture) {
 
 async fn loss_wakes_all_waiting_tasks(fixture: Fixture) {
     let guard = Arc::new(fixture.manager().lock("k").ttl(secs(1)).await.unwrap());
-    let listen = |guard: Arc<redlatch::LockGuard>| async move { guard.lost().await };
-    let listeners: Vec<_> = (0..20).map(|_| tokio::spawn(listen(Arc::clone(&guard)))).collect();
-    for listener in listeners {
-        assert_eq!(with_timeout(listener).await.unwrap(), LossReason::Expired);
+    let wait_for_loss = |guard: Arc<redlatch::LockGuard>| async move { guard.lost().await };
+    let waiters: Vec<_> =
+        (0..20).map(|_| tokio::spawn(wait_for_loss(Arc::clone(&guard)))).collect();
+    for waiter in waiters {
+        assert_eq!(with_timeout(waiter).await.unwrap(), LossReason::Expired);
     }
 }
 
@@ -165,7 +166,7 @@ async fn reply_after_loss_does_not_revive_lock(fixture: Fixture) {
     // The slowest connection must be established before its replies are held back.
     fixture.wait_until_set("k").await;
     proxies.iter().for_each(Proxy::hold_replies);
-    let answer_late = async {
+    let reply_late = async {
         eventually("every server has extended the key", async || {
             fixture.pttl_exceeds("k", secs(300))
         })
@@ -173,7 +174,7 @@ async fn reply_after_loss_does_not_revive_lock(fixture: Fixture) {
         assert_eq!(with_timeout(guard.lost()).await, LossReason::Expired);
         proxies.iter().for_each(Proxy::heal);
     };
-    let (extended, ()) = with_timeout(join(guard.extend(secs(600)), answer_late)).await;
+    let (extended, ()) = with_timeout(join(guard.extend(secs(600)), reply_late)).await;
     extended.unwrap_err();
     assert!(!guard.is_valid() && guard.remaining().is_zero());
     assert_eq!(guard.lost().now_or_never(), Some(LossReason::Expired));

@@ -40,17 +40,17 @@ async fn giving_up_valid_guard_signals_released(fixture: Fixture) {
 
 async fn dropped_guard_wakes_all_loss_clones(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
-    let waiting = spawned(&guard.loss()).await;
+    let waiting = spawn_waiters(&guard.loss()).await;
     drop(guard);
-    all_tell(waiting, LossReason::Released).await;
+    assert_all_return(waiting, LossReason::Released).await;
 }
 
 async fn deleted_key_wakes_all_loss_clones(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
-    let waiting = spawned(&guard.loss()).await;
+    let waiting = spawn_waiters(&guard.loss()).await;
     fixture.delete("k", guard.owner_token()).await;
     guard.extend(secs(600)).await.unwrap_err();
-    all_tell(waiting, LossReason::Taken).await;
+    assert_all_return(waiting, LossReason::Taken).await;
 }
 
 async fn loss_keeps_first_reason(fixture: Fixture) {
@@ -62,9 +62,9 @@ async fn loss_keeps_first_reason(fixture: Fixture) {
     drop(guard);
     assert_eq!(loss.reason(), Some(LossReason::Expired));
     let guard = manager.lock("b").ttl(millis(300)).await.unwrap();
-    let (loss, until) = (guard.loss(), guard.valid_until());
+    let (loss, deadline) = (guard.loss(), guard.valid_until());
     drop(guard);
-    tokio::time::sleep_until(until + millis(5)).await;
+    tokio::time::sleep_until(deadline + millis(5)).await;
     assert_eq!(loss.reason(), Some(LossReason::Released), "not expired");
     manager.close().await;
     assert_eq!(loss.now_or_never(), Some(LossReason::Released));
@@ -73,10 +73,10 @@ async fn loss_keeps_first_reason(fixture: Fixture) {
 async fn closing_manager_signals_closed(fixture: Fixture) {
     let manager = fixture.builder().release_timeout(millis(50)).build().unwrap();
     let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
-    let waiting = spawned(&guard.loss()).await;
+    let waiting = spawn_waiters(&guard.loss()).await;
     let loss = guard.loss();
     with_timeout(manager.close()).await;
-    all_tell(waiting, LossReason::Closed).await;
+    assert_all_return(waiting, LossReason::Closed).await;
     drop(guard);
     assert_eq!(loss.reason(), Some(LossReason::Closed));
 }
@@ -115,12 +115,12 @@ async fn awaiting_loss_spawns_no_task(fixture: Fixture) {
 #[tokio::test(start_paused = true)]
 async fn loss_fires_within_one_millisecond_of_deadline() {
     let guard = LockManager::in_memory().lock("k").ttl(secs(10)).await.unwrap();
-    let (until, loss) = (guard.valid_until(), guard.loss());
+    let (deadline, loss) = (guard.valid_until(), guard.loss());
     let worker = tokio::spawn(async move { (loss.await, Instant::now()) });
     tokio::time::sleep(secs(5)).await;
     guard.extend(secs(20)).await.unwrap();
     let moved = guard.valid_until();
-    assert!(moved > until && guard.loss().reason().is_none());
+    assert!(moved > deadline && guard.loss().reason().is_none());
     let (reason, at) = with_timeout(worker).await.unwrap();
     assert_eq!(reason, LossReason::Expired);
     assert!(at >= moved && at <= moved + Duration::from_millis(1), "{at:?}, not {moved:?}");
@@ -133,21 +133,21 @@ async fn giving_up_guard_wakes_loss_immediately() {
     let ends: [fn(LockGuard); 3] = [drop, LockGuard::forget, |guard| drop(guard.into_ticket())];
     for (n, end) in ends.into_iter().enumerate() {
         let guard = manager.lock(n.to_string()).ttl(secs(600)).await.unwrap();
-        let (waiting, start) = (spawned(&guard.loss()).await, Instant::now());
+        let (waiting, start) = (spawn_waiters(&guard.loss()).await, Instant::now());
         end(guard);
-        all_tell(waiting, LossReason::Released).await;
+        assert_all_return(waiting, LossReason::Released).await;
         assert_eq!(start.elapsed(), Duration::ZERO, "{n}");
     }
 }
 
 /// Spawns tasks that each await a clone of `loss`, and yields so that all of them are polled.
-async fn spawned(loss: &Loss) -> Vec<tokio::task::JoinHandle<LossReason>> {
+async fn spawn_waiters(loss: &Loss) -> Vec<tokio::task::JoinHandle<LossReason>> {
     let tasks = (0..20).map(|_| tokio::spawn(loss.clone())).collect();
     tokio::task::yield_now().await;
     tasks
 }
 
-async fn all_tell(tasks: Vec<tokio::task::JoinHandle<LossReason>>, reason: LossReason) {
+async fn assert_all_return(tasks: Vec<tokio::task::JoinHandle<LossReason>>, reason: LossReason) {
     for task in tasks {
         assert_eq!(with_timeout(task).await.unwrap(), reason);
     }
@@ -165,14 +165,14 @@ async fn dropping_set_after_loss_keeps_taken_reason(fixture: Fixture) {
 
 async fn set_loss_fires_on_first_lost_lock(fixture: Fixture) {
     let set = fixture.manager().lock_all(["a", "b"]).ttl(secs(600)).acquire().await.unwrap();
-    let waiting = spawned(&set.loss()).await;
+    let waiting = spawn_waiters(&set.loss()).await;
     let loss = set.loss();
     assert_eq!(loss.reason(), None);
     let mut guards = set.into_guards();
     let (b, a) = (guards.pop().unwrap(), guards.pop().unwrap());
     fixture.delete("b", b.owner_token()).await;
     b.extend(secs(600)).await.unwrap_err();
-    all_tell(waiting, LossReason::Taken).await;
+    assert_all_return(waiting, LossReason::Taken).await;
     assert_eq!(loss.reason(), Some(LossReason::Taken));
     drop(a);
     assert_eq!(loss.reason(), Some(LossReason::Taken), "the first reason is kept");

@@ -68,9 +68,9 @@ fn lock_is_renewed_while_holder_thread_is_busy(fixture: Fixture) {
     let manager = fixture.manager();
     let guard = manager.lock("k").ttl(secs(20)).auto_renew_every(millis(50)).blocking_acquire();
     let guard = guard.unwrap();
-    let (first, began) = (guard.valid_until(), Instant::now());
+    let (first, started) = (guard.valid_until(), Instant::now());
     while guard.valid_until() < first + millis(150) {
-        assert!(began.elapsed() < secs(30), "the lock was not renewed");
+        assert!(started.elapsed() < secs(30), "the lock was not renewed");
         sleep(millis(5));
     }
     guard.blocking_release().unwrap();
@@ -145,10 +145,10 @@ fn manager_serves_both_threads_and_tasks(fixture: Fixture) {
     let (manager, runtime) = (fixture.manager(), threaded());
     runtime.block_on(async {
         let guard = with_timeout(manager.lock("k").ttl(secs(600)).acquire()).await.unwrap();
-        let waits = manager.lock("k").ttl(secs(600));
-        let waits = spawn_blocking(move || waits.blocking_acquire());
+        let waiter = manager.lock("k").ttl(secs(600));
+        let waiter = spawn_blocking(move || waiter.blocking_acquire());
         guard.release().await.unwrap();
-        drop(with_timeout(waits).await.unwrap().unwrap());
+        drop(with_timeout(waiter).await.unwrap().unwrap());
         // The drop has already queued its release, so the next acquire cannot overtake it.
         let request = manager.lock("k").ttl(secs(600));
         let held = tokio::spawn(async { block_in_place(|| request.blocking_acquire()) });
@@ -161,14 +161,14 @@ fn manager_serves_both_threads_and_tasks(fixture: Fixture) {
 /// Covers both runtime flavors, and both spawned tasks and the future passed to `block_on`.
 fn blocking_call_in_async_task_returns_config_error(fixture: Fixture) {
     let manager = fixture.manager();
-    let refused = |manager: &LockManager| {
+    let assert_rejected = |manager: &LockManager| {
         let error = manager.lock("k").blocking_acquire().unwrap_err();
         assert!(error.is_config() && error.to_string().contains("await `acquire`"), "{error}");
     };
     for runtime in [runtime(), threaded()] {
-        runtime.block_on(async { refused(&manager) });
+        runtime.block_on(async { assert_rejected(&manager) });
         let manager = manager.clone();
-        runtime.block_on(runtime.spawn(async move { refused(&manager) })).unwrap();
+        runtime.block_on(runtime.spawn(async move { assert_rejected(&manager) })).unwrap();
     }
     let runtime = runtime();
     let guard = runtime.block_on(manager.lock("k").ttl(secs(600)).acquire()).unwrap();
@@ -219,10 +219,10 @@ fn blocking_try_acquire_succeeds_after_drop_with_running_runtime() {
     let (fixture, runtime) = (Fixture::with_servers(1), threaded());
     let manager = fixture.manager();
     drop(runtime.block_on(manager.lock("first").acquire()).unwrap());
-    let turns = spawn(move || {
+    let worker = spawn(move || {
         for _ in 0..300 {
             drop(manager.lock("k").ttl(secs(600)).blocking_try_acquire().unwrap());
         }
     });
-    turns.join().unwrap();
+    worker.join().unwrap();
 }

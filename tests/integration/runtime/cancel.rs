@@ -53,7 +53,7 @@ async fn acquire_dropped_at_every_await_leaves_nothing(fixture: Fixture) {
     let manager = fixture.manager();
     at_every_await(async |key, polls| poll_times(polls, request(&manager, key).acquire()).await)
         .await;
-    nothing_is_left(&fixture).await;
+    assert_no_locks_left(&fixture).await;
 }
 
 async fn try_acquire_dropped_at_every_await_leaves_nothing(fixture: Fixture) {
@@ -62,7 +62,7 @@ async fn try_acquire_dropped_at_every_await_leaves_nothing(fixture: Fixture) {
         poll_times(polls, request(&manager, key).try_acquire()).await
     })
     .await;
-    nothing_is_left(&fixture).await;
+    assert_no_locks_left(&fixture).await;
 }
 
 async fn acquire_or_extend_dropped_at_every_await_leaves_nothing(fixture: Fixture) {
@@ -73,7 +73,7 @@ async fn acquire_or_extend_dropped_at_every_await_leaves_nothing(fixture: Fixtur
         poll_times(polls, request.acquire_or_extend()).await
     })
     .await;
-    nothing_is_left(&fixture).await;
+    assert_no_locks_left(&fixture).await;
 }
 
 async fn run_dropped_at_every_await_leaves_nothing(fixture: Fixture) {
@@ -87,7 +87,7 @@ async fn run_dropped_at_every_await_leaves_nothing(fixture: Fixture) {
         poll_times(polls, request(&manager, key).run(work)).await
     })
     .await;
-    nothing_is_left(&fixture).await;
+    assert_no_locks_left(&fixture).await;
 }
 
 async fn extend_dropped_at_every_await_leaves_nothing(fixture: Fixture) {
@@ -100,7 +100,7 @@ async fn extend_dropped_at_every_await_leaves_nothing(fixture: Fixture) {
         output
     })
     .await;
-    nothing_is_left(&fixture).await;
+    assert_no_locks_left(&fixture).await;
 }
 
 async fn release_dropped_at_every_await_leaves_nothing(fixture: Fixture) {
@@ -110,7 +110,7 @@ async fn release_dropped_at_every_await_leaves_nothing(fixture: Fixture) {
         poll_times(polls, guard.release()).await
     })
     .await;
-    nothing_is_left(&fixture).await;
+    assert_no_locks_left(&fixture).await;
 }
 
 async fn waiting_acquire_dropped_at_every_await_leaves_nothing(fixture: Fixture) {
@@ -124,7 +124,7 @@ async fn waiting_acquire_dropped_at_every_await_leaves_nothing(fixture: Fixture)
         };
         with_timeout(futures_util::future::join(wait, release)).await;
     }
-    nothing_is_left(&fixture).await;
+    assert_no_locks_left(&fixture).await;
 }
 
 async fn dropped_waiter_does_not_affect_holder(fixture: Fixture) {
@@ -155,7 +155,7 @@ async fn dropped_waiter_lets_next_waiter_acquire(fixture: Fixture) {
         drop(first);
         with_timeout(second).await.unwrap().unwrap().release().await.unwrap();
     }
-    nothing_is_left(&fixture).await;
+    assert_no_locks_left(&fixture).await;
 }
 
 async fn acquire_dropped_after_any_delay_leaves_nothing(fixture: Fixture) {
@@ -166,17 +166,17 @@ async fn acquire_dropped_after_any_delay_leaves_nothing(fixture: Fixture) {
         drop_after(delay, request(&manager, key).acquire()).await;
     }
     drop(_warm);
-    nothing_is_left(&fixture).await;
+    assert_no_locks_left(&fixture).await;
 }
 
 async fn acquire_cancelled_by_tokio_timeout_leaves_nothing(fixture: Fixture) {
     let (manager, mut rng) = (fixture.manager(), Rng::new(6));
     for key in 1..50 {
-        let patience = rng.duration(millis(3));
-        let acquire = tokio::time::timeout(patience, request(&manager, key % 5).acquire());
+        let timeout = rng.duration(millis(3));
+        let acquire = tokio::time::timeout(timeout, request(&manager, key % 5).acquire());
         drop(acquire.await);
     }
-    nothing_is_left(&fixture).await;
+    assert_no_locks_left(&fixture).await;
 }
 
 async fn acquire_dropped_while_server_is_paused_leaves_nothing(fixture: Fixture) {
@@ -188,7 +188,7 @@ async fn acquire_dropped_while_server_is_paused_leaves_nothing(fixture: Fixture)
         drop(tokio::time::timeout(millis(1), poll_times(key % 6, acquire)).await);
     }
     fixture.servers()[0].resume();
-    nothing_is_left(&fixture).await;
+    assert_no_locks_left(&fixture).await;
 }
 
 async fn release_dropped_while_server_is_paused_leaves_nothing(fixture: Fixture) {
@@ -202,7 +202,7 @@ async fn release_dropped_while_server_is_paused_leaves_nothing(fixture: Fixture)
         drop(tokio::time::timeout(millis(1), poll_times(polls % 5, guard.release())).await);
     }
     fixture.servers()[0].resume();
-    nothing_is_left(&fixture).await;
+    assert_no_locks_left(&fixture).await;
 }
 
 async fn run_dropped_while_server_is_paused_leaves_nothing(fixture: Fixture) {
@@ -215,7 +215,7 @@ async fn run_dropped_while_server_is_paused_leaves_nothing(fixture: Fixture) {
         drop(tokio::time::timeout(millis(50), run).await);
         fixture.servers()[0].resume();
     }
-    nothing_is_left(&fixture).await;
+    assert_no_locks_left(&fixture).await;
 }
 
 async fn acquire_dropped_before_delayed_reply_leaves_nothing(fixture: Fixture) {
@@ -227,7 +227,7 @@ async fn acquire_dropped_before_delayed_reply_leaves_nothing(fixture: Fixture) {
         drop_after(delay, request(&manager, key).acquire()).await;
     }
     proxies.iter().for_each(Proxy::heal);
-    nothing_is_left(&fixture).await;
+    assert_no_locks_left(&fixture).await;
 }
 
 async fn acquire_with_lost_reply_leaves_nothing(fixture: Fixture) {
@@ -237,7 +237,7 @@ async fn acquire_with_lost_reply_leaves_nothing(fixture: Fixture) {
     let error = with_timeout(request(&manager, 1).try_acquire()).await.unwrap_err();
     assert!(error.is_unavailable(), "{error:?}");
     proxies.iter().for_each(Proxy::heal);
-    nothing_is_left(&fixture).await;
+    assert_no_locks_left(&fixture).await;
 }
 
 async fn acquire_interrupted_by_disconnect_leaves_nothing(fixture: Fixture) {
@@ -246,17 +246,17 @@ async fn acquire_interrupted_by_disconnect_leaves_nothing(fixture: Fixture) {
     let mut rng = Rng::new(8);
     for key in 0..40 {
         let delay = rng.duration(millis(8));
-        let cut = async {
+        let disconnect = async {
             spin(delay).await;
             let chosen = usize::try_from(rng.next() % 7).unwrap() % proxies.len();
             proxies[chosen].disconnect_all();
         };
         let (acquired, ()) =
-            futures_util::future::join(request(&manager, key).try_acquire(), cut).await;
+            futures_util::future::join(request(&manager, key).try_acquire(), disconnect).await;
         drop(acquired);
     }
     proxies.iter().for_each(Proxy::heal);
-    nothing_is_left(&fixture).await;
+    assert_no_locks_left(&fixture).await;
 }
 
 async fn acquire_failed_by_node_timeout_leaves_nothing(fixture: Fixture) {
@@ -268,7 +268,7 @@ async fn acquire_failed_by_node_timeout_leaves_nothing(fixture: Fixture) {
         assert!(error.is_unavailable(), "{error:?}");
     }
     fixture.servers().iter().for_each(Server::resume);
-    nothing_is_left(&fixture).await;
+    assert_no_locks_left(&fixture).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -281,7 +281,7 @@ async fn acquire_dropped_on_another_thread_leaves_nothing() {
         task.abort();
         drop(task.await);
     }
-    nothing_is_left(&fixture).await;
+    assert_no_locks_left(&fixture).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -289,17 +289,17 @@ async fn futures_dropped_on_another_thread_leave_nothing_on_one_server() {
     let fixture = Fixture::with_servers(1);
     let (manager, mut rng) = (fixture.manager(), Rng::new(10));
     for key in 0..200 {
-        let cycle = whole_life(manager.clone(), key % 20);
+        let cycle = lock_lifecycle(manager.clone(), key % 20);
         let task = tokio::spawn(cycle);
         spin(rng.duration(millis(2))).await;
         task.abort();
         drop(task.await);
     }
-    nothing_is_left(&fixture).await;
+    assert_no_locks_left(&fixture).await;
 }
 
 /// Acquires, extends and releases a lock in one future.
-async fn whole_life(manager: LockManager, key: u32) -> Result<()> {
+async fn lock_lifecycle(manager: LockManager, key: u32) -> Result<()> {
     let guard = request(&manager, key).auto_renew_every(millis(1)).await?;
     guard.extend(secs(700)).await?;
     guard.release().await
@@ -326,12 +326,12 @@ fn proxied(fixture: &Fixture, node_timeout: Duration) -> (Vec<Proxy>, LockManage
     (proxies, manager)
 }
 
-async fn nothing_is_left(fixture: &Fixture) {
+async fn assert_no_locks_left(fixture: &Fixture) {
     eventually("no node holds a lock key", async || fixture.lock_keys().is_empty()).await;
-    let watcher = fixture.manager();
+    let inspector = fixture.manager();
     for key in 0..200 {
         let key = key.to_string();
-        eventually("the key is free", async || !watcher.inspect(&key).await.unwrap().is_held())
+        eventually("the key is free", async || !inspector.inspect(&key).await.unwrap().is_held())
             .await;
     }
 }

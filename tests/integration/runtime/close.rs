@@ -39,7 +39,7 @@ on_servers!(
 );
 
 /// Returns a manager with a short `release_timeout`, which limits how long `close` waits.
-fn hasty(fixture: &Fixture) -> LockManager {
+fn short_timeout_manager(fixture: &Fixture) -> LockManager {
     let builder = fixture.builder().release_timeout(millis(200));
     builder.build().unwrap()
 }
@@ -106,7 +106,7 @@ async fn close_completes_releases_of_dropped_guards(fixture: Fixture) {
 }
 
 async fn close_keeps_key_of_live_guard(fixture: Fixture) {
-    let manager = hasty(&fixture);
+    let manager = short_timeout_manager(&fixture);
     let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
     with_timeout(manager.close()).await;
     let holder = fixture.holder("k").await;
@@ -114,7 +114,7 @@ async fn close_keeps_key_of_live_guard(fixture: Fixture) {
 }
 
 async fn close_counts_live_guards(fixture: Fixture) {
-    let manager = hasty(&fixture);
+    let manager = short_timeout_manager(&fixture);
     let _a = manager.lock("a").ttl(secs(600)).await.unwrap();
     let _b = manager.lock("b").ttl(secs(600)).await.unwrap();
     assert_eq!(with_timeout(manager.close()).await, 2);
@@ -136,7 +136,7 @@ async fn close_waits_until_live_guards_are_dropped(fixture: Fixture) {
 }
 
 async fn live_guard_can_be_released_after_close(fixture: Fixture) {
-    let manager = hasty(&fixture);
+    let manager = short_timeout_manager(&fixture);
     let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
     with_timeout(manager.close()).await;
     with_timeout(guard.release()).await.unwrap();
@@ -144,7 +144,7 @@ async fn live_guard_can_be_released_after_close(fixture: Fixture) {
 }
 
 async fn live_guard_dropped_after_close_is_released(fixture: Fixture) {
-    let manager = hasty(&fixture);
+    let manager = short_timeout_manager(&fixture);
     let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
     with_timeout(manager.close()).await;
     drop(guard);
@@ -152,7 +152,7 @@ async fn live_guard_dropped_after_close_is_released(fixture: Fixture) {
 }
 
 async fn live_guard_cannot_be_extended_after_close(fixture: Fixture) {
-    let manager = hasty(&fixture);
+    let manager = short_timeout_manager(&fixture);
     let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
     with_timeout(manager.close()).await;
     for error in
@@ -163,7 +163,7 @@ async fn live_guard_cannot_be_extended_after_close(fixture: Fixture) {
 }
 
 async fn close_marks_live_guard_as_lost(fixture: Fixture) {
-    let manager = hasty(&fixture);
+    let manager = short_timeout_manager(&fixture);
     let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
     let (work, _) =
         with_timeout(join(guard.while_held(std::future::pending::<()>()), manager.close())).await;
@@ -174,7 +174,7 @@ async fn close_marks_live_guard_as_lost(fixture: Fixture) {
 
 async fn close_stops_renewal(fixture: Fixture) {
     let (events, ticks) = (Events::default(), Events::default());
-    let (manager, other) = (hasty(&fixture), fixture.manager());
+    let (manager, other) = (short_timeout_manager(&fixture), fixture.manager());
     let request = manager.lock("k").ttl(secs(600)).on_renewal(events.callback());
     let _guard = request.auto_renew_every(millis(20)).await.unwrap();
     events.wait_for_renewals(1).await;
@@ -221,11 +221,14 @@ async fn close_disconnects_subscriber_connections(fixture: Fixture) {
     let (holder, manager) = (fixture.manager(), fixture.manager());
     let _guard = holder.lock("k").ttl(secs(600)).await.unwrap();
     let waiter = tokio::spawn(manager.lock("k").acquire());
-    eventually("the waiter subscribes", async || listeners(&fixture) == fixture.servers().len())
-        .await;
+    eventually("the waiter subscribes", async || {
+        subscriber_count(&fixture) == fixture.servers().len()
+    })
+    .await;
     assert_eq!(with_timeout(manager.close()).await, 0);
     assert!(matches!(with_timeout(waiter).await.unwrap(), Err(Error::Closed)));
-    at_once("the connections are closed", || listeners(&fixture) == 0).await;
+    eventually_without_timers("the connections are closed", || subscriber_count(&fixture) == 0)
+        .await;
 }
 
 async fn subscriber_connections_close_when_last_manager_handle_drops(fixture: Fixture) {
@@ -233,24 +236,31 @@ async fn subscriber_connections_close_when_last_manager_handle_drops(fixture: Fi
     let _guard = holder.lock("k").ttl(secs(600)).await.unwrap();
     let other = manager.lock("other").ttl(secs(600)).await.unwrap();
     let waiter = tokio::spawn(manager.lock("k").acquire());
-    eventually("the waiter subscribes", async || listeners(&fixture) == fixture.servers().len())
-        .await;
+    eventually("the waiter subscribes", async || {
+        subscriber_count(&fixture) == fixture.servers().len()
+    })
+    .await;
     drop(manager);
     other.release().await.unwrap();
-    assert_eq!(listeners(&fixture), fixture.servers().len(), "the waiter is still subscribed");
+    assert_eq!(
+        subscriber_count(&fixture),
+        fixture.servers().len(),
+        "the waiter is still subscribed"
+    );
     waiter.abort();
     assert!(with_timeout(waiter).await.unwrap_err().is_cancelled());
-    at_once("the connections are closed", || listeners(&fixture) == 0).await;
+    eventually_without_timers("the connections are closed", || subscriber_count(&fixture) == 0)
+        .await;
 }
 
 /// Counts the pub/sub connections on all servers.
-fn listeners(fixture: &Fixture) -> usize {
+fn subscriber_count(fixture: &Fixture) -> usize {
     let list = |server: &Server| server.query::<String>(&["CLIENT", "LIST", "TYPE", "pubsub"]);
     fixture.servers().iter().map(|server| list(server).lines().count()).sum()
 }
 
 /// Waits for `condition` with tokio's clock paused, which proves that no timer is needed to satisfy it.
-async fn at_once(what: &str, mut condition: impl FnMut() -> bool) {
+async fn eventually_without_timers(what: &str, mut condition: impl FnMut() -> bool) {
     tokio::time::pause();
     let start = std::time::Instant::now();
     // A paused clock auto-advances only when the runtime is idle, and this loop keeps the runtime busy.
@@ -262,16 +272,16 @@ async fn at_once(what: &str, mut condition: impl FnMut() -> bool) {
 }
 
 async fn acquire_with_reply_after_close_returns_closed(fixture: Fixture) {
-    let (proxies, manager) = warm(&fixture).await;
+    let (proxies, manager) = connected_manager(&fixture).await;
     let acquire = manager.lock("k").acquire();
     let is_taken = async || fixture.lock_keys().len() == fixture.servers().len();
-    assert_closed(&close_before_the_answer(&proxies, &manager, acquire, is_taken).await);
+    assert_closed(&close_before_reply(&proxies, &manager, acquire, is_taken).await);
     fixture.wait_until_empty("k").await;
 }
 
 /// The ticket remains valid.
 async fn adopt_with_reply_after_close_returns_closed(fixture: Fixture) {
-    let (proxies, manager) = warm(&fixture).await;
+    let (proxies, manager) = connected_manager(&fixture).await;
     let guard = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
     fixture.wait_until_set("k").await;
     let ticket = guard.into_ticket();
@@ -280,24 +290,25 @@ async fn adopt_with_reply_after_close_returns_closed(fixture: Fixture) {
     }
     let is_extended = async || fixture.pttl_exceeds("k", secs(60));
     let adopt = manager.adopt(ticket.clone());
-    assert_closed(&close_before_the_answer(&proxies, &manager, adopt, is_extended).await);
+    assert_closed(&close_before_reply(&proxies, &manager, adopt, is_extended).await);
     let _guard = fixture.manager().adopt(ticket).await.expect("the lock is still held");
 }
 
 /// The existing guard keeps the lock.
 async fn acquire_or_extend_with_reply_after_close_returns_closed(fixture: Fixture) {
     let owner = OwnerToken::new("us").unwrap();
-    let (proxies, manager) = warm(&fixture).await;
-    let guard = held_for_a_minute(&fixture, &owner).await;
-    let (request, is_asked) = (manager.lock("k").owner(owner), async || all_are_asked(&fixture));
+    let (proxies, manager) = connected_manager(&fixture).await;
+    let guard = hold_for_one_minute(&fixture, &owner).await;
+    let (request, has_executed) =
+        (manager.lock("k").owner(owner), async || all_ran_script(&fixture));
     fixture.servers().iter().for_each(Server::reset_calls);
     let join = request.acquire_or_extend();
-    assert_closed(&close_before_the_answer(&proxies, &manager, join, is_asked).await);
+    assert_closed(&close_before_reply(&proxies, &manager, join, has_executed).await);
     guard.extend(secs(700)).await.expect("the lock is still held");
 }
 
 /// Returns a manager that is already connected to every server, each through a proxy.
-async fn warm(fixture: &Fixture) -> (Vec<Proxy>, LockManager) {
+async fn connected_manager(fixture: &Fixture) -> (Vec<Proxy>, LockManager) {
     fixture.preload_scripts().await;
     let (proxies, builder) = fixture.proxied();
     let manager = builder.build().unwrap();
@@ -305,28 +316,28 @@ async fn warm(fixture: &Fixture) -> (Vec<Proxy>, LockManager) {
     (proxies, manager)
 }
 
-async fn held_for_a_minute(fixture: &Fixture, owner: &OwnerToken) -> LockGuard {
+async fn hold_for_one_minute(fixture: &Fixture, owner: &OwnerToken) -> LockGuard {
     let request = fixture.manager().lock("k").owner(owner.clone());
     let guard = request.ttl(secs(60)).await.unwrap();
     fixture.wait_until_set("k").await;
     guard
 }
 
-fn all_are_asked(fixture: &Fixture) -> bool {
+fn all_ran_script(fixture: &Fixture) -> bool {
     fixture.servers().iter().all(|server| server.script_calls() > 0)
 }
 
 /// Closes the manager while the proxies hold back the replies that `work` is waiting for. `has_executed` must return
 /// true once the servers have run the commands of `work`.
-async fn close_before_the_answer(
+async fn close_before_reply(
     proxies: &[Proxy],
     manager: &LockManager,
     work: impl Future<Output = Result<LockGuard>>,
-    is_asked: impl AsyncFnMut() -> bool,
+    has_executed: impl AsyncFnMut() -> bool,
 ) -> Result<LockGuard> {
     proxies.iter().for_each(Proxy::hold_replies);
     let close = async {
-        eventually("the servers run the command", is_asked).await;
+        eventually("the servers run the command", has_executed).await;
         // `join` polls `close` first, so the manager is closed before the proxies forward the replies.
         let heal = async { proxies.iter().for_each(Proxy::heal) };
         join(manager.close(), heal).await.0

@@ -29,7 +29,7 @@ everywhere_outside!(
 fn lock_is_renewed_while_caller_runtime_is_idle(fixture: Fixture) {
     let (manager, runtime) = (dedicated(&fixture), runtime());
     let guard = runtime.block_on(renewed(&manager, "k").acquire()).unwrap();
-    blocks_until_renewed(|| guard.valid_until());
+    block_until_renewed(|| guard.valid_until());
     assert!(guard.is_valid());
     runtime.block_on(guard.release()).expect("the lock is still held");
 }
@@ -49,7 +49,7 @@ fn lock_is_renewed_while_every_worker_is_blocked(fixture: Fixture) {
         runtime.spawn(async move {
             let guard = request.acquire().await.unwrap();
             blocked.wait();
-            blocks_until_renewed(|| guard.valid_until());
+            block_until_renewed(|| guard.valid_until());
             blocked.wait();
             guard.is_valid()
         })
@@ -64,13 +64,13 @@ fn renewal_without_dedicated_runtime_needs_only_one_free_worker(fixture: Fixture
     let (manager, runtime) = (fixture.manager(), threaded());
     let blocked = runtime.spawn(with_timeout(async move {
         let guard = renewed(&manager, "a").acquire().await.unwrap();
-        blocks_until_renewed(|| guard.valid_until());
+        block_until_renewed(|| guard.valid_until());
         let any = manager.lock_any(["b"]).ttl(TTL).auto_renew_every(INTERVAL);
         let any = any.acquire().await.unwrap();
-        blocks_until_renewed(|| any.valid_until());
+        block_until_renewed(|| any.valid_until());
         let set = manager.lock_all(["c", "d"]).ttl(TTL).auto_renew_every(INTERVAL);
         let set = set.acquire().await.unwrap();
-        blocks_until_renewed(|| set.valid_until());
+        block_until_renewed(|| set.valid_until());
     }));
     // Tokio leaves an idle worker parked even if the blocked worker was the last to poll sockets and timers. A library
     // cannot prevent that, and the `auto_renew` docs warn about it. Any other task wakes the idle worker, which then
@@ -84,7 +84,7 @@ fn renewal_without_dedicated_runtime_needs_only_one_free_worker(fixture: Fixture
 
 fn run_keeps_lock_while_work_blocks(fixture: Fixture) {
     let run = renewed(&dedicated(&fixture), "k").run(async |guard| {
-        blocks_until_renewed(|| guard.valid_until());
+        block_until_renewed(|| guard.valid_until());
         42
     });
     assert_eq!(runtime().block_on(run).unwrap(), 42);
@@ -94,7 +94,7 @@ fn lock_set_is_renewed_while_caller_runtime_is_idle(fixture: Fixture) {
     let (manager, runtime) = (dedicated(&fixture), runtime());
     let set = manager.lock_all(["a", "b"]).ttl(TTL).auto_renew_every(INTERVAL).acquire();
     let set = runtime.block_on(set).unwrap();
-    blocks_until_renewed(|| set.valid_until());
+    block_until_renewed(|| set.valid_until());
     drop(set);
     runtime.block_on(async {
         fixture.wait_until_empty("a").await;
@@ -132,7 +132,7 @@ fn guard_outlives_manager(fixture: Fixture) {
     let guard = runtime.block_on(request.auto_renew_every(millis(5)).acquire()).unwrap();
     drop(manager);
     let renewals = events.renewals();
-    blocks_until("the lock is renewed", || events.renewals() > renewals + 3);
+    block_until("the lock is renewed", || events.renewals() > renewals + 3);
     runtime.block_on(guard.release()).expect("the lock is still held");
 }
 
@@ -186,7 +186,7 @@ fn loss_is_reported_while_server_is_paused() {
     let request = manager.lock("k").ttl(secs(1)).auto_renew().on_renewal(events.callback());
     let guard = runtime().block_on(request.acquire()).unwrap();
     fixture.servers()[0].pause();
-    blocks_until("the loss is reported", || events.losses() == [LossReason::Expired]);
+    block_until("the loss is reported", || events.losses() == [LossReason::Expired]);
     assert!(!guard.is_valid());
     fixture.servers()[0].resume();
 }
@@ -195,9 +195,9 @@ fn loss_is_reported_while_server_is_paused() {
 #[cfg(target_os = "linux")]
 #[test]
 fn each_manager_starts_one_thread_and_stops_it() {
-    let mut alone = std::process::Command::new(std::env::current_exe().unwrap());
-    alone.args(["--exact", "runtime::dedicated::count_threads_in_child_process", "--ignored"]);
-    assert!(alone.status().unwrap().success());
+    let mut child = std::process::Command::new(std::env::current_exe().unwrap());
+    child.args(["--exact", "runtime::dedicated::count_threads_in_child_process", "--ignored"]);
+    assert!(child.status().unwrap().success());
 }
 
 /// Each new manager starts one thread, which exits once the manager and all its guards are dropped.
@@ -216,7 +216,7 @@ fn count_threads_in_child_process() {
         drop(manager);
         assert_eq!(threads(), 1, "live guards keep the thread running");
         drop(guards);
-        blocks_until("the thread ends", || threads() == 0);
+        block_until("the thread ends", || threads() == 0);
         assert!(fixture.lock_keys().is_empty(), "the thread releases every lock before it exits");
     }
 }
@@ -245,9 +245,9 @@ fn renewed(manager: &LockManager, key: &str) -> LockRequest {
 }
 
 /// Blocks the thread until renewals have advanced the deadline by more than three intervals.
-fn blocks_until_renewed(valid_until: impl Fn() -> Instant) {
+fn block_until_renewed(valid_until: impl Fn() -> Instant) {
     let first = valid_until();
-    blocks_until("the lock is renewed", || valid_until() > first + 3 * INTERVAL);
+    block_until("the lock is renewed", || valid_until() > first + 3 * INTERVAL);
 }
 
 const TTL: Duration = secs(20);
@@ -258,7 +258,7 @@ async fn locked(manager: &LockManager) -> LockGuard {
 }
 
 /// Blocks the thread until `condition` is true.
-fn blocks_until(what: &str, condition: impl Fn() -> bool) {
+fn block_until(what: &str, condition: impl Fn() -> bool) {
     let start = std::time::Instant::now();
     while !condition() {
         assert!(start.elapsed() < MAX_WAIT, "timed out waiting until {what}");

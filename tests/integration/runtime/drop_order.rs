@@ -49,21 +49,21 @@ mod on_many_threads {
     }
 }
 
-async fn taken_at_once(manager: &LockManager, key: &str) -> LockGuard {
+async fn acquire_without_waiting(manager: &LockManager, key: &str) -> LockGuard {
     manager.lock(key).ttl(secs(600)).try_acquire().await.unwrap()
 }
 
 async fn try_acquire_succeeds_after_drop(fixture: Fixture) {
     let manager = fixture.manager();
     for _ in 0..10_000 {
-        drop(taken_at_once(&manager, "k").await);
+        drop(acquire_without_waiting(&manager, "k").await);
     }
 }
 
 async fn try_acquire_succeeds_after_drop_on_blocking_thread(fixture: Fixture) {
     let manager = fixture.manager();
     for _ in 0..1_000 {
-        let guard = taken_at_once(&manager, "k").await;
+        let guard = acquire_without_waiting(&manager, "k").await;
         tokio::task::spawn_blocking(move || drop(guard)).await.unwrap();
     }
 }
@@ -71,7 +71,7 @@ async fn try_acquire_succeeds_after_drop_on_blocking_thread(fixture: Fixture) {
 async fn try_acquire_succeeds_after_drop_in_other_task(fixture: Fixture) {
     let manager = fixture.manager();
     for _ in 0..1_000 {
-        let guard = taken_at_once(&manager, "k").await;
+        let guard = acquire_without_waiting(&manager, "k").await;
         tokio::spawn(async move { drop(guard) }).await.unwrap();
     }
 }
@@ -80,7 +80,7 @@ async fn try_acquire_succeeds_after_dropping_hundred_guards(fixture: Fixture) {
     let manager = fixture.manager();
     let keys: Vec<_> = (0..100).map(|number| format!("k{number}")).collect();
     for _ in 0..10 {
-        drop(join_all(keys.iter().map(|key| taken_at_once(&manager, key))).await);
+        drop(join_all(keys.iter().map(|key| acquire_without_waiting(&manager, key))).await);
     }
 }
 
@@ -89,7 +89,7 @@ async fn try_acquire_succeeds_after_dropping_lock_set(fixture: Fixture) {
     for _ in 0..100 {
         let set = manager.lock_all(["a", "b", "c"]).ttl(secs(600)).try_acquire().await.unwrap();
         drop(set);
-        drop(taken_at_once(&manager, "c").await);
+        drop(acquire_without_waiting(&manager, "c").await);
     }
 }
 
@@ -109,32 +109,32 @@ async fn cancelled_acquire_does_not_block_next_acquire(fixture: Fixture) {
     for polls in 1..20 {
         let acquire = manager.lock("k").ttl(secs(600)).try_acquire();
         poll_times(polls, acquire).await;
-        drop(taken_at_once(&manager, "k").await);
+        drop(acquire_without_waiting(&manager, "k").await);
     }
 }
 
 async fn try_acquire_succeeds_after_first_drop_with_empty_script_cache(fixture: Fixture) {
     for _ in 0..20 {
         let manager = fixture.manager();
-        let guard = taken_at_once(&manager, "k").await;
+        let guard = acquire_without_waiting(&manager, "k").await;
         for server in fixture.servers() {
             server.command(&["SCRIPT", "FLUSH"]);
         }
         drop(guard);
-        drop(taken_at_once(&manager, "k").await);
+        drop(acquire_without_waiting(&manager, "k").await);
     }
 }
 
 async fn drop_sends_as_many_scripts_as_release(fixture: Fixture) {
     let manager = fixture.manager();
-    let first = taken_at_once(&manager, "k").await;
+    let first = acquire_without_waiting(&manager, "k").await;
     // A slow server may not have set the key yet, and would pass `wait_until_deleted` too early.
     fixture.wait_until_set("k").await;
     drop(first);
     fixture.wait_until_deleted("k").await;
     fixture.servers().iter().for_each(Server::reset_calls);
     for _ in 0..100 {
-        drop(taken_at_once(&manager, "k").await);
+        drop(acquire_without_waiting(&manager, "k").await);
     }
     eventually("every server has run all scripts", async || {
         fixture.servers().iter().all(|server| server.script_calls() >= 200)
@@ -149,8 +149,8 @@ async fn drop_sends_as_many_scripts_as_release(fixture: Fixture) {
 async fn try_acquire_succeeds_after_drop_with_dedicated_runtime(fixture: Fixture) {
     let manager = fixture.builder().dedicated_runtime().build().unwrap();
     for _ in 0..1_000 {
-        let guard = taken_at_once(&manager, "k").await;
+        let guard = acquire_without_waiting(&manager, "k").await;
         std::thread::spawn(move || drop(guard)).join().unwrap();
-        drop(taken_at_once(&manager, "k").await);
+        drop(acquire_without_waiting(&manager, "k").await);
     }
 }

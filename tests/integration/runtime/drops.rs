@@ -140,13 +140,13 @@ async fn extended_guard_dropped_during_outage_is_released_after_original_ttl(fix
     let (proxies, builder) = fixture.proxied();
     let manager = builder.node_timeout(millis(100)).build().unwrap();
     let guard = manager.lock("k").ttl(secs(2)).await.unwrap();
-    let first_end = guard.valid_until() + secs(1);
+    let original_expiry = guard.valid_until() + secs(1);
     guard.extend(secs(600)).await.unwrap();
     // A server that has not been sent the acquire yet would get no release.
     fixture.wait_until_set("k").await;
     proxies.iter().for_each(Proxy::drop_requests);
     drop(guard);
-    sleep_until(first_end).await;
+    sleep_until(original_expiry).await;
     for proxy in &proxies {
         let tries = proxy.dropped_requests();
         eventually("the release is retried", async || proxy.dropped_requests() > tries + 1).await;

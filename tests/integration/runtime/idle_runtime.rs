@@ -13,17 +13,17 @@ fn runtime() -> Runtime {
 }
 
 /// Returns a manager, and the idle runtime that owns its connection.
-fn at_rest(fixture: &Fixture) -> (LockManager, Runtime) {
+fn manager_on_idle_runtime(fixture: &Fixture) -> (LockManager, Runtime) {
     let manager = fixture.builder().node_timeout(millis(200)).build().unwrap();
-    let rests = runtime();
-    rests.block_on(async { manager.lock("first").await.unwrap().release().await.unwrap() });
-    (manager, rests)
+    let idle = runtime();
+    idle.block_on(async { manager.lock("first").await.unwrap().release().await.unwrap() });
+    (manager, idle)
 }
 
 #[test]
 fn staggered_calls_from_other_runtimes_all_complete() {
     let fixture = Fixture::with_servers(1);
-    let (manager, _rests) = at_rest(&fixture);
+    let (manager, _idle) = manager_on_idle_runtime(&fixture);
     let call = |n: u64| {
         let manager = manager.clone();
         thread::spawn(move || {
@@ -42,8 +42,8 @@ fn staggered_calls_from_other_runtimes_all_complete() {
 #[test]
 fn lock_acquired_on_idle_runtime_is_released_on_plain_thread() {
     let fixture = Fixture::with_servers(1);
-    let (manager, rests) = at_rest(&fixture);
-    let guard = rests.block_on(manager.lock("k").acquire()).unwrap();
+    let (manager, idle) = manager_on_idle_runtime(&fixture);
+    let guard = idle.block_on(manager.lock("k").acquire()).unwrap();
     thread::spawn(move || guard.blocking_release().unwrap()).join().unwrap();
     assert!(fixture.lock_keys().is_empty());
 }

@@ -45,12 +45,12 @@ everywhere_outside!(
 everywhere!(renewal_continues_after_runtime_of_first_use_shuts_down);
 
 static IN_MEMORY: LazyLock<LockManager> = LazyLock::new(LockManager::in_memory);
-static ON_A_SERVER: OnceLock<LockManager> = OnceLock::new();
+static ON_SERVER: OnceLock<LockManager> = OnceLock::new();
 
 #[test]
 fn static_manager_works_on_successive_runtimes() {
     for round in 0..5 {
-        runtime().block_on(assert_lives(&IN_MEMORY, &format!("static{round}")));
+        runtime().block_on(assert_lock_lifecycle(&IN_MEMORY, &format!("static{round}")));
     }
 }
 
@@ -58,8 +58,8 @@ fn static_manager_works_on_successive_runtimes() {
 fn static_redis_manager_works_on_successive_runtimes() {
     let fixture = Fixture::with_servers(1);
     for _ in 0..5 {
-        let manager = ON_A_SERVER.get_or_init(|| fixture.manager());
-        runtime().block_on(assert_whole_life(&fixture, manager));
+        let manager = ON_SERVER.get_or_init(|| fixture.manager());
+        runtime().block_on(assert_lifecycle_and_cleanup(&fixture, manager));
     }
     assert!(fixture.lock_keys().is_empty());
 }
@@ -67,7 +67,7 @@ fn static_redis_manager_works_on_successive_runtimes() {
 fn manager_works_on_successive_runtimes(fixture: Fixture) {
     let manager = fixture.manager();
     for _ in 0..5 {
-        runtime().block_on(assert_whole_life(&fixture, &manager));
+        runtime().block_on(assert_lifecycle_and_cleanup(&fixture, &manager));
     }
     runtime().block_on(fixture.wait_until_empty("k"));
 }
@@ -76,7 +76,7 @@ fn manager_works_on_both_runtime_flavors(fixture: Fixture) {
     let manager = fixture.manager();
     for n in 0..4 {
         let runtime = if n % 2 == 0 { threaded() } else { runtime() };
-        runtime.block_on(assert_whole_life(&fixture, &manager));
+        runtime.block_on(assert_lifecycle_and_cleanup(&fixture, &manager));
     }
 }
 
@@ -87,14 +87,14 @@ fn manager_works_on_two_runtimes_concurrently(fixture: Fixture) {
         for _ in 0..2 {
             scope.spawn(|| {
                 start.wait();
-                runtime().block_on(enter_often(&manager, &inside, &entries));
+                runtime().block_on(enter_repeatedly(&manager, &inside, &entries));
             });
         }
     });
     assert_eq!(entries.load(Ordering::SeqCst), 2 * 20);
 }
 
-async fn enter_often(manager: &LockManager, inside: &AtomicBool, entries: &AtomicU32) {
+async fn enter_repeatedly(manager: &LockManager, inside: &AtomicBool, entries: &AtomicU32) {
     for _ in 0..20 {
         // Retries quickly, because the runtime that owns the connection may shut down at any moment.
         let retry = Retry::jittered(millis(0), millis(10));
@@ -119,7 +119,7 @@ fn manager_outlives_runtime_of_first_use(fixture: Fixture) {
         first.shutdown_background();
         with_timeout(guard.extend(secs(900))).await.unwrap();
         with_timeout(guard.release()).await.unwrap();
-        assert_whole_life(&fixture, &manager).await;
+        assert_lifecycle_and_cleanup(&fixture, &manager).await;
     });
 }
 
@@ -255,7 +255,7 @@ fn failed_call_outside_runtime_leaves_manager_usable(fixture: Fixture) {
     let manager = fixture.manager();
     for _ in 0..3 {
         block_on_without_runtime(manager.lock("k").acquire()).unwrap_err();
-        runtime().block_on(assert_whole_life(&fixture, &manager));
+        runtime().block_on(assert_lifecycle_and_cleanup(&fixture, &manager));
     }
     assert_eq!(runtime().block_on(manager.close()), 0);
 }
@@ -274,7 +274,7 @@ fn unpolled_futures_have_no_effect(fixture: Fixture) {
     drop(manager.lock("k").acquire());
     drop(manager.lock("k").run(async |_| ()));
     drop((manager.inspect("k"), manager.ping(), manager.close()));
-    runtime().block_on(assert_whole_life(&fixture, &manager));
+    runtime().block_on(assert_lifecycle_and_cleanup(&fixture, &manager));
 }
 
 /// The unfinished release uses timers of the runtime that shuts down, which must not stop the renewal of other locks.
@@ -326,8 +326,8 @@ fn guards_dropped_after_runtime_shutdown_log_one_warning(fixture: Fixture) {
         // In-memory nodes need no runtime to release a lock.
         let expected = if fixture.servers().is_empty() { 0 } else { round };
         assert_eq!(warnings.len(), expected, "{warnings:?}");
-        let tells = |warning: &Record| warning.fields["message"].contains("close()");
-        assert!(warnings.iter().all(tells), "{warnings:?}");
+        let mentions_close = |warning: &Record| warning.fields["message"].contains("close()");
+        assert!(warnings.iter().all(mentions_close), "{warnings:?}");
         // The next runtime completes the releases.
         runtime().block_on(async {
             manager.lock("other").await.unwrap().release().await.unwrap();
@@ -424,12 +424,12 @@ fn observer_resubscribes_after_subscriber_runtime_shuts_down() {
         assert!(with_timeout(watch.changed()).await.unwrap().is_some());
         first.shutdown_background();
         eventually("the connection is closed", async || channels() == 0).await;
-        let resigns = async {
+        let resign = async {
             eventually("the observer resubscribes", async || channels() == 1).await;
             leader.release().await.unwrap();
         };
-        let (told, ()) = with_timeout(join(watch.changed(), resigns)).await;
-        assert_eq!(told.unwrap(), None);
+        let (change, ()) = with_timeout(join(watch.changed(), resign)).await;
+        assert_eq!(change.unwrap(), None);
     });
 }
 
@@ -439,15 +439,15 @@ fn observer_resubscribes_after_subscriber_runtime_shuts_down() {
 fn finished_runtimes_leak_no_file_descriptors() {
     let manager = LockManager::in_memory();
     let first = threaded();
-    first.block_on(assert_lives(&manager, "k"));
+    first.block_on(assert_lock_lifecycle(&manager, "k"));
     let open = || std::fs::read_dir("/proc/self/fd").unwrap().count();
     let before = open();
     for _ in 0..50 {
-        runtime().block_on(assert_lives(&manager, "k"));
+        runtime().block_on(assert_lock_lifecycle(&manager, "k"));
     }
     // The margin allows for the descriptors that reading the directory needs.
     assert!(open() <= before + 5, "{before} descriptors were open before, and {} are now", open());
-    first.block_on(assert_lives(&manager, "k"));
+    first.block_on(assert_lock_lifecycle(&manager, "k"));
 }
 
 #[test]
@@ -514,7 +514,7 @@ fn runtime_shutdown_while_connecting_leaves_manager_usable() {
             tokio::time::timeout(millis(20), acquire).await.unwrap_err();
         });
         fixture.servers()[0].resume();
-        runtime().block_on(assert_whole_life(&fixture, &manager));
+        runtime().block_on(assert_lifecycle_and_cleanup(&fixture, &manager));
     }
 }
 
@@ -531,7 +531,7 @@ fn runtime_shutdown_during_acquire_leaves_manager_usable() {
             tokio::time::timeout(millis(20), acquire).await.unwrap_err();
         });
         proxy.heal();
-        runtime().block_on(assert_whole_life(&fixture, &manager));
+        runtime().block_on(assert_lifecycle_and_cleanup(&fixture, &manager));
     }
 }
 
@@ -584,12 +584,12 @@ async fn locked(manager: &LockManager) -> LockGuard {
 
 /// Acquires, extends and releases a lock, then waits until every server has deleted it, because releases make no
 /// progress after the runtime shuts down.
-async fn assert_whole_life(fixture: &Fixture, manager: &LockManager) {
-    assert_lives(manager, "k").await;
+async fn assert_lifecycle_and_cleanup(fixture: &Fixture, manager: &LockManager) {
+    assert_lock_lifecycle(manager, "k").await;
     fixture.wait_until_deleted("k").await;
 }
 
-async fn assert_lives(manager: &LockManager, key: &str) {
+async fn assert_lock_lifecycle(manager: &LockManager, key: &str) {
     let guard = with_timeout(manager.lock(key).ttl(secs(600)).acquire()).await.unwrap();
     with_timeout(guard.extend(secs(900))).await.unwrap();
     assert!(manager.lock(key).try_acquire().await.unwrap_err().is_contended());
@@ -645,7 +645,7 @@ fn runtime_shutdown_while_connecting_does_not_hang() {
             let mut builder = Builder::new_multi_thread();
             let runtime = builder.worker_threads(2).enable_all().build().unwrap();
             for _ in 0..2 {
-                runtime.spawn(connect_in_vain());
+                runtime.spawn(retry_refused_connection());
             }
             std::thread::sleep(Duration::from_micros(300 + 37 * round % 1500));
             drop(runtime);
@@ -657,7 +657,7 @@ fn runtime_shutdown_while_connecting_does_not_hang() {
     }
 }
 
-async fn connect_in_vain() {
+async fn retry_refused_connection() {
     loop {
         let manager = LockManager::single("redis://127.0.0.1:1").build().unwrap();
         manager.lock("k").try_acquire().await.unwrap_err();

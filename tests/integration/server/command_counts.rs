@@ -30,7 +30,7 @@ on_servers!(
 
 #[tokio::test]
 async fn acquire_and_release_send_two_scripts_to_each_of_five_nodes() {
-    assert_five_and_five(async |manager| {
+    assert_two_scripts_on_five_nodes(async |manager| {
         manager.lock("k").await.unwrap().release().await.unwrap();
     })
     .await;
@@ -38,12 +38,12 @@ async fn acquire_and_release_send_two_scripts_to_each_of_five_nodes() {
 
 #[tokio::test]
 async fn acquire_and_drop_send_two_scripts_to_each_of_five_nodes() {
-    assert_five_and_five(async |manager| drop(manager.lock("k").await.unwrap())).await;
+    assert_two_scripts_on_five_nodes(async |manager| drop(manager.lock("k").await.unwrap())).await;
 }
 
 #[tokio::test]
 async fn try_acquire_and_release_send_two_scripts_to_each_of_five_nodes() {
-    assert_five_and_five(async |manager| {
+    assert_two_scripts_on_five_nodes(async |manager| {
         manager.lock("k").try_acquire().await.unwrap().release().await.unwrap();
     })
     .await;
@@ -51,7 +51,10 @@ async fn try_acquire_and_release_send_two_scripts_to_each_of_five_nodes() {
 
 #[tokio::test]
 async fn run_sends_two_scripts_to_each_of_five_nodes() {
-    assert_five_and_five(async |manager| manager.lock("k").run(async |_| ()).await.unwrap()).await;
+    assert_two_scripts_on_five_nodes(async |manager| {
+        manager.lock("k").run(async |_| ()).await.unwrap()
+    })
+    .await;
 }
 
 /// After a release notice, a waiter probes one node first, however long ago its last round to all nodes was. Otherwise
@@ -62,57 +65,57 @@ async fn waiter_probes_one_node_first_after_release_notice() {
     let fixture = Fixture::with_servers(3);
     let (holder, waiter) = (warm(&fixture).await, warm(&fixture).await);
     let guard = holder.lock("k").await.unwrap();
-    let waits = tokio::spawn(waiter.lock("k").acquire());
+    let waiting = tokio::spawn(waiter.lock("k").acquire());
     fixture.wait_for_subscriber("k").await;
     let monitors: Vec<_> = fixture.servers().iter().map(Monitor::start).collect();
     let scripts = || fixture.servers().iter().map(Server::script_calls).sum::<u64>();
     let mut token = guard.fencing_token().get();
-    let mut is_shown = false;
+    let mut saw_probe = false;
     for _ in 0..12 {
         // Waits until the waiter has been idle for much longer than `FULL_ROUND_MAX_AGE`, within which it would probe
         // one node even without a notice.
-        let (mut asked, mut since) = (scripts(), Instant::now());
+        let (mut last_count, mut since) = (scripts(), Instant::now());
         while since.elapsed() < millis(1_200) {
             sleep(millis(20)).await;
-            if scripts() != asked {
-                (asked, since) = (scripts(), Instant::now());
+            if scripts() != last_count {
+                (last_count, since) = (scripts(), Instant::now());
             }
         }
         monitors.iter().for_each(|monitor| drop(monitor.commands()));
         token += 1;
         for server in fixture.servers() {
-            let _heard: u64 = server.query(&["PUBLISH", "{k}:released", &format!("{token} 0")]);
+            let _receivers: u64 = server.query(&["PUBLISH", "{k}:released", &format!("{token} 0")]);
         }
         sleep(millis(100)).await;
-        let mut looks: Vec<(String, usize)> = Vec::new();
+        let mut attempts: Vec<(String, usize)> = Vec::new();
         for (node, monitor) in monitors.iter().enumerate() {
             let commands = monitor.commands();
-            let looked = commands.into_iter().filter(|line| line.contains("EVALSHA"));
-            looks.extend(looked.map(|line| (line, node)));
+            let script_lines = commands.into_iter().filter(|line| line.contains("EVALSHA"));
+            attempts.extend(script_lines.map(|line| (line, node)));
         }
         // MONITOR lines start with a timestamp, so this sorts them by time. Rounds to all nodes never begin with the
         // same node twice, and hit a node at most twice in a row, where two rounds meet. Anything else is a probe.
-        looks.sort();
-        let nodes: Vec<usize> = looks.into_iter().map(|(_, node)| node).collect();
-        is_shown = matches!(nodes[..], [one, other, ..] if one == other)
+        attempts.sort();
+        let nodes: Vec<usize> = attempts.into_iter().map(|(_, node)| node).collect();
+        saw_probe = matches!(nodes[..], [one, other, ..] if one == other)
             || nodes.windows(3).any(|three| three.iter().all(|node| *node == three[0]));
-        if is_shown {
+        if saw_probe {
             break;
         }
     }
-    assert!(is_shown, "every attempt went to all nodes");
+    assert!(saw_probe, "every attempt went to all nodes");
     guard.release().await.unwrap();
-    with_timeout(waits).await.unwrap().unwrap().release().await.unwrap();
+    with_timeout(waiting).await.unwrap().unwrap().release().await.unwrap();
 }
 
 /// Asserts that `lifecycle` sends each of five servers one acquire and then one release, both with `EVALSHA`, and
 /// nothing else.
-async fn assert_five_and_five(life: impl AsyncFn(&LockManager)) {
+async fn assert_two_scripts_on_five_nodes(lifecycle: impl AsyncFn(&LockManager)) {
     let fixture = Fixture::with_servers(5);
     let manager = warm(&fixture).await;
     let monitors: Vec<_> = fixture.servers().iter().map(Monitor::start).collect();
-    life(&manager).await;
-    let commands = settled(&fixture, &manager, &monitors).await;
+    lifecycle(&manager).await;
+    let commands = close_and_collect_commands(&fixture, &manager, &monitors).await;
     let scripts: Vec<_> = commands[0].iter().map(|line| hash(line)).collect();
     let [acquire, release] = scripts.as_slice() else {
         panic!("{commands:?}");
@@ -125,7 +128,7 @@ async fn assert_five_and_five(life: impl AsyncFn(&LockManager)) {
 }
 
 /// Closes the manager, and returns the commands that each server received.
-async fn settled(
+async fn close_and_collect_commands(
     fixture: &Fixture,
     manager: &LockManager,
     monitors: &[Monitor<'_>],
@@ -150,10 +153,10 @@ fn command(line: &str) -> &str {
 
 /// The hash in a line such as `1700000000.1 [0 127.0.0.1:4711] "EVALSHA" "e0e1.." "2" "k" ..`.
 fn hash(line: &str) -> &str {
-    let mut words = line.split('"');
-    let command = words.nth(1).expect("a command");
+    let mut parts = line.split('"');
+    let command = parts.nth(1).expect("a command");
     assert!(command.eq_ignore_ascii_case("evalsha"), "{line}");
-    words.nth(1).expect("a hash")
+    parts.nth(1).expect("a hash")
 }
 
 async fn acquire_and_release_send_two_scripts_per_node(fixture: Fixture) {
@@ -164,7 +167,7 @@ async fn acquire_and_release_send_two_scripts_per_node(fixture: Fixture) {
 
 async fn refused_attempt_sends_at_most_acquire_and_release(fixture: Fixture) {
     let manager = warm(&fixture).await;
-    hold(&fixture);
+    set_foreign_lock(&fixture);
     manager.lock("k").try_acquire().await.unwrap_err();
     assert_eq!(manager.close().await, 0);
     // A server that replies after the outcome is decided may be sent a release although it refused the lock.
@@ -239,13 +242,13 @@ async fn release_publishes_once_per_node(fixture: Fixture) {
     let manager = warm(&fixture).await;
     let guard = held_everywhere(&fixture, &manager, "k").await;
     guard.release().await.unwrap();
-    assert_announced(&fixture, 1).await;
+    assert_published(&fixture, 1).await;
 }
 
 async fn drop_publishes_once_per_node(fixture: Fixture) {
     let manager = warm(&fixture).await;
     drop(held_everywhere(&fixture, &manager, "k").await);
-    assert_announced(&fixture, 1).await;
+    assert_published(&fixture, 1).await;
 }
 
 async fn release_of_missing_key_does_not_publish(fixture: Fixture) {
@@ -254,23 +257,23 @@ async fn release_of_missing_key_does_not_publish(fixture: Fixture) {
     fixture.servers().iter().for_each(|server| server.del("k"));
     guard.release().await.unwrap_err();
     manager.close().await;
-    assert_announced(&fixture, 0).await;
+    assert_published(&fixture, 0).await;
 }
 
 async fn forget_does_not_publish(fixture: Fixture) {
     let manager = warm(&fixture).await;
     held_everywhere(&fixture, &manager, "k").await.forget();
     manager.close().await;
-    assert_announced(&fixture, 0).await;
+    assert_published(&fixture, 0).await;
 }
 
 async fn refused_attempt_does_not_publish(fixture: Fixture) {
     let manager = warm(&fixture).await;
-    hold(&fixture);
+    set_foreign_lock(&fixture);
     manager.lock("k").try_acquire().await.unwrap_err();
     manager.lock("k").wait_timeout(millis(50)).acquire().await.unwrap_err();
     manager.close().await;
-    assert_announced(&fixture, 0).await;
+    assert_published(&fixture, 0).await;
 }
 
 async fn idle_manager_sends_nothing(fixture: Fixture) {
@@ -282,8 +285,8 @@ async fn idle_manager_sends_nothing(fixture: Fixture) {
         guard.try_extend(secs(900)).await.unwrap();
     }
     for monitor in &monitors {
-        let strange = monitor.commands().into_iter().filter(|line| !line.contains("\"k\""));
-        assert_eq!(strange.collect::<Vec<_>>(), Vec::<String>::new());
+        let unrelated = monitor.commands().into_iter().filter(|line| !line.contains("\"k\""));
+        assert_eq!(unrelated.collect::<Vec<_>>(), Vec::<String>::new());
     }
     drop(idle);
 }
@@ -317,14 +320,14 @@ async fn unfenced_release_sends_one_script_per_node(fixture: Fixture) {
     let guard = held_everywhere(&fixture, &manager, "k").await;
     guard.release().await.unwrap();
     assert_scripts(&fixture, 1).await;
-    assert_announced(&fixture, 1).await;
+    assert_published(&fixture, 1).await;
     assert!(fixture.servers().iter().all(|server| server.calls("set") == 0));
 }
 
 /// A refused `SET NX` does not return the remaining TTL of the existing lock, so a script follows to read it.
 async fn refused_unfenced_attempt_sends_one_set_and_one_script(fixture: Fixture) {
     let manager = warm_unfenced(&fixture).await;
-    hold(&fixture);
+    set_foreign_lock(&fixture);
     let monitors: Vec<_> = fixture.servers().iter().map(Monitor::start).collect();
     let error = manager.lock("k").try_acquire().await.unwrap_err();
     assert!(
@@ -345,7 +348,7 @@ async fn refused_unfenced_attempt_sends_one_set_and_one_script(fixture: Fixture)
 async fn refused_attempt_on_single_server_sends_one_script() {
     let fixture = Fixture::with_servers(1);
     let manager = warm(&fixture).await;
-    hold(&fixture);
+    set_foreign_lock(&fixture);
     manager.lock("k").try_acquire().await.unwrap_err();
     assert_eq!(manager.close().await, 0);
     assert_scripts(&fixture, 1).await;
@@ -364,7 +367,7 @@ async fn cleanup_of_split_vote_does_not_publish() {
     assert_eq!(manager.close().await, 0);
     eventually("the third server is free again", async || fixture.servers()[2].get("k").is_none())
         .await;
-    assert_eq!(announced(&fixture), [0; 3]);
+    assert_eq!(publish_counts(&fixture), [0; 3]);
 }
 
 /// Other clients may have mistaken the attempt for a held lock, and be waiting for its release.
@@ -378,7 +381,7 @@ async fn cleanup_of_cancelled_unrefused_attempt_publishes() {
     }
     assert_eq!(with_timeout(manager.close()).await, 0);
     eventually("nothing is left", async || fixture.lock_keys().is_empty()).await;
-    assert_eq!(announced(&fixture), [20; 3]);
+    assert_eq!(publish_counts(&fixture), [20; 3]);
 }
 
 #[tokio::test]
@@ -391,7 +394,7 @@ async fn release_of_shared_owner_lock_publishes_once() {
     one.release().await.unwrap();
     other.release().await.unwrap_err();
     manager.close().await;
-    assert_eq!(announced(&fixture), [1]);
+    assert_eq!(publish_counts(&fixture), [1]);
 }
 
 /// Returns a connected manager, with every script cached on the servers and their command statistics reset.
@@ -435,7 +438,7 @@ async fn held_everywhere(fixture: &Fixture, manager: &LockManager, key: &str) ->
 }
 
 /// Sets a foreign lock on `k`, and resets the command statistics.
-fn hold(fixture: &Fixture) {
+fn set_foreign_lock(fixture: &Fixture) {
     for server in fixture.servers() {
         assert!(server.foreign_lock("k", "foreign", secs(600)));
         server.reset_calls();
@@ -452,12 +455,14 @@ async fn assert_scripts(fixture: &Fixture, scripts: u64) {
 }
 
 /// Waits until every server has run `PUBLISH` `times` times, then asserts that it ran no more.
-async fn assert_announced(fixture: &Fixture, times: u64) {
-    eventually("the release is published", async || announced(fixture).iter().all(|n| *n >= times))
-        .await;
-    assert_eq!(announced(fixture), vec![times; fixture.servers().len()]);
+async fn assert_published(fixture: &Fixture, times: u64) {
+    eventually("the release is published", async || {
+        publish_counts(fixture).iter().all(|n| *n >= times)
+    })
+    .await;
+    assert_eq!(publish_counts(fixture), vec![times; fixture.servers().len()]);
 }
 
-fn announced(fixture: &Fixture) -> Vec<u64> {
+fn publish_counts(fixture: &Fixture) -> Vec<u64> {
     fixture.servers().iter().map(|server| server.calls("publish")).collect()
 }

@@ -8,7 +8,7 @@ use crate::support::{Events, Fixture, Proxy, Server, eventually, millis, secs, w
 
 /// Returns a builder with a generous node timeout and unlimited `outage_patience`, so that mistaking a configuration
 /// error for an outage fails the test by timing out.
-fn patient(urls: Vec<String>) -> LockManagerBuilder {
+fn quorum_builder(urls: Vec<String>) -> LockManagerBuilder {
     LockManager::quorum(urls).node_timeout(secs(10)).outage_patience(Duration::MAX)
 }
 
@@ -16,7 +16,7 @@ fn patient(urls: Vec<String>) -> LockManagerBuilder {
 async fn two_addresses_of_one_server_are_rejected_before_locking() {
     let server = Server::start();
     let alias = format!("localhost:{}", server.port());
-    let manager = patient(vec![server.url(), format!("redis://{alias}")]).build().unwrap();
+    let manager = quorum_builder(vec![server.url(), format!("redis://{alias}")]).build().unwrap();
     for _ in 0..2 {
         let error = with_timeout(manager.lock("k").acquire()).await.unwrap_err();
         assert!(error.is_config(), "{error:?}");
@@ -31,7 +31,7 @@ async fn two_addresses_of_one_server_are_rejected_before_locking() {
 async fn duplicate_address_is_accepted_once_it_points_to_other_server() {
     let servers = Server::start_many(2);
     let proxy = Proxy::start(&servers[0]);
-    let manager = patient(vec![servers[0].url(), proxy.url()]).build().unwrap();
+    let manager = quorum_builder(vec![servers[0].url(), proxy.url()]).build().unwrap();
     assert!(with_timeout(manager.lock("k").acquire()).await.unwrap_err().is_config());
     proxy.set_upstream(&servers[1]);
     eventually("the lock is acquired", async || manager.lock("k").try_acquire().await.is_ok())

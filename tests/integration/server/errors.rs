@@ -112,14 +112,14 @@ each_permanent_fault!(
 async fn assert_not_retried(faulty: Faulty) {
     let manager = faulty.builder(&[]).outage_patience(secs(3600)).build().unwrap();
     let error = with_timeout(manager.lock("k").acquire()).await.unwrap_err();
-    faulty.assert_told(&error, 0);
+    faulty.assert_reported(&error, 0);
 }
 
 async fn assert_acquire_gives_up(faulty: Faulty) {
     let before = faulty.contents();
     let manager = faulty.builder(&[]).outage_patience(millis(50)).build().unwrap();
     let error = with_timeout(manager.lock("k").acquire()).await.unwrap_err();
-    faulty.assert_told(&error, 0);
+    faulty.assert_reported(&error, 0);
     assert_eq!(faulty.contents(), before);
 }
 
@@ -127,7 +127,7 @@ async fn assert_try_acquire_fails(faulty: Faulty) {
     let before = faulty.contents();
     let manager = faulty.builder(&[]).build().unwrap();
     let error = with_timeout(manager.lock("k").try_acquire()).await.unwrap_err();
-    faulty.assert_told(&error, 0);
+    faulty.assert_reported(&error, 0);
     assert_eq!(faulty.contents(), before);
 }
 
@@ -149,7 +149,7 @@ async fn assert_minority_is_outage(faulty: Faulty) {
     let (before, healthy) = (faulty.contents(), Server::start_many(1));
     let manager = faulty.builder(&healthy).build().unwrap();
     let error = with_timeout(manager.lock("k").try_acquire()).await.unwrap_err();
-    faulty.assert_told(&error, 1);
+    faulty.assert_reported(&error, 1);
     assert_eq!(with_timeout(manager.close()).await, 0);
     assert!(healthy[0].lock_keys().is_empty(), "the healthy node's key is released");
     assert_eq!(faulty.contents(), before);
@@ -163,50 +163,54 @@ struct Faulty {
     proxies: Vec<Proxy>,
     urls: Vec<String>,
     /// Text that the causes of each node error must contain, ignoring case.
-    words: &'static str,
+    expected_cause: &'static str,
 }
 
 impl Faulty {
     /// Starts `n` servers and calls `inject_fault` on each, which returns the URL to connect to.
-    fn servers(n: usize, words: &'static str, spoil: impl Fn(&Server) -> String) -> Self {
+    fn servers(
+        n: usize,
+        expected_cause: &'static str,
+        inject_fault: impl Fn(&Server) -> String,
+    ) -> Self {
         let servers = Server::start_many(n);
-        let urls = servers.iter().map(spoil).collect();
-        Self { servers, proxies: Vec::new(), urls, words }
+        let urls = servers.iter().map(inject_fault).collect();
+        Self { servers, proxies: Vec::new(), urls, expected_cause }
     }
 
     /// Starts `n` servers with `args`, and appends `path` to their URLs.
-    fn started(n: usize, words: &'static str, args: &[&str], path: &str) -> Self {
+    fn with_args(n: usize, expected_cause: &'static str, args: &[&str], path: &str) -> Self {
         let servers: Vec<_> = (0..n).map(|_| Server::start_with(args)).collect();
         let urls = servers.iter().map(|server| server.url() + path).collect();
-        Self { servers, proxies: Vec::new(), urls, words }
+        Self { servers, proxies: Vec::new(), urls, expected_cause }
     }
 
     /// Starts `n` servers and runs `command` on each to cause the fault.
-    fn commanded(n: usize, words: &'static str, command: &[&str]) -> Self {
-        Self::servers(n, words, |server| {
+    fn with_command(n: usize, expected_cause: &'static str, command: &[&str]) -> Self {
+        Self::servers(n, expected_cause, |server| {
             server.command(command);
             server.url()
         })
     }
 
     /// Starts `n` servers behind proxies that reply to every script with `error`.
-    fn refusing(n: usize, words: &'static str, error: &'static str) -> Self {
+    fn rejecting_scripts(n: usize, expected_cause: &'static str, error: &'static str) -> Self {
         let servers = Server::start_many(n);
         let proxies: Vec<_> = servers.iter().map(Proxy::start).collect();
         proxies.iter().for_each(|proxy| proxy.reject_scripts(error));
         let urls = proxies.iter().map(Proxy::url).collect();
-        Self { servers, proxies, urls, words }
+        Self { servers, proxies, urls, expected_cause }
     }
 
     /// Starts `n` servers and connects as a user with only these ACL rules.
-    fn limited(n: usize, words: &'static str, rules: &[&str]) -> Self {
-        Self::servers(n, words, |server| server.create_user("limited", "secret", rules))
+    fn with_acl(n: usize, expected_cause: &'static str, rules: &[&str]) -> Self {
+        Self::servers(n, expected_cause, |server| server.create_user("limited", "secret", rules))
     }
 
     /// Uses `n` addresses at which no Redis server is listening.
-    fn addresses(n: u16, words: &'static str, address: impl Fn(u16) -> String) -> Self {
-        let urls = (1..=n).map(|place| format!("redis://{}", address(place))).collect();
-        Self { servers: Vec::new(), proxies: Vec::new(), urls, words }
+    fn addresses(n: u16, expected_cause: &'static str, address: impl Fn(u16) -> String) -> Self {
+        let urls = (1..=n).map(|index| format!("redis://{}", address(index))).collect();
+        Self { servers: Vec::new(), proxies: Vec::new(), urls, expected_cause }
     }
 
     /// Returns a builder over the faulty nodes and the `healthy` ones.
@@ -221,7 +225,7 @@ impl Faulty {
 
     /// Asserts that `error` is `Unavailable` and names these nodes with the expected cause. `others` is the number of
     /// healthy nodes, and so the most that can have been reached.
-    fn assert_told(&self, error: &Error, others: usize) {
+    fn assert_reported(&self, error: &Error, others: usize) {
         let Error::Unavailable { key, needed, reached, nodes, .. } = error else {
             panic!("{error:?}");
         };
@@ -243,20 +247,20 @@ impl Faulty {
             let mut pairs = causes.windows(2);
             assert!(pairs.all(|pair| !pair[0].contains(&*pair[1])), "repeated cause: {causes:?}");
             let causes = causes.join(": ");
-            let said = causes.to_lowercase().contains(&self.words.to_lowercase());
-            assert!(!causes.is_empty() && said, "{causes}");
+            let has_cause = causes.to_lowercase().contains(&self.expected_cause.to_lowercase());
+            assert!(!causes.is_empty() && has_cause, "{causes}");
             assert!(error.to_string().contains(host), "{error}");
         }
     }
 }
 
 fn connection_refused(n: u16) -> Faulty {
-    Faulty::addresses(n, "refused", |place| format!("127.0.0.1:{place}"))
+    Faulty::addresses(n, "refused", |index| format!("127.0.0.1:{index}"))
 }
 
 fn unknown_host(n: u16) -> Faulty {
     // The error message depends on the resolver.
-    Faulty::addresses(n, "", |place| format!("nowhere-{place}.invalid"))
+    Faulty::addresses(n, "", |index| format!("nowhere-{index}.invalid"))
 }
 
 fn wrong_password(n: usize) -> Faulty {
@@ -274,7 +278,7 @@ fn wrong_password_over_resp3(n: usize) -> Faulty {
 }
 
 fn missing_password(n: usize) -> Faulty {
-    Faulty::commanded(n, "NOAUTH", &["CONFIG", "SET", "requirepass", "secret"])
+    Faulty::with_command(n, "NOAUTH", &["CONFIG", "SET", "requirepass", "secret"])
 }
 
 fn missing_password_with_database(n: usize) -> Faulty {
@@ -291,50 +295,55 @@ fn password_where_none_is_set(n: usize) -> Faulty {
 }
 
 fn user_without_script_permission(n: usize) -> Faulty {
-    Faulty::limited(n, "no permissions", &["~*", "&*", "+ping", "+get", "+set"])
+    Faulty::with_acl(n, "no permissions", &["~*", "&*", "+ping", "+get", "+set"])
 }
 
 fn user_without_key_permission(n: usize) -> Faulty {
-    Faulty::limited(n, "no permissions", &["~other:*", "+@all"])
+    Faulty::with_acl(n, "no permissions", &["~other:*", "+@all"])
 }
 
 fn read_only_user(n: usize) -> Faulty {
     let rules = ["~*", "&*", "+@read", "+eval", "+evalsha", "+ping"];
     // The message is "can't run this command", or since Redis 7.2 "has no permissions to run the 'set' command".
-    Faulty::limited(n, "run th", &rules)
+    Faulty::with_acl(n, "run th", &rules)
 }
 
 fn read_only_replica(n: usize) -> Faulty {
-    Faulty::commanded(n, "write against a read only", &["REPLICAOF", "127.0.0.1", "1"])
+    Faulty::with_command(n, "write against a read only", &["REPLICAOF", "127.0.0.1", "1"])
 }
 
 fn server_out_of_memory(n: usize) -> Faulty {
-    Faulty::commanded(n, "OOM", &["CONFIG", "SET", "maxmemory", "1"])
+    Faulty::with_command(n, "OOM", &["CONFIG", "SET", "maxmemory", "1"])
 }
 
 fn failed_rdb_save(n: usize) -> Faulty {
     let servers: Vec<_> = (0..n).map(|_| Server::start_with_failed_save()).collect();
     let urls = servers.iter().map(Server::url).collect();
-    Faulty { servers, proxies: Vec::new(), urls, words: "configured to save RDB snapshots" }
+    Faulty {
+        servers,
+        proxies: Vec::new(),
+        urls,
+        expected_cause: "configured to save RDB snapshots",
+    }
 }
 
 fn server_loading_dataset(n: usize) -> Faulty {
     let error = "LOADING Redis is loading the dataset in memory";
-    Faulty::refusing(n, "loading the dataset", error)
+    Faulty::rejecting_scripts(n, "loading the dataset", error)
 }
 
 fn server_busy_with_script(n: usize) -> Faulty {
     let error =
         "BUSY Redis is busy running a script. You can only call SCRIPT KILL or SHUTDOWN NOSAVE.";
-    Faulty::refusing(n, "busy running a script", error)
+    Faulty::rejecting_scripts(n, "busy running a script", error)
 }
 
 fn cluster_down(n: usize) -> Faulty {
-    Faulty::refusing(n, "cluster is down", "CLUSTERDOWN The cluster is down")
+    Faulty::rejecting_scripts(n, "cluster is down", "CLUSTERDOWN The cluster is down")
 }
 
 fn max_clients_reached(n: usize) -> Faulty {
-    Faulty::commanded(n, "max number of clients reached", &["CONFIG", "SET", "maxclients", "1"])
+    Faulty::with_command(n, "max number of clients reached", &["CONFIG", "SET", "maxclients", "1"])
 }
 
 fn max_clients_reached_during_auth(n: usize) -> Faulty {
@@ -351,12 +360,12 @@ fn database_out_of_range(n: usize) -> Faulty {
 
 fn nonzero_database_on_cluster(n: usize) -> Faulty {
     // Since Valkey 9 a cluster can have several databases, but the default is still one.
-    Faulty::started(n, "refused to switch database", &["--cluster-enabled", "yes"], "/3")
+    Faulty::with_args(n, "refused to switch database", &["--cluster-enabled", "yes"], "/3")
 }
 
 fn scripting_disabled(n: usize) -> Faulty {
     let renamed = ["--rename-command", "EVAL", "", "--rename-command", "EVALSHA", ""];
-    Faulty::started(n, "unknown command", &renamed, "")
+    Faulty::with_args(n, "unknown command", &renamed, "")
 }
 
 fn protected_mode(n: u16) -> Faulty {
@@ -379,19 +388,19 @@ fn plaintext_to_tls_port(n: u16) -> Faulty {
 }
 
 fn key_of_wrong_type(n: usize) -> Faulty {
-    Faulty::commanded(n, "WRONGTYPE", &["RPUSH", "k", "a list"])
+    Faulty::with_command(n, "WRONGTYPE", &["RPUSH", "k", "a list"])
 }
 
 fn counter_of_wrong_type(n: usize) -> Faulty {
-    Faulty::commanded(n, "WRONGTYPE", &["RPUSH", "{k}:fence", "a list"])
+    Faulty::with_command(n, "WRONGTYPE", &["RPUSH", "{k}:fence", "a list"])
 }
 
 fn non_numeric_counter(n: usize) -> Faulty {
-    Faulty::commanded(n, "fencing counter", &["SET", "{k}:fence", "many"])
+    Faulty::with_command(n, "fencing counter", &["SET", "{k}:fence", "many"])
 }
 
 fn counter_out_of_range(n: usize) -> Faulty {
-    Faulty::commanded(n, "fencing counter", &["SET", "{k}:fence", "9999999999999999999"])
+    Faulty::with_command(n, "fencing counter", &["SET", "{k}:fence", "9999999999999999999"])
 }
 
 fn port_closes_connection(n: u16) -> Faulty {
@@ -399,8 +408,8 @@ fn port_closes_connection(n: u16) -> Faulty {
 }
 
 fn http_server_on_port(n: u16) -> Faulty {
-    let words = "not a Redis server: it answered \"HTTP/1.1 400 Bad Request\"";
-    Faulty::addresses(n, words, |_| {
+    let expected_cause = "not a Redis server: it answered \"HTTP/1.1 400 Bad Request\"";
+    Faulty::addresses(n, expected_cause, |_| {
         listener(b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\n\r\n")
     })
 }

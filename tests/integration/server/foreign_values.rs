@@ -51,12 +51,12 @@ async fn huge_value_counts_as_held(fixture: Fixture) {
 }
 
 async fn value_over_reply_limit_counts_as_held_but_cannot_be_inspected(fixture: Fixture) {
-    let endless = "x".repeat((16 << 20) + 1);
-    command(&fixture, &["SET", "k", &endless, "PX", "600000"]);
+    let oversized = "x".repeat((16 << 20) + 1);
+    command(&fixture, &["SET", "k", &oversized, "PX", "600000"]);
     assert_held(&fixture).await;
     let error = fixture.manager().inspect("k").await.unwrap_err();
-    let said = format!("{error} {:?}", error.node_errors());
-    assert!(said.contains("larger than 16 MiB"), "{said}");
+    let message = format!("{error} {:?}", error.node_errors());
+    assert!(message.contains("larger than 16 MiB"), "{message}");
     // The oversized reply closed the connection, and the next connection works.
     assert_held(&fixture).await;
 }
@@ -86,20 +86,20 @@ async fn key_of_wrong_type_cannot_be_inspected(fixture: Fixture) {
 
 async fn key_replaced_by_wrong_type_is_not_extended(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
-    turn_into_a_list(&fixture).await;
+    replace_with_list(&fixture).await;
     let error = with_timeout(guard.try_extend(secs(900))).await.unwrap_err();
     assert!(error.is_unavailable() || error.is_not_held(), "{error:?}");
-    assert_still_a_list(&fixture);
+    assert_still_list(&fixture);
 }
 
 async fn key_replaced_by_wrong_type_is_not_deleted(fixture: Fixture) {
     let builder = fixture.builder().release_timeout(millis(300));
     let manager = builder.build().unwrap();
     let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
-    turn_into_a_list(&fixture).await;
+    replace_with_list(&fixture).await;
     let error = with_timeout(guard.release()).await.unwrap_err();
     assert!(error.is_unavailable() || error.is_not_held(), "{error:?}");
-    assert_still_a_list(&fixture);
+    assert_still_list(&fixture);
 }
 
 async fn own_key_without_expiry_is_released(fixture: Fixture) {
@@ -118,7 +118,7 @@ async fn extend_restores_expiry_of_own_persisted_key(fixture: Fixture) {
 }
 
 async fn malformed_counter_does_not_panic(fixture: Fixture) {
-    for counter in ODD_COUNTERS {
+    for counter in MALFORMED_COUNTERS {
         command(&fixture, &["SET", "{k}:fence", counter]);
         let manager = fixture.manager();
         match with_timeout(manager.lock("k").ttl(secs(600)).try_acquire()).await {
@@ -177,7 +177,7 @@ fn binary_lock(fixture: &Fixture) {
     command(fixture, &["EVAL", set, "1", "k"]);
 }
 
-async fn turn_into_a_list(fixture: &Fixture) {
+async fn replace_with_list(fixture: &Fixture) {
     eventually("every server has the key", async || {
         fixture.lock_keys().len() == fixture.servers().len()
     })
@@ -186,7 +186,7 @@ async fn turn_into_a_list(fixture: &Fixture) {
     command(fixture, &["RPUSH", "k", "a list"]);
 }
 
-fn assert_still_a_list(fixture: &Fixture) {
+fn assert_still_list(fixture: &Fixture) {
     for server in fixture.servers() {
         assert_eq!(server.query::<String>(&["TYPE", "k"]), "list");
     }
@@ -196,7 +196,7 @@ fn command(fixture: &Fixture, args: &[&str]) {
     fixture.servers().iter().for_each(|server| drop(server.command(args)));
 }
 
-const ODD_COUNTERS: &[&str] = &[
+const MALFORMED_COUNTERS: &[&str] = &[
     "", " ", "0", "-5", "1.5", " 7 ", "0x10", "1e3", "1e15", "1e16", "1e300", "inf", "-inf", "nan",
     "-nan", "many", "1 2", "９",
 ];

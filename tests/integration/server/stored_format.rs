@@ -32,7 +32,7 @@ everywhere!(
 
 async fn key_stores_owner_token_as_plain_string(fixture: Fixture) {
     let guard = fixture.manager().lock("k").await.unwrap();
-    everywhere_set(&fixture, "k").await;
+    wait_until_exists(&fixture, "k").await;
     for server in fixture.servers() {
         assert_eq!(server.query::<String>(&["TYPE", "k"]), "string");
         assert_eq!(server.get("k").unwrap(), guard.owner_token().as_str());
@@ -41,7 +41,7 @@ async fn key_stores_owner_token_as_plain_string(fixture: Fixture) {
 
 async fn key_expires_after_ttl(fixture: Fixture) {
     let _guard = fixture.manager().lock("k").ttl(secs(50)).await.unwrap();
-    everywhere_set(&fixture, "k").await;
+    wait_until_exists(&fixture, "k").await;
     for server in fixture.servers() {
         let left = server.pttl("k").expect("the key has an expiry");
         assert!(left <= secs(50), "{left:?}");
@@ -50,17 +50,17 @@ async fn key_expires_after_ttl(fixture: Fixture) {
 
 async fn counter_key_uses_lock_key_as_hash_tag(fixture: Fixture) {
     let _guard = fixture.manager().lock("k").await.unwrap();
-    everywhere_set(&fixture, "{k}:fence").await;
+    wait_until_exists(&fixture, "{k}:fence").await;
 }
 
 async fn counter_key_keeps_existing_hash_tag(fixture: Fixture) {
     let _guard = fixture.manager().lock("orders:{42}:x").await.unwrap();
-    everywhere_set(&fixture, "orders:{42}:x:fence").await;
+    wait_until_exists(&fixture, "orders:{42}:x:fence").await;
 }
 
 async fn unclosed_brace_is_not_treated_as_hash_tag(fixture: Fixture) {
     let _guard = fixture.manager().lock("a{b").await.unwrap();
-    everywhere_set(&fixture, "{a{b}:fence").await;
+    wait_until_exists(&fixture, "{a{b}:fence").await;
 }
 
 async fn every_key_has_expiry(fixture: Fixture) {
@@ -81,7 +81,7 @@ async fn every_key_has_expiry(fixture: Fixture) {
 
 async fn counter_outlives_lock_with_max_ttl(fixture: Fixture) {
     let _guard = fixture.manager().lock("k").ttl(secs(86_400)).await.unwrap();
-    everywhere_set(&fixture, "{k}:fence").await;
+    wait_until_exists(&fixture, "{k}:fence").await;
     for server in fixture.servers() {
         assert!(server.pttl("{k}:fence") > Some(secs(86_400)));
     }
@@ -91,8 +91,8 @@ async fn key_prefix_applies_to_key_and_counter(fixture: Fixture) {
     let manager = fixture.builder().key_prefix("app:").build().unwrap();
     let guard = manager.lock("k").await.unwrap();
     assert_eq!(guard.key(), "k");
-    everywhere_set(&fixture, "app:k").await;
-    everywhere_set(&fixture, "{app:k}:fence").await;
+    wait_until_exists(&fixture, "app:k").await;
+    wait_until_exists(&fixture, "{app:k}:fence").await;
 }
 
 async fn foreign_lock_blocks_acquire(fixture: Fixture) {
@@ -121,7 +121,7 @@ async fn foreign_key_without_expiry_counts_as_held(fixture: Fixture) {
 
 async fn held_lock_blocks_foreign_client(fixture: Fixture) {
     let guard = fixture.manager().lock("k").await.unwrap();
-    everywhere_set(&fixture, "k").await;
+    wait_until_exists(&fixture, "k").await;
     for server in fixture.servers() {
         assert!(!server.foreign_lock("k", "foreign", secs(600)));
     }
@@ -138,9 +138,9 @@ async fn acquire_succeeds_after_foreign_lock_expires(fixture: Fixture) {
 
 async fn key_with_special_characters_is_stored_verbatim(fixture: Fixture) {
     let manager = fixture.manager();
-    for key in ODD_KEYS {
+    for key in SPECIAL_KEYS {
         let guard = manager.lock(*key).await.unwrap();
-        everywhere_set(&fixture, key).await;
+        wait_until_exists(&fixture, key).await;
         guard.release().await.unwrap();
     }
     fixture.wait_until_empty("k").await;
@@ -148,7 +148,7 @@ async fn key_with_special_characters_is_stored_verbatim(fixture: Fixture) {
 
 async fn key_with_special_characters_can_be_locked(fixture: Fixture) {
     let (one, other) = (fixture.manager(), fixture.manager());
-    for key in ODD_KEYS {
+    for key in SPECIAL_KEYS {
         let guard = one.lock(*key).try_acquire().await.unwrap();
         assert_eq!(guard.key(), *key);
         assert!(other.lock(*key).try_acquire().await.is_err(), "{key:?}");
@@ -204,14 +204,14 @@ async fn unusual_owner_tokens_are_accepted(fixture: Fixture) {
 }
 
 /// Waits until `key` exists on every server. An acquire returns once a majority has replied, possibly before the rest.
-async fn everywhere_set(fixture: &Fixture, key: &str) {
+async fn wait_until_exists(fixture: &Fixture, key: &str) {
     eventually("the key is on every server", async || {
         fixture.servers().iter().all(|server| server.query(&["EXISTS", key]))
     })
     .await;
 }
 
-const ODD_KEYS: &[&str] = &[
+const SPECIAL_KEYS: &[&str] = &[
     "with space",
     "new\nline\r\n",
     "naïve-ключ-锁-🔒",

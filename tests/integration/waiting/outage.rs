@@ -35,77 +35,77 @@ on_servers!(
 );
 
 /// Longer than [`with_timeout`] allows, so that waiting for a paused server fails the test.
-const ENDLESS: Duration = secs(3600);
+const VERY_LONG: Duration = secs(3600);
 
 /// Starts five servers and pauses `paused` of them. The manager's timeouts are so long that it must not wait for those.
-fn partly_silent(silent: usize) -> (Fixture, LockManager) {
+fn five_servers_with_paused(paused: usize) -> (Fixture, LockManager) {
     let fixture = Fixture::with_servers(5);
-    fixture.servers()[..silent].iter().for_each(Server::pause);
-    let builder = fixture.builder().node_timeout(ENDLESS).release_timeout(ENDLESS);
+    fixture.servers()[..paused].iter().for_each(Server::pause);
+    let builder = fixture.builder().node_timeout(VERY_LONG).release_timeout(VERY_LONG);
     (fixture, builder.build().unwrap())
 }
 
 #[tokio::test]
 async fn quorum_of_five_does_not_wait_for_one_paused_server() {
-    let (_site, manager) = partly_silent(1);
-    assert_whole_life(&manager).await;
+    let (_fixture, manager) = five_servers_with_paused(1);
+    assert_lock_lifecycle(&manager).await;
 }
 
 #[tokio::test]
 async fn quorum_of_five_does_not_wait_for_two_paused_servers() {
-    let (_site, manager) = partly_silent(2);
-    assert_whole_life(&manager).await;
+    let (_fixture, manager) = five_servers_with_paused(2);
+    assert_lock_lifecycle(&manager).await;
 }
 
 #[tokio::test]
 async fn quorum_of_three_does_not_wait_for_one_paused_server() {
     let fixture = Fixture::with_servers(3);
     fixture.servers()[2].pause();
-    let builder = fixture.builder().node_timeout(ENDLESS).release_timeout(ENDLESS);
-    assert_whole_life(&builder.build().unwrap()).await;
+    let builder = fixture.builder().node_timeout(VERY_LONG).release_timeout(VERY_LONG);
+    assert_lock_lifecycle(&builder.build().unwrap()).await;
 }
 
 #[tokio::test]
 async fn held_lock_does_not_wait_for_minority_paused_after_acquire() {
-    for silent in 1..=2 {
-        let (fixture, manager) = partly_silent(0);
+    for paused in 1..=2 {
+        let (fixture, manager) = five_servers_with_paused(0);
         let guard = with_timeout(manager.lock("k").ttl(secs(60)).acquire()).await.unwrap();
-        fixture.servers()[..silent].iter().for_each(Server::pause);
+        fixture.servers()[..paused].iter().for_each(Server::pause);
         with_timeout(guard.extend(secs(600))).await.unwrap();
         with_timeout(guard.release()).await.unwrap();
-        assert_whole_life(&manager).await;
+        assert_lock_lifecycle(&manager).await;
     }
 }
 
 #[tokio::test]
 async fn quorum_of_five_tolerates_two_killed_servers() {
-    let (fixture, manager) = partly_silent(0);
-    assert_whole_life(&manager).await;
+    let (fixture, manager) = five_servers_with_paused(0);
+    assert_lock_lifecycle(&manager).await;
     fixture.servers()[3..].iter().for_each(Server::kill);
-    assert_whole_life(&manager).await;
+    assert_lock_lifecycle(&manager).await;
 }
 
 #[tokio::test]
 async fn three_paused_servers_of_five_return_unavailable() {
     let fixture = Fixture::with_servers(5);
-    let manager = warm(&fixture, secs(1)).await;
+    let manager = connected_manager(&fixture, secs(1)).await;
     fixture.servers()[..3].iter().for_each(Server::pause);
     let error = with_timeout(manager.lock("k").try_acquire()).await.unwrap_err();
     let Error::Unavailable { key, needed: 3, reached: 2, nodes, .. } = &error else {
         panic!("{error:?}");
     };
-    let mut blamed: Vec<_> = nodes.iter().map(|node| node.node().to_owned()).collect();
-    let mut silent: Vec<_> = fixture.servers()[..3].iter().map(Server::name).collect();
-    blamed.sort();
-    silent.sort();
-    assert_eq!((key.as_str(), blamed), ("k", silent));
+    let mut failed: Vec<_> = nodes.iter().map(|node| node.node().to_owned()).collect();
+    let mut paused: Vec<_> = fixture.servers()[..3].iter().map(Server::name).collect();
+    failed.sort();
+    paused.sort();
+    assert_eq!((key.as_str(), failed), ("k", paused));
     assert!(error.is_unavailable() && !error.is_contended() && !error.is_timeout());
 }
 
 #[tokio::test]
 async fn failed_acquire_with_three_of_five_paused_leaves_no_keys() {
     let fixture = Fixture::with_servers(5);
-    let manager = warm(&fixture, millis(500)).await;
+    let manager = connected_manager(&fixture, millis(500)).await;
     fixture.servers()[..3].iter().for_each(Server::pause);
     with_timeout(manager.lock("k").ttl(secs(600)).try_acquire()).await.unwrap_err();
     eventually("the running servers delete the key", async || {
@@ -119,19 +119,19 @@ async fn failed_acquire_with_three_of_five_paused_leaves_no_keys() {
 #[tokio::test]
 async fn quorum_of_five_recovers_when_three_paused_servers_resume() {
     let fixture = Fixture::with_servers(5);
-    let manager = warm(&fixture, millis(500)).await;
+    let manager = connected_manager(&fixture, millis(500)).await;
     fixture.servers()[..3].iter().for_each(Server::pause);
     let error = with_timeout(manager.lock("k").acquire()).await.unwrap_err();
     assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
     fixture.servers()[..3].iter().for_each(Server::resume);
-    drop(taken_at_last(&manager).await);
+    drop(acquire_eventually(&manager).await);
     fixture.wait_until_empty("k").await;
 }
 
 #[tokio::test]
 async fn paused_server_error_reports_node_timeout() {
     let fixture = Fixture::with_servers(1);
-    let manager = warm(&fixture, millis(200)).await;
+    let manager = connected_manager(&fixture, millis(200)).await;
     fixture.servers()[0].pause();
     let error = with_timeout(manager.lock("k").try_acquire()).await.unwrap_err();
     let causes = error_messages(&error.node_errors()[0]).split_off(1).join(": ");
@@ -139,34 +139,34 @@ async fn paused_server_error_reports_node_timeout() {
 }
 
 async fn acquire_returns_unavailable_while_servers_are_paused(fixture: Fixture) {
-    let manager = warm(&fixture, millis(200)).await;
+    let manager = connected_manager(&fixture, millis(200)).await;
     fixture.servers().iter().for_each(Server::pause);
     let error = with_timeout(manager.lock("k").acquire()).await.unwrap_err();
-    assert_all_blamed(&fixture, &error);
+    assert_all_unavailable(&fixture, &error);
 }
 
 async fn acquire_returns_unavailable_while_servers_are_down(fixture: Fixture) {
-    let manager = warm(&fixture, secs(10)).await;
+    let manager = connected_manager(&fixture, secs(10)).await;
     fixture.servers().iter().for_each(Server::kill);
     let error = with_timeout(manager.lock("k").acquire()).await.unwrap_err();
-    assert_all_blamed(&fixture, &error);
+    assert_all_unavailable(&fixture, &error);
 }
 
 async fn manager_recovers_when_paused_servers_resume(fixture: Fixture) {
-    let manager = warm(&fixture, millis(200)).await;
+    let manager = connected_manager(&fixture, millis(200)).await;
     fixture.servers().iter().for_each(Server::pause);
     with_timeout(manager.lock("k").acquire()).await.unwrap_err();
     fixture.servers().iter().for_each(Server::resume);
-    drop(taken_at_last(&manager).await);
+    drop(acquire_eventually(&manager).await);
     fixture.wait_until_empty("k").await;
 }
 
 async fn manager_recovers_when_killed_servers_restart(fixture: Fixture) {
-    let manager = warm(&fixture, secs(10)).await;
+    let manager = connected_manager(&fixture, secs(10)).await;
     fixture.servers().iter().for_each(Server::kill);
     with_timeout(manager.lock("k").acquire()).await.unwrap_err();
     fixture.servers().iter().for_each(Server::restart);
-    drop(taken_at_last(&manager).await);
+    drop(acquire_eventually(&manager).await);
     fixture.wait_until_empty("k").await;
 }
 
@@ -175,13 +175,13 @@ async fn manager_built_while_servers_are_down_works_once_they_start(fixture: Fix
     let manager = fixture.manager();
     with_timeout(manager.lock("k").try_acquire()).await.unwrap_err();
     fixture.servers().iter().for_each(Server::restart);
-    drop(taken_at_last(&manager).await);
+    drop(acquire_eventually(&manager).await);
 }
 
 async fn acquire_succeeds_when_servers_return_within_outage_patience(fixture: Fixture) {
     let manager = fixture.builder().outage_patience(secs(600)).build().unwrap();
     fixture.servers().iter().for_each(Server::kill);
-    let (rounds, retry) = counted(millis(10));
+    let (rounds, retry) = counting_retry(millis(10));
     let waiting = tokio::spawn(manager.lock("k").retry(retry).acquire());
     eventually("several attempts fail", async || rounds.load(Ordering::SeqCst) > 4).await;
     fixture.servers().iter().for_each(Server::restart);
@@ -239,28 +239,28 @@ async fn zero_outage_patience_makes_one_attempt(fixture: Fixture) {
     with_timeout(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
     fixture.servers().iter().for_each(Server::kill);
     let error = with_timeout(manager.lock("k").acquire()).await.unwrap_err();
-    assert_all_blamed(&fixture, &error);
+    assert_all_unavailable(&fixture, &error);
 }
 
 async fn permanent_errors_fail_acquire_immediately(fixture: Fixture) {
     // `outage_patience` exceeds the test timeout, so retrying these errors fails the test.
-    let patient = |builder: LockManagerBuilder| builder.outage_patience(ENDLESS).build().unwrap();
+    let build = |builder: LockManagerBuilder| builder.outage_patience(VERY_LONG).build().unwrap();
     command(&fixture, &["RPUSH", "k", "a list"]);
-    let error = with_timeout(patient(fixture.builder()).lock("k").acquire()).await.unwrap_err();
-    assert_all_blamed(&fixture, &error);
+    let error = with_timeout(build(fixture.builder()).lock("k").acquire()).await.unwrap_err();
+    assert_all_unavailable(&fixture, &error);
 
     let users = fixture
         .servers()
         .iter()
         .map(|server| server.create_user("u", "p", &["~*", "+@all", "-set"]));
     let as_user = LockManager::quorum(users).node_timeout(secs(10));
-    let error = with_timeout(patient(as_user).lock("free").acquire()).await.unwrap_err();
-    assert_all_blamed(&fixture, &error);
+    let error = with_timeout(build(as_user).lock("free").acquire()).await.unwrap_err();
+    assert_all_unavailable(&fixture, &error);
 
     let urls = fixture.servers().iter().map(|server| format!("redis://u:wrong@{}", server.name()));
-    let as_nobody = LockManager::quorum(urls).node_timeout(secs(10));
-    let error = with_timeout(patient(as_nobody).lock("free").acquire()).await.unwrap_err();
-    assert_all_blamed(&fixture, &error);
+    let wrong_password = LockManager::quorum(urls).node_timeout(secs(10));
+    let error = with_timeout(build(wrong_password).lock("free").acquire()).await.unwrap_err();
+    assert_all_unavailable(&fixture, &error);
 }
 
 /// All waiters share the outage deadline, whatever their key or queue position. If each started its own timer on
@@ -270,7 +270,7 @@ async fn outage_deadline_is_shared_by_all_waiters(fixture: Fixture) {
     for key in 0..4 {
         command(&fixture, &["SET", &format!("k{key}"), "another"]);
     }
-    let began = Instant::now();
+    let started = Instant::now();
     let request = |n: usize| manager.lock(format!("k{}", n % 4)).acquire();
     let waiters: Vec<_> = (0..200).map(|n| tokio::spawn(request(n))).collect();
     tokio::time::sleep(millis(100)).await;
@@ -280,9 +280,9 @@ async fn outage_deadline_is_shared_by_all_waiters(fixture: Fixture) {
         assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
     }
     assert!(
-        began.elapsed() < secs(15),
+        started.elapsed() < secs(15),
         "the waiters gave up one after another: {:?}",
-        began.elapsed()
+        started.elapsed()
     );
 }
 
@@ -341,7 +341,7 @@ async fn release_on_read_only_servers_reports_cause(fixture: Fixture) {
 }
 
 /// Returns a manager that is already connected to every server.
-async fn warm(fixture: &Fixture, node_timeout: Duration) -> LockManager {
+async fn connected_manager(fixture: &Fixture, node_timeout: Duration) -> LockManager {
     let builder = fixture.builder().node_timeout(node_timeout);
     let manager = builder.outage_patience(millis(300)).build().unwrap();
     eventually("every node is connected", async || {
@@ -352,14 +352,14 @@ async fn warm(fixture: &Fixture, node_timeout: Duration) -> LockManager {
 }
 
 /// Acquires, extends and releases a lock. No step may wait for a paused server.
-async fn assert_whole_life(manager: &LockManager) {
+async fn assert_lock_lifecycle(manager: &LockManager) {
     let guard = with_timeout(manager.lock("k").ttl(secs(60)).acquire()).await.unwrap();
     with_timeout(guard.extend(secs(600))).await.unwrap();
     with_timeout(guard.release()).await.unwrap();
 }
 
 /// Repeats `try_acquire` until it succeeds.
-async fn taken_at_last(manager: &LockManager) -> LockGuard {
+async fn acquire_eventually(manager: &LockManager) -> LockGuard {
     let mut taken = None;
     eventually("the lock can be taken again", async || {
         taken = manager.lock("k").ttl(secs(600)).try_acquire().await.ok();
@@ -384,7 +384,7 @@ async fn assert_exhausted(fixture: &Fixture, manager: &LockManager, attempts: u3
 }
 
 /// Asserts that `error` is `Unavailable`, with no node reached, and that it names the fixture's servers.
-fn assert_all_blamed(fixture: &Fixture, error: &Error) {
+fn assert_all_unavailable(fixture: &Fixture, error: &Error) {
     assert!(matches!(error, Error::Unavailable { reached: 0, .. }), "{error:?}");
     assert_all_named(fixture, error);
 }
@@ -399,14 +399,14 @@ fn assert_all_named(fixture: &Fixture, error: &Error) {
 }
 
 /// Returns a counter of retries, and a policy that increments it and always waits for `delay`.
-fn counted(pause: Duration) -> (Arc<AtomicU32>, Retry) {
-    let pauses = Arc::new(AtomicU32::new(0));
-    let counting = Arc::clone(&pauses);
+fn counting_retry(delay: Duration) -> (Arc<AtomicU32>, Retry) {
+    let retries = Arc::new(AtomicU32::new(0));
+    let counting = Arc::clone(&retries);
     let retry = Retry::from_fn(move |_| {
         counting.fetch_add(1, Ordering::SeqCst);
-        pause
+        delay
     });
-    (pauses, retry.max_retries(u32::MAX))
+    (retries, retry.max_retries(u32::MAX))
 }
 
 fn break_connections(fixture: &Fixture) {

@@ -41,7 +41,7 @@ on_servers!(
 );
 
 /// Returns a request whose retry delay outlasts any test, so that a release notice or the fallback poll has to wake it.
-fn sleepy(manager: &LockManager) -> redlatch::LockRequest {
+fn slow_retry_request(manager: &LockManager) -> redlatch::LockRequest {
     manager.lock("k").ttl(secs(600)).retry(Retry::jittered(secs(500), millis(0)))
 }
 
@@ -56,24 +56,24 @@ async fn acquire_or_extend_notices_release_during_first_attempt(fixture: Fixture
     fixture.wait_for_subscriber("k").await;
     let request = manager.lock("k").owner(OwnerToken::new("me").unwrap());
     let retry = Retry::jittered(secs(500), millis(0)).max_retries(5);
-    let mut joins = Box::pin(request.retry(retry).acquire_or_extend());
+    let mut acquire = Box::pin(request.retry(retry).acquire_or_extend());
     // The first poll checks for an existing lock of this owner, and the second sends the acquire. Replies arrive in
     // order, so once the ping returns, the reply to that step has been received.
     for _ in 0..2 {
-        assert!(poll_times(1, &mut joins).await.is_none());
+        assert!(poll_times(1, &mut acquire).await.is_none());
         drop(manager.ping().await);
     }
     guard.release().await.unwrap();
     fixture.wait_until_deleted("k").await;
     drop(manager.ping().await);
-    drop(with_timeout(joins).await.unwrap());
+    drop(with_timeout(acquire).await.unwrap());
 }
 
 /// Spawns `n` waiters, letting each join the queue before the next starts.
-async fn queue(manager: &LockManager, n: usize, served: &Served) -> Vec<JoinHandle<()>> {
+async fn spawn_waiters(manager: &LockManager, n: usize, served: &Served) -> Vec<JoinHandle<()>> {
     let mut tasks = Vec::new();
     for position in 0..n {
-        let (request, served) = (sleepy(manager), Arc::clone(served));
+        let (request, served) = (slow_retry_request(manager), Arc::clone(served));
         tasks.push(tokio::spawn(async move {
             let guard = request.acquire().await.unwrap();
             served.lock().unwrap().push(position);
@@ -88,8 +88,8 @@ type Served = Arc<Mutex<Vec<usize>>>;
 
 async fn waiters_of_one_manager_are_served_in_fifo_order(fixture: Fixture) {
     let (manager, served) = (fixture.manager(), Served::default());
-    let guard = sleepy(&manager).await.unwrap();
-    let tasks = queue(&manager, 30, &served).await;
+    let guard = slow_retry_request(&manager).await.unwrap();
+    let tasks = spawn_waiters(&manager, 30, &served).await;
     guard.release().await.unwrap();
     for task in tasks {
         with_timeout(task).await.unwrap();
@@ -99,10 +99,10 @@ async fn waiters_of_one_manager_are_served_in_fifo_order(fixture: Fixture) {
 
 async fn timed_out_head_wakes_next_waiter(fixture: Fixture) {
     let (holder, manager) = (fixture.manager(), fixture.manager());
-    let guard = sleepy(&holder).await.unwrap();
-    let head = tokio::spawn(sleepy(&manager).wait_timeout(millis(100)).acquire());
+    let guard = slow_retry_request(&holder).await.unwrap();
+    let head = tokio::spawn(slow_retry_request(&manager).wait_timeout(millis(100)).acquire());
     tokio::task::yield_now().await;
-    let next = tokio::spawn(sleepy(&manager).acquire());
+    let next = tokio::spawn(slow_retry_request(&manager).acquire());
     assert!(with_timeout(head).await.unwrap().unwrap_err().is_timeout());
     guard.release().await.unwrap();
     with_timeout(next).await.unwrap().unwrap().release().await.unwrap();
@@ -110,10 +110,10 @@ async fn timed_out_head_wakes_next_waiter(fixture: Fixture) {
 
 async fn cancelled_head_wakes_next_waiter(fixture: Fixture) {
     let (holder, manager) = (fixture.manager(), fixture.manager());
-    let guard = sleepy(&holder).await.unwrap();
-    let head = tokio::spawn(sleepy(&manager).acquire());
+    let guard = slow_retry_request(&holder).await.unwrap();
+    let head = tokio::spawn(slow_retry_request(&manager).acquire());
     tokio::time::sleep(millis(50)).await;
-    let next = tokio::spawn(sleepy(&manager).acquire());
+    let next = tokio::spawn(slow_retry_request(&manager).acquire());
     tokio::time::sleep(millis(10)).await;
     head.abort();
     guard.release().await.unwrap();
@@ -122,8 +122,8 @@ async fn cancelled_head_wakes_next_waiter(fixture: Fixture) {
 
 async fn cancelled_waiter_in_middle_does_not_block_queue(fixture: Fixture) {
     let (manager, served) = (fixture.manager(), Served::default());
-    let guard = sleepy(&manager).await.unwrap();
-    let tasks = queue(&manager, 9, &served).await;
+    let guard = slow_retry_request(&manager).await.unwrap();
+    let tasks = spawn_waiters(&manager, 9, &served).await;
     tasks.iter().skip(1).step_by(2).for_each(JoinHandle::abort);
     tokio::task::yield_now().await;
     guard.release().await.unwrap();
@@ -138,7 +138,7 @@ async fn waiters_acquire_after_forgotten_lock_expires(fixture: Fixture) {
     // Uses a short retry delay: on a loaded machine the grant may arrive after this TTL, and the acquire is retried.
     let request = manager.lock("k").ttl(millis(300)).retry(Retry::jittered(millis(1), millis(1)));
     with_timeout(request.acquire()).await.unwrap().forget();
-    for task in queue(&manager, 5, &served).await {
+    for task in spawn_waiters(&manager, 5, &served).await {
         with_timeout(task).await.unwrap();
     }
     assert_eq!(*served.lock().unwrap(), [0, 1, 2, 3, 4]);
@@ -147,31 +147,34 @@ async fn waiters_acquire_after_forgotten_lock_expires(fixture: Fixture) {
 async fn acquire_or_extend_by_holder_bypasses_queue(fixture: Fixture) {
     let manager = fixture.manager();
     let owner = OwnerToken::new("worker-7").unwrap();
-    let guard = sleepy(&manager).owner(owner.clone()).await.unwrap();
-    let waiter = tokio::spawn(sleepy(&manager).acquire());
+    let guard = slow_retry_request(&manager).owner(owner.clone()).await.unwrap();
+    let waiter = tokio::spawn(slow_retry_request(&manager).acquire());
     tokio::time::sleep(millis(20)).await;
-    let again = with_timeout(sleepy(&manager).owner(owner).acquire_or_extend()).await.unwrap();
+    let again =
+        with_timeout(slow_retry_request(&manager).owner(owner).acquire_or_extend()).await.unwrap();
     assert_eq!(again.fencing_token(), guard.fencing_token());
     waiter.abort();
 }
 
 async fn request_without_retries_does_not_queue(fixture: Fixture) {
     let manager = fixture.manager();
-    let _guard = sleepy(&manager).await.unwrap();
-    let waiter = tokio::spawn(sleepy(&manager).acquire());
+    let _guard = slow_retry_request(&manager).await.unwrap();
+    let waiter = tokio::spawn(slow_retry_request(&manager).acquire());
     tokio::time::sleep(millis(20)).await;
-    let error = with_timeout(sleepy(&manager).retry(Retry::never()).acquire()).await.unwrap_err();
+    let error = with_timeout(slow_retry_request(&manager).retry(Retry::never()).acquire())
+        .await
+        .unwrap_err();
     assert!(error.is_contended(), "{error:?}");
     waiter.abort();
 }
 
 async fn time_in_queue_does_not_consume_retries(fixture: Fixture) {
     let (holder, manager) = (fixture.manager(), fixture.manager());
-    let guard = sleepy(&holder).await.unwrap();
-    let head = tokio::spawn(sleepy(&manager).acquire());
+    let guard = slow_retry_request(&holder).await.unwrap();
+    let head = tokio::spawn(slow_retry_request(&manager).acquire());
     tokio::time::sleep(millis(20)).await;
     let once = Retry::jittered(millis(1), millis(0)).max_retries(1);
-    let queued = tokio::spawn(sleepy(&manager).retry(once).acquire());
+    let queued = tokio::spawn(slow_retry_request(&manager).retry(once).acquire());
     tokio::time::sleep(millis(50)).await;
     assert!(!queued.is_finished(), "the second waiter is still queued");
     guard.release().await.unwrap();
@@ -181,8 +184,8 @@ async fn time_in_queue_does_not_consume_retries(fixture: Fixture) {
 
 async fn many_waiters_are_each_served_once(fixture: Fixture) {
     let (manager, served) = (fixture.manager(), Served::default());
-    let guard = sleepy(&manager).await.unwrap();
-    let tasks = queue(&manager, 300, &served).await;
+    let guard = slow_retry_request(&manager).await.unwrap();
+    let tasks = spawn_waiters(&manager, 300, &served).await;
     drop(guard);
     for task in tasks {
         with_timeout(task).await.unwrap();
@@ -194,17 +197,17 @@ async fn many_waiters_are_each_served_once(fixture: Fixture) {
 /// would exceed the test timeout.
 async fn every_unfenced_release_wakes_next_waiter(fixture: Fixture) {
     let (holder, manager) = (fixture.manager(), fixture.manager());
-    let guard = sleepy(&holder).unfenced().await.unwrap();
+    let guard = slow_retry_request(&holder).unfenced().await.unwrap();
     let (served, mut tickets) = tokio::sync::mpsc::unbounded_channel();
     for _ in 0..20 {
-        let (request, served) = (sleepy(&manager).unfenced(), served.clone());
+        let (request, served) = (slow_retry_request(&manager).unfenced(), served.clone());
         tokio::spawn(async move {
             let guard = request.acquire().await.unwrap();
             served.send(guard.into_ticket()).unwrap();
         });
     }
     drop(served);
-    let hand_on = async {
+    let hand_over = async {
         let (mut guard, mut times) = (guard, 0);
         loop {
             guard.release().await.unwrap();
@@ -213,14 +216,14 @@ async fn every_unfenced_release_wakes_next_waiter(fixture: Fixture) {
             times += 1;
         }
     };
-    assert_eq!(with_timeout(hand_on).await, 20);
+    assert_eq!(with_timeout(hand_over).await, 20);
 }
 
 async fn release_by_other_manager_wakes_waiter_before_retry_delay(fixture: Fixture) {
     let (holder, manager) = (fixture.manager(), fixture.manager());
     for _ in 0..20 {
-        let guard = sleepy(&holder).await.unwrap();
-        let waiter = tokio::spawn(sleepy(&manager).acquire());
+        let guard = slow_retry_request(&holder).await.unwrap();
+        let waiter = tokio::spawn(slow_retry_request(&manager).acquire());
         tokio::time::sleep(millis(5)).await;
         guard.release().await.unwrap();
         with_timeout(waiter).await.unwrap().unwrap().release().await.unwrap();
@@ -229,24 +232,29 @@ async fn release_by_other_manager_wakes_waiter_before_retry_delay(fixture: Fixtu
 
 async fn hundred_idle_waiters_send_few_commands(fixture: Fixture) {
     let (holder, manager) = (fixture.manager(), fixture.manager());
-    let guard = sleepy(&holder).await.unwrap();
+    let guard = slow_retry_request(&holder).await.unwrap();
     fixture.wait_until_set("k").await;
     let mut waiters = JoinSet::new();
     for _ in 0..100 {
         waiters.spawn(manager.lock("k").acquire());
     }
-    eventually("the waiters subscribe", async || subscribers(&fixture) >= fixture.servers().len())
-        .await;
+    eventually("the waiters subscribe", async || {
+        subscribed_channels(&fixture) >= fixture.servers().len()
+    })
+    .await;
     fixture.servers().iter().for_each(Server::reset_calls);
     tokio::time::sleep(secs(2)).await;
-    let looks: u64 = fixture.servers().iter().map(Server::script_calls).sum();
-    assert!(looks <= 4 * fixture.servers().len() as u64, "{looks} script calls in two seconds");
+    let script_calls: u64 = fixture.servers().iter().map(Server::script_calls).sum();
+    assert!(
+        script_calls <= 4 * fixture.servers().len() as u64,
+        "{script_calls} script calls in two seconds"
+    );
     waiters.shutdown().await;
     guard.release().await.unwrap();
 }
 
 /// Counts the channels that have a subscriber, summed over all servers.
-fn subscribers(fixture: &Fixture) -> usize {
+fn subscribed_channels(fixture: &Fixture) -> usize {
     let channels = |server: &Server| server.query::<Vec<String>>(&["PUBSUB", "CHANNELS"]).len();
     fixture.servers().iter().map(channels).sum()
 }
@@ -254,10 +262,10 @@ fn subscribers(fixture: &Fixture) -> usize {
 async fn waiter_wakes_when_release_notice_is_lost(fixture: Fixture) {
     let (holder, manager) = (fixture.manager(), fixture.manager());
     for _ in 0..3 {
-        let guard = sleepy(&holder).await.unwrap();
-        let waiter = tokio::spawn(sleepy(&manager).acquire());
+        let guard = slow_retry_request(&holder).await.unwrap();
+        let waiter = tokio::spawn(slow_retry_request(&manager).acquire());
         eventually("the waiter subscribes", async || {
-            subscribers(&fixture) == fixture.servers().len()
+            subscribed_channels(&fixture) == fixture.servers().len()
         })
         .await;
         for server in fixture.servers() {
@@ -283,33 +291,37 @@ async fn unused_channel_is_unsubscribed_while_new_subscriptions_outpace_replies(
             tokio::time::sleep(millis(10)).await;
         }
     });
-    let listeners = || server.query::<(String, u64)>(&["PUBSUB", "NUMSUB", "{k0}:released"]).1;
-    eventually("the first waiter subscribes", async || listeners() == 1).await;
+    let subscriber_count =
+        || server.query::<(String, u64)>(&["PUBSUB", "NUMSUB", "{k0}:released"]).1;
+    eventually("the first waiter subscribes", async || subscriber_count() == 1).await;
     first.abort();
-    eventually("the first waiter's channel is unsubscribed", async || listeners() == 0).await;
+    eventually("the first waiter's channel is unsubscribed", async || subscriber_count() == 0)
+        .await;
 }
 
 async fn waiter_detects_foreign_release_without_notice(fixture: Fixture) {
     for server in fixture.servers() {
         assert!(server.foreign_lock("k", "foreign", secs(600)));
     }
-    let waiter = tokio::spawn(sleepy(&fixture.manager()).acquire());
-    eventually("the waiter subscribes", async || subscribers(&fixture) == fixture.servers().len())
-        .await;
+    let waiter = tokio::spawn(slow_retry_request(&fixture.manager()).acquire());
+    eventually("the waiter subscribes", async || {
+        subscribed_channels(&fixture) == fixture.servers().len()
+    })
+    .await;
     fixture.servers().iter().for_each(|server| server.del("k"));
     let _guard = with_timeout(waiter).await.unwrap().unwrap();
 }
 
 async fn waiter_without_subscribe_permission_acquires(fixture: Fixture) {
-    served_as_user(&fixture, &["~*", "+@all", "-hello", "-subscribe"]).await;
+    assert_waiter_acquires_as_user(&fixture, &["~*", "+@all", "-hello", "-subscribe"]).await;
 }
 
 async fn waiter_without_channel_permission_acquires(fixture: Fixture) {
-    served_as_user(&fixture, &["~*", "+@all", "resetchannels"]).await;
+    assert_waiter_acquires_as_user(&fixture, &["~*", "+@all", "resetchannels"]).await;
 }
 
 /// Checks that a waiter acquires a released lock when both it and the holder authenticate with these ACL rules.
-async fn served_as_user(fixture: &Fixture, rules: &[&str]) {
+async fn assert_waiter_acquires_as_user(fixture: &Fixture, rules: &[&str]) {
     let urls: Vec<_> =
         fixture.servers().iter().map(|server| server.create_user("u", "pw", rules)).collect();
     let manager = || LockManager::quorum(&urls).build().unwrap();
@@ -327,16 +339,19 @@ async fn waiter_on_pool_without_notices_acquires(fixture: Fixture) {
     tokio::time::sleep(millis(50)).await;
     guard.release().await.unwrap();
     with_timeout(waiter).await.unwrap().unwrap().release().await.unwrap();
-    assert_eq!(subscribers(&fixture), 0);
+    assert_eq!(subscribed_channels(&fixture), 0);
 }
 
 async fn waiter_on_pool_with_notices_subscribes_and_acquires(fixture: Fixture) {
-    let hearing = |server: &Server| pooled(server).with_notices(server.url()).unwrap();
-    let manager = || LockManager::quorum(fixture.servers().iter().map(hearing)).build().unwrap();
-    let guard = sleepy(&manager()).await.unwrap();
-    let waiter = tokio::spawn(sleepy(&manager()).acquire());
-    eventually("the waiter subscribes", async || subscribers(&fixture) == fixture.servers().len())
-        .await;
+    let with_notices = |server: &Server| pooled(server).with_notices(server.url()).unwrap();
+    let manager =
+        || LockManager::quorum(fixture.servers().iter().map(with_notices)).build().unwrap();
+    let guard = slow_retry_request(&manager()).await.unwrap();
+    let waiter = tokio::spawn(slow_retry_request(&manager()).acquire());
+    eventually("the waiter subscribes", async || {
+        subscribed_channels(&fixture) == fixture.servers().len()
+    })
+    .await;
     guard.release().await.unwrap();
     let _guard = with_timeout(waiter).await.unwrap().unwrap();
 }
@@ -344,35 +359,35 @@ async fn waiter_on_pool_with_notices_subscribes_and_acquires(fixture: Fixture) {
 #[tokio::test]
 async fn waiter_ignores_release_in_other_database() {
     let server = Server::start();
-    let there = |database: u8| Node::open(format!("{}/{database}", server.url())).unwrap();
-    assert_keep_to_themselves(&server, &there(0), &there(1)).await;
+    let node_for = |database: u8| Node::open(format!("{}/{database}", server.url())).unwrap();
+    assert_databases_are_isolated(&server, &node_for(0), &node_for(1)).await;
 }
 
 /// Notices are matched against the pool's database, not against the database in the `with_notices` URL.
 #[tokio::test]
 async fn waiter_on_pool_ignores_release_in_other_database() {
     let server = Server::start();
-    let there = |database: u8| {
+    let node_for = |database: u8| {
         let pool = pooled_at(&format!("{}/{database}", server.url()));
         pool.with_notices(format!("{}/5", server.url())).unwrap()
     };
-    assert_keep_to_themselves(&server, &there(0), &there(1)).await;
+    assert_databases_are_isolated(&server, &node_for(0), &node_for(1)).await;
 }
 
 /// Checks that releases on `other_db` consume none of the retries of a waiter on `own_db`, and that a release on
 /// `own_db` wakes it.
-async fn assert_keep_to_themselves(server: &Server, there: &Node, here: &Node) {
+async fn assert_databases_are_isolated(server: &Server, other_db: &Node, own_db: &Node) {
     let manager = |node: &Node| LockManager::single(node.clone()).build().unwrap();
-    let guard = sleepy(&manager(here)).await.unwrap();
+    let guard = slow_retry_request(&manager(own_db)).await.unwrap();
     let few = Retry::jittered(secs(500), millis(0)).max_retries(2);
-    let waiter = tokio::spawn(sleepy(&manager(here)).retry(few).acquire());
+    let waiter = tokio::spawn(slow_retry_request(&manager(own_db)).retry(few).acquire());
     eventually("the waiter subscribes", async || {
         !server.query::<Vec<String>>(&["PUBSUB", "CHANNELS"]).is_empty()
     })
     .await;
-    let other = manager(there);
+    let other = manager(other_db);
     for _ in 0..20 {
-        sleepy(&other).await.unwrap().release().await.unwrap();
+        slow_retry_request(&other).await.unwrap().release().await.unwrap();
     }
     guard.release().await.unwrap();
     with_timeout(waiter).await.unwrap().unwrap().release().await.unwrap();
@@ -389,62 +404,64 @@ fn pooled_at(url: &str) -> Node {
 
 async fn waiters_use_one_extra_connection_per_node(fixture: Fixture) {
     let (holder, manager) = (fixture.manager(), fixture.manager());
-    let guard = sleepy(&holder).await.unwrap();
+    let guard = slow_retry_request(&holder).await.unwrap();
     manager.lock("other").await.unwrap().release().await.unwrap();
     let clients = |server: &Server| server.query::<String>(&["CLIENT", "LIST"]).lines().count();
     let all = || fixture.servers().iter().map(clients).sum::<usize>();
     let before = all();
-    let waiter = tokio::spawn(sleepy(&manager).acquire());
-    eventually("the waiter subscribes", async || subscribers(&fixture) == fixture.servers().len())
-        .await;
+    let waiter = tokio::spawn(slow_retry_request(&manager).acquire());
+    eventually("the waiter subscribes", async || {
+        subscribed_channels(&fixture) == fixture.servers().len()
+    })
+    .await;
     eventually("each node has at most one more connection", async || {
         all() <= before + fixture.servers().len()
     })
     .await;
     guard.release().await.unwrap();
     let guard = with_timeout(waiter).await.unwrap().unwrap();
-    eventually("the channel is unsubscribed", async || subscribers(&fixture) == 0).await;
+    eventually("the channel is unsubscribed", async || subscribed_channels(&fixture) == 0).await;
     guard.release().await.unwrap();
 }
 
 /// The subscriber reconnects repeatedly through a proxy that disconnects on `command`. That must not make any lock
 /// command fail.
-async fn assert_goes_on_behind_a_proxy_that_hangs_up_at(command: &'static str) {
+async fn assert_locks_work_when_proxy_disconnects_on(command: &'static str) {
     let server = Server::start();
     let proxy = Proxy::start(&server);
     proxy.disconnect_on(command);
     let holder = LockManager::single(server.url()).build().unwrap();
-    let guard = sleepy(&holder).await.unwrap();
+    let guard = slow_retry_request(&holder).await.unwrap();
     let manager = LockManager::single(proxy.url()).build().unwrap();
     let waiter = tokio::spawn(manager.lock("k").ttl(secs(600)).acquire());
-    let mut cut_off = 0;
+    let mut failures = 0;
     while proxy.accepted() < 8 {
         let other = with_timeout(manager.lock("other").try_acquire()).await;
-        cut_off += usize::from(other.is_err_and(|error| error.is_unavailable()));
+        failures += usize::from(other.is_err_and(|error| error.is_unavailable()));
     }
-    assert_eq!(cut_off, 0);
+    assert_eq!(failures, 0);
     guard.release().await.unwrap();
     with_timeout(waiter).await.unwrap().unwrap().release().await.unwrap();
 }
 
 #[tokio::test]
 async fn proxy_disconnect_on_hello_fails_no_lock_command() {
-    assert_goes_on_behind_a_proxy_that_hangs_up_at("HELLO").await;
+    assert_locks_work_when_proxy_disconnects_on("HELLO").await;
 }
 
 #[tokio::test]
 async fn proxy_disconnect_on_subscribe_fails_no_lock_command() {
-    assert_goes_on_behind_a_proxy_that_hangs_up_at("SUBSCRIBE").await;
+    assert_locks_work_when_proxy_disconnects_on("SUBSCRIBE").await;
 }
 
 async fn unused_channel_is_unsubscribed_while_other_keys_have_waiters(fixture: Fixture) {
     let (holder, manager) = (fixture.manager(), fixture.manager());
     let _held = holder.lock("first").ttl(secs(600)).await.unwrap();
     let first = tokio::spawn(manager.lock("first").acquire());
-    let is_heard = |server: &Server| {
+    let is_subscribed = |server: &Server| {
         !server.query::<Vec<String>>(&["PUBSUB", "CHANNELS", "{first}:released"]).is_empty()
     };
-    eventually("the waiter subscribes", async || fixture.servers().iter().all(is_heard)).await;
+    eventually("the waiter subscribes", async || fixture.servers().iter().all(is_subscribed)).await;
     first.abort();
     let mut busy = JoinSet::new();
     busy.spawn(async move {
@@ -455,17 +472,21 @@ async fn unused_channel_is_unsubscribed_while_other_keys_have_waiters(fixture: F
             drop(guard);
         }
     });
-    eventually("the channel is unsubscribed", async || !fixture.servers().iter().any(is_heard))
-        .await;
+    eventually("the channel is unsubscribed", async || {
+        !fixture.servers().iter().any(is_subscribed)
+    })
+    .await;
     assert!(busy.try_join_next().is_none(), "other keys still have waiters");
 }
 
 async fn waiter_survives_server_restart(fixture: Fixture) {
     let (holder, manager) = (fixture.manager(), fixture.manager());
-    let _guard = sleepy(&holder).await.unwrap();
+    let _guard = slow_retry_request(&holder).await.unwrap();
     let waiter = tokio::spawn(manager.lock("k").ttl(secs(600)).acquire());
-    eventually("the waiter subscribes", async || subscribers(&fixture) == fixture.servers().len())
-        .await;
+    eventually("the waiter subscribes", async || {
+        subscribed_channels(&fixture) == fixture.servers().len()
+    })
+    .await;
     fixture.servers().iter().for_each(Server::restart);
     let _guard = with_timeout(waiter).await.unwrap().unwrap();
 }
@@ -493,8 +514,8 @@ async fn wait_timeout_ends_hung_retry(fixture: Fixture) {
 async fn thousand_waiters_with_hung_node_are_each_served_once() {
     let (fixture, served) = (Fixture::with_servers(5), Served::default());
     let manager = fixture.builder().node_timeout(secs(1)).build().unwrap();
-    let guard = sleepy(&manager).await.unwrap();
-    let tasks = queue(&manager, 1000, &served).await;
+    let guard = slow_retry_request(&manager).await.unwrap();
+    let tasks = spawn_waiters(&manager, 1000, &served).await;
     fixture.servers()[2].pause();
     guard.release().await.unwrap();
     for task in tasks {
@@ -524,7 +545,7 @@ async fn processes_take_turns() {
 
 async fn take_turns(manager: LockManager, count: Arc<Mutex<u32>>) {
     for _ in 0..20 {
-        let guard = sleepy(&manager).await.unwrap();
+        let guard = slow_retry_request(&manager).await.unwrap();
         *count.lock().unwrap() += 1;
         guard.release().await.unwrap();
     }

@@ -31,35 +31,35 @@ on_servers!(
 );
 
 async fn waiters_survive_50_ms_outage(fixture: Fixture) {
-    assert_waiters_outlast(fixture, millis(50)).await;
+    assert_waiters_survive(fixture, millis(50)).await;
 }
 
 async fn waiters_survive_200_ms_outage(fixture: Fixture) {
-    assert_waiters_outlast(fixture, millis(200)).await;
+    assert_waiters_survive(fixture, millis(200)).await;
 }
 
 async fn waiters_survive_2_s_outage(fixture: Fixture) {
-    assert_waiters_outlast(fixture, secs(2)).await;
+    assert_waiters_survive(fixture, secs(2)).await;
 }
 
 async fn waiters_survive_4_s_outage(fixture: Fixture) {
-    assert_waiters_outlast(fixture, secs(4)).await;
+    assert_waiters_survive(fixture, secs(4)).await;
 }
 
 /// Kills the servers for `length`, and checks that every kind of waiter is still served: queue heads, the waiters
 /// behind them, lock sets, `acquire_or_extend`, and waiters on a pool. Each queue must keep its order.
-async fn assert_waiters_outlast(fixture: Fixture, length: Duration) {
+async fn assert_waiters_survive(fixture: Fixture, length: Duration) {
     let (manager, served) = (fixture.manager(), Served::default());
     let pools = fixture.servers().iter().map(pooled);
     let pooled = LockManager::quorum(pools).node_timeout(secs(10)).build().unwrap();
-    hold(&fixture, &["a", "b"]);
-    let mut waiters = queue(&manager, "a", 0..20, &served).await;
-    waiters.extend(queue(&manager, "b", 100..105, &served).await);
-    waiters.extend(queue(&pooled, "a", 200..205, &served).await);
-    let set = manager.lock_all(["a", "b"]).wait_timeout(LONG).acquire();
+    set_foreign_locks(&fixture, &["a", "b"]);
+    let mut waiters = spawn_waiters(&manager, "a", 0..20, &served).await;
+    waiters.extend(spawn_waiters(&manager, "b", 100..105, &served).await);
+    waiters.extend(spawn_waiters(&pooled, "a", 200..205, &served).await);
+    let set = manager.lock_all(["a", "b"]).wait_timeout(LONG_WAIT).acquire();
     waiters.push(tokio::spawn(async { set.await.unwrap().release().await.unwrap() }));
     let owner = OwnerToken::new("worker").unwrap();
-    let owned = manager.lock("b").owner(owner).wait_timeout(LONG).acquire_or_extend();
+    let owned = manager.lock("b").owner(owner).wait_timeout(LONG_WAIT).acquire_or_extend();
     waiters.push(tokio::spawn(async { owned.await.unwrap().release().await.unwrap() }));
     tokio::time::sleep(millis(100)).await;
     fixture.servers().iter().for_each(Server::kill);
@@ -79,8 +79,8 @@ async fn assert_waiters_outlast(fixture: Fixture, length: Duration) {
 async fn waiters_survive_outage_of_two_of_three_servers() {
     let (fixture, served) = (Fixture::with_servers(3), Served::default());
     let manager = fixture.manager();
-    hold(&fixture, &["k"]);
-    let waiters = queue(&manager, "k", 0..20, &served).await;
+    set_foreign_locks(&fixture, &["k"]);
+    let waiters = spawn_waiters(&manager, "k", 0..20, &served).await;
     tokio::time::sleep(millis(100)).await;
     fixture.servers()[1..].iter().for_each(Server::kill);
     tokio::time::sleep(secs(1)).await;
@@ -93,8 +93,8 @@ async fn waiters_survive_outage_of_two_of_three_servers() {
 
 async fn waiter_survives_paused_servers(fixture: Fixture) {
     let manager = fixture.builder().node_timeout(millis(100)).build().unwrap();
-    hold(&fixture, &["k"]);
-    let waiter = tokio::spawn(waiting(&manager, "k").acquire());
+    set_foreign_locks(&fixture, &["k"]);
+    let waiter = tokio::spawn(long_wait_request(&manager, "k").acquire());
     tokio::time::sleep(millis(50)).await;
     fixture.servers().iter().for_each(|server| server.del("k"));
     fixture.servers().iter().for_each(Server::pause);
@@ -108,7 +108,7 @@ async fn waiter_survives_masterdown_error(fixture: Fixture) {
     command(&fixture, &["REPLICAOF", "127.0.0.1", "1"]);
     let manager = fixture.manager();
     assert!(manager.lock("k").try_acquire().await.unwrap_err().is_unavailable());
-    let waiter = tokio::spawn(waiting(&manager, "k").acquire());
+    let waiter = tokio::spawn(long_wait_request(&manager, "k").acquire());
     tokio::time::sleep(secs(1)).await;
     command(&fixture, &["REPLICAOF", "NO", "ONE"]);
     with_timeout(waiter).await.unwrap().unwrap().release().await.unwrap();
@@ -118,26 +118,26 @@ async fn waiter_survives_oom_error(fixture: Fixture) {
     command(&fixture, &["CONFIG", "SET", "maxmemory", "1"]);
     let manager = fixture.manager();
     assert!(manager.lock("k").try_acquire().await.unwrap_err().is_unavailable());
-    let waiter = tokio::spawn(waiting(&manager, "k").acquire());
+    let waiter = tokio::spawn(long_wait_request(&manager, "k").acquire());
     tokio::time::sleep(secs(1)).await;
     command(&fixture, &["CONFIG", "SET", "maxmemory", "0"]);
     with_timeout(waiter).await.unwrap().unwrap().release().await.unwrap();
 }
 
 async fn waiter_survives_loading_error(fixture: Fixture) {
-    assert_outlasts_refusals(&fixture, "LOADING Redis is loading the dataset in memory").await;
+    assert_waiter_survives_error(&fixture, "LOADING Redis is loading the dataset in memory").await;
 }
 
 async fn waiter_survives_clusterdown_error(fixture: Fixture) {
-    assert_outlasts_refusals(&fixture, "CLUSTERDOWN The cluster is down").await;
+    assert_waiter_survives_error(&fixture, "CLUSTERDOWN The cluster is down").await;
 }
 
-async fn assert_outlasts_refusals(fixture: &Fixture, error: &'static str) {
+async fn assert_waiter_survives_error(fixture: &Fixture, error: &'static str) {
     let (proxies, builder) = fixture.proxied();
     let manager = builder.build().unwrap();
     drop(manager.ping().await);
     proxies.iter().for_each(|proxy| proxy.reject_scripts(error));
-    let waiter = waits_for_nodes(&manager).await;
+    let waiter = spawn_waiter_in_outage(&manager).await;
     proxies.iter().for_each(Proxy::heal);
     with_timeout(waiter).await.unwrap().unwrap().release().await.unwrap();
 }
@@ -146,7 +146,7 @@ async fn assert_outlasts_refusals(fixture: &Fixture, error: &'static str) {
 async fn waiter_survives_failed_rdb_save() {
     let server = Server::start_with_failed_save();
     let manager = LockManager::single(server.url()).node_timeout(secs(10)).build().unwrap();
-    let waiter = waits_for_nodes(&manager).await;
+    let waiter = spawn_waiter_in_outage(&manager).await;
     server.command(&["CONFIG", "SET", "stop-writes-on-bgsave-error", "no"]);
     with_timeout(waiter).await.unwrap().unwrap().release().await.unwrap();
 }
@@ -162,15 +162,15 @@ async fn waiter_survives_busy_script() {
         server.try_query::<()>(&["EXISTS", "k"]).is_err_and(|error| error.code() == Some("BUSY"))
     })
     .await;
-    let waiter = waits_for_nodes(&manager).await;
+    let waiter = spawn_waiter_in_outage(&manager).await;
     server.command(&["SCRIPT", "KILL"]);
     with_timeout(waiter).await.unwrap().unwrap().release().await.unwrap();
 }
 
 /// Spawns a waiter, and returns it once the outage has failed three of its attempts.
-async fn waits_for_nodes(manager: &LockManager) -> JoinHandle<Result<LockGuard>> {
+async fn spawn_waiter_in_outage(manager: &LockManager) -> JoinHandle<Result<LockGuard>> {
     let trace = Trace::start();
-    let waiter = tokio::spawn(waiting(manager, "k").acquire());
+    let waiter = tokio::spawn(long_wait_request(manager, "k").acquire());
     let has_failed = |event: &Record| event.fields["message"] == "attempt failed";
     eventually("three attempts fail", async || {
         let events = trace.events().into_iter();
@@ -184,8 +184,8 @@ async fn waits_for_nodes(manager: &LockManager) -> JoinHandle<Result<LockGuard>>
 
 async fn lock_set_starts_over_when_outage_loses_one_lock(fixture: Fixture) {
     let manager = fixture.manager();
-    hold(&fixture, &["held"]);
-    let set = manager.lock_all(["free", "held"]).ttl(secs(10)).wait_timeout(LONG).acquire();
+    set_foreign_locks(&fixture, &["held"]);
+    let set = manager.lock_all(["free", "held"]).ttl(secs(10)).wait_timeout(LONG_WAIT).acquire();
     let set = tokio::spawn(set);
     eventually("the set holds its first key", async || {
         fixture.servers().iter().all(|server| server.get("free").is_some())
@@ -204,17 +204,17 @@ async fn lock_set_starts_over_when_outage_loses_one_lock(fixture: Fixture) {
 
 async fn hundred_waiters_send_few_commands_during_outage(fixture: Fixture) {
     let manager = fixture.manager();
-    hold(&fixture, &["k"]);
+    set_foreign_locks(&fixture, &["k"]);
     let waiters: Vec<_> =
-        (0..100).map(|_| tokio::spawn(waiting(&manager, "k").acquire())).collect();
+        (0..100).map(|_| tokio::spawn(long_wait_request(&manager, "k").acquire())).collect();
     tokio::time::sleep(millis(100)).await;
     command(&fixture, &["CONFIG", "SET", "maxmemory", "1"]);
     fixture.servers().iter().for_each(|server| server.del("k"));
     fixture.servers().iter().for_each(Server::reset_calls);
     tokio::time::sleep(secs(2)).await;
     for server in fixture.servers() {
-        let looks = server.script_calls();
-        assert!(looks < 40, "{looks} script calls for 100 waiters in two seconds");
+        let script_calls = server.script_calls();
+        assert!(script_calls < 40, "{script_calls} script calls for 100 waiters in two seconds");
     }
     waiters.iter().for_each(JoinHandle::abort);
 }
@@ -277,7 +277,7 @@ async fn held_key_on_one_of_two_nodes_does_not_hide_outage_of_other() {
     let fixture = Fixture::with_servers(2);
     let builder = fixture.builder().node_timeout(secs(1)).outage_patience(millis(200));
     let manager = builder.build().unwrap();
-    hold(&fixture, &["k"]);
+    set_foreign_locks(&fixture, &["k"]);
     fixture.servers()[1].pause();
     let error = with_timeout(manager.lock("k").acquire()).await.unwrap_err();
     assert!(matches!(error, Error::Unavailable { needed: 2, reached: 1, .. }), "{error:?}");
@@ -285,14 +285,14 @@ async fn held_key_on_one_of_two_nodes_does_not_hide_outage_of_other() {
     fixture.servers()[1].resume();
 }
 
-fn waiting(manager: &LockManager, key: &str) -> LockRequest {
-    manager.lock(key).ttl(secs(600)).wait_timeout(LONG)
+fn long_wait_request(manager: &LockManager, key: &str) -> LockRequest {
+    manager.lock(key).ttl(secs(600)).wait_timeout(LONG_WAIT)
 }
 
 type Served = Arc<Mutex<Vec<usize>>>;
 
 /// Spawns waiters in order. Each pushes its number to `served` when it acquires the lock.
-async fn queue(
+async fn spawn_waiters(
     manager: &LockManager,
     key: &str,
     numbers: std::ops::Range<usize>,
@@ -300,7 +300,7 @@ async fn queue(
 ) -> Vec<JoinHandle<()>> {
     let mut waiters = Vec::new();
     for number in numbers {
-        let (request, served) = (waiting(manager, key), Arc::clone(served));
+        let (request, served) = (long_wait_request(manager, key), Arc::clone(served));
         waiters.push(tokio::spawn(async move {
             let guard = request.acquire().await.unwrap();
             served.lock().unwrap().push(number);
@@ -312,7 +312,7 @@ async fn queue(
 }
 
 /// Sets foreign locks on `keys`, which last until a restart or the test removes them.
-fn hold(fixture: &Fixture, keys: &[&str]) {
+fn set_foreign_locks(fixture: &Fixture, keys: &[&str]) {
     for key in keys {
         fixture
             .servers()
@@ -331,4 +331,4 @@ fn command(fixture: &Fixture, args: &[&str]) {
 }
 
 /// A wait timeout that is longer than any outage in this file.
-const LONG: Duration = secs(25);
+const LONG_WAIT: Duration = secs(25);

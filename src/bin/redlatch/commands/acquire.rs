@@ -113,9 +113,9 @@ enum AcquireRequest {
 
 async fn wait(
     run: &Run,
-    wanted: AcquireRequest,
+    acquire_request: AcquireRequest,
 ) -> redlatch::Result<Result<LockGuard, NotAcquired>> {
-    match (wanted, run.once, run.wait) {
+    match (acquire_request, run.once, run.wait) {
         (AcquireRequest::Lock(request), Some(keep), _) => {
             return acquire_once(run, request, keep).await;
         }
