@@ -7,6 +7,9 @@ use std::{
     path::{Path, PathBuf},
 };
 
+/// These pages are not chapters of the rustdoc, which links to them in the repository.
+const CONTRIBUTOR_PAGES: [&str; 3] = ["ARCHITECTURE.md", "proofs.md", "stored-format.md"];
+
 #[test]
 fn every_chapter_is_in_rustdoc_and_table_of_contents() {
     let (code, contents) =
@@ -24,16 +27,18 @@ fn every_link_between_chapters_works_in_rustdoc() {
     let code = read(&root().join("src/guide.rs"));
     let mut count = 0;
     for page in pages().iter().filter(|page| page.parent() == Some(&root().join("docs"))) {
-        if page.ends_with("README.md") || page.ends_with("ARCHITECTURE.md") {
+        if page.ends_with("README.md") || CONTRIBUTOR_PAGES.iter().any(|name| page.ends_with(name))
+        {
             continue;
         }
         let text = read(page);
         assert!(!text.contains(".md)"), "{}: define links at the end", page.display());
         let definitions = text.lines().filter_map(|line| line.strip_prefix('[')?.split_once("]: "));
         for (label, target) in definitions.filter(|(_, target)| !target.starts_with("images/")) {
+            let is_contributor_page = CONTRIBUTOR_PAGES.iter().any(|name| target.starts_with(name));
             let rustdoc_target = match target.split_once(".md") {
                 _ if target.starts_with("https:") => continue,
-                Some((chapter, anchor)) if !chapter.contains(['/', 'A']) => {
+                Some((chapter, anchor)) if !chapter.contains('/') && !is_contributor_page => {
                     format!("crate::guide::{}{anchor}\\n", chapter.replace('-', "_"))
                 }
                 _ => "https:".to_owned(),
