@@ -353,8 +353,8 @@ impl Display for LossReason {
 /// appears twice in the chain.
 #[derive(Clone)]
 pub struct NodeError {
-    pub(crate) node: Arc<str>,
-    pub(crate) cause: Arc<dyn StdError + Send + Sync>,
+    node: Arc<str>,
+    cause: Arc<dyn StdError + Send + Sync>,
     class: ErrorClass,
 }
 

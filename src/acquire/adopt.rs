@@ -123,7 +123,7 @@ fn can_join(engine: &Engine, key: &Key, owner: &OwnerToken, existing: &ExistingL
 }
 
 /// Joins and extends the lock that `owner` already holds. Returns `None` if there is no lock that can be joined.
-pub(crate) async fn join(
+pub(super) async fn join(
     engine: &Arc<Engine>,
     spec: &LockSpec,
     owner: &OwnerToken,

@@ -46,7 +46,7 @@ pub(crate) enum Outcome {
 
 impl Outcome {
     /// Returns the response, or the reason why there is none.
-    pub(crate) fn into_result(self) -> Result<Response, NodeError> {
+    pub(super) fn into_result(self) -> Result<Response, NodeError> {
         match self {
             Self::Replied(response) => Ok(response),
             Self::NotSent(error)
@@ -105,7 +105,7 @@ impl Command {
     }
 
     /// Whether the command only marks the lock as held. Such a command may still be sent after `forget`.
-    pub(crate) const fn is_mark_held(self) -> bool {
+    pub(super) const fn is_mark_held(self) -> bool {
         matches!(self, Self::Touch { ttl: None, mode: TouchMode::Extend, .. })
     }
 }

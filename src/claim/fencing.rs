@@ -9,7 +9,7 @@
 
 /// What one node has reported so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Report {
+pub(super) enum Report {
     /// No reply yet.
     Pending,
     /// The counter's value while the key on the node was ours.
@@ -33,7 +33,7 @@ pub(crate) enum Choice {
     Impossible,
 }
 
-pub(crate) fn choose(reports: impl Iterator<Item = Report> + Clone, quorum: usize) -> Choice {
+pub(super) fn choose(reports: impl Iterator<Item = Report> + Clone, quorum: usize) -> Choice {
     let count = |expected| reports.clone().filter(|report| *report == expected).count();
     let reported = reports.clone().filter_map(|report| report.token());
     let votes = reported.clone().count();
@@ -55,7 +55,7 @@ pub(crate) fn choose(reports: impl Iterator<Item = Report> + Clone, quorum: usiz
 }
 
 impl Report {
-    pub(crate) const fn token(&self) -> Option<u64> {
+    pub(super) const fn token(&self) -> Option<u64> {
         match self {
             Self::Reported(token) | Self::Raising(token) => Some(*token),
             Self::Pending | Self::Excluded => None,

@@ -27,7 +27,7 @@ pub(super) struct Lease {
     pub(super) ttl: Duration,
     pub(super) acquired_at: Instant,
     /// Minimum time for which the key stays, counted from `acquired_at`, even if the lock is released earlier.
-    pub(super) min_hold: Duration,
+    min_hold: Duration,
     /// If set, the release marks the key as done for this long.
     pub(super) done_for: Option<Duration>,
     pub(super) is_renewal_stopped: bool,
@@ -212,7 +212,7 @@ impl Claim {
 }
 
 impl Lease {
-    pub(super) fn new(
+    fn new(
         label: Label,
         token: u64,
         ttl: Duration,
@@ -270,7 +270,7 @@ impl Lease {
     }
 
     /// Returns the loss once, to be reported to `on_renewal` and the log.
-    pub(super) fn take_loss_event(&mut self, now: Instant) -> Option<LossReason> {
+    fn take_loss_event(&mut self, now: Instant) -> Option<LossReason> {
         let reason = self.check_lost(now)?;
         if self.loss_emitted {
             return None;

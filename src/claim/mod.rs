@@ -126,7 +126,7 @@ pub(crate) struct Wakeups {
     waiters: SmallList<Waker>,
     /// The deadline has moved, or the lock is lost.
     deadline_changed: bool,
-    pub(crate) progress: ReleaseProgress,
+    progress: ReleaseProgress,
 }
 
 impl Wakeups {

@@ -14,7 +14,7 @@ use crate::error::NodeError;
 const MAX_HEALS: u32 = 16;
 
 #[derive(Debug, Default)]
-pub(crate) struct NodeState {
+pub(super) struct NodeState {
     /// The last round that included this node.
     sent_round: u32,
     /// The last round with an outcome, whether a reply or a failure.
@@ -23,7 +23,7 @@ pub(crate) struct NodeState {
     replied_round: u32,
     /// The last round in which the node confirmed that the key is ours.
     confirmed_round: u32,
-    pub(super) last_reply: LastReply,
+    last_reply: LastReply,
     /// Acquires and touches without a final outcome. While there are any, the node may have the key.
     in_flight: u32,
     /// The node executed an acquire or touch, or may have.
@@ -161,7 +161,7 @@ impl NodeState {
         self.refusal = None;
     }
 
-    pub(crate) fn refusal(&self) -> Option<&NodeRefusal> {
+    pub(super) fn refusal(&self) -> Option<&NodeRefusal> {
         self.refusal.as_deref()
     }
 
@@ -220,7 +220,7 @@ impl NodeState {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Vote {
     /// Until when the node's grant may be relied on.
-    pub(crate) valid_until: Option<Instant>,
+    pub(super) valid_until: Option<Instant>,
     /// The node's fencing counter, as reported while the key was ours.
     token: Option<u64>,
     /// Set if the node's last reply was that the key is not ours.
@@ -239,14 +239,14 @@ enum RefusalKind {
 
 impl Vote {
     /// Records that the key is ours until `valid_until`, with counter `token`. Never shortens an existing vote.
-    pub(crate) fn record_grant(&mut self, token: u64, valid_until: Instant) {
+    fn record_grant(&mut self, token: u64, valid_until: Instant) {
         self.token = Some(token);
         self.refused = None;
         self.valid_until = self.valid_until.max(Some(valid_until));
     }
 
     /// Records that the key is not ours.
-    pub(crate) fn record_refusal(&mut self, response: &Response) {
+    fn record_refusal(&mut self, response: &Response) {
         let is_gone = *response == Response::Gone;
         self.refused = Some(if is_gone { RefusalKind::Gone } else { RefusalKind::Taken });
         self.token = None;
@@ -254,30 +254,30 @@ impl Vote {
     }
 
     /// Records that the key is ours, but does not count as a vote.
-    pub(crate) const fn invalidate(&mut self) {
+    pub(super) const fn invalidate(&mut self) {
         self.refused = None;
         self.valid_until = None;
     }
 
-    pub(super) const fn token(&self) -> Option<u64> {
+    const fn token(&self) -> Option<u64> {
         self.token
     }
 
     /// Drops the vote unless the node's counter equals `token`.
-    pub(crate) fn require_token(&mut self, token: u64) {
+    pub(super) fn require_token(&mut self, token: u64) {
         if self.token != Some(token) {
             self.valid_until = None;
         }
     }
 
     /// Whether the node's last reply was that the key is not ours.
-    pub(crate) const fn is_refusal(&self) -> bool {
+    pub(super) const fn is_refusal(&self) -> bool {
         self.refused.is_some()
     }
 
     /// Returns whether to restore the key on this node. If so, clears the refusal, because the node may have the key
     /// again. Gives up after `MAX_HEALS`, in case the node keeps evicting the key or an operator keeps deleting it.
-    pub(crate) fn begin_heal(&mut self) -> bool {
+    pub(super) fn begin_heal(&mut self) -> bool {
         let may_heal = self.refused == Some(RefusalKind::Gone) && self.heals < MAX_HEALS;
         if may_heal {
             self.refused = None;
@@ -286,7 +286,7 @@ impl Vote {
     }
 
     /// Records that the key was restored.
-    pub(crate) const fn record_heal(&mut self) {
+    pub(super) const fn record_heal(&mut self) {
         self.heals += 1;
     }
 }

@@ -8,7 +8,7 @@ use crate::{metrics::Label, rt::random, types::event::RenewalEvent};
 
 #[derive(Debug)]
 pub(crate) struct ClaimOptions {
-    pub(crate) origin: Origin,
+    pub(super) origin: Origin,
     pub(crate) renewal: Option<Arc<RenewalConfig>>,
     pub(crate) label: Label,
 }
@@ -47,7 +47,7 @@ pub(crate) struct RenewalConfig {
 }
 
 /// The user's `on_renewal` callback.
-pub(crate) type RenewalCallback = Arc<dyn Fn(&RenewalEvent) + Send + Sync>;
+type RenewalCallback = Arc<dyn Fn(&RenewalEvent) + Send + Sync>;
 
 impl RenewalConfig {
     pub(crate) fn new() -> Self {
@@ -61,7 +61,7 @@ impl RenewalConfig {
     }
 
     /// When the next renewal is due, for a lock last extended at `extended_at`. `validity` is `ttl` minus drift.
-    pub(crate) fn next_due(
+    pub(super) fn next_due(
         &self,
         extended_at: Instant,
         ttl: Duration,

@@ -126,22 +126,17 @@ pub(super) struct RenewalFailures {
 }
 
 impl RenewalFailures {
-    pub(super) fn new(first: RoundSummary, now: Instant) -> Self {
+    fn new(first: RoundSummary, now: Instant) -> Self {
         let causes = BTreeSet::new();
         Self { last: first, causes, next_report_at: now, reports: 0, final_warning_sent: false }
     }
 
-    pub(super) fn last(&self) -> RoundSummary {
+    fn last(&self) -> RoundSummary {
         self.last.clone()
     }
 
     /// Records a failure. Returns whether to report it: a new cause at once, a known one with back-off.
-    pub(super) fn record(
-        &mut self,
-        failure: RoundSummary,
-        now: Instant,
-        is_near_expiry: bool,
-    ) -> bool {
+    fn record(&mut self, failure: RoundSummary, now: Instant, is_near_expiry: bool) -> bool {
         let known = self.causes.len();
         if known < MAX_CAUSES {
             self.causes.extend(failure.errors.iter().map(cause));
@@ -157,7 +152,7 @@ impl RenewalFailures {
     }
 
     /// Whether to report a known cause again: at doubling intervals, and once shortly before expiry.
-    pub(super) fn is_due(&mut self, now: Instant, is_near_expiry: bool) -> bool {
+    fn is_due(&mut self, now: Instant, is_near_expiry: bool) -> bool {
         let was_sent = std::mem::replace(&mut self.final_warning_sent, is_near_expiry);
         if is_near_expiry { !was_sent } else { now >= self.next_report_at }
     }

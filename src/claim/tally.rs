@@ -69,7 +69,7 @@ impl ClaimState {
     }
 
     /// Whether the outstanding replies can no longer change the failure from contention to an outage, or the reverse.
-    pub(crate) fn is_classified(&self, check_health: bool) -> bool {
+    fn is_classified(&self, check_health: bool) -> bool {
         let pending = self.count(|node_state| node_state.report() == Report::Pending);
         let refusals = self.refusals();
         if refusals.is_decisive() {
@@ -210,7 +210,7 @@ impl From<Response> for NodeRefusal {
 }
 
 impl<'a> Refusals<'a> {
-    pub(crate) fn new(all: impl Iterator<Item = &'a NodeRefusal>, node_count: usize) -> Self {
+    fn new(all: impl Iterator<Item = &'a NodeRefusal>, node_count: usize) -> Self {
         let quorum = quorum(node_count);
         Self { all: all.collect(), decisive_count: node_count - quorum + 1, quorum }
     }
@@ -229,7 +229,7 @@ impl<'a> Refusals<'a> {
     }
 
     /// Whether a majority would remain possible even after `more` further refusals.
-    pub(crate) fn cannot_become_decisive(&self, more: usize) -> bool {
+    fn cannot_become_decisive(&self, more: usize) -> bool {
         self.all.len() + more < self.decisive_count
     }
 
@@ -248,7 +248,7 @@ impl<'a> Refusals<'a> {
     }
 
     /// Whether no single competitor is seen to have a majority.
-    pub(crate) fn is_split(&self) -> bool {
+    fn is_split(&self) -> bool {
         let votes = |one: &NodeRefusal| self.count(|other| other.holder == one.holder);
         !self.is_done() && self.all.iter().all(|one| votes(one) < self.quorum)
     }

@@ -33,41 +33,41 @@ const MAX_TIMEOUT: Duration = Duration::from_secs(86_400 * 365);
 /// Callback for the progress of a claim's release. It is called with no mutex held and must not block.
 pub(crate) type OnRelease = Arc<dyn Fn(&Arc<Claim>, ReleaseProgress) + Send + Sync>;
 
-pub(crate) struct NodeContext {
-    pub(crate) name: Arc<str>,
+pub(super) struct NodeContext {
+    pub(super) name: Arc<str>,
     /// The node's index in the manager.
-    pub(crate) index: usize,
-    pub(crate) node_timeout: Duration,
-    pub(crate) database: Arc<Database>,
-    pub(crate) reachability: ReachabilityLog,
-    pub(crate) on_release: OnRelease,
+    pub(super) index: usize,
+    pub(super) node_timeout: Duration,
+    pub(super) database: Arc<Database>,
+    pub(super) reachability: ReachabilityLog,
+    pub(super) on_release: OnRelease,
 }
 
 /// Wake-ups, log events and metrics that are collected under a mutex, for [`NodeContext::run_deferred`].
 #[derive(Default)]
-pub(crate) struct Deferred {
-    pub(crate) claims: Vec<(Arc<Claim>, Wakeups)>,
+pub(super) struct Deferred {
+    pub(super) claims: Vec<(Arc<Claim>, Wakeups)>,
     queries: Vec<(oneshot::Sender<Replies>, Replies)>,
     /// Set if the node is to be marked as down.
-    pub(crate) node_down: Option<(DownReason, Failure)>,
+    pub(super) node_down: Option<(DownReason, Failure)>,
     /// Number of requests that timed out.
-    pub(crate) timeouts: usize,
+    pub(super) timeouts: usize,
 }
 
 impl Deferred {
     /// Queues `replies` for the query's caller, unless the query has already been completed.
-    pub(crate) fn complete_query(&mut self, query: &mut Query, replies: Replies) {
+    pub(super) fn complete_query(&mut self, query: &mut Query, replies: Replies) {
         self.queries.extend(query.reply_tx.take().map(|caller| (caller, replies)));
     }
 }
 
 impl NodeContext {
     /// Returns the node timeout, capped at [`MAX_TIMEOUT`].
-    pub(crate) fn request_timeout(&self) -> Duration {
+    pub(super) fn request_timeout(&self) -> Duration {
         self.node_timeout.min(MAX_TIMEOUT)
     }
 
-    pub(crate) fn error(&self, failure: Failure) -> NodeError {
+    pub(super) fn error(&self, failure: Failure) -> NodeError {
         let is_config = failure.is_config_error();
         let is_permanent = failure.is_permanent();
         let error = NodeError::new(&self.name, failure);
@@ -79,7 +79,7 @@ impl NodeContext {
     }
 
     /// Logs, records metrics, wakes callers and reports release progress. The caller must hold no mutex.
-    pub(crate) fn run_deferred(&self, deferred: &mut Deferred) {
+    pub(super) fn run_deferred(&self, deferred: &mut Deferred) {
         if let Some((reason, cause)) = deferred.node_down.take() {
             self.reachability.mark_down(reason, &cause);
         }
@@ -95,7 +95,7 @@ impl NodeContext {
     }
 
     /// Fails a request that was never sent.
-    pub(crate) fn reject(&self, entry: Entry, failure: Failure) {
+    pub(super) fn reject(&self, entry: Entry, failure: Failure) {
         self.record_metrics(entry.sent(), Some(&failure));
         let mut deferred = Deferred::default();
         if matches!(failure, Failure::SameServer { permanent: false, .. }) {
@@ -118,7 +118,7 @@ impl NodeContext {
     }
 
     /// Records the latency of a reply, or counts a failure. Local failures are not counted against the node.
-    pub(crate) fn record_metrics(&self, sent: Instant, failure: Option<&Failure>) {
+    pub(super) fn record_metrics(&self, sent: Instant, failure: Option<&Failure>) {
         if !cfg!(feature = "metrics") {
             return;
         }
@@ -135,7 +135,7 @@ impl NodeContext {
 
 /// Logs once when a node goes down, with the cause, and once when it recovers.
 #[derive(Debug)]
-pub(crate) struct ReachabilityLog {
+pub(super) struct ReachabilityLog {
     node: Arc<str>,
     down: Mutex<Option<Down>>,
     /// Mirrors `down.is_some()`, so that the check on every reply needs no mutex.
@@ -150,7 +150,7 @@ struct Down {
 
 /// Why a node is down, which decides what counts as recovery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum DownReason {
+pub(super) enum DownReason {
     /// The node does not reply. Any reply counts as recovery.
     Unreachable,
     /// The node replies with errors such as `READONLY`. Only a successful lock command counts as recovery.
@@ -158,12 +158,12 @@ pub(crate) enum DownReason {
 }
 
 impl ReachabilityLog {
-    pub(crate) fn new(node: Arc<str>) -> Self {
+    pub(super) fn new(node: Arc<str>) -> Self {
         Self { node, down: Mutex::default(), is_down: AtomicBool::new(false) }
     }
 
     /// Logs that the node is down, unless it is already marked as down.
-    pub(crate) fn mark_down(&self, reason: DownReason, cause: &dyn Display) {
+    pub(super) fn mark_down(&self, reason: DownReason, cause: &dyn Display) {
         let mut down = lock(&self.down);
         if down.is_none() {
             *down = Some(Down { since: clock::now(), reason });
@@ -173,7 +173,7 @@ impl ReachabilityLog {
     }
 
     /// Records a reply. `lock_succeeded` returns whether it was a success for a command that takes or keeps a lock.
-    pub(crate) fn mark_up(&self, lock_succeeded: impl FnOnce() -> bool) {
+    pub(super) fn mark_up(&self, lock_succeeded: impl FnOnce() -> bool) {
         if !self.is_down.load(Ordering::Relaxed) {
             return;
         }

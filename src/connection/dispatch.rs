@@ -32,7 +32,7 @@ const MAX_LATE_TICKS: u32 = 3;
 
 impl Connection {
     /// Updates the connection's health and capabilities from the replies to `entry`.
-    pub(crate) fn update_state(
+    pub(super) fn update_state(
         &self,
         pipeline: &mut Pipeline,
         entry: &Entry,
@@ -58,7 +58,7 @@ impl Connection {
     }
 
     /// Passes the replies to the query's caller, or records them on the command's claim.
-    pub(crate) fn deliver(&self, entry: Entry, replies: &mut [Reply], deferred: &mut Deferred) {
+    pub(super) fn deliver(&self, entry: Entry, replies: &mut [Reply], deferred: &mut Deferred) {
         self.update_reachability(&entry, replies, deferred);
         match entry {
             Entry::Query(mut query) => {
@@ -143,7 +143,7 @@ impl Connection {
     /// Marks the connection as broken and fails all requests in flight. The server may have executed any of them.
     ///
     /// Rule 3: their outcome is indeterminate, so a release is sent to every node that may hold the lock.
-    pub(crate) fn fail_all(&self, cause: &Failure, deferred: &mut Deferred) {
+    pub(super) fn fail_all(&self, cause: &Failure, deferred: &mut Deferred) {
         let mut pipeline = lock(&self.pipeline);
         pipeline.retire(FailureScope::Connection, cause);
         let in_flight = pipeline.take_all();
@@ -162,7 +162,7 @@ impl Connection {
     }
 
     /// Records that `entry` failed without a reply.
-    pub(crate) fn fail(&self, entry: Entry, failure: Failure, deferred: &mut Deferred) {
+    fn fail(&self, entry: Entry, failure: Failure, deferred: &mut Deferred) {
         self.context.record_metrics(entry.sent(), Some(&failure));
         match entry {
             Entry::Command(claim_cmd) => {
@@ -190,7 +190,7 @@ impl Connection {
     }
 
     /// Takes back a request that redis-rs rejected without sending it, because the connection had already closed.
-    pub(crate) fn reclaim_unsent(&self, seq: u64, failure: &Failure) -> Option<Entry> {
+    pub(super) fn reclaim_unsent(&self, seq: u64, failure: &Failure) -> Option<Entry> {
         let mut pipeline = lock(&self.pipeline);
         pipeline.retire(FailureScope::Connection, failure);
         let entry = pipeline.take(seq)?;
@@ -204,7 +204,7 @@ impl Connection {
     }
 
     /// Handles the result of a redis-rs call.
-    pub(crate) fn on_replies(
+    pub(super) fn on_replies(
         &self,
         seq: u64,
         replies: Replies,
@@ -243,7 +243,7 @@ impl Connection {
 
     /// Retires the connection after a [`Mismatch`]. Dropping the driver then fails all requests in flight as
     /// indeterminate.
-    pub(crate) fn on_mismatch(&self) {
+    pub(super) fn on_mismatch(&self) {
         lock(&self.pipeline).retire(FailureScope::Connection, &Failure::MismatchedReply);
         tracing::warn!(
             target: targets::NODE,
@@ -258,7 +258,7 @@ fn has_code(failure: &Failure, codes: &[&str]) -> bool {
 }
 
 /// The driver's single timer for all request timeouts of a connection.
-pub(crate) struct RequestTimer {
+pub(super) struct RequestTimer {
     sleep: Pin<Box<Sleep>>,
     /// The deadline that `sleep` is set to.
     armed_for: Option<Instant>,
@@ -267,7 +267,7 @@ pub(crate) struct RequestTimer {
 }
 
 impl RequestTimer {
-    pub(crate) fn new() -> Self {
+    pub(super) fn new() -> Self {
         Self { sleep: Box::pin(sleep(Duration::ZERO)), armed_for: None, late_ticks: 0 }
     }
 
@@ -278,7 +278,7 @@ impl RequestTimer {
     ///
     /// If the timer itself fires late, the thread was blocked or the machine is overloaded, which is not the node's
     /// fault. The node then gets another quarter of the timeout, up to [`MAX_LATE_TICKS`] times.
-    pub(crate) fn check(
+    pub(super) fn check(
         &mut self,
         connection: &Connection,
         pipeline: &mut Pipeline,
@@ -309,7 +309,7 @@ impl RequestTimer {
 
 impl Connection {
     /// Times out overdue requests. Returns when to check again, or `None` if nothing is in flight.
-    pub(crate) fn expire_requests(
+    pub(super) fn expire_requests(
         &self,
         pipeline: &mut Pipeline,
         now: Instant,

@@ -67,12 +67,12 @@ impl DuplicateDetector {
     }
 
     /// Whether there is anything to compare.
-    pub(crate) const fn has_multiple_nodes(&self) -> bool {
+    pub(super) const fn has_multiple_nodes(&self) -> bool {
         self.names.len() > 1
     }
 
     /// Starts the check of a node. Dropping the result unfinished stops the other nodes from waiting for this one.
-    pub(crate) fn start_check(&self, node: usize) -> PendingCheck<'_> {
+    pub(super) fn start_check(&self, node: usize) -> PendingCheck<'_> {
         let mut state = lock(&self.state);
         // After startup a node keeps its old IDs while it reconnects, so that no other node can take over its server.
         if !state.majority_distinct {
@@ -169,7 +169,7 @@ pub(crate) struct PendingCheck<'a> {
 impl PendingCheck<'_> {
     /// Records the node's run IDs, and waits up to `timeout` for the other nodes. Returns why the node must not vote,
     /// or `None` if it may.
-    pub(crate) async fn finish(self, run_ids: Vec<String>, timeout: Duration) -> Option<Failure> {
+    pub(super) async fn finish(self, run_ids: Vec<String>, timeout: Duration) -> Option<Failure> {
         if !self.detector.has_multiple_nodes() {
             return None;
         }

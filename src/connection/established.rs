@@ -42,24 +42,24 @@ use crate::{
     types::SmallList,
 };
 
-pub(crate) struct Connection {
-    pub(crate) context: Arc<NodeContext>,
-    pub(crate) connection_id: ConnectionId,
+pub(super) struct Connection {
+    pub(super) context: Arc<NodeContext>,
+    pub(super) connection_id: ConnectionId,
     /// After this long without a reply, the connection must pass a health check before it is used.
     idle_check_after: Option<Duration>,
-    pub(crate) pipeline: Mutex<Pipeline>,
+    pub(super) pipeline: Mutex<Pipeline>,
 }
 
 /// Whether the server behind a connection may vote. Determined while connecting.
-pub(crate) struct VoteEligibility {
+pub(super) struct VoteEligibility {
     /// The server has restarted recently, and must not grant locks until this time.
-    pub(crate) quarantined_until: Option<Instant>,
+    pub(super) quarantined_until: Option<Instant>,
     /// Why the server must not vote at all: two nodes were found to be the same server.
-    pub(crate) excluded: Option<Failure>,
+    pub(super) excluded: Option<Failure>,
 }
 
 /// Why a request was not enqueued. The request is handed back.
-pub(crate) enum SendError {
+pub(super) enum SendError {
     Retired(Entry),
     /// The connection has been idle for so long that it may have been dropped silently.
     Idle(Entry),
@@ -76,7 +76,7 @@ pub(crate) enum WriteMode {
 
 impl Connection {
     /// `failures` is the number of consecutive failed connections before this one.
-    pub(crate) fn new(
+    pub(super) fn new(
         context: Arc<NodeContext>,
         failures: u32,
         eligibility: VoteEligibility,
@@ -93,7 +93,7 @@ impl Connection {
     }
 
     /// Enqueues `entry` behind all earlier requests. Works on any thread, and never waits for I/O.
-    pub(crate) fn send(&self, entry: Entry, write: WriteMode) -> Result<(), SendError> {
+    pub(super) fn send(&self, entry: Entry, write: WriteMode) -> Result<(), SendError> {
         let mut pipeline = lock(&self.pipeline);
         if pipeline.disconnect.is_some() {
             return Err(SendError::Retired(entry));
@@ -111,7 +111,7 @@ impl Connection {
     }
 
     /// Enqueues the requests that waited for this connection, skipping the idle check. Returns the rejected ones.
-    pub(crate) fn send_all(&self, entries: VecDeque<Entry>) -> Vec<(Entry, Failure)> {
+    pub(super) fn send_all(&self, entries: VecDeque<Entry>) -> Vec<(Entry, Failure)> {
         let mut pipeline = lock(&self.pipeline);
         let retired_cause = pipeline.disconnect.as_ref().map(|disconnect| disconnect.cause.clone());
         let mut rejected = Vec::new();
@@ -131,13 +131,13 @@ impl Connection {
     }
 
     /// Writes the commands that were sent with [`WriteMode::Later`].
-    pub(crate) fn flush(&self) {
+    pub(super) fn flush(&self) {
         let waker = lock(&self.pipeline).write_or_wake();
         waker.into_iter().for_each(Waker::wake);
     }
 
     /// Sends a copy of `release` on this retired connection, if the server may still execute a command of its claim.
-    pub(crate) fn undo(&self, release: &ClaimCommand) {
+    pub(super) fn undo(&self, release: &ClaimCommand) {
         let mut pipeline = lock(&self.pipeline);
         if pipeline.is_broken || !pipeline.take_needs_undo(release.claim.id) {
             return;
@@ -149,7 +149,7 @@ impl Connection {
     }
 
     /// Sends `cmd` on this particular connection, skipping the idle check. Fails if the connection is retired.
-    pub(crate) async fn send_query(&self, cmd: Cmd) -> Replies {
+    pub(super) async fn send_query(&self, cmd: Cmd) -> Replies {
         let (query, replies) = Query::new(SmallVec::from_elem(cmd, 1), None);
         let mut rejected = self.send_all(VecDeque::from([Entry::Query(query.into())]));
         if let Some((_, failure)) = rejected.pop() {
@@ -196,7 +196,7 @@ impl Connection {
     }
 
     /// Enqueues a command again with a fallback encoding. Hands it back if its claim has been withdrawn.
-    pub(crate) fn resend(
+    pub(super) fn resend(
         &self,
         mut claim_cmd: ClaimCommand,
         encoding: Encoding,
@@ -229,7 +229,7 @@ impl Connection {
     }
 
     /// Prepares a claim's command for this connection.
-    pub(crate) fn encode<'a>(
+    pub(super) fn encode<'a>(
         &self,
         claim_cmd: &'a ClaimCommand,
         can_publish: bool,
@@ -252,7 +252,7 @@ impl Connection {
 
     /// Times out overdue requests and retires the connection if the driver has missed its timer, because its thread is
     /// blocked or its runtime is not being driven.
-    pub(crate) fn expire_if_driver_stalled(&self) {
+    pub(super) fn expire_if_driver_stalled(&self) {
         let mut deferred = Deferred::default();
         let now = clock::now();
         let timeout = self.context.request_timeout();
@@ -271,7 +271,7 @@ impl Connection {
     }
 
     /// Retires the connection because another one replaces it.
-    pub(crate) fn mark_replaced(&self) {
+    pub(super) fn mark_replaced(&self) {
         let mut pipeline = lock(&self.pipeline);
         pipeline.retire(FailureScope::Connection, &Failure::NotConnected);
         let waker = pipeline.write_or_wake();
@@ -280,26 +280,26 @@ impl Connection {
     }
 
     /// Returns why the connection was retired, or `None` if it is still in use.
-    pub(crate) fn disconnect_reason(&self) -> Option<Disconnect> {
+    pub(super) fn disconnect_reason(&self) -> Option<Disconnect> {
         lock(&self.pipeline).disconnect.clone()
     }
 
-    pub(crate) fn is_excluded(&self) -> bool {
+    pub(super) fn is_excluded(&self) -> bool {
         lock(&self.pipeline).eligibility.excluded.is_some()
     }
 
     /// Whether no more replies can arrive.
-    pub(crate) fn is_broken(&self) -> bool {
+    pub(super) fn is_broken(&self) -> bool {
         lock(&self.pipeline).is_broken
     }
 
     /// Returns the number of consecutive failed connections, including this one until it delivers a reply.
-    pub(crate) fn failures(&self) -> u32 {
+    pub(super) fn failures(&self) -> u32 {
         lock(&self.pipeline).failures
     }
 
     /// Lets the driver exit once no outstanding reply matters.
-    pub(crate) fn close(&self) {
+    pub(super) fn close(&self) {
         let mut pipeline = lock(&self.pipeline);
         pipeline.is_closing = true;
         let waker = pipeline.driver_waker.take();
@@ -309,7 +309,7 @@ impl Connection {
 }
 
 impl Query {
-    pub(crate) fn new(
+    pub(super) fn new(
         cmds: SmallList<Cmd>,
         server: Option<String>,
     ) -> (Self, oneshot::Receiver<Replies>) {
@@ -323,7 +323,7 @@ impl Query {
 }
 
 /// A request to a node.
-pub(crate) enum Entry {
+pub(super) enum Entry {
     /// A command whose outcome is recorded on its claim.
     Command(ClaimCommand),
     /// Any other request, whose replies go to a waiting caller. Boxed because it is large and rare.
@@ -331,38 +331,38 @@ pub(crate) enum Entry {
 }
 
 /// A lock command that is sent for a claim.
-pub(crate) struct ClaimCommand {
-    pub(crate) claim: Arc<Claim>,
-    pub(crate) request: Request,
-    pub(crate) encoding: Encoding,
-    pub(crate) request_id: RequestId,
+pub(super) struct ClaimCommand {
+    pub(super) claim: Arc<Claim>,
+    pub(super) request: Request,
+    pub(super) encoding: Encoding,
+    pub(super) request_id: RequestId,
     /// This is the copy of a release for a retired connection. The release itself goes to the current connection, and
     /// only its reply counts as a vote.
-    pub(crate) is_undo: bool,
+    pub(super) is_undo: bool,
 }
 
 /// A batch of commands, and the channel for their replies.
-pub(crate) struct Query {
-    pub(crate) cmds: SmallList<Cmd>,
+pub(super) struct Query {
+    pub(super) cmds: SmallList<Cmd>,
     /// Address of the cluster server to send to, if it must be a particular one.
-    pub(crate) server: Option<String>,
-    pub(crate) sent: Instant,
+    pub(super) server: Option<String>,
+    pub(super) sent: Instant,
     /// What the reply must echo, if this is a call of a lock script.
-    pub(crate) request_id: Option<RequestId>,
+    pub(super) request_id: Option<RequestId>,
     /// The reply counts as a vote, so an excluded server must not receive the query.
-    pub(crate) is_vote: bool,
+    pub(super) is_vote: bool,
     /// `None` once the caller has been sent a result, such as a timeout.
-    pub(crate) reply_tx: Option<oneshot::Sender<Replies>>,
+    pub(super) reply_tx: Option<oneshot::Sender<Replies>>,
 }
 
 /// The server's reply to one command.
-pub(crate) type Reply = Result<Value, Failure>;
+pub(super) type Reply = Result<Value, Failure>;
 
 /// One reply per command, or the failure of the whole batch.
-pub(crate) type Replies = Result<SmallList<Reply>, Failure>;
+pub(super) type Replies = Result<SmallList<Reply>, Failure>;
 
 impl ClaimCommand {
-    pub(crate) fn new(claim: Arc<Claim>, request: Request) -> Self {
+    pub(super) fn new(claim: Arc<Claim>, request: Request) -> Self {
         Self {
             claim,
             request,
@@ -372,17 +372,17 @@ impl ClaimCommand {
         }
     }
 
-    pub(crate) const fn command(&self) -> Command {
+    pub(super) const fn command(&self) -> Command {
         self.request.command
     }
 
     /// Whether the command may still be sent. Its claim may have been withdrawn since it was enqueued.
-    pub(crate) fn may_send(&self) -> bool {
+    pub(super) fn may_send(&self) -> bool {
         self.claim.may_send(self.command())
     }
 
     /// Copies this release for a retired connection. The script is sent as text, since NOSCRIPT may never be received.
-    pub(crate) fn to_undo(&self) -> Self {
+    pub(super) fn to_undo(&self) -> Self {
         Self {
             encoding: Encoding::Text,
             is_undo: true,
@@ -392,7 +392,7 @@ impl ClaimCommand {
 }
 
 impl Entry {
-    pub(crate) const fn sent(&self) -> Instant {
+    pub(super) const fn sent(&self) -> Instant {
         match self {
             Self::Command(claim_cmd) => claim_cmd.request.sent_at,
             Self::Query(query) => query.sent,
@@ -402,7 +402,7 @@ impl Entry {
     /// Whether `replies` can belong to this request (safety rule 11).
     ///
     /// Errors carry no request ID and always pass, since they never count in favour of a lock.
-    pub(crate) fn matches(&self, replies: &[Reply]) -> bool {
+    pub(super) fn matches(&self, replies: &[Reply]) -> bool {
         replies.iter().flatten().all(|reply| match self {
             // `SET NX` cannot echo anything, so only its shape is checked.
             Self::Command(ClaimCommand { encoding: Encoding::PlainSet, .. }) => {
@@ -414,7 +414,7 @@ impl Entry {
     }
 
     /// Returns how many replies the request expects.
-    pub(crate) fn replies(&self) -> usize {
+    pub(super) fn replies(&self) -> usize {
         match self {
             Self::Command(_) => 1,
             Self::Query(query) => query.cmds.len(),
@@ -422,7 +422,7 @@ impl Entry {
     }
 
     /// Whether the reply counts towards a quorum.
-    pub(crate) const fn is_vote(&self) -> bool {
+    const fn is_vote(&self) -> bool {
         match self {
             Self::Command(_) => true,
             Self::Query(query) => query.is_vote,
@@ -430,12 +430,12 @@ impl Entry {
     }
 
     /// Whether the request may still create a key that would need an undo.
-    pub(crate) fn may_grant(&self, now: Instant) -> bool {
+    pub(super) fn may_grant(&self, now: Instant) -> bool {
         matches!(self, Self::Command(claim_cmd) if claim_cmd.command().may_grant() && !claim_cmd.claim.is_finished(now))
     }
 
     /// Returns the command if it is a release.
-    pub(crate) const fn release(&self) -> Option<&ClaimCommand> {
+    pub(super) const fn release(&self) -> Option<&ClaimCommand> {
         match self {
             Self::Command(claim_cmd) if claim_cmd.command().is_release() => Some(claim_cmd),
             _ => None,

@@ -22,7 +22,7 @@ use crate::{
     rt::{clock, lock},
 };
 
-pub(crate) struct NativeDriver<R> {
+pub(super) struct NativeDriver<R> {
     connection: Arc<Connection>,
     reader: R,
     received: Vec<u8>,
@@ -38,7 +38,7 @@ pub(crate) struct NativeDriver<R> {
 
 impl<R: AsyncRead + Unpin> NativeDriver<R> {
     /// `received` holds any bytes that the handshake read but did not consume.
-    pub(crate) fn new(connection: Arc<Connection>, reader: R, received: Vec<u8>) -> Self {
+    pub(super) fn new(connection: Arc<Connection>, reader: R, received: Vec<u8>) -> Self {
         let timer = RequestTimer::new();
         let deferred = Deferred::default();
         let cause = RedisError::from(io::Error::from(io::ErrorKind::BrokenPipe)).into();
@@ -55,7 +55,7 @@ impl<R: AsyncRead + Unpin> NativeDriver<R> {
     }
 
     /// Runs until the connection fails or is no longer needed.
-    pub(crate) async fn run(mut self) {
+    pub(super) async fn run(mut self) {
         poll_fn(|cx| self.poll(cx)).await;
     }
 

@@ -21,71 +21,71 @@ use super::established::{Entry, Reply, VoteEligibility};
 use crate::{protocol::error::Failure, rt::clock};
 
 /// From about this many requests in flight, writes are batched: saving system calls is then worth a short delay.
-pub(crate) const BATCH_THRESHOLD: usize = 8;
+pub(super) const BATCH_THRESHOLD: usize = 8;
 /// While batching, write as soon as this many bytes are buffered. The server can then work on them while the rest is
 /// encoded, instead of each side waiting for the other in turn.
-pub(crate) const FLUSH_BYTES: usize = 1 << 12;
+pub(super) const FLUSH_BYTES: usize = 1 << 12;
 /// Maximum number of written but unanswered requests. It is small enough for a busy server to answer them within any
 /// sensible node timeout, and large enough to keep a high-latency link busy.
-pub(crate) const MAX_IN_FLIGHT: usize = 1 << 10;
+pub(super) const MAX_IN_FLIGHT: usize = 1 << 10;
 const MAX_CONSECUTIVE_TIMEOUTS: u32 = 3;
 
 /// The write buffer shrinks to this capacity after a burst.
 const MAX_RETAINED_BYTES: usize = 1 << 16;
 
-pub(crate) struct Pipeline {
+pub(super) struct Pipeline {
     /// `None` if redis-rs does the writing, or once the driver has stopped.
-    pub(crate) buffer: Option<WriteBuffer>,
+    pub(super) buffer: Option<WriteBuffer>,
     /// Unanswered requests, oldest first. `None` marks a request that completed before an older one.
     in_flight: VecDeque<Option<Pending>>,
     /// Sequence number of the front of `in_flight`.
     first_seq: u64,
     /// Sequence number of the first request not yet handed to redis-rs. Unused on native connections.
-    pub(crate) next_seq: u64,
+    next_seq: u64,
     /// How many slots at the front of `in_flight` have timed out, so that no caller waits for them.
     timed_out: usize,
     /// When the last reply arrived, or else when the connection was opened.
-    pub(crate) last_received: Instant,
+    pub(super) last_received: Instant,
     /// Number of consecutive failed connections. This one counts as failed until it delivers a reply, because some
     /// servers and proxies accept a connection and then close it.
-    pub(crate) failures: u32,
+    pub(super) failures: u32,
     /// Number of consecutive timeouts. Requests with the same send time count once; `last_timeout` is the send time
     /// of the last one counted.
     timeouts: u32,
     last_timeout: Option<Instant>,
-    pub(crate) eligibility: VoteEligibility,
+    pub(super) eligibility: VoteEligibility,
     /// Whether the ACL user may publish release notices. Assumed until a release reports otherwise.
-    pub(crate) can_publish: bool,
+    pub(super) can_publish: bool,
     /// A release has succeeded on this connection, so the server has cached the script.
-    pub(crate) release_script_loaded: bool,
+    pub(super) release_script_loaded: bool,
     /// Set once the connection is retired. From then on, claims can add only undos and resends.
-    pub(crate) disconnect: Option<Disconnect>,
+    pub(super) disconnect: Option<Disconnect>,
     /// IDs of the claims that still need an undo on this connection. Built by the first `take_needs_undo`.
     needs_undo: Option<HashSet<u64>>,
     /// No more replies can arrive.
-    pub(crate) is_broken: bool,
+    pub(super) is_broken: bool,
     /// The [`ManagedConnection`](super::ManagedConnection) was dropped, so no new requests will come.
-    pub(crate) is_closing: bool,
+    pub(super) is_closing: bool,
     /// Timeout for each request.
     timeout: Duration,
     /// When the driver next checks for timeouts. `None` while the connection is idle.
-    pub(crate) timer_deadline: Option<Instant>,
+    pub(super) timer_deadline: Option<Instant>,
     /// `None` if the driver has already been woken, or has not been polled yet.
-    pub(crate) driver_waker: Option<Waker>,
+    pub(super) driver_waker: Option<Waker>,
 }
 
 /// When and why a connection was retired, or a connect failed.
 #[derive(Clone, Debug)]
-pub(crate) struct Disconnect {
-    pub(crate) since: Instant,
-    pub(crate) cause: Failure,
+pub(super) struct Disconnect {
+    pub(super) since: Instant,
+    pub(super) cause: Failure,
     /// Number of consecutive failed connections, which determines the back-off.
-    pub(crate) failures: u32,
+    pub(super) failures: u32,
 }
 
 /// What is at fault when a connection is retired. It decides whether reconnecting is delayed.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum FailureScope {
+pub(super) enum FailureScope {
     /// Only this connection. Back off if it never delivered a reply.
     Connection,
     /// The node. Always back off.
@@ -95,8 +95,8 @@ pub(crate) enum FailureScope {
 }
 
 /// A request in flight.
-pub(crate) struct Pending {
-    pub(crate) entry: Entry,
+pub(super) struct Pending {
+    pub(super) entry: Entry,
     /// When the request was sent or, once it has been handed to redis-rs, when that happened. Starts its timeout.
     since: Instant,
     /// Stream offset just past the request's last byte. Zero without a write buffer.
@@ -104,7 +104,7 @@ pub(crate) struct Pending {
 }
 
 impl Pipeline {
-    pub(crate) fn new(
+    pub(super) fn new(
         failures: u32,
         timeout: Duration,
         eligibility: VoteEligibility,
@@ -158,7 +158,7 @@ impl Pipeline {
     }
 
     /// Appends a request. If there is a write buffer, the caller must have just appended the request's bytes to it.
-    pub(crate) fn push(&mut self, entry: Entry) {
+    pub(super) fn push(&mut self, entry: Entry) {
         let since = entry.sent();
         let end_offset = self.buffer.as_ref().map_or(0, WriteBuffer::end_offset);
         self.in_flight.push_back(Some(Pending { entry, since, end_offset }));
@@ -167,7 +167,7 @@ impl Pipeline {
 
     /// Writes immediately if few requests are in flight or [`FLUSH_BYTES`] are buffered. Otherwise leaves the write to
     /// the driver. Returns the driver's waker if the driver has work to do.
-    pub(crate) fn maybe_flush(&mut self) -> Option<Waker> {
+    pub(super) fn maybe_flush(&mut self) -> Option<Waker> {
         let unwritten =
             self.buffer.as_ref().map_or(0, |buffer| buffer.unwritten(self.write_limit()));
         if self.in_flight.len() <= BATCH_THRESHOLD || unwritten >= FLUSH_BYTES {
@@ -178,14 +178,14 @@ impl Pipeline {
     }
 
     /// Writes without blocking. Returns the driver's waker if the driver has work to do.
-    pub(crate) fn write_or_wake(&mut self) -> Option<Waker> {
+    pub(super) fn write_or_wake(&mut self) -> Option<Waker> {
         // If the write would block or fails, the bytes stay buffered, and the driver retries and handles the error.
         let _written = self.write(&mut Context::from_waker(Waker::noop()));
         self.waker_if_needed()
     }
 
     /// Writes buffered requests up to the in-flight limit.
-    pub(crate) fn write(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+    pub(super) fn write(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.debug_assert_invariants();
         let write_limit = self.write_limit();
         match &mut self.buffer {
@@ -205,7 +205,7 @@ impl Pipeline {
     }
 
     /// Whether any request is ready to be written, flushed or handed to redis-rs.
-    pub(crate) fn has_unwritten(&self) -> bool {
+    pub(super) fn has_unwritten(&self) -> bool {
         match &self.buffer {
             Some(buffer) => !buffer.is_flushed_to(self.write_limit()),
             None => self.next_seq < self.end_seq(),
@@ -222,7 +222,7 @@ impl Pipeline {
         }
     }
 
-    pub(crate) fn should_batch(&self) -> bool {
+    pub(super) fn should_batch(&self) -> bool {
         self.in_flight.len() >= BATCH_THRESHOLD
     }
 
@@ -230,7 +230,7 @@ impl Pipeline {
     /// that may set its key. Returns `true` at most once per claim.
     ///
     /// A retired connection accepts no new commands from claims, so the queue is scanned only once.
-    pub(crate) fn take_needs_undo(&mut self, claim_id: u64) -> bool {
+    pub(super) fn take_needs_undo(&mut self, claim_id: u64) -> bool {
         debug_assert!(self.disconnect.is_some(), "only a retired connection takes undos");
         let in_flight = self.in_flight.iter().flatten();
         let needs_undo = self.needs_undo.get_or_insert_with(|| {
@@ -246,7 +246,7 @@ impl Pipeline {
     }
 
     /// Retires the connection, so that the next request opens another. If it is already retired, the first cause stays.
-    pub(crate) fn retire(&mut self, scope: FailureScope, cause: &Failure) {
+    pub(super) fn retire(&mut self, scope: FailureScope, cause: &Failure) {
         let failures = match scope {
             FailureScope::Connection => self.failures,
             FailureScope::Node => self.failures.max(1),
@@ -258,12 +258,12 @@ impl Pipeline {
     }
 
     /// Returns how many slots of the queue have timed out.
-    pub(crate) const fn timed_out(&self) -> usize {
+    pub(super) const fn timed_out(&self) -> usize {
         self.timed_out
     }
 
     /// Returns how much longer the server is barred from voting.
-    pub(crate) fn quarantine_remaining(&self) -> Option<Duration> {
+    pub(super) fn quarantine_remaining(&self) -> Option<Duration> {
         let remaining = self.eligibility.quarantined_until?.checked_duration_since(Instant::now());
         remaining.filter(|remaining| !remaining.is_zero())
     }
@@ -274,7 +274,7 @@ impl Pipeline {
     }
 
     /// Returns the next request to hand to redis-rs, with its sequence number, and restarts its timeout.
-    pub(crate) fn start_next(&mut self) -> Option<(u64, &Entry)> {
+    pub(super) fn start_next(&mut self) -> Option<(u64, &Entry)> {
         debug_assert!(self.buffer.is_none(), "a native connection does not use redis-rs");
         let mut index = self.index_of(self.next_seq)?;
         while self.in_flight.get(index)?.is_none() {
@@ -293,7 +293,7 @@ impl Pipeline {
     }
 
     /// Removes the request with this sequence number, if it is still in flight.
-    pub(crate) fn take(&mut self, seq: u64) -> Option<Entry> {
+    pub(super) fn take(&mut self, seq: u64) -> Option<Entry> {
         debug_assert!(
             self.buffer.is_none() || seq == self.first_seq,
             "a native connection completes requests in order"
@@ -310,13 +310,13 @@ impl Pipeline {
     }
 
     /// The request with this number, if it is still in flight.
-    pub(crate) fn get(&self, seq: u64) -> Option<&Entry> {
+    pub(super) fn get(&self, seq: u64) -> Option<&Entry> {
         let pending = self.in_flight.get(self.index_of(seq)?)?.as_ref()?;
         Some(&pending.entry)
     }
 
     /// Takes the oldest request once `replies` is complete. After a mismatch it stays in flight.
-    pub(crate) fn take_completed(&mut self, replies: &[Reply]) -> Result<Option<Entry>, Mismatch> {
+    pub(super) fn take_completed(&mut self, replies: &[Reply]) -> Result<Option<Entry>, Mismatch> {
         let oldest = self.get(self.first_seq).ok_or(Mismatch)?;
         if replies.len() < oldest.replies() {
             return Ok(None);
@@ -325,7 +325,7 @@ impl Pipeline {
     }
 
     /// Marks the connection as broken and removes all requests, since their replies will never arrive.
-    pub(crate) fn take_all(&mut self) -> VecDeque<Option<Pending>> {
+    pub(super) fn take_all(&mut self) -> VecDeque<Option<Pending>> {
         self.is_broken = true;
         // Drop the writer, so that the socket closes and the server sees the disconnect.
         self.buffer = None;
@@ -337,7 +337,7 @@ impl Pipeline {
 
     /// Whether the driver can exit: the connection is closing or retired, no caller waits for a reply, and no request
     /// in flight can still create a key that would need an undo.
-    pub(crate) fn is_done(&self) -> bool {
+    pub(super) fn is_done(&self) -> bool {
         if !self.is_closing && self.disconnect.is_none() {
             return false;
         }
@@ -351,7 +351,7 @@ impl Pipeline {
     /// A request is not charged for time spent behind requests that are being answered, so its timeout restarts with
     /// each reply. The servers of a cluster reply independently, so there this applies only to requests that have not
     /// been handed to redis-rs yet.
-    pub(crate) fn next_timeout(&mut self, now: Instant, is_cluster: bool) -> NextTimeout<'_> {
+    pub(super) fn next_timeout(&mut self, now: Instant, is_cluster: bool) -> NextTimeout<'_> {
         let timeout = self.timeout;
         loop {
             let Some(pending) = self.in_flight.get(self.timed_out) else {
@@ -383,12 +383,12 @@ impl Pipeline {
     }
 
     /// Whether enough consecutive requests have timed out to justify a new connection.
-    pub(crate) const fn is_unresponsive(&self) -> bool {
+    pub(super) const fn is_unresponsive(&self) -> bool {
         self.timeouts >= MAX_CONSECUTIVE_TIMEOUTS
     }
 
     /// Records a reply, which ends any run of timeouts.
-    pub(crate) fn on_received(&mut self, now: Instant) {
+    pub(super) fn on_received(&mut self, now: Instant) {
         self.last_received = now;
         self.timeouts = 0;
         self.last_timeout = None;
@@ -397,10 +397,10 @@ impl Pipeline {
 
 /// A reply does not belong to the request at its position. The driver must stop: no later reply can be trusted.
 #[derive(Debug)]
-pub(crate) struct Mismatch;
+pub(super) struct Mismatch;
 
 /// Result of [`Pipeline::next_timeout`].
-pub(crate) enum NextTimeout<'a> {
+pub(super) enum NextTimeout<'a> {
     Expired(&'a mut Pending),
     /// Nothing is overdue. Check again at this time.
     At(Instant),
@@ -408,9 +408,9 @@ pub(crate) enum NextTimeout<'a> {
 }
 
 /// Encoded requests of a native connection, and the write half of its socket.
-pub(crate) struct WriteBuffer {
+pub(super) struct WriteBuffer {
     writer: Box<dyn AsyncWrite + Send + Unpin>,
-    pub(crate) outgoing: Vec<u8>,
+    pub(super) outgoing: Vec<u8>,
     /// How many bytes at the front of `outgoing` have been written.
     written: usize,
     /// Stream offset of `outgoing[0]`. Stream offsets count all bytes of the connection, and may wrap around.
@@ -420,32 +420,32 @@ pub(crate) struct WriteBuffer {
 }
 
 impl WriteBuffer {
-    pub(crate) fn new(writer: Box<dyn AsyncWrite + Send + Unpin>) -> Self {
+    pub(super) fn new(writer: Box<dyn AsyncWrite + Send + Unpin>) -> Self {
         Self { writer, outgoing: Vec::new(), written: 0, base_offset: 0, is_flushed: true }
     }
 
     /// Returns the stream offset just past the last buffered byte.
-    pub(crate) const fn end_offset(&self) -> usize {
+    pub(super) const fn end_offset(&self) -> usize {
         self.base_offset.wrapping_add(self.outgoing.len())
     }
 
     /// Converts a stream offset to an index into `outgoing`.
-    pub(crate) const fn index_of(&self, end_offset: usize) -> usize {
+    pub(super) const fn index_of(&self, end_offset: usize) -> usize {
         end_offset.wrapping_sub(self.base_offset)
     }
 
     /// Returns how many bytes before the index `limit` have not been written.
-    pub(crate) const fn unwritten(&self, limit: usize) -> usize {
+    const fn unwritten(&self, limit: usize) -> usize {
         limit.saturating_sub(self.written)
     }
 
     /// Whether all bytes before the index `limit` have been written and flushed.
-    pub(crate) const fn is_flushed_to(&self, limit: usize) -> bool {
+    pub(super) const fn is_flushed_to(&self, limit: usize) -> bool {
         self.written >= limit && self.is_flushed
     }
 
     /// Writes and flushes the bytes before the index `limit`.
-    pub(crate) fn write(&mut self, limit: usize, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+    pub(super) fn write(&mut self, limit: usize, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         debug_assert!(self.written <= limit, "the write limit must not move backwards");
         debug_assert!(limit <= self.outgoing.len(), "the write limit must be inside the buffer");
         while self.written < limit {

@@ -30,9 +30,9 @@ const MAX_KNOWN_RUNS: usize = 32;
 
 /// The run ID and uptime that a server reports.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Run {
+pub(super) struct Run {
     /// Random ID generated at startup. `None` if the server does not report one.
-    pub(crate) id: Option<String>,
+    pub(super) id: Option<String>,
     uptime: Option<Duration>,
 }
 
@@ -41,7 +41,7 @@ impl Run {
     ///
     /// The uptime is the difference of two readings in whole seconds, so it can be almost a second too high, and one
     /// second is subtracted. It is negative if the clock was set back, and then counts as zero.
-    pub(crate) fn parse(info: &str) -> Self {
+    pub(super) fn parse(info: &str) -> Self {
         let field = |name: &str| info.lines().find_map(|line| line.strip_prefix(name));
         // Some services that are not a single server report an ID of all zeros.
         let id = field("run_id:").map(str::trim).filter(|id| id.bytes().any(|byte| byte != b'0'));
@@ -58,7 +58,7 @@ impl Run {
 
 /// The runs seen so far, by node name.
 #[derive(Debug, Default)]
-pub(crate) struct RestartTracker(Mutex<BTreeMap<Arc<str>, Vec<KnownRun>>>);
+pub(super) struct RestartTracker(Mutex<BTreeMap<Arc<str>, Vec<KnownRun>>>);
 
 #[derive(Debug)]
 struct KnownRun {
@@ -70,7 +70,7 @@ struct KnownRun {
 
 /// What a node's name refers to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Topology {
+pub(super) enum Topology {
     /// One server. A new run ID means that it has restarted or was replaced.
     SingleServer,
     /// Servers that fail over to one another. A new run ID may belong to a server that has been up for a long time.
@@ -93,7 +93,7 @@ impl RestartTracker {
     }
 
     /// Returns when `run` will have been up for `duration`, or `None` if it was already older when first seen.
-    pub(crate) fn quarantined_until(
+    pub(super) fn quarantined_until(
         &self,
         node: &Arc<str>,
         topology: Topology,
@@ -123,7 +123,7 @@ impl RestartTracker {
 
 /// The server does not report its uptime.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct UptimeUnknown;
+pub(super) struct UptimeUnknown;
 
 #[cfg(test)]
 mod tests {

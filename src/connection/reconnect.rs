@@ -33,17 +33,17 @@ const BACKOFF: Backoff = Backoff::from_millis(50, 1_000);
 /// used if that is shorter, which leaves time to connect and send the request.
 const MAX_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
-pub(crate) struct ConnectionState {
-    pub(crate) phase: Phase,
+pub(super) struct ConnectionState {
+    pub(super) phase: Phase,
     /// Requests waiting for a connect or health check to finish, oldest first.
-    pub(crate) waiting: VecDeque<Entry>,
+    pub(super) waiting: VecDeque<Entry>,
     /// Retired connections on which the server may still execute commands.
     retired: Vec<Arc<Connection>>,
     /// The [`ManagedConnection`](super::ManagedConnection) was dropped, so no new requests will come.
-    pub(crate) is_closing: bool,
+    is_closing: bool,
 }
 
-pub(crate) enum Phase {
+pub(super) enum Phase {
     Up(Arc<Connection>),
     /// There is no connection, and none is being opened.
     Down(Disconnect),
@@ -58,7 +58,7 @@ pub(crate) enum Phase {
 }
 
 /// What to do with a request.
-pub(crate) enum Routing {
+pub(super) enum Routing {
     /// Send it on this connection.
     Ready(Arc<Connection>, Entry),
     /// It was queued for a connect or health check that is already running.
@@ -69,13 +69,13 @@ pub(crate) enum Routing {
 }
 
 /// A connect to start after `failures` consecutive failures. It is skipped if `suspect` passes a health check.
-pub(crate) struct ConnectJob {
-    pub(crate) failures: u32,
-    pub(crate) suspect: Option<Arc<Connection>>,
+pub(super) struct ConnectJob {
+    pub(super) failures: u32,
+    pub(super) suspect: Option<Arc<Connection>>,
 }
 
 impl ConnectionState {
-    pub(crate) fn new() -> Self {
+    pub(super) fn new() -> Self {
         let disconnect =
             Disconnect { since: Instant::now(), cause: Failure::NotConnected, failures: 0 };
         Self {
@@ -90,7 +90,7 @@ impl ConnectionState {
     ///
     /// The first request that finds the node down starts a connect and waits for it. Later requests wait too, unless
     /// the last connection failed. Then they fail fast, so that a dead node delays only one caller per back-off.
-    pub(crate) fn route(&mut self, entry: Entry) -> Routing {
+    pub(super) fn route(&mut self, entry: Entry) -> Routing {
         debug_assert!(
             self.waiting.is_empty()
                 || matches!(self.phase, Phase::Connecting { .. } | Phase::Checking(_)),
@@ -116,7 +116,7 @@ impl ConnectionState {
     }
 
     /// Starts a health check of `suspect` and queues `entry`. Hands `entry` back if the phase has changed meanwhile.
-    pub(crate) fn start_health_check(
+    pub(super) fn start_health_check(
         &mut self,
         suspect: Arc<Connection>,
         entry: Entry,
@@ -132,7 +132,7 @@ impl ConnectionState {
 
     /// Whether `connection_id` is the current connection and has not been retired. A connection stays current during
     /// its health check, because replies to requests sent just before may still arrive.
-    pub(crate) fn is_current(&self, connection_id: ConnectionId) -> bool {
+    pub(super) fn is_current(&self, connection_id: ConnectionId) -> bool {
         self.current().is_some_and(|current| {
             current.connection_id == connection_id && current.disconnect_reason().is_none()
         })
@@ -140,14 +140,14 @@ impl ConnectionState {
 
     /// If `entry` is a release, also sends it on the retired connections that need it. Only on the same connection is a
     /// release certain not to overtake the acquire that it undoes (rule 2).
-    pub(crate) fn undo(&self, entry: &Entry) {
+    fn undo(&self, entry: &Entry) {
         if let Some(release) = entry.release() {
             self.retired.iter().for_each(|connection| connection.undo(release));
         }
     }
 
     /// Moves to `Down` if the current connection has been retired.
-    pub(crate) fn retire_if_disconnected(&mut self) {
+    pub(super) fn retire_if_disconnected(&mut self) {
         let Phase::Up(connection) = &self.phase else { return };
         if let Some(disconnect) = connection.disconnect_reason() {
             let connection = connection.clone();
@@ -157,7 +157,7 @@ impl ConnectionState {
     }
 
     /// Keeps a retired connection for as long as the server may execute commands from it.
-    pub(crate) fn retire(&mut self, connection: Arc<Connection>) {
+    pub(super) fn retire(&mut self, connection: Arc<Connection>) {
         // Wake the driver if necessary: it may have nothing left to do and be able to exit.
         connection.flush();
         self.retired.retain(|connection| !connection.is_broken());
@@ -165,7 +165,7 @@ impl ConnectionState {
     }
 
     /// Moves from `Down` to `Connecting` if the back-off has elapsed. Otherwise returns why there is no connection.
-    pub(crate) fn start_reconnect(&mut self) -> Result<ConnectJob, Failure> {
+    pub(super) fn start_reconnect(&mut self) -> Result<ConnectJob, Failure> {
         let Phase::Down(Disconnect { failures, since, cause }) = &self.phase else {
             return Err(Failure::NotConnected);
         };
@@ -179,13 +179,13 @@ impl ConnectionState {
     }
 
     /// Returns when to reconnect, if the node is down. The jitter keeps many processes from reconnecting at once.
-    pub(crate) fn reconnect_at(&self) -> Option<Instant> {
+    pub(super) fn reconnect_at(&self) -> Option<Instant> {
         let Phase::Down(Disconnect { failures, since, .. }) = &self.phase else { return None };
         let delay = backoff(*failures);
         Some(*since + delay + jitter(delay / 4))
     }
 
-    pub(crate) fn close(&mut self) {
+    pub(super) fn close(&mut self) {
         self.is_closing = true;
         // Requests waiting for a health check still need the connection. `ConnectGuard` calls `close` again afterwards.
         if !matches!(self.phase, Phase::Checking(_)) {
@@ -194,7 +194,7 @@ impl ConnectionState {
     }
 
     /// Returns the current connection and the retired ones.
-    pub(crate) fn connections(&self) -> impl Iterator<Item = &Arc<Connection>> {
+    pub(super) fn connections(&self) -> impl Iterator<Item = &Arc<Connection>> {
         self.current().into_iter().chain(&self.retired)
     }
 
@@ -217,7 +217,7 @@ fn backoff(failures: u32) -> Duration {
 impl Shared {
     /// Spawns a task that runs `job` on the background runtime, which may be the caller's. If that runtime shuts down,
     /// the connection ends with it, and the next caller opens another on its own runtime.
-    pub(crate) fn connect(self: &Arc<Self>, job: ConnectJob) {
+    pub(super) fn connect(self: &Arc<Self>, job: ConnectJob) {
         let mut guard = ConnectGuard { shared: self.clone(), job, opened: None };
         // Without a runtime, dropping the guard keeps the suspect connection or fails the waiting requests.
         let Some(runtime) = self.background.runtime() else { return };

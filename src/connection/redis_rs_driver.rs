@@ -31,7 +31,7 @@ use crate::{
 /// Maximum number of calls that are polled directly each time the driver runs.
 const MAX_DIRECT_CALLS: usize = 4;
 
-pub(crate) struct RedisRsDriver {
+pub(super) struct RedisRsDriver {
     shared: Weak<Shared>,
     connection: Arc<Connection>,
     transport: RedisRsConnection,
@@ -84,7 +84,7 @@ impl Calls {
 }
 
 impl RedisRsDriver {
-    pub(crate) fn new(
+    pub(super) fn new(
         shared: Weak<Shared>,
         connection: Arc<Connection>,
         transport: RedisRsConnection,
@@ -97,7 +97,7 @@ impl RedisRsDriver {
     }
 
     /// Runs until the connection is no longer needed, or a reply does not match its request.
-    pub(crate) async fn run(mut self) {
+    pub(super) async fn run(mut self) {
         poll_fn(|cx| self.poll(cx)).await;
     }
 

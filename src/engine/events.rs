@@ -36,7 +36,7 @@ pub(super) fn emit_stopped(claim: &Claim, deadline: Instant) {
 /// Logs a loss and emits [`RenewalEvent::Lost`], at most once per lock.
 ///
 /// For an expired lock, the logged cause is the last renewal failure, or `cause` if there was none.
-pub(crate) fn emit_lost(claim: &Claim, cause: Option<&str>) {
+pub(super) fn emit_lost(claim: &Claim, cause: Option<&str>) {
     let Some(reason) = claim.take_loss_event() else { return };
     let _span = claim.span().entered();
     if reason != LossReason::Closed {

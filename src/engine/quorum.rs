@@ -37,7 +37,7 @@ pub(crate) struct Quorum {
 
 impl Quorum {
     /// The connections call `on_release` as the replies to a release arrive.
-    pub(crate) fn new(
+    pub(super) fn new(
         nodes: Vec<Node>,
         settings: &Settings,
         queues: &Arc<Queues>,
@@ -80,7 +80,7 @@ impl Quorum {
     }
 
     /// Closes the pub/sub connections, which stops release notices.
-    pub(crate) fn close_subscribers(&self) {
+    pub(super) fn close_subscribers(&self) {
         self.clients.iter().for_each(NodeClient::close_subscriber);
     }
 
@@ -99,7 +99,7 @@ impl Quorum {
 
     /// Like [`send_round`](Self::send_round), but [`WriteMode::Later`] buffers the commands until
     /// [`flush`](Self::flush).
-    pub(crate) fn send_round_with(
+    pub(super) fn send_round_with(
         &self,
         claim: &Arc<Claim>,
         nodes: impl IntoIterator<Item = usize, IntoIter: Clone>,
@@ -116,7 +116,7 @@ impl Quorum {
     }
 
     /// Writes the commands buffered by [`WriteMode::Later`].
-    pub(crate) fn flush(&self) {
+    pub(super) fn flush(&self) {
         self.clients.iter().for_each(NodeClient::flush);
     }
 

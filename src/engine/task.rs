@@ -29,14 +29,14 @@ use crate::{
 };
 
 /// The state of the background task. Dropping it, as a runtime shutdown does, restarts the task on another runtime.
-pub(super) struct Task {
+struct Task {
     /// Newly acquired locks to renew.
-    pub(super) inbox: mpsc::UnboundedReceiver<Arc<Claim>>,
+    inbox: mpsc::UnboundedReceiver<Arc<Claim>>,
     pub(super) engine: Weak<Engine>,
-    pub(super) registry: Arc<Registry>,
-    pub(super) runtime: runtime::Id,
+    registry: Arc<Registry>,
+    runtime: runtime::Id,
     /// Keeps the dedicated runtime, if any, alive for as long as the task.
-    pub(super) _background: Background,
+    _background: Background,
 }
 
 impl Drop for Task {
@@ -51,7 +51,7 @@ impl Drop for Task {
 }
 
 /// Runs the background task until the manager and all its guards are dropped and every release has finished.
-pub(super) async fn run(mut task: Task) {
+async fn run(mut task: Task) {
     let registry = task.registry.clone();
     // Each batch is wrapped in `catch_unwind`, so that a panic in one does not abort the others.
     let mut batches = FuturesUnordered::new();
@@ -163,7 +163,7 @@ impl Engine {
 
     /// Restarts the background task on another known runtime after `ended` has shut down. Returns whether the task is
     /// running.
-    pub(super) fn migrate_from(self: &Arc<Self>, ended: runtime::Id) -> bool {
+    fn migrate_from(self: &Arc<Self>, ended: runtime::Id) -> bool {
         self.remove_runtime(ended);
         let others: Vec<_> =
             lock(&self.runtimes).known.iter().map(|known| known.runtime.clone()).collect();

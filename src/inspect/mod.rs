@@ -261,7 +261,7 @@ impl NodeVote {
     }
 
     /// If the key is kept or done on this node, returns the marked value, the attempt ID and the fencing counter.
-    pub(crate) fn mark(&self) -> Option<(OwnerToken, AttemptId, u64)> {
+    fn mark(&self) -> Option<(OwnerToken, AttemptId, u64)> {
         let KeyState { value, id, token, .. } = self.state.as_ref().ok()?;
         let value = value.clone().filter(|value| value.mark().is_some())?;
         Some((value, *id, *token))

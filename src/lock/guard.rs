@@ -99,7 +99,7 @@ impl LockGuard {
     }
 
     /// Enables auto-renewal for a lock that is already held.
-    pub(crate) fn start_renewal(&self, renewal: Arc<RenewalConfig>) {
+    pub(super) fn start_renewal(&self, renewal: Arc<RenewalConfig>) {
         self.claim().enable_renewal(renewal);
         self.engine().schedule_renewal(self.claim());
     }

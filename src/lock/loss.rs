@@ -86,7 +86,7 @@ impl LockGuard {
 }
 
 impl Loss {
-    pub(crate) fn new(claims: Vec<Arc<Claim>>) -> Self {
+    pub(super) fn new(claims: Vec<Arc<Claim>>) -> Self {
         Self { state: Arc::new(LossState { claims, reason: OnceLock::new() }), wait: None }
     }
 
@@ -171,7 +171,7 @@ pub struct Lost<'a> {
 }
 
 impl<'a> Lost<'a> {
-    pub(crate) fn new(first: &'a Claim, others: impl Iterator<Item = &'a Claim>) -> Self {
+    pub(super) fn new(first: &'a Claim, others: impl Iterator<Item = &'a Claim>) -> Self {
         let watch = |claim| DeadlineWatch::new(claim, Duration::ZERO);
         Self { watch: watch(first), others: others.map(watch).map(Box::pin).collect() }
     }
@@ -231,7 +231,7 @@ pub struct WhileHeld<'a, F> {
 }
 
 impl<'a, F: Future> WhileHeld<'a, F> {
-    pub(crate) const fn new(lost: Lost<'a>, work: F) -> Self {
+    pub(super) const fn new(lost: Lost<'a>, work: F) -> Self {
         Self { lost, work: Some(work) }
     }
 }
@@ -261,7 +261,7 @@ fn lost_error(claim: &Claim, reason: LossReason) -> Error {
 
 /// Interprets the release that follows finished work. `NotHeld` means that the work was not protected to its end, and
 /// becomes [`Error::Lost`]. Other errors are only logged.
-pub(crate) fn check_release(released: Result<()>) -> Result<()> {
+pub(super) fn check_release(released: Result<()>) -> Result<()> {
     match released {
         Err(Error::NotHeld { key }) => Err(Error::Lost { key, reason: LossReason::Taken }),
         released => {
@@ -297,7 +297,7 @@ pub struct WarnBefore<'a> {
 }
 
 impl<'a> WarnBefore<'a> {
-    pub(crate) fn new(claims: impl Iterator<Item = &'a Claim>, early: Duration) -> Self {
+    pub(super) fn new(claims: impl Iterator<Item = &'a Claim>, early: Duration) -> Self {
         Self { watches: claims.map(|claim| Box::pin(DeadlineWatch::new(claim, early))).collect() }
     }
 }
@@ -322,7 +322,7 @@ impl fmt::Debug for WarnBefore<'_> {
 
 /// Waits until `early` before the deadline of one lock, and follows that deadline when the lock is extended.
 #[pin_project]
-pub(super) struct DeadlineWatch<'a> {
+struct DeadlineWatch<'a> {
     claim: &'a Claim,
     early: Duration,
     /// Wakes when the claim has changed.
@@ -339,10 +339,7 @@ impl<'a> DeadlineWatch<'a> {
     }
 
     /// Polls until the lock is lost. Requires `early` to be zero.
-    pub(super) fn poll_loss(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<(&'a Claim, LossReason)> {
+    fn poll_loss(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<(&'a Claim, LossReason)> {
         loop {
             // With `early` at zero, `Ok` means that the deadline has been reached. The next iteration reports the loss.
             if let Err(reason) = ready!(self.as_mut().poll_due(cx)) {

@@ -21,14 +21,14 @@ use crate::{
 #[derive(Clone, Debug)]
 pub(crate) struct Options {
     pub(crate) ttl: Duration,
-    pub(crate) wait_timeout: Option<Duration>,
+    pub(super) wait_timeout: Option<Duration>,
     pub(crate) retry: Retry,
-    pub(crate) owner: Option<OwnerToken>,
+    pub(super) owner: Option<OwnerToken>,
     pub(crate) holder: Option<Arc<str>>,
     pub(crate) unfenced: bool,
     pub(crate) auto_renew: bool,
     pub(crate) renewal: RenewalConfig,
-    pub(crate) min_hold: Duration,
+    pub(super) min_hold: Duration,
     pub(crate) label: Label,
 }
 
@@ -49,7 +49,7 @@ impl Options {
     }
 
     /// Options for one member of a set. The set enables renewal and `min_hold` itself once it holds all its locks.
-    pub(crate) fn for_set_member(&self) -> Self {
+    pub(super) fn for_set_member(&self) -> Self {
         Self { auto_renew: false, min_hold: Duration::ZERO, ..self.clone() }
     }
 
@@ -66,7 +66,7 @@ impl Options {
     }
 
     /// Rejects invalid options with [`Error::Config`].
-    pub(crate) fn check(&self, settings: &Settings) -> Result<()> {
+    pub(super) fn check(&self, settings: &Settings) -> Result<()> {
         settings.check_ttl(self.ttl)?;
         settings.check_min_hold(self.min_hold)?;
         self.check_owner()?;

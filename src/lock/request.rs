@@ -42,7 +42,7 @@ use crate::{
 #[must_use = "a request takes no lock before it is awaited"]
 pub struct LockRequest {
     pub(super) engine: Arc<Engine>,
-    pub(super) key: String,
+    key: String,
     pub(super) options: Options,
 }
 
@@ -52,20 +52,20 @@ impl LockRequest {
     }
 
     /// Validates the key and the options without sending anything.
-    pub(crate) fn check(&self) -> Result<()> {
+    pub(super) fn check(&self) -> Result<()> {
         build_key(&self.engine, &self.options, self.key.clone())?;
         self.options.check(&self.engine.settings)
     }
 
     /// Like [`acquire`](Self::acquire), but the wait timeout counts from `started`.
-    pub(crate) fn acquire_since(
+    pub(super) fn acquire_since(
         self,
         started: Instant,
     ) -> impl Future<Output = Result<LockGuard>> + Send {
         self.acquire_inner(false, Some(started))
     }
 
-    pub(super) fn acquire_inner(
+    fn acquire_inner(
         mut self,
         join_existing: bool,
         started: Option<Instant>,

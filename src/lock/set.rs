@@ -40,11 +40,11 @@ pub struct LockSet {
 }
 
 impl LockSet {
-    pub(crate) const fn new(guards: Vec<LockGuard>) -> Self {
+    pub(super) const fn new(guards: Vec<LockGuard>) -> Self {
         Self { guards }
     }
 
-    pub(crate) fn push(&mut self, guard: LockGuard) {
+    pub(super) fn push(&mut self, guard: LockGuard) {
         self.guards.push(guard);
     }
 
@@ -54,12 +54,12 @@ impl LockSet {
     }
 
     /// Remaining validity of the most recently acquired lock.
-    pub(crate) fn newest_remaining(&self) -> Duration {
+    pub(super) fn newest_remaining(&self) -> Duration {
         self.guards.last().map(LockGuard::remaining).unwrap_or_default()
     }
 
     /// Fails with [`Error::NotHeld`] for the first lock that is no longer valid.
-    pub(crate) fn check_valid(&self) -> Result<()> {
+    pub(super) fn check_valid(&self) -> Result<()> {
         match self.guards.iter().find(|guard| !guard.is_valid()) {
             Some(lost) => Err(Error::NotHeld { key: lost.key().to_owned() }),
             None => Ok(()),
@@ -68,7 +68,7 @@ impl LockSet {
 
     /// Gives all locks the same acquisition time, from which `min_hold` and `max_hold` count. With `renewal`, also
     /// schedules their first renewals for the same instant.
-    pub(crate) fn begin_hold(&self, renewal: Option<&RenewalConfig>) {
+    pub(super) fn begin_hold(&self, renewal: Option<&RenewalConfig>) {
         let now = clock::now();
         self.guards.iter().for_each(|guard| guard.claim().set_acquired_at(now));
         if let Some(mut renewal) = renewal.cloned() {
@@ -82,7 +82,7 @@ impl LockSet {
         }
     }
 
-    pub(crate) fn set_min_hold(&self, min_hold: Duration) {
+    pub(super) fn set_min_hold(&self, min_hold: Duration) {
         self.guards.iter().for_each(|guard| guard.claim().set_min_hold(min_hold));
     }
 

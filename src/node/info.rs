@@ -32,7 +32,7 @@ pub(crate) struct InfoRequest<'a> {
 
 impl InfoRequest<'_> {
     /// Sends the common queries as one batch within the node timeout, then any follow-ups that this node needs.
-    pub(crate) async fn fetch(&self, managed: &ManagedConnection) -> Result<NodeInfo, NodeError> {
+    pub(super) async fn fetch(&self, managed: &ManagedConnection) -> Result<NodeInfo, NodeError> {
         self.node_info(managed).await.map_err(|failure| managed.error(failure))
     }
 
@@ -228,7 +228,7 @@ async fn query_one(managed: &ManagedConnection, command: Cmd) -> Result<Value, F
 }
 
 /// Whether the command failed because of its keys: the ACL denies them, or they belong to another cluster server.
-pub(crate) fn is_key_error(failure: &Failure) -> bool {
+pub(super) fn is_key_error(failure: &Failure) -> bool {
     let Failure::Redis(error) = failure else { return false };
     match error.code() {
         Some("NOPERM") => {
@@ -327,7 +327,7 @@ pub(crate) struct MissingPermissions {
 
 impl ServerInfo {
     /// Parses the output of `INFO`.
-    pub(crate) fn parse(info: &str) -> Self {
+    fn parse(info: &str) -> Self {
         let field = |name: &str| {
             let value = |line: &str| Some(line.strip_prefix(name)?.strip_prefix(':')?.to_owned());
             info.lines().find_map(|line| value(line.trim_end()))
@@ -365,7 +365,7 @@ impl ServerInfo {
 }
 
 /// Whether the server that returned this `CLUSTER NODES` output owns every slot and is not migrating any.
-pub(crate) fn has_all_slots(nodes: &str) -> bool {
+fn has_all_slots(nodes: &str) -> bool {
     let fields = |line: &'_ str| line.split_whitespace().map(str::to_owned).collect::<Vec<_>>();
     let is_myself = |line: &Vec<String>| {
         line.get(2).is_some_and(|flags| flags.split(',').any(|flag| flag == "myself"))
@@ -376,7 +376,7 @@ pub(crate) fn has_all_slots(nodes: &str) -> bool {
 
 impl ClockOffset {
     /// Computes the bounds from a server time that was read between the local times `before` and `after`.
-    pub(crate) fn measure(server: u64, before: u64, after: u64) -> Self {
+    fn measure(server: u64, before: u64, after: u64) -> Self {
         let offset_from = |local: u64| {
             server.saturating_sub(local).cast_signed() - local.saturating_sub(server).cast_signed()
         };
@@ -391,7 +391,7 @@ impl ClockOffset {
 
 impl MissingPermissions {
     /// Parses the script's list of denied items: command names, or `lock`, `fence` and `channel`.
-    pub(crate) fn parse(found: Vec<String>) -> Self {
+    fn parse(found: Vec<String>) -> Self {
         let mut missing = Self::default();
         for item in found {
             match &*item {

@@ -252,7 +252,7 @@ impl Node {
     }
 
     /// Returns the error of an invalid `with_*` call, if there was one.
-    pub(crate) fn check_config(&self) -> Result<()> {
+    fn check_config(&self) -> Result<()> {
         self.config_error.as_deref().map_or(Ok(()), |config_error| Err(Error::config(config_error)))
     }
 

@@ -42,7 +42,7 @@ pub(crate) struct Search<'a> {
 
 impl Search<'_> {
     /// Returns the keys, without the prefix, that appear to be locks on this node.
-    pub(crate) async fn scan_redis(
+    pub(super) async fn scan_redis(
         &self,
         managed: &ManagedConnection,
     ) -> Result<BTreeSet<String>, NodeError> {
@@ -113,7 +113,7 @@ impl Search<'_> {
         Key::new(self.prefix, name.strip_prefix(self.prefix)?.to_owned(), Fencing::default()).ok()
     }
 
-    pub(crate) fn scan_memory(&self, store: &Store) -> BTreeSet<String> {
+    pub(super) fn scan_memory(&self, store: &Store) -> BTreeSet<String> {
         let names = store.matching_keys(&self.full_pattern()).into_iter();
         names.filter_map(|name| self.key(name.into())).map(|key| key.name.to_string()).collect()
     }
@@ -168,14 +168,14 @@ pub(crate) enum Peek {
 
 /// Reads many keys from a node, and remembers whether `MGET` works there.
 #[derive(Debug, Default)]
-pub(crate) struct BatchReader {
+pub(super) struct BatchReader {
     /// `MGET` was rejected, because the user may not run it or the server belongs to a cluster.
     avoid_mget: AtomicBool,
 }
 
 impl BatchReader {
     /// Reads the value of each key, with one `MGET` if possible.
-    pub(crate) async fn values(
+    pub(super) async fn values(
         &self,
         managed: &ManagedConnection,
         keys: &[Arc<Key>],
@@ -196,7 +196,7 @@ impl BatchReader {
 }
 
 /// Reads the remaining TTL of each key. `None` means no expiry, or that the node returned an error.
-pub(crate) async fn ttls(
+pub(super) async fn ttls(
     managed: &ManagedConnection,
     keys: &[Arc<Key>],
 ) -> Result<Vec<Option<Duration>>, Failure> {
@@ -259,7 +259,7 @@ fn is_mget_rejected(failure: &Failure) -> bool {
 
 /// Returns the number of subscribers (waiters and observers) of each lock's release channel, using one command.
 /// Returns `None` on an error, and for a cluster, where each server counts only its own clients.
-pub(crate) async fn subscriber_counts(
+pub(super) async fn subscriber_counts(
     managed: &ManagedConnection,
     keys: &[Key],
 ) -> Option<Vec<u64>> {

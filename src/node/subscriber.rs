@@ -56,7 +56,7 @@ pub(crate) type OnNotice = Arc<dyn Fn(usize, &Key, Notice) + Send + Sync>;
 
 /// The subscriber for one Redis node.
 #[derive(Debug)]
-pub(crate) struct Subscriber {
+pub(super) struct Subscriber {
     shared: Arc<SharedSubscriber>,
     /// Not part of `shared`, because the task must not keep its own runtime alive.
     background: Background,
@@ -118,7 +118,7 @@ enum SubscriptionState {
 }
 
 impl Subscriber {
-    pub(crate) fn new(
+    pub(super) fn new(
         name: Arc<str>,
         index: usize,
         connector: Connector,
@@ -144,7 +144,7 @@ impl Subscriber {
     }
 
     /// Subscribes to the releases of a key until the returned value is dropped.
-    pub(crate) fn subscribe(&self, key: &Arc<Key>) -> Subscription {
+    pub(super) fn subscribe(&self, key: &Arc<Key>) -> Subscription {
         let shared = &self.shared;
         let mut state = lock(&self.shared.state);
         let entry = state.channels.entry(key.channel().to_owned()).or_insert_with(|| Channel {
@@ -166,7 +166,7 @@ impl Subscriber {
     }
 
     /// Stops receiving notices, immediately and permanently.
-    pub(crate) fn close(&self) {
+    pub(super) fn close(&self) {
         lock(&self.shared.state).is_closed = true;
         // `notify_one` stores a permit, so this also reaches a task that is not waiting yet.
         self.shared.closed.notify_one();
@@ -469,7 +469,7 @@ pub(crate) struct Subscription {
 impl Subscription {
     /// Starts the subscriber task unless it is running. The task ends with its runtime, which may shut down while
     /// listeners on other runtimes remain.
-    pub(crate) fn ensure_task(&self) {
+    pub(super) fn ensure_task(&self) {
         let mut state = lock(&self.shared.state);
         let needs_task = !state.task_running && !state.is_closed;
         let runtime = self.background.runtime().filter(|_| needs_task);
@@ -483,7 +483,7 @@ impl Subscription {
     }
 
     /// Whether the subscription is confirmed, so that releases are received unless the connection fails.
-    pub(crate) fn is_active(&self) -> bool {
+    pub(super) fn is_active(&self) -> bool {
         let state = lock(&self.shared.state);
         let entry = state.channels.get(self.key.channel());
         entry.is_some_and(|entry| entry.subscription == SubscriptionState::Confirmed)

@@ -12,7 +12,7 @@ use crate::{
 const PUBSUB_COMMANDS: &[&str] = &["PUBLISH", "SUBSCRIBE", "UNSUBSCRIBE"];
 
 /// Returns the findings for the user's ACL permissions on one node.
-pub(crate) fn evaluate(setup: &Setup, node: &str, status: &AclStatus) -> Vec<Finding> {
+pub(super) fn evaluate(setup: &Setup, node: &str, status: &AclStatus) -> Vec<Finding> {
     let node = Some(node);
     let missing = match status {
         AclStatus::Missing(missing) => missing,
@@ -60,7 +60,7 @@ pub(crate) fn evaluate(setup: &Setup, node: &str, status: &AclStatus) -> Vec<Fin
 }
 
 /// Returns a note for each node that is too old for the ACL check. These are not findings, as nothing needs fixing.
-pub(crate) fn notes(setup: &Setup) -> Vec<String> {
+pub(super) fn notes(setup: &Setup) -> Vec<String> {
     let note_for = |node: &NodeReport| {
         let is_too_old = matches!(&node.info, Some(Ok(info)) if info.lacks_acl_check());
         let note =

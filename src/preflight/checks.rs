@@ -2,124 +2,124 @@
 
 use crate::preflight::{Finding, Severity};
 
-pub(crate) static SAME_SERVER: Check = Check {
+pub(super) static SAME_SERVER: Check = Check {
     code: "same-server",
     severity: Severity::Critical,
     consequence: "one server has several votes, so a single failure can stop all locks or let in a second holder",
     advice: "name each server once, and use servers that are independent of one another",
 };
-pub(crate) static NOT_MASTER: Check = Check {
+pub(super) static NOT_MASTER: Check = Check {
     code: "not-master",
     severity: Severity::Critical,
     consequence: "it refuses writes, or loses them, so it cannot hold locks",
     advice: "name the master; if Sentinels choose it, use redis-sentinel://host1:26379,host2:26379/master-name",
 };
-pub(crate) static NO_WRITES: Check = Check {
+pub(super) static NO_WRITES: Check = Check {
     code: "no-writes",
     severity: Severity::Critical,
     consequence: "locks cannot be acquired or extended there",
     advice: "on a server for locks alone, set save to \"\" and min-replicas-to-write to 0; else see to its disk, memory or \
              replicas, which its log tells more of",
 };
-pub(crate) static NO_COMMAND: Check = Check {
+pub(super) static NO_COMMAND: Check = Check {
     code: "no-command",
     severity: Severity::Critical,
     consequence: "locks cannot be acquired, extended or released there",
     advice: "leave EVAL, EVALSHA, GET, SET, PTTL, PEXPIRE and DEL as they are (rename-command), or use another server",
 };
-pub(crate) static OLD_VERSION: Check = Check {
+pub(super) static OLD_VERSION: Check = Check {
     code: "old-version",
     severity: Severity::Critical,
     consequence: "scripts can fail there, so locks may not be granted or released",
     advice: "upgrade to Redis 6.2 or later, or to Valkey",
 };
-pub(crate) static ACL_PERMISSIONS: Check = Check {
+pub(super) static ACL_PERMISSIONS: Check = Check {
     code: "rights",
     severity: Severity::Critical,
     consequence: "locks cannot be acquired, extended or released there",
     advice: "",
 };
-pub(crate) static NO_ANSWER: Check = Check {
+pub(super) static NO_ANSWER: Check = Check {
     code: "no-answer",
     severity: Severity::Critical,
     consequence: "its vote is missing; without a majority no lock can be acquired, extended or released",
     advice: "check that the server runs, that this machine can reach it, and that user and password are right",
 };
-pub(crate) static CLUSTER_SERVER: Check = Check {
+pub(super) static CLUSTER_SERVER: Check = Check {
     code: "cluster-server",
     severity: Severity::Warning,
     consequence: "it refuses locks whose slots belong to other servers",
     advice: "name the cluster as a whole, as in redis-cluster://host1:7000,host2:7000",
 };
-pub(crate) static EVICTION: Check = Check {
+pub(super) static EVICTION: Check = Check {
     code: "eviction",
     severity: Severity::Warning,
     consequence: "when memory is short, it drops locks and fencing counters, and a second owner can get a lock",
     advice: "set maxmemory-policy to noeviction",
 };
-pub(crate) static PERSISTENCE: Check = Check {
+pub(super) static PERSISTENCE: Check = Check {
     code: "persistence",
     severity: Severity::Warning,
     consequence: "when it restarts, it has forgotten its locks and fencing counters, and a second owner can get a lock",
     advice: "set the restart quarantine to the longest TTL in use, or set appendonly to yes and appendfsync to always",
 };
-pub(crate) static REPLICAS: Check = Check {
+pub(super) static REPLICAS: Check = Check {
     code: "replicas",
     severity: Severity::Warning,
     consequence: "a replica that takes over may lack the last locks, and a second owner can get them",
     advice: "for correctness, use a quorum of independent masters without failover, and let the resource check fencing \
              tokens",
 };
-pub(crate) static CLOCK: Check = Check {
+pub(super) static CLOCK: Check = Check {
     code: "clock",
     severity: Severity::Warning,
     consequence: "when the clock is corrected, locks end early or late; fencing tokens can go back if counters are \
                   lost",
     advice: "synchronize the clocks of all machines, for example with NTP",
 };
-pub(crate) static ACL_PUBSUB: Check = Check {
+pub(super) static ACL_PUBSUB: Check = Check {
     code: "notice-rights",
     severity: Severity::Warning,
     consequence: "releases are not announced or not heard, so waiters wait longer",
     advice: "",
 };
-pub(crate) static FSYNC: Check = Check {
+pub(super) static FSYNC: Check = Check {
     code: "fsync",
     severity: Severity::Advice,
     consequence: "after a power failure, it may have forgotten its last locks, and a second owner can get them",
     advice: "set appendfsync to always, or the restart quarantine to the longest TTL in use",
 };
-pub(crate) static ACL_PING: Check = Check {
+pub(super) static ACL_PING: Check = Check {
     code: "ping-right",
     severity: Severity::Advice,
     consequence: "`ping` reports the node as failed, although locks work",
     advice: "grant the right +ping",
 };
-pub(crate) static SERVER_UNCHECKED: Check = Check {
+pub(super) static SERVER_UNCHECKED: Check = Check {
     code: "server-unchecked",
     severity: Severity::Unchecked,
     consequence: "problems of this server that make locks unsafe may go unnoticed",
     advice: "grant the right +info, or check by hand",
 };
-pub(crate) static CLOCK_UNCHECKED: Check = Check {
+pub(super) static CLOCK_UNCHECKED: Check = Check {
     code: "clock-unchecked",
     severity: Severity::Unchecked,
     consequence: "a wrong clock may go unnoticed",
     advice: "grant the right +time, or compare the clocks by hand",
 };
-pub(crate) static FSYNC_UNCHECKED: Check = Check {
+pub(super) static FSYNC_UNCHECKED: Check = Check {
     code: "fsync-unchecked",
     severity: Severity::Unchecked,
     consequence: "unless appendfsync is always, a power failure can make the server forget locks",
     advice: "grant the right +config|get, check by hand, or set the restart quarantine",
 };
-pub(crate) static ACL_UNCHECKED: Check = Check {
+pub(super) static ACL_UNCHECKED: Check = Check {
     code: "rights-unchecked",
     severity: Severity::Unchecked,
     consequence: "a missing right only shows when it is needed",
     advice: "compare ACL GETUSER with the rights that redlatch needs: see Operations in the documentation",
 };
-pub(crate) static KEYS_UNCHECKED: Check = Check {
+pub(super) static KEYS_UNCHECKED: Check = Check {
     code: "keys-unchecked",
     severity: Severity::Unchecked,
     consequence: "locks on other keys cannot be acquired, and their releases are not heard",
@@ -128,16 +128,16 @@ pub(crate) static KEYS_UNCHECKED: Check = Check {
 
 /// The static description of one check.
 #[derive(Debug)]
-pub(crate) struct Check {
-    pub(crate) code: &'static str,
+pub(super) struct Check {
+    pub(super) code: &'static str,
     severity: Severity,
-    pub(crate) consequence: &'static str,
+    pub(super) consequence: &'static str,
     advice: &'static str,
 }
 
 impl Check {
     /// Creates a finding for a failure of this check, optionally attributed to a node.
-    pub(crate) fn finding(&'static self, node: Option<&str>, problem: String) -> Finding {
+    pub(super) fn finding(&'static self, node: Option<&str>, problem: String) -> Finding {
         Finding {
             check: self,
             severity: self.severity,
@@ -149,11 +149,11 @@ impl Check {
 }
 
 impl Finding {
-    pub(crate) fn with_severity(self, severity: Severity) -> Self {
+    pub(super) fn with_severity(self, severity: Severity) -> Self {
         Self { severity, ..self }
     }
 
-    pub(crate) fn with_advice(self, advice: String) -> Self {
+    pub(super) fn with_advice(self, advice: String) -> Self {
         Self { advice, ..self }
     }
 }

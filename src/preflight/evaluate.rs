@@ -19,11 +19,11 @@ use crate::{
 
 const MIN_VERSION: (u32, u32) = (6, 2);
 
-pub(super) const LOCAL_CLOCK: ClockOffset = ClockOffset { min: 0, max: 0 };
+const LOCAL_CLOCK: ClockOffset = ClockOffset { min: 0, max: 0 };
 const MAX_CLOCK_SKEW_MICROS: i64 = 1_000_000;
 
 /// Returns all findings, the most severe first. Per-node findings are at most warnings while a majority is usable.
-pub(crate) fn evaluate(setup: &Setup) -> Vec<Finding> {
+pub(super) fn evaluate(setup: &Setup) -> Vec<Finding> {
     let mut per_node: Vec<_> = setup.nodes.iter().map(|node| check_node(setup, node)).collect();
     let is_usable =
         |found: &&Vec<Finding>| found.iter().all(|finding| finding.severity < Severity::Critical);
@@ -191,7 +191,7 @@ fn skipped_checks(setup: &Setup, server: &ServerInfo) -> Vec<&'static str> {
 }
 
 /// Reports nodes that share a server, identified by its run ID.
-pub(super) fn same_servers(setup: &Setup) -> Vec<Finding> {
+fn same_servers(setup: &Setup) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (index, node) in setup.nodes.iter().enumerate() {
         let earlier = setup.nodes[..index].iter();
@@ -211,7 +211,7 @@ fn common_server<'a>(one: &'a NodeReport, other: &'a NodeReport) -> Option<(&'a 
 }
 
 /// Reports each server whose clock is skewed from the local one. If there is none, compares the servers to each other.
-pub(super) fn clocks(setup: &Setup) -> Vec<Finding> {
+fn clocks(setup: &Setup) -> Vec<Finding> {
     let known: Vec<(&NodeReport, &ServerInfo, ClockOffset)> = setup
         .nodes
         .iter()

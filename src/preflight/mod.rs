@@ -120,11 +120,11 @@ impl fmt::Display for Preflight {
 /// A problem, and how to fix it.
 #[derive(Clone, Debug)]
 pub struct Finding {
-    pub(crate) check: &'static Check,
-    pub(crate) severity: Severity,
-    pub(crate) node: Option<String>,
-    pub(crate) problem: String,
-    pub(crate) advice: String,
+    check: &'static Check,
+    severity: Severity,
+    node: Option<String>,
+    problem: String,
+    advice: String,
 }
 
 impl Finding {
@@ -238,23 +238,23 @@ fn sample_key(settings: &Settings) -> Key {
 
 /// The input of the evaluation: a report per node, and the relevant settings of the manager.
 #[derive(Debug)]
-pub(crate) struct Setup {
-    pub(crate) nodes: Vec<NodeReport>,
+struct Setup {
+    nodes: Vec<NodeReport>,
     /// Whether `restart_quarantine` is set.
-    pub(crate) has_quarantine: bool,
-    pub(crate) key_prefix: String,
+    has_quarantine: bool,
+    key_prefix: String,
     /// Whether locks have fencing counters, for which the user needs ACL permissions too.
-    pub(crate) fencing: Fencing,
+    fencing: Fencing,
 }
 
 /// The information fetched from one node.
 #[derive(Debug)]
-pub(crate) struct NodeReport {
-    pub(crate) name: String,
+struct NodeReport {
+    name: String,
     /// Whether the node is a cluster or is managed by Sentinel.
-    pub(crate) fails_over: bool,
+    fails_over: bool,
     /// `None` for an in-memory node. `Err` holds the error message if the query failed.
-    pub(crate) info: Option<Result<NodeInfo, String>>,
+    info: Option<Result<NodeInfo, String>>,
 }
 
 impl NodeReport {

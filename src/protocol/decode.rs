@@ -119,7 +119,7 @@ fn number(value: &Value) -> Option<u64> {
     }
 }
 
-pub(super) fn bytes(value: &Value) -> Option<&[u8]> {
+fn bytes(value: &Value) -> Option<&[u8]> {
     match value {
         Value::BulkString(bytes) => Some(bytes),
         Value::SimpleString(text) => Some(text.as_bytes()),

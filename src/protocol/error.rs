@@ -181,7 +181,7 @@ impl Failure {
 }
 
 /// Whether retrying cannot help, as with a wrong password, a missing ACL permission or a key of the wrong type.
-pub(crate) fn is_permanent(error: &RedisError) -> bool {
+fn is_permanent(error: &RedisError) -> bool {
     // A credentials provider's error is always transient, even if its text resembles a permanent server error.
     !message_contains(error, &[PROVIDER_FAILED])
         && (has_code(error, &PERMANENT_CODES)
@@ -192,7 +192,7 @@ pub(crate) fn is_permanent(error: &RedisError) -> bool {
 /// Whether the command certainly had no effect: the server refused to execute it, or one of our scripts failed, and
 /// those leave nothing written. A generic `ERR` does not count, because a proxy also returns it for a command that the
 /// server may have executed.
-pub(crate) fn was_not_applied(error: &RedisError) -> bool {
+fn was_not_applied(error: &RedisError) -> bool {
     has_code(error, &PERMANENT_CODES)
         || has_code(error, &TRANSIENT_CODES)
         || is_unknown_command(error)
@@ -206,7 +206,7 @@ pub(crate) fn is_unknown_command(error: &RedisError) -> bool {
 
 /// The code of a server error, which is normally its first word. If a command fails inside a script, Redis 6 puts the
 /// script and line first: `ERR Error running script (call to f_..): @user_script:36: WRONGTYPE Operation ..`.
-pub(crate) fn error_code(error: &RedisError) -> Option<&str> {
+fn error_code(error: &RedisError) -> Option<&str> {
     let in_script = error.detail().and_then(|detail| {
         let (_, rest) = detail.rsplit_once("@user_script:")?;
         let (_line, message) = rest.split_once(": ")?;

@@ -13,7 +13,7 @@ pub(crate) struct ReleaseMessage {
 
 impl ReleaseMessage {
     /// Encodes the message as `<token> <database>`, or as `<token>` if the database is unknown.
-    pub(crate) fn payload(self) -> SmallVec<[u8; 32]> {
+    pub(super) fn payload(self) -> SmallVec<[u8; 32]> {
         let mut digits = itoa::Buffer::new();
         let mut payload = SmallVec::from_slice(digits.format(self.token).as_bytes());
         if let Some(database) = self.database {

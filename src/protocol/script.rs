@@ -2,13 +2,13 @@
 
 use std::sync::LazyLock;
 
-pub(crate) static ACQUIRE: LazyLock<Script> =
+pub(super) static ACQUIRE: LazyLock<Script> =
     LazyLock::new(|| Script::new(include_str!("lua/acquire.lua")));
-pub(crate) static TOUCH: LazyLock<Script> =
+pub(super) static TOUCH: LazyLock<Script> =
     LazyLock::new(|| Script::new(include_str!("lua/touch.lua")));
-pub(crate) static RELEASE: LazyLock<Script> =
+pub(super) static RELEASE: LazyLock<Script> =
     LazyLock::new(|| Script::new(include_str!("lua/release.lua")));
-pub(crate) static INSPECT: LazyLock<Script> =
+pub(super) static INSPECT: LazyLock<Script> =
     LazyLock::new(|| Script::new(include_str!("lua/inspect.lua")));
 pub(crate) static CHECK_ACL: LazyLock<Script> =
     LazyLock::new(|| Script::new(include_str!("lua/check_acl.lua")));
@@ -17,7 +17,7 @@ pub(crate) struct Script {
     /// The source without comments, blank lines and indentation. On a cluster, every release carries this text.
     pub(crate) text: String,
     /// The SHA-1 of `text`, for `EVALSHA`.
-    pub(crate) hash: String,
+    pub(super) hash: String,
 }
 
 impl Script {

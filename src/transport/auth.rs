@@ -59,7 +59,7 @@ const MIN_LIFETIME: Duration = Duration::from_secs(1);
 pub(crate) struct AuthConfig {
     pub(crate) provider: Option<CredentialsProvider>,
     #[cfg(feature = "tls-rustls")]
-    pub(crate) certificates: Option<TlsCertificates>,
+    pub(super) certificates: Option<TlsCertificates>,
 }
 
 impl AuthConfig {
@@ -272,7 +272,7 @@ impl CredentialsProvider {
     }
 
     /// Makes the URL's user the default for credentials with an empty user.
-    pub(super) fn set_user(&mut self, settings: &RedisConnectionInfo) {
+    fn set_user(&mut self, settings: &RedisConnectionInfo) {
         self.user = settings.username().unwrap_or(DEFAULT_USER).into();
     }
 
@@ -295,7 +295,7 @@ impl CredentialsProvider {
     }
 
     /// Fetches the credentials for one connection, and returns them with the adapter that refreshes them.
-    pub(super) async fn fetch(&self) -> RedisResult<(Credentials, StreamingAdapter)> {
+    async fn fetch(&self) -> RedisResult<(Credentials, StreamingAdapter)> {
         let first = self.credentials().await?;
         Ok((first.clone(), StreamingAdapter::new(self.clone(), Some(first))))
     }

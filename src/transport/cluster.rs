@@ -226,7 +226,7 @@ async fn reaches_any_server(connection: &mut ClusterConnection, resolver: &Gated
 
 /// A DNS hook that records, blocks or rate-limits the connects of one cluster connection.
 #[derive(Clone, Default)]
-pub(super) struct GatedResolver(Arc<ResolverInner>);
+struct GatedResolver(Arc<ResolverInner>);
 
 #[derive(Default)]
 struct ResolverInner {
@@ -248,7 +248,7 @@ impl Default for GateState {
 
 impl GatedResolver {
     /// Returns the addresses resolved so far, and rejects all connects until [`open`](Self::open) is called.
-    pub(super) fn close(&self) -> Vec<Address> {
+    fn close(&self) -> Vec<Address> {
         match mem::replace(&mut *lock(&self.0.state), GateState::Closed) {
             GateState::Recording(resolved) => resolved,
             GateState::Closed | GateState::RateLimited(_) => Vec::new(),
@@ -256,12 +256,12 @@ impl GatedResolver {
     }
 
     /// Allows connects again, subject to the rate limit.
-    pub(super) fn open(&self) {
+    fn open(&self) {
         *lock(&self.0.state) = GateState::RateLimited(ConnectRateLimiter::default());
     }
 
     /// Completes when a connect is rejected.
-    pub(super) async fn rejected(&self) {
+    async fn rejected(&self) {
         self.0.rejected.notified().await;
     }
 
@@ -305,11 +305,11 @@ impl AsyncDNSResolver for GatedResolver {
 /// When the redis-rs client loses its servers, it queries the known ones in a loop, with a new connection each time and
 /// no delay. It has no back-off setting for this, but its connects can be rejected.
 #[derive(Debug, Default)]
-pub(super) struct ConnectRateLimiter(HashMap<Address, [Option<Instant>; 2]>);
+struct ConnectRateLimiter(HashMap<Address, [Option<Instant>; 2]>);
 
 impl ConnectRateLimiter {
     /// Whether a connect to this server is allowed now. If so, the connect is recorded.
-    pub(super) fn try_acquire(&mut self, host: &str, port: u16) -> bool {
+    fn try_acquire(&mut self, host: &str, port: u16) -> bool {
         let now = Instant::now();
         let attempts = self.0.entry((host.to_owned(), port)).or_default();
         let [last, previous] = *attempts;

@@ -45,7 +45,7 @@ struct Diagnosis {
 
 impl ConnectDiagnoser {
     /// Returns a more specific failure if a probe finds one within `time_limit`, and otherwise `error` itself.
-    pub(crate) async fn explain(
+    pub(super) async fn explain(
         &self,
         info: &ConnectionInfo,
         error: RedisError,
@@ -64,7 +64,7 @@ impl ConnectDiagnoser {
 
     /// Waits for `time_limit`, then probes whether a TLS address is really a plaintext port. Never completes if the
     /// probe finds nothing. A TLS handshake with a plaintext server hangs, because each side waits for the other.
-    pub(crate) async fn detect_plaintext(
+    pub(super) async fn detect_plaintext(
         &self,
         info: &ConnectionInfo,
         time_limit: Duration,
@@ -79,7 +79,7 @@ impl ConnectDiagnoser {
     }
 
     /// Clears the cached diagnosis after a successful connect.
-    pub(crate) fn reset(&self) {
+    pub(super) fn reset(&self) {
         *lock(&self.cached) = None;
     }
 

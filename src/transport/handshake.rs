@@ -17,11 +17,11 @@ pub(crate) struct NativeStream {
     pub(crate) reader: Box<dyn AsyncRead + Send + Unpin>,
     pub(crate) writer: Box<dyn AsyncWrite + Send + Unpin>,
     pub(crate) received: Vec<u8>,
-    pub(crate) database: i64,
+    pub(super) database: i64,
 }
 
 impl NativeStream {
-    pub(crate) fn new(
+    pub(super) fn new(
         reader: impl AsyncRead + Send + Unpin + 'static,
         writer: impl AsyncWrite + Send + Unpin + 'static,
         database: i64,
@@ -31,7 +31,7 @@ impl NativeStream {
     }
 
     /// Authenticates, selects the database and sends `CLIENT SETINFO`, all in one write.
-    pub(crate) async fn handshake(
+    pub(super) async fn handshake(
         &mut self,
         settings: &RedisConnectionInfo,
     ) -> Result<(), RedisError> {
@@ -69,7 +69,7 @@ impl NativeStream {
         outcome
     }
 
-    pub(crate) async fn query(&mut self, cmd: &Cmd) -> Result<Value, RedisError> {
+    pub(super) async fn query(&mut self, cmd: &Cmd) -> Result<Value, RedisError> {
         self.write(&cmd.get_packed_command()).await?;
         self.read_reply().await
     }

@@ -43,17 +43,17 @@ pub(crate) enum RedisRsConnection {
 type BatchReplies = Result<SmallList<Result<Value, RedisError>>, RedisError>;
 
 impl RawConnection {
-    pub(crate) const fn server(server: MultiplexedConnection) -> Self {
+    pub(super) const fn server(server: MultiplexedConnection) -> Self {
         Self::RedisRs(RedisRsConnection::Server(server))
     }
 
     #[cfg(feature = "cluster")]
-    pub(crate) const fn cluster(cluster: ClusterConnection) -> Self {
+    pub(super) const fn cluster(cluster: ClusterConnection) -> Self {
         Self::RedisRs(RedisRsConnection::Cluster(cluster))
     }
 
     #[cfg(test)]
-    pub(crate) const fn simulated(server: crate::simulation::SimConnection) -> Self {
+    pub(super) const fn simulated(server: crate::simulation::SimConnection) -> Self {
         Self::RedisRs(RedisRsConnection::Simulated(server))
     }
 

@@ -131,7 +131,7 @@ pub(super) fn config(credentials: Option<StreamingAdapter>) -> AsyncConnectionCo
 }
 
 /// Opens a native connection over TCP, TLS or a Unix socket. On `None` the caller must fall back to redis-rs.
-pub(super) async fn connect_native(
+async fn connect_native(
     info: &ConnectionInfo,
     auth: &AuthConfig,
 ) -> Option<RedisResult<NativeStream>> {
@@ -196,7 +196,7 @@ where
 
 /// Enables `TCP_NODELAY`, because lock commands are small and latency-sensitive, and keepalive, which detects a dead
 /// peer within a minute even on an idle connection.
-pub(crate) fn tcp_settings() -> TcpSettings {
+pub(super) fn tcp_settings() -> TcpSettings {
     let keepalive = TcpKeepalive::new().with_time(KEEPALIVE_IDLE);
     // Other platforms do not support these options, and use their system defaults.
     #[cfg(any(

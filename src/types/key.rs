@@ -13,7 +13,7 @@ const CHANNEL_SUFFIX: &str = ":released";
 const NAMES_OVERHEAD: usize = 2 * "{}".len() + CHANNEL_SUFFIX.len() + FENCE_SUFFIX.len();
 
 /// How long a counter outlives the last use of its key by default.
-pub(crate) const DEFAULT_RETENTION: Duration = Duration::from_secs(24 * 60 * 60);
+pub(super) const DEFAULT_RETENTION: Duration = Duration::from_secs(24 * 60 * 60);
 /// Lower in tests, so that the simulation can let counters expire.
 const MIN_RETENTION: Duration =
     if cfg!(test) { Duration::from_millis(500) } else { Duration::from_secs(60) };
@@ -54,7 +54,7 @@ impl Fence {
 }
 
 /// Rejects a prefix that is too long.
-pub(crate) fn check_prefix(prefix: &str) -> Result<()> {
+pub(super) fn check_prefix(prefix: &str) -> Result<()> {
     if prefix.len() <= MAX_KEY_LEN {
         return Ok(());
     }
@@ -163,7 +163,7 @@ impl Default for Fencing {
 }
 
 /// Rejects a retention that is out of range.
-pub(crate) fn check_retention(retention: Duration) -> Result<()> {
+pub(super) fn check_retention(retention: Duration) -> Result<()> {
     if (MIN_RETENTION..=MAX_RETENTION).contains(&retention) {
         return Ok(());
     }

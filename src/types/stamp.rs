@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-pub(crate) const DIGITS: usize = 32;
+pub(super) const DIGITS: usize = 32;
 const RANDOM_DIGITS: usize = 24;
 const CHECKED_DIGITS: usize = RANDOM_DIGITS + 2;
 /// Shifting microseconds right by this many bits gives approximate seconds (1.05 s each).
@@ -26,7 +26,7 @@ pub(crate) struct Stamp {
 }
 
 /// Overwrites the last eight of the random `digits` with the stamp for `proposal` and `min_remaining`.
-pub(crate) fn stamp(digits: &mut [u8; DIGITS], proposal: u64, min_remaining: Option<Duration>) {
+pub(super) fn stamp(digits: &mut [u8; DIGITS], proposal: u64, min_remaining: Option<Duration>) {
     write_hex(&mut digits[RANDOM_DIGITS..CHECKED_DIGITS], min_remaining.map_or(0, encode).into());
     let checksum = checksum(&digits[..CHECKED_DIGITS], proposal >> SECOND_BITS);
     write_hex(&mut digits[CHECKED_DIGITS..], checksum);
@@ -39,7 +39,7 @@ fn write_hex(digits: &mut [u8], number: u32) {
 }
 
 /// Decodes the stamp in an owner token's 32 digits. Returns `None` if it does not match `counter`.
-pub(crate) fn parse(digits: &str, counter: u64) -> Option<Stamp> {
+pub(super) fn parse(digits: &str, counter: u64) -> Option<Stamp> {
     let (digits, expected) = digits.split_at_checked(CHECKED_DIGITS)?;
     let expected = u32::from_str_radix(expected, 16).ok()?;
     let renewal_code = u8::from_str_radix(digits.get(RANDOM_DIGITS..)?, 16).ok()?;

@@ -8,7 +8,7 @@ use super::PerNode;
 use crate::error::{Error, Result};
 
 const MIN_TTL: Duration = Duration::from_millis(1);
-pub(crate) const MAX_TTL: Duration = Duration::from_secs(24 * 60 * 60);
+pub(super) const MAX_TTL: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// The allowance for clocks that run at different rates: `factor * TTL + floor`.
 ///
@@ -40,7 +40,7 @@ impl ClockDrift {
         Self { factor, floor }
     }
 
-    pub(crate) fn check(self) -> Result<()> {
+    pub(super) fn check(self) -> Result<()> {
         if (0.0..1.0).contains(&self.factor) {
             return Ok(());
         }
@@ -72,7 +72,7 @@ impl Default for ClockDrift {
 }
 
 /// Rejects a TTL below 1 ms, above 24 h, or no longer than the drift allowance.
-pub(crate) fn check_ttl(ttl: Duration, drift: ClockDrift) -> Result<()> {
+pub(super) fn check_ttl(ttl: Duration, drift: ClockDrift) -> Result<()> {
     if ttl < MIN_TTL || ttl > MAX_TTL {
         return Err(Error::config(format!("the TTL must be from 1 ms to 24 h, not {ttl:?}")));
     }

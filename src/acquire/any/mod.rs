@@ -40,12 +40,12 @@ impl AnyOf {
         Self(sorted.into())
     }
 
-    pub(crate) fn keys(&self) -> &[Arc<Key>] {
+    pub(super) fn keys(&self) -> &[Arc<Key>] {
         &self.0
     }
 
     /// The key of this group that `error` refers to.
-    pub(crate) fn key_for_error(&self, error: &Error) -> Option<&Arc<Key>> {
+    pub(super) fn key_for_error(&self, error: &Error) -> Option<&Arc<Key>> {
         self.0.iter().find(|key| error.key() == Some(&*key.name))
     }
 

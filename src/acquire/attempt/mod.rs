@@ -88,7 +88,7 @@ async fn join_or_vote(
 }
 
 /// Collects the votes of the nodes for one attempt.
-pub(super) struct Voting<'a> {
+struct Voting<'a> {
     spec: &'a LockSpec,
     claim_guard: &'a ClaimGuard,
     claim: &'a Arc<Claim>,
@@ -100,13 +100,13 @@ pub(super) struct Voting<'a> {
 
 /// The fencing token that an attempt proposes, and when the attempt began.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Proposal {
-    pub(super) token: u64,
+struct Proposal {
+    token: u64,
     started: Instant,
 }
 
 impl Proposal {
-    pub(super) fn now() -> Self {
+    fn now() -> Self {
         // Read the clock before taking the token, so that the token's age is never underestimated.
         let started = clock::now();
         Self { token: clock::proposal(), started }
@@ -114,7 +114,7 @@ impl Proposal {
 }
 
 impl<'a> Voting<'a> {
-    pub(super) fn new(
+    fn new(
         spec: &'a LockSpec,
         claim_guard: &'a ClaimGuard,
         proposal: Proposal,
@@ -132,7 +132,7 @@ impl<'a> Voting<'a> {
     }
 
     /// Turns the claim into a held lock. On failure the caller drops the claim guard, which releases any votes.
-    pub(super) async fn run(&self, fanout: Fanout) -> Result<(), AttemptError> {
+    async fn run(&self, fanout: Fanout) -> Result<(), AttemptError> {
         let outcome = self.collect_votes(fanout).await;
         // An attempt that timed out might still have won, so it is not marked as failed and its undo is announced.
         if outcome.is_err() && !self.is_past_deadline() {
@@ -352,9 +352,9 @@ pub(crate) struct AttemptError {
     /// A majority replied, and no owner is known to hold a majority.
     pub(crate) is_split: bool,
     /// An opaque identifier of the blocking lock, if any, to detect that the same lock blocks consecutive attempts.
-    pub(crate) blocker: Option<String>,
+    pub(super) blocker: Option<String>,
     /// Whether a majority of the nodes was reachable.
-    pub(crate) health: QuorumHealth,
+    pub(super) health: QuorumHealth,
 }
 
 impl From<Error> for AttemptError {

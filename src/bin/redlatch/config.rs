@@ -248,7 +248,7 @@ impl AuthArgs {
 
 impl Login {
     /// Configures `node` with the password provider and the certificates.
-    pub(crate) fn apply_to(&self, node: Node) -> redlatch::Result<Node> {
+    fn apply_to(&self, node: Node) -> redlatch::Result<Node> {
         let node = match &self.password {
             Some(password) => node.with_credentials(password.provider()),
             None => node,

@@ -84,7 +84,7 @@ fn handle_parse_error(mut error: Error) -> u8 {
 }
 
 /// Prints the version and, with `-v`, the enabled Cargo features.
-pub(crate) fn print_version(version: &Error) {
+fn print_version(version: &Error) {
     let mut text = version.to_string();
     if std::env::args().skip(1).any(|arg| is_verbose(&arg)) {
         text.push_str(&format!("features: {}\n", features()));

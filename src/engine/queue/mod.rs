@@ -109,7 +109,7 @@ impl Queues {
     }
 
     /// Wakes the head of the queue and the observers of `key`, because a notice may have been missed.
-    pub(crate) fn resync(&self, key: &str) {
+    pub(super) fn resync(&self, key: &str) {
         let mut state = lock(&self.state);
         state.observers.notify(key, None);
         state.for_each_queue(key, |queue| queue.signal(Signal::Resync));
@@ -145,7 +145,7 @@ impl Queues {
     }
 
     /// Wakes all waiters and observers because the manager is closing. Later waits return immediately.
-    pub(crate) fn close(&self) {
+    pub(super) fn close(&self) {
         let mut state = lock(&self.state);
         state.closed = true;
         state.sorted_queues().into_iter().for_each(WaitQueue::wake_all);

@@ -50,7 +50,7 @@ struct RegistryState {
 }
 
 impl Registry {
-    pub(crate) fn new(quorum: Arc<Quorum>, queues: Arc<Queues>, settings: &Settings) -> Self {
+    pub(super) fn new(quorum: Arc<Quorum>, queues: Arc<Queues>, settings: &Settings) -> Self {
         Self {
             quorum,
             queues,
@@ -62,50 +62,50 @@ impl Registry {
         }
     }
 
-    pub(crate) const fn quorum(&self) -> &Arc<Quorum> {
+    pub(super) const fn quorum(&self) -> &Arc<Quorum> {
         &self.quorum
     }
 
     /// Allocates the ID for a new claim.
-    pub(crate) fn next_id(&self) -> u64 {
+    pub(super) fn next_id(&self) -> u64 {
         self.next_id.fetch_add(1, Ordering::Relaxed)
     }
 
-    pub(crate) fn insert(&self, claim: Arc<Claim>) {
+    pub(super) fn insert(&self, claim: Arc<Claim>) {
         lock(&self.state).claims.insert(claim);
     }
 
-    pub(crate) fn close(&self) {
+    pub(super) fn close(&self) {
         self.is_closed.store(true, Ordering::SeqCst);
         self.queues.close();
         // No waiter is left that needs release notices.
         self.quorum.close_subscribers();
     }
 
-    pub(crate) fn is_closed(&self) -> bool {
+    pub(super) fn is_closed(&self) -> bool {
         self.is_closed.load(Ordering::SeqCst)
     }
 
-    pub(crate) fn open_claims(&self) -> Vec<Arc<Claim>> {
+    pub(super) fn open_claims(&self) -> Vec<Arc<Claim>> {
         lock(&self.state).claims.all().cloned().collect()
     }
 
     /// The number of open claims whose release has not been confirmed by a majority.
-    pub(crate) fn unreleased_count(&self) -> usize {
+    pub(super) fn unreleased_count(&self) -> usize {
         lock(&self.state).claims.all().filter(|claim| !claim.is_released()).count()
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
+    pub(super) fn is_empty(&self) -> bool {
         lock(&self.state).claims.is_empty()
     }
 
     /// The claim with this ID, unless it is settled.
-    pub(crate) fn get(&self, id: u64) -> Option<Arc<Claim>> {
+    pub(super) fn get(&self, id: u64) -> Option<Arc<Claim>> {
         lock(&self.state).claims.get(id).cloned()
     }
 
     /// Settles a claim for which no more commands will be sent.
-    pub(crate) fn finish(&self, claim: &Claim) {
+    pub(super) fn finish(&self, claim: &Claim) {
         claim.finish();
         let mut state = lock(&self.state);
         state.claims.remove(claim);
@@ -118,17 +118,17 @@ impl Registry {
     }
 
     /// Resolves at the next change after this call: a release retry is scheduled or, if enabled, a claim is settled.
-    pub(crate) fn changed(&self) -> Notified<'_> {
+    pub(super) fn changed(&self) -> Notified<'_> {
         self.changed.notified()
     }
 
     /// Makes [`changed`](Self::changed) also resolve when a claim is settled.
-    pub(crate) fn enable_settle_notifications(&self) {
+    pub(super) fn enable_settle_notifications(&self) {
         lock(&self.state).notify_on_settle = true;
     }
 
     /// Whether there are no open claims and no pending release retries.
-    pub(crate) fn is_settled(&self) -> bool {
+    pub(super) fn is_settled(&self) -> bool {
         let state = lock(&self.state);
         state.claims.is_empty() && state.retries.is_empty()
     }
@@ -158,7 +158,7 @@ impl Registry {
     }
 
     /// Waits until every claim is settled.
-    pub(crate) async fn drained(&self) {
+    pub(super) async fn drained(&self) {
         self.enable_settle_notifications();
         loop {
             let changed = self.changed();
@@ -171,7 +171,7 @@ impl Registry {
 
     /// Logs one warning for all dropped locks whose release cannot finish because no runtime is left. Each lock is
     /// reported only once.
-    pub(crate) fn warn_orphaned(&self) {
+    pub(super) fn warn_orphaned(&self) {
         let orphaned: Vec<_> =
             self.open_claims().into_iter().filter(|claim| claim.mark_orphaned()).collect();
         let count = orphaned.len();

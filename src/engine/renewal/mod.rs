@@ -63,7 +63,7 @@ const SWEEP_STEP: usize = 2;
 ///
 /// Thousands of locks can be due at once after a blocked runtime or an outage. Every pass therefore processes a bounded
 /// number of them, and locks that do not fit into a batch stay in `ready`, untouched, until a batch finishes.
-pub(crate) struct Scheduler {
+pub(super) struct Scheduler {
     quorum: Arc<Quorum>,
     registry: Arc<Registry>,
     renewal_timers: TimerQueue,
@@ -92,7 +92,7 @@ enum TimerKind {
 type Timer = (Instant, u64, TimerKind);
 
 /// A future that renews several locks together.
-pub(crate) type Batch = Pin<Box<dyn Future<Output = ()> + Send>>;
+type Batch = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// A message from a batch to the [`Scheduler`].
 enum BatchEvent {
@@ -103,7 +103,7 @@ enum BatchEvent {
 }
 
 impl Scheduler {
-    pub(crate) fn new(quorum: Arc<Quorum>, registry: Arc<Registry>) -> Self {
+    pub(super) fn new(quorum: Arc<Quorum>, registry: Arc<Registry>) -> Self {
         Self {
             quorum,
             registry,
@@ -117,7 +117,7 @@ impl Scheduler {
         }
     }
 
-    pub(crate) fn add(&mut self, claim: &Arc<Claim>) {
+    pub(super) fn add(&mut self, claim: &Arc<Claim>) {
         let Ok(valid_until) = claim.check_valid() else {
             return emit_lost(claim, Some(CAUSE_TASK_STALLED));
         };
@@ -140,7 +140,7 @@ impl Scheduler {
     /// Waits for the next batch of renewals, and reports the locks that expire in the meantime.
     ///
     /// This is cancel safe.
-    pub(crate) async fn next(&mut self) -> Batch {
+    pub(super) async fn next(&mut self) -> Batch {
         loop {
             let now = clock::now();
             if let Some(items) = self.take_due(now) {

@@ -31,9 +31,9 @@ use crate::{
 };
 
 /// The data of an in-memory node. Expiry follows tokio's clock, so that a test can pause it.
-pub(crate) struct Store {
-    pub(crate) name: Arc<str>,
-    pub(crate) switch: FaultSwitch,
+pub(super) struct Store {
+    pub(super) name: Arc<str>,
+    pub(super) switch: FaultSwitch,
     contents: Mutex<Contents>,
 }
 
@@ -54,7 +54,7 @@ struct Listener {
 }
 
 impl Store {
-    pub(crate) fn new() -> Self {
+    pub(super) fn new() -> Self {
         static COUNT: AtomicU64 = AtomicU64::new(1);
         let name = format!("memory:{}", COUNT.fetch_add(1, Ordering::Relaxed));
         Self { name: name.into(), switch: FaultSwitch::new(), contents: Mutex::default() }
@@ -62,7 +62,7 @@ impl Store {
 
     /// Calls `on_notice` for each release of `key` until the returned value is dropped. It first receives
     /// [`Notice::Missed`], because a release may have happened just before.
-    pub(crate) fn subscribe(
+    fn subscribe(
         self: &Arc<Self>,
         node: usize,
         key: &Arc<Key>,
@@ -120,12 +120,12 @@ impl Store {
 #[cfg(feature = "test-util")]
 impl Store {
     /// Deletes the lock or counter with this name.
-    pub(crate) fn remove_key(&self, name: &str) {
+    fn remove_key(&self, name: &str) {
         lock(&self.contents).keyspace.remove_key(name);
     }
 
     /// Sends [`Notice::Missed`] to all listeners.
-    pub(crate) fn notify_missed(&self) {
+    fn notify_missed(&self) {
         self.notify(.., Notice::Missed);
     }
 }
@@ -144,7 +144,7 @@ pub(crate) struct MemorySubscription {
 
 impl MemorySubscription {
     /// Whether the subscriber can rely on receiving releases.
-    pub(crate) fn is_active(&self) -> bool {
+    pub(super) fn is_active(&self) -> bool {
         self.store.switch.publishes_notices()
     }
 }
@@ -164,7 +164,7 @@ impl Store {
     }
 
     /// Returns the names of all locks that match `pattern`.
-    pub(crate) fn matching_keys(&self, pattern: &str) -> Vec<String> {
+    pub(super) fn matching_keys(&self, pattern: &str) -> Vec<String> {
         let keyspace = &lock(&self.contents).keyspace;
         let now = Instant::now();
         let held = keyspace.locks.iter().filter(|(name, (_, expiry))| {

@@ -45,7 +45,7 @@ impl Drop for QueuedGuard<'_> {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[cfg_attr(not(feature = "test-util"), expect(dead_code, reason = "only tests inject faults"))]
-pub(crate) enum Fault {
+pub(super) enum Fault {
     None,
     Down,
     Hung,
@@ -62,11 +62,11 @@ impl FaultSwitch {
     }
 
     #[cfg(feature = "test-util")]
-    pub(crate) fn set(&self, fault: Fault) {
+    pub(super) fn set(&self, fault: Fault) {
         self.fault.send_replace(fault);
     }
 
-    pub(crate) fn get(&self) -> Fault {
+    pub(super) fn get(&self) -> Fault {
         *self.fault.borrow()
     }
 

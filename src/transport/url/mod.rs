@@ -62,7 +62,7 @@ const BAD_MASTER_NAME: &str = "the name of the master (letters, digits and . - _
 
 /// The deployment that a URL describes.
 #[derive(Debug)]
-pub(crate) enum Target {
+pub(super) enum Target {
     Standalone(ConnectionInfo),
     /// The seed nodes of a cluster.
     Cluster(Vec<ConnectionInfo>),
@@ -75,7 +75,7 @@ pub(crate) enum Target {
 }
 
 /// Parses a URL, and logs a warning for each part that has no effect.
-pub(crate) fn parse(url: &str) -> Result<Target> {
+pub(super) fn parse(url: &str) -> Result<Target> {
     let url = url.trim();
     let (target, ignored) = parse_target(url).map_err(|error| {
         let is_quoted = url.starts_with(QUOTES) || url.ends_with(QUOTES);
@@ -142,13 +142,13 @@ pub(crate) fn check_master_name(name: &str) -> Result<()> {
 }
 
 /// The names of the servers, separated by commas.
-pub(crate) fn names(servers: &[ConnectionInfo]) -> String {
+pub(super) fn names(servers: &[ConnectionInfo]) -> String {
     let names: Vec<_> = servers.iter().map(|server| name(server.addr())).collect();
     names.join(",")
 }
 
 /// The name of an address: `host:port`, with brackets around an IPv6 address, or the path of a socket.
-pub(crate) fn name(address: &ConnectionAddr) -> String {
+pub(super) fn name(address: &ConnectionAddr) -> String {
     match address {
         ConnectionAddr::Tcp(host, port) | ConnectionAddr::TcpTls { host, port, .. } => {
             host_and_port(host, *port)
@@ -157,7 +157,7 @@ pub(crate) fn name(address: &ConnectionAddr) -> String {
     }
 }
 
-pub(crate) fn host_and_port(host: &str, port: u16) -> String {
+pub(super) fn host_and_port(host: &str, port: u16) -> String {
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 

@@ -15,14 +15,14 @@ const MAX_PARAM_NAME_LEN: usize = 32;
 const MAX_HOST_LEN: usize = 253;
 
 pub(super) const DEFAULT_PORT: u16 = 6379;
-pub(super) const SENTINEL_PORT: u16 = 26379;
+const SENTINEL_PORT: u16 = 26379;
 
 /// The components after `://`.
 #[derive(Debug)]
 pub(super) struct Parts<'a> {
     pub(super) authority: &'a str,
     pub(super) path: &'a str,
-    pub(super) query: Option<&'a str>,
+    query: Option<&'a str>,
     pub(super) fragment: Option<&'a str>,
 }
 

@@ -288,7 +288,7 @@ fn hex_byte(high: Option<u8>, low: Option<u8>) -> Option<u8> {
 
 /// An unknown parameter that cannot be ignored, because the connection would differ from what the user intended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum UnsupportedParam {
+enum UnsupportedParam {
     Tls,
     Login,
     Database,
@@ -296,7 +296,7 @@ pub(super) enum UnsupportedParam {
 
 impl UnsupportedParam {
     /// Classifies a parameter by the keywords in its name. Returns `None` if it is safe to ignore.
-    pub(super) fn classify(name: &str, value: &str) -> Option<Self> {
+    fn classify(name: &str, value: &str) -> Option<Self> {
         let name = name.to_ascii_lowercase();
         let contains_any =
             |keywords: &[&str]| name.split(['_', '-']).any(|part| keywords.contains(&part));
@@ -312,7 +312,7 @@ impl UnsupportedParam {
     }
 
     /// The supported syntax for this scheme. Returns `None` if the scheme already satisfies the request.
-    pub(super) fn hint(self, scheme: Scheme) -> Option<&'static str> {
+    fn hint(self, scheme: Scheme) -> Option<&'static str> {
         match (self, scheme) {
             (Self::Tls, scheme) if scheme.is_tls() => None,
             (Self::Tls, _) => Some("use rediss:// for TLS"),

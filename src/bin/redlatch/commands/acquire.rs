@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// Acquires the lock, and reports the current holder while waiting. A signal cancels the wait.
-pub(crate) async fn acquire(
+pub(super) async fn acquire(
     run: &Run,
     manager: &LockManager,
     signals: &mut Signals,
@@ -41,7 +41,7 @@ pub(crate) async fn acquire(
 
 /// Why the lock was not acquired.
 #[derive(Debug)]
-pub(crate) enum NotAcquired {
+pub(super) enum NotAcquired {
     Signal(Signal),
     Failure(Failure),
     /// With `--once`: another process is running the command.
@@ -147,7 +147,7 @@ async fn acquire_once(
 }
 
 /// Returns a callback that reports when renewals start to fail, and when they recover.
-pub(crate) fn on_renewal(reporter: &Reporter) -> impl Fn(&RenewalEvent) + Send + Sync + 'static {
+pub(super) fn on_renewal(reporter: &Reporter) -> impl Fn(&RenewalEvent) + Send + Sync + 'static {
     let reporter = reporter.clone();
     let failing = AtomicBool::new(false);
     move |event| {

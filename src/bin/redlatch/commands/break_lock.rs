@@ -27,7 +27,7 @@ const CONSEQUENCE: &str = "If `redlatch run` holds it, its command is ended at t
 const ADOPT_TTL: Duration = Duration::from_secs(5);
 
 /// Breaks the lock that `inspect` finds, and not a later one. Returns the exit code.
-pub(crate) async fn break_lock(
+pub(super) async fn break_lock(
     key: &str,
     confirmed: bool,
     manager: &LockManager,
@@ -126,7 +126,7 @@ impl Display for Report {
 }
 
 /// Prompts for confirmation. Fails if stdin is not a terminal.
-pub(crate) fn confirm(question: &str) -> Result<bool, Failure> {
+fn confirm(question: &str) -> Result<bool, Failure> {
     if !stdin().is_terminal() {
         let message = "there is no terminal to ask on: confirm with --yes";
         return Err(Failure::Usage(message.to_owned()));

@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// Runs the preflight checks, and returns the exit code.
-pub(crate) async fn doctor(manager: &LockManager, options: &Options, reporter: &Reporter) -> u8 {
+pub(super) async fn doctor(manager: &LockManager, options: &Options, reporter: &Reporter) -> u8 {
     let preflight = manager.preflight().await;
     let findings = preflight.findings();
     if options.json {
@@ -132,7 +132,7 @@ pub(crate) struct SharedSettings {
 
 impl SharedSettings {
     /// `options` must already include the values from the environment and from `--nodes-file`.
-    pub(crate) fn from_options(options: &Options) -> Self {
+    fn from_options(options: &Options) -> Self {
         let nodes = options.nodes.iter().filter_map(|url| Node::open(url).ok());
         let mut nodes: Vec<_> = nodes.map(|node| node.place().to_lowercase()).collect();
         nodes.sort();

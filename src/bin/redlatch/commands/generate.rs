@@ -8,14 +8,14 @@ use redlatch::internals::config::redact;
 use crate::{args::Cli, exit::Failure, output};
 
 /// Prints the completions for a shell.
-pub(crate) fn completions(shell: Shell) {
+pub(super) fn completions(shell: Shell) {
     let mut text = Vec::new();
     clap_complete::generate(shell, &mut Cli::command(), "redlatch", &mut text);
     output::print(&text);
 }
 
 /// Prints the manual page of `redlatch`, or of the subcommand `name`.
-pub(crate) fn man(name: Option<&str>) -> Result<(), Failure> {
+pub(super) fn man(name: Option<&str>) -> Result<(), Failure> {
     let mut root = Cli::command();
     // Propagates the global options to the subcommands.
     root.build();

@@ -22,7 +22,7 @@ use crate::{
 const MAX_PERMITS: usize = 1_024;
 
 /// Prints the status of the lock, and returns the exit code.
-pub(crate) async fn inspect(
+pub(super) async fn inspect(
     key: &str,
     manager: &LockManager,
     options: &Options,
@@ -38,7 +38,7 @@ pub(crate) async fn inspect(
 
 /// The status of a lock, as text or JSON.
 #[derive(Debug, Serialize)]
-pub(crate) struct LockReport {
+pub(super) struct LockReport {
     key: String,
     held: bool,
     #[serde(flatten)]
@@ -69,7 +69,7 @@ struct VoteReport {
 }
 
 impl LockReport {
-    pub(crate) fn new(key: &str, status: &LockStatus) -> Self {
+    pub(super) fn new(key: &str, status: &LockStatus) -> Self {
         Self {
             key: key.to_owned(),
             held: status.is_held(),
@@ -153,7 +153,7 @@ impl Display for VoteReport {
 }
 
 /// The held permits of the semaphore `name`, in numeric order. Returns an empty list on error.
-pub(crate) async fn held(name: &str, manager: &LockManager) -> Vec<(String, LockStatus)> {
+pub(super) async fn held(name: &str, manager: &LockManager) -> Vec<(String, LockStatus)> {
     // The number of permits is not stored, and a holder can be in any slot, so inspect all possible slots.
     let held = manager.semaphore(name, MAX_PERMITS).inspect().await.unwrap_or_default();
     let mut held: Vec<_> = held.into_iter().collect();

@@ -25,7 +25,7 @@ const DEFAULT_TTL: Duration = Duration::from_secs(15);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Campaigns and leads until the command exits or a signal requests a shutdown. Returns the exit code.
-pub(crate) async fn lead(
+pub(super) async fn lead(
     lead: Lead,
     manager: &LockManager,
     options: &Options,

@@ -18,7 +18,7 @@ use crate::{
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Prints the current leader, and returns the exit code.
-pub(crate) async fn leader(
+pub(super) async fn leader(
     name: &str,
     manager: &LockManager,
     options: &Options,
@@ -29,7 +29,7 @@ pub(crate) async fn leader(
 }
 
 /// Prints the current leader, then each change.
-pub(crate) async fn watch(
+pub(super) async fn watch(
     name: &str,
     manager: &LockManager,
     options: &Options,

@@ -38,7 +38,7 @@ const END_OF_LINE: &str = "\x1b[K\r\n";
 const CLEAR_REST: &str = "\x1b[J";
 
 /// Prints the held locks, and returns the exit code.
-pub(crate) async fn list(
+pub(super) async fn list(
     pattern: &str,
     limit: usize,
     manager: &LockManager,
@@ -62,7 +62,7 @@ pub(crate) async fn list(
 }
 
 /// Returns the held locks, sorted by key.
-pub(crate) async fn held_locks(
+async fn held_locks(
     pattern: &str,
     limit: usize,
     manager: &LockManager,
@@ -71,7 +71,7 @@ pub(crate) async fn held_locks(
     Ok(locks.iter().map(|(key, status)| HeldLock::new(key, status)).collect())
 }
 
-pub(crate) fn no_locks_message(pattern: &str) -> String {
+fn no_locks_message(pattern: &str) -> String {
     let filter =
         if pattern == "*" { String::new() } else { format!(" like {}", printable(pattern)) };
     format!("no lock{filter} is held")
@@ -79,13 +79,13 @@ pub(crate) fn no_locks_message(pattern: &str) -> String {
 
 /// A lock in the list.
 #[derive(Debug, Serialize)]
-pub(crate) struct HeldLock {
-    pub(crate) key: String,
+struct HeldLock {
+    key: String,
     #[serde(flatten)]
-    pub(crate) holding: HolderInfo,
+    holding: HolderInfo,
     fencing_token: Option<u64>,
     /// How many processes are waiting for the lock or watching it, if the servers report that.
-    pub(crate) waiting: Option<u64>,
+    waiting: Option<u64>,
 }
 
 impl HeldLock {
@@ -120,7 +120,7 @@ impl Display for Line<'_> {
 }
 
 /// Shows the live table until a signal arrives, and returns the exit code.
-pub(crate) async fn watch(
+pub(super) async fn watch(
     pattern: &str,
     limit: usize,
     manager: &LockManager,

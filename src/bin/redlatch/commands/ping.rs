@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// Pings all nodes, and returns the exit code.
-pub(crate) async fn ping(manager: &LockManager, options: &Options) -> u8 {
+pub(super) async fn ping(manager: &LockManager, options: &Options) -> u8 {
     let nodes: Vec<Health> = manager.ping().await.iter().map(Health::new).collect();
     for node in &nodes {
         output::report(node, options);

@@ -24,7 +24,7 @@ use crate::{
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// Runs the command, and returns the exit code.
-pub(crate) async fn run(
+pub(super) async fn run(
     run: Run,
     manager: &LockManager,
     options: &Options,
@@ -142,7 +142,7 @@ async fn without_min_hold(guard: LockGuard, manager: &LockManager) -> redlatch::
 }
 
 /// Extends the lock by one TTL and leaves it to expire, because a process of the job survived KILL.
-pub(crate) async fn extend_and_forget(guard: LockGuard, exit_code: u8, reporter: &Reporter) -> u8 {
+pub(super) async fn extend_and_forget(guard: LockGuard, exit_code: u8, reporter: &Reporter) -> u8 {
     let key = guard.key().to_owned();
     let extended = guard.try_extend(guard.ttl()).await;
     guard.forget();
@@ -155,7 +155,7 @@ pub(crate) async fn extend_and_forget(guard: LockGuard, exit_code: u8, reporter:
 
 /// Releases the lock after the command has exited, and marks it as done for `keep` if that is set. TERM or INT cancels
 /// the wait for unresponsive servers.
-pub(crate) async fn release(
+pub(super) async fn release(
     guard: LockGuard,
     keep: Option<Duration>,
     exit_code: u8,

@@ -29,7 +29,7 @@ use crate::{
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Prints every change of the locks. Returns only on a permanent error.
-pub(crate) async fn watch(
+pub(super) async fn watch(
     keys: &[String],
     manager: &LockManager,
     options: &Options,

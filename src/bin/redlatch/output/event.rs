@@ -108,7 +108,7 @@ impl Event {
     }
 
     /// Whether `--quiet` suppresses the event.
-    pub(crate) const fn is_progress(&self) -> bool {
+    pub(super) const fn is_progress(&self) -> bool {
         matches!(
             self,
             Self::Waiting { .. }
@@ -125,7 +125,7 @@ impl Event {
     }
 
     /// Whether the event is shown only with `--json` or `--verbose`.
-    pub(crate) const fn is_routine(&self) -> bool {
+    pub(super) const fn is_routine(&self) -> bool {
         matches!(self, Self::Acquired { waited: false, .. } | Self::Released { .. })
     }
 }

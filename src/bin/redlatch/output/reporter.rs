@@ -78,12 +78,12 @@ impl Reporter {
     }
 
     /// Whether stderr is a terminal on which a live line is shown.
-    pub(crate) const fn is_live(&self) -> bool {
+    pub(super) const fn is_live(&self) -> bool {
         self.is_live
     }
 
     /// Replaces the live line, or erases it if `line` is `None`. Does nothing unless [`Self::is_live`].
-    pub(crate) fn set_live_line(&self, line: Option<String>) {
+    pub(super) fn set_live_line(&self, line: Option<String>) {
         if self.is_live {
             let _sent = self.lines.send(Line::Live(line));
         }

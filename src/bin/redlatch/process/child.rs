@@ -33,7 +33,7 @@ const MIN_KILL_ROUNDS: u32 = 20;
 
 /// The job's main process and its descendants.
 #[derive(Debug)]
-pub(crate) struct Child {
+pub(super) struct Child {
     group: Pid,
     /// Fires when any child process stops or exits.
     sigchld: unix::Signal,
@@ -43,7 +43,7 @@ pub(crate) struct Child {
 
 /// Which of the command's processes an operation covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Scope {
+pub(super) enum Scope {
     /// Its process group.
     Group,
     /// Its process group and, on Linux, all other descendants that are still in its session.
@@ -52,7 +52,7 @@ pub(crate) enum Scope {
 
 /// A state change of the job's main process.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum StateChange {
+pub(super) enum StateChange {
     Stopped { signal: i32 },
     Exited { code: u8 },
     Killed { code: u8 },
@@ -61,7 +61,7 @@ pub(crate) enum StateChange {
 impl Child {
     /// Spawns the command with the lock's key and fencing token in its environment. `REDLATCH_NODES` is set to `nodes`,
     /// or removed if that is `None`.
-    pub(crate) fn start(
+    pub(super) fn start(
         command: &[OsString],
         guard: &LockGuard,
         nodes: Option<&str>,
@@ -92,16 +92,16 @@ impl Child {
     }
 
     /// Lets any remaining processes outlive redlatch.
-    pub(crate) fn detach(mut self) {
+    pub(super) fn detach(mut self) {
         self.watchdog.disarm();
     }
 
-    pub(crate) const fn group(&self) -> Pid {
+    pub(super) const fn group(&self) -> Pid {
         self.group
     }
 
     /// Waits until the main process stops or exits. Cancel safe.
-    pub(crate) async fn change(&mut self) -> StateChange {
+    pub(super) async fn change(&mut self) -> StateChange {
         loop {
             if let Some(change) = self.reap() {
                 return change;
@@ -131,7 +131,7 @@ impl Child {
     }
 
     /// Sends a signal. Returns `false` if permission was denied, because the command runs as another user.
-    pub(crate) fn signal(&mut self, scope: Scope, signal: Signal) -> bool {
+    pub(super) fn signal(&mut self, scope: Scope, signal: Signal) -> bool {
         match scope {
             Scope::Group => kill_process_group(self.group, signal) != Err(Errno::PERM),
             Scope::Descendants => self.descendants.signal(signal),
@@ -139,14 +139,14 @@ impl Child {
     }
 
     /// Whether any process is left. Discards the command's exit status.
-    pub(crate) fn any_alive(&mut self, scope: Scope) -> bool {
+    pub(super) fn any_alive(&mut self, scope: Scope) -> bool {
         let _change = self.reap();
         self.descendants.group_exists()
             || scope == Scope::Descendants && self.descendants.any_running()
     }
 
     /// Sends TERM, and KILL at `kill_at`. Returns whether all processes have ended.
-    pub(crate) async fn terminate(&mut self, scope: Scope, kill_at: Instant) -> bool {
+    pub(super) async fn terminate(&mut self, scope: Scope, kill_at: Instant) -> bool {
         self.signal(scope, Signal::TERM);
         // A stopped process handles TERM only once it continues.
         self.signal(scope, Signal::CONT);

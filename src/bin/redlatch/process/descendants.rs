@@ -18,7 +18,7 @@ use rustix::{
 use super::tag::Tag;
 
 #[derive(Debug)]
-pub(crate) struct Descendants {
+pub(super) struct Descendants {
     /// The redlatch that started the job. It has the tag itself while it does so.
     supervisor: Pid,
     group: Option<Pid>,
@@ -43,7 +43,7 @@ struct Scan {
 }
 
 impl Descendants {
-    pub(crate) fn new(supervisor: Pid, group: Option<Pid>, tag: Tag) -> Self {
+    pub(super) fn new(supervisor: Pid, group: Option<Pid>, tag: Tag) -> Self {
         let outer_tag = Tag::from_pid(getpid().as_raw_pid());
         Self {
             supervisor,
@@ -56,7 +56,7 @@ impl Descendants {
     }
 
     /// Sends the signal to each process once. Returns `false` if permission was denied for the job's own group.
-    pub(crate) fn signal(&mut self, signal: Signal) -> bool {
+    pub(super) fn signal(&mut self, signal: Signal) -> bool {
         // Scan first: the signal breaks the links between parents and children.
         let Scan { mut members, others } = self.scan();
         let sent = self.group.map(|group| kill_process_group(group, signal));
@@ -79,7 +79,7 @@ impl Descendants {
     }
 
     /// Whether any process may still be running. Reaps those that are our children, and discards their status.
-    pub(crate) fn any_running(&mut self) -> bool {
+    pub(super) fn any_running(&mut self) -> bool {
         let mut any = false;
         for Process { stat, .. } in self.scan().members {
             // A process also shows as a zombie when only its main thread has exited.
@@ -93,7 +93,7 @@ impl Descendants {
     }
 
     /// Whether the job's own group still has a process.
-    pub(crate) fn group_exists(&mut self) -> bool {
+    pub(super) fn group_exists(&mut self) -> bool {
         self.forget_empty_group();
         self.group.is_some()
     }

@@ -24,7 +24,7 @@ pub(crate) const FORWARDED: &[Signal] =
 pub(crate) const TERMINATING: &[Signal] = &[Signal::TERM, Signal::INT];
 
 /// Signals that would suspend redlatch.
-pub(crate) const SUSPENDING: &[Signal] = &[Signal::TSTP];
+pub(super) const SUSPENDING: &[Signal] = &[Signal::TSTP];
 
 /// A set of caught signals. tokio keeps the handlers installed for the life of the process.
 #[derive(Debug)]
@@ -38,7 +38,7 @@ impl Signals {
     }
 
     /// Adds `signals` to the set, except those that this process inherited as ignored, for example from `nohup`.
-    pub(crate) fn also_catch(&mut self, signals: &[Signal]) -> io::Result<()> {
+    pub(super) fn also_catch(&mut self, signals: &[Signal]) -> io::Result<()> {
         let ignored_mask = ignored_mask();
         for signal in signals.iter().filter(|signal| !mask_contains(ignored_mask, **signal)) {
             if self.0.iter().any(|(caught, _)| caught == signal) {

@@ -14,11 +14,11 @@ const TAGS: Range<u64> = 100_000_001..2_000_000_000;
 pub(crate) struct Tag(pub(crate) u64);
 
 impl Tag {
-    pub(crate) fn random() -> Self {
+    pub(super) fn random() -> Self {
         Self(rand::random_range(TAGS))
     }
 
-    pub(crate) fn from_pid(pid: i32) -> Option<Self> {
+    pub(super) fn from_pid(pid: i32) -> Option<Self> {
         // Only one line is parsed, because each scan calls this for every process of the session.
         let limits = fs::read_to_string(format!("/proc/{pid}/limits")).ok()?;
         let (_, values) = limits.split_once("Max file locks")?;

@@ -17,13 +17,13 @@ static WAS_LENT: AtomicBool = AtomicBool::new(false);
 
 /// The controlling terminal, if there is one. Dropping this takes the terminal back from the job.
 #[derive(Debug)]
-pub(crate) struct Terminal {
+pub(super) struct Terminal {
     tty: Option<File>,
     lent_to: Option<Pid>,
 }
 
 impl Terminal {
-    pub(crate) fn open() -> Self {
+    pub(super) fn open() -> Self {
         // A background process that calls `tcsetpgrp` is stopped by SIGTTOU, unless the signal is blocked.
         let is_blocked = sigttou_set().thread_block().is_ok();
         let tty = File::options().read(true).write(true).open("/dev/tty");
@@ -32,12 +32,12 @@ impl Terminal {
 
     /// Whether the job should get the terminal from the start. In a pipeline another process, such as a pager, may need
     /// it.
-    pub(crate) fn is_interactive() -> bool {
+    pub(super) fn is_interactive() -> bool {
         stdin().is_terminal() && stdout().is_terminal()
     }
 
     /// Moves `group` to the foreground if redlatch is in the foreground. Returns whether `group` is there now.
-    pub(crate) fn lend(&mut self, group: Pid) -> bool {
+    pub(super) fn lend(&mut self, group: Pid) -> bool {
         let Some(tty) = &self.tty else { return false };
         match tcgetpgrp(tty) {
             Ok(foreground) if foreground == group => true,
@@ -51,7 +51,7 @@ impl Terminal {
     }
 
     /// Takes the terminal back, unless a third process group has it by now.
-    pub(crate) fn take_back(&mut self) {
+    pub(super) fn take_back(&mut self) {
         if let (Some(tty), Some(group)) = (&self.tty, self.lent_to.take())
             && tcgetpgrp(tty) == Ok(group)
         {
@@ -87,7 +87,7 @@ pub(crate) fn propagate_interrupt(signal: Signal) {
 
 /// Cancels [`propagate_interrupt`] if redlatch itself received INT. That signal was either meant for redlatch alone, or
 /// has already reached the whole group.
-pub(crate) fn on_signal(signal: Signal) {
+pub(super) fn on_signal(signal: Signal) {
     if signal == Signal::INT {
         WAS_LENT.store(false, Ordering::Relaxed);
     }

@@ -33,7 +33,7 @@ const ROUND_DELAY: Duration = Duration::from_millis(10);
 
 /// redlatch's handle on the watchdog. Dropping it without [`Self::disarm`], as in a panic, kills the job.
 #[derive(Debug)]
-pub(crate) struct Watchdog {
+pub(super) struct Watchdog {
     process: Option<Child>,
     tag: Tag,
     restarts: u32,
@@ -42,21 +42,21 @@ pub(crate) struct Watchdog {
 
 impl Watchdog {
     /// Starts the watchdog. If that fails, the job runs without one, after a warning.
-    pub(crate) fn start(tag: Tag, reporter: &Reporter) -> Self {
+    pub(super) fn start(tag: Tag, reporter: &Reporter) -> Self {
         let mut watchdog = Self { process: None, tag, restarts: 0, reporter: reporter.clone() };
         watchdog.set_process(spawn(tag));
         watchdog
     }
 
     /// Sends the job's process group. Until then the watchdog finds the job by its tag alone.
-    pub(crate) fn watch(&mut self, group: Pid) {
+    pub(super) fn watch(&mut self, group: Pid) {
         if let Some(pipe) = self.process.as_mut().and_then(|process| process.stdin.as_mut()) {
             // A single write is atomic. It fails only if the watchdog has died, which SIGCHLD reports.
             let _sent = pipe.write_all(group.as_raw_pid().to_string().as_bytes());
         }
     }
 
-    pub(crate) fn restart_if_dead(&mut self, group: Pid) {
+    pub(super) fn restart_if_dead(&mut self, group: Pid) {
         if self.process.as_mut().is_none_or(is_running) {
             return;
         }
@@ -69,7 +69,7 @@ impl Watchdog {
     }
 
     /// Ends the watchdog without any effect on the job.
-    pub(crate) fn disarm(&mut self) {
+    pub(super) fn disarm(&mut self) {
         if let Some(mut process) = self.process.take()
             && is_running(&mut process)
         {
