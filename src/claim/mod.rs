@@ -13,7 +13,7 @@
 //!
 //! # Why this is correct
 //!
-//! The numbers are those of the safety rules in `docs/ARCHITECTURE.md`. `debug_assert!`s check the invariants where the
+//! The numbers are those of the safety rules in `docs/proofs.md`. `debug_assert!`s check the invariants where the
 //! state changes.
 //!
 //! **Mutual exclusion (rules 4 and 5).** A node's grant is a *vote*, valid until `sent_at + TTL - drift`. `sent_at` is
