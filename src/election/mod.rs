@@ -73,7 +73,7 @@ impl Election {
     /// seconds, or the manager's [restart quarantine](crate::LockManagerBuilder::restart_quarantine) if that is
     /// shorter.
     ///
-    /// From 1 ms to 24 h. Any other is an [`Error::Config`](crate::Error::Config) when you campaign. A leader renews
+    /// From 1 ms to 24 h. Any other is an [`Error::Config`] when you campaign. A leader renews
     /// every third of the TTL, and observers poll as often, so use the same TTL for all participants.
     ///
     /// ```
@@ -118,7 +118,7 @@ impl Election {
     ///
     /// # Errors
     ///
-    /// As [`campaign`](Self::campaign), and [`Error::Config`](crate::Error::Config) inside an async task.
+    /// As [`campaign`](Self::campaign), and [`Error::Config`] inside an async task.
     ///
     /// # Examples
     ///
@@ -143,9 +143,9 @@ impl Election {
     ///
     /// # Errors
     ///
-    /// [`Error::Unavailable`](crate::Error::Unavailable) if no majority answered within the node timeout,
-    /// [`Error::Config`](crate::Error::Config) for a name that cannot be a key,
-    /// [`Error::Closed`](crate::Error::Closed) once the manager is closed.
+    /// [`Error::Unavailable`] if no majority answered within the node timeout,
+    /// [`Error::Config`] for a name that cannot be a key,
+    /// [`Error::Closed`] once the manager is closed.
     ///
     /// # Examples
     ///

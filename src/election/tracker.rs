@@ -89,12 +89,12 @@ impl LeaderTracker {
             }
             PollOutcome::Unconfirmed => self.mark_unconfirmed(status, ttl),
             PollOutcome::LeaderGone | PollOutcome::NoLeader => {
-                self.seemed_vacant = is_vacant(status)
+                self.seemed_vacant = is_vacant(status);
             }
         }
         match outcome {
             PollOutcome::NewLeader => {
-                self.change_to(Leader::from_status(status), status.owner_token().cloned())
+                self.change_to(Leader::from_status(status), status.owner_token().cloned());
             }
             PollOutcome::LeaderGone => self.change_to(None, None),
             PollOutcome::Unchanged | PollOutcome::Unconfirmed | PollOutcome::NoLeader => {}

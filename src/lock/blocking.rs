@@ -3,6 +3,8 @@
 use std::{future::ready, time::Duration};
 
 use super::loss::check_release;
+#[cfg(doc)]
+use crate::Error;
 use crate::{
     error::{LossReason, Result},
     lock::{

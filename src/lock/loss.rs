@@ -51,7 +51,7 @@ impl LockGuard {
     /// Returns the same signal as [`lost`](Self::lost) for other tasks: it is owned and cheap to clone.
     ///
     /// It also resolves when the guard is gone. If the lock was valid then, the reason is
-    /// [`LossReason::Released`](crate::LossReason::Released), whether the guard was released, dropped, forgotten or
+    /// [`LossReason::Released`], whether the guard was released, dropped, forgotten or
     /// turned into a ticket. The reason never changes afterwards. Waiting spawns no task.
     ///
     /// # Cancel safety

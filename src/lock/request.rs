@@ -12,6 +12,8 @@ use tokio::time::Instant;
 use tracing::Instrument;
 
 use super::{build_key, build_spec, into_guard, lazy_acquire, run_locked, wait_for_lock};
+#[cfg(doc)]
+use crate::Error;
 use crate::{
     acquire::{
         attempt::{Fanout, LockSpec, attempt},

@@ -109,7 +109,7 @@ impl EncodedCommand<'_> {
                 args.number(fence_ttl(ttl)).text(&id.to_hex()).text(touch_mode_arg(mode));
             }
             Command::Release { release_id: announced, keep } => {
-                self.write_release_args(announced, keep, args)
+                self.write_release_args(announced, keep, args);
             }
             Command::Inspect => self.write_script_args(args),
         }

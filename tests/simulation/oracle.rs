@@ -240,11 +240,26 @@ impl Oracle {
         lock(&self.state).guards.push(held);
         self.check_exclusion();
         self.check_not_done(&key, started);
-        let mut state = lock(&self.state);
-        let acquired = state.acquired.entry(key.clone()).or_default();
+        let acquisition = Acquisition { attempt, token, at: now, is_shared };
         if is_unfenced {
-            return acquired.push(Acquisition { attempt, token, at: now, is_shared });
+            lock(&self.state).acquired.entry(key).or_default().push(acquisition);
+        } else {
+            self.record_fenced(process, &key, acquisition, started);
         }
+    }
+
+    /// Records a fenced acquisition, and checks that its token is unique and above those of earlier holders.
+    fn record_fenced(
+        &self,
+        process: &Process,
+        key: &str,
+        acquisition: Acquisition,
+        started: Instant,
+    ) {
+        let (attempt, token, is_shared) =
+            (acquisition.attempt.clone(), acquisition.token, acquisition.is_shared);
+        let mut state = lock(&self.state);
+        let acquired = state.acquired.entry(key.to_owned()).or_default();
         let is_same = |other: &&Acquisition| other.attempt == attempt && other.token == token;
         let is_known = acquired.iter().any(|other| is_same(&other));
         // A guard that joined the lock may be recorded before the guard that originally acquired it.
@@ -275,7 +290,7 @@ impl Oracle {
         let highest = before.into_iter().max();
         let token_differs = attempt.1 != AttemptId::EMPTY
             && acquired.iter().any(|other| other.attempt == attempt && other.token != token);
-        acquired.push(Acquisition { attempt, token, at: now, is_shared });
+        acquired.push(acquisition);
         drop(state);
         self.check(!already_issued || is_shared, || {
             format!("{key}: token {} issued twice", short_token(token))

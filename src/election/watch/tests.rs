@@ -2,7 +2,7 @@
 
 use std::io;
 
-use Reply::{Free, Held, Kept, NoReply};
+use Reply::{Free, Held, Kept, TimedOut};
 
 use super::*;
 use crate::{
@@ -27,7 +27,7 @@ enum Reply {
     Free(u64),
     /// This owner has released the lock, but the key is kept for `min_hold`.
     Kept(&'static str, u64),
-    NoReply,
+    TimedOut,
 }
 
 fn vote(reply: Reply, expires_in: Duration) -> NodeVote {
@@ -36,7 +36,7 @@ fn vote(reply: Reply, expires_in: Duration) -> NodeVote {
         Held(name, term) => (Some(owner(name)), term),
         Kept(name, term) => (Some(owner(name).marked(Mark::Kept)), term),
         Free(term) => (None, term),
-        NoReply => {
+        TimedOut => {
             let error = NodeError::new(&"a:1".into(), io::Error::other("no route"));
             return NodeVote::new("a:1".to_owned(), Err(error));
         }
@@ -87,7 +87,7 @@ async fn leader_is_reported_once_per_term() {
     assert_eq!(watch.apply_poll(&status_from([Held("a", 7); 3])), [7]);
     for again in [
         [Held("a", 7); 3],
-        [Held("a", 7), Held("a", 7), NoReply],
+        [Held("a", 7), Held("a", 7), TimedOut],
         [Held("a", 7), Held("a", 8), Held("a", 7)],
     ] {
         assert_eq!(watch.apply_poll(&status_from(again)), NO_CHANGES);
@@ -138,7 +138,7 @@ async fn leftover_votes_of_resigned_leader_are_ignored() {
 #[tokio::test(start_paused = true)]
 async fn unconfirmed_leader_is_reported_after_renewal() {
     let unconfirmed = |expires_in| {
-        let votes = [Held("a", 6), Held("a", 7), NoReply].map(|reply| vote(reply, expires_in));
+        let votes = [Held("a", 6), Held("a", 7), TimedOut].map(|reply| vote(reply, expires_in));
         LockStatus::from_votes(votes.into())
     };
     let mut watch = observer();
@@ -147,7 +147,7 @@ async fn unconfirmed_leader_is_reported_after_renewal() {
     assert_eq!(watch.apply_poll(&unconfirmed(TTL * 2 / 3)), NO_CHANGES, "not renewed yet");
     // Unconfirmed votes of another owner restart the tracking.
     let other = LockStatus::from_votes(
-        [Held("b", 7), Held("b", 8), NoReply].map(|reply| vote(reply, 2 * TTL)).into(),
+        [Held("b", 7), Held("b", 8), TimedOut].map(|reply| vote(reply, 2 * TTL)).into(),
     );
     assert_eq!(watch.apply_poll(&other), NO_CHANGES);
     assert_eq!(watch.apply_poll(&unconfirmed(TTL)), NO_CHANGES);
@@ -164,8 +164,8 @@ async fn longer_ttl_on_different_majority_does_not_count_as_renewal() {
     let mut watch = observer();
     assert_eq!(watch.apply_poll(&status_from([Held("a", 4); 3])), [4]);
     for votes in [
-        [(Held("dead", 7), TTL), (Held("dead", 9), TTL / 2), (NoReply, TTL)],
-        [(Held("dead", 7), TTL), (NoReply, TTL), (Held("dead", 2), TTL)],
+        [(Held("dead", 7), TTL), (Held("dead", 9), TTL / 2), (TimedOut, TTL)],
+        [(Held("dead", 7), TTL), (TimedOut, TTL), (Held("dead", 2), TTL)],
     ] {
         let status =
             LockStatus::from_votes(votes.map(|(reply, expires_in)| vote(reply, expires_in)).into());
@@ -202,10 +202,10 @@ fn is_vacant_only_if_no_owner_can_have_majority() {
         ([Free(7), Free(7), Free(7)], true),
         ([Held("a", 7), Free(7), Free(7)], true),
         ([Held("a", 7), Held("b", 7), Free(7)], true),
-        ([Held("a", 7), Free(7), NoReply], false),
+        ([Held("a", 7), Free(7), TimedOut], false),
         ([Held("a", 7), Held("a", 7), Free(7)], false),
         ([Kept("a", 7), Kept("a", 7), Kept("a", 7)], true),
-        ([Free(7), Free(7), NoReply], true),
+        ([Free(7), Free(7), TimedOut], true),
     ] {
         assert_eq!(leader::is_vacant(&status_from(votes)), is_vacant);
     }
@@ -214,7 +214,7 @@ fn is_vacant_only_if_no_owner_can_have_majority() {
 #[test]
 fn last_term_is_highest_counter_that_majority_may_have_reached() {
     let last = |votes: [u64; 5]| {
-        last_term(&status_from(votes.map(|term| if term == 0 { NoReply } else { Free(term) })))
+        last_term(&status_from(votes.map(|term| if term == 0 { TimedOut } else { Free(term) })))
             .get()
     };
     assert_eq!(last([9, 8, 7, 6, 5]), 7);

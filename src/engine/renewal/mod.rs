@@ -236,7 +236,7 @@ impl Scheduler {
             let Some(validity) = claim.check_active(now) else { continue };
             match (validity, kind) {
                 (Err(_), _) => {
-                    emit_lost(&claim, (!claim.is_renewal_stopped()).then_some(CAUSE_TIMED_OUT))
+                    emit_lost(&claim, (!claim.is_renewal_stopped()).then_some(CAUSE_TIMED_OUT));
                 }
                 (Ok(valid_until), TimerKind::FinalWarning) => {
                     final_warning(&claim, now, valid_until)

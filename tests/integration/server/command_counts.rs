@@ -52,7 +52,7 @@ async fn try_acquire_and_release_send_two_scripts_to_each_of_five_nodes() {
 #[tokio::test]
 async fn run_sends_two_scripts_to_each_of_five_nodes() {
     assert_two_scripts_on_five_nodes(async |manager| {
-        manager.lock("k").run(async |_| ()).await.unwrap()
+        manager.lock("k").run(async |_| ()).await.unwrap();
     })
     .await;
 }

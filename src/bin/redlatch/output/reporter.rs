@@ -126,7 +126,7 @@ fn write_all_blocking(mut text: &[u8]) -> io::Result<()> {
             Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
             Ok(written) => text = &text[written..],
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                thread::sleep(WOULD_BLOCK_DELAY)
+                thread::sleep(WOULD_BLOCK_DELAY);
             }
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => return Err(error),
