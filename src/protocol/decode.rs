@@ -1,5 +1,5 @@
-//! Decodes script replies into a [`Response`], and defines the request ID that ties a reply to its request (safety
-//! rule 11).
+//! Decodes the replies of the Lua scripts into a [`Response`], and defines the request ID that ties a reply to its
+//! request (safety rule 11 in docs/proofs.md).
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::{
     },
 };
 
-// Reply codes. The header of each script explains those that it returns.
+// Reply codes. The header comment of each script in `lua/` explains the codes that the script returns.
 const NOT_OURS: i64 = -3;
 const ATTEMPT_ENDED: i64 = -2;
 const GONE: i64 = -1;
@@ -30,11 +30,13 @@ const DONE: i64 = 7;
 /// The result of `PTTL` for a missing key.
 const NO_SUCH_KEY: i64 = -2;
 
-/// Decodes the reply to `command`. The connection has already checked its request ID.
+/// Decodes the reply to `command`. The connection has already checked the request ID in the reply.
 pub(crate) fn decode(command: Command, reply: &Value) -> Result<Response, RedisError> {
     let response = match (command, reply) {
+        // The reply to a plain `SET NX`, which is only used for unfenced locks. They have no fencing token.
         (Command::Acquire { .. }, Value::Okay) => Some(Response::Granted { token: 0 }),
-        // The usual results are the request ID alone, which saves the server a table.
+        // In the usual case a script returns only the request ID, so that the server need not build a Lua table. For an
+        // acquire, this means that the lock was granted with the fencing token that the client proposed.
         (Command::Acquire { proposal, .. }, Value::BulkString(_)) => {
             Some(Response::Granted { token: proposal })
         }
@@ -70,7 +72,8 @@ pub(crate) fn decode(command: Command, reply: &Value) -> Result<Response, RedisE
     response.ok_or_else(|| (ErrorKind::UnexpectedReturnType, "unexpected reply of a script").into())
 }
 
-/// Whether a release succeeded but could not publish its notice, because the user lacks the ACL permission.
+/// Whether a release succeeded but could not publish its notice (the pub/sub message that wakes waiters), because the
+/// Redis user lacks the ACL permission.
 pub(crate) fn is_unannounced(reply: &Value) -> bool {
     matches!(reply, Value::Array(fields) if matches!(**fields, [_, Value::Int(UNANNOUNCED)]))
 }
@@ -82,6 +85,7 @@ fn decode_ours(token: &Value, pttl: &Value) -> Option<Response> {
     Some(Response::Ours { token: number(token)?, expires_in })
 }
 
+/// Decodes a refusal. `holder` is a hash that identifies the blocking lock, and `name` is its holder's name, if any.
 fn decode_refused(code: i64, pttl: i64, holder: &Value, name: Option<&Value>) -> Option<Response> {
     let expires_in = u64::try_from(pttl).ok().map(Duration::from_millis);
     let holder = String::from_utf8_lossy(bytes(holder)?).into_owned();
@@ -100,6 +104,7 @@ fn decode_released(counter: &Value, variant: impl FnOnce(u64) -> ReleaseReply) -
     number(counter).map(variant).map(Response::Released)
 }
 
+/// Decodes the fields of an inspect.lua reply that follow the reply code.
 fn decode_key_state(fields: &[Value]) -> Option<Response> {
     let [value, Value::Int(pttl), token, id, state] = fields else { return None };
     let value = OwnerToken::from_stored(bytes(value)?);
@@ -127,10 +132,10 @@ fn bytes(value: &Value) -> Option<&[u8]> {
     }
 }
 
-/// The last argument of a script call. The script echoes it, alone or as the first element of an array.
+/// Identifies one script call. It is the last argument, and the script echoes it, alone or first in an array.
 ///
-/// It is random, not a counter or a timestamp, because a proxy may carry the requests of many processes on one
-/// connection.
+/// The ID is random. A counter or a timestamp could collide with another process's, and a proxy may carry the requests
+/// of many processes on one connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RequestId(u64);
 
@@ -160,7 +165,7 @@ mod tests {
 
     use super::*;
 
-    /// Decodes the reply to an acquire, after putting a request ID at the start of an array.
+    /// Decodes `reply` as the reply to an acquire. If it is an array, a request ID is first inserted at its start.
     fn decode(reply: &Value) -> Result<Response, RedisError> {
         let mut reply = reply.clone();
         if let Value::Array(fields) = &mut reply {

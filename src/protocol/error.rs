@@ -9,10 +9,11 @@ use redis::{ErrorKind, RedisError};
 
 use super::tls_error::describe_tls_error;
 
+/// In an "unknown command" error, the server repeats the command's arguments after this text.
 const ECHOED_ARGS_MARKER: &str = ", with args beginning with";
 
-/// Errors that a server returns before it executes anything, and that persist until an operator intervenes. (For
-/// `WRONGTYPE`, our scripts ensure that nothing is left written.)
+/// Errors that a server returns before it executes anything, and that persist until an operator intervenes.
+/// `WRONGTYPE` can also occur in the middle of a script, but our scripts then leave nothing written.
 const PERMANENT_CODES: [&str; 7] =
     ["CROSSSLOT", "DENIED", "NOAUTH", "NOPERM", "NOPROTO", "WRONGPASS", "WRONGTYPE"];
 /// Errors that a server returns before it executes anything, and that may clear up by the next attempt.
@@ -30,8 +31,9 @@ const TRANSIENT_CODES: [&str; 12] = [
     "READONLY",
     "TRYAGAIN",
 ];
-/// Permanent errors that have no code from [`PERMANENT_CODES`]. redis-rs strips the code from a rejected `SELECT` and
-/// reports an unreachable cluster only as text, and an ACL error inside a script has the generic code `ERR`.
+/// Lowercase parts of the messages of permanent errors that arrive without a code from [`PERMANENT_CODES`]. redis-rs
+/// strips the code from a rejected `SELECT`, and reports why it cannot connect to a cluster only as text. An ACL error
+/// inside a script has the generic code `ERR`.
 const PERMANENT_MESSAGES: [&str; 11] = [
     "authentication required",
     "authenticationfailed",
@@ -41,16 +43,18 @@ const PERMANENT_MESSAGES: [&str; 11] = [
     "acl failure in script",
     "db index is out of range",
     "select is not allowed in cluster mode",
-    // Either side rejected a certificate. `unknown_ca` is the only such TLS alert without the word "certificate".
+    // The client or the server rejected a certificate. All TLS alerts for this contain the word "certificate", except
+    // for the "unknown CA" alert, which has two spellings.
     "certificate",
     "unknownca",
     "unknown ca",
 ];
+/// The text with which `transport::auth` labels an error of the caller's credentials provider.
 const PROVIDER_FAILED: &str = "the credentials provider failed";
-/// The server's usual wording, which Valkey also uses inside scripts, and the wording of Redis inside scripts.
+/// How servers report an unknown command. Redis uses the second wording inside scripts; Valkey always uses the first.
 const UNKNOWN_COMMAND: [&str; 2] = ["unknown command", "unknown redis command"];
-/// Messages that identify a failed script. Servers include the script location, unless the script itself returns the
-/// error of a command.
+/// Lowercase parts of messages which show that a script failed. The server normally adds the script's location
+/// (`@user_script`). The other entries match errors that a script returns itself, which have no location.
 const SCRIPT_ERROR_MESSAGES: [&str; 4] = [
     "@user_script",
     "user executing the script can't",
@@ -67,17 +71,20 @@ const SCRIPT_ERROR_MESSAGES: [&str; 4] = [
 pub(crate) enum Failure {
     #[error("no answer within {0:?}")]
     TimedOut(Duration),
-    /// Not marked `#[source]`, because an error chain would then print the same message twice.
+    /// Not marked `#[source]`: the message already includes the inner error, so an error chain would print it twice.
     #[error("{0}")]
     Redis(RedisError),
+    /// The command was not sent, because the release of its lock had already begun.
     #[error("not sent: the lock was released first")]
     Withdrawn,
     #[error("unexpected reply")]
     UnexpectedReply,
+    /// A reply did not match its request, so later replies on that connection cannot be trusted either.
     #[error("connection closed after a reply that does not match its request")]
     MismatchedReply,
     #[error("not connected yet")]
     NotConnected,
+    /// The peer does not speak RESP. Holds the start of its response.
     #[error("not a Redis server: it answered {0:?}")]
     NotRedis(String),
     #[error("the server does not speak TLS on this port: use its TLS port, or a URL without TLS")]
@@ -91,7 +98,8 @@ pub(crate) enum Failure {
     Context(Box<str>, Box<Self>),
     #[error("it knows no master with the name {0:?}")]
     UnknownMaster(Box<str>),
-    /// The Sentinel may have just started, and not have received its `SENTINEL MONITOR` yet.
+    /// The Sentinel monitors no master at all. This is transient, unlike `UnknownMaster`: the Sentinel may have just
+    /// started and not yet received its `SENTINEL MONITOR` command.
     #[error("it watches no master yet")]
     NoMonitoredMasters,
     #[error("not a master, although Sentinel names it as one")]
@@ -99,10 +107,12 @@ pub(crate) enum Failure {
     /// A certificate problem, described for the operator.
     #[error("{0}")]
     Tls(Cow<'static, str>),
+    /// The server may have lost its locks in a restart, so it does not count towards a majority for this much longer.
     #[error("restarted too recently to vote; eligible in {0:.0?}")]
     Quarantined(Duration),
-    /// `permanent` means that the nodes are misconfigured. Otherwise they were distinct at first, and one address has
-    /// since come to point at the other's server.
+    /// Two nodes lead to the same server. If `permanent` is set, they are misconfigured. Otherwise the duplicate
+    /// appeared only after a majority of the nodes had been verified as distinct, for example because an address was
+    /// reassigned.
     #[error("{} and {} are the same server", nodes[0], nodes[1])]
     SameServer { nodes: [Arc<str>; 2], permanent: bool },
     #[error("called outside a tokio runtime")]
@@ -110,8 +120,8 @@ pub(crate) enum Failure {
 }
 
 impl From<RedisError> for Failure {
-    /// Describes certificate errors, and strips the arguments that a server echoes for an unknown command: they may
-    /// include a password.
+    /// Replaces a certificate error with a readable description. Also strips the arguments that a server echoes for an
+    /// unknown command, because they may include a password.
     fn from(error: RedisError) -> Self {
         if let Some(reason) = describe_tls_error(&error) {
             return Self::Tls(reason);
@@ -189,9 +199,9 @@ fn is_permanent(error: &RedisError) -> bool {
             || is_unknown_command(error))
 }
 
-/// Whether the command certainly had no effect: the server refused to execute it, or one of our scripts failed, and
-/// those leave nothing written. A generic `ERR` does not count, because a proxy also returns it for a command that the
-/// server may have executed.
+/// Whether the command certainly had no effect: the server refused to execute it, or one of our scripts failed (a
+/// failed script leaves nothing written). A generic `ERR` does not count, because a proxy also returns that code for a
+/// command that the server may have executed.
 fn was_not_applied(error: &RedisError) -> bool {
     has_code(error, &PERMANENT_CODES)
         || has_code(error, &TRANSIENT_CODES)
@@ -220,7 +230,7 @@ fn has_code(error: &RedisError, codes: &[&str]) -> bool {
     error_code(error).is_some_and(|code| codes.contains(&code))
 }
 
-/// Whether the message contains one of the lowercase strings. Case is ignored, because it differs between servers.
+/// Whether the error's message contains any of `expected`, which must be lowercase. Servers differ in their case.
 fn message_contains(error: &RedisError, expected: &[&str]) -> bool {
     let message = error.to_string().to_ascii_lowercase();
     expected.iter().any(|expected| message.contains(expected))

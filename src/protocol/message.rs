@@ -1,18 +1,19 @@
-//! The pub/sub message that announces a release, and the check that it concerns our database.
+//! The pub/sub message that announces the release of a lock, and the check that the lock was in our database.
 
 use std::sync::OnceLock;
 
 use smallvec::SmallVec;
 
-/// Published when a lock is released. It includes the database number, because all databases share their channels.
+/// Published when a lock is released. It includes the database number, because pub/sub channels span all databases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ReleaseMessage {
+    /// Identifies the release: the lock's fencing token or, if it has none, a hash of its owner token and attempt ID.
     pub(crate) token: u64,
     pub(crate) database: Option<i64>,
 }
 
 impl ReleaseMessage {
-    /// Encodes the message as `<token> <database>`, or as `<token>` if the database is unknown.
+    /// Encodes the message as `<release ID> <database>`, or as `<release ID>` if the database is unknown.
     pub(super) fn payload(self) -> SmallVec<[u8; 32]> {
         let mut digits = itoa::Buffer::new();
         let mut payload = SmallVec::from_slice(digits.format(self.token).as_bytes());
@@ -23,7 +24,7 @@ impl ReleaseMessage {
         payload
     }
 
-    /// Parses a payload. Any client may publish on the channel, so other formats are expected and return `None`.
+    /// Parses a payload. Returns `None` for other formats, which can occur because any client may use the channel.
     pub(crate) fn parse(payload: &[u8]) -> Option<Self> {
         let payload = str::from_utf8(payload).ok()?;
         let (token, database) = match payload.split_once(' ') {
@@ -34,13 +35,14 @@ impl ReleaseMessage {
     }
 }
 
-/// The database that holds a node's locks. For a pool, it is unknown until the first connection is open.
+/// The number of the database that holds a node's locks. If the node uses a caller's pool, the number is unknown until
+/// the first connection is open.
 #[derive(Debug, Default)]
 pub(crate) struct Database(OnceLock<i64>);
 
 impl Database {
     pub(crate) fn record(&self, database: i64) {
-        // All connections of a node use the same database.
+        // All connections of a node use the same database, so only the first call matters.
         self.0.get_or_init(|| database);
     }
 

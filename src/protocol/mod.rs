@@ -1,5 +1,8 @@
 //! The wire protocol, without I/O. This module encodes commands as calls of Lua scripts; its submodules parse replies
 //! and classify errors.
+//!
+//! The *fence* of a lock is a second key that holds its fencing counter; an unfenced lock has none. A *notice* is the
+//! pub/sub message that announces a release to waiters.
 
 pub(crate) mod decode;
 pub(crate) mod error;
@@ -28,15 +31,16 @@ pub(crate) enum Encoding {
     Hash,
     /// `EVAL`, with the script's source.
     Text,
-    /// `SET NX` instead of a script. It acquires a free unfenced lock, but a refusal does not identify the holder.
+    /// `SET NX` instead of a script. It can acquire an unfenced lock, but does not report who holds a busy one.
     PlainSet,
 }
 
 impl Encoding {
-    /// The encoding in which to resend the command, if the reply (a value or an error code) requires that.
+    /// The encoding in which to resend the command after `reply` (a value or an error code). `None` if `reply` is
+    /// final.
     pub(crate) fn fallback(self, reply: Result<&Value, Option<&str>>) -> Option<Self> {
         match (self, reply) {
-            // The script reports the holder, even if the server has too little memory to create a lock.
+            // Resend as a script, which reports who holds the lock, even on a server that is out of memory.
             (Self::PlainSet, Ok(Value::Nil) | Err(Some("OOM"))) => Some(Self::Hash),
             (Self::Hash, Err(Some("NOSCRIPT"))) => Some(Self::Text),
             _ => None,
@@ -58,11 +62,11 @@ pub(crate) struct Route {
     pub(crate) delivery: Delivery,
     /// The connection's database, if known.
     pub(crate) database: Option<i64>,
-    /// `false` once the user is known to lack the ACL permission to publish release notices.
+    /// Whether a release publishes a notice. Becomes `false` once the Redis user is known to lack the ACL permission.
     pub(crate) can_publish: bool,
 }
 
-/// A command with everything needed to encode it: key, owner, attempt ID, route and request ID.
+/// A command with everything needed to encode it. `identity` holds the lock's key, owner token and attempt ID.
 pub(crate) struct EncodedCommand<'a> {
     pub(crate) command: Command,
     pub(crate) identity: &'a Identity,
@@ -130,6 +134,7 @@ impl EncodedCommand<'_> {
         };
     }
 
+    /// Writes the call of release.lua up to the request ID. A notice is only published if `release_id` is set.
     fn write_release_args(
         &self,
         announced: Option<u64>,
@@ -144,6 +149,7 @@ impl EncodedCommand<'_> {
             None => args.text("").text(""),
         };
         let may_repeat = announced.is_some() && self.route.delivery == Delivery::AtLeastOnce;
+        // The script's five optional arguments. The usual release omits them, and so takes the script's fast path.
         if !id.is_empty() || may_repeat || keep.is_some() {
             args.text(&id.to_hex()).number(key.fence.as_ref().and(announced).unwrap_or_default());
             args.number(keep.map_or(0, |keep| millis(keep.duration)));
@@ -171,7 +177,8 @@ const fn touch_mode_arg(mode: TouchMode) -> &'static str {
     }
 }
 
-/// The notice to publish with a release, if any. A kept key still blocks waiters, so they are not woken for it.
+/// The notice to publish with a release, if any. A release that keeps the key for `min_hold` is not published, because
+/// the key still blocks waiters. A release that marks the key as done is published, because `run_once` waits for that.
 fn release_message(token: u64, keep: Option<Keep>, route: Route) -> Option<ReleaseMessage> {
     let publishes = route.can_publish && keep.is_none_or(Keep::is_announced);
     publishes.then_some(ReleaseMessage { token, database: route.database })

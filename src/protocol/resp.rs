@@ -6,10 +6,10 @@
 use redis::{Cmd, PushKind, RedisError, Value, VerbatimFormat, parse_redis_value};
 
 const CRLF: &[u8] = b"\r\n";
-/// Maximum size of a reply in bytes. The largest real replies, lists of locks and values of other programs, are about
-/// a thousandth of this.
+/// Maximum size of a reply in bytes. The largest replies expected in practice (lists of locks, and values that other
+/// programs have stored) are about a thousandth of this size.
 pub(crate) const MAX_REPLY_SIZE: usize = 16 << 20;
-/// Maximum nesting of aggregates. No real reply comes close.
+/// Maximum nesting depth of arrays, maps and pushes. Replies to our commands are far less deep.
 const MAX_DEPTH: usize = 16;
 
 /// Why no reply could be parsed.
@@ -17,7 +17,7 @@ const MAX_DEPTH: usize = 16;
 pub(crate) enum ParseError {
     /// More input is needed.
     Incomplete,
-    /// The input is not RESP. The start of the next reply cannot be found either.
+    /// The input is not RESP. Parsing cannot resume, because the start of the next reply is unknown.
     Invalid,
     /// The reply exceeds [`MAX_REPLY_SIZE`].
     TooLarge,
@@ -64,7 +64,7 @@ fn value(rest: &mut &[u8], max_depth: usize) -> Result<Value, ParseError> {
             let text = String::from_utf8_lossy(text).into_owned();
             Ok(Value::VerbatimString { format: VerbatimFormat::Text, text })
         }
-        // Only redis-rs can construct its server error type.
+        // Error replies are passed to the parser of redis-rs, because its server error type has no public constructor.
         b'-' => {
             parse_redis_value(&input[..line.len() + CRLF.len()]).map_err(|_| ParseError::Invalid)
         }
@@ -77,7 +77,7 @@ fn values(rest: &mut &[u8], count: usize, max_depth: usize) -> Result<Vec<Value>
     (0..count).map(|_| value(rest, max_depth)).collect()
 }
 
-/// Builds a RESP3 push. The command connection has no subscriptions, so every kind maps to `Other`.
+/// Builds a RESP3 push message. Its kind is always `Other`: this parser never reads a connection with subscriptions.
 fn push(mut data: Vec<Value>) -> Result<Value, ParseError> {
     if data.is_empty() {
         return Err(ParseError::Invalid);
@@ -89,6 +89,7 @@ fn push(mut data: Vec<Value>) -> Result<Value, ParseError> {
     Ok(Value::Push { kind, data })
 }
 
+/// Consumes a line, and returns it without its CRLF.
 fn line<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], ParseError> {
     let end = rest.iter().position(|byte| *byte == CRLF[0]).ok_or(ParseError::Incomplete)?;
     bytes(rest, end)
@@ -102,7 +103,7 @@ fn bytes<'a>(rest: &mut &'a [u8], length: usize) -> Result<&'a [u8], ParseError>
     if end == CRLF { Ok(bytes) } else { Err(ParseError::Invalid) }
 }
 
-/// Parses a length. A negative one means nil, and returns `None`.
+/// Parses a length. Returns `None` for a negative length, which stands for nil.
 fn length(text: &[u8]) -> Result<Option<usize>, ParseError> {
     Ok(usize::try_from(number(text)?).ok())
 }
@@ -136,9 +137,9 @@ pub(super) struct PackedCommand<'a> {
     arg_count: u8,
 }
 
-/// Appends a command to `out`. It must have fewer than 100 arguments, including its name.
+/// Appends the command that `write` produces to `out`. The command must have fewer than 100 arguments, with its name.
 pub(super) fn pack(out: &mut Vec<u8>, write: impl FnOnce(&mut PackedCommand<'_>)) {
-    // The argument count comes first but is only known at the end, so it is patched in.
+    // The argument count comes first but is only known at the end, so a placeholder is written and replaced later.
     let count_index = out.len() + 1;
     out.extend_from_slice(b"*0\r\n");
     let mut packed = PackedCommand { out, arg_count: 0 };

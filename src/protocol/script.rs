@@ -14,7 +14,7 @@ pub(crate) static CHECK_ACL: LazyLock<Script> =
     LazyLock::new(|| Script::new(include_str!("lua/check_acl.lua")));
 
 pub(crate) struct Script {
-    /// The source without comments, blank lines and indentation. On a cluster, every release carries this text.
+    /// The source without comments, blank lines and indentation. On a cluster, every release sends this text.
     pub(crate) text: String,
     /// The SHA-1 of `text`, for `EVALSHA`.
     pub(super) hash: String,

@@ -32,7 +32,8 @@ mod with_rustls {
                 _ => None,
             };
         }
-        // redis-rs loads the system trust store before it connects, even if the store is not needed.
+        // Other TLS errors arise before connecting, when redis-rs loads the system trust store. It does so even if the
+        // store is not needed.
         let is_trust_store_error = cause.is::<Error>()
             || error.kind() == ErrorKind::Io && !cause.is::<InvalidDnsNameError>();
         is_trust_store_error.then(|| {
@@ -95,8 +96,8 @@ mod with_rustls {
         }
     }
 
-    /// Unwraps a name that rustls has formatted as `DnsName("a.example")`. The name comes from the server, so it is
-    /// truncated and stripped of control characters.
+    /// Extracts `a.example` from a name that rustls has formatted as `DnsName("a.example")`. The name comes from the
+    /// server and is untrusted, so it is truncated and stripped of control characters.
     fn display_name(name: &str) -> String {
         let inner = name.split_once('(').and_then(|(_, rest)| rest.strip_suffix(')'));
         let inner = inner.unwrap_or(name).trim_matches('"');

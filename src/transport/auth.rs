@@ -1,5 +1,5 @@
-//! Authentication beyond the user and password in a URL: TLS certificates, and providers that supply credentials for
-//! each new connection and refresh them before they expire.
+//! Authentication beyond the user and password in a URL: TLS certificates and credentials providers. A provider is a
+//! caller-supplied function that is called for each new connection, and again before the credentials expire.
 
 use std::{
     error::Error as StdError,
@@ -52,6 +52,7 @@ const CORRUPT_ROOT_CERT: (ErrorKind, &str) =
     (ErrorKind::InvalidClientConfig, "one of the certificates to trust is damaged");
 
 const DEFAULT_USER: &str = "default";
+/// Shorter lifetimes of credentials are rounded up to this, so that the provider is not called in a tight loop.
 const MIN_LIFETIME: Duration = Duration::from_secs(1);
 
 /// A node's credentials provider and TLS certificates.
@@ -63,7 +64,7 @@ pub(crate) struct AuthConfig {
 }
 
 impl AuthConfig {
-    /// Applies `change`, then makes the user in `settings` the provider's default user.
+    /// Applies `change`. If there is then a provider, the user in `settings` becomes its default user.
     pub(super) fn modified(
         mut self,
         change: impl FnOnce(&mut Self),
@@ -76,7 +77,8 @@ impl AuthConfig {
         self
     }
 
-    /// Fetches the credentials for one connection, if there is a provider.
+    /// Fetches the credentials for one connection, and an adapter that refreshes them. Both are `None` without a
+    /// provider.
     pub(super) async fn fetch_credentials(
         &self,
     ) -> RedisResult<(Option<Credentials>, Option<StreamingAdapter>)> {
@@ -89,8 +91,8 @@ impl AuthConfig {
         })
     }
 
-    /// Opens a TLS stream with rustls. On `None` the caller falls back to redis-rs, which either supports the
-    /// configuration or reports why connecting fails.
+    /// Opens a TLS stream with rustls. Returns `None` if the configuration is not supported here or connecting fails.
+    /// The caller then falls back to redis-rs, which either succeeds or reports the cause.
     #[cfg(all(feature = "tls-rustls", not(feature = "tls-native-tls")))]
     pub(super) async fn connect_tls(&self, info: &ConnectionInfo) -> Option<TlsStream<TcpStream>> {
         let ConnectionAddr::TcpTls { host, port, insecure: false, tls_params } = info.addr() else {
@@ -168,8 +170,8 @@ fn pem_error(certificates: &TlsCertificates) -> RedisError {
     if is_all_valid { CORRUPT_ROOT_CERT.into() } else { INVALID_PEM.into() }
 }
 
-/// A user, a password or token, and how long it is valid: what the provider of
-/// [`Node::with_credentials`](crate::Node::with_credentials) returns. `Debug` does not show the password.
+/// A user name, a password or token, and how long they are valid. The provider passed to
+/// [`Node::with_credentials`](crate::Node::with_credentials) returns this type. `Debug` does not show the password.
 ///
 /// ```
 /// use std::time::Duration;
@@ -185,14 +187,15 @@ pub struct Credentials {
 }
 
 impl Credentials {
-    /// Creates credentials from a user and a password. An empty user means the URL's, or the default user.
+    /// Creates credentials from a user name and a password. If `user` is empty, the user in the node's URL applies, or
+    /// `default` if the URL has none.
     #[must_use]
     pub fn new(user: impl Into<String>, password: impl Into<String>) -> Self {
         Self { user: user.into(), password: password.into(), lifetime: None }
     }
 
     /// Sets how long the credentials are valid, starting now. By default they never expire. An open connection calls
-    /// the provider again after three quarters of this time.
+    /// the provider again when three quarters of `lifetime` have passed.
     #[must_use]
     pub fn valid_for(mut self, lifetime: Duration) -> Self {
         self.lifetime = Some(lifetime);
@@ -223,14 +226,14 @@ type FetchFuture = Pin<Box<dyn Future<Output = RedisResult<Credentials>> + Send>
 #[derive(Clone)]
 pub(crate) struct CredentialsProvider {
     fetch: Arc<dyn Fn() -> FetchFuture + Send + Sync>,
-    /// The user to authenticate as if the credentials have an empty one.
+    /// The user to authenticate as when the provider returns an empty user name.
     user: Arc<str>,
-    /// The most recent fetch.
+    /// The most recent fetch, which may be running or complete.
     in_flight: Arc<Mutex<Option<SharedFetch>>>,
 }
 
-/// A fetch that several connections can await. If one connection times out, the next one resumes the same fetch.
-/// Otherwise a provider that is slower than the connect timeout could never succeed.
+/// A call of the provider that several connects can await. If one connect times out, the next one resumes the same
+/// call. Otherwise a provider that is slower than the connect timeout could never succeed.
 struct SharedFetch {
     started: Instant,
     result: Shared<FetchFuture>,
@@ -239,6 +242,7 @@ struct SharedFetch {
 }
 
 impl SharedFetch {
+    /// Whether a new connect may use this fetch: its result is cached, or it is still running and is not overdue.
     fn is_reusable(&self) -> bool {
         self.is_cached || self.result.peek().is_none() && self.started.elapsed() < DISCOVERY_TIMEOUT
     }
@@ -271,11 +275,12 @@ impl CredentialsProvider {
         Self { fetch, user: DEFAULT_USER.into(), in_flight: Arc::default() }
     }
 
-    /// Makes the URL's user the default for credentials with an empty user.
+    /// Sets the default user to the user in `settings`, or to `default` if there is none.
     fn set_user(&mut self, settings: &RedisConnectionInfo) {
         self.user = settings.username().unwrap_or(DEFAULT_USER).into();
     }
 
+    /// Awaits the latest fetch if it is reusable, and otherwise calls the provider. Fills in the default user.
     async fn credentials(&self) -> RedisResult<Credentials> {
         let result = {
             let mut in_flight = lock(&self.in_flight);
@@ -300,8 +305,9 @@ impl CredentialsProvider {
         Ok((first.clone(), StreamingAdapter::new(self.clone(), Some(first))))
     }
 
-    /// Fetches credentials for all connections that are opened until the guard is dropped. The provider's latency then
-    /// does not count against their timeouts, which can stay short enough to skip an unresponsive server.
+    /// Fetches credentials once for all connections that are opened until the guard is dropped. The provider's latency
+    /// then does not count against each connect timeout, which can thus stay short enough to skip an unresponsive
+    /// server.
     #[cfg(feature = "cluster")]
     pub(super) async fn fetch_and_cache(&self) -> RedisResult<CacheGuard<'_>> {
         let _credentials = self.credentials().await?;
@@ -311,8 +317,8 @@ impl CredentialsProvider {
         Ok(CacheGuard(self))
     }
 
-    /// Creates an adapter for any number of connections. It cannot identify the subscribing connection, so each one
-    /// fetches twice, unless a [`CacheGuard`] exists.
+    /// Creates an adapter for any number of connections. Such an adapter cannot distinguish a connection's two
+    /// subscriptions (see [`StreamingAdapter`]), so it calls the provider for both, unless a [`CacheGuard`] exists.
     #[cfg(feature = "cluster")]
     pub(super) fn shared_adapter(&self) -> StreamingAdapter {
         StreamingAdapter::new(self.clone(), None)
@@ -327,6 +333,7 @@ pub(super) struct StreamingAdapter {
     provider: CredentialsProvider,
     /// The credentials that were already fetched for the initial `AUTH`, if the adapter serves a single connection.
     first: Option<Credentials>,
+    /// How often `subscribe` has been called.
     subscriptions: AtomicUsize,
 }
 
@@ -354,7 +361,7 @@ struct Refresher {
     due: Refresh,
 }
 
-/// When to fetch credentials next. `At` also holds the lifetime of the current credentials.
+/// When to fetch credentials next. `At` also holds the current credentials' lifetime, which sets the retry delay.
 enum Refresh {
     Now,
     At(Instant, Duration),
@@ -362,6 +369,7 @@ enum Refresh {
 }
 
 impl Refresh {
+    /// Schedules the refresh for when three quarters of the credentials' lifetime have passed.
     fn before_expiry(credentials: &Credentials) -> Self {
         let Some(lifetime) = credentials.lifetime else { return Self::Never };
         let lifetime = lifetime.max(MIN_LIFETIME);
@@ -371,6 +379,7 @@ impl Refresh {
 }
 
 impl Refresher {
+    /// Waits until the refresh is due, then calls the provider. This is the step function of `stream::unfold`.
     async fn next(mut self) -> Option<(RedisResult<BasicAuth>, Self)> {
         let retry_delay = match self.due {
             Refresh::Now => MIN_LIFETIME,
@@ -395,7 +404,7 @@ impl Refresher {
     }
 }
 
-/// Wraps a provider's error with its message unchanged. It always counts as a transient outage.
+/// Wraps a provider's error, keeping its message. `protocol::error` recognizes the label, and treats it as transient.
 fn provider_error(error: &(dyn StdError + Send + Sync)) -> RedisError {
     (ErrorKind::Io, "the credentials provider failed", error.to_string()).into()
 }

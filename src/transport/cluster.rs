@@ -42,13 +42,16 @@ use crate::{
 
 /// Maximum number of addresses in an error message.
 const MAX_LISTED_ADDRESSES: usize = 5;
-/// Maximum retries of a command after a redirection, or while its slot is migrating or has no master. With delays of 10
-/// to 200 ms, they end before the default node timeout, so the caller gets the server's error instead of a timeout.
+/// Maximum retries of a command after a redirection, or while its hash slot is migrating or has no master. The delays
+/// between them are 10 to 200 ms, so the retries end before the default node timeout (the limit for one request), and
+/// the caller gets the server's error instead of a timeout.
 const RETRIES: u32 = 6;
 
+/// How long [`GatedResolver`] waits before it rejects a connect.
 const REJECT_DELAY: Duration = Duration::from_millis(10);
 
-/// Each server may get two connects in this window. The client can have two reasons to connect at the same time.
+/// At most two connects to each server are allowed in this window. One would be too few, because the redis-rs client
+/// can have two reasons to connect at the same time.
 const RATE_LIMIT_WINDOW: Duration = Duration::from_millis(500);
 
 /// A Redis Cluster.
@@ -105,7 +108,7 @@ impl Cluster {
         Self::new(servers, self.auth)
     }
 
-    /// Connects to all servers.
+    /// Discovers the cluster's servers through the seed nodes, and connects to them.
     pub(super) async fn connect(
         &self,
         diagnoser: &ConnectDiagnoser,
@@ -139,7 +142,8 @@ impl Cluster {
         Ok(RawConnection::cluster(connection))
     }
 
-    /// Explains why no seed node accepted the connection. The redis-rs error is vague and does not name the server.
+    /// Finds a better explanation for `failure` by connecting directly to the first seed node. When no seed node
+    /// accepts a connection, the redis-rs error is vague and does not name a server.
     async fn explain(&self, failure: Failure, time_limit: Duration) -> Failure {
         if failure.is_permanent() {
             return failure;
@@ -211,8 +215,8 @@ impl Cluster {
     }
 }
 
-/// Whether the connection has reached any server. redis-rs also returns a connection that has reached none, and then
-/// repeats the discovery for every command.
+/// Whether the connection has reached any server. redis-rs reports success even if it has reached none, and then
+/// repeats the discovery for every command. `resolver` must be closed, so that such a discovery shows as a rejection.
 async fn reaches_any_server(connection: &mut ClusterConnection, resolver: &GatedResolver) -> bool {
     let any_server = RoutingInfo::SingleNode(SingleNodeRoutingInfo::Random);
     tokio::select! {
@@ -235,8 +239,11 @@ struct ResolverInner {
 }
 
 enum GateState {
+    /// Allows all connects, and records their addresses. Used during the initial discovery.
     Recording(Vec<Address>),
+    /// Rejects all connects. Used while checking whether the discovery reached any server.
     Closed,
+    /// Allows connects at a limited rate. Used once the connection is established.
     RateLimited(ConnectRateLimiter),
 }
 
@@ -265,6 +272,7 @@ impl GatedResolver {
         self.0.rejected.notified().await;
     }
 
+    /// Whether a connect to this address may proceed. If so, the connect is recorded.
     fn admit(&self, host: &str, port: u16) -> bool {
         match &mut *lock(&self.0.state) {
             GateState::Recording(resolved) => {
@@ -300,10 +308,10 @@ impl AsyncDNSResolver for GatedResolver {
     }
 }
 
-/// The times of the last two connects to each server.
+/// Limits the rate of connects. Stores the times of the last two connects to each server, newest first.
 ///
-/// When the redis-rs client loses its servers, it queries the known ones in a loop, with a new connection each time and
-/// no delay. It has no back-off setting for this, but its connects can be rejected.
+/// When the redis-rs client loses its connections, it queries the known servers in a loop, with a new connection each
+/// time and no delay. It has no back-off setting for this, so the only way to slow it down is to reject its connects.
 #[derive(Debug, Default)]
 struct ConnectRateLimiter(HashMap<Address, [Option<Instant>; 2]>);
 

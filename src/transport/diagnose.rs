@@ -1,7 +1,8 @@
 //! Explains a failed connect by probing the server.
 //!
-//! redis-rs discards what a server sends before it closes the connection, and any response that is not RESP. After such
-//! a failure, one unauthenticated plaintext connection sends a `PING` and classifies the raw response.
+//! redis-rs discards any response that is not RESP, and any message that a server sends just before it closes the
+//! connection. After such a failure, a probe opens an unauthenticated plaintext connection, sends a `PING` and
+//! classifies the raw response.
 
 use std::{io, sync::Mutex, time::Duration};
 
@@ -40,6 +41,7 @@ struct Diagnosis {
     recorded_at: Instant,
     /// The kind of error that was diagnosed.
     kind: ErrorKind,
+    /// The more specific failure, or `None` if the probe found nothing or has not finished.
     failure: Option<Failure>,
 }
 
@@ -54,7 +56,7 @@ impl ConnectDiagnoser {
         let kind = error.kind();
         let is_refused = error.is_connection_refusal();
         let failure = Failure::from(error);
-        // The error is already specific, or nothing is listening on the port.
+        // A probe cannot add anything if the error is already specific, or if nothing is listening on the port.
         if failure.code().is_some() || is_refused || matches!(failure, Failure::Tls(_)) {
             return failure;
         }
@@ -62,8 +64,10 @@ impl ConnectDiagnoser {
         explained.ok().flatten().unwrap_or(failure)
     }
 
-    /// Waits for `time_limit`, then probes whether a TLS address is really a plaintext port. Never completes if the
-    /// probe finds nothing. A TLS handshake with a plaintext server hangs, because each side waits for the other.
+    /// Waits for `delay`, then probes whether a TLS address is really a plaintext port. Never completes if it is not.
+    ///
+    /// Callers race this against the connect, because a TLS handshake with a plaintext server does not fail but hangs:
+    /// each side waits for the other.
     pub(super) async fn detect_plaintext(
         &self,
         info: &ConnectionInfo,
@@ -124,6 +128,7 @@ async fn explain_auth_failure(info: &ConnectionInfo) -> Option<Failure> {
     classify_response(&response, false)
 }
 
+/// Connects without credentials. If a `PING` then succeeds, the server has no password, so the URL must not have one.
 async fn probe_without_auth(info: &ConnectionInfo) -> Option<Failure> {
     let anonymous = RedisConnectionInfo::default().set_skip_set_lib_name();
     let client = Client::open(info.clone().set_redis_settings(anonymous)).ok()?;
@@ -132,6 +137,7 @@ async fn probe_without_auth(info: &ConnectionInfo) -> Option<Failure> {
     pong.extract_error().is_ok().then_some(Failure::UnexpectedPassword)
 }
 
+/// Checks whether the server speaks another protocol than the URL specifies, or replies with an error.
 async fn probe(info: &ConnectionInfo) -> Option<Failure> {
     let response = raw_exchange(info, PING).await?;
     if response.is_empty() && !is_tls(info) {
@@ -142,6 +148,7 @@ async fn probe(info: &ConnectionInfo) -> Option<Failure> {
     classify_response(&response, is_tls(info))
 }
 
+/// Sends `request` on a new plaintext connection, and returns the response. Returns `None` if connecting fails.
 async fn raw_exchange(info: &ConnectionInfo, request: &[u8]) -> Option<Vec<u8>> {
     match info.addr() {
         ConnectionAddr::Tcp(host, port) | ConnectionAddr::TcpTls { host, port, .. } => {
@@ -157,7 +164,7 @@ async fn raw_exchange(info: &ConnectionInfo, request: &[u8]) -> Option<Vec<u8>> 
     }
 }
 
-/// Sends `request` and reads at least the first line from the server, which may have been sent before the request.
+/// Sends `request`, and reads until the end of a line, the size limit or the end of the stream.
 async fn exchange(mut stream: impl AsyncRead + AsyncWrite + Unpin, request: &[u8]) -> Vec<u8> {
     // A write error is ignored: a server that closes the connection at once may have sent the reason first.
     let _written: io::Result<()> = stream.write_all(request).await;
@@ -171,7 +178,8 @@ async fn exchange(mut stream: impl AsyncRead + AsyncWrite + Unpin, request: &[u8
     response
 }
 
-/// Derives a failure from the response to a probe. Returns `None` if the response is normal or inconclusive.
+/// Derives a failure from the response to a probe. `expects_tls` is whether the URL specifies TLS. Returns `None` if
+/// the response is normal or inconclusive.
 fn classify_response(response: &[u8], is_tls: bool) -> Option<Failure> {
     match response {
         [] => None,

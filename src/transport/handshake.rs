@@ -1,4 +1,5 @@
-//! The handshake on a native connection, and the request-by-request I/O that is used before pipelining starts.
+//! The Redis handshake on a native connection (a socket that this crate reads and writes itself, without redis-rs), and
+//! the one-request-at-a-time I/O that is used before pipelining starts.
 
 use std::io;
 
@@ -16,6 +17,7 @@ const READ_BUFFER_SIZE: usize = 1 << 13;
 pub(crate) struct NativeStream {
     pub(crate) reader: Box<dyn AsyncRead + Send + Unpin>,
     pub(crate) writer: Box<dyn AsyncWrite + Send + Unpin>,
+    /// Bytes that have been read but not yet parsed.
     pub(crate) received: Vec<u8>,
     pub(super) database: i64,
 }
@@ -44,6 +46,7 @@ impl NativeStream {
         result
     }
 
+    /// Sends the commands, reads all of their replies, and returns the first error.
     async fn send_handshake(
         &mut self,
         Handshake { auth, select, set_info }: Handshake,
@@ -59,7 +62,8 @@ impl NativeStream {
             outcome = outcome.and(selected);
         }
         for _ in set_info {
-            // The connection is still usable if the server does not support or allow `CLIENT SETINFO`.
+            // The connection is still usable if the server does not support or allow `CLIENT SETINFO`. So only errors
+            // without a code, which are connection errors, count.
             let reply = match self.read_reply().await {
                 Err(error) if error.code().is_none() => Err(error),
                 _ => Ok(()),
@@ -145,6 +149,7 @@ fn map_auth_error(error: RedisError) -> RedisError {
     wrap_error(ErrorKind::AuthenticationFailed, "Password authentication failed", &error)
 }
 
+/// Gives a rejected `SELECT` the same kind and description as redis-rs does. Leaves connection errors unchanged.
 fn map_select_error(error: RedisError) -> RedisError {
     if error.code().is_none() {
         return error;

@@ -1,5 +1,8 @@
 //! Turns a URL or a caller's pool into an authenticated connection to a standalone server, a Redis Cluster or a
 //! Sentinel master. [`Connector`] is the entry point.
+//!
+//! A *node* is one such deployment, and the *node timeout* limits each request to it. A *command connection* carries
+//! lock commands. A separate pub/sub connection receives *notices*, the messages that announce releases.
 
 pub(crate) mod auth;
 #[cfg(feature = "cluster")]
@@ -46,6 +49,7 @@ use crate::{
     protocol::error::Failure,
 };
 
+/// The minimum time allowed for a connect that must first discover servers or fetch credentials.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A Redis deployment, and how to connect to it.
@@ -69,11 +73,11 @@ pub(crate) enum Connector {
 /// A newly opened command connection.
 pub(crate) struct Connected {
     pub(crate) opened: RawConnection,
-    /// `None` unless the server is a master under Sentinel.
+    /// Completes when the server is no longer the master. `None` unless the deployment uses Sentinel.
     pub(crate) failover: Option<Failover>,
 }
 
-/// Completes when another master has replaced the server of a connection. Dropping it stops the polling.
+/// Completes when another master has replaced a connection's server. The future polls for this until it is dropped.
 pub(crate) type Failover = BoxFuture<'static, ()>;
 
 /// How the servers of a deployment work together.
@@ -86,7 +90,7 @@ enum Topology {
 
 #[allow(unreachable_patterns, reason = "which variants exist depends on the features")]
 impl Connector {
-    /// Modifies the handshake settings. Returns `None` for a pool, which has its own.
+    /// Modifies the handshake settings, such as user and database. Returns `None` for a pool, which has its own.
     pub(crate) fn with_settings(
         self,
         change: impl Fn(RedisConnectionInfo) -> RedisConnectionInfo,
@@ -172,7 +176,7 @@ impl Connector {
         !self.is_pool()
     }
 
-    /// Whether connections are known to use TLS. Cluster and Sentinel pools do not expose this.
+    /// Whether connections are known to use TLS. `false` for Cluster and Sentinel pools, which do not expose this.
     pub(crate) fn is_tls(&self) -> bool {
         match self {
             Self::Standalone(client, _) => is_tls(client.get_connection_info()),
@@ -186,13 +190,13 @@ impl Connector {
         }
     }
 
-    /// The limit on commands in flight. The redis-rs queue of a pool or cluster connection holds only 50, and a command
-    /// that finds it full can be overtaken by later ones.
+    /// The maximum number of commands in flight on one connection. The redis-rs queue of a pool or cluster connection
+    /// holds only 50 commands, and a command that has to wait for space in it can be overtaken by later commands.
     pub(crate) const fn max_in_flight(&self) -> usize {
         if self.is_pool() || self.is_cluster() { 32 } else { Semaphore::MAX_PERMITS }
     }
 
-    /// Whether keys are spread over servers by their slots.
+    /// Whether the deployment is a Redis Cluster, which spreads keys over its servers by hash slot.
     pub(crate) const fn is_cluster(&self) -> bool {
         matches!(self.topology(), Topology::Cluster)
     }
@@ -202,7 +206,8 @@ impl Connector {
         !matches!(self.topology(), Topology::Standalone)
     }
 
-    /// Identifies a Cluster or Sentinel pool by the pointer to its manager, because it does not expose its servers.
+    /// An identifier for a Cluster or Sentinel pool, or `None` for any other connector. Such a pool does not expose its
+    /// servers, so the memory address of its deadpool manager is used instead.
     pub(crate) fn pool_id(&self) -> Option<Cow<'static, str>> {
         match self {
             #[cfg(all(feature = "cluster", feature = "deadpool"))]
@@ -218,8 +223,9 @@ impl Connector {
         self.is_pool() && self.has_failover()
     }
 
-    /// The timeout for connecting. It exceeds the node timeout if discovery needs several round trips, or if a
-    /// credentials provider may call a remote service. Each request still waits for at most the node timeout.
+    /// The timeout for connecting. It is longer than the node timeout for a Cluster or Sentinel, where discovery needs
+    /// several round trips, and with a credentials provider, which may call a remote service. A request that is waiting
+    /// for the connection still fails after the node timeout.
     pub(crate) fn connect_timeout(&self, node_timeout: Duration) -> Duration {
         let needs_lookup = match self {
             Self::Standalone(_, auth) => auth.provider.is_some(),
@@ -246,7 +252,7 @@ impl Connector {
         }
     }
 
-    /// The name of the node: `host:port`, a list of them, or the path of its socket.
+    /// The name of the node: `host:port`, a comma-separated list of such addresses, or the path of a Unix socket.
     pub(crate) fn name(&self) -> String {
         match self {
             Self::Standalone(client, _) => url::name(client.get_connection_info().addr()),
@@ -296,8 +302,8 @@ impl Connector {
 
     /// Opens a dedicated command connection. The caller must enforce [`connect_timeout`](Self::connect_timeout).
     ///
-    /// For a pool, its manager creates a new connection. A pooled one may have been switched to another database by its
-    /// last borrower or may lead to a former master, and an exhausted pool has none to lend.
+    /// For a pool, the pool's manager creates a new connection. Borrowing one would be unreliable: its last borrower
+    /// may have selected another database, it may lead to a former master, and the pool may be exhausted.
     pub(crate) async fn connect(
         &self,
         diagnoser: &ConnectDiagnoser,
@@ -361,6 +367,7 @@ impl Connector {
         Self::Standalone(Box::new(Client::open(info).unwrap_or(client)), AuthConfig::default())
     }
 
+    /// Creates a connector for a standalone server.
     fn server(info: ConnectionInfo) -> Result<Self> {
         let client = Client::open(info).map_err(|error| config_error("a node's URL", &error))?;
         Ok(Self::Standalone(Box::new(client), AuthConfig::default()))
@@ -370,7 +377,7 @@ impl Connector {
     #[cfg(feature = "cluster")]
     pub(crate) fn cluster(servers: Vec<ConnectionInfo>) -> Result<Self> {
         let name = url::names(&servers);
-        // redis-rs applies one server's settings to all of them.
+        // redis-rs applies the settings of one seed node to all servers, so the URLs must agree.
         let differ = |one: &RedisConnectionInfo, other: &RedisConnectionInfo| {
             one.username() != other.username()
                 || one.password() != other.password()

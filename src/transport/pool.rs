@@ -9,11 +9,11 @@ use redis::{RedisError, aio::MultiplexedConnection};
 use super::url;
 use crate::protocol::error::Failure;
 
-/// Long enough for our own timeout to come first.
+/// Stands in for an infinite response timeout. It is so long that our own timeout always expires first.
 const NO_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
-/// Opens a connection to one server. Disables the 500 ms default response timeout of redis-rs, so that only the node
-/// timeout applies.
+/// Opens a connection to one server. Disables the 500 ms default response timeout of redis-rs, so that only our own
+/// limit for a request, the node timeout, applies.
 pub(super) async fn create<M>(manager: &M) -> Result<MultiplexedConnection, Failure>
 where
     M: Manager<Type = MultiplexedConnection, Error = RedisError>,
@@ -23,8 +23,8 @@ where
     Ok(connection)
 }
 
-/// The address that a pool connects to. The manager keeps its client private, so this parses its `Debug` output. That
-/// output also contains the credentials, and must not leave this function.
+/// The address that a pool connects to. The pool's manager keeps its client private, so the address is parsed from the
+/// manager's `Debug` output. That output also contains the credentials, and must not leave this function.
 pub(super) fn address_of(pool: &Pool) -> Option<String> {
     let debug = format!("{:?}", pool.manager());
     let (_, address) = debug.split_once("addr: ")?;

@@ -1,4 +1,7 @@
-//! [`RawConnection`], which is either native or backed by redis-rs, and the sending of commands through redis-rs.
+//! [`RawConnection`], a newly opened connection, and the sending of commands through redis-rs.
+//!
+//! A connection is either *native* (this crate reads and writes the socket itself) or backed by redis-rs. Its *driver*
+//! is the task in `crate::connection` that later takes it over and pipelines commands on it.
 
 use std::time::Duration;
 
@@ -18,6 +21,7 @@ use super::handshake::NativeStream;
 use crate::simulation::IDLE_CHECK_AFTER;
 use crate::types::SmallList;
 
+/// See [`RawConnection::idle_check_after`].
 #[cfg(not(test))]
 const IDLE_CHECK_AFTER: Duration = Duration::from_secs(5);
 
@@ -93,11 +97,13 @@ impl RawConnection {
 }
 
 impl RedisRsConnection {
-    /// Sends commands, in one write if they all go to one server. Their position in the queue is set at the first poll.
+    /// Sends commands, in one write unless this is a cluster connection. They enter the redis-rs queue when the future
+    /// is first polled, so the order of first polls determines the order on the wire.
     pub(crate) async fn send(&mut self, cmds: SmallList<Cmd>) -> BatchReplies {
         if let [cmd] = &*cmds {
             return match self.send_one(cmd).await {
-                // The server's own errors belong to the command, not to the connection.
+                // An error with a code is the server's reply to this command. An error without one is a connection
+                // failure.
                 Err(error) if error.code().is_none() => Err(error),
                 reply => Ok(smallvec![reply]),
             };
@@ -111,7 +117,7 @@ impl RedisRsConnection {
         }
     }
 
-    /// Sends one command. Its position in the queue is set at the first poll.
+    /// Sends one command. It enters the redis-rs queue when the future is first polled.
     async fn send_one(&mut self, cmd: &Cmd) -> Result<Value, RedisError> {
         let reply = match self {
             Self::Server(server) => server.send_packed_command(cmd).await,
@@ -123,7 +129,8 @@ impl RedisRsConnection {
         reply.and_then(Value::extract_error)
     }
 
-    /// Sends a single command to the cluster server at `address`, regardless of its keys. Otherwise acts like `send`.
+    /// Sends a single command to the cluster server at `address`, regardless of the command's keys. Behaves like
+    /// [`send`](Self::send) if this is not a cluster connection, or if there are several commands.
     pub(crate) async fn send_to(&mut self, address: &str, cmds: SmallList<Cmd>) -> BatchReplies {
         #[cfg(feature = "cluster")]
         if let (Self::Cluster(cluster), Some((host, port)), [cmd]) =
@@ -161,7 +168,7 @@ async fn send_concurrently(cluster: &ClusterConnection, cmds: &[Cmd]) -> BatchRe
     merge_replies(futures_util::future::join_all(cmds.iter().map(send)).await)
 }
 
-/// Keeps a separate result for each command. The connection has only failed if none of them got a reply.
+/// Combines the results of separately sent commands. Returns a connection error only if no command got a reply.
 #[cfg(feature = "cluster")]
 pub(crate) fn merge_replies(replies: Vec<Result<Value, RedisError>>) -> BatchReplies {
     let is_connection_error =

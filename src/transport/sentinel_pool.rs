@@ -1,7 +1,8 @@
 //! Detects a failover behind a caller's Sentinel pool.
 //!
-//! The pool does not expose its Sentinels, so the master can only be found by opening a connection through it. That is
-//! expensive, so it is only done often when a failover is likely: a promoted replica disconnects from its master.
+//! The pool does not expose its Sentinels, so the only way to look up the current master is to open a new connection
+//! through the pool. That is expensive, so lookups are frequent only when a failover is likely. The sign of that is a
+//! change in the master's number of replicas, because a replica disconnects from its master when it is promoted.
 
 use std::time::Duration;
 
@@ -13,10 +14,11 @@ use tokio::time::{Instant, sleep, timeout};
 use super::{Connected, DISCOVERY_TIMEOUT, pool, redis_rs::RawConnection};
 use crate::protocol::error::Failure;
 
+/// How often the connected master's number of replicas is read.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The interval of lookups while nothing suggests a failover, and the delay after an error.
+/// The interval between lookups while nothing suggests a failover. Also the delay after a failed poll.
 const SLOW_INTERVAL: Duration = Duration::from_secs(5);
-/// How long the master is looked up at every poll after connecting, and after the number of replicas has changed.
+/// For this long after connecting, or after the number of replicas changes, every poll also looks up the master.
 const FAILOVER_WINDOW: Duration = Duration::from_secs(15);
 
 pub(super) async fn connect(pool: &Pool) -> Result<Connected, Failure> {
@@ -25,13 +27,14 @@ pub(super) async fn connect(pool: &Pool) -> Result<Connected, Failure> {
     Ok(Connected { opened: RawConnection::server(master), failover: Some(failover) })
 }
 
+/// Returns once new connections from `pool` lead to a promoted replica of `master`.
 async fn wait_for_failover(pool: Pool, mut master: MultiplexedConnection) {
     let mut replicas: Option<u32> = None;
     let mut replicas_changed = Instant::now();
     let mut last_lookup = Instant::now();
     loop {
         sleep(POLL_INTERVAL).await;
-        // An unresponsive master is handled by the request timeouts of the connection.
+        // A failed poll is not a failover. If the master is unresponsive, lock commands time out and detect that.
         let Some(info) = replication_info(&mut master).await else {
             sleep(SLOW_INTERVAL).await;
             continue;
@@ -42,7 +45,8 @@ async fn wait_for_failover(pool: Pool, mut master: MultiplexedConnection) {
         }
         if replicas_changed.elapsed() < FAILOVER_WINDOW || last_lookup.elapsed() >= SLOW_INTERVAL {
             last_lookup = Instant::now();
-            // Only a promoted replica of this master counts. A stale Sentinel may lead to an earlier master.
+            // Only a promoted replica of this master counts as a failover. A different server alone would not prove
+            // one, because a stale Sentinel may direct the pool to an earlier master.
             if let Ok(Some(previous)) =
                 timeout(DISCOVERY_TIMEOUT, previous_replication_id(&pool)).await
                 && info.get("master_replid") == Some(previous)

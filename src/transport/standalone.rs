@@ -1,5 +1,5 @@
-//! Opens connections to a single server, natively where possible and otherwise through redis-rs. Also defines the TCP
-//! settings for all topologies.
+//! Opens connections to a single server. Where possible a connection is *native*: this crate reads and writes the
+//! socket itself. Otherwise it goes through redis-rs. Also defines the TCP settings for all kinds of deployment.
 
 use std::{io, time::Duration};
 
@@ -28,17 +28,18 @@ use super::{
 };
 use crate::protocol::error::Failure;
 
-/// Capacity of a redis-rs connection's command queue. It must never fill up, because a command that finds it full can
-/// be overtaken by later ones. Memory is only allocated as the queue grows.
+/// Capacity of a redis-rs connection's command queue. The queue must never fill up, because a command that has to wait
+/// for space can be overtaken by later commands. Memory is only allocated as the queue grows.
 pub(super) const QUEUE_SIZE: usize = 1 << 20;
 
-/// Idle time before the first TCP keepalive probe. Further probes follow at a third of this interval.
+/// Idle time before the first TCP keepalive probe. The interval between further probes is a third of this time.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(30);
 /// How long sent data may remain unacknowledged before the kernel closes the connection.
 #[cfg(any(target_os = "android", target_os = "fuchsia", target_os = "linux"))]
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Opens a command connection, and diagnoses the cause if that fails.
+/// Opens a connection for lock commands, and diagnoses the cause if that fails. `timeout` only determines how much time
+/// the diagnosis gets; the caller must enforce a timeout on the connect itself.
 pub(super) async fn connect(
     client: &Client,
     auth: &AuthConfig,
@@ -61,7 +62,7 @@ pub(super) async fn connect(
     }
 }
 
-/// Opens a native connection if possible. A credentials provider needs redis-rs, which handles re-authentication.
+/// Opens a native connection if possible. With a credentials provider it uses redis-rs, which can re-authenticate.
 async fn open(
     client: &Client,
     auth: &AuthConfig,
@@ -120,7 +121,7 @@ pub(super) fn with_settings(
     info.set_redis_settings(settings)
 }
 
-/// Configures a redis-rs connection. Its timeouts are disabled, because we enforce the node timeout ourselves.
+/// Configures a redis-rs connection. Its timeouts are disabled, because this crate enforces its own.
 pub(super) fn config(credentials: Option<StreamingAdapter>) -> AsyncConnectionConfig {
     let config =
         AsyncConnectionConfig::new().set_connection_timeout(None).set_response_timeout(None);
@@ -194,8 +195,8 @@ where
     Ok(stream)
 }
 
-/// Enables `TCP_NODELAY`, because lock commands are small and latency-sensitive, and keepalive, which detects a dead
-/// peer within a minute even on an idle connection.
+/// The default TCP settings. They enable `TCP_NODELAY`, because lock commands are small and latency-sensitive. They
+/// also enable keepalive, which detects a dead peer within a minute even on an idle connection.
 pub(super) fn tcp_settings() -> TcpSettings {
     let keepalive = TcpKeepalive::new().with_time(KEEPALIVE_IDLE);
     // Other platforms do not support these options, and use their system defaults.

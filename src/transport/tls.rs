@@ -1,4 +1,4 @@
-//! TLS for native connections, with rustls.
+//! TLS with rustls for native connections, which are those that do not go through redis-rs.
 
 use std::sync::{Arc, LazyLock};
 
@@ -10,7 +10,7 @@ use rustls::{
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
-/// The configuration that uses the system trust store and no client certificate.
+/// The configuration that uses the system trust store and no client certificate. It is built once and shared.
 static SYSTEM_CONFIG: LazyLock<Option<Arc<ClientConfig>>> = LazyLock::new(|| {
     let empty = TlsCertificates { client_tls: None, root_cert: None };
     config(&empty).map(Arc::new)
@@ -31,6 +31,7 @@ pub(super) async fn tls_handshake(
     TlsConnector::from(config).connect(host, stream).await.ok()
 }
 
+/// Builds the rustls configuration. Returns `None` if a certificate or the key is invalid.
 fn config(certificates: &TlsCertificates) -> Option<ClientConfig> {
     let TlsCertificates { client_tls, root_cert } = certificates;
     let mut roots = RootCertStore::empty();

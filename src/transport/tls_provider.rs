@@ -11,14 +11,16 @@ pub(crate) fn has_provider() -> bool {
     rustls::crypto::CryptoProvider::get_default().is_some() || features::has_single_provider()
 }
 
-/// Only rustls needs a provider.
+/// Always `true`, because only rustls needs a crypto provider.
 #[cfg(not(feature = "tls-rustls"))]
 pub(crate) const fn has_provider() -> bool {
     true
 }
 
-/// Detects which provider features of rustls are enabled by any crate in the program. rustls has no API for this, other
-/// than panicking. A glob import shadows the fallback modules below with those of rustls, where they exist.
+/// Detects which provider features of rustls are enabled by any crate in the program. rustls has no API for this.
+///
+/// The modules `ring` and `aws_lc_rs` below are fallbacks. If rustls has a module of the same name, the glob import in
+/// `has_single_provider` shadows the fallback. The return type of `default_provider` then shows which one was found.
 #[cfg(feature = "tls-rustls")]
 mod features {
     use rustls::crypto::CryptoProvider;

@@ -2,6 +2,9 @@
 //!
 //! After a planned failover the old master accepts writes for about ten more seconds, so its connections show no
 //! error. The Sentinels are therefore polled for as long as a connection is open.
+//!
+//! A *report* is the result of one poll: the master's address and its configuration *epoch*, which every failover
+//! increases. A Sentinel is *stale* if it still reports an earlier master.
 
 mod poller;
 mod reports;
@@ -36,7 +39,7 @@ use crate::{
     rt::{self, lock, timeout::stall_tolerant_timeout},
 };
 
-/// How long a new connection waits for the other Sentinels once a majority agrees.
+/// The longest time that a connect waits for the remaining Sentinels once a majority agrees on the master.
 const MAX_REPORT_GRACE: Duration = Duration::from_millis(250);
 
 /// A deployment under Sentinel.
@@ -97,7 +100,7 @@ impl Sentinel {
         Self { settings: change(self.settings), ..self }
     }
 
-    /// Either the Sentinels and their master all use TLS, or none of them does.
+    /// Whether the deployment uses TLS. The master is assumed to use it if any Sentinel's URL does.
     pub(super) fn is_tls(&self) -> bool {
         self.sentinels.iter().any(is_tls)
     }
@@ -113,6 +116,7 @@ impl Sentinel {
         Ok(Connected { opened, failover: Some(failover) })
     }
 
+    /// Connects to the server at `address`, and verifies that it is a master.
     async fn open(
         &self,
         address: &Address,
@@ -132,7 +136,8 @@ impl Sentinel {
         on_push: impl AsyncPushSender + Clone,
         node_timeout: Duration,
     ) -> Result<MultiplexedConnection, Failure> {
-        // The connection owns its callback and thus the sender, so the channel closes when the connection ends.
+        // Nothing is sent on this channel. The connection owns the callback `forward`, which owns a sender, so the
+        // channel closes when the connection ends. That stops the task below.
         let (alive, mut closed) = mpsc::channel::<()>(1);
         let open = |address| {
             let (on_push, alive) = (on_push.clone(), alive.clone());
@@ -175,7 +180,8 @@ impl Sentinel {
         self.auth.apply_certificates(server)
     }
 
-    /// Tries the candidates for the master in order, until `open` succeeds.
+    /// Polls the Sentinels, then calls `open` for each possible master, best first, until a call succeeds. Returns that
+    /// connection, and a future that completes at the next failover.
     async fn find_master<T: Send, F: Future<Output = Result<T, Failure>> + Send>(
         &self,
         open: impl Fn(Address) -> F + Send,
@@ -183,9 +189,10 @@ impl Sentinel {
     ) -> Result<(T, Failover), Failure> {
         let step_timeout = node_timeout.saturating_mul(2);
         let mut poller = Poller::new(self, step_timeout);
-        // The fastest Sentinel may be stale, so a minority is only trusted once the other polls have failed.
+        // The fastest Sentinel may be stale, so wait until a majority agrees or every Sentinel has replied or failed.
         poller.update_until(|reports| reports.has_agreement() || reports.is_complete()).await;
-        // A majority may be stale too, but an unreachable minority must not use up the caller's timeout.
+        // A majority may be stale too, so wait for the other Sentinels. The wait is short, because unreachable ones
+        // must not use up the caller's timeout.
         let grace = MAX_REPORT_GRACE.min(node_timeout / 4);
         stall_tolerant_timeout(grace, poller.update_until(Reports::is_complete)).await;
 
@@ -200,7 +207,8 @@ impl Sentinel {
                 continue;
             };
             tried.push(master.address.clone());
-            // The last candidate gets all of the caller's time: a credentials provider may be slow.
+            // Give up on this candidate after `step_timeout`, but only once there is another to try. The last candidate
+            // gets all of the caller's remaining time, because a credentials provider may be slow.
             let give_up = async {
                 stall_tolerant_timeout(step_timeout, poller.update_until(|_| false)).await;
                 poller.update_until(|reports| self.next_candidate(reports, &tried).is_some()).await;
@@ -224,6 +232,7 @@ impl Sentinel {
         }
     }
 
+    /// The best candidate for the master whose address is not in `tried`.
     fn next_candidate(&self, reports: &Reports, tried: &[Address]) -> Option<Master> {
         let candidates = reports.candidates(lock(&self.known).as_ref());
         candidates.into_iter().find(|master| !tried.contains(&master.address))
@@ -245,14 +254,15 @@ impl Sentinel {
                 let is_newer = best.epoch > current.epoch;
                 let has_majority = poller.reports.has_majority(&best.address);
                 if best.address != current.address {
-                    // A newer master counts even if it is unreachable: renewals on the old one protect nothing.
+                    // A master with a higher epoch counts even if it is unreachable: new locks are granted there, so
+                    // renewing a lock on the old master no longer excludes anyone.
                     let is_outvoted = poller.reports.outvotes(&best, &current);
                     if is_newer || is_outvoted && self.is_master(&best.address, node_timeout).await
                     {
                         return self.remember(&best);
                     }
                 } else if is_newer || has_majority {
-                    // The epoch may also decrease, when the Sentinels are reconfigured.
+                    // Only the epoch has changed. It can also decrease, if the Sentinels are reconfigured.
                     self.remember(&best);
                     current = best;
                 }
@@ -261,6 +271,7 @@ impl Sentinel {
         }
     }
 
+    /// Whether the server at `address` accepts a connection and reports that it is a master.
     async fn is_master(&self, address: &Address, node_timeout: Duration) -> bool {
         let diagnoser = ConnectDiagnoser::default();
         let open = Box::pin(self.open(address, &diagnoser, node_timeout));

@@ -1,7 +1,7 @@
-//! Polls every Sentinel independently, each on a connection of its own.
+//! Polls every Sentinel for the current master, each on a connection of its own. The result of a poll is a *report*.
 //!
-//! Subscribing to `+switch-master` would not be enough: the Sentinel that runs a failover only publishes it after all
-//! replicas are reconfigured, and events are lost while a connection is down.
+//! Subscribing to `+switch-master` would not be enough: the Sentinel that runs a failover publishes that event only
+//! after all replicas are reconfigured, and events are lost while a connection is down.
 
 use std::{collections::HashMap, future::pending, sync::Arc, time::Duration};
 
@@ -23,11 +23,15 @@ use crate::{
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// The delay after a failed poll that had to open a new connection.
 const RECONNECT_DELAY: Duration = Duration::from_secs(1);
+/// The delay after a poll that failed permanently, for example because of a wrong password.
 const PERMANENT_ERROR_DELAY: Duration = Duration::from_secs(5);
 
-/// Makes progress only in [`update`](Self::update). Dropping it closes its connections.
+/// Polls all Sentinels of a deployment. It spawns no task, so polls only advance while [`update`](Self::update) is
+/// awaited. Dropping it closes its connections.
 pub(super) struct Poller {
+    /// One endless stream of reports for each Sentinel, tagged with the Sentinel's index.
     polls: SelectAll<BoxStream<'static, (usize, Result<Master, Failure>)>>,
     pub(super) reports: Reports,
 }
@@ -65,10 +69,11 @@ impl Poller {
     }
 }
 
+/// Polls one Sentinel.
 struct SentinelClient {
     deployment: Arc<Sentinel>,
     info: ConnectionInfo,
-    /// Kept only after a successful poll.
+    /// The connection of the last poll, if that poll succeeded.
     connection: Option<MultiplexedConnection>,
     /// The delay before the next poll.
     delay: Option<Duration>,
@@ -97,7 +102,7 @@ impl SentinelClient {
             None => self.query_as(self.info.clone()).await,
         };
         match report {
-            // A Sentinel that requires a password often has the same as its master.
+            // A Sentinel that requires a password often has the same password as its master, so try that one.
             Err(failure) if failure.code() == Some("NOAUTH") => {
                 let info = self.with_master_login().await?.ok_or(failure)?;
                 self.query_as(info).await
@@ -106,7 +111,7 @@ impl SentinelClient {
         }
     }
 
-    /// This Sentinel with the master's user and password, if there is a password.
+    /// This Sentinel's `ConnectionInfo` with the master's user and password, or `None` if the master has no password.
     async fn with_master_login(&self) -> Result<Option<ConnectionInfo>, Failure> {
         let master = self.deployment.settings.clone();
         let master = match self.deployment.auth.fetch_credentials().await? {
@@ -125,10 +130,12 @@ impl SentinelClient {
         self.query(client.get_multiplexed_async_connection_with_config(&config).await?).await
     }
 
+    /// Reads the master's address and epoch. On success, keeps `connection` for the next poll.
     async fn query(&mut self, mut connection: MultiplexedConnection) -> Result<Master, Failure> {
         let name = self.deployment.master_name();
-        // The epoch is read first, so that a failover in between cannot pair the old address with the new epoch.
-        // `SENTINEL MASTER` has an address too, but that remains the old one until the failover has ended.
+        // `SENTINEL MASTER` provides the configuration epoch. It comes first, so that a failover between the two
+        // commands cannot pair the old address with the new epoch. Its reply also has an address, which is not used
+        // because it remains the old master's until the failover has ended.
         let mut pipeline = redis::pipe();
         pipeline.cmd("SENTINEL").arg("MASTER").arg(name);
         pipeline.cmd("SENTINEL").arg("GET-MASTER-ADDR-BY-NAME").arg(name);

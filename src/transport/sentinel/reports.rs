@@ -1,8 +1,9 @@
-//! Chooses the master from the Sentinels' reports. No I/O.
+//! Chooses the master from the Sentinels' reports, without I/O. A report is the result of polling one Sentinel.
 //!
 //! Sentinels disagree during a failover or a partition, and the old master may still accept writes. Every failover
-//! raises the configuration epoch, so the highest epoch wins, as it does among the Sentinels themselves. Reports are
-//! only counted where epochs do not help: an ACL may hide them, and they restart at 0 when a Sentinel is reconfigured.
+//! raises the configuration epoch, so the highest epoch wins, as it does among the Sentinels themselves. The number of
+//! agreeing Sentinels only decides where epochs cannot: an ACL may hide the epoch, and it restarts at 0 when a Sentinel
+//! is reconfigured.
 
 use std::cmp::Reverse;
 
@@ -28,11 +29,12 @@ impl Reports {
         self.0[sentinel] = Some(report);
     }
 
+    /// Whether every Sentinel has been polled at least once, successfully or not.
     pub(super) fn is_complete(&self) -> bool {
         self.0.iter().all(Option::is_some)
     }
 
-    /// The master with the highest epoch, then with the most reports, then of the first Sentinel.
+    /// The master with the highest epoch. Ties go to the one that most Sentinels report, then to the first in the list.
     pub(super) fn best(&self) -> Option<&Master> {
         self.masters().min_by_key(|master| Reverse((master.epoch, self.count(&master.address))))
     }
@@ -47,8 +49,9 @@ impl Reports {
         self.count(address) > self.0.len() / 2
     }
 
-    /// Whether `other` replaces `current` by the number of its reports. A lower epoch needs all Sentinels: then the one
-    /// that reported the higher epoch is among them, so it was reconfigured and is not merely stale.
+    /// Whether enough Sentinels report `other` for it to replace `current`. A majority is enough, unless `other` has a
+    /// lower epoch. Then all Sentinels must report it: that includes the Sentinel that once reported the higher epoch,
+    /// which proves that the Sentinels were reconfigured and are not merely out of date.
     pub(super) fn outvotes(&self, other: &Master, current: &Master) -> bool {
         if other.epoch < current.epoch {
             self.count(&other.address) == self.0.len()
@@ -59,8 +62,9 @@ impl Reports {
 
     /// The masters that a new connection may use, best first, possibly with duplicates.
     ///
-    /// `known` is the last master that was chosen. It outranks older reports. These remain a fallback if they have a
-    /// majority, or else a deployment that was rebuilt from scratch could never be reached.
+    /// `last_master` is the master that was last chosen. It comes first, unless the reports have a higher epoch or
+    /// outvote it. A master with a lower epoch then remains as a fallback only if a majority reports it. Without that
+    /// fallback, a deployment that was rebuilt from scratch could never be reached.
     pub(super) fn candidates(&self, known: Option<&Master>) -> Vec<Master> {
         let Some(best) = self.best() else { return Vec::new() };
         let newest = self.masters().filter(|master| master.epoch == best.epoch);
@@ -76,7 +80,8 @@ impl Reports {
         candidates
     }
 
-    /// Why no Sentinel reports a master. A permanent error of only a minority must not end a wait.
+    /// Picks the failure to return when no Sentinel reports a master. It is permanent only if most of the failures are,
+    /// because a permanent failure makes the caller stop retrying.
     pub(super) fn failure(&self) -> Failure {
         let mut failures: Vec<_> =
             self.0.iter().flatten().filter_map(|report| report.as_ref().err()).collect();
@@ -85,6 +90,7 @@ impl Reports {
         failures.into_iter().nth(median).cloned().unwrap_or(Failure::NotConnected)
     }
 
+    /// The number of Sentinels that report `address` as the master.
     fn count(&self, address: &Address) -> usize {
         self.masters().filter(|master| master.address == *address).count()
     }

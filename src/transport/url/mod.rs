@@ -1,10 +1,10 @@
 //! Parses a node's URL into addresses, credentials and a database. A Cluster or Sentinel URL lists several servers of
 //! one deployment.
 //!
-//! The parser of redis-rs is not used, because it silently ignores unknown parts, and takes the start of an unencoded
-//! password for the host. This one rejects ambiguous URLs, and URLs that request TLS, credentials or a database in an
-//! unsupported way. It ignores other unknown parts with a warning. Errors and warnings never include text that may be
-//! part of a password.
+//! The parser of redis-rs is not used, because it silently ignores unknown parts, and can mistake the start of a
+//! password that is not percent-encoded for the host. This parser rejects ambiguous URLs, and URLs that request TLS,
+//! credentials or a database in an unsupported way. It ignores other unknown parts with a warning. Errors and warnings
+//! never include text that may be part of a password.
 
 mod parts;
 mod query;
@@ -23,7 +23,7 @@ use crate::{
     targets,
 };
 
-/// Wrong schemes that are common enough to trust the URL's structure, so that the error can name the host.
+/// Unsupported schemes whose URLs have a well-known structure, so an error can name the host without leaking a secret.
 const FOREIGN_SCHEMES: &[&str] = &["http://", "https://", "tcp://"];
 
 const BAD_SCHEME: &str = "it must begin with redis://, as in redis://localhost:6379, or with rediss:// (TLS), \
@@ -161,8 +161,8 @@ pub(super) fn host_and_port(host: &str, port: u16) -> String {
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
-/// The addresses in a node's name, normalized for comparison. Sentinel addresses include the master name, because one
-/// Sentinel can monitor several masters.
+/// The addresses in a node's name (a socket path, or `host:port,...` with an optional `/master-name`), normalized for
+/// comparison. Each Sentinel address includes the master name, because one Sentinel can monitor several masters.
 pub(crate) fn canonical_addresses(name: &str) -> Vec<Cow<'_, str>> {
     if name.starts_with('/') {
         return vec![name.into()];
@@ -175,7 +175,7 @@ pub(crate) fn canonical_addresses(name: &str) -> Vec<Cow<'_, str>> {
     }
 }
 
-/// Lowercases a host name and strips its trailing dot, and converts an IPv4-mapped IPv6 address to IPv4.
+/// Normalizes `host:port`: lowercases a host name and strips its trailing dot, or converts an IPv4-mapped address.
 fn canonical(name: &str) -> Cow<'_, str> {
     let Some((host, port)) = name.rsplit_once(':') else { return name.into() };
     let address = host.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>();
@@ -253,8 +253,9 @@ fn missing_scheme_error(url: &str) -> UrlError {
     }
 }
 
-/// The addresses of an invalid URL, if they can be shown without leaking a password. The text before a `#` or `?` may
-/// be the start of a password, unless well-formed credentials precede it.
+/// The addresses in an invalid URL, or `None` if showing them might leak a password. In `redis://ann:7#x`, for example,
+/// `ann:7` may be a user and the start of a password. So unless credentials with an `@` precede the addresses, the rest
+/// of the URL must be well-formed.
 fn safe_location(url: &str) -> Option<String> {
     let (scheme, rest) = url.split_once("://")?;
     let parts = Parts::split(rest);
@@ -266,7 +267,8 @@ fn safe_location(url: &str) -> Option<String> {
     if scheme == Some(Scheme::Socket) {
         return rest.starts_with('/').then(|| redact(parts.path));
     }
-    // An `@` in a following setting would make the rest of its value look like the host.
+    // The text may run on into another `NAME=value` setting, as when several lines of an env file end up in one value.
+    // If that setting contains an `@`, the possibly secret text after the `@` would be mistaken for the host.
     if next_setting(rest).is_some_and(|index| rest[index..].contains('@')) {
         return None;
     }
@@ -342,7 +344,7 @@ fn parse_socket(rest: &str) -> Result<(Target, Ignored), UrlError> {
     Ok((Target::Standalone(info(ConnectionAddr::Unix(path), settings)?), ignored))
 }
 
-/// Whether a path is empty or names a database.
+/// Whether `path` is empty or a database number, ignoring slashes at either end.
 fn is_database(path: &str) -> bool {
     path.trim_matches('/').bytes().all(|byte| byte.is_ascii_digit())
 }

@@ -9,6 +9,7 @@ use super::{
     is_database, split_optional,
 };
 
+/// Longer text is not treated as a parameter name, and so never appears in a message.
 const MAX_PARAM_NAME_LEN: usize = 32;
 
 /// The maximum length of a DNS name.
@@ -34,8 +35,8 @@ impl<'a> Parts<'a> {
         Self { authority, path, query, fragment }
     }
 
-    /// Splits the authority into the credentials, if any, and the address. An `@` anywhere else is an error: part of
-    /// the credentials was not percent-encoded, and it is unclear where they end.
+    /// Splits the authority into the credentials, if any, and the address. A second `@`, or one after the authority, is
+    /// an error: part of the credentials was not percent-encoded, so it is unclear where they end.
     pub(super) fn credentials(&self) -> Result<(Option<&'a str>, &'a str), UrlError> {
         let tail = [Some(self.path), self.query, self.fragment];
         if tail.into_iter().flatten().any(|part| part.contains('@')) {
@@ -49,7 +50,8 @@ impl<'a> Parts<'a> {
         }
     }
 
-    /// Whether the query or fragment may be the rest of a password, in which case the authority is not a host.
+    /// Whether the query or fragment may be the rest of a password that contains an unencoded `?` or `#`. The apparent
+    /// `host:port` would then really be the user and the start of that password.
     fn may_truncate_password(&self) -> bool {
         let is_suspicious = |text: &str| !text.is_empty() && !is_param_name(text);
         let is_number = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit());
@@ -147,12 +149,13 @@ pub(super) fn is_host(text: &str) -> bool {
         && (text.bytes().all(is_allowed) || text.parse::<Ipv4Addr>().is_ok())
 }
 
+/// Parses a port from 1 to 65535. Unlike `str::parse`, rejects a leading `+`.
 pub(super) fn port(digits: &str) -> Option<u16> {
     let is_number = digits.bytes().all(|byte| byte.is_ascii_digit());
     digits.parse().ok().filter(|port| is_number && *port != 0)
 }
 
-/// How a node is reached.
+/// The meaning of a URL's scheme: the kind of deployment, and whether it uses TLS.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Scheme {
     Standalone(Security),

@@ -50,11 +50,13 @@ const FALSE_VALUES: &[&str] = &["", "0", "disable", "disabled", "false", "no", "
 pub(super) struct SettingsBuilder {
     scheme: Scheme,
     login: Login,
-    /// Credentials for the Sentinels, if they differ from the master's.
+    /// Credentials for the Sentinels, from `sentinel_user` and `sentinel_pass`.
     sentinel_login: Login,
     database: Option<i64>,
     protocol: Option<ProtocolVersion>,
+    /// Whether connections omit `CLIENT SETINFO`.
     skips_client_info: bool,
+    /// Descriptions of the parts of the URL that have no effect. They contain no secrets.
     ignored: Vec<Cow<'static, str>>,
 }
 
@@ -66,6 +68,7 @@ struct Login {
 
 /// Everything in a URL except the addresses.
 pub(super) struct UrlSettings {
+    /// The settings for connections to the servers that store the locks.
     pub(super) settings: RedisConnectionInfo,
     /// The settings for connections to the Sentinels.
     pub(super) sentinel_settings: RedisConnectionInfo,
@@ -84,9 +87,9 @@ struct Parameter {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Scope {
     All,
-    /// Credentials for Unix sockets. Other URLs have theirs before the host.
+    /// Only Unix socket URLs, for their credentials. Other URLs have their credentials before the host.
     Sockets,
-    /// Credentials for the Sentinels. Those before the hosts are for the master.
+    /// Only Sentinel URLs, for the Sentinels' credentials. The credentials before the hosts are for the master.
     Sentinels,
 }
 
@@ -99,6 +102,7 @@ impl Parameter {
         }
     }
 
+    /// Whether the parameter holds credentials, as all parameters with a limited scope do.
     fn is_secret(&self) -> bool {
         self.scope != Scope::All
     }
@@ -132,6 +136,7 @@ impl SettingsBuilder {
     /// Parses the query and the fragment. A supported parameter may appear only once.
     pub(super) fn parse_query(&mut self, parts: &Parts<'_>) -> Result<(), UrlError> {
         let mut seen = Vec::new();
+        // After a credential, anything unknown may be the rest of a password that contains an unencoded `&` or `#`.
         let mut follows_secret = false;
         for (name, value) in parts.parameters() {
             let known =
@@ -171,7 +176,7 @@ impl SettingsBuilder {
         Ok(())
     }
 
-    /// Ignores an unknown parameter, unless it requests TLS, credentials or a database.
+    /// Records an unknown parameter as ignored. Fails instead if it requests TLS, credentials or a database.
     fn ignore_parameter(&mut self, name: &str, value: Option<&str>) -> Result<(), UrlError> {
         let Some(value) = value.filter(|_| is_param_name(name)) else {
             self.ignored.push("what follows its ? and is no parameter".into());
@@ -256,7 +261,8 @@ impl Login {
         self.user.is_some() && self.password.is_none()
     }
 
-    /// The user is kept even without a password, because a credentials provider may supply the password later.
+    /// Copies the user and password into `settings`. The user is set even without a password, because a credentials
+    /// provider may supply the password later.
     fn apply(self, mut settings: RedisConnectionInfo) -> RedisConnectionInfo {
         if let Some(user) = self.user {
             settings = settings.set_username(user);
@@ -311,7 +317,7 @@ impl UnsupportedParam {
         contains_any(&["db", "database", "dbname"]).then_some(Self::Database)
     }
 
-    /// The supported syntax for this scheme. Returns `None` if the scheme already satisfies the request.
+    /// Advice on how to write this request in a URL of `scheme`. Returns `None` if the scheme already satisfies it.
     fn hint(self, scheme: Scheme) -> Option<&'static str> {
         match (self, scheme) {
             (Self::Tls, scheme) if scheme.is_tls() => None,
