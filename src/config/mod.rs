@@ -37,7 +37,7 @@ pub const SETTINGS: &[&str] = &[
     vars::TLS_KEY.name,
 ];
 
-/// Known variables that are not settings: those exported to a job, and those that the tests read.
+/// Known variables that are not settings: those that the CLI sets for its child command, and those that tests read.
 const OTHER_VARIABLES: &[&str] = &[
     "REDLATCH_KEY",
     "REDLATCH_FENCING_TOKEN",
@@ -61,8 +61,8 @@ pub fn variable(name: &str) -> Result<Option<String>> {
     Ok(value.as_deref().and_then(read).map(str::to_owned))
 }
 
-/// Describes the problem if a key prefix contains leftover env file syntax. Env file parsers disagree about quotes,
-/// comments and line endings, so hosts could end up with different prefixes.
+/// Describes the problem if a key prefix contains quotes, a comment or a line break left over from an env file. Env
+/// file parsers treat these differently, so hosts could end up with different prefixes.
 #[must_use]
 pub fn odd_prefix(prefix: &str) -> Option<&'static str> {
     let quotes = ['"', '\''];
@@ -104,8 +104,9 @@ pub(crate) fn with_variable_name(name: &str, error: Error) -> Error {
     }
 }
 
-/// Returns the unrecognized variables that start with `REDLATCH_`, in any letter case. A misspelt setting has no
-/// effect, and a host that misses the key prefix does not share locks with the other hosts.
+/// Returns the unrecognized variables that start with `REDLATCH_`, in any letter case. They deserve a warning, because
+/// a misspelt setting has no effect. For example, a host without the key prefix does not share locks with the other
+/// hosts.
 #[must_use]
 pub fn unknown_variables() -> Vec<String> {
     let names = env::vars_os().map(|(name, _)| name.to_string_lossy().into_owned());
@@ -165,6 +166,7 @@ impl NamedFile {
         Ok(String::from_utf8_lossy(&bytes).into_owned())
     }
 
+    /// Reads the file, and fails if it is larger than `MAX_FILE_BYTES`.
     fn read_checked(&self) -> Result<Vec<u8>> {
         let bytes = self.bytes().map_err(|error| self.read_error(&error.to_string()))?;
         if bytes.len() as u64 > MAX_FILE_BYTES {
@@ -175,7 +177,7 @@ impl NamedFile {
 
     fn bytes(&self) -> io::Result<Vec<u8>> {
         let mut bytes = Vec::new();
-        // Read one byte past the limit to detect an oversized file. Metadata is no help for pipes and devices.
+        // Read one byte past the limit to detect an oversized file. Pipes and devices have no size in their metadata.
         File::open(&self.path)?.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)?;
         Ok(bytes)
     }

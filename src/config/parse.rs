@@ -77,8 +77,8 @@ pub fn urls(text: &str) -> Vec<(usize, String)> {
     urls
 }
 
-/// Whether `line` may add hosts to the URL on the previous line. A stray line of an env file must not become part of a
-/// node's name, because messages show that name.
+/// Whether `line` may add hosts to `url`, the URL on the previous line. A Unix socket URL takes no further hosts, and a
+/// stray `NAME=value` line of an env file must not become part of a node's name, because messages show that name.
 fn may_continue(url: &str, line: &str) -> bool {
     !is_assignment(line) && !url.contains(":///")
 }

@@ -1,6 +1,6 @@
 //! Truncates values for use in messages, so that credentials that ended up in the wrong setting are not shown.
 
-/// `-----B` in Base64, as in a Kubernetes secret.
+/// The start of a Base64-encoded PEM file (`-----B`), as in a Kubernetes secret.
 const BASE64_PEM_START: &str = "LS0tLS1C";
 
 /// Truncates `value` where another setting may begin: at a line ending, or at white space followed by `NAME=`.
@@ -16,30 +16,31 @@ pub fn redact(value: &str) -> String {
     let login = after(":")
         .filter(|index| value[*index..].contains('@') && !value[*index..].starts_with("//"));
     let assigned = after("=").filter(|_| is_assignment(value));
-    // On Windows a backslash separates directories.
+    // Cut at a literal `\n` too, except on Windows, where a backslash separates directories.
     let escaped_line_end = value.find("\\n").filter(|_| cfg!(unix));
     let markers = ["://", " #", "-----BEGIN", BASE64_PEM_START].map(after);
     let ends = [next_setting(value), login, assigned, escaped_line_end];
     truncate(value, ends.into_iter().chain(markers).flatten().min())
 }
 
-/// Whether the text begins like a line of an env file.
+/// Whether `text` begins with `NAME=` or `export NAME=`, like a line of an env file.
 pub(super) fn is_assignment(text: &str) -> bool {
     let text = text.strip_prefix("export ").unwrap_or(text);
     let rest = text.trim_start_matches(|c: char| c.is_ascii_alphanumeric() || c == '_');
     rest.len() < text.len() && rest.starts_with('=')
 }
 
-/// The position at which another setting may begin.
+/// The byte offset at which another setting may begin: a line ending, or white space followed by `NAME=`.
 pub(crate) fn next_setting(value: &str) -> Option<usize> {
     value.char_indices().find_map(|(index, c)| {
         let is_line_end = c.is_control() || matches!(c, '\u{2028}' | '\u{2029}');
         let is_separator = c.is_whitespace() && is_assignment(&value[index + c.len_utf8()..]);
-        // A stray line end with nothing after it is worth showing.
+        // A line ending with nothing after it hides no secret. Keep it, so that the message shows the stray character.
         (is_separator || is_line_end && !value[index..].trim().is_empty()).then_some(index)
     })
 }
 
+/// Replaces everything from byte offset `end` onwards with `…`.
 fn truncate(value: &str, end: Option<usize>) -> String {
     let end = end.filter(|end| *end < value.len());
     end.map_or_else(|| value.to_owned(), |end| format!("{}…", &value[..end]))

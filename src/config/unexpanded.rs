@@ -2,14 +2,17 @@
 
 use super::redact::next_setting;
 
-/// The first name written as `${NAME}`, `$(NAME)`, `$NAME`, `%NAME%`, `{{ NAME }}` or in backticks.
+/// Returns the name of the first variable that `value` refers to as `${NAME}`, `$(NAME)`, `$NAME`, `%NAME%`,
+/// `{{ NAME }}` or in backticks.
 #[must_use]
 pub fn unexpanded_variable(value: &str) -> Option<&str> {
-    // A `$` in a following setting may be part of a password.
+    // Ignore any other setting that was appended to the value by mistake, because a `$` there may be part of a
+    // password.
     let value = &value[..next_setting(value).unwrap_or(value.len())];
     value.char_indices().find_map(|(index, _)| parse_reference(&value[index..]))
 }
 
+/// Returns the variable's name if `text` starts with a variable reference.
 fn parse_reference(text: &str) -> Option<&str> {
     if let Some(rest) = ["${", "$(", "{{", "`"].iter().find_map(|open| text.strip_prefix(open)) {
         return name(rest.trim_start_matches([' ', '.']));
@@ -22,6 +25,7 @@ fn parse_reference(text: &str) -> Option<&str> {
     name(text.strip_prefix('$')?)
 }
 
+/// Returns the variable name at the start of `text`, if there is one.
 fn name(text: &str) -> Option<&str> {
     let name = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_').next()?;
     name.starts_with(|c: char| !c.is_ascii_digit()).then_some(name)

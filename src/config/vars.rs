@@ -10,7 +10,7 @@ use crate::error::Result;
 pub const NODES: Var<String> = Var::new("REDLATCH_NODES", variable);
 /// The key prefix. The caller validates it, because the CLI is stricter than `from_env`.
 pub const KEY_PREFIX: Var<String> = Var::new("REDLATCH_KEY_PREFIX", variable);
-/// How long the votes of a restarted server are ignored.
+/// How long a restarted server is excluded from majorities.
 pub const RESTART_QUARANTINE: Var<Duration> =
     Var::new("REDLATCH_RESTART_QUARANTINE", time_variable);
 /// The time limit for each reply of a node.
@@ -50,7 +50,7 @@ impl<T> Var<T> {
         (self.reader)(self.name)
     }
 
-    /// Returns `option` if it is set, and reads the variable only otherwise.
+    /// Returns `option`, the value from the command line, if it is set. Otherwise reads the variable.
     ///
     /// # Errors
     ///

@@ -1,4 +1,4 @@
-//! Items for the `redlatch` command, the model and the fuzz targets. They are not part of the public API.
+//! Items for the `redlatch` command, the model checker in `model/` and the fuzz targets. Not part of the public API.
 
 #[cfg(feature = "model")]
 pub mod model;

@@ -1,8 +1,11 @@
 //! A step-by-step interface to the locking logic, for the model checker in `model/`. Not part of the stable API.
 //!
-//! This module adds no logic: an [`Attempt`] wraps the crate's own claim, and a [`Node`] wraps the keyspace of the
-//! in-memory node. Commands and replies are converted to small values that a search can hash and compare. Times are
-//! omitted, because the model pauses tokio's clock.
+//! This module adds no logic: an [`Attempt`] wraps the crate's own claim (the local state of one attempt and of the
+//! lock that it becomes), and a [`Node`] wraps the keyspace of the in-memory node. Commands and replies are converted
+//! to small values that the checker can hash and compare. Times are omitted, because the model pauses tokio's clock.
+//!
+//! A *round* sends one command to a set of nodes. A *vote* is one node's grant of the lock. Each node has a fencing
+//! *counter*, and "token" on its own means a fencing token.
 
 #![allow(
     clippy::exhaustive_enums,
@@ -34,36 +37,39 @@ use crate::{
     },
 };
 
+/// The Redis key of the lock.
 const LOCK: &str = "lock";
+/// The Redis key of the fencing counter.
 const FENCE: &str = "fence";
 const TTL: Duration = Duration::from_secs(60);
 
-/// Identifies a lock by owner and attempt ID. A random owner has the ID 0.
+/// Identifies one acquisition of the lock by its owner token and attempt ID. The ID distinguishes acquisitions that use
+/// the same caller-supplied owner token, and is 0 for a generated token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Name {
-    /// The owner's letter.
+    /// The owner token, which is a single letter in the model.
     pub owner: char,
     /// The attempt ID.
     pub id: u8,
 }
 
-/// A fencing counter or token. Small, because a search stores millions of them.
+/// A fencing counter or token. The type is small, because the checker stores millions of these values.
 pub type Count = u16;
 
 /// A command to a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Ask {
-    /// Take the lock, and propose this fencing token.
+    /// Acquire the lock, and propose this value as the fencing token.
     Acquire(Count),
     /// Raise the counter to the value that another node reported to the attempt.
     Raise(Count),
-    /// Mark the lock as held with this token.
+    /// Record in the counter that the lock is held with this token, without extending the lock.
     Mark(Count),
     /// Extend the lock that is held with this token.
     Extend(Count),
     /// Like `Extend`, but recreate a missing key.
     Heal(Count),
-    /// Extend the lock only if its counter equals this token.
+    /// Take over a lock from another guard: extend it, but only if its counter equals this token.
     Adopt(Count),
     /// Undo the attempt, or release the lock that it became.
     Release(Leave),
@@ -74,9 +80,9 @@ pub enum Ask {
 pub enum Leave {
     /// The key is deleted.
     Nothing,
-    /// The key stays under a mark until `min_hold` has passed.
+    /// The key stays, marked as released, until `min_hold` has passed.
     Kept,
-    /// The key stays under a mark that records the work as done.
+    /// The key stays, with a mark that records the work as done.
     Done,
 }
 
@@ -87,7 +93,7 @@ pub enum Reply {
     Granted(Count),
     /// The key already belonged to this attempt.
     Ours(Count),
-    /// The key belongs to another lock.
+    /// The key belongs to another acquisition.
     Refused,
     /// The key does not exist.
     Gone,
@@ -97,7 +103,7 @@ pub enum Reply {
     Deleted,
     /// The release found no key.
     NothingLeft(Count),
-    /// The release found another lock's key.
+    /// The release found the key of another acquisition.
     NotOurs(Count),
 }
 
@@ -108,11 +114,11 @@ pub struct Seen {
     pub counter: Count,
     /// The attempt ID stored with the counter.
     pub id: u8,
-    /// Whether that attempt is marked as held with exactly this token.
+    /// Whether the counter records that this attempt holds the lock, with the counter's value as its token.
     pub is_held: bool,
-    /// The key's owner.
+    /// The owner token in the key, or `None` if the key is missing or has been released.
     pub owner: Option<char>,
-    /// Whether the key is marked as kept or done.
+    /// Whether a release left the key behind, as [`Leave::Kept`] or [`Leave::Done`].
     pub is_left: bool,
 }
 
@@ -123,9 +129,9 @@ pub enum Next {
     Wait,
     /// Hold the lock with this token.
     Hold(Count),
-    /// Raise these nodes to this token.
+    /// Raise the counters of these nodes to this token.
     Raise(Count, Vec<usize>),
-    /// Release the votes received so far.
+    /// The attempt has failed, so release the lock on the nodes that granted it.
     GiveUp,
 }
 
@@ -181,12 +187,13 @@ impl Node {
     }
 }
 
-/// An attempt at the lock, and the lock that it becomes.
+/// An attempt to acquire the lock and, if it succeeds, the held lock.
 #[derive(Debug)]
 pub struct Attempt(Claim);
 
 impl Attempt {
-    /// Creates an attempt on `nodes` nodes, for a new lock or, if `is_adopted`, for one that another guard holds.
+    /// Creates an attempt on `nodes` nodes. It acquires a new lock or, if `is_adopted`, takes over another guard's
+    /// lock.
     #[must_use]
     pub fn new(name: Name, nodes: usize, is_adopted: bool) -> Self {
         #[expect(clippy::expect_used, reason = "the name is a valid constant")]
@@ -199,7 +206,7 @@ impl Attempt {
         Self(claim)
     }
 
-    /// Starts a round that sends `ask` to `nodes`. Returns the round and the nodes to which it may be sent.
+    /// Starts a round that sends `ask` to `nodes`. Returns the round's number, and those nodes that may be sent `ask`.
     pub fn ask(&self, nodes: &[usize], ask: Ask) -> (u32, Vec<usize>) {
         let round = self.0.begin_round(nodes.iter().copied());
         let may_send = |node: &usize| self.0.begin_send(*node, ask.into());
@@ -230,7 +237,7 @@ impl Attempt {
         self.0.read(|state| state.confirmed(round))
     }
 
-    /// Starts the lease if a majority of votes is still valid. Returns whether it did.
+    /// Changes the attempt into a held lock if a majority of the votes is still valid. Returns whether it did.
     #[must_use]
     pub fn hold(&self, token: Count) -> bool {
         self.0.try_hold(token.into(), TTL, Span::none())
@@ -242,13 +249,15 @@ impl Attempt {
         self.0.check_valid().is_ok()
     }
 
-    /// Returns the nodes on which to restore the missing key.
+    /// Returns the nodes on which the key is missing and should be recreated with [`Ask::Heal`]. Marks them as being
+    /// healed.
     #[must_use]
     pub fn to_heal(&self) -> Vec<usize> {
         self.0.take_nodes_to_heal()
     }
 
-    /// Withdraws the claim, requesting `leave`. Returns the release's round, nodes and command.
+    /// Starts the release, and requests that it leave `leave` under the key. Returns the release's round, nodes and
+    /// command. The command may leave something other than what was requested.
     #[must_use]
     pub fn release(&self, leave: Leave) -> (u32, Vec<usize>, Ask) {
         match leave {

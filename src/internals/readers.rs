@@ -9,7 +9,8 @@ pub fn reply_length(received: &[u8]) -> Option<usize> {
     parse_reply(&mut rest).is_ok().then(|| received.len() - rest.len())
 }
 
-/// Parses a published release notice into its fencing token and database.
+/// Parses the Pub/Sub message that announces a release. Returns its release ID (normally the fencing token) and its
+/// database number.
 #[must_use]
 pub fn release(payload: &[u8]) -> Option<(u64, Option<i64>)> {
     ReleaseMessage::parse(payload).map(|message| (message.token, message.database))

@@ -30,6 +30,7 @@ use crate::{
 };
 
 const KEY_PREFIX_OPTION: &str = "--key-prefix";
+/// A node timeout above this causes a warning.
 const LONG_TIMEOUT: Duration = Duration::from_secs(60);
 /// The byte order mark and the zero-width space, which are neither white space nor control characters.
 const INVISIBLE: [char; 2] = ['\u{feff}', '\u{200b}'];
@@ -79,7 +80,8 @@ pub(crate) fn check_name(label: &str, name: &str) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Rejects a prefix with an invisible character at either end, or with leftover env file syntax.
+/// Rejects a prefix with an invisible character at either end, or with quotes, a comment or a line break from an env
+/// file.
 fn check_prefix_var(prefix: &str) -> Result<(), Failure> {
     let label = vars::KEY_PREFIX.name;
     check_name(label, prefix)?;
@@ -114,7 +116,7 @@ pub(crate) fn warn_unknown_env_vars(reporter: &Reporter) {
     }
 }
 
-/// Warns about a node timeout so long that it was probably meant as milliseconds.
+/// Warns about a node timeout so long that its number was probably meant as milliseconds, but was read as seconds.
 pub(crate) fn warn_long_node_timeout(options: &Options, reporter: &Reporter) {
     let timeout = options.node_timeout();
     if timeout > LONG_TIMEOUT {
@@ -151,14 +153,15 @@ pub(crate) fn build_manager(cli: &mut Cli, login: &Login) -> Result<LockManager,
         None => builder,
     };
     let builder = match &cli.task {
-        // With `--once` the release writes the done marker, so keep trying for as long as the lock can last.
+        // With `--once`, the release marks the key as done. Losing that mark would let the command run again, so keep
+        // retrying the release for as long as the lock can last.
         Task::Run(run) if run.once.is_some() => {
             builder.release_timeout(run.ttl().max(MIN_RELEASE_TIMEOUT))
         }
         _ => builder,
     };
     Ok(match options.restart_quarantine {
-        // The manager's default TTL must not exceed the quarantine, even though `run` always sets its own TTL.
+        // The builder rejects a default TTL above the restart quarantine, even though `run` always sets its own TTL.
         Some(quarantine) => builder.restart_quarantine(quarantine).ttl(quarantine).build()?,
         None => builder.build()?,
     })
@@ -256,7 +259,8 @@ impl Login {
         self.certificates.of(node)
     }
 
-    /// Runs the password command before any node timeout starts. Returns the signal that interrupted it, if any.
+    /// Runs the password command in advance, so that its run time does not count against the node timeout. Returns the
+    /// signal that interrupted the command, if any.
     pub(crate) async fn prefetch_password(&self, task: &Task) -> Option<Signal> {
         let password = self.password.as_ref()?;
         // By default these signals would terminate redlatch immediately and orphan the password command.

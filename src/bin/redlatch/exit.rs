@@ -1,4 +1,6 @@
 //! Exit codes, which follow `sysexits.h` and shell conventions, and the [`Failure`] type that maps errors to them.
+//!
+//! "The command" is the child process that `redlatch run` or `redlatch lead` starts under the lock.
 
 use std::{
     fmt::{self, Display},
@@ -48,7 +50,7 @@ const DESCRIPTIONS: &[(u8, &str)] = &[
     (SIGNAL_BASE, "run, lead: signal n ended the command, or the wait for the lock"),
 ];
 
-/// The signal that most recently ended the job or the wait for the lock, or 0 if the job exited normally.
+/// The signal that most recently ended the command or the wait for the lock, or 0 if the command exited normally.
 static LAST_SIGNAL: AtomicI32 = AtomicI32::new(0);
 
 /// Formats the table of exit codes for `--help`.
@@ -68,29 +70,31 @@ pub(crate) fn from_spawn_error(error: &io::Error) -> u8 {
     if error.kind() == io::ErrorKind::NotFound { NOT_FOUND } else { NOT_EXECUTABLE }
 }
 
-/// Returns TERM or INT if `code` resulted from that signal. The code alone is not enough, because a job can also exit
-/// normally with 130 or 143.
+/// Returns TERM or INT if `code` resulted from that signal. The code alone does not show that, because a command can
+/// also exit normally with 130 or 143.
 pub(crate) fn ending_signal(code: u8) -> Option<Signal> {
     let last = LAST_SIGNAL.load(Ordering::Relaxed);
     TERMINATING.iter().copied().find(|signal| signal.as_raw() == last && signal_code(last) == code)
 }
 
-/// Converts the status of a job that exited normally, and clears `LAST_SIGNAL`.
+/// Records that the command exited normally with `code`, by clearing `LAST_SIGNAL`. Returns `code` as a `u8`.
 pub(crate) fn from_status(code: i32) -> Option<u8> {
     LAST_SIGNAL.store(0, Ordering::Relaxed);
     u8::try_from(code).ok()
 }
 
-/// Records that `signal` ended the job or the wait, and returns the corresponding exit code.
+/// Records in `LAST_SIGNAL` that `signal` ended the command or the wait for the lock. Returns the exit code for it.
 pub(crate) fn from_signal(signal: Signal) -> u8 {
     from_raw_signal(signal.as_raw())
 }
 
+/// Like [`record_signal`], for a signal number.
 pub(crate) fn from_raw_signal(signal: i32) -> u8 {
     LAST_SIGNAL.store(signal, Ordering::Relaxed);
     signal_code(signal)
 }
 
+/// The exit code for death by `signal`: 128 + its number.
 pub(crate) fn signal_code(signal: i32) -> u8 {
     u8::try_from(signal).map_or(u8::MAX, |signal| signal.saturating_add(SIGNAL_BASE))
 }

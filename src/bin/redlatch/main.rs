@@ -47,10 +47,10 @@ fn main() -> ExitCode {
     finish(code)
 }
 
-/// If TERM or INT ended the job or the wait, terminates redlatch with the same signal. A calling script or loop then
-/// stops on Ctrl-C too, and a service manager sees a clean shutdown.
+/// If TERM or INT ended the child command or the wait for the lock, terminates redlatch with the same signal. A calling
+/// script or loop then stops on Ctrl-C too, and a service manager sees a clean shutdown. Otherwise returns `code`.
 fn finish(code: u8) -> ExitCode {
-    // PID 1 of a container ignores signals that have no handler.
+    // PID 1 of a container cannot terminate itself this way, because it ignores signals that have no handler.
     if let Some(signal) = exit::ending_signal(code)
         && !getpid().is_init()
     {

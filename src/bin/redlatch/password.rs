@@ -40,12 +40,14 @@ pub(crate) struct Password(Arc<Fetcher>);
 struct Fetcher {
     command: String,
     time_limit: Duration,
+    /// The most recent run of the command, which may still be in progress.
     last: Mutex<Option<Fetch>>,
 }
 
 /// One run of the command.
 #[derive(Clone)]
 struct Fetch {
+    /// The sequence number of this run, starting at 1.
     generation: u64,
     result: Shared<BoxFuture<'static, FetchResult>>,
 }
@@ -62,8 +64,8 @@ impl Password {
         Self(Arc::new(Fetcher { command, time_limit, last: Mutex::default() }))
     }
 
-    /// Runs the command before any node timeout starts, because it may take longer than a server is allowed to. The
-    /// first connection to each node then uses the result, or reports its error.
+    /// Runs the command in advance, because it may take longer than the node timeout allows for connecting. The first
+    /// connection to each node then uses the result, or reports its error.
     pub(crate) async fn prefetch(&self) {
         let _result = self.0.fetch(0).result.await;
     }
@@ -97,7 +99,8 @@ impl fmt::Debug for Password {
 }
 
 impl Fetcher {
-    /// Returns the run in progress, or a recent result with a generation above `last_seen`, or else starts a new run.
+    /// Returns the run in progress, or a recent result that the caller has not used yet, or else starts a new run.
+    /// `last_seen` is the generation of the last result that the caller used, or 0.
     fn fetch(&self, last_seen: u64) -> Fetch {
         let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
         let generation = last.as_ref().map_or(0, |fetch| fetch.generation);
@@ -125,6 +128,7 @@ impl Fetch {
         Self { generation, result }
     }
 
+    /// Whether this run is still in progress, or has finished recently and is newer than generation `last_seen`.
     fn is_reusable(&self, last_seen: u64) -> bool {
         let is_fresh = |result: &FetchResult| {
             result.fetched_at.elapsed() < MAX_CACHE_AGE && self.generation > last_seen

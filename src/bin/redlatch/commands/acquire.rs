@@ -1,4 +1,7 @@
 //! Acquires the lock for `redlatch run`.
+//!
+//! After a successful `run --once`, the lock's key keeps a *done mark* for a while, so that the command is not
+//! repeated.
 
 use std::{
     sync::atomic::{AtomicBool, Ordering},
@@ -46,9 +49,9 @@ pub(super) enum NotAcquired {
     Failure(Failure),
     /// With `--once`: another process is running the command.
     RunningElsewhere,
-    /// Without `--once`: the key holds a done marker.
+    /// Without `--once`: the key holds a done mark.
     MarkedDone(HolderInfo),
-    /// With `--once`: the command has already succeeded, and the done marker expires after `retry_after`.
+    /// With `--once`: the command has already succeeded, and the done mark expires after `retry_after`.
     Done {
         retry_after: Option<Duration>,
     },
@@ -60,14 +63,15 @@ impl<T: Into<Failure>> From<T> for NotAcquired {
     }
 }
 
-/// Ends the wait of a plain `run` at a done marker, which may last for hours. With `--once`, the acquire itself returns
-/// at a marker.
+/// Returns `holder` if it is a done mark at which `run` should stop waiting, because a mark may last for hours. This
+/// applies only without `--once` and `--permits`. With `--once`, the acquire itself returns when it finds a mark.
 fn done_holder(run: &Run, holding: &HolderInfo) -> Option<HolderInfo> {
     let is_plain = run.once.is_none() && run.permits.is_none();
     (is_plain && holding.done).then(|| holding.clone())
 }
 
-/// Builds the request, with a renewal interval that allows two renewals before the grace period starts.
+/// Builds the request. The renewal interval is short enough for two renewals before the grace period starts, which is
+/// when the command is sent TERM.
 fn request(
     run: &Run,
     manager: &LockManager,
@@ -111,6 +115,7 @@ enum AcquireRequest {
     Permit(LockAnyRequest),
 }
 
+/// Acquires the lock or permit, waiting as `--wait` and `--no-wait` specify.
 async fn wait(
     run: &Run,
     acquire_request: AcquireRequest,

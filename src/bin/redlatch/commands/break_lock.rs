@@ -1,4 +1,7 @@
 //! `redlatch break`: takes a lock away from its holder, after confirmation.
+//!
+//! It builds a ticket from the lock's stored owner token, *adopts* the lock with it (obtains a guard for the existing
+//! lock), and releases that guard.
 
 use std::{
     fmt::{self, Display},
@@ -20,13 +23,14 @@ use crate::{
     },
 };
 
-/// Covers both cases, because the stored value does not reliably show whether the holder is `redlatch run`.
+/// Part of the confirmation prompt. It describes both `redlatch run` and other holders, because the stored value does
+/// not reliably show which kind holds the lock.
 const CONSEQUENCE: &str = "If `redlatch run` holds it, its command is ended at the next renewal. Other holders may not notice.";
 
 /// TTL of the adopted lock. It limits how long the key remains if the release fails.
 const ADOPT_TTL: Duration = Duration::from_secs(5);
 
-/// Breaks the lock that `inspect` finds, and not a later one. Returns the exit code.
+/// Breaks the lock that `inspect` finds, but not one that another holder acquires afterwards. Returns the exit code.
 pub(super) async fn break_lock(
     key: &str,
     confirmed: bool,
@@ -35,7 +39,8 @@ pub(super) async fn break_lock(
 ) -> Result<u8, Failure> {
     let status = manager.inspect(key).await?;
     let outcome = match status.ticket(key, ADOPT_TTL) {
-        // Done or released markers on a minority of the nodes can still block an acquire.
+        // The lock is free, but a key that an earlier release left on a minority of the nodes (marked as done, or kept
+        // for a minimum hold time) can still block an acquire.
         None if manager.forget_marks(key).await? > 0 => Outcome::Cleared,
         None => Outcome::NotHeld,
         Some(_) if !confirmed && !confirm_break(key, &status)? => Outcome::Declined,
@@ -84,7 +89,7 @@ enum Outcome {
     /// The user did not confirm.
     Declined,
     NotHeld,
-    /// The lock was not held, but markers left on some nodes by a release were deleted.
+    /// The lock was not held, but marks left on some nodes by a release were deleted.
     Cleared,
     /// The lock expired or was released before it could be broken.
     Gone,

@@ -1,4 +1,4 @@
-//! `redlatch doctor`: reports the preflight findings, and the settings that must match on all hosts.
+//! `redlatch doctor`: reports problems in the servers' configuration, and the settings that must match on all hosts.
 
 use std::{
     fmt::{self, Display, Write},
@@ -28,7 +28,7 @@ pub(super) async fn doctor(manager: &LockManager, options: &Options, reporter: &
         let print_finding =
             |finding| output::report(&JsonFinding { finding, settings: &settings }, options);
         findings.iter().map(FindingView::new).for_each(print_finding);
-        // Healthy servers produce no findings, so the settings are also emitted as an event.
+        // Each finding includes the settings, but healthy servers produce no findings. So emit them as an event too.
         reporter.emit(&Event::Settings(settings.clone()));
     } else {
         output::report(&format_report(findings, preflight.notes(), options), options);
@@ -112,6 +112,7 @@ fn has_same_advice(a: &Finding, b: &Finding) -> bool {
     kind(a) == kind(b) && a.advice() == b.advice()
 }
 
+/// The first line of the report, which lists the nodes and the checks.
 fn checked_summary(options: &Options) -> String {
     let nodes = options.nodes.iter().filter_map(|url| Node::open(url).ok());
     let names: Vec<_> = nodes.map(|node| node.name().to_owned()).collect();

@@ -42,8 +42,10 @@ pub(super) struct LockReport {
     key: String,
     held: bool,
     #[serde(flatten)]
+    /// The current holder. All its fields are empty if the lock is free.
     holding: HolderInfo,
     fencing_token: Option<u64>,
+    /// The state of the lock on each node.
     votes: Vec<VoteReport>,
     /// The held permits, if the key is the name of a semaphore.
     permits: Vec<PermitReport>,
@@ -154,7 +156,7 @@ impl Display for VoteReport {
 
 /// The held permits of the semaphore `name`, in numeric order. Returns an empty list on error.
 pub(super) async fn held(name: &str, manager: &LockManager) -> Vec<(String, LockStatus)> {
-    // The number of permits is not stored, and a holder can be in any slot, so inspect all possible slots.
+    // The semaphore's size is not stored in Redis, and any of its permits may be held, so inspect the maximum number.
     let held = manager.semaphore(name, MAX_PERMITS).inspect().await.unwrap_or_default();
     let mut held: Vec<_> = held.into_iter().collect();
     // `api#9` comes before `api#10`.

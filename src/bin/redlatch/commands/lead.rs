@@ -1,4 +1,7 @@
-//! `redlatch lead`: runs a command on one host at a time, and campaigns again after losing the lock.
+//! `redlatch lead`: runs a command (the *job*) on one host at a time.
+//!
+//! To *campaign* is to wait for the election's lock, and a *term* is one period of holding it. After losing the lock,
+//! `lead` terminates the job and campaigns again.
 
 use std::{convert::Infallible, pin::pin, time::Duration};
 
@@ -21,7 +24,7 @@ use crate::{
 };
 
 const DEFAULT_TTL: Duration = Duration::from_secs(15);
-/// Delay before campaigning again after an outage. A campaign survives short outages by itself.
+/// Delay before campaigning again after an error. `Election::campaign` itself retries during short outages.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Campaigns and leads until the command exits or a signal requests a shutdown. Returns the exit code.
@@ -66,7 +69,7 @@ pub(super) async fn lead(
         if let Some(code) = run_term(&job, guard, &mut signals, reporter).await {
             return Ok(code);
         }
-        // Signals received while the job was being terminated were meant for the job. Only TERM and INT still apply.
+        // Discard signals that arrived while the job was being terminated, except TERM and INT, which end `lead`.
         if let Some(signal) = signals.drain() {
             return Ok(exit::from_signal(signal));
         }
@@ -114,7 +117,7 @@ async fn wait_until_elected(
         select! {
             biased;
             signal = signals.next() => match signal {
-                // TSTP is still caught from an earlier term. No job is running now, so suspending is safe.
+                // The TSTP handler of an earlier term is still installed. No job is running now, so suspending is safe.
                 Signal::TSTP => suspend(),
                 signal => return Ok(Err(signal)),
             },
@@ -124,6 +127,7 @@ async fn wait_until_elected(
     }
 }
 
+/// Campaigns until elected. Retries after every error except a permanent one.
 async fn campaign(
     election: &Election,
     name: &str,

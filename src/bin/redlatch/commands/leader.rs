@@ -40,8 +40,8 @@ pub(super) async fn watch(
     let mut changes = election.observe();
     let mut last_reported = current;
     loop {
-        // The observer reports a vacancy only after it has reported a leader. The leader printed above may have
-        // resigned before the observer started, so poll while the observer has none.
+        // `changes` reports that there is no leader only after it has reported a leader. If the leader printed above
+        // resigned before `changes` started, that would go unnoticed, so also poll while `changes` has no leader.
         let is_vacant = changes.current().is_none();
         let next = select! {
             biased;
@@ -53,7 +53,7 @@ pub(super) async fn watch(
             },
         };
         let next = LeaderReport::new(name, next);
-        // The observer's first change is usually the leader that was printed above.
+        // Skip duplicates: the first item from `changes` is usually the leader that was printed above.
         if next != last_reported {
             output::report(&next, options);
             last_reported = next;
@@ -66,6 +66,7 @@ pub(super) async fn watch(
 struct LeaderReport {
     election: String,
     leader: Option<String>,
+    /// The leader's fencing token, or `None` if there is no leader.
     term: Option<u64>,
 }
 

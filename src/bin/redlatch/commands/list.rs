@@ -1,4 +1,4 @@
-//! `redlatch list`: lists the held locks, once or, with `--watch`, in a live table.
+//! `redlatch list`: lists the held locks, either once or, with `--watch`, in a table that is updated in place.
 
 use std::{
     collections::HashMap,
@@ -34,7 +34,9 @@ const ENTER_ALT_SCREEN: &[u8] = b"\x1b[?1049h\x1b[?25l\x1b[?7l";
 const LEAVE_ALT_SCREEN: &[u8] = b"\x1b[?7h\x1b[?25h\x1b[?1049l";
 /// Moves the cursor to the top left corner.
 const CURSOR_HOME: &str = "\x1b[H";
+/// Erases the rest of the line, and moves to the next line.
 const END_OF_LINE: &str = "\x1b[K\r\n";
+/// Erases the screen from the cursor to the bottom.
 const CLEAR_REST: &str = "\x1b[J";
 
 /// Prints the held locks, and returns the exit code.
@@ -99,6 +101,7 @@ impl HeldLock {
     }
 }
 
+/// One line of output. `width` is the width of the key column.
 #[derive(Debug, Serialize)]
 struct Line<'a> {
     #[serde(flatten)]
@@ -119,7 +122,7 @@ impl Display for Line<'_> {
     }
 }
 
-/// Shows the live table until a signal arrives, and returns the exit code.
+/// Shows the table, and keeps it up to date until a signal arrives. Returns the exit code.
 pub(super) async fn watch(
     pattern: &str,
     limit: usize,
@@ -165,12 +168,12 @@ pub(super) async fn watch(
     }
 }
 
-/// The live table, with the result of the last successful poll.
+/// The table of `--watch`, with the result of the last successful poll.
 #[derive(Debug)]
 struct Table<'a> {
     pattern: &'a str,
     locks: Vec<HeldLock>,
-    /// For each key, the remaining time in milliseconds at the last observed renewal.
+    /// For each key that was seen to be renewed, its remaining time in milliseconds at the last such renewal.
     renewed: HashMap<String, u64>,
     updated_at: Option<Timestamp>,
     /// The error of the last poll, if it failed.
@@ -256,7 +259,8 @@ impl<'a> Table<'a> {
     fn state(&self, lock: &HeldLock) -> String {
         let Some(remaining) = lock.holding.remaining() else { return "has no end".to_owned() };
         let renewed_ms = self.renewed.get(&lock.key);
-        // A live holder renews well before half of the TTL has passed.
+        // A live holder renews well before half of the TTL has passed, so a lock with less left no longer counts as
+        // renewed.
         let recently_renewed =
             renewed_ms.is_some_and(|renewed_ms| lock.holding.expires_in_ms >= Some(renewed_ms / 2));
         if lock.holding.is_renewed() || recently_renewed {
@@ -277,6 +281,7 @@ impl AltScreen {
         Self
     }
 
+    /// Runs `action` on the normal screen, then switches back to the alternate screen.
     fn leave_during(&self, action: impl FnOnce()) {
         print(LEAVE_ALT_SCREEN);
         action();

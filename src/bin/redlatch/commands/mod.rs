@@ -43,7 +43,8 @@ fn run_on_runtime(mut cli: Cli, reporter: &Reporter) -> u8 {
     match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => {
             let code = runtime.block_on(async {
-                // If SIGCHLD was inherited as ignored, the kernel would discard the exit statuses of our children.
+                // Install a SIGCHLD handler. If the signal was inherited as ignored, the kernel would otherwise discard
+                // the exit statuses of our children.
                 let _sigchld = unix::signal(SignalKind::child());
                 let (manager, login) = match load_config(&mut cli, reporter) {
                     Ok(loaded) => loaded,
@@ -103,6 +104,7 @@ async fn run_task(cli: Cli, manager: &LockManager, reporter: &Reporter) -> u8 {
     code
 }
 
+/// Reports `failure`, and returns its exit code.
 fn fail(failure: &Failure, reporter: &Reporter) -> u8 {
     let code = failure.code();
     reporter.emit(&Event::failed(failure.to_string(), code));

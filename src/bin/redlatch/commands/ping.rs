@@ -1,4 +1,4 @@
-//! `redlatch ping`: checks that every server responds.
+//! `redlatch ping`: reports the round-trip time to each server, and fails unless a majority responds.
 
 use std::{
     error::Error,

@@ -1,4 +1,6 @@
-//! `redlatch run`: runs a command under a lock.
+//! `redlatch run`: runs a command (the *job*) under a lock.
+//!
+//! After a successful `run --once`, the lock's key keeps a *done mark* for a while, so that the job is not repeated.
 
 use std::time::Duration;
 
@@ -19,8 +21,8 @@ use crate::{
     },
 };
 
-/// Time limit for a release without a done marker. It is longer than the manager's release timeout, whose error names
-/// the unresponsive server.
+/// Time limit for a release that writes no done mark. It is longer than the manager's release timeout, so that the user
+/// normally gets the manager's error, which names the unresponsive server.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// Runs the command, and returns the exit code.
@@ -51,7 +53,7 @@ pub(super) async fn run(
         Err(NotAcquired::Failure(failure)) => {
             let code = failure.code();
             let message = failure.to_string();
-            // For a semaphore, the error names the slot that expires first.
+            // For a semaphore, the error's key is that of the permit that expires first.
             let key = failure.key().unwrap_or(&run.key);
             report_not_acquired(&run, key, code, message, manager, reporter).await
         }
@@ -93,7 +95,7 @@ async fn run_under_lock(
                 reporter.emit(&Event::NotDone { key: run.key.clone(), signal: signal.as_raw() });
                 keep = None;
             }
-            // Completed work no longer needs the lock, even if a leftover process survived.
+            // If a process survived KILL, keep the lock, unless the work is complete and is to be marked as done.
             if !all_exited && keep.is_none() {
                 return extend_and_forget(guard, code, reporter).await;
             }
@@ -101,7 +103,7 @@ async fn run_under_lock(
         }
         // Dropping the guard releases any remaining keys, so that the next holder need not wait for them to expire.
         Ok(Outcome::Lost { .. }) => exit::LOST,
-        // Leave the keys to expire. That delays the next holder, if only briefly, while a process is still running.
+        // A process of the job is still running, so leave the keys to expire. That delays the next holder a little.
         Ok(Outcome::Unstoppable) => {
             guard.forget();
             exit::LOST
@@ -118,14 +120,15 @@ async fn run_under_lock(
                 Ok(guard) => {
                     release(guard, None, exit::from_spawn_error(&error), signals, reporter).await
                 }
-                // The lock expires after its TTL.
+                // The guard is gone, so the lock cannot be released. It expires after its TTL.
                 Err(_) => exit::from_spawn_error(&error),
             }
         }
     }
 }
 
-/// A hint for users of other tools, in which `-n 3` allows three holders or a shell interprets the command.
+/// A hint for a command that could not be started. It is for users of other tools, in which `-n 3` allows three holders
+/// or a shell interprets the command. Returns an empty string if no hint applies.
 fn usage_tip(run: &Run) -> String {
     if let (true, Ok(number)) = (run.no_wait, run.key.parse::<usize>()) {
         return format!(
@@ -135,13 +138,14 @@ fn usage_tip(run: &Run) -> String {
     program::shell_tip(&run.work.command)
 }
 
-/// Removes the minimum hold time, which should not apply to a command that never started. A ticket does not carry that
-/// setting, so adopting our own ticket drops it.
+/// Removes the minimum hold time, which should not apply to a command that never started. Converts the guard to a
+/// ticket and back (`adopt`), because a ticket does not carry that setting.
 async fn without_min_hold(guard: LockGuard, manager: &LockManager) -> redlatch::Result<LockGuard> {
     manager.adopt(guard.into_ticket()).await
 }
 
-/// Extends the lock by one TTL and leaves it to expire, because a process of the job survived KILL.
+/// Extends the lock by one TTL and leaves it to expire, because a process of the job survived KILL. Returns
+/// `exit_code`, or `exit::LOST` if the lock is no longer held.
 pub(super) async fn extend_and_forget(guard: LockGuard, exit_code: u8, reporter: &Reporter) -> u8 {
     let key = guard.key().to_owned();
     let extended = guard.try_extend(guard.ttl()).await;
@@ -153,8 +157,10 @@ pub(super) async fn extend_and_forget(guard: LockGuard, exit_code: u8, reporter:
     exit_code
 }
 
-/// Releases the lock after the command has exited, and marks it as done for `keep` if that is set. TERM or INT cancels
-/// the wait for unresponsive servers.
+/// Releases the lock after the command has exited. If `done_ttl` is set, marks the key as done for that long. TERM or
+/// INT cancels the wait for unresponsive servers.
+///
+/// Returns `exit_code`, or `exit::LOST` if the lock was lost before the command ended.
 pub(super) async fn release(
     guard: LockGuard,
     keep: Option<Duration>,
@@ -178,7 +184,8 @@ pub(super) async fn release(
                 reporter.emit(&Event::Released { key, exit_code });
                 return exit_code;
             }
-            // A lock that expired only during the release still protected the whole command.
+            // The release failed, but there is no sign that the lock was lost while the command ran: either the servers
+            // did not confirm the release, or the lock expired only during it.
             Err(error) if was_valid && (!error.is_not_held() || valid_until <= Instant::now()) => {
                 format::error_chain(&error)
             }
@@ -217,7 +224,7 @@ async fn report_not_acquired(
     run.conflict_exit_code
 }
 
-/// Explains that the key holds a done marker, and how to run the command again.
+/// Explains that the key holds a done mark, and how to run the command again.
 fn already_done_message(key: &str, holding: &HolderInfo) -> String {
     let name = format::printable(key);
     let success = holding.success_message();

@@ -1,4 +1,6 @@
 //! `redlatch watch`: prints a line whenever a lock is acquired, renewed, released or lost.
+//!
+//! A key can be *kept* after its release: until the minimum hold time is over, or to mark the work as done (`--once`).
 
 use std::{
     convert::Infallible,
@@ -57,8 +59,8 @@ async fn watch_one(
     options: &Options,
 ) -> Result<Infallible, Failure> {
     let emit = |event: WatchEvent| output::report(&WatchLine { key, news: event }, options);
-    // The observer is only used to wake up on releases. The holder comes from `inspect`, because not every holder is a
-    // leader.
+    // The election observer serves only to end the wait early when the lock is released. The holder comes from
+    // `inspect`, because not every holder is an election leader.
     let mut releases = manager.election(key).observe();
     let mut previous = None;
     let mut in_outage = false;
@@ -107,16 +109,18 @@ struct Snapshot {
     observed_at: Instant,
 }
 
+/// The holder of a lock at one poll.
 #[derive(Debug)]
 struct Holder {
     token: OwnerToken,
     state: HoldState,
     holding: HolderInfo,
     fencing_token: Option<u64>,
+    /// `None` if the key has no expiry.
     expiry: Option<ExpiryRange>,
 }
 
-/// Bounds on a lock's expiry. The server measured the remaining time at some point during the request.
+/// Bounds on when a lock expires. The server measured the remaining time at an unknown point during the request.
 #[derive(Clone, Copy, Debug)]
 struct ExpiryRange {
     earliest: Instant,
@@ -124,6 +128,7 @@ struct ExpiryRange {
 }
 
 impl Snapshot {
+    /// `started` is when the request that returned `status` was sent.
     fn new(status: &LockStatus, started: Instant) -> Self {
         let observed_at = Instant::now();
         let state = HoldState::from_status(status);
@@ -155,7 +160,7 @@ impl Snapshot {
                 );
                 was_renewed.then(|| new.renewed_event()).into_iter().collect()
             }
-            // The lock was released, but its key is kept as a marker.
+            // The owner is the same but the state has changed: the lock was released, and its key is kept.
             (Some(old), Some(new)) if old.token == new.token => {
                 vec![old.end_event(previous.observed_at), new.held_event()]
             }
@@ -165,6 +170,7 @@ impl Snapshot {
 }
 
 impl Holder {
+    /// Whether both are the same acquisition, in the same state.
     fn is_same(&self, other: &Self) -> bool {
         (&self.token, self.state) == (&other.token, other.state)
             && self.fencing_token == other.fencing_token
@@ -182,7 +188,7 @@ impl Holder {
         WatchEvent::Renewed { holding: self.holding.clone() }
     }
 
-    /// The event for the end of this hold, which was noticed at `observed_at`.
+    /// The event to print when this holder is found to be gone at `observed_at`.
     fn end_event(&self, observed_at: Instant) -> WatchEvent {
         let held_by = self.holding.held_by.clone().unwrap_or_default();
         let has_expired = self.expiry.is_some_and(|expiry| expiry.earliest <= observed_at);
@@ -213,6 +219,7 @@ enum WatchEvent {
     },
     /// The lock is free at the first poll, or its kept key is gone.
     Free,
+    /// A new holder acquired the lock.
     Taken {
         #[serde(flatten)]
         holding: HolderInfo,

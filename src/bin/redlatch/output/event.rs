@@ -1,4 +1,7 @@
 //! The events that are written to stderr, as text or as JSON.
+//!
+//! "The command" is the child process that `redlatch run` or `redlatch lead` starts under the lock. In all variants,
+//! `holding` describes the lock's current holder.
 
 use std::{
     fmt::{self, Display},
@@ -27,7 +30,7 @@ pub(crate) enum Event {
     Unreachable { key: String, message: String },
     /// The outage is over.
     Reachable { key: String },
-    /// The lock was acquired. `waited` is set if the wait was reported before.
+    /// The lock was acquired. `waited` is `true` if a holder or an outage was reported during the wait.
     Acquired {
         key: String,
         owner: String,
@@ -37,16 +40,16 @@ pub(crate) enum Event {
     },
     /// This process became the leader.
     Elected { key: String, leader: String, term: u64 },
-    /// The campaign failed because of an outage, and will be retried.
+    /// An attempt to become the leader failed because of an outage, and will be retried.
     NotElected { key: String, message: String },
-    /// The lock is held or marked as done, and `run` gives up.
+    /// The lock is held or marked as done, and `redlatch run` exits without running the command.
     NotAcquired {
         key: String,
         #[serde(flatten)]
         holding: HolderInfo,
         message: String,
     },
-    /// `--once` skipped the command, because it succeeded recently.
+    /// `--once` skipped the command, because it succeeded recently. It can run again after `forgotten_in_ms`.
     Done { key: String, forgotten_in_ms: Option<u64> },
     /// A signal ended the wait for the lock.
     Interrupted { key: String, signal: i32 },
@@ -74,7 +77,7 @@ pub(crate) enum Event {
     Released { key: String, exit_code: u8 },
     /// The command exited, but the servers did not confirm the release.
     NotReleased { key: String, message: String },
-    /// The command succeeded under `--once`, but the servers did not confirm the done marker.
+    /// The command succeeded under `--once`, but the servers did not confirm that the key is marked as done.
     NotRemembered { key: String, message: String },
     /// The command exited with 0 after TERM or INT, which `--once` does not count as success.
     NotDone { key: String, signal: i32 },

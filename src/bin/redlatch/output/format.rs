@@ -11,7 +11,7 @@ use jiff::ZonedDateTime;
 use serde::{Serialize, Serializer};
 
 const COLUMN_GAP: usize = 2;
-/// A name truncated to fewer characters would be unrecognizable.
+/// Columns are not truncated below this width, because a shorter name would be unrecognizable.
 const MIN_COLUMN_WIDTH: usize = 6;
 
 /// Replaces control characters, so that untrusted text cannot inject terminal escape sequences.
@@ -86,6 +86,7 @@ pub(crate) struct Size {
 }
 
 impl Size {
+    /// The size to assume if the terminal does not report one.
     pub(crate) const fn fallback() -> Self {
         Self { columns: 80, lines: 24 }
     }

@@ -1,4 +1,7 @@
 //! Describes a lock's holder in the same way for all subcommands, and builds this process's own holder name.
+//!
+//! A *holder name* is a label for people, such as `db1-4711`. A *done mark* is what a successful `run --once` leaves
+//! under the lock's key, so that the command is not repeated.
 
 use std::{
     fmt::{self, Display},
@@ -13,16 +16,19 @@ use super::format::{self, Timestamp, millis, short_duration};
 /// Earlier versions appended this to the owner token of a key that was kept after its release.
 const LEGACY_KEPT_SUFFIX: &str = ":released";
 
+/// The limits on the length of a holder name.
 const MAX_NAME_CHARS: usize = 64;
 const MAX_NAME_BYTES: usize = 128;
 
-/// The holder of a lock, or the marker that blocks it. In JSON the fields are flattened into the enclosing object.
+/// The holder of a lock, or the mark that a release left under its key. In JSON the fields are flattened into the
+/// enclosing object.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub(crate) struct HolderInfo {
+    /// The text from [`label`], or `None` if the lock is free.
     pub(crate) held_by: Option<String>,
     pub(crate) expires_in_ms: Option<u64>,
     pub(crate) held_since: Option<Timestamp>,
-    /// The key holds a done marker from `--once`, not a live lock.
+    /// Whether the key holds a done mark instead of a live lock.
     pub(crate) done: bool,
     #[serde(skip)]
     details: Details,
@@ -33,11 +39,11 @@ pub(crate) struct HolderInfo {
 struct Details {
     /// The holder name, if one was set.
     name: Option<String>,
-    /// When the lock was acquired. Shown for a done marker, as the start of the successful run.
+    /// When the lock was acquired. Shown for a done mark, as the start of the successful run.
     taken_at: Option<Timestamp>,
     /// Whether renewals are on schedule, if known.
     is_renewed: Option<bool>,
-    /// The lock has no acquisition time, so it is unknown whether the holder renews it.
+    /// Whether the lock is held but has no acquisition time, which would be needed to detect renewals.
     may_be_renewed: bool,
 }
 
@@ -67,6 +73,7 @@ impl HolderInfo {
         self.details.is_renewed == Some(true)
     }
 
+    /// The time until the key expires, formatted for display.
     pub(crate) fn remaining(&self) -> Option<String> {
         self.expires_in_ms.map(Duration::from_millis).map(short_duration)
     }
@@ -131,7 +138,7 @@ pub(crate) enum HoldState {
     Held,
     /// Released, but the key is kept until the minimum hold time is over.
     Kept,
-    /// Released, and the key is kept as a done marker.
+    /// Released, and the key is kept as a done mark.
     Done,
 }
 
@@ -153,7 +160,8 @@ impl HoldState {
     }
 }
 
-/// The holder name, or else the first characters of the owner token, followed by the state unless that is `Held`.
+/// Formats a holder for display: its name, or else the first characters of its owner token. Appends ` (released)` or
+/// ` (done)` if the lock is no longer held.
 pub(crate) fn label(holder: Option<&str>, token: &OwnerToken, state: HoldState) -> String {
     let label = match holder.or_else(|| legacy_name(token)) {
         Some(name) => format::printable(name),

@@ -26,6 +26,7 @@ use crate::{args::Options, exit::Failure};
 /// The first error from writing to stdout, other than a broken pipe.
 static WRITE_ERROR: Mutex<Option<io::Error>> = Mutex::new(None);
 
+/// How often to check whether stdout has been closed.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Prints a result as text or as one line of JSON. Prints nothing with `--quiet`.

@@ -1,4 +1,6 @@
-//! Reports why `run` or `lead` is still waiting: the current holder, or an outage.
+//! Reports why `redlatch run` or `redlatch lead` is still waiting for the lock: the current holder, or an outage.
+//!
+//! On a terminal the holder is shown in a *status line*, which is updated in place.
 
 use std::{
     sync::atomic::{AtomicBool, Ordering},
@@ -14,23 +16,27 @@ use super::{event::Event, format, holder::HolderInfo, reporter::Reporter};
 /// Waits shorter than this are not reported.
 const INITIAL_DELAY: Duration = Duration::from_millis(300);
 
+/// How often the holder is read from the servers.
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
 
-/// How often the live line on a terminal is redrawn.
+/// How often the status line is redrawn.
 const REDRAW_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How often the same holder is reported again when there is no live line.
+/// How often the same holder is reported again when there is no status line.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(60);
 
-/// How long an outage must last to be reported. With the default outage timeout, `run` has given up by then.
+/// How long an outage must last to be reported. With the default `outage_patience` and no `--wait`, `redlatch run` has
+/// failed by then, so it prints only the error.
 const OUTAGE_REPORT_DELAY: Duration = Duration::from_secs(5);
 
-/// Reports the holder during a wait: in a live line on a terminal, and otherwise with one line per holder.
+/// Reports the holder during a wait: in the status line on a terminal, and otherwise with one line per holder.
 #[derive(Debug)]
 pub(crate) struct Progress<'a> {
     manager: &'a LockManager,
+    /// The lock's key, or the keys of a semaphore's first permits. Never empty.
     keys: Vec<String>,
     reporter: &'a Reporter,
+    /// Whether a holder or an outage has been reported.
     has_reported: AtomicBool,
 }
 
@@ -47,6 +53,7 @@ struct Blocker {
 #[derive(Debug, Default)]
 struct Outage {
     started: Option<Instant>,
+    /// Whether the start of the outage has been reported.
     is_reported: bool,
 }
 

@@ -1,4 +1,4 @@
-//! Writes events to stderr.
+//! Writes events to stderr. On a terminal it can also show a *status line*, which is updated in place.
 
 use std::{
     env,
@@ -26,6 +26,7 @@ pub(crate) struct Reporter {
     json: bool,
     quiet: bool,
     verbose: bool,
+    /// Whether a status line can be shown: stderr is a capable terminal, and neither `--json` nor `--quiet` is set.
     is_live: bool,
 }
 
@@ -33,7 +34,7 @@ pub(crate) struct Reporter {
 enum Line {
     /// An ordinary line of output.
     Permanent(String),
-    /// A status line at the bottom, which the next line overwrites. `None` only erases it.
+    /// The new status line, which the next `Line` of either kind overwrites. `None` only erases the current one.
     Live(Option<String>),
 }
 
@@ -57,6 +58,7 @@ impl Reporter {
         (Self { lines, json, quiet, verbose, is_live }, FlushHandle(flushed))
     }
 
+    /// Queues `event` for writing, unless the verbosity options suppress it. Never blocks.
     pub(crate) fn emit(&self, event: &Event) {
         let is_suppressed =
             self.quiet && event.is_progress() || !self.json && !self.verbose && event.is_routine();
@@ -77,12 +79,12 @@ impl Reporter {
         exit::OS_ERROR
     }
 
-    /// Whether stderr is a terminal on which a live line is shown.
+    /// Whether a status line can be shown.
     pub(super) const fn is_live(&self) -> bool {
         self.is_live
     }
 
-    /// Replaces the live line, or erases it if `line` is `None`. Does nothing unless [`Self::is_live`].
+    /// Replaces the status line, or erases it if `line` is `None`. Does nothing unless [`Self::has_status_line`].
     pub(super) fn set_live_line(&self, line: Option<String>) {
         if self.is_live {
             let _sent = self.lines.send(Line::Live(line));
@@ -110,7 +112,7 @@ fn write_lines(lines: &Receiver<Line>) {
                 live = next;
             }
         }
-        // Use a single write, so that the line is not interleaved with the job's output.
+        // Use a single write, so that the line is not interleaved with the child command's output.
         match write_all_blocking(text.as_bytes()) {
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => return,
             // Other errors, such as a full disk, may be temporary.
@@ -119,7 +121,7 @@ fn write_lines(lines: &Receiver<Line>) {
     }
 }
 
-/// Like `write_all`, but retries on `WouldBlock`. The job shares stderr, and may have made it non-blocking.
+/// Like `write_all`, but retries on `WouldBlock`. The child command shares stderr, and may have made it non-blocking.
 fn write_all_blocking(mut text: &[u8]) -> io::Result<()> {
     while !text.is_empty() {
         match stderr().write(text) {

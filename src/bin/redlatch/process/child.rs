@@ -1,4 +1,5 @@
-//! Spawns, signals and reaps the job, which runs in its own process group.
+//! Spawns, signals and reaps the job: the user's command that runs under the lock, and the processes that it starts.
+//! The job has its own process group. Its *main process* is the one that redlatch spawns.
 
 use std::{ffi::OsString, io, os::unix::process::CommandExt, process::Command, time::Duration};
 
@@ -18,8 +19,8 @@ use tokio::{
 use super::{descendants::Descendants, tag::Tag, watchdog::Watchdog};
 use crate::{exit, output::reporter::Reporter};
 
-/// Read-locked while other code waits for a child process, such as the password command. `Child::reap` then leaves
-/// children outside the job's group alone, so that it does not consume their exit status.
+/// Other code holds a read lock on this while it waits for a child process, such as the password command.
+/// `Child::reap` then skips children outside the job's group, so that it does not consume their exit status.
 pub(crate) static OTHER_CHILDREN: RwLock<()> = RwLock::const_new(());
 
 /// How often to check whether the job's processes have exited.
@@ -28,12 +29,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How long to wait for processes to disappear after KILL.
 const KILL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// On an overloaded host a single scan of `/proc` can outlast `KILL_TIMEOUT`, and the job forks meanwhile.
+/// The minimum number of times that KILL is sent before giving up. `KILL_TIMEOUT` alone is not enough: on an overloaded
+/// host a single scan of `/proc` can take longer, and miss the processes that the job forks meanwhile.
 const MIN_KILL_ROUNDS: u32 = 20;
 
 /// The job's main process and its descendants.
 #[derive(Debug)]
 pub(super) struct Child {
+    /// The ID of the job's process group, which is also the PID of the main process.
     group: Pid,
     /// Fires when any child process stops or exits.
     sigchld: unix::Signal,
@@ -41,16 +44,16 @@ pub(super) struct Child {
     watchdog: Watchdog,
 }
 
-/// Which of the command's processes an operation covers.
+/// Which of the job's processes an operation covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Scope {
-    /// Its process group.
+    /// The job's process group.
     Group,
-    /// Its process group and, on Linux, all other descendants that are still in its session.
+    /// The job's process group and, on Linux, all other descendants that are still in the same session.
     Descendants,
 }
 
-/// A state change of the job's main process.
+/// A state change of the job's main process. `code` is the exit code as a shell reports it: 128 + n for signal n.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum StateChange {
     Stopped { signal: i32 },
@@ -82,7 +85,7 @@ impl Child {
             .env("REDLATCH_FENCING_TOKEN", guard.fencing_token().to_string())
             .process_group(0);
         let tag = Tag::random();
-        // Started first, so that the command never runs without it.
+        // Start the watchdog first, so that there is no moment in which the job would survive redlatch's death.
         let mut watchdog = Watchdog::start(tag, reporter);
         let child = tag.apply(|| command.spawn()).inspect_err(|_| watchdog.disarm())?;
         let group = Pid::from_child(&child);
@@ -91,7 +94,7 @@ impl Child {
         Ok(Self { group, sigchld, descendants, watchdog })
     }
 
-    /// Lets any remaining processes outlive redlatch.
+    /// Stops the watchdog, so that any remaining processes of the job can outlive redlatch.
     pub(super) fn detach(mut self) {
         self.watchdog.disarm();
     }
@@ -130,7 +133,7 @@ impl Child {
         latest
     }
 
-    /// Sends a signal. Returns `false` if permission was denied, because the command runs as another user.
+    /// Sends a signal. Returns `false` if permission was denied, because the job runs as another user.
     pub(super) fn signal(&mut self, scope: Scope, signal: Signal) -> bool {
         match scope {
             Scope::Group => kill_process_group(self.group, signal) != Err(Errno::PERM),
@@ -138,7 +141,7 @@ impl Child {
         }
     }
 
-    /// Whether any process is left. Discards the command's exit status.
+    /// Whether any process in `scope` is left. Reaps exited children, and discards the main process's exit status.
     pub(super) fn any_alive(&mut self, scope: Scope) -> bool {
         let _change = self.reap();
         self.descendants.group_exists()
@@ -154,7 +157,7 @@ impl Child {
             return true;
         }
         let deadline = Instant::now() + KILL_TIMEOUT;
-        // Repeated, because a process can move to a new group between the scan and the signal.
+        // Send KILL repeatedly, because a process can move to a new group between the scan of `/proc` and the signal.
         let mut rounds = 0;
         while rounds < MIN_KILL_ROUNDS || Instant::now() < deadline {
             self.signal(scope, Signal::KILL);
@@ -167,6 +170,7 @@ impl Child {
         false
     }
 
+    /// Returns whether all processes in `scope` ended before `deadline`.
     async fn wait_for_exit(&mut self, scope: Scope, deadline: Instant) -> bool {
         while self.any_alive(scope) {
             let Some(remaining) = deadline
@@ -188,6 +192,7 @@ fn adopt_orphans() {
     let _adopted = rustix::process::set_child_subreaper(Some(getpid()));
 }
 
+/// Decodes a wait status. Also records in [`exit`] which signal, if any, ended the process.
 fn change(status: WaitStatus) -> Option<StateChange> {
     let exited = status.exit_status().and_then(exit::from_status);
     let killed = status.terminating_signal().map(exit::from_raw_signal);

@@ -1,7 +1,9 @@
-//! Finds and signals a job's processes, including those that have left its process group.
+//! Finds and signals the processes of a job (the user's command that runs under the lock), including those that have
+//! left its process group.
 //!
-//! A process belongs to the job if it is in our session and is in the job's group, has the job's [`Tag`], or descends
-//! from such a process. Without Linux's `/proc`, only the group is signalled.
+//! A process is a *member* of the job if it is in redlatch's session and is in the job's group, has the job's [`Tag`]
+//! (a number that child processes inherit), or descends from such a process. Without Linux's `/proc`, only the group is
+//! signalled. A job can itself run redlatch, which starts a *nested* job with a tag of its own.
 
 use std::{collections::HashSet, fs};
 
@@ -17,17 +19,21 @@ use rustix::{
 
 use super::tag::Tag;
 
+/// Tracks the members of one job across scans of `/proc`.
 #[derive(Debug)]
 pub(super) struct Descendants {
-    /// The redlatch that started the job. It has the tag itself while it does so.
+    /// The redlatch process that started the job. It is never a member, although it has the tag while it spawns the
+    /// job.
     supervisor: Pid,
+    /// The job's process group. `None` if the group is unknown or has become empty.
     group: Option<Pid>,
     tag: Tag,
-    /// Our own tag, if we run inside another job. This job inherits it if it could not be tagged.
+    /// This process's own tag, if it is part of an outer job. The job inherits this tag if setting `tag` failed.
     outer_tag: Option<Tag>,
-    /// Tags of the jobs of any redlatch that runs inside this job.
+    /// The tags of the nested jobs found so far.
     nested_tags: HashSet<Tag>,
-    /// ID and start time of the last scan's members, so that one without a tag is still found after its parent exits.
+    /// The PID and start time of each member in the last scan, so that a member without a tag is still found after its
+    /// parent exits.
     known: HashSet<(i32, u64)>,
 }
 
@@ -36,7 +42,7 @@ struct Process {
     tag: Option<Tag>,
 }
 
-/// The processes of our session.
+/// The processes of redlatch's session, split into the job's members and all others.
 struct Scan {
     members: Vec<Process>,
     others: Vec<Process>,
@@ -55,20 +61,21 @@ impl Descendants {
         }
     }
 
-    /// Sends the signal to each process once. Returns `false` if permission was denied for the job's own group.
+    /// Sends the signal to each member once. Returns `false` if permission was denied for the job's own group.
     pub(super) fn signal(&mut self, signal: Signal) -> bool {
-        // Scan first: the signal breaks the links between parents and children.
+        // Scan first: if the signal kills a parent, its children are reparented and can no longer be traced through it.
         let Scan { mut members, others } = self.scan();
         let sent = self.group.map(|group| kill_process_group(group, signal));
         if ![Signal::KILL, Signal::CONT].contains(&signal) {
-            // A nested redlatch forwards the signal, and many programs skip their cleanup at a second one.
+            // Skip nested jobs. The nested redlatch forwards the signal to them, and many programs abort their cleanup
+            // if they receive the signal twice.
             members.retain(|member| !self.is_nested(member));
         }
         let mut signalled: HashSet<_> = self.group.into_iter().collect();
         for Process { stat, .. } in members {
             let is_shared = others.iter().any(|other| other.stat.pgrp == stat.pgrp);
-            // A signal to a group also reaches processes forked since the scan. To kill(2), group 1 means all
-            // processes.
+            // Prefer to signal the whole group, which also reaches processes forked since the scan. That is unsafe if
+            // the group contains non-members, or if its ID is 1, which kill(2) takes to mean all processes.
             let group = Pid::from_raw(stat.pgrp).filter(|group| !is_shared && !group.is_init());
             let _sent = match group {
                 Some(group) => signalled.insert(group).then(|| kill_process_group(group, signal)),
@@ -78,13 +85,14 @@ impl Descendants {
         sent != Some(Err(Errno::PERM))
     }
 
-    /// Whether any process may still be running. Reaps those that are our children, and discards their status.
+    /// Whether any member may still be running. Reaps exited members that are our children, and discards their status.
     pub(super) fn any_running(&mut self) -> bool {
         let mut any = false;
         for Process { stat, .. } in self.scan().members {
             // A process also shows as a zombie when only its main thread has exited.
             let has_exited = matches!(stat.state, 'Z' | 'X') && stat.num_threads <= 1;
-            // A child that has only just exited may have forked during the scan, so it calls for another.
+            // A child of ours counts as running even if it has just exited: it may have forked during the scan, so the
+            // caller must scan again.
             let is_child = Pid::from_raw(stat.pid)
                 .is_some_and(|pid| waitpid(Some(pid), WaitOptions::NOHANG).is_ok());
             any |= !has_exited || is_child;
@@ -98,11 +106,13 @@ impl Descendants {
         self.group.is_some()
     }
 
-    /// The ID of an empty group can go to an unrelated process while the job's other groups are still shutting down.
+    /// Clears `group` if it has no processes left. The kernel can then reuse the ID for an unrelated process, which
+    /// must not be signalled while the job's other groups are still shutting down.
     fn forget_empty_group(&mut self) {
         self.group = self.group.filter(|group| test_kill_process_group(*group) != Err(Errno::SRCH));
     }
 
+    /// Finds the job's members. Each pass adds the children of the members found so far, until a pass finds none.
     fn scan(&mut self) -> Scan {
         self.forget_empty_group();
         let mut others = session_processes().unwrap_or_default();
@@ -123,29 +133,32 @@ impl Descendants {
         Scan { members, others }
     }
 
+    /// Whether `process` belongs to the job. `parents` holds the PIDs of the members that this scan has found so far.
     fn is_member(&self, process: &Process, parents: &HashSet<i32>) -> bool {
         let Process { stat, tag } = process;
         stat.pid != self.supervisor.as_raw_pid()
             && (*tag == Some(self.tag)
                 || self.is_nested(process)
-                // An adopted orphan of a nested redlatch, which may have exited before any scan saw it.
+                // An orphan of a nested job, now our child. Its redlatch may have exited before any scan found it.
                 || stat.ppid == self.supervisor.as_raw_pid() && self.other_tag(process).is_some()
                 || self.group.is_some_and(|group| group.as_raw_pid() == stat.pgrp)
                 || parents.contains(&stat.ppid)
                 || self.known.contains(&(stat.pid, stat.starttime)))
     }
 
-    /// The tag of a process, if neither this job nor an outer one has set it.
+    /// The tag of `process`, unless it is the tag of this job or of the outer job.
     fn other_tag(&self, process: &Process) -> Option<Tag> {
         process.tag.filter(|tag| *tag != self.tag && Some(*tag) != self.outer_tag)
     }
 
+    /// Whether `process` belongs to a nested job.
     fn is_nested(&self, process: &Process) -> bool {
         process.tag.is_some_and(|tag| self.nested_tags.contains(&tag))
     }
 }
 
-/// `None` if there is no `/proc`, or if it belongs to another PID namespace, whose IDs mean other processes here.
+/// Lists the processes of our session. Returns `None` if there is no `/proc`, or if it belongs to another PID
+/// namespace, because its PIDs would then refer to different processes in ours.
 fn session_processes() -> Option<Vec<Process>> {
     let own = Stat::from_file("/proc/self/stat").ok();
     let session = own.filter(|own| own.pid == getpid().as_raw_pid())?.session;
@@ -154,7 +167,7 @@ fn session_processes() -> Option<Vec<Process>> {
         entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect();
     // Newest first, to catch short-lived processes before they fork and exit.
     let pids = pids.into_iter().rev();
-    // Far cheaper than reading `stat`, and most of a host's processes are in other sessions.
+    // Filter with `getsid` first. It is far cheaper than reading `stat`, and most processes are in other sessions.
     let in_other_session =
         |pid| getsid(Some(unistd::Pid::from_raw(pid))).is_ok_and(|other| other.as_raw() != session);
     let processes = pids.filter(|pid| !in_other_session(*pid)).filter_map(|pid| {

@@ -1,5 +1,7 @@
-//! Supervises a job while it runs under a lock: forwards signals, lends it the terminal, and terminates it before the
-//! lock expires.
+//! Supervises a job: the user's command that runs under a lock, and the processes that it starts. Forwards signals to
+//! the job, lends it the terminal, and terminates it before the lock expires.
+//!
+//! The *main process* is the one that redlatch spawns. A *grace period* is the time between TERM and KILL.
 
 pub(crate) mod child;
 mod descendants;
@@ -45,7 +47,7 @@ pub(crate) struct Job<'a> {
     pub(crate) command: &'a [OsString],
     /// If renewal fails, the job is sent TERM this long before the lock expires.
     pub(crate) grace: Duration,
-    /// Time limit for the job, from `--max-hold`.
+    /// The maximum time for which the lock is held, from `--max-hold`.
     pub(crate) max_hold: Option<Duration>,
     /// The job's `REDLATCH_NODES`, or `None` to remove the variable.
     pub(crate) nodes: Option<String>,
@@ -56,20 +58,21 @@ pub(crate) struct Job<'a> {
 struct Supervisor<'a> {
     guard: &'a LockGuard,
     child: Child,
+    /// See [`Job::grace`].
     grace: Duration,
     /// When `--max-hold` ends the lock, even if all renewals succeed.
     hold_deadline: Option<Instant>,
     terminal: Terminal,
     reporter: &'a Reporter,
-    /// The job was stopped by TTIN or TTOU, and has not been given the terminal yet.
+    /// Whether the job was stopped by TTIN or TTOU, and has not been given the terminal yet.
     needs_terminal: bool,
     /// The last TERM or INT that redlatch received.
     interrupted_by: Option<Signal>,
-    /// Whether any signal was forwarded to the command.
+    /// Whether any signal was forwarded to the job.
     was_signalled: bool,
 }
 
-/// How a job ended. `interrupted_by` is a TERM or INT that redlatch received before the end.
+/// How a job ended. `interrupted_by` is the TERM or INT, if any, that redlatch received while the job was running.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Outcome {
     /// The main process exited or was killed by a signal. `all_exited` is `false` if a leftover process survived KILL.
@@ -135,7 +138,8 @@ impl Supervisor<'_> {
                 biased;
                 change = self.child.change() => match change {
                     StateChange::Exited { code } => {
-                        // A supervisor may have signalled both processes at once.
+                        // A service manager may have signalled redlatch and the job at once, so check for a pending
+                        // TERM or INT.
                         self.interrupted_by = self.interrupted_by.or_else(|| signals.drain());
                         return self.on_exit(code, self.scope_after_exit(code)).await;
                     }
@@ -162,7 +166,8 @@ impl Supervisor<'_> {
 
     /// Why a lock that is still held is about to expire: renewal failed, or `--max-hold` was reached.
     fn expiry_reason(&self) -> TerminationReason {
-        // The final renewal extends to the hold deadline, minus the allowance for clock drift.
+        // The final renewal ends the validity at the hold deadline minus the clock drift allowance, hence the
+        // tolerance.
         let reaches_max_hold = |hold_deadline: Instant| {
             hold_deadline <= self.guard.valid_until() + self.guard.ttl() / 10
         };
@@ -173,9 +178,10 @@ impl Supervisor<'_> {
         }
     }
 
-    /// Only a normal exit leaves processes in other groups running.
+    /// Which leftover processes to terminate after the main process has exited with `code`. Processes outside the job's
+    /// group keep running only if the job was not interrupted and the lock is still valid.
     fn scope_after_exit(&self, code: u8) -> Scope {
-        // Ctrl-C goes straight to a command that has the terminal, so the exit code is the only sign of it.
+        // If the job has the terminal, Ctrl-C does not reach redlatch, so the exit code is the only sign of it.
         let is_ctrl_c =
             code == exit::signal_code(Signal::INT.as_raw()) && Terminal::is_interactive();
         let was_interrupted =
@@ -227,9 +233,10 @@ impl Supervisor<'_> {
         all_exited
     }
 
+    /// Handles a signal that redlatch received.
     fn on_signal(&mut self, signal: Signal) {
         match signal {
-            // A suspended redlatch could not terminate the job before the lock expires.
+            // Refuse to suspend: a suspended redlatch could not terminate the job before the lock expires.
             Signal::TSTP => self.reporter.emit(&Event::NotSuspended { key: self.key() }),
             signal => {
                 if !self.forward(signal) {
@@ -241,7 +248,7 @@ impl Supervisor<'_> {
         }
     }
 
-    /// Returns `false` if permission was denied.
+    /// Forwards `signal` to the job. Returns `false` if permission was denied.
     fn forward(&mut self, signal: Signal) -> bool {
         self.was_signalled = true;
         if !TERMINATING.contains(&signal) {
@@ -254,6 +261,7 @@ impl Supervisor<'_> {
         is_sent
     }
 
+    /// Handles a stop of the main process. Undoes Ctrl-Z (TSTP), and lends the terminal after TTIN or TTOU.
     fn on_stop(&mut self, signal: i32) {
         if signal == Signal::TSTP.as_raw() {
             self.child.signal(Scope::Group, Signal::CONT);

@@ -1,4 +1,4 @@
-//! Checks that the job's program can be executed, so that a typo fails before the wait for the lock.
+//! Checks that the user's command can be executed, so that a typo is reported before redlatch waits for the lock.
 
 use std::{env, ffi::OsString, fs, io, os::unix::fs::PermissionsExt, path::Path};
 
@@ -32,7 +32,8 @@ fn check_file(file: &Path) -> io::Result<()> {
     if is_executable { Ok(()) } else { Err(Errno::ACCESS.into()) }
 }
 
-/// Suggests `sh -c` if the command is a single shell line, as `flock -c`, `consul lock` and crontabs accept.
+/// Suggests `sh -c` if the command is a single argument with shell syntax, which `flock -c`, `consul lock` and crontabs
+/// would accept. Returns an empty string otherwise.
 pub(crate) fn shell_tip(command: &[OsString]) -> String {
     let [line] = command else { return String::new() };
     let line = line.to_string_lossy();

@@ -1,4 +1,4 @@
-//! Catches the signals that redlatch forwards to the job or handles itself.
+//! Catches the signals that redlatch handles itself or forwards to the job (the user's command under the lock).
 
 use std::{
     fs,
@@ -19,8 +19,8 @@ use super::terminal;
 pub(crate) const FORWARDED: &[Signal] =
     &[Signal::TERM, Signal::INT, Signal::HUP, Signal::QUIT, Signal::USR1, Signal::USR2];
 
-/// Forwarded signals that request a shutdown, however the job handles them. HUP is not one of them, because many
-/// programs reload their configuration on it.
+/// The forwarded signals that count as a request to shut down, regardless of how the job handles them. HUP is not one
+/// of them, because many programs treat it as a request to reload their configuration.
 pub(crate) const TERMINATING: &[Signal] = &[Signal::TERM, Signal::INT];
 
 /// Signals that would suspend redlatch.
@@ -50,8 +50,8 @@ impl Signals {
         Ok(())
     }
 
-    /// Emulates the default action of each signal again. Merely dropping the set would leave tokio's handlers
-    /// installed, and the signals would have no effect.
+    /// Makes each signal trigger its default action again, by emulating that action in a handler. Merely dropping the
+    /// set would leave tokio's handlers installed, and the signals would have no effect.
     pub(crate) fn restore_defaults(self) {
         for (signal, _) in self.0 {
             let always = Arc::new(AtomicBool::new(true));
@@ -73,7 +73,7 @@ impl Signals {
         .await
     }
 
-    /// Consumes all pending signals. Returns a terminating one, if there is any.
+    /// Consumes all pending signals. Returns TERM or INT if one of them was pending.
     pub(crate) fn drain(&mut self) -> Option<Signal> {
         let mut terminating = None;
         while let Some(signal) = self.next().now_or_never() {
@@ -84,7 +84,7 @@ impl Signals {
         terminating
     }
 
-    /// Discards pending signals, then waits for a terminating one.
+    /// Discards pending signals, then waits for TERM or INT.
     pub(crate) async fn next_terminating(&mut self) -> Signal {
         let _earlier = self.drain();
         loop {

@@ -1,5 +1,5 @@
-//! Lends the controlling terminal to the job. Only the foreground process group can read from a terminal, and the job
-//! has its own group.
+//! Lends the controlling terminal to the job (the user's command that runs under the lock). Only the foreground process
+//! group can read from a terminal, and the job has its own group, so lending means moving that group to the foreground.
 
 use std::{
     fs::File,
@@ -13,12 +13,15 @@ use rustix::{
     termios::{tcgetpgrp, tcsetpgrp},
 };
 
+/// Whether [`propagate_interrupt`] should send INT. Set when the terminal is lent, and cleared if redlatch receives
+/// INT.
 static WAS_LENT: AtomicBool = AtomicBool::new(false);
 
 /// The controlling terminal, if there is one. Dropping this takes the terminal back from the job.
 #[derive(Debug)]
 pub(super) struct Terminal {
     tty: Option<File>,
+    /// The process group to which the terminal is currently lent.
     lent_to: Option<Pid>,
 }
 
@@ -30,13 +33,13 @@ impl Terminal {
         Self { tty: tty.ok().filter(|_| is_blocked), lent_to: None }
     }
 
-    /// Whether the job should get the terminal from the start. In a pipeline another process, such as a pager, may need
-    /// it.
+    /// Whether stdin and stdout are both terminals, in which case the job gets the terminal from the start. In a
+    /// pipeline another process, such as a pager, may need the terminal.
     pub(super) fn is_interactive() -> bool {
         stdin().is_terminal() && stdout().is_terminal()
     }
 
-    /// Moves `group` to the foreground if redlatch is in the foreground. Returns whether `group` is there now.
+    /// Moves `group` to the foreground if redlatch is in the foreground. Returns whether `group` is in the foreground.
     pub(super) fn lend(&mut self, group: Pid) -> bool {
         let Some(tty) = &self.tty else { return false };
         match tcgetpgrp(tty) {
@@ -63,7 +66,7 @@ impl Terminal {
 impl Drop for Terminal {
     fn drop(&mut self) {
         self.take_back();
-        // Otherwise the next job would inherit the blocked signal.
+        // Unblock SIGTTOU, or the next job would inherit it as blocked.
         let _unblocked = sigttou_set().thread_unblock();
     }
 }
@@ -77,8 +80,8 @@ fn sigttou_set() -> SigSet {
     SigSet::from(signal::Signal::SIGTTOU)
 }
 
-/// Sends INT to our own process group if the terminal was lent. Ctrl-C then reached only the job's group, and not the
-/// calling script or the rest of the pipeline.
+/// Passes on a Ctrl-C to redlatch's own process group. If the terminal was lent, its INT reached only the job's group,
+/// and not the calling script or the rest of the pipeline.
 pub(crate) fn propagate_interrupt(signal: Signal) {
     if WAS_LENT.load(Ordering::Relaxed) && signal == Signal::INT {
         let _sent = kill_current_process_group(signal);

@@ -1,8 +1,8 @@
-//! A second process that kills the job if redlatch dies.
+//! A second process that kills the job (the user's command and its descendants) if redlatch dies.
 //!
-//! The watchdog is this executable with a private argument. It reads a pipe that only redlatch can write to, so the
-//! input ends when redlatch does, for whatever reason. It has its own process group and blocks all signals, in order to
-//! survive what is sent to redlatch's group or to the job's.
+//! The watchdog is this executable, started with a private argument. It reads a pipe that only redlatch can write to,
+//! so it reaches EOF when redlatch exits for any reason. It has its own process group and blocks all signals, in order
+//! to survive signals that are sent to redlatch's group or to the job's.
 
 use std::{
     env, fs,
@@ -21,19 +21,25 @@ use rustix::process::{Pid, Signal, getpid};
 use super::{descendants::Descendants, tag::Tag};
 use crate::output::{event::Event, reporter::Reporter};
 
-/// Does not contain "redlatch", so that `pkill redlatch` spares the watchdog. Tools that match the executable do not.
+/// The watchdog's process name. It does not contain "redlatch", so that `pkill redlatch` spares the watchdog. Tools
+/// that match on the executable's path still kill it.
 const NAME: &str = "job-watchdog";
 const ARGUMENT: &str = "--internal-watchdog";
+/// How many times a watchdog that has died is replaced.
 const MAX_RESTARTS: u32 = 5;
-/// Another user's process never dies, so the attempts need a bound.
+/// The maximum number of times that KILL is sent. It has no effect on another user's process, so the loop needs a
+/// bound.
 const MAX_ROUNDS: u32 = 500;
-/// A single scan can miss a process whose parent forks it and exits meanwhile.
+/// How many scans of `/proc` in a row must find no process of the job. A single scan can miss a process whose parent
+/// forks it and exits meanwhile.
 const REQUIRED_EMPTY_SCANS: u32 = 5;
+/// The delay before KILL is sent again.
 const ROUND_DELAY: Duration = Duration::from_millis(10);
 
 /// redlatch's handle on the watchdog. Dropping it without [`Self::disarm`], as in a panic, kills the job.
 #[derive(Debug)]
 pub(super) struct Watchdog {
+    /// `None` if the watchdog could not be started or was disarmed.
     process: Option<Child>,
     tag: Tag,
     restarts: u32,
@@ -41,14 +47,14 @@ pub(super) struct Watchdog {
 }
 
 impl Watchdog {
-    /// Starts the watchdog. If that fails, the job runs without one, after a warning.
+    /// Starts the watchdog. If that fails, emits a warning, and the job runs without a watchdog.
     pub(super) fn start(tag: Tag, reporter: &Reporter) -> Self {
         let mut watchdog = Self { process: None, tag, restarts: 0, reporter: reporter.clone() };
         watchdog.set_process(spawn(tag));
         watchdog
     }
 
-    /// Sends the job's process group. Until then the watchdog finds the job by its tag alone.
+    /// Sends the ID of the job's process group to the watchdog, which until then can find the job only by its [`Tag`].
     pub(super) fn watch(&mut self, group: Pid) {
         if let Some(pipe) = self.process.as_mut().and_then(|process| process.stdin.as_mut()) {
             // A single write is atomic. It fails only if the watchdog has died, which SIGCHLD reports.
@@ -77,6 +83,7 @@ impl Watchdog {
         }
     }
 
+    /// Stores the result of spawning the watchdog, and emits a warning if it is an error.
     fn set_process(&mut self, process: io::Result<Child>) {
         if let Err(error) = &process {
             let message = format!(
@@ -88,7 +95,7 @@ impl Watchdog {
     }
 }
 
-/// An error means that the process was already reaped along with the job's orphans.
+/// An error from `try_wait` means that the process has exited and was already reaped along with the job's orphans.
 fn is_running(process: &mut Child) -> bool {
     matches!(process.try_wait(), Ok(None))
 }
@@ -105,22 +112,22 @@ fn spawn(tag: Tag) -> io::Result<Child> {
         .stdout(Stdio::null())
         .stderr(Stdio::null())
         .process_group(0);
-    // The mask is inherited, so it protects the watchdog from its first instruction.
+    // Block all signals while spawning. The watchdog inherits the mask, so it is protected from its first instruction.
     let original = SigSet::all().thread_swap_mask(SigmaskHow::SIG_BLOCK)?;
     let process = command.spawn();
     original.thread_set_mask()?;
     process
 }
 
-/// The ID of redlatch and the job's tag, if this process was started as a watchdog.
+/// The PID of redlatch and the job's tag, if this process was started as a watchdog.
 pub(crate) fn arguments() -> Option<(Pid, Tag)> {
     let mut arguments = env::args_os().skip(1).map_while(|argument| argument.into_string().ok());
     arguments.next().filter(|first| first == ARGUMENT)?;
     Some((parse_pid(&arguments.next()?)?, Tag(arguments.next()?.parse().ok()?)))
 }
 
-/// The watchdog's main function. There is no grace time: nothing renews the lock, and its remaining validity is
-/// unknown.
+/// The watchdog's main function: waits until redlatch exits, then kills the job. It sends KILL without a preceding
+/// TERM, because nothing renews the lock any more, and its remaining validity is unknown.
 pub(crate) fn run(supervisor: Pid, tag: Tag) {
     let _renamed = fs::write("/proc/self/comm", NAME);
     let input = io::read_to_string(stdin()).unwrap_or_default();
