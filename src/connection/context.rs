@@ -1,5 +1,7 @@
 //! Per-node data shared by all connections to a node, work that is deferred until no mutex is held, and logging of the
 //! node's reachability.
+//!
+//! A *claim* is the local state of one attempt to acquire a lock. The outcomes of its commands are recorded on it.
 
 use std::{
     fmt::Display,
@@ -30,25 +32,29 @@ use crate::{
 /// Upper limit for the node timeout, so that adding it to an `Instant` cannot overflow.
 const MAX_TIMEOUT: Duration = Duration::from_secs(86_400 * 365);
 
-/// Callback for the progress of a claim's release. It is called with no mutex held and must not block.
+/// Called when the release of a claim makes progress. It is called with no mutex held and must not block.
 pub(crate) type OnRelease = Arc<dyn Fn(&Arc<Claim>, ReleaseProgress) + Send + Sync>;
 
+/// The data that all connections from one manager to one node share.
 pub(super) struct NodeContext {
     pub(super) name: Arc<str>,
     /// The node's index in the manager.
     pub(super) index: usize,
     pub(super) node_timeout: Duration,
+    /// The node's database number, which is recorded when a connection is opened.
     pub(super) database: Arc<Database>,
     pub(super) reachability: ReachabilityLog,
     pub(super) on_release: OnRelease,
 }
 
-/// Wake-ups, log events and metrics that are collected under a mutex, for [`NodeContext::run_deferred`].
+/// Wake-ups, log events and metrics that are collected under a mutex and run later by [`NodeContext::run_deferred`].
 #[derive(Default)]
 pub(super) struct Deferred {
+    /// Claims that have a new outcome, each with the callers to wake.
     pub(super) claims: Vec<(Arc<Claim>, Wakeups)>,
+    /// Results of queries, each with the channel to its caller.
     queries: Vec<(oneshot::Sender<Replies>, Replies)>,
-    /// Set if the node is to be marked as down.
+    /// Why the node is to be marked as down, if it is.
     pub(super) node_down: Option<(DownReason, Failure)>,
     /// Number of requests that timed out.
     pub(super) timeouts: usize,
@@ -67,6 +73,7 @@ impl NodeContext {
         self.node_timeout.min(MAX_TIMEOUT)
     }
 
+    /// Converts `failure` into an error that names this node and is flagged if retrying cannot help.
     pub(super) fn error(&self, failure: Failure) -> NodeError {
         let is_config = failure.is_config_error();
         let is_permanent = failure.is_permanent();
@@ -117,7 +124,8 @@ impl NodeContext {
         self.run_deferred(&mut deferred);
     }
 
-    /// Records the latency of a reply, or counts a failure. Local failures are not counted against the node.
+    /// Records the latency of a reply, or counts a failure. Failures that originate in this process are not counted
+    /// against the node.
     pub(super) fn record_metrics(&self, sent: Instant, failure: Option<&Failure>) {
         if !cfg!(feature = "metrics") {
             return;
@@ -138,7 +146,7 @@ impl NodeContext {
 pub(super) struct ReachabilityLog {
     node: Arc<str>,
     down: Mutex<Option<Down>>,
-    /// Mirrors `down.is_some()`, so that the check on every reply needs no mutex.
+    /// Whether `down` is `Some`. This copy lets every reply be checked without locking the mutex.
     is_down: AtomicBool,
 }
 
@@ -172,15 +180,16 @@ impl ReachabilityLog {
         }
     }
 
-    /// Records a reply. `lock_succeeded` returns whether it was a success for a command that takes or keeps a lock.
+    /// Records a reply, and logs it if the node has thereby recovered. `lock_succeeded` returns whether the reply is a
+    /// success for a command that acquires or extends a lock.
     pub(super) fn mark_up(&self, lock_succeeded: impl FnOnce() -> bool) {
         if !self.is_down.load(Ordering::Relaxed) {
             return;
         }
-        let mut away = lock(&self.down);
+        let mut down = lock(&self.down);
         let recovered =
-            |away: &mut Down| away.reason == DownReason::Unreachable || lock_succeeded();
-        if let Some(Down { since, .. }) = away.take_if(recovered) {
+            |down: &mut Down| down.reason == DownReason::Unreachable || lock_succeeded();
+        if let Some(Down { since, .. }) = down.take_if(recovered) {
             self.is_down.store(false, Ordering::Relaxed);
             let away = clock::now().saturating_duration_since(since);
             tracing::info!(target: targets::NODE, node = %self.node, ?away, "node reachable again");

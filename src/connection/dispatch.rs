@@ -1,5 +1,11 @@
-//! Handles replies, errors and timeouts for both drivers: records each outcome on its claim or returns it to the
-//! caller, and updates the state of the connection and the node.
+//! Handles the replies, errors and timeouts of a connection's requests, and updates the state of the connection and the
+//! node. It is used by both kinds of *driver*, the task that reads a connection's replies.
+//!
+//! The outcome of a lock command is recorded on its *claim*, the local state of one attempt to acquire a lock. The
+//! outcome of a query is returned to its caller. A claim is *withdrawn* once its release has begun.
+//!
+//! A *retired* connection takes no new requests. An *undo* is a copy of a release that is sent on such a connection,
+//! in case the server still executes an earlier command from it.
 
 use std::{future::Future, mem, pin::Pin, task::Context, time::Duration};
 
@@ -27,7 +33,7 @@ const DEMOTED_CODES: [&str; 3] = ["READONLY", "NOREPLICAS", "MASTERDOWN"];
 const UNHEALTHY_CODES: [&str; 8] =
     ["READONLY", "NOREPLICAS", "MASTERDOWN", "LOADING", "BUSY", "CLUSTERDOWN", "MISCONF", "OOM"];
 
-/// Maximum consecutive extensions of a timeout because our own timer fired late.
+/// How many times in a row a timeout may be extended because the local timer fired late.
 const MAX_LATE_TICKS: u32 = 3;
 
 impl Connection {
@@ -41,7 +47,7 @@ impl Connection {
     ) {
         pipeline.on_received(now);
         let is_single_server = self.connection_id.is_single_server;
-        // The redis-rs cluster client finds the new master by itself.
+        // A cluster connection is kept after such an error, because redis-rs finds the new master by itself.
         let demoted = replies.iter().find_map(|reply| match reply {
             Err(failure) if is_single_server && has_code(failure, &DEMOTED_CODES) => Some(failure),
             _ => None,
@@ -51,7 +57,7 @@ impl Connection {
             None => pipeline.failures = 0,
         }
         if entry.release().is_some() && matches!(replies[..], [Ok(_)]) {
-            // Each server of a cluster has its own script cache.
+            // This does not hold for a cluster, where each server has its own script cache.
             pipeline.release_script_loaded |= is_single_server;
             pipeline.can_publish &= !replies.iter().flatten().any(is_unannounced);
         }
@@ -80,7 +86,7 @@ impl Connection {
         if let Some(encoding) = retry_encoding {
             match self.resend(claim_cmd, encoding) {
                 Ok(()) => return,
-                // The first try had no effect, and the withdrawn claim forbids a second.
+                // The first try had no effect, and there can be no second one because the claim has been withdrawn.
                 Err(withdrawn) => claim_cmd = withdrawn,
             }
             outcome = Some(Outcome::NotApplied(self.context.error(Failure::Withdrawn)));
@@ -110,10 +116,12 @@ impl Connection {
         deferred.claims.push((claim_cmd.claim, wakeups));
     }
 
+    /// Decodes `reply`. For an error, determines whether the server may have executed the command nevertheless.
     fn outcome(&self, command: Command, reply: &Reply) -> Outcome {
         match reply.as_ref().map_err(Failure::clone).and_then(|value| Ok(decode(command, value)?)) {
             Ok(response) => Outcome::Replied(response),
-            // Only for a single server: the cluster client retries by itself, and an earlier try may have been applied.
+            // An error proves that the command had no effect only on a single server. The cluster client retries by
+            // itself, and an earlier try may have been applied.
             Err(failure) if self.connection_id.is_single_server && failure.was_not_applied() => {
                 Outcome::NotApplied(self.context.error(failure))
             }
@@ -122,7 +130,7 @@ impl Connection {
     }
 
     /// Updates the reachability log from the replies. One server's error does not show that a whole cluster is
-    /// unhealthy, so there any reply counts as success.
+    /// unhealthy, so for a cluster any reply counts as success.
     fn update_reachability(&self, entry: &Entry, replies: &[Reply], deferred: &mut Deferred) {
         let reachability = &self.context.reachability;
         if !self.connection_id.is_single_server {
@@ -142,7 +150,8 @@ impl Connection {
 
     /// Marks the connection as broken and fails all requests in flight. The server may have executed any of them.
     ///
-    /// Rule 3: their outcome is indeterminate, so a release is sent to every node that may hold the lock.
+    /// Their outcome is therefore indeterminate, which makes their claims send a release to this node too (safety
+    /// rule 3 in docs/proofs.md).
     pub(super) fn fail_all(&self, cause: &Failure, deferred: &mut Deferred) {
         let mut pipeline = lock(&self.pipeline);
         pipeline.retire(FailureScope::Connection, cause);
@@ -189,7 +198,8 @@ impl Connection {
         }
     }
 
-    /// Takes back a request that redis-rs rejected without sending it, because the connection had already closed.
+    /// Retires the connection and removes a request that redis-rs rejected unsent, because the connection had already
+    /// closed. Returns the request if it should be sent on the next connection.
     pub(super) fn reclaim_unsent(&self, seq: u64, failure: &Failure) -> Option<Entry> {
         let mut pipeline = lock(&self.pipeline);
         pipeline.retire(FailureScope::Connection, failure);
@@ -203,7 +213,7 @@ impl Connection {
         Some(entry).filter(|_| !is_undo)
     }
 
-    /// Handles the result of a redis-rs call.
+    /// Handles the result of the redis-rs call for the request with the sequence number `seq`.
     pub(super) fn on_replies(
         &self,
         seq: u64,

@@ -1,13 +1,15 @@
-//! Detects nodes of a manager that are the same server, so that no server votes twice.
+//! Detects nodes of a manager that are the same server, so that no server votes twice. A *vote* is a node's reply to a
+//! lock command, which counts towards a majority.
 //!
-//! Comparing names is not enough: `localhost`, an alias and a load balancer may all lead to another node's server. Its
-//! second vote would add no safety, and after a release through one name it would report the lock as gone through the
-//! other. So each new connection of a quorum fetches the server's run ID.
+//! Comparing names is not enough: `localhost`, an alias and a load balancer may all lead to another node's server. A
+//! second vote from that server would add no safety, and after a release through one name, the server would report the
+//! lock as gone through the other. So if a manager has several nodes, each new connection fetches the server's run ID,
+//! the random ID that Redis generates at startup.
 //!
 //! - **At startup** no node is used until the others have had time to report their IDs. If two nodes are the same
 //!   server, the configuration is wrong: no lock command is sent, and the error names both nodes.
 //! - **Once a majority of the nodes are known to be distinct servers**, the configuration is accepted. A node that
-//!   later leads to another node's server is excluded, as if it were unreachable, until it leads elsewhere.
+//!   later connects to another node's server is treated as unreachable until it connects to a different server.
 //! - A server that reports no ID counts as distinct. This covers proxies, and users who may not run `INFO`.
 //!
 //! A cluster is one node, and has the run IDs of all its masters.
@@ -26,7 +28,7 @@ use tokio::{
 use crate::{protocol::error::Failure, rt::lock, types::validity::quorum};
 
 /// How long to wait for the remaining nodes once a majority has reported. It is short because a lock can be acquired
-/// without them, and the wait uses up its validity.
+/// without them, and the wait shortens the validity of that lock.
 const STRAGGLER_GRACE: Duration = Duration::from_millis(100);
 
 /// Compares the run IDs of a manager's nodes.
@@ -34,13 +36,14 @@ const STRAGGLER_GRACE: Duration = Duration::from_millis(100);
 pub(crate) struct DuplicateDetector {
     names: Box<[Arc<str>]>,
     state: Mutex<DetectorState>,
+    /// Notified when a node reports its run IDs or turns out to be unreachable.
     changed: Notify,
 }
 
 #[derive(Debug)]
 struct DetectorState {
     nodes: Box<[RunIds]>,
-    /// A majority of the nodes are known to be distinct servers.
+    /// Whether a majority of the nodes are known to be distinct servers. Once set, startup is over.
     majority_distinct: bool,
 }
 
@@ -49,13 +52,14 @@ struct DetectorState {
 enum RunIds {
     /// The node has not been queried, or has not replied yet.
     Pending,
+    /// Connecting failed, or the node was excluded as a duplicate.
     Unreachable,
     /// The run IDs of the node's servers. Empty if the node does not report any.
     Reported(Vec<String>),
 }
 
 impl DuplicateDetector {
-    /// Takes each node's name, and whether the node is in memory and thus has no run ID.
+    /// Creates a detector. Each item is a node's name, and whether the node is in memory and thus has no run ID.
     pub(crate) fn new<'a>(nodes: impl Iterator<Item = (&'a str, bool)> + Clone) -> Self {
         let initial = |(_, is_in_memory)| {
             if is_in_memory { RunIds::Reported(Vec::new()) } else { RunIds::Pending }
@@ -66,12 +70,13 @@ impl DuplicateDetector {
         Self { names, state: Mutex::new(state), changed: Notify::new() }
     }
 
-    /// Whether there is anything to compare.
+    /// Whether the manager has more than one node. If not, there are no run IDs to compare.
     pub(super) const fn has_multiple_nodes(&self) -> bool {
         self.names.len() > 1
     }
 
-    /// Starts the check of a node. Dropping the result unfinished stops the other nodes from waiting for this one.
+    /// Starts the check of a node. If the returned value is dropped without a call to [`PendingCheck::finish`], the
+    /// other nodes stop waiting for this one.
     pub(super) fn start_check(&self, node: usize) -> PendingCheck<'_> {
         let mut state = lock(&self.state);
         // After startup a node keeps its old IDs while it reconnects, so that no other node can take over its server.
@@ -81,7 +86,8 @@ impl DuplicateDetector {
         PendingCheck { detector: self, node }
     }
 
-    /// Waits until all nodes have reported or failed, for at most `timeout`, or less once a majority has reported.
+    /// Waits until all nodes have reported or failed, for at most `timeout`. Once a majority has reported, the total
+    /// wait is also limited to [`STRAGGLER_GRACE`].
     async fn wait_for_reports(&self, timeout: Duration) {
         let started = Instant::now();
         loop {
@@ -127,9 +133,11 @@ impl DuplicateDetector {
 
 /// Which reports are still worth waiting for.
 enum Outstanding {
+    /// No node is pending, or startup is over.
     None,
     /// A majority has reported, but some nodes have not.
     Minority,
+    /// Fewer than a majority have reported, and some nodes are still pending.
     NoQuorum,
 }
 

@@ -1,18 +1,23 @@
 //! An open connection to a node, and the requests that are sent on it.
 //!
-//! **Order.** Sending is synchronous: under the pipeline's mutex, it records the command on its claim and appends it to
-//! the queue. Commands therefore reach the server in the order of the calls, on any thread, and a release that is sent
-//! after its acquire arrives after it.
+//! **Terms.** A *claim* is the local state of one attempt to acquire a lock. It is *withdrawn* once its release has
+//! begun. A node's reply to a lock command is its *vote*. The *driver* is the connection's task. A *retired*
+//! connection has failed or been replaced, and takes no new requests except *undos*: copies of releases, which delete
+//! any key that an unanswered command may still set.
 //!
-//! **Writing.** On a native connection the sender writes to the socket itself while few requests are in flight, which
-//! saves waking the driver. Under load the sender writes only when enough bytes are buffered, and the driver writes
-//! the rest.
+//! **Order.** Sending is synchronous: under the pipeline's mutex, the sender records the command on its claim and
+//! appends it to the queue. Commands therefore reach the server in the order of the calls, on any thread, and a release
+//! never overtakes an acquire that was sent before it.
+//!
+//! **Writing.** On a native connection (one that does not use redis-rs), the sender writes to the socket itself while
+//! few requests are in flight, which saves waking the driver. Under load the sender writes only when enough bytes are
+//! buffered, and the driver writes the rest.
 //!
 //! **Reading.** Only the driver reads. It records each reply on its claim, which wakes the callers whose condition is
-//! now met. It also owns the one timer that detects timeouts.
+//! now met. The driver also owns the one timer that detects timeouts.
 //!
-//! **Lock order.** Connection state, then pipeline, then claim. Waking callers, logging and metrics wait until all are
-//! unlocked.
+//! **Mutex order.** Connection state, then pipeline, then claim. Wake-ups, logging and metrics are deferred until all
+//! three are unlocked.
 
 use std::{
     collections::VecDeque,
@@ -42,6 +47,7 @@ use crate::{
     types::SmallList,
 };
 
+/// One open connection to a node. It is never reopened: reconnecting creates a new `Connection`.
 pub(super) struct Connection {
     pub(super) context: Arc<NodeContext>,
     pub(super) connection_id: ConnectionId,
@@ -52,17 +58,19 @@ pub(super) struct Connection {
 
 /// Whether the server behind a connection may vote. Determined while connecting.
 pub(super) struct VoteEligibility {
-    /// The server has restarted recently, and must not grant locks until this time.
+    /// If the server has restarted recently, the time until which it must not grant locks.
     pub(super) quarantined_until: Option<Instant>,
-    /// Why the server must not vote at all: two nodes were found to be the same server.
+    /// Why the server must not vote at all. Set if two nodes were found to be the same server.
     pub(super) excluded: Option<Failure>,
 }
 
 /// Why a request was not enqueued. The request is handed back.
 pub(super) enum SendError {
+    /// The connection has been retired, so the request needs another one.
     Retired(Entry),
     /// The connection has been idle for so long that it may have been dropped silently.
     Idle(Entry),
+    /// The request must fail with this error.
     Failed(Entry, Box<Failure>),
 }
 
@@ -110,7 +118,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Enqueues the requests that waited for this connection, skipping the idle check. Returns the rejected ones.
+    /// Enqueues the requests that waited for this connection, however long it has been idle. Returns the requests that
+    /// were rejected, each with the reason.
     pub(super) fn send_all(&self, entries: VecDeque<Entry>) -> Vec<(Entry, Failure)> {
         let mut pipeline = lock(&self.pipeline);
         let retired_cause = pipeline.disconnect.as_ref().map(|disconnect| disconnect.cause.clone());
@@ -136,7 +145,8 @@ impl Connection {
         waker.into_iter().for_each(Waker::wake);
     }
 
-    /// Sends a copy of `release` on this retired connection, if the server may still execute a command of its claim.
+    /// Sends a copy of `release` on this retired connection, if an unanswered command of the same claim may still set
+    /// the key.
     pub(super) fn undo(&self, release: &ClaimCommand) {
         let mut pipeline = lock(&self.pipeline);
         if pipeline.is_broken || !pipeline.take_needs_undo(release.claim.id) {
@@ -148,7 +158,7 @@ impl Connection {
         waker.into_iter().for_each(Waker::wake);
     }
 
-    /// Sends `cmd` on this particular connection, skipping the idle check. Fails if the connection is retired.
+    /// Sends `cmd` on this particular connection, however long it has been idle. Fails if the connection is retired.
     pub(super) async fn send_query(&self, cmd: Cmd) -> Replies {
         let (query, replies) = Query::new(SmallVec::from_elem(cmd, 1), None);
         let mut rejected = self.send_all(VecDeque::from([Entry::Query(query.into())]));
@@ -160,12 +170,13 @@ impl Connection {
 
     /// Records a command on its claim and appends it to the queue. A query is only appended.
     ///
-    /// Rules 2, 3 and 7: both steps happen under the pipeline's mutex. If the claim was withdrawn earlier, the command
-    /// is rejected. If it is withdrawn later, its release is queued behind the command.
+    /// Both steps happen under the pipeline's mutex. If the claim was withdrawn earlier, a command that may set the key
+    /// is rejected. If the claim is withdrawn later, its release is queued behind the command (safety rules 2, 3 and 7
+    /// in docs/proofs.md).
     fn enqueue(&self, pipeline: &mut Pipeline, entry: Entry) -> Result<(), SendError> {
         debug_assert!(!pipeline.is_broken, "a broken connection would never complete the request");
         if let Some(cause) = pipeline.eligibility.excluded.clone().filter(|_| entry.is_vote()) {
-            // The next connection may lead to another server.
+            // Retire the connection, because a new one may lead to a different server that is allowed to vote.
             pipeline.retire(FailureScope::Node, &cause);
             return Err(SendError::Failed(entry, cause.into()));
         }
@@ -186,8 +197,8 @@ impl Connection {
             Command::Acquire { .. } if claim_cmd.claim.identity.key.fence.is_none() => {
                 Encoding::PlainSet
             }
-            // Send the script's text until the server has run it. A retry after NOSCRIPT would let later commands
-            // overtake the release.
+            // Send the script's text instead of its hash until the server has run the script. A retry after NOSCRIPT
+            // would let later commands overtake the release.
             Command::Release { .. } if !pipeline.release_script_loaded => Encoding::Text,
             _ => Encoding::Hash,
         };
@@ -211,6 +222,7 @@ impl Connection {
         Ok(())
     }
 
+    /// Appends `entry` to the queue without any checks, and encodes it into the write buffer if there is one.
     fn push(&self, pipeline: &mut Pipeline, entry: Entry) {
         if let Some(buffer) = &mut pipeline.buffer {
             match &entry {
@@ -250,8 +262,8 @@ impl Connection {
         }
     }
 
-    /// Times out overdue requests and retires the connection if the driver has missed its timer, because its thread is
-    /// blocked or its runtime is not being driven.
+    /// If the driver has stalled, times out overdue requests and retires the connection. A driver stalls when its
+    /// thread is blocked or its runtime is not being driven, which shows as a timer deadline that is long past.
     pub(super) fn expire_if_driver_stalled(&self) {
         let mut deferred = Deferred::default();
         let now = clock::now();
@@ -284,6 +296,7 @@ impl Connection {
         lock(&self.pipeline).disconnect.clone()
     }
 
+    /// Whether the server must not vote, because two nodes were found to be the same server.
     pub(super) fn is_excluded(&self) -> bool {
         lock(&self.pipeline).eligibility.excluded.is_some()
     }
@@ -298,7 +311,7 @@ impl Connection {
         lock(&self.pipeline).failures
     }
 
-    /// Lets the driver exit once no outstanding reply matters.
+    /// Lets the driver exit once no caller waits for a reply and no request in flight can need an undo.
     pub(super) fn close(&self) {
         let mut pipeline = lock(&self.pipeline);
         pipeline.is_closing = true;
@@ -335,9 +348,10 @@ pub(super) struct ClaimCommand {
     pub(super) claim: Arc<Claim>,
     pub(super) request: Request,
     pub(super) encoding: Encoding,
+    /// The random ID that the script's reply must echo.
     pub(super) request_id: RequestId,
-    /// This is the copy of a release for a retired connection. The release itself goes to the current connection, and
-    /// only its reply counts as a vote.
+    /// Whether this is the copy of a release for a retired connection. The original release goes to the current
+    /// connection, and only the reply to the original counts as a vote.
     pub(super) is_undo: bool,
 }
 
@@ -347,9 +361,9 @@ pub(super) struct Query {
     /// Address of the cluster server to send to, if it must be a particular one.
     pub(super) server: Option<String>,
     pub(super) sent: Instant,
-    /// What the reply must echo, if this is a call of a lock script.
+    /// The ID that the reply must echo, if the query calls a lock script.
     pub(super) request_id: Option<RequestId>,
-    /// The reply counts as a vote, so an excluded server must not receive the query.
+    /// Whether the reply counts as a vote. If so, a server that is excluded from voting must not receive the query.
     pub(super) is_vote: bool,
     /// `None` once the caller has been sent a result, such as a timeout.
     pub(super) reply_tx: Option<oneshot::Sender<Replies>>,
@@ -381,7 +395,8 @@ impl ClaimCommand {
         self.claim.may_send(self.command())
     }
 
-    /// Copies this release for a retired connection. The script is sent as text, since NOSCRIPT may never be received.
+    /// Copies this release for a retired connection. The script is sent as text, because a NOSCRIPT error might never
+    /// arrive on that connection, and the release would then not be retried.
     pub(super) fn to_undo(&self) -> Self {
         Self {
             encoding: Encoding::Text,
@@ -401,10 +416,10 @@ impl Entry {
 
     /// Whether `replies` can belong to this request (safety rule 11).
     ///
-    /// Errors carry no request ID and always pass, since they never count in favour of a lock.
+    /// Error replies carry no request ID and always match. That is safe because an error never counts as a grant.
     pub(super) fn matches(&self, replies: &[Reply]) -> bool {
         replies.iter().flatten().all(|reply| match self {
-            // `SET NX` cannot echo anything, so only its shape is checked.
+            // `SET NX` cannot echo a request ID, so only the shape of its reply is checked.
             Self::Command(ClaimCommand { encoding: Encoding::PlainSet, .. }) => {
                 matches!(reply, Value::Okay | Value::Nil)
             }

@@ -1,12 +1,16 @@
 //! The connection layer: one ordered, self-reconnecting connection from a manager to each Redis node.
 //!
 //! [`ManagedConnection`] sends commands in the order of the calls, so a release cannot overtake the acquire that it
-//! undoes (rule 2). Sending is synchronous and works on any thread. Each connection has one task, its *driver*, which
-//! reads replies, records them on their claims and detects timeouts.
+//! undoes (safety rule 2 in docs/proofs.md). Sending is synchronous and works on any thread. Each connection has one
+//! task, its *driver*, which reads replies and detects timeouts.
+//!
+//! A lock command is usually sent for a *claim*: the local state of one attempt to acquire a lock, and of the lock that
+//! results. The driver records the reply on that claim, where it counts as the node's *vote* towards a majority. Every
+//! other request is a *query*, whose replies are returned to the caller.
 //!
 //! A connection that breaks, stops replying or leads to a demoted master is *retired*, and the next request opens
-//! another. The server may still execute what was sent on a retired connection. So that connection stays open, and
-//! a copy of each matching release (an *undo*) is sent on it.
+//! another. The server may still execute what was sent on a retired connection. So that connection stays open, and if
+//! a claim with an unanswered acquire or extend on it is released, a copy of the release (an *undo*) is sent on it too.
 //!
 //! | file | contents |
 //! |---|---|
@@ -20,7 +24,8 @@
 //! | `quarantine` | keeps a restarted server from voting |
 //! | `duplicates` | keeps one server from voting as two nodes |
 //!
-//! Lock order: connection state, then pipeline, then claim. Callers are woken only after all three are unlocked.
+//! Mutexes are locked in this order: connection state, pipeline, claim. Callers are woken only after all three are
+//! unlocked.
 
 pub(crate) mod context;
 mod dispatch;
@@ -72,7 +77,7 @@ use crate::{
     types::{SmallList, settings::Settings},
 };
 
-/// Callback for a node that is reachable again. It is called with no mutex held and must not block.
+/// Called when a node becomes reachable again after a failure. It is called with no mutex held and must not block.
 pub(crate) type OnReconnect = Arc<dyn Fn() + Send + Sync>;
 
 /// An ordered connection to one Redis node, which reconnects on demand.
@@ -80,18 +85,20 @@ pub(crate) struct ManagedConnection {
     shared: Arc<Shared>,
 }
 
+/// The state that a [`ManagedConnection`] shares with its background tasks.
 struct Shared {
     context: Arc<NodeContext>,
     connector: Connector,
     /// How long the node is barred from voting after a restart.
     quarantine: Option<Duration>,
     restarts: Arc<RestartTracker>,
-    /// Shared by all nodes of the manager.
+    /// Detects nodes that are the same server. All nodes of the manager share it.
     duplicates: Arc<DuplicateDetector>,
     background: Background,
     state: Mutex<ConnectionState>,
     /// Notified when a connect or health check finishes, whether or not it succeeded.
     changed: Notify,
+    /// Determines the cause when connecting fails.
     diagnoser: ConnectDiagnoser,
     on_reconnect: OnReconnect,
 }
@@ -136,7 +143,8 @@ impl ManagedConnection {
         }
     }
 
-    /// Times out overdue requests. Waiting callers use this in case a driver is not being polled.
+    /// Times out overdue requests. Normally the driver does that, but its runtime may be blocked or idle, so callers
+    /// that wait for a reply call this method periodically.
     pub(crate) fn expire_requests(&self) {
         self.shared.expire_requests();
     }
@@ -146,6 +154,7 @@ impl ManagedConnection {
         lock(&self.shared.state).is_current(connection_id)
     }
 
+    /// Whether there is a connection that has not been retired. One that is in a health check counts too.
     pub(crate) fn is_up(&self) -> bool {
         match &lock(&self.shared.state).phase {
             Phase::Up(connection) => connection.disconnect_reason().is_none(),
@@ -220,12 +229,13 @@ impl ManagedConnection {
         self.send_query(query, replies).await
     }
 
-    /// Sends `cmd` to the cluster server with the address `server`. With `None`, routes it like any other query.
+    /// Sends `cmd` to the cluster server with the address `server`. If that is `None`, `cmd` is routed as usual.
     pub(crate) async fn query_at(&self, server: Option<&str>, cmd: Cmd) -> Result<Value, Failure> {
         let (query, replies) = Query::new(SmallVec::from_elem(cmd, 1), server.map(str::to_owned));
         self.send_query(query, replies).await.and_then(single_reply)
     }
 
+    /// Enqueues `query` and waits for its replies, timing out overdue requests meanwhile in case the driver stalls.
     async fn send_query(&self, query: Query, replies: oneshot::Receiver<Replies>) -> Replies {
         Handle::try_current().map_err(|_| Failure::NoRuntime)?;
         let shared = &self.shared;
@@ -237,6 +247,7 @@ impl ManagedConnection {
         result.await.and_then(Result::ok).unwrap_or(Err(Failure::NotConnected))
     }
 
+    /// Converts `failure` into an error that names this node.
     pub(crate) fn error(&self, failure: Failure) -> NodeError {
         self.shared.context.error(failure)
     }
@@ -279,7 +290,8 @@ impl Shared {
         }
     }
 
-    /// Times out overdue requests on connections whose driver has stalled, and those still waiting for a connection.
+    /// Times out the overdue requests of connections whose driver has stalled, and overdue requests that are still
+    /// waiting for a connection.
     fn expire_requests(&self) {
         let connections: Vec<_> = lock(&self.state).connections().cloned().collect();
         connections.iter().for_each(|connection| connection.expire_if_driver_stalled());
@@ -304,6 +316,7 @@ impl Shared {
     }
 }
 
+/// Returns the reply of a query that consists of one command.
 fn single_reply(mut replies: SmallList<Result<Value, Failure>>) -> Result<Value, Failure> {
     replies.pop().unwrap_or(Err(Failure::UnexpectedReply))
 }

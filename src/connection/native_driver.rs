@@ -1,4 +1,5 @@
-//! The driver of a native connection: the task that reads replies, and writes the bytes that senders left buffered.
+//! The *driver* of a native connection, whose socket this crate reads and writes without redis-rs. The driver is the
+//! task that reads replies, and writes the bytes that senders left buffered.
 
 use std::{
     future::poll_fn,
@@ -25,11 +26,12 @@ use crate::{
 pub(super) struct NativeDriver<R> {
     connection: Arc<Connection>,
     reader: R,
+    /// Bytes that have been read from the socket but not parsed yet.
     received: Vec<u8>,
     /// The replies received so far for the oldest request.
     replies: Vec<Reply>,
     timer: RequestTimer,
-    /// The driver has already yielded once to let other tasks add to the next write.
+    /// Whether the driver has already yielded once to let other tasks add to the next write.
     has_yielded: bool,
     deferred: Deferred,
     /// The error reported to requests that are still in flight when the driver exits.
@@ -37,7 +39,7 @@ pub(super) struct NativeDriver<R> {
 }
 
 impl<R: AsyncRead + Unpin> NativeDriver<R> {
-    /// `received` holds any bytes that the handshake read but did not consume.
+    /// `read_buffer` holds any bytes that the handshake read but did not consume.
     pub(super) fn new(connection: Arc<Connection>, reader: R, received: Vec<u8>) -> Self {
         let timer = RequestTimer::new();
         let deferred = Deferred::default();
@@ -82,6 +84,7 @@ impl<R: AsyncRead + Unpin> NativeDriver<R> {
         true
     }
 
+    /// Times out overdue requests and writes buffered ones. Returns `Ready` if the driver must exit.
     fn write(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let mut pipeline = lock(&self.connection.pipeline);
         self.timer.check(&self.connection, &mut pipeline, cx, &mut self.deferred);
@@ -103,7 +106,7 @@ impl<R: AsyncRead + Unpin> NativeDriver<R> {
         Poll::Pending
     }
 
-    /// Parses and dispatches the complete replies in `received`. Returns `false` if the connection must be closed.
+    /// Parses and dispatches the complete replies in `read_buffer`. Returns `false` if the connection must be closed.
     fn deliver(&mut self) -> bool {
         let received = mem::take(&mut self.received);
         let now = clock::now();
@@ -148,7 +151,7 @@ impl<R: AsyncRead + Unpin> NativeDriver<R> {
 }
 
 impl<R> Drop for NativeDriver<R> {
-    /// Fails the requests in flight and retires the connection. This also runs if the runtime shuts down.
+    /// Fails the requests in flight and marks the connection as broken. This also runs if the runtime shuts down.
     fn drop(&mut self) {
         self.connection.fail_all(&self.cause, &mut self.deferred);
         self.connection.context.run_deferred(&mut self.deferred);

@@ -4,8 +4,13 @@
 //! arrives or the connection ends, even if it has not been written yet. A request that times out stays in flight,
 //! because the server may still execute it and reply.
 //!
-//! A native connection has a [`WriteBuffer`], and its replies arrive in order. A redis-rs connection has none: its
-//! driver takes requests with [`Pipeline::start_next`], and they may complete in any order.
+//! Each connection has a task, its *driver*, that reads the replies. A *native* connection, whose socket this crate
+//! reads and writes itself, has a [`WriteBuffer`], and its replies arrive in order. A redis-rs connection has no
+//! buffer: its driver takes requests with [`Pipeline::start_next`], and they may complete in any order.
+//!
+//! A *claim* is the local state of one attempt to acquire a lock. A *retired* connection is one that takes no new
+//! requests because it has failed or been replaced. The server may still execute the requests in flight on it, so it
+//! accepts *undos*: copies of releases, which delete any key that those requests set.
 
 use std::{
     collections::{HashSet, VecDeque},
@@ -20,14 +25,16 @@ use tokio::{io::AsyncWrite, time::Instant};
 use super::established::{Entry, Reply, VoteEligibility};
 use crate::{protocol::error::Failure, rt::clock};
 
-/// From about this many requests in flight, writes are batched: saving system calls is then worth a short delay.
+/// Writes are batched once about this many requests are in flight, because saving system calls is then worth a short
+/// delay.
 pub(super) const BATCH_THRESHOLD: usize = 8;
-/// While batching, write as soon as this many bytes are buffered. The server can then work on them while the rest is
-/// encoded, instead of each side waiting for the other in turn.
+/// While batching, write as soon as this many bytes are buffered. The server can then execute those requests while the
+/// client encodes more, instead of each side waiting for the other in turn.
 pub(super) const FLUSH_BYTES: usize = 1 << 12;
 /// Maximum number of written but unanswered requests. It is small enough for a busy server to answer them within any
 /// sensible node timeout, and large enough to keep a high-latency link busy.
 pub(super) const MAX_IN_FLIGHT: usize = 1 << 10;
+/// A connection is retired after this many consecutive timeouts.
 const MAX_CONSECUTIVE_TIMEOUTS: u32 = 3;
 
 /// The write buffer shrinks to this capacity after a burst.
@@ -42,29 +49,30 @@ pub(super) struct Pipeline {
     first_seq: u64,
     /// Sequence number of the first request not yet handed to redis-rs. Unused on native connections.
     next_seq: u64,
-    /// How many slots at the front of `in_flight` have timed out, so that no caller waits for them.
+    /// How many entries at the front of `in_flight` have timed out or completed, so that no caller waits for them.
     timed_out: usize,
-    /// When the last reply arrived, or else when the connection was opened.
+    /// When the last reply arrived. Before the first reply, when the connection was opened.
     pub(super) last_received: Instant,
     /// Number of consecutive failed connections. This one counts as failed until it delivers a reply, because some
     /// servers and proxies accept a connection and then close it.
     pub(super) failures: u32,
-    /// Number of consecutive timeouts. Requests with the same send time count once; `last_timeout` is the send time
-    /// of the last one counted.
+    /// Number of timeouts since the last reply. Successive requests with the same send time count as one timeout.
     timeouts: u32,
+    /// The send time of the last request that was counted in `consecutive_timeouts`.
     last_timeout: Option<Instant>,
     pub(super) eligibility: VoteEligibility,
-    /// Whether the ACL user may publish release notices. Assumed until a release reports otherwise.
+    /// Whether the ACL user may publish releases to waiters. `true` until the reply to a release shows otherwise.
     pub(super) can_publish: bool,
-    /// A release has succeeded on this connection, so the server has cached the script.
+    /// Whether a release has succeeded on this connection, which shows that the server has cached the release script.
     pub(super) release_script_loaded: bool,
-    /// Set once the connection is retired. From then on, claims can add only undos and resends.
+    /// When and why the connection was retired, if it was. From then on, the only new requests are undos, and commands
+    /// that are sent again in another encoding.
     pub(super) disconnect: Option<Disconnect>,
     /// IDs of the claims that still need an undo on this connection. Built by the first `take_needs_undo`.
     needs_undo: Option<HashSet<u64>>,
-    /// No more replies can arrive.
+    /// Whether the connection has ended, so that no more replies can arrive.
     pub(super) is_broken: bool,
-    /// The [`ManagedConnection`](super::ManagedConnection) was dropped, so no new requests will come.
+    /// Whether the [`ManagedConnection`](super::ManagedConnection) was dropped, so that no new requests will come.
     pub(super) is_closing: bool,
     /// Timeout for each request.
     timeout: Duration,
@@ -86,20 +94,20 @@ pub(super) struct Disconnect {
 /// What is at fault when a connection is retired. It decides whether reconnecting is delayed.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum FailureScope {
-    /// Only this connection. Back off if it never delivered a reply.
+    /// Only this connection is at fault. Back off only if it never delivered a reply.
     Connection,
-    /// The node. Always back off.
+    /// The node is at fault. Always back off.
     Node,
-    /// One server of a cluster. The others may be healthy, so this does not count towards the back-off.
+    /// One server of a cluster is at fault. The others may be healthy, so this does not count towards the back-off.
     Shard,
 }
 
 /// A request in flight.
 pub(super) struct Pending {
     pub(super) entry: Entry,
-    /// When the request was sent or, once it has been handed to redis-rs, when that happened. Starts its timeout.
+    /// When the request's timeout starts: at its send time or, once it has been handed to redis-rs, at the handover.
     since: Instant,
-    /// Stream offset just past the request's last byte. Zero without a write buffer.
+    /// The number of bytes on the connection up to the end of this request. Zero if there is no write buffer.
     end_offset: usize,
 }
 
@@ -222,6 +230,7 @@ impl Pipeline {
         }
     }
 
+    /// Whether enough requests are in flight to make batching their writes worthwhile.
     pub(super) fn should_batch(&self) -> bool {
         self.in_flight.len() >= BATCH_THRESHOLD
     }
@@ -229,7 +238,7 @@ impl Pipeline {
     /// Returns whether the claim needs an undo on this retired connection, because it has an unanswered command here
     /// that may set its key. Returns `true` at most once per claim.
     ///
-    /// A retired connection accepts no new commands from claims, so the queue is scanned only once.
+    /// A retired connection accepts no new commands from claims, so only the first call has to scan the queue.
     pub(super) fn take_needs_undo(&mut self, claim_id: u64) -> bool {
         debug_assert!(self.disconnect.is_some(), "only a retired connection takes undos");
         let in_flight = self.in_flight.iter().flatten();
@@ -245,7 +254,8 @@ impl Pipeline {
         needs_undo.remove(&claim_id)
     }
 
-    /// Retires the connection, so that the next request opens another. If it is already retired, the first cause stays.
+    /// Retires the connection, so that the next request opens another. If it is already retired, the original cause is
+    /// kept.
     pub(super) fn retire(&mut self, scope: FailureScope, cause: &Failure) {
         let failures = match scope {
             FailureScope::Connection => self.failures,
@@ -257,12 +267,12 @@ impl Pipeline {
         self.disconnect.get_or_insert(Disconnect { since, cause, failures });
     }
 
-    /// Returns how many slots of the queue have timed out.
+    /// Returns how many entries at the front of the queue have timed out or completed.
     pub(super) const fn timed_out(&self) -> usize {
         self.timed_out
     }
 
-    /// Returns how much longer the server is barred from voting.
+    /// Returns how much longer the server must not grant locks because it has restarted recently.
     pub(super) fn quarantine_remaining(&self) -> Option<Duration> {
         let remaining = self.eligibility.quarantined_until?.checked_duration_since(Instant::now());
         remaining.filter(|remaining| !remaining.is_zero())
@@ -288,6 +298,7 @@ impl Pipeline {
         Some((seq, &pending.entry))
     }
 
+    /// Converts a sequence number to an index into `in_flight`. Returns `None` if it precedes the front of the queue.
     fn index_of(&self, seq: u64) -> Option<usize> {
         usize::try_from(seq.checked_sub(self.first_seq)?).ok()
     }
@@ -309,13 +320,14 @@ impl Pipeline {
         pending.map(|pending| pending.entry)
     }
 
-    /// The request with this number, if it is still in flight.
+    /// Returns the request with this sequence number, if it is still in flight.
     pub(super) fn get(&self, seq: u64) -> Option<&Entry> {
         let pending = self.in_flight.get(self.index_of(seq)?)?.as_ref()?;
         Some(&pending.entry)
     }
 
-    /// Takes the oldest request once `replies` is complete. After a mismatch it stays in flight.
+    /// Removes and returns the oldest request if `replies` contains all of its replies. Returns `Ok(None)` if more are
+    /// expected. If the replies do not belong to that request, it stays in flight.
     pub(super) fn take_completed(&mut self, replies: &[Reply]) -> Result<Option<Entry>, Mismatch> {
         let oldest = self.get(self.first_seq).ok_or(Mismatch)?;
         if replies.len() < oldest.replies() {
@@ -348,9 +360,9 @@ impl Pipeline {
 
     /// Marks the next overdue request as timed out and returns it. If none is overdue, returns when to check again.
     ///
-    /// A request is not charged for time spent behind requests that are being answered, so its timeout restarts with
-    /// each reply. The servers of a cluster reply independently, so there this applies only to requests that have not
-    /// been handed to redis-rs yet.
+    /// Time spent waiting behind requests that are being answered does not count, so every reply restarts the timeouts
+    /// of the remaining requests. The servers of a cluster reply independently, so in a cluster a reply restarts only
+    /// the timeouts of requests that have not been handed to redis-rs yet.
     pub(super) fn next_timeout(&mut self, now: Instant, is_cluster: bool) -> NextTimeout<'_> {
         let timeout = self.timeout;
         loop {
@@ -387,7 +399,7 @@ impl Pipeline {
         self.timeouts >= MAX_CONSECUTIVE_TIMEOUTS
     }
 
-    /// Records a reply, which ends any run of timeouts.
+    /// Records that a reply arrived, and resets the count of consecutive timeouts.
     pub(super) fn on_received(&mut self, now: Instant) {
         self.last_received = now;
         self.timeouts = 0;
@@ -395,21 +407,25 @@ impl Pipeline {
     }
 }
 
-/// A reply does not belong to the request at its position. The driver must stop: no later reply can be trusted.
+/// The error for a reply that does not belong to the request that was waiting for it. The driver must stop, because no
+/// later reply can be trusted.
 #[derive(Debug)]
 pub(super) struct Mismatch;
 
 /// Result of [`Pipeline::next_timeout`].
 pub(super) enum NextTimeout<'a> {
+    /// This request has just timed out.
     Expired(&'a mut Pending),
     /// Nothing is overdue. Check again at this time.
     At(Instant),
+    /// No request is in flight, so no timer is needed.
     Idle,
 }
 
 /// Encoded requests of a native connection, and the write half of its socket.
 pub(super) struct WriteBuffer {
     writer: Box<dyn AsyncWrite + Send + Unpin>,
+    /// The encoded requests. Bytes that have been written stay at the front until the buffer is compacted.
     pub(super) outgoing: Vec<u8>,
     /// How many bytes at the front of `outgoing` have been written.
     written: usize,
@@ -460,7 +476,7 @@ impl WriteBuffer {
             ready!(Pin::new(&mut self.writer).poll_flush(cx))?;
             self.is_flushed = true;
         }
-        // Compacting moves the unwritten bytes, so do it only when they are the smaller part.
+        // Removing the written bytes moves the unwritten ones, so do it only once most of the buffer is written.
         if self.written > self.outgoing.len() / 2 {
             self.base_offset = self.base_offset.wrapping_add(self.written);
             self.outgoing.drain(..mem::take(&mut self.written));

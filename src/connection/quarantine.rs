@@ -1,4 +1,5 @@
-//! Tracks server restarts, so that a restarted server does not vote until every lock that it may have lost has expired.
+//! Tracks server restarts for the restart *quarantine*: a restarted server must not grant locks until every lock that
+//! it may have lost has expired.
 //!
 //! A *run* is the life of one server process. `INFO` reports its uptime, but computes it as the difference of two wall
 //! clock readings. If the machine booted with a slow clock that was corrected later, the server reports hours of uptime
@@ -7,12 +8,13 @@
 //! things are reliable nevertheless:
 //!
 //! - Each run has a random ID. If this process has seen a different ID for the node, the server has restarted since.
-//!   The quarantine then runs on our own clock from the first connection to the new run, whatever uptime is reported.
+//!   The quarantine is then timed on the local clock from the first connection to the new run, ignoring the uptime.
 //! - The start time determined for a run is kept, so later changes of the server's clock have no effect.
 //!
-//! A process that connects to a server for the first time has only the reported uptime, and trusts it. If it used its
-//! own clock instead, a short-lived process would never get a lock on any server. Such a process can therefore be
-//! misled by a clock that was set forward after the server started. `docs/choosing.md` lists this limitation.
+//! A process that connects to a server for the first time has only the reported uptime, and trusts it. If the process
+//! timed a full quarantine instead, a short-lived process would never get a lock on any server. A first connection can
+//! therefore be misled if the server's clock was set forward after it started. `docs/choosing.md` lists this
+//! limitation.
 
 use std::{
     collections::BTreeMap,
@@ -33,6 +35,7 @@ const MAX_KNOWN_RUNS: usize = 32;
 pub(super) struct Run {
     /// Random ID generated at startup. `None` if the server does not report one.
     pub(super) id: Option<String>,
+    /// A lower bound of the uptime. `None` if the server does not report it.
     uptime: Option<Duration>,
 }
 
@@ -40,7 +43,7 @@ impl Run {
     /// Parses the output of `INFO`.
     ///
     /// The uptime is the difference of two readings in whole seconds, so it can be almost a second too high, and one
-    /// second is subtracted. It is negative if the clock was set back, and then counts as zero.
+    /// second is subtracted. If the server's clock was set back, the uptime can be negative, which counts as zero.
     pub(super) fn parse(info: &str) -> Self {
         let field = |name: &str| info.lines().find_map(|line| line.strip_prefix(name));
         // Some services that are not a single server report an ID of all zeros.
@@ -63,8 +66,10 @@ pub(super) struct RestartTracker(Mutex<BTreeMap<Arc<str>, Vec<KnownRun>>>);
 #[derive(Debug)]
 struct KnownRun {
     id: String,
-    /// Stored with the uptime at that moment, because the run's start may be too early for an `Instant`.
+    /// When this process first saw the run. The run's start is not stored instead, because it may be too early for an
+    /// `Instant`.
     first_seen: Instant,
+    /// How long the run is assumed to have been up at `first_seen`.
     uptime: Duration,
 }
 
@@ -92,7 +97,8 @@ impl RestartTracker {
         Arc::default()
     }
 
-    /// Returns when `run` will have been up for `duration`, or `None` if it was already older when first seen.
+    /// Records `run`, and returns when it will have been up for `duration`. Returns `None` if it had already been up
+    /// for longer when it was first seen.
     pub(super) fn quarantined_until(
         &self,
         node: &Arc<str>,

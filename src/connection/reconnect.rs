@@ -1,5 +1,9 @@
 //! The state machine of a managed connection: connecting, backing off after failures, checking an idle connection, and
 //! keeping retired connections for their undos.
+//!
+//! A *retired* connection has failed or been replaced, but the server may still execute the commands that were sent on
+//! it. An *undo* is a copy of a release that is sent on a retired connection, behind those commands. A *health check*
+//! is a `PING` on a connection that has been idle. The *driver* is the task that reads a connection's replies.
 
 use std::{collections::VecDeque, convert::Infallible, mem, pin::pin, sync::Arc, time::Duration};
 
@@ -30,7 +34,8 @@ use crate::{
 const BACKOFF: Backoff = Backoff::from_millis(50, 1_000);
 
 /// How long a health check may take before a second connection is opened in parallel. A quarter of the node timeout is
-/// used if that is shorter, which leaves time to connect and send the request.
+/// used if that is shorter, which leaves time to connect and send the request. The same limit applies to the other
+/// optional steps of connecting.
 const MAX_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) struct ConnectionState {
@@ -39,7 +44,7 @@ pub(super) struct ConnectionState {
     pub(super) waiting: VecDeque<Entry>,
     /// Retired connections on which the server may still execute commands.
     retired: Vec<Arc<Connection>>,
-    /// The [`ManagedConnection`](super::ManagedConnection) was dropped, so no new requests will come.
+    /// Whether the [`ManagedConnection`](super::ManagedConnection) was dropped, so that no new requests will come.
     is_closing: bool,
 }
 
@@ -59,18 +64,21 @@ pub(super) enum Phase {
 
 /// What to do with a request.
 pub(super) enum Routing {
-    /// Send it on this connection.
+    /// The caller must send the request on this connection.
     Ready(Arc<Connection>, Entry),
-    /// It was queued for a connect or health check that is already running.
+    /// The request was queued for a connect or health check that is already running.
     Queued,
-    /// It was queued, and the caller must start this connect.
+    /// The request was queued, and the caller must start this connect.
     Connect(ConnectJob),
+    /// The caller must fail the request with this error.
     Rejected(Entry, Failure),
 }
 
-/// A connect to start after `failures` consecutive failures. It is skipped if `suspect` passes a health check.
+/// The parameters of a background task that provides a connection, by checking an idle one or opening a new one.
 pub(super) struct ConnectJob {
+    /// The number of consecutive failed connections so far.
     pub(super) failures: u32,
+    /// The connection to check first, if any. If it passes the health check, it is kept instead of a new one.
     pub(super) suspect: Option<Arc<Connection>>,
 }
 
@@ -89,7 +97,8 @@ impl ConnectionState {
     /// Decides where a request goes.
     ///
     /// The first request that finds the node down starts a connect and waits for it. Later requests wait too, unless
-    /// the last connection failed. Then they fail fast, so that a dead node delays only one caller per back-off.
+    /// the last connection failed. In that case they fail at once, so that a dead node delays only one caller per
+    /// back-off interval.
     pub(super) fn route(&mut self, entry: Entry) -> Routing {
         debug_assert!(
             self.waiting.is_empty()
@@ -115,7 +124,8 @@ impl ConnectionState {
         }
     }
 
-    /// Starts a health check of `suspect` and queues `entry`. Hands `entry` back if the phase has changed meanwhile.
+    /// Moves to `Checking`, queues `entry`, and returns the health check for the caller to run. Hands `entry` back if
+    /// `idle_connection` is no longer the current connection or is already being checked.
     pub(super) fn start_health_check(
         &mut self,
         suspect: Arc<Connection>,
@@ -138,8 +148,8 @@ impl ConnectionState {
         })
     }
 
-    /// If `entry` is a release, also sends it on the retired connections that need it. Only on the same connection is a
-    /// release certain not to overtake the acquire that it undoes (rule 2).
+    /// If `entry` is a release, sends a copy on each retired connection that needs an undo. A release on another
+    /// connection could overtake the acquire that it undoes (safety rule 2 in docs/proofs.md).
     fn undo(&self, entry: &Entry) {
         if let Some(release) = entry.release() {
             self.retired.iter().for_each(|connection| connection.undo(release));
@@ -185,6 +195,7 @@ impl ConnectionState {
         Some(*since + delay + jitter(delay / 4))
     }
 
+    /// Lets the drivers of all connections exit once their outstanding replies no longer matter.
     pub(super) fn close(&mut self) {
         self.is_closing = true;
         // Requests waiting for a health check still need the connection. `ConnectGuard` calls `close` again afterwards.
@@ -206,7 +217,7 @@ impl ConnectionState {
     }
 }
 
-/// Returns the delay after `failures` consecutive failures: none at first, then doubling from 50 ms to 1 s.
+/// Returns the delay after `failures` consecutive failures: zero if there were none, then doubling from 50 ms to 1 s.
 fn backoff(failures: u32) -> Duration {
     match failures {
         0 => Duration::ZERO,
@@ -219,7 +230,7 @@ impl Shared {
     /// the connection ends with it, and the next caller opens another on its own runtime.
     pub(super) fn connect(self: &Arc<Self>, job: ConnectJob) {
         let mut guard = ConnectGuard { shared: self.clone(), job, opened: None };
-        // Without a runtime, dropping the guard keeps the suspect connection or fails the waiting requests.
+        // If there is no runtime, dropping the guard restores the idle connection, or else fails the waiting requests.
         let Some(runtime) = self.background.runtime() else { return };
         rt::spawn(&runtime, async move {
             let shared = guard.shared.clone();
@@ -244,7 +255,7 @@ impl Shared {
         }
     }
 
-    /// Runs a health check on `suspect`, or opens a connection if there is no suspect.
+    /// Runs a health check on `idle_connection`. Opens a new connection if there is none to check or the check fails.
     ///
     /// If the check is slow, a new connection is opened in parallel, and whichever is ready first is used. A server
     /// that is merely slow thus keeps its connection, and a dead connection costs only part of the node timeout. No
@@ -268,13 +279,15 @@ impl Shared {
         }
     }
 
+    /// Opens a connection, determines whether its server's replies may count towards a majority, and spawns its driver.
     async fn open(self: &Arc<Self>, failures: u32) -> Result<Arc<Connection>, Failure> {
         let pending_check = self.duplicates.start_check(self.context.index);
         let mut connected =
             self.connector.connect(&self.diagnoser, self.context.node_timeout).await?;
         self.context.database.record(connected.opened.database());
         let runs = self.fetch_run_ids(&mut connected).await?;
-        // Count from the reply: the server may have read its uptime at any time before that.
+        // The quarantine is computed from the time of the reply, not of the request, so that it cannot end too early:
+        // the server may have read its uptime just before replying.
         let quarantined_until = self.quarantined_until(&runs)?;
         let ids = runs.into_iter().filter_map(|run| run.id).collect();
         let excluded = pending_check.finish(ids, self.check_timeout()).await;
@@ -354,6 +367,7 @@ impl Shared {
         }
     }
 
+    /// Returns until when the server must not grant locks because it has restarted. Fails if its uptime is unknown.
     fn quarantined_until(&self, runs: &[Run]) -> Result<Option<Instant>, Failure> {
         let (Some(duration), [run]) = (self.quarantine, runs) else { return Ok(None) };
         let topology =
@@ -365,13 +379,14 @@ impl Shared {
         })
     }
 
-    /// Returns the timeout for steps that connecting can proceed without.
+    /// Returns the timeout for the optional steps of connecting: the health check and the detection of duplicate nodes.
     fn check_timeout(&self) -> Duration {
         MAX_CHECK_TIMEOUT.min(self.context.node_timeout / 4)
     }
 }
 
-/// Runs a connection's driver, and retires the connection after a failover. Polling for one ends with the driver.
+/// Spawns a connection's driver. If the `failover` future completes, the master has changed and the connection is
+/// retired. That future is dropped when the driver exits.
 fn spawn_driver(
     driver: impl Future<Output = ()> + Send + 'static,
     connection: &Arc<Connection>,
@@ -383,7 +398,7 @@ fn spawn_driver(
     rt::spawn(&runtime, async move {
         let mut driver = pin!(driver);
         tokio::select! {
-            // A busy driver would use up the task's budget and starve the polling if it came first.
+            // Poll `failover` first. Otherwise a busy driver could use up the task's tokio budget and starve it.
             biased;
             () = failover => connection.mark_replaced(),
             () = &mut driver => return,
@@ -394,7 +409,7 @@ fn spawn_driver(
 }
 
 impl Connection {
-    /// Sends a `PING`, and waits for a reply, a timeout or the end of the connection.
+    /// Whether the server replies to a `PING` before it times out, and the connection has not been retired.
     async fn is_alive(&self) -> bool {
         // An error reply also shows that the connection works.
         self.send_query(cmd("PING")).await.is_ok() && self.disconnect_reason().is_none()
@@ -405,6 +420,7 @@ impl Connection {
 struct ConnectGuard {
     shared: Arc<Shared>,
     job: ConnectJob,
+    /// The connection to use, or why there is none. `None` until the task has finished.
     opened: Option<Result<Arc<Connection>, Failure>>,
 }
 
@@ -420,7 +436,7 @@ impl ConnectGuard {
                 self.shared.context.reachability.mark_down(DownReason::Unreachable, &cause);
                 (Err(cause), failures.saturating_add(1))
             }
-            // The health check did not finish. The next caller repeats it on its own runtime.
+            // The health check did not finish, so keep the connection. The next caller checks it on its own runtime.
             (None, Some(suspect)) => (Ok(suspect.clone()), 0),
             (None, None) => (Err(Failure::NoRuntime), *failures),
         }
@@ -468,8 +484,8 @@ impl Drop for ConnectGuard {
         drop(state);
         rejected.into_iter().for_each(|(entry, failure)| shared.context.reject(entry, failure));
         shared.changed.notify_waiters();
-        // Report only a recovery from failures. After a mere replacement, woken waiters would get the same result as
-        // before, and cause yet another reconnect.
+        // Call `on_reconnect` only if the node has recovered from failures. If a connection was merely replaced, the
+        // waiters that the callback wakes would get the same result as before, and cause yet another reconnect.
         if is_up && failures > 0 {
             (shared.on_reconnect)();
         }

@@ -1,6 +1,7 @@
-//! The driver of a redis-rs connection, which is used for the system's TLS, pools, clusters and re-authentication.
+//! The *driver* of a redis-rs connection: the task that passes requests to redis-rs and dispatches their replies. Such
+//! connections are used for the system's TLS library, pools, clusters and re-authentication.
 //!
-//! It hands requests to redis-rs in the order of the queue, and only as many as redis-rs can accept without waiting.
+//! The driver passes on requests in the order of the queue, and only as many as redis-rs can accept without waiting.
 
 use std::{
     future::{Future, poll_fn},
@@ -28,10 +29,11 @@ use crate::{
     types::SmallList,
 };
 
-/// Maximum number of calls that are polled directly each time the driver runs.
+/// Maximum number of calls in [`Calls::direct`], all of which are polled each time the driver runs.
 const MAX_DIRECT_CALLS: usize = 4;
 
 pub(super) struct RedisRsDriver {
+    /// Used to send a request on the next connection if this one turns out to be closed.
     shared: Weak<Shared>,
     connection: Arc<Connection>,
     transport: RedisRsConnection,
@@ -51,6 +53,7 @@ struct Calls {
     /// The oldest few calls, polled with the driver's own waker. `FuturesUnordered` would wake the driver once more for
     /// each new call, which may also wake another thread.
     direct: Vec<Call>,
+    /// The calls that are not in `direct`.
     overflow: FuturesUnordered<Call>,
 }
 
@@ -67,8 +70,9 @@ impl Calls {
         }
     }
 
-    /// Returns a completed call, if any. Replies that arrive during the scan may be returned out of order, as those of
-    /// a cluster are. That is safe because a claim orders replies by their round.
+    /// Returns a completed call, if any. Replies that arrive while the calls are being polled may be returned out of
+    /// order, as a cluster's replies are anyway. That is safe because each lock command carries the sequence number of
+    /// its round of requests, by which the receiver of the replies orders them.
     fn next_completed(&mut self, cx: &mut Context<'_>) -> Option<(u64, Replies)> {
         for (index, call) in self.direct.iter_mut().enumerate() {
             if let Poll::Ready(completed) = call.as_mut().poll(cx) {
@@ -114,7 +118,8 @@ impl RedisRsDriver {
         polled
     }
 
-    /// Dispatches replies and starts queued requests. Those that must go to another connection are added to `unsent`.
+    /// Dispatches replies and starts queued requests. Requests that must go to another connection are added to
+    /// `unsent_requests`.
     fn poll_calls(
         &mut self,
         cx: &mut Context<'_>,
@@ -136,7 +141,7 @@ impl RedisRsDriver {
             for mut call in started {
                 match call.as_mut().poll(cx) {
                     Poll::Pending => self.calls.push(call),
-                    // The connection had closed while idle, so the request was not sent and can use the next one.
+                    // The connection had already closed, so the request was not sent and can use the next connection.
                     Poll::Ready((seq, Err(failure))) if failure.breaks_connection() => {
                         unsent.extend(connection.reclaim_unsent(seq, &failure));
                     }

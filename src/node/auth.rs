@@ -13,8 +13,8 @@ use crate::transport::{
 };
 
 impl Node {
-    /// Sets the user and password, in place of those in the URL. With Sentinels, they are the master's. An empty user
-    /// is the default user.
+    /// Sets the user and password, in place of those in the URL. On a Sentinel node, they apply to the master, not to
+    /// the Sentinels. An empty user name selects the default user.
     ///
     /// Pools and in-memory nodes do not support this: building a manager on them then fails with
     /// [`Error::Config`](crate::Error::Config).
@@ -38,12 +38,12 @@ impl Node {
 
     /// Calls `provider` to get the user and password for each new connection, and again before they expire if they [are
     /// valid for a limited time](Credentials::valid_for). Use it for the tokens of managed services, and for passwords
-    /// that change. With Sentinels, they are the master's. Those in the URL are ignored.
+    /// that change. On a Sentinel node, the credentials apply to the master. Credentials in the URL are ignored.
     ///
-    /// An open connection re-authenticates while it is in use. The provider may take up to 5 seconds. Meanwhile calls
-    /// fail for lack of a connection, and `acquire` keeps trying. If the provider returns an error, the node counts as
-    /// temporarily unreachable, and the node's error includes the cause. For a cluster, the provider is called twice
-    /// for each server.
+    /// An open connection re-authenticates while it is in use. The provider may take up to 5 seconds. While a new
+    /// connection waits for the provider, calls to the node fail, and `acquire` keeps trying. If the provider returns
+    /// an error, the node counts as temporarily unreachable, and the node's error includes the cause. For a cluster,
+    /// the provider is called twice for each server.
     ///
     /// Pools and in-memory nodes do not support this: building a manager on them then fails with
     /// [`Error::Config`](crate::Error::Config).
@@ -74,11 +74,11 @@ impl Node {
         self.update_auth("credentials", |auth| auth.provider = Some(provider))
     }
 
-    /// Trusts only the certificates in this PEM text, in place of the system's, for every server of the node including
-    /// Sentinels.
+    /// Trusts only the CA certificates in this PEM text, instead of the system's certificates. This applies to every
+    /// server of the node, including Sentinels.
     ///
-    /// Building a manager fails with [`Error::Config`](crate::Error::Config) if the node does not use TLS, is a pool or
-    /// in memory, or if the text is invalid.
+    /// Building a manager fails with [`Error::Config`](crate::Error::Config) if the text is invalid, or if the node
+    /// does not use TLS, was created from a pool or is in memory.
     ///
     /// ```no_run
     /// use redlatch::Node;
@@ -132,7 +132,8 @@ impl Node {
         self.update_connector(setting, |connector| connector.with_auth(change))
     }
 
-    /// Changes the connector. If that fails or is unsupported, stores the error for the manager's builder to return.
+    /// Changes the connector. If `change` fails, or returns `None` because the node does not support the change, stores
+    /// an error for the manager's builder to return. `setting` names the change in that error.
     fn update_connector(
         mut self,
         setting: &str,

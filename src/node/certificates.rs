@@ -11,6 +11,7 @@ use crate::{
 /// The certificates given by command-line options or environment variables. They apply to all nodes.
 #[derive(Debug)]
 pub struct Certificates {
+    /// The CA certificates to trust instead of the system's.
     ca: Option<Pem>,
     /// The client certificate and its private key.
     client_cert: Option<(Pem, Pem)>,
@@ -23,11 +24,11 @@ struct Pem {
 }
 
 impl Certificates {
-    /// Reads the files.
+    /// Reads the files with the CA certificates, the client certificate and its private key.
     ///
     /// # Errors
     ///
-    /// [`Error::Config`] if one cannot be read, or a certificate or its key is missing.
+    /// [`Error::Config`] if a file is unreadable or empty, or if only one of `cert` and `key` is given.
     pub fn read(
         ca: Option<NamedFile>,
         cert: Option<NamedFile>,
@@ -50,7 +51,7 @@ impl Certificates {
     ///
     /// # Errors
     ///
-    /// [`Error::Config`] if they are not in PEM, or the node does not use TLS.
+    /// [`Error::Config`] if the certificates are not in PEM format, or the node does not use TLS.
     pub fn of(&self, mut node: Node) -> Result<Node> {
         if let Some(ca) = &self.ca {
             node = node.with_ca(ca.text.clone());
@@ -83,6 +84,7 @@ impl fmt::Debug for Pem {
     }
 }
 
+/// Creates the error for a setting, `named_by`, that was given without the `option` that it requires.
 fn missing_option_error(named_by: &str, option: &str) -> Error {
     let variable = option.replace("--", "REDLATCH_").replace('-', "_").to_uppercase();
     Error::config(format!("{named_by} also needs {variable}, or {option} of the command"))

@@ -1,4 +1,7 @@
 //! [`NodeClient`]: one interface for a manager's requests to a Redis node or an in-memory node.
+//!
+//! A *claim* is the local state of one attempt to acquire a lock, and of the lock that results. A *release notice* is a
+//! pub/sub message that a lock was released.
 
 use std::{collections::BTreeSet, convert::Infallible, fmt, sync::Arc, time::Duration};
 
@@ -31,6 +34,7 @@ pub(crate) struct NodeClient {
 }
 
 enum Backend {
+    /// The connection for commands, and the subscriber if the node can deliver release notices.
     Redis(ManagedConnection, Option<Subscriber>),
     Memory(MemoryClient),
 }
@@ -101,7 +105,8 @@ impl Node {
 }
 
 impl NodeClient {
-    /// Sends a command for `claim`, and records the outcome there. This call fixes the command's position in the order.
+    /// Sends a command for `claim`. The outcome is recorded on the claim. Commands reach the node in the order of the
+    /// calls to this method.
     pub(crate) fn send(&self, claim: &Arc<Claim>, request: Request, write: WriteMode) {
         match &self.backend {
             Backend::Redis(managed, _) => managed.send(claim.clone(), request, write),
@@ -117,7 +122,8 @@ impl NodeClient {
         }
     }
 
-    /// Times out overdue requests. Waiting callers use this in case a driver is not being polled.
+    /// Times out overdue requests. Normally the connection's task does that, but its runtime may be blocked or idle, so
+    /// callers that wait for a reply call this method periodically.
     pub(crate) fn expire_requests(&self) {
         match &self.backend {
             Backend::Redis(managed, _) => managed.expire_requests(),
@@ -163,7 +169,7 @@ impl NodeClient {
         }
     }
 
-    /// Finds the keys of locks. The result may include locks that have just ended.
+    /// Returns the keys of the locks that match `search`. The result may include locks that have just ended.
     pub(crate) async fn search(&self, search: &Search<'_>) -> Result<BTreeSet<String>, NodeError> {
         match &self.backend {
             Backend::Redis(managed, _) => search.scan_redis(managed).await,
@@ -181,7 +187,7 @@ impl NodeClient {
         }
     }
 
-    /// Reads the remaining TTL of each key. `None` means no expiry, or unknown.
+    /// Reads the remaining TTL of each key. It is zero for a missing key, and `None` if it is unlimited or unknown.
     pub(crate) async fn ttls(&self, keys: &[Arc<Key>]) -> Result<Vec<Option<Duration>>, NodeError> {
         match &self.backend {
             Backend::Redis(managed, _) => {
@@ -243,7 +249,7 @@ impl NodeSubscription {
         }
     }
 
-    /// Whether the subscription is confirmed, so that releases are received unless the connection fails.
+    /// Whether the node has confirmed the subscription, so that release notices arrive unless the connection fails.
     pub(crate) fn is_active(&self) -> bool {
         match self {
             Self::Redis(subscription) => subscription.is_active(),

@@ -1,4 +1,5 @@
-//! Fetches a node's configuration, clock and ACL permissions for the preflight checks. Nothing is written to the node.
+//! Fetches a node's configuration, clock and ACL permissions for the preflight checks, which report whether the node is
+//! suitable for locks. Nothing is written to the node.
 
 use std::collections::HashMap;
 
@@ -17,6 +18,7 @@ use crate::{
 
 /// Error codes of a server that rejects writes from all users.
 const WRITE_ERROR_CODES: [&str; 4] = ["MISCONF", "NOREPLICAS", "OOM", "READONLY"];
+/// Error codes of a cluster server that does not serve the keys of a command.
 const CLUSTER_ROUTING_CODES: [&str; 4] = ["MOVED", "ASK", "TRYAGAIN", "CROSSSLOT"];
 
 /// What to fetch from a node.
@@ -24,7 +26,7 @@ const CLUSTER_ROUTING_CODES: [&str; 4] = ["MOVED", "ASK", "TRYAGAIN", "CROSSSLOT
 pub(crate) struct InfoRequest<'a> {
     /// A key like that of a real lock, for checking ACL permissions.
     pub(crate) sample_key: &'a Key,
-    /// Whether the subscriber logs in as the same user, who then needs pub/sub permissions.
+    /// Whether the connection for release notices logs in as the same user, who then needs permission to subscribe.
     pub(crate) subscribes: bool,
     /// Whether to fetch the `appendfsync` setting.
     pub(crate) include_fsync: bool,
@@ -66,14 +68,16 @@ impl InfoRequest<'_> {
         Ok(node_info)
     }
 
-    /// Repeats the ACL check without declaring keys. The script still receives their names as arguments.
+    /// Repeats the ACL check without declaring keys. The script still receives their names as arguments. `keys_denied`
+    /// is whether the first check failed because the user may not access the keys.
     async fn check_acl_without_keys(
         &self,
         managed: &ManagedConnection,
         keys_denied: bool,
     ) -> Result<Value, Failure> {
         match query_one(managed, self.acl_check(&[])).await {
-            // The server has no `acl_check_cmd` to give details, or rejects scripts without keys.
+            // The server has no `acl_check_cmd` to give details, or rejects scripts without keys. Build the script's
+            // reply for "no write error, both keys denied".
             Ok(Value::BulkString(_)) | Err(_) if keys_denied => {
                 let denied =
                     ["", "lock", "fence"].map(|denied| Value::SimpleString(denied.to_owned()));
@@ -83,8 +87,8 @@ impl InfoRequest<'_> {
         }
     }
 
-    /// Returns why a cluster server whose last snapshot failed rejects writes. It still accepts them if snapshots or
-    /// `stop-writes-on-bgsave-error` are turned off.
+    /// Returns why a cluster server rejects writes, given that its last snapshot failed. The failed snapshot is not a
+    /// reason if snapshots or `stop-writes-on-bgsave-error` are turned off.
     async fn fetch_write_error(
         &self,
         managed: &ManagedConnection,
@@ -101,7 +105,8 @@ impl InfoRequest<'_> {
         server.write_error.clone().or_else(|| (!accepts_writes).then(failed))
     }
 
-    /// For a cluster, uses only commands that redis-rs can send to all masters, or that any master can answer.
+    /// Returns the first batch of commands. For a cluster, it contains only commands that redis-rs sends to all
+    /// masters, or that any one master can answer.
     fn commands(&self, is_cluster: bool) -> Vec<Cmd> {
         let fence = self.sample_key.fence_name();
         let keys = [self.sample_key.lock_name(), fence];
@@ -117,6 +122,7 @@ impl InfoRequest<'_> {
         commands
     }
 
+    /// Builds the call of the script that checks ACL permissions, with `keys` as its declared keys.
     fn acl_check(&self, keys: &[&str]) -> Cmd {
         let key = self.sample_key;
         let subscribe_arg = if self.subscribes { "subscribe" } else { "" };
@@ -124,6 +130,8 @@ impl InfoRequest<'_> {
         eval.arg(key.lock_name()).arg(key.fence_name()).arg(key.channel()).arg(subscribe_arg).take()
     }
 
+    /// Parses the replies to [`Self::commands`]. The two times are the local wall clock before the batch was sent and
+    /// after it was answered.
     fn parse_replies(
         &self,
         replies: Vec<Result<Value, Failure>>,
@@ -150,7 +158,7 @@ impl InfoRequest<'_> {
             server.write_error = write_error.or_else(|| server.write_error.take());
         }
         let appendfsync = self.include_fsync.then(|| {
-            // A list of pairs, or a map.
+            // The reply is a list of pairs in RESP2, and a map in RESP3.
             let settings = next().and_then(decode::<HashMap<String, String>>);
             let setting = settings.map(|mut settings| settings.remove("appendfsync"));
             setting
@@ -233,10 +241,10 @@ pub(super) fn is_key_error(failure: &Failure) -> bool {
     match error.code() {
         Some("NOPERM") => {
             let message = error.detail().unwrap_or_default();
-            // A denied command can also contain "key", as the name of the user.
+            // The message for a denied command names the user, and that name may contain "key".
             message.contains("key") && !message.contains("run the")
         }
-        // No server serves the key's slot. If the whole cluster is down instead, the key is not the cause.
+        // No server serves the key's hash slot. If the whole cluster is down instead, the key is not the cause.
         Some("CLUSTERDOWN") => error.detail().unwrap_or_default().contains("slot"),
         code => code.is_some_and(|code| CLUSTER_ROUTING_CODES.contains(&code)),
     }
@@ -255,6 +263,7 @@ pub(crate) struct NodeInfo {
 }
 
 impl NodeInfo {
+    /// Whether the server is too old to check ACL permissions from a script.
     pub(crate) const fn lacks_acl_check(&self) -> bool {
         matches!(self.acl, AclStatus::TooOld)
     }
@@ -286,7 +295,7 @@ pub(crate) struct ServerInfo {
     pub(crate) write_error: Option<String>,
     /// Whether the last snapshot failed. By default the server then rejects writes.
     pub(crate) last_save_failed: bool,
-    /// Whether the server owns every slot. Set only for a cluster server that is configured as a standalone node.
+    /// Whether the server owns every hash slot. Set only for a cluster server that is configured as a standalone node.
     pub(crate) has_all_slots: Option<bool>,
     pub(crate) clock: Option<ClockOffset>,
 }
@@ -309,6 +318,7 @@ pub(crate) enum AclStatus {
     Denied(String),
     /// The server does not support a command that locks need. Contains the server's message.
     UnknownCommand(String),
+    /// The check succeeded. Contains the permissions that the user lacks, which may be none.
     Missing(MissingPermissions),
 }
 
@@ -317,11 +327,11 @@ pub(crate) enum AclStatus {
 pub(crate) struct MissingPermissions {
     /// Commands that the user may not run.
     pub(crate) commands: Vec<String>,
-    /// Access to the sample lock key is denied.
+    /// Whether access to the sample lock key is denied.
     pub(crate) lock: bool,
-    /// Access to its fencing counter is denied.
+    /// Whether access to the sample lock's fencing counter is denied.
     pub(crate) fence: bool,
-    /// Access to its release channel is denied.
+    /// Whether access to the sample lock's release channel is denied.
     pub(crate) channel: bool,
 }
 
@@ -364,7 +374,7 @@ impl ServerInfo {
     }
 }
 
-/// Whether the server that returned this `CLUSTER NODES` output owns every slot and is not migrating any.
+/// Whether the server that returned this `CLUSTER NODES` output owns every hash slot and is not migrating any.
 fn has_all_slots(nodes: &str) -> bool {
     let fields = |line: &'_ str| line.split_whitespace().map(str::to_owned).collect::<Vec<_>>();
     let is_myself = |line: &Vec<String>| {
@@ -383,7 +393,7 @@ impl ClockOffset {
         Self { min: offset_from(after), max: offset_from(before.min(after)) }
     }
 
-    /// Returns the minimum by which this clock is ahead of `other`. Negative if it may be behind.
+    /// Returns a lower bound on how many microseconds this clock is ahead of `other`. Negative if it may be behind.
     pub(crate) const fn min_ahead_of(self, other: Self) -> i64 {
         self.min.saturating_sub(other.max)
     }

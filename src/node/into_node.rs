@@ -12,8 +12,9 @@ use crate::transport::Connector;
 
 #[cfg(feature = "deadpool")]
 impl From<Client> for Node {
-    /// Connects as you set up the client, which comes from [`redlatch::redis`](crate::redis), for example with your own
-    /// certificates. `TCP_NODELAY` is turned on, and keepalive too if the client has none.
+    /// Connects with the settings of `client`, such as your own certificates. The client must come from
+    /// [`redlatch::redis`](crate::redis). `TCP_NODELAY` is turned on, and so is TCP keepalive unless the client has
+    /// already configured it.
     ///
     /// ```
     /// use redlatch::{LockManager, redis::Client};
@@ -29,8 +30,8 @@ impl From<Client> for Node {
 
 #[cfg(feature = "deadpool")]
 impl From<Pool> for Node {
-    /// The pool's manager opens one extra connection at the lock manager's first use. It is not part of the pool, and
-    /// does not count against its size.
+    /// When the lock manager is first used, it opens one extra connection with the pool's settings. That connection is
+    /// not part of the pool, and does not count against the pool's size.
     fn from(pool: Pool) -> Self {
         Self::from_connector(Connector::Pool(pool))
     }
@@ -38,12 +39,13 @@ impl From<Pool> for Node {
 
 #[cfg(all(feature = "cluster", feature = "deadpool"))]
 impl From<deadpool_redis::cluster::Pool> for Node {
-    /// The pool's manager opens one extra connection at the lock manager's first use. The whole cluster is one node.
+    /// When the lock manager is first used, it opens one extra connection with the pool's settings. The whole cluster
+    /// is one node.
     ///
     /// A key that has a `}` but no hash tag is refused with [`Error::Config`](crate::Error::Config), because its
-    /// locks](crate::guide::promises#what-a-failover-can-break). The node receives release notices only with
-    /// [`with_notices`](Node::with_notices); one from [`Node::cluster`] always does.
-    /// [`with_notices`](Node::with_notices); one from [`Node::cluster`] always does.
+    /// fencing counter could not be stored in the same hash slot. A failover [can lose
+    /// locks](crate::guide::promises#what-a-failover-can-break). The node receives release notices only if you call
+    /// [`with_notices`](Node::with_notices), whereas a node from [`Node::cluster`] always receives them.
     ///
     /// ```
     /// use redlatch::{LockManager, deadpool_redis::cluster};
@@ -60,11 +62,13 @@ impl From<deadpool_redis::cluster::Pool> for Node {
 
 #[cfg(all(feature = "sentinel", feature = "deadpool"))]
 impl From<deadpool_redis::sentinel::Pool> for Node {
-    /// The pool's manager opens one extra connection at the lock manager's first use, and another after each failover.
-    /// It also opens short-lived connections to detect a planned failover. The master and its replicas are one node.
+    /// The lock manager opens one extra connection with the pool's settings when it is first used, and another after
+    /// each failover. It also opens short-lived connections to detect a planned failover. The master and its replicas
+    /// are one node.
     ///
     /// A failover [can lose locks](crate::guide::promises#what-a-failover-can-break). The node receives release notices
-    /// only with [`with_notices`](Node::with_notices); one from [`Node::sentinel`] always does.
+    /// only if you call [`with_notices`](Node::with_notices), whereas a node from [`Node::sentinel`] always receives
+    /// them.
     ///
     /// ```
     /// use redlatch::{LockManager, deadpool_redis::sentinel::{Config, SentinelServerType}};
@@ -85,7 +89,7 @@ pub trait IntoNode: sealed::Sealed {
     ///
     /// # Errors
     ///
-    /// [`Error::Config`](crate::Error::Config) if it is an invalid URL.
+    /// [`Error::Config`](crate::Error::Config) if the value is an invalid URL.
     fn into_node(self) -> Result<Node>;
 }
 

@@ -1,4 +1,5 @@
-//! Nodes: the independent Redis deployments, or in-memory stores, that vote on locks.
+//! Nodes: the independent Redis deployments, or in-memory stores, that vote on locks. A lock is held once a majority of
+//! the nodes have granted it. A *release notice* is a pub/sub message that wakes waiters when a lock is released.
 //!
 //! [`Node`] only describes where to connect. Each manager creates its own [`client::NodeClient`] from it.
 
@@ -24,10 +25,10 @@ use crate::{
     transport::{Connector, tls_provider, url},
 };
 
-/// One Redis deployment that votes on locks, or an in-memory replacement.
+/// One Redis deployment that votes on locks, or an in-memory replacement. A lock needs a majority of the votes.
 ///
-/// It only describes where to connect: connections open at the manager's first use. `Debug` and [`name`](Self::name)
-/// never show credentials.
+/// A `Node` only describes where to connect: connections open at the manager's first use. `Debug` and
+/// [`name`](Self::name) never show credentials.
 ///
 /// ```
 /// use redlatch::{LockManager, Node};
@@ -41,6 +42,7 @@ use crate::{
 pub struct Node {
     name: Arc<str>,
     kind: Kind,
+    /// Where to subscribe to release notices, if that was set with [`with_notices`](Self::with_notices).
     notices: Option<Connector>,
     /// The error of an invalid `with_*` call, returned when a manager is built.
     config_error: Option<Arc<str>>,
@@ -53,7 +55,7 @@ enum Kind {
 }
 
 impl Node {
-    /// Parses the URL of a server, a cluster, or a master that Sentinels watch. Does not connect.
+    /// Parses the URL of a server, a cluster, or a master that is monitored by Sentinels. Does not connect.
     ///
     /// | URL | connects to |
     /// |---|---|
@@ -68,9 +70,9 @@ impl Node {
     ///
     /// For Sentinels with a user and password of their own, add `?sentinel_user=..&sentinel_pass=..`.
     ///
-    /// Other parameters that try to set TLS, credentials or a database are rejected. Any other unknown parameter, a
-    /// user without a password and anything after a `#` are ignored with a warning in the log. So there is no
-    /// `#insecure`, and certificates are always checked.
+    /// Other parameters that try to set TLS, credentials or a database are rejected. The following are ignored, with a
+    /// warning in the log: any other unknown parameter, a user without a password, and anything after a `#`. In
+    /// particular, `#insecure` has no effect, and certificates are always checked.
     ///
     /// # Errors
     ///
@@ -80,12 +82,12 @@ impl Node {
         Ok(Self::from_connector(Connector::url(url.as_ref())?))
     }
 
-    /// Creates a node from the `redis://` or `rediss://` URLs of some servers of a Redis Cluster. Name several: any one
-    /// that is running is enough to discover the rest. The whole cluster is one node.
+    /// Creates a node from the `redis://` or `rediss://` URLs of some servers of a Redis Cluster. Pass several URLs:
+    /// any one server that is running is enough to discover the rest. The whole cluster is one node.
     ///
     /// All URLs must have the same user, password and database. A key that has a `}` but no hash tag is refused with
-    /// [`Error::Config`](crate::Error::Config), because its fencing counter could not share its slot. After a failover,
-    /// the new master is found automatically, but [locks can be
+    /// [`Error::Config`](crate::Error::Config), because its fencing counter could not be stored in the same hash slot.
+    /// After a failover, the new master is found automatically, but [locks can be
     /// lost](crate::guide::promises#what-a-failover-can-break).
     ///
     /// ```
@@ -111,13 +113,13 @@ impl Node {
         Ok(Self::from_connector(Connector::cluster(servers)?))
     }
 
-    /// Creates a node from the `redis://` or `rediss://` URLs of Sentinels, with *their* users and passwords, and the
-    /// name of the master that they watch. Set the master's own with [`with_password`](Self::with_password). With
-    /// `rediss://`, the connection to the master uses TLS too.
+    /// Creates a node from the `redis://` or `rediss://` URLs of Sentinels, and the name of the master that they
+    /// monitor. Users and passwords in the URLs are those of the *Sentinels*. Set the master's credentials with
+    /// [`with_password`](Self::with_password). With `rediss://`, the connection to the master uses TLS too.
     ///
-    /// Each connection queries the Sentinels for the current master, so a new one is found as soon as they have agreed
-    /// on it. After a failover, [locks can be lost](crate::guide::promises#what-a-failover-can-break). A restricted
-    /// user needs the ACL permission for `role` or `info`.
+    /// Each new connection queries the Sentinels for the current master, so a new master is found as soon as they have
+    /// agreed on it. After a failover, [locks can be lost](crate::guide::promises#what-a-failover-can-break). A
+    /// restricted user needs the ACL permission for `role` or `info`.
     ///
     /// ```
     /// use redlatch::{LockManager, Node};
@@ -148,8 +150,8 @@ impl Node {
 
     /// Creates an in-memory node, which behaves like a server.
     ///
-    /// Clones share one store, so managers on clones exclude each other. Expiry follows tokio's clock, which a test can
-    /// pause.
+    /// Clones share one store, so managers that use clones of one node compete for the same locks. Expiry follows
+    /// tokio's clock, which a test can pause.
     #[must_use]
     pub fn in_memory() -> Self {
         let store = Store::new();
@@ -161,10 +163,11 @@ impl Node {
         }
     }
 
-    /// Sets the URL of this node for release notices.
+    /// Sets the URL at which to subscribe to this node's release notices, which wake waiters when a lock is released.
     ///
-    /// A node created from a URL receives release notices without this. A pool cannot open the extra connection that
-    /// they need, so without a URL, waiters on such a node poll, based on the holder's TTL and their retry delays.
+    /// A node created from a URL receives release notices without this call. A pool cannot open the extra connection
+    /// that notices need. Unless you set a URL, waiters on a pool's node therefore poll the lock, at times that depend
+    /// on the holder's TTL and on their retry delays.
     ///
     /// # Errors
     ///
@@ -181,11 +184,11 @@ impl Node {
     }
 
     /// Skips the `CLIENT SETINFO` at the start of each connection, for proxies that disconnect on it, such as
-    /// twemproxy. `?client_info=no` in the URL does the same. By default the client's name is sent for `CLIENT LIST`,
-    /// and an error reply is ignored.
+    /// twemproxy. `?client_info=no` in the URL does the same. By default the library's name is sent so that it appears
+    /// in `CLIENT LIST`, and an error reply is ignored.
     ///
     /// This applies to connections made from a URL, including that of [`with_notices`](Self::with_notices). For a pool,
-    /// use `redis::RedisConnectionInfo::set_skip_set_lib_name`. Connections to a cluster always send it.
+    /// use `redis::RedisConnectionInfo::set_skip_set_lib_name`. Connections to a cluster always send `CLIENT SETINFO`.
     ///
     /// ```
     /// use redlatch::{LockManager, Node};
@@ -204,9 +207,10 @@ impl Node {
     }
 
     /// Returns `host:port`, with brackets around an IPv6 address, or the path of the node's socket. For a cluster,
-    /// returns the servers that you named; for Sentinels, these and `/master-name`. Never contains credentials.
+    /// returns the addresses that you passed. For Sentinels, returns their addresses followed by `/master-name`. The
+    /// name never contains credentials.
     ///
-    /// Pools of a cluster or of Sentinels hide their addresses. Their nodes are called `cluster` or `sentinel`,
+    /// Cluster and Sentinel pools do not expose their addresses. Their nodes are called `cluster` or `sentinel`,
     /// followed by the `host:port` of [`with_notices`](Self::with_notices) if you set it.
     #[must_use]
     pub fn name(&self) -> &str {
@@ -240,7 +244,7 @@ impl Node {
         }
     }
 
-    /// Returns the addresses that identify the node's servers. Nodes that share one are the same server and fail
+    /// Returns the addresses that identify the node's servers. Nodes that share an address are the same server and fail
     /// together, whatever their credentials or databases.
     pub(crate) fn canonical_addresses(&self) -> Vec<Cow<'_, str>> {
         match &self.kind {
@@ -282,7 +286,7 @@ impl Node {
         NodeError::new(&self.name, Failure::TimedOut(truncated))
     }
 
-    /// Whether the node is a cluster, which requires all keys of a command to be in one slot.
+    /// Whether the node is a cluster, which requires all keys of a command to be in one hash slot.
     pub(crate) const fn is_cluster(&self) -> bool {
         matches!(&self.kind, Kind::Redis(connector) if connector.is_cluster())
     }
@@ -296,7 +300,7 @@ impl Node {
         matches!(&self.kind, Kind::Redis(connector) if connector.has_failover())
     }
 
-    /// Whether the subscriber uses the same credentials as the command connection.
+    /// Whether the connection for release notices uses the same credentials as the connection for commands.
     pub(crate) const fn subscribes_as_same_user(&self) -> bool {
         self.notices.is_none()
             && matches!(&self.kind, Kind::Redis(connector) if connector.supports_pubsub())

@@ -1,5 +1,8 @@
-//! Read-only queries that cover many keys, whereas the lock scripts handle one key each: searching for locks with
-//! `SCAN`, reading values and TTLs in batches, and counting the subscribers of release channels.
+//! Read-only queries that cover many keys: searching for locks with `SCAN`, reading values and TTLs in batches, and
+//! counting the subscribers of release channels. The lock scripts cannot do this, because they handle one key each.
+//!
+//! The value of a lock's key is its *owner token*. If the key stays in place after its release, the value is prefixed
+//! with a *mark* that gives the reason.
 
 use std::{
     collections::BTreeSet,
@@ -26,7 +29,7 @@ use crate::{
 
 /// `COUNT` argument of `SCAN`. It limits how long each step blocks the server's other clients.
 const SCAN_COUNT: usize = 500;
-/// How many bytes of a value are needed to recognise an owner token: holder name, random part and marks.
+/// How many bytes of a value are read to recognise an owner token. This covers the holder name, random part and mark.
 const MAX_OWNER_LEN: usize = 256;
 
 /// Parameters of a search for locks.
@@ -69,7 +72,8 @@ impl Search<'_> {
         Ok(found)
     }
 
-    /// Returns those of `names` that are locks: keys that have a fencing counter, or whose value is an owner token.
+    /// Returns the keys among `names` that are locks, without the prefix. A key counts as a lock if it has a fencing
+    /// counter, or if its value is a generated owner token.
     async fn locks(
         &self,
         managed: &ManagedConnection,
@@ -113,11 +117,13 @@ impl Search<'_> {
         Key::new(self.prefix, name.strip_prefix(self.prefix)?.to_owned(), Fencing::default()).ok()
     }
 
+    /// Returns the keys, without the prefix, of the matching locks on an in-memory node.
     pub(super) fn scan_memory(&self, store: &Store) -> BTreeSet<String> {
         let names = store.matching_keys(&self.full_pattern()).into_iter();
         names.filter_map(|name| self.key(name.into())).map(|key| key.name.to_string()).collect()
     }
 
+    /// Returns the `SCAN` pattern: the prefix with its glob characters escaped, followed by `pattern`.
     fn full_pattern(&self) -> String {
         let escaped = self.prefix.chars().flat_map(|c| {
             let escape = matches!(c, '*' | '?' | '[' | ']' | '\\').then_some('\\');
@@ -141,13 +147,13 @@ async fn servers(managed: &ManagedConnection) -> Result<Vec<Option<String>>, Fai
     }
 }
 
-/// Whether the key is inaccessible to the user, or has moved or changed its type since the scan.
+/// Whether a read failed because the user may not access the key, or the key has moved or changed type since the scan.
 fn is_foreign_key(failure: &Failure) -> bool {
     let is_wrong_type = |error: &RedisError| error.code() == Some("WRONGTYPE");
     is_key_error(failure) || matches!(failure, Failure::Redis(error) if is_wrong_type(error))
 }
 
-/// Whether `value` is a random owner token, with or without a mark.
+/// Whether `value` has the form of a generated owner token, with or without a mark.
 fn is_owner_token(value: &[u8]) -> bool {
     let value = OwnerToken::from_stored(value);
     value.unmarked().unwrap_or(value).looks_random()
@@ -157,7 +163,7 @@ fn decode_reply<T: FromRedisValue>(reply: Value) -> Result<T, Failure> {
     from_redis_value(reply).map_err(|error| Failure::Redis(error.into()))
 }
 
-/// The value of a key on one node.
+/// The result of reading one key's value from one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Peek {
     Missing,
@@ -169,7 +175,7 @@ pub(crate) enum Peek {
 /// Reads many keys from a node, and remembers whether `MGET` works there.
 #[derive(Debug, Default)]
 pub(super) struct BatchReader {
-    /// `MGET` was rejected, because the user may not run it or the server belongs to a cluster.
+    /// Whether `MGET` has been rejected, for example because the user may not run it or the server is in a cluster.
     avoid_mget: AtomicBool,
 }
 
@@ -195,7 +201,8 @@ impl BatchReader {
     }
 }
 
-/// Reads the remaining TTL of each key. `None` means no expiry, or that the node returned an error.
+/// Reads the remaining TTL of each key. It is zero for a missing key, and `None` if the key has no expiry or the node
+/// returned an error for it.
 pub(super) async fn ttls(
     managed: &ManagedConnection,
     keys: &[Arc<Key>],
@@ -209,6 +216,7 @@ pub(super) async fn ttls(
     Ok(query_each(managed, "PTTL", keys).await?.into_iter().map(decode_ttl).collect())
 }
 
+/// Sends `command` once for each key, all in one batch.
 async fn query_each(
     managed: &ManagedConnection,
     command: &str,
@@ -237,6 +245,7 @@ async fn query_all(
     }
 }
 
+/// Builds `command` with the Redis names of `keys` as its arguments.
 fn keys_command(command: &str, keys: &[Arc<Key>]) -> Cmd {
     let mut request = cmd(command);
     for key in keys {
@@ -257,7 +266,7 @@ fn is_mget_rejected(failure: &Failure) -> bool {
     matches!(failure.code(), Some("NOPERM" | "CROSSSLOT" | "ERR"))
 }
 
-/// Returns the number of subscribers (waiters and observers) of each lock's release channel, using one command.
+/// Returns the number of subscribers (waiters and election observers) of each lock's release channel, with one command.
 /// Returns `None` on an error, and for a cluster, where each server counts only its own clients.
 pub(super) async fn subscriber_counts(
     managed: &ManagedConnection,

@@ -1,9 +1,10 @@
-//! Receives a node's release notices over pub/sub. Its task starts with the first subscription, and exits when there
-//! has been none for a while.
+//! Receives a node's *release notices*: the pub/sub messages that are published when a lock is released. A *listener*
+//! is a holder of a [`Subscription`], such as a waiter for a lock. The subscriber's task starts with the first
+//! listener, and exits when there have been no listeners for a while.
 //!
-//! The subscriber has its own connection. On the command connection, a garbled push would shift the replies (Valkey
-//! 9.0.3 and 9.1.0 garble a message that a connection publishes to itself), and a proxy that rejects `HELLO 3` would
-//! fail unrelated commands.
+//! The subscriber has its own connection. If it shared the command connection, a garbled push message would pair later
+//! replies with the wrong requests (Valkey 9.0.3 and 9.1.0 garble a message that a connection publishes to itself), and
+//! a proxy that rejects `HELLO 3` would fail unrelated commands.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -37,15 +38,15 @@ const MIN_STABLE_UPTIME: Duration = Duration::from_secs(1);
 const BACKOFF: Backoff = Backoff::from_millis(50, 30_000);
 /// How many channels are subscribed in one round trip.
 const SUBSCRIBE_BATCH_SIZE: usize = 64;
-/// Interval for pruning, and thus the longest that a channel without listeners stays subscribed.
+/// How often channels without listeners are unsubscribed, and thus the longest that such a channel stays subscribed.
 const LINGER: Duration = Duration::from_secs(5);
-/// Number of [`LINGER`] intervals without listeners after which the connection is closed.
+/// The connection is closed after this many consecutive prune intervals without listeners.
 const MAX_IDLE_TICKS: u32 = 2;
 
 /// An event for the listeners of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Notice {
-    /// The lock with this fencing token was released.
+    /// A lock was released. The ID distinguishes this release from others, and is usually the lock's fencing token.
     Released { token: u64 },
     /// A release may have been missed, so the listener should poll the lock once.
     Missed,
@@ -71,6 +72,7 @@ struct SharedSubscriber {
     node_timeout: Duration,
     on_notice: OnNotice,
     state: Mutex<SubscriberState>,
+    /// Notified when a listener is added.
     changed: Notify,
     /// Notified once, when the subscriber is closed.
     closed: Notify,
@@ -84,7 +86,7 @@ struct SubscriberState {
     missing: BTreeSet<String>,
     /// Whether a task is maintaining the connection.
     task_running: bool,
-    /// Once set, no task is started again.
+    /// Whether the subscriber has been closed. If so, no task is started again.
     is_closed: bool,
 }
 
@@ -103,6 +105,7 @@ async fn send_all(
     join_all(replies).await.into_iter().collect()
 }
 
+/// The release channel of one key.
 struct Channel {
     key: Arc<Key>,
     listeners: usize,
@@ -111,6 +114,7 @@ struct Channel {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SubscriptionState {
+    /// No `SUBSCRIBE` is in effect on the current connection.
     Missing,
     Confirmed,
     /// The server rejected the `SUBSCRIBE`.
@@ -182,6 +186,7 @@ impl Drop for Subscriber {
 /// Clears `task_running` when the task ends, even by runtime shutdown, so that the next listener starts a new task.
 struct TaskGuard {
     shared: Arc<SharedSubscriber>,
+    /// Whether `finish_if_idle` has already cleared `task_running`, so that dropping the guard must do nothing.
     finished: bool,
 }
 
@@ -214,7 +219,8 @@ impl SubscriberState {
         self.missing = self.channels.keys().cloned().collect();
     }
 
-    /// Removes `channels` from `missing`, and returns the keys of those that are unsubscribed and still have listeners.
+    /// Removes `channels` from `pending_channels`. Returns the keys of those that are unsubscribed and still have
+    /// listeners.
     fn take_missing(&mut self, channels: &[String]) -> Vec<Arc<Key>> {
         let mut keys = Vec::new();
         for channel in channels {
@@ -271,6 +277,7 @@ async fn run(guard: &mut TaskGuard) {
 }
 
 impl SharedSubscriber {
+    /// Opens the pub/sub connection. `disconnected` is notified when it breaks.
     async fn open(
         self: &Arc<Self>,
         disconnected: &Arc<Notify>,
@@ -312,7 +319,7 @@ impl SharedSubscriber {
         connection: MultiplexedConnection,
         disconnected: &Notify,
     ) -> Result<(), Failure> {
-        // `prune_at` is not reset on changes, because a steady stream of listeners would postpone pruning forever.
+        // A new listener does not reset `prune_at`, because a steady stream of them would postpone pruning forever.
         let mut idle_ticks = 0;
         let mut prune_at = Instant::now() + LINGER;
         while idle_ticks < MAX_IDLE_TICKS {
@@ -331,7 +338,7 @@ impl SharedSubscriber {
         Ok(())
     }
 
-    /// Subscribes to the missing channels. Their listeners then receive [`Notice::Missed`], because a release may have
+    /// Subscribes to the pending channels. Their listeners then receive [`Notice::Missed`], because a release may have
     /// happened before the subscription took effect.
     async fn subscribe_missing(&self, connection: &MultiplexedConnection) -> Result<(), Failure> {
         let mut subscribed = Vec::new();
@@ -362,11 +369,13 @@ impl SharedSubscriber {
             }
             subscribed.extend(keys);
         }
-        // Notify after the last batch. Otherwise a waiter for any of many keys would poll once per key.
+        // Notify only after the last batch. Otherwise a caller that waits for any one of many keys would be woken, and
+        // would poll, once per key.
         subscribed.iter().for_each(|key| (self.on_notice)(self.index, key, Notice::Missed));
         Ok(())
     }
 
+    /// Sends `command` once for the channel of each key, and returns one result per key.
     async fn send_for_channels(
         &self,
         connection: &MultiplexedConnection,
@@ -422,12 +431,14 @@ impl SharedSubscriber {
             .collect()
     }
 
+    /// Whether no channel has a listener.
     fn is_idle(&self) -> bool {
         lock(&self.state).channels.values().all(|entry| entry.listeners == 0)
     }
 
     /// Sends [`Notice::Missed`] for each confirmed subscription that was lost, so that waiters stop relying on notices.
-    /// A failed reconnect sends none, since no subscription was confirmed.
+    /// A failed reconnect sends no notices, since no subscription was confirmed. `task_running` is whether the task
+    /// will continue.
     fn notify_unsubscribed(&self, task_running: bool) {
         let keys = self.reset_subscriptions(task_running);
         keys.iter().for_each(|key| (self.on_notice)(self.index, key, Notice::Missed));
@@ -482,7 +493,7 @@ impl Subscription {
         }
     }
 
-    /// Whether the subscription is confirmed, so that releases are received unless the connection fails.
+    /// Whether the server has confirmed the subscription, so that release notices arrive unless the connection fails.
     pub(super) fn is_active(&self) -> bool {
         let state = lock(&self.shared.state);
         let entry = state.channels.get(self.key.channel());

@@ -1,4 +1,7 @@
 //! A manager's client for an in-memory node.
+//!
+//! A *claim* is the local state of one attempt to acquire a lock. The outcomes of its commands are recorded on it. A
+//! *fault* is an outage or delay that a test has injected into the node.
 
 use std::{collections::BTreeSet, convert::Infallible, sync::Arc, time::Duration};
 
@@ -47,8 +50,9 @@ impl MemoryClient {
             call.run_now();
         } else if let Some(runtime) = self.background.runtime() {
             let _entered = runtime.enter();
-            // Poll once here to join the queue in call order. Without `unconstrained`, a caller that has exhausted its
-            // tokio budget would get `Pending` before joining, and a later command could overtake this one.
+            // Poll once here, so that the command enters the node's queue in call order. Without `unconstrained`, a
+            // caller that has exhausted its tokio budget would get `Pending` first, and a later command could overtake
+            // this one.
             let mut call = Box::pin(unconstrained(call.run_delayed()));
             if call.as_mut().now_or_never().is_none() {
                 rt::spawn(&runtime, call);
@@ -56,6 +60,7 @@ impl MemoryClient {
         }
     }
 
+    /// Runs a lock command that belongs to no claim, and returns the response.
     pub(crate) async fn execute(
         &self,
         identity: &Identity,
@@ -94,6 +99,7 @@ impl MemoryClient {
         self.store.subscribe(self.index, key, &self.on_notice)
     }
 
+    /// Calls `on_reconnect` each time the node recovers from a fault, for as long as this future is polled.
     pub(crate) async fn keep_reconnecting(&self) -> Infallible {
         loop {
             self.store.switch.wait_for_recovery().await;
@@ -118,7 +124,7 @@ struct MemoryCall {
     client: MemoryClient,
     claim: Arc<Claim>,
     request: Request,
-    /// The command has been executed, although its reply may still be delayed.
+    /// Whether the command has been executed. Its reply may still be delayed.
     executed: bool,
     outcome: Option<Outcome>,
 }
@@ -139,6 +145,7 @@ impl MemoryCall {
         self.outcome = Some(self.run());
     }
 
+    /// Executes the command, unless it could set the key and the claim's release has already begun.
     fn run(&mut self) -> Outcome {
         let Self { client, claim, request, .. } = self;
         let may_send = || claim.begin_send(client.index, request.command);

@@ -5,10 +5,10 @@ use std::{fmt, sync::Arc, time::Duration};
 use super::{Store, switch::Fault};
 use crate::node::{Kind, Node};
 
-/// Switches the faults of an in-memory node. Created by [`Node::in_memory_with_faults`]. Clones are the same switch.
+/// Injects faults into an in-memory node. Created by [`Node::in_memory_with_faults`]. Clones control the same node.
 ///
-/// A node has one fault at a time, the last one that you set, until [`up`](Self::up). Time is tokio's, so a test with a
-/// paused clock sees an hour of outage at once.
+/// A node has one fault at a time: the last one that you set, which lasts until you call [`up`](Self::up). All timing
+/// uses tokio's clock, so a test with a paused clock can simulate an hour of outage instantly.
 ///
 /// ```
 /// # use std::time::Duration;
@@ -30,8 +30,8 @@ pub struct Faults {
 }
 
 impl Node {
-    /// Creates an in-memory node and the switch for its faults. Use it to test what a service does when it loses its
-    /// lock or when the nodes are down.
+    /// Creates an in-memory node and a handle that injects faults into it. Use them to test what a service does when it
+    /// loses its lock or when the nodes are down.
     ///
     /// Requires the feature `test-util`.
     #[must_use]
@@ -49,8 +49,8 @@ impl Faults {
         self.store.switch.set(Fault::Down);
     }
 
-    /// Makes the node stop replying, like a server that hangs or is cut off. Calls wait for the node timeout, or until
-    /// the fault ends. A command that has timed out by then is never executed.
+    /// Makes the node stop replying, like a server that hangs or is cut off from the network. Calls wait until the
+    /// fault ends or the node timeout elapses. A command that times out is never executed.
     pub fn hang(&self) {
         self.store.switch.set(Fault::Hung);
     }
@@ -73,8 +73,8 @@ impl Faults {
         self.store.switch.set(Fault::Delayed(delay));
     }
 
-    /// Deletes a key from the node, once. Pass its name in Redis: `{prefix}{key}`. The holder detects the loss at the
-    /// next extend or renewal.
+    /// Deletes a key from the node, as a server that loses data would. `key` is the full name in Redis, including the
+    /// manager's prefix. The holder detects the loss at the next extend or renewal.
     pub fn lose(&self, key: &str) {
         self.store.remove_key(key);
     }

@@ -1,4 +1,5 @@
-//! The in-memory node: the behaviour of the lock scripts, release notices and `SCAN` patterns without a server.
+//! The in-memory node. It reproduces the lock scripts, `SCAN` patterns and *release notices* (the pub/sub messages that
+//! wake waiters when a lock is released) without a server.
 
 pub(super) mod client;
 #[cfg(feature = "test-util")]
@@ -33,6 +34,7 @@ use crate::{
 /// The data of an in-memory node. Expiry follows tokio's clock, so that a test can pause it.
 pub(super) struct Store {
     pub(super) name: Arc<str>,
+    /// The outage or delay that a test has injected, if any.
     pub(super) switch: FaultSwitch,
     contents: Mutex<Contents>,
 }
@@ -60,8 +62,8 @@ impl Store {
         Self { name: name.into(), switch: FaultSwitch::new(), contents: Mutex::default() }
     }
 
-    /// Calls `on_notice` for each release of `key` until the returned value is dropped. It first receives
-    /// [`Notice::Missed`], because a release may have happened just before.
+    /// Calls `on_notice` for each release of `key` until the returned value is dropped. `on_notice` is first called
+    /// with [`Notice::Missed`], because a release may have happened just before the subscription.
     fn subscribe(
         self: &Arc<Self>,
         node: usize,
@@ -97,8 +99,8 @@ impl Store {
         command: Command,
         may_send: impl FnOnce() -> bool,
     ) -> Option<Response> {
-        // Rule 7: this mutex orders commands as a connection does. A release locks it too, so a command that may set
-        // the key is executed before the release or not at all.
+        // This mutex serializes commands, as a real connection's pipeline does. A release takes it too, so a command
+        // that may set the key runs before the release or not at all (safety rule 7 in docs/proofs.md).
         let mut contents = lock(&self.contents);
         if !may_send() {
             return None;
@@ -139,11 +141,12 @@ impl fmt::Debug for Store {
 /// A subscription to the releases of a key. Dropping it unsubscribes.
 pub(crate) struct MemorySubscription {
     store: Arc<Store>,
+    /// The key of the listener in `Contents::listeners`.
     id: (String, u64),
 }
 
 impl MemorySubscription {
-    /// Whether the subscriber can rely on receiving releases.
+    /// Whether the subscriber can rely on receiving release notices, which it cannot while the node is down or hung.
     pub(super) fn is_active(&self) -> bool {
         self.store.switch.publishes_notices()
     }

@@ -17,7 +17,7 @@ use tokio::{
 
 use crate::{error::NodeError, protocol::error::Failure};
 
-/// The current fault of an in-memory node, and the commands that it holds up.
+/// The current fault of an in-memory node, and the queue of commands that the fault delays.
 #[derive(Debug)]
 pub(crate) struct FaultSwitch {
     fault: watch::Sender<Fault>,
@@ -27,7 +27,7 @@ pub(crate) struct FaultSwitch {
     queued: AtomicUsize,
 }
 
-/// Counts a command in `queued` until it is dropped.
+/// Counts a command in `queued_count` until the guard is dropped.
 struct QueuedGuard<'a>(&'a AtomicUsize);
 
 impl<'a> QueuedGuard<'a> {
@@ -47,8 +47,11 @@ impl Drop for QueuedGuard<'_> {
 #[cfg_attr(not(feature = "test-util"), expect(dead_code, reason = "only tests inject faults"))]
 pub(super) enum Fault {
     None,
+    /// The node refuses every command at once.
     Down,
+    /// The node executes nothing until the fault ends.
     Hung,
+    /// The node executes commands at once, but replies only after this delay.
     Delayed(Duration),
 }
 
@@ -80,7 +83,7 @@ impl FaultSwitch {
         self.get() == Fault::None && self.queued.load(Ordering::SeqCst) == 0
     }
 
-    /// Whether the node counts as delivering release notices.
+    /// Whether subscribers can rely on being notified of releases: the node is neither down nor hung.
     pub(super) fn publishes_notices(&self) -> bool {
         !self.get().is_unavailable()
     }

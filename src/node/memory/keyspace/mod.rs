@@ -1,4 +1,9 @@
 //! The locks and fencing counters of an in-memory node. The commands mirror the Lua scripts.
+//!
+//! An *attempt* is one try to acquire a lock, together with the lock that results. Attempts that use the same
+//! caller-supplied owner token are distinguished by an attempt ID, which is stored with the fencing counter (the
+//! *fence*). A *mark* is a prefix on the value of a key that stays in place after its release, for example to record
+//! that the protected work is done.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -18,8 +23,9 @@ use crate::{
 /// The keys and the attempt that a command applies to.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LockTarget<'a> {
+    /// The Redis name of the lock's key.
     pub(crate) lock: &'a str,
-    /// `None` if the lock is unfenced.
+    /// The Redis name of the fencing counter, or `None` if the lock has none.
     pub(crate) fence: Option<&'a str>,
     /// How long the counter is kept from now on, if the command writes it.
     pub(crate) retention: Duration,
@@ -41,7 +47,9 @@ impl<'a> LockTarget<'a> {
 /// The locks and the fencing counters of one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Keyspace {
+    /// The value and expiry of each lock, by name.
     pub(super) locks: BTreeMap<String, (OwnerToken, Instant)>,
+    /// The contents and expiry of each fencing counter, by name.
     fences: BTreeMap<String, (StoredFence, Instant)>,
     /// Expired entries are swept when the total number of locks and counters reaches this value.
     next_sweep: usize,
@@ -55,11 +63,14 @@ struct StoredFence {
     state: AttemptState,
 }
 
-/// Progress of an attempt. It is ignored for random owner tokens, whose attempt ID is empty.
+/// Progress of an attempt. It is ignored for generated owner tokens, whose attempt ID is empty.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum AttemptState {
+    /// This node has granted the lock, but the attempt may still fail to get a majority.
     Started,
+    /// The client has extended the lock or marked it as held, so the attempt is known to have succeeded.
     Held,
+    /// The attempt has been released.
     Ended,
 }
 
@@ -106,6 +117,8 @@ impl Keyspace {
         alive.map(|(lock, (owner, _))| (lock.clone(), owner.clone())).collect()
     }
 
+    /// Sets the key if it is free. `proposal` is the fencing token that the client proposes. The granted token is
+    /// higher if the counter has already reached that value.
     fn acquire(
         &mut self,
         target: LockTarget<'_>,
@@ -131,6 +144,8 @@ impl Keyspace {
         Response::Granted { token }
     }
 
+    /// Extends the attempt's lock and raises the counter to `held_token`. `Heal` also recreates a missing key. `Adopt`,
+    /// which takes over an existing lock, changes nothing unless the counter equals `held_token`.
     fn touch(
         &mut self,
         target: LockTarget<'_>,
@@ -170,6 +185,7 @@ impl Keyspace {
         }
     }
 
+    /// Deletes the key if it belongs to the attempt. With `keep`, marks the key and gives it a new expiry instead.
     fn release(
         &mut self,
         target: LockTarget<'_>,
@@ -211,6 +227,7 @@ impl Keyspace {
         }
     }
 
+    /// Writes the lock and its counter, and occasionally removes all expired entries.
     fn store_lock(
         &mut self,
         target: LockTarget<'_>,
@@ -265,12 +282,14 @@ impl Keyspace {
         })
     }
 
+    /// Returns the lock's fencing counter, or a counter of zero if there is none.
     fn fence(&self, target: LockTarget<'_>) -> StoredFence {
         let empty = StoredFence { counter: 0, id: AttemptId::EMPTY, state: AttemptState::Started };
         let found = target.fence.and_then(|fence| self.fences.get(fence));
         found.map_or(empty, |(fence, _)| *fence)
     }
 
+    /// Removes this lock and this counter if they have expired.
     fn expire(&mut self, lock: &str, fence: Option<&str>, now: Instant) {
         if self.locks.get(lock).is_some_and(|(_, expiry)| *expiry <= now) {
             self.locks.remove(lock);
