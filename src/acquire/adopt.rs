@@ -1,4 +1,10 @@
-//! Takes over a lock that an owner token already holds, from a ticket or through `acquire_or_extend`.
+//! Creates a guard for a lock that already exists on the nodes.
+//!
+//! To *adopt* a lock is to verify it on a majority, extend it and hold it. A ticket names the lock to adopt. To *join*
+//! a lock, as `acquire_or_extend` does, is to look up the lock that an owner token holds and then adopt it.
+//!
+//! An *attempt ID* distinguishes acquisitions that use the same caller-supplied owner token. A *claim* is the local
+//! state behind a guard.
 
 use std::sync::Arc;
 
@@ -26,9 +32,11 @@ use crate::{
 /// An owner's lock as one node, or a majority of the nodes, reports it.
 #[derive(Clone, Copy, Debug)]
 struct ExistingLock {
+    /// The fencing counter, or 0 if there is none.
     token: u64,
     id: AttemptId,
-    /// Whether the lock is marked as held, which means that a guard has exactly this fencing token.
+    /// Whether the lock is marked as held on the node. The mark shows that the attempt has succeeded, and that its
+    /// guard has exactly this fencing token.
     is_held: bool,
 }
 
@@ -38,11 +46,12 @@ impl ExistingLock {
     }
 }
 
-/// Inspects all nodes to find the lock that `owner` holds on a majority. Fails if too few nodes have replied by
-/// `deadline` to decide.
+/// Inspects all nodes to find the lock that `owner` holds on a majority. Returns `None` if there is no such lock. Fails
+/// if node errors or `deadline` leave too few replies to decide.
 ///
-/// Finding the owner token on a majority is not enough: different attempts of the same owner may hold different nodes,
-/// even with the same counter. The attempt ID must match too, and only one ID can have a majority.
+/// Finding the owner token on a majority is not enough: different attempts of the same owner may have set the key on
+/// different nodes, even with the same fencing counter. The attempt ID must match too, and only one ID can have a
+/// majority.
 async fn find_existing(
     engine: &Engine,
     key: &Arc<Key>,
@@ -76,6 +85,7 @@ async fn find_existing(
             let is_held = matching.iter().any(|existing| existing.is_held);
             return Ok(Some(ExistingLock { is_held, ..matching[0] }));
         }
+        // So many nodes have replied without this lock that it cannot be on a majority.
         if summary.reached - matching.len() > nodes.len() - quorum {
             return Ok(None);
         }
@@ -88,6 +98,7 @@ async fn find_existing(
     Err(summary.into_error(&key.name))
 }
 
+/// The largest subset of `locks` with the same fencing token and attempt ID.
 fn largest_matching_group(locks: &[ExistingLock]) -> Vec<ExistingLock> {
     locks
         .iter()
@@ -113,9 +124,10 @@ async fn find_attempt_id(
 /// Whether another guard may join an owner's existing lock. It may not in these cases:
 ///
 /// - The fencing counter is gone. The attempt ID was stored with it, so neither the attempt nor its token is known.
-/// - The lock is not marked as held. The attempt may still raise its token, or fail and be undone after other guards
-///   have joined. The mark is only written next to a guard's final token, so seeing it on one node is enough. Attempts
-///   with a random owner token have no ID and no mark; a caller that reuses such a token takes on this risk.
+/// - The lock is not marked as held. The attempt may still increase its fencing token, or fail and delete its keys
+///   after other guards have joined. The mark is only written together with a guard's final fencing token, so seeing it
+///   on one node is enough. This check is skipped for a generated owner token, whose lock has no attempt ID and is
+///   never marked: a caller that reuses such a token accepts the risk of joining an unfinished attempt.
 /// - This manager is releasing the lock, which ends it for every guard that shares it.
 fn can_join(engine: &Engine, key: &Key, owner: &OwnerToken, existing: &ExistingLock) -> bool {
     let ExistingLock { token, id, is_held } = *existing;
@@ -160,7 +172,8 @@ pub(crate) async fn adopt_ticket(engine: &Arc<Engine>, ticket: LockTicket) -> Re
     let token = fencing_token.get();
     let attempt = match attempt {
         Some(attempt) => attempt,
-        // An unfenced lock has no counter to store an ID with, and a random owner token belongs to only one attempt.
+        // No lookup is needed: an unfenced lock has no counter to store an ID with, and a generated owner token belongs
+        // to only one attempt.
         None if fencing_token.is_none() && owner_token.looks_random() => AttemptId::EMPTY,
         None => {
             let fenced = engine.key(key.name.to_string(), engine.settings.fencing(false))?;
@@ -174,7 +187,8 @@ pub(crate) async fn adopt_ticket(engine: &Arc<Engine>, ticket: LockTicket) -> Re
 }
 
 /// Verifies that a majority has the claim's owner token, attempt ID and exact fencing token, extends the lock on those
-/// nodes and holds it. Owner and ID alone are not enough, because another client may have held the lock in between.
+/// nodes, and turns the claim into a held lock. The owner token and attempt ID alone are not enough, because another
+/// client may have held the lock since the claim's fencing token was issued.
 ///
 /// If this fails or is cancelled before the lock is held, nothing is released: the lock may belong to another guard.
 async fn adopt(

@@ -1,8 +1,15 @@
-//! The acquire loop: queue locally, attempt, sleep, and repeat. [`policy`] makes the decisions; this module does the I/O.
+//! The acquire loop: queue locally, attempt, sleep, and repeat. [`policy`] makes the decisions; this module does the
+//! I/O.
 //!
-//! Only the head of a key's queue makes attempts. No waiter sleeps forever: every sleep of the head has a timer, and dropping
-//! its `QueueGuard` wakes the next waiter. No release is missed either: the head copies the signal counts *before* each
-//! attempt, and any later signal ends the sleep that follows.
+//! A manager's requests for one key (the *waiters*) form a queue, and only its head makes attempts: it is that waiter's
+//! *turn*. No waiter sleeps forever: every sleep of the head has a timer, and dropping the head's `QueueGuard` wakes
+//! the next waiter.
+//!
+//! No release is missed either. The queue counts *signals*, such as the pub/sub notice of a release. The head copies
+//! the counts *before* each attempt, and any later signal ends the sleep that follows the attempt.
+//!
+//! An `acquire_or_extend` request may also *join* a lock that its owner already holds, that is, get another guard for
+//! it. An *outage* is a period in which no majority of the nodes is reachable.
 
 pub(crate) mod adopt;
 pub(crate) mod any;
@@ -38,7 +45,7 @@ use crate::{
 
 /// Takes the lock, waiting in the local queue if necessary. Dropping the future leaves no lock behind.
 ///
-/// With `any`, takes one of those keys, which include the key of `spec`.
+/// If `group` is given, takes any one of its keys. The key in `spec` must be one of them.
 pub(crate) fn acquire(
     engine: Arc<Engine>,
     spec: LockSpec,
@@ -46,7 +53,7 @@ pub(crate) fn acquire(
     limits: Limits,
 ) -> impl Future<Output = Result<ClaimGuard>> + Send {
     let mut acquire = Acquire::new(engine, spec, any, limits);
-    // An `async fn` would store the arguments a second time, in each of thousands of waiters.
+    // Not an `async fn`, whose future would store the arguments twice. That adds up over thousands of waiters.
     async move {
         let result = acquire.run().await;
         acquire.metrics.finish(result.as_ref().err());
@@ -64,18 +71,20 @@ pub(crate) fn attempt_span(spec: &LockSpec, attempt: u32) -> Span {
     )
 }
 
+/// The state of one acquire request.
 struct Acquire {
     engine: Arc<Engine>,
-    /// With `any`, its key is the one that the last error named.
+    /// The lock to acquire. For a group, `spec.key` is updated to the key that the last error named.
     spec: LockSpec,
+    /// The keys to choose from, for `lock_any` and semaphores.
     any: Option<AnyOf>,
     /// The name of the local wait queue.
     queue: Arc<str>,
     policy: WaitPolicy,
     metrics: AcquireMetrics,
-    /// The source of a later `WaitTimeout`.
+    /// The error of the last failed attempt. It becomes the source of the `WaitTimeout` error if the wait times out.
     last_error: Option<Box<Error>>,
-    /// Created when the request first has to wait for a holder.
+    /// The subscriptions to release notices. They are created when the request first has to wait for a holder.
     subscriptions: Option<Subscriptions>,
 }
 
@@ -99,7 +108,8 @@ impl Acquire {
         }
     }
 
-    /// The steps are boxed, so that a waiter only takes the memory of its current step.
+    /// Runs the request to its end. The future of each step is boxed, so that a waiter only uses the memory of its
+    /// current step.
     async fn run(&mut self) -> Result<ClaimGuard> {
         // A request without retries does not queue. If its attempt fails, `?` returns the error.
         if self.policy.is_last_attempt()
@@ -128,7 +138,7 @@ impl Acquire {
                 Step::Retry(sleep) => sleep,
             };
             Box::pin(self.sleep(&queue_guard, seen, sleep)).await?;
-            // A waiter that had yielded its turn may be ahead of this one again.
+            // In a group, an earlier waiter may have passed its turn to this one and since taken it back.
             if !queue_guard.is_ready(Event::Turn) {
                 Box::pin(self.wait_for_turn(&queue_guard)).await?;
             }
@@ -143,7 +153,7 @@ impl Acquire {
         seen: SignalCounts,
         claim_guard: ClaimGuard,
     ) -> ClaimGuard {
-        // With several keys, another one may still be free.
+        // In a group, another key may still be free, so the next waiter must not skip its attempt.
         if self.keys().len() == 1 {
             let max_expiry = claim_guard.claim().max_expiry();
             queue_guard.leave_as_holder(LocalHolder { max_expiry, seen });
@@ -151,6 +161,7 @@ impl Acquire {
         claim_guard
     }
 
+    /// Makes one attempt. Returns `Err` only if the request must end.
     async fn attempt(&mut self, queue_guard: Option<&QueueGuard>) -> Result<Step> {
         self.engine.check_open()?;
         let number = self.policy.attempts.saturating_add(1);
@@ -194,7 +205,8 @@ impl Acquire {
         };
         let fatal = error.is_fatal() || self.spec.once && error.is_done();
         let failed = Failed { cause, health, fatal, retry_soon, fanout, started };
-        // With several keys, each attempt may name a different blocker although all are held, so they count as one.
+        // In a group, each attempt may be blocked by a different lock even though no lock has changed hands. Dropping
+        // the blocker's identifier makes the policy treat them all as the same blocker.
         let blocker = blocker.filter(|_| self.any.is_none());
         let outage = self.outage();
         let mut env = self.env(outage.as_ref());
@@ -209,6 +221,7 @@ impl Acquire {
         Ok(self.policy.next_sleep(&failed, &env, &mut random::unit))
     }
 
+    /// Builds the error that ends the request. `error` is the error of the last attempt.
     fn give_up(&mut self, reason: GiveUp, error: Error, outage: Option<Outage>) -> Error {
         let key = &self.spec.key.name;
         match reason {
@@ -220,7 +233,7 @@ impl Acquire {
             },
             GiveUp::Outage => outage.map_or(error, |outage| outage.summary.into_error(key)),
             GiveUp::WaitTimeout => {
-                // The previous error is the better source, because the deadline may have cut this attempt short.
+                // Prefer the previous attempt's error as the source, because the deadline may have cut this one short.
                 self.last_error.get_or_insert_with(|| error.into());
                 self.timed_out()
             }
@@ -231,7 +244,7 @@ impl Acquire {
     fn timed_out(&mut self) -> Error {
         let source = self.last_error.take().expect("an attempt has failed");
         Error::WaitTimeout {
-            // With several keys, an interrupted attempt may have moved `spec` to another key since.
+            // In a group, an attempt cut short by the deadline may have changed `spec.key` since `source` was saved.
             key: source.key().unwrap_or(&self.spec.key.name).to_owned(),
             attempts: self.policy.attempts,
             waited: self.policy.limits.started.elapsed(),
@@ -239,9 +252,10 @@ impl Acquire {
         }
     }
 
-    /// Waits until this request is the head of the queue, and then for a local holder to release.
+    /// Waits until this request is the head of the queue. If the previous waiter has acquired the lock, also sleeps
+    /// until that lock is released or expires, for at most the fallback poll interval.
     ///
-    /// If the deadline passes before the first attempt, this succeeds, so that one attempt is always made.
+    /// If the wait deadline passes before the first attempt, this returns `Ok`, so that one attempt is always made.
     async fn wait_for_turn(&mut self, queue_guard: &QueueGuard) -> Result<()> {
         self.policy.on_queued();
         while !queue_guard.is_ready(Event::Turn) {
@@ -259,10 +273,12 @@ impl Acquire {
         self.check_outage_deadline()
     }
 
-    /// Waits in the queue for `acquire_or_extend`. Returns the lock if it can be taken or joined meanwhile.
+    /// Like [`wait_for_turn`](Self::wait_for_turn), for `acquire_or_extend`. Returns the lock if it is acquired or
+    /// joined in the meantime, and `None` when it is this request's turn.
     ///
-    /// The waiters ahead may be waiting for this owner's own lock, so the first attempt is made out of turn. One of them may
-    /// also take the lock for the same owner, so this tries to join at every fallback poll.
+    /// The waiters ahead may be waiting for a lock that this request's owner holds, so the first attempt is made
+    /// without waiting for the turn. One of those waiters may also acquire the lock for the same owner, so this request
+    /// tries to join again every [`FALLBACK_POLL_INTERVAL`].
     async fn wait_for_turn_or_join(
         &mut self,
         queue_guard: &QueueGuard,
@@ -280,7 +296,8 @@ impl Acquire {
             self.check_outage_deadline()?;
             self.engine.check_open()?;
             has_turn = queue_guard.is_ready(Event::Turn);
-            // With unlimited retries, an immediate attempt costs nothing. Otherwise the policy's delay is kept.
+            // With unlimited retries, an immediate attempt costs nothing. With limited retries, the retry policy's
+            // delay must pass first; see the sleep below.
             if has_turn && !sleep.is_limited_delay() {
                 return Ok(None);
             }
@@ -305,7 +322,7 @@ impl Acquire {
         seen: SignalCounts,
         sleep: Sleep,
     ) -> Result<()> {
-        // A node that reconnected during the attempt has already been tried.
+        // Ignore reconnects up to now: the attempt has already tried any node that reconnected while it ran.
         let seen = seen.mark_seen(Signal::Reconnected, queue_guard.signal_counts());
         if self.wait_for_signal(queue_guard, seen, sleep).await {
             self.check_outage_deadline()
@@ -329,7 +346,8 @@ impl Acquire {
         is_in_time
     }
 
-    /// Waits for `event`, `wake_at` or the outage deadline. Returns `false` if the wait deadline comes first.
+    /// Waits until `event` occurs, `wake_at` is reached or an outage has lasted too long. Returns `false` if the wait
+    /// deadline comes first.
     async fn wait_for_event(
         &self,
         queue_guard: &QueueGuard,
@@ -361,7 +379,7 @@ impl Acquire {
         false
     }
 
-    /// Fails with the errors of the last round if the outage has lasted too long.
+    /// Fails with the node errors of the latest failed attempt if an outage has lasted too long.
     fn check_outage_deadline(&self) -> Result<()> {
         if let Some(outage) = self.outage()
             && let Some(deadline) = self.policy.outage_deadline(Some(outage.started))
@@ -393,6 +411,7 @@ impl Acquire {
         self.any.as_ref().map_or_else(|| from_ref(&self.spec.key), AnyOf::keys)
     }
 
+    /// Subscribes to release notices. If already subscribed, restarts any subscriber task that has stopped.
     fn subscribe(&mut self) {
         match &self.subscriptions {
             Some(subscriptions) => subscriptions.ensure_task(),
@@ -400,6 +419,7 @@ impl Acquire {
         }
     }
 
+    /// Whether a majority of the nodes delivers release notices for every key.
     fn is_subscribed(&self) -> bool {
         self.subscriptions.as_ref().is_some_and(Subscriptions::covers_majority)
     }

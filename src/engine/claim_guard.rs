@@ -1,8 +1,9 @@
-//! [`ClaimGuard`] owns a claim from before its first command until its release.
+//! [`ClaimGuard`] owns a claim from before its first command until its release. A *claim* is the local state of one
+//! acquire attempt and of the lock that it becomes.
 //!
-//! The attempt's future holds the guard first, and the `LockGuard` takes it over on success. Dropping either sends a
-//! release to every node that was sent a command and has not refused. The release is queued behind the earlier
-//! commands, so a cancelled acquire leaves no key behind.
+//! The attempt's future owns the `ClaimGuard` first, and the public `LockGuard` takes it over on success. Dropping
+//! either sends a release to every node that was sent a command and has not refused the lock. The release is queued
+//! behind the earlier commands, so a cancelled acquire leaves no key behind.
 
 use std::{sync::Arc, time::Duration};
 
@@ -21,12 +22,14 @@ use crate::{
 /// Releases its claim on drop, unless `release` or `disarm` has consumed it.
 #[derive(Debug)]
 pub(crate) struct ClaimGuard {
+    /// `None` only after `release` or `disarm` has taken the claim.
     claim: Option<Arc<Claim>>,
     engine: Arc<Engine>,
 }
 
-/// The terms on which a majority granted a lock.
+/// The fencing token, TTL and start time of a lock that a majority has granted.
 pub(crate) struct Grant {
+    /// The fencing token, or 0 for an unfenced lock.
     pub(crate) token: u64,
     pub(crate) ttl: Duration,
     /// When the attempt started.
@@ -54,27 +57,28 @@ impl Engine {
         Ok(claim_guard)
     }
 
-    /// Withdraws a claim and sends its release, whether or not the lock was ever held.
+    /// Withdraws a claim (marks it as given up) and sends its release, whether or not the lock was ever held.
     ///
-    /// Safety rules 1, 7 and 8: after the withdrawal no command that could set the key is sent for this claim, and any
-    /// later command of this manager is queued behind the release.
+    /// Safety rules 1, 7 and 8 (docs/proofs.md): after the withdrawal, no command that could set the key is sent for
+    /// this claim, and any later command of this manager is queued behind the release.
     fn release(self: &Arc<Self>, claim: &Arc<Claim>) {
         claim.withdraw();
         self.registry.release(claim);
         if self.is_task_running() || self.registry.is_settled() {
             return;
         }
+        // The release may need retries, which the background task sends.
         self.ensure_task();
         if !self.is_task_running() {
             self.warn_no_runtime(claim);
         }
     }
 
-    /// Awaits a future that depends on pending releases, for at most `release_timeout`.
+    /// Awaits a future that depends on pending releases. Returns `None` if `release_timeout` passes first.
     pub(super) async fn with_release_timeout<F: Future>(&self, future: F) -> Option<F::Output> {
         let deadline = Instant::now().checked_add(self.settings.release_timeout);
-        // The background task retries releases. If it is on another runtime, that runtime may be idle, so the retries
-        // are also driven from here.
+        // The background task retries releases. If the task is on another runtime, that runtime may not be running, so
+        // in that case the retries are also sent from here.
         if Handle::try_current().is_ok_and(|runtime| self.task_runtime() == Some(runtime.id())) {
             return self.quorum.wait_checking_timeouts(future, deadline).await;
         }
@@ -96,7 +100,8 @@ impl ClaimGuard {
         &self.engine
     }
 
-    /// Turns a claim that a majority has granted into a held lock, and schedules its renewal.
+    /// Turns a claim that a majority has granted into a held lock, and schedules its renewal. Fails if the lock's
+    /// validity has already run out or the manager is closed.
     pub(crate) fn hold(&self, Grant { token, ttl, started }: Grant, caller: &Span) -> Result<()> {
         let claim = self.claim();
         let key = claim.key();
@@ -134,7 +139,7 @@ impl ClaimGuard {
         let Some(claim) = self.claim.take() else { return Ok(()) };
         let engine = &self.engine;
         engine.release(&claim);
-        // After a timeout, `release_result` returns `None`.
+        // The timeout needs no handling here: `release_result` then returns `None`, which becomes an error below.
         let _in_time = engine.with_release_timeout(claim.wait(Condition::Released)).await;
         claim.release_result().unwrap_or_else(|| Err(claim.release_error()))
     }

@@ -1,4 +1,6 @@
 //! Reports renewals and lost locks to the log and to the `on_renewal` callback.
+//!
+//! Each function takes the lock's *claim*, which is its local state.
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
@@ -35,7 +37,7 @@ pub(super) fn emit_stopped(claim: &Claim, deadline: Instant) {
 
 /// Logs a loss and emits [`RenewalEvent::Lost`], at most once per lock.
 ///
-/// For an expired lock, the logged cause is the last renewal failure, or `cause` if there was none.
+/// For an expired lock, the logged cause is the last renewal failure, or the `cause` argument if no renewal failed.
 pub(super) fn emit_lost(claim: &Claim, cause: Option<&str>) {
     let Some(reason) = claim.take_loss_event() else { return };
     let _span = claim.span().entered();
@@ -60,7 +62,7 @@ pub(super) fn emit_lost(claim: &Claim, cause: Option<&str>) {
     emit(claim, || RenewalEvent::Lost { key: claim.key().to_owned(), reason });
 }
 
-/// Warns that a dropped guard had lost its lock, unless that was already logged or returned to the caller.
+/// Warns that a dropped guard had lost its lock, unless the loss was already logged or returned to the caller.
 ///
 /// `on_renewal` is not called: `Drop` must not run code that may block.
 pub(super) fn warn_unreported_loss(claim: &Claim) {

@@ -1,4 +1,6 @@
 //! Explicit extension of a held lock, with or without retries.
+//!
+//! A lock's *claim* is its local state. A *round* sends the extend command once to every node.
 
 use std::{sync::Arc, time::Duration};
 
@@ -13,9 +15,10 @@ use crate::{
     types::{backoff::Backoff, retry::jitter},
 };
 
+/// The delays between the rounds of [`extend`].
 const BACKOFF: Backoff = Backoff::from_millis(10, 250);
 
-/// Extends the lock, retrying transient failures for as long as it is valid.
+/// Extends the lock, retrying transient failures for as long as the lock is valid.
 pub(crate) async fn extend(engine: &Arc<Engine>, claim: &Arc<Claim>, ttl: Duration) -> Result<()> {
     let mut retries = 0_u32;
     let mut outage_error = None;
@@ -30,7 +33,8 @@ pub(crate) async fn extend(engine: &Arc<Engine>, claim: &Arc<Claim>, ttl: Durati
                 sleep((delay + jitter(delay)).min(remaining)).await;
                 retries = retries.saturating_add(1);
             }
-            // The lock expired during an outage, between rounds or in the last one. Report the outage as the cause.
+            // The lock expired rather than being taken, either between two rounds or during the last one. If an earlier
+            // round failed because of an outage, report the outage as the cause.
             Err(error) if error.is_not_held() && !claim.is_taken() => {
                 return Err(outage_error.unwrap_or(error));
             }
@@ -51,15 +55,16 @@ pub(crate) async fn extend_once(
     engine.ensure_task();
     check_held(claim)?;
     let nodes = &engine.quorum;
-    // Safety rule 5: raise the claim's maximum expiry and read the clock before sending. An extend never creates a key,
-    // and succeeds only with a majority: confirmations from a minority cannot move the deadline.
+    // Safety rule 5 (docs/proofs.md): before sending, `touch_command` records how late the key may now expire, and the
+    // clock is read. An extend never creates a key, and succeeds only with a majority: confirmations from a minority
+    // cannot move the lock's deadline.
     let command = claim.touch_command(ttl, TouchMode::Extend);
     let sent = clock::now();
     let round = nodes.send_round(claim, 0..nodes.len(), command, sent);
     nodes.wait_for(claim, Condition::Confirmed { round }, None).await;
     let valid_until = engine.settings.clock_drift.deadline(sent, ttl);
-    // Read everything from one snapshot. The deadline is checked too, because a node may since have confirmed another
-    // round that gives the lock less time.
+    // Read everything from one snapshot. Counting this round's confirmations is not enough: a node may since have
+    // confirmed another round with a shorter TTL, so also check that a majority still lasts until `valid_until`.
     let (is_confirmed, summary) = claim.read(|state| {
         let is_confirmed = state.confirmed(round) >= nodes.needed();
         (is_confirmed && state.has_quorum_until(valid_until), state.summary(round))
@@ -76,6 +81,7 @@ pub(crate) async fn extend_once(
     Ok(())
 }
 
+/// Fails with `Closed` or `NotHeld` unless the lock is still valid.
 fn check_held(claim: &Claim) -> Result<()> {
     match claim.check_valid() {
         Ok(_) => Ok(()),

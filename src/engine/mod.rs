@@ -1,4 +1,7 @@
 //! The state that all clones of a manager share: the nodes, the open claims, the wait queues and the background task.
+//!
+//! A *claim* is the local state of one acquire attempt and of the lock that it becomes. It is *withdrawn* when its
+//! owner gives it up, and stays *open* until its release is confirmed or has ended.
 
 pub(crate) mod claim_guard;
 mod events;
@@ -33,10 +36,13 @@ use crate::{
 #[derive(Debug)]
 pub(crate) struct Engine {
     pub(crate) settings: Settings,
+    /// All nodes and their clients.
     pub(crate) quorum: Arc<Quorum>,
+    /// The open claims and the pending release retries.
     pub(crate) registry: Arc<Registry>,
-    /// This manager's waiters, queued by key.
+    /// This manager's waiting acquire requests, queued by key.
     pub(crate) queues: Arc<Queues>,
+    /// The handle to the background task, and the runtimes that the task can move to.
     runtimes: Mutex<Runtimes>,
 }
 
@@ -57,7 +63,8 @@ impl Engine {
         Self { settings, quorum, registry, queues, runtimes: Mutex::default() }
     }
 
-    /// Builds the Redis key names of a lock. With a cluster node, the lock and its counter must hash to the same slot.
+    /// Builds the Redis key names of a lock. If any node is a Redis Cluster, fails unless the lock's key and its
+    /// fencing counter are in the same hash slot.
     pub(crate) fn key(&self, name: String, fencing: Fencing) -> Result<Key> {
         let key = Key::new(&self.settings.key_prefix, name, fencing)?;
         if self.quorum.has_cluster() && !key.is_single_slot() {
@@ -82,18 +89,20 @@ impl Engine {
         }
     }
 
-    /// Hands a lock to the background task, which renews it and reports its loss. Does nothing without auto-renewal.
+    /// Hands a lock to the background task, which renews it and reports its loss. Does nothing if the lock is not
+    /// auto-renewed.
     pub(crate) fn schedule_renewal(self: &Arc<Self>, claim: &Arc<Claim>) {
         if claim.renewal().is_none() {
             return;
         }
         if !self.send_to_task(claim) {
-            // A new task picks the claim up from the registry.
+            // The task is not running. A newly started task finds the claim in the registry.
             self.ensure_task();
         }
     }
 
-    /// Yields so that the background task receives a newly acquired lock before the caller can block the thread.
+    /// If the lock is auto-renewed, yields to the runtime, so that the background task receives the newly acquired lock
+    /// before the caller can block the thread.
     pub(crate) async fn yield_to_renewal_task(&self, renewal: Option<&RenewalConfig>) {
         if renewal.is_some() {
             self.settings.background.yield_to_tasks().await;
@@ -107,7 +116,7 @@ impl Engine {
         let registry = &self.registry;
         if Handle::try_current().is_ok() && !registry.is_empty() {
             self.ensure_task();
-            // A timeout shows up in the count below.
+            // The timeout needs no handling here: the claims that are still unreleased are counted below.
             let _drained = self.with_release_timeout(registry.drained()).await;
         }
         registry.unreleased_count()
@@ -122,7 +131,8 @@ impl Engine {
         }
     }
 
-    /// Blocking version of [`close`](Self::close). Inside an async task it closes the manager without waiting.
+    /// Blocking version of [`close`](Self::close). If called inside an async task, it closes the manager without
+    /// waiting for the releases.
     pub(crate) fn close_blocking(self: &Arc<Self>) -> usize {
         self.invalidate_all();
         if !self.registry.is_empty() && !is_in_task() {
@@ -132,7 +142,8 @@ impl Engine {
         self.registry.unreleased_count()
     }
 
-    /// Blocks this thread on `future`. Inside an async task it fails instead, and suggests awaiting `method`.
+    /// Blocks this thread on `future`. If called inside an async task, it fails instead, with an error that suggests
+    /// awaiting the async method named `async_method`.
     pub(crate) fn block_on<T>(
         &self,
         method: &str,
@@ -143,7 +154,8 @@ impl Engine {
                 "a blocking call would hold up its async task: await `{method}` instead"
             )));
         }
-        // A background task that is already running stays on its runtime.
+        // A blocking caller drives no runtime between calls, so background work needs a dedicated thread. But a
+        // background task that is already running stays on its runtime.
         if !self.is_task_running() {
             self.settings.background.use_dedicated_thread();
         }

@@ -1,4 +1,5 @@
-//! Outage detection: classifies a round by whether a majority of the nodes replied.
+//! Outage detection. A *round* is one command sent to a set of nodes. It shows an *outage* if so many nodes fail that a
+//! majority cannot reply.
 
 use tokio::time::Instant;
 
@@ -13,7 +14,7 @@ pub(crate) enum QuorumHealth {
     Outage(Box<RoundSummary>),
     /// Permanent errors alone, such as a wrong password, rule out a majority. Retrying will not help.
     PermanentFailure,
-    /// Too few nodes have replied or failed to decide.
+    /// Too few nodes have replied or failed so far to tell whether a majority is reachable.
     Unknown,
 }
 
@@ -22,7 +23,7 @@ pub(crate) enum QuorumHealth {
 pub(crate) struct Outage {
     /// The start of the first round that did not reach a majority.
     pub(crate) started: Instant,
-    /// The result of the latest round.
+    /// The replies and errors of the latest round that did not reach a majority.
     pub(crate) summary: RoundSummary,
 }
 
@@ -53,6 +54,7 @@ impl QuorumHealth {
     }
 }
 
+/// Derives the health of the nodes from the error of a failed attempt to acquire a lock.
 impl From<&Error> for QuorumHealth {
     fn from(error: &Error) -> Self {
         match error {
@@ -62,7 +64,7 @@ impl From<&Error> for QuorumHealth {
                 let unheard = *unheard;
                 Self::from_summary(RoundSummary { needed, reached, errors: nodes.clone(), unheard })
             }
-            // A majority granted the lock, although too late.
+            // A majority granted the lock, so it is reachable, even though the replies came too late for the TTL.
             Error::ValidityExpired { .. } => Self::Available,
             _ => Self::Unknown,
         }

@@ -1,4 +1,7 @@
 //! The nodes of a manager and their clients: sends rounds, waits for their results and subscribes to release notices.
+//!
+//! A *round* is one command sent to a set of nodes. Its replies are recorded on the *claim*, the local state of one
+//! acquire attempt and of the lock that it becomes. A release *notice* is the pub/sub message that announces a release.
 
 use std::{
     convert::Infallible,
@@ -27,7 +30,7 @@ use crate::{
     types::{key::Key, settings::Settings, validity::quorum},
 };
 
-/// The nodes of a manager.
+/// All configured nodes of a manager (not only a majority of them), with a client for each. Nodes are named by index.
 #[derive(Debug)]
 pub(crate) struct Quorum {
     clients: Box<[NodeClient]>,
@@ -36,7 +39,8 @@ pub(crate) struct Quorum {
 }
 
 impl Quorum {
-    /// The connections call `on_release` as the replies to a release arrive.
+    /// Creates a client for each node. Release notices and reconnects are forwarded to `queues`. `on_release` is called
+    /// when a majority confirms a release, and when a round of releases ends.
     pub(super) fn new(
         nodes: Vec<Node>,
         settings: &Settings,
@@ -75,6 +79,7 @@ impl Quorum {
         &self.nodes[node]
     }
 
+    /// Whether any node is a Redis Cluster.
     pub(crate) fn has_cluster(&self) -> bool {
         self.nodes.iter().any(Node::is_cluster)
     }
@@ -84,7 +89,7 @@ impl Quorum {
         self.clients.iter().for_each(NodeClient::close_subscriber);
     }
 
-    /// Sends `command` for `claim` to `nodes` and returns the round number. Validity is measured from `sent`.
+    /// Sends `command` for `claim` to `nodes` and returns the round number. Validity is measured from `sent_at`.
     ///
     /// Replies are recorded on the claim whether or not the caller waits for them.
     pub(crate) fn send_round(
@@ -132,8 +137,8 @@ impl Quorum {
 
     /// Awaits a future that depends on node replies. Returns `None` if `deadline` passes first.
     ///
-    /// Also times out overdue requests. The connection drivers normally do that, but their thread may be blocked or
-    /// their runtime idle.
+    /// While waiting, this also times out overdue requests. The connections' driver tasks normally do that, but their
+    /// thread may be blocked, or their runtime may not be running.
     pub(crate) fn wait_checking_timeouts<F: Future>(
         &self,
         future: F,
@@ -145,8 +150,9 @@ impl Quorum {
         })
     }
 
-    /// The order in which to probe the nodes for `key`. Every process gets the same order for a key, and different keys
-    /// are spread across the nodes. Nodes that are currently down come last.
+    /// The order in which to probe the nodes for `key`, that is, to try one node before involving the others. Every
+    /// process gets the same order for a key, and different keys start at different nodes. Nodes that are currently
+    /// down come last.
     pub(crate) fn probe_order(&self, key: &Key) -> Vec<usize> {
         let mut order: Vec<usize> = (0..self.nodes.len()).collect();
         order.sort_by_cached_key(|&node| {
@@ -160,9 +166,11 @@ impl Quorum {
         self.clients.iter().filter(|client| client.is_up()).count() >= self.needed()
     }
 
-    /// Reconnects each disconnected node as soon as its backoff allows, for as long as this future is polled.
+    /// Reconnects each disconnected node as soon as its backoff allows, for as long as this future is polled. It never
+    /// completes.
     pub(crate) async fn keep_reconnecting(&self) -> Infallible {
-        // Boxed because this future is part of every waiter's future, and few waiters poll it.
+        // Boxed to save memory: this future is embedded in the future of every waiting acquire, but few of them poll
+        // it.
         Box::pin(join_all(self.clients.iter().map(NodeClient::keep_reconnecting))).await;
         pending().await
     }
@@ -183,6 +191,7 @@ impl Quorum {
 pub(crate) struct Subscriptions {
     /// For each key, its subscriptions on the nodes.
     by_key: Vec<Vec<NodeSubscription>>,
+    /// The number of nodes that form a majority.
     needed: usize,
 }
 
@@ -192,8 +201,8 @@ impl Subscriptions {
         self.by_key.iter().flatten().for_each(NodeSubscription::ensure_task);
     }
 
-    /// Whether every key has an active subscription on a majority of the nodes. A release also reaches a majority, so
-    /// at least one subscribed node then announces it.
+    /// Whether every key has an active subscription on a majority of the nodes. A release also reaches a majority, and
+    /// two majorities overlap, so at least one subscribed node then announces the release.
     pub(crate) fn covers_majority(&self) -> bool {
         self.by_key
             .iter()

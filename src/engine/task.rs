@@ -2,7 +2,10 @@
 //!
 //! The task starts on the runtime where the manager is first used. When that runtime shuts down, the task moves to
 //! another runtime that the manager has been used on. If there is none, pending work stays in the registry until the
-//! next use.
+//! manager is next used.
+//!
+//! A *claim* is the local state of a lock, or of an attempt to acquire one. It is *withdrawn* once its owner has given
+//! it up. The registry keeps it until it is *settled*, which means that no more commands will be sent for it.
 
 use std::{
     convert::Infallible,
@@ -34,6 +37,7 @@ struct Task {
     inbox: mpsc::UnboundedReceiver<Arc<Claim>>,
     pub(super) engine: Weak<Engine>,
     registry: Arc<Registry>,
+    /// The runtime that the task runs on.
     runtime: runtime::Id,
     /// Keeps the dedicated runtime, if any, alive for as long as the task.
     _background: Background,
@@ -56,6 +60,7 @@ async fn run(mut task: Task) {
     // Each batch is wrapped in `catch_unwind`, so that a panic in one does not abort the others.
     let mut batches = FuturesUnordered::new();
     let mut scheduler = Scheduler::new(registry.quorum().clone(), registry.clone());
+    // The inbox closes when the engine is dropped. From then on, the task only finishes the pending work.
     let mut is_open = true;
     loop {
         let changed = registry.changed();
@@ -81,8 +86,10 @@ async fn run(mut task: Task) {
     }
 }
 
+/// Where the background task runs, and where it can be restarted.
 #[derive(Debug, Default)]
 pub(super) struct Runtimes {
+    /// The channel to the most recently started task. It is closed if that task has ended.
     inbox: Option<Inbox>,
     /// The runtimes that the manager has been used on and that have not shut down.
     known: Vec<KnownRuntime>,
@@ -106,14 +113,16 @@ struct KnownRuntime {
     _drop_tx: oneshot::Sender<Infallible>,
 }
 
-/// Held by an idle task to detect that its runtime has shut down. On drop, it removes the runtime from the known ones.
+/// Held by an otherwise idle task, which its runtime drops at shutdown. Dropping the guard removes that runtime from
+/// [`Runtimes::known`].
 struct RuntimeExitGuard {
     engine: Weak<Engine>,
     runtime: runtime::Id,
 }
 
 impl Engine {
-    /// Starts the background task if it is not running and a runtime is available.
+    /// Starts the background task if it is not running and a runtime is available. Also records that runtime as one
+    /// that the task can move to.
     pub(crate) fn ensure_task(self: &Arc<Self>) {
         let Some(runtime) = self.settings.background.runtime() else { return };
         if self.task_runtime() == Some(runtime.id()) {
@@ -133,13 +142,15 @@ impl Engine {
         }
     }
 
+    /// Starts the background task on `runtime`, unless it is already running, and hands it all locks that need renewal.
     fn ensure_task_on(self: &Arc<Self>, runtime: &Handle) {
         let mut runtimes = lock(&self.runtimes);
         if runtimes.inbox().is_some() {
             return;
         }
         let (sender, receiver) = mpsc::unbounded_channel();
-        // The claims own user callbacks, so `claims` must be dropped after the mutex is unlocked.
+        // The claims own user callbacks, whose destructors must not run under the mutex. So `claims` is kept until
+        // after the unlock below.
         let claims = self.registry.open_claims();
         for claim in &claims {
             if claim.renewal().is_some() && claim.was_held() && !claim.is_withdrawn() {
@@ -149,7 +160,8 @@ impl Engine {
         }
         runtimes.inbox = Some(Inbox { sender, runtime: runtime.id() });
         runtimes.warned_no_runtime = false;
-        // Unlock before spawning: a runtime that is shutting down drops the task at once, and `Task::drop` locks again.
+        // Unlock before spawning: a runtime that is shutting down drops the task at once, and `Task::drop` takes this
+        // mutex again.
         drop(runtimes);
         let task = Task {
             inbox: receiver,
@@ -161,8 +173,8 @@ impl Engine {
         rt::spawn(runtime, run(task));
     }
 
-    /// Restarts the background task on another known runtime after `ended` has shut down. Returns whether the task is
-    /// running.
+    /// Restarts the background task on another known runtime after `ended_runtime` has shut down. Returns whether the
+    /// task is running again.
     fn migrate_from(self: &Arc<Self>, ended: runtime::Id) -> bool {
         self.remove_runtime(ended);
         let others: Vec<_> =
@@ -204,6 +216,7 @@ impl Engine {
 }
 
 impl Runtimes {
+    /// The channel to the background task, if the task is running.
     fn inbox(&self) -> Option<&Inbox> {
         self.inbox.as_ref().filter(|inbox| !inbox.sender.is_closed())
     }
@@ -211,7 +224,8 @@ impl Runtimes {
     /// Records a runtime. The entry must be removed at shutdown, because a `Handle` keeps the runtime's file
     /// descriptors open.
     ///
-    /// For a new runtime, returns a receiver that completes when the manager is dropped.
+    /// Returns `None` if the runtime is already known. Otherwise returns a receiver that completes when the entry is
+    /// dropped, at the latest together with the manager.
     fn register(&mut self, runtime: &Handle) -> Option<oneshot::Receiver<Infallible>> {
         if self.known.iter().any(|known| known.runtime.id() == runtime.id()) {
             return None;

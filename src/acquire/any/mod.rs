@@ -1,4 +1,7 @@
 //! Acquires whichever lock of a group is free, for `lock_any` and semaphores.
+//!
+//! A *slot* is one lock of the group, identified by its index. To the acquire loop, one search of the group is one
+//! *attempt*, even if the search tries several locks.
 
 mod scan;
 mod search;
@@ -24,12 +27,13 @@ use crate::{
 #[derive(Clone, Debug)]
 pub(crate) struct AnyOf(Arc<[Arc<Key>]>);
 
-/// The parameters of one attempt.
+/// The parameters of one attempt on a group. They apply to every lock that the search tries.
 #[derive(Debug)]
 pub(crate) struct AttemptParams<'a> {
-    /// The attempt's number, for its span.
+    /// The number of this attempt within the request, starting at 1. It is recorded in the tracing span.
     pub(crate) number: u32,
     pub(crate) fanout: Fanout,
+    /// When to stop waiting for replies.
     pub(crate) deadline: Option<Instant>,
     /// The caller's entry in the wait queue, if it is queued.
     pub(crate) queue_guard: Option<&'a QueueGuard>,
@@ -62,17 +66,20 @@ impl AnyOf {
     }
 }
 
-/// Merges the failures on individual locks into one error, that of the lock that expires first.
+/// Merges the failures on individual locks into one error: the error for the lock that expires first.
 #[derive(Default)]
 struct Failures {
+    /// The failure that sorts first by [`expiry_order`].
     earliest: Option<AttemptError>,
+    /// Whether any failure suggests that a retry will succeed soon.
     retry_soon: bool,
-    /// `Available` if any refused attempt reached a majority, otherwise the first outage that one observed.
+    /// The health seen by the attempts that found their lock held: `Available` if any of them reached a majority, and
+    /// otherwise the first outage that any of them observed.
     health: Option<QuorumHealth>,
 }
 
 impl Failures {
-    /// Discards a contention error before a new scan, because that lock may have been released.
+    /// Discards a recorded "already held" error before a new scan, because that lock may have been released since.
     fn clear_contended(&mut self) {
         self.earliest = self.earliest.take().filter(|failure| !failure.error.is_contended());
     }

@@ -1,4 +1,7 @@
 //! Reads the state of many locks at once, without acquiring any.
+//!
+//! A *slot* is one lock of a `lock_any` or semaphore group, identified by its index. It is unrelated to Redis Cluster
+//! hash slots.
 
 use std::sync::Arc;
 
@@ -18,19 +21,25 @@ use crate::{
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum SlotStatus {
     Free,
-    /// The lock is held. The fields are the value of its key and the node that reported it.
+    /// The lock is held. The fields are the value of its key and the index of the node that reported it.
     Held(OwnerToken, usize),
+    /// Too few nodes gave a usable reply.
     Unknown,
 }
 
 /// The replies received so far for one lock.
 #[derive(Clone, Default)]
 struct SlotReplies {
+    /// The number of nodes on which the key does not exist.
     free: usize,
+    /// The nodes on which the key exists, each with the key's value.
     held: Vec<(usize, OwnerToken)>,
 }
 
-/// Reads the state of all `keys` in one round, from each key's first node with `ProbeFirst` and otherwise from all.
+/// Reads the state of all `keys`, with one request per node. With [`Fanout::ProbeFirst`], each key is read only from
+/// the first node in its probe order; otherwise it is read from every node.
+///
+/// Returns the status of each key, and whether a majority of the nodes was reachable.
 pub(super) async fn scan(
     engine: &Arc<Engine>,
     keys: &[Arc<Key>],
@@ -39,7 +48,8 @@ pub(super) async fn scan(
     let quorum = &engine.quorum;
     let nodes = engine.quorum.len();
     let nodes_per_key = if params.fanout == Fanout::ProbeFirst { 1 } else { nodes };
-    // A lock counts as held if its key exists on this many nodes.
+    // A lock counts as held if its key exists on this many nodes. If all nodes are read, that is the number that leaves
+    // too few for a majority.
     let needed = if nodes_per_key == 1 { 1 } else { nodes - quorum.needed() + 1 };
     let mut indices_by_node = vec![Vec::new(); nodes];
     for (index, key) in keys.iter().enumerate() {
@@ -50,11 +60,11 @@ pub(super) async fn scan(
             .for_each(|node| indices_by_node[node].push(index));
     }
     let started = Instant::now();
-    let values = async |(node, indices): (usize, &Vec<usize>)| {
+    let fetch_values = async |(node, indices): (usize, &Vec<usize>)| {
         (node, quorum.client(node).values(&select_keys(keys, indices)).await)
     };
     let indices = indices_by_node.iter().enumerate().filter(|(_, indices)| !indices.is_empty());
-    let mut responses: FuturesUnordered<_> = indices.map(values).collect();
+    let mut responses: FuturesUnordered<_> = indices.map(fetch_values).collect();
     let mut slot_replies = vec![SlotReplies::default(); keys.len()];
     let mut summary = RoundSummary::new(nodes);
     let mut statuses = vec![SlotStatus::Unknown; keys.len()];
@@ -66,7 +76,8 @@ pub(super) async fn scan(
             slot_replies[index].record(node, value);
             statuses[index] = slot_replies[index].status(nodes_per_key, needed);
         }
-        // With an even number of nodes, half of them can show that a lock is held but not that a majority is reachable.
+        // With an even number of nodes, replies from half of them can show that a lock is held, but not that a majority
+        // is reachable. So keep waiting until that is known too.
         let is_known = nodes_per_key == 1 || QuorumHealth::from_summary(summary.clone()).is_known();
         if is_known && !statuses.contains(&SlotStatus::Unknown) {
             break;
@@ -118,7 +129,7 @@ impl SlotReplies {
         }
     }
 
-    /// The lock's status, given that `queried` nodes were queried and `needed` of them must report it as held.
+    /// The lock's status. It is held if at least `held_threshold` of the `queried_nodes` have the key.
     fn status(&self, queried: usize, needed: usize) -> SlotStatus {
         match self.held.first() {
             Some((node, value)) if self.held.len() >= needed => {

@@ -1,7 +1,12 @@
 //! A single attempt to acquire a lock.
 //!
-//! For `acquire_or_extend`, the attempt first tries to join a lock that the owner already holds. Otherwise [`Voting`]
-//! sends the acquire to the nodes, brings a majority to the same fencing token and turns their votes into a held lock.
+//! For `acquire_or_extend`, the attempt first tries to *join* a lock that the owner already holds, that is, to get
+//! another guard for it. Otherwise [`Voting`] sends the acquire command to the nodes. A node that grants the lock gives
+//! its *vote* and reports its fencing counter. Once a majority has reported the same value, that value is the fencing
+//! token and the lock is held. Nodes that reported less are *raised*: their counter is set to the highest report.
+//!
+//! The attempt's local state is its *claim*. A failed attempt is *undone* by releasing the votes that it has received.
+//! To *probe* is to send the acquire to one node first; see [`Fanout::ProbeFirst`].
 
 use std::{sync::Arc, time::Duration};
 
@@ -31,7 +36,7 @@ use crate::{
 
 /// How long to wait for the probed node before sending the acquire to the other nodes too.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(20);
-/// How long to wait for the remaining replies after the attempt has lost.
+/// How long to wait for the remaining replies once it is certain that the attempt has failed.
 const STRAGGLER_GRACE: Duration = Duration::from_millis(20);
 
 /// Makes one attempt, waiting for replies until `deadline` at the latest. Dropping the future at any point leaves no
@@ -57,6 +62,7 @@ pub(crate) async fn attempt(
     outcome
 }
 
+/// Joins the owner's existing lock if `spec` allows that and there is one. Otherwise acquires a new lock.
 async fn join_or_vote(
     engine: &Arc<Engine>,
     spec: &LockSpec,
@@ -78,7 +84,8 @@ async fn join_or_vote(
             let owner = OwnerToken::for_attempt(spec.holder.as_deref(), fenced, min_remaining);
             (owner, AttemptId::EMPTY)
         }
-        // Each attempt gets a fresh ID, so that a delayed undo of an earlier attempt cannot delete this one's key.
+        // A caller-supplied owner token may be reused, so each attempt gets a fresh ID. A delayed undo of an earlier
+        // attempt then cannot delete this attempt's key.
         Some(owner) => (owner.clone(), AttemptId::random()),
     };
     let options = ClaimOptions::new(Origin::Own, spec.renewal.clone(), spec.label);
@@ -98,7 +105,8 @@ struct Voting<'a> {
     deadline: Option<Instant>,
 }
 
-/// The fencing token that an attempt proposes, and when the attempt began.
+/// The fencing token that an attempt proposes to the nodes, and when the attempt began. The token is taken from the
+/// wall clock. A node that grants the lock sets its counter to at least this value.
 #[derive(Clone, Copy, Debug)]
 struct Proposal {
     token: u64,
@@ -134,7 +142,8 @@ impl<'a> Voting<'a> {
     /// Turns the claim into a held lock. On failure the caller drops the claim guard, which releases any votes.
     async fn run(&self, fanout: Fanout) -> Result<(), AttemptError> {
         let outcome = self.collect_votes(fanout).await;
-        // An attempt that timed out might still have won, so it is not marked as failed and its undo is announced.
+        // The undo of an attempt that is marked as failed is not published. An attempt that timed out is left unmarked:
+        // it may have won a majority and blocked other waiters, so its undo must wake them.
         if outcome.is_err() && !self.is_past_deadline() {
             self.claim.mark_attempt_failed();
         }
@@ -150,12 +159,13 @@ impl<'a> Voting<'a> {
         Ok(self.hold(token)?)
     }
 
-    /// Sends the acquire to one node first, and to the others unless that node refuses. Skips nodes that fail.
+    /// Sends the acquire to one node first, and then to the others unless that node refuses. If that node fails, the
+    /// next one is probed instead.
     async fn probe_first_node(&self) -> Result<(), AttemptError> {
         let mut remaining = self.nodes.probe_order(&self.spec.key).into_iter();
         for node in remaining.by_ref() {
             let round = self.send_acquire([node]);
-            // If this node is slow, go on to the others. Its vote still counts when it arrives.
+            // If this node is slow, go on to the others. Its vote still counts if it arrives later.
             let probe_deadline = Instant::now() + PROBE_TIMEOUT;
             if !self.wait_for(Condition::NodeOutcome { node, round }, Some(probe_deadline)).await {
                 break;
@@ -164,6 +174,8 @@ impl<'a> Voting<'a> {
                 let refusals = state.refusals();
                 (!refusals.is_empty(), refusals.may_be_done(), state.has_votes())
             });
+            // `run_once` must know whether the key is marked as done. One node's done mark is not conclusive, so in
+            // that case the other nodes are queried despite the refusal.
             if has_refused && !(self.spec.once && may_be_done) {
                 return Err(if self.health().is_outage() {
                     self.no_majority_error()
@@ -179,8 +191,10 @@ impl<'a> Voting<'a> {
         Ok(())
     }
 
+    /// Sends the acquire command to `nodes`, and returns the round number that identifies their replies.
     fn send_acquire(&self, nodes: impl IntoIterator<Item = usize, IntoIter: Clone>) -> u32 {
-        // Safety rule 5: read the clock before sending. The node starts the TTL later, so the guard expires first.
+        // Safety rule 5 (docs/proofs.md): read the clock before sending. The node starts the TTL later, so the guard
+        // expires before the key does.
         let ttl = self.spec.ttl;
         let sent = clock::now();
         self.claim.raise_max_expiry(sent, ttl);
@@ -197,13 +211,15 @@ impl<'a> Voting<'a> {
         self.nodes.wait_for(self.claim, condition, deadline.into_iter().chain(self.deadline).min())
     }
 
-    /// Waits until a majority has reported the same fencing token, raising lower counters if necessary (rule F).
+    /// Waits until a majority has reported the same fencing token, and returns it. Raises the counters of nodes that
+    /// reported less, if necessary (rule F in docs/proofs.md).
     async fn agree_on_token(&self, fanout: Fanout) -> Result<u64, AttemptError> {
         let with_health = fanout == Fanout::AllWithHealth;
         while self.wait_for(Condition::Voted { check_health: with_health }, None).await {
             match self.claim.read(|state| state.choose_token()) {
                 Choice::Agreed(token) => {
-                    // Safety rule 4: discard votes from broken connections, because the node may have restarted.
+                    // Safety rule 4: discard votes from broken connections, because the node may have restarted and
+                    // lost the key. If any vote is discarded, the loop counts the votes again.
                     if !self.claim.discard_disconnected_votes(|node, connection_id| {
                         self.nodes.client(node).is_current(connection_id)
                     }) {
@@ -215,7 +231,7 @@ impl<'a> Voting<'a> {
                     self.nodes.send_round(self.claim, nodes, raise, clock::now());
                 }
                 Choice::Impossible | Choice::Wait => {
-                    // Check again, because another reply may have arrived since the condition was met.
+                    // Confirm the failure, because another reply may have arrived since the wait ended.
                     if self.claim.read(|state| state.is_defeated(with_health)) {
                         return Err(self.finish_failed(false).await);
                     }
@@ -241,7 +257,8 @@ impl<'a> Voting<'a> {
         self.deadline.is_some_and(|deadline| deadline <= Instant::now())
     }
 
-    /// Turns the votes into a held lock, unless the attempt took too long for its TTL or its fencing token.
+    /// Turns the votes into a held lock. Fails if the attempt took so long that the lock's validity has run out, or
+    /// that its proposed fencing token is too old to be safe.
     fn hold(&self, token: u64) -> Result<()> {
         let key = &self.spec.key;
         let ttl = self.spec.ttl;
@@ -252,14 +269,15 @@ impl<'a> Voting<'a> {
         let grant = Grant { token, ttl, started: self.proposal.started };
         self.claim_guard.hold(grant, &self.spec.caller)?;
         if !self.claim.identity.id.is_empty() {
-            // Mark the lock as held, so that other requests with the same owner can join it. The replies are not
-            // awaited: a request that arrives before the mark retries.
+            // The owner token is caller-supplied. Mark the lock as held on the nodes, so that other requests with the
+            // same owner can join it. The replies are not awaited: a request that arrives before the mark just retries.
             let mark = Command::Touch { ttl: None, token, mode: TouchMode::Extend };
             self.nodes.send_round(self.claim, 0..self.nodes.len(), mark, clock::now());
         }
         Ok(())
     }
 
+    /// Whether a majority is reachable, according to all replies to this attempt so far.
     fn health(&self) -> QuorumHealth {
         QuorumHealth::from_summary(self.claim.read(|state| state.summary(0)))
     }
@@ -284,10 +302,12 @@ impl<'a> Voting<'a> {
         }
     }
 
+    /// Builds the `AlreadyHeld` error from the refusals received so far.
     fn contended_error(&self) -> AttemptError {
         self.claim.read(|state| {
             let refusals = state.refusals();
-            // Assume that every reachable node that has not refused will grant the next attempt.
+            // Find the key whose expiry would make a majority possible, assuming that every node that has neither
+            // refused nor failed will grant the next attempt.
             let summary = state.summary(0);
             let unavailable = refusals.len() + summary.errors.len();
             let blocker = refusals.last_blocker(self.nodes.len().saturating_sub(unavailable));
@@ -315,15 +335,18 @@ impl<'a> Voting<'a> {
 pub(crate) struct LockSpec {
     pub(crate) key: Arc<Key>,
     pub(crate) ttl: Duration,
-    /// The owner token that the caller chose.
+    /// The caller-supplied owner token. If it is `None`, each attempt generates its own.
     pub(crate) owner: Option<OwnerToken>,
-    /// The holder name shown to other clients. It is only stored with a random owner token.
+    /// The holder name shown to other clients. It is part of a generated owner token, so it is unused if `owner` is
+    /// set.
     pub(crate) holder: Option<Arc<str>>,
     /// Whether to join a lock that the owner already holds (`acquire_or_extend`).
     pub(crate) join_existing: bool,
-    /// Whether to stop waiting if the key is marked as done (`run_once`).
+    /// Whether the request is for `run_once`, and so stops waiting if the key is marked as done.
     pub(crate) once: bool,
+    /// The settings for automatic renewal, if it is enabled.
     pub(crate) renewal: Option<Arc<RenewalConfig>>,
+    /// The label of the lock in metrics and logs.
     pub(crate) label: Label,
     /// The parent of the lock's `hold` span.
     pub(crate) caller: Span,
@@ -335,10 +358,10 @@ pub(crate) enum Fanout {
     /// All nodes at once. Without contention this takes one round trip.
     All,
     /// Like `All`, but a failed attempt also waits until it is known whether a majority is reachable. With an even
-    /// number of nodes, refusals from half of them defeat the attempt without showing that.
+    /// number of nodes, refusals from half of them make the attempt fail before a majority has replied.
     AllWithHealth,
-    /// The key's first node, and the others unless it refuses. A contender that is refused there splits no votes and
-    /// has nothing to undo.
+    /// The first node in the key's probe order, and then the others unless that node refuses. All clients probe the
+    /// same node, so those that it refuses take no votes away from the winner and have nothing to undo.
     ProbeFirst,
 }
 
@@ -346,10 +369,10 @@ pub(crate) enum Fanout {
 #[derive(Debug)]
 pub(crate) struct AttemptError {
     pub(crate) error: Error,
-    /// A retry is likely to succeed soon. Either contenders split the votes and will all release them, or another
-    /// attempt of the same owner is acquiring a lock that this request can join.
+    /// Whether a retry is likely to succeed soon. Either competing attempts have split the votes and will all release
+    /// them, or another attempt of the same owner is acquiring a lock that this request can join.
     pub(crate) retry_soon: bool,
-    /// A majority replied, and no owner is known to hold a majority.
+    /// Whether the votes are split: a majority of the nodes replied, but no owner is known to hold a majority.
     pub(crate) is_split: bool,
     /// An opaque identifier of the blocking lock, if any, to detect that the same lock blocks consecutive attempts.
     pub(super) blocker: Option<String>,

@@ -1,15 +1,21 @@
-//! The waiter's decisions as a state machine without I/O: which nodes the next attempt goes to, how long to sleep after a
-//! failure, and when to give up. The caller passes in the time, the random numbers and the state of the connections.
+//! The decisions of a *waiter* (an acquire request that waits for its lock), as a state machine without I/O: which
+//! nodes the next attempt goes to, how long to sleep after a failure, and when to give up. The caller passes in the
+//! time, the random numbers and the state of the connections.
 //!
-//! The release of a held lock is published, so a subscribed waiter can sleep for long. The release of a *failed* attempt is
-//! not, because waiters would then wake each other forever. So a waiter that may have been refused by a mere attempt retries
-//! soon, with a growing back-off. [`Contention`] tracks this:
+//! A *vote* is one node's grant of the lock. The votes are *split* if several clients each have some, but none has a
+//! majority. A *full round* sends the attempt to all nodes, whereas a *probe* tries one node first and stops if that
+//! node refuses. The *blocker* is the existing lock because of which an attempt was refused.
+//!
+//! The release of a held lock is published as a *notice*, so a subscribed waiter can sleep for a long time. When a
+//! *failed* attempt releases its votes, no notice is published, because waiters would then wake each other forever. So
+//! if the blocker may be only another client's attempt, the waiter retries soon, with a growing back-off.
+//! [`Contention`] tracks this:
 //!
 //! | from | event | to |
 //! |---|---|---|
 //! | any state | a release notice arrives | [`RACING`] |
 //! | `Idle` | the votes are split | [`RACING`] |
-//! | [`RACING`] | one contender was faster | `Backoff` with a wider window |
+//! | [`RACING`] | another client won the race | `Backoff` with a wider window |
 //! | `Backoff` | the waiter sleeps | `Backoff` with twice the window, and finally `Exhausted` |
 //! | `Exhausted` | the blocking lock is about to expire | `Idle` |
 
@@ -25,38 +31,51 @@ use crate::{
 
 /// How often a subscribed waiter polls, in case a notice was lost.
 pub(super) const FALLBACK_POLL_INTERVAL: Duration = Duration::from_millis(1_800);
+/// Upper bound of the random delay that is added to [`FALLBACK_POLL_INTERVAL`].
 const FALLBACK_POLL_JITTER: Duration = Duration::from_millis(400);
-/// Applies if neither `outage_patience` nor a wait timeout is set.
+/// How long a waiter tolerates an outage (no majority is reachable) if neither `outage_patience` nor a wait timeout is
+/// set.
 pub(super) const DEFAULT_OUTAGE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The delays between attempts during an outage, if retries are unlimited.
 const OUTAGE_BACKOFF: Backoff = Backoff::from_millis(20, 500);
-/// Time for the only attempt of a waiter whose deadline passed in the queue.
+/// The minimum time allowed for a waiter's first attempt, even if its wait deadline has passed while it was queued.
 const FINAL_ATTEMPT_GRACE: Duration = Duration::from_millis(100);
-/// The waiter gives up after this many consecutive attempts that won a majority too late for the TTL.
+/// The waiter gives up after this many consecutive attempts in which the lock expired before a majority had granted it.
 const MAX_LATE_STREAK: u32 = 3;
-/// Redis rounds a key's remaining time to whole milliseconds.
+/// Added to a sleep until the blocker expires, because Redis rounds a key's remaining time to whole milliseconds.
 const EXPIRY_MARGIN: Duration = Duration::from_millis(1);
+/// Upper bound of the random delay that is added to a sleep until the blocker expires.
 const EXPIRY_JITTER: Duration = Duration::from_millis(5);
+/// Added to every back-off delay, so that the delay is never zero.
 const MIN_DELAY: Duration = Duration::from_millis(1);
 /// Caps the user's delay, which could otherwise overflow a timer.
 const MAX_DELAY: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
-/// The initial back-off, while all waiters compete for a lock that has just become free.
+/// The initial back-off state, used while all waiters compete for a lock that has just become free.
 pub(super) const RACING: Contention = Contention::Backoff(Duration::from_millis(2));
-/// After a lost race on a quorum, where the faster contender will almost certainly win.
+/// The back-off window after losing a race on several nodes. The faster client will almost certainly get the lock.
 const LOST_RACE_WINDOW: Duration = Duration::from_millis(8);
-/// After a lost race on a single node, where it has won. Retries can only find an unpublished end, as after `min_hold`.
+/// The back-off window after losing a race on a single node. The faster client certainly has the lock, so a retry only
+/// helps if that lock ends without a notice, as it does when `min_hold` runs out.
 const LOST_RACE_WINDOW_SINGLE: Duration = Duration::from_millis(128);
-/// A longer attempt indicates a slow node rather than a distant one, and does not widen the back-off further.
+/// Caps the attempt duration that the back-off takes into account. A longer attempt indicates a slow node rather than a
+/// distant one.
 const MAX_ROUND_TRIP: Duration = Duration::from_millis(125);
-/// After this time all nodes are queried again, because one node's refusal cannot reveal an outage.
+/// If the last full round is older than this, the next attempt is a full round too (unless the waiter is [`RACING`]).
+/// A probe that one node refuses cannot reveal that the other nodes are down.
 pub(super) const FULL_ROUND_MAX_AGE: Duration = Duration::from_millis(100);
-/// Limits consecutive probes that find the same lock, which may be a dead client's leftover on that node alone.
+/// Limits consecutive probes that find the same blocker. It may be a key that a dead client left on the probed node
+/// alone, in which case a full round would succeed.
 const MAX_PROBE_STREAK: u32 = 2;
 
+/// The signals that end an ordinary sleep between attempts.
 const SLEEP_ENDS_ON: &[Signal] = &[Signal::MaybeFree, Signal::Resync];
-/// A waiter with limited retries does not spend one merely because a notice may have been missed.
+/// The signals that end the delay of a retry policy with a limited number of retries. `Resync` is left out, so that no
+/// retry is spent merely because a notice may have been missed.
 const LIMITED_DELAY_ENDS_ON: &[Signal] = &[Signal::MaybeFree];
+/// The signals that end a sleep during an outage.
 const OUTAGE_ENDS_ON: &[Signal] = &[Signal::MaybeFree, Signal::Reconnected];
+/// The signals that end the wait for a lock that the previous waiter in this queue has acquired.
 const LOCAL_HOLD_ENDS_ON: &[Signal] = &[Signal::Release, Signal::Resync];
 
 /// The caller's limits on how long and how often to try.
@@ -67,12 +86,13 @@ pub(crate) struct Limits {
     pub(crate) retry: Retry,
 }
 
-/// What the policy needs to know of the world. The caller reads it before each call.
+/// The current time and the state of the nodes. The caller takes a fresh snapshot before each call to the policy.
 #[derive(Clone, Copy)]
 pub(super) struct Env {
     pub(super) now: Instant,
-    /// The start of the current outage, if a waiter of this queue has met one.
+    /// The start of the current outage, if a waiter in this queue has observed one.
     pub(super) outage_since: Option<Instant>,
+    /// Whether a majority of the nodes is connected.
     pub(super) majority_connected: bool,
     /// Whether a majority of the nodes delivers release notices.
     pub(super) subscribed: bool,
@@ -83,16 +103,21 @@ pub(super) struct Env {
 pub(super) struct Failed {
     pub(super) cause: Cause,
     pub(super) health: Health,
-    /// No retry can succeed: the manager is closed, a setting is invalid, or the work of `run_once` is done.
+    /// Whether retrying is pointless: the manager is closed, a setting is invalid, or the work of `run_once` is already
+    /// done.
     pub(super) fatal: bool,
-    /// The votes were split, or another attempt of the same owner is about to win.
+    /// Whether a retry is likely to succeed soon, because the votes were split or another attempt of the same owner is
+    /// about to win.
     pub(super) retry_soon: bool,
+    /// Whether the attempt was a probe or a full round.
     pub(super) fanout: Fanout,
     pub(super) started: Instant,
 }
 
+/// Why an attempt failed.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Cause {
+    /// The lock is held. The blocker expires after `expires_in`, if that is known.
     Held {
         expires_in: Option<Duration>,
     },
@@ -113,9 +138,11 @@ pub(super) enum Health {
 /// How to make the next attempt.
 pub(super) struct Plan {
     pub(super) fanout: Fanout,
+    /// When the attempt stops waiting for replies.
     pub(super) deadline: Option<Instant>,
 }
 
+/// How long to sleep before the next attempt.
 #[derive(Clone, Copy)]
 pub(super) struct Sleep {
     pub(super) until: Instant,
@@ -124,7 +151,7 @@ pub(super) struct Sleep {
 }
 
 impl Sleep {
-    /// Whether this is the delay of a limited retry policy, outside of an outage.
+    /// Whether this sleep is the delay of a retry policy with a limited number of retries. It is not during an outage.
     pub(super) fn is_limited_delay(self) -> bool {
         self.wake_on == LIMITED_DELAY_ENDS_ON
     }
@@ -133,6 +160,7 @@ impl Sleep {
 /// Why the waiter stops, and thus which error it returns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum GiveUp {
+    /// Retrying cannot help, so the error of the last attempt is returned as it is.
     LastError,
     RetriesExhausted,
     Outage,
@@ -142,32 +170,38 @@ pub(super) enum GiveUp {
 /// Whether other clients are trying to take the lock at the same time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Contention {
+    /// No competing attempts are suspected.
     Idle,
-    /// The next delay is drawn from this window, or from a wider one if attempts are slow.
+    /// The next delay is a random part of this window. A wider window is used if attempts are slow.
     Backoff(Duration),
-    /// The window has reached its cap and the lock is still held. Further split votes do not restart the back-off: they come
-    /// from nodes on which the holder has no key, and may go on for as long as the lock is held.
+    /// The window has reached its cap and the lock is still held. Further split votes do not restart the back-off,
+    /// because they come from nodes on which the holder has no key, and may recur for as long as the lock is held.
     Exhausted,
 }
 
+/// The state of one waiter across its attempts.
 pub(super) struct WaitPolicy {
     pub(super) limits: Limits,
+    /// How long to tolerate an outage. With `None`, only the wait timeout applies.
     outage_timeout: Option<Duration>,
     single_node: bool,
     /// The number of failed attempts.
     pub(super) attempts: u32,
+    /// The number of attempts that found an outage since the last one that showed there was none.
     outage_streak: u32,
+    /// The number of consecutive attempts that failed with [`Cause::Late`].
     late_streak: u32,
-    /// Whether it has waited behind others, whose attempts may already have found an outage.
+    /// Whether this waiter has been queued behind others, whose attempts may already have found an outage.
     was_queued: bool,
     pub(super) contention: Contention,
-    /// When the state of all nodes was last known.
+    /// When the last full round started, or when [`on_local_holder`](Self::on_local_holder) made one unnecessary.
     pub(super) last_full_round: Option<Instant>,
-    /// Identifies the lock that refused the last attempt.
+    /// An opaque identifier of the last attempt's blocker.
     blocker: Option<String>,
-    /// Whether the same lock refused the attempt before. That tells a held lock from a contender's short-lived vote.
+    /// Whether the last two attempts had the same blocker. If so, it is probably a held lock rather than the
+    /// short-lived vote of another client's attempt.
     same_blocker: bool,
-    /// Consecutive probes of the first node that found the same blocker.
+    /// The number of consecutive probes that found the same blocker.
     probe_streak: u32,
 }
 
@@ -204,8 +238,10 @@ impl WaitPolicy {
         since?.max(self.limits.started).checked_add(self.outage_timeout?)
     }
 
+    /// Decides which nodes the next attempt goes to, and when it times out.
     pub(super) fn plan(&self, env: &Env) -> Plan {
-        // One node's refusal must neither end the request nor hide an outage.
+        // A probe stops at one node's refusal. That is too little evidence to fail the request on its last attempt, and
+        // it would hide an outage of the other nodes.
         let needs_all =
             self.is_last_attempt() || !env.majority_connected || env.outage_since.is_some();
         let fanout = if !needs_all && self.can_probe_first(env.now) {
@@ -218,14 +254,19 @@ impl WaitPolicy {
 
     fn can_probe_first(&self, now: Instant) -> bool {
         if self.contention == RACING {
-            // Contenders that all go to every node split the votes. The extra probe allows for a release still in flight.
+            // Probe during a race, because clients that all send to every node split the votes. One more probe than
+            // usual is allowed, because the release may not have reached the probed node yet.
             return self.probe_streak <= MAX_PROBE_STREAK;
         }
         let age = self.last_full_round.map(|started| now.saturating_duration_since(started));
         age.is_some_and(|age| age < FULL_ROUND_MAX_AGE) && self.probe_streak < MAX_PROBE_STREAK
     }
 
-    /// The first attempt is always made. It has no deadline if the wait timeout is zero, and otherwise at least a grace time.
+    /// When the next attempt times out: at the wait deadline or the outage deadline, whichever is earlier.
+    ///
+    /// The first attempt is special, because it is made even after the wait deadline. It gets at least
+    /// [`FIRST_ATTEMPT_GRACE`] (or the whole wait timeout, if that is shorter), and a wait timeout of zero does not
+    /// limit it at all. The outage deadline applies to it only if the waiter was queued.
     fn attempt_deadline(&self, env: &Env) -> Option<Instant> {
         let is_first = self.attempts == 0;
         let grace = self.limits.wait_timeout.unwrap_or_default().min(FINAL_ATTEMPT_GRACE);
@@ -240,7 +281,8 @@ impl WaitPolicy {
         deadline.into_iter().chain(self.outage_deadline(env.outage_since)).min()
     }
 
-    /// Records a failed attempt, and decides whether to go on. `blocker` identifies the lock that refused it.
+    /// Records a failed attempt. Returns `Ok` if the waiter should retry. `blocker` is an opaque identifier of the lock
+    /// because of which the attempt was refused.
     pub(super) fn on_failure(
         &mut self,
         failed: &Failed,
@@ -297,7 +339,8 @@ impl WaitPolicy {
         }
     }
 
-    /// The sleep after a failure that [`on_failure`](Self::on_failure) has accepted. `rng` returns numbers in `[0, 1)`.
+    /// The sleep before the next attempt. Call this after [`on_failure`](Self::on_failure) has returned `Ok`. `rng`
+    /// returns numbers in `[0, 1)`.
     pub(super) fn next_sleep(
         &mut self,
         failed: &Failed,
@@ -337,33 +380,37 @@ impl WaitPolicy {
         Sleep { until: env.now + delay, wake_on }
     }
 
+    /// The delay that the caller's retry policy prescribes. `random` is in `[0, 1)`.
     fn retry_delay(&self, random: f64) -> Duration {
         self.limits.retry.delay_with(self.attempts, random).min(MAX_DELAY)
     }
 
-    /// Draws a delay from `window`, and doubles the window.
+    /// Draws a random delay from `window`, and doubles the window for the next time.
     fn back_off(&mut self, window: Duration, attempt_duration: Duration, random: f64) -> Duration {
         self.contention = if window < FALLBACK_POLL_INTERVAL {
             Contention::Backoff(2 * window)
         } else {
             Contention::Exhausted
         };
-        // Contenders whose delays differ by less than an attempt takes would collide again.
+        // Two clients would collide again if their delays differed by less than the duration of an attempt.
         let two_attempts = 2 * attempt_duration.min(MAX_ROUND_TRIP);
         MIN_DELAY + window.clamp(two_attempts, FALLBACK_POLL_INTERVAL).mul_f64(random)
     }
 
+    /// Records that the waiter has to wait behind others in its queue.
     pub(super) const fn on_queued(&mut self) {
         self.was_queued = true;
     }
 
-    /// The previous waiter of this queue has taken the lock, which is as informative as a round to all nodes.
+    /// Returns how long to sleep when the previous waiter in this queue has acquired the lock, which expires by
+    /// `max_expiry` unless it is extended. That success shows that a majority is reachable, so it counts as a full
+    /// round.
     pub(super) fn on_local_holder(&mut self, max_expiry: Instant, now: Instant) -> Sleep {
         self.last_full_round = Some(now);
         Sleep { until: max_expiry.min(now + FALLBACK_POLL_INTERVAL), wake_on: LOCAL_HOLD_ENDS_ON }
     }
 
-    /// A release notice has arrived, so all waiters of all processes are about to try.
+    /// Records that a release notice has arrived. Waiters in every process are now about to race for the lock.
     pub(super) const fn on_notice(&mut self) {
         self.contention = RACING;
     }

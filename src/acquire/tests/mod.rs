@@ -111,7 +111,7 @@ async fn leftover_on_first_node_blocks_only_few_attempts() {
         let first = acquire.engine.quorum.probe_order(&acquire.spec.key)[0];
         let other_manager = LockManager::single(nodes[first].clone()).build().unwrap();
         acquire.policy.last_full_round = Some(Instant::now());
-        // Locks that come and go are no reason to query the other nodes.
+        // A blocker that changes between probes is no reason to query the other nodes.
         for _ in 0..5 {
             let _transient = other_manager.lock("k").await.unwrap();
             acquire.policy.contention = contention;
@@ -251,7 +251,7 @@ async fn outage_error_takes_precedence_over_held_lock() {
     assert!(acquire.last_error.is_some_and(|last| last.is_unavailable()));
 }
 
-/// With several keys, the deadline may interrupt the last attempt on another key than the one that expires first.
+/// With several keys, the deadline may interrupt the last attempt on a key other than the first to expire.
 #[tokio::test(start_paused = true)]
 async fn wait_timeout_names_key_of_its_source() {
     let manager = LockManager::in_memory();

@@ -1,7 +1,12 @@
-//! Wait queues. A manager's waiters for a key form a FIFO queue, and only its head sends attempts to the nodes.
+//! Wait queues. A *waiter* is an acquire request that is waiting for a lock. A manager's waiters for a key form a FIFO
+//! queue, and only the head of the queue tries to acquire the lock: it is that waiter's *turn*.
 //!
 //! A [`QueueGuard`] is one waiter's entry. A [`Signal`] wakes the head to try again. Signals are counted rather than
-//! delivered, so the head also detects those that arrive during an attempt.
+//! delivered, so the head also detects those that arrive while it is busy with an attempt.
+//!
+//! A *group* is the set of keys of a `lock_any` request or a semaphore, and a *slot* is one lock of a group. A *notice*
+//! is the pub/sub message that announces a release. A *round* is one command sent to a set of nodes, and an *outage*
+//! lasts while rounds fail to reach a majority of the nodes.
 
 pub(crate) mod observers;
 pub(crate) mod slots;
@@ -31,12 +36,14 @@ pub(crate) struct Queues {
 
 #[derive(Debug, Default)]
 struct QueueTable {
+    /// The queues by their [`queue_name`].
     queues: HashMap<Arc<str>, WaitQueue>,
     /// For each key, the queue names of the groups that contain it.
     groups: HashMap<Arc<str>, Vec<Arc<str>>>,
     observers: Observers,
+    /// Whether the manager has been closed.
     closed: bool,
-    /// The manager-wide outage. A round that reaches a majority clears it, whatever its key.
+    /// The manager-wide outage. It is cleared by any round that reaches a majority, for any key.
     outage: Option<Box<Outage>>,
 }
 
@@ -46,13 +53,14 @@ struct WaitQueue {
     waiters: VecDeque<Waiter>,
     next_waiter_id: u64,
     signal_counts: SignalCounts,
-    /// The fencing token of the last released lock, to detect duplicate notices.
+    /// The release ID in the last notice, to detect duplicate notices. A group tracks this per lock, in `slots`.
     last_released: Option<u64>,
     /// The cached state of a group's locks. `None` in the queue for a single key.
     slots: Option<Arc<Slots>>,
-    /// The last waiter that left this queue holding the lock.
+    /// The last waiter that acquired the lock while it was the head of this queue.
     holder: Option<LocalHolder>,
-    /// This queue's outage. Only a round for one of its keys clears it, because a cluster may be partly down.
+    /// The outage observed for this queue's keys. Only a round for one of those keys clears it, because in a cluster
+    /// some shards may be down while others work.
     outage: Option<Box<Outage>>,
 }
 
@@ -61,7 +69,8 @@ struct Waiter {
     id: u64,
     /// Set while the waiter is asleep.
     waker: Option<Waker>,
-    /// The waiter is trying one lock of a group, and has yielded its turn so that the next waiter can try another.
+    /// Whether the waiter has passed its turn on. It does so while it tries one lock of a group, so that the next
+    /// waiter can try another lock concurrently.
     is_yielded: bool,
 }
 
@@ -86,10 +95,11 @@ impl Queues {
         }
     }
 
-    /// Records the release of the lock with this fencing token and wakes the head of the queue.
+    /// Records a release of `key`, and wakes its observers and the head of each queue that waits for it.
     ///
-    /// Every node announces the same release. The head is woken by the first notice, and again by the notice from the
-    /// node that it probes first, which may still have held the key at the first wake-up.
+    /// Every node announces the same release, with the same `release_id`. The head is woken by the first notice. It is
+    /// woken again by the notice from the *probe node*, the node to which attempts for this key go first, because that
+    /// node may still have held the key at the first wake-up. Other duplicate notices do not wake the head.
     pub(crate) fn on_released(&self, key: &str, token: u64, is_from_probe_node: impl Fn() -> bool) {
         let mut state = lock(&self.state);
         state.observers.notify(key, Some(token));
@@ -144,7 +154,7 @@ impl Queues {
         lock(&self.state).queues.is_empty()
     }
 
-    /// Wakes all waiters and observers because the manager is closing. Later waits return immediately.
+    /// Wakes all waiters and observers because the manager is closing. From now on, waiters do not sleep.
     pub(super) fn close(&self) {
         let mut state = lock(&self.state);
         state.closed = true;
@@ -200,7 +210,8 @@ impl QueueTable {
         self.for_each_queue(key, |queue| queue.outage = None);
     }
 
-    /// Records a round that did not reach a majority. The first such round wakes all waiters for `key`.
+    /// Records a round for `key` that did not reach a majority. The first such round wakes all waiters for `key`, so
+    /// that each can set a timer for its outage timeout.
     fn record_outage(&mut self, key: &str, outage: Outage) {
         let is_first = update_outage(&mut self.outage, outage.clone());
         let mut is_first_for_key = false;
@@ -211,23 +222,25 @@ impl QueueTable {
             }
         });
         if is_first && is_first_for_key {
-            // Wake the other queues' heads to check whether their keys are affected too. If only this key is
-            // unavailable, that costs each of them one extra attempt.
+            // Wake the heads of the other queues, so that they check whether their keys are affected too. If only this
+            // key is unavailable, each of them makes one unnecessary attempt.
             for queue in self.sorted_queues() {
                 queue.signal(Signal::Resync);
             }
         }
     }
 
-    /// The outage that a waiter in this queue has observed. Its start may be that of an earlier round for another key.
-    /// Rounds for other keys alone do not count: the nodes may have recovered right afterwards without being queried.
+    /// The ongoing outage, if a waiter in this queue has observed it. If the manager-wide outage began earlier, that
+    /// one is returned. A manager-wide outage alone does not count, because it was observed for other keys and the
+    /// nodes may have recovered since without being queried.
     fn outage_for(&self, queue: &str) -> Option<&Outage> {
-        // Without a queue, only the manager's outage is known.
+        // A request that does not wait has no queue, so only the manager-wide outage is known.
         let Some(queue) = self.queues.get(queue) else { return self.outage.as_deref() };
         let local = queue.outage.as_deref()?;
         self.outage.as_deref().into_iter().chain([local]).min_by_key(|outage| outage.started)
     }
 
+    /// Whether the waiter should stop sleeping, because `event` has occurred or the manager is closed.
     fn is_ready(&self, event: Event, queue_guard: &QueueGuard) -> bool {
         let Some(queue) = self.queues.get(&*queue_guard.queue).filter(|_| !self.closed) else {
             return true;
@@ -239,8 +252,8 @@ impl QueueTable {
     }
 }
 
-/// The name of the queue for `keys`. A group's name is padded beyond the maximum key length, so that it cannot collide
-/// with a key.
+/// The name of the queue for `keys`. For a single key, that is the key's name. A group's name is padded beyond the
+/// maximum key length, so that it cannot collide with the name of a key.
 pub(crate) fn queue_name(keys: &[Arc<Key>]) -> Arc<str> {
     if let [key] = keys {
         return key.name.clone();
@@ -250,7 +263,8 @@ pub(crate) fn queue_name(keys: &[Arc<Key>]) -> Arc<str> {
     format!("any of {:x} {:>width$}", hasher.finish(), keys.len(), width = MAX_KEY_LEN).into()
 }
 
-/// Starts an outage, or updates the summary of the current one and keeps its start time. Returns whether it is new.
+/// Starts an outage, or updates the summary of the current one and keeps its start time. Returns whether an outage was
+/// started.
 fn update_outage(current: &mut Option<Box<Outage>>, latest: Outage) -> bool {
     match current {
         Some(current) => {
@@ -303,13 +317,14 @@ impl WaitQueue {
     }
 }
 
-/// A waiter's entry in a queue. Dropping it removes the waiter, and wakes the next one if it was the head.
+/// A waiter's entry in a queue. Dropping it removes the waiter and, if that was the head, wakes the next waiter.
 #[derive(Debug)]
 pub(crate) struct QueueGuard {
     queues: Arc<Queues>,
     /// The name of the queue.
     queue: Arc<str>,
     waiter_id: u64,
+    /// Whether the waiter has already been removed from the queue, so that `Drop` has nothing to do.
     has_left: bool,
     /// Whether this waiter became the head as soon as it was enqueued.
     pub(crate) is_first: bool,
@@ -318,16 +333,16 @@ pub(crate) struct QueueGuard {
 }
 
 impl QueueGuard {
-    /// Waits until `event` occurs, the manager is closed, or an outage starts or ends. `outage` is the value of
-    /// [`outage_since`](Self::outage_since) that the caller last saw.
+    /// Waits until `event` occurs, the manager is closed, or an outage starts or ends. `seen_outage_since` is the value
+    /// of [`outage_since`](Self::outage_since) that the caller last saw.
     ///
     /// No wake-up is lost, because the check and the registration of the waker happen under the mutex that guards all
     /// state changes.
-    pub(crate) fn wait(&self, event: Event, outage: Option<Instant>) -> impl Future<Output = ()> {
+    pub(crate) fn wait(&self, event: Event, seen_outage_since: Option<Instant>) -> impl Future<Output = ()> {
         poll_fn(move |cx| {
             let mut state = lock(&self.queues.state);
             let started = state.outage_for(&self.queue).map(|outage| outage.started);
-            if state.is_ready(event, self) || started != outage {
+            if state.is_ready(event, self) || started != seen_outage_since {
                 return Poll::Ready(());
             }
             if let Some(queue) = state.queues.get_mut(&*self.queue)
@@ -359,7 +374,8 @@ impl QueueGuard {
         self.leave(Some(holder));
     }
 
-    /// The earlier waiter that acquired the lock, unless a release has been signalled since.
+    /// The earlier waiter of this queue that acquired the lock. Returns `None` if there is none, or if a release has
+    /// been signalled since.
     pub(crate) fn holder(&self) -> Option<LocalHolder> {
         self.read(|queue| {
             queue
@@ -373,7 +389,8 @@ impl QueueGuard {
         self.read(|queue| queue.slots.clone()).flatten()
     }
 
-    /// Yields the turn to the next waiter, or takes it back. The position in the queue does not change.
+    /// Passes this waiter's turn to the next waiter (`true`), or takes it back (`false`). The waiter keeps its position
+    /// in the queue.
     pub(crate) fn set_yielded(&self, yielded: bool) {
         if let Some(queue) = lock(&self.queues.state).queues.get_mut(&*self.queue)
             && let Some(position) = queue.position(self.waiter_id)
@@ -389,6 +406,7 @@ impl QueueGuard {
         lock(&self.queues.state).queues.get(&*self.queue).map(read)
     }
 
+    /// Removes this waiter, and removes the queue too if no other waiter is left.
     fn leave(&mut self, holder: Option<LocalHolder>) {
         self.has_left = true;
         let mut state = lock(&self.queues.state);
@@ -401,11 +419,13 @@ impl QueueGuard {
             return;
         }
         let was_head = queue.is_head(self.waiter_id);
-        // Only record the head. A lock acquired out of turn may be long gone by the time the next waiter is the head.
+        // Record the holder only if it was the head. A lock acquired by a waiter further back may have been released
+        // long before the next waiter becomes the head.
         queue.holder = holder.filter(|_| was_head).or(queue.holder);
         let removed =
             queue.position(self.waiter_id).and_then(|position| queue.waiters.remove(position));
-        // A waiter that is dropped after yielding frees its slot, which the next waiter may have seen as taken.
+        // A waiter that is cancelled while it has passed its turn on abandons its attempt. The next waiter may have
+        // seen that attempt's slot as taken, so it must check again.
         if removed.is_some_and(|removed| removed.is_yielded) {
             queue.signal(Signal::MaybeFree);
         } else if was_head {
@@ -427,9 +447,10 @@ impl Drop for QueueGuard {
 pub(crate) enum Signal {
     /// A lock was released. Each release counts once, however many nodes announce it.
     Release,
-    /// The key may be free: a new release was announced, or a known one has reached the node that is probed first.
+    /// The key may be free: either a new release was announced, or the probe node has announced a release that another
+    /// node had announced first. See [`Queues::on_released`].
     MaybeFree,
-    /// A notice may have been missed.
+    /// The state of the key must be checked again: a notice may have been missed, or an outage has begun.
     Resync,
     /// A failed node has reconnected. This must be the last variant, because it sets the size of [`SignalCounts`].
     Reconnected,
@@ -449,7 +470,7 @@ impl SignalCounts {
         signals.iter().any(|&signal| self.0[signal as usize] > seen.0[signal as usize])
     }
 
-    /// Copies the count of `signal` from `current`, so that its occurrences up to then are no longer new.
+    /// Copies the count of `signal` from `current`, so that [`has_new`](Self::has_new) ignores its occurrences so far.
     pub(crate) const fn mark_seen(mut self, signal: Signal, current: Self) -> Self {
         self.0[signal as usize] = current.0[signal as usize];
         self
@@ -470,7 +491,7 @@ pub(crate) enum Event {
 pub(crate) struct LocalHolder {
     /// The latest time at which the lock expires, unless it is extended.
     pub(crate) max_expiry: Instant,
-    /// The signal counts at the time it acquired the lock.
+    /// The signal counts from before the attempt in which that waiter acquired the lock.
     pub(crate) seen: SignalCounts,
 }
 

@@ -1,4 +1,7 @@
-//! Observers receive the release notices of a key without joining its wait queue.
+//! Observers receive the release notices of a key without entering its wait queue. Election watches use them.
+//!
+//! A *notice* is the pub/sub message that announces a release. It carries a *release ID*: the lock's fencing token, or
+//! a hash if the lock is unfenced.
 
 use std::{
     collections::BTreeMap,
@@ -11,6 +14,7 @@ use std::{
 use super::Queues;
 use crate::rt::lock;
 
+/// Maximum number of release IDs buffered for one observer.
 const MAX_PENDING_RELEASES: usize = 256;
 
 /// The observers of a manager, by key and ID.
@@ -31,9 +35,9 @@ pub(crate) struct ReleaseReceiver {
 /// The notices that an observer has not consumed yet.
 #[derive(Debug, Default)]
 pub(crate) struct PendingReleases {
-    /// Whether the lock may have changed, so that the observer should inspect it.
+    /// Whether the lock's state may have changed, in which case the observer should read it from the nodes.
     pub(crate) notified: bool,
-    /// The fencing tokens of the released locks, oldest first. At most [`MAX_PENDING_RELEASES`] are kept.
+    /// The release IDs received, oldest first and without duplicates. At most [`MAX_PENDING_RELEASES`] are kept.
     pub(crate) released: Vec<u64>,
     waker: Option<Waker>,
 }
@@ -62,6 +66,7 @@ impl ReleaseReceiver {
         })
     }
 
+    /// Returns the pending notices and clears them.
     pub(crate) fn take(&self) -> PendingReleases {
         self.with_pending(mem::take)
     }
@@ -84,7 +89,7 @@ impl Drop for ReleaseReceiver {
 }
 
 impl Observers {
-    /// Wakes the observers of `key`. `released` is the token of a released lock, or `None` for a resync.
+    /// Wakes the observers of `key`. `release_id` is `None` if no notice arrived but one may have been missed.
     pub(super) fn notify(&mut self, key: &str, released: Option<u64>) {
         if let Some(observers) = self.by_key.get_mut(key) {
             observers.values_mut().for_each(|pending| pending.record(released));
@@ -101,7 +106,7 @@ impl PendingReleases {
     fn record(&mut self, released: Option<u64>) {
         self.notified = true;
         if let Some(token) = released.filter(|token| !self.released.contains(token)) {
-            // Drop the oldest token. An observer that is this far behind has missed those locks anyway.
+            // Drop the oldest ID. An observer that is this far behind has missed those locks anyway.
             if self.released.len() == MAX_PENDING_RELEASES {
                 self.released.remove(0);
             }

@@ -1,4 +1,7 @@
 //! The cached state of a group of locks, shared by the `lock_any` or semaphore waiters in one queue.
+//!
+//! A *slot* is one lock of the group, identified by its index; it is unrelated to Redis Cluster hash slots. A *scan*
+//! reads the state of many of the locks from the nodes. A *notice* is the pub/sub message that announces a release.
 
 use std::sync::{Arc, Mutex};
 
@@ -11,10 +14,11 @@ use crate::{
 
 /// The last known state of each lock in a group, in key order.
 ///
-/// The cache can be stale, because acquires by other processes are not announced. It only decides which lock to try
-/// first, and a request is never refused on the cache alone.
+/// The cache can be stale, because acquires by other processes are not announced. It is only used to choose which lock
+/// to try first: a request is never refused without querying the nodes.
 #[derive(Debug)]
 pub(crate) struct Slots {
+    /// The names of the locks, sorted. A name's position is its slot index.
     names: Box<[Arc<str>]>,
     state: Mutex<SlotTable>,
 }
@@ -22,7 +26,7 @@ pub(crate) struct Slots {
 #[derive(Debug)]
 struct SlotTable {
     slots: Vec<Slot>,
-    /// The fencing token of the last release of each lock, to detect duplicate notices.
+    /// The release ID in the last notice for each lock, to detect duplicate notices.
     last_released: Vec<Option<u64>>,
     scan_count: u64,
 }
@@ -50,7 +54,8 @@ impl Slots {
         &self.names
     }
 
-    /// Records the release of the lock with this fencing token. Returns `false` for a duplicate notice.
+    /// Records a release notice for the lock `name`. Returns whether it is new, rather than a duplicate of the last
+    /// notice for that lock.
     pub(super) fn record_release(&self, name: &str, token: u64) -> bool {
         let index = self.index(name);
         index.is_some_and(|index| {
@@ -77,8 +82,9 @@ impl Slots {
         found.map(|(index, _)| index).collect()
     }
 
-    /// Records the value that a scan found. Returns `true` if the same value is already cached with an expiry later
-    /// than `after`, so that the TTL need not be fetched again.
+    /// Records that a scan found the lock held, with the key value `found`. Returns whether the cache already has that
+    /// value with an expiry later than `min_expiry`. If not, the cached expiry is cleared and the caller must fetch the
+    /// TTL.
     pub(crate) fn record_value(&self, index: usize, found: OwnerToken, after: Instant) -> bool {
         let slot = &mut lock(&self.state).slots[index];
         if let Slot::Taken { value: Some(value), expires_at: Some(expires_at) } = slot
@@ -115,7 +121,7 @@ impl Slots {
         lock(&self.state).scan_count
     }
 
-    /// Starts a scan. Free slots become unknown, because they may have been taken since.
+    /// Starts a scan. Free slots become unknown, because they may have been taken since they were cached.
     pub(crate) fn begin_scan(&self) {
         let mut state = lock(&self.state);
         state.scan_count += 1;

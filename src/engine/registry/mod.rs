@@ -1,7 +1,11 @@
 //! The registry of a manager's open claims, indexed by ID and by key.
 //!
-//! A claim is inserted before its first command is sent. It is *settled*, and removed, when it is forgotten or its
-//! release has finished; see [`release`].
+//! A *claim* is the local state of one acquire attempt and of the lock that it becomes. It is inserted before its first
+//! command is sent. It is *withdrawn* when its owner gives it up, which normally starts its release. It is *settled*
+//! when no more commands will be sent for it: its release has finished, or it was given up without a release.
+//!
+//! A claim is *open* while it is in the registry. It is removed when it is settled, or earlier if a majority has
+//! confirmed its release and only retries to the other nodes remain; see [`release`].
 
 mod release;
 
@@ -45,7 +49,8 @@ pub(crate) struct Registry {
 struct RegistryState {
     claims: ClaimIndex,
     retries: RetryQueue,
-    /// Set once `close` or the background task waits for all claims to be settled.
+    /// Whether settling a claim notifies `changed`. This is enabled once `Engine::close` or the background task starts
+    /// to wait for the last claims.
     notify_on_settle: bool,
 }
 
@@ -75,10 +80,11 @@ impl Registry {
         lock(&self.state).claims.insert(claim);
     }
 
+    /// Marks the manager as closed, wakes all waiting requests and closes the pub/sub connections.
     pub(super) fn close(&self) {
         self.is_closed.store(true, Ordering::SeqCst);
         self.queues.close();
-        // No waiter is left that needs release notices.
+        // The waiting requests now fail, so release notices (pub/sub messages) are no longer needed.
         self.quorum.close_subscribers();
     }
 
@@ -95,16 +101,17 @@ impl Registry {
         lock(&self.state).claims.all().filter(|claim| !claim.is_released()).count()
     }
 
+    /// Whether there are no open claims. Release retries may still be pending; see [`is_idle`](Self::is_idle).
     pub(super) fn is_empty(&self) -> bool {
         lock(&self.state).claims.is_empty()
     }
 
-    /// The claim with this ID, unless it is settled.
+    /// The claim with this ID, if it is still open.
     pub(super) fn get(&self, id: u64) -> Option<Arc<Claim>> {
         lock(&self.state).claims.get(id).cloned()
     }
 
-    /// Settles a claim for which no more commands will be sent.
+    /// Settles a claim for which no more commands will be sent: removes it and wakes the tasks that await its release.
     pub(super) fn finish(&self, claim: &Claim) {
         claim.finish();
         let mut state = lock(&self.state);
@@ -117,7 +124,8 @@ impl Registry {
         }
     }
 
-    /// Resolves at the next change after this call: a release retry is scheduled or, if enabled, a claim is settled.
+    /// Resolves when, after this call, a release retry is scheduled or a claim is settled. The latter counts only after
+    /// [`enable_settle_notifications`](Self::enable_settle_notifications).
     pub(super) fn changed(&self) -> Notified<'_> {
         self.changed.notified()
     }
@@ -141,15 +149,18 @@ impl Registry {
             .any(|claim| !claim.is_withdrawn() && !claim.is_lost())
     }
 
-    /// Whether `owner` is the random token of a local attempt that is still in progress or has failed.
+    /// Whether `owner` is the generated owner token of one of this manager's attempts that has not won the lock,
+    /// because the attempt is still in progress or has failed.
     pub(crate) fn is_pending_attempt(&self, key: &Key, owner: &OwnerToken) -> bool {
         lock(&self.state).claims.for_key(&key.name).any(|claim| {
+            // Only an attempt with a generated owner token has the empty attempt ID.
             let is_own = claim.origin == Origin::Own && claim.identity.id.is_empty();
             is_own && claim.identity.owner == *owner && !claim.was_held()
         })
     }
 
-    /// Whether this manager is releasing the lock. Such a lock must not be joined: the release ends it for all guards.
+    /// Whether this manager is releasing the lock with this owner token and attempt ID. The same owner must not acquire
+    /// another guard for that lock, because the release ends the lock for all guards that share it.
     pub(crate) fn is_being_released(&self, key: &Key, owner: &OwnerToken, id: AttemptId) -> bool {
         lock(&self.state).claims.for_key(&key.name).any(|claim| {
             let identity = &claim.identity;
@@ -157,7 +168,7 @@ impl Registry {
         })
     }
 
-    /// Waits until every claim is settled.
+    /// Waits until no claim is open. Release retries to a minority of the nodes may still be pending.
     pub(super) async fn drained(&self) {
         self.enable_settle_notifications();
         loop {
@@ -188,6 +199,7 @@ impl Registry {
     }
 }
 
+/// The open claims, indexed by ID and by key.
 #[derive(Debug, Default)]
 struct ClaimIndex {
     by_id: BTreeMap<u64, Arc<Claim>>,

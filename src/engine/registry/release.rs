@@ -1,8 +1,12 @@
-//! Drives the release of a withdrawn claim, from the first command until the claim leaves the registry.
+//! Drives the release of a claim, from the first release command until the claim leaves the registry.
 //!
-//! The release is sent immediately, on the thread that drops the claim. The connections report progress through a
-//! callback, so no task has to wait for the replies. The release is retried on nodes that do not reply, until every TTL
-//! that they may have granted has expired.
+//! A *claim* is the local state of one acquire attempt and of the lock that it becomes. It is *withdrawn* once its
+//! owner has given it up, and *settled* once no more commands will be sent for it. A *round* sends the release once to
+//! each node that still needs it.
+//!
+//! The release is sent immediately, on the thread that drops the claim's guard. The connections report progress through
+//! a callback, so no task has to wait for the replies. The release is retried on nodes that do not reply, until the key
+//! must have expired on all of them.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,12 +25,13 @@ use crate::{
     types::{backoff::Backoff, retry::jitter},
 };
 
+/// The delays between the release rounds of one claim.
 const BACKOFF: Backoff = Backoff::from_millis(20, 1_000);
 /// Maximum number of releases to retry before yielding to other work.
 const MAX_RETRIES_PER_PASS: usize = 256;
 
 impl Registry {
-    /// Sends a release to every node that may hold the key of a withdrawn claim.
+    /// Sends a release to every node that may hold the key of a withdrawn claim. If there is none, settles the claim.
     pub(crate) fn release(&self, claim: &Arc<Claim>) {
         let (round, nodes) = claim.begin_release_round();
         if nodes.is_empty() {
@@ -38,8 +43,9 @@ impl Registry {
         }
     }
 
-    /// Handles replies to a release. Wakes the next local waiter once a majority has confirmed the release. When the
-    /// round is over, schedules a retry for the nodes that did not reply, unless the key has expired by now.
+    /// Handles replies to a release. Wakes this manager's next waiter for the key once a majority has confirmed the
+    /// release. When the round is over, schedules a retry for the nodes that did not reply, unless the key has expired
+    /// by now.
     pub(crate) fn on_release_progress(&self, claim: &Arc<Claim>, progress: ReleaseProgress) {
         if progress.is_confirmed {
             self.wake_next_waiter(claim);
@@ -74,7 +80,8 @@ impl Registry {
         self.changed.notify_waiters();
     }
 
-    /// Wakes the next local waiter for the key, unless the lock was never held or `min_hold` keeps the key in place.
+    /// Wakes this manager's next waiter for the key, unless the lock was never held or `min_hold` keeps the key in
+    /// place.
     fn wake_next_waiter(&self, claim: &Claim) {
         if !claim.is_kept()
             && let Some(token) = claim.release_id()
@@ -99,8 +106,8 @@ impl Registry {
         }
     }
 
-    /// Awaits `future` while resending the releases that are due. The background task does the same, but its runtime
-    /// may be idle.
+    /// Awaits `future` while resending the releases that are due. The background task resends them too, but its runtime
+    /// may not be running.
     pub(crate) async fn with_retries<F: Future>(&self, future: F) -> F::Output {
         let mut future = pin!(future);
         loop {
@@ -119,7 +126,8 @@ impl Registry {
 /// Scheduled release retries.
 #[derive(Debug, Default)]
 pub(super) struct RetryQueue {
-    /// Each claim with its number of attempts at the time of scheduling. If that has changed, the entry is stale.
+    /// The retries by due time and claim ID. Each holds the claim and the number of release rounds it had when the
+    /// retry was scheduled. If that number has changed since, the retry is stale.
     by_time: BTreeMap<(Instant, u64), (Arc<Claim>, u32)>,
     /// IDs of the claims whose retry has been sent but has no result yet. They count as pending work, because the retry
     /// may fail too.
@@ -136,10 +144,11 @@ impl RetryQueue {
         self.by_time.first_key_value().map(|((due, _), _)| *due)
     }
 
-    /// Removes the earliest retry if it is due. The flag is `false` if the release has been resent since the retry was
-    /// scheduled.
+    /// Removes the earliest retry if it is due. Returns its claim and whether the retry is still current. It is stale
+    /// if the release has been resent since the retry was scheduled.
     ///
-    /// Such a stale claim is returned too, because it owns a user callback and must not be dropped under the mutex.
+    /// The claim of a stale retry is returned too, so that the caller can drop it after unlocking the mutex. A claim
+    /// owns a user callback, whose destructor must not run under the mutex.
     fn pop_due(&mut self, now: Instant) -> Option<(Arc<Claim>, bool)> {
         self.next_due().filter(|due| *due <= now)?;
         let (_, (claim, attempts)) = self.by_time.pop_first()?;
@@ -150,7 +159,7 @@ impl RetryQueue {
         Some((claim, is_current))
     }
 
-    /// Clears the in-flight mark of a settled claim.
+    /// Stops counting a settled claim's retry as in flight.
     pub(super) fn finish(&mut self, claim: &Claim) {
         self.in_flight.remove(&claim.id);
     }
@@ -160,7 +169,7 @@ impl RetryQueue {
     }
 }
 
-/// The delay after `attempts` failed attempts. It doubles from 20 ms up to 1 s.
+/// The delay after `rounds` failed release rounds. It doubles from 20 ms up to 1 s.
 fn retry_delay(attempts: u32) -> Duration {
     BACKOFF.delay(attempts.saturating_sub(1))
 }

@@ -1,4 +1,8 @@
 //! Automatic renewal: tracks when each lock is due, extends due locks in batches and reports expired ones.
+//!
+//! A lock's *claim* is its local state, and its *deadline* is the end of its validity. A *round* sends one command to a
+//! set of nodes. A renewal is *decided* once a majority has confirmed it, or it is certain that no majority will. To
+//! *heal* a lock is to recreate its key on the minority of nodes that have lost it, for example in a restart.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -35,20 +39,24 @@ use crate::{
     types::event::RenewalEvent,
 };
 
-/// Logged causes for an auto-renewed lock that expired without a recorded renewal failure.
+/// The logged cause if a lock expired before its renewal was sent. A recorded renewal failure takes precedence.
 const CAUSE_TASK_STALLED: &str =
     "its renewal was due, but the background task did not run: its runtime may be blocked";
+/// The logged cause if a lock expired while its renewal was pending. A recorded renewal failure takes precedence.
 const CAUSE_TIMED_OUT: &str = "its renewal was not answered in time";
-/// Maximum time that one undecided lock can delay reporting the results of the rest of its batch.
+/// Maximum time that one undecided renewal can delay reporting the results of the rest of its batch.
 const RESULT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Locks that are due within this window are renewed early, to fill a batch.
 const BATCH_WINDOW: Duration = Duration::from_millis(20);
+/// Maximum number of locks in one batch.
 const MAX_BATCH_SIZE: usize = 256;
 /// Maximum number of batches in flight, so that renewals do not crowd out acquires.
 const MAX_BATCHES: usize = 8;
 /// The limit on batches in flight during an outage. It is two because one batch may be stuck on a dead connection.
 const MIN_BATCHES: usize = 2;
+/// Upper bound on the delay before a failed renewal is retried.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Lower bound on the delay before a failed renewal is retried.
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(5);
 /// Maximum number of locks to process before yielding to other work.
 const MAX_LOCKS_PER_PASS: usize = 1024;
@@ -58,18 +66,20 @@ const BACKOFF_PER_LOCK: Duration = Duration::from_micros(80);
 /// Number of timers that one call to [`TimerQueue::sweep`] examines.
 const SWEEP_STEP: usize = 2;
 
-/// Schedules the renewals of all auto-renewed locks. Each lock has one timer for its next renewal, one for its
-/// deadline and, while its renewals fail, one for the final warning.
+/// Schedules the renewals of all auto-renewed locks. Each lock has one timer for its next renewal and one for its
+/// deadline. While its renewals fail, it has a third for the *final warning*, a last report shortly before it expires.
 ///
-/// Thousands of locks can be due at once after a blocked runtime or an outage. Every pass therefore processes a bounded
-/// number of them, and locks that do not fit into a batch stay in `ready`, untouched, until a batch finishes.
+/// Thousands of locks can be due at once after a blocked runtime or an outage. Each pass of the scheduler's loop
+/// therefore processes a bounded number of them. Locks that do not fit into a batch stay in `due_locks`, and are not
+/// examined again until another batch may start.
 pub(super) struct Scheduler {
     quorum: Arc<Quorum>,
     registry: Arc<Registry>,
     renewal_timers: TimerQueue,
-    /// Deadlines and final warnings. They have their own queue so that a backlog of renewals is not in front of them.
+    /// The timers for deadlines and final warnings. They have their own queue, so that they are not ordered behind a
+    /// backlog of renewal timers.
     expiry_timers: TimerQueue,
-    /// The locks that are due for renewal, ordered by deadline so that the first to expire is renewed first.
+    /// The locks that are due for renewal, by deadline and claim ID, so that the first to expire is renewed first.
     ready: BTreeMap<(Instant, u64), Arc<Claim>>,
     /// The channel on which running batches report back.
     batch_events: (mpsc::UnboundedSender<BatchEvent>, mpsc::UnboundedReceiver<BatchEvent>),
@@ -82,9 +92,11 @@ pub(super) struct Scheduler {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum TimerKind {
+    /// Renew the lock.
     Renew,
     /// Report a failing renewal once more, shortly before the lock expires.
     FinalWarning,
+    /// Report the lock as lost, unless its deadline has moved.
     Deadline,
 }
 
@@ -98,7 +110,8 @@ type Batch = Pin<Box<dyn Future<Output = ()> + Send>>;
 enum BatchEvent {
     /// New timers for the locks whose result is known.
     Reschedule(Vec<Timer>),
-    /// The results of all `locks` have been reported. `reached_majority` is set if a majority replied for any of them.
+    /// The results of all `lock_count` locks have been reported. `reached_majority` is whether a majority of the nodes
+    /// replied for at least one of them.
     Finished { locks: usize, reached_majority: bool },
 }
 
@@ -117,6 +130,7 @@ impl Scheduler {
         }
     }
 
+    /// Starts renewing a newly acquired lock, or reports its loss if it has already expired.
     pub(super) fn add(&mut self, claim: &Arc<Claim>) {
         let Ok(valid_until) = claim.check_valid() else {
             return emit_lost(claim, Some(CAUSE_TASK_STALLED));
@@ -157,7 +171,7 @@ impl Scheduler {
             tokio::select! {
                 biased;
                 Some(event) = self.batch_events.1.recv() => self.on_batch_event(event),
-                // More work is already due, but other tasks must get to run first.
+                // More work is already due. Yield first, so that a backlog does not starve other tasks.
                 () = yield_now(), if is_behind => {}
                 () = sleep_until(next.map_or_else(Instant::now, clock::wake_at)), if next.is_some() && !is_behind => {}
             }
@@ -196,7 +210,8 @@ impl Scheduler {
     /// Takes the locks for the next batch, if any are due and a batch may start.
     fn take_due(&mut self, now: Instant) -> Option<Vec<PendingRenewal>> {
         self.collect_due(now);
-        // Drain overdue renewal timers first, so that a lock whose renewal never ran is reported with that cause.
+        // Check the deadlines only when no renewal timer is overdue. Then `collect_due` is the first to find an expired
+        // lock whose renewal never started, and reports it with `CAUSE_TASK_STALLED`.
         if self.renewal_timers.next_due().is_none_or(|next| next > now) {
             self.check_expiries(now);
         }
@@ -243,15 +258,17 @@ impl Scheduler {
                         .into_iter()
                         .for_each(|timer| self.insert(timer));
                 }
+                // The lock has been extended since this timer was set, so move the timer to the new deadline.
                 (Ok(valid_until), _) => self.insert((valid_until, id, kind)),
             }
         }
     }
 
-    /// Moves the locks that are due to `ready`, and tops up a partial batch with those due within [`BATCH_WINDOW`].
+    /// Moves the locks that are due to `due_locks`. If they make up less than a full batch, also moves locks that will
+    /// be due within [`BATCH_WINDOW`].
     ///
-    /// Topping up stops at one batch. Otherwise locks with a short TTL would be added again right after each renewal,
-    /// and would keep overtaking the backlog.
+    /// Locks are moved early only until one batch is full. Otherwise locks with a short TTL would be added again right
+    /// after each renewal, and would keep overtaking the backlog.
     fn collect_due(&mut self, now: Instant) {
         for _ in 0..MAX_LOCKS_PER_PASS {
             let has_capacity = (1..MAX_BATCH_SIZE).contains(&self.ready.len());
@@ -267,7 +284,8 @@ impl Scheduler {
     }
 }
 
-/// Renews a batch that was assembled at `due`, with one write per node. Then restores keys that a minority has lost.
+/// Renews a batch of locks, with one socket write per node. Then heals the locks whose key is missing on a minority of
+/// the nodes.
 async fn renew(
     nodes: Arc<Quorum>,
     mut items: Vec<PendingRenewal>,
@@ -301,10 +319,11 @@ async fn renew(
     .await;
 }
 
-/// Reports the result for each lock soon after it is decided.
+/// Reports the result of each renewal in a batch soon after that renewal is decided.
 ///
-/// Replies arrive in request order, so once the first lock is decided, most others are too. But one of several servers
-/// may stop replying and leave the first lock undecided, so the rest are also polled every [`RESULT_POLL_INTERVAL`].
+/// Replies arrive in request order, so once the first renewal is decided, most others are too. But one of several
+/// servers may stop replying and leave the first renewal undecided, so the others are also checked every
+/// [`RESULT_POLL_INTERVAL`].
 async fn report_results(
     quorum: usize,
     items: &[PendingRenewal],
@@ -333,19 +352,23 @@ async fn report_results(
     let _sent = events.send(BatchEvent::Finished { locks: items.len(), reached_majority });
 }
 
+/// The renewal of one lock in a batch.
 struct PendingRenewal {
     claim: Arc<Claim>,
     extension: Extension,
-    /// The lock's deadline before this renewal. A heal must be sent before this time.
+    /// The lock's deadline before this renewal. The lock may only be healed before this time.
     old_deadline: Instant,
+    /// The number of the round that carries this renewal. It is 0 until the renewal is sent.
     round: u32,
 }
 
 impl PendingRenewal {
+    /// The command that extends the lock (or heals it, depending on `mode`) by this renewal's TTL.
     fn touch(&self, mode: TouchMode) -> Command {
         self.claim.touch_command(self.extension.ttl, mode)
     }
 
+    /// The condition that is met once this renewal is decided.
     fn condition(&self) -> Condition {
         Condition::Confirmed { round: self.round }
     }
@@ -361,8 +384,9 @@ impl PendingRenewal {
             return;
         }
         nodes.wait_for(claim, Condition::RoundComplete { round: self.round }, None).await;
-        // Safety rule 5: compare with the deadline from before the round. After it, a contender may have found the lock
-        // expired and acquired it on other nodes, and a restored key would block that contender.
+        // Safety rule 5 (docs/proofs.md): compare with the deadline from before this renewal. Once that deadline has
+        // passed, another client may have found the lock expired and acquired it on other nodes, and a restored key
+        // would block that client.
         let is_in_time = clock::now() < self.old_deadline;
         if !self.is_confirmed(nodes.needed()) || !is_in_time || claim.check_valid().is_err() {
             return;
@@ -384,11 +408,12 @@ impl PendingRenewal {
     /// Reports the result of the renewal and adds the lock's next timers to `timers`.
     fn finish(&self, quorum: usize, timers: &mut Vec<Timer>) {
         let claim = &self.claim;
-        // Read this before the deadline, which a late confirmation may still move.
+        // Read the confirmations before the deadline, because a late confirmation may still move the deadline.
         let is_confirmed = self.is_confirmed(quorum);
         let now = clock::now();
         let Some(validity) = claim.check_active(now) else { return };
         let Ok(valid_until) = validity else { return emit_lost(claim, Some(CAUSE_TIMED_OUT)) };
+        // The deadline has moved earlier, so the existing deadline timer would fire too late.
         if valid_until < self.old_deadline {
             timers.push((valid_until, claim.id, TimerKind::Deadline));
         }
@@ -438,8 +463,8 @@ impl PendingRenewal {
     }
 }
 
-/// Reports shortly before expiry that renewal is still failing. Returns a new timer if the lock has been extended in
-/// the meantime and the warning is not due yet.
+/// Reports, shortly before the lock expires, that its renewal is still failing. If the lock has been extended since the
+/// timer was set, the warning is not due yet: then this returns a new timer, provided that renewal is still failing.
 fn final_warning(claim: &Claim, now: Instant, valid_until: Instant) -> Option<Timer> {
     let final_warning = claim.final_warning_at()?;
     if final_warning > now {
@@ -453,10 +478,12 @@ fn final_warning(claim: &Claim, now: Instant, valid_until: Instant) -> Option<Ti
     None
 }
 
+/// When the lock's next renewal is due, or `None` if it is not to be renewed again.
 fn next_renewal(claim: &Claim, now: Instant) -> Option<Instant> {
     claim.renewal_due_at(claim.renewal()?, now)
 }
 
+/// Timers in order of their due time.
 #[derive(Debug, Default)]
 struct TimerQueue {
     entries: BTreeSet<Timer>,
@@ -479,8 +506,10 @@ impl TimerQueue {
         self.entries.pop_first()
     }
 
-    /// Removes timers of released locks, which could otherwise stay queued for hours. Each call examines
-    /// [`SWEEP_STEP`] timers. With one call per inserted timer, at most half of the timers are stale.
+    /// Removes timers of released locks, which could otherwise stay queued for hours. `is_released` takes a claim ID.
+    ///
+    /// Each call examines the next [`SWEEP_STEP`] timers. With one call per added lock, that keeps at most half of the
+    /// timers stale.
     fn sweep(&mut self, is_gone: impl Fn(u64) -> bool) {
         for _ in 0..SWEEP_STEP {
             let start = self.sweep_cursor.map_or(Unbounded, Excluded);

@@ -277,7 +277,7 @@ async fn renewals_are_throttled_while_server_hangs() {
     faults.hang();
     let seconds = 25;
     let sent = count_renewals_sent(&mut fixture, seconds * SECOND).await;
-    // The batches in flight at the start, plus `MIN_BATCHES` for each node timeout.
+    // The batches in flight at the start, plus `OUTAGE_BATCH_LIMIT` for each node timeout.
     let max = (MAX_BATCHES + MIN_BATCHES * 2 * seconds as usize) * MAX_BATCH_SIZE;
     assert!((MAX_BATCH_SIZE..=max).contains(&sent), "{sent} of at most {max}");
     faults.up();

@@ -1,4 +1,8 @@
-//! Searches a group of locks for a free one and acquires it.
+//! Searches a group of locks for a free one and acquires it, for `lock_any` and semaphores.
+//!
+//! A *slot* is one lock of the group, identified by its index; it is unrelated to Redis Cluster hash slots. A *scan*
+//! reads the state of many locks without acquiring any. This manager's requests for the group (the *waiters*) form a
+//! queue, and normally only its head searches: it is that waiter's *turn*.
 
 use std::{
     convert::Infallible,
@@ -38,13 +42,13 @@ use crate::{
 const MAX_ATTEMPTS: usize = 8;
 /// Maximum number of locks to try among those whose state the scan could not determine.
 const MAX_UNKNOWN_ATTEMPTS: usize = 3;
-/// Number of keys in the first round of a scan. The rest are read only if none of these is free.
+/// Number of keys that a scan reads first. The remaining keys are read only if none of these is free.
 const FIRST_SCAN_SIZE: usize = 128;
-/// A cached expiry within this window is fetched again on every scan. The holder may have extended the lock, and a
-/// waiter would otherwise wake up needlessly at the stale expiry of each of many locks.
+/// If a lock's cached expiry is less than this far away, every scan fetches its TTL again. The holder may have extended
+/// the lock, and a waiter would otherwise wake up needlessly at the stale expiry of each of many locks.
 const EXPIRY_REFRESH_WINDOW: Duration = Duration::from_secs(2);
 
-/// One attempt to acquire any lock of a group.
+/// One search for a free lock in a group. It may attempt several locks.
 ///
 /// The search first tries a lock that is cached as free, or a random one if there has been no scan yet. If that lock is
 /// taken, it scans many keys at once and tries a free one. All waiters for the group share the results through
@@ -56,9 +60,10 @@ pub(super) struct SlotSearch<'a> {
     params: AttemptParams<'a>,
     slots: Arc<Slots>,
     failures: Failures,
-    /// The indices of the locks that failed for a reason other than being held.
+    /// The indices of the locks that this search skips, because an attempt failed for a reason other than a holder.
     unusable: Vec<usize>,
-    /// The scan count at this search's last failed attempt.
+    /// The value of [`Slots::scan_count`] when this search last attempted a lock. If the count is still the same, that
+    /// attempt has failed and the cache has not been refreshed since.
     last_miss_scan: Option<u64>,
 }
 
@@ -77,6 +82,7 @@ struct ScanSummary {
     unknown: Vec<usize>,
     /// The held locks whose TTL must be fetched, as pairs of the lock's index and the node that reported it.
     unknown_ttl: Vec<(usize, usize)>,
+    /// Whether a majority was reachable in the scan's last read.
     health: Option<QuorumHealth>,
 }
 
@@ -93,7 +99,7 @@ impl<'a> SlotSearch<'a> {
         Self { keys, engine, spec, params, slots, failures, unusable, last_miss_scan: None }
     }
 
-    /// Runs the search. If there are several candidates, it yields its turn so that the next waiter can try another.
+    /// Runs the search. If there are several candidates, the next waiter in the queue may try another one concurrently.
     pub(super) async fn run(mut self) -> Result<ClaimGuard, AttemptError> {
         for _ in 0..MAX_ATTEMPTS {
             let candidate = match self.cached_candidate() {
@@ -115,12 +121,13 @@ impl<'a> SlotSearch<'a> {
                 wait_for_turn(queue_guard, deadline).await;
             }
         }
-        // Other clients won every race. Their attempts may still fail, so retry soon.
+        // Other clients were faster at every lock that was tried. Their attempts may still fail, so retry soon.
         self.failures.retry_soon = true;
         Err(self.failures.into_error())
     }
 
-    /// Picks a candidate from the cache. Returns `None` if an attempt has failed since the last scan.
+    /// Picks a candidate from the cache. Returns `None` if a scan is needed: the cache has no candidate, or an attempt
+    /// of this search has failed since the last scan.
     pub(super) fn cached_candidate(&self) -> Option<Candidate> {
         let scan_count = self.slots.scan_count();
         if self.last_miss_scan == Some(scan_count) {
@@ -132,8 +139,8 @@ impl<'a> SlotSearch<'a> {
         }
     }
 
-    /// Picks a slot that matches `predicate` and that this manager does not hold. The choice is random, so that
-    /// concurrent searches spread across the slots.
+    /// Picks a usable slot that matches `predicate` and that this manager neither holds nor is acquiring. The choice is
+    /// random, so that concurrent searches spread across the slots.
     fn choose(&self, predicate: impl Fn(&Slot) -> bool) -> Option<Candidate> {
         let mut indices = self.slots.find(predicate);
         let mut next = || loop {
@@ -150,7 +157,8 @@ impl<'a> SlotSearch<'a> {
         next().map(|index| Candidate { index, has_more: next().is_some() })
     }
 
-    /// Tries to acquire one lock. Returns `Ok(None)` if only this lock is affected by the failure, so others may work.
+    /// Tries to acquire one lock. Returns `Ok(None)` if this lock is held or unusable, in which case another lock may
+    /// still be acquired. Returns `Err` for a failure that would affect every lock.
     async fn try_slot(&mut self, index: usize) -> Result<Option<ClaimGuard>, AttemptError> {
         let spec = LockSpec { key: self.keys[index].clone(), ..self.spec.clone() };
         let span = attempt_span(&spec, self.params.number);
@@ -178,7 +186,8 @@ impl<'a> SlotSearch<'a> {
         Ok(None)
     }
 
-    /// Returns a free lock. Scans [`FIRST_SCAN_SIZE`] keys from a random offset first, and the rest if none is free.
+    /// Scans the group for a free lock: first [`FIRST_SCAN_SIZE`] keys from a random offset, then the rest if none of
+    /// those is free. If no lock is free, returns what the scan found as the error.
     async fn scan(&mut self) -> Result<Candidate, ScanSummary> {
         self.failures.clear_contended();
         self.slots.begin_scan();
@@ -198,6 +207,7 @@ impl<'a> SlotSearch<'a> {
                         self.slots.set(index, Slot::Unknown);
                         summary.unknown.push(index);
                     }
+                    // The TTL must be fetched later, unless the cache already has a distant enough expiry.
                     SlotStatus::Held(value, node) => {
                         if !self.slots.record_value(
                             index,
@@ -216,7 +226,8 @@ impl<'a> SlotSearch<'a> {
         Err(summary)
     }
 
-    /// Ends a search whose scan found nothing free: tries a few unknown locks, then reports the one that expires first.
+    /// Ends a search whose scan found no free lock. Tries a few locks of unknown state, and if none is acquired,
+    /// returns an error for the held lock that expires first.
     async fn finish(mut self, summary: ScanSummary) -> Result<ClaimGuard, AttemptError> {
         for &index in summary.unknown.iter().take(MAX_UNKNOWN_ATTEMPTS) {
             if let Some(claim_guard) = self.try_slot(index).await? {
@@ -238,13 +249,15 @@ impl<'a> SlotSearch<'a> {
             let health = summary.health.unwrap_or(QuorumHealth::Unknown);
             self.failures.add(self.held_error(index, remaining, value.as_ref(), health));
         }
-        // A remaining free or unknown slot is being tried by another local waiter, which may still fail, so retry soon.
-        // Slots that the scan could not determine are excluded: the attempts above have already recorded why.
+        // If a slot is still cached as free or unknown, another waiter of this manager is trying it. That attempt may
+        // fail, so retry soon. This excludes the slots that the scan could not determine: the attempts above have
+        // already recorded an error for those.
         let candidates = self.slots.find(|slot| matches!(slot, Slot::Free | Slot::Unknown));
         let busy = candidates
             .into_iter()
             .find(|index| !self.unusable.contains(index) && !summary.unknown.contains(index));
-        // Another thread may have changed the slots since `earliest_expiry`, leaving no failure to report. Use slot 0.
+        // If no failure was recorded (another thread changed the slots after `earliest_expiry`), report lock 0 as held,
+        // so that there is an error to return.
         if let Some(index) = busy.or_else(|| self.failures.earliest.is_none().then_some(0)) {
             self.failures.add(self.held_error(index, None, None, QuorumHealth::Unknown));
             self.failures.retry_soon = true;
@@ -253,6 +266,7 @@ impl<'a> SlotSearch<'a> {
         Err(self.failures.into_error())
     }
 
+    /// Builds an `AlreadyHeld` error for the lock at `index`. `value` is the value of its key, if known.
     fn held_error(
         &self,
         index: usize,
@@ -268,7 +282,8 @@ impl<'a> SlotSearch<'a> {
     }
 }
 
-/// Awaits `future` while the next waiter in the queue takes its turn.
+/// Awaits `future`. If there is a `queue_guard`, passes this waiter's turn to the next waiter in the meantime, and
+/// takes it back afterwards.
 async fn yield_turn_during<T>(
     queue_guard: Option<&QueueGuard>,
     future: impl Future<Output = T>,
@@ -279,7 +294,8 @@ async fn yield_turn_during<T>(
         pending::<Infallible>().await
     };
     let outcome = tokio::select! {
-        // Poll `future` first, so that its claim is registered before the next waiter picks a slot.
+        // Poll `future` first, so that its attempt is in the registry before the next waiter picks a slot. That waiter
+        // then picks a different one.
         biased;
         outcome = future => outcome,
         never = yield_turn => match never {},
@@ -292,7 +308,7 @@ async fn yield_turn_during<T>(
 async fn wait_for_turn(queue_guard: &QueueGuard, deadline: Option<Instant>) {
     let turn = queue_guard.wait(Event::Turn, queue_guard.outage_since());
     match deadline {
-        // If the deadline passes first, try out of turn.
+        // If the deadline passes first, the search continues although this waiter is not the head.
         Some(deadline) => drop(timeout_at(deadline, turn).await),
         None => turn.await,
     }
