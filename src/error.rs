@@ -12,9 +12,12 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// Why a lock could not be acquired, extended, released or relied on.
 ///
-/// "Held", "unreachable", "too late", "lost" and "misconfigured" are different errors. Match on them, or use the
-/// `is_*` methods. Some of these also check the last cause of [`RetriesExhausted`](Self::RetriesExhausted) and
-/// [`WaitTimeout`](Self::WaitTimeout).
+/// A lock that is held by another owner, unreachable nodes, a grant that came too late, a lost lock and an invalid
+/// setting are different variants. Match on them, or use the `is_*` methods.
+///
+/// [`RetriesExhausted`](Self::RetriesExhausted) and [`WaitTimeout`](Self::WaitTimeout) wrap the error of the last
+/// attempt, called the *last cause*. [`is_contended`](Self::is_contended), [`is_unavailable`](Self::is_unavailable) and
+/// [`node_errors`](Self::node_errors) also examine that error.
 ///
 /// ```
 /// # use redlatch::LockManager;
@@ -50,7 +53,7 @@ pub enum Error {
         /// The holder's remaining TTL, if it has one: the longest that a crashed holder can block others.
         retry_after: Option<Duration>,
         /// The [name](crate::LockRequest::holder) of that holder, if it has one. If several nodes report different
-        /// holders, it belongs to the one in `retry_after`.
+        /// holders, this is the holder whose TTL is in `retry_after`.
         holder: Option<String>,
         /// Whether the key is marked as [done](crate::LockGuard::complete) rather than held. `retry_after` is then the
         /// time until the mark expires.
@@ -69,7 +72,7 @@ pub enum Error {
     RetriesExhausted {
         /// The lock's key.
         key: String,
-        /// The attempts made, the first included.
+        /// The number of attempts made, including the first.
         attempts: u32,
         /// Why the last attempt failed.
         source: Box<Self>,
@@ -84,14 +87,14 @@ pub enum Error {
     WaitTimeout {
         /// The lock's key.
         key: String,
-        /// The attempts made, at least one.
+        /// The number of attempts made, which is at least one.
         attempts: u32,
         /// The time since the acquire began.
         waited: Duration,
         /// Why the last attempt failed.
         source: Box<Self>,
     },
-    /// A majority granted the lock, but too late to leave any of its TTL.
+    /// A majority granted the lock, but so late that the lock was no longer valid.
     #[error("lock {key:?} was granted too late: the grant took {elapsed:.1?} of a TTL of {ttl:?}")]
     #[non_exhaustive]
     ValidityExpired {
@@ -99,7 +102,7 @@ pub enum Error {
         key: String,
         /// The requested TTL.
         ttl: Duration,
-        /// The time that the round took.
+        /// How long the nodes took to grant the lock.
         elapsed: Duration,
     },
     /// Too few nodes gave a usable answer.
@@ -112,7 +115,7 @@ pub enum Error {
     Unavailable {
         /// The lock's key.
         key: String,
-        /// The quorum: more than half of the configured nodes.
+        /// The number of nodes that must agree: more than half of the configured nodes.
         needed: usize,
         /// The number of nodes that are known to have granted or refused.
         reached: usize,
@@ -121,7 +124,7 @@ pub enum Error {
         /// The number of nodes that were not waited for, because their answers could not change the result.
         unheard: usize,
     },
-    /// The lock was lost while it protected something.
+    /// The lock was lost while work depended on it.
     #[error("lock {key:?} was lost: {reason}")]
     #[non_exhaustive]
     Lost {
@@ -130,7 +133,7 @@ pub enum Error {
         /// How it was lost.
         reason: LossReason,
     },
-    /// A setting cannot work. Nothing was locked.
+    /// A setting is invalid. Nothing was locked.
     #[error("invalid setting: {message}")]
     #[non_exhaustive]
     Config {
@@ -162,7 +165,8 @@ impl Error {
         }
     }
 
-    /// Returns what went wrong at each node, also if [`Unavailable`](Self::Unavailable) is the last cause.
+    /// Returns what went wrong at each node, if this error is [`Unavailable`](Self::Unavailable) or the last attempt of
+    /// an acquire failed with that error. Otherwise the slice is empty.
     #[must_use]
     pub fn node_errors(&self) -> &[NodeError] {
         match self.last_cause() {
@@ -171,7 +175,7 @@ impl Error {
         }
     }
 
-    /// Whether another owner holds the lock, also as the last cause.
+    /// Whether another owner holds the lock. Also true if an acquire gave up and that was why its last attempt failed.
     #[must_use]
     pub fn is_contended(&self) -> bool {
         matches!(self.last_cause(), Self::AlreadyHeld { .. })
@@ -182,12 +186,12 @@ impl Error {
         matches!(self, Self::Closed | Self::Config { .. })
     }
 
-    /// Whether the key is marked as done, also as the last cause.
+    /// Whether this error, or the last attempt's, is that the key is marked as done (its work has been completed).
     pub(crate) fn is_done(&self) -> bool {
         matches!(self.last_cause(), Self::AlreadyHeld { is_done: true, .. })
     }
 
-    /// Whether a majority granted the lock too late, also as the last cause.
+    /// Whether this error, or the last attempt's, is that a majority granted the lock too late.
     pub(crate) fn is_late(&self) -> bool {
         matches!(self.last_cause(), Self::ValidityExpired { .. })
     }
@@ -204,7 +208,7 @@ impl Error {
         matches!(self, Self::Lost { .. })
     }
 
-    /// Whether too few nodes answered, also as the last cause.
+    /// Whether too few nodes answered. Also true if an acquire gave up and that was why its last attempt failed.
     #[must_use]
     pub fn is_unavailable(&self) -> bool {
         matches!(self.last_cause(), Self::Unavailable { .. })
@@ -327,14 +331,14 @@ impl Display for Causes<'_> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum LossReason {
-    /// It expired before it was extended.
+    /// The lock expired before it was extended.
     Expired,
-    /// Its key is gone or has another owner on so many nodes that no majority is left.
+    /// The lock's key is gone or has another owner on so many nodes that no majority is left.
     Taken,
     /// The manager was closed.
     Closed,
-    /// Its guard gave it up while it was valid: it was released, dropped, forgotten or made into a ticket. Only a
-    /// [`Loss`](crate::Loss), which outlives the guard, reports this.
+    /// The guard gave the lock up while it was still valid: the guard was released, dropped, forgotten or turned into a
+    /// ticket. Only a [`Loss`](crate::Loss), which outlives the guard, reports this reason.
     Released,
 }
 
@@ -349,8 +353,8 @@ impl Display for LossReason {
     }
 }
 
-/// What went wrong at one node. [`source`](StdError::source) has the error from the server or the pool, and no cause
-/// appears twice in the chain.
+/// What went wrong at one node. [`source`](StdError::source) returns the error from the server or the connection pool.
+/// This error's own message does not repeat it, so no cause appears twice when the whole chain is logged.
 #[derive(Clone)]
 pub struct NodeError {
     node: Arc<str>,
@@ -386,7 +390,7 @@ impl NodeError {
         self
     }
 
-    /// Whether retrying cannot fix the error.
+    /// Whether the error persists until an operator fixes it or the settings change, so that retrying is useless.
     pub(crate) const fn is_permanent(&self) -> bool {
         !matches!(self.class, ErrorClass::Transient)
     }

@@ -18,7 +18,7 @@ const WAITERS: &str = "redlatch_waiters";
 const NODE: &str = "redlatch_node_seconds";
 const NODE_FAILURES: &str = "redlatch_node_failures_total";
 
-/// The user's label for a kind of lock. Attached to every series about locks.
+/// The user's label for a kind of lock. Attached to every metric about locks.
 pub(crate) type Label = Option<&'static str>;
 
 /// The duration, attempts and outcome of an acquire. Recorded on drop, so that cancelled acquires count too.
@@ -35,7 +35,7 @@ impl AcquireMetrics {
         Self { started: Instant::now(), attempts: 0, outcome: "cancelled", label }
     }
 
-    /// Sets the outcome to record.
+    /// Sets the outcome that is recorded on drop. `None` means that the lock was acquired.
     pub(crate) fn finish(&mut self, error: Option<&Error>) {
         self.outcome = match error {
             None => "acquired",
@@ -57,7 +57,7 @@ impl Drop for AcquireMetrics {
     }
 }
 
-/// Counts one waiter in the local queue until dropped.
+/// Counts one acquire as waiting in this process's queue, until this value is dropped.
 pub(crate) struct WaiterGauge {
     label: Label,
 }
@@ -102,7 +102,7 @@ pub(crate) fn record_lost(label: Label, reason: LossReason) {
     recorder::count(LOSSES, [Some(("reason", reason)), lock_label(label)]);
 }
 
-/// Records a confirmed renewal. `margin` is the validity that was left before it.
+/// Records a confirmed renewal. `margin` is how much of the previous validity was still left.
 pub(crate) fn record_renewed(label: Label, margin: Duration) {
     recorder::sample(MARGIN, [lock_label(label)], || margin.as_secs_f64());
 }
@@ -129,7 +129,7 @@ pub(crate) fn record_node_failure(node: &str) {
 
 /// Registers the descriptions and units of redlatch's metrics with the installed recorder.
 ///
-/// Call it once, after you have installed the recorder. The metrics are recorded without it too.
+/// Call this once, after you have installed the recorder. It is optional: the metrics are recorded either way.
 ///
 /// ```
 /// redlatch::describe_metrics();
@@ -163,10 +163,12 @@ mod recorder {
 
     use super::Pair;
 
+    /// Increments a counter.
     pub(super) fn count<const N: usize>(name: &'static str, pairs: [Pair<'_>; N]) {
         counter!(name, labels(pairs)).increment(1);
     }
 
+    /// Records a value in a histogram. `value` is a closure, so that it is not computed without the `metrics` feature.
     pub(super) fn sample<const N: usize>(
         name: &'static str,
         pairs: [Pair<'_>; N],
@@ -175,6 +177,7 @@ mod recorder {
         histogram!(name, labels(pairs)).record(value());
     }
 
+    /// Adds `by` to a gauge.
     pub(super) fn shift<const N: usize>(name: &'static str, pairs: [Pair<'_>; N], by: f64) {
         gauge!(name, labels(pairs)).increment(by);
     }

@@ -1,4 +1,7 @@
 //! The commands that a claim sends to a node, and their possible outcomes.
+//!
+//! A *claim* is one attempt to acquire a lock, and the lock that it becomes. A *round* sends one command to one or more
+//! nodes. A *mark* is a prefix on a released key's value: the key stays and blocks others, but has no owner.
 
 use std::{sync::Arc, time::Duration};
 
@@ -18,6 +21,7 @@ use crate::{
 pub(crate) struct Identity {
     pub(crate) key: Arc<Key>,
     pub(crate) owner: OwnerToken,
+    /// Distinguishes attempts that use the same caller-supplied owner token. Empty for a generated owner token.
     pub(crate) id: AttemptId,
 }
 
@@ -62,19 +66,19 @@ impl Outcome {
 pub(crate) struct ConnectionId {
     /// Unique per connection. 0 stands for an in-memory node.
     pub(crate) serial: u64,
-    /// The connection goes to a single server, which cannot have restarted while the connection is open.
+    /// Whether the connection goes to a single server, which cannot have restarted while the connection is open.
     pub(crate) is_single_server: bool,
 }
 
 /// An operation on one lock at one node.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Command {
-    /// Take the lock if it is free, proposing a fencing token.
+    /// Take the lock if it is free. The fencing token is `proposal`, unless the node's counter requires a higher one.
     Acquire { ttl: Duration, proposal: u64 },
     /// Raise the fencing counter to `token` and, if `ttl` is set, extend the key's TTL to at least that.
     Touch { ttl: Option<Duration>, token: u64, mode: TouchMode },
-    /// Delete the key if it belongs to this attempt, and mark the attempt as ended. `release_id`, if set, is published
-    /// to waiters. With `keep`, the key stays under a mark instead of being deleted.
+    /// Delete the key if it belongs to this attempt, and record that the attempt has ended. `release_id`, if set, is
+    /// published to waiters. With `keep_marked`, the key is marked and stays in place instead of being deleted.
     Release { release_id: Option<u64>, keep: Option<Keep> },
     /// Read the key's value, TTL and fencing counter.
     Inspect,
@@ -104,13 +108,14 @@ impl Command {
         matches!(self, Self::Release { .. })
     }
 
-    /// Whether the command only marks the lock as held. Such a command may still be sent after `forget`.
+    /// Whether the command only records on the node that the lock is held, which allows other requests of the same
+    /// owner to share it. Such a command may still be sent after `Claim::forget`.
     pub(super) const fn is_mark_held(self) -> bool {
         matches!(self, Self::Touch { ttl: None, mode: TouchMode::Extend, .. })
     }
 }
 
-/// Makes a release leave the key in place for `duration`, under a mark that no owner token matches.
+/// Makes a release leave the key in place for `duration`, with `mark` in front of its value so that no owner matches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Keep {
     pub(crate) duration: Duration,
@@ -118,15 +123,16 @@ pub(crate) struct Keep {
 }
 
 impl Keep {
-    /// Whether the release is published. `run_once` waiters need to learn that the key is done.
+    /// Whether the release is published to waiters. Only a done mark is, because `run_once` waiters can then stop.
     pub(crate) fn is_announced(self) -> bool {
         self.mark == Mark::Done
     }
 }
 
+/// What a [`Command::Touch`] is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TouchMode {
-    /// Raises the counter for an attempt that has votes but may still fail.
+    /// Raises the fencing counter for an attempt that this node has granted, but that may still fail.
     Raise,
     /// Extends a held lock. Never creates the key.
     Extend,
@@ -148,7 +154,8 @@ pub(crate) enum Response {
         token: u64,
         expires_in: Duration,
     },
-    /// Another lock has the key. `holder` distinguishes that lock from others; `name` is its holder name, if any.
+    /// Another lock has the key. `lock_id` is an opaque value that distinguishes that lock from others. `holder_name`
+    /// is the human-readable name of its holder, if there is one.
     Refused {
         expires_in: Option<Duration>,
         holder: String,
@@ -170,18 +177,18 @@ pub(crate) enum Conflict {
     OtherOwner,
     /// Another attempt of the same owner.
     SameOwner,
-    /// A done mark.
+    /// A done mark: the work that the lock protected has already been completed.
     Done,
 }
 
 /// What a release found at a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ReleaseReply {
-    /// Our key, which is now deleted or marked.
+    /// The key was ours, and is now deleted or marked.
     Deleted,
-    /// No key. `counter` is the node's fencing counter.
+    /// The key does not exist. `counter` is the node's fencing counter.
     Gone { counter: u64 },
-    /// Another lock's key. `counter` is the node's fencing counter.
+    /// The key belongs to another lock. `counter` is the node's fencing counter.
     NotOurs { counter: u64 },
 }
 
@@ -191,9 +198,10 @@ pub(crate) struct KeyState {
     /// The key's value: an owner token, possibly prefixed with a mark.
     pub(crate) value: Option<OwnerToken>,
     pub(crate) expires_in: Option<Duration>,
+    /// The node's fencing counter.
     pub(crate) token: u64,
     /// The attempt ID stored with the counter.
     pub(crate) id: AttemptId,
-    /// Whether that attempt is marked as held with exactly this token.
+    /// Whether the node has recorded that this attempt holds the lock with exactly this token.
     pub(crate) is_held: bool,
 }

@@ -1,7 +1,9 @@
-//! Rule F: choosing the fencing token from the votes.
+//! Choosing an attempt's fencing token from the nodes' replies (rule F in `docs/proofs.md`).
 //!
-//! A lock is acquired with fencing token T when a majority of nodes have each reported exactly T in reply to its
-//! acquire or raise, while the key on that node belonged to this attempt. Reports other than T do not count.
+//! Each node that grants the lock reports its fencing counter. If the counters differ, the attempt *raises* the lower
+//! ones to the highest. A lock is acquired with fencing token T when a majority of nodes have each reported exactly T
+//! in reply to the attempt's acquire or raise, while the key on that node belonged to this attempt. Reports other than
+//! T do not count.
 //!
 //! A node's counter never decreases and increases with every grant, and any two majorities share a node. So tokens are
 //! unique and increase in the order of acquisition, regardless of clocks and networks, provided that nodes keep their
@@ -16,16 +18,16 @@ pub(super) enum Report {
     Reported(u64),
     /// The node reported this value earlier, and a raise is now in flight.
     Raising(u64),
-    /// The lock there is not ours, or the node failed.
+    /// The key on the node is not ours, or the node failed.
     Excluded,
 }
 
 /// The attempt's next step, given the reports.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Choice {
-    /// A majority reported exactly this.
+    /// A majority reported exactly this token.
     Agreed(u64),
-    /// These nodes reported less than the highest: raise them to it.
+    /// The counters of `nodes` are below the highest reported value, `to`, and must be raised to it.
     Raise { to: u64, nodes: Vec<usize> },
     /// More replies are needed.
     Wait,
@@ -33,6 +35,7 @@ pub(crate) enum Choice {
     Impossible,
 }
 
+/// Decides the attempt's next step. `reports` has one entry for each node, in the order of the node indices.
 pub(super) fn choose(reports: impl Iterator<Item = Report> + Clone, quorum: usize) -> Choice {
     let count = |expected| reports.clone().filter(|report| *report == expected).count();
     let reported = reports.clone().filter_map(|report| report.token());
@@ -55,6 +58,7 @@ pub(super) fn choose(reports: impl Iterator<Item = Report> + Clone, quorum: usiz
 }
 
 impl Report {
+    /// The counter that the node last reported, if the node has granted the attempt.
     pub(super) const fn token(&self) -> Option<u64> {
         match self {
             Self::Reported(token) | Self::Raising(token) => Some(*token),

@@ -1,4 +1,8 @@
 //! The lease: the deadline, loss and hold limits of a claim that a majority has granted.
+//!
+//! A *claim* is one attempt to acquire a lock, and the lock that it becomes; to *withdraw* it is to give it up. A
+//! *vote* is one node's grant. A key that is *marked as done* stays after the release, to show that the lock's work has
+//! been completed.
 
 use std::time::Duration;
 
@@ -23,6 +27,7 @@ const FINAL_WARNING_DIVISOR: u32 = 10;
 #[derive(Debug)]
 pub(super) struct Lease {
     label: Label,
+    /// The fencing token, or 0 for an unfenced lock.
     pub(super) token: u64,
     pub(super) ttl: Duration,
     pub(super) acquired_at: Instant,
@@ -30,14 +35,18 @@ pub(super) struct Lease {
     min_hold: Duration,
     /// If set, the release marks the key as done for this long.
     pub(super) done_for: Option<Duration>,
+    /// Whether automatic renewal has been stopped for good.
     pub(super) is_renewal_stopped: bool,
+    /// The deadline: the last instant at which a majority of the nodes has a valid vote.
     pub(super) valid_until: Instant,
+    /// Set once the lock is lost.
     pub(super) lost: Option<LossReason>,
-    /// The claim was withdrawn while the lock was still valid.
+    /// Whether the claim was withdrawn while the lock was still valid.
     pub(super) is_relinquished: bool,
     /// Whether the loss was reported to `on_renewal` and the log.
     loss_emitted: bool,
-    /// The caller has the guard, and no call has returned the loss to it.
+    /// Whether dropping the guard after a loss logs a warning. True while the caller has the guard and no call has
+    /// returned the loss to the caller.
     warns_on_drop: bool,
 }
 
@@ -52,12 +61,12 @@ pub(crate) struct UnreportedLoss {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Extension {
     pub(crate) ttl: Duration,
-    /// This extension reaches `max_hold`, so no other follows.
+    /// Whether this extension reaches `max_hold`, so that no other follows.
     pub(crate) is_last: bool,
 }
 
 impl Extension {
-    /// Shortens the last extension if it is sent `delay` late, so that the lock does not outlive `max_hold`.
+    /// If this is the last extension, shortens it by the `delay` in sending it, so that the lock ends by `max_hold`.
     pub(crate) fn adjust_for_delay(&mut self, delay: Duration) {
         if self.is_last {
             self.ttl = self.ttl.saturating_sub(delay);
@@ -66,13 +75,14 @@ impl Extension {
 }
 
 impl Claim {
-    /// Starts the lease if a majority of votes is still valid. Returns whether it did.
+    /// Starts the lease if a majority of the nodes still has a valid vote. Returns whether the lease was started.
     pub(crate) fn try_hold(&self, token: u64, ttl: Duration, span: Span) -> bool {
         let mut state = lock(&self.state);
         debug_assert!(state.lease.is_none(), "a claim has at most one lease");
         debug_assert!(state.release.is_none(), "a withdrawn claim never becomes a lock");
-        // Rule 5: votes age from before their command was sent, so they may have expired by now. With a chosen owner, a
-        // vote also needs the exact token, because another guard may have released the lock on that node.
+        // Safety rule 5 (`docs/proofs.md`): a vote's validity counts from before its command was sent, so it may have
+        // expired by now. With a caller-supplied owner token, a vote also needs exactly this fencing token, because
+        // another guard that shares the lock may have released it on that node.
         let acquired_at = clock::now();
         if !self.identity.id.is_empty() {
             state
@@ -101,7 +111,7 @@ impl Claim {
         self.with_lease(|lease| lease.ttl).unwrap_or_default()
     }
 
-    /// The deadline, on the time line of [`clock::now`].
+    /// The deadline, to be compared with [`clock::now`] rather than tokio's clock. `None` if the lock was never held.
     pub(crate) fn valid_until(&self) -> Option<Instant> {
         self.with_lease(|lease| lease.valid_until)
     }
@@ -152,7 +162,7 @@ impl Claim {
         wakeups.wake(self);
     }
 
-    /// Returns the loss once, to be reported to `on_renewal` and the log.
+    /// Returns the reason for the loss, to be reported to `on_renewal` and the log. Later calls return `None`.
     pub(crate) fn take_loss_event(&self) -> Option<LossReason> {
         let mut state = lock(&self.state);
         state.lease.as_mut()?.take_loss_event(clock::now())
@@ -179,7 +189,7 @@ impl Claim {
         }) == Some(true)
     }
 
-    /// Takes the loss of a withdrawn claim, if it came before the withdrawal and was never reported.
+    /// Takes the loss of a withdrawn claim, if the lock was lost before the withdrawal and that was never reported.
     pub(crate) fn take_unreported_loss(&self) -> Option<UnreportedLoss> {
         lock(&self.state).lease.as_mut()?.take_unreported_loss()
     }
@@ -191,7 +201,7 @@ impl Claim {
         }
     }
 
-    /// Restarts the time from which `min_hold` and `max_hold` are counted.
+    /// Resets the instant from which `min_hold` and `max_hold` are counted.
     pub(crate) fn set_acquired_at(&self, now: Instant) {
         if let Some(lease) = &mut lock(&self.state).lease {
             lease.acquired_at = now;
@@ -253,8 +263,8 @@ impl Lease {
         }
     }
 
-    /// Until when the release leaves the key in place, and under which mark. A lost lock is never marked as done,
-    /// because its work may not have been exclusive.
+    /// Returns how long the release should leave the key in place, as a deadline, and with which mark. `None` means
+    /// that the key is deleted. A lost lock is never marked as done, because its work may not have been exclusive.
     pub(super) fn keep_until(&self, is_valid: bool, now: Instant) -> Option<(Instant, Mark)> {
         let done_for = self.done_for.filter(|_| is_valid && now < self.valid_until);
         let done =
@@ -263,13 +273,14 @@ impl Lease {
         done.or_else(|| is_kept.then(|| (self.acquired_at + self.min_hold, Mark::Kept)))
     }
 
-    /// Shortly before the deadline, while the holder can still react to failing renewals.
+    /// When the final warning about failing renewals is due: shortly before the deadline, while the holder can still
+    /// react.
     pub(super) fn final_warning_at(&self) -> Instant {
         let margin = self.ttl / FINAL_WARNING_DIVISOR;
         self.valid_until.checked_sub(margin).unwrap_or(self.valid_until)
     }
 
-    /// Returns the loss once, to be reported to `on_renewal` and the log.
+    /// Returns the reason for the loss, to be reported to `on_renewal` and the log. Later calls return `None`.
     fn take_loss_event(&mut self, now: Instant) -> Option<LossReason> {
         let reason = self.check_lost(now)?;
         if self.loss_emitted {
@@ -327,7 +338,8 @@ mod tests {
         assert!(lease.capped_extension(acquired_at + SECOND, 11 * SECOND, drift()).is_some());
     }
 
-    /// An `extend` with less than the remaining time shortens the TTL, so the next renewal is due long before expiry.
+    /// After an `extend` with a TTL below the remaining time, the next renewal is due long before expiry and does not
+    /// move the deadline. It must still be sent.
     #[test]
     fn only_last_extension_must_move_deadline() {
         let (mut lease, acquired_at) = lease();

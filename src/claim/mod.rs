@@ -5,6 +5,17 @@
 //! ([`Claim::record_outcome`]), even if no task waits for it any more. Every decision is derived from these records
 //! (see [`tally`] and [`release`]), so cancelling a future loses no information.
 //!
+//! # Terms
+//!
+//! - A *round* sends one command to one or more nodes.
+//! - A *vote* is one node's grant of the lock. Once a majority has voted, the claim gets a *lease* and is *held*.
+//! - A *touch* is a command that extends the key or raises its fencing counter. A *heal* is a touch that also recreates
+//!   a missing key.
+//! - To *withdraw* a claim is to give it up, which starts its release. A *forgotten* claim is withdrawn without a
+//!   release.
+//! - A claim can *adopt* a lock that already exists: from a ticket, or by *joining* a lock that has the same
+//!   caller-supplied owner token. Several guards may then share that lock.
+//!
 //! ```text
 //! attempt ──try_hold──▶ held ──deadline passed, majority gone, or manager closed──▶ lost
 //!    └───────────────────┴───────────────────────┬───────────────────────────────────┘
@@ -16,23 +27,23 @@
 //! The numbers are those of the safety rules in `docs/proofs.md`. `debug_assert!`s check the invariants where the
 //! state changes.
 //!
-//! **Mutual exclusion (rules 4 and 5).** A node's grant is a *vote*, valid until `sent_at + TTL - drift`. `sent_at` is
-//! read before the command is sent and the node starts the TTL later, so the vote expires before the key does. A lease
-//! is valid only while a majority of the configured nodes has a valid vote. Any two majorities share a node, and a node
-//! stores one owner per key, so two different locks on a key are never valid at once. This assumes that clock rates
-//! differ by no more than the drift allowance, and that nodes do not lose keys early.
+//! **Mutual exclusion (rules 4 and 5).** A vote is valid until `sent_at + TTL - drift`. `sent_at` is read before the
+//! command is sent and the node starts the TTL later, so the vote expires before the key does. A lease is valid only
+//! while a majority of the configured nodes has a valid vote. Any two majorities share a node, and a node stores one
+//! owner per key, so two different locks on a key are never valid at once. This assumes that clock rates differ by no
+//! more than the drift allowance, and that nodes do not lose keys early.
 //!
 //! **Loss is prompt and final (rule 6).** Every validity check compares the deadline with the clock, so detecting
-//! expiry needs no reply. A refusal removes the node's vote at once; a timeout or error leaves it to expire. A claim
-//! gets at most one lease, and replies that arrive after its loss are ignored.
+//! expiry needs no reply. A refusal removes the node's vote at once; after a timeout or error, the vote stays until it
+//! expires. A claim gets at most one lease, and replies that arrive after the lease is lost are ignored.
 //!
 //! **Fencing tokens are unique and increase (rule F).** This does not depend on clocks; see [`fencing`].
 //!
 //! **No key is left behind (rules 3 and 7).** [`Claim::begin_send`] and [`Claim::withdraw`] take the same mutex. So a
 //! command that may set the key is either refused because the claim is withdrawn, or seen by the withdrawal, which then
-//! schedules a release on that node. The connection keeps the two in order (rule 2). The release is retried until the
-//! node replies or every TTL has passed. Two kinds of claim deliberately release nothing: a forgotten one, and an
-//! adoption that failed, because the lock may belong to another guard.
+//! schedules a release on that node. The connection delivers the command before the release (rule 2). The release is
+//! retried until the node replies or every TTL has passed. Two kinds of claim deliberately release nothing: a forgotten
+//! claim, whose key is meant to stay, and a failed adoption, whose lock may belong to another guard.
 //!
 //! **A late command cannot affect a later lock.** Every command carries the claim's [`Identity`], and the scripts
 //! modify an existing key only if both the owner token and the attempt ID match.
@@ -87,18 +98,22 @@ pub(crate) struct Claim {
     pub(crate) label: Label,
     /// Set once automatic renewal is enabled.
     renewal: OnceLock<Arc<RenewalConfig>>,
+    /// The allowance for clock drift, which is subtracted from every vote's validity.
     drift: ClockDrift,
     state: Mutex<ClaimState>,
     /// Notified when the lock is lost or withdrawn, or its deadline moves.
     pub(crate) changed: Notify,
 }
 
+/// The mutable part of a [`Claim`].
 #[derive(Debug)]
 pub(crate) struct ClaimState {
     node_states: SmallList<NodeState>,
+    /// How many nodes are a majority.
     quorum: usize,
     /// The number of the latest round. A round sends one command to one or more nodes; the first is round 1.
     rounds: u32,
+    /// Set once the lock is held. It stays set after a loss or release.
     lease: Option<Lease>,
     /// Set while renewals are failing. Boxed because that is rare.
     renewal_failures: Option<Box<RenewalFailures>>,
@@ -106,13 +121,13 @@ pub(crate) struct ClaimState {
     max_expiry: Instant,
     /// Set once the claim is withdrawn. Boxed to keep long-held claims small, since there may be thousands.
     release: Option<Box<Release>>,
-    /// The attempt failed, as opposed to being cancelled by its caller.
+    /// Whether the attempt failed, as opposed to being cancelled by its caller.
     attempt_failed: bool,
-    /// The claim was given up without a release, so the key stays on the nodes.
+    /// Whether the claim was given up without a release, so that the key stays on the nodes.
     is_forgotten: bool,
-    /// Another guard that shares the lock has released it.
+    /// Whether another guard that shares the lock has released it.
     released_by_peer: bool,
-    /// No further release will be sent.
+    /// Whether the release has ended, so that it is not sent again.
     is_finished: bool,
     /// Covers the time for which the lock is held. Closed on withdrawal.
     span: Span,
@@ -124,7 +139,7 @@ pub(crate) struct ClaimState {
 #[must_use = "a task may be waiting for these wake-ups"]
 pub(crate) struct Wakeups {
     waiters: SmallList<Waker>,
-    /// The deadline has moved, or the lock is lost.
+    /// Whether the deadline has moved or the lock has been lost.
     deadline_changed: bool,
     progress: ReleaseProgress,
 }
@@ -197,7 +212,7 @@ impl Claim {
         read(&lock(&self.state))
     }
 
-    /// Records that a command sent at `now` may set the key's TTL to `ttl`.
+    /// Records that a command sent at `now` may set the key's TTL to `ttl`, by moving `max_expiry` forward if needed.
     pub(crate) fn raise_max_expiry(&self, now: Instant, ttl: Duration) {
         // The server's clock may run slow, so add the drift allowance.
         let slack = ttl.saturating_sub(self.drift.usable(ttl));
@@ -210,7 +225,7 @@ impl Claim {
         let mut state = lock(&self.state);
         state.rounds += 1;
         let round = state.rounds;
-        // A withdrawn claim will not send the command, so no node owes a reply. Releases use `begin_release_round`.
+        // A withdrawn claim will not send the command, so no reply is expected. Releases use `begin_release_round`.
         if state.release.is_none() || state.is_forgotten {
             nodes.for_each(|node| state.node_states[node].open_round(round));
         }
@@ -219,8 +234,8 @@ impl Claim {
 
     /// Records that `command` is about to be sent to `node`. Returns `false` if it must not be sent.
     ///
-    /// Rules 3 and 7: a withdrawal either comes before this call and forbids the command, or comes after it and sees
-    /// the command in flight.
+    /// Safety rules 3 and 7: a withdrawal either comes before this call and forbids the command, or comes after this
+    /// call and finds the command in flight.
     pub(crate) fn begin_send(&self, node: usize, command: Command) -> bool {
         if !command.may_set_key() {
             return true;
@@ -233,7 +248,8 @@ impl Claim {
         may_send
     }
 
-    /// Whether a command that passed `begin_send` may still be written, after a delay or in another encoding.
+    /// Whether a command that passed `begin_send` may still be written. Checked again if the command was delayed, or
+    /// must be resent in another encoding (for example after `NOSCRIPT`).
     pub(crate) fn may_send(&self, command: Command) -> bool {
         !command.may_set_key() || lock(&self.state).may_send(command)
     }
@@ -260,7 +276,8 @@ impl Claim {
             && state.release.is_some()
             && request.command.may_set_key()
         {
-            // The withdrawal came first, which is not a node failure. A renewal may still be waiting for this round.
+            // The claim was withdrawn before the command was sent, which is not a node failure. Close the round anyway,
+            // because a renewal may be waiting for it.
             state.node_states[node].skip_round(request.round);
             wakeups.waiters = state.take_ready();
             return wakeups;
@@ -306,11 +323,13 @@ impl Claim {
             (request.command, ours)
             && token != expected
         {
-            // The key is ours, but the counter differs. It is not a vote, but the node still needs a release.
+            // The key is ours, but the counter is not the token being adopted. The reply is not a vote, but the node
+            // still needs a release.
             return LastReply::Refused;
         }
         if response == Response::Ended {
-            // A guard that shares the lock has released it. That ends it for all guards, even where the key remains.
+            // Another guard that shares the lock has released it. That ends the lock for all guards, so discard every
+            // vote, even those of nodes that still have the key.
             state.released_by_peer = true;
             state.node_states.iter_mut().for_each(|node_state| node_state.vote.valid_until = None);
         }
@@ -341,17 +360,20 @@ impl Claim {
 
     /// Whether a node that has our key and this fencing counter counts towards the lock's validity.
     ///
-    /// Guards that share a lock do not coordinate. One of them may release it, another client may acquire and release
-    /// the key, and a delayed acquire or heal of our attempt may then recreate our key. The lock in between would have
-    /// raised the counters of a majority above our token, so a majority at exactly our token proves that there was
-    /// none. An unshared lock can only be released by its own guard, so its counter does not matter.
+    /// Guards that share a lock do not coordinate. One of them may release the lock, another client may then acquire
+    /// and release it, and a delayed acquire or heal of our attempt may finally recreate our key. That other client
+    /// would have raised the counters of a majority above our token. So if a majority is at exactly our token, no other
+    /// client has held the lock in between.
+    ///
+    /// With a generated owner token (the attempt ID is empty), the lock is not expected to be shared, so the counter is
+    /// not checked.
     fn accepts_counter(&self, state: &ClaimState, counter: u64) -> bool {
         let token = state.lease.as_ref().map(|lease| lease.token);
         self.identity.id.is_empty() || token.is_none_or(|token| token == counter)
     }
 
     /// Discards the votes that arrived on a connection that has since been replaced, because the node may have
-    /// restarted and lost its data (rule 4). Returns whether there were any.
+    /// restarted and lost its data (safety rule 4). Returns whether there were any such votes.
     pub(crate) fn discard_disconnected_votes(
         &self,
         is_current: impl Fn(usize, ConnectionId) -> bool,
@@ -391,14 +413,15 @@ impl Claim {
         lock(&self.state).max_expiry
     }
 
+    /// Calls `read` on the lease. Returns `None` if the lock was never held.
     fn with_lease<T>(&self, read: impl FnOnce(&Lease) -> T) -> Option<T> {
         lock(&self.state).lease.as_ref().map(read)
     }
 }
 
 impl ClaimState {
-    /// Whether a command that may set the key can still be sent (rule 7). The one exception after withdrawal is marking
-    /// a forgotten lock as held, which lets its owner join it later.
+    /// Whether a command that may set the key can still be sent (safety rule 7). After the withdrawal, only one such
+    /// command is allowed: marking a forgotten lock as held, which lets its owner join the lock later.
     const fn may_send(&self, command: Command) -> bool {
         self.release.is_none() || self.is_forgotten && command.is_mark_held()
     }
@@ -416,9 +439,9 @@ impl ClaimState {
 
     /// Recomputes the deadline from the votes. Returns whether it moved or the lock was lost.
     ///
-    /// Rules 4 and 6: the deadline is the last instant at which a majority of the configured nodes has a valid vote.
-    /// With fewer votes than that, the lock is lost at once and permanently. A refusal removes a vote; a timeout does
-    /// not.
+    /// Safety rules 4 and 6: the deadline is the last instant at which a majority of the configured nodes has a valid
+    /// vote. If fewer than a majority have a vote, the lock is lost at once and permanently. A refusal removes a vote;
+    /// a timeout does not.
     fn update_deadline(&mut self) -> bool {
         let quorum_deadline = self.quorum_deadline();
         debug_assert!(
@@ -436,6 +459,7 @@ impl ClaimState {
         std::mem::replace(&mut lease.valid_until, deadline) != deadline || quorum_deadline.is_none()
     }
 
+    /// The last instant at which a majority has a valid vote, or `None` if fewer than a majority have a vote.
     fn quorum_deadline(&self) -> Option<Instant> {
         quorum_deadline(
             self.quorum,

@@ -1,5 +1,9 @@
 //! What a claim has recorded about one node: commands in flight, the last reply, the node's vote and the progress of
 //! the release.
+//!
+//! A *claim* is one attempt to acquire a lock, and the lock that it becomes; to *withdraw* it is to give it up. A
+//! *round* sends one command to one or more nodes, and a *vote* is one node's grant. A *touch* is a command that
+//! extends the key or raises its fencing counter. A *heal* is a touch that also recreates a missing key.
 
 use tokio::time::Instant;
 
@@ -10,7 +14,7 @@ use super::{
 };
 use crate::error::NodeError;
 
-/// Maximum number of times that one lock's key is restored on one node. Enough to survive restarts.
+/// Maximum number of times that one lock's key is recreated on one node. High enough to survive node restarts.
 const MAX_HEALS: u32 = 16;
 
 #[derive(Debug, Default)]
@@ -24,12 +28,12 @@ pub(super) struct NodeState {
     /// The last round in which the node confirmed that the key is ours.
     confirmed_round: u32,
     last_reply: LastReply,
-    /// Acquires and touches without a final outcome. While there are any, the node may have the key.
+    /// The number of acquires and touches without a final outcome. While there are any, the node may have the key.
     in_flight: u32,
-    /// The node executed an acquire or touch, or may have.
+    /// Whether the node has executed an acquire or touch, or may have.
     may_hold: bool,
-    /// A command was sent while another was in flight. The replies then do not show which ran last, because a command
-    /// that fails with `NOSCRIPT` is resent behind the other.
+    /// Whether a command was ever sent while another was in flight. The replies then do not show which command ran
+    /// last, because a command that fails with `NOSCRIPT` is resent after the other.
     is_overlapped: bool,
     /// The connection that delivered the last reply.
     connection_id: ConnectionId,
@@ -37,17 +41,19 @@ pub(super) struct NodeState {
     /// The lock that blocks the key on this node. Boxed because most nodes have none.
     refusal: Option<Box<NodeRefusal>>,
     pub(super) release: ReleaseState,
-    /// A command may have run after the release during this round, so the node must confirm a release of a later round.
+    /// Set to the current round when a command may have run after the release and recreated the key. The node must
+    /// then confirm a release from a later round.
     pub(super) release_retry_round: Option<u32>,
 }
 
-/// The node's latest reply, or the error that replaced it.
+/// The node's latest reply, or the error if the latest command failed.
 #[derive(Clone, Debug, Default)]
 pub(super) enum LastReply {
     #[default]
     Nothing,
     /// The key belongs to this claim, or the node replied to the release.
     Confirmed,
+    /// The node replied, but the reply does not count as a vote.
     Refused,
     Failed(Box<NodeError>),
 }
@@ -58,10 +64,13 @@ pub(super) enum ReleaseState {
     /// The node cannot have the key, or the claim is not withdrawn yet.
     #[default]
     NotNeeded,
+    /// The node needs the release, and there is no outcome yet.
     Pending,
     /// The release failed or timed out. It may have run or may still run, and the node may have lost its data.
     Unconfirmed,
+    /// The release found our key, and deleted or marked it.
     Deleted,
+    /// The release found no key, or another lock's key.
     NotOurs,
 }
 
@@ -108,7 +117,8 @@ impl NodeState {
         self.in_flight = self.in_flight.saturating_sub(1);
     }
 
-    /// Records an outcome of an acquire or touch. An unsent command was never counted; a timed-out one stays in flight.
+    /// Records the outcome of an acquire or touch. `in_flight` is unchanged for an unsent command, which was never
+    /// counted, and for a timed-out command, which may still get a reply.
     pub(super) fn end_send(&mut self, outcome: &Outcome, connection_id: ConnectionId) {
         match outcome {
             Outcome::Replied(_) => self.connection_id = connection_id,
@@ -120,7 +130,8 @@ impl NodeState {
         self.may_hold |= !matches!(outcome, Outcome::NotApplied(_));
     }
 
-    /// Closes `round` with `reply`. A stale reply, from an earlier round on another connection, is not the last reply.
+    /// Closes `round` with `reply`. A late reply to an earlier round, which can arrive on another connection, does not
+    /// replace `last_reply`.
     pub(super) fn record_reply(&mut self, round: u32, reply: LastReply) {
         if matches!(reply, LastReply::Confirmed) {
             self.confirmed_round = self.confirmed_round.max(round);
@@ -133,7 +144,8 @@ impl NodeState {
 
     /// Closes `round` without a reply, because its command was not sent.
     ///
-    /// A round that began after the withdrawal was never open, and must not close the release's round.
+    /// Does nothing for a round that began after the withdrawal. Such a round was never open, and closing it would also
+    /// close the earlier round of the release.
     pub(super) const fn skip_round(&mut self, round: u32) {
         if self.is_open(round) {
             self.closed_round = round;
@@ -173,7 +185,7 @@ impl NodeState {
         }
     }
 
-    /// The node's input to rule F.
+    /// What the node has reported so far, as input for choosing the fencing token.
     pub(super) const fn report(&self) -> Report {
         match (&self.last_reply, self.vote.token()) {
             (_, Some(token)) if self.is_pending() => Report::Raising(token),
@@ -183,7 +195,7 @@ impl NodeState {
         }
     }
 
-    /// Discards the node's vote. The node may still have the key, so it is still released.
+    /// Discards the node's vote. The node may still have the key, so it still gets a release.
     pub(super) fn discard_vote(&mut self) {
         self.vote.valid_until = None;
         self.last_reply = LastReply::Nothing;
@@ -219,16 +231,17 @@ impl NodeState {
 /// One node's vote for a claim.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Vote {
-    /// Until when the node's grant may be relied on.
+    /// The instant at which the node's grant stops being valid. `None` if the node currently has no vote.
     pub(super) valid_until: Option<Instant>,
     /// The node's fencing counter, as reported while the key was ours.
     token: Option<u64>,
     /// Set if the node's last reply was that the key is not ours.
     refused: Option<RefusalKind>,
-    /// How many times the key was restored on this node.
+    /// How many times the key was recreated on this node.
     heals: u32,
 }
 
+/// Why a node replied that the key is not ours.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RefusalKind {
     /// The key does not exist.
@@ -253,7 +266,7 @@ impl Vote {
         self.valid_until = None;
     }
 
-    /// Records that the key is ours, but does not count as a vote.
+    /// Records that the key is ours, but that the node's reply does not count as a vote.
     pub(super) const fn invalidate(&mut self) {
         self.refused = None;
         self.valid_until = None;
@@ -275,8 +288,8 @@ impl Vote {
         self.refused.is_some()
     }
 
-    /// Returns whether to restore the key on this node. If so, clears the refusal, because the node may have the key
-    /// again. Gives up after `MAX_HEALS`, in case the node keeps evicting the key or an operator keeps deleting it.
+    /// Returns whether to recreate the key on this node. If so, clears the refusal, because the node may soon have the
+    /// key again. Gives up after `MAX_HEALS`, in case the node keeps evicting the key or an operator keeps deleting it.
     pub(super) fn begin_heal(&mut self) -> bool {
         let may_heal = self.refused == Some(RefusalKind::Gone) && self.heals < MAX_HEALS;
         if may_heal {
@@ -285,7 +298,7 @@ impl Vote {
         may_heal
     }
 
-    /// Records that the key was restored.
+    /// Records that the key was recreated.
     pub(super) const fn record_heal(&mut self) {
         self.heals += 1;
     }

@@ -1,4 +1,6 @@
 //! The options of a claim besides its key and owner: its origin, its label and its renewal schedule.
+//!
+//! A *claim* is one attempt to acquire a lock, and the lock that it becomes.
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -9,6 +11,7 @@ use crate::{metrics::Label, rt::random, types::event::RenewalEvent};
 #[derive(Debug)]
 pub(crate) struct ClaimOptions {
     pub(super) origin: Origin,
+    /// `None` if the lock is not renewed automatically.
     pub(crate) renewal: Option<Arc<RenewalConfig>>,
     pub(crate) label: Label,
 }
@@ -23,12 +26,12 @@ impl ClaimOptions {
     }
 }
 
-/// Where a claim's lock comes from. This decides what must be undone if the claim is never held.
+/// Where a claim's lock comes from. This decides which keys are released if the claim never becomes a held lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Origin {
     /// The claim acquires a new lock. Any key that it may have set is released.
     Own,
-    /// The claim takes over another guard's lock. Nothing is released unless the adoption succeeds.
+    /// The claim takes over (adopts) another guard's lock. Nothing is released unless the adoption succeeds.
     Adopted,
 }
 
@@ -37,12 +40,13 @@ pub(crate) enum Origin {
 pub(crate) struct RenewalConfig {
     /// The renewal interval. Defaults to a third of the TTL.
     pub(crate) every: Option<Duration>,
-    /// Renewals keep the lock for at most this long.
+    /// The limit on how long renewals keep the lock, counted from its acquisition.
     pub(crate) max_hold: Option<Duration>,
     pub(crate) on_event: Option<RenewalCallback>,
-    /// Upper bound for the first renewal, so that the locks of a set are renewed together.
+    /// The latest time for the first renewal. Used so that the locks of a `LockSet` are renewed together.
     pub(crate) first_due: Option<Instant>,
-    /// In `[0, 1)`. Shortens the interval by up to a tenth, to spread out renewals of locks acquired together.
+    /// A random number in `[0, 1)`. It shortens the interval by up to a tenth, to spread out the renewals of locks that
+    /// were acquired together.
     jitter: f64,
 }
 
@@ -73,12 +77,13 @@ impl RenewalConfig {
             .map_or(next_due, |first_due| next_due.min(first_due))
     }
 
-    /// The minimum remaining TTL of a lock that is renewed on time, less a quarter to allow for slow replies.
+    /// The TTL that a lock still has just before an on-time renewal, reduced by a quarter to allow for slow replies.
     pub(crate) fn min_remaining(&self, ttl: Duration) -> Duration {
         let every = self.every.unwrap_or(ttl / 3).min(max_interval(ttl, ttl));
         ttl.saturating_sub(every) * 3 / 4
     }
 
+    /// The time between renewals, with jitter applied.
     fn interval(&self, ttl: Duration, validity: Duration) -> Duration {
         // `extend` may have changed the TTL since `every` was validated.
         let every = self.every.filter(|every| *every <= max_interval(ttl, validity));

@@ -1,4 +1,11 @@
 //! Withdrawing and releasing a claim: which nodes need the release, what is sent to them, and what the result is.
+//!
+//! A *claim* is one attempt to acquire a lock, and the lock that it becomes. To *withdraw* it is to give it up, whether
+//! or not it was ever held. The release is then sent in *rounds*, each to the nodes that still need it. An *adopted*
+//! claim has taken over an existing lock.
+//!
+//! Instead of deleting the key, a release can leave it in place with a [`Mark`]: *kept* until `min_hold` has passed, or
+//! *done* to show that the lock's work has been completed.
 
 use std::{
     hash::{DefaultHasher, Hash, Hasher},
@@ -27,6 +34,7 @@ use crate::{
 /// A release in progress.
 #[derive(Debug)]
 pub(super) struct Release {
+    /// When the claim was withdrawn.
     started: Instant,
     /// The number of release rounds so far.
     tries: u32,
@@ -38,14 +46,17 @@ pub(super) struct Release {
     token: Option<u64>,
     /// If set, the release leaves the key in place until this time, under this mark.
     kept_until: Option<(Instant, Mark)>,
-    /// A quorum has replied, or all nodes that need the release if those are fewer.
+    /// Whether a majority has replied, or all nodes that need the release if those are fewer.
     is_confirmed: bool,
+    /// Whether the warning that the release is unconfirmed has been logged.
     pub(super) has_warned: bool,
+    /// Whether it has been recorded that no runtime is left to retry the release.
     is_orphaned: bool,
 }
 
 impl Release {
-    /// Whether the release marks the key as done. A node then counts only if it confirms the mark; nothing is inferred.
+    /// Whether the release marks the key as done. If so, a node counts only if it confirms the mark; success is never
+    /// inferred from a missing key.
     const fn is_done(&self) -> bool {
         matches!(self.kept_until, Some((_, Mark::Done)))
     }
@@ -54,9 +65,9 @@ impl Release {
 /// The milestones of a release that an outcome has just reached.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ReleaseProgress {
-    /// A quorum has replied, or all nodes that need the release if those are fewer. Reported once.
+    /// Whether a majority has now replied, or all nodes that need the release if those are fewer. Reported only once.
     pub(crate) is_confirmed: bool,
-    /// Every node has replied or failed in the latest round, or a node needs the release again.
+    /// Whether every node has replied or failed in the latest round, or a node needs the release again.
     pub(crate) is_round_over: bool,
 }
 
@@ -107,22 +118,25 @@ impl Claim {
         self.changed.notify_waiters();
     }
 
-    /// Withdraws the claim without a release, so the key stays. The lock may still be marked as held.
+    /// Withdraws the claim without a release, so the key stays. The command that records on the nodes that the lock is
+    /// held may still be sent afterwards.
     pub(crate) fn forget(&self) {
         lock(&self.state).is_forgotten = true;
         self.withdraw();
     }
 
-    /// Records that the attempt failed. Its release is not published, or waiters would keep waking each other.
+    /// Records that the attempt failed. Its release is then not published; otherwise, each waiter's failed attempt
+    /// would wake the other waiters, over and over.
     pub(crate) fn mark_attempt_failed(&self) {
         lock(&self.state).attempt_failed = true;
     }
 
+    /// Whether the claim has been given up, so that its release has begun or it was forgotten.
     pub(crate) fn is_withdrawn(&self) -> bool {
         lock(&self.state).release.is_some()
     }
 
-    /// Records that no further release will be sent, and wakes the tasks that wait for one.
+    /// Records that no further release will be sent, and wakes the tasks that wait for the release.
     pub(crate) fn finish(&self) {
         let mut state = lock(&self.state);
         state.is_finished = true;
@@ -131,7 +145,8 @@ impl Claim {
         waiters.into_iter().for_each(Waker::wake);
     }
 
-    /// Whether nothing needs undoing any more, even if a command of this claim is still in flight.
+    /// Whether the claim needs no further cleanup, even if one of its commands is still in flight: its release has
+    /// ended, or every TTL that it may have set has passed.
     pub(crate) fn is_finished(&self, now: Instant) -> bool {
         let state = lock(&self.state);
         state.is_finished || now >= state.max_expiry
@@ -139,8 +154,9 @@ impl Claim {
 
     /// Whether a node may hold a key that this claim must delete.
     ///
-    /// Rule 3: a node that may have run a command is skipped only if it refused, and no command to it is in flight or
-    /// overlapped another. A node that has not replied may have set the key.
+    /// Safety rule 3 (`docs/proofs.md`): a node that may have run a command is skipped only if it refused, no command
+    /// to it is in flight, and no two commands to it were ever in flight together. A node that has not replied may have
+    /// set the key.
     fn must_release(&self, node_state: &NodeState) -> bool {
         // An adopted lock may also exist on nodes that this claim never reached.
         let may_hold = node_state.may_hold() || self.origin == Origin::Adopted;
@@ -149,8 +165,8 @@ impl Claim {
 
     /// Whether the claim is withdrawn and must clean up its keys, but sends no release to `node`.
     ///
-    /// Rules 3 and 7 make this false for any node with an acquire or touch in flight: the withdrawal saw every earlier
-    /// command, and `begin_send` refuses later ones.
+    /// By safety rules 3 and 7, this is false for any node with an acquire or touch in flight: the withdrawal took
+    /// every earlier command into account, and `begin_send` refuses later ones.
     pub(super) fn release_skips(&self, state: &ClaimState, node: usize) -> bool {
         let is_ours = state.lease.is_some() || self.origin == Origin::Own;
         let must_clean_up = state.release.is_some() && is_ours && !state.is_forgotten;
@@ -190,7 +206,8 @@ impl Claim {
 
     /// The command that releases the lock, or undoes the attempt, on a node.
     ///
-    /// It may be delayed until the owner has another lock on the key. The attempt ID keeps it from deleting that one.
+    /// By the time that the command arrives, the same owner may have a new lock on the key. The attempt ID keeps the
+    /// command from deleting that new lock.
     pub(crate) fn release_command(&self) -> Command {
         let state = lock(&self.state);
         let release_id = self.announced_id(&state);
@@ -206,13 +223,14 @@ impl Claim {
         match &state.lease {
             Some(lease) => Some(self.make_release_id(lease.token)),
             None if state.attempt_failed => None,
-            // A waiter may have been refused by this cancelled attempt, and now waits for its release.
+            // This attempt was cancelled, but its key may have blocked a waiter, which now waits for the release.
             None => Some(self.make_release_id(0)),
         }
     }
 
-    /// Distinguishes this release from others of the same key: the fencing token or, without one, a hash of owner token
-    /// and attempt ID. The hash has its top bit set, so that election observers cannot mistake it for a term.
+    /// Builds the ID that distinguishes this release from others of the same key: the fencing token or, if `token` is
+    /// 0, a hash of owner token and attempt ID. The hash has its top bit set, so that election observers cannot mistake
+    /// it for a leader's term (which is a fencing token).
     fn make_release_id(&self, token: u64) -> u64 {
         if token > 0 {
             return token;
@@ -234,7 +252,7 @@ impl Claim {
         kept_until.is_some_and(|(until, mark)| mark == Mark::Kept && clock::now() < until)
     }
 
-    /// Makes the release mark the key as done for `keep`, unless the lock is lost by then.
+    /// Makes the release mark the key as done for the duration `done_for`, unless the lock is lost by then.
     pub(crate) fn set_done_for(&self, keep: Duration) {
         if let Some(lease) = &mut lock(&self.state).lease {
             lease.done_for = Some(keep);
@@ -246,7 +264,8 @@ impl Claim {
         matches!(lock(&self.state).kept_until(), Some((_, Mark::Done)))
     }
 
-    /// Requires another release on `node` after an undo failed there, because the command it was to undo may have run.
+    /// Requires another release on `node`, because an undo has failed there. An *undo* is a copy of the release, sent
+    /// on a replaced connection where an unanswered command may still set the key.
     pub(crate) fn require_release_retry(&self, node: usize) -> Wakeups {
         Wakeups { progress: lock(&self.state).require_release_retry(node), ..Wakeups::default() }
     }
@@ -266,7 +285,7 @@ impl Claim {
         lock(&self.state).release_summary().into_error(self.key())
     }
 
-    /// Whether a quorum has replied to the release, or all nodes that need it if those are fewer.
+    /// Whether a majority has replied to the release, or all nodes that need it if those are fewer.
     pub(crate) fn is_released(&self) -> bool {
         lock(&self.state).release.as_ref().is_some_and(|release| release.is_confirmed)
     }
@@ -293,7 +312,7 @@ impl Claim {
         }
     }
 
-    /// Logs, once, that the release is not confirmed.
+    /// Logs a warning that the release is not confirmed. Only the first call has an effect.
     pub(crate) fn warn_unreleased(&self) {
         let mut state = lock(&self.state);
         let errors = state.release_summary().errors;
@@ -368,9 +387,10 @@ impl ClaimState {
 
     /// Whether the key was deleted by this release, or by an earlier try whose reply was lost.
     ///
-    /// If a retry finds the key of a valid lock missing, either the earlier try deleted it or the node lost its data. A
-    /// node that lost its data has also lost its counter. An unfenced lock has no counter, so an unbroken connection
-    /// proves instead that the node did not restart. If another owner has the key, the earlier try freed it.
+    /// If a retry finds the key of a valid lock missing, either the earlier try deleted it or the node lost its data.
+    /// The fencing counter distinguishes the two cases, because a node that lost its data has also lost its counter. An
+    /// unfenced lock has no counter, so an unbroken connection proves instead that the node did not restart. The same
+    /// reasoning applies if the retry finds another owner's key before our lock's deadline.
     fn was_deleted(
         &self,
         node: usize,
@@ -397,8 +417,8 @@ impl ClaimState {
         release.was_valid && is_retry && has_kept_data && !release.is_done()
     }
 
-    /// Requires another release on `node`. A command failed with an unknown result, so it may have run after a release
-    /// that used another connection.
+    /// Requires another release on `node`. A command failed there with an unknown result, and may have run after the
+    /// release if the two used different connections.
     pub(super) fn require_release_retry(&mut self, node: usize) -> ReleaseProgress {
         let round = self.rounds;
         let node_state = &mut self.node_states[node];
@@ -432,13 +452,15 @@ impl ClaimState {
         if not_ours + count_in(ReleaseState::NotNeeded) > self.node_states.len() - self.quorum {
             return Some(false);
         }
-        // The replies are split and the other nodes failed. If a majority replied, the deadline decides.
+        // Neither result has a majority. Once no reply is outstanding and a majority has replied, the release succeeds
+        // if the lock was still valid when it was withdrawn.
         let is_decided = count_in(ReleaseState::Pending) == 0
             && deleted + not_ours >= self.quorum
             && !release.is_done();
         is_decided.then_some(release.was_valid)
     }
 
+    /// How many nodes replied to the release, and the errors of the others.
     fn release_summary(&self) -> super::tally::RoundSummary {
         let errors = self
             .node_states

@@ -1,4 +1,7 @@
 //! The renewal state of a claim: when the next renewal is due, what it sends, and how often failures are reported.
+//!
+//! A *claim* is one attempt to acquire a lock, and the lock that it becomes. To *heal* a node is to recreate the key
+//! there after it has gone missing. The *final warning* is a last report of failing renewals, shortly before expiry.
 
 use std::{collections::BTreeSet, error::Error as _, sync::Arc, time::Duration};
 
@@ -17,9 +20,10 @@ use crate::{
     types::backoff::Backoff,
 };
 
-/// Limits how often a known cause of failure is reported. No lock outlasts the maximum without a renewal.
+/// Limits how often a known cause of failure is reported. The maximum delay is the maximum TTL, so a lock whose
+/// renewals keep failing has expired before then.
 const REPORT_BACKOFF: Backoff = Backoff::from_millis(1_000, 24 * 60 * 60 * 1_000);
-/// Limits the distinct causes that are reported at once, in case an error message differs every time.
+/// Limits how many distinct causes are reported without delay, in case an error message differs every time.
 const MAX_CAUSES: usize = 16;
 
 impl Claim {
@@ -42,7 +46,7 @@ impl Claim {
         Some(renewal.next_due(extended_at, ttl, validity))
     }
 
-    /// The extension for a renewal at `now`, or `None` if `max_hold` allows no further one.
+    /// The extension for a renewal at `now`, or `None` if `max_hold` allows no further extension.
     pub(crate) fn next_extension(&self, now: Instant) -> Option<Extension> {
         let Some(max_hold) = self.renewal().and_then(|renewal| renewal.max_hold) else {
             return Some(Extension { ttl: self.ttl(), is_last: false });
@@ -50,13 +54,13 @@ impl Claim {
         self.with_lease(|lease| lease.capped_extension(now, max_hold, self.drift))?
     }
 
-    /// Builds the command that extends the lock, and raises `max_expiry` accordingly.
+    /// Builds the command that extends the lock, and records that the key may now expire later.
     pub(crate) fn touch_command(&self, ttl: Duration, mode: TouchMode) -> Command {
         self.raise_max_expiry(clock::now(), ttl);
         Command::Touch { ttl: Some(ttl), token: self.fencing_token().get(), mode }
     }
 
-    /// Returns the nodes on which to restore the missing key. From now on they count as possibly holding it.
+    /// Returns the nodes on which to recreate the missing key. From now on, these nodes count as possibly having it.
     pub(crate) fn take_nodes_to_heal(&self) -> Vec<usize> {
         let mut state = lock(&self.state);
         let node_states = state.node_states.iter_mut().enumerate();
@@ -82,7 +86,7 @@ impl Claim {
         failures.record(failure, now, is_near_expiry)
     }
 
-    /// Returns the last renewal failure, unless the final warning has already been given.
+    /// Returns the last renewal failure for the final warning. Returns `None` if that warning has already been given.
     pub(crate) fn take_final_warning(&self) -> Option<RoundSummary> {
         let mut state = lock(&self.state);
         let failures = state.renewal_failures.as_mut()?;
@@ -119,8 +123,9 @@ pub(super) struct RenewalFailures {
     last: RoundSummary,
     /// The distinct causes so far, as `node: message`.
     causes: BTreeSet<String>,
-    /// When a known cause is reported again.
+    /// The earliest time at which a known cause is reported again.
     next_report_at: Instant,
+    /// How many failures have been reported. Determines the back-off delay.
     reports: u32,
     final_warning_sent: bool,
 }
@@ -151,13 +156,15 @@ impl RenewalFailures {
         is_new || is_due
     }
 
-    /// Whether to report a known cause again: at doubling intervals, and once shortly before expiry.
+    /// Whether to report a known cause again: at doubling intervals, and once shortly before expiry. Records that the
+    /// final warning has been given if `is_near_expiry`.
     fn is_due(&mut self, now: Instant, is_near_expiry: bool) -> bool {
         let was_sent = std::mem::replace(&mut self.final_warning_sent, is_near_expiry);
         if is_near_expiry { !was_sent } else { now >= self.next_report_at }
     }
 }
 
+/// Formats the error as `node: message`.
 fn cause(error: &NodeError) -> String {
     let message = error.source().map(ToString::to_string).unwrap_or_default();
     format!("{}: {message}", error.node())
@@ -172,7 +179,8 @@ mod tests {
         RoundSummary { needed: 1, reached: 0, errors: vec![node], unheard: 0 }
     }
 
-    /// Records a failure every tenth of a second, and returns the tenths at which one is reported.
+    /// Records a failure every tenth of a second, and returns the tenths at which a failure is reported. The lock is
+    /// near expiry from tenth `near_expiry_from` on.
     fn report_times(tenths: u32, message: impl Fn(u32) -> &'static str, end: u32) -> Vec<u32> {
         let start = Instant::now();
         let mut failures = RenewalFailures::new(failure(message(0)), start);

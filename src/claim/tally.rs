@@ -1,5 +1,9 @@
 //! Read-only queries over a claim's node states: whether an attempt or round is decided, which locks block the key and
 //! for how long, and which nodes could not be reached.
+//!
+//! A *claim* is one attempt to acquire a lock, and the lock that it becomes. A *round* sends one command to one or more
+//! nodes; in these queries, round 0 stands for any round. A *vote* is one node's grant. Refusals are *decisive* if they
+//! rule out a majority. A *done mark* is a value left in the key to show that the lock's work has been completed.
 
 use std::time::Duration;
 
@@ -40,12 +44,12 @@ impl ClaimState {
         }
     }
 
-    /// The attempt's fencing token, or the next step towards one.
+    /// Returns the fencing token on which a majority agrees, or else the attempt's next step.
     pub(crate) fn choose_token(&self) -> Choice {
         choose(self.node_states.iter().map(NodeState::report), self.quorum)
     }
 
-    /// Whether the attempt has failed, and the replies suffice to classify the failure.
+    /// Whether the attempt has failed, and the replies suffice to classify the failure as contention or an outage.
     pub(crate) fn is_defeated(&self, check_health: bool) -> bool {
         let choice = self.choose_token();
         matches!(choice, Choice::Impossible | Choice::Wait) && self.is_final(&choice, check_health)
@@ -56,6 +60,7 @@ impl ClaimState {
         *choice == Choice::Impossible && self.is_classified(check_health) || !self.has_pending()
     }
 
+    /// The refusals that the nodes have replied with.
     pub(crate) fn refusals(&self) -> Refusals<'_> {
         Refusals::new(
             self.node_states.iter().filter_map(NodeState::refusal),
@@ -63,7 +68,7 @@ impl ClaimState {
         )
     }
 
-    /// Whether some node has reported a fencing token.
+    /// Whether some node has granted the attempt.
     pub(crate) fn has_votes(&self) -> bool {
         self.node_states.iter().any(|node_state| node_state.report().token().is_some())
     }
@@ -78,13 +83,14 @@ impl ClaimState {
         refusals.cannot_become_decisive(pending) && self.is_health_known()
     }
 
-    /// Whether it is certain that a majority of the nodes is reachable, or that it is not.
+    /// Whether it is certain either that a majority of the nodes is reachable, or that no majority is.
     fn is_health_known(&self) -> bool {
         let failed = self.count(|node_state| node_state.error().is_some());
         self.reached(0) >= self.quorum || failed > self.node_states.len() - self.quorum
     }
 
-    /// Whether a majority replied but no competitor is seen to have one, so the votes may be released soon.
+    /// Whether the vote is split: a majority replied, but the refusals show no other client with a majority. The other
+    /// clients' attempts may then fail too, and release their keys soon.
     pub(crate) fn is_split(&self) -> bool {
         self.reached(0) >= self.quorum && self.refusals().is_split()
     }
@@ -113,7 +119,8 @@ impl ClaimState {
         self.count(|node_state| node_state.has_confirmed(round))
     }
 
-    /// How many nodes have refused in `round` or later. A release by a guard that shares the lock counts for all nodes.
+    /// How many nodes have refused in `round` or later. If another guard that shares the lock has released it, all
+    /// nodes count as having refused.
     pub(crate) fn refused(&self, round: u32) -> usize {
         if self.released_by_peer {
             return self.node_states.len();
@@ -121,6 +128,7 @@ impl ClaimState {
         self.count(|node_state| node_state.has_refused(round))
     }
 
+    /// How many nodes have confirmed or refused in `round` or later.
     pub(crate) fn reached(&self, round: u32) -> usize {
         self.count(|node_state| node_state.has_confirmed(round) || node_state.has_refused(round))
     }
@@ -139,10 +147,11 @@ impl ClaimState {
         RoundSummary { needed: self.quorum, reached, errors, unheard }
     }
 
-    /// Whether it is certain that a majority has confirmed `round`, or that none will.
+    /// Whether it is certain that a majority has confirmed `round`, or that no majority will.
     fn is_round_decided(&self, round: u32) -> bool {
         let lost = self.lease.as_ref().and_then(|lease| lease.lost);
-        // The lock may have expired because of an outage. Wait for enough of the round to find out.
+        // An expired lock may be the result of an outage. Keep waiting until a majority has replied or the round has
+        // ended, so that the caller can distinguish the two cases.
         let is_lost = match lost {
             Some(LossReason::Expired) => self.reached(round) >= self.quorum,
             lost => lost.is_some(),
@@ -158,11 +167,12 @@ impl ClaimState {
         self.node_states.iter().any(|node_state| node_state.is_open(round))
     }
 
+    /// Whether any node's outcome for its latest round is outstanding.
     fn has_pending(&self) -> bool {
         self.node_states.iter().any(NodeState::is_pending)
     }
 
-    /// Whether no command is in flight, and none overlapped another.
+    /// Whether no command is in flight, and no command was sent while another was in flight.
     #[cfg(test)]
     pub(crate) fn all_replied(&self) -> bool {
         self.node_states.iter().all(NodeState::all_replied)
@@ -176,7 +186,7 @@ impl ClaimState {
 /// The refusals that an attempt has received.
 pub(crate) struct Refusals<'a> {
     all: SmallList<&'a NodeRefusal>,
-    /// How many refusals rule a majority out.
+    /// The number of refusals that makes a majority impossible.
     decisive_count: usize,
     quorum: usize,
 }
@@ -184,10 +194,11 @@ pub(crate) struct Refusals<'a> {
 /// A node's refusal.
 #[derive(Debug)]
 pub(crate) struct NodeRefusal {
+    /// The remaining TTL of the blocking lock, or `None` if its key has no expiry.
     pub(crate) expires_in: Option<Duration>,
-    /// Distinguishes the blocking lock from other locks.
+    /// An opaque value that distinguishes the blocking lock from other locks.
     pub(crate) holder: String,
-    /// The holder name of the blocking lock.
+    /// The human-readable name of the blocking lock's holder.
     pub(crate) name: Option<String>,
     conflict: Conflict,
 }
@@ -247,13 +258,13 @@ impl<'a> Refusals<'a> {
         self.count(|refused| refused.conflict == Conflict::Done)
     }
 
-    /// Whether no single competitor is seen to have a majority.
+    /// Whether the key is not done, and no single other lock has caused refusals on a majority of the nodes.
     fn is_split(&self) -> bool {
         let votes = |one: &NodeRefusal| self.count(|other| other.holder == one.holder);
         !self.is_done() && self.all.iter().all(|one| votes(one) < self.quorum)
     }
 
-    /// Whether the nodes reported different holders.
+    /// Whether the nodes reported different blocking locks.
     pub(crate) fn has_multiple_holders(&self) -> bool {
         self.all.iter().any(|refused| refused.holder != self.all[0].holder)
     }
@@ -263,8 +274,9 @@ impl<'a> Refusals<'a> {
         self.count(|refused| refused.conflict == Conflict::SameOwner) > 0
     }
 
-    /// The last blocking key that must expire before a majority is possible, assuming that no holder renews or releases
-    /// and that `other_grants` other nodes grant the lock.
+    /// The refusal whose key is the last that must expire before a majority is possible. Assumes that no holder renews
+    /// or releases, and that `other_grants` nodes that have not refused will grant the lock. Returns `None` if the
+    /// expiry of all blocking keys would not be enough.
     pub(crate) fn last_blocker(&self, other_grants: usize) -> Option<&'a NodeRefusal> {
         let missing = self.quorum.saturating_sub(other_grants).max(1);
         let mut by_expiry = self.all.clone();
@@ -277,13 +289,16 @@ impl<'a> Refusals<'a> {
     }
 }
 
-/// How many nodes replied, and why the others did not. A node is *reached* if it gave a usable reply, whether a grant
-/// or a refusal. It is *unheard* if it has neither replied nor failed yet.
+/// How many nodes replied, and why the others did not. The counts are those of [`Error::Unavailable`].
 #[derive(Clone, Debug)]
 pub(crate) struct RoundSummary {
+    /// How many nodes are a majority.
     pub(crate) needed: usize,
+    /// How many nodes gave a usable reply, whether a grant or a refusal.
     pub(crate) reached: usize,
+    /// One error for each node that failed.
     pub(crate) errors: Vec<NodeError>,
+    /// How many nodes have neither replied nor failed yet.
     pub(crate) unheard: usize,
 }
 
@@ -308,10 +323,10 @@ impl RoundSummary {
         }
     }
 
-    /// The error to return for a request on `key`.
+    /// Converts the summary into the error for a request on `key` that reached no majority.
     pub(crate) fn into_error(self, key: &str) -> Error {
         let Self { needed, reached, errors, unheard } = self;
-        // Two nodes that are the same server are a configuration error, as they are when `build` detects them.
+        // If two nodes turn out to be the same server, return the same configuration error as the manager's `build`.
         if let Some(cause) = errors.iter().find_map(NodeError::config_message) {
             return Error::config(cause);
         }
@@ -396,7 +411,7 @@ mod tests {
         assert!(five_nodes(&all).has_same_owner());
     }
 
-    /// A waiter need not retry before that time.
+    /// A waiter need not retry before the last blocker has expired.
     #[test]
     fn last_blocker_expires_when_majority_becomes_possible() {
         let all = refusals(&[

@@ -1,5 +1,8 @@
 //! Waiting until the state of a claim meets a [`Condition`].
 //!
+//! A *claim* is one attempt to acquire a lock, and the lock that it becomes. A *round* sends one command to one or more
+//! nodes.
+//!
 //! Whichever task records an outcome wakes the waiters whose condition is now met. Waiting has no side effects, so a
 //! waiter can be cancelled at any time.
 
@@ -17,18 +20,20 @@ use crate::{rt::lock, types::SmallList};
 /// A state of a claim that a task can wait for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Condition {
-    /// The attempt has won, needs a raise, or has failed. With `check_health`, a failure also needs enough replies to
-    /// show whether a majority is reachable.
+    /// A majority has granted the lock, or the attempt has failed. In the first case, some fencing counters may still
+    /// have to be raised. With `check_health`, a failure also needs enough replies to show whether a majority is
+    /// reachable.
     Voted { check_health: bool },
-    /// The reason for the attempt's failure is known. With `check_done`, that includes whether the key is done.
+    /// The reason for the attempt's failure is known. With `check_done`, that includes whether the key is marked as
+    /// done (its work has already been completed).
     Refused { check_done: bool },
     /// `node` has replied or failed in `round`.
     NodeOutcome { node: usize, round: u32 },
-    /// A majority has confirmed `round`, or it is certain that none will.
+    /// A majority has confirmed `round`, or it is certain that no majority will.
     Confirmed { round: u32 },
     /// Every node has replied or failed in `round`.
     RoundComplete { round: u32 },
-    /// The result of the release is known, or the claim is finished.
+    /// The result of the release is known, or no further release will be sent.
     Released,
 }
 
@@ -73,7 +78,8 @@ impl ClaimState {
 impl Claim {
     /// Waits until `condition` is met.
     pub(crate) fn wait(&self, condition: Condition) -> impl Future<Output = ()> + Send + use<'_> {
-        // A caller's loop may find the condition met every time. tokio's budget stops it from starving other tasks.
+        // A caller that waits in a loop may find the condition met every time. `cooperative` makes such a caller yield,
+        // so that it does not starve other tasks.
         cooperative(Wait { claim: self, condition, id: None })
     }
 }

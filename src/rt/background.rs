@@ -23,19 +23,21 @@ use tokio::{
 use super::lock;
 use crate::error::{Error, Result};
 
-/// Where a manager's tasks run: on the first caller's runtime, or on a dedicated thread that exits when the last clone
-/// is dropped.
+/// Where a manager's tasks run: on the runtime that is current when each task is spawned, or on a dedicated thread.
+/// That thread exits when the last clone of this value is dropped.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Background(Arc<DedicatedRuntime>);
 
 /// A single-threaded runtime that is started on first use.
 #[derive(Debug, Default)]
 struct DedicatedRuntime {
-    /// All tasks run on this runtime, not only the timers of blocking calls.
+    /// Whether all background tasks run on this runtime. If `false`, it serves only blocking calls and, once started,
+    /// callers that have no runtime.
     runs_all_tasks: AtomicBool,
     running: Mutex<Option<Running>>,
 }
 
+/// The dedicated runtime's thread, once it has been started.
 #[derive(Debug)]
 struct Running {
     runtime: Handle,
@@ -44,13 +46,14 @@ struct Running {
 }
 
 impl Background {
+    /// Creates a `Background` that runs all tasks on the dedicated thread.
     pub(crate) fn dedicated() -> Self {
         let background = Self::default();
         background.use_dedicated_thread();
         background
     }
 
-    /// Runs all tasks spawned from now on on the dedicated thread.
+    /// Selects the dedicated thread for all tasks that are spawned after this call.
     pub(crate) fn use_dedicated_thread(&self) {
         self.0.runs_all_tasks.store(true, Ordering::Relaxed);
     }
@@ -83,16 +86,16 @@ impl Background {
         lock(&self.0.running).as_ref().map(|running| running.runtime.clone())
     }
 
-    /// Lets a background task that was just woken start before the caller continues and possibly blocks its thread.
-    /// tokio puts a task woken by another task in the worker's LIFO slot, from which other workers cannot steal.
+    /// Yields so that a background task that was just woken can run. Otherwise that task would wait in this worker's
+    /// LIFO slot, which other workers cannot steal from, and would stall if the caller then blocks its thread.
     pub(crate) async fn yield_to_tasks(&self) {
         if !self.is_dedicated() {
             yield_now().await;
         }
     }
 
-    /// Blocks this thread on `future`, whose timers and connections use the dedicated runtime. It therefore completes
-    /// even if there is no other runtime, or the caller's is blocked.
+    /// Blocks this thread until `future` completes. The future's timers and connections use the dedicated runtime, so
+    /// it completes even if the caller has no runtime, or has one that is blocked.
     pub(crate) fn block_on<F: Future>(&self, future: F) -> Result<F::Output> {
         let runtime = self.dedicated_runtime()?;
         let _entered = runtime.enter();
@@ -107,8 +110,8 @@ impl Background {
     }
 }
 
-/// Whether this thread is running a tokio task, and so must not block. Detected by exhausting the task's cooperative
-/// budget: `spawn_blocking` and `block_in_place` threads have no budget, and may block.
+/// Whether this thread is running a tokio task, and so must not block. Detected by trying to exhaust the cooperative
+/// budget: only a task has a limited budget. `spawn_blocking` and `block_in_place` threads have none, and may block.
 pub(crate) fn is_in_task() -> bool {
     // Fast path: without a runtime there is no task, and exhausting the budget takes microseconds.
     if Handle::try_current().is_err() {

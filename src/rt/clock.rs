@@ -1,4 +1,5 @@
-//! The crate's clocks: monotonic time that includes system suspend, and the wall clock for fencing and preflight.
+//! The crate's clocks: monotonic time that includes system suspend, and the wall clock, which is used to propose
+//! fencing tokens and to check the servers' clocks.
 
 use std::{
     sync::{
@@ -10,6 +11,7 @@ use std::{
 
 use tokio::time::Instant;
 
+/// The longest that [`wake_at`] lets a timer sleep.
 const MAX_TIMER_SLEEP: Duration = Duration::from_secs(1);
 
 static BASELINE: LazyLock<Baseline> = LazyLock::new(|| {
@@ -31,10 +33,10 @@ const MAX_READ_GAP: Duration = Duration::from_millis(1);
 /// Caps the wall clock in the year 2223. Later values approach 2^53, beyond which Lua's numbers are not exact.
 const MAX_WALL_MICROS: u64 = 8_000_000_000_000_000;
 
-/// The current time, on a time line that keeps advancing while the machine is suspended.
+/// The current time, by a clock that keeps advancing while the machine is suspended.
 ///
-/// This is tokio's clock (so tests can pause it) plus the time spent suspended. Every lock deadline is on this time
-/// line; [`to_tokio`] converts it to the clock that timers and callers use.
+/// This is tokio's clock (so tests can pause it) plus the time spent suspended. Every lock deadline is measured by this
+/// clock; [`to_tokio`] converts a deadline to tokio's clock, which timers and callers use.
 pub(crate) fn now() -> Instant {
     let now = Instant::now();
     now + suspended_at(now)
@@ -56,8 +58,8 @@ fn suspended() -> Duration {
     suspended_at(Instant::now())
 }
 
-/// Like [`suspended`], for a caller that has just read tokio's clock. Usually costs one more clock reading: without a
-/// new suspend, the boot clock is as far ahead of `now` as before.
+/// Like [`suspended`], for a caller that has just read `now` from tokio's clock. Usually needs only one more clock
+/// reading: if the boot clock is still as far ahead of `now` as last time, there has been no new suspend.
 fn suspended_at(now: Instant) -> Duration {
     #[cfg(test)]
     if let Some(suspended) = crate::simulation::suspended() {
@@ -72,8 +74,8 @@ fn suspended_at(now: Instant) -> Duration {
     }
     // The machine was suspended, the thread was preempted between the readings, or a test has paused the clock.
     let slept = system::suspended(baseline.suspended + recorded).saturating_sub(baseline.suspended);
-    // `slept` is the difference of two clocks and jitters slightly. The recorded value never decreases, so that a
-    // deadline set with one reading is never compared with a smaller one.
+    // `time_suspended` is the difference of two clocks and jitters slightly, so ignore small changes. The recorded
+    // value never decreases, because `now` would then go backwards and a lock would appear valid for longer.
     if slept < recorded + MIN_SUSPEND {
         return recorded;
     }
@@ -83,8 +85,11 @@ fn suspended_at(now: Instant) -> Duration {
 
 /// The clock readings at first use.
 struct Baseline {
+    /// The reading of tokio's clock.
     now: Instant,
+    /// The reading of the boot clock, which keeps advancing during suspend.
     since_boot: Duration,
+    /// How long the machine had already been suspended since boot.
     suspended: Duration,
 }
 
@@ -137,7 +142,8 @@ mod system {
     }
 }
 
-/// A proposed fencing token: the wall clock in microseconds since 1970, strictly increasing within this process.
+/// The fencing token that an attempt proposes to the nodes: the wall clock in microseconds since 1970, adjusted to be
+/// strictly increasing within this process.
 pub(crate) fn proposal() -> u64 {
     static LAST: AtomicU64 = AtomicU64::new(0);
     #[cfg(test)]

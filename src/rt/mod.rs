@@ -1,4 +1,6 @@
-//! Access to the clock, randomness, task spawning and mutexes. The simulation hooks in here to control the first three.
+//! Access to the clock, randomness, task spawning and mutexes.
+//!
+//! In tests, the deterministic simulation (`crate::simulation`) hooks in here to control time, randomness and tasks.
 
 pub(crate) mod background;
 pub(crate) mod clock;

@@ -1,4 +1,4 @@
-//! The crate's only source of randomness, so that the simulation can seed it.
+//! The crate's only source of randomness, so that the deterministic simulation tests can seed it.
 
 use rand::RngExt;
 use uuid::Uuid;
@@ -57,6 +57,7 @@ pub(crate) mod seeded {
         GENERATOR.set(seed.map(StdRng::seed_from_u64));
     }
 
+    /// Calls `draw` with this thread's seeded generator. Returns `None` if the thread has not been seeded.
     pub(super) fn draw<T>(draw: impl FnOnce(&mut StdRng) -> T) -> Option<T> {
         GENERATOR.with_borrow_mut(|generator| generator.as_mut().map(draw))
     }

@@ -13,6 +13,7 @@ use std::{
 use pin_project::pin_project;
 use tokio::time::{Instant, Sleep, sleep_until};
 
+/// The number of slices into which a timeout is divided.
 const SLICES: u32 = 4;
 /// Caps effectively infinite timeouts, which would overflow an `Instant`.
 const MAX_TIMEOUT: Duration = Duration::from_secs(86_400 * 365);
@@ -25,8 +26,8 @@ pub(crate) fn stall_tolerant_timeout<F: Future>(
     timeout_with_tick(future, timeout, None, || false)
 }
 
-/// Waits for `future`, at most until `deadline`. Each time another `timeout` has elapsed, `keep_waiting` decides
-/// whether to continue.
+/// Waits for `future`, or returns `None` at `deadline`. Each time another `timeout` has elapsed (a *tick*), calls
+/// `keep_waiting`, and returns `None` if that returns `false`.
 pub(crate) fn timeout_with_tick<F: Future, G: FnMut() -> bool>(
     future: F,
     timeout: Duration,
@@ -71,6 +72,7 @@ impl<F: Future, G: FnMut() -> bool> Future for TickTimeout<F, G> {
     }
 }
 
+/// When a slice that starts now ends, capped at `deadline`.
 fn slice_end(slice: Duration, deadline: Option<Instant>) -> Instant {
     let end = Instant::now() + slice;
     deadline.map_or(end, |deadline| deadline.min(end))

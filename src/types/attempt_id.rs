@@ -1,4 +1,4 @@
-//! Attempt IDs, which distinguish the locks of one chosen owner token.
+//! Attempt IDs, which distinguish acquisitions that use the same caller-supplied owner token.
 
 use std::fmt;
 
@@ -6,12 +6,13 @@ use crate::rt::random;
 
 /// Distinguishes one attempt, and the lock that it becomes, from all others of the same owner.
 ///
-/// A chosen owner token may be used for many locks, in sequence and by several processes at once. The key's value alone
-/// then does not identify the attempt, and a delayed release could delete another attempt's key. So each grant stores a
-/// fresh ID with the fencing counter, and the attempt's later commands only touch the key if that ID matches.
+/// A caller-supplied owner token may be used for many locks, in sequence and by several processes at once. The key's
+/// value alone then does not identify the attempt, and a delayed release could delete another attempt's key. So each
+/// grant stores a fresh ID with the fencing counter, and the attempt's later commands only modify the key if that ID
+/// matches.
 ///
-/// A random owner token is used for a single attempt and has the empty ID, which matches no other ID. So even if a
-/// caller chooses the same text as its owner token, neither attempt can touch the other's lock.
+/// A generated owner token is used for one attempt only and has the empty ID. An attempt with a caller-supplied token
+/// always has a non-empty ID, so even if the two tokens are equal, neither attempt can modify the other's lock.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 #[cfg_attr(
     feature = "serde",
@@ -21,11 +22,11 @@ use crate::rt::random;
 pub(crate) struct AttemptId(u64);
 
 impl AttemptId {
-    /// The ID of a random owner token.
+    /// The ID of every attempt that uses a generated owner token.
     pub(crate) const EMPTY: Self = Self(0);
 
     pub(crate) fn random() -> Self {
-        // The second half is never zero, because it starts with the UUID's variant bits.
+        // The UUID's second half starts with the variant bits, so it is never zero, which would be the empty ID.
         Self(random::uuid().as_u64_pair().1)
     }
 

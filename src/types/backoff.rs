@@ -19,7 +19,7 @@ impl Backoff {
         self.initial.saturating_mul(2_u32.saturating_pow(retry)).min(self.max)
     }
 
-    /// A time between half of [`delay`](Self::delay) and all of it. `random` is in `[0, 1)`.
+    /// A delay between half of [`delay`](Self::delay) and its full length, selected by `random` in `[0, 1)`.
     pub(crate) fn jittered_delay(self, retry: u32, random: f64) -> Duration {
         let half = self.delay(retry) / 2;
         half + half.mul_f64(random)

@@ -20,8 +20,9 @@ pub enum RenewalEvent {
     },
     /// A renewal did not reach a majority. It is retried until the validity is over.
     ///
-    /// This does not report every attempt. It reports each new cause at once, a continuing one after 1, 2, 4 .. more
-    /// seconds, and once more when a tenth of the TTL is left. After a success, it starts again.
+    /// Not every failed renewal is reported. A new cause is reported at once. A cause that persists is reported again
+    /// after 1, 2, 4, ... seconds, and once more when a tenth of the TTL is left. A successful renewal resets this
+    /// schedule.
     #[non_exhaustive]
     Failed {
         /// The lock's key.

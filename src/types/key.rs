@@ -1,4 +1,6 @@
 //! A lock's key, the names of its fencing counter and release channel, and the counter's retention.
+//!
+//! *Fence* is short for the fencing counter. Its *retention* is how long it outlives the last use of its lock.
 
 use std::{sync::Arc, time::Duration};
 
@@ -26,10 +28,13 @@ pub(crate) struct Key {
     pub(crate) name: Arc<str>,
     /// The fencing counter, if there is one.
     pub(crate) fence: Option<Fence>,
-    /// The channel name followed by the counter name, in one allocation. The lock's name is a substring of the first.
+    /// The channel name followed by the counter name, in one allocation. The lock's name is a substring of the channel
+    /// name.
     names: Box<str>,
+    /// The length of the channel name at the start of `names`.
     channel_len: usize,
-    /// The lock's name has no hash tag, so the other names wrap it in braces to stay in its cluster slot.
+    /// Whether the channel and counter names wrap the lock's name in braces. They do if it has no hash tag, so that all
+    /// three hash to the same cluster slot.
     is_braced: bool,
 }
 
@@ -41,13 +46,16 @@ pub(crate) struct Fence {
 }
 
 impl Fence {
-    /// The counter's expiry after a command that sets the lock's TTL to `ttl`: at least twice that TTL.
+    /// The TTL to give the counter when the lock's TTL is set to `ttl`: the retention, but at least twice `ttl`.
     pub(crate) fn retention_for(&self, ttl: Duration) -> Duration {
         self.retention.max(2 * ttl)
     }
 
-    /// The maximum age of an attempt when it is granted. Once a counter has expired, only the clock keeps new tokens
-    /// above old ones, and a proposal that was delayed for longer than the retention could be below them.
+    /// How long after its start an attempt may still be granted.
+    ///
+    /// The client proposes a fencing token from its wall clock. Once the counter has expired, only that clock keeps new
+    /// tokens above old ones, so a proposal that was delayed for longer than the retention could be lower than tokens
+    /// that were already issued.
     pub(crate) fn max_attempt_age(&self) -> Duration {
         self.retention / 10
     }
@@ -95,24 +103,27 @@ impl Key {
         Ok(Self { name: name.into(), fence, names: names.into(), channel_len, is_braced })
     }
 
-    /// Prefix + key, which holds the owner token.
+    /// The lock's Redis key (prefix + name). Its value is the owner token.
     pub(crate) fn lock_name(&self) -> &str {
         let brace = usize::from(self.is_braced);
         &self.names[brace..self.channel_len - CHANNEL_SUFFIX.len() - brace]
     }
 
-    /// The channel on which releases are announced.
+    /// The Pub/Sub channel on which releases are published.
     pub(crate) fn channel(&self) -> &str {
         &self.names[..self.channel_len]
     }
 
-    /// The name of the fencing counter, in the lock's cluster slot wherever that is possible; empty if there is none.
+    /// The Redis key of the fencing counter, or `""` for an unfenced lock. See [`Self::is_single_slot`] for when it is
+    /// in the same cluster slot as the lock.
     pub(crate) fn fence_name(&self) -> &str {
         if self.fence.is_some() { &self.names[self.channel_len..] } else { "" }
     }
 
-    /// The sort key of `node` for this key. Uses FNV-1a, because all processes must compute the same order. Keys differ
-    /// mostly in their last bytes, which barely affect FNV's upper bits; hence the final mixing step.
+    /// A hash of `node` and this lock's name, which orders the nodes for probing (rendezvous hashing).
+    ///
+    /// Uses FNV-1a, because all processes must compute the same order. Lock names differ mostly in their last bytes,
+    /// which barely affect FNV's upper bits, so a final step mixes the bits.
     pub(crate) fn rank(&self, node: &str) -> u64 {
         let bytes = node.bytes().chain(self.lock_name().bytes());
         let hash = bytes.fold(0xcbf2_9ce4_8422_2325, |hash: u64, byte| {
@@ -121,14 +132,17 @@ impl Key {
         (hash ^ (hash >> 32)).wrapping_mul(0x9e37_79b9_7f4a_7c15)
     }
 
-    /// Whether the fencing counter is in the key's cluster slot. Only a `}` outside a valid hash tag prevents that.
+    /// Whether the fencing counter is in the same cluster slot as the lock. It is, unless the lock's name contains a
+    /// `}` but no valid hash tag.
     pub(crate) fn is_single_slot(&self) -> bool {
         self.fence.is_none() || hashed_part(self.lock_name()) == hashed_part(self.fence_name())
     }
 }
 
-/// If `name` has the form of a fencing counter's name, returns the lock that it would belong to. Locking `name` would
-/// collide with that counter, and there is no way to rule out that such a lock is ever used.
+/// If `name` has the form of a fencing counter's name, returns the lock that the counter would belong to.
+///
+/// Locking `name` would collide with that counter. `name` is therefore rejected even if the other lock does not exist,
+/// because it could be acquired later.
 fn lock_of_fence_name(name: &str) -> Option<&str> {
     let fenced_lock = name.strip_suffix(FENCE_SUFFIX)?;
     let inner =
@@ -145,11 +159,12 @@ fn hash_tag(key: &str) -> Option<&str> {
     Some(tag).filter(|tag| !tag.is_empty())
 }
 
+/// The part of `key` that determines its cluster slot.
 fn hashed_part(key: &str) -> &str {
     hash_tag(key).unwrap_or(key)
 }
 
-/// Whether a lock has a fencing counter.
+/// The fencing setting of a lock: whether it has a counter, and how long that counter is retained.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Fencing {
     /// How long the counter outlives the last use of its key. `None` for an unfenced lock.
@@ -279,7 +294,9 @@ mod tests {
         fn lock_names_never_collide_with_fence_names(one in names(), other in names()) {
             if let (Ok(one), Ok(other)) = (named(one), named(other)) {
                 prop_assert!(one.lock_name() != other.fence_name() && other.lock_name() != one.fence_name());
-                // `k` and `{k}` share a counter. That is harmless: the tokens of each still increase.
+                // `k` and `{k}` share a counter, which is part of the stored format. The tokens of each still increase.
+                // But the counter also stores the attempt ID, so if either lock has a caller-supplied owner token,
+                // acquiring one overwrites the other's ID, and the other can no longer be extended or released.
                 let differ_by_braces = one.lock_name() == format!("{{{}}}", other.lock_name())
                     || other.lock_name() == format!("{{{}}}", one.lock_name());
                 prop_assert!(one.lock_name() == other.lock_name() || one.fence_name() != other.fence_name() || differ_by_braces);

@@ -6,7 +6,7 @@ use crate::rt::random;
 
 const MIN_DELAY: Duration = Duration::from_millis(1);
 
-/// The delays between the attempts of an [`acquire`](crate::LockRequest::acquire), and their number.
+/// The delays between the attempts of an [`acquire`](crate::LockRequest::acquire), and the maximum number of attempts.
 ///
 /// Without [`max_retries`](Self::max_retries), the number of attempts has no limit. A delay of zero still waits for
 /// 1 ms. Retry number `n` is the `n`-th attempt after the first.
@@ -37,7 +37,8 @@ enum Delays {
 }
 
 impl Retry {
-    /// Creates a policy whose delays are `min_delay` plus a random time in `[0, max_jitter)`, without limit.
+    /// Creates a policy whose delays are `min_delay` plus a random time in `[0, max_jitter)`. The number of retries is
+    /// unlimited.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -50,7 +51,8 @@ impl Retry {
         Self::unlimited(Delays::Constant(min_delay), max_jitter)
     }
 
-    /// Creates a policy whose `n`-th delay is `base * factor^(n-1)`, at most `max_delay`, without limit.
+    /// Creates a policy whose `n`-th delay is `base * factor^(n-1)`, capped at `max_delay`. The number of retries is
+    /// unlimited.
     ///
     /// A factor that is negative or not a number counts as zero.
     ///
@@ -66,7 +68,8 @@ impl Retry {
         Self::unlimited(Delays::Exponential { base, factor, max_delay }, Duration::ZERO)
     }
 
-    /// Creates a policy whose `n`-th delay is `delay(n)`, without limit; `n` is 1 for the first retry.
+    /// Creates a policy whose `n`-th delay is `delay(n)`, where `n` is 1 for the first retry. The number of retries is
+    /// unlimited.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -91,7 +94,7 @@ impl Retry {
         self
     }
 
-    /// Limits the attempts to one plus `n` retries. Default: no limit. See
+    /// Allows at most `n` retries after the first attempt. Default: no limit. See
     /// [`LockRequest::retry`](crate::LockRequest::retry) for an example.
     #[must_use]
     pub const fn max_retries(mut self, n: u32) -> Self {
@@ -108,7 +111,8 @@ impl Retry {
         self.max_retries.is_none_or(|max| attempts <= max)
     }
 
-    /// Whether the number of retries is limited. Each retry then follows the policy's own delay.
+    /// Whether the number of retries is limited. If so, an acquire uses this policy's delays instead of the crate's own
+    /// schedules, such as the back-off during an outage.
     pub(crate) const fn is_limited(&self) -> bool {
         self.max_retries.is_some()
     }
@@ -127,7 +131,7 @@ impl Retry {
 }
 
 impl Default for Retry {
-    /// Up to 300 ms of jitter and no minimum, without limit.
+    /// Random delays of up to 300 ms, and an unlimited number of retries.
     fn default() -> Self {
         Self::jittered(Duration::ZERO, Duration::from_millis(300))
     }

@@ -16,27 +16,33 @@ use crate::{
     },
 };
 
+/// The limits on how long a key stays marked as done.
 const MIN_KEEP: Duration = Duration::from_millis(1);
 const MAX_KEEP: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
 #[derive(Clone, Debug)]
 pub(crate) struct Settings {
     pub(crate) key_prefix: String,
+    /// The default TTL, which a request can override.
     pub(crate) ttl: Duration,
     pub(crate) retry: Retry,
     pub(crate) clock_drift: ClockDrift,
+    /// How long to wait for one node's reply.
     pub(crate) node_timeout: Duration,
+    /// How long to wait for a majority to confirm a release.
     pub(crate) release_timeout: Duration,
-    /// How long an acquire tolerates an outage. If `None`, its wait timeout applies, if it has one.
+    /// How long an acquire keeps trying while no majority of the nodes is reachable. `None` falls back to the acquire's
+    /// wait timeout, or to 5 s if it has no wait timeout.
     pub(crate) outage_patience: Option<Duration>,
-    /// The maximum TTL of any lock. A restarted node does not vote for this long.
+    /// How long a restarted node is excluded from majorities. Also the upper limit on every lock's TTL.
     pub(crate) restart_quarantine: Option<Duration>,
     /// How long a fencing counter outlives the last use of its key.
     pub(crate) fencing_retention: Duration,
-    /// Whether locks have no fencing counters, unless the request needs one.
+    /// Whether locks are unfenced (have no fencing counter) by default. A request can still require a counter.
     pub(crate) unfenced: bool,
     /// The default holder name, which a request can override.
     pub(crate) holder: Option<Arc<str>>,
+    /// Where the manager's background tasks run.
     pub(crate) background: Background,
 }
 
@@ -60,6 +66,7 @@ impl Settings {
         Ok(())
     }
 
+    /// The fencing setting for one lock: no counter if `is_unfenced`, and otherwise one with this manager's retention.
     pub(crate) fn fencing(&self, is_unfenced: bool) -> Fencing {
         Fencing { retention: (!is_unfenced).then_some(self.fencing_retention) }
     }
@@ -85,7 +92,8 @@ impl Settings {
     }
 }
 
-/// Rejects an out-of-range duration for a done mark.
+/// Validates `keep`: how long a key stays marked as done after `run_once` or `complete` has finished. The mark shows
+/// other callers that the work need not run again.
 pub(crate) fn check_keep(keep: Duration) -> Result<()> {
     if (MIN_KEEP..=MAX_KEEP).contains(&keep) {
         return Ok(());

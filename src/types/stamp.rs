@@ -1,19 +1,26 @@
-//! The stamp in a random owner token, from which `inspect` derives when a lock was acquired and how it is renewed.
+//! The *stamp*: data embedded in a generated owner token, from which `inspect` derives when a lock was acquired and how
+//! it is renewed.
 //!
 //! Of the token's 32 hex digits, 24 are random and two encode the renewal schedule. The last six are a checksum of
-//! those 26 and of the second in which the lock was requested. The fencing counter is derived from the same time, so a
-//! counter that matches the checksum gives the acquisition time. It does not match if it belongs to an earlier lock (as
-//! with an unfenced lock or another library's), or if it was far ahead of the holder's clock.
+//! those 26 digits and of the second in which the lock was requested. The client also proposes that time, in
+//! microseconds, as the fencing token (the *proposal*). So if the fencing counter matches the checksum, the counter
+//! gives the acquisition time.
+//!
+//! The counter does not match if it was set by an earlier lock (because the current lock is unfenced or was taken by
+//! another library), or if it was far ahead of the holder's clock.
 
 use std::time::Duration;
 
+/// The number of hex digits in a generated owner token.
 pub(super) const DIGITS: usize = 32;
 const RANDOM_DIGITS: usize = 24;
+/// The number of digits that the checksum covers: the random ones and the renewal schedule.
 const CHECKED_DIGITS: usize = RANDOM_DIGITS + 2;
 /// Shifting microseconds right by this many bits gives approximate seconds (1.05 s each).
 const SECOND_BITS: u32 = 20;
 /// How far the counter may have been ahead of the holder's clock for the stamp to be readable.
 const MAX_AHEAD_SECS: u64 = 60;
+/// The largest `min_remaining` that is encoded: one day, the maximum TTL.
 const MAX_REMAINING_MS: u64 = 86_400_000;
 
 /// The information decoded from an owner token and its fencing counter.
@@ -44,7 +51,8 @@ pub(super) fn parse(digits: &str, counter: u64) -> Option<Stamp> {
     let expected = u32::from_str_radix(expected, 16).ok()?;
     let renewal_code = u8::from_str_radix(digits.get(RANDOM_DIGITS..)?, 16).ok()?;
     let latest = counter >> SECOND_BITS;
-    // A counter that was ahead of the proposal was incremented instead, so search backwards for the proposal's second.
+    // If the counter was already ahead of the proposal, the node incremented the counter instead of using the proposal.
+    // So search backwards from the counter for the proposal's second.
     let mut seconds = (latest.saturating_sub(MAX_AHEAD_SECS)..=latest).rev();
     let proposal_second =
         seconds.find(|second| checksum(digits.as_bytes(), *second) == expected)?;
@@ -61,7 +69,8 @@ fn checksum(digits: &[u8], second: u64) -> u32 {
     u32::try_from((hash ^ (hash >> 24) ^ (hash >> 48)) & 0xff_ffff).unwrap_or_default()
 }
 
-/// Encodes 8 ms to one day in a byte, as an exponent and a three-bit mantissa. Rounds down by at most an eighth.
+/// Encodes a duration between 8 ms and one day in a byte, as an exponent and a three-bit mantissa. Rounds down by at
+/// most an eighth.
 fn encode(min_remaining: Duration) -> u8 {
     let ms =
         u64::try_from(min_remaining.as_millis()).unwrap_or(u64::MAX).clamp(8, MAX_REMAINING_MS);
@@ -70,6 +79,7 @@ fn encode(min_remaining: Duration) -> u8 {
     u8::try_from(code).unwrap_or(u8::MAX)
 }
 
+/// The inverse of [`encode`]. Code 0 means that the lock is not renewed, and gives `None`.
 fn decode(code: u8) -> Option<Duration> {
     let code = u64::from(code.checked_sub(1)?);
     Some(Duration::from_millis((8 + code % 8) << (code / 8)))

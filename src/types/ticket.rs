@@ -29,7 +29,8 @@ pub struct LockTicket {
     pub(crate) owner_token: OwnerToken,
     pub(crate) fencing_token: FencingToken,
     pub(crate) ttl: Duration,
-    /// Identifies which of the owner's locks this is. Absent from rebuilt tickets and from versions before b898d96.
+    /// Identifies which of the owner's locks this is. `None` in tickets from [`LockTicket::new`], and in tickets that
+    /// were serialized before this field was added (commit b898d96).
     #[cfg_attr(feature = "serde", serde(default, deserialize_with = "attempt_if_any"))]
     pub(crate) attempt: Option<AttemptId>,
 }
@@ -37,8 +38,8 @@ pub struct LockTicket {
 impl LockTicket {
     /// Rebuilds a ticket from its parts. `key` does not include the manager's prefix.
     ///
-    /// Nothing is checked until the ticket is adopted. Adopting a rebuilt ticket takes one more round trip, to find out
-    /// which of its owner's locks it stands for.
+    /// Nothing is checked until the ticket is adopted with [`LockManager::adopt`](crate::LockManager::adopt). For a
+    /// rebuilt ticket that takes one more round trip, to find out which of the owner's locks the ticket refers to.
     #[must_use]
     pub fn new(
         key: impl Into<String>,
@@ -60,7 +61,7 @@ impl LockTicket {
         &self.key
     }
 
-    /// Returns the value under the key in Redis.
+    /// Returns the owner token, which is the value of the lock's key in Redis.
     #[must_use]
     pub const fn owner_token(&self) -> &OwnerToken {
         &self.owner_token
@@ -79,7 +80,8 @@ impl LockTicket {
     }
 }
 
-/// Deserializes `attempt`. In formats without field names, a missing field shows up as end of input or invalid data.
+/// Deserializes `attempt`, which older tickets lack. In formats without field names, a missing field shows up as an
+/// error (end of input or invalid data), which is mapped to `None`.
 #[cfg(feature = "serde")]
 fn attempt_if_any<'de, D: serde::Deserializer<'de>>(
     deserializer: D,

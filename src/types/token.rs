@@ -2,6 +2,9 @@
 //!
 //! An owner token proves ownership to Redis. A fencing token lets the protected resource order holders. A holder name
 //! is for humans: it proves nothing and is not secret.
+//!
+//! An owner token is either *generated* for one attempt, or supplied by the caller. A *mark* is a prefix on the stored
+//! owner token of a key that was released but stays in place; see [`Mark`].
 
 use std::{fmt, time::Duration};
 
@@ -21,9 +24,9 @@ const MAX_NAME_BYTES: usize = 128;
 
 /// A number per key that strictly increases from one holder to the next.
 ///
-/// Pass it to the resource that the lock protects, and let the resource refuse a number lower than the highest that it
-/// has seen. Then even a holder that does not know that it lost the lock can do no harm (Kleppmann, "How to do
-/// distributed locking", 2016).
+/// Pass the token to the resource that the lock protects, and have the resource reject any token lower than the highest
+/// one it has seen. A holder that has lost the lock without noticing then cannot overwrite its successor's work
+/// (Kleppmann, "How to do distributed locking", 2016).
 ///
 /// ```
 /// use redlatch::FencingToken;
@@ -46,7 +49,7 @@ impl FencingToken {
 
     /// The token of every unfenced lock: 0, lower than any other.
     ///
-    /// It orders nothing, because all unfenced locks have the same.
+    /// It cannot be used to order holders, because all unfenced locks have this same token.
     pub const NONE: Self = Self(0);
 
     /// Whether this is the token of an unfenced lock.
@@ -68,8 +71,8 @@ impl FencingToken {
         self.0
     }
 
-    /// Returns the number for databases, whose integers are signed (`BIGINT`). Every token of a lock fits; larger
-    /// numbers, which only [`new`](Self::new) can make, become [`i64::MAX`].
+    /// Returns the number as a signed integer, for database columns such as `BIGINT`. Every token issued for a lock
+    /// fits. Larger numbers, which only [`new`](Self::new) can make, become [`i64::MAX`].
     ///
     /// ```
     /// use redlatch::FencingToken;
@@ -98,9 +101,9 @@ impl fmt::Display for FencingToken {
 
 /// The value stored under a lock's key, which proves ownership.
 ///
-/// Every acquire uses a fresh random token unless the request sets one. Anyone who knows it can release the lock, so
-/// `Debug` and `Display` only show its first 8 characters, after the name of its [holder](crate::LockRequest::holder)
-/// if it has one.
+/// Every acquire generates a fresh random token unless the request supplies one. Anyone who knows the token can release
+/// the lock, so `Debug` and `Display` show only its first 8 characters, preceded by the
+/// [holder name](crate::LockRequest::holder) if there is one.
 ///
 /// ```
 /// use redlatch::OwnerToken;
@@ -127,10 +130,11 @@ impl OwnerToken {
         Self((&*random::uuid().simple().encode_lower(&mut hex)).into())
     }
 
-    /// Creates a random token for one attempt. With a holder name, the form is `{name}/`, U+0001, random digits; the
-    /// U+0001 distinguishes it from tokens that callers choose.
+    /// Generates a token for one attempt. With a holder name, the token consists of `{name}/`, U+0001 and random
+    /// digits; the U+0001 distinguishes it from caller-supplied tokens.
     ///
-    /// If there is a `proposal` for the fencing token, the digits include a [stamp] of it and of `min_remaining`.
+    /// `proposal` is the fencing token that the attempt proposes, if the lock is fenced. The digits then include a
+    /// [stamp], from which `inspect` can recover the acquisition time and `min_remaining`.
     pub(crate) fn for_attempt(
         holder: Option<&str>,
         proposal: Option<u64>,
@@ -148,22 +152,24 @@ impl OwnerToken {
         }
     }
 
-    /// Decodes the token's stamp, if it matches `counter`.
+    /// Decodes the token's stamp. Returns `None` if it has no stamp that matches the fencing counter `counter`.
     pub(crate) fn stamp(&self, counter: FencingToken) -> Option<Stamp> {
         let secret = self.name_and_secret().map_or(&*self.0, |(_, secret)| secret);
         stamp::parse(secret, counter.get())
     }
 
-    /// Whether the token has the form of a generated one, and so is unlikely to have been chosen by a caller.
+    /// Whether the token has the form of a generated one, and so is unlikely to have been supplied by a caller.
     pub(crate) fn looks_random(&self) -> bool {
         is_random(&self.0) || self.name_and_secret().is_some()
     }
 
-    /// The holder name in a generated token, even if it is marked. Other tokens are never split, as they may be secret.
+    /// The holder name in a generated token, even if the token is marked. Returns `None` for any other token, because
+    /// every part of it may be secret.
     pub(crate) fn holder(&self) -> Option<&str> {
         self.name_and_secret().map(|(name, _)| name)
     }
 
+    /// Splits a generated token into holder name and random digits. Returns `None` if it has any other form.
     fn name_and_secret(&self) -> Option<(&str, &str)> {
         let owner = self.0.trim_start_matches(MARK);
         let (name, secret) = owner.split_once(NAME_SEPARATOR)?;
@@ -177,7 +183,7 @@ impl OwnerToken {
     /// # Errors
     ///
     /// [`Error::Config`] if the token is empty, longer than 256 bytes, or begins with U+0001, which is reserved for
-    /// marking keys that are kept or done.
+    /// keys that stay in place after their release (for `min_hold`, or to mark their work as done).
     pub fn new(token: impl Into<String>) -> Result<Self> {
         let token = token.into();
         if !(1..=256).contains(&token.len()) {
@@ -203,10 +209,10 @@ impl OwnerToken {
         Self(String::from_utf8_lossy(value).into())
     }
 
-    /// The value of a key that this owner has released, but that stays in place under `mark`.
+    /// The value that the key has if this owner releases it but leaves it in place: this token, prefixed with `mark`.
     ///
     /// No owner token begins with a mark, so the value matches no owner. The scripts' ordinary ownership check
-    /// therefore refuses to extend, adopt, join or release the key.
+    /// therefore refuses to extend, take over or release the key.
     pub(crate) fn marked(&self, mark: Mark) -> Self {
         Self([mark.prefix(), &*self.0].concat().into())
     }
@@ -222,6 +228,7 @@ impl OwnerToken {
     }
 }
 
+/// Whether `text` has the form of a generated token's secret: 32 lowercase hex digits.
 fn is_random(text: &str) -> bool {
     let is_hex = |byte: u8| byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte);
     text.len() == uuid::fmt::Simple::LENGTH && text.bytes().all(is_hex)
@@ -293,6 +300,7 @@ pub(crate) fn check_holder_name(name: &str) -> Result<()> {
     )))
 }
 
+/// Whether `text` is valid as a holder name.
 pub(crate) fn is_holder_name(text: &str) -> bool {
     (1..=MAX_NAME_BYTES).contains(&text.len())
         && text.chars().count() <= MAX_NAME_CHARS

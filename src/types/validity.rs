@@ -1,4 +1,6 @@
 //! How long a holder may rely on a lock: TTL limits, the drift allowance, and the deadline of a majority of votes.
+//!
+//! A *vote* is one node's grant of the lock.
 
 use std::time::Duration;
 
@@ -12,8 +14,8 @@ pub(super) const MAX_TTL: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// The allowance for clocks that run at different rates: `factor * TTL + floor`.
 ///
-/// A lock is valid for its TTL minus this allowance, counted from before the first byte is sent. The default of 1 % and
-/// 2 ms is Redlock's (redis.io, "Distributed locks").
+/// A lock is valid for its TTL minus this allowance, counted from just before the command is sent. The default of 1 %
+/// and 2 ms is the same as in Redlock (redis.io, "Distributed locks").
 ///
 /// ```
 /// use std::time::Duration;
@@ -33,13 +35,14 @@ pub struct ClockDrift {
 impl ClockDrift {
     /// Creates an allowance of `factor` times the TTL plus `floor`.
     ///
-    /// A factor outside `[0, 1)` is reported by [`build`](crate::LockManagerBuilder::build). See
+    /// If `factor` is outside `[0, 1)`, [`build`](crate::LockManagerBuilder::build) returns an error. See
     /// [`clock_drift`](crate::LockManagerBuilder::clock_drift) for an example.
     #[must_use]
     pub const fn new(factor: f64, floor: Duration) -> Self {
         Self { factor, floor }
     }
 
+    /// Rejects a factor outside `[0, 1)`.
     pub(super) fn check(self) -> Result<()> {
         if (0.0..1.0).contains(&self.factor) {
             return Ok(());
@@ -59,7 +62,8 @@ impl ClockDrift {
         ttl.saturating_sub(self.allowance(ttl))
     }
 
-    /// Until when a vote is valid, given the time at which its command was sent and the key's TTL on the node.
+    /// The instant at which a node's vote stops being valid, given when the command was sent and the key's TTL on that
+    /// node.
     pub(crate) fn deadline(self, sent_at: Instant, ttl: Duration) -> Instant {
         sent_at + self.usable(ttl)
     }
@@ -71,7 +75,7 @@ impl Default for ClockDrift {
     }
 }
 
-/// Rejects a TTL below 1 ms, above 24 h, or no longer than the drift allowance.
+/// Rejects a TTL that is below 1 ms, is above 24 h, or does not exceed the drift allowance.
 pub(super) fn check_ttl(ttl: Duration, drift: ClockDrift) -> Result<()> {
     if ttl < MIN_TTL || ttl > MAX_TTL {
         return Err(Error::config(format!("the TTL must be from 1 ms to 24 h, not {ttl:?}")));
@@ -90,9 +94,11 @@ pub(crate) fn millis(ttl: Duration) -> u64 {
     u64::try_from(ttl.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
 }
 
-/// The `quorum`-th largest of the votes' deadlines: the last instant at which a majority of votes is valid.
+/// The last instant at which a majority of the nodes has a valid vote, which is the `quorum`-th latest of the votes'
+/// deadlines. Returns `None` if there are fewer than `quorum` votes.
 ///
-/// Rules 4 and 5: any later deadline would rest on a minority, which need not overlap another client's majority.
+/// After that instant only a minority of the votes is valid, so another client could get a majority (safety rules 4 and
+/// 5 in `docs/proofs.md`).
 pub(crate) fn quorum_deadline(
     quorum: usize,
     deadlines: impl Iterator<Item = Instant>,
@@ -102,7 +108,7 @@ pub(crate) fn quorum_deadline(
     deadlines.get(quorum - 1).copied()
 }
 
-/// More than half of the configured nodes.
+/// The size of a majority: the smallest number that is more than half of `node_count`.
 pub(crate) const fn quorum(node_count: usize) -> usize {
     node_count / 2 + 1
 }

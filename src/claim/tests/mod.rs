@@ -1,4 +1,5 @@
-//! Tests of how replies affect a claim's lease and renewal, and helpers for the submodules.
+//! Tests of how replies affect a claim's lease and renewal, and helpers for the submodules. The terms are defined in
+//! the documentation of the `claim` module.
 
 mod release;
 mod tally;
@@ -15,7 +16,7 @@ use crate::types::{
     token::{FencingToken, OwnerToken},
 };
 
-/// The attempt ID of a random owner token.
+/// The attempt ID of a generated owner token.
 const NO_ID: AttemptId = AttemptId::EMPTY;
 const SECOND: Duration = Duration::from_secs(1);
 const TTL: Duration = Duration::from_secs(10);

@@ -67,7 +67,7 @@ async fn release_skips_refusing_and_uncontacted_nodes() {
     assert_eq!(command(&claim), (None, None));
 }
 
-/// A waiter that was refused by an attempt waits for its release, as it would for a lock's.
+/// A waiter that was blocked by an attempt's key waits for that attempt's release, just as for a held lock's.
 #[tokio::test(start_paused = true)]
 async fn release_is_published_for_cancelled_but_not_failed_attempt() {
     let is_published = |claim: &Claim| {
@@ -95,7 +95,8 @@ fn release_ids_differ_between_attempts_of_one_owner() {
     assert_ne!(command(&one).0, command(&other).0);
 }
 
-/// Election observers treat any plausible fencing token as a term, and one hash in 2,000 would be that low.
+/// Election observers treat any release ID in the range of fencing tokens as a term. Without its top bit set, one hash
+/// in 2,000 would be in that range.
 #[tokio::test]
 async fn release_id_of_attempt_exceeds_all_fencing_tokens() {
     for _ in 0..50 {
@@ -105,7 +106,8 @@ async fn release_id_of_attempt_exceeds_all_fencing_tokens() {
     }
 }
 
-/// Rule 3: a node may have the key if it has not replied, or if its refusal overlapped another command.
+/// Safety rule 3 (`docs/proofs.md`): a node may have the key if it has not replied, or if it refused while another
+/// command was in flight.
 #[tokio::test(start_paused = true)]
 async fn release_covers_in_flight_and_overlapped_commands() {
     let claim = claim(NO_ID);
@@ -413,7 +415,8 @@ async fn claim_is_finished_after_finish_or_max_expiry() {
     assert!(ended.wait(Condition::Released).now_or_never().is_some());
 }
 
-/// The command that the undo was meant to cancel may have run.
+/// An undo is a copy of the release, sent on a replaced connection after an unanswered command. If the undo fails, that
+/// command may have set the key.
 #[tokio::test(start_paused = true)]
 async fn failed_undo_requires_release_retry() {
     let (claim, forgotten) = (held_by_all(), held_by_all());

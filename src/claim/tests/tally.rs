@@ -124,7 +124,7 @@ async fn node_outcome_condition_is_met_by_reply() {
     assert!(has_outcome());
 }
 
-/// A vote that is being raised still counts as a vote; only its token is undecided.
+/// A node's grant still counts while its fencing counter is being raised; only the token is undecided.
 #[tokio::test]
 async fn vote_is_kept_during_raise() {
     let claim = claim(NO_ID);
