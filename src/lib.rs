@@ -1,5 +1,5 @@
 //! Distributed locks on Redis, on a single node or on a majority of several independent nodes (Redlock), with fencing
-//! tokens, auto-renewal, cancel-safe acquires and a loss signal that is never late.
+//! tokens, auto-renewal, cancel-safe acquires and a loss signal that network delays cannot hold up.
 //!
 //! ```
 //! use std::time::Duration;
@@ -23,10 +23,11 @@
 //!
 //! # What a lock here is, and is not
 //!
-//! A lock is a **lease**: Redis ends it when its time to live (TTL) is over, whether its holder has finished or not. If
-//! it only avoids duplicate work, that is all you need. If two holders at once would corrupt something, the resource
-//! must also check the [fencing token](LockGuard::fencing_token) of every write, because a holder can be paused at any
-//! point and wake up after its lock has gone to another (Kleppmann, "How to do distributed locking", 2016).
+//! A lock is a **lease**: Redis deletes it when its time to live (TTL) is over, whether its holder has finished or not.
+//! If you use the lock only to avoid duplicate work, a lease is all you need. If two holders at once would corrupt
+//! something, the protected resource must also check the [fencing token](LockGuard::fencing_token) of every write,
+//! because a holder can be paused at any point and resume after another client has acquired its lock (Kleppmann, "How
+//! to do distributed locking", 2016).
 //!
 //! # The guide
 //!
@@ -48,7 +49,7 @@
 //! # The types, in the order in which you meet them
 //!
 //! 1. [`LockManager`] connects to the nodes. Make one with [`single`](LockManager::single) or
-//!    [`quorum`](LockManager::quorum), and clone it. You name nodes by URL, or by a [`Node`] with more settings.
+//!    [`quorum`](LockManager::quorum), and clone it. Specify each node as a URL, or as a [`Node`] for more settings.
 //! 2. [`LockRequest`], from [`lock`](LockManager::lock), sets how long to hold the lock and how long to wait for it. It
 //!    ends with [`acquire`](LockRequest::acquire), [`try_acquire`](LockRequest::try_acquire) or
 //!    [`run`](LockRequest::run). [`LockSetRequest`], from [`lock_all`](LockManager::lock_all), takes several keys.
@@ -127,7 +128,7 @@ pub use crate::{
         validity::ClockDrift,
     },
 };
-// Earlier releases exported the internals under these paths.
+// Earlier releases exported the internals under these paths, so they are kept for compatibility.
 #[cfg(feature = "tls-rustls")]
 #[doc(hidden)]
 pub use crate::internals::Certificates;

@@ -1,4 +1,7 @@
 //! [`Leader`], and the functions that derive the leader and its term from a [`LockStatus`].
+//!
+//! A *term* is the fencing token of the leader's lock. A *poll* reads the lock from all nodes, and a node's *vote* is
+//! its reply: the owner token and the fencing counter that it stores.
 
 use crate::{
     inspect::{LockStatus, NodeVote},
@@ -23,30 +26,34 @@ pub struct Leader {
 }
 
 impl Leader {
-    /// A leader that is known only from its resignation notice, which carries no name.
+    /// Creates a leader that is known only from the message published at its release. That message has the term but no
+    /// name.
     pub(super) const fn resigned(term: FencingToken) -> Self {
         Self { name: None, term }
     }
 
+    /// Returns the lock's holder as the leader. Returns `None` if the lock is not held, is only kept or marked as done,
+    /// or has no fencing counter.
     pub(super) fn from_status(status: &LockStatus) -> Option<Self> {
         let owner = status.owner_token().filter(|_| !status.is_kept() && !status.is_done())?;
         let is_owner_vote = |vote: &&NodeVote| vote.owner_token() == Some(owner);
         let mut tokens: Vec<_> = terms(status.votes().iter().filter(is_owner_vote)).collect();
         tokens.sort_unstable();
         let agreed = tokens.iter().copied().find(|token| has_quorum(*token, status));
-        // If some of the agreeing nodes are unreachable, no counter has a majority. Use the lowest: a node's counter
-        // may be above the term, but never below it once the lock was renewed there.
+        // If some of the nodes that store the term are unreachable, no counter value has a majority. Then use the
+        // lowest: a node's counter may be above the term, but is never below it once the lock was renewed on that node.
         let term = agreed.or_else(|| tokens.first().copied())?;
         Some(Self { name: status.holder().map(str::to_owned), term })
     }
 
-    /// Whether a majority reported exactly this term. If not, the candidate may still be raising its fencing token.
+    /// Whether a majority reported exactly this term. If not, the candidate may still be writing its final fencing
+    /// token to nodes whose counters are lower.
     pub(super) fn is_confirmed(&self, status: &LockStatus) -> bool {
         has_quorum(self.term, status)
     }
 
-    /// Returns the leader's [name](super::Election::holder), if it campaigned under one. Returns `None` for a leader
-    /// that resigned before an observer polled it, because only its term is known.
+    /// Returns the leader's [name](super::Election::holder), if it campaigned with one. Also returns `None` for a
+    /// leader that resigned before the observer could read its lock, because then only the term is known.
     #[must_use]
     pub fn name(&self) -> Option<&str> {
         self.name.as_deref()
@@ -59,7 +66,8 @@ impl Leader {
     }
 }
 
-/// Whether there is certainly no leader, even if all the nodes that did not reply voted for one candidate.
+/// Whether there is certainly no leader: no candidate would have a majority even if it also held every node that did
+/// not reply.
 pub(super) fn is_vacant(status: &LockStatus) -> bool {
     let votes = status.votes();
     let is_active =
@@ -74,7 +82,7 @@ pub(super) fn is_vacant(status: &LockStatus) -> bool {
     })
 }
 
-/// Returns the highest term that can have begun before this poll.
+/// Returns an upper bound for the terms that began before the poll that produced `status`.
 ///
 /// Every term that has begun is stored on a majority, and therefore on at least `min_overlap` of the nodes that
 /// replied. A leader that is elected later has a higher term.
@@ -87,6 +95,7 @@ pub(super) fn last_term(status: &LockStatus) -> FencingToken {
     counters.iter().nth_back(min_overlap - 1).copied().unwrap_or(FencingToken::NONE)
 }
 
+/// Whether a majority of the nodes stores both the holder's owner token and `term` as the fencing counter.
 fn has_quorum(term: FencingToken, status: &LockStatus) -> bool {
     let owner_votes =
         status.votes().iter().filter(|vote| vote.owner_token() == status.owner_token());

@@ -1,6 +1,7 @@
 //! Leader election on top of a lock: the holder is the leader, and its fencing token is the term.
 //!
-//! This file has [`Election`] and its campaign loop. Observers are in `watch` and `tracker`.
+//! This file has [`Election`] and its campaign loop. To *campaign* is to wait for the lock, and to *resign* is to
+//! release it. The modules `watch` and `tracker` implement observers, which follow who leads without campaigning.
 
 pub(crate) mod leader;
 mod tracker;
@@ -26,17 +27,19 @@ use crate::{
 
 const DEFAULT_TTL: Duration = Duration::from_secs(15);
 
+/// The delay between two campaigns in `lead`. It grows with the number of consecutive failures.
 const BACKOFF: Backoff = Backoff::from_millis(100, 1_000);
 
-/// An election: of all candidates under one name, one leads at a time. Created by
+/// A leader election: of all candidates that use the same name, at most one leads at a time. Created by
 /// [`LockManager::election`](crate::LockManager::election).
 ///
 /// The leader holds the lock of that name. Its term is the lock's [fencing token](LockGuard::fencing_token), which
-/// grows from leader to leader. A paused leader may wake up after its term has ended. So tie its work to
-/// [`while_held`](LockGuard::while_held), as [`lead`](Self::lead) does, and let the resource check the term. An
-/// election has terms on an [unfenced](crate::LockManagerBuilder::unfenced) manager too.
+/// grows from leader to leader. A paused leader may resume after its term has ended. So run the leader's work in
+/// [`while_held`](LockGuard::while_held), as [`lead`](Self::lead) does, and make the protected resource reject stale
+/// terms. An election always uses fencing tokens, even if the manager is
+/// [unfenced](crate::LockManagerBuilder::unfenced).
 ///
-/// A leader that dies is replaced within the TTL. One that resigns is replaced at once.
+/// A leader that crashes is replaced within the TTL. A leader that resigns is replaced at once.
 ///
 /// ```
 /// # use redlatch::LockManager;
@@ -69,12 +72,12 @@ impl Election {
 
     setters!(holder retry on_renewal label);
 
-    /// Sets how long a dead leader can block others, and how soon a leader that is cut off must stop. Default: 15
-    /// seconds, or the manager's [restart quarantine](crate::LockManagerBuilder::restart_quarantine) if that is
-    /// shorter.
+    /// Sets the TTL of the leader's lock. It limits how long a crashed leader blocks others, and how long a leader that
+    /// cannot reach Redis may continue. Default: 15 seconds, or the manager's [restart
+    /// quarantine](crate::LockManagerBuilder::restart_quarantine) if that is shorter.
     ///
-    /// From 1 ms to 24 h. Any other is an [`Error::Config`] when you campaign. A leader renews
-    /// every third of the TTL, and observers poll as often, so use the same TTL for all participants.
+    /// The TTL must be between 1 ms and 24 h, or campaigning fails with [`Error::Config`]. The leader renews its lock
+    /// and observers poll it every third of the TTL, so use the same TTL for all participants.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -114,7 +117,7 @@ impl Election {
         LockRequest::new(self.engine.clone(), self.name.clone(), self.options.clone()).acquire()
     }
 
-    /// As [`campaign`](Self::campaign), on a thread that runs no async task.
+    /// Blocking version of [`campaign`](Self::campaign). Must not be called from an async task.
     ///
     /// # Errors
     ///
@@ -135,11 +138,12 @@ impl Election {
         self.engine.block_on("campaign", self.campaign())
     }
 
-    /// Returns who leads now, according to a majority of the nodes. It may be out of date by the time you read it.
+    /// Returns the current leader, according to a majority of the nodes. The result may be out of date by the time you
+    /// read it.
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future loses nothing.
+    /// This method is cancel safe: it only reads.
     ///
     /// # Errors
     ///
@@ -166,7 +170,7 @@ impl Election {
         inspect::inspect_key(&self.engine, key.into()).await
     }
 
-    /// Watches who leads, from the next call of [`changed`](LeaderWatch::changed) on.
+    /// Returns a watch for leader changes. It starts observing at the first call to [`changed`](LeaderWatch::changed).
     ///
     /// ```
     /// # use redlatch::LockManager;
@@ -196,17 +200,17 @@ impl fmt::Debug for Election {
 }
 
 impl Election {
-    /// Campaigns, runs `work` while elected, and campaigns again afterwards. It continues through outages of any
+    /// Campaigns, runs `work` while elected, and campaigns again afterwards. The loop continues through outages of any
     /// length, until `work` returns [`Break`](ControlFlow::Break).
     ///
     /// `work` is called once per term. When the lock is lost, `work` is dropped at its current await, as by
-    /// [`while_held`](LockGuard::while_held). Work that blocks its thread cannot be dropped, so only the resource's
-    /// check of the term keeps it from doing harm. A value that it returns after the loss is discarded, and `work` is
-    /// called again in the next term.
+    /// [`while_held`](LockGuard::while_held). Work that blocks its thread cannot be dropped, so the protected resource
+    /// must reject stale terms. If `work` returns after the lock is lost, its value is discarded, and `work` is called
+    /// again after the next successful campaign.
     ///
-    /// [`Continue`](ControlFlow::Continue) resigns and campaigns again. `Break(value)` resigns and returns the value.
-    /// A short, jittered delay between campaigns gives other candidates a turn. It grows to at most a second while
-    /// campaigns fail.
+    /// If `work` returns [`Continue`](ControlFlow::Continue), this method resigns and campaigns again. If `work`
+    /// returns `Break(value)`, it resigns and returns the value. A short, random delay between campaigns gives other
+    /// candidates a chance. The delay grows to at most a second while campaigns fail.
     ///
     /// The [retry policy](Self::retry) applies to each campaign. A warning is logged when campaigns begin to fail for a
     /// reason other than an existing leader, such as a wrong password.
@@ -276,8 +280,8 @@ impl Election {
         }
     }
 
-    /// Logs a failed campaign. `lead` does not return these errors, so the first one that is not contention is logged
-    /// as a warning. Later ones are logged at debug level until the next successful campaign.
+    /// Logs a failed campaign. `lead` does not return these errors, so the first error other than a held lock is logged
+    /// as a warning. Later errors are logged at debug level until the next successful campaign.
     fn log_failure(&self, error: &Error, warned: &mut bool) {
         let key = &*self.name;
         if error.is_contended() || std::mem::replace(warned, true) {

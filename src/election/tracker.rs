@@ -1,5 +1,9 @@
 //! Derives an observer's sequence of leader changes from polls and resignation notices. Does no I/O.
 //!
+//! A *poll* reads the election's lock from all nodes. A leader's *votes* are the copies of its key on the nodes, and
+//! its *term* is its fencing token. A *resignation notice* is the pub/sub message that is sent when a leader releases
+//! the lock. A *vacancy* is a period without a leader.
+//!
 //! A poll is not an atomic snapshot, because each node replies at a different moment. So the tracker reports a change
 //! immediately only if the poll proves it, and otherwise waits for another poll: see [`PollOutcome`].
 
@@ -20,11 +24,13 @@ pub(super) struct LeaderTracker {
     current_term: Option<FencingToken>,
     /// The owner token of the current leader, if a poll has seen it.
     current_owner: Option<OwnerToken>,
-    /// The highest known term. Resignations up to this term reveal no new leader. `None` before the first poll.
+    /// The highest known term, or `None` before the first poll. A resignation with a higher term reveals a leader that
+    /// no poll has seen.
     pub(super) highest_term: Option<FencingToken>,
     /// The highest term for which a resignation was received. That leader's keys may remain on the nodes for a while.
     resigned_term: FencingToken,
-    /// The owner whose term is unconfirmed, and the latest time at which its votes expire unless they are renewed.
+    /// The owner token from a [`PollOutcome::Unconfirmed`] poll, and the latest time at which its votes expire unless
+    /// they are renewed.
     unconfirmed: Option<(OwnerToken, Instant)>,
     /// Whether the previous poll found a vacancy.
     seemed_vacant: bool,
@@ -37,8 +43,9 @@ pub(super) enum PollOutcome {
     Unchanged,
     /// There is another leader, or the same leader with a higher term.
     NewLeader,
-    /// The votes may belong to a candidate that is still raising its token, or be left over from an earlier term. They
-    /// count as a leader's once they are renewed.
+    /// One owner has a majority, but its term is uncertain. It may be a candidate that is still writing its final
+    /// fencing token to the nodes, or its votes may be left over from an earlier term. It counts as the leader once a
+    /// poll confirms the term or shows that the votes were renewed.
     Unconfirmed,
     /// The current leader is gone and has no successor yet.
     LeaderGone,
@@ -64,7 +71,7 @@ impl LeaderTracker {
         self.highest_term.get_or_insert_with(|| last_term(status));
     }
 
-    /// Records a resignation. If no poll has seen that leader, it is reported now.
+    /// Records a resignation. If no poll has seen the leader with this term, that leader is added to `changes` now.
     pub(super) fn on_resigned(&mut self, term: FencingToken) {
         self.resigned_term = self.resigned_term.max(term);
         self.unconfirmed = None;
@@ -83,7 +90,8 @@ impl LeaderTracker {
         let outcome = self.classify(status, started);
         match outcome {
             PollOutcome::Unchanged | PollOutcome::NewLeader => {
-                // Forget the unconfirmed deadline, or a renewal before now would wrongly confirm a later, stale term.
+                // Clear the recorded deadline. Renewals so far have moved the expiry past it, so a later poll would
+                // mistake stale votes of this owner for freshly renewed ones.
                 self.unconfirmed = None;
                 self.seemed_vacant = false;
             }
@@ -110,13 +118,15 @@ impl LeaderTracker {
         };
         let has_resigned = self.current_term == Some(self.resigned_term);
         let Some(leader) = Leader::from_status(status) else {
-            // A vote that moved between nodes during the poll may be missed on both, so one poll is not proof.
+            // The nodes reply at different times. If the leader's key disappeared from one node and was restored on
+            // another during the poll, both may be seen as free. So a single poll does not prove a vacancy.
             let is_certain = is_vacant(status) && (has_resigned || self.seemed_vacant);
             return if is_certain { vacancy } else { PollOutcome::NoLeader };
         };
         let term = Some(leader.term());
         let is_confirmed = leader.is_confirmed(status);
-        // An owner token has only one term, but it may have been reported too low before the nodes agreed on it.
+        // An owner token has only one term, but an earlier poll may have seen too low a value, before the nodes agreed
+        // on the final one.
         let term_increased = is_confirmed && term > self.current_term;
         if self.current_owner.as_ref() == status.owner_token() && !term_increased {
             if has_resigned { vacancy } else { PollOutcome::Unchanged }
@@ -135,24 +145,28 @@ impl LeaderTracker {
         self.unconfirmed_until(status).is_some_and(|deadline| expires_at > deadline)
     }
 
+    /// Records when the holder's votes expire unless they are renewed. Keeps the deadline if it is already recorded for
+    /// this holder.
     fn mark_unconfirmed(&mut self, status: &LockStatus, ttl: Duration) {
         if self.unconfirmed_until(status).is_none() {
-            // The next poll may reach a different majority. That one shares a node with this one, so without a renewal
-            // it expires no later than the longest-lived vote seen here.
+            // The next poll may reach a different majority. Any two majorities share a node, so without a renewal the
+            // lock expires there no later than the longest-lived vote seen in this poll.
             let votes =
                 status.votes().iter().filter(|vote| vote.owner_token() == status.owner_token());
             let max_expires_in = votes.filter_map(NodeVote::expires_in).max().unwrap_or_default();
-            // A renewal moves the expiry by about a third of the TTL. Half of that is the margin for timing errors.
+            // A renewal moves the expiry by about a third of the TTL. Add half of that as a margin for timing errors.
             let deadline = Instant::now() + max_expires_in + ttl / 6;
             self.unconfirmed = status.owner_token().map(|owner| (owner.clone(), deadline));
         }
     }
 
+    /// Returns the recorded deadline if the holder in `status` is the unconfirmed owner.
     fn unconfirmed_until(&self, status: &LockStatus) -> Option<Instant> {
         let (owner, deadline) = self.unconfirmed.as_ref()?;
         (status.owner_token() == Some(owner)).then_some(*deadline)
     }
 
+    /// Makes `leader` the current leader, or records a vacancy for `None`, and queues the change for the caller.
     fn change_to(&mut self, leader: Option<Leader>, owner: Option<OwnerToken>) {
         self.current_term = leader.as_ref().map(Leader::term);
         self.highest_term = self.highest_term.max(self.current_term);

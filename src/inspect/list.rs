@@ -18,7 +18,8 @@ use crate::{
 /// Number of locks that are inspected concurrently.
 const BATCH_SIZE: usize = 64;
 
-/// Returns up to `limit` held locks whose keys match `pattern`, with their subscriber counts.
+/// Returns up to `limit` held locks whose keys match `pattern`. Each status includes the number of subscribers to the
+/// lock's release channel, which approximates the number of waiting processes.
 pub(crate) async fn list(
     engine: &Engine,
     pattern: &str,
@@ -43,8 +44,8 @@ pub(crate) async fn list(
     Ok(held)
 }
 
-/// Returns the held locks among `keys`. Most slots of a large semaphore are free, so one bulk read per node filters
-/// those out before the rest are inspected.
+/// Returns the held locks among `keys`, which must not be empty. Most locks of a large semaphore are free, so one bulk
+/// read per node filters those out before the rest are inspected individually.
 pub(crate) async fn list_keys(
     engine: &Engine,
     keys: &[Arc<Key>],
@@ -62,8 +63,8 @@ pub(crate) async fn list_keys(
         .await
 }
 
-/// Inspects each key on all nodes, and returns up to `limit` held locks. The nodes on which a key was found earlier
-/// need not be the majority that holds it.
+/// Inspects each key on all nodes, and returns up to `limit` held locks. An earlier read that found the key on some
+/// nodes does not prove that one owner holds it on a majority.
 async fn inspect_held(
     engine: &Engine,
     keys: &[Arc<Key>],

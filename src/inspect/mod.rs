@@ -1,6 +1,9 @@
 //! Queries for the state of locks and the health of nodes.
 //!
-//! Everything here is read-only except [`forget_marks`], which deletes kept and done marks before they expire.
+//! A node's *vote* is the state of a key on that node. A *mark* replaces the owner token of a released lock whose key
+//! stays in Redis: it is *kept* until `min_hold` is over, or *done* after `LockGuard::complete`.
+//!
+//! Everything here is read-only except [`forget_marks`], which deletes marked keys before they expire.
 
 pub(crate) mod list;
 
@@ -35,7 +38,7 @@ const MAX_CLOCK_SKEW_MICROS: u64 = 60_000_000;
 /// Who holds a lock and for how long, according to a majority of nodes: see
 /// [`LockManager::inspect`](crate::LockManager::inspect).
 ///
-/// It may be out of date by the time you read it.
+/// The status is a snapshot, and may be out of date by the time you read it.
 #[derive(Clone, Debug)]
 pub struct LockStatus {
     holder: Option<Holder>,
@@ -44,13 +47,17 @@ pub struct LockStatus {
     subscribers: Option<u64>,
 }
 
+/// The owner whose value is stored on a majority of the nodes.
 #[derive(Clone, Debug)]
 struct Holder {
     /// The raw value of the key, including any kept or done mark.
     value: OwnerToken,
+    /// `value` without its mark.
     owner_token: OwnerToken,
+    /// How long until fewer than a majority of the nodes have the key. `None` if it has no expiry.
     expires_in: Option<Duration>,
     fencing_token: Option<FencingToken>,
+    /// The acquisition time and renewal schedule encoded in a generated owner token.
     stamp: Option<Stamp>,
 }
 
@@ -59,6 +66,7 @@ impl Holder {
         self.value.mark() == Some(mark)
     }
 
+    /// Returns when the lock was acquired according to the holder's clock, capped at the local time.
     fn taken_at(&self) -> Option<SystemTime> {
         let taken_at = self.stamp?.acquired_at;
         let now = clock::wall_micros();
@@ -80,14 +88,14 @@ impl LockStatus {
     }
 
     /// Whether the lock was released but its key is kept until its [`min_hold`](crate::LockRequest::min_hold) is over.
-    /// It counts as held, and its owner token is that of the last holder.
+    /// Such a lock counts as held, and its owner token is that of the last holder.
     #[must_use]
     pub fn is_kept(&self) -> bool {
         self.holder.as_ref().is_some_and(|holder| holder.has_mark(Mark::Kept))
     }
 
-    /// Whether the key is marked as [done](crate::LockGuard::complete). It counts as held, and its owner token is that
-    /// of the holder who finished the work.
+    /// Whether the key is marked as [done](crate::LockGuard::complete). Such a lock counts as held, and its owner token
+    /// is that of the holder that finished the work.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -130,18 +138,20 @@ impl LockStatus {
         self.holder.as_ref().and_then(|holder| holder.expires_in)
     }
 
-    /// Returns the holder's fencing token. For an unfenced lock, or one of another library, it is the token of the last
-    /// fenced holder, if its counter still exists and this manager is not unfenced.
+    /// Returns the holder's fencing token. An unfenced lock, or a lock of another library, has no token of its own. In
+    /// that case this returns the token of the last fenced holder, provided that the key's fencing counter still exists
+    /// and this manager uses fencing.
     #[must_use]
     pub fn fencing_token(&self) -> Option<FencingToken> {
         self.holder.as_ref().and_then(|holder| holder.fencing_token)
     }
 
-    /// Returns about when the lock was taken, by its holder's clock. Extending and renewing the lock does not change
-    /// it.
+    /// Returns approximately when the lock was acquired, according to its holder's clock. Extending or renewing the
+    /// lock does not change this time.
     ///
-    /// It is `None` where the time is unknown: for unfenced locks, locks of other libraries, locks with a chosen
-    /// [owner](crate::LockRequest::owner), keys that are kept or done, and if clocks differ by more than a minute.
+    /// Returns `None` if the time is unknown: for unfenced locks, locks of other libraries, locks with a
+    /// caller-supplied [owner token](crate::LockRequest::owner), keys that are kept or done, and if the time is more
+    /// than a minute ahead of the local clock.
     ///
     /// ```
     /// # use std::time::{Duration, SystemTime};
@@ -182,14 +192,14 @@ impl LockStatus {
     #[must_use]
     pub fn ticket(&self, key: impl Into<String>, ttl: Duration) -> Option<LockTicket> {
         let Holder { value, fencing_token, .. } = self.holder.as_ref()?;
-        // A lock of another library has no token of its own. Use the key's fencing counter, or 0 if there is none.
+        // A lock of another library has no fencing token. Use the key's fencing counter, or 0 if there is no counter.
         let token = fencing_token.unwrap_or(FencingToken::new(0));
         Some(LockTicket::new(key, value.clone(), token, ttl))
     }
 
-    /// Returns how many processes wait for the lock or watch it, if that is known. Only
-    /// [`LockManager::list`](crate::LockManager::list) counts them. The count is not available from a cluster, from an
-    /// in-memory node, or if the user may not run `PUBSUB`.
+    /// Returns how many processes wait for the lock or watch it, if that is known. Only a status from
+    /// [`LockManager::list`](crate::LockManager::list) has this count. It is not available from a cluster, from an
+    /// in-memory node, or if the Redis user may not run `PUBSUB`.
     ///
     /// ```
     /// # use redlatch::LockManager;
@@ -207,14 +217,14 @@ impl LockStatus {
         self.subscribers
     }
 
-    /// Returns the vote of each node, in the order in which you named them.
+    /// Returns the state of the key on each node, in the order in which the nodes were configured.
     #[must_use]
     pub fn votes(&self) -> &[NodeVote] {
         &self.votes
     }
 }
 
-/// The vote of one node on a lock.
+/// The state of a lock's key on one node. A lock is held if a majority of these votes name the same owner.
 #[derive(Clone, Debug)]
 pub struct NodeVote {
     node: String,
@@ -248,7 +258,7 @@ impl NodeVote {
         self.owner_token().and_then(OwnerToken::holder)
     }
 
-    /// Whether this node keeps the key of a released lock.
+    /// Whether the lock was released, but this node keeps the key until its `min_hold` is over.
     #[must_use]
     pub fn is_kept(&self) -> bool {
         self.value().and_then(OwnerToken::mark) == Some(Mark::Kept)
@@ -267,6 +277,7 @@ impl NodeVote {
         Some((value, *id, *token))
     }
 
+    /// Returns the raw value of the key, including any mark.
     fn value(&self) -> Option<&OwnerToken> {
         self.state.as_ref().ok().and_then(|state| state.value.as_ref())
     }
@@ -284,7 +295,7 @@ impl NodeVote {
         token.map(FencingToken::new)
     }
 
-    /// Returns why the node did not answer, if it did not.
+    /// Returns the error if this node could not be queried.
     #[must_use]
     pub fn error(&self) -> Option<&NodeError> {
         self.state.as_ref().err()
@@ -341,7 +352,8 @@ pub(crate) async fn inspect_key(engine: &Engine, key: Arc<Key>) -> Result<LockSt
     let errors = votes.iter().filter_map(|vote| vote.error().cloned()).collect();
     check_majority(engine, errors, &identity.key.name)?;
     let mut status = LockStatus::from_votes(votes);
-    // An attempt of this manager that is still in flight, or is being undone, does not count as a holder.
+    // An attempt of this manager may have set the key without getting the lock: it is still in flight, or it failed and
+    // is being rolled back. Do not report it as the holder.
     status
         .holder
         .take_if(|holder| engine.registry.is_pending_attempt(&identity.key, &holder.value));
@@ -377,9 +389,11 @@ fn holder(votes: &[NodeVote], quorum: usize) -> Option<Holder> {
     let (value, held) =
         values.map(|value| (value, votes_for(value))).find(|(_, held)| held.len() >= quorum)?;
     let mut ttls: Vec<Option<Duration>> = held.iter().map(|vote| vote.expires_in()).collect();
-    // A key without expiry outlives the others.
+    // Sort the longest TTL first, counting no expiry as the longest. The lock lasts until the `quorum`-th key in this
+    // order expires.
     ttls.sort_unstable_by_key(|ttl| std::cmp::Reverse(ttl.unwrap_or(Duration::MAX)));
     let tokens: Vec<FencingToken> = held.iter().filter_map(|vote| vote.fencing_token()).collect();
+    // Prefer the fencing token on which a majority agrees. Otherwise use the highest.
     let agreed = tokens.iter().find(|token| tokens.iter().filter(|t| t == token).count() >= quorum);
     let fencing_token = agreed.copied().or_else(|| tokens.iter().max().copied());
     let owner_token = value.unmarked().unwrap_or_else(|| value.clone());
@@ -392,9 +406,11 @@ fn holder(votes: &[NodeVote], quorum: usize) -> Option<Holder> {
     })
 }
 
-/// Deletes a key's kept or done mark from every node that has one, even a minority, and returns the number of nodes.
+/// Deletes a kept or done key from every node that has it, even if those are a minority. Returns the number of nodes on
+/// which it was deleted.
 ///
-/// This is safe because a mark is not a vote, so no claim relies on it. A held lock is left untouched.
+/// This is safe because a marked key belongs to a released lock, so no holder relies on it for its majority. A held
+/// lock is left untouched.
 pub(crate) async fn forget_marks(engine: &Engine, key: String) -> Result<usize> {
     let status = inspect(engine, key.clone()).await?;
     let fencing = engine.settings.fencing(engine.settings.unfenced);

@@ -28,14 +28,15 @@ use crate::{
 const MAX_PERMITS: usize = 1024;
 /// Maximum number of attempts in `try_acquire` when other clients keep taking the free locks first.
 const MAX_ATTEMPTS: u32 = 5;
-/// The maximum delay before a retry in `try_acquire` grows by this much per attempt, so that contenders can finish.
+/// In `try_acquire`, the upper bound of the random retry delay grows by this much per attempt, so that competing
+/// clients have time to finish their attempts.
 const RETRY_DELAY_STEP: Duration = Duration::from_millis(2);
 
 /// A request for any one of several locks. Created by [`LockManager::lock_any`](crate::LockManager::lock_any) or
 /// [`LockManager::semaphore`](crate::LockManager::semaphore), finished by [`acquire`](Self::acquire),
 /// [`try_acquire`](Self::try_acquire) or [`run`](Self::run). Awaiting it is the same as `acquire`.
 ///
-/// The options are those of a [`LockRequest`](crate::LockRequest), except the owner token, which is always random.
+/// The options are those of a [`LockRequest`](crate::LockRequest), except that you cannot supply an owner token.
 ///
 /// ```
 /// # use std::time::Duration;
@@ -69,18 +70,18 @@ impl LockAnyRequest {
 
     /// Takes one of the locks. Waits while others hold all of them.
     ///
-    /// If a lock is free, this usually takes one round trip. If other processes hold some of them, it takes one more to
-    /// see which are free, and one to take it. The release of any of the locks wakes the waiters. Within one manager,
-    /// they are served in order of arrival.
+    /// If a lock is free, this usually takes one round trip. If other processes hold some of the locks, it may take two
+    /// more: one to find a free lock, and one to acquire it. The release of any of the locks wakes the waiters. Within
+    /// one manager, waiters are served in order of arrival.
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, it leaves the queue, and whatever it took is released in the background.
+    /// If the future is dropped, it leaves the queue, and any lock that it acquired is released in the background.
     ///
     /// # Errors
     ///
-    /// As [`LockRequest::acquire`](crate::LockRequest::acquire), for the lock that ends first. [`Error::Config`] also
-    /// if there is no key.
+    /// As [`LockRequest::acquire`](crate::LockRequest::acquire). If all locks are held, the error refers to the one
+    /// that expires first. Also [`Error::Config`] if the list of keys is empty.
     ///
     /// # Examples
     ///
@@ -105,12 +106,12 @@ impl LockAnyRequest {
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, whatever it took is released in the background.
+    /// If the future is dropped, any lock that it acquired is released in the background.
     ///
     /// # Errors
     ///
     /// As [`LockRequest::try_acquire`](crate::LockRequest::try_acquire). [`Error::AlreadyHeld`] names the lock that
-    /// ends first. [`Error::Config`] also if there is no key.
+    /// expires first. Also [`Error::Config`] if the list of keys is empty.
     ///
     /// # Examples
     ///
@@ -132,7 +133,7 @@ impl LockAnyRequest {
             let fanout = Fanout::All;
             let params = AttemptParams { number, fanout, deadline: None, queue_guard: None };
             match Box::pin(any.attempt(&self.engine, &spec, params)).await {
-                // The free lock went to a contender, or the attempt on it failed. Another lock may still be free.
+                // Another client took the free lock first, or the attempt on it failed. Another lock may still be free.
                 Err(failure) if failure.retry_soon && number < MAX_ATTEMPTS => number += 1,
                 attempt => break attempt.map_err(|failure| failure.error),
             }
@@ -154,8 +155,9 @@ impl LockAnyRequest {
     ///
     /// # Errors
     ///
-    /// As [`acquire`](Self::acquire), and [`Error::Lost`] if the lock was lost while `work` ran or was gone at its
-    /// release. `work` was then dropped at its current await, or its value if it had ended.
+    /// As [`acquire`](Self::acquire), and [`Error::Lost`] if the lock was lost while `work` ran or was already gone
+    /// when it was released. In that case `work` is dropped at its current await or, if it has finished, its value is
+    /// dropped.
     ///
     /// # Examples
     ///
@@ -174,17 +176,17 @@ impl LockAnyRequest {
         run_locked(self.acquire().await?, work).await
     }
 
-    /// Returns the status of each of these locks that is held, by key. For a semaphore, this shows how many permits are
-    /// taken, and by whom. This call is read-only.
+    /// Returns a map from key to status for those of the request's locks that are currently held. For a semaphore, this
+    /// shows how many permits are taken, and by whom. This call is read-only.
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future loses nothing.
+    /// This method is cancel safe: it only reads.
     ///
     /// # Errors
     ///
-    /// [`Error::Unavailable`] if no majority answered within the node timeout, [`Error::Config`] if there is no key, or
-    /// one is out of range.
+    /// [`Error::Unavailable`] if no majority answered within the node timeout, [`Error::Config`] if the list of keys is
+    /// empty or a key is invalid.
     ///
     /// # Examples
     ///
@@ -210,6 +212,7 @@ impl LockAnyRequest {
         Ok((build_spec(&self.engine, &self.options, first, false)?, AnyOf::new(keys)))
     }
 
+    /// Validates the key names and builds their keys. The result is never empty.
     fn keys(&self) -> Result<Vec<Arc<Key>>> {
         let names = self.names.as_ref().map_err(|message| Error::config(message.clone()))?;
         if names.is_empty() {
@@ -237,7 +240,7 @@ impl fmt::Debug for LockAnyRequest {
     }
 }
 
-/// Returns the key names of a semaphore's slots, or an error message if `permits` is out of range.
+/// Returns the key names of a semaphore's locks, one per permit, or an error message if `permits` is out of range.
 pub(crate) fn slot_names(name: &str, permits: usize) -> Result<BTreeSet<String>, String> {
     if (1..=MAX_PERMITS).contains(&permits) {
         return Ok((0..permits).map(|slot| format!("{name}#{slot}")).collect());

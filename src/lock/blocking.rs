@@ -1,4 +1,4 @@
-//! Blocking versions of the async methods, for threads that run no async task.
+//! Blocking versions of the async methods. They must not be called from an async task.
 
 use std::{future::ready, time::Duration};
 
@@ -17,8 +17,8 @@ use crate::{
 macro_rules! blocking_requests {
     ($($Request:ident -> $Held:ident: $request:literal,)+) => {$(
         impl $Request {
-            /// As [`acquire`](Self::acquire), on a thread that runs no async task: a plain thread, `fn main`, or inside
-            /// of [`spawn_blocking`](tokio::task::spawn_blocking). It needs no runtime.
+            /// Blocking version of [`acquire`](Self::acquire). Call it from a plain thread, from `fn main` or inside
+            /// [`spawn_blocking`](tokio::task::spawn_blocking), but not from an async task. It needs no runtime.
             ///
             /// Renewals and releases then run on the manager's dedicated thread, unless the manager was used in a
             /// runtime before.
@@ -43,7 +43,7 @@ macro_rules! blocking_requests {
                 engine.block_on("acquire", self.acquire())
             }
 
-            /// As [`try_acquire`](Self::try_acquire), on a thread that runs no async task.
+            /// Blocking version of [`try_acquire`](Self::try_acquire). Must not be called from an async task.
             ///
             /// # Errors
             ///
@@ -64,10 +64,11 @@ macro_rules! blocking_requests {
                 engine.block_on("try_acquire", self.try_acquire())
             }
 
-            /// Acquires, renews while `work` runs on this thread, and releases.
+            /// Blocking version of [`run`](Self::run): acquires the lock, renews it in the background while `work` runs
+            /// on this thread, and releases it.
             ///
-            /// `Ok` means that the lock was held until the work ended. The work cannot be stopped from outside, so long
-            /// work should check [`is_valid`](crate::LockGuard::is_valid) between its steps.
+            /// `Ok` means that the lock was held until the work ended. The work is not interrupted if the lock is lost,
+            /// so long-running work should check [`is_valid`](crate::LockGuard::is_valid) between its steps.
             ///
             /// # Errors
             ///
@@ -109,7 +110,7 @@ blocking_requests! {
 macro_rules! blocking_guards {
     ($($Held:ident: $request:literal, $again:literal;)+) => {$(
         impl $Held {
-            /// As [`extend`](Self::extend), on a thread that runs no async task.
+            /// Blocking version of [`extend`](Self::extend). Must not be called from an async task.
             ///
             /// # Errors
             ///
@@ -130,9 +131,11 @@ macro_rules! blocking_guards {
                 self.engine().block_on("extend", self.extend(ttl))
             }
 
-            /// Waits on this thread until the lock is no longer yours, and returns the reason: as [`lost`](Self::lost).
+            /// Blocking version of [`lost`](Self::lost): waits until the lock is no longer yours, and returns the
+            /// reason.
             ///
-            /// To wait on another thread, pass it a reference to the guard, for example with [`std::thread::scope`].
+            /// To wait on another thread, give that thread a reference to the guard, for example with
+            /// [`std::thread::scope`].
             ///
             /// # Errors
             ///
@@ -152,12 +155,12 @@ macro_rules! blocking_guards {
                 self.engine().block_on("lost", async { Ok(self.lost().await) })
             }
 
-            /// As [`release`](Self::release), on a thread that runs no async task.
+            /// Blocking version of [`release`](Self::release). Must not be called from an async task.
             ///
             /// # Errors
             ///
-            /// As [`release`](Self::release), and [`Error::Config`] inside an async task. The lock is then released in
-            /// the background.
+            /// As [`release`](Self::release), and [`Error::Config`] inside an async task. In the latter case, the lock
+            /// is released in the background.
             ///
             /// # Examples
             ///

@@ -1,4 +1,7 @@
 //! The guard: a held lock, released when dropped.
+//!
+//! The lock's state is in its [`Claim`], which the guard shares with the background task. A loss counts as *reported*
+//! once it has been logged or returned to the caller. Dropping a guard with an unreported loss logs a warning.
 
 use std::{fmt, future::Future, sync::Arc, time::Duration};
 
@@ -24,8 +27,8 @@ use crate::{
 
 /// A held lock. Dropping it releases the lock in the background.
 ///
-/// A lock is a lease: Redis ends it when its TTL is over, whatever the holder does. So a guard has a deadline,
-/// [`valid_until`](Self::valid_until), and its holder has four things to do.
+/// A lock is a lease: Redis deletes it when its TTL is over, even if the holder is still working. So a guard has a
+/// deadline, [`valid_until`](Self::valid_until), and its holder has four things to do.
 ///
 /// ```
 /// # use {redlatch::LockManager, std::time::Duration};
@@ -40,32 +43,32 @@ use crate::{
 /// # Ok(()) }
 /// ```
 ///
-/// # Pass on its token
+/// # Pass on the fencing token
 ///
-/// Send the [`fencing_token`](Self::fencing_token) to the resource with every write. A process can be paused and
-/// continue after its deadline. Only the resource, which has seen a later holder's higher token, can then reject its
-/// write.
+/// Send the [`fencing_token`](Self::fencing_token) to the protected resource with every write. A process can be paused
+/// and resume after its deadline. Only the resource can then reject that process's write, because it has seen the
+/// higher token of a later holder.
 ///
-/// # Keep it for long enough
+/// # Hold the lock for long enough
 ///
 /// Enable [`auto_renew`](crate::LockRequest::auto_renew), or call [`extend`](Self::extend) between the steps of the
 /// work.
 ///
-/// # Stop when it is lost
+/// # Stop when the lock is lost
 ///
 /// | use | for |
 /// |---|---|
-/// | [`while_held`](Self::while_held) | a future that is to be dropped at the loss |
+/// | [`while_held`](Self::while_held) | a future that should be dropped when the lock is lost |
 /// | [`lost`](Self::lost) | a branch of `select!` |
 /// | [`loss`](Self::loss) | other tasks, which may outlive the guard |
-/// | [`warn_before`](Self::warn_before) | work that needs time to clean up before the end |
+/// | [`warn_before`](Self::warn_before) | work that needs time to clean up before the lock expires |
 /// | [`is_valid`](Self::is_valid), [`remaining`](Self::remaining) | loops, and code that blocks |
 ///
 /// All of them use the local deadline and need no reply from Redis.
 ///
 /// Dropping a lost guard logs a warning, unless the loss was already logged or returned to you.
 ///
-/// # Release it
+/// # Release the lock
 ///
 /// | use | what happens |
 /// |---|---|
@@ -75,9 +78,9 @@ use crate::{
 /// | [`into_ticket`](Self::into_ticket) | hands the lock to another process |
 /// | [`forget`](Self::forget) | leaves the key until its TTL is over |
 ///
-/// Dropping never blocks and never panics, on any thread, with or without a runtime. The release is ordered: as long as
-/// the connection stays up, every later command of the manager reaches the node after it. So you can take the lock
-/// again at once. If the manager's runtime has ended, the TTL ends the lock.
+/// Dropping never blocks and never panics, on any thread, with or without a runtime. As long as the connection stays
+/// up, the release reaches each node before any later command of the same manager, so you can take the lock again at
+/// once. If the manager's runtime has shut down, no release is sent, and the lock expires with its TTL.
 #[doc(alias("lease", "mutex"))]
 #[must_use = "if unused, the lock is released immediately"]
 pub struct LockGuard {
@@ -116,7 +119,8 @@ impl LockGuard {
         &self.claim().identity.owner
     }
 
-    /// Returns the number that grows strictly from holder to holder of this key. Give it to the resource.
+    /// Returns the fencing token, which is strictly higher for each new holder of this key. Pass it to the protected
+    /// resource with every write.
     #[must_use]
     pub fn fencing_token(&self) -> FencingToken {
         self.claim().fencing_token()
@@ -128,17 +132,17 @@ impl LockGuard {
         self.claim().ttl()
     }
 
-    /// Returns the end of the lock's validity: the start of the last confirmed round, plus the TTL, minus the drift
-    /// allowance.
+    /// Returns the end of the lock's validity: the time at which the last successful acquire, extend or renewal was
+    /// sent, plus the TTL, minus the clock drift allowance.
     ///
-    /// It does not change if the lock is lost earlier. [`remaining`](Self::remaining) and [`is_valid`](Self::is_valid)
-    /// do.
+    /// The result does not change if the lock is lost before that time. Use [`remaining`](Self::remaining) or
+    /// [`is_valid`](Self::is_valid) to detect such a loss.
     #[must_use]
     pub fn valid_until(&self) -> Instant {
         self.claim().valid_until().map_or_else(Instant::now, clock::to_tokio)
     }
 
-    /// Returns how long the lock is still valid; zero if it is not.
+    /// Returns how long the lock is still valid, or zero if it is no longer valid.
     #[must_use]
     pub fn remaining(&self) -> Duration {
         let remaining = self.peek_remaining();
@@ -148,7 +152,8 @@ impl LockGuard {
         remaining
     }
 
-    /// Like [`remaining`](Self::remaining), but zero does not count as a report of the loss.
+    /// Like [`remaining`](Self::remaining), but returning zero does not suppress the warning that a lost guard logs
+    /// when it is dropped.
     fn peek_remaining(&self) -> Duration {
         let deadline = self.claim().check_valid();
         deadline.map_or(Duration::ZERO, |deadline| deadline.saturating_duration_since(clock::now()))
@@ -171,8 +176,9 @@ impl LockGuard {
     ///
     /// # Errors
     ///
-    /// [`Error::NotHeld`](crate::Error::NotHeld) if the lock is lost, also if a majority answered after the validity
-    /// had ended. [`Error::Unavailable`](crate::Error::Unavailable) if no majority answered while the lock was valid.
+    /// [`Error::NotHeld`](crate::Error::NotHeld) if the lock is lost, including when a majority answered only after the
+    /// validity had ended. [`Error::Unavailable`](crate::Error::Unavailable) if no majority answered while the lock was
+    /// valid.
     /// [`Error::Config`](crate::Error::Config) for a TTL out of range. [`Error::Closed`](crate::Error::Closed) once the
     /// manager is closed.
     ///
@@ -194,7 +200,7 @@ impl LockGuard {
         result.inspect_err(|_| self.claim().mark_loss_returned())
     }
 
-    /// As [`extend`](Self::extend), in one round.
+    /// Like [`extend`](Self::extend), but does not retry.
     ///
     /// # Cancel safety
     ///
@@ -222,17 +228,17 @@ impl LockGuard {
 
     /// Returns a future that resolves with the reason once the lock is no longer yours.
     ///
-    /// It uses a timer for the deadline, so it is never late, whatever the network does. From that moment on,
-    /// [`is_valid`](Self::is_valid) is false too. It resolves earlier if an extend or a renewal finds that the key is
-    /// gone.
+    /// The future uses a local timer for the deadline, so network problems cannot delay it. Once it has resolved,
+    /// [`is_valid`](Self::is_valid) returns `false` too. It resolves before the deadline if an extend or a renewal
+    /// finds that the key is gone.
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future loses nothing.
+    /// This method is cancel safe: dropping the future does not affect the lock.
     ///
     /// # Panics
     ///
-    /// Panics if you await it outside a tokio runtime with a timer, as all of tokio's timers do.
+    /// The future panics if it is awaited outside a tokio runtime that has its time driver enabled.
     ///
     /// # Examples
     ///
@@ -248,19 +254,19 @@ impl LockGuard {
         Lost::new(self.claim(), std::iter::empty())
     }
 
-    /// Runs `work` while the lock is held. At a loss, the work is dropped at its current await.
+    /// Runs `work` while the lock is held. If the lock is lost, the work is dropped at its current await.
     ///
-    /// Resolves to the work's output or to [`Error::Lost`](crate::Error::Lost). Work that does not await cannot be
-    /// dropped: only fencing stops it. If the lock is no longer valid when such work ends, its output is dropped and
-    /// the result is `Lost` too.
+    /// Resolves to the work's output or to [`Error::Lost`](crate::Error::Lost). Work that blocks its thread cannot be
+    /// dropped, so only the fencing token protects the resource from its late writes. If the lock is no longer valid
+    /// when such work ends, its output is dropped and the result is `Lost` too.
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, the work is dropped too, and the guard stays.
+    /// If the future is dropped, the work is dropped too, and the lock stays held.
     ///
     /// # Panics
     ///
-    /// Panics if you await it outside a tokio runtime with a timer, as all of tokio's timers do.
+    /// The future panics if it is awaited outside a tokio runtime that has its time driver enabled.
     ///
     /// # Examples
     ///
@@ -278,19 +284,21 @@ impl LockGuard {
         WhileHeld::new(self.lost(), work)
     }
 
-    /// Returns a future that completes `early` before the lock ends, so that you can finish or hand over in time.
+    /// Returns a future that completes when at most `early` is left of the lock's validity, so that you can finish or
+    /// hand over in time.
     ///
-    /// It follows extends and renewals. For a renewed lock, it completes when renewal has failed for long enough or has
-    /// [stopped](crate::LockRequest::max_hold), if `early` is less than what is left when a renewal is due (about two
-    /// thirds of the TTL). It completes at once if less is left, or if the lock is lost.
+    /// Extends and renewals postpone the future. With auto-renewal, choose an `early` that is less than the validity
+    /// left when a renewal is due (about two thirds of the TTL). The future then completes only if renewals keep
+    /// failing or have [stopped](crate::LockRequest::max_hold). It completes at once if less than `early` is left, or
+    /// if the lock is lost.
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future loses nothing.
+    /// This method is cancel safe: dropping the future does not affect the lock.
     ///
     /// # Panics
     ///
-    /// Panics if you await it outside a tokio runtime with a timer, as all of tokio's timers do.
+    /// The future panics if it is awaited outside a tokio runtime that has its time driver enabled.
     ///
     /// # Examples
     ///
@@ -307,12 +315,12 @@ impl LockGuard {
         WarnBefore::new(std::iter::once(&**self.claim()), early)
     }
 
-    /// Releases the lock, and returns whether it was still yours.
+    /// Releases the lock. `Ok` means that the lock was still yours.
     ///
-    /// It first ends any renewal. It waits for a majority of nodes, up to the manager's
-    /// [`release_timeout`](crate::LockManagerBuilder::release_timeout). After that, the background task keeps trying
-    /// until the TTL is over. It can succeed for a lock that is no longer valid, because the nodes keep the key a
-    /// little longer.
+    /// This method stops any auto-renewal, then waits for a majority of nodes to confirm the release, up to the
+    /// manager's [`release_timeout`](crate::LockManagerBuilder::release_timeout). After that timeout, the background
+    /// task keeps retrying until the TTL is over. The release can succeed shortly after the lock's validity has ended,
+    /// because the key expires slightly later on the nodes.
     ///
     /// # Cancel safety
     ///
@@ -320,10 +328,10 @@ impl LockGuard {
     ///
     /// # Errors
     ///
-    /// [`Error::NotHeld`](crate::Error::NotHeld) if the lock had expired or been taken, so the work was not protected
-    /// to its end. [`Error::Unavailable`](crate::Error::Unavailable) if no majority answered in time.
-    /// [`Error::Config`](crate::Error::Config) outside a tokio runtime, which cannot wait; the lock is then released in
-    /// the background.
+    /// [`Error::NotHeld`](crate::Error::NotHeld) if the lock had expired or been taken by another owner, so the work
+    /// was not protected to its end. [`Error::Unavailable`](crate::Error::Unavailable) if no majority answered in time.
+    /// [`Error::Config`](crate::Error::Config) outside a tokio runtime, where this method cannot wait for replies; the
+    /// lock is then released in the background.
     ///
     /// # Examples
     ///
@@ -353,7 +361,8 @@ impl LockGuard {
 
     /// Hands the lock to another process without releasing it: see [`LockManager::adopt`](crate::LockManager::adopt).
     ///
-    /// This guard no longer renews or releases it. Its TTL ends it unless someone adopts it.
+    /// The lock is no longer renewed or released by this process. It expires with its TTL unless the ticket is adopted
+    /// first.
     ///
     /// ```
     /// # use redlatch::LockManager;
@@ -374,7 +383,7 @@ impl LockGuard {
         ticket
     }
 
-    /// Gives up the lock without releasing it: it is no longer renewed, and its TTL ends it.
+    /// Gives up the lock without releasing it. The lock is no longer renewed, and expires with its TTL.
     ///
     /// ```
     /// # use redlatch::LockManager;

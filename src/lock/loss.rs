@@ -1,7 +1,10 @@
 //! Futures that tie work to the validity of a lock.
 //!
 //! [`Lost`] resolves when the lock is lost, and [`Loss`] does so without borrowing the guard. [`WhileHeld`] drops its
-//! work at the loss. [`WarnBefore`] resolves some time before the deadline.
+//! work when the lock is lost. [`WarnBefore`] resolves some time before the deadline.
+//!
+//! All of them watch a [`Claim`], the local state of a held lock. Returning a loss to the caller marks it as
+//! *reported*, which suppresses the warning that a lost guard otherwise logs when it is dropped.
 
 use std::{
     fmt,
@@ -27,19 +30,19 @@ use crate::{
 };
 
 /// Resolves once a guard no longer holds its lock: see [`LockGuard::loss`](crate::LockGuard::loss). For a set, it
-/// resolves at the first lost lock: see [`LockSet::loss`](crate::LockSet::loss).
+/// resolves as soon as any lock is lost: see [`LockSet::loss`](crate::LockSet::loss).
 ///
-/// It borrows nothing, so you can move it into other tasks and release or drop the guard meanwhile: the reason is then
-/// [`LossReason::Released`]. All clones resolve at once.
+/// This future borrows nothing, so you can move it into another task. If you release or drop the guard in the meantime,
+/// it resolves with [`LossReason::Released`]. All clones resolve at the same time.
 #[must_use = "futures do nothing unless awaited"]
 pub struct Loss {
     state: Arc<LossState>,
-    /// Created at the first poll.
+    /// The future that waits for the loss. It is created at the first poll.
     wait: Option<LossFuture>,
 }
 
 struct LossState {
-    /// Never empty.
+    /// The claims of the watched locks. Never empty.
     claims: Vec<Arc<Claim>>,
     /// The first reason that was observed, stored so that all clones report the same one.
     reason: OnceLock<LossReason>,
@@ -48,19 +51,20 @@ struct LossState {
 type LossFuture = Pin<Box<dyn Future<Output = LossReason> + Send + Sync>>;
 
 impl LockGuard {
-    /// Returns the same signal as [`lost`](Self::lost) for other tasks: it is owned and cheap to clone.
+    /// Like [`lost`](Self::lost), but the future does not borrow the guard and is cheap to clone, so it can be moved to
+    /// other tasks.
     ///
-    /// It also resolves when the guard is gone. If the lock was valid then, the reason is
-    /// [`LossReason::Released`], whether the guard was released, dropped, forgotten or
-    /// turned into a ticket. The reason never changes afterwards. Waiting spawns no task.
+    /// The future also resolves when the guard is released, dropped, forgotten or turned into a ticket. If the lock was
+    /// still valid at that point, the reason is [`LossReason::Released`] in all four cases. The reason never changes
+    /// afterwards. Awaiting the future spawns no task.
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future loses nothing.
+    /// This method is cancel safe: dropping the future does not affect the lock.
     ///
     /// # Panics
     ///
-    /// Panics if you await it outside a tokio runtime with a timer, as all of tokio's timers do.
+    /// The future panics if it is awaited outside a tokio runtime that has its time driver enabled.
     ///
     /// # Examples
     ///
@@ -109,11 +113,12 @@ impl Loss {
         Some(reason)
     }
 
-    /// Like [`reason`](Self::reason), but does not count as a report of the loss.
+    /// Like [`reason`](Self::reason), but does not mark the loss as reported.
     fn peek_reason(&self) -> Option<LossReason> {
         let LossState { claims, reason } = &*self.state;
         let reasons = claims.iter().filter_map(|claim| claim.check_owned().err());
-        // When a set loses one lock, its holder releases the others. Report the loss in preference to `Released`.
+        // When a set loses one lock, its holder usually releases the others. Return the reason for that loss, not the
+        // `Released` of the other locks.
         let found = reasons.min_by_key(|candidate| *candidate == LossReason::Released);
         found.map(|found| *reason.get_or_init(|| found))
     }
@@ -159,14 +164,14 @@ impl fmt::Debug for Loss {
     }
 }
 
-/// Resolves once a lock is lost: see [`LockGuard::lost`](crate::LockGuard::lost). For a set, once the first lock is
-/// lost.
+/// Resolves once a lock is lost: see [`LockGuard::lost`](crate::LockGuard::lost). For a set, it resolves as soon as any
+/// lock is lost.
 #[pin_project]
 #[must_use = "futures do nothing unless awaited"]
 pub struct Lost<'a> {
     #[pin]
     watch: DeadlineWatch<'a>,
-    /// The other locks of a set.
+    /// The watches for the remaining locks of a set. Empty for a single lock.
     others: Vec<Pin<Box<DeadlineWatch<'a>>>>,
 }
 
@@ -225,7 +230,7 @@ impl fmt::Debug for Lost<'_> {
 pub struct WhileHeld<'a, F> {
     #[pin]
     lost: Lost<'a>,
-    /// Dropped at the loss.
+    /// `None` once the work has finished or the lock is lost.
     #[pin]
     work: Option<F>,
 }
@@ -254,13 +259,14 @@ impl<F: Future> Future for WhileHeld<'_, F> {
     }
 }
 
+/// Builds an [`Error::Lost`], and marks the loss as reported.
 fn lost_error(claim: &Claim, reason: LossReason) -> Error {
     claim.mark_loss_returned();
     Error::Lost { key: claim.key().to_owned(), reason }
 }
 
-/// Interprets the release that follows finished work. `NotHeld` means that the work was not protected to its end, and
-/// becomes [`Error::Lost`]. Other errors are only logged.
+/// Interprets the result of the release that follows finished work. `NotHeld` means that the work was not protected to
+/// its end, and becomes [`Error::Lost`]. Other errors are only logged.
 pub(super) fn check_release(released: Result<()>) -> Result<()> {
     match released {
         Err(Error::NotHeld { key }) => Err(Error::Lost { key, reason: LossReason::Taken }),
@@ -289,8 +295,8 @@ impl<F> fmt::Debug for WhileHeld<'_, F> {
     }
 }
 
-/// Completes some time before a lock ends: see [`LockGuard::warn_before`](crate::LockGuard::warn_before). For a set,
-/// before the first lock ends.
+/// Completes some time before a lock expires: see [`LockGuard::warn_before`](crate::LockGuard::warn_before). For a set,
+/// it follows the lock that expires first.
 #[must_use = "futures do nothing unless awaited"]
 pub struct WarnBefore<'a> {
     watches: Vec<Pin<Box<DeadlineWatch<'a>>>>,
@@ -324,8 +330,9 @@ impl fmt::Debug for WarnBefore<'_> {
 #[pin_project]
 struct DeadlineWatch<'a> {
     claim: &'a Claim,
+    /// How long before the deadline the watch fires.
     early: Duration,
-    /// Wakes when the claim has changed.
+    /// Wakes the task when the claim changes, for example because the lock was extended or lost.
     #[pin]
     changed: Notified<'a>,
     /// Fires at `early` before the deadline.
@@ -348,7 +355,7 @@ impl<'a> DeadlineWatch<'a> {
         }
     }
 
-    /// Returns `Ok` once at most `early` is left, or `Err` once the lock is lost.
+    /// Returns `Ok` once the remaining validity is at most `early`, or `Err` once the lock is lost.
     fn poll_due(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<(), LossReason>> {
         let mut this = self.project();
         loop {

@@ -1,7 +1,8 @@
 //! The public locking API: requests, guards and loss signals.
 //!
 //! This file holds the steps that all request types share: validating the options before anything is sent, running the
-//! acquire loop, and wrapping the acquired claim in a [`LockGuard`].
+//! acquire loop, and wrapping the acquired claim in a [`LockGuard`]. A *claim* is the local state of one attempt to
+//! acquire a lock, and of the held lock if the attempt succeeds.
 
 pub(crate) mod any_request;
 mod blocking;
@@ -37,6 +38,9 @@ fn build_key(engine: &Engine, options: &Options, name: String) -> Result<Arc<Key
 
 /// Validates a request, starts the background task if necessary, and builds the [`LockSpec`] for its attempts. A
 /// rejected request is counted in the metrics.
+///
+/// With `join_existing`, an attempt *joins* a lock that the same owner token already holds: it extends that lock and
+/// shares it with the existing guards.
 fn build_spec(
     engine: &Arc<Engine>,
     options: &Options,
@@ -63,15 +67,16 @@ fn build_spec(
 
 /// Calls `start` at the first poll, then awaits the future that it returns.
 ///
-/// An `async` block would store both the captures of `start` and that future, which wastes memory when there are
-/// thousands of waiters.
+/// An `async` block would do the same, but would reserve space for both the captures of `start` and the returned
+/// future. That wastes memory when there are thousands of waiters.
 fn lazy_acquire<F: Future<Output = Result<LockGuard>>>(
     start: impl FnOnce() -> Result<F>,
 ) -> impl Future<Output = Result<LockGuard>> {
     lazy(|_| start()).try_flatten()
 }
 
-/// Waits for a lock or, with `any`, for one of several. The wait timeout counts from `started`.
+/// Waits for the lock in `spec` or, if `any` is `Some`, for any one of its locks. The wait timeout counts from
+/// `started`.
 fn wait_for_lock(
     engine: Arc<Engine>,
     options: Options,
@@ -82,8 +87,8 @@ fn wait_for_lock(
     let Options { wait_timeout, retry, min_hold, .. } = options;
     let limits = policy::Limits { started, wait_timeout, retry };
     acquire::acquire(engine, spec, any, limits).and_then(move |claim_guard| async move {
-        // Do not yield after joining an existing lock: cancellation at this await would release the lock while other
-        // guards still share it.
+        // Yield to the runtime only for a newly acquired lock. If the caller cancelled at this await after joining an
+        // existing lock, that lock would be released while other guards still share it.
         if claim_guard.claim().origin == Origin::Own {
             claim_guard.engine().yield_to_renewal_task(claim_guard.claim().renewal()).await;
         }

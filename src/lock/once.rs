@@ -1,4 +1,7 @@
 //! `run_once` and `complete`: run work under a lock, then mark the key as done so that the work is not repeated.
+//!
+//! The *done mark* replaces the owner token under the key, and blocks every acquire for the duration `keep`. A *split
+//! vote* occurs when competing clients each lock some of the nodes, but none of them locks a majority.
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
@@ -26,10 +29,11 @@ use crate::{
     },
 };
 
+/// The minimum delay before a retry after a split vote. A random backoff delay is added to it.
 const MIN_DELAY: Duration = Duration::from_millis(1);
 const BACKOFF: Backoff = Backoff::from_millis(4, 250);
-/// How long to retry split votes before reporting the lock as held. A split can persist if a contender crashed in the
-/// middle of its attempt.
+/// How long to keep retrying after split votes before reporting the lock as held. A split can persist if a competing
+/// client crashed in the middle of its attempt.
 const SPLIT_VOTE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The result of work that should run once: see [`LockRequest::run_once`].
@@ -50,42 +54,44 @@ const SPLIT_VOTE_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Once<T, E> {
-    /// The work ran here and succeeded, and this is remembered.
+    /// This call ran the work successfully, and marked the key as done.
     Ran(T),
-    /// The work ran here and failed. The next caller may run it.
+    /// This call ran the work, which failed. The next caller may run it again.
     Failed(E),
     /// The work is running elsewhere.
     Running {
-        /// The rest of the runner's TTL, if it has one: the longest that a crashed runner can block others.
+        /// The remaining TTL of the lock, if it has one. If the current holder has crashed, it blocks others for at
+        /// most this long.
         retry_after: Option<Duration>,
-        /// The [name](LockRequest::holder) of the runner, if it has one.
+        /// The [name](LockRequest::holder) of the current holder, if it has one.
         holder: Option<String>,
     },
     /// The work has succeeded before.
     Done {
-        /// How long this is still remembered.
+        /// How much longer the key stays marked as done.
         retry_after: Option<Duration>,
     },
 }
 
 impl LockRequest {
-    /// Runs `work` under the lock, unless it is running elsewhere or has succeeded, and remembers its success for
-    /// `keep`.
+    /// Runs `work` under the lock, unless the work is running elsewhere or has already succeeded. A success is recorded
+    /// in Redis for the duration `keep`.
     ///
     /// The lock is renewed while the work runs. If the work returns `Ok`, the key is marked as
-    /// [done](LockGuard::complete). For `keep`, from 1 ms to 30 days, every caller then gets [`Once::Done`] at once,
-    /// also those who were waiting. If the work returns `Err`, the lock is released at once, and the next caller may
-    /// run it. If several start together, one of them runs it.
+    /// [done](LockGuard::complete). For the duration `keep` (1 ms to 30 days), every caller then gets [`Once::Done`] at
+    /// once, including callers that were already waiting. If the work returns `Err`, the lock is released at once, and
+    /// the next caller may run the work. If several callers start at the same time, one of them runs it.
     ///
-    /// It makes one attempt. While the work is running elsewhere, it only waits if you set a
-    /// [`wait_timeout`](Self::wait_timeout). After that time, it returns [`Once::Running`]. A limited
-    /// [retry policy](Self::retry) does not shorten the wait: the default policy takes its place.
+    /// If the work is running elsewhere, this method returns [`Once::Running`]: immediately by default, or after the
+    /// [`wait_timeout`](Self::wait_timeout) if you set one. A [retry policy](Self::retry) that limits the number of
+    /// attempts does not shorten that wait, because it is replaced by the default policy.
     /// [`min_hold`](Self::min_hold) has no effect.
     ///
-    /// **This is not exactly once.** The work runs again if its process dies between the work and the mark, if the lock
-    /// is lost, if no majority of nodes could be reached before the TTL was over (which is logged as a warning), or if
-    /// a majority of nodes loses its data. If running twice does harm, let the resource refuse the second time, by an
-    /// idempotency key or the [fencing token](LockGuard::fencing_token).
+    /// **This does not guarantee exactly-once execution.** The work can run again if the process dies between finishing
+    /// the work and marking the key, if the lock is lost, if the mark does not reach a majority of nodes before the TTL
+    /// is over (which is logged as a warning), or if a majority of nodes loses its data. If running twice does harm,
+    /// the protected resource must reject the second run, using an idempotency key or the [fencing
+    /// token](LockGuard::fencing_token).
     ///
     /// # Cancel safety
     ///
@@ -94,10 +100,10 @@ impl LockRequest {
     ///
     /// # Errors
     ///
-    /// [`Error::Lost`](crate::Error::Lost) if the lock was lost while `work` ran, which was then dropped at its current
-    /// await, or if the loss was found at its end. [`Error::Config`](crate::Error::Config) for a `keep` out of range,
-    /// before anything is sent. Otherwise as [`try_acquire`](Self::try_acquire), or with a `wait_timeout` as
-    /// [`acquire`](Self::acquire), except that a held lock is no error.
+    /// [`Error::Lost`](crate::Error::Lost) if the lock was lost while `work` ran (`work` is then dropped at its current
+    /// await), or was found to be lost when `work` finished. [`Error::Config`](crate::Error::Config) if `keep` is out
+    /// of range; nothing is sent in that case. The other errors are those of [`try_acquire`](Self::try_acquire), or of
+    /// [`acquire`](Self::acquire) if a `wait_timeout` is set, except that a held lock is not an error.
     ///
     /// # Examples
     ///
@@ -138,8 +144,8 @@ impl LockRequest {
         }
     }
 
-    /// The acquire step of [`run_once`](Self::run_once). Only for the CLI, whose work is a child process and not a
-    /// future.
+    /// The acquire step of [`run_once`](Self::run_once). Here, [`Once::Ran`] means that the lock was acquired and the
+    /// caller should now run the work. Only for the CLI, whose work is a child process and not a future.
     #[doc(hidden)]
     pub async fn acquire_once(mut self, keep: Duration) -> Result<Once<LockGuard, Infallible>> {
         check_keep(keep)?;
@@ -151,7 +157,8 @@ impl LockRequest {
         let acquired = match wait_timeout.filter(|wait| !wait.is_zero()) {
             None => acquire_retrying_splits(&self.engine, &spec).await,
             wait_timeout => {
-                // With limited retries, all contenders could give up after a split vote, and the work would not run.
+                // With limited retries, all competing clients could give up after a split vote, and none would run the
+                // work.
                 let retry = if retry.is_limited() { Retry::default() } else { retry };
                 let limits = policy::Limits { started, wait_timeout, retry };
                 acquire::acquire(self.engine.clone(), spec, None, limits).await
@@ -168,28 +175,28 @@ impl LockRequest {
 }
 
 impl LockGuard {
-    /// Releases the lock and marks its key as *done*, so that it cannot be acquired for `keep`.
+    /// Releases the lock and marks its key as *done*, so that the lock cannot be acquired for the duration `keep`.
     ///
-    /// [`run_once`](LockRequest::run_once) ends with this. On a done key, `try_acquire` returns
-    /// [`Error::AlreadyHeld`](crate::Error::AlreadyHeld) with `is_done`, `acquire` waits, and
-    /// [`inspect`](crate::LockManager::inspect) [reports it](crate::LockStatus::is_done). No owner token can take over
-    /// the key, not even the one that marked it; only `redlatch break` can. A [`min_hold`](LockRequest::min_hold) no
-    /// longer applies.
+    /// [`run_once`](LockRequest::run_once) calls this method when its work succeeds. While a key is marked as done,
+    /// `try_acquire` returns [`Error::AlreadyHeld`](crate::Error::AlreadyHeld) with `is_done` set, `acquire` waits, and
+    /// [`inspect`](crate::LockManager::inspect) [reports the mark](crate::LockStatus::is_done). No owner token can take
+    /// over the key, not even the one that marked it. Only the command `redlatch break` removes the mark early. A
+    /// [`min_hold`](LockRequest::min_hold) no longer applies.
     ///
-    /// A key is done once a majority of nodes has the mark, and for as long as one does: nodes that lose their data
-    /// forget it. If the lock is already lost, nothing is marked.
+    /// A key counts as done for as long as a majority of nodes has the mark. A node that loses its data loses the mark
+    /// too. If the lock is already lost, nothing is marked.
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped before it is first polled, the lock is released. After that, the key is marked as done
-    /// in the background.
+    /// If the future is dropped before it is first polled, the lock is released without a mark. If it is dropped later,
+    /// the key is marked as done in the background.
     ///
     /// # Errors
     ///
     /// [`Error::Config`](crate::Error::Config) if `keep` is not from 1 ms to 30 days; the lock is then released.
     /// Otherwise as [`release`](Self::release): [`Error::NotHeld`](crate::Error::NotHeld) if the lock was lost before,
-    /// and [`Error::Unavailable`](crate::Error::Unavailable) if no majority confirmed the mark in time. The background
-    /// task then continues until the TTL is over.
+    /// and [`Error::Unavailable`](crate::Error::Unavailable) if no majority confirmed the mark in time. In the latter
+    /// case, the background task keeps retrying until the TTL is over.
     ///
     /// # Examples
     ///
@@ -219,7 +226,8 @@ impl LockGuard {
     }
 }
 
-/// Makes one attempt, and retries only while the votes are split between contenders, so that one of them wins.
+/// Attempts to acquire the lock without waiting for a holder. Retries only after a split vote, so that one of the
+/// competing clients gets the lock.
 async fn acquire_retrying_splits(engine: &Arc<Engine>, spec: &LockSpec) -> Result<ClaimGuard> {
     let mut record = AcquireMetrics::start(spec.label);
     let started = Instant::now();

@@ -23,12 +23,18 @@ pub(crate) struct Options {
     pub(crate) ttl: Duration,
     pub(super) wait_timeout: Option<Duration>,
     pub(crate) retry: Retry,
+    /// The caller-supplied owner token. If `None`, each attempt generates a random one.
     pub(super) owner: Option<OwnerToken>,
+    /// A readable name for the holder, which becomes the prefix of generated owner tokens.
     pub(crate) holder: Option<Arc<str>>,
+    /// Whether the lock is acquired without a fencing counter.
     pub(crate) unfenced: bool,
+    /// Whether the lock is renewed in the background. If `false`, `renewal` is validated but not used.
     pub(crate) auto_renew: bool,
     pub(crate) renewal: RenewalConfig,
+    /// How long after the acquire the key stays in Redis, even if the lock is released earlier.
     pub(super) min_hold: Duration,
+    /// The name of this kind of lock in spans and metrics.
     pub(crate) label: Label,
 }
 
@@ -48,7 +54,8 @@ impl Options {
         }
     }
 
-    /// Options for one member of a set. The set enables renewal and `min_hold` itself once it holds all its locks.
+    /// Returns the options for one lock of a `lock_all` request. Auto-renewal and `min_hold` are off, because the
+    /// request enables them only once it holds all its locks.
     pub(super) fn for_set_member(&self) -> Self {
         Self { auto_renew: false, min_hold: Duration::ZERO, ..self.clone() }
     }
@@ -61,6 +68,7 @@ impl Options {
         self.auto_renew.then(|| renewal.into())
     }
 
+    /// Returns the longest renewal interval that is safe with this TTL and the manager's clock drift allowance.
     fn max_interval(&self, settings: &Settings) -> Duration {
         max_interval(self.ttl, settings.clock_drift.usable(self.ttl))
     }
@@ -83,11 +91,12 @@ impl Options {
         }
     }
 
+    /// Validates the renewal interval, and warns if it is valid but will be shortened.
     fn check_interval(&self, interval: Duration, settings: &Settings) -> Result<()> {
         let ttl = self.ttl;
         let limit = self.max_interval(settings);
-        // With a large drift allowance, the lock is valid for only a small part of its TTL. A longer interval suggests
-        // that the caller is unaware of this, so reject it instead of shortening it.
+        // With a large drift allowance, the lock is valid for only a small part of its TTL. An interval above `limit`
+        // then suggests that the caller is unaware of this, so reject the interval instead of shortening it.
         let is_drift_limited = limit < ttl.saturating_mul(4) / 5;
         if interval.is_zero() || interval >= ttl || is_drift_limited && interval > limit {
             let bound = if is_drift_limited {
@@ -103,10 +112,12 @@ impl Options {
         Ok(())
     }
 
+    /// Validates the holder name, and rejects options that cannot be combined with a caller-supplied owner token.
     fn check_owner(&self) -> Result<()> {
         self.holder.as_deref().map_or(Ok(()), token::check_holder_name)?;
         match self.owner {
-            // Successive locks of one owner are distinguished by the attempt ID, which is stored in the fencing key.
+            // Successive locks with the same owner token are distinguished by their attempt IDs. The ID is stored in
+            // the fencing counter's key, which an unfenced lock does not have.
             Some(_) if self.unfenced => {
                 Err(Error::config("an owner token (`owner`) cannot be combined with `unfenced`"))
             }

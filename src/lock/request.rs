@@ -1,4 +1,7 @@
 //! [`LockRequest`]: the request for a single lock.
+//!
+//! A *round* sends one command to the nodes and collects their replies. To *join* a lock is to extend and share a lock
+//! that the same owner token already holds.
 
 use std::{
     fmt,
@@ -87,9 +90,10 @@ impl LockRequest {
 
     setters!();
 
-    /// Sets the owner token. Default: a fresh random one for every attempt.
+    /// Sets the owner token, which is the value stored under the key. Default: each attempt generates a random token.
     ///
-    /// Guards that share an owner token by [`acquire_or_extend`](Self::acquire_or_extend) share one lock.
+    /// Guards that are acquired with the same owner token through [`acquire_or_extend`](Self::acquire_or_extend) share
+    /// one lock.
     pub fn owner(mut self, owner: OwnerToken) -> Self {
         self.options.owner = Some(owner);
         self
@@ -102,15 +106,15 @@ impl LockRequest {
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, it leaves the queue, and whatever it took is released in the background.
+    /// If the future is dropped, it leaves the queue, and any lock that it acquired is released in the background.
     ///
     /// # Errors
     ///
-    /// - [`Error::WaitTimeout`] or [`Error::RetriesExhausted`] when the wait ended, with the last cause.
+    /// - [`Error::WaitTimeout`] or [`Error::RetriesExhausted`] when the wait ends. Its source is the last failure.
     /// - [`Error::Unavailable`] when no majority of the nodes has answered for
     ///   [`outage_patience`](crate::LockManagerBuilder::outage_patience), or at once if waiting does not help: for a
     ///   wrong password, missing ACL permissions or a key of another type.
-    /// - [`Error::ValidityExpired`] after three rounds in a row that took longer than the TTL allows.
+    /// - [`Error::ValidityExpired`] if three attempts in a row took so long that no validity was left of the TTL.
     /// - [`Error::Config`] for a key, TTL or interval out of range; [`Error::Closed`] once the manager is closed.
     ///
     /// # Examples
@@ -128,17 +132,17 @@ impl LockRequest {
         self.acquire_inner(false, None)
     }
 
-    /// Takes the lock in one round or fails, without queueing.
+    /// Makes a single attempt to take the lock, without waiting for its holder or queueing behind other waiters.
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, whatever it took is released in the background.
+    /// If the future is dropped, any lock that it acquired is released in the background.
     ///
     /// # Errors
     ///
     /// [`Error::AlreadyHeld`] if another owner holds the lock, [`Error::Unavailable`] if too few nodes answered,
-    /// [`Error::ValidityExpired`] if the round took longer than the TTL allows, [`Error::Config`] for a key, TTL
-    /// or interval out of range, [`Error::Closed`] once the manager is closed.
+    /// [`Error::ValidityExpired`] if the attempt took so long that no validity was left of the TTL, [`Error::Config`]
+    /// for a key, TTL or interval out of range, [`Error::Closed`] once the manager is closed.
     ///
     /// # Examples
     ///
@@ -168,13 +172,13 @@ impl LockRequest {
     /// [`acquire`](Self::acquire) while another owner holds it.
     ///
     /// Guards with the same owner token share one lock. They have the same fencing token, and releasing or dropping one
-    /// of them ends the lock for all. The others learn this at their next extend or renewal, so share owner tokens only
-    /// where this does no harm.
+    /// of them ends the lock for all. The other guards detect this only at their next extend or renewal, so share an
+    /// owner token only if that delay is acceptable.
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, whatever it took is released in the background. A lock that the owner held before
-    /// stays, with or without a new TTL.
+    /// If the future is dropped, a newly acquired lock is released in the background. A lock that the owner already
+    /// held stays held, and may or may not have been extended.
     ///
     /// # Errors
     ///
@@ -197,12 +201,13 @@ impl LockRequest {
 
     /// Takes the lock, renews it while `work` runs, and releases it.
     ///
-    /// `Ok` means that you held the lock until the work ended. Work that blocks its thread cannot be dropped at a loss,
-    /// and may keep [auto-renewal](Self::auto_renew) from running, so use
+    /// `Ok` means that you held the lock until the work ended. Work that blocks its thread cannot be dropped when the
+    /// lock is lost, and may prevent [auto-renewal](Self::auto_renew) from running, so use
     /// [`spawn_blocking`](tokio::task::spawn_blocking) for it. If such work outlasts the lock, its value is dropped and
     /// you get [`Error::Lost`].
     ///
-    /// You get the value even if the release was not confirmed. This is logged, and the background task keeps trying.
+    /// You get the work's value even if the nodes did not confirm the release. In that case a warning is logged, and
+    /// the background task keeps retrying the release.
     ///
     /// # Cancel safety
     ///
@@ -210,8 +215,9 @@ impl LockRequest {
     ///
     /// # Errors
     ///
-    /// As [`acquire`](Self::acquire), and [`Error::Lost`] if the lock was lost while `work` ran or was gone at its
-    /// release. `work` was then dropped at its current await, or its value if it had ended.
+    /// As [`acquire`](Self::acquire), and [`Error::Lost`] if the lock was lost while `work` ran or was already gone
+    /// when it was released. In that case `work` is dropped at its current await or, if it has finished, its value is
+    /// dropped.
     ///
     /// # Examples
     ///

@@ -1,4 +1,7 @@
 //! [`LockSet`]: several held locks that are extended, lost and released together.
+//!
+//! Each lock's state is in its [`Claim`]. A loss counts as *reported* once it has been logged or returned to the
+//! caller.
 
 use std::{fmt, future::Future, mem, sync::Arc, time::Duration};
 
@@ -18,8 +21,8 @@ use crate::{
 /// Several held locks. Created by [`LockManager::lock_all`](crate::LockManager::lock_all). Dropping the set releases
 /// all of them in the background.
 ///
-/// Losing one lock loses the set. Each key has its own [fencing token](Self::fencing_token), for the resource that the
-/// key stands for.
+/// The set counts as lost as soon as one of its locks is lost. Each key has its own [fencing
+/// token](Self::fencing_token), to be passed to the resource that this key protects.
 ///
 /// ```
 /// # use redlatch::LockManager;
@@ -66,8 +69,8 @@ impl LockSet {
         }
     }
 
-    /// Gives all locks the same acquisition time, from which `min_hold` and `max_hold` count. With `renewal`, also
-    /// schedules their first renewals for the same instant.
+    /// Gives all locks the same acquisition time, from which `min_hold` and `max_hold` count. If `renewal` is `Some`,
+    /// also starts auto-renewal, with the first renewals of all locks due at the same instant.
     pub(super) fn begin_hold(&self, renewal: Option<&RenewalConfig>) {
         let now = clock::now();
         self.guards.iter().for_each(|guard| guard.claim().set_acquired_at(now));
@@ -91,7 +94,7 @@ impl LockSet {
         self.claims().for_each(|claim| claim.warn_on_drop(true));
     }
 
-    /// Returns the guards of the single locks, in the order of their keys.
+    /// Splits the set into the guards of its individual locks, sorted by key.
     #[must_use = "if unused, the locks are released immediately"]
     pub fn into_guards(mut self) -> Vec<LockGuard> {
         mem::take(&mut self.guards)
@@ -102,8 +105,7 @@ impl LockSet {
         self.guards.iter().map(LockGuard::key)
     }
 
-    /// Returns the number that grows strictly from holder to holder of this key, or `None` if the key is not in the
-    /// set.
+    /// Returns the fencing token of the lock on `key`, or `None` if the key is not in the set.
     #[must_use]
     pub fn fencing_token(&self, key: &str) -> Option<FencingToken> {
         let guard = self.guards.iter().find(|guard| guard.key() == key);
@@ -115,14 +117,14 @@ impl LockSet {
         self.guards.iter().map(|guard| (guard.key(), guard.fencing_token()))
     }
 
-    /// Returns the end of the validity of all the locks.
+    /// Returns the earliest instant at which one of the locks stops being valid.
     #[must_use]
     pub fn valid_until(&self) -> Instant {
         let deadlines = self.guards.iter().map(LockGuard::valid_until);
         deadlines.min().unwrap_or_else(Instant::now)
     }
 
-    /// Returns how long all the locks are still valid; zero if one is not.
+    /// Returns the shortest remaining validity of the locks, or zero if one of them is no longer valid.
     #[must_use]
     pub fn remaining(&self) -> Duration {
         self.guards.iter().map(LockGuard::remaining).min().unwrap_or_default()
@@ -139,11 +141,12 @@ impl LockSet {
     /// # Cancel safety
     ///
     /// If the future is dropped, the TTLs may or may not have been reset. [`valid_until`](Self::valid_until)
-    /// counts only what is confirmed.
+    /// counts only what a majority has confirmed, so relying on it stays safe.
     ///
     /// # Errors
     ///
-    /// As [`LockGuard::extend`], for the first key that fails. The others may have been extended.
+    /// As [`LockGuard::extend`], for the first lock that is no longer held, or else for the first that failed. The
+    /// other locks may have been extended.
     ///
     /// # Examples
     ///
@@ -160,7 +163,7 @@ impl LockSet {
         join_results(self.guards.iter().map(|guard| guard.extend(ttl))).await
     }
 
-    /// As [`extend`](Self::extend), in one round.
+    /// Like [`extend`](Self::extend), but does not retry.
     ///
     /// # Cancel safety
     ///
@@ -168,7 +171,8 @@ impl LockSet {
     ///
     /// # Errors
     ///
-    /// As [`LockGuard::try_extend`], for the first key that fails. The others may have been extended.
+    /// As [`LockGuard::try_extend`], for the first lock that is no longer held, or else for the first that failed. The
+    /// other locks may have been extended.
     ///
     /// # Examples
     ///
@@ -184,15 +188,15 @@ impl LockSet {
         join_results(self.guards.iter().map(|guard| guard.try_extend(ttl))).await
     }
 
-    /// Returns a future that resolves with the reason once the first of the locks is lost: see [`LockGuard::lost`].
+    /// Returns a future that resolves with the reason as soon as any of the locks is lost: see [`LockGuard::lost`].
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future loses nothing.
+    /// This method is cancel safe: dropping the future does not affect the lock.
     ///
     /// # Panics
     ///
-    /// Panics if you await it outside a tokio runtime with a timer, as all of tokio's timers do.
+    /// The future panics if it is awaited outside a tokio runtime that has its time driver enabled.
     ///
     /// # Examples
     ///
@@ -212,15 +216,16 @@ impl LockSet {
         Lost::new(first, claims)
     }
 
-    /// Returns the same signal for tasks that outlive the borrow of [`lost`](Self::lost): see [`LockGuard::loss`].
+    /// Like [`lost`](Self::lost), but the future does not borrow the set, so it can be moved to another task: see
+    /// [`LockGuard::loss`].
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future loses nothing.
+    /// This method is cancel safe: dropping the future does not affect the lock.
     ///
     /// # Panics
     ///
-    /// Panics if you await it outside a tokio runtime with a timer, as all of tokio's timers do.
+    /// The future panics if it is awaited outside a tokio runtime that has its time driver enabled.
     ///
     /// # Examples
     ///
@@ -241,11 +246,11 @@ impl LockSet {
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, the work is dropped too, and the set stays.
+    /// If the future is dropped, the work is dropped too, and the locks stay held.
     ///
     /// # Panics
     ///
-    /// Panics if you await it outside a tokio runtime with a timer, as all of tokio's timers do.
+    /// The future panics if it is awaited outside a tokio runtime that has its time driver enabled.
     ///
     /// # Examples
     ///
@@ -260,15 +265,16 @@ impl LockSet {
         WhileHeld::new(self.lost(), work)
     }
 
-    /// Returns a future that completes `early` before the first of the locks ends: see [`LockGuard::warn_before`].
+    /// Returns a future that completes when any of the locks has at most `early` left of its validity: see
+    /// [`LockGuard::warn_before`].
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future loses nothing.
+    /// This method is cancel safe: dropping the future does not affect the lock.
     ///
     /// # Panics
     ///
-    /// Panics if you await it outside a tokio runtime with a timer, as all of tokio's timers do.
+    /// The future panics if it is awaited outside a tokio runtime that has its time driver enabled.
     ///
     /// # Examples
     ///
@@ -286,7 +292,7 @@ impl LockSet {
         WarnBefore::new(self.claims(), early)
     }
 
-    /// Releases all the locks at once, and returns whether they were still yours.
+    /// Releases all the locks concurrently. `Ok` means that all of them were still yours.
     ///
     /// # Cancel safety
     ///
@@ -294,8 +300,8 @@ impl LockSet {
     ///
     /// # Errors
     ///
-    /// As [`LockGuard::release`], for the first key that was no longer held, or else for the first that could not be
-    /// confirmed. All of them are released, in the background if need be.
+    /// As [`LockGuard::release`], for the first lock that was no longer held, or else for the first whose release was
+    /// not confirmed. Even after an error, all locks are released, in the background if necessary.
     ///
     /// # Examples
     ///
@@ -319,7 +325,8 @@ impl LockSet {
 
 impl Drop for LockSet {
     fn drop(&mut self) {
-        // A set is lost as a whole: only its first lost guard warns, and none does if any loss was reported.
+        // Log at most one warning per set: only the first lost guard warns when it is dropped, and no guard warns if
+        // the loss of any lock has already been reported.
         let mut is_reported = self.claims().any(Claim::is_loss_reported);
         for claim in self.claims() {
             if is_reported {

@@ -24,7 +24,8 @@ use crate::{
 
 /// Maximum number of times that `acquire` starts over because it lost one lock while waiting for the others.
 const MAX_RESTARTS: u32 = 3;
-/// A completed set is extended if its first lock has more than `ttl / STALE_TTL_DIVISOR` less time left than its last.
+/// Once all locks are acquired, they are extended if the remaining validity of the oldest and the newest lock differs
+/// by more than `ttl / STALE_TTL_DIVISOR`.
 const STALE_TTL_DIVISOR: u32 = 20;
 
 /// A request for several locks, all or none. Created by [`LockManager::lock_all`](crate::LockManager::lock_all),
@@ -59,7 +60,7 @@ impl LockSetRequest {
 
     setters!();
 
-    /// Sets the owner token of all the locks: see [`LockRequest::owner`]. Default: random tokens.
+    /// Sets the owner token of all the locks: see [`LockRequest::owner`]. Default: each lock has a generated token.
     pub fn owner(mut self, owner: OwnerToken) -> Self {
         self.options.owner = Some(owner);
         self
@@ -67,9 +68,10 @@ impl LockSetRequest {
 
     /// Takes all the locks. Waits while others hold some of them.
     ///
-    /// The keys are locked one after the other in sorted order, so two sets never wait for each other. Lock single keys
-    /// in the same order, or do not hold other locks while you wait for a set. While it waits, the request extends the
-    /// locks that it has. If it loses one of them, for example in an outage longer than the TTL, it starts again.
+    /// The keys are locked one after the other in sorted order, so two sets cannot deadlock. To avoid a deadlock with
+    /// single locks, acquire those in the same order, or do not hold them while you wait for a set. While the request
+    /// waits, it extends the locks that it already holds. If it loses one of them, for example in an outage longer than
+    /// the TTL, it releases the rest and starts again.
     ///
     /// # Cancel safety
     ///
@@ -77,9 +79,9 @@ impl LockSetRequest {
     ///
     /// # Errors
     ///
-    /// As [`LockRequest::acquire`], for the key that could not be locked. [`Error::NotHeld`] for a lock that was lost
-    /// again and again while the request waited for the others. [`Error::Config`] also if there is no key. After any of
-    /// these, all locks taken so far are released in the background.
+    /// As [`LockRequest::acquire`], for the key that could not be locked. [`Error::NotHeld`] if the request repeatedly
+    /// lost a lock while it waited for the others. [`Error::Config`] if the list of keys is empty. After any error, all
+    /// locks taken so far are released in the background.
     ///
     /// # Examples
     ///
@@ -98,7 +100,8 @@ impl LockSetRequest {
         let mut restarts = 0;
         loop {
             match self.acquire_in_order(&requests, started).await {
-                // The other locks were dropped, so the restart does not wait while holding later keys.
+                // The failed pass has released its other locks, so the next pass does not wait for an earlier key while
+                // holding a later one, which could deadlock.
                 Err(error) if error.is_not_held() && restarts < MAX_RESTARTS => {
                     tracing::debug!(
                         target: targets::LOCK,
@@ -112,7 +115,7 @@ impl LockSetRequest {
         }
     }
 
-    /// Takes all the locks in one round, or none.
+    /// Makes a single, concurrent attempt on every lock, and takes either all of them or none.
     ///
     /// # Cancel safety
     ///
@@ -120,8 +123,8 @@ impl LockSetRequest {
     ///
     /// # Errors
     ///
-    /// As [`LockRequest::try_acquire`], for the first key that could not be locked. [`Error::Config`] also if there is
-    /// no key. After any of these, all locks taken so far are released in the background.
+    /// As [`LockRequest::try_acquire`], for the first key that could not be locked. [`Error::Config`] if the list of
+    /// keys is empty. After any error, all locks taken so far are released in the background.
     ///
     /// # Examples
     ///
@@ -137,7 +140,8 @@ impl LockSetRequest {
     #[doc(alias = "try_lock")]
     pub async fn try_acquire(self) -> Result<LockSet> {
         let requests = self.requests()?.into_iter();
-        // Await all attempts, so that one refusal does not cancel the others. On failure, dropping releases the locks.
+        // Await all attempts, so that one failure does not cancel the others. If any failed, the guards of the
+        // successful ones are dropped, which releases their locks.
         let guards =
             join_all(requests.map(|request| request.try_acquire().map_ok(into_member))).await;
         self.finish(LockSet::new(guards.into_iter().collect::<Result<_>>()?)).await
@@ -151,8 +155,9 @@ impl LockSetRequest {
     ///
     /// # Errors
     ///
-    /// As [`acquire`](Self::acquire), and [`Error::Lost`] if one of the locks was lost while `work` ran or was gone at
-    /// its release. `work` was then dropped at its current await, or its value if it had ended.
+    /// As [`acquire`](Self::acquire), and [`Error::Lost`] if one of the locks was lost while `work` ran or was already
+    /// gone when it was released. In that case `work` is dropped at its current await or, if it has finished, its value
+    /// is dropped.
     ///
     /// # Examples
     ///
@@ -230,7 +235,7 @@ impl LockSetRequest {
         }
     }
 
-    /// Extends all locks, unless the first has about as much time left as the last.
+    /// Extends all locks if waiting has left the oldest one with noticeably less validity than the newest.
     async fn extend_if_stale(&self, held: LockSet) -> Result<LockSet> {
         let ttl = self.options.ttl;
         if held.newest_remaining().saturating_sub(held.remaining()) > ttl / STALE_TTL_DIVISOR
@@ -255,7 +260,8 @@ impl LockSetRequest {
     }
 }
 
-/// Prepares a guard for an incomplete set. No work runs under it yet, so its loss needs no warning.
+/// Disables the warning that a guard logs when it is dropped after a loss. The set is still incomplete, so no work
+/// relies on this lock yet.
 fn into_member(guard: LockGuard) -> LockGuard {
     guard.claim().warn_on_drop(false);
     guard

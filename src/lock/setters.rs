@@ -13,10 +13,10 @@ macro_rules! setters {
     (@ttl) => {
         /// Sets how long Redis keeps the lock unless it is extended. Default: the manager's TTL, which is 30 seconds.
         ///
-        /// It is how long others wait if the holder crashes. Work that takes longer needs
-        /// [`auto_renew`](Self::auto_renew).
+        /// The TTL is also the longest time that other clients wait if the holder crashes. Work that takes longer than
+        /// the TTL needs [`auto_renew`](Self::auto_renew).
         ///
-        /// From 1 ms to 24 h; anything else is an [`Error::Config`](crate::Error::Config) when the lock is taken.
+        /// The TTL must be between 1 ms and 24 h, or acquiring fails with [`Error::Config`](crate::Error::Config).
         ///
         /// ```
         /// # use std::time::Duration;
@@ -34,14 +34,17 @@ macro_rules! setters {
         }
     };
     (@wait_timeout) => {
-        /// Sets the longest time that the whole acquire may take, including the local queue. Default: none.
+        /// Sets the longest time that the whole acquire may take, including the time spent queued behind other waiters
+        /// of this manager. Default: no limit.
         ///
-        /// After that, the acquire fails with [`Error::WaitTimeout`](crate::Error::WaitTimeout). Its source is the last
-        /// cause, or [`Error::Unavailable`](crate::Error::Unavailable) if no answer came in time. At least one attempt
-        /// is sent. If the time ended in the queue, this attempt may take a tenth of a second more. Zero means one
-        /// attempt, for as long as the nodes may take.
+        /// After that, the acquire fails with [`Error::WaitTimeout`](crate::Error::WaitTimeout). That error's source is
+        /// the most recent failure, or [`Error::Unavailable`](crate::Error::Unavailable) if no reply arrived in time.
         ///
-        /// It also limits the wait during an [outage](crate::LockManagerBuilder::outage_patience).
+        /// At least one attempt is always sent. If the timeout elapses while the request is still queued, that attempt
+        /// may exceed the timeout by up to 100 ms. A timeout of zero means a single attempt, which is limited only by
+        /// the node timeout.
+        ///
+        /// The timeout also limits the wait during an [outage](crate::LockManagerBuilder::outage_patience).
         ///
         /// ```
         /// # use std::time::Duration;
@@ -59,13 +62,13 @@ macro_rules! setters {
         }
     };
     (@retry) => {
-        /// Sets the delays between attempts. Default: the manager's, which is up to 300 ms, without a limit on
-        /// attempts.
+        /// Sets the delays between attempts. Default: the manager's policy, which by default has delays of up to 300 ms
+        /// and no limit on attempts.
         ///
-        /// With an unlimited policy, a waiter may retry earlier or later than these delays, to reduce the load on
-        /// Redis: if it can, it waits for the holder's release or expiry. A policy with
+        /// If the policy does not limit the number of attempts, a waiter may retry earlier or later than these delays,
+        /// to reduce the load on Redis: where possible, it waits until the lock is released or expires. A policy with
         /// [`max_retries`](crate::Retry::max_retries) is followed exactly, except that a release wakes the waiter
-        /// early. A set counts the retries of each key.
+        /// early. A `lock_all` request counts retries separately for each key.
         ///
         /// ```
         /// # use std::time::Duration;
@@ -85,16 +88,16 @@ macro_rules! setters {
         }
     };
     (@holder) => {
-        /// Sets a readable name for the holder, such as its host, pod or replica. Default: the manager's, which is
-        /// none.
+        /// Sets a readable name for the holder, such as its host, pod or replica. Default: the manager's holder name,
+        /// if it has one.
         ///
         /// Clients that are refused the lock see the name in [`Error::AlreadyHeld`](crate::Error::AlreadyHeld) and
-        /// [`LockStatus`](crate::LockStatus::holder), so do not put a secret into it. It does not prove ownership: it
-        /// is only a prefix of the owner token, which stays random and fresh for every attempt.
+        /// [`LockStatus`](crate::LockStatus::holder), so do not put a secret into it. The name does not prove
+        /// ownership: it is only a prefix of the owner token, the rest of which is generated anew for every attempt.
         ///
-        /// A name has 1 to 64 characters, at most 128 bytes, no control characters and no `/`. Any other is an
-        /// [`Error::Config`](crate::Error::Config) when you take the lock. So is a name, also the manager's, together
-        /// with an [`owner`](crate::LockRequest::owner) token.
+        /// The name must have 1 to 64 characters, at most 128 bytes, no control characters and no `/`, or acquiring
+        /// fails with [`Error::Config`](crate::Error::Config). The same error results if the request has both a holder
+        /// name (even one inherited from the manager) and a caller-supplied [`owner`](crate::LockRequest::owner) token.
         ///
         /// ```
         /// # use redlatch::{Error, LockManager};
@@ -114,13 +117,15 @@ macro_rules! setters {
     };
     (@unfenced) => {
         /// Locks without a fencing counter: the lock is a single key in Redis, taken with a plain `SET`. Default: the
-        /// manager's, which is fenced.
+        /// manager's setting, which is fenced unless you change it.
         ///
-        /// **Its [`fencing_token`](crate::LockGuard::fencing_token) is
-        /// [`FencingToken::NONE`](crate::FencingToken::NONE), which is lower than every other.** A resource that
-        /// compares tokens refuses it. A resource that does not is protected from a paused holder only until the lock
-        /// expires. Every other promise holds. Together with [`owner`](crate::LockRequest::owner), it is an
-        /// [`Error::Config`](crate::Error::Config) when you take the lock.
+        /// **The guard's [`fencing_token`](crate::LockGuard::fencing_token) is
+        /// [`FencingToken::NONE`](crate::FencingToken::NONE), which is lower than every other token.** A resource that
+        /// compares tokens therefore rejects it. A resource that does not compare tokens is unprotected if a paused
+        /// holder resumes after the lock has expired. All other guarantees still apply.
+        ///
+        /// If this is combined with [`owner`](crate::LockRequest::owner), acquiring fails with
+        /// [`Error::Config`](crate::Error::Config).
         ///
         /// ```
         /// # use redlatch::{FencingToken, LockManager};
@@ -138,7 +143,7 @@ macro_rules! setters {
         /// Renews the lock in the background, every third of its TTL, as long as the guard lives. Default: off.
         ///
         /// Renewals run on the runtime on which the manager was first used. **One** blocked worker of a multi-threaded
-        /// runtime can stop them, if it runs tokio's I/O driver or the background task. So use
+        /// runtime can stop renewals, if that worker runs tokio's I/O driver or the manager's background task. So use
         /// [`spawn_blocking`](tokio::task::spawn_blocking) for blocking work:
         ///
         /// ```
@@ -157,8 +162,9 @@ macro_rules! setters {
         /// # Ok(()) }
         /// ```
         ///
-        /// Outside `block_on`, a current-thread runtime renews nothing at all. If you can avoid neither, give the
-        /// manager a [runtime of its own](crate::LockManagerBuilder::dedicated_runtime).
+        /// A current-thread runtime renews nothing while it is outside `block_on`. If your program must block a worker
+        /// or leave its runtime idle, give the manager a [runtime of its
+        /// own](crate::LockManagerBuilder::dedicated_runtime).
         #[doc(alias = "watchdog")]
         pub const fn auto_renew(mut self) -> Self {
             self.options.auto_renew = true;
@@ -167,12 +173,14 @@ macro_rules! setters {
         }
     };
     (@auto_renew_every) => {
-        /// Renews the lock in the background at this interval, or up to a tenth earlier.
+        /// Renews the lock in the background at this interval. Each renewal may come up to a tenth of the interval
+        /// early.
         ///
-        /// The interval must be more than zero and less than the TTL. Any other is an
-        /// [`Error::Config`](crate::Error::Config) when you take the lock. An interval of more than four fifths of the
-        /// TTL is shortened to that, with a warning in the log, so that a late or repeated renewal is still in time. If
-        /// you extend the lock to a TTL that is too short for the interval, it is renewed every third of that TTL.
+        /// The interval must be more than zero and less than the TTL, or acquiring fails with
+        /// [`Error::Config`](crate::Error::Config). A longer interval than four fifths of the TTL is shortened to four
+        /// fifths, with a warning in the log, so that a late or retried renewal still completes in time. If you later
+        /// extend the lock with a TTL that is too short for the interval, the lock is renewed every third of the new
+        /// TTL.
         ///
         /// ```
         /// # use std::time::Duration;
@@ -195,8 +203,8 @@ macro_rules! setters {
     (@on_renewal) => {
         /// Sets a callback for renewals, failed renewals and the loss of the lock. Default: none.
         ///
-        /// It is called only for locks with auto-renewal, on the background task, so it should return soon. A panic in
-        /// it is caught and logged. It does not report every failed attempt: see
+        /// The callback is called only for locks with auto-renewal. It runs on the manager's background task, so it
+        /// should return quickly. A panic in it is caught and logged. Not every failed renewal is reported: see
         /// [`RenewalEvent::Failed`](crate::RenewalEvent::Failed).
         ///
         /// ```
@@ -219,13 +227,13 @@ macro_rules! setters {
     (@max_hold) => {
         /// Limits how long auto-renewal may keep the lock. Default: as long as the guard lives.
         ///
-        /// The time counts from when the lock was taken, or all locks of a set. The last renewal ends at that time,
-        /// with [`RenewalEvent::Stopped`](crate::RenewalEvent::Stopped). Unless you release the lock earlier, it is
-        /// then lost as `Expired`. So a holder that hangs blocks others no longer than this. An explicit
-        /// [`extend`](crate::LockGuard::extend) is not limited.
+        /// The time counts from when the lock was acquired, or for a set from when all its locks were acquired. The
+        /// last renewal extends the lock only to the end of that time, and is reported as
+        /// [`RenewalEvent::Stopped`](crate::RenewalEvent::Stopped). Unless you release the lock earlier, it is then
+        /// lost with the reason `Expired`. So a holder that hangs blocks others for at most `max_hold`. The limit does
+        /// not apply to an explicit [`extend`](crate::LockGuard::extend).
         ///
-        /// It must be at least the TTL. Otherwise it is an [`Error::Config`](crate::Error::Config) when you take the
-        /// lock.
+        /// `max_hold` must be at least the TTL, or acquiring fails with [`Error::Config`](crate::Error::Config).
         ///
         /// ```
         /// # use std::time::Duration;
@@ -246,17 +254,18 @@ macro_rules! setters {
     (@min_hold) => {
         /// Sets the minimum time that the key stays in Redis, even if you release the lock earlier. Default: off.
         ///
-        /// The time counts from when the lock was taken, or all locks of a set. If you release earlier, the key stays
-        /// until then, without an owner. Use it for a job that several hosts start at the same minute and that may
-        /// finish faster than their clocks differ: it runs once. No notification is sent when the key expires; waiters
-        /// retry on a timer.
+        /// The time counts from when the lock was acquired, or for a set from when all its locks were acquired. If you
+        /// release earlier, the key stays until the time is over, and no client can acquire it. Use this for a short
+        /// job that several hosts start on the same schedule: a host whose clock is late still finds the key, and does
+        /// not run the job again. No notification is sent when the key expires; waiters retry on a timer.
         ///
-        /// Only a release keeps the key, so the TTL or auto-renewal must still cover the work. The lock ends with its
-        /// TTL if it is lost, [forgotten](crate::LockGuard::forget) or [handed over](crate::LockGuard::into_ticket), or
-        /// if its process dies.
+        /// `min_hold` takes effect only at a release, so the TTL or auto-renewal must still cover the work. The key
+        /// expires with its TTL instead if the lock is lost, [forgotten](crate::LockGuard::forget) or [handed
+        /// over](crate::LockGuard::into_ticket), or if the holder's process dies.
         ///
-        /// It may be longer than the TTL, up to 24 h. Otherwise it is an [`Error::Config`](crate::Error::Config) when
-        /// you take the lock.
+        /// `min_hold` may be longer than the TTL. If it exceeds 24 h, or the manager's
+        /// [restart quarantine](crate::LockManagerBuilder::restart_quarantine) if one is set, acquiring fails with
+        /// [`Error::Config`](crate::Error::Config).
         ///
         /// ```
         /// # use std::time::Duration;
@@ -275,11 +284,10 @@ macro_rules! setters {
         }
     };
     (@label) => {
-        /// Sets a name for this kind of lock: the field `label` of its spans, and the label `label` of its metrics.
-        /// Default: none.
+        /// Sets a name for this kind of lock, which appears as `label` in its tracing spans and metrics. Default: none.
         ///
-        /// Keys are not labels of metrics, since there may be any number of them. One word for all invoices, or for all
-        /// nightly jobs, shows which kind of lock is contended, late or lost.
+        /// Metrics are not labelled by key, since the number of keys is unbounded. Use one label for all invoices, or
+        /// for all nightly jobs, to see which kind of lock is contended, renewed late or lost.
         ///
         /// ```
         /// # use redlatch::LockManager;

@@ -11,7 +11,8 @@ use crate::{
     types::{retry::Retry, settings::Settings, validity::ClockDrift},
 };
 
-/// Maximum size of a quorum. Every acquire is sent to all nodes, so real deployments rarely have more than five.
+/// Maximum number of nodes of a manager. Every acquire is sent to all nodes, so real deployments rarely have more than
+/// five.
 const MAX_NODES: usize = 100;
 
 /// The settings of a new [`LockManager`]. Created by [`single`](LockManager::single) or
@@ -50,7 +51,7 @@ impl LockManagerBuilder {
 
     /// Sets how long Redis keeps a lock that is not extended. A request can override it. Default: 30 seconds.
     ///
-    /// From 1 ms to 24 h, and more than the clock drift allowance.
+    /// The TTL must be between 1 ms and 24 h, and longer than the clock drift allowance.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -81,7 +82,8 @@ impl LockManagerBuilder {
         self
     }
 
-    /// Sets the allowance for clocks that run at different rates. Default: 1 % of the TTL and 2 ms.
+    /// Sets the allowance for clocks that run at different rates, which is subtracted from each lock's validity.
+    /// Default: 1 % of the TTL plus 2 ms.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -98,9 +100,10 @@ impl LockManagerBuilder {
         self
     }
 
-    /// Sets the longest time that one node may take for one command, or for a connection. Default: 500 ms.
+    /// Sets how long one node may take to answer a command or to accept a connection. Default: 500 ms.
     ///
-    /// The time that a command waits behind others of this manager does not count, as long as the node answers those.
+    /// Time that a command spends queued behind this manager's earlier commands does not count, as long as the node
+    /// keeps answering them.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -117,8 +120,8 @@ impl LockManagerBuilder {
         self
     }
 
-    /// Sets the longest time that a release may take before it is reported as unconfirmed. Default: 5 seconds. The
-    /// background task continues until the TTL is over.
+    /// Sets the longest time that a release may take before it is reported as unconfirmed. Default: 5 seconds. After
+    /// that, the background task keeps retrying the release until the TTL is over.
     pub const fn release_timeout(mut self, timeout: Duration) -> Self {
         self.settings.release_timeout = timeout;
         self
@@ -127,9 +130,10 @@ impl LockManagerBuilder {
     /// Sets how long an acquire keeps trying while no majority of the nodes answers. Default: as long as the request's
     /// [`wait_timeout`](crate::LockRequest::wait_timeout), or 5 seconds for requests without one.
     ///
-    /// `timeout` counts from the start of the first round that no majority answered, or from the call if that came
-    /// later. The outage ends with the first round that a majority answers. Every waiting request whose timeout has
-    /// elapsed fails with [`Error::Unavailable`], even if it is queued behind others. Zero means one round.
+    /// An outage begins when a command is sent that no majority answers, and ends as soon as a majority answers one.
+    /// `timeout` counts from the beginning of the outage, or from the start of the acquire if that is later. Every
+    /// waiting request whose timeout has elapsed fails with [`Error::Unavailable`], even if it is queued behind others.
+    /// With a timeout of zero, an acquire fails after the first attempt that reaches no majority.
     ///
     /// Refused connections, timeouts, and servers that are loading, read-only, without a master or out of memory count
     /// as outages. Waiting does not fix keys of a wrong type, missing ACL permissions or wrong passwords: if these
@@ -150,24 +154,25 @@ impl LockManagerBuilder {
         self
     }
 
-    /// Sets [`outage_patience`](Self::outage_patience) as a number of rounds, of about 300 ms each. Zero: one round.
+    /// Sets [`outage_patience`](Self::outage_patience) to `rounds` times 300 ms. Zero means a single attempt.
     #[deprecated = "use `outage_patience`, which is a time"]
     pub const fn outage_retries(self, rounds: u32) -> Self {
         self.outage_patience(Duration::from_millis(300).saturating_mul(rounds))
     }
 
-    /// Ignores the votes of a node that restarted less than `max_ttl` ago. Default: off.
+    /// Excludes a node from majorities for `max_ttl` after it has restarted. Default: off.
     ///
-    /// A node that restarts without its data has lost its locks and would grant them again, so it must not vote
-    /// before they have all ended. Pass the longest TTL that anyone uses on these nodes; longer ones are then refused
-    /// with [`Error::Config`]. The Redis documentation calls this a delayed restart ("Distributed Locks with Redis",
-    /// crash recovery). It does not work for clusters, whose servers restart one by one.
+    /// A node that restarts without its data has lost its locks and would grant them again, so it must not count
+    /// towards a majority until they have all expired. Pass the longest TTL that any client uses on these nodes. This
+    /// manager then rejects longer TTLs with [`Error::Config`]. The Redis documentation calls this a delayed restart
+    /// ("Distributed Locks with Redis", crash recovery). The setting is not available for clusters, whose servers
+    /// restart one by one.
     ///
-    /// Each new connection reads the node's run ID and uptime, so the user must be allowed to run `INFO`. A process
-    /// that was connected before the restart counts from its first connection afterwards. A process that connects for
-    /// the first time relies on the uptime, which is wrong if the server's clock
-    /// [was set](crate::guide::choosing#clocks-that-jump) since its start. The uptime is in whole seconds, so a node
-    /// may be ignored for a second or two longer.
+    /// Each new connection reads the node's run ID and uptime, so the Redis user must be allowed to run `INFO`. A
+    /// process that was connected before the restart measures the quarantine from when it reconnects. A process that
+    /// connects for the first time relies on the uptime, which is wrong if the server's clock [was
+    /// changed](crate::guide::choosing#clocks-that-jump) after the server started. The uptime is in whole seconds, so a
+    /// node may be excluded for a second or two longer.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -184,18 +189,18 @@ impl LockManagerBuilder {
         self
     }
 
-    /// Runs the background work (renewals, releases, connections and notices) on a thread of its own. Default: on the
-    /// runtime of the manager's first use.
+    /// Runs the background work (renewals, releases, connections and pub/sub notifications) on a dedicated thread.
+    /// Default: on the runtime on which the manager is first used.
     ///
     /// Use it in programs that block their runtime or only drive it now and then. Without it, one blocked worker can
     /// stop renewals (see [`auto_renew`](crate::LockRequest::auto_renew)), and outside `block_on` a current-thread
-    /// runtime neither renews locks nor releases dropped guards. Other programs do not need it, and save two thread
-    /// switches per command.
+    /// runtime neither renews locks nor releases dropped guards. Other programs should leave it off, because it costs
+    /// two thread switches per command.
     ///
     /// The thread runs a current-thread runtime. It starts at the manager's first use, and ends when the manager, its
     /// requests and its guards are gone and everything is released. The process may end before that, so
     /// [`close`](LockManager::close) the manager if its locks must be released. You still need a tokio runtime to await
-    /// the futures of this crate. `on_renewal` is called on the thread.
+    /// the futures of this crate. `on_renewal` callbacks run on the dedicated thread.
     ///
     /// The thread uses real time, also in a test that pauses tokio's clock. If a process forks, use the manager only
     /// after the fork, because threads do not survive it.
@@ -221,10 +226,13 @@ impl LockManagerBuilder {
 
     /// Sets how long a fencing counter outlives the last acquire, extend or renewal of its key. Default: 24 hours.
     ///
-    /// From 1 minute to 30 days, and at least twice the lock's TTL. Each key that was locked within this time takes
-    /// about 130 bytes of each node's memory. Tokens grow strictly unless a counter has gone *and* the clocks of the
-    /// machines that lock its key differ by more than nine tenths of this time. An attempt that takes longer than a
-    /// tenth of it fails with [`Error::ValidityExpired`], since its token could be too low.
+    /// The retention must be between 1 minute and 30 days, and at least twice the lock's TTL. Each key that was locked
+    /// within this time takes about 130 bytes of each node's memory.
+    ///
+    /// A key without a counter gets its next fencing token from the client's clock. So tokens grow strictly unless the
+    /// counter has expired *and* the clocks of the machines that lock the key differ by more than nine tenths of the
+    /// retention. An attempt that takes longer than a tenth of the retention fails with [`Error::ValidityExpired`],
+    /// since its token could be too low.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -254,8 +262,8 @@ impl LockManagerBuilder {
     /// override it. Default: none.
     ///
     /// Clients that are refused a lock see the name of its holder. [`LockRequest::holder`](crate::LockRequest::holder)
-    /// lists the rules for names. With such a manager, a request with its own [`owner`](crate::LockRequest::owner)
-    /// token fails with [`Error::Config`].
+    /// lists the rules for names. If the manager has a holder name, a request with a caller-supplied
+    /// [`owner`](crate::LockRequest::owner) token fails with [`Error::Config`].
     ///
     /// ```
     /// use redlatch::{LockManager, Node};
@@ -276,8 +284,8 @@ impl LockManagerBuilder {
     /// rustls, a drift factor outside `[0, 1)`, a timeout of zero, a TTL or retention out of range, or an invalid
     /// holder name.
     ///
-    /// If two names lead to one server, that only shows when the nodes are used: the first acquire then fails with
-    /// [`Error::Config`].
+    /// If two different addresses refer to the same server, this is detected only when the nodes are used: the first
+    /// acquire then fails with [`Error::Config`].
     pub fn build(self) -> Result<LockManager> {
         let nodes: Vec<Node> = self.nodes.into_iter().collect::<Result<_>>()?;
         check_nodes(&nodes)?;
@@ -298,7 +306,8 @@ impl LockManagerBuilder {
 }
 
 /// Validates the list of nodes. A server may appear only once, even with another database or other credentials, because
-/// its votes would fail together. Also rejects a TLS setup that would panic when connecting.
+/// it would count twice towards a majority and both entries would fail together. Also rejects a TLS setup that would
+/// panic when connecting.
 fn check_nodes(nodes: &[Node]) -> Result<()> {
     if nodes.is_empty() {
         return Err(Error::config("a manager needs at least one node"));

@@ -83,7 +83,7 @@ impl LockManagerBuilder {
             builder = builder.key_prefix(prefix).checked(KEY_PREFIX.name)?;
         }
         if let Some(max_ttl) = RESTART_QUARANTINE.read()? {
-            // No TTL may exceed the quarantine, including the default TTL.
+            // No TTL may exceed the quarantine, so make the quarantine the default TTL too.
             builder = builder
                 .restart_quarantine(max_ttl)
                 .ttl(max_ttl)
@@ -105,7 +105,7 @@ impl LockManagerBuilder {
     }
 }
 
-/// Like the CLI, rejects a key prefix with leftover env file syntax, and warns about an unexpanded variable in it.
+/// Applies the CLI's checks to a key prefix: rejects leftover env file syntax, and warns about an unexpanded variable.
 fn check_prefix(prefix: &str) -> Result<()> {
     if let Some(problem) = odd_prefix(prefix) {
         return Err(Error::config(format!("{} {problem}", KEY_PREFIX.name)));
@@ -128,6 +128,7 @@ fn with_certificates(nodes: Vec<Node>) -> Result<Vec<Node>> {
     nodes.into_iter().map(|node| certificates.of(node)).collect()
 }
 
+/// Rejects the `REDLATCH_TLS_*` variables, which this build cannot apply.
 #[cfg(not(feature = "tls-rustls"))]
 fn with_certificates(nodes: Vec<Node>) -> Result<Vec<Node>> {
     for name in [TLS_CA.name, TLS_CERT.name, TLS_KEY.name] {

@@ -50,8 +50,8 @@ use crate::{
 ///
 /// # One node or several
 ///
-/// - [`single`](Self::single) uses one Redis server, one cluster, or one master that Sentinel watches. While it is
-///   down, there are no locks, and a failover to a replica can forget them.
+/// - [`single`](Self::single) uses one Redis server, one cluster, or one master that Sentinel watches. While that node
+///   is down, no lock can be acquired, and a failover to a replica can lose held locks.
 /// - [`quorum`](Self::quorum) uses several independent servers, and works as long as more than half of them answer.
 /// - [`in_memory`](Self::in_memory) needs no server. It is for tests.
 ///
@@ -68,14 +68,15 @@ use crate::{
 /// | one leader among several processes | [`election`](Self::election) |
 /// | work that several processes start, and one completes | [`lock`](Self::lock) with [`run_once`](LockRequest::run_once) |
 ///
-/// [`inspect`](Self::inspect) shows who holds a lock, and [`list`](Self::list) all that are held.
+/// [`inspect`](Self::inspect) shows who holds a lock, and [`list`](Self::list) returns all held locks.
 /// [`ping`](Self::ping) and [`preflight`](Self::preflight) check the nodes.
 ///
 /// # Runtimes
 ///
-/// Connections and the background task start at the first use, on the runtime of that use, and start again if that
-/// runtime has ended. A runtime that is alive but not polled stalls them, for example a current-thread runtime outside
-/// of `block_on`. If you cannot avoid this, use a [dedicated runtime](LockManagerBuilder::dedicated_runtime).
+/// Connections and the background task start on the runtime on which the manager is first used. If that runtime shuts
+/// down, they restart at the next use. A runtime that is alive but not driven stalls them, for example a current-thread
+/// runtime outside `block_on`. If you cannot avoid this, use a [dedicated
+/// runtime](LockManagerBuilder::dedicated_runtime).
 #[derive(Clone)]
 #[doc(alias("redlock", "mutex"))]
 pub struct LockManager {
@@ -88,13 +89,13 @@ impl LockManager {
         &self.engine
     }
 
-    /// Starts a manager over one node: a URL, a [`Node`], or a pool.
+    /// Returns a builder for a manager with one node: a URL, a [`Node`], or a pool.
     #[doc(alias = "mutex")]
     pub fn single(node: impl IntoNode) -> LockManagerBuilder {
         LockManagerBuilder::new(vec![node.into_node()])
     }
 
-    /// Starts a manager over independent nodes, of which more than half must agree.
+    /// Returns a builder for a manager with several independent nodes, of which more than half must grant each lock.
     ///
     /// This is Redlock (Redis documentation, "Distributed Locks with Redis"): the nodes must not replicate one another,
     /// and should not fail together. Use an odd number: an even number tolerates no more failures than the odd number
@@ -149,8 +150,8 @@ impl LockManager {
 
     /// Starts a request for the lock on any one of these keys, whichever is free. A key that appears twice counts once.
     ///
-    /// Each key is a lock of its own, so this and a [`lock`](Self::lock) on one of the keys exclude each other, also on
-    /// a quorum. Nothing is checked or sent until you await one of the request's methods.
+    /// Each key is an ordinary lock, so this request and a [`lock`](Self::lock) request for one of the keys exclude
+    /// each other, with one node or several. Nothing is checked or sent until you await one of the request's methods.
     ///
     /// ```
     /// # use redlatch::LockManager;
@@ -168,13 +169,13 @@ impl LockManager {
     /// Starts a request for one of `permits` permits (1 to 1024): any one of the locks `name#0` to
     /// `name#(permits - 1)`.
     ///
-    /// There are never more than `permits` valid guards, also on a quorum, because each permit is a lock. All users of
-    /// the semaphore must pass the same number: a larger one adds permits that the others never use. This limits how
-    /// many run at a time, not how often: [`min_hold`](LockAnyRequest::min_hold) keeps a permit taken for a while after
-    /// a short use.
+    /// Each permit is an ordinary lock, so there are never more than `permits` valid guards, with one node or several.
+    /// All users of the semaphore must pass the same number: a user that passes a larger number gets extra permits that
+    /// the others never use. A semaphore limits concurrency, not rate. To limit the rate too, use
+    /// [`min_hold`](LockAnyRequest::min_hold), which keeps a permit taken for a while after a short use.
     ///
-    /// The fencing token of a guard orders the holders of its permit only, so the resource must compare tokens permit
-    /// by permit. Nothing is checked or sent until you await one of the request's methods.
+    /// Each permit has its own sequence of fencing tokens, so the protected resource must only compare tokens of the
+    /// same permit. Nothing is checked or sent until you await one of the request's methods.
     ///
     /// ```
     /// # use redlatch::LockManager;
@@ -195,10 +196,10 @@ impl LockManager {
         LockAnyRequest::new(self.engine.clone(), names, Options::new(&self.engine.settings))
     }
 
-    /// Starts an election under this name: of all candidates, one leads at a time. The name is a key, so do not lock
-    /// anything else under it.
+    /// Creates a leader election with this name: of all its candidates, at most one leads at a time. The name is used
+    /// as a lock key, so do not use it for any other lock.
     ///
-    /// Nothing is checked or sent until someone campaigns or observes.
+    /// Nothing is checked or sent until you campaign or observe.
     ///
     /// ```
     /// # use redlatch::LockManager;
@@ -213,20 +214,20 @@ impl LockManager {
         Election::new(self.engine.clone(), name.into())
     }
 
-    /// Takes over the lock of a ticket, with the same owner token and fencing token, and extends it to the ticket's
-    /// TTL.
+    /// Takes over the lock that a ticket from [`LockGuard::into_ticket`] describes, and extends it to the ticket's TTL.
+    /// The lock keeps its owner token and fencing token.
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, the lock stays as it is, extended or not, and is not released. You can adopt a clone
-    /// of the ticket.
+    /// If the future is dropped, the lock is not released, and may or may not have been extended. You can try again
+    /// with a clone of the ticket.
     ///
     /// # Errors
     ///
-    /// [`Error::NotHeld`] if a majority no longer has the ticket's owner with the ticket's fencing token,
-    /// [`Error::Unavailable`] if too few nodes answered, [`Error::ValidityExpired`] if they took longer than the TTL
-    /// allows, [`Error::Config`] for a key or TTL out of range, [`Error::Closed`] once the manager is closed. After any
-    /// of these, the lock is as if the future had been dropped.
+    /// [`Error::NotHeld`] if the ticket's owner token and fencing token are no longer on a majority of the nodes,
+    /// [`Error::Unavailable`] if too few nodes answered, [`Error::ValidityExpired`] if they took so long that no
+    /// validity was left of the TTL, [`Error::Config`] for a key or TTL out of range, [`Error::Closed`] once the
+    /// manager is closed. After an error, the lock is not released, and may or may not have been extended.
     ///
     /// # Examples
     ///
@@ -247,7 +248,7 @@ impl LockManager {
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future loses nothing.
+    /// This method is cancel safe: it only reads.
     ///
     /// # Errors
     ///
@@ -270,9 +271,9 @@ impl LockManager {
         inspect::inspect(&self.engine, key.into()).await
     }
 
-    /// Deletes a key's [done](LockGuard::complete) or kept mark from every node, and returns the number of nodes that
-    /// had one. This includes marks on a minority, which [`inspect`](Self::inspect) does not report. A held lock is
-    /// left untouched. Only for the CLI.
+    /// Deletes a key from every node on which it is marked as [done](LockGuard::complete) or is kept for `min_hold`,
+    /// and returns the number of those nodes. This includes marks on a minority of the nodes, which
+    /// [`inspect`](Self::inspect) does not report. A held lock is left untouched. Only for the CLI.
     ///
     /// # Cancel safety
     ///
@@ -300,19 +301,21 @@ impl LockManager {
     /// `*` matches any text, `?` any character and `[ab]` a or b, and `\` escapes the next character. The
     /// [key prefix](LockManagerBuilder::key_prefix) is not part of the pattern or of the keys.
     ///
-    /// It is for operators and dashboards, not for decisions: each status may already be out of date. It iterates over
-    /// all keys of a node's database with `SCAN`, which does not block the server, but takes about a second for a
-    /// million keys. The user needs the ACL permissions `+scan` and `+getrange`, and `+info` on a cluster. With
-    /// `+pubsub`, each status also has the number of [waiters](LockStatus::waiting). A key counts as a lock if it has a
-    /// fencing counter or its value has the format of a random owner token, so locks of other libraries may be missing.
+    /// This method is for operators and dashboards. Do not base locking decisions on it, because each status may
+    /// already be out of date. It iterates over all keys of a node's database with `SCAN`, which does not block the
+    /// server, but takes about a second for a million keys.
+    ///
+    /// The Redis user needs the ACL permissions `+scan` and `+getrange`, and `+info` on a cluster. With `+pubsub`, each
+    /// status also has the number of [waiters](LockStatus::waiting). A key counts as a lock if it has a fencing counter
+    /// or its value has the format of a generated owner token, so locks of other libraries may be missing.
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future loses nothing.
+    /// This method is cancel safe: it only reads.
     ///
     /// # Errors
     ///
-    /// [`Error::Unavailable`] if no majority answered each step within the node timeout.
+    /// [`Error::Unavailable`] if, for any of the commands, no majority answered within the node timeout.
     ///
     /// # Examples
     ///
@@ -331,11 +334,11 @@ impl LockManager {
         list::list(&self.engine, pattern, limit).await
     }
 
-    /// Pings all nodes at once. Returns one entry per node, in the order in which you named them.
+    /// Pings all nodes concurrently. Returns one entry per node, in the order in which the nodes were configured.
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future loses nothing.
+    /// This method is cancel safe: it only reads.
     ///
     /// # Examples
     ///
@@ -359,7 +362,7 @@ impl LockManager {
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future loses nothing.
+    /// This method is cancel safe: it only reads.
     ///
     /// # Examples
     ///
@@ -377,13 +380,13 @@ impl LockManager {
 
     /// Closes the manager and all its clones, and waits for pending releases, up to the release timeout.
     ///
-    /// New acquires, extends and adoptions fail with [`Error::Closed`]. Renewal ends, and live guards are lost with
-    /// [`LossReason::Closed`](crate::LossReason::Closed), but their keys are not deleted. The call waits until these
-    /// guards are gone and their releases are confirmed, and returns the number of locks left unreleased. A live guard
-    /// can still be released afterwards.
+    /// New acquires, extends and adoptions fail with [`Error::Closed`]. Auto-renewal stops, and guards that still exist
+    /// are lost with [`LossReason::Closed`](crate::LossReason::Closed), but their keys are not deleted. The call waits
+    /// until these guards are released or dropped and the nodes have confirmed the releases. It returns the number of
+    /// locks left unreleased. A remaining guard can still be released afterwards.
     ///
-    /// Await it last, before the runtime ends. Otherwise locks that were dropped just before may stay until their TTLs
-    /// end, which is logged as a warning.
+    /// Call this method last, before the runtime shuts down. Otherwise the locks of recently dropped guards may stay in
+    /// Redis until their TTLs end, which is logged as a warning.
     ///
     /// # Cancel safety
     ///
@@ -403,8 +406,8 @@ impl LockManager {
         self.engine.close().await
     }
 
-    /// As [`close`](Self::close), on a thread that runs no async task. Inside an async task, it closes the manager
-    /// without waiting.
+    /// Blocking version of [`close`](Self::close). If called from an async task, it closes the manager without waiting
+    /// for releases.
     ///
     /// ```
     /// # use redlatch::LockManager;

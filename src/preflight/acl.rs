@@ -1,4 +1,7 @@
 //! Turns missing ACL permissions into findings.
+//!
+//! Each node was queried for whether the Redis user may access a *sample lock* (`redlatch-preflight` after the
+//! manager's key prefix), its fencing counter and its release channel.
 
 use super::{
     Finding, NodeReport, Setup,
@@ -30,7 +33,7 @@ pub(super) fn evaluate(setup: &Setup, node: &str, status: &AclStatus) -> Vec<Fin
             return vec![NO_COMMAND.finding(node, message.clone())];
         }
     };
-    // Without a prefix, the keys in use are unknown, so the result for the sample key does not apply to them.
+    // Without a key prefix, the application's keys are unknown, so a denied sample lock proves nothing about them.
     let has_prefix = !setup.key_prefix.is_empty();
     let patterns = Patterns::new(setup);
     let mut findings = Vec::new();
@@ -75,8 +78,9 @@ impl MissingPermissions {
         self.commands.iter().map(String::as_str).filter(|command| predicate(command)).collect()
     }
 
-    /// Whether the user certainly lacks access to keys that the manager will use. A denied sample lock proves that only
-    /// with a prefix. An allowed lock with a denied fencing counter is a problem with or without one.
+    /// Whether the user certainly lacks access to keys that the manager will use. A denied sample lock proves this only
+    /// if the manager has a key prefix. If the lock is allowed but its fencing counter is denied, the prefix does not
+    /// matter.
     const fn lacks_keys(&self, has_prefix: bool) -> bool {
         self.fence && !self.lock || self.lock && has_prefix
     }
@@ -110,6 +114,7 @@ fn describe_missing(commands: &[&str], objects: Option<&str>) -> String {
     format!("the user may not {}", parts.join(", nor "))
 }
 
+/// Formats the advice: the `ACL SETUSER` rules that grant `commands` and `patterns`.
 fn grant_advice(commands: &[&str], patterns: Option<&str>) -> String {
     let commands = commands.iter().map(|command| format!("+{}", command.to_lowercase()));
     let rules: Vec<String> = commands.chain(patterns.map(str::to_owned)).collect();

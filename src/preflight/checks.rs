@@ -1,4 +1,6 @@
 //! The table of preflight checks, with the code, severity, consequence and advice of each.
+//!
+//! The docs of [`Preflight`](super::Preflight) list what triggers each check.
 
 use crate::preflight::{Finding, Severity};
 
@@ -129,9 +131,13 @@ pub(super) static KEYS_UNCHECKED: Check = Check {
 /// The static description of one check.
 #[derive(Debug)]
 pub(super) struct Check {
+    /// The stable identifier that users see, such as `same-server`.
     pub(super) code: &'static str,
+    /// The default severity, which a finding can override.
     severity: Severity,
+    /// What can go wrong if the problem is not fixed.
     pub(super) consequence: &'static str,
+    /// The default advice. Empty if each finding supplies its own.
     advice: &'static str,
 }
 

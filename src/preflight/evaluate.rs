@@ -1,6 +1,7 @@
 //! Turns the information fetched from the nodes into findings. Does no I/O.
 //!
-//! Most checks concern one server. Those for duplicate servers and clock skew compare several nodes.
+//! A *node* is one member of the quorum. It is usually one Redis *server*, but a cluster is one node with several
+//! servers. Most checks concern one server. Those for duplicate servers and clock skew compare several nodes.
 
 use std::cmp::Reverse;
 
@@ -19,10 +20,12 @@ use crate::{
 
 const MIN_VERSION: (u32, u32) = (6, 2);
 
+/// The offset of this machine's clock, against which all offsets are measured.
 const LOCAL_CLOCK: ClockOffset = ClockOffset { min: 0, max: 0 };
 const MAX_CLOCK_SKEW_MICROS: i64 = 1_000_000;
 
-/// Returns all findings, the most severe first. Per-node findings are at most warnings while a majority is usable.
+/// Returns all findings, the most severe first. If a majority of the nodes has no critical finding, locks still work,
+/// so the critical findings of the other nodes are downgraded to warnings.
 pub(super) fn evaluate(setup: &Setup) -> Vec<Finding> {
     let mut per_node: Vec<_> = setup.nodes.iter().map(|node| check_node(setup, node)).collect();
     let is_usable =
@@ -32,7 +35,8 @@ pub(super) fn evaluate(setup: &Setup) -> Vec<Finding> {
         critical.for_each(|finding| finding.severity = finding.severity.min(Severity::Warning));
     }
     let mut findings: Vec<Finding> = per_node.into_iter().flatten().collect();
-    // Duplicates stay critical even in a minority: if that server loses its data, several votes are lost at once.
+    // A duplicate server stays critical even if a majority is usable: it counts several times towards a majority, so
+    // losing its data alone can let in a second holder.
     findings.extend(same_servers(setup));
     findings.extend(clocks(setup));
     findings.sort_by_key(|finding| Reverse(finding.severity));
@@ -82,7 +86,7 @@ fn not_master(server: &ServerInfo) -> Option<String> {
 }
 
 fn no_writes(server: &ServerInfo) -> Option<String> {
-    // A replica is already reported as `not-master`.
+    // A replica refuses writes too, but is already reported as `not-master`.
     let write_error = server.write_error.as_ref().filter(|_| not_master(server).is_none())?;
     Some(format!("it takes no writes: {write_error}"))
 }
@@ -96,6 +100,7 @@ fn old_version(server: &ServerInfo) -> Option<String> {
     ((major, minor) < MIN_VERSION).then(|| format!("it is Redis {version}"))
 }
 
+/// Reports a cluster member that is configured as a standalone node, and so refuses keys in other servers' hash slots.
 fn cluster_server(node: &NodeReport, server: &ServerInfo) -> Option<String> {
     if server.mode.as_deref() != Some("cluster") || node.fails_over {
         return None;
@@ -111,8 +116,9 @@ fn cluster_server(node: &NodeReport, server: &ServerInfo) -> Option<String> {
     Some(problem.to_owned())
 }
 
-/// Reports every policy except `noeviction`, including unknown ones. All our keys have a TTL, so `volatile-*` evicts
-/// them just as `allkeys-*` does. `*-lrm` evicts the least recently modified keys, such as a lock that is not renewed.
+/// Reports every `maxmemory-policy` except `noeviction`, including unknown ones. All our keys have a TTL, so
+/// `volatile-*` evicts them just as `allkeys-*` does. `*-lrm` evicts the least recently modified keys, such as a lock
+/// that is not renewed.
 fn eviction(server: &ServerInfo) -> Option<String> {
     let maxmemory = server.maxmemory.filter(|bytes| *bytes > 0)?;
     let policy = server.maxmemory_policy.as_deref()?;
@@ -120,6 +126,7 @@ fn eviction(server: &ServerInfo) -> Option<String> {
         .then(|| format!("it evicts keys ({policy}) when it needs more than {maxmemory} bytes"))
 }
 
+/// Reports a server without an append-only file, unless the restart quarantine makes up for the data that it loses.
 fn persistence(setup: &Setup, server: &ServerInfo) -> Option<Finding> {
     if setup.has_quarantine || server.aof != Some(false) {
         return None;
@@ -128,9 +135,12 @@ fn persistence(setup: &Setup, server: &ServerInfo) -> Option<Finding> {
     let severity = if setup.nodes.len() > 1 { Severity::Warning } else { Severity::Advice };
     let finding = finding.with_severity(severity);
     let advice = "set appendonly to yes and appendfsync to always";
+    // Only the servers of a cluster have an `address`. A cluster cannot use the restart quarantine, so replace the
+    // default advice, which suggests it.
     Some(if server.address.is_some() { finding.with_advice(advice.to_owned()) } else { finding })
 }
 
+/// Reports a master that has replicas. This is only advice for a cluster or under Sentinel, where failover is intended.
 fn replicas(node: &NodeReport, server: &ServerInfo) -> Option<Finding> {
     let count = server.replicas.filter(|count| *count > 0)?;
     if server.role.as_deref() != Some("master") {
@@ -141,6 +151,7 @@ fn replicas(node: &NodeReport, server: &ServerInfo) -> Option<Finding> {
     Some(finding.with_severity(severity))
 }
 
+/// Reports an append-only file that is not synced after every write.
 fn fsync(node: &NodeReport, info: &NodeInfo) -> Option<Finding> {
     if !info.servers.iter().any(|server| server.aof == Some(true)) {
         return None;
@@ -204,13 +215,15 @@ fn same_servers(setup: &Setup) -> Vec<Finding> {
     findings
 }
 
+/// If the two nodes have a server in common, returns the name of `earlier` and the run ID of that server.
 fn common_server<'a>(one: &'a NodeReport, other: &'a NodeReport) -> Option<(&'a str, &'a str)> {
     let mut run_ids = other.servers().filter_map(|server| server.run_id.as_deref());
     let is_shared = |id: &&str| one.servers().any(|server| server.run_id.as_deref() == Some(*id));
     run_ids.find(is_shared).map(|id| (&*one.name, id))
 }
 
-/// Reports each server whose clock is skewed from the local one. If there is none, compares the servers to each other.
+/// Reports each server whose clock is skewed from the local one. If no server is skewed, compares the servers' clocks
+/// with each other.
 fn clocks(setup: &Setup) -> Vec<Finding> {
     let known: Vec<(&NodeReport, &ServerInfo, ClockOffset)> = setup
         .nodes
@@ -237,7 +250,7 @@ fn clocks(setup: &Setup) -> Vec<Finding> {
     pair.into_iter().collect()
 }
 
-/// Describes the skew between two clocks if even its lower bound exceeds the limit.
+/// Describes the skew between two clocks, if it exceeds the limit even after allowing for measurement uncertainty.
 fn describe_skew(one: ClockOffset, other: ClockOffset) -> Option<String> {
     let ahead = one.min_ahead_of(other);
     let behind = other.min_ahead_of(one);

@@ -21,7 +21,7 @@ use crate::{
     },
 };
 
-/// The problems of a manager's nodes: see [`LockManager::preflight`](crate::LockManager::preflight).
+/// The problems found on a manager's nodes: see [`LockManager::preflight`](crate::LockManager::preflight).
 ///
 /// | [`check`](Finding::check) | severity | what was found |
 /// |---|---|---|
@@ -30,7 +30,7 @@ use crate::{
 /// | `no-writes` | critical* | the server rejects writes: it cannot save, is full, or has too few replicas |
 /// | `no-command` | critical* | the server lacks a command that locks need, such as `EVAL` |
 /// | `old-version` | critical* | the server is older than Redis 6.2 |
-/// | `rights` | critical* | the user may not run a command that locks need, or not on keys of the prefix |
+/// | `rights` | critical* | the Redis user may not run a command that locks need, or may not access the prefix's keys |
 /// | `no-answer` | critical* | the node is unreachable or returns an error, which the finding includes |
 /// | `cluster-server` | warning | the node is one server of a cluster, and is not known to have all slots |
 /// | `eviction` | warning | `maxmemory` is set, and the policy is not `noeviction`, so the server can evict locks |
@@ -40,16 +40,16 @@ use crate::{
 /// | `notice-rights` | warning | the user may not publish or subscribe to releases, so waiters wait longer |
 /// | `fsync` | advice | a quorum node's `appendfsync` is not `always`, and there is no `restart_quarantine` |
 /// | `ping-right` | advice | the user may not `PING` |
-/// | `server-unchecked` | unchecked | `INFO` is refused or lacks something |
+/// | `server-unchecked` | unchecked | `INFO` is refused or lacks a field that a check needs |
 /// | `clock-unchecked` | unchecked | neither `TIME` nor `INFO` reports the server's clock |
 /// | `fsync-unchecked` | unchecked | the append-only file is on, but `CONFIG GET appendfsync` is refused |
 /// | `rights-unchecked` | unchecked | the server does not report ACL permissions |
 /// | `keys-unchecked` | unchecked | the user may only use some keys or channels, and no key prefix is set |
 ///
-/// \* A warning while a majority of nodes has no critical finding, because locks then work.
+/// \* Only a warning if a majority of the nodes has no critical finding, because locks then still work.
 ///
-/// If a server is older than Redis 7, its ACL permissions cannot be checked. This is one of the [`notes`](Self::notes),
-/// not a finding.
+/// If a server is older than Redis 7, its ACL permissions cannot be checked. This is reported in
+/// [`notes`](Self::notes), and not as a finding.
 ///
 /// Key permissions are checked with the key `redlatch-preflight` after the manager's prefix. In-memory nodes have no
 /// findings. An empty result does not prove that locks are safe: the resource must still check fencing tokens.
@@ -152,13 +152,13 @@ impl Finding {
         &self.problem
     }
 
-    /// Returns what can happen because of it.
+    /// Returns what can go wrong if the problem is not fixed.
     #[must_use]
     pub const fn consequence(&self) -> &str {
         self.check.consequence
     }
 
-    /// Returns how to fix it.
+    /// Returns how to fix the problem.
     #[must_use]
     pub fn advice(&self) -> &str {
         &self.advice
@@ -177,7 +177,7 @@ impl fmt::Display for Finding {
     }
 }
 
-/// The severity of a [`Finding`]. A worse one is greater.
+/// The severity of a [`Finding`]. More severe variants compare as greater.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
 pub enum Severity {
@@ -229,6 +229,7 @@ pub(crate) async fn run(engine: &Engine) -> Preflight {
     Preflight { findings: evaluate(&setup), notes: acl::notes(&setup) }
 }
 
+/// Returns the key with which ACL permissions are checked. It is never read or written.
 #[expect(clippy::expect_used, reason = "the constant name has a valid length")]
 fn sample_key(settings: &Settings) -> Key {
     let name = "redlatch-preflight".to_owned();
@@ -243,7 +244,7 @@ struct Setup {
     /// Whether `restart_quarantine` is set.
     has_quarantine: bool,
     key_prefix: String,
-    /// Whether locks have fencing counters, for which the user needs ACL permissions too.
+    /// The fencing mode of the manager's locks. If they have fencing counters, the user needs access to those keys too.
     fencing: Fencing,
 }
 

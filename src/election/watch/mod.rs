@@ -1,4 +1,7 @@
 //! [`LeaderWatch`]: polls an election's lock and receives its release notices, to report changes of leader.
+//!
+//! A *poll* here is a read of the lock from all nodes, not a `Future::poll`. A *release notice* is the pub/sub message
+//! that is sent when the lock is released. It carries the leader's *term*, which is its fencing token.
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -20,20 +23,23 @@ use crate::{
     types::{backoff::Backoff, retry::jitter, token::FencingToken},
 };
 
-/// Release notices with a higher token carry no term: they come from a cancelled attempt or an unfenced lock.
+/// The highest possible term. A release notice with a higher number comes from a cancelled attempt or an unfenced lock,
+/// and not from a leader.
 const MAX_TERM: u64 = 9_000_000_000_000_000;
-/// Delay between a leader's expiry and the next poll. Redis rounds TTLs to milliseconds, and waiters need about as
-/// long.
+/// Delay between the expiry of a leader's lock and the next poll. It allows for Redis rounding TTLs to milliseconds,
+/// and gives a waiting candidate time to acquire the lock.
 const EXPIRY_MARGIN: Duration = Duration::from_millis(5);
+/// The lower bound of the backoff delay, which matters only for very short TTLs.
 const MIN_DELAY: Duration = Duration::from_millis(1);
+/// The first backoff delay after a poll that found no confirmed leader.
 const INITIAL_DELAY: Duration = Duration::from_millis(8);
 
 /// Reports each change of leader: see [`Election::observe`](super::Election::observe).
 ///
-/// The watch polls every third of the TTL, when the leader's lock is due to expire, and immediately after it receives
-/// notice of a resignation. Terms only grow, unless the nodes have lost their data. A vacancy between two leaders may
-/// be skipped, but a leader whose resignation notice arrives is never skipped. If that leader resigned before it was
-/// polled, its [name](Leader::name) is unknown.
+/// The watch reads the lock every third of the TTL, when the lock is due to expire, and immediately after it is
+/// notified that the leader has resigned. The reported terms only grow, unless the nodes have lost their data. A period
+/// without a leader may go unreported, but a leader is always reported if the notification of its resignation arrives.
+/// If that leader resigned before the watch read its lock, its [name](Leader::name) is unknown.
 pub struct LeaderWatch {
     election: Election,
     /// Created by the first call of `changed`.
@@ -49,6 +55,7 @@ pub struct LeaderWatch {
     empty_polls: u32,
 }
 
+/// Receives release notices. `subscriptions` keeps the lock's channel subscribed on the nodes.
 struct Listener {
     releases: ReleaseReceiver,
     subscriptions: Subscriptions,
@@ -79,14 +86,14 @@ impl LeaderWatch {
         self.current.clone()
     }
 
-    /// Waits until the state differs from the one returned last: there is another leader, or none. The first call
-    /// returns the current leader, or waits for one.
+    /// Waits until the leader differs from the one returned last, and returns the new leader, or `None` if there is no
+    /// leader any more. The first call returns the current leader, or waits until there is one.
     ///
-    /// It waits through outages of any length.
+    /// This method keeps waiting through outages of any length.
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future loses nothing.
+    /// This method is cancel safe: if the future is dropped, the next call still reports the change.
     ///
     /// # Errors
     ///
@@ -142,6 +149,7 @@ impl LeaderWatch {
                     if self.tracker.highest_term == term_before {
                         self.on_poll(&status, started);
                     }
+                    // After a release notice, poll again immediately.
                     self.next_poll = self.next_poll.filter(|_| !was_notified);
                 }
                 Err(error @ (Error::Config { .. } | Error::Closed)) => return Err(error),
@@ -158,6 +166,7 @@ impl LeaderWatch {
         }
     }
 
+    /// Validates the election's settings and subscribes to its release notices, unless already subscribed.
     fn subscribe(&mut self) -> Result<()> {
         if self.listener.is_some() {
             return Ok(());
@@ -188,7 +197,7 @@ impl LeaderWatch {
     }
 
     /// Passes the received resignations to the tracker, including those of leaders that no poll has seen. Returns
-    /// whether a notice arrived, which calls for a new poll.
+    /// whether any notice arrived, in which case the caller should poll again.
     fn drain_releases(&mut self) -> bool {
         let Some(listener) = &self.listener else { return false };
         let mut pending = listener.releases.take();
@@ -216,7 +225,8 @@ impl LeaderWatch {
         }
     }
 
-    /// Schedules an early poll, because an election may be in progress. The delay backs off to a third of the TTL.
+    /// Schedules an early poll, because an election may be in progress. The delay grows with each call, up to a third
+    /// of the TTL.
     fn schedule_retry(&mut self) {
         let backoff = Backoff { initial: INITIAL_DELAY, max: self.election.options.ttl / 3 };
         let delay = backoff.delay(self.empty_polls).max(MIN_DELAY);
@@ -232,7 +242,7 @@ impl PendingPoll {
         let started = Instant::now();
         if let Some(runtime) = election.engine.settings.background.runtime() {
             rt::spawn(&runtime, async move {
-                // The watch may have been dropped, or may have timed out.
+                // Sending fails if the watch was dropped or has stopped waiting for this poll, which is harmless.
                 let _sent = sender.send((election.fetch_status().await, Instant::now()));
             });
         }
