@@ -1,7 +1,6 @@
 //! [`LockRequest`]: the request for a single lock.
 //!
-//! A *round* sends one command to the nodes and collects their replies. To *join* a lock is to extend and share a lock
-//! that the same owner token already holds.
+//! To *join* a lock is to extend and share a lock that the same owner token already holds.
 
 use std::{
     fmt,
