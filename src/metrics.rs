@@ -137,17 +137,21 @@ pub(crate) fn record_node_failure(node: &str) {
 #[cfg(feature = "metrics")]
 pub fn describe_metrics() {
     use ::metrics::{Unit, describe_counter, describe_gauge, describe_histogram};
-    describe_histogram!(ACQUIRE, Unit::Seconds, "from the call of an acquire to its end");
-    describe_histogram!(ATTEMPTS, Unit::Count, "attempts of an acquire");
-    describe_histogram!(HOLD, Unit::Seconds, "from taking a lock to the end of its guard");
+    describe_histogram!(ACQUIRE, Unit::Seconds, "duration of an acquire, including waiting");
+    describe_histogram!(ATTEMPTS, Unit::Count, "attempts per acquire");
+    describe_histogram!(
+        HOLD,
+        Unit::Seconds,
+        "time from acquiring a lock until its guard is released or dropped"
+    );
     describe_histogram!(MARGIN, Unit::Seconds, "validity left when a renewal was confirmed");
-    describe_counter!(RENEWAL_FAILURES, Unit::Count, "renewals that no majority confirmed");
-    describe_counter!(LOSSES, Unit::Count, "locks lost under their guards");
+    describe_counter!(RENEWAL_FAILURES, Unit::Count, "renewals not confirmed by a majority");
+    describe_counter!(LOSSES, Unit::Count, "locks lost while held by a guard");
     describe_counter!(RELEASE_FAILURES, Unit::Count, "releases not confirmed in time");
     describe_gauge!(GUARDS, Unit::Count, "guards of held locks in this process");
-    describe_gauge!(WAITERS, Unit::Count, "acquires in this process' queues");
-    describe_histogram!(NODE, Unit::Seconds, "time that a node took for a command");
-    describe_counter!(NODE_FAILURES, Unit::Count, "commands that failed at a node");
+    describe_gauge!(WAITERS, Unit::Count, "acquires queued in this process");
+    describe_histogram!(NODE, Unit::Seconds, "command latency per node");
+    describe_counter!(NODE_FAILURES, Unit::Count, "failed commands per node");
 }
 
 /// An optional metric label, as name and value.

@@ -67,11 +67,11 @@ pub fn variable(name: &str) -> Result<Option<String>> {
 pub fn odd_prefix(prefix: &str) -> Option<&'static str> {
     let quotes = ['"', '\''];
     if prefix.contains(['\r', '\n']) {
-        Some("has several lines")
+        Some("contains a line break")
     } else if prefix.starts_with(quotes) || prefix.ends_with(quotes) {
-        Some("has a quote at an end")
+        Some("begins or ends with a quote")
     } else if prefix.contains(" #") {
-        Some("has a comment, which not every reader of env files drops")
+        Some("contains a comment, which some env file parsers do not strip")
     } else {
         None
     }
@@ -170,7 +170,7 @@ impl NamedFile {
     fn read_checked(&self) -> Result<Vec<u8>> {
         let bytes = self.bytes().map_err(|error| self.read_error(&error.to_string()))?;
         if bytes.len() as u64 > MAX_FILE_BYTES {
-            return Err(self.read_error("it has more than 1 MB"));
+            return Err(self.read_error("it is larger than 1 MB"));
         }
         Ok(bytes)
     }

@@ -46,7 +46,7 @@ fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, String> {
     let (pairs, rest) = bytes.as_chunks();
     let units: Vec<u16> = pairs.iter().copied().map(unit).collect();
     let text = String::from_utf16(&units).ok().filter(|_| rest.is_empty());
-    text.ok_or_else(|| "it is damaged UTF-16; save it as UTF-8".into())
+    text.ok_or_else(|| "it is invalid UTF-16; save it as UTF-8".into())
 }
 
 /// Splits a list into URLs, each with the 1-based number of the line on which it starts.
@@ -178,7 +178,7 @@ mod tests {
         for (bytes, expected) in [
             (utf16(&[], u16::to_le_bytes), "UTF-16 without"),
             (b"a\nb\ngr\xfcn\n".to_vec(), "line 3 is not UTF-8"),
-            (vec![0xff, 0xfe, 0x00, 0xd8], "damaged"),
+            (vec![0xff, 0xfe, 0x00, 0xd8], "invalid UTF-16"),
         ] {
             let problem = decode(bytes).unwrap_err();
             assert!(

@@ -15,12 +15,11 @@ pub fn parse(text: &str) -> Result<Duration, String> {
     if let (true, Ok(seconds)) = (is_bare, text.parse()) {
         return Duration::try_from_secs_f64(seconds).map_err(|error| error.to_string());
     }
-    let example = "write a number of seconds, or a unit, as in 500ms, 30s, 5m, 2h";
+    let example = "expected a number of seconds or a number with a unit, as in 500ms, 30s, 5m, 2h";
     let lowercase = text.to_lowercase();
     if lowercase != text {
         // `humantime` would parse `5M` as five months.
-        let hint =
-            parse(&lowercase).map(|_| format!("units have small letters: write {lowercase}"));
+        let hint = parse(&lowercase).map(|_| format!("units must be lowercase: write {lowercase}"));
         return Err(hint.unwrap_or_else(|_| example.to_owned()));
     }
     let mut units = text.split(|c: char| !c.is_alphabetic());
@@ -54,7 +53,7 @@ mod tests {
         for (text, expected) in
             [("5M", "5m"), ("30S", "30s"), ("12H", "12h"), ("1H 30Min", "1h 30min")]
         {
-            assert_eq!(parse(text), Err(format!("units have small letters: write {expected}")));
+            assert_eq!(parse(text), Err(format!("units must be lowercase: write {expected}")));
         }
     }
 

@@ -96,7 +96,7 @@ impl Connection {
             tracing::debug!(
                 target: targets::NODE,
                 node = %self.context.name,
-                "the user may not announce releases"
+                "no ACL permission to publish release notices"
             );
         }
         if claim_cmd.is_undo {

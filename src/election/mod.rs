@@ -53,7 +53,7 @@ const BACKOFF: Backoff = Backoff::from_millis(100, 1_000);
 /// # Ok(()) }
 /// ```
 #[derive(Clone)]
-#[must_use = "an election is held by those who campaign"]
+#[must_use = "an election does nothing until you campaign in it or observe it"]
 pub struct Election {
     engine: Arc<Engine>,
     name: String,
@@ -184,7 +184,7 @@ impl Election {
     /// assert_eq!(watch.changed().await?, None);
     /// # Ok(()) }
     /// ```
-    #[must_use = "a watch looks when it is asked"]
+    #[must_use = "a watch does nothing unless you await `changed`"]
     pub fn observe(&self) -> LeaderWatch {
         LeaderWatch::new(self.clone())
     }

@@ -151,7 +151,7 @@ impl Engine {
     ) -> Result<T> {
         if is_in_task() {
             return Err(Error::config(format!(
-                "a blocking call would hold up its async task: await `{method}` instead"
+                "a blocking call would stall its async task: await `{method}` instead"
             )));
         }
         // A blocking caller drives no runtime between calls, so background work needs a dedicated thread. But a

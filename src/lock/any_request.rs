@@ -49,7 +49,7 @@ const RETRY_DELAY_STEP: Duration = Duration::from_millis(2);
 /// # Ok(()) }
 /// ```
 #[derive(Clone)]
-#[must_use = "a request takes no lock before it is awaited"]
+#[must_use = "a request does nothing unless awaited"]
 pub struct LockAnyRequest {
     pub(super) engine: Arc<Engine>,
     /// The key names, or the message of a configuration error that is returned when the request is used.
@@ -245,5 +245,5 @@ pub(crate) fn slot_names(name: &str, permits: usize) -> Result<BTreeSet<String>,
     if (1..=MAX_PERMITS).contains(&permits) {
         return Ok((0..permits).map(|slot| format!("{name}#{slot}")).collect());
     }
-    Err(format!("a semaphore has 1 to {MAX_PERMITS} permits, not {permits}"))
+    Err(format!("a semaphore must have 1 to {MAX_PERMITS} permits, not {permits}"))
 }

@@ -373,7 +373,7 @@ impl LockGuard {
     /// assert!(guard.is_valid());
     /// # Ok(()) }
     /// ```
-    #[must_use = "a ticket that nobody adopts leaves the lock to its TTL"]
+    #[must_use = "unless the ticket is adopted, the lock stays held until its TTL expires"]
     pub fn into_ticket(self) -> LockTicket {
         let key = self.key().to_owned();
         let owner = self.owner_token().clone();

@@ -43,7 +43,7 @@ use crate::{
 /// # Ok(()) }
 /// ```
 #[derive(Clone)]
-#[must_use = "a request takes no lock before it is awaited"]
+#[must_use = "a request does nothing unless awaited"]
 pub struct LockRequest {
     pub(super) engine: Arc<Engine>,
     key: String,

@@ -46,7 +46,7 @@ const STALE_TTL_DIVISOR: u32 = 20;
 /// # Ok(()) }
 /// ```
 #[derive(Clone)]
-#[must_use = "a request takes no lock before it is awaited"]
+#[must_use = "a request does nothing unless awaited"]
 pub struct LockSetRequest {
     pub(super) engine: Arc<Engine>,
     keys: BTreeSet<String>,

@@ -31,7 +31,7 @@ const MAX_NODES: usize = 100;
 /// # Ok::<(), redlatch::Error>(())
 /// ```
 #[derive(Debug)]
-#[must_use = "a builder does nothing before it is built"]
+#[must_use = "a builder does nothing until you call `build`"]
 pub struct LockManagerBuilder {
     nodes: Vec<Result<Node>>,
     pub(super) settings: Settings,
@@ -155,7 +155,7 @@ impl LockManagerBuilder {
     }
 
     /// Sets [`outage_patience`](Self::outage_patience) to `rounds` times 300 ms. Zero means a single attempt.
-    #[deprecated = "use `outage_patience`, which is a time"]
+    #[deprecated = "use `outage_patience`, which takes a `Duration`"]
     pub const fn outage_retries(self, rounds: u32) -> Self {
         self.outage_patience(Duration::from_millis(300).saturating_mul(rounds))
     }
@@ -322,7 +322,7 @@ fn check_nodes(nodes: &[Node]) -> Result<()> {
     for node in nodes {
         let addresses = node.canonical_addresses();
         if addresses.iter().any(|address| known.contains(address)) {
-            return Err(Error::config(format!("node {} is named twice", node.name())));
+            return Err(Error::config(format!("node {} is listed twice", node.name())));
         }
         known.extend(addresses);
         node.check()?;

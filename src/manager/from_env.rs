@@ -68,13 +68,15 @@ impl LockManagerBuilder {
         }
         if PASSWORD_COMMAND.read()?.is_some() {
             return Err(Error::config(format!(
-                "{} only works for the command; use `Node::with_credentials`",
+                "{} is only supported by the CLI; use `Node::with_credentials`",
                 PASSWORD_COMMAND.name
             )));
         }
         let nodes = NODES.read()?.ok_or_else(|| {
             let name = NODES.name;
-            Error::config(format!("{name} is not set; write redis://127.0.0.1:6379, for example"))
+            Error::config(format!(
+                "{name} is not set; set it to a URL such as redis://127.0.0.1:6379"
+            ))
         })?;
         let nodes = Node::list(&nodes).map_err(|error| with_variable_name(NODES.name, error))?;
         let mut builder = LockManager::quorum(with_certificates(nodes)?);

@@ -87,5 +87,5 @@ impl fmt::Debug for Pem {
 /// Creates the error for a setting, `named_by`, that was given without the `option` that it requires.
 fn missing_option_error(named_by: &str, option: &str) -> Error {
     let variable = option.replace("--", "REDLATCH_").replace('-', "_").to_uppercase();
-    Error::config(format!("{named_by} also needs {variable}, or {option} of the command"))
+    Error::config(format!("{named_by} also needs {variable} (or the CLI option {option})"))
 }

@@ -56,7 +56,7 @@ impl InfoRequest<'_> {
                 server.write_error = self.fetch_write_error(managed, server).await;
             }
             let unsupported =
-                || Err("the servers of a cluster are not asked one by one".to_owned());
+                || Err("not queried on the individual servers of a cluster".to_owned());
             node_info.appendfsync = node_info.appendfsync.map(|_| unsupported());
         } else if let [server] = &mut node_info.servers[..]
             && server.mode.as_deref() == Some("cluster")

@@ -21,12 +21,14 @@ pub(super) fn evaluate(setup: &Setup, node: &str, status: &AclStatus) -> Vec<Fin
         AclStatus::Missing(missing) => missing,
         AclStatus::TooOld => return Vec::new(),
         AclStatus::Unknown(reason) => {
-            return vec![ACL_UNCHECKED.finding(node, format!("rights not checked: {reason}"))];
+            return vec![
+                ACL_UNCHECKED.finding(node, format!("ACL permissions not checked: {reason}")),
+            ];
         }
         AclStatus::Denied(message) => {
-            let finding =
-                ACL_PERMISSIONS.finding(node, format!("the server refuses the user: {message}"));
-            let advice = "grant with ACL SETUSER what the server names";
+            let finding = ACL_PERMISSIONS
+                .finding(node, format!("the server denies the user access: {message}"));
+            let advice = "grant the permission in the server's error with ACL SETUSER";
             return vec![finding.with_advice(advice.to_owned())];
         }
         AclStatus::UnknownCommand(message) => {
@@ -66,8 +68,9 @@ pub(super) fn evaluate(setup: &Setup, node: &str, status: &AclStatus) -> Vec<Fin
 pub(super) fn notes(setup: &Setup) -> Vec<String> {
     let note_for = |node: &NodeReport| {
         let is_too_old = matches!(&node.info, Some(Ok(info)) if info.lacks_acl_check());
-        let note =
-            || format!("{}: rights not checked: the server is older than Redis 7", node.name);
+        let note = || {
+            format!("{}: ACL permissions not checked: the server is older than Redis 7", node.name)
+        };
         is_too_old.then(note)
     };
     setup.nodes.iter().filter_map(note_for).collect()
@@ -118,5 +121,5 @@ fn describe_missing(commands: &[&str], objects: Option<&str>) -> String {
 fn grant_advice(commands: &[&str], patterns: Option<&str>) -> String {
     let commands = commands.iter().map(|command| format!("+{}", command.to_lowercase()));
     let rules: Vec<String> = commands.chain(patterns.map(str::to_owned)).collect();
-    format!("grant the rights with ACL SETUSER: {}", rules.join(" "))
+    format!("grant the permissions with ACL SETUSER: {}", rules.join(" "))
 }

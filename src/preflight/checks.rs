@@ -8,26 +8,27 @@ pub(super) static SAME_SERVER: Check = Check {
     code: "same-server",
     severity: Severity::Critical,
     consequence: "one server has several votes, so a single failure can stop all locks or let in a second holder",
-    advice: "name each server once, and use servers that are independent of one another",
+    advice: "list each server once, and use servers that are independent of one another",
 };
 pub(super) static NOT_MASTER: Check = Check {
     code: "not-master",
     severity: Severity::Critical,
     consequence: "it refuses writes, or loses them, so it cannot hold locks",
-    advice: "name the master; if Sentinels choose it, use redis-sentinel://host1:26379,host2:26379/master-name",
+    advice: "use the master's address; with Sentinel, use redis-sentinel://host1:26379,host2:26379/master-name",
 };
 pub(super) static NO_WRITES: Check = Check {
     code: "no-writes",
     severity: Severity::Critical,
     consequence: "locks cannot be acquired or extended there",
-    advice: "on a server for locks alone, set save to \"\" and min-replicas-to-write to 0; else see to its disk, memory or \
-             replicas, which its log tells more of",
+    advice: "on a server used only for locks, set save to \"\" and min-replicas-to-write to 0; otherwise check the \
+             server log for disk, memory or replication errors",
 };
 pub(super) static NO_COMMAND: Check = Check {
     code: "no-command",
     severity: Severity::Critical,
     consequence: "locks cannot be acquired, extended or released there",
-    advice: "leave EVAL, EVALSHA, GET, SET, PTTL, PEXPIRE and DEL as they are (rename-command), or use another server",
+    advice: "do not rename or disable EVAL, EVALSHA, GET, SET, PTTL, PEXPIRE or DEL (rename-command), or use another \
+             server",
 };
 pub(super) static OLD_VERSION: Check = Check {
     code: "old-version",
@@ -45,86 +46,86 @@ pub(super) static NO_ANSWER: Check = Check {
     code: "no-answer",
     severity: Severity::Critical,
     consequence: "its vote is missing; without a majority no lock can be acquired, extended or released",
-    advice: "check that the server runs, that this machine can reach it, and that user and password are right",
+    advice: "check that the server runs, that this machine can reach it, and that the username and password are correct",
 };
 pub(super) static CLUSTER_SERVER: Check = Check {
     code: "cluster-server",
     severity: Severity::Warning,
     consequence: "it refuses locks whose slots belong to other servers",
-    advice: "name the cluster as a whole, as in redis-cluster://host1:7000,host2:7000",
+    advice: "use a cluster URL, as in redis-cluster://host1:7000,host2:7000",
 };
 pub(super) static EVICTION: Check = Check {
     code: "eviction",
     severity: Severity::Warning,
-    consequence: "when memory is short, it drops locks and fencing counters, and a second owner can get a lock",
+    consequence: "at maxmemory, it evicts locks and fencing counters, and a second owner can get a lock",
     advice: "set maxmemory-policy to noeviction",
 };
 pub(super) static PERSISTENCE: Check = Check {
     code: "persistence",
     severity: Severity::Warning,
-    consequence: "when it restarts, it has forgotten its locks and fencing counters, and a second owner can get a lock",
+    consequence: "when it restarts, it loses its locks and fencing counters, and a second owner can get a lock",
     advice: "set the restart quarantine to the longest TTL in use, or set appendonly to yes and appendfsync to always",
 };
 pub(super) static REPLICAS: Check = Check {
     code: "replicas",
     severity: Severity::Warning,
-    consequence: "a replica that takes over may lack the last locks, and a second owner can get them",
+    consequence: "after a failover, the new master may lack the most recent locks, and a second owner can get them",
     advice: "for correctness, use a quorum of independent masters without failover, and let the resource check fencing \
              tokens",
 };
 pub(super) static CLOCK: Check = Check {
     code: "clock",
     severity: Severity::Warning,
-    consequence: "when the clock is corrected, locks end early or late; fencing tokens can go back if counters are \
+    consequence: "when the clock is corrected, locks expire early or late; fencing tokens can decrease if counters are \
                   lost",
     advice: "synchronize the clocks of all machines, for example with NTP",
 };
 pub(super) static ACL_PUBSUB: Check = Check {
     code: "notice-rights",
     severity: Severity::Warning,
-    consequence: "releases are not announced or not heard, so waiters wait longer",
+    consequence: "release notices are not published or not received, so waiters wait longer",
     advice: "",
 };
 pub(super) static FSYNC: Check = Check {
     code: "fsync",
     severity: Severity::Advice,
-    consequence: "after a power failure, it may have forgotten its last locks, and a second owner can get them",
+    consequence: "after a power failure, it may have lost its most recent locks, and a second owner can get them",
     advice: "set appendfsync to always, or the restart quarantine to the longest TTL in use",
 };
 pub(super) static ACL_PING: Check = Check {
     code: "ping-right",
     severity: Severity::Advice,
     consequence: "`ping` reports the node as failed, although locks work",
-    advice: "grant the right +ping",
+    advice: "grant +ping with ACL SETUSER",
 };
 pub(super) static SERVER_UNCHECKED: Check = Check {
     code: "server-unchecked",
     severity: Severity::Unchecked,
     consequence: "problems of this server that make locks unsafe may go unnoticed",
-    advice: "grant the right +info, or check by hand",
+    advice: "grant +info with ACL SETUSER, or check manually",
 };
 pub(super) static CLOCK_UNCHECKED: Check = Check {
     code: "clock-unchecked",
     severity: Severity::Unchecked,
     consequence: "a wrong clock may go unnoticed",
-    advice: "grant the right +time, or compare the clocks by hand",
+    advice: "grant +time with ACL SETUSER, or compare the clocks manually",
 };
 pub(super) static FSYNC_UNCHECKED: Check = Check {
     code: "fsync-unchecked",
     severity: Severity::Unchecked,
-    consequence: "unless appendfsync is always, a power failure can make the server forget locks",
-    advice: "grant the right +config|get, check by hand, or set the restart quarantine",
+    consequence: "unless appendfsync is always, a power failure can make the server lose locks",
+    advice: "grant +config|get with ACL SETUSER, check manually, or set the restart quarantine",
 };
 pub(super) static ACL_UNCHECKED: Check = Check {
     code: "rights-unchecked",
     severity: Severity::Unchecked,
-    consequence: "a missing right only shows when it is needed",
-    advice: "compare ACL GETUSER with the rights that redlatch needs: see Operations in the documentation",
+    consequence: "a missing permission goes unnoticed until a command needs it",
+    advice: "compare ACL GETUSER with the permissions that redlatch needs: see Operations in the documentation",
 };
 pub(super) static KEYS_UNCHECKED: Check = Check {
     code: "keys-unchecked",
     severity: Severity::Unchecked,
-    consequence: "locks on other keys cannot be acquired, and their releases are not heard",
+    consequence: "locks on other keys cannot be acquired, and their release notices are not received",
     advice: "set the key prefix, or compare the keys in use with the user's patterns",
 };
 

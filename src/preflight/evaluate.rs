@@ -88,7 +88,7 @@ fn not_master(server: &ServerInfo) -> Option<String> {
 fn no_writes(server: &ServerInfo) -> Option<String> {
     // A replica refuses writes too, but is already reported as `not-master`.
     let write_error = server.write_error.as_ref().filter(|_| not_master(server).is_none())?;
-    Some(format!("it takes no writes: {write_error}"))
+    Some(format!("it rejects writes: {write_error}"))
 }
 
 fn old_version(server: &ServerInfo) -> Option<String> {
@@ -131,7 +131,7 @@ fn persistence(setup: &Setup, server: &ServerInfo) -> Option<Finding> {
     if setup.has_quarantine || server.aof != Some(false) {
         return None;
     }
-    let finding = PERSISTENCE.finding(None, "it writes no append-only file".to_owned());
+    let finding = PERSISTENCE.finding(None, "its append-only file (AOF) is disabled".to_owned());
     let severity = if setup.nodes.len() > 1 { Severity::Warning } else { Severity::Advice };
     let finding = finding.with_severity(severity);
     let advice = "set appendonly to yes and appendfsync to always";
@@ -173,7 +173,7 @@ fn unchecked(setup: &Setup, node: &NodeReport, info: &NodeInfo) -> Vec<Finding> 
     missing.sort_unstable();
     missing.dedup();
     if !missing.is_empty() {
-        let reason = info.info_error.as_deref().unwrap_or("some of it is missing");
+        let reason = info.info_error.as_deref().unwrap_or("some fields are missing");
         let problem = format!("INFO: {reason}; not checked: {}", missing.join(", "));
         findings.push(SERVER_UNCHECKED.finding(Some(&node.name), problem));
     }
@@ -427,7 +427,10 @@ mod tests {
         }
         let setup = setup(vec![old, node("b", vec![healthy_server("2")])]);
         assert!(evaluate(&setup).is_empty());
-        assert_eq!(acl::notes(&setup), ["a: rights not checked: the server is older than Redis 7"]);
+        assert_eq!(
+            acl::notes(&setup),
+            ["a: ACL permissions not checked: the server is older than Redis 7"]
+        );
     }
 
     #[test]

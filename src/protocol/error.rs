@@ -96,13 +96,13 @@ pub(crate) enum Failure {
     /// A failure of one server in a Cluster or Sentinel deployment, prefixed with that server's name.
     #[error("{0}: {1}")]
     Context(Box<str>, Box<Self>),
-    #[error("it knows no master with the name {0:?}")]
+    #[error("it does not monitor a master named {0:?}")]
     UnknownMaster(Box<str>),
     /// The Sentinel monitors no master at all. This is transient, unlike `UnknownMaster`: the Sentinel may have just
     /// started and not yet received its `SENTINEL MONITOR` command.
-    #[error("it watches no master yet")]
+    #[error("it does not monitor any master yet")]
     NoMonitoredMasters,
-    #[error("not a master, although Sentinel names it as one")]
+    #[error("not a master, although Sentinel reports it as one")]
     NotMaster,
     /// A certificate problem, described for the operator.
     #[error("{0}")]

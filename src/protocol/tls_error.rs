@@ -38,7 +38,7 @@ mod with_rustls {
             || error.kind() == ErrorKind::Io && !cause.is::<InvalidDnsNameError>();
         is_trust_store_error.then(|| {
             format!(
-                "the certificates that this system trusts cannot be read ({cause}); set SSL_CERT_FILE to a good PEM file"
+                "the system's CA certificates cannot be read ({cause}); set SSL_CERT_FILE to a valid PEM file"
             )
             .into()
         })
@@ -48,9 +48,7 @@ mod with_rustls {
     fn describe_cert_error(cert_error: &CertificateError) -> Cow<'static, str> {
         use CertificateError as Fault;
         Cow::Borrowed(match cert_error {
-            Fault::UnknownIssuer => {
-                "the server's certificate comes from an authority that is not trusted here"
-            }
+            Fault::UnknownIssuer => "the server's certificate is signed by an untrusted CA",
             Fault::Expired | Fault::ExpiredContext { .. } => "the server's certificate has expired",
             Fault::NotValidYet | Fault::NotValidYetContext { .. } => {
                 "the server's certificate is not valid yet"
@@ -58,7 +56,7 @@ mod with_rustls {
             Fault::NotValidForNameContext { expected, presented } => {
                 let expected = expected.to_str();
                 return if presented.is_empty() {
-                    format!("the server's certificate names no host; it needs the subjectAltName {expected}")
+                    format!("the server's certificate contains no host name; it needs the subjectAltName {expected}")
                 } else {
                     let presented: Vec<_> = presented.iter().map(|name| display_name(name)).collect();
                     let presented = presented.join(", ");
@@ -68,10 +66,10 @@ mod with_rustls {
             }
             cert_error => match cert_error.to_string() {
                 message if message.contains("CaUsedAsEndEntity") => {
-                    "the server's certificate is an authority's; give the server one that the authority has signed"
+                    "the server presented a CA certificate; use a server certificate signed by that CA"
                 }
                 message if message.contains("UnsupportedCertVersion") => {
-                    "the server's certificate has an old format; make one of version 3, with a subjectAltName"
+                    "the server's certificate has an old format; use an X.509 v3 certificate with a subjectAltName"
                 }
                 message => return format!("the server's certificate is refused: {message}").into(),
             },
@@ -83,7 +81,7 @@ mod with_rustls {
         use AlertDescription as Alert;
         match alert {
             Alert::CertificateRequired => {
-                Some("the server asks for a client certificate, and none was given")
+                Some("the server requires a client certificate, and none was given")
             }
             Alert::BadCertificate
             | Alert::UnsupportedCertificate
@@ -132,23 +130,23 @@ mod tests {
             CertificateError::Other(OtherError(Arc::new(io::Error::other(name))))
         };
         for (cert_error, expected) in [
-            (wrong_name(&[]), "names no host; it needs the subjectAltName 10.0.0.5"),
+            (wrong_name(&[]), "contains no host name; it needs the subjectAltName 10.0.0.5"),
             (
                 wrong_name(&["DnsName(\"a.example\")", "IpAddress(10.0.0.1)"]),
                 "is for a.example, 10.0.0.1 and not for 10.0.0.5",
             ),
             (wrong_name(&["DnsName(\"\u{1b}[2J\")"]), "is for [2J and not for"),
-            (CertificateError::UnknownIssuer, "an authority that is not trusted here"),
+            (CertificateError::UnknownIssuer, "signed by an untrusted CA"),
             (CertificateError::Expired, "has expired"),
             (CertificateError::BadSignature, "is refused: "),
-            (other("CaUsedAsEndEntity"), "is an authority's"),
-            (other("UnsupportedCertVersion"), "make one of version 3"),
+            (other("CaUsedAsEndEntity"), "presented a CA certificate"),
+            (other("UnsupportedCertVersion"), "use an X.509 v3 certificate"),
         ] {
             let message = describe(Error::InvalidCertificate(cert_error)).unwrap();
             assert!(message.contains(expected), "{message}");
         }
         let message = describe(Error::AlertReceived(AlertDescription::CertificateRequired));
-        assert!(message.unwrap().contains("asks for a client certificate"));
+        assert!(message.unwrap().contains("requires a client certificate"));
     }
 
     #[test]
@@ -156,7 +154,7 @@ mod tests {
         let error = Error::InvalidCertificate(CertificateError::BadEncoding);
         let message = describe_tls_error(&RedisError::from(error)).unwrap();
         assert!(
-            message.contains("this system trusts") && message.contains("SSL_CERT_FILE"),
+            message.contains("the system's CA certificates") && message.contains("SSL_CERT_FILE"),
             "{message}"
         );
     }

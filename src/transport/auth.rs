@@ -40,16 +40,16 @@ use crate::{rt::lock, targets};
 #[cfg(feature = "tls-rustls")]
 const INVALID_PEM: (ErrorKind, &str) = (
     ErrorKind::InvalidClientConfig,
-    "a certificate or its key is not in PEM, which has lines of their own for BEGIN and END",
+    "a certificate or its key is not in PEM format; BEGIN and END must be on separate lines",
 );
 #[cfg(feature = "tls-rustls")]
 const ENCRYPTED_KEY: (ErrorKind, &str) = (
     ErrorKind::InvalidClientConfig,
-    "the key is encrypted; write it without its passphrase, as `openssl pkey` does",
+    "the key is encrypted; remove its passphrase, for example with `openssl pkey`",
 );
 #[cfg(feature = "tls-rustls")]
 const CORRUPT_ROOT_CERT: (ErrorKind, &str) =
-    (ErrorKind::InvalidClientConfig, "one of the certificates to trust is damaged");
+    (ErrorKind::InvalidClientConfig, "one of the CA certificates is invalid");
 
 const DEFAULT_USER: &str = "default";
 /// Shorter lifetimes of credentials are rounded up to this, so that the provider is not called in a tight loop.

@@ -168,7 +168,7 @@ impl Cluster {
         let names: Vec<_> = announced.iter().take(MAX_LISTED_ADDRESSES).map(display).collect();
         let ellipsis = if announced.len() > MAX_LISTED_ADDRESSES { ", .." } else { "" };
         let failure = failure.unwrap_or(Failure::NotConnected);
-        failure.context(format!("the cluster sends its clients to {}{ellipsis}", names.join(", ")))
+        failure.context(format!("the cluster redirects clients to {}{ellipsis}", names.join(", ")))
     }
 
     /// Connects to one server directly, and returns the failure, if any.

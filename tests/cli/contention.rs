@@ -174,6 +174,6 @@ async fn permits_limit_concurrent_commands() {
 async fn zero_permits_is_usage_error() {
     let servers = [Server::start()];
     let ended = run_on(&servers, &["run", "--permits", "0", "k", "--", "echo", "ran"]).await;
-    ended.assert_code(64).assert_stderr("a semaphore has 1 to 1024 permits, not 0");
+    ended.assert_code(64).assert_stderr("a semaphore must have 1 to 1024 permits, not 0");
     assert_eq!(ended.out, "");
 }

@@ -68,12 +68,9 @@ async fn invalid_server_certificate_fails_immediately_with_reason() {
     for (extensions, expected) in [
         (
             &["basicConstraints=CA:FALSE"][..],
-            "names no host; it needs the subjectAltName 127.0.0.1",
+            "contains no host name; it needs the subjectAltName 127.0.0.1",
         ),
-        (
-            &["basicConstraints=critical,CA:TRUE", name],
-            "the server's certificate is an authority's",
-        ),
+        (&["basicConstraints=critical,CA:TRUE", name], "the server presented a CA certificate"),
         (&["basicConstraints=CA:FALSE", "subjectAltName=DNS:a.example"], "is for a.example and"),
     ] {
         let certificate = Certificate::with_extensions(extensions);
@@ -96,7 +93,7 @@ async fn unreadable_system_trust_store_is_reported() {
         run(command).await
     };
     let ended = run_in(&args).await;
-    ended.assert_code(69).assert_stderr("the certificates that this system trusts cannot be read");
+    ended.assert_code(69).assert_stderr("the system's CA certificates cannot be read");
     // With `--tls-ca`, the system's trust store is not needed.
     run_in(&[&args[..], &["--tls-ca", &fixture.certificate.cert]].concat()).await.assert_code(0);
 }

@@ -114,7 +114,7 @@ async fn invalid_value_error_names_variable_and_hides_secrets() {
         ("REDLATCH_NODES", "", "is not set"),
         ("REDLATCH_NODES", "redis://a,redis://b?ssl=hunter2", "node 2 of 2"),
         ("REDLATCH_NODES", "\"redis://a\",\"redis://:hunter2@b\"", "quotes"),
-        ("REDLATCH_NODES", "redis://a,redis://a", "named twice"),
+        ("REDLATCH_NODES", "redis://a,redis://a", "listed twice"),
         ("REDLATCH_NODES", "unix:///none\nhunter2", "node 2 of 2"),
         ("REDLATCH_NODES", "unix:///none A=hunter2", "a space"),
         ("REDLATCH_NODES", "redis://a\nA=b@hunter2/c", "node 2 of 2"),

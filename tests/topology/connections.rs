@@ -111,7 +111,7 @@ async fn error_names_unreachable_announced_address() {
     let cluster = Cluster::with_announced_port(port);
     let manager = LockManager::single(cluster.node()).node_timeout(secs(2)).build().unwrap();
     let error = with_timeout(manager.lock("k").try_acquire()).await.unwrap_err().to_string();
-    let expected = format!("the cluster sends its clients to 127.0.0.1:{port}: ");
+    let expected = format!("the cluster redirects clients to 127.0.0.1:{port}: ");
     assert!(error.contains(&expected) && error.contains("refused"), "{error}");
 }
 

@@ -101,7 +101,7 @@ async fn unknown_master_name_fails_immediately() {
     let message =
         immediate_error(Node::open(fixture.node_url().replace(MASTER_NAME, "other")).unwrap())
             .await;
-    assert!(message.contains("knows no master with the name \"other\""), "{message}");
+    assert!(message.contains("does not monitor a master named \"other\""), "{message}");
 }
 
 /// This happens after a restart, if the Sentinel is configured at runtime with `SENTINEL MONITOR`.

@@ -101,7 +101,7 @@ async fn error_names_announced_address_missing_from_certificate() {
     let url = format!("rediss-cluster://{}", by_name(&cluster.servers[0]));
     let error = immediate_error(&url, &localhost_cert).await;
     let is_listed = |server| error.contains(&tls_address(server));
-    assert!(error.contains("the cluster sends its clients to 127.0.0.1:"), "{error}");
+    assert!(error.contains("the cluster redirects clients to 127.0.0.1:"), "{error}");
     assert!(cluster.servers.iter().all(is_listed) && error.contains(reason), "{error}");
 
     let master = Server::start_with(&localhost_cert.args());

@@ -158,7 +158,7 @@ impl LeaderWatch {
                         target: targets::ELECTION,
                         key = &*self.election.name,
                         %error,
-                        "could not find out who leads"
+                        "leader query failed"
                     );
                     self.schedule_retry();
                 }

@@ -36,8 +36,8 @@ const QUOTED_URL: &str =
 
 const UNENCODED_AT: &str = "it has an unexpected @; in user and password, percent-encode special characters: # as %23, / as %2F, ? as %3F, @ as %40, : as %3A, % as %25";
 
-const AMBIGUOUS_PASSWORD: &str = "what follows its # or ? may be a part of a password; there, write them as %23 and %3F, and an @ before \
-                       the host";
+const AMBIGUOUS_PASSWORD: &str = "the text after # or ? may be part of a password; in a password, write # as %23 and \
+                                  ? as %3F, and put an @ before the host";
 
 const UNEXPECTED_COMMA: &str = "it has a comma; each node needs its own URL (only clusters and Sentinels list several servers: \
                         redis-cluster://host1:7000,host2:7000 and \
@@ -129,7 +129,7 @@ pub(crate) fn parse_sentinels<U: AsRef<str>>(
     }
     match sentinels.iter().find(|sentinel| sentinel.redis_settings().db() != 0) {
         Some(sentinel) => Err(Error::config(format!(
-            "the URL of Sentinel {} names a database, but Sentinels have none; name the master's as in \
+            "the URL of Sentinel {} selects a database, but Sentinels have none; select the master's database as in \
              redis-sentinel://host1,host2/mymaster/3",
             name(sentinel.addr())
         ))),

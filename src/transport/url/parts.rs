@@ -126,11 +126,11 @@ impl Authority {
     fn validate(self) -> Result<Self, UrlError> {
         match self.host.parse::<IpAddr>() {
             Ok(address) if address.is_unspecified() => Err(UrlError::new(
-                "0.0.0.0 and [::] are only for listening; name the address of the server",
+                "0.0.0.0 and [::] are only for listening; use the server's address",
             )),
             Ok(_) => Ok(self),
             Err(_) if self.host.len() > MAX_HOST_LEN => Err(UrlError::from(format!(
-                "its host has {} characters, and a host name at most {MAX_HOST_LEN}",
+                "its host has {} characters, but a host name can have at most {MAX_HOST_LEN}",
                 self.host.len()
             ))),
             Err(_) if is_host(&self.host) => Ok(self),

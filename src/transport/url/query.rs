@@ -40,7 +40,7 @@ const PARAMETERS: &[Parameter] = &[
 
 /// The error for a password that seems to be cut short by an unencoded `&` or `#`.
 const TRUNCATED_PASSWORD: UrlError = UrlError::new(
-    "something unknown follows a password; in the password, write & as %26 and # as %23",
+    "unrecognized text follows a password; in the password, write & as %26 and # as %23",
 );
 
 /// Values of a parameter such as `ssl` that disable TLS.
@@ -169,23 +169,23 @@ impl SettingsBuilder {
         let is_number = fragment.bytes().all(|byte| byte.is_ascii_digit());
         if is_number && !fragment.is_empty() {
             return Err(UrlError::new(
-                "a database goes into the path and not behind a #, as in redis://host:6379/3",
+                "the database number belongs in the path, not after a #, as in redis://host:6379/3",
             ));
         }
-        self.ignored.push("what follows its #; certificates are always checked".into());
+        self.ignored.push("the fragment after # (certificates are always verified)".into());
         Ok(())
     }
 
     /// Records an unknown parameter as ignored. Fails instead if it requests TLS, credentials or a database.
     fn ignore_parameter(&mut self, name: &str, value: Option<&str>) -> Result<(), UrlError> {
         let Some(value) = value.filter(|_| is_param_name(name)) else {
-            self.ignored.push("what follows its ? and is no parameter".into());
+            self.ignored.push("text after ? that is not a name=value parameter".into());
             return Ok(());
         };
         if let Some(hint) =
             UnsupportedParam::classify(name, value).and_then(|param| param.hint(self.scheme))
         {
-            return Err(UrlError::from(format!("it has no parameter `{name}`; {hint}")));
+            return Err(UrlError::from(format!("the parameter `{name}` is not supported; {hint}")));
         }
         self.ignored.push(format!("the parameter `{name}`").into());
         Ok(())
@@ -194,9 +194,9 @@ impl SettingsBuilder {
     pub(super) fn database(&mut self, number: &str) -> Result<(), &'static str> {
         let is_number = number.bytes().all(|byte| byte.is_ascii_digit());
         let database = number.parse::<u32>().ok().filter(|_| is_number).map(i64::from);
-        let database = database.ok_or("it must be a number from 0 up")?;
+        let database = database.ok_or("it must be a non-negative integer")?;
         if self.database.replace(database).is_some_and(|other| other != database) {
-            return Err("the URL already names another database");
+            return Err("the URL already selects another database");
         }
         Ok(())
     }
@@ -227,7 +227,7 @@ impl SettingsBuilder {
     pub(super) fn build(mut self) -> UrlSettings {
         if self.login.lacks_password() || self.sentinel_login.lacks_password() {
             self.ignored
-                .push("its user, who has no password; one without a user is :PASSWORD@".into());
+                .push("username without a password (for a password alone, write `redis://:PASSWORD@host`)".into());
         }
         let mut settings = RedisConnectionInfo::default();
         if self.skips_client_info {
@@ -322,13 +322,15 @@ impl UnsupportedParam {
         match (self, scheme) {
             (Self::Tls, scheme) if scheme.is_tls() => None,
             (Self::Tls, _) => Some("use rediss:// for TLS"),
-            (Self::Login, Scheme::Socket) => Some("user and password are `user` and `pass`"),
+            (Self::Login, Scheme::Socket) => {
+                Some("use `user` and `pass` for the username and password")
+            }
             (Self::Login, Scheme::Sentinel(_)) => Some(
                 "credentials of the master go before the hosts, and those of the Sentinels are `sentinel_user` and \
                  `sentinel_pass`",
             ),
             (Self::Login, _) => Some("credentials go before the host: redis://USER:PASSWORD@host"),
-            (Self::Database, _) => Some("the number of the database is `db`"),
+            (Self::Database, _) => Some("use `db` for the database number"),
         }
     }
 }

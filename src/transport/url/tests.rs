@@ -180,17 +180,17 @@ fn parameter_error_includes_name_but_not_value() {
 #[test]
 fn harmless_unknown_parts_are_ignored_with_warning() {
     for (url, part) in [
-        ("redis://ann@b", "its user"),
-        ("redis+unix:///run/a.sock?user=ann", "its user"),
-        ("redis-cluster://ann@b,c", "its user"),
-        ("redis-sentinel://b/m?sentinel_user=ann", "its user"),
+        ("redis://ann@b", "username without a password"),
+        ("redis+unix:///run/a.sock?user=ann", "username without a password"),
+        ("redis-cluster://ann@b,c", "username without a password"),
+        ("redis-sentinel://b/m?sentinel_user=ann", "username without a password"),
         ("redis://b?client_name=hunter", "the parameter `client_name`"),
         ("redis://b?ssl=false", "the parameter `ssl`"),
         #[cfg(any(feature = "tls-rustls", feature = "tls-native-tls"))]
         ("rediss://b?ssl_cert_reqs=required", "the parameter `ssl_cert_reqs`"),
         ("redis+unix:///run/a.sock?timeout=5", "the parameter `timeout`"),
-        ("redis://b?hunter", "what follows its ?"),
-        ("redis://ann:pw@b#insecure", "certificates are always checked"),
+        ("redis://b?hunter", "text after ?"),
+        ("redis://ann:pw@b#insecure", "certificates are always verified"),
     ] {
         let ignored = ignored(url);
         assert!(ignored.starts_with(part) || ignored.ends_with(part), "{url}: {ignored}");
