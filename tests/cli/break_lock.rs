@@ -58,7 +58,7 @@ async fn break_removes_key_without_expiry() {
     run_on(&servers, &["inspect", "k"])
         .await
         .assert_code(0)
-        .assert_stdout("k is held by for-ever… without an end");
+        .assert_stdout("k is held by for-ever… with no expiry");
     let broken = run_on(&servers, &["break", "--yes", "k", "--json"]).await;
     let report = &broken.assert_code(0).json()[0];
     assert_eq!(report["outcome"], "broken");
@@ -85,7 +85,7 @@ async fn break_removes_done_marker_on_minority() {
     run_on(&servers, &["break", "--yes", "k"])
         .await
         .assert_code(0)
-        .assert_stdout("nobody held k; removed");
+        .assert_stdout("k was not held; removed");
     assert_eq!(servers[0].get("k"), None);
     run_on(&servers, &["break", "--yes", "k"]).await.assert_code(1).assert_stdout("k is free");
 }

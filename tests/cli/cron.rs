@@ -117,7 +117,7 @@ async fn same_crontab_on_three_hosts_runs_job_once_without_output() {
         .shell(list, "bin")
         .await
         .assert_code(0)
-        .assert_stdout("nightly  done: it has succeeded on ");
+        .assert_stdout("nightly  done: it already succeeded on ");
     hosts[1].shell(again, "bin").await.assert_code(0);
     assert_eq!(ran().lines().count(), 2);
 }

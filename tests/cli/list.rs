@@ -28,7 +28,7 @@ async fn list_shows_held_locks_with_holders() {
     let name = format!("-{}", holder.pid());
     let all = run_on(&servers, &["list"]).await;
     all.assert_code(0).assert_stdout("app:1  held by ").assert_stdout(&format!("{name} since "));
-    all.assert_stdout("job    done: it has succeeded on ")
+    all.assert_stdout("job    done: it already succeeded on ")
         .assert_stdout("; it can run again in 59m");
     assert_eq!(all.out.lines().count(), 2, "{all:?}");
     let some = run_on(&servers, &["list", "--json", "app:*"]).await.assert_code(0).json();
@@ -41,7 +41,7 @@ async fn list_shows_held_locks_with_holders() {
     run_on(&servers, &["list", "none*"])
         .await
         .assert_code(0)
-        .assert_stdout("no lock like none* is held\n");
+        .assert_stdout("no lock matching none* is held\n");
     run_on(&servers, &["list", "--limit", "1"])
         .await
         .assert_code(0)
@@ -126,8 +126,8 @@ async fn watch_of_several_locks_continues_through_outage() {
     assert!(first[0].starts_with("a is held by another for another "), "{first:?}");
     assert_eq!(first[1], "b is free");
     servers[0].kill();
-    assert!(watch.next_stdout_line().await.contains("cannot be seen: "));
-    assert!(watch.next_stdout_line().await.contains("cannot be seen: "));
+    assert!(watch.next_stdout_line().await.contains("cannot be inspected: "));
+    assert!(watch.next_stdout_line().await.contains("cannot be inspected: "));
     servers[0].restart();
     let mut back = [watch.next_stdout_line().await, watch.next_stdout_line().await];
     back.sort();

@@ -187,7 +187,7 @@ async fn term_cancels_wait_for_done_marker() {
         .finish()
         .await
         .assert_code(0)
-        .assert_stderr("the command may run again: signal 15 ended the wait");
+        .assert_stderr("the command may run again: interrupted by signal 15");
 }
 
 #[tokio::test]

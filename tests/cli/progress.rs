@@ -24,7 +24,7 @@ async fn plain_run_on_done_marker_exits_immediately_with_hint() {
     run_on(&servers, &["run", "--once", "12h", "--holder", "db1", "a job", "true"])
         .await
         .assert_code(0);
-    let again = "a job has succeeded on db1, begun at ";
+    let again = "a job already succeeded on db1, started at ";
     for options in [&[][..], &["-n"], &["--wait", "1h"]] {
         let args = [&["run"], options, &["a job", "echo", "ran"]].concat();
         let ended = with_timeout(run_on(&servers, &args)).await;
@@ -94,7 +94,10 @@ async fn inspect_reports_overdue_renewal_after_holder_dies() {
     run_on(&servers, &["inspect", "k"]).await.assert_code(0).assert_stdout(", renewed");
     holder.signal(rustix::process::Signal::KILL);
     eventually("the renewal is overdue", async || {
-        run_on(&servers, &["inspect", "k"]).await.out.contains(", not renewed in time: it ends in ")
+        run_on(&servers, &["inspect", "k"])
+            .await
+            .out
+            .contains(", not renewed in time: it expires in ")
     })
     .await;
 }

@@ -184,7 +184,7 @@ async fn unkillable_process_prevents_release() {
     let ended = Running::start(command.kill_on_drop(true)).finish().await;
     let survivor = Pid::from_raw(ended.out.trim().parse().unwrap()).unwrap();
     kill_process(survivor, Signal::KILL).unwrap();
-    ended.assert_code(0).assert_stderr("a process of the command is still there after KILL");
+    ended.assert_code(0).assert_stderr("a process of the command is still running after KILL");
     assert_eq!(servers[0].lock_keys(), ["k"]);
 }
 

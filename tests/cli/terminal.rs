@@ -153,7 +153,7 @@ async fn list_watch_refreshes_table_until_ctrl_c() {
     assert!(server.foreign_lock("app:1", &"0".repeat(32), secs(600)));
     let mut session = Session::start(&server, "redlatch list --watch 'app:*'; echo went on");
     session.wait_for_output("LOCK   HOLDER     SINCE  STATE ").await;
-    session.wait_for_output("app:1  00000000…  -      ends in ").await;
+    session.wait_for_output("app:1  00000000…  -      expires in ").await;
     server.command(&["PEXPIRE", "app:1", "900000"]);
     session.wait_for_output("app:1  00000000…  -      renewed").await;
     assert!(server.foreign_lock("app:2", &"1".repeat(32), secs(600)));
@@ -174,7 +174,7 @@ async fn break_prompts_for_confirmation() {
     assert!(server.foreign_lock("k", "another", secs(600)));
     let mut session = Session::start(&server, "redlatch break k; exit $?");
     session.wait_for_output("k is held by another").await;
-    session.wait_for_output("If `redlatch run` holds it, its command is ended").await;
+    session.wait_for_output("If `redlatch run` holds it, its command is terminated").await;
     session.wait_for_output("[y/N] ").await;
     session.type_keys("n\n").await;
     session.wait_for_output("left k as it was").await;

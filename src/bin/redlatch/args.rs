@@ -12,7 +12,7 @@ const EXAMPLES: &str = "\
 Examples:
   export REDLATCH_NODES=redis://127.0.0.1:6379
   redlatch run nightly ./report.sh                 wait for the lock, run, release
-  redlatch run -n nightly ./report.sh              exit with 75 if another host is at it
+  redlatch run -n nightly ./report.sh              exit with 75 if the lock is held
   redlatch run --permits 3 api ./import.sh         up to 3 at a time
   redlatch lead scheduler ./scheduler              one leader, the others stand by
   redlatch inspect nightly                         who holds it?
@@ -21,9 +21,9 @@ Examples:
 const RUN_EXAMPLES: &str = "\
 Examples:
   redlatch run nightly ./report.sh                       wait for the lock, run, release
-  redlatch run --wait 5m nightly ./report.sh             wait 5 minutes at most
+  redlatch run --wait 5m nightly ./report.sh             wait at most 5 minutes
   redlatch run -n --min-hold 60s nightly ./report.sh     from cron on several hosts: run once
-  redlatch run --once 12h --wait 4h nightly ./report.sh  once a night, by the next host if it fails
+  redlatch run --once 12h --wait 4h nightly ./report.sh  once a night; another host retries on failure
   redlatch run --permits 3 api ./import.sh               up to 3 at a time";
 
 /// Maximum number of semaphore slots that are inspected to report a holder while waiting.
@@ -35,7 +35,7 @@ const MAX_INSPECTED_SLOTS: usize = 8;
 /// TTL unless it is renewed, so a machine that crashes does not block others for long.
 ///
 /// All processes that share locks need the same servers, key prefix and restart quarantine. Set them once, in the
-/// environment variables named below.
+/// environment variables listed below.
 #[derive(Debug, Parser)]
 #[command(name = "redlatch", version)]
 #[command(after_help = EXAMPLES, after_long_help = [EXAMPLES, "\n\n", &exit::help()].concat())]
@@ -51,51 +51,52 @@ pub(crate) struct Cli {
 pub(crate) struct Options {
     /// Redis servers to lock on: one, or several independent ones, of which a majority must agree [env: REDLATCH_NODES]
     ///
-    /// Separate them by commas, or repeat the option. One server: redis://[user:password@]host:port[/database], or
-    /// rediss:// with TLS. A cluster: redis-cluster://[user:password@]host:port,host:port. A master behind Sentinels, with
-    /// the master's password: redis-sentinel://[user:password@]host:port,host:port/master-name[/database]. A part without
-    /// :// belongs to the URL before it. Everyone on the machine can read command lines: put passwords into
-    /// REDLATCH_NODES or a file. In user and password, write # as %23, / as %2F, ? as %3F, @ as %40.
+    /// Separate URLs with commas, or repeat the option. One server: redis://[user:password@]host:port[/database], or
+    /// rediss:// with TLS. A cluster: redis-cluster://[user:password@]host:port,host:port. A master behind Sentinels,
+    /// with the master's password: redis-sentinel://[user:password@]host:port,host:port/master-name[/database]. A part
+    /// without :// belongs to the preceding URL. Command lines are visible to all users of the machine, so put
+    /// passwords in REDLATCH_NODES or a file. In usernames and passwords, write # as %23, / as %2F, ? as %3F, @ as %40.
     #[arg(long, global = true, value_name = "URL,...")]
     pub(crate) nodes: Vec<String>,
 
-    /// Read the servers from a file instead: one or several a line, # begins a comment
+    /// Read the server URLs from a file instead: one or more per line, # starts a comment
     #[arg(long, global = true, value_name = "FILE")]
     pub(crate) nodes_file: Option<PathBuf>,
 
     #[command(flatten)]
     pub(crate) access: AuthArgs,
 
-    /// Prefix of every key in Redis; the same for all processes that share locks [env: REDLATCH_KEY_PREFIX]
+    /// Prefix of every key in Redis; must be the same for all processes that share locks [env: REDLATCH_KEY_PREFIX]
     #[arg(long, global = true, value_name = "PREFIX")]
     pub(crate) key_prefix: Option<String>,
 
-    /// Time limit for each answer of a server, connecting included [default: 500ms] [env: REDLATCH_NODE_TIMEOUT]
+    /// Timeout for each request to a server, including connecting [default: 500ms] [env: REDLATCH_NODE_TIMEOUT]
     #[arg(long, global = true, value_name = "TIME", value_parser = time::parse)]
     pub(crate) node_timeout: Option<Duration>,
 
-    /// Give up after too few servers have answered for this long [default: the value of --wait, or 5s] [env: REDLATCH_OUTAGE_PATIENCE]
+    /// Give up if a majority of the servers is unavailable for this long [default: the value of --wait, or 5s] [env: REDLATCH_OUTAGE_PATIENCE]
     ///
-    /// It counts from the start of the outage, or of the command if that was later. The exit code is then 69.
-    /// `run --no-wait` asks the servers once. A wrong password or a missing permission fails at once. `lead` goes on
-    /// through outages.
+    /// The time counts from the start of the outage, or from the start of redlatch if that is later. The exit code is
+    /// then 69. `run --no-wait` makes a single attempt. A wrong password or a missing ACL permission fails immediately.
+    /// `lead` keeps retrying through outages.
     #[arg(long, global = true, value_name = "TIME", value_parser = time::parse)]
     pub(crate) outage_patience: Option<Duration>,
 
     /// Ignore votes of servers that restarted less than this long ago: they may have lost their locks [default: off] [env: REDLATCH_RESTART_QUARANTINE]
     ///
-    /// Set it to the longest TTL in use, the same for all processes that share locks. The uptime comes from INFO.
+    /// Set it to the longest TTL in use, and to the same value for all processes that share locks. The uptime comes
+    /// from INFO.
     #[arg(long, global = true, value_name = "TIME", value_parser = time::parse)]
     pub(crate) restart_quarantine: Option<Duration>,
 
-    /// Write JSON, one object a line
+    /// Print JSON, one object per line
     ///
-    /// Answers go to the standard output. Errors, and the events of `run` and `lead`, go to the standard error. Fields
-    /// that end in `_ms` are milliseconds. Unknown values are null.
+    /// Results go to standard output. Errors, and the events of `run` and `lead`, go to standard error. Fields that end
+    /// in `_ms` are milliseconds. Unknown values are null.
     #[arg(long, global = true)]
     pub(crate) json: bool,
 
-    /// Print errors and warnings only; the exit code tells the rest
+    /// Print only errors and warnings; the exit code reports the result
     #[arg(long, short, global = true)]
     pub(crate) quiet: bool,
 
@@ -128,87 +129,90 @@ impl Task {
 pub(crate) enum Task {
     /// Run a command while holding a lock
     ///
-    /// redlatch acquires the lock, renews it while the command runs, and releases it. It passes the signals TERM, INT,
-    /// HUP, QUIT, USR1 and USR2 on to the command and its process group. The exit code is the command's, or 128 + n if
-    /// signal n killed it.
+    /// redlatch acquires the lock, renews it while the command runs, and releases it. It forwards the signals TERM,
+    /// INT, HUP, QUIT, USR1 and USR2 to the command and its process group. The exit code is the command's, or 128 + n
+    /// if signal n killed it.
     ///
-    /// The command finds the lock's name in the environment variable REDLATCH_KEY, and its fencing token in
-    /// REDLATCH_FENCING_TOKEN: a number that grows from holder to holder. Have the resource refuse a lower token than it
-    /// has seen. It also has REDLATCH_NODES, passwords included, unless --hide-nodes is given.
+    /// The command gets the lock's name in the environment variable REDLATCH_KEY, and its fencing token in
+    /// REDLATCH_FENCING_TOKEN: a number that increases with each holder. The protected resource should reject a token
+    /// lower than the highest it has seen. The command also gets REDLATCH_NODES, including passwords, unless
+    /// --hide-nodes is given.
     ///
-    /// If the lock is lost, or cannot be renewed in time, redlatch ends the command before the lock expires: with TERM,
-    /// then KILL. The exit code is then 70. This covers its process group and, on Linux, all its descendants except those
-    /// with their own session, as by setsid. After a normal exit, only what is left in its process group is ended before the
-    /// lock is released.
+    /// If the lock is lost, or cannot be renewed in time, redlatch terminates the command before the lock expires: with
+    /// TERM, then KILL. The exit code is then 70. This covers its process group and, on Linux, all its descendants
+    /// except those with their own session (setsid). After a normal exit, only the processes left in its process group
+    /// are terminated before the lock is released.
     ///
     /// Ctrl-Z does not suspend a command that holds a lock. If redlatch itself is killed, a watchdog process kills the
-    /// command. If it is stopped with SIGSTOP, nothing ends the command in time: only the fencing token protects then.
+    /// command. If redlatch is stopped with SIGSTOP, the command is not terminated in time, and only the fencing token
+    /// protects the resource.
     #[command(after_help = RUN_EXAMPLES)]
     #[command(after_long_help = [RUN_EXAMPLES, "\n\n", &exit::help()].concat())]
     Run(Run),
     /// Run a command on one host at a time: campaign, run it while leading, campaign again after a loss
     ///
-    /// Start it on every host. One of them leads and runs the command; the others wait. If the leader crashes, another
-    /// takes over when the TTL has passed. A leader that loses its lock ends the command, as `run` does,
-    /// and campaigns again. `lead` goes on through outages of any length.
+    /// Start it on every host. One host becomes the leader and runs the command; the others wait. If the leader
+    /// crashes, another takes over when the TTL expires. A leader that loses its lock terminates the command, as `run`
+    /// does, and campaigns again. `lead` keeps retrying through outages of any length.
     ///
-    /// When the command exits, redlatch resigns and exits with its code: let a supervisor such as systemd restart it. TERM
-    /// and INT end the command, resign and exit. The command finds its term in REDLATCH_FENCING_TOKEN: a number that grows
-    /// from leader to leader.
+    /// When the command exits, redlatch resigns and exits with the command's code, so run it under a supervisor such as
+    /// systemd. On TERM or INT, redlatch terminates the command, resigns and exits. The command gets its term in
+    /// REDLATCH_FENCING_TOKEN: a number that increases with each leader.
     #[command(after_long_help = exit::help())]
     Lead(Lead),
-    /// Show who leads
+    /// Show the current leader
     ///
     /// The exit code is 1 if there is no leader.
     Leader {
         /// Name of the election
         name: String,
-        /// Go on, and print a line at each change of leader
+        /// Keep running, and print a line whenever the leader changes
         #[arg(long, short)]
         watch: bool,
     },
     /// Show who holds a lock, and until when
     ///
-    /// The exit code is 0 if the lock is held, and 1 if it is free. A holder is shown by its name: host and process ID if
-    /// `redlatch` holds the lock. Without a name, the start of its owner token is shown. The fencing token is a plain
-    /// number without a unit; a later holder has a higher one.
+    /// The exit code is 0 if the lock is held, and 1 if it is free. A holder is shown by its name: hostname and process
+    /// ID if `redlatch` holds the lock. If it has no name, the start of its owner token is shown. The fencing token is
+    /// a plain number without a unit; a later holder has a higher one.
     Inspect {
         /// Name of the lock
         key: String,
     },
     /// List the locks that are held
     ///
-    /// It walks through the keys of all servers in small steps (SCAN), which does not block them, and shows the locks that
-    /// a majority agrees on. The server's user needs the rights +scan and +getrange. Locks of other libraries are shown
-    /// only if redlatch has used the same key lately.
+    /// Iterates over the keys of all servers with SCAN, which does not block them, and shows the locks that a majority
+    /// agrees on. The Redis user needs the ACL permissions +scan and +getrange. Locks of other libraries are shown only
+    /// if redlatch has used the same key recently.
     ///
-    /// With --watch, a table on the terminal shows them until you press Ctrl-C: who holds each lock and since when, whether it is
-    /// renewed or runs out, and how many processes wait for it or watch it.
+    /// With --watch, shows a live table until you press Ctrl-C: who holds each lock and since when, whether it is being
+    /// renewed or when it expires, and how many processes are waiting for it or watching it.
     List {
-        /// Names to show: * is any text, ? any character, [ab] a or b
+        /// Glob pattern for lock names: * matches any text, ? any character, [ab] a or b
         #[arg(default_value = "*")]
         pattern: String,
-        /// Show at most this many
+        /// Maximum number of locks to show
         #[arg(long, value_name = "N", default_value = "1000")]
         limit: NonZeroUsize,
-        /// Go on, and keep a table on the terminal up to date
+        /// Keep running, and show a live table on the terminal
         #[arg(long, short)]
         watch: bool,
     },
     /// Print a line whenever a lock is taken, renewed, released or lost
     ///
-    /// It first prints how each lock stands, and runs until it is interrupted. Releases are seen at once, everything else
-    /// within a second. A lock that is held for a few milliseconds only may be missed.
+    /// Prints the current state of each lock, then runs until interrupted. Releases are reported immediately, other
+    /// changes within a second. A lock that is held for only a few milliseconds may be missed.
     Watch {
         /// Names of the locks
         #[arg(required = true, value_name = "KEY")]
         keys: Vec<String>,
     },
-    /// Take a lock away from its holder
+    /// Forcibly release a lock held by another process
     ///
-    /// It asks for confirmation on the terminal, and breaks the lock that it has shown, not a later one. `redlatch run`
-    /// notices at its next renewal and ends its command; other holders may not notice. The exit code is 1 if the lock is
-    /// free, 75 if it cannot be broken or you decline, and 64 if there is no terminal to ask on.
+    /// Prompts for confirmation on the terminal, and breaks only the lock that it showed, not one acquired later.
+    /// `redlatch run` detects the loss at its next renewal and terminates its command; other holders may not notice.
+    /// The exit code is 1 if the lock is free, 75 if it cannot be broken or you decline, and 64 if there is no terminal
+    /// for the prompt.
     Break {
         /// Name of the lock
         key: String,
@@ -218,18 +222,18 @@ pub(crate) enum Task {
     },
     /// Check that every server responds
     ///
-    /// The exit code is 0 if a majority does, else 69.
+    /// The exit code is 0 if a majority responds, otherwise 69.
     Ping,
-    /// Check the servers for what makes locks unsafe: replicas, eviction, missing rights, clocks
+    /// Check the servers for problems that make locks unsafe: replicas, eviction, missing ACL permissions, clock skew
     ///
-    /// Each finding says what can happen and what to do. The exit code is 78 if one is critical, 69 if too few servers
-    /// answer, else 0.
+    /// Each finding says what can happen and what to do. The exit code is 78 if a finding is critical, 69 if too few
+    /// servers respond, otherwise 0.
     Doctor,
     /// Print completions for a shell
     ///
     /// For bash: redlatch completions bash > ~/.local/share/bash-completion/completions/redlatch
     Completions { shell: Shell },
-    /// Print the manual page, in roff: of redlatch, or of one of its commands
+    /// Print the manual page of redlatch or of a subcommand, in roff format
     ///
     /// To read it: redlatch man run | man -l -
     Man { command: Option<String> },
@@ -240,9 +244,9 @@ pub(crate) struct Run {
     /// Name of the lock
     pub(crate) key: String,
 
-    /// Let up to N hold the lock at a time, 1 to 1024; the same number for all who use it
+    /// Allow up to N holders at a time, 1 to 1024; all users of the lock must pass the same number
     ///
-    /// Each of them holds one of the locks KEY#0, KEY#1 and so on. REDLATCH_KEY says which.
+    /// Each holder takes one of the locks KEY#0, KEY#1 and so on. REDLATCH_KEY contains its name.
     #[arg(long, value_name = "N", conflicts_with = "once")]
     pub(crate) permits: Option<usize>,
 
@@ -250,7 +254,7 @@ pub(crate) struct Run {
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = time::parse)]
     ttl: Duration,
 
-    /// Wait at most this long for the lock, outages included [default: no limit, but see --outage-patience]
+    /// Wait at most this long for the lock, including outages [default: no limit, but see --outage-patience]
     #[arg(long, short, visible_alias = "timeout", value_name = "TIME", value_parser = time::parse)]
     pub(crate) wait: Option<Duration>,
 
@@ -258,39 +262,40 @@ pub(crate) struct Run {
     #[arg(long, short, visible_alias = "nonblock", alias = "nb", conflicts_with = "wait")]
     pub(crate) no_wait: bool,
 
-    /// Exit with this code, not 75, if the lock is held and was not acquired
+    /// Exit with this code instead of 75 if the lock is held and was not acquired
     #[arg(long, short = 'E', value_name = "CODE", default_value_t = exit::HELD)]
     pub(crate) conflict_exit_code: u8,
 
     /// If renewal fails, send TERM to the command this long before the lock expires [default: a third of the TTL]
     ///
-    /// KILL follows a quarter of this time, but at most a second, before the lock expires. At most nine tenths of the TTL.
+    /// Can be at most nine tenths of the TTL. KILL is sent when a quarter of this time, but at most one second, is left
+    /// before the lock expires.
     #[arg(long, value_name = "TIME", value_parser = time::parse)]
     pub(crate) grace: Option<Duration>,
 
     /// Keep the lock at least this long, even if the command ends earlier [default: off]
     ///
-    /// For a short job that several hosts start at the same minute: it runs once, although their clocks differ. Combine it
-    /// with --no-wait.
+    /// Makes a short job that several hosts start in the same minute run only once, even if their clocks differ.
+    /// Combine it with --no-wait.
     #[arg(long, value_name = "TIME", value_parser = time::parse)]
     pub(crate) min_hold: Option<Duration>,
 
-    /// End the command if it still runs after this time, so that a job that hangs does not block others [default: off]
+    /// Terminate the command if it is still running after this time, so that a hung job does not block others [default: off]
     ///
-    /// It gets TERM the grace time before, and KILL shortly before the time is over. The exit code is then 70. If it is shorter
-    /// than the TTL, the TTL is as short.
+    /// TERM is sent the --grace time before the limit, and KILL shortly before the limit. The exit code is then 70. If
+    /// the limit is shorter than the TTL, the TTL is reduced to match.
     #[arg(long, value_name = "TIME", value_parser = time::parse)]
     pub(crate) max_hold: Option<Duration>,
 
     /// Run the command only if it has not succeeded within this time, on any host [default: off]
     ///
-    /// If it has, the exit code is 0 at once. If it is running elsewhere, the exit code is 75, unless --wait says how long to
-    /// wait for it. A command that fails may run again. So may one to which redlatch has forwarded TERM or INT, even if it
-    /// exits with 0.
+    /// If it has, redlatch exits with 0 immediately. If it is running elsewhere, the exit code is 75, unless --wait
+    /// sets a time to wait for it. A command that fails may run again. So may a command to which redlatch forwarded
+    /// TERM or INT, even if it exits with 0.
     ///
-    /// The time counts from the end of the command. For a schedule, choose the interval minus the longest time that the job
-    /// may take, waiting and failed runs included, or less: 12h for a job that runs every night. From 1ms to 30 days. If a host crashes just after the command has succeeded,
-    /// the command can run twice.
+    /// The time, from 1ms to 30 days, counts from the end of the command. For a scheduled job, use at most the interval
+    /// minus the job's longest duration, including waiting and failed runs: for example, 12h for a nightly job. If a
+    /// host crashes just after the command succeeds, the command can run twice.
     #[arg(long, value_name = "TIME", value_parser = time::parse, conflicts_with = "min_hold")]
     pub(crate) once: Option<Duration>,
 
@@ -301,17 +306,18 @@ pub(crate) struct Run {
 /// Arguments shared by `run` and `lead`.
 #[derive(Args, Debug)]
 pub(crate) struct JobArgs {
-    /// Tell others this name of who holds the lock, not the host's name and the process ID
+    /// Holder name shown to other clients [default: HOSTNAME-PID]
     #[arg(long, value_name = "NAME")]
     holder: Option<String>,
 
-    /// Remove REDLATCH_NODES, which may hold passwords, from the command's environment
+    /// Remove REDLATCH_NODES, which may contain passwords, from the command's environment
     ///
-    /// Without it, the command finds the servers there, unless they were named by a file, and can use `redlatch` itself.
+    /// By default, the command gets the server URLs in that variable, unless they came from --nodes-file, so that it
+    /// can call `redlatch` itself.
     #[arg(long)]
     hide_nodes: bool,
 
-    /// Give the command the servers of a --nodes-file, too. The others it has unless --hide-nodes is given.
+    /// Also pass the URLs from --nodes-file to the command. Other URLs are passed unless --hide-nodes is given.
     #[arg(long, hide = true)]
     pass_nodes: bool,
 
@@ -355,12 +361,12 @@ impl Run {
 
 #[derive(Args, Debug)]
 pub(crate) struct Lead {
-    /// Name of the election; it is a lock of that name
+    /// Name of the election, which is also the name of its lock
     pub(crate) name: String,
 
-    /// How long a crashed leader blocks the next one; the same for all who campaign [default: 15s]
+    /// How long a crashed leader blocks the next one; must be the same for all candidates [default: 15s]
     ///
-    /// If the lock cannot be renewed, the command is told to end a third of it before the lock expires.
+    /// If the lock cannot be renewed, TERM is sent to the command when a third of the TTL is left.
     #[arg(long, value_name = "TIME", value_parser = time::parse)]
     pub(crate) ttl: Option<Duration>,
 
@@ -372,17 +378,17 @@ pub(crate) struct Lead {
 pub(crate) struct AuthArgs {
     /// Run this shell command for new connections, and use its output as the password [env: REDLATCH_PASSWORD_COMMAND]
     ///
-    /// For short-lived tokens and passwords that rotate. The user is that of the URL, as in redis://USER:@host, or the
-    /// default user; behind Sentinels it is the master's. The command has no input, and may print 64 kB. If it fails, that
-    /// counts as an outage: see --wait and --outage-patience.
+    /// For short-lived tokens and rotating passwords. The username comes from the URL, as in redis://USER:@host;
+    /// without one, the default user is used. With Sentinel, this is the master's password. The command gets no input,
+    /// and may print up to 64 kB. A failure counts as an outage: see --wait and --outage-patience.
     #[arg(long, global = true, value_name = "COMMAND")]
     pub(crate) password_command: Option<String>,
 
-    /// End the password command after this long [default: 10s] [env: REDLATCH_PASSWORD_TIMEOUT]
+    /// Kill the password command after this long [default: 10s] [env: REDLATCH_PASSWORD_TIMEOUT]
     #[arg(long, global = true, value_name = "TIME", value_parser = time::parse)]
     pub(crate) password_timeout: Option<Duration>,
 
-    /// Trust the certificates in this PEM file, not the system's, for TLS servers [env: REDLATCH_TLS_CA]
+    /// Verify TLS servers with the CA certificates in this PEM file instead of the system's [env: REDLATCH_TLS_CA]
     #[arg(long, global = true, value_name = "FILE")]
     pub(crate) tls_ca: Option<PathBuf>,
 
@@ -390,7 +396,7 @@ pub(crate) struct AuthArgs {
     #[arg(long, global = true, value_name = "FILE")]
     pub(crate) tls_cert: Option<PathBuf>,
 
-    /// Key of the client certificate, a PEM file [env: REDLATCH_TLS_KEY]
+    /// Private key of the client certificate, a PEM file [env: REDLATCH_TLS_KEY]
     #[arg(long, global = true, value_name = "FILE")]
     pub(crate) tls_key: Option<PathBuf>,
 }

@@ -111,7 +111,7 @@ pub(crate) fn warn_unknown_env_vars(reporter: &Reporter) {
     for name in unknown_variables() {
         let suggestion = closest_setting(&name);
         let name = printable(&name);
-        let message = format!("nothing reads the variable {name}: did you mean {suggestion}?");
+        let message = format!("unknown environment variable {name}: did you mean {suggestion}?");
         reporter.emit(&Event::Warning { message });
     }
 }
@@ -122,7 +122,8 @@ pub(crate) fn warn_long_node_timeout(options: &Options, reporter: &Reporter) {
     if timeout > LONG_TIMEOUT {
         let timeout = exact_duration(timeout);
         let message = format!(
-            "each server may take {timeout} to answer (REDLATCH_NODE_TIMEOUT or --node-timeout): a number without a unit is seconds"
+            "the node timeout is {timeout} (REDLATCH_NODE_TIMEOUT or --node-timeout): a number without a unit means \
+             seconds"
         );
         reporter.emit(&Event::Warning { message });
     }
@@ -211,11 +212,11 @@ fn nodes(options: &mut Options) -> Result<Vec<Node>, Failure> {
 fn no_nodes_message(source: &UrlSource) -> String {
     if let UrlSource::File(file) = source {
         return format!(
-            "there is no URL in {file}: write one a line, as in redis://127.0.0.1:6379"
+            "there is no URL in {file}: write one per line, as in redis://127.0.0.1:6379"
         );
     }
     let mut text =
-        "no Redis server is named: set REDLATCH_NODES or --nodes, as in redis://127.0.0.1:6379"
+        "no Redis server is configured: set REDLATCH_NODES or --nodes, as in redis://127.0.0.1:6379"
             .to_owned();
     if std::env::var_os("REDLATCH_KEY").is_some() {
         text.push_str(" (`redlatch run --hide-nodes` removes REDLATCH_NODES)");

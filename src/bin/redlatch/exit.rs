@@ -29,25 +29,25 @@ const SIGNAL_BASE: u8 = 128;
 /// The table of exit codes in `--help`. A test checks that `docs/cli.md` has the same table.
 const DESCRIPTIONS: &[(u8, &str)] = &[
     (0, "success; run and lead exit with the command's own code, which can be any of these"),
-    (FREE, "inspect, break: the lock is free; leader: there is none"),
-    (
-        USAGE,
-        "an option, URL or key is invalid, or there is no terminal to ask on; nothing was done",
-    ),
+    (FREE, "inspect, break: the lock is free; leader: there is no leader"),
+    (USAGE, "an option, URL or key is invalid, or confirmation needs a terminal; nothing was done"),
     (UNAVAILABLE, "too few servers answered"),
     (
         LOST,
-        "run, lead: the lock was lost before the command had ended, which was then ended if possible",
+        "run, lead: the lock was lost while the command ran; the command was terminated if possible",
     ),
-    (OS_ERROR, "the operating system refused something"),
+    (OS_ERROR, "operating system error"),
     (
         HELD,
         "run: the lock is held (-E changes this code); break: it cannot be broken, or you declined",
     ),
-    (CONFIG, "doctor: something critical was found"),
+    (CONFIG, "doctor: a critical problem was found"),
     (NOT_EXECUTABLE, "run, lead: the command cannot be executed"),
     (NOT_FOUND, "run, lead: the command was not found"),
-    (SIGNAL_BASE, "run, lead: signal n ended the command, or the wait for the lock"),
+    (
+        SIGNAL_BASE,
+        "run, lead: signal n terminated the command or interrupted the wait for the lock",
+    ),
 ];
 
 /// The signal that most recently ended the command or the wait for the lock, or 0 if the command exited normally.

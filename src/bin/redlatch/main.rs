@@ -28,7 +28,7 @@ use crate::{
 
 #[cfg(not(unix))]
 compile_error!(
-    "the command needs Unix: it works with process groups and signals; the library does not"
+    "the CLI needs Unix, because it uses process groups and signals; the library does not need it"
 );
 
 fn main() -> ExitCode {
@@ -66,7 +66,7 @@ fn handle_parse_error(mut error: Error) -> u8 {
     let has_shell_option =
         error.get(ContextKind::InvalidArg) == Some(&ContextValue::String("-c".to_owned()));
     if error.kind() == ErrorKind::UnknownArgument && has_shell_option {
-        let tip = "to have a shell read the command, write: redlatch run KEY sh -c 'COMMAND'";
+        let tip = "to run the command in a shell, write: redlatch run KEY sh -c 'COMMAND'";
         let tips = ContextValue::StyledStrs(vec![tip.to_owned().into()]);
         error.insert(ContextKind::Suggested, tips);
     }

@@ -180,12 +180,13 @@ impl Subprocess {
         let mut printed = Vec::new();
         if let Some(output) = self.child.stdout.take() {
             let read = output.take(MAX_OUTPUT_BYTES + 1).read_to_end(&mut printed).await;
-            read.map_err(|error| format!("cannot be read from: {error}"))?;
+            read.map_err(|error| format!("has unreadable output: {error}"))?;
         }
         if printed.len() as u64 > MAX_OUTPUT_BYTES {
             return Err("printed more than 64 kB".to_owned());
         }
-        let status = self.child.wait().await.map_err(|error| format!("is lost: {error}"))?;
+        let status =
+            self.child.wait().await.map_err(|error| format!("could not be waited for: {error}"))?;
         self.group = None;
         if status.success() { Ok(printed) } else { Err(format!("failed: {status}")) }
     }

@@ -25,7 +25,8 @@ use crate::{
 
 /// Part of the confirmation prompt. It describes both `redlatch run` and other holders, because the stored value does
 /// not reliably show which kind holds the lock.
-const CONSEQUENCE: &str = "If `redlatch run` holds it, its command is ended at the next renewal. Other holders may not notice.";
+const CONSEQUENCE: &str = "If `redlatch run` holds it, its command is terminated at the next renewal. Other holders \
+                           may not notice.";
 
 /// TTL of the adopted lock. It limits how long the key remains if the release fails.
 const ADOPT_TTL: Duration = Duration::from_secs(5);
@@ -116,7 +117,7 @@ impl Display for Report {
             Outcome::Declined => write!(f, "left {key} as it was"),
             Outcome::NotHeld => write!(f, "{key} is free: there is nothing to break"),
             Outcome::Cleared => {
-                write!(f, "nobody held {key}; removed what an earlier release had left")
+                write!(f, "{key} was not held; removed the leftovers of an incomplete release")
             }
             Outcome::Gone => {
                 write!(f, "{holder} no longer holds {key}; nothing was broken")
@@ -133,7 +134,7 @@ impl Display for Report {
 /// Prompts for confirmation. Fails if stdin is not a terminal.
 fn confirm(question: &str) -> Result<bool, Failure> {
     if !stdin().is_terminal() {
-        let message = "there is no terminal to ask on: confirm with --yes";
+        let message = "cannot prompt for confirmation without a terminal: use --yes";
         return Err(Failure::Usage(message.to_owned()));
     }
     let mut answer = String::new();

@@ -116,7 +116,7 @@ fn has_same_advice(a: &Finding, b: &Finding) -> bool {
 fn checked_summary(options: &Options) -> String {
     let nodes = options.nodes.iter().filter_map(|url| Node::open(url).ok());
     let names: Vec<_> = nodes.map(|node| node.name().to_owned()).collect();
-    let checks = "version, role, writes, replicas, eviction, persistence, clock, rights";
+    let checks = "version, role, writes, replicas, eviction, persistence, clock, ACL permissions";
     format!("checked {} ({checks})", names.join(", "))
 }
 
@@ -152,7 +152,7 @@ impl Display for SharedSettings {
         let quarantine = quarantine.unwrap_or_else(|| "off".to_owned());
         write!(
             f,
-            "the same on all hosts? checksum {checksum}\n    nodes: {}\n    key prefix: \"{}\"\n    \
+            "settings that must match on all hosts: checksum {checksum}\n    nodes: {}\n    key prefix: \"{}\"\n    \
              restart quarantine: {quarantine}",
             printable(&nodes.join(", ")),
             printable(key_prefix)

@@ -24,7 +24,7 @@ pub(super) fn man(name: Option<&str>) -> Result<(), Failure> {
         Some(name) => {
             let command = root.find_subcommand(name).cloned();
             command
-                .ok_or_else(|| Failure::Usage(format!("there is no command {:?}", redact(name))))?
+                .ok_or_else(|| Failure::Usage(format!("unknown subcommand {:?}", redact(name))))?
         }
     };
     let mut text = Vec::new();

@@ -147,7 +147,7 @@ impl Display for VoteReport {
                     short_duration(Duration::from_millis(remaining))
                 )?;
             }
-            (None, Some(holder), None) => write!(f, "{holder}, without an end")?,
+            (None, Some(holder), None) => write!(f, "{holder}, no expiry")?,
             (None, None, _) => f.write_str("free")?,
         }
         self.fencing_token.map_or(Ok(()), |token| write!(f, ", fencing counter {token}"))

@@ -86,7 +86,7 @@ impl Display for LeaderReport {
         match (&self.leader, self.term) {
             (Some(name), Some(term)) => write!(f, "{election} is led by {name}, term {term}"),
             (None, Some(term)) => {
-                write!(f, "{election} is led by somebody without a name, term {term}")
+                write!(f, "{election} is led by an unnamed holder, term {term}")
             }
             (_, None) => write!(f, "{election} has no leader"),
         }

@@ -55,7 +55,7 @@ pub(super) async fn list(
         match locks.len() {
             0 => output::report(&no_locks_message(pattern), options),
             count if count == limit => {
-                output::report(&format!("these are {limit}; there may be more (--limit)"), options);
+                output::report(&format!("showing {limit}; there may be more (--limit)"), options);
             }
             _ => {}
         }
@@ -75,7 +75,7 @@ async fn held_locks(
 
 fn no_locks_message(pattern: &str) -> String {
     let filter =
-        if pattern == "*" { String::new() } else { format!(" like {}", printable(pattern)) };
+        if pattern == "*" { String::new() } else { format!(" matching {}", printable(pattern)) };
     format!("no lock{filter} is held")
 }
 
@@ -231,7 +231,7 @@ impl<'a> Table<'a> {
 
     fn render(&self, size: Size) -> String {
         let heading = match (&self.last_error, self.updated_at) {
-            (Some(last_error), _) => format!("cannot be seen now: {last_error}"),
+            (Some(last_error), _) => format!("cannot list locks: {last_error}"),
             (None, Some(_)) if self.locks.is_empty() => no_locks_message(self.pattern),
             (None, Some(updated_at)) => format!("{} held at {updated_at}", self.locks.len()),
             (None, None) => String::new(),
@@ -257,7 +257,7 @@ impl<'a> Table<'a> {
 
     /// The text of the STATE column: whether the lock is being renewed, or when it expires.
     fn state(&self, lock: &HeldLock) -> String {
-        let Some(remaining) = lock.holding.remaining() else { return "has no end".to_owned() };
+        let Some(remaining) = lock.holding.remaining() else { return "no expiry".to_owned() };
         let renewed_ms = self.renewed.get(&lock.key);
         // A live holder renews well before half of the TTL has passed, so a lock with less left no longer counts as
         // renewed.
@@ -266,7 +266,7 @@ impl<'a> Table<'a> {
         if lock.holding.is_renewed() || recently_renewed {
             "renewed".to_owned()
         } else {
-            format!("ends in {remaining}")
+            format!("expires in {remaining}")
         }
     }
 }

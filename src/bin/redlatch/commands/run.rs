@@ -194,7 +194,7 @@ pub(super) async fn release(
                 return exit::LOST;
             }
         },
-        signal = signals.next_terminating() => format!("signal {} ended the wait", signal.as_raw()),
+        signal = signals.next_terminating() => format!("interrupted by signal {}", signal.as_raw()),
         () = sleep(RELEASE_TIMEOUT), if keep.is_none() => "no answer in time".to_owned(),
     };
     reporter.emit(&match keep {

@@ -250,7 +250,7 @@ impl Display for WatchLine<'_> {
             WatchEvent::Renewed { holding } => write!(f, "was renewed: it is {holding}"),
             WatchEvent::Released { held_by } => write!(f, "was released by {held_by}"),
             WatchEvent::Lost { held_by } => write!(f, "was lost by {held_by}: it expired"),
-            WatchEvent::Unknown { message } => write!(f, "cannot be seen: {message}"),
+            WatchEvent::Unknown { message } => write!(f, "cannot be inspected: {message}"),
         }
     }
 }

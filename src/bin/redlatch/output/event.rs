@@ -143,7 +143,7 @@ impl Display for Event {
                 write!(f, "still waiting for {}: {message}", printable(key))
             }
             Self::Reachable { key } => {
-                write!(f, "the servers answer again; waiting for {}", printable(key))
+                write!(f, "the servers are reachable again; waiting for {}", printable(key))
             }
             Self::Acquired { key, fencing_token, .. } => {
                 write!(f, "acquired {}, fencing token {fencing_token}", printable(key))
@@ -203,10 +203,10 @@ impl Event {
                 write!(f, "the command ended {} before the lock expired", format_ms(*remaining_ms))
             }
             Self::RenewedTooLate { key } => {
-                write!(f, "{} was renewed after all, but the command had already been told to end", printable(key))
+                write!(f, "{} was renewed after all, but the command was already being terminated", printable(key))
             }
             Self::EndingLeftovers { .. } => f.write_str("ending processes that the command left running"),
-            Self::NotKilled { .. } => f.write_str("a process of the command is still there after KILL"),
+            Self::NotKilled { .. } => f.write_str("a process of the command is still running after KILL"),
             Self::NotSignalled { signal, .. } => {
                 write!(f, "signal {signal} did not reach the command, which runs as another user: run redlatch itself as that user")
             }

@@ -78,11 +78,12 @@ impl HolderInfo {
         self.expires_in_ms.map(Duration::from_millis).map(short_duration)
     }
 
-    /// Formats `has succeeded on db1-4711, begun at 02:00`, omitting the parts that are unknown.
+    /// Formats `already succeeded on db1-4711, started at 02:00`, omitting the parts that are unknown.
     pub(crate) fn success_message(&self) -> String {
         let host = self.details.name.iter().map(|name| format!(" on {name}"));
-        let started = self.details.taken_at.iter().map(|taken_at| format!(", begun at {taken_at}"));
-        ["has succeeded".to_owned()].into_iter().chain(host).chain(started).collect()
+        let started =
+            self.details.taken_at.iter().map(|taken_at| format!(", started at {taken_at}"));
+        ["already succeeded".to_owned()].into_iter().chain(host).chain(started).collect()
     }
 }
 
@@ -100,9 +101,9 @@ impl Display for HolderInfo {
         }
         match (self.details.is_renewed, remaining) {
             (Some(true), _) => f.write_str(", renewed"),
-            (_, None) => f.write_str(" without an end"),
+            (_, None) => f.write_str(" with no expiry"),
             (Some(false), Some(remaining)) => {
-                write!(f, ", not renewed in time: it ends in {remaining}")
+                write!(f, ", not renewed in time: it expires in {remaining}")
             }
             (None, Some(remaining)) if self.details.may_be_renewed => {
                 write!(f, " for another {remaining} unless it is renewed")

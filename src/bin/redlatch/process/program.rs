@@ -40,7 +40,10 @@ pub(crate) fn shell_tip(command: &[OsString]) -> String {
     if !line.contains(|c: char| c.is_whitespace() || "&|;<>$".contains(c)) {
         return String::new();
     }
-    format!(" (no shell reads the command: write sh -c {})", format::shell_quote(&redact(&line)))
+    format!(
+        " (the command is not run in a shell: write sh -c {})",
+        format::shell_quote(&redact(&line))
+    )
 }
 
 #[cfg(test)]
