@@ -100,8 +100,8 @@ impl LockRequest {
     ///
     /// # Errors
     ///
-    /// [`Error::Lost`](crate::Error::Lost) if the lock was lost while `work` ran (`work` is then dropped at its current
-    /// await), or was found to be lost when `work` finished. [`Error::Config`](crate::Error::Config) if `keep` is out
+    /// [`Error::Lost`] if the lock was lost while `work` ran (`work` is then dropped at its current
+    /// await), or was found to be lost when `work` finished. [`Error::Config`] if `keep` is out
     /// of range; nothing is sent in that case. The other errors are those of [`try_acquire`](Self::try_acquire), or of
     /// [`acquire`](Self::acquire) if a `wait_timeout` is set, except that a held lock is not an error.
     ///
@@ -178,7 +178,7 @@ impl LockGuard {
     /// Releases the lock and marks its key as *done*, so that the lock cannot be acquired for the duration `keep`.
     ///
     /// [`run_once`](LockRequest::run_once) calls this method when its work succeeds. While a key is marked as done,
-    /// `try_acquire` returns [`Error::AlreadyHeld`](crate::Error::AlreadyHeld) with `is_done` set, `acquire` waits, and
+    /// `try_acquire` returns [`Error::AlreadyHeld`] with `is_done` set, `acquire` waits, and
     /// [`inspect`](crate::LockManager::inspect) [reports the mark](crate::LockStatus::is_done). No owner token can take
     /// over the key, not even the one that marked it. Only the command `redlatch break` removes the mark early. A
     /// [`min_hold`](LockRequest::min_hold) no longer applies.
@@ -193,9 +193,9 @@ impl LockGuard {
     ///
     /// # Errors
     ///
-    /// [`Error::Config`](crate::Error::Config) if `keep` is not from 1 ms to 30 days; the lock is then released.
-    /// Otherwise as [`release`](Self::release): [`Error::NotHeld`](crate::Error::NotHeld) if the lock was lost before,
-    /// and [`Error::Unavailable`](crate::Error::Unavailable) if no majority confirmed the mark in time. In the latter
+    /// [`Error::Config`] if `keep` is not from 1 ms to 30 days; the lock is then released.
+    /// Otherwise as [`release`](Self::release): [`Error::NotHeld`] if the lock was lost before,
+    /// and [`Error::Unavailable`] if no majority confirmed the mark in time. In the latter
     /// case, the background task keeps retrying until the TTL is over.
     ///
     /// # Examples

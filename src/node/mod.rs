@@ -76,7 +76,7 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// [`Error::Config`](crate::Error::Config) if the URL is invalid, or needs a feature that is not enabled. The
+    /// [`Error::Config`] if the URL is invalid, or needs a feature that is not enabled. The
     /// message explains how to fix it, and never contains credentials.
     pub fn open(url: impl AsRef<str>) -> Result<Self> {
         Ok(Self::from_connector(Connector::url(url.as_ref())?))
@@ -86,7 +86,7 @@ impl Node {
     /// any one server that is running is enough to discover the rest. The whole cluster is one node.
     ///
     /// All URLs must have the same user, password and database. A key that has a `}` but no hash tag is refused with
-    /// [`Error::Config`](crate::Error::Config), because its fencing counter could not be stored in the same hash slot.
+    /// [`Error::Config`], because its fencing counter could not be stored in the same hash slot.
     /// After a failover, the new master is found automatically, but [locks can be
     /// lost](crate::guide::promises#what-a-failover-can-break).
     ///
@@ -103,7 +103,7 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// [`Error::Config`](crate::Error::Config) if there is no URL, if one is invalid, if they contradict one another,
+    /// [`Error::Config`] if there is no URL, if one is invalid, if they contradict one another,
     /// or if the feature `cluster` is not enabled.
     pub fn cluster<U: AsRef<str>>(urls: impl IntoIterator<Item = U>) -> Result<Self> {
         let servers = url::parse_servers(urls)?;
@@ -135,7 +135,7 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// [`Error::Config`](crate::Error::Config) if there is no URL, if one is invalid or names a database (Sentinels
+    /// [`Error::Config`] if there is no URL, if one is invalid or names a database (Sentinels
     /// have none), if the master's name is invalid, or if the feature `sentinel` is not enabled.
     pub fn sentinel<U: AsRef<str>>(
         urls: impl IntoIterator<Item = U>,
@@ -171,7 +171,7 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// [`Error::Config`](crate::Error::Config) if the URL is invalid, or needs a TLS feature that is not enabled.
+    /// [`Error::Config`] if the URL is invalid, or needs a TLS feature that is not enabled.
     pub fn with_notices(mut self, url: impl AsRef<str>) -> Result<Self> {
         let notices = Connector::url(url.as_ref())?;
         if let Kind::Redis(connector) = &self.kind
@@ -333,7 +333,7 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// [`Error::Config`](crate::Error::Config) if a URL is invalid, or needs a feature that is not enabled. If there
+    /// [`Error::Config`] if a URL is invalid, or needs a feature that is not enabled. If there
     /// are several URLs, the message identifies which.
     pub fn list(text: &str) -> Result<Vec<Self>> {
         let mut nodes: Vec<_> = urls(text).into_iter().map(|(_, url)| Self::open(url)).collect();

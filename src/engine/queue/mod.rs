@@ -338,7 +338,11 @@ impl QueueGuard {
     ///
     /// No wake-up is lost, because the check and the registration of the waker happen under the mutex that guards all
     /// state changes.
-    pub(crate) fn wait(&self, event: Event, seen_outage_since: Option<Instant>) -> impl Future<Output = ()> {
+    pub(crate) fn wait(
+        &self,
+        event: Event,
+        seen_outage_since: Option<Instant>,
+    ) -> impl Future<Output = ()> {
         poll_fn(move |cx| {
             let mut state = lock(&self.queues.state);
             let started = state.outage_for(&self.queue).map(|outage| outage.started);

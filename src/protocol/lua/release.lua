@@ -6,7 +6,7 @@
 --
 -- The options are absent in the plain release of a random owner token. Otherwise there are five:
 --   attempt ID ('' for a random owner token)
---   fencing token (0 if the lock was never held)
+--   the release ID that the notice carries: the fencing token of a held lock (0 if there is none, or no fence)
 --   how long to keep the key, in ms (0 to delete it)
 --   'again' if the connection may send this command twice, or ''
 --   the mark for a key that is kept: KEPT_MARK, DONE_MARK or ''
