@@ -23,16 +23,16 @@ pub(crate) type Label = Option<&'static str>;
 
 /// The duration, attempts and outcome of an acquire. Recorded on drop, so that cancelled acquires count too.
 pub(crate) struct AcquireMetrics {
-    pub(crate) started: Instant,
+    pub(crate) started_at: Instant,
     /// The number of failed attempts.
-    pub(crate) attempts: u32,
+    pub(crate) failed_attempts: u32,
     outcome: &'static str,
     label: Label,
 }
 
 impl AcquireMetrics {
     pub(crate) fn start(label: Label) -> Self {
-        Self { started: Instant::now(), attempts: 0, outcome: "cancelled", label }
+        Self { started_at: Instant::now(), failed_attempts: 0, outcome: "cancelled", label }
     }
 
     /// Sets the outcome that is recorded on drop. `None` means that the lock was acquired.
@@ -52,8 +52,10 @@ impl Drop for AcquireMetrics {
     fn drop(&mut self) {
         let labels = [Some(("outcome", self.outcome)), lock_label(self.label)];
         let succeeded = u32::from(self.outcome == "acquired");
-        recorder::sample(ACQUIRE, labels, || self.started.elapsed().as_secs_f64());
-        recorder::sample(ATTEMPTS, labels, || f64::from(self.attempts.saturating_add(succeeded)));
+        recorder::sample(ACQUIRE, labels, || self.started_at.elapsed().as_secs_f64());
+        recorder::sample(ATTEMPTS, labels, || {
+            f64::from(self.failed_attempts.saturating_add(succeeded))
+        });
     }
 }
 

@@ -58,42 +58,43 @@ async fn find_existing(
     owner: &OwnerToken,
     deadline: Option<Instant>,
 ) -> Result<Option<ExistingLock>> {
-    let nodes = &engine.quorum;
-    let quorum = engine.quorum.needed();
+    let quorum = &engine.quorum;
+    let majority = engine.quorum.majority();
     let started = clock::now();
-    let identity = Identity { key: key.clone(), owner: owner.clone(), id: AttemptId::EMPTY };
+    let identity =
+        Identity { key: key.clone(), owner: owner.clone(), attempt_id: AttemptId::EMPTY };
     let inspect_node =
-        async |node| (node, nodes.client(node).execute(&identity, Command::Inspect).await);
-    let mut replies: FuturesUnordered<_> = (0..nodes.len()).map(inspect_node).collect();
-    let mut ours = Vec::new();
-    let mut summary = RoundSummary::new(nodes.len());
-    let mut pending: SmallList<usize> = (0..nodes.len()).collect();
+        async |node| (node, quorum.client(node).execute(&identity, Command::Inspect).await);
+    let mut replies: FuturesUnordered<_> = (0..quorum.node_count()).map(inspect_node).collect();
+    let mut owner_locks = Vec::new();
+    let mut summary = RoundSummary::new(quorum.node_count());
+    let mut pending: SmallList<usize> = (0..quorum.node_count()).collect();
     while let Some((node, response)) =
-        nodes.wait_checking_timeouts(replies.next(), deadline).await.flatten()
+        quorum.wait_checking_timeouts(replies.next(), deadline).await.flatten()
     {
         pending.retain(|pending| *pending != node);
-        let Some(Response::Inspected(KeyState { value, token, id, is_held, .. })) =
+        let Some(Response::Inspected(KeyState { value, token, attempt_id: id, is_held, .. })) =
             summary.record(response)
         else {
             continue;
         };
         if value.as_ref() == Some(owner) {
-            ours.push(ExistingLock { token, id, is_held });
+            owner_locks.push(ExistingLock { token, id, is_held });
         }
-        let matching = largest_matching_group(&ours);
-        if matching.len() >= quorum {
+        let matching = largest_matching_group(&owner_locks);
+        if matching.len() >= majority {
             let is_held = matching.iter().any(|existing| existing.is_held);
             return Ok(Some(ExistingLock { is_held, ..matching[0] }));
         }
         // So many nodes have replied without this lock that it cannot be on a majority.
-        if summary.reached - matching.len() > nodes.len() - quorum {
+        if summary.reached - matching.len() > quorum.node_count() - majority {
             return Ok(None);
         }
     }
     let waited = clock::now() - started;
     for node in pending {
         // The deadline has passed, so record a timeout for each node that has not replied.
-        let _timed_out = summary.record::<()>(Err(nodes.node(node).timeout_error(waited)));
+        let _timed_out = summary.record::<()>(Err(quorum.node(node).timeout_error(waited)));
     }
     Err(summary.into_error(&key.name))
 }
@@ -153,7 +154,7 @@ pub(super) async fn join(
     let options = ClaimOptions::new(Origin::Adopted, spec.renewal.clone(), spec.label);
     let claim_guard = engine.arm(spec.key.clone(), owner.clone(), id, options)?;
     let grant = Grant { token, ttl: spec.ttl, started: clock::now() };
-    match adopt(claim_guard, grant, &spec.caller, deadline).await {
+    match adopt(claim_guard, grant, &spec.caller_span, deadline).await {
         Ok(claim_guard) => Ok(Some(claim_guard)),
         Err(Error::NotHeld { .. }) => Ok(None),
         Err(error) => Err(error.into()),
@@ -174,10 +175,10 @@ pub(crate) async fn adopt_ticket(engine: &Arc<Engine>, ticket: LockTicket) -> Re
         Some(attempt) => attempt,
         // No lookup is needed: an unfenced lock has no counter to store an ID with, and a generated owner token belongs
         // to only one attempt.
-        None if fencing_token.is_none() && owner_token.looks_random() => AttemptId::EMPTY,
+        None if fencing_token.is_none() && owner_token.looks_generated() => AttemptId::EMPTY,
         None => {
-            let fenced = engine.key(key.name.to_string(), engine.settings.fencing(false))?;
-            find_attempt_id(engine, &Arc::new(fenced), &owner_token, token).await?
+            let fenced_key = engine.key(key.name.to_string(), engine.settings.fencing(false))?;
+            find_attempt_id(engine, &Arc::new(fenced_key), &owner_token, token).await?
         }
     };
     let grant = Grant { token, ttl, started: clock::now() };
@@ -194,30 +195,31 @@ pub(crate) async fn adopt_ticket(engine: &Arc<Engine>, ticket: LockTicket) -> Re
 async fn adopt(
     claim_guard: ClaimGuard,
     grant: Grant,
-    caller: &Span,
+    caller_span: &Span,
     deadline: Option<Instant>,
 ) -> Result<ClaimGuard> {
     let engine = claim_guard.engine();
     let claim = claim_guard.claim();
-    let nodes = &engine.quorum;
-    let sent = clock::now();
-    claim.raise_max_expiry(sent, grant.ttl);
+    let quorum = &engine.quorum;
+    let sent_at = clock::now();
+    claim.raise_max_expiry(sent_at, grant.ttl);
     let command =
         Command::Touch { ttl: Some(grant.ttl), token: grant.token, mode: TouchMode::Adopt };
-    let round = nodes.send_round(claim, 0..nodes.len(), command, sent);
-    if !nodes.wait_for(claim, Condition::Confirmed { round }, deadline).await {
-        let waited = clock::now() - sent;
-        claim.time_out_pending(|node| nodes.node(node).timeout_error(waited));
+    let round = quorum.send_round(claim, 0..quorum.node_count(), command, sent_at);
+    if !quorum.wait_for(claim, Condition::RoundDecided { round }, deadline).await {
+        let waited = clock::now() - sent_at;
+        claim.time_out_pending(|node| quorum.node(node).timeout_error(waited));
     }
-    let (confirmed, refused, summary) =
-        claim.read(|state| (state.confirmed(round), state.refused(round), state.summary(round)));
-    if confirmed < nodes.needed() {
-        if refused > nodes.len() - nodes.needed() {
+    let (confirmed_count, refused_count, summary) = claim.read(|state| {
+        (state.confirmed_count(round), state.refused_count(round), state.summary(round))
+    });
+    if confirmed_count < quorum.majority() {
+        if refused_count > quorum.node_count() - quorum.majority() {
             return Err(Error::NotHeld { key: claim.key().to_owned() });
         }
         return Err(summary.into_error(claim.key()));
     }
-    if let Err(error) = claim_guard.hold(grant, caller) {
+    if let Err(error) = claim_guard.hold(grant, caller_span) {
         claim_guard.disarm();
         return Err(error);
     }
@@ -257,7 +259,7 @@ mod tests {
         assert!(!can_join(0, id, true) && !can_join(0, AttemptId::EMPTY, false));
         assert!(!can_join(1, id, false));
         // A lock that is being released must not be joined.
-        let id = guard.claim().identity.id;
+        let id = guard.claim().identity.attempt_id;
         assert!(can_join(1, id, true));
         guard.claim().withdraw();
         assert!(!can_join(1, id, true) && can_join(1, AttemptId::random(), true));

@@ -25,7 +25,8 @@ use self::{
     any::{AnyOf, AttemptParams},
     attempt::{AttemptError, Fanout, LockSpec, attempt},
     policy::{
-        Cause, Env, FALLBACK_POLL_INTERVAL, Failed, GiveUp, Health, Limits, Plan, Sleep, WaitPolicy,
+        Cause, Env, FALLBACK_POLL_INTERVAL, FailedAttempt, GiveUp, Health, Limits, Plan, Sleep,
+        WaitPolicy,
     },
 };
 use crate::{
@@ -49,10 +50,10 @@ use crate::{
 pub(crate) fn acquire(
     engine: Arc<Engine>,
     spec: LockSpec,
-    any: Option<AnyOf>,
+    group: Option<AnyOf>,
     limits: Limits,
 ) -> impl Future<Output = Result<ClaimGuard>> + Send {
-    let mut acquire = Acquire::new(engine, spec, any, limits);
+    let mut acquire = Acquire::new(engine, spec, group, limits);
     // Not an `async fn`, whose future would store the arguments twice. That adds up over thousands of waiters.
     async move {
         let result = acquire.run().await;
@@ -77,7 +78,7 @@ struct Acquire {
     /// The lock to acquire. For a group, `spec.key` is updated to the key that the last error named.
     spec: LockSpec,
     /// The keys to choose from, for `lock_any` and semaphores.
-    any: Option<AnyOf>,
+    group: Option<AnyOf>,
     /// The name of the local wait queue.
     queue: Arc<str>,
     policy: WaitPolicy,
@@ -95,14 +96,18 @@ enum Step {
 }
 
 impl Acquire {
-    fn new(engine: Arc<Engine>, spec: LockSpec, any: Option<AnyOf>, limits: Limits) -> Self {
+    fn new(engine: Arc<Engine>, spec: LockSpec, group: Option<AnyOf>, limits: Limits) -> Self {
         Self {
-            policy: WaitPolicy::new(limits, engine.settings.outage_patience, engine.quorum.len()),
+            policy: WaitPolicy::new(
+                limits,
+                engine.settings.outage_patience,
+                engine.quorum.node_count(),
+            ),
             metrics: AcquireMetrics::start(spec.label),
-            queue: queue_name(any.as_ref().map_or_else(|| from_ref(&spec.key), AnyOf::keys)),
+            queue: queue_name(group.as_ref().map_or_else(|| from_ref(&spec.key), AnyOf::keys)),
             engine,
             spec,
-            any,
+            group,
             last_error: None,
             subscriptions: None,
         }
@@ -120,7 +125,7 @@ impl Acquire {
         let _waiting = WaiterGauge::start(self.spec.label);
         let queue_guard = self.engine.queues.enqueue(&self.queue, self.keys());
         let mut seen = queue_guard.initial_counts;
-        if !queue_guard.is_first {
+        if !queue_guard.started_as_head {
             if !self.spec.join_existing {
                 Box::pin(self.wait_for_turn(&queue_guard)).await?;
             } else if let Some(claim_guard) =
@@ -167,9 +172,9 @@ impl Acquire {
         let number = self.policy.attempts.saturating_add(1);
         let started = Instant::now();
         let Plan { fanout, deadline } = self.plan();
-        let outcome = if let Some(any) = &self.any {
+        let outcome = if let Some(group) = &self.group {
             let params = AttemptParams { number, fanout, deadline, queue_guard };
-            Box::pin(any.attempt(&self.engine, &self.spec, params)).await
+            Box::pin(group.attempt(&self.engine, &self.spec, params)).await
         } else {
             let span = attempt_span(&self.spec, number);
             Box::pin(attempt(&self.engine, &self.spec, fanout, deadline).instrument(span)).await
@@ -188,11 +193,11 @@ impl Acquire {
         started: Instant,
     ) -> Result<Sleep> {
         let AttemptError { error, retry_soon, blocker, health, .. } = failure;
-        if let Some(key) = self.any.as_ref().and_then(|any| any.key_for_error(&error)) {
+        if let Some(key) = self.group.as_ref().and_then(|group| group.key_for_error(&error)) {
             self.spec.key = key.clone();
         }
-        self.metrics.attempts = self.policy.attempts.saturating_add(1);
-        let (key, attempt) = (&*self.spec.key.name, self.metrics.attempts);
+        self.metrics.failed_attempts = self.policy.attempts.saturating_add(1);
+        let (key, attempt) = (&*self.spec.key.name, self.metrics.failed_attempts);
         tracing::debug!(target: targets::ACQUIRE, key, attempt, %error, "attempt failed");
 
         let cause = cause_of(&error);
@@ -203,22 +208,22 @@ impl Acquire {
             QuorumHealth::PermanentFailure => (Health::PermanentFailure, error),
             QuorumHealth::Unknown => (Health::Unknown, error),
         };
-        let fatal = error.is_fatal() || self.spec.once && error.is_done();
-        let failed = Failed { cause, health, fatal, retry_soon, fanout, started };
+        let is_fatal = error.is_fatal() || self.spec.is_run_once && error.is_done();
+        let failed_attempt = FailedAttempt { cause, health, is_fatal, retry_soon, fanout, started };
         // In a group, each attempt may be blocked by a different lock even though no lock has changed hands. Dropping
         // the blocker's identifier makes the policy treat them all as the same blocker.
-        let blocker = blocker.filter(|_| self.any.is_none());
+        let blocker = blocker.filter(|_| self.group.is_none());
         let outage = self.outage();
         let mut env = self.env(outage.as_ref());
-        if let Err(reason) = self.policy.on_failure(&failed, blocker, &env) {
+        if let Err(reason) = self.policy.on_failure(&failed_attempt, blocker, &env) {
             return Err(self.give_up(reason, error, outage));
         }
         if error.is_contended() {
             self.subscribe();
-            env.subscribed = self.is_subscribed();
+            env.is_subscribed = self.is_subscribed();
         }
         self.last_error = Some(error.into());
-        Ok(self.policy.next_sleep(&failed, &env, &mut random::unit))
+        Ok(self.policy.next_sleep(&failed_attempt, &env, &mut random::unit))
     }
 
     /// Builds the error that ends the request. `error` is the error of the last attempt.
@@ -235,13 +240,13 @@ impl Acquire {
             GiveUp::WaitTimeout => {
                 // Prefer the previous attempt's error as the source, because the deadline may have cut this one short.
                 self.last_error.get_or_insert_with(|| error.into());
-                self.timed_out()
+                self.wait_timeout_error()
             }
         }
     }
 
     #[expect(clippy::expect_used, reason = "the first attempt is made even after the deadline")]
-    fn timed_out(&mut self) -> Error {
+    fn wait_timeout_error(&mut self) -> Error {
         let source = self.last_error.take().expect("an attempt has failed");
         Error::WaitTimeout {
             // In a group, an attempt cut short by the deadline may have changed `spec.key` since `source` was saved.
@@ -260,7 +265,11 @@ impl Acquire {
         self.policy.on_queued();
         while !queue_guard.is_ready(Event::Turn) {
             if !self.wait_for_event(queue_guard, Event::Turn, None).await {
-                return if self.last_error.is_some() { Err(self.timed_out()) } else { Ok(()) };
+                return if self.last_error.is_some() {
+                    Err(self.wait_timeout_error())
+                } else {
+                    Ok(())
+                };
             }
             self.check_outage_deadline()?;
         }
@@ -291,7 +300,7 @@ impl Acquire {
         while !has_turn {
             let next_poll = Instant::now() + FALLBACK_POLL_INTERVAL;
             if !self.wait_for_event(queue_guard, Event::Turn, Some(next_poll)).await {
-                return Err(self.timed_out());
+                return Err(self.wait_timeout_error());
             }
             self.check_outage_deadline()?;
             self.engine.check_open()?;
@@ -327,7 +336,7 @@ impl Acquire {
         if self.wait_for_signal(queue_guard, seen, sleep).await {
             self.check_outage_deadline()
         } else {
-            Err(self.timed_out())
+            Err(self.wait_timeout_error())
         }
     }
 
@@ -398,8 +407,8 @@ impl Acquire {
         Env {
             now: Instant::now(),
             outage_since: outage.map(|outage| outage.started),
-            majority_connected: self.engine.quorum.is_majority_up(),
-            subscribed: self.is_subscribed(),
+            is_majority_connected: self.engine.quorum.is_majority_up(),
+            is_subscribed: self.is_subscribed(),
         }
     }
 
@@ -408,13 +417,13 @@ impl Acquire {
     }
 
     fn keys(&self) -> &[Arc<Key>] {
-        self.any.as_ref().map_or_else(|| from_ref(&self.spec.key), AnyOf::keys)
+        self.group.as_ref().map_or_else(|| from_ref(&self.spec.key), AnyOf::keys)
     }
 
     /// Subscribes to release notices. If already subscribed, restarts any subscriber task that has stopped.
     fn subscribe(&mut self) {
         match &self.subscriptions {
-            Some(subscriptions) => subscriptions.ensure_task(),
+            Some(subscriptions) => subscriptions.restart_stopped_tasks(),
             None => self.subscriptions = Some(self.engine.quorum.subscribe(self.keys())),
         }
     }

@@ -22,7 +22,7 @@ pub(crate) struct Identity {
     pub(crate) key: Arc<Key>,
     pub(crate) owner: OwnerToken,
     /// Distinguishes attempts that use the same caller-supplied owner token. Empty for a generated owner token.
-    pub(crate) id: AttemptId,
+    pub(crate) attempt_id: AttemptId,
 }
 
 /// A command, with the round and time at which it was sent.
@@ -79,7 +79,7 @@ pub(crate) enum Command {
     Touch { ttl: Option<Duration>, token: u64, mode: TouchMode },
     /// Delete the key if it belongs to this attempt, and record that the attempt has ended. `release_id`, if set, is
     /// published to waiters. With `keep_marked`, the key is marked and stays in place instead of being deleted.
-    Release { release_id: Option<u64>, keep: Option<Keep> },
+    Release { release_id: Option<u64>, keep_marked: Option<KeepMarked> },
     /// Read the key's value, TTL and fencing counter.
     Inspect,
 }
@@ -117,14 +117,14 @@ impl Command {
 
 /// Makes a release leave the key in place for `duration`, with `mark` in front of its value so that no owner matches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Keep {
+pub(crate) struct KeepMarked {
     pub(crate) duration: Duration,
     pub(crate) mark: Mark,
 }
 
-impl Keep {
+impl KeepMarked {
     /// Whether the release is published to waiters. Only a done mark is, because `run_once` waiters can then stop.
-    pub(crate) fn is_announced(self) -> bool {
+    pub(crate) fn is_published(self) -> bool {
         self.mark == Mark::Done
     }
 }
@@ -158,8 +158,8 @@ pub(crate) enum Response {
     /// is the human-readable name of its holder, if there is one.
     Refused {
         expires_in: Option<Duration>,
-        holder: String,
-        name: Option<String>,
+        lock_id: String,
+        holder_name: Option<String>,
         conflict: Conflict,
     },
     /// The key does not exist.
@@ -201,7 +201,7 @@ pub(crate) struct KeyState {
     /// The node's fencing counter.
     pub(crate) token: u64,
     /// The attempt ID stored with the counter.
-    pub(crate) id: AttemptId,
+    pub(crate) attempt_id: AttemptId,
     /// Whether the node has recorded that this attempt holds the lock with exactly this token.
     pub(crate) is_held: bool,
 }

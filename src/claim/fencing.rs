@@ -50,10 +50,10 @@ pub(super) fn choose(reports: impl Iterator<Item = Report> + Clone, quorum: usiz
     }
     let to = reported.max().unwrap_or_default();
     // A node gets one raise at a time, and is reconsidered once it has replied.
-    let lower = reports
+    let lower_reports = reports
         .enumerate()
         .filter(|(_, report)| matches!(report, Report::Reported(reported) if *reported < to));
-    let nodes: Vec<usize> = lower.map(|(node, _)| node).collect();
+    let nodes: Vec<usize> = lower_reports.map(|(node, _)| node).collect();
     if nodes.is_empty() { Choice::Wait } else { Choice::Raise { to, nodes } }
 }
 

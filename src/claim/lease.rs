@@ -40,7 +40,7 @@ pub(super) struct Lease {
     /// The deadline: the last instant at which a majority of the nodes has a valid vote.
     pub(super) valid_until: Instant,
     /// Set once the lock is lost.
-    pub(super) lost: Option<LossReason>,
+    pub(super) loss_reason: Option<LossReason>,
     /// Whether the claim was withdrawn while the lock was still valid.
     pub(super) is_relinquished: bool,
     /// Whether the loss was reported to `on_renewal` and the log.
@@ -84,7 +84,7 @@ impl Claim {
         // expired by now. With a caller-supplied owner token, a vote also needs exactly this fencing token, because
         // another guard that shares the lock may have released it on that node.
         let acquired_at = clock::now();
-        if !self.identity.id.is_empty() {
+        if !self.identity.attempt_id.is_empty() {
             state
                 .node_states
                 .iter_mut()
@@ -143,7 +143,7 @@ impl Claim {
 
     /// Whether the lock was lost because its key is gone or has another owner.
     pub(crate) fn is_taken(&self) -> bool {
-        self.with_lease(|lease| lease.lost) == Some(Some(LossReason::Taken))
+        self.with_lease(|lease| lease.loss_reason) == Some(Some(LossReason::Taken))
     }
 
     /// Marks the lock as lost. An earlier loss keeps its reason.
@@ -169,7 +169,7 @@ impl Claim {
     }
 
     /// Sets whether dropping the guard after a loss logs a warning.
-    pub(crate) fn warn_on_drop(&self, enabled: bool) {
+    pub(crate) fn set_warns_on_drop(&self, enabled: bool) {
         if let Some(lease) = &mut lock(&self.state).lease {
             lease.warns_on_drop = enabled;
         }
@@ -178,14 +178,14 @@ impl Claim {
     /// Records that the loss, if there is one, is being returned to the caller. `on_renewal` is still notified.
     pub(crate) fn mark_loss_returned(&self) {
         if let Some(lease) = &mut lock(&self.state).lease {
-            lease.warns_on_drop &= lease.lost.is_none();
+            lease.warns_on_drop &= lease.loss_reason.is_none();
         }
     }
 
     /// Whether a loss was logged or returned to the caller.
     pub(crate) fn is_loss_reported(&self) -> bool {
         self.with_lease(|lease| {
-            lease.lost.is_some() && (lease.loss_emitted || !lease.warns_on_drop)
+            lease.loss_reason.is_some() && (lease.loss_emitted || !lease.warns_on_drop)
         }) == Some(true)
     }
 
@@ -239,7 +239,7 @@ impl Lease {
             done_for: None,
             is_renewal_stopped: false,
             valid_until,
-            lost: None,
+            loss_reason: None,
             is_relinquished: false,
             loss_emitted: false,
             warns_on_drop: false,
@@ -248,15 +248,15 @@ impl Lease {
 
     /// Returns why the lock is lost at `now`, if it is. A loss is permanent.
     pub(super) fn check_lost(&mut self, now: Instant) -> Option<LossReason> {
-        if self.lost.is_none() && now >= self.valid_until {
+        if self.loss_reason.is_none() && now >= self.valid_until {
             self.mark_lost(LossReason::Expired);
         }
-        self.lost
+        self.loss_reason
     }
 
     pub(super) fn mark_lost(&mut self, reason: LossReason) {
-        debug_assert!(self.lost.is_none(), "a lease is lost only once");
-        self.lost = Some(reason);
+        debug_assert!(self.loss_reason.is_none(), "a lease is lost only once");
+        self.loss_reason = Some(reason);
         // The lease of a released lock also runs out, but that does not count as a loss.
         if !self.is_relinquished {
             metrics::record_lost(self.label, reason);
@@ -267,8 +267,9 @@ impl Lease {
     /// that the key is deleted. A lost lock is never marked as done, because its work may not have been exclusive.
     pub(super) fn keep_until(&self, is_valid: bool, now: Instant) -> Option<(Instant, Mark)> {
         let done_for = self.done_for.filter(|_| is_valid && now < self.valid_until);
-        let done =
-            done_for.and_then(|keep| now.checked_add(keep)).map(|deadline| (deadline, Mark::Done));
+        let done = done_for
+            .and_then(|duration| now.checked_add(duration))
+            .map(|deadline| (deadline, Mark::Done));
         let is_kept = is_valid && !self.min_hold.is_zero();
         done.or_else(|| is_kept.then(|| (self.acquired_at + self.min_hold, Mark::Kept)))
     }
@@ -291,7 +292,10 @@ impl Lease {
     }
 
     fn take_unreported_loss(&mut self) -> Option<UnreportedLoss> {
-        if self.is_relinquished || !self.warns_on_drop || self.lost == Some(LossReason::Closed) {
+        if self.is_relinquished
+            || !self.warns_on_drop
+            || self.loss_reason == Some(LossReason::Closed)
+        {
             return None;
         }
         let now = clock::now();

@@ -112,7 +112,7 @@ pub(crate) struct ClaimState {
     /// How many nodes are a majority.
     quorum: usize,
     /// The number of the latest round. A round sends one command to one or more nodes; the first is round 1.
-    rounds: u32,
+    latest_round: u32,
     /// Set once the lock is held. It stays set after a loss or release.
     lease: Option<Lease>,
     /// Set while renewals are failing. Boxed because that is rare.
@@ -179,7 +179,7 @@ impl Claim {
         let state = ClaimState {
             node_states: (0..node_count).map(|_| NodeState::default()).collect(),
             quorum: quorum(node_count),
-            rounds: 0,
+            latest_round: 0,
             lease: None,
             renewal_failures: None,
             max_expiry: clock::now(),
@@ -215,16 +215,16 @@ impl Claim {
     /// Records that a command sent at `now` may set the key's TTL to `ttl`, by moving `max_expiry` forward if needed.
     pub(crate) fn raise_max_expiry(&self, now: Instant, ttl: Duration) {
         // The server's clock may run slow, so add the drift allowance.
-        let slack = ttl.saturating_sub(self.drift.usable(ttl));
+        let drift_allowance = ttl.saturating_sub(self.drift.usable_ttl(ttl));
         let mut state = lock(&self.state);
-        state.max_expiry = state.max_expiry.max(now + ttl + slack);
+        state.max_expiry = state.max_expiry.max(now + ttl + drift_allowance);
     }
 
     /// Starts a round for a command that is about to be sent to `nodes`, and returns the round's number.
     pub(crate) fn begin_round(&self, nodes: impl Iterator<Item = usize>) -> u32 {
         let mut state = lock(&self.state);
-        state.rounds += 1;
-        let round = state.rounds;
+        state.latest_round += 1;
+        let round = state.latest_round;
         // A withdrawn claim will not send the command, so no reply is expected. Releases use `begin_release_round`.
         if state.release.is_none() || state.is_forgotten {
             nodes.for_each(|node| state.node_states[node].open_round(round));
@@ -283,7 +283,10 @@ impl Claim {
             return wakeups;
         }
         if request.command.may_set_key() {
-            debug_assert!(!self.release_skips(state, node), "a command has escaped the release");
+            debug_assert!(
+                !self.is_skipped_by_release(state, node),
+                "a command has escaped the release"
+            );
             state.node_states[node].end_send(&outcome, connection_id);
             if matches!(outcome, Outcome::Indeterminate(_)) {
                 wakeups.progress = state.require_release_retry(node);
@@ -314,14 +317,16 @@ impl Claim {
         if is_lost || !state.node_states[node].advance_replied_round(request.round) {
             return LastReply::Refused;
         }
-        let ours = match response {
+        let grant = match response {
             Response::Granted { token } => Some((token, request.command.ttl().unwrap_or_default())),
             Response::Ours { token, expires_in } => Some((token, expires_in)),
             _ => None,
         };
-        if let (Command::Touch { mode: TouchMode::Adopt, token: expected, .. }, Some((token, _))) =
-            (request.command, ours)
-            && token != expected
+        if let (
+            Command::Touch { mode: TouchMode::Adopt, token: expected_token, .. },
+            Some((token, _)),
+        ) = (request.command, grant)
+            && token != expected_token
         {
             // The key is ours, but the counter is not the token being adopted. The reply is not a vote, but the node
             // still needs a release.
@@ -333,9 +338,9 @@ impl Claim {
             state.released_by_peer = true;
             state.node_states.iter_mut().for_each(|node_state| node_state.vote.valid_until = None);
         }
-        let counted = ours.filter(|(token, _)| self.accepts_counter(state, *token));
+        let accepted_grant = grant.filter(|(token, _)| self.accepts_counter(state, *token));
         let node_state = &mut state.node_states[node];
-        let reply = match (counted, ours) {
+        let reply = match (accepted_grant, grant) {
             (Some((token, ttl)), _) => {
                 node_state.record_grant(token, self.drift.deadline(request.sent_at, ttl));
                 let is_heal =
@@ -369,7 +374,7 @@ impl Claim {
     /// not checked.
     fn accepts_counter(&self, state: &ClaimState, counter: u64) -> bool {
         let token = state.lease.as_ref().map(|lease| lease.token);
-        self.identity.id.is_empty() || token.is_none_or(|token| token == counter)
+        self.identity.attempt_id.is_empty() || token.is_none_or(|token| token == counter)
     }
 
     /// Discards the votes that arrived on a connection that has since been replaced, because the node may have
@@ -384,22 +389,22 @@ impl Claim {
             votes.map(|(node, node_state)| (node, node_state.connection_id())).collect()
         };
         // Call `is_current` with the claim unlocked: a connection's mutex comes before the claim's in the lock order.
-        let mut disconnected: PerNode<(usize, ConnectionId)> = self.read(votes);
-        disconnected.retain(|(node, connection_id)| !is_current(*node, *connection_id));
+        let mut disconnected_votes: PerNode<(usize, ConnectionId)> = self.read(votes);
+        disconnected_votes.retain(|(node, connection_id)| !is_current(*node, *connection_id));
         let mut state = lock(&self.state);
-        for (node, connection_id) in &disconnected {
+        for (node, connection_id) in &disconnected_votes {
             let node_state = &mut state.node_states[*node];
             if node_state.connection_id() == *connection_id {
                 node_state.discard_vote();
             }
         }
-        !disconnected.is_empty()
+        !disconnected_votes.is_empty()
     }
 
     /// Records a timeout for every node that has not replied to the attempt.
     pub(crate) fn time_out_pending(&self, timeout_error: impl Fn(usize) -> NodeError) {
         let mut state = lock(&self.state);
-        let round = state.rounds;
+        let round = state.latest_round;
         for (node, node_state) in state.node_states.iter_mut().enumerate() {
             if node_state.report() == Report::Pending {
                 node_state.open_round(round);
@@ -448,7 +453,7 @@ impl ClaimState {
             quorum_deadline.is_none_or(|deadline| self.has_majority_until(deadline)),
             "a lease's deadline always rests on a majority"
         );
-        let Some(lease) = self.lease.as_mut().filter(|lease| lease.lost.is_none()) else {
+        let Some(lease) = self.lease.as_mut().filter(|lease| lease.loss_reason.is_none()) else {
             return false;
         };
         // Only confirmed grants count: a node that has not replied yet may never have granted the lock.

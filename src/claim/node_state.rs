@@ -236,9 +236,9 @@ pub(crate) struct Vote {
     /// The node's fencing counter, as reported while the key was ours.
     token: Option<u64>,
     /// Set if the node's last reply was that the key is not ours.
-    refused: Option<RefusalKind>,
+    refusal_kind: Option<RefusalKind>,
     /// How many times the key was recreated on this node.
-    heals: u32,
+    heal_count: u32,
 }
 
 /// Why a node replied that the key is not ours.
@@ -254,21 +254,21 @@ impl Vote {
     /// Records that the key is ours until `valid_until`, with counter `token`. Never shortens an existing vote.
     fn record_grant(&mut self, token: u64, valid_until: Instant) {
         self.token = Some(token);
-        self.refused = None;
+        self.refusal_kind = None;
         self.valid_until = self.valid_until.max(Some(valid_until));
     }
 
     /// Records that the key is not ours.
     fn record_refusal(&mut self, response: &Response) {
         let is_gone = *response == Response::Gone;
-        self.refused = Some(if is_gone { RefusalKind::Gone } else { RefusalKind::Taken });
+        self.refusal_kind = Some(if is_gone { RefusalKind::Gone } else { RefusalKind::Taken });
         self.token = None;
         self.valid_until = None;
     }
 
     /// Records that the key is ours, but that the node's reply does not count as a vote.
     pub(super) const fn invalidate(&mut self) {
-        self.refused = None;
+        self.refusal_kind = None;
         self.valid_until = None;
     }
 
@@ -285,22 +285,22 @@ impl Vote {
 
     /// Whether the node's last reply was that the key is not ours.
     pub(super) const fn is_refusal(&self) -> bool {
-        self.refused.is_some()
+        self.refusal_kind.is_some()
     }
 
     /// Returns whether to recreate the key on this node. If so, clears the refusal, because the node may soon have the
     /// key again. Gives up after `MAX_HEALS`, in case the node keeps evicting the key or an operator keeps deleting it.
     pub(super) fn begin_heal(&mut self) -> bool {
-        let may_heal = self.refused == Some(RefusalKind::Gone) && self.heals < MAX_HEALS;
+        let may_heal = self.refusal_kind == Some(RefusalKind::Gone) && self.heal_count < MAX_HEALS;
         if may_heal {
-            self.refused = None;
+            self.refusal_kind = None;
         }
         may_heal
     }
 
     /// Records that the key was recreated.
     pub(super) const fn record_heal(&mut self) {
-        self.heals += 1;
+        self.heal_count += 1;
     }
 }
 
@@ -313,7 +313,12 @@ mod tests {
 
     fn taken() -> Response {
         let (holder, name) = ("another".to_owned(), None);
-        Response::Refused { expires_in: None, holder, name, conflict: Conflict::OtherOwner }
+        Response::Refused {
+            expires_in: None,
+            lock_id: holder,
+            holder_name: name,
+            conflict: Conflict::OtherOwner,
+        }
     }
 
     #[test]

@@ -30,7 +30,7 @@ impl ClaimOptions {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Origin {
     /// The claim acquires a new lock. Any key that it may have set is released.
-    Own,
+    Acquired,
     /// The claim takes over (adopts) another guard's lock. Nothing is released unless the adoption succeeds.
     Adopted,
 }

@@ -19,7 +19,7 @@ use tracing::Span;
 
 use super::{
     Claim, ClaimState, Wakeups,
-    command::{Command, ConnectionId, Keep, Outcome, ReleaseReply, Response},
+    command::{Command, ConnectionId, KeepMarked, Outcome, ReleaseReply, Response},
     node_state::{LastReply, NodeState, ReleaseState},
     options::Origin,
 };
@@ -35,7 +35,7 @@ use crate::{
 #[derive(Debug)]
 pub(super) struct Release {
     /// When the claim was withdrawn.
-    started: Instant,
+    started_at: Instant,
     /// The number of release rounds so far.
     tries: u32,
     /// The latest release round.
@@ -57,7 +57,7 @@ pub(super) struct Release {
 impl Release {
     /// Whether the release marks the key as done. If so, a node counts only if it confirms the mark; success is never
     /// inferred from a missing key.
-    const fn is_done(&self) -> bool {
+    const fn marks_done(&self) -> bool {
         matches!(self.kept_until, Some((_, Mark::Done)))
     }
 }
@@ -84,7 +84,7 @@ impl Claim {
                 Some(LossReason::Closed) => now < lease.valid_until,
                 lost => lost.is_none(),
             });
-            let is_ours = was_held || self.origin == Origin::Own;
+            let is_ours = was_held || self.origin == Origin::Acquired;
             for node_state in &mut state.node_states {
                 if is_ours && self.must_release(node_state) {
                     node_state.release = ReleaseState::Pending;
@@ -101,7 +101,7 @@ impl Claim {
                 );
             }
             state.release = Some(Box::new(Release {
-                started: now,
+                started_at: now,
                 tries: 0,
                 round: 0,
                 was_valid,
@@ -167,8 +167,8 @@ impl Claim {
     ///
     /// By safety rules 3 and 7, this is false for any node with an acquire or touch in flight: the withdrawal took
     /// every earlier command into account, and `begin_send` refuses later ones.
-    pub(super) fn release_skips(&self, state: &ClaimState, node: usize) -> bool {
-        let is_ours = state.lease.is_some() || self.origin == Origin::Own;
+    pub(super) fn is_skipped_by_release(&self, state: &ClaimState, node: usize) -> bool {
+        let is_ours = state.lease.is_some() || self.origin == Origin::Acquired;
         let must_clean_up = state.release.is_some() && is_ours && !state.is_forgotten;
         must_clean_up && state.node_states[node].release == ReleaseState::NotNeeded
     }
@@ -177,8 +177,8 @@ impl Claim {
     pub(crate) fn begin_release_round(&self) -> (u32, PerNode<usize>) {
         let mut state = lock(&self.state);
         debug_assert!(state.release.is_some(), "a claim is withdrawn before it is released");
-        state.rounds += 1;
-        let round = state.rounds;
+        state.latest_round += 1;
+        let round = state.latest_round;
         if let Some(release) = &mut state.release {
             release.round = round;
             release.tries += 1;
@@ -210,16 +210,19 @@ impl Claim {
     /// command from deleting that new lock.
     pub(crate) fn release_command(&self) -> Command {
         let state = lock(&self.state);
-        let release_id = self.announced_id(&state);
-        let keep = state.kept_until().map(|(until, mark)| {
+        let release_id = self.published_id(&state);
+        let keep_marked = state.kept_until().map(|(until, mark)| {
             let duration = until.saturating_duration_since(clock::now());
-            Keep { duration, mark }
+            KeepMarked { duration, mark }
         });
-        Command::Release { release_id, keep: keep.filter(|keep| !keep.duration.is_zero()) }
+        Command::Release {
+            release_id,
+            keep_marked: keep_marked.filter(|keep_marked| !keep_marked.duration.is_zero()),
+        }
     }
 
     /// The ID under which the release is published, or `None` if it is not published.
-    fn announced_id(&self, state: &ClaimState) -> Option<u64> {
+    fn published_id(&self, state: &ClaimState) -> Option<u64> {
         match &state.lease {
             Some(lease) => Some(self.make_release_id(lease.token)),
             None if state.attempt_failed => None,
@@ -237,7 +240,7 @@ impl Claim {
         }
         let mut hasher = DefaultHasher::new();
         self.identity.owner.hash(&mut hasher);
-        self.identity.id.to_hex().hash(&mut hasher);
+        self.identity.attempt_id.to_hex().hash(&mut hasher);
         hasher.finish() | 1 << 63
     }
 
@@ -247,20 +250,20 @@ impl Claim {
     }
 
     /// Whether the release leaves the key in place for `min_hold`. Such a release is not published.
-    pub(crate) fn is_kept(&self) -> bool {
+    pub(crate) fn is_kept_for_min_hold(&self) -> bool {
         let kept_until = lock(&self.state).kept_until();
         kept_until.is_some_and(|(until, mark)| mark == Mark::Kept && clock::now() < until)
     }
 
     /// Makes the release mark the key as done for the duration `done_for`, unless the lock is lost by then.
-    pub(crate) fn set_done_for(&self, keep: Duration) {
+    pub(crate) fn set_done_for(&self, done_for: Duration) {
         if let Some(lease) = &mut lock(&self.state).lease {
-            lease.done_for = Some(keep);
+            lease.done_for = Some(done_for);
         }
     }
 
     /// Whether the release marks the key as done.
-    pub(crate) fn is_done(&self) -> bool {
+    pub(crate) fn marks_done(&self) -> bool {
         matches!(lock(&self.state).kept_until(), Some((_, Mark::Done)))
     }
 
@@ -272,8 +275,8 @@ impl Claim {
 
     /// The result of the release, or `None` if the replies so far do not decide it.
     pub(crate) fn release_result(&self) -> Option<Result<()>> {
-        let release_result = lock(&self.state).release_result()?;
-        Some(if release_result {
+        let was_still_ours = lock(&self.state).release_result()?;
+        Some(if was_still_ours {
             Ok(())
         } else {
             Err(Error::NotHeld { key: self.key().to_owned() })
@@ -286,7 +289,7 @@ impl Claim {
     }
 
     /// Whether a majority has replied to the release, or all nodes that need it if those are fewer.
-    pub(crate) fn is_released(&self) -> bool {
+    pub(crate) fn is_release_confirmed(&self) -> bool {
         lock(&self.state).release.as_ref().is_some_and(|release| release.is_confirmed)
     }
 
@@ -296,7 +299,7 @@ impl Claim {
         state
             .release
             .as_ref()
-            .map_or((0, state.max_expiry), |release| (release.tries, release.started))
+            .map_or((0, state.max_expiry), |release| (release.tries, release.started_at))
     }
 
     /// Records that no runtime is left to retry the release. Returns `true` the first time, if the lock was held and
@@ -352,11 +355,11 @@ impl ClaimState {
     ) -> ReleaseProgress {
         let reply = match outcome.into_result() {
             Ok(response) => {
-                let released = match response {
-                    Response::Released(released) => released,
+                let release_reply = match response {
+                    Response::Released(release_reply) => release_reply,
                     _ => ReleaseReply::NotOurs { counter: 0 },
                 };
-                let was_deleted = self.was_deleted(node, released, connection_id);
+                let was_deleted = self.was_deleted(node, release_reply, connection_id);
                 let release_state =
                     if was_deleted { ReleaseState::Deleted } else { ReleaseState::NotOurs };
                 self.set_release_state(node, round, release_state);
@@ -394,14 +397,14 @@ impl ClaimState {
     fn was_deleted(
         &self,
         node: usize,
-        released: ReleaseReply,
+        release_reply: ReleaseReply,
         connection_id: ConnectionId,
     ) -> bool {
         let Some(release) = &self.release else { return false };
         let node_state = &self.node_states[node];
         let is_still_valid =
             || self.lease.as_ref().is_some_and(|lease| clock::now() < lease.valid_until);
-        let counter = match released {
+        let counter = match release_reply {
             ReleaseReply::Deleted => return true,
             ReleaseReply::Gone { counter } => counter,
             ReleaseReply::NotOurs { counter } if is_still_valid() => counter,
@@ -414,13 +417,13 @@ impl ClaimState {
             token => token.is_some_and(|token| counter >= token),
         };
         let is_retry = node_state.release == ReleaseState::Unconfirmed;
-        release.was_valid && is_retry && has_kept_data && !release.is_done()
+        release.was_valid && is_retry && has_kept_data && !release.marks_done()
     }
 
     /// Requires another release on `node`. A command failed there with an unknown result, and may have run after the
     /// release if the two used different connections.
     pub(super) fn require_release_retry(&mut self, node: usize) -> ReleaseProgress {
-        let round = self.rounds;
+        let round = self.latest_round;
         let node_state = &mut self.node_states[node];
         if self.is_forgotten || node_state.release == ReleaseState::NotNeeded {
             return ReleaseProgress::default();
@@ -431,9 +434,9 @@ impl ClaimState {
 
     /// The milestones that the latest outcome in `round` has reached.
     fn release_progress(&mut self, round: u32) -> ReleaseProgress {
-        let expected = self.count(|node_state| node_state.release != ReleaseState::NotNeeded);
-        let replied = expected - self.count(NodeState::needs_release);
-        let has_quorum = replied >= expected.min(self.quorum);
+        let expected_count = self.count(|node_state| node_state.release != ReleaseState::NotNeeded);
+        let replied_count = expected_count - self.count(NodeState::needs_release);
+        let has_quorum = replied_count >= expected_count.min(self.quorum);
         let is_round_over = !self.is_open(round);
         let Some(release) = &mut self.release else { return ReleaseProgress::default() };
         let is_confirmed = has_quorum && !mem::replace(&mut release.is_confirmed, has_quorum);
@@ -444,36 +447,37 @@ impl ClaimState {
     pub(super) fn release_result(&self) -> Option<bool> {
         let release = self.release.as_ref()?;
         let count_in = |release_state| self.count(|node_state| node_state.release == release_state);
-        let deleted = count_in(ReleaseState::Deleted);
-        let not_ours = count_in(ReleaseState::NotOurs);
-        if deleted >= self.quorum {
+        let deleted_count = count_in(ReleaseState::Deleted);
+        let not_ours_count = count_in(ReleaseState::NotOurs);
+        if deleted_count >= self.quorum {
             return Some(true);
         }
-        if not_ours + count_in(ReleaseState::NotNeeded) > self.node_states.len() - self.quorum {
+        if not_ours_count + count_in(ReleaseState::NotNeeded) > self.node_states.len() - self.quorum
+        {
             return Some(false);
         }
         // Neither result has a majority. Once no reply is outstanding and a majority has replied, the release succeeds
         // if the lock was still valid when it was withdrawn.
         let is_decided = count_in(ReleaseState::Pending) == 0
-            && deleted + not_ours >= self.quorum
-            && !release.is_done();
+            && deleted_count + not_ours_count >= self.quorum
+            && !release.marks_done();
         is_decided.then_some(release.was_valid)
     }
 
     /// How many nodes replied to the release, and the errors of the others.
     fn release_summary(&self) -> super::tally::RoundSummary {
-        let errors = self
+        let failed_nodes = self
             .node_states
             .iter()
             .filter(|node_state| node_state.release == ReleaseState::Unconfirmed);
-        let is_done = self.release.as_ref().is_some_and(|release| release.is_done());
+        let marks_done = self.release.as_ref().is_some_and(|release| release.marks_done());
         let count_in = |release_state| self.count(|node_state| node_state.release == release_state);
         super::tally::RoundSummary {
             needed: self.quorum,
             // When marking the key as done, only nodes that set the mark count.
             reached: count_in(ReleaseState::Deleted)
-                + if is_done { 0 } else { count_in(ReleaseState::NotOurs) },
-            errors: errors.filter_map(NodeState::error).cloned().collect(),
+                + if marks_done { 0 } else { count_in(ReleaseState::NotOurs) },
+            errors: failed_nodes.filter_map(NodeState::error).cloned().collect(),
             unheard: count_in(ReleaseState::Pending),
         }
     }

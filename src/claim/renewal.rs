@@ -40,7 +40,7 @@ impl Claim {
     /// When the next renewal is due under `renewal`.
     pub(crate) fn renewal_due_at(&self, renewal: &RenewalConfig, now: Instant) -> Option<Instant> {
         let (ttl, valid_until) = self.with_lease(|lease| (lease.ttl, lease.valid_until))?;
-        let validity = self.drift.usable(ttl);
+        let validity = self.drift.usable_ttl(ttl);
         // Count from when the last extension was sent. Its reply may have arrived much later.
         let extended_at = valid_until.checked_sub(validity)?.min(now);
         Some(renewal.next_due(extended_at, ttl, validity))
@@ -90,7 +90,7 @@ impl Claim {
     pub(crate) fn take_final_warning(&self) -> Option<RoundSummary> {
         let mut state = lock(&self.state);
         let failures = state.renewal_failures.as_mut()?;
-        failures.is_due(clock::now(), true).then(|| failures.last())
+        failures.take_due_report(clock::now(), true).then(|| failures.last())
     }
 
     /// Why the last renewal failed, if it did.
@@ -126,14 +126,20 @@ pub(super) struct RenewalFailures {
     /// The earliest time at which a known cause is reported again.
     next_report_at: Instant,
     /// How many failures have been reported. Determines the back-off delay.
-    reports: u32,
+    report_count: u32,
     final_warning_sent: bool,
 }
 
 impl RenewalFailures {
     fn new(first: RoundSummary, now: Instant) -> Self {
         let causes = BTreeSet::new();
-        Self { last: first, causes, next_report_at: now, reports: 0, final_warning_sent: false }
+        Self {
+            last: first,
+            causes,
+            next_report_at: now,
+            report_count: 0,
+            final_warning_sent: false,
+        }
     }
 
     fn last(&self) -> RoundSummary {
@@ -142,30 +148,30 @@ impl RenewalFailures {
 
     /// Records a failure. Returns whether to report it: a new cause at once, a known one with back-off.
     fn record(&mut self, failure: RoundSummary, now: Instant, is_near_expiry: bool) -> bool {
-        let known = self.causes.len();
-        if known < MAX_CAUSES {
-            self.causes.extend(failure.errors.iter().map(cause));
+        let known_count = self.causes.len();
+        if known_count < MAX_CAUSES {
+            self.causes.extend(failure.errors.iter().map(describe_cause));
         }
-        let is_new = self.causes.len() > known;
+        let is_new = self.causes.len() > known_count;
         self.last = failure;
-        let is_due = self.is_due(now, is_near_expiry);
+        let is_due = self.take_due_report(now, is_near_expiry);
         if is_new || is_due {
-            self.next_report_at = now + REPORT_BACKOFF.delay(self.reports);
-            self.reports = self.reports.saturating_add(1);
+            self.next_report_at = now + REPORT_BACKOFF.delay(self.report_count);
+            self.report_count = self.report_count.saturating_add(1);
         }
         is_new || is_due
     }
 
     /// Whether to report a known cause again: at doubling intervals, and once shortly before expiry. Records that the
     /// final warning has been given if `is_near_expiry`.
-    fn is_due(&mut self, now: Instant, is_near_expiry: bool) -> bool {
+    fn take_due_report(&mut self, now: Instant, is_near_expiry: bool) -> bool {
         let was_sent = std::mem::replace(&mut self.final_warning_sent, is_near_expiry);
         if is_near_expiry { !was_sent } else { now >= self.next_report_at }
     }
 }
 
 /// Formats the error as `node: message`.
-fn cause(error: &NodeError) -> String {
+fn describe_cause(error: &NodeError) -> String {
     let message = error.source().map(ToString::to_string).unwrap_or_default();
     format!("{}: {message}", error.node())
 }
@@ -181,12 +187,16 @@ mod tests {
 
     /// Records a failure every tenth of a second, and returns the tenths at which a failure is reported. The lock is
     /// near expiry from tenth `near_expiry_from` on.
-    fn report_times(tenths: u32, message: impl Fn(u32) -> &'static str, end: u32) -> Vec<u32> {
+    fn report_times(
+        tenths: u32,
+        message: impl Fn(u32) -> &'static str,
+        near_expiry_from: u32,
+    ) -> Vec<u32> {
         let start = Instant::now();
         let mut failures = RenewalFailures::new(failure(message(0)), start);
         let mut record = |&tenth: &u32| {
             let now = start + Duration::from_millis(100) * tenth;
-            failures.record(failure(message(tenth)), now, tenth >= end)
+            failures.record(failure(message(tenth)), now, tenth >= near_expiry_from)
         };
         (0..tenths).filter(|tenth| record(tenth)).collect()
     }

@@ -22,25 +22,25 @@ use crate::{
 };
 
 /// Tolerance for nodes reporting TTLs in whole milliseconds.
-const ROUNDING: Duration = Duration::from_millis(2);
+const TTL_ROUNDING: Duration = Duration::from_millis(2);
 
 impl ClaimState {
     /// Whether a task that waits for `condition` can proceed.
     pub(crate) fn is_met(&self, condition: Condition) -> bool {
         match condition {
-            Condition::Voted { check_health } => match self.choose_token() {
+            Condition::VoteDecided { check_health } => match self.choose_token() {
                 Choice::Agreed(_) | Choice::Raise { .. } => true,
-                choice => self.is_final(&choice, check_health),
+                choice => self.can_stop_waiting(&choice, check_health),
             },
-            Condition::Refused { check_done } => {
+            Condition::FailureKnown { check_done } => {
                 let is_conclusive =
                     self.refusals().is_decisive() && !(check_done && self.is_split());
                 is_conclusive || !self.has_pending()
             }
             Condition::NodeOutcome { node, round } => self.node_states[node].has_outcome(round),
-            Condition::Confirmed { round } => self.is_round_decided(round),
+            Condition::RoundDecided { round } => self.is_round_decided(round),
             Condition::RoundComplete { round } => !self.is_open(round),
-            Condition::Released => self.is_finished || self.release_result().is_some(),
+            Condition::ReleaseDecided => self.is_finished || self.release_result().is_some(),
         }
     }
 
@@ -50,13 +50,14 @@ impl ClaimState {
     }
 
     /// Whether the attempt has failed, and the replies suffice to classify the failure as contention or an outage.
-    pub(crate) fn is_defeated(&self, check_health: bool) -> bool {
+    pub(crate) fn is_failure_final(&self, check_health: bool) -> bool {
         let choice = self.choose_token();
-        matches!(choice, Choice::Impossible | Choice::Wait) && self.is_final(&choice, check_health)
+        matches!(choice, Choice::Impossible | Choice::Wait)
+            && self.can_stop_waiting(&choice, check_health)
     }
 
     /// Whether an attempt without a majority can stop waiting for replies.
-    fn is_final(&self, choice: &Choice, check_health: bool) -> bool {
+    fn can_stop_waiting(&self, choice: &Choice, check_health: bool) -> bool {
         *choice == Choice::Impossible && self.is_classified(check_health) || !self.has_pending()
     }
 
@@ -75,29 +76,30 @@ impl ClaimState {
 
     /// Whether the outstanding replies can no longer change the failure from contention to an outage, or the reverse.
     fn is_classified(&self, check_health: bool) -> bool {
-        let pending = self.count(|node_state| node_state.report() == Report::Pending);
+        let pending_count = self.count(|node_state| node_state.report() == Report::Pending);
         let refusals = self.refusals();
         if refusals.is_decisive() {
             return !check_health || self.is_health_known();
         }
-        refusals.cannot_become_decisive(pending) && self.is_health_known()
+        refusals.cannot_become_decisive(pending_count) && self.is_health_known()
     }
 
     /// Whether it is certain either that a majority of the nodes is reachable, or that no majority is.
     fn is_health_known(&self) -> bool {
-        let failed = self.count(|node_state| node_state.error().is_some());
-        self.reached(0) >= self.quorum || failed > self.node_states.len() - self.quorum
+        let failed_count = self.count(|node_state| node_state.error().is_some());
+        self.reached_count(0) >= self.quorum || failed_count > self.node_states.len() - self.quorum
     }
 
     /// Whether the vote is split: a majority replied, but the refusals show no other client with a majority. The other
     /// clients' attempts may then fail too, and release their keys soon.
     pub(crate) fn is_split(&self) -> bool {
-        self.reached(0) >= self.quorum && self.refusals().is_split()
+        self.reached_count(0) >= self.quorum && self.refusals().is_split()
     }
 
     /// Whether a majority has the lock until `deadline`, allowing for rounding by the nodes.
     pub(crate) fn has_quorum_until(&self, deadline: Instant) -> bool {
-        self.quorum_deadline().is_some_and(|quorum_deadline| quorum_deadline + ROUNDING >= deadline)
+        self.quorum_deadline()
+            .is_some_and(|quorum_deadline| quorum_deadline + TTL_ROUNDING >= deadline)
     }
 
     /// Whether more than half of all nodes have a vote that lasts until `deadline`. Counts independently of
@@ -115,13 +117,13 @@ impl ClaimState {
     }
 
     /// How many nodes have confirmed `round`.
-    pub(crate) fn confirmed(&self, round: u32) -> usize {
+    pub(crate) fn confirmed_count(&self, round: u32) -> usize {
         self.count(|node_state| node_state.has_confirmed(round))
     }
 
     /// How many nodes have refused in `round` or later. If another guard that shares the lock has released it, all
     /// nodes count as having refused.
-    pub(crate) fn refused(&self, round: u32) -> usize {
+    pub(crate) fn refused_count(&self, round: u32) -> usize {
         if self.released_by_peer {
             return self.node_states.len();
         }
@@ -129,7 +131,7 @@ impl ClaimState {
     }
 
     /// How many nodes have confirmed or refused in `round` or later.
-    pub(crate) fn reached(&self, round: u32) -> usize {
+    pub(crate) fn reached_count(&self, round: u32) -> usize {
         self.count(|node_state| node_state.has_confirmed(round) || node_state.has_refused(round))
     }
 
@@ -142,23 +144,23 @@ impl ClaimState {
             .filter_map(NodeState::error)
             .cloned()
             .collect();
-        let reached = self.reached(round);
+        let reached = self.reached_count(round);
         let unheard = self.node_states.len() - reached - errors.len();
         RoundSummary { needed: self.quorum, reached, errors, unheard }
     }
 
     /// Whether it is certain that a majority has confirmed `round`, or that no majority will.
     fn is_round_decided(&self, round: u32) -> bool {
-        let lost = self.lease.as_ref().and_then(|lease| lease.lost);
+        let lost = self.lease.as_ref().and_then(|lease| lease.loss_reason);
         // An expired lock may be the result of an outage. Keep waiting until a majority has replied or the round has
         // ended, so that the caller can distinguish the two cases.
         let is_lost = match lost {
-            Some(LossReason::Expired) => self.reached(round) >= self.quorum,
+            Some(LossReason::Expired) => self.reached_count(round) >= self.quorum,
             lost => lost.is_some(),
         };
         is_lost
-            || self.confirmed(round) >= self.quorum
-            || self.refused(round) > self.node_states.len() - self.quorum
+            || self.confirmed_count(round) >= self.quorum
+            || self.refused_count(round) > self.node_states.len() - self.quorum
             || !self.is_open(round)
     }
 
@@ -197,23 +199,23 @@ pub(crate) struct NodeRefusal {
     /// The remaining TTL of the blocking lock, or `None` if its key has no expiry.
     pub(crate) expires_in: Option<Duration>,
     /// An opaque value that distinguishes the blocking lock from other locks.
-    pub(crate) holder: String,
+    pub(crate) lock_id: String,
     /// The human-readable name of the blocking lock's holder.
-    pub(crate) name: Option<String>,
+    pub(crate) holder_name: Option<String>,
     conflict: Conflict,
 }
 
 impl From<Response> for NodeRefusal {
     fn from(response: Response) -> Self {
         match response {
-            Response::Refused { expires_in, holder, name, conflict } => {
-                Self { expires_in, holder, name, conflict }
+            Response::Refused { expires_in, lock_id, holder_name, conflict } => {
+                Self { expires_in, lock_id, holder_name, conflict }
             }
             // The key is missing, or about to be deleted.
             _ => Self {
                 expires_in: Some(Duration::ZERO),
-                holder: String::new(),
-                name: None,
+                lock_id: String::new(),
+                holder_name: None,
                 conflict: Conflict::OtherOwner,
             },
         }
@@ -255,37 +257,37 @@ impl<'a> Refusals<'a> {
     }
 
     fn done_marks(&self) -> usize {
-        self.count(|refused| refused.conflict == Conflict::Done)
+        self.count(|refusal| refusal.conflict == Conflict::Done)
     }
 
     /// Whether the key is not done, and no single other lock has caused refusals on a majority of the nodes.
     fn is_split(&self) -> bool {
-        let votes = |one: &NodeRefusal| self.count(|other| other.holder == one.holder);
+        let votes = |one: &NodeRefusal| self.count(|other| other.lock_id == one.lock_id);
         !self.is_done() && self.all.iter().all(|one| votes(one) < self.quorum)
     }
 
     /// Whether the nodes reported different blocking locks.
     pub(crate) fn has_multiple_holders(&self) -> bool {
-        self.all.iter().any(|refused| refused.holder != self.all[0].holder)
+        self.all.iter().any(|refusal| refusal.lock_id != self.all[0].lock_id)
     }
 
     /// Whether another attempt of the same owner blocks the key.
     pub(crate) fn has_same_owner(&self) -> bool {
-        self.count(|refused| refused.conflict == Conflict::SameOwner) > 0
+        self.count(|refusal| refusal.conflict == Conflict::SameOwner) > 0
     }
 
     /// The refusal whose key is the last that must expire before a majority is possible. Assumes that no holder renews
     /// or releases, and that `other_grants` nodes that have not refused will grant the lock. Returns `None` if the
     /// expiry of all blocking keys would not be enough.
     pub(crate) fn last_blocker(&self, other_grants: usize) -> Option<&'a NodeRefusal> {
-        let missing = self.quorum.saturating_sub(other_grants).max(1);
+        let missing_votes = self.quorum.saturating_sub(other_grants).max(1);
         let mut by_expiry = self.all.clone();
-        by_expiry.sort_by_key(|refused| refused.expires_in.unwrap_or(Duration::MAX));
-        by_expiry.get(missing - 1).copied()
+        by_expiry.sort_by_key(|refusal| refusal.expires_in.unwrap_or(Duration::MAX));
+        by_expiry.get(missing_votes - 1).copied()
     }
 
     fn count(&self, predicate: impl Fn(&NodeRefusal) -> bool) -> usize {
-        self.all.iter().filter(|refused| predicate(refused)).count()
+        self.all.iter().filter(|refusal| predicate(refusal)).count()
     }
 }
 
@@ -342,7 +344,7 @@ mod tests {
 
     fn refused(holder: &str, conflict: Conflict, secs: u64) -> NodeRefusal {
         let expires_in = Some(Duration::from_secs(secs));
-        NodeRefusal { expires_in, holder: holder.into(), name: None, conflict }
+        NodeRefusal { expires_in, lock_id: holder.into(), holder_name: None, conflict }
     }
 
     /// Builds refusals from `(holder, conflict, remaining seconds)`.

@@ -23,18 +23,18 @@ pub(crate) enum Condition {
     /// A majority has granted the lock, or the attempt has failed. In the first case, some fencing counters may still
     /// have to be raised. With `check_health`, a failure also needs enough replies to show whether a majority is
     /// reachable.
-    Voted { check_health: bool },
+    VoteDecided { check_health: bool },
     /// The reason for the attempt's failure is known. With `check_done`, that includes whether the key is marked as
     /// done (its work has already been completed).
-    Refused { check_done: bool },
+    FailureKnown { check_done: bool },
     /// `node` has replied or failed in `round`.
     NodeOutcome { node: usize, round: u32 },
     /// A majority has confirmed `round`, or it is certain that no majority will.
-    Confirmed { round: u32 },
+    RoundDecided { round: u32 },
     /// Every node has replied or failed in `round`.
     RoundComplete { round: u32 },
     /// The result of the release is known, or no further release will be sent.
-    Released,
+    ReleaseDecided,
 }
 
 /// The tasks that wait on a claim. There is rarely more than one.

@@ -152,13 +152,13 @@ impl NamedFile {
     ///
     /// [`Error::Config`] if the file cannot be read or decoded, or is too large.
     pub fn read(&self) -> Result<String> {
-        decode(self.read_checked()?).map_err(|problem| self.read_error(&problem))
+        decode(self.read_within_limit()?).map_err(|problem| self.read_error(&problem))
     }
 
     /// Reads a PEM file. Decoding is lossy, because comments between the PEM blocks may be in any encoding.
     #[cfg(feature = "tls-rustls")]
     pub(crate) fn read_pem(&self) -> Result<String> {
-        let bytes = self.read_checked()?;
+        let bytes = self.read_within_limit()?;
         // NUL bytes indicate UTF-16.
         if bytes.contains(&0) {
             return decode(bytes).map_err(|problem| self.read_error(&problem));
@@ -167,7 +167,7 @@ impl NamedFile {
     }
 
     /// Reads the file, and fails if it is larger than `MAX_FILE_BYTES`.
-    fn read_checked(&self) -> Result<Vec<u8>> {
+    fn read_within_limit(&self) -> Result<Vec<u8>> {
         let bytes = self.bytes().map_err(|error| self.read_error(&error.to_string()))?;
         if bytes.len() as u64 > MAX_FILE_BYTES {
             return Err(self.read_error("it is larger than 1 MB"));

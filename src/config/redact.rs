@@ -13,13 +13,13 @@ pub fn redact_trailing(value: &str) -> String {
 #[must_use]
 pub fn redact(value: &str) -> String {
     let after = |marker: &str| value.find(marker).map(|index| index + marker.len());
-    let login = after(":")
+    let password_start = after(":")
         .filter(|index| value[*index..].contains('@') && !value[*index..].starts_with("//"));
-    let assigned = after("=").filter(|_| is_assignment(value));
+    let value_start = after("=").filter(|_| is_assignment(value));
     // Cut at a literal `\n` too, except on Windows, where a backslash separates directories.
     let escaped_line_end = value.find("\\n").filter(|_| cfg!(unix));
     let markers = ["://", " #", "-----BEGIN", BASE64_PEM_START].map(after);
-    let ends = [next_setting(value), login, assigned, escaped_line_end];
+    let ends = [next_setting(value), password_start, value_start, escaped_line_end];
     truncate(value, ends.into_iter().chain(markers).flatten().min())
 }
 

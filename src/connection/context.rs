@@ -57,13 +57,13 @@ pub(super) struct Deferred {
     /// Why the node is to be marked as down, if it is.
     pub(super) node_down: Option<(DownReason, Failure)>,
     /// Number of requests that timed out.
-    pub(super) timeouts: usize,
+    pub(super) timeout_count: usize,
 }
 
 impl Deferred {
     /// Queues `replies` for the query's caller, unless the query has already been completed.
     pub(super) fn complete_query(&mut self, query: &mut Query, replies: Replies) {
-        self.queries.extend(query.reply_tx.take().map(|caller| (caller, replies)));
+        self.queries.extend(query.reply_tx.take().map(|reply_tx| (reply_tx, replies)));
     }
 }
 
@@ -75,10 +75,10 @@ impl NodeContext {
 
     /// Converts `failure` into an error that names this node and is flagged if retrying cannot help.
     pub(super) fn error(&self, failure: Failure) -> NodeError {
-        let is_config = failure.is_config_error();
+        let is_config_error = failure.is_config_error();
         let is_permanent = failure.is_permanent();
         let error = NodeError::new(&self.name, failure);
-        match (is_config, is_permanent) {
+        match (is_config_error, is_permanent) {
             (true, _) => error.misconfigured(),
             (false, true) => error.permanent(),
             (false, false) => error,
@@ -90,11 +90,11 @@ impl NodeContext {
         if let Some((reason, cause)) = deferred.node_down.take() {
             self.reachability.mark_down(reason, &cause);
         }
-        (0..mem::take(&mut deferred.timeouts))
+        (0..mem::take(&mut deferred.timeout_count))
             .for_each(|_| metrics::record_node_failure(&self.name));
-        for (caller, replies) in deferred.queries.drain(..) {
+        for (reply_tx, replies) in deferred.queries.drain(..) {
             // This fails only if the caller was cancelled.
-            let _sent = caller.send(replies);
+            let _sent = reply_tx.send(replies);
         }
         for (claim, wakeups) in deferred.claims.drain(..) {
             wakeups.wake_and_report(&claim, &*self.on_release);
@@ -103,7 +103,7 @@ impl NodeContext {
 
     /// Fails a request that was never sent.
     pub(super) fn reject(&self, entry: Entry, failure: Failure) {
-        self.record_metrics(entry.sent(), Some(&failure));
+        self.record_metrics(entry.sent_at(), Some(&failure));
         let mut deferred = Deferred::default();
         if matches!(failure, Failure::SameServer { permanent: false, .. }) {
             deferred.node_down = Some((DownReason::Unhealthy, failure.clone()));
@@ -126,14 +126,14 @@ impl NodeContext {
 
     /// Records the latency of a reply, or counts a failure. Failures that originate in this process are not counted
     /// against the node.
-    pub(super) fn record_metrics(&self, sent: Instant, failure: Option<&Failure>) {
+    pub(super) fn record_metrics(&self, sent_at: Instant, failure: Option<&Failure>) {
         if !cfg!(feature = "metrics") {
             return;
         }
         match failure {
             None => metrics::record_node_latency(
                 &self.name,
-                clock::now().saturating_duration_since(sent),
+                clock::now().saturating_duration_since(sent_at),
             ),
             Some(failure) if failure.is_local() => {}
             Some(_) => metrics::record_node_failure(&self.name),
@@ -187,9 +187,9 @@ impl ReachabilityLog {
             return;
         }
         let mut down = lock(&self.down);
-        let recovered =
+        let has_recovered =
             |down: &mut Down| down.reason == DownReason::Unreachable || lock_succeeded();
-        if let Some(Down { since, .. }) = down.take_if(recovered) {
+        if let Some(Down { since, .. }) = down.take_if(has_recovered) {
             self.is_down.store(false, Ordering::Relaxed);
             let away = clock::now().saturating_duration_since(since);
             tracing::info!(target: targets::NODE, node = %self.node, ?away, "node reachable again");

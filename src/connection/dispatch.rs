@@ -48,15 +48,15 @@ impl Connection {
         pipeline.on_received(now);
         let is_single_server = self.connection_id.is_single_server;
         // A cluster connection is kept after such an error, because redis-rs finds the new master by itself.
-        let demoted = replies.iter().find_map(|reply| match reply {
+        let demotion_error = replies.iter().find_map(|reply| match reply {
             Err(failure) if is_single_server && has_code(failure, &DEMOTED_CODES) => Some(failure),
             _ => None,
         });
-        match demoted {
+        match demotion_error {
             Some(cause) => pipeline.retire(FailureScope::Node, cause),
             None => pipeline.failures = 0,
         }
-        if entry.release().is_some() && matches!(replies[..], [Ok(_)]) {
+        if entry.as_release().is_some() && matches!(replies[..], [Ok(_)]) {
             // This does not hold for a cluster, where each server has its own script cache.
             pipeline.release_script_loaded |= is_single_server;
             pipeline.can_publish &= !replies.iter().flatten().any(is_unannounced);
@@ -68,7 +68,7 @@ impl Connection {
         self.update_reachability(&entry, replies, deferred);
         match entry {
             Entry::Query(mut query) => {
-                self.context.record_metrics(query.sent, None);
+                self.context.record_metrics(query.sent_at, None);
                 let replies = replies.iter_mut().map(|reply| mem::replace(reply, Ok(Value::Nil)));
                 deferred.complete_query(&mut query, Ok(replies.collect()));
             }
@@ -87,7 +87,7 @@ impl Connection {
             match self.resend(claim_cmd, encoding) {
                 Ok(()) => return,
                 // The first try had no effect, and there can be no second one because the claim has been withdrawn.
-                Err(withdrawn) => claim_cmd = withdrawn,
+                Err(unsent_cmd) => claim_cmd = unsent_cmd,
             }
             outcome = Some(Outcome::NotApplied(self.context.error(Failure::Withdrawn)));
         }
@@ -141,9 +141,9 @@ impl Connection {
             deferred.node_down = Some((DownReason::Unhealthy, failure.clone()));
             return;
         }
-        let is_claiming =
+        let may_set_key =
             matches!(entry, Entry::Command(claim_cmd) if claim_cmd.command().may_set_key());
-        let lock_succeeded = is_claiming && replies.iter().all(Result::is_ok);
+        let lock_succeeded = may_set_key && replies.iter().all(Result::is_ok);
         deferred.node_down.take_if(|_| lock_succeeded);
         reachability.mark_up(|| lock_succeeded);
     }
@@ -172,7 +172,7 @@ impl Connection {
 
     /// Records that `entry` failed without a reply.
     fn fail(&self, entry: Entry, failure: Failure, deferred: &mut Deferred) {
-        self.context.record_metrics(entry.sent(), Some(&failure));
+        self.context.record_metrics(entry.sent_at(), Some(&failure));
         match entry {
             Entry::Command(claim_cmd) => {
                 let ClaimCommand { claim, request, is_undo, .. } = claim_cmd;
@@ -328,13 +328,13 @@ impl Connection {
         let context = &self.context;
         let is_cluster = !self.connection_id.is_single_server;
         let failure = Failure::TimedOut(context.node_timeout);
-        let next = loop {
+        let next_check_at = loop {
             let pending = match pipeline.next_timeout(now, is_cluster) {
                 NextTimeout::Expired(pending) => pending,
-                NextTimeout::At(next) => break Some(next),
+                NextTimeout::At(next_check_at) => break Some(next_check_at),
                 NextTimeout::Idle => break None,
             };
-            deferred.timeouts += 1;
+            deferred.timeout_count += 1;
             match &mut pending.entry {
                 Entry::Command(claim_cmd) if claim_cmd.is_undo => {}
                 Entry::Command(claim_cmd) => {
@@ -358,6 +358,6 @@ impl Connection {
                 deferred.node_down = Some((DownReason::Unreachable, failure));
             }
         }
-        next
+        next_check_at
     }
 }

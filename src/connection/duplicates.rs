@@ -44,7 +44,7 @@ pub(crate) struct DuplicateDetector {
 struct DetectorState {
     nodes: Box<[RunIds]>,
     /// Whether a majority of the nodes are known to be distinct servers. Once set, startup is over.
-    majority_distinct: bool,
+    is_majority_distinct: bool,
 }
 
 /// What a node has reported.
@@ -61,11 +61,13 @@ enum RunIds {
 impl DuplicateDetector {
     /// Creates a detector. Each item is a node's name, and whether the node is in memory and thus has no run ID.
     pub(crate) fn new<'a>(nodes: impl Iterator<Item = (&'a str, bool)> + Clone) -> Self {
-        let initial = |(_, is_in_memory)| {
+        let initial_ids = |(_, is_in_memory)| {
             if is_in_memory { RunIds::Reported(Vec::new()) } else { RunIds::Pending }
         };
-        let state =
-            DetectorState { nodes: nodes.clone().map(initial).collect(), majority_distinct: false };
+        let state = DetectorState {
+            nodes: nodes.clone().map(initial_ids).collect(),
+            is_majority_distinct: false,
+        };
         let names = nodes.map(|(name, _)| name.into()).collect();
         Self { names, state: Mutex::new(state), changed: Notify::new() }
     }
@@ -80,7 +82,7 @@ impl DuplicateDetector {
     pub(super) fn start_check(&self, node: usize) -> PendingCheck<'_> {
         let mut state = lock(&self.state);
         // After startup a node keeps its old IDs while it reconnects, so that no other node can take over its server.
-        if !state.majority_distinct {
+        if !state.is_majority_distinct {
             state.nodes[node] = RunIds::Pending;
         }
         PendingCheck { detector: self, node }
@@ -89,7 +91,7 @@ impl DuplicateDetector {
     /// Waits until all nodes have reported or failed, for at most `timeout`. Once a majority has reported, the total
     /// wait is also limited to [`STRAGGLER_GRACE`].
     async fn wait_for_reports(&self, timeout: Duration) {
-        let started = Instant::now();
+        let started_at = Instant::now();
         loop {
             let mut changed = pin!(self.changed.notified());
             changed.as_mut().enable();
@@ -98,7 +100,7 @@ impl DuplicateDetector {
                 Outstanding::Minority => STRAGGLER_GRACE.min(timeout),
                 Outstanding::NoQuorum => timeout,
             };
-            if timeout_at(started + max_wait, changed).await.is_err() {
+            if timeout_at(started_at + max_wait, changed).await.is_err() {
                 return;
             }
         }
@@ -109,7 +111,7 @@ impl DuplicateDetector {
         let mut state = lock(&self.state);
         let node_count = state.nodes.len();
         let name_of = |node: usize| self.names[node].clone();
-        if state.majority_distinct {
+        if state.is_majority_distinct {
             let other =
                 (0..node_count).find(|other| *other != node && state.share_server(*other, node))?;
             state.nodes[node] = RunIds::Unreachable;
@@ -126,7 +128,7 @@ impl DuplicateDetector {
                 permanent: true,
             });
         }
-        state.majority_distinct = state.reported_count() >= quorum(node_count);
+        state.is_majority_distinct = state.reported_count() >= quorum(node_count);
         None
     }
 }
@@ -148,7 +150,7 @@ impl DetectorState {
 
     fn outstanding(&self) -> Outstanding {
         let is_pending = |node: &RunIds| matches!(node, RunIds::Pending);
-        if self.majority_distinct || !self.nodes.iter().any(is_pending) {
+        if self.is_majority_distinct || !self.nodes.iter().any(is_pending) {
             Outstanding::None
         } else if self.reported_count() >= quorum(self.nodes.len()) {
             Outstanding::Minority
@@ -264,17 +266,17 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn check_waits_only_grace_period_for_pending_minority() {
-        let (detector, started) = (detector(3), Instant::now());
+        let (detector, started_at) = (detector(3), Instant::now());
         let _pending = detector.start_check(2);
         assert_eq!(check_all(&detector, &[&["a"], &["b"]]).await, vec![None; 2]);
-        assert_eq!(started.elapsed(), STRAGGLER_GRACE);
+        assert_eq!(started_at.elapsed(), STRAGGLER_GRACE);
     }
 
     #[tokio::test(start_paused = true)]
     async fn check_does_not_wait_for_unreachable_node() {
-        let (detector, started) = (detector(2), Instant::now());
+        let (detector, started_at) = (detector(2), Instant::now());
         let (result, ()) =
             tokio::join!(check_node(&detector, 0, &["a"]), async { drop(detector.start_check(1)) });
-        assert_eq!((result, started.elapsed()), (None, Duration::ZERO));
+        assert_eq!((result, started_at.elapsed()), (None, Duration::ZERO));
     }
 }

@@ -61,7 +61,7 @@ pub(super) struct VoteEligibility {
     /// If the server has restarted recently, the time until which it must not grant locks.
     pub(super) quarantined_until: Option<Instant>,
     /// Why the server must not vote at all. Set if two nodes were found to be the same server.
-    pub(super) excluded: Option<Failure>,
+    pub(super) exclusion_cause: Option<Failure>,
 }
 
 /// Why a request was not enqueued. The request is handed back.
@@ -101,18 +101,18 @@ impl Connection {
     }
 
     /// Enqueues `entry` behind all earlier requests. Works on any thread, and never waits for I/O.
-    pub(super) fn send(&self, entry: Entry, write: WriteMode) -> Result<(), SendError> {
+    pub(super) fn send(&self, entry: Entry, write_mode: WriteMode) -> Result<(), SendError> {
         let mut pipeline = lock(&self.pipeline);
         if pipeline.disconnect.is_some() {
             return Err(SendError::Retired(entry));
         }
-        let idle_for = entry.sent().saturating_duration_since(pipeline.last_received);
+        let idle_for = entry.sent_at().saturating_duration_since(pipeline.last_received);
         // NATs and proxies drop idle connections silently, so check this one with a PING first.
         if self.idle_check_after.is_some_and(|max_idle| idle_for > max_idle) {
             return Err(SendError::Idle(entry));
         }
         self.enqueue(&mut pipeline, entry)?;
-        let waker = if write == WriteMode::Now { pipeline.maybe_flush() } else { None };
+        let waker = if write_mode == WriteMode::Now { pipeline.maybe_flush() } else { None };
         drop(pipeline);
         waker.into_iter().for_each(Waker::wake);
         Ok(())
@@ -147,7 +147,7 @@ impl Connection {
 
     /// Sends a copy of `release` on this retired connection, if an unanswered command of the same claim may still set
     /// the key.
-    pub(super) fn undo(&self, release: &ClaimCommand) {
+    pub(super) fn send_undo(&self, release: &ClaimCommand) {
         let mut pipeline = lock(&self.pipeline);
         if pipeline.is_broken || !pipeline.take_needs_undo(release.claim.id) {
             return;
@@ -175,7 +175,9 @@ impl Connection {
     /// in docs/proofs.md).
     fn enqueue(&self, pipeline: &mut Pipeline, entry: Entry) -> Result<(), SendError> {
         debug_assert!(!pipeline.is_broken, "a broken connection would never complete the request");
-        if let Some(cause) = pipeline.eligibility.excluded.clone().filter(|_| entry.is_vote()) {
+        if let Some(cause) =
+            pipeline.eligibility.exclusion_cause.clone().filter(|_| entry.is_vote())
+        {
             // Retire the connection, because a new one may lead to a different server that is allowed to vote.
             pipeline.retire(FailureScope::Node, &cause);
             return Err(SendError::Failed(entry, cause.into()));
@@ -298,7 +300,7 @@ impl Connection {
 
     /// Whether the server must not vote, because two nodes were found to be the same server.
     pub(super) fn is_excluded(&self) -> bool {
-        lock(&self.pipeline).eligibility.excluded.is_some()
+        lock(&self.pipeline).eligibility.exclusion_cause.is_some()
     }
 
     /// Whether no more replies can arrive.
@@ -326,11 +328,18 @@ impl Query {
         cmds: SmallList<Cmd>,
         server: Option<String>,
     ) -> (Self, oneshot::Receiver<Replies>) {
-        let (reply_tx, replies) = oneshot::channel();
-        let sent = clock::now();
+        let (reply_tx, reply_rx) = oneshot::channel();
+        let sent_at = clock::now();
         (
-            Self { cmds, server, sent, request_id: None, is_vote: false, reply_tx: Some(reply_tx) },
-            replies,
+            Self {
+                cmds,
+                server,
+                sent_at,
+                request_id: None,
+                is_vote: false,
+                reply_tx: Some(reply_tx),
+            },
+            reply_rx,
         )
     }
 }
@@ -360,7 +369,7 @@ pub(super) struct Query {
     pub(super) cmds: SmallList<Cmd>,
     /// Address of the cluster server to send to, if it must be a particular one.
     pub(super) server: Option<String>,
-    pub(super) sent: Instant,
+    pub(super) sent_at: Instant,
     /// The ID that the reply must echo, if the query calls a lock script.
     pub(super) request_id: Option<RequestId>,
     /// Whether the reply counts as a vote. If so, a server that is excluded from voting must not receive the query.
@@ -407,10 +416,10 @@ impl ClaimCommand {
 }
 
 impl Entry {
-    pub(super) const fn sent(&self) -> Instant {
+    pub(super) const fn sent_at(&self) -> Instant {
         match self {
             Self::Command(claim_cmd) => claim_cmd.request.sent_at,
-            Self::Query(query) => query.sent,
+            Self::Query(query) => query.sent_at,
         }
     }
 
@@ -429,7 +438,7 @@ impl Entry {
     }
 
     /// Returns how many replies the request expects.
-    pub(super) fn replies(&self) -> usize {
+    pub(super) fn reply_count(&self) -> usize {
         match self {
             Self::Command(_) => 1,
             Self::Query(query) => query.cmds.len(),
@@ -450,7 +459,7 @@ impl Entry {
     }
 
     /// Returns the command if it is a release.
-    pub(super) const fn release(&self) -> Option<&ClaimCommand> {
+    pub(super) const fn as_release(&self) -> Option<&ClaimCommand> {
         match self {
             Self::Command(claim_cmd) if claim_cmd.command().is_release() => Some(claim_cmd),
             _ => None,

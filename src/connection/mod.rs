@@ -90,14 +90,14 @@ struct Shared {
     context: Arc<NodeContext>,
     connector: Connector,
     /// How long the node is barred from voting after a restart.
-    quarantine: Option<Duration>,
+    restart_quarantine: Option<Duration>,
     restarts: Arc<RestartTracker>,
     /// Detects nodes that are the same server. All nodes of the manager share it.
     duplicates: Arc<DuplicateDetector>,
     background: Background,
     state: Mutex<ConnectionState>,
     /// Notified when a connect or health check finishes, whether or not it succeeded.
-    changed: Notify,
+    connect_finished: Notify,
     /// Determines the cause when connecting fails.
     diagnoser: ConnectDiagnoser,
     on_reconnect: OnReconnect,
@@ -118,12 +118,12 @@ impl ManagedConnection {
         let shared = Shared {
             context: Arc::new(context),
             connector,
-            quarantine: settings.restart_quarantine,
+            restart_quarantine: settings.restart_quarantine,
             restarts: RestartTracker::global(),
             duplicates,
             background: settings.background.clone(),
             state: Mutex::new(ConnectionState::new()),
-            changed: Notify::new(),
+            connect_finished: Notify::new(),
             diagnoser: ConnectDiagnoser::default(),
             on_reconnect,
         };
@@ -131,8 +131,8 @@ impl ManagedConnection {
     }
 
     /// Sends a command for `claim`. The outcome is recorded on the claim.
-    pub(crate) fn send(&self, claim: Arc<Claim>, request: Request, write: WriteMode) {
-        self.shared.send(Entry::Command(ClaimCommand::new(claim, request)), write);
+    pub(crate) fn send(&self, claim: Arc<Claim>, request: Request, write_mode: WriteMode) {
+        self.shared.send(Entry::Command(ClaimCommand::new(claim, request)), write_mode);
     }
 
     /// Writes the commands that were sent with [`WriteMode::Later`].
@@ -168,11 +168,11 @@ impl ManagedConnection {
     pub(crate) async fn keep_reconnecting(&self) -> Infallible {
         let shared = &self.shared;
         loop {
-            let mut changed = pin!(shared.changed.notified());
+            let mut changed = pin!(shared.connect_finished.notified());
             changed.as_mut().enable();
             let connect_at = {
                 let mut state = lock(&shared.state);
-                state.retire_if_disconnected();
+                state.set_down_if_retired();
                 state.reconnect_at()
             };
             tokio::select! {
@@ -190,9 +190,9 @@ impl ManagedConnection {
 
     /// Measures the round trip of a `PING`, including any time spent connecting.
     pub(crate) async fn ping(&self) -> Result<Duration, NodeError> {
-        let started = Instant::now();
+        let started_at = Instant::now();
         let pong = self.query_at(None, redis::cmd("PING")).await;
-        pong.map(|_| started.elapsed()).map_err(|failure| self.error(failure))
+        pong.map(|_| started_at.elapsed()).map_err(|failure| self.error(failure))
     }
 
     /// Runs a lock command that belongs to no claim, and returns the response.
@@ -259,7 +259,7 @@ impl ManagedConnection {
 
 impl Shared {
     /// Enqueues `entry` behind all earlier requests: on the current connection, or in the queue for the next one.
-    fn send(self: &Arc<Self>, mut entry: Entry, write: WriteMode) {
+    fn send(self: &Arc<Self>, mut entry: Entry, write_mode: WriteMode) {
         loop {
             let routing = lock(&self.state).route(entry);
             let (connection, routed) = match routing {
@@ -270,13 +270,13 @@ impl Shared {
                 Routing::Connect(job) => return self.connect(job),
                 Routing::Rejected(entry, failure) => return self.context.reject(entry, failure),
             };
-            entry = match connection.send(routed, write) {
+            entry = match connection.send(routed, write_mode) {
                 Ok(()) => return,
                 Err(SendError::Failed(entry, failure)) => {
                     return self.context.reject(entry, *failure);
                 }
                 Err(SendError::Retired(entry)) => {
-                    lock(&self.state).retire_if_disconnected();
+                    lock(&self.state).set_down_if_retired();
                     entry
                 }
                 Err(SendError::Idle(entry)) => {
@@ -305,11 +305,11 @@ impl Shared {
         let mut expired = Vec::new();
         let mut state = lock(&self.state);
         while state
-            .waiting
+            .waiting_requests
             .front()
-            .is_some_and(|entry| entry.sent() + self.context.request_timeout() <= now)
+            .is_some_and(|entry| entry.sent_at() + self.context.request_timeout() <= now)
         {
-            expired.extend(state.waiting.pop_front());
+            expired.extend(state.waiting_requests.pop_front());
         }
         drop(state);
         expired.into_iter().for_each(|entry| self.context.reject(entry, failure.clone()));

@@ -27,7 +27,7 @@ pub(super) struct NativeDriver<R> {
     connection: Arc<Connection>,
     reader: R,
     /// Bytes that have been read from the socket but not parsed yet.
-    received: Vec<u8>,
+    read_buffer: Vec<u8>,
     /// The replies received so far for the oldest request.
     replies: Vec<Reply>,
     timer: RequestTimer,
@@ -35,24 +35,24 @@ pub(super) struct NativeDriver<R> {
     has_yielded: bool,
     deferred: Deferred,
     /// The error reported to requests that are still in flight when the driver exits.
-    cause: Failure,
+    exit_cause: Failure,
 }
 
 impl<R: AsyncRead + Unpin> NativeDriver<R> {
     /// `read_buffer` holds any bytes that the handshake read but did not consume.
-    pub(super) fn new(connection: Arc<Connection>, reader: R, received: Vec<u8>) -> Self {
+    pub(super) fn new(connection: Arc<Connection>, reader: R, read_buffer: Vec<u8>) -> Self {
         let timer = RequestTimer::new();
         let deferred = Deferred::default();
-        let cause = RedisError::from(io::Error::from(io::ErrorKind::BrokenPipe)).into();
+        let exit_cause = RedisError::from(io::Error::from(io::ErrorKind::BrokenPipe)).into();
         Self {
             connection,
             reader,
-            received,
+            read_buffer,
             replies: Vec::new(),
             timer,
             has_yielded: false,
             deferred,
-            cause,
+            exit_cause,
         }
     }
 
@@ -70,13 +70,13 @@ impl<R: AsyncRead + Unpin> NativeDriver<R> {
 
     /// Reads and dispatches all available replies. Returns `false` if the connection has ended.
     fn read(&mut self, cx: &mut Context<'_>) -> bool {
-        while let Poll::Ready(read) = pin!(self.reader.read_buf(&mut self.received)).poll(cx) {
+        while let Poll::Ready(read) = pin!(self.reader.read_buf(&mut self.read_buffer)).poll(cx) {
             match read {
                 Ok(0) => return false,
-                Ok(_) if self.deliver() => {}
+                Ok(_) if self.dispatch_replies() => {}
                 Ok(_) => return false,
                 Err(error) => {
-                    self.cause = RedisError::from(error).into();
+                    self.exit_cause = RedisError::from(error).into();
                     return false;
                 }
             }
@@ -96,7 +96,7 @@ impl<R: AsyncRead + Unpin> NativeDriver<R> {
         }
         self.has_yielded = false;
         if let Poll::Ready(Err(error)) = pipeline.write(cx) {
-            self.cause = RedisError::from(error).into();
+            self.exit_cause = RedisError::from(error).into();
             return Poll::Ready(());
         }
         if pipeline.is_done() {
@@ -107,10 +107,10 @@ impl<R: AsyncRead + Unpin> NativeDriver<R> {
     }
 
     /// Parses and dispatches the complete replies in `read_buffer`. Returns `false` if the connection must be closed.
-    fn deliver(&mut self) -> bool {
-        let received = mem::take(&mut self.received);
+    fn dispatch_replies(&mut self) -> bool {
+        let read_buffer = mem::take(&mut self.read_buffer);
         let now = clock::now();
-        let mut rest = &received[..];
+        let mut rest = &read_buffer[..];
         let parse_error = loop {
             let reply = match resp::parse_reply(&mut rest) {
                 Ok(reply) => reply.map_err(Failure::from),
@@ -135,15 +135,15 @@ impl<R: AsyncRead + Unpin> NativeDriver<R> {
                 Err(Mismatch) => break resp::ParseError::Invalid,
             }
         };
-        let consumed = received.len() - rest.len();
-        self.received = received;
-        self.received.drain(..consumed);
+        let consumed_len = read_buffer.len() - rest.len();
+        self.read_buffer = read_buffer;
+        self.read_buffer.drain(..consumed_len);
         if parse_error == resp::ParseError::Invalid {
             self.connection.on_mismatch();
         }
         if parse_error == resp::ParseError::TooLarge {
             let message = format!("the reply is larger than {} MiB", resp::MAX_REPLY_SIZE >> 20);
-            self.cause =
+            self.exit_cause =
                 RedisError::from(io::Error::new(io::ErrorKind::BrokenPipe, message)).into();
         }
         parse_error == resp::ParseError::Incomplete
@@ -153,7 +153,7 @@ impl<R: AsyncRead + Unpin> NativeDriver<R> {
 impl<R> Drop for NativeDriver<R> {
     /// Fails the requests in flight and marks the connection as broken. This also runs if the runtime shuts down.
     fn drop(&mut self) {
-        self.connection.fail_all(&self.cause, &mut self.deferred);
+        self.connection.fail_all(&self.exit_cause, &mut self.deferred);
         self.connection.context.run_deferred(&mut self.deferred);
     }
 }

@@ -50,16 +50,16 @@ pub(super) struct Pipeline {
     /// Sequence number of the first request not yet handed to redis-rs. Unused on native connections.
     next_seq: u64,
     /// How many entries at the front of `in_flight` have timed out or completed, so that no caller waits for them.
-    timed_out: usize,
+    timed_out_count: usize,
     /// When the last reply arrived. Before the first reply, when the connection was opened.
     pub(super) last_received: Instant,
     /// Number of consecutive failed connections. This one counts as failed until it delivers a reply, because some
     /// servers and proxies accept a connection and then close it.
     pub(super) failures: u32,
     /// Number of timeouts since the last reply. Successive requests with the same send time count as one timeout.
-    timeouts: u32,
+    consecutive_timeouts: u32,
     /// The send time of the last request that was counted in `consecutive_timeouts`.
-    last_timeout: Option<Instant>,
+    last_timeout_sent_at: Option<Instant>,
     pub(super) eligibility: VoteEligibility,
     /// Whether the ACL user may publish releases to waiters. `true` until the reply to a release shows otherwise.
     pub(super) can_publish: bool,
@@ -106,7 +106,7 @@ pub(super) enum FailureScope {
 pub(super) struct Pending {
     pub(super) entry: Entry,
     /// When the request's timeout starts: at its send time or, once it has been handed to redis-rs, at the handover.
-    since: Instant,
+    timeout_start: Instant,
     /// The number of bytes on the connection up to the end of this request. Zero if there is no write buffer.
     end_offset: usize,
 }
@@ -123,11 +123,11 @@ impl Pipeline {
             in_flight: VecDeque::new(),
             first_seq: 0,
             next_seq: 0,
-            timed_out: 0,
+            timed_out_count: 0,
             last_received: clock::now(),
             failures: failures.saturating_add(1),
-            timeouts: 0,
-            last_timeout: None,
+            consecutive_timeouts: 0,
+            last_timeout_sent_at: None,
             eligibility,
             can_publish: true,
             release_script_loaded: false,
@@ -147,7 +147,7 @@ impl Pipeline {
             !matches!(self.in_flight.front(), Some(None)),
             "completed slots at the front must be removed"
         );
-        debug_assert!(self.timed_out <= self.in_flight.len(), "more timeouts than requests");
+        debug_assert!(self.timed_out_count <= self.in_flight.len(), "more timeouts than requests");
         debug_assert!(
             self.is_broken || self.next_seq <= self.end_seq(),
             "more requests started than enqueued"
@@ -167,18 +167,18 @@ impl Pipeline {
 
     /// Appends a request. If there is a write buffer, the caller must have just appended the request's bytes to it.
     pub(super) fn push(&mut self, entry: Entry) {
-        let since = entry.sent();
+        let timeout_start = entry.sent_at();
         let end_offset = self.buffer.as_ref().map_or(0, WriteBuffer::end_offset);
-        self.in_flight.push_back(Some(Pending { entry, since, end_offset }));
+        self.in_flight.push_back(Some(Pending { entry, timeout_start, end_offset }));
         self.debug_assert_invariants();
     }
 
     /// Writes immediately if few requests are in flight or [`FLUSH_BYTES`] are buffered. Otherwise leaves the write to
     /// the driver. Returns the driver's waker if the driver has work to do.
     pub(super) fn maybe_flush(&mut self) -> Option<Waker> {
-        let unwritten =
-            self.buffer.as_ref().map_or(0, |buffer| buffer.unwritten(self.write_limit()));
-        if self.in_flight.len() <= BATCH_THRESHOLD || unwritten >= FLUSH_BYTES {
+        let unwritten_len =
+            self.buffer.as_ref().map_or(0, |buffer| buffer.unwritten_len(self.write_limit()));
+        if self.in_flight.len() <= BATCH_THRESHOLD || unwritten_len >= FLUSH_BYTES {
             self.write_or_wake()
         } else {
             self.waker_if_needed()
@@ -243,13 +243,13 @@ impl Pipeline {
         debug_assert!(self.disconnect.is_some(), "only a retired connection takes undos");
         let in_flight = self.in_flight.iter().flatten();
         let needs_undo = self.needs_undo.get_or_insert_with(|| {
-            let claiming = in_flight.filter_map(|pending| match &pending.entry {
+            let claim_ids = in_flight.filter_map(|pending| match &pending.entry {
                 Entry::Command(claim_cmd) if claim_cmd.command().may_set_key() => {
                     Some(claim_cmd.claim.id)
                 }
                 _ => None,
             });
-            claiming.collect()
+            claim_ids.collect()
         });
         needs_undo.remove(&claim_id)
     }
@@ -268,8 +268,8 @@ impl Pipeline {
     }
 
     /// Returns how many entries at the front of the queue have timed out or completed.
-    pub(super) const fn timed_out(&self) -> usize {
-        self.timed_out
+    pub(super) const fn timed_out_count(&self) -> usize {
+        self.timed_out_count
     }
 
     /// Returns how much longer the server must not grant locks because it has restarted recently.
@@ -294,7 +294,7 @@ impl Pipeline {
         self.next_seq = seq + 1;
         self.debug_assert_invariants();
         let pending = self.in_flight.get_mut(index)?.as_mut()?;
-        pending.since = clock::now();
+        pending.timeout_start = clock::now();
         Some((seq, &pending.entry))
     }
 
@@ -314,7 +314,7 @@ impl Pipeline {
         while let Some(None) = self.in_flight.front() {
             self.in_flight.pop_front();
             self.first_seq += 1;
-            self.timed_out = self.timed_out.saturating_sub(1);
+            self.timed_out_count = self.timed_out_count.saturating_sub(1);
         }
         self.debug_assert_invariants();
         pending.map(|pending| pending.entry)
@@ -330,7 +330,7 @@ impl Pipeline {
     /// expected. If the replies do not belong to that request, it stays in flight.
     pub(super) fn take_completed(&mut self, replies: &[Reply]) -> Result<Option<Entry>, Mismatch> {
         let oldest = self.get(self.first_seq).ok_or(Mismatch)?;
-        if replies.len() < oldest.replies() {
+        if replies.len() < oldest.reply_count() {
             return Ok(None);
         }
         if oldest.matches(replies) { Ok(self.take(self.first_seq)) } else { Err(Mismatch) }
@@ -341,7 +341,7 @@ impl Pipeline {
         self.is_broken = true;
         // Drop the writer, so that the socket closes and the server sees the disconnect.
         self.buffer = None;
-        self.timed_out = 0;
+        self.timed_out_count = 0;
         let in_flight = mem::take(&mut self.in_flight);
         self.debug_assert_invariants();
         in_flight
@@ -354,7 +354,7 @@ impl Pipeline {
             return false;
         }
         let now = clock::now();
-        let has_waiters = self.timed_out < self.in_flight.len();
+        let has_waiters = self.timed_out_count < self.in_flight.len();
         !has_waiters && !self.in_flight.iter().flatten().any(|pending| pending.entry.may_grant(now))
     }
 
@@ -366,28 +366,31 @@ impl Pipeline {
     pub(super) fn next_timeout(&mut self, now: Instant, is_cluster: bool) -> NextTimeout<'_> {
         let timeout = self.timeout;
         loop {
-            let Some(pending) = self.in_flight.get(self.timed_out) else {
+            let Some(pending) = self.in_flight.get(self.timed_out_count) else {
                 let is_idle = self.in_flight.is_empty();
                 return if is_idle { NextTimeout::Idle } else { NextTimeout::At(now + timeout) };
             };
             let Some(pending) = pending else {
-                self.timed_out += 1;
+                self.timed_out_count += 1;
                 continue;
             };
-            let has_started = self.first_seq + (self.timed_out as u64) < self.next_seq;
+            let has_started = self.first_seq + (self.timed_out_count as u64) < self.next_seq;
             let has_own_timeout = is_cluster && has_started;
-            let since =
-                if has_own_timeout { pending.since } else { pending.since.max(self.last_received) };
-            if since + timeout > now {
-                return NextTimeout::At(since + timeout);
+            let timeout_start = if has_own_timeout {
+                pending.timeout_start
+            } else {
+                pending.timeout_start.max(self.last_received)
+            };
+            if timeout_start + timeout > now {
+                return NextTimeout::At(timeout_start + timeout);
             }
-            let sent = pending.entry.sent();
-            if self.last_timeout.replace(sent) != Some(sent) {
-                self.timeouts += 1;
+            let sent_at = pending.entry.sent_at();
+            if self.last_timeout_sent_at.replace(sent_at) != Some(sent_at) {
+                self.consecutive_timeouts += 1;
             }
-            self.timed_out += 1;
+            self.timed_out_count += 1;
             self.debug_assert_invariants();
-            return match &mut self.in_flight[self.timed_out - 1] {
+            return match &mut self.in_flight[self.timed_out_count - 1] {
                 Some(pending) => NextTimeout::Expired(pending),
                 None => NextTimeout::Idle,
             };
@@ -396,14 +399,14 @@ impl Pipeline {
 
     /// Whether enough consecutive requests have timed out to justify a new connection.
     pub(super) const fn is_unresponsive(&self) -> bool {
-        self.timeouts >= MAX_CONSECUTIVE_TIMEOUTS
+        self.consecutive_timeouts >= MAX_CONSECUTIVE_TIMEOUTS
     }
 
     /// Records that a reply arrived, and resets the count of consecutive timeouts.
     pub(super) fn on_received(&mut self, now: Instant) {
         self.last_received = now;
-        self.timeouts = 0;
-        self.last_timeout = None;
+        self.consecutive_timeouts = 0;
+        self.last_timeout_sent_at = None;
     }
 }
 
@@ -428,7 +431,7 @@ pub(super) struct WriteBuffer {
     /// The encoded requests. Bytes that have been written stay at the front until the buffer is compacted.
     pub(super) outgoing: Vec<u8>,
     /// How many bytes at the front of `outgoing` have been written.
-    written: usize,
+    written_len: usize,
     /// Stream offset of `outgoing[0]`. Stream offsets count all bytes of the connection, and may wrap around.
     base_offset: usize,
     /// Whether the writer was flushed after the last write. TLS may buffer bytes that it has accepted.
@@ -437,7 +440,7 @@ pub(super) struct WriteBuffer {
 
 impl WriteBuffer {
     pub(super) fn new(writer: Box<dyn AsyncWrite + Send + Unpin>) -> Self {
-        Self { writer, outgoing: Vec::new(), written: 0, base_offset: 0, is_flushed: true }
+        Self { writer, outgoing: Vec::new(), written_len: 0, base_offset: 0, is_flushed: true }
     }
 
     /// Returns the stream offset just past the last buffered byte.
@@ -451,24 +454,24 @@ impl WriteBuffer {
     }
 
     /// Returns how many bytes before the index `limit` have not been written.
-    const fn unwritten(&self, limit: usize) -> usize {
-        limit.saturating_sub(self.written)
+    const fn unwritten_len(&self, limit: usize) -> usize {
+        limit.saturating_sub(self.written_len)
     }
 
     /// Whether all bytes before the index `limit` have been written and flushed.
     pub(super) const fn is_flushed_to(&self, limit: usize) -> bool {
-        self.written >= limit && self.is_flushed
+        self.written_len >= limit && self.is_flushed
     }
 
     /// Writes and flushes the bytes before the index `limit`.
     pub(super) fn write(&mut self, limit: usize, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        debug_assert!(self.written <= limit, "the write limit must not move backwards");
+        debug_assert!(self.written_len <= limit, "the write limit must not move backwards");
         debug_assert!(limit <= self.outgoing.len(), "the write limit must be inside the buffer");
-        while self.written < limit {
-            let rest = &self.outgoing[self.written..limit];
+        while self.written_len < limit {
+            let rest = &self.outgoing[self.written_len..limit];
             match ready!(Pin::new(&mut self.writer).poll_write(cx, rest))? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-                count => self.written += count,
+                count => self.written_len += count,
             }
             self.is_flushed = false;
         }
@@ -477,9 +480,9 @@ impl WriteBuffer {
             self.is_flushed = true;
         }
         // Removing the written bytes moves the unwritten ones, so do it only once most of the buffer is written.
-        if self.written > self.outgoing.len() / 2 {
-            self.base_offset = self.base_offset.wrapping_add(self.written);
-            self.outgoing.drain(..mem::take(&mut self.written));
+        if self.written_len > self.outgoing.len() / 2 {
+            self.base_offset = self.base_offset.wrapping_add(self.written_len);
+            self.outgoing.drain(..mem::take(&mut self.written_len));
             self.outgoing.shrink_to(MAX_RETAINED_BYTES);
         }
         Poll::Ready(Ok(()))

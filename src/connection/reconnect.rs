@@ -41,9 +41,9 @@ const MAX_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) struct ConnectionState {
     pub(super) phase: Phase,
     /// Requests waiting for a connect or health check to finish, oldest first.
-    pub(super) waiting: VecDeque<Entry>,
+    pub(super) waiting_requests: VecDeque<Entry>,
     /// Retired connections on which the server may still execute commands.
-    retired: Vec<Arc<Connection>>,
+    retired_connections: Vec<Arc<Connection>>,
     /// Whether the [`ManagedConnection`](super::ManagedConnection) was dropped, so that no new requests will come.
     is_closing: bool,
 }
@@ -79,7 +79,7 @@ pub(super) struct ConnectJob {
     /// The number of consecutive failed connections so far.
     pub(super) failures: u32,
     /// The connection to check first, if any. If it passes the health check, it is kept instead of a new one.
-    pub(super) suspect: Option<Arc<Connection>>,
+    pub(super) idle_connection: Option<Arc<Connection>>,
 }
 
 impl ConnectionState {
@@ -88,8 +88,8 @@ impl ConnectionState {
             Disconnect { since: Instant::now(), cause: Failure::NotConnected, failures: 0 };
         Self {
             phase: Phase::Down(disconnect),
-            waiting: VecDeque::new(),
-            retired: Vec::new(),
+            waiting_requests: VecDeque::new(),
+            retired_connections: Vec::new(),
             is_closing: false,
         }
     }
@@ -101,15 +101,15 @@ impl ConnectionState {
     /// back-off interval.
     pub(super) fn route(&mut self, entry: Entry) -> Routing {
         debug_assert!(
-            self.waiting.is_empty()
+            self.waiting_requests.is_empty()
                 || matches!(self.phase, Phase::Connecting { .. } | Phase::Checking(_)),
             "requests wait only during a connect or health check, or they could be overtaken"
         );
-        self.undo(&entry);
+        self.send_undos(&entry);
         match &self.phase {
             Phase::Up(connection) => return Routing::Ready(connection.clone(), entry),
             Phase::Checking(_) | Phase::Connecting { failures: 0, .. } => {
-                self.waiting.push_back(entry);
+                self.waiting_requests.push_back(entry);
                 return Routing::Queued;
             }
             Phase::Connecting { cause, .. } => return Routing::Rejected(entry, cause.clone()),
@@ -117,7 +117,7 @@ impl ConnectionState {
         }
         match self.start_reconnect() {
             Ok(job) => {
-                self.waiting.push_back(entry);
+                self.waiting_requests.push_back(entry);
                 Routing::Connect(job)
             }
             Err(cause) => Routing::Rejected(entry, cause),
@@ -128,16 +128,19 @@ impl ConnectionState {
     /// `idle_connection` is no longer the current connection or is already being checked.
     pub(super) fn start_health_check(
         &mut self,
-        suspect: Arc<Connection>,
+        idle_connection: Arc<Connection>,
         entry: Entry,
     ) -> Result<ConnectJob, Entry> {
         match &self.phase {
-            Phase::Up(current) if Arc::ptr_eq(current, &suspect) => {}
+            Phase::Up(current) if Arc::ptr_eq(current, &idle_connection) => {}
             _ => return Err(entry),
         }
-        self.waiting.push_back(entry);
-        self.phase = Phase::Checking(suspect.clone());
-        Ok(ConnectJob { failures: suspect.failures(), suspect: Some(suspect) })
+        self.waiting_requests.push_back(entry);
+        self.phase = Phase::Checking(idle_connection.clone());
+        Ok(ConnectJob {
+            failures: idle_connection.failures(),
+            idle_connection: Some(idle_connection),
+        })
     }
 
     /// Whether `connection_id` is the current connection and has not been retired. A connection stays current during
@@ -150,28 +153,28 @@ impl ConnectionState {
 
     /// If `entry` is a release, sends a copy on each retired connection that needs an undo. A release on another
     /// connection could overtake the acquire that it undoes (safety rule 2 in docs/proofs.md).
-    fn undo(&self, entry: &Entry) {
-        if let Some(release) = entry.release() {
-            self.retired.iter().for_each(|connection| connection.undo(release));
+    fn send_undos(&self, entry: &Entry) {
+        if let Some(release) = entry.as_release() {
+            self.retired_connections.iter().for_each(|connection| connection.send_undo(release));
         }
     }
 
     /// Moves to `Down` if the current connection has been retired.
-    pub(super) fn retire_if_disconnected(&mut self) {
+    pub(super) fn set_down_if_retired(&mut self) {
         let Phase::Up(connection) = &self.phase else { return };
         if let Some(disconnect) = connection.disconnect_reason() {
             let connection = connection.clone();
-            self.retire(connection);
+            self.keep_retired(connection);
             self.phase = Phase::Down(disconnect);
         }
     }
 
     /// Keeps a retired connection for as long as the server may execute commands from it.
-    pub(super) fn retire(&mut self, connection: Arc<Connection>) {
+    pub(super) fn keep_retired(&mut self, connection: Arc<Connection>) {
         // Wake the driver if necessary: it may have nothing left to do and be able to exit.
         connection.flush();
-        self.retired.retain(|connection| !connection.is_broken());
-        self.retired.push(connection);
+        self.retired_connections.retain(|connection| !connection.is_broken());
+        self.retired_connections.push(connection);
     }
 
     /// Moves from `Down` to `Connecting` if the back-off has elapsed. Otherwise returns why there is no connection.
@@ -185,7 +188,7 @@ impl ConnectionState {
             return Err(cause);
         }
         self.phase = Phase::Connecting { failures, cause };
-        Ok(ConnectJob { failures, suspect: None })
+        Ok(ConnectJob { failures, idle_connection: None })
     }
 
     /// Returns when to reconnect, if the node is down. The jitter keeps many processes from reconnecting at once.
@@ -206,7 +209,7 @@ impl ConnectionState {
 
     /// Returns the current connection and the retired ones.
     pub(super) fn connections(&self) -> impl Iterator<Item = &Arc<Connection>> {
-        self.current().into_iter().chain(&self.retired)
+        self.current().into_iter().chain(&self.retired_connections)
     }
 
     const fn current(&self) -> Option<&Arc<Connection>> {
@@ -229,20 +232,20 @@ impl Shared {
     /// Spawns a task that runs `job` on the background runtime, which may be the caller's. If that runtime shuts down,
     /// the connection ends with it, and the next caller opens another on its own runtime.
     pub(super) fn connect(self: &Arc<Self>, job: ConnectJob) {
-        let mut guard = ConnectGuard { shared: self.clone(), job, opened: None };
+        let mut guard = ConnectGuard { shared: self.clone(), job, result: None };
         // If there is no runtime, dropping the guard restores the idle connection, or else fails the waiting requests.
         let Some(runtime) = self.background.runtime() else { return };
         rt::spawn(&runtime, async move {
             let shared = guard.shared.clone();
-            let ConnectJob { failures, suspect } = &guard.job;
+            let ConnectJob { failures, idle_connection } = &guard.job;
             let connect_timeout = shared.connector.connect_timeout(shared.context.node_timeout);
-            let opened = pin!(shared.check_or_open(suspect.clone(), *failures));
+            let opened = pin!(shared.check_or_open(idle_connection.clone(), *failures));
             let opened = tokio::select! {
                 biased;
                 opened = stall_tolerant_timeout(connect_timeout, opened) => opened,
                 never = shared.keep_expiring_waiting() => match never {},
             };
-            guard.opened = Some(opened.unwrap_or(Err(Failure::TimedOut(connect_timeout))));
+            guard.result = Some(opened.unwrap_or(Err(Failure::TimedOut(connect_timeout))));
             drop(guard);
         });
     }
@@ -262,19 +265,19 @@ impl Shared {
     /// lock command is sent until the choice is made, so commands cannot be reordered across the two connections.
     async fn check_or_open(
         self: &Arc<Self>,
-        suspect: Option<Arc<Connection>>,
+        idle_connection: Option<Arc<Connection>>,
         failures: u32,
     ) -> Result<Arc<Connection>, Failure> {
-        let Some(suspect) = suspect else { return self.open(failures).await };
-        let mut health_check = pin!(suspect.is_alive());
-        match timeout(self.check_timeout(), &mut health_check).await {
-            Ok(true) => return Ok(suspect.clone()),
+        let Some(idle_connection) = idle_connection else { return self.open(failures).await };
+        let mut health_check = pin!(idle_connection.is_alive());
+        match timeout(self.optional_step_timeout(), &mut health_check).await {
+            Ok(true) => return Ok(idle_connection.clone()),
             Ok(false) => return self.open(failures).await,
             Err(_elapsed) => {}
         }
         tokio::select! {
             biased;
-            true = &mut health_check => Ok(suspect.clone()),
+            true = &mut health_check => Ok(idle_connection.clone()),
             opened = self.open(failures) => opened,
         }
     }
@@ -284,20 +287,24 @@ impl Shared {
         let pending_check = self.duplicates.start_check(self.context.index);
         let mut connected =
             self.connector.connect(&self.diagnoser, self.context.node_timeout).await?;
-        self.context.database.record(connected.opened.database());
-        let runs = self.fetch_run_ids(&mut connected).await?;
+        self.context.database.record(connected.connection.database());
+        let runs = self.fetch_runs_if_needed(&mut connected).await?;
         // The quarantine is computed from the time of the reply, not of the request, so that it cannot end too early:
         // the server may have read its uptime just before replying.
         let quarantined_until = self.quarantined_until(&runs)?;
-        let ids = runs.into_iter().filter_map(|run| run.id).collect();
-        let excluded = pending_check.finish(ids, self.check_timeout()).await;
-        Ok(self.establish(connected, failures, VoteEligibility { quarantined_until, excluded }))
+        let run_ids = runs.into_iter().filter_map(|run| run.id).collect();
+        let exclusion_cause = pending_check.finish(run_ids, self.optional_step_timeout()).await;
+        Ok(self.establish(
+            connected,
+            failures,
+            VoteEligibility { quarantined_until, exclusion_cause },
+        ))
     }
 
     /// Creates the [`Connection`] and spawns its driver.
     fn establish(
         self: &Arc<Self>,
-        Connected { opened, failover }: Connected,
+        Connected { connection: opened, failover }: Connected,
         failures: u32,
         eligibility: VoteEligibility,
     ) -> Arc<Connection> {
@@ -343,9 +350,9 @@ impl Shared {
 
     /// Fetches run IDs and uptimes if they are needed. The restart quarantine requires them, but duplicate detection
     /// tolerates a server that does not report them.
-    async fn fetch_run_ids(&self, connected: &mut Connected) -> Result<Vec<Run>, Failure> {
-        let opened = &mut connected.opened;
-        if self.quarantine.is_some() {
+    async fn fetch_runs_if_needed(&self, connected: &mut Connected) -> Result<Vec<Run>, Failure> {
+        let opened = &mut connected.connection;
+        if self.restart_quarantine.is_some() {
             return Ok(fetch_runs(opened).await?);
         }
         if !self.duplicates.has_multiple_nodes() {
@@ -353,7 +360,7 @@ impl Shared {
         }
         if opened.is_cluster() {
             // One unresponsive server must not delay the rest of the cluster.
-            let result = timeout(self.check_timeout(), fetch_runs(opened)).await;
+            let result = timeout(self.optional_step_timeout(), fetch_runs(opened)).await;
             return Ok(result.map(Result::unwrap_or_default).unwrap_or_default());
         }
         match fetch_runs(opened).await {
@@ -369,7 +376,7 @@ impl Shared {
 
     /// Returns until when the server must not grant locks because it has restarted. Fails if its uptime is unknown.
     fn quarantined_until(&self, runs: &[Run]) -> Result<Option<Instant>, Failure> {
-        let (Some(duration), [run]) = (self.quarantine, runs) else { return Ok(None) };
+        let (Some(duration), [run]) = (self.restart_quarantine, runs) else { return Ok(None) };
         let topology =
             if self.connector.has_failover() { Topology::Failover } else { Topology::SingleServer };
         let until = self.restarts.quarantined_until(&self.context.name, topology, run, duration);
@@ -380,7 +387,7 @@ impl Shared {
     }
 
     /// Returns the timeout for the optional steps of connecting: the health check and the detection of duplicate nodes.
-    fn check_timeout(&self) -> Duration {
+    fn optional_step_timeout(&self) -> Duration {
         MAX_CHECK_TIMEOUT.min(self.context.node_timeout / 4)
     }
 }
@@ -421,14 +428,14 @@ struct ConnectGuard {
     shared: Arc<Shared>,
     job: ConnectJob,
     /// The connection to use, or why there is none. `None` until the task has finished.
-    opened: Option<Result<Arc<Connection>, Failure>>,
+    result: Option<Result<Arc<Connection>, Failure>>,
 }
 
 impl ConnectGuard {
     /// Returns the connection to use, and the updated number of consecutive failures.
     fn outcome(&mut self) -> (Result<Arc<Connection>, Failure>, u32) {
-        let ConnectJob { failures, suspect } = &self.job;
-        match (self.opened.take(), suspect) {
+        let ConnectJob { failures, idle_connection } = &self.job;
+        match (self.result.take(), idle_connection) {
             (Some(Ok(connection)), _) => (Ok(connection), *failures),
             (Some(Err(cause)), _) => {
                 let node = &self.shared.context.name;
@@ -437,7 +444,7 @@ impl ConnectGuard {
                 (Err(cause), failures.saturating_add(1))
             }
             // The health check did not finish, so keep the connection. The next caller checks it on its own runtime.
-            (None, Some(suspect)) => (Ok(suspect.clone()), 0),
+            (None, Some(idle_connection)) => (Ok(idle_connection.clone()), 0),
             (None, None) => (Err(Failure::NoRuntime), *failures),
         }
     }
@@ -445,12 +452,13 @@ impl ConnectGuard {
 
 impl Drop for ConnectGuard {
     fn drop(&mut self) {
-        let (opened, failures) = self.outcome();
-        let suspect = self.job.suspect.take();
+        let (result, failures) = self.outcome();
+        let idle_connection = self.job.idle_connection.take();
         let shared = &self.shared;
-        let dead =
-            suspect.filter(|suspect| !opened.as_ref().is_ok_and(|used| Arc::ptr_eq(used, suspect)));
-        if dead.is_some() {
+        let dead_connection = idle_connection.filter(|idle_connection| {
+            !result.as_ref().is_ok_and(|used| Arc::ptr_eq(used, idle_connection))
+        });
+        if dead_connection.is_some() {
             tracing::debug!(
                 target: targets::NODE,
                 node = %shared.context.name,
@@ -458,22 +466,23 @@ impl Drop for ConnectGuard {
             );
         }
         let mut state = lock(&shared.state);
-        let waiting = mem::take(&mut state.waiting);
-        if let Some(dead) = dead {
-            dead.mark_replaced();
-            state.retire(dead);
+        let waiting_requests = mem::take(&mut state.waiting_requests);
+        if let Some(dead_connection) = dead_connection {
+            dead_connection.mark_replaced();
+            state.keep_retired(dead_connection);
             // Commands that are unanswered on the dead connection must be undone on that connection.
-            waiting.iter().for_each(|entry| state.undo(entry));
+            waiting_requests.iter().for_each(|entry| state.send_undos(entry));
         }
-        let (rejected, is_up) = match opened {
+        let (rejected, is_up) = match result {
             Ok(connection) => {
-                let rejected = connection.send_all(waiting);
+                let rejected = connection.send_all(waiting_requests);
                 let is_up = !connection.is_excluded();
                 state.phase = Phase::Up(connection);
                 (rejected, is_up)
             }
             Err(cause) => {
-                let rejected = waiting.into_iter().map(|entry| (entry, cause.clone())).collect();
+                let rejected =
+                    waiting_requests.into_iter().map(|entry| (entry, cause.clone())).collect();
                 state.phase = Phase::Down(Disconnect { since: Instant::now(), cause, failures });
                 (rejected, false)
             }
@@ -483,7 +492,7 @@ impl Drop for ConnectGuard {
         }
         drop(state);
         rejected.into_iter().for_each(|(entry, failure)| shared.context.reject(entry, failure));
-        shared.changed.notify_waiters();
+        shared.connect_finished.notify_waiters();
         // Call `on_reconnect` only if the node has recovered from failures. If a connection was merely replaced, the
         // waiters that the callback wakes would get the same result as before, and cause yet another reconnect.
         if is_up && failures > 0 {

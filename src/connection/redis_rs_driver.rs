@@ -106,14 +106,14 @@ impl RedisRsDriver {
     }
 
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        let mut unsent = Vec::new();
-        let polled = self.poll_calls(cx, &mut unsent).unwrap_or_else(|Mismatch| {
+        let mut unsent_requests = Vec::new();
+        let polled = self.poll_calls(cx, &mut unsent_requests).unwrap_or_else(|Mismatch| {
             self.connection.on_mismatch();
             Poll::Ready(())
         });
         self.connection.context.run_deferred(&mut self.deferred);
         if let Some(shared) = self.shared.upgrade() {
-            unsent.into_iter().for_each(|entry| shared.send(entry, WriteMode::Now));
+            unsent_requests.into_iter().for_each(|entry| shared.send(entry, WriteMode::Now));
         }
         polled
     }
@@ -123,7 +123,7 @@ impl RedisRsDriver {
     fn poll_calls(
         &mut self,
         cx: &mut Context<'_>,
-        unsent: &mut Vec<Entry>,
+        unsent_requests: &mut Vec<Entry>,
     ) -> Result<Poll<()>, Mismatch> {
         let connection = self.connection.clone();
         loop {
@@ -131,19 +131,19 @@ impl RedisRsDriver {
                 connection.on_replies(seq, replies, clock::now(), &mut self.deferred)?;
             }
             let mut pipeline = lock(&connection.pipeline);
-            let started = self.start_calls(&mut pipeline);
-            if started.is_empty() {
+            let new_calls = self.start_calls(&mut pipeline);
+            if new_calls.is_empty() {
                 self.timer.check(&connection, &mut pipeline, cx, &mut self.deferred);
                 pipeline.driver_waker = Some(cx.waker().clone());
                 return Ok(if pipeline.is_done() { Poll::Ready(()) } else { Poll::Pending });
             }
             drop(pipeline);
-            for mut call in started {
+            for mut call in new_calls {
                 match call.as_mut().poll(cx) {
                     Poll::Pending => self.calls.push(call),
                     // The connection had already closed, so the request was not sent and can use the next connection.
                     Poll::Ready((seq, Err(failure))) if failure.breaks_connection() => {
-                        unsent.extend(connection.reclaim_unsent(seq, &failure));
+                        unsent_requests.extend(connection.reclaim_unsent(seq, &failure));
                     }
                     Poll::Ready((seq, replies)) => {
                         connection.on_replies(seq, replies, clock::now(), &mut self.deferred)?;
@@ -156,14 +156,14 @@ impl RedisRsDriver {
     /// Creates calls for queued requests, up to `max_in_flight`. Calls that have timed out do not count.
     fn start_calls(&self, pipeline: &mut Pipeline) -> Vec<Call> {
         let can_publish = pipeline.can_publish;
-        let max_in_flight = self.max_in_flight.saturating_add(pipeline.timed_out());
-        let mut started: Vec<Call> = Vec::new();
-        while self.calls.len() + started.len() < max_in_flight
+        let max_in_flight = self.max_in_flight.saturating_add(pipeline.timed_out_count());
+        let mut new_calls: Vec<Call> = Vec::new();
+        while self.calls.len() + new_calls.len() < max_in_flight
             && let Some((seq, entry)) = pipeline.start_next()
         {
             let (cmds, server): (SmallList<Cmd>, _) = match entry {
                 Entry::Command(claim_cmd) if !claim_cmd.may_send() => {
-                    started.push(Box::pin(async move { (seq, Err(Failure::Withdrawn)) }));
+                    new_calls.push(Box::pin(async move { (seq, Err(Failure::Withdrawn)) }));
                     continue;
                 }
                 Entry::Command(claim_cmd) => {
@@ -175,7 +175,7 @@ impl RedisRsDriver {
             let mut transport = self.transport.clone();
             // Without `unconstrained`, a driver that has exhausted its tokio budget would get `Pending` before the
             // command is enqueued, and a later command could overtake it.
-            started.push(Box::pin(unconstrained(async move {
+            new_calls.push(Box::pin(unconstrained(async move {
                 let replies = match server {
                     Some(server) => transport.send_to(&server, cmds).await,
                     None => transport.send(cmds).await,
@@ -186,7 +186,7 @@ impl RedisRsDriver {
                 (seq, replies)
             })));
         }
-        started
+        new_calls
     }
 }
 

@@ -37,19 +37,21 @@ impl Leader {
     pub(super) fn from_status(status: &LockStatus) -> Option<Self> {
         let owner = status.owner_token().filter(|_| !status.is_kept() && !status.is_done())?;
         let is_owner_vote = |vote: &&NodeVote| vote.owner_token() == Some(owner);
-        let mut tokens: Vec<_> = terms(status.votes().iter().filter(is_owner_vote)).collect();
+        let mut tokens: Vec<_> =
+            fencing_counters(status.votes().iter().filter(is_owner_vote)).collect();
         tokens.sort_unstable();
-        let agreed = tokens.iter().copied().find(|token| has_quorum(*token, status));
+        let majority_term =
+            tokens.iter().copied().find(|token| is_term_on_majority(*token, status));
         // If some of the nodes that store the term are unreachable, no counter value has a majority. Then use the
         // lowest: a node's counter may be above the term, but is never below it once the lock was renewed on that node.
-        let term = agreed.or_else(|| tokens.first().copied())?;
+        let term = majority_term.or_else(|| tokens.first().copied())?;
         Some(Self { name: status.holder().map(str::to_owned), term })
     }
 
     /// Whether a majority reported exactly this term. If not, the candidate may still be writing its final fencing
     /// token to nodes whose counters are lower.
     pub(super) fn is_confirmed(&self, status: &LockStatus) -> bool {
-        has_quorum(self.term, status)
+        is_term_on_majority(self.term, status)
     }
 
     /// Returns the leader's [name](super::Election::holder), if it campaigned with one. Also returns `None` for a
@@ -72,13 +74,13 @@ pub(super) fn is_vacant(status: &LockStatus) -> bool {
     let votes = status.votes();
     let is_active =
         |vote: &&NodeVote| !vote.is_kept() && !vote.is_done() && vote.owner_token().is_some();
-    let failed = votes.iter().filter(|vote| vote.error().is_some()).count();
+    let failed_nodes = votes.iter().filter(|vote| vote.error().is_some()).count();
     votes.iter().filter(is_active).all(|candidate| {
         let owner_votes = votes
             .iter()
             .filter(is_active)
             .filter(|vote| vote.owner_token() == candidate.owner_token());
-        owner_votes.count() + failed < quorum(votes.len())
+        owner_votes.count() + failed_nodes < quorum(votes.len())
     })
 }
 
@@ -88,20 +90,23 @@ pub(super) fn is_vacant(status: &LockStatus) -> bool {
 /// replied. A leader that is elected later has a higher term.
 pub(super) fn last_term(status: &LockStatus) -> FencingToken {
     let votes = status.votes();
-    let failed = votes.iter().filter(|vote| vote.error().is_some()).count();
-    let mut counters: Vec<_> = terms(votes.iter()).collect();
+    let failed_nodes = votes.iter().filter(|vote| vote.error().is_some()).count();
+    let mut counters: Vec<_> = fencing_counters(votes.iter()).collect();
     counters.sort_unstable();
-    let min_overlap = quorum(votes.len()) - failed;
+    let min_overlap = quorum(votes.len()) - failed_nodes;
     counters.iter().nth_back(min_overlap - 1).copied().unwrap_or(FencingToken::NONE)
 }
 
 /// Whether a majority of the nodes stores both the holder's owner token and `term` as the fencing counter.
-fn has_quorum(term: FencingToken, status: &LockStatus) -> bool {
+fn is_term_on_majority(term: FencingToken, status: &LockStatus) -> bool {
     let owner_votes =
         status.votes().iter().filter(|vote| vote.owner_token() == status.owner_token());
-    terms(owner_votes).filter(|other| *other == term).count() >= quorum(status.votes().len())
+    fencing_counters(owner_votes).filter(|other| *other == term).count()
+        >= quorum(status.votes().len())
 }
 
-fn terms<'a>(votes: impl Iterator<Item = &'a NodeVote>) -> impl Iterator<Item = FencingToken> {
+fn fencing_counters<'a>(
+    votes: impl Iterator<Item = &'a NodeVote>,
+) -> impl Iterator<Item = FencingToken> {
     votes.filter_map(NodeVote::fencing_token)
 }

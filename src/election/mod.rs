@@ -28,7 +28,7 @@ use crate::{
 const DEFAULT_TTL: Duration = Duration::from_secs(15);
 
 /// The delay between two campaigns in `lead`. It grows with the number of consecutive failures.
-const BACKOFF: Backoff = Backoff::from_millis(100, 1_000);
+const CAMPAIGN_BACKOFF: Backoff = Backoff::from_millis(100, 1_000);
 
 /// A leader election: of all candidates that use the same name, at most one leads at a time. Created by
 /// [`LockManager::election`](crate::LockManager::election).
@@ -248,12 +248,12 @@ impl Election {
         mut work: impl AsyncFnMut(&LockGuard) -> ControlFlow<T>,
     ) -> Result<T> {
         let mut failures = 0;
-        let mut warned = false;
+        let mut has_warned = false;
         loop {
             match self.campaign().await {
                 Ok(guard) => {
                     failures = 0;
-                    warned = false;
+                    has_warned = false;
                     match guard.while_held(work(&guard)).await {
                         Ok(ControlFlow::Break(value)) => {
                             warn_if_unconfirmed(guard.release().await);
@@ -273,7 +273,7 @@ impl Election {
                 Err(error @ (Error::Config { .. } | Error::Closed)) => return Err(error),
                 Err(error) => {
                     failures = u32::saturating_add(failures, 1);
-                    self.log_failure(&error, &mut warned);
+                    self.log_failure(&error, &mut has_warned);
                 }
             }
             sleep(campaign_delay(failures)).await;
@@ -282,9 +282,9 @@ impl Election {
 
     /// Logs a failed campaign. `lead` does not return these errors, so the first error other than a held lock is logged
     /// as a warning. Later errors are logged at debug level until the next successful campaign.
-    fn log_failure(&self, error: &Error, warned: &mut bool) {
+    fn log_failure(&self, error: &Error, has_warned: &mut bool) {
         let key = &*self.name;
-        if error.is_contended() || std::mem::replace(warned, true) {
+        if error.is_contended() || std::mem::replace(has_warned, true) {
             tracing::debug!(target: targets::ELECTION, key, %error, "not elected");
         } else {
             tracing::warn!(target: targets::ELECTION, key, %error, "not elected; campaigns go on");
@@ -294,7 +294,7 @@ impl Election {
 
 /// Delay before the next campaign, after `failures` consecutive failed ones. Half of it is jitter.
 fn campaign_delay(failures: u32) -> Duration {
-    BACKOFF.jittered_delay(failures, random::unit())
+    CAMPAIGN_BACKOFF.jittered_delay(failures, random::unit())
 }
 
 #[cfg(test)]
@@ -305,7 +305,10 @@ mod tests {
     fn campaign_delay_is_nonzero_and_at_most_one_second() {
         for failures in [0, 1, 5, u32::MAX] {
             let delay = campaign_delay(failures);
-            assert!(delay >= BACKOFF.initial / 2 && delay <= BACKOFF.max, "{delay:?}");
+            assert!(
+                delay >= CAMPAIGN_BACKOFF.initial / 2 && delay <= CAMPAIGN_BACKOFF.max,
+                "{delay:?}"
+            );
         }
     }
 }

@@ -31,7 +31,7 @@ pub(super) struct LeaderTracker {
     resigned_term: FencingToken,
     /// The owner token from a [`PollOutcome::Unconfirmed`] poll, and the latest time at which its votes expire unless
     /// they are renewed.
-    unconfirmed: Option<(OwnerToken, Instant)>,
+    unconfirmed_owner: Option<(OwnerToken, Instant)>,
     /// Whether the previous poll found a vacancy.
     seemed_vacant: bool,
 }
@@ -61,7 +61,7 @@ impl LeaderTracker {
             current_owner: None,
             highest_term: None,
             resigned_term: FencingToken::NONE,
-            unconfirmed: None,
+            unconfirmed_owner: None,
             seemed_vacant: false,
         }
     }
@@ -74,8 +74,8 @@ impl LeaderTracker {
     /// Records a resignation. If no poll has seen the leader with this term, that leader is added to `changes` now.
     pub(super) fn on_resigned(&mut self, term: FencingToken) {
         self.resigned_term = self.resigned_term.max(term);
-        self.unconfirmed = None;
-        if self.highest_term.is_some_and(|known| term > known) {
+        self.unconfirmed_owner = None;
+        if self.highest_term.is_some_and(|highest_term| term > highest_term) {
             self.change_to(Some(Leader::resigned(term)), None);
         }
     }
@@ -92,7 +92,7 @@ impl LeaderTracker {
             PollOutcome::Unchanged | PollOutcome::NewLeader => {
                 // Clear the recorded deadline. Renewals so far have moved the expiry past it, so a later poll would
                 // mistake stale votes of this owner for freshly renewed ones.
-                self.unconfirmed = None;
+                self.unconfirmed_owner = None;
                 self.seemed_vacant = false;
             }
             PollOutcome::Unconfirmed => self.mark_unconfirmed(status, ttl),
@@ -156,13 +156,13 @@ impl LeaderTracker {
             let max_expires_in = votes.filter_map(NodeVote::expires_in).max().unwrap_or_default();
             // A renewal moves the expiry by about a third of the TTL. Add half of that as a margin for timing errors.
             let deadline = Instant::now() + max_expires_in + ttl / 6;
-            self.unconfirmed = status.owner_token().map(|owner| (owner.clone(), deadline));
+            self.unconfirmed_owner = status.owner_token().map(|owner| (owner.clone(), deadline));
         }
     }
 
     /// Returns the recorded deadline if the holder in `status` is the unconfirmed owner.
     fn unconfirmed_until(&self, status: &LockStatus) -> Option<Instant> {
-        let (owner, deadline) = self.unconfirmed.as_ref()?;
+        let (owner, deadline) = self.unconfirmed_owner.as_ref()?;
         (status.owner_token() == Some(owner)).then_some(*deadline)
     }
 

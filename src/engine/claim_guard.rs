@@ -42,13 +42,13 @@ impl Engine {
         self: &Arc<Self>,
         key: Arc<Key>,
         owner: OwnerToken,
-        id: AttemptId,
+        attempt_id: AttemptId,
         options: ClaimOptions,
     ) -> Result<ClaimGuard> {
         let claim_id = self.registry.next_id();
-        let nodes = self.quorum.len();
-        let identity = Identity { key, owner, id };
-        let claim = Claim::new(claim_id, identity, nodes, self.settings.clock_drift, options);
+        let node_count = self.quorum.node_count();
+        let identity = Identity { key, owner, attempt_id };
+        let claim = Claim::new(claim_id, identity, node_count, self.settings.clock_drift, options);
         let claim = Arc::new(claim);
         self.registry.insert(claim.clone());
         let claim_guard = ClaimGuard { claim: Some(claim), engine: self.clone() };
@@ -64,7 +64,7 @@ impl Engine {
     fn release(self: &Arc<Self>, claim: &Arc<Claim>) {
         claim.withdraw();
         self.registry.release(claim);
-        if self.is_task_running() || self.registry.is_settled() {
+        if self.is_task_running() || self.registry.is_idle() {
             return;
         }
         // The release may need retries, which the background task sends.
@@ -102,13 +102,17 @@ impl ClaimGuard {
 
     /// Turns a claim that a majority has granted into a held lock, and schedules its renewal. Fails if the lock's
     /// validity has already run out or the manager is closed.
-    pub(crate) fn hold(&self, Grant { token, ttl, started }: Grant, caller: &Span) -> Result<()> {
+    pub(crate) fn hold(
+        &self,
+        Grant { token, ttl, started }: Grant,
+        caller_span: &Span,
+    ) -> Result<()> {
         let claim = self.claim();
         let key = claim.key();
         let label = claim.label;
         let span = tracing::debug_span!(
             target: targets::LOCK,
-            parent: caller,
+            parent: caller_span,
             "hold",
             key,
             fencing_token = token,
@@ -129,7 +133,7 @@ impl ClaimGuard {
     pub(crate) fn disarm(mut self) {
         if let Some(claim) = self.claim.take() {
             claim.forget();
-            self.engine.registry.finish(&claim);
+            self.engine.registry.settle(&claim);
         }
     }
 
@@ -140,7 +144,7 @@ impl ClaimGuard {
         let engine = &self.engine;
         engine.release(&claim);
         // The timeout needs no handling here: `release_result` then returns `None`, which becomes an error below.
-        let _in_time = engine.with_release_timeout(claim.wait(Condition::Released)).await;
+        let _in_time = engine.with_release_timeout(claim.wait(Condition::ReleaseDecided)).await;
         claim.release_result().unwrap_or_else(|| Err(claim.release_error()))
     }
 }

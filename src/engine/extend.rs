@@ -54,25 +54,25 @@ pub(crate) async fn extend_once(
     engine.check_open()?;
     engine.ensure_task();
     check_held(claim)?;
-    let nodes = &engine.quorum;
+    let quorum = &engine.quorum;
     // Safety rule 5 (docs/proofs.md): before sending, `touch_command` records how late the key may now expire, and the
     // clock is read. An extend never creates a key, and succeeds only with a majority: confirmations from a minority
     // cannot move the lock's deadline.
     let command = claim.touch_command(ttl, TouchMode::Extend);
-    let sent = clock::now();
-    let round = nodes.send_round(claim, 0..nodes.len(), command, sent);
-    nodes.wait_for(claim, Condition::Confirmed { round }, None).await;
-    let valid_until = engine.settings.clock_drift.deadline(sent, ttl);
+    let sent_at = clock::now();
+    let round = quorum.send_round(claim, 0..quorum.node_count(), command, sent_at);
+    quorum.wait_for(claim, Condition::RoundDecided { round }, None).await;
+    let valid_until = engine.settings.clock_drift.deadline(sent_at, ttl);
     // Read everything from one snapshot. Counting this round's confirmations is not enough: a node may since have
     // confirmed another round with a shorter TTL, so also check that a majority still lasts until `valid_until`.
     let (is_confirmed, summary) = claim.read(|state| {
-        let is_confirmed = state.confirmed(round) >= nodes.needed();
+        let is_confirmed = state.confirmed_count(round) >= quorum.majority();
         (is_confirmed && state.has_quorum_until(valid_until), state.summary(round))
     });
     match check_held(claim) {
         // The lock expired before a majority replied. Fall through to report which nodes were slow or unreachable.
-        Err(Error::NotHeld { .. }) if summary.reached < nodes.needed() && !claim.is_taken() => {}
-        held => held?,
+        Err(Error::NotHeld { .. }) if summary.reached < quorum.majority() && !claim.is_taken() => {}
+        check_result => check_result?,
     }
     if !is_confirmed {
         return Err(summary.into_error(claim.key()));

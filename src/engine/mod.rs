@@ -27,7 +27,7 @@ use crate::{
     node::Node,
     rt::background::is_in_task,
     types::{
-        key::{Fencing, Key},
+        key::{FencingConfig, Key},
         settings::Settings,
     },
 };
@@ -65,7 +65,7 @@ impl Engine {
 
     /// Builds the Redis key names of a lock. If any node is a Redis Cluster, fails unless the lock's key and its
     /// fencing counter are in the same hash slot.
-    pub(crate) fn key(&self, name: String, fencing: Fencing) -> Result<Key> {
+    pub(crate) fn key(&self, name: String, fencing: FencingConfig) -> Result<Key> {
         let key = Key::new(&self.settings.key_prefix, name, fencing)?;
         if self.quorum.has_cluster() && !key.is_single_slot() {
             return Err(Error::config(format!(
@@ -117,7 +117,7 @@ impl Engine {
         if Handle::try_current().is_ok() && !registry.is_empty() {
             self.ensure_task();
             // The timeout needs no handling here: the claims that are still unreleased are counted below.
-            let _drained = self.with_release_timeout(registry.drained()).await;
+            let _drained = self.with_release_timeout(registry.wait_until_empty()).await;
         }
         registry.unreleased_count()
     }
@@ -146,12 +146,12 @@ impl Engine {
     /// awaiting the async method named `async_method`.
     pub(crate) fn block_on<T>(
         &self,
-        method: &str,
+        async_method: &str,
         future: impl Future<Output = Result<T>>,
     ) -> Result<T> {
         if is_in_task() {
             return Err(Error::config(format!(
-                "a blocking call would stall its async task: await `{method}` instead"
+                "a blocking call would stall its async task: await `{async_method}` instead"
             )));
         }
         // A blocking caller drives no runtime between calls, so background work needs a dedicated thread. But a

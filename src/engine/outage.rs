@@ -31,12 +31,12 @@ impl QuorumHealth {
     /// Classifies a round by the replies and errors received so far.
     pub(crate) fn from_summary(summary: RoundSummary) -> Self {
         let RoundSummary { needed, reached, errors, unheard } = &summary;
-        let nodes = reached + errors.len() + unheard;
-        let prevents_majority = |failed: usize| failed > nodes - needed;
-        let permanent = errors.iter().filter(|error| error.is_permanent()).count();
+        let node_count = reached + errors.len() + unheard;
+        let prevents_majority = |failed_count: usize| failed_count > node_count - needed;
+        let permanent_count = errors.iter().filter(|error| error.is_permanent()).count();
         if reached >= needed {
             Self::Available
-        } else if prevents_majority(permanent) {
+        } else if prevents_majority(permanent_count) {
             Self::PermanentFailure
         } else if prevents_majority(errors.len()) {
             Self::Outage(Box::new(summary))

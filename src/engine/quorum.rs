@@ -62,12 +62,12 @@ impl Quorum {
         })
     }
 
-    pub(crate) const fn len(&self) -> usize {
+    pub(crate) const fn node_count(&self) -> usize {
         self.nodes.len()
     }
 
     /// The number of nodes that form a majority.
-    pub(crate) const fn needed(&self) -> usize {
+    pub(crate) const fn majority(&self) -> usize {
         quorum(self.nodes.len())
     }
 
@@ -97,9 +97,9 @@ impl Quorum {
         claim: &Arc<Claim>,
         nodes: impl IntoIterator<Item = usize, IntoIter: Clone>,
         command: Command,
-        sent: Instant,
+        sent_at: Instant,
     ) -> u32 {
-        self.send_round_with(claim, nodes, command, sent, WriteMode::Now)
+        self.send_round_with(claim, nodes, command, sent_at, WriteMode::Now)
     }
 
     /// Like [`send_round`](Self::send_round), but [`WriteMode::Later`] buffers the commands until
@@ -109,13 +109,13 @@ impl Quorum {
         claim: &Arc<Claim>,
         nodes: impl IntoIterator<Item = usize, IntoIter: Clone>,
         command: Command,
-        sent: Instant,
-        write: WriteMode,
+        sent_at: Instant,
+        write_mode: WriteMode,
     ) -> u32 {
         let nodes = nodes.into_iter();
         let round = claim.begin_round(nodes.clone());
         for node in nodes {
-            self.clients[node].send(claim, Request { command, round, sent_at: sent }, write);
+            self.clients[node].send(claim, Request { command, round, sent_at }, write_mode);
         }
         round
     }
@@ -156,14 +156,14 @@ impl Quorum {
     pub(crate) fn probe_order(&self, key: &Key) -> Vec<usize> {
         let mut order: Vec<usize> = (0..self.nodes.len()).collect();
         order.sort_by_cached_key(|&node| {
-            (!self.clients[node].is_up(), key.rank(self.nodes[node].name()))
+            (!self.clients[node].is_up(), key.probe_rank(self.nodes[node].name()))
         });
         order
     }
 
     /// Whether a majority of the nodes is connected.
     pub(crate) fn is_majority_up(&self) -> bool {
-        self.clients.iter().filter(|client| client.is_up()).count() >= self.needed()
+        self.clients.iter().filter(|client| client.is_up()).count() >= self.majority()
     }
 
     /// Reconnects each disconnected node as soon as its backoff allows, for as long as this future is polled. It never
@@ -182,7 +182,7 @@ impl Quorum {
                 .iter()
                 .map(|key| self.clients.iter().filter_map(|client| client.subscribe(key)).collect())
                 .collect(),
-            needed: self.needed(),
+            majority: self.majority(),
         }
     }
 }
@@ -192,13 +192,13 @@ pub(crate) struct Subscriptions {
     /// For each key, its subscriptions on the nodes.
     by_key: Vec<Vec<NodeSubscription>>,
     /// The number of nodes that form a majority.
-    needed: usize,
+    majority: usize,
 }
 
 impl Subscriptions {
     /// Restarts any subscriber task whose runtime has shut down.
-    pub(crate) fn ensure_task(&self) {
-        self.by_key.iter().flatten().for_each(NodeSubscription::ensure_task);
+    pub(crate) fn restart_stopped_tasks(&self) {
+        self.by_key.iter().flatten().for_each(NodeSubscription::ensure_subscriber_task);
     }
 
     /// Whether every key has an active subscription on a majority of the nodes. A release also reaches a majority, and
@@ -206,7 +206,7 @@ impl Subscriptions {
     pub(crate) fn covers_majority(&self) -> bool {
         self.by_key
             .iter()
-            .all(|nodes| nodes.iter().filter(|node| node.is_active()).count() >= self.needed)
+            .all(|nodes| nodes.iter().filter(|node| node.is_active()).count() >= self.majority)
     }
 }
 
@@ -214,8 +214,8 @@ impl Subscriptions {
 fn notice_handler(quorum: Weak<Quorum>, queues: Arc<Queues>) -> OnNotice {
     Arc::new(move |node, key, notice| match notice {
         Notice::Missed => queues.resync(&key.name),
-        Notice::Released { token } => {
-            queues.on_released(&key.name, token, || {
+        Notice::Released { release_id } => {
+            queues.on_released(&key.name, release_id, || {
                 quorum
                     .upgrade()
                     .is_some_and(|quorum| quorum.probe_order(key).first() == Some(&node))

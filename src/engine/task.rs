@@ -46,9 +46,9 @@ struct Task {
 impl Drop for Task {
     fn drop(&mut self) {
         self.inbox.close();
-        let migrated =
+        let has_migrated =
             self.engine.upgrade().is_some_and(|engine| engine.migrate_from(self.runtime));
-        if !migrated {
+        if !has_migrated {
             self.registry.warn_orphaned();
         }
     }
@@ -61,10 +61,10 @@ async fn run(mut task: Task) {
     let mut batches = FuturesUnordered::new();
     let mut scheduler = Scheduler::new(registry.quorum().clone(), registry.clone());
     // The inbox closes when the engine is dropped. From then on, the task only finishes the pending work.
-    let mut is_open = true;
+    let mut is_inbox_open = true;
     loop {
         let changed = registry.changed();
-        if !is_open && batches.is_empty() && registry.is_settled() {
+        if !is_inbox_open && batches.is_empty() && registry.is_idle() {
             return;
         }
         let retry_at = registry.next_retry();
@@ -72,10 +72,10 @@ async fn run(mut task: Task) {
             biased;
             // Polled first so that a flood of releases cannot delay renewals. Its work per poll is bounded.
             batch = scheduler.next() => batches.push(AssertUnwindSafe(batch).catch_unwind()),
-            received = task.inbox.recv(), if is_open => match received {
+            received = task.inbox.recv(), if is_inbox_open => match received {
                 Some(claim) => scheduler.add(&claim),
                 None => {
-                    is_open = false;
+                    is_inbox_open = false;
                     registry.enable_settle_notifications();
                 }
             },
@@ -94,7 +94,7 @@ pub(super) struct Runtimes {
     /// The runtimes that the manager has been used on and that have not shut down.
     known: Vec<KnownRuntime>,
     /// Whether the warning about locks dropped after runtime shutdown has been logged.
-    warned_no_runtime: bool,
+    has_warned_no_runtime: bool,
 }
 
 /// The sending side of the background task's channel.
@@ -159,7 +159,7 @@ impl Engine {
             }
         }
         runtimes.inbox = Some(Inbox { sender, runtime: runtime.id() });
-        runtimes.warned_no_runtime = false;
+        runtimes.has_warned_no_runtime = false;
         // Unlock before spawning: a runtime that is shutting down drops the task at once, and `Task::drop` takes this
         // mutex again.
         drop(runtimes);
@@ -175,16 +175,16 @@ impl Engine {
 
     /// Restarts the background task on another known runtime after `ended_runtime` has shut down. Returns whether the
     /// task is running again.
-    fn migrate_from(self: &Arc<Self>, ended: runtime::Id) -> bool {
-        self.remove_runtime(ended);
-        let others: Vec<_> =
+    fn migrate_from(self: &Arc<Self>, ended_runtime: runtime::Id) -> bool {
+        self.remove_runtime(ended_runtime);
+        let other_runtimes: Vec<_> =
             lock(&self.runtimes).known.iter().map(|known| known.runtime.clone()).collect();
-        others.iter().for_each(|runtime| self.ensure_task_on(runtime));
+        other_runtimes.iter().for_each(|runtime| self.ensure_task_on(runtime));
         self.is_task_running()
     }
 
-    fn remove_runtime(&self, ended: runtime::Id) {
-        lock(&self.runtimes).known.retain(|known| known.runtime.id() != ended);
+    fn remove_runtime(&self, ended_runtime: runtime::Id) {
+        lock(&self.runtimes).known.retain(|known| known.runtime.id() != ended_runtime);
     }
 
     /// The runtime of the background task, if it is running.
@@ -203,7 +203,8 @@ impl Engine {
 
     /// Warns about the first lock that is dropped when no runtime is left to release it.
     pub(super) fn warn_no_runtime(&self, claim: &Claim) {
-        if claim.mark_orphaned() && !mem::replace(&mut lock(&self.runtimes).warned_no_runtime, true)
+        if claim.mark_orphaned()
+            && !mem::replace(&mut lock(&self.runtimes).has_warned_no_runtime, true)
         {
             tracing::warn!(
                 target: targets::LOCK,

@@ -36,7 +36,7 @@ impl Fixture {
         let builder = LockManager::quorum(nodes).node_timeout(SECOND).release_timeout(SECOND);
         let manager = builder.build().unwrap();
         let engine = manager.engine().clone();
-        let key = Arc::new(engine.key("k".to_owned(), Fencing::default()).unwrap());
+        let key = Arc::new(engine.key("k".to_owned(), FencingConfig::default()).unwrap());
         Self { manager, engine, faults, key }
     }
 
@@ -99,7 +99,7 @@ async fn release_confirmed_by_majority_wakes_next_waiter_without_warning() {
     assert!(was_notified(&queue_guard));
     assert!(fixture.engine.registry.next_retry().unwrap() >= clock::now() + SECOND / 50);
     sleep(10 * SECOND).await;
-    assert!(fixture.engine.registry.is_settled() && !claim.has_warned());
+    assert!(fixture.engine.registry.is_idle() && !claim.has_warned());
     assert!((5..15).contains(&claim.release_tries().0), "retries should back off");
 }
 
@@ -113,9 +113,7 @@ async fn unanswered_release_warns_and_stops_retrying_after_ttl() {
     drop(guard);
     assert!(!was_notified(&queue_guard) && !claim.has_warned());
     sleep(SECOND).await;
-    assert!(
-        was_notified(&queue_guard) && claim.has_warned() && fixture.engine.registry.is_settled()
-    );
+    assert!(was_notified(&queue_guard) && claim.has_warned() && fixture.engine.registry.is_idle());
 }
 
 #[tokio::test(start_paused = true)]
@@ -140,7 +138,7 @@ fn release_orphaned_by_runtime_shutdown_is_reported_once() {
     let claim = guard.claim().clone();
     fixture.faults[0].down();
     drop((guard, runtime));
-    assert!(!claim.is_released() && !claim.mark_orphaned());
+    assert!(!claim.is_release_confirmed() && !claim.mark_orphaned());
 }
 
 #[tokio::test(start_paused = true)]
@@ -148,16 +146,16 @@ async fn registry_distinguishes_pending_held_and_lost_claims() {
     let fixture = Fixture::new(1);
     let registry = &fixture.engine.registry;
     for (id, is_pending) in [(AttemptId::EMPTY, true), (AttemptId::random(), false)] {
-        let claim_guard = fixture.arm(id, ClaimOptions::new(Origin::Own, None, None));
+        let claim_guard = fixture.arm(id, ClaimOptions::new(Origin::Acquired, None, None));
         assert_eq!(
-            registry.is_pending_attempt(&fixture.key, &claim_guard.claim().identity.owner),
+            registry.is_local_unheld_attempt(&fixture.key, &claim_guard.claim().identity.owner),
             is_pending
         );
     }
     let guard = fixture.lock(SECOND).await;
     assert!(
         registry.is_held_locally(&fixture.key)
-            && !registry.is_pending_attempt(&fixture.key, guard.owner_token())
+            && !registry.is_local_unheld_attempt(&fixture.key, guard.owner_token())
     );
     sleep(SECOND).await;
     assert!(!registry.is_held_locally(&fixture.key));
@@ -169,7 +167,7 @@ async fn background_task_starts_only_when_needed() {
     let renewed = || {
         fixture.arm(
             AttemptId::EMPTY,
-            ClaimOptions::new(Origin::Own, Some(RenewalConfig::new().into()), None),
+            ClaimOptions::new(Origin::Acquired, Some(RenewalConfig::new().into()), None),
         )
     };
     drop(renewed());
@@ -189,7 +187,7 @@ fn blocking_first_use_selects_dedicated_runtime() {
 
 #[test]
 fn key_with_brace_is_accepted_without_cluster() {
-    Fixture::new(1).engine.key("a}b".to_owned(), Fencing::default()).unwrap();
+    Fixture::new(1).engine.key("a}b".to_owned(), FencingConfig::default()).unwrap();
 }
 
 #[tokio::test]
@@ -216,7 +214,7 @@ async fn release_signals_on_first_notice_and_on_probe_node_notice() {
         quorum.probe_order(&fixture.key).into_iter().rev().zip([true, false, true])
     {
         let seen = queue_guard.signal_counts();
-        let release = Command::Release { release_id: Some(7), keep: None };
+        let release = Command::Release { release_id: Some(7), keep_marked: None };
         quorum.client(node).execute(&guard.claim().identity, release).await.unwrap();
         assert_eq!(queue_guard.signal_counts().has_new(&[Signal::MaybeFree], seen), is_signalled);
     }

@@ -28,10 +28,14 @@ pub(crate) async fn list(
     engine.check_runtime()?;
     let search = Search { prefix: &engine.settings.key_prefix, pattern, limit };
     let nodes = &engine.quorum;
-    let found = join_all((0..nodes.len()).map(|node| nodes.client(node).search(&search))).await;
-    let errors = found.iter().filter_map(|found| found.as_ref().err().cloned()).collect();
+    let search_results =
+        join_all((0..nodes.node_count()).map(|node| nodes.client(node).search(&search))).await;
+    let errors = search_results
+        .iter()
+        .filter_map(|search_results| search_results.as_ref().err().cloned())
+        .collect();
     check_majority(engine, errors, &pattern.into())?;
-    let names: BTreeSet<String> = found.into_iter().flatten().flatten().collect();
+    let names: BTreeSet<String> = search_results.into_iter().flatten().flatten().collect();
     let fencing = engine.settings.fencing(engine.settings.unfenced);
     // Skip names that are not valid lock keys for this manager.
     let keys = names.into_iter().filter_map(|name| engine.key(name, fencing).ok()).map(Arc::new);
@@ -52,14 +56,15 @@ pub(crate) async fn list_keys(
 ) -> Result<BTreeMap<String, LockStatus>> {
     engine.check_runtime()?;
     let nodes = &engine.quorum;
-    let replies = join_all((0..nodes.len()).map(|node| nodes.client(node).values(keys))).await;
+    let replies =
+        join_all((0..nodes.node_count()).map(|node| nodes.client(node).values(keys))).await;
     let errors = replies.iter().filter_map(|replies| replies.as_ref().err().cloned()).collect();
     check_majority(engine, errors, &keys[0].name)?;
-    let exists = |index: usize| {
+    let exists_on_any_node = |index: usize| {
         replies.iter().flatten().any(|values| values.get(index) != Some(&Peek::Missing))
     };
-    let existing = keys.iter().enumerate().filter(|(index, _)| exists(*index));
-    inspect_held(engine, &existing.map(|(_, key)| key.clone()).collect::<Vec<_>>(), keys.len())
+    let existing_keys = keys.iter().enumerate().filter(|(index, _)| exists_on_any_node(*index));
+    inspect_held(engine, &existing_keys.map(|(_, key)| key.clone()).collect::<Vec<_>>(), keys.len())
         .await
 }
 
@@ -91,7 +96,8 @@ async fn subscriber_counts(engine: &Engine, names: Vec<String>) -> Vec<Option<u6
     let Ok(keys) = keys.collect::<Result<Vec<_>>>() else { return vec![None; count] };
     let nodes = &engine.quorum;
     let counts =
-        join_all((0..nodes.len()).map(|node| nodes.client(node).subscriber_counts(&keys))).await;
+        join_all((0..nodes.node_count()).map(|node| nodes.client(node).subscriber_counts(&keys)))
+            .await;
     // A waiter subscribes on every node that it can reach, so take the maximum and not the sum.
     let max_count =
         |index: usize| counts.iter().flatten().filter_map(|counts| counts.get(index)).max();

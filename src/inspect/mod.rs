@@ -272,7 +272,7 @@ impl NodeVote {
 
     /// If the key is kept or done on this node, returns the marked value, the attempt ID and the fencing counter.
     fn mark(&self) -> Option<(OwnerToken, AttemptId, u64)> {
-        let KeyState { value, id, token, .. } = self.state.as_ref().ok()?;
+        let KeyState { value, attempt_id: id, token, .. } = self.state.as_ref().ok()?;
         let value = value.clone().filter(|value| value.mark().is_some())?;
         Some((value, *id, *token))
     }
@@ -339,7 +339,8 @@ pub(crate) async fn inspect(engine: &Engine, key: String) -> Result<LockStatus> 
 pub(crate) async fn inspect_key(engine: &Engine, key: Arc<Key>) -> Result<LockStatus> {
     engine.check_runtime()?;
     let nodes = &engine.quorum;
-    let identity = Identity { key, owner: OwnerToken::from_stored(b""), id: AttemptId::EMPTY };
+    let identity =
+        Identity { key, owner: OwnerToken::from_stored(b""), attempt_id: AttemptId::EMPTY };
     let vote = async |node: usize| {
         let state = match nodes.client(node).execute(&identity, Command::Inspect).await {
             Ok(Response::Inspected(state)) => Ok(state),
@@ -348,7 +349,7 @@ pub(crate) async fn inspect_key(engine: &Engine, key: Arc<Key>) -> Result<LockSt
         };
         NodeVote::new(nodes.node(node).name().to_owned(), state)
     };
-    let votes = join_all((0..nodes.len()).map(vote)).await;
+    let votes = join_all((0..nodes.node_count()).map(vote)).await;
     let errors = votes.iter().filter_map(|vote| vote.error().cloned()).collect();
     check_majority(engine, errors, &identity.key.name)?;
     let mut status = LockStatus::from_votes(votes);
@@ -356,14 +357,14 @@ pub(crate) async fn inspect_key(engine: &Engine, key: Arc<Key>) -> Result<LockSt
     // is being rolled back. Do not report it as the holder.
     status
         .holder
-        .take_if(|holder| engine.registry.is_pending_attempt(&identity.key, &holder.value));
+        .take_if(|holder| engine.registry.is_local_unheld_attempt(&identity.key, &holder.value));
     Ok(status)
 }
 
 /// Fails unless a majority of the nodes replied. `errors` has one entry per failed node.
 fn check_majority(engine: &Engine, errors: Vec<NodeError>, name: &Arc<str>) -> Result<()> {
-    let needed = engine.quorum.needed();
-    let reached = engine.quorum.len() - errors.len();
+    let needed = engine.quorum.majority();
+    let reached = engine.quorum.node_count() - errors.len();
     if reached >= needed {
         return Ok(());
     }
@@ -373,11 +374,11 @@ fn check_majority(engine: &Engine, errors: Vec<NodeError>, name: &Arc<str>) -> R
 /// Pings every node.
 pub(crate) async fn ping(engine: &Engine) -> Vec<NodeHealth> {
     let nodes = &engine.quorum;
-    let health = async |node: usize| {
+    let ping_node = async |node: usize| {
         let round_trip = nodes.client(node).ping().await;
         NodeHealth { name: nodes.node(node).name().to_owned(), round_trip }
     };
-    join_all((0..nodes.len()).map(health)).await
+    join_all((0..nodes.node_count()).map(ping_node)).await
 }
 
 /// Returns the holder whose value is stored on at least `quorum` nodes.
@@ -386,16 +387,20 @@ fn holder(votes: &[NodeVote], quorum: usize) -> Option<Holder> {
         votes.iter().filter(|vote| vote.value() == Some(value)).collect()
     };
     let values = votes.iter().filter_map(NodeVote::value);
-    let (value, held) =
-        values.map(|value| (value, votes_for(value))).find(|(_, held)| held.len() >= quorum)?;
-    let mut ttls: Vec<Option<Duration>> = held.iter().map(|vote| vote.expires_in()).collect();
+    let (value, holder_votes) = values
+        .map(|value| (value, votes_for(value)))
+        .find(|(_, holder_votes)| holder_votes.len() >= quorum)?;
+    let mut ttls: Vec<Option<Duration>> =
+        holder_votes.iter().map(|vote| vote.expires_in()).collect();
     // Sort the longest TTL first, counting no expiry as the longest. The lock lasts until the `quorum`-th key in this
     // order expires.
     ttls.sort_unstable_by_key(|ttl| std::cmp::Reverse(ttl.unwrap_or(Duration::MAX)));
-    let tokens: Vec<FencingToken> = held.iter().filter_map(|vote| vote.fencing_token()).collect();
+    let tokens: Vec<FencingToken> =
+        holder_votes.iter().filter_map(|vote| vote.fencing_token()).collect();
     // Prefer the fencing token on which a majority agrees. Otherwise use the highest.
-    let agreed = tokens.iter().find(|token| tokens.iter().filter(|t| t == token).count() >= quorum);
-    let fencing_token = agreed.copied().or_else(|| tokens.iter().max().copied());
+    let majority_token =
+        tokens.iter().find(|token| tokens.iter().filter(|t| t == token).count() >= quorum);
+    let fencing_token = majority_token.copied().or_else(|| tokens.iter().max().copied());
     let owner_token = value.unmarked().unwrap_or_else(|| value.clone());
     Some(Holder {
         stamp: fencing_token.and_then(|token| owner_token.stamp(token)),
@@ -419,8 +424,8 @@ pub(crate) async fn forget_marks(engine: &Engine, key: String) -> Result<usize> 
     let delete_mark = async |(node, vote): (usize, &NodeVote)| {
         let Some((value, id, token)) = vote.mark() else { return false };
         // Release by the observed value and ID, so that a lock acquired in the meantime is not deleted.
-        let identity = Identity { key: key.clone(), owner: value, id };
-        let release = Command::Release { release_id: Some(token), keep: None };
+        let identity = Identity { key: key.clone(), owner: value, attempt_id: id };
+        let release = Command::Release { release_id: Some(token), keep_marked: None };
         let response = nodes.client(node).execute(&identity, release).await;
         matches!(response, Ok(Response::Released(ReleaseReply::Deleted)))
     };
@@ -434,7 +439,10 @@ mod tests {
 
     fn vote(value: OwnerToken, token: u64) -> NodeVote {
         let (value, expires_in, id) = (Some(value), None, AttemptId::EMPTY);
-        NodeVote::new("a:1".into(), Ok(KeyState { value, expires_in, token, id, is_held: true }))
+        NodeVote::new(
+            "a:1".into(),
+            Ok(KeyState { value, expires_in, token, attempt_id: id, is_held: true }),
+        )
     }
 
     #[test]

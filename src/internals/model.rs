@@ -21,7 +21,7 @@ use crate::{
     claim::{
         Claim,
         command::{
-            Command, Conflict, ConnectionId, Identity, Keep, KeyState, Outcome, ReleaseReply,
+            Command, Conflict, ConnectionId, Identity, KeepMarked, KeyState, Outcome, ReleaseReply,
             Request, Response, TouchMode,
         },
         fencing::Choice,
@@ -31,16 +31,16 @@ use crate::{
     rt::clock,
     types::{
         attempt_id::AttemptId,
-        key::{Fencing, Key},
+        key::{FencingConfig, Key},
         token::{Mark, OwnerToken},
         validity::ClockDrift,
     },
 };
 
 /// The Redis key of the lock.
-const LOCK: &str = "lock";
+const LOCK_KEY: &str = "lock";
 /// The Redis key of the fencing counter.
-const FENCE: &str = "fence";
+const FENCE_KEY: &str = "fence";
 const TTL: Duration = Duration::from_secs(60);
 
 /// Identifies one acquisition of the lock by its owner token and attempt ID. The ID distinguishes acquisitions that use
@@ -142,7 +142,7 @@ pub struct Node(Keyspace);
 impl Node {
     /// Executes a command.
     pub fn run(&mut self, name: Name, ask: Ask) -> Reply {
-        match self.0.execute(names(&owner(name), id(name)), ask.into(), clock::now()) {
+        match self.0.execute(lock_target(&owner(name), id(name)), ask.into(), clock::now()) {
             Response::Granted { token } => Reply::Granted(to_count(token)),
             Response::Ours { token, .. } => Reply::Ours(to_count(token)),
             Response::Refused { .. } | Response::Inspected(_) => Reply::Refused,
@@ -163,13 +163,13 @@ impl Node {
     pub fn look(&self) -> Seen {
         let mut keyspace = self.0.clone();
         let any_owner = OwnerToken::random();
-        let names = names(&any_owner, AttemptId::EMPTY);
+        let target = lock_target(&any_owner, AttemptId::EMPTY);
         let Response::Inspected(key_state) =
-            keyspace.execute(names, Command::Inspect, clock::now())
+            keyspace.execute(target, Command::Inspect, clock::now())
         else {
             return Seen { counter: 0, id: 0, is_held: false, owner: None, is_left: false };
         };
-        let KeyState { value, token, id, is_held, .. } = key_state;
+        let KeyState { value, token, attempt_id: id, is_held, .. } = key_state;
         let is_left = value.as_ref().is_some_and(|value| value.mark().is_some());
         let owner = value.filter(|_| !is_left).and_then(|value| value.as_str().chars().next());
         let id = u8::from_str_radix(&id.to_hex(), 16).unwrap_or_default();
@@ -178,12 +178,12 @@ impl Node {
 
     /// Deletes the lock's key, as if it had expired early.
     pub fn lose_lock(&mut self) {
-        self.0.remove_key(LOCK);
+        self.0.remove_key(LOCK_KEY);
     }
 
     /// Deletes the counter, as if the server had evicted it.
     pub fn lose_counter(&mut self) {
-        self.0.remove_key(FENCE);
+        self.0.remove_key(FENCE_KEY);
     }
 }
 
@@ -197,9 +197,10 @@ impl Attempt {
     #[must_use]
     pub fn new(name: Name, nodes: usize, is_adopted: bool) -> Self {
         #[expect(clippy::expect_used, reason = "the name is a valid constant")]
-        let key = Key::new("", LOCK.to_owned(), Fencing::default()).expect("the key is valid");
-        let identity = Identity { key: Arc::new(key), owner: owner(name), id: id(name) };
-        let origin = if is_adopted { Origin::Adopted } else { Origin::Own };
+        let key =
+            Key::new("", LOCK_KEY.to_owned(), FencingConfig::default()).expect("the key is valid");
+        let identity = Identity { key: Arc::new(key), owner: owner(name), attempt_id: id(name) };
+        let origin = if is_adopted { Origin::Adopted } else { Origin::Acquired };
         let options = ClaimOptions::new(origin, None, None);
         let claim = Claim::new(0, identity, nodes, ClockDrift::default(), options);
         claim.raise_max_expiry(clock::now(), TTL);
@@ -234,7 +235,7 @@ impl Attempt {
     /// How many nodes have confirmed a round.
     #[must_use]
     pub fn confirmed(&self, round: u32) -> usize {
-        self.0.read(|state| state.confirmed(round))
+        self.0.read(|state| state.confirmed_count(round))
     }
 
     /// Changes the attempt into a held lock if a majority of the votes is still valid. Returns whether it did.
@@ -268,8 +269,12 @@ impl Attempt {
         self.0.withdraw();
         let (round, nodes) = self.0.begin_release_round();
         let leave = match self.0.release_command() {
-            Command::Release { keep: Some(Keep { mark: Mark::Kept, .. }), .. } => Leave::Kept,
-            Command::Release { keep: Some(Keep { mark: Mark::Done, .. }), .. } => Leave::Done,
+            Command::Release { keep_marked: Some(KeepMarked { mark: Mark::Kept, .. }), .. } => {
+                Leave::Kept
+            }
+            Command::Release { keep_marked: Some(KeepMarked { mark: Mark::Done, .. }), .. } => {
+                Leave::Done
+            }
             _ => Leave::Nothing,
         };
         (round, nodes.into_iter().collect(), Ask::Release(leave))
@@ -291,8 +296,10 @@ impl Attempt {
 impl From<Ask> for Command {
     fn from(ask: Ask) -> Self {
         let touch = |ttl, token: Count, mode| Self::Touch { ttl, token: token.into(), mode };
-        let keep =
-            |mark| Self::Release { release_id: None, keep: Some(Keep { duration: TTL, mark }) };
+        let keep = |mark| Self::Release {
+            release_id: None,
+            keep_marked: Some(KeepMarked { duration: TTL, mark }),
+        };
         match ask {
             Ask::Acquire(proposal) => Self::Acquire { ttl: TTL, proposal: proposal.into() },
             Ask::Raise(token) => touch(None, token, TouchMode::Raise),
@@ -300,7 +307,7 @@ impl From<Ask> for Command {
             Ask::Extend(token) => touch(Some(TTL), token, TouchMode::Extend),
             Ask::Heal(token) => touch(Some(TTL), token, TouchMode::Heal),
             Ask::Adopt(token) => touch(Some(TTL), token, TouchMode::Adopt),
-            Ask::Release(Leave::Nothing) => Self::Release { release_id: None, keep: None },
+            Ask::Release(Leave::Nothing) => Self::Release { release_id: None, keep_marked: None },
             Ask::Release(Leave::Kept) => keep(Mark::Kept),
             Ask::Release(Leave::Done) => keep(Mark::Done),
         }
@@ -314,8 +321,8 @@ impl From<Reply> for Response {
             Reply::Ours(token) => Self::Ours { token: token.into(), expires_in: TTL },
             Reply::Refused => Self::Refused {
                 expires_in: None,
-                holder: String::new(),
-                name: None,
+                lock_id: String::new(),
+                holder_name: None,
                 conflict: Conflict::OtherOwner,
             },
             Reply::Gone => Self::Gone,
@@ -343,6 +350,6 @@ fn id(name: Name) -> AttemptId {
     AttemptId::parse(&format!("{:x}", name.id)).unwrap_or(AttemptId::EMPTY)
 }
 
-fn names(owner: &OwnerToken, id: AttemptId) -> LockTarget<'_> {
-    LockTarget { lock: LOCK, fence: Some(FENCE), retention: TTL * 2, owner, id }
+fn lock_target(owner: &OwnerToken, id: AttemptId) -> LockTarget<'_> {
+    LockTarget { lock_name: LOCK_KEY, fence_name: Some(FENCE_KEY), retention: TTL * 2, owner, id }
 }

@@ -13,5 +13,5 @@ pub fn reply_length(received: &[u8]) -> Option<usize> {
 /// database number.
 #[must_use]
 pub fn release(payload: &[u8]) -> Option<(u64, Option<i64>)> {
-    ReleaseMessage::parse(payload).map(|message| (message.token, message.database))
+    ReleaseMessage::parse(payload).map(|message| (message.release_id, message.database))
 }

@@ -127,20 +127,23 @@ impl LockAnyRequest {
     #[doc(alias = "try_lock")]
     pub async fn try_acquire(self) -> Result<LockGuard> {
         let (spec, any) = self.spec()?;
-        let mut record = AcquireMetrics::start(spec.label);
-        let mut number = 1;
+        let mut acquire_metrics = AcquireMetrics::start(spec.label);
+        let mut attempt_number = 1;
         let result = loop {
             let fanout = Fanout::All;
-            let params = AttemptParams { number, fanout, deadline: None, queue_guard: None };
+            let params =
+                AttemptParams { number: attempt_number, fanout, deadline: None, queue_guard: None };
             match Box::pin(any.attempt(&self.engine, &spec, params)).await {
                 // Another client took the free lock first, or the attempt on it failed. Another lock may still be free.
-                Err(failure) if failure.retry_soon && number < MAX_ATTEMPTS => number += 1,
+                Err(failure) if failure.retry_soon && attempt_number < MAX_ATTEMPTS => {
+                    attempt_number += 1;
+                }
                 attempt => break attempt.map_err(|failure| failure.error),
             }
-            sleep(jitter(RETRY_DELAY_STEP * number)).await;
+            sleep(jitter(RETRY_DELAY_STEP * attempt_number)).await;
         };
-        record.attempts = number - u32::from(result.is_ok());
-        record.finish(result.as_ref().err());
+        acquire_metrics.failed_attempts = attempt_number - u32::from(result.is_ok());
+        acquire_metrics.finish(result.as_ref().err());
         let claim_guard = result?;
         self.engine.yield_to_renewal_task(claim_guard.claim().renewal()).await;
         Ok(into_guard(self.options.min_hold, claim_guard))
@@ -208,8 +211,8 @@ impl LockAnyRequest {
     fn spec(&self) -> Result<(LockSpec, AnyOf)> {
         let keys =
             self.keys().inspect_err(|error| metrics::record_refused(self.options.label, error))?;
-        let first = Ok(keys[0].clone());
-        Ok((build_spec(&self.engine, &self.options, first, false)?, AnyOf::new(keys)))
+        let first_key = Ok(keys[0].clone());
+        Ok((build_spec(&self.engine, &self.options, first_key, false)?, AnyOf::new(keys)))
     }
 
     /// Validates the key names and builds their keys. The result is never empty.
@@ -241,9 +244,9 @@ impl fmt::Debug for LockAnyRequest {
 }
 
 /// Returns the key names of a semaphore's locks, one per permit, or an error message if `permits` is out of range.
-pub(crate) fn slot_names(name: &str, permits: usize) -> Result<BTreeSet<String>, String> {
+pub(crate) fn permit_key_names(name: &str, permits: usize) -> Result<BTreeSet<String>, String> {
     if (1..=MAX_PERMITS).contains(&permits) {
-        return Ok((0..permits).map(|slot| format!("{name}#{slot}")).collect());
+        return Ok((0..permits).map(|index| format!("{name}#{index}")).collect());
     }
     Err(format!("a semaphore must have 1 to {MAX_PERMITS} permits, not {permits}"))
 }

@@ -89,7 +89,7 @@ pub struct LockGuard {
 
 impl LockGuard {
     pub(crate) fn new(claim_guard: ClaimGuard) -> Self {
-        claim_guard.claim().warn_on_drop(true);
+        claim_guard.claim().set_warns_on_drop(true);
         Self { claim_guard }
     }
 
@@ -147,7 +147,7 @@ impl LockGuard {
     pub fn remaining(&self) -> Duration {
         let remaining = self.peek_remaining();
         if remaining.is_zero() {
-            self.claim().warn_on_drop(false);
+            self.claim().set_warns_on_drop(false);
         }
         remaining
     }
@@ -378,7 +378,7 @@ impl LockGuard {
         let key = self.key().to_owned();
         let owner = self.owner_token().clone();
         let ticket = LockTicket::new(key, owner, self.fencing_token(), self.ttl());
-        let ticket = ticket.with_attempt(self.claim().identity.id);
+        let ticket = ticket.with_attempt(self.claim().identity.attempt_id);
         self.forget();
         ticket
     }

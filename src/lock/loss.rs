@@ -267,19 +267,19 @@ fn lost_error(claim: &Claim, reason: LossReason) -> Error {
 
 /// Interprets the result of the release that follows finished work. `NotHeld` means that the work was not protected to
 /// its end, and becomes [`Error::Lost`]. Other errors are only logged.
-pub(super) fn check_release(released: Result<()>) -> Result<()> {
-    match released {
+pub(super) fn check_release(release_result: Result<()>) -> Result<()> {
+    match release_result {
         Err(Error::NotHeld { key }) => Err(Error::Lost { key, reason: LossReason::Taken }),
-        released => {
-            warn_if_unconfirmed(released);
+        release_result => {
+            warn_if_unconfirmed(release_result);
             Ok(())
         }
     }
 }
 
 /// Logs a failed release instead of returning the error, because the caller cannot act on it.
-pub(crate) fn warn_if_unconfirmed(released: Result<()>) {
-    if let Err(error) = released {
+pub(crate) fn warn_if_unconfirmed(release_result: Result<()>) {
+    if let Err(error) = release_result {
         tracing::warn!(
             target: targets::LOCK,
             key = error.key(),
@@ -314,8 +314,8 @@ impl Future for WarnBefore<'_> {
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
         let polls = self.watches.iter_mut().map(|watch| watch.as_mut().poll_due(cx));
         // Poll every watch without short-circuiting, so that each one registers the waker.
-        let due = polls.filter(Poll::is_ready).count();
-        if due > 0 { Poll::Ready(()) } else { Poll::Pending }
+        let due_count = polls.filter(Poll::is_ready).count();
+        if due_count > 0 { Poll::Ready(()) } else { Poll::Pending }
     }
 }
 
@@ -369,11 +369,11 @@ impl<'a> DeadlineWatch<'a> {
             if deadline.saturating_duration_since(clock::now()) <= *this.early {
                 return Poll::Ready(Ok(()));
             }
-            let due = clock::wake_at(deadline - *this.early);
+            let wake_at = clock::wake_at(deadline - *this.early);
             match this.timer.as_mut().as_pin_mut() {
-                Some(timer) if timer.deadline() == due => {}
-                Some(timer) => timer.reset(due),
-                None => this.timer.set(Some(sleep_until(due))),
+                Some(timer) if timer.deadline() == wake_at => {}
+                Some(timer) => timer.reset(wake_at),
+                None => this.timer.set(Some(sleep_until(wake_at))),
             }
             if let Some(timer) = this.timer.as_mut().as_pin_mut() {
                 ready!(timer.poll(cx));

@@ -47,7 +47,7 @@ fn build_spec(
     key: Result<Arc<Key>>,
     join_existing: bool,
 ) -> Result<LockSpec> {
-    let check = || {
+    let validate_and_build = || {
         let key = key?;
         options.check(&engine.settings)?;
         engine.check_runtime()?;
@@ -60,9 +60,19 @@ fn build_spec(
         let label = *label;
         let owner = owner.clone();
         let holder = holder.clone();
-        Ok(LockSpec { key, ttl, owner, holder, join_existing, once: false, renewal, label, caller })
+        Ok(LockSpec {
+            key,
+            ttl,
+            owner,
+            holder,
+            join_existing,
+            is_run_once: false,
+            renewal,
+            label,
+            caller_span: caller,
+        })
     };
-    check().inspect_err(|error| metrics::record_refused(options.label, error))
+    validate_and_build().inspect_err(|error| metrics::record_refused(options.label, error))
 }
 
 /// Calls `start` at the first poll, then awaits the future that it returns.
@@ -89,7 +99,7 @@ fn wait_for_lock(
     acquire::acquire(engine, spec, any, limits).and_then(move |claim_guard| async move {
         // Yield to the runtime only for a newly acquired lock. If the caller cancelled at this await after joining an
         // existing lock, that lock would be released while other guards still share it.
-        if claim_guard.claim().origin == Origin::Own {
+        if claim_guard.claim().origin == Origin::Acquired {
             claim_guard.engine().yield_to_renewal_task(claim_guard.claim().renewal()).await;
         }
         Ok(into_guard(min_hold, claim_guard))

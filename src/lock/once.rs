@@ -25,13 +25,13 @@ use crate::{
     types::{
         backoff::Backoff,
         retry::{Retry, jitter},
-        settings::check_keep,
+        settings::check_done_ttl,
     },
 };
 
 /// The minimum delay before a retry after a split vote. A random backoff delay is added to it.
-const MIN_DELAY: Duration = Duration::from_millis(1);
-const BACKOFF: Backoff = Backoff::from_millis(4, 250);
+const MIN_SPLIT_RETRY_DELAY: Duration = Duration::from_millis(1);
+const SPLIT_RETRY_BACKOFF: Backoff = Backoff::from_millis(4, 250);
 /// How long to keep retrying after split votes before reporting the lock as held. A split can persist if a competing
 /// client crashed in the middle of its attempt.
 const SPLIT_VOTE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -148,13 +148,13 @@ impl LockRequest {
     /// caller should now run the work. Only for the CLI, whose work is a child process and not a future.
     #[doc(hidden)]
     pub async fn acquire_once(mut self, keep: Duration) -> Result<Once<LockGuard, Infallible>> {
-        check_keep(keep)?;
+        check_done_ttl(keep)?;
         self.options.auto_renew = true;
         self.options.min_hold = Duration::ZERO;
         let started = Instant::now();
-        let spec = LockSpec { once: true, ..self.spec(false)? };
+        let spec = LockSpec { is_run_once: true, ..self.take_spec(false)? };
         let Options { wait_timeout, retry, min_hold, .. } = self.options;
-        let acquired = match wait_timeout.filter(|wait| !wait.is_zero()) {
+        let acquire_result = match wait_timeout.filter(|wait| !wait.is_zero()) {
             None => acquire_retrying_splits(&self.engine, &spec).await,
             wait_timeout => {
                 // With limited retries, all competing clients could give up after a split vote, and none would run the
@@ -164,7 +164,7 @@ impl LockRequest {
                 acquire::acquire(self.engine.clone(), spec, None, limits).await
             }
         };
-        match acquired {
+        match acquire_result {
             Ok(claim_guard) => {
                 self.engine.yield_to_renewal_task(claim_guard.claim().renewal()).await;
                 Ok(Once::Ran(into_guard(min_hold, claim_guard)))
@@ -211,42 +211,42 @@ impl LockGuard {
     /// # Ok(()) }
     /// ```
     pub async fn complete(self, keep: Duration) -> Result<()> {
-        if let Err(error) = check_keep(keep) {
+        if let Err(error) = check_done_ttl(keep) {
             let _released = self.release().await;
             return Err(error);
         }
         let claim = self.claim().clone();
         claim.set_done_for(keep);
-        let released = self.release().await;
+        let release_result = self.release().await;
         // A lock that was already lost is released without being marked as done.
-        if released.is_ok() && !claim.is_done() {
+        if release_result.is_ok() && !claim.marks_done() {
             return Err(Error::NotHeld { key: claim.key().to_owned() });
         }
-        released
+        release_result
     }
 }
 
 /// Attempts to acquire the lock without waiting for a holder. Retries only after a split vote, so that one of the
 /// competing clients gets the lock.
 async fn acquire_retrying_splits(engine: &Arc<Engine>, spec: &LockSpec) -> Result<ClaimGuard> {
-    let mut record = AcquireMetrics::start(spec.label);
+    let mut acquire_metrics = AcquireMetrics::start(spec.label);
     let started = Instant::now();
     let result = loop {
-        let number = record.attempts + 1;
-        let span = attempt_span(spec, number);
+        let attempt_number = acquire_metrics.failed_attempts + 1;
+        let span = attempt_span(spec, attempt_number);
         let attempt = Box::pin(attempt(engine, spec, Fanout::AllWithHealth, None).instrument(span));
         match attempt.await {
             Ok(claim_guard) => break Ok(claim_guard),
             Err(AttemptError { error, is_split, .. }) => {
-                record.attempts = number;
+                acquire_metrics.failed_attempts = attempt_number;
                 if !is_split || started.elapsed() >= SPLIT_VOTE_TIMEOUT {
                     break Err(error);
                 }
             }
         }
-        sleep(MIN_DELAY + jitter(BACKOFF.delay(number - 1))).await;
+        sleep(MIN_SPLIT_RETRY_DELAY + jitter(SPLIT_RETRY_BACKOFF.delay(attempt_number - 1))).await;
     };
-    record.finish(result.as_ref().err());
+    acquire_metrics.finish(result.as_ref().err());
     result
 }
 

@@ -70,7 +70,7 @@ impl Options {
 
     /// Returns the longest renewal interval that is safe with this TTL and the manager's clock drift allowance.
     fn max_interval(&self, settings: &Settings) -> Duration {
-        max_interval(self.ttl, settings.clock_drift.usable(self.ttl))
+        max_interval(self.ttl, settings.clock_drift.usable_ttl(self.ttl))
     }
 
     /// Rejects invalid options with [`Error::Config`].

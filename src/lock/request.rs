@@ -76,13 +76,13 @@ impl LockRequest {
     ) -> impl Future<Output = Result<LockGuard>> + Send {
         lazy_acquire(move || {
             let started = started.unwrap_or_else(Instant::now);
-            let spec = self.spec(join_existing)?;
+            let spec = self.take_spec(join_existing)?;
             Ok(wait_for_lock(self.engine, self.options, spec, None, started))
         })
     }
 
     /// Validates the request and builds its [`LockSpec`]. This moves the key out of `self`, so call it only once.
-    pub(super) fn spec(&mut self, join_existing: bool) -> Result<LockSpec> {
+    pub(super) fn take_spec(&mut self, join_existing: bool) -> Result<LockSpec> {
         let key = build_key(&self.engine, &self.options, mem::take(&mut self.key));
         build_spec(&self.engine, &self.options, key, join_existing)
     }
@@ -155,13 +155,13 @@ impl LockRequest {
     /// ```
     #[doc(alias = "try_lock")]
     pub async fn try_acquire(mut self) -> Result<LockGuard> {
-        let spec = self.spec(false)?;
-        let mut record = AcquireMetrics::start(spec.label);
+        let spec = self.take_spec(false)?;
+        let mut acquire_metrics = AcquireMetrics::start(spec.label);
         let attempt = attempt(&self.engine, &spec, Fanout::All, None);
         let attempt = attempt.instrument(attempt_span(&spec, 1));
         let result = attempt.await.map_err(|failure| failure.error);
-        record.attempts = u32::from(result.is_err());
-        record.finish(result.as_ref().err());
+        acquire_metrics.failed_attempts = u32::from(result.is_err());
+        acquire_metrics.finish(result.as_ref().err());
         let claim_guard = result?;
         self.engine.yield_to_renewal_task(claim_guard.claim().renewal()).await;
         Ok(into_guard(self.options.min_hold, claim_guard))

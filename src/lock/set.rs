@@ -90,8 +90,8 @@ impl LockSet {
     }
 
     /// Enables the warning for a set that is dropped after an unreported loss.
-    pub(super) fn warn_on_drop(&self) {
-        self.claims().for_each(|claim| claim.warn_on_drop(true));
+    pub(super) fn enable_loss_warning(&self) {
+        self.claims().for_each(|claim| claim.set_warns_on_drop(true));
     }
 
     /// Splits the set into the guards of its individual locks, sorted by key.
@@ -330,7 +330,7 @@ impl Drop for LockSet {
         let mut is_reported = self.claims().any(Claim::is_loss_reported);
         for claim in self.claims() {
             if is_reported {
-                claim.warn_on_drop(false);
+                claim.set_warns_on_drop(false);
             } else {
                 is_reported = claim.is_lost();
             }

@@ -143,8 +143,9 @@ impl LockSetRequest {
         // Await all attempts, so that one failure does not cancel the others. If any failed, the guards of the
         // successful ones are dropped, which releases their locks.
         let guards =
-            join_all(requests.map(|request| request.try_acquire().map_ok(into_member))).await;
-        self.finish(LockSet::new(guards.into_iter().collect::<Result<_>>()?)).await
+            join_all(requests.map(|request| request.try_acquire().map_ok(without_loss_warning)))
+                .await;
+        self.activate_set(LockSet::new(guards.into_iter().collect::<Result<_>>()?)).await
     }
 
     /// Takes all the locks, renews them while `work` runs, and releases them: see [`LockRequest::run`].
@@ -191,9 +192,9 @@ impl LockSetRequest {
             // Boxed because the future is large and is passed by value.
             let acquire = Box::pin(request.clone().acquire_since(started));
             let guard = self.extend_during(&held, &mut ticker, acquire).await?;
-            held.push(into_member(guard));
+            held.push(without_loss_warning(guard));
         }
-        self.finish(self.extend_if_stale(held).await?).await
+        self.activate_set(self.extend_if_stale(held).await?).await
     }
 
     /// Builds one request per key, in sorted order. Auto-renewal stays off until the set is complete.
@@ -248,22 +249,22 @@ impl LockSetRequest {
     }
 
     /// Checks that every lock is still valid, then starts renewal and returns the set.
-    async fn finish(&self, set: LockSet) -> Result<LockSet> {
+    async fn activate_set(&self, set: LockSet) -> Result<LockSet> {
         set.check_valid()?;
         let renewal = self.options.renewal(&self.engine.settings);
         set.begin_hold(renewal.as_deref());
         self.engine.yield_to_renewal_task(renewal.as_deref()).await;
         // Set `min_hold` after the last await, so that a cancelled acquire leaves no keys behind.
         set.set_min_hold(self.options.min_hold);
-        set.warn_on_drop();
+        set.enable_loss_warning();
         Ok(set)
     }
 }
 
 /// Disables the warning that a guard logs when it is dropped after a loss. The set is still incomplete, so no work
 /// relies on this lock yet.
-fn into_member(guard: LockGuard) -> LockGuard {
-    guard.claim().warn_on_drop(false);
+fn without_loss_warning(guard: LockGuard) -> LockGuard {
+    guard.claim().set_warns_on_drop(false);
     guard
 }
 

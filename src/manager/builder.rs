@@ -318,13 +318,13 @@ fn check_nodes(nodes: &[Node]) -> Result<()> {
             nodes.len()
         )));
     }
-    let mut known = HashSet::new();
+    let mut seen_addresses = HashSet::new();
     for node in nodes {
         let addresses = node.canonical_addresses();
-        if addresses.iter().any(|address| known.contains(address)) {
+        if addresses.iter().any(|address| seen_addresses.contains(address)) {
             return Err(Error::config(format!("node {} is listed twice", node.name())));
         }
-        known.extend(addresses);
+        seen_addresses.extend(addresses);
         node.check()?;
     }
     Ok(())

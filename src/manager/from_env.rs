@@ -82,26 +82,26 @@ impl LockManagerBuilder {
         let mut builder = LockManager::quorum(with_certificates(nodes)?);
         if let Some(prefix) = KEY_PREFIX.read()? {
             check_prefix(&prefix)?;
-            builder = builder.key_prefix(prefix).checked(KEY_PREFIX.name)?;
+            builder = builder.key_prefix(prefix).validate_after(KEY_PREFIX.name)?;
         }
         if let Some(max_ttl) = RESTART_QUARANTINE.read()? {
             // No TTL may exceed the quarantine, so make the quarantine the default TTL too.
             builder = builder
                 .restart_quarantine(max_ttl)
                 .ttl(max_ttl)
-                .checked(RESTART_QUARANTINE.name)?;
+                .validate_after(RESTART_QUARANTINE.name)?;
         }
         if let Some(timeout) = NODE_TIMEOUT.read()? {
-            builder = builder.node_timeout(timeout).checked(NODE_TIMEOUT.name)?;
+            builder = builder.node_timeout(timeout).validate_after(NODE_TIMEOUT.name)?;
         }
         if let Some(timeout) = OUTAGE_PATIENCE.read()? {
-            builder = builder.outage_patience(timeout).checked(OUTAGE_PATIENCE.name)?;
+            builder = builder.outage_patience(timeout).validate_after(OUTAGE_PATIENCE.name)?;
         }
         Ok(builder)
     }
 
     /// Validates the settings right after `variable` was applied, so that an error can name it.
-    fn checked(self, variable: &str) -> Result<Self> {
+    fn validate_after(self, variable: &str) -> Result<Self> {
         self.settings.check().map_err(|error| with_variable_name(variable, error))?;
         Ok(self)
     }

@@ -17,13 +17,13 @@ use crate::{
     error::{Error, Result},
     inspect::{self, LockStatus, NodeHealth, list},
     lock::{
-        any_request::{LockAnyRequest, slot_names},
+        any_request::{LockAnyRequest, permit_key_names},
         guard::LockGuard,
         options::Options,
         request::LockRequest,
         set_request::LockSetRequest,
     },
-    node::{Node, into_node::IntoNode, number_errors},
+    node::{Node, into_node::IntoNode, prefix_errors_with_position},
     preflight::{self, Preflight},
     types::{settings::Settings, ticket::LockTicket},
 };
@@ -103,7 +103,7 @@ impl LockManager {
     #[doc(alias = "redlock")]
     pub fn quorum<N: IntoNode>(nodes: impl IntoIterator<Item = N>) -> LockManagerBuilder {
         let mut nodes: Vec<_> = nodes.into_iter().map(IntoNode::into_node).collect();
-        number_errors(&mut nodes);
+        prefix_errors_with_position(&mut nodes);
         LockManagerBuilder::new(nodes)
     }
 
@@ -189,7 +189,7 @@ impl LockManager {
     /// ```
     #[doc(alias("permit", "rate_limit", "concurrency"))]
     pub fn semaphore(&self, name: impl Into<String>, permits: usize) -> LockAnyRequest {
-        self.any_request(slot_names(&name.into(), permits))
+        self.any_request(permit_key_names(&name.into(), permits))
     }
 
     fn any_request(&self, names: Result<BTreeSet<String>, String>) -> LockAnyRequest {
@@ -424,7 +424,7 @@ impl LockManager {
 
 impl fmt::Debug for LockManager {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let nodes: Vec<_> = (0..self.engine.quorum.len())
+        let nodes: Vec<_> = (0..self.engine.quorum.node_count())
             .map(|index| self.engine.quorum.node(index).name())
             .collect();
         f.debug_struct("LockManager")

@@ -36,11 +36,11 @@ impl Certificates {
     ) -> Result<Self> {
         let client_cert = match (cert, key) {
             (Some(cert), Some(key)) => Some((Pem::read(&cert)?, Pem::read(&key)?)),
-            (Some(NamedFile { setting: by, .. }), None) => {
-                return Err(missing_option_error(by, "--tls-key"));
+            (Some(NamedFile { setting: named_by, .. }), None) => {
+                return Err(missing_option_error(named_by, "--tls-key"));
             }
-            (None, Some(NamedFile { setting: by, .. })) => {
-                return Err(missing_option_error(by, "--tls-cert"));
+            (None, Some(NamedFile { setting: named_by, .. })) => {
+                return Err(missing_option_error(named_by, "--tls-cert"));
             }
             (None, None) => None,
         };

@@ -85,7 +85,7 @@ impl Node {
                 let duplicates = duplicates.clone();
                 let node_id = (name(), index);
                 let callbacks = (on_reconnect, on_release);
-                let managed = ManagedConnection::new(
+                let connection = ManagedConnection::new(
                     node_id,
                     duplicates,
                     cloned_connector,
@@ -94,10 +94,18 @@ impl Node {
                     callbacks,
                 );
                 let own_connector = Some(connector).filter(|connector| connector.supports_pubsub());
-                let subscriber = self.notices.as_ref().or(own_connector).map(|connector| {
-                    Subscriber::new(name(), index, connector.clone(), database, settings, on_notice)
-                });
-                Backend::Redis(managed, subscriber)
+                let subscriber =
+                    self.notice_connector.as_ref().or(own_connector).map(|connector| {
+                        Subscriber::new(
+                            name(),
+                            index,
+                            connector.clone(),
+                            database,
+                            settings,
+                            on_notice,
+                        )
+                    });
+                Backend::Redis(connection, subscriber)
             }
         };
         NodeClient { index, backend, reader: BatchReader::default() }
@@ -107,9 +115,9 @@ impl Node {
 impl NodeClient {
     /// Sends a command for `claim`. The outcome is recorded on the claim. Commands reach the node in the order of the
     /// calls to this method.
-    pub(crate) fn send(&self, claim: &Arc<Claim>, request: Request, write: WriteMode) {
+    pub(crate) fn send(&self, claim: &Arc<Claim>, request: Request, write_mode: WriteMode) {
         match &self.backend {
-            Backend::Redis(managed, _) => managed.send(claim.clone(), request, write),
+            Backend::Redis(connection, _) => connection.send(claim.clone(), request, write_mode),
             Backend::Memory(client) => client.send(claim, request),
         }
     }
@@ -117,7 +125,7 @@ impl NodeClient {
     /// Writes the commands that were sent with [`WriteMode::Later`].
     pub(crate) fn flush(&self) {
         match &self.backend {
-            Backend::Redis(managed, _) => managed.flush(),
+            Backend::Redis(connection, _) => connection.flush(),
             Backend::Memory(_) => {}
         }
     }
@@ -126,7 +134,7 @@ impl NodeClient {
     /// callers that wait for a reply call this method periodically.
     pub(crate) fn expire_requests(&self) {
         match &self.backend {
-            Backend::Redis(managed, _) => managed.expire_requests(),
+            Backend::Redis(connection, _) => connection.expire_requests(),
             Backend::Memory(_) => {}
         }
     }
@@ -134,7 +142,7 @@ impl NodeClient {
     /// Whether the connection that carried a reply is still in use.
     pub(crate) fn is_current(&self, connection_id: ConnectionId) -> bool {
         match &self.backend {
-            Backend::Redis(managed, _) => managed.is_current(connection_id),
+            Backend::Redis(connection, _) => connection.is_current(connection_id),
             Backend::Memory(_) => true,
         }
     }
@@ -146,14 +154,14 @@ impl NodeClient {
         command: Command,
     ) -> Result<Response, NodeError> {
         match &self.backend {
-            Backend::Redis(managed, _) => managed.execute(identity, command).await,
+            Backend::Redis(connection, _) => connection.execute(identity, command).await,
             Backend::Memory(client) => client.execute(identity, command).await,
         }
     }
 
     pub(crate) async fn ping(&self) -> Result<Duration, NodeError> {
         match &self.backend {
-            Backend::Redis(managed, _) => managed.ping().await,
+            Backend::Redis(connection, _) => connection.ping().await,
             Backend::Memory(client) => client.ping().await,
         }
     }
@@ -164,7 +172,7 @@ impl NodeClient {
         request: &InfoRequest<'_>,
     ) -> Option<Result<NodeInfo, NodeError>> {
         match &self.backend {
-            Backend::Redis(managed, _) => Some(request.fetch(managed).await),
+            Backend::Redis(connection, _) => Some(request.fetch(connection).await),
             Backend::Memory(..) => None,
         }
     }
@@ -172,7 +180,7 @@ impl NodeClient {
     /// Returns the keys of the locks that match `search`. The result may include locks that have just ended.
     pub(crate) async fn search(&self, search: &Search<'_>) -> Result<BTreeSet<String>, NodeError> {
         match &self.backend {
-            Backend::Redis(managed, _) => search.scan_redis(managed).await,
+            Backend::Redis(connection, _) => search.scan_redis(connection).await,
             Backend::Memory(client) => client.search(search).await,
         }
     }
@@ -180,9 +188,11 @@ impl NodeClient {
     /// Reads the value of each key.
     pub(crate) async fn values(&self, keys: &[Arc<Key>]) -> Result<Vec<Peek>, NodeError> {
         match &self.backend {
-            Backend::Redis(managed, _) => {
-                self.reader.values(managed, keys).await.map_err(|failure| managed.error(failure))
-            }
+            Backend::Redis(connection, _) => self
+                .reader
+                .values(connection, keys)
+                .await
+                .map_err(|failure| connection.error(failure)),
             Backend::Memory(client) => client.values(keys).await,
         }
     }
@@ -190,8 +200,8 @@ impl NodeClient {
     /// Reads the remaining TTL of each key. It is zero for a missing key, and `None` if it is unlimited or unknown.
     pub(crate) async fn ttls(&self, keys: &[Arc<Key>]) -> Result<Vec<Option<Duration>>, NodeError> {
         match &self.backend {
-            Backend::Redis(managed, _) => {
-                ttls(managed, keys).await.map_err(|failure| managed.error(failure))
+            Backend::Redis(connection, _) => {
+                ttls(connection, keys).await.map_err(|failure| connection.error(failure))
             }
             Backend::Memory(client) => client.ttls(keys).await,
         }
@@ -200,7 +210,7 @@ impl NodeClient {
     /// Returns the number of subscribers to each lock's release channel, if the node can report it.
     pub(crate) async fn subscriber_counts(&self, keys: &[Key]) -> Option<Vec<u64>> {
         match &self.backend {
-            Backend::Redis(managed, _) => read::subscriber_counts(managed, keys).await,
+            Backend::Redis(connection, _) => read::subscriber_counts(connection, keys).await,
             Backend::Memory(..) => None,
         }
     }
@@ -226,7 +236,7 @@ impl NodeClient {
     /// Reconnects whenever the node is down and the back-off has elapsed, for as long as this future is polled.
     pub(crate) async fn keep_reconnecting(&self) -> Infallible {
         match &self.backend {
-            Backend::Redis(managed, _) => managed.keep_reconnecting().await,
+            Backend::Redis(connection, _) => connection.keep_reconnecting().await,
             Backend::Memory(client) => client.keep_reconnecting().await,
         }
     }
@@ -234,17 +244,17 @@ impl NodeClient {
     /// Whether a request can be sent without connecting first.
     pub(crate) fn is_up(&self) -> bool {
         match &self.backend {
-            Backend::Redis(managed, _) => managed.is_up(),
-            Backend::Memory(client) => client.store.switch.is_up(),
+            Backend::Redis(connection, _) => connection.is_up(),
+            Backend::Memory(client) => client.store.faults.is_up(),
         }
     }
 }
 
 impl NodeSubscription {
     /// Restarts the subscriber task if its runtime has shut down.
-    pub(crate) fn ensure_task(&self) {
+    pub(crate) fn ensure_subscriber_task(&self) {
         match self {
-            Self::Redis(subscription) => subscription.ensure_task(),
+            Self::Redis(subscription) => subscription.ensure_subscriber_task(),
             Self::Memory(_) => {}
         }
     }

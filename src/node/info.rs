@@ -27,41 +27,44 @@ pub(crate) struct InfoRequest<'a> {
     /// A key like that of a real lock, for checking ACL permissions.
     pub(crate) sample_key: &'a Key,
     /// Whether the connection for release notices logs in as the same user, who then needs permission to subscribe.
-    pub(crate) subscribes: bool,
+    pub(crate) needs_subscribe: bool,
     /// Whether to fetch the `appendfsync` setting.
     pub(crate) include_fsync: bool,
 }
 
 impl InfoRequest<'_> {
     /// Sends the common queries as one batch within the node timeout, then any follow-ups that this node needs.
-    pub(super) async fn fetch(&self, managed: &ManagedConnection) -> Result<NodeInfo, NodeError> {
-        self.node_info(managed).await.map_err(|failure| managed.error(failure))
+    pub(super) async fn fetch(
+        &self,
+        connection: &ManagedConnection,
+    ) -> Result<NodeInfo, NodeError> {
+        self.node_info(connection).await.map_err(|failure| connection.error(failure))
     }
 
-    async fn node_info(&self, managed: &ManagedConnection) -> Result<NodeInfo, Failure> {
-        let start = wall_micros();
-        let is_cluster = managed.is_cluster();
-        let mut replies = managed.query(&self.commands(is_cluster)).await?.into_vec();
-        let end = wall_micros();
+    async fn node_info(&self, connection: &ManagedConnection) -> Result<NodeInfo, Failure> {
+        let sent_at_micros = wall_micros();
+        let is_cluster = connection.is_cluster();
+        let mut replies = connection.query(&self.commands(is_cluster)).await?.into_vec();
+        let received_at_micros = wall_micros();
         if let Some(acl_reply) = replies.first_mut()
             && let Err(failure) = acl_reply
             && is_key_error(failure)
         {
             let keys_denied = failure.code() == Some("NOPERM");
-            *acl_reply = self.check_acl_without_keys(managed, keys_denied).await;
+            *acl_reply = self.check_acl_without_keys(connection, keys_denied).await;
         }
-        let mut node_info = self.parse_replies(replies, start, end)?;
+        let mut node_info = self.parse_replies(replies, sent_at_micros, received_at_micros)?;
         if is_cluster {
             for server in node_info.servers.iter_mut().filter(|server| server.last_save_failed) {
-                server.write_error = self.fetch_write_error(managed, server).await;
+                server.write_error = self.fetch_write_error(connection, server).await;
             }
-            let unsupported =
+            let unsupported_error =
                 || Err("not queried on the individual servers of a cluster".to_owned());
-            node_info.appendfsync = node_info.appendfsync.map(|_| unsupported());
+            node_info.appendfsync = node_info.appendfsync.map(|_| unsupported_error());
         } else if let [server] = &mut node_info.servers[..]
             && server.mode.as_deref() == Some("cluster")
         {
-            let nodes = query_one(managed, cmd("CLUSTER").arg("NODES").take()).await;
+            let nodes = query_one(connection, cmd("CLUSTER").arg("NODES").take()).await;
             server.has_all_slots =
                 nodes.and_then(decode).ok().map(|nodes: String| has_all_slots(&nodes));
         }
@@ -72,10 +75,10 @@ impl InfoRequest<'_> {
     /// is whether the first check failed because the user may not access the keys.
     async fn check_acl_without_keys(
         &self,
-        managed: &ManagedConnection,
+        connection: &ManagedConnection,
         keys_denied: bool,
     ) -> Result<Value, Failure> {
-        match query_one(managed, self.acl_check(&[])).await {
+        match query_one(connection, self.acl_check(&[])).await {
             // The server has no `acl_check_cmd` to give details, or rejects scripts without keys. Build the script's
             // reply for "no write error, both keys denied".
             Ok(Value::BulkString(_)) | Err(_) if keys_denied => {
@@ -91,18 +94,19 @@ impl InfoRequest<'_> {
     /// reason if snapshots or `stop-writes-on-bgsave-error` are turned off.
     async fn fetch_write_error(
         &self,
-        managed: &ManagedConnection,
+        connection: &ManagedConnection,
         server: &ServerInfo,
     ) -> Option<String> {
         // This finds `save` and `stop-writes-on-bgsave-error`.
         let settings = cmd("CONFIG").arg("GET").arg("*save*").take();
-        let settings = managed.query_at(server.address.as_deref(), settings).await.and_then(decode);
+        let settings =
+            connection.query_at(server.address.as_deref(), settings).await.and_then(decode);
         let settings: HashMap<String, String> = settings.unwrap_or_default();
         let is_set_to = |name: &str, value| settings.get(name).is_some_and(|found| found == value);
         let accepts_writes =
             is_set_to("save", "") || is_set_to("stop-writes-on-bgsave-error", "no");
-        let failed = || "rdb_last_bgsave_status is err".to_owned();
-        server.write_error.clone().or_else(|| (!accepts_writes).then(failed))
+        let snapshot_error = || "rdb_last_bgsave_status is err".to_owned();
+        server.write_error.clone().or_else(|| (!accepts_writes).then(snapshot_error))
     }
 
     /// Returns the first batch of commands. For a cluster, it contains only commands that redis-rs sends to all
@@ -125,7 +129,7 @@ impl InfoRequest<'_> {
     /// Builds the call of the script that checks ACL permissions, with `keys` as its declared keys.
     fn acl_check(&self, keys: &[&str]) -> Cmd {
         let key = self.sample_key;
-        let subscribe_arg = if self.subscribes { "subscribe" } else { "" };
+        let subscribe_arg = if self.needs_subscribe { "subscribe" } else { "" };
         let mut eval = cmd("EVAL").arg(&CHECK_ACL.text).arg(keys.len()).arg(keys).take();
         eval.arg(key.lock_name()).arg(key.fence_name()).arg(key.channel()).arg(subscribe_arg).take()
     }
@@ -135,23 +139,23 @@ impl InfoRequest<'_> {
     fn parse_replies(
         &self,
         replies: Vec<Result<Value, Failure>>,
-        start: u64,
-        end: u64,
+        sent_at_micros: u64,
+        received_at_micros: u64,
     ) -> Result<NodeInfo, Failure> {
         let mut replies = replies.into_iter();
-        let mut next = || replies.next().unwrap_or(Err(Failure::UnexpectedReply));
-        let (acl, write_error) = parse_acl_reply(next())?;
-        let info = next();
-        let (mut servers, info_error) = match info.and_then(|info| parse_servers(info, start, end))
-        {
-            Ok(servers) => (servers, None),
-            Err(failure) => (vec![ServerInfo::default()], Some(failure.to_string())),
-        };
+        let mut next_reply = || replies.next().unwrap_or(Err(Failure::UnexpectedReply));
+        let (acl, write_error) = parse_acl_reply(next_reply())?;
+        let info = next_reply();
+        let (mut servers, info_error) =
+            match info.and_then(|info| parse_servers(info, sent_at_micros, received_at_micros)) {
+                Ok(servers) => (servers, None),
+                Err(failure) => (vec![ServerInfo::default()], Some(failure.to_string())),
+            };
         if let ([server], Ok((seconds, micros))) =
-            (&mut servers[..], next().and_then(decode::<(u64, u64)>))
+            (&mut servers[..], next_reply().and_then(decode::<(u64, u64)>))
         {
             let time = seconds.saturating_mul(1_000_000).saturating_add(micros);
-            server.clock = Some(ClockOffset::measure(time, start, end));
+            server.clock = Some(ClockOffset::measure(time, sent_at_micros, received_at_micros));
         }
         if let [server] = &mut servers[..] {
             // The error from the script's test write is more current than the status in `INFO`.
@@ -159,7 +163,7 @@ impl InfoRequest<'_> {
         }
         let appendfsync = self.include_fsync.then(|| {
             // The reply is a list of pairs in RESP2, and a map in RESP3.
-            let settings = next().and_then(decode::<HashMap<String, String>>);
+            let settings = next_reply().and_then(decode::<HashMap<String, String>>);
             let setting = settings.map(|mut settings| settings.remove("appendfsync"));
             setting
                 .and_then(|found| found.ok_or(Failure::UnexpectedReply))
@@ -170,12 +174,16 @@ impl InfoRequest<'_> {
 }
 
 /// Parses the reply to `INFO`. For a cluster, that is a map with one entry per master.
-fn parse_servers(info: Value, start: u64, end: u64) -> Result<Vec<ServerInfo>, Failure> {
+fn parse_servers(
+    info: Value,
+    sent_at_micros: u64,
+    received_at_micros: u64,
+) -> Result<Vec<ServerInfo>, Failure> {
     let server = |info: Value| {
         let info: String = decode(info)?;
         let time = info.lines().find_map(|line| line.strip_prefix("server_time_usec:"));
         let time = time.and_then(|time| time.trim().parse().ok());
-        let clock = time.map(|time| ClockOffset::measure(time, start, end));
+        let clock = time.map(|time| ClockOffset::measure(time, sent_at_micros, received_at_micros));
         Ok::<_, Failure>(ServerInfo { clock, ..ServerInfo::parse(&info) })
     };
     let Value::Map(infos) = info else { return Ok(vec![server(info)?]) };
@@ -189,14 +197,14 @@ fn parse_servers(info: Value, start: u64, end: u64) -> Result<Vec<ServerInfo>, F
 /// Fails if the node cannot run scripts at the moment, since it is then unusable.
 fn parse_acl_reply(reply: Result<Value, Failure>) -> Result<(AclStatus, Option<String>), Failure> {
     match reply {
-        Ok(Value::Array(found)) => {
-            let mut found: Vec<String> = decode(Value::Array(found))?;
-            let missing = found.split_off(1.min(found.len()));
-            let write_error = found.first().and_then(|write_reply| parse_write_error(write_reply));
+        Ok(Value::Array(items)) => {
+            let mut items: Vec<String> = decode(Value::Array(items))?;
+            let missing = items.split_off(1.min(items.len()));
+            let write_error = items.first().and_then(|write_reply| parse_write_error(write_reply));
             Ok((AclStatus::Missing(MissingPermissions::parse(missing)), write_error))
         }
         Ok(write_reply) => {
-            Ok((AclStatus::TooOld, parse_write_error(&decode::<String>(write_reply)?)))
+            Ok((AclStatus::ServerTooOld, parse_write_error(&decode::<String>(write_reply)?)))
         }
         Err(Failure::Redis(error)) => Ok((classify_script_error(error)?, None)),
         Err(failure) => Err(failure),
@@ -231,8 +239,8 @@ fn decode<T: FromRedisValue>(reply: Value) -> Result<T, Failure> {
     from_redis_value(reply).map_err(|error| Failure::Redis(error.into()))
 }
 
-async fn query_one(managed: &ManagedConnection, command: Cmd) -> Result<Value, Failure> {
-    managed.query(&[command]).await?.pop().unwrap_or(Err(Failure::UnexpectedReply))
+async fn query_one(connection: &ManagedConnection, command: Cmd) -> Result<Value, Failure> {
+    connection.query(&[command]).await?.pop().unwrap_or(Err(Failure::UnexpectedReply))
 }
 
 /// Whether the command failed because of its keys: the ACL denies them, or they belong to another cluster server.
@@ -265,7 +273,7 @@ pub(crate) struct NodeInfo {
 impl NodeInfo {
     /// Whether the server is too old to check ACL permissions from a script.
     pub(crate) const fn lacks_acl_check(&self) -> bool {
-        matches!(self.acl, AclStatus::TooOld)
+        matches!(self.acl, AclStatus::ServerTooOld)
     }
 }
 
@@ -285,12 +293,12 @@ pub(crate) struct ServerInfo {
     /// The address of this replica's master.
     pub(crate) master: Option<String>,
     /// How many replicas are attached.
-    pub(crate) replicas: Option<u64>,
+    pub(crate) replica_count: Option<u64>,
     /// Memory limit in bytes. Zero means no limit.
     pub(crate) maxmemory: Option<u64>,
     pub(crate) maxmemory_policy: Option<String>,
     /// Whether the append-only file is enabled.
-    pub(crate) aof: Option<bool>,
+    pub(crate) is_aof_enabled: Option<bool>,
     /// Why the server rejects writes: its error message, or the `INFO` field that shows it.
     pub(crate) write_error: Option<String>,
     /// Whether the last snapshot failed. By default the server then rejects writes.
@@ -311,7 +319,7 @@ pub(crate) struct ClockOffset {
 #[derive(Clone, Debug)]
 pub(crate) enum AclStatus {
     /// The server is too old to check permissions from a script.
-    TooOld,
+    ServerTooOld,
     /// The check failed with this error.
     Unknown(String),
     /// The user may not run the scripts. Contains the server's message.
@@ -328,11 +336,11 @@ pub(crate) struct MissingPermissions {
     /// Commands that the user may not run.
     pub(crate) commands: Vec<String>,
     /// Whether access to the sample lock key is denied.
-    pub(crate) lock: bool,
+    pub(crate) is_lock_denied: bool,
     /// Whether access to the sample lock's fencing counter is denied.
-    pub(crate) fence: bool,
+    pub(crate) is_fence_denied: bool,
     /// Whether access to the sample lock's release channel is denied.
-    pub(crate) channel: bool,
+    pub(crate) is_channel_denied: bool,
 }
 
 impl ServerInfo {
@@ -344,9 +352,9 @@ impl ServerInfo {
         };
         let number = |name: &str| field(name)?.parse().ok();
         let master = field("master_host").zip(field("master_port"));
-        let aof = number("aof_enabled").map(|enabled: u64| enabled != 0);
+        let is_aof_enabled = number("aof_enabled").map(|enabled: u64| enabled != 0);
         let write_errors = [
-            ("aof_last_write_status", "err", aof == Some(true)),
+            ("aof_last_write_status", "err", is_aof_enabled == Some(true)),
             // This field is present only if `min-replicas-to-write` is set.
             ("min_slaves_good_slaves", "0", true),
         ];
@@ -362,10 +370,10 @@ impl ServerInfo {
             mode: field("redis_mode").or_else(|| field("server_mode")),
             role: field("role"),
             master: master.map(|(host, port)| format!("{host}:{port}")),
-            replicas: number("connected_slaves"),
+            replica_count: number("connected_slaves"),
             maxmemory: number("maxmemory"),
             maxmemory_policy: field("maxmemory_policy"),
-            aof,
+            is_aof_enabled,
             write_error: write_error.map(|(name, value, _)| format!("{name} is {value}")),
             last_save_failed: field("rdb_last_bgsave_status").is_some_and(|actual| actual == "err"),
             has_all_slots: None,
@@ -380,8 +388,8 @@ fn has_all_slots(nodes: &str) -> bool {
     let is_myself = |line: &Vec<String>| {
         line.get(2).is_some_and(|flags| flags.split(',').any(|flag| flag == "myself"))
     };
-    let own = nodes.lines().map(fields).find(is_myself);
-    own.is_some_and(|line| line.get(8..).is_some_and(|slots| slots == ["0-16383"]))
+    let own_line = nodes.lines().map(fields).find(is_myself);
+    own_line.is_some_and(|line| line.get(8..).is_some_and(|slots| slots == ["0-16383"]))
 }
 
 impl ClockOffset {
@@ -401,13 +409,13 @@ impl ClockOffset {
 
 impl MissingPermissions {
     /// Parses the script's list of denied items: command names, or `lock`, `fence` and `channel`.
-    fn parse(found: Vec<String>) -> Self {
+    fn parse(denied_items: Vec<String>) -> Self {
         let mut missing = Self::default();
-        for item in found {
+        for item in denied_items {
             match &*item {
-                "lock" => missing.lock = true,
-                "fence" => missing.fence = true,
-                "channel" => missing.channel = true,
+                "lock" => missing.is_lock_denied = true,
+                "fence" => missing.is_fence_denied = true,
+                "channel" => missing.is_channel_denied = true,
                 _ if missing.commands.contains(&item) => {}
                 _ => missing.commands.push(item),
             }
@@ -431,7 +439,7 @@ mod tests {
         assert_eq!(server.mode.as_deref(), Some("standalone"));
         assert_eq!(server.master.as_deref(), Some("10.0.0.1:6379"));
         assert_eq!(
-            (server.maxmemory, server.replicas, server.aof),
+            (server.maxmemory, server.replica_count, server.is_aof_enabled),
             (Some(1000), Some(0), Some(true))
         );
         assert_eq!(server.maxmemory_policy.as_deref(), Some("allkeys-lru"));
@@ -457,7 +465,9 @@ mod tests {
     #[test]
     fn server_info_leaves_missing_or_malformed_fields_unknown() {
         let server = ServerInfo::parse("garbage\r\nrole\r\nmaxmemory:much\r\n");
-        assert!(server.role.is_none() && server.maxmemory.is_none() && server.aof.is_none());
+        assert!(
+            server.role.is_none() && server.maxmemory.is_none() && server.is_aof_enabled.is_none()
+        );
     }
 
     #[test]
@@ -491,6 +501,6 @@ mod tests {
         let found = ["SET", "fence", "SET", "DEL"].map(str::to_owned);
         let missing = MissingPermissions::parse(found.into());
         assert_eq!(missing.commands, ["SET", "DEL"]);
-        assert!(missing.fence && !missing.lock && !missing.channel);
+        assert!(missing.is_fence_denied && !missing.is_lock_denied && !missing.is_channel_denied);
     }
 }

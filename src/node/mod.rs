@@ -43,7 +43,7 @@ pub struct Node {
     name: Arc<str>,
     kind: Kind,
     /// Where to subscribe to release notices, if that was set with [`with_notices`](Self::with_notices).
-    notices: Option<Connector>,
+    notice_connector: Option<Connector>,
     /// The error of an invalid `with_*` call, returned when a manager is built.
     config_error: Option<Arc<str>>,
 }
@@ -158,7 +158,7 @@ impl Node {
         Self {
             name: store.name.clone(),
             kind: Kind::Memory(Arc::new(store)),
-            notices: None,
+            notice_connector: None,
             config_error: None,
         }
     }
@@ -173,13 +173,13 @@ impl Node {
     ///
     /// [`Error::Config`] if the URL is invalid, or needs a TLS feature that is not enabled.
     pub fn with_notices(mut self, url: impl AsRef<str>) -> Result<Self> {
-        let notices = Connector::url(url.as_ref())?;
+        let notice_connector = Connector::url(url.as_ref())?;
         if let Kind::Redis(connector) = &self.kind
-            && connector.is_anonymous()
+            && connector.has_unknown_addresses()
         {
-            self.name = format!("{} {}", connector.name(), notices.name()).into();
+            self.name = format!("{} {}", connector.name(), notice_connector.name()).into();
         }
-        self.notices = Some(notices);
+        self.notice_connector = Some(notice_connector);
         Ok(self)
     }
 
@@ -202,7 +202,7 @@ impl Node {
         if let Kind::Redis(connector) = self.kind {
             self.kind = Kind::Redis(connector.without_client_info());
         }
-        self.notices = self.notices.map(Connector::without_client_info);
+        self.notice_connector = self.notice_connector.map(Connector::without_client_info);
         self
     }
 
@@ -239,7 +239,7 @@ impl Node {
         Self {
             name: connector.name().into(),
             kind: Kind::Redis(connector),
-            notices: None,
+            notice_connector: None,
             config_error: None,
         }
     }
@@ -248,7 +248,7 @@ impl Node {
     /// together, whatever their credentials or databases.
     pub(crate) fn canonical_addresses(&self) -> Vec<Cow<'_, str>> {
         match &self.kind {
-            Kind::Redis(connector) if connector.is_anonymous() => {
+            Kind::Redis(connector) if connector.has_unknown_addresses() => {
                 connector.pool_id().into_iter().collect()
             }
             _ => url::canonical_addresses(&self.name),
@@ -267,7 +267,7 @@ impl Node {
             Kind::Redis(connector) => Some(connector),
             Kind::Memory(_) => None,
         };
-        let is_tls = connector.into_iter().chain(&self.notices).any(Connector::is_tls);
+        let is_tls = connector.into_iter().chain(&self.notice_connector).any(Connector::is_tls);
         if !is_tls || tls_provider::has_provider() {
             return Ok(());
         }
@@ -296,13 +296,13 @@ impl Node {
     }
 
     /// Whether replicas can be promoted to master, as in a cluster or under Sentinel.
-    pub(crate) const fn fails_over(&self) -> bool {
+    pub(crate) const fn has_failover(&self) -> bool {
         matches!(&self.kind, Kind::Redis(connector) if connector.has_failover())
     }
 
     /// Whether the connection for release notices uses the same credentials as the connection for commands.
     pub(crate) const fn subscribes_as_same_user(&self) -> bool {
-        self.notices.is_none()
+        self.notice_connector.is_none()
             && matches!(&self.kind, Kind::Redis(connector) if connector.supports_pubsub())
     }
 }
@@ -337,13 +337,13 @@ impl Node {
     /// are several URLs, the message identifies which.
     pub fn list(text: &str) -> Result<Vec<Self>> {
         let mut nodes: Vec<_> = urls(text).into_iter().map(|(_, url)| Self::open(url)).collect();
-        number_errors(&mut nodes);
+        prefix_errors_with_position(&mut nodes);
         nodes.into_iter().collect()
     }
 }
 
 /// Prefixes each error with the node's position, if there are several nodes.
-pub(crate) fn number_errors(nodes: &mut [Result<Node>]) {
+pub(crate) fn prefix_errors_with_position(nodes: &mut [Result<Node>]) {
     let total = nodes.len();
     for (index, node) in nodes.iter_mut().enumerate().filter(|_| total > 1) {
         if let Err(Error::Config { message }) = node {

@@ -22,7 +22,7 @@ use crate::{
     protocol::error::Failure,
     types::{
         SmallList,
-        key::{Fencing, Key},
+        key::{FencingConfig, Key},
         token::OwnerToken,
     },
 };
@@ -47,64 +47,70 @@ impl Search<'_> {
     /// Returns the keys, without the prefix, that appear to be locks on this node.
     pub(super) async fn scan_redis(
         &self,
-        managed: &ManagedConnection,
+        connection: &ManagedConnection,
     ) -> Result<BTreeSet<String>, NodeError> {
-        self.scan_servers(managed).await.map_err(|failure| managed.error(failure))
+        self.scan_servers(connection).await.map_err(|failure| connection.error(failure))
     }
 
-    async fn scan_servers(&self, managed: &ManagedConnection) -> Result<BTreeSet<String>, Failure> {
+    async fn scan_servers(
+        &self,
+        connection: &ManagedConnection,
+    ) -> Result<BTreeSet<String>, Failure> {
         let pattern = self.full_pattern();
-        let mut found = BTreeSet::new();
-        for server in servers(managed).await? {
+        let mut found_keys = BTreeSet::new();
+        for server in server_addresses(connection).await? {
             let mut cursor = 0;
-            while found.len() < self.limit {
+            while found_keys.len() < self.limit {
                 let mut scan = cmd("SCAN").arg(cursor).arg("MATCH").arg(&pattern).take();
                 scan.arg("COUNT").arg(SCAN_COUNT).arg("TYPE").arg("string");
-                let reply = managed.query_at(server.as_deref(), scan).await?;
-                let (next, names): (u64, Vec<Vec<u8>>) = decode_reply(reply)?;
-                found.extend(self.locks(managed, names).await?);
-                cursor = next;
+                let reply = connection.query_at(server.as_deref(), scan).await?;
+                let (next_cursor, names): (u64, Vec<Vec<u8>>) = decode_reply(reply)?;
+                found_keys.extend(self.filter_locks(connection, names).await?);
+                cursor = next_cursor;
                 if cursor == 0 {
                     break;
                 }
             }
         }
-        Ok(found)
+        Ok(found_keys)
     }
 
     /// Returns the keys among `names` that are locks, without the prefix. A key counts as a lock if it has a fencing
     /// counter, or if its value is a generated owner token.
-    async fn locks(
+    async fn filter_locks(
         &self,
-        managed: &ManagedConnection,
+        connection: &ManagedConnection,
         names: Vec<Vec<u8>>,
     ) -> Result<Vec<String>, Failure> {
-        let keys: Vec<_> = names.into_iter().filter_map(|name| self.key(name)).collect();
-        let get_prefix = |name: &str, length: usize| -> Cmd {
+        let keys: Vec<_> = names.into_iter().filter_map(|name| self.parse_key(name)).collect();
+        let read_first_bytes = |name: &str, length: usize| -> Cmd {
             cmd("GETRANGE").arg(name).arg(0).arg(length - 1).take()
         };
         let reads: Vec<_> = keys
             .iter()
             .flat_map(|key| {
-                [get_prefix(key.lock_name(), MAX_OWNER_LEN), get_prefix(key.fence_name(), 1)]
+                [
+                    read_first_bytes(key.lock_name(), MAX_OWNER_LEN),
+                    read_first_bytes(key.fence_name(), 1),
+                ]
             })
             .collect();
         if reads.is_empty() {
             return Ok(Vec::new());
         }
-        let mut replies = managed.query(&reads).await?.into_iter();
-        let mut next = || -> Result<Vec<u8>, Failure> {
+        let mut replies = connection.query(&reads).await?.into_iter();
+        let mut next_value = || -> Result<Vec<u8>, Failure> {
             match replies.next().unwrap_or(Err(Failure::UnexpectedReply)) {
                 Ok(value) => decode_reply(value),
-                Err(failure) if is_foreign_key(&failure) => Ok(Vec::new()),
+                Err(failure) if is_unreadable_key(&failure) => Ok(Vec::new()),
                 Err(failure) => Err(failure),
             }
         };
         let mut locks = Vec::new();
         for key in keys {
-            let value = next()?;
-            let counter = next()?;
-            if !value.is_empty() && (!counter.is_empty() || is_owner_token(&value)) {
+            let value = next_value()?;
+            let counter = next_value()?;
+            if !value.is_empty() && (!counter.is_empty() || is_generated_owner_token(&value)) {
                 locks.push(key.name.to_string());
             }
         }
@@ -112,15 +118,19 @@ impl Search<'_> {
     }
 
     /// Converts a Redis key name to a lock key. Returns `None` for fencing counters and names that cannot be locks.
-    fn key(&self, name: Vec<u8>) -> Option<Key> {
+    fn parse_key(&self, name: Vec<u8>) -> Option<Key> {
         let name = String::from_utf8(name).ok()?;
-        Key::new(self.prefix, name.strip_prefix(self.prefix)?.to_owned(), Fencing::default()).ok()
+        Key::new(self.prefix, name.strip_prefix(self.prefix)?.to_owned(), FencingConfig::default())
+            .ok()
     }
 
     /// Returns the keys, without the prefix, of the matching locks on an in-memory node.
     pub(super) fn scan_memory(&self, store: &Store) -> BTreeSet<String> {
         let names = store.matching_keys(&self.full_pattern()).into_iter();
-        names.filter_map(|name| self.key(name.into())).map(|key| key.name.to_string()).collect()
+        names
+            .filter_map(|name| self.parse_key(name.into()))
+            .map(|key| key.name.to_string())
+            .collect()
     }
 
     /// Returns the `SCAN` pattern: the prefix with its glob characters escaped, followed by `pattern`.
@@ -134,11 +144,11 @@ impl Search<'_> {
 }
 
 /// Returns the addresses of a cluster's masters, or a single `None` for any other node.
-async fn servers(managed: &ManagedConnection) -> Result<Vec<Option<String>>, Failure> {
-    if !managed.is_cluster() {
+async fn server_addresses(connection: &ManagedConnection) -> Result<Vec<Option<String>>, Failure> {
+    if !connection.is_cluster() {
         return Ok(vec![None]);
     }
-    let replies = managed.query(&[cmd("INFO").arg("server").take()]).await?.pop();
+    let replies = connection.query(&[cmd("INFO").arg("server").take()]).await?.pop();
     match replies.unwrap_or(Err(Failure::UnexpectedReply))? {
         Value::Map(infos) => {
             infos.into_iter().map(|(address, _)| decode_reply(address).map(Some)).collect()
@@ -148,15 +158,15 @@ async fn servers(managed: &ManagedConnection) -> Result<Vec<Option<String>>, Fai
 }
 
 /// Whether a read failed because the user may not access the key, or the key has moved or changed type since the scan.
-fn is_foreign_key(failure: &Failure) -> bool {
+fn is_unreadable_key(failure: &Failure) -> bool {
     let is_wrong_type = |error: &RedisError| error.code() == Some("WRONGTYPE");
     is_key_error(failure) || matches!(failure, Failure::Redis(error) if is_wrong_type(error))
 }
 
 /// Whether `value` has the form of a generated owner token, with or without a mark.
-fn is_owner_token(value: &[u8]) -> bool {
+fn is_generated_owner_token(value: &[u8]) -> bool {
     let value = OwnerToken::from_stored(value);
-    value.unmarked().unwrap_or(value).looks_random()
+    value.unmarked().unwrap_or(value).looks_generated()
 }
 
 fn decode_reply<T: FromRedisValue>(reply: Value) -> Result<T, Failure> {
@@ -183,12 +193,12 @@ impl BatchReader {
     /// Reads the value of each key, with one `MGET` if possible.
     pub(super) async fn values(
         &self,
-        managed: &ManagedConnection,
+        connection: &ManagedConnection,
         keys: &[Arc<Key>],
     ) -> Result<Vec<Peek>, Failure> {
-        let avoid_mget = managed.is_cluster() || self.avoid_mget.load(Ordering::Relaxed);
+        let avoid_mget = connection.is_cluster() || self.avoid_mget.load(Ordering::Relaxed);
         if keys.len() > 1 && !avoid_mget {
-            match query_all(managed, &[keys_command("MGET", keys)]).await?.pop() {
+            match query_all(connection, &[keys_command("MGET", keys)]).await?.pop() {
                 Some(Ok(Value::Array(values))) if values.len() == keys.len() => {
                     return Ok(values.into_iter().map(|value| decode_peek(Ok(value))).collect());
                 }
@@ -196,7 +206,7 @@ impl BatchReader {
                 _ => self.avoid_mget.store(true, Ordering::Relaxed),
             }
         }
-        let replies = query_each(managed, "GET", keys).await?;
+        let replies = query_each(connection, "GET", keys).await?;
         Ok(replies.into_iter().map(decode_peek).collect())
     }
 }
@@ -204,7 +214,7 @@ impl BatchReader {
 /// Reads the remaining TTL of each key. It is zero for a missing key, and `None` if the key has no expiry or the node
 /// returned an error for it.
 pub(super) async fn ttls(
-    managed: &ManagedConnection,
+    connection: &ManagedConnection,
     keys: &[Arc<Key>],
 ) -> Result<Vec<Option<Duration>>, Failure> {
     let decode_ttl = |reply| match reply {
@@ -213,25 +223,25 @@ pub(super) async fn ttls(
         Ok(Value::Int(pttl)) => u64::try_from(pttl).ok().map(Duration::from_millis),
         _ => None,
     };
-    Ok(query_each(managed, "PTTL", keys).await?.into_iter().map(decode_ttl).collect())
+    Ok(query_each(connection, "PTTL", keys).await?.into_iter().map(decode_ttl).collect())
 }
 
 /// Sends `command` once for each key, all in one batch.
 async fn query_each(
-    managed: &ManagedConnection,
+    connection: &ManagedConnection,
     command: &str,
     keys: &[Arc<Key>],
 ) -> Result<SmallList<Result<Value, Failure>>, Failure> {
     let cmds: Vec<_> = keys.chunks(1).map(|key| keys_command(command, key)).collect();
-    query_all(managed, &cmds).await
+    query_all(connection, &cmds).await
 }
 
 /// Sends `cmds` as one batch. Fails if none of them received a reply.
 async fn query_all(
-    managed: &ManagedConnection,
+    connection: &ManagedConnection,
     cmds: &[Cmd],
 ) -> Result<SmallList<Result<Value, Failure>>, Failure> {
-    let mut replies = managed.query(cmds).await?;
+    let mut replies = connection.query(cmds).await?;
     let is_unanswered =
         |reply: &Result<_, Failure>| reply.as_ref().is_err_and(|failure| failure.code().is_none());
     match replies.pop() {
@@ -269,10 +279,10 @@ fn is_mget_rejected(failure: &Failure) -> bool {
 /// Returns the number of subscribers (waiters and election observers) of each lock's release channel, with one command.
 /// Returns `None` on an error, and for a cluster, where each server counts only its own clients.
 pub(super) async fn subscriber_counts(
-    managed: &ManagedConnection,
+    connection: &ManagedConnection,
     keys: &[Key],
 ) -> Option<Vec<u64>> {
-    if managed.is_cluster() || keys.is_empty() {
+    if connection.is_cluster() || keys.is_empty() {
         return None;
     }
     let mut numsub = cmd("PUBSUB");
@@ -280,7 +290,7 @@ pub(super) async fn subscriber_counts(
     for key in keys {
         numsub.arg(key.channel());
     }
-    let reply = managed.query(&[numsub]).await.ok()?.pop();
+    let reply = connection.query(&[numsub]).await.ok()?.pop();
     let counts: Vec<(Vec<u8>, u64)> =
         from_redis_value(reply.unwrap_or(Err(Failure::UnexpectedReply)).ok()?).ok()?;
     Some(counts.into_iter().map(|(_, count)| count).collect())

@@ -39,7 +39,7 @@ const BACKOFF: Backoff = Backoff::from_millis(50, 30_000);
 /// How many channels are subscribed in one round trip.
 const SUBSCRIBE_BATCH_SIZE: usize = 64;
 /// How often channels without listeners are unsubscribed, and thus the longest that such a channel stays subscribed.
-const LINGER: Duration = Duration::from_secs(5);
+const PRUNE_INTERVAL: Duration = Duration::from_secs(5);
 /// The connection is closed after this many consecutive prune intervals without listeners.
 const MAX_IDLE_TICKS: u32 = 2;
 
@@ -47,7 +47,7 @@ const MAX_IDLE_TICKS: u32 = 2;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Notice {
     /// A lock was released. The ID distinguishes this release from others, and is usually the lock's fencing token.
-    Released { token: u64 },
+    Released { release_id: u64 },
     /// A release may have been missed, so the listener should poll the lock once.
     Missed,
 }
@@ -73,7 +73,7 @@ struct SharedSubscriber {
     on_notice: OnNotice,
     state: Mutex<SubscriberState>,
     /// Notified when a listener is added.
-    changed: Notify,
+    listener_added: Notify,
     /// Notified once, when the subscriber is closed.
     closed: Notify,
 }
@@ -83,7 +83,7 @@ struct SubscriberState {
     /// Subscriptions by channel name.
     channels: BTreeMap<String, Channel>,
     /// Channels that still need a `SUBSCRIBE`. Kept separately so that adding a listener does not scan all channels.
-    missing: BTreeSet<String>,
+    pending_channels: BTreeSet<String>,
     /// Whether a task is maintaining the connection.
     task_running: bool,
     /// Whether the subscriber has been closed. If so, no task is started again.
@@ -108,14 +108,14 @@ async fn send_all(
 /// The release channel of one key.
 struct Channel {
     key: Arc<Key>,
-    listeners: usize,
+    listener_count: usize,
     subscription: SubscriptionState,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SubscriptionState {
     /// No `SUBSCRIBE` is in effect on the current connection.
-    Missing,
+    Unsubscribed,
     Confirmed,
     /// The server rejected the `SUBSCRIBE`.
     Denied,
@@ -131,7 +131,7 @@ impl Subscriber {
         on_notice: OnNotice,
     ) -> Self {
         let state = Mutex::default();
-        let changed = Notify::new();
+        let listener_added = Notify::new();
         let closed = Notify::new();
         let shared = Arc::new(SharedSubscriber {
             name,
@@ -141,7 +141,7 @@ impl Subscriber {
             node_timeout: settings.node_timeout,
             on_notice,
             state,
-            changed,
+            listener_added,
             closed,
         });
         Self { shared, background: settings.background.clone() }
@@ -153,19 +153,19 @@ impl Subscriber {
         let mut state = lock(&self.shared.state);
         let entry = state.channels.entry(key.channel().to_owned()).or_insert_with(|| Channel {
             key: key.clone(),
-            listeners: 0,
-            subscription: SubscriptionState::Missing,
+            listener_count: 0,
+            subscription: SubscriptionState::Unsubscribed,
         });
-        entry.listeners += 1;
-        if entry.listeners == 1 && entry.subscription == SubscriptionState::Missing {
-            state.missing.insert(key.channel().to_owned());
+        entry.listener_count += 1;
+        if entry.listener_count == 1 && entry.subscription == SubscriptionState::Unsubscribed {
+            state.pending_channels.insert(key.channel().to_owned());
         }
         drop(state);
         let shared = shared.clone();
         let background = self.background.clone();
         let subscription = Subscription { shared, background, key: key.clone() };
-        subscription.ensure_task();
-        self.shared.changed.notify_one();
+        subscription.ensure_subscriber_task();
+        self.shared.listener_added.notify_one();
         subscription
     }
 
@@ -187,46 +187,46 @@ impl Drop for Subscriber {
 struct TaskGuard {
     shared: Arc<SharedSubscriber>,
     /// Whether `finish_if_idle` has already cleared `task_running`, so that dropping the guard must do nothing.
-    finished: bool,
+    has_finished: bool,
 }
 
 impl TaskGuard {
     /// If there are no listeners, marks the task as finished and returns `true`. The next listener starts a new task.
     fn finish_if_idle(&mut self) -> bool {
         let mut state = lock(&self.shared.state);
-        self.finished = state.channels.values().all(|entry| entry.listeners == 0);
-        if self.finished {
+        self.has_finished = state.channels.values().all(|entry| entry.listener_count == 0);
+        if self.has_finished {
             state.channels.clear();
             state.task_running = false;
         }
-        self.finished
+        self.has_finished
     }
 }
 
 impl Drop for TaskGuard {
     fn drop(&mut self) {
-        if !self.finished {
+        if !self.has_finished {
             self.shared.notify_unsubscribed(false);
         }
     }
 }
 
 impl SubscriberState {
-    fn mark_all_missing(&mut self) {
+    fn mark_all_unsubscribed(&mut self) {
         for entry in self.channels.values_mut() {
-            entry.subscription = SubscriptionState::Missing;
+            entry.subscription = SubscriptionState::Unsubscribed;
         }
-        self.missing = self.channels.keys().cloned().collect();
+        self.pending_channels = self.channels.keys().cloned().collect();
     }
 
     /// Removes `channels` from `pending_channels`. Returns the keys of those that are unsubscribed and still have
     /// listeners.
-    fn take_missing(&mut self, channels: &[String]) -> Vec<Arc<Key>> {
+    fn take_pending(&mut self, channels: &[String]) -> Vec<Arc<Key>> {
         let mut keys = Vec::new();
         for channel in channels {
-            self.missing.remove(channel);
+            self.pending_channels.remove(channel);
             let entry = self.channels.get(channel).filter(|entry| {
-                entry.subscription == SubscriptionState::Missing && entry.listeners > 0
+                entry.subscription == SubscriptionState::Unsubscribed && entry.listener_count > 0
             });
             keys.extend(entry.map(|entry| entry.key.clone()));
         }
@@ -306,7 +306,7 @@ impl SharedSubscriber {
         let Some(key) = key else { return };
         let notice = match ReleaseMessage::parse(payload) {
             Some(message) if self.database.is_foreign(message) => return,
-            Some(ReleaseMessage { token, .. }) => Notice::Released { token },
+            Some(ReleaseMessage { release_id, .. }) => Notice::Released { release_id },
             // A message that cannot be parsed may still mean that the lock is free.
             None => Notice::Missed,
         };
@@ -321,18 +321,18 @@ impl SharedSubscriber {
     ) -> Result<(), Failure> {
         // A new listener does not reset `prune_at`, because a steady stream of them would postpone pruning forever.
         let mut idle_ticks = 0;
-        let mut prune_at = Instant::now() + LINGER;
+        let mut prune_at = Instant::now() + PRUNE_INTERVAL;
         while idle_ticks < MAX_IDLE_TICKS {
-            self.subscribe_missing(&connection).await?;
+            self.subscribe_pending(&connection).await?;
             tokio::select! {
                 biased;
                 () = disconnected.notified() => return Err(Failure::NotConnected),
                 () = sleep_until(prune_at) => {
                     self.prune_and_ping(&connection).await?;
                     idle_ticks = if self.is_idle() { idle_ticks + 1 } else { 0 };
-                    prune_at = Instant::now() + LINGER;
+                    prune_at = Instant::now() + PRUNE_INTERVAL;
                 }
-                () = self.changed.notified() => idle_ticks = 0,
+                () = self.listener_added.notified() => idle_ticks = 0,
             }
         }
         Ok(())
@@ -340,12 +340,12 @@ impl SharedSubscriber {
 
     /// Subscribes to the pending channels. Their listeners then receive [`Notice::Missed`], because a release may have
     /// happened before the subscription took effect.
-    async fn subscribe_missing(&self, connection: &MultiplexedConnection) -> Result<(), Failure> {
-        let mut subscribed = Vec::new();
+    async fn subscribe_pending(&self, connection: &MultiplexedConnection) -> Result<(), Failure> {
+        let mut keys_to_notify = Vec::new();
         // Use a snapshot, because listeners may arrive faster than the server replies. The next call handles those.
-        let missing: Vec<_> = lock(&self.state).missing.iter().cloned().collect();
-        for channels in missing.chunks(SUBSCRIBE_BATCH_SIZE) {
-            let keys = lock(&self.state).take_missing(channels);
+        let pending_channels: Vec<_> = lock(&self.state).pending_channels.iter().cloned().collect();
+        for channels in pending_channels.chunks(SUBSCRIBE_BATCH_SIZE) {
+            let keys = lock(&self.state).take_pending(channels);
             if keys.is_empty() {
                 continue;
             }
@@ -367,11 +367,11 @@ impl SharedSubscriber {
                     entry.subscription = subscription;
                 }
             }
-            subscribed.extend(keys);
+            keys_to_notify.extend(keys);
         }
         // Notify only after the last batch. Otherwise a caller that waits for any one of many keys would be woken, and
         // would poll, once per key.
-        subscribed.iter().for_each(|key| (self.on_notice)(self.index, key, Notice::Missed));
+        keys_to_notify.iter().for_each(|key| (self.on_notice)(self.index, key, Notice::Missed));
         Ok(())
     }
 
@@ -388,13 +388,16 @@ impl SharedSubscriber {
 
     /// Unsubscribes from channels without listeners, and checks the connection with a `PING`.
     async fn prune_and_ping(&self, connection: &MultiplexedConnection) -> Result<(), Failure> {
-        let idle_keys: Vec<_> =
-            self.idle_keys().into_iter().filter(|key| self.unsubscribe_if_idle(key)).collect();
+        let idle_keys: Vec<_> = self
+            .idle_keys()
+            .into_iter()
+            .filter(|key| self.mark_unsubscribed_if_idle(key))
+            .collect();
         for keys in idle_keys.chunks(SUBSCRIBE_BATCH_SIZE) {
             self.send_for_channels(connection, "UNSUBSCRIBE", keys).await?;
         }
         lock(&self.state).channels.retain(|_, entry| {
-            entry.listeners > 0 || entry.subscription == SubscriptionState::Confirmed
+            entry.listener_count > 0 || entry.subscription == SubscriptionState::Confirmed
         });
         // An error reply also shows that the connection works.
         self.with_timeout(send_all(connection, SmallList::from_elem(cmd("PING"), 1)))
@@ -404,10 +407,10 @@ impl SharedSubscriber {
 
     /// Marks the channel as unsubscribed and returns `true`, unless it has gained a listener. A listener that arrives
     /// later causes a new `SUBSCRIBE`.
-    fn unsubscribe_if_idle(&self, key: &Key) -> bool {
+    fn mark_unsubscribed_if_idle(&self, key: &Key) -> bool {
         let mut state = lock(&self.state);
-        let entry = state.channels.get_mut(key.channel()).filter(|entry| entry.listeners == 0);
-        entry.map(|entry| entry.subscription = SubscriptionState::Missing).is_some()
+        let entry = state.channels.get_mut(key.channel()).filter(|entry| entry.listener_count == 0);
+        entry.map(|entry| entry.subscription = SubscriptionState::Unsubscribed).is_some()
     }
 
     async fn with_timeout<T>(
@@ -425,7 +428,7 @@ impl SharedSubscriber {
             .channels
             .values()
             .filter(|entry| {
-                entry.subscription == SubscriptionState::Confirmed && entry.listeners == 0
+                entry.subscription == SubscriptionState::Confirmed && entry.listener_count == 0
             })
             .map(|entry| entry.key.clone())
             .collect()
@@ -433,7 +436,7 @@ impl SharedSubscriber {
 
     /// Whether no channel has a listener.
     fn is_idle(&self) -> bool {
-        lock(&self.state).channels.values().all(|entry| entry.listeners == 0)
+        lock(&self.state).channels.values().all(|entry| entry.listener_count == 0)
     }
 
     /// Sends [`Notice::Missed`] for each confirmed subscription that was lost, so that waiters stop relying on notices.
@@ -448,13 +451,13 @@ impl SharedSubscriber {
     fn reset_subscriptions(&self, task_running: bool) -> Vec<Arc<Key>> {
         let mut state = lock(&self.state);
         state.task_running = task_running;
-        state.channels.retain(|_, entry| entry.listeners > 0);
-        let subscribed = state
+        state.channels.retain(|_, entry| entry.listener_count > 0);
+        let confirmed_channels = state
             .channels
             .values()
             .filter(|entry| entry.subscription == SubscriptionState::Confirmed);
-        let keys = subscribed.map(|entry| entry.key.clone()).collect();
-        state.mark_all_missing();
+        let keys = confirmed_channels.map(|entry| entry.key.clone()).collect();
+        state.mark_all_unsubscribed();
         keys
     }
 }
@@ -480,7 +483,7 @@ pub(crate) struct Subscription {
 impl Subscription {
     /// Starts the subscriber task unless it is running. The task ends with its runtime, which may shut down while
     /// listeners on other runtimes remain.
-    pub(super) fn ensure_task(&self) {
+    pub(super) fn ensure_subscriber_task(&self) {
         let mut state = lock(&self.shared.state);
         let needs_task = !state.task_running && !state.is_closed;
         let runtime = self.background.runtime().filter(|_| needs_task);
@@ -488,7 +491,7 @@ impl Subscription {
         // Unlock first: a runtime that is shutting down drops the task at once, and `TaskGuard::drop` locks the state.
         drop(state);
         if let Some(runtime) = runtime {
-            let guard = TaskGuard { shared: self.shared.clone(), finished: false };
+            let guard = TaskGuard { shared: self.shared.clone(), has_finished: false };
             rt::spawn(&runtime, run_until_closed(guard));
         }
     }
@@ -505,7 +508,7 @@ impl Drop for Subscription {
     fn drop(&mut self) {
         // The channel stays subscribed for a while, because another waiter is likely to need it soon.
         if let Some(entry) = lock(&self.shared.state).channels.get_mut(self.key.channel()) {
-            entry.listeners -= 1;
+            entry.listener_count -= 1;
         }
     }
 }

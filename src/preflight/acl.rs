@@ -5,7 +5,9 @@
 
 use super::{
     Finding, NodeReport, Setup,
-    checks::{ACL_PERMISSIONS, ACL_PING, ACL_PUBSUB, ACL_UNCHECKED, KEYS_UNCHECKED, NO_COMMAND},
+    checks::{
+        ACL_PERMISSIONS, ACL_PING, ACL_PUBSUB, ACL_UNCHECKED, KEYS_UNCHECKED, MISSING_COMMAND,
+    },
 };
 use crate::{
     node::info::{AclStatus, MissingPermissions},
@@ -19,7 +21,7 @@ pub(super) fn evaluate(setup: &Setup, node: &str, status: &AclStatus) -> Vec<Fin
     let node = Some(node);
     let missing = match status {
         AclStatus::Missing(missing) => missing,
-        AclStatus::TooOld => return Vec::new(),
+        AclStatus::ServerTooOld => return Vec::new(),
         AclStatus::Unknown(reason) => {
             return vec![
                 ACL_UNCHECKED.finding(node, format!("ACL permissions not checked: {reason}")),
@@ -32,7 +34,7 @@ pub(super) fn evaluate(setup: &Setup, node: &str, status: &AclStatus) -> Vec<Fin
             return vec![finding.with_advice(advice.to_owned())];
         }
         AclStatus::UnknownCommand(message) => {
-            return vec![NO_COMMAND.finding(node, message.clone())];
+            return vec![MISSING_COMMAND.finding(node, message.clone())];
         }
     };
     // Without a key prefix, the application's keys are unknown, so a denied sample lock proves nothing about them.
@@ -48,8 +50,8 @@ pub(super) fn evaluate(setup: &Setup, node: &str, status: &AclStatus) -> Vec<Fin
         findings.push(finding.with_advice(grant_advice(&commands, keys)));
     }
     let commands = missing.commands_matching(|command| PUBSUB_COMMANDS.contains(&command));
-    let channels = (missing.channel && has_prefix).then_some(&*patterns.channels);
-    if channels.is_some() || !commands.is_empty() && !missing.channel {
+    let channels = (missing.is_channel_denied && has_prefix).then_some(&*patterns.channels);
+    if channels.is_some() || !commands.is_empty() && !missing.is_channel_denied {
         let finding =
             ACL_PUBSUB.finding(node, describe_missing(&commands, channels.and(Some("channels"))));
         findings.push(finding.with_advice(grant_advice(&commands, channels)));
@@ -57,7 +59,7 @@ pub(super) fn evaluate(setup: &Setup, node: &str, status: &AclStatus) -> Vec<Fin
     if !missing.commands_matching(|command| command == "PING").is_empty() {
         findings.push(ACL_PING.finding(node, "the user may not run PING".to_owned()));
     }
-    if !has_prefix && (missing.lock || missing.channel) {
+    if !has_prefix && (missing.is_lock_denied || missing.is_channel_denied) {
         let problem = "the user may only use some keys or channels, and no key prefix is set";
         findings.push(KEYS_UNCHECKED.finding(node, problem.to_owned()));
     }
@@ -85,7 +87,7 @@ impl MissingPermissions {
     /// if the manager has a key prefix. If the lock is allowed but its fencing counter is denied, the prefix does not
     /// matter.
     const fn lacks_keys(&self, has_prefix: bool) -> bool {
-        self.fence && !self.lock || self.lock && has_prefix
+        self.is_fence_denied && !self.is_lock_denied || self.is_lock_denied && has_prefix
     }
 }
 

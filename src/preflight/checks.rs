@@ -16,14 +16,14 @@ pub(super) static NOT_MASTER: Check = Check {
     consequence: "it refuses writes, or loses them, so it cannot hold locks",
     advice: "use the master's address; with Sentinel, use redis-sentinel://host1:26379,host2:26379/master-name",
 };
-pub(super) static NO_WRITES: Check = Check {
+pub(super) static WRITES_REFUSED: Check = Check {
     code: "no-writes",
     severity: Severity::Critical,
     consequence: "locks cannot be acquired or extended there",
     advice: "on a server used only for locks, set save to \"\" and min-replicas-to-write to 0; otherwise check the \
              server log for disk, memory or replication errors",
 };
-pub(super) static NO_COMMAND: Check = Check {
+pub(super) static MISSING_COMMAND: Check = Check {
     code: "no-command",
     severity: Severity::Critical,
     consequence: "locks cannot be acquired, extended or released there",

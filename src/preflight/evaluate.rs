@@ -9,7 +9,8 @@ use super::{
     Finding, NodeReport, Setup, Severity, acl,
     checks::{
         CLOCK, CLOCK_UNCHECKED, CLUSTER_SERVER, EVICTION, FSYNC, FSYNC_UNCHECKED, NO_ANSWER,
-        NO_WRITES, NOT_MASTER, OLD_VERSION, PERSISTENCE, REPLICAS, SAME_SERVER, SERVER_UNCHECKED,
+        NOT_MASTER, OLD_VERSION, PERSISTENCE, REPLICAS, SAME_SERVER, SERVER_UNCHECKED,
+        WRITES_REFUSED,
     },
     with_location,
 };
@@ -31,8 +32,8 @@ pub(super) fn evaluate(setup: &Setup) -> Vec<Finding> {
     let is_usable =
         |found: &&Vec<Finding>| found.iter().all(|finding| finding.severity < Severity::Critical);
     if per_node.iter().filter(is_usable).count() >= quorum(setup.nodes.len()) {
-        let critical = per_node.iter_mut().flatten();
-        critical.for_each(|finding| finding.severity = finding.severity.min(Severity::Warning));
+        let all_findings = per_node.iter_mut().flatten();
+        all_findings.for_each(|finding| finding.severity = finding.severity.min(Severity::Warning));
     }
     let mut findings: Vec<Finding> = per_node.into_iter().flatten().collect();
     // A duplicate server stays critical even if a majority is usable: it counts several times towards a majority, so
@@ -52,7 +53,7 @@ fn check_node(setup: &Setup, node: &NodeReport) -> Vec<Finding> {
             let mut findings: Vec<_> =
                 servers.flat_map(|server| check_server(setup, node, server)).collect();
             findings.extend(fsync(node, info));
-            findings.extend(unchecked(setup, node, info));
+            findings.extend(unchecked_findings(setup, node, info));
             findings.extend(acl::evaluate(setup, &node.name, &info.acl));
             findings
         }
@@ -62,7 +63,7 @@ fn check_node(setup: &Setup, node: &NodeReport) -> Vec<Finding> {
 fn check_server(setup: &Setup, node: &NodeReport, server: &ServerInfo) -> Vec<Finding> {
     let checks = [
         not_master(server).map(|problem| NOT_MASTER.finding(None, problem)),
-        no_writes(server).map(|problem| NO_WRITES.finding(None, problem)),
+        no_writes(server).map(|problem| WRITES_REFUSED.finding(None, problem)),
         old_version(server).map(|problem| OLD_VERSION.finding(None, problem)),
         cluster_server(node, server).map(|problem| CLUSTER_SERVER.finding(None, problem)),
         eviction(server).map(|problem| EVICTION.finding(None, problem)),
@@ -102,7 +103,7 @@ fn old_version(server: &ServerInfo) -> Option<String> {
 
 /// Reports a cluster member that is configured as a standalone node, and so refuses keys in other servers' hash slots.
 fn cluster_server(node: &NodeReport, server: &ServerInfo) -> Option<String> {
-    if server.mode.as_deref() != Some("cluster") || node.fails_over {
+    if server.mode.as_deref() != Some("cluster") || node.is_cluster_or_sentinel {
         return None;
     }
     let problem = match server.has_all_slots {
@@ -128,7 +129,7 @@ fn eviction(server: &ServerInfo) -> Option<String> {
 
 /// Reports a server without an append-only file, unless the restart quarantine makes up for the data that it loses.
 fn persistence(setup: &Setup, server: &ServerInfo) -> Option<Finding> {
-    if setup.has_quarantine || server.aof != Some(false) {
+    if setup.has_quarantine || server.is_aof_enabled != Some(false) {
         return None;
     }
     let finding = PERSISTENCE.finding(None, "its append-only file (AOF) is disabled".to_owned());
@@ -142,18 +143,18 @@ fn persistence(setup: &Setup, server: &ServerInfo) -> Option<Finding> {
 
 /// Reports a master that has replicas. This is only advice for a cluster or under Sentinel, where failover is intended.
 fn replicas(node: &NodeReport, server: &ServerInfo) -> Option<Finding> {
-    let count = server.replicas.filter(|count| *count > 0)?;
+    let count = server.replica_count.filter(|count| *count > 0)?;
     if server.role.as_deref() != Some("master") {
         return None;
     }
     let finding = REPLICAS.finding(None, format!("it has replicas: {count}"));
-    let severity = if node.fails_over { Severity::Advice } else { Severity::Warning };
+    let severity = if node.is_cluster_or_sentinel { Severity::Advice } else { Severity::Warning };
     Some(finding.with_severity(severity))
 }
 
 /// Reports an append-only file that is not synced after every write.
 fn fsync(node: &NodeReport, info: &NodeInfo) -> Option<Finding> {
-    if !info.servers.iter().any(|server| server.aof == Some(true)) {
+    if !info.servers.iter().any(|server| server.is_aof_enabled == Some(true)) {
         return None;
     }
     match info.appendfsync.as_ref()? {
@@ -166,15 +167,15 @@ fn fsync(node: &NodeReport, info: &NodeInfo) -> Option<Finding> {
 }
 
 /// Reports the checks that could not run because the node did not provide the information.
-fn unchecked(setup: &Setup, node: &NodeReport, info: &NodeInfo) -> Vec<Finding> {
+fn unchecked_findings(setup: &Setup, node: &NodeReport, info: &NodeInfo) -> Vec<Finding> {
     let mut findings = Vec::new();
-    let mut missing: Vec<&str> =
+    let mut skipped_codes: Vec<&str> =
         info.servers.iter().flat_map(|server| skipped_checks(setup, server)).collect();
-    missing.sort_unstable();
-    missing.dedup();
-    if !missing.is_empty() {
+    skipped_codes.sort_unstable();
+    skipped_codes.dedup();
+    if !skipped_codes.is_empty() {
         let reason = info.info_error.as_deref().unwrap_or("some fields are missing");
-        let problem = format!("INFO: {reason}; not checked: {}", missing.join(", "));
+        let problem = format!("INFO: {reason}; not checked: {}", skipped_codes.join(", "));
         findings.push(SERVER_UNCHECKED.finding(Some(&node.name), problem));
     }
     if info.servers.iter().any(|server| server.clock.is_none()) {
@@ -195,8 +196,8 @@ fn skipped_checks(setup: &Setup, server: &ServerInfo) -> Vec<&'static str> {
         (server.role.is_none(), NOT_MASTER.code),
         (server.redis_version.is_none() && server.valkey_version.is_none(), OLD_VERSION.code),
         (!has_memory, EVICTION.code),
-        (!setup.has_quarantine && server.aof.is_none(), PERSISTENCE.code),
-        (server.replicas.is_none(), REPLICAS.code),
+        (!setup.has_quarantine && server.is_aof_enabled.is_none(), PERSISTENCE.code),
+        (server.replica_count.is_none(), REPLICAS.code),
     ];
     checks.into_iter().filter_map(|(is_missing, code)| is_missing.then_some(code)).collect()
 }
@@ -205,8 +206,9 @@ fn skipped_checks(setup: &Setup, server: &ServerInfo) -> Vec<&'static str> {
 fn same_servers(setup: &Setup) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (index, node) in setup.nodes.iter().enumerate() {
-        let earlier = setup.nodes[..index].iter();
-        if let Some((other, run_id)) = earlier.filter_map(|other| common_server(other, node)).next()
+        let earlier_nodes = setup.nodes[..index].iter();
+        if let Some((other, run_id)) =
+            earlier_nodes.filter_map(|other| find_shared_server(other, node)).next()
         {
             let problem = format!("it is the same server as {other} (run id {run_id})");
             findings.push(SAME_SERVER.finding(Some(&node.name), problem));
@@ -216,22 +218,26 @@ fn same_servers(setup: &Setup) -> Vec<Finding> {
 }
 
 /// If the two nodes have a server in common, returns the name of `earlier` and the run ID of that server.
-fn common_server<'a>(one: &'a NodeReport, other: &'a NodeReport) -> Option<(&'a str, &'a str)> {
-    let mut run_ids = other.servers().filter_map(|server| server.run_id.as_deref());
-    let is_shared = |id: &&str| one.servers().any(|server| server.run_id.as_deref() == Some(*id));
-    run_ids.find(is_shared).map(|id| (&*one.name, id))
+fn find_shared_server<'a>(
+    earlier: &'a NodeReport,
+    node: &'a NodeReport,
+) -> Option<(&'a str, &'a str)> {
+    let mut run_ids = node.servers().filter_map(|server| server.run_id.as_deref());
+    let is_shared =
+        |id: &&str| earlier.servers().any(|server| server.run_id.as_deref() == Some(*id));
+    run_ids.find(is_shared).map(|id| (&*earlier.name, id))
 }
 
 /// Reports each server whose clock is skewed from the local one. If no server is skewed, compares the servers' clocks
 /// with each other.
 fn clocks(setup: &Setup) -> Vec<Finding> {
-    let known: Vec<(&NodeReport, &ServerInfo, ClockOffset)> = setup
+    let server_clocks: Vec<(&NodeReport, &ServerInfo, ClockOffset)> = setup
         .nodes
         .iter()
         .flat_map(|node| node.servers().map(move |server| (node, server)))
         .filter_map(|(node, server)| Some((node, server, server.clock?)))
         .collect();
-    let from_local = known.iter().filter_map(|(node, server, clock)| {
+    let from_local = server_clocks.iter().filter_map(|(node, server, clock)| {
         let problem = describe_skew(*clock, LOCAL_CLOCK)?;
         let problem = format!("its clock is {problem} this machine's");
         Some(with_location(CLOCK.finding(None, problem), node, server))
@@ -240,14 +246,14 @@ fn clocks(setup: &Setup) -> Vec<Finding> {
     if !findings.is_empty() {
         return findings;
     }
-    let ahead = known.iter().max_by_key(|(.., clock)| clock.min);
-    let behind = known.iter().min_by_key(|(.., clock)| clock.max);
-    let pair = ahead.zip(behind).and_then(|(ahead, behind)| {
+    let ahead = server_clocks.iter().max_by_key(|(.., clock)| clock.min);
+    let behind = server_clocks.iter().min_by_key(|(.., clock)| clock.max);
+    let pair_finding = ahead.zip(behind).and_then(|(ahead, behind)| {
         let problem =
             format!("its clock is {} that of {}", describe_skew(ahead.2, behind.2)?, behind.0.name);
         Some(with_location(CLOCK.finding(None, problem), ahead.0, ahead.1))
     });
-    pair.into_iter().collect()
+    pair_finding.into_iter().collect()
 }
 
 /// Describes the skew between two clocks, if it exceeds the limit even after allowing for measurement uncertainty.
@@ -264,7 +270,7 @@ mod tests {
     use super::{LOCAL_CLOCK, *};
     use crate::{
         node::info::{AclStatus, ClockOffset, MissingPermissions},
-        types::key::Fencing,
+        types::key::FencingConfig,
     };
 
     /// A server that passes every check.
@@ -274,10 +280,10 @@ mod tests {
             redis_version: Some("7.0.15".to_owned()),
             mode: Some("standalone".to_owned()),
             role: Some("master".to_owned()),
-            replicas: Some(0),
+            replica_count: Some(0),
             maxmemory: Some(0),
             maxmemory_policy: Some("noeviction".to_owned()),
-            aof: Some(true),
+            is_aof_enabled: Some(true),
             clock: Some(LOCAL_CLOCK),
             ..ServerInfo::default()
         }
@@ -286,7 +292,7 @@ mod tests {
     fn node(name: &str, servers: Vec<ServerInfo>) -> NodeReport {
         let acl_status = AclStatus::Missing(MissingPermissions::default());
         let info = NodeInfo { servers, info_error: None, appendfsync: None, acl: acl_status };
-        NodeReport { name: name.to_owned(), fails_over: false, info: Some(Ok(info)) }
+        NodeReport { name: name.to_owned(), is_cluster_or_sentinel: false, info: Some(Ok(info)) }
     }
 
     fn setup(nodes: Vec<NodeReport>) -> Setup {
@@ -294,7 +300,7 @@ mod tests {
             nodes,
             has_quarantine: false,
             key_prefix: String::new(),
-            fencing: Fencing::default(),
+            fencing: FencingConfig::default(),
         }
     }
 
@@ -308,7 +314,7 @@ mod tests {
         evaluate(&setup(vec![node("a", vec![server])]))
     }
 
-    fn with_clocks(clocks: &[(i64, i64)]) -> Vec<Finding> {
+    fn evaluate_clocks(clocks: &[(i64, i64)]) -> Vec<Finding> {
         let server = |(index, &(min, max)): (usize, &(i64, i64))| {
             let clock = Some(ClockOffset { min, max });
             let server = ServerInfo { clock, ..healthy_server(&index.to_string()) };
@@ -352,14 +358,15 @@ mod tests {
 
     #[test]
     fn clock_skew_within_one_second_plus_round_trip_is_accepted() {
-        assert!(with_clocks(&[(-900_000, -890_000)]).is_empty());
-        assert!(with_clocks(&[(900_000, 5_000_000)]).is_empty());
-        assert!(with_clocks(&[(0, 600_000), (-600_000, 0)]).is_empty());
+        assert!(evaluate_clocks(&[(-900_000, -890_000)]).is_empty());
+        assert!(evaluate_clocks(&[(900_000, 5_000_000)]).is_empty());
+        assert!(evaluate_clocks(&[(0, 600_000), (-600_000, 0)]).is_empty());
     }
 
     #[test]
     fn skew_from_local_clock_is_reported() {
-        let found = with_clocks(&[(0, 1_000), (2_500_000, 2_600_000), (-3_100_000, -3_000_001)]);
+        let found =
+            evaluate_clocks(&[(0, 1_000), (2_500_000, 2_600_000), (-3_100_000, -3_000_001)]);
         assert_eq!(checks(&found), ["clock"; 2]);
         assert_eq!(found[0].node(), Some("node1"));
         assert_eq!(found[0].problem(), "its clock is 2.5 s ahead of this machine's");
@@ -368,7 +375,7 @@ mod tests {
 
     #[test]
     fn clock_skew_between_nodes_is_reported() {
-        let found = with_clocks(&[(-700_000, -600_000), (0, 1_000), (800_000, 900_000)]);
+        let found = evaluate_clocks(&[(-700_000, -600_000), (0, 1_000), (800_000, 900_000)]);
         assert_eq!(checks(&found), ["clock"]);
         assert_eq!(found[0].node(), Some("node2"));
         assert_eq!(found[0].problem(), "its clock is 1.4 s ahead of that of node0");
@@ -423,7 +430,7 @@ mod tests {
     fn server_too_old_for_acl_check_gets_note_instead_of_finding() {
         let mut old = node("a", vec![healthy_server("1")]);
         if let Some(Ok(info)) = &mut old.info {
-            info.acl = AclStatus::TooOld;
+            info.acl = AclStatus::ServerTooOld;
         }
         let setup = setup(vec![old, node("b", vec![healthy_server("2")])]);
         assert!(evaluate(&setup).is_empty());
@@ -438,11 +445,11 @@ mod tests {
         let server_at = |address: &str| ServerInfo {
             address: Some(address.to_owned()),
             mode: Some("cluster".to_owned()),
-            replicas: Some(1),
+            replica_count: Some(1),
             ..healthy_server(address)
         };
         let cluster = NodeReport {
-            fails_over: true,
+            is_cluster_or_sentinel: true,
             ..node("cluster", vec![server_at("h:1"), server_at("h:2")])
         };
         let found = evaluate(&setup(vec![cluster]));
@@ -467,7 +474,7 @@ mod tests {
     #[test]
     fn findings_are_sorted_by_descending_severity() {
         let mut no_aof = healthy_server("2");
-        no_aof.aof = Some(false);
+        no_aof.is_aof_enabled = Some(false);
         let acl_status = AclStatus::Unknown("too old".to_owned());
         let mut acl_unknown = node("c", vec![healthy_server("3")]);
         if let Some(Ok(info)) = &mut acl_unknown.info {

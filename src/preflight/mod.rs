@@ -16,7 +16,7 @@ use crate::{
     engine::Engine,
     node::info::{InfoRequest, NodeInfo, ServerInfo},
     types::{
-        key::{Fencing, Key},
+        key::{FencingConfig, Key},
         settings::Settings,
     },
 };
@@ -207,22 +207,26 @@ pub(crate) async fn run(engine: &Engine) -> Preflight {
     let quorum = &engine.quorum;
     let settings = &engine.settings;
     let sample_key = sample_key(settings);
-    let is_quorum = quorum.len() > 1;
+    let is_quorum = quorum.node_count() > 1;
     let has_quarantine = settings.restart_quarantine.is_some();
     let fetch_report = async |index: usize| {
         let node = quorum.node(index);
         let check_fsync = is_quorum && !has_quarantine;
         let request = InfoRequest {
             sample_key: &sample_key,
-            subscribes: node.subscribes_as_same_user(),
+            needs_subscribe: node.subscribes_as_same_user(),
             include_fsync: check_fsync,
         };
         let info = quorum.client(index).fetch_info(&request).await.map(|info| {
             info.map_err(|error| error.source().map(ToString::to_string).unwrap_or_default())
         });
-        NodeReport { name: node.name().to_owned(), fails_over: node.fails_over(), info }
+        NodeReport {
+            name: node.name().to_owned(),
+            is_cluster_or_sentinel: node.has_failover(),
+            info,
+        }
     };
-    let nodes = join_all((0..quorum.len()).map(fetch_report)).await;
+    let nodes = join_all((0..quorum.node_count()).map(fetch_report)).await;
     let key_prefix = settings.key_prefix.clone();
     let fencing = settings.fencing(settings.unfenced);
     let setup = Setup { nodes, has_quarantine, key_prefix, fencing };
@@ -245,7 +249,7 @@ struct Setup {
     has_quarantine: bool,
     key_prefix: String,
     /// The fencing mode of the manager's locks. If they have fencing counters, the user needs access to those keys too.
-    fencing: Fencing,
+    fencing: FencingConfig,
 }
 
 /// The information fetched from one node.
@@ -253,7 +257,7 @@ struct Setup {
 struct NodeReport {
     name: String,
     /// Whether the node is a cluster or is managed by Sentinel.
-    fails_over: bool,
+    is_cluster_or_sentinel: bool,
     /// `None` for an in-memory node. `Err` holds the error message if the query failed.
     info: Option<Result<NodeInfo, String>>,
 }

@@ -97,7 +97,7 @@ fn decode_refused(code: i64, pttl: i64, holder: &Value, name: Option<&Value>) ->
         DONE => Conflict::Done,
         _ => Conflict::OtherOwner,
     };
-    Some(Response::Refused { expires_in, holder, name, conflict })
+    Some(Response::Refused { expires_in, lock_id: holder, holder_name: name, conflict })
 }
 
 fn decode_released(counter: &Value, variant: impl FnOnce(u64) -> ReleaseReply) -> Option<Response> {
@@ -112,7 +112,7 @@ fn decode_key_state(fields: &[Value]) -> Option<Response> {
         value: Some(value).filter(|_| *pttl != NO_SUCH_KEY),
         expires_in: u64::try_from(*pttl).ok().map(Duration::from_millis),
         token: number(token)?,
-        id: AttemptId::parse(std::str::from_utf8(bytes(id)?).ok()?)?,
+        attempt_id: AttemptId::parse(std::str::from_utf8(bytes(id)?).ok()?)?,
         is_held: bytes(state)? == b"h",
     }))
 }
@@ -199,7 +199,8 @@ mod tests {
         let reply = Value::Array(vec![int(0), int(-1), Value::BulkString(b"ab".to_vec())]);
         let (holder, name) = ("ab".into(), None);
         let conflict = Conflict::OtherOwner;
-        let refused = Response::Refused { expires_in: None, holder, name, conflict };
+        let refused =
+            Response::Refused { expires_in: None, lock_id: holder, holder_name: name, conflict };
         assert_eq!(decode(&reply).unwrap(), refused);
     }
 
@@ -208,7 +209,9 @@ mod tests {
         let decoded_name = |name: &[u8]| {
             let text = |bytes: &[u8]| Value::BulkString(bytes.to_vec());
             let reply = Value::Array(vec![int(0), int(5), text(b"ab"), text(name)]);
-            let Ok(Response::Refused { name, .. }) = decode(&reply) else { panic!("a refusal") };
+            let Ok(Response::Refused { holder_name: name, .. }) = decode(&reply) else {
+                panic!("a refusal")
+            };
             name
         };
         assert_eq!(decoded_name(b"db1-4711").as_deref(), Some("db1-4711"));
@@ -268,7 +271,7 @@ mod tests {
             let (name, conflict) = (None, Conflict::OtherOwner);
             prop_assert_eq!(
                 decode(&refused).unwrap(),
-                Response::Refused { expires_in, holder, name, conflict }
+                Response::Refused { expires_in, lock_id: holder, holder_name: name, conflict }
             );
             let granted = decode(&Value::Array(vec![int(1), int(token)])).ok();
             prop_assert_eq!(granted, u64::try_from(token).ok().map(|token| Response::Granted { token }));

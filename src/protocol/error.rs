@@ -52,7 +52,7 @@ const PERMANENT_MESSAGES: [&str; 11] = [
 /// The text with which `transport::auth` labels an error of the caller's credentials provider.
 const PROVIDER_FAILED: &str = "the credentials provider failed";
 /// How servers report an unknown command. Redis uses the second wording inside scripts; Valkey always uses the first.
-const UNKNOWN_COMMAND: [&str; 2] = ["unknown command", "unknown redis command"];
+const UNKNOWN_COMMAND_MESSAGES: [&str; 2] = ["unknown command", "unknown redis command"];
 /// Lowercase parts of messages which show that a script failed. The server normally adds the script's location
 /// (`@user_script`). The other entries match errors that a script returns itself, which have no location.
 const SCRIPT_ERROR_MESSAGES: [&str; 4] = [
@@ -211,7 +211,7 @@ fn was_not_applied(error: &RedisError) -> bool {
 
 /// Whether the server rejected the command as unknown, as it does after `rename-command`.
 pub(crate) fn is_unknown_command(error: &RedisError) -> bool {
-    message_contains(error, &UNKNOWN_COMMAND)
+    message_contains(error, &UNKNOWN_COMMAND_MESSAGES)
 }
 
 /// The code of a server error, which is normally its first word. If a command fails inside a script, Redis 6 puts the

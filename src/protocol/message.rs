@@ -8,7 +8,7 @@ use smallvec::SmallVec;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ReleaseMessage {
     /// Identifies the release: the lock's fencing token or, if it has none, a hash of its owner token and attempt ID.
-    pub(crate) token: u64,
+    pub(crate) release_id: u64,
     pub(crate) database: Option<i64>,
 }
 
@@ -16,7 +16,7 @@ impl ReleaseMessage {
     /// Encodes the message as `<release ID> <database>`, or as `<release ID>` if the database is unknown.
     pub(super) fn payload(self) -> SmallVec<[u8; 32]> {
         let mut digits = itoa::Buffer::new();
-        let mut payload = SmallVec::from_slice(digits.format(self.token).as_bytes());
+        let mut payload = SmallVec::from_slice(digits.format(self.release_id).as_bytes());
         if let Some(database) = self.database {
             payload.push(b' ');
             payload.extend_from_slice(digits.format(database).as_bytes());
@@ -27,11 +27,11 @@ impl ReleaseMessage {
     /// Parses a payload. Returns `None` for other formats, which can occur because any client may use the channel.
     pub(crate) fn parse(payload: &[u8]) -> Option<Self> {
         let payload = str::from_utf8(payload).ok()?;
-        let (token, database) = match payload.split_once(' ') {
-            Some((token, database)) => (token, Some(database.parse().ok()?)),
+        let (release_id, database) = match payload.split_once(' ') {
+            Some((release_id, database)) => (release_id, Some(database.parse().ok()?)),
             None => (payload, None),
         };
-        Some(Self { token: token.parse().ok()?, database })
+        Some(Self { release_id: release_id.parse().ok()?, database })
     }
 }
 
@@ -75,7 +75,7 @@ mod tests {
     #[test]
     fn message_is_foreign_if_both_databases_are_known_and_differ() {
         let (database, message) =
-            (Database::default(), |database| ReleaseMessage { token: 7, database });
+            (Database::default(), |database| ReleaseMessage { release_id: 7, database });
         assert!(!database.is_foreign(message(Some(3))), "a pool's database may still be unknown");
         database.record(0);
         assert!(database.is_foreign(message(Some(3))));
@@ -85,7 +85,7 @@ mod tests {
     proptest! {
         #[test]
         fn release_message_round_trips(token: u64, database: Option<i64>) {
-            let message = ReleaseMessage { token, database };
+            let message = ReleaseMessage { release_id: token, database };
             prop_assert_eq!(ReleaseMessage::parse(&message.payload()), Some(message));
         }
     }

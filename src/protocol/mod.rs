@@ -20,8 +20,8 @@ use self::{
     script::{ACQUIRE, INSPECT, RELEASE, Script, TOUCH},
 };
 use crate::{
-    claim::command::{Command, Identity, Keep, TouchMode},
-    types::validity::millis,
+    claim::command::{Command, Identity, KeepMarked, TouchMode},
+    types::validity::ceil_millis,
 };
 
 /// How a command is sent to the server.
@@ -89,18 +89,18 @@ impl EncodedCommand<'_> {
     }
 
     fn write_args(&self, args: &mut impl Arguments) {
-        let Identity { key, owner, id } = self.identity;
+        let Identity { key, owner, attempt_id: id } = self.identity;
         let fence_ttl =
-            |ttl| key.fence.as_ref().map_or(0, |fence| millis(fence.retention_for(ttl)));
+            |ttl| key.fence.as_ref().map_or(0, |fence| ceil_millis(fence.retention_for(ttl)));
         match self.command {
             Command::Acquire { ttl, .. } if self.encoding == Encoding::PlainSet => {
                 args.text("SET").text(key.lock_name()).text(owner.as_str());
-                args.text("NX").text("PX").number(millis(ttl));
+                args.text("NX").text("PX").number(ceil_millis(ttl));
                 return;
             }
             Command::Acquire { ttl, proposal } => {
                 self.write_script_args(args);
-                args.text(owner.as_str()).number(millis(ttl));
+                args.text(owner.as_str()).number(ceil_millis(ttl));
                 args.number(proposal).number(fence_ttl(ttl));
                 if !id.is_empty() {
                     args.text(&id.to_hex());
@@ -109,11 +109,11 @@ impl EncodedCommand<'_> {
             Command::Touch { ttl, token, mode } => {
                 let ttl = ttl.unwrap_or_default();
                 self.write_script_args(args);
-                args.text(owner.as_str()).number(millis(ttl)).number(token);
+                args.text(owner.as_str()).number(ceil_millis(ttl)).number(token);
                 args.number(fence_ttl(ttl)).text(&id.to_hex()).text(touch_mode_arg(mode));
             }
-            Command::Release { release_id: announced, keep } => {
-                self.write_release_args(announced, keep, args);
+            Command::Release { release_id, keep_marked: keep } => {
+                self.write_release_args(release_id, keep, args);
             }
             Command::Inspect => self.write_script_args(args),
         }
@@ -137,22 +137,22 @@ impl EncodedCommand<'_> {
     /// Writes the call of release.lua up to the request ID. A notice is only published if `release_id` is set.
     fn write_release_args(
         &self,
-        announced: Option<u64>,
-        keep: Option<Keep>,
+        release_id: Option<u64>,
+        keep: Option<KeepMarked>,
         args: &mut impl Arguments,
     ) {
-        let Identity { key, owner, id } = self.identity;
+        let Identity { key, owner, attempt_id: id } = self.identity;
         self.write_script_args(args);
         args.text(owner.as_str());
-        match announced.and_then(|token| release_message(token, keep, self.route)) {
+        match release_id.and_then(|token| release_message(token, keep, self.route)) {
             Some(message) => args.text(key.channel()).bytes(&message.payload()),
             None => args.text("").text(""),
         };
-        let may_repeat = announced.is_some() && self.route.delivery == Delivery::AtLeastOnce;
+        let may_repeat = release_id.is_some() && self.route.delivery == Delivery::AtLeastOnce;
         // The script's five optional arguments. The usual release omits them, and so takes the script's fast path.
         if !id.is_empty() || may_repeat || keep.is_some() {
-            args.text(&id.to_hex()).number(key.fence.as_ref().and(announced).unwrap_or_default());
-            args.number(keep.map_or(0, |keep| millis(keep.duration)));
+            args.text(&id.to_hex()).number(key.fence.as_ref().and(release_id).unwrap_or_default());
+            args.number(keep.map_or(0, |keep| ceil_millis(keep.duration)));
             args.text(if may_repeat { "again" } else { "" });
             args.text(keep.map_or("", |keep| keep.mark.prefix()));
         }
@@ -179,9 +179,13 @@ const fn touch_mode_arg(mode: TouchMode) -> &'static str {
 
 /// The notice to publish with a release, if any. A release that keeps the key for `min_hold` is not published, because
 /// the key still blocks waiters. A release that marks the key as done is published, because `run_once` waits for that.
-fn release_message(token: u64, keep: Option<Keep>, route: Route) -> Option<ReleaseMessage> {
-    let publishes = route.can_publish && keep.is_none_or(Keep::is_announced);
-    publishes.then_some(ReleaseMessage { token, database: route.database })
+fn release_message(
+    release_id: u64,
+    keep: Option<KeepMarked>,
+    route: Route,
+) -> Option<ReleaseMessage> {
+    let publishes = route.can_publish && keep.is_none_or(KeepMarked::is_published);
+    publishes.then_some(ReleaseMessage { release_id, database: route.database })
 }
 
 /// The text and the hash of the scripts: acquire, touch, release and inspect.
@@ -198,7 +202,7 @@ mod tests {
     use super::*;
     use crate::types::{
         attempt_id::AttemptId,
-        key::{Fencing, Key},
+        key::{FencingConfig, Key},
         token::OwnerToken,
     };
 
@@ -230,11 +234,11 @@ mod tests {
 
     #[test]
     fn release_includes_channel_and_database_if_publish_is_allowed() {
-        let key = Arc::new(Key::new("", "k".into(), Fencing::default()).unwrap());
-        let identity = Identity { key, owner: OwnerToken::random(), id: AttemptId::EMPTY };
+        let key = Arc::new(Key::new("", "k".into(), FencingConfig::default()).unwrap());
+        let identity = Identity { key, owner: OwnerToken::random(), attempt_id: AttemptId::EMPTY };
         let release = |can_publish, database| {
             let route = Route { delivery: Delivery::AtMostOnce, database, can_publish };
-            let command = Command::Release { release_id: Some(7), keep: None };
+            let command = Command::Release { release_id: Some(7), keep_marked: None };
             let mut written = Vec::new();
             let request_id = RequestId::random();
             EncodedCommand {

@@ -48,16 +48,16 @@ fn value(rest: &mut &[u8], max_depth: usize) -> Result<Value, ParseError> {
             None => Value::Nil,
         }),
         b'*' => Ok(match length(text)? {
-            Some(count) => Value::Array(values(rest, count, max_depth)?),
+            Some(count) => Value::Array(parse_values(rest, count, max_depth)?),
             None => Value::Nil,
         }),
         b'_' => Ok(Value::Nil),
         b'%' => {
             let count = length(text)?.ok_or(ParseError::Invalid)?;
-            let mut items = values(rest, 2 * count, max_depth)?.into_iter();
+            let mut items = parse_values(rest, 2 * count, max_depth)?.into_iter();
             Ok(Value::Map((0..count).filter_map(|_| items.next().zip(items.next())).collect()))
         }
-        b'>' => push(values(rest, length(text)?.ok_or(ParseError::Invalid)?, max_depth)?),
+        b'>' => push(parse_values(rest, length(text)?.ok_or(ParseError::Invalid)?, max_depth)?),
         b'=' => {
             let text = bytes(rest, length(text)?.ok_or(ParseError::Invalid)?)?;
             let text = text.strip_prefix(b"txt:").ok_or(ParseError::Invalid)?;
@@ -72,7 +72,11 @@ fn value(rest: &mut &[u8], max_depth: usize) -> Result<Value, ParseError> {
     }
 }
 
-fn values(rest: &mut &[u8], count: usize, max_depth: usize) -> Result<Vec<Value>, ParseError> {
+fn parse_values(
+    rest: &mut &[u8],
+    count: usize,
+    max_depth: usize,
+) -> Result<Vec<Value>, ParseError> {
     let max_depth = max_depth.checked_sub(1).ok_or(ParseError::Invalid)?;
     (0..count).map(|_| value(rest, max_depth)).collect()
 }

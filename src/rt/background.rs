@@ -34,12 +34,12 @@ struct DedicatedRuntime {
     /// Whether all background tasks run on this runtime. If `false`, it serves only blocking calls and, once started,
     /// callers that have no runtime.
     runs_all_tasks: AtomicBool,
-    running: Mutex<Option<Running>>,
+    running: Mutex<Option<RuntimeThread>>,
 }
 
 /// The dedicated runtime's thread, once it has been started.
 #[derive(Debug)]
-struct Running {
+struct RuntimeThread {
     runtime: Handle,
     /// The thread ends when this is dropped.
     _shutdown_tx: oneshot::Sender<Infallible>,
@@ -136,16 +136,16 @@ impl DedicatedRuntime {
         let mut running = lock(&self.running);
         let running = match &mut *running {
             Some(running) => running,
-            none => none.insert(Running::start()?),
+            none => none.insert(RuntimeThread::start()?),
         };
         Ok(running.runtime.clone())
     }
 }
 
-impl Running {
+impl RuntimeThread {
     fn start() -> io::Result<Self> {
         let (shutdown_tx, shutdown_rx) = oneshot::channel();
-        let (start_tx, start) = mpsc::sync_channel(1);
+        let (start_tx, start_rx) = mpsc::sync_channel(1);
         // Build the runtime on the new thread. If it were built here and the spawn failed, it might be dropped inside
         // another runtime, which panics.
         let run = move || {
@@ -159,7 +159,7 @@ impl Running {
             runtime.shutdown_background();
         };
         drop(thread::Builder::new().name("redlatch".to_owned()).spawn(run)?);
-        let runtime = start.recv().unwrap_or_else(|error| Err(io::Error::other(error)))?;
+        let runtime = start_rx.recv().unwrap_or_else(|error| Err(io::Error::other(error)))?;
         Ok(Self { runtime, _shutdown_tx: shutdown_tx })
     }
 }

@@ -67,20 +67,22 @@ fn suspended_at(now: Instant) -> Duration {
     }
     static RECORDED_MS: AtomicU64 = AtomicU64::new(0);
     let baseline = &*BASELINE;
-    let recorded = Duration::from_millis(RECORDED_MS.load(Ordering::Relaxed));
-    let expected = baseline.since_boot + now.saturating_duration_since(baseline.now) + recorded;
-    if system::since_boot().abs_diff(expected) < MIN_SUSPEND / 2 {
-        return recorded;
+    let recorded_suspend = Duration::from_millis(RECORDED_MS.load(Ordering::Relaxed));
+    let expected_since_boot =
+        baseline.since_boot + now.saturating_duration_since(baseline.now) + recorded_suspend;
+    if system::since_boot().abs_diff(expected_since_boot) < MIN_SUSPEND / 2 {
+        return recorded_suspend;
     }
     // The machine was suspended, the thread was preempted between the readings, or a test has paused the clock.
-    let slept = system::suspended(baseline.suspended + recorded).saturating_sub(baseline.suspended);
+    let time_suspended =
+        system::suspended(baseline.suspended + recorded_suspend).saturating_sub(baseline.suspended);
     // `time_suspended` is the difference of two clocks and jitters slightly, so ignore small changes. The recorded
     // value never decreases, because `now` would then go backwards and a lock would appear valid for longer.
-    if slept < recorded + MIN_SUSPEND {
-        return recorded;
+    if time_suspended < recorded_suspend + MIN_SUSPEND {
+        return recorded_suspend;
     }
-    let slept_ms = u64::try_from(slept.as_millis()).unwrap_or(u64::MAX);
-    Duration::from_millis(RECORDED_MS.fetch_max(slept_ms, Ordering::Relaxed).max(slept_ms))
+    let suspended_ms = u64::try_from(time_suspended.as_millis()).unwrap_or(u64::MAX);
+    Duration::from_millis(RECORDED_MS.fetch_max(suspended_ms, Ordering::Relaxed).max(suspended_ms))
 }
 
 /// The clock readings at first use.

@@ -72,7 +72,7 @@ impl AuthConfig {
     ) -> Self {
         change(&mut self);
         if let Some(provider) = &mut self.provider {
-            provider.set_user(settings);
+            provider.set_default_user(settings);
         }
         self
     }
@@ -84,8 +84,8 @@ impl AuthConfig {
     ) -> RedisResult<(Option<Credentials>, Option<StreamingAdapter>)> {
         Ok(match &self.provider {
             Some(provider) => {
-                let (first, adapter) = provider.fetch().await?;
-                (Some(first), Some(adapter))
+                let (initial_credentials, adapter) = provider.fetch().await?;
+                (Some(initial_credentials), Some(adapter))
             }
             None => (None, None),
         })
@@ -227,15 +227,15 @@ type FetchFuture = Pin<Box<dyn Future<Output = RedisResult<Credentials>> + Send>
 pub(crate) struct CredentialsProvider {
     fetch: Arc<dyn Fn() -> FetchFuture + Send + Sync>,
     /// The user to authenticate as when the provider returns an empty user name.
-    user: Arc<str>,
+    default_user: Arc<str>,
     /// The most recent fetch, which may be running or complete.
-    in_flight: Arc<Mutex<Option<SharedFetch>>>,
+    latest_fetch: Arc<Mutex<Option<SharedFetch>>>,
 }
 
 /// A call of the provider that several connects can await. If one connect times out, the next one resumes the same
 /// call. Otherwise a provider that is slower than the connect timeout could never succeed.
 struct SharedFetch {
-    started: Instant,
+    started_at: Instant,
     result: Shared<FetchFuture>,
     /// Whether the result is reused after the fetch has completed, which is the case while a `CacheGuard` exists.
     is_cached: bool,
@@ -244,7 +244,8 @@ struct SharedFetch {
 impl SharedFetch {
     /// Whether a new connect may use this fetch: its result is cached, or it is still running and is not overdue.
     fn is_reusable(&self) -> bool {
-        self.is_cached || self.result.peek().is_none() && self.started.elapsed() < DISCOVERY_TIMEOUT
+        self.is_cached
+            || self.result.peek().is_none() && self.started_at.elapsed() < DISCOVERY_TIMEOUT
     }
 }
 
@@ -255,7 +256,7 @@ pub(super) struct CacheGuard<'a>(&'a CredentialsProvider);
 #[cfg(feature = "cluster")]
 impl Drop for CacheGuard<'_> {
     fn drop(&mut self) {
-        *lock(&self.0.in_flight) = None;
+        *lock(&self.0.latest_fetch) = None;
     }
 }
 
@@ -272,37 +273,40 @@ impl CredentialsProvider {
                 async { future.await.map_err(|error| provider_error(error.into().as_ref())) };
             Box::pin(credentials) as FetchFuture
         });
-        Self { fetch, user: DEFAULT_USER.into(), in_flight: Arc::default() }
+        Self { fetch, default_user: DEFAULT_USER.into(), latest_fetch: Arc::default() }
     }
 
     /// Sets the default user to the user in `settings`, or to `default` if there is none.
-    fn set_user(&mut self, settings: &RedisConnectionInfo) {
-        self.user = settings.username().unwrap_or(DEFAULT_USER).into();
+    fn set_default_user(&mut self, settings: &RedisConnectionInfo) {
+        self.default_user = settings.username().unwrap_or(DEFAULT_USER).into();
     }
 
     /// Awaits the latest fetch if it is reusable, and otherwise calls the provider. Fills in the default user.
     async fn credentials(&self) -> RedisResult<Credentials> {
         let result = {
-            let mut in_flight = lock(&self.in_flight);
-            let reusable = in_flight.take().filter(SharedFetch::is_reusable);
+            let mut latest_fetch = lock(&self.latest_fetch);
+            let reusable = latest_fetch.take().filter(SharedFetch::is_reusable);
             let fetch = || SharedFetch {
-                started: Instant::now(),
+                started_at: Instant::now(),
                 result: (self.fetch)().shared(),
                 is_cached: false,
             };
-            in_flight.insert(reusable.unwrap_or_else(fetch)).result.clone()
+            latest_fetch.insert(reusable.unwrap_or_else(fetch)).result.clone()
         };
         let mut credentials = result.await?;
         if credentials.user.is_empty() {
-            credentials.user.push_str(&self.user);
+            credentials.user.push_str(&self.default_user);
         }
         Ok(credentials)
     }
 
     /// Fetches the credentials for one connection, and returns them with the adapter that refreshes them.
     async fn fetch(&self) -> RedisResult<(Credentials, StreamingAdapter)> {
-        let first = self.credentials().await?;
-        Ok((first.clone(), StreamingAdapter::new(self.clone(), Some(first))))
+        let initial_credentials = self.credentials().await?;
+        Ok((
+            initial_credentials.clone(),
+            StreamingAdapter::new(self.clone(), Some(initial_credentials)),
+        ))
     }
 
     /// Fetches credentials once for all connections that are opened until the guard is dropped. The provider's latency
@@ -311,8 +315,8 @@ impl CredentialsProvider {
     #[cfg(feature = "cluster")]
     pub(super) async fn fetch_and_cache(&self) -> RedisResult<CacheGuard<'_>> {
         let _credentials = self.credentials().await?;
-        if let Some(in_flight) = &mut *lock(&self.in_flight) {
-            in_flight.is_cached = true;
+        if let Some(latest_fetch) = &mut *lock(&self.latest_fetch) {
+            latest_fetch.is_cached = true;
         }
         Ok(CacheGuard(self))
     }
@@ -332,22 +336,28 @@ impl CredentialsProvider {
 pub(super) struct StreamingAdapter {
     provider: CredentialsProvider,
     /// The credentials that were already fetched for the initial `AUTH`, if the adapter serves a single connection.
-    first: Option<Credentials>,
+    initial_credentials: Option<Credentials>,
     /// How often `subscribe` has been called.
-    subscriptions: AtomicUsize,
+    subscription_count: AtomicUsize,
 }
 
 impl StreamingAdapter {
-    const fn new(provider: CredentialsProvider, first: Option<Credentials>) -> Self {
-        Self { provider, first, subscriptions: AtomicUsize::new(0) }
+    const fn new(provider: CredentialsProvider, initial_credentials: Option<Credentials>) -> Self {
+        Self { provider, initial_credentials, subscription_count: AtomicUsize::new(0) }
     }
 }
 
 impl StreamingCredentialsProvider for StreamingAdapter {
     fn subscribe(&self) -> Pin<Box<dyn Stream<Item = RedisResult<BasicAuth>> + Send + 'static>> {
-        let (login, due) = match (&self.first, self.subscriptions.fetch_add(1, Ordering::Relaxed)) {
-            (Some(first), 0) => (Some(Ok(first.to_basic_auth())), Refresh::before_expiry(first)),
-            (Some(first), 1) => (None, Refresh::before_expiry(first)),
+        let (login, due) = match (
+            &self.initial_credentials,
+            self.subscription_count.fetch_add(1, Ordering::Relaxed),
+        ) {
+            (Some(initial_credentials), 0) => (
+                Some(Ok(initial_credentials.to_basic_auth())),
+                Refresh::before_expiry(initial_credentials),
+            ),
+            (Some(initial_credentials), 1) => (None, Refresh::before_expiry(initial_credentials)),
             _ => (None, Refresh::Now),
         };
         let refresher = Refresher { provider: self.provider.clone(), due };

@@ -45,7 +45,7 @@ const MAX_LISTED_ADDRESSES: usize = 5;
 /// Maximum retries of a command after a redirection, or while its hash slot is migrating or has no master. The delays
 /// between them are 10 to 200 ms, so the retries end before the default node timeout (the limit for one request), and
 /// the caller gets the server's error instead of a timeout.
-const RETRIES: u32 = 6;
+const MAX_RETRIES: u32 = 6;
 
 /// How long [`GatedResolver`] waits before it rejects a connect.
 const REJECT_DELAY: Duration = Duration::from_millis(10);
@@ -70,7 +70,7 @@ impl Cluster {
         let mut builder = ClusterClientBuilder::new(servers.clone())
             .tcp_settings(tcp_settings())
             .overall_response_timeout(None)
-            .retries(RETRIES)
+            .retries(MAX_RETRIES)
             .min_retry_wait(10)
             .max_retry_wait(200)
             .retry_wait_formula(10, 2);
@@ -156,17 +156,18 @@ impl Cluster {
     async fn explain_unreachable(&self, resolved: Vec<Address>, time_limit: Duration) -> Failure {
         let display = |(host, port): &Address| url::host_and_port(host, *port);
         let seeds: Vec<_> = self.servers.iter().map(|server| url::name(server.addr())).collect();
-        let announced: Vec<_> =
+        let announced_addresses: Vec<_> =
             resolved.into_iter().filter(|address| !seeds.contains(&display(address))).collect();
-        let Some(first) = announced.first() else {
+        let Some(first) = announced_addresses.first() else {
             return self.explain(Failure::NotConnected, time_limit).await;
         };
         let failure = match self.connection_info(first.clone()) {
             Ok(first) => self.probe_server(first, time_limit).await,
             Err(error) => Some(error.into()),
         };
-        let names: Vec<_> = announced.iter().take(MAX_LISTED_ADDRESSES).map(display).collect();
-        let ellipsis = if announced.len() > MAX_LISTED_ADDRESSES { ", .." } else { "" };
+        let names: Vec<_> =
+            announced_addresses.iter().take(MAX_LISTED_ADDRESSES).map(display).collect();
+        let ellipsis = if announced_addresses.len() > MAX_LISTED_ADDRESSES { ", .." } else { "" };
         let failure = failure.unwrap_or(Failure::NotConnected);
         failure.context(format!("the cluster redirects clients to {}{ellipsis}", names.join(", ")))
     }
@@ -321,12 +322,12 @@ impl ConnectRateLimiter {
         let now = Instant::now();
         let attempts = self.0.entry((host.to_owned(), port)).or_default();
         let [last, previous] = *attempts;
-        let allowed =
+        let is_allowed =
             previous.is_none_or(|previous| now.duration_since(previous) >= RATE_LIMIT_WINDOW);
-        if allowed {
+        if is_allowed {
             *attempts = [Some(now), last];
         }
-        allowed
+        is_allowed
     }
 }
 

@@ -68,13 +68,9 @@ impl ConnectDiagnoser {
     ///
     /// Callers race this against the connect, because a TLS handshake with a plaintext server does not fail but hangs:
     /// each side waits for the other.
-    pub(super) async fn detect_plaintext(
-        &self,
-        info: &ConnectionInfo,
-        time_limit: Duration,
-    ) -> Failure {
+    pub(super) async fn detect_plaintext(&self, info: &ConnectionInfo, delay: Duration) -> Failure {
         if is_tls(info) {
-            sleep(time_limit).await;
+            sleep(delay).await;
             if let Some(failure) = self.diagnose(info, ErrorKind::Io).await {
                 return failure;
             }
@@ -117,13 +113,13 @@ fn is_tls(info: &ConnectionInfo) -> bool {
 /// password, and for a server that rejects all clients.
 async fn explain_auth_failure(info: &ConnectionInfo) -> Option<Failure> {
     let user = info.redis_settings().username();
-    let is_default = user.is_none_or(|user| user == DEFAULT_USER);
+    let is_default_user = user.is_none_or(|user| user == DEFAULT_USER);
     if is_tls(info) {
-        return if is_default { probe_without_auth(info).await } else { None };
+        return if is_default_user { probe_without_auth(info).await } else { None };
     }
     let response = raw_exchange(info, PING).await?;
     if response.starts_with(b"+PONG") {
-        return is_default.then_some(Failure::UnexpectedPassword);
+        return is_default_user.then_some(Failure::UnexpectedPassword);
     }
     classify_response(&response, false)
 }
@@ -180,11 +176,11 @@ async fn exchange(mut stream: impl AsyncRead + AsyncWrite + Unpin, request: &[u8
 
 /// Derives a failure from the response to a probe. `expects_tls` is whether the URL specifies TLS. Returns `None` if
 /// the response is normal or inconclusive.
-fn classify_response(response: &[u8], is_tls: bool) -> Option<Failure> {
+fn classify_response(response: &[u8], expects_tls: bool) -> Option<Failure> {
     match response {
         [] => None,
-        [TLS_HANDSHAKE | TLS_ALERT, 3, ..] => (!is_tls).then_some(Failure::TlsRequired),
-        _ => match (parse_redis_value(response), is_tls) {
+        [TLS_HANDSHAKE | TLS_ALERT, 3, ..] => (!expects_tls).then_some(Failure::TlsRequired),
+        _ => match (parse_redis_value(response), expects_tls) {
             (Ok(_), true) if matches!(response, [b'+' | b'-', ..]) => Some(Failure::TlsUnsupported),
             (Ok(Value::ServerError(error)), false) if error.code() != "NOAUTH" => {
                 Some(Failure::Redis(error.into()))

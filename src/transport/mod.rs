@@ -72,7 +72,7 @@ pub(crate) enum Connector {
 
 /// A newly opened command connection.
 pub(crate) struct Connected {
-    pub(crate) opened: RawConnection,
+    pub(crate) connection: RawConnection,
     /// Completes when the server is no longer the master. `None` unless the deployment uses Sentinel.
     pub(crate) failover: Option<Failover>,
 }
@@ -219,7 +219,7 @@ impl Connector {
     }
 
     /// Whether the server addresses are unknown, as they are for Cluster and Sentinel pools.
-    pub(crate) const fn is_anonymous(&self) -> bool {
+    pub(crate) const fn has_unknown_addresses(&self) -> bool {
         self.is_pool() && self.has_failover()
     }
 
@@ -309,7 +309,7 @@ impl Connector {
         diagnoser: &ConnectDiagnoser,
         node_timeout: Duration,
     ) -> Result<Connected, Failure> {
-        let opened = match self {
+        let connection = match self {
             // Boxed, because the future is large and rarely needed.
             Self::Standalone(client, auth) => {
                 Box::pin(standalone::connect(client, auth, diagnoser, node_timeout)).await
@@ -340,7 +340,7 @@ impl Connector {
                 Ok(RawConnection::simulated(server.connect(standalone::QUEUE_SIZE).await?))
             }
         }?;
-        Ok(Connected { opened, failover: None })
+        Ok(Connected { connection, failover: None })
     }
 }
 
@@ -378,13 +378,13 @@ impl Connector {
     pub(crate) fn cluster(servers: Vec<ConnectionInfo>) -> Result<Self> {
         let name = url::names(&servers);
         // redis-rs applies the settings of one seed node to all servers, so the URLs must agree.
-        let differ = |one: &RedisConnectionInfo, other: &RedisConnectionInfo| {
+        let settings_differ = |one: &RedisConnectionInfo, other: &RedisConnectionInfo| {
             one.username() != other.username()
                 || one.password() != other.password()
                 || one.db() != other.db()
         };
         let settings = servers.iter().map(ConnectionInfo::redis_settings);
-        if settings.clone().zip(settings.skip(1)).any(|(one, other)| differ(one, other)) {
+        if settings.clone().zip(settings.skip(1)).any(|(one, other)| settings_differ(one, other)) {
             return Err(Error::config(format!(
                 "the URLs of the cluster {name} differ in user, password or database"
             )));

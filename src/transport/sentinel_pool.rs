@@ -24,14 +24,14 @@ const FAILOVER_WINDOW: Duration = Duration::from_secs(15);
 pub(super) async fn connect(pool: &Pool) -> Result<Connected, Failure> {
     let master = pool::create(pool.manager()).await?;
     let failover = Box::pin(wait_for_failover(pool.clone(), master.clone()));
-    Ok(Connected { opened: RawConnection::server(master), failover: Some(failover) })
+    Ok(Connected { connection: RawConnection::server(master), failover: Some(failover) })
 }
 
 /// Returns once new connections from `pool` lead to a promoted replica of `master`.
 async fn wait_for_failover(pool: Pool, mut master: MultiplexedConnection) {
-    let mut replicas: Option<u32> = None;
-    let mut replicas_changed = Instant::now();
-    let mut last_lookup = Instant::now();
+    let mut replica_count: Option<u32> = None;
+    let mut count_changed_at = Instant::now();
+    let mut last_lookup_at = Instant::now();
     loop {
         sleep(POLL_INTERVAL).await;
         // A failed poll is not a failover. If the master is unresponsive, lock commands time out and detect that.
@@ -39,17 +39,18 @@ async fn wait_for_failover(pool: Pool, mut master: MultiplexedConnection) {
             sleep(SLOW_INTERVAL).await;
             continue;
         };
-        let connected = info.get("connected_slaves");
-        if connected != replicas {
-            (replicas, replicas_changed) = (connected, Instant::now());
+        let new_count = info.get("connected_slaves");
+        if new_count != replica_count {
+            (replica_count, count_changed_at) = (new_count, Instant::now());
         }
-        if replicas_changed.elapsed() < FAILOVER_WINDOW || last_lookup.elapsed() >= SLOW_INTERVAL {
-            last_lookup = Instant::now();
+        if count_changed_at.elapsed() < FAILOVER_WINDOW || last_lookup_at.elapsed() >= SLOW_INTERVAL
+        {
+            last_lookup_at = Instant::now();
             // Only a promoted replica of this master counts as a failover. A different server alone would not prove
             // one, because a stale Sentinel may direct the pool to an earlier master.
-            if let Ok(Some(previous)) =
+            if let Ok(Some(previous_id)) =
                 timeout(DISCOVERY_TIMEOUT, previous_replication_id(&pool)).await
-                && info.get("master_replid") == Some(previous)
+                && info.get("master_replid") == Some(previous_id)
             {
                 return;
             }

@@ -46,11 +46,11 @@ pub(super) async fn connect(
     diagnoser: &ConnectDiagnoser,
     timeout: Duration,
 ) -> Result<RawConnection, Failure> {
-    let (_, credentials) = auth.fetch_credentials().await?;
+    let (_, credentials_adapter) = auth.fetch_credentials().await?;
     let info = client.get_connection_info();
     let opened = tokio::select! {
         biased;
-        opened = open(client, auth, credentials) => opened,
+        opened = open(client, auth, credentials_adapter) => opened,
         failure = diagnoser.detect_plaintext(info, timeout / 2) => return Err(failure),
     };
     match opened {
@@ -66,27 +66,27 @@ pub(super) async fn connect(
 async fn open(
     client: &Client,
     auth: &AuthConfig,
-    credentials: Option<StreamingAdapter>,
+    credentials_adapter: Option<StreamingAdapter>,
 ) -> RedisResult<RawConnection> {
     let info = client.get_connection_info();
-    if credentials.is_none()
+    if credentials_adapter.is_none()
         && let Some(connected) = connect_native(info, auth).await
     {
         return connected.map(RawConnection::Native);
     }
-    let config = config(credentials).set_pipeline_buffer_size(QUEUE_SIZE);
+    let config = config(credentials_adapter).set_pipeline_buffer_size(QUEUE_SIZE);
     client.get_multiplexed_async_connection_with_config(&config).await.map(RawConnection::server)
 }
 
 /// Opens a RESP3 connection that passes push messages to `on_push`.
 pub(super) async fn connect_for_pushes(
     info: &ConnectionInfo,
-    credentials: Option<StreamingAdapter>,
+    credentials_adapter: Option<StreamingAdapter>,
     on_push: impl AsyncPushSender,
 ) -> Result<MultiplexedConnection, Failure> {
     let use_resp3 = |settings: RedisConnectionInfo| settings.set_protocol(ProtocolVersion::RESP3);
     let client = Client::open(with_settings(info.clone(), use_resp3))?;
-    let config = config(credentials).set_push_sender(on_push);
+    let config = config(credentials_adapter).set_push_sender(on_push);
     Ok(client.get_multiplexed_async_connection_with_config(&config).await?)
 }
 
@@ -122,11 +122,11 @@ pub(super) fn with_settings(
 }
 
 /// Configures a redis-rs connection. Its timeouts are disabled, because this crate enforces its own.
-pub(super) fn config(credentials: Option<StreamingAdapter>) -> AsyncConnectionConfig {
+pub(super) fn config(credentials_adapter: Option<StreamingAdapter>) -> AsyncConnectionConfig {
     let config =
         AsyncConnectionConfig::new().set_connection_timeout(None).set_response_timeout(None);
-    match credentials {
-        Some(credentials) => config.set_credentials_provider(credentials),
+    match credentials_adapter {
+        Some(credentials_adapter) => config.set_credentials_provider(credentials_adapter),
         None => config,
     }
 }

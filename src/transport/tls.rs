@@ -35,11 +35,11 @@ pub(super) async fn tls_handshake(
 fn config(certificates: &TlsCertificates) -> Option<ClientConfig> {
     let TlsCertificates { client_tls, root_cert } = certificates;
     let mut roots = RootCertStore::empty();
-    let trusted = match root_cert {
+    let trusted_certs = match root_cert {
         Some(pem) => CertificateDer::pem_slice_iter(pem).collect::<Result<_, _>>().ok()?,
         None => rustls_native_certs::load_native_certs().certs,
     };
-    roots.add_parsable_certificates(trusted);
+    roots.add_parsable_certificates(trusted_certs);
     let config = ClientConfig::builder().with_root_certificates(roots);
     let Some(identity) = client_tls else { return Some(config.with_no_client_auth()) };
     let chain =

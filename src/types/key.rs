@@ -27,7 +27,7 @@ pub(crate) struct Key {
     /// The key without the prefix.
     pub(crate) name: Arc<str>,
     /// The fencing counter, if there is one.
-    pub(crate) fence: Option<Fence>,
+    pub(crate) fence: Option<FenceCounter>,
     /// The channel name followed by the counter name, in one allocation. The lock's name is a substring of the channel
     /// name.
     names: Box<str>,
@@ -40,12 +40,12 @@ pub(crate) struct Key {
 
 /// A lock's fencing counter.
 #[derive(Debug)]
-pub(crate) struct Fence {
+pub(crate) struct FenceCounter {
     /// How long the counter outlives its last use.
     retention: Duration,
 }
 
-impl Fence {
+impl FenceCounter {
     /// The TTL to give the counter when the lock's TTL is set to `ttl`: the retention, but at least twice `ttl`.
     pub(crate) fn retention_for(&self, ttl: Duration) -> Duration {
         self.retention.max(2 * ttl)
@@ -73,7 +73,7 @@ pub(super) fn check_prefix(prefix: &str) -> Result<()> {
 }
 
 impl Key {
-    pub(crate) fn new(prefix: &str, name: String, fencing: Fencing) -> Result<Self> {
+    pub(crate) fn new(prefix: &str, name: String, fencing: FencingConfig) -> Result<Self> {
         if !(1..=MAX_KEY_LEN).contains(&name.len()) {
             return Err(Error::config(format!(
                 "a key must have 1 to {MAX_KEY_LEN} bytes; this one has {}",
@@ -99,7 +99,7 @@ impl Key {
         let channel_len = names.len();
         names.extend_from_within(stem);
         names.push_str(FENCE_SUFFIX);
-        let fence = fencing.retention.map(|retention| Fence { retention });
+        let fence = fencing.retention.map(|retention| FenceCounter { retention });
         Ok(Self { name: name.into(), fence, names: names.into(), channel_len, is_braced })
     }
 
@@ -124,7 +124,7 @@ impl Key {
     ///
     /// Uses FNV-1a, because all processes must compute the same order. Lock names differ mostly in their last bytes,
     /// which barely affect FNV's upper bits, so a final step mixes the bits.
-    pub(crate) fn rank(&self, node: &str) -> u64 {
+    pub(crate) fn probe_rank(&self, node: &str) -> u64 {
         let bytes = node.bytes().chain(self.lock_name().bytes());
         let hash = bytes.fold(0xcbf2_9ce4_8422_2325, |hash: u64, byte| {
             (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
@@ -166,12 +166,12 @@ fn hashed_part(key: &str) -> &str {
 
 /// The fencing setting of a lock: whether it has a counter, and how long that counter is retained.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Fencing {
+pub(crate) struct FencingConfig {
     /// How long the counter outlives the last use of its key. `None` for an unfenced lock.
     pub(crate) retention: Option<Duration>,
 }
 
-impl Default for Fencing {
+impl Default for FencingConfig {
     fn default() -> Self {
         Self { retention: Some(DEFAULT_RETENTION) }
     }
@@ -193,17 +193,17 @@ mod tests {
 
     use super::*;
 
-    fn named(name: String) -> Result<Key> {
-        Key::new("", name, Fencing::default())
+    fn try_key(name: String) -> Result<Key> {
+        Key::new("", name, FencingConfig::default())
     }
 
     fn key(name: &str) -> Key {
-        named(name.to_owned()).unwrap()
+        try_key(name.to_owned()).unwrap()
     }
 
     #[test]
     fn redis_names_derive_from_prefix_and_key() {
-        let key = Key::new("app:", "job".to_owned(), Fencing::default()).unwrap();
+        let key = Key::new("app:", "job".to_owned(), FencingConfig::default()).unwrap();
         assert_eq!(
             [&*key.name, key.lock_name(), key.fence_name(), key.channel()],
             ["job", "app:job", "{app:job}:fence", "{app:job}:released"]
@@ -215,7 +215,7 @@ mod tests {
         let nodes = ["a:6379", "b:6379", "c:6379"];
         let first = |n: &u32| {
             let key = key(&format!("job:{n}"));
-            nodes.into_iter().min_by_key(|node| key.rank(node))
+            nodes.into_iter().min_by_key(|node| key.probe_rank(node))
         };
         let counts = nodes.map(|node| (0..300).filter(|n| first(n) == Some(node)).count());
         assert!(counts.iter().all(|count| (80..120).contains(count)), "{counts:?}");
@@ -244,7 +244,7 @@ mod tests {
             prefix in "[{}ab]{0,4}", name in "[{}ab]{1,8}|.{1,20}",
         ) {
             use redis::cluster_routing::Slot;
-            let key = Key::new(&prefix, name, Fencing::default()).unwrap();
+            let key = Key::new(&prefix, name, FencingConfig::default()).unwrap();
             let is_one_slot = Slot::for_key(key.lock_name()) == Slot::for_key(key.fence_name());
             let has_stray_brace = hash_tag(key.lock_name()).is_none() && key.lock_name().contains('}');
             proptest::prop_assert_eq!(key.is_single_slot(), !has_stray_brace);
@@ -265,7 +265,7 @@ mod tests {
             ("", "{a}b}:fence"),
             ("", "{a{b}:fence"),
         ] {
-            let error = Key::new(prefix, name.to_owned(), Fencing::default()).unwrap_err();
+            let error = Key::new(prefix, name.to_owned(), FencingConfig::default()).unwrap_err();
             assert!(error.is_config() && error.to_string().contains(":fence"), "{error}");
         }
     }
@@ -282,7 +282,8 @@ mod tests {
     #[test]
     fn fence_name_error_names_conflicting_lock() {
         for (name, fenced_lock) in [("{k}:fence", "`k`"), ("a{b}c:fence", "`a{b}c`")] {
-            let error = Key::new("", name.to_owned(), Fencing::default()).unwrap_err().to_string();
+            let error =
+                Key::new("", name.to_owned(), FencingConfig::default()).unwrap_err().to_string();
             assert!(error.ends_with(fenced_lock), "{error}");
         }
     }
@@ -292,7 +293,7 @@ mod tests {
 
         #[test]
         fn lock_names_never_collide_with_fence_names(one in names(), other in names()) {
-            if let (Ok(one), Ok(other)) = (named(one), named(other)) {
+            if let (Ok(one), Ok(other)) = (try_key(one), try_key(other)) {
                 prop_assert!(one.lock_name() != other.fence_name() && other.lock_name() != one.fence_name());
                 // `k` and `{k}` share a counter, which is part of the stored format. The tokens of each still increase.
                 // But the counter also stores the attempt ID, so if either lock has a caller-supplied owner token,
@@ -315,7 +316,7 @@ mod tests {
                 ends.iter().filter(move |&&to| to >= from).map(move |&to| (from, to))
             });
             let is_counter = parts.any(|(from, to)| is_counter_of(&name[from..to]));
-            prop_assert_eq!(named(name).is_err(), is_counter);
+            prop_assert_eq!(try_key(name).is_err(), is_counter);
         }
     }
 
@@ -329,8 +330,8 @@ mod tests {
 
     #[test]
     fn keys_have_1_to_512_bytes() {
-        assert!(Key::new("p", String::new(), Fencing::default()).unwrap_err().is_config());
-        assert!(Key::new("p", "x".repeat(512), Fencing::default()).is_ok());
-        assert!(Key::new("p", "x".repeat(513), Fencing::default()).unwrap_err().is_config());
+        assert!(Key::new("p", String::new(), FencingConfig::default()).unwrap_err().is_config());
+        assert!(Key::new("p", "x".repeat(512), FencingConfig::default()).is_ok());
+        assert!(Key::new("p", "x".repeat(513), FencingConfig::default()).unwrap_err().is_config());
     }
 }

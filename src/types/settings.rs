@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use super::{
-    key::{DEFAULT_RETENTION, Fencing, check_retention},
+    key::{DEFAULT_RETENTION, FencingConfig, check_retention},
     token,
 };
 use crate::{
@@ -17,8 +17,8 @@ use crate::{
 };
 
 /// The limits on how long a key stays marked as done.
-const MIN_KEEP: Duration = Duration::from_millis(1);
-const MAX_KEEP: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+const MIN_DONE_TTL: Duration = Duration::from_millis(1);
+const MAX_DONE_TTL: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
 #[derive(Clone, Debug)]
 pub(crate) struct Settings {
@@ -67,8 +67,8 @@ impl Settings {
     }
 
     /// The fencing setting for one lock: no counter if `is_unfenced`, and otherwise one with this manager's retention.
-    pub(crate) fn fencing(&self, is_unfenced: bool) -> Fencing {
-        Fencing { retention: (!is_unfenced).then_some(self.fencing_retention) }
+    pub(crate) fn fencing(&self, is_unfenced: bool) -> FencingConfig {
+        FencingConfig { retention: (!is_unfenced).then_some(self.fencing_retention) }
     }
 
     /// Rejects a TTL that is out of range or exceeds the restart quarantine.
@@ -94,8 +94,8 @@ impl Settings {
 
 /// Validates `keep`: how long a key stays marked as done after `run_once` or `complete` has finished. The mark shows
 /// other callers that the work need not run again.
-pub(crate) fn check_keep(keep: Duration) -> Result<()> {
-    if (MIN_KEEP..=MAX_KEEP).contains(&keep) {
+pub(crate) fn check_done_ttl(keep: Duration) -> Result<()> {
+    if (MIN_DONE_TTL..=MAX_DONE_TTL).contains(&keep) {
         return Ok(());
     }
     Err(Error::config(format!("`keep` must be from 1 ms to 30 days, not {keep:?}")))

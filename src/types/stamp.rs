@@ -47,15 +47,15 @@ fn write_hex(digits: &mut [u8], number: u32) {
 
 /// Decodes the stamp in an owner token's 32 digits. Returns `None` if it does not match `counter`.
 pub(super) fn parse(digits: &str, counter: u64) -> Option<Stamp> {
-    let (digits, expected) = digits.split_at_checked(CHECKED_DIGITS)?;
-    let expected = u32::from_str_radix(expected, 16).ok()?;
+    let (digits, stored_checksum) = digits.split_at_checked(CHECKED_DIGITS)?;
+    let stored_checksum = u32::from_str_radix(stored_checksum, 16).ok()?;
     let renewal_code = u8::from_str_radix(digits.get(RANDOM_DIGITS..)?, 16).ok()?;
-    let latest = counter >> SECOND_BITS;
+    let counter_second = counter >> SECOND_BITS;
     // If the counter was already ahead of the proposal, the node incremented the counter instead of using the proposal.
     // So search backwards from the counter for the proposal's second.
-    let mut seconds = (latest.saturating_sub(MAX_AHEAD_SECS)..=latest).rev();
+    let mut seconds = (counter_second.saturating_sub(MAX_AHEAD_SECS)..=counter_second).rev();
     let proposal_second =
-        seconds.find(|second| checksum(digits.as_bytes(), *second) == expected)?;
+        seconds.find(|second| checksum(digits.as_bytes(), *second) == stored_checksum)?;
     let acquired_at = counter.min((proposal_second + 1) << SECOND_BITS);
     Some(Stamp { acquired_at, min_remaining: decode(renewal_code) })
 }

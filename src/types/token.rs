@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// The character from which marks are built. No owner token starts with it.
-const MARK: char = '\u{1}';
+const MARK_CHAR: char = '\u{1}';
 /// Separates the holder name from the secret. Must match the Lua scripts.
 const NAME_SEPARATOR: &str = "/\u{1}";
 
@@ -159,8 +159,8 @@ impl OwnerToken {
     }
 
     /// Whether the token has the form of a generated one, and so is unlikely to have been supplied by a caller.
-    pub(crate) fn looks_random(&self) -> bool {
-        is_random(&self.0) || self.name_and_secret().is_some()
+    pub(crate) fn looks_generated(&self) -> bool {
+        is_generated_secret(&self.0) || self.name_and_secret().is_some()
     }
 
     /// The holder name in a generated token, even if the token is marked. Returns `None` for any other token, because
@@ -171,9 +171,9 @@ impl OwnerToken {
 
     /// Splits a generated token into holder name and random digits. Returns `None` if it has any other form.
     fn name_and_secret(&self) -> Option<(&str, &str)> {
-        let owner = self.0.trim_start_matches(MARK);
+        let owner = self.0.trim_start_matches(MARK_CHAR);
         let (name, secret) = owner.split_once(NAME_SEPARATOR)?;
-        (is_holder_name(name) && is_random(secret)).then_some((name, secret))
+        (is_holder_name(name) && is_generated_secret(secret)).then_some((name, secret))
     }
 
     /// Wraps a token of your choice: 1 to 256 bytes that do not begin with U+0001.
@@ -192,7 +192,7 @@ impl OwnerToken {
                 "an owner token must have 1 to 256 bytes, not {length}"
             )));
         }
-        if token.starts_with(MARK) {
+        if token.starts_with(MARK_CHAR) {
             return Err(Error::config("an owner token must not begin with U+0001"));
         }
         Ok(Self(token.into()))
@@ -224,12 +224,12 @@ impl OwnerToken {
 
     /// The owner token behind the mark, or `None` if the value is not marked.
     pub(crate) fn unmarked(&self) -> Option<Self> {
-        self.0.starts_with(MARK).then(|| Self(self.0.trim_start_matches(MARK).into()))
+        self.0.starts_with(MARK_CHAR).then(|| Self(self.0.trim_start_matches(MARK_CHAR).into()))
     }
 }
 
 /// Whether `text` has the form of a generated token's secret: 32 lowercase hex digits.
-fn is_random(text: &str) -> bool {
+fn is_generated_secret(text: &str) -> bool {
     let is_hex = |byte: u8| byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte);
     text.len() == uuid::fmt::Simple::LENGTH && text.bytes().all(is_hex)
 }
@@ -262,9 +262,9 @@ impl fmt::Display for OwnerToken {
             }
             None => &self.0,
         };
-        let shown = secret.char_indices().nth(8).map_or(secret.len(), |(end, _)| end);
-        f.write_str(&secret[..shown])?;
-        if shown < secret.len() { f.write_str("…") } else { Ok(()) }
+        let shown_len = secret.char_indices().nth(8).map_or(secret.len(), |(end, _)| end);
+        f.write_str(&secret[..shown_len])?;
+        if shown_len < secret.len() { f.write_str("…") } else { Ok(()) }
     }
 }
 
@@ -316,9 +316,9 @@ mod tests {
         let token = OwnerToken::random();
         assert_eq!(token.as_str().len(), 32);
         assert!(token.as_str().bytes().all(|byte| byte.is_ascii_hexdigit()));
-        assert!(token.looks_random());
+        assert!(token.looks_generated());
         assert_eq!(String::from(token.clone()), token.as_str());
-        assert!(!OwnerToken::new("worker-7").unwrap().looks_random());
+        assert!(!OwnerToken::new("worker-7").unwrap().looks_generated());
     }
 
     #[test]
@@ -334,7 +334,7 @@ mod tests {
         let token = OwnerToken::for_attempt(Some("db1-4711"), Some(7), None);
         let (name, secret) = token.as_str().split_once("/\u{1}").unwrap();
         assert_eq!((name, token.holder()), ("db1-4711", Some("db1-4711")));
-        assert!(token.looks_random());
+        assert!(token.looks_generated());
         assert_eq!(token.to_string(), format!("db1-4711/{}…", &secret[..8]));
         assert!(!format!("{token:?}").contains(&secret[..9]));
         assert_eq!(token.marked(Mark::Kept).holder(), Some("db1-4711"));

@@ -58,14 +58,14 @@ impl ClockDrift {
     }
 
     /// `ttl` minus the drift allowance.
-    pub(crate) fn usable(self, ttl: Duration) -> Duration {
+    pub(crate) fn usable_ttl(self, ttl: Duration) -> Duration {
         ttl.saturating_sub(self.allowance(ttl))
     }
 
     /// The instant at which a node's vote stops being valid, given when the command was sent and the key's TTL on that
     /// node.
     pub(crate) fn deadline(self, sent_at: Instant, ttl: Duration) -> Instant {
-        sent_at + self.usable(ttl)
+        sent_at + self.usable_ttl(ttl)
     }
 }
 
@@ -80,7 +80,7 @@ pub(super) fn check_ttl(ttl: Duration, drift: ClockDrift) -> Result<()> {
     if ttl < MIN_TTL || ttl > MAX_TTL {
         return Err(Error::config(format!("the TTL must be from 1 ms to 24 h, not {ttl:?}")));
     }
-    if drift.usable(ttl).is_zero() {
+    if drift.usable_ttl(ttl).is_zero() {
         return Err(Error::config(format!(
             "the clock drift allowance of {:?} leaves nothing of the TTL of {ttl:?}",
             drift.allowance(ttl)
@@ -90,7 +90,7 @@ pub(super) fn check_ttl(ttl: Duration, drift: ClockDrift) -> Result<()> {
 }
 
 /// The TTL in whole milliseconds for Redis. Rounded up, so that the key never expires before the holder's deadline.
-pub(crate) fn millis(ttl: Duration) -> u64 {
+pub(crate) fn ceil_millis(ttl: Duration) -> u64 {
     u64::try_from(ttl.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
 }
 
@@ -149,8 +149,8 @@ mod tests {
     fn ttl_within_drift_allowance_is_rejected() {
         assert!(check_ttl(ms(2), ClockDrift::default()).is_err());
         assert!(check_ttl(ms(3), ClockDrift::default()).is_ok());
-        let all = ClockDrift::new(0.0, ms(3));
-        assert!(check_ttl(ms(3), all).is_err() && check_ttl(ms(4), all).is_ok());
+        let drift_3ms = ClockDrift::new(0.0, ms(3));
+        assert!(check_ttl(ms(3), drift_3ms).is_err() && check_ttl(ms(4), drift_3ms).is_ok());
     }
 
     #[test]
@@ -162,8 +162,8 @@ mod tests {
 
     #[test]
     fn millis_rounds_ttl_up() {
-        assert_eq!(millis(ms(7)), 7);
-        assert_eq!(millis(Duration::from_micros(7_001)), 8);
+        assert_eq!(ceil_millis(ms(7)), 7);
+        assert_eq!(ceil_millis(Duration::from_micros(7_001)), 8);
     }
 
     #[tokio::test(start_paused = true)]

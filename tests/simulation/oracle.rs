@@ -81,7 +81,7 @@ pub(super) struct Lock {
 
 impl Lock {
     pub(super) fn from_guard(guard: &LockGuard) -> Self {
-        let attempt = (guard.owner_token().as_str().to_owned(), guard.claim().identity.id);
+        let attempt = (guard.owner_token().as_str().to_owned(), guard.claim().identity.attempt_id);
         Self { key: guard.key().to_owned(), attempt, token: guard.fencing_token().get() }
     }
 }

@@ -74,7 +74,7 @@ impl Value {
             Response::Ours { token, expires_in } => {
                 vec![Self::Integer(2), Self::Integer(int(*token)), pttl(Some(*expires_in), 0)]
             }
-            Response::Refused { expires_in, holder, name, conflict } => {
+            Response::Refused { expires_in, lock_id: holder, holder_name: name, conflict } => {
                 let code = match conflict {
                     Conflict::OtherOwner => 0,
                     Conflict::SameOwner => 6,
@@ -102,7 +102,7 @@ impl Value {
                     owner,
                     pttl(seen.expires_in, -2),
                     Self::Integer(int(seen.token)),
-                    Self::Bulk(seen.id.to_hex()),
+                    Self::Bulk(seen.attempt_id.to_hex()),
                     Self::Bulk(if seen.is_held { "h" } else { "" }.into()),
                 ]
             }

@@ -21,13 +21,13 @@ use super::{
     world::Sim,
 };
 use crate::{
-    claim::command::{Command, Keep, ReleaseReply, Response, TouchMode},
+    claim::command::{Command, KeepMarked, ReleaseReply, Response, TouchMode},
     node::memory::keyspace::{Keyspace, LockTarget},
     protocol::scripts,
     rt::lock,
     types::{
         attempt_id::AttemptId,
-        key::{Fencing, Key},
+        key::{FencingConfig, Key},
         token::{Mark, OwnerToken},
     },
 };
@@ -118,19 +118,19 @@ impl Server {
     pub(super) fn seed_counters_ahead(&self) {
         let owner = OwnerToken::random();
         for key in &self.sim.plan.keys {
-            let key = Key::new("", key.clone(), Fencing::default()).expect("valid key");
+            let key = Key::new("", key.clone(), FencingConfig::default()).expect("valid key");
             let fence = key.fence.as_ref().map(|_| key.fence_name());
             let (lock_name, retention) = (key.lock_name(), Duration::from_secs(86_400));
             let names = LockTarget {
-                lock: lock_name,
-                fence,
+                lock_name,
+                fence_name: fence,
                 retention,
                 owner: &owner,
                 id: AttemptId::EMPTY,
             };
             let proposal = ONE_HOUR_AHEAD + self.sim.rng.range(0..4);
             let acquire = Command::Acquire { ttl: Duration::from_secs(1), proposal };
-            for command in [acquire, Command::Release { release_id: None, keep: None }] {
+            for command in [acquire, Command::Release { release_id: None, keep_marked: None }] {
                 lock(&self.state).keyspace.execute(names, command, self.now());
             }
         }
@@ -190,7 +190,7 @@ impl Server {
         }
         let Call { lock: name, fence, retention, owner, id, .. } = &call;
         let (fence, retention) = (fence.as_deref(), *retention);
-        let names = LockTarget { lock: name, fence, retention, owner, id: *id };
+        let names = LockTarget { lock_name: name, fence_name: fence, retention, owner, id: *id };
         let response = state.keyspace.execute(names, call.command, self.now());
         drop(state);
         let shown = DisplayResponse(&response);
@@ -202,8 +202,8 @@ impl Server {
             self.oracle().record_refusal();
         }
         self.oracle().check_vote(&self.name, &call.lock, attempt, call.command, &response);
-        if let Command::Release { release_id: Some(_), keep } = call.command
-            && keep.is_none_or(Keep::is_announced)
+        if let Command::Release { release_id: Some(_), keep_marked: keep } = call.command
+            && keep.is_none_or(KeepMarked::is_published)
             && response == Response::Released(ReleaseReply::Deleted)
         {
             self.publish(&call.channel, &call.message);
@@ -360,8 +360,8 @@ fn parse_script(args: &[Vec<u8>]) -> Option<Call> {
                 .into_iter()
                 .find(|mark| argv(7).is_some_and(|text| text == mark.prefix()));
             let time = time(5).filter(|time| !time.is_zero());
-            let keep = time.zip(mark).map(|(time, mark)| Keep { duration: time, mark });
-            Command::Release { release_id: announced, keep }
+            let keep = time.zip(mark).map(|(time, mark)| KeepMarked { duration: time, mark });
+            Command::Release { release_id: announced, keep_marked: keep }
         }
         _ => Command::Inspect,
     };
@@ -405,7 +405,7 @@ impl fmt::Display for DisplayResponse<'_> {
             Response::Ours { token, expires_in } => {
                 write!(f, "ours {} {expires_in:?}", short_token(*token))
             }
-            Response::Refused { expires_in, holder, .. } => {
+            Response::Refused { expires_in, lock_id: holder, .. } => {
                 write!(f, "refused {} {expires_in:?}", OwnerToken::from_stored(holder.as_bytes()))
             }
             other => write!(f, "{other:?}"),

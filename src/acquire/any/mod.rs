@@ -40,8 +40,8 @@ pub(crate) struct AttemptParams<'a> {
 }
 
 impl AnyOf {
-    pub(crate) fn new(sorted: Vec<Arc<Key>>) -> Self {
-        Self(sorted.into())
+    pub(crate) fn new(sorted_keys: Vec<Arc<Key>>) -> Self {
+        Self(sorted_keys.into())
     }
 
     pub(super) fn keys(&self) -> &[Arc<Key>] {

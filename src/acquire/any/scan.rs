@@ -31,7 +31,7 @@ pub(super) enum SlotStatus {
 #[derive(Clone, Default)]
 struct SlotReplies {
     /// The number of nodes on which the key does not exist.
-    free: usize,
+    free_count: usize,
     /// The nodes on which the key exists, each with the key's value.
     held: Vec<(usize, OwnerToken)>,
 }
@@ -46,12 +46,12 @@ pub(super) async fn scan(
     params: &AttemptParams<'_>,
 ) -> (Vec<SlotStatus>, QuorumHealth) {
     let quorum = &engine.quorum;
-    let nodes = engine.quorum.len();
-    let nodes_per_key = if params.fanout == Fanout::ProbeFirst { 1 } else { nodes };
+    let node_count = engine.quorum.node_count();
+    let nodes_per_key = if params.fanout == Fanout::ProbeFirst { 1 } else { node_count };
     // A lock counts as held if its key exists on this many nodes. If all nodes are read, that is the number that leaves
     // too few for a majority.
-    let needed = if nodes_per_key == 1 { 1 } else { nodes - quorum.needed() + 1 };
-    let mut indices_by_node = vec![Vec::new(); nodes];
+    let held_threshold = if nodes_per_key == 1 { 1 } else { node_count - quorum.majority() + 1 };
+    let mut indices_by_node = vec![Vec::new(); node_count];
     for (index, key) in keys.iter().enumerate() {
         quorum
             .probe_order(key)
@@ -66,7 +66,7 @@ pub(super) async fn scan(
     let indices = indices_by_node.iter().enumerate().filter(|(_, indices)| !indices.is_empty());
     let mut responses: FuturesUnordered<_> = indices.map(fetch_values).collect();
     let mut slot_replies = vec![SlotReplies::default(); keys.len()];
-    let mut summary = RoundSummary::new(nodes);
+    let mut summary = RoundSummary::new(node_count);
     let mut statuses = vec![SlotStatus::Unknown; keys.len()];
     while let Some((node, response)) =
         quorum.wait_checking_timeouts(responses.next(), params.deadline).await.flatten()
@@ -74,18 +74,21 @@ pub(super) async fn scan(
         let values = summary.record(response).into_iter().flatten();
         for (&index, value) in indices_by_node[node].iter().zip(values) {
             slot_replies[index].record(node, value);
-            statuses[index] = slot_replies[index].status(nodes_per_key, needed);
+            statuses[index] = slot_replies[index].status(nodes_per_key, held_threshold);
         }
         // With an even number of nodes, replies from half of them can show that a lock is held, but not that a majority
         // is reachable. So keep waiting until that is known too.
-        let is_known = nodes_per_key == 1 || QuorumHealth::from_summary(summary.clone()).is_known();
-        if is_known && !statuses.contains(&SlotStatus::Unknown) {
+        let is_health_known =
+            nodes_per_key == 1 || QuorumHealth::from_summary(summary.clone()).is_known();
+        if is_health_known && !statuses.contains(&SlotStatus::Unknown) {
             break;
         }
     }
     let health = QuorumHealth::from_summary(summary.clone());
-    if let Some(held) = statuses.iter().position(|status| matches!(status, SlotStatus::Held(..))) {
-        engine.queues.record_health(&keys[held], started, &health);
+    if let Some(held_index) =
+        statuses.iter().position(|status| matches!(status, SlotStatus::Held(..)))
+    {
+        engine.queues.record_health(&keys[held_index], started, &health);
     }
     (statuses, health)
 }
@@ -103,7 +106,7 @@ pub(super) async fn fetch_expiries(
         let keys: Vec<_> = indices_at(node).map(|index| held[index].0.clone()).collect();
         (node, engine.quorum.client(node).ttls(&keys).await)
     };
-    let nodes = (0..engine.quorum.len()).filter(|&node| indices_at(node).next().is_some());
+    let nodes = (0..engine.quorum.node_count()).filter(|&node| indices_at(node).next().is_some());
     let mut responses: FuturesUnordered<_> = nodes.map(fetch_ttls).collect();
     while let Some((node, response)) =
         engine.quorum.wait_checking_timeouts(responses.next(), params.deadline).await.flatten()
@@ -123,19 +126,19 @@ fn select_keys(keys: &[Arc<Key>], indices: &[usize]) -> Vec<Arc<Key>> {
 impl SlotReplies {
     fn record(&mut self, node: usize, value: Peek) {
         match value {
-            Peek::Missing => self.free += 1,
+            Peek::Missing => self.free_count += 1,
             Peek::Value(value) => self.held.push((node, value)),
             Peek::Unknown => {}
         }
     }
 
     /// The lock's status. It is held if at least `held_threshold` of the `queried_nodes` have the key.
-    fn status(&self, queried: usize, needed: usize) -> SlotStatus {
+    fn status(&self, queried_nodes: usize, held_threshold: usize) -> SlotStatus {
         match self.held.first() {
-            Some((node, value)) if self.held.len() >= needed => {
+            Some((node, value)) if self.held.len() >= held_threshold => {
                 SlotStatus::Held(value.clone(), *node)
             }
-            _ if self.free > queried - needed => SlotStatus::Free,
+            _ if self.free_count > queried_nodes - held_threshold => SlotStatus::Free,
             _ => SlotStatus::Unknown,
         }
     }

@@ -8,13 +8,14 @@ use super::{
 };
 use crate::{
     LockGuard, LockManager, Node, acquire::tests::spec, claim::tally::RoundSummary,
-    engine::queue::slots::Slot, error::NodeError, types::key::Fencing,
+    engine::queue::slots::Slot, error::NodeError, types::key::FencingConfig,
 };
 
 const SECOND: Duration = Duration::from_secs(1);
 
 pub(super) fn keys(engine: &Engine, names: &[&str]) -> Vec<Arc<Key>> {
-    let key = |name: &&str| Arc::new(engine.key((*name).to_owned(), Fencing::default()).unwrap());
+    let key =
+        |name: &&str| Arc::new(engine.key((*name).to_owned(), FencingConfig::default()).unwrap());
     names.iter().map(key).collect()
 }
 
@@ -34,7 +35,9 @@ async fn cached_candidate_prefers_free_slots_and_skips_locally_held_ones() {
         let search = SlotSearch::new(&keys, engine, &spec, params, slots.clone());
         (0..100)
             .map(|_| search.cached_candidate())
-            .map(|candidate| candidate.map(|candidate| (candidate.index, candidate.has_more)))
+            .map(|candidate| {
+                candidate.map(|candidate| (candidate.index, candidate.has_alternative))
+            })
             .collect::<BTreeSet<_>>()
     };
     assert_eq!(candidates(), BTreeSet::from([Some((1, true)), Some((3, true))]));

@@ -76,20 +76,21 @@ async fn join_or_vote(
         return Ok(claim_guard);
     }
     let proposal = Proposal::now();
-    let (owner, id) = match &spec.owner {
+    let (owner, attempt_id) = match &spec.owner {
         None => {
-            let fenced = spec.key.fence.as_ref().map(|_| proposal.token);
+            let proposed_token = spec.key.fence.as_ref().map(|_| proposal.token);
             let min_remaining =
                 spec.renewal.as_ref().map(|renewal| renewal.min_remaining(spec.ttl));
-            let owner = OwnerToken::for_attempt(spec.holder.as_deref(), fenced, min_remaining);
+            let owner =
+                OwnerToken::for_attempt(spec.holder.as_deref(), proposed_token, min_remaining);
             (owner, AttemptId::EMPTY)
         }
         // A caller-supplied owner token may be reused, so each attempt gets a fresh ID. A delayed undo of an earlier
         // attempt then cannot delete this attempt's key.
         Some(owner) => (owner.clone(), AttemptId::random()),
     };
-    let options = ClaimOptions::new(Origin::Own, spec.renewal.clone(), spec.label);
-    let claim_guard = engine.arm(spec.key.clone(), owner, id, options)?;
+    let options = ClaimOptions::new(Origin::Acquired, spec.renewal.clone(), spec.label);
+    let claim_guard = engine.arm(spec.key.clone(), owner, attempt_id, options)?;
     Voting::new(spec, &claim_guard, proposal, deadline).run(fanout).await?;
     Ok(claim_guard)
 }
@@ -99,7 +100,7 @@ struct Voting<'a> {
     spec: &'a LockSpec,
     claim_guard: &'a ClaimGuard,
     claim: &'a Arc<Claim>,
-    nodes: &'a Quorum,
+    quorum: &'a Quorum,
     proposal: Proposal,
     /// When to stop waiting for replies.
     deadline: Option<Instant>,
@@ -133,7 +134,7 @@ impl<'a> Voting<'a> {
             spec,
             claim_guard,
             claim: claim_guard.claim(),
-            nodes: &engine.quorum,
+            quorum: &engine.quorum,
             proposal,
             deadline,
         }
@@ -152,8 +153,8 @@ impl<'a> Voting<'a> {
 
     async fn collect_votes(&self, fanout: Fanout) -> Result<(), AttemptError> {
         match fanout {
-            Fanout::ProbeFirst if self.nodes.len() > 1 => self.probe_first_node().await?,
-            _ => drop(self.send_acquire(0..self.nodes.len())),
+            Fanout::ProbeFirst if self.quorum.node_count() > 1 => self.probe_first_node().await?,
+            _ => drop(self.send_acquire(0..self.quorum.node_count())),
         }
         let token = self.agree_on_token(fanout).await?;
         Ok(self.hold(token)?)
@@ -162,8 +163,8 @@ impl<'a> Voting<'a> {
     /// Sends the acquire to one node first, and then to the others unless that node refuses. If that node fails, the
     /// next one is probed instead.
     async fn probe_first_node(&self) -> Result<(), AttemptError> {
-        let mut remaining = self.nodes.probe_order(&self.spec.key).into_iter();
-        for node in remaining.by_ref() {
+        let mut remaining_nodes = self.quorum.probe_order(&self.spec.key).into_iter();
+        for node in remaining_nodes.by_ref() {
             let round = self.send_acquire([node]);
             // If this node is slow, go on to the others. Its vote still counts if it arrives later.
             let probe_deadline = Instant::now() + PROBE_TIMEOUT;
@@ -176,7 +177,7 @@ impl<'a> Voting<'a> {
             });
             // `run_once` must know whether the key is marked as done. One node's done mark is not conclusive, so in
             // that case the other nodes are queried despite the refusal.
-            if has_refused && !(self.spec.once && may_be_done) {
+            if has_refused && !(self.spec.is_run_once && may_be_done) {
                 return Err(if self.health().is_outage() {
                     self.no_majority_error()
                 } else {
@@ -187,7 +188,7 @@ impl<'a> Voting<'a> {
                 break;
             }
         }
-        self.send_acquire(remaining);
+        self.send_acquire(remaining_nodes);
         Ok(())
     }
 
@@ -196,10 +197,10 @@ impl<'a> Voting<'a> {
         // Safety rule 5 (docs/proofs.md): read the clock before sending. The node starts the TTL later, so the guard
         // expires before the key does.
         let ttl = self.spec.ttl;
-        let sent = clock::now();
-        self.claim.raise_max_expiry(sent, ttl);
+        let sent_at = clock::now();
+        self.claim.raise_max_expiry(sent_at, ttl);
         let acquire = Command::Acquire { ttl, proposal: self.proposal.token };
-        self.nodes.send_round(self.claim, nodes, acquire, sent)
+        self.quorum.send_round(self.claim, nodes, acquire, sent_at)
     }
 
     /// Waits for `condition`. Returns `false` if `deadline` or the attempt's own deadline passes first.
@@ -208,31 +209,31 @@ impl<'a> Voting<'a> {
         condition: Condition,
         deadline: Option<Instant>,
     ) -> impl Future<Output = bool> {
-        self.nodes.wait_for(self.claim, condition, deadline.into_iter().chain(self.deadline).min())
+        self.quorum.wait_for(self.claim, condition, deadline.into_iter().chain(self.deadline).min())
     }
 
     /// Waits until a majority has reported the same fencing token, and returns it. Raises the counters of nodes that
     /// reported less, if necessary (rule F in docs/proofs.md).
     async fn agree_on_token(&self, fanout: Fanout) -> Result<u64, AttemptError> {
-        let with_health = fanout == Fanout::AllWithHealth;
-        while self.wait_for(Condition::Voted { check_health: with_health }, None).await {
+        let check_health = fanout == Fanout::AllWithHealth;
+        while self.wait_for(Condition::VoteDecided { check_health }, None).await {
             match self.claim.read(|state| state.choose_token()) {
                 Choice::Agreed(token) => {
                     // Safety rule 4: discard votes from broken connections, because the node may have restarted and
                     // lost the key. If any vote is discarded, the loop counts the votes again.
                     if !self.claim.discard_disconnected_votes(|node, connection_id| {
-                        self.nodes.client(node).is_current(connection_id)
+                        self.quorum.client(node).is_current(connection_id)
                     }) {
                         return Ok(token);
                     }
                 }
                 Choice::Raise { to, nodes } => {
                     let raise = Command::Touch { ttl: None, token: to, mode: TouchMode::Raise };
-                    self.nodes.send_round(self.claim, nodes, raise, clock::now());
+                    self.quorum.send_round(self.claim, nodes, raise, clock::now());
                 }
                 Choice::Impossible | Choice::Wait => {
                     // Confirm the failure, because another reply may have arrived since the wait ended.
-                    if self.claim.read(|state| state.is_defeated(with_health)) {
+                    if self.claim.read(|state| state.is_failure_final(check_health)) {
                         return Err(self.finish_failed(false).await);
                     }
                 }
@@ -245,10 +246,10 @@ impl<'a> Voting<'a> {
     /// for outstanding replies, so that the error can include them.
     async fn finish_failed(&self, timed_out: bool) -> AttemptError {
         let deadline = Instant::now() + STRAGGLER_GRACE;
-        let condition = Condition::Refused { check_done: self.spec.once };
+        let condition = Condition::FailureKnown { check_done: self.spec.is_run_once };
         if timed_out || !self.wait_for(condition, Some(deadline)).await && self.is_past_deadline() {
             let waited = clock::now() - self.proposal.started;
-            self.claim.time_out_pending(|node| self.nodes.node(node).timeout_error(waited));
+            self.claim.time_out_pending(|node| self.quorum.node(node).timeout_error(waited));
         }
         self.no_majority_error()
     }
@@ -267,12 +268,12 @@ impl<'a> Voting<'a> {
             return Err(Error::ValidityExpired { key: key.name.to_string(), ttl, elapsed });
         }
         let grant = Grant { token, ttl, started: self.proposal.started };
-        self.claim_guard.hold(grant, &self.spec.caller)?;
-        if !self.claim.identity.id.is_empty() {
+        self.claim_guard.hold(grant, &self.spec.caller_span)?;
+        if !self.claim.identity.attempt_id.is_empty() {
             // The owner token is caller-supplied. Mark the lock as held on the nodes, so that other requests with the
             // same owner can join it. The replies are not awaited: a request that arrives before the mark just retries.
             let mark = Command::Touch { ttl: None, token, mode: TouchMode::Extend };
-            self.nodes.send_round(self.claim, 0..self.nodes.len(), mark, clock::now());
+            self.quorum.send_round(self.claim, 0..self.quorum.node_count(), mark, clock::now());
         }
         Ok(())
     }
@@ -309,10 +310,11 @@ impl<'a> Voting<'a> {
             // Find the key whose expiry would make a majority possible, assuming that every node that has neither
             // refused nor failed will grant the next attempt.
             let summary = state.summary(0);
-            let unavailable = refusals.len() + summary.errors.len();
-            let blocker = refusals.last_blocker(self.nodes.len().saturating_sub(unavailable));
+            let refused_or_failed = refusals.len() + summary.errors.len();
+            let blocker =
+                refusals.last_blocker(self.quorum.node_count().saturating_sub(refused_or_failed));
             let retry_after = blocker.and_then(|refusal| refusal.expires_in);
-            let holder = blocker.and_then(|refusal| refusal.name.clone());
+            let holder = blocker.and_then(|refusal| refusal.holder_name.clone());
             let retry_soon = refusals.has_multiple_holders()
                 || state.has_votes()
                 || self.spec.join_existing && refusals.has_same_owner();
@@ -323,7 +325,7 @@ impl<'a> Voting<'a> {
                 error,
                 retry_soon,
                 is_split: state.is_split(),
-                blocker: blocker.map(|refusal| refusal.holder.clone()),
+                blocker: blocker.map(|refusal| refusal.lock_id.clone()),
                 health: QuorumHealth::from_summary(summary),
             }
         })
@@ -343,13 +345,13 @@ pub(crate) struct LockSpec {
     /// Whether to join a lock that the owner already holds (`acquire_or_extend`).
     pub(crate) join_existing: bool,
     /// Whether the request is for `run_once`, and so stops waiting if the key is marked as done.
-    pub(crate) once: bool,
+    pub(crate) is_run_once: bool,
     /// The settings for automatic renewal, if it is enabled.
     pub(crate) renewal: Option<Arc<RenewalConfig>>,
     /// The label of the lock in metrics and logs.
     pub(crate) label: Label,
     /// The parent of the lock's `hold` span.
-    pub(crate) caller: Span,
+    pub(crate) caller_span: Span,
 }
 
 /// Which nodes an attempt is sent to first.

@@ -13,7 +13,7 @@ use crate::{
         options::{ClaimOptions, Origin},
     },
     error::NodeError,
-    types::{attempt_id::AttemptId, key::Fencing, token::OwnerToken},
+    types::{attempt_id::AttemptId, key::FencingConfig, token::OwnerToken},
 };
 
 /// A node's reply to an acquire.
@@ -29,9 +29,9 @@ enum Reply {
 fn attempt_error(replies: &[Reply]) -> AttemptError {
     let manager = LockManager::quorum(replies.iter().map(|_| Node::in_memory())).build().unwrap();
     let engine = manager.engine();
-    let key = Arc::new(engine.key("k".to_owned(), Fencing::default()).unwrap());
+    let key = Arc::new(engine.key("k".to_owned(), FencingConfig::default()).unwrap());
     let spec = spec(&key);
-    let options = ClaimOptions::new(Origin::Own, None, None);
+    let options = ClaimOptions::new(Origin::Acquired, None, None);
     let claim_guard = engine.arm(key, OwnerToken::random(), AttemptId::EMPTY, options).unwrap();
     let voting = Voting::new(&spec, &claim_guard, Proposal::now(), None);
     let (claim, command) = (voting.claim, Command::Acquire { ttl: spec.ttl, proposal: 7 });
@@ -42,8 +42,8 @@ fn attempt_error(replies: &[Reply]) -> AttemptError {
             Yes => Outcome::Replied(Response::Granted { token: 7 }),
             No(holder) => Outcome::Replied(Response::Refused {
                 expires_in: Some(Duration::from_secs(1 + node as u64)),
-                holder: (*holder).to_owned(),
-                name: None,
+                lock_id: (*holder).to_owned(),
+                holder_name: None,
                 conflict: Conflict::OtherOwner,
             }),
             Failed => {
@@ -89,8 +89,8 @@ async fn undo_is_announced_for_timed_out_attempt_but_not_for_failed_one() {
     let manager = LockManager::single(node).node_timeout(Duration::from_secs(9)).build().unwrap();
     let engine = manager.engine();
     let is_announced = async |key: &str, deadline| {
-        let spec = spec(&Arc::new(engine.key(key.to_owned(), Fencing::default()).unwrap()));
-        let options = ClaimOptions::new(Origin::Own, None, None);
+        let spec = spec(&Arc::new(engine.key(key.to_owned(), FencingConfig::default()).unwrap()));
+        let options = ClaimOptions::new(Origin::Acquired, None, None);
         let claim_guard =
             engine.arm(spec.key.clone(), OwnerToken::random(), AttemptId::EMPTY, options).unwrap();
         Voting::new(&spec, &claim_guard, Proposal::now(), deadline)

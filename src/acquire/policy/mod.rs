@@ -39,7 +39,7 @@ pub(super) const DEFAULT_OUTAGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The delays between attempts during an outage, if retries are unlimited.
 const OUTAGE_BACKOFF: Backoff = Backoff::from_millis(20, 500);
 /// The minimum time allowed for a waiter's first attempt, even if its wait deadline has passed while it was queued.
-const FINAL_ATTEMPT_GRACE: Duration = Duration::from_millis(100);
+const FIRST_ATTEMPT_GRACE: Duration = Duration::from_millis(100);
 /// The waiter gives up after this many consecutive attempts in which the lock expired before a majority had granted it.
 const MAX_LATE_STREAK: u32 = 3;
 /// Added to a sleep until the blocker expires, because Redis rounds a key's remaining time to whole milliseconds.
@@ -60,7 +60,7 @@ const LOST_RACE_WINDOW: Duration = Duration::from_millis(8);
 const LOST_RACE_WINDOW_SINGLE: Duration = Duration::from_millis(128);
 /// Caps the attempt duration that the back-off takes into account. A longer attempt indicates a slow node rather than a
 /// distant one.
-const MAX_ROUND_TRIP: Duration = Duration::from_millis(125);
+const MAX_ATTEMPT_DURATION: Duration = Duration::from_millis(125);
 /// If the last full round is older than this, the next attempt is a full round too (unless the waiter is [`RACING`]).
 /// A probe that one node refuses cannot reveal that the other nodes are down.
 pub(super) const FULL_ROUND_MAX_AGE: Duration = Duration::from_millis(100);
@@ -93,19 +93,19 @@ pub(super) struct Env {
     /// The start of the current outage, if a waiter in this queue has observed one.
     pub(super) outage_since: Option<Instant>,
     /// Whether a majority of the nodes is connected.
-    pub(super) majority_connected: bool,
+    pub(super) is_majority_connected: bool,
     /// Whether a majority of the nodes delivers release notices.
-    pub(super) subscribed: bool,
+    pub(super) is_subscribed: bool,
 }
 
 /// A failed attempt.
 #[derive(Clone, Copy)]
-pub(super) struct Failed {
+pub(super) struct FailedAttempt {
     pub(super) cause: Cause,
     pub(super) health: Health,
     /// Whether retrying is pointless: the manager is closed, a setting is invalid, or the work of `run_once` is already
     /// done.
-    pub(super) fatal: bool,
+    pub(super) is_fatal: bool,
     /// Whether a retry is likely to succeed soon, because the votes were split or another attempt of the same owner is
     /// about to win.
     pub(super) retry_soon: bool,
@@ -184,7 +184,7 @@ pub(super) struct WaitPolicy {
     pub(super) limits: Limits,
     /// How long to tolerate an outage. With `None`, only the wait timeout applies.
     outage_timeout: Option<Duration>,
-    single_node: bool,
+    is_single_node: bool,
     /// The number of failed attempts.
     pub(super) attempts: u32,
     /// The number of attempts that found an outage since the last one that showed there was none.
@@ -200,18 +200,22 @@ pub(super) struct WaitPolicy {
     blocker: Option<String>,
     /// Whether the last two attempts had the same blocker. If so, it is probably a held lock rather than the
     /// short-lived vote of another client's attempt.
-    same_blocker: bool,
+    has_same_blocker: bool,
     /// The number of consecutive probes that found the same blocker.
     probe_streak: u32,
 }
 
 impl WaitPolicy {
-    pub(super) fn new(limits: Limits, outage_patience: Option<Duration>, nodes: usize) -> Self {
+    pub(super) fn new(
+        limits: Limits,
+        outage_patience: Option<Duration>,
+        node_count: usize,
+    ) -> Self {
         let default_timeout = limits.wait_timeout.is_none().then_some(DEFAULT_OUTAGE_TIMEOUT);
         Self {
             limits,
             outage_timeout: outage_patience.or(default_timeout),
-            single_node: nodes == 1,
+            is_single_node: node_count == 1,
             attempts: 0,
             outage_streak: 0,
             late_streak: 0,
@@ -219,7 +223,7 @@ impl WaitPolicy {
             contention: Contention::Idle,
             last_full_round: None,
             blocker: None,
-            same_blocker: false,
+            has_same_blocker: false,
             probe_streak: 0,
         }
     }
@@ -242,9 +246,9 @@ impl WaitPolicy {
     pub(super) fn plan(&self, env: &Env) -> Plan {
         // A probe stops at one node's refusal. That is too little evidence to fail the request on its last attempt, and
         // it would hide an outage of the other nodes.
-        let needs_all =
-            self.is_last_attempt() || !env.majority_connected || env.outage_since.is_some();
-        let fanout = if !needs_all && self.can_probe_first(env.now) {
+        let needs_full_round =
+            self.is_last_attempt() || !env.is_majority_connected || env.outage_since.is_some();
+        let fanout = if !needs_full_round && self.can_probe_first(env.now) {
             Fanout::ProbeFirst
         } else {
             Fanout::AllWithHealth
@@ -269,7 +273,7 @@ impl WaitPolicy {
     /// limit it at all. The outage deadline applies to it only if the waiter was queued.
     fn attempt_deadline(&self, env: &Env) -> Option<Instant> {
         let is_first = self.attempts == 0;
-        let grace = self.limits.wait_timeout.unwrap_or_default().min(FINAL_ATTEMPT_GRACE);
+        let grace = self.limits.wait_timeout.unwrap_or_default().min(FIRST_ATTEMPT_GRACE);
         let deadline = match self.wait_deadline() {
             Some(_) if is_first && grace.is_zero() => None,
             Some(deadline) if is_first => Some(deadline.max(env.now + grace)),
@@ -285,19 +289,20 @@ impl WaitPolicy {
     /// because of which the attempt was refused.
     pub(super) fn on_failure(
         &mut self,
-        failed: &Failed,
+        failure: &FailedAttempt,
         blocker: Option<String>,
         env: &Env,
     ) -> Result<(), GiveUp> {
         let was_last_attempt = self.is_last_attempt();
-        self.record_streaks(failed);
-        self.record_contention(failed, blocker);
+        self.record_streaks(failure);
+        self.record_contention(failure, blocker);
         let has_passed = |deadline: Option<Instant>| deadline.is_some_and(|end| end <= env.now);
-        if failed.fatal {
+        if failure.is_fatal {
             Err(GiveUp::LastError)
         } else if was_last_attempt {
             Err(GiveUp::RetriesExhausted)
-        } else if failed.health == Health::PermanentFailure || self.late_streak >= MAX_LATE_STREAK {
+        } else if failure.health == Health::PermanentFailure || self.late_streak >= MAX_LATE_STREAK
+        {
             Err(GiveUp::LastError)
         } else if has_passed(self.outage_deadline(env.outage_since)) {
             Err(GiveUp::Outage)
@@ -308,33 +313,34 @@ impl WaitPolicy {
         }
     }
 
-    fn record_streaks(&mut self, failed: &Failed) {
+    fn record_streaks(&mut self, failure: &FailedAttempt) {
         self.attempts = self.attempts.saturating_add(1);
-        self.outage_streak = match failed.health {
+        self.outage_streak = match failure.health {
             Health::Outage => self.outage_streak.saturating_add(1),
             Health::Unknown => self.outage_streak,
             Health::Available | Health::PermanentFailure => 0,
         };
-        self.late_streak = if failed.cause == Cause::Late { self.late_streak + 1 } else { 0 };
+        self.late_streak = if failure.cause == Cause::Late { self.late_streak + 1 } else { 0 };
     }
 
-    fn record_contention(&mut self, failed: &Failed, blocker: Option<String>) {
-        self.same_blocker = blocker == self.blocker;
+    fn record_contention(&mut self, failure: &FailedAttempt, blocker: Option<String>) {
+        self.has_same_blocker = blocker == self.blocker;
         self.blocker = blocker;
-        match failed.fanout {
-            Fanout::ProbeFirst if self.same_blocker => self.probe_streak += 1,
+        match failure.fanout {
+            Fanout::ProbeFirst if self.has_same_blocker => self.probe_streak += 1,
             Fanout::ProbeFirst => self.probe_streak = 1,
             Fanout::All | Fanout::AllWithHealth => {
                 self.probe_streak = 0;
-                self.last_full_round = Some(failed.started);
+                self.last_full_round = Some(failure.started);
             }
         }
-        if failed.retry_soon {
+        if failure.retry_soon {
             if self.contention == Contention::Idle {
                 self.contention = RACING;
             }
-        } else if self.contention == RACING && matches!(failed.cause, Cause::Held { .. }) {
-            let window = if self.single_node { LOST_RACE_WINDOW_SINGLE } else { LOST_RACE_WINDOW };
+        } else if self.contention == RACING && matches!(failure.cause, Cause::Held { .. }) {
+            let window =
+                if self.is_single_node { LOST_RACE_WINDOW_SINGLE } else { LOST_RACE_WINDOW };
             self.contention = Contention::Backoff(window);
         }
     }
@@ -343,12 +349,12 @@ impl WaitPolicy {
     /// returns numbers in `[0, 1)`.
     pub(super) fn next_sleep(
         &mut self,
-        failed: &Failed,
+        failure: &FailedAttempt,
         env: &Env,
         rng: &mut impl FnMut() -> f64,
     ) -> Sleep {
         let is_limited = self.limits.retry.is_limited();
-        if failed.health == Health::Outage {
+        if failure.health == Health::Outage {
             let delay = if is_limited {
                 self.retry_delay(rng())
             } else {
@@ -356,22 +362,22 @@ impl WaitPolicy {
             };
             return Sleep { until: env.now + delay, wake_on: OUTAGE_ENDS_ON };
         }
-        let mut delay = match (failed.cause, self.contention) {
+        let mut delay = match (failure.cause, self.contention) {
             _ if is_limited => self.retry_delay(rng()),
             (Cause::Late | Cause::Other, _) => self.retry_delay(rng()),
             (_, Contention::Backoff(window)) => {
-                self.back_off(window, env.now.saturating_duration_since(failed.started), rng())
+                self.back_off(window, env.now.saturating_duration_since(failure.started), rng())
             }
-            _ if env.subscribed => FALLBACK_POLL_INTERVAL + FALLBACK_POLL_JITTER.mul_f64(rng()),
+            _ if env.is_subscribed => FALLBACK_POLL_INTERVAL + FALLBACK_POLL_JITTER.mul_f64(rng()),
             _ => self.retry_delay(rng()),
         };
         // Redis does not publish expiries, so wake up when the lock expires.
-        if let Cause::Held { expires_in: Some(expires_in) } = failed.cause {
-            let expiry = expires_in + EXPIRY_MARGIN + EXPIRY_JITTER.mul_f64(rng());
-            if expiry < delay {
-                delay = expiry;
+        if let Cause::Held { expires_in: Some(expires_in) } = failure.cause {
+            let until_expiry = expires_in + EXPIRY_MARGIN + EXPIRY_JITTER.mul_f64(rng());
+            if until_expiry < delay {
+                delay = until_expiry;
                 // When a held lock expires, all its waiters compete again.
-                if self.contention == Contention::Exhausted && self.same_blocker {
+                if self.contention == Contention::Exhausted && self.has_same_blocker {
                     self.contention = Contention::Idle;
                 }
             }
@@ -393,7 +399,7 @@ impl WaitPolicy {
             Contention::Exhausted
         };
         // Two clients would collide again if their delays differed by less than the duration of an attempt.
-        let two_attempts = 2 * attempt_duration.min(MAX_ROUND_TRIP);
+        let two_attempts = 2 * attempt_duration.min(MAX_ATTEMPT_DURATION);
         MIN_DELAY + window.clamp(two_attempts, FALLBACK_POLL_INTERVAL).mul_f64(random)
     }
 

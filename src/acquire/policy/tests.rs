@@ -20,7 +20,7 @@ impl Waiter {
         let now = Instant::now();
         Self {
             policy: WaitPolicy::new(Limits { started: now, wait_timeout, retry }, None, 3),
-            env: Env { now, outage_since: None, majority_connected: true, subscribed: false },
+            env: Env { now, outage_since: None, is_majority_connected: true, is_subscribed: false },
         }
     }
 
@@ -29,35 +29,35 @@ impl Waiter {
     }
 
     /// An attempt that was made as planned and failed at once.
-    fn failed(&self, cause: Cause) -> Failed {
+    fn failed(&self, cause: Cause) -> FailedAttempt {
         let (fanout, started) = (self.plan().fanout, self.env.now);
-        Failed {
+        FailedAttempt {
             cause,
             health: Health::Available,
-            fatal: false,
+            is_fatal: false,
             retry_soon: false,
             fanout,
             started,
         }
     }
 
-    fn outage(&self) -> Failed {
-        Failed { health: Health::Outage, ..self.failed(Cause::Other) }
+    fn outage(&self) -> FailedAttempt {
+        FailedAttempt { health: Health::Outage, ..self.failed(Cause::Other) }
     }
 
-    fn fail(&mut self, failed: Failed) -> Result<(), GiveUp> {
+    fn fail(&mut self, failed: FailedAttempt) -> Result<(), GiveUp> {
         self.policy.on_failure(&failed, None, &self.env)
     }
 
     /// The delay and the wake-up signals after a failure, if every random number is 0.5.
-    fn sleep(&mut self, failed: Failed) -> (Duration, &'static [Signal]) {
+    fn sleep(&mut self, failed: FailedAttempt) -> (Duration, &'static [Signal]) {
         self.fail(failed).unwrap();
         let sleep = self.policy.next_sleep(&failed, &self.env, &mut || 0.5);
         (sleep.until - self.env.now, sleep.wake_on)
     }
 
     /// The shortest and the longest of many delays, each drawn from the current state.
-    fn delay_range(&mut self, failed: Failed) -> (Duration, Duration) {
+    fn delay_range(&mut self, failed: FailedAttempt) -> (Duration, Duration) {
         let contention = self.policy.contention;
         let delays: Vec<_> = (0..1_000)
             .map(|_| {
@@ -111,7 +111,7 @@ fn plan_sends_to_all_nodes_in_outage_or_without_connections() {
     waiter.policy.on_notice();
     let env = waiter.env;
     for env in
-        [Env { outage_since: Some(env.now), ..env }, Env { majority_connected: false, ..env }]
+        [Env { outage_since: Some(env.now), ..env }, Env { is_majority_connected: false, ..env }]
     {
         assert_eq!(waiter.policy.plan(&env).fanout, Fanout::AllWithHealth);
     }
@@ -143,10 +143,10 @@ fn attempt_ends_at_wait_deadline_but_first_one_gets_grace_time() {
     }
     assert_eq!(deadline(Some(Duration::ZERO), 0, started), None);
     let now = started + 2 * SECOND;
-    assert_eq!(deadline(Some(SECOND), 0, now), Some(now + FINAL_ATTEMPT_GRACE));
+    assert_eq!(deadline(Some(SECOND), 0, now), Some(now + FIRST_ATTEMPT_GRACE));
     assert_eq!(
-        deadline(Some(FINAL_ATTEMPT_GRACE / 2), 0, now),
-        Some(now + FINAL_ATTEMPT_GRACE / 2)
+        deadline(Some(FIRST_ATTEMPT_GRACE / 2), 0, now),
+        Some(now + FIRST_ATTEMPT_GRACE / 2)
     );
     assert_eq!(deadline(Some(SECOND), 1, now), Some(started + SECOND));
 }
@@ -154,7 +154,7 @@ fn attempt_ends_at_wait_deadline_but_first_one_gets_grace_time() {
 #[test]
 fn fatal_error_is_returned_even_on_last_attempt() {
     let mut waiter = Waiter::with(Retry::never(), None);
-    let fatal = Failed { fatal: true, ..waiter.failed(Cause::Other) };
+    let fatal = FailedAttempt { is_fatal: true, ..waiter.failed(Cause::Other) };
     assert_eq!(waiter.fail(fatal), Err(GiveUp::LastError));
 }
 
@@ -162,14 +162,15 @@ fn fatal_error_is_returned_even_on_last_attempt() {
 fn last_attempt_exhausts_retries() {
     let mut waiter = Waiter::with(Retry::default().max_retries(1), None);
     assert_eq!(waiter.fail(waiter.failed(HELD)), Ok(()));
-    let permanent = Failed { health: Health::PermanentFailure, ..waiter.failed(Cause::Other) };
+    let permanent =
+        FailedAttempt { health: Health::PermanentFailure, ..waiter.failed(Cause::Other) };
     assert_eq!(waiter.fail(permanent), Err(GiveUp::RetriesExhausted));
 }
 
 #[test]
 fn permanent_failure_ends_wait() {
     let mut waiter = Waiter::new();
-    let permanent = Failed { health: Health::PermanentFailure, ..waiter.failed(HELD) };
+    let permanent = FailedAttempt { health: Health::PermanentFailure, ..waiter.failed(HELD) };
     assert_eq!(waiter.fail(permanent), Err(GiveUp::LastError));
 }
 
@@ -225,7 +226,7 @@ fn outage_streak_survives_inconclusive_attempt_but_not_successful_round() {
     for (health, delay) in [(Health::Unknown, 30), (Health::Available, 15)] {
         let mut waiter = Waiter::new();
         waiter.fail(waiter.outage()).unwrap();
-        waiter.fail(Failed { health, ..waiter.failed(HELD) }).unwrap();
+        waiter.fail(FailedAttempt { health, ..waiter.failed(HELD) }).unwrap();
         assert_eq!(waiter.sleep(waiter.outage()), (MILLI * delay, OUTAGE_ENDS_ON));
     }
 }
@@ -242,7 +243,7 @@ fn failure_without_holder_uses_retry_delay_up_to_a_year() {
     let months = 10_000_000 * SECOND;
     for (delay, expected) in [(months, months), (Duration::MAX, MAX_DELAY)] {
         let mut waiter = Waiter::with(fixed(delay), None);
-        waiter.env.subscribed = true;
+        waiter.env.is_subscribed = true;
         assert_eq!(waiter.sleep(waiter.failed(Cause::Other)), (expected, SLEEP_ENDS_ON));
     }
 }
@@ -250,7 +251,7 @@ fn failure_without_holder_uses_retry_delay_up_to_a_year() {
 #[test]
 fn backoff_window_doubles_until_exhausted() {
     let mut waiter = Waiter::new();
-    waiter.env.subscribed = true;
+    waiter.env.is_subscribed = true;
     let mut previous_max = Duration::ZERO;
     for sleeps in 0..10 {
         waiter.policy.contention = backoff(sleeps);
@@ -280,8 +281,8 @@ fn backoff_window_covers_two_round_trips() {
 fn split_votes_start_backoff_and_lost_race_widens_it() {
     for (single_node, delay) in [(false, 5), (true, 65)] {
         let mut waiter = Waiter::new();
-        waiter.policy.single_node = single_node;
-        waiter.fail(Failed { retry_soon: true, ..waiter.failed(HELD) }).unwrap();
+        waiter.policy.is_single_node = single_node;
+        waiter.fail(FailedAttempt { retry_soon: true, ..waiter.failed(HELD) }).unwrap();
         assert_eq!(waiter.policy.contention, RACING);
         assert_eq!(waiter.sleep(waiter.failed(HELD)), (MILLI * delay, SLEEP_ENDS_ON));
     }
@@ -291,8 +292,8 @@ fn split_votes_start_backoff_and_lost_race_widens_it() {
 #[test]
 fn split_votes_do_not_restart_exhausted_backoff() {
     let mut waiter = Waiter::new();
-    waiter.env.subscribed = true;
-    let split = Failed { retry_soon: true, ..waiter.failed(expiring(100 * SECOND)) };
+    waiter.env.is_subscribed = true;
+    let split = FailedAttempt { retry_soon: true, ..waiter.failed(expiring(100 * SECOND)) };
     let mut poll = || waiter.sleep(split).0 >= FALLBACK_POLL_INTERVAL;
     let soon = (0..100).position(|_| poll()).unwrap();
     assert!(soon >= 10, "{soon} polls");
@@ -305,7 +306,7 @@ fn subscribed_waiter_polls_at_fallback_interval() {
     let held = waiter.failed(HELD);
     let (min, max) = waiter.delay_range(held);
     assert!(min < SECOND / 100 && max > SECOND / 4 && max < SECOND / 3);
-    waiter.env.subscribed = true;
+    waiter.env.is_subscribed = true;
     let (min, max) = waiter.delay_range(held);
     assert!(min >= FALLBACK_POLL_INTERVAL && max > FALLBACK_POLL_INTERVAL + SECOND / 4);
     // An expiry is not published, so it shortens the sleep.

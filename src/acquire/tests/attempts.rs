@@ -27,7 +27,7 @@ fn failed_nodes(failure: &AttemptError) -> (Vec<&str>, usize) {
 async fn probe_refusal_ends_attempt_unless_first_node_is_slow() {
     for once in [false, true] {
         let fixture = Fixture::new(3);
-        let spec = LockSpec { once, ..spec(&fixture.key) };
+        let spec = LockSpec { is_run_once: once, ..spec(&fixture.key) };
         let wins = async || attempt(&fixture.engine, &spec, Fanout::ProbeFirst, None).await.is_ok();
         assert!(wins().await);
         let first = fixture.engine.quorum.probe_order(&fixture.key)[0];
@@ -73,7 +73,8 @@ async fn lost_attempt_waits_for_stragglers_and_names_them_only_after_deadline() 
 async fn attempt_may_take_tenth_of_fencing_retention() {
     for (delay, wins) in [(100, true), (101, false)] {
         let fixture = Fixture::new(1);
-        let key = fixture.engine.key("k".to_owned(), Fencing { retention: Some(SECOND) }).unwrap();
+        let key =
+            fixture.engine.key("k".to_owned(), FencingConfig { retention: Some(SECOND) }).unwrap();
         fixture.faults[0].delay(delay * MILLI);
         let outcome =
             attempt(&fixture.engine, &spec(&key.into()), Fanout::AllWithHealth, None).await;
@@ -85,8 +86,11 @@ async fn attempt_may_take_tenth_of_fencing_retention() {
 async fn join_needs_majority_and_one_held_mark() {
     let fixture = Fixture::new(3);
     let owner = OwnerToken::new("me").unwrap();
-    let identity =
-        Identity { key: fixture.key.clone(), owner: owner.clone(), id: AttemptId::random() };
+    let identity = Identity {
+        key: fixture.key.clone(),
+        owner: owner.clone(),
+        attempt_id: AttemptId::random(),
+    };
     let grant = Command::Acquire { ttl: SECOND, proposal: 7 };
     let mark = Command::Touch { ttl: None, token: 7, mode: TouchMode::Extend };
     for (node, command, is_joined) in [(1, grant, false), (2, grant, false), (2, mark, true)] {

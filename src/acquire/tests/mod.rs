@@ -17,7 +17,7 @@ use crate::{
     LockManager, Node,
     claim::tally::RoundSummary,
     error::NodeError,
-    types::{key::Fencing, retry::Retry},
+    types::{key::FencingConfig, retry::Retry},
 };
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -34,16 +34,16 @@ pub(super) fn spec(key: &Arc<Key>) -> LockSpec {
         owner: None,
         holder: None,
         join_existing: false,
-        once: false,
+        is_run_once: false,
         renewal: None,
         label: None,
-        caller: Span::none(),
+        caller_span: Span::none(),
     }
 }
 
 fn acquire(manager: &LockManager, limits: Limits) -> Acquire {
     let engine = manager.engine();
-    let key = Arc::new(engine.key("k".to_owned(), Fencing::default()).unwrap());
+    let key = Arc::new(engine.key("k".to_owned(), FencingConfig::default()).unwrap());
     Acquire::new(engine.clone(), spec(&key), None, limits)
 }
 
@@ -258,7 +258,8 @@ async fn wait_timeout_names_key_of_its_source() {
     let mut acquire = acquire(&manager, limits(Some(SECOND)));
     drop(fail(&mut acquire, attempt_error(held(SECOND), QuorumHealth::Available)));
     advance(SECOND).await;
-    acquire.spec.key = Arc::new(manager.engine().key("l".into(), Fencing::default()).unwrap());
+    acquire.spec.key =
+        Arc::new(manager.engine().key("l".into(), FencingConfig::default()).unwrap());
     let cut_short = Error::ValidityExpired { key: "l".into(), elapsed: SECOND, ttl: SECOND };
     let error = fail(&mut acquire, attempt_error(cut_short, QuorumHealth::Unknown)).err().unwrap();
     assert!(error.is_timeout() && error.is_contended() && error.key() == Some("k"), "{error:?}");

@@ -13,7 +13,7 @@ async fn next_waiter_skips_attempt_after_head_takes_lock() {
     next.subscribe();
     let (held, waited) = tokio::join!(biased; head.run(), timeout(SECOND / 2, next.run()));
     assert!(held.is_ok() && waited.is_err());
-    assert_eq!(next.metrics.attempts, 0);
+    assert_eq!(next.metrics.failed_attempts, 0);
 }
 
 #[tokio::test(start_paused = true)]

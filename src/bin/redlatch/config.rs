@@ -31,9 +31,9 @@ use crate::{
 
 const KEY_PREFIX_OPTION: &str = "--key-prefix";
 /// A node timeout above this causes a warning.
-const LONG_TIMEOUT: Duration = Duration::from_secs(60);
+const LONG_NODE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The byte order mark and the zero-width space, which are neither white space nor control characters.
-const INVISIBLE: [char; 2] = ['\u{feff}', '\u{200b}'];
+const INVISIBLE_CHARS: [char; 2] = ['\u{feff}', '\u{200b}'];
 
 /// Lower bound of the release timeout for `run --once`.
 const MIN_RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -69,7 +69,8 @@ impl Options {
 /// Rejects a name that starts or ends with an invisible character. Such a name looks like the one on other hosts, but
 /// refers to a different lock.
 pub(crate) fn check_name(label: &str, name: &str) -> Result<(), Failure> {
-    let is_invisible = |c: char| c.is_whitespace() || c.is_control() || INVISIBLE.contains(&c);
+    let is_invisible =
+        |c: char| c.is_whitespace() || c.is_control() || INVISIBLE_CHARS.contains(&c);
     if name.starts_with(is_invisible) || name.ends_with(is_invisible) {
         return Err(invalid_name(
             label,
@@ -119,7 +120,7 @@ pub(crate) fn warn_unknown_env_vars(reporter: &Reporter) {
 /// Warns about a node timeout so long that its number was probably meant as milliseconds, but was read as seconds.
 pub(crate) fn warn_long_node_timeout(options: &Options, reporter: &Reporter) {
     let timeout = options.node_timeout();
-    if timeout > LONG_TIMEOUT {
+    if timeout > LONG_NODE_TIMEOUT {
         let timeout = exact_duration(timeout);
         let message = format!(
             "the node timeout is {timeout} (REDLATCH_NODE_TIMEOUT or --node-timeout): a number without a unit means \
@@ -145,7 +146,7 @@ fn closest_setting(name: &str) -> &'static str {
 /// Builds the manager without connecting. Also normalizes `cli.options.nodes` to one URL per node.
 pub(crate) fn build_manager(cli: &mut Cli, login: &Login) -> Result<LockManager, Failure> {
     let options = &mut cli.options;
-    let nodes = nodes(options)?.into_iter().map(|node| login.apply_to(node));
+    let nodes = load_nodes(options)?.into_iter().map(|node| login.apply_to(node));
     let builder = LockManager::quorum(nodes.collect::<Result<Vec<_>, _>>()?)
         .key_prefix(options.key_prefix.as_deref().unwrap_or_default())
         .node_timeout(options.node_timeout());
@@ -177,7 +178,7 @@ enum UrlSource {
 
 /// Parses the nodes from `--nodes-file`, `--nodes` or `REDLATCH_NODES`, in that order of precedence, and stores their
 /// URLs in `options.nodes`. An error identifies the URL by its line or position.
-fn nodes(options: &mut Options) -> Result<Vec<Node>, Failure> {
+fn load_nodes(options: &mut Options) -> Result<Vec<Node>, Failure> {
     let (text, source) = match &options.nodes_file {
         Some(path) => {
             let text = NamedFile::new("--nodes-file", path.clone()).read()?;

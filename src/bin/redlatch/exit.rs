@@ -78,18 +78,18 @@ pub(crate) fn ending_signal(code: u8) -> Option<Signal> {
 }
 
 /// Records that the command exited normally with `code`, by clearing `LAST_SIGNAL`. Returns `code` as a `u8`.
-pub(crate) fn from_status(code: i32) -> Option<u8> {
+pub(crate) fn record_exit(code: i32) -> Option<u8> {
     LAST_SIGNAL.store(0, Ordering::Relaxed);
     u8::try_from(code).ok()
 }
 
 /// Records in `LAST_SIGNAL` that `signal` ended the command or the wait for the lock. Returns the exit code for it.
-pub(crate) fn from_signal(signal: Signal) -> u8 {
-    from_raw_signal(signal.as_raw())
+pub(crate) fn record_signal(signal: Signal) -> u8 {
+    record_raw_signal(signal.as_raw())
 }
 
 /// Like [`record_signal`], for a signal number.
-pub(crate) fn from_raw_signal(signal: i32) -> u8 {
+pub(crate) fn record_raw_signal(signal: i32) -> u8 {
     LAST_SIGNAL.store(signal, Ordering::Relaxed);
     signal_code(signal)
 }

@@ -44,12 +44,12 @@ fn main() -> ExitCode {
     let code = output::final_exit_code(commands::dispatch(cli, &reporter), &reporter);
     drop(reporter);
     flush_handle.wait();
-    finish(code)
+    exit_or_reraise(code)
 }
 
 /// If TERM or INT ended the child command or the wait for the lock, terminates redlatch with the same signal. A calling
 /// script or loop then stops on Ctrl-C too, and a service manager sees a clean shutdown. Otherwise returns `code`.
-fn finish(code: u8) -> ExitCode {
+fn exit_or_reraise(code: u8) -> ExitCode {
     // PID 1 of a container cannot terminate itself this way, because it ignores signals that have no handler.
     if let Some(signal) = exit::ending_signal(code)
         && !getpid().is_init()

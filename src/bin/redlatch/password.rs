@@ -41,7 +41,7 @@ struct Fetcher {
     command: String,
     time_limit: Duration,
     /// The most recent run of the command, which may still be in progress.
-    last: Mutex<Option<Fetch>>,
+    last_fetch: Mutex<Option<Fetch>>,
 }
 
 /// One run of the command.
@@ -61,7 +61,7 @@ struct FetchResult {
 impl Password {
     pub(crate) fn new(command: String, time_limit: Option<Duration>) -> Self {
         let time_limit = time_limit.unwrap_or(DEFAULT_TIMEOUT);
-        Self(Arc::new(Fetcher { command, time_limit, last: Mutex::default() }))
+        Self(Arc::new(Fetcher { command, time_limit, last_fetch: Mutex::default() }))
     }
 
     /// Runs the command in advance, because it may take longer than the node timeout allows for connecting. The first
@@ -102,12 +102,12 @@ impl Fetcher {
     /// Returns the run in progress, or a recent result that the caller has not used yet, or else starts a new run.
     /// `last_seen` is the generation of the last result that the caller used, or 0.
     fn fetch(&self, last_seen: u64) -> Fetch {
-        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
-        let generation = last.as_ref().map_or(0, |fetch| fetch.generation);
-        let current = last.take().filter(|fetch| fetch.is_reusable(last_seen));
+        let mut last_fetch = self.last_fetch.lock().unwrap_or_else(PoisonError::into_inner);
+        let generation = last_fetch.as_ref().map_or(0, |fetch| fetch.generation);
+        let current = last_fetch.take().filter(|fetch| fetch.is_reusable(last_seen));
         let current =
             current.unwrap_or_else(|| Fetch::start(generation + 1, &self.command, self.time_limit));
-        last.insert(current).clone()
+        last_fetch.insert(current).clone()
     }
 }
 
@@ -116,7 +116,7 @@ impl Fetch {
         let program_label = program_label(command);
         let command = command.to_owned();
         let result = async move {
-            let password = password(&command, time_limit).await;
+            let password = run_password_command(&command, time_limit).await;
             let password = password
                 .map_err(|problem| format!("the password command{program_label} {problem}"));
             FetchResult { fetched_at: Instant::now(), password }
@@ -145,7 +145,7 @@ fn program_label(command: &str) -> String {
 }
 
 /// Runs the command and returns its trimmed output, or a description of the failure.
-async fn password(command: &str, time_limit: Duration) -> Result<String, String> {
+async fn run_password_command(command: &str, time_limit: Duration) -> Result<String, String> {
     let _reap_guard = OTHER_CHILDREN.read().await;
     let mut subprocess =
         Subprocess::start(command).map_err(|error| format!("cannot be started: {error}"))?;

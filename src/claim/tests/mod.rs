@@ -12,7 +12,7 @@ use tokio::time::advance;
 use super::{command::ReleaseReply, fencing::Choice, tally::RoundSummary, *};
 use crate::types::{
     attempt_id::AttemptId,
-    key::{Fencing, Key},
+    key::{FencingConfig, Key},
     token::{FencingToken, OwnerToken},
 };
 
@@ -34,14 +34,14 @@ impl Claim {
 
 /// A claim on `node_count` nodes, with a drift allowance of one second.
 fn claim_on(node_count: usize, id: AttemptId, origin: Origin) -> Claim {
-    let key = Arc::new(Key::new("", "k".to_owned(), Fencing::default()).unwrap());
-    let identity = Identity { key, owner: OwnerToken::random(), id };
+    let key = Arc::new(Key::new("", "k".to_owned(), FencingConfig::default()).unwrap());
+    let identity = Identity { key, owner: OwnerToken::random(), attempt_id: id };
     let options = ClaimOptions::new(origin, None, None);
     Claim::new(1, identity, node_count, ClockDrift::new(0.0, SECOND), options)
 }
 
 fn claim(id: AttemptId) -> Claim {
-    claim_on(3, id, Origin::Own)
+    claim_on(3, id, Origin::Acquired)
 }
 
 /// A claim that the first two of three nodes have granted with fencing token 7.
@@ -68,7 +68,7 @@ fn send(claim: &Claim, node: usize, command: Command) -> Request {
 /// Records an outcome. Returns whether the request's round is confirmed.
 fn record(claim: &Claim, node: usize, request: Request, outcome: Outcome) -> bool {
     claim.record_outcome(node, request, ConnectionId::default(), outcome).wake(claim);
-    claim.read(|state| state.confirmed(request.round)) > 0
+    claim.read(|state| state.confirmed_count(request.round)) > 0
 }
 
 /// Sends `command` to `node` and records `response`. Returns whether that confirms the claim.

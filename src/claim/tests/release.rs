@@ -49,10 +49,10 @@ fn was_held(claim: &Claim) -> Option<bool> {
 
 /// The release command's published ID, and how long it keeps the key.
 fn command(claim: &Claim) -> (Option<u64>, Option<Duration>) {
-    let Command::Release { release_id, keep } = claim.release_command() else {
+    let Command::Release { release_id, keep_marked } = claim.release_command() else {
         panic!("expected a release command")
     };
-    (release_id, keep.map(|keep| keep.duration))
+    (release_id, keep_marked.map(|keep_marked| keep_marked.duration))
 }
 
 #[tokio::test(start_paused = true)]
@@ -227,7 +227,7 @@ async fn done_release_requires_majority_to_confirm_mark() {
     let claim = held_by_all();
     claim.set_done_for(60 * SECOND);
     claim.withdraw();
-    assert!(claim.is_done());
+    assert!(claim.marks_done());
     release_on(&claim, 0, DELETED);
     release_on(&claim, 1, None);
     release_on(&claim, 1, GONE);
@@ -334,7 +334,7 @@ async fn orphaned_release_is_reported_once() {
     for node in 0..2 {
         record_release(&released, other, node, DELETED);
     }
-    assert!(released.is_released() && !released.mark_orphaned() && round > 0);
+    assert!(released.is_release_confirmed() && !released.mark_orphaned() && round > 0);
 }
 
 #[tokio::test(start_paused = true)]
@@ -348,12 +348,12 @@ async fn release_keeps_key_until_min_hold() {
         claim.set_acquired_at(clock::now());
         advance(SECOND).await;
         loss.into_iter().for_each(|reason| claim.mark_lost(reason));
-        assert!(!claim.is_kept(), "the lock is not released yet");
+        assert!(!claim.is_kept_for_min_hold(), "the lock is not released yet");
         claim.withdraw();
-        assert_eq!(claim.is_kept(), is_kept, "{loss:?}");
+        assert_eq!(claim.is_kept_for_min_hold(), is_kept, "{loss:?}");
         assert_eq!(command(&claim).1, is_kept.then_some(4 * SECOND), "{loss:?}");
         advance(4 * SECOND).await;
-        assert!(!claim.is_kept());
+        assert!(!claim.is_kept_for_min_hold());
         assert_eq!(command(&claim).1, None);
     }
 }
@@ -389,7 +389,7 @@ async fn missing_unfenced_key_counts_as_deleted_only_on_same_connection() {
 
 #[tokio::test(start_paused = true)]
 async fn two_of_five_replies_do_not_decide_release() {
-    let claim = claim_on(5, NO_ID, Origin::Own);
+    let claim = claim_on(5, NO_ID, Origin::Acquired);
     assert!((0..5).all(|node| grants(&claim, node)) && claim.try_hold(7, TTL, Span::none()));
     let round = release(&claim);
     record_release(&claim, round, 0, GONE_NO_COUNTER);
@@ -409,10 +409,10 @@ async fn claim_is_finished_after_finish_or_max_expiry() {
     assert!(!claim.is_finished(clock::now()) && claim.is_finished(claim.max_expiry()));
     ended.raise_max_expiry(clock::now(), TTL);
     ended.withdraw();
-    assert!(ended.wait(Condition::Released).now_or_never().is_none());
+    assert!(ended.wait(Condition::ReleaseDecided).now_or_never().is_none());
     ended.finish();
     assert!(ended.is_finished(clock::now()));
-    assert!(ended.wait(Condition::Released).now_or_never().is_some());
+    assert!(ended.wait(Condition::ReleaseDecided).now_or_never().is_some());
 }
 
 /// An undo is a copy of the release, sent on a replaced connection after an unanswered command. If the undo fails, that

@@ -17,7 +17,7 @@ enum Reply {
 
 /// An attempt that was sent to all nodes and has received `votes`.
 fn attempt_with(votes: &[Reply]) -> Claim {
-    let claim = claim_on(votes.len(), NO_ID, Origin::Own);
+    let claim = claim_on(votes.len(), NO_ID, Origin::Acquired);
     let round = claim.begin_round(0..votes.len());
     for (node, votes) in votes.iter().enumerate() {
         assert!(claim.begin_send(node, ACQUIRE));
@@ -35,7 +35,12 @@ fn attempt_with(votes: &[Reply]) -> Claim {
 
 fn refused(holder: &str) -> Response {
     let (expires_in, holder, name) = (Some(TTL), holder.to_owned(), None);
-    Response::Refused { expires_in, holder, name, conflict: Conflict::OtherOwner }
+    Response::Refused {
+        expires_in,
+        lock_id: holder,
+        holder_name: name,
+        conflict: Conflict::OtherOwner,
+    }
 }
 
 fn is_met(votes: &[Reply], condition: Condition) -> bool {
@@ -74,7 +79,7 @@ async fn round_completes_when_withdrawal_blocks_its_command() {
 #[tokio::test]
 async fn failed_attempt_ends_once_failure_is_classified() {
     for check_health in [false, true] {
-        let is_decided = |votes: &[Reply]| is_met(votes, Condition::Voted { check_health });
+        let is_decided = |votes: &[Reply]| is_met(votes, Condition::VoteDecided { check_health });
         // Contention, whatever the other nodes reply.
         assert!(is_decided(&[No("a"), No("a"), No("a"), Nothing, Nothing]));
         // An outage, whatever the last node replies.
@@ -87,13 +92,14 @@ async fn failed_attempt_ends_once_failure_is_classified() {
     }
     // Two refusals of four rule out a majority, but do not show whether one is reachable.
     let half = [No("a"), No("a"), Nothing, Nothing];
-    assert!(is_met(&half, Condition::Voted { check_health: false }));
-    assert!(!is_met(&half, Condition::Voted { check_health: true }));
+    assert!(is_met(&half, Condition::VoteDecided { check_health: false }));
+    assert!(!is_met(&half, Condition::VoteDecided { check_health: true }));
 }
 
 #[tokio::test]
 async fn attempt_wins_with_majority_on_one_token() {
-    let is_decided = |votes: &[Reply]| is_met(votes, Condition::Voted { check_health: false });
+    let is_decided =
+        |votes: &[Reply]| is_met(votes, Condition::VoteDecided { check_health: false });
     assert!(is_decided(&[Yes, Yes, Nothing]) && !is_decided(&[Yes, Nothing, Nothing]));
     assert_eq!(
         attempt_with(&[Yes, Nothing, Yes]).read(ClaimState::choose_token),
@@ -105,7 +111,7 @@ async fn attempt_wins_with_majority_on_one_token() {
 #[tokio::test]
 async fn refused_condition_needs_decisive_refusals_or_all_outcomes() {
     for check_done in [false, true] {
-        let is_known = |votes: &[Reply]| is_met(votes, Condition::Refused { check_done });
+        let is_known = |votes: &[Reply]| is_met(votes, Condition::FailureKnown { check_done });
         assert!(is_known(&[No("a"), No("a"), Nothing]) && !is_known(&[No("a"), Nothing, Nothing]));
         assert!(is_known(&[No("a"), Yes, Failed]) && !is_known(&[No("a"), Yes, Nothing]));
         // It is still open whether the key is done, which matters only to `run_once`.
@@ -190,7 +196,7 @@ async fn round_is_decided_when_majority_confirms_or_is_impossible() {
             let request = Request { command: EXTEND, round, sent_at: clock::now() };
             claim.record_outcome(node, request, ConnectionId::default(), outcome).wake(&claim);
         }
-        claim.wait(Condition::Confirmed { round }).now_or_never().is_some()
+        claim.wait(Condition::RoundDecided { round }).now_or_never().is_some()
     };
     assert!(is_decided(&[Some(true), Some(true)]) && is_decided(&[Some(false), Some(false)]));
     assert!(!is_decided(&[Some(true)]) && !is_decided(&[Some(true), Some(false)]));
@@ -207,7 +213,7 @@ async fn adoption_round_is_decided_when_refusals_rule_out_majority() {
             assert!(claim.begin_send(node, EXTEND));
             record(&claim, node, request, Outcome::Replied(Response::Gone));
         }
-        claim.wait(Condition::Confirmed { round }).now_or_never().is_some()
+        claim.wait(Condition::RoundDecided { round }).now_or_never().is_some()
     };
     assert!(is_decided(3, 2) && !is_decided(3, 1) && is_decided(5, 3) && !is_decided(5, 2));
 }
@@ -216,7 +222,7 @@ async fn adoption_round_is_decided_when_refusals_rule_out_majority() {
 async fn round_of_expired_lease_waits_for_majority_of_replies() {
     let claim = held(NO_ID);
     let round = claim.begin_round(0..3);
-    let is_decided = || claim.read(|state| state.is_met(Condition::Confirmed { round }));
+    let is_decided = || claim.read(|state| state.is_met(Condition::RoundDecided { round }));
     advance(VALIDITY).await;
     assert!(claim.is_lost() && !is_decided());
     for node in 0..2 {
@@ -237,7 +243,7 @@ async fn round_of_expired_lease_waits_for_majority_of_replies() {
 async fn waiter_is_woken_when_condition_is_met() {
     let claim = claim(NO_ID);
     let round = claim.begin_round(0..3);
-    let condition = Condition::Voted { check_health: false };
+    let condition = Condition::VoteDecided { check_health: false };
     assert!(claim.wait(condition).now_or_never().is_none());
     assert_eq!(claim.read(ClaimState::waiter_count), 0);
     let mut wait = std::pin::pin!(claim.wait(condition));
@@ -258,7 +264,8 @@ async fn waiter_is_woken_when_condition_is_met() {
 
 #[test]
 fn attempt_is_defeated_only_when_majority_is_impossible() {
-    let is_defeated = |votes: &[Reply]| attempt_with(votes).read(|state| state.is_defeated(false));
+    let is_defeated =
+        |votes: &[Reply]| attempt_with(votes).read(|state| state.is_failure_final(false));
     assert!(is_defeated(&[No("a"), No("a"), Nothing]));
     assert!(!is_defeated(&[No("a"), Yes, Nothing]) && !is_defeated(&[No("a"), Yes, Yes]));
 }

@@ -29,7 +29,7 @@ use crate::{
     rt::{self, clock},
     types::{
         attempt_id::AttemptId,
-        key::{Fencing, Key},
+        key::{FencingConfig, Key},
         token::OwnerToken,
         validity::ClockDrift,
     },
@@ -39,8 +39,9 @@ const NODE_TIMEOUT: Duration = Duration::from_millis(100);
 const TICK: Duration = Duration::from_millis(1);
 const TTL: Duration = Duration::from_secs(60);
 const ACQUIRE: Command = Command::Acquire { ttl: TTL, proposal: 7 };
-const RELEASE: Command = Command::Release { release_id: Some(7), keep: None };
-const ELIGIBLE: VoteEligibility = VoteEligibility { quarantined_until: None, excluded: None };
+const RELEASE: Command = Command::Release { release_id: Some(7), keep_marked: None };
+const ELIGIBLE: VoteEligibility =
+    VoteEligibility { quarantined_until: None, exclusion_cause: None };
 const SINGLE_SERVER: bool = true;
 const CLUSTER: bool = false;
 
@@ -63,14 +64,14 @@ fn driverless(is_single_server: bool) -> Arc<Connection> {
 
 /// Creates a claim for an unfenced lock.
 fn claim() -> Arc<Claim> {
-    let key = Arc::new(Key::new("", "k".to_owned(), Fencing { retention: None }).unwrap());
-    let identity = Identity { key, owner: OwnerToken::random(), id: AttemptId::EMPTY };
+    let key = Arc::new(Key::new("", "k".to_owned(), FencingConfig { retention: None }).unwrap());
+    let identity = Identity { key, owner: OwnerToken::random(), attempt_id: AttemptId::EMPTY };
     let claim = Claim::new(
         1,
         identity,
         1,
         ClockDrift::default(),
-        ClaimOptions::new(Origin::Own, None, None),
+        ClaimOptions::new(Origin::Acquired, None, None),
     );
     claim.raise_max_expiry(clock::now(), TTL);
     claim.into()

@@ -73,8 +73,8 @@ async fn on_reconnect_fires_only_for_recovered_node_that_may_vote() {
     {
         let Fixture { managed, listener, reconnects } = fixture(NODE_TIMEOUT).await;
         let (connection, mut server) = connection(32);
-        lock(&connection.pipeline).eligibility.excluded = excluded;
-        managed.shared.connect(ConnectJob { failures, suspect: Some(connection.clone()) });
+        lock(&connection.pipeline).eligibility.exclusion_cause = excluded;
+        managed.shared.connect(ConnectJob { failures, idle_connection: Some(connection.clone()) });
         sleep(NODE_TIMEOUT / 5).await;
         server.write_all(b"+PONG\r\n").await.unwrap();
         assert!(timeout(TICK, listener.accept()).await.is_err(), "the health check passed in time");
@@ -87,8 +87,11 @@ async fn on_reconnect_fires_only_for_recovered_node_that_may_vote() {
 async fn connection_that_fails_health_check_is_replaced() {
     let fixture = fixture(10 * NODE_TIMEOUT).await;
     let (connection, _server) = connection(32);
-    fixture.managed.shared.connect(ConnectJob { failures: 0, suspect: Some(connection.clone()) });
-    fixture.managed.shared.changed.notified().await;
+    fixture
+        .managed
+        .shared
+        .connect(ConnectJob { failures: 0, idle_connection: Some(connection.clone()) });
+    fixture.managed.shared.connect_finished.notified().await;
     assert!(!fixture.managed.is_current(connection.connection_id));
 }
 
@@ -106,7 +109,7 @@ async fn request_waiting_for_connect_fails_after_node_timeout() {
 async fn excluded_server_receives_no_release_and_next_query_reconnects() {
     let fixture = fixture(NODE_TIMEOUT).await;
     let (connection, mut server) = connection(32);
-    lock(&connection.pipeline).eligibility.excluded = Some(Failure::UnexpectedReply);
+    lock(&connection.pipeline).eligibility.exclusion_cause = Some(Failure::UnexpectedReply);
     lock(&fixture.managed.shared.state).phase = Phase::Up(connection);
     fixture.managed.execute(&claim().identity, RELEASE).await.unwrap_err();
     assert!(!matches!(server.read_u8().now_or_never(), Some(Ok(_))));
@@ -134,7 +137,7 @@ fn close_reaches_current_and_unbroken_retired_connections() {
     let mut state = ConnectionState::new();
     broken.fail_all(&Failure::NotConnected, &mut Deferred::default());
     for retired in [broken, older, old] {
-        state.retire(retired.clone());
+        state.keep_retired(retired.clone());
     }
     state.phase = Phase::Up(current.clone());
     assert!(

@@ -10,7 +10,7 @@ fn check(timer: &mut RequestTimer, connection: &Connection) -> usize {
     let mut deferred = Deferred::default();
     let mut cx = Context::from_waker(Waker::noop());
     timer.check(connection, &mut lock(&connection.pipeline), &mut cx, &mut deferred);
-    deferred.timeouts
+    deferred.timeout_count
 }
 
 #[tokio::test(start_paused = true)]
@@ -92,9 +92,9 @@ async fn timeouts_mark_single_server_down_but_not_cluster() {
 #[tokio::test(start_paused = true)]
 async fn undo_timeout_does_not_fail_release() {
     let connection = driverless(SINGLE_SERVER);
-    send(&connection, Entry::Command(command(&claim(), RELEASE).release().unwrap().to_undo()));
+    send(&connection, Entry::Command(command(&claim(), RELEASE).as_release().unwrap().to_undo()));
     let deferred = time_out(&connection).await;
-    assert!(deferred.timeouts == 1 && deferred.claims.is_empty());
+    assert!(deferred.timeout_count == 1 && deferred.claims.is_empty());
 }
 
 #[tokio::test(start_paused = true)]

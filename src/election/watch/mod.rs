@@ -52,7 +52,7 @@ pub struct LeaderWatch {
     /// timeout is shorter than a poll still gets results.
     pending_poll: Option<PendingPoll>,
     /// Number of consecutive polls that found no confirmed leader or reached no majority. Drives the backoff.
-    empty_polls: u32,
+    leaderless_polls: u32,
 }
 
 /// Receives release notices. `subscriptions` keeps the lock's channel subscribed on the nodes.
@@ -76,7 +76,7 @@ impl LeaderWatch {
             current: None,
             next_poll: None,
             pending_poll: None,
-            empty_polls: 0,
+            leaderless_polls: 0,
         }
     }
 
@@ -134,13 +134,13 @@ impl LeaderWatch {
             let started = *started;
             let result = timeout_at(deadline, result).await;
             self.pending_poll = None;
-            let Ok(Ok((status, finished))) = result else {
+            let Ok(Ok((status, finished_at))) = result else {
                 self.schedule_retry();
                 continue;
             };
             match status {
                 // The result is stale, because `changed` was not called for a long time. Poll again.
-                Ok(_) if finished.elapsed() > self.election.options.ttl / 3 => {}
+                Ok(_) if finished_at.elapsed() > self.election.options.ttl / 3 => {}
                 Ok(status) => {
                     self.tracker.init_baseline(&status);
                     let term_before = self.tracker.highest_term;
@@ -188,7 +188,7 @@ impl LeaderWatch {
     /// Waits until the next poll is due or a notice arrives.
     async fn wait_for_next_poll(&self) {
         let (Some(next_poll), Some(listener)) = (self.next_poll, &self.listener) else { return };
-        listener.subscriptions.ensure_task();
+        listener.subscriptions.restart_stopped_tasks();
         tokio::select! {
             biased;
             () = listener.releases.wait() => {}
@@ -201,11 +201,11 @@ impl LeaderWatch {
     fn drain_releases(&mut self) -> bool {
         let Some(listener) = &self.listener else { return false };
         let mut pending = listener.releases.take();
-        pending.released.sort_unstable();
-        for term in pending.released.into_iter().filter(|term| *term <= MAX_TERM) {
+        pending.release_ids.sort_unstable();
+        for term in pending.release_ids.into_iter().filter(|term| *term <= MAX_TERM) {
             self.tracker.on_resigned(FencingToken::new(term));
         }
-        pending.notified
+        pending.is_notified
     }
 
     /// Passes the result of a poll that began at `started` to the tracker, and schedules the next poll.
@@ -214,11 +214,11 @@ impl LeaderWatch {
         match self.tracker.on_poll(status, started, ttl) {
             PollOutcome::Unchanged | PollOutcome::NewLeader => {
                 let until_expiry = status.expires_in().unwrap_or(ttl).saturating_add(EXPIRY_MARGIN);
-                self.empty_polls = 0;
+                self.leaderless_polls = 0;
                 self.next_poll = Some(Instant::now() + until_expiry.min(ttl / 3));
             }
             PollOutcome::LeaderGone => {
-                self.empty_polls = 0;
+                self.leaderless_polls = 0;
                 self.schedule_retry();
             }
             PollOutcome::Unconfirmed | PollOutcome::NoLeader => self.schedule_retry(),
@@ -229,8 +229,8 @@ impl LeaderWatch {
     /// of the TTL.
     fn schedule_retry(&mut self) {
         let backoff = Backoff { initial: INITIAL_DELAY, max: self.election.options.ttl / 3 };
-        let delay = backoff.delay(self.empty_polls).max(MIN_DELAY);
-        self.empty_polls = self.empty_polls.saturating_add(1);
+        let delay = backoff.delay(self.leaderless_polls).max(MIN_DELAY);
+        self.leaderless_polls = self.leaderless_polls.saturating_add(1);
         self.next_poll = Some(Instant::now() + delay - jitter(delay / 4));
     }
 }

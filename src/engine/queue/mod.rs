@@ -42,7 +42,7 @@ struct QueueTable {
     groups: HashMap<Arc<str>, Vec<Arc<str>>>,
     observers: Observers,
     /// Whether the manager has been closed.
-    closed: bool,
+    is_closed: bool,
     /// The manager-wide outage. It is cleared by any round that reaches a majority, for any key.
     outage: Option<Box<Outage>>,
 }
@@ -54,7 +54,7 @@ struct WaitQueue {
     next_waiter_id: u64,
     signal_counts: SignalCounts,
     /// The release ID in the last notice, to detect duplicate notices. A group tracks this per lock, in `slots`.
-    last_released: Option<u64>,
+    last_release_id: Option<u64>,
     /// The cached state of a group's locks. `None` in the queue for a single key.
     slots: Option<Arc<Slots>>,
     /// The last waiter that acquired the lock while it was the head of this queue.
@@ -81,7 +81,7 @@ impl Queues {
         let queue = state.get_or_create(name, keys);
         let waiter_id = queue.next_waiter_id;
         let initial_counts = queue.signal_counts;
-        let is_first = queue.head().is_none();
+        let started_as_head = queue.head().is_none();
         queue.next_waiter_id += 1;
         queue.waiters.push_back(Waiter { id: waiter_id, waker: None, is_yielded: false });
         drop(state);
@@ -89,7 +89,7 @@ impl Queues {
             queues: self.clone(),
             queue: name.clone(),
             waiter_id,
-            is_first,
+            started_as_head,
             initial_counts,
             has_left: false,
         }
@@ -100,13 +100,18 @@ impl Queues {
     /// Every node announces the same release, with the same `release_id`. The head is woken by the first notice. It is
     /// woken again by the notice from the *probe node*, the node to which attempts for this key go first, because that
     /// node may still have held the key at the first wake-up. Other duplicate notices do not wake the head.
-    pub(crate) fn on_released(&self, key: &str, token: u64, is_from_probe_node: impl Fn() -> bool) {
+    pub(crate) fn on_released(
+        &self,
+        key: &str,
+        release_id: u64,
+        is_from_probe_node: impl Fn() -> bool,
+    ) {
         let mut state = lock(&self.state);
-        state.observers.notify(key, Some(token));
+        state.observers.notify(key, Some(release_id));
         state.for_each_queue(key, |queue| {
             let is_new = match &queue.slots {
-                Some(slots) => slots.record_release(key, token),
-                None => queue.last_released.replace(token) != Some(token),
+                Some(slots) => slots.record_release(key, release_id),
+                None => queue.last_release_id.replace(release_id) != Some(release_id),
             };
             if is_new {
                 queue.signal_counts.record(Signal::Release);
@@ -157,7 +162,7 @@ impl Queues {
     /// Wakes all waiters and observers because the manager is closing. From now on, waiters do not sleep.
     pub(super) fn close(&self) {
         let mut state = lock(&self.state);
-        state.closed = true;
+        state.is_closed = true;
         state.sorted_queues().into_iter().for_each(WaitQueue::wake_all);
         state.observers.notify_all();
     }
@@ -213,7 +218,7 @@ impl QueueTable {
     /// Records a round for `key` that did not reach a majority. The first such round wakes all waiters for `key`, so
     /// that each can set a timer for its outage timeout.
     fn record_outage(&mut self, key: &str, outage: Outage) {
-        let is_first = update_outage(&mut self.outage, outage.clone());
+        let is_first_for_manager = update_outage(&mut self.outage, outage.clone());
         let mut is_first_for_key = false;
         self.for_each_queue(key, |queue| {
             if update_outage(&mut queue.outage, outage.clone()) {
@@ -221,7 +226,7 @@ impl QueueTable {
                 queue.wake_all();
             }
         });
-        if is_first && is_first_for_key {
+        if is_first_for_manager && is_first_for_key {
             // Wake the heads of the other queues, so that they check whether their keys are affected too. If only this
             // key is unavailable, each of them makes one unnecessary attempt.
             for queue in self.sorted_queues() {
@@ -236,13 +241,13 @@ impl QueueTable {
     fn outage_for(&self, queue: &str) -> Option<&Outage> {
         // A request that does not wait has no queue, so only the manager-wide outage is known.
         let Some(queue) = self.queues.get(queue) else { return self.outage.as_deref() };
-        let local = queue.outage.as_deref()?;
-        self.outage.as_deref().into_iter().chain([local]).min_by_key(|outage| outage.started)
+        let queue_outage = queue.outage.as_deref()?;
+        self.outage.as_deref().into_iter().chain([queue_outage]).min_by_key(|outage| outage.started)
     }
 
     /// Whether the waiter should stop sleeping, because `event` has occurred or the manager is closed.
     fn is_ready(&self, event: Event, queue_guard: &QueueGuard) -> bool {
-        let Some(queue) = self.queues.get(&*queue_guard.queue).filter(|_| !self.closed) else {
+        let Some(queue) = self.queues.get(&*queue_guard.queue).filter(|_| !self.is_closed) else {
             return true;
         };
         match event {
@@ -327,7 +332,7 @@ pub(crate) struct QueueGuard {
     /// Whether the waiter has already been removed from the queue, so that `Drop` has nothing to do.
     has_left: bool,
     /// Whether this waiter became the head as soon as it was enqueued.
-    pub(crate) is_first: bool,
+    pub(crate) started_as_head: bool,
     /// The signal counts at the time this waiter was enqueued.
     pub(crate) initial_counts: SignalCounts,
 }
@@ -345,8 +350,8 @@ impl QueueGuard {
     ) -> impl Future<Output = ()> {
         poll_fn(move |cx| {
             let mut state = lock(&self.queues.state);
-            let started = state.outage_for(&self.queue).map(|outage| outage.started);
-            if state.is_ready(event, self) || started != seen_outage_since {
+            let outage_since = state.outage_for(&self.queue).map(|outage| outage.started);
+            if state.is_ready(event, self) || outage_since != seen_outage_since {
                 return Poll::Ready(());
             }
             if let Some(queue) = state.queues.get_mut(&*self.queue)
@@ -395,12 +400,12 @@ impl QueueGuard {
 
     /// Passes this waiter's turn to the next waiter (`true`), or takes it back (`false`). The waiter keeps its position
     /// in the queue.
-    pub(crate) fn set_yielded(&self, yielded: bool) {
+    pub(crate) fn set_yielded(&self, is_yielded: bool) {
         if let Some(queue) = lock(&self.queues.state).queues.get_mut(&*self.queue)
             && let Some(position) = queue.position(self.waiter_id)
         {
-            queue.waiters[position].is_yielded = yielded;
-            if yielded {
+            queue.waiters[position].is_yielded = is_yielded;
+            if is_yielded {
                 queue.wake_head();
             }
         }

@@ -36,9 +36,9 @@ pub(crate) struct ReleaseReceiver {
 #[derive(Debug, Default)]
 pub(crate) struct PendingReleases {
     /// Whether the lock's state may have changed, in which case the observer should read it from the nodes.
-    pub(crate) notified: bool,
+    pub(crate) is_notified: bool,
     /// The release IDs received, oldest first and without duplicates. At most [`MAX_PENDING_RELEASES`] are kept.
-    pub(crate) released: Vec<u64>,
+    pub(crate) release_ids: Vec<u64>,
     waker: Option<Waker>,
 }
 
@@ -57,7 +57,7 @@ impl ReleaseReceiver {
     pub(crate) fn wait(&self) -> impl Future<Output = ()> {
         poll_fn(|cx| {
             self.with_pending(|pending| {
-                if pending.notified {
+                if pending.is_notified {
                     return Poll::Ready(());
                 }
                 pending.waker = Some(cx.waker().clone());
@@ -90,9 +90,9 @@ impl Drop for ReleaseReceiver {
 
 impl Observers {
     /// Wakes the observers of `key`. `release_id` is `None` if no notice arrived but one may have been missed.
-    pub(super) fn notify(&mut self, key: &str, released: Option<u64>) {
+    pub(super) fn notify(&mut self, key: &str, release_id: Option<u64>) {
         if let Some(observers) = self.by_key.get_mut(key) {
-            observers.values_mut().for_each(|pending| pending.record(released));
+            observers.values_mut().for_each(|pending| pending.record(release_id));
         }
     }
 
@@ -103,14 +103,14 @@ impl Observers {
 }
 
 impl PendingReleases {
-    fn record(&mut self, released: Option<u64>) {
-        self.notified = true;
-        if let Some(token) = released.filter(|token| !self.released.contains(token)) {
+    fn record(&mut self, release_id: Option<u64>) {
+        self.is_notified = true;
+        if let Some(id) = release_id.filter(|id| !self.release_ids.contains(id)) {
             // Drop the oldest ID. An observer that is this far behind has missed those locks anyway.
-            if self.released.len() == MAX_PENDING_RELEASES {
-                self.released.remove(0);
+            if self.release_ids.len() == MAX_PENDING_RELEASES {
+                self.release_ids.remove(0);
             }
-            self.released.push(token);
+            self.release_ids.push(id);
         }
         if let Some(waker) = self.waker.take() {
             waker.wake();
@@ -136,7 +136,7 @@ mod tests {
         let wait = timeout(Duration::from_secs(1), receiver.wait());
         let (woken, ()) = tokio::join!(biased; wait, async { queues.resync("a") });
         assert!(woken.is_ok() && started.elapsed().is_zero());
-        assert!(receiver.take().notified && receiver.wait().now_or_never().is_none());
+        assert!(receiver.take().is_notified && receiver.wait().now_or_never().is_none());
     }
 
     #[test]
@@ -144,9 +144,9 @@ mod tests {
         let queues = Arc::<Queues>::default();
         let [one, other] = ["a", "b"].map(|key| queues.observe(key.into()));
         queues.on_released("a", 7, || false);
-        assert_eq!((one.take().released, other.take().notified), (vec![7], false));
+        assert_eq!((one.take().release_ids, other.take().is_notified), (vec![7], false));
         queues.close();
-        assert!(one.take().notified && other.take().notified);
+        assert!(one.take().is_notified && other.take().is_notified);
     }
 
     #[test]
@@ -155,7 +155,7 @@ mod tests {
         let [kept, dropped] = ["k"; 2].map(|key| queues.observe(key.into()));
         drop(dropped);
         queues.resync("k");
-        assert!(kept.take().notified);
+        assert!(kept.take().is_notified);
         drop(kept);
         assert!(lock(&queues.state).observers.by_key.is_empty());
     }

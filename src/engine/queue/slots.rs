@@ -27,7 +27,7 @@ pub(crate) struct Slots {
 struct SlotTable {
     slots: Vec<Slot>,
     /// The release ID in the last notice for each lock, to detect duplicate notices.
-    last_released: Vec<Option<u64>>,
+    last_release_ids: Vec<Option<u64>>,
     scan_count: u64,
 }
 
@@ -45,8 +45,8 @@ pub(crate) enum Slot {
 impl Slots {
     pub(crate) fn new(keys: &[Arc<Key>]) -> Arc<Self> {
         let slots = vec![Slot::Unknown; keys.len()];
-        let last_released = vec![None; keys.len()];
-        let state = Mutex::new(SlotTable { slots, last_released, scan_count: 0 });
+        let last_release_ids = vec![None; keys.len()];
+        let state = Mutex::new(SlotTable { slots, last_release_ids, scan_count: 0 });
         Arc::new(Self { names: keys.iter().map(|key| key.name.clone()).collect(), state })
     }
 
@@ -56,10 +56,10 @@ impl Slots {
 
     /// Records a release notice for the lock `name`. Returns whether it is new, rather than a duplicate of the last
     /// notice for that lock.
-    pub(super) fn record_release(&self, name: &str, token: u64) -> bool {
+    pub(super) fn record_release(&self, name: &str, release_id: u64) -> bool {
         let index = self.index(name);
         index.is_some_and(|index| {
-            lock(&self.state).last_released[index].replace(token) != Some(token)
+            lock(&self.state).last_release_ids[index].replace(release_id) != Some(release_id)
         })
     }
 
@@ -85,11 +85,16 @@ impl Slots {
     /// Records that a scan found the lock held, with the key value `found`. Returns whether the cache already has that
     /// value with an expiry later than `min_expiry`. If not, the cached expiry is cleared and the caller must fetch the
     /// TTL.
-    pub(crate) fn record_value(&self, index: usize, found: OwnerToken, after: Instant) -> bool {
+    pub(crate) fn record_value(
+        &self,
+        index: usize,
+        found: OwnerToken,
+        min_expiry: Instant,
+    ) -> bool {
         let slot = &mut lock(&self.state).slots[index];
         if let Slot::Taken { value: Some(value), expires_at: Some(expires_at) } = slot
             && *value == found
-            && *expires_at > after
+            && *expires_at > min_expiry
         {
             return true;
         }

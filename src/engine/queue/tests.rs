@@ -13,13 +13,13 @@ use super::{
 use crate::{
     claim::tally::RoundSummary,
     error::NodeError,
-    types::{key::Fencing, token::OwnerToken},
+    types::{key::FencingConfig, token::OwnerToken},
 };
 
 const SECOND: Duration = Duration::from_secs(1);
 
 fn key(name: &str) -> [Arc<Key>; 1] {
-    [Key::new("", name.to_owned(), Fencing::default()).unwrap().into()]
+    [Key::new("", name.to_owned(), FencingConfig::default()).unwrap().into()]
 }
 
 fn enqueue(queues: &Arc<Queues>, keys: &[Arc<Key>]) -> QueueGuard {
@@ -50,13 +50,13 @@ fn only_first_waiter_for_key_is_head() {
     let (queues, key) = (queues(), key("k"));
     let queue_guards = [(); 3].map(|()| enqueue(&queues, &key));
     assert_eq!(
-        queue_guards.each_ref().map(|queue_guard| queue_guard.is_first),
+        queue_guards.each_ref().map(|queue_guard| queue_guard.started_as_head),
         [true, false, false]
     );
     let turns = queue_guards.each_ref().map(|queue_guard| queue_guard.is_ready(Event::Turn));
     assert_eq!(turns, [true, false, false]);
     let other_queue = enqueue(&queues, &self::key("other"));
-    assert!(other_queue.is_first && other_queue.is_ready(Event::Turn));
+    assert!(other_queue.started_as_head && other_queue.is_ready(Event::Turn));
 }
 
 #[test]

@@ -98,7 +98,7 @@ impl Registry {
 
     /// The number of open claims whose release has not been confirmed by a majority.
     pub(super) fn unreleased_count(&self) -> usize {
-        lock(&self.state).claims.all().filter(|claim| !claim.is_released()).count()
+        lock(&self.state).claims.all().filter(|claim| !claim.is_release_confirmed()).count()
     }
 
     /// Whether there are no open claims. Release retries may still be pending; see [`is_idle`](Self::is_idle).
@@ -112,11 +112,11 @@ impl Registry {
     }
 
     /// Settles a claim for which no more commands will be sent: removes it and wakes the tasks that await its release.
-    pub(super) fn finish(&self, claim: &Claim) {
+    pub(super) fn settle(&self, claim: &Claim) {
         claim.finish();
         let mut state = lock(&self.state);
         state.claims.remove(claim);
-        state.retries.finish(claim);
+        state.retries.settle(claim);
         let notify_on_settle = state.notify_on_settle;
         drop(state);
         if notify_on_settle {
@@ -136,7 +136,7 @@ impl Registry {
     }
 
     /// Whether there are no open claims and no pending release retries.
-    pub(super) fn is_settled(&self) -> bool {
+    pub(super) fn is_idle(&self) -> bool {
         let state = lock(&self.state);
         state.claims.is_empty() && state.retries.is_empty()
     }
@@ -151,25 +151,31 @@ impl Registry {
 
     /// Whether `owner` is the generated owner token of one of this manager's attempts that has not won the lock,
     /// because the attempt is still in progress or has failed.
-    pub(crate) fn is_pending_attempt(&self, key: &Key, owner: &OwnerToken) -> bool {
+    pub(crate) fn is_local_unheld_attempt(&self, key: &Key, owner: &OwnerToken) -> bool {
         lock(&self.state).claims.for_key(&key.name).any(|claim| {
             // Only an attempt with a generated owner token has the empty attempt ID.
-            let is_own = claim.origin == Origin::Own && claim.identity.id.is_empty();
-            is_own && claim.identity.owner == *owner && !claim.was_held()
+            let is_new_with_generated_owner =
+                claim.origin == Origin::Acquired && claim.identity.attempt_id.is_empty();
+            is_new_with_generated_owner && claim.identity.owner == *owner && !claim.was_held()
         })
     }
 
     /// Whether this manager is releasing the lock with this owner token and attempt ID. The same owner must not acquire
     /// another guard for that lock, because the release ends the lock for all guards that share it.
-    pub(crate) fn is_being_released(&self, key: &Key, owner: &OwnerToken, id: AttemptId) -> bool {
+    pub(crate) fn is_being_released(
+        &self,
+        key: &Key,
+        owner: &OwnerToken,
+        attempt_id: AttemptId,
+    ) -> bool {
         lock(&self.state).claims.for_key(&key.name).any(|claim| {
             let identity = &claim.identity;
-            identity.owner == *owner && identity.id == id && claim.is_withdrawn()
+            identity.owner == *owner && identity.attempt_id == attempt_id && claim.is_withdrawn()
         })
     }
 
     /// Waits until no claim is open. Release retries to a minority of the nodes may still be pending.
-    pub(super) async fn drained(&self) {
+    pub(super) async fn wait_until_empty(&self) {
         self.enable_settle_notifications();
         loop {
             let changed = self.changed();
@@ -256,7 +262,7 @@ mod tests {
         },
         types::{
             attempt_id::AttemptId,
-            key::{Fencing, Key},
+            key::{FencingConfig, Key},
             token::OwnerToken,
             validity::ClockDrift,
         },
@@ -265,11 +271,14 @@ mod tests {
     /// Two threads may allocate IDs in one order and insert their claims in another.
     #[test]
     fn claim_index_handles_out_of_order_inserts() {
-        let key = Arc::new(Key::new("", "k".into(), Fencing::default()).unwrap());
+        let key = Arc::new(Key::new("", "k".into(), FencingConfig::default()).unwrap());
         let claim = |id| {
-            let identity =
-                Identity { key: key.clone(), owner: OwnerToken::random(), id: AttemptId::EMPTY };
-            let options = ClaimOptions::new(Origin::Own, None, None);
+            let identity = Identity {
+                key: key.clone(),
+                owner: OwnerToken::random(),
+                attempt_id: AttemptId::EMPTY,
+            };
+            let options = ClaimOptions::new(Origin::Acquired, None, None);
             Arc::new(Claim::new(id, identity, 1, ClockDrift::default(), options))
         };
         let (mut claims, all) = (ClaimIndex::default(), [2, 3, 1].map(claim));

@@ -35,7 +35,7 @@ impl Registry {
     pub(crate) fn release(&self, claim: &Arc<Claim>) {
         let (round, nodes) = claim.begin_release_round();
         if nodes.is_empty() {
-            return self.finish(claim);
+            return self.settle(claim);
         }
         let request = Request { command: claim.release_command(), round, sent_at: clock::now() };
         for node in nodes {
@@ -53,7 +53,7 @@ impl Registry {
         if !progress.is_round_over {
             return;
         }
-        let is_released = claim.is_released();
+        let is_released = claim.is_release_confirmed();
         if claim.nodes_to_release().is_empty() || clock::now() >= claim.max_expiry() {
             if !is_released {
                 // The release was never confirmed, but no node can still hold the key.
@@ -62,16 +62,16 @@ impl Registry {
             if !is_released && claim.was_held() {
                 claim.warn_unreleased();
             }
-            return self.finish(claim);
+            return self.settle(claim);
         }
-        let (attempts, started) = claim.release_tries();
+        let (rounds, withdrawn_at) = claim.release_tries();
         let now = clock::now();
-        if !is_released && now.saturating_duration_since(started) >= self.release_timeout {
+        if !is_released && now.saturating_duration_since(withdrawn_at) >= self.release_timeout {
             claim.warn_unreleased();
         }
-        let delay = retry_delay(attempts);
+        let delay = retry_delay(rounds);
         let mut state = lock(&self.state);
-        state.retries.schedule(now + delay + jitter(delay), claim.clone(), attempts);
+        state.retries.schedule(now + delay + jitter(delay), claim.clone(), rounds);
         if is_released {
             // A majority has confirmed, so `close` need not wait for the retries to the remaining nodes.
             state.claims.remove(claim);
@@ -83,10 +83,10 @@ impl Registry {
     /// Wakes this manager's next waiter for the key, unless the lock was never held or `min_hold` keeps the key in
     /// place.
     fn wake_next_waiter(&self, claim: &Claim) {
-        if !claim.is_kept()
-            && let Some(token) = claim.release_id()
+        if !claim.is_kept_for_min_hold()
+            && let Some(release_id) = claim.release_id()
         {
-            self.queues.on_released(claim.key(), token, || false);
+            self.queues.on_released(claim.key(), release_id, || false);
         }
     }
 
@@ -135,9 +135,9 @@ pub(super) struct RetryQueue {
 }
 
 impl RetryQueue {
-    fn schedule(&mut self, due: Instant, claim: Arc<Claim>, attempts: u32) {
+    fn schedule(&mut self, due: Instant, claim: Arc<Claim>, rounds: u32) {
         self.in_flight.remove(&claim.id);
-        self.by_time.insert((due, claim.id), (claim, attempts));
+        self.by_time.insert((due, claim.id), (claim, rounds));
     }
 
     fn next_due(&self) -> Option<Instant> {
@@ -151,8 +151,8 @@ impl RetryQueue {
     /// owns a user callback, whose destructor must not run under the mutex.
     fn pop_due(&mut self, now: Instant) -> Option<(Arc<Claim>, bool)> {
         self.next_due().filter(|due| *due <= now)?;
-        let (_, (claim, attempts)) = self.by_time.pop_first()?;
-        let is_current = claim.release_tries().0 == attempts;
+        let (_, (claim, rounds)) = self.by_time.pop_first()?;
+        let is_current = claim.release_tries().0 == rounds;
         if is_current {
             self.in_flight.insert(claim.id);
         }
@@ -160,7 +160,7 @@ impl RetryQueue {
     }
 
     /// Stops counting a settled claim's retry as in flight.
-    pub(super) fn finish(&mut self, claim: &Claim) {
+    pub(super) fn settle(&mut self, claim: &Claim) {
         self.in_flight.remove(&claim.id);
     }
 
@@ -170,6 +170,6 @@ impl RetryQueue {
 }
 
 /// The delay after `rounds` failed release rounds. It doubles from 20 ms up to 1 s.
-fn retry_delay(attempts: u32) -> Duration {
-    BACKOFF.delay(attempts.saturating_sub(1))
+fn retry_delay(rounds: u32) -> Duration {
+    BACKOFF.delay(rounds.saturating_sub(1))
 }

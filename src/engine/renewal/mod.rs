@@ -51,9 +51,9 @@ const BATCH_WINDOW: Duration = Duration::from_millis(20);
 /// Maximum number of locks in one batch.
 const MAX_BATCH_SIZE: usize = 256;
 /// Maximum number of batches in flight, so that renewals do not crowd out acquires.
-const MAX_BATCHES: usize = 8;
+const MAX_BATCHES_IN_FLIGHT: usize = 8;
 /// The limit on batches in flight during an outage. It is two because one batch may be stuck on a dead connection.
-const MIN_BATCHES: usize = 2;
+const OUTAGE_BATCH_LIMIT: usize = 2;
 /// Upper bound on the delay before a failed renewal is retried.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Lower bound on the delay before a failed renewal is retried.
@@ -80,7 +80,7 @@ pub(super) struct Scheduler {
     /// backlog of renewal timers.
     expiry_timers: TimerQueue,
     /// The locks that are due for renewal, by deadline and claim ID, so that the first to expire is renewed first.
-    ready: BTreeMap<(Instant, u64), Arc<Claim>>,
+    due_locks: BTreeMap<(Instant, u64), Arc<Claim>>,
     /// The channel on which running batches report back.
     batch_events: (mpsc::UnboundedSender<BatchEvent>, mpsc::UnboundedReceiver<BatchEvent>),
     batches_in_flight: usize,
@@ -112,7 +112,7 @@ enum BatchEvent {
     Reschedule(Vec<Timer>),
     /// The results of all `lock_count` locks have been reported. `reached_majority` is whether a majority of the nodes
     /// replied for at least one of them.
-    Finished { locks: usize, reached_majority: bool },
+    Finished { lock_count: usize, reached_majority: bool },
 }
 
 impl Scheduler {
@@ -122,10 +122,10 @@ impl Scheduler {
             registry,
             renewal_timers: TimerQueue::default(),
             expiry_timers: TimerQueue::default(),
-            ready: BTreeMap::new(),
+            due_locks: BTreeMap::new(),
             batch_events: mpsc::unbounded_channel(),
             batches_in_flight: 0,
-            batch_limit: MAX_BATCHES,
+            batch_limit: MAX_BATCHES_IN_FLIGHT,
             backoff_until: clock::now(),
         }
     }
@@ -135,13 +135,13 @@ impl Scheduler {
         let Ok(valid_until) = claim.check_valid() else {
             return emit_lost(claim, Some(CAUSE_TASK_STALLED));
         };
-        if let Some(next) = next_renewal(claim, clock::now()) {
+        if let Some(next) = next_renewal_at(claim, clock::now()) {
             self.insert((next, claim.id, TimerKind::Renew));
         }
         self.insert((valid_until, claim.id, TimerKind::Deadline));
-        let is_gone = |id| self.registry.get(id).is_none_or(|claim| claim.is_withdrawn());
-        self.renewal_timers.sweep(is_gone);
-        self.expiry_timers.sweep(is_gone);
+        let is_released = |id| self.registry.get(id).is_none_or(|claim| claim.is_withdrawn());
+        self.renewal_timers.sweep(is_released);
+        self.expiry_timers.sweep(is_released);
     }
 
     fn insert(&mut self, timer: Timer) {
@@ -157,11 +157,11 @@ impl Scheduler {
     pub(super) async fn next(&mut self) -> Batch {
         loop {
             let now = clock::now();
-            if let Some(items) = self.take_due(now) {
+            if let Some(renewals) = self.take_due(now) {
                 self.batches_in_flight += 1;
                 return Box::pin(renew(
                     self.quorum.clone(),
-                    items,
+                    renewals,
                     now,
                     self.batch_events.0.clone(),
                 ));
@@ -180,9 +180,9 @@ impl Scheduler {
 
     /// When the scheduler next has work to do, unless a batch finishes earlier.
     fn next_due(&self) -> Option<Instant> {
-        let may_start = !self.ready.is_empty() && self.batches_in_flight < self.batch_limit;
-        let batch = may_start.then_some(self.backoff_until);
-        batch
+        let may_start = !self.due_locks.is_empty() && self.batches_in_flight < self.batch_limit;
+        let batch_start = may_start.then_some(self.backoff_until);
+        batch_start
             .into_iter()
             .chain(self.renewal_timers.next_due())
             .chain(self.expiry_timers.next_due())
@@ -194,14 +194,14 @@ impl Scheduler {
             BatchEvent::Reschedule(due) => due.into_iter().for_each(|due| self.insert(due)),
             BatchEvent::Finished { reached_majority: true, .. } => {
                 self.batches_in_flight -= 1;
-                self.batch_limit = MAX_BATCHES.min(self.batch_limit * 2);
+                self.batch_limit = MAX_BATCHES_IN_FLIGHT.min(self.batch_limit * 2);
             }
             // Throttle during an outage. Retrying thousands of locks at full rate would starve other work, and a hung
             // server would have to process the whole backlog when it recovers.
-            BatchEvent::Finished { locks, reached_majority: false } => {
+            BatchEvent::Finished { lock_count, reached_majority: false } => {
                 self.batches_in_flight -= 1;
-                self.batch_limit = MIN_BATCHES;
-                let backoff = BACKOFF_PER_LOCK * u32::try_from(locks).unwrap_or(u32::MAX);
+                self.batch_limit = OUTAGE_BATCH_LIMIT;
+                let backoff = BACKOFF_PER_LOCK * u32::try_from(lock_count).unwrap_or(u32::MAX);
                 self.backoff_until = clock::now() + backoff;
             }
         }
@@ -218,12 +218,12 @@ impl Scheduler {
         if self.batches_in_flight >= self.batch_limit || self.backoff_until > now {
             return None;
         }
-        let mut batch = Vec::with_capacity(self.ready.len().min(MAX_BATCH_SIZE));
+        let mut batch = Vec::with_capacity(self.due_locks.len().min(MAX_BATCH_SIZE));
         for _ in 0..MAX_LOCKS_PER_PASS {
             if batch.len() == MAX_BATCH_SIZE {
                 break;
             }
-            let Some((_, claim)) = self.ready.pop_first() else { break };
+            let Some((_, claim)) = self.due_locks.pop_first() else { break };
             match claim.check_active(now) {
                 None => {}
                 Some(Err(_)) => emit_lost(&claim, Some(CAUSE_TIMED_OUT)),
@@ -271,12 +271,12 @@ impl Scheduler {
     /// after each renewal, and would keep overtaking the backlog.
     fn collect_due(&mut self, now: Instant) {
         for _ in 0..MAX_LOCKS_PER_PASS {
-            let has_capacity = (1..MAX_BATCH_SIZE).contains(&self.ready.len());
-            let deadline = if has_capacity { now + BATCH_WINDOW } else { now };
+            let is_partial_batch = (1..MAX_BATCH_SIZE).contains(&self.due_locks.len());
+            let deadline = if is_partial_batch { now + BATCH_WINDOW } else { now };
             let Some((_, id, _)) = self.renewal_timers.pop_due(deadline) else { break };
             let Some(claim) = self.registry.get(id) else { continue };
             match claim.check_active(now) {
-                Some(Ok(deadline)) => drop(self.ready.insert((deadline, id), claim)),
+                Some(Ok(deadline)) => drop(self.due_locks.insert((deadline, id), claim)),
                 Some(Err(_)) => emit_lost(&claim, Some(CAUSE_TASK_STALLED)),
                 None => {}
             }
@@ -287,13 +287,13 @@ impl Scheduler {
 /// Renews a batch of locks, with one socket write per node. Then heals the locks whose key is missing on a minority of
 /// the nodes.
 async fn renew(
-    nodes: Arc<Quorum>,
-    mut items: Vec<PendingRenewal>,
-    due: Instant,
+    quorum: Arc<Quorum>,
+    mut renewals: Vec<PendingRenewal>,
+    assembled_at: Instant,
     events: mpsc::UnboundedSender<BatchEvent>,
 ) {
-    let first = &items[0].claim;
-    let locks = items.len();
+    let first = &renewals[0].claim;
+    let locks = renewals.len();
     let span = tracing::debug_span!(
         target: targets::LOCK,
         "renew",
@@ -302,17 +302,24 @@ async fn renew(
         label = first.label
     );
     async {
-        let sent = clock::now();
-        for item in &mut items {
-            item.extension.adjust_for_delay(sent.saturating_duration_since(due));
-            let touch = item.touch(TouchMode::Extend);
-            item.round =
-                nodes.send_round_with(&item.claim, 0..nodes.len(), touch, sent, WriteMode::Later);
+        let sent_at = clock::now();
+        for renewal in &mut renewals {
+            renewal.extension.adjust_for_delay(sent_at.saturating_duration_since(assembled_at));
+            let touch = renewal.touch_command(TouchMode::Extend);
+            renewal.round = quorum.send_round_with(
+                &renewal.claim,
+                0..quorum.node_count(),
+                touch,
+                sent_at,
+                WriteMode::Later,
+            );
         }
-        nodes.flush();
-        nodes.wait_checking_timeouts(report_results(nodes.needed(), &items, &events), None).await;
-        for item in &items {
-            item.heal(&nodes).await;
+        quorum.flush();
+        quorum
+            .wait_checking_timeouts(report_results(quorum.majority(), &renewals, &events), None)
+            .await;
+        for renewal in &renewals {
+            renewal.heal(&quorum).await;
         }
     }
     .instrument(span)
@@ -325,31 +332,31 @@ async fn renew(
 /// servers may stop replying and leave the first renewal undecided, so the others are also checked every
 /// [`RESULT_POLL_INTERVAL`].
 async fn report_results(
-    quorum: usize,
-    items: &[PendingRenewal],
+    majority: usize,
+    renewals: &[PendingRenewal],
     events: &mpsc::UnboundedSender<BatchEvent>,
 ) {
     let mut reached_majority = false;
-    let mut pending: Vec<&PendingRenewal> = items.iter().collect();
+    let mut pending: Vec<&PendingRenewal> = renewals.iter().collect();
     while let Some(first) = pending.first() {
         // All pending locks are checked below, whether or not this times out.
         let _in_time = timeout(RESULT_POLL_INTERVAL, first.claim.wait(first.condition())).await;
         let mut timers = Vec::new();
-        pending.retain(|item| {
-            let is_decided = item.claim.read(|state| {
-                let is_decided = state.is_met(item.condition());
-                reached_majority |= is_decided && state.reached(item.round) >= quorum;
+        pending.retain(|renewal| {
+            let is_decided = renewal.claim.read(|state| {
+                let is_decided = state.is_met(renewal.condition());
+                reached_majority |= is_decided && state.reached_count(renewal.round) >= majority;
                 is_decided
             });
             if is_decided {
-                item.finish(quorum, &mut timers);
+                renewal.finish(majority, &mut timers);
             }
             !is_decided
         });
         // This fails only if the whole background task has been dropped.
         let _sent = events.send(BatchEvent::Reschedule(timers));
     }
-    let _sent = events.send(BatchEvent::Finished { locks: items.len(), reached_majority });
+    let _sent = events.send(BatchEvent::Finished { lock_count: renewals.len(), reached_majority });
 }
 
 /// The renewal of one lock in a batch.
@@ -364,52 +371,57 @@ struct PendingRenewal {
 
 impl PendingRenewal {
     /// The command that extends the lock (or heals it, depending on `mode`) by this renewal's TTL.
-    fn touch(&self, mode: TouchMode) -> Command {
+    fn touch_command(&self, mode: TouchMode) -> Command {
         self.claim.touch_command(self.extension.ttl, mode)
     }
 
     /// The condition that is met once this renewal is decided.
     fn condition(&self) -> Condition {
-        Condition::Confirmed { round: self.round }
+        Condition::RoundDecided { round: self.round }
     }
 
-    fn is_confirmed(&self, quorum: usize) -> bool {
-        self.claim.read(|state| state.confirmed(self.round)) >= quorum
+    fn is_confirmed(&self, majority: usize) -> bool {
+        self.claim.read(|state| state.confirmed_count(self.round)) >= majority
     }
 
     /// Restores the key on the nodes that have lost it, provided that a majority still holds it.
-    async fn heal(&self, nodes: &Quorum) {
+    async fn heal(&self, quorum: &Quorum) {
         let claim = &self.claim;
         if claim.read(|state| state.is_unanimous(self.round)) {
             return;
         }
-        nodes.wait_for(claim, Condition::RoundComplete { round: self.round }, None).await;
+        quorum.wait_for(claim, Condition::RoundComplete { round: self.round }, None).await;
         // Safety rule 5 (docs/proofs.md): compare with the deadline from before this renewal. Once that deadline has
         // passed, another client may have found the lock expired and acquired it on other nodes, and a restored key
         // would block that client.
         let is_in_time = clock::now() < self.old_deadline;
-        if !self.is_confirmed(nodes.needed()) || !is_in_time || claim.check_valid().is_err() {
+        if !self.is_confirmed(quorum.majority()) || !is_in_time || claim.check_valid().is_err() {
             return;
         }
-        let missing = claim.take_nodes_to_heal();
-        for node in &missing {
+        let nodes_to_heal = claim.take_nodes_to_heal();
+        for node in &nodes_to_heal {
             tracing::debug!(
                 target: targets::LOCK,
                 key = claim.key(),
-                node = nodes.node(*node).name(),
+                node = quorum.node(*node).name(),
                 "lock restored"
             );
         }
-        if !missing.is_empty() {
-            nodes.send_round(claim, missing, self.touch(TouchMode::Heal), clock::now());
+        if !nodes_to_heal.is_empty() {
+            quorum.send_round(
+                claim,
+                nodes_to_heal,
+                self.touch_command(TouchMode::Heal),
+                clock::now(),
+            );
         }
     }
 
     /// Reports the result of the renewal and adds the lock's next timers to `timers`.
-    fn finish(&self, quorum: usize, timers: &mut Vec<Timer>) {
+    fn finish(&self, majority: usize, timers: &mut Vec<Timer>) {
         let claim = &self.claim;
         // Read the confirmations before the deadline, because a late confirmation may still move the deadline.
-        let is_confirmed = self.is_confirmed(quorum);
+        let is_confirmed = self.is_confirmed(majority);
         let now = clock::now();
         let Some(validity) = claim.check_active(now) else { return };
         let Ok(valid_until) = validity else { return emit_lost(claim, Some(CAUSE_TIMED_OUT)) };
@@ -446,7 +458,7 @@ impl PendingRenewal {
             emit_stopped(claim, valid_until);
             return None;
         }
-        next_renewal(claim, now)
+        next_renewal_at(claim, now)
     }
 
     /// Records a failed renewal and reports it, subject to a rate limit. Returns when to retry.
@@ -479,7 +491,7 @@ fn final_warning(claim: &Claim, now: Instant, valid_until: Instant) -> Option<Ti
 }
 
 /// When the lock's next renewal is due, or `None` if it is not to be renewed again.
-fn next_renewal(claim: &Claim, now: Instant) -> Option<Instant> {
+fn next_renewal_at(claim: &Claim, now: Instant) -> Option<Instant> {
     claim.renewal_due_at(claim.renewal()?, now)
 }
 
@@ -501,8 +513,8 @@ impl TimerQueue {
     }
 
     /// Removes the earliest timer if it is due by `deadline`.
-    fn pop_due(&mut self, deadline: Instant) -> Option<Timer> {
-        self.next_due().filter(|at| *at <= deadline)?;
+    fn pop_due(&mut self, due_by: Instant) -> Option<Timer> {
+        self.next_due().filter(|at| *at <= due_by)?;
         self.entries.pop_first()
     }
 
@@ -510,11 +522,11 @@ impl TimerQueue {
     ///
     /// Each call examines the next [`SWEEP_STEP`] timers. With one call per added lock, that keeps at most half of the
     /// timers stale.
-    fn sweep(&mut self, is_gone: impl Fn(u64) -> bool) {
+    fn sweep(&mut self, is_released: impl Fn(u64) -> bool) {
         for _ in 0..SWEEP_STEP {
             let start = self.sweep_cursor.map_or(Unbounded, Excluded);
             self.sweep_cursor = self.entries.range((start, Unbounded)).next().copied();
-            if let Some(timer) = self.sweep_cursor.filter(|(_, id, _)| is_gone(*id)) {
+            if let Some(timer) = self.sweep_cursor.filter(|(_, id, _)| is_released(*id)) {
                 self.entries.remove(&timer);
             }
         }

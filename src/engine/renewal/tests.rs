@@ -94,7 +94,7 @@ fn item(guard: &LockGuard, confirmed: usize) -> PendingRenewal {
     let deadline = claim.valid_until().unwrap();
     let mut item =
         PendingRenewal { claim: claim.clone(), extension, old_deadline: deadline, round: 0 };
-    let (command, sent) = (item.touch(TouchMode::Extend), clock::now());
+    let (command, sent) = (item.touch_command(TouchMode::Extend), clock::now());
     item.round = claim.begin_round(0..3);
     let request = Request { command, round: item.round, sent_at: sent };
     for node in 0..3 {
@@ -140,7 +140,7 @@ async fn batches_in_flight_are_limited_to_max_batches() {
     for nodes in [1, 3] {
         let (mut fixture, mut guards) = (Fixture::new(nodes), Vec::new());
         let mut in_flight = Vec::new();
-        for n in 0..MAX_BATCHES {
+        for n in 0..MAX_BATCHES_IN_FLIGHT {
             guards.push(fixture.lock_and_schedule(&n.to_string()).await);
             in_flight.push(fixture.next_batch().await.expect("below the batch limit"));
         }
@@ -221,22 +221,22 @@ async fn backlog_is_renewed_in_order_of_expiry() {
 #[tokio::test(start_paused = true)]
 async fn due_locks_stay_queued_while_batch_limit_is_reached() {
     let (mut fixture, mut guards) = (Fixture::new(1), Vec::new());
-    let total = (MAX_BATCHES + 2) * MAX_BATCH_SIZE;
+    let total = (MAX_BATCHES_IN_FLIGHT + 2) * MAX_BATCH_SIZE;
     for n in 0..total {
         guards.push(fixture.lock_and_schedule(&n.to_string()).await);
     }
     let old_deadlines = deadlines(&guards);
     advance(SECOND).await;
     let mut in_flight = Vec::new();
-    for _ in 0..MAX_BATCHES {
+    for _ in 0..MAX_BATCHES_IN_FLIGHT {
         in_flight.push(fixture.next_batch().await.expect("below the batch limit"));
     }
     assert!(fixture.next_batch().await.is_none(), "the batch limit is reached");
-    let waiting = fixture.scheduler.ready.clone();
+    let waiting = fixture.scheduler.due_locks.clone();
     assert_eq!(waiting.len(), 2 * MAX_BATCH_SIZE);
     assert!(
         fixture.scheduler.take_due(clock::now()).is_none()
-            && fixture.scheduler.ready.keys().eq(waiting.keys())
+            && fixture.scheduler.due_locks.keys().eq(waiting.keys())
     );
     // Each finished batch lets another start immediately.
     let now = clock::now();
@@ -278,7 +278,7 @@ async fn renewals_are_throttled_while_server_hangs() {
     let seconds = 25;
     let sent = count_renewals_sent(&mut fixture, seconds * SECOND).await;
     // The batches in flight at the start, plus `OUTAGE_BATCH_LIMIT` for each node timeout.
-    let max = (MAX_BATCHES + MIN_BATCHES * 2 * seconds as usize) * MAX_BATCH_SIZE;
+    let max = (MAX_BATCHES_IN_FLIGHT + OUTAGE_BATCH_LIMIT * 2 * seconds as usize) * MAX_BATCH_SIZE;
     assert!((MAX_BATCH_SIZE..=max).contains(&sent), "{sent} of at most {max}");
     faults.up();
     count_renewals_sent(&mut fixture, 2 * SECOND).await;
@@ -419,7 +419,7 @@ async fn failed_batch_backs_off_and_each_success_doubles_batch_limit() {
     advance(SECOND).await;
     scheduler.batches_in_flight = 3;
     for (reached_majority, limit) in [(false, 2), (true, 4), (true, 8)] {
-        scheduler.on_batch_event(BatchEvent::Finished { locks: 100, reached_majority });
+        scheduler.on_batch_event(BatchEvent::Finished { lock_count: 100, reached_majority });
         assert_eq!(scheduler.batch_limit, limit);
     }
     let backoff_until = clock::now() + 100 * BACKOFF_PER_LOCK;

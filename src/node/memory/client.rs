@@ -45,8 +45,8 @@ impl MemoryClient {
     pub(crate) fn send(&self, claim: &Arc<Claim>, request: Request) {
         let client = self.clone();
         let claim = claim.clone();
-        let call = MemoryCall { client, claim, request, executed: false, outcome: None };
-        if self.store.switch.is_clear() {
+        let call = MemoryCall { client, claim, request, was_executed: false, outcome: None };
+        if self.store.faults.can_run_immediately() {
             call.run_now();
         } else if let Some(runtime) = self.background.runtime() {
             let _entered = runtime.enter();
@@ -66,8 +66,9 @@ impl MemoryClient {
         identity: &Identity,
         command: Command,
     ) -> Result<Response, NodeError> {
-        let withdrawn = || self.error(Failure::Withdrawn);
-        let operation = || self.store.execute(identity, command, || true).ok_or_else(withdrawn);
+        let withdrawn_error = || self.error(Failure::Withdrawn);
+        let operation =
+            || self.store.execute(identity, command, || true).ok_or_else(withdrawn_error);
         let response = self.run_with_faults(operation).await;
         // This call almost never waits, so a caller that loops on it could otherwise starve other tasks.
         consume_budget().await;
@@ -75,8 +76,8 @@ impl MemoryClient {
     }
 
     pub(crate) async fn ping(&self) -> Result<Duration, NodeError> {
-        let sent = Instant::now();
-        self.run_with_faults(|| Ok(())).await.map(|()| sent.elapsed())
+        let sent_at = Instant::now();
+        self.run_with_faults(|| Ok(())).await.map(|()| sent_at.elapsed())
     }
 
     pub(crate) async fn search(&self, search: &Search<'_>) -> Result<BTreeSet<String>, NodeError> {
@@ -102,7 +103,7 @@ impl MemoryClient {
     /// Calls `on_reconnect` each time the node recovers from a fault, for as long as this future is polled.
     pub(crate) async fn keep_reconnecting(&self) -> Infallible {
         loop {
-            self.store.switch.wait_for_recovery().await;
+            self.store.faults.wait_for_recovery().await;
             (self.on_reconnect)();
         }
     }
@@ -115,7 +116,7 @@ impl MemoryClient {
         &self,
         operation: impl FnOnce() -> Result<T, NodeError>,
     ) -> Result<T, NodeError> {
-        self.store.switch.run(&self.store.name, self.node_timeout, operation).await
+        self.store.faults.run(&self.store.name, self.node_timeout, operation).await
     }
 }
 
@@ -125,7 +126,7 @@ struct MemoryCall {
     claim: Arc<Claim>,
     request: Request,
     /// Whether the command has been executed. Its reply may still be delayed.
-    executed: bool,
+    was_executed: bool,
     outcome: Option<Outcome>,
 }
 
@@ -136,7 +137,7 @@ impl MemoryCall {
         let outcome = client.run_with_faults(|| Ok(self.run())).await;
         self.outcome = match outcome {
             Ok(outcome) => Some(outcome),
-            Err(error) if self.executed => Some(Outcome::Indeterminate(error)),
+            Err(error) if self.was_executed => Some(Outcome::Indeterminate(error)),
             Err(error) => Some(Outcome::NotSent(error)),
         };
     }
@@ -151,7 +152,7 @@ impl MemoryCall {
         let may_send = || claim.begin_send(client.index, request.command);
         match client.store.execute(&claim.identity, request.command, may_send) {
             Some(response) => {
-                self.executed = true;
+                self.was_executed = true;
                 Outcome::Replied(response)
             }
             None => Outcome::NotSent(client.error(Failure::Withdrawn)),
@@ -161,10 +162,10 @@ impl MemoryCall {
 
 impl Drop for MemoryCall {
     fn drop(&mut self) {
-        let Self { client, claim, request, executed, outcome } = self;
+        let Self { client, claim, request, was_executed, outcome } = self;
         let outcome = outcome.take().unwrap_or_else(|| {
             let error = client.error(Failure::NoRuntime);
-            if *executed { Outcome::Indeterminate(error) } else { Outcome::NotSent(error) }
+            if *was_executed { Outcome::Indeterminate(error) } else { Outcome::NotSent(error) }
         });
         let wakeups =
             claim.record_outcome(client.index, *request, ConnectionId::default(), outcome);

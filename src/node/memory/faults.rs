@@ -39,20 +39,20 @@ impl Node {
         let store = Arc::new(Store::new());
         let name = store.name.clone();
         let kind = Kind::Memory(store.clone());
-        (Self { name, kind, notices: None, config_error: None }, Faults { store })
+        (Self { name, kind, notice_connector: None, config_error: None }, Faults { store })
     }
 }
 
 impl Faults {
     /// Makes the node refuse every command at once, like a server that is down. No command is executed.
     pub fn down(&self) {
-        self.store.switch.set(Fault::Down);
+        self.store.faults.set(Fault::Down);
     }
 
     /// Makes the node stop replying, like a server that hangs or is cut off from the network. Calls wait until the
     /// fault ends or the node timeout elapses. A command that times out is never executed.
     pub fn hang(&self) {
-        self.store.switch.set(Fault::Hung);
+        self.store.faults.set(Fault::Hung);
     }
 
     /// Delays each reply by `delay`. The node executes commands immediately, even if their replies would come after the
@@ -70,7 +70,7 @@ impl Faults {
     /// # Ok(()) }
     /// ```
     pub fn delay(&self, delay: Duration) {
-        self.store.switch.set(Fault::Delayed(delay));
+        self.store.faults.set(Fault::Delayed(delay));
     }
 
     /// Deletes a key from the node, as a server that loses data would. `key` is the full name in Redis, including the
@@ -81,13 +81,13 @@ impl Faults {
 
     /// Ends the fault. Callers that are waiting for the node retry immediately, as after a reconnect.
     pub fn up(&self) {
-        self.store.switch.set(Fault::None);
+        self.store.faults.set(Fault::None);
         self.store.notify_missed();
     }
 }
 
 impl fmt::Debug for Faults {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Faults").field(&self.store.name).field(&self.store.switch.get()).finish()
+        f.debug_tuple("Faults").field(&self.store.name).field(&self.store.faults.get()).finish()
     }
 }

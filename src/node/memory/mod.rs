@@ -26,7 +26,7 @@ use self::{
 };
 use super::subscriber::{Notice, OnNotice};
 use crate::{
-    claim::command::{Command, Identity, Keep, ReleaseReply, Response},
+    claim::command::{Command, Identity, KeepMarked, ReleaseReply, Response},
     rt::lock,
     types::{key::Key, token::OwnerToken},
 };
@@ -35,7 +35,7 @@ use crate::{
 pub(super) struct Store {
     pub(super) name: Arc<str>,
     /// The outage or delay that a test has injected, if any.
-    pub(super) switch: FaultSwitch,
+    pub(super) faults: FaultSwitch,
     contents: Mutex<Contents>,
 }
 
@@ -50,7 +50,7 @@ struct Contents {
 /// A subscriber to the releases of a key.
 #[derive(Clone)]
 struct Listener {
-    node: usize,
+    node_index: usize,
     key: Arc<Key>,
     on_notice: OnNotice,
 }
@@ -59,24 +59,24 @@ impl Store {
     pub(super) fn new() -> Self {
         static COUNT: AtomicU64 = AtomicU64::new(1);
         let name = format!("memory:{}", COUNT.fetch_add(1, Ordering::Relaxed));
-        Self { name: name.into(), switch: FaultSwitch::new(), contents: Mutex::default() }
+        Self { name: name.into(), faults: FaultSwitch::new(), contents: Mutex::default() }
     }
 
     /// Calls `on_notice` for each release of `key` until the returned value is dropped. `on_notice` is first called
     /// with [`Notice::Missed`], because a release may have happened just before the subscription.
     fn subscribe(
         self: &Arc<Self>,
-        node: usize,
+        node_index: usize,
         key: &Arc<Key>,
         on_notice: &OnNotice,
     ) -> MemorySubscription {
-        let listener = Listener { node, key: key.clone(), on_notice: on_notice.clone() };
+        let listener = Listener { node_index, key: key.clone(), on_notice: on_notice.clone() };
         let mut contents = lock(&self.contents);
         contents.last_listener_id += 1;
         let id = (key.channel().to_owned(), contents.last_listener_id);
         contents.listeners.insert(id.clone(), listener);
         drop(contents);
-        on_notice(node, key, Notice::Missed);
+        on_notice(node_index, key, Notice::Missed);
         MemorySubscription { store: self.clone(), id }
     }
 
@@ -87,8 +87,8 @@ impl Store {
             .range(range)
             .map(|(_, listener)| listener.clone())
             .collect();
-        for Listener { node, key, on_notice } in listeners {
-            on_notice(node, &key, notice);
+        for Listener { node_index, key, on_notice } in listeners {
+            on_notice(node_index, &key, notice);
         }
     }
 
@@ -108,12 +108,15 @@ impl Store {
         let response =
             contents.keyspace.execute(LockTarget::new(identity, command), command, Instant::now());
         drop(contents);
-        if let Command::Release { release_id: Some(token), keep } = command
-            && keep.is_none_or(Keep::is_announced)
+        if let Command::Release { release_id: Some(release_id), keep_marked: keep } = command
+            && keep.is_none_or(KeepMarked::is_published)
             && response == Response::Released(ReleaseReply::Deleted)
         {
             let channel = identity.key.channel().to_owned();
-            self.notify((channel.clone(), 0)..=(channel, u64::MAX), Notice::Released { token });
+            self.notify(
+                (channel.clone(), 0)..=(channel, u64::MAX),
+                Notice::Released { release_id },
+            );
         }
         Some(response)
     }
@@ -148,7 +151,7 @@ pub(crate) struct MemorySubscription {
 impl MemorySubscription {
     /// Whether the subscriber can rely on receiving release notices, which it cannot while the node is down or hung.
     pub(super) fn is_active(&self) -> bool {
-        self.store.switch.publishes_notices()
+        self.store.faults.publishes_notices()
     }
 }
 
@@ -170,10 +173,10 @@ impl Store {
     pub(super) fn matching_keys(&self, pattern: &str) -> Vec<String> {
         let keyspace = &lock(&self.contents).keyspace;
         let now = Instant::now();
-        let held = keyspace.locks.iter().filter(|(name, (_, expiry))| {
+        let matching_locks = keyspace.locks.iter().filter(|(name, (_, expiry))| {
             *expiry > now && glob_match(pattern.as_bytes(), name.as_bytes())
         });
-        held.map(|(name, _)| name.clone()).collect()
+        matching_locks.map(|(name, _)| name.clone()).collect()
     }
 }
 

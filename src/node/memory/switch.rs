@@ -24,16 +24,16 @@ pub(crate) struct FaultSwitch {
     /// A fair mutex, so that commands that arrive while the node hangs are executed in order.
     queue: Mutex<()>,
     /// How many commands are in the queue.
-    queued: AtomicUsize,
+    queued_count: AtomicUsize,
 }
 
 /// Counts a command in `queued_count` until the guard is dropped.
 struct QueuedGuard<'a>(&'a AtomicUsize);
 
 impl<'a> QueuedGuard<'a> {
-    fn new(queued: &'a AtomicUsize) -> Self {
-        queued.fetch_add(1, Ordering::SeqCst);
-        Self(queued)
+    fn new(queued_count: &'a AtomicUsize) -> Self {
+        queued_count.fetch_add(1, Ordering::SeqCst);
+        Self(queued_count)
     }
 }
 
@@ -60,7 +60,7 @@ impl FaultSwitch {
         Self {
             fault: watch::Sender::new(Fault::None),
             queue: Mutex::default(),
-            queued: AtomicUsize::new(0),
+            queued_count: AtomicUsize::new(0),
         }
     }
 
@@ -79,8 +79,8 @@ impl FaultSwitch {
     }
 
     /// Whether a command can be executed immediately: there is no fault, and no earlier command is queued.
-    pub(super) fn is_clear(&self) -> bool {
-        self.get() == Fault::None && self.queued.load(Ordering::SeqCst) == 0
+    pub(super) fn can_run_immediately(&self) -> bool {
+        self.get() == Fault::None && self.queued_count.load(Ordering::SeqCst) == 0
     }
 
     /// Whether subscribers can rely on being notified of releases: the node is neither down nor hung.
@@ -91,44 +91,44 @@ impl FaultSwitch {
     /// Runs `operation`, subject to the current fault.
     pub(super) async fn run<T>(
         &self,
-        node: &Arc<str>,
+        node_name: &Arc<str>,
         node_timeout: Duration,
         operation: impl FnOnce() -> Result<T, NodeError>,
     ) -> Result<T, NodeError> {
-        if self.is_clear() {
+        if self.can_run_immediately() {
             return operation();
         }
         // Boxed so that this rare path does not enlarge the future of every call, including those to Redis nodes.
-        Box::pin(self.run_with_fault(node, node_timeout, operation)).await
+        Box::pin(self.run_with_fault(node_name, node_timeout, operation)).await
     }
 
     async fn run_with_fault<T>(
         &self,
-        node: &Arc<str>,
+        node_name: &Arc<str>,
         node_timeout: Duration,
         operation: impl FnOnce() -> Result<T, NodeError>,
     ) -> Result<T, NodeError> {
-        let timed_out = || NodeError::new(node, Failure::TimedOut(node_timeout));
+        let timeout_error = || NodeError::new(node_name, Failure::TimedOut(node_timeout));
         let turn = async {
-            let turn = (QueuedGuard::new(&self.queued), self.queue.lock().await);
+            let turn = (QueuedGuard::new(&self.queued_count), self.queue.lock().await);
             self.wait_until(|fault| fault != Fault::Hung).await;
             turn
         };
         // Without `unconstrained`, a task that has exhausted its tokio budget would get `Pending` before it joins the
         // queue, and a later command could overtake it.
         let turn =
-            unconstrained(timeout(node_timeout, turn)).await.map_err(|_elapsed| timed_out())?;
+            unconstrained(timeout(node_timeout, turn)).await.map_err(|_elapsed| timeout_error())?;
         match self.get() {
             Fault::None | Fault::Hung => operation(),
             Fault::Down => {
                 let refused = io::Error::from(io::ErrorKind::ConnectionRefused);
-                Err(NodeError::new(node, Failure::Redis(refused.into())))
+                Err(NodeError::new(node_name, Failure::Redis(refused.into())))
             }
             Fault::Delayed(delay) => {
                 let result = operation();
                 drop(turn);
                 sleep(delay.min(node_timeout)).await;
-                if delay < node_timeout { result } else { Err(timed_out()) }
+                if delay < node_timeout { result } else { Err(timeout_error()) }
             }
         }
     }

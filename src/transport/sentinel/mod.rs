@@ -51,7 +51,7 @@ pub(crate) struct Sentinel {
     settings: RedisConnectionInfo,
     auth: AuthConfig,
     /// The master that was last chosen, so that a stale Sentinel cannot lead a new connection back to an earlier one.
-    known: Arc<Mutex<Option<Master>>>,
+    last_master: Arc<Mutex<Option<Master>>>,
 }
 
 impl Sentinel {
@@ -65,7 +65,7 @@ impl Sentinel {
             master_name,
             settings,
             auth: AuthConfig::default(),
-            known: Arc::default(),
+            last_master: Arc::default(),
         }
     }
 
@@ -113,7 +113,7 @@ impl Sentinel {
     ) -> Result<Connected, Failure> {
         let open = |address| async move { self.open(&address, diagnoser, node_timeout).await };
         let (opened, failover) = self.find_master(open, node_timeout).await?;
-        Ok(Connected { opened, failover: Some(failover) })
+        Ok(Connected { connection: opened, failover: Some(failover) })
     }
 
     /// Connects to the server at `address`, and verifies that it is a master.
@@ -138,11 +138,11 @@ impl Sentinel {
     ) -> Result<MultiplexedConnection, Failure> {
         // Nothing is sent on this channel. The connection owns the callback `forward`, which owns a sender, so the
         // channel closes when the connection ends. That stops the task below.
-        let (alive, mut closed) = mpsc::channel::<()>(1);
+        let (alive_tx, mut alive_rx) = mpsc::channel::<()>(1);
         let open = |address| {
-            let (on_push, alive) = (on_push.clone(), alive.clone());
+            let (on_push, alive_tx) = (on_push.clone(), alive_tx.clone());
             let forward = move |push| {
-                let _alive = &alive;
+                let _alive = &alive_tx;
                 on_push.send(push)
             };
             async move { self.open_for_pushes(&address, forward).await }
@@ -151,7 +151,7 @@ impl Sentinel {
         rt::spawn(&Handle::current(), async move {
             tokio::select! {
                 biased;
-                _ = closed.recv() => {}
+                _ = alive_rx.recv() => {}
                 () = failover => {
                     let push = PushInfo { kind: PushKind::Disconnection, data: Vec::new() };
                     let _sent = on_push.send(push);
@@ -220,7 +220,7 @@ impl Sentinel {
             };
             match opened {
                 Ok(connection) => {
-                    self.remember(&master);
+                    self.remember_master(&master);
                     let failover = self.clone().wait_for_failover(master, poller, node_timeout);
                     return Ok((connection, Box::pin(failover)));
                 }
@@ -234,12 +234,12 @@ impl Sentinel {
 
     /// The best candidate for the master whose address is not in `tried`.
     fn next_candidate(&self, reports: &Reports, tried: &[Address]) -> Option<Master> {
-        let candidates = reports.candidates(lock(&self.known).as_ref());
+        let candidates = reports.candidates(lock(&self.last_master).as_ref());
         candidates.into_iter().find(|master| !tried.contains(&master.address))
     }
 
-    fn remember(&self, master: &Master) {
-        *lock(&self.known) = Some(master.clone());
+    fn remember_master(&self, master: &Master) {
+        *lock(&self.last_master) = Some(master.clone());
     }
 
     /// Returns once the Sentinels have replaced `current`. Failed polls never make it return.
@@ -259,11 +259,11 @@ impl Sentinel {
                     let is_outvoted = poller.reports.outvotes(&best, &current);
                     if is_newer || is_outvoted && self.is_master(&best.address, node_timeout).await
                     {
-                        return self.remember(&best);
+                        return self.remember_master(&best);
                     }
                 } else if is_newer || has_majority {
                     // Only the epoch has changed. It can also decrease, if the Sentinels are reconfigured.
-                    self.remember(&best);
+                    self.remember_master(&best);
                     current = best;
                 }
             }

@@ -99,13 +99,13 @@ impl SentinelClient {
     async fn connect_and_query(&mut self) -> Result<Master, Failure> {
         let report = match self.connection.take() {
             Some(connection) => self.query(connection).await,
-            None => self.query_as(self.info.clone()).await,
+            None => self.query_on_new_connection(self.info.clone()).await,
         };
         match report {
             // A Sentinel that requires a password often has the same password as its master, so try that one.
             Err(failure) if failure.code() == Some("NOAUTH") => {
                 let info = self.with_master_login().await?.ok_or(failure)?;
-                self.query_as(info).await
+                self.query_on_new_connection(info).await
             }
             report => report,
         }
@@ -125,7 +125,7 @@ impl SentinelClient {
         })))
     }
 
-    async fn query_as(&mut self, info: ConnectionInfo) -> Result<Master, Failure> {
+    async fn query_on_new_connection(&mut self, info: ConnectionInfo) -> Result<Master, Failure> {
         let (client, config) = (Client::open(info)?, standalone::config(None));
         self.query(client.get_multiplexed_async_connection_with_config(&config).await?).await
     }

@@ -21,8 +21,8 @@ pub(super) struct Master {
 pub(super) struct Reports(Vec<Option<Result<Master, Failure>>>);
 
 impl Reports {
-    pub(super) fn new(sentinels: usize) -> Self {
-        Self(vec![None; sentinels])
+    pub(super) fn new(sentinel_count: usize) -> Self {
+        Self(vec![None; sentinel_count])
     }
 
     pub(super) fn record(&mut self, sentinel: usize, report: Result<Master, Failure>) {
@@ -36,7 +36,8 @@ impl Reports {
 
     /// The master with the highest epoch. Ties go to the one that most Sentinels report, then to the first in the list.
     pub(super) fn best(&self) -> Option<&Master> {
-        self.masters().min_by_key(|master| Reverse((master.epoch, self.count(&master.address))))
+        self.masters()
+            .min_by_key(|master| Reverse((master.epoch, self.report_count(&master.address))))
     }
 
     /// Whether a majority of all configured Sentinels reports the best master.
@@ -46,7 +47,7 @@ impl Reports {
 
     /// Whether a majority of all configured Sentinels reports this address.
     pub(super) fn has_majority(&self, address: &Address) -> bool {
-        self.count(address) > self.0.len() / 2
+        self.report_count(address) > self.0.len() / 2
     }
 
     /// Whether enough Sentinels report `other` for it to replace `current`. A majority is enough, unless `other` has a
@@ -54,7 +55,7 @@ impl Reports {
     /// which proves that the Sentinels were reconfigured and are not merely out of date.
     pub(super) fn outvotes(&self, other: &Master, current: &Master) -> bool {
         if other.epoch < current.epoch {
-            self.count(&other.address) == self.0.len()
+            self.report_count(&other.address) == self.0.len()
         } else {
             self.has_majority(&other.address)
         }
@@ -65,17 +66,18 @@ impl Reports {
     /// `last_master` is the master that was last chosen. It comes first, unless the reports have a higher epoch or
     /// outvote it. A master with a lower epoch then remains as a fallback only if a majority reports it. Without that
     /// fallback, a deployment that was rebuilt from scratch could never be reached.
-    pub(super) fn candidates(&self, known: Option<&Master>) -> Vec<Master> {
+    pub(super) fn candidates(&self, last_master: Option<&Master>) -> Vec<Master> {
         let Some(best) = self.best() else { return Vec::new() };
         let newest = self.masters().filter(|master| master.epoch == best.epoch);
         let mut candidates: Vec<_> = newest.cloned().collect();
-        candidates.sort_by_key(|master| Reverse(self.count(&master.address)));
-        if let Some(known) =
-            known.filter(|known| known.epoch >= best.epoch && !self.outvotes(best, known))
-        {
-            candidates
-                .retain(|master| master.epoch == known.epoch || self.has_majority(&master.address));
-            candidates.insert(0, known.clone());
+        candidates.sort_by_key(|master| Reverse(self.report_count(&master.address)));
+        if let Some(last_master) = last_master.filter(|last_master| {
+            last_master.epoch >= best.epoch && !self.outvotes(best, last_master)
+        }) {
+            candidates.retain(|master| {
+                master.epoch == last_master.epoch || self.has_majority(&master.address)
+            });
+            candidates.insert(0, last_master.clone());
         }
         candidates
     }
@@ -91,7 +93,7 @@ impl Reports {
     }
 
     /// The number of Sentinels that report `address` as the master.
-    fn count(&self, address: &Address) -> usize {
+    fn report_count(&self, address: &Address) -> usize {
         self.masters().filter(|master| master.address == *address).count()
     }
 

@@ -14,7 +14,7 @@ use std::{borrow::Cow, net::IpAddr, path::PathBuf};
 use redis::{ConnectionAddr, ConnectionInfo, IntoConnectionInfo, RedisConnectionInfo};
 
 use self::{
-    parts::{Authority, DEFAULT_PORT, Parts, Scheme, Security, is_host, is_master_name, port},
+    parts::{DEFAULT_PORT, HostAndPort, Parts, Scheme, Security, is_host, is_master_name, port},
     query::{SettingsBuilder, UrlSettings, percent_decode},
 };
 use crate::{
@@ -94,7 +94,7 @@ pub(super) fn parse(url: &str) -> Result<Target> {
 }
 
 /// Descriptions of the parts of a URL that have no effect. They contain no secrets.
-type Ignored = Vec<Cow<'static, str>>;
+type IgnoredParts = Vec<Cow<'static, str>>;
 
 impl Target {
     fn name(&self) -> String {
@@ -168,7 +168,7 @@ pub(crate) fn canonical_addresses(name: &str) -> Vec<Cow<'_, str>> {
         return vec![name.into()];
     }
     let (addresses, master) = split_optional(name, '/');
-    let addresses = addresses.split(',').map(canonical);
+    let addresses = addresses.split(',').map(canonical_address);
     match master {
         Some(master) => addresses.map(|address| format!("{address}/{master}").into()).collect(),
         None => addresses.collect(),
@@ -176,7 +176,7 @@ pub(crate) fn canonical_addresses(name: &str) -> Vec<Cow<'_, str>> {
 }
 
 /// Normalizes `host:port`: lowercases a host name and strips its trailing dot, or converts an IPv4-mapped address.
-fn canonical(name: &str) -> Cow<'_, str> {
+fn canonical_address(name: &str) -> Cow<'_, str> {
     let Some((host, port)) = name.rsplit_once(':') else { return name.into() };
     let address = host.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>();
     let host = match address {
@@ -211,7 +211,7 @@ impl From<String> for UrlError {
     }
 }
 
-fn parse_target(url: &str) -> Result<(Target, Ignored), UrlError> {
+fn parse_target(url: &str) -> Result<(Target, IgnoredParts), UrlError> {
     let Some((scheme, rest)) = url.split_once("://") else { return Err(missing_scheme_error(url)) };
     if url.contains(|c: char| c.is_whitespace() || c.is_control()) {
         return Err(UrlError::new(
@@ -286,8 +286,8 @@ fn safe_location(url: &str) -> Option<String> {
 
 /// Formats an address for an error message. Returns `None` if it is not clearly an address.
 fn safe_address(address: &str, default_port: u16) -> Option<String> {
-    match Authority::parse(address, default_port) {
-        Ok(Authority { host, port }) => Some(host_and_port(&host, port)),
+    match HostAndPort::parse(address, default_port) {
+        Ok(HostAndPort { host, port }) => Some(host_and_port(&host, port)),
         // If only the port is out of range, show the host.
         Err(_) => {
             let (host, digits) = address.rsplit_once(':')?;
@@ -303,10 +303,10 @@ fn split_optional(text: &str, separator: char) -> (&str, Option<&str>) {
 }
 
 /// Parses `user:password@host:port/database?parameters`.
-fn parse_standalone(rest: &str, security: Security) -> Result<(Target, Ignored), UrlError> {
+fn parse_standalone(rest: &str, security: Security) -> Result<(Target, IgnoredParts), UrlError> {
     let parts = Parts::split(rest);
     let (credentials, address) = parts.credentials()?;
-    let address = Authority::parse(address, DEFAULT_PORT)?;
+    let address = HostAndPort::parse(address, DEFAULT_PORT)?;
     let mut builder = SettingsBuilder::new(Scheme::Standalone(security));
     builder.parse_userinfo(credentials.unwrap_or_default())?;
     parse_database(&mut builder, parts.path)?;
@@ -329,7 +329,7 @@ fn parse_database(builder: &mut SettingsBuilder, path: &str) -> Result<(), UrlEr
 }
 
 /// Parses `/path/of/socket?parameters`.
-fn parse_socket(rest: &str) -> Result<(Target, Ignored), UrlError> {
+fn parse_socket(rest: &str) -> Result<(Target, IgnoredParts), UrlError> {
     let parts = Parts::split(rest);
     if !parts.authority.is_empty() || parts.path.is_empty() {
         return Err(UrlError::new(
@@ -350,9 +350,9 @@ fn is_database(path: &str) -> bool {
 }
 
 /// Parses `user:password@host:port,host:port/database?parameters`.
-fn parse_cluster(rest: &str, security: Security) -> Result<(Target, Ignored), UrlError> {
+fn parse_cluster(rest: &str, security: Security) -> Result<(Target, IgnoredParts), UrlError> {
     let parts = Parts::split(rest);
-    let (addresses, mut builder) = server_list(&parts, Scheme::Cluster(security))?;
+    let (addresses, mut builder) = parse_server_list(&parts, Scheme::Cluster(security))?;
     parse_database(&mut builder, parts.path)?;
     builder.parse_query(&parts)?;
     if builder.skips_client_info() {
@@ -365,9 +365,9 @@ fn parse_cluster(rest: &str, security: Security) -> Result<(Target, Ignored), Ur
 }
 
 /// Parses `user:password@host:port,host:port/master-name/database?parameters`. The credentials are the master's.
-fn parse_sentinel(rest: &str, security: Security) -> Result<(Target, Ignored), UrlError> {
+fn parse_sentinel(rest: &str, security: Security) -> Result<(Target, IgnoredParts), UrlError> {
     let parts = Parts::split(rest);
-    let (addresses, mut builder) = server_list(&parts, Scheme::Sentinel(security))?;
+    let (addresses, mut builder) = parse_server_list(&parts, Scheme::Sentinel(security))?;
     let (name, database) = split_optional(parts.path.trim_start_matches('/'), '/');
     let master_name = percent_decode(name)?;
     if !is_master_name(&master_name) {
@@ -381,13 +381,13 @@ fn parse_sentinel(rest: &str, security: Security) -> Result<(Target, Ignored), U
 }
 
 /// Parses the comma-separated addresses, and the credentials before them.
-fn server_list(
+fn parse_server_list(
     parts: &Parts<'_>,
     scheme: Scheme,
-) -> Result<(Vec<Authority>, SettingsBuilder), UrlError> {
+) -> Result<(Vec<HostAndPort>, SettingsBuilder), UrlError> {
     let (credentials, hosts) = parts.credentials()?;
     let addresses =
-        hosts.split(',').map(|address| Authority::parse(address, scheme.default_port()));
+        hosts.split(',').map(|address| HostAndPort::parse(address, scheme.default_port()));
     let addresses = addresses.collect::<Result<_, _>>()?;
     let mut builder = SettingsBuilder::new(scheme);
     builder.parse_userinfo(credentials.unwrap_or_default())?;
@@ -395,11 +395,11 @@ fn server_list(
 }
 
 fn connection_infos(
-    addresses: Vec<Authority>,
+    addresses: Vec<HostAndPort>,
     security: Security,
     settings: &RedisConnectionInfo,
 ) -> Result<Vec<ConnectionInfo>, UrlError> {
-    let info = |address: Authority| info(address.into_addr(security), settings.clone());
+    let info = |address: HostAndPort| info(address.into_addr(security), settings.clone());
     addresses.into_iter().map(info).collect()
 }
 

@@ -82,12 +82,12 @@ pub(super) fn is_param_name(name: &str) -> bool {
 }
 
 /// Host and port.
-pub(super) struct Authority {
+pub(super) struct HostAndPort {
     pub(super) host: String,
     pub(super) port: u16,
 }
 
-impl Authority {
+impl HostAndPort {
     pub(super) fn parse(text: &str, default_port: u16) -> Result<Self, UrlError> {
         let (host, tail) = match text.strip_prefix('[') {
             Some(text) => {

@@ -135,26 +135,27 @@ impl SettingsBuilder {
 
     /// Parses the query and the fragment. A supported parameter may appear only once.
     pub(super) fn parse_query(&mut self, parts: &Parts<'_>) -> Result<(), UrlError> {
-        let mut seen = Vec::new();
+        let mut seen_names = Vec::new();
         // After a credential, anything unknown may be the rest of a password that contains an unencoded `&` or `#`.
         let mut follows_secret = false;
         for (name, value) in parts.parameters() {
-            let known =
-                PARAMETERS.iter().find(|known| known.name == name && known.applies_to(self.scheme));
-            let (Some(known), Some(value)) = (known, value) else {
+            let parameter = PARAMETERS
+                .iter()
+                .find(|parameter| parameter.name == name && parameter.applies_to(self.scheme));
+            let (Some(parameter), Some(value)) = (parameter, value) else {
                 if follows_secret {
                     return Err(TRUNCATED_PASSWORD);
                 }
                 self.ignore_parameter(name, value)?;
                 continue;
             };
-            if seen.contains(&name) {
+            if seen_names.contains(&name) {
                 return Err(UrlError::from(format!("the parameter `{name}` appears twice")));
             }
-            (known.apply)(self, &percent_decode(value)?)
+            (parameter.apply)(self, &percent_decode(value)?)
                 .map_err(|reason| UrlError::from(format!("the parameter `{name}`: {reason}")))?;
-            seen.push(name);
-            follows_secret |= known.is_secret();
+            seen_names.push(name);
+            follows_secret |= parameter.is_secret();
         }
         match parts.fragment {
             Some(_) if follows_secret => Err(TRUNCATED_PASSWORD),

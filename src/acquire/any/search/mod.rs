@@ -61,10 +61,10 @@ pub(super) struct SlotSearch<'a> {
     slots: Arc<Slots>,
     failures: Failures,
     /// The indices of the locks that this search skips, because an attempt failed for a reason other than a holder.
-    unusable: Vec<usize>,
+    unusable_indices: Vec<usize>,
     /// The value of [`Slots::scan_count`] when this search last attempted a lock. If the count is still the same, that
     /// attempt has failed and the cache has not been refreshed since.
-    last_miss_scan: Option<u64>,
+    scan_count_at_last_attempt: Option<u64>,
 }
 
 /// A lock to try next.
@@ -72,16 +72,16 @@ pub(super) struct SlotSearch<'a> {
 pub(super) struct Candidate {
     pub(super) index: usize,
     /// Whether there is at least one other equally good candidate.
-    pub(super) has_more: bool,
+    pub(super) has_alternative: bool,
 }
 
 /// The result of a complete scan that found no free lock.
 #[derive(Default)]
 struct ScanSummary {
     /// The indices of the locks whose state could not be determined.
-    unknown: Vec<usize>,
+    unknown_indices: Vec<usize>,
     /// The held locks whose TTL must be fetched, as pairs of the lock's index and the node that reported it.
-    unknown_ttl: Vec<(usize, usize)>,
+    ttls_to_fetch: Vec<(usize, usize)>,
     /// Whether a majority was reachable in the scan's last read.
     health: Option<QuorumHealth>,
 }
@@ -95,8 +95,17 @@ impl<'a> SlotSearch<'a> {
         slots: Arc<Slots>,
     ) -> Self {
         let failures = Failures::default();
-        let unusable = Vec::new();
-        Self { keys, engine, spec, params, slots, failures, unusable, last_miss_scan: None }
+        let unusable_indices = Vec::new();
+        Self {
+            keys,
+            engine,
+            spec,
+            params,
+            slots,
+            failures,
+            unusable_indices,
+            scan_count_at_last_attempt: None,
+        }
     }
 
     /// Runs the search. If there are several candidates, the next waiter in the queue may try another one concurrently.
@@ -109,15 +118,16 @@ impl<'a> SlotSearch<'a> {
                     Err(summary) => return self.finish(summary).await,
                 },
             };
-            self.last_miss_scan = Some(self.slots.scan_count());
-            let yield_guard = self.params.queue_guard.filter(|_| candidate.has_more);
+            self.scan_count_at_last_attempt = Some(self.slots.scan_count());
+            let queue_guard_if_yielding =
+                self.params.queue_guard.filter(|_| candidate.has_alternative);
             let deadline = self.params.deadline;
             if let Some(claim_guard) =
-                yield_turn_during(yield_guard, self.try_slot(candidate.index)).await?
+                yield_turn_during(queue_guard_if_yielding, self.try_slot(candidate.index)).await?
             {
                 return Ok(claim_guard);
             }
-            if let Some(queue_guard) = yield_guard {
+            if let Some(queue_guard) = queue_guard_if_yielding {
                 wait_for_turn(queue_guard, deadline).await;
             }
         }
@@ -130,7 +140,7 @@ impl<'a> SlotSearch<'a> {
     /// of this search has failed since the last scan.
     pub(super) fn cached_candidate(&self) -> Option<Candidate> {
         let scan_count = self.slots.scan_count();
-        if self.last_miss_scan == Some(scan_count) {
+        if self.scan_count_at_last_attempt == Some(scan_count) {
             return None;
         }
         match self.choose(|slot| *slot == Slot::Free) {
@@ -143,18 +153,18 @@ impl<'a> SlotSearch<'a> {
     /// random, so that concurrent searches spread across the slots.
     fn choose(&self, predicate: impl Fn(&Slot) -> bool) -> Option<Candidate> {
         let mut indices = self.slots.find(predicate);
-        let mut next = || loop {
+        let mut pick_random = || loop {
             if indices.is_empty() {
                 return None;
             }
             let index = indices.swap_remove(random::index(indices.len()));
-            if !self.unusable.contains(&index)
+            if !self.unusable_indices.contains(&index)
                 && !self.engine.registry.is_held_locally(&self.keys[index])
             {
                 return Some(index);
             }
         };
-        next().map(|index| Candidate { index, has_more: next().is_some() })
+        pick_random().map(|index| Candidate { index, has_alternative: pick_random().is_some() })
     }
 
     /// Tries to acquire one lock. Returns `Ok(None)` if this lock is held or unusable, in which case another lock may
@@ -178,7 +188,7 @@ impl<'a> SlotSearch<'a> {
             || failure.health.is_outage() && self.engine.quorum.has_cluster()
         {
             // The failure may be specific to this key: a permanent error on it, or a cluster shard that is down.
-            self.unusable.push(index);
+            self.unusable_indices.push(index);
         } else {
             return Err(failure);
         }
@@ -205,7 +215,7 @@ impl<'a> SlotSearch<'a> {
                     SlotStatus::Unknown => {
                         // The cached state may be long out of date.
                         self.slots.set(index, Slot::Unknown);
-                        summary.unknown.push(index);
+                        summary.unknown_indices.push(index);
                     }
                     // The TTL must be fetched later, unless the cache already has a distant enough expiry.
                     SlotStatus::Held(value, node) => {
@@ -214,7 +224,7 @@ impl<'a> SlotSearch<'a> {
                             value,
                             Instant::now() + EXPIRY_REFRESH_WINDOW,
                         ) {
-                            summary.unknown_ttl.push((index, node));
+                            summary.ttls_to_fetch.push((index, node));
                         }
                     }
                 }
@@ -229,18 +239,18 @@ impl<'a> SlotSearch<'a> {
     /// Ends a search whose scan found no free lock. Tries a few locks of unknown state, and if none is acquired,
     /// returns an error for the held lock that expires first.
     async fn finish(mut self, summary: ScanSummary) -> Result<ClaimGuard, AttemptError> {
-        for &index in summary.unknown.iter().take(MAX_UNKNOWN_ATTEMPTS) {
+        for &index in summary.unknown_indices.iter().take(MAX_UNKNOWN_ATTEMPTS) {
             if let Some(claim_guard) = self.try_slot(index).await? {
                 return Ok(claim_guard);
             }
         }
         let held: Vec<_> = summary
-            .unknown_ttl
+            .ttls_to_fetch
             .iter()
             .map(|&(index, node)| (self.keys[index].clone(), node))
             .collect();
         let expiries = fetch_expiries(self.engine, &held, &self.params).await;
-        for (&(index, _), expiry) in summary.unknown_ttl.iter().zip(expiries) {
+        for (&(index, _), expiry) in summary.ttls_to_fetch.iter().zip(expiries) {
             self.slots.record_expiry(index, expiry);
         }
         if let Some((index, value, expires_at)) = self.slots.earliest_expiry() {
@@ -253,16 +263,18 @@ impl<'a> SlotSearch<'a> {
         // fail, so retry soon. This excludes the slots that the scan could not determine: the attempts above have
         // already recorded an error for those.
         let candidates = self.slots.find(|slot| matches!(slot, Slot::Free | Slot::Unknown));
-        let busy = candidates
-            .into_iter()
-            .find(|index| !self.unusable.contains(index) && !summary.unknown.contains(index));
+        let being_tried_index = candidates.into_iter().find(|index| {
+            !self.unusable_indices.contains(index) && !summary.unknown_indices.contains(index)
+        });
         // If no failure was recorded (another thread changed the slots after `earliest_expiry`), report lock 0 as held,
         // so that there is an error to return.
-        if let Some(index) = busy.or_else(|| self.failures.earliest.is_none().then_some(0)) {
+        if let Some(index) =
+            being_tried_index.or_else(|| self.failures.earliest.is_none().then_some(0))
+        {
             self.failures.add(self.held_error(index, None, None, QuorumHealth::Unknown));
             self.failures.retry_soon = true;
         }
-        self.failures.retry_soon |= summary.unknown.len() > MAX_UNKNOWN_ATTEMPTS;
+        self.failures.retry_soon |= summary.unknown_indices.len() > MAX_UNKNOWN_ATTEMPTS;
         Err(self.failures.into_error())
     }
 

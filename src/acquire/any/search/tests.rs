@@ -63,7 +63,8 @@ async fn search_retries_soon_if_slot_was_left_untried() {
             params(AllWithHealth),
             Slots::new(&keys),
         );
-        let summary = ScanSummary { unknown: (0..unknown).collect(), ..ScanSummary::default() };
+        let summary =
+            ScanSummary { unknown_indices: (0..unknown).collect(), ..ScanSummary::default() };
         assert_eq!(
             search.finish(summary).await.unwrap_err().retry_soon,
             retry_soon,

@@ -31,7 +31,7 @@ pub(super) async fn acquire(
         biased;
         signal = signals.next() => return Err(NotAcquired::Signal(signal)),
         guard = wait(run, request(run, manager, reporter)?) => guard??,
-        done = progress.run(|holding| done_holder(run, holding)) => {
+        done = progress.run(|holder| blocking_done_mark(run, holder)) => {
             return Err(NotAcquired::MarkedDone(done));
         }
     };
@@ -65,9 +65,9 @@ impl<T: Into<Failure>> From<T> for NotAcquired {
 
 /// Returns `holder` if it is a done mark at which `run` should stop waiting, because a mark may last for hours. This
 /// applies only without `--once` and `--permits`. With `--once`, the acquire itself returns when it finds a mark.
-fn done_holder(run: &Run, holding: &HolderInfo) -> Option<HolderInfo> {
+fn blocking_done_mark(run: &Run, holder: &HolderInfo) -> Option<HolderInfo> {
     let is_plain = run.once.is_none() && run.permits.is_none();
-    (is_plain && holding.done).then(|| holding.clone())
+    (is_plain && holder.done).then(|| holder.clone())
 }
 
 /// Builds the request. The renewal interval is short enough for two renewals before the grace period starts, which is
@@ -121,8 +121,8 @@ async fn wait(
     acquire_request: AcquireRequest,
 ) -> redlatch::Result<Result<LockGuard, NotAcquired>> {
     match (acquire_request, run.once, run.wait) {
-        (AcquireRequest::Lock(request), Some(keep), _) => {
-            return acquire_once(run, request, keep).await;
+        (AcquireRequest::Lock(request), Some(done_ttl), _) => {
+            return acquire_once(run, request, done_ttl).await;
         }
         (AcquireRequest::Lock(request), ..) if run.no_wait => request.try_acquire().await,
         (AcquireRequest::Lock(request), _, Some(timeout)) => request.wait_timeout(timeout).await,
@@ -138,13 +138,13 @@ async fn wait(
 async fn acquire_once(
     run: &Run,
     request: LockRequest,
-    keep: Duration,
+    done_ttl: Duration,
 ) -> redlatch::Result<Result<LockGuard, NotAcquired>> {
     let request = match run.wait {
         Some(timeout) => request.wait_timeout(timeout),
         None => request,
     };
-    Ok(match request.acquire_once(keep).await? {
+    Ok(match request.acquire_once(done_ttl).await? {
         Once::Ran(guard) => Ok(guard),
         Once::Done { retry_after } => Err(NotAcquired::Done { retry_after }),
         _ => Err(NotAcquired::RunningElsewhere),
@@ -154,23 +154,23 @@ async fn acquire_once(
 /// Returns a callback that reports when renewals start to fail, and when they recover.
 pub(super) fn on_renewal(reporter: &Reporter) -> impl Fn(&RenewalEvent) + Send + Sync + 'static {
     let reporter = reporter.clone();
-    let failing = AtomicBool::new(false);
+    let is_failing = AtomicBool::new(false);
     move |event| {
-        if let Some(event) = renewal_transition(event, &failing) {
+        if let Some(event) = renewal_transition(event, &is_failing) {
             reporter.emit(&event);
         }
     }
 }
 
 /// Returns an event only for the first failure after a success, and for the first success after a failure.
-fn renewal_transition(event: &RenewalEvent, failing: &AtomicBool) -> Option<Event> {
+fn renewal_transition(event: &RenewalEvent, is_failing: &AtomicBool) -> Option<Event> {
     match event {
         RenewalEvent::Renewed { key, .. } => {
-            let was_failing = failing.swap(false, Ordering::Relaxed);
+            let was_failing = is_failing.swap(false, Ordering::Relaxed);
             was_failing.then(|| Event::Renewed { key: key.clone() })
         }
         RenewalEvent::Failed { key, error, remaining, .. } => {
-            let was_failing = failing.swap(true, Ordering::Relaxed);
+            let was_failing = is_failing.swap(true, Ordering::Relaxed);
             let remaining_ms = format::millis(*remaining);
             let message = format::error_chain(error);
             (!was_failing).then(|| Event::RenewalFailed { key: key.clone(), remaining_ms, message })

@@ -34,7 +34,7 @@ const ADOPT_TTL: Duration = Duration::from_secs(5);
 /// Breaks the lock that `inspect` finds, but not one that another holder acquires afterwards. Returns the exit code.
 pub(super) async fn break_lock(
     key: &str,
-    confirmed: bool,
+    is_confirmed: bool,
     manager: &LockManager,
     options: &Options,
 ) -> Result<u8, Failure> {
@@ -44,7 +44,7 @@ pub(super) async fn break_lock(
         // for a minimum hold time) can still block an acquire.
         None if manager.forget_marks(key).await? > 0 => Outcome::Cleared,
         None => Outcome::NotHeld,
-        Some(_) if !confirmed && !confirm_break(key, &status)? => Outcome::Declined,
+        Some(_) if !is_confirmed && !confirm_break(key, &status)? => Outcome::Declined,
         Some(ticket) => adopt_and_release(ticket, manager).await?,
     };
     let label = |token| holder::label(status.holder(), token, HoldState::from_status(&status));

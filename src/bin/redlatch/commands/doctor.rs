@@ -34,10 +34,11 @@ pub(super) async fn doctor(manager: &LockManager, options: &Options, reporter: &
         output::report(&format_report(findings, preflight.notes(), options), options);
     }
     // A `no-answer` finding is critical only if the remaining nodes are not a majority.
-    let critical = || findings.iter().filter(|finding| finding.severity() == Severity::Critical);
-    match critical().any(|finding| finding.check() == "no-answer") {
+    let critical_findings =
+        || findings.iter().filter(|finding| finding.severity() == Severity::Critical);
+    match critical_findings().any(|finding| finding.check() == "no-answer") {
         true => exit::UNAVAILABLE,
-        false if critical().next().is_some() => exit::CONFIG,
+        false if critical_findings().next().is_some() => exit::CONFIG,
         false => 0,
     }
 }

@@ -29,7 +29,7 @@ pub(super) async fn inspect(
 ) -> Result<u8, Failure> {
     let mut lock = LockReport::new(key, &manager.inspect(key).await?);
     if !lock.held {
-        let permits = held(key, manager).await;
+        let permits = held_permits(key, manager).await;
         lock.permits = permits.iter().map(|(key, status)| PermitReport::new(key, status)).collect();
     }
     output::report(&lock, options);
@@ -155,11 +155,11 @@ impl Display for VoteReport {
 }
 
 /// The held permits of the semaphore `name`, in numeric order. Returns an empty list on error.
-pub(super) async fn held(name: &str, manager: &LockManager) -> Vec<(String, LockStatus)> {
+pub(super) async fn held_permits(name: &str, manager: &LockManager) -> Vec<(String, LockStatus)> {
     // The semaphore's size is not stored in Redis, and any of its permits may be held, so inspect the maximum number.
-    let held = manager.semaphore(name, MAX_PERMITS).inspect().await.unwrap_or_default();
-    let mut held: Vec<_> = held.into_iter().collect();
+    let permits = manager.semaphore(name, MAX_PERMITS).inspect().await.unwrap_or_default();
+    let mut permits: Vec<_> = permits.into_iter().collect();
     // `api#9` comes before `api#10`.
-    held.sort_by(|(a, _), (b, _)| a.len().cmp(&b.len()).then_with(|| a.cmp(b)));
-    held
+    permits.sort_by(|(a, _), (b, _)| a.len().cmp(&b.len()).then_with(|| a.cmp(b)));
+    permits
 }

@@ -60,7 +60,7 @@ pub(super) async fn lead(
             Ok(guard) => guard,
             Err(signal) => {
                 reporter.emit(&Event::Interrupted { key: lead.name, signal: signal.as_raw() });
-                return Ok(exit::from_signal(signal));
+                return Ok(exit::record_signal(signal));
             }
         };
         let key = lead.name.clone();
@@ -71,7 +71,7 @@ pub(super) async fn lead(
         }
         // Discard signals that arrived while the job was being terminated, except TERM and INT, which end `lead`.
         if let Some(signal) = signals.drain() {
-            return Ok(exit::from_signal(signal));
+            return Ok(exit::record_signal(signal));
         }
     }
 }
@@ -88,7 +88,7 @@ async fn run_term(
             Some(release(guard, None, code, signals, reporter).await)
         }
         Ok(Outcome::Exited { code, .. }) => Some(extend_and_forget(guard, code, reporter).await),
-        Ok(Outcome::Lost { interrupted_by }) => interrupted_by.map(exit::from_signal),
+        Ok(Outcome::Lost { interrupted_by }) => interrupted_by.map(exit::record_signal),
         // Campaigning again could start a second copy of the job. Exit, so that a service manager can kill the first.
         Ok(Outcome::Unstoppable) => {
             guard.forget();

@@ -42,11 +42,11 @@ pub(super) async fn watch(
     loop {
         // `changes` reports that there is no leader only after it has reported a leader. If the leader printed above
         // resigned before `changes` started, that would go unnoticed, so also poll while `changes` has no leader.
-        let is_vacant = changes.current().is_none();
+        let has_no_leader = changes.current().is_none();
         let next = select! {
             biased;
             change = changes.changed() => change?,
-            () = sleep(POLL_INTERVAL), if is_vacant => match election.leader().await {
+            () = sleep(POLL_INTERVAL), if has_no_leader => match election.leader().await {
                 Ok(leader) => leader,
                 // During an outage, keep the last known state.
                 Err(_) => continue,

@@ -151,7 +151,7 @@ pub(super) async fn watch(
                     drop(screen);
                     // Leave the last table on the normal screen.
                     print(table.render(Size::unlimited()).as_bytes());
-                    return Ok(exit::from_signal(signal));
+                    return Ok(exit::record_signal(signal));
                 }
             },
             locks = async { sleep_until(next_poll).await; held_locks(pattern, limit, manager).await } => {
@@ -174,7 +174,7 @@ struct Table<'a> {
     pattern: &'a str,
     locks: Vec<HeldLock>,
     /// For each key that was seen to be renewed, its remaining time in milliseconds at the last such renewal.
-    renewed: HashMap<String, u64>,
+    remaining_ms_at_renewal: HashMap<String, u64>,
     updated_at: Option<Timestamp>,
     /// The error of the last poll, if it failed.
     last_error: Option<String>,
@@ -185,7 +185,7 @@ impl<'a> Table<'a> {
         Self {
             pattern,
             locks: Vec::new(),
-            renewed: HashMap::new(),
+            remaining_ms_at_renewal: HashMap::new(),
             updated_at: None,
             last_error: None,
         }
@@ -193,7 +193,7 @@ impl<'a> Table<'a> {
 
     /// Stores the result of a poll. A lock counts as renewed if the same holder has more time left than before.
     fn update(&mut self, locks: Vec<HeldLock>) {
-        let mut renewed = HashMap::new();
+        let mut remaining_ms_at_renewal = HashMap::new();
         for lock in &locks {
             let previous = self.locks.iter().find(|previous| {
                 previous.key == lock.key && previous.holding.held_by == lock.holding.held_by
@@ -203,11 +203,13 @@ impl<'a> Table<'a> {
             };
             let renewed_ms = match previous.holding.expires_in_ms {
                 Some(previous_ms) if remaining > previous_ms => Some(remaining),
-                _ => self.renewed.get(&lock.key).copied(),
+                _ => self.remaining_ms_at_renewal.get(&lock.key).copied(),
             };
-            renewed.extend(renewed_ms.map(|renewed_ms| (lock.key.clone(), renewed_ms)));
+            remaining_ms_at_renewal
+                .extend(renewed_ms.map(|renewed_ms| (lock.key.clone(), renewed_ms)));
         }
-        (self.locks, self.renewed, self.last_error) = (locks, renewed, None);
+        (self.locks, self.remaining_ms_at_renewal, self.last_error) =
+            (locks, remaining_ms_at_renewal, None);
         #[expect(clippy::disallowed_methods, reason = "wall-clock time is only displayed")]
         let now = SystemTime::now();
         self.updated_at = Some(Timestamp(now));
@@ -258,7 +260,7 @@ impl<'a> Table<'a> {
     /// The text of the STATE column: whether the lock is being renewed, or when it expires.
     fn state(&self, lock: &HeldLock) -> String {
         let Some(remaining) = lock.holding.remaining() else { return "no expiry".to_owned() };
-        let renewed_ms = self.renewed.get(&lock.key);
+        let renewed_ms = self.remaining_ms_at_renewal.get(&lock.key);
         // A live holder renews well before half of the TTL has passed, so a lock with less left no longer counts as
         // renewed.
         let recently_renewed =

@@ -51,7 +51,7 @@ fn run_on_runtime(mut cli: Cli, reporter: &Reporter) -> u8 {
                     Err(failure) => return fail(&failure, reporter),
                 };
                 match login.prefetch_password(&cli.task).await {
-                    Some(signal) => exit::from_signal(signal),
+                    Some(signal) => exit::record_signal(signal),
                     None => run_task(cli, &manager, reporter).await,
                 }
             });

@@ -21,8 +21,8 @@ pub(super) async fn ping(manager: &LockManager, options: &Options) -> u8 {
     for node in &nodes {
         output::report(node, options);
     }
-    let alive = nodes.iter().filter(|node| node.error.is_none()).count();
-    if alive > nodes.len() / 2 { 0 } else { exit::UNAVAILABLE }
+    let alive_count = nodes.iter().filter(|node| node.error.is_none()).count();
+    if alive_count > nodes.len() / 2 { 0 } else { exit::UNAVAILABLE }
 }
 
 #[derive(Debug, Serialize)]

@@ -61,9 +61,9 @@ pub(super) async fn run(
             let message = format!("{} is running elsewhere", format::printable(&run.key));
             report_not_acquired(&run, &run.key, exit::HELD, message, manager, reporter).await
         }
-        Err(NotAcquired::MarkedDone(holding)) => {
-            let message = already_done_message(&run.key, &holding);
-            reporter.emit(&Event::NotAcquired { key: run.key, holding, message });
+        Err(NotAcquired::MarkedDone(holder)) => {
+            let message = already_done_message(&run.key, &holder);
+            reporter.emit(&Event::NotAcquired { key: run.key, holding: holder, message });
             run.conflict_exit_code
         }
         Err(NotAcquired::Done { retry_after }) => {
@@ -73,7 +73,7 @@ pub(super) async fn run(
         }
         Err(NotAcquired::Signal(signal)) => {
             reporter.emit(&Event::Interrupted { key: run.key, signal: signal.as_raw() });
-            exit::from_signal(signal)
+            exit::record_signal(signal)
         }
     }
 }
@@ -89,17 +89,17 @@ async fn run_under_lock(
 ) -> u8 {
     match job.run(&guard, signals, reporter).await {
         Ok(Outcome::Exited { code, all_exited, interrupted_by }) => {
-            let mut keep = run.once.filter(|_| code == 0);
+            let mut done_ttl = run.once.filter(|_| code == 0);
             // After TERM or INT, exit code 0 means a clean shutdown, not finished work.
-            if let (Some(_), Some(signal)) = (keep, interrupted_by) {
+            if let (Some(_), Some(signal)) = (done_ttl, interrupted_by) {
                 reporter.emit(&Event::NotDone { key: run.key.clone(), signal: signal.as_raw() });
-                keep = None;
+                done_ttl = None;
             }
             // If a process survived KILL, keep the lock, unless the work is complete and is to be marked as done.
-            if !all_exited && keep.is_none() {
+            if !all_exited && done_ttl.is_none() {
                 return extend_and_forget(guard, code, reporter).await;
             }
-            release(guard, keep, code, signals, reporter).await
+            release(guard, done_ttl, code, signals, reporter).await
         }
         // Dropping the guard releases any remaining keys, so that the next holder need not wait for them to expire.
         Ok(Outcome::Lost { .. }) => exit::LOST,
@@ -148,9 +148,9 @@ async fn without_min_hold(guard: LockGuard, manager: &LockManager) -> redlatch::
 /// `exit_code`, or `exit::LOST` if the lock is no longer held.
 pub(super) async fn extend_and_forget(guard: LockGuard, exit_code: u8, reporter: &Reporter) -> u8 {
     let key = guard.key().to_owned();
-    let extended = guard.try_extend(guard.ttl()).await;
+    let extend_result = guard.try_extend(guard.ttl()).await;
     guard.forget();
-    if extended.is_err_and(|error| error.is_not_held()) {
+    if extend_result.is_err_and(|error| error.is_not_held()) {
         reporter.emit(&Event::Unprotected { key });
         return exit::LOST;
     }
@@ -163,7 +163,7 @@ pub(super) async fn extend_and_forget(guard: LockGuard, exit_code: u8, reporter:
 /// Returns `exit_code`, or `exit::LOST` if the lock was lost before the command ended.
 pub(super) async fn release(
     guard: LockGuard,
-    keep: Option<Duration>,
+    done_ttl: Option<Duration>,
     exit_code: u8,
     signals: &mut Signals,
     reporter: &Reporter,
@@ -172,12 +172,12 @@ pub(super) async fn release(
     let was_valid = guard.is_valid();
     let valid_until = guard.valid_until();
     let released = async {
-        match keep {
-            Some(keep) => guard.complete(keep).await,
+        match done_ttl {
+            Some(done_ttl) => guard.complete(done_ttl).await,
             None => guard.release().await,
         }
     };
-    let unconfirmed = select! {
+    let unconfirmed_reason = select! {
         biased;
         released = released => match released {
             Ok(()) if was_valid => {
@@ -195,11 +195,11 @@ pub(super) async fn release(
             }
         },
         signal = signals.next_terminating() => format!("interrupted by signal {}", signal.as_raw()),
-        () = sleep(RELEASE_TIMEOUT), if keep.is_none() => "no answer in time".to_owned(),
+        () = sleep(RELEASE_TIMEOUT), if done_ttl.is_none() => "no answer in time".to_owned(),
     };
-    reporter.emit(&match keep {
-        Some(_) => Event::NotRemembered { key, message: unconfirmed },
-        None => Event::NotReleased { key, message: unconfirmed },
+    reporter.emit(&match done_ttl {
+        Some(_) => Event::NotRemembered { key, message: unconfirmed_reason },
+        None => Event::NotReleased { key, message: unconfirmed_reason },
     });
     exit_code
 }
@@ -218,15 +218,15 @@ async fn report_not_acquired(
         return code;
     }
     let status = manager.inspect(key).await.ok();
-    let holding = status.as_ref().and_then(HolderInfo::from_status).unwrap_or_default();
-    let message = if holding.done { already_done_message(key, &holding) } else { message };
-    reporter.emit(&Event::NotAcquired { key: key.to_owned(), holding, message });
+    let holder = status.as_ref().and_then(HolderInfo::from_status).unwrap_or_default();
+    let message = if holder.done { already_done_message(key, &holder) } else { message };
+    reporter.emit(&Event::NotAcquired { key: key.to_owned(), holding: holder, message });
     run.conflict_exit_code
 }
 
 /// Explains that the key holds a done mark, and how to run the command again.
-fn already_done_message(key: &str, holding: &HolderInfo) -> String {
+fn already_done_message(key: &str, holder: &HolderInfo) -> String {
     let name = format::printable(key);
-    let success = holding.success_message();
+    let success = holder.success_message();
     format!("{name} {success}; to run it again: redlatch break {}", format::shell_quote(key))
 }

@@ -46,7 +46,7 @@ pub(super) async fn watch(
 
 /// Returns `names`, plus the currently held permits of each name that is a semaphore.
 async fn with_permits(names: &[String], manager: &LockManager) -> Vec<String> {
-    let permits = join_all(names.iter().map(|name| inspect::held(name, manager))).await;
+    let permits = join_all(names.iter().map(|name| inspect::held_permits(name, manager))).await;
     let keys = names.iter().zip(permits).flat_map(|(name, permits)| {
         iter::once(name.clone()).chain(permits.into_iter().map(|(key, _)| key))
     });
@@ -65,11 +65,11 @@ async fn watch_one(
     let mut previous = None;
     let mut in_outage = false;
     loop {
-        let started = Instant::now();
+        let sent_at = Instant::now();
         match manager.inspect(key).await {
             Ok(status) => {
                 in_outage = false;
-                let snapshot = Snapshot::new(&status, started);
+                let snapshot = Snapshot::new(&status, sent_at);
                 snapshot.events_since(previous.as_ref()).into_iter().for_each(emit);
                 previous = Some(snapshot);
             }
@@ -86,7 +86,7 @@ async fn watch_one(
             .as_ref()
             .and_then(|snapshot| snapshot.holder.as_ref()?.expiry)
             .map(|expiry| expiry.latest);
-        let next_poll = started + POLL_INTERVAL;
+        let next_poll = sent_at + POLL_INTERVAL;
         let next_poll = expires_at
             .filter(|expires_at| *expires_at > Instant::now())
             .map_or(next_poll, |expires_at| next_poll.min(expires_at));
@@ -112,9 +112,9 @@ struct Snapshot {
 /// The holder of a lock at one poll.
 #[derive(Debug)]
 struct Holder {
-    token: OwnerToken,
+    owner_token: OwnerToken,
     state: HoldState,
-    holding: HolderInfo,
+    info: HolderInfo,
     fencing_token: Option<u64>,
     /// `None` if the key has no expiry.
     expiry: Option<ExpiryRange>,
@@ -129,16 +129,16 @@ struct ExpiryRange {
 
 impl Snapshot {
     /// `started` is when the request that returned `status` was sent.
-    fn new(status: &LockStatus, started: Instant) -> Self {
+    fn new(status: &LockStatus, sent_at: Instant) -> Self {
         let observed_at = Instant::now();
         let state = HoldState::from_status(status);
         let holder = status.owner_token().map(|token| Holder {
-            token: token.clone(),
+            owner_token: token.clone(),
             state,
-            holding: HolderInfo::from_status(status).unwrap_or_default(),
+            info: HolderInfo::from_status(status).unwrap_or_default(),
             fencing_token: status.fencing_token().map(u64::from),
             expiry: status.expires_in().map(|remaining| ExpiryRange {
-                earliest: started + remaining,
+                earliest: sent_at + remaining,
                 latest: observed_at + remaining,
             }),
         });
@@ -161,7 +161,7 @@ impl Snapshot {
                 was_renewed.then(|| new.renewed_event()).into_iter().collect()
             }
             // The owner is the same but the state has changed: the lock was released, and its key is kept.
-            (Some(old), Some(new)) if old.token == new.token => {
+            (Some(old), Some(new)) if old.owner_token == new.owner_token => {
                 vec![old.end_event(previous.observed_at), new.held_event()]
             }
             (Some(old), Some(new)) => vec![old.end_event(self.observed_at), new.taken_event()],
@@ -172,25 +172,25 @@ impl Snapshot {
 impl Holder {
     /// Whether both are the same acquisition, in the same state.
     fn is_same(&self, other: &Self) -> bool {
-        (&self.token, self.state) == (&other.token, other.state)
+        (&self.owner_token, self.state) == (&other.owner_token, other.state)
             && self.fencing_token == other.fencing_token
     }
 
     fn held_event(&self) -> WatchEvent {
-        WatchEvent::Held { holding: self.holding.clone(), fencing_token: self.fencing_token }
+        WatchEvent::Held { holding: self.info.clone(), fencing_token: self.fencing_token }
     }
 
     fn taken_event(&self) -> WatchEvent {
-        WatchEvent::Taken { holding: self.holding.clone(), fencing_token: self.fencing_token }
+        WatchEvent::Taken { holding: self.info.clone(), fencing_token: self.fencing_token }
     }
 
     fn renewed_event(&self) -> WatchEvent {
-        WatchEvent::Renewed { holding: self.holding.clone() }
+        WatchEvent::Renewed { holding: self.info.clone() }
     }
 
     /// The event to print when this holder is found to be gone at `observed_at`.
     fn end_event(&self, observed_at: Instant) -> WatchEvent {
-        let held_by = self.holding.held_by.clone().unwrap_or_default();
+        let held_by = self.info.held_by.clone().unwrap_or_default();
         let has_expired = self.expiry.is_some_and(|expiry| expiry.earliest <= observed_at);
         match self.state {
             HoldState::Held if has_expired => WatchEvent::Lost { held_by },

@@ -118,16 +118,16 @@ pub(crate) fn render_table<const N: usize>(
     }
     // Reserve one line for the heading, and the last line for the cursor.
     let max_rows = size.lines.saturating_sub(2).max(1);
-    let visible = if rows.len() > max_rows { max_rows - 1 } else { rows.len() };
+    let visible_rows = if rows.len() > max_rows { max_rows - 1 } else { rows.len() };
     let line = |row: &[String; N]| {
         let cells =
             row.iter().zip(widths).map(|(cell, width)| format!("{:width$}", truncate(cell, width)));
         cells.collect::<Vec<_>>().join(&" ".repeat(COLUMN_GAP)).trim_end().to_owned()
     };
     let mut lines = vec![truncate(heading, size.columns)];
-    lines.extend(rows[..visible].iter().map(line));
-    if visible < rows.len() {
-        lines.push(format!("and {} more", rows.len() - visible));
+    lines.extend(rows[..visible_rows].iter().map(line));
+    if visible_rows < rows.len() {
+        lines.push(format!("and {} more", rows.len() - visible_rows));
     }
     lines.join("\n") + "\n"
 }

@@ -44,7 +44,7 @@ pub(crate) struct Progress<'a> {
 #[derive(Clone, Debug)]
 struct Blocker {
     key: String,
-    holding: HolderInfo,
+    holder: HolderInfo,
     /// `None` if the key has no expiry.
     expires_at: Option<Instant>,
 }
@@ -52,7 +52,7 @@ struct Blocker {
 /// Tracks an outage, so that its start and its end are each reported once.
 #[derive(Debug, Default)]
 struct Outage {
-    started: Option<Instant>,
+    started_at: Option<Instant>,
     /// Whether the start of the outage has been reported.
     is_reported: bool,
 }
@@ -72,36 +72,36 @@ impl<'a> Progress<'a> {
 
     /// Polls and reports the holder until the future is dropped, or `stop_reason` returns a reason to stop waiting.
     pub(crate) async fn run<T>(&self, stop_reason: impl Fn(&HolderInfo) -> Option<T>) -> T {
-        let started = Instant::now();
+        let started_at = Instant::now();
         let mut last_report: Option<(Option<String>, Instant)> = None;
         let mut outage = Outage::default();
         sleep(INITIAL_DELAY).await;
         loop {
             let current = self.first_to_expire().await;
             let polled_at = Instant::now();
-            if let Some(reason) = current.as_ref().and_then(|current| stop_reason(&current.holding))
+            if let Some(reason) = current.as_ref().and_then(|current| stop_reason(&current.holder))
             {
                 return reason;
             }
             if let Some(blocker) = &current {
                 self.has_reported.store(true, Ordering::Relaxed);
-                let held_by = &blocker.holding.held_by;
+                let held_by = &blocker.holder.held_by;
                 let is_repeat = last_report.as_ref().is_some_and(|(last, reported_at)| {
                     last == held_by && reported_at.elapsed() < REMINDER_INTERVAL
                 });
-                if !is_repeat && !self.reporter.is_live() {
+                if !is_repeat && !self.reporter.has_status_line() {
                     last_report = Some((held_by.clone(), polled_at));
                     self.reporter.emit(&blocker.event());
                 }
             }
             while polled_at.elapsed() < POLL_INTERVAL {
                 outage.update(self);
-                if self.reporter.is_live() {
-                    let waited = format::short_duration(started.elapsed());
+                if self.reporter.has_status_line() {
+                    let waited = format::short_duration(started_at.elapsed());
                     let line = current
                         .as_ref()
                         .map(|current| format!("{} (waited {waited})", current.event()));
-                    self.reporter.set_live_line(line);
+                    self.reporter.set_status_line(line);
                 }
                 sleep(REDRAW_INTERVAL).await;
             }
@@ -111,12 +111,12 @@ impl<'a> Progress<'a> {
     /// The held key that expires first. Errors are ignored here, because the acquire itself reports them.
     async fn first_to_expire(&self) -> Option<Blocker> {
         let inspect = async |key: &String| {
-            let holding = HolderInfo::from_status(&self.manager.inspect(key).await.ok()?)?;
-            let remaining = holding.expires_in_ms.map(Duration::from_millis);
+            let holder = HolderInfo::from_status(&self.manager.inspect(key).await.ok()?)?;
+            let remaining = holder.expires_in_ms.map(Duration::from_millis);
             Some(Blocker {
                 key: key.clone(),
                 expires_at: remaining.map(|remaining| Instant::now() + remaining),
-                holding,
+                holder,
             })
         };
         let held = join_all(self.keys.iter().map(inspect)).await.into_iter().flatten();
@@ -126,7 +126,7 @@ impl<'a> Progress<'a> {
 
 impl Drop for Progress<'_> {
     fn drop(&mut self) {
-        self.reporter.set_live_line(None);
+        self.reporter.set_status_line(None);
     }
 }
 
@@ -134,9 +134,9 @@ impl Blocker {
     fn event(&self) -> Event {
         let remaining =
             self.expires_at.map(|expires_at| expires_at.saturating_duration_since(Instant::now()));
-        let mut holding = self.holding.clone();
-        holding.expires_in_ms = remaining.map(format::millis);
-        Event::Waiting { key: self.key.clone(), holding }
+        let mut holder = self.holder.clone();
+        holder.expires_in_ms = remaining.map(format::millis);
+        Event::Waiting { key: self.key.clone(), holding: holder }
     }
 }
 
@@ -151,8 +151,8 @@ impl Outage {
             *self = Self::default();
             return;
         };
-        let started = *self.started.get_or_insert_with(Instant::now);
-        if !self.is_reported && started.elapsed() >= OUTAGE_REPORT_DELAY {
+        let started_at = *self.started_at.get_or_insert_with(Instant::now);
+        if !self.is_reported && started_at.elapsed() >= OUTAGE_REPORT_DELAY {
             self.is_reported = true;
             progress.has_reported.store(true, Ordering::Relaxed);
             let message = format::error_chain(&error);

@@ -27,7 +27,7 @@ pub(crate) struct Reporter {
     quiet: bool,
     verbose: bool,
     /// Whether a status line can be shown: stderr is a capable terminal, and neither `--json` nor `--quiet` is set.
-    is_live: bool,
+    has_status_line: bool,
 }
 
 #[derive(Debug)]
@@ -35,7 +35,7 @@ enum Line {
     /// An ordinary line of output.
     Permanent(String),
     /// The new status line, which the next `Line` of either kind overwrites. `None` only erases the current one.
-    Live(Option<String>),
+    Status(Option<String>),
 }
 
 /// Waits for the writer thread, which exits once all reporters are dropped.
@@ -45,17 +45,17 @@ pub(crate) struct FlushHandle(Receiver<()>);
 impl Reporter {
     pub(crate) fn start(options: &Options) -> (Self, FlushHandle) {
         let Options { json, quiet, verbose, .. } = *options;
-        let (lines, received) = channel();
-        let (done, flushed) = channel();
+        let (lines, lines_rx) = channel();
+        let (flushed_tx, flushed_rx) = channel();
         // If the thread cannot be spawned, events are lost, but everything else still works.
         let _started = thread::Builder::new().name("stderr".to_owned()).spawn(move || {
             terminal::allow_background_writes();
-            write_lines(&received);
-            drop(done);
+            write_lines(&lines_rx);
+            drop(flushed_tx);
         });
         let is_dumb = env::var_os("TERM").is_none_or(|terminal| terminal == "dumb");
-        let is_live = !json && !quiet && !is_dumb && stderr().is_terminal();
-        (Self { lines, json, quiet, verbose, is_live }, FlushHandle(flushed))
+        let has_status_line = !json && !quiet && !is_dumb && stderr().is_terminal();
+        (Self { lines, json, quiet, verbose, has_status_line }, FlushHandle(flushed_rx))
     }
 
     /// Queues `event` for writing, unless the verbosity options suppress it. Never blocks.
@@ -80,14 +80,14 @@ impl Reporter {
     }
 
     /// Whether a status line can be shown.
-    pub(super) const fn is_live(&self) -> bool {
-        self.is_live
+    pub(super) const fn has_status_line(&self) -> bool {
+        self.has_status_line
     }
 
     /// Replaces the status line, or erases it if `line` is `None`. Does nothing unless [`Self::has_status_line`].
-    pub(super) fn set_live_line(&self, line: Option<String>) {
-        if self.is_live {
-            let _sent = self.lines.send(Line::Live(line));
+    pub(super) fn set_status_line(&self, line: Option<String>) {
+        if self.has_status_line {
+            let _sent = self.lines.send(Line::Status(line));
         }
     }
 }
@@ -100,16 +100,16 @@ impl FlushHandle {
 }
 
 fn write_lines(lines: &Receiver<Line>) {
-    let mut live: Option<String> = None;
+    let mut status_line: Option<String> = None;
     for line in lines {
-        let mut text = live.take().map_or("", |_| ERASE_LINE).to_owned();
+        let mut text = status_line.take().map_or("", |_| ERASE_LINE).to_owned();
         match line {
             Line::Permanent(message) => text.extend([&*message, "\n"]),
-            Line::Live(next) => {
+            Line::Status(next) => {
                 text.extend(
                     next.iter().flat_map(|next| [DISABLE_WRAP, "redlatch: ", next, ENABLE_WRAP]),
                 );
-                live = next;
+                status_line = next;
             }
         }
         // Use a single write, so that the line is not interleaved with the child command's output.

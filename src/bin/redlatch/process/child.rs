@@ -104,7 +104,7 @@ impl Child {
     }
 
     /// Waits until the main process stops or exits. Cancel safe.
-    pub(super) async fn change(&mut self) -> StateChange {
+    pub(super) async fn next_change(&mut self) -> StateChange {
         loop {
             if let Some(change) = self.reap() {
                 return change;
@@ -118,19 +118,20 @@ impl Child {
     /// zombies. Returns the main process's state change, if there is a new one.
     fn reap(&self) -> Option<StateChange> {
         // Wait for the main process by PID first, because it may have moved to another group.
-        let command = waitpid(Some(self.group), WaitOptions::NOHANG | WaitOptions::UNTRACED);
-        let mut latest = command.ok().flatten().and_then(|(_, status)| change(status));
-        let exclusive = OTHER_CHILDREN.try_write();
-        let next = || match exclusive {
+        let main_status = waitpid(Some(self.group), WaitOptions::NOHANG | WaitOptions::UNTRACED);
+        let mut latest_change =
+            main_status.ok().flatten().and_then(|(_, status)| decode_wait_status(status));
+        let exclusive_access = OTHER_CHILDREN.try_write();
+        let reap_next = || match exclusive_access {
             Ok(_) => wait(WaitOptions::NOHANG),
             Err(_) => waitpgid(self.group, WaitOptions::NOHANG),
         };
-        while let Ok(Some((pid, status))) = next() {
+        while let Ok(Some((pid, status))) = reap_next() {
             if pid == self.group {
-                latest = change(status).or(latest);
+                latest_change = decode_wait_status(status).or(latest_change);
             }
         }
-        latest
+        latest_change
     }
 
     /// Sends a signal. Returns `false` if permission was denied, because the job runs as another user.
@@ -193,9 +194,9 @@ fn adopt_orphans() {
 }
 
 /// Decodes a wait status. Also records in [`exit`] which signal, if any, ended the process.
-fn change(status: WaitStatus) -> Option<StateChange> {
-    let exited = status.exit_status().and_then(exit::from_status);
-    let killed = status.terminating_signal().map(exit::from_raw_signal);
+fn decode_wait_status(status: WaitStatus) -> Option<StateChange> {
+    let exited = status.exit_status().and_then(exit::record_exit);
+    let killed = status.terminating_signal().map(exit::record_raw_signal);
     let stopped = status.stopping_signal().map(|signal| StateChange::Stopped { signal });
     let killed = killed.map(|code| StateChange::Killed { code });
     exited.map(|code| StateChange::Exited { code }).or(killed).or(stopped)

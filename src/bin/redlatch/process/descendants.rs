@@ -34,7 +34,7 @@ pub(super) struct Descendants {
     nested_tags: HashSet<Tag>,
     /// The PID and start time of each member in the last scan, so that a member without a tag is still found after its
     /// parent exits.
-    known: HashSet<(i32, u64)>,
+    known_members: HashSet<(i32, u64)>,
 }
 
 struct Process {
@@ -57,7 +57,7 @@ impl Descendants {
             tag,
             outer_tag,
             nested_tags: HashSet::new(),
-            known: HashSet::new(),
+            known_members: HashSet::new(),
         }
     }
 
@@ -65,29 +65,32 @@ impl Descendants {
     pub(super) fn signal(&mut self, signal: Signal) -> bool {
         // Scan first: if the signal kills a parent, its children are reparented and can no longer be traced through it.
         let Scan { mut members, others } = self.scan();
-        let sent = self.group.map(|group| kill_process_group(group, signal));
+        let group_result = self.group.map(|group| kill_process_group(group, signal));
         if ![Signal::KILL, Signal::CONT].contains(&signal) {
             // Skip nested jobs. The nested redlatch forwards the signal to them, and many programs abort their cleanup
             // if they receive the signal twice.
             members.retain(|member| !self.is_nested(member));
         }
-        let mut signalled: HashSet<_> = self.group.into_iter().collect();
+        let mut signalled_groups: HashSet<_> = self.group.into_iter().collect();
         for Process { stat, .. } in members {
-            let is_shared = others.iter().any(|other| other.stat.pgrp == stat.pgrp);
+            let has_non_members = others.iter().any(|other| other.stat.pgrp == stat.pgrp);
             // Prefer to signal the whole group, which also reaches processes forked since the scan. That is unsafe if
             // the group contains non-members, or if its ID is 1, which kill(2) takes to mean all processes.
-            let group = Pid::from_raw(stat.pgrp).filter(|group| !is_shared && !group.is_init());
+            let group =
+                Pid::from_raw(stat.pgrp).filter(|group| !has_non_members && !group.is_init());
             let _sent = match group {
-                Some(group) => signalled.insert(group).then(|| kill_process_group(group, signal)),
+                Some(group) => {
+                    signalled_groups.insert(group).then(|| kill_process_group(group, signal))
+                }
                 None => Pid::from_raw(stat.pid).map(|pid| kill_process(pid, signal)),
             };
         }
-        sent != Some(Err(Errno::PERM))
+        group_result != Some(Err(Errno::PERM))
     }
 
     /// Whether any member may still be running. Reaps exited members that are our children, and discards their status.
     pub(super) fn any_running(&mut self) -> bool {
-        let mut any = false;
+        let mut is_any_running = false;
         for Process { stat, .. } in self.scan().members {
             // A process also shows as a zombie when only its main thread has exited.
             let has_exited = matches!(stat.state, 'Z' | 'X') && stat.num_threads <= 1;
@@ -95,9 +98,9 @@ impl Descendants {
             // caller must scan again.
             let is_child = Pid::from_raw(stat.pid)
                 .is_some_and(|pid| waitpid(Some(pid), WaitOptions::NOHANG).is_ok());
-            any |= !has_exited || is_child;
+            is_any_running |= !has_exited || is_child;
         }
-        any
+        is_any_running
     }
 
     /// Whether the job's own group still has a process.
@@ -128,7 +131,7 @@ impl Descendants {
             self.nested_tags.extend(tags);
             members.extend(found);
         }
-        self.known =
+        self.known_members =
             members.iter().map(|Process { stat, .. }| (stat.pid, stat.starttime)).collect();
         Scan { members, others }
     }
@@ -143,7 +146,7 @@ impl Descendants {
                 || stat.ppid == self.supervisor.as_raw_pid() && self.other_tag(process).is_some()
                 || self.group.is_some_and(|group| group.as_raw_pid() == stat.pgrp)
                 || parents.contains(&stat.ppid)
-                || self.known.contains(&(stat.pid, stat.starttime)))
+                || self.known_members.contains(&(stat.pid, stat.starttime)))
     }
 
     /// The tag of `process`, unless it is the tag of this job or of the outer job.
@@ -160,8 +163,8 @@ impl Descendants {
 /// Lists the processes of our session. Returns `None` if there is no `/proc`, or if it belongs to another PID
 /// namespace, because its PIDs would then refer to different processes in ours.
 fn session_processes() -> Option<Vec<Process>> {
-    let own = Stat::from_file("/proc/self/stat").ok();
-    let session = own.filter(|own| own.pid == getpid().as_raw_pid())?.session;
+    let own_stat = Stat::from_file("/proc/self/stat").ok();
+    let session = own_stat.filter(|own_stat| own_stat.pid == getpid().as_raw_pid())?.session;
     let entries = fs::read_dir("/proc").ok()?.flatten();
     let pids: Vec<i32> =
         entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect();

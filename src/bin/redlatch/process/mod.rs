@@ -136,7 +136,7 @@ impl Supervisor<'_> {
         let reason = loop {
             select! {
                 biased;
-                change = self.child.change() => match change {
+                change = self.child.next_change() => match change {
                     StateChange::Exited { code } => {
                         // A service manager may have signalled redlatch and the job at once, so check for a pending
                         // TERM or INT.

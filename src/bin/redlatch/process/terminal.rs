@@ -15,7 +15,7 @@ use rustix::{
 
 /// Whether [`propagate_interrupt`] should send INT. Set when the terminal is lent, and cleared if redlatch receives
 /// INT.
-static WAS_LENT: AtomicBool = AtomicBool::new(false);
+static SHOULD_PROPAGATE_INT: AtomicBool = AtomicBool::new(false);
 
 /// The controlling terminal, if there is one. Dropping this takes the terminal back from the job.
 #[derive(Debug)]
@@ -46,7 +46,7 @@ impl Terminal {
             Ok(foreground) if foreground == group => true,
             Ok(foreground) if foreground == getpgrp() && tcsetpgrp(tty, group).is_ok() => {
                 self.lent_to = Some(group);
-                WAS_LENT.store(true, Ordering::Relaxed);
+                SHOULD_PROPAGATE_INT.store(true, Ordering::Relaxed);
                 true
             }
             _ => false,
@@ -83,7 +83,7 @@ fn sigttou_set() -> SigSet {
 /// Passes on a Ctrl-C to redlatch's own process group. If the terminal was lent, its INT reached only the job's group,
 /// and not the calling script or the rest of the pipeline.
 pub(crate) fn propagate_interrupt(signal: Signal) {
-    if WAS_LENT.load(Ordering::Relaxed) && signal == Signal::INT {
+    if SHOULD_PROPAGATE_INT.load(Ordering::Relaxed) && signal == Signal::INT {
         let _sent = kill_current_process_group(signal);
     }
 }
@@ -92,6 +92,6 @@ pub(crate) fn propagate_interrupt(signal: Signal) {
 /// has already reached the whole group.
 pub(super) fn on_signal(signal: Signal) {
     if signal == Signal::INT {
-        WAS_LENT.store(false, Ordering::Relaxed);
+        SHOULD_PROPAGATE_INT.store(false, Ordering::Relaxed);
     }
 }

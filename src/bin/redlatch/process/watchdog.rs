@@ -29,12 +29,12 @@ const ARGUMENT: &str = "--internal-watchdog";
 const MAX_RESTARTS: u32 = 5;
 /// The maximum number of times that KILL is sent. It has no effect on another user's process, so the loop needs a
 /// bound.
-const MAX_ROUNDS: u32 = 500;
+const MAX_KILL_ROUNDS: u32 = 500;
 /// How many scans of `/proc` in a row must find no process of the job. A single scan can miss a process whose parent
 /// forks it and exits meanwhile.
 const REQUIRED_EMPTY_SCANS: u32 = 5;
 /// The delay before KILL is sent again.
-const ROUND_DELAY: Duration = Duration::from_millis(10);
+const KILL_ROUND_DELAY: Duration = Duration::from_millis(10);
 
 /// redlatch's handle on the watchdog. Dropping it without [`Self::disarm`], as in a panic, kills the job.
 #[derive(Debug)]
@@ -113,9 +113,9 @@ fn spawn(tag: Tag) -> io::Result<Child> {
         .stderr(Stdio::null())
         .process_group(0);
     // Block all signals while spawning. The watchdog inherits the mask, so it is protected from its first instruction.
-    let original = SigSet::all().thread_swap_mask(SigmaskHow::SIG_BLOCK)?;
+    let original_mask = SigSet::all().thread_swap_mask(SigmaskHow::SIG_BLOCK)?;
     let process = command.spawn();
-    original.thread_set_mask()?;
+    original_mask.thread_set_mask()?;
     process
 }
 
@@ -134,13 +134,13 @@ pub(crate) fn run(supervisor: Pid, tag: Tag) {
     let group = parse_pid(&input).filter(|group| !group.is_init());
     let mut job = Descendants::new(supervisor, group, tag);
     let mut empty_scans = 0;
-    for _ in 0..MAX_ROUNDS {
+    for _ in 0..MAX_KILL_ROUNDS {
         job.signal(Signal::KILL);
         empty_scans = if job.any_running() { 0 } else { empty_scans + 1 };
         if empty_scans == REQUIRED_EMPTY_SCANS {
             return;
         }
-        thread::sleep(ROUND_DELAY);
+        thread::sleep(KILL_ROUND_DELAY);
     }
 }
 

@@ -11,12 +11,12 @@ use tokio::time::Instant;
 
 use crate::{
     claim::command::{
-        Command, Conflict, Identity, Keep, KeyState, ReleaseReply, Response, TouchMode,
+        Command, Conflict, Identity, KeepMarked, KeyState, ReleaseReply, Response, TouchMode,
     },
     types::{
         attempt_id::AttemptId,
         token::{Mark, OwnerToken},
-        validity::millis,
+        validity::ceil_millis,
     },
 };
 
@@ -24,9 +24,9 @@ use crate::{
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LockTarget<'a> {
     /// The Redis name of the lock's key.
-    pub(crate) lock: &'a str,
+    pub(crate) lock_name: &'a str,
     /// The Redis name of the fencing counter, or `None` if the lock has none.
-    pub(crate) fence: Option<&'a str>,
+    pub(crate) fence_name: Option<&'a str>,
     /// How long the counter is kept from now on, if the command writes it.
     pub(crate) retention: Duration,
     pub(crate) owner: &'a OwnerToken,
@@ -35,12 +35,12 @@ pub(crate) struct LockTarget<'a> {
 
 impl<'a> LockTarget<'a> {
     pub(super) fn new(identity: &'a Identity, command: Command) -> Self {
-        let Identity { key, owner, id } = identity;
+        let Identity { key, owner, attempt_id: id } = identity;
         let fence = key.fence.as_ref();
         let ttl = command.ttl().unwrap_or_default();
         let retention = fence.map_or(Duration::ZERO, |fence| fence.retention_for(ttl));
         let fence = fence.map(|_| key.fence_name());
-        Self { lock: key.lock_name(), fence, retention, owner, id: *id }
+        Self { lock_name: key.lock_name(), fence_name: fence, retention, owner, id: *id }
     }
 }
 
@@ -52,7 +52,7 @@ pub(crate) struct Keyspace {
     /// The contents and expiry of each fencing counter, by name.
     fences: BTreeMap<String, (StoredFence, Instant)>,
     /// Expired entries are swept when the total number of locks and counters reaches this value.
-    next_sweep: usize,
+    sweep_threshold: usize,
 }
 
 /// A fencing counter, and the attempt that last used the lock.
@@ -82,11 +82,13 @@ impl Keyspace {
         command: Command,
         now: Instant,
     ) -> Response {
-        self.expire(target.lock, target.fence, now);
+        self.expire(target.lock_name, target.fence_name, now);
         match command {
             Command::Acquire { ttl, proposal } => self.acquire(target, ttl, proposal, now),
             Command::Touch { ttl, token, mode } => self.touch(target, ttl, token, mode, now),
-            Command::Release { keep, .. } => Response::Released(self.release(target, keep, now)),
+            Command::Release { keep_marked: keep, .. } => {
+                Response::Released(self.release(target, keep, now))
+            }
             Command::Inspect => Response::Inspected(self.inspect(target, now)),
         }
     }
@@ -113,8 +115,8 @@ impl Keyspace {
     /// Returns the locks that exist at `now`, with their owners.
     #[cfg(test)]
     pub(crate) fn locks(&self, now: Instant) -> Vec<(String, OwnerToken)> {
-        let alive = self.locks.iter().filter(|(_, (_, expiry))| *expiry > now);
-        alive.map(|(lock, (owner, _))| (lock.clone(), owner.clone())).collect()
+        let live_locks = self.locks.iter().filter(|(_, (_, expiry))| *expiry > now);
+        live_locks.map(|(lock, (owner, _))| (lock.clone(), owner.clone())).collect()
     }
 
     /// Sets the key if it is free. `proposal` is the fencing token that the client proposes. The granted token is
@@ -130,15 +132,16 @@ impl Keyspace {
         if self.has_ended(target) {
             return Response::Ended;
         }
-        if self.locks.contains_key(target.lock) {
-            let is_retry = self.is_same_attempt(target) && (counter > 0 || target.fence.is_none());
+        if self.locks.contains_key(target.lock_name) {
+            let is_retry =
+                self.is_same_attempt(target) && (counter > 0 || target.fence_name.is_none());
             return if is_retry {
                 Response::Granted { token: counter }
             } else {
                 self.conflict(target, now)
             };
         }
-        let token = target.fence.map_or(0, |_| proposal.max(counter + 1));
+        let token = target.fence_name.map_or(0, |_| proposal.max(counter + 1));
         let fence = StoredFence { counter: token, id: target.id, state: AttemptState::Started };
         self.store_lock(target, ttl, fence, now + target.retention, now);
         Response::Granted { token }
@@ -156,7 +159,7 @@ impl Keyspace {
     ) -> Response {
         let ttl = ttl.unwrap_or_default();
         let mut fence = self.fence(target);
-        let held_until = match self.locks.get(target.lock) {
+        let held_until = match self.locks.get(target.lock_name) {
             Some((_, expiry)) if self.is_same_attempt(target) => Some(*expiry),
             _ if self.has_ended(target) => return Response::Ended,
             None if mode == TouchMode::Heal => {
@@ -176,7 +179,7 @@ impl Keyspace {
         }
         // Like the lock's expiry, the counter's is never shortened.
         let fence_expiry =
-            target.fence.and_then(|fence| self.fences.get(fence)).map(|(_, expiry)| *expiry);
+            target.fence_name.and_then(|fence| self.fences.get(fence)).map(|(_, expiry)| *expiry);
         let fence_until = (now + target.retention).max(fence_expiry.unwrap_or(now));
         self.store_lock(target, ttl.max(remaining), fence, fence_until, now);
         match held_until {
@@ -189,24 +192,24 @@ impl Keyspace {
     fn release(
         &mut self,
         target: LockTarget<'_>,
-        keep: Option<Keep>,
+        keep: Option<KeepMarked>,
         now: Instant,
     ) -> ReleaseReply {
         let StoredFence { counter, .. } = self.fence(target);
         let is_same_attempt = self.is_same_attempt(target);
         let already_done = self.is_marked_done(target);
-        match (self.locks.get_mut(target.lock), keep) {
+        match (self.locks.get_mut(target.lock_name), keep) {
             (Some(_), Some(keep)) if already_done && keep.mark == Mark::Done => {
                 return ReleaseReply::Deleted;
             }
             (Some(_), _) if !is_same_attempt => return ReleaseReply::NotOurs { counter },
-            (Some((value, expiry)), Some(Keep { duration: time, mark })) => {
-                let new_expiry = now + Duration::from_millis(millis(time));
+            (Some((value, expiry)), Some(KeepMarked { duration, mark })) => {
+                let new_expiry = now + Duration::from_millis(ceil_millis(duration));
                 (*value, *expiry) = (target.owner.marked(mark), new_expiry);
             }
-            (found, _) => drop(found.is_some().then(|| self.locks.remove(target.lock))),
+            (found, _) => drop(found.is_some().then(|| self.locks.remove(target.lock_name))),
         }
-        if let Some((fence, _)) = target.fence.and_then(|fence| self.fences.get_mut(fence))
+        if let Some((fence, _)) = target.fence_name.and_then(|fence| self.fences.get_mut(fence))
             && !target.id.is_empty()
         {
             fence.id = target.id;
@@ -216,13 +219,13 @@ impl Keyspace {
     }
 
     fn inspect(&self, target: LockTarget<'_>, now: Instant) -> KeyState {
-        let found = self.locks.get(target.lock);
+        let found = self.locks.get(target.lock_name);
         let fence = self.fence(target);
         KeyState {
             value: found.map(|(value, _)| value.clone()),
             expires_in: found.map(|(_, expiry)| *expiry - now),
             token: fence.counter,
-            id: fence.id,
+            attempt_id: fence.id,
             is_held: !fence.id.is_empty() && fence.state == AttemptState::Held,
         }
     }
@@ -236,28 +239,28 @@ impl Keyspace {
         fence_until: Instant,
         now: Instant,
     ) {
-        let expiry = now + Duration::from_millis(millis(ttl));
-        self.locks.insert(target.lock.to_owned(), (target.owner.clone(), expiry));
-        if let Some(name) = target.fence {
+        let expiry = now + Duration::from_millis(ceil_millis(ttl));
+        self.locks.insert(target.lock_name.to_owned(), (target.owner.clone(), expiry));
+        if let Some(name) = target.fence_name {
             self.fences.insert(name.to_owned(), (fence, fence_until));
         }
-        if self.fences.len() + self.locks.len() >= self.next_sweep {
+        if self.fences.len() + self.locks.len() >= self.sweep_threshold {
             self.fences.retain(|_, (_, expiry)| *expiry > now);
             self.locks.retain(|_, (_, expiry)| *expiry > now);
-            self.next_sweep = 64.max(2 * (self.fences.len() + self.locks.len()));
+            self.sweep_threshold = 64.max(2 * (self.fences.len() + self.locks.len()));
         }
     }
 
     /// Whether the lock exists and belongs to the attempt of `target`.
     fn is_same_attempt(&self, target: LockTarget<'_>) -> bool {
-        let found = self.locks.get(target.lock);
+        let found = self.locks.get(target.lock_name);
         found.is_some_and(|(value, _)| value == target.owner) && self.fence(target).id == target.id
     }
 
     /// Whether the attempt of `target` has marked the key as done.
     fn is_marked_done(&self, target: LockTarget<'_>) -> bool {
         let done = target.owner.marked(Mark::Done);
-        let found = self.locks.get(target.lock);
+        let found = self.locks.get(target.lock_name);
         found.is_some_and(|(value, _)| *value == done) && self.fence(target).id == target.id
     }
 
@@ -270,22 +273,24 @@ impl Keyspace {
     /// Builds the refusal that describes the current holder.
     fn conflict(&self, target: LockTarget<'_>, now: Instant) -> Response {
         let id = self.fence(target).id.to_hex();
-        self.locks.get(target.lock).map_or(Response::Gone, |(value, expiry)| Response::Refused {
-            expires_in: Some(*expiry - now),
-            holder: [value.as_str(), " ", &id].concat(),
-            name: value.holder().map(str::to_owned),
-            conflict: match value.mark() {
-                _ if value == target.owner => Conflict::SameOwner,
-                Some(Mark::Done) => Conflict::Done,
-                _ => Conflict::OtherOwner,
-            },
+        self.locks.get(target.lock_name).map_or(Response::Gone, |(value, expiry)| {
+            Response::Refused {
+                expires_in: Some(*expiry - now),
+                lock_id: [value.as_str(), " ", &id].concat(),
+                holder_name: value.holder().map(str::to_owned),
+                conflict: match value.mark() {
+                    _ if value == target.owner => Conflict::SameOwner,
+                    Some(Mark::Done) => Conflict::Done,
+                    _ => Conflict::OtherOwner,
+                },
+            }
         })
     }
 
     /// Returns the lock's fencing counter, or a counter of zero if there is none.
     fn fence(&self, target: LockTarget<'_>) -> StoredFence {
         let empty = StoredFence { counter: 0, id: AttemptId::EMPTY, state: AttemptState::Started };
-        let found = target.fence.and_then(|fence| self.fences.get(fence));
+        let found = target.fence_name.and_then(|fence| self.fences.get(fence));
         found.map_or(empty, |(fence, _)| *fence)
     }
 

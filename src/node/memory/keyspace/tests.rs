@@ -15,8 +15,13 @@ const TODAY: Duration = Duration::from_secs(1_795_000_000);
 fn token(keyspace: &mut Keyspace, proposal: Duration, now: Instant) -> u64 {
     let owner = OwnerToken::random();
     let id = AttemptId::EMPTY;
-    let target =
-        LockTarget { lock: "k", fence: Some("{k}:fence"), retention: RETENTION, owner: &owner, id };
+    let target = LockTarget {
+        lock_name: "k",
+        fence_name: Some("{k}:fence"),
+        retention: RETENTION,
+        owner: &owner,
+        id,
+    };
     let proposal = u64::try_from(proposal.as_micros()).unwrap();
     let ttl = Duration::from_secs(30);
     let Response::Granted { token } =
@@ -24,7 +29,7 @@ fn token(keyspace: &mut Keyspace, proposal: Duration, now: Instant) -> u64 {
     else {
         panic!("the lock is free");
     };
-    let release = Command::Release { release_id: Some(token), keep: None };
+    let release = Command::Release { release_id: Some(token), keep_marked: None };
     assert_eq!(keyspace.execute(target, release, now), Response::Released(ReleaseReply::Deleted));
     token
 }
