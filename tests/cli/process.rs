@@ -155,6 +155,12 @@ impl Finished {
     }
 
     #[track_caller]
+    pub(crate) fn assert_no_stderr(&self) -> &Self {
+        assert!(self.err.is_empty(), "{self:?}");
+        self
+    }
+
+    #[track_caller]
     pub(crate) fn assert_stdout(&self, text: &str) -> &Self {
         assert!(self.out.contains(text), "{text:?} is not in {self:?}");
         self

@@ -26,7 +26,7 @@ async fn empty_variable_counts_as_unset() {
         for value in ["", "\"\"", "\r"] {
             let mut command = bare_command(&["run", "k", "echo", "ran"]);
             command.env("REDLATCH_NODES", &url).env(format!("REDLATCH_{name}"), value);
-            run(command).await.assert_code(0).assert_stdout("ran\n").assert_stderr("");
+            run(command).await.assert_code(0).assert_stdout("ran\n").assert_no_stderr();
         }
     }
 }
@@ -64,7 +64,7 @@ async fn invalid_variable_error_names_variable_not_option() {
         ("REDLATCH_KEY_PREFIX", "\"app: \"", "white space"),
         ("REDLATCH_KEY_PREFIX", "\"\"app:\"\"", "quote"),
         ("REDLATCH_KEY_PREFIX", "app: # ours", "comment"),
-        ("REDLATCH_KEY_PREFIX", "app:\rREDLATCH_TLS_CA=", "lines"),
+        ("REDLATCH_KEY_PREFIX", "app:\rREDLATCH_TLS_CA=", "line break"),
         ("REDLATCH_NODES", "redis://a,redis://b?ssl=true", "node 2 of 2"),
         ("REDLATCH_NODES", "\"redis://a\",\"redis://b\"", "quotes"),
     ] {
@@ -175,7 +175,7 @@ async fn misspelt_variable_warns_with_suggestion() {
     run_on(&servers, &["run", "--pass-nodes", "k", inner, "inspect", "j"])
         .await
         .assert_code(1)
-        .assert_stderr("");
+        .assert_no_stderr();
 }
 
 #[tokio::test]

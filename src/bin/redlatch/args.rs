@@ -74,7 +74,7 @@ pub(crate) struct Options {
     #[arg(long, global = true, value_name = "TIME", value_parser = time::parse)]
     pub(crate) node_timeout: Option<Duration>,
 
-    /// Give up if a majority of the servers is unavailable for this long [default: the value of --wait, or 5s] [env: REDLATCH_OUTAGE_PATIENCE]
+    /// Give up if too few servers are available for this long [default: the value of --wait, or 5s] [env: REDLATCH_OUTAGE_PATIENCE]
     ///
     /// The time counts from the start of the outage, or from the start of redlatch if that is later. The exit code is
     /// then 69. `run --no-wait` makes a single attempt. A wrong password or a missing ACL permission fails immediately.

@@ -173,7 +173,7 @@ impl SettingsBuilder {
                 "the database number belongs in the path, not after a #, as in redis://host:6379/3",
             ));
         }
-        self.ignored.push("the fragment after # (certificates are always verified)".into());
+        self.ignored.push("the fragment after #; certificates are always verified".into());
         Ok(())
     }
 
