@@ -52,8 +52,8 @@ impl Drop for AcquireMetrics {
     fn drop(&mut self) {
         let labels = [Some(("outcome", self.outcome)), lock_label(self.label)];
         let succeeded = u32::from(self.outcome == "acquired");
-        recorder::sample(ACQUIRE, labels, || self.started_at.elapsed().as_secs_f64());
-        recorder::sample(ATTEMPTS, labels, || {
+        recorder::record_histogram(ACQUIRE, labels, || self.started_at.elapsed().as_secs_f64());
+        recorder::record_histogram(ATTEMPTS, labels, || {
             f64::from(self.failed_attempts.saturating_add(succeeded))
         });
     }
@@ -66,14 +66,14 @@ pub(crate) struct WaiterGauge {
 
 impl WaiterGauge {
     pub(crate) fn start(label: Label) -> Self {
-        recorder::shift(WAITERS, [lock_label(label)], 1.0);
+        recorder::add_to_gauge(WAITERS, [lock_label(label)], 1.0);
         Self { label }
     }
 }
 
 impl Drop for WaiterGauge {
     fn drop(&mut self) {
-        recorder::shift(WAITERS, [lock_label(self.label)], -1.0);
+        recorder::add_to_gauge(WAITERS, [lock_label(self.label)], -1.0);
     }
 }
 
@@ -84,13 +84,13 @@ pub(crate) fn record_refused(label: Label, error: &Error) {
 
 /// Records that a lock was acquired.
 pub(crate) fn record_held(label: Label) {
-    recorder::shift(GUARDS, [lock_label(label)], 1.0);
+    recorder::add_to_gauge(GUARDS, [lock_label(label)], 1.0);
 }
 
 /// Records that a guard was released or dropped after `held_for`.
 pub(crate) fn record_hold_ended(label: Label, held_for: Duration) {
-    recorder::shift(GUARDS, [lock_label(label)], -1.0);
-    recorder::sample(HOLD, [lock_label(label)], || held_for.as_secs_f64());
+    recorder::add_to_gauge(GUARDS, [lock_label(label)], -1.0);
+    recorder::record_histogram(HOLD, [lock_label(label)], || held_for.as_secs_f64());
 }
 
 /// Records that a lock was lost while its guard existed.
@@ -101,32 +101,32 @@ pub(crate) fn record_lost(label: Label, reason: LossReason) {
         LossReason::Closed => "closed",
         LossReason::Released => return,
     };
-    recorder::count(LOSSES, [Some(("reason", reason)), lock_label(label)]);
+    recorder::increment_counter(LOSSES, [Some(("reason", reason)), lock_label(label)]);
 }
 
 /// Records a confirmed renewal. `margin` is how much of the previous validity was still left.
 pub(crate) fn record_renewed(label: Label, margin: Duration) {
-    recorder::sample(MARGIN, [lock_label(label)], || margin.as_secs_f64());
+    recorder::record_histogram(MARGIN, [lock_label(label)], || margin.as_secs_f64());
 }
 
 /// Records a renewal that no majority confirmed.
 pub(crate) fn record_renewal_failure(label: Label) {
-    recorder::count(RENEWAL_FAILURES, [lock_label(label)]);
+    recorder::increment_counter(RENEWAL_FAILURES, [lock_label(label)]);
 }
 
 /// Records a release that was not confirmed within the release timeout.
 pub(crate) fn record_release_failure(label: Label) {
-    recorder::count(RELEASE_FAILURES, [lock_label(label)]);
+    recorder::increment_counter(RELEASE_FAILURES, [lock_label(label)]);
 }
 
 /// Records how long a node took to reply.
 pub(crate) fn record_node_latency(node: &str, elapsed: Duration) {
-    recorder::sample(NODE, [Some(("node", node))], || elapsed.as_secs_f64());
+    recorder::record_histogram(NODE, [Some(("node", node))], || elapsed.as_secs_f64());
 }
 
 /// Records a command that failed at a node.
 pub(crate) fn record_node_failure(node: &str) {
-    recorder::count(NODE_FAILURES, [Some(("node", node))]);
+    recorder::increment_counter(NODE_FAILURES, [Some(("node", node))]);
 }
 
 /// Registers the descriptions and units of redlatch's metrics with the installed recorder.
@@ -170,12 +170,12 @@ mod recorder {
     use super::Pair;
 
     /// Increments a counter.
-    pub(super) fn count<const N: usize>(name: &'static str, pairs: [Pair<'_>; N]) {
+    pub(super) fn increment_counter<const N: usize>(name: &'static str, pairs: [Pair<'_>; N]) {
         counter!(name, labels(pairs)).increment(1);
     }
 
     /// Records a value in a histogram. `value` is a closure, so that it is not computed without the `metrics` feature.
-    pub(super) fn sample<const N: usize>(
+    pub(super) fn record_histogram<const N: usize>(
         name: &'static str,
         pairs: [Pair<'_>; N],
         value: impl FnOnce() -> f64,
@@ -184,7 +184,7 @@ mod recorder {
     }
 
     /// Adds `by` to a gauge.
-    pub(super) fn shift<const N: usize>(name: &'static str, pairs: [Pair<'_>; N], by: f64) {
+    pub(super) fn add_to_gauge<const N: usize>(name: &'static str, pairs: [Pair<'_>; N], by: f64) {
         gauge!(name, labels(pairs)).increment(by);
     }
 
@@ -199,14 +199,14 @@ mod recorder {
 mod recorder {
     use super::Pair;
 
-    pub(super) const fn count<const N: usize>(_: &'static str, _: [Pair<'_>; N]) {}
+    pub(super) const fn increment_counter<const N: usize>(_: &'static str, _: [Pair<'_>; N]) {}
 
-    pub(super) fn sample<const N: usize>(
+    pub(super) fn record_histogram<const N: usize>(
         _: &'static str,
         _: [Pair<'_>; N],
         _: impl FnOnce() -> f64,
     ) {
     }
 
-    pub(super) const fn shift<const N: usize>(_: &'static str, _: [Pair<'_>; N], _: f64) {}
+    pub(super) const fn add_to_gauge<const N: usize>(_: &'static str, _: [Pair<'_>; N], _: f64) {}
 }

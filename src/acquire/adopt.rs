@@ -1,7 +1,8 @@
 //! Creates a guard for a lock that already exists on the nodes.
 //!
-//! To *adopt* a lock is to verify it on a majority, extend it and hold it. A ticket names the lock to adopt. To *join*
-//! a lock, as `acquire_or_extend` does, is to look up the lock that an owner token holds and then adopt it.
+//! To *adopt* a lock is to verify it on a majority, extend it and hold it. A [`LockTicket`](crate::LockTicket) names
+//! the lock to adopt. To *join* a lock, as `acquire_or_extend` does, is to look up the lock that an owner token holds
+//! and then adopt it.
 //!
 //! An *attempt ID* distinguishes acquisitions that use the same caller-supplied owner token. A *claim* is the local
 //! state behind a guard.
@@ -35,7 +36,7 @@ struct ExistingLock {
     /// The fencing counter, or 0 if there is none.
     token: u64,
     id: AttemptId,
-    /// Whether the lock is marked as held on the node. The mark shows that the attempt has succeeded, and that its
+    /// Whether the lock is *marked as held*: the node has recorded that the attempt succeeded, and that its
     /// guard has exactly this fencing token.
     is_held: bool,
 }

@@ -108,8 +108,9 @@ impl Command {
         matches!(self, Self::Release { .. })
     }
 
-    /// Whether the command only records on the node that the lock is held, which allows other requests of the same
-    /// owner to share it. Such a command may still be sent after `Claim::forget`.
+    /// Whether the command only records on the node that the attempt has succeeded ("marks the lock as held"), which
+    /// allows other requests of the same owner to share the lock. Such a command may still be sent after
+    /// `Claim::forget`.
     pub(super) const fn is_mark_held(self) -> bool {
         matches!(self, Self::Touch { ttl: None, mode: TouchMode::Extend, .. })
     }

@@ -9,7 +9,7 @@
 //! unique and increase in the order of acquisition, regardless of clocks and networks, provided that nodes keep their
 //! counters.
 
-/// What one node has reported so far.
+/// What one node has reported about its fencing counter so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Report {
     /// No reply yet.
@@ -35,7 +35,7 @@ pub(crate) enum Choice {
     Impossible,
 }
 
-/// Decides the attempt's next step. `reports` has one entry for each node, in the order of the node indices.
+/// Decides the attempt's next step. `statuses` has one entry for each node, in the order of the node indices.
 pub(super) fn choose(reports: impl Iterator<Item = Report> + Clone, quorum: usize) -> Choice {
     let count = |expected| reports.clone().filter(|report| *report == expected).count();
     let reported = reports.clone().filter_map(|report| report.token());

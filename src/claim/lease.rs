@@ -246,7 +246,7 @@ impl Lease {
         }
     }
 
-    /// Returns why the lock is lost at `now`, if it is. A loss is permanent.
+    /// Returns why the lock is lost at `now`, if it is. A lost lock never becomes valid again.
     pub(super) fn check_lost(&mut self, now: Instant) -> Option<LossReason> {
         if self.loss_reason.is_none() && now >= self.valid_until {
             self.mark_lost(LossReason::Expired);

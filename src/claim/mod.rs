@@ -13,11 +13,12 @@
 //!   a missing key.
 //! - To *withdraw* a claim is to give it up, which starts its release. A *forgotten* claim is withdrawn without a
 //!   release.
-//! - A claim can *adopt* a lock that already exists: from a ticket, or by *joining* a lock that has the same
-//!   caller-supplied owner token. Several guards may then share that lock.
+//! - A claim can *adopt* a lock that already exists: from a [`LockTicket`](crate::LockTicket), which describes a lock
+//!   that was handed over, or by *joining* a lock that has the same caller-supplied owner token. Several guards may
+//!   then share that lock.
 //!
 //! ```text
-//! attempt ──try_hold──▶ held ──deadline passed, majority gone, or manager closed──▶ lost
+//! attempt ──try_hold──▶ held ──deadline passed, too few votes, or manager closed──▶ lost
 //!    └───────────────────┴───────────────────────┬───────────────────────────────────┘
 //!                                            withdraw ──▶ releasing ──finish──▶ finished
 //! ```
@@ -33,9 +34,10 @@
 //! owner per key, so two different locks on a key are never valid at once. This assumes that clock rates differ by no
 //! more than the drift allowance, and that nodes do not lose keys early.
 //!
-//! **Loss is prompt and final (rule 6).** Every validity check compares the deadline with the clock, so detecting
-//! expiry needs no reply. A refusal removes the node's vote at once; after a timeout or error, the vote stays until it
-//! expires. A claim gets at most one lease, and replies that arrive after the lease is lost are ignored.
+//! **A lost lock is detected at once and never becomes valid again (rule 6).** Every validity check compares the
+//! deadline with the clock, so detecting expiry needs no reply. A refusal removes the node's vote at once; after a
+//! timeout or error, the vote stays until it expires. A claim gets at most one lease, and replies that arrive after the
+//! lease is lost are ignored.
 //!
 //! **Fencing tokens are unique and increase (rule F).** This does not depend on clocks; see [`fencing`].
 //!
@@ -134,7 +136,7 @@ pub(crate) struct ClaimState {
     waiters: ClaimWaiters,
 }
 
-/// Notifications that result from recording an outcome. The caller delivers them after unlocking its own mutexes.
+/// Wake-ups that result from recording an outcome. The caller delivers them after unlocking its own mutexes.
 #[derive(Debug, Default)]
 #[must_use = "a task may be waiting for these wake-ups"]
 pub(crate) struct Wakeups {
@@ -285,7 +287,7 @@ impl Claim {
         if request.command.may_set_key() {
             debug_assert!(
                 !self.is_skipped_by_release(state, node),
-                "a command has escaped the release"
+                "a node with a command in flight has no release scheduled"
             );
             state.node_states[node].end_send(&outcome, connection_id);
             if matches!(outcome, Outcome::Indeterminate(_)) {
@@ -328,8 +330,8 @@ impl Claim {
         ) = (request.command, grant)
             && token != expected_token
         {
-            // The key is ours, but the counter is not the token being adopted. The reply is not a vote, but the node
-            // still needs a release.
+            // The key is ours, but the node's fencing counter differs from the fencing token of the lock that we are
+            // adopting. The reply is not a vote, but the node still needs a release.
             return LastReply::Refused;
         }
         if response == Response::Ended {
@@ -363,7 +365,7 @@ impl Claim {
         reply
     }
 
-    /// Whether a node that has our key and this fencing counter counts towards the lock's validity.
+    /// Whether a grant counts as a vote, given the node's fencing `counter`.
     ///
     /// Guards that share a lock do not coordinate. One of them may release the lock, another client may then acquire
     /// and release it, and a delayed acquire or heal of our attempt may finally recreate our key. That other client
@@ -426,12 +428,13 @@ impl Claim {
 
 impl ClaimState {
     /// Whether a command that may set the key can still be sent (safety rule 7). After the withdrawal, only one such
-    /// command is allowed: marking a forgotten lock as held, which lets its owner join the lock later.
+    /// command is allowed: the touch that records on the node that the attempt succeeded. Without that record, a later
+    /// request with the same owner token cannot join a forgotten lock.
     const fn may_send(&self, command: Command) -> bool {
         self.release.is_none() || self.is_forgotten && command.is_mark_held()
     }
 
-    /// Returns why the lock is lost at `now`, if it is. A loss is permanent.
+    /// Returns why the lock is lost at `now`, if it is. A lost lock never becomes valid again.
     fn check_lost(&mut self, now: Instant) -> Option<LossReason> {
         self.lease.as_mut()?.check_lost(now)
     }
@@ -445,7 +448,7 @@ impl ClaimState {
     /// Recomputes the deadline from the votes. Returns whether it moved or the lock was lost.
     ///
     /// Safety rules 4 and 6: the deadline is the last instant at which a majority of the configured nodes has a valid
-    /// vote. If fewer than a majority have a vote, the lock is lost at once and permanently. A refusal removes a vote;
+    /// vote. If fewer than a majority have a vote, the lock is lost at once and stays lost. A refusal removes a vote;
     /// a timeout does not.
     fn update_deadline(&mut self) -> bool {
         let quorum_deadline = self.quorum_deadline();

@@ -30,7 +30,7 @@ pub(super) struct NodeState {
     last_reply: LastReply,
     /// The number of acquires and touches without a final outcome. While there are any, the node may have the key.
     in_flight: u32,
-    /// Whether the node has executed an acquire or touch, or may have.
+    /// Whether the node has executed, or may have executed, an acquire or touch.
     may_hold: bool,
     /// Whether a command was ever sent while another was in flight. The replies then do not show which command ran
     /// last, because a command that fails with `NOSCRIPT` is resent after the other.
@@ -100,7 +100,8 @@ impl NodeState {
         self.confirmed_round >= round.max(1)
     }
 
-    /// Whether the node's latest outcome is a refusal, in `round` or later.
+    /// Whether the node's latest outcome, in `round` or later, is a reply that does not count as a vote: a refusal, or
+    /// a grant that is stale or has the wrong fencing counter.
     pub(super) fn has_refused(&self, round: u32) -> bool {
         self.has_outcome(round) && matches!(self.last_reply, LastReply::Refused)
     }
@@ -206,7 +207,7 @@ impl NodeState {
         self.connection_id
     }
 
-    /// Whether the node may have the key: an acquire or touch may have run there, or is in flight.
+    /// Whether the node may have the key: an acquire or touch may have run on the node, or is in flight.
     pub(super) const fn may_hold(&self) -> bool {
         self.may_hold || self.in_flight > 0
     }

@@ -1,8 +1,8 @@
 //! Withdrawing and releasing a claim: which nodes need the release, what is sent to them, and what the result is.
 //!
-//! A *claim* is one attempt to acquire a lock, and the lock that it becomes. To *withdraw* it is to give it up, whether
-//! or not it was ever held. The release is then sent in *rounds*, each to the nodes that still need it. An *adopted*
-//! claim has taken over an existing lock.
+//! A *claim* is one attempt to acquire a lock, and the lock that it becomes. To *withdraw* a claim is to give it up,
+//! whether or not the lock was ever held. The release is then sent in *rounds*, each to the nodes that still need it.
+//! An *adopted* claim has taken over an existing lock.
 //!
 //! Instead of deleting the key, a release can leave it in place with a [`Mark`]: *kept* until `min_hold` has passed, or
 //! *done* to show that the lock's work has been completed.
@@ -267,8 +267,8 @@ impl Claim {
         matches!(lock(&self.state).kept_until(), Some((_, Mark::Done)))
     }
 
-    /// Requires another release on `node`, because an undo has failed there. An *undo* is a copy of the release, sent
-    /// on a replaced connection where an unanswered command may still set the key.
+    /// Requires another release on `node`, because an undo sent to that node has failed. An *undo* is a copy of the
+    /// release, sent on a replaced connection where an unanswered command may still set the key.
     pub(crate) fn require_release_retry(&self, node: usize) -> Wakeups {
         Wakeups { progress: lock(&self.state).require_release_retry(node), ..Wakeups::default() }
     }

@@ -146,7 +146,7 @@ impl NodeContext {
 pub(super) struct ReachabilityLog {
     node: Arc<str>,
     down: Mutex<Option<Down>>,
-    /// Whether `down` is `Some`. This copy lets every reply be checked without locking the mutex.
+    /// Whether `downtime` is `Some`. This copy lets every reply be checked without locking the mutex.
     is_down: AtomicBool,
 }
 

@@ -37,7 +37,7 @@ const UNHEALTHY_CODES: [&str; 8] =
 const MAX_LATE_TICKS: u32 = 3;
 
 impl Connection {
-    /// Updates the connection's health and capabilities from the replies to `entry`.
+    /// Updates the connection's health and capabilities from the replies to `request`.
     pub(super) fn update_state(
         &self,
         pipeline: &mut Pipeline,
@@ -170,7 +170,7 @@ impl Connection {
         }
     }
 
-    /// Records that `entry` failed without a reply.
+    /// Records that `outgoing_request` failed without a reply.
     fn fail(&self, entry: Entry, failure: Failure, deferred: &mut Deferred) {
         self.context.record_metrics(entry.sent_at(), Some(&failure));
         match entry {

@@ -1,7 +1,7 @@
 //! An open connection to a node, and the requests that are sent on it.
 //!
 //! **Terms.** A *claim* is the local state of one attempt to acquire a lock. It is *withdrawn* once its release has
-//! begun. A node's reply to a lock command is its *vote*. The *driver* is the connection's task. A *retired*
+//! begun. A node *votes* by granting the lock. The *driver* is the connection's task. A *retired*
 //! connection has failed or been replaced, and takes no new requests except *undos*: copies of releases, which delete
 //! any key that an unanswered command may still set.
 //!
@@ -83,7 +83,7 @@ pub(crate) enum WriteMode {
 }
 
 impl Connection {
-    /// `failures` is the number of consecutive failed connections before this one.
+    /// `failure_count` is the number of consecutive failed connections before this one.
     pub(super) fn new(
         context: Arc<NodeContext>,
         failures: u32,
@@ -100,7 +100,7 @@ impl Connection {
         Arc::new(Self { context, connection_id, idle_check_after, pipeline })
     }
 
-    /// Enqueues `entry` behind all earlier requests. Works on any thread, and never waits for I/O.
+    /// Enqueues `request` behind all earlier requests. Works on any thread, and never waits for I/O.
     pub(super) fn send(&self, entry: Entry, write_mode: WriteMode) -> Result<(), SendError> {
         let mut pipeline = lock(&self.pipeline);
         if pipeline.disconnect.is_some() {
@@ -224,7 +224,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Appends `entry` to the queue without any checks, and encodes it into the write buffer if there is one.
+    /// Appends `request` to the queue without any checks, and encodes it into the write buffer if there is one.
     fn push(&self, pipeline: &mut Pipeline, entry: Entry) {
         if let Some(buffer) = &mut pipeline.buffer {
             match &entry {
@@ -360,7 +360,7 @@ pub(super) struct ClaimCommand {
     /// The random ID that the script's reply must echo.
     pub(super) request_id: RequestId,
     /// Whether this is the copy of a release for a retired connection. The original release goes to the current
-    /// connection, and only the reply to the original counts as a vote.
+    /// connection, and only the reply to the original counts towards a majority.
     pub(super) is_undo: bool,
 }
 
@@ -372,7 +372,8 @@ pub(super) struct Query {
     pub(super) sent_at: Instant,
     /// The ID that the reply must echo, if the query calls a lock script.
     pub(super) request_id: Option<RequestId>,
-    /// Whether the reply counts as a vote. If so, a server that is excluded from voting must not receive the query.
+    /// Whether the reply counts towards a majority, as the reply to a release does. If so, a server that is excluded
+    /// from voting must not receive the query.
     pub(super) is_vote: bool,
     /// `None` once the caller has been sent a result, such as a timeout.
     pub(super) reply_tx: Option<oneshot::Sender<Replies>>,

@@ -5,12 +5,13 @@
 //! task, its *driver*, which reads replies and detects timeouts.
 //!
 //! A lock command is usually sent for a *claim*: the local state of one attempt to acquire a lock, and of the lock that
-//! results. The driver records the reply on that claim, where it counts as the node's *vote* towards a majority. Every
-//! other request is a *query*, whose replies are returned to the caller.
+//! results. The driver records the reply on that claim, where the reply counts towards a majority. A reply that grants
+//! the lock is the node's *vote*. Every other request is a *query*, whose replies are returned to the caller.
 //!
 //! A connection that breaks, stops replying or leads to a demoted master is *retired*, and the next request opens
-//! another. The server may still execute what was sent on a retired connection. So that connection stays open, and if
-//! a claim with an unanswered acquire or extend on it is released, a copy of the release (an *undo*) is sent on it too.
+//! another. The server may still execute what was sent on a retired connection. So a retired connection is kept open if
+//! possible. When a claim is released while its acquire or extend is unanswered on a retired connection, a copy of the
+//! release (an *undo*) is sent on that connection too.
 //!
 //! | file | contents |
 //! |---|---|
@@ -72,7 +73,7 @@ use crate::{
         error::Failure,
         message::Database,
     },
-    rt::{background::Background, clock as host_clock, lock, timeout::timeout_with_tick},
+    rt::{background::Background, clock, lock, timeout::timeout_with_tick},
     transport::{Connector, diagnose::ConnectDiagnoser},
     types::{SmallList, settings::Settings},
 };
@@ -163,8 +164,8 @@ impl ManagedConnection {
         }
     }
 
-    /// Reconnects whenever the node is down and the back-off has elapsed. Callers poll this while they wait for the
-    /// node to recover.
+    /// Reconnects whenever the node is down and the back-off has elapsed. Callers await this future while they wait for
+    /// the node to recover.
     pub(crate) async fn keep_reconnecting(&self) -> Infallible {
         let shared = &self.shared;
         loop {
@@ -258,7 +259,7 @@ impl ManagedConnection {
 }
 
 impl Shared {
-    /// Enqueues `entry` behind all earlier requests: on the current connection, or in the queue for the next one.
+    /// Enqueues `request` behind all earlier requests: on the current connection, or in the queue for the next one.
     fn send(self: &Arc<Self>, mut entry: Entry, write_mode: WriteMode) {
         loop {
             let routing = lock(&self.state).route(entry);
@@ -301,7 +302,7 @@ impl Shared {
     /// Fails the requests that have waited longer than the node timeout for a connection.
     fn expire_waiting(&self) {
         let failure = Failure::TimedOut(self.context.node_timeout);
-        let now = host_clock::now();
+        let now = clock::now();
         let mut expired = Vec::new();
         let mut state = lock(&self.state);
         while state

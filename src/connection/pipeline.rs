@@ -9,8 +9,8 @@
 //! buffer: its driver takes requests with [`Pipeline::start_next`], and they may complete in any order.
 //!
 //! A *claim* is the local state of one attempt to acquire a lock. A *retired* connection is one that takes no new
-//! requests because it has failed or been replaced. The server may still execute the requests in flight on it, so it
-//! accepts *undos*: copies of releases, which delete any key that those requests set.
+//! requests because it has failed or been replaced. The server may still execute the requests in flight on a retired
+//! connection, so that connection accepts *undos*: copies of releases, which delete any key that those requests set.
 
 use std::{
     collections::{HashSet, VecDeque},

@@ -52,8 +52,8 @@ pub(super) enum Phase {
     Up(Arc<Connection>),
     /// There is no connection, and none is being opened.
     Down(Disconnect),
-    /// A connection is being opened after `failures` consecutive failures. If there were any, only the request that
-    /// started the connect waits for it, and the others fail with `cause`.
+    /// A connection is being opened after `failure_count` consecutive failures. If there were any, only the request
+    /// that started the connect waits for it, and the others fail with `cause`.
     Connecting {
         failures: u32,
         cause: Failure,
@@ -124,8 +124,8 @@ impl ConnectionState {
         }
     }
 
-    /// Moves to `Checking`, queues `entry`, and returns the health check for the caller to run. Hands `entry` back if
-    /// `idle_connection` is no longer the current connection or is already being checked.
+    /// Moves to `Checking`, queues `request`, and returns the health check for the caller to run. Hands `request` back
+    /// if `idle_connection` is no longer the current connection or is already being checked.
     pub(super) fn start_health_check(
         &mut self,
         idle_connection: Arc<Connection>,
@@ -151,7 +151,7 @@ impl ConnectionState {
         })
     }
 
-    /// If `entry` is a release, sends a copy on each retired connection that needs an undo. A release on another
+    /// If `request` is a release, sends a copy on each retired connection that needs an undo. A release on another
     /// connection could overtake the acquire that it undoes (safety rule 2 in docs/proofs.md).
     fn send_undos(&self, entry: &Entry) {
         if let Some(release) = entry.as_release() {
@@ -220,7 +220,7 @@ impl ConnectionState {
     }
 }
 
-/// Returns the delay after `failures` consecutive failures: zero if there were none, then doubling from 50 ms to 1 s.
+/// Returns the delay after `failure_count` consecutive failures: zero for none, then doubling from 50 ms to 1 s.
 fn backoff(failures: u32) -> Duration {
     match failures {
         0 => Duration::ZERO,
@@ -229,8 +229,8 @@ fn backoff(failures: u32) -> Duration {
 }
 
 impl Shared {
-    /// Spawns a task that runs `job` on the background runtime, which may be the caller's. If that runtime shuts down,
-    /// the connection ends with it, and the next caller opens another on its own runtime.
+    /// Spawns a task that runs `connect_attempt` on the background runtime, which may be the caller's. If that runtime
+    /// shuts down, the connection ends with it, and the next caller opens another on its own runtime.
     pub(super) fn connect(self: &Arc<Self>, job: ConnectJob) {
         let mut guard = ConnectGuard { shared: self.clone(), job, result: None };
         // If there is no runtime, dropping the guard restores the idle connection, or else fails the waiting requests.
@@ -392,7 +392,7 @@ impl Shared {
     }
 }
 
-/// Spawns a connection's driver. If the `failover` future completes, the master has changed and the connection is
+/// Spawns a connection's driver. If the `failover_watch` future completes, the master has changed and the connection is
 /// retired. That future is dropped when the driver exits.
 fn spawn_driver(
     driver: impl Future<Output = ()> + Send + 'static,
@@ -405,7 +405,7 @@ fn spawn_driver(
     rt::spawn(&runtime, async move {
         let mut driver = pin!(driver);
         tokio::select! {
-            // Poll `failover` first. Otherwise a busy driver could use up the task's tokio budget and starve it.
+            // Poll `failover_watch` first. Otherwise a busy driver could use up the task's tokio budget and starve it.
             biased;
             () = failover => connection.mark_replaced(),
             () = &mut driver => return,

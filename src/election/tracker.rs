@@ -1,4 +1,5 @@
-//! Derives an observer's sequence of leader changes from polls and resignation notices. Does no I/O.
+//! Derives the sequence of leader changes from polls and resignation notices, for an *observer*: a client that follows
+//! the election without campaigning. Does no I/O.
 //!
 //! A *poll* reads the election's lock from all nodes. A leader's *votes* are the copies of its key on the nodes, and
 //! its *term* is its fencing token. A *resignation notice* is the pub/sub message that is sent when a leader releases
@@ -90,8 +91,9 @@ impl LeaderTracker {
         let outcome = self.classify(status, started);
         match outcome {
             PollOutcome::Unchanged | PollOutcome::NewLeader => {
-                // Clear the recorded deadline. Renewals so far have moved the expiry past it, so a later poll would
-                // mistake stale votes of this owner for freshly renewed ones.
+                // Forget the unconfirmed owner. Its renewals have moved the expiry past the time stored in
+                // `unconfirmed_owner`, so a later poll would otherwise mistake stale votes of this owner for freshly
+                // renewed ones.
                 self.unconfirmed_owner = None;
                 self.seemed_vacant = false;
             }
@@ -139,18 +141,18 @@ impl LeaderTracker {
         }
     }
 
-    /// Whether the votes belong to the unconfirmed owner and now outlast its recorded deadline, which proves a renewal.
+    /// Whether the votes belong to the unconfirmed owner and now outlast their recorded expiry, which proves a renewal.
     fn is_renewed(&self, status: &LockStatus, started: Instant) -> bool {
         let expires_at = started + status.expires_in().unwrap_or_default();
         self.unconfirmed_until(status).is_some_and(|deadline| expires_at > deadline)
     }
 
-    /// Records when the holder's votes expire unless they are renewed. Keeps the deadline if it is already recorded for
-    /// this holder.
+    /// Records when the holder's votes expire unless they are renewed. Does nothing if an expiry is already recorded
+    /// for this holder.
     fn mark_unconfirmed(&mut self, status: &LockStatus, ttl: Duration) {
         if self.unconfirmed_until(status).is_none() {
-            // The next poll may reach a different majority. Any two majorities share a node, so without a renewal the
-            // lock expires there no later than the longest-lived vote seen in this poll.
+            // The next poll may reach a different majority. Any two majorities share a node, so without a renewal, the
+            // majority that the next poll sees expires no later than the longest-lived vote seen in this poll.
             let votes =
                 status.votes().iter().filter(|vote| vote.owner_token() == status.owner_token());
             let max_expires_in = votes.filter_map(NodeVote::expires_in).max().unwrap_or_default();
@@ -160,7 +162,7 @@ impl LeaderTracker {
         }
     }
 
-    /// Returns the recorded deadline if the holder in `status` is the unconfirmed owner.
+    /// Returns the recorded expiry of the votes if the holder in `status` is the unconfirmed owner.
     fn unconfirmed_until(&self, status: &LockStatus) -> Option<Instant> {
         let (owner, deadline) = self.unconfirmed_owner.as_ref()?;
         (status.owner_token() == Some(owner)).then_some(*deadline)

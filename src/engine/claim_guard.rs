@@ -129,7 +129,7 @@ impl ClaimGuard {
         Ok(())
     }
 
-    /// Gives up the claim without releasing it. The key stays until it expires or another guard releases it.
+    /// Gives up the claim without a release. The key stays until it expires or another guard releases it.
     pub(crate) fn disarm(mut self) {
         if let Some(claim) = self.claim.take() {
             claim.forget();

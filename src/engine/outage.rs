@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn failed_majority_is_outage_despite_one_reply() {
+    fn unreachable_majority_is_outage_despite_one_reply() {
         let QuorumHealth::Outage(summary) = health(3, 1, &errors(2, 0)) else {
             panic!("an outage")
         };

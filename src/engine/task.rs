@@ -114,7 +114,7 @@ struct KnownRuntime {
 }
 
 /// Held by an otherwise idle task, which its runtime drops at shutdown. Dropping the guard removes that runtime from
-/// [`Runtimes::known`].
+/// [`Runtimes::known_runtimes`].
 struct RuntimeExitGuard {
     engine: Weak<Engine>,
     runtime: runtime::Id,

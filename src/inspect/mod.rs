@@ -381,7 +381,7 @@ pub(crate) async fn ping(engine: &Engine) -> Vec<NodeHealth> {
     join_all((0..nodes.node_count()).map(ping_node)).await
 }
 
-/// Returns the holder whose value is stored on at least `quorum` nodes.
+/// Returns the holder whose value is stored on at least `majority_size` nodes.
 fn holder(votes: &[NodeVote], quorum: usize) -> Option<Holder> {
     let votes_for = |value: &OwnerToken| -> Vec<&NodeVote> {
         votes.iter().filter(|vote| vote.value() == Some(value)).collect()
@@ -392,8 +392,8 @@ fn holder(votes: &[NodeVote], quorum: usize) -> Option<Holder> {
         .find(|(_, holder_votes)| holder_votes.len() >= quorum)?;
     let mut ttls: Vec<Option<Duration>> =
         holder_votes.iter().map(|vote| vote.expires_in()).collect();
-    // Sort the longest TTL first, counting no expiry as the longest. The lock lasts until the `quorum`-th key in this
-    // order expires.
+    // Sort the longest TTL first, counting no expiry as the longest. The lock lasts until the `majority_size`-th key in
+    // this order expires.
     ttls.sort_unstable_by_key(|ttl| std::cmp::Reverse(ttl.unwrap_or(Duration::MAX)));
     let tokens: Vec<FencingToken> =
         holder_votes.iter().filter_map(|vote| vote.fencing_token()).collect();

@@ -29,8 +29,8 @@ use crate::{
     targets,
 };
 
-/// Resolves once a guard no longer holds its lock: see [`LockGuard::loss`](crate::LockGuard::loss). For a set, it
-/// resolves as soon as any lock is lost: see [`LockSet::loss`](crate::LockSet::loss).
+/// Resolves once a guard no longer holds its lock: see [`LockGuard::loss`](crate::LockGuard::loss). For a
+/// [`LockSet`](crate::LockSet), it resolves as soon as any lock is lost: see [`LockSet::loss`](crate::LockSet::loss).
 ///
 /// This future borrows nothing, so you can move it into another task. If you release or drop the guard in the meantime,
 /// it resolves with [`LossReason::Released`]. All clones resolve at the same time.
@@ -54,9 +54,10 @@ impl LockGuard {
     /// Like [`lost`](Self::lost), but the future does not borrow the guard and is cheap to clone, so it can be moved to
     /// other tasks.
     ///
-    /// The future also resolves when the guard is released, dropped, forgotten or turned into a ticket. If the lock was
-    /// still valid at that point, the reason is [`LossReason::Released`] in all four cases. The reason never changes
-    /// afterwards. Awaiting the future spawns no task.
+    /// The future also resolves when the guard is released, dropped, forgotten or turned into a
+    /// [`LockTicket`](crate::LockTicket). If the lock was still valid at that point, the reason is
+    /// [`LossReason::Released`] in all four cases. The reason never changes afterwards. Awaiting the future spawns no
+    /// task.
     ///
     /// # Cancel safety
     ///
@@ -117,8 +118,8 @@ impl Loss {
     fn peek_reason(&self) -> Option<LossReason> {
         let LossState { claims, reason } = &*self.state;
         let reasons = claims.iter().filter_map(|claim| claim.check_owned().err());
-        // When a set loses one lock, its holder usually releases the others. Return the reason for that loss, not the
-        // `Released` of the other locks.
+        // When a `LockSet` loses one lock, its holder usually releases the others. Return the reason for that loss, not
+        // the `Released` of the other locks.
         let found = reasons.min_by_key(|candidate| *candidate == LossReason::Released);
         found.map(|found| *reason.get_or_init(|| found))
     }
@@ -164,14 +165,14 @@ impl fmt::Debug for Loss {
     }
 }
 
-/// Resolves once a lock is lost: see [`LockGuard::lost`](crate::LockGuard::lost). For a set, it resolves as soon as any
-/// lock is lost.
+/// Resolves once a lock is lost: see [`LockGuard::lost`](crate::LockGuard::lost). For a [`LockSet`](crate::LockSet), it
+/// resolves as soon as any lock is lost.
 #[pin_project]
 #[must_use = "futures do nothing unless awaited"]
 pub struct Lost<'a> {
     #[pin]
     watch: DeadlineWatch<'a>,
-    /// The watches for the remaining locks of a set. Empty for a single lock.
+    /// The watches for the remaining locks of a `LockSet`. Empty for a single lock.
     others: Vec<Pin<Box<DeadlineWatch<'a>>>>,
 }
 
@@ -295,8 +296,8 @@ impl<F> fmt::Debug for WhileHeld<'_, F> {
     }
 }
 
-/// Completes some time before a lock expires: see [`LockGuard::warn_before`](crate::LockGuard::warn_before). For a set,
-/// it follows the lock that expires first.
+/// Completes some time before a lock expires: see [`LockGuard::warn_before`](crate::LockGuard::warn_before). For a
+/// [`LockSet`](crate::LockSet), it follows the lock that expires first.
 #[must_use = "futures do nothing unless awaited"]
 pub struct WarnBefore<'a> {
     watches: Vec<Pin<Box<DeadlineWatch<'a>>>>,

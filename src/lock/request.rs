@@ -167,7 +167,7 @@ impl LockRequest {
         Ok(into_guard(self.options.min_hold, claim_guard))
     }
 
-    /// Extends the lock if the [owner token](Self::owner) already holds it, takes it if it is free, and waits like
+    /// Extends the lock if the [owner token](Self::owner) already holds it. Otherwise acquires the lock, and waits like
     /// [`acquire`](Self::acquire) while another owner holds it.
     ///
     /// Guards with the same owner token share one lock. They have the same fencing token, and releasing or dropping one

@@ -68,10 +68,10 @@ impl LockSetRequest {
 
     /// Takes all the locks. Waits while others hold some of them.
     ///
-    /// The keys are locked one after the other in sorted order, so two sets cannot deadlock. To avoid a deadlock with
-    /// single locks, acquire those in the same order, or do not hold them while you wait for a set. While the request
-    /// waits, it extends the locks that it already holds. If it loses one of them, for example in an outage longer than
-    /// the TTL, it releases the rest and starts again.
+    /// The keys are locked one after the other in sorted order, so two `lock_all` requests cannot deadlock. To avoid a
+    /// deadlock with single locks, acquire those in the same order, or do not hold them while you wait for `lock_all`.
+    /// While the request waits, it extends the locks that it already holds. If one of those locks is lost, for example
+    /// in an outage longer than the TTL, the request releases the rest and starts again.
     ///
     /// # Cancel safety
     ///

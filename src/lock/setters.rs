@@ -227,7 +227,7 @@ macro_rules! setters {
     (@max_hold) => {
         /// Limits how long auto-renewal may keep the lock. Default: as long as the guard lives.
         ///
-        /// The time counts from when the lock was acquired, or for a set from when all its locks were acquired. The
+        /// The time counts from when the lock was acquired (with `lock_all`, from when the last lock was acquired). The
         /// last renewal extends the lock only to the end of that time, and is reported as
         /// [`RenewalEvent::Stopped`](crate::RenewalEvent::Stopped). Unless you release the lock earlier, it is then
         /// lost with the reason `Expired`. So a holder that hangs blocks others for at most `max_hold`. The limit does
@@ -254,10 +254,10 @@ macro_rules! setters {
     (@min_hold) => {
         /// Sets the minimum time that the key stays in Redis, even if you release the lock earlier. Default: off.
         ///
-        /// The time counts from when the lock was acquired, or for a set from when all its locks were acquired. If you
-        /// release earlier, the key stays until the time is over, and no client can acquire it. Use this for a short
-        /// job that several hosts start on the same schedule: a host whose clock is late still finds the key, and does
-        /// not run the job again. No notification is sent when the key expires; waiters retry on a timer.
+        /// The time counts from when the lock was acquired (with `lock_all`, from when the last lock was acquired). If
+        /// you release earlier, the key stays until the time is over, and no client can acquire it. Use this for a
+        /// short job that several hosts start on the same schedule: a host whose clock is late still finds the key, and
+        /// does not run the job again. No release notice is published when the key expires; waiters retry on a timer.
         ///
         /// `min_hold` takes effect only at a release, so the TTL or auto-renewal must still cover the work. The key
         /// expires with its TTL instead if the lock is lost, [forgotten](crate::LockGuard::forget) or [handed

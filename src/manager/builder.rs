@@ -189,13 +189,13 @@ impl LockManagerBuilder {
         self
     }
 
-    /// Runs the background work (renewals, releases, connections and pub/sub notifications) on a dedicated thread.
+    /// Runs the background work (renewals, releases, connections and release notices) on a dedicated thread.
     /// Default: on the runtime on which the manager is first used.
     ///
-    /// Use it in programs that block their runtime or only drive it now and then. Without it, one blocked worker can
-    /// stop renewals (see [`auto_renew`](crate::LockRequest::auto_renew)), and outside `block_on` a current-thread
-    /// runtime neither renews locks nor releases dropped guards. Other programs should leave it off, because it costs
-    /// two thread switches per command.
+    /// Use this option in programs that block their runtime or only drive it now and then. Without the thread, one
+    /// blocked worker can stop renewals (see [`auto_renew`](crate::LockRequest::auto_renew)), and outside `block_on` a
+    /// current-thread runtime neither renews locks nor releases dropped guards. Other programs should leave it off,
+    /// because it costs two thread switches per command.
     ///
     /// The thread runs a current-thread runtime. It starts at the manager's first use, and ends when the manager, its
     /// requests and its guards are gone and everything is released. The process may end before that, so

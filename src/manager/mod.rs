@@ -89,7 +89,7 @@ impl LockManager {
         &self.engine
     }
 
-    /// Returns a builder for a manager with one node: a URL, a [`Node`], or a pool.
+    /// Returns a builder for a manager with one node: a URL, a [`Node`], or a `deadpool-redis` pool.
     #[doc(alias = "mutex")]
     pub fn single(node: impl IntoNode) -> LockManagerBuilder {
         LockManagerBuilder::new(vec![node.into_node()])

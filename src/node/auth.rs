@@ -78,7 +78,7 @@ impl Node {
     /// server of the node, including Sentinels.
     ///
     /// Building a manager fails with [`Error::Config`](crate::Error::Config) if the text is invalid, or if the node
-    /// does not use TLS, was created from a pool or is in memory.
+    /// does not use TLS, was created from a `deadpool-redis` pool or is in memory.
     ///
     /// ```no_run
     /// use redlatch::Node;

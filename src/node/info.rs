@@ -134,8 +134,8 @@ impl InfoRequest<'_> {
         eval.arg(key.lock_name()).arg(key.fence_name()).arg(key.channel()).arg(subscribe_arg).take()
     }
 
-    /// Parses the replies to [`Self::commands`]. The two times are the local wall clock before the batch was sent and
-    /// after it was answered.
+    /// Parses the replies to [`Self::build_commands`]. The two times are the local wall clock before the batch was sent
+    /// and after it was answered.
     fn parse_replies(
         &self,
         replies: Vec<Result<Value, Failure>>,

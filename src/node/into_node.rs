@@ -42,7 +42,7 @@ impl From<deadpool_redis::cluster::Pool> for Node {
     /// When the lock manager is first used, it opens one extra connection with the pool's settings. The whole cluster
     /// is one node.
     ///
-    /// A key that has a `}` but no hash tag is refused with [`Error::Config`](crate::Error::Config), because its
+    /// A key that has a `}` but no hash tag is rejected with [`Error::Config`](crate::Error::Config), because its
     /// fencing counter could not be stored in the same hash slot. A failover [can lose
     /// locks](crate::guide::promises#what-a-failover-can-break). The node receives release notices only if you call
     /// [`with_notices`](Node::with_notices), whereas a node from [`Node::cluster`] always receives them.

@@ -85,7 +85,7 @@ impl Node {
     /// Creates a node from the `redis://` or `rediss://` URLs of some servers of a Redis Cluster. Pass several URLs:
     /// any one server that is running is enough to discover the rest. The whole cluster is one node.
     ///
-    /// All URLs must have the same user, password and database. A key that has a `}` but no hash tag is refused with
+    /// All URLs must have the same user, password and database. A key that has a `}` but no hash tag is rejected with
     /// [`Error::Config`], because its fencing counter could not be stored in the same hash slot.
     /// After a failover, the new master is found automatically, but [locks can be
     /// lost](crate::guide::promises#what-a-failover-can-break).
@@ -165,9 +165,10 @@ impl Node {
 
     /// Sets the URL at which to subscribe to this node's release notices, which wake waiters when a lock is released.
     ///
-    /// A node created from a URL receives release notices without this call. A pool cannot open the extra connection
-    /// that notices need. Unless you set a URL, waiters on a pool's node therefore poll the lock, at times that depend
-    /// on the holder's TTL and on their retry delays.
+    /// A node created from a URL receives release notices without this call. A node created from a `deadpool-redis`
+    /// pool cannot open the extra connection that notices need. Unless you set this URL, waiters get no notices from
+    /// such a node and have to check the lock repeatedly, at times that depend on the holder's TTL and on their retry
+    /// delays.
     ///
     /// # Errors
     ///

@@ -1,5 +1,6 @@
 //! Read-only queries that cover many keys: searching for locks with `SCAN`, reading values and TTLs in batches, and
-//! counting the subscribers of release channels. The lock scripts cannot do this, because they handle one key each.
+//! counting the subscribers of release channels. The lock scripts cannot serve these reads, because they handle one key
+//! each.
 //!
 //! The value of a lock's key is its *owner token*. If the key stays in place after its release, the value is prefixed
 //! with a *mark* that gives the reason.
@@ -182,7 +183,7 @@ pub(crate) enum Peek {
     Unknown,
 }
 
-/// Reads many keys from a node, and remembers whether `MGET` works there.
+/// Reads many keys from a node, and remembers whether that node accepts `MGET`.
 #[derive(Debug, Default)]
 pub(super) struct BatchReader {
     /// Whether `MGET` has been rejected, for example because the user may not run it or the server is in a cluster.

@@ -48,7 +48,7 @@ const MAX_IDLE_TICKS: u32 = 2;
 pub(crate) enum Notice {
     /// A lock was released. The ID distinguishes this release from others, and is usually the lock's fencing token.
     Released { release_id: u64 },
-    /// A release may have been missed, so the listener should poll the lock once.
+    /// A release may have been missed, so the listener should check the lock once.
     Missed,
 }
 

@@ -107,7 +107,7 @@ fn cluster_server(node: &NodeReport, server: &ServerInfo) -> Option<String> {
         return None;
     }
     let problem = match server.has_all_slots {
-        // A server that owns all slots never redirects a key.
+        // A server that owns all hash slots never redirects a key.
         Some(true) => return None,
         Some(false) => "it is one server of a cluster",
         None => {

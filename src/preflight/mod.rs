@@ -32,13 +32,13 @@ use crate::{
 /// | `old-version` | critical* | the server is older than Redis 6.2 |
 /// | `rights` | critical* | the Redis user may not run a command that locks need, or may not access the prefix's keys |
 /// | `no-answer` | critical* | the node is unreachable or returns an error, which the finding includes |
-/// | `cluster-server` | warning | the node is one server of a cluster, and is not known to have all slots |
+/// | `cluster-server` | warning | a standalone URL names one server of a cluster, which may lack some hash slots |
 /// | `eviction` | warning | `maxmemory` is set, and the policy is not `noeviction`, so the server can evict locks |
 /// | `persistence` | warning; advice on a single node | no append-only file and no `restart_quarantine` |
 /// | `replicas` | warning; advice for a cluster or under Sentinel | a failover to a replica can lose locks |
 /// | `clock` | warning | a clock differs by more than a second from this machine's or another node's |
 /// | `notice-rights` | warning | the user may not publish or subscribe to releases, so waiters wait longer |
-/// | `fsync` | advice | a quorum node's `appendfsync` is not `always`, and there is no `restart_quarantine` |
+/// | `fsync` | advice | with several nodes: `appendfsync` is not `always`, and there is no `restart_quarantine` |
 /// | `ping-right` | advice | the user may not `PING` |
 /// | `server-unchecked` | unchecked | `INFO` is refused or lacks a field that a check needs |
 /// | `clock-unchecked` | unchecked | neither `TIME` nor `INFO` reports the server's clock |
@@ -185,9 +185,9 @@ pub enum Severity {
     Unchecked,
     /// A setting could be better.
     Advice,
-    /// Locks work, but under some circumstances two owners can hold one.
+    /// Locks work, but are slower, tolerate fewer failures, or can have two holders in some circumstances.
     Warning,
-    /// Locks do not work, or two owners can hold one.
+    /// Locks do not work, or a lock can have two holders.
     Critical,
 }
 

@@ -35,8 +35,8 @@ impl ReleaseMessage {
     }
 }
 
-/// The number of the database that holds a node's locks. If the node uses a caller's pool, the number is unknown until
-/// the first connection is open.
+/// The number of the database that holds a node's locks. If the node uses a caller's connection pool, the number is
+/// unknown until the first connection is open.
 #[derive(Debug, Default)]
 pub(crate) struct Database(OnceLock<i64>);
 

@@ -39,12 +39,12 @@ fn value(rest: &mut &[u8], max_depth: usize) -> Result<Value, ParseError> {
     let line = line(rest)?;
     let (kind, text) = line.split_first().ok_or(ParseError::Invalid)?;
     match kind {
-        b':' => number(text).map(Value::Int),
+        b':' => parse_number(text).map(Value::Int),
         b'+' if text == b"OK" => Ok(Value::Okay),
         b'+' => Ok(Value::SimpleString(String::from_utf8_lossy(text).into_owned())),
         b'$' => Ok(match length(text)? {
             Some(length) if length > MAX_REPLY_SIZE => return Err(ParseError::TooLarge),
-            Some(length) => Value::BulkString(bytes(rest, length)?.to_vec()),
+            Some(length) => Value::BulkString(take_bytes(rest, length)?.to_vec()),
             None => Value::Nil,
         }),
         b'*' => Ok(match length(text)? {
@@ -59,7 +59,7 @@ fn value(rest: &mut &[u8], max_depth: usize) -> Result<Value, ParseError> {
         }
         b'>' => push(parse_values(rest, length(text)?.ok_or(ParseError::Invalid)?, max_depth)?),
         b'=' => {
-            let text = bytes(rest, length(text)?.ok_or(ParseError::Invalid)?)?;
+            let text = take_bytes(rest, length(text)?.ok_or(ParseError::Invalid)?)?;
             let text = text.strip_prefix(b"txt:").ok_or(ParseError::Invalid)?;
             let text = String::from_utf8_lossy(text).into_owned();
             Ok(Value::VerbatimString { format: VerbatimFormat::Text, text })
@@ -96,11 +96,11 @@ fn push(mut data: Vec<Value>) -> Result<Value, ParseError> {
 /// Consumes a line, and returns it without its CRLF.
 fn line<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], ParseError> {
     let end = rest.iter().position(|byte| *byte == CRLF[0]).ok_or(ParseError::Incomplete)?;
-    bytes(rest, end)
+    take_bytes(rest, end)
 }
 
 /// Consumes `length` bytes and the CRLF after them.
-fn bytes<'a>(rest: &mut &'a [u8], length: usize) -> Result<&'a [u8], ParseError> {
+fn take_bytes<'a>(rest: &mut &'a [u8], length: usize) -> Result<&'a [u8], ParseError> {
     let (bytes, tail) = rest.split_at_checked(length).ok_or(ParseError::Incomplete)?;
     let (end, tail) = tail.split_at_checked(CRLF.len()).ok_or(ParseError::Incomplete)?;
     *rest = tail;
@@ -109,10 +109,10 @@ fn bytes<'a>(rest: &mut &'a [u8], length: usize) -> Result<&'a [u8], ParseError>
 
 /// Parses a length. Returns `None` for a negative length, which stands for nil.
 fn length(text: &[u8]) -> Result<Option<usize>, ParseError> {
-    Ok(usize::try_from(number(text)?).ok())
+    Ok(usize::try_from(parse_number(text)?).ok())
 }
 
-fn number(text: &[u8]) -> Result<i64, ParseError> {
+fn parse_number(text: &[u8]) -> Result<i64, ParseError> {
     str::from_utf8(text).ok().and_then(|text| text.parse().ok()).ok_or(ParseError::Invalid)
 }
 

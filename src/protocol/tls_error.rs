@@ -46,14 +46,16 @@ mod with_rustls {
 
     /// Describes why we rejected the server's certificate.
     fn describe_cert_error(cert_error: &CertificateError) -> Cow<'static, str> {
-        use CertificateError as Fault;
+        use CertificateError as CertError;
         Cow::Borrowed(match cert_error {
-            Fault::UnknownIssuer => "the server's certificate is signed by an untrusted CA",
-            Fault::Expired | Fault::ExpiredContext { .. } => "the server's certificate has expired",
-            Fault::NotValidYet | Fault::NotValidYetContext { .. } => {
+            CertError::UnknownIssuer => "the server's certificate is signed by an untrusted CA",
+            CertError::Expired | CertError::ExpiredContext { .. } => {
+                "the server's certificate has expired"
+            }
+            CertError::NotValidYet | CertError::NotValidYetContext { .. } => {
                 "the server's certificate is not valid yet"
             }
-            Fault::NotValidForNameContext { expected, presented } => {
+            CertError::NotValidForNameContext { expected, presented } => {
                 let expected = expected.to_str();
                 return if presented.is_empty() {
                     format!("the server's certificate contains no host name; it needs the subjectAltName {expected}")

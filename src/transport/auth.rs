@@ -52,7 +52,7 @@ const CORRUPT_ROOT_CERT: (ErrorKind, &str) =
     (ErrorKind::InvalidClientConfig, "one of the CA certificates is invalid");
 
 const DEFAULT_USER: &str = "default";
-/// Shorter lifetimes of credentials are rounded up to this, so that the provider is not called in a tight loop.
+/// Shorter lifetimes of credentials are rounded up to this minimum, so that the provider is not called in a tight loop.
 const MIN_LIFETIME: Duration = Duration::from_secs(1);
 
 /// A node's credentials provider and TLS certificates.

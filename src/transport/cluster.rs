@@ -1,4 +1,4 @@
-//! Connects to a Redis Cluster through redis-rs, starting from a list of seed nodes.
+//! Connects to a Redis Cluster through redis-rs, starting from a list of seed servers.
 //!
 //! The redis-rs client does not report which servers it failed to reach, and it reconnects without any delay. It does
 //! resolve every address through a hook, so [`GatedResolver`] uses that hook to record and rate-limit its connects.
@@ -58,7 +58,7 @@ const RATE_LIMIT_WINDOW: Duration = Duration::from_millis(500);
 #[derive(Clone)]
 pub(crate) struct Cluster {
     client: ClusterClient,
-    /// The seed nodes that the caller configured. Any one of them is enough to discover the others.
+    /// The seed servers that the caller configured. Any one of them is enough to discover the others.
     servers: Vec<ConnectionInfo>,
     auth: AuthConfig,
 }
@@ -108,7 +108,7 @@ impl Cluster {
         Self::new(servers, self.auth)
     }
 
-    /// Discovers the cluster's servers through the seed nodes, and connects to them.
+    /// Discovers the cluster's servers through the seed servers, and connects to them.
     pub(super) async fn connect(
         &self,
         diagnoser: &ConnectDiagnoser,
@@ -142,7 +142,7 @@ impl Cluster {
         Ok(RawConnection::cluster(connection))
     }
 
-    /// Finds a better explanation for `failure` by connecting directly to the first seed node. When no seed node
+    /// Finds a better explanation for `failure` by connecting directly to the first seed server. When no seed server
     /// accepts a connection, the redis-rs error is vague and does not name a server.
     async fn explain(&self, failure: Failure, time_limit: Duration) -> Failure {
         if failure.is_permanent() {
@@ -151,7 +151,7 @@ impl Cluster {
         self.probe_server(self.servers[0].clone(), time_limit).await.unwrap_or(failure)
     }
 
-    /// Explains why no server is reachable although a seed node returned the topology. Often the cluster announces
+    /// Explains why no server is reachable although a seed server returned the topology. Often the cluster announces
     /// names or addresses that are only valid inside its own network.
     async fn explain_unreachable(&self, resolved: Vec<Address>, time_limit: Duration) -> Failure {
         let display = |(host, port): &Address| url::host_and_port(host, *port);
@@ -185,7 +185,7 @@ impl Cluster {
             .map(|failure| failure.context(name))
     }
 
-    /// Builds the `ConnectionInfo` of an announced server from the settings of the first seed node.
+    /// Builds the `ConnectionInfo` of an announced server from the settings of the first seed server.
     fn connection_info(&self, address: Address) -> Result<ConnectionInfo, RedisError> {
         let seed = &self.servers[0];
         let server =
@@ -193,7 +193,7 @@ impl Cluster {
         self.auth.apply_certificates(server)
     }
 
-    /// Opens a pub/sub connection to any seed node. A cluster forwards published messages to all of its servers.
+    /// Opens a pub/sub connection to any seed server. A cluster forwards published messages to all of its servers.
     pub(super) async fn connect_for_pushes(
         &self,
         on_push: impl AsyncPushSender + Clone,
@@ -312,7 +312,8 @@ impl AsyncDNSResolver for GatedResolver {
 /// Limits the rate of connects. Stores the times of the last two connects to each server, newest first.
 ///
 /// When the redis-rs client loses its connections, it queries the known servers in a loop, with a new connection each
-/// time and no delay. It has no back-off setting for this, so the only way to slow it down is to reject its connects.
+/// time and no delay. It has no back-off setting for these reconnects, so the only way to slow them down is to reject
+/// them.
 #[derive(Debug, Default)]
 struct ConnectRateLimiter(HashMap<Address, [Option<Instant>; 2]>);
 

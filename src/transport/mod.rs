@@ -77,7 +77,8 @@ pub(crate) struct Connected {
     pub(crate) failover: Option<Failover>,
 }
 
-/// Completes when another master has replaced a connection's server. The future polls for this until it is dropped.
+/// Completes when another master has replaced a connection's server. Until it is dropped, the future periodically
+/// checks which server is the master.
 pub(crate) type Failover = BoxFuture<'static, ()>;
 
 /// How the servers of a deployment work together.
@@ -373,11 +374,11 @@ impl Connector {
         Ok(Self::Standalone(Box::new(client), AuthConfig::default()))
     }
 
-    /// Creates a connector for the cluster with these seed nodes.
+    /// Creates a connector for the cluster with these seed servers.
     #[cfg(feature = "cluster")]
     pub(crate) fn cluster(servers: Vec<ConnectionInfo>) -> Result<Self> {
         let name = url::names(&servers);
-        // redis-rs applies the settings of one seed node to all servers, so the URLs must agree.
+        // redis-rs applies the settings of one seed server to all servers, so the URLs must agree.
         let settings_differ = |one: &RedisConnectionInfo, other: &RedisConnectionInfo| {
             one.username() != other.username()
                 || one.password() != other.password()

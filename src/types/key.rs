@@ -34,7 +34,7 @@ pub(crate) struct Key {
     /// The length of the channel name at the start of `names`.
     channel_len: usize,
     /// Whether the channel and counter names wrap the lock's name in braces. They do if it has no hash tag, so that all
-    /// three hash to the same cluster slot.
+    /// three are in the same cluster hash slot.
     is_braced: bool,
 }
 
@@ -115,7 +115,7 @@ impl Key {
     }
 
     /// The Redis key of the fencing counter, or `""` for an unfenced lock. See [`Self::is_single_slot`] for when it is
-    /// in the same cluster slot as the lock.
+    /// in the same cluster hash slot as the lock.
     pub(crate) fn fence_name(&self) -> &str {
         if self.fence.is_some() { &self.names[self.channel_len..] } else { "" }
     }
@@ -132,8 +132,8 @@ impl Key {
         (hash ^ (hash >> 32)).wrapping_mul(0x9e37_79b9_7f4a_7c15)
     }
 
-    /// Whether the fencing counter is in the same cluster slot as the lock. It is, unless the lock's name contains a
-    /// `}` but no valid hash tag.
+    /// Whether the fencing counter is in the same cluster hash slot as the lock. It is, unless the lock's name contains
+    /// a `}` but no valid hash tag.
     pub(crate) fn is_single_slot(&self) -> bool {
         self.fence.is_none() || hashed_part(self.lock_name()) == hashed_part(self.fence_name())
     }

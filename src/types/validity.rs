@@ -94,8 +94,8 @@ pub(crate) fn ceil_millis(ttl: Duration) -> u64 {
     u64::try_from(ttl.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
 }
 
-/// The last instant at which a majority of the nodes has a valid vote, which is the `quorum`-th latest of the votes'
-/// deadlines. Returns `None` if there are fewer than `quorum` votes.
+/// The last instant at which a majority of the nodes has a valid vote, which is the `majority_size`-th latest of the
+/// votes' deadlines. Returns `None` if there are fewer than `majority_size` votes.
 ///
 /// After that instant only a minority of the votes is valid, so another client could get a majority (safety rules 4 and
 /// 5 in `docs/proofs.md`).

@@ -270,8 +270,9 @@ impl<'a> Voting<'a> {
         let grant = Grant { token, ttl, started: self.proposal.started };
         self.claim_guard.hold(grant, &self.spec.caller_span)?;
         if !self.claim.identity.attempt_id.is_empty() {
-            // The owner token is caller-supplied. Mark the lock as held on the nodes, so that other requests with the
-            // same owner can join it. The replies are not awaited: a request that arrives before the mark just retries.
+            // The owner token is caller-supplied. Record on the nodes that the attempt succeeded ("mark the lock as
+            // held"), so that other requests with the same owner can join it. The replies are not awaited: a request
+            // that arrives before the mark just retries.
             let mark = Command::Touch { ttl: None, token, mode: TouchMode::Extend };
             self.quorum.send_round(self.claim, 0..self.quorum.node_count(), mark, clock::now());
         }

@@ -26,7 +26,7 @@ Examples:
   redlatch run --once 12h --wait 4h nightly ./report.sh  once a night; another host retries on failure
   redlatch run --permits 3 api ./import.sh               up to 3 at a time";
 
-/// Maximum number of semaphore slots that are inspected to report a holder while waiting.
+/// Maximum number of semaphore permits that are inspected to report a holder while waiting.
 const MAX_INSPECTED_SLOTS: usize = 8;
 
 /// Run commands under distributed locks on Redis.
@@ -300,7 +300,7 @@ pub(crate) struct Run {
     pub(crate) once: Option<Duration>,
 
     #[command(flatten)]
-    pub(crate) work: JobArgs,
+    pub(crate) job_args: JobArgs,
 }
 
 /// Arguments shared by `run` and `lead`.
@@ -371,7 +371,7 @@ pub(crate) struct Lead {
     pub(crate) ttl: Option<Duration>,
 
     #[command(flatten)]
-    pub(crate) work: JobArgs,
+    pub(crate) job_args: JobArgs,
 }
 
 #[derive(Args, Debug)]

@@ -38,7 +38,7 @@ const INITIAL_DELAY: Duration = Duration::from_millis(8);
 ///
 /// The watch reads the lock every third of the TTL, when the lock is due to expire, and immediately after it is
 /// notified that the leader has resigned. The reported terms only grow, unless the nodes have lost their data. A period
-/// without a leader may go unreported, but a leader is always reported if the notification of its resignation arrives.
+/// without a leader may go unreported, but a leader is always reported if the notice of its resignation arrives.
 /// If that leader resigned before the watch read its lock, its [name](Leader::name) is unknown.
 pub struct LeaderWatch {
     election: Election,

@@ -4,8 +4,9 @@
 //! A [`QueueGuard`] is one waiter's entry. A [`Signal`] wakes the head to try again. Signals are counted rather than
 //! delivered, so the head also detects those that arrive while it is busy with an attempt.
 //!
-//! A *group* is the set of keys of a `lock_any` request or a semaphore, and a *slot* is one lock of a group. A *notice*
-//! is the pub/sub message that announces a release. A *round* is one command sent to a set of nodes, and an *outage*
+//! A *group* is the set of keys of a `lock_any` request or a semaphore, and a *slot* is one lock of a group (unrelated
+//! to Redis Cluster hash slots). A *notice* is the pub/sub message that announces a release. An *observer* watches a
+//! key for releases without trying to acquire it. A *round* is one command sent to a set of nodes, and an *outage*
 //! lasts while rounds fail to reach a majority of the nodes.
 
 pub(crate) mod observers;
@@ -149,7 +150,7 @@ impl Queues {
         }
     }
 
-    /// The ongoing outage, if a waiter in this queue has observed it.
+    /// The ongoing outage that affects the named queue: see [`QueueTable::outage_for`].
     pub(crate) fn outage(&self, queue: &str) -> Option<Outage> {
         lock(&self.state).outage_for(queue).cloned()
     }
@@ -216,7 +217,7 @@ impl QueueTable {
     }
 
     /// Records a round for `key` that did not reach a majority. The first such round wakes all waiters for `key`, so
-    /// that each can set a timer for its outage timeout.
+    /// that each can start the timer for its `outage_patience`, the time for which it waits out an outage.
     fn record_outage(&mut self, key: &str, outage: Outage) {
         let is_first_for_manager = update_outage(&mut self.outage, outage.clone());
         let mut is_first_for_key = false;
@@ -235,12 +236,13 @@ impl QueueTable {
         }
     }
 
-    /// The ongoing outage, if a waiter in this queue has observed it. If the manager-wide outage began earlier, that
-    /// one is returned. A manager-wide outage alone does not count, because it was observed for other keys and the
+    /// The ongoing outage that affects the named queue. If there is no such queue, that is the manager-wide outage.
+    /// Otherwise returns `None` until the queue has seen an outage itself, and then whichever of the two began first.
+    /// The manager-wide outage alone does not affect an existing queue, because it was observed for other keys and the
     /// nodes may have recovered since without being queried.
-    fn outage_for(&self, queue: &str) -> Option<&Outage> {
+    fn outage_for(&self, queue_name: &str) -> Option<&Outage> {
         // A request that does not wait has no queue, so only the manager-wide outage is known.
-        let Some(queue) = self.queues.get(queue) else { return self.outage.as_deref() };
+        let Some(queue) = self.queues.get(queue_name) else { return self.outage.as_deref() };
         let queue_outage = queue.outage.as_deref()?;
         self.outage.as_deref().into_iter().chain([queue_outage]).min_by_key(|outage| outage.started)
     }
@@ -308,7 +310,7 @@ impl WaitQueue {
         }
     }
 
-    /// The first waiter that has not yielded its turn.
+    /// The first waiter that has not passed its turn on.
     fn head(&self) -> Option<&Waiter> {
         self.waiters.iter().find(|waiter| !waiter.is_yielded)
     }
@@ -326,7 +328,6 @@ impl WaitQueue {
 #[derive(Debug)]
 pub(crate) struct QueueGuard {
     queues: Arc<Queues>,
-    /// The name of the queue.
     queue: Arc<str>,
     waiter_id: u64,
     /// Whether the waiter has already been removed from the queue, so that `Drop` has nothing to do.
@@ -474,7 +475,7 @@ impl SignalCounts {
         self.0[signal as usize] += 1;
     }
 
-    /// Whether any of `signals` has arrived since `seen` was copied.
+    /// Whether any of `signals` has arrived since `seen_counts` was copied.
     pub(crate) fn has_new(self, signals: &[Signal], seen: Self) -> bool {
         signals.iter().any(|&signal| self.0[signal as usize] > seen.0[signal as usize])
     }
@@ -491,7 +492,7 @@ impl SignalCounts {
 pub(crate) enum Event {
     /// The waiter becomes the head of the queue.
     Turn,
-    /// One of the signals in `wake_on` arrives after `seen` was copied.
+    /// One of the signals in `wake_on` arrives after `seen_counts` was copied.
     Signal { seen: SignalCounts, wake_on: &'static [Signal] },
 }
 

@@ -210,8 +210,8 @@ impl Scheduler {
     /// Takes the locks for the next batch, if any are due and a batch may start.
     fn take_due(&mut self, now: Instant) -> Option<Vec<PendingRenewal>> {
         self.collect_due(now);
-        // Check the deadlines only when no renewal timer is overdue. Then `collect_due` is the first to find an expired
-        // lock whose renewal never started, and reports it with `CAUSE_TASK_STALLED`.
+        // Check the deadlines only when no renewal timer is overdue. Then `collect_due_locks` is the first to find an
+        // expired lock whose renewal never started, and reports it with `CAUSE_TASK_STALLED`.
         if self.renewal_timers.next_due().is_none_or(|next| next > now) {
             self.check_expiries(now);
         }

@@ -44,7 +44,7 @@ impl Node {
 }
 
 impl Faults {
-    /// Makes the node refuse every command at once, like a server that is down. No command is executed.
+    /// Makes every command to the node fail at once, as if the server were down. No command is executed.
     pub fn down(&self) {
         self.store.faults.set(Fault::Down);
     }

@@ -47,7 +47,7 @@ impl Drop for QueuedGuard<'_> {
 #[cfg_attr(not(feature = "test-util"), expect(dead_code, reason = "only tests inject faults"))]
 pub(super) enum Fault {
     None,
-    /// The node refuses every command at once.
+    /// Every command fails at once.
     Down,
     /// The node executes nothing until the fault ends.
     Hung,

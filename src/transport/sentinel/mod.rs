@@ -254,8 +254,8 @@ impl Sentinel {
                 let is_newer = best.epoch > current.epoch;
                 let has_majority = poller.reports.has_majority(&best.address);
                 if best.address != current.address {
-                    // A master with a higher epoch counts even if it is unreachable: new locks are granted there, so
-                    // renewing a lock on the old master no longer excludes anyone.
+                    // A master with a higher epoch counts even if it is unreachable: that master grants the new locks,
+                    // so renewing a lock on the old master no longer excludes anyone.
                     let is_outvoted = poller.reports.outvotes(&best, &current);
                     if is_newer || is_outvoted && self.is_master(&best.address, node_timeout).await
                     {

@@ -64,7 +64,7 @@ const BAD_MASTER_NAME: &str = "the name of the master (letters, digits and . - _
 #[derive(Debug)]
 pub(super) enum Target {
     Standalone(ConnectionInfo),
-    /// The seed nodes of a cluster.
+    /// The seed servers of a cluster.
     Cluster(Vec<ConnectionInfo>),
     /// The Sentinels to query for `master_name`. `settings` apply to the master.
     Sentinel {
@@ -324,7 +324,7 @@ fn parse_database(builder: &mut SettingsBuilder, path: &str) -> Result<(), UrlEr
     }
     match path.trim_matches('/') {
         "" => Ok(()),
-        number => builder.database(number).map_err(UrlError::new),
+        number => builder.set_database(number).map_err(UrlError::new),
     }
 }
 

@@ -13,28 +13,28 @@ use super::{
 
 /// The supported query parameters.
 const PARAMETERS: &[Parameter] = &[
-    Parameter { name: "db", scope: Scope::All, apply: SettingsBuilder::database },
-    Parameter { name: "protocol", scope: Scope::All, apply: SettingsBuilder::protocol },
-    Parameter { name: "client_info", scope: Scope::All, apply: SettingsBuilder::client_info },
+    Parameter { name: "db", scope: Scope::All, apply: SettingsBuilder::set_database },
+    Parameter { name: "protocol", scope: Scope::All, apply: SettingsBuilder::set_protocol },
+    Parameter { name: "client_info", scope: Scope::All, apply: SettingsBuilder::set_client_info },
     Parameter {
         name: "user",
         scope: Scope::Sockets,
-        apply: |builder, text| builder.login.user(text),
+        apply: |builder, text| builder.login.set_user(text),
     },
     Parameter {
         name: "pass",
         scope: Scope::Sockets,
-        apply: |builder, text| builder.login.password(text),
+        apply: |builder, text| builder.login.set_password(text),
     },
     Parameter {
         name: "sentinel_user",
         scope: Scope::Sentinels,
-        apply: |builder, text| builder.sentinel_login.user(text),
+        apply: |builder, text| builder.sentinel_login.set_user(text),
     },
     Parameter {
         name: "sentinel_pass",
         scope: Scope::Sentinels,
-        apply: |builder, text| builder.sentinel_login.password(text),
+        apply: |builder, text| builder.sentinel_login.set_password(text),
     },
 ];
 
@@ -192,7 +192,7 @@ impl SettingsBuilder {
         Ok(())
     }
 
-    pub(super) fn database(&mut self, number: &str) -> Result<(), &'static str> {
+    pub(super) fn set_database(&mut self, number: &str) -> Result<(), &'static str> {
         let is_number = number.bytes().all(|byte| byte.is_ascii_digit());
         let database = number.parse::<u32>().ok().filter(|_| is_number).map(i64::from);
         let database = database.ok_or("it must be a non-negative integer")?;
@@ -202,7 +202,7 @@ impl SettingsBuilder {
         Ok(())
     }
 
-    fn protocol(&mut self, version: &str) -> Result<(), &'static str> {
+    fn set_protocol(&mut self, version: &str) -> Result<(), &'static str> {
         self.protocol = Some(match version {
             "2" | "resp2" => ProtocolVersion::RESP2,
             "3" | "resp3" => ProtocolVersion::RESP3,
@@ -212,7 +212,7 @@ impl SettingsBuilder {
     }
 
     /// Sets whether connections send `CLIENT SETINFO`.
-    fn client_info(&mut self, value: &str) -> Result<(), &'static str> {
+    fn set_client_info(&mut self, value: &str) -> Result<(), &'static str> {
         self.skips_client_info = match value {
             "yes" => false,
             "no" => true,
@@ -247,12 +247,12 @@ impl SettingsBuilder {
 }
 
 impl Login {
-    fn user(&mut self, user: &str) -> Result<(), &'static str> {
+    fn set_user(&mut self, user: &str) -> Result<(), &'static str> {
         self.user = Some(user.to_owned()).filter(|user| !user.is_empty());
         Ok(())
     }
 
-    fn password(&mut self, password: &str) -> Result<(), &'static str> {
+    fn set_password(&mut self, password: &str) -> Result<(), &'static str> {
         self.password = Some(password.to_owned());
         Ok(())
     }

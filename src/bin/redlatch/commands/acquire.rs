@@ -35,7 +35,7 @@ pub(super) async fn acquire(
             return Err(NotAcquired::MarkedDone(done));
         }
     };
-    let owner = run.work.holder();
+    let owner = run.job_args.holder();
     let key = guard.key().to_owned();
     let fencing_token = guard.fencing_token().get();
     reporter.emit(&Event::Acquired { key, owner, fencing_token, waited: progress.has_reported() });
@@ -87,13 +87,13 @@ fn request(
         )));
     }
     let interval = (run.ttl() / 3).min(run.ttl().saturating_sub(grace) / 2);
-    let on_renewal = on_renewal(reporter);
+    let on_renewal = renewal_callback(reporter);
     // A macro, because the two request types have the same setters but no common trait.
     macro_rules! configured {
         ($request:expr) => {{
             let request = $request
                 .ttl(run.ttl())
-                .holder(run.work.holder())
+                .holder(run.job_args.holder())
                 .min_hold(run.min_hold.unwrap_or_default())
                 .auto_renew_every(interval)
                 .on_renewal(on_renewal);
@@ -152,7 +152,9 @@ async fn acquire_once(
 }
 
 /// Returns a callback that reports when renewals start to fail, and when they recover.
-pub(super) fn on_renewal(reporter: &Reporter) -> impl Fn(&RenewalEvent) + Send + Sync + 'static {
+pub(super) fn renewal_callback(
+    reporter: &Reporter,
+) -> impl Fn(&RenewalEvent) + Send + Sync + 'static {
     let reporter = reporter.clone();
     let is_failing = AtomicBool::new(false);
     move |event| {

@@ -41,10 +41,10 @@ pub(super) async fn lead(
     let ttl = lead
         .ttl
         .unwrap_or_else(|| DEFAULT_TTL.min(options.restart_quarantine.unwrap_or(DEFAULT_TTL)));
-    let leader = lead.work.holder();
+    let leader = lead.job_args.holder();
     let election = manager.election(&lead.name).ttl(ttl).holder(&*leader);
-    let nodes = lead.work.nodes(options);
-    let job = Job { command: &lead.work.command, grace: ttl / 3, max_hold: None, nodes };
+    let nodes = lead.job_args.nodes(options);
+    let job = Job { command: &lead.job_args.command, grace: ttl / 3, max_hold: None, nodes };
     if let Err(error) = program::check(job.command) {
         let message = job.spawn_error_message(&error) + &program::shell_tip(job.command);
         let code = exit::from_spawn_error(&error);
@@ -53,7 +53,7 @@ pub(super) async fn lead(
     }
     loop {
         // A new callback for each term, so that the previous term's failure state is not carried over.
-        let election = election.clone().on_renewal(acquire::on_renewal(reporter));
+        let election = election.clone().on_renewal(acquire::renewal_callback(reporter));
         let guard = match wait_until_elected(&election, &lead.name, manager, &mut signals, reporter)
             .await?
         {
@@ -87,7 +87,10 @@ async fn run_term(
         Ok(Outcome::Exited { code, all_exited: true, .. }) => {
             Some(release(guard, None, code, signals, reporter).await)
         }
-        Ok(Outcome::Exited { code, .. }) => Some(extend_and_forget(guard, code, reporter).await),
+        // A process of the job is still running, so keep the lock until its TTL ends.
+        Ok(Outcome::Exited { code, all_exited: false, .. }) => {
+            Some(extend_and_forget(guard, code, reporter).await)
+        }
         Ok(Outcome::Lost { interrupted_by }) => interrupted_by.map(exit::record_signal),
         // Campaigning again could start a second copy of the job. Exit, so that a service manager can kill the first.
         Ok(Outcome::Unstoppable) => {
@@ -127,7 +130,7 @@ async fn wait_until_elected(
     }
 }
 
-/// Campaigns until elected. Retries after every error except a permanent one.
+/// Campaigns until elected. Retries after every error except `Config` and `Closed`, even after a wrong password.
 async fn campaign(
     election: &Election,
     name: &str,

@@ -37,10 +37,10 @@ pub(super) async fn run(
         Err(error) => return reporter.os_error(&error),
     };
     let job = Job {
-        command: &run.work.command,
+        command: &run.job_args.command,
         grace: run.grace(),
         max_hold: run.max_hold,
-        nodes: run.work.nodes(options),
+        nodes: run.job_args.nodes(options),
     };
     // Check before waiting for the lock, which may take hours.
     if let Err(error) = program::check(job.command) {
@@ -135,7 +135,7 @@ fn usage_tip(run: &Run) -> String {
             " (-n takes no number: for {number} holders at a time, write --permits {number})"
         );
     }
-    program::shell_tip(&run.work.command)
+    program::shell_tip(&run.job_args.command)
 }
 
 /// Removes the minimum hold time, which should not apply to a command that never started. Converts the guard to a

@@ -30,7 +30,7 @@ use crate::{
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Prints every change of the locks. Returns only on a permanent error.
+/// Prints every change of the locks. Retries after every error except `Config` and `Closed`, which it returns.
 pub(super) async fn watch(
     keys: &[String],
     manager: &LockManager,

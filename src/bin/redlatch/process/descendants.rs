@@ -22,8 +22,8 @@ use super::tag::Tag;
 /// Tracks the members of one job across scans of `/proc`.
 #[derive(Debug)]
 pub(super) struct Descendants {
-    /// The redlatch process that started the job. It is never a member, although it has the tag while it spawns the
-    /// job.
+    /// The redlatch process that started the job. That process is never a member, although it has the tag while
+    /// spawning the job.
     supervisor: Pid,
     /// The job's process group. `None` if the group is unknown or has become empty.
     group: Option<Pid>,

@@ -152,7 +152,7 @@ impl Supervisor<'_> {
                 },
                 () = &mut expiring => break self.expiry_reason(),
                 signal = signals.next() => self.on_signal(signal),
-                // Moving to the foreground raises no signal, so poll for it.
+                // Moving to the foreground raises no signal, so check for it periodically.
                 () = sleep(TERMINAL_POLL_INTERVAL), if self.needs_terminal => self.lend_terminal(),
             }
         };
