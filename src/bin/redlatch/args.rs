@@ -129,9 +129,9 @@ impl Task {
 pub(crate) enum Task {
     /// Run a command while holding a lock
     ///
-    /// redlatch acquires the lock, renews it while the command runs, and releases it. It forwards the signals TERM,
-    /// INT, HUP, QUIT, USR1 and USR2 to the command and its process group. The exit code is the command's, or 128 + n
-    /// if signal n killed it.
+    /// redlatch acquires the lock, renews it while the command runs, and releases it. It forwards TERM and INT to
+    /// the command and its descendants, and HUP, QUIT, USR1 and USR2 to its process group. The exit code is the
+    /// command's, or 128 + n if signal n killed it.
     ///
     /// The command gets the lock's name in the environment variable REDLATCH_KEY, and its fencing token in
     /// REDLATCH_FENCING_TOKEN: a number that increases with each holder. The protected resource should reject a token
