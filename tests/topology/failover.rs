@@ -151,6 +151,16 @@ async fn new_manager_waits_for_slow_majority_instead_of_fast_stale_sentinel() {
 }
 
 #[tokio::test]
+async fn single_attempt_succeeds_while_one_of_two_sentinels_hangs() {
+    let master = Server::start();
+    let sentinels = [fixed_sentinel(&master, 0), fixed_sentinel(&master, 0)];
+    sentinels[1].pause();
+    let node = Node::sentinel(sentinels.iter().map(Server::url), MASTER).unwrap();
+    let manager = LockManager::single(node).node_timeout(secs(6)).build().unwrap();
+    with_timeout(manager.lock("k").try_acquire()).await.unwrap().release().await.unwrap();
+}
+
+#[tokio::test]
 async fn unreachable_new_master_does_not_fall_back_to_stale_sentinels_master() {
     let fixture = SplitBrain::start();
     let manager = fixture.manager();

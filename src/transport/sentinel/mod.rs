@@ -189,12 +189,15 @@ impl Sentinel {
     ) -> Result<(T, Failover), Failure> {
         let step_timeout = node_timeout.saturating_mul(2);
         let mut poller = Poller::new(self, step_timeout);
-        // The fastest Sentinel may be stale, so wait until a majority agrees or every Sentinel has replied or failed.
-        poller.update_until(|reports| reports.has_agreement() || reports.is_complete()).await;
-        // A majority may be stale too, so wait for the other Sentinels. The wait is short, because unreachable ones
-        // must not use up the caller's timeout.
-        let grace = MAX_REPORT_GRACE.min(node_timeout / 4);
-        stall_tolerant_timeout(grace, poller.update_until(Reports::is_complete)).await;
+        poller.update_until(|reports| reports.best().is_some() || reports.is_complete()).await;
+        // The fastest Sentinel may be stale, so wait for a majority to agree, and then briefly for the rest. Unreachable
+        // Sentinels must leave the request that started this connect enough of its timeout.
+        let more_reports = async {
+            poller.update_until(|reports| reports.has_agreement() || reports.is_complete()).await;
+            let grace = MAX_REPORT_GRACE.min(node_timeout / 4);
+            stall_tolerant_timeout(grace, poller.update_until(Reports::is_complete)).await;
+        };
+        stall_tolerant_timeout(node_timeout / 2, more_reports).await;
 
         let mut tried = Vec::new();
         let mut last_failure = None;
