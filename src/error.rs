@@ -379,13 +379,13 @@ impl NodeError {
     }
 
     /// Marks the error as one that retrying cannot fix.
-    pub(crate) const fn permanent(mut self) -> Self {
+    pub(crate) const fn into_permanent(mut self) -> Self {
         self.class = ErrorClass::Permanent;
         self
     }
 
     /// Marks the error as caused by an invalid setting.
-    pub(crate) const fn misconfigured(mut self) -> Self {
+    pub(crate) const fn into_misconfigured(mut self) -> Self {
         self.class = ErrorClass::Config;
         self
     }

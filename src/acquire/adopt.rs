@@ -35,7 +35,7 @@ use crate::{
 struct ExistingLock {
     /// The fencing counter, or 0 if there is none.
     token: u64,
-    id: AttemptId,
+    attempt_id: AttemptId,
     /// Whether the lock is *marked as held*: the node has recorded that the attempt succeeded, and that its
     /// guard has exactly this fencing token.
     is_held: bool,
@@ -43,7 +43,7 @@ struct ExistingLock {
 
 impl ExistingLock {
     fn is_same_as(self, other: &Self) -> bool {
-        (self.token, self.id) == (other.token, other.id)
+        (self.token, self.attempt_id) == (other.token, other.attempt_id)
     }
 }
 
@@ -53,14 +53,14 @@ impl ExistingLock {
 /// Finding the owner token on a majority is not enough: different attempts of the same owner may have set the key on
 /// different nodes, even with the same fencing counter. The attempt ID must match too, and only one ID can have a
 /// majority.
-async fn find_existing(
+async fn find_existing_lock(
     engine: &Engine,
     key: &Arc<Key>,
     owner: &OwnerToken,
     deadline: Option<Instant>,
 ) -> Result<Option<ExistingLock>> {
     let quorum = &engine.quorum;
-    let majority = engine.quorum.majority();
+    let majority_size = engine.quorum.majority_size();
     let started = clock::now();
     let identity =
         Identity { key: key.clone(), owner: owner.clone(), attempt_id: AttemptId::EMPTY };
@@ -80,15 +80,15 @@ async fn find_existing(
             continue;
         };
         if value.as_ref() == Some(owner) {
-            owner_locks.push(ExistingLock { token, id, is_held });
+            owner_locks.push(ExistingLock { token, attempt_id: id, is_held });
         }
         let matching = largest_matching_group(&owner_locks);
-        if matching.len() >= majority {
+        if matching.len() >= majority_size {
             let is_held = matching.iter().any(|existing| existing.is_held);
             return Ok(Some(ExistingLock { is_held, ..matching[0] }));
         }
         // So many nodes have replied without this lock that it cannot be on a majority.
-        if summary.reached - matching.len() > quorum.node_count() - majority {
+        if summary.reached - matching.len() > quorum.node_count() - majority_size {
             return Ok(None);
         }
     }
@@ -118,9 +118,12 @@ async fn find_attempt_id(
     owner: &OwnerToken,
     token: u64,
 ) -> Result<AttemptId> {
-    let existing =
-        find_existing(engine, key, owner, None).await?.filter(|existing| existing.token == token);
-    existing.map(|existing| existing.id).ok_or_else(|| Error::NotHeld { key: key.name.to_string() })
+    let existing = find_existing_lock(engine, key, owner, None)
+        .await?
+        .filter(|existing| existing.token == token);
+    existing
+        .map(|existing| existing.attempt_id)
+        .ok_or_else(|| Error::NotHeld { key: key.name.to_string() })
 }
 
 /// Whether another guard may join an owner's existing lock. It may not in these cases:
@@ -132,7 +135,7 @@ async fn find_attempt_id(
 ///   never marked: a caller that reuses such a token accepts the risk of joining an unfinished attempt.
 /// - This manager is releasing the lock, which ends it for every guard that shares it.
 fn can_join(engine: &Engine, key: &Key, owner: &OwnerToken, existing: &ExistingLock) -> bool {
-    let ExistingLock { token, id, is_held } = *existing;
+    let ExistingLock { token, attempt_id: id, is_held } = *existing;
     token > 0 && (is_held || id.is_empty()) && !engine.registry.is_being_released(key, owner, id)
 }
 
@@ -143,7 +146,7 @@ pub(super) async fn join(
     owner: &OwnerToken,
     deadline: Option<Instant>,
 ) -> Result<Option<ClaimGuard>, AttemptError> {
-    let existing = match find_existing(engine, &spec.key, owner, deadline).await {
+    let existing = match find_existing_lock(engine, &spec.key, owner, deadline).await {
         Ok(existing) => existing.filter(|existing| can_join(engine, &spec.key, owner, existing)),
         Err(error) if deadline.is_some_and(|deadline| deadline <= Instant::now()) => {
             return Err(error.into());
@@ -151,9 +154,9 @@ pub(super) async fn join(
         // The normal attempt that follows will report the node errors.
         Err(_) => None,
     };
-    let Some(ExistingLock { token, id, .. }) = existing else { return Ok(None) };
+    let Some(ExistingLock { token, attempt_id: id, .. }) = existing else { return Ok(None) };
     let options = ClaimOptions::new(Origin::Adopted, spec.renewal.clone(), spec.label);
-    let claim_guard = engine.arm(spec.key.clone(), owner.clone(), id, options)?;
+    let claim_guard = engine.register_claim(spec.key.clone(), owner.clone(), id, options)?;
     let grant = Grant { token, ttl: spec.ttl, started: clock::now() };
     match adopt(claim_guard, grant, &spec.caller_span, deadline).await {
         Ok(claim_guard) => Ok(Some(claim_guard)),
@@ -166,7 +169,7 @@ pub(super) async fn join(
 pub(crate) async fn adopt_ticket(engine: &Arc<Engine>, ticket: LockTicket) -> Result<ClaimGuard> {
     let LockTicket { key, owner_token, fencing_token, ttl, attempt } = ticket;
     let fencing = engine.settings.fencing(fencing_token.is_none());
-    let key = Arc::new(engine.key(key, fencing)?);
+    let key = Arc::new(engine.build_key(key, fencing)?);
     engine.settings.check_ttl(ttl)?;
     engine.check_runtime()?;
     engine.check_open()?;
@@ -178,13 +181,14 @@ pub(crate) async fn adopt_ticket(engine: &Arc<Engine>, ticket: LockTicket) -> Re
         // to only one attempt.
         None if fencing_token.is_none() && owner_token.looks_generated() => AttemptId::EMPTY,
         None => {
-            let fenced_key = engine.key(key.name.to_string(), engine.settings.fencing(false))?;
+            let fenced_key =
+                engine.build_key(key.name.to_string(), engine.settings.fencing(false))?;
             find_attempt_id(engine, &Arc::new(fenced_key), &owner_token, token).await?
         }
     };
     let grant = Grant { token, ttl, started: clock::now() };
     let options = ClaimOptions::new(Origin::Adopted, None, None);
-    let claim_guard = engine.arm(key, owner_token, attempt, options)?;
+    let claim_guard = engine.register_claim(key, owner_token, attempt, options)?;
     adopt(claim_guard, grant, &Span::current(), None).await
 }
 
@@ -212,10 +216,10 @@ async fn adopt(
         claim.time_out_pending(|node| quorum.node(node).timeout_error(waited));
     }
     let (confirmed_count, refused_count, summary) = claim.read(|state| {
-        (state.confirmed_count(round), state.refused_count(round), state.summary(round))
+        (state.confirmed_count(round), state.refused_count(round), state.round_summary(round))
     });
-    if confirmed_count < quorum.majority() {
-        if refused_count > quorum.node_count() - quorum.majority() {
+    if confirmed_count < quorum.majority_size() {
+        if refused_count > quorum.node_count() - quorum.majority_size() {
             return Err(Error::NotHeld { key: claim.key().to_owned() });
         }
         return Err(summary.into_error(claim.key()));
@@ -236,14 +240,14 @@ mod tests {
     #[test]
     fn matching_group_requires_same_token_and_attempt_id() {
         let [one, other] = [(); 2].map(|()| AttemptId::random());
-        let existing = |token, id| ExistingLock { token, id, is_held: false };
+        let existing = |token, id| ExistingLock { token, attempt_id: id, is_held: false };
         assert_eq!(
             largest_matching_group(&[existing(7, one), existing(7, other), existing(8, one)]).len(),
             1
         );
         let matching =
             largest_matching_group(&[existing(7, one), existing(7, other), existing(7, other)]);
-        assert!(matching.len() == 2 && matching[0].id == other);
+        assert!(matching.len() == 2 && matching[0].attempt_id == other);
         assert!(largest_matching_group(&[]).is_empty());
     }
 
@@ -253,7 +257,7 @@ mod tests {
         let guard = manager.lock("k").await.unwrap();
         let Identity { key, owner, .. } = &guard.claim().identity;
         let can_join = |token, id, is_held| {
-            can_join(manager.engine(), key, owner, &ExistingLock { token, id, is_held })
+            can_join(manager.engine(), key, owner, &ExistingLock { token, attempt_id: id, is_held })
         };
         let id = AttemptId::random();
         assert!(can_join(1, id, true) && can_join(1, AttemptId::EMPTY, false));
@@ -264,7 +268,7 @@ mod tests {
         assert!(can_join(1, id, true));
         guard.claim().withdraw();
         assert!(!can_join(1, id, true) && can_join(1, AttemptId::random(), true));
-        let existing = ExistingLock { token: 1, id, is_held: true };
+        let existing = ExistingLock { token: 1, attempt_id: id, is_held: true };
         let other = manager.lock("other").await.unwrap();
         let other = &other.claim().identity.key;
         assert!(super::can_join(manager.engine(), other, owner, &existing));

@@ -80,7 +80,7 @@ struct Acquire {
     /// The keys to choose from, for `lock_any` and semaphores.
     group: Option<AnyOf>,
     /// The name of the local wait queue.
-    queue: Arc<str>,
+    queue_name: Arc<str>,
     policy: WaitPolicy,
     metrics: AcquireMetrics,
     /// The error of the last failed attempt. It becomes the source of the `WaitTimeout` error if the wait times out.
@@ -104,7 +104,7 @@ impl Acquire {
                 engine.quorum.node_count(),
             ),
             metrics: AcquireMetrics::start(spec.label),
-            queue: queue_name(group.as_ref().map_or_else(|| from_ref(&spec.key), AnyOf::keys)),
+            queue_name: queue_name(group.as_ref().map_or_else(|| from_ref(&spec.key), AnyOf::keys)),
             engine,
             spec,
             group,
@@ -123,7 +123,7 @@ impl Acquire {
             return Ok(claim_guard);
         }
         let _waiting = WaiterGauge::start(self.spec.label);
-        let queue_guard = self.engine.queues.enqueue(&self.queue, self.keys());
+        let queue_guard = self.engine.queues.enqueue(&self.queue_name, self.keys());
         let mut seen = queue_guard.initial_counts;
         if !queue_guard.started_as_head {
             if !self.spec.join_existing {
@@ -131,14 +131,14 @@ impl Acquire {
             } else if let Some(claim_guard) =
                 Box::pin(self.wait_for_turn_or_join(&queue_guard)).await?
             {
-                return Ok(self.leave(queue_guard, seen, claim_guard));
+                return Ok(self.leave_queue(queue_guard, seen, claim_guard));
             }
             seen = queue_guard.signal_counts();
         }
         loop {
             let sleep = match self.attempt(Some(&queue_guard)).await? {
                 Step::Acquired(claim_guard) => {
-                    return Ok(self.leave(queue_guard, seen, claim_guard));
+                    return Ok(self.leave_queue(queue_guard, seen, claim_guard));
                 }
                 Step::Retry(sleep) => sleep,
             };
@@ -152,7 +152,7 @@ impl Acquire {
     }
 
     /// Leaves the queue as the lock's holder, so that the next waiter skips its first attempt.
-    fn leave(
+    fn leave_queue(
         &self,
         queue_guard: QueueGuard,
         seen: SignalCounts,
@@ -161,7 +161,7 @@ impl Acquire {
         // In a group, another key may still be free, so the next waiter must not skip its attempt.
         if self.keys().len() == 1 {
             let max_expiry = claim_guard.claim().max_expiry();
-            queue_guard.leave_as_holder(LocalHolder { max_expiry, seen });
+            queue_guard.leave_as_holder(LocalHolder { max_expiry, counts_before_attempt: seen });
         }
         claim_guard
     }
@@ -169,11 +169,11 @@ impl Acquire {
     /// Makes one attempt. Returns `Err` only if the request must end.
     async fn attempt(&mut self, queue_guard: Option<&QueueGuard>) -> Result<Step> {
         self.engine.check_open()?;
-        let number = self.policy.attempts.saturating_add(1);
+        let number = self.policy.failed_attempts.saturating_add(1);
         let started = Instant::now();
         let Plan { fanout, deadline } = self.plan();
         let outcome = if let Some(group) = &self.group {
-            let params = AttemptParams { number, fanout, deadline, queue_guard };
+            let params = AttemptParams { attempt_number: number, fanout, deadline, queue_guard };
             Box::pin(group.attempt(&self.engine, &self.spec, params)).await
         } else {
             let span = attempt_span(&self.spec, number);
@@ -196,7 +196,7 @@ impl Acquire {
         if let Some(key) = self.group.as_ref().and_then(|group| group.key_for_error(&error)) {
             self.spec.key = key.clone();
         }
-        self.metrics.failed_attempts = self.policy.attempts.saturating_add(1);
+        self.metrics.failed_attempts = self.policy.failed_attempts.saturating_add(1);
         let (key, attempt) = (&*self.spec.key.name, self.metrics.failed_attempts);
         tracing::debug!(target: targets::ACQUIRE, key, attempt, %error, "attempt failed");
 
@@ -233,7 +233,7 @@ impl Acquire {
             GiveUp::LastError => error,
             GiveUp::RetriesExhausted => Error::RetriesExhausted {
                 key: key.to_string(),
-                attempts: self.policy.attempts,
+                attempts: self.policy.failed_attempts,
                 source: Box::new(error),
             },
             GiveUp::Outage => outage.map_or(error, |outage| outage.summary.into_error(key)),
@@ -251,7 +251,7 @@ impl Acquire {
         Error::WaitTimeout {
             // In a group, an attempt cut short by the deadline may have changed `spec.key` since `source` was saved.
             key: source.key().unwrap_or(&self.spec.key.name).to_owned(),
-            attempts: self.policy.attempts,
+            attempts: self.policy.failed_attempts,
             waited: self.policy.limits.started.elapsed(),
             source,
         }
@@ -277,7 +277,8 @@ impl Acquire {
             self.subscribe();
             let sleep =
                 self.policy.on_local_holder(clock::to_tokio(holder.max_expiry), Instant::now());
-            let _in_time = self.wait_for_signal(queue_guard, holder.seen, sleep).await;
+            let _in_time =
+                self.wait_for_signal(queue_guard, holder.counts_before_attempt, sleep).await;
         }
         self.check_outage_deadline()
     }
@@ -347,7 +348,7 @@ impl Acquire {
         seen: SignalCounts,
         sleep: Sleep,
     ) -> bool {
-        let event = Event::Signal { seen, wake_on: sleep.wake_on };
+        let event = Event::Signal { seen_counts: seen, wake_on: sleep.wake_on };
         let is_in_time = self.wait_for_event(queue_guard, event, Some(sleep.until)).await;
         if queue_guard.signal_counts().has_new(&[Signal::MaybeFree], seen) {
             self.policy.on_notice();
@@ -413,7 +414,7 @@ impl Acquire {
     }
 
     fn outage(&self) -> Option<Outage> {
-        self.engine.queues.outage(&self.queue)
+        self.engine.queues.outage(&self.queue_name)
     }
 
     fn keys(&self) -> &[Arc<Key>] {

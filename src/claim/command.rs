@@ -111,7 +111,7 @@ impl Command {
     /// Whether the command only records on the node that the attempt has succeeded ("marks the lock as held"), which
     /// allows other requests of the same owner to share the lock. Such a command may still be sent after
     /// `Claim::forget`.
-    pub(super) const fn is_mark_held(self) -> bool {
+    pub(super) const fn is_mark_held_command(self) -> bool {
         matches!(self, Self::Touch { ttl: None, mode: TouchMode::Extend, .. })
     }
 }
@@ -151,7 +151,7 @@ pub(crate) enum Response {
         token: u64,
     },
     /// The key already belonged to this attempt. `token` is the node's fencing counter.
-    Ours {
+    AlreadyOwned {
         token: u64,
         expires_in: Duration,
     },
@@ -166,7 +166,7 @@ pub(crate) enum Response {
     /// The key does not exist.
     Gone,
     /// The attempt's lock was released, by another guard that shared it.
-    Ended,
+    ReleasedByPeer,
     Released(ReleaseReply),
     Inspected(KeyState),
 }

@@ -11,7 +11,7 @@
 
 /// What one node has reported about its fencing counter so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Report {
+pub(super) enum CounterStatus {
     /// No reply yet.
     Pending,
     /// The counter's value while the key on the node was ours.
@@ -24,7 +24,7 @@ pub(super) enum Report {
 
 /// The attempt's next step, given the reports.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Choice {
+pub(crate) enum TokenChoice {
     /// A majority reported exactly this token.
     Agreed(u64),
     /// The counters of `nodes` are below the highest reported value, `to`, and must be raised to it.
@@ -36,28 +36,33 @@ pub(crate) enum Choice {
 }
 
 /// Decides the attempt's next step. `statuses` has one entry for each node, in the order of the node indices.
-pub(super) fn choose(reports: impl Iterator<Item = Report> + Clone, quorum: usize) -> Choice {
-    let count = |expected| reports.clone().filter(|report| *report == expected).count();
-    let reported = reports.clone().filter_map(|report| report.token());
+pub(super) fn choose(
+    statuses: impl Iterator<Item = CounterStatus> + Clone,
+    majority_size: usize,
+) -> TokenChoice {
+    let count = |expected| statuses.clone().filter(|status| *status == expected).count();
+    let reported = statuses.clone().filter_map(|status| status.token());
     let votes = reported.clone().count();
-    if votes < quorum {
-        let may_win = votes + count(Report::Pending) >= quorum;
-        return if may_win { Choice::Wait } else { Choice::Impossible };
+    if votes < majority_size {
+        let may_win = votes + count(CounterStatus::Pending) >= majority_size;
+        return if may_win { TokenChoice::Wait } else { TokenChoice::Impossible };
     }
     // `Raising` does not count: the raise in flight is about to change that node's counter.
-    if let Some(token) = reported.clone().find(|token| count(Report::Reported(*token)) >= quorum) {
-        return Choice::Agreed(token);
+    if let Some(token) =
+        reported.clone().find(|token| count(CounterStatus::Reported(*token)) >= majority_size)
+    {
+        return TokenChoice::Agreed(token);
     }
     let to = reported.max().unwrap_or_default();
     // A node gets one raise at a time, and is reconsidered once it has replied.
-    let lower_reports = reports
-        .enumerate()
-        .filter(|(_, report)| matches!(report, Report::Reported(reported) if *reported < to));
+    let lower_reports = statuses.enumerate().filter(
+        |(_, status)| matches!(status, CounterStatus::Reported(reported) if *reported < to),
+    );
     let nodes: Vec<usize> = lower_reports.map(|(node, _)| node).collect();
-    if nodes.is_empty() { Choice::Wait } else { Choice::Raise { to, nodes } }
+    if nodes.is_empty() { TokenChoice::Wait } else { TokenChoice::Raise { to, nodes } }
 }
 
-impl Report {
+impl CounterStatus {
     /// The counter that the node last reported, if the node has granted the attempt.
     pub(super) const fn token(&self) -> Option<u64> {
         match self {
@@ -69,10 +74,10 @@ impl Report {
 
 #[cfg(test)]
 mod tests {
-    use super::{Choice::*, Report::*, *};
+    use super::{CounterStatus::*, TokenChoice::*, *};
 
-    fn choose(reports: &[Report], quorum: usize) -> Choice {
-        super::choose(reports.iter().copied(), quorum)
+    fn choose(statuses: &[CounterStatus], majority_size: usize) -> TokenChoice {
+        super::choose(statuses.iter().copied(), majority_size)
     }
 
     #[test]
@@ -111,10 +116,10 @@ mod tests {
 
     #[test]
     fn late_higher_report_triggers_another_raise() {
-        let reports = [Raising(7), Reported(9), Reported(12), Pending, Pending];
-        assert_eq!(choose(&reports, 3), Raise { to: 12, nodes: vec![1] });
-        let reports = [Reported(9), Raising(9), Reported(12), Pending, Pending];
-        assert_eq!(choose(&reports, 3), Raise { to: 12, nodes: vec![0] });
+        let statuses = [Raising(7), Reported(9), Reported(12), Pending, Pending];
+        assert_eq!(choose(&statuses, 3), Raise { to: 12, nodes: vec![1] });
+        let statuses = [Reported(9), Raising(9), Reported(12), Pending, Pending];
+        assert_eq!(choose(&statuses, 3), Raise { to: 12, nodes: vec![0] });
     }
 
     #[test]

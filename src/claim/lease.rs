@@ -154,9 +154,9 @@ impl Claim {
             lease.mark_lost(reason);
         }
         let wakeups = Wakeups {
-            waiters: state.take_ready(),
+            waiters: state.take_ready_wakers(),
             deadline_changed: true,
-            progress: ReleaseProgress::default(),
+            release_progress: ReleaseProgress::default(),
         };
         drop(state);
         wakeups.wake(self);

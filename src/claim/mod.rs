@@ -72,7 +72,7 @@ use tracing::Span;
 
 use self::{
     command::{Command, ConnectionId, Identity, Outcome, Request, Response, TouchMode},
-    fencing::Report,
+    fencing::CounterStatus,
     lease::Lease,
     node_state::{LastReply, NodeState},
     options::{ClaimOptions, Origin, RenewalConfig},
@@ -86,7 +86,7 @@ use crate::{
     rt::{clock, lock},
     types::{
         PerNode, SmallList,
-        validity::{ClockDrift, quorum, quorum_deadline},
+        validity::{ClockDrift, majority_size, quorum_deadline},
     },
 };
 
@@ -112,7 +112,7 @@ pub(crate) struct Claim {
 pub(crate) struct ClaimState {
     node_states: SmallList<NodeState>,
     /// How many nodes are a majority.
-    quorum: usize,
+    majority_size: usize,
     /// The number of the latest round. A round sends one command to one or more nodes; the first is round 1.
     latest_round: u32,
     /// Set once the lock is held. It stays set after a loss or release.
@@ -143,7 +143,7 @@ pub(crate) struct Wakeups {
     waiters: SmallList<Waker>,
     /// Whether the deadline has moved or the lock has been lost.
     deadline_changed: bool,
-    progress: ReleaseProgress,
+    release_progress: ReleaseProgress,
 }
 
 impl Wakeups {
@@ -161,7 +161,7 @@ impl Wakeups {
         claim: &Arc<Claim>,
         on_release: &dyn Fn(&Arc<Claim>, ReleaseProgress),
     ) {
-        let progress = self.progress;
+        let progress = self.release_progress;
         self.wake(claim);
         if progress != ReleaseProgress::default() {
             on_release(claim, progress);
@@ -180,7 +180,7 @@ impl Claim {
         let ClaimOptions { origin, renewal, label } = options;
         let state = ClaimState {
             node_states: (0..node_count).map(|_| NodeState::default()).collect(),
-            quorum: quorum(node_count),
+            majority_size: majority_size(node_count),
             latest_round: 0,
             lease: None,
             renewal_failures: None,
@@ -281,17 +281,17 @@ impl Claim {
             // The claim was withdrawn before the command was sent, which is not a node failure. Close the round anyway,
             // because a renewal may be waiting for it.
             state.node_states[node].skip_round(request.round);
-            wakeups.waiters = state.take_ready();
+            wakeups.waiters = state.take_ready_wakers();
             return wakeups;
         }
         if request.command.may_set_key() {
             debug_assert!(
-                !self.is_skipped_by_release(state, node),
+                !self.is_missing_release(state, node),
                 "a node with a command in flight has no release scheduled"
             );
             state.node_states[node].end_send(&outcome, connection_id);
             if matches!(outcome, Outcome::Indeterminate(_)) {
-                wakeups.progress = state.require_release_retry(node);
+                wakeups.release_progress = state.require_release_retry(node);
             }
             let reply = match outcome.into_result() {
                 Ok(response) => self.record_response(state, node, request, response, &mut wakeups),
@@ -299,9 +299,10 @@ impl Claim {
             };
             state.node_states[node].record_reply(request.round, reply);
         } else {
-            wakeups.progress = state.record_release(node, request.round, outcome, connection_id);
+            wakeups.release_progress =
+                state.record_release(node, request.round, outcome, connection_id);
         }
-        wakeups.waiters = state.take_ready();
+        wakeups.waiters = state.take_ready_wakers();
         wakeups
     }
 
@@ -317,11 +318,11 @@ impl Claim {
     ) -> LastReply {
         let is_lost = state.lease.is_some() && state.check_lost(clock::now()).is_some();
         if is_lost || !state.node_states[node].advance_replied_round(request.round) {
-            return LastReply::Refused;
+            return LastReply::NotCounted;
         }
         let grant = match response {
             Response::Granted { token } => Some((token, request.command.ttl().unwrap_or_default())),
-            Response::Ours { token, expires_in } => Some((token, expires_in)),
+            Response::AlreadyOwned { token, expires_in } => Some((token, expires_in)),
             _ => None,
         };
         if let (
@@ -332,9 +333,9 @@ impl Claim {
         {
             // The key is ours, but the node's fencing counter differs from the fencing token of the lock that we are
             // adopting. The reply is not a vote, but the node still needs a release.
-            return LastReply::Refused;
+            return LastReply::NotCounted;
         }
-        if response == Response::Ended {
+        if response == Response::ReleasedByPeer {
             // Another guard that shares the lock has released it. That ends the lock for all guards, so discard every
             // vote, even those of nodes that still have the key.
             state.released_by_peer = true;
@@ -354,11 +355,11 @@ impl Claim {
             }
             (None, Some(_)) => {
                 node_state.vote.invalidate();
-                LastReply::Refused
+                LastReply::NotCounted
             }
             (None, None) => {
                 node_state.record_refusal(response);
-                LastReply::Refused
+                LastReply::NotCounted
             }
         };
         wakeups.deadline_changed = state.update_deadline();
@@ -408,7 +409,7 @@ impl Claim {
         let mut state = lock(&self.state);
         let round = state.latest_round;
         for (node, node_state) in state.node_states.iter_mut().enumerate() {
-            if node_state.report() == Report::Pending {
+            if node_state.counter_status() == CounterStatus::Pending {
                 node_state.open_round(round);
                 node_state.record_reply(round, LastReply::Failed(timeout_error(node).into()));
             }
@@ -431,7 +432,7 @@ impl ClaimState {
     /// command is allowed: the touch that records on the node that the attempt succeeded. Without that record, a later
     /// request with the same owner token cannot join a forgotten lock.
     const fn may_send(&self, command: Command) -> bool {
-        self.release.is_none() || self.is_forgotten && command.is_mark_held()
+        self.release.is_none() || self.is_forgotten && command.is_mark_held_command()
     }
 
     /// Returns why the lock is lost at `now`, if it is. A lost lock never becomes valid again.
@@ -470,7 +471,7 @@ impl ClaimState {
     /// The last instant at which a majority has a valid vote, or `None` if fewer than a majority have a vote.
     fn quorum_deadline(&self) -> Option<Instant> {
         quorum_deadline(
-            self.quorum,
+            self.majority_size,
             self.node_states.iter().filter_map(|node_state| node_state.vote.valid_until),
         )
     }

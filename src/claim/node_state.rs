@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use super::{
     command::{ConnectionId, Outcome, Response},
-    fencing::Report,
+    fencing::CounterStatus,
     tally::NodeRefusal,
 };
 use crate::error::NodeError;
@@ -31,10 +31,10 @@ pub(super) struct NodeState {
     /// The number of acquires and touches without a final outcome. While there are any, the node may have the key.
     in_flight: u32,
     /// Whether the node has executed, or may have executed, an acquire or touch.
-    may_hold: bool,
+    may_have_key: bool,
     /// Whether a command was ever sent while another was in flight. The replies then do not show which command ran
     /// last, because a command that fails with `NOSCRIPT` is resent after the other.
-    is_overlapped: bool,
+    has_overlapped_commands: bool,
     /// The connection that delivered the last reply.
     connection_id: ConnectionId,
     pub(super) vote: Vote,
@@ -54,7 +54,7 @@ pub(super) enum LastReply {
     /// The key belongs to this claim, or the node replied to the release.
     Confirmed,
     /// The node replied, but the reply does not count as a vote.
-    Refused,
+    NotCounted,
     Failed(Box<NodeError>),
 }
 
@@ -81,7 +81,7 @@ impl NodeState {
     }
 
     /// Whether the node's outcome for `round` is outstanding.
-    pub(super) const fn is_open(&self, round: u32) -> bool {
+    pub(super) const fn is_round_open(&self, round: u32) -> bool {
         self.sent_round >= round && self.closed_round < round
     }
 
@@ -103,12 +103,12 @@ impl NodeState {
     /// Whether the node's latest outcome, in `round` or later, is a reply that does not count as a vote: a refusal, or
     /// a grant that is stale or has the wrong fencing counter.
     pub(super) fn has_refused(&self, round: u32) -> bool {
-        self.has_outcome(round) && matches!(self.last_reply, LastReply::Refused)
+        self.has_outcome(round) && matches!(self.last_reply, LastReply::NotCounted)
     }
 
     /// Records that an acquire or touch is in flight.
     pub(super) const fn begin_send(&mut self) {
-        self.is_overlapped |= self.in_flight > 0;
+        self.has_overlapped_commands |= self.in_flight > 0;
         self.in_flight += 1;
     }
 
@@ -128,7 +128,7 @@ impl NodeState {
         }
         debug_assert!(self.in_flight > 0, "each sent command has at most one final outcome");
         self.in_flight = self.in_flight.saturating_sub(1);
-        self.may_hold |= !matches!(outcome, Outcome::NotApplied(_));
+        self.may_have_key |= !matches!(outcome, Outcome::NotApplied(_));
     }
 
     /// Closes `round` with `reply`. A late reply to an earlier round, which can arrive on another connection, does not
@@ -148,7 +148,7 @@ impl NodeState {
     /// Does nothing for a round that began after the withdrawal. Such a round was never open, and closing it would also
     /// close the earlier round of the release.
     pub(super) const fn skip_round(&mut self, round: u32) {
-        if self.is_open(round) {
+        if self.is_round_open(round) {
             self.closed_round = round;
         }
     }
@@ -187,12 +187,12 @@ impl NodeState {
     }
 
     /// What the node has reported so far, as input for choosing the fencing token.
-    pub(super) const fn report(&self) -> Report {
+    pub(super) const fn counter_status(&self) -> CounterStatus {
         match (&self.last_reply, self.vote.token()) {
-            (_, Some(token)) if self.is_pending() => Report::Raising(token),
-            _ if self.is_pending() || self.sent_round == 0 => Report::Pending,
-            (LastReply::Confirmed, Some(token)) => Report::Reported(token),
-            _ => Report::Excluded,
+            (_, Some(token)) if self.is_pending() => CounterStatus::Raising(token),
+            _ if self.is_pending() || self.sent_round == 0 => CounterStatus::Pending,
+            (LastReply::Confirmed, Some(token)) => CounterStatus::Reported(token),
+            _ => CounterStatus::Excluded,
         }
     }
 
@@ -208,13 +208,13 @@ impl NodeState {
     }
 
     /// Whether the node may have the key: an acquire or touch may have run on the node, or is in flight.
-    pub(super) const fn may_hold(&self) -> bool {
-        self.may_hold || self.in_flight > 0
+    pub(super) const fn may_have_key(&self) -> bool {
+        self.may_have_key || self.in_flight > 0
     }
 
     /// Whether the node's last reply was a refusal, and no other command can have run after it.
     pub(super) const fn has_final_refusal(&self) -> bool {
-        self.vote.is_refusal() && self.in_flight == 0 && !self.is_overlapped
+        self.vote.is_refusal() && self.in_flight == 0 && !self.has_overlapped_commands
     }
 
     /// Whether a release must still be sent to, or confirmed by, this node.
@@ -225,7 +225,7 @@ impl NodeState {
 
     #[cfg(test)]
     pub(super) const fn all_replied(&self) -> bool {
-        self.in_flight == 0 && !self.is_overlapped
+        self.in_flight == 0 && !self.has_overlapped_commands
     }
 }
 

@@ -140,7 +140,7 @@ impl Claim {
     pub(crate) fn finish(&self) {
         let mut state = lock(&self.state);
         state.is_finished = true;
-        let waiters = state.take_ready();
+        let waiters = state.take_ready_wakers();
         drop(state);
         waiters.into_iter().for_each(Waker::wake);
     }
@@ -159,15 +159,15 @@ impl Claim {
     /// set the key.
     fn must_release(&self, node_state: &NodeState) -> bool {
         // An adopted lock may also exist on nodes that this claim never reached.
-        let may_hold = node_state.may_hold() || self.origin == Origin::Adopted;
-        may_hold && !node_state.has_final_refusal()
+        let may_have_key = node_state.may_have_key() || self.origin == Origin::Adopted;
+        may_have_key && !node_state.has_final_refusal()
     }
 
     /// Whether the claim is withdrawn and must clean up its keys, but sends no release to `node`.
     ///
     /// By safety rules 3 and 7, this is false for any node with an acquire or touch in flight: the withdrawal took
     /// every earlier command into account, and `begin_send` refuses later ones.
-    pub(super) fn is_skipped_by_release(&self, state: &ClaimState, node: usize) -> bool {
+    pub(super) fn is_missing_release(&self, state: &ClaimState, node: usize) -> bool {
         let is_ours = state.lease.is_some() || self.origin == Origin::Acquired;
         let must_clean_up = state.release.is_some() && is_ours && !state.is_forgotten;
         must_clean_up && state.node_states[node].release == ReleaseState::NotNeeded
@@ -210,7 +210,7 @@ impl Claim {
     /// command from deleting that new lock.
     pub(crate) fn release_command(&self) -> Command {
         let state = lock(&self.state);
-        let release_id = self.published_id(&state);
+        let release_id = self.published_release_id(&state);
         let keep_marked = state.kept_until().map(|(until, mark)| {
             let duration = until.saturating_duration_since(clock::now());
             KeepMarked { duration, mark }
@@ -222,7 +222,7 @@ impl Claim {
     }
 
     /// The ID under which the release is published, or `None` if it is not published.
-    fn published_id(&self, state: &ClaimState) -> Option<u64> {
+    fn published_release_id(&self, state: &ClaimState) -> Option<u64> {
         match &state.lease {
             Some(lease) => Some(self.make_release_id(lease.token)),
             None if state.attempt_failed => None,
@@ -270,7 +270,10 @@ impl Claim {
     /// Requires another release on `node`, because an undo sent to that node has failed. An *undo* is a copy of the
     /// release, sent on a replaced connection where an unanswered command may still set the key.
     pub(crate) fn require_release_retry(&self, node: usize) -> Wakeups {
-        Wakeups { progress: lock(&self.state).require_release_retry(node), ..Wakeups::default() }
+        Wakeups {
+            release_progress: lock(&self.state).require_release_retry(node),
+            ..Wakeups::default()
+        }
     }
 
     /// The result of the release, or `None` if the replies so far do not decide it.
@@ -434,10 +437,11 @@ impl ClaimState {
 
     /// The milestones that the latest outcome in `round` has reached.
     fn release_progress(&mut self, round: u32) -> ReleaseProgress {
-        let expected_count = self.count(|node_state| node_state.release != ReleaseState::NotNeeded);
-        let replied_count = expected_count - self.count(NodeState::needs_release);
-        let has_quorum = replied_count >= expected_count.min(self.quorum);
-        let is_round_over = !self.is_open(round);
+        let expected_count =
+            self.count_nodes(|node_state| node_state.release != ReleaseState::NotNeeded);
+        let replied_count = expected_count - self.count_nodes(NodeState::needs_release);
+        let has_quorum = replied_count >= expected_count.min(self.majority_size);
+        let is_round_over = !self.is_round_open(round);
         let Some(release) = &mut self.release else { return ReleaseProgress::default() };
         let is_confirmed = has_quorum && !mem::replace(&mut release.is_confirmed, has_quorum);
         ReleaseProgress { is_confirmed, is_round_over: is_round_over && round == release.round }
@@ -446,20 +450,22 @@ impl ClaimState {
     /// Whether the lock was still ours when it was released, or `None` if the replies so far do not decide it.
     pub(super) fn release_result(&self) -> Option<bool> {
         let release = self.release.as_ref()?;
-        let count_in = |release_state| self.count(|node_state| node_state.release == release_state);
+        let count_in =
+            |release_state| self.count_nodes(|node_state| node_state.release == release_state);
         let deleted_count = count_in(ReleaseState::Deleted);
         let not_ours_count = count_in(ReleaseState::NotOurs);
-        if deleted_count >= self.quorum {
+        if deleted_count >= self.majority_size {
             return Some(true);
         }
-        if not_ours_count + count_in(ReleaseState::NotNeeded) > self.node_states.len() - self.quorum
+        if not_ours_count + count_in(ReleaseState::NotNeeded)
+            > self.node_states.len() - self.majority_size
         {
             return Some(false);
         }
         // Neither result has a majority. Once no reply is outstanding and a majority has replied, the release succeeds
         // if the lock was still valid when it was withdrawn.
         let is_decided = count_in(ReleaseState::Pending) == 0
-            && deleted_count + not_ours_count >= self.quorum
+            && deleted_count + not_ours_count >= self.majority_size
             && !release.marks_done();
         is_decided.then_some(release.was_valid)
     }
@@ -471,9 +477,10 @@ impl ClaimState {
             .iter()
             .filter(|node_state| node_state.release == ReleaseState::Unconfirmed);
         let marks_done = self.release.as_ref().is_some_and(|release| release.marks_done());
-        let count_in = |release_state| self.count(|node_state| node_state.release == release_state);
+        let count_in =
+            |release_state| self.count_nodes(|node_state| node_state.release == release_state);
         super::tally::RoundSummary {
-            needed: self.quorum,
+            needed: self.majority_size,
             // When marking the key as done, only nodes that set the mark count.
             reached: count_in(ReleaseState::Deleted)
                 + if marks_done { 0 } else { count_in(ReleaseState::NotOurs) },

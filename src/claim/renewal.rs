@@ -90,12 +90,12 @@ impl Claim {
     pub(crate) fn take_final_warning(&self) -> Option<RoundSummary> {
         let mut state = lock(&self.state);
         let failures = state.renewal_failures.as_mut()?;
-        failures.take_due_report(clock::now(), true).then(|| failures.last())
+        failures.take_due_report(clock::now(), true).then(|| failures.last_summary())
     }
 
     /// Why the last renewal failed, if it did.
     pub(crate) fn last_renewal_failure(&self) -> Option<RoundSummary> {
-        lock(&self.state).renewal_failures.as_ref().map(|failures| failures.last())
+        lock(&self.state).renewal_failures.as_ref().map(|failures| failures.last_summary())
     }
 
     /// When the final warning about failing renewals is due.
@@ -120,7 +120,7 @@ impl Claim {
 /// The failures since the last successful renewal, and the rate limit for reporting them.
 #[derive(Debug)]
 pub(super) struct RenewalFailures {
-    last: RoundSummary,
+    last_summary: RoundSummary,
     /// The distinct causes so far, as `node: message`.
     causes: BTreeSet<String>,
     /// The earliest time at which a known cause is reported again.
@@ -134,7 +134,7 @@ impl RenewalFailures {
     fn new(first: RoundSummary, now: Instant) -> Self {
         let causes = BTreeSet::new();
         Self {
-            last: first,
+            last_summary: first,
             causes,
             next_report_at: now,
             report_count: 0,
@@ -142,8 +142,8 @@ impl RenewalFailures {
         }
     }
 
-    fn last(&self) -> RoundSummary {
-        self.last.clone()
+    fn last_summary(&self) -> RoundSummary {
+        self.last_summary.clone()
     }
 
     /// Records a failure. Returns whether to report it: a new cause at once, a known one with back-off.
@@ -153,7 +153,7 @@ impl RenewalFailures {
             self.causes.extend(failure.errors.iter().map(describe_cause));
         }
         let is_new = self.causes.len() > known_count;
-        self.last = failure;
+        self.last_summary = failure;
         let is_due = self.take_due_report(now, is_near_expiry);
         if is_new || is_due {
             self.next_report_at = now + REPORT_BACKOFF.delay(self.report_count);

@@ -12,13 +12,13 @@ use tokio::time::Instant;
 use super::{
     ClaimState,
     command::{Conflict, Response},
-    fencing::{Choice, Report, choose},
+    fencing::{CounterStatus, TokenChoice, choose},
     node_state::NodeState,
     wait::Condition,
 };
 use crate::{
     error::{Error, LossReason, NodeError},
-    types::{SmallList, validity::quorum},
+    types::{SmallList, validity::majority_size},
 };
 
 /// Tolerance for nodes reporting TTLs in whole milliseconds.
@@ -29,36 +29,37 @@ impl ClaimState {
     pub(crate) fn is_met(&self, condition: Condition) -> bool {
         match condition {
             Condition::VoteDecided { check_health } => match self.choose_token() {
-                Choice::Agreed(_) | Choice::Raise { .. } => true,
+                TokenChoice::Agreed(_) | TokenChoice::Raise { .. } => true,
                 choice => self.can_stop_waiting(&choice, check_health),
             },
             Condition::FailureKnown { check_done } => {
                 let is_conclusive =
                     self.refusals().is_decisive() && !(check_done && self.is_split());
-                is_conclusive || !self.has_pending()
+                is_conclusive || !self.has_pending_node()
             }
             Condition::NodeOutcome { node, round } => self.node_states[node].has_outcome(round),
             Condition::RoundDecided { round } => self.is_round_decided(round),
-            Condition::RoundComplete { round } => !self.is_open(round),
+            Condition::RoundComplete { round } => !self.is_round_open(round),
             Condition::ReleaseDecided => self.is_finished || self.release_result().is_some(),
         }
     }
 
     /// Returns the fencing token on which a majority agrees, or else the attempt's next step.
-    pub(crate) fn choose_token(&self) -> Choice {
-        choose(self.node_states.iter().map(NodeState::report), self.quorum)
+    pub(crate) fn choose_token(&self) -> TokenChoice {
+        choose(self.node_states.iter().map(NodeState::counter_status), self.majority_size)
     }
 
     /// Whether the attempt has failed, and the replies suffice to classify the failure as contention or an outage.
     pub(crate) fn is_failure_final(&self, check_health: bool) -> bool {
         let choice = self.choose_token();
-        matches!(choice, Choice::Impossible | Choice::Wait)
+        matches!(choice, TokenChoice::Impossible | TokenChoice::Wait)
             && self.can_stop_waiting(&choice, check_health)
     }
 
     /// Whether an attempt without a majority can stop waiting for replies.
-    fn can_stop_waiting(&self, choice: &Choice, check_health: bool) -> bool {
-        *choice == Choice::Impossible && self.is_classified(check_health) || !self.has_pending()
+    fn can_stop_waiting(&self, choice: &TokenChoice, check_health: bool) -> bool {
+        *choice == TokenChoice::Impossible && self.is_failure_classified(check_health)
+            || !self.has_pending_node()
     }
 
     /// The refusals that the nodes have replied with.
@@ -71,12 +72,13 @@ impl ClaimState {
 
     /// Whether some node has granted the attempt.
     pub(crate) fn has_votes(&self) -> bool {
-        self.node_states.iter().any(|node_state| node_state.report().token().is_some())
+        self.node_states.iter().any(|node_state| node_state.counter_status().token().is_some())
     }
 
     /// Whether the outstanding replies can no longer change the failure from contention to an outage, or the reverse.
-    fn is_classified(&self, check_health: bool) -> bool {
-        let pending_count = self.count(|node_state| node_state.report() == Report::Pending);
+    fn is_failure_classified(&self, check_health: bool) -> bool {
+        let pending_count =
+            self.count_nodes(|node_state| node_state.counter_status() == CounterStatus::Pending);
         let refusals = self.refusals();
         if refusals.is_decisive() {
             return !check_health || self.is_health_known();
@@ -86,14 +88,15 @@ impl ClaimState {
 
     /// Whether it is certain either that a majority of the nodes is reachable, or that no majority is.
     fn is_health_known(&self) -> bool {
-        let failed_count = self.count(|node_state| node_state.error().is_some());
-        self.reached_count(0) >= self.quorum || failed_count > self.node_states.len() - self.quorum
+        let failed_count = self.count_nodes(|node_state| node_state.error().is_some());
+        self.reached_count(0) >= self.majority_size
+            || failed_count > self.node_states.len() - self.majority_size
     }
 
     /// Whether the vote is split: a majority replied, but the refusals show no other client with a majority. The other
     /// clients' attempts may then fail too, and release their keys soon.
     pub(crate) fn is_split(&self) -> bool {
-        self.reached_count(0) >= self.quorum && self.refusals().is_split()
+        self.reached_count(0) >= self.majority_size && self.refusals().is_split()
     }
 
     /// Whether a majority has the lock until `deadline`, allowing for rounding by the nodes.
@@ -105,7 +108,7 @@ impl ClaimState {
     /// Whether more than half of all nodes have a vote that lasts until `deadline`. Counts independently of
     /// `quorum_deadline`, so that assertions can check its result.
     pub(super) fn has_majority_until(&self, deadline: Instant) -> bool {
-        let votes = self.count(|node_state| node_state.vote.valid_until >= Some(deadline));
+        let votes = self.count_nodes(|node_state| node_state.vote.valid_until >= Some(deadline));
         2 * votes > self.node_states.len()
     }
 
@@ -118,7 +121,7 @@ impl ClaimState {
 
     /// How many nodes have confirmed `round`.
     pub(crate) fn confirmed_count(&self, round: u32) -> usize {
-        self.count(|node_state| node_state.has_confirmed(round))
+        self.count_nodes(|node_state| node_state.has_confirmed(round))
     }
 
     /// How many nodes have refused in `round` or later. If another guard that shares the lock has released it, all
@@ -127,16 +130,18 @@ impl ClaimState {
         if self.released_by_peer {
             return self.node_states.len();
         }
-        self.count(|node_state| node_state.has_refused(round))
+        self.count_nodes(|node_state| node_state.has_refused(round))
     }
 
     /// How many nodes have confirmed or refused in `round` or later.
     pub(crate) fn reached_count(&self, round: u32) -> usize {
-        self.count(|node_state| node_state.has_confirmed(round) || node_state.has_refused(round))
+        self.count_nodes(|node_state| {
+            node_state.has_confirmed(round) || node_state.has_refused(round)
+        })
     }
 
     /// How many nodes replied in `round`, and the errors of the others.
-    pub(crate) fn summary(&self, round: u32) -> RoundSummary {
+    pub(crate) fn round_summary(&self, round: u32) -> RoundSummary {
         let errors: Vec<NodeError> = self
             .node_states
             .iter()
@@ -146,7 +151,7 @@ impl ClaimState {
             .collect();
         let reached = self.reached_count(round);
         let unheard = self.node_states.len() - reached - errors.len();
-        RoundSummary { needed: self.quorum, reached, errors, unheard }
+        RoundSummary { needed: self.majority_size, reached, errors, unheard }
     }
 
     /// Whether it is certain that a majority has confirmed `round`, or that no majority will.
@@ -155,22 +160,22 @@ impl ClaimState {
         // An expired lock may be the result of an outage. Keep waiting until a majority has replied or the round has
         // ended, so that the caller can distinguish the two cases.
         let is_lost = match lost {
-            Some(LossReason::Expired) => self.reached_count(round) >= self.quorum,
+            Some(LossReason::Expired) => self.reached_count(round) >= self.majority_size,
             lost => lost.is_some(),
         };
         is_lost
-            || self.confirmed_count(round) >= self.quorum
-            || self.refused_count(round) > self.node_states.len() - self.quorum
-            || !self.is_open(round)
+            || self.confirmed_count(round) >= self.majority_size
+            || self.refused_count(round) > self.node_states.len() - self.majority_size
+            || !self.is_round_open(round)
     }
 
     /// Whether any node's outcome for `round` is outstanding.
-    pub(super) fn is_open(&self, round: u32) -> bool {
-        self.node_states.iter().any(|node_state| node_state.is_open(round))
+    pub(super) fn is_round_open(&self, round: u32) -> bool {
+        self.node_states.iter().any(|node_state| node_state.is_round_open(round))
     }
 
     /// Whether any node's outcome for its latest round is outstanding.
-    fn has_pending(&self) -> bool {
+    fn has_pending_node(&self) -> bool {
         self.node_states.iter().any(NodeState::is_pending)
     }
 
@@ -180,17 +185,17 @@ impl ClaimState {
         self.node_states.iter().all(NodeState::all_replied)
     }
 
-    pub(super) fn count(&self, predicate: impl Fn(&NodeState) -> bool) -> usize {
+    pub(super) fn count_nodes(&self, predicate: impl Fn(&NodeState) -> bool) -> usize {
         self.node_states.iter().filter(|node_state| predicate(node_state)).count()
     }
 }
 
 /// The refusals that an attempt has received.
 pub(crate) struct Refusals<'a> {
-    all: SmallList<&'a NodeRefusal>,
+    entries: SmallList<&'a NodeRefusal>,
     /// The number of refusals that makes a majority impossible.
     decisive_count: usize,
-    quorum: usize,
+    majority_size: usize,
 }
 
 /// A node's refusal.
@@ -224,26 +229,30 @@ impl From<Response> for NodeRefusal {
 
 impl<'a> Refusals<'a> {
     fn new(all: impl Iterator<Item = &'a NodeRefusal>, node_count: usize) -> Self {
-        let quorum = quorum(node_count);
-        Self { all: all.collect(), decisive_count: node_count - quorum + 1, quorum }
+        let majority_size = majority_size(node_count);
+        Self {
+            entries: all.collect(),
+            decisive_count: node_count - majority_size + 1,
+            majority_size,
+        }
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.all.len()
+        self.entries.len()
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.all.is_empty()
+        self.entries.is_empty()
     }
 
     /// Whether the refusals rule out a majority, whatever the other nodes reply.
     pub(crate) fn is_decisive(&self) -> bool {
-        self.all.len() >= self.decisive_count
+        self.entries.len() >= self.decisive_count
     }
 
     /// Whether a majority would remain possible even after `more` further refusals.
     fn cannot_become_decisive(&self, more: usize) -> bool {
-        self.all.len() + more < self.decisive_count
+        self.entries.len() + more < self.decisive_count
     }
 
     /// Whether done marks alone rule out a majority, regardless of which owners left them.
@@ -263,12 +272,12 @@ impl<'a> Refusals<'a> {
     /// Whether the key is not done, and no single other lock has caused refusals on a majority of the nodes.
     fn is_split(&self) -> bool {
         let votes = |one: &NodeRefusal| self.count(|other| other.lock_id == one.lock_id);
-        !self.is_done() && self.all.iter().all(|one| votes(one) < self.quorum)
+        !self.is_done() && self.entries.iter().all(|one| votes(one) < self.majority_size)
     }
 
     /// Whether the nodes reported different blocking locks.
     pub(crate) fn has_multiple_holders(&self) -> bool {
-        self.all.iter().any(|refusal| refusal.lock_id != self.all[0].lock_id)
+        self.entries.iter().any(|refusal| refusal.lock_id != self.entries[0].lock_id)
     }
 
     /// Whether another attempt of the same owner blocks the key.
@@ -280,14 +289,14 @@ impl<'a> Refusals<'a> {
     /// or releases, and that `other_grants` nodes that have not refused will grant the lock. Returns `None` if the
     /// expiry of all blocking keys would not be enough.
     pub(crate) fn last_blocker(&self, other_grants: usize) -> Option<&'a NodeRefusal> {
-        let missing_votes = self.quorum.saturating_sub(other_grants).max(1);
-        let mut by_expiry = self.all.clone();
+        let missing_votes = self.majority_size.saturating_sub(other_grants).max(1);
+        let mut by_expiry = self.entries.clone();
         by_expiry.sort_by_key(|refusal| refusal.expires_in.unwrap_or(Duration::MAX));
         by_expiry.get(missing_votes - 1).copied()
     }
 
     fn count(&self, predicate: impl Fn(&NodeRefusal) -> bool) -> usize {
-        self.all.iter().filter(|refusal| predicate(refusal)).count()
+        self.entries.iter().filter(|refusal| predicate(refusal)).count()
     }
 }
 
@@ -307,7 +316,12 @@ pub(crate) struct RoundSummary {
 impl RoundSummary {
     /// A summary in which no node has an outcome yet.
     pub(crate) const fn new(node_count: usize) -> Self {
-        Self { needed: quorum(node_count), reached: 0, errors: Vec::new(), unheard: node_count }
+        Self {
+            needed: majority_size(node_count),
+            reached: 0,
+            errors: Vec::new(),
+            unheard: node_count,
+        }
     }
 
     /// Counts one node's result, and returns its value if it succeeded.

@@ -40,7 +40,7 @@ pub(crate) enum Condition {
 /// The tasks that wait on a claim. There is rarely more than one.
 #[derive(Debug, Default)]
 pub(super) struct ClaimWaiters {
-    all: SmallList<ClaimWaiter>,
+    entries: SmallList<ClaimWaiter>,
     next_id: u32,
 }
 
@@ -53,17 +53,17 @@ struct ClaimWaiter {
 
 impl ClaimWaiters {
     fn remove(&mut self, id: u32) {
-        self.all.retain(|waiter| waiter.id != id);
+        self.entries.retain(|waiter| waiter.id != id);
     }
 }
 
 impl ClaimState {
     /// Removes the waiters whose condition is met, and returns their wakers.
-    pub(super) fn take_ready(&mut self) -> SmallList<Waker> {
+    pub(super) fn take_ready_wakers(&mut self) -> SmallList<Waker> {
         let mut ready = SmallList::new();
-        for index in (0..self.waiters.all.len()).rev() {
-            if self.is_met(self.waiters.all[index].condition) {
-                ready.push(self.waiters.all.swap_remove(index).waker);
+        for index in (0..self.waiters.entries.len()).rev() {
+            if self.is_met(self.waiters.entries[index].condition) {
+                ready.push(self.waiters.entries.swap_remove(index).waker);
             }
         }
         ready
@@ -71,7 +71,7 @@ impl ClaimState {
 
     #[cfg(test)]
     pub(super) fn waiter_count(&self) -> usize {
-        self.waiters.all.len()
+        self.waiters.entries.len()
     }
 }
 
@@ -104,7 +104,7 @@ impl Future for Wait<'_> {
             }
             return Poll::Ready(());
         }
-        let ClaimWaiters { all, next_id } = &mut state.waiters;
+        let ClaimWaiters { entries: all, next_id } = &mut state.waiters;
         match all.iter_mut().find(|waiter| Some(waiter.id) == self.id) {
             Some(waiter) => waiter.waker.clone_from(cx.waker()),
             None => {

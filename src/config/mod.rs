@@ -111,12 +111,12 @@ pub(crate) fn with_variable_name(name: &str, error: Error) -> Error {
 pub fn unknown_variables() -> Vec<String> {
     let names = env::vars_os().map(|(name, _)| name.to_string_lossy().into_owned());
     let mut unknown: Vec<_> =
-        names.filter(|name| is_unknown(name)).map(|name| redact(&name)).collect();
+        names.filter(|name| is_unknown_variable(name)).map(|name| redact(&name)).collect();
     unknown.sort();
     unknown
 }
 
-fn is_unknown(name: &str) -> bool {
+fn is_unknown_variable(name: &str) -> bool {
     // If an env file starts with a byte order mark, the mark ends up in the name of the first variable.
     let normalized = name.trim_matches(|c: char| !c.is_ascii_alphanumeric()).to_ascii_uppercase();
     let Some(rest) = normalized.strip_prefix("REDLATCH_") else { return false };
@@ -168,14 +168,14 @@ impl NamedFile {
 
     /// Reads the file, and fails if it is larger than `MAX_FILE_BYTES`.
     fn read_within_limit(&self) -> Result<Vec<u8>> {
-        let bytes = self.bytes().map_err(|error| self.read_error(&error.to_string()))?;
+        let bytes = self.read_bytes().map_err(|error| self.read_error(&error.to_string()))?;
         if bytes.len() as u64 > MAX_FILE_BYTES {
             return Err(self.read_error("it is larger than 1 MB"));
         }
         Ok(bytes)
     }
 
-    fn bytes(&self) -> io::Result<Vec<u8>> {
+    fn read_bytes(&self) -> io::Result<Vec<u8>> {
         let mut bytes = Vec::new();
         // Read one byte past the limit to detect an oversized file. Pipes and devices have no size in their metadata.
         File::open(&self.path)?.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)?;
@@ -204,7 +204,7 @@ mod tests {
             "REDLATCH_KEY_PREFIX ",
             "REDLATCH_URL",
         ] {
-            assert!(is_unknown(name), "{name:?}");
+            assert!(is_unknown_variable(name), "{name:?}");
         }
     }
 
@@ -217,7 +217,7 @@ mod tests {
             "PATH",
         ];
         for name in [SETTINGS, OTHER_VARIABLES, &others].concat() {
-            assert!(!is_unknown(name), "{name}");
+            assert!(!is_unknown_variable(name), "{name}");
         }
     }
 

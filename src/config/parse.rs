@@ -23,8 +23,8 @@ pub fn read(text: &str) -> Option<&str> {
 /// Returns a message for any other encoding. The message never quotes the input, which may contain secrets.
 pub fn decode(bytes: Vec<u8>) -> Result<String, String> {
     let mut text = match bytes.get(..2) {
-        Some([0xff, 0xfe]) => utf16(&bytes, u16::from_le_bytes)?,
-        Some([0xfe, 0xff]) => utf16(&bytes, u16::from_be_bytes)?,
+        Some([0xff, 0xfe]) => decode_utf16(&bytes, u16::from_le_bytes)?,
+        Some([0xfe, 0xff]) => decode_utf16(&bytes, u16::from_be_bytes)?,
         _ if bytes.contains(&0) => {
             return Err(
                 "it is binary, or UTF-16 without a byte order mark; save it as UTF-8".into()
@@ -42,7 +42,7 @@ pub fn decode(bytes: Vec<u8>) -> Result<String, String> {
     Ok(text)
 }
 
-fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, String> {
+fn decode_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, String> {
     let (pairs, rest) = bytes.as_chunks();
     let units: Vec<u16> = pairs.iter().copied().map(unit).collect();
     let text = String::from_utf16(&units).ok().filter(|_| rest.is_empty());
@@ -165,18 +165,18 @@ mod tests {
 
     #[test]
     fn decode_accepts_utf8_and_utf16_and_explains_other_encodings() {
-        let utf16 = |mark: &[u8], to_bytes: fn(u16) -> [u8; 2]| {
+        let decode_utf16 = |mark: &[u8], to_bytes: fn(u16) -> [u8; 2]| {
             [mark.to_vec(), "grün\r\n".encode_utf16().flat_map(to_bytes).collect()].concat()
         };
         for bytes in [
             "grün\r\n".into(),
-            utf16(&[0xff, 0xfe], u16::to_le_bytes),
-            utf16(&[0xfe, 0xff], u16::to_be_bytes),
+            decode_utf16(&[0xff, 0xfe], u16::to_le_bytes),
+            decode_utf16(&[0xfe, 0xff], u16::to_be_bytes),
         ] {
             assert_eq!(decode(bytes).unwrap(), "grün\r\n");
         }
         for (bytes, expected) in [
-            (utf16(&[], u16::to_le_bytes), "UTF-16 without"),
+            (decode_utf16(&[], u16::to_le_bytes), "UTF-16 without"),
             (b"a\nb\ngr\xfcn\n".to_vec(), "line 3 is not UTF-8"),
             (vec![0xff, 0xfe, 0x00, 0xd8], "invalid UTF-16"),
         ] {
@@ -202,9 +202,9 @@ mod tests {
         ) {
             let written = format!("{before}{quote}{value}{quote}{after}");
             prop_assert_eq!(read(&written), Some(&*value));
-            let mut utf16 = vec![0xff, 0xfe];
-            utf16.extend(written.encode_utf16().flat_map(u16::to_le_bytes));
-            let decoded = decode(utf16).unwrap();
+            let mut decode_utf16 = vec![0xff, 0xfe];
+            decode_utf16.extend(written.encode_utf16().flat_map(u16::to_le_bytes));
+            let decoded = decode(decode_utf16).unwrap();
             prop_assert_eq!(read(&decoded), Some(&*value));
         }
 

@@ -15,18 +15,18 @@ pub fn unexpanded_variable(value: &str) -> Option<&str> {
 /// Returns the variable's name if `text` starts with a variable reference.
 fn parse_reference(text: &str) -> Option<&str> {
     if let Some(rest) = ["${", "$(", "{{", "`"].iter().find_map(|open| text.strip_prefix(open)) {
-        return name(rest.trim_start_matches([' ', '.']));
+        return leading_name(rest.trim_start_matches([' ', '.']));
     }
     if let Some(rest) = text.strip_prefix('%') {
         let is_percent_encoded = rest.bytes().take(2).all(|byte| byte.is_ascii_hexdigit());
-        let name = name(rest).filter(|name| rest[name.len()..].starts_with('%'));
+        let name = leading_name(rest).filter(|name| rest[name.len()..].starts_with('%'));
         return name.filter(|name| name.len() > 2 || !is_percent_encoded);
     }
-    name(text.strip_prefix('$')?)
+    leading_name(text.strip_prefix('$')?)
 }
 
 /// Returns the variable name at the start of `text`, if there is one.
-fn name(text: &str) -> Option<&str> {
+fn leading_name(text: &str) -> Option<&str> {
     let name = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_').next()?;
     name.starts_with(|c: char| !c.is_ascii_digit()).then_some(name)
 }
@@ -53,11 +53,11 @@ mod tests {
         fn reference_is_found_in_every_syntax(
             before in "[^$%{`=\\pC\\s]{0,8}",
             syntax in select(vec!["${N}", "${N:-dev}", "$(N)", "$N:", "%N%", "{{ .N }}", "${{ N }}", "`N`"]),
-            name in "[A-Za-z_][A-Za-z0-9_]{2,8}",
+            leading_name in "[A-Za-z_][A-Za-z0-9_]{2,8}",
             after in ".{0,8}",
         ) {
-            let value = format!("{before}{}{after}", syntax.replace('N', &name));
-            prop_assert_eq!(unexpanded_variable(&value), Some(&*name));
+            let value = format!("{before}{}{after}", syntax.replace('N', &leading_name));
+            prop_assert_eq!(unexpanded_variable(&value), Some(&*leading_name));
         }
     }
 }

@@ -15,7 +15,7 @@ use std::{
 
 use tokio::{sync::oneshot, time::Instant};
 
-use super::established::{Entry, Query, Replies};
+use super::established::{OutgoingRequest, Query, Replies};
 use crate::{
     claim::{
         Claim, Wakeups,
@@ -79,8 +79,8 @@ impl NodeContext {
         let is_permanent = failure.is_permanent();
         let error = NodeError::new(&self.name, failure);
         match (is_config_error, is_permanent) {
-            (true, _) => error.misconfigured(),
-            (false, true) => error.permanent(),
+            (true, _) => error.into_misconfigured(),
+            (false, true) => error.into_permanent(),
             (false, false) => error,
         }
     }
@@ -102,14 +102,14 @@ impl NodeContext {
     }
 
     /// Fails a request that was never sent.
-    pub(super) fn reject(&self, entry: Entry, failure: Failure) {
-        self.record_metrics(entry.sent_at(), Some(&failure));
+    pub(super) fn reject(&self, request: OutgoingRequest, failure: Failure) {
+        self.record_metrics(request.sent_at(), Some(&failure));
         let mut deferred = Deferred::default();
         if matches!(failure, Failure::SameServer { permanent: false, .. }) {
             deferred.node_down = Some((DownReason::Unhealthy, failure.clone()));
         }
-        match entry {
-            Entry::Command(claim_cmd) => {
+        match request {
+            OutgoingRequest::Command(claim_cmd) => {
                 let outcome = Outcome::NotSent(self.error(failure));
                 let wakeups = claim_cmd.claim.record_outcome(
                     self.index,
@@ -119,7 +119,7 @@ impl NodeContext {
                 );
                 deferred.claims.push((claim_cmd.claim, wakeups));
             }
-            Entry::Query(mut query) => deferred.complete_query(&mut query, Err(failure)),
+            OutgoingRequest::Query(mut query) => deferred.complete_query(&mut query, Err(failure)),
         }
         self.run_deferred(&mut deferred);
     }
@@ -145,13 +145,13 @@ impl NodeContext {
 #[derive(Debug)]
 pub(super) struct ReachabilityLog {
     node: Arc<str>,
-    down: Mutex<Option<Down>>,
+    downtime: Mutex<Option<Downtime>>,
     /// Whether `downtime` is `Some`. This copy lets every reply be checked without locking the mutex.
     is_down: AtomicBool,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Down {
+struct Downtime {
     since: Instant,
     reason: DownReason,
 }
@@ -167,14 +167,14 @@ pub(super) enum DownReason {
 
 impl ReachabilityLog {
     pub(super) fn new(node: Arc<str>) -> Self {
-        Self { node, down: Mutex::default(), is_down: AtomicBool::new(false) }
+        Self { node, downtime: Mutex::default(), is_down: AtomicBool::new(false) }
     }
 
     /// Logs that the node is down, unless it is already marked as down.
     pub(super) fn mark_down(&self, reason: DownReason, cause: &dyn Display) {
-        let mut down = lock(&self.down);
+        let mut down = lock(&self.downtime);
         if down.is_none() {
-            *down = Some(Down { since: clock::now(), reason });
+            *down = Some(Downtime { since: clock::now(), reason });
             self.is_down.store(true, Ordering::Relaxed);
             tracing::warn!(target: targets::NODE, node = %self.node, %cause, "node unreachable");
         }
@@ -186,10 +186,10 @@ impl ReachabilityLog {
         if !self.is_down.load(Ordering::Relaxed) {
             return;
         }
-        let mut down = lock(&self.down);
+        let mut down = lock(&self.downtime);
         let has_recovered =
-            |down: &mut Down| down.reason == DownReason::Unreachable || lock_succeeded();
-        if let Some(Down { since, .. }) = down.take_if(has_recovered) {
+            |down: &mut Downtime| down.reason == DownReason::Unreachable || lock_succeeded();
+        if let Some(Downtime { since, .. }) = down.take_if(has_recovered) {
             self.is_down.store(false, Ordering::Relaxed);
             let away = clock::now().saturating_duration_since(since);
             tracing::info!(target: targets::NODE, node = %self.node, ?away, "node reachable again");
@@ -202,7 +202,7 @@ mod tests {
     use super::*;
 
     fn is_down(reachability: &ReachabilityLog) -> bool {
-        lock(&reachability.down).is_some()
+        lock(&reachability.downtime).is_some()
     }
 
     #[test]

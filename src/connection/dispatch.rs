@@ -14,8 +14,8 @@ use tokio::time::{Instant, Sleep, sleep};
 
 use super::{
     context::{Deferred, DownReason},
-    established::{ClaimCommand, Connection, Entry, Replies, Reply},
-    pipeline::{FailureScope, Mismatch, NextTimeout, Pending, Pipeline},
+    established::{ClaimCommand, Connection, OutgoingRequest, Replies, Reply},
+    pipeline::{FailureScope, InFlightRequest, NextTimeout, Pipeline, ReplyMismatch},
 };
 use crate::{
     claim::command::{Command, Outcome},
@@ -41,7 +41,7 @@ impl Connection {
     pub(super) fn update_state(
         &self,
         pipeline: &mut Pipeline,
-        entry: &Entry,
+        request: &OutgoingRequest,
         replies: &[Reply],
         now: Instant,
     ) {
@@ -54,9 +54,9 @@ impl Connection {
         });
         match demotion_error {
             Some(cause) => pipeline.retire(FailureScope::Node, cause),
-            None => pipeline.failures = 0,
+            None => pipeline.failure_count = 0,
         }
-        if entry.as_release().is_some() && matches!(replies[..], [Ok(_)]) {
+        if request.as_release().is_some() && matches!(replies[..], [Ok(_)]) {
             // This does not hold for a cluster, where each server has its own script cache.
             pipeline.release_script_loaded |= is_single_server;
             pipeline.can_publish &= !replies.iter().flatten().any(is_unannounced);
@@ -64,15 +64,20 @@ impl Connection {
     }
 
     /// Passes the replies to the query's caller, or records them on the command's claim.
-    pub(super) fn deliver(&self, entry: Entry, replies: &mut [Reply], deferred: &mut Deferred) {
-        self.update_reachability(&entry, replies, deferred);
-        match entry {
-            Entry::Query(mut query) => {
+    pub(super) fn deliver(
+        &self,
+        request: OutgoingRequest,
+        replies: &mut [Reply],
+        deferred: &mut Deferred,
+    ) {
+        self.update_reachability(&request, replies, deferred);
+        match request {
+            OutgoingRequest::Query(mut query) => {
                 self.context.record_metrics(query.sent_at, None);
                 let replies = replies.iter_mut().map(|reply| mem::replace(reply, Ok(Value::Nil)));
                 deferred.complete_query(&mut query, Ok(replies.collect()));
             }
-            Entry::Command(claim_cmd) => {
+            OutgoingRequest::Command(claim_cmd) => {
                 let reply = replies.first().unwrap_or(&Err(Failure::UnexpectedReply));
                 self.record_reply(claim_cmd, reply, deferred);
             }
@@ -106,7 +111,7 @@ impl Connection {
             }
             return;
         }
-        let outcome = outcome.unwrap_or_else(|| self.outcome(claim_cmd.command(), reply));
+        let outcome = outcome.unwrap_or_else(|| self.decode_outcome(claim_cmd.command(), reply));
         let wakeups = claim_cmd.claim.record_outcome(
             self.context.index,
             claim_cmd.request,
@@ -117,7 +122,7 @@ impl Connection {
     }
 
     /// Decodes `reply`. For an error, determines whether the server may have executed the command nevertheless.
-    fn outcome(&self, command: Command, reply: &Reply) -> Outcome {
+    fn decode_outcome(&self, command: Command, reply: &Reply) -> Outcome {
         match reply.as_ref().map_err(Failure::clone).and_then(|value| Ok(decode(command, value)?)) {
             Ok(response) => Outcome::Replied(response),
             // An error proves that the command had no effect only on a single server. The cluster client retries by
@@ -131,7 +136,12 @@ impl Connection {
 
     /// Updates the reachability log from the replies. One server's error does not show that a whole cluster is
     /// unhealthy, so for a cluster any reply counts as success.
-    fn update_reachability(&self, entry: &Entry, replies: &[Reply], deferred: &mut Deferred) {
+    fn update_reachability(
+        &self,
+        request: &OutgoingRequest,
+        replies: &[Reply],
+        deferred: &mut Deferred,
+    ) {
         let reachability = &self.context.reachability;
         if !self.connection_id.is_single_server {
             return reachability.mark_up(|| true);
@@ -141,8 +151,7 @@ impl Connection {
             deferred.node_down = Some((DownReason::Unhealthy, failure.clone()));
             return;
         }
-        let may_set_key =
-            matches!(entry, Entry::Command(claim_cmd) if claim_cmd.command().may_set_key());
+        let may_set_key = matches!(request, OutgoingRequest::Command(claim_cmd) if claim_cmd.command().may_set_key());
         let lock_succeeded = may_set_key && replies.iter().all(Result::is_ok);
         deferred.node_down.take_if(|_| lock_succeeded);
         reachability.mark_up(|| lock_succeeded);
@@ -165,16 +174,16 @@ impl Connection {
             %cause,
             "connection abandoned"
         );
-        for Pending { entry, .. } in in_flight.into_iter().flatten() {
-            self.fail(entry, cause.clone(), deferred);
+        for InFlightRequest { request, .. } in in_flight.into_iter().flatten() {
+            self.fail(request, cause.clone(), deferred);
         }
     }
 
     /// Records that `outgoing_request` failed without a reply.
-    fn fail(&self, entry: Entry, failure: Failure, deferred: &mut Deferred) {
-        self.context.record_metrics(entry.sent_at(), Some(&failure));
-        match entry {
-            Entry::Command(claim_cmd) => {
+    fn fail(&self, outgoing_request: OutgoingRequest, failure: Failure, deferred: &mut Deferred) {
+        self.context.record_metrics(outgoing_request.sent_at(), Some(&failure));
+        match outgoing_request {
+            OutgoingRequest::Command(claim_cmd) => {
                 let ClaimCommand { claim, request, is_undo, .. } = claim_cmd;
                 let is_unsent = matches!(failure, Failure::Withdrawn);
                 let error = self.context.error(failure);
@@ -194,23 +203,23 @@ impl Connection {
                 };
                 deferred.claims.push((claim, wakeups));
             }
-            Entry::Query(mut query) => deferred.complete_query(&mut query, Err(failure)),
+            OutgoingRequest::Query(mut query) => deferred.complete_query(&mut query, Err(failure)),
         }
     }
 
     /// Retires the connection and removes a request that redis-rs rejected unsent, because the connection had already
     /// closed. Returns the request if it should be sent on the next connection.
-    pub(super) fn reclaim_unsent(&self, seq: u64, failure: &Failure) -> Option<Entry> {
+    pub(super) fn reclaim_unsent(&self, seq: u64, failure: &Failure) -> Option<OutgoingRequest> {
         let mut pipeline = lock(&self.pipeline);
         pipeline.retire(FailureScope::Connection, failure);
-        let entry = pipeline.take(seq)?;
+        let request = pipeline.take(seq)?;
         drop(pipeline);
-        if let Entry::Command(claim_cmd) = &entry {
+        if let OutgoingRequest::Command(claim_cmd) = &request {
             claim_cmd.claim.cancel_send(self.context.index, claim_cmd.command());
         }
         // An undo is only useful on its own connection, so it is not sent on another.
-        let is_undo = matches!(&entry, Entry::Command(claim_cmd) if claim_cmd.is_undo);
-        Some(entry).filter(|_| !is_undo)
+        let is_undo = matches!(&request, OutgoingRequest::Command(claim_cmd) if claim_cmd.is_undo);
+        Some(request).filter(|_| !is_undo)
     }
 
     /// Handles the result of the redis-rs call for the request with the sequence number `seq`.
@@ -220,19 +229,19 @@ impl Connection {
         replies: Replies,
         now: Instant,
         deferred: &mut Deferred,
-    ) -> Result<(), Mismatch> {
+    ) -> Result<(), ReplyMismatch> {
         let mut pipeline = lock(&self.pipeline);
-        if let (Some(entry), Ok(replies)) = (pipeline.get(seq), &replies)
-            && !entry.matches(replies)
+        if let (Some(request), Ok(replies)) = (pipeline.get(seq), &replies)
+            && !request.matches(replies)
         {
-            return Err(Mismatch);
+            return Err(ReplyMismatch);
         }
-        let Some(entry) = pipeline.take(seq) else { return Ok(()) };
+        let Some(request) = pipeline.take(seq) else { return Ok(()) };
         match replies {
             Ok(mut replies) => {
-                self.update_state(&mut pipeline, &entry, &replies, now);
+                self.update_state(&mut pipeline, &request, &replies, now);
                 drop(pipeline);
-                self.deliver(entry, &mut replies, deferred);
+                self.deliver(request, &mut replies, deferred);
             }
             Err(failure) => {
                 if failure.breaks_connection() {
@@ -245,13 +254,13 @@ impl Connection {
                     pipeline.is_broken |= self.connection_id.is_single_server;
                 }
                 drop(pipeline);
-                self.fail(entry, failure, deferred);
+                self.fail(request, failure, deferred);
             }
         }
         Ok(())
     }
 
-    /// Retires the connection after a [`Mismatch`]. Dropping the driver then fails all requests in flight as
+    /// Retires the connection after a [`ReplyMismatch`]. Dropping the driver then fails all requests in flight as
     /// indeterminate.
     pub(super) fn on_mismatch(&self) {
         lock(&self.pipeline).retire(FailureScope::Connection, &Failure::MismatchedReply);
@@ -311,7 +320,7 @@ impl RequestTimer {
                 continue;
             }
             self.late_ticks = 0;
-            pipeline.timer_deadline = connection.expire_requests(pipeline, now, deferred);
+            pipeline.timer_deadline = connection.time_out_requests(pipeline, now, deferred);
         }
         self.armed_for = None;
     }
@@ -319,7 +328,7 @@ impl RequestTimer {
 
 impl Connection {
     /// Times out overdue requests. Returns when to check again, or `None` if nothing is in flight.
-    pub(super) fn expire_requests(
+    pub(super) fn time_out_requests(
         &self,
         pipeline: &mut Pipeline,
         now: Instant,
@@ -330,14 +339,14 @@ impl Connection {
         let failure = Failure::TimedOut(context.node_timeout);
         let next_check_at = loop {
             let pending = match pipeline.next_timeout(now, is_cluster) {
-                NextTimeout::Expired(pending) => pending,
+                NextTimeout::TimedOut(pending) => pending,
                 NextTimeout::At(next_check_at) => break Some(next_check_at),
                 NextTimeout::Idle => break None,
             };
             deferred.timeout_count += 1;
-            match &mut pending.entry {
-                Entry::Command(claim_cmd) if claim_cmd.is_undo => {}
-                Entry::Command(claim_cmd) => {
+            match &mut pending.request {
+                OutgoingRequest::Command(claim_cmd) if claim_cmd.is_undo => {}
+                OutgoingRequest::Command(claim_cmd) => {
                     let outcome = Outcome::TimedOut(context.error(failure.clone()));
                     let wakeups = claim_cmd.claim.record_outcome(
                         context.index,
@@ -347,7 +356,9 @@ impl Connection {
                     );
                     deferred.claims.push((claim_cmd.claim.clone(), wakeups));
                 }
-                Entry::Query(query) => deferred.complete_query(query, Err(failure.clone())),
+                OutgoingRequest::Query(query) => {
+                    deferred.complete_query(query, Err(failure.clone()))
+                }
             }
         };
         if pipeline.is_unresponsive() && pipeline.disconnect.is_none() {

@@ -25,7 +25,7 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-use crate::{protocol::error::Failure, rt::lock, types::validity::quorum};
+use crate::{protocol::error::Failure, rt::lock, types::validity::majority_size};
 
 /// How long to wait for the remaining nodes once a majority has reported. It is short because a lock can be acquired
 /// without them, and the wait shortens the validity of that lock.
@@ -95,10 +95,10 @@ impl DuplicateDetector {
         loop {
             let mut changed = pin!(self.changed.notified());
             changed.as_mut().enable();
-            let max_wait = match lock(&self.state).outstanding() {
-                Outstanding::None => return,
-                Outstanding::Minority => STRAGGLER_GRACE.min(timeout),
-                Outstanding::NoQuorum => timeout,
+            let max_wait = match lock(&self.state).outstanding_reports() {
+                OutstandingReports::None => return,
+                OutstandingReports::Minority => STRAGGLER_GRACE.min(timeout),
+                OutstandingReports::NoQuorum => timeout,
             };
             if timeout_at(started_at + max_wait, changed).await.is_err() {
                 return;
@@ -128,13 +128,13 @@ impl DuplicateDetector {
                 permanent: true,
             });
         }
-        state.is_majority_distinct = state.reported_count() >= quorum(node_count);
+        state.is_majority_distinct = state.reported_count() >= majority_size(node_count);
         None
     }
 }
 
 /// Which reports are still worth waiting for.
-enum Outstanding {
+enum OutstandingReports {
     /// No node is pending, or startup is over.
     None,
     /// A majority has reported, but some nodes have not.
@@ -148,14 +148,14 @@ impl DetectorState {
         self.nodes.iter().filter(|node| matches!(node, RunIds::Reported(_))).count()
     }
 
-    fn outstanding(&self) -> Outstanding {
+    fn outstanding_reports(&self) -> OutstandingReports {
         let is_pending = |node: &RunIds| matches!(node, RunIds::Pending);
         if self.is_majority_distinct || !self.nodes.iter().any(is_pending) {
-            Outstanding::None
-        } else if self.reported_count() >= quorum(self.nodes.len()) {
-            Outstanding::Minority
+            OutstandingReports::None
+        } else if self.reported_count() >= majority_size(self.nodes.len()) {
+            OutstandingReports::Minority
         } else {
-            Outstanding::NoQuorum
+            OutstandingReports::NoQuorum
         }
     }
 

@@ -67,11 +67,11 @@ pub(super) struct VoteEligibility {
 /// Why a request was not enqueued. The request is handed back.
 pub(super) enum SendError {
     /// The connection has been retired, so the request needs another one.
-    Retired(Entry),
+    Retired(OutgoingRequest),
     /// The connection has been idle for so long that it may have been dropped silently.
-    Idle(Entry),
+    Idle(OutgoingRequest),
     /// The request must fail with this error.
-    Failed(Entry, Box<Failure>),
+    Failed(OutgoingRequest, Box<Failure>),
 }
 
 /// When a command is written to the socket.
@@ -86,7 +86,7 @@ impl Connection {
     /// `failure_count` is the number of consecutive failed connections before this one.
     pub(super) fn new(
         context: Arc<NodeContext>,
-        failures: u32,
+        failure_count: u32,
         eligibility: VoteEligibility,
         is_single_server: bool,
         idle_check_after: Option<Duration>,
@@ -95,23 +95,31 @@ impl Connection {
         static NEXT_ID: AtomicU64 = AtomicU64::new(1);
         let connection_id =
             ConnectionId { serial: NEXT_ID.fetch_add(1, Ordering::Relaxed), is_single_server };
-        let pipeline =
-            Mutex::new(Pipeline::new(failures, context.request_timeout(), eligibility, buffer));
+        let pipeline = Mutex::new(Pipeline::new(
+            failure_count,
+            context.request_timeout(),
+            eligibility,
+            buffer,
+        ));
         Arc::new(Self { context, connection_id, idle_check_after, pipeline })
     }
 
     /// Enqueues `request` behind all earlier requests. Works on any thread, and never waits for I/O.
-    pub(super) fn send(&self, entry: Entry, write_mode: WriteMode) -> Result<(), SendError> {
+    pub(super) fn send(
+        &self,
+        request: OutgoingRequest,
+        write_mode: WriteMode,
+    ) -> Result<(), SendError> {
         let mut pipeline = lock(&self.pipeline);
         if pipeline.disconnect.is_some() {
-            return Err(SendError::Retired(entry));
+            return Err(SendError::Retired(request));
         }
-        let idle_for = entry.sent_at().saturating_duration_since(pipeline.last_received);
+        let idle_for = request.sent_at().saturating_duration_since(pipeline.last_received_at);
         // NATs and proxies drop idle connections silently, so check this one with a PING first.
         if self.idle_check_after.is_some_and(|max_idle| idle_for > max_idle) {
-            return Err(SendError::Idle(entry));
+            return Err(SendError::Idle(request));
         }
-        self.enqueue(&mut pipeline, entry)?;
+        self.enqueue(&mut pipeline, request)?;
         let waker = if write_mode == WriteMode::Now { pipeline.maybe_flush() } else { None };
         drop(pipeline);
         waker.into_iter().for_each(Waker::wake);
@@ -120,17 +128,20 @@ impl Connection {
 
     /// Enqueues the requests that waited for this connection, however long it has been idle. Returns the requests that
     /// were rejected, each with the reason.
-    pub(super) fn send_all(&self, entries: VecDeque<Entry>) -> Vec<(Entry, Failure)> {
+    pub(super) fn send_all(
+        &self,
+        requests: VecDeque<OutgoingRequest>,
+    ) -> Vec<(OutgoingRequest, Failure)> {
         let mut pipeline = lock(&self.pipeline);
         let retired_cause = pipeline.disconnect.as_ref().map(|disconnect| disconnect.cause.clone());
         let mut rejected = Vec::new();
-        for entry in entries {
+        for request in requests {
             let result = match &retired_cause {
-                Some(cause) => Err(SendError::Failed(entry, cause.clone().into())),
-                None => self.enqueue(&mut pipeline, entry),
+                Some(cause) => Err(SendError::Failed(request, cause.clone().into())),
+                None => self.enqueue(&mut pipeline, request),
             };
-            if let Err(SendError::Failed(entry, failure)) = result {
-                rejected.push((entry, *failure));
+            if let Err(SendError::Failed(request, failure)) = result {
+                rejected.push((request, *failure));
             }
         }
         let waker = pipeline.maybe_flush();
@@ -152,7 +163,7 @@ impl Connection {
         if pipeline.is_broken || !pipeline.take_needs_undo(release.claim.id) {
             return;
         }
-        self.push(&mut pipeline, Entry::Command(release.to_undo()));
+        self.push(&mut pipeline, OutgoingRequest::Command(release.to_undo()));
         let waker = pipeline.write_or_wake();
         drop(pipeline);
         waker.into_iter().for_each(Waker::wake);
@@ -161,7 +172,7 @@ impl Connection {
     /// Sends `cmd` on this particular connection, however long it has been idle. Fails if the connection is retired.
     pub(super) async fn send_query(&self, cmd: Cmd) -> Replies {
         let (query, replies) = Query::new(SmallVec::from_elem(cmd, 1), None);
-        let mut rejected = self.send_all(VecDeque::from([Entry::Query(query.into())]));
+        let mut rejected = self.send_all(VecDeque::from([OutgoingRequest::Query(query.into())]));
         if let Some((_, failure)) = rejected.pop() {
             return Err(failure);
         }
@@ -173,27 +184,30 @@ impl Connection {
     /// Both steps happen under the pipeline's mutex. If the claim was withdrawn earlier, a command that may set the key
     /// is rejected. If the claim is withdrawn later, its release is queued behind the command (safety rules 2, 3 and 7
     /// in docs/proofs.md).
-    fn enqueue(&self, pipeline: &mut Pipeline, entry: Entry) -> Result<(), SendError> {
+    fn enqueue(&self, pipeline: &mut Pipeline, request: OutgoingRequest) -> Result<(), SendError> {
         debug_assert!(!pipeline.is_broken, "a broken connection would never complete the request");
         if let Some(cause) =
-            pipeline.eligibility.exclusion_cause.clone().filter(|_| entry.is_vote())
+            pipeline.eligibility.exclusion_cause.clone().filter(|_| request.counts_towards_quorum())
         {
             // Retire the connection, because a new one may lead to a different server that is allowed to vote.
             pipeline.retire(FailureScope::Node, &cause);
-            return Err(SendError::Failed(entry, cause.into()));
+            return Err(SendError::Failed(request, cause.into()));
         }
-        let Entry::Command(mut claim_cmd) = entry else {
-            self.push(pipeline, entry);
+        let OutgoingRequest::Command(mut claim_cmd) = request else {
+            self.push(pipeline, request);
             return Ok(());
         };
         debug_assert!(pipeline.disconnect.is_none(), "a retired connection takes no new commands");
         let command = claim_cmd.command();
         if let Some(remaining) = pipeline.quarantine_remaining().filter(|_| command.may_grant()) {
             let quarantined = Failure::Quarantined(remaining).into();
-            return Err(SendError::Failed(Entry::Command(claim_cmd), quarantined));
+            return Err(SendError::Failed(OutgoingRequest::Command(claim_cmd), quarantined));
         }
         if !claim_cmd.claim.begin_send(self.context.index, command) {
-            return Err(SendError::Failed(Entry::Command(claim_cmd), Failure::Withdrawn.into()));
+            return Err(SendError::Failed(
+                OutgoingRequest::Command(claim_cmd),
+                Failure::Withdrawn.into(),
+            ));
         }
         claim_cmd.encoding = match command {
             Command::Acquire { .. } if claim_cmd.claim.identity.key.fence.is_none() => {
@@ -201,10 +215,10 @@ impl Connection {
             }
             // Send the script's text instead of its hash until the server has run the script. A retry after NOSCRIPT
             // would let later commands overtake the release.
-            Command::Release { .. } if !pipeline.release_script_loaded => Encoding::Text,
-            _ => Encoding::Hash,
+            Command::Release { .. } if !pipeline.release_script_loaded => Encoding::Eval,
+            _ => Encoding::EvalSha,
         };
-        self.push(pipeline, Entry::Command(claim_cmd));
+        self.push(pipeline, OutgoingRequest::Command(claim_cmd));
         Ok(())
     }
 
@@ -220,18 +234,18 @@ impl Connection {
         }
         claim_cmd.encoding = encoding;
         // No wake-up is needed: only the driver calls this, and it writes before it goes to sleep.
-        self.push(&mut pipeline, Entry::Command(claim_cmd));
+        self.push(&mut pipeline, OutgoingRequest::Command(claim_cmd));
         Ok(())
     }
 
     /// Appends `request` to the queue without any checks, and encodes it into the write buffer if there is one.
-    fn push(&self, pipeline: &mut Pipeline, entry: Entry) {
+    fn push(&self, pipeline: &mut Pipeline, request: OutgoingRequest) {
         if let Some(buffer) = &mut pipeline.buffer {
-            match &entry {
-                Entry::Command(claim_cmd) => {
+            match &request {
+                OutgoingRequest::Command(claim_cmd) => {
                     self.encode(claim_cmd, pipeline.can_publish).write(&mut buffer.outgoing);
                 }
-                Entry::Query(query) => {
+                OutgoingRequest::Query(query) => {
                     query
                         .cmds
                         .iter()
@@ -239,7 +253,7 @@ impl Connection {
                 }
             }
         }
-        pipeline.push(entry);
+        pipeline.push(request);
     }
 
     /// Prepares a claim's command for this connection.
@@ -266,7 +280,7 @@ impl Connection {
 
     /// If the driver has stalled, times out overdue requests and retires the connection. A driver stalls when its
     /// thread is blocked or its runtime is not being driven, which shows as a timer deadline that is long past.
-    pub(super) fn expire_if_driver_stalled(&self) {
+    pub(super) fn time_out_if_driver_stalled(&self) {
         let mut deferred = Deferred::default();
         let now = clock::now();
         let timeout = self.context.request_timeout();
@@ -274,8 +288,8 @@ impl Connection {
         let timer_overdue =
             pipeline.timer_deadline.is_some_and(|deadline| now > deadline + timeout / 2);
         // A driver that has received a reply recently is merely busy.
-        if timer_overdue && now > pipeline.last_received + timeout {
-            self.expire_requests(&mut pipeline, now, &mut deferred);
+        if timer_overdue && now > pipeline.last_received_at + timeout {
+            self.time_out_requests(&mut pipeline, now, &mut deferred);
             // The next caller opens a new connection, whose driver is spawned on a runtime that is running.
             pipeline
                 .retire(FailureScope::Connection, &Failure::TimedOut(self.context.node_timeout));
@@ -309,8 +323,8 @@ impl Connection {
     }
 
     /// Returns the number of consecutive failed connections, including this one until it delivers a reply.
-    pub(super) fn failures(&self) -> u32 {
-        lock(&self.pipeline).failures
+    pub(super) fn failure_count(&self) -> u32 {
+        lock(&self.pipeline).failure_count
     }
 
     /// Lets the driver exit once no caller waits for a reply and no request in flight can need an undo.
@@ -336,7 +350,7 @@ impl Query {
                 server,
                 sent_at,
                 request_id: None,
-                is_vote: false,
+                counts_towards_quorum: false,
                 reply_tx: Some(reply_tx),
             },
             reply_rx,
@@ -345,7 +359,7 @@ impl Query {
 }
 
 /// A request to a node.
-pub(super) enum Entry {
+pub(super) enum OutgoingRequest {
     /// A command whose outcome is recorded on its claim.
     Command(ClaimCommand),
     /// Any other request, whose replies go to a waiting caller. Boxed because it is large and rare.
@@ -374,7 +388,7 @@ pub(super) struct Query {
     pub(super) request_id: Option<RequestId>,
     /// Whether the reply counts towards a majority, as the reply to a release does. If so, a server that is excluded
     /// from voting must not receive the query.
-    pub(super) is_vote: bool,
+    pub(super) counts_towards_quorum: bool,
     /// `None` once the caller has been sent a result, such as a timeout.
     pub(super) reply_tx: Option<oneshot::Sender<Replies>>,
 }
@@ -390,7 +404,7 @@ impl ClaimCommand {
         Self {
             claim,
             request,
-            encoding: Encoding::Hash,
+            encoding: Encoding::EvalSha,
             request_id: RequestId::random(),
             is_undo: false,
         }
@@ -409,14 +423,14 @@ impl ClaimCommand {
     /// arrive on that connection, and the release would then not be retried.
     pub(super) fn to_undo(&self) -> Self {
         Self {
-            encoding: Encoding::Text,
+            encoding: Encoding::Eval,
             is_undo: true,
             ..Self::new(self.claim.clone(), self.request)
         }
     }
 }
 
-impl Entry {
+impl OutgoingRequest {
     pub(super) const fn sent_at(&self) -> Instant {
         match self {
             Self::Command(claim_cmd) => claim_cmd.request.sent_at,
@@ -447,10 +461,10 @@ impl Entry {
     }
 
     /// Whether the reply counts towards a quorum.
-    const fn is_vote(&self) -> bool {
+    const fn counts_towards_quorum(&self) -> bool {
         match self {
             Self::Command(_) => true,
-            Self::Query(query) => query.is_vote,
+            Self::Query(query) => query.counts_towards_quorum,
         }
     }
 

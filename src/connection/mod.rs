@@ -57,7 +57,7 @@ use tokio::{
 use self::{
     context::{NodeContext, OnRelease, ReachabilityLog},
     duplicates::DuplicateDetector,
-    established::{ClaimCommand, Entry, Query, Replies, SendError, WriteMode},
+    established::{ClaimCommand, OutgoingRequest, Query, Replies, SendError, WriteMode},
     quarantine::RestartTracker,
     reconnect::{ConnectionState, Phase, Routing},
 };
@@ -133,7 +133,7 @@ impl ManagedConnection {
 
     /// Sends a command for `claim`. The outcome is recorded on the claim.
     pub(crate) fn send(&self, claim: Arc<Claim>, request: Request, write_mode: WriteMode) {
-        self.shared.send(Entry::Command(ClaimCommand::new(claim, request)), write_mode);
+        self.shared.send(OutgoingRequest::Command(ClaimCommand::new(claim, request)), write_mode);
     }
 
     /// Writes the commands that were sent with [`WriteMode::Later`].
@@ -146,8 +146,8 @@ impl ManagedConnection {
 
     /// Times out overdue requests. Normally the driver does that, but its runtime may be blocked or idle, so callers
     /// that wait for a reply call this method periodically.
-    pub(crate) fn expire_requests(&self) {
-        self.shared.expire_requests();
+    pub(crate) fn time_out_requests(&self) {
+        self.shared.time_out_requests();
     }
 
     /// Whether `connection_id` is the current connection and has not been retired.
@@ -180,9 +180,9 @@ impl ManagedConnection {
                 biased;
                 () = &mut changed => {}
                 () = sleep_until(connect_at.unwrap_or_else(Instant::now)), if connect_at.is_some() => {
-                    let job = lock(&shared.state).start_reconnect();
-                    if let Ok(job) = job {
-                        shared.connect(job);
+                    let connect_attempt = lock(&shared.state).start_reconnect();
+                    if let Ok(connect_attempt) = connect_attempt {
+                        shared.connect(connect_attempt);
                     }
                 }
             }
@@ -205,13 +205,16 @@ impl ManagedConnection {
         let delivery = if self.is_cluster() { Delivery::AtLeastOnce } else { Delivery::AtMostOnce };
         let route =
             Route { delivery, database: self.shared.context.database.get(), can_publish: true };
-        let mut encoding = Encoding::Hash;
+        let mut encoding = Encoding::EvalSha;
         let reply = loop {
             let request_id = RequestId::random();
-            let cmd = EncodedCommand { command, identity, encoding, route, request_id }.cmd();
+            let cmd = EncodedCommand { command, identity, encoding, route, request_id }.to_cmd();
             let (query, replies) = Query::new(SmallVec::from_elem(cmd, 1), None);
-            let query =
-                Query { request_id: Some(request_id), is_vote: command.is_release(), ..query };
+            let query = Query {
+                request_id: Some(request_id),
+                counts_towards_quorum: command.is_release(),
+                ..query
+            };
             let reply = self.send_query(query, replies).await.and_then(single_reply);
             match encoding.fallback(reply.as_ref().map_err(Failure::code)) {
                 Some(next) => encoding = next,
@@ -240,9 +243,9 @@ impl ManagedConnection {
     async fn send_query(&self, query: Query, replies: oneshot::Receiver<Replies>) -> Replies {
         Handle::try_current().map_err(|_| Failure::NoRuntime)?;
         let shared = &self.shared;
-        shared.send(Entry::Query(query.into()), WriteMode::Now);
+        shared.send(OutgoingRequest::Query(query.into()), WriteMode::Now);
         let result = timeout_with_tick(replies, shared.context.request_timeout(), None, || {
-            shared.expire_requests();
+            shared.time_out_requests();
             true
         });
         result.await.and_then(Result::ok).unwrap_or(Err(Failure::NotConnected))
@@ -260,31 +263,33 @@ impl ManagedConnection {
 
 impl Shared {
     /// Enqueues `request` behind all earlier requests: on the current connection, or in the queue for the next one.
-    fn send(self: &Arc<Self>, mut entry: Entry, write_mode: WriteMode) {
+    fn send(self: &Arc<Self>, mut request: OutgoingRequest, write_mode: WriteMode) {
         loop {
-            let routing = lock(&self.state).route(entry);
+            let routing = lock(&self.state).route(request);
             let (connection, routed) = match routing {
-                Routing::Ready(connection, entry) => (connection, entry),
+                Routing::Ready(connection, request) => (connection, request),
                 Routing::Queued => return,
                 // The mutex must be unlocked here: a runtime that is shutting down drops the new task at once, and
                 // dropping its `ConnectGuard` locks the state.
-                Routing::Connect(job) => return self.connect(job),
-                Routing::Rejected(entry, failure) => return self.context.reject(entry, failure),
+                Routing::Connect(connect_attempt) => return self.connect(connect_attempt),
+                Routing::Rejected(request, failure) => {
+                    return self.context.reject(request, failure);
+                }
             };
-            entry = match connection.send(routed, write_mode) {
+            request = match connection.send(routed, write_mode) {
                 Ok(()) => return,
-                Err(SendError::Failed(entry, failure)) => {
-                    return self.context.reject(entry, *failure);
+                Err(SendError::Failed(request, failure)) => {
+                    return self.context.reject(request, *failure);
                 }
-                Err(SendError::Retired(entry)) => {
+                Err(SendError::Retired(request)) => {
                     lock(&self.state).set_down_if_retired();
-                    entry
+                    request
                 }
-                Err(SendError::Idle(entry)) => {
-                    let check = lock(&self.state).start_health_check(connection, entry);
+                Err(SendError::Idle(request)) => {
+                    let check = lock(&self.state).start_health_check(connection, request);
                     match check {
-                        Ok(job) => return self.connect(job),
-                        Err(entry) => entry,
+                        Ok(connect_attempt) => return self.connect(connect_attempt),
+                        Err(request) => request,
                     }
                 }
             };
@@ -293,27 +298,29 @@ impl Shared {
 
     /// Times out the overdue requests of connections whose driver has stalled, and overdue requests that are still
     /// waiting for a connection.
-    fn expire_requests(&self) {
+    fn time_out_requests(&self) {
         let connections: Vec<_> = lock(&self.state).connections().cloned().collect();
-        connections.iter().for_each(|connection| connection.expire_if_driver_stalled());
-        self.expire_waiting();
+        connections.iter().for_each(|connection| connection.time_out_if_driver_stalled());
+        self.time_out_waiting_requests();
     }
 
     /// Fails the requests that have waited longer than the node timeout for a connection.
-    fn expire_waiting(&self) {
+    fn time_out_waiting_requests(&self) {
         let failure = Failure::TimedOut(self.context.node_timeout);
         let now = clock::now();
-        let mut expired = Vec::new();
+        let mut timed_out_requests = Vec::new();
         let mut state = lock(&self.state);
         while state
             .waiting_requests
             .front()
-            .is_some_and(|entry| entry.sent_at() + self.context.request_timeout() <= now)
+            .is_some_and(|request| request.sent_at() + self.context.request_timeout() <= now)
         {
-            expired.extend(state.waiting_requests.pop_front());
+            timed_out_requests.extend(state.waiting_requests.pop_front());
         }
         drop(state);
-        expired.into_iter().for_each(|entry| self.context.reject(entry, failure.clone()));
+        timed_out_requests
+            .into_iter()
+            .for_each(|request| self.context.reject(request, failure.clone()));
     }
 }
 

@@ -16,7 +16,7 @@ use super::{
     context::Deferred,
     dispatch::RequestTimer,
     established::{Connection, Reply},
-    pipeline::Mismatch,
+    pipeline::ReplyMismatch,
 };
 use crate::{
     protocol::{error::Failure, resp},
@@ -131,8 +131,8 @@ impl<R: AsyncRead + Unpin> NativeDriver<R> {
                 }
                 Ok(None) => pipeline.on_received(now),
                 // Servers and proxies may send an error just before they close a connection.
-                Err(Mismatch) if matches!(self.replies[..], [Err(_)]) => return false,
-                Err(Mismatch) => break resp::ParseError::Invalid,
+                Err(ReplyMismatch) if matches!(self.replies[..], [Err(_)]) => return false,
+                Err(ReplyMismatch) => break resp::ParseError::Invalid,
             }
         };
         let consumed_len = read_buffer.len() - rest.len();

@@ -22,7 +22,7 @@ use std::{
 
 use tokio::{io::AsyncWrite, time::Instant};
 
-use super::established::{Entry, Reply, VoteEligibility};
+use super::established::{OutgoingRequest, Reply, VoteEligibility};
 use crate::{protocol::error::Failure, rt::clock};
 
 /// Writes are batched once about this many requests are in flight, because saving system calls is then worth a short
@@ -44,7 +44,7 @@ pub(super) struct Pipeline {
     /// `None` if redis-rs does the writing, or once the driver has stopped.
     pub(super) buffer: Option<WriteBuffer>,
     /// Unanswered requests, oldest first. `None` marks a request that completed before an older one.
-    in_flight: VecDeque<Option<Pending>>,
+    in_flight: VecDeque<Option<InFlightRequest>>,
     /// Sequence number of the front of `in_flight`.
     first_seq: u64,
     /// Sequence number of the first request not yet handed to redis-rs. Unused on native connections.
@@ -52,10 +52,10 @@ pub(super) struct Pipeline {
     /// How many entries at the front of `in_flight` have timed out or completed, so that no caller waits for them.
     timed_out_count: usize,
     /// When the last reply arrived. Before the first reply, when the connection was opened.
-    pub(super) last_received: Instant,
+    pub(super) last_received_at: Instant,
     /// Number of consecutive failed connections. This one counts as failed until it delivers a reply, because some
     /// servers and proxies accept a connection and then close it.
-    pub(super) failures: u32,
+    pub(super) failure_count: u32,
     /// Number of timeouts since the last reply. Successive requests with the same send time count as one timeout.
     consecutive_timeouts: u32,
     /// The send time of the last request that was counted in `consecutive_timeouts`.
@@ -88,7 +88,7 @@ pub(super) struct Disconnect {
     pub(super) since: Instant,
     pub(super) cause: Failure,
     /// Number of consecutive failed connections, which determines the back-off.
-    pub(super) failures: u32,
+    pub(super) failure_count: u32,
 }
 
 /// What is at fault when a connection is retired. It decides whether reconnecting is delayed.
@@ -103,8 +103,8 @@ pub(super) enum FailureScope {
 }
 
 /// A request in flight.
-pub(super) struct Pending {
-    pub(super) entry: Entry,
+pub(super) struct InFlightRequest {
+    pub(super) request: OutgoingRequest,
     /// When the request's timeout starts: at its send time or, once it has been handed to redis-rs, at the handover.
     timeout_start: Instant,
     /// The number of bytes on the connection up to the end of this request. Zero if there is no write buffer.
@@ -113,7 +113,7 @@ pub(super) struct Pending {
 
 impl Pipeline {
     pub(super) fn new(
-        failures: u32,
+        failure_count: u32,
         timeout: Duration,
         eligibility: VoteEligibility,
         buffer: Option<WriteBuffer>,
@@ -124,8 +124,8 @@ impl Pipeline {
             first_seq: 0,
             next_seq: 0,
             timed_out_count: 0,
-            last_received: clock::now(),
-            failures: failures.saturating_add(1),
+            last_received_at: clock::now(),
+            failure_count: failure_count.saturating_add(1),
             consecutive_timeouts: 0,
             last_timeout_sent_at: None,
             eligibility,
@@ -166,10 +166,10 @@ impl Pipeline {
     }
 
     /// Appends a request. If there is a write buffer, the caller must have just appended the request's bytes to it.
-    pub(super) fn push(&mut self, entry: Entry) {
-        let timeout_start = entry.sent_at();
+    pub(super) fn push(&mut self, request: OutgoingRequest) {
+        let timeout_start = request.sent_at();
         let end_offset = self.buffer.as_ref().map_or(0, WriteBuffer::end_offset);
-        self.in_flight.push_back(Some(Pending { entry, timeout_start, end_offset }));
+        self.in_flight.push_back(Some(InFlightRequest { request, timeout_start, end_offset }));
         self.debug_assert_invariants();
     }
 
@@ -243,8 +243,8 @@ impl Pipeline {
         debug_assert!(self.disconnect.is_some(), "only a retired connection takes undos");
         let in_flight = self.in_flight.iter().flatten();
         let needs_undo = self.needs_undo.get_or_insert_with(|| {
-            let claim_ids = in_flight.filter_map(|pending| match &pending.entry {
-                Entry::Command(claim_cmd) if claim_cmd.command().may_set_key() => {
+            let claim_ids = in_flight.filter_map(|pending| match &pending.request {
+                OutgoingRequest::Command(claim_cmd) if claim_cmd.command().may_set_key() => {
                     Some(claim_cmd.claim.id)
                 }
                 _ => None,
@@ -257,14 +257,14 @@ impl Pipeline {
     /// Retires the connection, so that the next request opens another. If it is already retired, the original cause is
     /// kept.
     pub(super) fn retire(&mut self, scope: FailureScope, cause: &Failure) {
-        let failures = match scope {
-            FailureScope::Connection => self.failures,
-            FailureScope::Node => self.failures.max(1),
-            FailureScope::Shard => self.failures.saturating_sub(1),
+        let failure_count = match scope {
+            FailureScope::Connection => self.failure_count,
+            FailureScope::Node => self.failure_count.max(1),
+            FailureScope::Shard => self.failure_count.saturating_sub(1),
         };
         let since = Instant::now();
         let cause = cause.clone();
-        self.disconnect.get_or_insert(Disconnect { since, cause, failures });
+        self.disconnect.get_or_insert(Disconnect { since, cause, failure_count });
     }
 
     /// Returns how many entries at the front of the queue have timed out or completed.
@@ -284,7 +284,7 @@ impl Pipeline {
     }
 
     /// Returns the next request to hand to redis-rs, with its sequence number, and restarts its timeout.
-    pub(super) fn start_next(&mut self) -> Option<(u64, &Entry)> {
+    pub(super) fn start_next(&mut self) -> Option<(u64, &OutgoingRequest)> {
         debug_assert!(self.buffer.is_none(), "a native connection does not use redis-rs");
         let mut index = self.index_of(self.next_seq)?;
         while self.in_flight.get(index)?.is_none() {
@@ -295,7 +295,7 @@ impl Pipeline {
         self.debug_assert_invariants();
         let pending = self.in_flight.get_mut(index)?.as_mut()?;
         pending.timeout_start = clock::now();
-        Some((seq, &pending.entry))
+        Some((seq, &pending.request))
     }
 
     /// Converts a sequence number to an index into `in_flight`. Returns `None` if it precedes the front of the queue.
@@ -304,7 +304,7 @@ impl Pipeline {
     }
 
     /// Removes the request with this sequence number, if it is still in flight.
-    pub(super) fn take(&mut self, seq: u64) -> Option<Entry> {
+    pub(super) fn take(&mut self, seq: u64) -> Option<OutgoingRequest> {
         debug_assert!(
             self.buffer.is_none() || seq == self.first_seq,
             "a native connection completes requests in order"
@@ -317,27 +317,30 @@ impl Pipeline {
             self.timed_out_count = self.timed_out_count.saturating_sub(1);
         }
         self.debug_assert_invariants();
-        pending.map(|pending| pending.entry)
+        pending.map(|pending| pending.request)
     }
 
     /// Returns the request with this sequence number, if it is still in flight.
-    pub(super) fn get(&self, seq: u64) -> Option<&Entry> {
+    pub(super) fn get(&self, seq: u64) -> Option<&OutgoingRequest> {
         let pending = self.in_flight.get(self.index_of(seq)?)?.as_ref()?;
-        Some(&pending.entry)
+        Some(&pending.request)
     }
 
     /// Removes and returns the oldest request if `replies` contains all of its replies. Returns `Ok(None)` if more are
     /// expected. If the replies do not belong to that request, it stays in flight.
-    pub(super) fn take_completed(&mut self, replies: &[Reply]) -> Result<Option<Entry>, Mismatch> {
-        let oldest = self.get(self.first_seq).ok_or(Mismatch)?;
+    pub(super) fn take_completed(
+        &mut self,
+        replies: &[Reply],
+    ) -> Result<Option<OutgoingRequest>, ReplyMismatch> {
+        let oldest = self.get(self.first_seq).ok_or(ReplyMismatch)?;
         if replies.len() < oldest.reply_count() {
             return Ok(None);
         }
-        if oldest.matches(replies) { Ok(self.take(self.first_seq)) } else { Err(Mismatch) }
+        if oldest.matches(replies) { Ok(self.take(self.first_seq)) } else { Err(ReplyMismatch) }
     }
 
     /// Marks the connection as broken and removes all requests, since their replies will never arrive.
-    pub(super) fn take_all(&mut self) -> VecDeque<Option<Pending>> {
+    pub(super) fn take_all(&mut self) -> VecDeque<Option<InFlightRequest>> {
         self.is_broken = true;
         // Drop the writer, so that the socket closes and the server sees the disconnect.
         self.buffer = None;
@@ -355,7 +358,8 @@ impl Pipeline {
         }
         let now = clock::now();
         let has_waiters = self.timed_out_count < self.in_flight.len();
-        !has_waiters && !self.in_flight.iter().flatten().any(|pending| pending.entry.may_grant(now))
+        !has_waiters
+            && !self.in_flight.iter().flatten().any(|pending| pending.request.may_grant(now))
     }
 
     /// Marks the next overdue request as timed out and returns it. If none is overdue, returns when to check again.
@@ -379,19 +383,19 @@ impl Pipeline {
             let timeout_start = if has_own_timeout {
                 pending.timeout_start
             } else {
-                pending.timeout_start.max(self.last_received)
+                pending.timeout_start.max(self.last_received_at)
             };
             if timeout_start + timeout > now {
                 return NextTimeout::At(timeout_start + timeout);
             }
-            let sent_at = pending.entry.sent_at();
+            let sent_at = pending.request.sent_at();
             if self.last_timeout_sent_at.replace(sent_at) != Some(sent_at) {
                 self.consecutive_timeouts += 1;
             }
             self.timed_out_count += 1;
             self.debug_assert_invariants();
             return match &mut self.in_flight[self.timed_out_count - 1] {
-                Some(pending) => NextTimeout::Expired(pending),
+                Some(pending) => NextTimeout::TimedOut(pending),
                 None => NextTimeout::Idle,
             };
         }
@@ -404,7 +408,7 @@ impl Pipeline {
 
     /// Records that a reply arrived, and resets the count of consecutive timeouts.
     pub(super) fn on_received(&mut self, now: Instant) {
-        self.last_received = now;
+        self.last_received_at = now;
         self.consecutive_timeouts = 0;
         self.last_timeout_sent_at = None;
     }
@@ -413,12 +417,12 @@ impl Pipeline {
 /// The error for a reply that does not belong to the request that was waiting for it. The driver must stop, because no
 /// later reply can be trusted.
 #[derive(Debug)]
-pub(super) struct Mismatch;
+pub(super) struct ReplyMismatch;
 
 /// Result of [`Pipeline::next_timeout`].
 pub(super) enum NextTimeout<'a> {
     /// This request has just timed out.
-    Expired(&'a mut Pending),
+    TimedOut(&'a mut InFlightRequest),
     /// Nothing is overdue. Check again at this time.
     At(Instant),
     /// No request is in flight, so no timer is needed.

@@ -32,14 +32,14 @@ const MAX_KNOWN_RUNS: usize = 32;
 
 /// The run ID and uptime that a server reports.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Run {
+pub(super) struct ServerRun {
     /// Random ID generated at startup. `None` if the server does not report one.
     pub(super) id: Option<String>,
     /// A lower bound of the uptime. `None` if the server does not report it.
     uptime: Option<Duration>,
 }
 
-impl Run {
+impl ServerRun {
     /// Parses the output of `INFO`.
     ///
     /// The uptime is the difference of two readings in whole seconds, so it can be almost a second too high, and one
@@ -103,7 +103,7 @@ impl RestartTracker {
         &self,
         node: &Arc<str>,
         topology: Topology,
-        run: &Run,
+        run: &ServerRun,
         duration: Duration,
     ) -> Result<Option<Instant>, UptimeUnknown> {
         let uptime = run.uptime.ok_or(UptimeUnknown)?;
@@ -137,12 +137,12 @@ mod tests {
 
     const QUARANTINE: Duration = Duration::from_secs(60);
 
-    fn run(id: &str, uptime: &str) -> Run {
-        Run::parse(&format!("# Server\r\nrun_id:{id}\r\nuptime_in_seconds:{uptime}\r\n"))
+    fn run(id: &str, uptime: &str) -> ServerRun {
+        ServerRun::parse(&format!("# Server\r\nrun_id:{id}\r\nuptime_in_seconds:{uptime}\r\n"))
     }
 
     /// Returns the remaining quarantine of `run` in seconds.
-    fn remaining(tracker: &RestartTracker, topology: Topology, run: &Run) -> u64 {
+    fn remaining(tracker: &RestartTracker, topology: Topology, run: &ServerRun) -> u64 {
         let until = tracker.quarantined_until(&"a:1".into(), topology, run, QUARANTINE).unwrap();
         until.map_or(0, |until| until.saturating_duration_since(Instant::now()).as_secs())
     }
@@ -204,7 +204,7 @@ mod tests {
 
     #[test]
     fn missing_uptime_is_error() {
-        let (tracker, run) = (RestartTracker::default(), Run::parse("run_id:aa\r\n"));
+        let (tracker, run) = (RestartTracker::default(), ServerRun::parse("run_id:aa\r\n"));
         let result =
             tracker.quarantined_until(&"a:1".into(), Topology::SingleServer, &run, QUARANTINE);
         assert_eq!(result.unwrap_err(), UptimeUnknown);

@@ -16,10 +16,10 @@ use tokio::{
 use super::{
     Shared,
     context::DownReason,
-    established::{Connection, Entry, VoteEligibility},
+    established::{Connection, OutgoingRequest, VoteEligibility},
     native_driver,
     pipeline::{Disconnect, WriteBuffer},
-    quarantine::{Run, Topology, UptimeUnknown},
+    quarantine::{ServerRun, Topology, UptimeUnknown},
     redis_rs_driver,
 };
 use crate::{
@@ -27,7 +27,7 @@ use crate::{
     protocol::error::Failure,
     rt::{self, lock, timeout::stall_tolerant_timeout},
     targets,
-    transport::{Connected, Failover, redis_rs::RawConnection},
+    transport::{Connected, FailoverWatch, redis_rs::RawConnection},
     types::{backoff::Backoff, retry::jitter},
 };
 
@@ -41,7 +41,7 @@ const MAX_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) struct ConnectionState {
     pub(super) phase: Phase,
     /// Requests waiting for a connect or health check to finish, oldest first.
-    pub(super) waiting_requests: VecDeque<Entry>,
+    pub(super) waiting_requests: VecDeque<OutgoingRequest>,
     /// Retired connections on which the server may still execute commands.
     retired_connections: Vec<Arc<Connection>>,
     /// Whether the [`ManagedConnection`](super::ManagedConnection) was dropped, so that no new requests will come.
@@ -55,7 +55,7 @@ pub(super) enum Phase {
     /// A connection is being opened after `failure_count` consecutive failures. If there were any, only the request
     /// that started the connect waits for it, and the others fail with `cause`.
     Connecting {
-        failures: u32,
+        failure_count: u32,
         cause: Failure,
     },
     /// The connection was idle for too long. All requests wait until it passes a health check or is replaced.
@@ -65,19 +65,19 @@ pub(super) enum Phase {
 /// What to do with a request.
 pub(super) enum Routing {
     /// The caller must send the request on this connection.
-    Ready(Arc<Connection>, Entry),
+    Ready(Arc<Connection>, OutgoingRequest),
     /// The request was queued for a connect or health check that is already running.
     Queued,
     /// The request was queued, and the caller must start this connect.
-    Connect(ConnectJob),
+    Connect(ConnectAttempt),
     /// The caller must fail the request with this error.
-    Rejected(Entry, Failure),
+    Rejected(OutgoingRequest, Failure),
 }
 
 /// The parameters of a background task that provides a connection, by checking an idle one or opening a new one.
-pub(super) struct ConnectJob {
+pub(super) struct ConnectAttempt {
     /// The number of consecutive failed connections so far.
-    pub(super) failures: u32,
+    pub(super) failure_count: u32,
     /// The connection to check first, if any. If it passes the health check, it is kept instead of a new one.
     pub(super) idle_connection: Option<Arc<Connection>>,
 }
@@ -85,7 +85,7 @@ pub(super) struct ConnectJob {
 impl ConnectionState {
     pub(super) fn new() -> Self {
         let disconnect =
-            Disconnect { since: Instant::now(), cause: Failure::NotConnected, failures: 0 };
+            Disconnect { since: Instant::now(), cause: Failure::NotConnected, failure_count: 0 };
         Self {
             phase: Phase::Down(disconnect),
             waiting_requests: VecDeque::new(),
@@ -99,28 +99,28 @@ impl ConnectionState {
     /// The first request that finds the node down starts a connect and waits for it. Later requests wait too, unless
     /// the last connection failed. In that case they fail at once, so that a dead node delays only one caller per
     /// back-off interval.
-    pub(super) fn route(&mut self, entry: Entry) -> Routing {
+    pub(super) fn route(&mut self, request: OutgoingRequest) -> Routing {
         debug_assert!(
             self.waiting_requests.is_empty()
                 || matches!(self.phase, Phase::Connecting { .. } | Phase::Checking(_)),
             "requests wait only during a connect or health check, or they could be overtaken"
         );
-        self.send_undos(&entry);
+        self.send_undos(&request);
         match &self.phase {
-            Phase::Up(connection) => return Routing::Ready(connection.clone(), entry),
-            Phase::Checking(_) | Phase::Connecting { failures: 0, .. } => {
-                self.waiting_requests.push_back(entry);
+            Phase::Up(connection) => return Routing::Ready(connection.clone(), request),
+            Phase::Checking(_) | Phase::Connecting { failure_count: 0, .. } => {
+                self.waiting_requests.push_back(request);
                 return Routing::Queued;
             }
-            Phase::Connecting { cause, .. } => return Routing::Rejected(entry, cause.clone()),
+            Phase::Connecting { cause, .. } => return Routing::Rejected(request, cause.clone()),
             Phase::Down(_) => {}
         }
         match self.start_reconnect() {
-            Ok(job) => {
-                self.waiting_requests.push_back(entry);
-                Routing::Connect(job)
+            Ok(connect_attempt) => {
+                self.waiting_requests.push_back(request);
+                Routing::Connect(connect_attempt)
             }
-            Err(cause) => Routing::Rejected(entry, cause),
+            Err(cause) => Routing::Rejected(request, cause),
         }
     }
 
@@ -129,16 +129,16 @@ impl ConnectionState {
     pub(super) fn start_health_check(
         &mut self,
         idle_connection: Arc<Connection>,
-        entry: Entry,
-    ) -> Result<ConnectJob, Entry> {
+        request: OutgoingRequest,
+    ) -> Result<ConnectAttempt, OutgoingRequest> {
         match &self.phase {
             Phase::Up(current) if Arc::ptr_eq(current, &idle_connection) => {}
-            _ => return Err(entry),
+            _ => return Err(request),
         }
-        self.waiting_requests.push_back(entry);
+        self.waiting_requests.push_back(request);
         self.phase = Phase::Checking(idle_connection.clone());
-        Ok(ConnectJob {
-            failures: idle_connection.failures(),
+        Ok(ConnectAttempt {
+            failure_count: idle_connection.failure_count(),
             idle_connection: Some(idle_connection),
         })
     }
@@ -146,15 +146,15 @@ impl ConnectionState {
     /// Whether `connection_id` is the current connection and has not been retired. A connection stays current during
     /// its health check, because replies to requests sent just before may still arrive.
     pub(super) fn is_current(&self, connection_id: ConnectionId) -> bool {
-        self.current().is_some_and(|current| {
+        self.current_connection().is_some_and(|current| {
             current.connection_id == connection_id && current.disconnect_reason().is_none()
         })
     }
 
     /// If `request` is a release, sends a copy on each retired connection that needs an undo. A release on another
     /// connection could overtake the acquire that it undoes (safety rule 2 in docs/proofs.md).
-    fn send_undos(&self, entry: &Entry) {
-        if let Some(release) = entry.as_release() {
+    fn send_undos(&self, request: &OutgoingRequest) {
+        if let Some(release) = request.as_release() {
             self.retired_connections.iter().for_each(|connection| connection.send_undo(release));
         }
     }
@@ -178,23 +178,23 @@ impl ConnectionState {
     }
 
     /// Moves from `Down` to `Connecting` if the back-off has elapsed. Otherwise returns why there is no connection.
-    pub(super) fn start_reconnect(&mut self) -> Result<ConnectJob, Failure> {
-        let Phase::Down(Disconnect { failures, since, cause }) = &self.phase else {
+    pub(super) fn start_reconnect(&mut self) -> Result<ConnectAttempt, Failure> {
+        let Phase::Down(Disconnect { failure_count, since, cause }) = &self.phase else {
             return Err(Failure::NotConnected);
         };
-        let failures = *failures;
+        let failure_count = *failure_count;
         let cause = cause.clone();
-        if since.elapsed() < backoff(failures) {
+        if since.elapsed() < backoff(failure_count) {
             return Err(cause);
         }
-        self.phase = Phase::Connecting { failures, cause };
-        Ok(ConnectJob { failures, idle_connection: None })
+        self.phase = Phase::Connecting { failure_count, cause };
+        Ok(ConnectAttempt { failure_count, idle_connection: None })
     }
 
     /// Returns when to reconnect, if the node is down. The jitter keeps many processes from reconnecting at once.
     pub(super) fn reconnect_at(&self) -> Option<Instant> {
-        let Phase::Down(Disconnect { failures, since, .. }) = &self.phase else { return None };
-        let delay = backoff(*failures);
+        let Phase::Down(Disconnect { failure_count, since, .. }) = &self.phase else { return None };
+        let delay = backoff(*failure_count);
         Some(*since + delay + jitter(delay / 4))
     }
 
@@ -209,10 +209,10 @@ impl ConnectionState {
 
     /// Returns the current connection and the retired ones.
     pub(super) fn connections(&self) -> impl Iterator<Item = &Arc<Connection>> {
-        self.current().into_iter().chain(&self.retired_connections)
+        self.current_connection().into_iter().chain(&self.retired_connections)
     }
 
-    const fn current(&self) -> Option<&Arc<Connection>> {
+    const fn current_connection(&self) -> Option<&Arc<Connection>> {
         match &self.phase {
             Phase::Up(connection) | Phase::Checking(connection) => Some(connection),
             Phase::Down(_) | Phase::Connecting { .. } => None,
@@ -221,29 +221,29 @@ impl ConnectionState {
 }
 
 /// Returns the delay after `failure_count` consecutive failures: zero for none, then doubling from 50 ms to 1 s.
-fn backoff(failures: u32) -> Duration {
-    match failures {
+fn backoff(failure_count: u32) -> Duration {
+    match failure_count {
         0 => Duration::ZERO,
-        failures => BACKOFF.delay(failures - 1),
+        failure_count => BACKOFF.delay(failure_count - 1),
     }
 }
 
 impl Shared {
     /// Spawns a task that runs `connect_attempt` on the background runtime, which may be the caller's. If that runtime
     /// shuts down, the connection ends with it, and the next caller opens another on its own runtime.
-    pub(super) fn connect(self: &Arc<Self>, job: ConnectJob) {
-        let mut guard = ConnectGuard { shared: self.clone(), job, result: None };
+    pub(super) fn connect(self: &Arc<Self>, connect_attempt: ConnectAttempt) {
+        let mut guard = ConnectGuard { shared: self.clone(), connect_attempt, result: None };
         // If there is no runtime, dropping the guard restores the idle connection, or else fails the waiting requests.
         let Some(runtime) = self.background.runtime() else { return };
         rt::spawn(&runtime, async move {
             let shared = guard.shared.clone();
-            let ConnectJob { failures, idle_connection } = &guard.job;
+            let ConnectAttempt { failure_count, idle_connection } = &guard.connect_attempt;
             let connect_timeout = shared.connector.connect_timeout(shared.context.node_timeout);
-            let opened = pin!(shared.check_or_open(idle_connection.clone(), *failures));
+            let opened = pin!(shared.check_or_open(idle_connection.clone(), *failure_count));
             let opened = tokio::select! {
                 biased;
                 opened = stall_tolerant_timeout(connect_timeout, opened) => opened,
-                never = shared.keep_expiring_waiting() => match never {},
+                never = shared.keep_timing_out_waiting_requests() => match never {},
             };
             guard.result = Some(opened.unwrap_or(Err(Failure::TimedOut(connect_timeout))));
             drop(guard);
@@ -251,10 +251,10 @@ impl Shared {
     }
 
     /// Times out waiting requests during a connect, which may take longer than the node timeout.
-    async fn keep_expiring_waiting(&self) -> Infallible {
+    async fn keep_timing_out_waiting_requests(&self) -> Infallible {
         loop {
             sleep(self.context.request_timeout() / 4).await;
-            self.expire_waiting();
+            self.time_out_waiting_requests();
         }
     }
 
@@ -266,24 +266,24 @@ impl Shared {
     async fn check_or_open(
         self: &Arc<Self>,
         idle_connection: Option<Arc<Connection>>,
-        failures: u32,
+        failure_count: u32,
     ) -> Result<Arc<Connection>, Failure> {
-        let Some(idle_connection) = idle_connection else { return self.open(failures).await };
+        let Some(idle_connection) = idle_connection else { return self.open(failure_count).await };
         let mut health_check = pin!(idle_connection.is_alive());
         match timeout(self.optional_step_timeout(), &mut health_check).await {
             Ok(true) => return Ok(idle_connection.clone()),
-            Ok(false) => return self.open(failures).await,
+            Ok(false) => return self.open(failure_count).await,
             Err(_elapsed) => {}
         }
         tokio::select! {
             biased;
             true = &mut health_check => Ok(idle_connection.clone()),
-            opened = self.open(failures) => opened,
+            opened = self.open(failure_count) => opened,
         }
     }
 
     /// Opens a connection, determines whether its server's replies may count towards a majority, and spawns its driver.
-    async fn open(self: &Arc<Self>, failures: u32) -> Result<Arc<Connection>, Failure> {
+    async fn open(self: &Arc<Self>, failure_count: u32) -> Result<Arc<Connection>, Failure> {
         let pending_check = self.duplicates.start_check(self.context.index);
         let mut connected =
             self.connector.connect(&self.diagnoser, self.context.node_timeout).await?;
@@ -296,7 +296,7 @@ impl Shared {
         let exclusion_cause = pending_check.finish(run_ids, self.optional_step_timeout()).await;
         Ok(self.establish(
             connected,
-            failures,
+            failure_count,
             VoteEligibility { quarantined_until, exclusion_cause },
         ))
     }
@@ -304,8 +304,8 @@ impl Shared {
     /// Creates the [`Connection`] and spawns its driver.
     fn establish(
         self: &Arc<Self>,
-        Connected { connection: opened, failover }: Connected,
-        failures: u32,
+        Connected { connection: opened, failover_watch }: Connected,
+        failure_count: u32,
         eligibility: VoteEligibility,
     ) -> Arc<Connection> {
         let is_single_server = !opened.is_cluster();
@@ -314,7 +314,7 @@ impl Shared {
             let context = self.context.clone();
             Connection::new(
                 context,
-                failures,
+                failure_count,
                 eligibility,
                 is_single_server,
                 idle_check_after,
@@ -329,7 +329,7 @@ impl Shared {
                     stream.reader,
                     stream.received,
                 );
-                spawn_driver(driver.run(), &connection, failover);
+                spawn_driver(driver.run(), &connection, failover_watch);
                 connection
             }
             RawConnection::RedisRs(transport) => {
@@ -342,7 +342,7 @@ impl Shared {
                     transport,
                     max_in_flight,
                 );
-                spawn_driver(driver.run(), &connection, failover);
+                spawn_driver(driver.run(), &connection, failover_watch);
                 connection
             }
         }
@@ -350,7 +350,10 @@ impl Shared {
 
     /// Fetches run IDs and uptimes if they are needed. The restart quarantine requires them, but duplicate detection
     /// tolerates a server that does not report them.
-    async fn fetch_runs_if_needed(&self, connected: &mut Connected) -> Result<Vec<Run>, Failure> {
+    async fn fetch_runs_if_needed(
+        &self,
+        connected: &mut Connected,
+    ) -> Result<Vec<ServerRun>, Failure> {
         let opened = &mut connected.connection;
         if self.restart_quarantine.is_some() {
             return Ok(fetch_runs(opened).await?);
@@ -375,7 +378,7 @@ impl Shared {
     }
 
     /// Returns until when the server must not grant locks because it has restarted. Fails if its uptime is unknown.
-    fn quarantined_until(&self, runs: &[Run]) -> Result<Option<Instant>, Failure> {
+    fn quarantined_until(&self, runs: &[ServerRun]) -> Result<Option<Instant>, Failure> {
         let (Some(duration), [run]) = (self.restart_quarantine, runs) else { return Ok(None) };
         let topology =
             if self.connector.has_failover() { Topology::Failover } else { Topology::SingleServer };
@@ -397,17 +400,17 @@ impl Shared {
 fn spawn_driver(
     driver: impl Future<Output = ()> + Send + 'static,
     connection: &Arc<Connection>,
-    failover: Option<Failover>,
+    failover_watch: Option<FailoverWatch>,
 ) {
     let runtime = Handle::current();
-    let Some(failover) = failover else { return rt::spawn(&runtime, driver) };
+    let Some(failover_watch) = failover_watch else { return rt::spawn(&runtime, driver) };
     let connection = connection.clone();
     rt::spawn(&runtime, async move {
         let mut driver = pin!(driver);
         tokio::select! {
             // Poll `failover_watch` first. Otherwise a busy driver could use up the task's tokio budget and starve it.
             biased;
-            () = failover => connection.mark_replaced(),
+            () = failover_watch => connection.mark_replaced(),
             () = &mut driver => return,
         }
         // Commands in flight still need their replies, or their undo.
@@ -426,34 +429,34 @@ impl Connection {
 /// A running connect or health check. Dropping it updates the connection state, even if the runtime shuts down first.
 struct ConnectGuard {
     shared: Arc<Shared>,
-    job: ConnectJob,
+    connect_attempt: ConnectAttempt,
     /// The connection to use, or why there is none. `None` until the task has finished.
     result: Option<Result<Arc<Connection>, Failure>>,
 }
 
 impl ConnectGuard {
     /// Returns the connection to use, and the updated number of consecutive failures.
-    fn outcome(&mut self) -> (Result<Arc<Connection>, Failure>, u32) {
-        let ConnectJob { failures, idle_connection } = &self.job;
+    fn take_outcome(&mut self) -> (Result<Arc<Connection>, Failure>, u32) {
+        let ConnectAttempt { failure_count, idle_connection } = &self.connect_attempt;
         match (self.result.take(), idle_connection) {
-            (Some(Ok(connection)), _) => (Ok(connection), *failures),
+            (Some(Ok(connection)), _) => (Ok(connection), *failure_count),
             (Some(Err(cause)), _) => {
                 let node = &self.shared.context.name;
                 tracing::debug!(target: targets::NODE, %node, %cause, "connecting failed");
                 self.shared.context.reachability.mark_down(DownReason::Unreachable, &cause);
-                (Err(cause), failures.saturating_add(1))
+                (Err(cause), failure_count.saturating_add(1))
             }
             // The health check did not finish, so keep the connection. The next caller checks it on its own runtime.
             (None, Some(idle_connection)) => (Ok(idle_connection.clone()), 0),
-            (None, None) => (Err(Failure::NoRuntime), *failures),
+            (None, None) => (Err(Failure::NoRuntime), *failure_count),
         }
     }
 }
 
 impl Drop for ConnectGuard {
     fn drop(&mut self) {
-        let (result, failures) = self.outcome();
-        let idle_connection = self.job.idle_connection.take();
+        let (result, failure_count) = self.take_outcome();
+        let idle_connection = self.connect_attempt.idle_connection.take();
         let shared = &self.shared;
         let dead_connection = idle_connection.filter(|idle_connection| {
             !result.as_ref().is_ok_and(|used| Arc::ptr_eq(used, idle_connection))
@@ -471,7 +474,7 @@ impl Drop for ConnectGuard {
             dead_connection.mark_replaced();
             state.keep_retired(dead_connection);
             // Commands that are unanswered on the dead connection must be undone on that connection.
-            waiting_requests.iter().for_each(|entry| state.send_undos(entry));
+            waiting_requests.iter().for_each(|request| state.send_undos(request));
         }
         let (rejected, is_up) = match result {
             Ok(connection) => {
@@ -482,8 +485,9 @@ impl Drop for ConnectGuard {
             }
             Err(cause) => {
                 let rejected =
-                    waiting_requests.into_iter().map(|entry| (entry, cause.clone())).collect();
-                state.phase = Phase::Down(Disconnect { since: Instant::now(), cause, failures });
+                    waiting_requests.into_iter().map(|request| (request, cause.clone())).collect();
+                state.phase =
+                    Phase::Down(Disconnect { since: Instant::now(), cause, failure_count });
                 (rejected, false)
             }
         };
@@ -491,18 +495,18 @@ impl Drop for ConnectGuard {
             state.close();
         }
         drop(state);
-        rejected.into_iter().for_each(|(entry, failure)| shared.context.reject(entry, failure));
+        rejected.into_iter().for_each(|(request, failure)| shared.context.reject(request, failure));
         shared.connect_finished.notify_waiters();
         // Call `on_reconnect` only if the node has recovered from failures. If a connection was merely replaced, the
         // waiters that the callback wakes would get the same result as before, and cause yet another reconnect.
-        if is_up && failures > 0 {
+        if is_up && failure_count > 0 {
             (shared.on_reconnect)();
         }
     }
 }
 
 /// Fetches the run ID and uptime of the server, or of each master of a cluster.
-async fn fetch_runs(opened: &mut RawConnection) -> Result<Vec<Run>, RedisError> {
+async fn fetch_runs(opened: &mut RawConnection) -> Result<Vec<ServerRun>, RedisError> {
     let infos: Vec<String> = match opened.query(cmd("INFO").arg("server")).await? {
         Value::Map(infos) => {
             let infos = infos.into_iter().map(|(_address, info)| from_redis_value(info));
@@ -510,5 +514,5 @@ async fn fetch_runs(opened: &mut RawConnection) -> Result<Vec<Run>, RedisError> 
         }
         info => vec![from_redis_value(info)?],
     };
-    Ok(infos.iter().map(|info| Run::parse(info)).collect())
+    Ok(infos.iter().map(|info| ServerRun::parse(info)).collect())
 }

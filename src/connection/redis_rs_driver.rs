@@ -19,8 +19,8 @@ use super::{
     Shared,
     context::Deferred,
     dispatch::RequestTimer,
-    established::{Connection, Entry, Replies, WriteMode},
-    pipeline::{Mismatch, Pipeline},
+    established::{Connection, OutgoingRequest, Replies, WriteMode},
+    pipeline::{Pipeline, ReplyMismatch},
 };
 use crate::{
     protocol::error::Failure,
@@ -107,13 +107,13 @@ impl RedisRsDriver {
 
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let mut unsent_requests = Vec::new();
-        let polled = self.poll_calls(cx, &mut unsent_requests).unwrap_or_else(|Mismatch| {
+        let polled = self.poll_calls(cx, &mut unsent_requests).unwrap_or_else(|ReplyMismatch| {
             self.connection.on_mismatch();
             Poll::Ready(())
         });
         self.connection.context.run_deferred(&mut self.deferred);
         if let Some(shared) = self.shared.upgrade() {
-            unsent_requests.into_iter().for_each(|entry| shared.send(entry, WriteMode::Now));
+            unsent_requests.into_iter().for_each(|request| shared.send(request, WriteMode::Now));
         }
         polled
     }
@@ -123,8 +123,8 @@ impl RedisRsDriver {
     fn poll_calls(
         &mut self,
         cx: &mut Context<'_>,
-        unsent_requests: &mut Vec<Entry>,
-    ) -> Result<Poll<()>, Mismatch> {
+        unsent_requests: &mut Vec<OutgoingRequest>,
+    ) -> Result<Poll<()>, ReplyMismatch> {
         let connection = self.connection.clone();
         loop {
             while let Some((seq, replies)) = self.calls.next_completed(cx) {
@@ -159,18 +159,18 @@ impl RedisRsDriver {
         let max_in_flight = self.max_in_flight.saturating_add(pipeline.timed_out_count());
         let mut new_calls: Vec<Call> = Vec::new();
         while self.calls.len() + new_calls.len() < max_in_flight
-            && let Some((seq, entry)) = pipeline.start_next()
+            && let Some((seq, request)) = pipeline.start_next()
         {
-            let (cmds, server): (SmallList<Cmd>, _) = match entry {
-                Entry::Command(claim_cmd) if !claim_cmd.may_send() => {
+            let (cmds, server): (SmallList<Cmd>, _) = match request {
+                OutgoingRequest::Command(claim_cmd) if !claim_cmd.may_send() => {
                     new_calls.push(Box::pin(async move { (seq, Err(Failure::Withdrawn)) }));
                     continue;
                 }
-                Entry::Command(claim_cmd) => {
-                    let cmd = self.connection.encode(claim_cmd, can_publish).cmd();
+                OutgoingRequest::Command(claim_cmd) => {
+                    let cmd = self.connection.encode(claim_cmd, can_publish).to_cmd();
                     (SmallVec::from_elem(cmd, 1), None)
                 }
-                Entry::Query(query) => (query.cmds.clone(), query.server.clone()),
+                OutgoingRequest::Query(query) => (query.cmds.clone(), query.server.clone()),
             };
             let mut transport = self.transport.clone();
             // Without `unconstrained`, a driver that has exhausted its tokio budget would get `Pending` before the

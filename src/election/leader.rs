@@ -5,7 +5,7 @@
 
 use crate::{
     inspect::{LockStatus, NodeVote},
-    types::{token::FencingToken, validity::quorum},
+    types::{token::FencingToken, validity::majority_size},
 };
 
 /// The leader of an election: see [`Election::leader`](super::Election::leader).
@@ -28,7 +28,7 @@ pub struct Leader {
 impl Leader {
     /// Creates a leader that is known only from the message published at its release. That message has the term but no
     /// name.
-    pub(super) const fn resigned(term: FencingToken) -> Self {
+    pub(super) const fn from_resignation(term: FencingToken) -> Self {
         Self { name: None, term }
     }
 
@@ -80,7 +80,7 @@ pub(super) fn is_vacant(status: &LockStatus) -> bool {
             .iter()
             .filter(is_active)
             .filter(|vote| vote.owner_token() == candidate.owner_token());
-        owner_votes.count() + failed_nodes < quorum(votes.len())
+        owner_votes.count() + failed_nodes < majority_size(votes.len())
     })
 }
 
@@ -88,12 +88,12 @@ pub(super) fn is_vacant(status: &LockStatus) -> bool {
 ///
 /// Every term that has begun is stored on a majority, and therefore on at least `min_overlap` of the nodes that
 /// replied. A leader that is elected later has a higher term.
-pub(super) fn last_term(status: &LockStatus) -> FencingToken {
+pub(super) fn term_upper_bound(status: &LockStatus) -> FencingToken {
     let votes = status.votes();
     let failed_nodes = votes.iter().filter(|vote| vote.error().is_some()).count();
     let mut counters: Vec<_> = fencing_counters(votes.iter()).collect();
     counters.sort_unstable();
-    let min_overlap = quorum(votes.len()) - failed_nodes;
+    let min_overlap = majority_size(votes.len()) - failed_nodes;
     counters.iter().nth_back(min_overlap - 1).copied().unwrap_or(FencingToken::NONE)
 }
 
@@ -102,7 +102,7 @@ fn is_term_on_majority(term: FencingToken, status: &LockStatus) -> bool {
     let owner_votes =
         status.votes().iter().filter(|vote| vote.owner_token() == status.owner_token());
     fencing_counters(owner_votes).filter(|other| *other == term).count()
-        >= quorum(status.votes().len())
+        >= majority_size(status.votes().len())
 }
 
 fn fencing_counters<'a>(

@@ -166,7 +166,7 @@ impl Election {
 
     async fn fetch_status(&self) -> Result<LockStatus> {
         self.engine.check_open()?;
-        let key = self.engine.key(self.name.clone(), self.engine.settings.fencing(false))?;
+        let key = self.engine.build_key(self.name.clone(), self.engine.settings.fencing(false))?;
         inspect::inspect_key(&self.engine, key.into()).await
     }
 

@@ -12,7 +12,7 @@ use std::{collections::VecDeque, time::Duration};
 
 use tokio::time::Instant;
 
-use super::leader::{Leader, is_vacant, last_term};
+use super::leader::{Leader, is_vacant, term_upper_bound};
 use crate::{
     inspect::{LockStatus, NodeVote},
     types::token::{FencingToken, OwnerToken},
@@ -29,7 +29,7 @@ pub(super) struct LeaderTracker {
     /// no poll has seen.
     pub(super) highest_term: Option<FencingToken>,
     /// The highest term for which a resignation was received. That leader's keys may remain on the nodes for a while.
-    resigned_term: FencingToken,
+    highest_resigned_term: FencingToken,
     /// The owner token from a [`PollOutcome::Unconfirmed`] poll, and the latest time at which its votes expire unless
     /// they are renewed.
     unconfirmed_owner: Option<(OwnerToken, Instant)>,
@@ -61,7 +61,7 @@ impl LeaderTracker {
             current_term: None,
             current_owner: None,
             highest_term: None,
-            resigned_term: FencingToken::NONE,
+            highest_resigned_term: FencingToken::NONE,
             unconfirmed_owner: None,
             seemed_vacant: false,
         }
@@ -69,15 +69,15 @@ impl LeaderTracker {
 
     /// At the first poll, records the highest existing term, so that resignations of earlier leaders are not reported.
     pub(super) fn init_baseline(&mut self, status: &LockStatus) {
-        self.highest_term.get_or_insert_with(|| last_term(status));
+        self.highest_term.get_or_insert_with(|| term_upper_bound(status));
     }
 
     /// Records a resignation. If no poll has seen the leader with this term, that leader is added to `changes` now.
     pub(super) fn on_resigned(&mut self, term: FencingToken) {
-        self.resigned_term = self.resigned_term.max(term);
+        self.highest_resigned_term = self.highest_resigned_term.max(term);
         self.unconfirmed_owner = None;
         if self.highest_term.is_some_and(|highest_term| term > highest_term) {
-            self.change_to(Some(Leader::resigned(term)), None);
+            self.change_to(Some(Leader::from_resignation(term)), None);
         }
     }
 
@@ -118,7 +118,7 @@ impl LeaderTracker {
         } else {
             PollOutcome::NoLeader
         };
-        let has_resigned = self.current_term == Some(self.resigned_term);
+        let has_resigned = self.current_term == Some(self.highest_resigned_term);
         let Some(leader) = Leader::from_status(status) else {
             // The nodes reply at different times. If the leader's key disappeared from one node and was restored on
             // another during the poll, both may be seen as free. So a single poll does not prove a vacancy.
@@ -132,7 +132,7 @@ impl LeaderTracker {
         let term_increased = is_confirmed && term > self.current_term;
         if self.current_owner.as_ref() == status.owner_token() && !term_increased {
             if has_resigned { vacancy } else { PollOutcome::Unchanged }
-        } else if is_confirmed && leader.term() == self.resigned_term {
+        } else if is_confirmed && leader.term() == self.highest_resigned_term {
             vacancy
         } else if is_confirmed && term >= self.highest_term || self.is_renewed(status, started) {
             PollOutcome::NewLeader
@@ -144,28 +144,29 @@ impl LeaderTracker {
     /// Whether the votes belong to the unconfirmed owner and now outlast their recorded expiry, which proves a renewal.
     fn is_renewed(&self, status: &LockStatus, started: Instant) -> bool {
         let expires_at = started + status.expires_in().unwrap_or_default();
-        self.unconfirmed_until(status).is_some_and(|deadline| expires_at > deadline)
+        self.unconfirmed_votes_expiry(status).is_some_and(|votes_expiry| expires_at > votes_expiry)
     }
 
     /// Records when the holder's votes expire unless they are renewed. Does nothing if an expiry is already recorded
     /// for this holder.
     fn mark_unconfirmed(&mut self, status: &LockStatus, ttl: Duration) {
-        if self.unconfirmed_until(status).is_none() {
+        if self.unconfirmed_votes_expiry(status).is_none() {
             // The next poll may reach a different majority. Any two majorities share a node, so without a renewal, the
             // majority that the next poll sees expires no later than the longest-lived vote seen in this poll.
             let votes =
                 status.votes().iter().filter(|vote| vote.owner_token() == status.owner_token());
             let max_expires_in = votes.filter_map(NodeVote::expires_in).max().unwrap_or_default();
             // A renewal moves the expiry by about a third of the TTL. Add half of that as a margin for timing errors.
-            let deadline = Instant::now() + max_expires_in + ttl / 6;
-            self.unconfirmed_owner = status.owner_token().map(|owner| (owner.clone(), deadline));
+            let votes_expiry = Instant::now() + max_expires_in + ttl / 6;
+            self.unconfirmed_owner =
+                status.owner_token().map(|owner| (owner.clone(), votes_expiry));
         }
     }
 
     /// Returns the recorded expiry of the votes if the holder in `status` is the unconfirmed owner.
-    fn unconfirmed_until(&self, status: &LockStatus) -> Option<Instant> {
-        let (owner, deadline) = self.unconfirmed_owner.as_ref()?;
-        (status.owner_token() == Some(owner)).then_some(*deadline)
+    fn unconfirmed_votes_expiry(&self, status: &LockStatus) -> Option<Instant> {
+        let (owner, votes_expiry) = self.unconfirmed_owner.as_ref()?;
+        (status.owner_token() == Some(owner)).then_some(*votes_expiry)
     }
 
     /// Makes `leader` the current leader, or records a vacancy for `None`, and queues the change for the caller.

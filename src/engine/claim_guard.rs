@@ -38,7 +38,7 @@ pub(crate) struct Grant {
 
 impl Engine {
     /// Creates a claim and registers it. From here on, the claim is cleaned up even if the caller is cancelled.
-    pub(crate) fn arm(
+    pub(crate) fn register_claim(
         self: &Arc<Self>,
         key: Arc<Key>,
         owner: OwnerToken,

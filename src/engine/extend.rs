@@ -66,12 +66,13 @@ pub(crate) async fn extend_once(
     // Read everything from one snapshot. Counting this round's confirmations is not enough: a node may since have
     // confirmed another round with a shorter TTL, so also check that a majority still lasts until `valid_until`.
     let (is_confirmed, summary) = claim.read(|state| {
-        let is_confirmed = state.confirmed_count(round) >= quorum.majority();
-        (is_confirmed && state.has_quorum_until(valid_until), state.summary(round))
+        let is_confirmed = state.confirmed_count(round) >= quorum.majority_size();
+        (is_confirmed && state.has_quorum_until(valid_until), state.round_summary(round))
     });
     match check_held(claim) {
         // The lock expired before a majority replied. Fall through to report which nodes were slow or unreachable.
-        Err(Error::NotHeld { .. }) if summary.reached < quorum.majority() && !claim.is_taken() => {}
+        Err(Error::NotHeld { .. })
+            if summary.reached < quorum.majority_size() && !claim.is_taken() => {}
         check_result => check_result?,
     }
     if !is_confirmed {

@@ -65,7 +65,7 @@ impl Engine {
 
     /// Builds the Redis key names of a lock. If any node is a Redis Cluster, fails unless the lock's key and its
     /// fencing counter are in the same hash slot.
-    pub(crate) fn key(&self, name: String, fencing: FencingConfig) -> Result<Key> {
+    pub(crate) fn build_key(&self, name: String, fencing: FencingConfig) -> Result<Key> {
         let key = Key::new(&self.settings.key_prefix, name, fencing)?;
         if self.quorum.has_cluster() && !key.is_single_slot() {
             return Err(Error::config(format!(

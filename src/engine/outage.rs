@@ -76,16 +76,16 @@ mod tests {
     use std::{io, time::Duration};
 
     use super::*;
-    use crate::{error::NodeError, types::validity::quorum};
+    use crate::{error::NodeError, types::validity::majority_size};
 
     fn errors(transient: usize, permanent: usize) -> Vec<NodeError> {
         let error = || NodeError::new(&"a:1".into(), io::Error::other("no"));
         let transient = (0..transient).map(|_| error());
-        transient.chain((0..permanent).map(|_| error().permanent())).collect()
+        transient.chain((0..permanent).map(|_| error().into_permanent())).collect()
     }
 
     fn health(nodes: usize, reached: usize, errors: &[NodeError]) -> QuorumHealth {
-        let (needed, unheard) = (quorum(nodes), nodes - reached - errors.len());
+        let (needed, unheard) = (majority_size(nodes), nodes - reached - errors.len());
         QuorumHealth::from_summary(RoundSummary {
             needed,
             reached,

@@ -27,7 +27,7 @@ use crate::{
         subscriber::{Notice, OnNotice},
     },
     rt::timeout::timeout_with_tick,
-    types::{key::Key, settings::Settings, validity::quorum},
+    types::{key::Key, settings::Settings, validity::majority_size},
 };
 
 /// All configured nodes of a manager (not only a majority of them), with a client for each. Nodes are named by index.
@@ -67,8 +67,8 @@ impl Quorum {
     }
 
     /// The number of nodes that form a majority.
-    pub(crate) const fn majority(&self) -> usize {
-        quorum(self.nodes.len())
+    pub(crate) const fn majority_size(&self) -> usize {
+        majority_size(self.nodes.len())
     }
 
     pub(crate) fn client(&self, node: usize) -> &NodeClient {
@@ -145,7 +145,7 @@ impl Quorum {
         deadline: Option<Instant>,
     ) -> impl Future<Output = Option<F::Output>> {
         timeout_with_tick(future, self.node_timeout, deadline, || {
-            self.clients.iter().for_each(NodeClient::expire_requests);
+            self.clients.iter().for_each(NodeClient::time_out_requests);
             true
         })
     }
@@ -163,7 +163,7 @@ impl Quorum {
 
     /// Whether a majority of the nodes is connected.
     pub(crate) fn is_majority_up(&self) -> bool {
-        self.clients.iter().filter(|client| client.is_up()).count() >= self.majority()
+        self.clients.iter().filter(|client| client.is_up()).count() >= self.majority_size()
     }
 
     /// Reconnects each disconnected node as soon as its backoff allows, for as long as this future is polled. It never
@@ -182,7 +182,7 @@ impl Quorum {
                 .iter()
                 .map(|key| self.clients.iter().filter_map(|client| client.subscribe(key)).collect())
                 .collect(),
-            majority: self.majority(),
+            majority_size: self.majority_size(),
         }
     }
 }
@@ -192,7 +192,7 @@ pub(crate) struct Subscriptions {
     /// For each key, its subscriptions on the nodes.
     by_key: Vec<Vec<NodeSubscription>>,
     /// The number of nodes that form a majority.
-    majority: usize,
+    majority_size: usize,
 }
 
 impl Subscriptions {
@@ -206,7 +206,7 @@ impl Subscriptions {
     pub(crate) fn covers_majority(&self) -> bool {
         self.by_key
             .iter()
-            .all(|nodes| nodes.iter().filter(|node| node.is_active()).count() >= self.majority)
+            .all(|nodes| nodes.iter().filter(|node| node.is_active()).count() >= self.majority_size)
     }
 }
 

@@ -67,7 +67,7 @@ async fn run(mut task: Task) {
         if !is_inbox_open && batches.is_empty() && registry.is_idle() {
             return;
         }
-        let retry_at = registry.next_retry();
+        let retry_at = registry.next_retry_at();
         tokio::select! {
             biased;
             // Polled first so that a flood of releases cannot delay renewals. Its work per poll is bounded.
@@ -80,7 +80,7 @@ async fn run(mut task: Task) {
                 }
             },
             Some(_result) = batches.next(), if !batches.is_empty() => {}
-            () = sleep_until(retry_at.map_or_else(Instant::now, clock::wake_at)), if retry_at.is_some() => registry.retry_due(),
+            () = sleep_until(retry_at.map_or_else(Instant::now, clock::wake_at)), if retry_at.is_some() => registry.retry_due_releases(),
             () = changed => {}
         }
     }
@@ -92,7 +92,7 @@ pub(super) struct Runtimes {
     /// The channel to the most recently started task. It is closed if that task has ended.
     inbox: Option<Inbox>,
     /// The runtimes that the manager has been used on and that have not shut down.
-    known: Vec<KnownRuntime>,
+    known_runtimes: Vec<KnownRuntime>,
     /// Whether the warning about locks dropped after runtime shutdown has been logged.
     has_warned_no_runtime: bool,
 }
@@ -178,13 +178,13 @@ impl Engine {
     fn migrate_from(self: &Arc<Self>, ended_runtime: runtime::Id) -> bool {
         self.remove_runtime(ended_runtime);
         let other_runtimes: Vec<_> =
-            lock(&self.runtimes).known.iter().map(|known| known.runtime.clone()).collect();
+            lock(&self.runtimes).known_runtimes.iter().map(|known| known.runtime.clone()).collect();
         other_runtimes.iter().for_each(|runtime| self.ensure_task_on(runtime));
         self.is_task_running()
     }
 
     fn remove_runtime(&self, ended_runtime: runtime::Id) {
-        lock(&self.runtimes).known.retain(|known| known.runtime.id() != ended_runtime);
+        lock(&self.runtimes).known_runtimes.retain(|known| known.runtime.id() != ended_runtime);
     }
 
     /// The runtime of the background task, if it is running.
@@ -228,11 +228,11 @@ impl Runtimes {
     /// Returns `None` if the runtime is already known. Otherwise returns a receiver that completes when the entry is
     /// dropped, at the latest together with the manager.
     fn register(&mut self, runtime: &Handle) -> Option<oneshot::Receiver<Infallible>> {
-        if self.known.iter().any(|known| known.runtime.id() == runtime.id()) {
+        if self.known_runtimes.iter().any(|known| known.runtime.id() == runtime.id()) {
             return None;
         }
         let (drop_tx, drop_rx) = oneshot::channel();
-        self.known.push(KnownRuntime { runtime: runtime.clone(), _drop_tx: drop_tx });
+        self.known_runtimes.push(KnownRuntime { runtime: runtime.clone(), _drop_tx: drop_tx });
         Some(drop_rx)
     }
 }

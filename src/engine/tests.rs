@@ -36,7 +36,7 @@ impl Fixture {
         let builder = LockManager::quorum(nodes).node_timeout(SECOND).release_timeout(SECOND);
         let manager = builder.build().unwrap();
         let engine = manager.engine().clone();
-        let key = Arc::new(engine.key("k".to_owned(), FencingConfig::default()).unwrap());
+        let key = Arc::new(engine.build_key("k".to_owned(), FencingConfig::default()).unwrap());
         Self { manager, engine, faults, key }
     }
 
@@ -55,7 +55,7 @@ impl Fixture {
     }
 
     fn arm(&self, id: AttemptId, options: ClaimOptions) -> ClaimGuard {
-        self.engine.arm(self.key.clone(), OwnerToken::random(), id, options).unwrap()
+        self.engine.register_claim(self.key.clone(), OwnerToken::random(), id, options).unwrap()
     }
 }
 
@@ -97,7 +97,7 @@ async fn release_confirmed_by_majority_wakes_next_waiter_without_warning() {
     fixture.faults[2].down();
     drop(guard);
     assert!(was_notified(&queue_guard));
-    assert!(fixture.engine.registry.next_retry().unwrap() >= clock::now() + SECOND / 50);
+    assert!(fixture.engine.registry.next_retry_at().unwrap() >= clock::now() + SECOND / 50);
     sleep(10 * SECOND).await;
     assert!(fixture.engine.registry.is_idle() && !claim.has_warned());
     assert!((5..15).contains(&claim.release_tries().0), "retries should back off");
@@ -187,7 +187,7 @@ fn blocking_first_use_selects_dedicated_runtime() {
 
 #[test]
 fn key_with_brace_is_accepted_without_cluster() {
-    Fixture::new(1).engine.key("a}b".to_owned(), FencingConfig::default()).unwrap();
+    Fixture::new(1).engine.build_key("a}b".to_owned(), FencingConfig::default()).unwrap();
 }
 
 #[tokio::test]

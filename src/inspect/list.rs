@@ -38,12 +38,13 @@ pub(crate) async fn list(
     let names: BTreeSet<String> = search_results.into_iter().flatten().flatten().collect();
     let fencing = engine.settings.fencing(engine.settings.unfenced);
     // Skip names that are not valid lock keys for this manager.
-    let keys = names.into_iter().filter_map(|name| engine.key(name, fencing).ok()).map(Arc::new);
+    let keys =
+        names.into_iter().filter_map(|name| engine.build_key(name, fencing).ok()).map(Arc::new);
     let mut held = inspect_held(engine, &keys.collect::<Vec<_>>(), limit).await?;
     let names: Vec<_> = held.keys().cloned().collect();
     let subscribers = subscriber_counts(engine, names).await;
     for (status, subscribers) in held.values_mut().zip(subscribers) {
-        status.subscribers = subscribers;
+        status.subscriber_count = subscribers;
     }
     Ok(held)
 }
@@ -57,7 +58,7 @@ pub(crate) async fn list_keys(
     engine.check_runtime()?;
     let nodes = &engine.quorum;
     let replies =
-        join_all((0..nodes.node_count()).map(|node| nodes.client(node).values(keys))).await;
+        join_all((0..nodes.node_count()).map(|node| nodes.client(node).fetch_values(keys))).await;
     let errors = replies.iter().filter_map(|replies| replies.as_ref().err().cloned()).collect();
     check_majority(engine, errors, &keys[0].name)?;
     let exists_on_any_node = |index: usize| {
@@ -92,12 +93,13 @@ async fn inspect_held(
 async fn subscriber_counts(engine: &Engine, names: Vec<String>) -> Vec<Option<u64>> {
     let count = names.len();
     let fencing = engine.settings.fencing(false);
-    let keys = names.into_iter().map(|name| engine.key(name, fencing));
+    let keys = names.into_iter().map(|name| engine.build_key(name, fencing));
     let Ok(keys) = keys.collect::<Result<Vec<_>>>() else { return vec![None; count] };
     let nodes = &engine.quorum;
-    let counts =
-        join_all((0..nodes.node_count()).map(|node| nodes.client(node).subscriber_counts(&keys)))
-            .await;
+    let counts = join_all(
+        (0..nodes.node_count()).map(|node| nodes.client(node).fetch_subscriber_counts(&keys)),
+    )
+    .await;
     // A waiter subscribes on every node that it can reach, so take the maximum and not the sum.
     let max_count =
         |index: usize| counts.iter().flatten().filter_map(|counts| counts.get(index)).max();

@@ -28,7 +28,7 @@ use crate::{
         stamp::Stamp,
         ticket::LockTicket,
         token::{FencingToken, Mark, OwnerToken},
-        validity::quorum,
+        validity::majority_size,
     },
 };
 
@@ -44,7 +44,7 @@ pub struct LockStatus {
     holder: Option<Holder>,
     votes: Vec<NodeVote>,
     /// Number of connections that are subscribed to the lock's release channel.
-    subscribers: Option<u64>,
+    subscriber_count: Option<u64>,
 }
 
 /// The owner whose value is stored on a majority of the nodes.
@@ -78,7 +78,7 @@ impl Holder {
 
 impl LockStatus {
     pub(crate) fn from_votes(votes: Vec<NodeVote>) -> Self {
-        Self { holder: holder(&votes, quorum(votes.len())), votes, subscribers: None }
+        Self { holder: holder(&votes, majority_size(votes.len())), votes, subscriber_count: None }
     }
 
     /// Whether one owner holds the lock on a majority of nodes.
@@ -214,7 +214,7 @@ impl LockStatus {
     /// ```
     #[must_use]
     pub const fn waiting(&self) -> Option<u64> {
-        self.subscribers
+        self.subscriber_count
     }
 
     /// Returns the state of the key on each node, in the order in which the nodes were configured.
@@ -331,7 +331,7 @@ impl NodeHealth {
 
 /// Reads the state of a key from every node, using the manager's fencing mode.
 pub(crate) async fn inspect(engine: &Engine, key: String) -> Result<LockStatus> {
-    let key = engine.key(key, engine.settings.fencing(engine.settings.unfenced))?;
+    let key = engine.build_key(key, engine.settings.fencing(engine.settings.unfenced))?;
     inspect_key(engine, key.into()).await
 }
 
@@ -363,7 +363,7 @@ pub(crate) async fn inspect_key(engine: &Engine, key: Arc<Key>) -> Result<LockSt
 
 /// Fails unless a majority of the nodes replied. `errors` has one entry per failed node.
 fn check_majority(engine: &Engine, errors: Vec<NodeError>, name: &Arc<str>) -> Result<()> {
-    let needed = engine.quorum.majority();
+    let needed = engine.quorum.majority_size();
     let reached = engine.quorum.node_count() - errors.len();
     if reached >= needed {
         return Ok(());
@@ -382,14 +382,14 @@ pub(crate) async fn ping(engine: &Engine) -> Vec<NodeHealth> {
 }
 
 /// Returns the holder whose value is stored on at least `majority_size` nodes.
-fn holder(votes: &[NodeVote], quorum: usize) -> Option<Holder> {
+fn holder(votes: &[NodeVote], majority_size: usize) -> Option<Holder> {
     let votes_for = |value: &OwnerToken| -> Vec<&NodeVote> {
         votes.iter().filter(|vote| vote.value() == Some(value)).collect()
     };
     let values = votes.iter().filter_map(NodeVote::value);
     let (value, holder_votes) = values
         .map(|value| (value, votes_for(value)))
-        .find(|(_, holder_votes)| holder_votes.len() >= quorum)?;
+        .find(|(_, holder_votes)| holder_votes.len() >= majority_size)?;
     let mut ttls: Vec<Option<Duration>> =
         holder_votes.iter().map(|vote| vote.expires_in()).collect();
     // Sort the longest TTL first, counting no expiry as the longest. The lock lasts until the `majority_size`-th key in
@@ -399,14 +399,14 @@ fn holder(votes: &[NodeVote], quorum: usize) -> Option<Holder> {
         holder_votes.iter().filter_map(|vote| vote.fencing_token()).collect();
     // Prefer the fencing token on which a majority agrees. Otherwise use the highest.
     let majority_token =
-        tokens.iter().find(|token| tokens.iter().filter(|t| t == token).count() >= quorum);
+        tokens.iter().find(|token| tokens.iter().filter(|t| t == token).count() >= majority_size);
     let fencing_token = majority_token.copied().or_else(|| tokens.iter().max().copied());
     let owner_token = value.unmarked().unwrap_or_else(|| value.clone());
     Some(Holder {
         stamp: fencing_token.and_then(|token| owner_token.stamp(token)),
         owner_token,
         value: value.clone(),
-        expires_in: ttls[quorum - 1],
+        expires_in: ttls[majority_size - 1],
         fencing_token,
     })
 }
@@ -419,7 +419,7 @@ fn holder(votes: &[NodeVote], quorum: usize) -> Option<Holder> {
 pub(crate) async fn forget_marks(engine: &Engine, key: String) -> Result<usize> {
     let status = inspect(engine, key.clone()).await?;
     let fencing = engine.settings.fencing(engine.settings.unfenced);
-    let key = Arc::new(engine.key(key, fencing)?);
+    let key = Arc::new(engine.build_key(key, fencing)?);
     let nodes = &engine.quorum;
     let delete_mark = async |(node, vote): (usize, &NodeVote)| {
         let Some((value, id, token)) = vote.mark() else { return false };

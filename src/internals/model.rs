@@ -24,7 +24,7 @@ use crate::{
             Command, Conflict, ConnectionId, Identity, KeepMarked, KeyState, Outcome, ReleaseReply,
             Request, Response, TouchMode,
         },
-        fencing::Choice,
+        fencing::TokenChoice,
         options::{ClaimOptions, Origin},
     },
     node::memory::keyspace::{Keyspace, LockTarget},
@@ -144,10 +144,10 @@ impl Node {
     pub fn run(&mut self, name: Name, ask: Ask) -> Reply {
         match self.0.execute(lock_target(&owner(name), id(name)), ask.into(), clock::now()) {
             Response::Granted { token } => Reply::Granted(to_count(token)),
-            Response::Ours { token, .. } => Reply::Ours(to_count(token)),
+            Response::AlreadyOwned { token, .. } => Reply::Ours(to_count(token)),
             Response::Refused { .. } | Response::Inspected(_) => Reply::Refused,
             Response::Gone => Reply::Gone,
-            Response::Ended => Reply::Ended,
+            Response::ReleasedByPeer => Reply::Ended,
             Response::Released(ReleaseReply::Deleted) => Reply::Deleted,
             Response::Released(ReleaseReply::Gone { counter }) => {
                 Reply::NothingLeft(to_count(counter))
@@ -225,10 +225,10 @@ impl Attempt {
     #[must_use]
     pub fn next(&self) -> Next {
         match self.0.read(|state| state.choose_token()) {
-            Choice::Agreed(token) => Next::Hold(to_count(token)),
-            Choice::Raise { to, nodes } => Next::Raise(to_count(to), nodes),
-            Choice::Wait => Next::Wait,
-            Choice::Impossible => Next::GiveUp,
+            TokenChoice::Agreed(token) => Next::Hold(to_count(token)),
+            TokenChoice::Raise { to, nodes } => Next::Raise(to_count(to), nodes),
+            TokenChoice::Wait => Next::Wait,
+            TokenChoice::Impossible => Next::GiveUp,
         }
     }
 
@@ -318,7 +318,7 @@ impl From<Reply> for Response {
     fn from(reply: Reply) -> Self {
         match reply {
             Reply::Granted(token) => Self::Granted { token: token.into() },
-            Reply::Ours(token) => Self::Ours { token: token.into(), expires_in: TTL },
+            Reply::Ours(token) => Self::AlreadyOwned { token: token.into(), expires_in: TTL },
             Reply::Refused => Self::Refused {
                 expires_in: None,
                 lock_id: String::new(),
@@ -326,7 +326,7 @@ impl From<Reply> for Response {
                 conflict: Conflict::OtherOwner,
             },
             Reply::Gone => Self::Gone,
-            Reply::Ended => Self::Ended,
+            Reply::Ended => Self::ReleasedByPeer,
             Reply::Deleted => Self::Released(ReleaseReply::Deleted),
             Reply::NothingLeft(counter) => {
                 Self::Released(ReleaseReply::Gone { counter: counter.into() })

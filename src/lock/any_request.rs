@@ -97,7 +97,7 @@ impl LockAnyRequest {
     pub fn acquire(self) -> impl Future<Output = Result<LockGuard>> + Send {
         lazy_acquire(move || {
             let started = Instant::now();
-            let (spec, any) = self.spec()?;
+            let (spec, any) = self.build_spec_and_group()?;
             Ok(wait_for_lock(self.engine, self.options, spec, Some(any), started))
         })
     }
@@ -126,13 +126,13 @@ impl LockAnyRequest {
     /// ```
     #[doc(alias = "try_lock")]
     pub async fn try_acquire(self) -> Result<LockGuard> {
-        let (spec, any) = self.spec()?;
+        let (spec, any) = self.build_spec_and_group()?;
         let mut acquire_metrics = AcquireMetrics::start(spec.label);
         let mut attempt_number = 1;
         let result = loop {
             let fanout = Fanout::All;
             let params =
-                AttemptParams { number: attempt_number, fanout, deadline: None, queue_guard: None };
+                AttemptParams { attempt_number, fanout, deadline: None, queue_guard: None };
             match Box::pin(any.attempt(&self.engine, &spec, params)).await {
                 // Another client took the free lock first, or the attempt on it failed. Another lock may still be free.
                 Err(failure) if failure.retry_soon && attempt_number < MAX_ATTEMPTS => {
@@ -204,19 +204,20 @@ impl LockAnyRequest {
     /// # Ok(()) }
     /// ```
     pub async fn inspect(&self) -> Result<BTreeMap<String, LockStatus>> {
-        list::list_keys(&self.engine, &self.keys()?).await
+        list::list_keys(&self.engine, &self.build_keys()?).await
     }
 
     /// Validates the request and builds its [`LockSpec`] and its list of candidate keys. Sends nothing.
-    fn spec(&self) -> Result<(LockSpec, AnyOf)> {
-        let keys =
-            self.keys().inspect_err(|error| metrics::record_refused(self.options.label, error))?;
+    fn build_spec_and_group(&self) -> Result<(LockSpec, AnyOf)> {
+        let keys = self
+            .build_keys()
+            .inspect_err(|error| metrics::record_refused(self.options.label, error))?;
         let first_key = Ok(keys[0].clone());
         Ok((build_spec(&self.engine, &self.options, first_key, false)?, AnyOf::new(keys)))
     }
 
     /// Validates the key names and builds their keys. The result is never empty.
-    fn keys(&self) -> Result<Vec<Arc<Key>>> {
+    fn build_keys(&self) -> Result<Vec<Arc<Key>>> {
         let names = self.names.as_ref().map_err(|message| Error::config(message.clone()))?;
         if names.is_empty() {
             return Err(Error::config("`lock_any` needs at least one key"));

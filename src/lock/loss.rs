@@ -173,19 +173,19 @@ pub struct Lost<'a> {
     #[pin]
     watch: DeadlineWatch<'a>,
     /// The watches for the remaining locks of a `LockSet`. Empty for a single lock.
-    others: Vec<Pin<Box<DeadlineWatch<'a>>>>,
+    other_watches: Vec<Pin<Box<DeadlineWatch<'a>>>>,
 }
 
 impl<'a> Lost<'a> {
     pub(super) fn new(first: &'a Claim, others: impl Iterator<Item = &'a Claim>) -> Self {
         let watch = |claim| DeadlineWatch::new(claim, Duration::ZERO);
-        Self { watch: watch(first), others: others.map(watch).map(Box::pin).collect() }
+        Self { watch: watch(first), other_watches: others.map(watch).map(Box::pin).collect() }
     }
 
     /// Fails with [`Error::Lost`] if any of the locks is not valid right now.
     fn check_valid(self: Pin<&Self>) -> Result<()> {
         let this = self.project_ref();
-        let others = this.others.iter().map(|watch| watch.claim);
+        let others = this.other_watches.iter().map(|watch| watch.claim);
         let mut claims = std::iter::once(this.watch.claim).chain(others);
         claims.try_for_each(|claim| {
             claim.check_valid().map(drop).map_err(|reason| lost_error(claim, reason))
@@ -199,7 +199,7 @@ impl<'a> Lost<'a> {
     ) -> Poll<(&'a Claim, LossReason)> {
         let this = self.project();
         let first = this.watch.poll_loss(cx);
-        let others = this.others.iter_mut().map(|watch| watch.as_mut().poll_loss(cx));
+        let others = this.other_watches.iter_mut().map(|watch| watch.as_mut().poll_loss(cx));
         // Poll every watch without short-circuiting, so that each one registers the waker.
         std::iter::once(first).chain(others).fold(Poll::Pending, |found, loss| match found {
             Poll::Pending => loss,

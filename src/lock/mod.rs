@@ -33,7 +33,7 @@ use crate::{
 
 /// Validates `name` and derives the Redis key names from it, according to the prefix and the fencing mode.
 fn build_key(engine: &Engine, options: &Options, name: String) -> Result<Arc<Key>> {
-    engine.key(name, engine.settings.fencing(options.unfenced)).map(Arc::new)
+    engine.build_key(name, engine.settings.fencing(options.unfenced)).map(Arc::new)
 }
 
 /// Validates a request, starts the background task if necessary, and builds the [`LockSpec`] for its attempts. A

@@ -96,7 +96,7 @@ impl LockSetRequest {
     #[doc(alias = "lock")]
     pub async fn acquire(self) -> Result<LockSet> {
         let started = Instant::now();
-        let requests = self.requests()?;
+        let requests = self.build_requests()?;
         let mut restarts = 0;
         loop {
             match self.acquire_in_order(&requests, started).await {
@@ -139,7 +139,7 @@ impl LockSetRequest {
     /// ```
     #[doc(alias = "try_lock")]
     pub async fn try_acquire(self) -> Result<LockSet> {
-        let requests = self.requests()?.into_iter();
+        let requests = self.build_requests()?.into_iter();
         // Await all attempts, so that one failure does not cancel the others. If any failed, the guards of the
         // successful ones are dropped, which releases their locks.
         let guards =
@@ -198,7 +198,7 @@ impl LockSetRequest {
     }
 
     /// Builds one request per key, in sorted order. Auto-renewal stays off until the set is complete.
-    fn requests(&self) -> Result<Vec<LockRequest>> {
+    fn build_requests(&self) -> Result<Vec<LockRequest>> {
         if self.keys.is_empty() {
             return Err(Error::config("`lock_all` needs at least one key"));
         }

@@ -325,7 +325,7 @@ fn check_nodes(nodes: &[Node]) -> Result<()> {
             return Err(Error::config(format!("node {} is listed twice", node.name())));
         }
         seen_addresses.extend(addresses);
-        node.check()?;
+        node.validate()?;
     }
     Ok(())
 }

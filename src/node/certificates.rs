@@ -55,11 +55,11 @@ impl Certificates {
     pub fn of(&self, mut node: Node) -> Result<Node> {
         if let Some(ca) = &self.ca {
             node = node.with_ca(ca.text.clone());
-            node.check_config().map_err(|error| with_variable_name(ca.named_by, error))?;
+            node.check_setter_error().map_err(|error| with_variable_name(ca.named_by, error))?;
         }
         if let Some((cert, key)) = &self.client_cert {
             node = node.with_client_certificate(cert.text.clone(), key.text.clone());
-            node.check_config().map_err(|error| with_variable_name(cert.named_by, error))?;
+            node.check_setter_error().map_err(|error| with_variable_name(cert.named_by, error))?;
         }
         Ok(node)
     }

@@ -9,7 +9,7 @@ use super::{
     Kind, Node,
     info::{InfoRequest, NodeInfo},
     memory::{self, client::MemoryClient},
-    read::{self, BatchReader, Peek, Search, ttls},
+    read::{self, BatchReader, Peek, Search, fetch_ttls},
     subscriber::{self, OnNotice, Subscriber},
 };
 use crate::{
@@ -132,9 +132,9 @@ impl NodeClient {
 
     /// Times out overdue requests. Normally the connection's task does that, but its runtime may be blocked or idle, so
     /// callers that wait for a reply call this method periodically.
-    pub(crate) fn expire_requests(&self) {
+    pub(crate) fn time_out_requests(&self) {
         match &self.backend {
-            Backend::Redis(connection, _) => connection.expire_requests(),
+            Backend::Redis(connection, _) => connection.time_out_requests(),
             Backend::Memory(_) => {}
         }
     }
@@ -186,31 +186,34 @@ impl NodeClient {
     }
 
     /// Reads the value of each key.
-    pub(crate) async fn values(&self, keys: &[Arc<Key>]) -> Result<Vec<Peek>, NodeError> {
+    pub(crate) async fn fetch_values(&self, keys: &[Arc<Key>]) -> Result<Vec<Peek>, NodeError> {
         match &self.backend {
             Backend::Redis(connection, _) => self
                 .reader
-                .values(connection, keys)
+                .fetch_values(connection, keys)
                 .await
                 .map_err(|failure| connection.error(failure)),
-            Backend::Memory(client) => client.values(keys).await,
+            Backend::Memory(client) => client.fetch_values(keys).await,
         }
     }
 
     /// Reads the remaining TTL of each key. It is zero for a missing key, and `None` if it is unlimited or unknown.
-    pub(crate) async fn ttls(&self, keys: &[Arc<Key>]) -> Result<Vec<Option<Duration>>, NodeError> {
+    pub(crate) async fn fetch_ttls(
+        &self,
+        keys: &[Arc<Key>],
+    ) -> Result<Vec<Option<Duration>>, NodeError> {
         match &self.backend {
             Backend::Redis(connection, _) => {
-                ttls(connection, keys).await.map_err(|failure| connection.error(failure))
+                fetch_ttls(connection, keys).await.map_err(|failure| connection.error(failure))
             }
-            Backend::Memory(client) => client.ttls(keys).await,
+            Backend::Memory(client) => client.fetch_ttls(keys).await,
         }
     }
 
     /// Returns the number of subscribers to each lock's release channel, if the node can report it.
-    pub(crate) async fn subscriber_counts(&self, keys: &[Key]) -> Option<Vec<u64>> {
+    pub(crate) async fn fetch_subscriber_counts(&self, keys: &[Key]) -> Option<Vec<u64>> {
         match &self.backend {
-            Backend::Redis(connection, _) => read::subscriber_counts(connection, keys).await,
+            Backend::Redis(connection, _) => read::fetch_subscriber_counts(connection, keys).await,
             Backend::Memory(..) => None,
         }
     }

@@ -44,7 +44,7 @@ impl InfoRequest<'_> {
     async fn node_info(&self, connection: &ManagedConnection) -> Result<NodeInfo, Failure> {
         let sent_at_micros = wall_micros();
         let is_cluster = connection.is_cluster();
-        let mut replies = connection.query(&self.commands(is_cluster)).await?.into_vec();
+        let mut replies = connection.query(&self.build_commands(is_cluster)).await?.into_vec();
         let received_at_micros = wall_micros();
         if let Some(acl_reply) = replies.first_mut()
             && let Err(failure) = acl_reply
@@ -78,7 +78,7 @@ impl InfoRequest<'_> {
         connection: &ManagedConnection,
         keys_denied: bool,
     ) -> Result<Value, Failure> {
-        match query_one(connection, self.acl_check(&[])).await {
+        match query_one(connection, self.build_acl_check(&[])).await {
             // The server has no `acl_check_cmd` to give details, or rejects scripts without keys. Build the script's
             // reply for "no write error, both keys denied".
             Ok(Value::BulkString(_)) | Err(_) if keys_denied => {
@@ -111,12 +111,12 @@ impl InfoRequest<'_> {
 
     /// Returns the first batch of commands. For a cluster, it contains only commands that redis-rs sends to all
     /// masters, or that any one master can answer.
-    fn commands(&self, is_cluster: bool) -> Vec<Cmd> {
+    fn build_commands(&self, is_cluster: bool) -> Vec<Cmd> {
         let fence = self.sample_key.fence_name();
         let keys = [self.sample_key.lock_name(), fence];
         // Declare the keys as the lock scripts do, because some services reject a script without keys.
         let keys = if fence.is_empty() { &keys[..1] } else { &keys };
-        let mut commands = vec![self.acl_check(keys), cmd("INFO")];
+        let mut commands = vec![self.build_acl_check(keys), cmd("INFO")];
         if !is_cluster {
             commands.push(cmd("TIME"));
         }
@@ -127,7 +127,7 @@ impl InfoRequest<'_> {
     }
 
     /// Builds the call of the script that checks ACL permissions, with `keys` as its declared keys.
-    fn acl_check(&self, keys: &[&str]) -> Cmd {
+    fn build_acl_check(&self, keys: &[&str]) -> Cmd {
         let key = self.sample_key;
         let subscribe_arg = if self.needs_subscribe { "subscribe" } else { "" };
         let mut eval = cmd("EVAL").arg(&CHECK_ACL.text).arg(keys.len()).arg(keys).take();

@@ -24,7 +24,7 @@ impl From<Client> for Node {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     fn from(client: Client) -> Self {
-        Self::from_connector(Connector::client(client))
+        Self::from_connector(Connector::from_client(client))
     }
 }
 

@@ -79,7 +79,7 @@ impl Node {
     /// [`Error::Config`] if the URL is invalid, or needs a feature that is not enabled. The
     /// message explains how to fix it, and never contains credentials.
     pub fn open(url: impl AsRef<str>) -> Result<Self> {
-        Ok(Self::from_connector(Connector::url(url.as_ref())?))
+        Ok(Self::from_connector(Connector::from_url(url.as_ref())?))
     }
 
     /// Creates a node from the `redis://` or `rediss://` URLs of some servers of a Redis Cluster. Pass several URLs:
@@ -174,7 +174,7 @@ impl Node {
     ///
     /// [`Error::Config`] if the URL is invalid, or needs a TLS feature that is not enabled.
     pub fn with_notices(mut self, url: impl AsRef<str>) -> Result<Self> {
-        let notice_connector = Connector::url(url.as_ref())?;
+        let notice_connector = Connector::from_url(url.as_ref())?;
         if let Kind::Redis(connector) = &self.kind
             && connector.has_unknown_addresses()
         {
@@ -257,13 +257,13 @@ impl Node {
     }
 
     /// Returns the error of an invalid `with_*` call, if there was one.
-    fn check_config(&self) -> Result<()> {
+    fn check_setter_error(&self) -> Result<()> {
         self.config_error.as_deref().map_or(Ok(()), |config_error| Err(Error::config(config_error)))
     }
 
     /// Fails if a `with_*` call was invalid, or if the node uses TLS and no crypto provider is available.
-    pub(crate) fn check(&self) -> Result<()> {
-        self.check_config()?;
+    pub(crate) fn validate(&self) -> Result<()> {
+        self.check_setter_error()?;
         let connector = match &self.kind {
             Kind::Redis(connector) => Some(connector),
             Kind::Memory(_) => None,

@@ -192,7 +192,7 @@ pub(super) struct BatchReader {
 
 impl BatchReader {
     /// Reads the value of each key, with one `MGET` if possible.
-    pub(super) async fn values(
+    pub(super) async fn fetch_values(
         &self,
         connection: &ManagedConnection,
         keys: &[Arc<Key>],
@@ -214,7 +214,7 @@ impl BatchReader {
 
 /// Reads the remaining TTL of each key. It is zero for a missing key, and `None` if the key has no expiry or the node
 /// returned an error for it.
-pub(super) async fn ttls(
+pub(super) async fn fetch_ttls(
     connection: &ManagedConnection,
     keys: &[Arc<Key>],
 ) -> Result<Vec<Option<Duration>>, Failure> {
@@ -279,7 +279,7 @@ fn is_mget_rejected(failure: &Failure) -> bool {
 
 /// Returns the number of subscribers (waiters and election observers) of each lock's release channel, with one command.
 /// Returns `None` on an error, and for a cluster, where each server counts only its own clients.
-pub(super) async fn subscriber_counts(
+pub(super) async fn fetch_subscriber_counts(
     connection: &ManagedConnection,
     keys: &[Key],
 ) -> Option<Vec<u64>> {

@@ -221,7 +221,7 @@ impl SubscriberState {
 
     /// Removes `channels` from `pending_channels`. Returns the keys of those that are unsubscribed and still have
     /// listeners.
-    fn take_pending(&mut self, channels: &[String]) -> Vec<Arc<Key>> {
+    fn take_pending_keys(&mut self, channels: &[String]) -> Vec<Arc<Key>> {
         let mut keys = Vec::new();
         for channel in channels {
             self.pending_channels.remove(channel);
@@ -345,7 +345,7 @@ impl SharedSubscriber {
         // Use a snapshot, because listeners may arrive faster than the server replies. The next call handles those.
         let pending_channels: Vec<_> = lock(&self.state).pending_channels.iter().cloned().collect();
         for channels in pending_channels.chunks(SUBSCRIBE_BATCH_SIZE) {
-            let keys = lock(&self.state).take_pending(channels);
+            let keys = lock(&self.state).take_pending_keys(channels);
             if keys.is_empty() {
                 continue;
             }

@@ -4,7 +4,7 @@
 //! manager's key prefix), its fencing counter and its release channel.
 
 use super::{
-    Finding, NodeReport, Setup,
+    EvaluationInput, Finding, NodeReport,
     checks::{
         ACL_PERMISSIONS, ACL_PING, ACL_PUBSUB, ACL_UNCHECKED, KEYS_UNCHECKED, MISSING_COMMAND,
     },
@@ -17,7 +17,7 @@ use crate::{
 const PUBSUB_COMMANDS: &[&str] = &["PUBLISH", "SUBSCRIBE", "UNSUBSCRIBE"];
 
 /// Returns the findings for the user's ACL permissions on one node.
-pub(super) fn evaluate(setup: &Setup, node: &str, status: &AclStatus) -> Vec<Finding> {
+pub(super) fn evaluate(input: &EvaluationInput, node: &str, status: &AclStatus) -> Vec<Finding> {
     let node = Some(node);
     let missing = match status {
         AclStatus::Missing(missing) => missing,
@@ -38,8 +38,8 @@ pub(super) fn evaluate(setup: &Setup, node: &str, status: &AclStatus) -> Vec<Fin
         }
     };
     // Without a key prefix, the application's keys are unknown, so a denied sample lock proves nothing about them.
-    let has_prefix = !setup.key_prefix.is_empty();
-    let patterns = Patterns::new(setup);
+    let has_prefix = !input.key_prefix.is_empty();
+    let patterns = Patterns::new(input);
     let mut findings = Vec::new();
     let commands = missing
         .commands_matching(|command| !PUBSUB_COMMANDS.contains(&command) && command != "PING");
@@ -67,7 +67,7 @@ pub(super) fn evaluate(setup: &Setup, node: &str, status: &AclStatus) -> Vec<Fin
 }
 
 /// Returns a note for each node that is too old for the ACL check. These are not findings, as nothing needs fixing.
-pub(super) fn notes(setup: &Setup) -> Vec<String> {
+pub(super) fn notes(input: &EvaluationInput) -> Vec<String> {
     let note_for = |node: &NodeReport| {
         let is_too_old = matches!(&node.info, Some(Ok(info)) if info.lacks_acl_check());
         let note = || {
@@ -75,7 +75,7 @@ pub(super) fn notes(setup: &Setup) -> Vec<String> {
         };
         is_too_old.then(note)
     };
-    setup.nodes.iter().filter_map(note_for).collect()
+    input.nodes.iter().filter_map(note_for).collect()
 }
 
 impl MissingPermissions {
@@ -98,8 +98,8 @@ struct Patterns {
 }
 
 impl Patterns {
-    fn new(setup: &Setup) -> Self {
-        let wildcard = Key::new(&setup.key_prefix, "*".to_owned(), setup.fencing);
+    fn new(input: &EvaluationInput) -> Self {
+        let wildcard = Key::new(&input.key_prefix, "*".to_owned(), input.fencing);
         let [fence, channel, lock] = wildcard.map_or_else(
             |_| Default::default(),
             |key| {

@@ -6,7 +6,7 @@
 use std::cmp::Reverse;
 
 use super::{
-    Finding, NodeReport, Setup, Severity, acl,
+    EvaluationInput, Finding, NodeReport, Severity, acl,
     checks::{
         CLOCK, CLOCK_UNCHECKED, CLUSTER_SERVER, EVICTION, FSYNC, FSYNC_UNCHECKED, NO_ANSWER,
         NOT_MASTER, OLD_VERSION, PERSISTENCE, REPLICAS, SAME_SERVER, SERVER_UNCHECKED,
@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     node::info::{ClockOffset, NodeInfo, ServerInfo},
-    types::validity::quorum,
+    types::validity::majority_size,
 };
 
 const MIN_VERSION: (u32, u32) = (6, 2);
@@ -27,54 +27,54 @@ const MAX_CLOCK_SKEW_MICROS: i64 = 1_000_000;
 
 /// Returns all findings, the most severe first. If a majority of the nodes has no critical finding, locks still work,
 /// so the critical findings of the other nodes are downgraded to warnings.
-pub(super) fn evaluate(setup: &Setup) -> Vec<Finding> {
-    let mut per_node: Vec<_> = setup.nodes.iter().map(|node| check_node(setup, node)).collect();
+pub(super) fn evaluate(input: &EvaluationInput) -> Vec<Finding> {
+    let mut per_node: Vec<_> = input.nodes.iter().map(|node| check_node(input, node)).collect();
     let is_usable =
         |found: &&Vec<Finding>| found.iter().all(|finding| finding.severity < Severity::Critical);
-    if per_node.iter().filter(is_usable).count() >= quorum(setup.nodes.len()) {
+    if per_node.iter().filter(is_usable).count() >= majority_size(input.nodes.len()) {
         let all_findings = per_node.iter_mut().flatten();
         all_findings.for_each(|finding| finding.severity = finding.severity.min(Severity::Warning));
     }
     let mut findings: Vec<Finding> = per_node.into_iter().flatten().collect();
     // A duplicate server stays critical even if a majority is usable: it counts several times towards a majority, so
     // losing its data alone can let in a second holder.
-    findings.extend(same_servers(setup));
-    findings.extend(clocks(setup));
+    findings.extend(check_shared_servers(input));
+    findings.extend(check_clocks(input));
     findings.sort_by_key(|finding| Reverse(finding.severity));
     findings
 }
 
-fn check_node(setup: &Setup, node: &NodeReport) -> Vec<Finding> {
+fn check_node(input: &EvaluationInput, node: &NodeReport) -> Vec<Finding> {
     match &node.info {
         None => Vec::new(),
         Some(Err(message)) => vec![NO_ANSWER.finding(Some(&node.name), message.clone())],
         Some(Ok(info)) => {
             let servers = info.servers.iter();
             let mut findings: Vec<_> =
-                servers.flat_map(|server| check_server(setup, node, server)).collect();
-            findings.extend(fsync(node, info));
-            findings.extend(unchecked_findings(setup, node, info));
-            findings.extend(acl::evaluate(setup, &node.name, &info.acl));
+                servers.flat_map(|server| check_server(input, node, server)).collect();
+            findings.extend(check_fsync(node, info));
+            findings.extend(unchecked_findings(input, node, info));
+            findings.extend(acl::evaluate(input, &node.name, &info.acl));
             findings
         }
     }
 }
 
-fn check_server(setup: &Setup, node: &NodeReport, server: &ServerInfo) -> Vec<Finding> {
+fn check_server(input: &EvaluationInput, node: &NodeReport, server: &ServerInfo) -> Vec<Finding> {
     let checks = [
-        not_master(server).map(|problem| NOT_MASTER.finding(None, problem)),
-        no_writes(server).map(|problem| WRITES_REFUSED.finding(None, problem)),
-        old_version(server).map(|problem| OLD_VERSION.finding(None, problem)),
-        cluster_server(node, server).map(|problem| CLUSTER_SERVER.finding(None, problem)),
-        eviction(server).map(|problem| EVICTION.finding(None, problem)),
-        persistence(setup, server),
-        replicas(node, server),
+        check_master_role(server).map(|problem| NOT_MASTER.finding(None, problem)),
+        check_writes(server).map(|problem| WRITES_REFUSED.finding(None, problem)),
+        check_version(server).map(|problem| OLD_VERSION.finding(None, problem)),
+        check_cluster_server(node, server).map(|problem| CLUSTER_SERVER.finding(None, problem)),
+        check_eviction(server).map(|problem| EVICTION.finding(None, problem)),
+        check_persistence(input, server),
+        check_replicas(node, server),
     ];
     let found = checks.into_iter().flatten();
     found.map(|finding| with_location(finding, node, server)).collect()
 }
 
-fn not_master(server: &ServerInfo) -> Option<String> {
+fn check_master_role(server: &ServerInfo) -> Option<String> {
     if server.mode.as_deref() == Some("sentinel") {
         return Some("it is a Sentinel, which stores no keys".to_owned());
     }
@@ -86,13 +86,14 @@ fn not_master(server: &ServerInfo) -> Option<String> {
     })
 }
 
-fn no_writes(server: &ServerInfo) -> Option<String> {
+fn check_writes(server: &ServerInfo) -> Option<String> {
     // A replica refuses writes too, but is already reported as `not-master`.
-    let write_error = server.write_error.as_ref().filter(|_| not_master(server).is_none())?;
+    let write_error =
+        server.write_error.as_ref().filter(|_| check_master_role(server).is_none())?;
     Some(format!("it rejects writes: {write_error}"))
 }
 
-fn old_version(server: &ServerInfo) -> Option<String> {
+fn check_version(server: &ServerInfo) -> Option<String> {
     // Every Valkey is recent enough (it began at 7.2). Its `redis_version` is only there for compatibility.
     let version = server.redis_version.as_deref().filter(|_| server.valkey_version.is_none())?;
     let mut numbers = version.split('.').map_while(|number| number.parse::<u32>().ok());
@@ -102,7 +103,7 @@ fn old_version(server: &ServerInfo) -> Option<String> {
 }
 
 /// Reports a cluster member that is configured as a standalone node, and so refuses keys in other servers' hash slots.
-fn cluster_server(node: &NodeReport, server: &ServerInfo) -> Option<String> {
+fn check_cluster_server(node: &NodeReport, server: &ServerInfo) -> Option<String> {
     if server.mode.as_deref() != Some("cluster") || node.is_cluster_or_sentinel {
         return None;
     }
@@ -120,7 +121,7 @@ fn cluster_server(node: &NodeReport, server: &ServerInfo) -> Option<String> {
 /// Reports every `maxmemory-policy` except `noeviction`, including unknown ones. All our keys have a TTL, so
 /// `volatile-*` evicts them just as `allkeys-*` does. `*-lrm` evicts the least recently modified keys, such as a lock
 /// that is not renewed.
-fn eviction(server: &ServerInfo) -> Option<String> {
+fn check_eviction(server: &ServerInfo) -> Option<String> {
     let maxmemory = server.maxmemory.filter(|bytes| *bytes > 0)?;
     let policy = server.maxmemory_policy.as_deref()?;
     (policy != "noeviction")
@@ -128,12 +129,12 @@ fn eviction(server: &ServerInfo) -> Option<String> {
 }
 
 /// Reports a server without an append-only file, unless the restart quarantine makes up for the data that it loses.
-fn persistence(setup: &Setup, server: &ServerInfo) -> Option<Finding> {
-    if setup.has_quarantine || server.is_aof_enabled != Some(false) {
+fn check_persistence(input: &EvaluationInput, server: &ServerInfo) -> Option<Finding> {
+    if input.has_quarantine || server.is_aof_enabled != Some(false) {
         return None;
     }
     let finding = PERSISTENCE.finding(None, "its append-only file (AOF) is disabled".to_owned());
-    let severity = if setup.nodes.len() > 1 { Severity::Warning } else { Severity::Advice };
+    let severity = if input.nodes.len() > 1 { Severity::Warning } else { Severity::Advice };
     let finding = finding.with_severity(severity);
     let advice = "set appendonly to yes and appendfsync to always";
     // Only the servers of a cluster have an `address`. A cluster cannot use the restart quarantine, so replace the
@@ -142,7 +143,7 @@ fn persistence(setup: &Setup, server: &ServerInfo) -> Option<Finding> {
 }
 
 /// Reports a master that has replicas. This is only advice for a cluster or under Sentinel, where failover is intended.
-fn replicas(node: &NodeReport, server: &ServerInfo) -> Option<Finding> {
+fn check_replicas(node: &NodeReport, server: &ServerInfo) -> Option<Finding> {
     let count = server.replica_count.filter(|count| *count > 0)?;
     if server.role.as_deref() != Some("master") {
         return None;
@@ -153,7 +154,7 @@ fn replicas(node: &NodeReport, server: &ServerInfo) -> Option<Finding> {
 }
 
 /// Reports an append-only file that is not synced after every write.
-fn fsync(node: &NodeReport, info: &NodeInfo) -> Option<Finding> {
+fn check_fsync(node: &NodeReport, info: &NodeInfo) -> Option<Finding> {
     if !info.servers.iter().any(|server| server.is_aof_enabled == Some(true)) {
         return None;
     }
@@ -167,10 +168,10 @@ fn fsync(node: &NodeReport, info: &NodeInfo) -> Option<Finding> {
 }
 
 /// Reports the checks that could not run because the node did not provide the information.
-fn unchecked_findings(setup: &Setup, node: &NodeReport, info: &NodeInfo) -> Vec<Finding> {
+fn unchecked_findings(input: &EvaluationInput, node: &NodeReport, info: &NodeInfo) -> Vec<Finding> {
     let mut findings = Vec::new();
     let mut skipped_codes: Vec<&str> =
-        info.servers.iter().flat_map(|server| skipped_checks(setup, server)).collect();
+        info.servers.iter().flat_map(|server| skipped_checks(input, server)).collect();
     skipped_codes.sort_unstable();
     skipped_codes.dedup();
     if !skipped_codes.is_empty() {
@@ -186,27 +187,27 @@ fn unchecked_findings(setup: &Setup, node: &NodeReport, info: &NodeInfo) -> Vec<
 }
 
 /// Returns the codes of the checks for which `server` lacks an `INFO` field.
-fn skipped_checks(setup: &Setup, server: &ServerInfo) -> Vec<&'static str> {
+fn skipped_checks(input: &EvaluationInput, server: &ServerInfo) -> Vec<&'static str> {
     if server.mode.as_deref() == Some("sentinel") {
         return Vec::new();
     }
     let has_memory = server.maxmemory.is_some() && server.maxmemory_policy.is_some();
     let checks = [
-        (setup.nodes.len() > 1 && server.run_id.is_none(), SAME_SERVER.code),
+        (input.nodes.len() > 1 && server.run_id.is_none(), SAME_SERVER.code),
         (server.role.is_none(), NOT_MASTER.code),
         (server.redis_version.is_none() && server.valkey_version.is_none(), OLD_VERSION.code),
         (!has_memory, EVICTION.code),
-        (!setup.has_quarantine && server.is_aof_enabled.is_none(), PERSISTENCE.code),
+        (!input.has_quarantine && server.is_aof_enabled.is_none(), PERSISTENCE.code),
         (server.replica_count.is_none(), REPLICAS.code),
     ];
     checks.into_iter().filter_map(|(is_missing, code)| is_missing.then_some(code)).collect()
 }
 
 /// Reports nodes that share a server, identified by its run ID.
-fn same_servers(setup: &Setup) -> Vec<Finding> {
+fn check_shared_servers(input: &EvaluationInput) -> Vec<Finding> {
     let mut findings = Vec::new();
-    for (index, node) in setup.nodes.iter().enumerate() {
-        let earlier_nodes = setup.nodes[..index].iter();
+    for (index, node) in input.nodes.iter().enumerate() {
+        let earlier_nodes = input.nodes[..index].iter();
         if let Some((other, run_id)) =
             earlier_nodes.filter_map(|other| find_shared_server(other, node)).next()
         {
@@ -230,8 +231,8 @@ fn find_shared_server<'a>(
 
 /// Reports each server whose clock is skewed from the local one. If no server is skewed, compares the servers' clocks
 /// with each other.
-fn clocks(setup: &Setup) -> Vec<Finding> {
-    let server_clocks: Vec<(&NodeReport, &ServerInfo, ClockOffset)> = setup
+fn check_clocks(input: &EvaluationInput) -> Vec<Finding> {
+    let server_clocks: Vec<(&NodeReport, &ServerInfo, ClockOffset)> = input
         .nodes
         .iter()
         .flat_map(|node| node.servers().map(move |server| (node, server)))
@@ -295,8 +296,8 @@ mod tests {
         NodeReport { name: name.to_owned(), is_cluster_or_sentinel: false, info: Some(Ok(info)) }
     }
 
-    fn setup(nodes: Vec<NodeReport>) -> Setup {
-        Setup {
+    fn input(nodes: Vec<NodeReport>) -> EvaluationInput {
+        EvaluationInput {
             nodes,
             has_quarantine: false,
             key_prefix: String::new(),
@@ -311,7 +312,7 @@ mod tests {
     fn evaluate_single(change: impl FnOnce(&mut ServerInfo)) -> Vec<Finding> {
         let mut server = healthy_server("1");
         change(&mut server);
-        evaluate(&setup(vec![node("a", vec![server])]))
+        evaluate(&input(vec![node("a", vec![server])]))
     }
 
     fn evaluate_clocks(clocks: &[(i64, i64)]) -> Vec<Finding> {
@@ -320,7 +321,7 @@ mod tests {
             let server = ServerInfo { clock, ..healthy_server(&index.to_string()) };
             node(&format!("node{index}"), vec![server])
         };
-        evaluate(&setup(clocks.iter().enumerate().map(server).collect()))
+        evaluate(&input(clocks.iter().enumerate().map(server).collect()))
     }
 
     fn checks(findings: &[Finding]) -> Vec<&str> {
@@ -330,7 +331,7 @@ mod tests {
     #[test]
     fn healthy_nodes_have_no_findings() {
         let nodes = ["1", "2", "3"].map(|id| node(id, vec![healthy_server(id)]));
-        assert!(evaluate(&setup(nodes.into())).is_empty());
+        assert!(evaluate(&input(nodes.into())).is_empty());
     }
 
     #[test]
@@ -416,7 +417,7 @@ mod tests {
     fn critical_finding_becomes_warning_while_majority_is_usable() {
         let unreachable =
             || NodeReport { info: Some(Err("silence".to_owned())), ..node("s", vec![]) };
-        let worst = |nodes: Vec<NodeReport>| evaluate(&setup(nodes))[0].severity();
+        let worst = |nodes: Vec<NodeReport>| evaluate(&input(nodes))[0].severity();
         let (healthy, replica_node) =
             (|id| node(id, vec![healthy_server(id)]), || node("r", vec![replica("0")]));
         assert_eq!(worst(vec![replica_node(), healthy("1"), healthy("2")]), Severity::Warning);
@@ -432,10 +433,10 @@ mod tests {
         if let Some(Ok(info)) = &mut old.info {
             info.acl = AclStatus::ServerTooOld;
         }
-        let setup = setup(vec![old, node("b", vec![healthy_server("2")])]);
-        assert!(evaluate(&setup).is_empty());
+        let input = input(vec![old, node("b", vec![healthy_server("2")])]);
+        assert!(evaluate(&input).is_empty());
         assert_eq!(
-            acl::notes(&setup),
+            acl::notes(&input),
             ["a: ACL permissions not checked: the server is older than Redis 7"]
         );
     }
@@ -452,7 +453,7 @@ mod tests {
             is_cluster_or_sentinel: true,
             ..node("cluster", vec![server_at("h:1"), server_at("h:2")])
         };
-        let found = evaluate(&setup(vec![cluster]));
+        let found = evaluate(&input(vec![cluster]));
         assert_eq!(checks(&found), ["replicas"; 2]);
         assert!(found.iter().all(|finding| finding.severity() == Severity::Advice));
         assert_eq!(found[1].problem(), "h:2: it has replicas: 1");
@@ -465,7 +466,7 @@ mod tests {
             node("other", vec![healthy_server("3")]),
             node("part", vec![healthy_server("2")]),
         ];
-        let found = evaluate(&setup(nodes));
+        let found = evaluate(&input(nodes));
         assert_eq!(checks(&found), ["same-server"]);
         assert_eq!(found[0].node(), Some("part"));
         assert_eq!(found[0].problem(), "it is the same server as cluster (run id 2)");
@@ -480,7 +481,7 @@ mod tests {
         if let Some(Ok(info)) = &mut acl_unknown.info {
             info.acl = acl_status;
         }
-        let found = evaluate(&setup(vec![
+        let found = evaluate(&input(vec![
             acl_unknown,
             node("a", vec![no_aof]),
             node("b", vec![replica("1")]),

@@ -207,11 +207,11 @@ pub(crate) async fn run(engine: &Engine) -> Preflight {
     let quorum = &engine.quorum;
     let settings = &engine.settings;
     let sample_key = sample_key(settings);
-    let is_quorum = quorum.node_count() > 1;
+    let has_multiple_nodes = quorum.node_count() > 1;
     let has_quarantine = settings.restart_quarantine.is_some();
     let fetch_report = async |index: usize| {
         let node = quorum.node(index);
-        let check_fsync = is_quorum && !has_quarantine;
+        let check_fsync = has_multiple_nodes && !has_quarantine;
         let request = InfoRequest {
             sample_key: &sample_key,
             needs_subscribe: node.subscribes_as_same_user(),
@@ -229,8 +229,8 @@ pub(crate) async fn run(engine: &Engine) -> Preflight {
     let nodes = join_all((0..quorum.node_count()).map(fetch_report)).await;
     let key_prefix = settings.key_prefix.clone();
     let fencing = settings.fencing(settings.unfenced);
-    let setup = Setup { nodes, has_quarantine, key_prefix, fencing };
-    Preflight { findings: evaluate(&setup), notes: acl::notes(&setup) }
+    let input = EvaluationInput { nodes, has_quarantine, key_prefix, fencing };
+    Preflight { findings: evaluate(&input), notes: acl::notes(&input) }
 }
 
 /// Returns the key with which ACL permissions are checked. It is never read or written.
@@ -243,7 +243,7 @@ fn sample_key(settings: &Settings) -> Key {
 
 /// The input of the evaluation: a report per node, and the relevant settings of the manager.
 #[derive(Debug)]
-struct Setup {
+struct EvaluationInput {
     nodes: Vec<NodeReport>,
     /// Whether `restart_quarantine` is set.
     has_quarantine: bool,

@@ -44,8 +44,10 @@ pub(crate) fn decode(command: Command, reply: &Value) -> Result<Response, RedisE
             Some(Response::Released(ReleaseReply::Deleted))
         }
         (_, Value::Array(fields)) => match fields.get(1..).unwrap_or_default() {
-            [Value::Int(GRANTED), token] => number(token).map(|token| Response::Granted { token }),
-            [Value::Int(OURS), token, pttl] => decode_ours(token, pttl),
+            [Value::Int(GRANTED), token] => {
+                decode_number(token).map(|token| Response::Granted { token })
+            }
+            [Value::Int(OURS), token, pttl] => decode_already_owned(token, pttl),
             [Value::Int(code @ (OTHER_OWNER | SAME_OWNER | DONE)), Value::Int(pttl), holder] => {
                 decode_refused(*code, *pttl, holder, None)
             }
@@ -56,7 +58,7 @@ pub(crate) fn decode(command: Command, reply: &Value) -> Result<Response, RedisE
                 name,
             ] => decode_refused(*code, *pttl, holder, Some(name)),
             [Value::Int(GONE)] => Some(Response::Gone),
-            [Value::Int(ATTEMPT_ENDED)] => Some(Response::Ended),
+            [Value::Int(ATTEMPT_ENDED)] => Some(Response::ReleasedByPeer),
             [Value::Int(UNANNOUNCED)] => Some(Response::Released(ReleaseReply::Deleted)),
             [Value::Int(GONE), counter] => {
                 decode_released(counter, |counter| ReleaseReply::Gone { counter })
@@ -78,19 +80,19 @@ pub(crate) fn is_unannounced(reply: &Value) -> bool {
     matches!(reply, Value::Array(fields) if matches!(**fields, [_, Value::Int(UNANNOUNCED)]))
 }
 
-fn decode_ours(token: &Value, pttl: &Value) -> Option<Response> {
+fn decode_already_owned(token: &Value, pttl: &Value) -> Option<Response> {
     // A key without expiry (after an external PERSIST), or one about to expire, counts as having no time left.
     let Value::Int(pttl) = pttl else { return None };
     let expires_in = Duration::from_millis(u64::try_from(*pttl).unwrap_or(0));
-    Some(Response::Ours { token: number(token)?, expires_in })
+    Some(Response::AlreadyOwned { token: decode_number(token)?, expires_in })
 }
 
 /// Decodes a refusal. `holder` is a hash that identifies the blocking lock, and `name` is its holder's name, if any.
 fn decode_refused(code: i64, pttl: i64, holder: &Value, name: Option<&Value>) -> Option<Response> {
     let expires_in = u64::try_from(pttl).ok().map(Duration::from_millis);
-    let holder = String::from_utf8_lossy(bytes(holder)?).into_owned();
+    let holder = String::from_utf8_lossy(decode_bytes(holder)?).into_owned();
     // Other programs may write values in our format, so the holder name is validated.
-    let name = name.and_then(bytes).and_then(|name| str::from_utf8(name).ok());
+    let name = name.and_then(decode_bytes).and_then(|name| str::from_utf8(name).ok());
     let name = name.filter(|name| is_holder_name(name)).map(str::to_owned);
     let conflict = match code {
         SAME_OWNER => Conflict::SameOwner,
@@ -101,30 +103,30 @@ fn decode_refused(code: i64, pttl: i64, holder: &Value, name: Option<&Value>) ->
 }
 
 fn decode_released(counter: &Value, variant: impl FnOnce(u64) -> ReleaseReply) -> Option<Response> {
-    number(counter).map(variant).map(Response::Released)
+    decode_number(counter).map(variant).map(Response::Released)
 }
 
 /// Decodes the fields of an inspect.lua reply that follow the reply code.
 fn decode_key_state(fields: &[Value]) -> Option<Response> {
     let [value, Value::Int(pttl), token, id, state] = fields else { return None };
-    let value = OwnerToken::from_stored(bytes(value)?);
+    let value = OwnerToken::from_stored(decode_bytes(value)?);
     Some(Response::Inspected(KeyState {
         value: Some(value).filter(|_| *pttl != NO_SUCH_KEY),
         expires_in: u64::try_from(*pttl).ok().map(Duration::from_millis),
-        token: number(token)?,
-        attempt_id: AttemptId::parse(std::str::from_utf8(bytes(id)?).ok()?)?,
-        is_held: bytes(state)? == b"h",
+        token: decode_number(token)?,
+        attempt_id: AttemptId::parse(std::str::from_utf8(decode_bytes(id)?).ok()?)?,
+        is_held: decode_bytes(state)? == b"h",
     }))
 }
 
-fn number(value: &Value) -> Option<u64> {
+fn decode_number(value: &Value) -> Option<u64> {
     match value {
         Value::Int(number) => u64::try_from(*number).ok(),
         _ => None,
     }
 }
 
-fn bytes(value: &Value) -> Option<&[u8]> {
+fn decode_bytes(value: &Value) -> Option<&[u8]> {
     match value {
         Value::BulkString(bytes) => Some(bytes),
         Value::SimpleString(text) => Some(text.as_bytes()),
@@ -154,7 +156,7 @@ impl RequestId {
             scalar => Some(scalar),
         };
         let mut digits = itoa::Buffer::new();
-        echo.and_then(bytes) == Some(digits.format(self.0).as_bytes())
+        echo.and_then(decode_bytes) == Some(digits.format(self.0).as_bytes())
     }
 }
 

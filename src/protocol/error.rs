@@ -135,7 +135,7 @@ impl From<RedisError> for Failure {
 impl Failure {
     /// Prefixes the failure with the name of the server that caused it.
     #[cfg(any(feature = "cluster", feature = "sentinel"))]
-    pub(crate) fn context(self, server: String) -> Self {
+    pub(crate) fn with_context(self, server: String) -> Self {
         Self::Context(server.into(), self.into())
     }
 

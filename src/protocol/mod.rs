@@ -28,9 +28,9 @@ use crate::{
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Encoding {
     /// `EVALSHA`. It is short, but fails with `NOSCRIPT` if the server has not cached the script.
-    Hash,
+    EvalSha,
     /// `EVAL`, with the script's source.
-    Text,
+    Eval,
     /// `SET NX` instead of a script. It can acquire an unfenced lock, but does not report who holds a busy one.
     PlainSet,
 }
@@ -41,8 +41,8 @@ impl Encoding {
     pub(crate) fn fallback(self, reply: Result<&Value, Option<&str>>) -> Option<Self> {
         match (self, reply) {
             // Resend as a script, which reports who holds the lock, even on a server that is out of memory.
-            (Self::PlainSet, Ok(Value::Nil) | Err(Some("OOM"))) => Some(Self::Hash),
-            (Self::Hash, Err(Some("NOSCRIPT"))) => Some(Self::Text),
+            (Self::PlainSet, Ok(Value::Nil) | Err(Some("OOM"))) => Some(Self::EvalSha),
+            (Self::EvalSha, Err(Some("NOSCRIPT"))) => Some(Self::Eval),
             _ => None,
         }
     }
@@ -82,7 +82,7 @@ impl EncodedCommand<'_> {
     }
 
     /// Builds the command for a redis-rs connection.
-    pub(crate) fn cmd(&self) -> Cmd {
+    pub(crate) fn to_cmd(&self) -> Cmd {
         let mut cmd = Cmd::new();
         self.write_args(&mut cmd);
         cmd
@@ -125,8 +125,8 @@ impl EncodedCommand<'_> {
         let key = &self.identity.key;
         let script = script_for(self.command);
         match self.encoding {
-            Encoding::Hash => args.text("EVALSHA").text(&script.hash),
-            Encoding::Text | Encoding::PlainSet => args.text("EVAL").text(&script.text),
+            Encoding::EvalSha => args.text("EVALSHA").text(&script.hash),
+            Encoding::Eval | Encoding::PlainSet => args.text("EVAL").text(&script.text),
         };
         match key.fence {
             Some(_) => args.text("2").text(key.lock_name()).text(key.fence_name()),
@@ -244,7 +244,7 @@ mod tests {
             EncodedCommand {
                 command,
                 identity: &identity,
-                encoding: Encoding::Hash,
+                encoding: Encoding::EvalSha,
                 route,
                 request_id,
             }

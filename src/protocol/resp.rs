@@ -26,7 +26,7 @@ pub(crate) enum ParseError {
 /// Parses the first reply and advances `received` past it. The inner `Err` is an error reply from the server.
 pub(crate) fn parse_reply(received: &mut &[u8]) -> Result<Result<Value, RedisError>, ParseError> {
     let mut rest = *received;
-    let value = value(&mut rest, MAX_DEPTH).map_err(|error| match error {
+    let value = parse_value(&mut rest, MAX_DEPTH).map_err(|error| match error {
         ParseError::Incomplete if received.len() > MAX_REPLY_SIZE => ParseError::TooLarge,
         error => error,
     })?;
@@ -34,32 +34,36 @@ pub(crate) fn parse_reply(received: &mut &[u8]) -> Result<Result<Value, RedisErr
     Ok(value.extract_error())
 }
 
-fn value(rest: &mut &[u8], max_depth: usize) -> Result<Value, ParseError> {
+fn parse_value(rest: &mut &[u8], max_depth: usize) -> Result<Value, ParseError> {
     let input = *rest;
-    let line = line(rest)?;
+    let line = take_line(rest)?;
     let (kind, text) = line.split_first().ok_or(ParseError::Invalid)?;
     match kind {
         b':' => parse_number(text).map(Value::Int),
         b'+' if text == b"OK" => Ok(Value::Okay),
         b'+' => Ok(Value::SimpleString(String::from_utf8_lossy(text).into_owned())),
-        b'$' => Ok(match length(text)? {
+        b'$' => Ok(match parse_length(text)? {
             Some(length) if length > MAX_REPLY_SIZE => return Err(ParseError::TooLarge),
             Some(length) => Value::BulkString(take_bytes(rest, length)?.to_vec()),
             None => Value::Nil,
         }),
-        b'*' => Ok(match length(text)? {
+        b'*' => Ok(match parse_length(text)? {
             Some(count) => Value::Array(parse_values(rest, count, max_depth)?),
             None => Value::Nil,
         }),
         b'_' => Ok(Value::Nil),
         b'%' => {
-            let count = length(text)?.ok_or(ParseError::Invalid)?;
+            let count = parse_length(text)?.ok_or(ParseError::Invalid)?;
             let mut items = parse_values(rest, 2 * count, max_depth)?.into_iter();
             Ok(Value::Map((0..count).filter_map(|_| items.next().zip(items.next())).collect()))
         }
-        b'>' => push(parse_values(rest, length(text)?.ok_or(ParseError::Invalid)?, max_depth)?),
+        b'>' => build_push_message(parse_values(
+            rest,
+            parse_length(text)?.ok_or(ParseError::Invalid)?,
+            max_depth,
+        )?),
         b'=' => {
-            let text = take_bytes(rest, length(text)?.ok_or(ParseError::Invalid)?)?;
+            let text = take_bytes(rest, parse_length(text)?.ok_or(ParseError::Invalid)?)?;
             let text = text.strip_prefix(b"txt:").ok_or(ParseError::Invalid)?;
             let text = String::from_utf8_lossy(text).into_owned();
             Ok(Value::VerbatimString { format: VerbatimFormat::Text, text })
@@ -78,11 +82,11 @@ fn parse_values(
     max_depth: usize,
 ) -> Result<Vec<Value>, ParseError> {
     let max_depth = max_depth.checked_sub(1).ok_or(ParseError::Invalid)?;
-    (0..count).map(|_| value(rest, max_depth)).collect()
+    (0..count).map(|_| parse_value(rest, max_depth)).collect()
 }
 
 /// Builds a RESP3 push message. Its kind is always `Other`: this parser never reads a connection with subscriptions.
-fn push(mut data: Vec<Value>) -> Result<Value, ParseError> {
+fn build_push_message(mut data: Vec<Value>) -> Result<Value, ParseError> {
     if data.is_empty() {
         return Err(ParseError::Invalid);
     }
@@ -94,7 +98,7 @@ fn push(mut data: Vec<Value>) -> Result<Value, ParseError> {
 }
 
 /// Consumes a line, and returns it without its CRLF.
-fn line<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], ParseError> {
+fn take_line<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], ParseError> {
     let end = rest.iter().position(|byte| *byte == CRLF[0]).ok_or(ParseError::Incomplete)?;
     take_bytes(rest, end)
 }
@@ -108,7 +112,7 @@ fn take_bytes<'a>(rest: &mut &'a [u8], length: usize) -> Result<&'a [u8], ParseE
 }
 
 /// Parses a length. Returns `None` for a negative length, which stands for nil.
-fn length(text: &[u8]) -> Result<Option<usize>, ParseError> {
+fn parse_length(text: &[u8]) -> Result<Option<usize>, ParseError> {
     Ok(usize::try_from(parse_number(text)?).ok())
 }
 

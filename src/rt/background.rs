@@ -34,7 +34,7 @@ struct DedicatedRuntime {
     /// Whether all background tasks run on this runtime. If `false`, it serves only blocking calls and, once started,
     /// callers that have no runtime.
     runs_all_tasks: AtomicBool,
-    running: Mutex<Option<RuntimeThread>>,
+    running_thread: Mutex<Option<RuntimeThread>>,
 }
 
 /// The dedicated runtime's thread, once it has been started.
@@ -83,7 +83,7 @@ impl Background {
 
     /// The dedicated runtime, if it has been started.
     fn running_runtime(&self) -> Option<Handle> {
-        lock(&self.0.running).as_ref().map(|running| running.runtime.clone())
+        lock(&self.0.running_thread).as_ref().map(|running| running.runtime.clone())
     }
 
     /// Yields so that a background task that was just woken can run. Otherwise that task would wait in this worker's
@@ -133,7 +133,7 @@ impl Wake for Unpark {
 impl DedicatedRuntime {
     /// Returns the runtime, starting its thread on first use.
     fn runtime(&self) -> io::Result<Handle> {
-        let mut running = lock(&self.running);
+        let mut running = lock(&self.running_thread);
         let running = match &mut *running {
             Some(running) => running,
             none => none.insert(RuntimeThread::start()?),

@@ -146,7 +146,7 @@ mod system {
 
 /// The fencing token that an attempt proposes to the nodes: the wall clock in microseconds since 1970, adjusted to be
 /// strictly increasing within this process.
-pub(crate) fn proposal() -> u64 {
+pub(crate) fn propose_token() -> u64 {
     static LAST: AtomicU64 = AtomicU64::new(0);
     #[cfg(test)]
     if let Some(proposal) = crate::simulation::proposal() {
@@ -179,7 +179,7 @@ mod tests {
 
     #[test]
     fn proposals_strictly_increase() {
-        let proposals: Vec<u64> = (0..10_000).map(|_| proposal()).collect();
+        let proposals: Vec<u64> = (0..10_000).map(|_| propose_token()).collect();
         assert!(proposals.windows(2).all(|pair| pair[0] < pair[1]));
     }
 

@@ -65,7 +65,7 @@ pub(crate) struct AuthConfig {
 
 impl AuthConfig {
     /// Applies `change`. If there is then a provider, the user in `settings` becomes its default user.
-    pub(super) fn modified(
+    pub(super) fn with_change(
         mut self,
         change: impl FnOnce(&mut Self),
         settings: &RedisConnectionInfo,
@@ -204,7 +204,7 @@ impl Credentials {
 
     /// Sets the user and password in the handshake settings.
     #[cfg(feature = "sentinel")]
-    pub(super) fn apply(&self, settings: RedisConnectionInfo) -> RedisConnectionInfo {
+    pub(super) fn apply_to(&self, settings: RedisConnectionInfo) -> RedisConnectionInfo {
         settings.set_username(&self.user).set_password(&self.password)
     }
 

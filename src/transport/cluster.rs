@@ -90,7 +90,7 @@ impl Cluster {
         change: impl FnOnce(&mut AuthConfig),
     ) -> Result<Self, RedisError> {
         let settings = self.servers.first().map(|server| server.redis_settings().clone());
-        let auth = self.auth.modified(change, &settings.unwrap_or_default());
+        let auth = self.auth.with_change(change, &settings.unwrap_or_default());
         Self::new(self.servers, auth)
     }
 
@@ -139,7 +139,7 @@ impl Cluster {
         }
         resolver.open();
         diagnoser.reset();
-        Ok(RawConnection::cluster(connection))
+        Ok(RawConnection::from_cluster(connection))
     }
 
     /// Finds a better explanation for `failure` by connecting directly to the first seed server. When no seed server
@@ -169,7 +169,10 @@ impl Cluster {
             announced_addresses.iter().take(MAX_LISTED_ADDRESSES).map(display).collect();
         let ellipsis = if announced_addresses.len() > MAX_LISTED_ADDRESSES { ", .." } else { "" };
         let failure = failure.unwrap_or(Failure::NotConnected);
-        failure.context(format!("the cluster redirects clients to {}{ellipsis}", names.join(", ")))
+        failure.with_context(format!(
+            "the cluster redirects clients to {}{ellipsis}",
+            names.join(", ")
+        ))
     }
 
     /// Connects to one server directly, and returns the failure, if any.
@@ -182,7 +185,7 @@ impl Cluster {
         opened
             .unwrap_or(Err(Failure::TimedOut(time_limit)))
             .err()
-            .map(|failure| failure.context(name))
+            .map(|failure| failure.with_context(name))
     }
 
     /// Builds the `ConnectionInfo` of an announced server from the settings of the first seed server.
@@ -225,7 +228,7 @@ async fn reaches_any_server(connection: &mut ClusterConnection, resolver: &Gated
         pong = connection.route_command(cmd("PING"), any_server) => {
             !pong.is_err_and(|error| error.kind() == ErrorKind::ClusterConnectionNotFound)
         }
-        () = resolver.rejected() => false,
+        () = resolver.wait_for_rejection() => false,
     }
 }
 
@@ -269,7 +272,7 @@ impl GatedResolver {
     }
 
     /// Completes when a connect is rejected.
-    async fn rejected(&self) {
+    async fn wait_for_rejection(&self) {
         self.0.rejected.notified().await;
     }
 

@@ -33,7 +33,7 @@ const MAX_DISPLAY_CHARS: usize = 60;
 /// Diagnoses a node's failed connects, and caches the latest result.
 #[derive(Debug, Default)]
 pub(crate) struct ConnectDiagnoser {
-    cached: Mutex<Option<Diagnosis>>,
+    cached_diagnosis: Mutex<Option<Diagnosis>>,
 }
 
 #[derive(Debug)]
@@ -80,14 +80,14 @@ impl ConnectDiagnoser {
 
     /// Clears the cached diagnosis after a successful connect.
     pub(super) fn reset(&self) {
-        *lock(&self.cached) = None;
+        *lock(&self.cached_diagnosis) = None;
     }
 
     /// Probes the server, unless a recent result is cached: a struggling server must not be flooded with connections.
     async fn diagnose(&self, info: &ConnectionInfo, kind: ErrorKind) -> Option<Failure> {
         let is_fresh =
             |cached: &&Diagnosis| cached.kind == kind && cached.recorded_at.elapsed() < CACHE_TTL;
-        if let Some(cached) = lock(&self.cached).as_ref().filter(is_fresh) {
+        if let Some(cached) = lock(&self.cached_diagnosis).as_ref().filter(is_fresh) {
             return cached.failure.clone();
         }
         // Recorded before the probe, so that the rate limit also holds if this future is cancelled.
@@ -101,7 +101,8 @@ impl ConnectDiagnoser {
     }
 
     fn record(&self, kind: ErrorKind, failure: Option<Failure>) {
-        *lock(&self.cached) = Some(Diagnosis { recorded_at: Instant::now(), kind, failure });
+        *lock(&self.cached_diagnosis) =
+            Some(Diagnosis { recorded_at: Instant::now(), kind, failure });
     }
 }
 

@@ -74,12 +74,12 @@ pub(crate) enum Connector {
 pub(crate) struct Connected {
     pub(crate) connection: RawConnection,
     /// Completes when the server is no longer the master. `None` unless the deployment uses Sentinel.
-    pub(crate) failover: Option<Failover>,
+    pub(crate) failover_watch: Option<FailoverWatch>,
 }
 
 /// Completes when another master has replaced a connection's server. Until it is dropped, the future periodically
 /// checks which server is the master.
-pub(crate) type Failover = BoxFuture<'static, ()>;
+pub(crate) type FailoverWatch = BoxFuture<'static, ()>;
 
 /// How the servers of a deployment work together.
 #[allow(dead_code, reason = "which variants are used depends on the features")]
@@ -121,7 +121,7 @@ impl Connector {
         match self {
             Self::Standalone(client, auth) => {
                 let settings = client.get_connection_info().redis_settings();
-                let auth = auth.modified(change, settings);
+                let auth = auth.with_change(change, settings);
                 let info = auth.apply_certificates(client.get_connection_info().clone());
                 let client = info.and_then(Client::open);
                 Some(client.map(|client| Self::Standalone(Box::new(client), auth)))
@@ -322,26 +322,28 @@ impl Connector {
                 return Box::pin(sentinel.connect(diagnoser, node_timeout)).await;
             }
             #[cfg(feature = "deadpool")]
-            Self::Pool(pool) => pool::create(pool.manager()).await.map(RawConnection::server),
+            Self::Pool(pool) => {
+                pool::open_connection(pool.manager()).await.map(RawConnection::from_server)
+            }
             #[cfg(all(feature = "sentinel", feature = "deadpool"))]
             Self::SentinelPool(pool) => return sentinel_pool::connect(pool).await,
             #[cfg(all(feature = "cluster", feature = "deadpool"))]
             Self::ClusterPool(pool) => {
                 let created = deadpool::managed::Manager::create(pool.manager()).await;
-                Ok(RawConnection::cluster(created?))
+                Ok(RawConnection::from_cluster(created?))
             }
             #[cfg(test)]
-            Self::Simulated(server) if server.roll_native_driver() => {
+            Self::Simulated(server) if server.randomly_use_native_driver() => {
                 let settings = RedisConnectionInfo::default();
                 let stream = server.open_stream().await?;
                 Ok(RawConnection::Native(standalone::handshake(&settings, stream, split).await?))
             }
             #[cfg(test)]
             Self::Simulated(server) => {
-                Ok(RawConnection::simulated(server.connect(standalone::QUEUE_SIZE).await?))
+                Ok(RawConnection::from_simulated(server.connect(standalone::QUEUE_SIZE).await?))
             }
         }?;
-        Ok(Connected { connection, failover: None })
+        Ok(Connected { connection, failover_watch: None })
     }
 }
 
@@ -351,9 +353,9 @@ fn is_tls(info: &ConnectionInfo) -> bool {
 
 impl Connector {
     /// Creates a connector from a URL. Errors never include the URL, which may contain a password.
-    pub(crate) fn url(url: &str) -> Result<Self> {
+    pub(crate) fn from_url(url: &str) -> Result<Self> {
         match url::parse(url)? {
-            Target::Standalone(info) => Self::server(with_tcp_settings(info)),
+            Target::Standalone(info) => Self::standalone(with_tcp_settings(info)),
             Target::Cluster(servers) => Self::cluster(servers),
             Target::Sentinel { sentinels, master_name, settings } => {
                 Self::sentinel(sentinels, master_name, settings)
@@ -363,13 +365,13 @@ impl Connector {
 
     /// Creates a connector from a client that the caller has configured.
     #[cfg(feature = "deadpool")]
-    pub(crate) fn client(client: Client) -> Self {
+    pub(crate) fn from_client(client: Client) -> Self {
         let info = standalone::with_tcp_defaults(client.get_connection_info().clone());
         Self::Standalone(Box::new(Client::open(info).unwrap_or(client)), AuthConfig::default())
     }
 
     /// Creates a connector for a standalone server.
-    fn server(info: ConnectionInfo) -> Result<Self> {
+    fn standalone(info: ConnectionInfo) -> Result<Self> {
         let client = Client::open(info).map_err(|error| config_error("a node's URL", &error))?;
         Ok(Self::Standalone(Box::new(client), AuthConfig::default()))
     }
@@ -445,7 +447,7 @@ mod tests {
         for url in
             ["", "http://secret@x", "redis://:secret@", "redis://h:99999999/secret", "secret"]
         {
-            let message = Connector::url(url).err().map(|error| error.to_string());
+            let message = Connector::from_url(url).err().map(|error| error.to_string());
             assert!(!message.unwrap_or_default().contains("secret"), "{url}");
         }
     }

@@ -14,7 +14,7 @@ const NO_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
 /// Opens a connection to one server. Disables the 500 ms default response timeout of redis-rs, so that only our own
 /// limit for a request, the node timeout, applies.
-pub(super) async fn create<M>(manager: &M) -> Result<MultiplexedConnection, Failure>
+pub(super) async fn open_connection<M>(manager: &M) -> Result<MultiplexedConnection, Failure>
 where
     M: Manager<Type = MultiplexedConnection, Error = RedisError>,
 {

@@ -47,17 +47,17 @@ pub(crate) enum RedisRsConnection {
 type BatchReplies = Result<SmallList<Result<Value, RedisError>>, RedisError>;
 
 impl RawConnection {
-    pub(super) const fn server(server: MultiplexedConnection) -> Self {
+    pub(super) const fn from_server(server: MultiplexedConnection) -> Self {
         Self::RedisRs(RedisRsConnection::Server(server))
     }
 
     #[cfg(feature = "cluster")]
-    pub(super) const fn cluster(cluster: ClusterConnection) -> Self {
+    pub(super) const fn from_cluster(cluster: ClusterConnection) -> Self {
         Self::RedisRs(RedisRsConnection::Cluster(cluster))
     }
 
     #[cfg(test)]
-    pub(super) const fn simulated(server: crate::simulation::SimConnection) -> Self {
+    pub(super) const fn from_simulated(server: crate::simulation::SimConnection) -> Self {
         Self::RedisRs(RedisRsConnection::Simulated(server))
     }
 

@@ -22,9 +22,12 @@ const SLOW_INTERVAL: Duration = Duration::from_secs(5);
 const FAILOVER_WINDOW: Duration = Duration::from_secs(15);
 
 pub(super) async fn connect(pool: &Pool) -> Result<Connected, Failure> {
-    let master = pool::create(pool.manager()).await?;
-    let failover = Box::pin(wait_for_failover(pool.clone(), master.clone()));
-    Ok(Connected { connection: RawConnection::server(master), failover: Some(failover) })
+    let master = pool::open_connection(pool.manager()).await?;
+    let failover_watch = Box::pin(wait_for_failover(pool.clone(), master.clone()));
+    Ok(Connected {
+        connection: RawConnection::from_server(master),
+        failover_watch: Some(failover_watch),
+    })
 }
 
 /// Returns once new connections from `pool` lead to a promoted replica of `master`.

@@ -74,8 +74,11 @@ async fn open(
     {
         return connected.map(RawConnection::Native);
     }
-    let config = config(credentials_adapter).set_pipeline_buffer_size(QUEUE_SIZE);
-    client.get_multiplexed_async_connection_with_config(&config).await.map(RawConnection::server)
+    let config = build_config(credentials_adapter).set_pipeline_buffer_size(QUEUE_SIZE);
+    client
+        .get_multiplexed_async_connection_with_config(&config)
+        .await
+        .map(RawConnection::from_server)
 }
 
 /// Opens a RESP3 connection that passes push messages to `on_push`.
@@ -86,7 +89,7 @@ pub(super) async fn connect_for_pushes(
 ) -> Result<MultiplexedConnection, Failure> {
     let use_resp3 = |settings: RedisConnectionInfo| settings.set_protocol(ProtocolVersion::RESP3);
     let client = Client::open(with_settings(info.clone(), use_resp3))?;
-    let config = config(credentials_adapter).set_push_sender(on_push);
+    let config = build_config(credentials_adapter).set_push_sender(on_push);
     Ok(client.get_multiplexed_async_connection_with_config(&config).await?)
 }
 
@@ -122,7 +125,7 @@ pub(super) fn with_settings(
 }
 
 /// Configures a redis-rs connection. Its timeouts are disabled, because this crate enforces its own.
-pub(super) fn config(credentials_adapter: Option<StreamingAdapter>) -> AsyncConnectionConfig {
+pub(super) fn build_config(credentials_adapter: Option<StreamingAdapter>) -> AsyncConnectionConfig {
     let config =
         AsyncConnectionConfig::new().set_connection_timeout(None).set_response_timeout(None);
     match credentials_adapter {

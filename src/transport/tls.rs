@@ -13,7 +13,7 @@ use tokio_rustls::{TlsConnector, client::TlsStream};
 /// The configuration that uses the system trust store and no client certificate. It is built once and shared.
 static SYSTEM_CONFIG: LazyLock<Option<Arc<ClientConfig>>> = LazyLock::new(|| {
     let empty = TlsCertificates { client_tls: None, root_cert: None };
-    config(&empty).map(Arc::new)
+    build_config(&empty).map(Arc::new)
 });
 
 /// Performs the TLS handshake and verifies the server's certificate for `host`. Returns `None` on any failure; the
@@ -24,7 +24,7 @@ pub(super) async fn tls_handshake(
     certificates: Option<&TlsCertificates>,
 ) -> Option<TlsStream<TcpStream>> {
     let config = match certificates {
-        Some(certificates) => Arc::new(config(certificates)?),
+        Some(certificates) => Arc::new(build_config(certificates)?),
         None => SYSTEM_CONFIG.clone()?,
     };
     let host = ServerName::try_from(host.to_owned()).ok()?;
@@ -32,7 +32,7 @@ pub(super) async fn tls_handshake(
 }
 
 /// Builds the rustls configuration. Returns `None` if a certificate or the key is invalid.
-fn config(certificates: &TlsCertificates) -> Option<ClientConfig> {
+fn build_config(certificates: &TlsCertificates) -> Option<ClientConfig> {
     let TlsCertificates { client_tls, root_cert } = certificates;
     let mut roots = RootCertStore::empty();
     let trusted_certs = match root_cert {

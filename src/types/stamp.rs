@@ -33,7 +33,11 @@ pub(crate) struct Stamp {
 }
 
 /// Overwrites the last eight of the random `digits` with the stamp for `proposal` and `min_remaining`.
-pub(super) fn stamp(digits: &mut [u8; DIGITS], proposal: u64, min_remaining: Option<Duration>) {
+pub(super) fn write_stamp(
+    digits: &mut [u8; DIGITS],
+    proposal: u64,
+    min_remaining: Option<Duration>,
+) {
     write_hex(&mut digits[RANDOM_DIGITS..CHECKED_DIGITS], min_remaining.map_or(0, encode).into());
     let checksum = checksum(&digits[..CHECKED_DIGITS], proposal >> SECOND_BITS);
     write_hex(&mut digits[CHECKED_DIGITS..], checksum);
@@ -98,7 +102,7 @@ mod tests {
 
     fn stamped(digits: &str, proposal: u64, min_remaining: Option<Duration>) -> String {
         let mut digits = digits.as_bytes().try_into().unwrap();
-        stamp(&mut digits, proposal, min_remaining);
+        write_stamp(&mut digits, proposal, min_remaining);
         String::from_utf8(digits.to_vec()).unwrap()
     }
 

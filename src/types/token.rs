@@ -143,7 +143,7 @@ impl OwnerToken {
         let mut digits = [0; stamp::DIGITS];
         random::uuid().simple().encode_lower(&mut digits);
         if let Some(proposal) = proposal {
-            stamp::stamp(&mut digits, proposal, min_remaining);
+            stamp::write_stamp(&mut digits, proposal, min_remaining);
         }
         let secret = str::from_utf8(&digits).unwrap_or_default();
         match holder {

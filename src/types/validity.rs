@@ -100,16 +100,16 @@ pub(crate) fn ceil_millis(ttl: Duration) -> u64 {
 /// After that instant only a minority of the votes is valid, so another client could get a majority (safety rules 4 and
 /// 5 in `docs/proofs.md`).
 pub(crate) fn quorum_deadline(
-    quorum: usize,
+    majority_size: usize,
     deadlines: impl Iterator<Item = Instant>,
 ) -> Option<Instant> {
     let mut deadlines: PerNode<Instant> = deadlines.collect();
     deadlines.sort_unstable_by(|a, b| b.cmp(a));
-    deadlines.get(quorum - 1).copied()
+    deadlines.get(majority_size - 1).copied()
 }
 
 /// The size of a majority: the smallest number that is more than half of `node_count`.
-pub(crate) const fn quorum(node_count: usize) -> usize {
+pub(crate) const fn majority_size(node_count: usize) -> usize {
     node_count / 2 + 1
 }
 
@@ -176,6 +176,6 @@ mod tests {
 
     #[test]
     fn quorum_is_more_than_half() {
-        assert_eq!([1, 2, 3, 4, 5, 6].map(quorum), [1, 2, 2, 3, 3, 4]);
+        assert_eq!([1, 2, 3, 4, 5, 6].map(majority_size), [1, 2, 2, 3, 3, 4]);
     }
 }

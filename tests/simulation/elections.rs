@@ -191,7 +191,7 @@ async fn observe(sim: Arc<Sim>, client: Arc<Client>) {
 impl Oracle {
     /// Records the fencing token in a server's response as a granted term.
     pub(super) fn record_term(&self, response: &Response) {
-        if let Response::Granted { token } | Response::Ours { token, .. } = response {
+        if let Response::Granted { token } | Response::AlreadyOwned { token, .. } = response {
             lock(&self.state).terms.granted.insert(*token);
         }
     }

@@ -62,7 +62,7 @@ impl DerefMut for SimConnection {
 
 impl Server {
     /// Randomly decides whether a new connection uses the native driver or redis-rs.
-    pub(crate) fn roll_native_driver(&self) -> bool {
+    pub(crate) fn randomly_use_native_driver(&self) -> bool {
         self.sim.rng.chance(75)
     }
 
@@ -97,7 +97,7 @@ impl Server {
     pub(crate) async fn open_stream(self: &Arc<Self>) -> RedisResult<DuplexStream> {
         let sim = &self.sim;
         sleep(sim.connect_delay()).await;
-        if lock(&self.state).is_down || sim.roll_refusal() {
+        if lock(&self.state).is_down || sim.randomly_refuse_connection() {
             return Err(io::Error::from(io::ErrorKind::ConnectionRefused).into());
         }
         let (client_end, server_end) = duplex(BUFFER_SIZE);

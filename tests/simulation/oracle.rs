@@ -202,8 +202,10 @@ impl Oracle {
             _ => {}
         }
         drop(state);
-        let has_effect =
-            matches!(response, Response::Ours { .. } | Response::Released(ReleaseReply::Deleted));
+        let has_effect = matches!(
+            response,
+            Response::AlreadyOwned { .. } | Response::Released(ReleaseReply::Deleted)
+        );
         let is_foreign = has_effect && voter.is_some_and(|voter| voter != attempt);
         self.check(!is_foreign, || {
             format!("{server}: {} of {key} acted on another attempt's vote: {command:?}", attempt.0)

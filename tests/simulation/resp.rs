@@ -71,7 +71,7 @@ impl Value {
                 return echo;
             }
             Response::Granted { token } => vec![Self::Integer(1), Self::Integer(int(*token))],
-            Response::Ours { token, expires_in } => {
+            Response::AlreadyOwned { token, expires_in } => {
                 vec![Self::Integer(2), Self::Integer(int(*token)), pttl(Some(*expires_in), 0)]
             }
             Response::Refused { expires_in, lock_id: holder, holder_name: name, conflict } => {
@@ -86,7 +86,7 @@ impl Value {
                 items
             }
             Response::Gone => vec![Self::Integer(-1)],
-            Response::Ended => vec![Self::Integer(-2)],
+            Response::ReleasedByPeer => vec![Self::Integer(-2)],
             Response::Released(ReleaseReply::Deleted) => return echo,
             Response::Released(ReleaseReply::Gone { counter }) => {
                 vec![Self::Integer(-1), Self::Integer(int(*counter))]

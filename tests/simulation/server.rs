@@ -229,7 +229,7 @@ impl Server {
         drop(state);
         let args = ["message", channel, message].map(|arg| Value::Bulk(arg.to_owned()));
         for conn in subscribers {
-            if !self.sim.roll_notice_loss() {
+            if !self.sim.randomly_drop_notice() {
                 conn.reply(&Value::Push(args.to_vec()));
             }
         }
@@ -402,7 +402,7 @@ impl fmt::Display for DisplayResponse<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0 {
             Response::Granted { token } => write!(f, "granted {}", short_token(*token)),
-            Response::Ours { token, expires_in } => {
+            Response::AlreadyOwned { token, expires_in } => {
                 write!(f, "ours {} {expires_in:?}", short_token(*token))
             }
             Response::Refused { expires_in, lock_id: holder, .. } => {

@@ -27,7 +27,7 @@ use super::{
 };
 use crate::{
     rt::{lock, random},
-    types::validity::quorum,
+    types::validity::majority_size,
 };
 
 /// How long a waiter may sleep while its key is free.
@@ -125,31 +125,31 @@ impl Sim {
         })
     }
 
-    fn roll_fault(&self, percent: u64) -> bool {
+    fn randomly_inject_fault(&self, percent: u64) -> bool {
         self.faults_enabled.load(Ordering::Relaxed) && self.rng.chance(percent)
     }
 
     /// Draws the latency of one message.
     pub(super) fn delay(&self) -> Duration {
-        if self.roll_fault(1) {
+        if self.randomly_inject_fault(1) {
             return self.rng.millis(50..900);
         }
         self.rng.millis(0..self.plan.max_latency_ms)
     }
 
     pub(super) fn connect_delay(&self) -> Duration {
-        if self.roll_fault(10) {
+        if self.randomly_inject_fault(10) {
             return self.rng.millis(50..900);
         }
         self.rng.millis(0..self.plan.max_latency_ms)
     }
 
-    pub(super) fn roll_refusal(&self) -> bool {
-        self.roll_fault(5)
+    pub(super) fn randomly_refuse_connection(&self) -> bool {
+        self.randomly_inject_fault(5)
     }
 
-    pub(super) fn roll_notice_loss(&self) -> bool {
-        self.roll_fault(20)
+    pub(super) fn randomly_drop_notice(&self) -> bool {
+        self.randomly_inject_fault(20)
     }
 
     /// Whether workers must not start new rounds.
@@ -305,7 +305,7 @@ impl World {
             for key in &self.sim.plan.keys {
                 let free = self.servers.iter().filter(|server| server.is_free(key)).count();
                 let faults_enabled = self.sim.faults_enabled.load(Ordering::Relaxed);
-                if free < quorum(self.servers.len()) || faults_enabled {
+                if free < majority_size(self.servers.len()) || faults_enabled {
                     free_since.remove(&**key);
                     continue;
                 }

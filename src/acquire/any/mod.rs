@@ -31,7 +31,7 @@ pub(crate) struct AnyOf(Arc<[Arc<Key>]>);
 #[derive(Debug)]
 pub(crate) struct AttemptParams<'a> {
     /// The number of this attempt within the request, starting at 1. It is recorded in the tracing span.
-    pub(crate) number: u32,
+    pub(crate) attempt_number: u32,
     pub(crate) fanout: Fanout,
     /// When to stop waiting for replies.
     pub(crate) deadline: Option<Instant>,
@@ -70,7 +70,7 @@ impl AnyOf {
 #[derive(Default)]
 struct Failures {
     /// The failure that sorts first by [`expiry_order`].
-    earliest: Option<AttemptError>,
+    earliest_failure: Option<AttemptError>,
     /// Whether any failure suggests that a retry will succeed soon.
     retry_soon: bool,
     /// The health seen by the attempts that found their lock held: `Available` if any of them reached a majority, and
@@ -81,7 +81,8 @@ struct Failures {
 impl Failures {
     /// Discards a recorded "already held" error before a new scan, because that lock may have been released since.
     fn clear_contended(&mut self) {
-        self.earliest = self.earliest.take().filter(|failure| !failure.error.is_contended());
+        self.earliest_failure =
+            self.earliest_failure.take().filter(|failure| !failure.error.is_contended());
     }
 
     fn add(&mut self, mut failure: AttemptError) {
@@ -97,17 +98,17 @@ impl Failures {
             }
         }
         if self
-            .earliest
+            .earliest_failure
             .as_ref()
             .is_none_or(|earliest| expiry_order(&failure) < expiry_order(earliest))
         {
-            self.earliest = Some(failure);
+            self.earliest_failure = Some(failure);
         }
     }
 
     #[expect(clippy::expect_used, reason = "a group has keys, and each was refused")]
     fn into_error(self) -> AttemptError {
-        let failure = self.earliest.expect("some lock was refused");
+        let failure = self.earliest_failure.expect("some lock was refused");
         let is_contended = failure.error.is_contended();
         let health = self.health.filter(|_| is_contended).unwrap_or(failure.health);
         AttemptError { retry_soon: self.retry_soon, health, ..failure }

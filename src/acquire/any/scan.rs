@@ -33,7 +33,7 @@ struct SlotReplies {
     /// The number of nodes on which the key does not exist.
     free_count: usize,
     /// The nodes on which the key exists, each with the key's value.
-    held: Vec<(usize, OwnerToken)>,
+    values_by_node: Vec<(usize, OwnerToken)>,
 }
 
 /// Reads the state of all `keys`, with one request per node. With [`Fanout::ProbeFirst`], each key is read only from
@@ -50,7 +50,8 @@ pub(super) async fn scan(
     let nodes_per_key = if params.fanout == Fanout::ProbeFirst { 1 } else { node_count };
     // A lock counts as held if its key exists on this many nodes. If all nodes are read, that is the number that leaves
     // too few for a majority.
-    let held_threshold = if nodes_per_key == 1 { 1 } else { node_count - quorum.majority() + 1 };
+    let held_threshold =
+        if nodes_per_key == 1 { 1 } else { node_count - quorum.majority_size() + 1 };
     let mut indices_by_node = vec![Vec::new(); node_count];
     for (index, key) in keys.iter().enumerate() {
         quorum
@@ -61,7 +62,7 @@ pub(super) async fn scan(
     }
     let started = Instant::now();
     let fetch_values = async |(node, indices): (usize, &Vec<usize>)| {
-        (node, quorum.client(node).values(&select_keys(keys, indices)).await)
+        (node, quorum.client(node).fetch_values(&select_keys(keys, indices)).await)
     };
     let indices = indices_by_node.iter().enumerate().filter(|(_, indices)| !indices.is_empty());
     let mut responses: FuturesUnordered<_> = indices.map(fetch_values).collect();
@@ -104,7 +105,7 @@ pub(super) async fn fetch_expiries(
     let indices_at = |node: usize| (0..held.len()).filter(move |&index| held[index].1 == node);
     let fetch_ttls = async |node: usize| {
         let keys: Vec<_> = indices_at(node).map(|index| held[index].0.clone()).collect();
-        (node, engine.quorum.client(node).ttls(&keys).await)
+        (node, engine.quorum.client(node).fetch_ttls(&keys).await)
     };
     let nodes = (0..engine.quorum.node_count()).filter(|&node| indices_at(node).next().is_some());
     let mut responses: FuturesUnordered<_> = nodes.map(fetch_ttls).collect();
@@ -127,15 +128,15 @@ impl SlotReplies {
     fn record(&mut self, node: usize, value: Peek) {
         match value {
             Peek::Missing => self.free_count += 1,
-            Peek::Value(value) => self.held.push((node, value)),
+            Peek::Value(value) => self.values_by_node.push((node, value)),
             Peek::Unknown => {}
         }
     }
 
     /// The lock's status. It is held if at least `held_threshold` of the `queried_nodes` have the key.
     fn status(&self, queried_nodes: usize, held_threshold: usize) -> SlotStatus {
-        match self.held.first() {
-            Some((node, value)) if self.held.len() >= held_threshold => {
+        match self.values_by_node.first() {
+            Some((node, value)) if self.values_by_node.len() >= held_threshold => {
                 SlotStatus::Held(value.clone(), *node)
             }
             _ if self.free_count > queried_nodes - held_threshold => SlotStatus::Free,

@@ -14,13 +14,14 @@ use crate::{
 const SECOND: Duration = Duration::from_secs(1);
 
 pub(super) fn keys(engine: &Engine, names: &[&str]) -> Vec<Arc<Key>> {
-    let key =
-        |name: &&str| Arc::new(engine.key((*name).to_owned(), FencingConfig::default()).unwrap());
+    let key = |name: &&str| {
+        Arc::new(engine.build_key((*name).to_owned(), FencingConfig::default()).unwrap())
+    };
     names.iter().map(key).collect()
 }
 
 pub(super) const fn params(fanout: Fanout) -> AttemptParams<'static> {
-    AttemptParams { number: 1, fanout, deadline: None, queue_guard: None }
+    AttemptParams { attempt_number: 1, fanout, deadline: None, queue_guard: None }
 }
 
 #[tokio::test]
@@ -168,7 +169,7 @@ fn clear_contended_keeps_other_errors() {
         let mut merged = Failures::default();
         merged.add(first);
         merged.clear_contended();
-        if merged.earliest.is_none() {
+        if merged.earliest_failure.is_none() {
             merged.add(held("b", 2, QuorumHealth::Available));
         }
         assert_eq!(merged.into_error().error.key(), Some(reported));

@@ -18,7 +18,7 @@ use crate::{
     claim::{
         Claim,
         command::{Command, TouchMode},
-        fencing::Choice,
+        fencing::TokenChoice,
         options::{ClaimOptions, Origin, RenewalConfig},
         wait::Condition,
     },
@@ -90,7 +90,7 @@ async fn join_or_vote(
         Some(owner) => (owner.clone(), AttemptId::random()),
     };
     let options = ClaimOptions::new(Origin::Acquired, spec.renewal.clone(), spec.label);
-    let claim_guard = engine.arm(spec.key.clone(), owner, attempt_id, options)?;
+    let claim_guard = engine.register_claim(spec.key.clone(), owner, attempt_id, options)?;
     Voting::new(spec, &claim_guard, proposal, deadline).run(fanout).await?;
     Ok(claim_guard)
 }
@@ -118,7 +118,7 @@ impl Proposal {
     fn now() -> Self {
         // Read the clock before taking the token, so that the token's age is never underestimated.
         let started = clock::now();
-        Self { token: clock::proposal(), started }
+        Self { token: clock::propose_token(), started }
     }
 }
 
@@ -218,7 +218,7 @@ impl<'a> Voting<'a> {
         let check_health = fanout == Fanout::AllWithHealth;
         while self.wait_for(Condition::VoteDecided { check_health }, None).await {
             match self.claim.read(|state| state.choose_token()) {
-                Choice::Agreed(token) => {
+                TokenChoice::Agreed(token) => {
                     // Safety rule 4: discard votes from broken connections, because the node may have restarted and
                     // lost the key. If any vote is discarded, the loop counts the votes again.
                     if !self.claim.discard_disconnected_votes(|node, connection_id| {
@@ -227,11 +227,11 @@ impl<'a> Voting<'a> {
                         return Ok(token);
                     }
                 }
-                Choice::Raise { to, nodes } => {
+                TokenChoice::Raise { to, nodes } => {
                     let raise = Command::Touch { ttl: None, token: to, mode: TouchMode::Raise };
                     self.quorum.send_round(self.claim, nodes, raise, clock::now());
                 }
-                Choice::Impossible | Choice::Wait => {
+                TokenChoice::Impossible | TokenChoice::Wait => {
                     // Confirm the failure, because another reply may have arrived since the wait ended.
                     if self.claim.read(|state| state.is_failure_final(check_health)) {
                         return Err(self.finish_failed(false).await);
@@ -281,7 +281,7 @@ impl<'a> Voting<'a> {
 
     /// Whether a majority is reachable, according to all replies to this attempt so far.
     fn health(&self) -> QuorumHealth {
-        QuorumHealth::from_summary(self.claim.read(|state| state.summary(0)))
+        QuorumHealth::from_summary(self.claim.read(|state| state.round_summary(0)))
     }
 
     /// Returns `AlreadyHeld` if the refusals alone rule out a majority, and `Unavailable` otherwise.
@@ -289,7 +289,7 @@ impl<'a> Voting<'a> {
         let (is_decisive, is_split, summary) = self.claim.read(|state| {
             let refusals = state.refusals();
             let is_split = !refusals.is_empty() && state.is_split();
-            (refusals.is_decisive(), is_split, state.summary(0))
+            (refusals.is_decisive(), is_split, state.round_summary(0))
         });
         if is_decisive {
             return self.contended_error();
@@ -310,7 +310,7 @@ impl<'a> Voting<'a> {
             let refusals = state.refusals();
             // Find the key whose expiry would make a majority possible, assuming that every node that has neither
             // refused nor failed will grant the next attempt.
-            let summary = state.summary(0);
+            let summary = state.round_summary(0);
             let refused_or_failed = refusals.len() + summary.errors.len();
             let blocker =
                 refusals.last_blocker(self.quorum.node_count().saturating_sub(refused_or_failed));

@@ -29,10 +29,11 @@ enum Reply {
 fn attempt_error(replies: &[Reply]) -> AttemptError {
     let manager = LockManager::quorum(replies.iter().map(|_| Node::in_memory())).build().unwrap();
     let engine = manager.engine();
-    let key = Arc::new(engine.key("k".to_owned(), FencingConfig::default()).unwrap());
+    let key = Arc::new(engine.build_key("k".to_owned(), FencingConfig::default()).unwrap());
     let spec = spec(&key);
     let options = ClaimOptions::new(Origin::Acquired, None, None);
-    let claim_guard = engine.arm(key, OwnerToken::random(), AttemptId::EMPTY, options).unwrap();
+    let claim_guard =
+        engine.register_claim(key, OwnerToken::random(), AttemptId::EMPTY, options).unwrap();
     let voting = Voting::new(&spec, &claim_guard, Proposal::now(), None);
     let (claim, command) = (voting.claim, Command::Acquire { ttl: spec.ttl, proposal: 7 });
     let request =
@@ -89,10 +90,12 @@ async fn undo_is_announced_for_timed_out_attempt_but_not_for_failed_one() {
     let manager = LockManager::single(node).node_timeout(Duration::from_secs(9)).build().unwrap();
     let engine = manager.engine();
     let is_announced = async |key: &str, deadline| {
-        let spec = spec(&Arc::new(engine.key(key.to_owned(), FencingConfig::default()).unwrap()));
+        let spec =
+            spec(&Arc::new(engine.build_key(key.to_owned(), FencingConfig::default()).unwrap()));
         let options = ClaimOptions::new(Origin::Acquired, None, None);
-        let claim_guard =
-            engine.arm(spec.key.clone(), OwnerToken::random(), AttemptId::EMPTY, options).unwrap();
+        let claim_guard = engine
+            .register_claim(spec.key.clone(), OwnerToken::random(), AttemptId::EMPTY, options)
+            .unwrap();
         Voting::new(&spec, &claim_guard, Proposal::now(), deadline)
             .run(Fanout::AllWithHealth)
             .await

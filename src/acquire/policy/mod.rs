@@ -186,7 +186,7 @@ pub(super) struct WaitPolicy {
     outage_timeout: Option<Duration>,
     is_single_node: bool,
     /// The number of failed attempts.
-    pub(super) attempts: u32,
+    pub(super) failed_attempts: u32,
     /// The number of attempts that found an outage since the last one that showed there was none.
     outage_streak: u32,
     /// The number of consecutive attempts that failed with [`Cause::Late`].
@@ -216,7 +216,7 @@ impl WaitPolicy {
             limits,
             outage_timeout: outage_patience.or(default_timeout),
             is_single_node: node_count == 1,
-            attempts: 0,
+            failed_attempts: 0,
             outage_streak: 0,
             late_streak: 0,
             was_queued: false,
@@ -230,7 +230,7 @@ impl WaitPolicy {
 
     /// Whether the retry policy allows no attempt after the next one.
     pub(super) fn is_last_attempt(&self) -> bool {
-        !self.limits.retry.allows_retry(self.attempts.saturating_add(1))
+        !self.limits.retry.allows_retry(self.failed_attempts.saturating_add(1))
     }
 
     pub(super) fn wait_deadline(&self) -> Option<Instant> {
@@ -272,7 +272,7 @@ impl WaitPolicy {
     /// [`FIRST_ATTEMPT_GRACE`] (or the whole wait timeout, if that is shorter), and a wait timeout of zero does not
     /// limit it at all. The outage deadline applies to it only if the waiter was queued.
     fn attempt_deadline(&self, env: &Env) -> Option<Instant> {
-        let is_first = self.attempts == 0;
+        let is_first = self.failed_attempts == 0;
         let grace = self.limits.wait_timeout.unwrap_or_default().min(FIRST_ATTEMPT_GRACE);
         let deadline = match self.wait_deadline() {
             Some(_) if is_first && grace.is_zero() => None,
@@ -314,7 +314,7 @@ impl WaitPolicy {
     }
 
     fn record_streaks(&mut self, failure: &FailedAttempt) {
-        self.attempts = self.attempts.saturating_add(1);
+        self.failed_attempts = self.failed_attempts.saturating_add(1);
         self.outage_streak = match failure.health {
             Health::Outage => self.outage_streak.saturating_add(1),
             Health::Unknown => self.outage_streak,
@@ -388,7 +388,7 @@ impl WaitPolicy {
 
     /// The delay that the caller's retry policy prescribes. `random` is in `[0, 1)`.
     fn retry_delay(&self, random: f64) -> Duration {
-        self.limits.retry.delay_with(self.attempts, random).min(MAX_DELAY)
+        self.limits.retry.delay_with(self.failed_attempts, random).min(MAX_DELAY)
     }
 
     /// Draws a random delay from `window`, and doubles the window for the next time.

@@ -100,7 +100,7 @@ fn plan_sends_last_attempt_to_all_nodes() {
     let mut waiter = Waiter::with(Retry::default().max_retries(2), None);
     waiter.policy.on_notice();
     for (attempts, fanout) in [(1, Fanout::ProbeFirst), (2, Fanout::AllWithHealth)] {
-        waiter.policy.attempts = attempts;
+        waiter.policy.failed_attempts = attempts;
         assert_eq!(waiter.plan().fanout, fanout);
     }
 }
@@ -133,7 +133,7 @@ fn attempt_ends_at_wait_deadline_but_first_one_gets_grace_time() {
     let Env { now: started, .. } = Waiter::new().env;
     let deadline = |wait_timeout, attempts, now| {
         let mut waiter = Waiter::with(Retry::default(), wait_timeout);
-        (waiter.policy.limits.started, waiter.policy.attempts) = (started, attempts);
+        (waiter.policy.limits.started, waiter.policy.failed_attempts) = (started, attempts);
         waiter.env.now = now;
         waiter.plan().deadline
     };

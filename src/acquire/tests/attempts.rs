@@ -73,8 +73,10 @@ async fn lost_attempt_waits_for_stragglers_and_names_them_only_after_deadline() 
 async fn attempt_may_take_tenth_of_fencing_retention() {
     for (delay, wins) in [(100, true), (101, false)] {
         let fixture = Fixture::new(1);
-        let key =
-            fixture.engine.key("k".to_owned(), FencingConfig { retention: Some(SECOND) }).unwrap();
+        let key = fixture
+            .engine
+            .build_key("k".to_owned(), FencingConfig { retention: Some(SECOND) })
+            .unwrap();
         fixture.faults[0].delay(delay * MILLI);
         let outcome =
             attempt(&fixture.engine, &spec(&key.into()), Fanout::AllWithHealth, None).await;

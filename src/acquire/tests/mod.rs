@@ -43,7 +43,7 @@ pub(super) fn spec(key: &Arc<Key>) -> LockSpec {
 
 fn acquire(manager: &LockManager, limits: Limits) -> Acquire {
     let engine = manager.engine();
-    let key = Arc::new(engine.key("k".to_owned(), FencingConfig::default()).unwrap());
+    let key = Arc::new(engine.build_key("k".to_owned(), FencingConfig::default()).unwrap());
     Acquire::new(engine.clone(), spec(&key), None, limits)
 }
 
@@ -87,7 +87,7 @@ async fn split_votes_are_retried_sooner_than_lost_race() {
         let mut max = Duration::ZERO;
         for _ in 0..100 {
             let mut acquire = acquire(&manager, limits(None));
-            let queue_guard = acquire.engine.queues.enqueue(&acquire.queue, acquire.keys());
+            let queue_guard = acquire.engine.queues.enqueue(&acquire.queue_name, acquire.keys());
             acquire.engine.queues.on_released("k", 7, || false);
             let sleep = Sleep { until: Instant::now() + SECOND, wake_on: &[Signal::MaybeFree] };
             acquire.sleep(&queue_guard, queue_guard.initial_counts, sleep).await.unwrap();
@@ -134,7 +134,7 @@ async fn out_of_turn_attempt_is_followed_by_retry_delay() {
     let retry = Retry::jittered(3 * SECOND, Duration::ZERO).max_retries(1);
     let mut acquire = acquire(&manager, Limits { retry, ..limits(None) });
     acquire.spec.join_existing = true;
-    let head = acquire.engine.queues.enqueue(&acquire.queue, acquire.keys());
+    let head = acquire.engine.queues.enqueue(&acquire.queue_name, acquire.keys());
     let (outcome, ()) = tokio::join!(acquire.run(), async {
         tokio::time::sleep(SECOND).await;
         drop(head);
@@ -148,7 +148,7 @@ async fn attempt_goes_to_all_nodes_in_outage() {
     let manager = LockManager::in_memory();
     let mut acquire = acquire(&manager, limits(None));
     acquire.policy.contention = RACING;
-    let queue_guard = acquire.engine.queues.enqueue(&acquire.queue, acquire.keys());
+    let queue_guard = acquire.engine.queues.enqueue(&acquire.queue_name, acquire.keys());
     assert_eq!(acquire.plan().fanout, Fanout::ProbeFirst);
     record_outage(&acquire, Instant::now());
     assert_eq!(acquire.plan().fanout, Fanout::AllWithHealth);
@@ -166,13 +166,13 @@ async fn outage_deadline_limits_all_attempts_except_unqueued_first() {
     let manager = LockManager::in_memory();
     let started = Instant::now();
     let mut acquire = acquire(&manager, limits(None));
-    let _queue_guard = acquire.engine.queues.enqueue(&acquire.queue, acquire.keys());
+    let _queue_guard = acquire.engine.queues.enqueue(&acquire.queue_name, acquire.keys());
     record_outage(&acquire, started);
     assert_eq!(acquire.plan().deadline, None);
     acquire.policy.on_queued();
     assert_eq!(acquire.plan().deadline, Some(started + DEFAULT_OUTAGE_TIMEOUT));
     let mut acquire = self::acquire(&manager, limits(None));
-    acquire.policy.attempts = 1;
+    acquire.policy.failed_attempts = 1;
     assert_eq!(acquire.plan().deadline, Some(started + DEFAULT_OUTAGE_TIMEOUT));
     assert!(acquire.check_outage_deadline().is_ok());
     advance(DEFAULT_OUTAGE_TIMEOUT).await;
@@ -259,7 +259,7 @@ async fn wait_timeout_names_key_of_its_source() {
     drop(fail(&mut acquire, attempt_error(held(SECOND), QuorumHealth::Available)));
     advance(SECOND).await;
     acquire.spec.key =
-        Arc::new(manager.engine().key("l".into(), FencingConfig::default()).unwrap());
+        Arc::new(manager.engine().build_key("l".into(), FencingConfig::default()).unwrap());
     let cut_short = Error::ValidityExpired { key: "l".into(), elapsed: SECOND, ttl: SECOND };
     let error = fail(&mut acquire, attempt_error(cut_short, QuorumHealth::Unknown)).err().unwrap();
     assert!(error.is_timeout() && error.is_contended() && error.key() == Some("k"), "{error:?}");

@@ -329,7 +329,7 @@ pub(crate) struct JobArgs {
 impl JobArgs {
     /// The holder name: `--holder`, or `HOST-PID` by default.
     pub(crate) fn holder(&self) -> String {
-        self.holder.clone().unwrap_or_else(holder::name)
+        self.holder.clone().unwrap_or_else(holder::default_name)
     }
 
     /// The value of `REDLATCH_NODES` for the job, or `None` if the variable is to be removed.

@@ -234,7 +234,7 @@ pub(crate) struct Login {
 
 impl AuthArgs {
     /// Resolves the authentication options, falling back to the environment, and reads the certificate files.
-    pub(crate) fn login(&self) -> Result<Login, Failure> {
+    pub(crate) fn load_login(&self) -> Result<Login, Failure> {
         let command = match &self.password_command {
             Some(command) => Some(command.clone()).filter(|command| !command.trim().is_empty()),
             None => vars::PASSWORD_COMMAND.read()?,

@@ -32,7 +32,7 @@ compile_error!(
 );
 
 fn main() -> ExitCode {
-    if let Some((supervisor, tag)) = watchdog::arguments() {
+    if let Some((supervisor, tag)) = watchdog::parse_arguments() {
         watchdog::run(supervisor, tag);
         return ExitCode::SUCCESS;
     }

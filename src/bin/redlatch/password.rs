@@ -149,7 +149,7 @@ async fn run_password_command(command: &str, time_limit: Duration) -> Result<Str
     let _reap_guard = OTHER_CHILDREN.read().await;
     let mut subprocess =
         Subprocess::start(command).map_err(|error| format!("cannot be started: {error}"))?;
-    let printed = timeout(time_limit, subprocess.output()).await;
+    let printed = timeout(time_limit, subprocess.wait_for_output()).await;
     let printed =
         printed.unwrap_or_else(|_| Err(format!("took longer than {}", short_duration(time_limit))));
     subprocess.kill_and_wait().await;
@@ -176,7 +176,7 @@ impl Subprocess {
     }
 
     /// Reads stdout to the end and waits for the command to exit.
-    async fn output(&mut self) -> Result<Vec<u8>, String> {
+    async fn wait_for_output(&mut self) -> Result<Vec<u8>, String> {
         let mut printed = Vec::new();
         if let Some(output) = self.child.stdout.take() {
             let read = output.take(MAX_OUTPUT_BYTES + 1).read_to_end(&mut printed).await;

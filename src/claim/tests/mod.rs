@@ -9,7 +9,7 @@ use std::{io, sync::Arc};
 use futures_util::FutureExt;
 use tokio::time::advance;
 
-use super::{command::ReleaseReply, fencing::Choice, tally::RoundSummary, *};
+use super::{command::ReleaseReply, fencing::TokenChoice, tally::RoundSummary, *};
 use crate::types::{
     attempt_id::AttemptId,
     key::{FencingConfig, Key},
@@ -82,7 +82,7 @@ fn grants(claim: &Claim, node: usize) -> bool {
 }
 
 fn responds_ours(claim: &Claim, node: usize, token: u64) -> bool {
-    responds(claim, node, EXTEND, Response::Ours { token, expires_in: TTL })
+    responds(claim, node, EXTEND, Response::AlreadyOwned { token, expires_in: TTL })
 }
 
 fn refuses(claim: &Claim, node: usize) {
@@ -218,7 +218,7 @@ async fn try_hold_of_shared_lock_ignores_votes_with_other_counter() {
 async fn shared_lock_is_lost_when_one_node_reports_ended() {
     let claim = held(AttemptId::random());
     assert!(responds_ours(&claim, 2, 7));
-    assert!(!responds(&claim, 0, EXTEND, Response::Ended));
+    assert!(!responds(&claim, 0, EXTEND, Response::ReleasedByPeer));
     assert!(claim.is_taken());
 }
 
@@ -337,8 +337,8 @@ async fn stale_reply_to_older_round_is_ignored() {
 async fn votes_from_closed_connections_are_discarded() {
     let claim = granted(NO_ID);
     assert!(!claim.discard_disconnected_votes(|_, _| true));
-    assert_eq!(claim.read(ClaimState::choose_token), Choice::Agreed(7));
+    assert_eq!(claim.read(ClaimState::choose_token), TokenChoice::Agreed(7));
     assert!(claim.discard_disconnected_votes(|node, _| node != 1));
-    assert_ne!(claim.read(ClaimState::choose_token), Choice::Agreed(7));
+    assert_ne!(claim.read(ClaimState::choose_token), TokenChoice::Agreed(7));
     assert!(!claim.try_hold(7, TTL, Span::none()));
 }

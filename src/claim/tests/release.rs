@@ -26,7 +26,7 @@ fn record_release(
         None => Outcome::TimedOut(timeout_error()),
     };
     let connection_id = ConnectionId { serial: 1, is_single_server: true };
-    claim.record_outcome(node, request, connection_id, outcome).progress
+    claim.record_outcome(node, request, connection_id, outcome).release_progress
 }
 
 /// Like `record_release`, but in a new release round.
@@ -315,7 +315,7 @@ async fn release_is_retried_after_indeterminate_command() {
         ConnectionId::default(),
         Outcome::Indeterminate(timeout_error()),
     );
-    assert!(wakeups.progress.is_round_over);
+    assert!(wakeups.release_progress.is_round_over);
     assert_eq!(claim.nodes_to_release()[..], [1]);
     record_release(&claim, round, 1, DELETED);
     assert_eq!(claim.nodes_to_release()[..], [1], "a reply to the earlier round does not count");
@@ -424,8 +424,8 @@ async fn failed_undo_requires_release_retry() {
     for node in 0..3 {
         record_release(&claim, round, node, DELETED);
     }
-    assert!(claim.require_release_retry(1).progress.is_round_over);
+    assert!(claim.require_release_retry(1).release_progress.is_round_over);
     assert_eq!(claim.nodes_to_release()[..], [1]);
     forgotten.forget();
-    assert_eq!(forgotten.require_release_retry(1).progress, ReleaseProgress::default());
+    assert_eq!(forgotten.require_release_retry(1).release_progress, ReleaseProgress::default());
 }

@@ -56,7 +56,7 @@ async fn unsent_renewal_after_withdrawal_does_not_close_release_round() {
     for node in 0..3 {
         record(&claim, node, late, Outcome::NotSent(timeout_error()));
     }
-    assert!(claim.read(|state| state.is_open(release) && !state.is_open(late.round)));
+    assert!(claim.read(|state| state.is_round_open(release) && !state.is_round_open(late.round)));
 }
 
 #[tokio::test(start_paused = true)]
@@ -103,9 +103,12 @@ async fn attempt_wins_with_majority_on_one_token() {
     assert!(is_decided(&[Yes, Yes, Nothing]) && !is_decided(&[Yes, Nothing, Nothing]));
     assert_eq!(
         attempt_with(&[Yes, Nothing, Yes]).read(ClaimState::choose_token),
-        Choice::Agreed(7)
+        TokenChoice::Agreed(7)
     );
-    assert_eq!(attempt_with(&[Yes, Nothing, Nothing]).read(ClaimState::choose_token), Choice::Wait);
+    assert_eq!(
+        attempt_with(&[Yes, Nothing, Nothing]).read(ClaimState::choose_token),
+        TokenChoice::Wait
+    );
 }
 
 #[tokio::test]
@@ -137,14 +140,15 @@ async fn vote_is_kept_during_raise() {
     assert!(grants(&claim, 0));
     let _raise = send(&claim, 0, Command::Touch { ttl: None, token: 9, mode: TouchMode::Raise });
     assert!(claim.read(ClaimState::has_votes));
-    assert_eq!(claim.read(ClaimState::choose_token), Choice::Wait);
+    assert_eq!(claim.read(ClaimState::choose_token), TokenChoice::Wait);
 }
 
 #[tokio::test]
 async fn summary_counts_each_node_once_across_rounds() {
     let claim = attempt_with(&[Yes, Failed, Nothing]);
     let count = |claim: &Claim| {
-        let RoundSummary { reached, errors, unheard, .. } = claim.read(|state| state.summary(0));
+        let RoundSummary { reached, errors, unheard, .. } =
+            claim.read(|state| state.round_summary(0));
         (reached, errors.len(), unheard)
     };
     assert_eq!(count(&claim), (1, 1, 1));
@@ -175,11 +179,11 @@ async fn votes_are_split_when_majority_replies_without_winner() {
 #[tokio::test]
 async fn late_grant_after_timeout_counts() {
     let claim = attempt_with(&[Yes, Failed, Failed]);
-    assert_eq!(claim.read(ClaimState::choose_token), Choice::Impossible);
+    assert_eq!(claim.read(ClaimState::choose_token), TokenChoice::Impossible);
     let request = Request { command: ACQUIRE, round: 1, sent_at: clock::now() };
     let outcome = Outcome::Replied(Response::Granted { token: 7 });
     claim.record_outcome(1, request, ConnectionId::default(), outcome).wake(&claim);
-    assert_eq!(claim.read(ClaimState::choose_token), Choice::Agreed(7));
+    assert_eq!(claim.read(ClaimState::choose_token), TokenChoice::Agreed(7));
 }
 
 #[tokio::test]
@@ -191,7 +195,7 @@ async fn round_is_decided_when_majority_confirms_or_is_impossible() {
         for (node, reply) in replies.iter().enumerate() {
             let Some(is_ours) = reply else { continue };
             assert!(claim.begin_send(node, EXTEND));
-            let ours = Response::Ours { token: 7, expires_in: TTL };
+            let ours = Response::AlreadyOwned { token: 7, expires_in: TTL };
             let outcome = Outcome::Replied(if *is_ours { ours } else { Response::Gone });
             let request = Request { command: EXTEND, round, sent_at: clock::now() };
             claim.record_outcome(node, request, ConnectionId::default(), outcome).wake(&claim);
@@ -232,7 +236,7 @@ async fn round_of_expired_lease_waits_for_majority_of_replies() {
             &claim,
             node,
             request,
-            Outcome::Replied(Response::Ours { token: 7, expires_in: TTL }),
+            Outcome::Replied(Response::AlreadyOwned { token: 7, expires_in: TTL }),
         );
     }
     assert!(is_decided());

@@ -10,10 +10,10 @@ const RELEASED: &str = "<id>\r\n";
 const UNANNOUNCED: &str = "*2\r\n<id>\r\n:5\r\n";
 
 /// Sends `request` and delivers `reply` to it. Returns the encoding that the request used.
-fn exchange(connection: &Connection, request: Entry, reply: &str) -> Encoding {
+fn exchange(connection: &Connection, request: OutgoingRequest, reply: &str) -> Encoding {
     send(connection, request);
     let mut pipeline = lock(&connection.pipeline);
-    let Some((seq, Entry::Command(claim_cmd))) = pipeline.start_next() else {
+    let Some((seq, OutgoingRequest::Command(claim_cmd))) = pipeline.start_next() else {
         panic!("the command was not enqueued")
     };
     let encoding = claim_cmd.encoding;
@@ -28,12 +28,13 @@ fn exchange(connection: &Connection, request: Entry, reply: &str) -> Encoding {
 
 #[test]
 fn release_is_sent_as_text_until_server_has_run_script() {
-    for (is_single_server, later) in [(SINGLE_SERVER, Encoding::Hash), (CLUSTER, Encoding::Text)] {
+    for (is_single_server, later) in [(SINGLE_SERVER, Encoding::EvalSha), (CLUSTER, Encoding::Eval)]
+    {
         let connection = driverless(is_single_server);
         let round_trip = |request, reply| exchange(&connection, command(&claim(), request), reply);
         assert_eq!(round_trip(ACQUIRE, "+OK\r\n"), Encoding::PlainSet);
-        assert_eq!(round_trip(RELEASE, "-BUSY\r\n"), Encoding::Text);
-        assert_eq!(round_trip(RELEASE, RELEASED), Encoding::Text);
+        assert_eq!(round_trip(RELEASE, "-BUSY\r\n"), Encoding::Eval);
+        assert_eq!(round_trip(RELEASE, RELEASED), Encoding::Eval);
         assert_eq!(round_trip(RELEASE, RELEASED), later);
     }
 }
@@ -53,7 +54,7 @@ fn readonly_reply_retires_connection_except_on_cluster() {
         let connection = driverless(is_single_server);
         exchange(&connection, command(&claim(), ACQUIRE), "-READONLY replica\r\n");
         assert_eq!(connection.disconnect_reason().is_some(), is_single_server);
-        assert_eq!(connection.failures(), u32::from(is_single_server));
+        assert_eq!(connection.failure_count(), u32::from(is_single_server));
     }
 }
 
@@ -65,11 +66,11 @@ fn broken_cluster_shard_causes_no_backoff() {
         [(SINGLE_SERVER, broken(), 1), (CLUSTER, broken(), 0), (CLUSTER, none_found, 1)]
     {
         let connection = driverless(is_single_server);
-        send(&connection, entry());
+        send(&connection, query_request());
         connection
             .on_replies(0, Err(error.into()), clock::now(), &mut Deferred::default())
             .unwrap();
-        assert_eq!(connection.disconnect_reason().unwrap().failures, failures);
+        assert_eq!(connection.disconnect_reason().unwrap().failure_count, failures);
         assert_eq!(connection.is_broken(), is_single_server, "other servers may still answer");
     }
 }
@@ -81,7 +82,7 @@ async fn retired_connection_stays_open_only_while_acquire_may_need_undo() {
         let claim = claim();
         send(&connection, command(&claim, request));
         sleep(2 * NODE_TIMEOUT).await;
-        connection.expire_if_driver_stalled();
+        connection.time_out_if_driver_stalled();
         let mut pipeline = lock(&connection.pipeline);
         assert_eq!(
             (pipeline.take_needs_undo(claim.id), pipeline.is_done()),
@@ -132,7 +133,7 @@ fn withdrawn_request_is_not_counted_as_node_failure() {
     }
     for (failure, counted) in [(Failure::Withdrawn, 0), (Failure::TimedOut(NODE_TIMEOUT), 1)] {
         let sum = Sum(Arc::default());
-        metrics::with_local_recorder(&sum, || node_context().reject(entry(), failure));
+        metrics::with_local_recorder(&sum, || node_context().reject(query_request(), failure));
         assert_eq!(sum.0.load(Ordering::Relaxed), counted);
     }
 }

@@ -77,18 +77,18 @@ fn claim() -> Arc<Claim> {
     claim.into()
 }
 
-fn command(claim: &Arc<Claim>, command: Command) -> Entry {
+fn command(claim: &Arc<Claim>, command: Command) -> OutgoingRequest {
     let request = Request { command, round: claim.begin_round(0..1), sent_at: clock::now() };
-    Entry::Command(ClaimCommand::new(claim.clone(), request))
+    OutgoingRequest::Command(ClaimCommand::new(claim.clone(), request))
 }
 
 /// Creates a query whose reply is discarded.
-fn entry() -> Entry {
-    Entry::Query(Query::new([query(1)].into(), None).0.into())
+fn query_request() -> OutgoingRequest {
+    OutgoingRequest::Query(Query::new([query(1)].into(), None).0.into())
 }
 
-fn send(connection: &Connection, entry: Entry) {
-    assert!(connection.send(entry, WriteMode::Now).is_ok());
+fn send(connection: &Connection, request: OutgoingRequest) {
+    assert!(connection.send(request, WriteMode::Now).is_ok());
 }
 
 /// Creates a native connection over a pipe that buffers `capacity` bytes, and returns the server's end too.
@@ -107,7 +107,7 @@ fn connection(capacity: usize) -> (Arc<Connection>, DuplexStream) {
 fn get(connection: &Connection, keys: &[usize]) -> Pin<Box<dyn Future<Output = Replies> + Send>> {
     let cmds = keys.iter().map(|key| query(*key)).collect();
     let (query, replies) = Query::new(cmds, None);
-    let sent = connection.send(Entry::Query(query.into()), WriteMode::Now).is_ok();
+    let sent = connection.send(OutgoingRequest::Query(query.into()), WriteMode::Now).is_ok();
     async move { if sent { replies.await.unwrap() } else { Err(Failure::NotConnected) } }.boxed()
 }
 
@@ -243,7 +243,7 @@ async fn three_consecutive_timeouts_retire_connection() {
         assert!(matches!(get(&connection, &[call]).await, Err(Failure::TimedOut(_))));
     }
     let disconnect = connection.disconnect_reason().unwrap();
-    assert!(disconnect.failures > 0 && matches!(disconnect.cause, Failure::TimedOut(_)));
+    assert!(disconnect.failure_count > 0 && matches!(disconnect.cause, Failure::TimedOut(_)));
 }
 
 /// A caller on another runtime must not wait forever if the connection's runtime is not being driven.
@@ -256,7 +256,7 @@ fn caller_times_out_request_when_driver_is_stalled() {
         let mut call = get(&connection, &[1]);
         while (&mut call).now_or_never().is_none() {
             sleep(NODE_TIMEOUT / 4).await;
-            connection.expire_if_driver_stalled();
+            connection.time_out_if_driver_stalled();
         }
     });
     assert!(connection.disconnect_reason().is_some());
@@ -269,7 +269,7 @@ async fn connection_stays_current_during_health_check() {
     let mut state = ConnectionState::new();
     assert!(!state.is_current(connection.connection_id));
     state.phase = Phase::Up(connection.clone());
-    assert!(state.start_health_check(connection.clone(), entry()).is_ok());
+    assert!(state.start_health_check(connection.clone(), query_request()).is_ok());
     assert!(
         state.is_current(connection.connection_id) && !state.is_current(ConnectionId::default())
     );

@@ -7,7 +7,7 @@ use tokio::net::TcpListener;
 use super::*;
 use crate::{
     LockManager, Node,
-    connection::{pipeline::Disconnect, reconnect::ConnectJob},
+    connection::{pipeline::Disconnect, reconnect::ConnectAttempt},
 };
 
 /// A managed connection to the first of two nodes. Its server replies only if the test does so.
@@ -29,7 +29,8 @@ async fn fixture(node_timeout: Duration) -> Fixture {
     let reconnects = Arc::<AtomicUsize>::default();
     let counter = reconnects.clone();
     let on_reconnect = Arc::new(move || _ = counter.fetch_add(1, Ordering::Relaxed));
-    let connector = Connector::url(&format!("redis://{address}")).unwrap().without_client_info();
+    let connector =
+        Connector::from_url(&format!("redis://{address}")).unwrap().without_client_info();
     let settings = &manager.engine().settings;
     let managed = ManagedConnection::new(
         ("a:1".into(), 0),
@@ -74,7 +75,10 @@ async fn on_reconnect_fires_only_for_recovered_node_that_may_vote() {
         let Fixture { managed, listener, reconnects } = fixture(NODE_TIMEOUT).await;
         let (connection, mut server) = connection(32);
         lock(&connection.pipeline).eligibility.exclusion_cause = excluded;
-        managed.shared.connect(ConnectJob { failures, idle_connection: Some(connection.clone()) });
+        managed.shared.connect(ConnectAttempt {
+            failure_count: failures,
+            idle_connection: Some(connection.clone()),
+        });
         sleep(NODE_TIMEOUT / 5).await;
         server.write_all(b"+PONG\r\n").await.unwrap();
         assert!(timeout(TICK, listener.accept()).await.is_err(), "the health check passed in time");
@@ -90,7 +94,7 @@ async fn connection_that_fails_health_check_is_replaced() {
     fixture
         .managed
         .shared
-        .connect(ConnectJob { failures: 0, idle_connection: Some(connection.clone()) });
+        .connect(ConnectAttempt { failure_count: 0, idle_connection: Some(connection.clone()) });
     fixture.managed.shared.connect_finished.notified().await;
     assert!(!fixture.managed.is_current(connection.connection_id));
 }
@@ -100,7 +104,7 @@ async fn request_waiting_for_connect_fails_after_node_timeout() {
     let fixture = fixture(NODE_TIMEOUT).await;
     let (query, replies) = Query::new([query(1)].into(), None);
     sleep(NODE_TIMEOUT / 2).await;
-    fixture.managed.shared.send(Entry::Query(query.into()), WriteMode::Now);
+    fixture.managed.shared.send(OutgoingRequest::Query(query.into()), WriteMode::Now);
     let result = timeout(NODE_TIMEOUT * 3 / 4, replies).await;
     assert!(matches!(result, Ok(Ok(Err(Failure::TimedOut(_))))), "{result:?}");
 }
@@ -123,7 +127,11 @@ async fn backoff_doubles_up_to_one_second_with_quarter_jitter() {
     let mut state = ConnectionState::new();
     let since = Instant::now();
     for (failures, millis) in [(0, 0), (1, 50), (2, 100), (9, 1_000)] {
-        state.phase = Phase::Down(Disconnect { since, cause: Failure::NotConnected, failures });
+        state.phase = Phase::Down(Disconnect {
+            since,
+            cause: Failure::NotConnected,
+            failure_count: failures,
+        });
         for _ in 0..50 {
             let delay = (state.reconnect_at().unwrap() - since).as_millis();
             assert!((millis..=millis * 5 / 4).contains(&delay), "{delay} ms after {failures}");
@@ -141,7 +149,7 @@ fn close_reaches_current_and_unbroken_retired_connections() {
     }
     state.phase = Phase::Up(current.clone());
     assert!(
-        state.start_health_check(old.clone(), entry()).is_err(),
+        state.start_health_check(old.clone(), query_request()).is_err(),
         "another thread has replaced it"
     );
     state.close();

@@ -85,7 +85,7 @@ fn cluster_query_fails_only_if_no_server_replies() {
 #[test]
 fn start_next_skips_removed_requests() {
     let connection = driverless(SINGLE_SERVER);
-    (0..3).for_each(|_| send(&connection, entry()));
+    (0..3).for_each(|_| send(&connection, query_request()));
     let mut pipeline = lock(&connection.pipeline);
     pipeline.take(1).unwrap();
     let started = [(); 3].map(|()| pipeline.start_next().map(|(seq, _)| seq));

@@ -19,7 +19,7 @@ async fn late_timer_extends_timeout_three_times() {
     for (late_by, extensions) in [(quarter, 0), (quarter + TICK, 3)] {
         let connection = driverless(SINGLE_SERVER);
         let mut timer = RequestTimer::new();
-        send(&connection, entry());
+        send(&connection, query_request());
         assert_eq!(check(&mut timer, &connection), 0);
         sleep(NODE_TIMEOUT + late_by).await;
         for _ in 0..extensions {
@@ -37,12 +37,12 @@ async fn driver_counts_as_stalled_only_if_late_and_not_receiving() {
         [(Duration::ZERO, NODE_TIMEOUT * 3 / 2), (NODE_TIMEOUT, NODE_TIMEOUT)]
     {
         let connection = driverless(SINGLE_SERVER);
-        send(&connection, entry());
+        send(&connection, query_request());
         sleep(received_after).await;
         lock(&connection.pipeline).on_received(clock::now());
         for (time, is_retired) in [(grace, false), (TICK, true)] {
             sleep(time).await;
-            connection.expire_if_driver_stalled();
+            connection.time_out_if_driver_stalled();
             assert_eq!(connection.disconnect_reason().is_some(), is_retired, "{received_after:?}");
         }
     }
@@ -52,7 +52,7 @@ async fn driver_counts_as_stalled_only_if_late_and_not_receiving() {
 async fn cluster_reply_restarts_timeout_only_for_unstarted_requests() {
     let connection = driverless(CLUSTER);
     let after = |halves| clock::now() + NODE_TIMEOUT / 2 * halves;
-    (0..2).for_each(|_| send(&connection, entry()));
+    (0..2).for_each(|_| send(&connection, query_request()));
     let mut pipeline = lock(&connection.pipeline);
     pipeline.start_next().unwrap();
     pipeline.on_received(after(1));
@@ -63,7 +63,7 @@ async fn cluster_reply_restarts_timeout_only_for_unstarted_requests() {
         matches!(pipeline.next_timeout(after(1), true), NextTimeout::At(deadline) if deadline == after(2))
     );
     for (now, next) in [(2, 3), (3, 5)] {
-        assert!(matches!(pipeline.next_timeout(after(now), true), NextTimeout::Expired(_)));
+        assert!(matches!(pipeline.next_timeout(after(now), true), NextTimeout::TimedOut(_)));
         assert!(
             matches!(pipeline.next_timeout(after(now), true), NextTimeout::At(deadline) if deadline == after(next))
         );
@@ -74,7 +74,7 @@ async fn cluster_reply_restarts_timeout_only_for_unstarted_requests() {
 async fn time_out(connection: &Connection) -> Deferred {
     sleep(NODE_TIMEOUT).await;
     let mut deferred = Deferred::default();
-    connection.expire_requests(&mut lock(&connection.pipeline), clock::now(), &mut deferred);
+    connection.time_out_requests(&mut lock(&connection.pipeline), clock::now(), &mut deferred);
     deferred
 }
 
@@ -83,7 +83,7 @@ async fn timeouts_mark_single_server_down_but_not_cluster() {
     for is_single_server in [SINGLE_SERVER, CLUSTER] {
         let connection = driverless(is_single_server);
         for is_down in [false, false, is_single_server] {
-            send(&connection, entry());
+            send(&connection, query_request());
             assert_eq!(time_out(&connection).await.node_down.is_some(), is_down);
         }
     }
@@ -92,7 +92,10 @@ async fn timeouts_mark_single_server_down_but_not_cluster() {
 #[tokio::test(start_paused = true)]
 async fn undo_timeout_does_not_fail_release() {
     let connection = driverless(SINGLE_SERVER);
-    send(&connection, Entry::Command(command(&claim(), RELEASE).as_release().unwrap().to_undo()));
+    send(
+        &connection,
+        OutgoingRequest::Command(command(&claim(), RELEASE).as_release().unwrap().to_undo()),
+    );
     let deferred = time_out(&connection).await;
     assert!(deferred.timeout_count == 1 && deferred.claims.is_empty());
 }
@@ -101,9 +104,9 @@ async fn undo_timeout_does_not_fail_release() {
 async fn send_is_rejected_after_idle_limit() {
     let connection = Connection::new(node_context(), 0, ELIGIBLE, true, Some(NODE_TIMEOUT), None);
     sleep(NODE_TIMEOUT).await;
-    send(&connection, entry());
+    send(&connection, query_request());
     sleep(TICK).await;
-    assert!(matches!(connection.send(entry(), WriteMode::Now), Err(SendError::Idle(_))));
+    assert!(matches!(connection.send(query_request(), WriteMode::Now), Err(SendError::Idle(_))));
 }
 
 #[test]

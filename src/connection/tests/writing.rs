@@ -52,7 +52,7 @@ async fn inline_write_wakes_driver_only_to_start_timer() {
 #[tokio::test(start_paused = true)]
 async fn write_mode_later_buffers_until_flush() {
     let (connection, _server) = connection(1 << 10);
-    assert!(connection.send(entry(), WriteMode::Later).is_ok());
+    assert!(connection.send(query_request(), WriteMode::Later).is_ok());
     assert!(lock(&connection.pipeline).has_unwritten());
     connection.flush();
     assert!(!lock(&connection.pipeline).has_unwritten());
@@ -65,7 +65,7 @@ async fn driver_yields_once_before_writing_batch() {
         let buffer = WriteBuffer::new(Box::new(sink()));
         let connection = Connection::new(node_context(), 0, ELIGIBLE, true, None, Some(buffer));
         let mut driver = pin!(NativeDriver::new(connection.clone(), reader, Vec::new()).run());
-        assert!((0..calls).all(|_| connection.send(entry(), WriteMode::Later).is_ok()));
+        assert!((0..calls).all(|_| connection.send(query_request(), WriteMode::Later).is_ok()));
         for poll in 1..=polls {
             assert!(driver.as_mut().now_or_never().is_none());
             assert_eq!(lock(&connection.pipeline).has_unwritten(), poll < polls, "{calls} calls");

@@ -172,7 +172,7 @@ impl LeaderWatch {
             return Ok(());
         }
         let Election { engine, name, .. } = &self.election;
-        let key = Arc::new(engine.key(name.clone(), engine.settings.fencing(false))?);
+        let key = Arc::new(engine.build_key(name.clone(), engine.settings.fencing(false))?);
         engine.settings.check_ttl(self.election.options.ttl)?;
         engine.check_runtime()?;
         engine.check_open()?;

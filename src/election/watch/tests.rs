@@ -8,7 +8,7 @@ use super::*;
 use crate::{
     LockManager, OwnerToken,
     claim::command::KeyState,
-    election::leader::{self, last_term},
+    election::leader::{self, term_upper_bound},
     error::NodeError,
     inspect::NodeVote,
     types::{attempt_id::AttemptId, token::Mark},
@@ -214,8 +214,10 @@ fn is_vacant_only_if_no_owner_can_have_majority() {
 #[test]
 fn last_term_is_highest_counter_that_majority_may_have_reached() {
     let last = |votes: [u64; 5]| {
-        last_term(&status_from(votes.map(|term| if term == 0 { TimedOut } else { Free(term) })))
-            .get()
+        term_upper_bound(&status_from(
+            votes.map(|term| if term == 0 { TimedOut } else { Free(term) }),
+        ))
+        .get()
     };
     assert_eq!(last([9, 8, 7, 6, 5]), 7);
     // A node that did not reply may have the highest counter.

@@ -72,7 +72,7 @@ struct Waiter {
     waker: Option<Waker>,
     /// Whether the waiter has passed its turn on. It does so while it tries one lock of a group, so that the next
     /// waiter can try another lock concurrently.
-    is_yielded: bool,
+    has_passed_turn: bool,
 }
 
 impl Queues {
@@ -84,11 +84,11 @@ impl Queues {
         let initial_counts = queue.signal_counts;
         let started_as_head = queue.head().is_none();
         queue.next_waiter_id += 1;
-        queue.waiters.push_back(Waiter { id: waiter_id, waker: None, is_yielded: false });
+        queue.waiters.push_back(Waiter { id: waiter_id, waker: None, has_passed_turn: false });
         drop(state);
         QueueGuard {
             queues: self.clone(),
-            queue: name.clone(),
+            queue_name: name.clone(),
             waiter_id,
             started_as_head,
             initial_counts,
@@ -151,8 +151,8 @@ impl Queues {
     }
 
     /// The ongoing outage that affects the named queue: see [`QueueTable::outage_for`].
-    pub(crate) fn outage(&self, queue: &str) -> Option<Outage> {
-        lock(&self.state).outage_for(queue).cloned()
+    pub(crate) fn outage(&self, queue_name: &str) -> Option<Outage> {
+        lock(&self.state).outage_for(queue_name).cloned()
     }
 
     #[cfg(test)]
@@ -249,12 +249,15 @@ impl QueueTable {
 
     /// Whether the waiter should stop sleeping, because `event` has occurred or the manager is closed.
     fn is_ready(&self, event: Event, queue_guard: &QueueGuard) -> bool {
-        let Some(queue) = self.queues.get(&*queue_guard.queue).filter(|_| !self.is_closed) else {
+        let Some(queue) = self.queues.get(&*queue_guard.queue_name).filter(|_| !self.is_closed)
+        else {
             return true;
         };
         match event {
             Event::Turn => queue.is_head(queue_guard.waiter_id),
-            Event::Signal { seen, wake_on } => queue.signal_counts.has_new(wake_on, seen),
+            Event::Signal { seen_counts: seen, wake_on } => {
+                queue.signal_counts.has_new(wake_on, seen)
+            }
         }
     }
 }
@@ -305,14 +308,14 @@ impl WaitQueue {
     }
 
     fn wake_head(&mut self) {
-        if let Some(head) = self.waiters.iter_mut().find(|waiter| !waiter.is_yielded) {
+        if let Some(head) = self.waiters.iter_mut().find(|waiter| !waiter.has_passed_turn) {
             head.wake();
         }
     }
 
     /// The first waiter that has not passed its turn on.
     fn head(&self) -> Option<&Waiter> {
-        self.waiters.iter().find(|waiter| !waiter.is_yielded)
+        self.waiters.iter().find(|waiter| !waiter.has_passed_turn)
     }
 
     fn is_head(&self, waiter_id: u64) -> bool {
@@ -328,7 +331,7 @@ impl WaitQueue {
 #[derive(Debug)]
 pub(crate) struct QueueGuard {
     queues: Arc<Queues>,
-    queue: Arc<str>,
+    queue_name: Arc<str>,
     waiter_id: u64,
     /// Whether the waiter has already been removed from the queue, so that `Drop` has nothing to do.
     has_left: bool,
@@ -351,11 +354,11 @@ impl QueueGuard {
     ) -> impl Future<Output = ()> {
         poll_fn(move |cx| {
             let mut state = lock(&self.queues.state);
-            let outage_since = state.outage_for(&self.queue).map(|outage| outage.started);
+            let outage_since = state.outage_for(&self.queue_name).map(|outage| outage.started);
             if state.is_ready(event, self) || outage_since != seen_outage_since {
                 return Poll::Ready(());
             }
-            if let Some(queue) = state.queues.get_mut(&*self.queue)
+            if let Some(queue) = state.queues.get_mut(&*self.queue_name)
                 && let Some(position) = queue.position(self.waiter_id)
             {
                 queue.waiters[position].waker = Some(cx.waker().clone());
@@ -371,7 +374,7 @@ impl QueueGuard {
 
     /// The start of the ongoing outage, if any.
     pub(crate) fn outage_since(&self) -> Option<Instant> {
-        lock(&self.queues.state).outage_for(&self.queue).map(|outage| outage.started)
+        lock(&self.queues.state).outage_for(&self.queue_name).map(|outage| outage.started)
     }
 
     /// The current signal counts. Copy them before an attempt to detect the signals that arrive during or after it.
@@ -388,9 +391,9 @@ impl QueueGuard {
     /// been signalled since.
     pub(crate) fn holder(&self) -> Option<LocalHolder> {
         self.read(|queue| {
-            queue
-                .holder
-                .filter(|holder| !queue.signal_counts.has_new(&[Signal::Release], holder.seen))
+            queue.holder.filter(|holder| {
+                !queue.signal_counts.has_new(&[Signal::Release], holder.counts_before_attempt)
+            })
         })?
     }
 
@@ -401,30 +404,32 @@ impl QueueGuard {
 
     /// Passes this waiter's turn to the next waiter (`true`), or takes it back (`false`). The waiter keeps its position
     /// in the queue.
-    pub(crate) fn set_yielded(&self, is_yielded: bool) {
-        if let Some(queue) = lock(&self.queues.state).queues.get_mut(&*self.queue)
+    pub(crate) fn set_turn_passed(&self, has_passed_turn: bool) {
+        if let Some(queue) = lock(&self.queues.state).queues.get_mut(&*self.queue_name)
             && let Some(position) = queue.position(self.waiter_id)
         {
-            queue.waiters[position].is_yielded = is_yielded;
-            if is_yielded {
+            queue.waiters[position].has_passed_turn = has_passed_turn;
+            if has_passed_turn {
                 queue.wake_head();
             }
         }
     }
 
     fn read<T>(&self, read: impl FnOnce(&WaitQueue) -> T) -> Option<T> {
-        lock(&self.queues.state).queues.get(&*self.queue).map(read)
+        lock(&self.queues.state).queues.get(&*self.queue_name).map(read)
     }
 
     /// Removes this waiter, and removes the queue too if no other waiter is left.
     fn leave(&mut self, holder: Option<LocalHolder>) {
         self.has_left = true;
         let mut state = lock(&self.queues.state);
-        let Entry::Occupied(mut entry) = state.queues.entry(self.queue.clone()) else { return };
+        let Entry::Occupied(mut entry) = state.queues.entry(self.queue_name.clone()) else {
+            return;
+        };
         let queue = entry.get_mut();
         if queue.waiters.len() == 1 {
             if let Some(slots) = entry.remove().slots {
-                state.remove_group(&self.queue, &slots);
+                state.remove_group(&self.queue_name, &slots);
             }
             return;
         }
@@ -436,7 +441,7 @@ impl QueueGuard {
             queue.position(self.waiter_id).and_then(|position| queue.waiters.remove(position));
         // A waiter that is cancelled while it has passed its turn on abandons its attempt. The next waiter may have
         // seen that attempt's slot as taken, so it must check again.
-        if removed.is_some_and(|removed| removed.is_yielded) {
+        if removed.is_some_and(|removed| removed.has_passed_turn) {
             queue.signal(Signal::MaybeFree);
         } else if was_head {
             queue.wake_head();
@@ -476,8 +481,8 @@ impl SignalCounts {
     }
 
     /// Whether any of `signals` has arrived since `seen_counts` was copied.
-    pub(crate) fn has_new(self, signals: &[Signal], seen: Self) -> bool {
-        signals.iter().any(|&signal| self.0[signal as usize] > seen.0[signal as usize])
+    pub(crate) fn has_new(self, signals: &[Signal], seen_counts: Self) -> bool {
+        signals.iter().any(|&signal| self.0[signal as usize] > seen_counts.0[signal as usize])
     }
 
     /// Copies the count of `signal` from `current`, so that [`has_new`](Self::has_new) ignores its occurrences so far.
@@ -493,7 +498,7 @@ pub(crate) enum Event {
     /// The waiter becomes the head of the queue.
     Turn,
     /// One of the signals in `wake_on` arrives after `seen_counts` was copied.
-    Signal { seen: SignalCounts, wake_on: &'static [Signal] },
+    Signal { seen_counts: SignalCounts, wake_on: &'static [Signal] },
 }
 
 /// A waiter of this manager that has acquired the lock and left the queue.
@@ -502,7 +507,7 @@ pub(crate) struct LocalHolder {
     /// The latest time at which the lock expires, unless it is extended.
     pub(crate) max_expiry: Instant,
     /// The signal counts from before the attempt in which that waiter acquired the lock.
-    pub(crate) seen: SignalCounts,
+    pub(crate) counts_before_attempt: SignalCounts,
 }
 
 #[cfg(test)]

@@ -39,7 +39,7 @@ fn outage_health(needed: usize) -> QuorumHealth {
 fn new_signals(queue_guard: &QueueGuard, seen: SignalCounts) -> Vec<Signal> {
     let signals = [Release, MaybeFree, Resync, Reconnected].chunks(1);
     signals
-        .filter(|wake_on| queue_guard.is_ready(Event::Signal { seen, wake_on }))
+        .filter(|wake_on| queue_guard.is_ready(Event::Signal { seen_counts: seen, wake_on }))
         .flatten()
         .copied()
         .collect()
@@ -132,11 +132,11 @@ fn yielded_waiter_passes_turn_and_signals_next_on_drop() {
     let (queues, key) = (queues(), key("k"));
     let (first, second) = (enqueue(&queues, &key), enqueue(&queues, &key));
     let have_turn = || [&first, &second].map(|queue_guard| queue_guard.is_ready(Event::Turn));
-    first.set_yielded(true);
+    first.set_turn_passed(true);
     assert_eq!(have_turn(), [false, true]);
-    first.set_yielded(false);
+    first.set_turn_passed(false);
     assert_eq!(have_turn(), [true, false]);
-    first.set_yielded(true);
+    first.set_turn_passed(true);
     let seen = second.signal_counts();
     drop(first);
     assert!(second.signal_counts().has_new(&[MaybeFree], seen));
@@ -235,7 +235,7 @@ fn release_resync_and_reconnect_wake_head() {
     ];
     for (notify, wake_on) in notify.iter().zip([&[MaybeFree], &[Resync], &[Reconnected]]) {
         let queue_guard = enqueue(&queues, &key);
-        let event = Event::Signal { seen: queue_guard.signal_counts(), wake_on };
+        let event = Event::Signal { seen_counts: queue_guard.signal_counts(), wake_on };
         let mut wait = Box::pin(unconstrained(queue_guard.wait(event, None)));
         assert!((&mut wait).now_or_never().is_none());
         notify(&queues);
@@ -279,7 +279,7 @@ fn outage_wakes_waiters_only_once() {
     let other_queue = enqueue(&queues, &self::key("other"));
     let seen = other_queue.signal_counts();
     let mut turn = Box::pin(unconstrained(second.wait(Event::Turn, None)));
-    let event = Event::Signal { seen, wake_on: &[Resync] };
+    let event = Event::Signal { seen_counts: seen, wake_on: &[Resync] };
     let mut other = Box::pin(unconstrained(other_queue.wait(event, None)));
     assert!((&mut turn).now_or_never().is_none() && (&mut other).now_or_never().is_none());
     queues.record_health(&key[0], start, &outage_health(2));
@@ -304,7 +304,8 @@ fn outage_of_key_without_waiters_does_not_signal_other_queues() {
 fn next_waiter_sees_local_holder_until_release() {
     let (queues, key) = (queues(), key("k"));
     let (first, second) = (enqueue(&queues, &key), enqueue(&queues, &key));
-    let holder = LocalHolder { max_expiry: Instant::now(), seen: first.signal_counts() };
+    let holder =
+        LocalHolder { max_expiry: Instant::now(), counts_before_attempt: first.signal_counts() };
     assert!(second.holder().is_none());
     first.leave_as_holder(holder);
     assert_eq!(second.holder().map(|holder| holder.max_expiry), Some(holder.max_expiry));
@@ -318,7 +319,8 @@ fn next_waiter_sees_local_holder_until_release() {
 fn last_waiter_leaving_as_holder_removes_queue() {
     let (queues, key) = (queues(), key("k"));
     let only = enqueue(&queues, &key);
-    let holder = LocalHolder { max_expiry: Instant::now(), seen: only.signal_counts() };
+    let holder =
+        LocalHolder { max_expiry: Instant::now(), counts_before_attempt: only.signal_counts() };
     only.leave_as_holder(holder);
     assert!(queues.is_empty());
 }
@@ -327,7 +329,7 @@ fn last_waiter_leaving_as_holder_removes_queue() {
 fn close_completes_every_wait() {
     let (queues, key) = (queues(), key("k"));
     let (head, second) = (enqueue(&queues, &key), enqueue(&queues, &key));
-    let event = Event::Signal { seen: head.signal_counts(), wake_on: &[MaybeFree] };
+    let event = Event::Signal { seen_counts: head.signal_counts(), wake_on: &[MaybeFree] };
     let mut waits = [(&head, event), (&second, Event::Turn)]
         .map(|(queue_guard, event)| Box::pin(unconstrained(queue_guard.wait(event, None))));
     assert!(waits.iter_mut().all(|wait| wait.now_or_never().is_none()));

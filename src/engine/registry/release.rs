@@ -91,12 +91,12 @@ impl Registry {
     }
 
     /// When the next release retry is due.
-    pub(crate) fn next_retry(&self) -> Option<Instant> {
+    pub(crate) fn next_retry_at(&self) -> Option<Instant> {
         lock(&self.state).retries.next_due()
     }
 
     /// Resends the releases that are due.
-    pub(crate) fn retry_due(&self) {
+    pub(crate) fn retry_due_releases(&self) {
         let now = clock::now();
         for _ in 0..MAX_RETRIES_PER_PASS {
             let Some((claim, is_current)) = lock(&self.state).retries.pop_due(now) else { return };
@@ -112,11 +112,11 @@ impl Registry {
         let mut future = pin!(future);
         loop {
             let changed = self.changed();
-            let retry_at = self.next_retry();
+            let retry_at = self.next_retry_at();
             tokio::select! {
                 biased;
                 output = future.as_mut() => return output,
-                () = sleep_until(retry_at.map_or_else(Instant::now, clock::wake_at)), if retry_at.is_some() => self.retry_due(),
+                () = sleep_until(retry_at.map_or_else(Instant::now, clock::wake_at)), if retry_at.is_some() => self.retry_due_releases(),
                 () = changed => {}
             }
         }

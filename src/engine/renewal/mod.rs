@@ -157,7 +157,7 @@ impl Scheduler {
     pub(super) async fn next(&mut self) -> Batch {
         loop {
             let now = clock::now();
-            if let Some(renewals) = self.take_due(now) {
+            if let Some(renewals) = self.take_due_batch(now) {
                 self.batches_in_flight += 1;
                 return Box::pin(renew(
                     self.quorum.clone(),
@@ -208,8 +208,8 @@ impl Scheduler {
     }
 
     /// Takes the locks for the next batch, if any are due and a batch may start.
-    fn take_due(&mut self, now: Instant) -> Option<Vec<PendingRenewal>> {
-        self.collect_due(now);
+    fn take_due_batch(&mut self, now: Instant) -> Option<Vec<PendingRenewal>> {
+        self.collect_due_locks(now);
         // Check the deadlines only when no renewal timer is overdue. Then `collect_due_locks` is the first to find an
         // expired lock whose renewal never started, and reports it with `CAUSE_TASK_STALLED`.
         if self.renewal_timers.next_due().is_none_or(|next| next > now) {
@@ -254,7 +254,7 @@ impl Scheduler {
                     emit_lost(&claim, (!claim.is_renewal_stopped()).then_some(CAUSE_TIMED_OUT));
                 }
                 (Ok(valid_until), TimerKind::FinalWarning) => {
-                    final_warning(&claim, now, valid_until)
+                    report_final_warning(&claim, now, valid_until)
                         .into_iter()
                         .for_each(|timer| self.insert(timer));
                 }
@@ -269,7 +269,7 @@ impl Scheduler {
     ///
     /// Locks are moved early only until one batch is full. Otherwise locks with a short TTL would be added again right
     /// after each renewal, and would keep overtaking the backlog.
-    fn collect_due(&mut self, now: Instant) {
+    fn collect_due_locks(&mut self, now: Instant) {
         for _ in 0..MAX_LOCKS_PER_PASS {
             let is_partial_batch = (1..MAX_BATCH_SIZE).contains(&self.due_locks.len());
             let deadline = if is_partial_batch { now + BATCH_WINDOW } else { now };
@@ -316,7 +316,10 @@ async fn renew(
         }
         quorum.flush();
         quorum
-            .wait_checking_timeouts(report_results(quorum.majority(), &renewals, &events), None)
+            .wait_checking_timeouts(
+                report_results(quorum.majority_size(), &renewals, &events),
+                None,
+            )
             .await;
         for renewal in &renewals {
             renewal.heal(&quorum).await;
@@ -332,7 +335,7 @@ async fn renew(
 /// servers may stop replying and leave the first renewal undecided, so the others are also checked every
 /// [`RESULT_POLL_INTERVAL`].
 async fn report_results(
-    majority: usize,
+    majority_size: usize,
     renewals: &[PendingRenewal],
     events: &mpsc::UnboundedSender<BatchEvent>,
 ) {
@@ -345,11 +348,12 @@ async fn report_results(
         pending.retain(|renewal| {
             let is_decided = renewal.claim.read(|state| {
                 let is_decided = state.is_met(renewal.condition());
-                reached_majority |= is_decided && state.reached_count(renewal.round) >= majority;
+                reached_majority |=
+                    is_decided && state.reached_count(renewal.round) >= majority_size;
                 is_decided
             });
             if is_decided {
-                renewal.finish(majority, &mut timers);
+                renewal.finish(majority_size, &mut timers);
             }
             !is_decided
         });
@@ -380,8 +384,8 @@ impl PendingRenewal {
         Condition::RoundDecided { round: self.round }
     }
 
-    fn is_confirmed(&self, majority: usize) -> bool {
-        self.claim.read(|state| state.confirmed_count(self.round)) >= majority
+    fn is_confirmed(&self, majority_size: usize) -> bool {
+        self.claim.read(|state| state.confirmed_count(self.round)) >= majority_size
     }
 
     /// Restores the key on the nodes that have lost it, provided that a majority still holds it.
@@ -395,7 +399,8 @@ impl PendingRenewal {
         // passed, another client may have found the lock expired and acquired it on other nodes, and a restored key
         // would block that client.
         let is_in_time = clock::now() < self.old_deadline;
-        if !self.is_confirmed(quorum.majority()) || !is_in_time || claim.check_valid().is_err() {
+        if !self.is_confirmed(quorum.majority_size()) || !is_in_time || claim.check_valid().is_err()
+        {
             return;
         }
         let nodes_to_heal = claim.take_nodes_to_heal();
@@ -418,10 +423,10 @@ impl PendingRenewal {
     }
 
     /// Reports the result of the renewal and adds the lock's next timers to `timers`.
-    fn finish(&self, majority: usize, timers: &mut Vec<Timer>) {
+    fn finish(&self, majority_size: usize, timers: &mut Vec<Timer>) {
         let claim = &self.claim;
         // Read the confirmations before the deadline, because a late confirmation may still move the deadline.
-        let is_confirmed = self.is_confirmed(majority);
+        let is_confirmed = self.is_confirmed(majority_size);
         let now = clock::now();
         let Some(validity) = claim.check_active(now) else { return };
         let Ok(valid_until) = validity else { return emit_lost(claim, Some(CAUSE_TIMED_OUT)) };
@@ -465,7 +470,7 @@ impl PendingRenewal {
     fn on_failure(&self, valid_until: Instant, now: Instant) -> Instant {
         let claim = &self.claim;
         metrics::record_renewal_failure(claim.label);
-        let summary = claim.read(|state| state.summary(self.round));
+        let summary = claim.read(|state| state.round_summary(self.round));
         let remaining = valid_until.saturating_duration_since(now);
         if claim.record_renewal_failure(summary.clone()) {
             emit_failed(claim, summary, remaining);
@@ -477,7 +482,7 @@ impl PendingRenewal {
 
 /// Reports, shortly before the lock expires, that its renewal is still failing. If the lock has been extended since the
 /// timer was set, the warning is not due yet: then this returns a new timer, provided that renewal is still failing.
-fn final_warning(claim: &Claim, now: Instant, valid_until: Instant) -> Option<Timer> {
+fn report_final_warning(claim: &Claim, now: Instant, valid_until: Instant) -> Option<Timer> {
     let final_warning = claim.final_warning_at()?;
     if final_warning > now {
         return claim

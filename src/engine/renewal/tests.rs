@@ -101,7 +101,7 @@ fn item(guard: &LockGuard, confirmed: usize) -> PendingRenewal {
         assert!(claim.begin_send(node, command));
         let outcome = if node < confirmed {
             let (token, expires_in) = (guard.fencing_token().get(), item.extension.ttl);
-            Outcome::Replied(Response::Ours { token, expires_in })
+            Outcome::Replied(Response::AlreadyOwned { token, expires_in })
         } else {
             let error = std::io::Error::other("no route");
             Outcome::TimedOut(NodeError::new(&"a:1".into(), error))
@@ -112,7 +112,7 @@ fn item(guard: &LockGuard, confirmed: usize) -> PendingRenewal {
 }
 
 fn round_summary(item: &PendingRenewal) -> RoundSummary {
-    item.claim.read(|state| state.summary(item.round))
+    item.claim.read(|state| state.round_summary(item.round))
 }
 
 /// Finishes a renewal and returns the timers that it sets, with the time until each is due.
@@ -160,7 +160,7 @@ async fn batch_includes_only_locks_due_within_batch_window() {
         advance(Duration::from_millis(gap)).await;
         guards.push(fixture.lock_and_schedule(key).await);
     }
-    let batch = fixture.scheduler.take_due(start + INTERVAL).unwrap();
+    let batch = fixture.scheduler.take_due_batch(start + INTERVAL).unwrap();
     let keys: Vec<_> = batch.iter().map(|item| item.claim.key()).collect();
     assert_eq!(keys, ["first", "soon"]);
 }
@@ -212,7 +212,7 @@ async fn backlog_is_renewed_in_order_of_expiry() {
         guards.push(guard);
     }
     advance(SECOND / 2).await;
-    let first = fixture.scheduler.take_due(clock::now()).unwrap();
+    let first = fixture.scheduler.take_due_batch(clock::now()).unwrap();
     let short = first.iter().take_while(|item| item.claim.key().starts_with("short")).count();
     assert_eq!((short, first.len()), (10, MAX_BATCH_SIZE));
 }
@@ -235,7 +235,7 @@ async fn due_locks_stay_queued_while_batch_limit_is_reached() {
     let waiting = fixture.scheduler.due_locks.clone();
     assert_eq!(waiting.len(), 2 * MAX_BATCH_SIZE);
     assert!(
-        fixture.scheduler.take_due(clock::now()).is_none()
+        fixture.scheduler.take_due_batch(clock::now()).is_none()
             && fixture.scheduler.due_locks.keys().eq(waiting.keys())
     );
     // Each finished batch lets another start immediately.
@@ -399,15 +399,15 @@ async fn final_warning_fires_shortly_before_expiry_if_renewals_fail() {
     let valid_until = claim.valid_until().unwrap();
     let due = claim.final_warning_at().unwrap();
     assert_eq!(due + 10 * SECOND, valid_until);
-    assert_eq!(final_warning(claim, start, valid_until), None, "no renewal has failed");
+    assert_eq!(report_final_warning(claim, start, valid_until), None, "no renewal has failed");
     claim.record_renewal_failure(round_summary(&item(&guard, 1)));
     assert_eq!(
-        final_warning(claim, start, valid_until),
+        report_final_warning(claim, start, valid_until),
         Some((due, claim.id, TimerKind::FinalWarning))
     );
     assert!(claim.take_final_warning().is_some());
     claim.record_renewal_failure(round_summary(&item(&guard, 1)));
-    assert_eq!(final_warning(claim, due, valid_until), None);
+    assert_eq!(report_final_warning(claim, due, valid_until), None);
     assert!(claim.take_final_warning().is_none(), "the warning was already emitted");
 }
 
@@ -423,7 +423,7 @@ async fn failed_batch_backs_off_and_each_success_doubles_batch_limit() {
         assert_eq!(scheduler.batch_limit, limit);
     }
     let backoff_until = clock::now() + 100 * BACKOFF_PER_LOCK;
-    assert!(scheduler.take_due(clock::now()).is_none());
+    assert!(scheduler.take_due_batch(clock::now()).is_none());
     assert_eq!(scheduler.next_due(), Some(backoff_until));
-    assert!(scheduler.take_due(backoff_until).is_some());
+    assert!(scheduler.take_due_batch(backoff_until).is_some());
 }

@@ -84,14 +84,17 @@ impl MemoryClient {
         self.run_with_faults(|| Ok(search.scan_memory(&self.store))).await
     }
 
-    pub(crate) async fn values(&self, keys: &[Arc<Key>]) -> Result<Vec<Peek>, NodeError> {
+    pub(crate) async fn fetch_values(&self, keys: &[Arc<Key>]) -> Result<Vec<Peek>, NodeError> {
         let value = |found: Option<(OwnerToken, _)>| {
             found.map_or(Peek::Missing, |(value, _)| Peek::Value(value))
         };
         self.run_with_faults(|| Ok(self.store.get_all(keys).into_iter().map(value).collect())).await
     }
 
-    pub(crate) async fn ttls(&self, keys: &[Arc<Key>]) -> Result<Vec<Option<Duration>>, NodeError> {
+    pub(crate) async fn fetch_ttls(
+        &self,
+        keys: &[Arc<Key>],
+    ) -> Result<Vec<Option<Duration>>, NodeError> {
         let ttl = |found: Option<(_, Duration)>| Some(found.map_or(Duration::ZERO, |(_, ttl)| ttl));
         self.run_with_faults(|| Ok(self.store.get_all(keys).into_iter().map(ttl).collect())).await
     }

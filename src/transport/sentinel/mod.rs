@@ -26,7 +26,7 @@ use self::{
     reports::{Master, Reports},
 };
 use super::{
-    Connected, DISCOVERY_TIMEOUT, Failover,
+    Connected, DISCOVERY_TIMEOUT, FailoverWatch,
     auth::AuthConfig,
     diagnose::ConnectDiagnoser,
     is_tls,
@@ -74,7 +74,7 @@ impl Sentinel {
         mut self,
         change: impl FnOnce(&mut AuthConfig),
     ) -> Result<Self, RedisError> {
-        self.auth = self.auth.modified(change, &self.settings);
+        self.auth = self.auth.with_change(change, &self.settings);
         let sentinels = self.sentinels.into_iter().map(|info| self.auth.apply_certificates(info));
         self.sentinels = sentinels.collect::<Result<_, _>>()?;
         Ok(self)
@@ -112,8 +112,8 @@ impl Sentinel {
         node_timeout: Duration,
     ) -> Result<Connected, Failure> {
         let open = |address| async move { self.open(&address, diagnoser, node_timeout).await };
-        let (opened, failover) = self.find_master(open, node_timeout).await?;
-        Ok(Connected { connection: opened, failover: Some(failover) })
+        let (opened, failover_watch) = self.find_master(open, node_timeout).await?;
+        Ok(Connected { connection: opened, failover_watch: Some(failover_watch) })
     }
 
     /// Connects to the server at `address`, and verifies that it is a master.
@@ -123,7 +123,7 @@ impl Sentinel {
         diagnoser: &ConnectDiagnoser,
         node_timeout: Duration,
     ) -> Result<RawConnection, Failure> {
-        let client = Client::open(self.server(address)?)?;
+        let client = Client::open(self.connection_info(address)?)?;
         let mut connection =
             standalone::connect(&client, &self.auth, diagnoser, node_timeout).await?;
         verify_master(&mut connection).await?;
@@ -147,12 +147,12 @@ impl Sentinel {
             };
             async move { self.open_for_pushes(&address, forward).await }
         };
-        let (connection, failover) = self.find_master(open, node_timeout).await?;
+        let (connection, failover_watch) = self.find_master(open, node_timeout).await?;
         rt::spawn(&Handle::current(), async move {
             tokio::select! {
                 biased;
                 _ = alive_rx.recv() => {}
-                () = failover => {
+                () = failover_watch => {
                     let push = PushInfo { kind: PushKind::Disconnection, data: Vec::new() };
                     let _sent = on_push.send(push);
                 }
@@ -168,13 +168,14 @@ impl Sentinel {
     ) -> Result<MultiplexedConnection, Failure> {
         let (_, credentials) = self.auth.fetch_credentials().await?;
         let connection =
-            standalone::connect_for_pushes(&self.server(address)?, credentials, on_push).await?;
-        verify_master(&mut RawConnection::server(connection.clone())).await?;
+            standalone::connect_for_pushes(&self.connection_info(address)?, credentials, on_push)
+                .await?;
+        verify_master(&mut RawConnection::from_server(connection.clone())).await?;
         Ok(connection)
     }
 
     /// Builds the `ConnectionInfo` of a server that a Sentinel has reported.
-    fn server(&self, address: &Address) -> Result<ConnectionInfo, RedisError> {
+    fn connection_info(&self, address: &Address) -> Result<ConnectionInfo, RedisError> {
         let server =
             standalone::connection_info(address.clone(), self.is_tls(), self.settings.clone())?;
         self.auth.apply_certificates(server)
@@ -186,10 +187,12 @@ impl Sentinel {
         &self,
         open: impl Fn(Address) -> F + Send,
         node_timeout: Duration,
-    ) -> Result<(T, Failover), Failure> {
+    ) -> Result<(T, FailoverWatch), Failure> {
         let step_timeout = node_timeout.saturating_mul(2);
         let mut poller = Poller::new(self, step_timeout);
-        poller.update_until(|reports| reports.best().is_some() || reports.is_complete()).await;
+        poller
+            .update_until(|reports| reports.best_master().is_some() || reports.is_complete())
+            .await;
         // The fastest Sentinel may be stale, so wait for a majority to agree, and then briefly for the rest. Unreachable
         // Sentinels must leave the request that started this connect enough of its timeout.
         let more_reports = async {
@@ -224,12 +227,13 @@ impl Sentinel {
             match opened {
                 Ok(connection) => {
                     self.remember_master(&master);
-                    let failover = self.clone().wait_for_failover(master, poller, node_timeout);
-                    return Ok((connection, Box::pin(failover)));
+                    let failover_watch =
+                        self.clone().wait_for_failover(master, poller, node_timeout);
+                    return Ok((connection, Box::pin(failover_watch)));
                 }
                 Err(failure) => {
                     let name = url::host_and_port(&master.address.0, master.address.1);
-                    last_failure = Some(failure.context(format!("master {name}")));
+                    last_failure = Some(failure.with_context(format!("master {name}")));
                 }
             }
         }
@@ -253,7 +257,9 @@ impl Sentinel {
         node_timeout: Duration,
     ) {
         loop {
-            if let Some(best) = poller.reports.best().filter(|best| **best != current).cloned() {
+            if let Some(best) =
+                poller.reports.best_master().filter(|best| **best != current).cloned()
+            {
                 let is_newer = best.epoch > current.epoch;
                 let has_majority = poller.reports.has_majority(&best.address);
                 if best.address != current.address {

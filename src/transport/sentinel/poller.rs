@@ -92,8 +92,9 @@ impl SentinelClient {
             Err(_) if !was_connected => RECONNECT_DELAY,
             _ => POLL_INTERVAL,
         });
-        report
-            .map_err(|failure| failure.context(format!("Sentinel {}", url::name(self.info.addr()))))
+        report.map_err(|failure| {
+            failure.with_context(format!("Sentinel {}", url::name(self.info.addr())))
+        })
     }
 
     async fn connect_and_query(&mut self) -> Result<Master, Failure> {
@@ -115,7 +116,7 @@ impl SentinelClient {
     async fn with_master_login(&self) -> Result<Option<ConnectionInfo>, Failure> {
         let master = self.deployment.settings.clone();
         let master = match self.deployment.auth.fetch_credentials().await? {
-            (Some(credentials), _) => credentials.apply(master),
+            (Some(credentials), _) => credentials.apply_to(master),
             (None, _) => master,
         };
         let Some(password) = master.password() else { return Ok(None) };
@@ -126,7 +127,7 @@ impl SentinelClient {
     }
 
     async fn query_on_new_connection(&mut self, info: ConnectionInfo) -> Result<Master, Failure> {
-        let (client, config) = (Client::open(info)?, standalone::config(None));
+        let (client, config) = (Client::open(info)?, standalone::build_config(None));
         self.query(client.get_multiplexed_async_connection_with_config(&config).await?).await
     }
 

@@ -35,14 +35,14 @@ impl Reports {
     }
 
     /// The master with the highest epoch. Ties go to the one that most Sentinels report, then to the first in the list.
-    pub(super) fn best(&self) -> Option<&Master> {
+    pub(super) fn best_master(&self) -> Option<&Master> {
         self.masters()
             .min_by_key(|master| Reverse((master.epoch, self.report_count(&master.address))))
     }
 
     /// Whether a majority of all configured Sentinels reports the best master.
     pub(super) fn has_agreement(&self) -> bool {
-        self.best().is_some_and(|best| self.has_majority(&best.address))
+        self.best_master().is_some_and(|best| self.has_majority(&best.address))
     }
 
     /// Whether a majority of all configured Sentinels reports this address.
@@ -67,7 +67,7 @@ impl Reports {
     /// outvote it. A master with a lower epoch then remains as a fallback only if a majority reports it. Without that
     /// fallback, a deployment that was rebuilt from scratch could never be reached.
     pub(super) fn candidates(&self, last_master: Option<&Master>) -> Vec<Master> {
-        let Some(best) = self.best() else { return Vec::new() };
+        let Some(best) = self.best_master() else { return Vec::new() };
         let newest = self.masters().filter(|master| master.epoch == best.epoch);
         let mut candidates: Vec<_> = newest.cloned().collect();
         candidates.sort_by_key(|master| Reverse(self.report_count(&master.address)));

@@ -14,7 +14,9 @@ use std::{borrow::Cow, net::IpAddr, path::PathBuf};
 use redis::{ConnectionAddr, ConnectionInfo, IntoConnectionInfo, RedisConnectionInfo};
 
 use self::{
-    parts::{DEFAULT_PORT, HostAndPort, Parts, Scheme, Security, is_host, is_master_name, port},
+    parts::{
+        DEFAULT_PORT, HostAndPort, Parts, Scheme, Security, is_host, is_master_name, parse_port,
+    },
     query::{SettingsBuilder, UrlSettings, percent_decode},
 };
 use crate::{
@@ -228,7 +230,7 @@ fn parse_target(url: &str) -> Result<(Target, IgnoredParts), UrlError> {
 }
 
 /// Builds a `ConnectionInfo`. Fails if this build or platform does not support the kind of address.
-fn info(
+fn build_connection_info(
     address: ConnectionAddr,
     settings: RedisConnectionInfo,
 ) -> Result<ConnectionInfo, UrlError> {
@@ -246,7 +248,7 @@ fn info(
 /// The error for a URL without a scheme. The input is echoed in a suggested fix only if it is clearly `host:port`.
 fn missing_scheme_error(url: &str) -> UrlError {
     match url.rsplit_once(':') {
-        Some((host, digits)) if is_host(host) && port(digits).is_some() => {
+        Some((host, digits)) if is_host(host) && parse_port(digits).is_some() => {
             UrlError::from(format!("it has no scheme; write redis://{url}"))
         }
         _ => UrlError::new(BAD_SCHEME),
@@ -311,8 +313,8 @@ fn parse_standalone(rest: &str, security: Security) -> Result<(Target, IgnoredPa
     builder.parse_userinfo(credentials.unwrap_or_default())?;
     parse_database(&mut builder, parts.path)?;
     builder.parse_query(&parts)?;
-    let UrlSettings { settings, ignored, .. } = builder.build();
-    Ok((Target::Standalone(info(address.into_addr(security), settings)?), ignored))
+    let UrlSettings { settings, ignored_parts: ignored, .. } = builder.build();
+    Ok((Target::Standalone(build_connection_info(address.into_addr(security), settings)?), ignored))
 }
 
 /// Parses the database number in `path`, if there is one.
@@ -340,8 +342,8 @@ fn parse_socket(rest: &str) -> Result<(Target, IgnoredParts), UrlError> {
     let path = PathBuf::from(percent_decode(parts.path)?);
     let mut builder = SettingsBuilder::new(Scheme::Socket);
     builder.parse_query(&parts)?;
-    let UrlSettings { settings, ignored, .. } = builder.build();
-    Ok((Target::Standalone(info(ConnectionAddr::Unix(path), settings)?), ignored))
+    let UrlSettings { settings, ignored_parts: ignored, .. } = builder.build();
+    Ok((Target::Standalone(build_connection_info(ConnectionAddr::Unix(path), settings)?), ignored))
 }
 
 /// Whether `path` is empty or a database number, ignoring slashes at either end.
@@ -360,7 +362,7 @@ fn parse_cluster(rest: &str, security: Security) -> Result<(Target, IgnoredParts
             "the parameter `client_info`: connections to a cluster always send it",
         ));
     }
-    let UrlSettings { settings, ignored, .. } = builder.build();
+    let UrlSettings { settings, ignored_parts: ignored, .. } = builder.build();
     Ok((Target::Cluster(connection_infos(addresses, security, &settings)?), ignored))
 }
 
@@ -375,7 +377,7 @@ fn parse_sentinel(rest: &str, security: Security) -> Result<(Target, IgnoredPart
     }
     parse_database(&mut builder, database.unwrap_or_default())?;
     builder.parse_query(&parts)?;
-    let UrlSettings { settings, sentinel_settings, ignored } = builder.build();
+    let UrlSettings { settings, sentinel_settings, ignored_parts: ignored } = builder.build();
     let sentinels = connection_infos(addresses, security, &sentinel_settings)?;
     Ok((Target::Sentinel { sentinels, master_name, settings }, ignored))
 }
@@ -399,7 +401,8 @@ fn connection_infos(
     security: Security,
     settings: &RedisConnectionInfo,
 ) -> Result<Vec<ConnectionInfo>, UrlError> {
-    let info = |address: HostAndPort| info(address.into_addr(security), settings.clone());
+    let info =
+        |address: HostAndPort| build_connection_info(address.into_addr(security), settings.clone());
     addresses.into_iter().map(info).collect()
 }
 

@@ -106,7 +106,7 @@ impl HostAndPort {
         }
         let port = match tail {
             "" => default_port,
-            tail => tail.strip_prefix(':').and_then(port).ok_or_else(|| {
+            tail => tail.strip_prefix(':').and_then(parse_port).ok_or_else(|| {
                 UrlError::new(if text.contains(',') { UNEXPECTED_COMMA } else { BAD_PORT })
             })?,
         };
@@ -150,7 +150,7 @@ pub(super) fn is_host(text: &str) -> bool {
 }
 
 /// Parses a port from 1 to 65535. Unlike `str::parse`, rejects a leading `+`.
-pub(super) fn port(digits: &str) -> Option<u16> {
+pub(super) fn parse_port(digits: &str) -> Option<u16> {
     let is_number = digits.bytes().all(|byte| byte.is_ascii_digit());
     digits.parse().ok().filter(|port| is_number && *port != 0)
 }

@@ -57,7 +57,7 @@ pub(super) struct SettingsBuilder {
     /// Whether connections omit `CLIENT SETINFO`.
     skips_client_info: bool,
     /// Descriptions of the parts of the URL that have no effect. They contain no secrets.
-    ignored: Vec<Cow<'static, str>>,
+    ignored_parts: Vec<Cow<'static, str>>,
 }
 
 #[derive(Default)]
@@ -73,7 +73,7 @@ pub(super) struct UrlSettings {
     /// The settings for connections to the Sentinels.
     pub(super) sentinel_settings: RedisConnectionInfo,
     /// Descriptions of the parts that have no effect. They contain no secrets.
-    pub(super) ignored: Vec<Cow<'static, str>>,
+    pub(super) ignored_parts: Vec<Cow<'static, str>>,
 }
 
 /// A supported query parameter.
@@ -117,7 +117,7 @@ impl SettingsBuilder {
             database: None,
             protocol: None,
             skips_client_info: false,
-            ignored: Vec::new(),
+            ignored_parts: Vec::new(),
         }
     }
 
@@ -173,14 +173,14 @@ impl SettingsBuilder {
                 "the database number belongs in the path, not after a #, as in redis://host:6379/3",
             ));
         }
-        self.ignored.push("the fragment after #; certificates are always verified".into());
+        self.ignored_parts.push("the fragment after #; certificates are always verified".into());
         Ok(())
     }
 
     /// Records an unknown parameter as ignored. Fails instead if it requests TLS, credentials or a database.
     fn ignore_parameter(&mut self, name: &str, value: Option<&str>) -> Result<(), UrlError> {
         let Some(value) = value.filter(|_| is_param_name(name)) else {
-            self.ignored.push("text after ? that is not a name=value parameter".into());
+            self.ignored_parts.push("text after ? that is not a name=value parameter".into());
             return Ok(());
         };
         if let Some(hint) =
@@ -188,7 +188,7 @@ impl SettingsBuilder {
         {
             return Err(UrlError::from(format!("the parameter `{name}` is not supported; {hint}")));
         }
-        self.ignored.push(format!("the parameter `{name}`").into());
+        self.ignored_parts.push(format!("the parameter `{name}`").into());
         Ok(())
     }
 
@@ -227,21 +227,21 @@ impl SettingsBuilder {
 
     pub(super) fn build(mut self) -> UrlSettings {
         if self.login.lacks_password() || self.sentinel_login.lacks_password() {
-            self.ignored
+            self.ignored_parts
                 .push("username without a password (for a password alone, write `redis://:PASSWORD@host`)".into());
         }
         let mut settings = RedisConnectionInfo::default();
         if self.skips_client_info {
             settings = settings.set_skip_set_lib_name();
         }
-        let sentinel_settings = self.sentinel_login.apply(settings.clone());
+        let sentinel_settings = self.sentinel_login.apply_to(settings.clone());
         let settings = settings
             .set_db(self.database.unwrap_or_default())
             .set_protocol(self.protocol.unwrap_or_default());
         UrlSettings {
-            settings: self.login.apply(settings),
+            settings: self.login.apply_to(settings),
             sentinel_settings,
-            ignored: self.ignored,
+            ignored_parts: self.ignored_parts,
         }
     }
 }
@@ -264,7 +264,7 @@ impl Login {
 
     /// Copies the user and password into `settings`. The user is set even without a password, because a credentials
     /// provider may supply the password later.
-    fn apply(self, mut settings: RedisConnectionInfo) -> RedisConnectionInfo {
+    fn apply_to(self, mut settings: RedisConnectionInfo) -> RedisConnectionInfo {
         if let Some(user) = self.user {
             settings = settings.set_username(user);
         }

@@ -123,7 +123,7 @@ impl<'a> SlotSearch<'a> {
                 self.params.queue_guard.filter(|_| candidate.has_alternative);
             let deadline = self.params.deadline;
             if let Some(claim_guard) =
-                yield_turn_during(queue_guard_if_yielding, self.try_slot(candidate.index)).await?
+                pass_turn_during(queue_guard_if_yielding, self.try_slot(candidate.index)).await?
             {
                 return Ok(claim_guard);
             }
@@ -143,15 +143,15 @@ impl<'a> SlotSearch<'a> {
         if self.scan_count_at_last_attempt == Some(scan_count) {
             return None;
         }
-        match self.choose(|slot| *slot == Slot::Free) {
-            None if scan_count == 0 => self.choose(|slot| *slot == Slot::Unknown),
+        match self.choose_slot(|slot| *slot == Slot::Free) {
+            None if scan_count == 0 => self.choose_slot(|slot| *slot == Slot::Unknown),
             free => free,
         }
     }
 
     /// Picks a usable slot that matches `predicate` and that this manager neither holds nor is acquiring. The choice is
     /// random, so that concurrent searches spread across the slots.
-    fn choose(&self, predicate: impl Fn(&Slot) -> bool) -> Option<Candidate> {
+    fn choose_slot(&self, predicate: impl Fn(&Slot) -> bool) -> Option<Candidate> {
         let mut indices = self.slots.find(predicate);
         let mut pick_random = || loop {
             if indices.is_empty() {
@@ -171,7 +171,7 @@ impl<'a> SlotSearch<'a> {
     /// still be acquired. Returns `Err` for a failure that would affect every lock.
     async fn try_slot(&mut self, index: usize) -> Result<Option<ClaimGuard>, AttemptError> {
         let spec = LockSpec { key: self.keys[index].clone(), ..self.spec.clone() };
-        let span = attempt_span(&spec, self.params.number);
+        let span = attempt_span(&spec, self.params.attempt_number);
         let AttemptParams { fanout, deadline, .. } = self.params;
         let attempt = attempt(self.engine, &spec, fanout, deadline).instrument(span);
         let failure = match attempt.await {
@@ -229,7 +229,7 @@ impl<'a> SlotSearch<'a> {
                     }
                 }
             }
-            if let Some(free) = self.choose(|slot| *slot == Slot::Free) {
+            if let Some(free) = self.choose_slot(|slot| *slot == Slot::Free) {
                 return Ok(free);
             }
         }
@@ -269,7 +269,7 @@ impl<'a> SlotSearch<'a> {
         // If no failure was recorded (another thread changed the slots after `earliest_expiry`), report lock 0 as held,
         // so that there is an error to return.
         if let Some(index) =
-            being_tried_index.or_else(|| self.failures.earliest.is_none().then_some(0))
+            being_tried_index.or_else(|| self.failures.earliest_failure.is_none().then_some(0))
         {
             self.failures.add(self.held_error(index, None, None, QuorumHealth::Unknown));
             self.failures.retry_soon = true;
@@ -296,13 +296,13 @@ impl<'a> SlotSearch<'a> {
 
 /// Awaits `future`. If there is a `queue_guard`, passes this waiter's turn to the next waiter in the meantime, and
 /// takes it back afterwards.
-async fn yield_turn_during<T>(
+async fn pass_turn_during<T>(
     queue_guard: Option<&QueueGuard>,
     future: impl Future<Output = T>,
 ) -> T {
     let Some(queue_guard) = queue_guard else { return future.await };
     let yield_turn = async {
-        queue_guard.set_yielded(true);
+        queue_guard.set_turn_passed(true);
         pending::<Infallible>().await
     };
     let outcome = tokio::select! {
@@ -312,7 +312,7 @@ async fn yield_turn_during<T>(
         outcome = future => outcome,
         never = yield_turn => match never {},
     };
-    queue_guard.set_yielded(false);
+    queue_guard.set_turn_passed(false);
     outcome
 }
 

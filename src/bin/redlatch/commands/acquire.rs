@@ -30,7 +30,7 @@ pub(super) async fn acquire(
     let guard = select! {
         biased;
         signal = signals.next() => return Err(NotAcquired::Signal(signal)),
-        guard = wait(run, request(run, manager, reporter)?) => guard??,
+        guard = acquire_with_wait(run, build_request(run, manager, reporter)?) => guard??,
         done = progress.run(|holder| blocking_done_mark(run, holder)) => {
             return Err(NotAcquired::MarkedDone(done));
         }
@@ -72,7 +72,7 @@ fn blocking_done_mark(run: &Run, holder: &HolderInfo) -> Option<HolderInfo> {
 
 /// Builds the request. The renewal interval is short enough for two renewals before the grace period starts, which is
 /// when the command is sent TERM.
-fn request(
+fn build_request(
     run: &Run,
     manager: &LockManager,
     reporter: &Reporter,
@@ -116,7 +116,7 @@ enum AcquireRequest {
 }
 
 /// Acquires the lock or permit, waiting as `--wait` and `--no-wait` specify.
-async fn wait(
+async fn acquire_with_wait(
     run: &Run,
     acquire_request: AcquireRequest,
 ) -> redlatch::Result<Result<LockGuard, NotAcquired>> {

@@ -47,9 +47,10 @@ pub(super) async fn break_lock(
         Some(_) if !is_confirmed && !confirm_break(key, &status)? => Outcome::Declined,
         Some(ticket) => adopt_and_release(ticket, manager).await?,
     };
-    let label = |token| holder::label(status.holder(), token, HoldState::from_status(&status));
+    let label =
+        |token| holder::format_label(status.holder(), token, HoldState::from_status(&status));
     let held_by = status.owner_token().map(label);
-    output::report(&Report { key: key.to_owned(), outcome, held_by }, options);
+    output::print_report(&Report { key: key.to_owned(), outcome, held_by }, options);
     Ok(outcome.code())
 }
 

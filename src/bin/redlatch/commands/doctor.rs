@@ -26,12 +26,12 @@ pub(super) async fn doctor(manager: &LockManager, options: &Options, reporter: &
     if options.json {
         let settings = SharedSettings::from_options(options);
         let print_finding =
-            |finding| output::report(&JsonFinding { finding, settings: &settings }, options);
+            |finding| output::print_report(&JsonFinding { finding, settings: &settings }, options);
         findings.iter().map(FindingView::new).for_each(print_finding);
         // Each finding includes the settings, but healthy servers produce no findings. So emit them as an event too.
         reporter.emit(&Event::Settings(settings.clone()));
     } else {
-        output::report(&format_report(findings, preflight.notes(), options), options);
+        output::print_report(&format_report(findings, preflight.notes(), options), options);
     }
     // A `no-answer` finding is critical only if the remaining nodes are not a majority.
     let critical_findings =

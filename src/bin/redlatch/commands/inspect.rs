@@ -32,7 +32,7 @@ pub(super) async fn inspect(
         let permits = held_permits(key, manager).await;
         lock.permits = permits.iter().map(|(key, status)| PermitReport::new(key, status)).collect();
     }
-    output::report(&lock, options);
+    output::print_report(&lock, options);
     Ok(if lock.held { 0 } else { exit::FREE })
 }
 
@@ -95,7 +95,7 @@ impl PermitReport {
 
 impl VoteReport {
     fn new(vote: &NodeVote) -> Self {
-        let label = |token| holder::label(vote.holder(), token, HoldState::from_vote(vote));
+        let label = |token| holder::format_label(vote.holder(), token, HoldState::from_vote(vote));
         Self {
             node: vote.node().to_owned(),
             held_by: vote.owner_token().map(label),

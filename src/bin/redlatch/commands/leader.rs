@@ -24,7 +24,7 @@ pub(super) async fn leader(
     options: &Options,
 ) -> Result<u8, Failure> {
     let current = LeaderReport::new(name, manager.election(name).leader().await?);
-    output::report(&current, options);
+    output::print_report(&current, options);
     Ok(if current.term.is_some() { 0 } else { exit::FREE })
 }
 
@@ -36,7 +36,7 @@ pub(super) async fn watch(
 ) -> Result<u8, Failure> {
     let election = manager.election(name);
     let current = LeaderReport::new(name, election.leader().await?);
-    output::report(&current, options);
+    output::print_report(&current, options);
     let mut changes = election.observe();
     let mut last_reported = current;
     loop {
@@ -55,7 +55,7 @@ pub(super) async fn watch(
         let next = LeaderReport::new(name, next);
         // Skip duplicates: the first item from `changes` is usually the leader that was printed above.
         if next != last_reported {
-            output::report(&next, options);
+            output::print_report(&next, options);
             last_reported = next;
         }
     }

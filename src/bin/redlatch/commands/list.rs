@@ -49,13 +49,16 @@ pub(super) async fn list(
     let locks = held_locks(pattern, limit, manager).await?;
     let width = locks.iter().map(|lock| printable(&lock.key).chars().count()).max();
     for lock in &locks {
-        output::report(&Line { lock, width: width.unwrap_or_default() }, options);
+        output::print_report(&Line { lock, width: width.unwrap_or_default() }, options);
     }
     if !options.json {
         match locks.len() {
-            0 => output::report(&no_locks_message(pattern), options),
+            0 => output::print_report(&no_locks_message(pattern), options),
             count if count == limit => {
-                output::report(&format!("showing {limit}; there may be more (--limit)"), options);
+                output::print_report(
+                    &format!("showing {limit}; there may be more (--limit)"),
+                    options,
+                );
             }
             _ => {}
         }
@@ -240,11 +243,12 @@ impl<'a> Table<'a> {
         };
         let titles = ["LOCK", "HOLDER", "SINCE", "STATE", "WAITING"].map(str::to_owned);
         let rows = [titles].into_iter().filter(|_| !self.locks.is_empty());
-        let rows: Vec<_> = rows.chain(self.locks.iter().map(|lock| self.row(lock))).collect();
+        let rows: Vec<_> =
+            rows.chain(self.locks.iter().map(|lock| self.format_row(lock))).collect();
         render_table(&heading, &rows, size)
     }
 
-    fn row(&self, lock: &HeldLock) -> [String; 5] {
+    fn format_row(&self, lock: &HeldLock) -> [String; 5] {
         let HeldLock { key, holding, waiting, .. } = lock;
         let since = holding.held_since.map(|since| since.to_string());
         let waiting = waiting.map(|waiting| waiting.to_string());
@@ -252,14 +256,16 @@ impl<'a> Table<'a> {
             printable(key),
             holding.held_by.clone().unwrap_or_default(),
             since.unwrap_or_else(|| "-".to_owned()),
-            self.state(lock),
+            self.format_state(lock),
             waiting.unwrap_or_else(|| "-".to_owned()),
         ]
     }
 
     /// The text of the STATE column: whether the lock is being renewed, or when it expires.
-    fn state(&self, lock: &HeldLock) -> String {
-        let Some(remaining) = lock.holding.remaining() else { return "no expiry".to_owned() };
+    fn format_state(&self, lock: &HeldLock) -> String {
+        let Some(remaining) = lock.holding.format_remaining() else {
+            return "no expiry".to_owned();
+        };
         let renewed_ms = self.remaining_ms_at_renewal.get(&lock.key);
         // A live holder renews well before half of the TTL has passed, so a lock with less left no longer counts as
         // renewed.

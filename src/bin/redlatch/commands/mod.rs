@@ -31,7 +31,7 @@ pub(crate) fn dispatch(cli: Cli, reporter: &Reporter) -> u8 {
         }
         Task::Man { command } => match generate::man(command.as_deref()) {
             Ok(()) => 0,
-            Err(failure) => fail(&failure, reporter),
+            Err(failure) => report_failure(&failure, reporter),
         },
         _ => run_on_runtime(cli, reporter),
     }
@@ -48,7 +48,7 @@ fn run_on_runtime(mut cli: Cli, reporter: &Reporter) -> u8 {
                 let _sigchld = unix::signal(SignalKind::child());
                 let (manager, login) = match load_config(&mut cli, reporter) {
                     Ok(loaded) => loaded,
-                    Err(failure) => return fail(&failure, reporter),
+                    Err(failure) => return report_failure(&failure, reporter),
                 };
                 match login.prefetch_password(&cli.task).await {
                     Some(signal) => exit::record_signal(signal),
@@ -69,7 +69,7 @@ fn load_config(cli: &mut Cli, reporter: &Reporter) -> Result<(LockManager, Login
     cli.options.apply_env(reporter)?;
     config::warn_long_node_timeout(&cli.options, reporter);
     cli.task.keys().iter().try_for_each(|key| config::check_name("the name", key))?;
-    let login = cli.options.access.login()?;
+    let login = cli.options.access.load_login()?;
     Ok((config::build_manager(cli, &login)?, login))
 }
 
@@ -98,14 +98,14 @@ async fn run_task(cli: Cli, manager: &LockManager, reporter: &Reporter) -> u8 {
         // `dispatch` has handled these already.
         Task::Completions { .. } | Task::Man { .. } => Ok(0),
     };
-    let code = code.unwrap_or_else(|failure| fail(&failure, reporter));
+    let code = code.unwrap_or_else(|failure| report_failure(&failure, reporter));
     // Releases dropped guards and lets pending releases reach the slower nodes, for at most one node timeout.
     let _closed = tokio::time::timeout(options.node_timeout(), manager.close()).await;
     code
 }
 
 /// Reports `failure`, and returns its exit code.
-fn fail(failure: &Failure, reporter: &Reporter) -> u8 {
+fn report_failure(failure: &Failure, reporter: &Reporter) -> u8 {
     let code = failure.code();
     reporter.emit(&Event::failed(failure.to_string(), code));
     code

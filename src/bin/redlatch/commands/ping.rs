@@ -19,7 +19,7 @@ use crate::{
 pub(super) async fn ping(manager: &LockManager, options: &Options) -> u8 {
     let nodes: Vec<Health> = manager.ping().await.iter().map(Health::new).collect();
     for node in &nodes {
-        output::report(node, options);
+        output::print_report(node, options);
     }
     let alive_count = nodes.iter().filter(|node| node.error.is_none()).count();
     if alive_count > nodes.len() / 2 { 0 } else { exit::UNAVAILABLE }
@@ -37,7 +37,7 @@ impl Health {
         let round_trip = node.round_trip();
         Self {
             node: node.name().to_owned(),
-            round_trip_ms: round_trip.ok().map(|time| f64::from(micros(time)) / 1_000.0),
+            round_trip_ms: round_trip.ok().map(|time| f64::from(whole_micros(time)) / 1_000.0),
             error: round_trip
                 .err()
                 .map(|error| error.source().map_or_else(|| error_chain(error), error_chain)),
@@ -46,7 +46,7 @@ impl Health {
 }
 
 /// Truncates to whole microseconds, because finer digits are noise.
-fn micros(time: Duration) -> u32 {
+fn whole_micros(time: Duration) -> u32 {
     u32::try_from(time.as_micros()).unwrap_or(u32::MAX)
 }
 

@@ -58,7 +58,7 @@ async fn watch_one(
     manager: &LockManager,
     options: &Options,
 ) -> Result<Infallible, Failure> {
-    let emit = |event: WatchEvent| output::report(&WatchLine { key, news: event }, options);
+    let emit = |event: WatchEvent| output::print_report(&WatchLine { key, news: event }, options);
     // The election observer serves only to end the wait early when the lock is released. The holder comes from
     // `inspect`, because not every holder is an election leader.
     let mut releases = manager.election(key).observe();

@@ -111,7 +111,7 @@ impl Event {
     }
 
     /// Whether `--quiet` suppresses the event.
-    pub(super) const fn is_progress(&self) -> bool {
+    pub(super) const fn is_hidden_by_quiet(&self) -> bool {
         matches!(
             self,
             Self::Waiting { .. }
@@ -128,7 +128,7 @@ impl Event {
     }
 
     /// Whether the event is shown only with `--json` or `--verbose`.
-    pub(super) const fn is_routine(&self) -> bool {
+    pub(super) const fn is_verbose_only(&self) -> bool {
         matches!(self, Self::Acquired { waited: false, .. } | Self::Released { .. })
     }
 }

@@ -55,7 +55,7 @@ impl HolderInfo {
         let held_since = status.held_since().map(Timestamp);
         let may_be_renewed = state == HoldState::Held && held_since.is_none();
         Some(Self {
-            held_by: Some(label(status.holder(), token, state)),
+            held_by: Some(format_label(status.holder(), token, state)),
             expires_in_ms: status.expires_in().map(millis),
             held_since,
             done: state == HoldState::Done,
@@ -74,7 +74,7 @@ impl HolderInfo {
     }
 
     /// The time until the key expires, formatted for display.
-    pub(crate) fn remaining(&self) -> Option<String> {
+    pub(crate) fn format_remaining(&self) -> Option<String> {
         self.expires_in_ms.map(Duration::from_millis).map(short_duration)
     }
 
@@ -89,7 +89,7 @@ impl HolderInfo {
 
 impl Display for HolderInfo {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let remaining = self.remaining();
+        let remaining = self.format_remaining();
         if self.done {
             write!(f, "done: it {}", self.success_message())?;
             return remaining
@@ -114,7 +114,7 @@ impl Display for HolderInfo {
 }
 
 /// The default holder name of this process: `HOST-PID`.
-pub(crate) fn name() -> String {
+pub(crate) fn default_name() -> String {
     let host = rustix::system::uname();
     let pid = std::process::id();
     sanitized_name(&host.nodename().to_string_lossy(), &format!("-{pid}"))
@@ -163,7 +163,7 @@ impl HoldState {
 
 /// Formats a holder for display: its name, or else the first characters of its owner token. Appends ` (released)` or
 /// ` (done)` if the lock is no longer held.
-pub(crate) fn label(holder: Option<&str>, token: &OwnerToken, state: HoldState) -> String {
+pub(crate) fn format_label(holder: Option<&str>, token: &OwnerToken, state: HoldState) -> String {
     let label = match holder.or_else(|| legacy_name(token)) {
         Some(name) => format::printable(name),
         None => format::printable(&token.to_string()),
@@ -194,7 +194,7 @@ mod tests {
 
     #[test]
     fn default_holder_name_ends_with_pid() {
-        let name = name();
+        let name = default_name();
         assert!(name.ends_with(&format!("-{}", std::process::id())), "{name}");
     }
 
@@ -216,8 +216,11 @@ mod tests {
     #[test]
     fn label_of_unnamed_holder_shows_eight_token_characters() {
         let token = OwnerToken::random();
-        assert_eq!(label(None, &token, HoldState::Held), format!("{}…", &token.as_str()[..8]));
-        assert_eq!(label(Some("db1-4711"), &token, HoldState::Kept), "db1-4711 (released)");
+        assert_eq!(
+            format_label(None, &token, HoldState::Held),
+            format!("{}…", &token.as_str()[..8])
+        );
+        assert_eq!(format_label(Some("db1-4711"), &token, HoldState::Kept), "db1-4711 (released)");
     }
 
     #[test]
@@ -225,7 +228,7 @@ mod tests {
         let secret = OwnerToken::random();
         let label = |text: &str| {
             let token = OwnerToken::new(text.replace('*', secret.as_str())).unwrap();
-            label(None, &token, HoldState::Held)
+            format_label(None, &token, HoldState::Held)
         };
         assert_eq!(label("db-1-4711-*"), "db-1-4711");
         assert_eq!(label("db-1-4711-*:released"), "db-1-4711 (released)");
@@ -237,6 +240,6 @@ mod tests {
     #[test]
     fn label_replaces_control_characters_in_token() {
         let token = OwnerToken::new("\u{1b}[2J").unwrap();
-        assert_eq!(label(None, &token, HoldState::Held), "\u{fffd}[2J");
+        assert_eq!(format_label(None, &token, HoldState::Held), "\u{fffd}[2J");
     }
 }

@@ -30,7 +30,7 @@ static WRITE_ERROR: Mutex<Option<io::Error>> = Mutex::new(None);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Prints a result as text or as one line of JSON. Prints nothing with `--quiet`.
-pub(crate) fn report(report: &(impl Display + Serialize), options: &Options) {
+pub(crate) fn print_report(report: &(impl Display + Serialize), options: &Options) {
     if options.quiet {
         return;
     }

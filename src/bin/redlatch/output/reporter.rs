@@ -60,8 +60,8 @@ impl Reporter {
 
     /// Queues `event` for writing, unless the verbosity options suppress it. Never blocks.
     pub(crate) fn emit(&self, event: &Event) {
-        let is_suppressed =
-            self.quiet && event.is_progress() || !self.json && !self.verbose && event.is_routine();
+        let is_suppressed = self.quiet && event.is_hidden_by_quiet()
+            || !self.json && !self.verbose && event.is_verbose_only();
         if is_suppressed {
             return;
         }

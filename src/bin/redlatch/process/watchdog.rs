@@ -42,14 +42,15 @@ pub(super) struct Watchdog {
     /// `None` if the watchdog could not be started or was disarmed.
     process: Option<Child>,
     tag: Tag,
-    restarts: u32,
+    restart_count: u32,
     reporter: Reporter,
 }
 
 impl Watchdog {
     /// Starts the watchdog. If that fails, emits a warning, and the job runs without a watchdog.
     pub(super) fn start(tag: Tag, reporter: &Reporter) -> Self {
-        let mut watchdog = Self { process: None, tag, restarts: 0, reporter: reporter.clone() };
+        let mut watchdog =
+            Self { process: None, tag, restart_count: 0, reporter: reporter.clone() };
         watchdog.set_process(spawn(tag));
         watchdog
     }
@@ -66,8 +67,8 @@ impl Watchdog {
         if self.process.as_mut().is_none_or(is_running) {
             return;
         }
-        self.restarts += 1;
-        self.set_process(match self.restarts {
+        self.restart_count += 1;
+        self.set_process(match self.restart_count {
             ..=MAX_RESTARTS => spawn(self.tag),
             _ => Err(io::Error::other("it keeps exiting")),
         });
@@ -120,7 +121,7 @@ fn spawn(tag: Tag) -> io::Result<Child> {
 }
 
 /// The PID of redlatch and the job's tag, if this process was started as a watchdog.
-pub(crate) fn arguments() -> Option<(Pid, Tag)> {
+pub(crate) fn parse_arguments() -> Option<(Pid, Tag)> {
     let mut arguments = env::args_os().skip(1).map_while(|argument| argument.into_string().ok());
     arguments.next().filter(|first| first == ARGUMENT)?;
     Some((parse_pid(&arguments.next()?)?, Tag(arguments.next()?.parse().ok()?)))

@@ -82,7 +82,7 @@ impl Keyspace {
         command: Command,
         now: Instant,
     ) -> Response {
-        self.expire(target.lock_name, target.fence_name, now);
+        self.remove_expired(target.lock_name, target.fence_name, now);
         match command {
             Command::Acquire { ttl, proposal } => self.acquire(target, ttl, proposal, now),
             Command::Touch { ttl, token, mode } => self.touch(target, ttl, token, mode, now),
@@ -130,7 +130,7 @@ impl Keyspace {
     ) -> Response {
         let StoredFence { counter, .. } = self.fence(target);
         if self.has_ended(target) {
-            return Response::Ended;
+            return Response::ReleasedByPeer;
         }
         if self.locks.contains_key(target.lock_name) {
             let is_retry =
@@ -138,7 +138,7 @@ impl Keyspace {
             return if is_retry {
                 Response::Granted { token: counter }
             } else {
-                self.conflict(target, now)
+                self.build_refusal(target, now)
             };
         }
         let token = target.fence_name.map_or(0, |_| proposal.max(counter + 1));
@@ -161,17 +161,17 @@ impl Keyspace {
         let mut fence = self.fence(target);
         let held_until = match self.locks.get(target.lock_name) {
             Some((_, expiry)) if self.is_same_attempt(target) => Some(*expiry),
-            _ if self.has_ended(target) => return Response::Ended,
+            _ if self.has_ended(target) => return Response::ReleasedByPeer,
             None if mode == TouchMode::Heal => {
                 fence = StoredFence { id: target.id, state: AttemptState::Started, ..fence };
                 None
             }
             None => return Response::Gone,
-            Some(_) => return self.conflict(target, now),
+            Some(_) => return self.build_refusal(target, now),
         };
         let remaining = held_until.unwrap_or(now) - now;
         if mode == TouchMode::Adopt && fence.counter != held_token {
-            return Response::Ours { token: fence.counter, expires_in: remaining };
+            return Response::AlreadyOwned { token: fence.counter, expires_in: remaining };
         }
         fence.counter = fence.counter.max(held_token);
         if fence.counter == held_token && matches!(mode, TouchMode::Extend | TouchMode::Heal) {
@@ -183,7 +183,7 @@ impl Keyspace {
         let fence_until = (now + target.retention).max(fence_expiry.unwrap_or(now));
         self.store_lock(target, ttl.max(remaining), fence, fence_until, now);
         match held_until {
-            Some(_) => Response::Ours { token: fence.counter, expires_in: ttl },
+            Some(_) => Response::AlreadyOwned { token: fence.counter, expires_in: ttl },
             None => Response::Granted { token: fence.counter },
         }
     }
@@ -271,7 +271,7 @@ impl Keyspace {
     }
 
     /// Builds the refusal that describes the current holder.
-    fn conflict(&self, target: LockTarget<'_>, now: Instant) -> Response {
+    fn build_refusal(&self, target: LockTarget<'_>, now: Instant) -> Response {
         let id = self.fence(target).id.to_hex();
         self.locks.get(target.lock_name).map_or(Response::Gone, |(value, expiry)| {
             Response::Refused {
@@ -295,7 +295,7 @@ impl Keyspace {
     }
 
     /// Removes this lock and this counter if they have expired.
-    fn expire(&mut self, lock: &str, fence: Option<&str>, now: Instant) {
+    fn remove_expired(&mut self, lock: &str, fence: Option<&str>, now: Instant) {
         if self.locks.get(lock).is_some_and(|(_, expiry)| *expiry <= now) {
             self.locks.remove(lock);
         }
