@@ -12,8 +12,8 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// Why a lock could not be acquired, extended, released or relied on.
 ///
-/// A lock that is held by another owner, unreachable nodes, a grant that came too late, a lost lock and an invalid
-/// setting are different variants. Match on them, or use the `is_*` methods.
+/// Each cause has its own variant: contention, unreachable nodes, a late grant, a lost lock, an invalid setting. Match
+/// on them, or use the `is_*` methods.
 ///
 /// [`RetriesExhausted`](Self::RetriesExhausted) and [`WaitTimeout`](Self::WaitTimeout) wrap the error of the last
 /// attempt, called the *last cause*. [`is_contended`](Self::is_contended), [`is_unavailable`](Self::is_unavailable) and
@@ -186,12 +186,12 @@ impl Error {
         matches!(self, Self::Closed | Self::Config { .. })
     }
 
-    /// Whether this error, or the last attempt's, is that the key is marked as done (its work has been completed).
+    /// Whether the last cause is a key that is marked as done (its work has been completed).
     pub(crate) fn is_done(&self) -> bool {
         matches!(self.last_cause(), Self::AlreadyHeld { is_done: true, .. })
     }
 
-    /// Whether this error, or the last attempt's, is that a majority granted the lock too late.
+    /// Whether the last cause is that a majority granted the lock too late.
     pub(crate) fn is_late(&self) -> bool {
         matches!(self.last_cause(), Self::ValidityExpired { .. })
     }

@@ -41,7 +41,7 @@ pub(super) struct Lease {
     pub(super) valid_until: Instant,
     /// Set once the lock is lost.
     pub(super) loss_reason: Option<LossReason>,
-    /// Whether the claim was withdrawn while the lock was still valid.
+    /// Whether the claim was withdrawn before the lock was lost.
     pub(super) is_relinquished: bool,
     /// Whether the loss was reported to `on_renewal` and the log.
     loss_emitted: bool,

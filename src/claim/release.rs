@@ -50,7 +50,7 @@ pub(super) struct Release {
     is_confirmed: bool,
     /// Whether the warning that the release is unconfirmed has been logged.
     pub(super) has_warned: bool,
-    /// Whether it has been recorded that no runtime is left to retry the release.
+    /// Whether no tokio runtime is left to retry the release.
     is_orphaned: bool,
 }
 
@@ -62,7 +62,7 @@ impl Release {
     }
 }
 
-/// The milestones of a release that an outcome has just reached.
+/// What changed in a release when one node's outcome was recorded.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ReleaseProgress {
     /// Whether a majority has now replied, or all nodes that need the release if those are fewer. Reported only once.
@@ -84,6 +84,7 @@ impl Claim {
                 Some(LossReason::Closed) => now < lease.valid_until,
                 lost => lost.is_none(),
             });
+            // A failed adoption must leave the existing lock alone.
             let is_ours = was_held || self.origin == Origin::Acquired;
             for node_state in &mut state.node_states {
                 if is_ours && self.must_release(node_state) {
@@ -118,8 +119,8 @@ impl Claim {
         self.changed.notify_waiters();
     }
 
-    /// Withdraws the claim without a release, so the key stays. The command that records on the nodes that the lock is
-    /// held may still be sent afterwards.
+    /// Withdraws the claim without a release, so the key stays. Unlike after a plain `withdraw`, the touch (touch.lua)
+    /// that sets the lock's state to *held* may still be sent; see `Command::is_mark_held_command`.
     pub(crate) fn forget(&self) {
         lock(&self.state).is_forgotten = true;
         self.withdraw();
@@ -163,7 +164,7 @@ impl Claim {
         may_have_key && !node_state.has_final_refusal()
     }
 
-    /// Whether the claim is withdrawn and must clean up its keys, but sends no release to `node`.
+    /// For assertions: whether the claim is withdrawn and must clean up its keys, but sends no release to `node`.
     ///
     /// By safety rules 3 and 7, this is false for any node with an acquire or touch in flight: the withdrawal took
     /// every earlier command into account, and `begin_send` refuses later ones.
@@ -204,7 +205,7 @@ impl Claim {
         pending.map(|(node, _)| node).collect()
     }
 
-    /// The command that releases the lock, or undoes the attempt, on a node.
+    /// The command that releases the lock on a node, or deletes the key of a failed attempt.
     ///
     /// By the time that the command arrives, the same owner may have a new lock on the key. The attempt ID keeps the
     /// command from deleting that new lock.
@@ -435,7 +436,7 @@ impl ClaimState {
         ReleaseProgress { is_confirmed: false, is_round_over: true }
     }
 
-    /// The milestones that the latest outcome in `round` has reached.
+    /// What the latest outcome in `round` has changed in the release.
     fn release_progress(&mut self, round: u32) -> ReleaseProgress {
         let expected_count =
             self.count_nodes(|node_state| node_state.release != ReleaseState::NotNeeded);

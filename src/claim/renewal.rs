@@ -1,7 +1,8 @@
 //! The renewal state of a claim: when the next renewal is due, what it sends, and how often failures are reported.
 //!
-//! A *claim* is one attempt to acquire a lock, and the lock that it becomes. To *heal* a node is to recreate the key
-//! there after it has gone missing. The *final warning* is a last report of failing renewals, shortly before expiry.
+//! A *claim* is one attempt to acquire a lock, and the lock that it becomes. A *touch* runs touch.lua, which checks or
+//! extends a lock; it is unrelated to Redis's `TOUCH`. To *heal* a node is to recreate the key there after it has gone
+//! missing. The *final warning* is a last report of failing renewals, shortly before expiry.
 
 use std::{collections::BTreeSet, error::Error as _, sync::Arc, time::Duration};
 
@@ -20,8 +21,8 @@ use crate::{
     types::backoff::Backoff,
 };
 
-/// Limits how often a known cause of failure is reported. The maximum delay is the maximum TTL, so a lock whose
-/// renewals keep failing has expired before then.
+/// Limits how often a known cause of failure is reported. The cap of 24 hours (the longest TTL) is never reached,
+/// because a lock whose renewals keep failing expires first.
 const REPORT_BACKOFF: Backoff = Backoff::from_millis(1_000, 24 * 60 * 60 * 1_000);
 /// Limits how many distinct causes are reported without delay, in case an error message differs every time.
 const MAX_CAUSES: usize = 16;
@@ -90,6 +91,7 @@ impl Claim {
     pub(crate) fn take_final_warning(&self) -> Option<RoundSummary> {
         let mut state = lock(&self.state);
         let failures = state.renewal_failures.as_mut()?;
+        // Near expiry (`true`), a report is due only if the final warning has not been given yet.
         failures.take_due_report(clock::now(), true).then(|| failures.last_summary())
     }
 
@@ -185,8 +187,8 @@ mod tests {
         RoundSummary { needed: 1, reached: 0, errors: vec![node], unheard: 0 }
     }
 
-    /// Records a failure every tenth of a second, and returns the tenths at which a failure is reported. The lock is
-    /// near expiry from tenth `near_expiry_from` on.
+    /// Records one failure per 100 ms step, and returns the steps that are reported. The lock is near expiry starting
+    /// at step `near_expiry_from`.
     fn report_times(
         tenths: u32,
         message: impl Fn(u32) -> &'static str,

@@ -49,7 +49,8 @@ impl ClaimState {
         choose(self.node_states.iter().map(NodeState::counter_status), self.majority_size)
     }
 
-    /// Whether the attempt has failed, and the replies suffice to classify the failure as contention or an outage.
+    /// Whether the attempt has failed, and the replies show whether the cause is contention or an outage. With
+    /// `wait_for_reachability`, they must show whether a majority is reachable even if the refusals are decisive.
     pub(crate) fn is_failure_final(&self, check_health: bool) -> bool {
         let choice = self.choose_token();
         matches!(choice, TokenChoice::Impossible | TokenChoice::Wait)
@@ -124,8 +125,8 @@ impl ClaimState {
         self.count_nodes(|node_state| node_state.has_confirmed(round))
     }
 
-    /// How many nodes have refused in `round` or later. If another guard that shares the lock has released it, all
-    /// nodes count as having refused.
+    /// How many nodes replied in `round` or later without a usable vote: a refusal, or a grant that is stale or has the
+    /// wrong fencing counter. If another guard that shares the lock has released it, all nodes count.
     pub(crate) fn refused_count(&self, round: u32) -> usize {
         if self.released_by_peer {
             return self.node_states.len();
@@ -133,7 +134,7 @@ impl ClaimState {
         self.count_nodes(|node_state| node_state.has_refused(round))
     }
 
-    /// How many nodes have confirmed or refused in `round` or later.
+    /// How many nodes have replied in `round` or later, with or without a usable vote.
     pub(crate) fn reached_count(&self, round: u32) -> usize {
         self.count_nodes(|node_state| {
             node_state.has_confirmed(round) || node_state.has_refused(round)
@@ -216,7 +217,8 @@ impl From<Response> for NodeRefusal {
             Response::Refused { expires_in, lock_id, holder_name, conflict } => {
                 Self { expires_in, lock_id, holder_name, conflict }
             }
-            // The key is missing, or about to be deleted.
+            // The key is missing (`Gone`) or about to be deleted (`ReleasedByOtherGuard`). Treat it as a blocking lock
+            // that has already expired.
             _ => Self {
                 expires_in: Some(Duration::ZERO),
                 lock_id: String::new(),
@@ -285,8 +287,8 @@ impl<'a> Refusals<'a> {
         self.count(|refusal| refusal.conflict == Conflict::SameOwner) > 0
     }
 
-    /// The refusal whose key is the last that must expire before a majority is possible. Assumes that no holder renews
-    /// or releases, and that `other_grants` nodes that have not refused will grant the lock. Returns `None` if the
+    /// Blocking keys expire one by one, unless their holders renew or release them. Returns the refusal whose expiry
+    /// first makes a majority possible, given `free_nodes` nodes that would grant the lock now. Returns `None` if the
     /// expiry of all blocking keys would not be enough.
     pub(crate) fn last_blocker(&self, other_grants: usize) -> Option<&'a NodeRefusal> {
         let missing_votes = self.majority_size.saturating_sub(other_grants).max(1);

@@ -21,11 +21,11 @@ use crate::{rt::lock, types::SmallList};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Condition {
     /// A majority has granted the lock, or the attempt has failed. In the first case, some fencing counters may still
-    /// have to be raised. With `check_health`, a failure also needs enough replies to show whether a majority is
-    /// reachable.
+    /// have to be raised. With `wait_for_reachability`, a failure also needs enough replies to show whether a majority
+    /// is reachable.
     VoteDecided { check_health: bool },
-    /// The reason for the attempt's failure is known. With `check_done`, that includes whether the key is marked as
-    /// done (its work has already been completed).
+    /// The reason for the attempt's failure is known: refusals rule out a majority, or no reply is outstanding. With
+    /// `wait_for_done_marks`, it must also be known whether the key is marked as done (its work has been completed).
     FailureKnown { check_done: bool },
     /// `node` has replied or failed in `round`.
     NodeOutcome { node: usize, round: u32 },

@@ -93,7 +93,7 @@ impl NodeContext {
         (0..mem::take(&mut deferred.timeout_count))
             .for_each(|_| metrics::record_node_failure(&self.name));
         for (reply_tx, replies) in deferred.queries.drain(..) {
-            // This fails only if the caller was cancelled.
+            // Sending fails only if the caller was cancelled.
             let _sent = reply_tx.send(replies);
         }
         for (claim, wakeups) in deferred.claims.drain(..) {
@@ -180,8 +180,8 @@ impl ReachabilityLog {
         }
     }
 
-    /// Records a reply, and logs it if the node has thereby recovered. `lock_succeeded` returns whether the reply is a
-    /// success for a command that acquires or extends a lock.
+    /// Records a reply, and logs it if the node has thereby recovered. `write_had_no_error` returns whether a command
+    /// that acquires or extends a lock got a reply other than an error. A refusal counts too.
     pub(super) fn mark_up(&self, lock_succeeded: impl FnOnce() -> bool) {
         if !self.is_down.load(Ordering::Relaxed) {
             return;

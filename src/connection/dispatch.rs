@@ -4,8 +4,8 @@
 //! The outcome of a lock command is recorded on its *claim*, the local state of one attempt to acquire a lock. The
 //! outcome of a query is returned to its caller. A claim is *withdrawn* once its release has begun.
 //!
-//! A *retired* connection takes no new requests. An *undo* is a copy of a release that is sent on such a connection,
-//! in case the server still executes an earlier command from it.
+//! A *retired* connection takes no new requests, except *undos*: copies of a release, queued behind a command that the
+//! server may still execute. On a *broken* connection, no more replies can arrive.
 
 use std::{future::Future, mem, pin::Pin, task::Context, time::Duration};
 
@@ -47,7 +47,8 @@ impl Connection {
     ) {
         pipeline.on_received(now);
         let is_single_server = self.connection_id.is_single_server;
-        // A cluster connection is kept after such an error, because redis-rs finds the new master by itself.
+        // Retire a single server's connection if the server was demoted. A cluster connection is kept, because redis-rs
+        // finds the new master itself.
         let demotion_error = replies.iter().find_map(|reply| match reply {
             Err(failure) if is_single_server && has_code(failure, &DEMOTED_CODES) => Some(failure),
             _ => None,
@@ -57,7 +58,8 @@ impl Connection {
             None => pipeline.failure_count = 0,
         }
         if request.as_release().is_some() && matches!(replies[..], [Ok(_)]) {
-            // This does not hold for a cluster, where each server has its own script cache.
+            // A successful release proves that the script is cached, except in a cluster, where each server has its own
+            // cache.
             pipeline.release_script_loaded |= is_single_server;
             pipeline.can_publish &= !replies.iter().flatten().any(is_unannounced);
         }
@@ -91,9 +93,9 @@ impl Connection {
         if let Some(encoding) = retry_encoding {
             match self.resend(claim_cmd, encoding) {
                 Ok(()) => return,
-                // The first try had no effect, and there can be no second one because the claim has been withdrawn.
                 Err(unsent_cmd) => claim_cmd = unsent_cmd,
             }
+            // `resend` refuses only a withdrawn claim. The first try was rejected, so the command had no effect.
             outcome = Some(Outcome::NotApplied(self.context.error(Failure::Withdrawn)));
         }
         self.context.record_metrics(claim_cmd.request.sent_at, reply.as_ref().err());
@@ -134,7 +136,7 @@ impl Connection {
         }
     }
 
-    /// Updates the reachability log from the replies. One server's error does not show that a whole cluster is
+    /// Marks the node as up or down, depending on the replies. One server's error does not show that a whole cluster is
     /// unhealthy, so for a cluster any reply counts as success.
     fn update_reachability(
         &self,
@@ -157,7 +159,7 @@ impl Connection {
         reachability.mark_up(|| lock_succeeded);
     }
 
-    /// Marks the connection as broken and fails all requests in flight. The server may have executed any of them.
+    /// Retires the connection and fails all requests in flight. The server may have executed any of them.
     ///
     /// Their outcome is therefore indeterminate, which makes their claims send a release to this node too (safety
     /// rule 3 in docs/proofs.md).
@@ -207,7 +209,7 @@ impl Connection {
         }
     }
 
-    /// Retires the connection and removes a request that redis-rs rejected unsent, because the connection had already
+    /// Retires the connection, and removes a request that redis-rs did not send because the connection had already
     /// closed. Returns the request if it should be sent on the next connection.
     pub(super) fn reclaim_unsent(&self, seq: u64, failure: &Failure) -> Option<OutgoingRequest> {
         let mut pipeline = lock(&self.pipeline);

@@ -1,5 +1,6 @@
-//! The *driver* of a redis-rs connection: the task that passes requests to redis-rs and dispatches their replies. Such
-//! connections are used for the system's TLS library, pools, clusters and re-authentication.
+//! The *driver* of a redis-rs connection: the task that passes requests to redis-rs and dispatches their replies.
+//! redis-rs is used instead of the crate's own connection when the node needs the system's TLS library, a pool, a
+//! cluster or re-authentication.
 //!
 //! The driver passes on requests in the order of the queue, and only as many as redis-rs can accept without waiting.
 
@@ -33,7 +34,8 @@ use crate::{
 const MAX_DIRECT_CALLS: usize = 4;
 
 pub(super) struct RedisRsDriver {
-    /// Used to send a request on the next connection if this one turns out to be closed.
+    /// The state of the node's `ManagedConnection`, which outlives individual connections. Used to send a request on
+    /// the next connection if this one turns out to be closed.
     shared: Weak<Shared>,
     connection: Arc<Connection>,
     transport: RedisRsConnection,
@@ -71,8 +73,8 @@ impl Calls {
     }
 
     /// Returns a completed call, if any. Replies that arrive while the calls are being polled may be returned out of
-    /// order, as a cluster's replies are anyway. That is safe because each lock command carries the sequence number of
-    /// its round of requests, by which the receiver of the replies orders them.
+    /// order, as a cluster's replies are anyway. That is safe because a lock's state (`Claim`) numbers each round of
+    /// commands that it sends, and orders the outcomes by that number, not by arrival.
     fn next_completed(&mut self, cx: &mut Context<'_>) -> Option<(u64, Replies)> {
         for (index, call) in self.direct.iter_mut().enumerate() {
             if let Poll::Ready(completed) = call.as_mut().poll(cx) {

@@ -136,7 +136,8 @@ impl Engine {
     pub(crate) fn close_blocking(self: &Arc<Self>) -> usize {
         self.invalidate_all();
         if !self.registry.is_empty() && !is_in_task() {
-            // This fails if the dedicated thread cannot be started. The count below then includes the pending releases.
+            // `block_on` fails if the dedicated thread cannot be started. The count below then includes the pending
+            // releases.
             let _waited = self.settings.background.block_on(self.close());
         }
         self.registry.unreleased_count()

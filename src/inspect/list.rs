@@ -49,8 +49,8 @@ pub(crate) async fn list(
     Ok(held)
 }
 
-/// Returns the held locks among `keys`, which must not be empty. Most locks of a large semaphore are free, so one bulk
-/// read per node filters those out before the rest are inspected individually.
+/// Returns the held locks among `keys`, which must not be empty. Most keys of a large `lock_any` request (a semaphore)
+/// are free, so one bulk read per node filters those out before the rest are inspected individually.
 pub(crate) async fn list_keys(
     engine: &Engine,
     keys: &[Arc<Key>],
@@ -92,6 +92,7 @@ async fn inspect_held(
 /// Returns the number of subscribers to each lock's release channel, or `None` if no node reports it.
 async fn subscriber_counts(engine: &Engine, names: Vec<String>) -> Vec<Option<u64>> {
     let count = names.len();
+    // `false` means fenced. Only the channel names are used here, and they do not depend on fencing.
     let fencing = engine.settings.fencing(false);
     let keys = names.into_iter().map(|name| engine.build_key(name, fencing));
     let Ok(keys) = keys.collect::<Result<Vec<_>>>() else { return vec![None; count] };

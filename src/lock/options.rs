@@ -95,9 +95,9 @@ impl Options {
     fn check_interval(&self, interval: Duration, settings: &Settings) -> Result<()> {
         let ttl = self.ttl;
         let limit = self.max_interval(settings);
-        // With a large drift allowance, the lock is valid for only a small part of its TTL. An interval above `limit`
-        // then suggests that the caller is unaware of the short validity, so reject the interval instead of shortening
-        // it.
+        // Without drift, `max_interval` is 4/5 of the TTL. With a large drift allowance it is less, because the lock is
+        // valid for only a small part of its TTL. An interval above `limit` then suggests that the caller is unaware of
+        // the short validity, so reject the interval instead of shortening it.
         let is_drift_limited = limit < ttl.saturating_mul(4) / 5;
         if interval.is_zero() || interval >= ttl || is_drift_limited && interval > limit {
             let bound = if is_drift_limited {

@@ -40,10 +40,10 @@ impl Node {
     /// valid for a limited time](Credentials::valid_for). Use it for the tokens of managed services, and for passwords
     /// that change. On a Sentinel node, the credentials apply to the master. Credentials in the URL are ignored.
     ///
-    /// An open connection re-authenticates while it is in use. The provider may take up to 5 seconds. While a new
-    /// connection waits for the provider, calls to the node fail, and `acquire` keeps trying. If the provider returns
-    /// an error, the node counts as temporarily unreachable, and the node's error includes the cause. For a cluster,
-    /// the provider is called twice for each server.
+    /// An open connection re-authenticates while it is in use. A call to the provider times out after 5 seconds. While
+    /// a new connection waits for the provider, calls to the node fail, and `acquire` keeps trying. If the provider
+    /// returns an error, the node counts as temporarily unreachable, and the node's error includes the cause. For a
+    /// cluster, the provider is called twice for each server.
     ///
     /// Pools and in-memory nodes do not support this: building a manager on them then fails with
     /// [`Error::Config`](crate::Error::Config).
@@ -133,7 +133,7 @@ impl Node {
     }
 
     /// Changes the connector. If `change` fails, or returns `None` because the node does not support the change, stores
-    /// an error for the manager's builder to return. `setting` names the change in that error.
+    /// an error for the manager's builder to return. `setting_name` names the change in that error.
     fn update_connector(
         mut self,
         setting: &str,

@@ -97,7 +97,7 @@ impl InfoRequest<'_> {
         connection: &ManagedConnection,
         server: &ServerInfo,
     ) -> Option<String> {
-        // This finds `save` and `stop-writes-on-bgsave-error`.
+        // The pattern matches `save` and `stop-writes-on-bgsave-error`.
         let settings = cmd("CONFIG").arg("GET").arg("*save*").take();
         let settings =
             connection.query_at(server.address.as_deref(), settings).await.and_then(decode);

@@ -16,6 +16,7 @@ use crate::{
 
 // Reply codes. The header comment of each script in `lua/` explains the codes that the script returns.
 const NOT_OURS: i64 = -3;
+/// Another guard that shares the lock has released it.
 const ATTEMPT_ENDED: i64 = -2;
 const GONE: i64 = -1;
 const OTHER_OWNER: i64 = 0;
@@ -23,6 +24,7 @@ const OTHER_OWNER: i64 = 0;
 const GRANTED: i64 = 1;
 const OURS: i64 = 2;
 const INSPECTED: i64 = 4;
+/// The release succeeded, but the Redis user may not publish the release notice.
 const UNANNOUNCED: i64 = 5;
 const SAME_OWNER: i64 = 6;
 const DONE: i64 = 7;
@@ -87,7 +89,7 @@ fn decode_already_owned(token: &Value, pttl: &Value) -> Option<Response> {
     Some(Response::AlreadyOwned { token: decode_number(token)?, expires_in })
 }
 
-/// Decodes a refusal. `holder` is a hash that identifies the blocking lock, and `name` is its holder's name, if any.
+/// Decodes a refusal. `lock_id` is a hash that identifies the blocking lock.
 fn decode_refused(code: i64, pttl: i64, holder: &Value, name: Option<&Value>) -> Option<Response> {
     let expires_in = u64::try_from(pttl).ok().map(Duration::from_millis);
     let holder = String::from_utf8_lossy(decode_bytes(holder)?).into_owned();

@@ -11,7 +11,7 @@ use std::{
 
 use tokio::time::Instant;
 
-/// The longest that [`wake_at`] lets a timer sleep.
+/// The longest that a timer set to [`next_check_at`] sleeps.
 const MAX_TIMER_SLEEP: Duration = Duration::from_secs(1);
 
 static BASELINE: LazyLock<Baseline> = LazyLock::new(|| {
@@ -30,7 +30,8 @@ const MIN_SUSPEND: Duration = Duration::from_millis(10);
 /// The longest gap between two consecutive clock readings, unless the thread was preempted.
 const MAX_READ_GAP: Duration = Duration::from_millis(1);
 
-/// Caps the wall clock in the year 2223. Later values approach 2^53, beyond which Lua's numbers are not exact.
+/// Upper limit for wall-clock readings (the year 2223). Later values approach 2^53, beyond which Lua's numbers are not
+/// exact.
 const MAX_WALL_MICROS: u64 = 8_000_000_000_000_000;
 
 /// The current time, by a clock that keeps advancing while the machine is suspended.
@@ -77,7 +78,8 @@ fn suspended_at(now: Instant) -> Duration {
     let time_suspended =
         system::suspended(baseline.suspended + recorded_suspend).saturating_sub(baseline.suspended);
     // `time_suspended` is the difference of two clocks and jitters slightly, so ignore small changes. The recorded
-    // value never decreases, because `now` would then go backwards and a lock would appear valid for longer.
+    // value never decreases, because `clock::now()` would otherwise go backwards and a lock would appear valid for
+    // longer.
     if time_suspended < recorded_suspend + MIN_SUSPEND {
         return recorded_suspend;
     }

@@ -3,8 +3,9 @@
 //! An owner token proves ownership to Redis. A fencing token lets the protected resource order holders. A holder name
 //! is for humans: it proves nothing and is not secret.
 //!
-//! An owner token is either *generated* for one attempt, or supplied by the caller. A *mark* is a prefix on the stored
-//! owner token of a key that was released but stays in place; see [`Mark`].
+//! An owner token is either *generated* for one attempt, or supplied by the caller. A *stamp* is timing data encoded in
+//! a generated token's digits. A *mark* is a prefix on the stored owner token of a key that was released but stays in
+//! place; see [`Mark`].
 
 use std::{fmt, time::Duration};
 
@@ -134,7 +135,8 @@ impl OwnerToken {
     /// digits; the U+0001 distinguishes it from caller-supplied tokens.
     ///
     /// `proposal` is the fencing token that the attempt proposes, if the lock is fenced. The digits then include a
-    /// [stamp], from which `inspect` can recover the acquisition time and `min_remaining`.
+    /// [stamp], from which `inspect` can recover the acquisition time and `min_remaining`. `min_remaining` is the
+    /// lowest that the key's remaining TTL gets if renewals are on time, or `None` without automatic renewal.
     pub(crate) fn for_attempt(
         holder: Option<&str>,
         proposal: Option<u64>,
@@ -163,8 +165,8 @@ impl OwnerToken {
         is_generated_secret(&self.0) || self.name_and_secret().is_some()
     }
 
-    /// The holder name in a generated token, even if the token is marked. Returns `None` for any other token, because
-    /// every part of it may be secret.
+    /// The holder name, if this is a generated token that has one. Ignores a mark. A caller-supplied token has no name,
+    /// because any part of it may be secret.
     pub(crate) fn holder(&self) -> Option<&str> {
         self.name_and_secret().map(|(name, _)| name)
     }
@@ -237,7 +239,7 @@ fn is_generated_secret(text: &str) -> bool {
 /// Why a released key stays in place without an owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Mark {
-    /// The lock's `min_hold` has not passed yet.
+    /// The key is kept only because the lock's minimum hold time (`min_hold`) has not passed yet.
     Kept,
     /// The work that the lock protected is complete.
     Done,

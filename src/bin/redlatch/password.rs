@@ -144,8 +144,10 @@ fn program_label(command: &str) -> String {
     if is_plain { format!(" `{program}`") } else { String::new() }
 }
 
-/// Runs the command and returns its trimmed output, or a description of the failure.
+/// Runs the command and returns its output without surrounding white space and one pair of quotes, or a description of
+/// the failure.
 async fn run_password_command(command: &str, time_limit: Duration) -> Result<String, String> {
+    // Keeps the job's reaper from consuming this child's exit status.
     let _reap_guard = OTHER_CHILDREN.read().await;
     let mut subprocess =
         Subprocess::start(command).map_err(|error| format!("cannot be started: {error}"))?;
@@ -155,6 +157,7 @@ async fn run_password_command(command: &str, time_limit: Duration) -> Result<Str
     subprocess.kill_and_wait().await;
     let text =
         internals::config::decode(printed?).map_err(|_| "printed something that is not UTF-8")?;
+    // `read` does no I/O: it only trims and unquotes.
     internals::config::read(&text).map(str::to_owned).ok_or_else(|| "printed nothing".to_owned())
 }
 

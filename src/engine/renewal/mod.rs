@@ -357,7 +357,7 @@ async fn report_results(
             }
             !is_decided
         });
-        // This fails only if the whole background task has been dropped.
+        // Sending fails only if the whole background task has been dropped.
         let _sent = events.send(BatchEvent::Reschedule(timers));
     }
     let _sent = events.send(BatchEvent::Finished { lock_count: renewals.len(), reached_majority });

@@ -70,7 +70,8 @@ impl MemoryClient {
         let operation =
             || self.store.execute(identity, command, || true).ok_or_else(withdrawn_error);
         let response = self.run_with_faults(operation).await;
-        // This call almost never waits, so a caller that loops on it could otherwise starve other tasks.
+        // An in-memory call almost never waits, so yield now and then. A caller in a loop could otherwise starve other
+        // tasks.
         consume_budget().await;
         response
     }

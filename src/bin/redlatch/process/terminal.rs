@@ -80,8 +80,9 @@ fn sigttou_set() -> SigSet {
     SigSet::from(signal::Signal::SIGTTOU)
 }
 
-/// Passes on a Ctrl-C to redlatch's own process group. If the terminal was lent, its INT reached only the job's group,
-/// and not the calling script or the rest of the pipeline.
+/// Passes on a Ctrl-C to redlatch's own process group. While the job has the terminal, Ctrl-C sends SIGINT only to the
+/// job's group, not to the calling script or the rest of the pipeline. `signal` is the signal with which redlatch is
+/// about to terminate itself.
 pub(crate) fn propagate_interrupt(signal: Signal) {
     if SHOULD_PROPAGATE_INT.load(Ordering::Relaxed) && signal == Signal::INT {
         let _sent = kill_current_process_group(signal);

@@ -102,7 +102,7 @@ fn is_running(process: &mut Child) -> bool {
 }
 
 fn spawn(tag: Tag) -> io::Result<Child> {
-    // This link still works after an upgrade has replaced the file.
+    // `/proc/self/exe` still works after an upgrade has replaced the executable.
     let link = PathBuf::from("/proc/self/exe");
     let mut command = Command::new(if link.exists() { link } else { env::current_exe()? });
     command
