@@ -40,10 +40,11 @@ impl Node {
     /// valid for a limited time](Credentials::valid_for). Use it for the tokens of managed services, and for passwords
     /// that change. On a Sentinel node, the credentials apply to the master. Credentials in the URL are ignored.
     ///
-    /// An open connection re-authenticates while it is in use. A call to the provider times out after 5 seconds. While
-    /// a new connection waits for the provider, calls to the node fail, and `acquire` keeps trying. If the provider
-    /// returns an error, the node counts as temporarily unreachable, and the node's error includes the cause. For a
-    /// cluster, the provider is called twice for each server.
+    /// An open connection re-authenticates while it is in use. The provider should return within 5 seconds; after that,
+    /// the next attempt to connect calls it again instead of waiting for the earlier call. While a new connection waits
+    /// for the provider, calls to the node fail, and `acquire` keeps trying. If the provider returns an error, the node
+    /// counts as temporarily unreachable, and the node's error includes the cause. For a cluster, the provider is
+    /// called twice for each server.
     ///
     /// Pools and in-memory nodes do not support this: building a manager on them then fails with
     /// [`Error::Config`](crate::Error::Config).
