@@ -216,7 +216,7 @@ async fn adopt(
         claim.time_out_pending(|node| quorum.node(node).timeout_error(waited));
     }
     let (confirmed_count, refused_count, summary) = claim.read(|state| {
-        (state.confirmed_count(round), state.refused_count(round), state.round_summary(round))
+        (state.confirmed_count(round), state.non_vote_count(round), state.round_summary(round))
     });
     if confirmed_count < quorum.majority_size() {
         if refused_count > quorum.node_count() - quorum.majority_size() {

@@ -166,7 +166,7 @@ pub(crate) enum Response {
     /// The key does not exist.
     Gone,
     /// The attempt's lock was released, by another guard that shared it.
-    ReleasedByPeer,
+    ReleasedByOtherGuard,
     Released(ReleaseReply),
     Inspected(KeyState),
 }

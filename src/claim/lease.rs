@@ -42,7 +42,7 @@ pub(super) struct Lease {
     /// Set once the lock is lost.
     pub(super) loss_reason: Option<LossReason>,
     /// Whether the claim was withdrawn before the lock was lost.
-    pub(super) is_relinquished: bool,
+    pub(super) was_withdrawn_before_loss: bool,
     /// Whether the loss was reported to `on_renewal` and the log.
     loss_emitted: bool,
     /// Whether dropping the guard after a loss logs a warning. True while the caller has the guard and no call has
@@ -92,7 +92,10 @@ impl Claim {
         }
         let quorum_deadline = state.quorum_deadline().filter(|deadline| *deadline > acquired_at);
         let Some(valid_until) = quorum_deadline else { return false };
-        debug_assert!(state.has_majority_until(valid_until), "a lease starts only with a majority");
+        debug_assert!(
+            state.recount_confirms_quorum_until(valid_until),
+            "a lease starts only with a majority"
+        );
         state.lease = Some(Lease::new(self.label, token, ttl, acquired_at, valid_until));
         state.span = span;
         true
@@ -130,7 +133,7 @@ impl Claim {
     /// Like `check_valid`, but returns [`LossReason::Released`] if the guard gave the lock up while it was valid.
     pub(crate) fn check_owned(&self) -> Result<Instant, LossReason> {
         let mut state = lock(&self.state);
-        if state.lease.as_ref().is_some_and(|lease| lease.is_relinquished) {
+        if state.lease.as_ref().is_some_and(|lease| lease.was_withdrawn_before_loss) {
             return Err(LossReason::Released);
         }
         state.deadline(clock::now())
@@ -240,7 +243,7 @@ impl Lease {
             is_renewal_stopped: false,
             valid_until,
             loss_reason: None,
-            is_relinquished: false,
+            was_withdrawn_before_loss: false,
             loss_emitted: false,
             warns_on_drop: false,
         }
@@ -258,7 +261,7 @@ impl Lease {
         debug_assert!(self.loss_reason.is_none(), "a lease is lost only once");
         self.loss_reason = Some(reason);
         // The lease of a released lock also runs out, but that does not count as a loss.
-        if !self.is_relinquished {
+        if !self.was_withdrawn_before_loss {
             metrics::record_lost(self.label, reason);
         }
     }
@@ -292,7 +295,7 @@ impl Lease {
     }
 
     fn take_unreported_loss(&mut self) -> Option<UnreportedLoss> {
-        if self.is_relinquished
+        if self.was_withdrawn_before_loss
             || !self.warns_on_drop
             || self.loss_reason == Some(LossReason::Closed)
         {

@@ -128,7 +128,7 @@ pub(crate) struct ClaimState {
     /// Whether the claim was given up without a release, so that the key stays on the nodes.
     is_forgotten: bool,
     /// Whether another guard that shares the lock has released it.
-    released_by_peer: bool,
+    released_by_other_guard: bool,
     /// Whether the release has ended, so that it is not sent again.
     is_finished: bool,
     /// Covers the time for which the lock is held. Closed on withdrawal.
@@ -188,7 +188,7 @@ impl Claim {
             release: None,
             attempt_failed: false,
             is_forgotten: false,
-            released_by_peer: false,
+            released_by_other_guard: false,
             is_finished: false,
             span: Span::none(),
             waiters: ClaimWaiters::default(),
@@ -286,7 +286,7 @@ impl Claim {
         }
         if request.command.may_set_key() {
             debug_assert!(
-                !self.is_missing_release(state, node),
+                !self.skips_release_on(state, node),
                 "a node with a command in flight has no release scheduled"
             );
             state.node_states[node].end_send(&outcome, connection_id);
@@ -335,10 +335,10 @@ impl Claim {
             // adopting. The reply is not a vote, but the node still needs a release.
             return LastReply::NotCounted;
         }
-        if response == Response::ReleasedByPeer {
+        if response == Response::ReleasedByOtherGuard {
             // Another guard that shares the lock has released it. That ends the lock for all guards, so discard every
             // vote, even those of nodes that still have the key.
-            state.released_by_peer = true;
+            state.released_by_other_guard = true;
             state.node_states.iter_mut().for_each(|node_state| node_state.vote.valid_until = None);
         }
         let accepted_grant = grant.filter(|(token, _)| self.accepts_counter(state, *token));
@@ -454,7 +454,7 @@ impl ClaimState {
     fn update_deadline(&mut self) -> bool {
         let quorum_deadline = self.quorum_deadline();
         debug_assert!(
-            quorum_deadline.is_none_or(|deadline| self.has_majority_until(deadline)),
+            quorum_deadline.is_none_or(|deadline| self.recount_confirms_quorum_until(deadline)),
             "a lease's deadline always rests on a majority"
         );
         let Some(lease) = self.lease.as_mut().filter(|lease| lease.loss_reason.is_none()) else {

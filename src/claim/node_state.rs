@@ -102,7 +102,7 @@ impl NodeState {
 
     /// Whether the node's latest outcome, in `round` or later, is a reply that does not count as a vote: a refusal, or
     /// a grant that is stale or has the wrong fencing counter.
-    pub(super) fn has_refused(&self, round: u32) -> bool {
+    pub(super) fn has_replied_without_vote(&self, round: u32) -> bool {
         self.has_outcome(round) && matches!(self.last_reply, LastReply::NotCounted)
     }
 
@@ -224,7 +224,7 @@ impl NodeState {
     }
 
     #[cfg(test)]
-    pub(super) const fn all_replied(&self) -> bool {
+    pub(super) const fn is_idle_without_overlap(&self) -> bool {
         self.in_flight == 0 && !self.has_overlapped_commands
     }
 }

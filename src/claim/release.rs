@@ -45,7 +45,7 @@ pub(super) struct Release {
     /// The lock's fencing token, if it was ever held.
     token: Option<u64>,
     /// If set, the release leaves the key in place until this time, under this mark.
-    kept_until: Option<(Instant, Mark)>,
+    marked_until: Option<(Instant, Mark)>,
     /// Whether a majority has replied, or all nodes that need the release if those are fewer.
     is_confirmed: bool,
     /// Whether the warning that the release is unconfirmed has been logged.
@@ -58,7 +58,7 @@ impl Release {
     /// Whether the release marks the key as done. If so, a node counts only if it confirms the mark; success is never
     /// inferred from a missing key.
     const fn marks_done(&self) -> bool {
-        matches!(self.kept_until, Some((_, Mark::Done)))
+        matches!(self.marked_until, Some((_, Mark::Done)))
     }
 }
 
@@ -66,9 +66,9 @@ impl Release {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ReleaseProgress {
     /// Whether a majority has now replied, or all nodes that need the release if those are fewer. Reported only once.
-    pub(crate) is_confirmed: bool,
+    pub(crate) just_confirmed: bool,
     /// Whether every node has replied or failed in the latest round, or a node needs the release again.
-    pub(crate) is_round_over: bool,
+    pub(crate) should_check_for_retry: bool,
 }
 
 impl Claim {
@@ -85,17 +85,17 @@ impl Claim {
                 lost => lost.is_none(),
             });
             // A failed adoption must leave the existing lock alone.
-            let is_ours = was_held || self.origin == Origin::Acquired;
+            let is_responsible_for_keys = was_held || self.origin == Origin::Acquired;
             for node_state in &mut state.node_states {
-                if is_ours && self.must_release(node_state) {
+                if is_responsible_for_keys && self.must_release(node_state) {
                     node_state.release = ReleaseState::Pending;
                 }
             }
             let token = state.lease.as_ref().map(|lease| lease.token);
-            let kept_until =
+            let marked_until =
                 state.lease.as_ref().and_then(|lease| lease.keep_until(was_valid, now));
             if let Some(lease) = &mut state.lease {
-                lease.is_relinquished = lost.is_none();
+                lease.was_withdrawn_before_loss = lost.is_none();
                 metrics::record_hold_ended(
                     self.label,
                     now.saturating_duration_since(lease.acquired_at),
@@ -107,7 +107,7 @@ impl Claim {
                 round: 0,
                 was_valid,
                 token,
-                kept_until,
+                marked_until,
                 is_confirmed: false,
                 has_warned: false,
                 is_orphaned: false,
@@ -168,9 +168,10 @@ impl Claim {
     ///
     /// By safety rules 3 and 7, this is false for any node with an acquire or touch in flight: the withdrawal took
     /// every earlier command into account, and `begin_send` refuses later ones.
-    pub(super) fn is_missing_release(&self, state: &ClaimState, node: usize) -> bool {
-        let is_ours = state.lease.is_some() || self.origin == Origin::Acquired;
-        let must_clean_up = state.release.is_some() && is_ours && !state.is_forgotten;
+    pub(super) fn skips_release_on(&self, state: &ClaimState, node: usize) -> bool {
+        let is_responsible_for_keys = state.lease.is_some() || self.origin == Origin::Acquired;
+        let must_clean_up =
+            state.release.is_some() && is_responsible_for_keys && !state.is_forgotten;
         must_clean_up && state.node_states[node].release == ReleaseState::NotNeeded
     }
 
@@ -212,7 +213,7 @@ impl Claim {
     pub(crate) fn release_command(&self) -> Command {
         let state = lock(&self.state);
         let release_id = self.published_release_id(&state);
-        let keep_marked = state.kept_until().map(|(until, mark)| {
+        let keep_marked = state.marked_until().map(|(until, mark)| {
             let duration = until.saturating_duration_since(clock::now());
             KeepMarked { duration, mark }
         });
@@ -252,8 +253,8 @@ impl Claim {
 
     /// Whether the release leaves the key in place for `min_hold`. Such a release is not published.
     pub(crate) fn is_kept_for_min_hold(&self) -> bool {
-        let kept_until = lock(&self.state).kept_until();
-        kept_until.is_some_and(|(until, mark)| mark == Mark::Kept && clock::now() < until)
+        let marked_until = lock(&self.state).marked_until();
+        marked_until.is_some_and(|(until, mark)| mark == Mark::Kept && clock::now() < until)
     }
 
     /// Makes the release mark the key as done for the duration `done_for`, unless the lock is lost by then.
@@ -265,7 +266,7 @@ impl Claim {
 
     /// Whether the release marks the key as done.
     pub(crate) fn marks_done(&self) -> bool {
-        matches!(lock(&self.state).kept_until(), Some((_, Mark::Done)))
+        matches!(lock(&self.state).marked_until(), Some((_, Mark::Done)))
     }
 
     /// Requires another release on `node`, because an undo sent to that node has failed. An *undo* is a copy of the
@@ -298,7 +299,7 @@ impl Claim {
     }
 
     /// The number of release rounds so far, and the time of the withdrawal.
-    pub(crate) fn release_tries(&self) -> (u32, Instant) {
+    pub(crate) fn release_tries_and_start(&self) -> (u32, Instant) {
         let state = lock(&self.state);
         state
             .release
@@ -345,8 +346,8 @@ impl Claim {
 }
 
 impl ClaimState {
-    fn kept_until(&self) -> Option<(Instant, Mark)> {
-        self.release.as_ref()?.kept_until
+    fn marked_until(&self) -> Option<(Instant, Mark)> {
+        self.release.as_ref()?.marked_until
     }
 
     /// Records the outcome of a release on `node`.
@@ -414,14 +415,14 @@ impl ClaimState {
             ReleaseReply::NotOurs { counter } if is_still_valid() => counter,
             ReleaseReply::NotOurs { .. } => return false,
         };
-        let has_kept_data = match release.token {
+        let node_data_survived = match release.token {
             Some(0) => {
                 connection_id.is_single_server && connection_id == node_state.connection_id()
             }
             token => token.is_some_and(|token| counter >= token),
         };
         let is_retry = node_state.release == ReleaseState::Unconfirmed;
-        release.was_valid && is_retry && has_kept_data && !release.marks_done()
+        release.was_valid && is_retry && node_data_survived && !release.marks_done()
     }
 
     /// Requires another release on `node`. A command failed there with an unknown result, and may have run after the
@@ -433,7 +434,7 @@ impl ClaimState {
             return ReleaseProgress::default();
         }
         node_state.release_retry_round = Some(round);
-        ReleaseProgress { is_confirmed: false, is_round_over: true }
+        ReleaseProgress { just_confirmed: false, should_check_for_retry: true }
     }
 
     /// What the latest outcome in `round` has changed in the release.
@@ -444,8 +445,11 @@ impl ClaimState {
         let has_quorum = replied_count >= expected_count.min(self.majority_size);
         let is_round_over = !self.is_round_open(round);
         let Some(release) = &mut self.release else { return ReleaseProgress::default() };
-        let is_confirmed = has_quorum && !mem::replace(&mut release.is_confirmed, has_quorum);
-        ReleaseProgress { is_confirmed, is_round_over: is_round_over && round == release.round }
+        let just_confirmed = has_quorum && !mem::replace(&mut release.is_confirmed, has_quorum);
+        ReleaseProgress {
+            just_confirmed,
+            should_check_for_retry: is_round_over && round == release.round,
+        }
     }
 
     /// Whether the lock was still ours when it was released, or `None` if the replies so far do not decide it.

@@ -92,7 +92,7 @@ impl Claim {
         let mut state = lock(&self.state);
         let failures = state.renewal_failures.as_mut()?;
         // Near expiry (`true`), a report is due only if the final warning has not been given yet.
-        failures.take_due_report(clock::now(), true).then(|| failures.last_summary())
+        failures.should_repeat_report(clock::now(), true).then(|| failures.last_summary())
     }
 
     /// Why the last renewal failed, if it did.
@@ -156,7 +156,7 @@ impl RenewalFailures {
         }
         let is_new = self.causes.len() > known_count;
         self.last_summary = failure;
-        let is_due = self.take_due_report(now, is_near_expiry);
+        let is_due = self.should_repeat_report(now, is_near_expiry);
         if is_new || is_due {
             self.next_report_at = now + REPORT_BACKOFF.delay(self.report_count);
             self.report_count = self.report_count.saturating_add(1);
@@ -166,7 +166,7 @@ impl RenewalFailures {
 
     /// Whether to report a known cause again: at doubling intervals, and once shortly before expiry. Records that the
     /// final warning has been given if `is_near_expiry`.
-    fn take_due_report(&mut self, now: Instant, is_near_expiry: bool) -> bool {
+    fn should_repeat_report(&mut self, now: Instant, is_near_expiry: bool) -> bool {
         let was_sent = std::mem::replace(&mut self.final_warning_sent, is_near_expiry);
         if is_near_expiry { !was_sent } else { now >= self.next_report_at }
     }
@@ -190,17 +190,17 @@ mod tests {
     /// Records one failure per 100 ms step, and returns the steps that are reported. The lock is near expiry starting
     /// at step `near_expiry_from`.
     fn report_times(
-        tenths: u32,
+        steps: u32,
         message: impl Fn(u32) -> &'static str,
         near_expiry_from: u32,
     ) -> Vec<u32> {
         let start = Instant::now();
         let mut failures = RenewalFailures::new(failure(message(0)), start);
-        let mut record = |&tenth: &u32| {
-            let now = start + Duration::from_millis(100) * tenth;
-            failures.record(failure(message(tenth)), now, tenth >= near_expiry_from)
+        let mut record = |&step: &u32| {
+            let now = start + Duration::from_millis(100) * step;
+            failures.record(failure(message(step)), now, step >= near_expiry_from)
         };
-        (0..tenths).filter(|tenth| record(tenth)).collect()
+        (0..steps).filter(|step| record(step)).collect()
     }
 
     #[test]
@@ -210,10 +210,10 @@ mod tests {
 
     #[test]
     fn only_new_cause_is_reported_immediately() {
-        let message = |tenth| if tenth % 2 == 1 { "loading" } else { "no route" };
+        let message = |step| if step % 2 == 1 { "loading" } else { "no route" };
         assert_eq!(report_times(12, message, 999), [0, 1]);
         assert_eq!(
-            report_times(30, |tenth| if tenth < 5 { "loading" } else { "no route" }, 999),
+            report_times(30, |step| if step < 5 { "loading" } else { "no route" }, 999),
             [0, 5, 25]
         );
     }
@@ -225,7 +225,7 @@ mod tests {
 
     #[test]
     fn changing_causes_are_reported_at_most_max_causes_times() {
-        let message = |tenth: u32| -> &'static str { format!("for another {tenth}").leak() };
+        let message = |step: u32| -> &'static str { format!("for another {step}").leak() };
         let report_times = report_times(400, message, 999);
         assert_eq!(report_times.len(), MAX_CAUSES, "{report_times:?}");
     }

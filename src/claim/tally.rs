@@ -28,13 +28,13 @@ impl ClaimState {
     /// Whether a task that waits for `condition` can proceed.
     pub(crate) fn is_met(&self, condition: Condition) -> bool {
         match condition {
-            Condition::VoteDecided { check_health } => match self.choose_token() {
+            Condition::VoteDecided { wait_for_reachability } => match self.choose_token() {
                 TokenChoice::Agreed(_) | TokenChoice::Raise { .. } => true,
-                choice => self.can_stop_waiting(&choice, check_health),
+                choice => self.can_stop_waiting(&choice, wait_for_reachability),
             },
-            Condition::FailureKnown { check_done } => {
+            Condition::RefusalsConclusive { wait_for_done_marks } => {
                 let is_conclusive =
-                    self.refusals().is_decisive() && !(check_done && self.is_split());
+                    self.refusals().is_decisive() && !(wait_for_done_marks && self.is_split());
                 is_conclusive || !self.has_pending_node()
             }
             Condition::NodeOutcome { node, round } => self.node_states[node].has_outcome(round),
@@ -51,15 +51,15 @@ impl ClaimState {
 
     /// Whether the attempt has failed, and the replies show whether the cause is contention or an outage. With
     /// `wait_for_reachability`, they must show whether a majority is reachable even if the refusals are decisive.
-    pub(crate) fn is_failure_final(&self, check_health: bool) -> bool {
+    pub(crate) fn has_failed_with_known_cause(&self, wait_for_reachability: bool) -> bool {
         let choice = self.choose_token();
         matches!(choice, TokenChoice::Impossible | TokenChoice::Wait)
-            && self.can_stop_waiting(&choice, check_health)
+            && self.can_stop_waiting(&choice, wait_for_reachability)
     }
 
     /// Whether an attempt without a majority can stop waiting for replies.
-    fn can_stop_waiting(&self, choice: &TokenChoice, check_health: bool) -> bool {
-        *choice == TokenChoice::Impossible && self.is_failure_classified(check_health)
+    fn can_stop_waiting(&self, choice: &TokenChoice, wait_for_reachability: bool) -> bool {
+        *choice == TokenChoice::Impossible && self.is_cause_certain(wait_for_reachability)
             || !self.has_pending_node()
     }
 
@@ -77,18 +77,18 @@ impl ClaimState {
     }
 
     /// Whether the outstanding replies can no longer change the failure from contention to an outage, or the reverse.
-    fn is_failure_classified(&self, check_health: bool) -> bool {
+    fn is_cause_certain(&self, wait_for_reachability: bool) -> bool {
         let pending_count =
             self.count_nodes(|node_state| node_state.counter_status() == CounterStatus::Pending);
         let refusals = self.refusals();
         if refusals.is_decisive() {
-            return !check_health || self.is_health_known();
+            return !wait_for_reachability || self.is_reachability_known();
         }
-        refusals.cannot_become_decisive(pending_count) && self.is_health_known()
+        refusals.cannot_become_decisive(pending_count) && self.is_reachability_known()
     }
 
     /// Whether it is certain either that a majority of the nodes is reachable, or that no majority is.
-    fn is_health_known(&self) -> bool {
+    fn is_reachability_known(&self) -> bool {
         let failed_count = self.count_nodes(|node_state| node_state.error().is_some());
         self.reached_count(0) >= self.majority_size
             || failed_count > self.node_states.len() - self.majority_size
@@ -108,7 +108,7 @@ impl ClaimState {
 
     /// Whether more than half of all nodes have a vote that lasts until `deadline`. Counts independently of
     /// `quorum_deadline`, so that assertions can check its result.
-    pub(super) fn has_majority_until(&self, deadline: Instant) -> bool {
+    pub(super) fn recount_confirms_quorum_until(&self, deadline: Instant) -> bool {
         let votes = self.count_nodes(|node_state| node_state.vote.valid_until >= Some(deadline));
         2 * votes > self.node_states.len()
     }
@@ -127,17 +127,17 @@ impl ClaimState {
 
     /// How many nodes replied in `round` or later without a usable vote: a refusal, or a grant that is stale or has the
     /// wrong fencing counter. If another guard that shares the lock has released it, all nodes count.
-    pub(crate) fn refused_count(&self, round: u32) -> usize {
-        if self.released_by_peer {
+    pub(crate) fn non_vote_count(&self, round: u32) -> usize {
+        if self.released_by_other_guard {
             return self.node_states.len();
         }
-        self.count_nodes(|node_state| node_state.has_refused(round))
+        self.count_nodes(|node_state| node_state.has_replied_without_vote(round))
     }
 
     /// How many nodes have replied in `round` or later, with or without a usable vote.
     pub(crate) fn reached_count(&self, round: u32) -> usize {
         self.count_nodes(|node_state| {
-            node_state.has_confirmed(round) || node_state.has_refused(round)
+            node_state.has_confirmed(round) || node_state.has_replied_without_vote(round)
         })
     }
 
@@ -166,7 +166,7 @@ impl ClaimState {
         };
         is_lost
             || self.confirmed_count(round) >= self.majority_size
-            || self.refused_count(round) > self.node_states.len() - self.majority_size
+            || self.non_vote_count(round) > self.node_states.len() - self.majority_size
             || !self.is_round_open(round)
     }
 
@@ -182,8 +182,8 @@ impl ClaimState {
 
     /// Whether no command is in flight, and no command was sent while another was in flight.
     #[cfg(test)]
-    pub(crate) fn all_replied(&self) -> bool {
-        self.node_states.iter().all(NodeState::all_replied)
+    pub(crate) fn is_idle_without_overlap(&self) -> bool {
+        self.node_states.iter().all(NodeState::is_idle_without_overlap)
     }
 
     pub(super) fn count_nodes(&self, predicate: impl Fn(&NodeState) -> bool) -> usize {
@@ -273,8 +273,13 @@ impl<'a> Refusals<'a> {
 
     /// Whether the key is not done, and no single other lock has caused refusals on a majority of the nodes.
     fn is_split(&self) -> bool {
-        let votes = |one: &NodeRefusal| self.count(|other| other.lock_id == one.lock_id);
-        !self.is_done() && self.entries.iter().all(|one| votes(one) < self.majority_size)
+        let refusals_by_same_lock =
+            |refusal: &NodeRefusal| self.count(|other| other.lock_id == refusal.lock_id);
+        !self.is_done()
+            && self
+                .entries
+                .iter()
+                .all(|refusal| refusals_by_same_lock(refusal) < self.majority_size)
     }
 
     /// Whether the nodes reported different blocking locks.
@@ -290,8 +295,8 @@ impl<'a> Refusals<'a> {
     /// Blocking keys expire one by one, unless their holders renew or release them. Returns the refusal whose expiry
     /// first makes a majority possible, given `free_nodes` nodes that would grant the lock now. Returns `None` if the
     /// expiry of all blocking keys would not be enough.
-    pub(crate) fn last_blocker(&self, other_grants: usize) -> Option<&'a NodeRefusal> {
-        let missing_votes = self.majority_size.saturating_sub(other_grants).max(1);
+    pub(crate) fn last_blocker(&self, free_nodes: usize) -> Option<&'a NodeRefusal> {
+        let missing_votes = self.majority_size.saturating_sub(free_nodes).max(1);
         let mut by_expiry = self.entries.clone();
         by_expiry.sort_by_key(|refusal| refusal.expires_in.unwrap_or(Duration::MAX));
         by_expiry.get(missing_votes - 1).copied()
@@ -437,10 +442,10 @@ mod tests {
             ("b", Conflict::OtherOwner, 10),
             ("c", Conflict::OtherOwner, 20),
         ]);
-        for (other_grants, secs) in [(0, 30), (1, 20), (2, 10), (3, 10)] {
-            let last = five_nodes(&all).last_blocker(other_grants);
+        for (free_nodes, secs) in [(0, 30), (1, 20), (2, 10), (3, 10)] {
+            let last = five_nodes(&all).last_blocker(free_nodes);
             let expires_in = last.and_then(|refused| refused.expires_in);
-            assert_eq!(expires_in, Some(Duration::from_secs(secs)), "{other_grants}");
+            assert_eq!(expires_in, Some(Duration::from_secs(secs)), "{free_nodes}");
         }
         let two = held_by(&["a", "a"]);
         assert!(five_nodes(&two).last_blocker(0).is_none(), "the other nodes are unreachable");

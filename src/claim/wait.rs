@@ -23,10 +23,10 @@ pub(crate) enum Condition {
     /// A majority has granted the lock, or the attempt has failed. In the first case, some fencing counters may still
     /// have to be raised. With `wait_for_reachability`, a failure also needs enough replies to show whether a majority
     /// is reachable.
-    VoteDecided { check_health: bool },
+    VoteDecided { wait_for_reachability: bool },
     /// The reason for the attempt's failure is known: refusals rule out a majority, or no reply is outstanding. With
     /// `wait_for_done_marks`, it must also be known whether the key is marked as done (its work has been completed).
-    FailureKnown { check_done: bool },
+    RefusalsConclusive { wait_for_done_marks: bool },
     /// `node` has replied or failed in `round`.
     NodeOutcome { node: usize, round: u32 },
     /// A majority has confirmed `round`, or it is certain that no majority will.

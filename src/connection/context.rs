@@ -113,7 +113,7 @@ impl NodeContext {
                 let outcome = Outcome::NotSent(self.error(failure));
                 let wakeups = claim_cmd.claim.record_outcome(
                     self.index,
-                    claim_cmd.request,
+                    claim_cmd.round_command,
                     ConnectionId::default(),
                     outcome,
                 );
@@ -182,13 +182,13 @@ impl ReachabilityLog {
 
     /// Records a reply, and logs it if the node has thereby recovered. `write_had_no_error` returns whether a command
     /// that acquires or extends a lock got a reply other than an error. A refusal counts too.
-    pub(super) fn mark_up(&self, lock_succeeded: impl FnOnce() -> bool) {
+    pub(super) fn mark_up(&self, write_had_no_error: impl FnOnce() -> bool) {
         if !self.is_down.load(Ordering::Relaxed) {
             return;
         }
         let mut down = lock(&self.downtime);
         let has_recovered =
-            |down: &mut Downtime| down.reason == DownReason::Unreachable || lock_succeeded();
+            |down: &mut Downtime| down.reason == DownReason::Unreachable || write_had_no_error();
         if let Some(Downtime { since, .. }) = down.take_if(has_recovered) {
             self.is_down.store(false, Ordering::Relaxed);
             let away = clock::now().saturating_duration_since(since);

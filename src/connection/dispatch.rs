@@ -20,7 +20,7 @@ use super::{
 use crate::{
     claim::command::{Command, Outcome},
     protocol::{
-        decode::{decode, is_unannounced},
+        decode::{decode, is_publish_denied},
         error::Failure,
     },
     rt::{clock, lock},
@@ -34,7 +34,7 @@ const UNHEALTHY_CODES: [&str; 8] =
     ["READONLY", "NOREPLICAS", "MASTERDOWN", "LOADING", "BUSY", "CLUSTERDOWN", "MISCONF", "OOM"];
 
 /// How many times in a row a timeout may be extended because the local timer fired late.
-const MAX_LATE_TICKS: u32 = 3;
+const MAX_TIMEOUT_EXTENSIONS: u32 = 3;
 
 impl Connection {
     /// Updates the connection's health and capabilities from the replies to `request`.
@@ -61,7 +61,7 @@ impl Connection {
             // A successful release proves that the script is cached, except in a cluster, where each server has its own
             // cache.
             pipeline.release_script_loaded |= is_single_server;
-            pipeline.can_publish &= !replies.iter().flatten().any(is_unannounced);
+            pipeline.can_publish &= !replies.iter().flatten().any(is_publish_denied);
         }
     }
 
@@ -98,8 +98,8 @@ impl Connection {
             // `resend` refuses only a withdrawn claim. The first try was rejected, so the command had no effect.
             outcome = Some(Outcome::NotApplied(self.context.error(Failure::Withdrawn)));
         }
-        self.context.record_metrics(claim_cmd.request.sent_at, reply.as_ref().err());
-        if reply.as_ref().is_ok_and(is_unannounced) {
+        self.context.record_metrics(claim_cmd.round_command.sent_at, reply.as_ref().err());
+        if reply.as_ref().is_ok_and(is_publish_denied) {
             tracing::debug!(
                 target: targets::NODE,
                 node = %self.context.name,
@@ -116,7 +116,7 @@ impl Connection {
         let outcome = outcome.unwrap_or_else(|| self.decode_outcome(claim_cmd.command(), reply));
         let wakeups = claim_cmd.claim.record_outcome(
             self.context.index,
-            claim_cmd.request,
+            claim_cmd.round_command,
             self.connection_id,
             outcome,
         );
@@ -154,9 +154,9 @@ impl Connection {
             return;
         }
         let may_set_key = matches!(request, OutgoingRequest::Command(claim_cmd) if claim_cmd.command().may_set_key());
-        let lock_succeeded = may_set_key && replies.iter().all(Result::is_ok);
-        deferred.node_down.take_if(|_| lock_succeeded);
-        reachability.mark_up(|| lock_succeeded);
+        let write_had_no_error = may_set_key && replies.iter().all(Result::is_ok);
+        deferred.node_down.take_if(|_| write_had_no_error);
+        reachability.mark_up(|| write_had_no_error);
     }
 
     /// Retires the connection and fails all requests in flight. The server may have executed any of them.
@@ -186,7 +186,7 @@ impl Connection {
         self.context.record_metrics(outgoing_request.sent_at(), Some(&failure));
         match outgoing_request {
             OutgoingRequest::Command(claim_cmd) => {
-                let ClaimCommand { claim, request, is_undo, .. } = claim_cmd;
+                let ClaimCommand { claim, round_command, is_undo, .. } = claim_cmd;
                 let is_unsent = matches!(failure, Failure::Withdrawn);
                 let error = self.context.error(failure);
                 let outcome = if is_unsent {
@@ -198,7 +198,7 @@ impl Connection {
                     true => claim.require_release_retry(self.context.index),
                     false => claim.record_outcome(
                         self.context.index,
-                        request,
+                        round_command,
                         self.connection_id,
                         outcome,
                     ),
@@ -284,12 +284,12 @@ pub(super) struct RequestTimer {
     /// The deadline that `sleep` is set to.
     armed_for: Option<Instant>,
     /// How many times in a row the timer fired late, and the timeout was extended for that reason.
-    late_ticks: u32,
+    timeout_extensions: u32,
 }
 
 impl RequestTimer {
     pub(super) fn new() -> Self {
-        Self { sleep: Box::pin(sleep(Duration::ZERO)), armed_for: None, late_ticks: 0 }
+        Self { sleep: Box::pin(sleep(Duration::ZERO)), armed_for: None, timeout_extensions: 0 }
     }
 
     /// Times out overdue requests, and retires the connection after several consecutive timeouts.
@@ -298,7 +298,7 @@ impl RequestTimer {
     /// has stored its waker. Otherwise a sender could set `timer_deadline` in between without waking the driver.
     ///
     /// If the timer itself fires late, the thread was blocked or the machine is overloaded, which is not the node's
-    /// fault. The node then gets another quarter of the timeout, up to [`MAX_LATE_TICKS`] times.
+    /// fault. The node then gets another quarter of the timeout, up to [`MAX_TIMEOUT_EXTENSIONS`] times.
     pub(super) fn check(
         &mut self,
         connection: &Connection,
@@ -316,12 +316,12 @@ impl RequestTimer {
             }
             let now = clock::now();
             let fired_late = now > deadline + timeout / 4;
-            if fired_late && self.late_ticks < MAX_LATE_TICKS {
-                self.late_ticks += 1;
+            if fired_late && self.timeout_extensions < MAX_TIMEOUT_EXTENSIONS {
+                self.timeout_extensions += 1;
                 pipeline.timer_deadline = Some(now + timeout / 4);
                 continue;
             }
-            self.late_ticks = 0;
+            self.timeout_extensions = 0;
             pipeline.timer_deadline = connection.time_out_requests(pipeline, now, deferred);
         }
         self.armed_for = None;
@@ -352,14 +352,14 @@ impl Connection {
                     let outcome = Outcome::TimedOut(context.error(failure.clone()));
                     let wakeups = claim_cmd.claim.record_outcome(
                         context.index,
-                        claim_cmd.request,
+                        claim_cmd.round_command,
                         self.connection_id,
                         outcome,
                     );
                     deferred.claims.push((claim_cmd.claim.clone(), wakeups));
                 }
                 OutgoingRequest::Query(query) => {
-                    deferred.complete_query(query, Err(failure.clone()))
+                    deferred.complete_query(query, Err(failure.clone()));
                 }
             }
         };

@@ -369,7 +369,7 @@ pub(super) enum OutgoingRequest {
 /// A lock command that is sent for a claim.
 pub(super) struct ClaimCommand {
     pub(super) claim: Arc<Claim>,
-    pub(super) request: Request,
+    pub(super) round_command: Request,
     pub(super) encoding: Encoding,
     /// The random ID that the script's reply must echo.
     pub(super) request_id: RequestId,
@@ -400,10 +400,10 @@ pub(super) type Reply = Result<Value, Failure>;
 pub(super) type Replies = Result<SmallList<Reply>, Failure>;
 
 impl ClaimCommand {
-    pub(super) fn new(claim: Arc<Claim>, request: Request) -> Self {
+    pub(super) fn new(claim: Arc<Claim>, round_command: Request) -> Self {
         Self {
             claim,
-            request,
+            round_command,
             encoding: Encoding::EvalSha,
             request_id: RequestId::random(),
             is_undo: false,
@@ -411,7 +411,7 @@ impl ClaimCommand {
     }
 
     pub(super) const fn command(&self) -> Command {
-        self.request.command
+        self.round_command.command
     }
 
     /// Whether the command may still be sent. Its claim may have been withdrawn since it was enqueued.
@@ -425,7 +425,7 @@ impl ClaimCommand {
         Self {
             encoding: Encoding::Eval,
             is_undo: true,
-            ..Self::new(self.claim.clone(), self.request)
+            ..Self::new(self.claim.clone(), self.round_command)
         }
     }
 }
@@ -433,7 +433,7 @@ impl ClaimCommand {
 impl OutgoingRequest {
     pub(super) const fn sent_at(&self) -> Instant {
         match self {
-            Self::Command(claim_cmd) => claim_cmd.request.sent_at,
+            Self::Command(claim_cmd) => claim_cmd.round_command.sent_at,
             Self::Query(query) => query.sent_at,
         }
     }

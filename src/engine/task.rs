@@ -80,7 +80,7 @@ async fn run(mut task: Task) {
                 }
             },
             Some(_result) = batches.next(), if !batches.is_empty() => {}
-            () = sleep_until(retry_at.map_or_else(Instant::now, clock::wake_at)), if retry_at.is_some() => registry.retry_due_releases(),
+            () = sleep_until(retry_at.map_or_else(Instant::now, clock::next_check_at)), if retry_at.is_some() => registry.retry_due_releases(),
             () = changed => {}
         }
     }

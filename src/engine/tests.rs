@@ -100,7 +100,7 @@ async fn release_confirmed_by_majority_wakes_next_waiter_without_warning() {
     assert!(fixture.engine.registry.next_retry_at().unwrap() >= clock::now() + SECOND / 50);
     sleep(10 * SECOND).await;
     assert!(fixture.engine.registry.is_idle() && !claim.has_warned());
-    assert!((5..15).contains(&claim.release_tries().0), "retries should back off");
+    assert!((5..15).contains(&claim.release_tries_and_start().0), "retries should back off");
 }
 
 #[tokio::test(start_paused = true)]

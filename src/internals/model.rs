@@ -147,7 +147,7 @@ impl Node {
             Response::AlreadyOwned { token, .. } => Reply::Ours(to_count(token)),
             Response::Refused { .. } | Response::Inspected(_) => Reply::Refused,
             Response::Gone => Reply::Gone,
-            Response::ReleasedByPeer => Reply::Ended,
+            Response::ReleasedByOtherGuard => Reply::Ended,
             Response::Released(ReleaseReply::Deleted) => Reply::Deleted,
             Response::Released(ReleaseReply::Gone { counter }) => {
                 Reply::NothingLeft(to_count(counter))
@@ -326,7 +326,7 @@ impl From<Reply> for Response {
                 conflict: Conflict::OtherOwner,
             },
             Reply::Gone => Self::Gone,
-            Reply::Ended => Self::ReleasedByPeer,
+            Reply::Ended => Self::ReleasedByOtherGuard,
             Reply::Deleted => Self::Released(ReleaseReply::Deleted),
             Reply::NothingLeft(counter) => {
                 Self::Released(ReleaseReply::Gone { counter: counter.into() })

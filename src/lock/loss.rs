@@ -370,7 +370,7 @@ impl<'a> DeadlineWatch<'a> {
             if deadline.saturating_duration_since(clock::now()) <= *this.early {
                 return Poll::Ready(Ok(()));
             }
-            let wake_at = clock::wake_at(deadline - *this.early);
+            let wake_at = clock::next_check_at(deadline - *this.early);
             match this.timer.as_mut().as_pin_mut() {
                 Some(timer) if timer.deadline() == wake_at => {}
                 Some(timer) => timer.reset(wake_at),

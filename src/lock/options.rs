@@ -56,7 +56,7 @@ impl Options {
 
     /// Returns the options for one lock of a `lock_all` request. Auto-renewal and `min_hold` are off, because the
     /// request enables them only once it holds all its locks.
-    pub(super) fn for_set_member(&self) -> Self {
+    pub(super) fn for_lock_all(&self) -> Self {
         Self { auto_renew: false, min_hold: Duration::ZERO, ..self.clone() }
     }
 

@@ -203,7 +203,7 @@ impl LockSetRequest {
             return Err(Error::config("`lock_all` needs at least one key"));
         }
         let request_for = |key: &String| {
-            LockRequest::new(self.engine.clone(), key.clone(), self.options.for_set_member())
+            LockRequest::new(self.engine.clone(), key.clone(), self.options.for_lock_all())
         };
         let requests: Vec<_> = self.keys.iter().map(request_for).collect();
         // Validate every key before the first command is sent.

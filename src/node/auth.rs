@@ -122,22 +122,22 @@ impl Node {
     /// Changes the settings for the connection handshake.
     fn update_settings(
         self,
-        setting: &str,
+        setting_name: &str,
         change: impl Fn(RedisConnectionInfo) -> RedisConnectionInfo,
     ) -> Self {
-        self.update_connector(setting, |connector| connector.with_settings(change).map(Ok))
+        self.update_connector(setting_name, |connector| connector.with_settings(change).map(Ok))
     }
 
     /// Changes the credentials provider or the certificates.
-    fn update_auth(self, setting: &str, change: impl FnOnce(&mut AuthConfig)) -> Self {
-        self.update_connector(setting, |connector| connector.with_auth(change))
+    fn update_auth(self, setting_name: &str, change: impl FnOnce(&mut AuthConfig)) -> Self {
+        self.update_connector(setting_name, |connector| connector.with_auth(change))
     }
 
     /// Changes the connector. If `change` fails, or returns `None` because the node does not support the change, stores
     /// an error for the manager's builder to return. `setting_name` names the change in that error.
     fn update_connector(
         mut self,
-        setting: &str,
+        setting_name: &str,
         change: impl FnOnce(Connector) -> Option<Result<Connector, RedisError>>,
     ) -> Self {
         let changed = match &self.kind {
@@ -149,11 +149,11 @@ impl Node {
             Some(Ok(connector)) => self.kind = Kind::Redis(connector),
             Some(Err(error)) => {
                 self.config_error =
-                    Some(format!("node {name}: the {setting} cannot be used: {error}").into());
+                    Some(format!("node {name}: the {setting_name} cannot be used: {error}").into());
             }
             None => {
                 let message = format!(
-                    "node {name} takes no {setting}: only nodes opened from a URL or a client do"
+                    "node {name} takes no {setting_name}: only nodes opened from a URL or a client do"
                 );
                 self.config_error = Some(message.into());
             }

@@ -50,17 +50,17 @@ pub(crate) fn decode(command: Command, reply: &Value) -> Result<Response, RedisE
                 decode_number(token).map(|token| Response::Granted { token })
             }
             [Value::Int(OURS), token, pttl] => decode_already_owned(token, pttl),
-            [Value::Int(code @ (OTHER_OWNER | SAME_OWNER | DONE)), Value::Int(pttl), holder] => {
-                decode_refused(*code, *pttl, holder, None)
+            [Value::Int(code @ (OTHER_OWNER | SAME_OWNER | DONE)), Value::Int(pttl), lock_id] => {
+                decode_refused(*code, *pttl, lock_id, None)
             }
             [
                 Value::Int(code @ (OTHER_OWNER | SAME_OWNER | DONE)),
                 Value::Int(pttl),
-                holder,
-                name,
-            ] => decode_refused(*code, *pttl, holder, Some(name)),
+                lock_id,
+                holder_name,
+            ] => decode_refused(*code, *pttl, lock_id, Some(holder_name)),
             [Value::Int(GONE)] => Some(Response::Gone),
-            [Value::Int(ATTEMPT_ENDED)] => Some(Response::ReleasedByPeer),
+            [Value::Int(ATTEMPT_ENDED)] => Some(Response::ReleasedByOtherGuard),
             [Value::Int(UNANNOUNCED)] => Some(Response::Released(ReleaseReply::Deleted)),
             [Value::Int(GONE), counter] => {
                 decode_released(counter, |counter| ReleaseReply::Gone { counter })
@@ -78,7 +78,7 @@ pub(crate) fn decode(command: Command, reply: &Value) -> Result<Response, RedisE
 
 /// Whether a release succeeded but could not publish its notice (the pub/sub message that wakes waiters), because the
 /// Redis user lacks the ACL permission.
-pub(crate) fn is_unannounced(reply: &Value) -> bool {
+pub(crate) fn is_publish_denied(reply: &Value) -> bool {
     matches!(reply, Value::Array(fields) if matches!(**fields, [_, Value::Int(UNANNOUNCED)]))
 }
 
@@ -90,18 +90,25 @@ fn decode_already_owned(token: &Value, pttl: &Value) -> Option<Response> {
 }
 
 /// Decodes a refusal. `lock_id` is a hash that identifies the blocking lock.
-fn decode_refused(code: i64, pttl: i64, holder: &Value, name: Option<&Value>) -> Option<Response> {
+fn decode_refused(
+    code: i64,
+    pttl: i64,
+    lock_id: &Value,
+    holder_name: Option<&Value>,
+) -> Option<Response> {
     let expires_in = u64::try_from(pttl).ok().map(Duration::from_millis);
-    let holder = String::from_utf8_lossy(decode_bytes(holder)?).into_owned();
+    let lock_id = String::from_utf8_lossy(decode_bytes(lock_id)?).into_owned();
     // Other programs may write values in our format, so the holder name is validated.
-    let name = name.and_then(decode_bytes).and_then(|name| str::from_utf8(name).ok());
-    let name = name.filter(|name| is_holder_name(name)).map(str::to_owned);
+    let holder_name =
+        holder_name.and_then(decode_bytes).and_then(|holder_name| str::from_utf8(holder_name).ok());
+    let holder_name =
+        holder_name.filter(|holder_name| is_holder_name(holder_name)).map(str::to_owned);
     let conflict = match code {
         SAME_OWNER => Conflict::SameOwner,
         DONE => Conflict::Done,
         _ => Conflict::OtherOwner,
     };
-    Some(Response::Refused { expires_in, lock_id: holder, holder_name: name, conflict })
+    Some(Response::Refused { expires_in, lock_id, holder_name, conflict })
 }
 
 fn decode_released(counter: &Value, variant: impl FnOnce(u64) -> ReleaseReply) -> Option<Response> {
@@ -201,10 +208,9 @@ mod tests {
     #[test]
     fn refusal_for_key_without_ttl_has_no_expiry() {
         let reply = Value::Array(vec![int(0), int(-1), Value::BulkString(b"ab".to_vec())]);
-        let (holder, name) = ("ab".into(), None);
+        let (lock_id, holder_name) = ("ab".into(), None);
         let conflict = Conflict::OtherOwner;
-        let refused =
-            Response::Refused { expires_in: None, lock_id: holder, holder_name: name, conflict };
+        let refused = Response::Refused { expires_in: None, lock_id, holder_name, conflict };
         assert_eq!(decode(&reply).unwrap(), refused);
     }
 

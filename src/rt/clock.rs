@@ -50,7 +50,7 @@ pub(crate) fn to_tokio(instant: Instant) -> Instant {
 
 /// When to wake up to check whether `instant` has passed. At most a second from now, because timers stop while the
 /// machine is suspended.
-pub(crate) fn wake_at(instant: Instant) -> Instant {
+pub(crate) fn next_check_at(instant: Instant) -> Instant {
     to_tokio(instant).min(Instant::now() + MAX_TIMER_SLEEP)
 }
 

@@ -106,7 +106,7 @@ impl Worker {
     fn hand_over(&self, guard: LockGuard) {
         let (sim, rng) = (&self.sim, &self.sim.rng);
         let owner = guard.owner_token().clone();
-        let all_replied = guard.claim().read(ClaimState::all_replied);
+        let all_replied = guard.claim().read(ClaimState::is_idle_without_overlap);
         let ticket = guard.into_ticket();
         sim.oracle.exempt(&owner);
         let other = rng.pick(&self.clients).clone();

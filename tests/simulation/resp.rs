@@ -86,7 +86,7 @@ impl Value {
                 items
             }
             Response::Gone => vec![Self::Integer(-1)],
-            Response::ReleasedByPeer => vec![Self::Integer(-2)],
+            Response::ReleasedByOtherGuard => vec![Self::Integer(-2)],
             Response::Released(ReleaseReply::Deleted) => return echo,
             Response::Released(ReleaseReply::Gone { counter }) => {
                 vec![Self::Integer(-1), Self::Integer(int(*counter))]

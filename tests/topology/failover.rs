@@ -155,7 +155,7 @@ async fn single_attempt_succeeds_while_one_of_two_sentinels_hangs() {
     let master = Server::start();
     let sentinels = [fixed_sentinel(&master, 0), fixed_sentinel(&master, 0)];
     sentinels[1].pause();
-    let node = Node::sentinel(sentinels.iter().map(Server::url), MASTER).unwrap();
+    let node = Node::sentinel(sentinels.iter().map(Server::url), MASTER_NAME).unwrap();
     let manager = LockManager::single(node).node_timeout(secs(6)).build().unwrap();
     with_timeout(manager.lock("k").try_acquire()).await.unwrap().release().await.unwrap();
 }

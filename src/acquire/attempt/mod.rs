@@ -215,8 +215,8 @@ impl<'a> Voting<'a> {
     /// Waits until a majority has reported the same fencing token, and returns it. Raises the counters of nodes that
     /// reported less, if necessary (rule F in docs/proofs.md).
     async fn agree_on_token(&self, fanout: Fanout) -> Result<u64, AttemptError> {
-        let check_health = fanout == Fanout::AllWithHealth;
-        while self.wait_for(Condition::VoteDecided { check_health }, None).await {
+        let wait_for_reachability = fanout == Fanout::AllWithHealth;
+        while self.wait_for(Condition::VoteDecided { wait_for_reachability }, None).await {
             match self.claim.read(|state| state.choose_token()) {
                 TokenChoice::Agreed(token) => {
                     // Safety rule 4: discard votes from broken connections, because the node may have restarted and
@@ -233,7 +233,10 @@ impl<'a> Voting<'a> {
                 }
                 TokenChoice::Impossible | TokenChoice::Wait => {
                     // Confirm the failure, because another reply may have arrived since the wait ended.
-                    if self.claim.read(|state| state.is_failure_final(check_health)) {
+                    if self
+                        .claim
+                        .read(|state| state.has_failed_with_known_cause(wait_for_reachability))
+                    {
                         return Err(self.finish_failed(false).await);
                     }
                 }
@@ -246,7 +249,8 @@ impl<'a> Voting<'a> {
     /// for outstanding replies, so that the error can include them.
     async fn finish_failed(&self, timed_out: bool) -> AttemptError {
         let deadline = Instant::now() + STRAGGLER_GRACE;
-        let condition = Condition::FailureKnown { check_done: self.spec.is_run_once };
+        let condition =
+            Condition::RefusalsConclusive { wait_for_done_marks: self.spec.is_run_once };
         if timed_out || !self.wait_for(condition, Some(deadline)).await && self.is_past_deadline() {
             let waited = clock::now() - self.proposal.started;
             self.claim.time_out_pending(|node| self.quorum.node(node).timeout_error(waited));

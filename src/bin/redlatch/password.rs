@@ -148,7 +148,7 @@ fn program_label(command: &str) -> String {
 /// the failure.
 async fn run_password_command(command: &str, time_limit: Duration) -> Result<String, String> {
     // Keeps the job's reaper from consuming this child's exit status.
-    let _reap_guard = OTHER_CHILDREN.read().await;
+    let _pause_reaping = OTHER_CHILDREN.read().await;
     let mut subprocess =
         Subprocess::start(command).map_err(|error| format!("cannot be started: {error}"))?;
     let printed = timeout(time_limit, subprocess.wait_for_output()).await;

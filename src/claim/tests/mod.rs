@@ -218,7 +218,7 @@ async fn try_hold_of_shared_lock_ignores_votes_with_other_counter() {
 async fn shared_lock_is_lost_when_one_node_reports_ended() {
     let claim = held(AttemptId::random());
     assert!(responds_ours(&claim, 2, 7));
-    assert!(!responds(&claim, 0, EXTEND, Response::ReleasedByPeer));
+    assert!(!responds(&claim, 0, EXTEND, Response::ReleasedByOtherGuard));
     assert!(claim.is_taken());
 }
 

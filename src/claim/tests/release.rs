@@ -177,10 +177,10 @@ async fn release_succeeds_when_majority_deletes() {
     let round = release(&claim);
     assert_eq!(record_release(&claim, round, 0, DELETED), ReleaseProgress::default());
     assert_eq!(was_held(&claim), None);
-    let confirmed = ReleaseProgress { is_confirmed: true, is_round_over: false };
+    let confirmed = ReleaseProgress { just_confirmed: true, should_check_for_retry: false };
     assert_eq!(record_release(&claim, round, 2, DELETED), confirmed);
     assert_eq!((was_held(&claim), claim.nodes_to_release()[..].to_vec()), (Some(true), vec![1]));
-    let over = ReleaseProgress { is_confirmed: false, is_round_over: true };
+    let over = ReleaseProgress { just_confirmed: false, should_check_for_retry: true };
     assert_eq!(record_release(&claim, round, 1, DELETED), over, "confirmed only once");
     claim.withdraw();
     assert!(claim.nodes_to_release().is_empty(), "a second withdrawal has no effect");
@@ -286,7 +286,7 @@ async fn release_without_majority_is_unavailable() {
     let claim = held_by_all();
     let round = release(&claim);
     record_release(&claim, round, 0, DELETED);
-    let over = ReleaseProgress { is_confirmed: false, is_round_over: true };
+    let over = ReleaseProgress { just_confirmed: false, should_check_for_retry: true };
     assert_eq!(
         [record_release(&claim, round, 1, None), record_release(&claim, round, 2, None)],
         [ReleaseProgress::default(), over]
@@ -315,7 +315,7 @@ async fn release_is_retried_after_indeterminate_command() {
         ConnectionId::default(),
         Outcome::Indeterminate(timeout_error()),
     );
-    assert!(wakeups.release_progress.is_round_over);
+    assert!(wakeups.release_progress.should_check_for_retry);
     assert_eq!(claim.nodes_to_release()[..], [1]);
     record_release(&claim, round, 1, DELETED);
     assert_eq!(claim.nodes_to_release()[..], [1], "a reply to the earlier round does not count");
@@ -424,7 +424,7 @@ async fn failed_undo_requires_release_retry() {
     for node in 0..3 {
         record_release(&claim, round, node, DELETED);
     }
-    assert!(claim.require_release_retry(1).release_progress.is_round_over);
+    assert!(claim.require_release_retry(1).release_progress.should_check_for_retry);
     assert_eq!(claim.nodes_to_release()[..], [1]);
     forgotten.forget();
     assert_eq!(forgotten.require_release_retry(1).release_progress, ReleaseProgress::default());

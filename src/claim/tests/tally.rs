@@ -78,8 +78,9 @@ async fn round_completes_when_withdrawal_blocks_its_command() {
 
 #[tokio::test]
 async fn failed_attempt_ends_once_failure_is_classified() {
-    for check_health in [false, true] {
-        let is_decided = |votes: &[Reply]| is_met(votes, Condition::VoteDecided { check_health });
+    for wait_for_reachability in [false, true] {
+        let is_decided =
+            |votes: &[Reply]| is_met(votes, Condition::VoteDecided { wait_for_reachability });
         // Contention, whatever the other nodes reply.
         assert!(is_decided(&[No("a"), No("a"), No("a"), Nothing, Nothing]));
         // An outage, whatever the last node replies.
@@ -92,14 +93,14 @@ async fn failed_attempt_ends_once_failure_is_classified() {
     }
     // Two refusals of four rule out a majority, but do not show whether one is reachable.
     let half = [No("a"), No("a"), Nothing, Nothing];
-    assert!(is_met(&half, Condition::VoteDecided { check_health: false }));
-    assert!(!is_met(&half, Condition::VoteDecided { check_health: true }));
+    assert!(is_met(&half, Condition::VoteDecided { wait_for_reachability: false }));
+    assert!(!is_met(&half, Condition::VoteDecided { wait_for_reachability: true }));
 }
 
 #[tokio::test]
 async fn attempt_wins_with_majority_on_one_token() {
     let is_decided =
-        |votes: &[Reply]| is_met(votes, Condition::VoteDecided { check_health: false });
+        |votes: &[Reply]| is_met(votes, Condition::VoteDecided { wait_for_reachability: false });
     assert!(is_decided(&[Yes, Yes, Nothing]) && !is_decided(&[Yes, Nothing, Nothing]));
     assert_eq!(
         attempt_with(&[Yes, Nothing, Yes]).read(ClaimState::choose_token),
@@ -113,12 +114,13 @@ async fn attempt_wins_with_majority_on_one_token() {
 
 #[tokio::test]
 async fn refused_condition_needs_decisive_refusals_or_all_outcomes() {
-    for check_done in [false, true] {
-        let is_known = |votes: &[Reply]| is_met(votes, Condition::FailureKnown { check_done });
+    for wait_for_done_marks in [false, true] {
+        let is_known =
+            |votes: &[Reply]| is_met(votes, Condition::RefusalsConclusive { wait_for_done_marks });
         assert!(is_known(&[No("a"), No("a"), Nothing]) && !is_known(&[No("a"), Nothing, Nothing]));
         assert!(is_known(&[No("a"), Yes, Failed]) && !is_known(&[No("a"), Yes, Nothing]));
         // It is still open whether the key is done, which matters only to `run_once`.
-        assert_eq!(is_known(&[No("a"), No("b"), Nothing]), !check_done);
+        assert_eq!(is_known(&[No("a"), No("b"), Nothing]), !wait_for_done_marks);
     }
 }
 
@@ -247,7 +249,7 @@ async fn round_of_expired_lease_waits_for_majority_of_replies() {
 async fn waiter_is_woken_when_condition_is_met() {
     let claim = claim(NO_ID);
     let round = claim.begin_round(0..3);
-    let condition = Condition::VoteDecided { check_health: false };
+    let condition = Condition::VoteDecided { wait_for_reachability: false };
     assert!(claim.wait(condition).now_or_never().is_none());
     assert_eq!(claim.read(ClaimState::waiter_count), 0);
     let mut wait = std::pin::pin!(claim.wait(condition));
@@ -268,8 +270,9 @@ async fn waiter_is_woken_when_condition_is_met() {
 
 #[test]
 fn attempt_is_defeated_only_when_majority_is_impossible() {
-    let is_defeated =
-        |votes: &[Reply]| attempt_with(votes).read(|state| state.is_failure_final(false));
+    let is_defeated = |votes: &[Reply]| {
+        attempt_with(votes).read(|state| state.has_failed_with_known_cause(false))
+    };
     assert!(is_defeated(&[No("a"), No("a"), Nothing]));
     assert!(!is_defeated(&[No("a"), Yes, Nothing]) && !is_defeated(&[No("a"), Yes, Yes]));
 }

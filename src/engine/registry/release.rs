@@ -47,10 +47,10 @@ impl Registry {
     /// release. When the round is over, schedules a retry for the nodes that did not reply, unless the key has expired
     /// by now.
     pub(crate) fn on_release_progress(&self, claim: &Arc<Claim>, progress: ReleaseProgress) {
-        if progress.is_confirmed {
+        if progress.just_confirmed {
             self.wake_next_waiter(claim);
         }
-        if !progress.is_round_over {
+        if !progress.should_check_for_retry {
             return;
         }
         let is_released = claim.is_release_confirmed();
@@ -64,7 +64,7 @@ impl Registry {
             }
             return self.settle(claim);
         }
-        let (rounds, withdrawn_at) = claim.release_tries();
+        let (rounds, withdrawn_at) = claim.release_tries_and_start();
         let now = clock::now();
         if !is_released && now.saturating_duration_since(withdrawn_at) >= self.release_timeout {
             claim.warn_unreleased();
@@ -116,7 +116,7 @@ impl Registry {
             tokio::select! {
                 biased;
                 output = future.as_mut() => return output,
-                () = sleep_until(retry_at.map_or_else(Instant::now, clock::wake_at)), if retry_at.is_some() => self.retry_due_releases(),
+                () = sleep_until(retry_at.map_or_else(Instant::now, clock::next_check_at)), if retry_at.is_some() => self.retry_due_releases(),
                 () = changed => {}
             }
         }
@@ -152,7 +152,7 @@ impl RetryQueue {
     fn pop_due(&mut self, now: Instant) -> Option<(Arc<Claim>, bool)> {
         self.next_due().filter(|due| *due <= now)?;
         let (_, (claim, rounds)) = self.by_time.pop_first()?;
-        let is_current = claim.release_tries().0 == rounds;
+        let is_current = claim.release_tries_and_start().0 == rounds;
         if is_current {
             self.in_flight.insert(claim.id);
         }

@@ -173,7 +173,7 @@ impl Scheduler {
                 Some(event) = self.batch_events.1.recv() => self.on_batch_event(event),
                 // More work is already due. Yield first, so that a backlog does not starve other tasks.
                 () = yield_now(), if is_behind => {}
-                () = sleep_until(next.map_or_else(Instant::now, clock::wake_at)), if next.is_some() && !is_behind => {}
+                () = sleep_until(next.map_or_else(Instant::now, clock::next_check_at)), if next.is_some() && !is_behind => {}
             }
         }
     }

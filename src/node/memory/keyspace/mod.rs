@@ -130,7 +130,7 @@ impl Keyspace {
     ) -> Response {
         let StoredFence { counter, .. } = self.fence(target);
         if self.has_ended(target) {
-            return Response::ReleasedByPeer;
+            return Response::ReleasedByOtherGuard;
         }
         if self.locks.contains_key(target.lock_name) {
             let is_retry =
@@ -161,7 +161,7 @@ impl Keyspace {
         let mut fence = self.fence(target);
         let held_until = match self.locks.get(target.lock_name) {
             Some((_, expiry)) if self.is_same_attempt(target) => Some(*expiry),
-            _ if self.has_ended(target) => return Response::ReleasedByPeer,
+            _ if self.has_ended(target) => return Response::ReleasedByOtherGuard,
             None if mode == TouchMode::Heal => {
                 fence = StoredFence { id: target.id, state: AttemptState::Started, ..fence };
                 None
