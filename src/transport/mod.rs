@@ -459,12 +459,14 @@ mod tests {
             ("cluster", "redis-cluster://:secret@a,b"),
             ("sentinel", "redis-sentinel://:secret@a,b/locks"),
         ] {
-            let Err(error) = Connector::url(url) else { continue };
+            let Err(error) = Connector::from_url(url) else { continue };
             let message = error.to_string();
             assert!(message.contains(&format!("the feature `{feature}`")), "{message}");
             assert!(message.contains("a:") && !message.contains("secret"), "{message}");
         }
-        assert!(Connector::url("redis-cluster://a").is_ok() == cfg!(feature = "cluster"));
-        assert!(Connector::url("redis-sentinel://a/locks").is_ok() == cfg!(feature = "sentinel"));
+        assert!(Connector::from_url("redis-cluster://a").is_ok() == cfg!(feature = "cluster"));
+        assert!(
+            Connector::from_url("redis-sentinel://a/locks").is_ok() == cfg!(feature = "sentinel")
+        );
     }
 }
