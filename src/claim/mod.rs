@@ -256,6 +256,11 @@ impl Claim {
         !command.may_set_key() || lock(&self.state).may_send(command)
     }
 
+    /// Whether a command of this claim has reached `node`, or may have.
+    pub(crate) fn may_have_key(&self, node: usize) -> bool {
+        lock(&self.state).node_states[node].may_have_key()
+    }
+
     /// Undoes `begin_send` for a command that was never written and will be retried on another connection.
     pub(crate) fn cancel_send(&self, node: usize, command: Command) {
         if command.may_set_key() {

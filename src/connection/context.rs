@@ -54,6 +54,8 @@ pub(super) struct Deferred {
     pub(super) claims: Vec<(Arc<Claim>, Wakeups)>,
     /// Results of queries, each with the channel to its caller.
     queries: Vec<(oneshot::Sender<Replies>, Replies)>,
+    /// Requests that were dropped without being sent, each with the reason.
+    pub(super) rejected: Vec<(OutgoingRequest, Failure)>,
     /// Why the node is to be marked as down, if it is.
     pub(super) node_down: Option<(DownReason, Failure)>,
     /// Number of requests that timed out.
@@ -99,13 +101,17 @@ impl NodeContext {
         for (claim, wakeups) in deferred.claims.drain(..) {
             wakeups.wake_and_report(&claim, &*self.on_release);
         }
+        for (request, failure) in mem::take(&mut deferred.rejected) {
+            self.reject(request, failure);
+        }
     }
 
     /// Fails a request that was never sent.
     pub(super) fn reject(&self, request: OutgoingRequest, failure: Failure) {
         self.record_metrics(request.sent_at(), Some(&failure));
         let mut deferred = Deferred::default();
-        if matches!(failure, Failure::SameServer { permanent: false, .. }) {
+        if matches!(failure, Failure::SameServer { permanent: false, .. } | Failure::BackingOff(_))
+        {
             deferred.node_down = Some((DownReason::Unhealthy, failure.clone()));
         }
         match request {

@@ -57,6 +57,19 @@ impl Connection {
             Some(cause) => pipeline.retire(FailureScope::Node, cause),
             None => pipeline.failure_count = 0,
         }
+        match (request, replies) {
+            (OutgoingRequest::Command(_), [Ok(_)]) => pipeline.breaker.on_success(),
+            // Releases do not count: the retries for one broken shard behind a proxy must not cut off the others.
+            (OutgoingRequest::Command(claim_cmd), [Err(failure)])
+                if is_single_server
+                    && claim_cmd.command().may_set_key()
+                    && !failure.was_not_applied()
+                    && claim_cmd.encoding.fallback(Err(failure.code())).is_none() =>
+            {
+                pipeline.breaker.on_error(failure, now);
+            }
+            _ => {}
+        }
         if request.as_release().is_some() && matches!(replies[..], [Ok(_)]) {
             // A successful release proves that the script is cached, except in a cluster, where each server has its own
             // cache.
@@ -169,6 +182,8 @@ impl Connection {
         let in_flight = pipeline.take_all();
         let cause =
             pipeline.disconnect.as_ref().map_or(cause, |disconnect| &disconnect.cause).clone();
+        let backlog = mem::take(&mut pipeline.backlog).requests;
+        deferred.rejected.extend(backlog.into_iter().map(|request| (request, cause.clone())));
         drop(pipeline);
         tracing::debug!(
             target: targets::NODE,
@@ -362,6 +377,8 @@ impl Connection {
                     deferred.complete_query(query, Err(failure.clone()));
                 }
             }
+            // Only requests in flight can time out, and the callers in the backlog have waited as well.
+            self.drain_backlog_up_to(usize::MAX, pipeline, deferred);
         };
         if pipeline.is_unresponsive() && pipeline.disconnect.is_none() {
             // One unresponsive server of a cluster is no reason to back off from the others.

@@ -179,11 +179,7 @@ impl Connection {
         replies.await.unwrap_or(Err(Failure::NotConnected))
     }
 
-    /// Records a command on its claim and appends it to the queue. A query is only appended.
-    ///
-    /// Both steps happen under the pipeline's mutex. If the claim was withdrawn earlier, a command that may set the key
-    /// is rejected. If the claim is withdrawn later, its release is queued behind the command (safety rules 2, 3 and 7
-    /// in docs/proofs.md).
+    /// Checks that the node may receive `request`, and then starts it or appends it to the backlog.
     fn enqueue(&self, pipeline: &mut Pipeline, request: OutgoingRequest) -> Result<(), SendError> {
         debug_assert!(!pipeline.is_broken, "a broken connection would never complete the request");
         if let Some(cause) =
@@ -193,21 +189,57 @@ impl Connection {
             pipeline.retire(FailureScope::Node, &cause);
             return Err(SendError::Failed(request, cause.into()));
         }
+        if let OutgoingRequest::Command(claim_cmd) = &request
+            && let Err(failure) = self.check_command(pipeline, claim_cmd)
+        {
+            return Err(SendError::Failed(request, failure.into()));
+        }
+        if !pipeline.has_room() {
+            pipeline.backlog.requests.push_back(request);
+            return Ok(());
+        }
+        self.start(pipeline, request)
+            .map_err(|request| SendError::Failed(request, Failure::Withdrawn.into()))
+    }
+
+    /// Fails if the restart quarantine or the circuit breaker keeps the command from the node.
+    fn check_command(
+        &self,
+        pipeline: &mut Pipeline,
+        claim_cmd: &ClaimCommand,
+    ) -> Result<(), Failure> {
+        debug_assert!(pipeline.disconnect.is_none(), "a retired connection takes no new commands");
+        let command = claim_cmd.command();
+        if let Some(remaining) = pipeline.quarantine_remaining().filter(|_| command.may_grant()) {
+            return Err(Failure::Quarantined(remaining));
+        }
+        let claim = &claim_cmd.claim;
+        if pipeline.breaker.is_open()
+            && command.may_set_key()
+            && !claim.may_have_key(self.context.index)
+        {
+            pipeline.breaker.check(clock::now())?;
+        }
+        Ok(())
+    }
+
+    /// Records a command on its claim and puts it in flight. A query is only put in flight.
+    ///
+    /// Both steps happen under the pipeline's mutex. If the claim was withdrawn earlier, a command that may set the key
+    /// is handed back. If the claim is withdrawn later, its release is queued behind the command (safety rules 2, 3 and 7
+    /// in docs/proofs.md).
+    pub(super) fn start(
+        &self,
+        pipeline: &mut Pipeline,
+        request: OutgoingRequest,
+    ) -> Result<(), OutgoingRequest> {
         let OutgoingRequest::Command(mut claim_cmd) = request else {
             self.push(pipeline, request);
             return Ok(());
         };
-        debug_assert!(pipeline.disconnect.is_none(), "a retired connection takes no new commands");
         let command = claim_cmd.command();
-        if let Some(remaining) = pipeline.quarantine_remaining().filter(|_| command.may_grant()) {
-            let quarantined = Failure::Quarantined(remaining).into();
-            return Err(SendError::Failed(OutgoingRequest::Command(claim_cmd), quarantined));
-        }
         if !claim_cmd.claim.begin_send(self.context.index, command) {
-            return Err(SendError::Failed(
-                OutgoingRequest::Command(claim_cmd),
-                Failure::Withdrawn.into(),
-            ));
+            return Err(OutgoingRequest::Command(claim_cmd));
         }
         claim_cmd.encoding = match command {
             Command::Acquire { .. } if claim_cmd.claim.identity.key.fence.is_none() => {

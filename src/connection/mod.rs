@@ -18,6 +18,8 @@
 //! | `reconnect` | which connection is current; connecting, back-off and health checks |
 //! | `established` | one open connection, the request types, and how requests are enqueued |
 //! | `pipeline` | the queue of unanswered requests and the write buffer |
+//! | `backlog` | holds back and sheds requests for a node that cannot keep up |
+//! | `breaker` | keeps new locks away from a node that fails every command |
 //! | `dispatch` | what replies, errors and timeouts mean for the claim, the connection and the node |
 //! | `native_driver` | the driver for sockets that this crate reads and writes itself |
 //! | `redis_rs_driver` | the driver for redis-rs connections, such as those of pools and clusters |
@@ -28,6 +30,8 @@
 //! Mutexes are locked in this order: connection state, pipeline, claim. Callers are woken only after all three are
 //! unlocked.
 
+mod backlog;
+mod breaker;
 pub(crate) mod context;
 mod dispatch;
 pub(crate) mod duplicates;

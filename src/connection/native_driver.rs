@@ -88,6 +88,7 @@ impl<R: AsyncRead + Unpin> NativeDriver<R> {
     fn write(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let mut pipeline = lock(&self.connection.pipeline);
         self.timer.check(&self.connection, &mut pipeline, cx, &mut self.deferred);
+        self.connection.drain_backlog(&mut pipeline, &mut self.deferred);
         let should_batch = pipeline.should_batch() && pipeline.has_unwritten();
         if should_batch && !mem::replace(&mut self.has_yielded, true) {
             // Tasks that just received a reply are likely to send again. Yield once so that they share one write.

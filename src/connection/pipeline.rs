@@ -22,7 +22,11 @@ use std::{
 
 use tokio::{io::AsyncWrite, time::Instant};
 
-use super::established::{OutgoingRequest, Reply, VoteEligibility};
+use super::{
+    backlog::Backlog,
+    breaker::CircuitBreaker,
+    established::{OutgoingRequest, Reply, VoteEligibility},
+};
 use crate::{protocol::error::Failure, rt::clock};
 
 /// Writes are batched once about this many requests are in flight, because saving system calls is then worth a short
@@ -31,7 +35,8 @@ pub(super) const BATCH_THRESHOLD: usize = 8;
 /// While batching, write as soon as this many bytes are buffered. The server can then execute those requests while the
 /// client encodes more, instead of each side waiting for the other in turn.
 pub(super) const FLUSH_BYTES: usize = 1 << 12;
-/// Maximum number of written but unanswered requests. It is small enough for a busy server to answer them within any
+/// Maximum number of requests in flight; more wait in the [`Backlog`].
+/// It is small enough for a busy server to answer them within any
 /// sensible node timeout, and large enough to keep a high-latency link busy.
 pub(super) const MAX_IN_FLIGHT: usize = 1 << 10;
 /// A connection is retired after this many consecutive timeouts.
@@ -45,6 +50,10 @@ pub(super) struct Pipeline {
     pub(super) buffer: Option<WriteBuffer>,
     /// Unanswered requests, oldest first. `None` marks a request that completed before an older one.
     in_flight: VecDeque<Option<InFlightRequest>>,
+    /// The number of `Some` entries in `in_flight`.
+    in_flight_count: usize,
+    pub(super) backlog: Backlog,
+    pub(super) breaker: CircuitBreaker,
     /// Sequence number of the front of `in_flight`.
     first_seq: u64,
     /// Sequence number of the first request not yet handed to redis-rs. Unused on native connections.
@@ -107,8 +116,6 @@ pub(super) struct InFlightRequest {
     pub(super) request: OutgoingRequest,
     /// When the request's timeout starts: at its send time or, once it has been handed to redis-rs, at the handover.
     timeout_start: Instant,
-    /// The number of bytes on the connection up to the end of this request. Zero if there is no write buffer.
-    end_offset: usize,
 }
 
 impl Pipeline {
@@ -121,6 +128,9 @@ impl Pipeline {
         Self {
             buffer,
             in_flight: VecDeque::new(),
+            in_flight_count: 0,
+            backlog: Backlog::default(),
+            breaker: CircuitBreaker::default(),
             first_seq: 0,
             next_seq: 0,
             timed_out_count: 0,
@@ -156,28 +166,42 @@ impl Pipeline {
             !self.is_broken || self.disconnect.is_some(),
             "a broken connection must be retired"
         );
-        if let (Some(buffer), Some(Some(newest))) = (&self.buffer, self.in_flight.back()) {
-            debug_assert_eq!(
-                newest.end_offset,
-                buffer.end_offset(),
-                "the buffer must end with the newest request"
-            );
-        }
+        debug_assert!(self.in_flight_count <= self.in_flight.len(), "more requests than slots");
+        debug_assert_eq!(
+            self.in_flight_count == 0,
+            self.in_flight.is_empty(),
+            "the count is wrong"
+        );
     }
 
     /// Appends a request. If there is a write buffer, the caller must have just appended the request's bytes to it.
     pub(super) fn push(&mut self, request: OutgoingRequest) {
         let timeout_start = request.sent_at();
-        let end_offset = self.buffer.as_ref().map_or(0, WriteBuffer::end_offset);
-        self.in_flight.push_back(Some(InFlightRequest { request, timeout_start, end_offset }));
+        // A retired connection still starts its backlog, and repeats commands in another encoding.
+        if let (Some(needs_undo), OutgoingRequest::Command(claim_cmd)) =
+            (&mut self.needs_undo, &request)
+            && claim_cmd.command().may_set_key()
+        {
+            needs_undo.insert(claim_cmd.claim.id);
+        }
+        self.in_flight.push_back(Some(InFlightRequest { request, timeout_start }));
+        self.in_flight_count += 1;
         self.debug_assert_invariants();
+    }
+
+    pub(super) const fn in_flight_count(&self) -> usize {
+        self.in_flight_count
+    }
+
+    /// Whether a new request can go in flight at once, without overtaking the backlog.
+    pub(super) fn has_room(&self) -> bool {
+        self.in_flight_count < MAX_IN_FLIGHT && self.backlog.requests.is_empty()
     }
 
     /// Writes immediately if few requests are in flight or [`FLUSH_BYTES`] are buffered. Otherwise leaves the write to
     /// the driver. Returns the driver's waker if the driver has work to do.
     pub(super) fn maybe_flush(&mut self) -> Option<Waker> {
-        let unwritten_len =
-            self.buffer.as_ref().map_or(0, |buffer| buffer.unwritten_len(self.write_limit()));
+        let unwritten_len = self.buffer.as_ref().map_or(0, WriteBuffer::unwritten_len);
         if self.in_flight.len() <= BATCH_THRESHOLD || unwritten_len >= FLUSH_BYTES {
             self.write_or_wake()
         } else {
@@ -192,12 +216,11 @@ impl Pipeline {
         self.waker_if_needed()
     }
 
-    /// Writes buffered requests up to the in-flight limit.
+    /// Writes the buffered requests.
     pub(super) fn write(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.debug_assert_invariants();
-        let write_limit = self.write_limit();
         match &mut self.buffer {
-            Some(buffer) => buffer.write(write_limit, cx),
+            Some(buffer) => buffer.write(cx),
             None => Poll::Ready(Ok(())),
         }
     }
@@ -214,20 +237,12 @@ impl Pipeline {
 
     /// Whether any request is ready to be written, flushed or handed to redis-rs.
     pub(super) fn has_unwritten(&self) -> bool {
-        match &self.buffer {
-            Some(buffer) => !buffer.is_flushed_to(self.write_limit()),
-            None => self.next_seq < self.end_seq(),
-        }
-    }
-
-    /// Returns the index in the buffer up to which writing is allowed. Requests beyond [`MAX_IN_FLIGHT`] are held back
-    /// so that they do not load the server. A retired connection writes everything, so that its undos arrive.
-    fn write_limit(&self) -> usize {
-        let Some(buffer) = &self.buffer else { return 0 };
-        match self.in_flight.get(MAX_IN_FLIGHT - 1) {
-            Some(Some(last)) if self.disconnect.is_none() => buffer.index_of(last.end_offset),
-            _ => buffer.outgoing.len(),
-        }
+        let must_drain_backlog = self.disconnect.is_some() && !self.backlog.requests.is_empty();
+        must_drain_backlog
+            || match &self.buffer {
+                Some(buffer) => !buffer.is_flushed(),
+                None => self.next_seq < self.end_seq(),
+            }
     }
 
     /// Whether enough requests are in flight to make batching their writes worthwhile.
@@ -238,7 +253,7 @@ impl Pipeline {
     /// Returns whether the claim needs an undo on this retired connection, because it has an unanswered command here
     /// that may set its key. Returns `true` at most once per claim.
     ///
-    /// A retired connection accepts no new commands from claims, so only the first call has to scan the queue.
+    /// Only the first call scans the queue; `push` keeps the result up to date.
     pub(super) fn take_needs_undo(&mut self, claim_id: u64) -> bool {
         debug_assert!(self.disconnect.is_some(), "only a retired connection takes undos");
         let in_flight = self.in_flight.iter().flatten();
@@ -311,6 +326,7 @@ impl Pipeline {
         );
         let index = self.index_of(seq)?;
         let pending = self.in_flight.get_mut(index)?.take();
+        self.in_flight_count -= usize::from(pending.is_some());
         while let Some(None) = self.in_flight.front() {
             self.in_flight.pop_front();
             self.first_seq += 1;
@@ -345,6 +361,7 @@ impl Pipeline {
         // Drop the writer, so that the socket closes and the server sees the disconnect.
         self.buffer = None;
         self.timed_out_count = 0;
+        self.in_flight_count = 0;
         let in_flight = mem::take(&mut self.in_flight);
         self.debug_assert_invariants();
         in_flight
@@ -357,7 +374,8 @@ impl Pipeline {
             return false;
         }
         let now = clock::now();
-        let has_waiters = self.timed_out_count < self.in_flight.len();
+        let has_waiters =
+            self.timed_out_count < self.in_flight.len() || !self.backlog.requests.is_empty();
         !has_waiters
             && !self.in_flight.iter().flatten().any(|pending| pending.request.may_grant(now))
     }
@@ -436,58 +454,42 @@ pub(super) struct WriteBuffer {
     pub(super) outgoing: Vec<u8>,
     /// How many bytes at the front of `outgoing` have been written.
     written_len: usize,
-    /// Stream offset of `outgoing[0]`. Stream offsets count all bytes of the connection, and may wrap around.
-    base_offset: usize,
     /// Whether the writer was flushed after the last write. TLS may buffer bytes that it has accepted.
     is_flushed: bool,
 }
 
 impl WriteBuffer {
     pub(super) fn new(writer: Box<dyn AsyncWrite + Send + Unpin>) -> Self {
-        Self { writer, outgoing: Vec::new(), written_len: 0, base_offset: 0, is_flushed: true }
+        Self { writer, outgoing: Vec::new(), written_len: 0, is_flushed: true }
     }
 
-    /// Returns the stream offset just past the last buffered byte.
-    pub(super) const fn end_offset(&self) -> usize {
-        self.base_offset.wrapping_add(self.outgoing.len())
+    const fn unwritten_len(&self) -> usize {
+        self.outgoing.len() - self.written_len
     }
 
-    /// Converts a stream offset to an index into `outgoing`.
-    pub(super) const fn index_of(&self, end_offset: usize) -> usize {
-        end_offset.wrapping_sub(self.base_offset)
+    /// Whether all bytes have been written and flushed.
+    pub(super) const fn is_flushed(&self) -> bool {
+        self.unwritten_len() == 0 && self.is_flushed
     }
 
-    /// Returns how many bytes before the index `limit` have not been written.
-    const fn unwritten_len(&self, limit: usize) -> usize {
-        limit.saturating_sub(self.written_len)
-    }
-
-    /// Whether all bytes before the index `limit` have been written and flushed.
-    pub(super) const fn is_flushed_to(&self, limit: usize) -> bool {
-        self.written_len >= limit && self.is_flushed
-    }
-
-    /// Writes and flushes the bytes before the index `limit`.
-    pub(super) fn write(&mut self, limit: usize, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        debug_assert!(self.written_len <= limit, "the write limit must not move backwards");
-        debug_assert!(limit <= self.outgoing.len(), "the write limit must be inside the buffer");
-        while self.written_len < limit {
-            let rest = &self.outgoing[self.written_len..limit];
+    /// Writes and flushes all bytes.
+    pub(super) fn write(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while self.unwritten_len() > 0 {
+            let rest = &self.outgoing[self.written_len..];
             match ready!(Pin::new(&mut self.writer).poll_write(cx, rest))? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
                 count => self.written_len += count,
             }
             self.is_flushed = false;
+            // Removing the written bytes moves the unwritten ones, so do it only once most of the buffer is written.
+            if self.written_len > self.outgoing.len() / 2 {
+                self.outgoing.drain(..mem::take(&mut self.written_len));
+                self.outgoing.shrink_to(MAX_RETAINED_BYTES);
+            }
         }
         if !self.is_flushed {
             ready!(Pin::new(&mut self.writer).poll_flush(cx))?;
             self.is_flushed = true;
-        }
-        // Removing the written bytes moves the unwritten ones, so do it only once most of the buffer is written.
-        if self.written_len > self.outgoing.len() / 2 {
-            self.base_offset = self.base_offset.wrapping_add(self.written_len);
-            self.outgoing.drain(..mem::take(&mut self.written_len));
-            self.outgoing.shrink_to(MAX_RETAINED_BYTES);
         }
         Poll::Ready(Ok(()))
     }

@@ -133,6 +133,7 @@ impl RedisRsDriver {
                 connection.on_replies(seq, replies, clock::now(), &mut self.deferred)?;
             }
             let mut pipeline = lock(&connection.pipeline);
+            connection.drain_backlog(&mut pipeline, &mut self.deferred);
             let new_calls = self.start_calls(&mut pipeline);
             if new_calls.is_empty() {
                 self.timer.check(&connection, &mut pipeline, cx, &mut self.deferred);

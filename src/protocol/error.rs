@@ -115,6 +115,9 @@ pub(crate) enum Failure {
     /// reassigned.
     #[error("{} and {} are the same server", nodes[0], nodes[1])]
     SameServer { nodes: [Arc<str>; 2], permanent: bool },
+    /// The command was not sent, because the node has replied to many in a row with this error.
+    #[error("backing off after repeated errors: {0}")]
+    BackingOff(Box<Self>),
     #[error("called outside a tokio runtime")]
     NoRuntime,
 }
@@ -145,7 +148,7 @@ impl Failure {
             Self::UnexpectedPassword | Self::TlsUnsupported | Self::TlsRequired => true,
             Self::UnknownMaster(_) | Self::Tls(_) => true,
             Self::SameServer { permanent, .. } => *permanent,
-            Self::Context(_, failure) => failure.is_permanent(),
+            Self::Context(_, failure) | Self::BackingOff(failure) => failure.is_permanent(),
             Self::Redis(error) => is_permanent(error),
             _ => false,
         }

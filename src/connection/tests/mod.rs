@@ -1,5 +1,6 @@
 //! Shared helpers, and tests of native connections: ordering, batching, replies, timeouts and shutdown.
 
+mod backlog;
 mod dispatch;
 mod mismatch;
 mod reconnect;
@@ -64,12 +65,16 @@ fn driverless(is_single_server: bool) -> Arc<Connection> {
 
 /// Creates a claim for an unfenced lock.
 fn claim() -> Arc<Claim> {
+    claim_on(1)
+}
+
+fn claim_on(node_count: usize) -> Arc<Claim> {
     let key = Arc::new(Key::new("", "k".to_owned(), FencingConfig { retention: None }).unwrap());
     let identity = Identity { key, owner: OwnerToken::random(), attempt_id: AttemptId::EMPTY };
     let claim = Claim::new(
         1,
         identity,
-        1,
+        node_count,
         ClockDrift::default(),
         ClaimOptions::new(Origin::Acquired, None, None),
     );

@@ -13,19 +13,21 @@ async fn buffer_is_not_flushed_while_writer_holds_bytes() {
     let mut buffer = WriteBuffer::new(Box::new(BufWriter::new(client)));
     let mut cx = Context::from_waker(Waker::noop());
     buffer.outgoing.extend(b"12345678");
-    assert!(!buffer.is_flushed_to(8));
-    assert!(buffer.write(8, &mut cx).is_pending() && !buffer.is_flushed_to(8));
+    assert!(!buffer.is_flushed());
+    assert!(buffer.write(&mut cx).is_pending() && !buffer.is_flushed());
     server.read_u32().await.unwrap();
-    assert!(buffer.write(8, &mut cx).is_ready() && buffer.is_flushed_to(buffer.index_of(8)));
+    assert!(buffer.write(&mut cx).is_ready() && buffer.is_flushed());
 }
 
-#[test]
-fn buffer_is_compacted_once_more_than_half_is_written() {
-    let mut buffer = WriteBuffer::new(Box::new(sink()));
+#[tokio::test]
+async fn buffer_is_compacted_once_more_than_half_is_written() {
+    let (client, mut server) = duplex(25);
+    let mut buffer = WriteBuffer::new(Box::new(client));
     buffer.outgoing.extend([0; 100]);
-    for (limit, retained) in [(30, 100), (50, 100), (51, 49)] {
-        assert!(buffer.write(limit, &mut Context::from_waker(Waker::noop())).is_ready());
-        assert_eq!((buffer.outgoing.len(), buffer.end_offset()), (retained, 100));
+    for retained in [100, 100, 25] {
+        assert!(buffer.write(&mut Context::from_waker(Waker::noop())).is_pending());
+        assert_eq!(buffer.outgoing.len(), retained);
+        server.read_exact(&mut [0; 25]).await.unwrap();
     }
     assert!(buffer.outgoing.capacity() >= 100, "the next commands need no allocation");
 }

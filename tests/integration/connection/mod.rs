@@ -2,6 +2,7 @@
 
 mod acl;
 mod auth;
+mod bad_node;
 mod half_open;
 mod nodes;
 mod pipelining;
