@@ -1,6 +1,7 @@
 //! `redis-server` child processes for the benchmark, the soak test and the interoperability tests.
 
 use std::{
+    net::{Ipv4Addr, SocketAddr},
     process::Command,
     sync::atomic::{AtomicBool, Ordering},
 };
@@ -22,8 +23,12 @@ impl Server {
         Ok(Self { process: ServerProcess::start(program, &[])?, stopped: AtomicBool::new(false) })
     }
 
+    pub fn address(&self) -> SocketAddr {
+        (Ipv4Addr::LOCALHOST, self.process.port()).into()
+    }
+
     pub fn url(&self) -> String {
-        format!("redis://127.0.0.1:{}", self.process.port())
+        format!("redis://{}", self.address())
     }
 
     /// Opens a second port, with TLS. Returns its URL.

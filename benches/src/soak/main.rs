@@ -1,13 +1,17 @@
 //! The soak test. Managers lock a few dozen keys on a quorum of five servers while those servers are suspended, killed
-//! and disconnected, and have their scripts flushed. It prints one table, and fails if two guards of one key were valid
-//! at once, a fencing token did not increase, or a lock key remains at the end. `scripts/soak` builds and runs it.
+//! and disconnected, have their scripts flushed, and are made slow, throttled or erroring by a proxy. It prints one
+//! table, and fails if two guards of one key were valid at once, a fencing token did not increase, an auto-renewed lock
+//! was lost while such a degraded minority was the only fault, or a lock key remains at the end. `scripts/soak` builds
+//! and runs it.
 
 mod chaos;
 mod checker;
 mod leftovers;
+mod proxy;
 mod random;
 #[path = "../../../tests/simulation/rng.rs"]
 mod rng;
+mod survival;
 mod tally;
 mod worker;
 
@@ -25,7 +29,9 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use crate::{chaos::Chaos, checker::Checker, tally::Tally, worker::Worker};
+use crate::{
+    chaos::Chaos, checker::Checker, proxy::Proxy, survival::Survival, tally::Tally, worker::Worker,
+};
 
 fn main() -> ExitCode {
     let seconds = match std::env::args().nth(1).map(|seconds| seconds.parse()) {
@@ -59,15 +65,19 @@ fn soak(length: Duration) -> Outcome<ExitCode> {
 
 async fn run(length: Duration, servers: Vec<Server>) -> Outcome<ExitCode> {
     let urls: Vec<_> = servers.iter().map(Server::url).collect();
-    let managers = (0..MANAGERS).map(|_| manager(&urls)).collect::<redlatch::Result<Vec<_>>>()?;
+    let proxies = servers.iter().map(|server| Proxy::start(server.address()));
+    let proxies = proxies.collect::<std::io::Result<Vec<_>>>()?;
+    let managers =
+        (0..MANAGERS).map(|_| manager(&proxies)).collect::<redlatch::Result<Vec<_>>>()?;
     for manager in &managers {
         manager.ping().await; // connects, so that the initial memory figure includes the connections
     }
     let (checker, tally) = (Arc::new(Checker::default()), Arc::new(Tally::default()));
-    let (started, memory) = (Instant::now(), resident());
+    let (started, memory_at_start) = (Instant::now(), memory("VmRSS:"));
     let workers = spawn_workers(&managers, started + length, &checker, &tally);
-    let mut chaos = Chaos::new(servers);
-    chaos.run(length).await?;
+    let mut chaos = Chaos::new(servers, proxies);
+    let mut survival = Survival::new(managers.clone(), checker.clone());
+    chaos.run(length, &mut survival).await?;
     join_workers(workers, &checker).await;
     let unreleased = close(&managers).await;
     sleep(worker::MAX_FORGOTTEN_TTL * 2).await;
@@ -82,11 +92,13 @@ async fn run(length: Duration, servers: Vec<Server>) -> Outcome<ExitCode> {
         ("cancelled", tally.cancelled.to_string()),
         ("losses", tally.losses.to_string()),
         ("faults", chaos.to_string()),
+        ("renewed locks with a degraded minority", survival.to_string()),
         ("violations", violations.to_string()),
         ("unreleased at close", unreleased.to_string()),
         ("keys left", left.to_string()),
-        ("memory at start", memory),
-        ("memory at end", resident()),
+        ("memory at start", memory_at_start),
+        ("memory at end", memory("VmRSS:")),
+        ("peak memory", memory("VmHWM:")),
     ];
     println!("| figure | value |\n|---|---|");
     for (figure, value) in rows {
@@ -95,7 +107,8 @@ async fn run(length: Duration, servers: Vec<Server>) -> Outcome<ExitCode> {
     Ok(if violations == 0 && left == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-fn manager(urls: &[String]) -> redlatch::Result<LockManager> {
+fn manager(proxies: &[Proxy]) -> redlatch::Result<LockManager> {
+    let urls = proxies.iter().map(Proxy::url);
     LockManager::quorum(urls).key_prefix(PREFIX).node_timeout(NODE_TIMEOUT).build()
 }
 
@@ -137,10 +150,10 @@ async fn close(managers: &[LockManager]) -> usize {
     unreleased
 }
 
-/// The resident set size of this process.
-fn resident() -> String {
+/// A memory figure of this process, which includes the proxies. `label` starts its line in `/proc/self/status`.
+fn memory(label: &str) -> String {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let size = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
+    let size = status.lines().find_map(|line| line.strip_prefix(label));
     size.map_or_else(|| "unknown".to_owned(), |size| size.trim().to_owned())
 }
 
