@@ -256,9 +256,11 @@ impl Claim {
         !command.may_set_key() || lock(&self.state).may_send(command)
     }
 
-    /// Whether a command of this claim has reached `node`, or may have.
-    pub(crate) fn may_have_key(&self, node: usize) -> bool {
-        lock(&self.state).node_states[node].may_have_key()
+    /// Whether the claim can do without `node`: it has no key there, and the other nodes can form a majority.
+    pub(crate) fn can_skip_node(&self, node: usize) -> bool {
+        let state = lock(&self.state);
+        let may_have_key = state.node_states[node].may_have_key() || self.origin == Origin::Adopted;
+        !may_have_key && state.majority_size < state.node_states.len()
     }
 
     /// Undoes `begin_send` for a command that was never written and will be retried on another connection.

@@ -3,12 +3,13 @@
 //! After such an error the command may have been executed, so the lock must be released there, and that release is retried
 //! until the TTL is over. While the breaker is open, new locks leave the node out, except for one probe per back-off interval.
 //! Locks that may already have a key on the node are unaffected, so their renewals and releases always get through.
+//! So are locks that need every node: the errors may concern only one shard behind a proxy, and other keys must keep working.
 
 use tokio::time::Instant;
 
 use crate::{protocol::error::Failure, types::backoff::Backoff};
 
-/// Consecutive errors that open the breaker. A sharding proxy with one broken shard rarely produces this many.
+/// Consecutive errors that open the breaker.
 const THRESHOLD: u32 = 16;
 const PROBE_BACKOFF: Backoff = Backoff::from_millis(50, 1_000);
 
@@ -29,12 +30,15 @@ impl CircuitBreaker {
         *self = Self::default();
     }
 
-    pub(super) fn on_error(&mut self, cause: &Failure, now: Instant) {
+    /// Returns whether this error opens the breaker.
+    pub(super) fn on_error(&mut self, cause: &Failure, now: Instant) -> bool {
         self.consecutive_errors = self.consecutive_errors.saturating_add(1);
-        if self.consecutive_errors == THRESHOLD {
+        let opens = self.consecutive_errors == THRESHOLD;
+        if opens {
             let next_probe_at = now + PROBE_BACKOFF.delay(0);
             self.open = Some(Open { cause: cause.clone(), probe_count: 0, next_probe_at });
         }
+        opens
     }
 
     pub(super) const fn is_open(&self) -> bool {
@@ -60,7 +64,9 @@ mod tests {
     use super::*;
 
     fn fail(breaker: &mut CircuitBreaker, times: u32, now: Instant) {
-        (0..times).for_each(|_| breaker.on_error(&Failure::UnexpectedReply, now));
+        for _ in 0..times {
+            breaker.on_error(&Failure::UnexpectedReply, now);
+        }
     }
 
     #[test]

@@ -63,6 +63,13 @@ pub(super) struct Deferred {
 }
 
 impl Deferred {
+    /// Marks the node as unhealthy if there is a `cause`.
+    pub(super) fn report_unhealthy(&mut self, cause: Option<Failure>) {
+        if let Some(cause) = cause {
+            self.node_down = Some((DownReason::Unhealthy, cause));
+        }
+    }
+
     /// Queues `replies` for the query's caller, unless the query has already been completed.
     pub(super) fn complete_query(&mut self, query: &mut Query, replies: Replies) {
         self.queries.extend(query.reply_tx.take().map(|reply_tx| (reply_tx, replies)));
@@ -110,8 +117,7 @@ impl NodeContext {
     pub(super) fn reject(&self, request: OutgoingRequest, failure: Failure) {
         self.record_metrics(request.sent_at(), Some(&failure));
         let mut deferred = Deferred::default();
-        if matches!(failure, Failure::SameServer { permanent: false, .. } | Failure::BackingOff(_))
-        {
+        if matches!(failure, Failure::SameServer { permanent: false, .. }) {
             deferred.node_down = Some((DownReason::Unhealthy, failure.clone()));
         }
         match request {

@@ -37,14 +37,15 @@ const UNHEALTHY_CODES: [&str; 8] =
 const MAX_TIMEOUT_EXTENSIONS: u32 = 3;
 
 impl Connection {
-    /// Updates the connection's health and capabilities from the replies to `request`.
+    /// Updates the connection's health and capabilities from the replies to `request`. Returns the error if it
+    /// has opened the circuit breaker.
     pub(super) fn update_state(
         &self,
         pipeline: &mut Pipeline,
         request: &OutgoingRequest,
         replies: &[Reply],
         now: Instant,
-    ) {
+    ) -> Option<Failure> {
         pipeline.on_received(now);
         let is_single_server = self.connection_id.is_single_server;
         // Retire a single server's connection if the server was demoted. A cluster connection is kept, because redis-rs
@@ -57,25 +58,24 @@ impl Connection {
             Some(cause) => pipeline.retire(FailureScope::Node, cause),
             None => pipeline.failure_count = 0,
         }
-        match (request, replies) {
-            (OutgoingRequest::Command(_), [Ok(_)]) => pipeline.breaker.on_success(),
-            // Releases do not count: the retries for one broken shard behind a proxy must not cut off the others.
-            (OutgoingRequest::Command(claim_cmd), [Err(failure)])
-                if is_single_server
-                    && claim_cmd.command().may_set_key()
-                    && !failure.was_not_applied()
-                    && claim_cmd.encoding.fallback(Err(failure.code())).is_none() =>
-            {
-                pipeline.breaker.on_error(failure, now);
-            }
-            _ => {}
-        }
         if request.as_release().is_some() && matches!(replies[..], [Ok(_)]) {
             // A successful release proves that the script is cached, except in a cluster, where each server has its own
             // cache.
             pipeline.release_script_loaded |= is_single_server;
             pipeline.can_publish &= !replies.iter().flatten().any(is_publish_denied);
         }
+        let OutgoingRequest::Command(claim_cmd) = request else { return None };
+        let Err(failure) = replies.first()? else {
+            pipeline.breaker.on_success();
+            return None;
+        };
+        // Only errors that force a release count. The retries of those releases would count the same fault again.
+        let forces_release = claim_cmd.command().may_set_key()
+            && !failure.was_not_applied()
+            && claim_cmd.encoding.fallback(Err(failure.code())).is_none();
+        let has_opened =
+            is_single_server && forces_release && pipeline.breaker.on_error(failure, now);
+        has_opened.then(|| failure.clone())
     }
 
     /// Passes the replies to the query's caller, or records them on the command's claim.
@@ -256,7 +256,12 @@ impl Connection {
         let Some(request) = pipeline.take(seq) else { return Ok(()) };
         match replies {
             Ok(mut replies) => {
-                self.update_state(&mut pipeline, &request, &replies, now);
+                deferred.report_unhealthy(self.update_state(
+                    &mut pipeline,
+                    &request,
+                    &replies,
+                    now,
+                ));
                 drop(pipeline);
                 self.deliver(request, &mut replies, deferred);
             }
@@ -354,6 +359,10 @@ impl Connection {
         let context = &self.context;
         let is_cluster = !self.connection_id.is_single_server;
         let failure = Failure::TimedOut(context.node_timeout);
+        // Only requests in flight can time out, so a node that has gone silent gets the whole backlog.
+        if pipeline.last_received_at + context.request_timeout() <= now {
+            self.drain_backlog_up_to(usize::MAX, pipeline, deferred);
+        }
         let next_check_at = loop {
             let pending = match pipeline.next_timeout(now, is_cluster) {
                 NextTimeout::TimedOut(pending) => pending,
@@ -377,8 +386,6 @@ impl Connection {
                     deferred.complete_query(query, Err(failure.clone()));
                 }
             }
-            // Only requests in flight can time out, and the callers in the backlog have waited as well.
-            self.drain_backlog_up_to(usize::MAX, pipeline, deferred);
         };
         if pipeline.is_unresponsive() && pipeline.disconnect.is_none() {
             // One unresponsive server of a cluster is no reason to back off from the others.

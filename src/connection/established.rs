@@ -216,7 +216,7 @@ impl Connection {
         let claim = &claim_cmd.claim;
         if pipeline.breaker.is_open()
             && command.may_set_key()
-            && !claim.may_have_key(self.context.index)
+            && claim.can_skip_node(self.context.index)
         {
             pipeline.breaker.check(clock::now())?;
         }

@@ -87,8 +87,9 @@ impl<R: AsyncRead + Unpin> NativeDriver<R> {
     /// Times out overdue requests and writes buffered ones. Returns `Ready` if the driver must exit.
     fn write(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let mut pipeline = lock(&self.connection.pipeline);
-        self.timer.check(&self.connection, &mut pipeline, cx, &mut self.deferred);
+        // Drain first, or the timer could find the pipeline empty and stop.
         self.connection.drain_backlog(&mut pipeline, &mut self.deferred);
+        self.timer.check(&self.connection, &mut pipeline, cx, &mut self.deferred);
         let should_batch = pipeline.should_batch() && pipeline.has_unwritten();
         if should_batch && !mem::replace(&mut self.has_yielded, true) {
             // Tasks that just received a reply are likely to send again. Yield once so that they share one write.
@@ -125,7 +126,9 @@ impl<R: AsyncRead + Unpin> NativeDriver<R> {
             self.replies.push(reply);
             match pipeline.take_completed(&self.replies) {
                 Ok(Some(entry)) => {
-                    self.connection.update_state(&mut pipeline, &entry, &self.replies, now);
+                    let new_fault =
+                        self.connection.update_state(&mut pipeline, &entry, &self.replies, now);
+                    self.deferred.report_unhealthy(new_fault);
                     drop(pipeline);
                     self.connection.deliver(entry, &mut self.replies, &mut self.deferred);
                     self.replies.clear();

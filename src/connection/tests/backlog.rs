@@ -44,15 +44,18 @@ fn send_quorum_acquire(connection: &Connection, grants: usize) -> Arc<Claim> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn acquire_is_shed_only_if_decided_and_overdue() {
-    for (grants, age, is_sent) in
-        [(2, NODE_TIMEOUT, false), (2, TICK, true), (1, NODE_TIMEOUT, true)]
+async fn acquire_is_shed_only_if_overdue_and_lock_is_held_without_it() {
+    for (is_held, age, is_sent) in
+        [(true, NODE_TIMEOUT, false), (true, TICK, true), (false, NODE_TIMEOUT, true)]
     {
         let connection = full_connection();
-        let claim = send_quorum_acquire(&connection, grants);
+        let claim = send_quorum_acquire(&connection, 2);
+        if is_held {
+            assert!(claim.try_hold(7, TTL, tracing::Span::none()));
+        }
         advance(age).await;
         complete(&connection, 1);
-        assert_eq!(claim.may_have_key(0), is_sent, "{grants} grants, {age:?}");
+        assert_eq!(!claim.can_skip_node(0), is_sent, "{is_held}, {age:?}");
         assert_eq!(backlog_len(&connection), 0);
     }
 }
@@ -69,7 +72,7 @@ async fn withdrawn_acquires_do_not_pile_up_behind_needed_request() {
         assert!(backlog_len(&connection) < 2 * MAX_IN_FLIGHT);
     }
     complete(&connection, 1);
-    assert!(needed.may_have_key(0));
+    assert!(!needed.can_skip_node(0));
 }
 
 #[tokio::test(start_paused = true)]

@@ -77,6 +77,20 @@ async fn locks_released_before_slow_node_has_room_are_never_sent_to_it() {
 }
 
 #[tokio::test]
+async fn single_node_is_used_at_once_after_many_errors() {
+    let server = Server::start();
+    let proxy = Proxy::start(&server);
+    let manager = LockManager::single(proxy.url()).node_timeout(MAX_WAIT).build().unwrap();
+    proxy.replace_replies("ERR Connection refused");
+    for lock in 0..40 {
+        let error = manager.lock(format!("k{lock}")).try_acquire().await.unwrap_err();
+        assert!(!format!("{error:?}").contains("BackingOff"), "{error:?}");
+    }
+    proxy.heal();
+    manager.lock("healthy").try_acquire().await.unwrap().release().await.unwrap();
+}
+
+#[tokio::test]
 async fn node_that_fails_every_command_is_backed_off_with_one_warning() {
     const LOCKS: u64 = 400;
     let trace = Trace::start();
