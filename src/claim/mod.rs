@@ -115,6 +115,8 @@ pub(crate) struct ClaimState {
     majority_size: usize,
     /// The number of the latest round. A round sends one command to one or more nodes; the first is round 1.
     latest_round: u32,
+    /// The round that marks the lock as held on the nodes. Only a lock with a caller-supplied owner token has one.
+    held_mark_round: Option<u32>,
     /// Set once the lock is held. It stays set after a loss or release.
     lease: Option<Lease>,
     /// Set while renewals are failing. Boxed because that is rare.
@@ -182,6 +184,7 @@ impl Claim {
             node_states: (0..node_count).map(|_| NodeState::default()).collect(),
             majority_size: majority_size(node_count),
             latest_round: 0,
+            held_mark_round: None,
             lease: None,
             renewal_failures: None,
             max_expiry: clock::now(),
@@ -232,6 +235,11 @@ impl Claim {
             nodes.for_each(|node| state.node_states[node].open_round(round));
         }
         round
+    }
+
+    /// Records that `round` marks the lock as held; see [`wait::Condition::HeldMarkDecided`].
+    pub(crate) fn set_held_mark_round(&self, round: u32) {
+        lock(&self.state).held_mark_round = Some(round);
     }
 
     /// Records that `command` is about to be sent to `node`. Returns `false` if it must not be sent.

@@ -33,6 +33,9 @@ pub(crate) enum Condition {
     RoundDecided { round: u32 },
     /// Every node has replied or failed in `round`.
     RoundComplete { round: u32 },
+    /// The command that marks the lock as held has a reply from a majority or an outcome on every node, or the lock
+    /// needs no such mark.
+    HeldMarkDecided,
     /// The result of the release is known, or no further release will be sent.
     ReleaseDecided,
 }

@@ -133,7 +133,7 @@ impl ClaimGuard {
     pub(crate) fn disarm(mut self) {
         if let Some(claim) = self.claim.take() {
             claim.forget();
-            self.engine.registry.settle(&claim);
+            self.engine.registry.settle_forgotten(&claim);
         }
     }
 

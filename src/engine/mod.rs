@@ -109,15 +109,15 @@ impl Engine {
         }
     }
 
-    /// Rejects new work, invalidates every live guard and waits for pending releases. Returns the number of claims that
-    /// are still unreleased.
+    /// Rejects new work, invalidates every live guard and waits for pending releases and for the held marks of
+    /// forgotten locks. Returns the number of claims that are still unreleased.
     pub(crate) async fn close(self: &Arc<Self>) -> usize {
         self.invalidate_all();
         let registry = &self.registry;
-        if Handle::try_current().is_ok() && !registry.is_empty() {
+        if Handle::try_current().is_ok() && !registry.is_drained() {
             self.ensure_task();
             // The timeout needs no handling here: the claims that are still unreleased are counted below.
-            let _drained = self.with_release_timeout(registry.wait_until_empty()).await;
+            let _drained = self.with_release_timeout(registry.wait_until_drained()).await;
         }
         registry.unreleased_count()
     }
@@ -135,7 +135,7 @@ impl Engine {
     /// waiting for the releases.
     pub(crate) fn close_blocking(self: &Arc<Self>) -> usize {
         self.invalidate_all();
-        if !self.registry.is_empty() && !is_in_task() {
+        if !self.registry.is_drained() && !is_in_task() {
             // `block_on` fails if the dedicated thread cannot be started. The count below then includes the pending
             // releases.
             let _waited = self.settings.background.block_on(self.close());

@@ -231,3 +231,22 @@ async fn done_key_is_announced_but_kept_key_is_not() {
     other_manager.lock("k").await.unwrap().complete(SECOND).await.unwrap();
     assert!(was_notified(&queue_guard));
 }
+
+#[tokio::test(start_paused = true)]
+async fn close_waits_for_held_mark_on_majority_up_to_release_timeout() {
+    for (hung_count, expected) in [(1, SECOND / 100), (2, SECOND)] {
+        let (nodes, faults): (Vec<_>, Vec<_>) =
+            (0..3).map(|_| Node::in_memory_with_faults()).unzip();
+        let builder = LockManager::quorum(nodes).node_timeout(9 * SECOND).release_timeout(SECOND);
+        let manager = builder.build().unwrap();
+        faults.iter().for_each(|faults| faults.delay(SECOND / 100));
+        let request = manager.lock("k").owner(OwnerToken::new("me").unwrap());
+        let (guard, ()) = tokio::join!(biased; request.acquire(), async {
+            faults[..hung_count].iter().for_each(Faults::hang);
+        });
+        guard.unwrap().forget();
+        let started = tokio::time::Instant::now();
+        assert_eq!(manager.close().await, 0);
+        assert_eq!(started.elapsed(), expected);
+    }
+}

@@ -385,6 +385,10 @@ impl LockGuard {
 
     /// Gives up the lock without releasing it. The lock is no longer renewed, and expires with its TTL.
     ///
+    /// If the lock has a caller-supplied [owner token](crate::LockRequest::owner) and the program is about to exit,
+    /// call [`close`](crate::LockManager::close) first. It waits until the nodes have recorded that the lock is held,
+    /// without which [`acquire_or_extend`](crate::LockRequest::acquire_or_extend) cannot join the lock.
+    ///
     /// ```
     /// # use redlatch::LockManager;
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> redlatch::Result<()> {

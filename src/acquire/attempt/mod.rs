@@ -278,7 +278,9 @@ impl<'a> Voting<'a> {
             // held"), so that other requests with the same owner can join it. The replies are not awaited: a request
             // that arrives before the mark just retries.
             let mark = Command::Touch { ttl: None, token, mode: TouchMode::Extend };
-            self.quorum.send_round(self.claim, 0..self.quorum.node_count(), mark, clock::now());
+            let nodes = 0..self.quorum.node_count();
+            let round = self.quorum.send_round(self.claim, nodes, mark, clock::now());
+            self.claim.set_held_mark_round(round);
         }
         Ok(())
     }

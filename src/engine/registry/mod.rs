@@ -12,7 +12,7 @@ mod release;
 use std::{
     collections::{BTreeMap, HashMap, hash_map::Entry},
     sync::{
-        Arc, Mutex,
+        Arc, Mutex, Weak,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
@@ -23,7 +23,7 @@ use tokio::sync::{Notify, futures::Notified};
 use self::release::RetryQueue;
 use super::{queue::Queues, quorum::Quorum};
 use crate::{
-    claim::{Claim, options::Origin},
+    claim::{Claim, options::Origin, wait::Condition},
     rt::lock,
     targets,
     types::{SmallList, attempt_id::AttemptId, key::Key, settings::Settings, token::OwnerToken},
@@ -49,6 +49,9 @@ pub(crate) struct Registry {
 struct RegistryState {
     claims: ClaimIndex,
     retries: RetryQueue,
+    /// The claims that were forgotten while the command that marks the lock as held was in flight. A connection keeps a
+    /// claim alive until its command has an outcome, so a dead entry needs no waiting.
+    pending_marks: Vec<Weak<Claim>>,
     /// Whether settling a claim notifies `changed`. This is enabled once `Engine::close` or the background task starts
     /// to wait for the last claims.
     notify_on_settle: bool,
@@ -124,6 +127,31 @@ impl Registry {
         }
     }
 
+    /// Settles a forgotten claim. If its lock is not marked as held yet, `close` must wait for that: the command may
+    /// have to be resent after `NOSCRIPT`, and without the mark the owner cannot join the lock for the rest of its TTL.
+    pub(super) fn settle_forgotten(&self, claim: &Arc<Claim>) {
+        if !claim.read(|state| state.is_met(Condition::HeldMarkDecided)) {
+            let pending_marks = &mut lock(&self.state).pending_marks;
+            // Prune only when the list is full, and then leave room, so that the amortised cost is constant.
+            if pending_marks.len() == pending_marks.capacity() {
+                pending_marks.retain(|claim| claim.strong_count() > 0);
+                pending_marks.reserve(pending_marks.len());
+            }
+            pending_marks.push(Arc::downgrade(claim));
+        }
+        self.settle(claim);
+    }
+
+    /// The forgotten claims whose locks are still being marked as held.
+    fn pending_marks(&self) -> Vec<Arc<Claim>> {
+        // Upgrade after unlocking: a claim owns a user callback, whose destructor must not run under the mutex.
+        let claims = lock(&self.state).pending_marks.clone();
+        let claims = claims.iter().filter_map(Weak::upgrade);
+        claims
+            .filter(|claim| !claim.read(|state| state.is_met(Condition::HeldMarkDecided)))
+            .collect()
+    }
+
     /// Resolves when, after this call, a release retry is scheduled or a claim is settled. The latter counts only after
     /// [`enable_settle_notifications`](Self::enable_settle_notifications).
     pub(super) fn changed(&self) -> Notified<'_> {
@@ -174,15 +202,23 @@ impl Registry {
         })
     }
 
-    /// Waits until no claim is open. Release retries to a minority of the nodes may still be pending.
-    pub(super) async fn wait_until_empty(&self) {
+    /// Whether no claim is open and no forgotten lock is still being marked as held.
+    pub(super) fn is_drained(&self) -> bool {
+        self.is_empty() && self.pending_marks().is_empty()
+    }
+
+    /// Waits until [`is_drained`](Self::is_drained). Release retries to a minority of the nodes may still be pending.
+    pub(super) async fn wait_until_drained(&self) {
         self.enable_settle_notifications();
         loop {
             let changed = self.changed();
             if self.is_empty() {
-                return;
+                break;
             }
             changed.await;
+        }
+        for claim in self.pending_marks() {
+            claim.wait(Condition::HeldMarkDecided).await;
         }
     }
 

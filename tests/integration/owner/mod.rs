@@ -2,6 +2,7 @@
 
 mod attempt_ids;
 mod chosen_owner;
+mod forget_and_close;
 mod holder_names;
 mod shared_owner;
 mod tickets;
