@@ -3,6 +3,8 @@
 #[cfg(feature = "test-util")]
 mod attempts;
 #[cfg(feature = "test-util")]
+mod deadlines;
+#[cfg(feature = "test-util")]
 mod turns;
 
 use std::{io, time::Duration};

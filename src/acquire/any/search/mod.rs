@@ -60,6 +60,9 @@ pub(super) struct SlotSearch<'a> {
     params: AttemptParams<'a>,
     slots: Arc<Slots>,
     failures: Failures,
+    /// The `AlreadyHeld` error for the last lock that this search found held. Unlike `failures`, it survives a new
+    /// scan. It is reported if the deadline cuts a later attempt short.
+    last_held_error: Option<Error>,
     /// The indices of the locks that this search skips, because an attempt failed for a reason other than a holder.
     unusable_indices: Vec<usize>,
     /// The value of [`Slots::scan_count`] when this search last attempted a lock. If the count is still the same, that
@@ -103,6 +106,7 @@ impl<'a> SlotSearch<'a> {
             params,
             slots,
             failures,
+            last_held_error: None,
             unusable_indices,
             scan_count_at_last_attempt: None,
         }
@@ -181,7 +185,15 @@ impl<'a> SlotSearch<'a> {
             }
             Err(failure) => failure,
         };
-        if let Error::AlreadyHeld { retry_after, .. } = &failure.error {
+        if let Error::AlreadyHeld { key, retry_after, holder, is_done } = &failure.error {
+            if !failure.health.is_outage() {
+                self.last_held_error = Some(Error::AlreadyHeld {
+                    key: key.clone(),
+                    retry_after: *retry_after,
+                    holder: holder.clone(),
+                    is_done: *is_done,
+                });
+            }
             let expires_at = retry_after.and_then(|ttl| Instant::now().checked_add(ttl));
             self.slots.set(index, Slot::Taken { value: None, expires_at });
         } else if matches!(failure.health, QuorumHealth::PermanentFailure)
@@ -190,10 +202,21 @@ impl<'a> SlotSearch<'a> {
             // The failure may be specific to this key: a permanent error on it, or a cluster shard that is down.
             self.unusable_indices.push(index);
         } else {
-            return Err(failure);
+            return Err(self.replace_if_cut_short(failure));
         }
         self.failures.add(failure);
         Ok(None)
+    }
+
+    /// A search takes several round trips, so the deadline often cuts one short although the nodes are healthy. If the
+    /// search has found a lock held before that, reports that lock instead of the missing replies.
+    fn replace_if_cut_short(&mut self, failure: AttemptError) -> AttemptError {
+        let is_cut_short = failure.error.is_unavailable()
+            && self.params.deadline.is_some_and(|deadline| deadline <= Instant::now());
+        match self.last_held_error.take_if(|_| is_cut_short) {
+            Some(error) => AttemptError { error, ..failure },
+            None => failure,
+        }
     }
 
     /// Scans the group for a free lock: first [`FIRST_SCAN_SIZE`] keys from a random offset, then the rest if none of
@@ -208,6 +231,14 @@ impl<'a> SlotSearch<'a> {
         for indices in [first, others].into_iter().filter(|indices| !indices.is_empty()) {
             let keys: Vec<_> = indices.iter().map(|&index| self.keys[index].clone()).collect();
             let (statuses, health) = scan(self.engine, &keys, &self.params).await;
+            let first_held =
+                indices.iter().zip(&statuses).find_map(|(&index, status)| match status {
+                    SlotStatus::Held(value, _) if !health.is_outage() => {
+                        Some(self.held_error(index, None, Some(value), QuorumHealth::Unknown).error)
+                    }
+                    _ => None,
+                });
+            self.last_held_error = first_held.or_else(|| self.last_held_error.take());
             summary.health = Some(health);
             for (&index, status) in indices.iter().zip(statuses) {
                 match status {
