@@ -364,12 +364,14 @@ impl Acquire {
         event: Event,
         wake_at: Option<Instant>,
     ) -> bool {
+        let started = Instant::now();
         // The deadline is checked first, so that a pending event cannot extend the wait.
         while self.policy.wait_deadline().is_none_or(|deadline| deadline > Instant::now()) {
             if queue_guard.is_ready(event) {
                 return true;
             }
             let outage_since = queue_guard.outage_since();
+            let wake_at = wake_at.map(|until| self.policy.sleep_end(started, until, outage_since));
             let sleep_end =
                 wake_at.into_iter().chain(self.policy.outage_deadline(outage_since)).min();
             let end = sleep_end.into_iter().chain(self.policy.wait_deadline()).min();

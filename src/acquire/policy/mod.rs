@@ -242,6 +242,23 @@ impl WaitPolicy {
         since?.max(self.limits.started).checked_add(self.outage_timeout?)
     }
 
+    /// When to end a sleep from `started` to `until`, given an outage that began at `since`.
+    ///
+    /// A sleep that would last until the outage deadline ends when a tenth of the outage timeout is left, to allow one
+    /// more attempt. The waiter would otherwise give up because of a failure that may have ended long ago.
+    pub(super) fn sleep_end(
+        &self,
+        started: Instant,
+        until: Instant,
+        since: Option<Instant>,
+    ) -> Instant {
+        self.outage_deadline(since)
+            .filter(|deadline| *deadline <= until)
+            .and_then(|deadline| deadline.checked_sub(self.outage_timeout? / 10))
+            .filter(|last_attempt_at| started < *last_attempt_at)
+            .unwrap_or(until)
+    }
+
     /// Decides which nodes the next attempt goes to, and when it times out.
     pub(super) fn plan(&self, env: &Env) -> Plan {
         // A probe stops at one node's refusal. That is too little evidence to fail the request on its last attempt, and

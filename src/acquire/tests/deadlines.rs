@@ -52,3 +52,42 @@ async fn semaphore_on_hung_node_reports_timeout_as_unavailable() {
     let error = request.acquire().await.unwrap_err();
     assert!(error.is_timeout() && error.is_unavailable(), "{error:?}");
 }
+
+fn slow_retry() -> Retry {
+    Retry::jittered(2 * DEFAULT_OUTAGE_TIMEOUT, Duration::ZERO).max_retries(3)
+}
+
+/// A single timeout leaves the connection open, so no reconnect ends the delay.
+#[tokio::test(start_paused = true)]
+async fn limited_policy_with_long_delay_retries_after_one_timeout() {
+    let fixture = Fixture::new(1);
+    let mut acquire = acquire(&fixture.manager, Limits { retry: slow_retry(), ..limits(None) });
+    fixture.faults[0].delay(2 * SECOND);
+    let (outcome, ()) = tokio::join!(biased; acquire.run(), async {
+        fixture.faults[0].delay(ROUND_TRIP);
+    });
+    assert!(outcome.is_ok(), "{outcome:?}");
+    assert_eq!(acquire.policy.failed_attempts, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn limited_policy_with_long_delay_survives_timeout_of_other_request() {
+    let fixture = Fixture::new(1);
+    let _held = fixture.manager.lock("k").ttl(8 * SECOND).await.unwrap();
+    let mut waiter = acquire(&fixture.manager, Limits { retry: slow_retry(), ..limits(None) });
+    let (outcome, ()) = tokio::join!(waiter.run(), async {
+        sleep(SECOND).await;
+        record_outage(&acquire(&fixture.manager, limits(None)), Instant::now());
+    });
+    assert!(outcome.is_ok(), "{outcome:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn limited_policy_with_long_delay_retries_once_and_gives_up_at_outage_deadline() {
+    let fixture = Fixture::new(1);
+    fixture.faults[0].down();
+    let mut acquire = acquire(&fixture.manager, Limits { retry: slow_retry(), ..limits(None) });
+    assert!(matches!(acquire.run().await, Err(Error::Unavailable { .. })));
+    assert_eq!(acquire.policy.failed_attempts, 2);
+    assert_eq!(acquire.policy.limits.started.elapsed(), DEFAULT_OUTAGE_TIMEOUT);
+}
