@@ -30,6 +30,7 @@ use self::{
     },
 };
 use crate::{
+    claim::options::Origin,
     engine::{
         Engine,
         claim_guard::ClaimGuard,
@@ -151,7 +152,8 @@ impl Acquire {
         }
     }
 
-    /// Leaves the queue as the lock's holder, so that the next waiter skips its first attempt.
+    /// Leaves the queue. After acquiring a new lock, leaves as its holder, so that the next waiter skips its first
+    /// attempt.
     fn leave_queue(
         &self,
         queue_guard: QueueGuard,
@@ -159,7 +161,9 @@ impl Acquire {
         claim_guard: ClaimGuard,
     ) -> ClaimGuard {
         // In a group, another key may still be free, so the next waiter must not skip its attempt.
-        if self.keys().len() == 1 {
+        // The same applies after a join: the next waiter may be able to join too, and another guard may release the
+        // lock.
+        if self.keys().len() == 1 && claim_guard.claim().origin == Origin::Acquired {
             let max_expiry = claim_guard.claim().max_expiry();
             queue_guard.leave_as_holder(LocalHolder { max_expiry, counts_before_attempt: seen });
         }

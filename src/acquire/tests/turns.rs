@@ -29,6 +29,17 @@ async fn out_of_turn_winner_is_recorded_as_local_holder() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn joined_lock_is_not_recorded_as_local_holder() {
+    let fixture = Fixture::new(1);
+    let request = || fixture.manager.lock("k").owner(OwnerToken::new("me").unwrap());
+    let _held = request().await.unwrap();
+    fixture.faults[0].delay(SECOND / 100);
+    let (joined, next) =
+        tokio::join!(biased; request().acquire_or_extend(), async { fixture.enqueue() });
+    assert!(joined.is_ok() && next.holder().is_none());
+}
+
+#[tokio::test(start_paused = true)]
 async fn queued_owner_tries_to_join_at_once_and_periodically() {
     let fixture = Fixture::new(1);
     let _head = fixture.enqueue();
