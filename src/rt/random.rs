@@ -1,7 +1,30 @@
 //! The crate's only source of randomness, so that the deterministic simulation tests can seed it.
 
-use rand::RngExt;
+use std::{
+    array,
+    cell::RefCell,
+    hash::{BuildHasher, RandomState},
+};
+
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 use uuid::Uuid;
+
+/// Calls `draw` with this thread's generator, or with a new one if the thread is exiting.
+///
+/// Dropping a guard needs random numbers, and may happen in the destructor of a thread-local. `rand::rng` can panic
+/// there, which aborts the process.
+fn with_generator<T>(draw: impl Fn(&mut StdRng) -> T) -> T {
+    thread_local!(static GENERATOR: RefCell<StdRng> = RefCell::new(new_generator()));
+    GENERATOR
+        .try_with(|generator| draw(&mut generator.borrow_mut()))
+        .unwrap_or_else(|_| draw(&mut new_generator()))
+}
+
+/// Seeds a generator from `RandomState`, which has keys from the operating system and works at thread exit.
+fn new_generator() -> StdRng {
+    let keys = RandomState::new();
+    StdRng::from_seed(array::from_fn(|index| keys.hash_one(index).to_le_bytes()[0]))
+}
 
 /// A random number in `[0, 1)`.
 pub(crate) fn unit() -> f64 {
@@ -9,7 +32,7 @@ pub(crate) fn unit() -> f64 {
     if let Some(number) = seeded::draw(|generator| generator.random()) {
         return number;
     }
-    rand::rng().random()
+    with_generator(RngExt::random)
 }
 
 /// A random number below `len`, or 0 if `len` is 0.
@@ -29,7 +52,7 @@ pub(crate) fn bits() -> u64 {
     if let Some(bits) = seeded::draw(|generator| generator.random()) {
         return bits;
     }
-    rand::rng().random()
+    with_generator(RngExt::random)
 }
 
 /// 122 random bits from a cryptographically secure generator.

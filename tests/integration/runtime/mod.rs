@@ -8,3 +8,4 @@ mod drop_order;
 mod drops;
 mod idle_runtime;
 mod runtimes;
+mod thread_exit;
