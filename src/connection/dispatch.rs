@@ -56,6 +56,12 @@ impl Connection {
         });
         match demotion_error {
             Some(cause) => pipeline.retire(FailureScope::Node, cause),
+            // A new connection logs in again. If it gets `NOAUTH` too, it counts as failed, so the back-off applies.
+            None if replies.iter().any(|reply| self.is_noauth(reply)) => {
+                let cause = replies.iter().find_map(|reply| reply.as_ref().err());
+                let cause = cause.filter(|_| pipeline.failure_count > 0);
+                pipeline.retire(FailureScope::Connection, cause.unwrap_or(&Failure::LoggedOut));
+            }
             None => pipeline.failure_count = 0,
         }
         if request.as_release().is_some() && matches!(replies[..], [Ok(_)]) {
@@ -78,6 +84,12 @@ impl Connection {
         has_opened.then(|| failure.clone())
     }
 
+    /// Whether `reply` is a single server's `NOAUTH`.
+    fn is_noauth(&self, reply: &Reply) -> bool {
+        self.connection_id.is_single_server
+            && reply.as_ref().is_err_and(|failure| has_code(failure, &["NOAUTH"]))
+    }
+
     /// Passes the replies to the query's caller, or records them on the command's claim.
     pub(super) fn deliver(
         &self,
@@ -85,6 +97,12 @@ impl Connection {
         replies: &mut [Reply],
         deferred: &mut Deferred,
     ) {
+        for reply in replies.iter_mut() {
+            // On a connection that has worked before, `NOAUTH` does not show that the credentials are wrong.
+            if self.is_noauth(reply) && self.failure_count() == 0 {
+                *reply = Err(Failure::LoggedOut);
+            }
+        }
         self.update_reachability(&request, replies, deferred);
         match request {
             OutgoingRequest::Query(mut query) => {

@@ -93,6 +93,10 @@ pub(crate) enum Failure {
     TlsRequired,
     #[error("a password was given, but the default user of this server has none")]
     UnexpectedPassword,
+    /// `NOAUTH` on a connection that has worked before. Unlike `NOAUTH` itself it is transient, because a new
+    /// connection logs in again.
+    #[error("the connection is no longer logged in (NOAUTH); reconnecting")]
+    LoggedOut,
     /// A failure of one server in a Cluster or Sentinel deployment, prefixed with that server's name.
     #[error("{0}: {1}")]
     Context(Box<str>, Box<Self>),
@@ -170,7 +174,8 @@ impl Failure {
 
     /// Whether the command certainly had no effect.
     pub(crate) fn was_not_applied(&self) -> bool {
-        matches!(self, Self::Redis(error) if was_not_applied(error))
+        matches!(self, Self::LoggedOut)
+            || matches!(self, Self::Redis(error) if was_not_applied(error))
     }
 
     /// Whether the connection has become unusable.

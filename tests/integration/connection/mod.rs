@@ -4,6 +4,7 @@ mod acl;
 mod auth;
 mod bad_node;
 mod half_open;
+mod lost_login;
 mod nodes;
 mod pipelining;
 mod reconnect;
