@@ -25,6 +25,7 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
+use super::ownership::ConnectId;
 use crate::{protocol::error::Failure, rt::lock, types::validity::majority_size};
 
 /// How long to wait for the remaining nodes once a majority has reported. It is short because a lock can be acquired
@@ -43,6 +44,8 @@ pub(crate) struct DuplicateDetector {
 #[derive(Debug)]
 struct DetectorState {
     nodes: Box<[RunIds]>,
+    /// Each node's newest connect. Reports from older ones are ignored, because they may describe another server.
+    newest_connects: Box<[ConnectId]>,
     /// Whether a majority of the nodes are known to be distinct servers. Once set, startup is over.
     is_majority_distinct: bool,
 }
@@ -66,6 +69,7 @@ impl DuplicateDetector {
         };
         let state = DetectorState {
             nodes: nodes.clone().map(initial_ids).collect(),
+            newest_connects: nodes.clone().map(|_| 0).collect(),
             is_majority_distinct: false,
         };
         let names = nodes.map(|(name, _)| name.into()).collect();
@@ -79,13 +83,14 @@ impl DuplicateDetector {
 
     /// Starts the check of a node. If the returned value is dropped without a call to [`PendingCheck::finish`], the
     /// other nodes stop waiting for this one.
-    pub(super) fn start_check(&self, node: usize) -> PendingCheck<'_> {
+    pub(super) fn start_check(&self, node: usize, connect: ConnectId) -> PendingCheck<'_> {
         let mut state = lock(&self.state);
+        state.newest_connects[node] = state.newest_connects[node].max(connect);
         // After startup a node keeps its old IDs while it reconnects, so that no other node can take over its server.
-        if !state.is_majority_distinct {
+        if !state.is_majority_distinct && state.newest_connects[node] == connect {
             state.nodes[node] = RunIds::Pending;
         }
-        PendingCheck { detector: self, node }
+        PendingCheck { detector: self, node, connect }
     }
 
     /// Waits until all nodes have reported or failed, for at most `timeout`. Once a majority has reported, the total
@@ -107,8 +112,11 @@ impl DuplicateDetector {
     }
 
     /// Returns why the node must not vote, or `None` if it may.
-    fn find_duplicate(&self, node: usize) -> Option<Failure> {
+    fn find_duplicate(&self, node: usize, connect: ConnectId) -> Option<Failure> {
         let mut state = lock(&self.state);
+        if state.newest_connects[node] != connect {
+            return Some(Failure::NotConnected);
+        }
         let node_count = state.nodes.len();
         let name_of = |node: usize| self.names[node].clone();
         if state.is_majority_distinct {
@@ -174,6 +182,7 @@ impl DetectorState {
 pub(crate) struct PendingCheck<'a> {
     detector: &'a DuplicateDetector,
     node: usize,
+    connect: ConnectId,
 }
 
 impl PendingCheck<'_> {
@@ -183,17 +192,23 @@ impl PendingCheck<'_> {
         if !self.detector.has_multiple_nodes() {
             return None;
         }
-        lock(&self.detector.state).nodes[self.node] = RunIds::Reported(run_ids);
+        {
+            let mut state = lock(&self.detector.state);
+            if state.newest_connects[self.node] == self.connect {
+                state.nodes[self.node] = RunIds::Reported(run_ids);
+            }
+        }
         self.detector.changed.notify_waiters();
         self.detector.wait_for_reports(timeout).await;
-        self.detector.find_duplicate(self.node)
+        self.detector.find_duplicate(self.node, self.connect)
     }
 }
 
 impl Drop for PendingCheck<'_> {
     fn drop(&mut self) {
         let mut state = lock(&self.detector.state);
-        if matches!(state.nodes[self.node], RunIds::Pending) {
+        let is_newest = state.newest_connects[self.node] == self.connect;
+        if is_newest && matches!(state.nodes[self.node], RunIds::Pending) {
             state.nodes[self.node] = RunIds::Unreachable;
             drop(state);
             self.detector.changed.notify_waiters();
@@ -221,7 +236,7 @@ mod tests {
         run_ids: &[&str],
     ) -> Option<String> {
         let run_ids = run_ids.iter().map(|run| (*run).to_owned()).collect();
-        let failure = detector.start_check(node).finish(run_ids, TIMEOUT).await?;
+        let failure = detector.start_check(node, 1).finish(run_ids, TIMEOUT).await?;
         Some(format!("{failure}{}", if failure.is_permanent() { ", for good" } else { "" }))
     }
 
@@ -267,7 +282,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn check_waits_only_grace_period_for_pending_minority() {
         let (detector, started_at) = (detector(3), Instant::now());
-        let _pending = detector.start_check(2);
+        let _pending = detector.start_check(2, 1);
         assert_eq!(check_all(&detector, &[&["a"], &["b"]]).await, vec![None; 2]);
         assert_eq!(started_at.elapsed(), STRAGGLER_GRACE);
     }
@@ -275,8 +290,19 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn check_does_not_wait_for_unreachable_node() {
         let (detector, started_at) = (detector(2), Instant::now());
-        let (result, ()) =
-            tokio::join!(check_node(&detector, 0, &["a"]), async { drop(detector.start_check(1)) });
+        let (result, ()) = tokio::join!(check_node(&detector, 0, &["a"]), async {
+            drop(detector.start_check(1, 1));
+        });
         assert_eq!((result, started_at.elapsed()), (None, Duration::ZERO));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn superseded_connect_does_not_replace_run_ids() {
+        let detector = DuplicateDetector::new([("a:1", false), ("b:1", false)].into_iter());
+        let superseded = detector.start_check(0, 1);
+        assert!(detector.start_check(0, 2).finish(vec!["new".into()], TIMEOUT).await.is_none());
+        assert!(superseded.finish(vec!["old".into()], TIMEOUT).await.is_some());
+        drop(detector.start_check(0, 1));
+        assert!(check_node(&detector, 1, &["new"]).await.is_some());
     }
 }

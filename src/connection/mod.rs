@@ -16,6 +16,7 @@
 //! | file | contents |
 //! |---|---|
 //! | `reconnect` | which connection is current; connecting, back-off and health checks |
+//! | `ownership` | which task connects, and the takeover if its runtime stops running it |
 //! | `established` | one open connection, the request types, and how requests are enqueued |
 //! | `pipeline` | the queue of unanswered requests and the write buffer |
 //! | `backlog` | holds back and sheds requests for a node that cannot keep up |
@@ -37,6 +38,7 @@ mod dispatch;
 pub(crate) mod duplicates;
 pub(crate) mod established;
 mod native_driver;
+mod ownership;
 mod pipeline;
 mod quarantine;
 mod reconnect;
@@ -272,11 +274,12 @@ impl Shared {
             let routing = lock(&self.state).route(request);
             let (connection, routed) = match routing {
                 Routing::Ready(connection, request) => (connection, request),
-                Routing::Queued => return,
+                Routing::Queued => return self.ensure_standby(self.background.runtime()),
                 // The mutex must be unlocked here: a runtime that is shutting down drops the new task at once, and
                 // dropping its `ConnectGuard` locks the state.
                 Routing::Connect(connect_attempt) => return self.connect(connect_attempt),
                 Routing::Rejected(request, failure) => {
+                    self.ensure_standby(self.background.runtime());
                     return self.context.reject(request, failure);
                 }
             };

@@ -5,7 +5,10 @@
 //! it. An *undo* is a copy of a release that is sent on a retired connection, behind those commands. A *health check*
 //! is a `PING` on a connection that has been idle. The *driver* is the task that reads a connection's replies.
 
-use std::{collections::VecDeque, convert::Infallible, mem, pin::pin, sync::Arc, time::Duration};
+use std::{
+    collections::VecDeque, convert::Infallible, future::poll_fn, mem, pin::pin, sync::Arc,
+    task::Poll, time::Duration,
+};
 
 use redis::{ErrorKind, RedisError, Value, cmd, from_redis_value};
 use tokio::{
@@ -18,6 +21,7 @@ use super::{
     context::DownReason,
     established::{Connection, OutgoingRequest, VoteEligibility},
     native_driver,
+    ownership::{ConnectId, Ownership},
     pipeline::{Disconnect, WriteBuffer},
     quarantine::{ServerRun, Topology, UptimeUnknown},
     redis_rs_driver,
@@ -42,6 +46,8 @@ pub(super) struct ConnectionState {
     pub(super) phase: Phase,
     /// Requests waiting for a connect or health check to finish, oldest first.
     pub(super) waiting_requests: VecDeque<OutgoingRequest>,
+    /// Which task runs the connect or health check.
+    pub(super) ownership: Ownership,
     /// Retired connections on which the server may still execute commands.
     retired_connections: Vec<Arc<Connection>>,
     /// Whether the [`ManagedConnection`](super::ManagedConnection) was dropped, so that no new requests will come.
@@ -75,6 +81,7 @@ pub(super) enum Routing {
 }
 
 /// The parameters of a background task that provides a connection, by checking an idle one or opening a new one.
+#[derive(Clone)]
 pub(super) struct ConnectAttempt {
     /// The number of consecutive failed connections so far.
     pub(super) failure_count: u32,
@@ -89,6 +96,7 @@ impl ConnectionState {
         Self {
             phase: Phase::Down(disconnect),
             waiting_requests: VecDeque::new(),
+            ownership: Ownership::default(),
             retired_connections: Vec::new(),
             is_closing: false,
         }
@@ -101,8 +109,7 @@ impl ConnectionState {
     /// back-off interval.
     pub(super) fn route(&mut self, request: OutgoingRequest) -> Routing {
         debug_assert!(
-            self.waiting_requests.is_empty()
-                || matches!(self.phase, Phase::Connecting { .. } | Phase::Checking(_)),
+            self.waiting_requests.is_empty() || self.is_connecting(),
             "requests wait only during a connect or health check, or they could be overtaken"
         );
         self.send_undos(&request);
@@ -141,6 +148,11 @@ impl ConnectionState {
             failure_count: idle_connection.failure_count(),
             idle_connection: Some(idle_connection),
         })
+    }
+
+    /// Whether a connect or health check is in progress.
+    pub(super) const fn is_connecting(&self) -> bool {
+        matches!(self.phase, Phase::Connecting { .. } | Phase::Checking(_))
     }
 
     /// Whether `connection_id` is the current connection and has not been retired. A connection stays current during
@@ -191,6 +203,16 @@ impl ConnectionState {
         Ok(ConnectAttempt { failure_count, idle_connection: None })
     }
 
+    /// Moves from `Connecting` back to `Down`, with the back-off elapsed. A connect that had no runtime to finish on
+    /// shows nothing about the node, so the next request may start another at once.
+    fn cancel_reconnect(&mut self) {
+        let Phase::Connecting { failure_count, cause } = &self.phase else { return };
+        let now = Instant::now();
+        let since = now.checked_sub(backoff(*failure_count)).unwrap_or(now);
+        self.phase =
+            Phase::Down(Disconnect { since, cause: cause.clone(), failure_count: *failure_count });
+    }
+
     /// Returns when to reconnect, if the node is down. The jitter keeps many processes from reconnecting at once.
     pub(super) fn reconnect_at(&self) -> Option<Instant> {
         let Phase::Down(Disconnect { failure_count, since, .. }) = &self.phase else { return None };
@@ -230,30 +252,25 @@ fn backoff(failure_count: u32) -> Duration {
 
 impl Shared {
     /// Spawns a task that runs `connect_attempt` on the background runtime, which may be the caller's. If that runtime
-    /// shuts down, the connection ends with it, and the next caller opens another on its own runtime.
+    /// shuts down, the connection ends with it, and the next caller opens another on its own runtime. If it stops
+    /// running the task, another runtime takes over (see [`ownership`](super::ownership)).
     pub(super) fn connect(self: &Arc<Self>, connect_attempt: ConnectAttempt) {
-        let mut guard = ConnectGuard { shared: self.clone(), connect_attempt, result: None };
+        let runtime = self.background.runtime();
+        let runtime_id = runtime.as_ref().map(Handle::id);
+        let id = lock(&self.state).ownership.assign(connect_attempt.clone(), runtime_id);
+        let guard = ConnectGuard { shared: self.clone(), id, connect_attempt, result: None };
         // If there is no runtime, dropping the guard restores the idle connection, or else fails the waiting requests.
-        let Some(runtime) = self.background.runtime() else { return };
-        rt::spawn(&runtime, async move {
-            let shared = guard.shared.clone();
-            let ConnectAttempt { failure_count, idle_connection } = &guard.connect_attempt;
-            let connect_timeout = shared.connector.connect_timeout(shared.context.node_timeout);
-            let opened = pin!(shared.check_or_open(idle_connection.clone(), *failure_count));
-            let opened = tokio::select! {
-                biased;
-                opened = stall_tolerant_timeout(connect_timeout, opened) => opened,
-                never = shared.keep_timing_out_waiting_requests() => match never {},
-            };
-            guard.result = Some(opened.unwrap_or(Err(Failure::TimedOut(connect_timeout))));
-            drop(guard);
-        });
+        let Some(runtime) = runtime else { return };
+        rt::spawn(&runtime, guard.run());
+        // The caller may have dropped a guard as its last action, and then no other request need follow.
+        self.ensure_standby(self.background.task_runtime());
     }
 
-    /// Times out waiting requests during a connect, which may take longer than the node timeout.
+    /// Times out waiting requests during a connect, which may take longer than the node timeout. These ticks also show
+    /// that the connect's runtime is running.
     async fn keep_timing_out_waiting_requests(&self) -> Infallible {
         loop {
-            sleep(self.context.request_timeout() / 4).await;
+            sleep(self.tick_interval()).await;
             self.time_out_waiting_requests();
         }
     }
@@ -265,26 +282,33 @@ impl Shared {
     /// lock command is sent until the choice is made, so commands cannot be reordered across the two connections.
     async fn check_or_open(
         self: &Arc<Self>,
+        id: ConnectId,
         idle_connection: Option<Arc<Connection>>,
         failure_count: u32,
     ) -> Result<Arc<Connection>, Failure> {
-        let Some(idle_connection) = idle_connection else { return self.open(failure_count).await };
+        let Some(idle_connection) = idle_connection else {
+            return self.open(id, failure_count).await;
+        };
         let mut health_check = pin!(idle_connection.is_alive());
         match timeout(self.optional_step_timeout(), &mut health_check).await {
             Ok(true) => return Ok(idle_connection.clone()),
-            Ok(false) => return self.open(failure_count).await,
+            Ok(false) => return self.open(id, failure_count).await,
             Err(_elapsed) => {}
         }
         tokio::select! {
             biased;
             true = &mut health_check => Ok(idle_connection.clone()),
-            opened = self.open(failure_count) => opened,
+            opened = self.open(id, failure_count) => opened,
         }
     }
 
     /// Opens a connection, determines whether its server's replies may count towards a majority, and spawns its driver.
-    async fn open(self: &Arc<Self>, failure_count: u32) -> Result<Arc<Connection>, Failure> {
-        let pending_check = self.duplicates.start_check(self.context.index);
+    async fn open(
+        self: &Arc<Self>,
+        id: ConnectId,
+        failure_count: u32,
+    ) -> Result<Arc<Connection>, Failure> {
+        let pending_check = self.duplicates.start_check(self.context.index, id);
         let mut connected =
             self.connector.connect(&self.diagnoser, self.context.node_timeout).await?;
         self.context.database.record(connected.connection.database());
@@ -426,15 +450,46 @@ impl Connection {
     }
 }
 
-/// A running connect or health check. Dropping it updates the connection state, even if the runtime shuts down first.
+/// A running connect or health check. Dropping it updates the connection state, even if the runtime shuts down first,
+/// unless it has been superseded.
 struct ConnectGuard {
     shared: Arc<Shared>,
+    id: ConnectId,
     connect_attempt: ConnectAttempt,
     /// The connection to use, or why there is none. `None` until the task has finished.
     result: Option<Result<Arc<Connection>, Failure>>,
 }
 
 impl ConnectGuard {
+    /// Runs the connect until it finishes, times out or is superseded.
+    async fn run(mut self) {
+        let (shared, id) = (self.shared.clone(), self.id);
+        let ConnectAttempt { failure_count, idle_connection } = self.connect_attempt.clone();
+        let connect_timeout = shared.connector.connect_timeout(shared.context.node_timeout);
+        let superseded = poll_fn(|_| match lock(&shared.state).ownership.record_progress(id) {
+            true => Poll::Pending,
+            false => Poll::Ready(()),
+        });
+        let opened = pin!(shared.check_or_open(id, idle_connection, failure_count));
+        let opened = tokio::select! {
+            // `superseded` needs no waker of its own: it is polled first whenever the task wakes up.
+            biased;
+            () = superseded => return,
+            opened = stall_tolerant_timeout(connect_timeout, opened) => opened,
+            never = shared.keep_timing_out_waiting_requests() => match never {},
+        };
+        self.result = Some(opened.unwrap_or(Err(Failure::TimedOut(connect_timeout))));
+    }
+
+    /// Closes the connection that a superseded connect has opened, if any. Nothing has been sent on it.
+    fn discard_result(&mut self) {
+        let Some(Ok(connection)) = self.result.take() else { return };
+        let idle_connection = self.connect_attempt.idle_connection.as_ref();
+        if !idle_connection.is_some_and(|idle| Arc::ptr_eq(idle, &connection)) {
+            connection.close();
+        }
+    }
+
     /// Returns the connection to use, and the updated number of consecutive failures.
     fn take_outcome(&mut self) -> (Result<Arc<Connection>, Failure>, u32) {
         let ConnectAttempt { failure_count, idle_connection } = &self.connect_attempt;
@@ -451,10 +506,9 @@ impl ConnectGuard {
             (None, None) => (Err(Failure::NoRuntime), *failure_count),
         }
     }
-}
 
-impl Drop for ConnectGuard {
-    fn drop(&mut self) {
+    /// Updates the connection state, and sends or fails the waiting requests.
+    fn apply_result(&mut self) {
         let (result, failure_count) = self.take_outcome();
         let idle_connection = self.connect_attempt.idle_connection.take();
         let shared = &self.shared;
@@ -462,11 +516,8 @@ impl Drop for ConnectGuard {
             !result.as_ref().is_ok_and(|used| Arc::ptr_eq(used, idle_connection))
         });
         if dead_connection.is_some() {
-            tracing::debug!(
-                target: targets::NODE,
-                node = %shared.context.name,
-                "idle connection was dead"
-            );
+            let node = &shared.context.name;
+            tracing::debug!(target: targets::NODE, %node, "idle connection was dead");
         }
         let mut state = lock(&shared.state);
         let waiting_requests = mem::take(&mut state.waiting_requests);
@@ -486,8 +537,13 @@ impl Drop for ConnectGuard {
             Err(cause) => {
                 let rejected =
                     waiting_requests.into_iter().map(|request| (request, cause.clone())).collect();
-                state.phase =
-                    Phase::Down(Disconnect { since: Instant::now(), cause, failure_count });
+                match cause {
+                    Failure::NoRuntime => state.cancel_reconnect(),
+                    cause => {
+                        let since = Instant::now();
+                        state.phase = Phase::Down(Disconnect { since, cause, failure_count });
+                    }
+                }
                 (rejected, false)
             }
         };
@@ -502,6 +558,15 @@ impl Drop for ConnectGuard {
         if is_up && failure_count > 0 {
             (shared.on_reconnect)();
         }
+    }
+}
+
+impl Drop for ConnectGuard {
+    fn drop(&mut self) {
+        if !lock(&self.shared.state).ownership.finish(self.id) {
+            return self.discard_result();
+        }
+        self.apply_result();
     }
 }
 

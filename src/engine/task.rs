@@ -40,11 +40,13 @@ struct Task {
     /// The runtime that the task runs on.
     runtime: runtime::Id,
     /// Keeps the dedicated runtime, if any, alive for as long as the task.
-    _background: Background,
+    background: Background,
 }
 
 impl Drop for Task {
     fn drop(&mut self) {
+        // Cleared before the inbox closes, which is what allows the next task to start.
+        self.background.set_task_runtime(None);
         self.inbox.close();
         let has_migrated =
             self.engine.upgrade().is_some_and(|engine| engine.migrate_from(self.runtime));
@@ -168,8 +170,9 @@ impl Engine {
             engine: Arc::downgrade(self),
             registry: self.registry.clone(),
             runtime: runtime.id(),
-            _background: self.settings.background.clone(),
+            background: self.settings.background.clone(),
         };
+        task.background.set_task_runtime(Some(runtime.clone()));
         rt::spawn(runtime, run(task));
     }
 

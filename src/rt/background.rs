@@ -3,7 +3,7 @@
 use std::{
     convert::Infallible,
     future::Future,
-    io,
+    io, mem,
     pin::pin,
     sync::{
         Arc, Mutex,
@@ -26,12 +26,14 @@ use crate::error::{Error, Result};
 /// Where a manager's tasks run: on the runtime that is current when each task is spawned, or on a dedicated thread.
 /// That thread exits when the last clone of this value is dropped.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Background(Arc<DedicatedRuntime>);
+pub(crate) struct Background(Arc<Runtimes>);
 
-/// A single-threaded runtime that is started on first use.
+/// The dedicated runtime, which is single-threaded and started on first use, and the runtime of the background task.
 #[derive(Debug, Default)]
-struct DedicatedRuntime {
-    /// Whether all background tasks run on this runtime. If `false`, it serves only blocking calls and, once started,
+struct Runtimes {
+    /// The runtime of the task that renews locks and retries releases, while that task exists.
+    task_runtime: Mutex<Option<Handle>>,
+    /// Whether all tasks run on the dedicated runtime. If `false`, it serves only blocking calls and, once started,
     /// callers that have no runtime.
     runs_all_tasks: AtomicBool,
     running_thread: Mutex<Option<RuntimeThread>>,
@@ -79,6 +81,16 @@ impl Background {
             return self.0.runtime().ok();
         }
         Handle::try_current().ok().or_else(|| self.running_runtime())
+    }
+
+    /// The runtime of the task that renews locks and retries releases, if that task exists.
+    pub(crate) fn task_runtime(&self) -> Option<Handle> {
+        lock(&self.0.task_runtime).clone()
+    }
+
+    pub(crate) fn set_task_runtime(&self, runtime: Option<Handle>) {
+        // The old handle is dropped after the unlock.
+        let _old = mem::replace(&mut *lock(&self.0.task_runtime), runtime);
     }
 
     /// The dedicated runtime, if it has been started.
@@ -130,8 +142,8 @@ impl Wake for Unpark {
     }
 }
 
-impl DedicatedRuntime {
-    /// Returns the runtime, starting its thread on first use.
+impl Runtimes {
+    /// Returns the dedicated runtime, starting its thread on first use.
     fn runtime(&self) -> io::Result<Handle> {
         let mut running = lock(&self.running_thread);
         let running = match &mut *running {

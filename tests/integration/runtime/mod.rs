@@ -7,5 +7,6 @@ mod dedicated;
 mod drop_order;
 mod drops;
 mod idle_runtime;
+mod plain_threads;
 mod runtimes;
 mod thread_exit;
