@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use super::leader::{Leader, is_vacant, term_upper_bound};
 use crate::{
-    inspect::{LockStatus, NodeVote},
+    inspect::LockStatus,
     types::token::{FencingToken, OwnerToken},
 };
 
@@ -30,9 +30,9 @@ pub(super) struct LeaderTracker {
     pub(super) highest_term: Option<FencingToken>,
     /// The highest term for which a resignation was received. That leader's keys may remain on the nodes for a while.
     highest_resigned_term: FencingToken,
-    /// The owner token from a [`PollOutcome::Unconfirmed`] poll, and the latest time at which its votes expire unless
-    /// they are renewed.
-    unconfirmed_owner: Option<(OwnerToken, Instant)>,
+    /// The owner token from a [`PollOutcome::Unconfirmed`] poll, and for each node the latest time at which that
+    /// owner's vote expires unless it is renewed. The time is `None` until a poll has seen the vote.
+    unconfirmed_owner: Option<(OwnerToken, Vec<Option<Instant>>)>,
     /// Whether the previous poll found a vacancy.
     seemed_vacant: bool,
 }
@@ -91,7 +91,7 @@ impl LeaderTracker {
         let outcome = self.classify(status, started);
         match outcome {
             PollOutcome::Unchanged | PollOutcome::NewLeader => {
-                // Forget the unconfirmed owner. Its renewals have moved the expiry past the time stored in
+                // Forget the unconfirmed owner. Its renewals have moved the expiries past the times stored in
                 // `unconfirmed_owner`, so a later poll would otherwise mistake stale votes of this owner for freshly
                 // renewed ones.
                 self.unconfirmed_owner = None;
@@ -141,32 +141,35 @@ impl LeaderTracker {
         }
     }
 
-    /// Whether the votes belong to the unconfirmed owner and now outlast their recorded expiry, which proves a renewal.
+    /// Whether the votes belong to the unconfirmed owner and have been renewed: a vote now outlasts the expiry that was
+    /// recorded for the same node, and so does a majority of the votes.
+    ///
+    /// Expiries differ between nodes, and each poll may reach a different majority. So a later expiry of the majority
+    /// alone proves nothing.
     fn is_renewed(&self, status: &LockStatus, started: Instant) -> bool {
-        let expires_at = started + status.expires_in().unwrap_or_default();
-        self.unconfirmed_votes_expiry(status).is_some_and(|votes_expiry| expires_at > votes_expiry)
+        let Some((owner, expiries)) = &self.unconfirmed_owner else { return false };
+        let majority_ttl = status.expires_in().unwrap_or(Duration::MAX);
+        status.owner_token() == Some(owner)
+            && holder_ttls(status).zip(expiries).any(|(vote_ttl, expiry)| {
+                vote_ttl
+                    .zip(*expiry)
+                    .is_some_and(|(vote_ttl, expiry)| started + vote_ttl.min(majority_ttl) > expiry)
+            })
     }
 
-    /// Records when the holder's votes expire unless they are renewed. Does nothing if an expiry is already recorded
-    /// for this holder.
+    /// Records when each of the holder's votes expires unless it is renewed. A node keeps its first recorded expiry for
+    /// as long as the holder is the same.
     fn mark_unconfirmed(&mut self, status: &LockStatus, ttl: Duration) {
-        if self.unconfirmed_votes_expiry(status).is_none() {
-            // The next poll may reach a different majority. Any two majorities share a node, so without a renewal, the
-            // majority that the next poll sees expires no later than the longest-lived vote seen in this poll.
-            let votes =
-                status.votes().iter().filter(|vote| vote.owner_token() == status.owner_token());
-            let max_expires_in = votes.filter_map(NodeVote::expires_in).max().unwrap_or_default();
-            // A renewal moves the expiry by about a third of the TTL. Add half of that as a margin for timing errors.
-            let votes_expiry = Instant::now() + max_expires_in + ttl / 6;
-            self.unconfirmed_owner =
-                status.owner_token().map(|owner| (owner.clone(), votes_expiry));
+        let Some(holder) = status.owner_token() else { return };
+        self.unconfirmed_owner.take_if(|(owner, _)| owner != holder);
+        let (_, expiries) = self
+            .unconfirmed_owner
+            .get_or_insert_with(|| (holder.clone(), vec![None; status.votes().len()]));
+        // A renewal moves the expiry by about a third of the TTL. Add half of that as a margin for timing errors.
+        let base = Instant::now() + ttl / 6;
+        for (expiry, vote_ttl) in expiries.iter_mut().zip(holder_ttls(status)) {
+            *expiry = expiry.or_else(|| base.checked_add(vote_ttl?));
         }
-    }
-
-    /// Returns the recorded expiry of the votes if the holder in `status` is the unconfirmed owner.
-    fn unconfirmed_votes_expiry(&self, status: &LockStatus) -> Option<Instant> {
-        let (owner, votes_expiry) = self.unconfirmed_owner.as_ref()?;
-        (status.owner_token() == Some(owner)).then_some(*votes_expiry)
     }
 
     /// Makes `leader` the current leader, or records a vacancy for `None`, and queues the change for the caller.
@@ -176,4 +179,10 @@ impl LeaderTracker {
         self.current_owner = owner;
         self.changes.push_back(leader);
     }
+}
+
+/// For each node, the remaining TTL of the holder's vote. `None` if the node has no such vote, or it has no expiry.
+fn holder_ttls(status: &LockStatus) -> impl Iterator<Item = Option<Duration>> {
+    let votes = status.votes().iter();
+    votes.map(|vote| vote.expires_in().filter(|_| vote.owner_token() == status.owner_token()))
 }

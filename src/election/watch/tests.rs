@@ -173,6 +173,37 @@ async fn longer_ttl_on_different_majority_does_not_count_as_renewal() {
     }
 }
 
+/// The status of an owner whose term differs on every node. A TTL of `None` is a node that does not reply.
+fn unconfirmed_status(ttls: [Option<Duration>; 3]) -> LockStatus {
+    let votes = ttls.into_iter().zip(5..).map(|(ttl, term)| match ttl {
+        Some(ttl) => vote(Held("a", term), ttl),
+        None => vote(TimedOut, TTL),
+    });
+    LockStatus::from_votes(votes.collect())
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_long_lived_vote_does_not_hide_renewal() {
+    // In the second case, the renewed node is missing from the first poll.
+    for first_poll in [[Some(100 * TTL), None, Some(TTL)], [Some(100 * TTL), Some(TTL), None]] {
+        let mut watch = observer();
+        assert_eq!(watch.apply_poll(&unconfirmed_status(first_poll)), NO_CHANGES);
+        let status = unconfirmed_status([Some(99 * TTL), None, Some(TTL)]);
+        assert_eq!(watch.apply_poll(&status), NO_CHANGES);
+        tokio::time::advance(TTL / 3).await;
+        assert_eq!(watch.apply_poll(&status).len(), 1);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn extension_of_minority_does_not_count_as_renewal() {
+    let mut watch = observer();
+    assert_eq!(watch.apply_poll(&unconfirmed_status([Some(TTL); 3])), NO_CHANGES);
+    tokio::time::advance(TTL / 3).await;
+    let status = unconfirmed_status([TTL, TTL * 2 / 3, TTL * 2 / 3].map(Some));
+    assert_eq!(watch.apply_poll(&status), NO_CHANGES);
+}
+
 #[tokio::test(start_paused = true)]
 async fn watch_polls_every_third_of_ttl_and_sooner_during_vacancy() {
     let mut watch = observer();
