@@ -478,7 +478,8 @@ impl ConnectGuard {
             opened = stall_tolerant_timeout(connect_timeout, opened) => opened,
             never = shared.keep_timing_out_waiting_requests() => match never {},
         };
-        self.result = Some(opened.unwrap_or(Err(Failure::TimedOut(connect_timeout))));
+        self.result =
+            Some(opened.unwrap_or_else(|| Err(shared.diagnoser.explain_timeout(connect_timeout))));
     }
 
     /// Closes the connection that a superseded connect has opened, if any. Nothing has been sent on it.

@@ -100,6 +100,9 @@ pub(crate) enum Failure {
     /// A failure of one server in a Cluster or Sentinel deployment, prefixed with that server's name.
     #[error("{0}: {1}")]
     Context(Box<str>, Box<Self>),
+    /// A failed connect, with a possible cause for which the evidence is not conclusive.
+    #[error("{0}; {1}")]
+    Hinted(Box<Self>, Box<str>),
     #[error("it does not monitor a master named {0:?}")]
     UnknownMaster(Box<str>),
     /// The Sentinel monitors no master at all. This is transient, unlike `UnknownMaster`: the Sentinel may have just
@@ -152,7 +155,9 @@ impl Failure {
             Self::UnexpectedPassword | Self::TlsUnsupported | Self::TlsRequired => true,
             Self::UnknownMaster(_) | Self::Tls(_) => true,
             Self::SameServer { permanent, .. } => *permanent,
-            Self::Context(_, failure) | Self::BackingOff(failure) => failure.is_permanent(),
+            Self::Context(_, failure) | Self::BackingOff(failure) | Self::Hinted(failure, _) => {
+                failure.is_permanent()
+            }
             Self::Redis(error) => is_permanent(error),
             _ => false,
         }

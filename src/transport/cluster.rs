@@ -126,7 +126,7 @@ impl Cluster {
         let opened = tokio::select! {
             biased;
             opened = self.client.get_async_connection_with_config(config) => opened,
-            failure = diagnoser.detect_plaintext(&self.servers[0], node_timeout / 2) => return Err(failure),
+            never = diagnoser.probe_slow_handshake(&self.servers[0], node_timeout / 2) => match never {},
         };
         let resolved = resolver.close();
         let mut connection = match opened {
@@ -183,7 +183,7 @@ impl Cluster {
         let opening = standalone::connect(&client, &self.auth, &diagnoser, time_limit);
         let opened = timeout(time_limit, opening).await;
         opened
-            .unwrap_or(Err(Failure::TimedOut(time_limit)))
+            .unwrap_or_else(|_elapsed| Err(diagnoser.explain_timeout(time_limit)))
             .err()
             .map(|failure| failure.with_context(name))
     }

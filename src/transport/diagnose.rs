@@ -3,8 +3,11 @@
 //! redis-rs discards any response that is not RESP, and any message that a server sends just before it closes the
 //! connection. After such a failure, a probe opens an unauthenticated plaintext connection, sends a `PING` and
 //! classifies the raw response.
+//!
+//! A probe never cancels a connect. Its finding replaces the error only if the evidence is conclusive, because some
+//! causes are permanent and end the caller's wait. Anything else is appended to the error as a hint.
 
-use std::{io, sync::Mutex, time::Duration};
+use std::{convert::Infallible, io, sync::Mutex, time::Duration};
 
 use redis::{
     Client, ConnectionAddr, ConnectionInfo, ErrorKind, RedisConnectionInfo, RedisError, Value, cmd,
@@ -22,6 +25,11 @@ use crate::{protocol::error::Failure, rt::lock};
 const PING: &[u8] = b"PING\r\n\r\n";
 /// The shortest input that a TLS server recognizes as a `ClientHello` and rejects with a TLS alert.
 const TLS_HELLO: &[u8] = &[TLS_HANDSHAKE, 3, 1, 0, 4, 1, 0, 0, 0];
+/// The start of a TLS handshake record whose 257 bytes begin as a `ClientHello`. It has no zero byte, at which Redis
+/// would stop looking for the end of an inline command.
+const TLS_LOOKALIKE_HEADER: &[u8] = &[TLS_HANDSHAKE, 3, 1, 1, 1, 1];
+/// The bytes between [`TLS_LOOKALIKE_HEADER`] and the line break that completes the record.
+const TLS_LOOKALIKE_PADDING: &[u8] = &[b'x'; 254];
 const DEFAULT_USER: &str = "default";
 const TLS_ALERT: u8 = 0x15;
 const TLS_HANDSHAKE: u8 = 0x16;
@@ -41,8 +49,30 @@ struct Diagnosis {
     recorded_at: Instant,
     /// The kind of error that was diagnosed.
     kind: ErrorKind,
-    /// The more specific failure, or `None` if the probe found nothing or has not finished.
-    failure: Option<Failure>,
+    /// `None` if the probe found nothing or has not finished.
+    finding: Option<Finding>,
+}
+
+/// The result of a probe.
+#[derive(Clone, Debug)]
+enum Finding {
+    /// Conclusive evidence of why the connect failed.
+    Cause(Failure),
+    /// The address of a TLS URL sent this plaintext. The TLS ports of Redis Enterprise and Dragonfly do that too.
+    Plaintext(String),
+}
+
+impl Finding {
+    /// Replaces `failure` with the cause, or adds a hint to it.
+    fn apply_to(self, failure: Failure) -> Failure {
+        let hint = match self {
+            Self::Cause(cause) => return cause,
+            Self::Plaintext(response) => {
+                format!("this may not be a TLS port: it answered {response:?} in plaintext")
+            }
+        };
+        Failure::Hinted(failure.into(), hint.into())
+    }
 }
 
 impl ConnectDiagnoser {
@@ -60,22 +90,49 @@ impl ConnectDiagnoser {
         if failure.code().is_some() || is_refused || matches!(failure, Failure::Tls(_)) {
             return failure;
         }
-        let explained = timeout(time_limit, self.diagnose(info, kind)).await;
-        explained.ok().flatten().unwrap_or(failure)
+        let probe = async {
+            match kind {
+                ErrorKind::AuthenticationFailed => {
+                    explain_auth_failure(info).await.map(Finding::Cause)
+                }
+                _ if is_tls(info) => probe_tls_port(info).await,
+                _ => probe_plaintext_port(info).await.map(Finding::Cause),
+            }
+        };
+        match timeout(time_limit, self.diagnose(kind, Box::pin(probe))).await {
+            Ok(Some(finding)) => finding.apply_to(failure),
+            Ok(None) | Err(_) => failure,
+        }
     }
 
-    /// Waits for `delay`, then probes whether a TLS address is really a plaintext port. Never completes if it is not.
+    /// Waits for `delay`, then probes whether a TLS address is really a plaintext port, and caches the finding for
+    /// [`explain_timeout`](Self::explain_timeout).
     ///
-    /// Callers race this against the connect, because a TLS handshake with a plaintext server does not fail but hangs:
+    /// Callers poll this beside the connect, because a TLS handshake with a plaintext server does not fail but hangs:
     /// each side waits for the other.
-    pub(super) async fn detect_plaintext(&self, info: &ConnectionInfo, delay: Duration) -> Failure {
+    pub(super) async fn probe_slow_handshake(
+        &self,
+        info: &ConnectionInfo,
+        delay: Duration,
+    ) -> Infallible {
         if is_tls(info) {
             sleep(delay).await;
-            if let Some(failure) = self.diagnose(info, ErrorKind::Io).await {
-                return failure;
-            }
+            self.diagnose(ErrorKind::Io, probe_tls_port(info)).await;
         }
         std::future::pending().await
+    }
+
+    /// Returns the failure for a connect that has not finished within `time_limit`.
+    pub(crate) fn explain_timeout(&self, time_limit: Duration) -> Failure {
+        let failure = Failure::TimedOut(time_limit);
+        let finding = lock(&self.cached_diagnosis).as_ref().and_then(|it| it.finding.clone());
+        match finding {
+            Some(finding @ (Finding::Cause(Failure::TlsUnsupported) | Finding::Plaintext(_))) => {
+                finding.apply_to(failure)
+            }
+            // Other findings concern an earlier error, and do not explain a timeout.
+            _ => failure,
+        }
     }
 
     /// Clears the cached diagnosis after a successful connect.
@@ -83,26 +140,27 @@ impl ConnectDiagnoser {
         *lock(&self.cached_diagnosis) = None;
     }
 
-    /// Probes the server, unless a recent result is cached: a struggling server must not be flooded with connections.
-    async fn diagnose(&self, info: &ConnectionInfo, kind: ErrorKind) -> Option<Failure> {
+    /// Runs `probe`, unless a recent result is cached: a struggling server must not be flooded with connections.
+    async fn diagnose(
+        &self,
+        kind: ErrorKind,
+        probe: impl Future<Output = Option<Finding>>,
+    ) -> Option<Finding> {
         let is_fresh =
             |cached: &&Diagnosis| cached.kind == kind && cached.recorded_at.elapsed() < CACHE_TTL;
         if let Some(cached) = lock(&self.cached_diagnosis).as_ref().filter(is_fresh) {
-            return cached.failure.clone();
+            return cached.finding.clone();
         }
         // Recorded before the probe, so that the rate limit also holds if this future is cancelled.
         self.record(kind, None);
-        let failure = match kind {
-            ErrorKind::AuthenticationFailed => explain_auth_failure(info).await,
-            _ => probe(info).await,
-        };
-        self.record(kind, failure.clone());
-        failure
+        let finding = probe.await;
+        self.record(kind, finding.clone());
+        finding
     }
 
-    fn record(&self, kind: ErrorKind, failure: Option<Failure>) {
+    fn record(&self, kind: ErrorKind, finding: Option<Finding>) {
         *lock(&self.cached_diagnosis) =
-            Some(Diagnosis { recorded_at: Instant::now(), kind, failure });
+            Some(Diagnosis { recorded_at: Instant::now(), kind, finding });
     }
 }
 
@@ -122,7 +180,7 @@ async fn explain_auth_failure(info: &ConnectionInfo) -> Option<Failure> {
     if response.starts_with(b"+PONG") {
         return is_default_user.then_some(Failure::UnexpectedPassword);
     }
-    classify_response(&response, false)
+    classify_response(&response)
 }
 
 /// Connects without credentials. If a `PING` then succeeds, the server has no password, so the URL must not have one.
@@ -134,15 +192,34 @@ async fn probe_without_auth(info: &ConnectionInfo) -> Option<Failure> {
     pong.extract_error().is_ok().then_some(Failure::UnexpectedPassword)
 }
 
-/// Checks whether the server speaks another protocol than the URL specifies, or replies with an error.
-async fn probe(info: &ConnectionInfo) -> Option<Failure> {
+/// Checks whether the address of a plaintext URL speaks another protocol, or replies with an error.
+async fn probe_plaintext_port(info: &ConnectionInfo) -> Option<Failure> {
     let response = raw_exchange(info, PING).await?;
-    if response.is_empty() && !is_tls(info) {
+    if response.is_empty() {
         // A TLS server closes the connection on plaintext input, so check whether it responds to TLS.
-        let response = raw_exchange(info, TLS_HELLO).await?;
-        return classify_response(&response, false);
+        return classify_response(&raw_exchange(info, TLS_HELLO).await?);
     }
-    classify_response(&response, is_tls(info))
+    classify_response(&response)
+}
+
+/// Checks whether the address of a TLS URL is a plaintext port.
+///
+/// A reply to `PING` would prove nothing, because some servers accept both TLS and plaintext on one port. So the
+/// request is both a TLS record and an inline command, and the response shows as which of them the server read it.
+async fn probe_tls_port(info: &ConnectionInfo) -> Option<Finding> {
+    let request = [TLS_LOOKALIKE_HEADER, TLS_LOOKALIKE_PADDING, b"\r\n"].concat();
+    classify_tls_port_response(&raw_exchange(info, &request).await?)
+}
+
+fn classify_tls_port_response(response: &[u8]) -> Option<Finding> {
+    match response {
+        [] | [TLS_HANDSHAKE | TLS_ALERT, 3, ..] => None,
+        // The server took a TLS record for a command.
+        _ if response.starts_with(b"-ERR unknown command") || response.starts_with(b"-NOAUTH") => {
+            Some(Finding::Cause(Failure::TlsUnsupported))
+        }
+        _ => Some(Finding::Plaintext(printable(response))),
+    }
 }
 
 /// Sends `request` on a new plaintext connection, and returns the response. Returns `None` if connecting fails.
@@ -175,18 +252,17 @@ async fn exchange(mut stream: impl AsyncRead + AsyncWrite + Unpin, request: &[u8
     response
 }
 
-/// Derives a failure from the response to a probe. `expects_tls` is whether the URL specifies TLS. Returns `None` if
-/// the response is normal or inconclusive.
-fn classify_response(response: &[u8], expects_tls: bool) -> Option<Failure> {
+/// Derives a failure from the response to a probe of a plaintext URL. Returns `None` if the response is normal or
+/// inconclusive.
+fn classify_response(response: &[u8]) -> Option<Failure> {
     match response {
         [] => None,
-        [TLS_HANDSHAKE | TLS_ALERT, 3, ..] => (!expects_tls).then_some(Failure::TlsRequired),
-        _ => match (parse_redis_value(response), expects_tls) {
-            (Ok(_), true) if matches!(response, [b'+' | b'-', ..]) => Some(Failure::TlsUnsupported),
-            (Ok(Value::ServerError(error)), false) if error.code() != "NOAUTH" => {
+        [TLS_HANDSHAKE | TLS_ALERT, 3, ..] => Some(Failure::TlsRequired),
+        _ => match parse_redis_value(response) {
+            Ok(Value::ServerError(error)) if error.code() != "NOAUTH" => {
                 Some(Failure::Redis(error.into()))
             }
-            (Ok(Value::ServerError(_) | Value::SimpleString(_)), false) => None,
+            Ok(Value::ServerError(_) | Value::SimpleString(_)) => None,
             _ => Some(Failure::NotRedis(printable(response))),
         },
     }
@@ -204,7 +280,13 @@ mod tests {
     use super::*;
 
     fn describe(response: &[u8], is_tls: bool) -> Option<String> {
-        classify_response(response, is_tls).map(|failure| failure.to_string())
+        let failure = if is_tls { tls_failure(response) } else { classify_response(response) };
+        failure.map(|failure| failure.to_string())
+    }
+
+    fn tls_failure(response: &[u8]) -> Option<Failure> {
+        let finding = classify_tls_port_response(response)?;
+        Some(finding.apply_to(Failure::TimedOut(Duration::from_secs(1))))
     }
 
     #[test]
@@ -222,8 +304,19 @@ mod tests {
 
     #[test]
     fn plaintext_server_behind_tls_url_is_detected() {
-        for response in [&b"+PONG\r\n"[..], b"-NOAUTH Authentication required.\r\n"] {
+        for response in
+            [&b"-ERR unknown command 'x'\r\n"[..], b"-NOAUTH Authentication required.\r\n"]
+        {
             assert!(describe(response, true).unwrap().contains("does not speak TLS"));
+        }
+    }
+
+    #[test]
+    fn other_plaintext_behind_tls_url_only_adds_hint() {
+        for response in [&b"+PONG\r\n"[..], b"-ERR Bad TLS header\r\n", b"HTTP/1.1 400\r\n"] {
+            let failure = tls_failure(response).unwrap();
+            assert!(!failure.is_permanent(), "{failure}");
+            assert!(failure.to_string().starts_with("no answer within 1s; this may"), "{failure}");
         }
     }
 

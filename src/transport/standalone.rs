@@ -51,7 +51,7 @@ pub(super) async fn connect(
     let opened = tokio::select! {
         biased;
         opened = open(client, auth, credentials_adapter) => opened,
-        failure = diagnoser.detect_plaintext(info, timeout / 2) => return Err(failure),
+        never = diagnoser.probe_slow_handshake(info, timeout / 2) => match never {},
     };
     match opened {
         Ok(connection) => {

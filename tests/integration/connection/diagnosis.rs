@@ -1,0 +1,109 @@
+//! Servers and proxies whose behaviour is easy to misdiagnose.
+
+#[cfg(feature = "tls-rustls")]
+mod tls_port_that_answers_plaintext {
+    use std::io::{Read, Write, copy};
+    use std::net::{Shutdown, TcpListener, TcpStream};
+    use std::sync::{Arc, OnceLock};
+    use std::thread::spawn;
+
+    use redlatch::{LockManager, Node};
+
+    use crate::certificate::{Certificate, tls_address};
+    use crate::support::{Proxy, Server, secs, with_timeout};
+
+    /// The TLS ports of Redis Enterprise and Dragonfly reject plaintext, and ElastiCache can serve it.
+    const REPLIES: [&str; 2] = ["-ERR unencrypted connection is prohibited\r\n", "+PONG\r\n"];
+
+    /// What happens to TLS handshakes until the first probe has been answered.
+    #[derive(Clone, Copy)]
+    enum Fault {
+        Stall,
+        Disconnect,
+    }
+
+    #[tokio::test]
+    async fn slow_handshake_does_not_end_wait() {
+        assert_acquire_succeeds(Fault::Stall).await;
+    }
+
+    #[tokio::test]
+    async fn outage_does_not_end_wait() {
+        assert_acquire_succeeds(Fault::Disconnect).await;
+    }
+
+    #[tokio::test]
+    async fn failed_handshake_is_reported_with_hint() {
+        let Some(certificate) = Certificate::for_servers() else { return };
+        let server = Server::start_with(&certificate.args());
+        let node = start_front(&server, &certificate, Fault::Disconnect, REPLIES[0]);
+        let manager = LockManager::single(node).node_timeout(secs(20)).build().unwrap();
+        let error = with_timeout(manager.lock("k").try_acquire()).await.unwrap_err().to_string();
+        assert!(
+            error.contains("may not be a TLS port") && error.contains("unencrypted"),
+            "{error}"
+        );
+    }
+
+    async fn assert_acquire_succeeds(fault: Fault) {
+        let Some(certificate) = Certificate::for_servers() else { return };
+        let server = Server::start_with(&certificate.args());
+        for reply in REPLIES {
+            let node = start_front(&server, &certificate, fault, reply);
+            let builder = LockManager::single(node).node_timeout(secs(2));
+            let manager = builder.outage_patience(secs(3600)).build().unwrap();
+            with_timeout(manager.lock(reply).acquire()).await.unwrap().forget();
+        }
+    }
+
+    /// Starts a front for `server` that answers probes with `reply`. It runs until the process exits.
+    fn start_front(
+        server: &Server,
+        certificate: &Certificate,
+        fault: Fault,
+        reply: &'static str,
+    ) -> Node {
+        let (listener, upstream): (TcpListener, _) = (Proxy::bind(), tls_address(server));
+        let url = format!("rediss://{}", listener.local_addr().unwrap());
+        let probed = Arc::new(OnceLock::new());
+        spawn(move || {
+            for client in listener.incoming().map_while(Result::ok) {
+                let (upstream, probed) = (upstream.clone(), Arc::clone(&probed));
+                spawn(move || serve(client, &upstream, fault, reply, &probed));
+            }
+        });
+        let [cert, key] = certificate.read_pems();
+        let node = Node::open(url).unwrap().with_ca(cert.clone());
+        node.with_client_certificate(cert, key)
+    }
+
+    fn serve(
+        mut client: TcpStream,
+        upstream: &str,
+        fault: Fault,
+        reply: &str,
+        probed: &OnceLock<()>,
+    ) -> std::io::Result<()> {
+        let mut buffer = [0; 4096];
+        let length = client.read(&mut buffer)?;
+        let head = &buffer[..length];
+        // A real `ClientHello` has zero bytes in its lengths.
+        if !head.contains(&0) {
+            client.write_all(reply.as_bytes())?;
+            // The client closes the connection once it has read the reply.
+            let closed = client.read(&mut buffer).map(drop);
+            probed.get_or_init(|| ());
+            return closed;
+        }
+        match fault {
+            Fault::Disconnect if probed.get().is_none() => return Ok(()),
+            _ => probed.wait(),
+        };
+        let mut server = TcpStream::connect(upstream)?;
+        server.write_all(head)?;
+        let (mut from_server, mut to_client) = (server.try_clone()?, client.try_clone()?);
+        spawn(move || copy(&mut from_server, &mut to_client));
+        copy(&mut client, &mut server)?;
+        server.shutdown(Shutdown::Both)
+    }
+}
