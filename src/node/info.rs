@@ -33,7 +33,7 @@ pub(crate) struct InfoRequest<'a> {
 }
 
 impl InfoRequest<'_> {
-    /// Sends the common queries as one batch within the node timeout, then any follow-ups that this node needs.
+    /// Checks the ACL permissions, sends the common queries as one batch, and then any follow-ups that this node needs.
     pub(super) async fn fetch(
         &self,
         connection: &ManagedConnection,
@@ -42,18 +42,18 @@ impl InfoRequest<'_> {
     }
 
     async fn node_info(&self, connection: &ManagedConnection) -> Result<NodeInfo, Failure> {
-        let sent_at_micros = wall_micros();
+        // The script goes first and alone, because it shows whether locks work. Some proxies, such as twemproxy, close
+        // the connection on the other commands, and drop the replies that are still due.
+        let acl = parse_acl_reply(self.check_acl(connection).await?)?;
         let is_cluster = connection.is_cluster();
-        let mut replies = connection.query(&self.build_commands(is_cluster)).await?.into_vec();
-        let received_at_micros = wall_micros();
-        if let Some(acl_reply) = replies.first_mut()
-            && let Err(failure) = acl_reply
-            && is_key_error(failure)
-        {
-            let keys_denied = failure.code() == Some("NOPERM");
-            *acl_reply = self.check_acl_without_keys(connection, keys_denied).await;
-        }
-        let mut node_info = self.parse_replies(replies, sent_at_micros, received_at_micros)?;
+        let commands = self.build_commands(is_cluster);
+        let sent_at_micros = wall_micros();
+        let replies = match connection.query(&commands).await {
+            Ok(replies) => replies.into_vec(),
+            Err(failure) if failure.breaks_connection() => vec![Err(failure); commands.len()],
+            Err(failure) => return Err(failure),
+        };
+        let mut node_info = self.parse_replies(acl, replies, sent_at_micros, wall_micros());
         if is_cluster {
             for server in node_info.servers.iter_mut().filter(|server| server.last_save_failed) {
                 server.write_error = self.fetch_write_error(connection, server).await;
@@ -69,6 +69,24 @@ impl InfoRequest<'_> {
                 nodes.and_then(decode).ok().map(|nodes: String| has_all_slots(&nodes));
         }
         Ok(node_info)
+    }
+
+    /// Runs the script that checks ACL permissions. The outer error means that the node did not reply.
+    async fn check_acl(
+        &self,
+        connection: &ManagedConnection,
+    ) -> Result<Result<Value, Failure>, Failure> {
+        let fence = self.sample_key.fence_name();
+        let keys = [self.sample_key.lock_name(), fence];
+        // Declare the keys as the lock scripts do, because some services reject a script without keys.
+        let keys = if fence.is_empty() { &keys[..1] } else { &keys };
+        let reply = connection.query(&[self.build_acl_check(keys)]).await?.pop();
+        Ok(match reply.unwrap_or(Err(Failure::UnexpectedReply)) {
+            Err(failure) if is_key_error(&failure) => {
+                self.check_acl_without_keys(connection, failure.code() == Some("NOPERM")).await
+            }
+            reply => reply,
+        })
     }
 
     /// Repeats the ACL check without declaring keys. The script still receives their names as arguments. `keys_denied`
@@ -109,14 +127,10 @@ impl InfoRequest<'_> {
         server.write_error.clone().or_else(|| (!accepts_writes).then(snapshot_error))
     }
 
-    /// Returns the first batch of commands. For a cluster, it contains only commands that redis-rs sends to all
+    /// Returns the common queries. For a cluster, these are only commands that redis-rs sends to all
     /// masters, or that any one master can answer.
     fn build_commands(&self, is_cluster: bool) -> Vec<Cmd> {
-        let fence = self.sample_key.fence_name();
-        let keys = [self.sample_key.lock_name(), fence];
-        // Declare the keys as the lock scripts do, because some services reject a script without keys.
-        let keys = if fence.is_empty() { &keys[..1] } else { &keys };
-        let mut commands = vec![self.build_acl_check(keys), cmd("INFO")];
+        let mut commands = vec![cmd("INFO")];
         if !is_cluster {
             commands.push(cmd("TIME"));
         }
@@ -138,18 +152,18 @@ impl InfoRequest<'_> {
     /// and after it was answered.
     fn parse_replies(
         &self,
+        (acl, write_error): (AclStatus, Option<String>),
         replies: Vec<Result<Value, Failure>>,
         sent_at_micros: u64,
         received_at_micros: u64,
-    ) -> Result<NodeInfo, Failure> {
+    ) -> NodeInfo {
         let mut replies = replies.into_iter();
         let mut next_reply = || replies.next().unwrap_or(Err(Failure::UnexpectedReply));
-        let (acl, write_error) = parse_acl_reply(next_reply())?;
         let info = next_reply();
         let (mut servers, info_error) =
             match info.and_then(|info| parse_servers(info, sent_at_micros, received_at_micros)) {
                 Ok(servers) => (servers, None),
-                Err(failure) => (vec![ServerInfo::default()], Some(failure.to_string())),
+                Err(failure) => (vec![ServerInfo::default()], Some(describe_info_error(&failure))),
             };
         if let ([server], Ok((seconds, micros))) =
             (&mut servers[..], next_reply().and_then(decode::<(u64, u64)>))
@@ -169,7 +183,16 @@ impl InfoRequest<'_> {
                 .and_then(|found| found.ok_or(Failure::UnexpectedReply))
                 .map_err(|failure| failure.to_string())
         });
-        Ok(NodeInfo { servers, info_error, appendfsync, acl })
+        NodeInfo { servers, info_error, appendfsync, acl }
+    }
+}
+
+fn describe_info_error(failure: &Failure) -> String {
+    match failure {
+        Failure::Redis(error) if error.is_connection_dropped() => {
+            "the connection was closed, perhaps by a proxy that lacks the command".to_owned()
+        }
+        failure => failure.to_string(),
     }
 }
 

@@ -10,8 +10,8 @@
 use std::{convert::Infallible, io, sync::Mutex, time::Duration};
 
 use redis::{
-    Client, ConnectionAddr, ConnectionInfo, ErrorKind, RedisConnectionInfo, RedisError, Value, cmd,
-    parse_redis_value,
+    AsyncConnectionConfig, Client, ConnectionAddr, ConnectionInfo, ErrorKind, RedisConnectionInfo,
+    RedisError, Value, cmd, parse_redis_value,
 };
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
@@ -60,6 +60,9 @@ enum Finding {
     Cause(Failure),
     /// The address of a TLS URL sent this plaintext. The TLS ports of Redis Enterprise and Dragonfly do that too.
     Plaintext(String),
+    /// The server closed the connection during the handshake, but replies on one without `CLIENT SETINFO`. An outage
+    /// that has just ended looks the same.
+    RepliesWithoutClientInfo,
 }
 
 impl Finding {
@@ -69,6 +72,9 @@ impl Finding {
             Self::Cause(cause) => return cause,
             Self::Plaintext(response) => {
                 format!("this may not be a TLS port: it answered {response:?} in plaintext")
+            }
+            Self::RepliesWithoutClientInfo => {
+                "if a proxy rejects CLIENT SETINFO, add `?client_info=no` to the URL".to_owned()
             }
         };
         Failure::Hinted(failure.into(), hint.into())
@@ -85,19 +91,25 @@ impl ConnectDiagnoser {
     ) -> Failure {
         let kind = error.kind();
         let is_refused = error.is_connection_refusal();
+        let may_reject_client_info =
+            error.is_connection_dropped() && !info.redis_settings().skip_set_lib_name();
         let failure = Failure::from(error);
         // A probe cannot add anything if the error is already specific, or if nothing is listening on the port.
         if failure.code().is_some() || is_refused || matches!(failure, Failure::Tls(_)) {
             return failure;
         }
         let probe = async {
-            match kind {
+            let finding = match kind {
                 ErrorKind::AuthenticationFailed => {
                     explain_auth_failure(info).await.map(Finding::Cause)
                 }
                 _ if is_tls(info) => probe_tls_port(info).await,
                 _ => probe_plaintext_port(info).await.map(Finding::Cause),
+            };
+            if finding.is_none() && may_reject_client_info {
+                return bare_ping(info).await.map(|_| Finding::RepliesWithoutClientInfo);
             }
+            finding
         };
         match timeout(time_limit, self.diagnose(kind, Box::pin(probe))).await {
             Ok(Some(finding)) => finding.apply_to(failure),
@@ -185,11 +197,18 @@ async fn explain_auth_failure(info: &ConnectionInfo) -> Option<Failure> {
 
 /// Connects without credentials. If a `PING` then succeeds, the server has no password, so the URL must not have one.
 async fn probe_without_auth(info: &ConnectionInfo) -> Option<Failure> {
+    bare_ping(info).await?.extract_error().is_ok().then_some(Failure::UnexpectedPassword)
+}
+
+/// Sends a `PING` as the first command of a new connection, and returns the reply, which may be a server error.
+async fn bare_ping(info: &ConnectionInfo) -> Option<Value> {
     let anonymous = RedisConnectionInfo::default().set_skip_set_lib_name();
     let client = Client::open(info.clone().set_redis_settings(anonymous)).ok()?;
-    let mut connection = client.get_multiplexed_async_connection().await.ok()?;
-    let pong = connection.send_packed_command(&cmd("PING")).await.ok()?;
-    pong.extract_error().is_ok().then_some(Failure::UnexpectedPassword)
+    // The caller limits the time of the whole probe.
+    let config =
+        AsyncConnectionConfig::new().set_connection_timeout(None).set_response_timeout(None);
+    let mut connection = client.get_multiplexed_async_connection_with_config(&config).await.ok()?;
+    connection.send_packed_command(&cmd("PING")).await.ok()
 }
 
 /// Checks whether the address of a plaintext URL speaks another protocol, or replies with an error.

@@ -1,5 +1,43 @@
 //! Servers and proxies whose behaviour is easy to misdiagnose.
 
+use redlatch::LockManager;
+
+use crate::support::{Proxy, Server, secs, with_timeout};
+
+#[tokio::test]
+async fn proxy_that_disconnects_on_client_command_yields_client_info_hint() {
+    let server = Server::start();
+    let proxy = Proxy::start(&server);
+    proxy.disconnect_on("CLIENT");
+    let manager = LockManager::single(proxy.url()).node_timeout(secs(20)).build().unwrap();
+    let error = with_timeout(manager.lock("k").try_acquire()).await.unwrap_err();
+    assert!(error.is_unavailable() && error.to_string().contains("client_info=no"), "{error}");
+}
+
+#[tokio::test]
+async fn proxy_without_server_yields_no_client_info_hint() {
+    let server = Server::start();
+    let proxy = Proxy::start(&server);
+    proxy.disconnect_on("\r\n");
+    let manager = LockManager::single(proxy.url()).node_timeout(secs(20)).build().unwrap();
+    let error = with_timeout(manager.lock("k").try_acquire()).await.unwrap_err();
+    assert!(error.is_unavailable() && !error.to_string().contains("client_info"), "{error}");
+}
+
+#[tokio::test]
+async fn preflight_reports_unchecked_server_if_proxy_disconnects_on_info() {
+    let server = Server::start();
+    let proxy = Proxy::start(&server);
+    proxy.disconnect_on("\r\nINFO\r\n");
+    let manager = LockManager::single(proxy.url()).node_timeout(secs(20)).build().unwrap();
+    let preflight = with_timeout(manager.preflight()).await;
+    assert!(preflight.is_ok(), "{preflight}");
+    let mut findings = preflight.findings().iter();
+    let unchecked = findings.find(|finding| finding.check() == "server-unchecked").unwrap();
+    assert!(unchecked.problem().contains("connection was closed"), "{preflight}");
+    with_timeout(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
+}
+
 #[cfg(feature = "tls-rustls")]
 mod tls_port_that_answers_plaintext {
     use std::io::{Read, Write, copy};
