@@ -29,9 +29,6 @@ use crate::{
     targets,
 };
 
-/// Upper limit for the node timeout, so that adding it to an `Instant` cannot overflow.
-const MAX_TIMEOUT: Duration = Duration::from_secs(86_400 * 365);
-
 /// Called when the release of a claim makes progress. It is called with no mutex held and must not block.
 pub(crate) type OnRelease = Arc<dyn Fn(&Arc<Claim>, ReleaseProgress) + Send + Sync>;
 
@@ -77,9 +74,9 @@ impl Deferred {
 }
 
 impl NodeContext {
-    /// Returns the node timeout, capped at [`MAX_TIMEOUT`].
-    pub(super) fn request_timeout(&self) -> Duration {
-        self.node_timeout.min(MAX_TIMEOUT)
+    /// Returns how long a request may go without a reply.
+    pub(super) const fn request_timeout(&self) -> Duration {
+        self.node_timeout
     }
 
     /// Converts `failure` into an error that names this node and is flagged if retrying cannot help.

@@ -202,6 +202,8 @@ impl LockSetRequest {
         if self.keys.is_empty() {
             return Err(Error::config("`lock_all` needs at least one key"));
         }
+        // The requests below have no `min_hold`, so their checks do not cover it.
+        self.options.check(&self.engine.settings)?;
         let request_for = |key: &String| {
             LockRequest::new(self.engine.clone(), key.clone(), self.options.for_lock_all())
         };

@@ -57,7 +57,7 @@ macro_rules! setters {
         /// # Ok(()) }
         /// ```
         pub const fn wait_timeout(mut self, timeout: std::time::Duration) -> Self {
-            self.options.wait_timeout = Some(timeout);
+            self.options.wait_timeout = Some($crate::rt::clock::clamp_timeout(timeout));
             self
         }
     };

@@ -7,7 +7,7 @@ use crate::{
     engine::Engine,
     error::{Error, Result},
     node::Node,
-    rt::background::Background,
+    rt::{background::Background, clock::clamp_timeout},
     types::{retry::Retry, settings::Settings, validity::ClockDrift},
 };
 
@@ -116,14 +116,14 @@ impl LockManagerBuilder {
     /// # Ok::<(), redlatch::Error>(())
     /// ```
     pub const fn node_timeout(mut self, timeout: Duration) -> Self {
-        self.settings.node_timeout = timeout;
+        self.settings.node_timeout = clamp_timeout(timeout);
         self
     }
 
     /// Sets the longest time that a release may take before it is reported as unconfirmed. Default: 5 seconds. After
     /// that, the background task keeps retrying the release until the TTL is over.
     pub const fn release_timeout(mut self, timeout: Duration) -> Self {
-        self.settings.release_timeout = timeout;
+        self.settings.release_timeout = clamp_timeout(timeout);
         self
     }
 
@@ -150,7 +150,7 @@ impl LockManagerBuilder {
     /// # Ok(()) }
     /// ```
     pub const fn outage_patience(mut self, timeout: Duration) -> Self {
-        self.settings.outage_patience = Some(timeout);
+        self.settings.outage_patience = Some(clamp_timeout(timeout));
         self
     }
 

@@ -11,6 +11,10 @@ use std::{
 
 use tokio::time::Instant;
 
+/// The upper limit of every timeout: ten years, which is as good as no limit. A small multiple of it can be added to an
+/// `Instant` on any platform.
+const MAX_TIMEOUT: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60);
+
 /// The longest that a timer set to [`next_check_at`] sleeps.
 const MAX_TIMER_SLEEP: Duration = Duration::from_secs(1);
 
@@ -52,6 +56,11 @@ pub(crate) fn to_tokio(instant: Instant) -> Instant {
 /// machine is suspended.
 pub(crate) fn next_check_at(instant: Instant) -> Instant {
     to_tokio(instant).min(Instant::now() + MAX_TIMER_SLEEP)
+}
+
+/// Caps a caller's timeout at [`MAX_TIMEOUT`]. Every setter of a timeout calls this, so that no deadline overflows.
+pub(crate) const fn clamp_timeout(timeout: Duration) -> Duration {
+    if timeout.as_secs() < MAX_TIMEOUT.as_secs() { timeout } else { MAX_TIMEOUT }
 }
 
 /// How long the machine has been suspended since this process first read the clock.

@@ -15,8 +15,6 @@ use tokio::time::{Instant, Sleep, sleep_until};
 
 /// The number of slices into which a timeout is divided.
 const SLICES: u32 = 4;
-/// Caps effectively infinite timeouts, which would overflow an `Instant`.
-const MAX_TIMEOUT: Duration = Duration::from_secs(86_400 * 365);
 
 /// Waits for `future`, or returns `None` after `timeout`.
 pub(crate) fn stall_tolerant_timeout<F: Future>(
@@ -34,7 +32,7 @@ pub(crate) fn timeout_with_tick<F: Future, G: FnMut() -> bool>(
     deadline: Option<Instant>,
     keep_waiting: G,
 ) -> TickTimeout<F, G> {
-    let slice = timeout.min(MAX_TIMEOUT) / SLICES;
+    let slice = timeout / SLICES;
     let timer = sleep_until(slice_end(slice, deadline));
     TickTimeout { future, timer, slice, elapsed_slices: 0, deadline, keep_waiting }
 }

@@ -28,6 +28,7 @@ mod certificate;
 mod auto_traits;
 mod config;
 mod connection;
+mod durations;
 mod election;
 mod examples;
 mod fencing;
