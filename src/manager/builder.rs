@@ -35,11 +35,13 @@ const MAX_NODES: usize = 100;
 pub struct LockManagerBuilder {
     nodes: Vec<Result<Node>>,
     pub(super) settings: Settings,
+    /// Whether the caller has chosen the TTL. If not, it is capped at the restart quarantine.
+    is_ttl_explicit: bool,
 }
 
 impl LockManagerBuilder {
     pub(super) fn new(nodes: Vec<Result<Node>>) -> Self {
-        Self { nodes, settings: Settings::default() }
+        Self { nodes, settings: Settings::default(), is_ttl_explicit: false }
     }
 
     /// Sets the prefix of every key in Redis, up to 512 bytes. Default: none.
@@ -49,7 +51,8 @@ impl LockManagerBuilder {
         self
     }
 
-    /// Sets how long Redis keeps a lock that is not extended. A request can override it. Default: 30 seconds.
+    /// Sets how long Redis keeps a lock that is not extended. A request can override it. Default: 30 seconds, or
+    /// the [restart quarantine](Self::restart_quarantine) if that is shorter.
     ///
     /// The TTL must be between 1 ms and 24 h, and longer than the clock drift allowance.
     ///
@@ -63,6 +66,7 @@ impl LockManagerBuilder {
     /// ```
     pub const fn ttl(mut self, ttl: Duration) -> Self {
         self.settings.ttl = ttl;
+        self.is_ttl_explicit = true;
         self
     }
 
@@ -286,7 +290,10 @@ impl LockManagerBuilder {
     ///
     /// If two different addresses refer to the same server, this is detected only when the nodes are used: the first
     /// acquire then fails with [`Error::Config`].
-    pub fn build(self) -> Result<LockManager> {
+    pub fn build(mut self) -> Result<LockManager> {
+        if let Some(max_ttl) = self.settings.restart_quarantine.filter(|_| !self.is_ttl_explicit) {
+            self.settings.ttl = self.settings.ttl.min(max_ttl);
+        }
         let nodes: Vec<Node> = self.nodes.into_iter().collect::<Result<_>>()?;
         check_nodes(&nodes)?;
         self.settings.check()?;

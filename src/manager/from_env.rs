@@ -86,10 +86,9 @@ impl LockManagerBuilder {
         }
         if let Some(max_ttl) = RESTART_QUARANTINE.read()? {
             // No TTL may exceed the quarantine, so make the quarantine the default TTL too.
-            builder = builder
-                .restart_quarantine(max_ttl)
-                .ttl(max_ttl)
-                .validate_after(RESTART_QUARANTINE.name)?;
+            builder.settings.ttl = max_ttl;
+            builder =
+                builder.restart_quarantine(max_ttl).validate_after(RESTART_QUARANTINE.name)?;
         }
         if let Some(timeout) = NODE_TIMEOUT.read()? {
             builder = builder.node_timeout(timeout).validate_after(NODE_TIMEOUT.name)?;

@@ -36,6 +36,7 @@ mod once;
 mod password;
 mod process;
 mod progress;
+mod quarantine;
 mod settings;
 mod signals;
 #[cfg(target_os = "linux")]

@@ -111,6 +111,17 @@ async fn lock_all_rejects_min_hold_above_limit() {
     assert!(request.acquire().await.unwrap_err().is_config());
 }
 
+#[tokio::test]
+async fn restart_quarantine_caps_default_ttl_but_not_explicit_ttl() {
+    let builder = || LockManager::single(Node::in_memory());
+    for (quarantine, expected) in [(10, 10), (60, 30)] {
+        let manager = builder().restart_quarantine(secs(quarantine)).build().unwrap();
+        assert_eq!(manager.lock("k").await.unwrap().ttl(), secs(expected));
+    }
+    assert!(builder().ttl(secs(30)).restart_quarantine(secs(10)).build().unwrap_err().is_config());
+    assert!(builder().restart_quarantine(secs(10)).ttl(secs(30)).build().unwrap_err().is_config());
+}
+
 async fn use_manager(manager: &LockManager) {
     let election = manager.election("e");
     let guard = attempt(election.campaign()).await;

@@ -109,6 +109,11 @@ impl Options {
     pub(crate) fn node_timeout(&self) -> Duration {
         self.node_timeout.unwrap_or(Duration::from_millis(500))
     }
+
+    /// Caps a TTL that the user did not choose at the restart quarantine, which no TTL may exceed.
+    pub(crate) fn cap_default_ttl(&self, ttl: Duration) -> Duration {
+        self.restart_quarantine.map_or(ttl, |quarantine| quarantine.min(ttl))
+    }
 }
 
 impl Task {
@@ -250,9 +255,11 @@ pub(crate) struct Run {
     #[arg(long, value_name = "N", conflicts_with = "once")]
     pub(crate) permits: Option<usize>,
 
-    /// How long the lock lasts without a renewal: the longest time that a crashed host can block others
-    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = time::parse)]
-    ttl: Duration,
+    /// How long the lock lasts without a renewal: the longest time that a crashed host can block others [default: 30s]
+    ///
+    /// The default is reduced to the restart quarantine if that is shorter.
+    #[arg(long, value_name = "TIME", value_parser = time::parse)]
+    ttl: Option<Duration>,
 
     /// Wait at most this long for the lock, including outages [default: no limit, but see --outage-patience]
     #[arg(long, short, visible_alias = "timeout", value_name = "TIME", value_parser = time::parse)]
@@ -341,9 +348,17 @@ impl JobArgs {
 }
 
 impl Run {
+    const DEFAULT_TTL: Duration = Duration::from_secs(30);
+
+    /// Chooses the TTL if `--ttl` was not given.
+    pub(crate) fn apply_default_ttl(&mut self, options: &Options) {
+        self.ttl.get_or_insert_with(|| options.cap_default_ttl(Self::DEFAULT_TTL));
+    }
+
     /// The effective TTL: `--ttl`, capped at `--max-hold`.
     pub(crate) fn ttl(&self) -> Duration {
-        self.max_hold.map_or(self.ttl, |max_hold| max_hold.min(self.ttl))
+        let ttl = self.ttl.unwrap_or(Self::DEFAULT_TTL);
+        self.max_hold.map_or(ttl, |max_hold| max_hold.min(ttl))
     }
 
     /// The keys whose holders are reported while waiting: the lock itself, or the first slots of a semaphore.

@@ -163,8 +163,7 @@ pub(crate) fn build_manager(cli: &mut Cli, login: &Login) -> Result<LockManager,
         _ => builder,
     };
     Ok(match options.restart_quarantine {
-        // The builder rejects a default TTL above the restart quarantine, even though `run` always sets its own TTL.
-        Some(quarantine) => builder.restart_quarantine(quarantine).ttl(quarantine).build()?,
+        Some(quarantine) => builder.restart_quarantine(quarantine).build()?,
         None => builder.build()?,
     })
 }

@@ -39,7 +39,7 @@ pub(super) async fn break_lock(
     options: &Options,
 ) -> Result<u8, Failure> {
     let status = manager.inspect(key).await?;
-    let outcome = match status.ticket(key, ADOPT_TTL) {
+    let outcome = match status.ticket(key, options.cap_default_ttl(ADOPT_TTL)) {
         // The lock is free, but a key that an earlier release left on a minority of the nodes (marked as done, or kept
         // for a minimum hold time) can still block an acquire.
         None if manager.forget_marks(key).await? > 0 => Outcome::Cleared,

@@ -38,9 +38,7 @@ pub(super) async fn lead(
         Ok(signals) => signals,
         Err(error) => return Ok(reporter.os_error(&error)),
     };
-    let ttl = lead
-        .ttl
-        .unwrap_or_else(|| DEFAULT_TTL.min(options.restart_quarantine.unwrap_or(DEFAULT_TTL)));
+    let ttl = lead.ttl.unwrap_or_else(|| options.cap_default_ttl(DEFAULT_TTL));
     let leader = lead.job_args.holder();
     let election = manager.election(&lead.name).ttl(ttl).holder(&*leader);
     let nodes = lead.job_args.nodes(options);

@@ -67,6 +67,9 @@ fn run_on_runtime(mut cli: Cli, reporter: &Reporter) -> u8 {
 fn load_config(cli: &mut Cli, reporter: &Reporter) -> Result<(LockManager, Login), Failure> {
     config::warn_unknown_env_vars(reporter);
     cli.options.apply_env(reporter)?;
+    if let Task::Run(run) = &mut cli.task {
+        run.apply_default_ttl(&cli.options);
+    }
     config::warn_long_node_timeout(&cli.options, reporter);
     cli.task.keys().iter().try_for_each(|key| config::check_name("the name", key))?;
     let login = cli.options.access.load_login()?;
