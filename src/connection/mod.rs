@@ -313,7 +313,8 @@ impl Shared {
 
     /// Fails the requests that have waited longer than the node timeout for a connection.
     fn time_out_waiting_requests(&self) {
-        let failure = self.diagnoser.explain_timeout(self.context.node_timeout);
+        let failure = self.connector.timeout_failure(self.context.node_timeout);
+        let failure = self.diagnoser.explain_timeout(failure);
         let now = clock::now();
         let mut timed_out_requests = Vec::new();
         let mut state = lock(&self.state);

@@ -29,7 +29,7 @@ use super::{
 use crate::{
     claim::command::ConnectionId,
     protocol::error::Failure,
-    rt::{self, lock, timeout::stall_tolerant_timeout},
+    rt::{self, lock},
     targets,
     transport::{Connected, FailoverWatch, redis_rs::RawConnection},
     types::{backoff::Backoff, retry::jitter},
@@ -465,7 +465,6 @@ impl ConnectGuard {
     async fn run(mut self) {
         let (shared, id) = (self.shared.clone(), self.id);
         let ConnectAttempt { failure_count, idle_connection } = self.connect_attempt.clone();
-        let connect_timeout = shared.connector.connect_timeout(shared.context.node_timeout);
         let superseded = poll_fn(|_| match lock(&shared.state).ownership.record_progress(id) {
             true => Poll::Pending,
             false => Poll::Ready(()),
@@ -475,11 +474,10 @@ impl ConnectGuard {
             // `superseded` needs no waker of its own: it is polled first whenever the task wakes up.
             biased;
             () = superseded => return,
-            opened = stall_tolerant_timeout(connect_timeout, opened) => opened,
+            opened = shared.connector.with_connect_timeout(shared.context.node_timeout, opened) => opened,
             never = shared.keep_timing_out_waiting_requests() => match never {},
         };
-        self.result =
-            Some(opened.unwrap_or_else(|| Err(shared.diagnoser.explain_timeout(connect_timeout))));
+        self.result = Some(opened.map_err(|failure| shared.diagnoser.explain_timeout(failure)));
     }
 
     /// Closes the connection that a superseded connect has opened, if any. Nothing has been sent on it.

@@ -292,10 +292,8 @@ impl SharedSubscriber {
             }
             Ok::<_, std::convert::Infallible>(())
         };
-        let timeout = self.connector.connect_timeout(self.node_timeout);
         let connect = pin!(self.connector.connect_for_pushes(on_push, self.node_timeout));
-        let result = stall_tolerant_timeout(timeout, connect).await;
-        result.unwrap_or(Err(Failure::TimedOut(timeout)))
+        self.connector.with_connect_timeout(self.node_timeout, connect).await
     }
 
     /// Passes a pub/sub message to the `on_notice` callback.

@@ -51,6 +51,8 @@ const PERMANENT_MESSAGES: [&str; 11] = [
 ];
 /// The text with which `transport::auth` labels an error of the caller's credentials provider.
 const PROVIDER_FAILED: &str = "the credentials provider failed";
+/// The lowercase text with which `transport::dns` labels its errors.
+const LOOKUP_FAILED: &str = "the dns lookup of";
 /// How servers report an unknown command. Redis uses the second wording inside scripts; Valkey always uses the first.
 const UNKNOWN_COMMAND_MESSAGES: [&str; 2] = ["unknown command", "unknown redis command"];
 /// Lowercase parts of messages which show that a script failed. The server normally adds the script's location
@@ -71,6 +73,8 @@ const SCRIPT_ERROR_MESSAGES: [&str; 4] = [
 pub(crate) enum Failure {
     #[error("no answer within {0:?}")]
     TimedOut(Duration),
+    #[error("the DNS lookup of {0} took longer than {1:?}")]
+    SlowLookup(Box<str>, Duration),
     /// Not marked `#[source]`: the message already includes the inner error, so an error chain would print it twice.
     #[error("{0}")]
     Redis(RedisError),
@@ -205,8 +209,8 @@ impl Failure {
 
 /// Whether retrying cannot help, as with a wrong password, a missing ACL permission or a key of the wrong type.
 fn is_permanent(error: &RedisError) -> bool {
-    // A credentials provider's error is always transient, even if its text resembles a permanent server error.
-    !message_contains(error, &[PROVIDER_FAILED])
+    // Errors of a credentials provider or a DNS lookup are transient, even if their text resembles a permanent error.
+    !message_contains(error, &[PROVIDER_FAILED, LOOKUP_FAILED])
         && (has_code(error, &PERMANENT_CODES)
             || message_contains(error, &PERMANENT_MESSAGES)
             || is_unknown_command(error))

@@ -22,7 +22,6 @@ use redis::{
     io::AsyncDNSResolver,
 };
 use tokio::{
-    net::lookup_host,
     sync::Notify,
     time::{Instant, sleep, timeout},
 };
@@ -30,7 +29,7 @@ use tokio::{
 use super::{
     auth::AuthConfig,
     diagnose::ConnectDiagnoser,
-    is_tls,
+    dns, is_tls,
     redis_rs::RawConnection,
     standalone::{self, Address, tcp_settings},
     url,
@@ -182,8 +181,11 @@ impl Cluster {
         let diagnoser = ConnectDiagnoser::default();
         let opening = standalone::connect(&client, &self.auth, &diagnoser, time_limit);
         let opened = timeout(time_limit, opening).await;
+        let unresolved_host = dns::unresolved_host(client.get_connection_info());
         opened
-            .unwrap_or_else(|_elapsed| Err(diagnoser.explain_timeout(time_limit)))
+            .unwrap_or_else(|_| {
+                Err(diagnoser.explain_timeout(dns::timeout_failure(unresolved_host, time_limit)))
+            })
             .err()
             .map(|failure| failure.with_context(name))
     }
@@ -212,7 +214,9 @@ impl Cluster {
             match timeout(node_timeout, opening).await {
                 Ok(Ok(connection)) => return Ok(connection),
                 Ok(Err(cause)) => failure = cause,
-                Err(_elapsed) => failure = Failure::TimedOut(node_timeout),
+                Err(_elapsed) => {
+                    failure = dns::timeout_failure(dns::unresolved_host(&server), node_timeout)
+                }
             }
         }
         Err(failure)
@@ -305,8 +309,7 @@ impl AsyncDNSResolver for GatedResolver {
                 sleep(REJECT_DELAY).await;
                 return Err(io::Error::from(io::ErrorKind::NotConnected).into());
             }
-            let addresses: Vec<_> = lookup_host((host, port)).await?.collect();
-            Ok(Box::new(addresses.into_iter()) as Box<dyn Iterator<Item = SocketAddr> + Send>)
+            dns::Resolver.resolve(host, port).await
         }
         .boxed()
     }

@@ -10,8 +10,8 @@
 use std::{convert::Infallible, io, sync::Mutex, time::Duration};
 
 use redis::{
-    AsyncConnectionConfig, Client, ConnectionAddr, ConnectionInfo, ErrorKind, RedisConnectionInfo,
-    RedisError, Value, cmd, parse_redis_value,
+    Client, ConnectionAddr, ConnectionInfo, ErrorKind, RedisConnectionInfo, RedisError, Value, cmd,
+    parse_redis_value,
 };
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
@@ -19,6 +19,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
+use super::{dns, standalone::build_config};
 use crate::{protocol::error::Failure, rt::lock};
 
 /// An inline `PING`. The blank line ends an HTTP header, so that an HTTP server responds too.
@@ -134,9 +135,11 @@ impl ConnectDiagnoser {
         std::future::pending().await
     }
 
-    /// Returns the failure for a connect that has not finished within `time_limit`.
-    pub(crate) fn explain_timeout(&self, time_limit: Duration) -> Failure {
-        let failure = Failure::TimedOut(time_limit);
+    /// Adds what a probe has found to the failure of a connect that timed out. Other failures are returned unchanged.
+    pub(crate) fn explain_timeout(&self, failure: Failure) -> Failure {
+        if !matches!(failure, Failure::TimedOut(_)) {
+            return failure;
+        }
         let finding = lock(&self.cached_diagnosis).as_ref().and_then(|it| it.finding.clone());
         match finding {
             Some(finding @ (Finding::Cause(Failure::TlsUnsupported) | Finding::Plaintext(_))) => {
@@ -205,8 +208,7 @@ async fn bare_ping(info: &ConnectionInfo) -> Option<Value> {
     let anonymous = RedisConnectionInfo::default().set_skip_set_lib_name();
     let client = Client::open(info.clone().set_redis_settings(anonymous)).ok()?;
     // The caller limits the time of the whole probe.
-    let config =
-        AsyncConnectionConfig::new().set_connection_timeout(None).set_response_timeout(None);
+    let config = build_config(None);
     let mut connection = client.get_multiplexed_async_connection_with_config(&config).await.ok()?;
     connection.send_packed_command(&cmd("PING")).await.ok()
 }
@@ -245,7 +247,8 @@ fn classify_tls_port_response(response: &[u8]) -> Option<Finding> {
 async fn raw_exchange(info: &ConnectionInfo, request: &[u8]) -> Option<Vec<u8>> {
     match info.addr() {
         ConnectionAddr::Tcp(host, port) | ConnectionAddr::TcpTls { host, port, .. } => {
-            let stream = TcpStream::connect((host.as_str(), *port)).await.ok()?;
+            let addresses = dns::resolve(host, *port).await.ok()?;
+            let stream = TcpStream::connect(addresses.as_slice()).await.ok()?;
             Some(exchange(stream, request).await)
         }
         #[cfg(unix)]

@@ -8,6 +8,7 @@ pub(crate) mod auth;
 #[cfg(feature = "cluster")]
 mod cluster;
 pub(crate) mod diagnose;
+mod dns;
 mod handshake;
 #[cfg(feature = "deadpool")]
 mod pool;
@@ -24,7 +25,7 @@ pub(crate) mod url;
 
 #[cfg(test)]
 use std::sync::Arc;
-use std::{borrow::Cow, time::Duration};
+use std::{borrow::Cow, mem, slice, time::Duration};
 
 #[cfg(feature = "deadpool")]
 use deadpool_redis::Pool;
@@ -35,7 +36,7 @@ use redis::{
 };
 #[cfg(test)]
 use tokio::io::split;
-use tokio::sync::Semaphore;
+use tokio::{sync::Semaphore, time::Instant};
 
 #[cfg(feature = "cluster")]
 use self::cluster::Cluster;
@@ -47,6 +48,7 @@ use crate::simulation::Server;
 use crate::{
     error::{Error, Result},
     protocol::error::Failure,
+    rt::timeout::timeout_with_tick,
 };
 
 /// The minimum time allowed for a connect that must first discover servers or fetch credentials.
@@ -239,6 +241,59 @@ impl Connector {
         }
     }
 
+    /// Awaits `connect` for the [`connect_timeout`](Self::connect_timeout). If a DNS lookup is running by then, the
+    /// lookup gets its own timeout, and the rest of the connect gets a full timeout after it.
+    pub(crate) async fn with_connect_timeout<T>(
+        &self,
+        node_timeout: Duration,
+        connect: impl Future<Output = Result<T, Failure>> + Send,
+    ) -> Result<T, Failure> {
+        let timeout = self.connect_timeout(node_timeout);
+        let limit = timeout.saturating_mul(2).saturating_add(dns::LOOKUP_TIMEOUT);
+        let mut was_resolving = false;
+        let keep_waiting = || {
+            let is_resolving = self.unresolved_host().is_some();
+            mem::replace(&mut was_resolving, is_resolving) || is_resolving
+        };
+        let deadline = Instant::now().checked_add(limit);
+        let result = timeout_with_tick(connect, timeout, deadline, keep_waiting).await;
+        result.unwrap_or_else(|| Err(self.timeout_failure(timeout)))
+    }
+
+    /// The failure of a request that has waited `timeout` for a connect. It names a DNS lookup that is to blame.
+    pub(crate) fn timeout_failure(&self, timeout: Duration) -> Failure {
+        dns::timeout_failure(self.unresolved_host(), timeout)
+    }
+
+    /// A host whose DNS lookup is running, and without which a connect cannot proceed.
+    fn unresolved_host(&self) -> Option<String> {
+        #[cfg(feature = "sentinel")]
+        if let Self::Sentinel(sentinel) = self
+            && let Some(host) = sentinel.unresolved_master()
+        {
+            return Some(host);
+        }
+        let hosts: Option<Vec<_>> = self.servers().iter().map(dns::unresolved_host).collect();
+        hosts?.into_iter().next()
+    }
+
+    /// The configured servers, any one of which is enough to start connecting. Empty for a pool.
+    fn servers(&self) -> &[ConnectionInfo] {
+        match self {
+            Self::Standalone(client, _) => slice::from_ref(client.get_connection_info()),
+            #[cfg(feature = "cluster")]
+            Self::Cluster(cluster) => cluster.servers(),
+            #[cfg(feature = "sentinel")]
+            Self::Sentinel(sentinel) => sentinel.sentinels(),
+            _ => &[],
+        }
+    }
+
+    /// Resolves a seed server or Sentinel in advance, because the timeouts of the discovery are too short for slow DNS.
+    async fn resolve_before_discovery(&self) -> Result<(), Failure> {
+        if self.has_failover() { dns::resolve_any(self.servers()).await } else { Ok(()) }
+    }
+
     /// The configured database. Returns 0 for a pool, whose database is unknown until it connects.
     pub(crate) fn database(&self) -> i64 {
         match self {
@@ -274,8 +329,8 @@ impl Connector {
         }
     }
 
-    /// Opens a RESP3 connection that passes push messages to `on_push`. Fails for a pool. The caller must enforce
-    /// [`connect_timeout`](Self::connect_timeout).
+    /// Opens a RESP3 connection that passes push messages to `on_push`. Fails for a pool. The caller must use
+    /// [`with_connect_timeout`](Self::with_connect_timeout).
     pub(crate) async fn connect_for_pushes(
         &self,
         on_push: impl AsyncPushSender + Clone,
@@ -283,6 +338,7 @@ impl Connector {
     ) -> Result<MultiplexedConnection, Failure> {
         #[cfg(not(any(feature = "cluster", feature = "sentinel")))]
         let _ = node_timeout;
+        self.resolve_before_discovery().await?;
         match self {
             Self::Standalone(client, auth) => {
                 let (_, credentials) = auth.fetch_credentials().await?;
@@ -301,7 +357,7 @@ impl Connector {
         }
     }
 
-    /// Opens a dedicated command connection. The caller must enforce [`connect_timeout`](Self::connect_timeout).
+    /// Opens a dedicated command connection. The caller must use [`with_connect_timeout`](Self::with_connect_timeout).
     ///
     /// For a pool, the pool's manager creates a new connection. Borrowing one would be unreliable: its last borrower
     /// may have selected another database, it may lead to a former master, and the pool may be exhausted.
@@ -310,6 +366,7 @@ impl Connector {
         diagnoser: &ConnectDiagnoser,
         node_timeout: Duration,
     ) -> Result<Connected, Failure> {
+        self.resolve_before_discovery().await?;
         let connection = match self {
             // Boxed, because the future is large and rarely needed.
             Self::Standalone(client, auth) => {

@@ -17,12 +17,13 @@ use redis::{
 use tokio::net::UnixStream;
 use tokio::{
     io::{AsyncRead, AsyncWrite, split},
-    net::{TcpStream, lookup_host},
+    net::TcpStream,
 };
 
 use super::{
     auth::{AuthConfig, StreamingAdapter},
     diagnose::ConnectDiagnoser,
+    dns,
     handshake::NativeStream,
     redis_rs::RawConnection,
 };
@@ -126,8 +127,10 @@ pub(super) fn with_settings(
 
 /// Configures a redis-rs connection. Its timeouts are disabled, because this crate enforces its own.
 pub(super) fn build_config(credentials_adapter: Option<StreamingAdapter>) -> AsyncConnectionConfig {
-    let config =
-        AsyncConnectionConfig::new().set_connection_timeout(None).set_response_timeout(None);
+    let config = AsyncConnectionConfig::new()
+        .set_connection_timeout(None)
+        .set_response_timeout(None)
+        .set_dns_resolver(dns::Resolver);
     match credentials_adapter {
         Some(credentials_adapter) => config.set_credentials_provider(credentials_adapter),
         None => config,
@@ -166,10 +169,7 @@ pub(super) async fn connect_tcp(
     port: u16,
     settings: &TcpSettings,
 ) -> io::Result<TcpStream> {
-    let addresses: Vec<_> = lookup_host((host, port)).await?.collect();
-    if addresses.is_empty() {
-        return Err(io::Error::new(io::ErrorKind::NotFound, "the host has no address"));
-    }
+    let addresses = dns::resolve(host, port).await?;
     let streams = addresses.into_iter().map(|address| Box::pin(TcpStream::connect(address)));
     let (stream, _slower) = select_ok(streams).await?;
     stream.set_nodelay(settings.nodelay())?;

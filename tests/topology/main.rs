@@ -28,6 +28,7 @@ mod cluster_fixture;
 mod connections;
 mod contention;
 mod failover;
+mod lookups;
 mod notices;
 mod pools;
 mod preflight;

@@ -29,7 +29,7 @@ use super::{
     Connected, DISCOVERY_TIMEOUT, FailoverWatch,
     auth::AuthConfig,
     diagnose::ConnectDiagnoser,
-    is_tls,
+    dns, is_tls,
     redis_rs::RawConnection,
     standalone::{self, Address},
     url,
@@ -52,6 +52,8 @@ pub(crate) struct Sentinel {
     auth: AuthConfig,
     /// The master that was last chosen, so that a stale Sentinel cannot lead a new connection back to an earlier one.
     last_master: Arc<Mutex<Option<Master>>>,
+    /// The host of the possible master that a connect tried last.
+    last_tried_host: Arc<Mutex<Option<String>>>,
 }
 
 impl Sentinel {
@@ -66,6 +68,7 @@ impl Sentinel {
             settings,
             auth: AuthConfig::default(),
             last_master: Arc::default(),
+            last_tried_host: Arc::default(),
         }
     }
 
@@ -86,6 +89,12 @@ impl Sentinel {
 
     pub(super) fn master_name(&self) -> &str {
         &self.master_name
+    }
+
+    /// The host of the master, if a connect has found it and its DNS lookup is still running.
+    pub(super) fn unresolved_master(&self) -> Option<String> {
+        let host = lock(&self.last_tried_host).clone();
+        host.filter(|host| dns::is_running(host))
     }
 
     pub(super) fn database(&self) -> i64 {
@@ -213,6 +222,7 @@ impl Sentinel {
                 continue;
             };
             tried.push(master.address.clone());
+            *lock(&self.last_tried_host) = Some(master.address.0.clone());
             // Give up on this candidate after `step_timeout`, but only once there is another to try. The last candidate
             // gets all of the caller's remaining time, because a credentials provider may be slow.
             let give_up = async {
@@ -222,7 +232,7 @@ impl Sentinel {
             let opened = tokio::select! {
                 biased;
                 opened = Box::pin(open(master.address.clone())) => opened,
-                () = give_up => Err(Failure::TimedOut(step_timeout)),
+                () = give_up => Err(dns::timeout_failure(self.unresolved_master(), step_timeout)),
             };
             match opened {
                 Ok(connection) => {

@@ -17,6 +17,7 @@ use crate::{
     protocol::error::Failure,
     rt::timeout::stall_tolerant_timeout,
     transport::{
+        dns,
         standalone::{self, Address},
         url,
     },
@@ -86,7 +87,9 @@ impl SentinelClient {
         }
         let was_connected = self.connection.is_some();
         let report = stall_tolerant_timeout(timeout, Box::pin(self.connect_and_query())).await;
-        let report = report.unwrap_or(Err(Failure::TimedOut(timeout)));
+        let report = report.unwrap_or_else(|| {
+            Err(dns::timeout_failure(dns::unresolved_host(&self.info), timeout))
+        });
         self.delay = Some(match &report {
             Err(failure) if failure.is_permanent() => PERMANENT_ERROR_DELAY,
             Err(_) if !was_connected => RECONNECT_DELAY,

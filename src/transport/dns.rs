@@ -1,0 +1,260 @@
+//! Resolves host names with the system's resolver, for every connection except those of a caller's pool.
+//!
+//! Each lookup runs on a thread of its own, because in tokio's blocking pool it would queue behind the application's
+//! jobs. A lookup cannot be cancelled, so all connects in the process share it: there is at most one thread per host
+//! name. A connect that times out leaves the lookup running, and the next connect joins it or reuses its result.
+//! Otherwise a resolver that is slower than the timeout could never succeed.
+
+use std::{
+    collections::BTreeMap,
+    io,
+    net::{IpAddr, SocketAddr, ToSocketAddrs},
+    sync::Mutex,
+    thread,
+    time::Duration,
+};
+
+use futures_util::future::select_ok;
+use redis::{ConnectionAddr, ConnectionInfo, RedisFuture, io::AsyncDNSResolver};
+use tokio::{sync::watch, time::Instant};
+
+use crate::{
+    protocol::error::Failure,
+    rt::{clock, lock, timeout::stall_tolerant_timeout},
+};
+
+/// How long a connect waits for a lookup. By default, the system takes 5 s to skip each name server that is down.
+pub(super) const LOOKUP_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long the result of an instant lookup is reused. It covers the longest back-off between two connects.
+const MIN_REUSE: Duration = Duration::from_secs(2);
+/// The longest time for which a result is reused, and thus by which a change of address can be missed.
+const MAX_REUSE: Duration = Duration::from_secs(30);
+
+/// The running and reusable lookups, by host name.
+static LOOKUPS: Mutex<BTreeMap<String, Lookup>> = Mutex::new(BTreeMap::new());
+
+/// Receives the result of one call to the system's resolver.
+#[derive(Clone)]
+struct Lookup(watch::Receiver<Option<Result<Resolved, String>>>);
+
+#[derive(Clone)]
+struct Resolved {
+    /// Never empty. The ports are 0.
+    addresses: Vec<SocketAddr>,
+    reusable_until: Instant,
+}
+
+impl Lookup {
+    /// Returns the lookup of `host` that is running or reusable, or else starts one.
+    fn join_or_start(host: &str) -> io::Result<Self> {
+        let mut lookups = lock(&LOOKUPS);
+        lookups.retain(|_, lookup| lookup.is_running() || lookup.is_reusable());
+        if let Some(lookup) = lookups.get(host) {
+            return Ok(lookup.clone());
+        }
+        let (sender, receiver) = watch::channel(None);
+        let name = host.to_owned();
+        let run = move || drop(sender.send(Some(resolve_blocking(&name))));
+        drop(thread::Builder::new().name("redlatch-dns".into()).spawn(run)?);
+        lookups.insert(host.to_owned(), Self(receiver.clone()));
+        Ok(Self(receiver))
+    }
+
+    fn is_running(&self) -> bool {
+        self.0.borrow().is_none() && self.0.has_changed().is_ok()
+    }
+
+    fn is_reusable(&self) -> bool {
+        matches!(&*self.0.borrow(), Some(Ok(resolved)) if clock::now() < resolved.reusable_until)
+    }
+
+    async fn result(mut self) -> Result<Resolved, String> {
+        let result = self.0.wait_for(Option::is_some).await.ok().and_then(|result| result.clone());
+        result.unwrap_or_else(|| Err("the resolver panicked".into()))
+    }
+}
+
+fn resolve_blocking(host: &str) -> Result<Resolved, String> {
+    let started_at = clock::now();
+    #[cfg(test)]
+    let host = tests::mock_lookup(host);
+    let addresses = (host, 0).to_socket_addrs().map_err(|error| error.to_string())?;
+    let addresses: Vec<_> = addresses.collect();
+    if addresses.is_empty() {
+        return Err("the host has no address".into());
+    }
+    let now = clock::now();
+    Ok(Resolved { addresses, reusable_until: now + reuse_time(now.duration_since(started_at)) })
+}
+
+/// A slow result is reused for longer, because it must last through the further lookups of a discovery: the Sentinels
+/// or seed servers are resolved first, and then the servers that they announce.
+fn reuse_time(lookup_time: Duration) -> Duration {
+    MAX_REUSE.min(MIN_REUSE + lookup_time * 3)
+}
+
+/// Returns at least one address of `host`, or an error that names the lookup. Cancel-safe.
+pub(super) async fn resolve(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
+    if let Ok(address) = host.parse::<IpAddr>() {
+        return Ok(vec![(address, port).into()]);
+    }
+    // `protocol::error` recognizes the start of these messages.
+    let failed = |cause| io::Error::other(format!("the DNS lookup of {host} failed: {cause}"));
+    let lookup = Lookup::join_or_start(host).map_err(|error| failed(error.to_string()))?;
+    let Some(result) = stall_tolerant_timeout(LOOKUP_TIMEOUT, lookup.result()).await else {
+        return Err(io::Error::other(Failure::SlowLookup(host.into(), LOOKUP_TIMEOUT).to_string()));
+    };
+    let mut addresses = result.map_err(failed)?.addresses;
+    addresses.iter_mut().for_each(|address| address.set_port(port));
+    Ok(addresses)
+}
+
+/// Waits until the host of any of `servers` is resolved. Fails if none can be resolved.
+pub(super) async fn resolve_any(servers: &[ConnectionInfo]) -> Result<(), Failure> {
+    let hosts: Option<Vec<_>> = servers.iter().map(host).collect();
+    let Some(hosts) = hosts.filter(|hosts| !hosts.is_empty()) else { return Ok(()) };
+    let resolved = select_ok(hosts.into_iter().map(|host| Box::pin(resolve(host, 0)))).await;
+    resolved.map(drop).map_err(|error| Failure::Redis(error.into()))
+}
+
+/// Whether a lookup of `host` is running.
+pub(super) fn is_running(host: &str) -> bool {
+    lock(&LOOKUPS).get(host).is_some_and(Lookup::is_running)
+}
+
+/// The host of `server`, if it is being resolved.
+pub(super) fn unresolved_host(server: &ConnectionInfo) -> Option<String> {
+    host(server).filter(|host| is_running(host)).map(str::to_owned)
+}
+
+/// The failure of a connect that has timed out, which names the lookup if there is an `unresolved_host`.
+pub(super) fn timeout_failure(unresolved_host: Option<String>, timeout: Duration) -> Failure {
+    match unresolved_host {
+        Some(host) => Failure::SlowLookup(host.into(), timeout),
+        None => Failure::TimedOut(timeout),
+    }
+}
+
+fn host(server: &ConnectionInfo) -> Option<&str> {
+    match server.addr() {
+        ConnectionAddr::Tcp(host, _) | ConnectionAddr::TcpTls { host, .. } => Some(host),
+        _ => None,
+    }
+}
+
+/// Makes redis-rs use [`resolve`].
+pub(super) struct Resolver;
+
+impl AsyncDNSResolver for Resolver {
+    fn resolve<'a, 'b: 'a>(
+        &'a self,
+        host: &'b str,
+        port: u16,
+    ) -> RedisFuture<'a, Box<dyn Iterator<Item = SocketAddr> + Send + 'a>> {
+        Box::pin(async move {
+            let addresses = resolve(host, port).await?;
+            Ok(Box::new(addresses.into_iter()) as Box<dyn Iterator<Item = SocketAddr> + Send>)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{
+        pin::pin,
+        sync::{Arc, mpsc},
+    };
+
+    use futures_util::FutureExt;
+    use tokio::{net::TcpListener, time::timeout};
+
+    use super::*;
+    use crate::{LockManager, transport::Connector};
+
+    const MAX_WAIT: Duration = Duration::from_secs(30);
+    const NODE_TIMEOUT: Duration = Duration::from_millis(200);
+
+    type Gate = Arc<Mutex<mpsc::Receiver<()>>>;
+    static GATES: Mutex<BTreeMap<&str, Gate>> = Mutex::new(BTreeMap::new());
+
+    /// Makes each lookup of `host` wait for a message, or until the sender is dropped, and then yield 127.0.0.1.
+    fn delay_lookups(host: &'static str) -> mpsc::Sender<()> {
+        let (sender, receiver) = mpsc::channel();
+        lock(&GATES).insert(host, Arc::new(Mutex::new(receiver)));
+        sender
+    }
+
+    pub(super) fn mock_lookup(host: &str) -> &str {
+        let Some(gate) = lock(&GATES).get(host).cloned() else { return host };
+        let _opened = lock(&gate).recv();
+        "127.0.0.1"
+    }
+
+    /// After the request has failed, nothing starts another connect, so the first one must still be waiting.
+    async fn assert_connect_outlives_request(scheme: &str, host: &'static str, path: &str) {
+        let gate = delay_lookups(host);
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("{scheme}://{host}:{}/{path}", listener.local_addr().unwrap().port());
+        let manager = LockManager::single(url).node_timeout(NODE_TIMEOUT).build().unwrap();
+        let expected = format!("the DNS lookup of {host} took longer than");
+        let fail_thrice = async {
+            let mut count = 0;
+            while count < 3 {
+                let error = manager.lock("k").try_acquire().await.unwrap_err();
+                count += usize::from(error.to_string().contains(&expected));
+            }
+        };
+        timeout(MAX_WAIT, fail_thrice).await.expect("the errors name the lookup");
+        drop(gate);
+        timeout(MAX_WAIT, listener.accept()).await.expect("the connect continues").unwrap();
+    }
+
+    #[tokio::test]
+    async fn slow_lookup_of_server_is_named_and_outlives_request() {
+        assert_connect_outlives_request("redis", "server.test", "").await;
+    }
+
+    #[cfg(feature = "cluster")]
+    #[tokio::test]
+    async fn slow_lookup_of_seed_server_is_named_and_outlives_request() {
+        assert_connect_outlives_request("redis-cluster", "seed.test", "").await;
+    }
+
+    #[cfg(feature = "sentinel")]
+    #[tokio::test]
+    async fn slow_lookup_of_sentinel_is_named_and_outlives_request() {
+        assert_connect_outlives_request("redis-sentinel", "sentinel.test", "locks").await;
+    }
+
+    #[tokio::test]
+    async fn cancelled_calls_share_one_lookup() {
+        let gate = delay_lookups("shared.test");
+        for _ in 0..100 {
+            assert!(resolve("shared.test", 1).now_or_never().is_none());
+        }
+        let mut last = pin!(resolve("shared.test", 2));
+        assert!(last.as_mut().now_or_never().is_none());
+        gate.send(()).unwrap();
+        assert_eq!(last.await.unwrap(), [SocketAddr::from(([127, 0, 0, 1], 2))]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn hung_lookup_fails_transiently_after_lookup_timeout() {
+        // The word "certificate" makes other errors permanent.
+        let _gate = delay_lookups("certificates.test");
+        let connector = Connector::from_url("redis://certificates.test").unwrap();
+        let diagnoser = crate::transport::ConnectDiagnoser::default();
+        let started_at = Instant::now();
+        let connect = Box::pin(connector.connect(&diagnoser, NODE_TIMEOUT));
+        let failure = connector.with_connect_timeout(NODE_TIMEOUT, connect).await.err().unwrap();
+        assert!(failure.to_string().contains("DNS lookup of certificates.test"), "{failure}");
+        assert!(!failure.is_permanent());
+        assert_eq!(started_at.elapsed().as_secs(), LOOKUP_TIMEOUT.as_secs());
+    }
+
+    #[test]
+    fn reuse_time_grows_with_lookup_time_up_to_limit() {
+        let seconds = [0, 5, 60].map(|time| reuse_time(Duration::from_secs(time)).as_secs());
+        assert_eq!(seconds, [2, 17, 30]);
+    }
+}
