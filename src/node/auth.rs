@@ -129,7 +129,11 @@ impl Node {
     }
 
     /// Changes the credentials provider or the certificates.
-    fn update_auth(self, setting_name: &str, change: impl FnOnce(&mut AuthConfig)) -> Self {
+    pub(super) fn update_auth(
+        self,
+        setting_name: &str,
+        change: impl FnOnce(&mut AuthConfig),
+    ) -> Self {
         self.update_connector(setting_name, |connector| connector.with_auth(change))
     }
 

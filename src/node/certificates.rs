@@ -1,6 +1,8 @@
-//! Loads TLS certificates from files.
+//! Loads TLS certificates from files, at the start and again for each new connection.
 
-use std::fmt;
+use std::{fmt, path};
+
+use redis::{ClientTlsConfig, TlsCertificates};
 
 use super::Node;
 use crate::{
@@ -9,7 +11,7 @@ use crate::{
 };
 
 /// The certificates given by command-line options or environment variables. They apply to all nodes.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Certificates {
     /// The CA certificates to trust instead of the system's.
     ca: Option<Pem>,
@@ -18,9 +20,12 @@ pub struct Certificates {
 }
 
 /// A PEM text, and the option or variable that names its file.
+#[derive(Clone)]
 struct Pem {
     named_by: &'static str,
     text: String,
+    /// The file to reload. `None` for a pipe or device, which can be read only once.
+    file: Option<NamedFile>,
 }
 
 impl Certificates {
@@ -47,7 +52,7 @@ impl Certificates {
         Ok(Self { ca: ca.as_ref().map(Pem::read).transpose()?, client_cert })
     }
 
-    /// Returns `node` configured with these certificates.
+    /// Returns `node` configured with these certificates. It reads the files again for each new connection.
     ///
     /// # Errors
     ///
@@ -61,7 +66,26 @@ impl Certificates {
             node = node.with_client_certificate(cert.text.clone(), key.text.clone());
             node.check_setter_error().map_err(|error| with_variable_name(cert.named_by, error))?;
         }
-        Ok(node)
+        if self.ca.is_none() && self.client_cert.is_none() {
+            return Ok(node);
+        }
+        let files = self.clone();
+        let reload = move |certificates: &mut TlsCertificates| {
+            files.reload(certificates).map_err(|error| error.to_string())
+        };
+        Ok(node.update_auth("certificates", |auth| auth.reload_certificates_with(reload)))
+    }
+
+    /// Overwrites those of `certificates` that come from these files.
+    fn reload(&self, certificates: &mut TlsCertificates) -> Result<()> {
+        if let Some(ca) = &self.ca {
+            certificates.root_cert = Some(ca.reload()?);
+        }
+        if let Some((cert, key)) = &self.client_cert {
+            certificates.client_tls =
+                Some(ClientTlsConfig { client_cert: cert.reload()?, client_key: key.reload()? });
+        }
+        Ok(())
     }
 }
 
@@ -69,11 +93,25 @@ impl Pem {
     fn read(file: &NamedFile) -> Result<Self> {
         let text = file.read_pem()?;
         match read(&text) {
-            Some(text) => Ok(Self { named_by: file.setting, text: text.to_owned() }),
+            Some(text) => {
+                // The working directory may change. Links stay unresolved, because a renewal may redirect them.
+                let path = path::absolute(&file.path).ok().filter(|path| path.is_file());
+                let named_by = file.setting;
+                let file = path.map(|path| NamedFile::new(named_by, path));
+                Ok(Self { named_by, text: text.to_owned(), file })
+            }
             None => {
                 Err(Error::config(format!("{}: {} is empty", file.setting, file.path.display())))
             }
         }
+    }
+
+    /// The current text of the file.
+    fn reload(&self) -> Result<Vec<u8>> {
+        Ok(match &self.file {
+            Some(file) => Self::read(file)?.text.into_bytes(),
+            None => self.text.clone().into_bytes(),
+        })
     }
 }
 

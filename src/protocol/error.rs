@@ -34,7 +34,7 @@ const TRANSIENT_CODES: [&str; 12] = [
 /// Lowercase parts of the messages of permanent errors that arrive without a code from [`PERMANENT_CODES`]. redis-rs
 /// strips the code from a rejected `SELECT`, and reports why it cannot connect to a cluster only as text. An ACL error
 /// inside a script has the generic code `ERR`.
-const PERMANENT_MESSAGES: [&str; 11] = [
+const PERMANENT_MESSAGES: [&str; 8] = [
     "authentication required",
     "authenticationfailed",
     "in protected mode",
@@ -43,12 +43,10 @@ const PERMANENT_MESSAGES: [&str; 11] = [
     "acl failure in script",
     "db index is out of range",
     "select is not allowed in cluster mode",
-    // The client or the server rejected a certificate. All TLS alerts for this contain the word "certificate", except
-    // for the "unknown CA" alert, which has two spellings.
-    "certificate",
-    "unknownca",
-    "unknown ca",
 ];
+/// Lowercase parts of the messages for a certificate that the client or the server rejected, which is permanent too.
+/// All TLS alerts for this contain the word "certificate", except for the "unknown CA" alert, which has two spellings.
+const CERTIFICATE_MESSAGES: [&str; 3] = ["certificate", "unknownca", "unknown ca"];
 /// The text with which `transport::auth` labels an error of the caller's credentials provider.
 const PROVIDER_FAILED: &str = "the credentials provider failed";
 /// The lowercase text with which `transport::dns` labels its errors.
@@ -118,6 +116,10 @@ pub(crate) enum Failure {
     /// A certificate problem, described for the operator.
     #[error("{0}")]
     Tls(Cow<'static, str>),
+    /// A certificate error that occurred with earlier certificates, because their files are unusable at the moment.
+    #[cfg(feature = "tls-rustls")]
+    #[error("the certificate files cannot be reloaded ({0}); with their earlier contents: {1}")]
+    StaleCertificates(Box<str>, Box<Self>),
     /// The server may have lost its locks in a restart, so it does not count towards a majority for this much longer.
     #[error("restarted too recently to vote; eligible in {0:.0?}")]
     Quarantined(Duration),
@@ -163,6 +165,17 @@ impl Failure {
                 failure.is_permanent()
             }
             Self::Redis(error) => is_permanent(error),
+            _ => false,
+        }
+    }
+
+    /// Whether the client or the server rejected a certificate.
+    #[cfg(feature = "tls-rustls")]
+    pub(crate) fn is_certificate_error(&self) -> bool {
+        match self {
+            Self::Tls(_) => true,
+            Self::Context(_, failure) => failure.is_certificate_error(),
+            Self::Redis(error) => message_contains(error, &CERTIFICATE_MESSAGES),
             _ => false,
         }
     }
@@ -213,6 +226,7 @@ fn is_permanent(error: &RedisError) -> bool {
     !message_contains(error, &[PROVIDER_FAILED, LOOKUP_FAILED])
         && (has_code(error, &PERMANENT_CODES)
             || message_contains(error, &PERMANENT_MESSAGES)
+            || message_contains(error, &CERTIFICATE_MESSAGES)
             || is_unknown_command(error))
 }
 

@@ -33,9 +33,11 @@ use tokio::time::{Instant, sleep_until};
 use tokio_rustls::client::TlsStream;
 
 use super::DISCOVERY_TIMEOUT;
+#[cfg(feature = "tls-rustls")]
+use super::certificate_files::CertificateFiles;
 #[cfg(all(feature = "tls-rustls", not(feature = "tls-native-tls")))]
 use super::{standalone::connect_tcp, tls::tls_handshake};
-use crate::{rt::lock, targets};
+use crate::{protocol::error::Failure, rt::lock, targets};
 
 #[cfg(feature = "tls-rustls")]
 const INVALID_PEM: (ErrorKind, &str) = (
@@ -61,6 +63,9 @@ pub(crate) struct AuthConfig {
     pub(crate) provider: Option<CredentialsProvider>,
     #[cfg(feature = "tls-rustls")]
     pub(super) certificates: Option<TlsCertificates>,
+    /// The files from which `certificates` were read, if any.
+    #[cfg(feature = "tls-rustls")]
+    files: Option<Arc<CertificateFiles>>,
 }
 
 impl AuthConfig {
@@ -113,9 +118,43 @@ impl AuthConfig {
         None
     }
 
-    /// The configured certificates, created empty on first use.
+    /// Makes new connections call `read`, which overwrites the certificates that come from files.
+    #[cfg(feature = "tls-rustls")]
+    pub(crate) fn reload_certificates_with(
+        &mut self,
+        read: impl Fn(&mut TlsCertificates) -> Result<(), String> + Send + Sync + 'static,
+    ) {
+        let initial = self.certificates().clone();
+        self.files = Some(Arc::new(CertificateFiles::new(initial, Box::new(read))));
+    }
+
+    /// Reads the certificate files, if any. Returns a copy with the new certificates if they have changed.
+    #[cfg(feature = "tls-rustls")]
+    pub(super) fn renewed(&self) -> Option<Self> {
+        let certificates = self.files.as_ref()?.renewed(self.certificates.as_ref()?)?;
+        Some(Self { certificates: Some(certificates), ..self.clone() })
+    }
+
+    #[cfg(not(feature = "tls-rustls"))]
+    pub(super) const fn renewed(&self) -> Option<Self> {
+        None
+    }
+
+    /// Makes a certificate error transient if the files could not be reloaded: they may be in the middle of a renewal.
+    pub(super) fn explain(&self, failure: Failure) -> Failure {
+        #[cfg(feature = "tls-rustls")]
+        if failure.is_certificate_error()
+            && let Some(problem) = self.files.as_ref().and_then(|files| files.problem())
+        {
+            return Failure::StaleCertificates(problem.into(), failure.into());
+        }
+        failure
+    }
+
+    /// The configured certificates, created empty on first use. Changing them ends the reloading of files.
     #[cfg(feature = "tls-rustls")]
     pub(crate) fn certificates(&mut self) -> &mut TlsCertificates {
+        self.files = None;
         let empty = TlsCertificates { client_tls: None, root_cert: None };
         self.certificates.get_or_insert(empty)
     }

@@ -27,6 +27,7 @@ use tokio::{
 };
 
 use super::{
+    Connected,
     auth::AuthConfig,
     diagnose::ConnectDiagnoser,
     dns, is_tls,
@@ -97,6 +98,10 @@ impl Cluster {
         &self.servers
     }
 
+    pub(super) const fn auth(&self) -> &AuthConfig {
+        &self.auth
+    }
+
     /// Rebuilds the client with modified handshake settings for every server.
     pub(super) fn with_settings(
         self,
@@ -112,12 +117,12 @@ impl Cluster {
         &self,
         diagnoser: &ConnectDiagnoser,
         node_timeout: Duration,
-    ) -> Result<RawConnection, Failure> {
+    ) -> Result<Connected, Failure> {
         let _cache_guard = match &self.auth.provider {
             Some(provider) => Some(provider.fetch_and_cache().await?),
             None => None,
         };
-        let resolver = GatedResolver::default();
+        let resolver = GatedResolver::new(self.auth.clone());
         let config = ClusterConfig::new()
             .set_connection_timeout(node_timeout)
             .set_response_timeout(node_timeout.saturating_mul(2))
@@ -138,7 +143,10 @@ impl Cluster {
         }
         resolver.open();
         diagnoser.reset();
-        Ok(RawConnection::from_cluster(connection))
+        Ok(Connected {
+            connection: RawConnection::from_cluster(connection),
+            failover_watch: Some(Box::pin(async move { resolver.0.outdated.notified().await })),
+        })
     }
 
     /// Finds a better explanation for `failure` by connecting directly to the first seed server. When no seed server
@@ -237,13 +245,19 @@ async fn reaches_any_server(connection: &mut ClusterConnection, resolver: &Gated
 }
 
 /// A DNS hook that records, blocks or rate-limits the connects of one cluster connection.
-#[derive(Clone, Default)]
+///
+/// redis-rs reconnects to a server with the certificates that the connection was opened with. If their files have
+/// changed since, the hook rejects the connect, and has the whole connection replaced.
+#[derive(Clone)]
 struct GatedResolver(Arc<ResolverInner>);
 
 #[derive(Default)]
 struct ResolverInner {
     state: Mutex<GateState>,
     rejected: Notify,
+    auth: AuthConfig,
+    /// Notified when the certificates in `auth` turn out to have been renewed.
+    outdated: Notify,
 }
 
 enum GateState {
@@ -262,6 +276,19 @@ impl Default for GateState {
 }
 
 impl GatedResolver {
+    fn new(auth: AuthConfig) -> Self {
+        Self(Arc::new(ResolverInner { auth, ..ResolverInner::default() }))
+    }
+
+    /// Whether the certificates are still those in the files. If not, requests that the connection be replaced.
+    fn check_certificates(&self) -> bool {
+        let is_current = self.0.auth.renewed().is_none();
+        if !is_current {
+            self.0.outdated.notify_one();
+        }
+        is_current
+    }
+
     /// Returns the addresses resolved so far, and rejects all connects until [`open`](Self::open) is called.
     fn close(&self) -> Vec<Address> {
         match mem::replace(&mut *lock(&self.0.state), GateState::Closed) {
@@ -303,7 +330,7 @@ impl AsyncDNSResolver for GatedResolver {
         port: u16,
     ) -> RedisFuture<'a, Box<dyn Iterator<Item = SocketAddr> + Send + 'a>> {
         async move {
-            if !self.admit(host, port) {
+            if !self.admit(host, port) || !self.check_certificates() {
                 self.0.rejected.notify_one();
                 // The client retries immediately, so without a delay it would spin.
                 sleep(REJECT_DELAY).await;

@@ -5,6 +5,8 @@
 //! lock commands. A separate pub/sub connection receives *notices*, the messages that announce releases.
 
 pub(crate) mod auth;
+#[cfg(feature = "tls-rustls")]
+mod certificate_files;
 #[cfg(feature = "cluster")]
 mod cluster;
 pub(crate) mod diagnose;
@@ -75,7 +77,8 @@ pub(crate) enum Connector {
 /// A newly opened command connection.
 pub(crate) struct Connected {
     pub(crate) connection: RawConnection,
-    /// Completes when the server is no longer the master. `None` unless the deployment uses Sentinel.
+    /// Completes when the connection must be replaced: under Sentinel, because its server is no longer the master, and
+    /// for a cluster, because it would reconnect with outdated certificates. `None` for a standalone server.
     pub(crate) failover_watch: Option<FailoverWatch>,
 }
 
@@ -289,9 +292,34 @@ impl Connector {
         }
     }
 
-    /// Resolves a seed server or Sentinel in advance, because the timeouts of the discovery are too short for slow DNS.
-    async fn resolve_before_discovery(&self) -> Result<(), Failure> {
-        if self.has_failover() { dns::resolve_any(self.servers()).await } else { Ok(()) }
+    /// Returns the connector for one new connection, which has the current contents of the certificate files.
+    async fn prepare(&self) -> Result<Cow<'_, Self>, Failure> {
+        if self.has_failover() {
+            // The timeouts of the discovery are too short for slow DNS, so resolve a seed server or Sentinel first.
+            dns::resolve_any(self.servers()).await?;
+        }
+        let renewed = self.auth().and_then(AuthConfig::renewed);
+        let renewed = renewed.and_then(|renewed| self.clone().with_auth(|auth| *auth = renewed));
+        Ok(renewed.transpose()?.map_or(Cow::Borrowed(self), Cow::Owned))
+    }
+
+    /// The credentials provider and the certificates. `None` for a pool.
+    fn auth(&self) -> Option<&AuthConfig> {
+        match self {
+            Self::Standalone(_, auth) => Some(auth),
+            #[cfg(feature = "cluster")]
+            Self::Cluster(cluster) => Some(cluster.auth()),
+            #[cfg(feature = "sentinel")]
+            Self::Sentinel(sentinel) => Some(sentinel.auth()),
+            _ => None,
+        }
+    }
+
+    fn explain(&self, failure: Failure) -> Failure {
+        match self.auth() {
+            Some(auth) => auth.explain(failure),
+            None => failure,
+        }
     }
 
     /// The configured database. Returns 0 for a pool, whose database is unknown until it connects.
@@ -336,9 +364,18 @@ impl Connector {
         on_push: impl AsyncPushSender + Clone,
         node_timeout: Duration,
     ) -> Result<MultiplexedConnection, Failure> {
+        let connector = self.prepare().await?;
+        let opened = connector.open_for_pushes(on_push, node_timeout).await;
+        opened.map_err(|failure| self.explain(failure))
+    }
+
+    async fn open_for_pushes(
+        &self,
+        on_push: impl AsyncPushSender + Clone,
+        node_timeout: Duration,
+    ) -> Result<MultiplexedConnection, Failure> {
         #[cfg(not(any(feature = "cluster", feature = "sentinel")))]
         let _ = node_timeout;
-        self.resolve_before_discovery().await?;
         match self {
             Self::Standalone(client, auth) => {
                 let (_, credentials) = auth.fetch_credentials().await?;
@@ -366,14 +403,24 @@ impl Connector {
         diagnoser: &ConnectDiagnoser,
         node_timeout: Duration,
     ) -> Result<Connected, Failure> {
-        self.resolve_before_discovery().await?;
+        let connector = self.prepare().await?;
+        connector.open(diagnoser, node_timeout).await.map_err(|failure| self.explain(failure))
+    }
+
+    async fn open(
+        &self,
+        diagnoser: &ConnectDiagnoser,
+        node_timeout: Duration,
+    ) -> Result<Connected, Failure> {
         let connection = match self {
             // Boxed, because the future is large and rarely needed.
             Self::Standalone(client, auth) => {
                 Box::pin(standalone::connect(client, auth, diagnoser, node_timeout)).await
             }
             #[cfg(feature = "cluster")]
-            Self::Cluster(cluster) => Box::pin(cluster.connect(diagnoser, node_timeout)).await,
+            Self::Cluster(cluster) => {
+                return Box::pin(cluster.connect(diagnoser, node_timeout)).await;
+            }
             #[cfg(feature = "sentinel")]
             Self::Sentinel(sentinel) => {
                 return Box::pin(sentinel.connect(diagnoser, node_timeout)).await;

@@ -32,6 +32,8 @@ mod lookups;
 mod notices;
 mod pools;
 mod preflight;
+#[cfg(feature = "cli")]
+mod renewed_certificates;
 mod resharding;
 mod sentinel;
 mod sentinel_fixture;

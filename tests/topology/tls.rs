@@ -119,7 +119,7 @@ async fn immediate_error(url: &str, certificate: &Certificate) -> String {
     with_timeout(manager.lock("k").acquire()).await.unwrap_err().to_string()
 }
 
-fn tls_sentinel(master: &Server, certificate: &Certificate) -> Server {
+pub(crate) fn tls_sentinel(master: &Server, certificate: &Certificate) -> Server {
     let address = tls_address(master).replace(':', " ");
     let args = certificate.args().join(" ").replace(" --", "\n");
     Server::start_sentinel(&format!(

@@ -87,6 +87,10 @@ impl Sentinel {
         &self.sentinels
     }
 
+    pub(super) const fn auth(&self) -> &AuthConfig {
+        &self.auth
+    }
+
     pub(super) fn master_name(&self) -> &str {
         &self.master_name
     }
@@ -293,7 +297,9 @@ impl Sentinel {
     /// Whether the server at `address` accepts a connection and reports that it is a master.
     async fn is_master(&self, address: &Address, node_timeout: Duration) -> bool {
         let diagnoser = ConnectDiagnoser::default();
-        let open = Box::pin(self.open(address, &diagnoser, node_timeout));
+        let auth = self.auth.renewed().unwrap_or_else(|| self.auth.clone());
+        let deployment = Self { auth, ..self.clone() };
+        let open = Box::pin(deployment.open(address, &diagnoser, node_timeout));
         matches!(timeout(DISCOVERY_TIMEOUT.max(node_timeout), open).await, Ok(Ok(_)))
     }
 }

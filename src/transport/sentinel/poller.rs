@@ -130,6 +130,11 @@ impl SentinelClient {
     }
 
     async fn query_on_new_connection(&mut self, info: ConnectionInfo) -> Result<Master, Failure> {
+        // The poller lives as long as the connection to the master, which may be longer than a certificate.
+        let info = match self.deployment.auth.renewed() {
+            Some(auth) => auth.apply_certificates(info)?,
+            None => info,
+        };
         let (client, config) = (Client::open(info)?, standalone::build_config(None));
         self.query(client.get_multiplexed_async_connection_with_config(&config).await?).await
     }
