@@ -223,7 +223,7 @@ impl Cluster {
                 Ok(Ok(connection)) => return Ok(connection),
                 Ok(Err(cause)) => failure = cause,
                 Err(_elapsed) => {
-                    failure = dns::timeout_failure(dns::unresolved_host(&server), node_timeout)
+                    failure = dns::timeout_failure(dns::unresolved_host(&server), node_timeout);
                 }
             }
         }
