@@ -6,7 +6,10 @@ use std::{
     hash::{BuildHasher, RandomState},
 };
 
-use rand::{RngExt, SeedableRng, rngs::StdRng};
+use rand::{
+    RngExt, SeedableRng, TryRng,
+    rngs::{StdRng, SysRng},
+};
 use uuid::Uuid;
 
 /// Calls `draw` with this thread's generator, or with a new one if the thread is exiting.
@@ -55,13 +58,20 @@ pub(crate) fn bits() -> u64 {
     with_generator(RngExt::random)
 }
 
-/// 122 random bits from a cryptographically secure generator.
+/// 122 random bits from the operating system, for owner tokens and attempt IDs.
+///
+/// A generator in the process would be copied by `fork`. Two children would then draw the same owner token, and a node would
+/// take the second child's acquire for a repetition of the first's, and grant it.
 pub(crate) fn uuid() -> Uuid {
     #[cfg(test)]
     if let Some(bytes) = seeded::draw(|generator| generator.random()) {
         return uuid::Builder::from_random_bytes(bytes).into_uuid();
     }
-    Uuid::new_v4()
+    let mut bytes = [0; 16];
+    if SysRng.try_fill_bytes(&mut bytes).is_err() {
+        bytes = new_generator().random();
+    }
+    uuid::Builder::from_random_bytes(bytes).into_uuid()
 }
 
 /// A thread-local generator that is deterministic for a given seed.
