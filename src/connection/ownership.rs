@@ -3,8 +3,8 @@
 //! The *owner* is a task on the runtime of the caller that needed the connection. That runtime may stop running tasks
 //! at any time, as a current-thread runtime does when `block_on` returns. So every other runtime that depends on the
 //! connect gets a *standby* task: the runtimes of later callers, and that of the manager's background task. A standby
-//! starts the connect again if the owner has not been polled for two ticks. A slow connect keeps ticking, and is never
-//! interrupted.
+//! starts the connect again if the owner has not been polled for two ticks. A connect that merely waits for a slow
+//! server keeps ticking, and is not interrupted.
 //!
 //! The old owner is then *superseded*. Only the owner may send the waiting requests or change the phase, so requests
 //! keep their order (safety rule 2 in docs/proofs.md), however late a superseded task wakes up.
@@ -34,6 +34,9 @@ pub(super) type ConnectId = u64;
 pub(super) struct Ownership {
     owner: Option<Owner>,
     last_id: ConnectId,
+    /// Takeovers since a connect last finished. Each doubles the time after which an owner counts as stalled, so that two
+    /// runtimes cannot supersede each other forever if a step of connecting blocks its thread.
+    takeover_count: u32,
     /// The runtimes that have a standby task, at most one each. An entry is alive for as long as its task.
     standbys: Vec<Weak<runtime::Id>>,
 }
@@ -66,16 +69,23 @@ impl Ownership {
 
     /// Returns `false` if the task `id` has been superseded. Otherwise it no longer can be, and must apply its result.
     pub(super) fn finish(&mut self, id: ConnectId) -> bool {
-        self.owner.take_if(|owner| owner.id == id).is_some()
+        let is_owner = self.owner.take_if(|owner| owner.id == id).is_some();
+        if is_owner {
+            self.takeover_count = 0;
+        }
+        is_owner
     }
 
     /// Supersedes an owner on another runtime that has not been polled for `limit`. The caller must start the returned
     /// connect.
     fn take_stalled(&mut self, runtime: runtime::Id, limit: Duration) -> Option<ConnectAttempt> {
+        let limit = limit.saturating_mul(2_u32.saturating_pow(self.takeover_count));
         let is_stalled = |owner: &mut Owner| {
             owner.runtime != Some(runtime) && owner.last_polled_at.elapsed() >= limit
         };
-        self.owner.take_if(is_stalled).map(|owner| owner.connect_attempt)
+        let owner = self.owner.take_if(is_stalled)?;
+        self.takeover_count = self.takeover_count.saturating_add(1);
+        Some(owner.connect_attempt)
     }
 
     /// Registers a standby for `runtime` until the returned value is dropped. Returns `None` if that runtime already
@@ -128,5 +138,28 @@ async fn stand_by(shared: Weak<Shared>, registration: Arc<runtime::Id>, tick_int
         }
         drop(shared);
         sleep(tick_interval).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::advance;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn each_takeover_doubles_stall_limit() {
+        let limit = Duration::from_millis(100);
+        let mut ownership = Ownership::default();
+        let connect_attempt = ConnectAttempt { failure_count: 0, idle_connection: None };
+        for expected in [1, 2, 4] {
+            ownership.assign(connect_attempt.clone(), None);
+            let mut waited = 0;
+            while ownership.take_stalled(Handle::current().id(), limit).is_none() {
+                advance(limit).await;
+                waited += 1;
+            }
+            assert_eq!(waited, expected);
+        }
     }
 }
