@@ -174,7 +174,7 @@ impl Failure {
     pub(crate) fn is_certificate_error(&self) -> bool {
         match self {
             Self::Tls(_) => true,
-            Self::Context(_, failure) => failure.is_certificate_error(),
+            Self::Context(_, failure) | Self::Hinted(failure, _) => failure.is_certificate_error(),
             Self::Redis(error) => message_contains(error, &CERTIFICATE_MESSAGES),
             _ => false,
         }

@@ -140,11 +140,15 @@ impl AuthConfig {
         None
     }
 
-    /// Makes a certificate error transient if the files could not be reloaded: they may be in the middle of a renewal.
+    /// Makes a certificate error transient if the files have changed since this connect read them, or cannot be read:
+    /// they may be in the middle of a renewal.
     pub(super) fn explain(&self, failure: Failure) -> Failure {
         #[cfg(feature = "tls-rustls")]
         if failure.is_certificate_error()
-            && let Some(problem) = self.files.as_ref().and_then(|files| files.problem())
+            && let Some(problem) = self
+                .renewed()
+                .map(|_| "they changed while connecting".to_owned())
+                .or_else(|| self.files.as_ref()?.problem())
         {
             return Failure::StaleCertificates(problem.into(), failure.into());
         }

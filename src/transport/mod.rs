@@ -366,7 +366,7 @@ impl Connector {
     ) -> Result<MultiplexedConnection, Failure> {
         let connector = self.prepare().await?;
         let opened = connector.open_for_pushes(on_push, node_timeout).await;
-        opened.map_err(|failure| self.explain(failure))
+        opened.map_err(|failure| connector.explain(failure))
     }
 
     async fn open_for_pushes(
@@ -404,7 +404,7 @@ impl Connector {
         node_timeout: Duration,
     ) -> Result<Connected, Failure> {
         let connector = self.prepare().await?;
-        connector.open(diagnoser, node_timeout).await.map_err(|failure| self.explain(failure))
+        connector.open(diagnoser, node_timeout).await.map_err(|failure| connector.explain(failure))
     }
 
     async fn open(

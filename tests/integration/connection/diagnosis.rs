@@ -18,7 +18,7 @@ async fn proxy_that_disconnects_on_client_command_yields_client_info_hint() {
 async fn proxy_without_server_yields_no_client_info_hint() {
     let server = Server::start();
     let proxy = Proxy::start(&server);
-    proxy.disconnect_on("\r\n");
+    server.kill();
     let manager = LockManager::single(proxy.url()).node_timeout(secs(20)).build().unwrap();
     let error = with_timeout(manager.lock("k").try_acquire()).await.unwrap_err();
     assert!(error.is_unavailable() && !error.to_string().contains("client_info"), "{error}");
