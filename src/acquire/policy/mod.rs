@@ -244,7 +244,7 @@ impl WaitPolicy {
 
     /// When to end a sleep from `started` to `until`, given an outage that began at `since`.
     ///
-    /// A sleep that would last until the outage deadline ends when a tenth of the outage timeout is left, to allow one
+    /// The sleep ends at the latest when a tenth of the outage timeout is left, to leave enough time for one
     /// more attempt. The waiter would otherwise give up because of a failure that may have ended long ago.
     pub(super) fn sleep_end(
         &self,
@@ -253,9 +253,8 @@ impl WaitPolicy {
         since: Option<Instant>,
     ) -> Instant {
         self.outage_deadline(since)
-            .filter(|deadline| *deadline <= until)
             .and_then(|deadline| deadline.checked_sub(self.outage_timeout? / 10))
-            .filter(|last_attempt_at| started < *last_attempt_at)
+            .filter(|last_attempt_at| started < *last_attempt_at && *last_attempt_at < until)
             .unwrap_or(until)
     }
 
