@@ -387,7 +387,8 @@ impl LockGuard {
     ///
     /// If the lock has a caller-supplied [owner token](crate::LockRequest::owner) and the program is about to exit,
     /// call [`close`](crate::LockManager::close) first. It waits until the nodes have recorded that the lock is held,
-    /// without which [`acquire_or_extend`](crate::LockRequest::acquire_or_extend) cannot join the lock.
+    /// or until that fails or the release timeout passes. Without that record,
+    /// [`acquire_or_extend`](crate::LockRequest::acquire_or_extend) cannot join the lock.
     ///
     /// ```
     /// # use redlatch::LockManager;

@@ -385,6 +385,9 @@ impl LockManager {
     /// until these guards are released or dropped and the nodes have confirmed the releases. It returns the number of
     /// locks left unreleased. A remaining guard can still be released afterwards.
     ///
+    /// The call also waits for the nodes to record [forgotten](crate::LockGuard::forget) locks of a caller-supplied owner
+    /// token as held.
+    ///
     /// Call this method last, before the runtime shuts down. Otherwise the locks of recently dropped guards may stay in
     /// Redis until their TTLs end, which is logged as a warning.
     ///
