@@ -48,7 +48,7 @@ jobs:
       - run: ./scripts/soak 600
 
   compat:
-    name: Beside the released commits
+    name: Compatibility with the released commits
     runs-on: ubuntu-latest
     timeout-minutes: 90
     steps:
