@@ -21,7 +21,7 @@ async fn is_free(manager: &LockManager, key: &str) -> bool {
 }
 
 #[tokio::test(start_paused = true)]
-async fn node_without_faults_behaves_like_plain_memory_node() {
+async fn node_without_fault_behaves_like_any_node_in_memory() {
     let (manager, _faults) = faulty(3);
     let start = Instant::now();
     let guard = manager.lock("k").await.unwrap();
