@@ -85,7 +85,7 @@ impl Connection {
     /// A request that no caller needs is still sent within the node timeout, so that a node that is only briefly behind gets
     /// its copy of each lock. A request whose caller still waits is never shed.
     fn reason_to_shed(&self, request: &OutgoingRequest, now: Instant) -> Option<Failure> {
-        let is_overdue = request.sent_at() + self.context.request_timeout() <= now;
+        let is_overdue = request.sent_at() + self.context.node_timeout <= now;
         let is_useless = match request {
             OutgoingRequest::Command(claim_cmd) if !claim_cmd.may_send() => {
                 return Some(Failure::Withdrawn);

@@ -74,11 +74,6 @@ impl Deferred {
 }
 
 impl NodeContext {
-    /// Returns how long a request may go without a reply.
-    pub(super) const fn request_timeout(&self) -> Duration {
-        self.node_timeout
-    }
-
     /// Converts `failure` into an error that names this node and is flagged if retrying cannot help.
     pub(super) fn error(&self, failure: Failure) -> NodeError {
         let is_config_error = failure.is_config_error();

@@ -344,7 +344,7 @@ impl RequestTimer {
         cx: &mut Context<'_>,
         deferred: &mut Deferred,
     ) {
-        let timeout = connection.context.request_timeout();
+        let timeout = connection.context.node_timeout;
         while let Some(deadline) = pipeline.timer_deadline {
             if self.armed_for.replace(deadline) != Some(deadline) {
                 self.sleep.as_mut().reset(clock::to_tokio(deadline));
@@ -378,7 +378,7 @@ impl Connection {
         let is_cluster = !self.connection_id.is_single_server;
         let failure = Failure::TimedOut(context.node_timeout);
         // Only requests in flight can time out, so a node that has gone silent gets the whole backlog.
-        if pipeline.last_received_at + context.request_timeout() <= now {
+        if pipeline.last_received_at + context.node_timeout <= now {
             self.drain_backlog_up_to(usize::MAX, pipeline, deferred);
         }
         let next_check_at = loop {

@@ -95,12 +95,8 @@ impl Connection {
         static NEXT_ID: AtomicU64 = AtomicU64::new(1);
         let connection_id =
             ConnectionId { serial: NEXT_ID.fetch_add(1, Ordering::Relaxed), is_single_server };
-        let pipeline = Mutex::new(Pipeline::new(
-            failure_count,
-            context.request_timeout(),
-            eligibility,
-            buffer,
-        ));
+        let pipeline =
+            Mutex::new(Pipeline::new(failure_count, context.node_timeout, eligibility, buffer));
         Arc::new(Self { context, connection_id, idle_check_after, pipeline })
     }
 
@@ -315,7 +311,7 @@ impl Connection {
     pub(super) fn time_out_if_driver_stalled(&self) {
         let mut deferred = Deferred::default();
         let now = clock::now();
-        let timeout = self.context.request_timeout();
+        let timeout = self.context.node_timeout;
         let mut pipeline = lock(&self.pipeline);
         let timer_overdue =
             pipeline.timer_deadline.is_some_and(|deadline| now > deadline + timeout / 2);

@@ -250,7 +250,7 @@ impl ManagedConnection {
         Handle::try_current().map_err(|_| Failure::NoRuntime)?;
         let shared = &self.shared;
         shared.send(OutgoingRequest::Query(query.into()), WriteMode::Now);
-        let result = timeout_with_tick(replies, shared.context.request_timeout(), None, || {
+        let result = timeout_with_tick(replies, shared.context.node_timeout, None, || {
             shared.time_out_requests();
             true
         });
@@ -321,7 +321,7 @@ impl Shared {
         while state
             .waiting_requests
             .front()
-            .is_some_and(|request| request.sent_at() + self.context.request_timeout() <= now)
+            .is_some_and(|request| request.sent_at() + self.context.node_timeout <= now)
         {
             timed_out_requests.extend(state.waiting_requests.pop_front());
         }

@@ -113,7 +113,7 @@ async fn send_is_rejected_after_idle_limit() {
 fn node_timeout_of_months_is_not_capped() {
     let node_timeout = Duration::from_secs(10_000_000);
     assert_eq!(
-        NodeContext { node_timeout, ..Arc::into_inner(node_context()).unwrap() }.request_timeout(),
+        NodeContext { node_timeout, ..Arc::into_inner(node_context()).unwrap() }.node_timeout,
         node_timeout
     );
 }
