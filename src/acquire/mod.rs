@@ -1,9 +1,8 @@
 //! The acquire loop: queue locally, attempt, sleep, and repeat. [`policy`] makes the decisions; this module does the
 //! I/O.
 //!
-//! A manager's requests for one key (the *waiters*) form a queue, and only its head makes attempts: it is that waiter's
-//! *turn*. No waiter sleeps forever: every sleep of the head has a timer, and dropping the head's `QueueGuard` wakes
-//! the next waiter.
+//! A manager's requests for one key (the *waiters*) form a queue, and only its head makes attempts. No waiter sleeps
+//! forever: every sleep of the head has a timer, and dropping the head's `QueueGuard` wakes the next waiter.
 //!
 //! No release is missed either. The queue counts *signals*, such as the pub/sub notice of a release. The head copies
 //! the counts *before* each attempt, and any later signal ends the sleep that follows the attempt.
@@ -128,9 +127,9 @@ impl Acquire {
         let mut seen = queue_guard.initial_counts;
         if !queue_guard.started_as_head {
             if !self.spec.join_existing {
-                Box::pin(self.wait_for_turn(&queue_guard)).await?;
+                Box::pin(self.wait_until_head(&queue_guard)).await?;
             } else if let Some(claim_guard) =
-                Box::pin(self.wait_for_turn_or_join(&queue_guard)).await?
+                Box::pin(self.wait_until_head_or_join(&queue_guard)).await?
             {
                 return Ok(self.leave_queue(queue_guard, seen, claim_guard));
             }
@@ -144,9 +143,9 @@ impl Acquire {
                 Step::Retry(sleep) => sleep,
             };
             Box::pin(self.sleep(&queue_guard, seen, sleep)).await?;
-            // In a group, an earlier waiter may have passed its turn to this one and since taken it back.
-            if !queue_guard.is_ready(Event::Turn) {
-                Box::pin(self.wait_for_turn(&queue_guard)).await?;
+            // In a group, an earlier waiter that was skipped may have become the head again.
+            if !queue_guard.is_ready(Event::Head) {
+                Box::pin(self.wait_until_head(&queue_guard)).await?;
             }
             seen = queue_guard.signal_counts();
         }
@@ -265,10 +264,10 @@ impl Acquire {
     /// until that lock is released or expires, for at most the fallback poll interval.
     ///
     /// If the wait deadline passes before the first attempt, this returns `Ok`, so that one attempt is always made.
-    async fn wait_for_turn(&mut self, queue_guard: &QueueGuard) -> Result<()> {
+    async fn wait_until_head(&mut self, queue_guard: &QueueGuard) -> Result<()> {
         self.policy.on_queued();
-        while !queue_guard.is_ready(Event::Turn) {
-            if !self.wait_for_event(queue_guard, Event::Turn, None).await {
+        while !queue_guard.is_ready(Event::Head) {
+            if !self.wait_for_event(queue_guard, Event::Head, None).await {
                 return if self.last_error.is_some() {
                     Err(self.wait_timeout_error())
                 } else {
@@ -287,13 +286,13 @@ impl Acquire {
         self.check_outage_deadline()
     }
 
-    /// Like [`wait_for_turn`](Self::wait_for_turn), for `acquire_or_extend`. Returns the lock if it is acquired or
-    /// joined in the meantime, and `None` when it is this request's turn.
+    /// Like [`wait_until_head`](Self::wait_until_head), for `acquire_or_extend`. Returns the lock if it is acquired or
+    /// joined in the meantime, and `None` when this request becomes the head.
     ///
     /// The waiters ahead may be waiting for a lock that this request's owner holds, so the first attempt is made
-    /// without waiting for the turn. One of those waiters may also acquire the lock for the same owner, so this request
+    /// without waiting for them. One of those waiters may also acquire the lock for the same owner, so this request
     /// tries to join again every [`FALLBACK_POLL_INTERVAL`].
-    async fn wait_for_turn_or_join(
+    async fn wait_until_head_or_join(
         &mut self,
         queue_guard: &QueueGuard,
     ) -> Result<Option<ClaimGuard>> {
@@ -301,18 +300,18 @@ impl Acquire {
             Step::Acquired(claim_guard) => return Ok(Some(claim_guard)),
             Step::Retry(sleep) => sleep,
         };
-        let mut has_turn = queue_guard.is_ready(Event::Turn);
-        while !has_turn {
+        let mut is_head = queue_guard.is_ready(Event::Head);
+        while !is_head {
             let next_poll = Instant::now() + FALLBACK_POLL_INTERVAL;
-            if !self.wait_for_event(queue_guard, Event::Turn, Some(next_poll)).await {
+            if !self.wait_for_event(queue_guard, Event::Head, Some(next_poll)).await {
                 return Err(self.wait_timeout_error());
             }
             self.check_outage_deadline()?;
             self.engine.check_open()?;
-            has_turn = queue_guard.is_ready(Event::Turn);
+            is_head = queue_guard.is_ready(Event::Head);
             // With unlimited retries, an immediate attempt costs nothing. With limited retries, the retry policy's
             // delay must pass first; see the sleep below.
-            if has_turn && !sleep.is_limited_delay() {
+            if is_head && !sleep.is_limited_delay() {
                 return Ok(None);
             }
             if let Some(joined) = self.join().await {
@@ -381,7 +380,7 @@ impl Acquire {
             let end = sleep_end.into_iter().chain(self.policy.wait_deadline()).min();
             let wants_reconnect = match event {
                 Event::Signal { wake_on, .. } => wake_on.contains(&Signal::Reconnected),
-                Event::Turn => false,
+                Event::Head => false,
             };
             tokio::select! {
                 biased;

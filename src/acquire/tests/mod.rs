@@ -5,7 +5,7 @@ mod attempts;
 #[cfg(feature = "test-util")]
 mod deadlines;
 #[cfg(feature = "test-util")]
-mod turns;
+mod queueing;
 
 use std::{io, time::Duration};
 
@@ -130,7 +130,7 @@ async fn leftover_on_first_node_blocks_only_few_attempts() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn out_of_turn_attempt_is_followed_by_retry_delay() {
+async fn attempt_from_behind_head_is_followed_by_retry_delay() {
     let manager = LockManager::in_memory();
     let _held = manager.lock("k").await.unwrap();
     let retry = Retry::jittered(3 * SECOND, Duration::ZERO).max_retries(1);

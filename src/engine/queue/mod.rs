@@ -1,5 +1,5 @@
 //! Wait queues. A *waiter* is an acquire request that is waiting for a lock. A manager's waiters for a key form a FIFO
-//! queue, and only the head of the queue tries to acquire the lock: it is that waiter's *turn*.
+//! queue, and only the head of the queue tries to acquire the lock.
 //!
 //! A [`QueueGuard`] is one waiter's entry. A [`Signal`] wakes the head to try again. Signals are counted rather than
 //! delivered, so the head also detects those that arrive while it is busy with an attempt.
@@ -70,9 +70,9 @@ struct Waiter {
     id: u64,
     /// Set while the waiter is asleep.
     waker: Option<Waker>,
-    /// Whether the waiter has passed its turn on. It does so while it tries one lock of a group, so that the next
-    /// waiter can try another lock concurrently.
-    has_passed_turn: bool,
+    /// Whether the waiter is left out when the head is determined. It is while it tries one lock of a group, so that
+    /// the next waiter can try another lock concurrently.
+    is_skipped: bool,
 }
 
 impl Queues {
@@ -84,7 +84,7 @@ impl Queues {
         let initial_counts = queue.signal_counts;
         let started_as_head = queue.head().is_none();
         queue.next_waiter_id += 1;
-        queue.waiters.push_back(Waiter { id: waiter_id, waker: None, has_passed_turn: false });
+        queue.waiters.push_back(Waiter { id: waiter_id, waker: None, is_skipped: false });
         drop(state);
         QueueGuard {
             queues: self.clone(),
@@ -254,7 +254,7 @@ impl QueueTable {
             return true;
         };
         match event {
-            Event::Turn => queue.is_head(queue_guard.waiter_id),
+            Event::Head => queue.is_head(queue_guard.waiter_id),
             Event::Signal { seen_counts: seen, wake_on } => {
                 queue.signal_counts.has_new(wake_on, seen)
             }
@@ -308,14 +308,14 @@ impl WaitQueue {
     }
 
     fn wake_head(&mut self) {
-        if let Some(head) = self.waiters.iter_mut().find(|waiter| !waiter.has_passed_turn) {
+        if let Some(head) = self.waiters.iter_mut().find(|waiter| !waiter.is_skipped) {
             head.wake();
         }
     }
 
-    /// The first waiter that has not passed its turn on.
+    /// The first waiter that is not skipped.
     fn head(&self) -> Option<&Waiter> {
-        self.waiters.iter().find(|waiter| !waiter.has_passed_turn)
+        self.waiters.iter().find(|waiter| !waiter.is_skipped)
     }
 
     fn is_head(&self, waiter_id: u64) -> bool {
@@ -402,14 +402,13 @@ impl QueueGuard {
         self.read(|queue| queue.slots.clone()).flatten()
     }
 
-    /// Passes this waiter's turn to the next waiter (`true`), or takes it back (`false`). The waiter keeps its position
-    /// in the queue.
-    pub(crate) fn set_turn_passed(&self, has_passed_turn: bool) {
+    /// Lets the next waiter act as the head (`true`), or ends that (`false`). This waiter keeps its position.
+    pub(crate) fn set_skipped(&self, is_skipped: bool) {
         if let Some(queue) = lock(&self.queues.state).queues.get_mut(&*self.queue_name)
             && let Some(position) = queue.position(self.waiter_id)
         {
-            queue.waiters[position].has_passed_turn = has_passed_turn;
-            if has_passed_turn {
+            queue.waiters[position].is_skipped = is_skipped;
+            if is_skipped {
                 queue.wake_head();
             }
         }
@@ -439,9 +438,9 @@ impl QueueGuard {
         queue.holder = holder.filter(|_| was_head).or(queue.holder);
         let removed =
             queue.position(self.waiter_id).and_then(|position| queue.waiters.remove(position));
-        // A waiter that is cancelled while it has passed its turn on abandons its attempt. The next waiter may have
+        // A waiter that is cancelled while it is skipped abandons its attempt. The next waiter may have
         // seen that attempt's slot as taken, so it must check again.
-        if removed.is_some_and(|removed| removed.has_passed_turn) {
+        if removed.is_some_and(|removed| removed.is_skipped) {
             queue.signal(Signal::MaybeFree);
         } else if was_head {
             queue.wake_head();
@@ -496,7 +495,7 @@ impl SignalCounts {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Event {
     /// The waiter becomes the head of the queue.
-    Turn,
+    Head,
     /// One of the signals in `wake_on` arrives after `seen_counts` was copied.
     Signal { seen_counts: SignalCounts, wake_on: &'static [Signal] },
 }

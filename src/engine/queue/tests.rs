@@ -53,22 +53,22 @@ fn only_first_waiter_for_key_is_head() {
         queue_guards.each_ref().map(|queue_guard| queue_guard.started_as_head),
         [true, false, false]
     );
-    let turns = queue_guards.each_ref().map(|queue_guard| queue_guard.is_ready(Event::Turn));
-    assert_eq!(turns, [true, false, false]);
+    let are_heads = queue_guards.each_ref().map(|queue_guard| queue_guard.is_ready(Event::Head));
+    assert_eq!(are_heads, [true, false, false]);
     let other_queue = enqueue(&queues, &self::key("other"));
-    assert!(other_queue.started_as_head && other_queue.is_ready(Event::Turn));
+    assert!(other_queue.started_as_head && other_queue.is_ready(Event::Head));
 }
 
 #[test]
-fn turn_passes_in_arrival_order_when_waiters_leave() {
+fn head_changes_in_arrival_order_when_waiters_leave() {
     let (queues, key) = (queues(), key("k"));
     let [first, second, third, fourth] = [(); 4].map(|()| enqueue(&queues, &key));
     drop(second);
-    assert!(first.is_ready(Event::Turn) && !third.is_ready(Event::Turn));
+    assert!(first.is_ready(Event::Head) && !third.is_ready(Event::Head));
     drop(first);
-    assert!(third.is_ready(Event::Turn) && !fourth.is_ready(Event::Turn));
+    assert!(third.is_ready(Event::Head) && !fourth.is_ready(Event::Head));
     drop(third);
-    assert!(fourth.is_ready(Event::Turn));
+    assert!(fourth.is_ready(Event::Head));
 }
 
 #[test]
@@ -84,10 +84,10 @@ fn queue_is_removed_with_last_waiter() {
 fn next_waiter_wakes_when_head_leaves() {
     let (queues, key) = (queues(), key("k"));
     let (first, second) = (enqueue(&queues, &key), enqueue(&queues, &key));
-    let mut turn = Box::pin(unconstrained(second.wait(Event::Turn, None)));
-    assert!((&mut turn).now_or_never().is_none());
+    let mut until_head = Box::pin(unconstrained(second.wait(Event::Head, None)));
+    assert!((&mut until_head).now_or_never().is_none());
     drop(first);
-    assert!((&mut turn).now_or_never().is_some());
+    assert!((&mut until_head).now_or_never().is_some());
 }
 
 #[test]
@@ -128,15 +128,15 @@ fn group_waiter_is_signalled_for_each_key_after_overlapping_group_leaves() {
 }
 
 #[test]
-fn yielded_waiter_passes_turn_and_signals_next_on_drop() {
+fn skipped_waiter_is_not_head_and_signals_next_on_drop() {
     let (queues, key) = (queues(), key("k"));
     let (first, second) = (enqueue(&queues, &key), enqueue(&queues, &key));
-    let have_turn = || [&first, &second].map(|queue_guard| queue_guard.is_ready(Event::Turn));
-    first.set_turn_passed(true);
-    assert_eq!(have_turn(), [false, true]);
-    first.set_turn_passed(false);
-    assert_eq!(have_turn(), [true, false]);
-    first.set_turn_passed(true);
+    let are_heads = || [&first, &second].map(|queue_guard| queue_guard.is_ready(Event::Head));
+    first.set_skipped(true);
+    assert_eq!(are_heads(), [false, true]);
+    first.set_skipped(false);
+    assert_eq!(are_heads(), [true, false]);
+    first.set_skipped(true);
     let seen = second.signal_counts();
     drop(first);
     assert!(second.signal_counts().has_new(&[MaybeFree], seen));
@@ -196,7 +196,7 @@ async fn outage_wakes_waiters_behind_head() {
     let queues = queues();
     let started = Instant::now();
     let [_head, next] = [(); 2].map(|()| enqueue(&queues, &key("k")));
-    let wait = tokio::time::timeout(SECOND, next.wait(Event::Turn, None));
+    let wait = tokio::time::timeout(SECOND, next.wait(Event::Head, None));
     let (woken, ()) = tokio::join!(biased; wait, async { queues.record_health(&key("k")[0], started, &outage_health(1)) });
     assert!(woken.is_ok() && started.elapsed().is_zero());
 }
@@ -278,12 +278,12 @@ fn outage_wakes_waiters_only_once() {
     let (_head, second) = (enqueue(&queues, &key), enqueue(&queues, &key));
     let other_queue = enqueue(&queues, &self::key("other"));
     let seen = other_queue.signal_counts();
-    let mut turn = Box::pin(unconstrained(second.wait(Event::Turn, None)));
+    let mut until_head = Box::pin(unconstrained(second.wait(Event::Head, None)));
     let event = Event::Signal { seen_counts: seen, wake_on: &[Resync] };
     let mut other = Box::pin(unconstrained(other_queue.wait(event, None)));
-    assert!((&mut turn).now_or_never().is_none() && (&mut other).now_or_never().is_none());
+    assert!((&mut until_head).now_or_never().is_none() && (&mut other).now_or_never().is_none());
     queues.record_health(&key[0], start, &outage_health(2));
-    assert!((&mut turn).now_or_never().is_some() && (&mut other).now_or_never().is_some());
+    assert!((&mut until_head).now_or_never().is_some() && (&mut other).now_or_never().is_some());
     // Other queues get one resync, to check whether the outage affects them.
     assert_eq!(new_signals(&other_queue, seen), [Resync]);
     let seen = other_queue.signal_counts();
@@ -330,7 +330,7 @@ fn close_completes_every_wait() {
     let (queues, key) = (queues(), key("k"));
     let (head, second) = (enqueue(&queues, &key), enqueue(&queues, &key));
     let event = Event::Signal { seen_counts: head.signal_counts(), wake_on: &[MaybeFree] };
-    let mut waits = [(&head, event), (&second, Event::Turn)]
+    let mut waits = [(&head, event), (&second, Event::Head)]
         .map(|(queue_guard, event)| Box::pin(unconstrained(queue_guard.wait(event, None))));
     assert!(waits.iter_mut().all(|wait| wait.now_or_never().is_none()));
     queues.close();

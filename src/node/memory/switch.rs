@@ -109,15 +109,16 @@ impl FaultSwitch {
         operation: impl FnOnce() -> Result<T, NodeError>,
     ) -> Result<T, NodeError> {
         let timeout_error = || NodeError::new(node_name, Failure::TimedOut(node_timeout));
-        let turn = async {
-            let turn = (QueuedGuard::new(&self.queued_count), self.queue.lock().await);
+        let queue_slot = async {
+            let queue_slot = (QueuedGuard::new(&self.queued_count), self.queue.lock().await);
             self.wait_until(|fault| fault != Fault::Hung).await;
-            turn
+            queue_slot
         };
         // Without `unconstrained`, a task that has exhausted its tokio budget would get `Pending` before it joins the
         // queue, and a later command could overtake it.
-        let turn =
-            unconstrained(timeout(node_timeout, turn)).await.map_err(|_elapsed| timeout_error())?;
+        let queue_slot = unconstrained(timeout(node_timeout, queue_slot))
+            .await
+            .map_err(|_elapsed| timeout_error())?;
         match self.get() {
             Fault::None | Fault::Hung => operation(),
             Fault::Down => {
@@ -126,7 +127,7 @@ impl FaultSwitch {
             }
             Fault::Delayed(delay) => {
                 let result = operation();
-                drop(turn);
+                drop(queue_slot);
                 sleep(delay.min(node_timeout)).await;
                 if delay < node_timeout { result } else { Err(timeout_error()) }
             }

@@ -2,7 +2,7 @@
 //!
 //! A *slot* is one lock of the group, identified by its index; it is unrelated to Redis Cluster hash slots. A *scan*
 //! reads the state of many locks without acquiring any. This manager's requests for the group (the *waiters*) form a
-//! queue, and normally only its head searches: it is that waiter's *turn*.
+//! queue, and normally only its head searches.
 
 use std::{
     convert::Infallible,
@@ -127,12 +127,12 @@ impl<'a> SlotSearch<'a> {
                 self.params.queue_guard.filter(|_| candidate.has_alternative);
             let deadline = self.params.deadline;
             if let Some(claim_guard) =
-                pass_turn_during(queue_guard_if_yielding, self.try_slot(candidate.index)).await?
+                skip_waiter_during(queue_guard_if_yielding, self.try_slot(candidate.index)).await?
             {
                 return Ok(claim_guard);
             }
             if let Some(queue_guard) = queue_guard_if_yielding {
-                wait_for_turn(queue_guard, deadline).await;
+                wait_until_head(queue_guard, deadline).await;
             }
         }
         // Other clients were faster at every lock that was tried. Their attempts may still fail, so retry soon.
@@ -325,15 +325,14 @@ impl<'a> SlotSearch<'a> {
     }
 }
 
-/// Awaits `future`. If there is a `queue_guard`, passes this waiter's turn to the next waiter in the meantime, and
-/// takes it back afterwards.
-async fn pass_turn_during<T>(
+/// Awaits `future`. If there is a `queue_guard`, the next waiter is the head of the queue in the meantime.
+async fn skip_waiter_during<T>(
     queue_guard: Option<&QueueGuard>,
     future: impl Future<Output = T>,
 ) -> T {
     let Some(queue_guard) = queue_guard else { return future.await };
-    let yield_turn = async {
-        queue_guard.set_turn_passed(true);
+    let skip = async {
+        queue_guard.set_skipped(true);
         pending::<Infallible>().await
     };
     let outcome = tokio::select! {
@@ -341,19 +340,19 @@ async fn pass_turn_during<T>(
         // then picks a different one.
         biased;
         outcome = future => outcome,
-        never = yield_turn => match never {},
+        never = skip => match never {},
     };
-    queue_guard.set_turn_passed(false);
+    queue_guard.set_skipped(false);
     outcome
 }
 
 /// Waits until this waiter is the head of the queue again, or an outage starts or ends.
-async fn wait_for_turn(queue_guard: &QueueGuard, deadline: Option<Instant>) {
-    let turn = queue_guard.wait(Event::Turn, queue_guard.outage_since());
+async fn wait_until_head(queue_guard: &QueueGuard, deadline: Option<Instant>) {
+    let until_head = queue_guard.wait(Event::Head, queue_guard.outage_since());
     match deadline {
         // If the deadline passes first, the search continues although this waiter is not the head.
-        Some(deadline) => drop(timeout_at(deadline, turn).await),
-        None => turn.await,
+        Some(deadline) => drop(timeout_at(deadline, until_head).await),
+        None => until_head.await,
     }
 }
 

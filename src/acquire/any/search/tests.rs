@@ -74,10 +74,10 @@ async fn search_retries_soon_if_slot_was_left_untried() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn wait_for_turn_returns_at_deadline() {
+async fn wait_until_head_returns_at_deadline() {
     let fixture = Fixture::new(1);
     let [_head, next] = [fixture.enqueue(), fixture.enqueue()];
     let deadline = Instant::now() + EXPIRY_REFRESH_WINDOW;
-    wait_for_turn(&next, Some(deadline)).await;
+    wait_until_head(&next, Some(deadline)).await;
     assert_eq!(Instant::now(), deadline);
 }

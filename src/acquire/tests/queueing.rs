@@ -17,7 +17,7 @@ async fn next_waiter_skips_attempt_after_head_takes_lock() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn out_of_turn_winner_is_recorded_as_local_holder() {
+async fn winner_from_behind_head_is_recorded_as_local_holder() {
     let fixture = Fixture::new(1);
     let head = fixture.enqueue();
     fixture.faults[0].delay(SECOND / 100);
@@ -57,7 +57,7 @@ async fn queued_owner_tries_to_join_at_once_and_periodically() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn owner_delay_ends_at_its_turn_if_node_is_back_or_lock_is_joinable() {
+async fn owner_delay_ends_at_head_of_queue_if_node_is_back_or_lock_is_joinable() {
     for is_down in [true, false] {
         let fixture = Fixture::new(1);
         let head = fixture.enqueue();
@@ -94,11 +94,11 @@ async fn reconnect_during_attempt_does_not_end_next_sleep() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn turn_at_deadline_is_too_late() {
+async fn becoming_head_at_deadline_is_too_late() {
     let fixture = Fixture::new(1);
     let acquire = acquire(&fixture.manager, limits(Some(SECOND)));
     for is_in_time in [true, false] {
-        assert_eq!(acquire.wait_for_event(&fixture.enqueue(), Event::Turn, None).await, is_in_time);
+        assert_eq!(acquire.wait_for_event(&fixture.enqueue(), Event::Head, None).await, is_in_time);
         advance(SECOND).await;
     }
 }
