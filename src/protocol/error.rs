@@ -12,6 +12,9 @@ use super::tls_error::describe_tls_error;
 /// In an "unknown command" error, the server repeats the command's arguments after this text.
 const ECHOED_ARGS_MARKER: &str = ", with args beginning with";
 
+/// Starts the error with which a server rejects a long command of a client that has not logged in.
+const UNAUTHENTICATED_MESSAGE: &str = "protocol error: unauthenticated";
+
 /// Errors that a server returns before it executes anything, and that persist until an operator intervenes.
 /// `WRONGTYPE` can also occur in the middle of a script, but our scripts then leave nothing written.
 const PERMANENT_CODES: [&str; 7] =
@@ -139,6 +142,11 @@ impl From<RedisError> for Failure {
     /// Replaces a certificate error with a readable description. Also strips the arguments that a server echoes for an
     /// unknown command, because they may include a password.
     fn from(error: RedisError) -> Self {
+        // A command with over ten arguments gets this error instead of `NOAUTH`.
+        if message_contains(&error, &[UNAUTHENTICATED_MESSAGE]) {
+            let detail = Some("Authentication required.".to_owned());
+            return Self::Redis(redis::make_extension_error("NOAUTH".to_owned(), detail));
+        }
         if let Some(reason) = describe_tls_error(&error) {
             return Self::Tls(reason);
         }
