@@ -7,6 +7,9 @@
 //! No release is missed either. The queue counts *signals*, such as the pub/sub notice of a release. The head copies
 //! the counts *before* each attempt, and any later signal ends the sleep that follows the attempt.
 //!
+//! Between managers, the nodes give the oldest waiter the *turn*, so that it is the next to get the lock. Only the head
+//! of a queue requests it.
+//!
 //! An `acquire_or_extend` request may also *join* a lock that its owner already holds, that is, get another guard for
 //! it. An *outage* is a period in which no majority of the nodes is reachable.
 
@@ -29,7 +32,7 @@ use self::{
     },
 };
 use crate::{
-    claim::options::Origin,
+    claim::{command::Precedence, options::Origin},
     engine::{
         Engine,
         claim_guard::ClaimGuard,
@@ -97,9 +100,12 @@ enum Step {
 
 impl Acquire {
     fn new(engine: Arc<Engine>, spec: LockSpec, group: Option<AnyOf>, limits: Limits) -> Self {
+        let takes_turns = group.is_none() && spec.key.fence.is_some();
+        let since = takes_turns.then(|| clock::wall_micros_at(limits.started));
         Self {
             policy: WaitPolicy::new(
                 limits,
+                since,
                 engine.settings.outage_patience,
                 engine.quorum.node_count(),
             ),
@@ -118,7 +124,7 @@ impl Acquire {
     async fn run(&mut self) -> Result<ClaimGuard> {
         // A request without retries does not queue. If its attempt fails, `?` returns the error.
         if self.policy.is_last_attempt()
-            && let Step::Acquired(claim_guard) = self.attempt(None).await?
+            && let Step::Acquired(claim_guard) = self.attempt(None, self.plan()).await?
         {
             return Ok(claim_guard);
         }
@@ -135,9 +141,20 @@ impl Acquire {
             }
             seen = queue_guard.signal_counts();
         }
+        // Declared after `queue_guard`, so that the turn is given up before the next waiter can make an attempt.
+        let mut turn_guard = None;
         loop {
-            let sleep = match self.attempt(Some(&queue_guard)).await? {
+            let plan = self.plan();
+            if let Precedence::Request { since } = plan.precedence {
+                turn_guard.get_or_insert_with(|| {
+                    self.engine.turns.register(self.spec.key.clone(), since)
+                });
+            }
+            let sleep = match self.attempt(Some(&queue_guard), plan).await? {
                 Step::Acquired(claim_guard) => {
+                    if let Some(turn_guard) = turn_guard {
+                        turn_guard.finish(claim_guard.claim());
+                    }
                     return Ok(self.leave_queue(queue_guard, seen, claim_guard));
                 }
                 Step::Retry(sleep) => sleep,
@@ -170,11 +187,12 @@ impl Acquire {
     }
 
     /// Makes one attempt. Returns `Err` only if the request must end.
-    async fn attempt(&mut self, queue_guard: Option<&QueueGuard>) -> Result<Step> {
+    async fn attempt(&mut self, queue_guard: Option<&QueueGuard>, plan: Plan) -> Result<Step> {
         self.engine.check_open()?;
         let number = self.policy.failed_attempts.saturating_add(1);
         let started = Instant::now();
-        let Plan { fanout, deadline } = self.plan();
+        let Plan { fanout, precedence, deadline } = plan;
+        self.spec.precedence = precedence;
         let outcome = if let Some(group) = &self.group {
             let params = AttemptParams { attempt_number: number, fanout, deadline, queue_guard };
             Box::pin(group.attempt(&self.engine, &self.spec, params)).await
@@ -195,7 +213,7 @@ impl Acquire {
         fanout: Fanout,
         started: Instant,
     ) -> Result<Sleep> {
-        let AttemptError { error, retry_soon, blocker, health, .. } = failure;
+        let AttemptError { error, hints, blocker, health, .. } = failure;
         if let Some(key) = self.group.as_ref().and_then(|group| group.key_for_error(&error)) {
             self.spec.key = key.clone();
         }
@@ -212,7 +230,9 @@ impl Acquire {
             QuorumHealth::Unknown => (Health::Unknown, error),
         };
         let is_fatal = error.is_fatal() || self.spec.is_run_once && error.is_done();
-        let failed_attempt = FailedAttempt { cause, health, is_fatal, retry_soon, fanout, started };
+        let precedence = self.spec.precedence;
+        let failed_attempt =
+            FailedAttempt { cause, health, is_fatal, hints, precedence, fanout, started };
         // In a group, each attempt may be blocked by a different lock even though no lock has changed hands. Dropping
         // the blocker's identifier makes the policy treat them all as the same blocker.
         let blocker = blocker.filter(|_| self.group.is_none());
@@ -224,6 +244,7 @@ impl Acquire {
         if error.is_contended() {
             self.subscribe();
             env.is_subscribed = self.is_subscribed();
+            env.is_held_locally = self.engine.registry.is_held_locally(&self.spec.key);
         }
         self.last_error = Some(error.into());
         Ok(self.policy.next_sleep(&failed_attempt, &env, &mut random::unit))
@@ -296,10 +317,11 @@ impl Acquire {
         &mut self,
         queue_guard: &QueueGuard,
     ) -> Result<Option<ClaimGuard>> {
-        let sleep = match self.attempt(Some(queue_guard)).await? {
-            Step::Acquired(claim_guard) => return Ok(Some(claim_guard)),
-            Step::Retry(sleep) => sleep,
-        };
+        let sleep =
+            match self.attempt(Some(queue_guard), self.plan().without_turn_request()).await? {
+                Step::Acquired(claim_guard) => return Ok(Some(claim_guard)),
+                Step::Retry(sleep) => sleep,
+            };
         let mut is_head = queue_guard.is_ready(Event::Head);
         while !is_head {
             let next_poll = Instant::now() + FALLBACK_POLL_INTERVAL;
@@ -415,6 +437,7 @@ impl Acquire {
             outage_since: outage.map(|outage| outage.started),
             is_majority_connected: self.engine.quorum.is_majority_up(),
             is_subscribed: self.is_subscribed(),
+            is_held_locally: false,
         }
     }
 

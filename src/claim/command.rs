@@ -25,6 +25,13 @@ pub(crate) struct Identity {
     pub(crate) attempt_id: AttemptId,
 }
 
+impl Identity {
+    /// The identity for a command that applies to the key, whoever holds it.
+    pub(crate) fn without_owner(key: Arc<Key>) -> Self {
+        Self { key, owner: OwnerToken::from_stored(b""), attempt_id: AttemptId::EMPTY }
+    }
+}
+
 /// A command, with the round and time at which it was sent.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Request {
@@ -74,7 +81,7 @@ pub(crate) struct ConnectionId {
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Command {
     /// Take the lock if it is free. The fencing token is `proposal`, unless the node's counter requires a higher one.
-    Acquire { ttl: Duration, proposal: u64 },
+    Acquire { ttl: Duration, proposal: u64, precedence: Precedence },
     /// Raise the fencing counter to `token` and, if `ttl` is set, extend the key's TTL to at least that.
     Touch { ttl: Option<Duration>, token: u64, mode: TouchMode },
     /// Delete the key if it belongs to this attempt, and record that the attempt has ended. `release_id`, if set, is
@@ -82,6 +89,30 @@ pub(crate) enum Command {
     Release { release_id: Option<u64>, keep_marked: Option<KeepMarked> },
     /// Read the key's value, TTL and fencing counter.
     Inspect,
+    /// Give up the turn of the request that began at `since`.
+    LeaveTurn { since: u64 },
+}
+
+/// How an acquire stands to the *turn*, by which a node lets the oldest waiter take a free lock first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Precedence {
+    /// Take a free lock even if a waiter has the turn.
+    Ignore,
+    /// Let the waiter that has the turn go first.
+    Yield,
+    /// Let only an older waiter go first, and take the turn if the lock is held. `since` is when the request began, in
+    /// microseconds by the wall clock.
+    Request { since: u64 },
+}
+
+/// A pub/sub message to the waiters for a key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Notice {
+    /// A lock was released. `release_id` is its fencing token or, if it has none, a hash.
+    Released { release_id: u64 },
+    /// What waiters know about the key may be out of date: it expires earlier than it did, a turn was given up, or a
+    /// notice may have been missed. Unlike `Released`, this does not use up a retry of a limited policy.
+    Recheck,
 }
 
 impl Command {
@@ -95,7 +126,7 @@ impl Command {
         match self {
             Self::Acquire { ttl, .. } => Some(ttl),
             Self::Touch { ttl, .. } => ttl,
-            Self::Release { .. } | Self::Inspect => None,
+            Self::Release { .. } | Self::Inspect | Self::LeaveTurn { .. } => None,
         }
     }
 
@@ -106,6 +137,21 @@ impl Command {
 
     pub(crate) const fn is_release(self) -> bool {
         matches!(self, Self::Release { .. })
+    }
+
+    /// The notice that the command publishes if it changes anything for waiters.
+    pub(crate) fn notice(self) -> Option<Notice> {
+        match self {
+            Self::Release { release_id, keep_marked } => {
+                // A kept key still blocks waiters, but only until `min_hold` ends. A done key ends `run_once` waits.
+                let is_kept = keep_marked.is_some_and(|keep| keep.mark == Mark::Kept);
+                release_id.map(|release_id| {
+                    if is_kept { Notice::Recheck } else { Notice::Released { release_id } }
+                })
+            }
+            Self::LeaveTurn { .. } => Some(Notice::Recheck),
+            Self::Acquire { .. } | Self::Touch { .. } | Self::Inspect => None,
+        }
     }
 
     /// Whether the command only records on the node that the attempt has succeeded ("marks the lock as held"), which
@@ -121,13 +167,6 @@ impl Command {
 pub(crate) struct KeepMarked {
     pub(crate) duration: Duration,
     pub(crate) mark: Mark,
-}
-
-impl KeepMarked {
-    /// Whether the release is published to waiters. Only a done mark is, because `run_once` waiters can then stop.
-    pub(crate) fn is_published(self) -> bool {
-        self.mark == Mark::Done
-    }
 }
 
 /// What a [`Command::Touch`] is for.
@@ -169,13 +208,18 @@ pub(crate) enum Response {
     ReleasedByOtherGuard,
     Released(ReleaseReply),
     Inspected(KeyState),
+    LeftTurn,
 }
 
 /// What blocks the key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Conflict {
-    /// A lock of another owner.
+    /// A lock of another owner, or the turn of an older waiter.
     OtherOwner,
+    /// A lock of another owner, and the refused request now has the turn.
+    HasTurn,
+    /// A lock of another library, which publishes no release notice.
+    Foreign,
     /// Another attempt of the same owner.
     SameOwner,
     /// A done mark: the work that the lock protected has already been completed.

@@ -431,6 +431,15 @@ impl Claim {
         }
     }
 
+    /// The nodes that have not granted an acquire of this claim so far.
+    pub(crate) fn nodes_without_grant(&self) -> PerNode<usize> {
+        let state = lock(&self.state);
+        let is_granted = |node: usize| {
+            self.origin == Origin::Acquired && state.node_states[node].vote.valid_until.is_some()
+        };
+        (0..state.node_states.len()).filter(|node| !is_granted(*node)).collect()
+    }
+
     /// Upper bound on when the key expires on any node.
     pub(crate) fn max_expiry(&self) -> Instant {
         lock(&self.state).max_expiry

@@ -246,17 +246,6 @@ impl Claim {
         hasher.finish() | 1 << 63
     }
 
-    /// The ID of the release, if the lock was ever held.
-    pub(crate) fn release_id(&self) -> Option<u64> {
-        self.with_lease(|lease| lease.token).map(|token| self.make_release_id(token))
-    }
-
-    /// Whether the release leaves the key in place for `min_hold`. Such a release is not published.
-    pub(crate) fn is_kept_for_min_hold(&self) -> bool {
-        let marked_until = lock(&self.state).marked_until();
-        marked_until.is_some_and(|(until, mark)| mark == Mark::Kept && clock::now() < until)
-    }
-
     /// Makes the release mark the key as done for the duration `done_for`, unless the lock is lost by then.
     pub(crate) fn set_done_for(&self, done_for: Duration) {
         if let Some(lease) = &mut lock(&self.state).lease {

@@ -295,6 +295,25 @@ impl<'a> Refusals<'a> {
         self.count(|refusal| refusal.conflict == Conflict::SameOwner) > 0
     }
 
+    /// Whether a lock of another library blocks the key.
+    pub(crate) fn has_foreign_holder(&self) -> bool {
+        self.count(|refusal| refusal.conflict == Conflict::Foreign) > 0
+    }
+
+    /// Whether any node has given the request the turn.
+    pub(crate) fn has_any_turn(&self) -> bool {
+        self.turns() > 0
+    }
+
+    /// Whether the request has the turn on so many nodes that no younger request can get a majority.
+    pub(crate) fn has_turn(&self) -> bool {
+        self.turns() >= self.decisive_count
+    }
+
+    fn turns(&self) -> usize {
+        self.count(|refusal| refusal.conflict == Conflict::HasTurn)
+    }
+
     /// Blocking keys expire one by one, unless their holders renew or release them. Returns the refusal whose expiry
     /// first makes a majority possible, given `free_nodes` nodes that would grant the lock now. Returns `None` if the
     /// expiry of all blocking keys would not be enough.

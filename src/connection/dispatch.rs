@@ -20,6 +20,7 @@ use super::{
 use crate::{
     claim::command::{Command, Outcome},
     protocol::{
+        TurnKey,
         decode::{decode, is_publish_denied},
         error::Failure,
     },
@@ -73,12 +74,13 @@ impl Connection {
         let OutgoingRequest::Command(claim_cmd) = request else { return None };
         let Err(failure) = replies.first()? else {
             pipeline.breaker.on_success();
+            pipeline.is_turn_key_denied |= claim_cmd.turn_key == TurnKey::Denied;
             return None;
         };
         // Only errors that force a release count. The retries of those releases would count the same fault again.
         let forces_release = claim_cmd.command().may_set_key()
             && !failure.was_not_applied()
-            && claim_cmd.encoding.fallback(Err(failure.code())).is_none();
+            && claim_cmd.fallback(Err(failure)).is_none();
         let has_opened =
             is_single_server && forces_release && pipeline.breaker.on_error(failure, now);
         has_opened.then(|| failure.clone())
@@ -117,12 +119,11 @@ impl Connection {
         }
     }
 
-    /// Records a command's outcome on its claim, unless the reply requires resending it with another encoding.
+    /// Records a command's outcome on its claim, unless the reply requires resending it in another form.
     fn record_reply(&self, mut claim_cmd: ClaimCommand, reply: &Reply, deferred: &mut Deferred) {
-        let retry_encoding = claim_cmd.encoding.fallback(reply.as_ref().map_err(Failure::code));
         let mut outcome = None;
-        if let Some(encoding) = retry_encoding {
-            match self.resend(claim_cmd, encoding) {
+        if let Some(form) = claim_cmd.fallback(reply.as_ref()) {
+            match self.resend(claim_cmd, form) {
                 Ok(()) => return,
                 Err(unsent_cmd) => claim_cmd = unsent_cmd,
             }

@@ -40,9 +40,11 @@ use super::{
 use crate::{
     claim::{
         Claim,
-        command::{Command, ConnectionId, Request},
+        command::{Command, ConnectionId, Identity, Request},
     },
-    protocol::{Delivery, EncodedCommand, Encoding, Route, decode::RequestId, error::Failure},
+    protocol::{
+        Delivery, EncodedCommand, Encoding, Route, TurnKey, decode::RequestId, error::Failure,
+    },
     rt::{clock, lock},
     types::SmallList,
 };
@@ -246,21 +248,23 @@ impl Connection {
             Command::Release { .. } if !pipeline.release_script_loaded => Encoding::Eval,
             _ => Encoding::EvalSha,
         };
+        claim_cmd.turn_key = TurnKey::for_command(command, pipeline.is_turn_key_denied);
         self.push(pipeline, OutgoingRequest::Command(claim_cmd));
         Ok(())
     }
 
-    /// Enqueues a command again with a fallback encoding. Hands it back if its claim has been withdrawn.
+    /// Enqueues a command again in its [fallback](ClaimCommand::fallback) form. Hands it back if its claim has been
+    /// withdrawn.
     pub(super) fn resend(
         &self,
         mut claim_cmd: ClaimCommand,
-        encoding: Encoding,
+        form: (Encoding, TurnKey),
     ) -> Result<(), ClaimCommand> {
         let mut pipeline = lock(&self.pipeline);
         if !claim_cmd.may_send() {
             return Err(claim_cmd);
         }
-        claim_cmd.encoding = encoding;
+        (claim_cmd.encoding, claim_cmd.turn_key) = form;
         // No wake-up is needed: only the driver calls this, and it writes before it goes to sleep.
         self.push(&mut pipeline, OutgoingRequest::Command(claim_cmd));
         Ok(())
@@ -290,20 +294,43 @@ impl Connection {
         claim_cmd: &'a ClaimCommand,
         can_publish: bool,
     ) -> EncodedCommand<'a> {
+        EncodedCommand {
+            command: claim_cmd.command(),
+            identity: &claim_cmd.claim.identity,
+            encoding: claim_cmd.encoding,
+            turn_key: claim_cmd.turn_key,
+            route: self.route(can_publish),
+            request_id: claim_cmd.request_id,
+        }
+    }
+
+    fn route(&self, can_publish: bool) -> Route {
         let delivery = if self.connection_id.is_single_server {
             Delivery::AtMostOnce
         } else {
             Delivery::AtLeastOnce
         };
-        let route = Route { delivery, database: self.context.database.get(), can_publish };
-        let identity = &claim_cmd.claim.identity;
-        EncodedCommand {
-            command: claim_cmd.command(),
-            identity,
-            encoding: claim_cmd.encoding,
-            route,
-            request_id: claim_cmd.request_id,
+        Route { delivery, database: self.context.database.get(), can_publish }
+    }
+
+    /// Enqueues a command that belongs to no claim and is never resent, so its script is sent as text. Returns `None`
+    /// if the command cannot be sent on this connection.
+    pub(super) fn post(
+        &self,
+        identity: &Identity,
+        command: Command,
+    ) -> Option<oneshot::Receiver<Replies>> {
+        let turn_key = TurnKey::for_command(command, false);
+        let pipeline = lock(&self.pipeline);
+        if turn_key == TurnKey::Declared && pipeline.is_turn_key_denied {
+            return None;
         }
+        let route = self.route(pipeline.can_publish);
+        drop(pipeline);
+        let (encoding, request_id) = (Encoding::Eval, RequestId::random());
+        let encoded = EncodedCommand { command, identity, encoding, turn_key, route, request_id };
+        let (query, replies) = Query::for_script(&encoded);
+        self.send(OutgoingRequest::Query(query.into()), WriteMode::Now).ok().map(|()| replies)
     }
 
     /// If the driver has stalled, times out overdue requests and retires the connection. A driver stalls when its
@@ -384,6 +411,13 @@ impl Query {
             reply_rx,
         )
     }
+
+    /// A query that calls a lock script.
+    pub(super) fn for_script(encoded: &EncodedCommand<'_>) -> (Self, oneshot::Receiver<Replies>) {
+        let (query, replies) = Self::new(SmallVec::from_elem(encoded.to_cmd(), 1), None);
+        let request_id = Some(encoded.request_id);
+        (Self { request_id, counts_towards_quorum: encoded.command.is_release(), ..query }, replies)
+    }
 }
 
 /// A request to a node.
@@ -399,6 +433,7 @@ pub(super) struct ClaimCommand {
     pub(super) claim: Arc<Claim>,
     pub(super) round_command: Request,
     pub(super) encoding: Encoding,
+    pub(super) turn_key: TurnKey,
     /// The random ID that the script's reply must echo.
     pub(super) request_id: RequestId,
     /// Whether this is the copy of a release for a retired connection. The original release goes to the current
@@ -433,6 +468,7 @@ impl ClaimCommand {
             claim,
             round_command,
             encoding: Encoding::EvalSha,
+            turn_key: TurnKey::Omitted,
             request_id: RequestId::random(),
             is_undo: false,
         }
@@ -440,6 +476,14 @@ impl ClaimCommand {
 
     pub(super) const fn command(&self) -> Command {
         self.round_command.command
+    }
+
+    /// The form in which to resend the command after `reply`, or `None` if `reply` is final.
+    pub(super) fn fallback(&self, reply: Result<&Value, &Failure>) -> Option<(Encoding, TurnKey)> {
+        let reply = reply.map_err(Failure::code);
+        let other_encoding =
+            self.encoding.fallback(reply).map(|encoding| (encoding, self.turn_key));
+        other_encoding.or_else(|| Some((self.encoding, self.turn_key.fallback(reply)?)))
     }
 
     /// Whether the command may still be sent. Its claim may have been withdrawn since it was enqueued.

@@ -52,6 +52,7 @@ use std::{
     time::Duration,
 };
 
+use futures_util::{FutureExt, future::BoxFuture};
 use redis::{Cmd, Value};
 use smallvec::SmallVec;
 use tokio::{
@@ -74,7 +75,7 @@ use crate::{
     },
     error::NodeError,
     protocol::{
-        Delivery, EncodedCommand, Encoding, Route,
+        Delivery, EncodedCommand, Encoding, Route, TurnKey,
         decode::{RequestId, decode},
         error::Failure,
         message::Database,
@@ -214,13 +215,10 @@ impl ManagedConnection {
         let mut encoding = Encoding::EvalSha;
         let reply = loop {
             let request_id = RequestId::random();
-            let cmd = EncodedCommand { command, identity, encoding, route, request_id }.to_cmd();
-            let (query, replies) = Query::new(SmallVec::from_elem(cmd, 1), None);
-            let query = Query {
-                request_id: Some(request_id),
-                counts_towards_quorum: command.is_release(),
-                ..query
-            };
+            let turn_key = TurnKey::Omitted;
+            let encoded =
+                EncodedCommand { command, identity, encoding, turn_key, route, request_id };
+            let (query, replies) = Query::for_script(&encoded);
             let reply = self.send_query(query, replies).await.and_then(single_reply);
             match encoding.fallback(reply.as_ref().map_err(Failure::code)) {
                 Some(next) => encoding = next,
@@ -228,6 +226,20 @@ impl ManagedConnection {
             }
         };
         reply.and_then(|reply| Ok(decode(command, &reply)?)).map_err(|failure| self.error(failure))
+    }
+
+    /// Sends a lock command that belongs to no claim, once and only if the node is connected. Needs no runtime. The
+    /// future resolves when the node has replied or failed, and need not be polled.
+    pub(crate) fn post(
+        &self,
+        identity: &Identity,
+        command: Command,
+    ) -> Option<BoxFuture<'static, ()>> {
+        let connection = match &lock(&self.shared.state).phase {
+            Phase::Up(connection) => connection.clone(),
+            _ => return None,
+        };
+        Some(connection.post(identity, command)?.map(drop).boxed())
     }
 
     /// Sends `cmds` as one batch and returns their replies. The node timeout includes any time spent connecting.

@@ -72,6 +72,8 @@ pub(super) struct Pipeline {
     pub(super) eligibility: VoteEligibility,
     /// Whether the ACL user may publish releases to waiters. `true` until the reply to a release shows otherwise.
     pub(super) can_publish: bool,
+    /// Whether the ACL user has turned out to have access to a lock, but not to its turn key.
+    pub(super) is_turn_key_denied: bool,
     /// Whether a release has succeeded on this connection, which shows that the server has cached the release script.
     pub(super) release_script_loaded: bool,
     /// When and why the connection was retired, if it was. From then on, the only new requests are undos, and commands
@@ -140,6 +142,7 @@ impl Pipeline {
             last_timeout_sent_at: None,
             eligibility,
             can_publish: true,
+            is_turn_key_denied: false,
             release_script_loaded: false,
             disconnect: None,
             needs_undo: None,

@@ -12,15 +12,17 @@ pub(crate) mod quorum;
 mod registry;
 mod renewal;
 mod task;
+pub(crate) mod turns;
 
 use std::{
     future::Future,
     sync::{Arc, Mutex, Weak},
 };
 
+use futures_util::future::join;
 use tokio::runtime::Handle;
 
-use self::{queue::Queues, quorum::Quorum, registry::Registry, task::Runtimes};
+use self::{queue::Queues, quorum::Quorum, registry::Registry, task::Runtimes, turns::Turns};
 use crate::{
     claim::{Claim, options::RenewalConfig},
     error::{Error, LossReason, Result},
@@ -42,6 +44,8 @@ pub(crate) struct Engine {
     pub(crate) registry: Arc<Registry>,
     /// This manager's waiting acquire requests, queued by key.
     pub(crate) queues: Arc<Queues>,
+    /// The turns that those requests may have on the nodes.
+    pub(crate) turns: Arc<Turns>,
     /// The handle to the background task, and the runtimes that the task can move to.
     runtimes: Mutex<Runtimes>,
 }
@@ -60,7 +64,8 @@ impl Engine {
             Registry::new(quorum, queues.clone(), &settings)
         });
         let quorum = registry.quorum().clone();
-        Self { settings, quorum, registry, queues, runtimes: Mutex::default() }
+        let turns = Arc::new(Turns::new(quorum.clone()));
+        Self { settings, quorum, registry, queues, turns, runtimes: Mutex::default() }
     }
 
     /// Builds the Redis key names of a lock. If any node is a Redis Cluster, fails unless the lock's key and its
@@ -109,21 +114,29 @@ impl Engine {
         }
     }
 
-    /// Rejects new work, invalidates every live guard and waits for pending releases and for the held marks of
-    /// forgotten locks. Returns the number of claims that are still unreleased.
+    /// Rejects new work, invalidates every live guard and waits for pending releases, for the held marks of
+    /// forgotten locks and for the turns that were given up. Returns the number of claims that are still unreleased.
     pub(crate) async fn close(self: &Arc<Self>) -> usize {
         self.invalidate_all();
         let registry = &self.registry;
-        if Handle::try_current().is_ok() && !registry.is_drained() {
+        if Handle::try_current().is_ok() && !self.is_drained() {
             self.ensure_task();
             // The timeout needs no handling here: the claims that are still unreleased are counted below.
-            let _drained = self.with_release_timeout(registry.wait_until_drained()).await;
+            let _drained = self
+                .with_release_timeout(join(registry.wait_until_drained(), self.turns.flush()))
+                .await;
         }
         registry.unreleased_count()
     }
 
-    /// Rejects new work and marks every held lock as lost with [`LossReason::Closed`].
+    fn is_drained(&self) -> bool {
+        self.registry.is_drained() && self.turns.is_flushed()
+    }
+
+    /// Rejects new work, gives up all turns and marks every held lock as lost with [`LossReason::Closed`].
     fn invalidate_all(&self) {
+        // First, so that no waiter that is woken below can still be giving up its turn when `close` checks for that.
+        self.turns.close();
         self.registry.close();
         for claim in self.registry.open_claims().iter().filter(|claim| !claim.is_withdrawn()) {
             claim.mark_lost(LossReason::Closed);
@@ -135,7 +148,7 @@ impl Engine {
     /// waiting for the releases.
     pub(crate) fn close_blocking(self: &Arc<Self>) -> usize {
         self.invalidate_all();
-        if !self.registry.is_drained() && !is_in_task() {
+        if !self.is_drained() && !is_in_task() {
             // `block_on` fails if the dedicated thread cannot be started. The count below then includes the pending
             // releases.
             let _waited = self.settings.background.block_on(self.close());

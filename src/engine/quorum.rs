@@ -17,14 +17,14 @@ use super::queue::Queues;
 use crate::{
     claim::{
         Claim,
-        command::{Command, Request},
+        command::{Command, Notice, Request},
         wait::Condition,
     },
     connection::{context::OnRelease, duplicates::DuplicateDetector, established::WriteMode},
     node::{
         Node,
         client::{Callbacks, NodeClient, NodeSubscription},
-        subscriber::{Notice, OnNotice},
+        subscriber::OnNotice,
     },
     rt::timeout::timeout_with_tick,
     types::{key::Key, settings::Settings, validity::majority_size},
@@ -213,7 +213,7 @@ impl Subscriptions {
 /// Returns the callback that forwards release notices to the wait queues.
 fn notice_handler(quorum: Weak<Quorum>, queues: Arc<Queues>) -> OnNotice {
     Arc::new(move |node, key, notice| match notice {
-        Notice::Missed => queues.resync(&key.name),
+        Notice::Recheck => queues.resync(&key.name),
         Notice::Released { release_id } => {
             queues.on_released(&key.name, release_id, || {
                 quorum

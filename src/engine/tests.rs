@@ -111,9 +111,11 @@ async fn unanswered_release_warns_and_stops_retrying_after_ttl() {
     let claim = guard.claim().clone();
     fixture.faults[0].down();
     drop(guard);
-    assert!(!was_notified(&queue_guard) && !claim.has_warned());
+    assert!(was_notified(&queue_guard) && !claim.has_warned());
+    let seen = queue_guard.signal_counts();
     sleep(SECOND).await;
-    assert!(was_notified(&queue_guard) && claim.has_warned() && fixture.engine.registry.is_idle());
+    assert!(queue_guard.signal_counts().has_new(&[Signal::MaybeFree], seen), "the key has expired");
+    assert!(claim.has_warned() && fixture.engine.registry.is_idle());
 }
 
 #[tokio::test(start_paused = true)]

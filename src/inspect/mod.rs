@@ -339,8 +339,7 @@ pub(crate) async fn inspect(engine: &Engine, key: String) -> Result<LockStatus> 
 pub(crate) async fn inspect_key(engine: &Engine, key: Arc<Key>) -> Result<LockStatus> {
     engine.check_runtime()?;
     let nodes = &engine.quorum;
-    let identity =
-        Identity { key, owner: OwnerToken::from_stored(b""), attempt_id: AttemptId::EMPTY };
+    let identity = Identity::without_owner(key);
     let vote = async |node: usize| {
         let state = match nodes.client(node).execute(&identity, Command::Inspect).await {
             Ok(Response::Inspected(state)) => Ok(state),

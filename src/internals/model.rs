@@ -21,8 +21,8 @@ use crate::{
     claim::{
         Claim,
         command::{
-            Command, Conflict, ConnectionId, Identity, KeepMarked, KeyState, Outcome, ReleaseReply,
-            Request, Response, TouchMode,
+            Command, Conflict, ConnectionId, Identity, KeepMarked, KeyState, Outcome, Precedence,
+            ReleaseReply, Request, Response, TouchMode,
         },
         fencing::TokenChoice,
         options::{ClaimOptions, Origin},
@@ -142,10 +142,12 @@ pub struct Node(Keyspace);
 impl Node {
     /// Executes a command.
     pub fn run(&mut self, name: Name, ask: Ask) -> Reply {
-        match self.0.execute(lock_target(&owner(name), id(name)), ask.into(), clock::now()) {
+        match self.0.execute(lock_target(&owner(name), id(name)), ask.into(), clock::now()).0 {
             Response::Granted { token } => Reply::Granted(to_count(token)),
             Response::AlreadyOwned { token, .. } => Reply::Ours(to_count(token)),
-            Response::Refused { .. } | Response::Inspected(_) => Reply::Refused,
+            Response::Refused { .. } | Response::Inspected(_) | Response::LeftTurn => {
+                Reply::Refused
+            }
             Response::Gone => Reply::Gone,
             Response::ReleasedByOtherGuard => Reply::Ended,
             Response::Released(ReleaseReply::Deleted) => Reply::Deleted,
@@ -165,7 +167,7 @@ impl Node {
         let any_owner = OwnerToken::random();
         let target = lock_target(&any_owner, AttemptId::EMPTY);
         let Response::Inspected(key_state) =
-            keyspace.execute(target, Command::Inspect, clock::now())
+            keyspace.execute(target, Command::Inspect, clock::now()).0
         else {
             return Seen { counter: 0, id: 0, is_held: false, owner: None, is_left: false };
         };
@@ -301,7 +303,11 @@ impl From<Ask> for Command {
             keep_marked: Some(KeepMarked { duration: TTL, mark }),
         };
         match ask {
-            Ask::Acquire(proposal) => Self::Acquire { ttl: TTL, proposal: proposal.into() },
+            Ask::Acquire(proposal) => Self::Acquire {
+                ttl: TTL,
+                proposal: proposal.into(),
+                precedence: Precedence::Ignore,
+            },
             Ask::Raise(token) => touch(None, token, TouchMode::Raise),
             Ask::Mark(token) => touch(None, token, TouchMode::Extend),
             Ask::Extend(token) => touch(Some(TTL), token, TouchMode::Extend),

@@ -135,7 +135,7 @@ impl LockAnyRequest {
                 AttemptParams { attempt_number, fanout, deadline: None, queue_guard: None };
             match Box::pin(any.attempt(&self.engine, &spec, params)).await {
                 // Another client took the free lock first, or the attempt on it failed. Another lock may still be free.
-                Err(failure) if failure.retry_soon && attempt_number < MAX_ATTEMPTS => {
+                Err(failure) if failure.hints.retry_soon && attempt_number < MAX_ATTEMPTS => {
                     attempt_number += 1;
                 }
                 attempt => break attempt.map_err(|failure| failure.error),

@@ -24,7 +24,7 @@ use tracing::Span;
 use self::{guard::LockGuard, loss::check_release, options::Options};
 use crate::{
     acquire::{self, any::AnyOf, attempt::LockSpec, policy},
-    claim::options::Origin,
+    claim::{command::Precedence, options::Origin},
     engine::{Engine, claim_guard::ClaimGuard},
     error::Result,
     metrics,
@@ -67,6 +67,7 @@ fn build_spec(
             holder,
             join_existing,
             is_run_once: false,
+            precedence: Precedence::Ignore,
             renewal,
             label,
             caller_span: caller,

@@ -21,6 +21,7 @@ use crate::{
         attempt::{Fanout, LockSpec, attempt},
         attempt_span,
     },
+    claim::command::Precedence,
     engine::Engine,
     error::Result,
     lock::{guard::LockGuard, options::Options, setters::setters},
@@ -69,6 +70,22 @@ impl LockRequest {
         self.acquire_inner(false, Some(started))
     }
 
+    /// Makes a single attempt that overtakes no waiter, either of this manager or on the nodes. Returns `None` if it
+    /// fails for any reason. Unlike an acquire, it is not recorded in the metrics.
+    pub(super) async fn try_without_overtaking(
+        mut self,
+        deadline: Option<Instant>,
+    ) -> Option<LockGuard> {
+        let key = build_key(&self.engine, &self.options, mem::take(&mut self.key)).ok()?;
+        if self.engine.check_open().is_err() || self.engine.queues.has_waiters(&key) {
+            return None;
+        }
+        let spec = build_spec(&self.engine, &self.options, Ok(key), false).ok()?;
+        let spec = LockSpec { precedence: Precedence::Yield, ..spec };
+        let attempt = attempt(&self.engine, &spec, Fanout::All, deadline);
+        attempt.instrument(attempt_span(&spec, 1)).await.ok().map(LockGuard::new)
+    }
+
     fn acquire_inner(
         mut self,
         join_existing: bool,
@@ -101,7 +118,9 @@ impl LockRequest {
     /// Takes the lock. Waits while another owner holds it, without a limit unless [`wait_timeout`](Self::wait_timeout)
     /// or the [retry policy](Self::retry) sets one.
     ///
-    /// Within one manager, waiters for a key are served in order of arrival.
+    /// Within one manager, waiters for a key are served in order of arrival. Between managers, the oldest waiter goes
+    /// first once it has waited for 100 ms, so a process that locks a key in a loop cannot starve the others. That is
+    /// best effort, and not a strict order.
     ///
     /// # Cancel safety
     ///

@@ -5,6 +5,8 @@
 
 use std::{collections::BTreeSet, convert::Infallible, fmt, sync::Arc, time::Duration};
 
+use futures_util::future::BoxFuture;
+
 use super::{
     Kind, Node,
     info::{InfoRequest, NodeInfo},
@@ -156,6 +158,22 @@ impl NodeClient {
         match &self.backend {
             Backend::Redis(connection, _) => connection.execute(identity, command).await,
             Backend::Memory(client) => client.execute(identity, command).await,
+        }
+    }
+
+    /// Sends a lock command that belongs to no claim, behind all earlier commands and at most once. Needs no runtime.
+    /// If the reply is outstanding, returns a future that resolves when the node has replied or failed.
+    pub(crate) fn post(
+        &self,
+        identity: &Identity,
+        command: Command,
+    ) -> Option<BoxFuture<'static, ()>> {
+        match &self.backend {
+            Backend::Redis(connection, _) => connection.post(identity, command),
+            Backend::Memory(client) => {
+                client.post(identity, command);
+                None
+            }
         }
     }
 

@@ -145,7 +145,8 @@ impl InfoRequest<'_> {
         let key = self.sample_key;
         let subscribe_arg = if self.needs_subscribe { "subscribe" } else { "" };
         let mut eval = cmd("EVAL").arg(&CHECK_ACL.text).arg(keys.len()).arg(keys).take();
-        eval.arg(key.lock_name()).arg(key.fence_name()).arg(key.channel()).arg(subscribe_arg).take()
+        eval.arg(key.lock_name()).arg(key.fence_name()).arg(key.turn_name().unwrap_or_default());
+        eval.arg(key.channel()).arg(subscribe_arg).take()
     }
 
     /// Parses the replies to [`Self::build_commands`]. The two times are the local wall clock before the batch was sent
@@ -362,6 +363,8 @@ pub(crate) struct MissingPermissions {
     pub(crate) is_lock_denied: bool,
     /// Whether access to the sample lock's fencing counter is denied.
     pub(crate) is_fence_denied: bool,
+    /// Whether access to the sample lock's turn key is denied.
+    pub(crate) is_turn_denied: bool,
     /// Whether access to the sample lock's release channel is denied.
     pub(crate) is_channel_denied: bool,
 }
@@ -431,13 +434,14 @@ impl ClockOffset {
 }
 
 impl MissingPermissions {
-    /// Parses the script's list of denied items: command names, or `lock`, `fence` and `channel`.
+    /// Parses the script's list of denied items: command names, or `lock`, `fence`, `turn` and `channel`.
     fn parse(denied_items: Vec<String>) -> Self {
         let mut missing = Self::default();
         for item in denied_items {
             match &*item {
                 "lock" => missing.is_lock_denied = true,
                 "fence" => missing.is_fence_denied = true,
+                "turn" => missing.is_turn_denied = true,
                 "channel" => missing.is_channel_denied = true,
                 _ if missing.commands.contains(&item) => {}
                 _ => missing.commands.push(item),

@@ -22,6 +22,7 @@ use tokio::{
 };
 
 use crate::{
+    claim::command::Notice,
     protocol::{
         error::Failure,
         message::{Database, ReleaseMessage},
@@ -42,15 +43,6 @@ const SUBSCRIBE_BATCH_SIZE: usize = 64;
 const PRUNE_INTERVAL: Duration = Duration::from_secs(5);
 /// The connection is closed after this many consecutive prune intervals without listeners.
 const MAX_IDLE_TICKS: u32 = 2;
-
-/// An event for the listeners of a key.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Notice {
-    /// A lock was released. The ID distinguishes this release from others, and is usually the lock's fencing token.
-    Released { release_id: u64 },
-    /// A release may have been missed, so the listener should check the lock once.
-    Missed,
-}
 
 /// Callback for notices, which also receives the node's index. It is called with no mutex held and must not block.
 pub(crate) type OnNotice = Arc<dyn Fn(usize, &Key, Notice) + Send + Sync>;
@@ -305,8 +297,8 @@ impl SharedSubscriber {
         let notice = match ReleaseMessage::parse(payload) {
             Some(message) if self.database.is_foreign(message) => return,
             Some(ReleaseMessage { release_id, .. }) => Notice::Released { release_id },
-            // A message that cannot be parsed may still mean that the lock is free.
-            None => Notice::Missed,
+            // Any other message may still mean that the lock is free.
+            None => Notice::Recheck,
         };
         (self.on_notice)(self.index, &key, notice);
     }
@@ -336,7 +328,7 @@ impl SharedSubscriber {
         Ok(())
     }
 
-    /// Subscribes to the pending channels. Their listeners then receive [`Notice::Missed`], because a release may have
+    /// Subscribes to the pending channels. Their listeners then receive [`Notice::Recheck`], because a release may have
     /// happened before the subscription took effect.
     async fn subscribe_pending(&self, connection: &MultiplexedConnection) -> Result<(), Failure> {
         let mut keys_to_notify = Vec::new();
@@ -369,7 +361,7 @@ impl SharedSubscriber {
         }
         // Notify only after the last batch. Otherwise a caller that waits for any one of many keys would be woken, and
         // would poll, once per key.
-        keys_to_notify.iter().for_each(|key| (self.on_notice)(self.index, key, Notice::Missed));
+        keys_to_notify.iter().for_each(|key| (self.on_notice)(self.index, key, Notice::Recheck));
         Ok(())
     }
 
@@ -437,12 +429,12 @@ impl SharedSubscriber {
         lock(&self.state).channels.values().all(|entry| entry.listener_count == 0)
     }
 
-    /// Sends [`Notice::Missed`] for each confirmed subscription that was lost, so that waiters stop relying on notices.
+    /// Sends [`Notice::Recheck`] for each confirmed subscription that was lost, so that waiters stop relying on notices.
     /// A failed reconnect sends no notices, since no subscription was confirmed. `task_running` is whether the task
     /// will continue.
     fn notify_unsubscribed(&self, task_running: bool) {
         let keys = self.reset_subscriptions(task_running);
-        keys.iter().for_each(|key| (self.on_notice)(self.index, key, Notice::Missed));
+        keys.iter().for_each(|key| (self.on_notice)(self.index, key, Notice::Recheck));
     }
 
     /// Marks all channels as unsubscribed. Returns the keys that had listeners and a confirmed subscription.

@@ -6,7 +6,8 @@
 use super::{
     EvaluationInput, Finding, NodeReport,
     checks::{
-        ACL_PERMISSIONS, ACL_PING, ACL_PUBSUB, ACL_UNCHECKED, KEYS_UNCHECKED, MISSING_COMMAND,
+        ACL_PERMISSIONS, ACL_PING, ACL_PUBSUB, ACL_TURNS, ACL_UNCHECKED, KEYS_UNCHECKED,
+        MISSING_COMMAND,
     },
 };
 use crate::{
@@ -19,24 +20,29 @@ const PUBSUB_COMMANDS: &[&str] = &["PUBLISH", "SUBSCRIBE", "UNSUBSCRIBE"];
 /// Returns the findings for the user's ACL permissions on one node.
 pub(super) fn evaluate(input: &EvaluationInput, node: &str, status: &AclStatus) -> Vec<Finding> {
     let node = Some(node);
-    let missing = match status {
-        AclStatus::Missing(missing) => missing,
-        AclStatus::ServerTooOld => return Vec::new(),
+    match status {
+        AclStatus::Missing(missing) => evaluate_missing(input, node, missing),
+        AclStatus::ServerTooOld => Vec::new(),
         AclStatus::Unknown(reason) => {
-            return vec![
-                ACL_UNCHECKED.finding(node, format!("ACL permissions not checked: {reason}")),
-            ];
+            vec![ACL_UNCHECKED.finding(node, format!("ACL permissions not checked: {reason}"))]
         }
         AclStatus::Denied(message) => {
             let finding = ACL_PERMISSIONS
                 .finding(node, format!("the server denies the user access: {message}"));
             let advice = "grant the permission in the server's error with ACL SETUSER";
-            return vec![finding.with_advice(advice.to_owned())];
+            vec![finding.with_advice(advice.to_owned())]
         }
         AclStatus::UnknownCommand(message) => {
-            return vec![MISSING_COMMAND.finding(node, message.clone())];
+            vec![MISSING_COMMAND.finding(node, message.clone())]
         }
-    };
+    }
+}
+
+fn evaluate_missing(
+    input: &EvaluationInput,
+    node: Option<&str>,
+    missing: &MissingPermissions,
+) -> Vec<Finding> {
     // Without a key prefix, the application's keys are unknown, so a denied sample lock proves nothing about them.
     let has_prefix = !input.key_prefix.is_empty();
     let patterns = Patterns::new(input);
@@ -48,6 +54,11 @@ pub(super) fn evaluate(input: &EvaluationInput, node: &str, status: &AclStatus) 
         let finding =
             ACL_PERMISSIONS.finding(node, describe_missing(&commands, keys.and(Some("keys"))));
         findings.push(finding.with_advice(grant_advice(&commands, keys)));
+    }
+    if missing.is_turn_denied && !missing.is_lock_denied && !missing.is_fence_denied {
+        let problem = "the user may not use the key that records the oldest waiter".to_owned();
+        let advice = grant_advice(&[], Some(&patterns.keys));
+        findings.push(ACL_TURNS.finding(node, problem).with_advice(advice));
     }
     let commands = missing.commands_matching(|command| PUBSUB_COMMANDS.contains(&command));
     let channels = (missing.is_channel_denied && has_prefix).then_some(&*patterns.channels);

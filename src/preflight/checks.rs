@@ -86,6 +86,12 @@ pub(super) static ACL_PUBSUB: Check = Check {
     consequence: "release notices are not published or not received, so waiters wait longer",
     advice: "",
 };
+pub(super) static ACL_TURNS: Check = Check {
+    code: "turn-rights",
+    severity: Severity::Advice,
+    consequence: "locks work, but waiters do not take turns, so a busy process can starve the others",
+    advice: "",
+};
 pub(super) static FSYNC: Check = Check {
     code: "fsync",
     severity: Severity::Advice,

@@ -39,6 +39,7 @@ use crate::{
 /// | `clock` | warning | a clock differs by more than a second from this machine's or another node's |
 /// | `notice-rights` | warning | the user may not publish or subscribe to releases, so waiters wait longer |
 /// | `fsync` | advice | with several nodes: `appendfsync` is not `always`, and there is no `restart_quarantine` |
+/// | `turn-rights` | advice | the user may not use the key that records a lock's oldest waiter |
 /// | `ping-right` | advice | the user may not `PING` |
 /// | `server-unchecked` | unchecked | `INFO` is refused or lacks a field that a check needs |
 /// | `clock-unchecked` | unchecked | neither `TIME` nor `INFO` reports the server's clock |

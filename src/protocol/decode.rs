@@ -28,6 +28,9 @@ const INSPECTED: i64 = 4;
 const UNANNOUNCED: i64 = 5;
 const SAME_OWNER: i64 = 6;
 const DONE: i64 = 7;
+const HAS_TURN: i64 = 8;
+const FOREIGN: i64 = 9;
+const NEEDS_TURN_KEY: i64 = 10;
 
 /// The result of `PTTL` for a missing key.
 const NO_SUCH_KEY: i64 = -2;
@@ -50,15 +53,6 @@ pub(crate) fn decode(command: Command, reply: &Value) -> Result<Response, RedisE
                 decode_number(token).map(|token| Response::Granted { token })
             }
             [Value::Int(OURS), token, pttl] => decode_already_owned(token, pttl),
-            [Value::Int(code @ (OTHER_OWNER | SAME_OWNER | DONE)), Value::Int(pttl), lock_id] => {
-                decode_refused(*code, *pttl, lock_id, None)
-            }
-            [
-                Value::Int(code @ (OTHER_OWNER | SAME_OWNER | DONE)),
-                Value::Int(pttl),
-                lock_id,
-                holder_name,
-            ] => decode_refused(*code, *pttl, lock_id, Some(holder_name)),
             [Value::Int(GONE)] => Some(Response::Gone),
             [Value::Int(ATTEMPT_ENDED)] => Some(Response::ReleasedByOtherGuard),
             [Value::Int(UNANNOUNCED)] => Some(Response::Released(ReleaseReply::Deleted)),
@@ -69,6 +63,9 @@ pub(crate) fn decode(command: Command, reply: &Value) -> Result<Response, RedisE
                 decode_released(counter, |counter| ReleaseReply::NotOurs { counter })
             }
             [Value::Int(INSPECTED), rest @ ..] => decode_key_state(rest),
+            [Value::Int(code), Value::Int(pttl), lock_id, rest @ ..] if rest.len() <= 1 => {
+                decode_refused(*code, *pttl, lock_id, rest.first())
+            }
             _ => None,
         },
         _ => None,
@@ -80,6 +77,11 @@ pub(crate) fn decode(command: Command, reply: &Value) -> Result<Response, RedisE
 /// Redis user lacks the ACL permission.
 pub(crate) fn is_publish_denied(reply: &Value) -> bool {
     matches!(reply, Value::Array(fields) if matches!(**fields, [_, Value::Int(UNANNOUNCED)]))
+}
+
+/// Whether an acquire did nothing, because it must first read the turn key, which the command did not declare.
+pub(super) fn needs_turn_key(reply: &Value) -> bool {
+    matches!(reply, Value::Array(fields) if matches!(**fields, [_, Value::Int(NEEDS_TURN_KEY)]))
 }
 
 fn decode_already_owned(token: &Value, pttl: &Value) -> Option<Response> {
@@ -106,7 +108,10 @@ fn decode_refused(
     let conflict = match code {
         SAME_OWNER => Conflict::SameOwner,
         DONE => Conflict::Done,
-        _ => Conflict::OtherOwner,
+        HAS_TURN => Conflict::HasTurn,
+        FOREIGN => Conflict::Foreign,
+        OTHER_OWNER => Conflict::OtherOwner,
+        _ => return None,
     };
     Some(Response::Refused { expires_in, lock_id, holder_name, conflict })
 }
@@ -175,6 +180,7 @@ mod tests {
     use redis::PushKind;
 
     use super::*;
+    use crate::claim::command::Precedence;
 
     /// Decodes `reply` as the reply to an acquire. If it is an array, a request ID is first inserted at its start.
     fn decode(reply: &Value) -> Result<Response, RedisError> {
@@ -182,7 +188,14 @@ mod tests {
         if let Value::Array(fields) = &mut reply {
             fields.insert(0, Value::BulkString(b"1".to_vec()));
         }
-        super::decode(Command::Acquire { ttl: Duration::from_secs(1), proposal: 7 }, &reply)
+        super::decode(
+            Command::Acquire {
+                ttl: Duration::from_secs(1),
+                proposal: 7,
+                precedence: Precedence::Ignore,
+            },
+            &reply,
+        )
     }
 
     fn int(number: i64) -> Value {

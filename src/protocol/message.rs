@@ -4,6 +4,10 @@ use std::sync::OnceLock;
 
 use smallvec::SmallVec;
 
+/// The payload of [`Notice::Recheck`](crate::claim::command::Notice::Recheck). All versions treat a payload that is not
+/// a [`ReleaseMessage`] in that way.
+pub(crate) const RECHECK: &str = "recheck";
+
 /// Published when a lock is released. It includes the database number, because pub/sub channels span all databases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ReleaseMessage {

@@ -14,13 +14,13 @@ mod tls_error;
 use redis::{Cmd, Value};
 
 use self::{
-    decode::RequestId,
-    message::ReleaseMessage,
+    decode::{RequestId, needs_turn_key},
+    message::{RECHECK, ReleaseMessage},
     resp::{Arguments, pack},
-    script::{ACQUIRE, INSPECT, RELEASE, Script, TOUCH},
+    script::{ACQUIRE, INSPECT, LEAVE, RELEASE, Script, TOUCH},
 };
 use crate::{
-    claim::command::{Command, Identity, KeepMarked, TouchMode},
+    claim::command::{Command, Identity, KeepMarked, Notice, Precedence, TouchMode},
     types::validity::ceil_millis,
 };
 
@@ -43,6 +43,39 @@ impl Encoding {
             // Resend as a script, which reports who holds the lock, even on a server that is out of memory.
             (Self::PlainSet, Ok(Value::Nil) | Err(Some("OOM"))) => Some(Self::EvalSha),
             (Self::EvalSha, Err(Some("NOSCRIPT"))) => Some(Self::Eval),
+            _ => None,
+        }
+    }
+}
+
+/// Whether a command declares the turn key, which records the oldest waiter.
+///
+/// A script may only use keys that the command declares. But the ACL of an existing user may allow only the lock and its
+/// fence, so an acquire declares the turn key only when it is needed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum TurnKey {
+    Omitted,
+    Declared,
+    /// The user may not access the key, so the acquire ignores turns.
+    Denied,
+}
+
+impl TurnKey {
+    /// The choice for the first try of `command`. `is_denied` is whether the key is known to be denied.
+    pub(crate) const fn for_command(command: Command, is_denied: bool) -> Self {
+        match command {
+            Command::Acquire { .. } if is_denied => Self::Denied,
+            Command::Acquire { precedence: Precedence::Request { .. }, .. }
+            | Command::LeaveTurn { .. } => Self::Declared,
+            _ => Self::Omitted,
+        }
+    }
+
+    /// The choice with which to resend the command after `reply` (a value or an error code), if that is necessary.
+    pub(crate) fn fallback(self, reply: Result<&Value, Option<&str>>) -> Option<Self> {
+        match (self, reply) {
+            (Self::Omitted, Ok(reply)) if needs_turn_key(reply) => Some(Self::Declared),
+            (Self::Declared, Err(Some("NOPERM"))) => Some(Self::Denied),
             _ => None,
         }
     }
@@ -71,6 +104,7 @@ pub(crate) struct EncodedCommand<'a> {
     pub(crate) command: Command,
     pub(crate) identity: &'a Identity,
     pub(crate) encoding: Encoding,
+    pub(crate) turn_key: TurnKey,
     pub(crate) route: Route,
     pub(crate) request_id: RequestId,
 }
@@ -98,13 +132,15 @@ impl EncodedCommand<'_> {
                 args.text("NX").text("PX").number(ceil_millis(ttl));
                 return;
             }
-            Command::Acquire { ttl, proposal } => {
+            Command::Acquire { ttl, proposal, precedence } => {
                 self.write_script_args(args);
                 args.text(owner.as_str()).number(ceil_millis(ttl));
                 args.number(proposal).number(fence_ttl(ttl));
-                if !id.is_empty() {
-                    args.text(&id.to_hex());
-                }
+                match (self.since_arg(precedence), id.is_empty()) {
+                    (Some(since), _) => args.text(&id.to_hex()).number(since),
+                    (None, false) => args.text(&id.to_hex()),
+                    (None, true) => args,
+                };
             }
             Command::Touch { ttl, token, mode } => {
                 let ttl = ttl.unwrap_or_default();
@@ -116,8 +152,35 @@ impl EncodedCommand<'_> {
                 self.write_release_args(release_id, keep, args);
             }
             Command::Inspect => self.write_script_args(args),
+            Command::LeaveTurn { since } => {
+                self.write_script_args(args);
+                self.write_notice_args(args.number(since));
+            }
         }
         args.number(self.request_id.get());
+    }
+
+    /// The last argument of an acquire, which is 0 if it ignores turns, and absent if it only yields to them.
+    fn since_arg(&self, precedence: Precedence) -> Option<u64> {
+        self.identity.key.fence.as_ref()?;
+        match (precedence, self.turn_key) {
+            (Precedence::Ignore, _) | (_, TurnKey::Denied) => Some(0),
+            (Precedence::Yield, _) => None,
+            (Precedence::Request { since }, _) => Some(since),
+        }
+    }
+
+    /// Writes the channel and the notice to publish on it, or two empty arguments.
+    fn write_notice_args(&self, args: &mut impl Arguments) {
+        let channel = self.identity.key.channel();
+        match self.command.notice().filter(|_| self.route.can_publish) {
+            Some(Notice::Released { release_id }) => {
+                let message = ReleaseMessage { release_id, database: self.route.database };
+                args.text(channel).bytes(&message.payload())
+            }
+            Some(Notice::Recheck) => args.text(channel).text(RECHECK),
+            None => args.text("").text(""),
+        };
     }
 
     /// Writes `EVAL` or `EVALSHA`, the script and its keys.
@@ -128,9 +191,13 @@ impl EncodedCommand<'_> {
             Encoding::EvalSha => args.text("EVALSHA").text(&script.hash),
             Encoding::Eval | Encoding::PlainSet => args.text("EVAL").text(&script.text),
         };
-        match key.fence {
-            Some(_) => args.text("2").text(key.lock_name()).text(key.fence_name()),
-            None => args.text("1").text(key.lock_name()),
+        let turn_name = (self.turn_key == TurnKey::Declared).then(|| key.turn_name()).flatten();
+        match (&key.fence, turn_name) {
+            (_, Some(turn)) => {
+                args.text("3").text(key.lock_name()).text(key.fence_name()).text(&turn)
+            }
+            (Some(_), None) => args.text("2").text(key.lock_name()).text(key.fence_name()),
+            (None, None) => args.text("1").text(key.lock_name()),
         };
     }
 
@@ -143,11 +210,7 @@ impl EncodedCommand<'_> {
     ) {
         let Identity { key, owner, attempt_id: id } = self.identity;
         self.write_script_args(args);
-        args.text(owner.as_str());
-        match release_id.and_then(|token| release_message(token, keep, self.route)) {
-            Some(message) => args.text(key.channel()).bytes(&message.payload()),
-            None => args.text("").text(""),
-        };
+        self.write_notice_args(args.text(owner.as_str()));
         let may_repeat = release_id.is_some() && self.route.delivery == Delivery::AtLeastOnce;
         // The script's five optional arguments. The usual release omits them, and so takes the script's fast path.
         if !id.is_empty() || may_repeat || keep.is_some() {
@@ -165,6 +228,7 @@ fn script_for(command: Command) -> &'static Script {
         Command::Touch { .. } => &TOUCH,
         Command::Release { .. } => &RELEASE,
         Command::Inspect => &INSPECT,
+        Command::LeaveTurn { .. } => &LEAVE,
     }
 }
 
@@ -177,21 +241,10 @@ const fn touch_mode_arg(mode: TouchMode) -> &'static str {
     }
 }
 
-/// The notice to publish with a release, if any. A release that keeps the key for `min_hold` is not published, because
-/// the key still blocks waiters. A release that marks the key as done is published, because `run_once` waits for that.
-fn release_message(
-    release_id: u64,
-    keep: Option<KeepMarked>,
-    route: Route,
-) -> Option<ReleaseMessage> {
-    let publishes = route.can_publish && keep.is_none_or(KeepMarked::is_published);
-    publishes.then_some(ReleaseMessage { release_id, database: route.database })
-}
-
-/// The text and the hash of the scripts: acquire, touch, release and inspect.
+/// The text and the hash of the scripts: acquire, touch, release, inspect and leave.
 #[cfg(test)]
-pub(crate) fn scripts() -> [(&'static str, &'static str); 4] {
-    [&ACQUIRE, &TOUCH, &RELEASE, &INSPECT]
+pub(crate) fn scripts() -> [(&'static str, &'static str); 5] {
+    [&ACQUIRE, &TOUCH, &RELEASE, &INSPECT, &LEAVE]
         .map(|script| (script.text.as_str(), script.hash.as_str()))
 }
 
@@ -245,6 +298,7 @@ mod tests {
                 command,
                 identity: &identity,
                 encoding: Encoding::EvalSha,
+                turn_key: TurnKey::Omitted,
                 route,
                 request_id,
             }

@@ -2,14 +2,17 @@
 
 use std::sync::LazyLock;
 
-pub(super) static ACQUIRE: LazyLock<Script> =
-    LazyLock::new(|| Script::new(include_str!("lua/acquire.lua")));
+pub(super) static ACQUIRE: LazyLock<Script> = LazyLock::new(|| {
+    Script::new(concat!(include_str!("lua/turn.lua"), include_str!("lua/acquire.lua")))
+});
 pub(super) static TOUCH: LazyLock<Script> =
     LazyLock::new(|| Script::new(include_str!("lua/touch.lua")));
 pub(super) static RELEASE: LazyLock<Script> =
     LazyLock::new(|| Script::new(include_str!("lua/release.lua")));
 pub(super) static INSPECT: LazyLock<Script> =
     LazyLock::new(|| Script::new(include_str!("lua/inspect.lua")));
+pub(super) static LEAVE: LazyLock<Script> =
+    LazyLock::new(|| Script::new(include_str!("lua/leave.lua")));
 pub(crate) static CHECK_ACL: LazyLock<Script> =
     LazyLock::new(|| Script::new(include_str!("lua/check_acl.lua")));
 

@@ -166,6 +166,13 @@ pub(crate) fn propose_token() -> u64 {
     next_proposal(&LAST, wall_micros())
 }
 
+/// The wall-clock time of `started`, in microseconds, by which the nodes order waiters. Never 0.
+pub(crate) fn wall_micros_at(started: Instant) -> u64 {
+    let elapsed = u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX);
+    // A proposal is the wall clock, made unique within this process.
+    propose_token().saturating_sub(elapsed).max(1)
+}
+
 /// Returns `wall` or `last + 1`, whichever is larger, and stores it in `last`.
 pub(crate) fn next_proposal(last: &AtomicU64, wall: u64) -> u64 {
     let last = last

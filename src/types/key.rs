@@ -10,6 +10,8 @@ use crate::error::{Error, Result};
 pub(crate) const MAX_KEY_LEN: usize = 512;
 
 const FENCE_SUFFIX: &str = ":fence";
+/// Ends like the counter's name, so that the same ACL pattern allows both.
+const TURN_SUFFIX: &str = ":{next}:fence";
 const CHANNEL_SUFFIX: &str = ":released";
 /// The bytes that the channel and counter names add to the two copies of the lock's name.
 const NAMES_OVERHEAD: usize = 2 * "{}".len() + CHANNEL_SUFFIX.len() + FENCE_SUFFIX.len();
@@ -118,6 +120,12 @@ impl Key {
     /// in the same cluster hash slot as the lock.
     pub(crate) fn fence_name(&self) -> &str {
         if self.fence.is_some() { &self.names[self.channel_len..] } else { "" }
+    }
+
+    /// The Redis key that records the oldest waiter, in the same cluster hash slot as the fencing counter. An unfenced
+    /// lock has none.
+    pub(crate) fn turn_name(&self) -> Option<String> {
+        self.fence_name().strip_suffix(FENCE_SUFFIX).map(|stem| [stem, TURN_SUFFIX].concat())
     }
 
     /// A hash of `node` and this lock's name, which orders the nodes for probing (rendezvous hashing).

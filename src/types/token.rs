@@ -165,6 +165,14 @@ impl OwnerToken {
         is_generated_secret(&self.0) || self.name_and_secret().is_some()
     }
 
+    /// Whether this stored value is one that redlatch generates, with or without a mark. Some other libraries also
+    /// store 32 hex digits, but not those of a version 4 UUID. Must match acquire.lua.
+    pub(crate) fn is_own_format(&self) -> bool {
+        let is_uuid = is_generated_secret(&self.0)
+            && matches!(self.0.as_bytes()[12..], [b'4', _, _, _, b'8' | b'9' | b'a' | b'b', ..]);
+        is_uuid || self.holder().is_some() || self.mark().is_some()
+    }
+
     /// The holder name, if this is a generated token that has one. Ignores a mark. A caller-supplied token has no name,
     /// because any part of it may be secret.
     pub(crate) fn holder(&self) -> Option<&str> {

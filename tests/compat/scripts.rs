@@ -154,6 +154,33 @@ async fn chosen_owner_lock_is_shared_with_b898d96() {
     assert_eq!(B898D96.run_acquire(&server), [1, counter + 1]);
 }
 
+/// A waiter of the current version puts a zero before the counter. Old versions read it as part of the number.
+#[tokio::test]
+async fn old_scripts_work_beside_waiter_with_turn() {
+    let server = Server::start();
+    for version in VERSIONS {
+        let [_, token] = version.run_acquire(&server)[..] else { panic!("the lock is free") };
+        let mut waiter = Box::pin(manager(&server).lock("k").acquire());
+        let is_flagged =
+            async || server.get("{k}:fence").unwrap().trim_end() == format!("0{token}");
+        tokio::select! {
+            _ = &mut waiter => panic!("the lock is held"),
+            () = eventually("the waiter has the turn", is_flagged) => {}
+        }
+        assert!(server.get("{k}:{next}:fence").is_some_and(|turn| turn.ends_with('w')));
+        assert_eq!(version.run_acquire(&server)[0], 0);
+        assert_eq!(version.run_release(&server, OWNER, token), [3]);
+        // An old version ignores the turn.
+        assert_eq!(version.run_acquire(&server), [1, token + 1]);
+        server.command(&["SET", "{k}:fence", &format!("0{}", token + 1)]);
+        assert_eq!(version.run_extend(&server, OWNER, token + 1), [2, token + 1, 900_000]);
+        assert_eq!(version.run_release(&server, OWNER, token + 1), [3]);
+        let guard = with_timeout(waiter).await.unwrap();
+        assert!(self::token(&guard) > token + 1);
+        guard.release().await.unwrap();
+    }
+}
+
 fn inspect_command(version: &Version) -> [&'static str; 5] {
     ["EVAL", version.inspect, "2", "k", "{k}:fence"]
 }

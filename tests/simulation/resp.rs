@@ -59,6 +59,11 @@ fn write_aggregate(prefix: u8, count: usize, items: &[Value], out: &mut Vec<u8>)
 }
 
 impl Value {
+    /// The reply to an acquire that must be repeated with the turn key.
+    pub(super) fn needs_turn_key(request_id: String) -> Self {
+        Self::Array(vec![Self::Bulk(request_id), Self::Integer(10)])
+    }
+
     /// Encodes `response` as the Lua script for `command` would.
     pub(super) fn script_reply(request_id: String, command: Command, response: &Response) -> Self {
         let echo = Self::Bulk(request_id);
@@ -79,6 +84,8 @@ impl Value {
                     Conflict::OtherOwner => 0,
                     Conflict::SameOwner => 6,
                     Conflict::Done => 7,
+                    Conflict::HasTurn => 8,
+                    Conflict::Foreign => 9,
                 };
                 let texts = [Some(holder), name.as_ref()].into_iter().flatten().cloned();
                 let mut items = vec![Self::Integer(code), pttl(*expires_in, -1)];
@@ -87,7 +94,7 @@ impl Value {
             }
             Response::Gone => vec![Self::Integer(-1)],
             Response::ReleasedByOtherGuard => vec![Self::Integer(-2)],
-            Response::Released(ReleaseReply::Deleted) => return echo,
+            Response::Released(ReleaseReply::Deleted) | Response::LeftTurn => return echo,
             Response::Released(ReleaseReply::Gone { counter }) => {
                 vec![Self::Integer(-1), Self::Integer(int(*counter))]
             }

@@ -21,7 +21,7 @@ use super::{
     world::Sim,
 };
 use crate::{
-    claim::command::{Command, KeepMarked, ReleaseReply, Response, TouchMode},
+    claim::command::{Command, KeepMarked, Precedence, Response, TouchMode},
     node::memory::keyspace::{Keyspace, LockTarget},
     protocol::scripts,
     rt::lock,
@@ -73,6 +73,7 @@ struct Call {
     script: Option<&'static str>,
     lock: String,
     fence: Option<String>,
+    has_turn_key: bool,
     retention: Duration,
     owner: OwnerToken,
     id: AttemptId,
@@ -129,7 +130,11 @@ impl Server {
                 id: AttemptId::EMPTY,
             };
             let proposal = ONE_HOUR_AHEAD + self.sim.rng.range(0..4);
-            let acquire = Command::Acquire { ttl: Duration::from_secs(1), proposal };
+            let acquire = Command::Acquire {
+                ttl: Duration::from_secs(1),
+                proposal,
+                precedence: Precedence::Ignore,
+            };
             for command in [acquire, Command::Release { release_id: None, keep_marked: None }] {
                 lock(&self.state).keyspace.execute(names, command, self.now());
             }
@@ -191,7 +196,7 @@ impl Server {
         let Call { lock: name, fence, retention, owner, id, .. } = &call;
         let (fence, retention) = (fence.as_deref(), *retention);
         let names = LockTarget { lock_name: name, fence_name: fence, retention, owner, id: *id };
-        let response = state.keyspace.execute(names, call.command, self.now());
+        let (response, notice) = state.keyspace.execute(names, call.command, self.now());
         drop(state);
         let shown = DisplayResponse(&response);
         self.sim.trace.log(&self.name, format_args!("{conn} {call} -> {shown}"));
@@ -202,15 +207,17 @@ impl Server {
             self.oracle().record_refusal();
         }
         self.oracle().check_vote(&self.name, &call.lock, attempt, call.command, &response);
-        if let Command::Release { release_id: Some(_), keep_marked: keep } = call.command
-            && keep.is_none_or(KeepMarked::is_published)
-            && response == Response::Released(ReleaseReply::Deleted)
-        {
+        if notice.is_some() {
             self.publish(&call.channel, &call.message);
         }
         match (&response, call.script) {
             (_, Some(_)) => {
                 let request_id = text(args, args.len() - 1).expect("a command is not empty");
+                let is_behind_turn =
+                    matches!(&response, Response::Refused { lock_id, .. } if lock_id == "turn");
+                if is_behind_turn && !call.has_turn_key {
+                    return Value::needs_turn_key(request_id);
+                }
                 Value::script_reply(request_id, call.command, &response)
             }
             (Response::Granted { .. }, None) => Value::Ok,
@@ -320,12 +327,13 @@ fn parse_set(args: &[Vec<u8>]) -> Option<Call> {
         script: None,
         lock: text(args, 1)?,
         fence: None,
+        has_turn_key: false,
         retention: Duration::ZERO,
         owner: OwnerToken::from_stored(&args[2]),
         id: AttemptId::EMPTY,
         channel: String::new(),
         message: String::new(),
-        command: Command::Acquire { ttl, proposal: 0 },
+        command: Command::Acquire { ttl, proposal: 0, precedence: Precedence::Ignore },
     })
 }
 
@@ -341,7 +349,13 @@ fn parse_script(args: &[Vec<u8>]) -> Option<Call> {
     let command = match script {
         0 => {
             id = argv(4).unwrap_or_default();
-            Command::Acquire { ttl: time(1)?, proposal: number(2)? }
+            let precedence = match number(5) {
+                Some(0) => Precedence::Ignore,
+                Some(since) => Precedence::Request { since },
+                None if keys == 1 => Precedence::Ignore,
+                None => Precedence::Yield,
+            };
+            Command::Acquire { ttl: time(1)?, proposal: number(2)?, precedence }
         }
         1 => {
             id = argv(4)?;
@@ -355,7 +369,9 @@ fn parse_script(args: &[Vec<u8>]) -> Option<Call> {
         }
         2 => {
             (channel, message, id) = (argv(1)?, argv(2)?, argv(3).unwrap_or_default());
-            let announced = message.split(' ').next().and_then(|token| token.parse().ok());
+            // The notice of a kept key has no release ID.
+            let release_id = message.split(' ').next().and_then(|token| token.parse().ok());
+            let announced = (!channel.is_empty()).then(|| release_id.unwrap_or_default());
             let mark = [Mark::Kept, Mark::Done]
                 .into_iter()
                 .find(|mark| argv(7).is_some_and(|text| text == mark.prefix()));
@@ -363,13 +379,28 @@ fn parse_script(args: &[Vec<u8>]) -> Option<Call> {
             let keep = time.zip(mark).map(|(time, mark)| KeepMarked { duration: time, mark });
             Command::Release { release_id: announced, keep_marked: keep }
         }
-        _ => Command::Inspect,
+        3 => Command::Inspect,
+        _ => {
+            (channel, message) = (argv(1)?, argv(2)?);
+            Command::LeaveTurn { since: number(0)? }
+        }
     };
     let fence = (keys > 1).then(|| text(args, 4)).flatten();
     let retention = time(3).filter(|_| command.may_set_key()).unwrap_or_default();
     let owner = OwnerToken::from_stored(args.get(3 + keys).map_or(b"", |arg| arg));
     let (script, lock, id) = (Some(scripts()[script].1), text(args, 3)?, AttemptId::parse(&id)?);
-    Some(Call { script, lock, fence, retention, owner, id, channel, message, command })
+    Some(Call {
+        script,
+        lock,
+        fence,
+        has_turn_key: keys > 2,
+        retention,
+        owner,
+        id,
+        channel,
+        message,
+        command,
+    })
 }
 
 fn text(args: &[Vec<u8>], index: usize) -> Option<String> {
@@ -381,8 +412,9 @@ impl fmt::Display for Call {
         let (lock, owner) = (&self.lock, &self.owner);
         let id = self.id.to_hex().get(..4).map(|id| format!("/{id}")).unwrap_or_default();
         match self.command {
-            Command::Acquire { ttl, proposal } => {
-                write!(f, "acquire {lock} {owner}{id} ttl {ttl:?} p {}", short_token(proposal))
+            Command::Acquire { ttl, proposal, precedence } => {
+                let proposal = short_token(proposal);
+                write!(f, "acquire {lock} {owner}{id} ttl {ttl:?} p {proposal} {precedence:?}")
             }
             Command::Touch { ttl, token, mode } => {
                 write!(f, "touch {lock} {owner}{id} ttl {ttl:?} T {} {mode:?}", short_token(token))
@@ -391,6 +423,7 @@ impl fmt::Display for Call {
                 write!(f, "release {lock} {owner}{id} as {:?}", announced.map(short_token))
             }
             Command::Inspect => write!(f, "inspect {lock}"),
+            Command::LeaveTurn { since } => write!(f, "leave turn {lock} since {since}"),
         }
     }
 }

@@ -12,6 +12,7 @@ mod rng;
 pub(crate) mod self_signed;
 mod server;
 mod server_process;
+mod starvation;
 mod stub;
 mod trace;
 mod wait;
@@ -24,6 +25,7 @@ pub(crate) use no_runtime::block_on_without_runtime;
 pub(crate) use proxy::Proxy;
 pub(crate) use rng::Rng;
 pub(crate) use server::Server;
+pub(crate) use starvation::assert_no_manager_starves;
 pub(crate) use stub::{Stub, StubReply};
 pub(crate) use trace::{Record, Trace};
 pub(crate) use wait::{

@@ -8,7 +8,8 @@ use redlatch::{Error, LockManager, Node, OwnerToken, Retry};
 
 use crate::cluster_fixture::{Cluster, pool};
 use crate::support::{
-    Events, Monitor, Proxy, Server, error_messages, eventually, millis, secs, with_timeout,
+    Events, Monitor, Proxy, Server, assert_no_manager_starves, error_messages, eventually, millis,
+    secs, with_timeout,
 };
 
 #[tokio::test]
@@ -35,6 +36,14 @@ async fn lock_lifecycle_works_across_slots() {
     }
     assert_eq!(ports.len(), 3);
     eventually("all locks are released", async || cluster.lock_keys().is_empty()).await;
+}
+
+#[tokio::test]
+async fn looping_managers_do_not_starve_each_other() {
+    let cluster = Cluster::with_masters(3);
+    for key in ["k", "{tag}k"] {
+        assert_no_manager_starves(key, || cluster.manager()).await;
+    }
 }
 
 #[tokio::test]

@@ -11,7 +11,7 @@ use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
 
 use self::search::SlotSearch;
-use super::attempt::{AttemptError, Fanout, LockSpec};
+use super::attempt::{AttemptError, Fanout, Hints, LockSpec};
 use crate::{
     engine::{
         Engine,
@@ -71,8 +71,8 @@ impl AnyOf {
 struct Failures {
     /// The failure that sorts first by [`expiry_order`].
     earliest_failure: Option<AttemptError>,
-    /// Whether any failure suggests that a retry will succeed soon.
-    retry_soon: bool,
+    /// Each hint that any of the failures has.
+    hints: Hints,
     /// The health seen by the attempts that found their lock held: `Available` if any of them reached a majority, and
     /// otherwise the first outage that any of them observed.
     health: Option<QuorumHealth>,
@@ -86,7 +86,8 @@ impl Failures {
     }
 
     fn add(&mut self, mut failure: AttemptError) {
-        self.retry_soon |= failure.retry_soon;
+        self.hints.retry_soon |= failure.hints.retry_soon;
+        self.hints.has_foreign_holder |= failure.hints.has_foreign_holder;
         if failure.error.is_contended() {
             match std::mem::replace(&mut failure.health, QuorumHealth::Unknown) {
                 QuorumHealth::Available => self.health = Some(QuorumHealth::Available),
@@ -111,7 +112,7 @@ impl Failures {
         let failure = self.earliest_failure.expect("some lock was refused");
         let is_contended = failure.error.is_contended();
         let health = self.health.filter(|_| is_contended).unwrap_or(failure.health);
-        AttemptError { retry_soon: self.retry_soon, health, ..failure }
+        AttemptError { hints: self.hints, health, ..failure }
     }
 }
 

@@ -114,7 +114,7 @@ async fn scan_reports_held_if_no_majority_is_free() {
 fn held(key: &str, secs: u64, health: QuorumHealth) -> AttemptError {
     let (key, retry_after) = (key.to_owned(), Some(Duration::from_secs(secs)));
     let error = Error::AlreadyHeld { key, retry_after, holder: None, is_done: false };
-    AttemptError { error, retry_soon: false, is_split: false, blocker: None, health }
+    AttemptError { error, hints: Hints::default(), is_split: false, blocker: None, health }
 }
 
 fn outage_summary() -> RoundSummary {
@@ -148,15 +148,17 @@ fn merged_failure_is_lock_that_expires_first() {
 fn merged_failure_retries_soon_if_any_failure_does() {
     for retry_index in 0..3 {
         let failures = (0..3).map(|index| AttemptError {
-            retry_soon: index == retry_index,
+            hints: Hints { retry_soon: index == retry_index, ..Hints::default() },
             ..held("a", 1, QuorumHealth::Available)
         });
-        assert!(merge(failures).retry_soon);
+        assert!(merge(failures).hints.retry_soon);
     }
-    assert!(!merge([held("a", 1, QuorumHealth::Available)]).retry_soon);
-    let all = ["a", "b"]
-        .map(|key| AttemptError { retry_soon: true, ..held(key, 1, QuorumHealth::Available) });
-    assert!(merge(all).retry_soon);
+    assert!(!merge([held("a", 1, QuorumHealth::Available)]).hints.retry_soon);
+    let all = ["a", "b"].map(|key| AttemptError {
+        hints: Hints { retry_soon: true, ..Hints::default() },
+        ..held(key, 1, QuorumHealth::Available)
+    });
+    assert!(merge(all).hints.retry_soon);
 }
 
 /// An error on a key still applies after a rescan, but the holder of a key may have released it.

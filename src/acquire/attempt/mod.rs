@@ -17,7 +17,7 @@ use super::adopt::join;
 use crate::{
     claim::{
         Claim,
-        command::{Command, TouchMode},
+        command::{Command, Precedence, TouchMode},
         fencing::TokenChoice,
         options::{ClaimOptions, Origin, RenewalConfig},
         wait::Condition,
@@ -161,7 +161,7 @@ impl<'a> Voting<'a> {
     }
 
     /// Sends the acquire to one node first, and then to the others unless that node refuses. If that node fails, the
-    /// next one is probed instead.
+    /// next one is probed instead. If it gives this request the turn, the others must do so too.
     async fn probe_first_node(&self) -> Result<(), AttemptError> {
         let mut remaining_nodes = self.quorum.probe_order(&self.spec.key).into_iter();
         for node in remaining_nodes.by_ref() {
@@ -171,10 +171,14 @@ impl<'a> Voting<'a> {
             if !self.wait_for(Condition::NodeOutcome { node, round }, Some(probe_deadline)).await {
                 break;
             }
-            let (has_refused, may_be_done, has_voted) = self.claim.read(|state| {
+            let (has_refused, may_be_done, needs_all_nodes) = self.claim.read(|state| {
                 let refusals = state.refusals();
-                (!refusals.is_empty(), refusals.may_be_done(), state.has_votes())
+                let needs_all_nodes = state.has_votes() || refusals.has_any_turn();
+                (!refusals.is_empty(), refusals.may_be_done(), needs_all_nodes)
             });
+            if needs_all_nodes {
+                break;
+            }
             // `run_once` must know whether the key is marked as done. One node's done mark is not conclusive, so in
             // that case the other nodes are queried despite the refusal.
             if has_refused && !(self.spec.is_run_once && may_be_done) {
@@ -183,9 +187,6 @@ impl<'a> Voting<'a> {
                 } else {
                     self.contended_error()
                 });
-            }
-            if has_voted {
-                break;
             }
         }
         self.send_acquire(remaining_nodes);
@@ -199,7 +200,11 @@ impl<'a> Voting<'a> {
         let ttl = self.spec.ttl;
         let sent_at = clock::now();
         self.claim.raise_max_expiry(sent_at, ttl);
-        let acquire = Command::Acquire { ttl, proposal: self.proposal.token };
+        let acquire = Command::Acquire {
+            ttl,
+            proposal: self.proposal.token,
+            precedence: self.spec.precedence,
+        };
         self.quorum.send_round(self.claim, nodes, acquire, sent_at)
     }
 
@@ -303,7 +308,7 @@ impl<'a> Voting<'a> {
         let health = QuorumHealth::from_summary(summary.clone());
         AttemptError {
             error: summary.into_error(self.claim.key()),
-            retry_soon: false,
+            hints: Hints::default(),
             is_split,
             blocker: None,
             health,
@@ -330,7 +335,11 @@ impl<'a> Voting<'a> {
             let error = Error::AlreadyHeld { key, retry_after, holder, is_done };
             AttemptError {
                 error,
-                retry_soon,
+                hints: Hints {
+                    retry_soon,
+                    has_turn: refusals.has_turn(),
+                    has_foreign_holder: refusals.has_foreign_holder(),
+                },
                 is_split: state.is_split(),
                 blocker: blocker.map(|refusal| refusal.lock_id.clone()),
                 health: QuorumHealth::from_summary(summary),
@@ -353,6 +362,8 @@ pub(crate) struct LockSpec {
     pub(crate) join_existing: bool,
     /// Whether the request is for `run_once`, and so stops waiting if the key is marked as done.
     pub(crate) is_run_once: bool,
+    /// How the next attempt stands to the waiter that has the turn.
+    pub(crate) precedence: Precedence,
     /// The settings for automatic renewal, if it is enabled.
     pub(crate) renewal: Option<Arc<RenewalConfig>>,
     /// The label of the lock in metrics and logs.
@@ -378,9 +389,7 @@ pub(crate) enum Fanout {
 #[derive(Debug)]
 pub(crate) struct AttemptError {
     pub(crate) error: Error,
-    /// Whether a retry is likely to succeed soon. Either competing attempts have split the votes and will all release
-    /// them, or another attempt of the same owner is acquiring a lock that this request can join.
-    pub(crate) retry_soon: bool,
+    pub(crate) hints: Hints,
     /// Whether the votes are split: a majority of the nodes replied, but no owner is known to hold a majority.
     pub(crate) is_split: bool,
     /// An opaque identifier of the blocking lock, if any, to detect that the same lock blocks consecutive attempts.
@@ -389,10 +398,22 @@ pub(crate) struct AttemptError {
     pub(super) health: QuorumHealth,
 }
 
+/// What the refusals of an attempt mean for the next one.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Hints {
+    /// Whether a retry is likely to succeed soon. Either competing attempts have split the votes and will all release
+    /// them, or another attempt of the same owner is acquiring a lock that this request can join.
+    pub(crate) retry_soon: bool,
+    /// Whether the request has the turn, so that it is the next to get the lock.
+    pub(super) has_turn: bool,
+    /// Whether the holder may be another library, which publishes no release notice.
+    pub(super) has_foreign_holder: bool,
+}
+
 impl From<Error> for AttemptError {
     fn from(error: Error) -> Self {
         let health = QuorumHealth::from(&error);
-        Self { error, retry_soon: false, is_split: false, blocker: None, health }
+        Self { error, hints: Hints::default(), is_split: false, blocker: None, health }
     }
 }
 

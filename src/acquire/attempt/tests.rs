@@ -35,7 +35,10 @@ fn attempt_error(replies: &[Reply]) -> AttemptError {
     let claim_guard =
         engine.register_claim(key, OwnerToken::random(), AttemptId::EMPTY, options).unwrap();
     let voting = Voting::new(&spec, &claim_guard, Proposal::now(), None);
-    let (claim, command) = (voting.claim, Command::Acquire { ttl: spec.ttl, proposal: 7 });
+    let (claim, command) = (
+        voting.claim,
+        Command::Acquire { ttl: spec.ttl, proposal: 7, precedence: Precedence::Ignore },
+    );
     let request =
         Request { command, round: claim.begin_round(0..replies.len()), sent_at: clock::now() };
     for (node, replies) in replies.iter().enumerate() {
@@ -59,7 +62,7 @@ fn attempt_error(replies: &[Reply]) -> AttemptError {
 
 #[tokio::test]
 async fn retry_soon_is_set_only_if_contenders_split_votes() {
-    let retry_soon = |replies: &[Reply]| attempt_error(replies).retry_soon;
+    let retry_soon = |replies: &[Reply]| attempt_error(replies).hints.retry_soon;
     assert!(retry_soon(&[No("a"), No("b")]) && retry_soon(&[No("a"), No("a"), Yes]));
     assert!(!retry_soon(&[No("a"), No("a"), No("a")]) && !retry_soon(&[No("a"), No("a"), Failed]));
 }

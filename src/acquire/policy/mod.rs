@@ -19,12 +19,16 @@
 //! | `Backoff` | the waiter sleeps | `Backoff` with twice the window, and finally `Exhausted` |
 //! | `Exhausted` | the blocking lock is about to expire | `Idle` |
 
+pub(super) mod turn;
+
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::attempt::Fanout;
+use self::turn::TurnState;
+use super::attempt::{Fanout, Hints};
 use crate::{
+    claim::command::Precedence,
     engine::queue::Signal,
     types::{backoff::Backoff, retry::Retry},
 };
@@ -56,7 +60,7 @@ pub(super) const RACING: Contention = Contention::Backoff(Duration::from_millis(
 /// The back-off window after losing a race on several nodes. The faster client will almost certainly get the lock.
 const LOST_RACE_WINDOW: Duration = Duration::from_millis(8);
 /// The back-off window after losing a race on a single node. The faster client certainly has the lock, so a retry only
-/// helps if that lock ends without a notice, as it does when `min_hold` runs out.
+/// helps if that lock ends without a notice, or to take the next turn.
 const LOST_RACE_WINDOW_SINGLE: Duration = Duration::from_millis(128);
 /// Caps the attempt duration that the back-off takes into account. A longer attempt indicates a slow node rather than a
 /// distant one.
@@ -96,6 +100,8 @@ pub(super) struct Env {
     pub(super) is_majority_connected: bool,
     /// Whether a majority of the nodes delivers release notices.
     pub(super) is_subscribed: bool,
+    /// Whether this manager holds the lock. Only determined after a refusal.
+    pub(super) is_held_locally: bool,
 }
 
 /// A failed attempt.
@@ -106,9 +112,8 @@ pub(super) struct FailedAttempt {
     /// Whether retrying is pointless: the manager is closed, a setting is invalid, or the work of `run_once` is already
     /// done.
     pub(super) is_fatal: bool,
-    /// Whether a retry is likely to succeed soon, because the votes were split or another attempt of the same owner is
-    /// about to win.
-    pub(super) retry_soon: bool,
+    pub(super) hints: Hints,
+    pub(super) precedence: Precedence,
     /// Whether the attempt was a probe or a full round.
     pub(super) fanout: Fanout,
     pub(super) started: Instant,
@@ -136,8 +141,10 @@ pub(super) enum Health {
 }
 
 /// How to make the next attempt.
+#[derive(Clone, Copy)]
 pub(super) struct Plan {
     pub(super) fanout: Fanout,
+    pub(super) precedence: Precedence,
     /// When the attempt stops waiting for replies.
     pub(super) deadline: Option<Instant>,
 }
@@ -194,6 +201,9 @@ pub(super) struct WaitPolicy {
     /// Whether this waiter has been queued behind others, whose attempts may already have found an outage.
     was_queued: bool,
     pub(super) contention: Contention,
+    /// Whether another client is known to wait for the lock too.
+    pub(super) has_rival: bool,
+    turn: TurnState,
     /// When the last full round started, or when [`on_local_holder`](Self::on_local_holder) made one unnecessary.
     pub(super) last_full_round: Option<Instant>,
     /// An opaque identifier of the last attempt's blocker.
@@ -206,8 +216,10 @@ pub(super) struct WaitPolicy {
 }
 
 impl WaitPolicy {
+    /// `since` is when the request began by the wall clock, or `None` if it ignores turns.
     pub(super) fn new(
         limits: Limits,
+        since: Option<u64>,
         outage_patience: Option<Duration>,
         node_count: usize,
     ) -> Self {
@@ -221,6 +233,8 @@ impl WaitPolicy {
             late_streak: 0,
             was_queued: false,
             contention: Contention::Idle,
+            has_rival: false,
+            turn: TurnState::new(since),
             last_full_round: None,
             blocker: None,
             has_same_blocker: false,
@@ -264,19 +278,25 @@ impl WaitPolicy {
         // it would hide an outage of the other nodes.
         let needs_full_round =
             self.is_last_attempt() || !env.is_majority_connected || env.outage_since.is_some();
-        let fanout = if !needs_full_round && self.can_probe_first(env.now) {
+        let precedence = self.precedence(env);
+        // The turn protects a waiter only on the nodes that have recorded it.
+        let is_first_request =
+            matches!(precedence, Precedence::Request { .. }) && !self.turn.is_requested;
+        let fanout = if !needs_full_round && !is_first_request && self.can_probe_first(env.now) {
             Fanout::ProbeFirst
         } else {
             Fanout::AllWithHealth
         };
-        Plan { fanout, deadline: self.attempt_deadline(env) }
+        Plan { fanout, precedence, deadline: self.attempt_deadline(env) }
     }
 
     fn can_probe_first(&self, now: Instant) -> bool {
         if self.contention == RACING {
-            // Probe during a race, because clients that all send to every node split the votes. One more probe than
-            // usual is allowed, because the release may not have reached the probed node yet.
-            return self.probe_streak <= MAX_PROBE_STREAK;
+            // Probe during a race, because clients that all send to every node split the votes. A probe costs a round
+            // trip, though, and there is no race without a rival or for the waiter that has the turn.
+            let may_split = self.has_rival && self.turn.taken_at.is_none();
+            // One more probe than usual is allowed, because the release may not have reached the probed node yet.
+            return may_split && self.probe_streak <= MAX_PROBE_STREAK;
         }
         let age = self.last_full_round.map(|started| now.saturating_duration_since(started));
         age.is_some_and(|age| age < FULL_ROUND_MAX_AGE) && self.probe_streak < MAX_PROBE_STREAK
@@ -312,6 +332,7 @@ impl WaitPolicy {
         let was_last_attempt = self.is_last_attempt();
         self.record_streaks(failure);
         self.record_contention(failure, blocker);
+        self.turn.record(failure);
         let has_passed = |deadline: Option<Instant>| deadline.is_some_and(|end| end <= env.now);
         if failure.is_fatal {
             Err(GiveUp::LastError)
@@ -350,11 +371,17 @@ impl WaitPolicy {
                 self.last_full_round = Some(failure.started);
             }
         }
-        if failure.retry_soon {
+        let is_held = matches!(failure.cause, Cause::Held { .. });
+        let has_lost_race = self.contention == RACING && is_held;
+        let is_behind_turn = matches!(failure.precedence, Precedence::Request { .. })
+            && is_held
+            && !failure.hints.has_turn;
+        self.has_rival |= failure.hints.retry_soon || has_lost_race || is_behind_turn;
+        if failure.hints.retry_soon {
             if self.contention == Contention::Idle {
                 self.contention = RACING;
             }
-        } else if self.contention == RACING && matches!(failure.cause, Cause::Held { .. }) {
+        } else if has_lost_race {
             let window =
                 if self.is_single_node { LOST_RACE_WINDOW_SINGLE } else { LOST_RACE_WINDOW };
             self.contention = Contention::Backoff(window);
@@ -378,13 +405,8 @@ impl WaitPolicy {
             };
             return Sleep { until: env.now + delay, wake_on: OUTAGE_ENDS_ON };
         }
-        let mut delay = match (failure.cause, self.contention) {
-            _ if is_limited => self.retry_delay(rng()),
-            (Cause::Late | Cause::Other, _) => self.retry_delay(rng()),
-            (_, Contention::Backoff(window)) => {
-                self.back_off(window, env.now.saturating_duration_since(failure.started), rng())
-            }
-            _ if env.is_subscribed => FALLBACK_POLL_INTERVAL + FALLBACK_POLL_JITTER.mul_f64(rng()),
+        let mut delay = match failure.cause {
+            Cause::Held { .. } if !is_limited => self.delay_behind_holder(failure, env, rng()),
             _ => self.retry_delay(rng()),
         };
         // Redis does not publish expiries, so wake up when the lock expires.
@@ -402,21 +424,36 @@ impl WaitPolicy {
         Sleep { until: env.now + delay, wake_on }
     }
 
+    /// The delay after a refusal, if retries are unlimited. `random` is in `[0, 1)`.
+    fn delay_behind_holder(&mut self, failure: &FailedAttempt, env: &Env, random: f64) -> Duration {
+        // Two clients would collide again if their delays differed by less than the duration of an attempt.
+        let attempt_duration = env.now.saturating_duration_since(failure.started);
+        let min_window = 2 * attempt_duration.min(MAX_ATTEMPT_DURATION);
+        let delay = match self.contention {
+            Contention::Backoff(window) => self.back_off(window, min_window, random),
+            _ if env.is_subscribed => FALLBACK_POLL_INTERVAL + FALLBACK_POLL_JITTER.mul_f64(random),
+            _ => self.retry_delay(random),
+        };
+        if failure.hints.has_foreign_holder {
+            // No notice will come, and the turn does not hold back the clients of other libraries.
+            return delay.min(self.retry_delay(random) + min_window.mul_f64(random));
+        }
+        self.max_delay_for_turn(env).map_or(delay, |max_delay| delay.min(max_delay))
+    }
+
     /// The delay that the caller's retry policy prescribes. `random` is in `[0, 1)`.
     fn retry_delay(&self, random: f64) -> Duration {
         self.limits.retry.delay_with(self.failed_attempts, random).min(MAX_DELAY)
     }
 
     /// Draws a random delay from `window`, and doubles the window for the next time.
-    fn back_off(&mut self, window: Duration, attempt_duration: Duration, random: f64) -> Duration {
+    fn back_off(&mut self, window: Duration, min_window: Duration, random: f64) -> Duration {
         self.contention = if window < FALLBACK_POLL_INTERVAL {
             Contention::Backoff(2 * window)
         } else {
             Contention::Exhausted
         };
-        // Two clients would collide again if their delays differed by less than the duration of an attempt.
-        let two_attempts = 2 * attempt_duration.min(MAX_ATTEMPT_DURATION);
-        MIN_DELAY + window.clamp(two_attempts, FALLBACK_POLL_INTERVAL).mul_f64(random)
+        MIN_DELAY + window.clamp(min_window, FALLBACK_POLL_INTERVAL).mul_f64(random)
     }
 
     /// Records that the waiter has to wait behind others in its queue.

@@ -4,6 +4,9 @@ use crate::rt::random;
 const SECOND: Duration = Duration::from_secs(1);
 const MILLI: Duration = Duration::from_millis(1);
 const HELD: Cause = Cause::Held { expires_in: None };
+const RETRY_SOON: Hints = Hints { retry_soon: true, has_turn: false, has_foreign_holder: false };
+const HAS_TURN: Hints = Hints { retry_soon: false, has_turn: true, ..RETRY_SOON };
+const FOREIGN: Hints = Hints { retry_soon: false, has_foreign_holder: true, ..RETRY_SOON };
 
 /// A policy and a clock that the test advances.
 struct Waiter {
@@ -19,9 +22,28 @@ impl Waiter {
     fn with(retry: Retry, wait_timeout: Option<Duration>) -> Self {
         let now = Instant::now();
         Self {
-            policy: WaitPolicy::new(Limits { started: now, wait_timeout, retry }, None, 3),
-            env: Env { now, outage_since: None, is_majority_connected: true, is_subscribed: false },
+            policy: WaitPolicy::new(Limits { started: now, wait_timeout, retry }, None, None, 3),
+            env: Env {
+                now,
+                outage_since: None,
+                is_majority_connected: true,
+                is_subscribed: false,
+                is_held_locally: false,
+            },
         }
+    }
+
+    fn with_rival(mut self) -> Self {
+        self.policy.has_rival = true;
+        self
+    }
+
+    /// A subscribed waiter that takes turns.
+    fn taking_turns(retry: Retry) -> Self {
+        let mut waiter = Self::with(retry, None);
+        waiter.policy.turn = TurnState::new(Some(7));
+        waiter.env.is_subscribed = true;
+        waiter
     }
 
     fn plan(&self) -> Plan {
@@ -30,12 +52,13 @@ impl Waiter {
 
     /// An attempt that was made as planned and failed at once.
     fn failed(&self, cause: Cause) -> FailedAttempt {
-        let (fanout, started) = (self.plan().fanout, self.env.now);
+        let (Plan { fanout, precedence, .. }, started) = (self.plan(), self.env.now);
         FailedAttempt {
             cause,
             health: Health::Available,
             is_fatal: false,
-            retry_soon: false,
+            hints: Hints::default(),
+            precedence,
             fanout,
             started,
         }
@@ -84,7 +107,7 @@ fn fixed(delay: Duration) -> Retry {
 
 #[test]
 fn plan_probes_first_node_while_racing_or_after_recent_full_round() {
-    let mut waiter = Waiter::new();
+    let mut waiter = Waiter::new().with_rival();
     waiter.policy.on_notice();
     assert_eq!(waiter.plan().fanout, Fanout::ProbeFirst, "a lock was just released");
     waiter.policy.contention = backoff(1);
@@ -97,7 +120,7 @@ fn plan_probes_first_node_while_racing_or_after_recent_full_round() {
 
 #[test]
 fn plan_sends_last_attempt_to_all_nodes() {
-    let mut waiter = Waiter::with(Retry::default().max_retries(2), None);
+    let mut waiter = Waiter::with(Retry::default().max_retries(2), None).with_rival();
     waiter.policy.on_notice();
     for (attempts, fanout) in [(1, Fanout::ProbeFirst), (2, Fanout::AllWithHealth)] {
         waiter.policy.failed_attempts = attempts;
@@ -107,7 +130,7 @@ fn plan_sends_last_attempt_to_all_nodes() {
 
 #[test]
 fn plan_sends_to_all_nodes_in_outage_or_without_connections() {
-    let mut waiter = Waiter::new();
+    let mut waiter = Waiter::new().with_rival();
     waiter.policy.on_notice();
     let env = waiter.env;
     for env in
@@ -282,7 +305,7 @@ fn split_votes_start_backoff_and_lost_race_widens_it() {
     for (single_node, delay) in [(false, 5), (true, 65)] {
         let mut waiter = Waiter::new();
         waiter.policy.is_single_node = single_node;
-        waiter.fail(FailedAttempt { retry_soon: true, ..waiter.failed(HELD) }).unwrap();
+        waiter.fail(FailedAttempt { hints: RETRY_SOON, ..waiter.failed(HELD) }).unwrap();
         assert_eq!(waiter.policy.contention, RACING);
         assert_eq!(waiter.sleep(waiter.failed(HELD)), (MILLI * delay, SLEEP_ENDS_ON));
     }
@@ -293,7 +316,7 @@ fn split_votes_start_backoff_and_lost_race_widens_it() {
 fn split_votes_do_not_restart_exhausted_backoff() {
     let mut waiter = Waiter::new();
     waiter.env.is_subscribed = true;
-    let split = FailedAttempt { retry_soon: true, ..waiter.failed(expiring(100 * SECOND)) };
+    let split = FailedAttempt { hints: RETRY_SOON, ..waiter.failed(expiring(100 * SECOND)) };
     let mut poll = || waiter.sleep(split).0 >= FALLBACK_POLL_INTERVAL;
     let soon = (0..100).position(|_| poll()).unwrap();
     assert!(soon >= 10, "{soon} polls");
@@ -325,5 +348,70 @@ fn waiter_behind_local_holder_sleeps_until_expiry_or_fallback_poll() {
         let sleep = waiter.policy.on_local_holder(now + ttl, now);
         assert_eq!((sleep.until, sleep.wake_on), (now + delay, LOCAL_HOLD_ENDS_ON));
         assert_eq!(waiter.plan().fanout, Fanout::ProbeFirst);
+    }
+}
+
+#[test]
+fn racing_waiter_probes_only_if_it_has_rival_and_not_turn() {
+    let mut waiter = Waiter::taking_turns(Retry::default());
+    let mut fanout_after_notice = |hints| {
+        waiter.fail(FailedAttempt { hints, ..waiter.failed(HELD) }).unwrap();
+        waiter.policy.on_notice();
+        waiter.plan().fanout
+    };
+    assert_eq!(fanout_after_notice(Hints::default()), Fanout::AllWithHealth, "no rival is known");
+    assert_eq!(fanout_after_notice(Hints::default()), Fanout::ProbeFirst, "it has lost a race");
+    assert_eq!(fanout_after_notice(HAS_TURN), Fanout::AllWithHealth);
+}
+
+#[test]
+fn waiter_wakes_once_to_request_turn_on_all_nodes() {
+    let mut waiter = Waiter::taking_turns(Retry::default());
+    assert_eq!(waiter.plan().precedence, Precedence::Yield);
+    assert_eq!(waiter.sleep(waiter.failed(HELD)).0, turn::MIN_WAIT);
+    waiter.env.now += turn::MIN_WAIT;
+    waiter.policy.last_full_round = Some(waiter.env.now);
+    let Plan { precedence, fanout, .. } = waiter.plan();
+    assert_eq!((precedence, fanout), (Precedence::Request { since: 7 }, Fanout::AllWithHealth));
+    assert!(waiter.sleep(waiter.failed(HELD)).0 >= FALLBACK_POLL_INTERVAL);
+}
+
+#[test]
+fn waiter_behind_local_lock_does_not_wake_for_turn() {
+    let mut waiter = Waiter::taking_turns(Retry::default());
+    waiter.env.is_held_locally = true;
+    assert!(waiter.sleep(waiter.failed(HELD)).0 >= FALLBACK_POLL_INTERVAL);
+}
+
+#[test]
+fn limited_policy_ignores_turn_without_notices_and_on_last_attempt() {
+    let mut waiter = Waiter::taking_turns(fixed(SECOND).max_retries(2));
+    assert_eq!(waiter.sleep(waiter.failed(HELD)).0, SECOND);
+    waiter.env.now += SECOND;
+    assert_eq!(waiter.plan().precedence, Precedence::Request { since: 7 });
+    let unsubscribed = Env { is_subscribed: false, ..waiter.env };
+    assert_eq!(waiter.policy.plan(&unsubscribed).precedence, Precedence::Ignore);
+    waiter.fail(waiter.failed(HELD)).unwrap();
+    assert_eq!(waiter.plan().precedence, Precedence::Ignore);
+}
+
+#[test]
+fn waiter_with_turn_but_without_notices_polls_at_growing_intervals() {
+    let mut waiter = Waiter::taking_turns(fixed(SECOND));
+    waiter.env.is_subscribed = false;
+    let delays = [100, 100, 10_000].map(|elapsed| {
+        waiter.env.now += MILLI * elapsed;
+        waiter.sleep(FailedAttempt { hints: HAS_TURN, ..waiter.failed(HELD) }).0
+    });
+    assert_eq!(delays, [5 * MILLI, 50 * MILLI, SECOND]);
+}
+
+#[test]
+fn delay_behind_foreign_lock_follows_retry_policy_in_any_state() {
+    for contention in [Contention::Idle, backoff(9), Contention::Exhausted] {
+        let mut waiter = Waiter::taking_turns(fixed(200 * MILLI));
+        waiter.policy.contention = contention;
+        let failed = FailedAttempt { hints: FOREIGN, ..waiter.failed(HELD) };
+        assert_eq!(waiter.sleep(failed).0, 200 * MILLI, "{contention:?}");
     }
 }

@@ -48,7 +48,7 @@ async fn only_health_fanout_waits_for_majority_after_half_refused() {
     for (fanout, millis) in [(Fanout::All, 0), (Fanout::AllWithHealth, 100)] {
         let (outcome, elapsed) = timed(attempt(&fixture.engine, &spec, fanout, None)).await;
         assert_eq!(elapsed, millis);
-        assert!(!outcome.unwrap_err().retry_soon, "another owner's lock cannot be joined");
+        assert!(!outcome.unwrap_err().hints.retry_soon, "another owner's lock cannot be joined");
     }
 }
 
@@ -93,7 +93,7 @@ async fn join_needs_majority_and_one_held_mark() {
         owner: owner.clone(),
         attempt_id: AttemptId::random(),
     };
-    let grant = Command::Acquire { ttl: SECOND, proposal: 7 };
+    let grant = Command::Acquire { ttl: SECOND, proposal: 7, precedence: Precedence::Ignore };
     let mark = Command::Touch { ttl: None, token: 7, mode: TouchMode::Extend };
     for (node, command, is_joined) in [(1, grant, false), (2, grant, false), (2, mark, true)] {
         fixture.engine.quorum.client(node).execute(&identity, command).await.unwrap();

@@ -12,6 +12,7 @@ use std::{io, time::Duration};
 use tokio::time::advance;
 
 use super::{
+    attempt::Hints,
     policy::{Contention, DEFAULT_OUTAGE_TIMEOUT, FULL_ROUND_MAX_AGE, RACING},
     *,
 };
@@ -37,6 +38,7 @@ pub(super) fn spec(key: &Arc<Key>) -> LockSpec {
         holder: None,
         join_existing: false,
         is_run_once: false,
+        precedence: Precedence::Ignore,
         renewal: None,
         label: None,
         caller_span: Span::none(),
@@ -49,9 +51,16 @@ fn acquire(manager: &LockManager, limits: Limits) -> Acquire {
     Acquire::new(engine.clone(), spec(&key), None, limits)
 }
 
+/// A request that ignores turns, so that it does not wake up to request one.
+fn acquire_without_turns(manager: &LockManager) -> Acquire {
+    let mut acquire = acquire(manager, limits(None));
+    acquire.policy = WaitPolicy::new(limits(None), None, None, acquire.engine.quorum.node_count());
+    acquire
+}
+
 /// Makes an attempt that must fail without ending the request.
 async fn failed_attempt(acquire: &mut Acquire) {
-    assert!(matches!(acquire.attempt(None).await, Ok(Step::Retry(_))));
+    assert!(matches!(acquire.attempt(None, acquire.plan()).await, Ok(Step::Retry(_))));
 }
 
 /// Reports a failed round to all nodes, without sending anything.
@@ -88,13 +97,13 @@ async fn split_votes_are_retried_sooner_than_lost_race() {
         let manager = LockManager::quorum((0..nodes).map(|_| Node::in_memory())).build().unwrap();
         let mut max = Duration::ZERO;
         for _ in 0..100 {
-            let mut acquire = acquire(&manager, limits(None));
+            let mut acquire = acquire_without_turns(&manager);
             let queue_guard = acquire.engine.queues.enqueue(&acquire.queue_name, acquire.keys());
             acquire.engine.queues.on_released("k", 7, || false);
             let sleep = Sleep { until: Instant::now() + SECOND, wake_on: &[Signal::MaybeFree] };
             acquire.sleep(&queue_guard, queue_guard.initial_counts, sleep).await.unwrap();
             let failure = AttemptError {
-                retry_soon,
+                hints: Hints { retry_soon, ..Hints::default() },
                 ..attempt_error(held(30 * SECOND), QuorumHealth::Available)
             };
             max = max.max(fail(&mut acquire, failure).unwrap().until - Instant::now());
@@ -113,6 +122,7 @@ async fn leftover_on_first_node_blocks_only_few_attempts() {
         let first = acquire.engine.quorum.probe_order(&acquire.spec.key)[0];
         let other_manager = LockManager::single(nodes[first].clone()).build().unwrap();
         acquire.policy.last_full_round = Some(Instant::now());
+        acquire.policy.has_rival = true;
         // A blocker that changes between probes is no reason to query the other nodes.
         for _ in 0..5 {
             let _transient = other_manager.lock("k").await.unwrap();
@@ -125,7 +135,10 @@ async fn leftover_on_first_node_blocks_only_few_attempts() {
             failed_attempt(&mut acquire).await;
         }
         acquire.policy.contention = contention;
-        assert!(matches!(acquire.attempt(None).await, Ok(Step::Acquired(_))), "{contention:?}");
+        assert!(
+            matches!(acquire.attempt(None, acquire.plan()).await, Ok(Step::Acquired(_))),
+            "{contention:?}"
+        );
     }
 }
 
@@ -149,7 +162,7 @@ async fn attempt_from_behind_head_is_followed_by_retry_delay() {
 async fn attempt_goes_to_all_nodes_in_outage() {
     let manager = LockManager::in_memory();
     let mut acquire = acquire(&manager, limits(None));
-    acquire.policy.contention = RACING;
+    (acquire.policy.contention, acquire.policy.has_rival) = (RACING, true);
     let queue_guard = acquire.engine.queues.enqueue(&acquire.queue_name, acquire.keys());
     assert_eq!(acquire.plan().fanout, Fanout::ProbeFirst);
     record_outage(&acquire, Instant::now());
@@ -159,7 +172,7 @@ async fn attempt_goes_to_all_nodes_in_outage() {
     // This manager has never connected.
     let manager = LockManager::quorum(["redis://127.0.0.1:1"; 1]).build().unwrap();
     let mut acquire = self::acquire(&manager, limits(None));
-    acquire.policy.contention = RACING;
+    (acquire.policy.contention, acquire.policy.has_rival) = (RACING, true);
     assert_eq!(acquire.plan().fanout, Fanout::AllWithHealth);
 }
 
@@ -184,7 +197,7 @@ async fn outage_deadline_limits_all_attempts_except_unqueued_first() {
 #[tokio::test(start_paused = true)]
 async fn exhausted_backoff_resets_on_expiry_of_lock_but_not_of_vote() {
     let manager = LockManager::in_memory();
-    let mut acquire = acquire(&manager, limits(None));
+    let mut acquire = acquire_without_turns(&manager);
     acquire.policy.contention = Contention::Exhausted;
     for (polls, contention) in
         [(1, Contention::Exhausted), (1, Contention::Exhausted), (2, Contention::Idle)]
@@ -198,7 +211,7 @@ async fn exhausted_backoff_resets_on_expiry_of_lock_but_not_of_vote() {
 }
 
 fn attempt_error(error: Error, health: QuorumHealth) -> AttemptError {
-    AttemptError { error, retry_soon: false, is_split: false, blocker: None, health }
+    AttemptError { error, hints: Hints::default(), is_split: false, blocker: None, health }
 }
 
 fn held(expires_in: Duration) -> Error {
@@ -213,7 +226,7 @@ fn held(expires_in: Duration) -> Error {
 #[tokio::test(start_paused = true)]
 async fn waiter_wakes_when_lock_expires() {
     let manager = LockManager::in_memory();
-    let mut acquire = acquire(&manager, limits(None));
+    let mut acquire = acquire_without_turns(&manager);
     let delay = fail(&mut acquire, attempt_error(held(SECOND), QuorumHealth::Available)).unwrap();
     let delay = delay.until - Instant::now();
     assert!(delay > SECOND && delay < SECOND + SECOND / 100, "{delay:?}");

@@ -17,11 +17,13 @@ use crate::types::{
 };
 
 /// The attempt ID of a generated owner token.
+use crate::claim::command::Precedence;
+
 const NO_ID: AttemptId = AttemptId::EMPTY;
 const SECOND: Duration = Duration::from_secs(1);
 const TTL: Duration = Duration::from_secs(10);
 const VALIDITY: Duration = Duration::from_secs(9);
-const ACQUIRE: Command = Command::Acquire { ttl: TTL, proposal: 7 };
+const ACQUIRE: Command = Command::Acquire { ttl: TTL, proposal: 7, precedence: Precedence::Ignore };
 const EXTEND: Command = Command::Touch { ttl: Some(TTL), token: 7, mode: TouchMode::Extend };
 
 #[cfg(feature = "test-util")]

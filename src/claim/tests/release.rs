@@ -41,6 +41,7 @@ fn held_by_all() -> Claim {
     assert!(grants(&claim, 2));
     claim
 }
+use crate::claim::command::Notice;
 
 /// Whether the lock was still ours when it was released, or `None` if that is undecided.
 fn was_held(claim: &Claim) -> Option<bool> {
@@ -339,6 +340,8 @@ async fn orphaned_release_is_reported_once() {
 
 #[tokio::test(start_paused = true)]
 async fn release_keeps_key_until_min_hold() {
+    let is_kept_for_min_hold =
+        |claim: &Claim| claim.release_command().notice() == Some(Notice::Recheck);
     for (loss, is_kept) in
         [(None, true), (Some(LossReason::Closed), true), (Some(LossReason::Taken), false)]
     {
@@ -348,12 +351,12 @@ async fn release_keeps_key_until_min_hold() {
         claim.set_acquired_at(clock::now());
         advance(SECOND).await;
         loss.into_iter().for_each(|reason| claim.mark_lost(reason));
-        assert!(!claim.is_kept_for_min_hold(), "the lock is not released yet");
+        assert!(!is_kept_for_min_hold(&claim), "the lock is not released yet");
         claim.withdraw();
-        assert_eq!(claim.is_kept_for_min_hold(), is_kept, "{loss:?}");
+        assert_eq!(is_kept_for_min_hold(&claim), is_kept, "{loss:?}");
         assert_eq!(command(&claim).1, is_kept.then_some(4 * SECOND), "{loss:?}");
         advance(4 * SECOND).await;
-        assert!(!claim.is_kept_for_min_hold());
+        assert!(!is_kept_for_min_hold(&claim));
         assert_eq!(command(&claim).1, None);
     }
 }
@@ -362,7 +365,7 @@ async fn release_keeps_key_until_min_hold() {
 #[tokio::test]
 async fn release_ids_of_unfenced_locks_differ() {
     let manager = crate::LockManager::in_memory();
-    let release = async || manager.lock("k").unfenced().await.unwrap().claim().release_id();
+    let release = async || command(manager.lock("k").unfenced().await.unwrap().claim()).0;
     assert_ne!(release().await, release().await);
 }
 

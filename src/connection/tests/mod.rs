@@ -36,10 +36,12 @@ use crate::{
     },
 };
 
+use crate::claim::command::Precedence;
+
 const NODE_TIMEOUT: Duration = Duration::from_millis(100);
 const TICK: Duration = Duration::from_millis(1);
 const TTL: Duration = Duration::from_secs(60);
-const ACQUIRE: Command = Command::Acquire { ttl: TTL, proposal: 7 };
+const ACQUIRE: Command = Command::Acquire { ttl: TTL, proposal: 7, precedence: Precedence::Ignore };
 const RELEASE: Command = Command::Release { release_id: Some(7), keep_marked: None };
 const ELIGIBLE: VoteEligibility =
     VoteEligibility { quarantined_until: None, exclusion_cause: None };

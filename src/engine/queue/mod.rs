@@ -10,6 +10,7 @@
 //! lasts while rounds fail to reach a majority of the nodes.
 
 pub(crate) mod observers;
+mod recent;
 pub(crate) mod slots;
 
 use std::{
@@ -22,7 +23,11 @@ use std::{
 
 use tokio::time::Instant;
 
-use self::{observers::Observers, slots::Slots};
+use self::{
+    observers::Observers,
+    recent::{NoticeAge, RecentReleases},
+    slots::Slots,
+};
 use super::outage::{Outage, QuorumHealth};
 use crate::{
     rt::lock,
@@ -54,8 +59,8 @@ struct WaitQueue {
     waiters: VecDeque<Waiter>,
     next_waiter_id: u64,
     signal_counts: SignalCounts,
-    /// The release ID in the last notice, to detect duplicate notices. A group tracks this per lock, in `slots`.
-    last_release_id: Option<u64>,
+    /// A group tracks this per lock, in `slots`.
+    recent_releases: RecentReleases,
     /// The cached state of a group's locks. `None` in the queue for a single key.
     slots: Option<Arc<Slots>>,
     /// The last waiter that acquired the lock while it was the head of this queue.
@@ -110,21 +115,21 @@ impl Queues {
         let mut state = lock(&self.state);
         state.observers.notify(key, Some(release_id));
         state.for_each_queue(key, |queue| {
-            let is_new = match &queue.slots {
+            let age = match &queue.slots {
                 Some(slots) => slots.record_release(key, release_id),
-                None => queue.last_release_id.replace(release_id) != Some(release_id),
+                None => queue.recent_releases.record(release_id),
             };
-            if is_new {
-                queue.signal_counts.record(Signal::Release);
-            } else if !is_from_probe_node() {
-                return;
+            match age {
+                NoticeAge::New => queue.signal_counts.record(Signal::Release),
+                NoticeAge::Duplicate if is_from_probe_node() => {}
+                NoticeAge::Duplicate | NoticeAge::Stale => return,
             }
             queue.slots.iter().for_each(|slots| slots.mark_free(key));
             queue.signal(Signal::MaybeFree);
         });
     }
 
-    /// Wakes the head of the queue and the observers of `key`, because a notice may have been missed.
+    /// Wakes the head of the queue and the observers of `key`, so that they check its state again.
     pub(super) fn resync(&self, key: &str) {
         let mut state = lock(&self.state);
         state.observers.notify(key, None);
@@ -148,6 +153,11 @@ impl Queues {
             }
             QuorumHealth::PermanentFailure | QuorumHealth::Unknown => {}
         }
+    }
+
+    /// Whether a request of this manager is waiting for `key` alone.
+    pub(crate) fn has_waiters(&self, key: &Key) -> bool {
+        lock(&self.state).queues.contains_key(&key.name)
     }
 
     /// The ongoing outage that affects the named queue: see [`QueueTable::outage_for`].
@@ -464,7 +474,8 @@ pub(crate) enum Signal {
     /// The key may be free: either a new release was announced, or the probe node has announced a release that another
     /// node had announced first. See [`Queues::on_released`].
     MaybeFree,
-    /// The state of the key must be checked again: a notice may have been missed, or an outage has begun.
+    /// The state of the key must be checked again: it expires earlier than it did, a turn was given up, a notice may
+    /// have been missed, or an outage has begun.
     Resync,
     /// A failed node has reconnected. This must be the last variant, because it sets the size of [`SignalCounts`].
     Reconnected,

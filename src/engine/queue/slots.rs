@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex};
 
 use tokio::time::Instant;
 
+use super::recent::{NoticeAge, RecentReleases};
 use crate::{
     rt::lock,
     types::{key::Key, token::OwnerToken},
@@ -26,8 +27,8 @@ pub(crate) struct Slots {
 #[derive(Debug)]
 struct SlotTable {
     slots: Vec<Slot>,
-    /// The release ID in the last notice for each lock, to detect duplicate notices.
-    last_release_ids: Vec<Option<u64>>,
+    /// One entry for each lock.
+    recent_releases: Vec<RecentReleases>,
     scan_count: u64,
 }
 
@@ -45,8 +46,8 @@ pub(crate) enum Slot {
 impl Slots {
     pub(crate) fn new(keys: &[Arc<Key>]) -> Arc<Self> {
         let slots = vec![Slot::Unknown; keys.len()];
-        let last_release_ids = vec![None; keys.len()];
-        let state = Mutex::new(SlotTable { slots, last_release_ids, scan_count: 0 });
+        let recent_releases = vec![RecentReleases::default(); keys.len()];
+        let state = Mutex::new(SlotTable { slots, recent_releases, scan_count: 0 });
         Arc::new(Self { names: keys.iter().map(|key| key.name.clone()).collect(), state })
     }
 
@@ -54,13 +55,10 @@ impl Slots {
         &self.names
     }
 
-    /// Records a release notice for the lock `name`. Returns whether it is new, rather than a duplicate of the last
-    /// notice for that lock.
-    pub(super) fn record_release(&self, name: &str, release_id: u64) -> bool {
-        let index = self.index(name);
-        index.is_some_and(|index| {
-            lock(&self.state).last_release_ids[index].replace(release_id) != Some(release_id)
-        })
+    /// Records a release notice for the lock `name`.
+    pub(super) fn record_release(&self, name: &str, release_id: u64) -> NoticeAge {
+        let record = |index: usize| lock(&self.state).recent_releases[index].record(release_id);
+        self.index(name).map_or(NoticeAge::Stale, record)
     }
 
     pub(super) fn mark_free(&self, name: &str) {

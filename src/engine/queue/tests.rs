@@ -113,6 +113,17 @@ fn duplicate_release_notice_signals_only_from_probe_node() {
     assert_eq!(new_signals(&queue_guard, seen), [Release, MaybeFree]);
 }
 
+/// With short holds, the nodes' notices arrive after this manager has already reported later releases.
+#[test]
+fn notice_of_earlier_release_signals_nothing() {
+    let (queues, key) = (queues(), key("k"));
+    let queue_guard = enqueue(&queues, &key);
+    [7, 8].into_iter().for_each(|release_id| queues.on_released("k", release_id, || false));
+    let seen = queue_guard.signal_counts();
+    queues.on_released("k", 7, || true);
+    assert_eq!(new_signals(&queue_guard, seen), []);
+}
+
 #[test]
 fn group_waiter_is_signalled_for_each_key_after_overlapping_group_leaves() {
     let queues = queues();
@@ -152,10 +163,12 @@ fn waiters_for_same_group_share_slots() {
     let slots = one.slots().unwrap();
     assert!(Arc::ptr_eq(&slots, &other.slots().unwrap()));
     let free_slots = || slots.find(|slot| *slot == Slot::Free);
-    assert!(
-        free_slots().is_empty() && slots.record_release("b", 7) && !slots.record_release("b", 7)
+    assert!(free_slots().is_empty());
+    assert_eq!(
+        [7, 7].map(|id| slots.record_release("b", id)),
+        [NoticeAge::New, NoticeAge::Duplicate]
     );
-    assert!(!slots.record_release("c", 7), "the key is not in the group");
+    assert_eq!(slots.record_release("c", 7), NoticeAge::Stale, "the key is not in the group");
     slots.mark_free("b");
     assert_eq!(free_slots(), [1]);
 }

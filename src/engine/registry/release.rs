@@ -19,7 +19,11 @@ use tokio::time::{Instant, sleep_until};
 
 use super::Registry;
 use crate::{
-    claim::{Claim, command::Request, release::ReleaseProgress},
+    claim::{
+        Claim,
+        command::{Command, Notice, Request},
+        release::ReleaseProgress,
+    },
     connection::established::WriteMode,
     rt::{clock, lock},
     types::{backoff::Backoff, retry::jitter},
@@ -41,14 +45,18 @@ impl Registry {
         for node in nodes {
             self.quorum.client(node).send(claim, request, WriteMode::Now);
         }
+        // Commands are ordered, so the next waiter can send its acquire without waiting for the replies.
+        if claim.release_tries_and_start().0 == 1 {
+            self.wake_next_waiter(claim, request.command, false);
+        }
     }
 
-    /// Handles replies to a release. Wakes this manager's next waiter for the key once a majority has confirmed the
-    /// release. When the round is over, schedules a retry for the nodes that did not reply, unless the key has expired
-    /// by now.
+    /// Handles replies to a release. When the round is over, schedules a retry for the nodes that did not reply, unless
+    /// the key has expired by now.
     pub(crate) fn on_release_progress(&self, claim: &Arc<Claim>, progress: ReleaseProgress) {
-        if progress.just_confirmed {
-            self.wake_next_waiter(claim);
+        if progress.just_confirmed && claim.release_tries_and_start().0 > 1 {
+            // The first round failed, so the acquire that followed it may have been refused.
+            self.wake_next_waiter(claim, claim.release_command(), true);
         }
         if !progress.should_check_for_retry {
             return;
@@ -57,7 +65,7 @@ impl Registry {
         if claim.nodes_to_release().is_empty() || clock::now() >= claim.max_expiry() {
             if !is_released {
                 // The release was never confirmed, but no node can still hold the key.
-                self.wake_next_waiter(claim);
+                self.wake_next_waiter(claim, claim.release_command(), true);
             }
             if !is_released && claim.was_held() {
                 claim.warn_unreleased();
@@ -80,13 +88,15 @@ impl Registry {
         self.changed.notify_waiters();
     }
 
-    /// Wakes this manager's next waiter for the key, unless the lock was never held or `min_hold` keeps the key in
-    /// place.
-    fn wake_next_waiter(&self, claim: &Claim) {
-        if !claim.is_kept_for_min_hold()
-            && let Some(release_id) = claim.release_id()
-        {
-            self.queues.on_released(claim.key(), release_id, || false);
+    /// Passes the notice of `release` to this manager's waiters, unless the lock was never held. With `is_repeated`, the
+    /// head of the queue is woken even if it has already received this notice.
+    fn wake_next_waiter(&self, claim: &Claim, release: Command, is_repeated: bool) {
+        match release.notice().filter(|_| claim.was_held()) {
+            Some(Notice::Released { release_id }) => {
+                self.queues.on_released(claim.key(), release_id, || is_repeated);
+            }
+            Some(Notice::Recheck) => self.queues.resync(claim.key()),
+            None => {}
         }
     }
 

@@ -48,15 +48,30 @@ impl MemoryClient {
         let call = MemoryCall { client, claim, request, was_executed: false, outcome: None };
         if self.store.faults.can_run_immediately() {
             call.run_now();
-        } else if let Some(runtime) = self.background.runtime() {
-            let _entered = runtime.enter();
-            // Poll once here, so that the command enters the node's queue in call order. Without `unconstrained`, a
-            // caller that has exhausted its tokio budget would get `Pending` first, and a later command could overtake
-            // this one.
-            let mut call = Box::pin(unconstrained(call.run_delayed()));
-            if call.as_mut().now_or_never().is_none() {
-                rt::spawn(&runtime, call);
-            }
+        } else {
+            self.spawn_in_order(call.run_delayed());
+        }
+    }
+
+    /// Like [`send`](Self::send), for a command that belongs to no claim and whose response is not needed.
+    pub(crate) fn post(&self, identity: &Identity, command: Command) {
+        if self.store.faults.can_run_immediately() {
+            self.store.execute(identity, command, || true);
+        } else {
+            let (client, identity) = (self.clone(), identity.clone());
+            self.spawn_in_order(async move { drop(client.execute(&identity, command).await) });
+        }
+    }
+
+    /// Runs a call that a fault delays.
+    fn spawn_in_order(&self, call: impl Future<Output = ()> + Send + 'static) {
+        let Some(runtime) = self.background.runtime() else { return };
+        let _entered = runtime.enter();
+        // Poll once here, so that the command enters the node's queue in call order. Without `unconstrained`, a caller
+        // that has exhausted its tokio budget would get `Pending` first, and a later command could overtake this one.
+        let mut call = Box::pin(unconstrained(call));
+        if call.as_mut().now_or_never().is_none() {
+            rt::spawn(&runtime, call);
         }
     }
 

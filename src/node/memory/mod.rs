@@ -24,9 +24,9 @@ use self::{
     keyspace::{Keyspace, LockTarget},
     switch::FaultSwitch,
 };
-use super::subscriber::{Notice, OnNotice};
+use super::subscriber::OnNotice;
 use crate::{
-    claim::command::{Command, Identity, KeepMarked, ReleaseReply, Response},
+    claim::command::{Command, Identity, Notice, Response},
     rt::lock,
     types::{key::Key, token::OwnerToken},
 };
@@ -63,7 +63,7 @@ impl Store {
     }
 
     /// Calls `on_notice` for each release of `key` until the returned value is dropped. `on_notice` is first called
-    /// with [`Notice::Missed`], because a release may have happened just before the subscription.
+    /// with [`Notice::Recheck`], because a release may have happened just before the subscription.
     fn subscribe(
         self: &Arc<Self>,
         node_index: usize,
@@ -76,7 +76,7 @@ impl Store {
         let id = (key.channel().to_owned(), contents.last_listener_id);
         contents.listeners.insert(id.clone(), listener);
         drop(contents);
-        on_notice(node_index, key, Notice::Missed);
+        on_notice(node_index, key, Notice::Recheck);
         MemorySubscription { store: self.clone(), id }
     }
 
@@ -105,18 +105,12 @@ impl Store {
         if !may_send() {
             return None;
         }
-        let response =
-            contents.keyspace.execute(LockTarget::new(identity, command), command, Instant::now());
+        let target = LockTarget::new(identity, command);
+        let (response, notice) = contents.keyspace.execute(target, command, Instant::now());
         drop(contents);
-        if let Command::Release { release_id: Some(release_id), keep_marked: keep } = command
-            && keep.is_none_or(KeepMarked::is_published)
-            && response == Response::Released(ReleaseReply::Deleted)
-        {
+        if let Some(notice) = notice {
             let channel = identity.key.channel().to_owned();
-            self.notify(
-                (channel.clone(), 0)..=(channel, u64::MAX),
-                Notice::Released { release_id },
-            );
+            self.notify((channel.clone(), 0)..=(channel, u64::MAX), notice);
         }
         Some(response)
     }
@@ -129,9 +123,9 @@ impl Store {
         lock(&self.contents).keyspace.remove_key(name);
     }
 
-    /// Sends [`Notice::Missed`] to all listeners.
+    /// Sends [`Notice::Recheck`] to all listeners.
     fn notify_missed(&self) {
-        self.notify(.., Notice::Missed);
+        self.notify(.., Notice::Recheck);
     }
 }
 

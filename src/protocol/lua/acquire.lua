@@ -1,16 +1,22 @@
 -- Takes the lock if it is free, increments its fencing counter, and records the attempt's ID beside the counter.
 --
--- KEYS: lock, fence (absent for an unfenced lock)
--- ARGV: owner token, TTL in ms, proposed fencing token, TTL of the fence in ms, attempt ID (absent for a random owner
---       token), request ID
+-- KEYS: lock, fence (absent for an unfenced lock), turn (optional; see turn.lua)
+-- ARGV: owner token, TTL in ms, proposed fencing token, TTL of the fence in ms, [attempt ID, [since]], request ID
+--
+-- The attempt ID is '' or absent for a random owner token. With `since`, the request takes the turn if it is the oldest
+-- waiter. Without it, the request yields to any turn, and with '0' it ignores turns.
 --
 -- Replies:
 --   request ID                                    granted with the proposed token
 --   {request ID, GRANTED, token}                  granted with another token
 --   {request ID, OTHER_OWNER, pttl, hash, name}   held by another owner; `hash` identifies the lock, `name` its holder
+--   {request ID, HAS_TURN, pttl, hash, name}      the same, and this request now has the turn
+--   {request ID, OTHER_OWNER, ms, 'turn'}         free, but an older waiter has the turn for this long
+--   {request ID, FOREIGN, pttl, hash}             held by another library, which publishes no release notice
 --   {request ID, SAME_OWNER, pttl, hash}          held by another attempt of this owner
 --   {request ID, DONE, pttl, hash, name}          the key is marked as done
 --   {request ID, ATTEMPT_ENDED}                   this attempt has already been released
+--   {request ID, NEEDS_TURN_KEY}                  nothing was done; the command must be repeated with the third key
 --
 -- An error never leaves a lock behind. The fence is validated before any write, and a full server refuses the first
 -- write, which is the lock. Only the write of the fence can fail after that, and then the lock is deleted again.
@@ -18,6 +24,7 @@
 -- Comments must be on lines of their own, in all scripts: such lines are removed before a script is sent.
 
 local OTHER_OWNER, GRANTED, SAME_OWNER, DONE, ATTEMPT_ENDED = 0, 1, 6, 7, -2
+local HAS_TURN, FOREIGN, NEEDS_TURN_KEY = 8, 9, 10
 -- The fence holds a counter, then optionally an attempt ID and its state: `h` (held) or `x` (ended). The pattern expects
 -- a space to be appended to the value.
 local FENCE_PATTERN = '^(%d+) (%x*)([hx]?) ?$'
@@ -29,8 +36,9 @@ local MAX_TOKEN = 9e15
 local MAX_VALUE_LENGTH = 255
 
 local request_id = table.remove(ARGV)
-local lock_key, fence_key = KEYS[1], KEYS[2]
-local owner, ttl, proposal, fence_ttl, attempt_id = unpack(ARGV)
+local lock_key, fence_key, turn_key = KEYS[1], KEYS[2], KEYS[3]
+local owner, ttl, proposal, fence_ttl, attempt_id, since = unpack(ARGV)
+if attempt_id == '' then attempt_id = nil end
 
 local fence = fence_key and redis.pcall('GET', fence_key) or '0'
 if type(fence) == 'table' then return fence end
@@ -52,16 +60,27 @@ if not plain_counter or plain_counter >= token then
   end
 end
 
+local turn_flag, is_own_turn = string.match(fence, '^(0)%d') or '', false
+local must_check_turn = since ~= '0' and (turn_key or turn_flag ~= '')
+if must_check_turn and not refusal and not redis.call('GET', lock_key) then
+  if not turn_key then return {request_id, NEEDS_TURN_KEY} end
+  local yield_ms
+  yield_ms, turn_flag, is_own_turn = check_turn(turn_key, since)
+  if yield_ms then return {request_id, OTHER_OWNER, yield_ms, 'turn'} end
+end
+
 -- `set` is false if the key exists.
 local set = not refusal and redis.pcall('SET', lock_key, owner, 'NX', 'PX', ttl)
 if set and set.ok then
   if not fence_key then return {request_id, GRANTED, 0} end
   local new_fence = attempt_id and token_text .. ' ' .. attempt_id or token_text
-  local written = redis.pcall('SET', fence_key, new_fence, 'PX', fence_ttl)
+  local written = redis.pcall('SET', fence_key, turn_flag .. new_fence, 'PX', fence_ttl)
   if written.err then
     redis.call('DEL', lock_key)
     return written
   end
+  -- Not earlier: after any write, a full server would have let the script take the lock.
+  if is_own_turn then redis.pcall('DEL', turn_key) end
   if token_text == proposal then return request_id end
   return {request_id, GRANTED, token}
 end
@@ -74,23 +93,34 @@ if set and not (value and string.find(set.err, 'OOM ', 1, true)) then
   return redis.error_reply((string.gsub(set.err, '^@user_script: %d+: %-', '')))
 end
 
-local counter, id = string.match(fence .. ' ', FENCE_PATTERN)
+local counter, id, state = string.match(fence .. ' ', FENCE_PATTERN)
 local is_this_attempt = value == owner and id == (attempt_id or '')
 local has_lost_counter = fence_key and counter == '0'
 -- A command that arrives twice gets the same grant. That needs the counter, or else the token would not grow.
 if is_this_attempt and not has_lost_counter then return {request_id, GRANTED, tonumber(counter)} end
+
+-- An owner token is a secret. Only its hash and, if it has exactly our format, the holder's name leave the server.
+local hash = string.sub(redis.sha1hex(value .. ' ' .. (id or '')), 1, 8)
+local name
+if #value <= MAX_VALUE_LENGTH then
+  name = string.match(value, '^\1?\1?([^/%c]+)/\1' .. string.rep('[%da-f]', 32) .. '$')
+end
+-- A generated owner token is a version 4 UUID without hyphens, and a chosen one has its attempt ID in the fence.
+local is_generated = name or #value == 32 and string.find(value, '^%x*$') and string.find(value, '^4...[89ab]', 13)
+local is_chosen = id and id ~= '' and state ~= STATE_ENDED
+local is_marked = string.byte(value) == 1
 
 local conflict = OTHER_OWNER
 if value == owner then
   conflict = SAME_OWNER
 elseif string.sub(value, 1, #DONE_MARK) == DONE_MARK then
   conflict = DONE
+elseif not (is_generated or is_chosen or is_marked) then
+  conflict = FOREIGN
 end
--- An owner token is a secret. Only its hash and, if it has exactly our format, the holder's name leave the server.
-local hash = string.sub(redis.sha1hex(value .. ' ' .. (id or '')), 1, 8)
-local name
-if #value <= MAX_VALUE_LENGTH then
-  name = string.match(value, '^\1?\1?([^/%c]+)/\1' .. string.rep('[%da-f]', 32) .. '$')
+-- No notice would wake the waiter behind a foreign lock, so its turn would only hold back our other clients.
+if turn_key and since and conflict ~= FOREIGN then
+  if take_turn(turn_key, since, fence_key, fence) and conflict == OTHER_OWNER then conflict = HAS_TURN end
 end
 -- A nil name ends the array.
 return {request_id, conflict, redis.call('PTTL', lock_key), hash, name}

@@ -1,10 +1,11 @@
 -- Checks that the server accepts writes and that the user has the ACL permissions for locks. Changes nothing.
 --
 -- KEYS: none that the script reads. The names are in ARGV, so that a user who may not access them still gets a result.
--- ARGV: lock, fence ('' for unfenced locks), channel, 'subscribe' if this user also subscribes to notices or else ''
+-- ARGV: lock, fence and turn (both '' for unfenced locks), channel, 'subscribe' if this user also subscribes to notices
+--       or else ''
 --
 -- Reply: {error of a deliberately invalid SET, missing...}, where each missing permission is the name of a command, 'lock',
--- 'fence' or 'channel'. A server without `acl_check_cmd` (before 7.0) returns that error text alone.
+-- 'fence', 'turn' or 'channel'. A server without `acl_check_cmd` (before 7.0) returns that error text alone.
 -- The script fails if the server lacks one of the commands.
 
 for _, command in ipairs({'EVALSHA', 'GET', 'SET', 'PTTL', 'PEXPIRE', 'DEL'}) do
@@ -15,7 +16,7 @@ for _, command in ipairs({'EVALSHA', 'GET', 'SET', 'PTTL', 'PEXPIRE', 'DEL'}) do
   end
 end
 
-local lock_key, fence_key, channel, subscribes = unpack(ARGV)
+local lock_key, fence_key, turn_key, channel, subscribes = unpack(ARGV)
 -- The server checks whether it accepts writes before it checks the syntax.
 local write_error = redis.pcall('SET', lock_key, '', 'none').err
 if not redis.acl_check_cmd then return write_error end
@@ -53,6 +54,7 @@ if fence_key ~= '' then
   check('fence', 'GET', fence_key)
   check('fence', 'SET', fence_key, '', 'none')
   check('fence', 'PEXPIRE', fence_key, 'none')
+  check('turn', 'SET', turn_key, '', 'none')
 end
 check('channel', 'PUBLISH', channel, '')
 check_command('EVALSHA', '', '0')

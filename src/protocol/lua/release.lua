@@ -60,7 +60,7 @@ local counter_text, id, state = string.match(fence .. ' ', FENCE_PATTERN)
 local counter = tonumber(counter_text) or 0
 local id_matches = (id or '') == attempt_id
 -- Whether the end of this attempt can be recognized in the fence, by its ID or else by its token.
-local can_record_end = is_chosen_owner or may_repeat and counter_text == token
+local can_record_end = is_chosen_owner or may_repeat and counter == tonumber(token)
 -- A random owner token leaves only a space after the counter, which every version can parse.
 local ended_fence = counter > 0 and counter_text .. ' ' .. (is_chosen_owner and attempt_id .. STATE_ENDED or '')
 

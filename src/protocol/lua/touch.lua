@@ -74,6 +74,8 @@ if fence_key then
   if counter == token and (mode == 'extend' or mode == 'heal') then state = STATE_HELD end
   local new_fence = counter == token and token_text or string.format('%.0f', counter)
   if id ~= '' then new_fence = new_fence .. ' ' .. id .. state end
+  -- Keep the flag that a waiter may have the turn; see turn.lua.
+  if string.find(fence, '^0%d') then new_fence = '0' .. new_fence end
   -- The fence must outlive the lock, which cannot be identified without it.
   local fence_pttl = redis.call('PTTL', fence_key)
   if fence_pttl > tonumber(fence_ttl) then fence_ttl = fence_pttl end

@@ -1,5 +1,7 @@
 //! Waiting for a lock, including during outages.
 
+mod fairness;
+mod hand_over;
 mod outage;
 mod queue;
 mod short_outages;

@@ -393,7 +393,7 @@ async fn assert_databases_are_isolated(server: &Server, other_db: &Node, own_db:
     with_timeout(waiter).await.unwrap().unwrap().release().await.unwrap();
 }
 
-fn pooled(server: &Server) -> Node {
+pub(super) fn pooled(server: &Server) -> Node {
     pooled_at(&server.url())
 }
 
@@ -523,30 +523,4 @@ async fn thousand_waiters_with_hung_node_are_each_served_once() {
     }
     assert_eq!(*served.lock().unwrap(), (0..1000).collect::<Vec<_>>());
     fixture.servers()[2].resume();
-}
-
-#[tokio::test]
-async fn processes_take_turns() {
-    let fixture = Fixture::with_servers(1);
-    let counts: Vec<_> = (0..4).map(|_| Arc::new(Mutex::new(0))).collect();
-    let mut tasks = JoinSet::new();
-    for count in &counts {
-        let manager = fixture.manager();
-        for _ in 0..5 {
-            tasks.spawn(take_turns(manager.clone(), Arc::clone(count)));
-        }
-    }
-    // 400 acquires can take long on a loaded machine.
-    tokio::time::timeout(4 * MAX_WAIT, tasks.join_all()).await.expect("every task finishes");
-    for count in &counts {
-        assert_eq!(*count.lock().unwrap(), 5 * 20);
-    }
-}
-
-async fn take_turns(manager: LockManager, count: Arc<Mutex<u32>>) {
-    for _ in 0..20 {
-        let guard = slow_retry_request(&manager).await.unwrap();
-        *count.lock().unwrap() += 1;
-        guard.release().await.unwrap();
-    }
 }

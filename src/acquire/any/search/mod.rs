@@ -18,7 +18,7 @@ use super::scan::{SlotStatus, fetch_expiries, scan};
 use crate::{
     acquire::{
         any::{AttemptParams, Failures},
-        attempt::{AttemptError, LockSpec, attempt},
+        attempt::{AttemptError, Hints, LockSpec, attempt},
         attempt_span,
     },
     engine::{
@@ -136,7 +136,7 @@ impl<'a> SlotSearch<'a> {
             }
         }
         // Other clients were faster at every lock that was tried. Their attempts may still fail, so retry soon.
-        self.failures.retry_soon = true;
+        self.failures.hints.retry_soon = true;
         Err(self.failures.into_error())
     }
 
@@ -250,6 +250,8 @@ impl<'a> SlotSearch<'a> {
                     }
                     // The TTL must be fetched later, unless the cache already has a distant enough expiry.
                     SlotStatus::Held(value, node) => {
+                        // A scan cannot distinguish a chosen owner token from the value of another library.
+                        self.failures.hints.has_foreign_holder |= !value.is_own_format();
                         if !self.slots.record_value(
                             index,
                             value,
@@ -303,9 +305,9 @@ impl<'a> SlotSearch<'a> {
             being_tried_index.or_else(|| self.failures.earliest_failure.is_none().then_some(0))
         {
             self.failures.add(self.held_error(index, None, None, QuorumHealth::Unknown));
-            self.failures.retry_soon = true;
+            self.failures.hints.retry_soon = true;
         }
-        self.failures.retry_soon |= summary.unknown_indices.len() > MAX_UNKNOWN_ATTEMPTS;
+        self.failures.hints.retry_soon |= summary.unknown_indices.len() > MAX_UNKNOWN_ATTEMPTS;
         Err(self.failures.into_error())
     }
 
@@ -321,7 +323,7 @@ impl<'a> SlotSearch<'a> {
         let is_done = value.and_then(OwnerToken::mark) == Some(Mark::Done);
         let key = self.keys[index].name.to_string();
         let error = Error::AlreadyHeld { key, retry_after, holder, is_done };
-        AttemptError { error, retry_soon: false, is_split: false, blocker: None, health }
+        AttemptError { error, hints: Hints::default(), is_split: false, blocker: None, health }
     }
 }
 

@@ -66,7 +66,7 @@ async fn search_retries_soon_if_slot_was_left_untried() {
         let summary =
             ScanSummary { unknown_indices: (0..unknown).collect(), ..ScanSummary::default() };
         assert_eq!(
-            search.finish(summary).await.unwrap_err().retry_soon,
+            search.finish(summary).await.unwrap_err().hints.retry_soon,
             retry_soon,
             "{unknown} of {count}"
         );

@@ -5,13 +5,17 @@
 //! *fence*). A *mark* is a prefix on the value of a key that stays in place after its release, for example to record
 //! that the protected work is done.
 
+mod turn;
+
 use std::{collections::BTreeMap, time::Duration};
 
 use tokio::time::Instant;
 
+use self::turn::TurnTable;
 use crate::{
     claim::command::{
-        Command, Conflict, Identity, KeepMarked, KeyState, ReleaseReply, Response, TouchMode,
+        Command, Conflict, Identity, KeepMarked, KeyState, Notice, Precedence, ReleaseReply,
+        Response, TouchMode,
     },
     types::{
         attempt_id::AttemptId,
@@ -51,6 +55,7 @@ pub(crate) struct Keyspace {
     pub(super) locks: BTreeMap<String, (OwnerToken, Instant)>,
     /// The contents and expiry of each fencing counter, by name.
     fences: BTreeMap<String, (StoredFence, Instant)>,
+    turns: TurnTable,
     /// Expired entries are swept when the total number of locks and counters reaches this value.
     sweep_threshold: usize,
 }
@@ -75,21 +80,34 @@ enum AttemptState {
 }
 
 impl Keyspace {
-    /// Executes a command. `now` is the time on the node's clock.
+    /// Executes a command, and returns its response and the notice to publish. `now` is the time on the node's clock.
     pub(crate) fn execute(
         &mut self,
         target: LockTarget<'_>,
         command: Command,
         now: Instant,
-    ) -> Response {
+    ) -> (Response, Option<Notice>) {
         self.remove_expired(target.lock_name, target.fence_name, now);
         match command {
-            Command::Acquire { ttl, proposal } => self.acquire(target, ttl, proposal, now),
-            Command::Touch { ttl, token, mode } => self.touch(target, ttl, token, mode, now),
-            Command::Release { keep_marked: keep, .. } => {
-                Response::Released(self.release(target, keep, now))
+            Command::Acquire { ttl, proposal, precedence } => {
+                (self.acquire(target, ttl, proposal, precedence, now), None)
             }
-            Command::Inspect => Response::Inspected(self.inspect(target, now)),
+            Command::Touch { ttl, token, mode } => {
+                (self.touch(target, ttl, token, mode, now), None)
+            }
+            Command::Release { keep_marked: keep, .. } => {
+                let reply = self.release(target, keep, now);
+                (
+                    Response::Released(reply),
+                    command.notice().filter(|_| reply == ReleaseReply::Deleted),
+                )
+            }
+            Command::Inspect => (Response::Inspected(self.inspect(target, now)), None),
+            Command::LeaveTurn { since } => {
+                let had_turn = self.turns.leave(target.lock_name, since, now);
+                let is_free = !self.locks.contains_key(target.lock_name);
+                (Response::LeftTurn, command.notice().filter(|_| had_turn && is_free))
+            }
         }
     }
 
@@ -126,6 +144,7 @@ impl Keyspace {
         target: LockTarget<'_>,
         ttl: Duration,
         proposal: u64,
+        precedence: Precedence,
         now: Instant,
     ) -> Response {
         let StoredFence { counter, .. } = self.fence(target);
@@ -138,7 +157,16 @@ impl Keyspace {
             return if is_retry {
                 Response::Granted { token: counter }
             } else {
-                self.build_refusal(target, now)
+                let has_turn = self.turns.take(target.lock_name, precedence, now);
+                self.build_refusal(target, has_turn, now)
+            };
+        }
+        if let Some(remaining) = self.turns.check(target.lock_name, precedence, now) {
+            return Response::Refused {
+                expires_in: Some(remaining),
+                lock_id: "turn".to_owned(),
+                holder_name: None,
+                conflict: Conflict::OtherOwner,
             };
         }
         let token = target.fence_name.map_or(0, |_| proposal.max(counter + 1));
@@ -167,7 +195,7 @@ impl Keyspace {
                 None
             }
             None => return Response::Gone,
-            Some(_) => return self.build_refusal(target, now),
+            Some(_) => return self.build_refusal(target, false, now),
         };
         let remaining = held_until.unwrap_or(now) - now;
         if mode == TouchMode::Adopt && fence.counter != held_token {
@@ -247,6 +275,7 @@ impl Keyspace {
         if self.fences.len() + self.locks.len() >= self.sweep_threshold {
             self.fences.retain(|_, (_, expiry)| *expiry > now);
             self.locks.retain(|_, (_, expiry)| *expiry > now);
+            self.turns.remove_expired(now);
             self.sweep_threshold = 64.max(2 * (self.fences.len() + self.locks.len()));
         }
     }
@@ -270,8 +299,9 @@ impl Keyspace {
         fence.id == target.id && !fence.id.is_empty() && fence.state == AttemptState::Ended
     }
 
-    /// Builds the refusal that describes the current holder.
-    fn build_refusal(&self, target: LockTarget<'_>, now: Instant) -> Response {
+    /// Builds the refusal that describes the current holder. No other library can use an in-memory node, so the holder
+    /// is never [`Conflict::Foreign`].
+    fn build_refusal(&self, target: LockTarget<'_>, has_turn: bool, now: Instant) -> Response {
         let id = self.fence(target).id.to_hex();
         self.locks.get(target.lock_name).map_or(Response::Gone, |(value, expiry)| {
             Response::Refused {
@@ -281,6 +311,7 @@ impl Keyspace {
                 conflict: match value.mark() {
                     _ if value == target.owner => Conflict::SameOwner,
                     Some(Mark::Done) => Conflict::Done,
+                    _ if has_turn => Conflict::HasTurn,
                     _ => Conflict::OtherOwner,
                 },
             }

@@ -24,13 +24,14 @@ fn token(keyspace: &mut Keyspace, proposal: Duration, now: Instant) -> u64 {
     };
     let proposal = u64::try_from(proposal.as_micros()).unwrap();
     let ttl = Duration::from_secs(30);
-    let Response::Granted { token } =
-        keyspace.execute(target, Command::Acquire { ttl, proposal }, now)
+    let Response::Granted { token } = keyspace
+        .execute(target, Command::Acquire { ttl, proposal, precedence: Precedence::Ignore }, now)
+        .0
     else {
         panic!("the lock is free");
     };
     let release = Command::Release { release_id: Some(token), keep_marked: None };
-    assert_eq!(keyspace.execute(target, release, now), Response::Released(ReleaseReply::Deleted));
+    assert_eq!(keyspace.execute(target, release, now).0, Response::Released(ReleaseReply::Deleted));
     token
 }
 

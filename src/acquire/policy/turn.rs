@@ -1,0 +1,80 @@
+//! When a waiter requests the *turn*, by which the nodes let the oldest waiter go first (`protocol/lua/turn.lua`).
+//!
+//! A request yields to the turn at first, and requests it once it has waited for [`MIN_WAIT`]. Until then, a busy
+//! process can lock a key again at once, which keeps the throughput of a hot key high.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::{Env, FailedAttempt, Plan, WaitPolicy};
+use crate::claim::command::Precedence;
+
+/// How long a request waits before it requests the turn.
+pub(in crate::acquire) const MIN_WAIT: Duration = Duration::from_millis(100);
+/// The shortest delay of a waiter that has the turn but gets no notices.
+const MIN_POLL_DELAY: Duration = Duration::from_millis(5);
+
+/// What a waiter knows about its turn.
+pub(super) struct TurnState {
+    /// When the request began, in microseconds by the wall clock. `None` if it ignores turns.
+    since: Option<u64>,
+    /// Whether an attempt has requested the turn.
+    pub(super) is_requested: bool,
+    /// Since when the waiter has had the turn, according to its last attempt.
+    pub(super) taken_at: Option<Instant>,
+}
+
+impl TurnState {
+    pub(super) const fn new(since: Option<u64>) -> Self {
+        Self { since, is_requested: false, taken_at: None }
+    }
+
+    pub(super) fn record(&mut self, failure: &FailedAttempt) {
+        self.is_requested |= matches!(failure.precedence, Precedence::Request { .. });
+        self.taken_at = failure.hints.has_turn.then(|| self.taken_at.unwrap_or(failure.started));
+    }
+}
+
+impl Plan {
+    /// The same plan for a waiter that is not the head of its queue.
+    pub(in crate::acquire) const fn without_turn_request(self) -> Self {
+        match self.precedence {
+            Precedence::Request { .. } => Self { precedence: Precedence::Yield, ..self },
+            Precedence::Ignore | Precedence::Yield => self,
+        }
+    }
+}
+
+impl WaitPolicy {
+    /// How the next attempt stands to the waiter that has the turn.
+    pub(super) fn precedence(&self, env: &Env) -> Precedence {
+        let Some(since) = self.turn.since else { return Precedence::Ignore };
+        let is_past_deadline = self.wait_deadline().is_some_and(|deadline| deadline <= env.now);
+        if self.is_last_attempt() || is_past_deadline {
+            // A request that cannot try again must not fail on a free lock.
+            Precedence::Ignore
+        } else if env.now < self.limits.started + MIN_WAIT {
+            Precedence::Yield
+        } else if self.limits.retry.is_limited() && self.failed_attempts > 0 && !env.is_subscribed {
+            // This waiter would sleep through its turn, while the lock is idle.
+            Precedence::Ignore
+        } else {
+            Precedence::Request { since }
+        }
+    }
+
+    /// The longest that a waiter with unlimited retries may sleep behind a holder, because of the turn.
+    pub(super) fn max_delay_for_turn(&self, env: &Env) -> Option<Duration> {
+        if let Some(taken_at) = self.turn.taken_at {
+            // Everybody else waits for this waiter. Without notices, it polls so that the lock is idle for at most
+            // half as long as it was held.
+            let waited = env.now.saturating_duration_since(taken_at);
+            return (!env.is_subscribed).then(|| MIN_POLL_DELAY.max(waited / 2));
+        }
+        // Behind a lock of this manager, the next acquire directly follows the release, and so needs no turn.
+        let must_request =
+            self.turn.since.is_some() && !self.turn.is_requested && !env.is_held_locally;
+        must_request.then(|| (self.limits.started + MIN_WAIT).saturating_duration_since(env.now))
+    }
+}
