@@ -8,7 +8,7 @@ use std::{
     sync::Arc,
 };
 
-use futures_util::{TryFutureExt, future::join_all};
+use futures_util::{FutureExt, StreamExt, TryFutureExt, future::join_all, stream::FuturesOrdered};
 use tokio::time::{Instant, Interval, interval};
 
 use super::loss::check_release;
@@ -18,6 +18,7 @@ use crate::{
     lock::{
         guard::LockGuard, options::Options, request::LockRequest, set::LockSet, setters::setters,
     },
+    metrics::AcquireMetrics,
     targets,
     types::token::OwnerToken,
 };
@@ -68,8 +69,11 @@ impl LockSetRequest {
 
     /// Takes all the locks. Waits while others hold some of them.
     ///
-    /// The keys are locked one after the other in sorted order, so two `lock_all` requests cannot deadlock. To avoid a
-    /// deadlock with single locks, acquire those in the same order, or do not hold them while you wait for `lock_all`.
+    /// All keys are tried at once, so free keys take one round trip. If one is held, the request keeps only the keys
+    /// that sort before it, and locks the others one after the other in sorted order. Two `lock_all` requests therefore
+    /// cannot deadlock. To avoid a deadlock with single locks, acquire those in the same order, or do not hold them
+    /// while you wait for `lock_all`.
+    ///
     /// While the request waits, it extends the locks that it already holds. If one of those locks is lost, for example
     /// in an outage longer than the TTL, the request releases the rest and starts again.
     ///
@@ -179,22 +183,53 @@ impl LockSetRequest {
         Ok(value)
     }
 
-    /// Acquires the locks one after the other. The wait timeout counts from `started`. Fails with [`Error::NotHeld`] if
-    /// a lock was lost while waiting for a later one.
+    /// Acquires the locks in sorted order. The wait timeout counts from `started`. Fails with [`Error::NotHeld`] if a
+    /// lock was lost while waiting for a later one.
     async fn acquire_in_order(
         &self,
         requests: &[LockRequest],
         started: Instant,
     ) -> Result<LockSet> {
-        let mut held = LockSet::new(Vec::with_capacity(requests.len()));
+        let prefix = self.acquire_free_prefix(requests, started).await;
+        let remaining_requests = &requests[prefix.len()..];
+        let mut held = LockSet::new(prefix);
         let mut ticker = interval(self.options.ttl / 3);
-        for request in requests {
+        for request in remaining_requests {
             // Boxed because the future is large and is passed by value.
             let acquire = Box::pin(request.clone().acquire_since(started));
             let guard = self.extend_during(&held, &mut ticker, acquire).await?;
             held.push(without_loss_warning(guard));
         }
         self.activate_set(self.extend_if_stale(held).await?).await
+    }
+
+    /// Tries all locks at once, and returns those before the first that fails. The later ones are released, because a
+    /// set must not hold a key while it waits for an earlier one.
+    async fn acquire_free_prefix(
+        &self,
+        requests: &[LockRequest],
+        started: Instant,
+    ) -> Vec<LockGuard> {
+        let wait_timeout = self.options.wait_timeout.filter(|timeout| !timeout.is_zero());
+        let deadline = wait_timeout.and_then(|timeout| started.checked_add(timeout));
+        let started_at = Instant::now();
+        let mut attempts: FuturesOrdered<_> = requests
+            .iter()
+            .map(|request| {
+                request
+                    .clone()
+                    .try_without_overtaking(deadline)
+                    .map(|guard| guard.map(without_loss_warning))
+            })
+            .collect();
+        let mut prefix = Vec::with_capacity(requests.len());
+        while let Some(guard) = attempts.next().await.flatten() {
+            let mut acquire_metrics = AcquireMetrics::start(self.options.label);
+            acquire_metrics.started_at = started_at;
+            acquire_metrics.finish(None);
+            prefix.push(guard);
+        }
+        prefix
     }
 
     /// Builds one request per key, in sorted order. Auto-renewal stays off until the set is complete.
