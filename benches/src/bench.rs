@@ -8,6 +8,7 @@ mod calls;
 mod chart;
 mod contender;
 mod cost;
+mod delay;
 mod machine;
 mod measure;
 mod ratio;

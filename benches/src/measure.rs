@@ -10,7 +10,7 @@ use std::{
 
 use futures_util::FutureExt;
 use rustix::time::{ClockId, clock_gettime};
-use tokio::{sync::oneshot, task::JoinSet};
+use tokio::{runtime::Builder, sync::oneshot, task::JoinSet};
 
 use crate::Outcome;
 
@@ -100,6 +100,26 @@ pub async fn on_thread<T: Send + 'static>(
     let job = Box::new(move || drop(sender.send(work.now_or_never())));
     THREAD.send(job).map_err(|_gone| "the thread has ended")?;
     result.await?.ok_or("future returned Pending instead of blocking")?
+}
+
+/// Runs a future on a new thread with its own current-thread runtime. Cancelling the caller ends the thread.
+pub async fn on_own_runtime<T: Send + 'static>(
+    work: impl Future<Output = Outcome<T>> + Send + 'static,
+) -> Outcome<T> {
+    let (mut sender, result) = oneshot::channel();
+    thread::spawn(move || {
+        let runtime = Builder::new_current_thread().enable_all().build();
+        let until_cancelled = async {
+            tokio::select! {
+                outcome = work => outcome,
+                () = sender.closed() => Err("cancelled".into()),
+            }
+        };
+        let outcome =
+            runtime.map_err(Into::into).and_then(|runtime| runtime.block_on(until_cancelled));
+        drop(sender.send(outcome));
+    });
+    result.await?
 }
 
 /// Spawns the futures and collects their results in completion order. Cancelling the caller aborts the tasks.

@@ -162,6 +162,11 @@ const NOTES: &str = "\
 - Contenders run in rounds, in an order that rotates. Figures are medians over the rounds. A ratio is the median of the
   per-round ratios, so it may differ from the quotient of the figures. Brackets give the 10th to the 90th percentile,
   which for fewer than ten rounds is the minimum to the maximum.
+- Round trips: a proxy delays each direction by 5 ms, and the `PING` passes through the same proxy. A hand-over lasts
+  from the start of the release until the waiter, which has waited for 50 to 150 ms, holds the lock.
+- Fairness: a proxy delays each direction by 1 ms. The clients are threads of one process, each with its own runtime and
+  connections. Shares are those of the round with the smallest share. The longest wait is that of all rounds. A wait
+  still pending at the end of a round counts until then, so no wait exceeds a round. The ratio is of holds per second.
 - Each task acquires and releases its own key repeatedly. The p50 is the caller's time from the start of the acquire to
   the end of the release or drop. `cycle` is the time of a whole lap, until no key is locked, divided by its cycles, so
   it includes background work. Throughput includes background work too.

@@ -5,7 +5,7 @@ use std::time::Duration;
 use redis::aio::MultiplexedConnection;
 use tokio::time::{Instant, sleep};
 
-use crate::{Outcome, calls::Calls, servers::Server};
+use crate::{Outcome, calls::Calls, delay::DelayProxy, measure::Samples, servers::Server};
 
 pub struct Testbed {
     quick: bool,
@@ -40,6 +40,8 @@ pub struct Group {
     pub servers: Vec<Server>,
     /// The URLs that contenders connect to.
     urls: Vec<String>,
+    /// One proxy per server, if the contenders connect through proxies.
+    proxies: Vec<DelayProxy>,
     /// One connection per server, for statistics and cleanup.
     admin_connections: Vec<MultiplexedConnection>,
 }
@@ -48,13 +50,23 @@ impl Group {
     fn start(count: usize) -> Outcome<Self> {
         let servers: Vec<_> = (0..count).map(|_| Server::start()).collect::<Outcome<_>>()?;
         let urls = servers.iter().map(Server::url).collect();
-        Ok(Self { servers, urls, admin_connections: Vec::new() })
+        Ok(Self { servers, urls, proxies: Vec::new(), admin_connections: Vec::new() })
     }
 
     /// Starts servers that the contenders reach over TLS.
     pub async fn with_tls(count: usize) -> Outcome<Self> {
         let mut group = Self::start(count)?;
         group.urls = group.servers.iter().map(Server::open_tls).collect::<Outcome<_>>()?;
+        group.connect().await?;
+        Ok(group)
+    }
+
+    /// Starts servers that the contenders reach through proxies, which delay each direction by `delay`.
+    pub async fn with_delay(count: usize, delay: Duration) -> Outcome<Self> {
+        let mut group = Self::start(count)?;
+        let proxy = |server: &Server| DelayProxy::start(server.address(), delay);
+        group.proxies = group.servers.iter().map(proxy).collect::<Result<_, _>>()?;
+        group.urls = group.proxies.iter().map(DelayProxy::url).collect();
         group.connect().await?;
         Ok(group)
     }
@@ -69,6 +81,19 @@ impl Group {
 
     pub fn urls(&self) -> Vec<String> {
         self.urls.clone()
+    }
+
+    /// The median time of `count` `PING`s to the first server, on the path that the contenders use.
+    pub async fn ping(&self, count: usize) -> Outcome<Duration> {
+        let client = redis::Client::open(self.urls[0].as_str())?;
+        let mut connection = client.get_multiplexed_async_connection().await?;
+        let mut samples = Samples::default();
+        for _ in 0..count {
+            let begin = Instant::now();
+            redis::cmd("PING").exec_async(&mut connection).await?;
+            samples.push(begin.elapsed());
+        }
+        Ok(samples.p50())
     }
 
     /// The commands executed so far, summed over the servers that are not suspended.

@@ -194,6 +194,18 @@ impl Contender {
             Locks::Bare(_) | Locks::Rslock(_) => Err("contender does not support renewal".into()),
         }
     }
+
+    /// Acquires one of a semaphore's `permits`. Fails for contenders that have no semaphores.
+    pub async fn acquire_permit(&self, name: &str, permits: usize) -> Outcome<Held> {
+        let manager = self.manager().ok_or("contender does not support semaphores")?;
+        Ok(Held::Redlatch(manager.semaphore(name, permits).ttl(self.ttl).acquire().await?))
+    }
+
+    /// Acquires the locks on all `keys`. Fails for contenders that have no sets of locks.
+    pub async fn acquire_set(&self, keys: Vec<String>) -> Outcome<Held> {
+        let manager = self.manager().ok_or("contender does not support sets of locks")?;
+        Ok(Held::RedlatchSet(manager.lock_all(keys).ttl(self.ttl).acquire().await?))
+    }
 }
 
 /// A held lock. If it is dropped instead of released, what happens to the key depends on the contender.
@@ -202,6 +214,7 @@ pub enum Held {
     Redlatch(redlatch::LockGuard),
     RedlatchBlocking(redlatch::LockGuard),
     RedlatchDrop(redlatch::LockGuard),
+    RedlatchSet(redlatch::LockSet),
     Rslock(rslock::LockGuard),
     AsyncRedisLock(Box<async_redis_lock::Lock>),
 }
@@ -214,6 +227,7 @@ impl Held {
             Self::Redlatch(guard) => guard.release().await?,
             Self::RedlatchBlocking(guard) => guard.blocking_release()?,
             Self::RedlatchDrop(guard) => drop(guard),
+            Self::RedlatchSet(set) => set.release().await?,
             Self::Rslock(guard) => guard.release().await,
             Self::AsyncRedisLock(lock) => lock.release().await?,
         }
@@ -227,6 +241,7 @@ impl Held {
             Self::Redlatch(guard) | Self::RedlatchBlocking(guard) | Self::RedlatchDrop(guard) => {
                 size_of_val(guard)
             }
+            Self::RedlatchSet(set) => size_of_val(set),
             Self::Rslock(guard) => size_of_val(guard),
             Self::AsyncRedisLock(_) => 0, // boxed, so the allocator already counts it
         }
@@ -238,6 +253,7 @@ impl Held {
             Self::Redlatch(guard) | Self::RedlatchBlocking(guard) | Self::RedlatchDrop(guard) => {
                 !guard.is_valid()
             }
+            Self::RedlatchSet(set) => !set.is_valid(),
             Self::AsyncRedisLock(lock) => lock.is_lost(),
             Self::Bare(_) | Self::Rslock(_) => false,
         }

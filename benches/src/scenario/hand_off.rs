@@ -82,7 +82,11 @@ impl Pair {
 }
 
 /// The time from the beginning of the release until the waiter holds the lock.
-async fn hand_off(holder: &Contender, waiter: &Contender, delay: Duration) -> Outcome<Duration> {
+pub async fn hand_off(
+    holder: &Contender,
+    waiter: &Contender,
+    delay: Duration,
+) -> Outcome<Duration> {
     let key = format!("hand-off:{}", holder.kind.name());
     let held = holder.acquire(&key).await?;
     let waits = on_worker(wait(waiter.clone(), key));
@@ -117,7 +121,7 @@ fn racing_delay(number: usize) -> Duration {
 }
 
 /// A deterministic pseudo-random delay of less than `max_micros` microseconds.
-fn jitter(number: usize, max_micros: u64) -> Duration {
+pub fn jitter(number: usize, max_micros: u64) -> Duration {
     Duration::from_micros(number as u64 * 7_919 % max_micros)
 }
 

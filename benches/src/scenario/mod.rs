@@ -1,5 +1,6 @@
 //! The benchmark scenarios. Each file has one scenario, a few related ones, or shared helpers.
 
+mod fairness;
 mod hand_off;
 mod herd;
 mod herd_child;
@@ -12,6 +13,7 @@ mod one_task;
 mod permits;
 mod renewed;
 mod rotation;
+mod round_trips;
 mod waiting;
 
 use std::{future::Future, pin::Pin, time::Duration};
@@ -30,7 +32,9 @@ pub struct Scenario {
 type Run = for<'a> fn(&'a Testbed) -> Pin<Box<dyn Future<Output = Outcome<Vec<Row>>> + 'a>>;
 
 /// All scenarios, in table order.
-pub const SCENARIOS: [Scenario; 13] = [
+pub const SCENARIOS: [Scenario; 15] = [
+    scenario("round-trips", 80, |testbed| Box::pin(round_trips::run(testbed))),
+    scenario("fairness", 120, |testbed| Box::pin(fairness::run(testbed))),
     scenario("one-task", 120, |testbed| Box::pin(one_task::one_node(testbed))),
     scenario("blocking", 60, |testbed| Box::pin(one_task::blocking(testbed))),
     scenario("many-tasks", 120, |testbed| Box::pin(many_tasks::run(testbed))),
