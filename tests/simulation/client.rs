@@ -84,6 +84,9 @@ enum Method {
 impl Worker {
     pub(super) async fn work(self) {
         let rng = &self.sim.rng;
+        if self.sim.plan.kind.is_busy() {
+            return Box::pin(self.lock_in_loop()).await;
+        }
         for _ in 0..self.sim.plan.rounds {
             sleep(rng.millis(0..300)).await;
             if self.sim.is_stopping() {
@@ -183,8 +186,7 @@ impl Worker {
         if rng.chance(30) {
             request = request.auto_renew();
         }
-        // Only with faults, where waiters may wake late: the expiry of a key kept by `min_hold` is not announced.
-        if rng.chance(10) && sim.plan.kind.has_faults() {
+        if rng.chance(10) {
             request = request.min_hold(rng.millis(0..600));
         }
         let wants_owner = matches!(method, Method::AcquireOrExtend) || rng.chance(10);
@@ -209,8 +211,7 @@ impl Worker {
         if rng.chance(30) {
             request = request.auto_renew();
         }
-        // Only with faults, where waiters may wake late: the expiry of a key kept by `min_hold` is not announced.
-        if rng.chance(10) && sim.plan.kind.has_faults() {
+        if rng.chance(10) {
             request = request.min_hold(rng.millis(0..600));
         }
         let (choice, started) = (rng.range(0..10), now());

@@ -22,6 +22,7 @@ mod chaos;
 mod client;
 mod dice;
 mod elections;
+mod fairness;
 mod holding;
 mod network;
 mod once;
@@ -51,6 +52,18 @@ const REGRESSION_SEEDS: [u64; 4] = [2081, 4548, 5625, 89067];
 #[test]
 fn invariants_hold_without_faults() {
     simulate(Kind::Calm);
+}
+
+#[test]
+fn waits_are_bounded_when_all_workers_lock_in_loop() {
+    simulate(Kind::Busy);
+}
+
+#[test]
+fn oracle_detects_starvation_without_turns() {
+    let mut failures =
+        (0..20).filter_map(|seed| run(Kind::BusyWithoutTurns, seed, Tracing::Off).failure);
+    assert!(failures.any(|failure| failure.contains("starved")));
 }
 
 #[test]
@@ -106,11 +119,12 @@ fn election_has_one_leader_and_observers_see_terms_in_order_under_faults() {
 #[test]
 fn same_seed_gives_same_trace() {
     use Kind::{
-        Amnesia, Calm, Drift, Elections, Jumps, Leases, Leftovers, Once, Restarts, Sharing, Slots,
+        Amnesia, Busy, Calm, Drift, Elections, Jumps, Leases, Leftovers, Once, Restarts, Sharing,
+        Slots,
     };
     let faulty =
         [Leases, Leftovers, Amnesia, Restarts, Drift, Jumps, Sharing, Slots, Once, Elections];
-    for kind in [Calm].into_iter().chain(faulty) {
+    for kind in [Calm, Busy].into_iter().chain(faulty) {
         for seed in 0..8 {
             let (first, second) = (run_traced(kind, seed), run_traced(kind, seed));
             let mismatch = first.iter().zip(&second).position(|(a, b)| a != b);

@@ -18,6 +18,10 @@ const MAX_SHORT_TTL: Duration = Duration::from_millis(1_500);
 pub(super) enum Kind {
     /// Contention and latency, but no faults.
     Calm,
+    /// No faults, and every worker locks the same key in a loop.
+    Busy,
+    /// Like `Busy`, but with unfenced locks. They have no turns, so the check for bounded waiting must fail.
+    BusyWithoutTurns,
     /// Short TTLs, with network, process and server faults. Nodes keep their data.
     Leases,
     /// Like `Leases`, but with TTLs so long that only a release frees a key.
@@ -67,7 +71,11 @@ pub(super) struct Plan {
 
 impl Kind {
     pub(super) const fn has_faults(self) -> bool {
-        !matches!(self, Self::Calm)
+        !matches!(self, Self::Calm) && !self.is_busy()
+    }
+
+    pub(super) const fn is_busy(self) -> bool {
+        matches!(self, Self::Busy | Self::BusyWithoutTurns)
     }
 
     /// Whether mutual exclusion must hold. Data loss without a quarantine and faulty clocks can break it.
@@ -120,18 +128,27 @@ impl Plan {
                     (0..rng.range(1..5)).map(|slot| format!("{SEMAPHORE}#{slot}")).collect()
                 }
                 Kind::Elections => vec![ELECTION.into()],
+                _ if kind.is_busy() => vec!["k".into()],
                 _ => (0..*rng.pick(&[1, 1, 2])).map(|key| format!("k{key}")).collect(),
             },
             skew: match kind {
                 // A quarantine only compensates for a skew that is shorter than the quarantine.
                 Kind::Restarts => *rng.pick(&[0, 5_000, 300_000]),
+                _ if kind.is_busy() => *rng.pick(&[0, 5_000, 100_000]),
                 // Likewise, the skew must be shorter than the retention of the counters.
                 _ if short_retention => *rng.pick(&[0, 5_000, 400_000]),
                 _ => *rng.pick(&[0, 5_000, 10_000_000]),
             },
-            max_latency_ms: *rng.pick(&[2, 8, 40, 40]),
+            max_latency_ms: *rng.pick(if kind.is_busy() { &[2, 2, 4, 8] } else { &[2, 8, 40, 40] }),
             explicit_owners,
-            unfenced: !explicit_owners && rng.chance(25) && kind != Kind::Elections,
+            unfenced: match kind {
+                Kind::BusyWithoutTurns => true,
+                _ => {
+                    !explicit_owners
+                        && rng.chance(25)
+                        && !matches!(kind, Kind::Elections | Kind::Busy)
+                }
+            },
             retention,
             suspends: kind.has_faults() && rng.chance(25),
             counters_ahead: kind.is_durable() && !short_retention && rng.chance(30),
