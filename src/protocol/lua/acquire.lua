@@ -32,6 +32,8 @@ local STATE_ENDED = 'x'
 local DONE_MARK = '\1\1'
 -- Lua's numbers are exact up to 2^53.
 local MAX_TOKEN = 9e15
+-- A counter is a time in microseconds. A fence with a flag or an attempt ID is longer.
+local COUNTER_DIGITS = 16
 -- A longer value has no holder name in it, and is not searched for one.
 local MAX_VALUE_LENGTH = 255
 
@@ -60,7 +62,7 @@ if not plain_counter or plain_counter >= token then
   end
 end
 
-local turn_flag, is_own_turn = string.match(fence, '^(0)%d') or '', false
+local turn_flag, is_own_turn = #fence ~= COUNTER_DIGITS and string.match(fence, '^(0)%d') or '', false
 local must_check_turn = since ~= '0' and (turn_key or turn_flag ~= '')
 if must_check_turn and not refusal and not redis.call('GET', lock_key) then
   if not turn_key then return {request_id, NEEDS_TURN_KEY} end

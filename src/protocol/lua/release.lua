@@ -17,7 +17,7 @@
 --   {request ID, GONE, counter}       there is no lock; a server that lost its data has lost the counter too
 --   {request ID, NOT_OURS, counter}   the lock belongs to another attempt
 
-local GONE, NOT_OURS, UNANNOUNCED = -1, -3, 5
+local GONE, NOT_OURS = -1, -3
 -- See acquire.lua.
 local FENCE_PATTERN = '^(%d+) (%x*)([hx]?) ?$'
 local STATE_ENDED = 'x'
@@ -30,7 +30,9 @@ local request_id = table.remove(ARGV)
 local lock_key, fence_key = KEYS[1], KEYS[2]
 local owner, channel, notice, attempt_id, token, keep_ms, delivery, mark = unpack(ARGV)
 
-local function announce()
+-- It captures no variables, because that would cost the server time in every call.
+local function announce(request_id, channel, notice)
+  local UNANNOUNCED = 5
   -- A user who may not publish can still release.
   if channel ~= '' and type(redis.pcall('PUBLISH', channel, notice)) == 'table' then
     return {request_id, UNANNOUNCED}
@@ -44,7 +46,7 @@ local fence = fence_key and redis.pcall('GET', fence_key) or ''
 -- The usual case: a random owner token holds the lock, and there is nothing to record in the fence.
 if not attempt_id and value == owner and (not fence_key or #fence == COUNTER_DIGITS) then
   redis.call('DEL', lock_key)
-  return announce()
+  return announce(request_id, channel, notice)
 end
 
 if type(value) == 'table' then
@@ -73,7 +75,7 @@ if value == owner and id_matches then
     redis.call('DEL', lock_key)
   end
   if ended_fence and can_record_end then redis.call('SET', fence_key, ended_fence, 'KEEPTTL') end
-  return announce()
+  return announce(request_id, channel, notice)
 end
 
 -- The lock is not this attempt's. A late release ends up here, because a later attempt has another random owner token or

@@ -5,19 +5,16 @@
 -- does not depend on it. If the key holds anything else, the lock has no turns.
 --
 -- `since` is nil for a request that is too young to take the turn, and which is thus behind any waiter that has it.
-
--- Returns the stored value (false if there is none), and its time (nil if the value is not a turn).
-local function read_turn(turn_key)
-  local stored = redis.pcall('GET', turn_key)
-  return stored, type(stored) == 'string' and string.match(stored, '^(%d+)w$') or nil
-end
+--
+-- The functions capture no variables, because that would cost the server time in every call of the script.
 
 -- For a request that found the lock free. Returns for how many ms it must yield (or nil), the flag that its grant
 -- writes before the counter, and whether its grant deletes the turn.
 local function check_turn(turn_key, since)
   -- The waiter may be dead, so once it could take the lock, it has only this long to do so.
   local GRACE_MS = 300
-  local _, first = read_turn(turn_key)
+  local stored = redis.pcall('GET', turn_key)
+  local first = type(stored) == 'string' and string.match(stored, '^(%d+)w$')
   if not first then return nil, '', false end
   if first == since then return nil, '', true end
   if since and tonumber(since) < tonumber(first) then return nil, '0', false end
@@ -33,7 +30,8 @@ end
 local function take_turn(turn_key, since, fence_key, fence)
   -- Longer than the interval at which a waiter polls.
   local LEASE_MS = 3000
-  local stored, first = read_turn(turn_key)
+  local stored = redis.pcall('GET', turn_key)
+  local first = type(stored) == 'string' and string.match(stored, '^(%d+)w$')
   if stored and not (first and tonumber(since) <= tonumber(first)) then return false end
   if not redis.pcall('SET', turn_key, since .. 'w', 'PX', LEASE_MS).ok then return false end
   if string.find(fence, '^[1-9]') then redis.pcall('SET', fence_key, '0' .. fence, 'KEEPTTL') end
