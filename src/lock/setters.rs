@@ -66,7 +66,8 @@ macro_rules! setters {
         /// and no limit on attempts.
         ///
         /// If the policy does not limit the number of attempts, a waiter may retry earlier or later than these delays,
-        /// to reduce the load on Redis: where possible, it waits until the lock is released or expires. A policy with
+        /// to reduce the load on Redis: where possible, it waits until the lock is released or expires. Behind the lock
+        /// of another library, whose release is not announced, it polls at these delays. A policy with
         /// [`max_retries`](crate::Retry::max_retries) is followed exactly, except that a release wakes the waiter
         /// early. So does an [outage](crate::LockManagerBuilder::outage_patience) that would end the request during a
         /// delay: the retry is then made shortly before that. A `lock_all` request counts retries separately for each

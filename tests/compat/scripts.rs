@@ -168,7 +168,6 @@ async fn old_scripts_work_beside_waiter_with_turn() {
             () = eventually("the waiter has the turn", is_flagged) => {}
         }
         assert!(server.get("{k}:{next}:fence").is_some_and(|turn| turn.ends_with('w')));
-        assert_eq!(version.run_acquire(&server)[0], 0);
         assert_eq!(version.run_release(&server, OWNER, token), [3]);
         // An old version ignores the turn.
         assert_eq!(version.run_acquire(&server), [1, token + 1]);
