@@ -152,8 +152,12 @@ impl Acquire {
             }
             let sleep = match self.attempt(Some(&queue_guard), plan).await? {
                 Step::Acquired(claim_guard) => {
-                    if let Some(turn_guard) = turn_guard {
-                        turn_guard.finish(claim_guard.claim());
+                    // Only a grant of a request for the turn deletes that turn.
+                    match (turn_guard, plan.precedence) {
+                        (Some(turn_guard), Precedence::Request { .. }) => {
+                            turn_guard.finish(claim_guard.claim())
+                        }
+                        (turn_guard, _) => drop(turn_guard),
                     }
                     return Ok(self.leave_queue(queue_guard, seen, claim_guard));
                 }

@@ -214,8 +214,10 @@ pub(crate) enum Response {
 /// What blocks the key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Conflict {
-    /// A lock of another owner, or the turn of an older waiter.
+    /// A lock of another owner.
     OtherOwner,
+    /// The turn of an older waiter.
+    Yielded,
     /// A lock of another owner, and the refused request now has the turn.
     HasTurn,
     /// A lock of another library, which publishes no release notice.

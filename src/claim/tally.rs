@@ -300,6 +300,11 @@ impl<'a> Refusals<'a> {
         self.count(|refusal| refusal.conflict == Conflict::Foreign) > 0
     }
 
+    /// Whether the turn of an older waiter blocks the key.
+    pub(crate) fn has_yielded(&self) -> bool {
+        self.count(|refusal| refusal.conflict == Conflict::Yielded) > 0
+    }
+
     /// Whether any node has given the request the turn.
     pub(crate) fn has_any_turn(&self) -> bool {
         self.turns() > 0

@@ -74,7 +74,6 @@ impl Connection {
         let OutgoingRequest::Command(claim_cmd) = request else { return None };
         let Err(failure) = replies.first()? else {
             pipeline.breaker.on_success();
-            pipeline.is_turn_key_denied |= claim_cmd.turn_key == TurnKey::Denied;
             return None;
         };
         // Only errors that force a release count. The retries of those releases would count the same fault again.
@@ -138,6 +137,9 @@ impl Connection {
                 "no ACL permission to publish release notices"
             );
         }
+        if claim_cmd.turn_key == TurnKey::Denied && reply.is_ok() {
+            self.on_turn_key_denied();
+        }
         if claim_cmd.is_undo {
             if reply.is_err() {
                 let wakeups = claim_cmd.claim.require_release_retry(self.context.index);
@@ -153,6 +155,18 @@ impl Connection {
             outcome,
         );
         deferred.claims.push((claim_cmd.claim, wakeups));
+    }
+
+    /// Records that a command succeeded without the turn key, after it was denied with that key.
+    fn on_turn_key_denied(&self) {
+        let was_known = mem::replace(&mut lock(&self.pipeline).is_turn_key_denied, true);
+        if !was_known {
+            tracing::warn!(
+                target: targets::NODE,
+                node = %self.context.name,
+                "no ACL permission for the turn key; waiters on this node have no order"
+            );
+        }
     }
 
     /// Decodes `reply`. For an error, determines whether the server may have executed the command nevertheless.

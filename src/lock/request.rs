@@ -71,7 +71,7 @@ impl LockRequest {
     }
 
     /// Makes a single attempt that overtakes no waiter, either of this manager or on the nodes. Returns `None` if it
-    /// fails for any reason. Unlike an acquire, it is not recorded in the metrics.
+    /// fails for any reason. The caller records the acquire in the metrics, if it keeps the lock.
     pub(super) async fn try_without_overtaking(
         mut self,
         deadline: Option<Instant>,

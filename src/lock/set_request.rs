@@ -9,7 +9,7 @@ use std::{
 };
 
 use futures_util::{FutureExt, StreamExt, TryFutureExt, future::join_all, stream::FuturesOrdered};
-use tokio::time::{Instant, Interval, interval};
+use tokio::time::{Instant, Interval, interval_at};
 
 use super::loss::check_release;
 use crate::{
@@ -190,10 +190,12 @@ impl LockSetRequest {
         requests: &[LockRequest],
         started: Instant,
     ) -> Result<LockSet> {
+        let pass_started = Instant::now();
         let prefix = self.acquire_free_prefix(requests, started).await;
         let remaining_requests = &requests[prefix.len()..];
         let mut held = LockSet::new(prefix);
-        let mut ticker = interval(self.options.ttl / 3);
+        let period = self.options.ttl / 3;
+        let mut ticker = interval_at(pass_started + period, period);
         for request in remaining_requests {
             // Boxed because the future is large and is passed by value.
             let acquire = Box::pin(request.clone().acquire_since(started));
@@ -210,7 +212,11 @@ impl LockSetRequest {
         requests: &[LockRequest],
         started: Instant,
     ) -> Vec<LockGuard> {
-        let wait_timeout = self.options.wait_timeout.filter(|timeout| !timeout.is_zero());
+        let Options { wait_timeout, retry, .. } = &self.options;
+        // The key that fails here is tried again, which a request for a single attempt must not do.
+        if !retry.allows_retry(1) || wait_timeout.is_some_and(|timeout| timeout.is_zero()) {
+            return Vec::new();
+        }
         let deadline = wait_timeout.and_then(|timeout| started.checked_add(timeout));
         let started_at = Instant::now();
         let mut attempts: FuturesOrdered<_> = requests

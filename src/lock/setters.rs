@@ -71,7 +71,7 @@ macro_rules! setters {
         /// [`max_retries`](crate::Retry::max_retries) is followed exactly, except that a release wakes the waiter
         /// early. So does an [outage](crate::LockManagerBuilder::outage_patience) that would end the request during a
         /// delay: the retry is then made shortly before that. A `lock_all` request counts retries separately for each
-        /// key.
+        /// key, and does not count its first try of all keys at once.
         ///
         /// ```
         /// # use std::time::Duration;

@@ -31,6 +31,7 @@ const DONE: i64 = 7;
 const HAS_TURN: i64 = 8;
 const FOREIGN: i64 = 9;
 const NEEDS_TURN_KEY: i64 = 10;
+const YIELDED: i64 = 11;
 
 /// The result of `PTTL` for a missing key.
 const NO_SUCH_KEY: i64 = -2;
@@ -109,6 +110,7 @@ fn decode_refused(
         SAME_OWNER => Conflict::SameOwner,
         DONE => Conflict::Done,
         HAS_TURN => Conflict::HasTurn,
+        YIELDED => Conflict::Yielded,
         FOREIGN => Conflict::Foreign,
         OTHER_OWNER => Conflict::OtherOwner,
         _ => return None,

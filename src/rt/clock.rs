@@ -169,7 +169,7 @@ pub(crate) fn propose_token() -> u64 {
 /// The wall-clock time of `started`, in microseconds, by which the nodes order waiters. Never 0.
 pub(crate) fn wall_micros_at(started: Instant) -> u64 {
     let elapsed = u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX);
-    // A proposal is the wall clock, made unique within this process.
+    // A proposal is the wall clock. Two requests may get the same time, and then merely share one turn.
     propose_token().saturating_sub(elapsed).max(1)
 }
 

@@ -86,6 +86,7 @@ impl Value {
                     Conflict::Done => 7,
                     Conflict::HasTurn => 8,
                     Conflict::Foreign => 9,
+                    Conflict::Yielded => 11,
                 };
                 let texts = [Some(holder), name.as_ref()].into_iter().flatten().cloned();
                 let mut items = vec![Self::Integer(code), pttl(*expires_in, -1)];

@@ -21,7 +21,7 @@ use super::{
     world::Sim,
 };
 use crate::{
-    claim::command::{Command, KeepMarked, Precedence, Response, TouchMode},
+    claim::command::{Command, Conflict, KeepMarked, Precedence, Response, TouchMode},
     node::memory::keyspace::{Keyspace, LockTarget},
     protocol::scripts,
     rt::lock,
@@ -214,7 +214,7 @@ impl Server {
             (_, Some(_)) => {
                 let request_id = text(args, args.len() - 1).expect("a command is not empty");
                 let is_behind_turn =
-                    matches!(&response, Response::Refused { lock_id, .. } if lock_id == "turn");
+                    matches!(response, Response::Refused { conflict: Conflict::Yielded, .. });
                 if is_behind_turn && !call.has_turn_key {
                     return Value::needs_turn_key(request_id);
                 }

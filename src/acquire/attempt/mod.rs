@@ -338,6 +338,7 @@ impl<'a> Voting<'a> {
                 hints: Hints {
                     retry_soon,
                     has_turn: refusals.has_turn(),
+                    has_yielded: refusals.has_yielded(),
                     has_foreign_holder: refusals.has_foreign_holder(),
                 },
                 is_split: state.is_split(),
@@ -406,6 +407,8 @@ pub(crate) struct Hints {
     pub(crate) retry_soon: bool,
     /// Whether the request has the turn, so that it is the next to get the lock.
     pub(super) has_turn: bool,
+    /// Whether the request was refused because an older waiter has the turn.
+    pub(super) has_yielded: bool,
     /// Whether the holder may be another library, which publishes no release notice.
     pub(super) has_foreign_holder: bool,
 }

@@ -373,9 +373,10 @@ impl WaitPolicy {
         }
         let is_held = matches!(failure.cause, Cause::Held { .. });
         let has_lost_race = self.contention == RACING && is_held;
-        let is_behind_turn = matches!(failure.precedence, Precedence::Request { .. })
-            && is_held
-            && !failure.hints.has_turn;
+        let is_behind_turn = failure.hints.has_yielded
+            || matches!(failure.precedence, Precedence::Request { .. })
+                && is_held
+                && !failure.hints.has_turn;
         self.has_rival |= failure.hints.retry_soon || has_lost_race || is_behind_turn;
         if failure.hints.retry_soon {
             if self.contention == Contention::Idle {
@@ -409,8 +410,11 @@ impl WaitPolicy {
             Cause::Held { .. } if !is_limited => self.delay_behind_holder(failure, env, rng()),
             _ => self.retry_delay(rng()),
         };
-        // Redis does not publish expiries, so wake up when the lock expires.
-        if let Cause::Held { expires_in: Some(expires_in) } = failure.cause {
+        // Redis does not publish expiries, so wake up when the lock expires. The end of another waiter's turn is not
+        // worth one of a limited number of retries, because that waiter normally has the lock by then.
+        if let Cause::Held { expires_in: Some(expires_in) } = failure.cause
+            && !(is_limited && failure.hints.has_yielded)
+        {
             let until_expiry = expires_in + EXPIRY_MARGIN + EXPIRY_JITTER.mul_f64(rng());
             if until_expiry < delay {
                 delay = until_expiry;

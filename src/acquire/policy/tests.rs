@@ -4,7 +4,8 @@ use crate::rt::random;
 const SECOND: Duration = Duration::from_secs(1);
 const MILLI: Duration = Duration::from_millis(1);
 const HELD: Cause = Cause::Held { expires_in: None };
-const RETRY_SOON: Hints = Hints { retry_soon: true, has_turn: false, has_foreign_holder: false };
+const RETRY_SOON: Hints =
+    Hints { retry_soon: true, has_turn: false, has_yielded: false, has_foreign_holder: false };
 const HAS_TURN: Hints = Hints { retry_soon: false, has_turn: true, ..RETRY_SOON };
 const FOREIGN: Hints = Hints { retry_soon: false, has_foreign_holder: true, ..RETRY_SOON };
 
@@ -403,7 +404,7 @@ fn waiter_with_turn_but_without_notices_polls_at_growing_intervals() {
         waiter.env.now += MILLI * elapsed;
         waiter.sleep(FailedAttempt { hints: HAS_TURN, ..waiter.failed(HELD) }).0
     });
-    assert_eq!(delays, [5 * MILLI, 50 * MILLI, SECOND]);
+    assert_eq!(delays, [5 * MILLI, 50 * MILLI, 200 * MILLI]);
 }
 
 #[test]

@@ -14,6 +14,8 @@ use crate::claim::command::Precedence;
 pub(in crate::acquire) const MIN_WAIT: Duration = Duration::from_millis(100);
 /// The shortest delay of a waiter that has the turn but gets no notices.
 const MIN_POLL_DELAY: Duration = Duration::from_millis(5);
+/// The longest such delay. The nodes keep the turn for only 300 ms once the lock is free.
+const MAX_POLL_DELAY: Duration = Duration::from_millis(200);
 
 /// What a waiter knows about its turn.
 pub(super) struct TurnState {
@@ -67,10 +69,11 @@ impl WaitPolicy {
     /// The longest that a waiter with unlimited retries may sleep behind a holder, because of the turn.
     pub(super) fn max_delay_for_turn(&self, env: &Env) -> Option<Duration> {
         if let Some(taken_at) = self.turn.taken_at {
-            // Everybody else waits for this waiter. Without notices, it polls so that the lock is idle for at most
-            // half as long as it was held.
+            // Everybody else waits for this waiter. Without notices, it polls at growing intervals, so that the lock
+            // is not idle for long after a short hold.
             let waited = env.now.saturating_duration_since(taken_at);
-            return (!env.is_subscribed).then(|| MIN_POLL_DELAY.max(waited / 2));
+            return (!env.is_subscribed)
+                .then(|| (waited / 2).clamp(MIN_POLL_DELAY, MAX_POLL_DELAY));
         }
         // Behind a lock of this manager, the next acquire directly follows the release, and so needs no turn.
         let must_request =

@@ -25,7 +25,7 @@ use tokio::time::Instant;
 
 use self::{
     observers::Observers,
-    recent::{NoticeAge, RecentReleases},
+    recent::{NoticeAge, RecentReleases, Source},
     slots::Slots,
 };
 use super::outage::{Outage, QuorumHealth};
@@ -112,16 +112,32 @@ impl Queues {
         release_id: u64,
         is_from_probe_node: impl Fn() -> bool,
     ) {
+        self.record_release(key, release_id, Source::Node, is_from_probe_node);
+    }
+
+    /// Like [`on_released`](Self::on_released), for a release that this manager has just sent. With `is_repeated`, the
+    /// head is woken even if it already knows of this release.
+    pub(super) fn on_local_release(&self, key: &str, release_id: u64, is_repeated: bool) {
+        self.record_release(key, release_id, Source::Local, || is_repeated);
+    }
+
+    fn record_release(
+        &self,
+        key: &str,
+        release_id: u64,
+        source: Source,
+        wakes_if_duplicate: impl Fn() -> bool,
+    ) {
         let mut state = lock(&self.state);
         state.observers.notify(key, Some(release_id));
         state.for_each_queue(key, |queue| {
             let age = match &queue.slots {
-                Some(slots) => slots.record_release(key, release_id),
-                None => queue.recent_releases.record(release_id),
+                Some(slots) => slots.record_release(key, release_id, source),
+                None => queue.recent_releases.record(release_id, source),
             };
             match age {
                 NoticeAge::New => queue.signal_counts.record(Signal::Release),
-                NoticeAge::Duplicate if is_from_probe_node() => {}
+                NoticeAge::Duplicate if wakes_if_duplicate() => {}
                 NoticeAge::Duplicate | NoticeAge::Stale => return,
             }
             queue.slots.iter().for_each(|slots| slots.mark_free(key));

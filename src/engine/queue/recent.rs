@@ -8,7 +8,19 @@ const CAPACITY: usize = 8;
 
 /// The IDs of a key's latest releases, oldest first.
 #[derive(Clone, Debug, Default)]
-pub(super) struct RecentReleases(VecDeque<u64>);
+pub(super) struct RecentReleases {
+    ids: VecDeque<u64>,
+    /// Whether the latest release is this manager's. Its next acquire then follows that release on every node, so the
+    /// nodes' notices add nothing.
+    is_latest_local: bool,
+}
+
+/// Where a notice comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Source {
+    Local,
+    Node,
+}
 
 /// How a notice relates to the earlier ones for its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -16,22 +28,24 @@ pub(super) enum NoticeAge {
     New,
     /// Another notice of the latest release.
     Duplicate,
-    /// A notice of a release that a later one has followed.
+    /// A notice of a release that a later one has followed, or a node's notice of this manager's own release.
     Stale,
 }
 
 impl RecentReleases {
-    pub(super) fn record(&mut self, release_id: u64) -> NoticeAge {
-        if self.0.back() == Some(&release_id) {
-            return NoticeAge::Duplicate;
+    pub(super) fn record(&mut self, release_id: u64, source: Source) -> NoticeAge {
+        if self.ids.back() == Some(&release_id) {
+            let is_useless = self.is_latest_local && source == Source::Node;
+            return if is_useless { NoticeAge::Stale } else { NoticeAge::Duplicate };
         }
-        if self.0.contains(&release_id) {
+        if self.ids.contains(&release_id) {
             return NoticeAge::Stale;
         }
-        if self.0.len() == CAPACITY {
-            self.0.pop_front();
+        if self.ids.len() == CAPACITY {
+            self.ids.pop_front();
         }
-        self.0.push_back(release_id);
+        self.ids.push_back(release_id);
+        self.is_latest_local = source == Source::Local;
         NoticeAge::New
     }
 }

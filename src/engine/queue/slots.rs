@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 
 use tokio::time::Instant;
 
-use super::recent::{NoticeAge, RecentReleases};
+use super::recent::{NoticeAge, RecentReleases, Source};
 use crate::{
     rt::lock,
     types::{key::Key, token::OwnerToken},
@@ -56,8 +56,9 @@ impl Slots {
     }
 
     /// Records a release notice for the lock `name`.
-    pub(super) fn record_release(&self, name: &str, release_id: u64) -> NoticeAge {
-        let record = |index: usize| lock(&self.state).recent_releases[index].record(release_id);
+    pub(super) fn record_release(&self, name: &str, release_id: u64, source: Source) -> NoticeAge {
+        let record =
+            |index: usize| lock(&self.state).recent_releases[index].record(release_id, source);
         self.index(name).map_or(NoticeAge::Stale, record)
     }
 

@@ -125,6 +125,18 @@ fn notice_of_earlier_release_signals_nothing() {
 }
 
 #[test]
+fn local_release_signals_again_only_if_it_was_repeated() {
+    let (queues, key) = (queues(), key("k"));
+    let queue_guard = enqueue(&queues, &key);
+    queues.on_local_release("k", 7, false);
+    let seen = queue_guard.signal_counts();
+    queues.on_released("k", 7, || true);
+    assert_eq!(new_signals(&queue_guard, seen), []);
+    queues.on_local_release("k", 7, true);
+    assert_eq!(new_signals(&queue_guard, seen), [MaybeFree]);
+}
+
+#[test]
 fn group_waiter_is_signalled_for_each_key_after_overlapping_group_leaves() {
     let queues = queues();
     let [a, b, c] = ["a", "b", "c"].map(|name| key(name)[0].clone());
@@ -165,10 +177,14 @@ fn waiters_for_same_group_share_slots() {
     let free_slots = || slots.find(|slot| *slot == Slot::Free);
     assert!(free_slots().is_empty());
     assert_eq!(
-        [7, 7].map(|id| slots.record_release("b", id)),
+        [7, 7].map(|id| slots.record_release("b", id, Source::Node)),
         [NoticeAge::New, NoticeAge::Duplicate]
     );
-    assert_eq!(slots.record_release("c", 7), NoticeAge::Stale, "the key is not in the group");
+    assert_eq!(
+        slots.record_release("c", 7, Source::Node),
+        NoticeAge::Stale,
+        "the key is not in the group"
+    );
     slots.mark_free("b");
     assert_eq!(free_slots(), [1]);
 }

@@ -93,7 +93,7 @@ impl Registry {
     fn wake_next_waiter(&self, claim: &Claim, release: Command, is_repeated: bool) {
         match release.notice().filter(|_| claim.was_held()) {
             Some(Notice::Released { release_id }) => {
-                self.queues.on_released(claim.key(), release_id, || is_repeated);
+                self.queues.on_local_release(claim.key(), release_id, is_repeated);
             }
             Some(Notice::Recheck) => self.queues.resync(claim.key()),
             None => {}

@@ -11,7 +11,7 @@
 --   {request ID, GRANTED, token}                  granted with another token
 --   {request ID, OTHER_OWNER, pttl, hash, name}   held by another owner; `hash` identifies the lock, `name` its holder
 --   {request ID, HAS_TURN, pttl, hash, name}      the same, and this request now has the turn
---   {request ID, OTHER_OWNER, ms, 'turn'}         free, but an older waiter has the turn for this long
+--   {request ID, YIELDED, ms, 'turn'}             free, but an older waiter has the turn for this long
 --   {request ID, FOREIGN, pttl, hash}             held by another library, which publishes no release notice
 --   {request ID, SAME_OWNER, pttl, hash}          held by another attempt of this owner
 --   {request ID, DONE, pttl, hash, name}          the key is marked as done
@@ -24,7 +24,7 @@
 -- Comments must be on lines of their own, in all scripts: such lines are removed before a script is sent.
 
 local OTHER_OWNER, GRANTED, SAME_OWNER, DONE, ATTEMPT_ENDED = 0, 1, 6, 7, -2
-local HAS_TURN, FOREIGN, NEEDS_TURN_KEY = 8, 9, 10
+local HAS_TURN, FOREIGN, NEEDS_TURN_KEY, YIELDED = 8, 9, 10, 11
 -- The fence holds a counter, then optionally an attempt ID and its state: `h` (held) or `x` (ended). The pattern expects
 -- a space to be appended to the value.
 local FENCE_PATTERN = '^(%d+) (%x*)([hx]?) ?$'
@@ -68,7 +68,7 @@ if must_check_turn and not refusal and not redis.call('GET', lock_key) then
   if not turn_key then return {request_id, NEEDS_TURN_KEY} end
   local yield_ms
   yield_ms, turn_flag, is_own_turn = check_turn(turn_key, since)
-  if yield_ms then return {request_id, OTHER_OWNER, yield_ms, 'turn'} end
+  if yield_ms then return {request_id, YIELDED, yield_ms, 'turn'} end
 end
 
 -- `set` is false if the key exists.

@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use crate::support::{
-    Fixture, LONG_TTL, Server, assert_no_manager_starves, eventually, everywhere, millis,
+    Fixture, LONG_TTL, Server, Trace, assert_no_manager_starves, eventually, everywhere, millis,
     on_servers, secs, with_timeout,
 };
 
@@ -83,6 +83,38 @@ async fn dead_waiter_idles_lock_for_300_ms_in_memory() {
         let waited = started.elapsed();
         assert!((millis(300)..millis(350)).contains(&waited), "{waited:?}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn grant_of_last_retry_gives_up_turn_in_memory() {
+    let fixture = Fixture::in_memory(1);
+    let guard = fixture.manager().lock("k").await.unwrap();
+    // The second attempt takes the turn, and the third, which ignores turns, gets the lock.
+    let retry = Retry::jittered(millis(200), Duration::ZERO).max_retries(2);
+    let waiter = tokio::spawn(fixture.manager().lock("k").retry(retry).acquire());
+    sleep(millis(300)).await;
+    drop(guard);
+    drop(waiter.await.unwrap().unwrap());
+    let started = Instant::now();
+    let _guard = fixture.manager().lock("k").await.unwrap();
+    assert_eq!(started.elapsed(), Duration::ZERO);
+}
+
+#[tokio::test(start_paused = true)]
+async fn yielding_does_not_shorten_delay_of_limited_policy_in_memory() {
+    let fixture = Fixture::in_memory(1);
+    let guard = fixture.manager().lock("k").await.unwrap();
+    let mut oldest = Box::pin(fixture.manager().lock("k").acquire());
+    assert!(tokio::time::timeout(millis(200), &mut oldest).await.is_err());
+    let retry = Retry::jittered(secs(10), Duration::ZERO).max_retries(2);
+    let limited = tokio::spawn(fixture.manager().lock("k").retry(retry).acquire());
+    sleep(millis(10)).await;
+    drop(guard);
+    sleep(millis(10)).await;
+    let guard = oldest.await.unwrap();
+    sleep(secs(1)).await;
+    drop(guard);
+    limited.await.unwrap().unwrap().release().await.unwrap();
 }
 
 /// Stores the turn of a waiter that is older than any other, as its attempt would have, but with a long lease.
@@ -273,16 +305,18 @@ async fn user_without_access_to_turn_key_locks_without_turns() {
     assert_eq!(denials(), 0, "an uncontended lock does not name the turn key");
 
     store_oldest_turn(&fixture);
+    let trace = Trace::start();
     with_timeout(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
     assert_eq!(denials(), 1);
 
     server.command(&["ACL", "LOG", "RESET"]);
     let guard = fixture.manager().lock("k").try_acquire().await.unwrap();
     let waiter = manager.lock("k").wait_timeout(millis(300)).await;
-    assert!(waiter.unwrap_err().is_contended());
+    assert!(waiter.unwrap_err().is_timeout());
     guard.release().await.unwrap();
     with_timeout(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
     assert_eq!(denials(), 0, "the connection remembers the denial");
+    assert_eq!(trace.text().matches("no ACL permission for the turn key").count(), 1);
     assert!(server.pttl(TURN) > Some(secs(300)));
 }
 

@@ -3,13 +3,14 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use redlatch::deadpool_redis::redis::Client;
 use redlatch::{OwnerToken, Retry};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use crate::support::{
-    Fixture, LONG_TTL, Proxy, eventually, everywhere, millis, on_servers, poll_times, secs,
-    with_timeout,
+    Fixture, LONG_TTL, MAX_WAIT, Proxy, eventually, everywhere, millis, on_servers, poll_times,
+    secs, with_timeout,
 };
 
 everywhere!(
@@ -24,7 +25,7 @@ on_servers!(
     waiter_polls_foreign_locks_by_retry_policy,
     group_waiter_polls_foreign_locks_by_retry_policy,
     waiter_does_not_poll_own_kinds_of_lock,
-    release_with_min_hold_notifies_remote_waiter,
+    release_with_min_hold_publishes_recheck,
 );
 
 async fn local_waiter_sends_acquire_directly_behind_release(fixture: Fixture) {
@@ -195,14 +196,16 @@ async fn waiters_get_key_when_min_hold_ends_in_memory() {
     }
 }
 
-async fn release_with_min_hold_notifies_remote_waiter(fixture: Fixture) {
+async fn release_with_min_hold_publishes_recheck(fixture: Fixture) {
     let guard = fixture.manager().lock("k").min_hold(secs(60)).await.unwrap();
     fixture.wait_until_set("k").await;
-    drop(guard);
-    eventually("every server has published a notice", async || {
-        fixture.servers().iter().all(|server| server.calls("publish") == 1)
-    })
-    .await;
+    let client = Client::open(fixture.servers()[0].url()).unwrap();
+    let mut connection = client.get_connection().unwrap();
+    let mut subscriber = connection.as_pubsub();
+    subscriber.subscribe("{k}:released").unwrap();
+    subscriber.set_read_timeout(Some(MAX_WAIT)).unwrap();
+    guard.release().await.unwrap();
+    assert_eq!(subscriber.get_message().unwrap().get_payload_bytes(), b"recheck");
 }
 
 async fn kept_key_does_not_consume_limited_retries(fixture: Fixture) {

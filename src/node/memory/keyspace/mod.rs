@@ -166,7 +166,7 @@ impl Keyspace {
                 expires_in: Some(remaining),
                 lock_id: "turn".to_owned(),
                 holder_name: None,
-                conflict: Conflict::OtherOwner,
+                conflict: Conflict::Yielded,
             };
         }
         let token = target.fence_name.map_or(0, |_| proposal.max(counter + 1));
