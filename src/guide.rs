@@ -50,6 +50,7 @@ macro_rules! link_definitions {
             "[environment]: crate::guide::configuration#environment\n",
             "[examples]: https://github.com/redlatch/redlatch/tree/main/examples\n",
             "[failover]: crate::guide::promises#what-a-failover-can-break\n",
+            "[fairness]: crate::guide::using#fairness\n",
             "[features]: crate::guide::configuration#features\n",
             "[go live]: crate::guide::operations#before-you-go-live\n",
             "[growth]: crate::guide::correctness#how-long-tokens-grow\n",

@@ -28,7 +28,7 @@ use self::{
     attempt::{AttemptError, Fanout, LockSpec, attempt},
     policy::{
         Cause, Env, FALLBACK_POLL_INTERVAL, FailedAttempt, GiveUp, Health, Limits, Plan, Sleep,
-        WaitPolicy,
+        WaitPolicy, turn::TurnState,
     },
 };
 use crate::{
@@ -105,7 +105,7 @@ impl Acquire {
         Self {
             policy: WaitPolicy::new(
                 limits,
-                since,
+                TurnState::new(since, spec.key.is_shared),
                 engine.settings.outage_patience,
                 engine.quorum.node_count(),
             ),
@@ -124,7 +124,8 @@ impl Acquire {
     async fn run(&mut self) -> Result<ClaimGuard> {
         // A request without retries does not queue. If its attempt fails, `?` returns the error.
         if self.policy.is_last_attempt()
-            && let Step::Acquired(claim_guard) = self.attempt(None, self.plan()).await?
+            && let Step::Acquired(claim_guard) =
+                self.attempt(None, self.plan().without_turn_request()).await?
         {
             return Ok(claim_guard);
         }
@@ -132,10 +133,10 @@ impl Acquire {
         let queue_guard = self.engine.queues.enqueue(&self.queue_name, self.keys());
         let mut seen = queue_guard.initial_counts;
         if !queue_guard.started_as_head {
-            if !self.spec.join_existing {
+            if !self.spec.join_existing && !self.spec.key.is_shared {
                 Box::pin(self.wait_until_head(&queue_guard)).await?;
             } else if let Some(claim_guard) =
-                Box::pin(self.wait_until_head_or_join(&queue_guard)).await?
+                Box::pin(self.attempt_then_wait_until_head(&queue_guard)).await?
             {
                 return Ok(self.leave_queue(queue_guard, seen, claim_guard));
             }
@@ -182,8 +183,9 @@ impl Acquire {
     ) -> ClaimGuard {
         // In a group, another key may still be free, so the next waiter must not skip its attempt.
         // The same applies after a join: the next waiter may be able to join too, and another guard may release the
-        // lock.
-        if self.keys().len() == 1 && claim_guard.claim().origin == Origin::Acquired {
+        // lock. Nor does a reader block the next waiter for certain.
+        let is_exclusive = self.keys().len() == 1 && !self.spec.key.is_shared;
+        if is_exclusive && claim_guard.claim().origin == Origin::Acquired {
             let max_expiry = claim_guard.claim().max_expiry();
             queue_guard.leave_as_holder(LocalHolder { max_expiry, counts_before_attempt: seen });
         }
@@ -311,13 +313,13 @@ impl Acquire {
         self.check_outage_deadline()
     }
 
-    /// Like [`wait_until_head`](Self::wait_until_head), for `acquire_or_extend`. Returns the lock if it is acquired or
-    /// joined in the meantime, and `None` when this request becomes the head.
+    /// Like [`wait_until_head`](Self::wait_until_head), for readers and `acquire_or_extend`. Returns the lock if it is
+    /// acquired or joined in the meantime, and `None` when this request becomes the head.
     ///
-    /// The waiters ahead may be waiting for a lock that this request's owner holds, so the first attempt is made
-    /// without waiting for them. One of those waiters may also acquire the lock for the same owner, so this request
-    /// tries to join again every [`FALLBACK_POLL_INTERVAL`].
-    async fn wait_until_head_or_join(
+    /// The first attempt is made at once. A reader would otherwise wait for the round trips of the readers ahead. And
+    /// the waiters ahead of `acquire_or_extend` may be waiting for a lock that its owner holds. One of them may also
+    /// acquire the lock for the same owner, so that request tries to join again every [`FALLBACK_POLL_INTERVAL`].
+    async fn attempt_then_wait_until_head(
         &mut self,
         queue_guard: &QueueGuard,
     ) -> Result<Option<ClaimGuard>> {

@@ -220,7 +220,7 @@ pub(crate) enum Conflict {
     Yielded,
     /// A lock of another owner, and the refused request now has the turn.
     HasTurn,
-    /// A lock of another library, which publishes no release notice.
+    /// A lock of another library, or a shared lock with too many readers. No notice is published when that ends.
     Foreign,
     /// Another attempt of the same owner.
     SameOwner,

@@ -34,6 +34,9 @@
 //! owner per key, so two different locks on a key are never valid at once. This assumes that clock rates differ by no
 //! more than the drift allowance, and that nodes do not lose keys early.
 //!
+//! Readers are the exception: a node stores either one exclusive owner or a list of readers, so a reader's lease is never
+//! valid together with that of an exclusive lock.
+//!
 //! **A lost lock is detected at once and never becomes valid again (rule 6).** Every validity check compares the
 //! deadline with the clock, so detecting expiry needs no reply. A refusal removes the node's vote at once; after a
 //! timeout or error, the vote stays until it expires. A claim gets at most one lease, and replies that arrive after the

@@ -19,7 +19,7 @@ use tracing::Span;
 
 use super::{
     Claim, ClaimState, Wakeups,
-    command::{Command, ConnectionId, KeepMarked, Outcome, ReleaseReply, Response},
+    command::{Command, ConnectionId, Identity, KeepMarked, Outcome, ReleaseReply, Response},
     node_state::{LastReply, NodeState, ReleaseState},
     options::Origin,
 };
@@ -233,17 +233,14 @@ impl Claim {
         }
     }
 
-    /// Builds the ID that distinguishes this release from others of the same key: the fencing token or, if `token` is
-    /// 0, a hash of owner token and attempt ID. The hash has its top bit set, so that election observers cannot mistake
-    /// it for a leader's term (which is a fencing token).
+    /// Builds the ID that distinguishes this release from others of the same key. That is the fencing token, unless
+    /// there is none or it is a reader's, which other readers may have too.
     fn make_release_id(&self, token: u64) -> u64 {
-        if token > 0 {
-            return token;
+        if token > 0 && !self.identity.key.is_shared {
+            token
+        } else {
+            hashed_release_id(&self.identity)
         }
-        let mut hasher = DefaultHasher::new();
-        self.identity.owner.hash(&mut hasher);
-        self.identity.attempt_id.to_hex().hash(&mut hasher);
-        hasher.finish() | 1 << 63
     }
 
     /// Makes the release mark the key as done for the duration `done_for`, unless the lock is lost by then.
@@ -332,6 +329,15 @@ impl Claim {
             "release not confirmed; retrying until the TTL of the lock is over"
         );
     }
+}
+
+/// The release ID of a lock without a unique fencing token: a hash of owner token and attempt ID. Its top bit is set, so
+/// that election observers cannot mistake it for a leader's term (which is a fencing token).
+pub(crate) fn hashed_release_id(identity: &Identity) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    identity.owner.hash(&mut hasher);
+    identity.attempt_id.to_hex().hash(&mut hasher);
+    hasher.finish() | 1 << 63
 }
 
 impl ClaimState {

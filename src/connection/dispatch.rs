@@ -65,10 +65,12 @@ impl Connection {
             }
             None => pipeline.failure_count = 0,
         }
-        if request.as_release().is_some() && matches!(replies[..], [Ok(_)]) {
+        if let Some(release) = request.as_release()
+            && matches!(replies[..], [Ok(_)])
+        {
             // A successful release proves that the script is cached, except in a cluster, where each server has its own
             // cache.
-            pipeline.release_script_loaded |= is_single_server;
+            *pipeline.is_release_script_loaded(&release.claim.identity.key) |= is_single_server;
             pipeline.can_publish &= !replies.iter().flatten().any(is_publish_denied);
         }
         let OutgoingRequest::Command(claim_cmd) = request else { return None };

@@ -245,7 +245,11 @@ impl Connection {
             }
             // Send the script's text instead of its hash until the server has run the script. A retry after NOSCRIPT
             // would let later commands overtake the release.
-            Command::Release { .. } if !pipeline.release_script_loaded => Encoding::Eval,
+            Command::Release { .. }
+                if !*pipeline.is_release_script_loaded(&claim_cmd.claim.identity.key) =>
+            {
+                Encoding::Eval
+            }
             _ => Encoding::EvalSha,
         };
         claim_cmd.turn_key = TurnKey::for_command(command, pipeline.is_turn_key_denied);

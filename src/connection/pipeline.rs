@@ -27,7 +27,7 @@ use super::{
     breaker::CircuitBreaker,
     established::{OutgoingRequest, Reply, VoteEligibility},
 };
-use crate::{protocol::error::Failure, rt::clock};
+use crate::{protocol::error::Failure, rt::clock, types::key::Key};
 
 /// Writes are batched once about this many requests are in flight, because saving system calls is then worth a short
 /// delay.
@@ -74,8 +74,9 @@ pub(super) struct Pipeline {
     pub(super) can_publish: bool,
     /// Whether the ACL user has turned out to have access to a lock, but not to its turn key.
     pub(super) is_turn_key_denied: bool,
-    /// Whether a release has succeeded on this connection, which shows that the server has cached the release script.
-    pub(super) release_script_loaded: bool,
+    /// Whether a release has succeeded on this connection, which shows that the server has cached its script: one flag
+    /// for exclusive locks and one for readers.
+    release_scripts_loaded: [bool; 2],
     /// When and why the connection was retired, if it was. From then on, the only new requests are undos, and commands
     /// that are sent again in another encoding.
     pub(super) disconnect: Option<Disconnect>,
@@ -143,7 +144,7 @@ impl Pipeline {
             eligibility,
             can_publish: true,
             is_turn_key_denied: false,
-            release_script_loaded: false,
+            release_scripts_loaded: [false; 2],
             disconnect: None,
             needs_undo: None,
             is_broken: false,
@@ -190,6 +191,11 @@ impl Pipeline {
         self.in_flight.push_back(Some(InFlightRequest { request, timeout_start }));
         self.in_flight_count += 1;
         self.debug_assert_invariants();
+    }
+
+    /// Whether the server has cached the script that releases a lock on `key`.
+    pub(super) fn is_release_script_loaded(&mut self, key: &Key) -> &mut bool {
+        &mut self.release_scripts_loaded[usize::from(key.is_shared)]
     }
 
     pub(super) const fn in_flight_count(&self) -> usize {

@@ -32,10 +32,12 @@ impl Leader {
         Self { name: None, term }
     }
 
-    /// Returns the lock's holder as the leader. Returns `None` if the lock is not held, is only kept or marked as done,
-    /// or has no fencing counter.
+    /// Returns the lock's holder as the leader. Returns `None` if the lock is not held, is shared, is only kept or marked as
+    /// done, or has no fencing counter.
     pub(super) fn from_status(status: &LockStatus) -> Option<Self> {
-        let owner = status.owner_token().filter(|_| !status.is_kept() && !status.is_done())?;
+        let owner = status
+            .owner_token()
+            .filter(|_| !status.is_kept() && !status.is_done() && status.readers().is_empty())?;
         let is_owner_vote = |vote: &&NodeVote| vote.owner_token() == Some(owner);
         let mut tokens: Vec<_> =
             fencing_counters(status.votes().iter().filter(is_owner_vote)).collect();
@@ -72,8 +74,9 @@ impl Leader {
 /// not reply.
 pub(super) fn is_vacant(status: &LockStatus) -> bool {
     let votes = status.votes();
-    let is_active =
-        |vote: &&NodeVote| !vote.is_kept() && !vote.is_done() && vote.owner_token().is_some();
+    let is_active = |vote: &&NodeVote| {
+        !vote.is_kept() && !vote.is_done() && !vote.is_shared() && vote.owner_token().is_some()
+    };
     let failed_nodes = votes.iter().filter(|vote| vote.error().is_some()).count();
     votes.iter().filter(is_active).all(|candidate| {
         let owner_votes = votes

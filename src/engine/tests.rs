@@ -150,14 +150,14 @@ async fn registry_distinguishes_pending_held_and_lost_claims() {
     for (id, is_pending) in [(AttemptId::EMPTY, true), (AttemptId::random(), false)] {
         let claim_guard = fixture.arm(id, ClaimOptions::new(Origin::Acquired, None, None));
         assert_eq!(
-            registry.is_local_unheld_attempt(&fixture.key, &claim_guard.claim().identity.owner),
+            registry.unheld_attempts(&fixture.key).contains(&claim_guard.claim().identity.owner),
             is_pending
         );
     }
     let guard = fixture.lock(SECOND).await;
     assert!(
         registry.is_held_locally(&fixture.key)
-            && !registry.is_local_unheld_attempt(&fixture.key, guard.owner_token())
+            && !registry.unheld_attempts(&fixture.key).contains(guard.owner_token())
     );
     sleep(SECOND).await;
     assert!(!registry.is_held_locally(&fixture.key));

@@ -3,9 +3,11 @@
 //! A node's *vote* is the state of a key on that node. A *mark* replaces the owner token of a released lock whose key
 //! stays in Redis: it is *kept* until `min_hold` is over, or *done* after `LockGuard::complete`.
 //!
-//! Everything here is read-only except [`forget_marks`], which deletes marked keys before they expire.
+//! Everything here is read-only, except for [`remove`].
 
 pub(crate) mod list;
+mod readers;
+pub(crate) mod remove;
 
 use std::{
     sync::Arc,
@@ -16,7 +18,7 @@ use futures_util::future::join_all;
 
 use crate::{
     claim::{
-        command::{Command, Identity, KeyState, ReleaseReply, Response},
+        command::{Command, Identity, KeyState, Response},
         tally::RoundSummary,
     },
     engine::Engine,
@@ -25,6 +27,7 @@ use crate::{
     types::{
         attempt_id::AttemptId,
         key::Key,
+        readers::ReaderList,
         stamp::Stamp,
         ticket::LockTicket,
         token::{FencingToken, Mark, OwnerToken},
@@ -38,10 +41,15 @@ const MAX_CLOCK_SKEW_MICROS: u64 = 60_000_000;
 /// Who holds a lock and for how long, according to a majority of nodes: see
 /// [`LockManager::inspect`](crate::LockManager::inspect).
 ///
+/// For a [shared](crate::LockRequest::shared) lock, [`readers`](Self::readers) has a status for each reader, and the other
+/// methods describe the reader whose lease ends last.
+///
 /// The status is a snapshot, and may be out of date by the time you read it.
 #[derive(Clone, Debug)]
 pub struct LockStatus {
     holder: Option<Holder>,
+    /// The readers of a shared lock. `holder` is then that of the first.
+    readers: Vec<Self>,
     votes: Vec<NodeVote>,
     /// Number of connections that are subscribed to the lock's release channel.
     subscriber_count: Option<u64>,
@@ -78,10 +86,39 @@ impl Holder {
 
 impl LockStatus {
     pub(crate) fn from_votes(votes: Vec<NodeVote>) -> Self {
-        Self { holder: holder(&votes, majority_size(votes.len())), votes, subscriber_count: None }
+        Self::from_votes_except(votes, |_| false)
     }
 
-    /// Whether one owner holds the lock on a majority of nodes.
+    /// Like `from_votes`, but an owner for which `is_ignored` returns `true` does not count as a holder.
+    fn from_votes_except(votes: Vec<NodeVote>, is_ignored: impl Fn(&OwnerToken) -> bool) -> Self {
+        let mut readers = readers::on_majority(&votes);
+        readers.retain(|reader| !reader.owner_token().is_some_and(&is_ignored));
+        let holder = match readers.first() {
+            Some(reader) => reader.holder.clone(),
+            None => holder(&votes, majority_size(votes.len()))
+                .filter(|holder| !is_ignored(&holder.value)),
+        };
+        Self { holder, readers, votes, subscriber_count: None }
+    }
+
+    /// Returns the readers of a [shared](crate::LockRequest::shared) lock, starting with the one whose lease ends last.
+    /// The list is empty for any other lock. A reader counts if a majority of the nodes has it.
+    ///
+    /// ```
+    /// # use redlatch::LockManager;
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> redlatch::Result<()> {
+    /// let manager = LockManager::in_memory();
+    /// let _reader = manager.lock("schema").shared().holder("report").await?;
+    /// let status = manager.inspect("schema").await?;
+    /// assert_eq!(status.readers()[0].holder(), Some("report"));
+    /// # Ok(()) }
+    /// ```
+    #[must_use]
+    pub fn readers(&self) -> &[Self] {
+        &self.readers
+    }
+
+    /// Whether one owner, or at least one reader, holds the lock on a majority of nodes.
     #[must_use]
     pub const fn is_held(&self) -> bool {
         self.holder.is_some()
@@ -140,7 +177,7 @@ impl LockStatus {
 
     /// Returns the holder's fencing token. An unfenced lock, or a lock of another library, has no token of its own. In
     /// that case this returns the token of the last fenced holder, provided that the key's fencing counter still exists
-    /// and this manager uses fencing.
+    /// and this manager uses fencing. Returns `None` for a shared lock, because the tokens of readers are not stored.
     #[must_use]
     pub fn fencing_token(&self) -> Option<FencingToken> {
         self.holder.as_ref().and_then(|holder| holder.fencing_token)
@@ -149,7 +186,7 @@ impl LockStatus {
     /// Returns approximately when the lock was acquired, according to its holder's clock. Extending or renewing the
     /// lock does not change this time.
     ///
-    /// Returns `None` if the time is unknown: for unfenced locks, locks of other libraries, locks with a
+    /// Returns `None` if the time is unknown: for unfenced and shared locks, locks of other libraries, locks with a
     /// caller-supplied [owner token](crate::LockRequest::owner), keys that are kept or done, and if the time is more
     /// than a minute ahead of the local clock.
     ///
@@ -229,15 +266,34 @@ impl LockStatus {
 pub struct NodeVote {
     node: String,
     state: Result<KeyState, NodeError>,
-    /// The key's value without its kept or done mark.
+    /// The key's value without its kept or done mark, or the owner token of the reader whose lease ends last.
     owner_token: Option<OwnerToken>,
+    /// The key's value, if it is a shared lock.
+    reader_list: Option<ReaderList>,
 }
 
 impl NodeVote {
     pub(crate) fn new(node: String, state: Result<KeyState, NodeError>) -> Self {
         let value = state.as_ref().ok().and_then(|state| state.value.as_ref());
-        let owner_token = value.map(|value| value.unmarked().unwrap_or_else(|| value.clone()));
-        Self { node, state, owner_token }
+        // Like the scripts, take a list without an expiry for the value of another client.
+        let has_expiry = state.as_ref().is_ok_and(|state| state.expires_in.is_some());
+        let reader_list = value.filter(|_| has_expiry).and_then(ReaderList::parse);
+        let owner_token = match &reader_list {
+            Some(list) => list.readers.last().map(|reader| reader.owner.clone()),
+            None => value.map(|value| value.unmarked().unwrap_or_else(|| value.clone())),
+        };
+        Self { node, state, owner_token, reader_list }
+    }
+
+    /// Returns the live readers on this node, each with the remaining time of its lease.
+    fn readers(&self) -> impl Iterator<Item = (&OwnerToken, Duration)> {
+        let key_ttl = self.expires_in().unwrap_or_default();
+        self.reader_list.iter().flat_map(move |list| list.live_readers(key_ttl))
+    }
+
+    /// Whether the key is a shared lock on this node.
+    pub(crate) const fn is_shared(&self) -> bool {
+        self.reader_list.is_some()
     }
 
     /// Returns the node's name.
@@ -247,6 +303,7 @@ impl NodeVote {
     }
 
     /// Returns the owner token under the key at this node, or `None` if there is none or the node did not answer.
+    /// For a shared lock, it is that of the reader whose lease ends last.
     #[must_use]
     pub fn owner_token(&self) -> Option<&OwnerToken> {
         self.owner_token.as_ref()
@@ -277,9 +334,13 @@ impl NodeVote {
         Some((value, *id, *token))
     }
 
-    /// Returns the raw value of the key, including any mark.
+    /// Returns the raw value of the key, including any mark. Returns `None` for a shared lock.
     fn value(&self) -> Option<&OwnerToken> {
-        self.state.as_ref().ok().and_then(|state| state.value.as_ref())
+        self.state
+            .as_ref()
+            .ok()
+            .and_then(|state| state.value.as_ref())
+            .filter(|_| !self.is_shared())
     }
 
     /// Returns how long the key still lives at this node, or `None` for a key without an expiry.
@@ -351,13 +412,10 @@ pub(crate) async fn inspect_key(engine: &Engine, key: Arc<Key>) -> Result<LockSt
     let votes = join_all((0..nodes.node_count()).map(vote)).await;
     let errors = votes.iter().filter_map(|vote| vote.error().cloned()).collect();
     check_majority(engine, errors, &identity.key.name)?;
-    let mut status = LockStatus::from_votes(votes);
     // An attempt of this manager may have set the key without getting the lock: it is still in flight, or it failed and
     // is being rolled back. Do not report it as the holder.
-    status
-        .holder
-        .take_if(|holder| engine.registry.is_local_unheld_attempt(&identity.key, &holder.value));
-    Ok(status)
+    let attempts = engine.registry.unheld_attempts(&identity.key);
+    Ok(LockStatus::from_votes_except(votes, |owner| attempts.contains(owner)))
 }
 
 /// Fails unless a majority of the nodes replied. `errors` has one entry per failed node.
@@ -408,28 +466,6 @@ fn holder(votes: &[NodeVote], majority_size: usize) -> Option<Holder> {
         expires_in: ttls[majority_size - 1],
         fencing_token,
     })
-}
-
-/// Deletes a kept or done key from every node that has it, even if those are a minority. Returns the number of nodes on
-/// which it was deleted.
-///
-/// This is safe because a marked key belongs to a released lock, so no holder relies on it for its majority. A held
-/// lock is left untouched.
-pub(crate) async fn forget_marks(engine: &Engine, key: String) -> Result<usize> {
-    let status = inspect(engine, key.clone()).await?;
-    let fencing = engine.settings.fencing(engine.settings.unfenced);
-    let key = Arc::new(engine.build_key(key, fencing)?);
-    let nodes = &engine.quorum;
-    let delete_mark = async |(node, vote): (usize, &NodeVote)| {
-        let Some((value, id, token)) = vote.mark() else { return false };
-        // Release by the observed value and ID, so that a lock acquired in the meantime is not deleted.
-        let identity = Identity { key: key.clone(), owner: value, attempt_id: id };
-        let release = Command::Release { release_id: Some(token), keep_marked: None };
-        let response = nodes.client(node).execute(&identity, release).await;
-        matches!(response, Ok(Response::Released(ReleaseReply::Deleted)))
-    };
-    let deleted = join_all(status.votes().iter().enumerate().map(delete_mark)).await;
-    Ok(deleted.into_iter().filter(|is_deleted| *is_deleted).count())
 }
 
 #[cfg(test)]

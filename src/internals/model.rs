@@ -357,5 +357,12 @@ fn id(name: Name) -> AttemptId {
 }
 
 fn lock_target(owner: &OwnerToken, id: AttemptId) -> LockTarget<'_> {
-    LockTarget { lock_name: LOCK_KEY, fence_name: Some(FENCE_KEY), retention: TTL * 2, owner, id }
+    LockTarget {
+        lock_name: LOCK_KEY,
+        fence_name: Some(FENCE_KEY),
+        retention: TTL * 2,
+        owner,
+        id,
+        is_shared: false,
+    }
 }

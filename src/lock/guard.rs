@@ -113,6 +113,12 @@ impl LockGuard {
         self.claim().key()
     }
 
+    /// Whether this guard is one of the readers of a [shared](crate::LockRequest::shared) lock.
+    #[must_use]
+    pub fn is_shared(&self) -> bool {
+        self.claim().identity.key.is_shared
+    }
+
     /// Returns the value under the key in Redis, which proves ownership. Keep it out of logs.
     #[must_use]
     pub fn owner_token(&self) -> &OwnerToken {
@@ -120,7 +126,8 @@ impl LockGuard {
     }
 
     /// Returns the fencing token, which is strictly higher for each new holder of this key. Pass it to the protected
-    /// resource with every write.
+    /// resource with every write. The tokens of [readers](crate::LockRequest::shared) are ordered only against those of
+    /// exclusive holders.
     #[must_use]
     pub fn fencing_token(&self) -> FencingToken {
         self.claim().fencing_token()
@@ -362,7 +369,8 @@ impl LockGuard {
     /// Hands the lock to another process without releasing it: see [`LockManager::adopt`](crate::LockManager::adopt).
     ///
     /// The lock is no longer renewed or released by this process. It expires with its TTL unless the ticket is adopted
-    /// first.
+    /// first. A [reader](crate::LockRequest::shared) cannot be handed over: for its ticket, `adopt` returns
+    /// [`NotHeld`](crate::Error::NotHeld).
     ///
     /// ```
     /// # use redlatch::LockManager;

@@ -33,7 +33,8 @@ use crate::{
 
 /// Validates `name` and derives the Redis key names from it, according to the prefix and the fencing mode.
 fn build_key(engine: &Engine, options: &Options, name: String) -> Result<Arc<Key>> {
-    engine.build_key(name, engine.settings.fencing(options.unfenced)).map(Arc::new)
+    let key = engine.build_key(name, engine.settings.fencing(options.unfenced))?;
+    Ok(Arc::new(if options.is_shared { key.into_shared() } else { key }))
 }
 
 /// Validates a request, starts the background task if necessary, and builds the [`LockSpec`] for its attempts. A
@@ -50,6 +51,9 @@ fn build_spec(
     let validate_and_build = || {
         let key = key?;
         options.check(&engine.settings)?;
+        if join_existing {
+            options.reject_if_shared("acquire_or_extend")?;
+        }
         engine.check_runtime()?;
         engine.check_open()?;
         engine.ensure_task();
@@ -67,7 +71,8 @@ fn build_spec(
             holder,
             join_existing,
             is_run_once: false,
-            precedence: Precedence::Ignore,
+            // For a single attempt. A reader lets a waiting writer go first even then.
+            precedence: if options.is_shared { Precedence::Yield } else { Precedence::Ignore },
             renewal,
             label,
             caller_span: caller,

@@ -20,7 +20,11 @@ use crate::{
     },
     engine::{Engine, claim_guard::ClaimGuard},
     error::{Error, Result},
-    lock::{guard::LockGuard, options::Options, request::LockRequest},
+    lock::{
+        guard::LockGuard,
+        options::{Options, shared_conflict},
+        request::LockRequest,
+    },
     metrics::AcquireMetrics,
     types::{
         backoff::Backoff,
@@ -149,6 +153,7 @@ impl LockRequest {
     #[doc(hidden)]
     pub async fn acquire_once(mut self, keep: Duration) -> Result<Once<LockGuard, Infallible>> {
         check_done_ttl(keep)?;
+        self.options.reject_if_shared("run_once")?;
         self.options.auto_renew = true;
         self.options.min_hold = Duration::ZERO;
         let started = Instant::now();
@@ -193,7 +198,7 @@ impl LockGuard {
     ///
     /// # Errors
     ///
-    /// [`Error::Config`] if `keep` is not from 1 ms to 30 days; the lock is then released.
+    /// [`Error::Config`] if `keep` is not from 1 ms to 30 days, or the lock is shared; the lock is then released.
     /// Otherwise as [`release`](Self::release): [`Error::NotHeld`] if the lock was lost before,
     /// and [`Error::Unavailable`] if no majority confirmed the mark in time. In the latter
     /// case, the background task keeps retrying until the TTL is over.
@@ -211,7 +216,9 @@ impl LockGuard {
     /// # Ok(()) }
     /// ```
     pub async fn complete(self, keep: Duration) -> Result<()> {
-        if let Err(error) = check_done_ttl(keep) {
+        let check =
+            if self.is_shared() { Err(shared_conflict("complete")) } else { check_done_ttl(keep) };
+        if let Err(error) = check {
             let _released = self.release().await;
             return Err(error);
         }

@@ -29,6 +29,8 @@ pub(crate) struct Options {
     pub(crate) holder: Option<Arc<str>>,
     /// Whether the lock is acquired without a fencing counter.
     pub(crate) unfenced: bool,
+    /// Whether the lock is acquired as one of several readers.
+    pub(super) is_shared: bool,
     /// Whether the lock is renewed in the background. If `false`, `renewal` is validated but not used.
     pub(crate) auto_renew: bool,
     pub(crate) renewal: RenewalConfig,
@@ -47,6 +49,7 @@ impl Options {
             owner: None,
             holder: settings.holder.clone(),
             unfenced: settings.unfenced,
+            is_shared: false,
             auto_renew: false,
             renewal: RenewalConfig::new(),
             min_hold: Duration::ZERO,
@@ -77,6 +80,7 @@ impl Options {
     pub(super) fn check(&self, settings: &Settings) -> Result<()> {
         settings.check_ttl(self.ttl)?;
         settings.check_min_hold(self.min_hold)?;
+        self.check_shared()?;
         self.check_owner()?;
         if let Some(interval) = self.renewal.every {
             self.check_interval(interval, settings)?;
@@ -113,6 +117,24 @@ impl Options {
         Ok(())
     }
 
+    /// Rejects the options that a reader cannot have.
+    fn check_shared(&self) -> Result<()> {
+        let conflicts = [
+            ("owner", self.owner.is_some()),
+            ("unfenced", self.unfenced),
+            ("min_hold", !self.min_hold.is_zero()),
+        ];
+        conflicts
+            .into_iter()
+            .find(|(_, is_set)| *is_set)
+            .map_or(Ok(()), |(option, _)| self.reject_if_shared(option))
+    }
+
+    /// Fails for a reader, which cannot use the option or method `feature`.
+    pub(super) fn reject_if_shared(&self, feature: &str) -> Result<()> {
+        if self.is_shared { Err(shared_conflict(feature)) } else { Ok(()) }
+    }
+
     /// Validates the holder name, and rejects options that cannot be combined with a caller-supplied owner token.
     fn check_owner(&self) -> Result<()> {
         self.holder.as_deref().map_or(Ok(()), token::check_holder_name)?;
@@ -128,6 +150,11 @@ impl Options {
             _ => Ok(()),
         }
     }
+}
+
+/// The error for an option or method that a shared lock does not support.
+pub(super) fn shared_conflict(feature: &str) -> Error {
+    Error::config(format!("a shared lock cannot be combined with `{feature}`"))
 }
 
 /// Warns, once per process, that a requested renewal interval was shortened.

@@ -115,6 +115,39 @@ impl LockRequest {
         self
     }
 
+    /// Takes the lock as a *reader*, which holds it together with other readers. Any ordinary lock on the same key is a
+    /// *writer*, and excludes all readers.
+    ///
+    /// Each reader has its own TTL, renewal and guard. Once a writer has waited for 100 ms, new readers wait behind it.
+    /// So a task that takes the same shared lock twice can deadlock, as with tokio's `RwLock`.
+    ///
+    /// A reader's [fencing token](LockGuard::fencing_token) is higher than that of every earlier writer, and lower than
+    /// that of every later one. Among readers, tokens are neither unique nor ordered.
+    ///
+    /// Every command rewrites the list of readers, so use this for up to a few hundred. Beyond about 1,600 readers, or
+    /// fewer with [holder](Self::holder) names, further ones are refused as if the lock were held.
+    ///
+    /// A shared lock cannot be combined with [`owner`](Self::owner), [`unfenced`](Self::unfenced) (the manager's
+    /// included), [`min_hold`](Self::min_hold), [`acquire_or_extend`](Self::acquire_or_extend) or
+    /// [`run_once`](Self::run_once). Such a request fails with [`Error::Config`].
+    ///
+    /// ```
+    /// # use redlatch::LockManager;
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> redlatch::Result<()> {
+    /// let manager = LockManager::in_memory();
+    /// let first = manager.lock("schema").shared().acquire().await?;
+    /// let second = manager.lock("schema").shared().acquire().await?;
+    /// assert!(manager.lock("schema").try_acquire().await.unwrap_err().is_contended());
+    /// drop((first, second));
+    /// let _writer = manager.lock("schema").acquire().await?;
+    /// # Ok(()) }
+    /// ```
+    #[doc(alias("read", "rwlock"))]
+    pub const fn shared(mut self) -> Self {
+        self.options.is_shared = true;
+        self
+    }
+
     /// Takes the lock. Waits while another owner holds it, without a limit unless [`wait_timeout`](Self::wait_timeout)
     /// or the [retry policy](Self::retry) sets one.
     ///
@@ -150,7 +183,8 @@ impl LockRequest {
         self.acquire_inner(false, None)
     }
 
-    /// Makes a single attempt to take the lock, without waiting for its holder or queueing behind other waiters.
+    /// Makes a single attempt to take the lock, without waiting for its holder or queueing behind other waiters. A
+    /// [reader](Self::shared) is refused while a writer is waiting.
     ///
     /// # Cancel safety
     ///

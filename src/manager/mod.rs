@@ -15,7 +15,7 @@ use crate::{
     election::Election,
     engine::Engine,
     error::{Error, Result},
-    inspect::{self, LockStatus, NodeHealth, list},
+    inspect::{self, LockStatus, NodeHealth, list, remove},
     lock::{
         any_request::{LockAnyRequest, permit_key_names},
         guard::LockGuard,
@@ -25,7 +25,7 @@ use crate::{
     },
     node::{Node, into_node::IntoNode, prefix_errors_with_position},
     preflight::{self, Preflight},
-    types::{settings::Settings, ticket::LockTicket},
+    types::{settings::Settings, ticket::LockTicket, token::OwnerToken},
 };
 
 /// Creates requests for locks on one Redis node or on a quorum of independent ones. Cheap to clone; clones share
@@ -244,6 +244,38 @@ impl LockManager {
         adopt::adopt_ticket(&self.engine, ticket).await.map(LockGuard::new)
     }
 
+    /// Releases the lock that `owner` holds on `key`, alone or as a reader, without its guard.
+    ///
+    /// This method reads the key and then releases what it has read, so it never deletes a lock that the same owner
+    /// acquires later. A guard that still exists for the lock stays valid until its next extend or renewal, so use this
+    /// only once the holder has stopped its work. Unlike [`LockGuard::release`], it ignores `min_hold` and is not retried
+    /// in the background.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the lock may have been released on some or all of the nodes.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::NotHeld`] if `owner` does not hold the key, [`Error::Unavailable`] if too few nodes answered within the
+    /// node timeout, [`Error::Config`] for a key out of range, [`Error::Closed`] once the manager is closed.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use redlatch::{LockManager, OwnerToken};
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> redlatch::Result<()> {
+    /// let (manager, owner) = (LockManager::in_memory(), OwnerToken::new("deploy-4711")?);
+    /// manager.lock("deploy").owner(owner.clone()).await?.forget();
+    /// manager.release("deploy", &owner).await?;
+    /// assert!(manager.release("deploy", &owner).await.unwrap_err().is_not_held());
+    /// # Ok(()) }
+    /// ```
+    #[doc(alias = "unlock")]
+    pub async fn release(&self, key: impl Into<String>, owner: &OwnerToken) -> Result<()> {
+        remove::release_by_owner(&self.engine, key.into(), owner).await
+    }
+
     /// Returns who holds a lock and for how long. This call is read-only.
     ///
     /// # Cancel safety
@@ -285,7 +317,23 @@ impl LockManager {
     /// range. A node that fails during the deletion causes no error and is not counted.
     #[doc(hidden)]
     pub async fn forget_marks(&self, key: impl Into<String>) -> Result<usize> {
-        inspect::forget_marks(&self.engine, key.into()).await
+        remove::forget_marks(&self.engine, key.into()).await
+    }
+
+    /// Releases the readers in `status`, and no later ones. Returns how many of them still had the lock. Only for the
+    /// CLI.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, some of the readers may have been released.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Unavailable`] if no majority answered within the node timeout, [`Error::Config`] for a key out of
+    /// range.
+    #[doc(hidden)]
+    pub async fn release_readers(&self, key: &str, status: &LockStatus) -> Result<usize> {
+        remove::release_readers(&self.engine, key, status).await
     }
 
     /// Returns the error of the ongoing outage that affects the waiters for `key`, if there is one. Only for the CLI.

@@ -17,7 +17,7 @@ use self::{
     decode::{RequestId, needs_turn_key},
     message::{RECHECK, ReleaseMessage},
     resp::{Arguments, pack},
-    script::{ACQUIRE, INSPECT, LEAVE, RELEASE, Script, TOUCH},
+    script::{ACQUIRE, INSPECT, LEAVE, RELEASE, SHARED, Script, TOUCH},
 };
 use crate::{
     claim::command::{Command, Identity, KeepMarked, Notice, Precedence, TouchMode},
@@ -136,17 +136,22 @@ impl EncodedCommand<'_> {
                 self.write_script_args(args);
                 args.text(owner.as_str()).number(ceil_millis(ttl));
                 args.number(proposal).number(fence_ttl(ttl));
-                match (self.since_arg(precedence), id.is_empty()) {
-                    (Some(since), _) => args.text(&id.to_hex()).number(since),
-                    (None, false) => args.text(&id.to_hex()),
-                    (None, true) => args,
-                };
+                let since = self.since_arg(precedence);
+                if !key.is_shared && (since.is_some() || !id.is_empty()) {
+                    args.text(&id.to_hex());
+                }
+                if let Some(since) = since {
+                    args.number(since);
+                }
             }
             Command::Touch { ttl, token, mode } => {
                 let ttl = ttl.unwrap_or_default();
                 self.write_script_args(args);
                 args.text(owner.as_str()).number(ceil_millis(ttl)).number(token);
-                args.number(fence_ttl(ttl)).text(&id.to_hex()).text(touch_mode_arg(mode));
+                args.number(fence_ttl(ttl));
+                if !key.is_shared {
+                    args.text(&id.to_hex()).text(touch_mode_arg(mode));
+                }
             }
             Command::Release { release_id, keep_marked: keep } => {
                 self.write_release_args(release_id, keep, args);
@@ -183,10 +188,11 @@ impl EncodedCommand<'_> {
         };
     }
 
-    /// Writes `EVAL` or `EVALSHA`, the script and its keys.
+    /// Writes `EVAL` or `EVALSHA`, the script and its keys, and for a reader the name of the command.
     fn write_script_args(&self, args: &mut impl Arguments) {
         let key = &self.identity.key;
-        let script = script_for(self.command);
+        let reader_command = reader_command(self.command).filter(|_| key.is_shared);
+        let script = if reader_command.is_some() { &SHARED } else { script_for(self.command) };
         match self.encoding {
             Encoding::EvalSha => args.text("EVALSHA").text(&script.hash),
             Encoding::Eval | Encoding::PlainSet => args.text("EVAL").text(&script.text),
@@ -199,6 +205,9 @@ impl EncodedCommand<'_> {
             (Some(_), None) => args.text("2").text(key.lock_name()).text(key.fence_name()),
             (None, None) => args.text("1").text(key.lock_name()),
         };
+        if let Some(reader_command) = reader_command {
+            args.text(reader_command);
+        }
     }
 
     /// Writes the call of release.lua up to the request ID. A notice is only published if `release_id` is set.
@@ -213,7 +222,7 @@ impl EncodedCommand<'_> {
         self.write_notice_args(args.text(owner.as_str()));
         let may_repeat = release_id.is_some() && self.route.delivery == Delivery::AtLeastOnce;
         // The script's five optional arguments. The usual release omits them, and so takes the script's fast path.
-        if !id.is_empty() || may_repeat || keep.is_some() {
+        if !key.is_shared && (!id.is_empty() || may_repeat || keep.is_some()) {
             args.text(&id.to_hex()).number(key.fence.as_ref().and(release_id).unwrap_or_default());
             args.number(keep.map_or(0, |keep| ceil_millis(keep.duration)));
             args.text(if may_repeat { "again" } else { "" });
@@ -232,6 +241,16 @@ fn script_for(command: Command) -> &'static Script {
     }
 }
 
+/// The first argument of shared.lua, or `None` for a command that is the same for readers and writers.
+const fn reader_command(command: Command) -> Option<&'static str> {
+    match command {
+        Command::Acquire { .. } => Some("acquire"),
+        Command::Touch { mode, .. } => Some(touch_mode_arg(mode)),
+        Command::Release { .. } => Some("release"),
+        Command::Inspect | Command::LeaveTurn { .. } => None,
+    }
+}
+
 const fn touch_mode_arg(mode: TouchMode) -> &'static str {
     match mode {
         TouchMode::Raise => "raise",
@@ -241,10 +260,10 @@ const fn touch_mode_arg(mode: TouchMode) -> &'static str {
     }
 }
 
-/// The text and the hash of the scripts: acquire, touch, release, inspect and leave.
+/// The text and the hash of the scripts: acquire, touch, release, inspect, leave and shared.
 #[cfg(test)]
-pub(crate) fn scripts() -> [(&'static str, &'static str); 5] {
-    [&ACQUIRE, &TOUCH, &RELEASE, &INSPECT, &LEAVE]
+pub(crate) fn scripts() -> [(&'static str, &'static str); 6] {
+    [&ACQUIRE, &TOUCH, &RELEASE, &INSPECT, &LEAVE, &SHARED]
         .map(|script| (script.text.as_str(), script.hash.as_str()))
 }
 

@@ -2,9 +2,13 @@
 
 use std::sync::LazyLock;
 
-pub(super) static ACQUIRE: LazyLock<Script> = LazyLock::new(|| {
-    Script::new(concat!(include_str!("lua/turn.lua"), include_str!("lua/acquire.lua")))
-});
+/// The functions that the scripts which acquire have in common.
+const PRELUDE: &str = concat!(include_str!("lua/turn.lua"), include_str!("lua/holder.lua"));
+
+pub(super) static ACQUIRE: LazyLock<Script> =
+    LazyLock::new(|| Script::new(&[PRELUDE, include_str!("lua/acquire.lua")].concat()));
+pub(super) static SHARED: LazyLock<Script> =
+    LazyLock::new(|| Script::new(&[PRELUDE, include_str!("lua/shared.lua")].concat()));
 pub(super) static TOUCH: LazyLock<Script> =
     LazyLock::new(|| Script::new(include_str!("lua/touch.lua")));
 pub(super) static RELEASE: LazyLock<Script> =

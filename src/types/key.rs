@@ -30,6 +30,8 @@ pub(crate) struct Key {
     pub(crate) name: Arc<str>,
     /// The fencing counter, if there is one.
     pub(crate) fence: Option<FenceCounter>,
+    /// Whether the lock is taken as one of several readers. Such a lock always has a fencing counter.
+    pub(crate) is_shared: bool,
     /// The channel name followed by the counter name, in one allocation. The lock's name is a substring of the channel
     /// name.
     names: Box<str>,
@@ -102,7 +104,19 @@ impl Key {
         names.extend_from_within(stem);
         names.push_str(FENCE_SUFFIX);
         let fence = fencing.retention.map(|retention| FenceCounter { retention });
-        Ok(Self { name: name.into(), fence, names: names.into(), channel_len, is_braced })
+        Ok(Self {
+            name: name.into(),
+            fence,
+            is_shared: false,
+            names: names.into(),
+            channel_len,
+            is_braced,
+        })
+    }
+
+    /// The same key, for a reader.
+    pub(crate) fn into_shared(self) -> Self {
+        Self { is_shared: true, ..self }
     }
 
     /// The lock's Redis key (prefix + name). Its value is the owner token.

@@ -20,6 +20,9 @@ const MARK_CHAR: char = '\u{1}';
 /// Separates the holder name from the secret. Must match the Lua scripts.
 const NAME_SEPARATOR: &str = "/\u{1}";
 
+/// Starts the value of a shared lock. No owner token starts with it. Must match the Lua scripts.
+pub(super) const READERS_PREFIX: &str = "readers \u{1}";
+
 const MAX_NAME_CHARS: usize = 64;
 const MAX_NAME_BYTES: usize = 128;
 
@@ -166,11 +169,16 @@ impl OwnerToken {
     }
 
     /// Whether this stored value is one that redlatch generates, with or without a mark. Some other libraries also
-    /// store 32 hex digits, but not those of a version 4 UUID. Must match acquire.lua.
+    /// store 32 hex digits, but not those of a version 4 UUID. Must match holder.lua.
     pub(crate) fn is_own_format(&self) -> bool {
         let is_uuid = is_generated_secret(&self.0)
             && matches!(self.0.as_bytes()[12..], [b'4', _, _, _, b'8' | b'9' | b'a' | b'b', ..]);
-        is_uuid || self.holder().is_some() || self.mark().is_some()
+        is_uuid || self.holder().is_some() || self.mark().is_some() || self.is_reader_list()
+    }
+
+    /// Whether this stored value is that of a shared lock.
+    pub(crate) fn is_reader_list(&self) -> bool {
+        self.0.starts_with(READERS_PREFIX)
     }
 
     /// The holder name, if this is a generated token that has one. Ignores a mark. A caller-supplied token has no name,
@@ -193,7 +201,8 @@ impl OwnerToken {
     /// # Errors
     ///
     /// [`Error::Config`] if the token is empty, longer than 256 bytes, or begins with U+0001, which is reserved for
-    /// keys that stay in place after their release (for `min_hold`, or to mark their work as done).
+    /// keys that stay in place after their release (for `min_hold`, or to mark their work as done). Also if it
+    /// begins with `readers ` and U+0001, which starts the value of a shared lock.
     pub fn new(token: impl Into<String>) -> Result<Self> {
         let token = token.into();
         if !(1..=256).contains(&token.len()) {
@@ -204,6 +213,9 @@ impl OwnerToken {
         }
         if token.starts_with(MARK_CHAR) {
             return Err(Error::config("an owner token must not begin with U+0001"));
+        }
+        if token.starts_with(READERS_PREFIX) {
+            return Err(Error::config("an owner token must not begin with `readers ` and U+0001"));
         }
         Ok(Self(token.into()))
     }

@@ -180,6 +180,28 @@ async fn old_scripts_work_beside_waiter_with_turn() {
     }
 }
 
+#[tokio::test]
+async fn old_scripts_and_readers_exclude_each_other() {
+    let server = Server::start();
+    let manager = manager(&server);
+    for version in VERSIONS {
+        let reader = with_timeout(manager.lock("k").shared().acquire()).await.unwrap();
+        let (list, token) = (server.get("k").unwrap(), token(&reader));
+        assert!(list.starts_with("readers \u{1}"), "{list:?}");
+        assert_eq!(version.run_acquire(&server)[0], 0);
+        // An old version cannot act on a reader's owner token.
+        let owner = reader.owner_token().as_str();
+        assert_eq!(version.run_extend(&server, owner, token)[0], 0);
+        assert_ne!(version.run_release(&server, owner, token), [3]);
+        assert_eq!(server.get("k"), Some(list));
+        reader.release().await.unwrap();
+
+        assert_eq!(version.run_acquire(&server), [1, token + 1]);
+        assert!(manager.lock("k").shared().try_acquire().await.unwrap_err().is_contended());
+        assert_eq!(version.run_release(&server, OWNER, token + 1), [3]);
+    }
+}
+
 fn inspect_command(version: &Version) -> [&'static str; 5] {
     ["EVAL", version.inspect, "2", "k", "{k}:fence"]
 }

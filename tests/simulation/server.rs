@@ -128,6 +128,7 @@ impl Server {
                 retention,
                 owner: &owner,
                 id: AttemptId::EMPTY,
+                is_shared: false,
             };
             let proposal = ONE_HOUR_AHEAD + self.sim.rng.range(0..4);
             let acquire = Command::Acquire {
@@ -195,7 +196,14 @@ impl Server {
         }
         let Call { lock: name, fence, retention, owner, id, .. } = &call;
         let (fence, retention) = (fence.as_deref(), *retention);
-        let names = LockTarget { lock_name: name, fence_name: fence, retention, owner, id: *id };
+        let names = LockTarget {
+            lock_name: name,
+            fence_name: fence,
+            retention,
+            owner,
+            id: *id,
+            is_shared: false,
+        };
         let (response, notice) = state.keyspace.execute(names, call.command, self.now());
         drop(state);
         let shown = DisplayResponse(&response);

@@ -7,6 +7,7 @@ use redlatch::deadpool_redis::redis::Value;
 use redlatch::{Error, LockManager, Node, OwnerToken, Retry};
 
 use crate::cluster_fixture::{Cluster, pool};
+use crate::contention::assert_readers_share_lock;
 use crate::support::{
     Events, Monitor, Proxy, Server, assert_no_manager_starves, error_messages, eventually, millis,
     secs, with_timeout,
@@ -44,6 +45,15 @@ async fn looping_managers_do_not_starve_each_other() {
     for key in ["k", "{tag}k"] {
         assert_no_manager_starves(key, || cluster.manager()).await;
     }
+}
+
+#[tokio::test]
+async fn readers_share_lock_across_slots() {
+    let cluster = Cluster::with_masters(3);
+    for key in cluster.keys() {
+        assert_readers_share_lock(&cluster.manager(), &key).await;
+    }
+    assert_eq!(cluster.lock_keys(), Vec::<String>::new());
 }
 
 #[tokio::test]

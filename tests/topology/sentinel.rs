@@ -5,6 +5,7 @@ use redlatch::{
 };
 
 use crate::cluster_fixture::wait_until;
+use crate::contention::assert_readers_share_lock;
 use crate::sentinel_fixture::{MASTER_NAME, Sentinels, role};
 use crate::support::{Events, Proxy, Server, eventually, millis, secs, with_timeout};
 
@@ -19,6 +20,12 @@ async fn lock_is_stored_on_master() {
     assert_eq!(fixture.servers[0].get("k"), None);
     drop(with_timeout(manager.lock("dropped").acquire()).await.unwrap());
     eventually("the lock is released", async || fixture.servers[0].lock_keys().is_empty()).await;
+}
+
+#[tokio::test]
+async fn readers_share_lock_on_master() {
+    let fixture = Sentinels::start();
+    assert_readers_share_lock(&fixture.manager(), "k").await;
 }
 
 #[tokio::test]

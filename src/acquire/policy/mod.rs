@@ -216,10 +216,9 @@ pub(super) struct WaitPolicy {
 }
 
 impl WaitPolicy {
-    /// `since` is when the request began by the wall clock, or `None` if it ignores turns.
     pub(super) fn new(
         limits: Limits,
-        since: Option<u64>,
+        turn: TurnState,
         outage_patience: Option<Duration>,
         node_count: usize,
     ) -> Self {
@@ -234,7 +233,7 @@ impl WaitPolicy {
             was_queued: false,
             contention: Contention::Idle,
             has_rival: false,
-            turn: TurnState::new(since),
+            turn,
             last_full_round: None,
             blocker: None,
             has_same_blocker: false,

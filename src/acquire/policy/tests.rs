@@ -23,7 +23,12 @@ impl Waiter {
     fn with(retry: Retry, wait_timeout: Option<Duration>) -> Self {
         let now = Instant::now();
         Self {
-            policy: WaitPolicy::new(Limits { started: now, wait_timeout, retry }, None, None, 3),
+            policy: WaitPolicy::new(
+                Limits { started: now, wait_timeout, retry },
+                TurnState::new(None, false),
+                None,
+                3,
+            ),
             env: Env {
                 now,
                 outage_since: None,
@@ -42,7 +47,7 @@ impl Waiter {
     /// A subscribed waiter that takes turns.
     fn taking_turns(retry: Retry) -> Self {
         let mut waiter = Self::with(retry, None);
-        waiter.policy.turn = TurnState::new(Some(7));
+        waiter.policy.turn = TurnState::new(Some(7), false);
         waiter.env.is_subscribed = true;
         waiter
     }

@@ -18,9 +18,11 @@ const MIN_POLL_DELAY: Duration = Duration::from_millis(5);
 const MAX_POLL_DELAY: Duration = Duration::from_millis(200);
 
 /// What a waiter knows about its turn.
-pub(super) struct TurnState {
+pub(in crate::acquire) struct TurnState {
     /// When the request began, in microseconds by the wall clock. `None` if it ignores turns.
     since: Option<u64>,
+    /// Whether the request is a reader's. Readers never ignore the turn, because that could starve a writer.
+    is_reader: bool,
     /// Whether an attempt has requested the turn.
     pub(super) is_requested: bool,
     /// Since when the waiter has had the turn, according to its last attempt.
@@ -28,8 +30,8 @@ pub(super) struct TurnState {
 }
 
 impl TurnState {
-    pub(super) const fn new(since: Option<u64>) -> Self {
-        Self { since, is_requested: false, taken_at: None }
+    pub(in crate::acquire) const fn new(since: Option<u64>, is_reader: bool) -> Self {
+        Self { since, is_reader, is_requested: false, taken_at: None }
     }
 
     pub(super) fn record(&mut self, failure: &FailedAttempt) {
@@ -53,14 +55,14 @@ impl WaitPolicy {
     pub(super) fn precedence(&self, env: &Env) -> Precedence {
         let Some(since) = self.turn.since else { return Precedence::Ignore };
         let is_past_deadline = self.wait_deadline().is_some_and(|deadline| deadline <= env.now);
-        if self.is_last_attempt() || is_past_deadline {
-            // A request that cannot try again must not fail on a free lock.
+        if (self.is_last_attempt() || is_past_deadline) && !self.turn.is_reader {
+            // A writer that cannot try again must not fail on a free lock.
             Precedence::Ignore
         } else if env.now < self.limits.started + MIN_WAIT {
             Precedence::Yield
         } else if self.limits.retry.is_limited() && self.failed_attempts > 0 && !env.is_subscribed {
             // This waiter would sleep through its turn, while the lock is idle.
-            Precedence::Ignore
+            if self.turn.is_reader { Precedence::Yield } else { Precedence::Ignore }
         } else {
             Precedence::Request { since }
         }
@@ -75,7 +77,7 @@ impl WaitPolicy {
             return (!env.is_subscribed)
                 .then(|| (waited / 2).clamp(MIN_POLL_DELAY, MAX_POLL_DELAY));
         }
-        // Behind a lock of this manager, the next acquire directly follows the release, and so needs no turn.
+        // Behind an exclusive lock of this manager, the next acquire directly follows the release, and so needs no turn.
         let must_request =
             self.turn.since.is_some() && !self.turn.is_requested && !env.is_held_locally;
         must_request.then(|| (self.limits.started + MIN_WAIT).saturating_duration_since(env.now))

@@ -54,7 +54,12 @@ fn acquire(manager: &LockManager, limits: Limits) -> Acquire {
 /// A request that ignores turns, so that it does not wake up to request one.
 fn acquire_without_turns(manager: &LockManager) -> Acquire {
     let mut acquire = acquire(manager, limits(None));
-    acquire.policy = WaitPolicy::new(limits(None), None, None, acquire.engine.quorum.node_count());
+    acquire.policy = WaitPolicy::new(
+        limits(None),
+        TurnState::new(None, false),
+        None,
+        acquire.engine.quorum.node_count(),
+    );
     acquire
 }
 

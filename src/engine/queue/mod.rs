@@ -146,7 +146,7 @@ impl Queues {
     }
 
     /// Wakes the head of the queue and the observers of `key`, so that they check its state again.
-    pub(super) fn resync(&self, key: &str) {
+    pub(crate) fn resync(&self, key: &str) {
         let mut state = lock(&self.state);
         state.observers.notify(key, None);
         state.for_each_queue(key, |queue| queue.signal(Signal::Resync));

@@ -10,7 +10,7 @@
 mod release;
 
 use std::{
-    collections::{BTreeMap, HashMap, hash_map::Entry},
+    collections::{BTreeMap, HashMap, HashSet, hash_map::Entry},
     sync::{
         Arc, Mutex, Weak,
         atomic::{AtomicBool, AtomicU64, Ordering},
@@ -169,23 +169,26 @@ impl Registry {
         state.claims.is_empty() && state.retries.is_empty()
     }
 
-    /// Whether this manager holds `key` or is acquiring it. A lost lock does not count, even if its guard still exists.
+    /// Whether this manager holds `key` exclusively or is acquiring it so. A lost lock does not count, even if its guard
+    /// still exists.
     pub(crate) fn is_held_locally(&self, key: &Key) -> bool {
         lock(&self.state)
             .claims
             .for_key(&key.name)
-            .any(|claim| !claim.is_withdrawn() && !claim.is_lost())
+            .any(|claim| !claim.identity.key.is_shared && !claim.is_withdrawn() && !claim.is_lost())
     }
 
-    /// Whether `owner` is the generated owner token of one of this manager's attempts that has not won the lock,
-    /// because the attempt is still in progress or has failed.
-    pub(crate) fn is_local_unheld_attempt(&self, key: &Key, owner: &OwnerToken) -> bool {
-        lock(&self.state).claims.for_key(&key.name).any(|claim| {
+    /// The generated owner tokens of this manager's attempts on `key` that have not won the lock, because they are still
+    /// in progress or have failed.
+    pub(crate) fn unheld_attempts(&self, key: &Key) -> HashSet<OwnerToken> {
+        let state = lock(&self.state);
+        let attempts = state.claims.for_key(&key.name).filter(|claim| {
             // Only an attempt with a generated owner token has the empty attempt ID.
             let is_new_with_generated_owner =
                 claim.origin == Origin::Acquired && claim.identity.attempt_id.is_empty();
-            is_new_with_generated_owner && claim.identity.owner == *owner && !claim.was_held()
-        })
+            is_new_with_generated_owner && !claim.was_held()
+        });
+        attempts.map(|claim| claim.identity.owner.clone()).collect()
     }
 
     /// Whether this manager is releasing the lock with this owner token and attempt ID. The same owner must not acquire

@@ -92,6 +92,8 @@ impl Registry {
     /// head of the queue is woken even if it has already received this notice.
     fn wake_next_waiter(&self, claim: &Claim, release: Command, is_repeated: bool) {
         match release.notice().filter(|_| claim.was_held()) {
+            // Other readers may still have the lock. If not, the nodes' notices will show that.
+            Some(_) if claim.identity.key.is_shared => self.queues.resync(claim.key()),
             Some(Notice::Released { release_id }) => {
                 self.queues.on_local_release(claim.key(), release_id, is_repeated);
             }

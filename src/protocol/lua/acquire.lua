@@ -23,19 +23,16 @@
 --
 -- Comments must be on lines of their own, in all scripts: such lines are removed before a script is sent.
 
-local OTHER_OWNER, GRANTED, SAME_OWNER, DONE, ATTEMPT_ENDED = 0, 1, 6, 7, -2
+local OTHER_OWNER, GRANTED, ATTEMPT_ENDED = 0, 1, -2
 local HAS_TURN, FOREIGN, NEEDS_TURN_KEY, YIELDED = 8, 9, 10, 11
 -- The fence holds a counter, then optionally an attempt ID and its state: `h` (held) or `x` (ended). The pattern expects
 -- a space to be appended to the value.
 local FENCE_PATTERN = '^(%d+) (%x*)([hx]?) ?$'
 local STATE_ENDED = 'x'
-local DONE_MARK = '\1\1'
 -- Lua's numbers are exact up to 2^53.
 local MAX_TOKEN = 9e15
 -- A counter is a time in microseconds. A fence with a flag or an attempt ID is longer.
 local COUNTER_DIGITS = 16
--- A longer value has no holder name in it, and is not searched for one.
-local MAX_VALUE_LENGTH = 255
 
 local request_id = table.remove(ARGV)
 local lock_key, fence_key, turn_key = KEYS[1], KEYS[2], KEYS[3]
@@ -67,7 +64,7 @@ local must_check_turn = since ~= '0' and (turn_key or turn_flag ~= '')
 if must_check_turn and not refusal and not redis.call('GET', lock_key) then
   if not turn_key then return {request_id, NEEDS_TURN_KEY} end
   local yield_ms
-  yield_ms, turn_flag, is_own_turn = check_turn(turn_key, since)
+  yield_ms, turn_flag, is_own_turn = check_turn(turn_key, since, 'w', true)
   if yield_ms then return {request_id, YIELDED, yield_ms, 'turn'} end
 end
 
@@ -101,28 +98,10 @@ local has_lost_counter = fence_key and counter == '0'
 -- A command that arrives twice gets the same grant. That needs the counter, or else the token would not grow.
 if is_this_attempt and not has_lost_counter then return {request_id, GRANTED, tonumber(counter)} end
 
--- An owner token is a secret. Only its hash and, if it has exactly our format, the holder's name leave the server.
-local hash = string.sub(redis.sha1hex(value .. ' ' .. (id or '')), 1, 8)
-local name
-if #value <= MAX_VALUE_LENGTH then
-  name = string.match(value, '^\1?\1?([^/%c]+)/\1' .. string.rep('[%da-f]', 32) .. '$')
-end
--- A generated owner token is a version 4 UUID without hyphens, and a chosen one has its attempt ID in the fence.
-local is_generated = name or #value == 32 and string.find(value, '^%x*$') and string.find(value, '^4...[89ab]', 13)
-local is_chosen = id and id ~= '' and state ~= STATE_ENDED
-local is_marked = string.byte(value) == 1
-
-local conflict = OTHER_OWNER
-if value == owner then
-  conflict = SAME_OWNER
-elseif string.sub(value, 1, #DONE_MARK) == DONE_MARK then
-  conflict = DONE
-elseif not (is_generated or is_chosen or is_marked) then
-  conflict = FOREIGN
-end
+local conflict, hash, name = describe_holder(value, owner, id, state)
 -- No notice would wake the waiter behind a foreign lock, so its turn would only hold back our other clients.
 if turn_key and since and conflict ~= FOREIGN then
-  if take_turn(turn_key, since, fence_key, fence) and conflict == OTHER_OWNER then conflict = HAS_TURN end
+  if take_turn(turn_key, since, 'w', fence_key, fence) and conflict == OTHER_OWNER then conflict = HAS_TURN end
 end
 -- A nil name ends the array.
 return {request_id, conflict, redis.call('PTTL', lock_key), hash, name}

@@ -8,12 +8,13 @@
 local lock_key, fence_key, turn_key = unpack(KEYS)
 local since, channel, notice, request_id = unpack(ARGV)
 
-if redis.call('GET', turn_key) ~= since .. 'w' then return request_id end
+if string.sub(redis.call('GET', turn_key) or '', 1, -2) ~= since then return request_id end
 redis.call('DEL', turn_key)
 
 local unflagged = string.match(redis.call('GET', fence_key) or '', '^0(%d.*)')
 if unflagged then redis.call('SET', fence_key, unflagged, 'KEEPTTL') end
 
--- Requests that yielded to the turn can go on only if the lock is free. Otherwise its release will wake them.
-if channel ~= '' and not redis.call('GET', lock_key) then redis.pcall('PUBLISH', channel, notice) end
+-- Requests that yielded to the turn can go on only if the lock is free or shared. Otherwise its release wakes them.
+local value = redis.call('GET', lock_key)
+if channel ~= '' and (not value or string.find(value, '^readers \1')) then redis.pcall('PUBLISH', channel, notice) end
 return request_id

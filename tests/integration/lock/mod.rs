@@ -10,3 +10,4 @@ mod release;
 mod run;
 mod semaphore_contention;
 mod sets;
+mod shared;

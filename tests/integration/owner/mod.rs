@@ -4,5 +4,6 @@ mod attempt_ids;
 mod chosen_owner;
 mod forget_and_close;
 mod holder_names;
+mod release_by_owner;
 mod shared_owner;
 mod tickets;

@@ -5,6 +5,7 @@
 //! *fence*). A *mark* is a prefix on the value of a key that stays in place after its release, for example to record
 //! that the protected work is done.
 
+mod shared;
 mod turn;
 
 use std::{collections::BTreeMap, time::Duration};
@@ -35,6 +36,8 @@ pub(crate) struct LockTarget<'a> {
     pub(crate) retention: Duration,
     pub(crate) owner: &'a OwnerToken,
     pub(crate) id: AttemptId,
+    /// Whether the command is a reader's.
+    pub(crate) is_shared: bool,
 }
 
 impl<'a> LockTarget<'a> {
@@ -44,7 +47,14 @@ impl<'a> LockTarget<'a> {
         let ttl = command.ttl().unwrap_or_default();
         let retention = fence.map_or(Duration::ZERO, |fence| fence.retention_for(ttl));
         let fence = fence.map(|_| key.fence_name());
-        Self { lock_name: key.lock_name(), fence_name: fence, retention, owner, id: *id }
+        Self {
+            lock_name: key.lock_name(),
+            fence_name: fence,
+            retention,
+            owner,
+            id: *id,
+            is_shared: key.is_shared,
+        }
     }
 }
 
@@ -89,6 +99,16 @@ impl Keyspace {
     ) -> (Response, Option<Notice>) {
         self.remove_expired(target.lock_name, target.fence_name, now);
         match command {
+            Command::Acquire { ttl, proposal, precedence } if target.is_shared => {
+                (self.acquire_shared(target, ttl, proposal, precedence, now), None)
+            }
+            Command::Touch { ttl, token, mode } if target.is_shared => {
+                (self.touch_shared(target, ttl.unwrap_or_default(), token, mode, now), None)
+            }
+            Command::Release { .. } if target.is_shared => {
+                let (reply, notice) = self.release_shared(target, command, now);
+                (Response::Released(reply), notice)
+            }
             Command::Acquire { ttl, proposal, precedence } => {
                 (self.acquire(target, ttl, proposal, precedence, now), None)
             }
@@ -105,8 +125,9 @@ impl Keyspace {
             Command::Inspect => (Response::Inspected(self.inspect(target, now)), None),
             Command::LeaveTurn { since } => {
                 let had_turn = self.turns.leave(target.lock_name, since, now);
-                let is_free = !self.locks.contains_key(target.lock_name);
-                (Response::LeftTurn, command.notice().filter(|_| had_turn && is_free))
+                let value = self.locks.get(target.lock_name).map(|(value, _)| value);
+                let is_open = value.is_none_or(OwnerToken::is_reader_list);
+                (Response::LeftTurn, command.notice().filter(|_| had_turn && is_open))
             }
         }
     }
@@ -157,17 +178,12 @@ impl Keyspace {
             return if is_retry {
                 Response::Granted { token: counter }
             } else {
-                let has_turn = self.turns.take(target.lock_name, precedence, now);
+                let has_turn = self.turns.take(target, precedence, now);
                 self.build_refusal(target, has_turn, now)
             };
         }
-        if let Some(remaining) = self.turns.check(target.lock_name, precedence, now) {
-            return Response::Refused {
-                expires_in: Some(remaining),
-                lock_id: "turn".to_owned(),
-                holder_name: None,
-                conflict: Conflict::Yielded,
-            };
+        if let Some(remaining) = self.turns.check(target, precedence, true, now) {
+            return refusal_without_holder(Conflict::Yielded, "turn", remaining);
         }
         let token = target.fence_name.map_or(0, |_| proposal.max(counter + 1));
         let fence = StoredFence { counter: token, id: target.id, state: AttemptState::Started };
@@ -205,10 +221,7 @@ impl Keyspace {
         if fence.counter == held_token && matches!(mode, TouchMode::Extend | TouchMode::Heal) {
             fence.state = AttemptState::Held;
         }
-        // Like the lock's expiry, the counter's is never shortened.
-        let fence_expiry =
-            target.fence_name.and_then(|fence| self.fences.get(fence)).map(|(_, expiry)| *expiry);
-        let fence_until = (now + target.retention).max(fence_expiry.unwrap_or(now));
+        let fence_until = self.extended_fence_expiry(target, now);
         self.store_lock(target, ttl.max(remaining), fence, fence_until, now);
         match held_until {
             Some(_) => Response::AlreadyOwned { token: fence.counter, expires_in: ttl },
@@ -258,7 +271,13 @@ impl Keyspace {
         }
     }
 
-    /// Writes the lock and its counter, and occasionally removes all expired entries.
+    /// The counter's expiry after this command. Like the lock's, it is never shortened.
+    fn extended_fence_expiry(&self, target: LockTarget<'_>, now: Instant) -> Instant {
+        let fence = target.fence_name.and_then(|fence| self.fences.get(fence));
+        (now + target.retention).max(fence.map_or(now, |(_, expiry)| *expiry))
+    }
+
+    /// Writes an exclusive lock and its counter.
     fn store_lock(
         &mut self,
         target: LockTarget<'_>,
@@ -268,9 +287,20 @@ impl Keyspace {
         now: Instant,
     ) {
         let expiry = now + Duration::from_millis(ceil_millis(ttl));
-        self.locks.insert(target.lock_name.to_owned(), (target.owner.clone(), expiry));
+        self.store(target, (target.owner.clone(), expiry), (fence, fence_until), now);
+    }
+
+    /// Writes a lock's value and its counter, each with its expiry. Occasionally removes all expired entries.
+    fn store(
+        &mut self,
+        target: LockTarget<'_>,
+        lock: (OwnerToken, Instant),
+        fence: (StoredFence, Instant),
+        now: Instant,
+    ) {
+        self.locks.insert(target.lock_name.to_owned(), lock);
         if let Some(name) = target.fence_name {
-            self.fences.insert(name.to_owned(), (fence, fence_until));
+            self.fences.insert(name.to_owned(), fence);
         }
         if self.fences.len() + self.locks.len() >= self.sweep_threshold {
             self.fences.retain(|_, (_, expiry)| *expiry > now);
@@ -306,7 +336,12 @@ impl Keyspace {
         self.locks.get(target.lock_name).map_or(Response::Gone, |(value, expiry)| {
             Response::Refused {
                 expires_in: Some(*expiry - now),
-                lock_id: [value.as_str(), " ", &id].concat(),
+                // Each node has its own list of readers, and all of them count as one lock.
+                lock_id: if value.is_reader_list() {
+                    "readers".to_owned()
+                } else {
+                    [value.as_str(), " ", &id].concat()
+                },
                 holder_name: value.holder().map(str::to_owned),
                 conflict: match value.mark() {
                     _ if value == target.owner => Conflict::SameOwner,
@@ -335,6 +370,15 @@ impl Keyspace {
         {
             self.fences.remove(fence);
         }
+    }
+}
+
+fn refusal_without_holder(conflict: Conflict, lock_id: &str, expires_in: Duration) -> Response {
+    Response::Refused {
+        expires_in: Some(expires_in),
+        lock_id: lock_id.to_owned(),
+        holder_name: None,
+        conflict,
     }
 }
 

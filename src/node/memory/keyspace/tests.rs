@@ -21,6 +21,7 @@ fn token(keyspace: &mut Keyspace, proposal: Duration, now: Instant) -> u64 {
         retention: RETENTION,
         owner: &owner,
         id,
+        is_shared: false,
     };
     let proposal = u64::try_from(proposal.as_micros()).unwrap();
     let ttl = Duration::from_secs(30);

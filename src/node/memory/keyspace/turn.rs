@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use tokio::time::Instant;
 
+use super::LockTarget;
 use crate::claim::command::Precedence;
 
 /// How long a turn lasts after its waiter's last attempt.
@@ -19,27 +20,32 @@ pub(super) struct TurnTable(BTreeMap<String, Turn>);
 struct Turn {
     /// When the waiter's request began.
     since: u64,
+    is_reader: bool,
     expiry: Instant,
 }
 
 impl TurnTable {
-    /// For a request that found the lock free. Returns for how long it must yield, or `None` if it may take the lock.
-    /// In that case its own turn is deleted.
+    /// For a request that could take the lock: it `is_free`, or readers have it and this is another. Returns for how
+    /// long the request must yield, or `None` if it may take the lock. In that case its own turn is deleted.
     pub(super) fn check(
         &mut self,
-        lock: &str,
+        target: LockTarget<'_>,
         precedence: Precedence,
+        is_free: bool,
         now: Instant,
     ) -> Option<Duration> {
-        let turn = self.0.get_mut(lock).filter(|turn| turn.expiry > now)?;
+        let turn = self.0.get_mut(target.lock_name).filter(|turn| turn.expiry > now)?;
         match precedence {
             Precedence::Ignore => None,
             Precedence::Request { since } if since <= turn.since => {
-                self.leave(lock, since, now);
+                self.leave(target.lock_name, since, now);
                 None
             }
+            _ if target.is_shared && turn.is_reader => None,
             Precedence::Yield | Precedence::Request { .. } => {
-                turn.expiry = turn.expiry.min(now + GRACE);
+                if is_free {
+                    turn.expiry = turn.expiry.min(now + GRACE);
+                }
                 Some(turn.expiry - now)
             }
         }
@@ -47,12 +53,18 @@ impl TurnTable {
 
     /// For a request that found the lock held. Gives it the turn unless an older waiter has it, and returns whether it
     /// did.
-    pub(super) fn take(&mut self, lock: &str, precedence: Precedence, now: Instant) -> bool {
+    pub(super) fn take(
+        &mut self,
+        target: LockTarget<'_>,
+        precedence: Precedence,
+        now: Instant,
+    ) -> bool {
+        let LockTarget { lock_name: lock, is_shared: is_reader, .. } = target;
         let Precedence::Request { since } = precedence else { return false };
         let is_oldest =
             self.0.get(lock).is_none_or(|turn| turn.expiry <= now || since <= turn.since);
         if is_oldest {
-            self.0.insert(lock.to_owned(), Turn { since, expiry: now + LEASE });
+            self.0.insert(lock.to_owned(), Turn { since, is_reader, expiry: now + LEASE });
         }
         is_oldest
     }

@@ -1,0 +1,91 @@
+//! `LockManager::release`: releasing a lock by its key and owner token alone.
+
+use redlatch::{LockRequest, OwnerToken};
+
+use crate::support::{Fixture, Proxy, eventually, everywhere, on_servers, secs, with_timeout};
+
+everywhere!(
+    release_by_owner_frees_each_kind_of_lock_and_wakes_waiter,
+    release_by_another_owner_is_not_held,
+    release_by_owner_leaves_kept_key,
+);
+
+on_servers!(
+    release_by_owner_spares_lock_acquired_after_its_read,
+    release_by_owner_frees_foreign_lock
+);
+
+fn me() -> OwnerToken {
+    OwnerToken::new("me").unwrap()
+}
+
+async fn release_by_owner_frees_each_kind_of_lock_and_wakes_waiter(fixture: Fixture) {
+    let kinds: [fn(LockRequest) -> LockRequest; 4] =
+        [|plain| plain, |request| request.owner(me()), LockRequest::unfenced, LockRequest::shared];
+    let manager = fixture.manager();
+    for (kind, releaser) in kinds.iter().flat_map(|kind| {
+        [fixture.manager(), fixture.builder().unfenced().build().unwrap()].map(|one| (kind, one))
+    }) {
+        let guard = with_timeout(kind(manager.lock("k")).acquire()).await.unwrap();
+        manager.inspect("k").await.unwrap();
+        let waiter = tokio::spawn(manager.lock("k").acquire());
+        releaser.release("k", guard.owner_token()).await.unwrap();
+        let next = with_timeout(waiter).await.unwrap().unwrap();
+        assert!(releaser.release("k", guard.owner_token()).await.unwrap_err().is_not_held());
+        assert!(guard.release().await.unwrap_err().is_not_held());
+        next.release().await.unwrap();
+    }
+}
+
+async fn release_by_another_owner_is_not_held(fixture: Fixture) {
+    let manager = fixture.manager();
+    assert!(manager.release("k", &me()).await.unwrap_err().is_not_held());
+    for request in [manager.lock("k"), manager.lock("k").shared()] {
+        let guard = request.await.unwrap();
+        assert!(manager.release("k", &me()).await.unwrap_err().is_not_held());
+        guard.release().await.unwrap();
+    }
+}
+
+async fn release_by_owner_leaves_kept_key(fixture: Fixture) {
+    let manager = fixture.manager();
+    manager.lock("k").owner(me()).min_hold(secs(600)).await.unwrap().release().await.unwrap();
+    assert!(manager.release("k", &me()).await.unwrap_err().is_not_held());
+    assert!(manager.inspect("k").await.unwrap().is_kept());
+}
+
+async fn release_by_owner_spares_lock_acquired_after_its_read(fixture: Fixture) {
+    fixture.preload_scripts().await;
+    let holder = fixture.manager();
+    let first = holder.lock("k").owner(me()).await.unwrap();
+    holder.inspect("k").await.unwrap();
+    let (proxies, builder) = fixture.proxied();
+    let releaser = builder.build().unwrap();
+    releaser.ping().await;
+    let scripts_run = || fixture.servers().iter().map(|server| server.script_calls()).sum::<u64>();
+    let all_have_read = scripts_run() + fixture.servers().len() as u64;
+
+    proxies.iter().for_each(Proxy::hold_replies);
+    let release = tokio::spawn(async move { releaser.release("k", &me()).await });
+    eventually("the key has been read", async || scripts_run() >= all_have_read).await;
+    first.release().await.unwrap();
+    let second = holder.lock("k").owner(me()).await.unwrap();
+    proxies.iter().for_each(Proxy::resume_replies);
+    assert!(with_timeout(release).await.unwrap().unwrap_err().is_not_held());
+    second.release().await.unwrap();
+}
+
+async fn release_by_owner_frees_foreign_lock(fixture: Fixture) {
+    assert!(fixture.servers().iter().all(|server| server.foreign_lock("k", "me", secs(600))));
+    fixture.manager().release("k", &me()).await.unwrap();
+    assert_eq!(fixture.lock_keys(), Vec::<String>::new());
+}
+
+#[tokio::test]
+async fn release_by_owner_is_unavailable_if_failed_node_may_complete_majority() {
+    let fixture = Fixture::with_servers(3);
+    let servers = fixture.servers();
+    assert!(servers[..2].iter().all(|server| server.foreign_lock("k", "me", secs(600))));
+    servers[0].kill();
+    assert!(fixture.manager().release("k", &me()).await.unwrap_err().is_unavailable());
+}
