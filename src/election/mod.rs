@@ -215,6 +215,9 @@ impl Election {
     /// The [retry policy](Self::retry) applies to each campaign. A warning is logged when campaigns begin to fail for a
     /// reason other than an existing leader, such as a wrong password.
     ///
+    /// In a spawned task, use [`lead_cloned`](Self::lead_cloned). If `work` captures a reference or an
+    /// `Arc<dyn Trait>`, the compiler rejects `lead` there with "implementation of `Send` is not general enough".
+    ///
     /// # Cancel safety
     ///
     /// If the future is dropped, `work` is dropped too, and the lock is released in the background, which resigns.
@@ -232,10 +235,45 @@ impl Election {
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// let manager = LockManager::in_memory();
     /// let election = manager.election("scheduler").holder("db1");
+    /// let mut terms = Vec::new();
+    /// let leading = election.lead(async |guard| {
+    ///     terms.push(guard.fencing_token());
+    ///     ControlFlow::Break("done") // or work for ever
+    /// });
+    /// assert_eq!(leading.await?, "done");
+    /// # Ok(()) }
+    /// ```
+    pub async fn lead<T>(&self, work: impl AsyncFnMut(&LockGuard) -> ControlFlow<T>) -> Result<T> {
+        self.lead_with_state(work, async |work, guard| work(guard).await).await
+    }
+
+    /// Like [`lead`](Self::lead), but calls a clone of `work` in each term. Use this form in a spawned task: it also
+    /// compiles there if `work` captures a reference, such as `&self`, or an `Arc<dyn Trait>`.
+    ///
+    /// Values that `work` owns are cloned with it, so a change to them lasts for only one term. Keep state that must
+    /// outlive a term behind a reference or an `Arc`.
+    ///
+    /// # Cancel safety
+    ///
+    /// As [`lead`](Self::lead).
+    ///
+    /// # Errors
+    ///
+    /// As [`lead`](Self::lead).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use std::{fmt::Display, ops::ControlFlow, sync::Arc};
+    /// use redlatch::LockManager;
+    ///
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// let election = LockManager::in_memory().election("scheduler");
+    /// let name: Arc<dyn Display + Send + Sync> = Arc::new("db1");
     /// let leading = tokio::spawn(async move {
     ///     election
-    ///         .lead(async move |guard| {
-    ///             println!("leading in term {}", guard.fencing_token());
+    ///         .lead_cloned(async move |guard| {
+    ///             println!("{name} leads in term {}", guard.fencing_token());
     ///             ControlFlow::Break("done") // or work for ever
     ///         })
     ///         .await
@@ -243,9 +281,21 @@ impl Election {
     /// assert_eq!(leading.await??, "done");
     /// # Ok(()) }
     /// ```
-    pub async fn lead<T>(
+    pub async fn lead_cloned<T>(
         &self,
-        mut work: impl AsyncFnMut(&LockGuard) -> ControlFlow<T>,
+        work: impl AsyncFnOnce(&LockGuard) -> ControlFlow<T> + Clone,
+    ) -> Result<T> {
+        self.lead_with_state((), async move |(), guard| work(guard).await).await
+    }
+
+    /// The loop of `lead` and `lead_cloned`. Each term calls a clone of `work` with the same `state`.
+    ///
+    /// `work` is not an `AsyncFnMut`, because the future of such a call borrows the closure, and the compiler cannot
+    /// prove that future `Send` if the closure's captures have lifetimes. So `lead` passes its closure as `state`.
+    async fn lead_with_state<S, T>(
+        &self,
+        mut state: S,
+        work: impl AsyncFnOnce(&mut S, &LockGuard) -> ControlFlow<T> + Clone,
     ) -> Result<T> {
         let mut failures = 0;
         let mut has_warned = false;
@@ -254,7 +304,7 @@ impl Election {
                 Ok(guard) => {
                     failures = 0;
                     has_warned = false;
-                    match guard.while_held(work(&guard)).await {
+                    match guard.while_held(work.clone()(&mut state, &guard)).await {
                         Ok(ControlFlow::Break(value)) => {
                             warn_if_unconfirmed(guard.release().await);
                             return Ok(value);

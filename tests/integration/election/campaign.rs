@@ -101,6 +101,42 @@ async fn lead_calls_work_in_next_term_on_continue(fixture: Fixture) {
     assert!(terms.len() == 3 && terms.is_sorted_by(|one, next| one < next), "{terms:?}");
 }
 
+/// With `lead`, neither of these tasks compiles.
+#[tokio::test(start_paused = true)]
+async fn lead_cloned_can_be_spawned_with_borrowed_self_or_trait_object() {
+    trait Store: Send + Sync {
+        /// Breaks at every second write.
+        fn write(&self, term: FencingToken) -> ControlFlow<FencingToken>;
+    }
+    impl Store for AtomicU32 {
+        fn write(&self, term: FencingToken) -> ControlFlow<FencingToken> {
+            let is_first = self.fetch_add(1, Ordering::Relaxed) % 2 == 0;
+            if is_first { ControlFlow::Continue(()) } else { ControlFlow::Break(term) }
+        }
+    }
+    struct Service {
+        election: Election,
+        store: Arc<dyn Store>,
+    }
+    impl Service {
+        async fn serve(&self) -> redlatch::Result<FencingToken> {
+            self.election.lead_cloned(async |guard| self.store.write(guard.fencing_token())).await
+        }
+    }
+
+    let writes = Arc::new(AtomicU32::new(0));
+    let election = redlatch::LockManager::in_memory().election("e");
+    let service = Service { election: election.clone(), store: writes.clone() };
+    let store = service.store.clone();
+    let owned = tokio::spawn(async move {
+        election.lead_cloned(async move |guard| store.write(guard.fencing_token())).await
+    });
+    let first = owned.await.unwrap().unwrap();
+    let second = tokio::spawn(async move { service.serve().await }).await.unwrap().unwrap();
+    assert!(first < second);
+    assert_eq!(writes.load(Ordering::Relaxed), 4, "two terms for each task");
+}
+
 /// Spawns a task that leads forever. It sends an event when a term begins and when the work is dropped.
 fn spawn_leader(
     election: Election,
