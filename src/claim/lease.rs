@@ -35,8 +35,8 @@ pub(super) struct Lease {
     min_hold: Duration,
     /// If set, the release marks the key as done for this long.
     pub(super) done_for: Option<Duration>,
-    /// Whether automatic renewal has been stopped for good.
-    pub(super) is_renewal_stopped: bool,
+    /// Whether `max_hold` has ended automatic renewal, which is permanent.
+    pub(super) has_reached_max_hold: bool,
     /// The deadline: the last instant at which a majority of the nodes has a valid vote.
     pub(super) valid_until: Instant,
     /// Set once the lock is lost.
@@ -240,7 +240,7 @@ impl Lease {
             acquired_at,
             min_hold: Duration::ZERO,
             done_for: None,
-            is_renewal_stopped: false,
+            has_reached_max_hold: false,
             valid_until,
             loss_reason: None,
             was_withdrawn_before_loss: false,
@@ -306,8 +306,8 @@ impl Lease {
         Some(UnreportedLoss { reason, held_for: now.saturating_duration_since(self.acquired_at) })
     }
 
-    /// The extension to send at `now`, capped so that the lock ends by `max_hold`. Returns `None` if renewal has
-    /// stopped, or if this is the last extension and it would not move the deadline.
+    /// The extension to send at `now`, capped so that the lock ends by `max_hold`. Returns `None` if `max_hold`
+    /// has been reached, or if this is the last extension and it would not move the deadline.
     pub(super) fn capped_extension(
         &self,
         now: Instant,
@@ -318,7 +318,7 @@ impl Lease {
         let extension = Extension { ttl: self.ttl.min(remaining), is_last: remaining <= self.ttl };
         let extends_validity = drift.deadline(now, extension.ttl) > self.valid_until;
         Some(extension)
-            .filter(|_| (extends_validity || !extension.is_last) && !self.is_renewal_stopped)
+            .filter(|_| (extends_validity || !extension.is_last) && !self.has_reached_max_hold)
     }
 }
 
@@ -356,10 +356,10 @@ mod tests {
     }
 
     #[test]
-    fn no_extension_after_renewal_stopped() {
+    fn no_extension_after_max_hold_is_reached() {
         let (mut lease, acquired_at) = lease();
         assert!(lease.capped_extension(acquired_at + SECOND, 60 * SECOND, drift()).is_some());
-        lease.is_renewal_stopped = true;
+        lease.has_reached_max_hold = true;
         assert!(lease.capped_extension(acquired_at + SECOND, 60 * SECOND, drift()).is_none());
     }
 

@@ -57,6 +57,7 @@ mod node_state;
 pub(crate) mod options;
 pub(crate) mod release;
 mod renewal;
+pub(crate) mod schedule;
 pub(crate) mod tally;
 pub(crate) mod wait;
 
@@ -78,6 +79,7 @@ use self::{
     options::{ClaimOptions, Origin, RenewalConfig},
     release::{Release, ReleaseProgress},
     renewal::RenewalFailures,
+    schedule::Schedule,
     wait::ClaimWaiters,
 };
 use crate::{
@@ -98,7 +100,7 @@ pub(crate) struct Claim {
     pub(crate) origin: Origin,
     /// Label for metrics and logs.
     pub(crate) label: Label,
-    /// Set once automatic renewal is enabled.
+    /// The renewal settings. Unset until the request or the first start of renewal provides them.
     renewal: OnceLock<Arc<RenewalConfig>>,
     /// The allowance for clock drift, which is subtracted from every vote's validity.
     drift: ClockDrift,
@@ -119,6 +121,7 @@ pub(crate) struct ClaimState {
     held_mark_round: Option<u32>,
     /// Set once the lock is held. It stays set after a loss or release.
     lease: Option<Lease>,
+    schedule: Schedule,
     /// Set while renewals are failing. Boxed because that is rare.
     renewal_failures: Option<Box<RenewalFailures>>,
     /// Upper bound on when the key expires on any node.
@@ -186,6 +189,7 @@ impl Claim {
             latest_round: 0,
             held_mark_round: None,
             lease: None,
+            schedule: Schedule::new(renewal.as_deref()),
             renewal_failures: None,
             max_expiry: clock::now(),
             release: None,

@@ -11,7 +11,7 @@ use crate::{metrics::Label, rt::random, types::event::RenewalEvent};
 #[derive(Debug)]
 pub(crate) struct ClaimOptions {
     pub(super) origin: Origin,
-    /// `None` if the lock is not renewed automatically.
+    /// `None` if the request has no renewal settings.
     pub(crate) renewal: Option<Arc<RenewalConfig>>,
     pub(crate) label: Label,
 }
@@ -38,6 +38,8 @@ pub(crate) enum Origin {
 /// Settings for automatic renewal.
 #[derive(Clone)]
 pub(crate) struct RenewalConfig {
+    /// Whether renewal starts with the acquisition. If not, the settings are kept for `LockGuard::start_renewal`.
+    pub(crate) is_automatic: bool,
     /// The renewal interval. Defaults to a third of the TTL.
     pub(crate) every: Option<Duration>,
     /// The limit on how long renewals keep the lock, counted from its acquisition.
@@ -56,6 +58,7 @@ type RenewalCallback = Arc<dyn Fn(&RenewalEvent) + Send + Sync>;
 impl RenewalConfig {
     pub(crate) fn new() -> Self {
         Self {
+            is_automatic: true,
             every: None,
             max_hold: None,
             on_event: None,

@@ -4,7 +4,7 @@
 //! extends a lock; it is unrelated to Redis's `TOUCH`. To *heal* a node is to recreate the key there after it has gone
 //! missing. The *final warning* is a last report of failing renewals, shortly before expiry.
 
-use std::{collections::BTreeSet, error::Error as _, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, error::Error as _, time::Duration};
 
 use tokio::time::Instant;
 
@@ -13,6 +13,7 @@ use super::{
     command::{Command, TouchMode},
     lease::{Extension, Lease},
     options::RenewalConfig,
+    schedule::RenewalMode,
     tally::RoundSummary,
 };
 use crate::{
@@ -28,14 +29,9 @@ const REPORT_BACKOFF: Backoff = Backoff::from_millis(1_000, 24 * 60 * 60 * 1_000
 const MAX_CAUSES: usize = 16;
 
 impl Claim {
-    /// The renewal settings, if automatic renewal is enabled.
+    /// The renewal settings, if there are any. [`renewal_mode`](Self::renewal_mode) says whether they are in use.
     pub(crate) fn renewal(&self) -> Option<&RenewalConfig> {
         self.renewal.get().map(|renewal| &**renewal)
-    }
-
-    /// Enables automatic renewal. Has no effect if it is already enabled.
-    pub(crate) fn enable_renewal(&self, renewal: Arc<RenewalConfig>) {
-        self.renewal.get_or_init(|| renewal);
     }
 
     /// When the next renewal is due under `renewal`.
@@ -87,9 +83,13 @@ impl Claim {
         failures.record(failure, now, is_near_expiry)
     }
 
-    /// Returns the last renewal failure for the final warning. Returns `None` if that warning has already been given.
+    /// Returns the last renewal failure for the final warning. Returns `None` if that warning has already been given,
+    /// or if renewal is stopped.
     pub(crate) fn take_final_warning(&self) -> Option<RoundSummary> {
         let mut state = lock(&self.state);
+        if state.schedule.mode == RenewalMode::Stopped {
+            return None;
+        }
         let failures = state.renewal_failures.as_mut()?;
         // Near expiry (`true`), a report is due only if the final warning has not been given yet.
         failures.should_repeat_report(clock::now(), true).then(|| failures.last_summary())
@@ -105,17 +105,17 @@ impl Claim {
         self.with_lease(Lease::final_warning_at)
     }
 
-    pub(crate) fn is_renewal_stopped(&self) -> bool {
-        self.with_lease(|lease| lease.is_renewal_stopped) == Some(true)
+    pub(crate) fn has_reached_max_hold(&self) -> bool {
+        self.with_lease(|lease| lease.has_reached_max_hold) == Some(true)
     }
 
-    /// Stops automatic renewal. Returns `true` the first time.
-    pub(crate) fn stop_renewal(&self) -> bool {
+    /// Ends automatic renewal permanently. Returns `true` the first time.
+    pub(crate) fn mark_max_hold_reached(&self) -> bool {
         let mut state = lock(&self.state);
         state
             .lease
             .as_mut()
-            .is_some_and(|lease| !std::mem::replace(&mut lease.is_renewal_stopped, true))
+            .is_some_and(|lease| !std::mem::replace(&mut lease.has_reached_max_hold, true))
     }
 }
 

@@ -10,12 +10,15 @@ use std::{
 use tokio::time::Instant;
 
 use crate::{
-    claim::{Claim, tally::RoundSummary},
+    claim::{Claim, schedule::RenewalMode, tally::RoundSummary},
     error::LossReason,
     rt::clock,
     targets,
     types::event::RenewalEvent,
 };
+
+/// The logged cause if a lock expired after the caller stopped its renewal.
+const CAUSE_STOPPED: &str = "its renewal was stopped by `stop_renewal`";
 
 /// Logs a failed renewal and emits [`RenewalEvent::Failed`].
 pub(super) fn emit_failed(claim: &Claim, summary: RoundSummary, remaining: Duration) {
@@ -27,7 +30,7 @@ pub(super) fn emit_failed(claim: &Claim, summary: RoundSummary, remaining: Durat
 
 /// Stops renewal and emits [`RenewalEvent::Stopped`], at most once per lock. The lock expires at `deadline`.
 pub(super) fn emit_stopped(claim: &Claim, deadline: Instant) {
-    if !claim.stop_renewal() {
+    if !claim.mark_max_hold_reached() {
         return;
     }
     let valid_until = clock::to_tokio(deadline);
@@ -37,7 +40,8 @@ pub(super) fn emit_stopped(claim: &Claim, deadline: Instant) {
 
 /// Logs a loss and emits [`RenewalEvent::Lost`], at most once per lock.
 ///
-/// For an expired lock, the logged cause is the last renewal failure, or the `cause` argument if no renewal failed.
+/// For an expired lock, the logged cause is the first that applies: `stop_renewal`, the last renewal failure, or the
+/// `cause` argument.
 pub(super) fn emit_lost(claim: &Claim, cause: Option<&str>) {
     let Some(reason) = claim.take_loss_event() else { return };
     let _span = claim.span().entered();
@@ -46,7 +50,11 @@ pub(super) fn emit_lost(claim: &Claim, cause: Option<&str>) {
         let last_failure = claim
             .last_renewal_failure()
             .map(|last_failure| last_failure.into_error(claim.key()).to_string());
-        let cause = last_failure.as_deref().or(cause).filter(|_| reason == LossReason::Expired);
+        let is_stopped =
+            claim.renewal_mode() == RenewalMode::Stopped && !claim.has_reached_max_hold();
+        let cause =
+            if is_stopped { Some(CAUSE_STOPPED) } else { last_failure.as_deref().or(cause) };
+        let cause = cause.filter(|_| reason == LossReason::Expired);
         let key = claim.key();
         let label = claim.label;
         tracing::warn!(
@@ -67,9 +75,10 @@ pub(super) fn emit_lost(claim: &Claim, cause: Option<&str>) {
 /// `on_renewal` is not called: `Drop` must not run code that may block.
 pub(super) fn warn_unreported_loss(claim: &Claim) {
     let Some(loss) = claim.take_unreported_loss() else { return };
-    let advice = match (loss.reason, claim.renewal()) {
-        (LossReason::Expired, None) => "use `auto_renew` or a longer TTL",
-        (LossReason::Expired, Some(_)) => {
+    let advice = match (loss.reason, claim.renewal_mode()) {
+        (LossReason::Expired, RenewalMode::Off) => "use `auto_renew` or a longer TTL",
+        (LossReason::Expired, RenewalMode::Stopped) => CAUSE_STOPPED,
+        (LossReason::Expired, RenewalMode::On) => {
             "`auto_renew` did not keep it: check for a blocked runtime, an outage or `max_hold`"
         }
         _ => "use `auto_renew` and `while_held` to stop the work at a loss",
@@ -88,9 +97,9 @@ pub(super) fn warn_unreported_loss(claim: &Claim) {
     );
 }
 
-/// Calls the `on_renewal` callback, if any. A panic in the callback is caught and logged.
+/// Calls the `on_renewal` callback, if there is one and renewal was ever started. A panic in it is caught and logged.
 pub(super) fn emit(claim: &Claim, event: impl FnOnce() -> RenewalEvent) {
-    let renewal = claim.renewal();
+    let renewal = claim.renewal().filter(|_| claim.renewal_mode() != RenewalMode::Off);
     let Some(on_event) = renewal.and_then(|renewal| renewal.on_event.as_ref()) else { return };
     let event = event();
     if catch_unwind(AssertUnwindSafe(|| on_event(&event))).is_err() {

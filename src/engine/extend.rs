@@ -83,7 +83,7 @@ pub(crate) async fn extend_once(
 }
 
 /// Fails with `Closed` or `NotHeld` unless the lock is still valid.
-fn check_held(claim: &Claim) -> Result<()> {
+pub(super) fn check_held(claim: &Claim) -> Result<()> {
     match claim.check_valid() {
         Ok(_) => Ok(()),
         Err(LossReason::Closed) => Err(Error::Closed),

@@ -90,14 +90,29 @@ impl Engine {
     pub(crate) fn check_runtime(&self) -> Result<()> {
         match Handle::try_current() {
             Ok(_) => self.settings.background.check(),
-            Err(_) => Err(Error::config("locks need a tokio runtime: call this from inside one")),
+            Err(_) => Err(no_runtime_error()),
         }
     }
 
-    /// Hands a lock to the background task, which renews it and reports its loss. Does nothing if the lock is not
-    /// auto-renewed.
+    /// Starts renewing a held lock. Fails if the lock is lost, or if there is no runtime for the background task.
+    pub(crate) fn start_renewal(self: &Arc<Self>, claim: &Arc<Claim>) -> Result<()> {
+        self.check_open()?;
+        extend::check_held(claim)?;
+        self.settings.background.check()?;
+        self.ensure_task();
+        if !self.has_runtime() {
+            return Err(no_runtime_error());
+        }
+        claim.start_renewal();
+        self.schedule_renewal(claim);
+        // The lock may have been lost since the first check.
+        extend::check_held(claim)
+    }
+
+    /// Hands a lock to the background task, which renews it and reports its loss. Does nothing if renewal is not
+    /// on, or if the task already renews the lock.
     pub(crate) fn schedule_renewal(self: &Arc<Self>, claim: &Arc<Claim>) {
-        if claim.renewal().is_none() {
+        if !claim.request_renewal_timer() {
             return;
         }
         if !self.send_to_task(claim) {
@@ -109,7 +124,7 @@ impl Engine {
     /// If the lock is auto-renewed, yields to the runtime, so that the background task receives the newly acquired lock
     /// before the caller can block the thread.
     pub(crate) async fn yield_to_renewal_task(&self, renewal: Option<&RenewalConfig>) {
-        if renewal.is_some() {
+        if renewal.is_some_and(|renewal| renewal.is_automatic) {
             self.settings.background.yield_to_tasks().await;
         }
     }
@@ -175,6 +190,10 @@ impl Engine {
         }
         self.settings.background.block_on(future)?
     }
+}
+
+fn no_runtime_error() -> Error {
+    Error::config("locks need a tokio runtime: call this from inside one")
 }
 
 #[cfg(test)]

@@ -33,7 +33,7 @@ use crate::{
 
 /// The state of the background task. Dropping it, as a runtime shutdown does, restarts the task on another runtime.
 struct Task {
-    /// Newly acquired locks to renew.
+    /// The locks for which renewal has started.
     inbox: mpsc::UnboundedReceiver<Arc<Claim>>,
     pub(super) engine: Weak<Engine>,
     registry: Arc<Registry>,
@@ -155,7 +155,7 @@ impl Engine {
         // after the unlock below.
         let claims = self.registry.open_claims();
         for claim in &claims {
-            if claim.renewal().is_some() && claim.was_held() && !claim.is_withdrawn() {
+            if claim.reset_timers() {
                 // Cannot fail: `receiver` is still in scope.
                 let _sent = sender.send(claim.clone());
             }
@@ -197,6 +197,12 @@ impl Engine {
 
     pub(super) fn is_task_running(&self) -> bool {
         self.task_runtime().is_some()
+    }
+
+    /// Whether the background task is running, or is about to be restarted on another runtime.
+    pub(super) fn has_runtime(&self) -> bool {
+        let runtimes = lock(&self.runtimes);
+        runtimes.inbox().is_some() || !runtimes.known_runtimes.is_empty()
     }
 
     /// Sends a lock to the background task. Returns `false` if the task is not running.

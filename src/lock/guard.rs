@@ -51,8 +51,8 @@ use crate::{
 ///
 /// # Hold the lock for long enough
 ///
-/// Enable [`auto_renew`](crate::LockRequest::auto_renew), or call [`extend`](Self::extend) between the steps of the
-/// work.
+/// Enable [`auto_renew`](crate::LockRequest::auto_renew), call [`start_renewal`](Self::start_renewal) on a lock that
+/// you already hold, or call [`extend`](Self::extend) between the steps of the work.
 ///
 /// # Stop when the lock is lost
 ///
@@ -101,9 +101,9 @@ impl LockGuard {
         self.claim_guard.engine()
     }
 
-    /// Enables auto-renewal for a lock that is already held.
-    pub(super) fn start_renewal(&self, renewal: Arc<RenewalConfig>) {
-        self.claim().enable_renewal(renewal);
+    /// Applies a request's renewal settings to a lock that is already held.
+    pub(super) fn configure_renewal(&self, renewal: Arc<RenewalConfig>) {
+        self.claim().configure_renewal(renewal);
         self.engine().schedule_renewal(self.claim());
     }
 
@@ -224,6 +224,67 @@ impl LockGuard {
     pub async fn try_extend(&self, ttl: Duration) -> Result<()> {
         let result = extend_once(self.engine(), self.claim(), ttl).await;
         result.inspect_err(|_| self.claim().mark_loss_returned())
+    }
+
+    /// Starts renewing the lock in the background, as [`auto_renew`](crate::LockRequest::auto_renew) does. Has no
+    /// effect if the lock is already renewed.
+    ///
+    /// The interval counts from the last acquire, extend or renewal, so an overdue renewal is sent at once. The
+    /// request's [`auto_renew_every`](crate::LockRequest::auto_renew_every),
+    /// [`on_renewal`](crate::LockRequest::on_renewal) and [`max_hold`](crate::LockRequest::max_hold) apply. A guard
+    /// from [`adopt`](crate::LockManager::adopt) has no request: it is renewed every third of its TTL, without a limit.
+    ///
+    /// `max_hold` still counts from the acquisition. Once it is reached, this method returns `Ok` for as long as the
+    /// lock is valid, but the lock is not renewed again.
+    ///
+    /// This method never waits for Redis, and works on any thread. Renewals run on the manager's background task, so
+    /// do not block that task's runtime.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::NotHeld`](crate::Error::NotHeld) if the lock is lost. [`Error::Closed`](crate::Error::Closed) once the
+    /// manager is closed. [`Error::Config`](crate::Error::Config) outside a tokio runtime, if every runtime that the
+    /// manager was used on has shut down; the call then has no effect.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # use redlatch::LockManager;
+    /// # #[tokio::main(flavor = "current_thread", start_paused = true)] async fn main() -> redlatch::Result<()> {
+    /// let manager = LockManager::in_memory();
+    /// let ticket = manager.lock("k").await?.into_ticket();
+    /// let guard = manager.adopt(ticket).await?;
+    /// guard.start_renewal()?;
+    /// tokio::time::sleep(Duration::from_secs(3600)).await;
+    /// assert!(guard.is_valid());
+    /// # Ok(()) }
+    /// ```
+    #[doc(alias = "watchdog")]
+    pub fn start_renewal(&self) -> Result<()> {
+        let result = self.engine().start_renewal(self.claim());
+        result.inspect_err(|_| self.claim().mark_loss_returned())
+    }
+
+    /// Stops renewing the lock, without releasing it. Has no effect if the lock is not renewed.
+    ///
+    /// The lock lasts until its deadline, unless you extend it or [start renewal](Self::start_renewal) again. If it
+    /// expires, the loss is logged and reported to [`on_renewal`](crate::LockRequest::on_renewal).
+    ///
+    /// This method never waits for Redis, and works on any thread, with or without a runtime. A renewal that has
+    /// already begun is not cancelled: it may still restore the key on a node, move
+    /// [`valid_until`](Self::valid_until) once more, and be reported to `on_renewal`. It is not retried.
+    ///
+    /// ```
+    /// # use redlatch::{LockManager, LossReason};
+    /// # #[tokio::main(flavor = "current_thread", start_paused = true)] async fn main() -> redlatch::Result<()> {
+    /// let guard = LockManager::in_memory().lock("k").auto_renew().await?;
+    /// guard.stop_renewal();
+    /// assert_eq!(guard.lost().await, LossReason::Expired); // after the TTL
+    /// # Ok(()) }
+    /// ```
+    pub fn stop_renewal(&self) {
+        self.claim().stop_renewal();
     }
 
     /// Returns a future that resolves with the reason once the lock is no longer yours.

@@ -29,7 +29,7 @@ pub(crate) struct Options {
     pub(crate) holder: Option<Arc<str>>,
     /// Whether the lock is acquired without a fencing counter.
     pub(crate) unfenced: bool,
-    /// Whether the lock is renewed in the background. If `false`, `renewal` is validated but not used.
+    /// Whether renewal starts with the acquisition. If `false`, `renewal` applies only to a later `start_renewal`.
     pub(crate) auto_renew: bool,
     pub(crate) renewal: RenewalConfig,
     /// How long after the acquire the key stays in Redis, even if the lock is released earlier.
@@ -54,18 +54,23 @@ impl Options {
         }
     }
 
-    /// Returns the options for one lock of a `lock_all` request. Auto-renewal and `min_hold` are off, because the
-    /// request enables them only once it holds all its locks.
+    /// Returns the options for one lock of a `lock_all` request. They have no renewal settings and no `min_hold`,
+    /// because the request applies these only once it holds all its locks.
     pub(super) fn for_lock_all(&self) -> Self {
-        Self { auto_renew: false, min_hold: Duration::ZERO, ..self.clone() }
+        let mut options = Self { auto_renew: false, min_hold: Duration::ZERO, ..self.clone() };
+        options.renewal.max_hold = None;
+        options.renewal.on_event = None;
+        options
     }
 
-    /// Returns the renewal settings if auto-renewal is on. The interval is capped so that a late renewal still
-    /// completes before the lock expires.
+    /// Returns the renewal settings, if auto-renewal is on or a later `start_renewal` would need them. The interval is
+    /// capped so that a late renewal still completes before the lock expires.
     pub(crate) fn renewal(&self, settings: &Settings) -> Option<Arc<RenewalConfig>> {
         let mut renewal = self.renewal.clone();
         renewal.every = renewal.every.map(|every| every.min(self.max_interval(settings)));
-        self.auto_renew.then(|| renewal.into())
+        renewal.is_automatic = self.auto_renew;
+        let is_needed = self.auto_renew || renewal.max_hold.is_some() || renewal.on_event.is_some();
+        is_needed.then(|| renewal.into())
     }
 
     /// Returns the longest renewal interval that is safe with this TTL and the manager's clock drift allowance.

@@ -70,7 +70,7 @@ impl LockSet {
     }
 
     /// Gives all locks the same acquisition time, from which `min_hold` and `max_hold` count. If `renewal` is `Some`,
-    /// also starts auto-renewal, with the first renewals of all locks due at the same instant.
+    /// also applies it, with the first renewals of all locks due at the same instant.
     pub(super) fn begin_hold(&self, renewal: Option<&RenewalConfig>) {
         let now = clock::now();
         self.guards.iter().for_each(|guard| guard.claim().set_acquired_at(now));
@@ -81,7 +81,7 @@ impl LockSet {
                 .filter_map(|guard| guard.claim().renewal_due_at(&renewal, now))
                 .min();
             let renewal = Arc::new(renewal);
-            self.guards.iter().for_each(|guard| guard.start_renewal(renewal.clone()));
+            self.guards.iter().for_each(|guard| guard.configure_renewal(renewal.clone()));
         }
     }
 

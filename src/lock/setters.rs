@@ -206,7 +206,8 @@ macro_rules! setters {
     (@on_renewal) => {
         /// Sets a callback for renewals, failed renewals and the loss of the lock. Default: none.
         ///
-        /// The callback is called only for locks with auto-renewal. It runs on the manager's background task, so it
+        /// The callback is called only for locks with auto-renewal, or after
+        /// [`start_renewal`](crate::LockGuard::start_renewal). It runs on the manager's background task, so it
         /// should return quickly. A panic in it is caught and logged. Not every failed renewal is reported: see
         /// [`RenewalEvent::Failed`](crate::RenewalEvent::Failed).
         ///

@@ -215,7 +215,7 @@ impl LockManager {
     }
 
     /// Takes over the lock that a ticket from [`LockGuard::into_ticket`] describes, and extends it to the ticket's TTL.
-    /// The lock keeps its owner token and fencing token.
+    /// The lock keeps its owner token and fencing token. To renew it, call [`LockGuard::start_renewal`].
     ///
     /// # Cancel safety
     ///

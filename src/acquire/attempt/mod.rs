@@ -79,8 +79,8 @@ async fn join_or_vote(
     let (owner, attempt_id) = match &spec.owner {
         None => {
             let proposed_token = spec.key.fence.as_ref().map(|_| proposal.token);
-            let min_remaining =
-                spec.renewal.as_ref().map(|renewal| renewal.min_remaining(spec.ttl));
+            let renewal = spec.renewal.as_ref().filter(|renewal| renewal.is_automatic);
+            let min_remaining = renewal.map(|renewal| renewal.min_remaining(spec.ttl));
             let owner =
                 OwnerToken::for_attempt(spec.holder.as_deref(), proposed_token, min_remaining);
             (owner, AttemptId::EMPTY)
@@ -364,7 +364,7 @@ pub(crate) struct LockSpec {
     pub(crate) is_run_once: bool,
     /// How the next attempt stands to the waiter that has the turn.
     pub(crate) precedence: Precedence,
-    /// The settings for automatic renewal, if it is enabled.
+    /// The renewal settings, if the request has any.
     pub(crate) renewal: Option<Arc<RenewalConfig>>,
     /// The label of the lock in metrics and logs.
     pub(crate) label: Label,

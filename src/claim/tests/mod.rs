@@ -118,7 +118,7 @@ async fn try_hold_fails_with_one_of_three_votes() {
     assert!(grants(&claim, 0));
     assert!(!claim.try_hold(7, TTL, Span::none()) && !claim.was_held());
     assert_eq!(claim.check_valid(), Err(LossReason::Expired));
-    assert!(claim.valid_until().is_none() && !claim.is_taken() && !claim.stop_renewal());
+    assert!(claim.valid_until().is_none() && !claim.is_taken() && !claim.mark_max_hold_reached());
 }
 
 #[tokio::test(start_paused = true)]
@@ -244,8 +244,8 @@ async fn next_extension_is_ttl_capped_by_max_hold() {
     claim.set_ttl(TTL);
     let mut renewal = RenewalConfig::new();
     renewal.max_hold = Some(TTL + 5 * SECOND);
-    claim.enable_renewal(renewal.into());
-    claim.enable_renewal(RenewalConfig::new().into());
+    claim.configure_renewal(renewal.into());
+    claim.configure_renewal(RenewalConfig::new().into());
     advance(8 * SECOND).await;
     assert_eq!(next(clock::now()), Some((7 * SECOND, true)));
     claim.set_acquired_at(clock::now());
@@ -253,11 +253,11 @@ async fn next_extension_is_ttl_capped_by_max_hold() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn stop_renewal_returns_true_once() {
+async fn mark_max_hold_reached_returns_true_once() {
     let claim = held(NO_ID);
-    assert!(!claim.is_renewal_stopped());
-    assert!(claim.stop_renewal() && claim.is_renewal_stopped());
-    assert!(!claim.stop_renewal() && claim.is_renewal_stopped());
+    assert!(!claim.has_reached_max_hold());
+    assert!(claim.mark_max_hold_reached() && claim.has_reached_max_hold());
+    assert!(!claim.mark_max_hold_reached() && claim.has_reached_max_hold());
 }
 
 #[tokio::test(start_paused = true)]

@@ -30,6 +30,7 @@ use crate::{
         Claim,
         command::{Command, TouchMode},
         lease::Extension,
+        schedule::RenewalMode,
         wait::Condition,
     },
     connection::established::WriteMode,
@@ -130,15 +131,20 @@ impl Scheduler {
         }
     }
 
-    /// Starts renewing a newly acquired lock, or reports its loss if it has already expired.
+    /// Sets the timers that a lock does not have yet, or reports its loss if it has already expired.
     pub(super) fn add(&mut self, claim: &Arc<Claim>) {
         let Ok(valid_until) = claim.check_valid() else {
             return emit_lost(claim, Some(CAUSE_TASK_STALLED));
         };
-        if let Some(next) = next_renewal_at(claim, clock::now()) {
+        let missing = claim.take_missing_timers();
+        if missing.renewal
+            && let Some(next) = next_renewal_at(claim, clock::now())
+        {
             self.insert((next, claim.id, TimerKind::Renew));
         }
-        self.insert((valid_until, claim.id, TimerKind::Deadline));
+        if missing.deadline {
+            self.insert((valid_until, claim.id, TimerKind::Deadline));
+        }
         let is_released = |id| self.registry.get(id).is_none_or(|claim| claim.is_withdrawn());
         self.renewal_timers.sweep(is_released);
         self.expiry_timers.sweep(is_released);
@@ -227,6 +233,7 @@ impl Scheduler {
             match claim.check_active(now) {
                 None => {}
                 Some(Err(_)) => emit_lost(&claim, Some(CAUSE_TIMED_OUT)),
+                Some(Ok(_)) if claim.unschedule_if_stopped() => {}
                 Some(Ok(valid_until)) => match claim.next_extension(now) {
                     Some(extension) => {
                         batch.push(PendingRenewal {
@@ -251,7 +258,7 @@ impl Scheduler {
             let Some(validity) = claim.check_active(now) else { continue };
             match (validity, kind) {
                 (Err(_), _) => {
-                    emit_lost(&claim, (!claim.is_renewal_stopped()).then_some(CAUSE_TIMED_OUT));
+                    emit_lost(&claim, (!claim.has_reached_max_hold()).then_some(CAUSE_TIMED_OUT));
                 }
                 (Ok(valid_until), TimerKind::FinalWarning) => {
                     report_final_warning(&claim, now, valid_until)
@@ -401,6 +408,9 @@ impl PendingRenewal {
         let is_in_time = clock::now() < self.old_deadline;
         if !self.is_confirmed(quorum.majority_size()) || !is_in_time || claim.check_valid().is_err()
         {
+            return;
+        }
+        if claim.renewal_mode() == RenewalMode::Stopped {
             return;
         }
         let nodes_to_heal = claim.take_nodes_to_heal();

@@ -61,7 +61,7 @@ impl Fixture {
         let claim = Arc::downgrade(guard.claim());
         renewal.every = Some(self.interval);
         renewal.on_event = Some(Arc::new(move |event| on_event(&claim.upgrade().unwrap(), event)));
-        guard.claim().enable_renewal(renewal.into());
+        guard.claim().configure_renewal(renewal.into());
         guard
     }
 
@@ -426,4 +426,46 @@ async fn failed_batch_backs_off_and_each_success_doubles_batch_limit() {
     assert!(scheduler.take_due_batch(clock::now()).is_none());
     assert_eq!(scheduler.next_due(), Some(backoff_until));
     assert!(scheduler.take_due_batch(backoff_until).is_some());
+}
+
+/// A lock reaches a new background task twice if its renewal starts at the same time as the task.
+#[tokio::test(start_paused = true)]
+async fn lock_added_again_during_its_renewal_gets_no_second_timer() {
+    let mut fixture = Fixture::new(1);
+    let guard = fixture.lock_and_schedule("k").await;
+    let _in_flight = fixture.next_batch().await.unwrap();
+    fixture.scheduler.add(guard.claim());
+    assert_eq!(fixture.scheduler.renewal_timers.len(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn start_stop_cycles_do_not_accumulate_timers_or_messages() {
+    let mut fixture = Fixture::new(1);
+    let guard = fixture.lock_and_schedule("k").await;
+    let claim = guard.claim();
+    let restart = |_: &u32| {
+        claim.stop_renewal();
+        claim.start_renewal();
+        claim.request_renewal_timer()
+    };
+    for _ in 0..10 {
+        assert_eq!((0..10).filter(restart).count(), 0, "the pending timer is reused");
+        claim.stop_renewal();
+        assert!(fixture.next_batch().await.is_none());
+        guard.extend(TTL).await.unwrap();
+        assert_eq!((0..10).filter(restart).count(), 1, "the discarded timer is requested once");
+        fixture.scheduler.add(claim);
+        let Scheduler { renewal_timers, expiry_timers, .. } = &fixture.scheduler;
+        assert_eq!((renewal_timers.len(), expiry_timers.len()), (1, 1));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn lock_stopped_during_renewal_is_not_healed() {
+    let mut fixture = Fixture::new(3);
+    let guard = fixture.lock("k", TTL, |claim, _| claim.stop_renewal()).await;
+    fixture.scheduler.add(guard.claim());
+    fixture.delete_on_first_node(&guard).await;
+    fixture.next_batch().await.unwrap().await;
+    assert!(guard.is_valid() && !fixture.is_on_first_node(&guard).await);
 }

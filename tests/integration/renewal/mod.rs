@@ -4,3 +4,5 @@ mod auto_renew;
 mod batching;
 mod loss;
 mod loss_signal;
+#[cfg(feature = "test-util")]
+mod start_stop;
