@@ -110,7 +110,7 @@ async fn lead_cloned_can_be_spawned_with_borrowed_self_or_trait_object() {
     }
     impl Store for AtomicU32 {
         fn write(&self, term: FencingToken) -> ControlFlow<FencingToken> {
-            let is_first = self.fetch_add(1, Ordering::Relaxed) % 2 == 0;
+            let is_first = self.fetch_add(1, Ordering::Relaxed).is_multiple_of(2);
             if is_first { ControlFlow::Continue(()) } else { ControlFlow::Break(term) }
         }
     }
