@@ -75,6 +75,7 @@ macro_rules! link_definitions {
             "[promises]: crate::guide::promises\n",
             "[proofs]: https://github.com/redlatch/redlatch/blob/main/docs/proofs.md\n",
             "[quarantine]: crate::guide::choosing#restart-quarantine\n",
+            "[readers]: crate::guide::correctness#tokens-of-readers\n",
             "[recipes]: crate::guide::recipes\n",
             "[renewal]: crate::guide::using#renewal\n",
             "[rights]: crate::guide::operations#rights\n",

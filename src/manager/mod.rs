@@ -62,6 +62,7 @@ use crate::{
 /// | you need | call |
 /// |---|---|
 /// | one holder at a time | [`lock`](Self::lock) |
+/// | many readers or one writer | [`lock`](Self::lock) with [`shared`](LockRequest::shared) |
 /// | several keys, all or none | [`lock_all`](Self::lock_all) |
 /// | any one of several keys | [`lock_any`](Self::lock_any) |
 /// | at most N holders at a time | [`semaphore`](Self::semaphore) |
